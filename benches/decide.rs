@@ -19,7 +19,7 @@ use tollkeeper::engine::charge::{Charge, LimitId};
 use tollkeeper::engine::key::{KeySpace, Seed};
 use tollkeeper::engine::kinds::{Boundaries, Period};
 use tollkeeper::engine::quota::{Align, Quota};
-use tollkeeper::engine::table::{Pinned, Stamp, Table};
+use tollkeeper::engine::table::{DecisionClock, Pinned, Table};
 use tollkeeper::engine::time::{Nanos, Now, Timestamp, UtcTime};
 use tollkeeper::policy::{Context, Policy, Request, Scratch, Source};
 
@@ -38,27 +38,28 @@ fn main() {
     }
     let parts: Vec<&String> =
         arguments.iter().skip(1).filter(|argument| !argument.starts_with('-')).collect();
-    let wanted = |name: &str| parts.is_empty() || parts.iter().any(|part| name.contains(*part));
+    let is_selected =
+        |name: &str| parts.is_empty() || parts.iter().any(|part| name.contains(*part));
     println!("{:>26} {:>10} {:>8} {:>8}", "kind", "keys", "ns", "cycles");
     for keys in [1_000_000_u64, 10_000_000] {
         for (name, quota, cost) in kinds() {
-            if wanted(name) {
+            if is_selected(name) {
                 print_row(name, keys, of_kind(keys, quota, cost));
             }
         }
     }
     for limits in [1, 2, 3, 4, 8] {
         let name = format!("{limits} buckets at once");
-        if wanted(&name) {
+        if is_selected(&name) {
             print_row(&name, 1_000_000, of_several(1_000_000, limits));
         }
     }
     for example in EXAMPLES {
-        if wanted(example.name) {
+        if is_selected(example.name) {
             print_row(example.name, 1_000_000, of_example(1_000_000, &example));
         }
     }
-    if wanted("permits") {
+    if is_selected("permits") {
         println!(
             "\n{:>10} {:>14} {:>14} {:>14}",
             "held", "acquire ns", "newest back", "oldest back"
@@ -99,7 +100,7 @@ fn of_kind(keys: u64, quota: Quota, cost: u64) -> f64 {
     let charge =
         |number: u64| Charge::new(space.key_of_one(&number.to_le_bytes()), quota, cost, LimitId(1));
     for number in 0..keys {
-        table.pin().check_one(&charge(number), &mut Stamp::new(moment)).expect("room");
+        table.pin().check_one(&charge(number), &mut DecisionClock::new(moment)).expect("room");
     }
     let mut batch = [charge(0); BATCH];
     rounds(keys, |numbers| {
@@ -108,9 +109,9 @@ fn of_kind(keys: u64, quota: Quota, cost: u64) -> f64 {
             *place = charge(*number);
             pinned.prefetch(place.key);
         }
-        let mut stamp = Stamp::new(moment);
+        let mut decision_clock = DecisionClock::new(moment);
         for charge in &batch {
-            black_box(pinned.check_one(charge, &mut stamp).is_ok());
+            black_box(pinned.check_one(charge, &mut decision_clock).is_ok());
         }
     })
 }
@@ -126,7 +127,7 @@ fn of_several(keys: u64, limits: u64) -> f64 {
     };
     let mut readings = Vec::new();
     let check = |pinned: &Pinned<'_>, charges: &[Charge], readings: &mut Vec<_>| {
-        black_box(pinned.check(charges, &mut Stamp::new(moment), readings).is_ok());
+        black_box(pinned.check(charges, &mut DecisionClock::new(moment), readings).is_ok());
     };
     for subject in 0..subjects {
         let charges: Vec<Charge> = (0..limits).map(|limit| charge(subject, limit)).collect();
@@ -203,7 +204,7 @@ fn of_example(keys: u64, example: &Example) -> f64 {
     let table = Table::new(1 << 24, &SEED);
     let source = Source { name: example.api, text: example.file };
     let policy = Policy::compile(&[source], &SEED).expect("an example");
-    let handle = policy.handle_of(example.api, None).expect("its API");
+    let handle = policy.find_handle(example.api, None).expect("its API");
     let mut values: Vec<Option<&[u8]>> = vec![None; handle.slots().len()];
     let slot_of = |name: &str| handle.slots().iter().position(|slot| &*slot.name == name);
     for (name, value) in example.values {
@@ -214,12 +215,12 @@ fn of_example(keys: u64, example: &Example) -> f64 {
     let context = Context::at(moment().utc);
     let mut scratch = Scratch::default();
     let (mut charges, mut limits, mut readings) = (Vec::new(), Vec::new(), Vec::new());
-    let mut asked = Vec::new();
+    let mut requests = Vec::new();
     let mut batch = |subjects: &[u64]| {
         let pinned = table.pin();
         charges.clear();
         limits.clear();
-        asked.clear();
+        requests.clear();
         // The subjects' bytes live as long as the batch's values.
         let subjects: Vec<[u8; 8]> = subjects.iter().map(|subject| subject.to_le_bytes()).collect();
         let mut values = values.clone();
@@ -232,11 +233,11 @@ fn of_example(keys: u64, example: &Example) -> f64 {
             for charge in &charges[resolved.clone()] {
                 pinned.prefetch(charge.key);
             }
-            asked.push(resolved);
+            requests.push(resolved);
         }
-        for asked in &asked {
-            let charges = &charges[asked.clone()];
-            let decision = pinned.check(charges, &mut Stamp::new(moment), &mut readings);
+        for requests in &requests {
+            let charges = &charges[requests.clone()];
+            let decision = pinned.check(charges, &mut DecisionClock::new(moment), &mut readings);
             black_box(decision.is_ok());
         }
     };
@@ -260,11 +261,12 @@ fn of_permits(held: u64) -> [f64; 3] {
     let mut nanos = 1;
     let mut acquire = || {
         nanos += 1;
-        let mut stamp = Stamp::new(|| at(nanos));
-        let decision = table.pin().check(&charge, &mut stamp, &mut readings).expect("room");
+        let mut decision_clock = DecisionClock::new(|| at(nanos));
+        let decision =
+            table.pin().check(&charge, &mut decision_clock, &mut readings).expect("room");
         decision.permit.expect("a permit").id
     };
-    let release = |id| table.pin().release(id, &mut Stamp::new(|| at(1 << 40)));
+    let release = |id| table.pin().release(id, &mut DecisionClock::new(|| at(1 << 40)));
     let mut permits: std::collections::VecDeque<_> = (0..held).map(|_| acquire()).collect();
     let mut spent = [0.0_f64; 3];
     for time in 0..TIMES {
@@ -273,12 +275,12 @@ fn of_permits(held: u64) -> [f64; 3] {
         let acquired_at = Instant::now();
         permits.push_back(id);
         let newest = time % 2 == 0;
-        let given = if newest { permits.pop_back() } else { permits.pop_front() };
+        let permit = if newest { permits.pop_back() } else { permits.pop_front() };
         let releases_at = Instant::now();
-        black_box(release(given.expect("one is held")));
-        let done_at = Instant::now();
+        black_box(release(permit.expect("one is held")));
+        let finished_at = Instant::now();
         spent[0] += (acquired_at - began_at).as_nanos() as f64 / TIMES as f64;
-        let release = (done_at - releases_at).as_nanos() as f64 / (TIMES / 2) as f64;
+        let release = (finished_at - releases_at).as_nanos() as f64 / (TIMES / 2) as f64;
         spent[if newest { 1 } else { 2 }] += release;
     }
     spent

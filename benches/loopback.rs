@@ -27,7 +27,7 @@ use std::sync::Arc;
 use common::{Arguments, CONNECTIONS, Cost, Server};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
-use tollkeeper::load::{LoadPlan, Until};
+use tollkeeper::load::{LoadPlan, StopCondition};
 use tollkeeper_protocol::client::tls::Credentials;
 use tollkeeper_protocol::limits::TERSE_BYTES;
 
@@ -79,7 +79,7 @@ fn print_instructions(servers: &[&str], checks: u64) {
         for server in servers {
             let send = |address: SocketAddr, checks: u64| {
                 let load = common::checks(&[address], in_flight, KEYS_UNDER_CALLGRIND);
-                common::send(LoadPlan { until: Until::Requests(checks), ..load });
+                common::send(LoadPlan { stop_condition: StopCondition::Requests(checks), ..load });
             };
             let count = common::instructions(checks, |tool| start(tool, server), send);
             println!("{in_flight:>9} {count:>18.1}   {server}");
@@ -113,8 +113,8 @@ fn make_certificates() {
     std::fs::create_dir(CERTIFICATES).expect("a directory for certificates");
     for arguments in [&["cert", "ca"][..], &["cert", "node", "127.0.0.1"]] {
         let mut command = Command::new(env!("CARGO_BIN_EXE_tollkeeper"));
-        let made = command.args(arguments).current_dir(CERTIFICATES).output();
-        assert!(made.is_ok_and(|output| output.status.success()), "{arguments:?} has failed");
+        let result = command.args(arguments).current_dir(CERTIFICATES).output();
+        assert!(result.is_ok_and(|output| output.status.success()), "{arguments:?} has failed");
     }
 }
 
@@ -142,10 +142,10 @@ async fn echo_connection(mut stream: TcpStream) {
         }
         held += read;
         out.clear();
-        let mut done = 0;
-        while let Some(header) = input[done..held].first_chunk::<HEADER_BYTES>() {
+        let mut consumed = 0;
+        while let Some(header) = input[consumed..held].first_chunk::<HEADER_BYTES>() {
             let length = u32::from_le_bytes([header[0], header[1], header[2], header[3]]) as usize;
-            if length > held - done {
+            if length > held - consumed {
                 break;
             }
             let mut answer = [0; HEADER_BYTES + TERSE_BYTES];
@@ -154,10 +154,10 @@ async fn echo_connection(mut stream: TcpStream) {
             answer[8..16].copy_from_slice(&header[8..]);
             answer[16] = 1;
             out.extend_from_slice(&answer);
-            done += length;
+            consumed += length;
         }
-        input.copy_within(done..held, 0);
-        held -= done;
+        input.copy_within(consumed..held, 0);
+        held -= consumed;
         if stream.write_all(&out).await.is_err() {
             return;
         }

@@ -12,7 +12,7 @@ use tollkeeper::engine::decision::Verdict;
 use tollkeeper::engine::key::{KeySpace, Seed};
 use tollkeeper::engine::kinds::{Boundaries, Period};
 use tollkeeper::engine::quota::{Align, Quota};
-use tollkeeper::engine::table::{Stamp, Table};
+use tollkeeper::engine::table::{DecisionClock, Table};
 use tollkeeper::engine::time::{Nanos, Now, Timestamp, UtcTime};
 
 fn main() {
@@ -47,7 +47,8 @@ fn main() {
             while keys < size {
                 let key = space.key_of_one(&keys.to_le_bytes());
                 let charge = [Charge::new(key, quota, 1, LimitId(1))];
-                let decision = table.pin().check(&charge, &mut Stamp::new(moment), &mut readings);
+                let decision =
+                    table.pin().check(&charge, &mut DecisionClock::new(moment), &mut readings);
                 assert_eq!(decision.expect("room").verdict, Verdict::Allow);
                 keys += 1;
             }

@@ -52,29 +52,28 @@ fn main() {
     let calls = arguments.number("--calls").unwrap_or(default);
     let policy = arguments.after("--policy").map_or_else(own_policy, str::to_owned);
     let own =
-        arguments.binaries().into_iter().map(|binary| Program::Own { binary, policy: &policy });
-    let peer = arguments
-        .after("--peer")
-        .map(|command| Program::Peer(command.split_whitespace().collect()));
-    let programs: Vec<Program<'_>> = own.chain(peer).collect();
+        arguments.binaries().into_iter().map(|binary| Target::Own { binary, policy: &policy });
+    let peer =
+        arguments.after("--peer").map(|command| Target::Peer(command.split_whitespace().collect()));
+    let targets: Vec<Target<'_>> = own.chain(peer).collect();
 
     common::pin_load(1);
     println!("{CONNECTIONS} connections, {TEAMS} teams, {calls} calls");
     let cost = if callgrind { "instructions" } else { "cpu ns/call" };
     println!("{:>9} {:>10} {cost:>12}   server", "in flight", "a second");
     for in_flight in [1, 16] {
-        for program in &programs {
+        for target in &targets {
             let (per_second, cost) = match callgrind {
-                false => measure_cpu(program.start(&[]), calls, in_flight),
+                false => measure_cpu(target.start(&[]), calls, in_flight),
                 true => {
                     let send = |address, calls| {
                         load(address, calls, in_flight);
                     };
-                    (None, common::instructions(calls, |tool| program.start(tool), send))
+                    (None, common::instructions(calls, |tool| target.start(tool), send))
                 }
             };
             let per_second = per_second.map_or("-".into(), |rate| format!("{rate:.0}"));
-            println!("{in_flight:>9} {per_second:>10} {cost:>12.0}   {}", program.name());
+            println!("{in_flight:>9} {per_second:>10} {cost:>12.0}   {}", target.name());
         }
     }
 }
@@ -89,7 +88,7 @@ fn measure_cpu(server: Server, calls: u64, in_flight: u64) -> (Option<f64>, f64)
 }
 
 /// A server that is measured.
-enum Program<'a> {
+enum Target<'a> {
     Own {
         binary: &'a str,
         policy: &'a str,
@@ -98,7 +97,7 @@ enum Program<'a> {
     Peer(Vec<&'a str>),
 }
 
-impl Program<'_> {
+impl Target<'_> {
     fn name(&self) -> &str {
         match self {
             Self::Own { binary, .. } => binary,

@@ -26,13 +26,13 @@ use std::time::{Duration, Instant};
 
 use hdrhistogram::Histogram;
 use tollkeeper::disk::{
-    DataDirectory, InstanceIdentity, PendingSnapshot, Restore, WrittenSnapshot, pacer,
+    DataDirectory, InstanceIdentity, PendingSnapshot, RestoreFrom, WrittenSnapshot, pacer,
 };
 use tollkeeper::engine::charge::{Charge, LimitId};
 use tollkeeper::engine::key::{KeySpace, Seed};
 use tollkeeper::engine::quota::Quota;
-use tollkeeper::engine::state::{Contents, State};
-use tollkeeper::engine::table::Stamp;
+use tollkeeper::engine::state::{State, StateContents};
+use tollkeeper::engine::table::DecisionClock;
 use tollkeeper::engine::time::{Nanos, Now, Timestamp, UtcTime};
 
 const SEED: [u8; 16] = [1; 16];
@@ -54,7 +54,7 @@ fn main() {
     let keys = arguments.iter().find_map(|argument| argument.parse().ok()).unwrap_or(10_000_000);
     let path = Path::new(env!("CARGO_TARGET_TMPDIR")).join("bench-snapshots");
     let _ = std::fs::remove_dir_all(&path);
-    let mut home = open(&path);
+    let mut data_dir = open(&path);
     let load = Load::new(keys);
     println!("{keys} counters, {} decisions a second on random keys", BATCH * 1000);
 
@@ -65,7 +65,7 @@ fn main() {
     let (mut quiet, mut busy) = (Waits::empty(), Waits::empty());
     let mut written = None;
     let resident_before = resident();
-    let mut resident_most = 0;
+    let mut resident_max = 0;
     for _ in 0..ROUNDS {
         let (waits, ()) = load.run(|| std::thread::sleep(QUIET));
         waits.show("without");
@@ -75,19 +75,20 @@ fn main() {
             let stands_back = || {
                 // As the daemon's thread does.
                 let _ = rustix::process::nice(5);
-                save(&mut home, &load.state, &mut pacer())
+                save(&mut data_dir, &load.state, &mut pacer())
             };
             std::thread::scope(|scope| scope.spawn(stands_back).join().expect("a snapshot"))
         });
         written = Some((result, began_at.elapsed()));
-        resident_most = resident_most.max(resident());
+        resident_max = resident_max.max(resident());
         waits.show("while it is taken");
         busy.add(&waits);
     }
     quiet.show("all without");
     busy.show("all while it is taken");
-    let ratio = |of: fn(&Waits) -> &Histogram<u64>| {
-        of(&busy).value_at_quantile(0.99) as f64 / of(&quiet).value_at_quantile(0.99) as f64
+    let ratio = |histogram: fn(&Waits) -> &Histogram<u64>| {
+        histogram(&busy).value_at_quantile(0.99) as f64
+            / histogram(&quiet).value_at_quantile(0.99) as f64
     };
     println!(
         "p99 while it is taken: {:.2} of that without; on the processor {:.2}",
@@ -99,20 +100,20 @@ fn main() {
     println!(
         "written, resting between steps: {:.2} s; {} bytes, {} counters noted ({:.1} MB of notes), resident +{:.0} MB",
         elapsed.as_secs_f64(),
-        result.totals.bytes,
-        result.before_images,
-        result.before_images as f64 * 40.0 / 1e6,
-        (resident_most.saturating_sub(resident_before)) as f64 / 1e6,
+        result.counts.bytes,
+        result.pre_images,
+        result.pre_images as f64 * 40.0 / 1e6,
+        (resident_max.saturating_sub(resident_before)) as f64 / 1e6,
     );
     let began_at = Instant::now();
-    let result = save(&mut home, &load.state, &mut std::thread::yield_now);
+    let result = save(&mut data_dir, &load.state, &mut std::thread::yield_now);
     println!(
         "written as at shutdown: {:.2} s, {} bytes",
         began_at.elapsed().as_secs_f64(),
-        result.totals.bytes
+        result.counts.bytes
     );
-    let file = path.join(format!("{:012}.snap", home.next_number() - 1));
-    drop(home);
+    let file = path.join(format!("{:012}.snap", data_dir.next_number() - 1));
+    drop(data_dir);
     drop(load);
 
     for (name, is_cold) in [("warm", false), ("cold", true), ("warm", false), ("cold", true)] {
@@ -124,12 +125,13 @@ fn main() {
             assert!(dropped.is_ok_and(|status| status.success()), "dd drops the cache");
         }
         let (began_at, process_from) = (Instant::now(), of_process());
-        let mut home = open(&path);
-        let verified = home.restore(Restore::Latest).expect("a whole file").expect("a snapshot");
+        let mut data_dir = open(&path);
+        let verified =
+            data_dir.restore(RestoreFrom::Latest).expect("a whole file").expect("a snapshot");
         let verified_after = began_at.elapsed();
-        let state = State::new(1 << 24, &Seed::new(home.identity().seed));
+        let state = State::new(1 << 24, &Seed::new(data_dir.identity().seed));
         let loaded = verified.load(&state, |limit| Some(limit.id));
-        let (Contents { table, .. }, loaded) = loaded.expect("counters");
+        let (StateContents { table, .. }, loaded) = loaded.expect("counters");
         println!(
             "restored {name}: {:.2} s to a table that decides ({:.2} s of processors), of which {:.2} s to verify; {} counters, {:.1} bytes each",
             began_at.elapsed().as_secs_f64(),
@@ -144,16 +146,20 @@ fn main() {
 }
 
 fn open(path: &Path) -> DataDirectory {
-    let identity = InstanceIdentity { id: [2; 16], seed: SEED, made_at: UtcTime::from_nanos(0) };
+    let identity = InstanceIdentity { id: [2; 16], seed: SEED, created_at: UtcTime::from_nanos(0) };
     DataDirectory::open(path, identity).expect("a directory")
 }
 
-fn save(home: &mut DataDirectory, state: &State, pace: &mut dyn FnMut()) -> WrittenSnapshot {
+fn save(
+    data_dir: &mut DataDirectory,
+    state: &State,
+    throttle: &mut dyn FnMut(),
+) -> WrittenSnapshot {
     let (state, now) = state.capture(now).expect("one at a time");
     let (applied, limits, cluster) = Default::default();
     let snapshot =
-        PendingSnapshot { state, now, wall: now.utc, applied, policy: 1, limits, cluster };
-    home.write(snapshot, pace).expect("a disk that works")
+        PendingSnapshot { state, now, wall: now.utc, applied, policy_version: 1, limits, cluster };
+    data_dir.write(snapshot, throttle).expect("a disk that works")
 }
 
 /// A table full of counters, and decisions on them.
@@ -179,7 +185,8 @@ impl Load {
         let key = self.space.key_of_one(&number.to_le_bytes());
         let charge = Charge::new(key, quota.expect("a quota"), 1, LimitId(0));
         let table = self.state.table();
-        let passed = table.pin().check_one(&charge, &mut Stamp::new(now)).expect("room").fits;
+        let passed =
+            table.pin().check_one(&charge, &mut DecisionClock::new(now)).expect("room").fits;
         assert!(passed);
     }
 
@@ -200,9 +207,9 @@ impl Load {
                         random ^= random >> 7;
                         random ^= random << 17;
                         let number = ((u128::from(random) * u128::from(self.keys)) >> 64) as u64;
-                        let own_from = on_processor();
+                        let own_from = thread_cpu_nanos();
                         self.decide(number);
-                        waits.own.saturating_record(on_processor() - own_from);
+                        waits.own.saturating_record(thread_cpu_nanos() - own_from);
                         waits.due.saturating_record((began_at.elapsed() - due).as_nanos() as u64);
                     }
                     batches += 1;
@@ -240,10 +247,10 @@ impl Waits {
     }
 
     fn show(&self, name: &str) {
-        for (of, waits) in [("since due", &self.due), ("on the processor", &self.own)] {
+        for (label, waits) in [("since due", &self.due), ("on the processor", &self.own)] {
             let micros = |quantile| waits.value_at_quantile(quantile) as f64 / 1000.0;
             println!(
-                "{name:>22} {of:>17} {:>9.2} {:>9.2} {:>9.2} {:>9.1}",
+                "{name:>22} {label:>17} {:>9.2} {:>9.2} {:>9.2} {:>9.1}",
                 micros(0.5),
                 micros(0.99),
                 micros(0.999),
@@ -254,7 +261,7 @@ impl Waits {
 }
 
 /// CPU time of this thread, in nanoseconds.
-fn on_processor() -> u64 {
+fn thread_cpu_nanos() -> u64 {
     nanos(rustix::time::ClockId::ThreadCPUTime)
 }
 

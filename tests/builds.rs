@@ -22,9 +22,9 @@ fn profiles() -> toml::Value {
 /// One feature more for the tests builds that package again, and all that depend on it.
 #[test]
 fn the_tests_use_all_that_the_first_run_has_built() {
-    let of_run = packages(&["--features=testing", "--edges=normal,build"]);
+    let run_packages = packages(&["--features=testing", "--edges=normal,build"]);
     let of_tests = packages(&["--workspace", "--edges=normal,build,dev"]);
-    let built_twice: Vec<&String> = of_run.difference(&of_tests).collect();
+    let built_twice: Vec<&String> = run_packages.difference(&of_tests).collect();
     assert!(built_twice.is_empty(), "extend the feature `testing` for {built_twice:#?}");
     assert_eq!(profiles().get("test"), None, "put these settings into `dev`");
 }

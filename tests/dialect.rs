@@ -93,9 +93,9 @@ fn each_habit_is_found_and_nothing_else() {
 fn roots() -> Vec<PathBuf> {
     let mut roots = vec![PathBuf::from("src/main.rs"), PathBuf::from("protocol/src/lib.rs")];
     for entry in fs::read_dir("crates").unwrap() {
-        let folder = entry.unwrap().path();
-        if !FREE_CRATES.iter().any(|name| folder.ends_with(name)) {
-            roots.push(folder.join("src/lib.rs"));
+        let directory = entry.unwrap().path();
+        if !FREE_CRATES.iter().any(|name| directory.ends_with(name)) {
+            roots.push(directory.join("src/lib.rs"));
         }
     }
     roots

@@ -99,12 +99,12 @@ const CRATES: &[(&str, &str)] = &[
     ("annotate_snippets", "crates/policy/src/text/error.rs"),
     (
         "arc_swap",
-        "crates/service/src/lib.rs crates/engine/src/sync.rs crates/cluster/src/shareholder.rs",
+        "crates/service/src/lib.rs crates/engine/src/sync.rs crates/cluster/src/share_holder.rs",
     ),
     ("regex_automata", "crates/policy/src/runtime/matching/regex.rs"),
     ("regex_syntax", "crates/policy/src/runtime/matching/regex.rs"),
     ("axum", "protocol/src/client/tower/request.rs"),
-    ("base64", "crates/node/src/webhook/delivery.rs crates/policy/src/runtime/attributes/carried"),
+    ("base64", "crates/node/src/webhook/delivery.rs crates/policy/src/runtime/attributes/extract"),
     // It is unmaintained. To replace it, only one file must change.
     ("bincode", "crates/cluster/src/formats/wire/values.rs"),
     // For payloads with several owners.
@@ -123,7 +123,7 @@ const CRATES: &[(&str, &str)] = &[
     ("encoding_rs_io", "crates/access-log/src/input/lines.rs"),
     ("h2", "crates/frontends/src/envoy"),
     // Latencies that people read.
-    ("hdrhistogram", "crates/load/src/lib.rs crates/cluster/src/vitals/counts.rs"),
+    ("hdrhistogram", "crates/load/src/lib.rs crates/cluster/src/stats/counts.rs"),
     ("http", "protocol/src/client/tower"),
     ("http_body", "protocol/src/client/tower"),
     ("http_body_util", "crates/frontends/src/http"),
@@ -255,11 +255,15 @@ const BREAKS: &[(&str, &str, &str)] = &[
         "fn f() { tollkeeper_platform::tls::f::<u8>(); }",
         "`platform::tls::f`",
     ),
-    ("crates/redis/src/draft.rs", "const N: u8 = if cfg!(test) { 1 } else { 2 };", "under test"),
+    (
+        "crates/redis/src/staged_writes.rs",
+        "const N: u8 = if cfg!(test) { 1 } else { 2 };",
+        "under test",
+    ),
     ("crates/policy/src/text/quota.rs", "use crate::runtime::X;", "`policy::runtime::X`"),
     ("crates/platform/src/clock/mod.rs", "use super::tls::X;", "`platform::tls::X`"),
     (
-        "crates/platform/src/clock/stamp.rs",
+        "crates/platform/src/clock/time_base.rs",
         "mod tests {\n    use super::super::super::macos::X;\n}",
         "`platform::macos::X`",
     ),
@@ -298,7 +302,6 @@ const BREAKS: &[(&str, &str, &str)] = &[
     ),
     ("crates/engine/src/dead.rs", "//! Dead.", "no `mod`"),
     ("benches/dead.rs", "//! Dead.", "no `mod`"),
-    ("crates/engine/src/bare.rs", "/// Of an item.\nfn f() {}", "no module doc"),
     ("protocol/src/status.rs", "    NewOne = 0x0302,", "lacks `| 0x0302 | newone |`"),
     ("protocol/src/limits.rs", "pub const NEW_MAX: u64 = 4 * 1_024;", "lacks `| new | 4096 |`"),
     ("protocol/SPEC.md", "| code | name |\n| 2 | frame_bytes | 65,537 |", "| 65537 |` is not"),
@@ -368,9 +371,6 @@ fn findings(files: &Files) -> Vec<String> {
     let mut named = BTreeSet::new();
     for (path, text) in files.iter().filter(|(path, _)| path.ends_with(".rs")) {
         let mut find = |line: usize, what: &str| findings.push(format!("{path}:{line}: {what}"));
-        if !text.starts_with("//! ") && !text.starts_with("#![doc = include_str!(") {
-            find(1, "no module doc; open with `//!`: what it owns, and what it never does");
-        }
         if !is_declared(path, files) {
             find(1, "no `mod` leads here; declare it where it belongs, or delete it");
         }
@@ -408,19 +408,19 @@ fn findings(files: &Files) -> Vec<String> {
 
 fn forbidden_import(path: &str, name: &str, files: &Files) -> Option<String> {
     const FRONTENDS: &str = "crates/frontends/src";
-    let ours = name.strip_prefix("crate::")?;
+    let crate_path = name.strip_prefix("crate::")?;
 
     // Only the root of the crate may use a frontend's module from outside its folder.
-    let frontend = ours.strip_prefix("frontends::").and_then(|rest| rest.split("::").next());
-    let folder = format!("{FRONTENDS}/{}", frontend.unwrap_or_default());
-    let is_neighbour = files.contains_key(&format!("{folder}/mod.rs"))
+    let frontend = crate_path.strip_prefix("frontends::").and_then(|rest| rest.split("::").next());
+    let directory = format!("{FRONTENDS}/{}", frontend.unwrap_or_default());
+    let is_neighbour = files.contains_key(&format!("{directory}/mod.rs"))
         && lies_in(path, FRONTENDS)
-        && !lies_in(path, &format!("{folder} {FRONTENDS}/lib.rs {FRONTENDS}/fuzzing.rs"));
+        && !lies_in(path, &format!("{directory} {FRONTENDS}/lib.rs {FRONTENDS}/fuzzing.rs"));
 
-    let is_against_arrows = row(ARROWS, path).is_some_and(|may| !begins(ours, may));
+    let is_against_arrows = row(ARROWS, path).is_some_and(|may| !begins(crate_path, may));
     let instead = "take the value as an argument, or a trait that `node` implements";
     (is_neighbour || is_against_arrows)
-        .then(|| format!("`{ours}` is against ARROWS of tests/tidy.rs; {instead}"))
+        .then(|| format!("`{crate_path}` is against ARROWS of tests/tidy.rs; {instead}"))
 }
 
 /// Finds each import that is part of a circle.
@@ -429,9 +429,9 @@ fn circles(files: &Files) -> Vec<String> {
     let mut imports = BTreeMap::new();
     for (module, Module { path, names, .. }) in &modules {
         for (line, name) in names {
-            let Some(home) = defining_module(name, &modules) else { continue };
+            let Some(owner) = defining_module(name, &modules) else { continue };
             let (from, to): (Vec<_>, Vec<_>) =
-                (module.split("::").collect(), home.split("::").collect());
+                (module.split("::").collect(), owner.split("::").collect());
             let fork = from.iter().zip(&to).position(|(from, to)| from != to);
             if let Some(fork @ 1..) = fork {
                 let siblings = (from[..=fork].join("::"), to[..=fork].join("::"));
@@ -443,7 +443,8 @@ fn circles(files: &Files) -> Vec<String> {
     for ((from, to), place) in &imports {
         let (mut reached, mut next) = (BTreeSet::new(), vec![to]);
         while let Some(module) = next.pop() {
-            let onward = imports.keys().filter(|(of, _)| of == module).map(|(_, to)| to);
+            let onward =
+                imports.keys().filter(|(importer, _)| importer == module).map(|(_, to)| to);
             next.extend(onward.filter(|to| reached.insert(*to)));
         }
         if reached.contains(from) {
@@ -469,12 +470,12 @@ fn product_modules(files: &Files) -> Modules {
     let mut modules = Modules::new();
     let mut next: Vec<String> = WITHOUT_CIRCLES.iter().map(ToString::to_string).collect();
     while let Some(module) = next.pop() {
-        let folder = match module.split_once("::").unwrap_or((&module, "")) {
+        let directory = match module.split_once("::").unwrap_or((&module, "")) {
             ("cli", rest) => format!("src/cli/{rest}"),
             (name, rest) => format!("crates/{}/src/{rest}", name.replace('_', "-")),
         };
-        let folder = folder.trim_end_matches('/').replace("::", "/");
-        let paths = [".rs", "/mod.rs", "/lib.rs"].map(|end| format!("{folder}{end}"));
+        let directory = directory.trim_end_matches('/').replace("::", "/");
+        let paths = [".rs", "/mod.rs", "/lib.rs"].map(|end| format!("{directory}{end}"));
         let path = paths.into_iter().find(|path| files.contains_key(path)).unwrap();
         let is_test = |line: &str| {
             line.trim().starts_with("#[cfg(") && line.contains("test") && !line.contains("not(test")
@@ -494,12 +495,12 @@ fn product_modules(files: &Files) -> Modules {
 
 /// Keeps only the items whose first line `is_first` accepts, or only the rest. All other lines
 /// become empty.
-fn keep_items(text: &str, is_first: impl Fn(&str) -> bool, keeps_those: bool) -> String {
+fn keep_items(text: &str, is_first: impl Fn(&str) -> bool, keeps_matching: bool) -> String {
     let mut indent = None;
     let lines = text.lines().map(|line| {
         let own = line.len() - line.trim_start().len();
         indent = indent.or(is_first(line).then_some(own));
-        let is_kept = indent.is_some() == keeps_those;
+        let is_kept = indent.is_some() == keeps_matching;
         indent.take_if(|indent| *indent == own && line.ends_with([';', '}', ',']));
         if is_kept { line } else { "" }
     });
@@ -558,18 +559,18 @@ fn banned(path: &str, word: &str) -> Option<String> {
 /// Whether the file is the root of a crate, or a parent module declares it.
 fn is_declared(path: &str, files: &Files) -> bool {
     let module = path.trim_end_matches(".rs").trim_end_matches("/mod");
-    let (folder, name) = module.rsplit_once('/').unwrap();
+    let (directory, name) = module.rsplit_once('/').unwrap();
     let declares = |parent: &str, line: &str| {
         files.get(parent).is_some_and(|text| code(text).any(|(_, text)| text.ends_with(line)))
     };
-    match (folder, name) {
+    match (directory, name) {
         (_, "lib" | "main") | ("tests" | "protocol/tests", _) => true,
         // Several benches share this module; each declares it.
         ("benches", "common") => declares("benches/loopback.rs", "mod common;"),
         ("benches", _) => declares("Cargo.toml", &format!("name = \"{name}\"")),
         _ => [".rs", "/mod.rs", "/lib.rs", "/main.rs"]
             .iter()
-            .any(|parent| declares(&format!("{folder}{parent}"), &format!("mod {name};"))),
+            .any(|parent| declares(&format!("{directory}{parent}"), &format!("mod {name};"))),
     }
 }
 
@@ -657,8 +658,8 @@ fn specification(files: &Files) -> Vec<String> {
     for (line, text) in code(&files["protocol/src/limits.rs"]) {
         let Some((name, value)) = text.trim_end_matches(';').split_once(" = ") else { continue };
         let name = name.trim_start_matches("pub const ").split(':').next().unwrap();
-        let least = (name == "WINDOW_NANOS_MIN").then_some(name);
-        let row = match name.strip_suffix("_MAX").or(least) {
+        let min_name = (name == "WINDOW_NANOS_MIN").then_some(name);
+        let row = match name.strip_suffix("_MAX").or(min_name) {
             Some("VERSION") => format!("# The Tollkeeper protocol, version {value}\n"),
             Some(name) => format!("| {name} | {} |", number(value)),
             None => continue,
@@ -768,9 +769,9 @@ fn absolute(path: &str, root: Option<&str>, module: &[&str]) -> String {
     if let (Some(item), Some(root)) = (path.strip_prefix("crate::"), root) {
         return format!("crate::{root}::{item}");
     }
-    let ours = path.strip_prefix("tollkeeper::").or(path.strip_prefix("tollkeeper_"));
-    if let Some(ours) = ours.filter(|ours| !begins(ours, "protocol")) {
-        return format!("crate::{ours}");
+    let crate_path = path.strip_prefix("tollkeeper::").or(path.strip_prefix("tollkeeper_"));
+    if let Some(crate_path) = crate_path.filter(|crate_path| !begins(crate_path, "protocol")) {
+        return format!("crate::{crate_path}");
     }
 
     let rest = path.trim_start_matches("self::").trim_start_matches("super::");

@@ -10,7 +10,7 @@ use std::sync::mpsc;
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
-use tollkeeper::load::{self, LoadPlan, LoadReport, LoadTarget, Until};
+use tollkeeper::load::{self, LoadPlan, LoadReport, LoadTarget, StopCondition};
 use tollkeeper_testkit::{Directory, Fleet, reserve, until};
 
 /// Longer than any load takes.
@@ -229,7 +229,7 @@ pub(crate) fn pin(process: u32, core: usize) {
 }
 
 /// Checks of the class `read` of the built-in policy: one bucket, which allows them all.
-pub(crate) fn checks(servers: &[SocketAddr], in_flight: usize, keys: u64) -> LoadPlan {
+pub(crate) fn checks(servers: &[SocketAddr], in_flight: usize, key_count: u64) -> LoadPlan {
     let target = Some(LoadTarget { api: "media".into(), class: "read".into() });
     let servers = servers.iter().map(ToString::to_string).collect();
     let (tls, token) = (None, None);
@@ -239,12 +239,12 @@ pub(crate) fn checks(servers: &[SocketAddr], in_flight: usize, keys: u64) -> Loa
         token,
         connections: CONNECTIONS,
         in_flight,
-        keys,
+        key_count,
         is_zipf: false,
-        reserves: false,
+        uses_reservations: false,
         deadline: None,
         rate: None,
-        until: Until::Elapsed(WARM_UP),
+        stop_condition: StopCondition::Elapsed(WARM_UP),
         target,
     }
 }
@@ -288,14 +288,18 @@ impl Cost {
             each.fold([0.0; 2], |all, one| [all[0] + one[0], all[1] + one[1]])
         };
         let before = cpu();
-        let report = send(LoadPlan { until: Until::Elapsed(Duration::from_secs(seconds)), ..load });
+        let report = send(LoadPlan {
+            stop_condition: StopCondition::Elapsed(Duration::from_secs(seconds)),
+            ..load
+        });
         let after = cpu();
-        let micros = |place: usize| (after[place] - before[place]) * 1e6 / report.answers() as f64;
+        let micros =
+            |place: usize| (after[place] - before[place]) * 1e6 / report.responses() as f64;
         Self {
-            per_second: report.rate(),
+            per_second: report.throughput(),
             user_micros: micros(0),
             system_micros: micros(1),
-            p99_micros: report.latency_at(0.99) as f64 / 1e3,
+            p99_micros: report.latency_quantile(0.99) as f64 / 1e3,
         }
     }
 }
@@ -318,8 +322,8 @@ pub(crate) fn compare(servers: &[&str], rounds: u64, measure: impl Fn(&str, usiz
             let ratio = place.checked_sub(1).map_or(String::new(), |above| {
                 let cpu = |round: &[Cost], place: usize| round[place].cpu_micros();
                 let ratios = rounds.iter().map(|round| cpu(round, place) / cpu(round, above));
-                let [least, median, greatest] = spread(ratios);
-                format!("{median:.3} ({least:.2} to {greatest:.2})")
+                let [min_ratio, median, greatest] = spread(ratios);
+                format!("{median:.3} ({min_ratio:.2} to {greatest:.2})")
             });
             println!(
                 "{in_flight:>9} {:>10.0} {:>8.0} {:>8.3} {:>8.3} {:>8.3}   {ratio:<20} {server}",

@@ -19,7 +19,7 @@ const EXAMPLE_SOCKETS: &str = "/run/tollkeeper";
 const PROXY_PASS: &str = "proxy_pass http://127.0.0.1:9000;";
 
 /// A limiter as people write it with lua-resty-redis.
-const ASK_VALKEY: &str = r#"access_by_lua_block {
+const VALKEY_LIMITER: &str = r#"access_by_lua_block {
     local valkey = require("nginx.redis"):new()
     valkey:set_timeout(1000)
     assert(valkey:connect(VALKEY_ADDRESS))
@@ -76,9 +76,12 @@ impl Ports {
     /// An example as its `unix.sed` changes it, if the gateway asks on a socket.
     fn on_socket(&self, example: &str, file: &str) -> Option<String> {
         let sockets = self.sockets.as_ref()?.0.display().to_string();
-        let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("examples/gateways").join(example);
+        let example_dir =
+            Path::new(env!("CARGO_MANIFEST_DIR")).join("examples/gateways").join(example);
         let config =
-            run(Command::new("sed").args(["-f", "unix.sed", file]).current_dir(folder)).ok().stdout;
+            run(Command::new("sed").args(["-f", "unix.sed", file]).current_dir(example_dir))
+                .assert_success()
+                .stdout;
         assert!(config.contains(EXAMPLE_SOCKETS), "{example} has no socket in {EXAMPLE_SOCKETS}");
         Some(without(&config, &["user "]).replace(EXAMPLE_SOCKETS, &sockets))
     }
@@ -115,7 +118,7 @@ impl Ports {
 }
 
 impl Gateway {
-    pub(crate) fn start(self, is_limited: bool, folder: &Path, ports: &Ports) -> Server {
+    pub(crate) fn start(self, is_limited: bool, directory: &Path, ports: &Ports) -> Server {
         let plain = |directives: &str| {
             let modules = NGINX_LUA.lines().filter(|line| line.starts_with("load_module"));
             let server =
@@ -126,7 +129,7 @@ impl Gateway {
             Self::Envoy | Self::EnvoyLimitador => {
                 let config = ports.on_socket("envoy", "envoy.yaml");
                 let config = config.unwrap_or_else(|| self.envoy_config(is_limited));
-                return start_envoy(&config, folder, ports);
+                return start_envoy(&config, directory, ports);
             }
             Self::Nginx if !is_limited => plain(""),
             Self::Nginx if let Some(config) = ports.on_socket("nginx", "nginx.conf") => config,
@@ -136,7 +139,7 @@ impl Gateway {
             }
             Self::NginxLua => without(NGINX_LUA, &["lua_ssl_", "tls = "]),
             Self::NginxRedis => plain(
-                &ASK_VALKEY
+                &VALKEY_LIMITER
                     .replace("VALKEY_ADDRESS", &ports.valkey_address())
                     .replace("SCRIPT", TOKEN_BUCKET),
             ),
@@ -146,7 +149,7 @@ impl Gateway {
             format!("\nhttp {{ upstream app {{ server {}; keepalive 64; }}", ports.upstream);
         let config =
             ports.put_into(&config).replace(PROXY_PASS, kept).replace("\nhttp {", &upstream);
-        start_nginx(&folder.join("front"), &config, ports.front)
+        start_nginx(&directory.join("front"), &config, ports.front)
     }
 
     fn envoy_config(self, is_limited: bool) -> String {
@@ -169,23 +172,23 @@ impl Gateway {
 }
 
 pub(crate) fn start_limitador(
-    program: &str,
+    executable: &str,
     valkey: SocketAddr,
-    folder: &Path,
+    directory: &Path,
     ports: &Ports,
 ) -> Server {
     let (rls, http) = (ports.rls[0].port(), ports.http[0].port());
     let flags = format!("-b 127.0.0.1 -p {rls} -B 127.0.0.1 -P {http} -H DRAFT_VERSION_03");
     // It watches the folder of this file, so nothing else may be written there.
-    let limits = write(&folder.join("limitador"), "limits.yaml", LIMITADOR_LIMITS);
+    let limits = write(&directory.join("limitador"), "limits.yaml", LIMITADOR_LIMITS);
     let storage = format!("redis://{valkey}");
-    let command = [program].into_iter().chain(flags.split(' '));
+    let command = [executable].into_iter().chain(flags.split(' '));
     Server::start(command.chain([limits.as_str(), "redis", &storage]), ports.rls[0])
 }
 
-pub(crate) fn start_upstream(folder: &Path, ports: &Ports) -> Server {
+pub(crate) fn start_upstream(directory: &Path, ports: &Ports) -> Server {
     let config = with_one_server(&format!("listen {}; return 200 ok;", ports.upstream));
-    start_nginx(&folder.join("upstream"), &config, ports.upstream)
+    start_nginx(&directory.join("upstream"), &config, ports.upstream)
 }
 
 fn with_one_server(directives: &str) -> String {
@@ -207,25 +210,25 @@ fn without(text: &str, beginnings: &[&str]) -> String {
     kept.collect()
 }
 
-fn start_nginx(folder: &Path, config: &str, address: SocketAddr) -> Server {
+fn start_nginx(directory: &Path, config: &str, address: SocketAddr) -> Server {
     let path = std::env::var_os("PATH").unwrap_or_default();
-    let mut folders = std::env::split_paths(&path).chain([PathBuf::from("/usr/sbin")]);
-    let program = folders.find_map(|folder| folder.join("nginx").canonicalize().ok());
-    let program = program.expect("there is no nginx");
-    let usr = program.ancestors().nth(2).expect("nginx is in /usr/sbin").display();
+    let mut directories = std::env::split_paths(&path).chain([PathBuf::from("/usr/sbin")]);
+    let executable = directories.find_map(|directory| directory.join("nginx").canonicalize().ok());
+    let executable = executable.expect("there is no nginx");
+    let usr = executable.ancestors().nth(2).expect("nginx is in /usr/sbin").display();
     let temporary = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"];
     let temporary = temporary.map(|kind| format!("{kind}_temp_path {kind};")).concat();
     let config = config
         .replace("/usr/lib/nginx", &format!("{usr}/lib/nginx"))
         .replace("\nhttp {", &format!("\nhttp {{ {temporary} keepalive_requests 1000000000;"));
-    write(folder, "tollkeeper.lua", LUA_CLIENT);
-    let file = write(folder, "nginx.conf", &config);
+    write(directory, "tollkeeper.lua", LUA_CLIENT);
+    let file = write(directory, "nginx.conf", &config);
     let libraries = format!("lib/{}-linux-gnu", std::env::consts::ARCH);
     let command = [
         format!("LD_LIBRARY_PATH={usr}/{libraries}:{usr}/../{libraries}"),
         format!("LUA_PATH={usr}/share/lua/5.1/?.lua;;"),
-        program.display().to_string(),
-        format!("-p{}", folder.display()),
+        executable.display().to_string(),
+        format!("-p{}", directory.display()),
     ];
     let flags = ["-c", &file, "-e", "stderr", "-g", "daemon off; master_process off;"];
     Server::start(
@@ -234,14 +237,14 @@ fn start_nginx(folder: &Path, config: &str, address: SocketAddr) -> Server {
     )
 }
 
-fn start_envoy(config: &str, folder: &Path, ports: &Ports) -> Server {
-    let file = write(folder, "envoy.yaml", &ports.put_into(config));
+fn start_envoy(config: &str, directory: &Path, ports: &Ports) -> Server {
+    let file = write(directory, "envoy.yaml", &ports.put_into(config));
     let flags = ["--use-dynamic-base-id", "--log-level", "error", "--concurrency", "1"];
     Server::start([&["envoy", "-c", &file][..], &flags].concat(), ports.front)
 }
 
-fn write(folder: &Path, name: &str, text: &str) -> String {
-    let path = folder.join(name);
-    fs::create_dir_all(folder).and_then(|()| fs::write(&path, text)).expect("a directory");
+fn write(directory: &Path, name: &str, text: &str) -> String {
+    let path = directory.join(name);
+    fs::create_dir_all(directory).and_then(|()| fs::write(&path, text)).expect("a directory");
     path.display().to_string()
 }

@@ -2,7 +2,7 @@
 
 use std::io;
 
-use tollkeeper::load::{KEY_DIGITS, LoadAnswer, LoadProtocol};
+use tollkeeper::load::{KEY_DIGITS, LoadProtocol, LoadResponse};
 
 /// One request in flight on a connection.
 pub(crate) struct Request {
@@ -25,17 +25,17 @@ impl LoadProtocol for Request {
         }
     }
 
-    fn next_answer(
+    fn next_response(
         &mut self,
         input: &[u8],
         _: &mut Vec<u8>,
-    ) -> io::Result<Option<(LoadAnswer, usize)>> {
+    ) -> io::Result<Option<(LoadResponse, usize)>> {
         let text = str::from_utf8(input).map_err(io::Error::other)?.to_ascii_lowercase();
         let Some((head, body)) = text.split_once("\r\n\r\n") else { return Ok(None) };
         let is_limited = head.contains("x-ratelimit-remaining");
         if !head.starts_with("http/1.1 200") || (self.must_be_limited && !is_limited) {
             return Err(io::Error::other(format!("a request was not allowed by a limit: {text}")));
         }
-        Ok((body == "ok").then_some((LoadAnswer::Allowed(self.call), input.len())))
+        Ok((body == "ok").then_some((LoadResponse::Allowed(self.call), input.len())))
     }
 }

@@ -35,13 +35,13 @@ mod valkey;
 use std::num::NonZeroU64;
 use std::time::Duration;
 
-use tollkeeper::load::{self, LoadPlan, Until};
+use tollkeeper::load::{self, LoadPlan, StopCondition};
 use tollkeeper_testkit::{Directory, Fleet};
 
 use common::Transport::{self, Tcp, Unix};
 use common::{Arguments, Server, cpu_micros_of, spread};
 use configs::{Gateway, Ports};
-use program::Program;
+use program::Build;
 use valkey::Valkey;
 
 const KEYS: u64 = 100_000;
@@ -90,7 +90,7 @@ const PEER_ON_SOCKET: usize = 2;
 type Sample = [f64; 4];
 
 struct Bench<'a> {
-    program: Program<'a>,
+    build: Build<'a>,
     valkey: Valkey,
     limitador: Option<&'a str>,
     load: LoadPlan,
@@ -102,10 +102,10 @@ fn main() {
     let rate = arguments.number("--rate").unwrap_or(1000);
     let span = arguments.span().unwrap_or(Duration::from_secs(3));
     let rounds = arguments.number("--rounds").unwrap_or(3).max(1);
-    let program = Program::probe(arguments.binaries().pop().expect("a binary"));
+    let build = Build::probe(arguments.binaries().pop().expect("a binary"));
     let limitador = arguments.after("--limitador");
-    println!("The measured build is {program}.");
-    if !program.has_sockets {
+    println!("The measured build is {build}.");
+    if !build.has_sockets {
         println!("SKIPPED its rows on Unix sockets, because it lacks them.");
     }
     if limitador.is_none() {
@@ -114,9 +114,9 @@ fn main() {
     println!("{rate} requests a second, {span:?}, {rounds} rounds, {}\n", valkey.name);
 
     let rate = NonZeroU64::new(rate);
-    let until = Until::Elapsed(span);
-    let load = LoadPlan { is_zipf: true, rate, until, ..common::checks(&[], 1, KEYS) };
-    let bench = Bench { program, valkey, limitador, load };
+    let stop_condition = StopCondition::Elapsed(span);
+    let load = LoadPlan { is_zipf: true, rate, stop_condition, ..common::checks(&[], 1, KEYS) };
+    let bench = Bench { build, valkey, limitador, load };
     let round =
         |_| ROWS.map(|(_, gateway, limiter, transport)| bench.measure(gateway, limiter, transport));
     print(&(0..rounds).map(round).collect::<Vec<_>>());
@@ -126,36 +126,42 @@ impl Bench<'_> {
     fn measure(&self, gateway: Gateway, limiter: Limiter, transport: Transport) -> Sample {
         let can_run = match limiter {
             Limiter::Limitador => self.limitador.is_some(),
-            Limiter::Cluster(_) => transport == Tcp || self.program.has_sockets,
+            Limiter::Cluster(_) => transport == Tcp || self.build.has_sockets,
             _ => true,
         };
         if !can_run {
             return [f64::NAN; 4];
         }
         let directory = Directory::new("bench");
-        let folder = directory.0.clone();
+        let directory_path = directory.0.clone();
         let mut ports = Ports::free(transport);
         let (servers, cluster) = self.start(limiter, &directory, &mut ports);
-        let nodes = cluster.iter().flat_map(Fleet::processes);
+        let nodes = cluster.iter().flat_map(Fleet::pids);
         let limiters: Vec<u32> = servers.iter().map(Server::id).chain(nodes).collect();
-        let _upstream = configs::start_upstream(&folder, &ports);
-        let front = gateway.start(limiter != Limiter::None, &folder, &ports);
-        let send = |until, must_be_limited| {
-            let load =
-                LoadPlan { servers: vec![ports.front.to_string()], until, ..self.load.clone() };
+        let _upstream = configs::start_upstream(&directory_path, &ports);
+        let front = gateway.start(limiter != Limiter::None, &directory_path, &ports);
+        let send = |stop_condition, must_be_limited| {
+            let load = LoadPlan {
+                servers: vec![ports.front.to_string()],
+                stop_condition,
+                ..self.load.clone()
+            };
             let request = move || http::Request::new(must_be_limited);
             common::send_by(move || {
                 load::run_with(&load, &Default::default(), async |_| Ok(request()))
             })
         };
         // Meanwhile the gateway connects, and Envoy's health checks find the nodes.
-        send(Until::Elapsed(Duration::from_secs(1)), false);
-        let measured =
-            || cpu_micros_of(&[front.id()], || send(self.load.until, limiter != Limiter::None));
+        send(StopCondition::Elapsed(Duration::from_secs(1)), false);
+        let measured = || {
+            cpu_micros_of(&[front.id()], || {
+                send(self.load.stop_condition, limiter != Limiter::None)
+            })
+        };
         let ((report, own), limiting) = cpu_micros_of(&limiters, measured);
-        assert!(!report.has_missed_rate, "choose a lower --rate than {:.0}", report.rate());
-        let [median, p99] = [0.5, 0.99].map(|share| report.latency_at(share) as f64 / 1e3);
-        [own / report.answers() as f64, limiting / report.answers() as f64, median, p99]
+        assert!(!report.has_missed_rate, "choose a lower --rate than {:.0}", report.throughput());
+        let [median, p99] = [0.5, 0.99].map(|share| report.latency_quantile(share) as f64 / 1e3);
+        [own / report.responses() as f64, limiting / report.responses() as f64, median, p99]
     }
 
     fn start(
@@ -180,8 +186,8 @@ impl Bench<'_> {
             }
             Limiter::Limitador => {
                 let mut servers = self.valkey.start(2, &[], &directory.0, None);
-                let (program, valkey) = (self.limitador.expect("a program"), servers[0].address);
-                servers.push(configs::start_limitador(program, valkey, &directory.0, ports));
+                let (executable, valkey) = (self.limitador.expect("a program"), servers[0].address);
+                servers.push(configs::start_limitador(executable, valkey, &directory.0, ports));
                 ports.rls = [ports.rls[0]; 3];
                 servers
             }
@@ -190,18 +196,12 @@ impl Bench<'_> {
                 let path = directory.write("policy.toml", &policy);
                 let [http, rls] = [ports.http[0], ports.rls[0]].map(|port| port.to_string());
                 let own = ["--policy", &path, "--http", &http, "--rls", &rls];
-                vec![Server::node(
-                    &[],
-                    self.program.path,
-                    &[&flags[..], &own].concat(),
-                    ports.rls[0],
-                )]
+                vec![Server::node(&[], self.build.path, &[&flags[..], &own].concat(), ports.rls[0])]
             }
             Limiter::Cluster(_) => {
-                let mut cluster =
-                    common::plan_cluster(self.program.path, &policy).with_flags(&flags);
+                let mut cluster = common::plan_cluster(self.build.path, &policy).with_flags(&flags);
                 for (node, environment) in cluster.environment.iter_mut().enumerate() {
-                    ports.binary[node] = cluster.seats[node].clients;
+                    ports.binary[node] = cluster.node_addresses[node].clients;
                     let frontends = [
                         ("TOLLKEEPER_LISTEN", "binary", ports.binary[node]),
                         ("TOLLKEEPER_HTTP", "http", ports.http[node]),
@@ -224,9 +224,9 @@ impl Bench<'_> {
 
 /// Each difference and ratio is taken within a round, and then the median of the rounds.
 fn print(rounds: &[[Sample; ROWS.len()]]) {
-    let alone = |row: usize| if row < ENVOY { NGINX } else { ENVOY };
+    let baseline = |row: usize| if row < ENVOY { NGINX } else { ENVOY };
     let added = |round: &[Sample], row: usize| -> Sample {
-        let bare = round[alone(row)];
+        let bare = round[baseline(row)];
         [0, 1, 2, 3].map(|column| round[row][column] - bare[column])
     };
     let cpu = |round: &[Sample], row: usize| added(round, row)[..2].iter().sum::<f64>();
@@ -245,7 +245,7 @@ fn print(rounds: &[[Sample; ROWS.len()]]) {
         let [own, _, p50, p99] =
             [0, 1, 2, 3].map(|column| median(&|round| added(round, row)[column]));
         let all = median(&|round| cpu(round, row));
-        let peers = [Some(alone(row) + 1), (row < ENVOY).then_some(PEER_ON_SOCKET)];
+        let peers = [Some(baseline(row) + 1), (row < ENVOY).then_some(PEER_ON_SOCKET)];
         let [tcp, unix] = peers.map(|peer| {
             let ratio =
                 peer.map_or(f64::NAN, |peer| median(&|round| cpu(round, row) / cpu(round, peer)));

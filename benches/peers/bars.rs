@@ -17,18 +17,19 @@ const ROW_HEIGHT: f64 = 42.0;
 pub(crate) fn draw(stats: &Stats<'_>) -> String {
     let top_of = |place: usize| TOP + ROW_HEIGHT * place as f64;
     let mut body = String::new();
-    for (place, it) in headline(stats).enumerate() {
-        body += &text("name", MARGIN, top_of(place) + 13.0, &it.row.name);
-        body += &text("faint", MARGIN, top_of(place) + 29.0, it.row.guarantee.answers);
+    for (place, measured) in headline(stats).enumerate() {
+        body += &text("name", MARGIN, top_of(place) + 13.0, &measured.row.name);
+        body += &text("faint", MARGIN, top_of(place) + 29.0, measured.row.guarantee.answers);
     }
     for (column, [title, load], x) in PANELS {
         body += &text("name", x, TOP - 28.0, title);
         body += &text("faint", x, TOP - 12.0, load);
-        let longest = headline(stats).filter_map(|it| it.median(column)).fold(0.0, f64::max);
-        for (place, it) in headline(stats).enumerate() {
-            let Some(figure) = it.median(column) else { continue };
+        let longest =
+            headline(stats).filter_map(|measured| measured.median(column)).fold(0.0, f64::max);
+        for (place, measured) in headline(stats).enumerate() {
+            let Some(figure) = measured.median(column) else { continue };
             let (y, width) = (top_of(place) + 7.0, (BAR_WIDTH_MAX * figure / longest).max(1.0));
-            let colour = if it.row.is_ours() { "cluster" } else { "theirs" };
+            let colour = if measured.row.is_tollkeeper() { "cluster" } else { "theirs" };
             body += &format!(
                 "<rect x=\"{x}\" y=\"{y}\" width=\"{width:.1}\" height=\"18\" rx=\"2\" \
                  style=\"fill: var(--{colour})\"/>"

@@ -21,7 +21,7 @@ fn column(rate: u64, share: f64) -> String {
 
 pub(crate) fn measure(row: &Row<'_>, span: Duration) -> Sample {
     let running = pool::start(row);
-    let saturation = running.send(pool::load(0, span)).0.rate();
+    let saturation = running.send(pool::load(0, span)).0.throughput();
     let mut sample = vec![(SATURATION.to_owned(), saturation)];
     for rate in RATES.map(|thousands| thousands * 1000) {
         if rate as f64 > 1.25 * saturation {
@@ -37,9 +37,9 @@ pub(crate) fn measure(row: &Row<'_>, span: Duration) -> Sample {
 }
 
 /// Each rate that most rounds reached, with its p50 and p99 in microseconds.
-pub(crate) fn points(it: &Measured<'_>) -> Vec<(u64, [f64; 2])> {
+pub(crate) fn points(measured: &Measured<'_>) -> Vec<(u64, [f64; 2])> {
     let point = |rate: u64| {
-        let [p50, p99] = SHARES.map(|share| it.median(&column(rate, share)));
+        let [p50, p99] = SHARES.map(|share| measured.median(&column(rate, share)));
         Some((rate, [p50?, p99?]))
     };
     RATES.into_iter().filter_map(|thousands| point(thousands * 1000)).collect()
@@ -57,18 +57,19 @@ pub(crate) fn print(stats: &Stats<'_>) {
 
 /// The rows become columns, with a line for each rate.
 fn print_rows(title: &str, rows: &[&Measured<'_>]) {
-    let curves: Vec<_> = rows.iter().map(|it| points(it)).collect();
+    let curves: Vec<_> = rows.iter().map(|entry| points(entry)).collect();
     let highest = curves.iter().flatten().map(|(rate, _)| *rate).max().unwrap_or(0);
     let rates = RATES.into_iter().map(|thousands| thousands * 1000);
     let lines = rates.take_while(|rate| *rate <= highest).map(|rate| {
-        let cells = curves.iter().map(|points| match points.iter().find(|it| it.0 == rate) {
+        let cells = curves.iter().map(|points| match points.iter().find(|entry| entry.0 == rate) {
             Some((_, latencies)) => latencies.map(number).join(" / "),
             None => "not reached".into(),
         });
         [format!("{} a second", number(rate as f64))].into_iter().chain(cells).collect()
     });
-    let most = rows.iter().map(|it| it.median(SATURATION).map(number).unwrap_or_default());
-    let most = [SATURATION.to_owned()].into_iter().chain(most).collect();
-    let names: Vec<&str> = rows.iter().map(|it| it.row.name.as_str()).collect();
-    print_table(title, &names, lines.chain([most]));
+    let saturation =
+        rows.iter().map(|entry| entry.median(SATURATION).map(number).unwrap_or_default());
+    let saturation = [SATURATION.to_owned()].into_iter().chain(saturation).collect();
+    let names: Vec<&str> = rows.iter().map(|entry| entry.row.name.as_str()).collect();
+    print_table(title, &names, lines.chain([saturation]));
 }

@@ -21,16 +21,17 @@ impl Axis {
     }
 
     /// The powers of ten on it, times each of these factors.
-    fn marks(&self, factors: &[f64]) -> impl Iterator<Item = f64> {
-        let marks = (0..9).flat_map(|power| factors.iter().map(move |it| it * 10_f64.powi(power)));
-        marks.filter(|mark| (self.0[0]..=self.0[1]).contains(mark))
+    fn ticks(&self, factors: &[f64]) -> impl Iterator<Item = f64> {
+        let ticks =
+            (0..9).flat_map(|power| factors.iter().map(move |factor| factor * 10_f64.powi(power)));
+        ticks.filter(|tick| (self.0[0]..=self.0[1]).contains(tick))
     }
 }
 
 pub(crate) fn draw(stats: &Stats<'_>) -> String {
     let all: Vec<_> = stats.rows().flat_map(points).collect();
     let rates = all.iter().map(|(rate, _)| *rate as f64);
-    let rates = rates.chain(stats.rows().filter_map(|it| it.median(SATURATION)));
+    let rates = rates.chain(stats.rows().filter_map(|entry| entry.median(SATURATION)));
     let rates = Axis([900.0, 1.1 * rates.fold(1000.0, f64::max)]);
     let powers = || all.iter().flat_map(|(_, latencies)| latencies.map(f64::log10));
     let powers = [powers().fold(2.0, f64::min).floor(), powers().fold(3.0, f64::max).ceil()];
@@ -42,7 +43,7 @@ pub(crate) fn draw(stats: &Stats<'_>) -> String {
         let y = |micros: f64| BOTTOM - (BOTTOM - TOP) * latencies.share(micros);
         body += &text("name", left, TOP - 12.0, title);
         body += &text("faint middle", left + PANEL_WIDTH / 2.0, BOTTOM + 36.0, "checks a second");
-        for micros in latencies.marks(&[1.0]) {
+        for micros in latencies.ticks(&[1.0]) {
             body += &line("grid", "", &[(left, y(micros)), (left + PANEL_WIDTH, y(micros))]);
             let label = match micros < 1000.0 {
                 true => format!("{micros} µs"),
@@ -50,25 +51,26 @@ pub(crate) fn draw(stats: &Stats<'_>) -> String {
             };
             body += &text("faint end", left - 6.0, y(micros) + 4.0, &label);
         }
-        for rate in rates.marks(&[1.0, 3.0]) {
+        for rate in rates.ticks(&[1.0, 3.0]) {
             body += &line("grid", "", &[(x(rate), TOP), (x(rate), BOTTOM)]);
             body += &text("faint middle", x(rate), BOTTOM + 18.0, &number(rate));
         }
-        for it in stats.rows() {
-            let points = points(it).into_iter();
-            let points: Vec<_> = points.map(|(rate, it)| (x(rate as f64), y(it[panel]))).collect();
-            body += &curve(it.row.id, &points);
-            if let Some(rate) = it.median(SATURATION) {
+        for entry in stats.rows() {
+            let points = points(entry).into_iter();
+            let points: Vec<_> =
+                points.map(|(rate, entry)| (x(rate as f64), y(entry[panel]))).collect();
+            body += &curve(entry.row.id, &points);
+            if let Some(rate) = entry.median(SATURATION) {
                 let ends = [(x(rate), TOP), (x(rate), BOTTOM)];
-                body += &line(it.row.id, "stroke-dasharray: 2 4", &ends);
+                body += &line(entry.row.id, "stroke-dasharray: 2 4", &ends);
             }
         }
     }
-    for (place, it) in stats.rows().enumerate() {
+    for (place, entry) in stats.rows().enumerate() {
         let x = PANELS[place / 2].1;
         let y = BOTTOM + 62.0 + 22.0 * (place % 2) as f64;
-        body += &curve(it.row.id, &[(x, y - 4.0), (x + 24.0, y - 4.0)]);
-        body += &text("name", x + 34.0, y, &it.row.name);
+        body += &curve(entry.row.id, &[(x, y - 4.0), (x + 24.0, y - 4.0)]);
+        body += &text("name", x + 34.0, y, &entry.row.name);
     }
     body += &text("faint end", WIDTH - MARGIN, 26.0, "dotted: the rate at saturation");
     picture("Latency from when a check was due (lower is better)", BOTTOM + 98.0, &body)

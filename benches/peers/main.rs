@@ -54,7 +54,7 @@ mod svg;
 use std::time::Duration;
 
 use common::Arguments;
-use program::Program;
+use program::Build;
 use rows::Row;
 use stats::Stats;
 use valkey::Valkey;
@@ -113,10 +113,10 @@ fn all_rows<'a>(
 ) -> Vec<Row<'a>> {
     let mut all = vec![rows::echo()];
     for (index, binary) in arguments.binaries().into_iter().rev().enumerate() {
-        let program = Program::probe(binary);
+        let build = Build::probe(binary);
         let is_against = index > 0;
-        println!("{} is {program}.", if is_against { "--against" } else { "The measured build" });
-        all.extend(rows::ours(&program).into_iter().map(|row| Row { is_against, ..row }));
+        println!("{} is {build}.", if is_against { "--against" } else { "The measured build" });
+        all.extend(rows::tollkeeper_rows(&build).into_iter().map(|row| Row { is_against, ..row }));
     }
     match scripted {
         Some(valkey) => all.extend(rows::scripted(valkey, arguments.after("--redis-cell"))),

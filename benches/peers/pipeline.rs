@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use tollkeeper::load::{LoadPlan, Until};
+use tollkeeper::load::{LoadPlan, StopCondition};
 
 use crate::common;
 use crate::rows::Row;
@@ -30,10 +30,10 @@ const KEYS: u64 = 1_000_000;
 const IN_FLIGHT: usize = 128;
 
 /// So many checks create 98 % of the counters. What they cost is the figure of a fresh server.
-const WARM_UP: Until = Until::Requests(4 * KEYS);
+const WARM_UP: StopCondition = StopCondition::Requests(4 * KEYS);
 
 /// Valkey's script would take most of a minute for as many.
-const WARM_UP_OF_VALKEY: Until = Until::Elapsed(Duration::from_secs(1));
+const WARM_UP_OF_VALKEY: StopCondition = StopCondition::Elapsed(Duration::from_secs(1));
 
 const RATE: &str = "checks a second";
 const CPU: &str = "ns of CPU a check";
@@ -48,12 +48,18 @@ const RATIOS: &[Ratio] = &[
 
 pub(crate) fn measure(row: &Row<'_>, span: Duration) -> Sample {
     let running = Running::start(row, &["--workers", "1"]).pin(0);
-    let load = |until: Until| LoadPlan { until, ..common::checks(&[], IN_FLIGHT, KEYS) };
-    let is_quick = row.is_ours() || row.id == "ping";
+    let load = |stop_condition: StopCondition| LoadPlan {
+        stop_condition,
+        ..common::checks(&[], IN_FLIGHT, KEYS)
+    };
+    let is_quick = row.is_tollkeeper() || row.id == "ping";
     let (_, fresh) = running.send(load(if is_quick { WARM_UP } else { WARM_UP_OF_VALKEY }));
-    let (report, micros) = running.send(load(Until::Elapsed(span)));
+    let (report, micros) = running.send(load(StopCondition::Elapsed(span)));
     let fresh = is_quick.then(|| (FRESH.into(), fresh * 1e3));
-    [(RATE.into(), report.rate()), (CPU.into(), micros * 1e3)].into_iter().chain(fresh).collect()
+    [(RATE.into(), report.throughput()), (CPU.into(), micros * 1e3)]
+        .into_iter()
+        .chain(fresh)
+        .collect()
 }
 
 pub(crate) fn print(stats: &Stats<'_>) {

@@ -5,7 +5,7 @@ use std::num::NonZeroU64;
 use std::thread::sleep;
 use std::time::Duration;
 
-use tollkeeper::load::{LoadPlan, LoadReport, Until};
+use tollkeeper::load::{LoadPlan, LoadReport, StopCondition};
 
 use crate::common;
 use crate::rows::Row;
@@ -91,12 +91,12 @@ pub(crate) fn start(row: &Row<'_>) -> Running {
 
 /// All connections at this rate, or at 0 as fast as they are answered.
 pub(crate) fn load(rate: u64, span: Duration) -> LoadPlan {
-    let (rate, until) = (NonZeroU64::new(rate), Until::Elapsed(span));
-    LoadPlan { is_zipf: true, rate, until, ..common::checks(&[], 1, KEYS) }
+    let (rate, stop_condition) = (NonZeroU64::new(rate), StopCondition::Elapsed(span));
+    LoadPlan { is_zipf: true, rate, stop_condition, ..common::checks(&[], 1, KEYS) }
 }
 
 pub(crate) fn micros_at(report: &LoadReport, share: f64) -> f64 {
-    report.latency_at(share) as f64 / 1e3
+    report.latency_quantile(share) as f64 / 1e3
 }
 
 pub(crate) fn measure(row: &Row<'_>, span: Duration) -> Sample {
@@ -104,11 +104,11 @@ pub(crate) fn measure(row: &Row<'_>, span: Duration) -> Sample {
     let (one, one_cpu) = running.send(LoadPlan { connections: 1, ..load(0, span) });
     let (steady, steady_cpu) = running.send(load(STEADY_RATE, span));
     if steady.has_missed_rate {
-        eprintln!("  it answered only {:.0} of {STEADY_RATE} a second", steady.rate());
+        eprintln!("  it answered only {:.0} of {STEADY_RATE} a second", steady.throughput());
     }
     let (full, full_cpu) = running.send(load(0, span));
     let mut sample = vec![
-        (FULL_RATE, full.rate()),
+        (FULL_RATE, full.throughput()),
         (FULL_CPU, full_cpu),
         (FULL_P99, micros_at(&full, 0.99)),
         (ONE_P50, micros_at(&one, 0.5)),

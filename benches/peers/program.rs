@@ -2,12 +2,12 @@
 
 use std::fmt;
 
-use tollkeeper_testkit::{command_of, http, run, until};
+use tollkeeper_testkit::{command_for, http, run, until};
 
 use crate::common::{Server, free_addresses};
 use crate::resp;
 
-pub(crate) struct Program<'a> {
+pub(crate) struct Build<'a> {
     pub(crate) path: &'a str,
     /// The labels of `tollkeeper_build_info`.
     labels: String,
@@ -16,7 +16,7 @@ pub(crate) struct Program<'a> {
     pub(crate) has_early_replies: bool,
 }
 
-impl<'a> Program<'a> {
+impl<'a> Build<'a> {
     pub(crate) fn probe(path: &'a str) -> Self {
         let [resp, admin] = free_addresses();
         let flags = ["--resp", &resp.to_string(), "--admin", &admin.to_string()];
@@ -27,7 +27,7 @@ impl<'a> Program<'a> {
         let labels = metrics
             .lines()
             .find_map(|line| line.strip_prefix("tollkeeper_build_info{")?.strip_suffix("} 1"));
-        let help = run(&mut command_of(path, ["serve", "--help"])).stdout;
+        let help = run(&mut command_for(path, ["serve", "--help"])).stdout;
         Self {
             path,
             labels: labels.expect("the metric of the build").to_owned(),
@@ -38,7 +38,7 @@ impl<'a> Program<'a> {
     }
 }
 
-impl fmt::Display for Program<'_> {
+impl fmt::Display for Build<'_> {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         // Programs without this label are older than builds with a profile.
         let build = if self.labels.contains("build=") { "" } else { ",build=\"plain\"" };

@@ -5,7 +5,7 @@ use std::io::{self, BufRead, BufReader, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
-use tollkeeper::load::{KEY_DIGITS, LoadAnswer, LoadProtocol};
+use tollkeeper::load::{KEY_DIGITS, LoadProtocol, LoadResponse};
 
 /// Stands for the key in a command.
 pub(crate) const KEY: &str = "KEY-HERE";
@@ -77,11 +77,11 @@ impl LoadProtocol for Check {
         self.calls.push_back(call);
     }
 
-    fn next_answer(
+    fn next_response(
         &mut self,
         input: &[u8],
         _: &mut Vec<u8>,
-    ) -> io::Result<Option<(LoadAnswer, usize)>> {
+    ) -> io::Result<Option<(LoadResponse, usize)>> {
         let mut rest = input;
         for (index, expected) in self.replies.iter().enumerate() {
             let expected = expected.as_bytes();
@@ -95,7 +95,7 @@ impl LoadProtocol for Check {
             rest = after;
         }
         let call = self.calls.pop_front().ok_or_else(|| io::Error::other("a reply too many"))?;
-        Ok(Some((LoadAnswer::Allowed(call), input.len() - rest.len())))
+        Ok(Some((LoadResponse::Allowed(call), input.len() - rest.len())))
     }
 }
 
@@ -119,18 +119,22 @@ fn after_reply(input: &[u8]) -> Option<&[u8]> {
 }
 
 pub(crate) fn has_increx(address: SocketAddr) -> bool {
-    ask(address, &[&["INCREX", "probe", "EX", "60"]], 1) == ["*2"]
+    send_commands(address, &[&["INCREX", "probe", "EX", "60"]], 1) == ["*2"]
 }
 
 /// Sends commands on a new connection, and returns so many lines of their replies.
-pub(crate) fn ask(address: SocketAddr, commands: &[&[&str]], lines: usize) -> Vec<String> {
-    let ask = || -> io::Result<Vec<String>> {
+pub(crate) fn send_commands(
+    address: SocketAddr,
+    commands: &[&[&str]],
+    lines: usize,
+) -> Vec<String> {
+    let exchange = || -> io::Result<Vec<String>> {
         let mut stream = TcpStream::connect(address)?;
         stream.set_read_timeout(Some(REPLY_TIME_MAX))?;
         commands.iter().try_for_each(|command| stream.write_all(encode(command).as_bytes()))?;
         BufReader::new(stream).lines().take(lines).collect()
     };
-    ask().unwrap_or_else(|error| panic!("{commands:?}: {error}"))
+    exchange().unwrap_or_else(|error| panic!("{commands:?}: {error}"))
 }
 
 /// A command as Redis clients write it.

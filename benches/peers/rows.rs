@@ -1,7 +1,7 @@
 //! The deployments that are compared, and what each guarantees.
 
 use crate::common::Transport;
-use crate::program::Program;
+use crate::program::Build;
 use crate::valkey::Valkey;
 
 /// One row of the tables.
@@ -10,7 +10,7 @@ pub(crate) struct Row<'a> {
     pub(crate) id: &'static str,
     pub(crate) name: String,
     pub(crate) setup: Setup<'a>,
-    pub(crate) asks: Asks,
+    pub(crate) workload: Workload,
     pub(crate) transport: Transport,
     pub(crate) guarantee: Guarantee,
     /// Whether it runs the binary of `--against`.
@@ -27,7 +27,7 @@ pub(crate) enum Setup<'a> {
 
 /// What a check sends.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Asks {
+pub(crate) enum Workload {
     Ping,
     Throttle,
     Script,
@@ -52,7 +52,7 @@ pub(crate) struct Guarantee {
 
 const NOTHING: Guarantee = Guarantee { answers: "decides nothing", failover: "", power: "" };
 
-const ALONE: Guarantee = Guarantee {
+const STANDALONE: Guarantee = Guarantee {
     answers: "answers from its own memory",
     failover: "there is no failover",
     power: "all since the last snapshot",
@@ -61,13 +61,13 @@ const ALONE: Guarantee = Guarantee {
 const REPLICAS: Guarantee = Guarantee {
     answers: "answers before a replica has the charge",
     failover: "the latest charges",
-    ..ALONE
+    ..STANDALONE
 };
 
 const WAIT: Guarantee = Guarantee {
     answers: "answers when two of three have the charge in memory",
     failover: "the latest, if a replica without them takes over",
-    ..ALONE
+    ..STANDALONE
 };
 
 const WAIT_FSYNC: Guarantee = Guarantee {
@@ -106,16 +106,16 @@ const REPLIES_EARLY: &str = "--redis-reply=early";
 const SYNCED: &[&str] = &["--appendonly", "yes", "--appendfsync", "always"];
 
 /// A row's id, its name without that of the program, and its other fields.
-type Line<'a> = (&'static str, &'static str, Setup<'a>, Asks, Guarantee);
+type Line<'a> = (&'static str, &'static str, Setup<'a>, Workload, Guarantee);
 
 impl<'a> Row<'a> {
-    fn new(program: &str, line: Line<'a>) -> Self {
-        let (id, name, setup, asks, guarantee) = line;
-        let name = format!("{program}, {name}");
-        Self { id, name, setup, asks, transport: Transport::Tcp, guarantee, is_against: false }
+    fn new(server_name: &str, line: Line<'a>) -> Self {
+        let (id, name, setup, workload, guarantee) = line;
+        let name = format!("{server_name}, {name}");
+        Self { id, name, setup, workload, transport: Transport::Tcp, guarantee, is_against: false }
     }
 
-    pub(crate) fn is_ours(&self) -> bool {
+    pub(crate) fn is_tollkeeper(&self) -> bool {
         !matches!(self.setup, Setup::Echo | Setup::Valkey { .. })
     }
 
@@ -134,21 +134,21 @@ impl<'a> Row<'a> {
 }
 
 pub(crate) fn echo() -> Row<'static> {
-    let row = Row::new("", ("echo", "", Setup::Echo, Asks::Throttle, NOTHING));
+    let row = Row::new("", ("echo", "", Setup::Echo, Workload::Throttle, NOTHING));
     Row { name: "echo server".into(), ..row }
 }
 
 /// The rows that this program of Tollkeeper can run.
-pub(crate) fn ours<'a>(program: &Program<'a>) -> Vec<Row<'a>> {
-    use Asks::{Binary, Increx, Policy, Script, Throttle};
+pub(crate) fn tollkeeper_rows<'a>(build: &Build<'a>) -> Vec<Row<'a>> {
+    use Workload::{Binary, Increx, Policy, Script, Throttle};
 
-    let binary = program.path;
+    let binary = build.path;
     let node = || Setup::Node { binary };
     let cluster = |flag: &'static str| Setup::Cluster { binary, flag };
     let lines = [
-        ("node", "one node", node(), Throttle, ALONE),
-        ("node-increx", "one node, `INCREX`", node(), Increx, ALONE),
-        ("policy", "one node, `TOLL.CHECK`", node(), Policy, ALONE),
+        ("node", "one node", node(), Throttle, STANDALONE),
+        ("node-increx", "one node, `INCREX`", node(), Increx, STANDALONE),
+        ("policy", "one node, `TOLL.CHECK`", node(), Policy, STANDALONE),
         ("cluster", "three nodes", cluster(ALWAYS_SYNCS), Throttle, CLUSTER),
         ("cluster-increx", "three nodes, `INCREX`", cluster(ALWAYS_SYNCS), Increx, CLUSTER),
         ("spread", "three nodes, all of them asked", cluster(ALWAYS_SYNCS), Throttle, CLUSTER),
@@ -163,20 +163,20 @@ pub(crate) fn ours<'a>(program: &Program<'a>) -> Vec<Row<'a>> {
         ),
         ("cluster-os", "three nodes, `--fsync os`", cluster("--fsync=os"), Throttle, CLUSTER_OS),
         ("memory", "three nodes, `answer = \"memory\"`", cluster(ALWAYS_SYNCS), Policy, MEMORY),
-        ("bucket", "binary protocol, one bucket", node(), Binary("bucket"), ALONE),
-        ("fixed", "binary protocol, two fixed windows", node(), Binary("fixed"), ALONE),
-        ("sliding", "binary protocol, one sliding window", node(), Binary("sliding"), ALONE),
+        ("bucket", "binary protocol, one bucket", node(), Binary("bucket"), STANDALONE),
+        ("fixed", "binary protocol, two fixed windows", node(), Binary("fixed"), STANDALONE),
+        ("sliding", "binary protocol, one sliding window", node(), Binary("sliding"), STANDALONE),
     ];
     let mut rows = rows_of("Tollkeeper", lines);
-    if !program.has_increx {
+    if !build.has_increx {
         println!("SKIPPED the rows with `INCREX` for {binary}, which lacks it.");
-        rows.retain(|row| row.asks != Increx);
+        rows.retain(|row| row.workload != Increx);
     }
-    if !program.has_early_replies {
+    if !build.has_early_replies {
         println!("SKIPPED the rows with early replies for {binary}, which lacks them.");
         rows.retain(|row| !matches!(row.setup, Setup::Cluster { flag: REPLIES_EARLY, .. }));
     }
-    if !program.has_sockets {
+    if !build.has_sockets {
         println!("SKIPPED the rows on Unix sockets for {binary}, which lacks them.");
         rows.retain(|row| row.transport == Transport::Tcp);
     }
@@ -185,13 +185,13 @@ pub(crate) fn ours<'a>(program: &Program<'a>) -> Vec<Row<'a>> {
 
 /// The rows that need no `INCREX`. `cell` is the path of redis-cell's module.
 pub(crate) fn scripted<'a>(valkey: &'a Valkey, cell: Option<&'a str>) -> Vec<Row<'a>> {
-    use Asks::{Ping, Script, ScriptAndWait, Throttle};
+    use Workload::{Ping, Script, ScriptAndWait, Throttle};
 
     let setup =
         |replicas, flags: &[&'a str]| Setup::Valkey { valkey, replicas, flags: flags.to_vec() };
     let lines = [
         ("ping", "answering `PING`", setup(0, &[]), Ping, NOTHING),
-        ("valkey", "Lua, alone", setup(0, &[]), Script, ALONE),
+        ("valkey", "Lua, alone", setup(0, &[]), Script, STANDALONE),
         ("replicas", "Lua, two replicas", setup(2, &[]), Script, REPLICAS),
         ("wait", "Lua, two replicas, `WAIT 1`", setup(2, &[]), ScriptAndWait, WAIT),
         (
@@ -203,18 +203,18 @@ pub(crate) fn scripted<'a>(valkey: &'a Valkey, cell: Option<&'a str>) -> Vec<Row
         ),
     ];
     let cell = cell.map(|module| setup(0, &["--loadmodule", module]));
-    let cell = cell.map(|setup| ("cell", "alone, with redis-cell", setup, Throttle, ALONE));
+    let cell = cell.map(|setup| ("cell", "alone, with redis-cell", setup, Throttle, STANDALONE));
     rows_of(&valkey.name, lines.into_iter().chain(cell))
 }
 
 /// The rows of Redis' own limiter.
 pub(crate) fn native<'a>(valkey: &'a Valkey) -> Vec<Row<'a>> {
-    use Asks::{Increx, IncrexAndWait};
+    use Workload::{Increx, IncrexAndWait};
 
     let setup =
         |replicas, flags: &[&'a str]| Setup::Valkey { valkey, replicas, flags: flags.to_vec() };
     let lines = [
-        ("increx", "alone", setup(0, &[]), Increx, ALONE),
+        ("increx", "alone", setup(0, &[]), Increx, STANDALONE),
         ("increx-replicas", "two replicas", setup(2, &[]), Increx, REPLICAS),
         ("increx-wait", "two replicas, `WAIT 1`", setup(2, &[]), IncrexAndWait, WAIT),
         (
@@ -228,7 +228,7 @@ pub(crate) fn native<'a>(valkey: &'a Valkey) -> Vec<Row<'a>> {
     rows_of(&format!("{}, `INCREX`", valkey.name), lines)
 }
 
-fn rows_of<'a>(program: &str, lines: impl IntoIterator<Item = Line<'a>>) -> Vec<Row<'a>> {
-    let rows = lines.into_iter().map(|line| Row::new(program, line));
+fn rows_of<'a>(server_name: &str, lines: impl IntoIterator<Item = Line<'a>>) -> Vec<Row<'a>> {
+    let rows = lines.into_iter().map(|line| Row::new(server_name, line));
     rows.flat_map(|row| row.on_socket().into_iter().chain([row])).collect()
 }

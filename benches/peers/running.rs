@@ -9,7 +9,7 @@ use tollkeeper_testkit::{Directory, Fleet, until};
 
 use crate::common::{self, Server, Transport};
 use crate::resp::{Check, has_increx};
-use crate::rows::{Asks, Row, Setup};
+use crate::rows::{Row, Setup, Workload};
 use crate::valkey;
 
 /// A class for each kind of limit. With a million keys, none of them denies a check.
@@ -54,9 +54,9 @@ impl Running {
         let count = if matches!(row.setup, Setup::Cluster { .. }) { 3 } else { 1 };
         let mut ports: Vec<Port> =
             (0..count).map(|_| Port::free(row.transport, &sockets)).collect();
-        let policy = match row.asks {
-            Asks::Policy => MEMORY_POLICY,
-            Asks::Binary(_) => POLICY,
+        let policy = match row.workload {
+            Workload::Policy => MEMORY_POLICY,
+            Workload::Binary(_) => POLICY,
             _ => BUILT_IN.text,
         };
 
@@ -67,7 +67,7 @@ impl Running {
             Setup::Node { binary } => {
                 let policy = directory.write("policy.toml", policy);
                 let flags = [&["--policy", &policy], node_flags].concat();
-                servers.push(start_node(binary, row.asks, &flags, &ports[0]));
+                servers.push(start_node(binary, row.workload, &flags, &ports[0]));
             }
             Setup::Cluster { binary, flag } => {
                 let mut fleet = common::plan_cluster(binary, policy).with_flags(&[flag]);
@@ -79,7 +79,7 @@ impl Running {
                 if row.id != "spread" {
                     ports = vec![ports.remove(leader)];
                 }
-                if let Asks::Binary(_) = row.asks {
+                if let Workload::Binary(_) = row.workload {
                     ports[0].tcp = fleet.addresses()[leader];
                 }
                 cluster = Some(fleet);
@@ -93,7 +93,7 @@ impl Running {
         for socket in ports.iter().filter_map(|port| port.socket.as_ref()) {
             until("the server listens on its socket", || UnixStream::connect(socket).is_ok());
         }
-        if row.is_ours() && matches!(row.asks, Asks::Increx | Asks::Script) {
+        if row.is_tollkeeper() && matches!(row.workload, Workload::Increx | Workload::Script) {
             // A new cluster refuses it until it knows the versions of all nodes.
             until("all serve `INCREX`", || ports.iter().all(|port| has_increx(port.tcp)));
         }
@@ -101,13 +101,13 @@ impl Running {
             servers,
             cluster,
             addresses: ports.iter().map(Port::for_client).collect(),
-            request: Request::new(row.asks, ports[0].tcp),
+            request: Request::new(row.workload, ports[0].tcp),
             _directories: [directory, sockets],
         }
     }
 
     fn processes(&self) -> Vec<u32> {
-        let nodes = self.cluster.iter().flat_map(Fleet::processes);
+        let nodes = self.cluster.iter().flat_map(Fleet::pids);
         self.servers.iter().map(Server::id).chain(nodes).collect()
     }
 
@@ -135,7 +135,7 @@ impl Running {
                 })
             }
         });
-        let each = micros / report.answers() as f64;
+        let each = micros / report.responses() as f64;
         (report, each)
     }
 
@@ -146,16 +146,16 @@ impl Running {
 }
 
 impl Request {
-    fn new(asks: Asks, primary: SocketAddr) -> Self {
-        Self::Redis(match asks {
-            Asks::Binary(class) => return Self::Binary(class),
-            Asks::Ping => Check::new(&["PING"], "+PONG\r\n"),
-            Asks::Throttle => Check::throttle(),
-            Asks::Policy => Check::by_policy(),
-            Asks::Script => valkey::token_bucket(primary),
-            Asks::ScriptAndWait => valkey::token_bucket(primary).and_wait(),
-            Asks::Increx => Check::increx(),
-            Asks::IncrexAndWait => Check::increx().and_wait(),
+    fn new(workload: Workload, primary: SocketAddr) -> Self {
+        Self::Redis(match workload {
+            Workload::Binary(class) => return Self::Binary(class),
+            Workload::Ping => Check::new(&["PING"], "+PONG\r\n"),
+            Workload::Throttle => Check::throttle(),
+            Workload::Policy => Check::by_policy(),
+            Workload::Script => valkey::token_bucket(primary),
+            Workload::ScriptAndWait => valkey::token_bucket(primary).and_wait(),
+            Workload::Increx => Check::increx(),
+            Workload::IncrexAndWait => Check::increx().and_wait(),
         })
     }
 }
@@ -188,10 +188,10 @@ fn start_echo(address: SocketAddr) -> Server {
     Server::start([&own, "--bench", "--echo", &address.to_string()], address)
 }
 
-fn start_node(binary: &str, asks: Asks, flags: &[&str], port: &Port) -> Server {
+fn start_node(binary: &str, workload: Workload, flags: &[&str], port: &Port) -> Server {
     let address = port.for_server();
-    let ports: &[&str] = match asks {
-        Asks::Binary(_) => &["--listen", &address],
+    let ports: &[&str] = match workload {
+        Workload::Binary(_) => &["--listen", &address],
         _ => &["--resp", &address],
     };
     Server::node(&[], binary, &[ports, flags].concat(), port.tcp)

@@ -25,15 +25,16 @@ impl Measured<'_> {
     }
 
     fn values(&self, column: &str) -> impl Iterator<Item = Option<f64>> {
-        self.rounds.iter().map(move |sample| Some(sample.iter().find(|it| it.0 == column)?.1))
+        self.rounds.iter().map(move |sample| Some(sample.iter().find(|cell| cell.0 == column)?.1))
     }
 
     /// The ratio is computed in each round, and given as median, least and greatest.
     fn ratio(&self, base: &Self, column: &str) -> Option<String> {
         let pairs = self.values(column).zip(base.values(column));
-        let ratios: Vec<f64> = pairs.map(|(it, base)| Some(it? / base?)).collect::<Option<_>>()?;
-        let [least, median, greatest] = spread(ratios.into_iter());
-        Some(format!("{median:.2} ({least:.2} to {greatest:.2})"))
+        let ratios: Vec<f64> =
+            pairs.map(|(value, base)| Some(value? / base?)).collect::<Option<_>>()?;
+        let [min_ratio, median, greatest] = spread(ratios.into_iter());
+        Some(format!("{median:.2} ({min_ratio:.2} to {greatest:.2})"))
     }
 }
 
@@ -56,15 +57,15 @@ impl<'a> Stats<'a> {
 
     /// The rows without those of `--against`.
     pub(crate) fn rows(&self) -> impl Iterator<Item = &Measured<'a>> {
-        self.0.iter().filter(|it| !it.row.is_against)
+        self.0.iter().filter(|measured| !measured.row.is_against)
     }
 
     pub(crate) fn against(&self) -> impl Iterator<Item = &Measured<'a>> {
-        self.0.iter().filter(|it| it.row.is_against)
+        self.0.iter().filter(|measured| measured.row.is_against)
     }
 
     pub(crate) fn print_medians(&self, title: &str, columns: &[&str]) {
-        print_table(title, columns, self.rows().map(|it| medians(it, columns)));
+        print_table(title, columns, self.rows().map(|measured| medians(measured, columns)));
     }
 
     /// Leaves out a ratio whose rows were not measured. `--against` gets a table of its own.
@@ -72,7 +73,9 @@ impl<'a> Stats<'a> {
         for (title, is_against) in [(title, false), ("The ratios of --against", true)] {
             let row = |id: &str| {
                 let mut rows = self.0.iter().filter(|measured| measured.row.id == id);
-                rows.find(|Measured { row, .. }| row.is_against == is_against || !row.is_ours())
+                rows.find(|Measured { row, .. }| {
+                    row.is_against == is_against || !row.is_tollkeeper()
+                })
             };
             let lines = ratios.iter().filter_map(|&(name, column, id, base)| {
                 Some(vec![name.to_owned(), row(id)?.ratio(row(base)?, column)?])
@@ -83,20 +86,26 @@ impl<'a> Stats<'a> {
 
     /// Prints the figures of `--against`, and how the measured build compares.
     pub(crate) fn print_against(&self, columns: &[&str]) {
-        print_table("--against", columns, self.against().map(|it| medians(it, columns)));
+        print_table(
+            "--against",
+            columns,
+            self.against().map(|measured| medians(measured, columns)),
+        );
         let lines = self.against().filter_map(|base| {
-            let it = self.rows().find(|it| it.row.id == base.row.id)?;
-            let ratios = columns.iter().map(|column| it.ratio(base, column).unwrap_or_default());
-            Some([it.row.name.clone()].into_iter().chain(ratios).collect())
+            let measured = self.rows().find(|measured| measured.row.id == base.row.id)?;
+            let ratios =
+                columns.iter().map(|column| measured.ratio(base, column).unwrap_or_default());
+            Some([measured.row.name.clone()].into_iter().chain(ratios).collect())
         });
         print_table("The measured build, divided by --against", columns, lines);
     }
 }
 
 /// The row's name, and its median in each column.
-pub(crate) fn medians(it: &Measured<'_>, columns: &[&str]) -> Vec<String> {
-    let cells = columns.iter().map(|column| it.median(column).map(number).unwrap_or_default());
-    [it.row.name.clone()].into_iter().chain(cells).collect()
+pub(crate) fn medians(measured: &Measured<'_>, columns: &[&str]) -> Vec<String> {
+    let cells =
+        columns.iter().map(|column| measured.median(column).map(number).unwrap_or_default());
+    [measured.row.name.clone()].into_iter().chain(cells).collect()
 }
 
 /// Each line begins with its name, whose column has no title. A table without lines is left out.

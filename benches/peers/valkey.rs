@@ -29,30 +29,30 @@ return {allowed and 1 or 0, math.floor(tokens)}
 const PROGRAMS: [&str; 2] = ["valkey-server", "redis-server"];
 
 pub(crate) struct Valkey {
-    program: String,
+    binary: String,
     /// For example `Valkey 9.1.0` or `Redis 7.0.15`.
     pub(crate) name: String,
 }
 
 impl Valkey {
     /// The given program, or else `valkey-server` or `redis-server` on the PATH.
-    pub(crate) fn find(given: Option<&str>) -> Option<Self> {
-        let Some(program) = given else {
+    pub(crate) fn find(custom_binary: Option<&str>) -> Option<Self> {
+        let Some(binary) = custom_binary else {
             return PROGRAMS.into_iter().find_map(Self::at);
         };
-        Some(Self::at(program).unwrap_or_else(|| panic!("{program} is not Valkey or Redis")))
+        Some(Self::at(binary).unwrap_or_else(|| panic!("{binary} is not Valkey or Redis")))
     }
 
     /// The program that `REDIS8` names, or else the first on the PATH that has `INCREX`.
     pub(crate) fn find_with_increx() -> Option<Self> {
-        if let Some(program) = std::env::var("REDIS8").ok().filter(|name| !name.is_empty()) {
-            let server = Self::find(Some(&program)).filter(Self::has_increx);
-            return Some(server.unwrap_or_else(|| panic!("REDIS8: {program} has no INCREX")));
+        if let Some(binary) = std::env::var("REDIS8").ok().filter(|name| !name.is_empty()) {
+            let server = Self::find(Some(&binary)).filter(Self::has_increx);
+            return Some(server.unwrap_or_else(|| panic!("REDIS8: {binary} has no INCREX")));
         }
         let path = std::env::var_os("PATH")?;
-        let programs =
-            std::env::split_paths(&path).flat_map(|folder| PROGRAMS.map(|name| folder.join(name)));
-        programs.filter_map(|program| Self::at(program.to_str()?)).find(Self::has_increx)
+        let programs = std::env::split_paths(&path)
+            .flat_map(|directory| PROGRAMS.map(|name| directory.join(name)));
+        programs.filter_map(|binary| Self::at(binary.to_str()?)).find(Self::has_increx)
     }
 
     fn has_increx(&self) -> bool {
@@ -61,12 +61,12 @@ impl Valkey {
         resp::has_increx(servers[0].address)
     }
 
-    fn at(program: &str) -> Option<Self> {
-        let output = Command::new(program).arg("--version").output().ok()?;
+    fn at(binary: &str) -> Option<Self> {
+        let output = Command::new(binary).arg("--version").output().ok()?;
         let text = String::from_utf8_lossy(&output.stdout);
         let version = text.split_whitespace().find_map(|word| word.strip_prefix("v="))?;
         let name = if text.starts_with("Redis") { "Redis" } else { "Valkey" };
-        Some(Self { program: program.into(), name: format!("{name} {version}") })
+        Some(Self { binary: binary.into(), name: format!("{name} {version}") })
     }
 
     /// Starts a primary, which comes first, and up to two replicas. Waits until these follow it.
@@ -83,7 +83,7 @@ impl Valkey {
         let start = |node: usize| {
             let directory = directory.join(node.to_string());
             std::fs::create_dir_all(&directory).expect("a directory");
-            let mut command = vec![self.program.as_str(), "--bind", "127.0.0.1"];
+            let mut command = vec![self.binary.as_str(), "--bind", "127.0.0.1"];
             command.extend(["--port", &ports[node], "--dir", directory.to_str().expect("UTF-8")]);
             // Snapshots and rewrites run in a child process, whose CPU time would not be counted.
             command.extend(["--save", "", "--auto-aof-rewrite-percentage", "0"]);
@@ -99,7 +99,7 @@ impl Valkey {
         let count = replicas.to_string();
         tollkeeper_testkit::until("the replicas follow", || {
             let commands = [&["SET", "ready", "1"][..], &["WAIT", &count, "100"]];
-            resp::ask(addresses[0], &commands, 2) == ["+OK", &format!(":{count}")]
+            resp::send_commands(addresses[0], &commands, 2) == ["+OK", &format!(":{count}")]
         });
         servers
     }
@@ -107,6 +107,6 @@ impl Valkey {
 
 /// Loads the script. Returns a check that calls it, with the quota of [`Check::throttle`].
 pub(crate) fn token_bucket(primary: SocketAddr) -> Check {
-    let reply = resp::ask(primary, &[&["SCRIPT", "LOAD", TOKEN_BUCKET]], 2);
+    let reply = resp::send_commands(primary, &[&["SCRIPT", "LOAD", TOKEN_BUCKET]], 2);
     Check::new(&["EVALSHA", &reply[1], "1", KEY, "1000000", "10000"], "*2\r\n:1\r\n")
 }

@@ -10,13 +10,13 @@ use tollkeeper_protocol::client::{CheckArgs, Client, Handle, OnUnavailable, Opti
 use crate::traffic::Check;
 
 /// The single node gets each check so much later than the cluster.
-const TURN: Duration = Duration::from_millis(500);
+const SINGLE_NODE_DELAY: Duration = Duration::from_millis(500);
 
 /// Longer than any answer takes, so that the slowest is measured.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// How often a node is asked until it answers from memory, and the pause in between.
-const JOIN_TRIES_MAX: usize = 100;
+const JOIN_ATTEMPTS_MAX: usize = 100;
 const JOIN_PAUSE: Duration = Duration::from_millis(100);
 
 /// What came of a check. Its times count from the start of the run.
@@ -59,7 +59,8 @@ pub(crate) fn send(
             pool[0].wait_until_it_holds_shares().await;
         }
         let now = Instant::now();
-        tokio::join!(play(&checks, &cluster, now), play(&checks, &single, now + TURN)).into()
+        tokio::join!(play(&checks, &cluster, now), play(&checks, &single, now + SINGLE_NODE_DELAY))
+            .into()
     })
 }
 
@@ -85,7 +86,7 @@ async fn play(checks: &[Check], pools: &[Pool; 3], began_at: Instant) -> Vec<Out
     let mut tasks = Vec::with_capacity(checks.len());
     for &Check { due_after, subject, node } in checks {
         sleep_until(began_at + due_after).await;
-        let connection = pools[node].iter().min_by_key(|it| Arc::strong_count(it));
+        let connection = pools[node].iter().min_by_key(|client| Arc::strong_count(client));
         let connection = Arc::clone(connection.expect("a connection"));
         tasks.push(tokio::spawn(async move {
             let sent_after = began_at.elapsed();
@@ -123,7 +124,7 @@ impl Connection {
             if verdict == Verdict::FromMemory {
                 return;
             }
-            assert!(attempt < JOIN_TRIES_MAX, "a node does not answer from memory: {verdict:?}");
+            assert!(attempt < JOIN_ATTEMPTS_MAX, "a node does not answer from memory: {verdict:?}");
             sleep(JOIN_PAUSE).await;
         }
     }

@@ -60,10 +60,10 @@ fn main() -> ExitCode {
         Some("regions") => &[Part::Regions],
         Some(other) => panic!("--part must be local or regions, but is {other}"),
     };
-    let most = parts.iter().map(|part| measure(*part, &arguments));
-    let most = most.max().unwrap_or(0);
-    if most > QUOTA {
-        eprintln!("FAILED: a subject got {most} in one window, but its limit is {QUOTA}");
+    let max_allowed = parts.iter().map(|part| measure(*part, &arguments));
+    let max_allowed = max_allowed.max().unwrap_or(0);
+    if max_allowed > QUOTA {
+        eprintln!("FAILED: a subject got {max_allowed} in one window, but its limit is {QUOTA}");
         return ExitCode::FAILURE;
     }
     ExitCode::SUCCESS
@@ -91,8 +91,8 @@ fn measure(part: Part, arguments: &Arguments) -> usize {
     let mut cluster =
         common::plan_cluster(binary, &policy).with_flags(&["--election-timeout", election_timeout]);
     if part == Part::Regions {
-        for seat in &mut cluster.seats {
-            seat.advertised = proxy::start(seat.peers, ONE_WAY);
+        for addresses in &mut cluster.node_addresses {
+            addresses.advertised = proxy::start(addresses.peers, ONE_WAY);
         }
     }
     cluster.init(3);
@@ -103,8 +103,8 @@ fn measure(part: Part, arguments: &Arguments) -> usize {
     let single = Server::node(&[], binary, &flags, address);
 
     println!("\n## {title}: {} checks in {span:?}\n", checks.len());
-    let nodes = [0, 1, 2].map(|node| cluster.seats[node].clients);
+    let nodes = [0, 1, 2].map(|node| cluster.node_addresses[node].clients);
     let outcomes = client::send(&checks, (nodes, single.address), connections);
     stats::print(&outcomes);
-    outcomes.iter().map(|outcomes| stats::most_in_a_window(outcomes)).max().unwrap_or(0)
+    outcomes.iter().map(|outcomes| stats::max_in_window(outcomes)).max().unwrap_or(0)
 }

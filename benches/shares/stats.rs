@@ -15,20 +15,23 @@ pub(crate) fn print(both: &[Vec<Outcome>; 2]) {
     let line = |title: &str, figure: &dyn Fn(&[Outcome]) -> String| {
         println!("| {title} | {} | {} |", figure(&both[0]), figure(&both[1]));
     };
-    line("allowed", &|all| ordinary(all).filter(|it| it.is_allowed()).count().to_string());
+    line("allowed", &|all| {
+        ordinary(all).filter(|outcome| outcome.is_allowed()).count().to_string()
+    });
     line("denied", &|all| {
-        ordinary(all).filter(|it| it.verdict == Verdict::Denied).count().to_string()
+        ordinary(all).filter(|outcome| outcome.verdict == Verdict::Denied).count().to_string()
     });
     line("not decided, of any customer", &|all| reasons(all).count().to_string());
     line("allowed from memory", &|all| from_memory(all, Duration::ZERO));
     line("the same, after the first minute", &|all| from_memory(all, WINDOW));
     line(&format!("most for any customer in any {WINDOW:?} (limit: {QUOTA})"), &|all| {
-        most_in_a_window(all).to_string()
+        max_in_window(all).to_string()
     });
-    if both[0].iter().any(|it| it.subject == GREEDY) {
+    if both[0].iter().any(|outcome| outcome.subject == GREEDY) {
         line(&format!("the greedy customer's first {WINDOW:?} (quota: {QUOTA})"), &|all| {
-            let allowed = all.iter().filter(|it| it.subject == GREEDY && it.is_allowed());
-            allowed.filter(|it| it.answered_after < WINDOW).count().to_string()
+            let allowed =
+                all.iter().filter(|outcome| outcome.subject == GREEDY && outcome.is_allowed());
+            allowed.filter(|outcome| outcome.answered_after < WINDOW).count().to_string()
         });
     }
     for (title, quantile) in TIMES {
@@ -43,26 +46,26 @@ pub(crate) fn print(both: &[Vec<Outcome>; 2]) {
 
 /// The most allowed checks of one subject that were both sent and answered within one window. The
 /// client cannot know when, between these two times, a check was admitted.
-pub(crate) fn most_in_a_window(outcomes: &[Outcome]) -> usize {
+pub(crate) fn max_in_window(outcomes: &[Outcome]) -> usize {
     let mut subjects: BTreeMap<usize, Vec<&Outcome>> = BTreeMap::new();
-    for outcome in outcomes.iter().filter(|it| it.is_allowed()) {
+    for outcome in outcomes.iter().filter(|other| other.is_allowed()) {
         subjects.entry(outcome.subject).or_default().push(outcome);
     }
     let counts = subjects.values().flat_map(|allowed| {
         allowed.iter().map(|first| {
-            let since = allowed.iter().filter(|it| it.sent_after >= first.sent_after);
-            since.filter(|it| it.answered_after < first.sent_after + WINDOW).count()
+            let since = allowed.iter().filter(|other| other.sent_after >= first.sent_after);
+            since.filter(|other| other.answered_after < first.sent_after + WINDOW).count()
         })
     });
     counts.max().unwrap_or(0)
 }
 
 fn ordinary(outcomes: &[Outcome]) -> impl Iterator<Item = &Outcome> {
-    outcomes.iter().filter(|it| it.subject != GREEDY)
+    outcomes.iter().filter(|outcome| outcome.subject != GREEDY)
 }
 
 fn reasons(outcomes: &[Outcome]) -> impl Iterator<Item = &String> {
-    outcomes.iter().filter_map(|it| match &it.verdict {
+    outcomes.iter().filter_map(|outcome| match &outcome.verdict {
         Verdict::Undecided(reason) => Some(reason),
         _ => None,
     })
@@ -71,8 +74,9 @@ fn reasons(outcomes: &[Outcome]) -> impl Iterator<Item = &String> {
 /// The percentage of the allowed checks that were sent after `start`. It is empty if none was
 /// answered from memory, as on a single node.
 fn from_memory(outcomes: &[Outcome], start: Duration) -> String {
-    let allowed = || ordinary(outcomes).filter(|it| it.is_allowed() && it.sent_after >= start);
-    match allowed().filter(|it| it.verdict == Verdict::FromMemory).count() {
+    let allowed =
+        || ordinary(outcomes).filter(|outcome| outcome.is_allowed() && outcome.sent_after >= start);
+    match allowed().filter(|outcome| outcome.verdict == Verdict::FromMemory).count() {
         0 => String::new(),
         count => format!("{:.1} %", 100.0 * count as f64 / allowed().count() as f64),
     }
@@ -80,7 +84,7 @@ fn from_memory(outcomes: &[Outcome], start: Duration) -> String {
 
 fn time_at(outcomes: &[Outcome], quantile: f64) -> Duration {
     let mut times: Vec<_> =
-        ordinary(outcomes).map(|it| it.answered_after - it.sent_after).collect();
+        ordinary(outcomes).map(|outcome| outcome.answered_after - outcome.sent_after).collect();
     times.sort_unstable();
     times[((times.len() - 1) as f64 * quantile) as usize]
 }

@@ -35,8 +35,8 @@ pub(crate) fn ordinary(span: Duration) -> Vec<Check> {
     let limit = QUOTA as f64 / WINDOW.as_secs_f64();
     let mut total = 0.0;
     let sums = (0..SUBJECTS).map(|subject| {
-        let wanted = RATE_MAX / harmonic / (subject + 1) as f64;
-        total += wanted.min(limit * if subject % 10 == 3 { 2.0 } else { 0.6 });
+        let demand = RATE_MAX / harmonic / (subject + 1) as f64;
+        total += demand.min(limit * if subject % 10 == 3 { 2.0 } else { 0.6 });
         total
     });
     let sums: Vec<f64> = sums.collect();

@@ -106,7 +106,7 @@ impl<'a> Reader<'a> {
     /// `TOO_LARGE` above `max`, `BAD_FRAME` if the bytes end before the field does.
     #[inline]
     pub fn bytes16(&mut self, field: &'static str, max: usize) -> Result<&'a [u8], DecodeError> {
-        self.try_bytes16(max).ok_or_else(|| self.why_not_bytes16(field, max))
+        self.try_bytes16(max).ok_or_else(|| self.bytes16_error(field, max))
     }
 
     /// Like [`bytes16`](Self::bytes16), for the fast path: if it fails, it makes no error and reads
@@ -125,7 +125,7 @@ impl<'a> Reader<'a> {
 
     #[cold]
     #[inline(never)]
-    fn why_not_bytes16(self, field: &'static str, max: usize) -> DecodeError {
+    fn bytes16_error(self, field: &'static str, max: usize) -> DecodeError {
         let mut walk = self;
         match walk.u16(field) {
             Err(error) => error,
@@ -143,7 +143,7 @@ impl<'a> Reader<'a> {
     pub fn text16(&mut self, field: &'static str, max: usize) -> Result<&'a str, DecodeError> {
         let at = *self;
         let bytes = self.bytes16(field, max)?;
-        core::str::from_utf8(bytes).map_err(|error| at.not_text(field, error.valid_up_to()))
+        core::str::from_utf8(bytes).map_err(|error| at.utf8_error(field, error.valid_up_to()))
     }
 
     /// Reads a name: a one-byte length of at most [`NAME_BYTES_MAX`], and that many bytes of UTF-8.
@@ -158,7 +158,7 @@ impl<'a> Reader<'a> {
             return Err(at.out_of_range(Code::TooLarge, field, length as u64, 0, max));
         }
         let bytes = self.take(length, field)?;
-        core::str::from_utf8(bytes).map_err(|error| at.not_text(field, error.valid_up_to()))
+        core::str::from_utf8(bytes).map_err(|error| at.utf8_error(field, error.valid_up_to()))
     }
 
     /// Reads a list of `count` elements. It checks each one now, so that iterating later cannot
@@ -190,7 +190,7 @@ impl<'a> Reader<'a> {
         while left != 0 {
             left &= left - 1;
             if self.try_bytes16(max).is_none() {
-                return Err(self.why_not_bytes16(field, max));
+                return Err(self.bytes16_error(field, max));
             }
         }
         Ok(Sparse(SparseRepr::Wire { presence, reader: begin }))
@@ -240,7 +240,7 @@ impl<'a> Reader<'a> {
 
     #[cold]
     #[inline(never)]
-    fn not_text(self, field: &'static str, valid_up_to: usize) -> DecodeError {
+    fn utf8_error(self, field: &'static str, valid_up_to: usize) -> DecodeError {
         DecodeError::without_range(Code::BadFrame, field, self.offset(), valid_up_to as u64)
     }
 }
@@ -408,7 +408,7 @@ impl<'a> Sparse<'a> {
     /// The values in `bytes`, if `bytes` has exactly one for each bit of `presence` and none is
     /// longer than `max`. This is for the fast path: its only state is the position in `bytes`.
     #[inline(always)]
-    pub(crate) fn whole(presence: u64, bytes: &'a [u8], max: usize) -> Option<Self> {
+    pub(crate) fn try_from_exact(presence: u64, bytes: &'a [u8], max: usize) -> Option<Self> {
         let mut left = presence;
         let mut rest = bytes;
         while left != 0 {
@@ -613,7 +613,7 @@ impl<'b> Writer<'b> {
                 patch_u32(self.out, self.start, length as u32);
                 Ok(())
             }
-            Some(error) => self.undo(error),
+            Some(error) => self.roll_back(error),
         }
     }
 
@@ -624,12 +624,12 @@ impl<'b> Writer<'b> {
     pub fn finish_bare(self) -> Result<(), EncodeError> {
         match self.error {
             None => Ok(()),
-            Some(error) => self.undo(error),
+            Some(error) => self.roll_back(error),
         }
     }
 
     #[cold]
-    fn undo(self, error: EncodeError) -> Result<(), EncodeError> {
+    fn roll_back(self, error: EncodeError) -> Result<(), EncodeError> {
         self.out.truncate(self.start);
         Err(error)
     }

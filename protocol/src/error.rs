@@ -31,7 +31,7 @@ pub struct DecodeError {
 }
 
 /// What the `min` and `max` of a [`DecodeError`] say.
-enum Allowed {
+enum AllowedValues {
     Flags {
         mask: u64,
     },
@@ -51,16 +51,16 @@ impl DecodeError {
         Self { code, field, offset, found, min: 1, max: 0 }
     }
 
-    fn allowed(&self) -> Allowed {
+    fn allowed(&self) -> AllowedValues {
         let Self { code, min, max, .. } = *self;
         if code == Code::UnsupportedFlag {
-            return Allowed::Flags { mask: max };
+            return AllowedValues::Flags { mask: max };
         }
 
         match min.cmp(&max) {
-            Ordering::Less => Allowed::Range { min, max },
-            Ordering::Equal => Allowed::Exactly(min),
-            Ordering::Greater => Allowed::Unstated,
+            Ordering::Less => AllowedValues::Range { min, max },
+            Ordering::Equal => AllowedValues::Exactly(min),
+            Ordering::Greater => AllowedValues::Unstated,
         }
     }
 }
@@ -73,16 +73,16 @@ impl fmt::Display for DecodeError {
         }
 
         match self.allowed() {
-            Allowed::Flags { mask } => {
+            AllowedValues::Flags { mask } => {
                 write!(f, "flags {found:#06x}: must-understand bits allowed here are {mask:#06x}")
             }
-            Allowed::Exactly(only) => {
+            AllowedValues::Exactly(only) => {
                 write!(f, "{field} at byte {offset}: found {found}, allowed {only}")
             }
-            Allowed::Range { min, max } => {
+            AllowedValues::Range { min, max } => {
                 write!(f, "{field} at byte {offset}: found {found}, allowed {min} to {max}")
             }
-            Allowed::Unstated => {
+            AllowedValues::Unstated => {
                 write!(f, "{field} at byte {offset}: found {found}, which is not allowed")
             }
         }

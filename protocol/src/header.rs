@@ -98,18 +98,20 @@ impl Op {
     /// except NO_REPLY.
     #[inline]
     pub const fn flags_allowed(self) -> Flags {
-        const CHECK: Flags = Flags::NUMBERS.union(Flags::DEADLINE);
-        const CHARGE: Flags = Flags::REQUEST_ID.union(Flags::TIED).union(Flags::NO_FORWARD);
-        const CHANGE: Flags = Flags::REQUEST_ID.union(Flags::NO_REPLY);
+        const CHECK_FLAGS: Flags = Flags::NUMBERS.union(Flags::DEADLINE);
+        const CHARGE_FLAGS: Flags = Flags::REQUEST_ID.union(Flags::TIED).union(Flags::NO_FORWARD);
+        const CHANGE_FLAGS: Flags = Flags::REQUEST_ID.union(Flags::NO_REPLY);
         match self {
-            Self::CHECK => CHECK.union(CHARGE).union(Flags::RENDERED),
-            Self::CHECK_INLINE => CHECK.union(CHARGE),
-            Self::PEEK => CHECK.union(Flags::RENDERED),
-            Self::PEEK_INLINE => CHECK,
-            Self::RESERVE => CHECK.union(CHARGE).union(Flags::RENDERED).without(Flags::TIED),
-            Self::SET | Self::SET_INLINE | Self::REPORT => CHANGE,
-            Self::ADJUST => CHANGE.union(Flags::CHARGED_AT).union(Flags::ONLY),
-            Self::ADJUST_INLINE => CHANGE.union(Flags::CHARGED_AT),
+            Self::CHECK => CHECK_FLAGS.union(CHARGE_FLAGS).union(Flags::RENDERED),
+            Self::CHECK_INLINE => CHECK_FLAGS.union(CHARGE_FLAGS),
+            Self::PEEK => CHECK_FLAGS.union(Flags::RENDERED),
+            Self::PEEK_INLINE => CHECK_FLAGS,
+            Self::RESERVE => {
+                CHECK_FLAGS.union(CHARGE_FLAGS).union(Flags::RENDERED).without(Flags::TIED)
+            }
+            Self::SET | Self::SET_INLINE | Self::REPORT => CHANGE_FLAGS,
+            Self::ADJUST => CHANGE_FLAGS.union(Flags::CHARGED_AT).union(Flags::ONLY),
+            Self::ADJUST_INLINE => CHANGE_FLAGS.union(Flags::CHARGED_AT),
             Self::PROLONG | Self::SETTLE | Self::CANCEL => Flags::NO_REPLY,
             Self::BATCH | Self::RELEASE | Self::RENEW => Flags::NO_REPLY,
             _ => Flags(0),

@@ -2,6 +2,7 @@
 #![cfg_attr(not(test), warn(clippy::disallowed_names, clippy::too_many_lines))]
 #![no_std]
 #![forbid(unsafe_code)]
+#![warn(missing_docs)]
 
 extern crate alloc;
 #[cfg(feature = "client")]

@@ -129,22 +129,22 @@ impl Peer {
         }
     }
 
-    async fn answer(&mut self, asked: &ReceivedRequest, response: &Response<'_>) {
+    async fn answer(&mut self, received: &ReceivedRequest, response: &Response<'_>) {
         let mut out = Vec::new();
-        response.encode(asked.op, Envelope::Call(asked.call), &mut out).unwrap();
+        response.encode(received.op, Envelope::Call(received.call), &mut out).unwrap();
         self.write(&out).await;
     }
 
     /// Reads the next request, which must be this step of [`RESERVATION`].
     async fn expect_step(&mut self, step: Step<'_>) -> ReceivedRequest {
-        let asked = self.next().await.unwrap();
-        asked.request(|request| match request {
+        let received = self.next().await.unwrap();
+        received.request(|request| match request {
             Request::FollowUp(sent) => {
                 assert_eq!((sent.reservation, sent.step), (RESERVATION, step))
             }
             other => panic!("{other:?}"),
         });
-        asked
+        received
     }
 
     async fn write(&mut self, bytes: &[u8]) {
@@ -152,12 +152,12 @@ impl Peer {
     }
 
     async fn prepare(&mut self, layout: u64, names: &[&str], unavailable: WhenUnavailable) {
-        let asked = self.next().await.unwrap();
-        assert_eq!(asked.op, Op::PREPARE);
+        let received = self.next().await.unwrap();
+        assert_eq!(received.op, Op::PREPARE);
         let mut body = Vec::new();
         prepared(layout, names, unavailable, &mut body);
         let answer = Response::Prepare(PrepareAnswer::decode_body(&body).unwrap());
-        self.answer(&asked, &answer).await;
+        self.answer(&received, &answer).await;
     }
 }
 
@@ -183,21 +183,21 @@ async fn answers_may_come_in_any_order_and_the_number_in_flight_is_limited() {
         // Sixteen checks arrive, never more than four before an answer. The server answers them in
         // reverse order.
         for _ in 0..4 {
-            let mut asked = Vec::new();
+            let mut received = Vec::new();
             for _ in 0..4 {
-                asked.push(peer.next().await.unwrap());
+                received.push(peer.next().await.unwrap());
             }
             let mut byte = [0; 1];
             let more = tokio::time::timeout(Duration::from_millis(30), peer.stream.peek(&mut byte));
             assert!(more.await.is_err(), "a fifth request came while four were in flight");
-            for asked in asked.iter().rev() {
-                let team = asked.request(|request| match request {
+            for received in received.iter().rev() {
+                let team = received.request(|request| match request {
                     Request::Check(check) => {
                         String::from_utf8(check.values.value(0).unwrap().to_vec()).unwrap()
                     }
                     other => panic!("{other:?}"),
                 });
-                peer.answer(asked, &terse(team.parse().unwrap())).await;
+                peer.answer(received, &terse(team.parse().unwrap())).await;
             }
         }
     });
@@ -227,13 +227,13 @@ async fn a_stale_handle_is_prepared_again_and_the_check_repeated() {
     let server = tokio::spawn(async move {
         let mut peer = Peer::accept(&listener, 256, 1).await;
         peer.prepare(1, &["team", "ip"], WhenUnavailable::Allow).await;
-        let asked = peer.next().await.unwrap();
+        let received = peer.next().await.unwrap();
         let mut body = Vec::new();
         prepared(2, &["ip", "zone", "team"], WhenUnavailable::Allow, &mut body);
         let stale = ErrorAnswer::new(Code::StaleHandle, "").with_detail(Detail::Layout(&body));
-        peer.answer(&asked, &Response::Error(stale)).await;
-        let asked = peer.next().await.unwrap();
-        asked.request(|request| match request {
+        peer.answer(&received, &Response::Error(stale)).await;
+        let received = peer.next().await.unwrap();
+        received.request(|request| match request {
             Request::Check(check) => {
                 assert_eq!(check.layout, 2);
                 let values: Vec<_> = check.values.iter().collect();
@@ -241,14 +241,14 @@ async fn a_stale_handle_is_prepared_again_and_the_check_repeated() {
             }
             other => panic!("{other:?}"),
         });
-        peer.answer(&asked, &terse(8)).await;
+        peer.answer(&received, &terse(8)).await;
         // This error has no description of the handle, so the client must send PREPARE.
-        let asked = peer.next().await.unwrap();
-        let gone = ErrorAnswer::new(Code::UnknownHandle, "");
-        peer.answer(&asked, &Response::Error(gone)).await;
+        let received = peer.next().await.unwrap();
+        let unknown_handle = ErrorAnswer::new(Code::UnknownHandle, "");
+        peer.answer(&received, &Response::Error(unknown_handle)).await;
         peer.prepare(3, &["team", "ip"], WhenUnavailable::Allow).await;
-        let asked = peer.next().await.unwrap();
-        peer.answer(&asked, &terse(9)).await;
+        let received = peer.next().await.unwrap();
+        peer.answer(&received, &terse(9)).await;
     });
     let (options, events) = recording_events();
     let client = Client::connect(addr, options).await.unwrap();
@@ -279,9 +279,9 @@ async fn costs_follow_their_meters_when_the_policy_changes() {
     let handle = handle.unwrap();
     let args = CheckArgs::new().cost("tokens", 1).cost("tokens", 900).at_least("tokens", 50);
     let server = async {
-        let mut asked = peer.next().await.unwrap();
+        let mut received = peer.next().await.unwrap();
         // No limit counts tokens yet.
-        assert_eq!(costs_and_minimums(&asked), [vec![1], vec![COST_MAX]]);
+        assert_eq!(costs_and_minimums(&received), [vec![1], vec![COST_MAX]]);
         for (meters, costs, minimums) in [
             (&["requests", "tokens"][..], vec![1, 900], vec![COST_MAX, 50]),
             (&["requests", "images", "tokens"], vec![1, 0, 900], vec![COST_MAX, COST_MAX, 50]),
@@ -291,15 +291,15 @@ async fn costs_follow_their_meters_when_the_policy_changes() {
             let old = PrepareAnswer::decode_body(&old).unwrap();
             PrepareAnswer { meters: List::from(meters), ..old }.encode_body(&mut new).unwrap();
             let stale = ErrorAnswer::new(Code::StaleHandle, "").with_detail(Detail::Layout(&new));
-            peer.answer(&asked, &Response::Error(stale)).await;
+            peer.answer(&received, &Response::Error(stale)).await;
             let repeated = peer.next().await.unwrap();
             let expected = [costs, minimums];
             assert_eq!(costs_and_minimums(&repeated), expected);
             peer.answer(&repeated, &terse(8)).await;
-            asked = peer.next().await.unwrap();
-            assert_eq!(costs_and_minimums(&asked), expected);
+            received = peer.next().await.unwrap();
+            assert_eq!(costs_and_minimums(&received), expected);
         }
-        peer.answer(&asked, &terse(8)).await;
+        peer.answer(&received, &terse(8)).await;
     };
     tokio::join!(server, async {
         for _ in 0..3 {
@@ -328,9 +328,11 @@ async fn the_costs_of_the_first_release_are_sent_in_their_order() {
     assert!(answer.unwrap().is_allowed());
 }
 
-fn costs_and_minimums(asked: &ReceivedRequest) -> [Vec<u64>; 2] {
-    asked.request(|request| match request {
-        Request::Reserve(sent) => [sent.check.costs, sent.at_least].map(|of| of.iter().collect()),
+fn costs_and_minimums(received: &ReceivedRequest) -> [Vec<u64>; 2] {
+    received.request(|request| match request {
+        Request::Reserve(sent) => {
+            [sent.check.costs, sent.at_least].map(|list| list.iter().collect())
+        }
         other => panic!("{other:?}"),
     })
 }
@@ -340,7 +342,7 @@ async fn connecting_to_a_closed_port_is_an_unreachable_error() {
     let (listener, addr) = listen().await;
     drop(listener);
     match Client::connect(addr.clone(), Options::default()).await {
-        Err(ClientError::Unreachable { addr: told, .. }) => assert_eq!(told, addr),
+        Err(ClientError::Unreachable { addr: reported, .. }) => assert_eq!(reported, addr),
         other => panic!("{other:?}"),
     }
 }
@@ -390,10 +392,10 @@ async fn a_request_that_lacks_an_attribute_is_denied() {
     let server = tokio::spawn(async move {
         let mut peer = Peer::accept(&listener, 256, 1).await;
         peer.prepare(1, &["team"], WhenUnavailable::Allow).await;
-        let asked = peer.next().await.unwrap();
+        let received = peer.next().await.unwrap();
         let detail = Detail::Attribute { limit: "a", attribute: "team", found: None };
         let error = ErrorAnswer::new(Code::BadAttribute, "").with_detail(detail);
-        peer.answer(&asked, &Response::Error(error)).await;
+        peer.answer(&received, &Response::Error(error)).await;
     });
     let client = Client::connect(addr, Options::default()).await.unwrap();
     let handle = client.prepare("media", None).await.unwrap();
@@ -450,20 +452,20 @@ async fn errors_deadlines_and_mistakes_reach_the_caller() {
     let server = tokio::spawn(async move {
         let mut peer = Peer::accept(&listener, 256, 1).await;
         peer.prepare(1, &["team"], WhenUnavailable::Allow).await;
-        let asked = peer.next().await.unwrap();
+        let received = peer.next().await.unwrap();
         let detail = Detail::Attribute { limit: "a", attribute: "team", found: Some(b"?") };
         let error = ErrorAnswer::new(Code::BadAttribute, "no such team").with_detail(detail);
-        peer.answer(&asked, &Response::Error(error)).await;
+        peer.answer(&received, &Response::Error(error)).await;
         let silent = peer.next().await.unwrap();
         silent.request(|request| match request {
             Request::Check(check) => assert_eq!(check.deadline_nanos, Some(20_000_000)),
             other => panic!("{other:?}"),
         });
         // The client ignores a late answer, and still gets the next one.
-        let asked = peer.next().await.unwrap();
+        let received = peer.next().await.unwrap();
         peer.answer(&silent, &terse(1)).await;
         let ping = PingAnswer { cluster_nanos: 1, wall_nanos: 2, payload: &[] };
-        peer.answer(&asked, &Response::Ping(ping)).await;
+        peer.answer(&received, &Response::Ping(ping)).await;
     });
     let options = Options { on_unavailable: OnUnavailable::Report, ..Options::default() };
     let client = Client::connect(addr, options).await.unwrap();
@@ -493,14 +495,14 @@ async fn batches_inline_limits_and_sets_are_answered() {
     let server = tokio::spawn(async move {
         let mut peer = Peer::accept(&listener, 256, 1).await;
         peer.prepare(1, &["team"], WhenUnavailable::Deny).await;
-        let asked = peer.next().await.unwrap();
+        let received = peer.next().await.unwrap();
         let mut out = Vec::new();
-        asked.request(|request| {
+        received.request(|request| {
             let Request::Batch(batch) = request else { panic!("{request:?}") };
             let ops: Vec<_> = batch.items.iter().map(|item| item.op).collect();
             assert_eq!(ops, [Op::PEEK, Op::CHECK_INLINE, Op::CHECK]);
             assert!(batch.items.iter().all(|item| decode_item(&item).is_ok()));
-            let mut answers = BatchResponse::begin(asked.call, 3, &mut out);
+            let mut answers = BatchResponse::begin(received.call, 3, &mut out);
             let headers: [Option<&[u8]>; 1] = [Some(b"120")];
             let rendered = Rendered {
                 status: 200,
@@ -516,14 +518,14 @@ async fn batches_inline_limits_and_sets_are_answered() {
             answers.finish();
         });
         peer.write(&out).await;
-        let asked = peer.next().await.unwrap();
-        assert_eq!(asked.op, Op::CHECK_INLINE);
-        peer.answer(&asked, &terse(3)).await;
+        let received = peer.next().await.unwrap();
+        assert_eq!(received.op, Op::CHECK_INLINE);
+        peer.answer(&received, &terse(3)).await;
         for op in [Op::SET, Op::SET_INLINE] {
-            let asked = peer.next().await.unwrap();
-            assert_eq!(asked.op, op);
+            let received = peer.next().await.unwrap();
+            assert_eq!(received.op, op);
             let set = SetAnswer { counters: 1, provenance: ALLOW.provenance };
-            peer.answer(&asked, &Response::Set(set)).await;
+            peer.answer(&received, &Response::Set(set)).await;
         }
     });
     let client = Client::connect(addr, Options::default()).await.unwrap();
@@ -567,33 +569,33 @@ async fn permits_are_granted_renewed_and_released() {
     let server = tokio::spawn(async move {
         let mut peer = Peer::accept(&listener, 1, 1).await;
         peer.prepare(1, &["team"], WhenUnavailable::Allow).await;
-        let asked = peer.next().await.unwrap();
-        asked.request(|request| match request {
+        let received = peer.next().await.unwrap();
+        received.request(|request| match request {
             Request::Check(check) => assert!(check.tied),
             other => panic!("{other:?}"),
         });
-        peer.answer(&asked, &granted()).await;
+        peer.answer(&received, &granted()).await;
         let provenance = ALLOW.provenance;
         for lease_nanos in [None, Some(60_000_000_000)] {
-            let asked = peer.next().await.unwrap();
+            let received = peer.next().await.unwrap();
             let renew = Renew { permit, lease_nanos, reply: Reply::Wanted };
-            asked.request(|request| assert_eq!(request, Request::Renew(renew)));
+            received.request(|request| assert_eq!(request, Request::Renew(renew)));
             let answer = RenewAnswer { expires_nanos: lease_nanos, provenance };
-            peer.answer(&asked, &Response::Renew(answer)).await;
+            peer.answer(&received, &Response::Renew(answer)).await;
         }
-        let asked = peer.next().await.unwrap();
+        let received = peer.next().await.unwrap();
         let release = Release { permit, reply: Reply::Wanted };
-        asked.request(|request| assert_eq!(request, Request::Release(release)));
-        peer.answer(&asked, &Response::Release(ReleaseAnswer { units: 1, provenance })).await;
+        received.request(|request| assert_eq!(request, Request::Release(release)));
+        peer.answer(&received, &Response::Release(ReleaseAnswer { units: 1, provenance })).await;
         // The server allows one request in flight. Requests with NO_REPLY do not count, so the
         // client may send several.
         for _ in 0..2 {
-            let asked = peer.next().await.unwrap();
+            let received = peer.next().await.unwrap();
             let release = Release { permit, reply: Reply::None };
-            asked.request(|request| assert_eq!(request, Request::Release(release)));
+            received.request(|request| assert_eq!(request, Request::Release(release)));
         }
-        let asked = peer.next().await.unwrap();
-        peer.answer(&asked, &PONG).await;
+        let received = peer.next().await.unwrap();
+        peer.answer(&received, &PONG).await;
         // A RELEASE without an answer arrives even if the client is dropped right after sending it.
         assert_eq!(peer.next().await.unwrap().op, Op::RELEASE);
         assert!(peer.next().await.is_none());
@@ -626,9 +628,9 @@ async fn a_permit_that_arrives_too_late_is_released() {
         let late = peer.next().await.unwrap();
         let after = peer.next().await.unwrap();
         peer.answer(&late, &granted()).await;
-        let asked = peer.next().await.unwrap();
+        let received = peer.next().await.unwrap();
         let release = Release { permit: PERMIT.id, reply: Reply::None };
-        asked.request(|request| assert_eq!(request, Request::Release(release)));
+        received.request(|request| assert_eq!(request, Request::Release(release)));
         peer.answer(&after, &PONG).await;
     });
     let client = Client::connect(addr, Options::default()).await.unwrap();
@@ -647,15 +649,15 @@ async fn changes_keep_their_request_id_when_sent_again() {
     let server = tokio::spawn(async move {
         let mut peer = Peer::accept(&listener, 256, 1).await;
         peer.prepare(1, &["team"], WhenUnavailable::Allow).await;
-        let asked = peer.next().await.unwrap();
-        asked.request(|request| assert_eq!(request, Request::Session));
+        let received = peer.next().await.unwrap();
+        received.request(|request| assert_eq!(request, Request::Session));
         let session = SessionAnswer { session: 5, window: 1_024, idle_nanos: 3_600_000_000_000 };
-        peer.answer(&asked, &Response::Session(session)).await;
-        let done = Response::Set(SetAnswer { counters: 1, provenance: ALLOW.provenance });
+        peer.answer(&received, &Response::Session(session)).await;
+        let set_response = Response::Set(SetAnswer { counters: 1, provenance: ALLOW.provenance });
         // A request with a stale handle is not performed, so the second try has the same id.
         for layout in [1, 2] {
-            let asked = peer.next().await.unwrap();
-            asked.request(|request| match request {
+            let received = peer.next().await.unwrap();
+            received.request(|request| match request {
                 Request::Adjust(adjust) => {
                     assert_eq!((adjust.layout, adjust.units), (layout, -3));
                     assert_eq!((adjust.id, adjust.limit), (id(1), None));
@@ -664,37 +666,38 @@ async fn changes_keep_their_request_id_when_sent_again() {
                 other => panic!("{other:?}"),
             });
             if layout == 2 {
-                peer.answer(&asked, &done).await;
+                peer.answer(&received, &set_response).await;
                 break;
             }
             let mut body = Vec::new();
             prepared(2, &["team"], WhenUnavailable::Allow, &mut body);
             let stale = ErrorAnswer::new(Code::StaleHandle, "").with_detail(Detail::Layout(&body));
-            peer.answer(&asked, &Response::Error(stale)).await;
+            peer.answer(&received, &Response::Error(stale)).await;
         }
-        let asked = peer.next().await.unwrap();
-        asked.request(|request| match request {
+        let received = peer.next().await.unwrap();
+        received.request(|request| match request {
             Request::Set(set) => assert_eq!((set.used, set.id), (9, id(2))),
             other => panic!("{other:?}"),
         });
-        peer.answer(&asked, &done).await;
-        let asked = peer.next().await.unwrap();
-        asked.request(|request| match request {
+        peer.answer(&received, &set_response).await;
+        let received = peer.next().await.unwrap();
+        received.request(|request| match request {
             Request::AdjustInline(adjust) => assert_eq!((adjust.units, adjust.id), (4, id(3))),
             other => panic!("{other:?}"),
         });
         let forgotten = ErrorAnswer::new(Code::UnknownSession, "forgotten");
-        peer.answer(&asked, &Response::Error(forgotten)).await;
+        peer.answer(&received, &Response::Error(forgotten)).await;
     });
     let client = Client::connect(addr, Options::default()).await.unwrap();
     let handle = &client.prepare("media", None).await.unwrap();
     let session = client.session().await.unwrap();
     assert_eq!((session.window(), session.idle()), (1_024, Duration::from_secs(3_600)));
     let args = &CheckArgs::new().value("team", "t1");
-    let done = client.adjust(handle, args, None, -3, Some(session.next_id())).await.unwrap();
-    assert_eq!(done.counters, 1);
-    let done = client.set(handle, args, Some(0), 9, Some(session.next_id())).await.unwrap();
-    assert_eq!(done.counters, 1);
+    let set_response =
+        client.adjust(handle, args, None, -3, Some(session.next_id())).await.unwrap();
+    assert_eq!(set_response.counters, 1);
+    let set_response = client.set(handle, args, Some(0), 9, Some(session.next_id())).await.unwrap();
+    assert_eq!(set_response.counters, 1);
     let limit = InlineLimit { cost: 0, quota: InlineQuota::Level { units: 10 }, key: b"k" };
     match client.adjust_inline(limit, 4, None, Some(session.next_id())).await {
         Err(ClientError::Refused(error)) => assert_eq!(error.code, Code::UnknownSession),
@@ -723,22 +726,22 @@ async fn node(listener: TcpListener, acts: Node, session: u64, seen: Arc<Mutex<V
     let mut opened = session;
     loop {
         let mut peer = Peer::accept(&listener, 256, 1).await;
-        while let Some(asked) = peer.next().await {
-            let id = asked.request(|request| match request {
+        while let Some(received) = peer.next().await {
+            let id = received.request(|request| match request {
                 Request::Check(check) => check.id,
                 _ => None,
             });
-            match asked.op {
+            match received.op {
                 Op::PREPARE => {
                     let mut body = Vec::new();
                     prepared(1, &["team"], WhenUnavailable::Deny, &mut body);
                     let answer = Response::Prepare(PrepareAnswer::decode_body(&body).unwrap());
-                    peer.answer(&asked, &answer).await;
+                    peer.answer(&received, &answer).await;
                 }
                 Op::SESSION => {
                     let answer = SessionAnswer { session: opened, window: 4, idle_nanos: 1 << 40 };
                     opened += 1;
-                    peer.answer(&asked, &Response::Session(answer)).await;
+                    peer.answer(&received, &Response::Session(answer)).await;
                 }
                 Op::CHECK => {
                     let id = id.unwrap();
@@ -749,9 +752,9 @@ async fn node(listener: TcpListener, acts: Node, session: u64, seen: Arc<Mutex<V
                         Node::Hangs => {}
                         Node::Forgot if forgot => {
                             let error = ErrorAnswer::new(Code::UnknownSession, "");
-                            peer.answer(&asked, &Response::Error(error)).await;
+                            peer.answer(&received, &Response::Error(error)).await;
                         }
-                        Node::Answers | Node::Forgot => peer.answer(&asked, &terse(7)).await,
+                        Node::Answers | Node::Forgot => peer.answer(&received, &terse(7)).await,
                     }
                 }
                 other => panic!("{other:?}"),
@@ -866,23 +869,23 @@ async fn cluster_with_peer() -> (Cluster, Handle, Peer) {
 
 impl Peer {
     async fn open_session(&mut self, session: u64) {
-        let asked = self.next().await.unwrap();
-        assert_eq!(asked.op, Op::SESSION);
+        let received = self.next().await.unwrap();
+        assert_eq!(received.op, Op::SESSION);
         let answer = SessionAnswer { session, window: 4, idle_nanos: 1 << 50 };
-        self.answer(&asked, &Response::Session(answer)).await;
+        self.answer(&received, &Response::Session(answer)).await;
     }
 
     /// Answers the next check or reservation. Returns its session and sequence, and whether the
     /// server may forget them.
     async fn decide(&mut self, response: &Response<'_>) -> (u64, u64, bool) {
-        let asked = self.next().await.unwrap();
-        self.answer(&asked, response).await;
-        let RequestId { session, sequence } = asked.request(|request| match request {
+        let received = self.next().await.unwrap();
+        self.answer(&received, response).await;
+        let RequestId { session, sequence } = received.request(|request| match request {
             Request::Check(check) => check.id.unwrap(),
             Request::Reserve(reserve) => reserve.check.id.unwrap(),
             other => panic!("{other:?}"),
         });
-        (session, sequence, asked.flags.contains(Flags::MAY_FORGET_ID))
+        (session, sequence, received.flags.contains(Flags::MAY_FORGET_ID))
     }
 }
 
@@ -891,15 +894,15 @@ fn refusal(code: Code) -> Response<'static> {
 }
 
 #[tokio::test]
-async fn only_the_first_try_of_a_check_may_be_answered_from_memory() {
+async fn only_the_first_attempt_of_a_check_may_be_answered_from_a_share() {
     let (cluster, handle, mut peer) = cluster_with_peer().await;
     let args = CheckArgs::new().value("team", "t1");
-    let (answer, tries) = tokio::join!(cluster.check(&handle, &args), async {
+    let (answer, attempts) = tokio::join!(cluster.check(&handle, &args), async {
         peer.open_session(100).await;
         [peer.decide(&refusal(Code::UnknownOutcome)).await, peer.decide(&terse(7)).await]
     });
     assert!(!answer.unwrap().is_from_memory());
-    assert_eq!(tries, [(100, 1, true), (100, 1, false)]);
+    assert_eq!(attempts, [(100, 1, true), (100, 1, false)]);
 
     let allow = terse(7);
     let (_, seen) = tokio::join!(cluster.reserve(&handle, &args), peer.decide(&allow));
@@ -937,14 +940,14 @@ async fn a_check_is_decided_after_many_answers_from_memory() {
 
 /// A node that answers last tries locally, and all else with `code`. Without one it decides exactly.
 #[derive(Default)]
-struct Alone {
+struct PartitionedNode {
     code: Option<Code>,
     /// Whether each last try had a request id.
-    last_tries: Vec<bool>,
-    other_tries: usize,
+    last_attempts: Vec<bool>,
+    other_attempts: usize,
 }
 
-impl Alone {
+impl PartitionedNode {
     async fn start(code: Option<Code>) -> (String, Arc<Mutex<Self>>) {
         let ((listener, addr), node) =
             (listen().await, Arc::new(Mutex::new(Self { code, ..Self::default() })));
@@ -954,25 +957,25 @@ impl Alone {
             assert_eq!(peer.hello, Flags::RETRIES);
             let mut body = Vec::new();
             prepared(1, &[], WhenUnavailable::Allow, &mut body);
-            while let Some(asked) = peer.next().await {
-                let response = match asked.op {
+            while let Some(received) = peer.next().await {
+                let response = match received.op {
                     Op::PREPARE => Response::Prepare(PrepareAnswer::decode_body(&body).unwrap()),
-                    _ => shared.lock().unwrap().answer(&asked),
+                    _ => shared.lock().unwrap().answer(&received),
                 };
-                peer.answer(&asked, &response).await;
+                peer.answer(&received, &response).await;
             }
         });
         (addr, node)
     }
 
-    fn answer(&mut self, asked: &ReceivedRequest) -> Response<'static> {
-        let is_last = asked.flags.contains(Flags::LAST_TRY);
-        self.last_tries.extend(is_last.then_some(asked.flags.contains(Flags::REQUEST_ID)));
-        self.other_tries += usize::from(!is_last && asked.op == Op::CHECK);
+    fn answer(&mut self, received: &ReceivedRequest) -> Response<'static> {
+        let is_last = received.flags.contains(Flags::LAST_TRY);
+        self.last_attempts.extend(is_last.then_some(received.flags.contains(Flags::REQUEST_ID)));
+        self.other_attempts += usize::from(!is_last && received.op == Op::CHECK);
         let (log_index, position) = match self.code {
             Some(_) if is_last => (0, Provenance::LOCAL_POSITION),
             Some(code) => return refusal(code),
-            None if asked.op == Op::SESSION => {
+            None if received.op == Op::SESSION => {
                 return Response::Session(SessionAnswer {
                     session: 1,
                     window: 4,
@@ -987,8 +990,8 @@ impl Alone {
 }
 
 /// A client of two nodes that begin with `code`.
-async fn two_nodes(code: Option<Code>) -> (Cluster, Handle, [Arc<Mutex<Alone>>; 2]) {
-    let (first, second) = (Alone::start(code).await, Alone::start(code).await);
+async fn two_nodes(code: Option<Code>) -> (Cluster, Handle, [Arc<Mutex<PartitionedNode>>; 2]) {
+    let (first, second) = (PartitionedNode::start(code).await, PartitionedNode::start(code).await);
     let options = Options { deadline: Duration::from_secs(4), ..patient() };
     let cluster = Cluster::connect([first.0, second.0], options).await.unwrap();
     let handle = cluster.prepare("media", None).await.unwrap();
@@ -1003,38 +1006,41 @@ async fn a_client_that_starts_in_an_outage_gets_local_answers_until_another_node
         assert!(cluster.check(&handle, &args).await.unwrap().is_local());
     }
     assert!(cluster.peek(&handle, &args).await.unwrap().is_local());
-    assert_eq!(first.lock().unwrap().last_tries, [false; 4]);
+    assert_eq!(first.lock().unwrap().last_attempts, [false; 4]);
     assert_eq!(cluster.counters().failed_open, 4);
 
     second.lock().unwrap().code = None;
     while cluster.check(&handle, &args).await.unwrap().is_local() {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    assert_eq!((first.lock().unwrap().other_tries, second.lock().unwrap().other_tries), (0, 1));
+    assert_eq!(
+        (first.lock().unwrap().other_attempts, second.lock().unwrap().other_attempts),
+        (0, 1)
+    );
 }
 
 #[tokio::test]
-async fn a_last_try_keeps_its_id_only_if_an_earlier_try_may_have_been_charged() {
+async fn a_last_attempt_keeps_its_id_only_if_an_earlier_attempt_may_have_been_charged() {
     let outage = async |code, has_id| {
         let (cluster, handle, nodes) = two_nodes(None).await;
         let is_local = async || cluster.check(&handle, &CheckArgs::new()).await.unwrap().is_local();
         assert!(!is_local().await);
         nodes.iter().for_each(|node| node.lock().unwrap().code = Some(code));
         assert!(is_local().await && is_local().await);
-        assert!(nodes[1].lock().unwrap().other_tries > 0);
+        assert!(nodes[1].lock().unwrap().other_attempts > 0);
         // An exact answer to a last try ends the outage.
         nodes[0].lock().unwrap().code = None;
         assert!(!is_local().await);
-        let last_tries = nodes[0].lock().unwrap().last_tries.clone();
+        let last_attempts = nodes[0].lock().unwrap().last_attempts.clone();
         assert!(!is_local().await);
-        assert_eq!(nodes[0].lock().unwrap().last_tries, last_tries);
-        assert_eq!(last_tries[..2], [has_id, false]);
+        assert_eq!(nodes[0].lock().unwrap().last_attempts, last_attempts);
+        assert_eq!(last_attempts[..2], [has_id, false]);
     };
     tokio::join!(outage(Code::UnknownOutcome, true), outage(Code::NoQuorum, false));
 }
 
 #[tokio::test]
-async fn the_only_try_of_a_check_with_a_deadline_is_its_last() {
+async fn the_only_attempt_of_a_check_with_a_deadline_is_its_last() {
     let (listener, addr) = listen().await;
     let (client, mut peer) =
         tokio::join!(Client::connect(addr, patient()), Peer::accept(&listener, 256, 1));
@@ -1076,26 +1082,26 @@ async fn a_dropped_reservation_is_settled_or_cancelled_even_if_the_connection_br
         tokio::join!(client.prepare("media", None), peer.prepare(1, &[], WhenUnavailable::Allow));
     let (handle, args) = (handle.unwrap(), CheckArgs::new());
     let seven = Step::Settle(List::from(&[Usage { meter: "requests", amount: 7 }]));
-    for (notes, step) in [
+    for (noted_costs, step) in [
         (&[][..], Step::Cancel),
         (&[("requests", 3), ("requests", 4)], seven),
         (&[("not_limited", 3)], Step::Settle(List::EMPTY)),
     ] {
         let (answer, ()) = tokio::join!(client.reserve(&handle, &args), async {
-            let asked = peer.next().await.unwrap();
-            peer.answer(&asked, &reserved()).await;
+            let received = peer.next().await.unwrap();
+            peer.answer(&received, &reserved()).await;
         });
         let mut reservation = answer.unwrap().1.unwrap();
         assert_eq!(reservation.granted("requests"), 10);
-        notes.iter().for_each(|&(meter, units)| reservation.note(meter, units));
+        noted_costs.iter().for_each(|&(meter, units)| reservation.note(meter, units));
         std::thread::spawn(|| drop(reservation)).join().unwrap();
         peer.expect_step(step).await;
         drop(peer);
         peer = Peer::accept(&listener, 256, 1).await;
-        let asked = peer.expect_step(step).await;
+        let received = peer.expect_step(step).await;
         let (state, provenance) = (ReservationState::Closed, ALLOW.provenance);
         let closed = FollowUpAnswer { state, provenance, expires_nanos: 0, granted: List::EMPTY };
-        peer.answer(&asked, &Response::FollowUp(closed)).await;
+        peer.answer(&received, &Response::FollowUp(closed)).await;
     }
 }
 
@@ -1149,22 +1155,22 @@ async fn a_reservation_that_nobody_waits_for_is_cancelled() {
     let (handle, ()) =
         tokio::join!(client.prepare("media", None), peer.prepare(1, &[], WhenUnavailable::Allow));
     let (handle, args) = (handle.unwrap(), CheckArgs::new());
-    let asked = tokio::select! {
+    let received = tokio::select! {
         _ = client.reserve(&handle, &args) => panic!("the server has not answered"),
-        asked = peer.next() => asked.unwrap(),
+        received = peer.next() => received.unwrap(),
     };
-    peer.answer(&asked, &reserved()).await;
+    peer.answer(&received, &reserved()).await;
     peer.expect_step(Step::Cancel).await;
 
     let (cluster, mut peer) = tokio::join!(Cluster::connect([&addr], patient()), accept());
     let cluster = cluster.unwrap();
-    let asked = tokio::select! {
+    let received = tokio::select! {
         _ = cluster.reserve(&handle, &args) => panic!("the server has not answered"),
-        asked = peer.next() => asked.unwrap(),
+        received = peer.next() => received.unwrap(),
     };
     let session = SessionAnswer { session: 5, window: 1_024, idle_nanos: 3_600_000_000_000 };
-    peer.answer(&asked, &Response::Session(session)).await;
-    let asked = peer.next().await.unwrap();
-    peer.answer(&asked, &reserved()).await;
+    peer.answer(&received, &Response::Session(session)).await;
+    let received = peer.next().await.unwrap();
+    peer.answer(&received, &reserved()).await;
     peer.expect_step(Step::Cancel).await;
 }

@@ -29,11 +29,11 @@ fn the_old_encoder_writes_the_same_bytes() {
 
 #[test]
 fn a_match_with_the_old_actor_is_exhaustive() {
-    let is_ours = |code: Code| match code.actor() {
+    let is_internal = |code: Code| match code.actor() {
         Actor::Caller | Actor::Operator => false,
         Actor::Us => true,
     };
-    assert_eq!([Code::BadFrame, Code::Internal].map(is_ours), [false, true]);
+    assert_eq!([Code::BadFrame, Code::Internal].map(is_internal), [false, true]);
 }
 
 /// It is enough that this compiles. `client.rs` checks which costs are sent.

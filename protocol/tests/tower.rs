@@ -38,14 +38,14 @@ const ORIGIN: Provenance =
 const LONG: Duration = Duration::from_secs(600);
 
 /// A request that the mock server leaves to the test, as text, and the way to answer it.
-struct Asked {
+struct PendingRequest {
     text: String,
     op: Op,
     call: u64,
     output: mpsc::UnboundedSender<Vec<u8>>,
 }
 
-impl Asked {
+impl PendingRequest {
     fn encode(&self, response: &Response<'_>) -> Vec<u8> {
         let mut frame = Vec::new();
         response.encode(self.op, Envelope::Call(self.call), &mut frame).unwrap();
@@ -77,7 +77,7 @@ fn decision(decision: Decision, lease: Option<Duration>) -> Response<'static> {
 
 /// Answers HELLO, PREPARE and SESSION by itself. Its policy denies if there is no decision.
 struct Mock {
-    asked: mpsc::UnboundedReceiver<Asked>,
+    requests: mpsc::UnboundedReceiver<PendingRequest>,
     addr: String,
     log: Arc<Mutex<Vec<String>>>,
     sessions: Arc<Mutex<u64>>,
@@ -87,14 +87,15 @@ impl Mock {
     async fn start(counts_reports: bool) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let addr = listener.local_addr().unwrap().to_string();
-        let ((sender, asked), sessions) = (mpsc::unbounded_channel(), Arc::<Mutex<u64>>::default());
+        let ((sender, requests), sessions) =
+            (mpsc::unbounded_channel(), Arc::<Mutex<u64>>::default());
         let opened = sessions.clone();
         tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
                 tokio::spawn(serve(stream, counts_reports, sender.clone(), opened.clone()));
             }
         });
-        Self { asked, addr, log: Arc::default(), sessions }
+        Self { requests, addr, log: Arc::default(), sessions }
     }
 
     fn builder(&self) -> Builder {
@@ -108,10 +109,10 @@ impl Mock {
             .log(move |line| log.lock().unwrap().push(line.into()))
     }
 
-    async fn expect(&mut self, start: &str) -> Asked {
-        let asked = self.asked.recv().await.unwrap();
-        assert!(asked.text.starts_with(start), "expected {start}, found {}", asked.text);
-        asked
+    async fn expect(&mut self, start: &str) -> PendingRequest {
+        let pending = self.requests.recv().await.unwrap();
+        assert!(pending.text.starts_with(start), "expected {start}, found {}", pending.text);
+        pending
     }
 
     fn lines(&self) -> Vec<String> {
@@ -122,7 +123,7 @@ impl Mock {
 async fn serve(
     mut stream: TcpStream,
     counts_reports: bool,
-    to_test: mpsc::UnboundedSender<Asked>,
+    to_test: mpsc::UnboundedSender<PendingRequest>,
     sessions: Arc<Mutex<u64>>,
 ) -> std::io::Result<()> {
     let (output, mut frames) = mpsc::unbounded_channel::<Vec<u8>>();
@@ -145,12 +146,13 @@ async fn serve(
         }
         while let Some(frame) = assembler.next_frame().unwrap() {
             let (op, call) = (frame.header.op, frame.header.call);
-            let mut asked = Asked { text: String::new(), op, call, output: output.clone() };
+            let mut pending =
+                PendingRequest { text: String::new(), op, call, output: output.clone() };
             match Request::decode(&frame.message()).unwrap() {
                 Request::Hello(hello) if !hello.credential.is_empty() => {
-                    asked.fail(Code::Unauthenticated)
+                    pending.fail(Code::Unauthenticated)
                 }
-                Request::Hello(_) => asked.answer(&Response::Hello(HelloAnswer {
+                Request::Hello(_) => pending.answer(&Response::Hello(HelloAnswer {
                     version: 1,
                     capabilities: Capabilities::ALL,
                     features: HelloAnswer::LOCAL_ANSWERS,
@@ -160,7 +162,7 @@ async fn serve(
                     server: "mock/1",
                     maxima: Maxima::default(),
                 })),
-                Request::Prepare(_) => asked.answer(&Response::Prepare(PrepareAnswer {
+                Request::Prepare(_) => pending.answer(&Response::Prepare(PrepareAnswer {
                     handle: 1,
                     when_unavailable: WhenUnavailable::Deny,
                     counts_reports,
@@ -180,10 +182,10 @@ async fn serve(
                     *session += 1;
                     let answer =
                         SessionAnswer { session: *session, window: 1024, idle_nanos: 1 << 50 };
-                    asked.answer(&Response::Session(answer));
+                    pending.answer(&Response::Session(answer));
                 }
                 request => {
-                    asked.text = match request {
+                    pending.text = match request {
                         Request::Check(check) if op == Op::PEEK => {
                             format!("peek{}", values(check.values))
                         }
@@ -195,9 +197,9 @@ async fn serve(
                         other => format!("{other:?}"),
                     };
                     if frame.header.flags.contains(Flags::LAST_TRY) {
-                        asked.text.insert_str(0, "last ");
+                        pending.text.insert_str(0, "last ");
                     }
-                    let _ = to_test.send(asked);
+                    let _ = to_test.send(pending);
                 }
             }
         }
@@ -424,7 +426,7 @@ async fn a_request_that_passes_is_reported_even_if_its_caller_left_during_the_ch
 }
 
 #[tokio::test]
-async fn a_cut_damaged_or_huge_answer_is_asked_for_again_with_the_same_id() {
+async fn a_truncated_damaged_or_huge_answer_is_requested_again_with_the_same_id() {
     let mut mock = Mock::start(false).await;
     let limiter = mock.builder().build().unwrap();
     let reply = get(&limiter, "/");
@@ -445,7 +447,7 @@ async fn a_cut_damaged_or_huge_answer_is_asked_for_again_with_the_same_id() {
 }
 
 #[tokio::test]
-async fn a_permit_is_given_back_if_it_comes_after_its_call_has_failed() {
+async fn a_permit_is_released_if_it_comes_after_its_call_has_failed() {
     let (mut slow, mut full) = (Mock::start(false).await, Mock::start(false).await);
     // A try at one of two nodes takes half of the timeout.
     let builder = slow.builder().servers([&slow.addr, &full.addr]).timeout(Duration::from_secs(10));
@@ -502,12 +504,12 @@ async fn a_local_answer_counts_as_usual_and_an_allow_is_logged() {
     assert_eq!(text(reply).await, r#"401 {"x-left": "9"} ok"#);
 
     let reply = get(&limiter, "/");
-    let mut asked = mock.expect("check 3 ").await;
-    while !asked.text.starts_with("last check") {
-        asked.fail(Code::NoQuorum);
-        asked = mock.expect("").await;
+    let mut pending = mock.expect("check 3 ").await;
+    while !pending.text.starts_with("last check") {
+        pending.fail(Code::NoQuorum);
+        pending = mock.expect("").await;
     }
-    asked.answer(&local(Decision::Deny));
+    pending.answer(&local(Decision::Deny));
     assert_eq!(text(reply).await, r#"429 {"x-left": "9", "content-type": "a/b"} no"#);
     let line =
         "tollkeeper: a node gave a local answer, so a request passed without an exact decision";
@@ -566,8 +568,8 @@ async fn variables_switch_the_layer_off_or_send_it_to_the_server_of_a_test() {
     assert!(!off.contains("no decision"), "{off}");
     assert!(run("TOLLKEEPER_OFF", "no").await.unwrap().contains("must be 1, true"));
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let asking = run("TOLLKEEPER_TEST_SERVER", &listener.local_addr().unwrap().to_string());
+    let child = run("TOLLKEEPER_TEST_SERVER", &listener.local_addr().unwrap().to_string());
     tokio::time::timeout(Duration::from_secs(60), listener.accept()).await.unwrap().unwrap();
     drop(listener);
-    asking.await.unwrap();
+    child.await.unwrap();
 }

@@ -57,9 +57,9 @@ fn load(path: &Path) -> Vector {
     Vector { name: path.file_stem().unwrap().to_str().unwrap().to_owned(), text, bytes }
 }
 
-fn vectors(folder: &str) -> Vec<Vector> {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("vectors").join(folder);
-    let mut paths: Vec<_> = fs::read_dir(folder).unwrap().map(|e| e.unwrap().path()).collect();
+fn vectors(directory: &str) -> Vec<Vector> {
+    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("vectors").join(directory);
+    let mut paths: Vec<_> = fs::read_dir(directory).unwrap().map(|e| e.unwrap().path()).collect();
     paths.sort();
     assert!(!paths.is_empty());
     paths.iter().map(|path| load(path)).collect()

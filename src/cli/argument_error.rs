@@ -14,13 +14,13 @@ pub(super) enum ArgumentError {
     #[error("`{0}` is not a path: a path begins with `/`")]
     Path(String),
     #[error("must have the form name=value, such as user=ada")]
-    NoPair,
+    NotAPair,
     #[error("a class, or a method and path such as \"GET /\", must come before the attributes")]
-    NoTarget,
+    MissingRoute,
     #[error("a cost is not an attribute: write `--cost {0}`")]
     CostAsAttribute(String),
     #[error("cannot read the value {0}: {1}")]
-    Value(String, io::Error),
+    UnreadableValue(String, io::Error),
     #[error("must have 1 to 255 bytes")]
     RequestId,
     #[error("must be a whole number from -{COST_MAX} to {COST_MAX}")]
@@ -32,32 +32,32 @@ pub(super) enum ArgumentError {
     #[error(transparent)]
     Amount(#[from] ValueTextError),
     #[error("attribute `{0}` is given twice")]
-    AttributeTwice(String),
+    DuplicateAttribute(String),
     #[error("the cost of meter `{0}` is given twice")]
-    CostTwice(String),
-    #[error("no limit reads the {thing} `{name}`{} ({})", guess(.name, .known), choices(.thing, .known))]
-    Unread { thing: &'static str, name: String, known: Vec<String> },
-    #[error("there is no limit `{name}`{} (the limits are {})", guess(.name, .known), .known.join(", "))]
+    DuplicateCost(String),
+    #[error("no limit reads the {thing} `{name}`{} ({})", suggestion_suffix(.name, .known), list_choices(.thing, .known))]
+    UnusedName { thing: &'static str, name: String, known: Vec<String> },
+    #[error("there is no limit `{name}`{} (the limits are {})", suggestion_suffix(.name, .known), .known.join(", "))]
     UnknownLimit { name: String, known: Vec<String> },
     #[error("limit `{name}` has several windows; name one, such as `{first}`")]
-    SeveralWindows { name: String, first: String },
+    AmbiguousWindow { name: String, first: String },
 }
 
 impl ArgumentError {
     /// For an attribute or a meter that is none of the `known` ones.
-    pub(super) fn unread(thing: &'static str, name: &str, known: &[&str]) -> Self {
+    pub(super) fn unused_name(thing: &'static str, name: &str, known: &[&str]) -> Self {
         let known = known.iter().map(|name| (*name).to_owned()).collect();
-        Self::Unread { thing, name: name.to_owned(), known }
+        Self::UnusedName { thing, name: name.to_owned(), known }
     }
 }
 
 /// The end of a message about an unknown name, if a known one is similar.
-fn guess(name: &str, known: &[String]) -> String {
+fn suggestion_suffix(name: &str, known: &[String]) -> String {
     let guess = did_you_mean(name, known.iter().map(String::as_str));
     guess.map_or(String::new(), |guess| format!("; {guess}"))
 }
 
-fn choices(thing: &str, known: &[String]) -> String {
+fn list_choices(thing: &str, known: &[String]) -> String {
     match known {
         [] => format!("there are no {thing}s"),
         _ => format!("the {thing}s are {}", known.join(", ")),

@@ -15,18 +15,18 @@ use serde_json::{Value, json};
 use crate::clock::wall_now;
 use crate::disk::{Format, VerifiedSnapshot, map_file};
 use crate::engine::cold_sort::ColdSort;
-use crate::node::{self, NewInstance, Successor};
+use crate::node::{self, NewInstance, RestoreTarget};
 use crate::policy::format_time;
 
 use super::http::AdminClient;
-use super::members::member;
+use super::members::parse_member;
 use super::{fail, print_lines, snapshot, succeed};
 
 /// Longest wait for a server that shows no sign of life. The backup itself may take longer.
-const TIME_MAX: Duration = Duration::from_secs(30);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// In a directory, the name of a backup has this form, with the time in UTC for the zeros.
-const DATED_NAME: &str = "0000-00-00T000000Z.backup";
+const FILE_NAME_PATTERN: &str = "0000-00-00T000000Z.backup";
 
 /// Saves everything that a running server or cluster knows in one file: the policy, overrides,
 /// identities, principals, counters, permits, reservations, sessions and the keys of Redis clients.
@@ -78,7 +78,7 @@ pub(super) struct RestoreArgs {
     #[arg(long, value_name = "NAME", requires = "member")]
     cluster: Option<String>,
     /// This node's number in the new cluster, and the address at which the others will reach it
-    #[arg(long, value_name = "N=HOST:PORT", requires = "cluster", value_parser = member)]
+    #[arg(long, value_name = "N=HOST:PORT", requires = "cluster", value_parser = parse_member)]
     member: Option<(u64, String)>,
     /// Print one JSON object instead of text
     #[arg(long)]
@@ -96,7 +96,7 @@ impl Backup {
             ));
         }
         if is_stdout {
-            return self.print();
+            return self.write_to_stdout();
         }
 
         if directory.is_some() {
@@ -127,22 +127,24 @@ impl Backup {
 
     /// Writes the backup to standard output. To verify it, this process would have to buffer all of
     /// it.
-    fn print(&self) -> ExitCode {
+    fn write_to_stdout(&self) -> ExitCode {
         if self.node.json || io::stdout().is_terminal() {
             return fail(
                 "a backup is binary: send it to a file or a pipe, without --json, and without \
                  `kubectl exec -t`",
             );
         }
-        let sent = self.node.download("/v1/backup", io::stdout().lock(), Write::flush, TIME_MAX);
+        let sent =
+            self.node.download("/v1/backup", io::stdout().lock(), Write::flush, IDLE_TIMEOUT);
         sent.map_or_else(|error| error.print(&self.node), |()| ExitCode::SUCCESS)
     }
 
     /// Deletes old backups, and what older runs have left unfinished. The new one stays, whatever
     /// the clock says.
     fn delete_old(&self, directory: &Path, keep: NonZeroUsize) -> io::Result<()> {
-        let others = dated(directory, "")?.into_iter().filter(|path| *path != self.backup);
-        let unfinished = dated(directory, ".tmp")?.into_iter().filter(|path| *path < self.backup);
+        let others = list_backups(directory, "")?.into_iter().filter(|path| *path != self.backup);
+        let unfinished =
+            list_backups(directory, ".tmp")?.into_iter().filter(|path| *path < self.backup);
         for path in others.rev().skip(keep.get() - 1).chain(unfinished) {
             fs::remove_file(path)?;
         }
@@ -157,7 +159,8 @@ impl Backup {
         options.write(true).create(true).truncate(true).mode(0o600);
         let file = options.open(unfinished).map_err(failed)?;
 
-        let downloaded = self.node.download("/v1/backup", &file, |file| file.sync_data(), TIME_MAX);
+        let downloaded =
+            self.node.download("/v1/backup", &file, |file| file.sync_data(), IDLE_TIMEOUT);
         downloaded.map_err(|error| error.print(&self.node))?;
         self.finish(&file, unfinished).map_err(failed)
     }
@@ -169,7 +172,7 @@ impl Backup {
         let damaged = |damage| io::Error::other(format!("it arrived damaged: {damage}"));
         let verified = verified.map_err(damaged)?;
         let limits = verified.limits().map_err(damaged)?;
-        let totals = verified.outline().totals;
+        let counts = verified.outline().counts;
 
         fs::rename(unfinished, &self.backup)?;
         let parent = self.backup.parent().filter(|parent| !parent.as_os_str().is_empty());
@@ -179,20 +182,20 @@ impl Backup {
         Ok(if self.node.json {
             snapshot::report(&verified, &limits).to_string()
         } else {
-            let format = Format::marked_in(verified.cluster());
+            let format = Format::parse_trailer(verified.cluster_section());
             let format = format.map_or(String::new(), |number| format!(" · data format {number}"));
-            format!("{name} · {} counters · {} bytes{format}", totals.counters(), totals.bytes)
+            format!("{name} · {} counters · {} bytes{format}", counts.counters(), counts.bytes)
         })
     }
 }
 
-/// The files whose names are a [`DATED_NAME`] and this ending, the oldest first.
-fn dated(directory: &Path, ending: &str) -> io::Result<Vec<PathBuf>> {
+/// The files whose names are a [`FILE_NAME_PATTERN`] and this ending, the oldest first.
+fn list_backups(directory: &Path, ending: &str) -> io::Result<Vec<PathBuf>> {
     let mut paths = Vec::new();
     for entry in fs::read_dir(directory)? {
         let name = entry?.file_name();
         let form = name.to_string_lossy().replace(|digit: char| digit.is_ascii_digit(), "0");
-        if form.strip_suffix(ending) == Some(DATED_NAME) {
+        if form.strip_suffix(ending) == Some(FILE_NAME_PATTERN) {
             paths.push(directory.join(name));
         }
     }
@@ -201,44 +204,44 @@ fn dated(directory: &Path, ending: &str) -> io::Result<Vec<PathBuf>> {
 }
 
 /// The newest backup in a directory. Any other path is returned as it is.
-pub(super) fn newest_in(path: &Path) -> io::Result<PathBuf> {
+pub(super) fn newest_backup(path: &Path) -> io::Result<PathBuf> {
     if !path.is_dir() {
         return Ok(path.into());
     }
     let none = || io::Error::other("the directory has no backup that is named by its time");
-    dated(path, "")?.pop().ok_or_else(none)
+    list_backups(path, "")?.pop().ok_or_else(none)
 }
 
-const LACKS_POLICY: &str = "tollkeeper: a single node's snapshot of data format 2 has no policy, \
+const MISSING_POLICY: &str = "tollkeeper: a single node's snapshot of data format 2 has no policy, \
     overrides or identities. Serve it with your --policy. To keep overrides and identities too, \
     serve the old data directory instead: the server upgrades it";
 
 impl RestoreArgs {
     pub(super) fn run(self) -> ExitCode {
         let Self { file, data, cluster, member, json } = self;
-        let successor = match (cluster, member) {
-            (Some(name), Some((node, peer))) => Successor::Cluster { name, node, peer },
-            _ => Successor::Alone,
+        let restore_target = match (cluster, member) {
+            (Some(name), Some((node, peer))) => RestoreTarget::Cluster { name, node, peer },
+            _ => RestoreTarget::Standalone,
         };
 
-        let file = match newest_in(&file) {
+        let file = match newest_backup(&file) {
             Ok(newest) => newest,
             Err(error) => return fail(&format!("{}: {error}", file.display())),
         };
-        let new = match node::restore_backup(&file, &data, &successor) {
+        let new = match node::restore_backup(&file, &data, &restore_target) {
             Ok(new) => new,
             Err(error) => return fail(&error.to_string()),
         };
 
-        if successor == Successor::Alone && new.policy.is_none() {
-            let _ = print_lines(&mut io::stderr().lock(), LACKS_POLICY);
+        if restore_target == RestoreTarget::Standalone && new.policy.is_none() {
+            let _ = print_lines(&mut io::stderr().lock(), MISSING_POLICY);
         }
         if json {
             return succeed(&report(&new).to_string());
         }
 
         let mut flags = format!("--data {}", data.display());
-        if let Successor::Cluster { name, node, .. } = successor {
+        if let RestoreTarget::Cluster { name, node, .. } = restore_target {
             flags += &format!(" --cluster {name} --node-id {node}");
         }
         if let Some(policy) = &new.policy {

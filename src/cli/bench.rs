@@ -12,7 +12,7 @@ use serde_json::json;
 
 use super::connection::{TlsArgs, TokenArgs};
 use crate::build;
-use crate::load::{self, LoadPlan, LoadProgress, LoadReport, LoadTarget, Until};
+use crate::load::{self, LoadPlan, LoadProgress, LoadReport, LoadTarget, StopCondition};
 
 /// A `--rate` that the load generator cannot keep.
 #[derive(Debug, thiserror::Error)]
@@ -77,7 +77,7 @@ pub(super) struct Bench {
     reserve: bool,
     /// How long a caller waits, such as 250ms. A node whose log is later gives a local answer, and an
     /// allowed one counts as an error [default: as long as it takes]
-    #[arg(long, value_name = "DURATION", value_parser = super::permit::span)]
+    #[arg(long, value_name = "DURATION", value_parser = super::permit::parse_lease)]
     deadline: Option<Duration>,
     /// Stop after this many checks
     #[arg(long, value_name = "N", conflicts_with = "seconds")]
@@ -92,14 +92,14 @@ pub(super) struct Bench {
 
 impl Bench {
     pub(super) fn run(self) -> ExitCode {
-        let until = match self.requests {
-            Some(requests) => Until::Requests(requests),
-            None => Until::Elapsed(Duration::from_secs(self.seconds.unwrap_or(5))),
+        let stop_condition = match self.requests {
+            Some(requests) => StopCondition::Requests(requests),
+            None => StopCondition::Elapsed(Duration::from_secs(self.seconds.unwrap_or(5))),
         };
         let read = self.tls.config().and_then(|tls| Ok((tls, self.token.read()?)));
         let (tls, token) = match read {
             Ok(read) => read,
-            Err(why) => return super::fail(&why.to_string()),
+            Err(cause) => return super::fail(&cause.to_string()),
         };
 
         let load = LoadPlan {
@@ -108,18 +108,18 @@ impl Bench {
             token,
             connections: self.connections.max(1),
             in_flight: self.in_flight,
-            keys: self.keys,
+            key_count: self.keys,
             is_zipf: self.zipf,
-            reserves: self.reserve,
+            uses_reservations: self.reserve,
             deadline: self.deadline,
             rate: self.rate,
-            until,
+            stop_condition,
             target: Some(LoadTarget { api: self.api.clone(), class: self.class.clone() }),
         };
 
         let progress = Arc::new(LoadProgress::default());
         let bar = (!self.json && std::io::stderr().is_terminal())
-            .then(|| show_progress(until, Arc::clone(&progress)));
+            .then(|| show_progress(stop_condition, Arc::clone(&progress)));
         let report = load::run(&load, &progress);
         if let Some(bar) = bar {
             bar.finish_and_clear();
@@ -134,7 +134,7 @@ impl Bench {
 
         let text = if self.json { self.as_json(&report) } else { self.as_text(&report) };
         let _ = writeln!(std::io::stdout().lock(), "{text}");
-        if report.errors == 0 { ExitCode::SUCCESS } else { ExitCode::from(super::FAILED) }
+        if report.errors == 0 { ExitCode::SUCCESS } else { ExitCode::from(super::EXIT_FAILED) }
     }
 
     fn as_json(&self, report: &LoadReport) -> String {
@@ -142,16 +142,16 @@ impl Bench {
             "connections": self.connections,
             "in_flight": self.in_flight,
             "keys": self.keys,
-            "answers": report.answers(),
+            "answers": report.responses(),
             "allowed": report.allowed,
             "denied": report.denied,
             "errors": report.errors,
             "seconds": report.elapsed.as_secs_f64(),
-            "per_second": report.rate(),
+            "per_second": report.throughput(),
             "latency_ns": {
-                "p50": report.latency_at(0.5),
-                "p99": report.latency_at(0.99),
-                "p99.9": report.latency_at(0.999),
+                "p50": report.latency_quantile(0.5),
+                "p99": report.latency_quantile(0.99),
+                "p99.9": report.latency_quantile(0.999),
                 "max": report.latency.max(),
             },
             "build": build::KIND,
@@ -173,15 +173,15 @@ impl Bench {
              latency p50 {} · p99 {} · p99.9 {} · max {}\n\
              {} connections · {} in flight on each · {} keys\n\
              this client: {}",
-            report.answers(),
+            report.responses(),
             report.elapsed.as_secs_f64(),
-            report.rate(),
+            report.throughput(),
             report.allowed,
             report.denied,
             report.errors,
-            micros(report.latency_at(0.5)),
-            micros(report.latency_at(0.99)),
-            micros(report.latency_at(0.999)),
+            micros(report.latency_quantile(0.5)),
+            micros(report.latency_quantile(0.99)),
+            micros(report.latency_quantile(0.999)),
             micros(report.latency.max()),
             self.connections,
             self.in_flight,
@@ -211,25 +211,25 @@ fn parse_rate(text: &str) -> Result<NonZeroU64, RateError> {
 }
 
 /// Starts a progress bar on a thread of its own, so that drawing it does not slow the load.
-fn show_progress(until: Until, progress: Arc<LoadProgress>) -> ProgressBar {
-    let length = match until {
-        Until::Requests(requests) => requests,
-        Until::Elapsed(elapsed) => elapsed.as_millis() as u64,
+fn show_progress(stop_condition: StopCondition, progress: Arc<LoadProgress>) -> ProgressBar {
+    let length = match stop_condition {
+        StopCondition::Requests(requests) => requests,
+        StopCondition::Elapsed(elapsed) => elapsed.as_millis() as u64,
     };
     let style = "{bar:40} {percent}% · {msg}";
     let bar = ProgressBar::new(length)
         .with_style(ProgressStyle::with_template(style).unwrap_or(ProgressStyle::default_bar()));
 
-    let shown = bar.clone();
+    let progress_bar = bar.clone();
     let began_at = Instant::now();
     std::thread::spawn(move || {
-        while !shown.is_finished() {
-            let answered = progress.answered();
-            shown.set_position(match until {
-                Until::Requests(_) => answered,
-                Until::Elapsed(_) => began_at.elapsed().as_millis() as u64,
+        while !progress_bar.is_finished() {
+            let answered = progress.responses();
+            progress_bar.set_position(match stop_condition {
+                StopCondition::Requests(_) => answered,
+                StopCondition::Elapsed(_) => began_at.elapsed().as_millis() as u64,
             });
-            shown.set_message(format!("{answered} answers"));
+            progress_bar.set_message(format!("{answered} answers"));
             std::thread::sleep(Duration::from_millis(100));
         }
     });

@@ -15,7 +15,7 @@ use tollkeeper_protocol::client::text_file;
 
 use crate::clock::wall_now;
 use crate::config::{LISTEN, PEER_LISTEN};
-use crate::tls::issue::{self, CertificateOwner, Issued, Validity};
+use crate::tls::issue::{self, CertificateSubject, IssuedCertificate, Validity};
 use crate::tls::{CA, CERTIFICATE, Credentials, KEY, peer_name};
 
 use super::{fail, succeed};
@@ -25,13 +25,13 @@ const CA_KEY: &str = "ca.key";
 
 /// Every server's certificate is also for these names. With the first three, commands on its
 /// machine can use TLS. The last is for gateways such as nginx, which expect one name of all nodes.
-const USUAL_NAMES: [&str; 4] = ["localhost", "127.0.0.1", "::1", "tollkeeper"];
+const DEFAULT_NAMES: [&str; 4] = ["localhost", "127.0.0.1", "::1", "tollkeeper"];
 
 /// Why no certificate is made.
 #[derive(Debug, thiserror::Error)]
 enum CertError {
     #[error("a node's number must be 1 or more, but is `{0}`")]
-    NodeNumber(String),
+    NodeId(String),
     #[error("`{0}` is not a DNS name or IP address; leave out the port")]
     Host(String),
     #[error("must have 1 to 63 letters, digits and hyphens")]
@@ -39,12 +39,12 @@ enum CertError {
     #[error("the nodes of a cluster need both --cluster NAME and their numbers, as in 1=10.0.0.1")]
     IncompleteCluster,
     #[error("node {0} is listed twice")]
-    NodeTwice(u64),
+    DuplicateNode(u64),
     #[error(
         "several servers, but no --cluster; if these are names of one server, write them with \
          commas between, and if not, make one certificate at a time"
     )]
-    SeveralServers,
+    MultipleServers,
     #[error("{0} exists already, and is left as it is; move it away")]
     Exists(PathBuf),
     #[error("cannot read {0}: {1}; `tollkeeper cert ca` makes a CA")]
@@ -89,7 +89,7 @@ struct Ca {
     #[command(flatten)]
     authority: Authority,
     /// Days until the CA expires, and with it all its certificates
-    #[arg(long, value_name = "N", default_value_t = 3650, value_parser = days())]
+    #[arg(long, value_name = "N", default_value_t = 3650, value_parser = days_parser())]
     days: u32,
 }
 
@@ -111,7 +111,7 @@ struct NodeArgs {
 #[derive(Args)]
 struct ClientArgs {
     /// The client's name: letters, digits and hyphens
-    #[arg(value_parser = client_name)]
+    #[arg(value_parser = parse_client_name)]
     name: String,
     #[command(flatten)]
     authority: Authority,
@@ -129,7 +129,7 @@ struct Authority {
 #[derive(Args)]
 struct Expiry {
     /// Days until the certificate expires
-    #[arg(long, value_name = "N", default_value_t = 825, value_parser = days())]
+    #[arg(long, value_name = "N", default_value_t = 825, value_parser = days_parser())]
     days: u32,
 }
 
@@ -140,7 +140,7 @@ struct ServerHosts {
     hosts: Vec<String>,
 }
 
-fn days() -> clap::builder::RangedI64ValueParser<u32> {
+fn days_parser() -> clap::builder::RangedI64ValueParser<u32> {
     clap::value_parser!(u32).range(1..=36_500)
 }
 
@@ -151,23 +151,23 @@ impl FromStr for ServerHosts {
         let (node, hosts) = match text.split_once('=') {
             None => (None, text),
             Some((node, hosts)) => {
-                let wrong = || CertError::NodeNumber(node.to_owned());
+                let wrong = || CertError::NodeId(node.to_owned());
                 let node = node.parse().ok().filter(|node| *node > 0).ok_or_else(wrong)?;
                 (Some(node), hosts)
             }
         };
 
         let hosts: Vec<String> = hosts.split(',').map(str::to_owned).collect();
-        if let Some(wrong) = hosts.iter().find(|host| !issue::is_host(host)) {
+        if let Some(wrong) = hosts.iter().find(|host| !issue::is_valid_host(host)) {
             return Err(CertError::Host(wrong.clone()));
         }
         Ok(Self { node, hosts })
     }
 }
 
-fn client_name(text: &str) -> Result<String, CertError> {
+fn parse_client_name(text: &str) -> Result<String, CertError> {
     let is_name = |character: char| character.is_ascii_alphanumeric() || character == '-';
-    if (1..=63).contains(&text.len()) && text.chars().all(is_name) && issue::is_host(text) {
+    if (1..=63).contains(&text.len()) && text.chars().all(is_name) && issue::is_valid_host(text) {
         return Ok(text.to_owned());
     }
     Err(CertError::ClientName)
@@ -175,23 +175,24 @@ fn client_name(text: &str) -> Result<String, CertError> {
 
 impl CertCommand {
     pub(super) fn run(self) -> ExitCode {
-        let made = match self.action {
-            CertAction::Ca(ca) => ca.make(),
-            CertAction::Node(node) => node.make(),
-            CertAction::Client(client) => client.make(),
+        let result = match self.action {
+            CertAction::Ca(ca) => ca.create(),
+            CertAction::Node(node) => node.create(),
+            CertAction::Client(client) => client.create(),
         };
-        match made {
+        match result {
             Ok(text) => succeed(&text),
-            Err(why) => fail(&why.to_string()),
+            Err(error) => fail(&error.to_string()),
         }
     }
 }
 
 impl Ca {
-    fn make(&self) -> Result<String, CertError> {
-        let Issued { certificate, key } = issue::ca(validity(self.days)).map_err(CertError::Ca)?;
+    fn create(&self) -> Result<String, CertError> {
+        let IssuedCertificate { certificate, key } =
+            issue::generate_ca(validity(self.days)).map_err(CertError::Ca)?;
         let directory = &self.authority.directory;
-        write(directory, &[(CA, &certificate), (CA_KEY, &key)])?;
+        write_directory(directory, &[(CA, &certificate), (CA_KEY, &key)])?;
         Ok(format!(
             "made {0}/{CA} and {0}/{CA_KEY}; keep {CA_KEY} secret, and away from servers\n\
              next, make certificates for your servers:\n  \
@@ -212,34 +213,34 @@ impl ServerHosts {
 impl NodeArgs {
     /// Finds errors before the first certificate is written, so that the command does not fail
     /// halfway.
-    fn check(&self) -> Result<(), CertError> {
+    fn validate(&self) -> Result<(), CertError> {
         for (index, server) in self.servers.iter().enumerate() {
             let is_twice = self.servers[..index].iter().any(|other| other.node == server.node);
-            let why = match server.node {
+            let reason = match server.node {
                 node if node.is_some() != self.cluster.is_some() => CertError::IncompleteCluster,
-                Some(node) if is_twice => CertError::NodeTwice(node),
-                None if is_twice => CertError::SeveralServers,
+                Some(node) if is_twice => CertError::DuplicateNode(node),
+                None if is_twice => CertError::MultipleServers,
                 _ if Path::new(&server.directory()).exists() => {
                     CertError::Exists(server.directory().into())
                 }
                 _ => continue,
             };
-            return Err(why);
+            return Err(reason);
         }
         Ok(())
     }
 
-    fn make(&self) -> Result<String, CertError> {
-        self.check()?;
+    fn create(&self) -> Result<String, CertError> {
+        self.validate()?;
 
-        let mut made = Vec::new();
+        let mut created = Vec::new();
         let mut text = String::new();
         for server in &self.servers {
             let ServerHosts { node, hosts } = server;
-            let authority = self.authority.read()?;
+            let authority = self.authority.load()?;
             let mut names = hosts.clone();
             names.extend(
-                USUAL_NAMES.map(str::to_owned).into_iter().filter(|name| !hosts.contains(name)),
+                DEFAULT_NAMES.map(str::to_owned).into_iter().filter(|name| !hosts.contains(name)),
             );
             let directory = server.directory();
 
@@ -258,27 +259,27 @@ impl NodeArgs {
             }
 
             authority.issue(
-                &CertificateOwner::Server(&names),
+                &CertificateSubject::Server(&names),
                 self.expiry.days,
                 directory.as_ref(),
             )?;
             text += &format!("  tollkeeper serve --tls {directory} {flags}\n");
-            made.push(directory);
+            created.push(directory);
         }
 
         Ok(format!(
             "made {} for {} days; copy each directory to its server, and start there:\n{text}\
              clients need certificates too: tollkeeper cert client NAME",
-            made.join(", "),
+            created.join(", "),
             self.expiry.days
         ))
     }
 }
 
 impl ClientArgs {
-    fn make(&self) -> Result<String, CertError> {
+    fn create(&self) -> Result<String, CertError> {
         let Self { name, authority, expiry } = self;
-        authority.read()?.issue(&CertificateOwner::Client(name), expiry.days, name.as_ref())?;
+        authority.load()?.issue(&CertificateSubject::Client(name), expiry.days, name.as_ref())?;
         Ok(format!(
             "made {name} for {} days; copy the directory to the client\n\
              `tollkeeper` commands use it with --tls {name}",
@@ -295,11 +296,11 @@ struct LoadedAuthority {
 }
 
 impl Authority {
-    fn read(&self) -> Result<LoadedAuthority, CertError> {
+    fn load(&self) -> Result<LoadedAuthority, CertError> {
         let directory = &self.directory;
         let read = |name: &str| {
             let path = directory.join(name);
-            text_file::read(&path).map_err(|why| CertError::Read(path, why))
+            text_file::read(&path).map_err(|error| CertError::Read(path, error))
         };
         let key = read(CA_KEY)?;
         let certificate = read(CA)?;
@@ -312,13 +313,16 @@ impl LoadedAuthority {
     /// Makes a certificate, and writes it and all that goes with it to a new directory.
     fn issue(
         &self,
-        subject: &CertificateOwner<'_>,
+        subject: &CertificateSubject<'_>,
         days: u32,
         directory: &Path,
     ) -> Result<(), CertError> {
-        let issued = issue::certificate(subject, validity(days), &self.key);
-        let Issued { certificate, key } = issued.map_err(CertError::Issue)?;
-        write(directory, &[(CERTIFICATE, &certificate), (KEY, &key), (CA, &self.certificate)])
+        let issued = issue::generate_certificate(subject, validity(days), &self.key);
+        let IssuedCertificate { certificate, key } = issued.map_err(CertError::Issue)?;
+        write_directory(
+            directory,
+            &[(CERTIFICATE, &certificate), (KEY, &key), (CA, &self.certificate)],
+        )
     }
 }
 
@@ -327,7 +331,7 @@ fn validity(days: u32) -> Validity {
 }
 
 /// Writes files to a new directory that only its owner can read.
-fn write(directory: &Path, files: &[(&str, &String)]) -> Result<(), CertError> {
+fn write_directory(directory: &Path, files: &[(&str, &String)]) -> Result<(), CertError> {
     create_files(directory, files).map_err(|error| match error.kind() {
         io::ErrorKind::AlreadyExists => CertError::Exists(directory.to_owned()),
         _ => CertError::Write(directory.to_owned(), error),

@@ -1,6 +1,6 @@
 //! `tollkeeper check` and `peek`: ask a server about one request, over the binary protocol.
 
-mod in_order;
+mod ordered_futures;
 
 mod report;
 
@@ -16,21 +16,21 @@ use tollkeeper_protocol::request::Intent;
 use crate::frontends::http::report::CheckReport;
 
 use super::connection::{CommandError, block_on};
-use super::request::{CheckSender, Costs, IdArg, RequestArgs};
+use super::request::{CheckSender, Costs, IdempotencyKeyArg, RequestArgs};
 use super::text::{self, CheckTally};
-use super::{FAILED, print_lines};
+use super::{EXIT_FAILED, print_lines};
 
-use in_order::InOrder;
-use report::{report, undecided};
+use ordered_futures::OrderedFutures;
+use report::{report, undecided_report};
 
 /// Exit code if a check was denied.
-const DENIED: u8 = 1;
+const EXIT_DENIED: u8 = 1;
 
 /// With `--count`, at most this many checks are in flight.
-const IN_FLIGHT: usize = 64;
+const IN_FLIGHT_MAX: usize = 64;
 
 /// With this many checks or more, a terminal shows a progress bar.
-const LONG_RUN: u64 = 10_000;
+const PROGRESS_CHECKS_MIN: u64 = 10_000;
 
 /// Asks a server whether a request may pass, and charges it if allowed.
 ///
@@ -55,7 +55,7 @@ pub(super) struct Check {
     #[arg(long, value_name = "N", conflicts_with = "request_id")]
     count: Option<NonZeroU64>,
     #[command(flatten)]
-    id: IdArg,
+    id: IdempotencyKeyArg,
     /// Accept a delay from a bucket that has one, and print it; this command does not wait
     #[arg(long)]
     can_wait: bool,
@@ -82,9 +82,10 @@ pub(super) struct Peek {
 impl Check {
     pub(super) fn run(self) -> ExitCode {
         block_on(async {
-            let prepared = self.request.prepare(&self.costs).await?.waiting_if(self.can_wait);
+            let prepared =
+                self.request.prepare(&self.costs).await?.with_delay_allowed(self.can_wait);
             match self.count {
-                None => prepared.with_id(&self.id).ask_once(Intent::Charge).await,
+                None => prepared.with_id(&self.id).check_once(Intent::Charge).await,
                 Some(count) => prepared.check_many(count.get()).await,
             }
         })
@@ -94,39 +95,40 @@ impl Check {
 impl Peek {
     pub(super) fn run(self) -> ExitCode {
         block_on(async {
-            let prepared = self.request.prepare(&self.costs).await?.waiting_if(self.can_wait);
-            prepared.ask_once(Intent::Peek).await
+            let prepared =
+                self.request.prepare(&self.costs).await?.with_delay_allowed(self.can_wait);
+            prepared.check_once(Intent::Peek).await
         })
     }
 }
 
 impl CheckSender {
-    fn waiting_if(self, can_wait: bool) -> Self {
+    fn with_delay_allowed(self, can_wait: bool) -> Self {
         if can_wait { Self { args: self.args.can_wait(), ..self } } else { self }
     }
 
-    async fn ask_once(&self, intent: Intent) -> Result<ExitCode, CommandError> {
+    async fn check_once(&self, intent: Intent) -> Result<ExitCode, CommandError> {
         let outcome = match intent {
             Intent::Charge => self.client.check(&self.handle, &self.args).await,
             Intent::Peek => self.client.peek(&self.handle, &self.args).await,
         };
         let report = self.report(outcome)?;
-        let line = if self.json { as_json(&report) } else { text::answer(&report) };
+        let line = if self.json { as_json(&report) } else { text::decision_line(&report) };
         Ok(print_decision(&report, &line))
     }
 
     /// Sends many checks, which the server decides in the order in which they were sent.
     async fn check_many(&self, count: u64) -> Result<ExitCode, CommandError> {
-        let bar = (!self.json && count >= LONG_RUN && io::stderr().is_terminal())
+        let bar = (!self.json && count >= PROGRESS_CHECKS_MIN && io::stderr().is_terminal())
             .then(|| progress_bar(count));
         let mut stdout = BufWriter::new(io::stdout().lock());
         let mut tally = CheckTally::default();
         let mut last = None;
 
-        let mut waiting = InOrder::default();
+        let mut waiting = OrderedFutures::default();
         let mut left = count;
         let ended = loop {
-            while left > 0 && waiting.len() < IN_FLIGHT {
+            while left > 0 && waiting.len() < IN_FLIGHT_MAX {
                 waiting.push(self.client.check(&self.handle, &self.args));
                 left -= 1;
             }
@@ -152,7 +154,10 @@ impl CheckSender {
             bar.finish_and_clear();
         }
         if let Some(last) = last.filter(|_| !self.json) {
-            let _ = print_lines(&mut stdout, &format!("{}\n{}", tally.line(), text::answer(&last)));
+            let _ = print_lines(
+                &mut stdout,
+                &format!("{}\n{}", tally.summary_line(), text::decision_line(&last)),
+            );
         }
         let _ = stdout.flush();
         ended.map(|()| exit_code(&tally))
@@ -171,7 +176,7 @@ impl CheckSender {
                 ..report(&answer, &description)
             }),
             Err(ClientError::Refused(error)) if error.code.is_unavailable() => {
-                Ok(undecided(&error, &description))
+                Ok(undecided_report(&error, &description))
             }
             Err(error) => Err(error.into()),
         }
@@ -188,8 +193,8 @@ pub(super) fn print_decision(report: &CheckReport, text: &str) -> ExitCode {
 
 fn exit_code(tally: &CheckTally) -> ExitCode {
     match tally {
-        CheckTally { undecided: 1.., .. } => ExitCode::from(FAILED),
-        CheckTally { denied: 1.., .. } => ExitCode::from(DENIED),
+        CheckTally { undecided: 1.., .. } => ExitCode::from(EXIT_FAILED),
+        CheckTally { denied: 1.., .. } => ExitCode::from(EXIT_DENIED),
         _ => ExitCode::SUCCESS,
     }
 }

@@ -10,19 +10,22 @@ use clap::{Args, Subcommand};
 use serde_json::json;
 
 use crate::admin::bodies::{
-    self, ClusterStatus, Compacted, EmergencySet, Forgiven, NewCluster, SetEmergency, Transferred,
+    self, ClusterStatus, CompactResponse, ForgiveResponse, NewCluster, SetOutageOverride,
+    SetOutageOverrideResponse, TransferResponse,
 };
 use crate::node;
 use crate::policy::format_time;
 
 use super::backup::report;
 use super::http::AdminClient;
-use super::members::{ASK_EVERY, AddNodeArgs, RemoveNodeArgs, ReplaceNodeArgs, TIME_MAX, member};
-use super::text::{count, dash, dash_if_empty, table};
+use super::members::{
+    AddNodeArgs, IDLE_TIMEOUT, POLL_INTERVAL, RemoveNodeArgs, ReplaceNodeArgs, parse_member,
+};
+use super::text::{dash_if_empty, or_dash, pluralize, table};
 use super::{fail, succeed, warn};
 
 /// Longest wait for the first leader of a new cluster.
-const BEGIN_TIME_MAX: Duration = Duration::from_secs(30);
+const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Creates a cluster, shows it, adds and removes nodes.
 #[derive(Args)]
@@ -85,7 +88,7 @@ enum ClusterAction {
     #[command(after_help = "Examples:
   tollkeeper cluster emergency shop allow --for 30min
   tollkeeper cluster emergency shop off")]
-    Emergency(Emergency),
+    Emergency(OutageOverrideArgs),
     /// Give all customers back what crashes of nodes have cost them on a limit
     ///
     /// When a node that answers from memory crashes, its share of each counter is written off: it counts
@@ -115,7 +118,7 @@ enum ClusterAction {
 #[derive(Args)]
 struct Init {
     /// A node's number, and the address at which the other nodes reach it; repeat it for each node
-    #[arg(long = "member", value_name = "N=HOST:PORT", required = true, value_parser = member)]
+    #[arg(long = "member", value_name = "N=HOST:PORT", required = true, value_parser = parse_member)]
     members: Vec<(u64, String)>,
     #[command(flatten)]
     ask: AdminClient,
@@ -141,7 +144,7 @@ struct Clock {
 }
 
 #[derive(Args)]
-struct Emergency {
+struct OutageOverrideArgs {
     /// Name of the API
     api: String,
     /// What its requests get; `off` goes back to the policy
@@ -165,11 +168,11 @@ struct Forgive {
 
 impl Forgive {
     fn run(self) -> ExitCode {
-        let body = bodies::Forgive { limit: self.limit };
-        let answer = self.ask.post_within("/v1/cluster/forgive", &body, TIME_MAX);
-        self.ask.show(answer, |Forgiven { limit, write_offs }| match write_offs {
+        let body = bodies::ForgiveRequest { limit: self.limit };
+        let answer = self.ask.post_with_timeout("/v1/cluster/forgive", &body, IDLE_TIMEOUT);
+        self.ask.show(answer, |ForgiveResponse { limit, write_offs }| match write_offs {
             0 => format!("{limit} has no write-offs"),
-            _ => format!("forgave {} of {limit}", count(write_offs as u64, "write-off")),
+            _ => format!("forgave {} of {limit}", pluralize(write_offs as u64, "write-off")),
         })
     }
 }
@@ -208,19 +211,19 @@ impl Recover {
 
 impl Init {
     fn run(self) -> ExitCode {
-        let Self { members, ask } = self;
-        let mut body = bodies::Init { members: Default::default() };
+        let Self { members, ask: client } = self;
+        let mut body = bodies::InitRequest { members: Default::default() };
         for (node, peer) in members {
             if body.members.insert(node, peer.clone()).is_some_and(|first| first != peer) {
                 return fail(&format!("--member gives node {node} two addresses"));
             }
         }
 
-        let answer = ask.post_within("/v1/cluster/init", &body, TIME_MAX);
+        let answer = client.post_with_timeout("/v1/cluster/init", &body, IDLE_TIMEOUT);
         if answer.is_ok() {
-            await_leader(&ask);
+            await_leader(&client);
         }
-        ask.show(answer, |new: NewCluster| {
+        client.show(answer, |new: NewCluster| {
             format!("created cluster {}, id {}", new.cluster, new.id)
         })
     }
@@ -230,19 +233,20 @@ impl ClusterCommand {
     pub(super) fn run(self) -> ExitCode {
         match self.action {
             ClusterAction::Init(init) => init.run(),
-            ClusterAction::Status(ask) => {
-                ask.show(ask.get("/v1/cluster"), |status| as_text(&status, &ask.admin))
+            ClusterAction::Status(client) => {
+                client.show(client.get("/v1/cluster"), |status| as_text(&status, &client.admin))
             }
-            ClusterAction::Clock(Clock { repair: false, ask }) => {
-                ask.show(ask.get("/v1/cluster"), clock_text)
+            ClusterAction::Clock(Clock { repair: false, ask: client }) => {
+                client.show(client.get("/v1/cluster"), clock_text)
             }
-            ClusterAction::Clock(Clock { ask, .. }) => {
-                ask.show(ask.post_within("/v1/cluster/clock", &json!({}), TIME_MAX), clock_text)
-            }
-            ClusterAction::Emergency(Emergency { api, answer, span, ask }) => {
-                let body = SetEmergency { api, answer, span };
-                let set = ask.post_within("/v1/cluster/emergency", &body, TIME_MAX);
-                ask.show(set, |EmergencySet { api, answer }| {
+            ClusterAction::Clock(Clock { ask: client, .. }) => client.show(
+                client.post_with_timeout("/v1/cluster/clock", &json!({}), IDLE_TIMEOUT),
+                clock_text,
+            ),
+            ClusterAction::Emergency(OutageOverrideArgs { api, answer, span, ask: client }) => {
+                let body = SetOutageOverride { api, answer, span };
+                let set = client.post_with_timeout("/v1/cluster/emergency", &body, IDLE_TIMEOUT);
+                client.show(set, |SetOutageOverrideResponse { api, answer }| {
                     format!("emergency answer of {api} at this node: {answer}")
                 })
             }
@@ -250,17 +254,20 @@ impl ClusterCommand {
             ClusterAction::Add(add) => add.run(),
             ClusterAction::Remove(remove) => remove.run(),
             ClusterAction::Replace(replace) => replace.run(),
-            ClusterAction::Transfer(Transfer { node, ask }) => {
-                let body = bodies::Transfer { node };
-                let answer = ask.post_within("/v1/cluster/transfer", &body, TIME_MAX);
-                ask.show(answer, |Transferred { leader }| format!("the leader is node {leader}"))
+            ClusterAction::Transfer(Transfer { node, ask: client }) => {
+                let body = bodies::TransferRequest { node };
+                let answer = client.post_with_timeout("/v1/cluster/transfer", &body, IDLE_TIMEOUT);
+                client.show(answer, |TransferResponse { leader }| {
+                    format!("the leader is node {leader}")
+                })
             }
             ClusterAction::Recover(recover) => recover.run(),
-            ClusterAction::Snapshot(ask) => {
-                let answer = ask.post_within("/v1/cluster/snapshot", &json!({}), TIME_MAX);
-                ask.show(answer, |compacted: Compacted| {
-                    let before = size(compacted.log_bytes_before);
-                    let after = size(compacted.log_bytes);
+            ClusterAction::Snapshot(client) => {
+                let answer =
+                    client.post_with_timeout("/v1/cluster/snapshot", &json!({}), IDLE_TIMEOUT);
+                client.show(answer, |compact_response: CompactResponse| {
+                    let before = format_size(compact_response.log_bytes_before);
+                    let after = format_size(compact_response.log_bytes);
                     format!("took a snapshot; the log had {before}, and now has {after}")
                 })
             }
@@ -270,31 +277,31 @@ impl ClusterCommand {
 
 /// Waits until the node knows a leader. Until then, it would refuse the operator's next command.
 /// If none is elected, that is only a warning: the cluster exists, and must not be created again.
-fn await_leader(ask: &AdminClient) {
+fn await_leader(client: &AdminClient) {
     let began = Instant::now();
     let mut alarms = BTreeMap::new();
-    while began.elapsed() < BEGIN_TIME_MAX {
-        match ask.get("/v1/cluster") {
+    while began.elapsed() < BOOTSTRAP_TIMEOUT {
+        match client.get("/v1/cluster") {
             Ok((ClusterStatus { leader: Some(_), .. }, _)) => return,
             Ok((status, _)) => alarms = status.alarms,
             // The admin port closes for a moment while the node starts its log.
             Err(_) => {}
         }
-        std::thread::sleep(ASK_EVERY);
+        std::thread::sleep(POLL_INTERVAL);
     }
 
     warn(&format!(
         "the cluster exists, but has shown no leader within {} s, and serves nobody without one: \
          see `tollkeeper cluster status`",
-        BEGIN_TIME_MAX.as_secs()
+        BOOTSTRAP_TIMEOUT.as_secs()
     ));
     for (name, text) in alarms {
         warn(&format!("alarm {name}: {text}"));
     }
 }
 
-fn size(bytes: Option<u64>) -> String {
-    dash(bytes.map(|bytes| format!("{} MiB", bytes >> 20)))
+fn format_size(bytes: Option<u64>) -> String {
+    or_dash(bytes.map(|bytes| format!("{} MiB", bytes >> 20)))
 }
 
 /// The cluster's time, and how it compares with the clocks of its machines.
@@ -302,8 +309,8 @@ fn clock_text(status: ClusterStatus) -> String {
     let verdict = match (status.alarms.get("clock"), status.clock_lead_seconds) {
         (Some(alarm), _) => alarm.to_owned(),
         (None, _) if status.state == "alone" => "the node follows the system's clock".to_owned(),
-        (None, Some(lead)) => {
-            format!("the cluster is within {:.3} s of the clocks of most machines", lead.abs())
+        (None, Some(offset)) => {
+            format!("the cluster is within {:.3} s of the clocks of most machines", offset.abs())
         }
         (None, None) => "too few nodes answer to compare it with their clocks".to_owned(),
     };
@@ -313,7 +320,7 @@ fn clock_text(status: ClusterStatus) -> String {
 }
 
 /// The shareholders, which the output calls "holders", and the number of write-offs.
-pub(super) fn shareholders_text(holders: &[u64], write_offs: u64) -> String {
+pub(super) fn share_holders_text(holders: &[u64], write_offs: u64) -> String {
     let nodes: Vec<String> = holders.iter().map(u64::to_string).collect();
     let nodes = if nodes.is_empty() { "none".to_owned() } else { nodes.join(", ") };
     format!("holders {nodes} · write-offs {write_offs}")
@@ -323,7 +330,7 @@ pub(super) fn shareholders_text(holders: &[u64], write_offs: u64) -> String {
 fn as_text(status: &ClusterStatus, admin: &str) -> String {
     let ClusterStatus { node, state, term, applied, policy, .. } = status;
     if state == "waiting" {
-        let problem = status.problem.as_ref().map_or(String::new(), |why| format!("\n{why}"));
+        let problem = status.problem.as_ref().map_or(String::new(), |reason| format!("\n{reason}"));
         return format!("node {node} at {admin} waits to join a cluster{problem}");
     }
 
@@ -341,7 +348,7 @@ fn as_text(status: &ClusterStatus, admin: &str) -> String {
     }
 
     let [log, budget, free] =
-        [Some(status.log_bytes), status.log_bytes_max, status.disk_free_bytes].map(size);
+        [Some(status.log_bytes), status.log_bytes_max, status.disk_free_bytes].map(format_size);
     out.push_str(&format!("log {log} · budget {budget} · free on disk {free}\n"));
 
     if let Some(problem) = &status.problem {
@@ -360,10 +367,10 @@ fn nodes_table(status: &ClusterStatus) -> String {
     for member in status.nodes.iter().cloned() {
         let hash =
             member.state_hash.zip(member.state_hash_at).map(|(hash, at)| format!("{hash} at {at}"));
-        let hash = dash(hash) + if member.reachable { "" } else { "  unreachable" };
-        let clock = dash(member.clock_offset_ms.map(|ms| format!("{ms:.1}")));
-        let applied = dash(member.applied);
-        let lag = dash(member.lag);
+        let hash = or_dash(hash) + if member.reachable { "" } else { "  unreachable" };
+        let clock = or_dash(member.clock_offset_ms.map(|ms| format!("{ms:.1}")));
+        let applied = or_dash(member.applied);
+        let lag = or_dash(member.lag);
         let shares = if member.holds_shares { "yes" } else { "no" }.to_owned();
         rows.push([
             member.node.to_string(),
@@ -378,8 +385,8 @@ fn nodes_table(status: &ClusterStatus) -> String {
     }
 
     if !status.holders.is_empty() || status.write_offs > 0 {
-        let shareholders = shareholders_text(&status.holders, status.write_offs);
-        return format!("{}{shareholders}\n", table(&rows, &NUMBER_COLUMNS));
+        let share_holders = share_holders_text(&status.holders, status.write_offs);
+        return format!("{}{share_holders}\n", table(&rows, &NUMBER_COLUMNS));
     }
 
     let mut without_shares = Vec::new();

@@ -59,7 +59,7 @@ impl TlsArgs {
         let config = Credentials::read(directory).and_then(|found| found.client_config());
         config
             .map(|config| Some(Arc::new(config)))
-            .map_err(|why| CredentialsError::Tls(directory.clone(), why))
+            .map_err(|error| CredentialsError::Tls(directory.clone(), error))
     }
 }
 
@@ -121,7 +121,7 @@ impl CommandError {
             }
             Self::WrongPort { server, found } => found.print(server),
             Self::Client(error) => {
-                fail(&super::text::printable(&format!("{error}{}", advice(error))))
+                fail(&super::text::printable(&format!("{error}{}", hint(error))))
             }
         }
     }
@@ -129,7 +129,7 @@ impl CommandError {
 
 /// The end of the message for a name that the policy lacks. The binary protocol does not list
 /// names.
-fn advice(error: &ClientError) -> &'static str {
+fn hint(error: &ClientError) -> &'static str {
     let ClientError::Refused(error) = error else { return "" };
     match error.code {
         Code::UnknownApi => "; `tollkeeper policy show --running` shows its APIs",

@@ -11,12 +11,12 @@ use tollkeeper_protocol::response::SetAnswer;
 use tollkeeper_protocol::status::Code;
 use tollkeeper_protocol::trailer::Trailer;
 
-use crate::frontends::effects::{Amended, LimitChange, Skipped, TotalChange};
+use crate::frontends::effects::{AmendResponse, LimitChange, SkippedLimitReport, TotalChange};
 use crate::policy::{parse_time, version_text};
 
 use super::argument_error::ArgumentError;
 use super::connection::{CommandError, block_on};
-use super::request::{CheckSender, Costs, IdArg, RequestArgs};
+use super::request::{CheckSender, Costs, IdempotencyKeyArg, RequestArgs};
 use super::{succeed, text};
 
 /// Reports a request that was answered, so that limits can count it now.
@@ -35,7 +35,7 @@ pub(super) struct ReportArgs {
     #[command(flatten)]
     costs: Costs,
     #[command(flatten)]
-    id: IdArg,
+    id: IdempotencyKeyArg,
 }
 
 /// Charges more units to the limits of a request, or gives some back.
@@ -53,13 +53,13 @@ pub(super) struct Adjust {
     #[command(flatten)]
     request: RequestArgs,
     /// Units to charge, or to give back if negative: --by=-5
-    #[arg(long, value_name = "UNITS", allow_hyphen_values = true, value_parser = units)]
+    #[arg(long, value_name = "UNITS", allow_hyphen_values = true, value_parser = parse_units)]
     by: i64,
     /// When the units of a refund were charged: 2026-11-30T14:00:00Z. They come off the total of that time
-    #[arg(long, value_name = "TIME", value_parser = wall_nanos)]
+    #[arg(long, value_name = "TIME", value_parser = parse_wall_nanos)]
     charged_at: Option<u64>,
     #[command(flatten)]
-    id: IdArg,
+    id: IdempotencyKeyArg,
     #[command(flatten)]
     limit: LimitArg,
     /// Change the link that --limit names alone, and not its split chain from there on
@@ -108,13 +108,13 @@ struct LimitArg {
     limit: Option<String>,
 }
 
-fn units(text: &str) -> Result<i64, ArgumentError> {
-    let most = COST_MAX as i64;
-    let found = text.parse().ok().filter(|units: &i64| (-most..=most).contains(units));
+fn parse_units(text: &str) -> Result<i64, ArgumentError> {
+    let max_units = COST_MAX as i64;
+    let found = text.parse().ok().filter(|units: &i64| (-max_units..=max_units).contains(units));
     found.ok_or(ArgumentError::Units)
 }
 
-fn wall_nanos(text: &str) -> Result<u64, ArgumentError> {
+fn parse_wall_nanos(text: &str) -> Result<u64, ArgumentError> {
     parse_time(text).map(|time| time.as_nanos().max(1)).ok_or(ArgumentError::Time)
 }
 
@@ -134,13 +134,13 @@ impl ReportArgs {
             let prepared = prepared.with_trailer(trailer);
             let CheckSender { client, handle, args, .. } = &prepared;
 
-            let done = match client.report(handle, args, None).await {
+            let answer = match client.report(handle, args, None).await {
                 Err(error) if can_omit_trailer(&error, trailer) => {
                     client.report(handle, &plain, None).await?
                 }
-                done => done?,
+                answer => answer?,
             };
-            Ok(prepared.print(&done, "charged", "charge"))
+            Ok(prepared.print(&answer, "charged", "charge"))
         })
     }
 }
@@ -159,13 +159,13 @@ impl Adjust {
             let CheckSender { client, handle, args, .. } = &prepared;
             let limit = self.limit.index(&handle.description())?;
 
-            let done = match client.adjust(handle, args, limit, self.by, None).await {
+            let answer = match client.adjust(handle, args, limit, self.by, None).await {
                 Err(error) if can_omit_trailer(&error, trailer) => {
                     client.adjust(handle, &plain, limit, self.by, None).await?
                 }
-                done => done?,
+                answer => answer?,
             };
-            Ok(prepared.print(&done, "adjusted", "adjust"))
+            Ok(prepared.print(&answer, "adjusted", "adjust"))
         })
     }
 }
@@ -180,8 +180,8 @@ impl SetArgs {
             let prepared = self.request.prepare(&Costs::none()).await?;
             let CheckSender { client, handle, args, .. } = &prepared;
             let limit = self.limit.index(&handle.description())?;
-            let done = client.set(handle, args, limit, self.used, None).await?;
-            Ok(prepared.print(&done, word, word))
+            let answer = client.set(handle, args, limit, self.used, None).await?;
+            Ok(prepared.print(&answer, word, word))
         })
     }
 }
@@ -217,7 +217,7 @@ impl LimitArg {
                 name: named.to_owned(),
                 known: all,
             })),
-            [first, ..] => Err(CommandError::BadArgument(ArgumentError::SeveralWindows {
+            [first, ..] => Err(CommandError::BadArgument(ArgumentError::AmbiguousWindow {
                 name: named.to_owned(),
                 first: all[*first].clone(),
             })),
@@ -228,28 +228,32 @@ impl LimitArg {
 impl CheckSender {
     /// Prints how many counters changed. `past` and `verb` are the command's word: "adjusted 1
     /// counter", or "nothing to adjust".
-    fn print(&self, done: &SetAnswer, past: &str, verb: &str) -> ExitCode {
+    fn print(&self, answer: &SetAnswer, past: &str, verb: &str) -> ExitCode {
         let effects = self.take_effects();
-        for Skipped { limit, message, .. } in &effects.skipped {
+        for SkippedLimitReport { limit, message, .. } in &effects.skipped {
             super::warn(&format!("the report has skipped `{limit}`: {message}"));
         }
         if self.json {
-            let policy_version = version_text(done.provenance.policy_version);
+            let policy_version = version_text(answer.provenance.policy_version);
             return succeed(
-                &json!(Amended { counters: done.counters as usize, policy_version, effects })
-                    .to_string(),
+                &json!(AmendResponse {
+                    counters: answer.counters as usize,
+                    policy_version,
+                    effects
+                })
+                .to_string(),
             );
         }
 
-        let mut lines = match done.counters {
+        let mut lines = match answer.counters {
             0 => format!("nothing to {verb} · no limit applies"),
-            counters => format!("{past} {}", text::count(counters.into(), "counter")),
+            counters => format!("{past} {}", text::pluralize(counters.into(), "counter")),
         };
         if let Some(charged) = effects.charged.as_ref().filter(|charged| !charged.is_empty()) {
             lines += &format!(" · {}", charged.join(", "));
         }
         if effects.repeated {
-            lines += text::REPEATED;
+            lines += text::REPLAYED_SUFFIX;
         }
 
         let changes = effects.changes.unwrap_or_default();

@@ -8,21 +8,21 @@ use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
 use crate::admin::bodies::{
-    CreditBreakdown, CreditList, CreditReceipt, CreditStatement, CreditsGivenUp,
+    BalancesDeleted, CreditBreakdown, CreditList, CreditReceipt, CreditStatement,
 };
 use crate::policy::HASH;
 
 use super::bulk::{ExportArgs, Grants, ImportArgs};
-use super::explain::object;
-use super::http::{ABSENT, AdminClient};
-use super::overrides::pairs;
-use super::pages::{Page, Paging, more};
+use super::explain::attributes_to_json;
+use super::http::{AdminClient, EXIT_NOT_FOUND};
+use super::overrides::format_key;
+use super::pages::{Page, Paging, more_hint};
 use super::request::Attribute;
-use super::text::{count, printable, table};
+use super::text::{pluralize, printable, table};
 use super::{fail, warn};
 
 /// Longest wait for a server that shows no sign of life.
-const TIME_MAX: Duration = Duration::from_secs(30);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Fills and shows the balances of limits with `prepaid = true`. Needs the right `credits`.
 #[derive(Args)]
@@ -64,7 +64,7 @@ enum CreditsAction {
     /// Write all grants as CSV or JSON lines, with what they have paid
     Export(ExportArgs),
     /// Drop all balances and ids of a limit, so that a policy may remove it; needs the right `admin`
-    GiveUp(GiveUpArgs),
+    GiveUp(DeleteBalancesArgs),
 }
 
 #[derive(Args)]
@@ -124,7 +124,7 @@ struct BalancesArgs {
 }
 
 #[derive(Args)]
-struct GiveUpArgs {
+struct DeleteBalancesArgs {
     /// A prepaid limit: API.LIMIT
     limit: PrepaidName,
     /// Confirm that its customers lose their credits
@@ -166,7 +166,7 @@ impl FromStr for PrepaidName {
 
 impl CreditsCommand {
     pub(super) fn run(self) -> ExitCode {
-        let done = match self.action {
+        let result = match self.action {
             CreditsAction::Grant(grant) => grant.run(),
             CreditsAction::Revoke(revoke) => Ok(revoke.run()),
             CreditsAction::Show(show) => show.run(),
@@ -175,7 +175,7 @@ impl CreditsCommand {
             CreditsAction::Export(export) => Ok(export.run::<Grants>()),
             CreditsAction::GiveUp(give_up) => give_up.run(),
         };
-        done.unwrap_or_else(|error| fail(&error.to_string()))
+        result.unwrap_or_else(|error| fail(&error.to_string()))
     }
 }
 
@@ -183,7 +183,7 @@ impl GrantArgs {
     fn run(self) -> Result<ExitCode, CreditsArgsError> {
         let (amount, customer) = self.words.split_last().ok_or(CreditsArgsError::Amount)?;
         let amount: u64 = amount.parse().map_err(|_| CreditsArgsError::Amount)?;
-        let key = key_of(customer)?;
+        let key = parse_customer_key(customer)?;
 
         let body = json!({
             "api": self.limit.api,
@@ -194,7 +194,10 @@ impl GrantArgs {
             "expires": self.expires,
             "reason": self.reason,
         });
-        Ok(self.node.show(self.node.post_within("/v1/credits/grant", &body, TIME_MAX), tell))
+        Ok(self.node.show(
+            self.node.post_with_timeout("/v1/credits/grant", &body, IDLE_TIMEOUT),
+            report_receipt,
+        ))
     }
 }
 
@@ -204,17 +207,23 @@ impl RevokeArgs {
         if let Some(refunded) = self.refunded {
             body["refunded"] = refunded.into();
         }
-        self.node.show(self.node.post_within("/v1/credits/revoke", &body, TIME_MAX), tell)
+        self.node.show(
+            self.node.post_with_timeout("/v1/credits/revoke", &body, IDLE_TIMEOUT),
+            report_receipt,
+        )
     }
 }
 
 impl StatementArgs {
     fn run(self) -> Result<ExitCode, CreditsArgsError> {
-        let key = key_of(&self.words)?;
+        let key = parse_customer_key(&self.words)?;
         let body = json!({ "api": self.limit.api, "limit": self.limit.name, "key": key });
-        let answer = self.node.post_within("/v1/credits/show", &body, TIME_MAX);
-        Ok(self.node.conclude(answer, |statement: CreditStatement| {
-            (statement_text(&statement), if statement.breakdown.granted == 0 { ABSENT } else { 0 })
+        let answer = self.node.post_with_timeout("/v1/credits/show", &body, IDLE_TIMEOUT);
+        Ok(self.node.show_with_exit_code(answer, |statement: CreditStatement| {
+            (
+                statement_text(&statement),
+                if statement.breakdown.granted == 0 { EXIT_NOT_FOUND } else { 0 },
+            )
         }))
     }
 }
@@ -227,15 +236,15 @@ impl BalancesArgs {
     }
 }
 
-impl GiveUpArgs {
+impl DeleteBalancesArgs {
     fn run(self) -> Result<ExitCode, CreditsArgsError> {
         if !self.yes {
             return Err(CreditsArgsError::Unconfirmed);
         }
         let body = json!({ "api": self.limit.api, "limit": self.limit.name });
-        let answer = self.node.post_within("/v1/credits/give-up", &body, TIME_MAX);
-        Ok(self.node.show(answer, |dropped: CreditsGivenUp| {
-            format!("gave up {}", count(dropped.customers, "balance"))
+        let answer = self.node.post_with_timeout("/v1/credits/give-up", &body, IDLE_TIMEOUT);
+        Ok(self.node.show(answer, |dropped: BalancesDeleted| {
+            format!("gave up {}", pluralize(dropped.customers, "balance"))
         }))
     }
 }
@@ -262,17 +271,17 @@ impl Page for CreditList {
 }
 
 /// A customer as JSON. The one balance of a limit without `per` has no attributes.
-fn key_of(words: &[String]) -> Result<Value, CreditsArgsError> {
+fn parse_customer_key(words: &[String]) -> Result<Value, CreditsArgsError> {
     if words.iter().all(|word| word == "*") {
         return Ok(json!("*"));
     }
     let attributes: Option<Vec<Attribute>> = words.iter().map(|word| word.parse().ok()).collect();
-    let key = attributes.and_then(|attributes| object(&attributes).ok());
+    let key = attributes.and_then(|attributes| attributes_to_json(&attributes).ok());
     key.map(Value::Object).ok_or(CreditsArgsError::Customer)
 }
 
 /// Prints the warning of a receipt, and returns its message.
-fn tell(receipt: CreditReceipt) -> String {
+fn report_receipt(receipt: CreditReceipt) -> String {
     if let Some(warning) = &receipt.warning {
         warn(&format!("warning: {warning}"));
     }
@@ -280,7 +289,7 @@ fn tell(receipt: CreditReceipt) -> String {
 }
 
 fn customer_text(statement: &CreditStatement) -> String {
-    if statement.named { pairs(&statement.key) } else { format!("{HASH}={}", statement.hash) }
+    if statement.named { format_key(&statement.key) } else { format!("{HASH}={}", statement.hash) }
 }
 
 /// A row of a table: a name, the breakdown, and two more cells.
@@ -304,7 +313,7 @@ fn heading(name: &str, more: [&str; 2]) -> [String; 9] {
 }
 
 /// The columns of a [`row`] that have numbers.
-const NUMBERS: [usize; 6] = [1, 2, 3, 4, 5, 6];
+const NUMBER_COLUMNS: [usize; 6] = [1, 2, 3, 4, 5, 6];
 
 fn statement_text(statement: &CreditStatement) -> String {
     let CreditStatement { api, limit, breakdown, debt, .. } = statement;
@@ -326,7 +335,7 @@ fn statement_text(statement: &CreditStatement) -> String {
     text.push_str(&if breakdown.granted == 0 {
         "no grants\n".to_owned()
     } else {
-        table(&rows, &NUMBERS)
+        table(&rows, &NUMBER_COLUMNS)
     });
 
     let listed =
@@ -364,5 +373,6 @@ fn list_text(list: CreditList) -> String {
 
     rows.sort_unstable();
     rows.insert(0, heading("customer", ["limit", "gaps"]));
-    table(&rows, &NUMBERS) + &more(list.statements.len(), list.all, list.next.as_deref())
+    table(&rows, &NUMBER_COLUMNS)
+        + &more_hint(list.statements.len(), list.all, list.next.as_deref())
 }

@@ -12,9 +12,9 @@ use crate::policy::maxima::VALUE_BYTES_MAX;
 use super::argument_error::ArgumentError;
 use super::fail;
 use super::http::AdminClient;
-use super::overrides::pairs;
+use super::overrides::format_key;
 use super::request::{Attribute, Costs, RouteOrClass};
-use super::text::{dash, dash_if_empty, duration, table};
+use super::text::{dash_if_empty, duration, or_dash, table};
 
 /// Shows for each limit whether it applies to a request and why, its key, and its usage. The line
 /// with `>` is the limit that decides. If the API uses the key `answer`, the last line says whether a
@@ -68,16 +68,18 @@ pub(super) struct UsageArgs {
 }
 
 /// Exit code of a request that would be denied.
-const DENIED: u8 = 1;
+const EXIT_DENIED: u8 = 1;
 
 /// Exit code if the server could not decide.
-const UNDECIDED: u8 = 2;
+const EXIT_UNDECIDED: u8 = 2;
 
-pub(super) fn object(attributes: &[Attribute]) -> Result<Map<String, Value>, ArgumentError> {
+pub(super) fn attributes_to_json(
+    attributes: &[Attribute],
+) -> Result<Map<String, Value>, ArgumentError> {
     let mut all = Map::new();
     for Attribute { name, value } in attributes {
         if all.insert(name.clone(), json!(value)).is_some() {
-            return Err(ArgumentError::AttributeTwice(name.clone()));
+            return Err(ArgumentError::DuplicateAttribute(name.clone()));
         }
     }
     Ok(all)
@@ -85,7 +87,7 @@ pub(super) fn object(attributes: &[Attribute]) -> Result<Map<String, Value>, Arg
 
 impl Explain {
     pub(super) fn run(self) -> ExitCode {
-        let attributes = match object(&self.attributes) {
+        let attributes = match attributes_to_json(&self.attributes) {
             Ok(attributes) => attributes,
             Err(error) => return fail(&error.to_string()),
         };
@@ -103,20 +105,23 @@ impl Explain {
             body["cost"] = costs.into();
         }
 
-        self.node.conclude(self.node.post("/v1/explain", &body), |report: ExplainReport| {
-            let code = match report.decision.as_deref() {
-                Some("allow") => 0,
-                Some(_) => DENIED,
-                None => UNDECIDED,
-            };
-            (explained(&report), code)
-        })
+        self.node.show_with_exit_code(
+            self.node.post("/v1/explain", &body),
+            |report: ExplainReport| {
+                let code = match report.decision.as_deref() {
+                    Some("allow") => 0,
+                    Some(_) => EXIT_DENIED,
+                    None => EXIT_UNDECIDED,
+                };
+                (explain_text(&report), code)
+            },
+        )
     }
 }
 
 impl UsageArgs {
     pub(super) fn run(self) -> ExitCode {
-        let mut attributes = match object(&self.attributes) {
+        let mut attributes = match attributes_to_json(&self.attributes) {
             Ok(attributes) => attributes,
             Err(error) => return fail(&error.to_string()),
         };
@@ -128,16 +133,16 @@ impl UsageArgs {
             }
         }
         body["attributes"] = attributes.into();
-        self.node.show(self.node.post("/v1/usage", &body), |report| used(&report))
+        self.node.show(self.node.post("/v1/usage", &body), |report| usage_text(&report))
     }
 }
 
 /// The first line, with account and tier if they are known: `media · account a7 · tier pro`.
-fn head(first: String, tier: Option<&str>, account: Option<&str>) -> String {
+fn header_line(first: String, tier: Option<&str>, account: Option<&str>) -> String {
     let mut line = first;
-    for (what, value) in [("account", account), ("tier", tier)] {
+    for (label, value) in [("account", account), ("tier", tier)] {
         if let Some(value) = value {
-            line.push_str(&format!(" · {what} {}", super::text::printable(&cut(value))));
+            line.push_str(&format!(" · {label} {}", super::text::printable(&truncate(value))));
         }
     }
     line
@@ -147,41 +152,41 @@ fn head(first: String, tier: Option<&str>, account: Option<&str>) -> String {
 const SHOWN_BYTES: usize = 64;
 
 /// A value for a table. Of one that is too long for a terminal, its start and its length.
-fn cut(value: &str) -> String {
+fn truncate(value: &str) -> String {
     match value.len() {
         ..=VALUE_BYTES_MAX => value.to_owned(),
         bytes => format!("{}… ({bytes} bytes)", &value[..value.floor_char_boundary(SHOWN_BYTES)]),
     }
 }
 
-fn explained(report: &ExplainReport) -> String {
+fn explain_text(report: &ExplainReport) -> String {
     let decision = report.decision.as_deref().unwrap_or("no decision");
     let first = match (&report.rule, report.limits.iter().find(|limit| limit.binds)) {
         (Some(rule), _) => format!("{decision} by rule {rule}"),
         (None, Some(binding)) => format!("{decision} {}", binding.limit),
         (None, None) => decision.to_owned(),
     };
-    let mut text = head(first, report.tier.as_deref(), report.account.as_deref());
+    let mut text = header_line(first, report.tier.as_deref(), report.account.as_deref());
 
     let mut rows = vec![
         ["", "limit", "quota", "key", "used", "of", "left", "full in", "why"].map(str::to_owned),
     ];
     for limit in &report.limits {
-        let mark = if limit.binds { ">" } else { "" };
-        let mut why = limit.why.clone();
+        let marker = if limit.binds { ">" } else { "" };
+        let mut reason = limit.why.clone();
         if limit.fits == Some(false) && !limit.standby {
             let retry = retry_text(limit);
-            why = format!("{why}, denies: {retry}");
+            reason = format!("{reason}, denies: {retry}");
         }
-        append_notes(limit, &mut why);
+        append_notes(limit, &mut reason);
 
         let [name, quota, key, used, maximum, left, refilled_in] = row(limit);
-        rows.push([mark.to_owned(), name, quota, key, used, maximum, left, refilled_in, why]);
+        rows.push([marker.to_owned(), name, quota, key, used, maximum, left, refilled_in, reason]);
     }
 
     text.push('\n');
     text.push_str(&table(&rows, &[4, 5, 6]));
-    if let Some(answer) = report.in_cluster() {
+    if let Some(answer) = report.cluster_path_text() {
         text.push_str(&format!("in a cluster{}\n", super::text::printable(&answer)));
     }
     text
@@ -200,8 +205,9 @@ fn retry_text(limit: &LimitState) -> String {
     }
 }
 
-pub(super) fn used(report: &UsageReport) -> String {
-    let mut text = head(report.api.clone(), report.tier.as_deref(), report.account.as_deref());
+pub(super) fn usage_text(report: &UsageReport) -> String {
+    let mut text =
+        header_line(report.api.clone(), report.tier.as_deref(), report.account.as_deref());
     if let Some(rule) = &report.denied_by {
         text.push_str(&format!(" · denied by rule {rule}"));
     } else if !report.may_deny.is_empty() {
@@ -220,15 +226,15 @@ pub(super) fn used(report: &UsageReport) -> String {
     let mut rows =
         vec![["limit", "quota", "key", "used", "of", "left", "full in", ""].map(str::to_owned)];
     for limit in &report.limits {
-        let mut why = match limit.forecast {
+        let mut reason = match limit.forecast {
             _ if !limit.applies => limit.why.clone(),
             Some(Forecast::RunsOutNs(nanos @ 1..)) => format!("runs out in {}", duration(nanos)),
             _ => String::new(),
         };
-        append_notes(limit, &mut why);
+        append_notes(limit, &mut reason);
 
         let [name, quota, key, used, maximum, left, refilled_in] = row(limit);
-        rows.push([name, quota, key, used, maximum, left, refilled_in, why]);
+        rows.push([name, quota, key, used, maximum, left, refilled_in, reason]);
     }
 
     text.push('\n');
@@ -237,7 +243,7 @@ pub(super) fn used(report: &UsageReport) -> String {
 }
 
 /// Appends shadow mode, the limit's role in a chain, debt and overrides to `why`.
-fn append_notes(limit: &LimitState, why: &mut String) {
+fn append_notes(limit: &LimitState, reason: &mut String) {
     let mut notes: Vec<String> = Vec::new();
     if limit.mode == "shadow" {
         notes.push("shadow".to_owned());
@@ -261,24 +267,24 @@ fn append_notes(limit: &LimitState, why: &mut String) {
     }
 
     if !notes.is_empty() {
-        let gap = if why.is_empty() { "" } else { " · " };
-        why.push_str(&format!("{gap}{}", notes.join(" · ")));
+        let gap = if reason.is_empty() { "" } else { " · " };
+        reason.push_str(&format!("{gap}{}", notes.join(" · ")));
     }
 }
 
 /// The columns for a limit that both commands show.
 fn row(limit: &LimitState) -> [String; 7] {
     let short = |(name, value): (&String, &Value)| {
-        (name.clone(), value.as_str().map_or(Value::Null, |value| cut(value).into()))
+        (name.clone(), value.as_str().map_or(Value::Null, |value| truncate(value).into()))
     };
-    let key = pairs(&limit.key.iter().map(short).collect());
+    let key = format_key(&limit.key.iter().map(short).collect());
     let has_counter = limit.cost.is_some() || limit.used.is_some();
 
     [
         limit.limit.clone(),
         format!("{} {}", limit.kind, limit.quota.as_deref().unwrap_or_default()),
         dash_if_empty(&key),
-        match (limit.reserved, limit.written_off, dash(limit.used)) {
+        match (limit.reserved, limit.written_off, or_dash(limit.used)) {
             (0, 0, used) => used,
             (reserved, 0, used) => format!("{used} ({reserved} reserved)"),
             (0, lost, used) => format!("{used} ({lost} written off)"),
@@ -286,9 +292,9 @@ fn row(limit: &LimitState) -> [String; 7] {
         },
         match limit.of {
             None if has_counter && limit.kind != "redis" => "unlimited".to_owned(),
-            maximum => dash(maximum),
+            maximum => or_dash(maximum),
         },
-        dash(limit.remaining),
+        or_dash(limit.remaining),
         match limit.full_ns {
             Some(nanos @ 1..) if limit.used != Some(0) => duration(nanos),
             _ => "-".to_owned(),

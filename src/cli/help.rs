@@ -40,19 +40,20 @@ const AFTER_COMMON_SETTINGS: &str = "Example:
 
 /// The parser for these arguments. They affect only its help.
 pub(super) fn parser(arguments: &[OsString]) -> Command {
-    let program = Cli::command();
-    let template = overview(&program);
-    let program = program.help_template(template);
+    let cli = Cli::command();
+    let template = overview(&cli);
+    let cli = cli.help_template(template);
     // Clap cannot hide a flag's environment variable from the short help alone.
     let help_flag = arguments.iter().find(|word| *word == "-h" || *word == "--help");
     if help_flag.is_none_or(|flag| flag == "--help") {
-        return program;
+        return cli;
     }
-    program
-        .mut_subcommand("serve", |serve| serve.mut_args(shorten).after_help(AFTER_COMMON_SETTINGS))
+    cli.mut_subcommand("serve", |serve| {
+        serve.mut_args(shorten_help).after_help(AFTER_COMMON_SETTINGS)
+    })
 }
 
-fn shorten(flag: Arg) -> Arg {
+fn shorten_help(flag: Arg) -> Arg {
     match COMMON_SETTINGS.iter().find(|(name, _)| flag.get_long() == Some(name)) {
         Some((_, line)) => flag.help(*line).hide_env(true),
         None => flag.hide(true),
@@ -60,15 +61,15 @@ fn shorten(flag: Arg) -> Arg {
 }
 
 /// The template of the program's help. Clap itself has only one heading for all commands.
-fn overview(program: &Command) -> String {
-    let header = program.get_styles().get_header();
-    let literal = program.get_styles().get_literal();
+fn overview(cli: &Command) -> String {
+    let header = cli.get_styles().get_header();
+    let literal = cli.get_styles().get_literal();
     let mut text = String::from("{about-with-newline}\n{usage-heading} {usage}\n");
     for (task, names) in GROUPS {
         text += &format!("\n{header}{task} commands:{header:#}\n");
         for name in *names {
             // Clap adds the command `help` only when it parses.
-            let about = program.find_subcommand(name).and_then(Command::get_about);
+            let about = cli.find_subcommand(name).and_then(Command::get_about);
             let about = about.map_or("Print the help of a command".into(), ToString::to_string);
             text += &format!("  {literal}{name:11}{literal:#}  {about}\n");
         }
@@ -82,19 +83,19 @@ mod tests {
 
     #[test]
     fn every_command_is_in_one_group() {
-        let program = Cli::command();
-        let shown = program.get_subcommands().filter(|command| !command.is_hide_set());
-        let mut shown: Vec<_> = shown.map(Command::get_name).chain(["help"]).collect();
+        let cli = Cli::command();
+        let visible = cli.get_subcommands().filter(|command| !command.is_hide_set());
+        let mut visible: Vec<_> = visible.map(Command::get_name).chain(["help"]).collect();
         let mut grouped: Vec<_> = GROUPS.iter().flat_map(|(_, names)| names.to_vec()).collect();
-        shown.sort_unstable();
+        visible.sort_unstable();
         grouped.sort_unstable();
-        assert_eq!(grouped, shown);
+        assert_eq!(grouped, visible);
     }
 
     #[test]
     fn every_common_setting_is_a_flag_with_that_default() {
-        let program = Cli::command();
-        let serve = program.find_subcommand("serve").unwrap();
+        let cli = Cli::command();
+        let serve = cli.find_subcommand("serve").unwrap();
         let default = |text: &str| {
             Some(text.split_once("[default: ")?.1.split([',', ']']).next()?.to_owned())
         };

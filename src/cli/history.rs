@@ -12,23 +12,23 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use serde_json::{Map, Value, json};
 
-use crate::admin::bodies::{DenialList, DenialRow, Erased, HistoryQuery, MissingNode};
+use crate::admin::bodies::{DenialList, DenialRow, EraseResponse, HistoryQuery, MissingNode};
 use crate::engine::cold_sort::ColdSort;
 
-use super::explain::object;
+use super::explain::attributes_to_json;
 use super::http::{AdminClient, AdminError};
 use super::request::Attribute;
-use super::text::{count, printable};
-use super::{FAILED, fail, print_lines};
+use super::text::{pluralize, printable};
+use super::{EXIT_FAILED, fail, print_lines};
 
-use printer::{HistoryRow, Printer, remark};
+use printer::{HistoryRow, Printer, print_note};
 use totals::TotalsArgs;
 
 /// How long one page may take.
-const PAGE_TIME_MAX: Duration = Duration::from_secs(30);
+const PAGE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Exit code of a list that is printed, but lacks the denials of some node or is not final.
-const INCOMPLETE: u8 = 1;
+const EXIT_INCOMPLETE: u8 = 1;
 
 /// Shows what customers have used and when they were denied, or erases that.
 #[derive(Args)]
@@ -118,17 +118,20 @@ struct ShadowSum {
 
 impl ListArgs {
     /// Passes each page of denial spans to `take`, and then says what they lack.
-    fn walk(
+    fn for_each_page(
         &self,
         mut query: HistoryQuery,
-        mut take: impl FnMut(&[String], Vec<DenialRow>) -> io::Result<()>,
+        mut on_page: impl FnMut(&[String], Vec<DenialRow>) -> io::Result<()>,
     ) -> Result<u8, ListError> {
         let mut missing: Vec<MissingNode> = Vec::new();
         loop {
-            let (mut page, _): (DenialList, _) =
-                self.customer.node.post_within("/v1/history/denials", &query, PAGE_TIME_MAX)?;
+            let (mut page, _): (DenialList, _) = self.customer.node.post_with_timeout(
+                "/v1/history/denials",
+                &query,
+                PAGE_TIMEOUT,
+            )?;
             page.denials.cold_sort_by(|one, other| one.first.cmp(&other.first));
-            take(&page.attributes, page.denials)?;
+            on_page(&page.attributes, page.denials)?;
 
             page.missing.retain(|node| !missing.contains(node));
             missing.extend(page.missing);
@@ -138,61 +141,69 @@ impl ListArgs {
             }
 
             if page.dropped > 0 {
-                let dropped = count(page.dropped, "denial");
-                remark(&format!("dropped for lack of room: {dropped} of this API in these hours"));
+                let dropped = pluralize(page.dropped, "denial");
+                print_note(&format!(
+                    "dropped for lack of room: {dropped} of this API in these hours"
+                ));
             }
             if query.from.is_some_and(|from| from < page.since) {
-                remark(&format!("denials are complete only since {}", page.since));
+                print_note(&format!("denials are complete only since {}", page.since));
             }
-            for MissingNode { node, why } in &missing {
-                remark(&format!("the denials of node {node} are missing, because {why}"));
+            for MissingNode { node, why: reason } in &missing {
+                print_note(&format!("the denials of node {node} are missing, because {reason}"));
             }
-            return Ok(if missing.is_empty() { 0 } else { INCOMPLETE });
+            return Ok(if missing.is_empty() { 0 } else { EXIT_INCOMPLETE });
         }
     }
 
-    fn denials(&self, query: HistoryQuery) -> Result<u8, ListError> {
+    fn list_denials(&self, query: HistoryQuery) -> Result<u8, ListError> {
         let mut printer =
             Printer::new(self, ["first", "last", "count", "by", "name", "policy_version"]);
 
-        let code = self.walk(query, |attributes, rows| {
+        let code = self.for_each_page(query, |attributes, rows| {
             printer.print(attributes, rows.into_iter().map(denial_row).collect())
         })?;
         printer.finish("no denials");
         Ok(code)
     }
 
-    fn shadow(&self, query: HistoryQuery) -> Result<u8, ListError> {
+    fn list_shadow_denials(&self, query: HistoryQuery) -> Result<u8, ListError> {
         let mut limits = BTreeMap::<String, BTreeMap<String, ShadowSum>>::new();
         let mut columns = Vec::new();
-        let code = self.walk(HistoryQuery { shadow: true, ..query }, |attributes, rows| {
-            columns = attributes.to_vec();
-            for DenialRow { key, hash, name, first, last, count, .. } in rows {
-                let fresh =
-                    || ShadowSum { key, requests: 0, first: first.clone(), last: String::new() };
-                let sum = limits.entry(name).or_default().entry(hash).or_insert_with(fresh);
-                sum.requests = sum.requests.saturating_add(count);
-                sum.first = first.min(sum.first.clone());
-                sum.last = last.max(sum.last.clone());
-            }
-            Ok(())
-        })?;
+        let code =
+            self.for_each_page(HistoryQuery { shadow: true, ..query }, |attributes, rows| {
+                columns = attributes.to_vec();
+                for DenialRow { key, hash, name, first, last, count, .. } in rows {
+                    let fresh = || ShadowSum {
+                        key,
+                        requests: 0,
+                        first: first.clone(),
+                        last: String::new(),
+                    };
+                    let sum = limits.entry(name).or_default().entry(hash).or_insert_with(fresh);
+                    sum.requests = sum.requests.saturating_add(count);
+                    sum.first = first.min(sum.first.clone());
+                    sum.last = last.max(sum.last.clone());
+                }
+                Ok(())
+            })?;
 
         let mut printer = Printer::new(self, ["limit", "requests", "first", "last"]);
         printer.print(&columns, Vec::new())?;
         for (limit, customers) in limits {
             let mut customers: Vec<_> = customers.into_iter().collect();
             customers.sort_by_key(|(_, sum)| core::cmp::Reverse(sum.requests));
-            let requests = count(customers.iter().map(|(_, sum)| sum.requests).sum(), "request");
+            let requests =
+                pluralize(customers.iter().map(|(_, sum)| sum.requests).sum(), "request");
             let summary = format!(
                 "{limit} would have denied {requests} of {}",
-                count(customers.len() as u64, "customer")
+                pluralize(customers.len() as u64, "customer")
             );
 
             let rows = customers.into_iter().map(|(hash, sum)| shadow_row(&limit, hash, sum));
             printer.print(&columns, rows.collect())?;
             if self.csv || self.customer.node.json {
-                remark(&summary)
+                print_note(&summary)
             } else {
                 print_lines(&mut io::stdout().lock(), &summary)?
             }
@@ -221,7 +232,8 @@ impl ListArgs {
 
 impl CustomerArgs {
     fn query(&self) -> Result<HistoryQuery, ExitCode> {
-        let attributes = object(&self.attributes).map_err(|why| fail(&why.to_string()))?;
+        let attributes =
+            attributes_to_json(&self.attributes).map_err(|error| fail(&error.to_string()))?;
         Ok(HistoryQuery { api: self.api.clone(), attributes, ..HistoryQuery::default() })
     }
 
@@ -230,8 +242,10 @@ impl CustomerArgs {
             Ok(query) => HistoryQuery { only_if_final, ..query },
             Err(code) => return code,
         };
-        self.node
-            .conclude(self.node.post_within("/v1/history/erase", &query, PAGE_TIME_MAX), describe)
+        self.node.show_with_exit_code(
+            self.node.post_with_timeout("/v1/history/erase", &query, PAGE_TIMEOUT),
+            describe_erasure,
+        )
     }
 }
 
@@ -248,23 +262,24 @@ fn shadow_row(limit: &str, hash: String, sum: ShadowSum) -> HistoryRow<4> {
 }
 
 /// What was erased, and the exit code.
-fn describe(erased: Erased) -> (String, u8) {
-    let totals = count(erased.totals as u64, "total");
-    let mut text = format!("erased {totals} and {} of denials", count(erased.denials, "episode"));
-    if let Some(account) = &erased.account {
+fn describe_erasure(erase_response: EraseResponse) -> (String, u8) {
+    let totals = pluralize(erase_response.totals as u64, "total");
+    let mut text =
+        format!("erased {totals} and {} of denials", pluralize(erase_response.denials, "episode"));
+    if let Some(account) = &erase_response.account {
         text += &format!(", with those of the account {}", printable(account));
     }
-    if erased.units_not_final > 0 {
-        let units = count(erased.units_not_final, "unit");
+    if erase_response.units_not_final > 0 {
+        let units = pluralize(erase_response.units_not_final, "unit");
         text += &format!(
             "\ndropped {units} that no final row had, and that will not be billed or credited"
         );
     }
 
-    match erased.balances {
+    match erase_response.balances {
         Some(0) => {}
         Some(balances) => {
-            let balances = count(balances as u64, "balance");
+            let balances = pluralize(balances as u64, "balance");
             text += &format!("\nremoved the name and the grants' reasons from {balances}");
             text += "; units and grant ids stay";
         }
@@ -273,18 +288,18 @@ fn describe(erased: Erased) -> (String, u8) {
 
     text += "\nidentities and overrides keep the name";
     text += "\nbackups still have the totals, and so do a cluster's snapshots and log until they are replaced";
-    for MissingNode { node, why } in &erased.missing {
-        text += &format!("\nnode {node} may still have denials, because {why}: run this again");
+    for MissingNode { node, why: reason } in &erase_response.missing {
+        text += &format!("\nnode {node} may still have denials, because {reason}: run this again");
     }
-    (text, if erased.missing.is_empty() { 0 } else { FAILED })
+    (text, if erase_response.missing.is_empty() { 0 } else { EXIT_FAILED })
 }
 
 impl HistoryCommand {
     pub(super) fn run(self) -> ExitCode {
         match self.command {
             Action::Totals(args) => args.run(),
-            Action::Denials(args) => args.run(ListArgs::denials),
-            Action::Shadow(args) => args.run(ListArgs::shadow),
+            Action::Denials(args) => args.run(ListArgs::list_denials),
+            Action::Shadow(args) => args.run(ListArgs::list_shadow_denials),
             Action::Erase { customer, only_if_final } => customer.erase(only_if_final),
         }
     }

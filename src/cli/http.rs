@@ -18,37 +18,37 @@ use tollkeeper_protocol::client::text_file;
 use ureq::tls::{Certificate, ClientCert, PrivateKey, RootCerts, TlsConfig};
 
 use crate::config::ADMIN;
-use crate::frontends::http::report::ErrorAnswer;
-use crate::tls::issue::is_host;
+use crate::frontends::http::report::ErrorResponse;
+use crate::tls::issue::is_valid_host;
 use crate::tls::{Credentials, KEY, explain, provider};
 
 use super::connection::{TlsArgs, TokenArgs};
 use super::text::duration;
-use super::wrong_address::admin_form;
+use super::wrong_address::admin_address_hint;
 use super::{fail, liveness, succeed};
 
 /// Longest wait for a server that shows no sign of life. See [`liveness`].
-const TIME_MAX: Duration = Duration::from_secs(5);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A download is synced after this many bytes. One long sync would stall a node's log on the same
 /// disk.
 const SYNC_BYTES: u64 = 4 << 20;
 
 /// Longest answer, in bytes. Thousands of limits fit.
-const ANSWER_BYTES_MAX: u64 = 8 << 20;
+const RESPONSE_BYTES_MAX: u64 = 8 << 20;
 
 /// Exit code if what a command names does not exist.
-pub(super) const ABSENT: u8 = 1;
+pub(super) const EXIT_NOT_FOUND: u8 = 1;
 
 /// An answer, and the JSON that it was read from.
-pub(super) type Answer<T> = Result<(T, String), AdminError>;
+pub(super) type AdminResult<T> = Result<(T, String), AdminError>;
 
 /// The server to ask, and the form of the output.
 #[derive(Args)]
 pub(super) struct AdminClient {
     /// Admin address of the server
     #[arg(long, value_name = "ADDR", env = "TOLLKEEPER_ADMIN")]
-    #[arg(default_value_t = ADMIN.to_string(), value_parser = address)]
+    #[arg(default_value_t = ADMIN.to_string(), value_parser = parse_address)]
     pub(super) admin: String,
     #[command(flatten)]
     pub(super) tls: TlsArgs,
@@ -61,14 +61,14 @@ pub(super) struct AdminClient {
 
 #[derive(Debug, thiserror::Error)]
 #[error("write HOST:PORT, such as 127.0.0.1:7442, [::1]:7442 or limits.internal:7442")]
-struct NoAddress;
+struct InvalidAddress;
 
-fn address(text: &str) -> Result<String, NoAddress> {
+fn parse_address(text: &str) -> Result<String, InvalidAddress> {
     if let Ok(address) = text.parse::<SocketAddr>() {
         return Ok(address.to_string());
     }
-    let (host, port) = text.split_once(':').ok_or(NoAddress)?;
-    let port = port.parse::<u16>().ok().filter(|_| is_host(host)).ok_or(NoAddress)?;
+    let (host, port) = text.split_once(':').ok_or(InvalidAddress)?;
+    let port = port.parse::<u16>().ok().filter(|_| is_valid_host(host)).ok_or(InvalidAddress)?;
     Ok(format!("{host}:{port}"))
 }
 
@@ -85,22 +85,26 @@ impl AdminError {
     /// Prints the error and returns the exit code.
     pub(super) fn print(&self, node: &AdminClient) -> ExitCode {
         match self {
-            Self::Unreachable(error) => super::unreachable(&node.admin, error),
-            Self::Refused(what) => fail(&format!("{}: {what}", node.admin)),
+            Self::Unreachable(error) => super::fail_unreachable(&node.admin, error),
+            Self::Refused(message) => fail(&format!("{}: {message}", node.admin)),
         }
     }
 }
 
 impl AdminClient {
     /// Prints an answer as text. With `--json` prints it as it came, so with unknown fields too.
-    pub(super) fn show<T>(&self, answer: Answer<T>, text: impl FnOnce(T) -> String) -> ExitCode {
-        self.conclude(answer, |answer| (text(answer), 0))
+    pub(super) fn show<T>(
+        &self,
+        answer: AdminResult<T>,
+        text: impl FnOnce(T) -> String,
+    ) -> ExitCode {
+        self.show_with_exit_code(answer, |answer| (text(answer), 0))
     }
 
     /// Like [`show`](Self::show), where the answer also decides the exit code.
-    pub(super) fn conclude<T>(
+    pub(super) fn show_with_exit_code<T>(
         &self,
-        answer: Answer<T>,
+        answer: AdminResult<T>,
         text: impl FnOnce(T) -> (String, u8),
     ) -> ExitCode {
         match answer.map(|(answer, json)| (text(answer), json)) {
@@ -113,14 +117,14 @@ impl AdminClient {
     }
 
     /// Sends a GET request.
-    pub(super) fn get<T: DeserializeOwned>(&self, path: &str) -> Answer<T> {
+    pub(super) fn get<T: DeserializeOwned>(&self, path: &str) -> AdminResult<T> {
         parse(self.get_text(path)?)
     }
 
     /// Like [`get`](Self::get), for an answer that is not JSON.
     pub(super) fn get_text(&self, path: &str) -> Result<String, AdminError> {
-        let request = self.agent(TIME_MAX)?.get(self.url(path));
-        read(self.authorize(request)?.call(), TIME_MAX)
+        let request = self.agent(IDLE_TIMEOUT)?.get(self.url(path));
+        read_body(self.authorize(request)?.call(), IDLE_TIMEOUT)
     }
 
     /// Sends a GET request and writes the body of the answer to `out`, however long it is. Calls
@@ -136,7 +140,7 @@ impl AdminClient {
         let answer = self.authorize(request)?.call();
         let mut answer = answer.map_err(|error| request_error(error, time_max))?;
         if !answer.status().is_success() {
-            return read(Ok(answer), time_max).map(drop);
+            return read_body(Ok(answer), time_max).map(drop);
         }
 
         copy_with_syncs(answer.body_mut().as_reader(), &mut out, sync)
@@ -144,20 +148,24 @@ impl AdminClient {
     }
 
     /// Sends a POST request.
-    pub(super) fn post<T: DeserializeOwned>(&self, path: &str, body: &impl Serialize) -> Answer<T> {
-        self.post_within(path, body, TIME_MAX)
+    pub(super) fn post<T: DeserializeOwned>(
+        &self,
+        path: &str,
+        body: &impl Serialize,
+    ) -> AdminResult<T> {
+        self.post_with_timeout(path, body, IDLE_TIMEOUT)
     }
 
     /// Like [`post`](Self::post), for requests that a short stall of the server should not end.
-    pub(super) fn post_within<T: DeserializeOwned>(
+    pub(super) fn post_with_timeout<T: DeserializeOwned>(
         &self,
         path: &str,
         body: &impl Serialize,
         time_max: Duration,
-    ) -> Answer<T> {
+    ) -> AdminResult<T> {
         let request = self.agent(time_max)?.post(self.url(path));
         let request = request.header("content-type", "application/json");
-        parse(read(self.authorize(request)?.send(json!(body).to_string()), time_max)?)
+        parse(read_body(self.authorize(request)?.send(json!(body).to_string()), time_max)?)
     }
 
     /// Adds the token to a request, if there is one.
@@ -190,8 +198,9 @@ impl AdminClient {
 
         let agent = |config| liveness::agent(config, self.url("/livez"), time_max);
         let Some(directory) = &self.tls.directory else { return Ok(agent(config.build())) };
-        let tls = tls_config(directory)
-            .map_err(|why| AdminError::Refused(format!("--tls {}: {why}", directory.display())))?;
+        let tls = tls_config(directory).map_err(|error| {
+            AdminError::Refused(format!("--tls {}: {error}", directory.display()))
+        })?;
         Ok(agent(config.tls_config(tls).build()))
     }
 }
@@ -208,9 +217,9 @@ fn copy_with_syncs<W: io::Write>(
 }
 
 fn tls_config(directory: &Path) -> Result<TlsConfig, Box<dyn Error>> {
-    let Credentials { ca, own } = Credentials::read(directory)?;
+    let Credentials { ca, own: identity } = Credentials::read(directory)?;
     let owned = |der: &[u8]| Certificate::from_der(der).to_owned();
-    let client_cert = match own {
+    let client_cert = match identity {
         None => None,
         Some((chain, _)) => {
             let key = PrivateKey::from_pem(text_file::read(directory.join(KEY))?.as_bytes())?;
@@ -226,11 +235,11 @@ fn tls_config(directory: &Path) -> Result<TlsConfig, Box<dyn Error>> {
 
 type Response = Result<ureq::http::Response<ureq::Body>, ureq::Error>;
 
-fn read(answer: Response, time_max: Duration) -> Result<String, AdminError> {
+fn read_body(answer: Response, time_max: Duration) -> Result<String, AdminError> {
     let request_error = |error| request_error(error, time_max);
     let mut answer = answer.map_err(request_error)?;
     let status = answer.status();
-    let body = answer.body_mut().with_config().limit(ANSWER_BYTES_MAX);
+    let body = answer.body_mut().with_config().limit(RESPONSE_BYTES_MAX);
     let text = body.read_to_string().map_err(request_error)?;
     if status.is_success() {
         return Ok(text);
@@ -239,12 +248,12 @@ fn read(answer: Response, time_max: Duration) -> Result<String, AdminError> {
     // A Tollkeeper server says what is wrong.
     Err(AdminError::Refused(match serde_json::from_str(&text) {
         // For an unknown path, a port lists those that it has.
-        Ok(ErrorAnswer { error })
+        Ok(ErrorResponse { error })
             if status == 404 && error.message.contains("/v1/authorize/{api}") =>
         {
-            format!("this is the port for checks (--http); {}", admin_form())
+            format!("this is the port for checks (--http); {}", admin_address_hint())
         }
-        Ok(ErrorAnswer { error }) => error.message,
+        Ok(ErrorResponse { error }) => error.message,
         Err(_) => format!("answered {status}; is this the admin address of `tollkeeper serve`?"),
     }))
 }
@@ -261,18 +270,18 @@ fn request_error(error: ureq::Error, time_max: Duration) -> AdminError {
             duration(time_max.as_nanos() as u64)
         )),
         // ureq does not export the type of this error.
-        ureq::Error::Protocol(why) if why.to_string().starts_with("http parse fail") => {
+        ureq::Error::Protocol(cause) if cause.to_string().starts_with("http parse fail") => {
             AdminError::Refused(format!(
                 "the answer is not HTTP, so this may be the binary port, --resp or --rls; {}",
-                admin_form()
+                admin_address_hint()
             ))
         }
-        ureq::Error::Other(why) => AdminError::Refused(why.to_string()),
+        ureq::Error::Other(cause) => AdminError::Refused(cause.to_string()),
         other => AdminError::Refused(other.to_string()),
     }
 }
 
-fn parse<T: DeserializeOwned>(json: String) -> Answer<T> {
+fn parse<T: DeserializeOwned>(json: String) -> AdminResult<T> {
     let unreadable = |error| AdminError::Refused(format!("cannot read the answer: {error}"));
     Ok((serde_json::from_str(&json).map_err(unreadable)?, json))
 }
@@ -292,12 +301,12 @@ mod tests {
     #[test]
     fn an_address_has_a_host_and_a_port_and_nothing_else() {
         for right in ["127.0.0.1:1", "[::1]:7442", "localhost:7442", "a-0.b.svc:7442"] {
-            assert_eq!(address(right).unwrap(), right);
+            assert_eq!(parse_address(right).unwrap(), right);
         }
         for wrong in
             ["a", "a:", ":1", "::1:7442", "a:65536", "http://a:1", "u@a:1", "a/b:1", "a b:1"]
         {
-            assert!(address(wrong).is_err(), "{wrong}");
+            assert!(parse_address(wrong).is_err(), "{wrong}");
         }
     }
 
@@ -331,8 +340,11 @@ mod tests {
         // Connections wait in the listener's queue, and nobody reads them.
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let node = client_of(&listener);
-        let answer = node.post_within::<()>("/v1/x", &(), Duration::from_millis(50));
-        let Err(AdminError::Refused(why)) = answer else { panic!("it is called unreachable") };
-        assert_eq!(why, "no answer within 50 ms; if you asked for a change, it may still be made");
+        let answer = node.post_with_timeout::<()>("/v1/x", &(), Duration::from_millis(50));
+        let Err(AdminError::Refused(reason)) = answer else { panic!("it is called unreachable") };
+        assert_eq!(
+            reason,
+            "no answer within 50 ms; if you asked for a change, it may still be made"
+        );
     }
 }

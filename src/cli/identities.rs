@@ -11,18 +11,18 @@ use clap::{Args, Subcommand};
 use serde_json::json;
 
 use crate::admin::bodies::{
-    AccountReport, BatchReport, IdentityList, IdentityRow, NamedIdentity, OF_ACCOUNTS, Recorded,
-    Removed,
+    ACCOUNT_ATTRIBUTES, AccountReport, BatchReport, IdentityList, IdentityRequest, IdentityRow,
+    PutResponse, RemoveResponse,
 };
 use crate::policy::ACCOUNT;
 
 use super::argument_error::ArgumentError;
 use super::bulk::{ExportArgs, Identities, ImportArgs};
 use super::fail;
-use super::http::{ABSENT, AdminClient};
-use super::pages::{Paging, more};
+use super::http::{AdminClient, EXIT_NOT_FOUND};
+use super::pages::{Paging, more_hint};
 use super::request::Attribute;
-use super::text::{dash, printable, table};
+use super::text::{or_dash, printable, table};
 
 /// An import can name who makes its changes, but the record of an identity does not store that.
 const NO_AUTHOR: &str = "";
@@ -33,9 +33,9 @@ enum IdentityArgsError {
     #[error("name the account too, as in `api_key=KEY account=acme`")]
     NoAccount,
     #[error("`{0}`: {1}")]
-    Word(String, ArgumentError),
+    InvalidArgument(String, ArgumentError),
     #[error("`{0}` is a second identity; give one at a time")]
-    Second(String),
+    MultipleIdentities(String),
     #[error(
         "an identity is missing: name=value, such as api_key=k1; or {other} for the tier of \
          an account"
@@ -116,7 +116,7 @@ struct List {
 
 impl IdentityCommand {
     pub(super) fn run(self) -> ExitCode {
-        let done = match self.action {
+        let result = match self.action {
             IdentityAction::Put(identity) => identity.put(),
             IdentityAction::Get(identity) => identity.get(),
             IdentityAction::List(List { api, accounts, attributes, paging, node }) => {
@@ -124,24 +124,24 @@ impl IdentityCommand {
                 let filter = if accounts {
                     Some(ACCOUNT)
                 } else if attributes {
-                    Some(OF_ACCOUNTS)
+                    Some(ACCOUNT_ATTRIBUTES)
                 } else {
                     None
                 };
                 let select = [("api", api.as_deref()), ("attribute", filter)];
-                Ok(node.show(paging.read(&node, &select), |all| list(&all)))
+                Ok(node.show(paging.read(&node, &select), |all| list_text(&all)))
             }
             IdentityAction::Import(import) => Ok(import.run::<Identities>(NO_AUTHOR)),
             IdentityAction::Export(export) => Ok(export.run::<Identities>()),
             IdentityAction::Remove(identity) => identity.remove(),
         };
-        done.unwrap_or_else(|error| fail(&error.to_string()))
+        result.unwrap_or_else(|error| fail(&error.to_string()))
     }
 }
 
 /// What the words of a command are for.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Purpose {
+enum ParseMode {
     /// They may also have a tier, and more pairs.
     Put,
     /// They name one identity or account, to show or remove it.
@@ -152,9 +152,12 @@ impl IdentityArgs {
     /// Reads the words. The first pair other than the account and its tier goes into the request,
     /// and any later pairs are returned beside it. A pair may be an identity (`api_key=k1`) or an
     /// attribute of the account (`billing_day=15`): the server tells them apart by its policy.
-    fn body(&self, purpose: Purpose) -> Result<(NamedIdentity, Vec<Attribute>), IdentityArgsError> {
-        let is_put = purpose == Purpose::Put;
-        let mut body = NamedIdentity::default();
+    fn parse_body(
+        &self,
+        parse_mode: ParseMode,
+    ) -> Result<(IdentityRequest, Vec<Attribute>), IdentityArgsError> {
+        let is_put = parse_mode == ParseMode::Put;
+        let mut body = IdentityRequest::default();
         let mut extra_pairs = Vec::new();
 
         let mut words = self.words.as_slice();
@@ -166,8 +169,9 @@ impl IdentityArgs {
         }
 
         for word in words {
-            let Attribute { name, value } =
-                word.parse().map_err(|error| IdentityArgsError::Word(word.clone(), error))?;
+            let Attribute { name, value } = word
+                .parse()
+                .map_err(|error| IdentityArgsError::InvalidArgument(word.clone(), error))?;
             match &*name {
                 "account" => body.account = Some(value),
                 "tier" if is_put => body.tier = Some(value),
@@ -176,13 +180,13 @@ impl IdentityArgs {
                     body.value = Some(value);
                 }
                 _ if is_put => extra_pairs.push(Attribute { name, value }),
-                _ => return Err(IdentityArgsError::Second(word.clone())),
+                _ => return Err(IdentityArgsError::MultipleIdentities(word.clone())),
             }
         }
 
-        let is_about_account = match purpose {
-            Purpose::Put => body.account.is_some() && body.tier.is_some(),
-            Purpose::Find => body.account.is_some(),
+        let is_about_account = match parse_mode {
+            ParseMode::Put => body.account.is_some() && body.tier.is_some(),
+            ParseMode::Find => body.account.is_some(),
         };
         if body.value.is_none() && !is_about_account {
             let other = if is_put { "account=… tier=…" } else { "account=…" };
@@ -192,7 +196,7 @@ impl IdentityArgs {
     }
 
     fn put(self) -> Result<ExitCode, IdentityArgsError> {
-        let (body, extra_pairs) = self.body(Purpose::Put)?;
+        let (body, extra_pairs) = self.parse_body(ParseMode::Put)?;
         if !extra_pairs.is_empty() && body.account.is_none() {
             return Err(IdentityArgsError::NoAccount);
         }
@@ -204,7 +208,7 @@ impl IdentityArgs {
         }
 
         let answer = self.node.post("/v1/identities", &body);
-        Ok(self.node.show(answer, |Recorded::<AccountReport> { api, before, note }| {
+        Ok(self.node.show(answer, |PutResponse::<AccountReport> { api, before, note }| {
             let was = before.map(|before| match body.value {
                 Some(_) => format!("; the account was {}", printable(&before.account)),
                 None => format!("; the tier was {}", before.tier.unwrap_or_default()),
@@ -216,8 +220,8 @@ impl IdentityArgs {
     }
 
     /// Records several things about one account, all or none.
-    fn put_all(&self, body: NamedIdentity, extra_pairs: Vec<Attribute>) -> ExitCode {
-        let NamedIdentity { api, attribute, value, account, tier } = body;
+    fn put_all(&self, body: IdentityRequest, extra_pairs: Vec<Attribute>) -> ExitCode {
+        let IdentityRequest { api, attribute, value, account, tier } = body;
         let common = IdentityRow { api, account, ..IdentityRow::default() };
 
         let mut rows = vec![IdentityRow { attribute, value, ..common.clone() }];
@@ -235,28 +239,31 @@ impl IdentityArgs {
     }
 
     fn remove(self) -> Result<ExitCode, IdentityArgsError> {
-        let (body, _) = self.body(Purpose::Find)?;
+        let (body, _) = self.parse_body(ParseMode::Find)?;
         let answer = self.node.post("/v1/identities/remove", &body);
-        Ok(self.node.conclude(answer, |done: Removed<Option<AccountReport>>| match done.removed {
-            Some(_) => (with_notes("removed", done.note), 0),
-            None => ("it was not recorded".to_owned(), ABSENT),
-        }))
+        Ok(self.node.show_with_exit_code(
+            answer,
+            |response: RemoveResponse<Option<AccountReport>>| match response.removed {
+                Some(_) => (with_notes("removed", response.note), 0),
+                None => ("it was not recorded".to_owned(), EXIT_NOT_FOUND),
+            },
+        ))
     }
 
     fn get(self) -> Result<ExitCode, IdentityArgsError> {
-        let (body, _) = self.body(Purpose::Find)?;
+        let (body, _) = self.parse_body(ParseMode::Find)?;
         let answer = self.node.post("/v1/identities/find", &body);
-        Ok(self.node.conclude(answer, |found: IdentityList| {
-            (list(&found), if found.identities.is_empty() { ABSENT } else { 0 })
+        Ok(self.node.show_with_exit_code(answer, |found: IdentityList| {
+            (list_text(&found), if found.identities.is_empty() { EXIT_NOT_FOUND } else { 0 })
         }))
     }
 }
 
-fn with_notes(done: &str, notes: impl IntoIterator<Item = String>) -> String {
-    notes.into_iter().fold(done.to_owned(), |text, note| format!("{text}; {note}"))
+fn with_notes(summary: &str, notes: impl IntoIterator<Item = String>) -> String {
+    notes.into_iter().fold(summary.to_owned(), |text, note| format!("{text}; {note}"))
 }
 
-fn list(IdentityList { identities, all, next }: &IdentityList) -> String {
+fn list_text(IdentityList { identities, all, next }: &IdentityList) -> String {
     if identities.is_empty() {
         return "no identities recorded".to_owned();
     }
@@ -267,7 +274,7 @@ fn list(IdentityList { identities, all, next }: &IdentityList) -> String {
             Some(value) => format!("{}={value}", identity.attribute),
             None => format!("{} {}", identity.attribute, identity.hash),
         };
-        [identity.api.clone(), name, identity.account.clone(), dash(identity.tier.as_ref())]
+        [identity.api.clone(), name, identity.account.clone(), or_dash(identity.tier.as_ref())]
     }));
-    table(&rows, &[]) + &more(identities.len(), *all, next.as_deref())
+    table(&rows, &[]) + &more_hint(identities.len(), *all, next.as_deref())
 }

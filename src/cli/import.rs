@@ -9,10 +9,10 @@ use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
 
 use crate::engine::cold_sort::ColdSort;
-use crate::import::{EnvoyFiles, Overrun};
+use crate::import::{EnvoyFiles, OverrunMode};
 use crate::policy::Source;
 
-use super::text::count;
+use super::text::pluralize;
 use super::{fail, print_lines};
 
 /// The most bytes of all files together. A rendered chart has much more than its rules.
@@ -20,7 +20,7 @@ const INPUT_BYTES_MAX: u64 = 8 << 20;
 
 /// Rules do not say when their costs come, so only the user can know. The flag and the policy call
 /// past use "debt".
-const PAST_USE_NOTE: &str = "note: if the gateway sends tokens after the response, as \
+const RETROACTIVE_NOTE: &str = "note: if the gateway sends tokens after the response, as \
     agentgateway and Envoy AI Gateway do, these limits do not hold: import with `--debt`, \
     or give each limit on tokens `charge = \"debt\"`";
 
@@ -47,31 +47,31 @@ impl ImportEnvoy {
         let texts = self.read()?;
         let sources: Vec<_> = texts.iter().map(|(name, text)| Source { name, text }).collect();
         let files = EnvoyFiles::new(&sources);
-        let overrun = if self.debt { Overrun::PastUse } else { Overrun::Deny };
+        let overrun = if self.debt { OverrunMode::Retroactive } else { OverrunMode::Deny };
         let imported = files
             .import(overrun, self.domain.as_deref())
             .map_err(|error| fail(&files.describe(&error)))?;
 
         if imported.drops_costs {
-            tell(PAST_USE_NOTE);
+            print_diagnostic(RETROACTIVE_NOTE);
         }
 
         // The warnings come last, where they stay on the screen.
-        let (warnings, remarks): (Vec<_>, Vec<_>) =
-            imported.notes.iter().partition(|note| note.changes_rule);
-        for (sort, notes) in [("note", &remarks), ("warning", &warnings)] {
-            for note in notes.iter() {
-                tell(&format!("{sort}: {}", files.describe(note)));
+        let (warnings, infos): (Vec<_>, Vec<_>) =
+            imported.diagnostics.iter().partition(|diagnostic| diagnostic.changes_rule);
+        for (sort, diagnostics) in [("note", &infos), ("warning", &warnings)] {
+            for diagnostic in diagnostics.iter() {
+                print_diagnostic(&format!("{sort}: {}", files.describe(diagnostic)));
             }
         }
 
         if !warnings.is_empty() {
-            let warnings = count(warnings.len() as u64, "warning");
+            let warnings = pluralize(warnings.len() as u64, "warning");
             let summary = format!("{warnings}: rules are left out, or do not mean what they say");
             if self.strict {
                 return Err(fail(&format!("{summary}; `--strict` prints no policy")));
             }
-            tell(&summary);
+            print_diagnostic(&summary);
         }
         Ok(imported.policy)
     }
@@ -85,7 +85,7 @@ impl ImportEnvoy {
         let mut texts = Vec::new();
         let mut left = INPUT_BYTES_MAX;
         for path in &self.paths {
-            for path in files_of(path).map_err(|error| unreadable(path, error))? {
+            for path in yaml_files(path).map_err(|error| unreadable(path, error))? {
                 let text = read_text(&path, &mut left).map_err(|error| unreadable(&path, error))?;
                 texts.push((path.display().to_string(), text));
             }
@@ -94,12 +94,12 @@ impl ImportEnvoy {
     }
 }
 
-fn tell(line: &str) {
+fn print_diagnostic(line: &str) {
     let _ = print_lines(&mut io::stderr().lock(), line);
 }
 
 /// The YAML files of a directory, or the path itself.
-fn files_of(path: &Path) -> io::Result<Vec<PathBuf>> {
+fn yaml_files(path: &Path) -> io::Result<Vec<PathBuf>> {
     if !path.is_dir() {
         return Ok(vec![path.to_owned()]);
     }

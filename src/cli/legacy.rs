@@ -11,27 +11,27 @@ use crate::policy::{Change, Policy, WindowChange};
 
 /// The old names that a command line had.
 #[derive(Debug, Default)]
-pub(super) struct OldNames {
+pub(super) struct LegacyArgs {
     /// Whether the command was `override clear`.
-    clears: bool,
+    is_override_clear: bool,
     /// Settings of `serve` that have no effect, as they were given.
     ignored: Vec<String>,
 }
 
 /// Caller: an old flag is used wrongly.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub(super) enum OldFlagError {
+pub(super) enum LegacyFlagError {
     /// This flag has no value.
     #[error("{0} needs a value")]
     NoValue(String),
     /// `--by` and `--who` name different people.
     #[error("--by is another name of --who, but their values differ: give only one --who")]
-    TwoAuthors,
+    ConflictingAuthors,
 }
 
-impl OldNames {
+impl LegacyArgs {
     /// Replaces the old names in the program's arguments.
-    pub(super) fn replace(arguments: &mut Vec<OsString>) -> Result<Self, OldFlagError> {
+    pub(super) fn rewrite(arguments: &mut Vec<OsString>) -> Result<Self, LegacyFlagError> {
         let mut old = Self::default();
         let word = |index: usize| arguments.get(index).and_then(|word| word.to_str());
         match (word(1), word(2)) {
@@ -39,8 +39,8 @@ impl OldNames {
                 old.ignored = take_ignored_settings(arguments)?;
             }
             (Some("override"), Some(action @ ("set" | "remove" | "clear"))) => {
-                old.clears = action == "clear";
-                if old.clears {
+                old.is_override_clear = action == "clear";
+                if old.is_override_clear {
                     arguments[2] = "remove".into();
                 }
                 replace_by_with_who(arguments)?;
@@ -64,13 +64,13 @@ impl OldNames {
     }
 
     /// The word by which the output says that an override is gone, as text and as a JSON field.
-    pub(super) fn removed(&self) -> &'static str {
-        if self.clears { "cleared" } else { "removed" }
+    pub(super) fn removal_word(&self) -> &'static str {
+        if self.is_override_clear { "cleared" } else { "removed" }
     }
 }
 
 /// Logs that `TOLLKEEPER_LOG` is invalid. That does not stop the start.
-pub(super) fn warn_of_log_levels(levels: &str) {
+pub(super) fn warn_invalid_log_levels(levels: &str) {
     tracing::warn!(
         "TOLLKEEPER_LOG is ignored: it must be like `debug` or `info,openraft=debug`, but is \
          `{levels}`"
@@ -78,7 +78,7 @@ pub(super) fn warn_of_log_levels(levels: &str) {
 }
 
 /// Removes the flags of `serve` that have no effect. Returns them, and such variables that are set.
-fn take_ignored_settings(arguments: &mut Vec<OsString>) -> Result<Vec<String>, OldFlagError> {
+fn take_ignored_settings(arguments: &mut Vec<OsString>) -> Result<Vec<String>, LegacyFlagError> {
     let mut ignored = Vec::new();
     for key in IGNORED_KEYS {
         let flag = format!("--{}", key.replace('_', "-"));
@@ -95,11 +95,11 @@ fn take_ignored_settings(arguments: &mut Vec<OsString>) -> Result<Vec<String>, O
 }
 
 /// The new flag follows the three words `tollkeeper override ACTION`.
-fn replace_by_with_who(arguments: &mut Vec<OsString>) -> Result<(), OldFlagError> {
+fn replace_by_with_who(arguments: &mut Vec<OsString>) -> Result<(), LegacyFlagError> {
     let by = take_flag(arguments, "--by")?;
     if let Some(author) = by.first() {
         if by.iter().chain(&take_flag(arguments, "--who")?).any(|other| other != author) {
-            return Err(OldFlagError::TwoAuthors);
+            return Err(LegacyFlagError::ConflictingAuthors);
         }
         arguments.insert(3, format!("--who={author}").into());
     }
@@ -107,7 +107,7 @@ fn replace_by_with_who(arguments: &mut Vec<OsString>) -> Result<(), OldFlagError
 }
 
 /// Removes each `FLAG VALUE` and `FLAG=VALUE` before `--`, and returns the values.
-fn take_flag(arguments: &mut Vec<OsString>, flag: &str) -> Result<Vec<String>, OldFlagError> {
+fn take_flag(arguments: &mut Vec<OsString>, flag: &str) -> Result<Vec<String>, LegacyFlagError> {
     let text = |word: &OsStr| word.to_string_lossy().into_owned();
     let mut values = Vec::new();
     let mut index = 0;
@@ -120,7 +120,7 @@ fn take_flag(arguments: &mut Vec<OsString>, flag: &str) -> Result<Vec<String>, O
             None if word == flag => {
                 let value = arguments.get(index + 1).map(|word| text(word));
                 let value = value.filter(|value| value == "-" || !value.starts_with('-'));
-                values.push(value.ok_or(OldFlagError::NoValue(word))?);
+                values.push(value.ok_or(LegacyFlagError::NoValue(word))?);
                 arguments.drain(index..index + 2);
             }
             _ => index += 1,
@@ -136,7 +136,7 @@ pub(super) fn with_diff_fields(
     old: &Policy,
     new: &Policy,
 ) -> Value {
-    let found = WindowChange::of(change, old, new);
+    let found = WindowChange::from_change(change, old, new);
     let found = found.as_ref();
     line["limit"] = json!(found.map(|_| &change.name));
     line["window"] = json!(found.map(|change| &change.window).filter(|window| !window.is_empty()));
@@ -150,9 +150,9 @@ pub(super) fn with_diff_fields(
 mod tests {
     use super::*;
 
-    fn replaced(line: &str) -> Result<String, OldFlagError> {
+    fn replaced(line: &str) -> Result<String, LegacyFlagError> {
         let mut arguments = line.split(' ').map(OsString::from).collect();
-        OldNames::replace(&mut arguments)?;
+        LegacyArgs::rewrite(&mut arguments)?;
         Ok(arguments.join(OsStr::new(" ")).into_string().unwrap())
     }
 
@@ -175,9 +175,12 @@ mod tests {
         ] {
             assert_eq!(replaced(same).unwrap(), same);
         }
-        assert_eq!(replaced("t override set --by a --who b"), Err(OldFlagError::TwoAuthors));
+        assert_eq!(
+            replaced("t override set --by a --who b"),
+            Err(LegacyFlagError::ConflictingAuthors)
+        );
         for line in ["t serve --advertise", "t serve --advertise --keep-log"] {
-            assert_eq!(replaced(line), Err(OldFlagError::NoValue("--advertise".into())));
+            assert_eq!(replaced(line), Err(LegacyFlagError::NoValue("--advertise".into())));
         }
     }
 }

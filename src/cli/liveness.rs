@@ -14,15 +14,15 @@ use ureq::{Agent, Error};
 
 /// The longest wait for a server that is alive. Its machine may have started again, and then knows
 /// nothing of the request.
-const WORK_TIME_MAX: Duration = Duration::from_secs(3600);
+const TOTAL_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// How many pauses between two probes fit into the longest silence. If a server may be silent for
 /// 20 s, the client probes it after each 2 s without an answer.
-const PROBES: u32 = 10;
+const PROBES_PER_TIMEOUT: u32 = 10;
 
 /// A client whose reads fail once neither they nor `probe_url` got an answer for `silence_max`.
-pub(super) fn agent(config: Config, probe_url: String, silence_max: Duration) -> Agent {
-    let liveness = LivenessProbe { prober: config.new_agent(), probe_url, silence_max };
+pub(super) fn agent(config: Config, probe_url: String, idle_timeout: Duration) -> Agent {
+    let liveness = LivenessProbe { prober: config.new_agent(), probe_url, idle_timeout };
     Agent::with_parts(config, DefaultConnector::new().chain(liveness), DefaultResolver::default())
 }
 
@@ -30,7 +30,7 @@ pub(super) fn agent(config: Config, probe_url: String, silence_max: Duration) ->
 struct LivenessProbe {
     prober: Agent,
     probe_url: String,
-    silence_max: Duration,
+    idle_timeout: Duration,
 }
 
 impl LivenessProbe {
@@ -57,23 +57,23 @@ struct ProbedTransport<T> {
 impl<T: Transport> Transport for ProbedTransport<T> {
     fn await_input(&mut self, timeout: NextTimeout) -> Result<bool, Error> {
         let began = Instant::now();
-        let silence_max = self.liveness.silence_max;
-        let pause = silence_max / PROBES;
-        let mut heard_at = began;
+        let idle_timeout = self.liveness.idle_timeout;
+        let pause = idle_timeout / PROBES_PER_TIMEOUT;
+        let mut last_response_at = began;
 
         loop {
             let read = self.inner.await_input(NextTimeout { after: pause.into(), ..timeout });
-            let left = silence_max.saturating_sub(heard_at.elapsed());
+            let left = idle_timeout.saturating_sub(last_response_at.elapsed());
             if !matches!(read, Err(Error::Timeout(_))) || left.is_zero() {
                 return read;
             }
-            if began.elapsed() >= WORK_TIME_MAX {
-                let why = "it is alive, but has not answered this request for an hour";
-                return Err(Error::Other(why.into()));
+            if began.elapsed() >= TOTAL_TIMEOUT {
+                let reason = "it is alive, but has not answered this request for an hour";
+                return Err(Error::Other(reason.into()));
             }
 
             if left > pause && self.liveness.is_alive(left - pause) {
-                heard_at = Instant::now();
+                last_response_at = Instant::now();
             }
         }
     }

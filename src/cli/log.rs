@@ -9,9 +9,9 @@ use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
 use crate::disk::log::Position;
-use crate::node::{self, IncompleteRecord, Inspected, Inspection, Line};
+use crate::node::{self, IncompleteRecord, InspectOptions, InspectReport, ReplayedCommand};
 
-use super::cluster::shareholders_text;
+use super::cluster::share_holders_text;
 use super::{fail, print_lines, succeed};
 
 /// Inspects the log of a cluster node.
@@ -72,36 +72,38 @@ impl LogCommand {
 impl Inspect {
     fn run(self) -> ExitCode {
         let mut out = BufWriter::new(io::stdout());
-        let each = move |line| {
+        let on_command = move |replayed_command| {
             // A closed pipe is not an error.
-            let _ = print_lines(&mut out, &as_line(&line).to_string());
+            let _ = print_lines(&mut out, &as_line(&replayed_command).to_string());
         };
-        let each: Option<node::EachLine> = if self.commands { Some(Box::new(each)) } else { None };
+        let on_command: Option<node::CommandCallback> =
+            if self.commands { Some(Box::new(on_command)) } else { None };
 
-        let inspected = match node::inspect(&self.data, Inspection { to: self.to, each }) {
-            Ok(inspected) => inspected,
-            Err(error) => return fail(&error.to_string()),
-        };
+        let inspect_report =
+            match node::inspect(&self.data, InspectOptions { to: self.to, on_command }) {
+                Ok(inspect_report) => inspect_report,
+                Err(error) => return fail(&error.to_string()),
+            };
         let json = self.json || self.commands;
-        succeed(&if json { as_json(&inspected).to_string() } else { as_text(&inspected) })
+        succeed(&if json { as_json(&inspect_report).to_string() } else { as_text(&inspect_report) })
     }
 }
 
-fn as_line(line: &Line) -> Value {
+fn as_line(replayed_command: &ReplayedCommand) -> Value {
     json!({
-        "index": line.index,
-        "position": line.position,
-        "command": line.command,
-        "outcome": line.outcome,
-        "limits": Value::from_iter(line.charges.iter().cloned()),
+        "index": replayed_command.index,
+        "position": replayed_command.position,
+        "command": replayed_command.command,
+        "outcome": replayed_command.outcome,
+        "limits": Value::from_iter(replayed_command.charges.iter().cloned()),
     })
 }
 
 /// How many entries there are of each kind.
-fn entry_counts(inspected: &Inspected) -> Vec<(&'static str, u64)> {
-    let kinds = inspected.replayed.kinds;
+fn entry_counts(inspect_report: &InspectReport) -> Vec<(&'static str, u64)> {
+    let kinds = inspect_report.replayed.kinds;
     vec![
-        ("groups", kinds.groups),
+        ("groups", kinds.batches),
         ("changes", kinds.change),
         ("fences", kinds.fence),
         ("checksums", kinds.checksum),
@@ -111,27 +113,27 @@ fn entry_counts(inspected: &Inspected) -> Vec<(&'static str, u64)> {
 }
 
 /// How many commands there are with each outcome.
-fn command_counts(inspected: &Inspected) -> Vec<(&'static str, u64)> {
-    let commands = inspected.commands;
-    let of_shareholders = [
-        ("waited", commands.waited),
-        ("reports", commands.reports),
-        ("holding", commands.holding),
-        ("ignored", commands.ignored),
+fn command_counts(inspect_report: &InspectReport) -> Vec<(&'static str, u64)> {
+    let command_counts = inspect_report.commands;
+    let share_holder_counts = [
+        ("waited", command_counts.awaited_flush),
+        ("reports", command_counts.flushes),
+        ("holding", command_counts.share_holder_commands),
+        ("ignored", command_counts.ignored),
     ];
     let mut counts = vec![
-        ("allowed", commands.allowed),
-        ("denied", commands.denied),
-        ("repeated", commands.repeated),
-        ("refused", commands.refused),
-        ("amended", commands.amended),
-        ("released", commands.released),
-        ("renewed", commands.renewed),
-        ("sessions", commands.opened),
-        ("redis", commands.called),
+        ("allowed", command_counts.allowed),
+        ("denied", command_counts.denied),
+        ("repeated", command_counts.idempotent_replays),
+        ("refused", command_counts.refused),
+        ("amended", command_counts.amended),
+        ("released", command_counts.released),
+        ("renewed", command_counts.renewed),
+        ("sessions", command_counts.sessions_opened),
+        ("redis", command_counts.redis_calls),
     ];
-    if inspected.has_shareholders() {
-        counts.extend(of_shareholders);
+    if inspect_report.has_share_holders() {
+        counts.extend(share_holder_counts);
     }
     counts
 }
@@ -146,8 +148,8 @@ fn role(is_voter: bool) -> &'static str {
     if is_voter { "voter" } else { "learner" }
 }
 
-fn as_json(inspected: &Inspected) -> Value {
-    let replayed = &inspected.replayed;
+fn as_json(inspect_report: &InspectReport) -> Value {
+    let replayed = &inspect_report.replayed;
     let terms = replayed.terms.iter().map(|term| {
         json!({ "term": term.term, "leader": term.leader, "first": term.first, "last": term.last })
     });
@@ -156,16 +158,16 @@ fn as_json(inspected: &Inspected) -> Value {
         |member| json!({ "node": member.node, "peer": member.peer, "role": role(member.is_voter) }),
     );
 
-    let limits = inspected.limits.iter().map(|limit| {
+    let limits = inspect_report.limits.iter().map(|limit| {
         let mut row = json!({
             "limit": limit.name,
             "kind": limit.kind,
-            "asked": limit.asked,
+            "asked": limit.checks,
             "allowed": limit.allowed,
             "units": limit.units,
         });
-        if inspected.has_shareholders() {
-            row["reported"] = limit.reported.into();
+        if inspect_report.has_share_holders() {
+            row["reported"] = limit.flushed_units.into();
         }
         row
     });
@@ -173,14 +175,14 @@ fn as_json(inspected: &Inspected) -> Value {
     let hex = |hash: u64| format!("{hash:016x}");
     let hashes = replayed.hashes.iter();
     let hashes = hashes.map(|(index, hash)| json!({ "index": index, "state_hash": hex(*hash) }));
-    let entries = Value::from_iter(entry_counts(inspected));
-    let commands = Value::from_iter(command_counts(inspected));
+    let entries = Value::from_iter(entry_counts(inspect_report));
+    let commands = Value::from_iter(command_counts(inspect_report));
 
     let mut object = json!({
-        "node": inspected.node,
-        "cluster": inspected.cluster,
-        "id": inspected.id,
-        "log": log_json(inspected),
+        "node": inspect_report.node,
+        "cluster": inspect_report.cluster,
+        "id": inspect_report.id,
+        "log": log_json(inspect_report),
         "from_snapshot": replayed.from.map(|(number, index)| {
             json!({ "number": number, "index": index })
         }),
@@ -192,86 +194,91 @@ fn as_json(inspected: &Inspected) -> Value {
         "commands": commands,
         "limits": Value::from_iter(limits),
         "cluster_time_ns": replayed.now.time.as_nanos(),
-        "policy": hex(inspected.policy),
-        "keys": inspected.keys,
+        "policy": hex(inspect_report.policy),
+        "keys": inspect_report.keys,
         "state_hash": hex(replayed.hash),
         "hashes": Value::from_iter(hashes),
     });
-    if inspected.has_shareholders() {
-        object["holders"] = json!(inspected.holders);
-        object["write_offs"] = inspected.write_offs.into();
+    if inspect_report.has_share_holders() {
+        object["holders"] = json!(inspect_report.holders);
+        object["write_offs"] = inspect_report.write_offs.into();
     }
     object
 }
 
 /// The files of the log, and where its entries begin and end.
-fn log_json(inspected: &Inspected) -> Value {
+fn log_json(inspect_report: &InspectReport) -> Value {
     let position = |position: &Option<Position>| {
         position
             .map(|entry| json!({ "index": entry.index, "term": entry.term, "leader": entry.node }))
     };
     json!({
-        "segments": inspected.segments,
-        "bytes": inspected.bytes,
-        "records": inspected.records,
-        "first": inspected.first,
-        "last": position(&inspected.last),
-        "purged": position(&inspected.purged),
-        "committed": position(&inspected.committed),
-        "vote": inspected.vote.map(|vote| {
+        "segments": inspect_report.segments,
+        "bytes": inspect_report.bytes,
+        "records": inspect_report.records,
+        "first": inspect_report.first,
+        "last": position(&inspect_report.last),
+        "purged": position(&inspect_report.purged),
+        "committed": position(&inspect_report.committed),
+        "vote": inspect_report.vote.map(|vote| {
             json!({ "term": vote.term, "node": vote.node, "granted": vote.is_committed })
         }),
-        "to_be_cut_off": inspected.cut.as_ref().map(|IncompleteRecord { file, offset, what }| {
-            json!({ "file": file, "offset": offset, "what": what })
+        "to_be_cut_off": inspect_report.torn_tail.as_ref().map(|IncompleteRecord { file, offset, detail }| {
+            json!({ "file": file, "offset": offset, "what": detail })
         }),
-        "may_be_short": inspected.may_be_short,
+        "may_be_short": inspect_report.may_be_truncated,
     })
 }
 
 /// A table of what the replayed entries have charged to each limit.
-fn limits_text(inspected: &Inspected) -> Vec<String> {
+fn limits_text(inspect_report: &InspectReport) -> Vec<String> {
     let mut lines = Vec::new();
-    let row = |[limit, kind, asked, allowed, units, reported]: [&dyn Display; 6]| {
-        let row = format!("{limit:<32} {kind:<10} {asked:>12} {allowed:>12} {units:>14}");
-        if inspected.has_shareholders() { format!("{row} {reported:>14}") } else { row }
+    let row = |[limit, kind, requested, allowed, units, reported]: [&dyn Display; 6]| {
+        let row = format!("{limit:<32} {kind:<10} {requested:>12} {allowed:>12} {units:>14}");
+        if inspect_report.has_share_holders() { format!("{row} {reported:>14}") } else { row }
     };
 
-    if !inspected.limits.is_empty() {
+    if !inspect_report.limits.is_empty() {
         lines.push(row([&"limit", &"kind", &"asked", &"allowed", &"units", &"reported"]));
     }
-    for limit in &inspected.limits {
+    for limit in &inspect_report.limits {
         lines.push(row([
             &limit.name,
             &limit.kind,
-            &limit.asked,
+            &limit.checks,
             &limit.allowed,
             &limit.units,
-            &limit.reported,
+            &limit.flushed_units,
         ]));
     }
     lines
 }
 
-fn as_text(inspected: &Inspected) -> String {
-    let Inspected { node, cluster, segments, bytes, replayed, policy, keys, .. } = inspected;
-    let [first, to] =
-        [inspected.first, replayed.to].map(|at| at.map_or("none".to_owned(), |at| at.to_string()));
-    let [last, purged, committed] = [inspected.last, inspected.purged, inspected.committed]
-        .map(|at| at.map_or("none".to_owned(), |at| format!("{} of term {}", at.index, at.term)));
+fn as_text(inspect_report: &InspectReport) -> String {
+    let InspectReport { node, cluster, segments, bytes, replayed, policy, keys, .. } =
+        inspect_report;
+    let [first, to] = [inspect_report.first, replayed.to]
+        .map(|at| at.map_or("none".to_owned(), |at| at.to_string()));
+    let [last, purged, committed] =
+        [inspect_report.last, inspect_report.purged, inspect_report.committed].map(|at| {
+            at.map_or("none".to_owned(), |at| format!("{} of term {}", at.index, at.term))
+        });
     let mut lines = vec![format!(
         "node {node} of {cluster} · {segments} segments, {bytes} bytes · entries {first} to {last} \
          · purged {purged} · committed {committed}"
     )];
     lines.extend(
-        inspected.vote.map(|vote| format!("voted for node {} in term {}", vote.node, vote.term)),
+        inspect_report
+            .vote
+            .map(|vote| format!("voted for node {} in term {}", vote.node, vote.term)),
     );
-    if let Some(IncompleteRecord { file, offset, what }) = &inspected.cut {
-        lines.push(format!("the next start will truncate {file} to {offset} bytes: {what}"));
+    if let Some(IncompleteRecord { file, offset, detail }) = &inspect_report.torn_tail {
+        lines.push(format!("the next start will truncate {file} to {offset} bytes: {detail}"));
     }
-    if inspected.may_be_short {
-        let why = "the node lost power without --fsync always: the end of its log may be missing, \
+    if inspect_report.may_be_truncated {
+        let reason = "the node lost power without --fsync always: the end of its log may be missing, \
                    so it will not start";
-        lines.push(why.to_owned());
+        lines.push(reason.to_owned());
     }
 
     let from = match replayed.from {
@@ -283,8 +290,8 @@ fn as_text(inspected: &Inspected) -> String {
         "replayed from {from} to entry {to}; {later} later entries were not replayed"
     ));
 
-    let entries = counts_text(&entry_counts(inspected));
-    let commands = counts_text(&command_counts(inspected));
+    let entries = counts_text(&entry_counts(inspect_report));
+    let commands = counts_text(&command_counts(inspect_report));
     lines.push(format!("entries: {entries}\ncommands: {commands}"));
     for term in &replayed.terms {
         lines.push(format!(
@@ -296,9 +303,9 @@ fn as_text(inspected: &Inspected) -> String {
         lines.push(format!("member {} at {}, {}", member.node, member.peer, role(member.is_voter)));
     }
 
-    lines.extend(limits_text(inspected));
-    if inspected.has_shareholders() {
-        lines.push(shareholders_text(&inspected.holders, inspected.write_offs));
+    lines.extend(limits_text(inspect_report));
+    if inspect_report.has_share_holders() {
+        lines.push(share_holders_text(&inspect_report.holders, inspect_report.write_offs));
     }
     if let Some((index, hash)) = replayed.hashes.last() {
         lines.push(format!("nodes last compared their state at entry {index}: {hash:016x}"));
@@ -320,21 +327,21 @@ mod tests {
     fn only_a_log_with_holders_shows_reported_units_and_write_offs() {
         let name = "shop.orders".to_owned();
         let limit =
-            LimitTotals { name, kind: "fixed", asked: 3, allowed: 2, units: 9, reported: 0 };
-        let mut inspected = Inspected { limits: vec![limit], ..Inspected::default() };
-        let plain = as_text(&inspected) + &as_json(&inspected).to_string();
+            LimitTotals { name, kind: "fixed", checks: 3, allowed: 2, units: 9, flushed_units: 0 };
+        let mut inspect_report = InspectReport { limits: vec![limit], ..InspectReport::default() };
+        let plain = as_text(&inspect_report) + &as_json(&inspect_report).to_string();
         for word in ["reported", "reports", "holders", "write"] {
             assert!(!plain.contains(word), "{plain}");
         }
 
-        (inspected.holders, inspected.write_offs) = (vec![1, 3], 1);
-        (inspected.commands.waited, inspected.commands.reports) = (2, 5);
-        inspected.limits[0].reported = 7;
-        let text = as_text(&inspected).split_whitespace().collect::<Vec<_>>().join(" ");
+        (inspect_report.holders, inspect_report.write_offs) = (vec![1, 3], 1);
+        (inspect_report.commands.awaited_flush, inspect_report.commands.flushes) = (2, 5);
+        inspect_report.limits[0].flushed_units = 7;
+        let text = as_text(&inspect_report).split_whitespace().collect::<Vec<_>>().join(" ");
         let end = "commands: 2 waited · 5 reports limit kind asked allowed units reported \
                    shop.orders fixed 3 2 9 7 holders 1, 3 · write-offs 1 policy";
         assert!(text.contains(end), "{text}");
-        let json = as_json(&inspected);
+        let json = as_json(&inspect_report);
         assert_eq!(
             json!([json["holders"], json["write_offs"], json["limits"][0]["reported"]]),
             json!([[1, 3], 1, 7])

@@ -28,15 +28,15 @@ pub(super) struct TextFields;
 
 impl<'w> FormatFields<'w> for TextFields {
     fn format_fields<R: RecordFields>(&self, mut out: Writer<'w>, fields: R) -> fmt::Result {
-        let mut words = Words(Vec::new());
-        fields.record(&mut words);
-        out.write_str(&words.0.join(" "))
+        let mut field_collector = FieldCollector(Vec::new());
+        fields.record(&mut field_collector);
+        out.write_str(&field_collector.0.join(" "))
     }
 }
 
-struct Words(Vec<String>);
+struct FieldCollector(Vec<String>);
 
-impl Visit for Words {
+impl Visit for FieldCollector {
     fn record_str(&mut self, field: &Field, value: &str) {
         match field.name() {
             "message" => self.record_debug(field, &format_args!("{value}")),

@@ -38,8 +38,8 @@ impl Completions {
 
 impl Man {
     pub(super) fn run(self) -> ExitCode {
-        let made = std::fs::create_dir_all(&self.directory);
-        match made.and_then(|()| clap_mangen::generate_to(Cli::command(), &self.directory)) {
+        let created = std::fs::create_dir_all(&self.directory);
+        match created.and_then(|()| clap_mangen::generate_to(Cli::command(), &self.directory)) {
             Ok(()) => ExitCode::SUCCESS,
             Err(error) => fail(&format!("cannot write to {}: {error}", self.directory.display())),
         }

@@ -8,16 +8,16 @@ use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::{Value, json};
 
-use crate::admin::bodies::{self, ClusterStatus, Node, Promotion, Removed};
+use crate::admin::bodies::{self, ClusterStatus, NodeRequest, Promotion, RemoveResponse};
 
 use super::http::AdminClient;
 use super::{fail, succeed};
 
 /// Longest wait for a node that shows no sign of life. A change itself may take longer.
-pub(super) const TIME_MAX: Duration = Duration::from_secs(30);
+pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How often a command asks whether what it waits for is done.
-pub(super) const ASK_EVERY: Duration = Duration::from_millis(250);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// An argument that lacks a node's number, host or port.
 #[derive(Debug, thiserror::Error)]
@@ -27,7 +27,7 @@ pub(super) struct MemberError(String);
 #[derive(Args)]
 pub(super) struct AddNodeArgs {
     /// The node's number, and the address at which the other nodes reach it
-    #[arg(value_name = "N=HOST:PORT", value_parser = member)]
+    #[arg(value_name = "N=HOST:PORT", value_parser = parse_member)]
     member: (u64, String),
     /// Seconds to wait until the node has caught up
     #[arg(long, value_name = "S", default_value_t = 600)]
@@ -51,8 +51,8 @@ pub(super) struct ReplaceNodeArgs {
     #[arg(value_name = "OLD")]
     old: u64,
     /// The new node's number, and its address for peers if that is not the old one's
-    #[arg(value_name = "NEW[=HOST:PORT]", value_parser = successor)]
-    new: Successor,
+    #[arg(value_name = "NEW[=HOST:PORT]", value_parser = parse_replacement)]
+    new: ReplacementNode,
     /// Seconds to wait until the new node has caught up
     #[arg(long, value_name = "S", default_value_t = 600)]
     timeout: u64,
@@ -61,13 +61,13 @@ pub(super) struct ReplaceNodeArgs {
 }
 
 #[derive(Clone)]
-struct Successor {
+struct ReplacementNode {
     node: u64,
     peer: Option<String>,
 }
 
 /// Parses a node's number and address.
-pub(super) fn member(text: &str) -> Result<(u64, String), MemberError> {
+pub(super) fn parse_member(text: &str) -> Result<(u64, String), MemberError> {
     let wrong = || MemberError(text.to_owned());
     let (node, peer) = text.split_once('=').ok_or_else(wrong)?;
     let node = node.parse().map_err(|_| wrong())?;
@@ -77,18 +77,22 @@ pub(super) fn member(text: &str) -> Result<(u64, String), MemberError> {
     Ok((node, peer.to_owned()))
 }
 
-fn successor(text: &str) -> Result<Successor, Box<dyn std::error::Error + Send + Sync>> {
+fn parse_replacement(
+    text: &str,
+) -> Result<ReplacementNode, Box<dyn std::error::Error + Send + Sync>> {
     Ok(match text.parse() {
-        Ok(node) => Successor { node, peer: None },
-        Err(_) => member(text).map(|(node, peer)| Successor { node, peer: Some(peer) })?,
+        Ok(node) => ReplacementNode { node, peer: None },
+        Err(_) => {
+            parse_member(text).map(|(node, peer)| ReplacementNode { node, peer: Some(peer) })?
+        }
     })
 }
 
 impl AddNodeArgs {
     pub(super) fn run(self) -> ExitCode {
-        let Self { member: (node, peer), timeout, ask } = self;
-        match add(&ask, node, peer, timeout) {
-            Ok((_, answer)) if ask.json => succeed(&answer),
+        let Self { member: (node, peer), timeout, ask: client } = self;
+        match add(&client, node, peer, timeout) {
+            Ok((_, answer)) if client.json => succeed(&answer),
             Ok((node, _)) => succeed(&format!("node {node} has caught up and votes")),
             Err(code) => code,
         }
@@ -97,9 +101,10 @@ impl AddNodeArgs {
 
 impl RemoveNodeArgs {
     pub(super) fn run(self) -> ExitCode {
-        let Self { node, ask } = self;
-        let answer = ask.post_within("/v1/cluster/remove", &Node { node }, TIME_MAX);
-        ask.show(answer, |_: Removed<u64>| {
+        let Self { node, ask: client } = self;
+        let answer =
+            client.post_with_timeout("/v1/cluster/remove", &NodeRequest { node }, IDLE_TIMEOUT);
+        client.show(answer, |_: RemoveResponse<u64>| {
             format!(
                 "removed node {node}; stop it, and never reuse its number. If it is cut off, totals \
                  assume that it has stopped"
@@ -124,7 +129,7 @@ impl ReplaceNodeArgs {
     /// Does the steps that are not done yet. The new node comes first, so that a mistake about it
     /// leaves the voters as they were.
     fn replace(&self) -> Result<(), ExitCode> {
-        let Self { old, new: Successor { node: new, peer }, timeout, ask } = self;
+        let Self { old, new: ReplacementNode { node: new, peer }, timeout, ask: client } = self;
         if old == new {
             return Err(fail(&format!(
                 "node {old} has forgotten its votes, so its number cannot be used again: start the new \
@@ -132,45 +137,58 @@ impl ReplaceNodeArgs {
             )));
         }
 
-        let status = ask.get::<ClusterStatus>("/v1/cluster").map_err(|error| error.print(ask))?.0;
+        let status =
+            client.get::<ClusterStatus>("/v1/cluster").map_err(|error| error.print(client))?.0;
         let find = |node: &u64| status.nodes.iter().find(|member| member.node == *node);
         let votes = find(new).is_some_and(|member| member.role == "voter");
         let Some(leaving) = find(old) else {
-            let why = format!("node {old} is not a member; `tollkeeper cluster add` adds a node");
-            return if votes { Ok(()) } else { Err(fail(&why)) };
+            let reason =
+                format!("node {old} is not a member; `tollkeeper cluster add` adds a node");
+            return if votes { Ok(()) } else { Err(fail(&reason)) };
         };
 
         if !votes {
-            add(ask, *new, peer.as_ref().unwrap_or(&leaving.peer).clone(), *timeout)?;
+            add(client, *new, peer.as_ref().unwrap_or(&leaving.peer).clone(), *timeout)?;
         }
-        let removed =
-            ask.post_within::<Value>("/v1/cluster/remove", &Node { node: *old }, TIME_MAX);
-        removed.map(drop).map_err(|error| error.print(ask))
+        let removed = client.post_with_timeout::<Value>(
+            "/v1/cluster/remove",
+            &NodeRequest { node: *old },
+            IDLE_TIMEOUT,
+        );
+        removed.map(drop).map_err(|error| error.print(client))
     }
 }
 
 /// Adds a node, and waits until it votes. Returns its number and the last answer as JSON, or prints
 /// why not.
 fn add(
-    ask: &AdminClient,
+    client: &AdminClient,
     node: u64,
     peer: String,
     timeout: u64,
 ) -> Result<(u64, String), ExitCode> {
-    let added = ask.post_within::<Value>("/v1/cluster/add", &bodies::Add { node, peer }, TIME_MAX);
-    let node = added.map_err(|error| error.print(ask))?.0["node"].as_u64().unwrap_or(node);
+    let added = client.post_with_timeout::<Value>(
+        "/v1/cluster/add",
+        &bodies::AddNodeRequest { node, peer },
+        IDLE_TIMEOUT,
+    );
+    let node = added.map_err(|error| error.print(client))?.0["node"].as_u64().unwrap_or(node);
 
     let began = Instant::now();
-    let bar = (!ask.json && std::io::stderr().is_terminal()).then(|| spinner(node));
+    let bar = (!client.json && std::io::stderr().is_terminal()).then(|| spinner(node));
     let outcome = loop {
-        let progress = match ask.post_within("/v1/cluster/promote", &Node { node }, TIME_MAX) {
+        let progress = match client.post_with_timeout(
+            "/v1/cluster/promote",
+            &NodeRequest { node },
+            IDLE_TIMEOUT,
+        ) {
             Ok((Promotion::Votes, json)) => break Ok((node, json)),
             Ok((Promotion::Learns { lag: Some(lag), lag_max }, _)) => {
                 format!("{lag} entries behind; at most {lag_max} are allowed")
             }
             Ok(_) => "it does not answer".to_owned(),
             Err(error) => {
-                let _ = error.print(ask);
+                let _ = error.print(client);
                 break Err("no answer".to_owned());
             }
         };
@@ -182,7 +200,7 @@ fn add(
         if began.elapsed() >= Duration::from_secs(timeout) {
             break Err(progress);
         }
-        std::thread::sleep(ASK_EVERY);
+        std::thread::sleep(POLL_INTERVAL);
     };
 
     if let Some(bar) = bar {

@@ -8,8 +8,8 @@ mod connection;
 mod http;
 mod liveness;
 mod pages;
-mod paste;
 mod request;
+mod shell;
 mod text;
 
 // Running a server, and watching it.
@@ -157,20 +157,20 @@ enum CliCommand {
 /// Runs the command that the arguments name.
 pub(crate) fn run() -> ExitCode {
     let mut arguments = std::env::args_os().collect();
-    let old_names = match legacy::OldNames::replace(&mut arguments) {
-        Ok(old_names) => old_names,
+    let legacy_args = match legacy::LegacyArgs::rewrite(&mut arguments) {
+        Ok(legacy_args) => legacy_args,
         Err(error) => return fail(&error.to_string()),
     };
 
     let matches = help::parser(&arguments).try_get_matches_from(&arguments);
     let cli = match matches.and_then(|mut matches| Cli::from_arg_matches_mut(&mut matches)) {
         Ok(cli) => cli,
-        Err(error) => return refuse_arguments(&tips::improve(error, &arguments)),
+        Err(error) => return report_usage_error(&tips::add_tip(error, &arguments)),
     };
 
     match cli.command {
         CliCommand::Demo(demo) => demo.run(),
-        CliCommand::Serve(serve) => serve.run(old_names),
+        CliCommand::Serve(serve) => serve.run(legacy_args),
         CliCommand::Init(init) => init.run(),
         CliCommand::Check(check) => check.run(),
         CliCommand::Peek(peek) => peek.run(),
@@ -189,7 +189,7 @@ pub(crate) fn run() -> ExitCode {
         CliCommand::Explain(explain) => explain.run(),
         CliCommand::Usage(usage) => usage.run(),
         CliCommand::History(history) => history.run(),
-        CliCommand::Override(overrides) => overrides.run(&old_names),
+        CliCommand::Override(overrides) => overrides.run(&legacy_args),
         CliCommand::Identity(identity) => identity.run(),
         CliCommand::Credits(credits) => credits.run(),
         CliCommand::Principal(principal) => principal.run(),
@@ -210,20 +210,20 @@ pub(crate) fn run() -> ExitCode {
 }
 
 /// Prints the help, or what is wrong with the arguments. An error may repeat one of them.
-fn refuse_arguments(error: &clap::Error) -> ExitCode {
+fn report_usage_error(error: &clap::Error) -> ExitCode {
     let text = error.render().to_string();
     if !error.use_stderr() || crate::policy::printable_lines(&text) == text {
         error.exit();
     }
     let _ = print_lines(&mut std::io::stderr().lock(), text.trim_end());
-    ExitCode::from(FAILED)
+    ExitCode::from(EXIT_FAILED)
 }
 
 /// Exit code of every failure other than a denial.
-const FAILED: u8 = 2;
+const EXIT_FAILED: u8 = 2;
 
 /// Prints that a server cannot be reached and what to do about it.
-fn unreachable(server: &str, error: &std::io::Error) -> ExitCode {
+fn fail_unreachable(server: &str, error: &std::io::Error) -> ExitCode {
     use std::io::ErrorKind::{ConnectionRefused, NotFound, PermissionDenied, TimedOut};
     let is_socket = server.contains("unix:/");
     let message = match error.kind() {
@@ -247,7 +247,7 @@ fn warn(message: &str) {
 /// Prints an error message.
 fn fail(message: &str) -> ExitCode {
     let _ = print_lines(&mut std::io::stderr().lock(), &format!("tollkeeper: {message}"));
-    ExitCode::from(FAILED)
+    ExitCode::from(EXIT_FAILED)
 }
 
 /// Prints a result. A closed pipe is not an error: its reader has seen enough.

@@ -5,28 +5,28 @@ use std::net::{Ipv4Addr, SocketAddr};
 use crate::config::LISTEN;
 use crate::node::{BoundPort, ReadyNode};
 
-use super::paste::{program, quoted};
+use super::shell::{binary_command, quote};
 
 /// Asks for more than the burst of 120, so that the answer shows a denial.
-const CHECK: &str = "check media 'POST /v1/images' team=t1 --count 150";
+const EXAMPLE_CHECK: &str = "check media 'POST /v1/images' team=t1 --count 150";
 
 /// Only the operator knows where a client's certificate is, and which names the server's has.
-const ABOUT_TLS: &str = "Replace CLIENT_DIR by a directory from `tollkeeper cert client`, and use a host \
+const TLS_HINT: &str = "Replace CLIENT_DIR by a directory from `tollkeeper cert client`, and use a host \
                          that the server's certificate names.\n";
 
 /// A line to paste, and the address of the console.
 pub(super) fn next_steps(node: &ReadyNode) -> String {
     let mut text = format!(
         "\nThe example policy lets each team post 120 images at once. Try more in another terminal:\n\n  \
-         {} {CHECK}{}\n\n",
-        program(),
-        flags_to_reach(&node.binary),
+         {} {EXAMPLE_CHECK}{}\n\n",
+        binary_command(),
+        connection_flags(&node.binary),
     );
     if node.binary.needs_tls && node.binary.address.socket.is_none() {
-        text.push_str(ABOUT_TLS);
+        text.push_str(TLS_HINT);
     }
 
-    if let Some(address) = node.admin.address.tcp.map(reachable) {
+    if let Some(address) = node.admin.address.tcp.map(local_address) {
         let scheme = node.admin.scheme();
         text.push_str(&format!("The console shows who was denied: {scheme}://{address}\n\n"));
     }
@@ -34,14 +34,14 @@ pub(super) fn next_steps(node: &ReadyNode) -> String {
 }
 
 /// The flags that lead a command to this port, each after a space.
-fn flags_to_reach(port: &BoundPort) -> String {
+fn connection_flags(port: &BoundPort) -> String {
     // A Unix socket never needs a certificate.
     if let Some(path) = &port.address.socket {
         return server_flag(&format!("unix:{}", path.display()));
     }
 
     let mut flags = String::new();
-    if let Some(address) = port.address.tcp.map(reachable)
+    if let Some(address) = port.address.tcp.map(local_address)
         && (address != LISTEN || std::env::var_os("TOLLKEEPER_SERVER").is_some())
     {
         flags.push_str(&server_flag(&address.to_string()));
@@ -53,11 +53,11 @@ fn flags_to_reach(port: &BoundPort) -> String {
 }
 
 fn server_flag(address: &str) -> String {
-    format!(" --server {}", quoted(address))
+    format!(" --server {}", quote(address))
 }
 
 /// Where this machine reaches a port. Both `0.0.0.0` and `[::]` include 127.0.0.1.
-fn reachable(mut address: SocketAddr) -> SocketAddr {
+fn local_address(mut address: SocketAddr) -> SocketAddr {
     if address.ip().is_unspecified() {
         address.set_ip(Ipv4Addr::LOCALHOST.into());
     }
@@ -77,7 +77,7 @@ mod tests {
             ("0.0.0.0:9,unix:/run/a.sock", true, " --server unix:/run/a.sock"),
         ] {
             let port = BoundPort { address: address.parse().unwrap(), needs_tls };
-            assert_eq!(flags_to_reach(&port), flags);
+            assert_eq!(connection_flags(&port), flags);
         }
     }
 }

@@ -7,14 +7,15 @@ use clap::{Args, Subcommand};
 use serde_json::{Map, Value, json};
 
 use crate::admin::bodies::{
-    NamedOverride, OverrideList, OverrideReport, OverrideSet, Removed, SetOverride,
+    OverrideList, OverrideReport, OverrideSelector, RemoveResponse, SetOverride,
+    SetOverrideResponse,
 };
 
 use super::argument_error::ArgumentError;
 use super::bulk::{ExportArgs, ImportArgs, Overrides};
-use super::http::{ABSENT, AdminClient, Answer};
-use super::legacy::OldNames;
-use super::pages::{Paging, more};
+use super::http::{AdminClient, AdminResult, EXIT_NOT_FOUND};
+use super::legacy::LegacyArgs;
+use super::pages::{Paging, more_hint};
 use super::request::Attribute;
 use super::text::{dash_if_empty, printable, table};
 use super::{fail, warn};
@@ -25,9 +26,9 @@ enum OverrideArgsError {
     #[error("`{0}` is not a limit; write API.LIMIT, such as media.read")]
     Limit(String),
     #[error("`{0}`: {1}; for all keys, write only '*'")]
-    Word(String, ArgumentError),
+    InvalidArgument(String, ArgumentError),
     #[error("`{0}` is given twice")]
-    Twice(String),
+    Duplicate(String),
     #[error("a key is missing: name=value, or '*' for all keys")]
     NoKey,
     #[error("the quota is missing")]
@@ -75,7 +76,7 @@ enum OverrideAction {
         #[command(flatten)]
         import: ImportArgs,
         #[command(flatten)]
-        by: By,
+        by: AuthorArg,
     },
     /// Write all overrides as CSV or JSON lines
     Export(ExportArgs),
@@ -112,7 +113,7 @@ struct SetOverrideArgs {
     #[arg(long, value_name = "TEXT", default_value = "")]
     reason: String,
     #[command(flatten)]
-    by: By,
+    by: AuthorArg,
     #[command(flatten)]
     node: AdminClient,
 }
@@ -131,13 +132,13 @@ struct RemoveOverrideArgs {
     #[arg(long, value_name = "N", conflicts_with = "on_top")]
     layer: Option<u8>,
     #[command(flatten)]
-    by: By,
+    by: AuthorArg,
     #[command(flatten)]
     node: AdminClient,
 }
 
 #[derive(Args)]
-struct By {
+struct AuthorArg {
     /// Your name, for the audit log. `override list` shows who set an override
     #[arg(
         long = "who",
@@ -153,38 +154,41 @@ struct By {
 const MODES: [&str; 3] = ["off", "shadow", "enforce"];
 
 impl OverrideCommand {
-    pub(super) fn run(self, old_names: &OldNames) -> ExitCode {
-        let done = match self.action {
+    pub(super) fn run(self, legacy_args: &LegacyArgs) -> ExitCode {
+        let result = match self.action {
             OverrideAction::Set(set) => set.run(),
             OverrideAction::List(ListArgs { paging, node }) => {
-                Ok(node.show(paging.read(&node, &[]), list))
+                Ok(node.show(paging.read(&node, &[]), list_text))
             }
-            OverrideAction::Import { import, by } => Ok(import.run::<Overrides>(&by.who)),
+            OverrideAction::Import { import, by: author_arg } => {
+                Ok(import.run::<Overrides>(&author_arg.who))
+            }
             OverrideAction::Export(export) => Ok(export.run::<Overrides>()),
-            OverrideAction::Remove(remove) => remove.run(old_names.removed()),
+            OverrideAction::Remove(remove) => remove.run(legacy_args.removal_word()),
         };
-        done.unwrap_or_else(|error| fail(&error.to_string()))
+        result.unwrap_or_else(|error| fail(&error.to_string()))
     }
 }
 
 /// Splits `API.LIMIT`.
-fn split(limit: &str) -> Result<(&str, &str), OverrideArgsError> {
+fn split_limit_name(limit: &str) -> Result<(&str, &str), OverrideArgsError> {
     let parts = limit.split_once('.').filter(|(api, limit)| !api.is_empty() && !limit.is_empty());
     parts.ok_or_else(|| OverrideArgsError::Limit(limit.to_owned()))
 }
 
 /// A key as JSON: `"*"`, or an object.
-fn key_of(words: &[String]) -> Result<Value, OverrideArgsError> {
+fn parse_key(words: &[String]) -> Result<Value, OverrideArgsError> {
     if words.len() == 1 && words[0] == "*" {
         return Ok(json!("*"));
     }
 
     let mut key = Map::new();
     for word in words {
-        let Attribute { name, value } =
-            word.parse().map_err(|error| OverrideArgsError::Word(word.clone(), error))?;
+        let Attribute { name, value } = word
+            .parse()
+            .map_err(|error| OverrideArgsError::InvalidArgument(word.clone(), error))?;
         if key.insert(name.clone(), Value::String(value)).is_some() {
-            return Err(OverrideArgsError::Twice(name));
+            return Err(OverrideArgsError::Duplicate(name));
         }
     }
     if key.is_empty() { Err(OverrideArgsError::NoKey) } else { Ok(key.into()) }
@@ -192,7 +196,7 @@ fn key_of(words: &[String]) -> Result<Value, OverrideArgsError> {
 
 impl SetOverrideArgs {
     fn run(self) -> Result<ExitCode, OverrideArgsError> {
-        let (api, limit) = split(&self.limit)?;
+        let (api, limit) = split_limit_name(&self.limit)?;
         let Some((setting, key_words)) = self.words.split_last() else {
             return Err(OverrideArgsError::NoQuota);
         };
@@ -201,7 +205,7 @@ impl SetOverrideArgs {
         let body = SetOverride {
             api: Some(api.to_owned()),
             limit: Some(limit.to_owned()),
-            key: Some(key_of(key_words)?),
+            key: Some(parse_key(key_words)?),
             quota: (!is_mode).then(|| setting.clone()),
             mode: is_mode.then(|| setting.clone()),
             until: self.until,
@@ -211,9 +215,9 @@ impl SetOverrideArgs {
             on_top: self.on_top,
         };
 
-        let answer: Answer<OverrideSet> = self.node.post("/v1/overrides", &body);
-        if let Ok((OverrideSet { replaced, warning, .. }, _)) = &answer {
-            for text in warning.iter().cloned().chain(replaced.iter().map(way_back)) {
+        let answer: AdminResult<SetOverrideResponse> = self.node.post("/v1/overrides", &body);
+        if let Ok((SetOverrideResponse { replaced, warning, .. }, _)) = &answer {
+            for text in warning.iter().cloned().chain(replaced.iter().map(undo_hint)) {
                 warn(&text);
             }
         }
@@ -222,7 +226,7 @@ impl SetOverrideArgs {
 }
 
 /// Says which override was replaced, with the command that sets it again.
-fn way_back(replaced: &OverrideReport) -> String {
+fn undo_hint(replaced: &OverrideReport) -> String {
     let OverrideReport { api, limit, key, quota, mode, until, reason, layer, .. } = replaced;
     let pair =
         |(name, value): (&String, &Value)| format!("{name}={}", value.as_str().unwrap_or_default());
@@ -241,7 +245,7 @@ fn way_back(replaced: &OverrideReport) -> String {
         words.push("--on-top".to_owned());
     }
 
-    let words: Vec<String> = words.iter().map(|word| shell_word(word)).collect();
+    let words: Vec<String> = words.iter().map(|word| shell_quote(word)).collect();
     format!(
         "this has replaced the override `{}`, which does not come back by itself; --on-top would have kept it. \
          To get it back:\n  tollkeeper override set {}",
@@ -251,7 +255,7 @@ fn way_back(replaced: &OverrideReport) -> String {
 }
 
 /// A word that a shell passes on as it is.
-fn shell_word(word: &str) -> String {
+fn shell_quote(word: &str) -> String {
     if word.chars().all(|letter| letter.is_ascii_alphanumeric() || "-_./:=@,".contains(letter)) {
         word.to_owned()
     } else {
@@ -261,48 +265,49 @@ fn shell_word(word: &str) -> String {
 
 impl RemoveOverrideArgs {
     fn run(self, word: &str) -> Result<ExitCode, OverrideArgsError> {
-        let (api, limit) = split(&self.limit)?;
-        let [api, limit, who] = [api, limit, &self.by.who].map(|text| Some(text.to_owned()));
-        let body = NamedOverride {
+        let (api, limit) = split_limit_name(&self.limit)?;
+        let [api, limit, author] = [api, limit, &self.by.who].map(|text| Some(text.to_owned()));
+        let body = OverrideSelector {
             api,
             limit,
-            key: Some(key_of(&self.words)?),
-            who,
+            key: Some(parse_key(&self.words)?),
+            who: author,
             on_top: self.on_top,
             layer: self.layer,
         };
 
-        let answer: Answer<Removed<bool>> = self.node.post("/v1/overrides/remove", &body);
+        let answer: AdminResult<RemoveResponse<bool>> =
+            self.node.post("/v1/overrides/remove", &body);
         let answer =
             answer.map(|(answer, _)| (answer.removed, json!({ word: answer.removed }).to_string()));
-        Ok(self.node.conclude(answer, |removed| {
+        Ok(self.node.show_with_exit_code(answer, |removed| {
             if removed {
                 (word.to_owned(), 0)
             } else {
-                ("there is no such override".to_owned(), ABSENT)
+                ("there is no such override".to_owned(), EXIT_NOT_FOUND)
             }
         }))
     }
 }
 
-fn list(OverrideList { overrides, all, next }: OverrideList) -> String {
+fn list_text(OverrideList { overrides, all, next }: OverrideList) -> String {
     if overrides.is_empty() {
         return "no overrides".to_owned();
     }
 
     let mut rows = vec![["limit", "for", "is", "until", "set", "who", "reason"].map(str::to_owned)];
     rows.extend(overrides.iter().map(override_row));
-    table(&rows, &[]) + &more(overrides.len(), all, next.as_deref())
+    table(&rows, &[]) + &more_hint(overrides.len(), all, next.as_deref())
 }
 
 fn override_row(report: &OverrideReport) -> [String; 7] {
-    let key = report.key.as_ref().map_or("*".to_owned(), pairs);
+    let key = report.key.as_ref().map_or("*".to_owned(), format_key);
     let on_top = report.layer.map(|layer| format!("(on top, layer {layer})"));
     let settings: Vec<&str> =
         report.quota.iter().chain(&report.mode).chain(&on_top).map(String::as_str).collect();
-    let mut why = report.reason.clone();
+    let mut reason = report.reason.clone();
     if let Some(problem) = &report.problem {
-        why = format!("{why} (not in force: {problem})");
+        reason = format!("{reason} (not in force: {problem})");
     }
     [
         format!("{}.{}", report.api, report.limit),
@@ -311,12 +316,12 @@ fn override_row(report: &OverrideReport) -> [String; 7] {
         report.until.clone().unwrap_or_else(|| "no end".to_owned()),
         report.set_at.clone(),
         dash_if_empty(&report.who),
-        dash_if_empty(why.trim()),
+        dash_if_empty(reason.trim()),
     ]
 }
 
 /// Writes a key as `name=value name=value`.
-pub(super) fn pairs(key: &Map<String, Value>) -> String {
+pub(super) fn format_key(key: &Map<String, Value>) -> String {
     let pair =
         |(name, value): (&String, &Value)| format!("{name}={}", value.as_str().unwrap_or("?"));
     key.iter().map(pair).collect::<Vec<_>>().join(" ")

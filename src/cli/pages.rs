@@ -7,7 +7,7 @@ use serde::de::DeserializeOwned;
 
 use crate::admin::bodies::{IdentityList, OverrideList};
 
-use super::http::{AdminClient, Answer};
+use super::http::{AdminClient, AdminResult};
 
 /// The most records that a server puts on a page.
 const PAGE_MAX: u64 = 10_000;
@@ -84,7 +84,7 @@ impl Paging {
         &self,
         node: &AdminClient,
         select: &[(&str, Option<&str>)],
-    ) -> Answer<T> {
+    ) -> AdminResult<T> {
         let (mut list, mut json) = self.read_page::<T>(node, select, 0, self.after.as_deref())?;
         while list.next().is_some() && self.limit.is_none_or(|limit| (list.count() as u64) < limit)
         {
@@ -108,12 +108,12 @@ impl Paging {
         select: &[(&str, Option<&str>)],
         count: usize,
         after: Option<&str>,
-    ) -> Answer<T> {
+    ) -> AdminResult<T> {
         let left = self.limit.map_or(PAGE_MAX, |limit| limit - count as u64);
         let mut path = format!("{}?limit={}", T::PATH, left.min(PAGE_MAX));
         for (name, value) in select.iter().chain(&[("after", after)]) {
             if let Some(value) = value {
-                path += &format!("&{name}={}", escaped(value));
+                path += &format!("&{name}={}", percent_encode(value));
             }
         }
         node.get::<T>(&path)
@@ -121,16 +121,17 @@ impl Paging {
 }
 
 /// The line below a list that is not complete.
-pub(super) fn more(shown: usize, all: usize, next: Option<&str>) -> String {
+pub(super) fn more_hint(shown_count: usize, all: usize, next: Option<&str>) -> String {
     match next {
         Some(next) => format!("… {all} in all; go on with --after {next}"),
-        None if all > shown => format!("… {all} in all"),
+        None if all > shown_count => format!("… {all} in all"),
         None => String::new(),
     }
 }
 
 /// Percent-encodes a value of a URL's query.
-fn escaped(text: &str) -> String {
-    const SET: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
-    utf8_percent_encode(text, SET).to_string()
+fn percent_encode(text: &str) -> String {
+    const ENCODE_SET: &AsciiSet =
+        &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
+    utf8_percent_encode(text, ENCODE_SET).to_string()
 }

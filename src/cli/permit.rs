@@ -16,7 +16,7 @@ use super::connection::{CommandError, ServerArgs, block_on};
 use super::{succeed, text};
 
 /// Exit code of `renew` if the permit was released or has expired.
-const HAS_ENDED: u8 = 1;
+const EXIT_NOT_HELD: u8 = 1;
 
 /// Gives back a permit of a concurrency limit.
 ///
@@ -43,7 +43,7 @@ pub(super) struct Renew {
     #[command(flatten)]
     permit: PermitArgs,
     /// New lease, counted from now: 90s, 2min [default: the lease that the permit was granted with]
-    #[arg(long, value_name = "DURATION", value_parser = span)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_lease)]
     lease: Option<Duration>,
 }
 
@@ -58,7 +58,7 @@ struct PermitArgs {
     json: bool,
 }
 
-pub(super) fn span(text: &str) -> Result<Duration, ArgumentError> {
+pub(super) fn parse_lease(text: &str) -> Result<Duration, ArgumentError> {
     Ok(Duration::from_nanos(policy::parse_duration(text)?.get()))
 }
 
@@ -66,16 +66,16 @@ impl Release {
     pub(super) fn run(self) -> ExitCode {
         block_on(async {
             let PermitArgs { permit, server, json } = self.permit;
-            let done = server.connect().await?.release(permit).await?;
-            let policy_version = version_text(done.provenance.policy_version);
+            let answer = server.connect().await?.release(permit).await?;
+            let policy_version = version_text(answer.provenance.policy_version);
 
-            let units = done.units;
+            let units = answer.units;
             succeed(&if json {
                 json!({ "units": units, "policy_version": policy_version }).to_string()
             } else if units == 0 {
                 "nothing to release · the permit is not held".to_owned()
             } else {
-                format!("released · {} given back", text::count(units, "unit"))
+                format!("released · {} given back", text::pluralize(units, "unit"))
             });
             Ok::<_, CommandError>(ExitCode::SUCCESS)
         })
@@ -86,9 +86,9 @@ impl Renew {
     pub(super) fn run(self) -> ExitCode {
         block_on(async {
             let PermitArgs { permit, server, json } = self.permit;
-            let done = server.connect().await?.renew(permit, self.lease).await?;
-            let policy_version = version_text(done.provenance.policy_version);
-            let expires = done.expires_nanos;
+            let answer = server.connect().await?.renew(permit, self.lease).await?;
+            let policy_version = version_text(answer.provenance.policy_version);
+            let expires = answer.expires_nanos;
 
             succeed(&if json {
                 json!({ "expires_ns": expires, "policy_version": policy_version }).to_string()
@@ -97,7 +97,7 @@ impl Renew {
             } else {
                 "not renewed · the permit is no longer held".to_owned()
             });
-            let code = if expires.is_some() { 0 } else { HAS_ENDED };
+            let code = if expires.is_some() { 0 } else { EXIT_NOT_HELD };
             Ok::<_, CommandError>(ExitCode::from(code))
         })
     }

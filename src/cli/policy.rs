@@ -19,18 +19,18 @@ use crate::policy::{
     printable_toml, version_text,
 };
 
-use super::http::{AdminClient, Answer};
+use super::http::{AdminClient, AdminResult};
 use super::import::ImportEnvoy;
-use super::{FAILED, fail, warn};
+use super::{EXIT_FAILED, fail, warn};
 
-pub(super) use loading::{ANY_SEED, PolicyError, load_with_files};
+pub(super) use loading::{DUMMY_SEED, PolicyError, load_with_files};
 use loading::{compile, load};
 
 /// Longest wait for a node that shows no sign of life. To compile the policy may take longer.
-const APPLY_TIME_MAX: Duration = Duration::from_secs(20);
+const APPLY_IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Exit code if a test failed.
-const TESTS_FAILED: u8 = 1;
+const EXIT_TESTS_FAILED: u8 = 1;
 
 /// Checks, tests, compares, imports and applies policies.
 #[derive(Args)]
@@ -191,7 +191,7 @@ impl Sources {
         let mut code = ExitCode::SUCCESS;
         for (name, policy) in self.load() {
             if policy.is_err() {
-                code = ExitCode::from(FAILED);
+                code = ExitCode::from(EXIT_FAILED);
             }
 
             match policy {
@@ -249,9 +249,9 @@ impl Sources {
         }
 
         if !errors.is_empty() {
-            ExitCode::from(FAILED)
+            ExitCode::from(EXIT_FAILED)
         } else if failed > 0 {
-            ExitCode::from(TESTS_FAILED)
+            ExitCode::from(EXIT_TESTS_FAILED)
         } else {
             ExitCode::SUCCESS
         }
@@ -270,7 +270,7 @@ fn print_warnings(policy: &Policy) {
 
 impl Show {
     fn run(self) -> ExitCode {
-        let policy = match self.policy() {
+        let policy = match self.load_policy() {
             Ok(policy) => policy,
             Err(code) => return code,
         };
@@ -292,7 +292,7 @@ impl Show {
     }
 
     /// Loads the policy, or prints why it cannot.
-    fn policy(&self) -> Result<Policy, ExitCode> {
+    fn load_policy(&self) -> Result<Policy, ExitCode> {
         // Not its variable: whoever has set that may still mean the built-in example.
         let names_server =
             std::env::args_os().any(|word| word.as_encoded_bytes().starts_with(b"--admin"));
@@ -325,7 +325,7 @@ fn import_envoy(files: &ImportEnvoy) -> ExitCode {
 }
 
 /// Why an operator may not have meant to apply a policy.
-fn doubt(policy: &Policy) -> Option<String> {
+fn apply_warning(policy: &Policy) -> Option<String> {
     let failed = policy.run_tests().tests.iter().filter(|test| !test.failures.is_empty()).count();
     if policy.limits().is_empty() {
         return Some("the policy has no limits, so it would count no request".to_owned());
@@ -336,12 +336,12 @@ fn doubt(policy: &Policy) -> Option<String> {
 }
 
 fn apply(path: &Path, is_strict: bool, node: &AdminClient) -> ExitCode {
-    let (policy, files) = match load_with_files(path, &ANY_SEED) {
+    let (policy, files) = match load_with_files(path, &DUMMY_SEED) {
         Ok(loaded) => loaded,
         Err(error) => return error.print(),
     };
 
-    match doubt(&policy) {
+    match apply_warning(&policy) {
         Some(doubt) if is_strict => return fail(&format!("nothing was applied: {doubt}")),
         Some(doubt) => _ = writeln!(io::stderr().lock(), "warning: {doubt}"),
         None => {}
@@ -350,7 +350,8 @@ fn apply(path: &Path, is_strict: bool, node: &AdminClient) -> ExitCode {
 
     let files = files.into_iter().map(|(name, text)| PolicyFile { name, text }).collect();
     let body = PolicyFiles { origin: path.display().to_string(), files };
-    let answer: Answer<PolicyApplied> = node.post_within("/v1/policy", &body, APPLY_TIME_MAX);
+    let answer: AdminResult<PolicyApplied> =
+        node.post_with_timeout("/v1/policy", &body, APPLY_IDLE_TIMEOUT);
 
     if let Ok((PolicyApplied { warning, warnings, .. }, _)) = &answer {
         if let Some(warning) = warning {
@@ -370,10 +371,17 @@ fn outcome_as_json(outcome: &TestOutcome) -> Value {
     let failures: Vec<Value> = failures
         .iter()
         .map(|failure| {
-            let TestFailure { line, send, time: (time, times), what, found, expected } = failure;
+            let TestFailure {
+                line,
+                send,
+                repetition: (repetition, times),
+                field,
+                actual,
+                expected,
+            } = failure;
             json!({
-                "line": line, "send": send, "time": time, "times": times, "what": what,
-                "found": found, "expected": expected,
+                "line": line, "send": send, "time": repetition, "times": times, "what": field,
+                "found": actual, "expected": expected,
             })
         })
         .collect();

@@ -10,14 +10,14 @@ use serde_json::json;
 use tollkeeper_protocol::client::text_file;
 
 use crate::admin::bodies::{
-    PrincipalList, PrincipalReport, PutPrincipal, Recorded, RemovePrincipal, Removed,
+    PrincipalList, PrincipalReport, PutPrincipal, PutResponse, RemovePrincipal, RemoveResponse,
 };
 use crate::node;
-use crate::policy::{ANONYMOUS, PrincipalError, Rights, parse_token};
-use crate::tls::digest;
+use crate::policy::{ANONYMOUS, Permissions, PrincipalError, parse_token};
+use crate::tls::sha256;
 
 use super::fail;
-use super::http::{ABSENT, AdminClient, Answer};
+use super::http::{AdminClient, AdminResult, EXIT_NOT_FOUND};
 use super::text::table;
 
 /// Why a new principal has no token.
@@ -69,8 +69,8 @@ struct AddPrincipalArgs {
     /// What it may do, separated by commas: check, peek, inline (bring its own limits), permits
     /// (release and renew them), adjust, scripts (send Lua scripts to the Redis port), credits
     /// (grant, revoke and show them), admin (change the server; includes scripts and credits), all
-    #[arg(long, value_name = "RIGHTS", default_value = "check,peek,permits", value_parser = Rights::parse)]
-    rights: Rights,
+    #[arg(long, value_name = "RIGHTS", default_value = "check,peek,permits", value_parser = Permissions::parse)]
+    rights: Permissions,
     /// The only API that it may use; repeat it for several. It confines check, peek, permits, adjust
     /// and credits, and is refused with admin. Inline limits and the keys of Redis clients belong to
     /// no API: with the right `inline` it may use them all [default: all]
@@ -98,7 +98,7 @@ impl PrincipalCommand {
     pub(super) fn run(self) -> ExitCode {
         match self.action {
             PrincipalAction::Add(add) => add.run().unwrap_or_else(|error| fail(&error.to_string())),
-            PrincipalAction::List(node) => node.show(node.get("/v1/principals"), list),
+            PrincipalAction::List(node) => node.show(node.get("/v1/principals"), list_text),
             PrincipalAction::Remove(remove) => remove.run(),
         }
     }
@@ -118,9 +118,10 @@ impl AddPrincipalArgs {
             apis: self.apis,
             token_sha256: token
                 .as_ref()
-                .map(|token| crate::engine::hex::text(&digest(token.as_bytes()))),
+                .map(|token| crate::engine::hex::encode(&sha256(token.as_bytes()))),
         };
-        let mut answer: Answer<Recorded<PrincipalReport>> = self.node.post("/v1/principals", &body);
+        let mut answer: AdminResult<PutResponse<PrincipalReport>> =
+            self.node.post("/v1/principals", &body);
 
         // Only a new token is printed. The user has one from a file already.
         let token = token.filter(|_| self.secret.is_none());
@@ -137,16 +138,16 @@ impl RemovePrincipalArgs {
     fn run(self) -> ExitCode {
         let body = RemovePrincipal { name: Some(self.name) };
         let answer = self.node.post("/v1/principals/remove", &body);
-        self.node.conclude(answer, |answer: Removed<Option<PrincipalReport>>| {
+        self.node.show_with_exit_code(answer, |answer: RemoveResponse<Option<PrincipalReport>>| {
             match answer.removed {
                 Some(_) => ("removed".to_owned(), 0),
-                None => ("there is no such principal".to_owned(), ABSENT),
+                None => ("there is no such principal".to_owned(), EXIT_NOT_FOUND),
             }
         })
     }
 }
 
-fn list(PrincipalList { principals }: PrincipalList) -> String {
+fn list_text(PrincipalList { principals }: PrincipalList) -> String {
     if principals.is_empty() {
         return "no principals: whoever may connect to a port may do all that it offers".to_owned();
     }
@@ -167,7 +168,7 @@ fn list(PrincipalList { principals }: PrincipalList) -> String {
 
 fn new_token() -> Result<String, SecretError> {
     let random = node::random_bytes()?;
-    Ok(format!("toll_{}", crate::engine::hex::text(&random)))
+    Ok(format!("toll_{}", crate::engine::hex::encode(&random)))
 }
 
 fn read_secret(path: &Path) -> Result<String, SecretError> {

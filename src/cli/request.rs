@@ -35,18 +35,18 @@ pub(super) struct RequestArgs {
 }
 
 #[derive(Args)]
-pub(super) struct IdArg {
+pub(super) struct IdempotencyKeyArg {
     /// Any text of up to 255 bytes, such as a UUID. If the request comes again with it, it is charged once
-    #[arg(long, value_name = "ID", value_parser = request_id)]
+    #[arg(long, value_name = "ID", value_parser = parse_request_id)]
     pub(super) request_id: Option<String>,
 }
 
-fn request_id(text: &str) -> Result<String, ArgumentError> {
+fn parse_request_id(text: &str) -> Result<String, ArgumentError> {
     let fits = (1..=REQUEST_ID_BYTES_MAX).contains(&text.len());
     fits.then(|| text.to_owned()).ok_or(ArgumentError::RequestId)
 }
 
-impl IdArg {
+impl IdempotencyKeyArg {
     pub(super) fn trailer(&self) -> Trailer<'_> {
         Trailer {
             request_id: self.request_id.as_deref().unwrap_or_default().as_bytes(),
@@ -78,7 +78,7 @@ impl std::str::FromStr for RouteOrClass {
             Some((method, path)) => (method, path.trim_start()),
             None if text.starts_with('/') => ("GET", text),
             None if text.is_empty() => return Err(ArgumentError::Empty),
-            None if text.contains('=') => return Err(ArgumentError::NoTarget),
+            None if text.contains('=') => return Err(ArgumentError::MissingRoute),
             None => return Ok(Self::Class(text.to_owned())),
         };
         if !path.starts_with('/') {
@@ -102,7 +102,7 @@ impl std::str::FromStr for Attribute {
             Some((name, value)) if !name.is_empty() => {
                 Ok(Self { name: name.to_owned(), value: read_value(value)? })
             }
-            _ => Err(ArgumentError::NoPair),
+            _ => Err(ArgumentError::NotAPair),
         }
     }
 }
@@ -116,7 +116,7 @@ fn read_value(value: &str) -> Result<String, ArgumentError> {
         Some("-") => text_file::read_from(std::io::stdin()),
         Some(path) => text_file::read(path),
     };
-    let text = read.map_err(|error| ArgumentError::Value(value.to_owned(), error))?;
+    let text = read.map_err(|error| ArgumentError::UnreadableValue(value.to_owned(), error))?;
     Ok(text.trim_end_matches(['\r', '\n']).to_owned())
 }
 
@@ -145,7 +145,7 @@ pub(super) struct CheckSender {
 }
 
 impl CheckSender {
-    pub(super) fn with_id(self, id: &IdArg) -> Self {
+    pub(super) fn with_id(self, id: &IdempotencyKeyArg) -> Self {
         if id.request_id.is_some() { self.with_trailer(id.trailer()) } else { self }
     }
 
@@ -172,7 +172,7 @@ impl RequestArgs {
 
         let description = handle.description();
         let mut args =
-            self.values(&description).map_err(CommandError::BadArgument)?.form(Form::FULL);
+            self.fill_slots(&description).map_err(CommandError::BadArgument)?.form(Form::FULL);
         check_meters(&costs.costs, &description).map_err(CommandError::BadArgument)?;
         for Cost { meter, units } in &costs.costs {
             args = args.cost(meter.clone(), *units);
@@ -183,7 +183,7 @@ impl RequestArgs {
     /// Puts the attributes in the slots of `description`. An attribute that no limit reads is an
     /// error here, because a person has probably misspelt it. Frontends ignore it, because a
     /// gateway sends all the attributes that it has.
-    fn values(&self, description: &Description) -> Result<CheckArgs, ArgumentError> {
+    fn fill_slots(&self, description: &Description) -> Result<CheckArgs, ArgumentError> {
         let mut args = CheckArgs::new();
         if let RouteOrClass::Route { method, path } = &self.target {
             args = args.value("method", method.as_str()).value("path", path.as_str());
@@ -203,11 +203,11 @@ impl RequestArgs {
                         ArgumentError::CostAsAttribute(format!("{name}={value}"))
                     }
                     Ok(_) if name == "cost" => ArgumentError::CostAsAttribute(value.clone()),
-                    _ => ArgumentError::unread("attribute", name, &slots),
+                    _ => ArgumentError::unused_name("attribute", name, &slots),
                 });
             }
             if self.attributes[..index].iter().any(|before| before.name == *name) {
-                return Err(ArgumentError::AttributeTwice(name.clone()));
+                return Err(ArgumentError::DuplicateAttribute(name.clone()));
             }
             args = args.value(name.clone(), value.as_str());
         }
@@ -233,10 +233,10 @@ pub(super) fn check_meters(costs: &[Cost], description: &Description) -> Result<
     let meters: Vec<&str> = description.meters.iter().map(String::as_str).collect();
     for (index, Cost { meter, .. }) in costs.iter().enumerate() {
         if description.meter(meter).is_none() {
-            return Err(ArgumentError::unread("meter", meter, &meters));
+            return Err(ArgumentError::unused_name("meter", meter, &meters));
         }
         if costs[..index].iter().any(|before| before.meter == *meter) {
-            return Err(ArgumentError::CostTwice(meter.clone()));
+            return Err(ArgumentError::DuplicateCost(meter.clone()));
         }
     }
     Ok(())
@@ -319,14 +319,14 @@ mod tests {
             &["requests", "up"],
         );
         let values = |attributes: &[&str]| {
-            let asked = RequestArgs {
+            let args = RequestArgs {
                 api: "media".into(),
                 target: RouteOrClass::Class("read".into()),
                 attributes: attributes.iter().map(|text| text.parse().unwrap()).collect(),
                 server: ServerArgs::default(),
                 json: false,
             };
-            asked.values(&description).map(|_| ())
+            args.fill_slots(&description).map(|_| ())
         };
         values(&["team=t1", "request_id=r"]).unwrap();
         assert_eq!(

@@ -11,17 +11,17 @@ use tollkeeper_protocol::reservation::{Step, Total, Usage};
 use tollkeeper_protocol::{ReservationId, ReservationState};
 
 use crate::engine::quota::WINDOW_MIN;
-use crate::engine::reservation::LIFE_MAX;
+use crate::engine::reservation::LIFETIME_MAX;
 use crate::policy::parse_duration;
 
 use super::argument_error::ArgumentError;
 use super::check::print_decision;
 use super::connection::{CommandError, ServerArgs, block_on};
-use super::request::{Cost, Costs, IdArg, RequestArgs, check_meters};
+use super::request::{Cost, Costs, IdempotencyKeyArg, RequestArgs, check_meters};
 use super::{fail, succeed, text};
 
 /// Exit code if the server did not do what the command asked for.
-const NOT_DONE: u8 = 1;
+const EXIT_NOT_APPLIED: u8 = 1;
 
 /// Sets the estimated costs of a request aside, on all its limits or on none.
 ///
@@ -38,12 +38,12 @@ pub(super) struct Reserve {
     #[command(flatten)]
     costs: Costs,
     #[command(flatten)]
-    id: IdArg,
+    id: IdempotencyKeyArg,
     /// If a cost does not fit, take what is left, provided that it is at least this much
     #[arg(long, value_name = "N|METER=N")]
     at_least: Vec<Cost>,
     /// Time until the reservation expires: 90s, 2min [default: 10min]
-    #[arg(long, value_name = "DURATION", value_parser = lease_nanos)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_lease_nanos)]
     lease: Option<u64>,
 }
 
@@ -65,7 +65,7 @@ pub(super) struct Prolong {
     #[arg(long, value_name = "N|METER=N")]
     at_least: Vec<Cost>,
     /// New lease, counted from now: 90s, 2min [default: the lease that it was reserved with]
-    #[arg(long, value_name = "DURATION", value_parser = lease_nanos)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_lease_nanos)]
     lease: Option<u64>,
 }
 
@@ -109,8 +109,9 @@ struct ReservationArgs {
     json: bool,
 }
 
-fn lease_nanos(text: &str) -> Result<u64, ArgumentError> {
-    let lease = Some(parse_duration(text)?).filter(|lease| (WINDOW_MIN..=LIFE_MAX).contains(lease));
+fn parse_lease_nanos(text: &str) -> Result<u64, ArgumentError> {
+    let lease =
+        Some(parse_duration(text)?).filter(|lease| (WINDOW_MIN..=LIFETIME_MAX).contains(lease));
     Ok(lease.ok_or(ArgumentError::Lease)?.get())
 }
 
@@ -137,7 +138,7 @@ impl Reserve {
                 answer
             }))?;
 
-            let mut lines = text::answer(&report);
+            let mut lines = text::decision_line(&report);
             if prepared.json {
                 let mut object = json!(report);
                 object["reservation"] = receipt.as_ref().map(as_json).into();
@@ -185,21 +186,24 @@ impl Cancel {
 
 impl ReservationArgs {
     /// Sends a step and prints the answer. `done` is the command's word for success.
-    fn send(&self, step: Step<'_>, done: &str) -> ExitCode {
+    fn send(&self, step: Step<'_>, success_text: &str) -> ExitCode {
         block_on(async {
             let receipt = self.server.connect().await?.follow_up(self.id, step).await?;
             let held = as_text(&receipt);
             let (code, line) = match receipt.state {
-                ReservationState::Open => (0, format!("{done} · {held}")),
-                ReservationState::Denied => (NOT_DONE, format!("more is denied · {held}")),
-                ReservationState::Closed => (0, done.to_owned()),
+                ReservationState::Open => (0, format!("{success_text} · {held}")),
+                ReservationState::Denied => (EXIT_NOT_APPLIED, format!("more is denied · {held}")),
+                ReservationState::Closed => (0, success_text.to_owned()),
                 ReservationState::Expired if matches!(step, Step::Prolong { .. }) => {
-                    (NOT_DONE, format!("not {done} · the reservation has expired"))
+                    (EXIT_NOT_APPLIED, format!("not {success_text} · the reservation has expired"))
                 }
-                ReservationState::Expired => (0, format!("{done} · the reservation had expired")),
-                ReservationState::Unknown => {
-                    (NOT_DONE, format!("not {done} · the reservation is closed or unknown"))
+                ReservationState::Expired => {
+                    (0, format!("{success_text} · the reservation had expired"))
                 }
+                ReservationState::Unknown => (
+                    EXIT_NOT_APPLIED,
+                    format!("not {success_text} · the reservation is closed or unknown"),
+                ),
             };
 
             succeed(&if self.json { as_json(&receipt).to_string() } else { line });

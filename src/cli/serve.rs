@@ -7,12 +7,12 @@ use std::process::ExitCode;
 use clap::Args;
 use tollkeeper_protocol::client::text_file;
 
-use crate::config::{Config, ConfigError, RawSettings, Which};
-use crate::node::{self, ReadyNode, Restore};
+use crate::config::{Config, ConfigError, RawSettings, StartSnapshot};
+use crate::node::{self, ReadyNode, RestoreFrom};
 
-use super::demo::orphans::end_with_demo;
+use super::demo::orphans::exit_with_demo;
 use super::fail;
-use super::legacy::{OldNames, warn_of_log_levels};
+use super::legacy::{LegacyArgs, warn_invalid_log_levels};
 use super::next_steps::next_steps;
 
 /// Why the flags and the config file give no settings.
@@ -47,28 +47,28 @@ pub(super) struct Serve {
 }
 
 impl Serve {
-    pub(super) fn run(self, old_names: OldNames) -> ExitCode {
+    pub(super) fn run(self, legacy_args: LegacyArgs) -> ExitCode {
         if let Some(directory) = &self.flags.demo_directory {
-            end_with_demo(directory.clone());
+            exit_with_demo(directory.clone());
         }
 
         log_to_stderr();
-        let config = match self.config(old_names) {
+        let config = match self.config(legacy_args) {
             Ok(config) => config,
             Err(error) => return fail(&error.to_string()),
         };
 
         let restore = match self.flags.restore {
-            None | Some(Which::Latest) => Restore::Latest,
-            Some(Which::Previous) => Restore::Previous,
+            None | Some(StartSnapshot::Latest) => RestoreFrom::Latest,
+            Some(StartSnapshot::Previous) => RestoreFrom::Previous,
         };
-        match node::run(&config, restore, announce) {
+        match node::run(&config, restore, print_ready_line) {
             Ok(()) => ExitCode::SUCCESS,
             Err(error) => fail(&error.to_string()),
         }
     }
 
-    fn config(&self, old_names: OldNames) -> Result<Config, SettingsError> {
+    fn config(&self, legacy_args: LegacyArgs) -> Result<Config, SettingsError> {
         let mut text = String::new();
         let file = match &self.flags.config {
             None => RawSettings::default(),
@@ -82,16 +82,17 @@ impl Serve {
                 RawSettings::parse(&name, &text)?
             }
         };
-        old_names.warn(&text);
+        legacy_args.warn(&text);
 
         let config = Config::resolve(self.flags.clone(), file);
-        let config = if self.flags.for_tests { config.and_then(Config::for_tests) } else { config };
+        let config =
+            if self.flags.for_tests { config.and_then(Config::into_test_mode) } else { config };
         Ok(config?)
     }
 }
 
 /// Says that the node serves. Scripts get exactly one line.
-fn announce(node: &ReadyNode) {
+fn print_ready_line(node: &ReadyNode) {
     let mut stdout = std::io::stdout().lock();
     let mut text = format!("{}\n", node.line);
     if node.runs_built_in_policy && stdout.is_terminal() {
@@ -111,9 +112,9 @@ fn log_to_stderr() {
     use super::log_format::{JsonLines, TextFields};
 
     let text = std::env::var("TOLLKEEPER_LOG").ok();
-    let given = text.as_ref().and_then(|text| text.parse::<Targets>().ok());
-    let invalid = text.filter(|_| given.is_none());
-    let levels = given.unwrap_or_else(|| {
+    let configured = text.as_ref().and_then(|text| text.parse::<Targets>().ok());
+    let invalid = text.filter(|_| configured.is_none());
+    let levels = configured.unwrap_or_else(|| {
         Targets::new().with_default(LevelFilter::INFO).with_target("openraft", LevelFilter::OFF)
     });
 
@@ -126,6 +127,6 @@ fn log_to_stderr() {
     }
 
     if let Some(text) = invalid {
-        warn_of_log_levels(&text);
+        warn_invalid_log_levels(&text);
     }
 }

@@ -16,7 +16,7 @@ use super::http::AdminClient;
 use super::{fail, succeed};
 
 /// Longest wait for a server that shows no sign of life. The snapshot itself may take longer.
-const TIME_MAX: Duration = Duration::from_secs(20);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Inspects a snapshot file, or has a server take a snapshot.
 #[derive(Args)]
@@ -59,8 +59,8 @@ impl SnapshotCommand {
         match self.action {
             SnapshotAction::Inspect(inspect) => inspect.run(),
             SnapshotAction::Now(node) => {
-                let taken = node.post_within("/v1/snapshot", &json!({}), TIME_MAX);
-                node.show(taken, |SnapshotReport { file, counters, bytes, seconds }| {
+                let answer = node.post_with_timeout("/v1/snapshot", &json!({}), IDLE_TIMEOUT);
+                node.show(answer, |SnapshotReport { file, counters, bytes, seconds }| {
                     format!("{file} · {counters} counters · {bytes} bytes · {seconds:.2} s")
                 })
             }
@@ -85,7 +85,7 @@ impl Inspect {
             (Ok(verified), Ok(limits)) => succeed(&as_text(&verified, limits.len())),
             (Err(damage), _) | (_, Err(damage)) => {
                 if self.json {
-                    succeed(&damaged(&damage).to_string());
+                    succeed(&damage_as_json(&damage).to_string());
                 }
                 fail(&format!("{name} is damaged: {damage}"))
             }
@@ -93,13 +93,13 @@ impl Inspect {
     }
 }
 
-fn damaged(damage: &Damage) -> Value {
+fn damage_as_json(damage: &Damage) -> Value {
     json!({
         "whole": false,
         "section": damage.section.map(|(number, _)| number),
         "section_kind": damage.section.map(|(_, kind)| kind.name()),
         "offset": damage.offset,
-        "what": damage.what,
+        "what": damage.detail,
     })
 }
 
@@ -107,7 +107,7 @@ fn damaged(damage: &Damage) -> Value {
 pub(super) fn report(verified: &VerifiedSnapshot, limits: &[LimitName]) -> Value {
     let outline = verified.outline();
     let header = outline.header;
-    let totals = outline.totals;
+    let counts = outline.counts;
     let sections = |kind| outline.sections.iter().filter(|section| section.kind == kind).count();
     let limits = limits.iter().map(|limit| {
         json!({
@@ -122,34 +122,34 @@ pub(super) fn report(verified: &VerifiedSnapshot, limits: &[LimitName]) -> Value
     json!({
         "whole": true,
         "format": VERSION,
-        "data_format": Format::marked_in(verified.cluster()),
+        "data_format": Format::parse_trailer(verified.cluster_section()),
         "number": header.number,
         "instance": format_id(header.instance),
         "time_ns": header.time.as_nanos(),
         "utc_ns": header.utc.as_nanos(),
         "wall_ns": header.wall.as_nanos(),
-        "policy_version": format!("{:016x}", header.policy),
+        "policy_version": format!("{:016x}", header.policy_version),
         "applied_index": header.applied.index,
         "applied_term": header.applied.term,
-        "bytes": totals.bytes,
-        "sections": totals.sections,
+        "bytes": counts.bytes,
+        "sections": counts.sections,
         "counters": {
-            "narrow": totals.narrow,
-            "wide": totals.cells,
-            "sliding": totals.rings,
-            "permits": totals.stakes,
-            "redis": totals.stored,
-            "all": totals.counters(),
-            "changed_meanwhile": totals.before_images,
+            "narrow": counts.narrow,
+            "wide": counts.cells,
+            "sliding": counts.rings,
+            "permits": counts.permit_entries,
+            "redis": counts.stored,
+            "all": counts.counters(),
+            "changed_meanwhile": counts.before_images,
         },
-        "sessions": totals.sessions,
-        "balances": balances(verified),
+        "sessions": counts.sessions,
+        "balances": balance_count(verified),
         "windows": sections(SectionKind::Windows),
         "limits": Value::from_iter(limits),
     })
 }
 
-fn balances(verified: &VerifiedSnapshot) -> u64 {
+fn balance_count(verified: &VerifiedSnapshot) -> u64 {
     let sections = verified.outline().sections.iter();
     sections
         .filter(|section| section.kind == SectionKind::Balances)
@@ -159,7 +159,7 @@ fn balances(verified: &VerifiedSnapshot) -> u64 {
 
 fn as_text(verified: &VerifiedSnapshot, limits: usize) -> String {
     let header = verified.outline().header;
-    let totals = verified.outline().totals;
+    let counts = verified.outline().counts;
     format!(
         "snapshot   {} of instance {} · format {VERSION} · whole\n\
          taken at   {:.3} s of its own time, {:.3} s since 1970\n\
@@ -173,16 +173,16 @@ fn as_text(verified: &VerifiedSnapshot, limits: usize) -> String {
         format_id(header.instance),
         header.time.as_nanos() as f64 / 1e9,
         header.wall.as_nanos() as f64 / 1e9,
-        header.policy,
-        totals.narrow,
-        totals.cells,
-        totals.rings,
-        totals.stakes,
-        totals.before_images,
-        totals.stored,
-        totals.sessions,
-        balances(verified),
-        totals.bytes,
-        totals.sections,
+        header.policy_version,
+        counts.narrow,
+        counts.cells,
+        counts.rings,
+        counts.permit_entries,
+        counts.before_images,
+        counts.stored,
+        counts.sessions,
+        balance_count(verified),
+        counts.bytes,
+        counts.sections,
     )
 }

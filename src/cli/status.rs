@@ -5,15 +5,15 @@ use std::process::ExitCode;
 use clap::Args;
 
 use crate::admin::bodies::{
-    CertificateStatus, CountAndRate, IdleGuard, LimitStatus, MissingAttribute, RuleStatus, Status,
-    Used,
+    CertificateStatus, CountAndRate, LimitStatus, MissingAttribute, RuleStatus, Status,
+    UnmatchedTarget, Utilization,
 };
-use crate::admin::words::bytes;
+use crate::admin::humanize::bytes;
 use crate::policy::printable;
-use crate::tls::EXPIRY_NOTICE;
+use crate::tls::EXPIRY_WARNING_PERIOD;
 
 use super::http::AdminClient;
-use super::text::{count, dash, table};
+use super::text::{or_dash, pluralize, table};
 
 /// Shows a server's policy, connections, and rates over the last ten seconds. Then shows for each
 /// limit how many counters it has, how many it may have, its denials, and the requests that it
@@ -33,7 +33,7 @@ impl StatusArgs {
 }
 
 fn as_text(status: &Status) -> String {
-    let uptime = span(status.uptime_seconds);
+    let uptime = format_duration(status.uptime_seconds);
     let mut text = format!("tollkeeper {} · up {uptime} · {}\n", status.version, phase(status));
     text += &policy_lines(status);
     text += &traffic_lines(status);
@@ -47,31 +47,31 @@ fn as_text(status: &Status) -> String {
         text += &format!("memory       {now} of {max}{node} · budget {budget}, by {source}\n");
     }
 
-    text.extend(status.certificates.iter().map(expiry));
+    text.extend(status.certificates.iter().map(expiry_warning));
     for (label, sentences) in
         [("alarm", &status.alarms), ("warning", &status.warnings), ("note", &status.notes)]
     {
         text.extend(sentences.iter().map(|line| format!("{label:<13}{}\n", printable(line))));
     }
 
-    text.extend([limits(status), rules(status), never_applied(status)]);
+    text.extend([limits_table(status), rules_table(status), never_applied(status)]);
     text.truncate(text.trim_end().len());
     text
 }
 
 fn policy_lines(status: &Status) -> String {
     let policy = &status.policy;
-    let age = span(policy.age_seconds);
+    let age = format_duration(policy.age_seconds);
     let mut text =
         format!("policy       {} · version {} · {age} old\n", policy.origin, policy.version);
     if let Some(error) = &policy.last_error {
-        let age = span(error.age_seconds);
+        let age = format_duration(error.age_seconds);
         text += &format!("             not in force for {age}: {}\n", error.message);
     }
 
-    let reloads = count(policy.reloads, "reload");
+    let reloads = pluralize(policy.reloads, "reload");
     let failed = policy.failed_reloads;
-    let overrides = count(policy.overrides, "override");
+    let overrides = pluralize(policy.overrides, "override");
     let identities = match policy.identities {
         1 => "1 identity".to_owned(),
         many => format!("{many} identities"),
@@ -80,26 +80,29 @@ fn policy_lines(status: &Status) -> String {
 }
 
 fn traffic_lines(status: &Status) -> String {
-    let mut text =
-        format!("keys         {} · table {}\n", used(&status.keys), bytes(status.table_bytes));
-    text += &format!("checks       {}\n", rate(&status.checks));
-    text += &format!("denials      {}\n", rate(&status.denials));
-    text.extend(status.missing.iter().map(missing));
+    let mut text = format!(
+        "keys         {} · table {}\n",
+        format_utilization(&status.keys),
+        bytes(status.table_bytes)
+    );
+    text += &format!("checks       {}\n", format_rate(&status.checks));
+    text += &format!("denials      {}\n", format_rate(&status.denials));
+    text.extend(status.missing.iter().map(missing_attribute_line));
 
-    text += &format!("connections  {}", used(&status.connections));
+    text += &format!("connections  {}", format_utilization(&status.connections));
     if status.wrong_tokens > 0 {
-        text += &format!(" · {} refused", count(status.wrong_tokens, "wrong token"));
+        text += &format!(" · {} refused", pluralize(status.wrong_tokens, "wrong token"));
     }
     text + "\n"
 }
 
-fn limits(status: &Status) -> String {
+fn limits_table(status: &Status) -> String {
     let headings =
         ["api", "limit", "kind", "mode", "keys", "most", "denials", "matched", "skipped"];
     let mut rows = vec![headings.map(str::to_owned)];
     rows.extend(status.limits.iter().map(row));
 
-    let Used { now, max } = status.inline_keys;
+    let Utilization { now, max } = status.inline_keys;
     if now > 0 {
         let [now, max] = [now, max].map(|keys| keys.to_string());
         rows.push(["inline", "-", "-", "-", &now, &max, "-", "-", "-"].map(str::to_owned));
@@ -107,7 +110,7 @@ fn limits(status: &Status) -> String {
     format!("\n{}", table(&rows, &[4, 5, 6, 7, 8]))
 }
 
-fn rules(status: &Status) -> String {
+fn rules_table(status: &Status) -> String {
     if status.rules.is_empty() {
         return String::new();
     }
@@ -123,7 +126,7 @@ fn never_applied(status: &Status) -> String {
         return String::new();
     }
     let mut rows = vec![["api", "never applied at this node", "likely cause"].map(str::to_owned)];
-    for IdleGuard { api, kind, name, cause, .. } in status.never_applied.iter().cloned() {
+    for UnmatchedTarget { api, kind, name, cause, .. } in status.never_applied.iter().cloned() {
         rows.push([api, format!("{kind} {name}"), cause]);
     }
     format!("\n{}", table(&rows, &[]))
@@ -137,24 +140,26 @@ fn phase(status: &Status) -> &'static str {
     }
 }
 
-fn missing(missing: &MissingAttribute) -> String {
+fn missing_attribute_line(missing: &MissingAttribute) -> String {
     let MissingAttribute { api, attribute, denials, invalid, age_seconds } = missing;
-    let last = span(*age_seconds);
-    let why = match denials.saturating_sub(*invalid) {
+    let last = format_duration(*age_seconds);
+    let reason = match denials.saturating_sub(*invalid) {
         0 => format!("an invalid `{attribute}`"),
         _ if *invalid == 0 => format!("lack of `{attribute}`"),
-        lacking => format!("`{attribute}`: {lacking} missing, {invalid} invalid"),
+        missing_count => format!("`{attribute}`: {missing_count} missing, {invalid} invalid"),
     };
-    format!("             {denials} in {api} for {why} · the last {last} ago\n")
+    format!("             {denials} in {api} for {reason} · the last {last} ago\n")
 }
 
 /// Says when a certificate expires, if that is soon.
-fn expiry(certificate: &CertificateStatus) -> String {
+fn expiry_warning(certificate: &CertificateStatus) -> String {
     let CertificateStatus { file, expires_seconds: left } = certificate;
     match *left {
-        left if left <= 0.0 => format!("certificates {file} expired {} ago\n", span(-left)),
-        left if left < EXPIRY_NOTICE.as_secs_f64() => {
-            format!("certificates {file} expires in {}\n", span(left))
+        left if left <= 0.0 => {
+            format!("certificates {file} expired {} ago\n", format_duration(-left))
+        }
+        left if left < EXPIRY_WARNING_PERIOD.as_secs_f64() => {
+            format!("certificates {file} expires in {}\n", format_duration(left))
         }
         _ => String::new(),
     }
@@ -173,23 +178,23 @@ fn row(limit: &LimitStatus) -> [String; 9] {
         limit.keys.to_string(),
         limit.keys_max.to_string(),
         limit.denials.to_string(),
-        dash(limit.matched.as_ref()),
-        dash(limit.skipped.as_ref()),
+        or_dash(limit.matched.as_ref()),
+        or_dash(limit.skipped.as_ref()),
     ]
 }
 
-fn used(used: &Used) -> String {
-    format!("{} of {}", used.now, used.max)
+fn format_utilization(utilization: &Utilization) -> String {
+    format!("{} of {}", utilization.now, utilization.max)
 }
 
-fn rate(rate: &CountAndRate) -> String {
+fn format_rate(rate: &CountAndRate) -> String {
     let per_second = rate.per_second;
     let decimals = if per_second < 100.0 { 1 } else { 0 };
     format!("{} · {per_second:.decimals$} a second", rate.total)
 }
 
 /// A duration in its two largest units.
-fn span(seconds: f64) -> String {
+fn format_duration(seconds: f64) -> String {
     let seconds = seconds.max(0.0) as u64;
     let days = seconds / 86_400;
     let hours = seconds / 3600 % 24;
@@ -243,8 +248,8 @@ mod tests {
             },
             apis: vec!["media".into()],
             limits: vec![limit("images_post", None, 12, 1), limit("read", Some("day"), 1, 120)],
-            inline_keys: Used { now: 0, max: 800 },
-            keys: Used { now: 13, max: 1000 },
+            inline_keys: Utilization { now: 0, max: 800 },
+            keys: Utilization { now: 13, max: 1000 },
             table_bytes: 1_250_000,
             memory: None,
             checks: CountAndRate { total: 121, per_second: 12.1 },
@@ -266,7 +271,7 @@ mod tests {
                 matched: 0,
                 skipped: 121,
             }],
-            never_applied: vec![IdleGuard {
+            never_applied: vec![UnmatchedTarget {
                 api: "media".into(),
                 kind: "deny".into(),
                 name: "bots".into(),
@@ -274,7 +279,7 @@ mod tests {
                 cause: "its requests lack `agent`".into(),
             }],
             wrong_tokens: 3,
-            connections: Used { now: 1, max: 10_000 },
+            connections: Utilization { now: 1, max: 10_000 },
             certificates: [("tls.crt", 90_061.0), ("ca.crt", 3e8)]
                 .map(|(file, expires_seconds)| CertificateStatus {
                     file: file.to_owned(),
@@ -309,7 +314,10 @@ media  deny bots                   its requests lack `agent`";
 
     #[test]
     fn durations_and_sizes_are_short() {
-        assert_eq!([span(0.9), span(59.0), span(3600.0)], ["0 s", "59 s", "1 h 0 min"]);
+        assert_eq!(
+            [format_duration(0.9), format_duration(59.0), format_duration(3600.0)],
+            ["0 s", "59 s", "1 h 0 min"]
+        );
         assert_eq!([bytes(999), bytes(1000), bytes(2_500_000_000)], ["999 B", "1.0 kB", "2.5 GB"]);
     }
 }

@@ -3,12 +3,12 @@
 
 use std::fmt::Write;
 
-pub(super) use crate::admin::words::duration;
+pub(super) use crate::admin::humanize::duration;
 use crate::frontends::http::report::{CheckReport, LimitReport};
 pub(super) use crate::policy::printable;
 
 /// An answer in one line: `deny images_post · 0 of 120 left · retry in 1 s · full in 120 s`.
-pub(super) fn answer(report: &CheckReport) -> String {
+pub(super) fn decision_line(report: &CheckReport) -> String {
     let mut line = report.decision.to_owned();
     if let Some(error) = report.error.as_ref().filter(|_| !report.local) {
         // Writing to a `String` cannot fail.
@@ -50,13 +50,13 @@ pub(super) fn answer(report: &CheckReport) -> String {
         line.push_str(" · local answer");
     }
     if report.repeated {
-        line.push_str(REPEATED);
+        line.push_str(REPLAYED_SUFFIX);
     }
     line
 }
 
 /// Ends the line of a request whose id was known.
-pub(super) const REPEATED: &str = " · a repeat, which has changed nothing";
+pub(super) const REPLAYED_SUFFIX: &str = " · a repeat, which has changed nothing";
 
 fn push_numbers(limit: &LimitReport, denied: bool, line: &mut String) {
     let _ = match (limit.remaining, limit.limit) {
@@ -92,7 +92,7 @@ pub(super) struct CheckTally {
     /// Checks that passed.
     pub(super) allowed: u64,
     /// How many of them were answered from memory.
-    pub(super) from_memory: u64,
+    pub(super) from_share: u64,
     /// Checks that were denied.
     pub(super) denied: u64,
     /// Checks without a decision.
@@ -109,23 +109,23 @@ impl CheckTally {
             (None, "deny") => self.denied += 1,
             (None, _) => self.allowed += 1,
         }
-        self.from_memory += u64::from(report.from_memory);
+        self.from_share += u64::from(report.from_memory);
         if self.denied == 1 && self.first_denied.is_none() {
-            self.first_denied = Some(self.answers());
+            self.first_denied = Some(self.responses());
         }
     }
 
     /// Answers received.
-    pub(super) fn answers(&self) -> u64 {
+    pub(super) fn responses(&self) -> u64 {
         self.allowed + self.denied + self.undecided
     }
 
     /// `121 checks · 120 allowed · 1 denied, the first was number 121`.
-    pub(super) fn line(&self) -> String {
-        let Self { allowed, from_memory, denied, undecided, first_denied } = self;
-        let mut line = format!("{} · {allowed} allowed", count(self.answers(), "check"));
-        if *from_memory > 0 {
-            let _ = write!(line, ", {from_memory} from memory");
+    pub(super) fn summary_line(&self) -> String {
+        let Self { allowed, from_share, denied, undecided, first_denied } = self;
+        let mut line = format!("{} · {allowed} allowed", pluralize(self.responses(), "check"));
+        if *from_share > 0 {
+            let _ = write!(line, ", {from_share} from memory");
         }
         let _ = write!(line, " · {denied} denied");
         if let Some(number) = first_denied {
@@ -163,17 +163,17 @@ pub(super) fn table<const N: usize>(rows: &[[String; N]], numbers: &[usize]) -> 
 }
 
 /// A value, or `-` if there is none.
-pub(super) fn dash(value: Option<impl ToString>) -> String {
+pub(super) fn or_dash(value: Option<impl ToString>) -> String {
     value.map_or("-".to_owned(), |value| value.to_string())
 }
 
 /// A text, or `-` if it is empty.
 pub(super) fn dash_if_empty(text: &str) -> String {
-    dash(Some(text).filter(|text| !text.is_empty()))
+    or_dash(Some(text).filter(|text| !text.is_empty()))
 }
 
 /// `1 counter`, `2 counters`.
-pub(super) fn count(number: u64, thing: &str) -> String {
+pub(super) fn pluralize(number: u64, thing: &str) -> String {
     format!("{number} {thing}{}", if number == 1 { "" } else { "s" })
 }
 
@@ -243,32 +243,35 @@ mod tests {
     fn an_answer_is_one_line() {
         let denied = report("deny", 0, Some(SECOND), 120 * SECOND);
         assert_eq!(
-            answer(&denied),
+            decision_line(&denied),
             "deny images_post · 0 of 120 left · retry in 1 s · full in 120 s"
         );
         let unused = report("allow", 120, None, 120 * SECOND);
-        assert_eq!(answer(&unused), "allow images_post · 120 of 120 left");
+        assert_eq!(decision_line(&unused), "allow images_post · 120 of 120 left");
         let never = report("deny", 120, None, 0);
         assert_eq!(
-            answer(&never),
+            decision_line(&never),
             "deny images_post · 120 of 120 left · never passes at this cost"
         );
         let mut blocked = report("deny", 0, None, 0);
         blocked.limits[0].limit = Some(0);
-        assert_eq!(answer(&blocked), "deny images_post · 0 of 0 left · blocked");
+        assert_eq!(decision_line(&blocked), "deny images_post · 0 of 0 left · blocked");
         let mut allowed = report("allow", 119, None, SECOND);
-        assert_eq!(answer(&allowed), "allow images_post · 119 of 120 left · full in 1 s");
+        assert_eq!(decision_line(&allowed), "allow images_post · 119 of 120 left · full in 1 s");
         let window = Some("day".to_owned());
         allowed.limits[0].window.clone_from(&window);
         allowed.binding.as_mut().unwrap().window = window;
-        assert_eq!(answer(&allowed), "allow images_post.day · 119 of 120 left · full in 1 s");
+        assert_eq!(
+            decision_line(&allowed),
+            "allow images_post.day · 119 of 120 left · full in 1 s"
+        );
         let unmatched = CheckReport { binding: None, limits: Vec::new(), ..allowed.clone() };
-        assert_eq!(answer(&unmatched), "allow · no limit applies");
+        assert_eq!(decision_line(&unmatched), "allow · no limit applies");
         let ruled = CheckReport { decision: "deny", ..unmatched.clone() };
-        assert_eq!(answer(&ruled), "deny · by a rule");
+        assert_eq!(decision_line(&ruled), "deny · by a rule");
         let error = Some(ErrorReport { code: "TABLE_FULL".into(), message: "m".into() });
         assert_eq!(
-            answer(&CheckReport { error, ..unmatched }),
+            decision_line(&CheckReport { error, ..unmatched }),
             "allow · no decision · TABLE_FULL: m"
         );
     }
@@ -277,11 +280,14 @@ mod tests {
     fn answers_from_memory_say_so() {
         let logged = report("allow", 120, None, 0);
         let from_memory = CheckReport { from_memory: true, ..logged.clone() };
-        assert_eq!(answer(&from_memory), "allow images_post · 120 of 120 left · from memory");
+        assert_eq!(
+            decision_line(&from_memory),
+            "allow images_post · 120 of 120 left · from memory"
+        );
         let mut tally = CheckTally::default();
         tally.add(&logged);
         tally.add(&from_memory);
-        assert_eq!(tally.line(), "2 checks · 2 allowed, 1 from memory · 0 denied");
+        assert_eq!(tally.summary_line(), "2 checks · 2 allowed, 1 from memory · 0 denied");
     }
 
     #[test]
@@ -289,13 +295,13 @@ mod tests {
         let (allow, deny) = (report("allow", 1, None, 1), report("deny", 0, Some(1), 1));
         let mut tally = CheckTally::default();
         tally.add(&allow);
-        assert_eq!(tally.line(), "1 check · 1 allowed · 0 denied");
+        assert_eq!(tally.summary_line(), "1 check · 1 allowed · 0 denied");
         for report in [&allow, &deny, &allow, &deny] {
             tally.add(report);
         }
-        assert_eq!(tally.line(), "5 checks · 3 allowed · 2 denied, the first was number 3");
+        assert_eq!(tally.summary_line(), "5 checks · 3 allowed · 2 denied, the first was number 3");
         let error = Some(ErrorReport { code: "TABLE_FULL".into(), message: "m".into() });
         tally.add(&CheckReport { error, ..allow });
-        assert!(tally.line().ends_with(" · 1 without a decision"));
+        assert!(tally.summary_line().ends_with(" · 1 without a decision"));
     }
 }

@@ -11,7 +11,7 @@ use clap::{Command, CommandFactory};
 use crate::config::{ADMIN, LISTEN, PEER_LISTEN};
 
 use super::Cli;
-use super::wrong_address::{admin_form, corrected, server_form};
+use super::wrong_address::{admin_address_hint, server_address_hint, suggest_address};
 
 /// Words that other programs use, and what they are called here.
 const SYNONYMS: &[(&[&str], &str)] = &[
@@ -39,7 +39,7 @@ const REQUEST_FORM: &str = "name the API, then the method and path in quotes, th
                             shop \"GET /items\" user=ada";
 
 /// Replaces clap's tips with a better one, if there is one.
-pub(super) fn improve(mut error: clap::Error, arguments: &[OsString]) -> clap::Error {
+pub(super) fn add_tip(mut error: clap::Error, arguments: &[OsString]) -> clap::Error {
     if let Some(tip) = tip(&error, arguments) {
         error.remove(ContextKind::SuggestedSubcommand);
         if error.remove(ContextKind::SuggestedArg).is_some() {
@@ -52,8 +52,8 @@ pub(super) fn improve(mut error: clap::Error, arguments: &[OsString]) -> clap::E
 }
 
 fn tip(error: &clap::Error, arguments: &[OsString]) -> Option<String> {
-    let program = Cli::command();
-    let mut command = &program;
+    let cli = Cli::command();
+    let mut command = &cli;
     let mut words = arguments.iter().skip(1).map(|word| word.to_string_lossy()).peekable();
     while let Some(inner) = words.peek().and_then(|word| command.find_subcommand(&**word)) {
         command = inner;
@@ -62,19 +62,20 @@ fn tip(error: &clap::Error, arguments: &[OsString]) -> Option<String> {
 
     let context = |kind| error.get(kind).map(ToString::to_string);
     match error.kind() {
-        ErrorKind::InvalidSubcommand if command.get_name() == program.get_name() => {
-            unknown_command(&program, &context(ContextKind::InvalidSubcommand)?)
+        ErrorKind::InvalidSubcommand if command.get_name() == cli.get_name() => {
+            unknown_command(&cli, &context(ContextKind::InvalidSubcommand)?)
         }
         ErrorKind::InvalidSubcommand if context(ContextKind::SuggestedSubcommand).is_none() => {
-            let shown = command.get_subcommands().filter(|inner| !inner.is_hide_set());
-            let names: Vec<_> = shown.map(Command::get_name).collect();
+            let visible = command.get_subcommands().filter(|inner| !inner.is_hide_set());
+            let names: Vec<_> = visible.map(Command::get_name).collect();
             Some(format!("`{}` has the commands {}", command.get_name(), names.join(", ")))
         }
         ErrorKind::UnknownArgument => {
             let word = context(ContextKind::InvalidArg)?;
             let has_guess = context(ContextKind::SuggestedArg).is_some();
-            let attribute =
-                word.strip_prefix("--").filter(|_| !has_guess && takes(command, "attributes"));
+            let attribute = word
+                .strip_prefix("--")
+                .filter(|_| !has_guess && has_argument(command, "attributes"));
             let as_attribute =
                 attribute.map(|name| format!("if this is an attribute, write `{name}=VALUE`"));
             unknown_argument(command, &word).or(as_attribute)
@@ -83,7 +84,7 @@ fn tip(error: &clap::Error, arguments: &[OsString]) -> Option<String> {
             let value = context(ContextKind::InvalidValue)?;
             match context(ContextKind::InvalidArg)?.split_once(' ') {
                 Some((flag, "<ADDR>")) => invalid_address(command, flag, &value),
-                None if takes(command, "target") && value.starts_with('/') => {
+                None if has_argument(command, "target") && value.starts_with('/') => {
                     Some(REQUEST_FORM.into())
                 }
                 _ => None,
@@ -101,16 +102,16 @@ fn tip(error: &clap::Error, arguments: &[OsString]) -> Option<String> {
     }
 }
 
-fn takes(command: &Command, id: &str) -> bool {
+fn has_argument(command: &Command, id: &str) -> bool {
     command.get_arguments().any(|argument| argument.get_id() == id)
 }
 
-fn unknown_command(program: &Command, word: &str) -> Option<String> {
-    if let Some((_, ours)) = SYNONYMS.iter().find(|(others, _)| others.contains(&word)) {
-        return Some(format!("did you mean `tollkeeper {ours}`?"));
+fn unknown_command(cli: &Command, word: &str) -> Option<String> {
+    if let Some((_, synonym)) = SYNONYMS.iter().find(|(others, _)| others.contains(&word)) {
+        return Some(format!("did you mean `tollkeeper {synonym}`?"));
     }
 
-    let forms: Vec<_> = program
+    let forms: Vec<_> = cli
         .get_subcommands()
         .filter(|parent| !parent.is_hide_set())
         .filter(|parent| {
@@ -131,8 +132,8 @@ fn unknown_argument(command: &Command, word: &str) -> Option<String> {
              --http, --resp for Redis, --rls for Envoy, and --admin"
         )),
         "serve" => unknown_setting(word),
-        _ if is_address && takes(command, "admin") => Some(admin_form()),
-        _ if is_address && takes(command, "server") => Some(server_form()),
+        _ if is_address && has_argument(command, "admin") => Some(admin_address_hint()),
+        _ if is_address && has_argument(command, "server") => Some(server_address_hint()),
         _ if matches!(word, "--policy" | "--file" | "-f") => {
             let mut names =
                 command.get_positionals().filter_map(|file| file.get_value_names()?.first());
@@ -171,10 +172,10 @@ fn invalid_address(command: &Command, flag: &str, value: &str) -> Option<String>
         _ => return None,
     };
 
-    let meant = corrected(if value.is_empty() { "127.0.0.1" } else { value }, usual_port)?;
-    if command.get_name() != "serve" || meant.parse::<SocketAddr>().is_ok() {
-        return Some(format!("write `{flag} {meant}`"));
+    let intended = suggest_address(if value.is_empty() { "127.0.0.1" } else { value }, usual_port)?;
+    if command.get_name() != "serve" || intended.parse::<SocketAddr>().is_ok() {
+        return Some(format!("write `{flag} {intended}`"));
     }
-    let (_, port) = meant.rsplit_once(':')?;
+    let (_, port) = intended.rsplit_once(':')?;
     Some(format!("a server listens at an IP address, not a name: write `{flag} 127.0.0.1:{port}`"))
 }

@@ -10,10 +10,10 @@ use std::time::Duration;
 use tollkeeper_protocol::client::socket_path;
 
 use crate::config::{ADMIN, LISTEN};
-use crate::tls::issue::is_host;
+use crate::tls::issue::is_valid_host;
 
 /// Longest wait for each step of asking a silent port whether it speaks the Redis protocol.
-const PROBE_TIME_MAX: Duration = Duration::from_secs(1);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The type of the frame with which a server of HTTP/2 begins (RFC 9113, section 6.5).
 const HTTP2_SETTINGS: u8 = 4;
@@ -45,22 +45,24 @@ impl OtherProtocol {
             Self::Redis => "speaks the Redis protocol, like --resp",
             Self::Unknown => "sent an answer that does not fit the binary protocol",
         };
-        super::fail(&format!("{server} {found}; {}", server_form()))
+        super::fail(&format!("{server} {found}; {}", server_address_hint()))
     }
 }
 
-pub(super) fn server_form() -> String {
+pub(super) fn server_address_hint() -> String {
     format!("this command needs the binary port (`serve --listen`), by default `--server {LISTEN}`")
 }
 
-pub(super) fn admin_form() -> String {
+pub(super) fn admin_address_hint() -> String {
     format!("this command needs the admin port (`serve --admin`), by default `--admin {ADMIN}`")
 }
 
 /// Prints why the binary protocol cannot be reached at `server`.
 pub(super) fn unreachable_server(server: &str, error: &io::Error) -> ExitCode {
-    if let Some(meant) = corrected(server, LISTEN.port()).filter(|meant| meant != server) {
-        return super::fail(&format!("`{server}` is not HOST:PORT; write `--server {meant}`"));
+    if let Some(intended) =
+        suggest_address(server, LISTEN.port()).filter(|intended| intended != server)
+    {
+        return super::fail(&format!("`{server}` is not HOST:PORT; write `--server {intended}`"));
     }
     match error.kind() {
         // A Redis port waits for the end of a line, so it does not answer the handshake.
@@ -69,12 +71,12 @@ pub(super) fn unreachable_server(server: &str, error: &io::Error) -> ExitCode {
         }
         // An error of TLS is of this kind too, but it has a cause.
         ErrorKind::InvalidData if error.get_ref().is_none() => OtherProtocol::Unknown.print(server),
-        _ => super::unreachable(server, error),
+        _ => super::fail_unreachable(server, error),
     }
 }
 
 /// The `HOST:PORT` that a URL, a port alone or a host alone probably means.
-pub(super) fn corrected(text: &str, usual_port: u16) -> Option<String> {
+pub(super) fn suggest_address(text: &str, usual_port: u16) -> Option<String> {
     if text.starts_with("unix:") || text.starts_with(['/', '.']) || text.ends_with(".sock") {
         return None;
     }
@@ -93,23 +95,23 @@ pub(super) fn corrected(text: &str, usual_port: u16) -> Option<String> {
         None => (text, usual_port),
     };
     let host = if host.is_empty() { "127.0.0.1" } else { host };
-    is_host(host).then(|| format!("{host}:{port}"))
+    is_valid_host(host).then(|| format!("{host}:{port}"))
 }
 
 fn speaks_redis(server: &str) -> io::Result<bool> {
     if let Some(path) = socket_path(server)? {
         let stream = UnixStream::connect(path)?;
-        stream.set_read_timeout(Some(PROBE_TIME_MAX))?;
-        return answers_ping(stream);
+        stream.set_read_timeout(Some(PROBE_TIMEOUT))?;
+        return responds_to_ping(stream);
     }
 
-    let connect = |address| TcpStream::connect_timeout(&address, PROBE_TIME_MAX).ok();
+    let connect = |address| TcpStream::connect_timeout(&address, PROBE_TIMEOUT).ok();
     let Some(stream) = server.to_socket_addrs()?.find_map(connect) else { return Ok(false) };
-    stream.set_read_timeout(Some(PROBE_TIME_MAX))?;
-    answers_ping(stream)
+    stream.set_read_timeout(Some(PROBE_TIMEOUT))?;
+    responds_to_ping(stream)
 }
 
-fn answers_ping(mut stream: impl Read + Write) -> io::Result<bool> {
+fn responds_to_ping(mut stream: impl Read + Write) -> io::Result<bool> {
     let mut start = [0; 2];
     stream.write_all(b"PING\r\n")?;
     stream.read_exact(&mut start)?;
@@ -122,17 +124,17 @@ mod tests {
 
     #[test]
     fn an_address_is_corrected_only_if_its_meaning_is_clear() {
-        for (text, meant) in [
+        for (text, intended) in [
             ("80", "127.0.0.1:80"),
             (":80", "127.0.0.1:80"),
             ("::1", "[::1]:7"),
             ("a.example", "a.example:7"),
             ("https://[::1]:80/v1", "[::1]:80"),
         ] {
-            assert_eq!(corrected(text, 7).as_deref(), Some(meant));
+            assert_eq!(suggest_address(text, 7).as_deref(), Some(intended));
         }
         for text in ["", "70000", "a:b", "unix:/a", "./a", "a.sock", "redis://u:secret@a:1"] {
-            assert_eq!(corrected(text, 7), None, "{text}");
+            assert_eq!(suggest_address(text, 7), None, "{text}");
         }
     }
 }

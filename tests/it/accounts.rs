@@ -17,7 +17,7 @@ headers.always.X-Account = "{attr.account}"
 "#;
 
 fn admin(daemon: &Daemon, words: &str) -> String {
-    daemon.admin_command(&words.split(' ').collect::<Vec<_>>()).ok().stdout
+    daemon.admin_command(&words.split(' ').collect::<Vec<_>>()).assert_success().stdout
 }
 
 fn admin_json(daemon: &Daemon, words: &str) -> Value {
@@ -26,7 +26,7 @@ fn admin_json(daemon: &Daemon, words: &str) -> Value {
 
 /// The tier of two keys of account `a7`, and of the account itself.
 fn tiers(daemon: &Daemon) -> Value {
-    let tier = |whose| admin_json(daemon, &format!("usage shop {whose}"))["tier"].take();
+    let tier = |subject| admin_json(daemon, &format!("usage shop {subject}"))["tier"].take();
     json!(["key=k1", "key=k2", "account=a7"].map(tier))
 }
 
@@ -42,21 +42,22 @@ fn a_tier_belongs_to_the_account_and_survives_a_kill_and_a_backup() {
     admin(&daemon, "identity put key=k1 account=a7 tier=free");
     admin(&daemon, "identity put key=k2 account=a7 tier=pro");
     assert_eq!(tiers(&daemon), json!(["pro", "pro", "pro"]));
-    let checked = daemon.ask(&["check", "shop", "GET /", "key=k1", "--json"]).json().remove(0);
+    let checked =
+        daemon.client_command(&["check", "shop", "GET /", "key=k1", "--json"]).json().remove(0);
     assert!(checked["headers"].to_string().contains("a7"), "{checked}");
-    let said = admin(&daemon, "identity put account=a7 tier=free");
-    assert_eq!(said, "recorded in shop; the tier was pro\n");
+    let stdout = admin(&daemon, "identity put account=a7 tier=free");
+    assert_eq!(stdout, "recorded in shop; the tier was pro\n");
     assert_eq!(tiers(&daemon), json!(["free", "free", "free"]));
     admin(&daemon, "identity put account=a7 tier=pro");
     daemon.wait_for_log("tier of an account of shop");
     admin(&daemon, &format!("backup {}", path("backup")));
     daemon.kill();
     daemon.wait();
-    run(&mut command(["restore", &path("backup"), "--data", &path("restored")])).ok();
+    run(&mut command(["restore", &path("backup"), "--data", &path("restored")])).assert_success();
     for daemon in ["data", "restored"].map(start) {
         assert_eq!(tiers(&daemon), json!(["pro", "pro", "pro"]));
         let counts =
-            ["", " --accounts"].map(|of| admin_json(&daemon, &format!("identity list{of}")));
+            ["", " --accounts"].map(|flag| admin_json(&daemon, &format!("identity list{flag}")));
         assert_eq!([&counts[0]["all"], &counts[1]["all"]], [2, 1]);
         assert_eq!(admin_json(&daemon, "identity get account=a7")["identities"][0]["tier"], "pro");
         admin(&daemon, "identity remove account=a7");
@@ -75,8 +76,8 @@ fn a_tier_is_set_while_a_node_is_down_and_reaches_a_node_that_joins() {
         admin(fleet.node(leader), &format!("identity put {words}"));
     }
     fleet.kill(down);
-    fleet.at_leader(&["identity", "put", "account=a7", "tier=pro"]).ok();
-    fleet.at_leader(&["cluster", "snapshot"]).ok();
+    fleet.leader_command(&["identity", "put", "account=a7", "tier=pro"]).assert_success();
+    fleet.leader_command(&["cluster", "snapshot"]).assert_success();
     fleet.restart(&[down]);
     fleet.join(3);
     for node in [down, 3] {
@@ -86,8 +87,8 @@ fn a_tier_is_set_while_a_node_is_down_and_reaches_a_node_that_joins() {
     // Regression: a node without a majority found a file unchanged, by records that could be stale.
     (0..3).for_each(|node| fleet.kill(node));
     let file = fleet.directory.write("keys.csv", "key,account\nk2,a7\n");
-    let url = format!("http://{}/readyz", fleet.seats[3].admin);
-    fleet.until("the node knows that it is alone", |_| ureq::get(&url).call().err());
+    let url = format!("http://{}/readyz", fleet.node_addresses[3].admin);
+    fleet.wait_for("the node knows that it is alone", |_| ureq::get(&url).call().err());
     assert_eq!(fleet.admin_command(3, &["identity", "import", &file]).code, 2);
 }
 
@@ -100,13 +101,13 @@ fn a_tier_is_only_for_one_key_until_the_last_node_is_upgraded() {
     fleet.binaries[2] = old;
     fleet.init(3);
     admin(fleet.node(0), "identity put key=k1 account=a7");
-    let said = admin(fleet.node(0), "identity put key=k2 account=a7 tier=pro");
-    assert!(said.contains("the tier is only for this identity"), "{said}");
+    let stdout = admin(fleet.node(0), "identity put key=k2 account=a7 tier=pro");
+    assert!(stdout.contains("the tier is only for this identity"), "{stdout}");
     let set = ["identity", "put", "account=a7", "tier=pro"];
     assert!(fleet.admin_command(0, &set).stderr.contains("when all nodes are upgraded"));
     let file = fleet.directory.write("keys.csv", "key,account\nk3,a8\n");
-    let tried = fleet.admin_command(0, &["identity", "import", &file, "--dry-run"]);
-    assert!(tried.code == 2 && tried.stderr.contains("older version"), "{tried:?}");
+    let output = fleet.admin_command(0, &["identity", "import", &file, "--dry-run"]);
+    assert!(output.code == 2 && output.stderr.contains("older version"), "{output:?}");
     for node in [0, 2] {
         fleet.await_caught_up(node, 0);
         assert_eq!(tiers(fleet.node(node)), json!(["free", "pro", "free"]));
@@ -114,8 +115,9 @@ fn a_tier_is_only_for_one_key_until_the_last_node_is_upgraded() {
     fleet.stop(2);
     fleet.binaries[2] = binary().to_owned();
     fleet.restart(&[2]);
-    fleet
-        .until("the tier is taken", |fleet| (fleet.admin_command(0, &set).code == 0).then_some(()));
+    fleet.wait_for("the tier is taken", |fleet| {
+        (fleet.admin_command(0, &set).code == 0).then_some(())
+    });
     assert_eq!(tiers(fleet.node(0)), json!(["pro", "pro", "pro"]));
 }
 
@@ -133,7 +135,8 @@ fn pages_list_each_record_once_while_others_come_and_go() {
     let names: Vec<String> = (10..40).map(|number| format!("old{number}")).collect();
     names.iter().for_each(|name| put(name));
     let in_order = admin_json(&daemon, "override list");
-    let in_order = in_order["overrides"].as_array().unwrap().iter().map(|it| &it["key"]["account"]);
+    let in_order =
+        in_order["overrides"].as_array().unwrap().iter().map(|record| &record["key"]["account"]);
     assert!(in_order.eq(&names));
     for (noun, list, field) in
         [("identity", "identities", "/account"), ("override", "overrides", "/key/account")]
@@ -144,7 +147,9 @@ fn pages_list_each_record_once_while_others_come_and_go() {
             let records = page[list].as_array().unwrap();
             assert!(records.len() <= 7 && page["all"].as_u64() >= Some(30), "{page}");
             found.extend(
-                records.iter().map(|it| it.pointer(field).unwrap().as_str().unwrap().to_owned()),
+                records
+                    .iter()
+                    .map(|record| record.pointer(field).unwrap().as_str().unwrap().to_owned()),
             );
             after = page["next"].as_str().map(str::to_owned);
             put(&format!("new{}", found.len()));

@@ -10,7 +10,7 @@ use tollkeeper_protocol::client::{CheckArgs, Client};
 use tollkeeper_protocol::request::{Form, InlineLimit, InlineQuota};
 use tollkeeper_protocol::status::Retry;
 use tollkeeper_testkit::http::{self, Response};
-use tollkeeper_testkit::{Daemon, Directory, command, patient, run};
+use tollkeeper_testkit::{Daemon, Directory, command, relaxed_options, run};
 
 use crate::drain::never_read;
 
@@ -135,10 +135,10 @@ fn metrics_count_checks_in_prometheus_format() {
     let missing = "tollkeeper_missing_attributes_total{api=\"media\",attribute=\"team\"}";
     assert_eq!(grown(missing), 1.0);
     let images = "api=\"media\",limit=\"images_post\"";
-    let of = |outcome: &str| {
+    let decisions = |outcome: &str| {
         grown(&format!("tollkeeper_decisions_total{{{images},outcome=\"{outcome}\"}}"))
     };
-    assert_eq!(["allow", "deny"].map(of), [2.0, 1.0]);
+    assert_eq!(["allow", "deny"].map(decisions), [2.0, 1.0]);
     assert_eq!(grown(&format!("tollkeeper_units_total{{{images}}}")), 120.0);
     assert_eq!(grown(&format!("tollkeeper_keys{{{images}}}")), 1.0);
     assert_eq!(grown("tollkeeper_requests_total{protocol=\"admin\"}"), 8.0);
@@ -157,7 +157,7 @@ fn a_check_over_http_gets_the_same_answer_as_over_the_binary_protocol() {
     let daemon = Daemon::start();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
-        let client = Client::connect(daemon.address.to_string(), patient()).await.unwrap();
+        let client = Client::connect(daemon.address.to_string(), relaxed_options()).await.unwrap();
         let handle = client.prepare("media", None).await.unwrap();
         let arguments = |cost: u64| {
             CheckArgs::new()
@@ -228,7 +228,7 @@ fn metrics_count_each_protocol_separately() {
     let daemon = Daemon::start();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let client = runtime.block_on(async {
-        let client = Client::connect(daemon.address.to_string(), patient()).await.unwrap();
+        let client = Client::connect(daemon.address.to_string(), relaxed_options()).await.unwrap();
         let read = client.prepare("media", Some("read")).await.unwrap();
         for _ in 0..3 {
             client.check(&read, &CheckArgs::new().value("team", "t1")).await.unwrap();

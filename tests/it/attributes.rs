@@ -24,20 +24,20 @@ fn frontends_and_commands_agree_on_the_key() {
     let headers = ["--http-trusted", "127.0.0.1", "--http-headers", "X-Toll-*,@host=X-Site"];
     let daemon =
         Daemon::start_with(&[["--policy", &policy, "--http", "127.0.0.1:0"], headers].concat());
-    let port = daemon.serves("http");
+    let port = daemon.address_for("http");
     let authorize = |uri: &str, header: &str| {
         let headers = ["x-forwarded-method: GET", &format!("x-forwarded-uri: {uri}"), header];
-        http::ask(port, "GET", "/v1/authorize/shop", &headers, "").unwrap()
+        http::send_request(port, "GET", "/v1/authorize/shop", &headers, "").unwrap()
     };
     let left = |path: &str, attributes: &str| {
         let body =
             format!(r#"{{"api":"shop","method":"GET","path":"{path}","attributes":{attributes}}}"#);
         http::post(port, "/v1/check", &body).json()["limits"][0]["remaining"].clone()
     };
-    let admin = |words: &[&str]| daemon.admin_command(words).ok().stdout;
+    let admin = |words: &[&str]| daemon.admin_command(words).assert_success().stdout;
 
-    daemon.ask(&["check", "shop", "login", "email= ÉVA@x "]).ok();
-    daemon.ask(&["check", "shop", "GET /login?email=%C3%89va@X"]).ok();
+    daemon.client_command(&["check", "shop", "login", "email= ÉVA@x "]).assert_success();
+    daemon.client_command(&["check", "shop", "GET /login?email=%C3%89va@X"]).assert_success();
     assert_eq!(authorize("/login?email=+%C3%A9va@x", "x-toll-email: other").status, 200);
     assert_eq!(left("/login?email=other", r#"{"email":"Éva@x"}"#), 1);
     assert_eq!(authorize("/login?email=a", "x-original-uri: /login?email=b").status, 400);
@@ -48,7 +48,7 @@ fn frontends_and_commands_agree_on_the_key() {
 
     assert!(admin(&["explain", "shop", "GET /login?email=%C3%89VA@X"]).contains("éva@x"));
     assert!(admin(&["usage", "shop", "email=ÉVA@X"]).contains("éva@x"));
-    daemon.ask(&["reset", "shop", "login", "email=ÉVA@X"]).ok();
+    daemon.client_command(&["reset", "shop", "login", "email=ÉVA@X"]).assert_success();
     assert_eq!(left("/login", r#"{"email":"éva@x"}"#), 4);
     admin(&["override", "set", "shop.login", "email=Bob", "50/day", "--reason", "test"]);
     assert_eq!(left("/login?email=BOB", "{}"), 49);
@@ -84,15 +84,18 @@ limit.plan = { per = ["account"], sliding = "100/day", scale = { by = "seats", d
     let admin = |line: &str| daemon.admin_command(&Vec::from_iter(line.split(' ')));
     let quota = |more: &[&str]| {
         let headers = [&["x-forwarded-method: GET", "x-forwarded-uri: /", "x-api-key: k"], more];
-        let port = daemon.serves("http");
-        let answer = http::ask(port, "GET", "/v1/authorize", &headers.concat(), "").unwrap();
+        let port = daemon.address_for("http");
+        let answer =
+            http::send_request(port, "GET", "/v1/authorize", &headers.concat(), "").unwrap();
         match answer.status {
             200 => Ok(answer.header("x-ratelimit-limit").unwrap().parse::<u64>().unwrap()),
             status => Err(status),
         }
     };
-    daemon.admin_command(&["policy", "apply", &directory.write("seats.toml", SEATS)]).ok();
-    admin("identity put key=k account=acme").ok();
+    daemon
+        .admin_command(&["policy", "apply", &directory.write("seats.toml", SEATS)])
+        .assert_success();
+    admin("identity put key=k account=acme").assert_success();
 
     assert_eq!(quota(&[]), Ok(200));
     assert_eq!(quota(&["X-SEATS: 7", "x-seats: 7"]), Ok(700));
@@ -103,8 +106,8 @@ limit.plan = { per = ["account"], sliding = "100/day", scale = { by = "seats", d
     }
 
     assert!(admin("identity put account=acme seats=many").stderr.contains("a whole number"));
-    admin("identity put account=acme seats=3").ok();
+    admin("identity put account=acme seats=3").assert_success();
     assert_eq!(quota(&["x-seats: 7"]), Ok(300));
-    admin("override set shop.plan account=acme 42/day").ok();
+    admin("override set shop.plan account=acme 42/day").assert_success();
     assert_eq!(quota(&["x-seats: 7"]), Ok(42));
 }

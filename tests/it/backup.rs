@@ -8,7 +8,8 @@ use std::time::{Duration, Instant};
 
 use tollkeeper_protocol::client::{CheckArgs, Client, Event, Options};
 use tollkeeper_testkit::{
-    Daemon, Directory, Fleet, Output, check_under_load, command, patient, run, turn, until,
+    Daemon, Directory, Fleet, Output, check_under_load, command, lock_exclusive, relaxed_options,
+    run, until,
 };
 
 /// Limits that do not refill during a test.
@@ -45,14 +46,14 @@ fn buy() -> CheckArgs {
 
 /// The remaining units of the only limit of a request.
 fn left(daemon: &Daemon, request: &str, subject: &str) -> u64 {
-    let peeked = daemon.ask(&["peek", "shop", request, subject, "--json"]);
+    let peeked = daemon.client_command(&["peek", "shop", request, subject, "--json"]);
     peeked.json()[0]["limits"][0]["remaining"].as_u64().unwrap_or_else(|| panic!("{peeked:?}"))
 }
 
 /// Gets a permit. Returns its id, and its number among all permits.
 fn permit(daemon: &Daemon) -> (String, u64) {
-    let asked = ok(daemon.ask(&["check", "shop", "POST /job", "account=a", "--json"]));
-    let id = asked.json()[0]["permit"].as_str().unwrap().to_owned();
+    let output = ok(daemon.client_command(&["check", "shop", "POST /job", "account=a", "--json"]));
+    let id = output.json()[0]["permit"].as_str().unwrap().to_owned();
     let word = u64::from_str_radix(&id[..16], 16).unwrap().swap_bytes();
     (id, word & ((1 << 56) - 1))
 }
@@ -101,7 +102,7 @@ fn one_node_becomes_three_and_one_again() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let buy_once = |daemon: &Daemon, id: Option<_>| {
         runtime.block_on(async {
-            let client = Client::connect(daemon.address.to_string(), patient());
+            let client = Client::connect(daemon.address.to_string(), relaxed_options());
             let client = client.await.unwrap();
             let handle = client.prepare("shop", None).await.unwrap();
             let id = match id {
@@ -113,16 +114,16 @@ fn one_node_becomes_three_and_one_again() {
         })
     };
 
-    let alone = Daemon::start_with(&["--policy", &policy, "--data", &data]);
-    ok(alone.admin_command(&["identity", "put", "key=k", "account=a"]));
-    ok(alone.admin_command(&["override", "set", "shop.buy", "account=a", "500"]));
-    ok(alone.ask(&["check", "shop", "POST /buy", "account=a", "--cost", "70"]));
-    let id = buy_once(&alone, None);
-    let (held, number) = permit(&alone);
-    assert!(ok(alone.admin_command(&["backup", &backup])).stdout.contains("2 counters"));
-    ok(alone.ask(&["check", "shop", "POST /buy", "account=a", "--cost", "8"]));
-    alone.terminate();
-    assert!(alone.wait().0.success());
+    let standalone = Daemon::start_with(&["--policy", &policy, "--data", &data]);
+    ok(standalone.admin_command(&["identity", "put", "key=k", "account=a"]));
+    ok(standalone.admin_command(&["override", "set", "shop.buy", "account=a", "500"]));
+    ok(standalone.client_command(&["check", "shop", "POST /buy", "account=a", "--cost", "70"]));
+    let id = buy_once(&standalone, None);
+    let (held, number) = permit(&standalone);
+    assert!(ok(standalone.admin_command(&["backup", &backup])).stdout.contains("2 counters"));
+    ok(standalone.client_command(&["check", "shop", "POST /buy", "account=a", "--cost", "8"]));
+    standalone.terminate();
+    assert!(standalone.wait().0.success());
     // The backup was the first snapshot. The last one has everything, and is a backup too.
     let last = format!("{data}/000000000002.snap");
 
@@ -136,8 +137,8 @@ fn one_node_becomes_three_and_one_again() {
         serve(&data, &cluster),
         &["without `--cluster`", "--cluster test --member 1=HOST:PORT"],
     );
-    let node = fleet.data(0);
-    let member = fleet.member(0);
+    let node = fleet.data_directory(0);
+    let member = fleet.member_arg(0);
     let restore = ["restore", &last, "--cluster", "test", "--member", &member, "--data"];
     refused(run(command(restore).arg(&data)), &["must be empty"]);
     // No node starts from what an interrupted attempt has left. The next attempt removes it.
@@ -155,8 +156,11 @@ fn one_node_becomes_three_and_one_again() {
     assert_eq!(left(fleet.node(0), "POST /buy", "key=k"), 500 - 79);
     let (_, next) = permit(fleet.node(1));
     assert!(next >= number + (1 << 40), "{number} {next}");
-    assert_eq!(ok(fleet.node(2).ask(&["release", &held, "--json"])).json()[0]["units"], 1);
-    ok(fleet.node(1).ask(&["check", "shop", "POST /buy", "key=k", "--cost", "9"]));
+    assert_eq!(
+        ok(fleet.node(2).client_command(&["release", &held, "--json"])).json()[0]["units"],
+        1
+    );
+    ok(fleet.node(1).client_command(&["check", "shop", "POST /buy", "key=k", "--cost", "9"]));
 
     // Regression: on a cluster's node this said "there is no data directory".
     ok(fleet.admin_command(1, &["snapshot", "now"]));
@@ -166,9 +170,9 @@ fn one_node_becomes_three_and_one_again() {
     let back = path("back");
     let restored = ok(run(&mut command(["restore", &backup, "--data", &back, "--json"])));
     let policy = restored.json()[0]["policy"].as_str().unwrap().to_owned();
-    let alone = Daemon::start_with(&["--policy", &policy, "--data", &back]);
-    assert_eq!(left(&alone, "POST /buy", "key=k"), 500 - 88);
-    assert_eq!(left(&alone, "POST /job", "key=k"), 2);
+    let standalone = Daemon::start_with(&["--policy", &policy, "--data", &back]);
+    assert_eq!(left(&standalone, "POST /buy", "key=k"), 500 - 88);
+    assert_eq!(left(&standalone, "POST /job", "key=k"), 2);
 }
 
 /// Takes a backup under load, deletes the data of all nodes, and restores it. Every charge that was
@@ -176,12 +180,12 @@ fn one_node_becomes_three_and_one_again() {
 #[test]
 #[allow(clippy::print_stdout, reason = "its figures are worth reading")]
 fn a_backup_has_every_charge_that_was_answered_before() {
-    let _turn = turn();
+    let _exclusive = lock_exclusive();
     let mut fleet = Fleet::plan("backup-load", POLICY, 3).started(3);
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
     let (sent, answered) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicU64::new(0)));
     let stop = Arc::new(AtomicBool::new(false));
-    let asking: Vec<_> = (0..12)
+    let tasks: Vec<_> = (0..12)
         .map(|task| {
             let client = runtime.block_on(fleet.client(task % 3));
             let (sent, answered) = (Arc::clone(&sent), Arc::clone(&answered));
@@ -201,23 +205,25 @@ fn a_backup_has_every_charge_that_was_answered_before() {
     let backup = fleet.directory.0.join("shop.backup").to_str().unwrap().to_owned();
     // A follower has to wait for what the others have answered.
     let follower = (fleet.leader() + 1) % 3;
-    let least = answered.load(Ordering::Relaxed);
+    let min_used = answered.load(Ordering::Relaxed);
     ok(fleet.admin_command(follower, &["backup", &backup]));
-    let most = sent.load(Ordering::Relaxed);
+    let max_used = sent.load(Ordering::Relaxed);
     stop.store(true, Ordering::Relaxed);
-    asking.into_iter().for_each(|asked| runtime.block_on(asked).unwrap());
+    tasks.into_iter().for_each(|spawned| runtime.block_on(spawned).unwrap());
     for node in 0..3 {
         fleet.kill(node);
-        std::fs::remove_dir_all(fleet.data(node)).unwrap();
+        std::fs::remove_dir_all(fleet.data_directory(node)).unwrap();
     }
-    let (data, member) = (fleet.data(0), fleet.member(0));
+    let (data, member) = (fleet.data_directory(0), fleet.member_arg(0));
     let restore = ["restore", &backup, "--data", &data, "--cluster", "test", "--member", &member];
     ok(run(&mut command(restore)));
     fleet.restart(&[0]);
     fleet.await_ready();
     let used = UNITS - left(fleet.node(0), "POST /buy", "account=a");
-    println!("{least} charges were answered before the backup, {used} are in it, {most} were sent");
-    assert!(least > 0 && (least..=most).contains(&used), "{least} {used} {most}");
+    println!(
+        "{min_used} charges were answered before the backup, {used} are in it, {max_used} were sent"
+    );
+    assert!(min_used > 0 && (min_used..=max_used).contains(&used), "{min_used} {used} {max_used}");
 }
 
 /// Makes a new cluster of one node of three, while the others still run. The two clusters refuse each
@@ -227,35 +233,35 @@ fn a_backup_has_every_charge_that_was_answered_before() {
 #[allow(clippy::print_stdout, reason = "its figures are worth reading")]
 fn the_only_node_that_is_left_becomes_a_new_cluster() {
     let mut fleet = Fleet::plan("backup-recover", POLICY, 3).started(3);
-    ok(fleet.node(0).ask(&["check", "shop", "POST /buy", "account=a", "--cost", "70"]));
+    ok(fleet.node(0).client_command(&["check", "shop", "POST /buy", "account=a", "--cost", "70"]));
     let (held, number) = permit(fleet.node(0));
-    let taken = ok(fleet.admin_command(0, &["snapshot", "now", "--json"])).json().remove(0);
-    let before = Header::read(taken["file"].as_str().unwrap());
-    ok(fleet.node(0).ask(&["check", "shop", "POST /buy", "account=a", "--cost", "5"]));
-    fleet.until("the node has all charges", |fleet| {
+    let snapshot = ok(fleet.admin_command(0, &["snapshot", "now", "--json"])).json().remove(0);
+    let before = Header::read(snapshot["file"].as_str().unwrap());
+    ok(fleet.node(0).client_command(&["check", "shop", "POST /buy", "account=a", "--cost", "5"]));
+    fleet.wait_for("the node has all charges", |fleet| {
         (left(fleet.node(0), "POST /buy", "account=a") == UNITS - 75).then_some(())
     });
     let events = Arc::new(Mutex::new(Vec::new()));
-    let (noted, address) = (Arc::clone(&events), fleet.node(0).address.to_string());
+    let (recorded, address) = (Arc::clone(&events), fleet.node(0).address.to_string());
     let options = Options {
-        on_event: Some(Arc::new(move |event: &Event| noted.lock().unwrap().push(event.clone()))),
-        ..patient()
+        on_event: Some(Arc::new(move |event: &Event| recorded.lock().unwrap().push(event.clone()))),
+        ..relaxed_options()
     };
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
     let _client = runtime.block_on(Client::connect(address, options)).unwrap();
 
-    let data = fleet.data(0);
+    let data = fleet.data_directory(0);
     let recover = ["cluster", "recover", "--data", &data];
     refused(run(&mut command(recover)), &["another process"]);
     fleet.kill(0);
     let began = Instant::now();
-    let (two, three) = (fleet.seats[1].peers, fleet.seats[2].peers);
+    let (two, three) = (fleet.node_addresses[1].peers, fleet.node_addresses[2].peers);
     let others = format!("stopped for good: node 2 at {two}, node 3 at {three}.");
     refused(run(&mut command(recover)), &["up to log entry", &others, "`--lost 2,3`"]);
     refused(run(command(recover).args(["--lost", "2"])), &["--lost 2,3"]);
     ok(run(command(recover).args(["--lost", "2,3"])));
     fleet.restart(&[0]);
-    fleet.await_ready_of(&[0]);
+    fleet.await_nodes_ready(&[0]);
     println!("back in service after {:?}", began.elapsed());
     assert!(began.elapsed() < Duration::from_secs(60));
     before.is_continued_by(&Header::read(format!("{data}/000000000001.snap")));
@@ -265,7 +271,7 @@ fn the_only_node_that_is_left_becomes_a_new_cluster() {
     fleet.node(0).wait_for_log("belongs to the cluster with id");
     let members = |node: usize| fleet.status(node).unwrap()["nodes"].as_array().unwrap().len();
     assert_eq!((members(0), members(1)), (1, 3));
-    fleet.until("the client notices", |_| {
+    fleet.wait_for("the client notices", |_| {
         let changed = Event::Reconnected { instance_changed: true };
         events.lock().unwrap().contains(&changed).then_some(())
     });
@@ -273,13 +279,16 @@ fn the_only_node_that_is_left_becomes_a_new_cluster() {
     // With empty directories, the others can join the new cluster under their old numbers.
     for node in [1, 2] {
         fleet.kill(node);
-        std::fs::remove_dir_all(fleet.data(node)).unwrap();
+        std::fs::remove_dir_all(fleet.data_directory(node)).unwrap();
     }
     fleet.join(1);
     fleet.join(2);
     fleet.await_ready();
     let (_, next) = permit(fleet.node(2));
     assert!(next >= number + (1 << 40), "{number} {next}");
-    assert_eq!(ok(fleet.node(1).ask(&["release", &held, "--json"])).json()[0]["units"], 1);
+    assert_eq!(
+        ok(fleet.node(1).client_command(&["release", &held, "--json"])).json()[0]["units"],
+        1
+    );
     refused(run(&mut command(recover)), &["earlier recovery"]);
 }

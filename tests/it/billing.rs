@@ -35,7 +35,7 @@ fn post(daemon: &Daemon, route: &str, more: Value) -> http::Response {
     body.as_object_mut()
         .unwrap()
         .extend(serde_json::from_value::<serde_json::Map<_, _>>(more).unwrap());
-    let port = if route == "check" { daemon.admin } else { daemon.serves("http") };
+    let port = if route == "check" { daemon.admin } else { daemon.address_for("http") };
     http::post(port, &format!("/v1/{route}"), &body.to_string())
 }
 
@@ -43,13 +43,14 @@ fn operate(daemon: &Daemon, words: &str) -> Output {
     daemon.admin_command(&words.split(' ').collect::<Vec<_>>())
 }
 
-fn ask(daemon: &Daemon, words: &str) -> Output {
-    daemon.ask(&words.split(' ').collect::<Vec<_>>())
+fn run_client(daemon: &Daemon, words: &str) -> Output {
+    daemon.client_command(&words.split(' ').collect::<Vec<_>>())
 }
 
 /// For each row: its limit, its units, and the causes of its gaps.
 fn rows(daemon: &Daemon, selection: &str) -> Vec<String> {
-    let rows = operate(daemon, &format!("history totals {selection} --json")).ok().json();
+    let rows =
+        operate(daemon, &format!("history totals {selection} --json")).assert_success().json();
     let text = |row: &Value| {
         let causes = row["gaps"].as_array().unwrap().iter().map(|gap| &gap["cause"]);
         let words: Vec<String> = [&row["limit"], &row["units"]]
@@ -90,8 +91,10 @@ fn an_id_is_charged_once_on_all_ports_and_over_a_restart() {
 
     let daemon = serve(&directory, &flags);
     for ((route, body, words), first) in requests.into_iter().zip(firsts) {
-        let by_command =
-            ask(&daemon, &format!("{words} account=acme --json")).ok().json().remove(0);
+        let by_command = run_client(&daemon, &format!("{words} account=acme --json"))
+            .assert_success()
+            .json()
+            .remove(0);
         assert!(first["repeated"].is_null(), "{first}");
         for again in [post(&daemon, route, body).json(), by_command] {
             assert_eq!(again["repeated"], true, "{again}");
@@ -100,7 +103,7 @@ fn an_id_is_charged_once_on_all_ports_and_over_a_restart() {
         }
     }
     let reply = http::send(
-        daemon.serves("resp"),
+        daemon.address_for("resp"),
         b"TOLL.CHECK shop GET / account acme @request_id c\r\nQUIT\r\n",
     );
     assert!(reply.contains("repeated\r\n:1"), "{reply}");
@@ -140,7 +143,7 @@ fn no_header_no_descriptor_and_no_attribute_is_an_id() {
             ("request_id", "same"),
             ("@request_id", "same"),
         ];
-        Client::connect(&daemon).ask("free", &[descriptor(&entries)]);
+        Client::connect(&daemon).check("free", &[descriptor(&entries)]);
         assert_eq!(answer.status, 200, "{answer:?}");
         post(
             &daemon,
@@ -197,9 +200,12 @@ fn a_month_waits_for_its_reservations() {
     });
     assert_eq!(rows(&daemon, "shop --limit plan --ended-after 2050-01-01"), [""; 0]);
 
-    ask(&daemon, &format!("settle {} --cost 30", reserved["reservation"]["id"].as_str().unwrap()))
-        .ok();
-    close().ok();
+    run_client(
+        &daemon,
+        &format!("settle {} --cost 30", reserved["reservation"]["id"].as_str().unwrap()),
+    )
+    .assert_success();
+    close().assert_success();
     assert_eq!(rows(&daemon, "shop --limit plan --ended-after 2050-01-01"), ["plan.month 30"]);
     assert_eq!(operate(&daemon, "history totals shop --limit pla").code, 2);
 }
@@ -209,11 +215,14 @@ fn an_export_says_when_it_asks_for_rows_that_have_expired() {
     let directory = Directory::new("billing-expired");
     let daemon = serve(&directory, &["--for-tests"]);
     go_to(&daemon, "2050-03-20T12:00:00Z");
-    let remarks =
-        |time| operate(&daemon, &format!("history totals free --ended-after {time}")).ok().stderr;
+    let warnings = |time| {
+        operate(&daemon, &format!("history totals free --ended-after {time}"))
+            .assert_success()
+            .stderr
+    };
 
-    assert!(remarks("2050-01-15").contains("not listed: rows that ended before 2050-02-08T12:0"));
-    assert!(!remarks("2050-02-01").contains("not listed"));
+    assert!(warnings("2050-01-15").contains("not listed: rows that ended before 2050-02-08T12:0"));
+    assert!(!warnings("2050-02-01").contains("not listed"));
 }
 
 #[test]
@@ -227,13 +236,16 @@ fn a_mode_leaves_a_gap_for_its_customer_and_unlimited_bills() {
         ("e", "first", "/chain", "shadow", &["extra.month 0 shadow", "first.month 0 shadow"]),
         ("d", "plan", "/", "unlimited", &["plan.month 500"]),
     ] {
-        operate(&daemon, &format!("override set shop.{limit} account={account} {word}")).ok();
-        ask(&daemon, &format!("check shop {path} account={account} --cost 500")).ok();
+        operate(&daemon, &format!("override set shop.{limit} account={account} {word}"))
+            .assert_success();
+        run_client(&daemon, &format!("check shop {path} account={account} --cost 500"))
+            .assert_success();
         assert_eq!(rows(&daemon, &format!("shop account={account}")), expected);
     }
-    let opened = operate(&daemon, "history totals shop --json").ok().json()[0]["from"].take();
+    let opened =
+        operate(&daemon, "history totals shop --json").assert_success().json()[0]["from"].take();
     for words in ["--limit plan", &format!("--charged-at {}", opened.as_str().unwrap())] {
-        let refund = ask(&daemon, &format!("adjust shop / account=a --by=-1 {words}"));
+        let refund = run_client(&daemon, &format!("adjust shop / account=a --by=-1 {words}"));
         assert!(refund.code == 2 && refund.stderr.contains("is off"), "{refund:?}");
     }
 }
@@ -243,7 +255,7 @@ fn a_mode_leaves_a_gap_for_its_customer_and_unlimited_bills() {
 fn an_answer_shows_the_mode_of_an_override() {
     let directory = Directory::new("billing-shadow");
     let daemon = serve(&directory, &[]);
-    operate(&daemon, "override set shop.first account=acme shadow --reason trial").ok();
+    operate(&daemon, "override set shop.first account=acme shadow --reason trial").assert_success();
 
     for cost in [4, 50] {
         let answer = post(&daemon, "check", json!({ "path": "/chain", "cost": cost })).json();
@@ -257,20 +269,20 @@ fn an_answer_shows_the_mode_of_an_override() {
 fn a_block_loses_nothing_that_was_served() {
     let directory = Directory::new("billing-block");
     let daemon = serve(&directory, &[]);
-    ask(&daemon, "check shop / account=acme --cost 50").ok();
+    run_client(&daemon, "check shop / account=acme --cost 50").assert_success();
     for limit in ["plan", "after", "owed"] {
-        operate(&daemon, &format!("override set shop.{limit} account=acme block")).ok();
+        operate(&daemon, &format!("override set shop.{limit} account=acme block")).assert_success();
     }
 
-    ask(&daemon, "adjust shop / account=acme --by=-20").ok();
-    ask(&daemon, "report shop /after account=acme --cost 40").ok();
-    assert_eq!(ask(&daemon, "check shop /owed account=acme --cost 40").code, 1);
+    run_client(&daemon, "adjust shop / account=acme --by=-20").assert_success();
+    run_client(&daemon, "report shop /after account=acme --cost 40").assert_success();
+    assert_eq!(run_client(&daemon, "check shop /owed account=acme --cost 40").code, 1);
     assert_eq!(
         rows(&daemon, "shop"),
         ["after.month 40", "owed.month 0 uncounted", "plan.month 30"]
     );
 
-    operate(&daemon, "override set shop.plan account=acme 100/month").ok();
+    operate(&daemon, "override set shop.plan account=acme 100/month").assert_success();
     assert_eq!(post(&daemon, "check", json!({})).json()["limits"][0]["remaining"], 69);
 }
 
@@ -282,9 +294,10 @@ fn a_refund_must_name_its_link_also_while_the_chain_is_cut() {
     for (account, cut) in
         [("a", "extra account=a off"), ("b", "first account=b off"), ("c", "first account=c block")]
     {
-        ask(&daemon, &format!("check shop /chain account={account} --cost 15")).ok();
-        operate(&daemon, &format!("override set shop.{cut}")).ok();
-        let refused = ask(&daemon, &format!("adjust shop /chain account={account} --by=-9"));
+        run_client(&daemon, &format!("check shop /chain account={account} --cost 15"))
+            .assert_success();
+        operate(&daemon, &format!("override set shop.{cut}")).assert_success();
+        let refused = run_client(&daemon, &format!("adjust shop /chain account={account} --by=-9"));
         assert!(refused.stderr.contains("name the limit"), "{refused:?}");
     }
     assert_eq!(rows(&daemon, "shop"), ["extra.month 15"; 3]);
@@ -297,20 +310,22 @@ fn an_edit_of_the_meter_the_name_or_keep_hides_nothing() {
     let daemon = serve(&directory, &["--for-tests"]);
     for month in 1..=4 {
         go_to(&daemon, &format!("2050-0{month}-20T12:00:00Z"));
-        ask(&daemon, "check free / user=u --cost 5").ok();
+        run_client(&daemon, "check free / user=u --cost 5").assert_success();
     }
-    ask(&daemon, "check shop / account=acme --cost 50").ok();
+    run_client(&daemon, "check shop / account=acme --cost 50").assert_success();
 
     let edited = POLICY
         .replace("keep = \"40day\"", "keep = \"400day\", meter = \"tokens\"")
         .replace("plan =", "basic =");
-    operate(&daemon, &format!("policy apply {}", directory.write("new.toml", &edited))).ok();
-    ask(&daemon, "check shop / account=acme --cost 7").ok();
+    operate(&daemon, &format!("policy apply {}", directory.write("new.toml", &edited)))
+        .assert_success();
+    run_client(&daemon, "check shop / account=acme --cost 7").assert_success();
 
     assert_eq!(rows(&daemon, "shop"), ["basic.month 7 not_kept", "plan.month 50 not_kept"]);
     assert_eq!(rows(&daemon, "free"), ["days.month 5", "days.month 5 other_meter"]);
-    let month =
-        |month| operate(&daemon, &format!("history totals free --month {month} --json")).ok();
+    let month = |month| {
+        operate(&daemon, &format!("history totals free --month {month} --json")).assert_success()
+    };
     assert_eq!(month("2050-03").json()[0]["meter"], "requests");
     assert!(month("2050-02").stderr.contains("not_kept"));
 }
@@ -340,7 +355,7 @@ fn an_ended_limit_fails_a_month_and_alarms_a_poll_only_if_usage_may_have_continu
     ];
     for (day, limits) in (10..).zip(edits) {
         go_to(&daemon, &format!("2050-01-{day}T12:00:00Z"));
-        operate(&daemon, &format!("policy apply {}", policy(limits))).ok();
+        operate(&daemon, &format!("policy apply {}", policy(limits))).assert_success();
     }
     go_to(&daemon, "2050-04-10T12:00:00Z");
 
@@ -356,7 +371,8 @@ fn an_ended_limit_fails_a_month_and_alarms_a_poll_only_if_usage_may_have_continu
         );
         assert!(month.stderr.contains("has kept no totals since"), "{month:?}");
 
-        let poll = operate(&daemon, &format!("{totals} --ended-after 2050-03-01T00:00:00Z")).ok();
+        let poll = operate(&daemon, &format!("{totals} --ended-after 2050-03-01T00:00:00Z"))
+            .assert_success();
         assert_eq!(poll.stderr.contains("warning"), has_continued, "{poll:?}");
     }
 }
@@ -366,7 +382,9 @@ fn a_poll_warns_that_totals_are_only_in_memory() {
     let directory = Directory::new("billing-in-memory");
     let daemon = serve(&directory, &[]);
     let poll = operate(&daemon, "history totals shop --ended-after 2026-01-01T00:00:00Z --json");
-    assert!(poll.ok().stderr.contains("warning: totals and credits are only in memory"));
+    assert!(
+        poll.assert_success().stderr.contains("warning: totals and credits are only in memory")
+    );
 }
 
 /// Regression: the gap had only the second of the restart.
@@ -381,7 +399,8 @@ fn a_crash_before_the_first_snapshot_leaves_a_gap_since_the_start() {
         .set_modified(started_at)
         .unwrap();
 
-    let listed = operate(&serve(&directory, &["--data", &data]), "history totals shop").ok();
+    let listed =
+        operate(&serve(&directory, &["--data", &data]), "history totals shop").assert_success();
     assert!(listed.stderr.contains("gap from 2023-11-14T22:13:20Z"), "{listed:?}");
 }
 
@@ -396,18 +415,19 @@ fn a_crash_leaves_a_gap_for_a_new_limit_that_was_removed_again() {
         let data = format!("--data={}/data", directory.0.display());
         let start = || serve_policy(&directory.write("p.toml", first), &[&data]);
         let apply = |daemon: &Daemon, text: &str| {
-            operate(daemon, &format!("policy apply {}", directory.write("new.toml", text))).ok();
+            operate(daemon, &format!("policy apply {}", directory.write("new.toml", text)))
+                .assert_success();
         };
 
         let daemon = start();
         apply(&daemon, POLICY);
-        ask(&daemon, "check shop / account=acme --cost 50").ok();
+        run_client(&daemon, "check shop / account=acme --cost 50").assert_success();
         apply(&daemon, &without_plan);
         drop(daemon);
 
         let daemon = start();
         apply(&daemon, POLICY);
-        ask(&daemon, "check shop / account=acme --cost 7").ok();
+        run_client(&daemon, "check shop / account=acme --cost 7").assert_success();
         let rows = rows(&daemon, "shop");
         assert!(rows[0].starts_with("plan.month 7 ") && rows[0].contains("crash"), "{rows:?}");
     }
@@ -418,19 +438,24 @@ fn erasing_by_a_key_leaves_no_name_and_no_id() {
     let directory = Directory::new("billing-erase");
     let data = directory.0.join("data");
     let daemon = serve(&directory, &["--data", data.to_str().unwrap()]);
-    operate(&daemon, "identity put api_key=k1 account=acme").ok();
+    operate(&daemon, "identity put api_key=k1 account=acme").assert_success();
     let id_after_check = || {
-        ask(&daemon, "check shop / api_key=k1 --cost 40").ok();
-        operate(&daemon, "history totals shop --json").ok().json()[0]["id"].take()
+        run_client(&daemon, "check shop / api_key=k1 --cost 40").assert_success();
+        operate(&daemon, "history totals shop --json").assert_success().json()[0]["id"].take()
     };
     let first = id_after_check();
     assert_eq!(operate(&daemon, "history erase shop api_key=k1 --only-if-final").code, 2);
-    assert!(operate(&daemon, "history erase shop api_key=k1").ok().stdout.contains("40 units"));
+    assert!(
+        operate(&daemon, "history erase shop api_key=k1")
+            .assert_success()
+            .stdout
+            .contains("40 units")
+    );
     assert_ne!(id_after_check(), first);
     assert_eq!(rows(&daemon, "shop"), ["plan.month 40"]);
 
-    ask(&daemon, "check shop / account=to-be-forgotten").ok();
-    operate(&daemon, "history erase shop account=acme").ok();
+    run_client(&daemon, "check shop / account=to-be-forgotten").assert_success();
+    operate(&daemon, "history erase shop account=acme").assert_success();
     let is_stored = || {
         let mut files = std::fs::read_dir(&data)
             .unwrap()
@@ -438,7 +463,7 @@ fn erasing_by_a_key_leaves_no_name_and_no_id() {
         files.any(|bytes| memchr::memmem::find(&bytes, b"to-be-forgotten").is_some())
     };
     assert!(is_stored());
-    operate(&daemon, "history erase shop account=to-be-forgotten").ok();
+    operate(&daemon, "history erase shop account=to-be-forgotten").assert_success();
     assert!(!is_stored());
 }
 
@@ -447,7 +472,7 @@ fn erasing_by_a_key_leaves_no_name_and_no_id() {
 fn a_flood_costs_neither_another_api_nor_a_recorded_account_its_total() {
     let directory = Directory::new("billing-room");
     let daemon = serve(&directory, &["--max-memory", "44MB"]);
-    operate(&daemon, "identity put api_key=k1 account=acme").ok();
+    operate(&daemon, "identity put api_key=k1 account=acme").assert_success();
     let mut accounts = (0..20_000).map(|number| format!("{number:0250}"));
     while !operate(&daemon, "history totals shop account=none").stderr.contains("no_room") {
         for _ in 0..200 {
@@ -458,15 +483,15 @@ fn a_flood_costs_neither_another_api_nor_a_recorded_account_its_total() {
             );
         }
     }
-    ask(&daemon, "check shop / api_key=k1").ok();
-    ask(&daemon, "check free / user=ada").ok();
+    run_client(&daemon, "check shop / api_key=k1").assert_success();
+    run_client(&daemon, "check free / user=ada").assert_success();
     assert_eq!(rows(&daemon, "shop account=acme"), ["plan.month 1"]);
     assert_eq!(rows(&daemon, "free"), ["days.month 1"]);
 }
 
 #[test]
 #[ignore = "slow; .ci/run runs it"]
-fn a_stop_keeps_debts_and_a_crash_in_debt_leaves_a_gap() {
+fn a_stop_keeps_deferred_writes_and_a_crash_with_deferred_writes_leaves_a_gap() {
     avoid_midnight();
     let mut fleet = Fleet::plan("billing-debts", POLICY, 3).started(3);
     eventually(|| {
@@ -474,26 +499,26 @@ fn a_stop_keeps_debts_and_a_crash_in_debt_leaves_a_gap() {
             .filter(|answer| answer["repeated"] == true && answer["error"].is_null())
             .ok_or("not charged")
     });
-    let debts = std::path::Path::new(&fleet.data(0)).join("debts");
-    for (is_orderly, expected) in [(true, "plan.month 6"), (false, "plan.month 6 node_lost")] {
-        fleet.until("no debts", |_| (!debts.exists()).then_some(()));
+    let deferred_file = std::path::Path::new(&fleet.data_directory(0)).join("debts");
+    for (is_graceful, expected) in [(true, "plan.month 6"), (false, "plan.month 6 node_lost")] {
+        fleet.wait_for("no debts", |_| (!deferred_file.exists()).then_some(()));
         fleet.stop(1);
         fleet.stop(2);
-        fleet.until("no leader", |fleet| {
-            ask(fleet.node(0), "adjust free /probe user=probe --by 0 --limit probe")
+        fleet.wait_for("no leader", |fleet| {
+            run_client(fleet.node(0), "adjust free /probe user=probe --by 0 --limit probe")
                 .stderr
                 .contains("no leader")
                 .then_some(())
         });
         assert_eq!(post(fleet.node(0), "check", json!({ "cost": 5 })).json()["local"], true);
-        if is_orderly {
+        if is_graceful {
             fleet.stop(0);
         } else {
-            fleet.until("a note of the debt", |_| debts.exists().then_some(()));
+            fleet.wait_for("a note of the debt", |_| deferred_file.exists().then_some(()));
             fleet.kill(0);
         }
         fleet.restart(&[0, 1, 2]);
         fleet.await_ready();
-        fleet.until(expected, |fleet| (rows(fleet.node(1), "shop") == [expected]).then_some(()));
+        fleet.wait_for(expected, |fleet| (rows(fleet.node(1), "shop") == [expected]).then_some(()));
     }
 }

@@ -17,16 +17,19 @@ limit.plan = { per = ["account"], calendar = "1000/month", anchor = "attr.day", 
 "#;
 
 fn operate(daemon: &Daemon, words: &str) -> String {
-    let output = daemon.admin_command(&words.split(' ').collect::<Vec<_>>()).ok();
+    let output = daemon.admin_command(&words.split(' ').collect::<Vec<_>>()).assert_success();
     output.stdout + &output.stderr
 }
 
 fn allows(daemon: &Daemon, cost: u64) -> bool {
-    daemon.ask(&["check", "shop", "GET /", "account=a", "--cost", &cost.to_string()]).code == 0
+    daemon
+        .client_command(&["check", "shop", "GET /", "account=a", "--cost", &cost.to_string()])
+        .code
+        == 0
 }
 
 fn plan(daemon: &Daemon) -> Value {
-    daemon.admin_command(&["usage", "shop", "account=a", "--json"]).ok().json()[0]["limits"][0]
+    daemon.admin_command(&["usage", "shop", "account=a", "--json"]).assert_success().json()[0]["limits"][0]
         .take()
 }
 
@@ -52,13 +55,13 @@ fn a_new_day_waits_for_the_end_of_the_month_and_the_short_window_has_its_part() 
     let import = format!("identity import {}", directory.write("days.csv", "account,day\na,16\n"));
     let put = "identity put account=a day=9";
     for change in [put, "identity put account=a day=", put, "identity remove day=a", &import] {
-        let told = operate(&daemon, change);
-        assert!(told.contains("for plan.month at 2050-05-01T00:00:00Z"), "{change}: {told}");
+        let printed = operate(&daemon, change);
+        assert!(printed.contains("for plan.month at 2050-05-01T00:00:00Z"), "{change}: {printed}");
         assert!(!allows(&daemon, 1));
     }
     let export = directory.write("export.csv", &operate(&daemon, "identity export"));
-    let told = operate(&daemon, &format!("identity import {export} --replace"));
-    assert_eq!(told.trim(), "0 added · 0 changed · 0 removed · 1 unchanged");
+    let printed = operate(&daemon, &format!("identity import {export} --replace"));
+    assert_eq!(printed.trim(), "0 added · 0 changed · 0 removed · 1 unchanged");
 
     for (day, quota) in [("2050-05-01", 500), ("2050-05-16", 1000)] {
         go_to(&daemon, day);
@@ -78,10 +81,10 @@ fn is_still_in(month: &Value, daemon: &Daemon) -> bool {
 #[test]
 fn a_change_also_waits_at_other_nodes_and_after_a_restore_and_a_crash() {
     avoid_midnight();
-    let fleet = Fleet::plan("billing-day-fleet", POLICY, 3).patient().started(3);
+    let fleet = Fleet::plan("billing-day-fleet", POLICY, 3).with_long_election_timeout().started(3);
     until("all members are known to be upgraded", || {
         operate(fleet.node(0), "identity put account=probe day=");
-        fleet.node(0).ask(&["check", "shop", "GET /", "account=probe"]);
+        fleet.node(0).client_command(&["check", "shop", "GET /", "account=probe"]);
         operate(fleet.node(0), "identity put account=probe day=2").contains("running window")
     });
     assert!(allows(fleet.node(0), 1000));
@@ -95,15 +98,15 @@ fn a_change_also_waits_at_other_nodes_and_after_a_restore_and_a_crash() {
     let directory = Directory::new("billing-day-restored");
     let [backup, data] =
         ["backup", "data"].map(|name| directory.0.join(name).display().to_string());
-    fleet.at_leader(&["backup", &backup]).ok();
-    run(&mut command(["restore", &backup, "--data", &data])).ok();
+    fleet.leader_command(&["backup", &backup]).assert_success();
+    run(&mut command(["restore", &backup, "--data", &data])).assert_success();
     let policy = directory.write("p.toml", POLICY);
     for end in [Daemon::kill, Daemon::terminate, Daemon::kill] {
-        let alone = serve_policy(&policy, &["--data", &data]);
-        assert!(is_still_in(&month, &alone));
-        operate(&alone, "identity put account=a day=3");
-        end(&alone);
-        alone.wait();
+        let standalone = serve_policy(&policy, &["--data", &data]);
+        assert!(is_still_in(&month, &standalone));
+        operate(&standalone, "identity put account=a day=3");
+        end(&standalone);
+        standalone.wait();
     }
 }
 

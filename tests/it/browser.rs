@@ -6,7 +6,7 @@ use std::process::{Child, Command, Stdio};
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use serde_json::{Value, json};
-use tollkeeper_testkit::{eventually, reserve, skipped};
+use tollkeeper_testkit::{eventually, report_skipped, reserve};
 
 /// A browser with one tab. It ends when this is dropped.
 pub(crate) struct Browser {
@@ -28,7 +28,8 @@ impl Browser {
             .arg(format!("--port={}", address.port()))
             .stdout(Stdio::null())
             .stderr(Stdio::null());
-        let driver = driver.spawn().inspect_err(|_| skipped("there is no chromedriver")).ok()?;
+        let driver =
+            driver.spawn().inspect_err(|_| report_skipped("there is no chromedriver")).ok()?;
         let mut browser =
             Self { driver, session: format!("http://{address}/session"), clicks: 0.into() };
         let flags = "--headless --disable-gpu --disable-quic --no-first-run --disable-sync --hide-scrollbars \
@@ -36,8 +37,8 @@ impl Browser {
         // Chromium does not start as root with its sandbox.
         let as_root = rustix::process::geteuid().is_root().then_some("--no-sandbox");
         let flags: Vec<_> = flags.split(' ').chain(as_root).collect();
-        let wanted = json!({ "capabilities": { "alwaysMatch": { "goog:chromeOptions": { "args": flags } } } });
-        let session = eventually(|| browser.call("", &wanted));
+        let capabilities = json!({ "capabilities": { "alwaysMatch": { "goog:chromeOptions": { "args": flags } } } });
+        let session = eventually(|| browser.call("", &capabilities));
         browser.session += &format!("/{}", session["sessionId"].as_str().unwrap());
         browser.resize(1280, 800);
         Some(browser)
@@ -96,7 +97,9 @@ impl Browser {
     pub(crate) fn press(&self, focused: &str, keys: &str) {
         self.see(&format!("{focused}:focus"), "");
         let keys = keys.replace('\t', "\u{e004}").replace('\n', "\u{e007}");
-        let press = |key| ["keyDown", "keyUp"].map(|way| json!({ "type": way, "value": key }));
+        let press = |key| {
+            ["keyDown", "keyUp"].map(|event_type| json!({ "type": event_type, "value": key }))
+        };
         let presses: Vec<_> = keys.chars().flat_map(press).collect();
         let keyboard = json!({ "type": "key", "id": "keyboard", "actions": presses });
         self.call("/actions", &json!({ "actions": [keyboard] })).unwrap();

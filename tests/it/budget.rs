@@ -4,7 +4,7 @@ use std::io::Write;
 use std::net::TcpStream;
 
 use serde_json::{Value, json};
-use tollkeeper_testkit::{Daemon, Directory, Fleet, command, http, run, turn, until};
+use tollkeeper_testkit::{Daemon, Directory, Fleet, command, http, lock_exclusive, run, until};
 
 const POLICY: &str = r#"
 schema = 1
@@ -28,12 +28,14 @@ fn flood_and_count(daemon: &Daemon) {
     let keys = memory(daemon)["state_bytes"]["max"].as_u64().unwrap() / 150;
     let flood =
         format!("bench --api a --class c --keys 100000000 --connections 2 --requests {keys}");
-    daemon.ask(&flood.split(' ').chain(["--in-flight", "256"]).collect::<Vec<_>>());
+    daemon.client_command(&flood.split(' ').chain(["--in-flight", "256"]).collect::<Vec<_>>());
     let mut new = (0..).map(|key| check(daemon, &format!("new {key}")));
     assert!(new.by_ref().take(2000).any(|answer| answer.to_string().contains("--max-memory")));
     let ada = [(); 3].map(|()| check(daemon, "ada")["decision"].clone());
     assert_eq!(ada, ["allow", "allow", "deny"]);
-    assert!(daemon.admin_command(&["status"]).ok().stdout.contains("memory is nearly full"));
+    assert!(
+        daemon.admin_command(&["status"]).assert_success().stdout.contains("memory is nearly full")
+    );
 }
 
 #[test]
@@ -58,7 +60,7 @@ fn an_idle_node_gives_back_the_memory_of_a_flood() {
     let policy = directory.write("policy.toml", &POLICY.replace("3/day", "3/4s"));
     let daemon = Daemon::start_with(&["--policy", &policy, "--max-memory", "64M"]);
     let flood = "bench --api a --class c --keys 100000000 --in-flight 256 --requests 20000";
-    daemon.ask(&flood.split(' ').collect::<Vec<_>>());
+    daemon.client_command(&flood.split(' ').collect::<Vec<_>>());
     until("the memory is back", || {
         let memory = memory(&daemon);
         memory["state_bytes"]["now"].as_u64().unwrap() < 10_000
@@ -72,25 +74,25 @@ fn requests_that_never_end_lose_their_connections_when_memory_is_short() {
         Daemon::start_with(&["--workers", "2", "--max-memory", "32M", "--resp", "127.0.0.1:0"]);
     let begun = format!("*3\r\n$3\r\nGET\r\n$16000\r\n{0}\r\n$16000\r\n{0}", "k".repeat(16_000));
     let _open = [(); 100].map(|()| {
-        let mut stream = TcpStream::connect(daemon.serves("resp")).unwrap();
+        let mut stream = TcpStream::connect(daemon.address_for("resp")).unwrap();
         let _ = stream.write_all(begun.as_bytes());
         stream
     });
     daemon.wait_for_log("connections have used up their part of the server's memory");
-    assert!(http::send(daemon.serves("resp"), b"PING\r\nQUIT\r\n").starts_with("+PONG"));
+    assert!(http::send(daemon.address_for("resp"), b"PING\r\nQUIT\r\n").starts_with("+PONG"));
 }
 
 #[test]
 #[ignore = "slow; .ci/run runs it"]
 fn the_smallest_budget_holds_also_while_its_node_is_down() {
-    let _turn = turn();
+    let _exclusive = lock_exclusive();
     let mut fleet = Fleet::plan("budgets", POLICY, 4).started(3);
     let budget = |size: &str| ["--max-memory", size].map(str::to_owned).to_vec();
     fleet.stop(2);
     fleet.flags = budget("80M");
     fleet.restart(&[2]);
     let has_saved = |node| {
-        let text = std::fs::read_to_string(format!("{}/budgets", fleet.data(node)));
+        let text = std::fs::read_to_string(format!("{}/budgets", fleet.data_directory(node)));
         let is_small = |bytes: &str| bytes.parse().is_ok_and(|bytes: u64| bytes < 40_000_000);
         text.is_ok_and(|text| text.lines().filter_map(|line| line.strip_prefix("3 ")).any(is_small))
     };
@@ -98,12 +100,12 @@ fn the_smallest_budget_holds_also_while_its_node_is_down() {
     fleet.stop_all();
     fleet.flags.clear();
     fleet.restart(&[0, 1]);
-    fleet.await_ready_of(&[0, 1]);
+    fleet.await_nodes_ready(&[0, 1]);
     assert_eq!(memory(fleet.node(0))["smallest_node"], 3);
     flood_and_count(fleet.node(1 - fleet.leader()));
 
     fleet.flags = budget("68M");
-    let (_small, member) = (fleet.start(3), fleet.member(3));
+    let (_small, member) = (fleet.start(3), fleet.member_arg(3));
     let added = fleet.admin_command(fleet.leader(), &["cluster", "add", &member]);
     assert!(added.stderr.contains("start it again with a higher --max-memory"), "{}", added.stderr);
 }

@@ -46,7 +46,7 @@ impl Shop {
     /// The summary of an import that succeeds.
     #[track_caller]
     fn imported(&self, kind: &str, bytes: impl AsRef<[u8]>, flags: &[&str]) -> String {
-        self.import(kind, bytes, flags).ok().stdout.trim_end().to_owned()
+        self.import(kind, bytes, flags).assert_success().stdout.trim_end().to_owned()
     }
 
     /// The errors of an import that fails and changes nothing.
@@ -60,7 +60,7 @@ impl Shop {
     }
 
     fn export(&self, kind: &str, format: &str) -> String {
-        self.daemon.admin_command(&[kind, "export", "--format", format]).ok().stdout
+        self.daemon.admin_command(&[kind, "export", "--format", format]).assert_success().stdout
     }
 }
 
@@ -128,7 +128,8 @@ fn a_file_means_the_same_however_it_was_saved() {
     }
     let file = File::open(shop.directory.write("in", "api_key,account,Name\nk4,b,Bo\nk4,b,Bo\n"));
     let mut piped = command(["identity", "import", "-", "--ignore", "name", "--json", "--admin"]);
-    let report = run(piped.arg(shop.daemon.admin.to_string()).stdin(file.unwrap())).ok().json();
+    let report =
+        run(piped.arg(shop.daemon.admin.to_string()).stdin(file.unwrap())).assert_success().json();
     assert_eq!([&report[0]["added"], &report[0]["repeated"]], [1, 1]);
 }
 
@@ -207,7 +208,7 @@ fn an_export_brings_back_exactly_what_was_there_but_only_to_its_own_server() {
     shop.imported("override", overrides, &["--who", "=ann"]);
     let by_hash =
         ["override", "set", "shop.plan", "@hash=0123456789abcdef", "off", "--for", "1day"];
-    shop.daemon.admin_command(&by_hash).ok();
+    shop.daemon.admin_command(&by_hash).assert_success();
 
     for (kind, foreign) in [("identity", 6), ("override", 1)] {
         let exact = shop.export(kind, "jsonl");
@@ -242,7 +243,7 @@ fn an_export_that_fails_leaves_the_old_file() {
     let Shop { daemon, directory } = &Shop::start("file");
     let file = directory.write("keys.csv", "old");
     let mut export = command(["identity", "export", &file, "--admin", &daemon.admin.to_string()]);
-    assert_eq!(run(&mut export).ok().stdout, format!("{file} · 0 rows\n"));
+    assert_eq!(run(&mut export).assert_success().stdout, format!("{file} · 0 rows\n"));
     assert_eq!(daemon.admin_command(&["identity", "export", &file, "--api", "shoe"]).code, 2);
     assert_eq!(fs::read_to_string(&file).unwrap(), "api,attribute,hash,account,tier\n");
 }
@@ -274,9 +275,13 @@ fn replace_removes_only_what_the_file_could_have_and_never_much() {
 fn fail_midway(listener: &TcpListener, admin: SocketAddr) {
     let (mut stream, mut batches) = (BufReader::new(listener.accept().unwrap().0), 0);
     loop {
-        let head: Vec<_> =
-            (&mut stream).lines().map_while(Result::ok).take_while(|it| !it.is_empty()).collect();
-        let Some(length) = head.iter().find_map(|it| it.strip_prefix("content-length: ")) else {
+        let head: Vec<_> = (&mut stream)
+            .lines()
+            .map_while(Result::ok)
+            .take_while(|line| !line.is_empty())
+            .collect();
+        let Some(length) = head.iter().find_map(|line| line.strip_prefix("content-length: "))
+        else {
             return;
         };
         let mut body = String::new();
@@ -315,7 +320,8 @@ fn all_nodes_have_an_import_after_a_restart_and_so_has_one_that_joins() {
     let overrides = (0..100).map(|at| format!("shop.plan,a{at},{}/hour\n", 100 + at));
     let overrides = overrides.fold("limit,account,quota\n".to_owned(), |all, row| all + &row);
     for (kind, file) in [("identity", many_keys(1_500)), ("override", overrides)] {
-        import(&fleet.directory, fleet.seats[follower].admin, kind, file.as_bytes(), &[]).ok();
+        import(&fleet.directory, fleet.node_addresses[follower].admin, kind, file.as_bytes(), &[])
+            .assert_success();
     }
     let exports = |fleet: &Fleet, node| {
         ["identity", "override"].map(|kind| fleet.admin_command(node, &[kind, "export"]).stdout)
@@ -329,11 +335,11 @@ fn all_nodes_have_an_import_after_a_restart_and_so_has_one_that_joins() {
     for node in 0..4 {
         until("the node has all records", || exports(&fleet, node) == expected);
     }
-    let joined = fleet.seats[3].admin;
+    let joined = fleet.node_addresses[3].admin;
     assert_eq!([hourly(joined, "key-15"), hourly(joined, "key-1499")], [107, 9]);
     let again =
         import(&fleet.directory, joined, "identity", expected[0].as_bytes(), &["--replace"]);
-    assert_eq!(again.ok().stdout.trim_end(), summary([0, 0, 0, 1_500]));
+    assert_eq!(again.assert_success().stdout.trim_end(), summary([0, 0, 0, 1_500]));
 }
 
 #[test]
@@ -380,7 +386,7 @@ fn tables_of_postgresql_are_read_as_copy_and_psql_write_them() {
     let grants = "limit,account,id,amount,expires,revoked\n\
                   shop.credits,a,g1,5,2096-07-14 13:50:10.123456+05:30,f\n\
                   shop.credits,a,g2,6,infinity,t\n";
-    assert_eq!(shop.import("credits", grants, &[]).ok().stderr, "");
+    assert_eq!(shop.import("credits", grants, &[]).assert_success().stderr, "");
     let exported = shop.export("credits", "csv");
     for row in [",g1,5,'0,2096-07-14T08:20:10Z,,", ",g2,6,'0,,yes,"] {
         assert!(exported.contains(row), "{exported}");
@@ -398,6 +404,7 @@ fn tables_of_postgresql_are_read_as_copy_and_psql_write_them() {
     assert_eq!(report["warnings"].as_array().unwrap().len(), 1);
     assert!(shop.export("override", "csv").contains("2096-07-14T08:20:10Z"));
 
-    let warnings = shop.import("identity", "account\ttrial\na\tt\nb\tf\n", &[]).ok().stderr;
+    let warnings =
+        shop.import("identity", "account\ttrial\na\tt\nb\tf\n", &[]).assert_success().stderr;
     assert_eq!(warnings.matches("is `t` or `f`").count(), 1, "{warnings}");
 }

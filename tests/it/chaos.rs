@@ -3,7 +3,7 @@
 //!
 //! This takes minutes, and needs libfaketime and mount namespaces.
 //! For twenty faults of each kind, run
-//! `TOLLKEEPER_TEST_DOSE=full cargo test --test it chaos -- --ignored --nocapture`.
+//! `TOLLKEEPER_TEST_EFFORT=full cargo test --test it chaos -- --ignored --nocapture`.
 
 mod memory;
 
@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 use tollkeeper_protocol::client::{CheckArgs, Client, Handle};
 use tollkeeper_protocol::request::Form;
-use tollkeeper_testkit::{FAKETIME, Fleet, code, command, connect, eventually, run};
+use tollkeeper_testkit::{FAKETIME, Fleet, command, connect, error_code, eventually, run};
 
 use crate::ledger::{self, Callers, Clock, Totals, Work};
 use crate::test_effort::test_effort;
@@ -75,45 +75,45 @@ struct Answers {
 /// Looks at all intervals, and at the admissions whose call and reply lie within each. Returns the
 /// largest number by which they exceed `rate` per second. For a bucket, this must not be above its
 /// burst.
-fn most_over(admitted: &[Admitted], rate: u64) -> i64 {
+fn max_excess(admitted: &[Admitted], rate: u64) -> i64 {
     // All numbers are scaled by 10^12. The refill is nanoseconds × units per second × 1000, plus a
     // tolerance of 0.2 %.
     const UNIT: i64 = 1_000_000_000_000;
     let refill = |nanos: u64| nanos as i64 * rate as i64 * 1002;
-    let mut starts: Vec<u64> = admitted.iter().map(|it| it.called).collect();
+    let mut starts: Vec<u64> = admitted.iter().map(|admission| admission.called).collect();
     starts.sort_unstable();
     let mut by_reply = admitted.to_vec();
-    by_reply.sort_unstable_by_key(|it| it.replied);
+    by_reply.sort_unstable_by_key(|admission| admission.replied);
     // For each start of an interval: the admissions since then, plus the refill before it.
-    let mut most = Most::new(starts.iter().map(|&start| refill(start)).collect());
+    let mut tree = MaxTree::new(starts.iter().map(|&start| refill(start)).collect());
     let mut worst = i64::MIN;
-    for it in by_reply {
+    for admission in by_reply {
         // This admission counts in all intervals that begin no later than its call.
-        most.add_before(starts.partition_point(|&start| start <= it.called), UNIT);
-        let begun = starts.partition_point(|&start| start <= it.replied);
-        worst = worst.max(most.before(begun) - refill(it.replied));
+        tree.add_before(starts.partition_point(|&start| start <= admission.called), UNIT);
+        let begun = starts.partition_point(|&start| start <= admission.replied);
+        worst = worst.max(tree.before(begun) - refill(admission.replied));
     }
     worst.div_euclid(UNIT) + i64::from(worst.rem_euclid(UNIT) > 0)
 }
 
 /// A segment tree. It adds to the first `end` numbers, and finds the largest of the first `end`.
-struct Most {
+struct MaxTree {
     size: usize,
-    most: Vec<i64>,
+    max: Vec<i64>,
     added: Vec<i64>,
 }
 
-impl Most {
+impl MaxTree {
     const NONE: i64 = i64::MIN / 2;
 
     fn new(values: Vec<i64>) -> Self {
         let size = values.len().next_power_of_two().max(1);
-        let mut most = vec![Self::NONE; 2 * size];
-        most[size..size + values.len()].copy_from_slice(&values);
+        let mut max = vec![Self::NONE; 2 * size];
+        max[size..size + values.len()].copy_from_slice(&values);
         for at in (1..size).rev() {
-            most[at] = most[2 * at].max(most[2 * at + 1]);
+            max[at] = max[2 * at].max(max[2 * at + 1]);
         }
-        Self { size, most, added: vec![0; 2 * size] }
+        Self { size, max, added: vec![0; 2 * size] }
     }
 
     fn add_before(&mut self, end: usize, by: i64) {
@@ -125,14 +125,14 @@ impl Most {
             return;
         }
         if end >= to {
-            self.most[at] += by;
+            self.max[at] += by;
             self.added[at] += by;
             return;
         }
         let middle = (from + to) / 2;
         self.add(2 * at, from, middle, end, by);
         self.add(2 * at + 1, middle, to, end, by);
-        self.most[at] = self.most[2 * at].max(self.most[2 * at + 1]) + self.added[at];
+        self.max[at] = self.max[2 * at].max(self.max[2 * at + 1]) + self.added[at];
     }
 
     fn before(&self, end: usize) -> i64 {
@@ -144,7 +144,7 @@ impl Most {
             return Self::NONE;
         }
         if end >= to {
-            return self.most[at];
+            return self.max[at];
         }
         let middle = (from + to) / 2;
         let left = self.find(2 * at, from, middle, end);
@@ -153,23 +153,23 @@ impl Most {
 }
 
 /// The most admissions whose call and reply lie within an interval shorter than `window`.
-fn most_within(admitted: &[Admitted], window: u64) -> usize {
+fn max_within(admitted: &[Admitted], window: u64) -> usize {
     let mut by_reply = admitted.to_vec();
-    by_reply.sort_unstable_by_key(|it| it.replied);
-    let mut starts: Vec<u64> = admitted.iter().map(|it| it.called).collect();
+    by_reply.sort_unstable_by_key(|admission| admission.replied);
+    let mut starts: Vec<u64> = admitted.iter().map(|admission| admission.called).collect();
     starts.sort_unstable();
     let mut counts = vec![0_usize; starts.len() + 1];
     let mut all = 0;
     let mut worst = 0;
-    for it in by_reply {
+    for admission in by_reply {
         // A Fenwick tree counts the admissions with a reply so far, by call time.
-        let mut at = starts.partition_point(|&start| start < it.called) + 1;
+        let mut at = starts.partition_point(|&start| start < admission.called) + 1;
         while at < counts.len() {
             counts[at] += 1;
             at += at & at.wrapping_neg();
         }
         all += 1;
-        let begin = (it.replied + 1).saturating_sub(window);
+        let begin = (admission.replied + 1).saturating_sub(window);
         let (mut at, mut earlier) = (starts.partition_point(|&start| start < begin), 0);
         while at > 0 {
             earlier += counts[at];
@@ -197,7 +197,9 @@ fn the_fast_checker_agrees_with_the_definition() {
         for first in &all {
             for last in &all {
                 let (start, end) = (first.called, last.replied);
-                let inside = all.iter().filter(|it| it.called >= start && it.replied <= end);
+                let inside = all
+                    .iter()
+                    .filter(|admission| admission.called >= start && admission.replied <= end);
                 let count = inside.count();
                 if start <= end {
                     let refill = (end - start) as f64 * 5.0 * 1.002 / 1e9;
@@ -206,7 +208,7 @@ fn the_fast_checker_agrees_with_the_definition() {
                 }
             }
         }
-        assert_eq!((most_over(&all, 5), most_within(&all, 500_000_000)), (over, within));
+        assert_eq!((max_excess(&all, 5), max_within(&all, 500_000_000)), (over, within));
     }
 }
 
@@ -239,7 +241,7 @@ async fn prepare(client: &Client) -> Handle {
     }
 }
 
-async fn ask_on(
+async fn send_checks_until_stopped(
     node: usize,
     address: SocketAddr,
     path: &'static str,
@@ -266,7 +268,7 @@ async fn ask_on(
                 if !error.charged_nothing() {
                     answers.unknown.fetch_add(1, Ordering::Relaxed);
                 }
-                let name = code(&error).map_or_else(
+                let name = error_code(&error).map_or_else(
                     || format!("{error:?}").split([' ', '{', '(']).next().unwrap().to_owned(),
                     |code| format!("{code}"),
                 );
@@ -327,29 +329,36 @@ fn faults_neither_break_limits_nor_lose_charges() {
     let mut fleet = Fleet::plan("chaos", &(policy() + &memory::limits() + ledger::POLICY), NODES);
     let wires = Wires::in_front_of(&mut fleet, &runtime);
     fleet.flags = vec!["--keep-log".to_owned(), "--answer-within=300ms".to_owned()];
-    assert!(fleet.fake_clocks() && fleet.small_disks(256));
+    assert!(fleet.fake_clocks() && fleet.mount_small_disks(256));
     fleet.init(NODES);
 
     let began = Instant::now();
     let stop = Arc::new(AtomicBool::new(false));
     let (hot, tri): (Arc<Answers>, Arc<Answers>) = Default::default();
-    let asking: Vec<_> = (0..CLIENTS)
+    let tasks: Vec<_> = (0..CLIENTS)
         .map(|number| {
             let node = number % NODES;
             let (path, answers) =
                 if (number / NODES).is_multiple_of(2) { ("/hot", &hot) } else { ("/tri", &tri) };
             let (answers, stop) = (Arc::clone(answers), Arc::clone(&stop));
-            runtime.spawn(ask_on(node, fleet.seats[node].clients, path, answers, stop, began))
+            runtime.spawn(send_checks_until_stopped(
+                node,
+                fleet.node_addresses[node].clients,
+                path,
+                answers,
+                stop,
+                began,
+            ))
         })
         .collect();
-    let asking_memory = memory::KINDS.map(|kind| {
-        let ask = |node: usize| {
-            let seat = (node, fleet.seats[node].clients);
-            runtime.spawn(memory::ask_on(seat, kind, Arc::clone(&stop), began))
+    let share_tasks = memory::KINDS.map(|kind| {
+        let spawn_client = |node: usize| {
+            let target = (node, fleet.node_addresses[node].clients);
+            runtime.spawn(memory::send_checks_until_stopped(target, kind, Arc::clone(&stop), began))
         };
-        (0..NODES).map(ask).collect::<Vec<_>>()
+        (0..NODES).map(spawn_client).collect::<Vec<_>>()
     });
-    let admins: Vec<SocketAddr> = fleet.seats.iter().map(|seat| seat.admin).collect();
+    let admins: Vec<SocketAddr> = fleet.node_addresses.iter().map(|target| target.admin).collect();
     let billed =
         Callers::start(&admins, Clock::default(), &["closed", "local", "open"].map(Work::Check));
     let mut random = Random(std::process::id().into());
@@ -357,16 +366,16 @@ fn faults_neither_break_limits_nor_lose_charges() {
     for at in (1..faults.len()).rev() {
         faults.swap(at, random.below(at as u64 + 1) as usize);
     }
-    let mut done: Vec<(Fault, usize, u64, u64)> = Vec::new();
+    let mut injected: Vec<(Fault, usize, u64, u64)> = Vec::new();
     let mut hashes: HashMap<u64, String> = HashMap::new();
     let mut compared = 0;
-    let mut note_hashes = |fleet: &Fleet| {
+    let mut record_hashes = |fleet: &Fleet| {
         for node in fleet.running() {
             let Some(status) = fleet.status(node) else { continue };
             assert_eq!(status["diverged"], false, "{status}");
-            for of in status["nodes"].as_array().into_iter().flatten() {
+            for entry in status["nodes"].as_array().into_iter().flatten() {
                 if let (Some(at), Some(hash)) =
-                    (of["state_hash_at"].as_u64(), of["state_hash"].as_str())
+                    (entry["state_hash_at"].as_u64(), entry["state_hash"].as_str())
                 {
                     let known = hashes.entry(at).or_insert_with(|| hash.to_owned());
                     assert_eq!(known, hash, "tables differ at {at}: {status}");
@@ -424,24 +433,24 @@ fn faults_neither_break_limits_nor_lose_charges() {
                 wires.around(leader, Wire::Whole)
             }
         }
-        done.push((fault, leader, at, held.as_nanos() as u64));
+        injected.push((fault, leader, at, held.as_nanos() as u64));
         std::thread::sleep(random.millis(300, 1500));
         fleet.await_ready();
         // So that a killed node restarts from a snapshot and the log after it.
         fleet.admin_command(leader, &["cluster", "snapshot"]);
-        note_hashes(&fleet);
+        record_hashes(&fleet);
     }
     stop.store(true, Ordering::Relaxed);
-    for asked in asking {
-        runtime.block_on(asked).unwrap();
+    for task in tasks {
+        runtime.block_on(task).unwrap();
     }
     let ledger = billed.finish();
     eventually(|| {
         let differences = ledger.differences(&Totals::read(admins[0]));
         if differences.is_empty() { Ok(()) } else { Err(differences) }
     });
-    for (kind, asking) in memory::KINDS.into_iter().zip(asking_memory) {
-        let answers = asking.into_iter().flat_map(|asked| runtime.block_on(asked).unwrap());
+    for (kind, tasks) in memory::KINDS.into_iter().zip(share_tasks) {
+        let answers = tasks.into_iter().flat_map(|task| runtime.block_on(task).unwrap());
         memory::judge(kind, &answers.collect::<Vec<_>>());
     }
     fleet.await_ready();
@@ -449,10 +458,13 @@ fn faults_neither_break_limits_nor_lose_charges() {
     println!(
         "{} s, {:?}",
         began.elapsed().as_secs(),
-        done.iter().map(|it| it.0).fold(HashMap::new(), |mut all: HashMap<Fault, u32>, fault| {
-            *all.entry(fault).or_default() += 1;
-            all
-        })
+        injected.iter().map(|item| item.0).fold(
+            HashMap::new(),
+            |mut all: HashMap<Fault, u32>, fault| {
+                *all.entry(fault).or_default() += 1;
+                all
+            }
+        )
     );
     for (name, answers) in [("hot", &hot), ("tri", &tri)] {
         println!(
@@ -467,18 +479,21 @@ fn faults_neither_break_limits_nor_lose_charges() {
     let (hot_admitted, tri_admitted) = (hot.admitted.lock().unwrap(), tri.admitted.lock().unwrap());
     for kind in FAULTS {
         // After a short fault, the old leader may still lead.
-        let of = done.iter().filter(|(fault, _, _, held)| *fault == kind && *held > 600_000_000);
-        let times = of.filter_map(|&(_, leader, at, held)| {
+        let entry =
+            injected.iter().filter(|(fault, _, _, held)| *fault == kind && *held > 600_000_000);
+        let times = entry.filter_map(|&(_, leader, at, held)| {
             let all = hot_admitted.iter().chain(&*tri_admitted);
-            let after = all.filter(|it| it.node != leader && it.called >= at).map(|it| it.replied);
+            let after = all
+                .filter(|item| item.node != leader && item.called >= at)
+                .map(|item| item.replied);
             after.min().map(|first| (first - at).min(held.max(first - at)) / 1_000_000)
         });
         println!("{}", spread(&format!("{kind:?} to next answer"), times.collect()));
     }
 
-    let hot_over = most_over(&hot_admitted, HOT_RATE);
-    let tri_over = most_over(&tri_admitted, TRI_RATE);
-    let tri_window = most_within(&tri_admitted, 1_000_000_000);
+    let hot_over = max_excess(&hot_admitted, HOT_RATE);
+    let tri_over = max_excess(&tri_admitted, TRI_RATE);
+    let tri_window = max_within(&tri_admitted, 1_000_000_000);
     println!(
         "over the rate in the worst interval: hot {hot_over} of {HOT_BURST}, tri {tri_over} of \
          {TRI_BURST}; in the worst second {tri_window} of {TRI_WINDOW}"
@@ -488,14 +503,16 @@ fn faults_neither_break_limits_nor_lose_charges() {
     assert!(tri_over <= TRI_BURST as i64, "{tri_over}");
     assert!(tri_window <= TRI_WINDOW as usize, "{tri_window}");
 
-    let lead = fleet.until("the cluster has the right time", |fleet| {
-        fleet.status(0)?["clock_lead_seconds"].as_f64().filter(|lead| lead.abs() < 1.0)
+    let clock_offset = fleet.wait_for("the cluster has the right time", |fleet| {
+        fleet.status(0)?["clock_lead_seconds"]
+            .as_f64()
+            .filter(|clock_offset| clock_offset.abs() < 1.0)
     });
-    println!("the cluster's time is {lead:.3} s ahead of the clocks");
+    println!("the cluster's time is {clock_offset:.3} s ahead of the clocks");
 
     // All nodes must have the same count. It includes all answered charges, and at most those
     // without an answer in addition.
-    let (least, unknown) = (tri_admitted.len() as u64, tri.unknown.load(Ordering::Relaxed));
+    let (min_used, unknown) = (tri_admitted.len() as u64, tri.unknown.load(Ordering::Relaxed));
     // The log never stands still, because holders report.
     let leader = fleet.leader();
     (0..NODES).for_each(|node| fleet.await_caught_up(node, leader));
@@ -506,17 +523,17 @@ fn faults_neither_break_limits_nor_lose_charges() {
                 let handle = prepare(&client).await;
                 let args = request("/tri").form(Form::NUMBERS);
                 let numbers = client.peek(&handle, &args).await.unwrap().numbers.unwrap();
-                let day = numbers.limits.iter().find(|it| it.limit == TRI_DAY).unwrap();
+                let day = numbers.limits.iter().find(|item| item.limit == TRI_DAY).unwrap();
                 TRI_DAY - day.remaining
             })
         })
         .collect();
-    println!("charged {used:?}, acknowledged {least}, may be charged besides {unknown}");
-    assert!(used.iter().all(|used| (least..=least + unknown).contains(used)));
+    println!("charged {used:?}, acknowledged {min_used}, may be charged besides {unknown}");
+    assert!(used.iter().all(|used| (min_used..=min_used + unknown).contains(used)));
     assert_eq!((used[0], used[0]), (used[1], used[2]));
     fleet.request_hash();
-    fleet.until("all nodes have a state hash at the same index", |fleet| {
-        note_hashes(fleet);
+    fleet.wait_for("all nodes have a state hash at the same index", |fleet| {
+        record_hashes(fleet);
         let hashed = |node: usize| fleet.status(node)?["nodes"][node]["state_hash_at"].as_u64();
         (hashed(0).is_some() && hashed(0) == hashed(1) && hashed(1) == hashed(2)).then_some(())
     });
@@ -526,15 +543,19 @@ fn faults_neither_break_limits_nor_lose_charges() {
         fleet.stop(node);
     }
     for (node, used) in used.iter().enumerate() {
-        let replayed = Replay::of(&fleet, node);
+        let replayed = Replay::for_node(&fleet, node);
         for (name, admitted) in [("shop.hot", &hot_admitted), ("shop.day.day", &tri_admitted)] {
-            let lost = admitted.iter().find(|it| !replayed.admits(it.place, name));
-            assert!(lost.is_none(), "{name} at node {node}: {:?} is lost", lost.map(|it| it.place));
+            let lost = admitted.iter().find(|item| !replayed.admits(item.place, name));
+            assert!(
+                lost.is_none(),
+                "{name} at node {node}: {:?} is lost",
+                lost.map(|item| item.place)
+            );
         }
         let (hot_units, tri_units) = (replayed.units("shop.hot"), replayed.units("shop.day.day"));
         assert_eq!(tri_units, *used);
-        let most = hot_admitted.len() as u64 + hot.unknown.load(Ordering::Relaxed);
-        assert!((hot_admitted.len() as u64..=most).contains(&hot_units), "{hot_units}");
+        let max_units = hot_admitted.len() as u64 + hot.unknown.load(Ordering::Relaxed);
+        assert!((hot_admitted.len() as u64..=max_units).contains(&hot_units), "{hot_units}");
         let same = hashes
             .iter()
             .filter(|(at, hash)| replayed.hash_at(**at) == Some(hash.as_str()))
@@ -558,9 +579,10 @@ struct Replay {
 }
 
 impl Replay {
-    fn of(fleet: &Fleet, node: usize) -> Self {
-        let inspect = command(["log", "inspect", "--data", &fleet.data(node), "--commands"]);
-        let output = run(&mut fleet.namespaces[node].as_ref().unwrap().inside(&inspect));
+    fn for_node(fleet: &Fleet, node: usize) -> Self {
+        let inspect =
+            command(["log", "inspect", "--data", &fleet.data_directory(node), "--commands"]);
+        let output = run(&mut fleet.namespaces[node].as_ref().unwrap().wrap_command(&inspect));
         assert_eq!(output.code, 0, "{}", output.stderr);
         let mut lines = output.json();
         let report = lines.pop().unwrap();
@@ -575,18 +597,18 @@ impl Replay {
     }
 
     fn admits(&self, place: (u64, u64), limit: &str) -> bool {
-        self.allowed.get(&place).is_some_and(|limits| limits.iter().any(|it| it == limit))
+        self.allowed.get(&place).is_some_and(|limits| limits.iter().any(|name| name == limit))
     }
 
     /// All admitted units of a limit.
     fn units(&self, limit: &str) -> u64 {
         let limits = self.report["limits"].as_array().unwrap();
-        limits.iter().find(|it| it["limit"] == limit).unwrap()["units"].as_u64().unwrap()
+        limits.iter().find(|row| row["limit"] == limit).unwrap()["units"].as_u64().unwrap()
     }
 
     fn hash_at(&self, index: u64) -> Option<&str> {
         let hashes = self.report["hashes"].as_array().unwrap();
-        hashes.iter().find(|it| it["index"] == index)?["state_hash"].as_str()
+        hashes.iter().find(|row| row["index"] == index)?["state_hash"].as_str()
     }
 }
 
@@ -606,7 +628,7 @@ fn a_leader_whose_clock_runs_fast_is_replaced() {
     let mut fleet = Fleet::plan("chaos-fast", &policy(), NODES);
     fleet.environment[0] = faked(&[("FAKETIME", "+0 x1.05")]);
     fleet.init(NODES);
-    fleet.until("the first leads", |fleet| {
+    fleet.wait_for("the first leads", |fleet| {
         let leader = fleet.leader();
         if leader != 0 {
             // The leader may have changed in the meantime.
@@ -631,7 +653,7 @@ fn a_leader_whose_clock_runs_fast_is_replaced() {
     });
     println!("lost the lead after {lost:?}");
     assert!(lost > Duration::from_secs(20), "the leader changed for another reason");
-    let url = format!("http://{}/metrics", fleet.seats[0].admin);
+    let url = format!("http://{}/metrics", fleet.node_addresses[0].admin);
     let page = ureq::get(&url).call().unwrap().body_mut().read_to_string().unwrap();
     assert!(page.contains("tollkeeper_cluster_clock_handovers_total 1"), "{page}");
 }
@@ -655,7 +677,7 @@ window = { on = "/window", per = ["user"], sliding = "20/hour", when_unavailable
     let leader = fleet.leader();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let mut admitted = [0; 3];
-    let mut ask = |fleet: &Fleet, each: usize| {
+    let mut send_checks = |fleet: &Fleet, each: usize| {
         for node in 0..NODES {
             runtime.block_on(async {
                 let client = fleet.client(node).await;
@@ -666,25 +688,29 @@ window = { on = "/window", per = ["user"], sliding = "20/hour", when_unavailable
                     let args = CheckArgs::new().value("method", "POST").value("path", path);
                     let args = args.value("user", "u");
                     for _ in 0..each {
-                        let asked = Instant::now();
+                        let sent_at = Instant::now();
                         let answer = client.check(&handle, &args).await.unwrap();
                         *admitted += u32::from(answer.is_allowed());
-                        assert!(asked.elapsed() < Duration::from_secs(1), "{:?}", asked.elapsed());
+                        assert!(
+                            sent_at.elapsed() < Duration::from_secs(1),
+                            "{:?}",
+                            sent_at.elapsed()
+                        );
                     }
                 }
             });
         }
         admitted
     };
-    assert_eq!(ask(&fleet, 4), [12; 3]);
+    assert_eq!(send_checks(&fleet, 4), [12; 3]);
     for (by, ahead_ms) in [(3600, 3_600_000.0), (-3600, -3_600_000.0)] {
         fleet.set_clock(leader, by);
         // Wait until the other nodes report the step, so that it has really happened.
-        fleet.until("the others see the step", |fleet| {
+        fleet.wait_for("the others see the step", |fleet| {
             let other = (leader + 1) % NODES;
             let seen = fleet.status(other)?["nodes"][leader]["clock_offset_ms"].as_f64()?;
             ((seen - ahead_ms).abs() < 60_000.0).then_some(())
         });
-        assert_eq!(ask(&fleet, 4), [20; 3]);
+        assert_eq!(send_checks(&fleet, 4), [20; 3]);
     }
 }

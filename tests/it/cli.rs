@@ -25,8 +25,9 @@ fn slow(name: &str) -> (Directory, Daemon) {
 #[test]
 fn exit_codes_are_0_allowed_and_1_denied() {
     let (_directory, daemon) = slow("exit-codes");
-    let check =
-        |more: &[&str]| daemon.ask(&[&["check", "slow", "POST /x", "user=u"], more].concat());
+    let check = |more: &[&str]| {
+        daemon.client_command(&[&["check", "slow", "POST /x", "user=u"], more].concat())
+    };
     let allowed = check(&[]);
     assert_eq!(allowed.code, 0);
     assert_eq!(allowed.stdout, "allow x · 1 of 2 left · full in 12 h\n");
@@ -37,7 +38,10 @@ fn exit_codes_are_0_allowed_and_1_denied() {
     let never = check(&["--cost", "3"]);
     assert_eq!(never.code, 1);
     assert_eq!(never.stdout, "deny x · 0 of 2 left · never passes at this cost · full in 24 h\n");
-    assert_eq!(daemon.ask(&["check", "slow", "GET /x"]).stdout, "allow · no limit applies\n");
+    assert_eq!(
+        daemon.client_command(&["check", "slow", "GET /x"]).stdout,
+        "allow · no limit applies\n"
+    );
 }
 
 #[test]
@@ -46,24 +50,24 @@ fn a_check_that_can_wait_shows_its_delay() {
     let policy = "schema = 1\n[api.paced.limit]\n\
         x = { per = ['user'], bucket = '6/hour burst 1', delay = '10minutes' }\n";
     let daemon = Daemon::start_with(&["--policy", &directory.write("paced.toml", policy)]);
-    let ask = |command: &str, more: &[&str]| {
-        daemon.ask(&[&[command, "paced", "GET /", "user=a"], more].concat())
+    let run_client = |command: &str, more: &[&str]| {
+        daemon.client_command(&[&[command, "paced", "GET /", "user=a"], more].concat())
     };
-    assert!(!ask("check", &["--can-wait"]).stdout.contains("start in"));
-    assert_eq!(ask("check", &[]).code, 1);
-    let peek = ask("peek", &["--can-wait"]);
+    assert!(!run_client("check", &["--can-wait"]).stdout.contains("start in"));
+    assert_eq!(run_client("check", &[]).code, 1);
+    let peek = run_client("peek", &["--can-wait"]);
     assert!(peek.code == 0 && peek.stdout.contains(" · start in "), "{}", peek.stdout);
     let check: Value =
-        serde_json::from_str(&ask("check", &["--can-wait", "--json"]).stdout).unwrap();
+        serde_json::from_str(&run_client("check", &["--can-wait", "--json"]).stdout).unwrap();
     assert!((1..=600_000).contains(&check["delay_ms"].as_u64().unwrap()), "{check}");
-    assert_eq!(ask("check", &["--can-wait"]).code, 1);
+    assert_eq!(run_client("check", &["--can-wait"]).code, 1);
 }
 
 #[test]
 fn many_checks_are_decided_in_order_and_summed_up() {
     let (_directory, daemon) = slow("many");
     let check = |user: &str, more: &[&str]| {
-        daemon.ask(&[&["check", "slow", "POST /x", user], more].concat())
+        daemon.client_command(&[&["check", "slow", "POST /x", user], more].concat())
     };
     let some = check("user=a", &["--count", "2"]);
     assert_eq!(some.code, 0);
@@ -85,38 +89,39 @@ fn many_checks_are_decided_in_order_and_summed_up() {
 #[test]
 fn peek_charges_nothing() {
     let (_directory, daemon) = slow("peek");
-    let ask = |command: &str| daemon.ask(&[command, "slow", "POST /x", "user=u"]);
+    let run_client = |command: &str| daemon.client_command(&[command, "slow", "POST /x", "user=u"]);
     for _ in 0..5 {
-        let peeked = ask("peek");
+        let peeked = run_client("peek");
         assert_eq!((peeked.code, peeked.stdout.as_str()), (0, "allow x · 2 of 2 left\n"));
     }
-    assert_eq!(ask("check").stdout, "allow x · 1 of 2 left · full in 12 h\n");
-    assert_eq!(ask("check").code, 0);
-    assert_eq!(ask("peek").code, 1);
+    assert_eq!(run_client("check").stdout, "allow x · 1 of 2 left · full in 12 h\n");
+    assert_eq!(run_client("check").code, 0);
+    assert_eq!(run_client("peek").code, 1);
 }
 
 #[test]
 fn reset_affects_only_one_key() {
     let (_directory, daemon) = slow("reset");
-    let ask = |command: &str, user: &str| daemon.ask(&[command, "slow", "POST /x", user]);
+    let run_client =
+        |command: &str, user: &str| daemon.client_command(&[command, "slow", "POST /x", user]);
     for user in ["user=a", "user=b"] {
-        ask("check", user);
-        ask("check", user);
+        run_client("check", user);
+        run_client("check", user);
     }
-    let reset = ask("reset", "user=a");
+    let reset = run_client("reset", "user=a");
     assert_eq!((reset.code, reset.stdout.as_str()), (0, "reset 1 counter\n"));
-    assert_eq!(ask("peek", "user=a").stdout, "allow x · 2 of 2 left\n");
-    assert_eq!(ask("peek", "user=b").code, 1);
-    let other = daemon.ask(&["reset", "slow", "GET /z"]);
+    assert_eq!(run_client("peek", "user=a").stdout, "allow x · 2 of 2 left\n");
+    assert_eq!(run_client("peek", "user=b").code, 1);
+    let other = daemon.client_command(&["reset", "slow", "GET /z"]);
     assert_eq!((other.code, other.stdout.as_str()), (0, "nothing to reset · no limit applies\n"));
-    let json = daemon.ask(&["reset", "slow", "POST /y", "user=a", "--json"]).json();
+    let json = daemon.client_command(&["reset", "slow", "POST /y", "user=a", "--json"]).json();
     assert_eq!(json[0]["counters"], 2);
 }
 
 #[test]
 fn a_class_is_checked_without_method_and_path() {
     let daemon = Daemon::start();
-    let output = daemon.ask(&["check", "media", "videos_post", "team=t", "--json"]);
+    let output = daemon.client_command(&["check", "media", "videos_post", "team=t", "--json"]);
     assert_eq!((output.code, &output.json()[0]["binding"]["name"]), (0, &json!("videos_post")));
 }
 
@@ -152,27 +157,27 @@ fn errors_name_the_wrong_argument() {
         (&["check", "media", IMAGES, "--cost", "-1"], &["--cost"]),
         (&["check", "media", IMAGES, "--count", "0"], &["--count"]),
     ] {
-        let output = daemon.ask(arguments);
+        let output = daemon.client_command(arguments);
         assert_eq!((output.code, output.stdout.as_str()), (2, ""), "{arguments:?}");
         for word in words {
             assert!(output.stderr.contains(word), "{word:?} is not in {output:?}");
         }
     }
-    let after = daemon.ask(&["peek", "media", IMAGES, "team=t1"]);
+    let after = daemon.client_command(&["peek", "media", IMAGES, "team=t1"]);
     assert_eq!(after.stdout, "allow images_post · 120 of 120 left\n");
 }
 
 #[test]
 fn without_a_decision_the_output_has_the_error_and_the_exit_code_is_2() {
     let daemon = Daemon::start();
-    let output = daemon.ask(&["check", "media", IMAGES]);
+    let output = daemon.client_command(&["check", "media", IMAGES]);
     assert_eq!(output.code, 2);
     let expected = "deny · no decision · BAD_ATTRIBUTE: attribute `team` is missing; \
                     limit `images_post` needs it: add team=VALUE\n";
     assert_eq!(output.stdout, expected);
 
     let (_directory, daemon) = slow("no-decision");
-    let output = daemon.ask(&["check", "slow", "POST /y", "--json"]);
+    let output = daemon.client_command(&["check", "slow", "POST /y", "--json"]);
     assert_eq!(output.code, 2);
     let report = output.json().remove(0);
     assert_eq!((&report["decision"], &report["status"]), (&json!("deny"), &json!(400)));
@@ -184,7 +189,8 @@ fn without_a_decision_the_output_has_the_error_and_the_exit_code_is_2() {
 fn a_full_table_still_serves_known_keys() {
     let daemon = Daemon::start_with(&["--max-keys", "1"]);
     // With this cost, the counter stays in the table for a minute.
-    let check = |team: &str| daemon.ask(&["check", "media", IMAGES, team, "--cost", "60"]);
+    let check =
+        |team: &str| daemon.client_command(&["check", "media", IMAGES, team, "--cost", "60"]);
     assert_eq!(check("team=a").code, 0);
     let full = check("team=b");
     assert_eq!(full.code, 2);
@@ -207,7 +213,7 @@ fn help_shows_examples() {
 
 #[test]
 fn help_says_when_the_time_of_a_cluster_jumps() {
-    let help = run(&mut command(["cluster", "clock", "--help"])).ok().stdout;
+    let help = run(&mut command(["cluster", "clock", "--help"])).assert_success().stdout;
     assert!(help.contains("downtime") && !help.contains("never"), "{help}");
 }
 
@@ -218,7 +224,8 @@ fn bench_counts_checks_without_a_decision_as_errors() {
     let policy = "schema = 1\n[api.media]\nclass.read = ['GET *']\n\
                   limit.read = { on = 'read', per = ['team'], bucket = '1/day', max_keys = 10 }";
     let daemon = Daemon::start_with(&["--policy", &directory.write("policy.toml", policy)]);
-    let bench = daemon.ask(&["bench", "--class", "read", "--requests", "1000", "--json"]);
+    let bench =
+        daemon.client_command(&["bench", "--class", "read", "--requests", "1000", "--json"]);
     assert!(bench.code == 2 && bench.json()[0]["errors"].as_u64() > Some(500), "{bench:?}");
 }
 
@@ -227,15 +234,16 @@ fn bench_at_a_rate_accounts_for_every_check_that_is_due() {
     let daemon = Daemon::start_with(&[]);
     for more in [&["--in-flight", "1"][..], &["--reserve"]] {
         let bench = [&["bench", "--json", "--rate", "2000", "--requests", "300"], more].concat();
-        let report = &daemon.ask(&bench).ok().json()[0];
+        let report = &daemon.client_command(&bench).assert_success().json()[0];
         assert!(report["rate"] == 2000 && report["allowed"] == 300, "{report}");
         assert!(report["unsent"] == 0 && report["seconds"].as_f64() >= Some(0.15), "{report}");
     }
 
     let absurd = ["bench", "--rate=100000000", "--seconds=1", "--connections=1", "--in-flight=1"];
-    let report = &daemon.ask(&[&absurd[..], &["--json"]].concat()).ok().json()[0];
+    let report =
+        &daemon.client_command(&[&absurd[..], &["--json"]].concat()).assert_success().json()[0];
     let [answers, unsent] = ["answers", "unsent"].map(|name| report[name].as_u64().unwrap());
     assert!(answers + unsent == 100_000_000 && report["rate_reached"] == false, "{report}");
-    let text = daemon.ask(&absurd).ok().stdout;
+    let text = daemon.client_command(&absurd).assert_success().stdout;
     assert!(text.contains("was NOT reached") && text.contains("never sent"), "{text}");
 }

@@ -3,16 +3,17 @@
 
 use std::process::Command;
 
-use tollkeeper_testkit::{binary, skipped, turn};
+use tollkeeper_testkit::{binary, lock_exclusive, report_skipped};
 
 fn scenarios(language: &str) {
-    let _turn = turn();
+    let _exclusive = lock_exclusive();
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/clients/tests/run");
-    let run = Command::new("python3").args([script, "--no-install", binary(), language]).output();
-    let Ok(run) = run else { return skipped("there is no python3") };
-    let report = String::from_utf8_lossy(&run.stdout);
-    assert!(run.status.success(), "{report}{}", String::from_utf8_lossy(&run.stderr));
-    report.lines().filter_map(|line| line.strip_prefix("SKIPPED ")).for_each(skipped);
+    let output =
+        Command::new("python3").args([script, "--no-install", binary(), language]).output();
+    let Ok(output) = output else { return report_skipped("there is no python3") };
+    let report = String::from_utf8_lossy(&output.stdout);
+    assert!(output.status.success(), "{report}{}", String::from_utf8_lossy(&output.stderr));
+    report.lines().filter_map(|line| line.strip_prefix("SKIPPED ")).for_each(report_skipped);
 }
 
 #[test]

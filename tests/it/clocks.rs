@@ -3,7 +3,7 @@
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use serde_json::json;
-use tollkeeper_testkit::{Daemon, Fleet, Starting, command, http};
+use tollkeeper_testkit::{Daemon, Fleet, StartingDaemon, command, http};
 
 const HOUR: i64 = 3600;
 const DAY: i64 = 24 * HOUR;
@@ -44,11 +44,11 @@ impl World {
     }
 
     /// Waits until all nodes find the cluster this many seconds ahead of most clocks.
-    fn await_lead(&self, seconds: i64, within: f64) {
+    fn await_clock_offset(&self, seconds: i64, within: f64) {
         for node in self.fleet.running() {
-            self.fleet.until("the nodes see the clocks", |fleet| {
-                let lead = fleet.status(node)?["clock_lead_seconds"].as_f64()?;
-                ((lead - seconds as f64).abs() < within).then_some(())
+            self.fleet.wait_for("the nodes see the clocks", |fleet| {
+                let clock_offset = fleet.status(node)?["clock_lead_seconds"].as_f64()?;
+                ((clock_offset - seconds as f64).abs() < within).then_some(())
             });
         }
     }
@@ -64,8 +64,9 @@ impl World {
     fn check(&self, node: usize, path: &str) -> (bool, i64) {
         let body =
             json!({ "api": "shop", "method": "POST", "path": path, "attributes": { "user": "u" } });
-        let answer = self.fleet.until("a decision", |fleet| {
-            let answer = http::post(fleet.seats[node].admin, "/v1/check", &body.to_string());
+        let answer = self.fleet.wait_for("a decision", |fleet| {
+            let answer =
+                http::post(fleet.node_addresses[node].admin, "/v1/check", &body.to_string());
             assert_eq!(answer.status, 200, "{}", answer.body);
             Some(answer.json()).filter(|answer| answer["error"].is_null())
         });
@@ -78,7 +79,7 @@ impl World {
     /// this many hours.
     fn assert_used_up_for(&self, hours: i64) {
         for node in 0..3 {
-            self.fleet.until("a short window opens, at the right time", |_| {
+            self.fleet.wait_for("a short window opens, at the right time", |_| {
                 let (is_allowed, reset) = self.check(node, "/short");
                 (is_allowed && reset.abs() <= 3).then_some(())
             });
@@ -99,7 +100,7 @@ fn one_clock_in_2040_and_one_in_1970_change_nothing() {
         world.restart(&[world.fleet.leader()]);
         world.assert_used_up_for(12);
     }
-    world.await_lead(0, 0.3);
+    world.await_clock_offset(0, 0.3);
     world.restart(&[0, 1, 2]);
     world.assert_used_up_for(12);
 }
@@ -111,19 +112,19 @@ fn one_clock_in_2040_and_one_in_1970_change_nothing() {
 fn clocks_that_are_all_wrong_for_a_moment_grant_no_quota_twice() {
     let Some(mut world) = World::begin("clocks-all", [0; 3]) else { return };
     assert!(world.check(0, "/day").0);
-    world.await_lead(0, 1.0);
+    world.await_clock_offset(0, 1.0);
     world.set_clocks([25 * HOUR; 3]);
-    world.await_lead(-25 * HOUR, 5.0);
+    world.await_clock_offset(-25 * HOUR, 5.0);
     world.assert_used_up_for(12);
     world.restart(&[world.fleet.leader()]);
     world.assert_used_up_for(12);
     world.restart(&[0, 1, 2]);
     assert!(!world.check(0, "/day").0);
     world.set_clocks([-25 * HOUR; 3]);
-    world.await_lead(25 * HOUR, 60.0);
+    world.await_clock_offset(25 * HOUR, 60.0);
     assert!(!world.check(0, "/day").0);
     world.set_clocks([0; 3]);
-    world.await_lead(0, 1.0);
+    world.await_clock_offset(0, 1.0);
     world.assert_used_up_for(12);
 }
 
@@ -136,21 +137,21 @@ fn a_calendar_that_is_ahead_stands_still_until_it_is_repaired() {
     world.assert_used_up_for(36);
     assert!(world.fleet.await_alarm(1, "clock").contains("calendar windows stand still"));
     // One node has the lead from a snapshot, and the others from their logs.
-    world.fleet.admin_command(1, &["cluster", "snapshot"]).ok();
+    world.fleet.admin_command(1, &["cluster", "snapshot"]).assert_success();
     world.restart(&[0, 1, 2]);
     world.assert_used_up_for(36);
-    world.await_lead(25 * HOUR, 60.0);
-    world.fleet.at_leader(&["cluster", "clock", "--repair"]).ok();
-    world.await_lead(0, 1.0);
+    world.await_clock_offset(25 * HOUR, 60.0);
+    world.fleet.leader_command(&["cluster", "clock", "--repair"]).assert_success();
+    world.await_clock_offset(0, 1.0);
     world.assert_used_up_for(12);
     world.restart(&[0, 1, 2]);
     world.assert_used_up_for(12);
-    world.await_lead(0, 1.0);
+    world.await_clock_offset(0, 1.0);
     // The repair also moves a cluster forward. Then it is the next day.
     world.set_clocks([DAY; 3]);
-    world.await_lead(-DAY, 5.0);
+    world.await_clock_offset(-DAY, 5.0);
     let leader = world.fleet.leader();
-    world.fleet.admin_command(leader, &["cluster", "clock", "--repair"]).ok();
+    world.fleet.admin_command(leader, &["cluster", "clock", "--repair"]).assert_success();
     assert!(world.check(leader, "/day").0);
 }
 
@@ -169,8 +170,10 @@ fn a_single_node_follows_a_step_and_can_be_repaired_if_that_was_wrong() {
     let set_clock = |error: i64| _ = machine.set_clock(0, shift + error);
     let start = || {
         let mut serve = command(["serve", "--listen", "127.0.0.1:0", "--policy", &machine.policy]);
-        Starting::of(serve.args(["--data", &machine.data(0)]).envs(machine.environment[0].clone()))
-            .ready()
+        StartingDaemon::spawn(
+            serve.args(["--data", &machine.data_directory(0)]).envs(machine.environment[0].clone()),
+        )
+        .wait_ready()
     };
     let stop = |node: Daemon| {
         node.terminate();
@@ -205,7 +208,7 @@ fn a_single_node_follows_a_step_and_can_be_repaired_if_that_was_wrong() {
     }
 
     let node = start();
-    let repaired = node.admin_command(&["cluster", "clock", "--repair"]).ok();
+    let repaired = node.admin_command(&["cluster", "clock", "--repair"]).assert_success();
     assert!(repaired.stdout.contains("follows the system's clock"), "{repaired:?}");
     assert!(!allows(&node, "shop", "b") && !allows(&node, "slow", "a"));
     drop(node);

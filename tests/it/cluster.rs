@@ -16,7 +16,8 @@ use tollkeeper_protocol::request::Form;
 use tollkeeper_protocol::status::{Code, Decision};
 use tollkeeper_protocol::{PermitId, RequestId};
 use tollkeeper_testkit::{
-    Fleet, PATIENCE, check_under_load, code, command, connect, eventually_async, turn, until,
+    Fleet, WAIT_TIMEOUT, check_under_load, command, connect, error_code, eventually_async,
+    lock_exclusive, until,
 };
 
 use crate::traffic::{self, Traffic};
@@ -42,7 +43,7 @@ const ANSWERED_WITHIN: Duration = Duration::from_secs(2);
 /// Runs a test, but no longer than `PATIENCE`.
 pub(crate) fn run(test: impl Future<Output = ()>) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    runtime.block_on(async { tokio::time::timeout(PATIENCE, test).await.unwrap() });
+    runtime.block_on(async { tokio::time::timeout(WAIT_TIMEOUT, test).await.unwrap() });
 }
 
 fn post(path: &str, user: &str) -> CheckArgs {
@@ -67,12 +68,12 @@ fn left(handle: &Handle, answer: &Answer) -> HashMap<String, u64> {
     let limits = &answer.numbers.as_ref().unwrap().limits;
     let named = limits
         .iter()
-        .map(|it| (description.limits[usize::from(it.index)].name.clone(), it.remaining));
+        .map(|limit| (description.limits[usize::from(limit.index)].name.clone(), limit.remaining));
     named.collect()
 }
 
 /// Asks until there is a decision. Returns it, and the number of tries that may have been charged.
-async fn ask(client: &Client, handle: &Handle, args: &CheckArgs) -> (Answer, u64) {
+async fn check_until_decided(client: &Client, handle: &Handle, args: &CheckArgs) -> (Answer, u64) {
     let mut unknown = 0;
     let answer = eventually_async(async || {
         let answer = client.check(handle, args).await;
@@ -89,10 +90,10 @@ async fn ask(client: &Client, handle: &Handle, args: &CheckArgs) -> (Answer, u64
 fn three_nodes_enforce_limits_together() {
     let fleet = Fleet::plan("cluster-one", POLICY, 3).started(3);
     run(async {
-        let mut asking = Vec::new();
+        let mut tasks = Vec::new();
         for node in (0..3).cycle().take(12) {
             let (client, handle) = prepared(&fleet, node).await;
-            asking.push(tokio::spawn(async move {
+            tasks.push(tokio::spawn(async move {
                 let (mut buys, mut threes) = (0, 0);
                 for _ in 0..15 {
                     let bought = check_under_load(&client, &handle, &post("/buy", "u")).await;
@@ -104,8 +105,8 @@ fn three_nodes_enforce_limits_together() {
             }));
         }
         let (mut buys, mut threes) = (0, 0);
-        for asked in asking {
-            let (bought, three) = asked.await.unwrap();
+        for task in tasks {
+            let (bought, three) = task.await.unwrap();
             (buys, threes) = (buys + bought, threes + three);
         }
         assert_eq!((buys, threes), (60, 30));
@@ -118,7 +119,7 @@ fn three_nodes_enforce_limits_together() {
         }
         for (client, handle) in &all {
             let args = post("/three", "other").form(Form::NUMBERS);
-            let (answer, _) = ask(client, handle, &args).await;
+            let (answer, _) = check_until_decided(client, handle, &args).await;
             let left = left(handle, &answer);
             assert_eq!(left["region"] + 30 + (30 - left["three"]), 80, "{left:?}");
             assert_eq!(left["day"] + 30 + (30 - left["three"]), 50, "{left:?}");
@@ -144,30 +145,30 @@ fn three_nodes_enforce_limits_together() {
     assert_eq!(output.code, 0, "{output:?}");
     let output = fleet.node(1).admin_command(&["identity", "put", "key=k", "account=v"]);
     assert_eq!(output.code, 0, "{output:?}");
-    let of = |node: usize, path: &str, word: &str| {
-        let output = fleet.node(node).ask(&["check", "shop", path, word, "--json"]);
+    let remaining_at = |node: usize, path: &str, word: &str| {
+        let output = fleet.node(node).client_command(&["check", "shop", path, word, "--json"]);
         output.json().remove(0)["limits"][0]["remaining"].as_u64()
     };
-    fleet.until("the override applies at the third node", |_| {
+    fleet.wait_for("the override applies at the third node", |_| {
         let list = fleet.node(2).admin_command(&["override", "list", "--json"]).json().remove(0);
         (list["overrides"].as_array().map(Vec::len) == Some(1)).then_some(())
     });
-    assert_eq!(of(2, "POST /buy", "user=w"), Some(89));
-    assert_eq!(of(1, "POST /buy", "user=w"), Some(88));
-    fleet.until("the identities apply at all nodes", |_| {
+    assert_eq!(remaining_at(2, "POST /buy", "user=w"), Some(89));
+    assert_eq!(remaining_at(1, "POST /buy", "user=w"), Some(88));
+    fleet.wait_for("the identities apply at all nodes", |_| {
         let get =
             |node: usize| fleet.node(node).admin_command(&["identity", "get", "key=k"]).code == 0;
         (0..3).all(get).then_some(())
     });
-    assert_eq!(of(0, "POST /own", "token=k"), Some(59));
-    assert_eq!(of(2, "POST /own", "key=k"), Some(58));
+    assert_eq!(remaining_at(0, "POST /own", "token=k"), Some(59));
+    assert_eq!(remaining_at(2, "POST /own", "key=k"), Some(58));
     assert_eq!(fleet.status(0).unwrap()["diverged"], false);
 }
 
 /// Charges that were answered survive a kill of the leader, and a kill of all nodes.
 #[test]
 fn answered_charges_survive_kills() {
-    let _turn = turn();
+    let _exclusive = lock_exclusive();
     let mut fleet = Fleet::plan("cluster-kill", POLICY, 3).started(3);
     let (mut charged, mut unknown) = (0, 0);
     for round in 0..2 {
@@ -187,7 +188,8 @@ fn answered_charges_survive_kills() {
         run(async {
             for &node in &others {
                 let (client, handle) = prepared(&fleet, node).await;
-                let (answer, unheard) = ask(&client, &handle, &post("/buy", "u")).await;
+                let (answer, unheard) =
+                    check_until_decided(&client, &handle, &post("/buy", "u")).await;
                 assert!(answer.is_allowed());
                 (charged, unknown) = (charged + 1, unknown + unheard);
                 assert!(killed.elapsed() < ANSWERED_WITHIN, "{:?}", killed.elapsed());
@@ -205,7 +207,7 @@ fn answered_charges_survive_kills() {
         for node in 0..3 {
             let (client, handle) = prepared(&fleet, node).await;
             let args = post("/buy", "u").form(Form::NUMBERS);
-            let (answer, unheard) = ask(&client, &handle, &args).await;
+            let (answer, unheard) = check_until_decided(&client, &handle, &args).await;
             (charged, unknown) = (charged + 1, unknown + unheard);
             let used = 60 - left(&handle, &answer)["buy"];
             assert!((charged..=charged + unknown).contains(&used), "{used}, {charged} + {unknown}");
@@ -221,16 +223,16 @@ fn answered_charges_survive_kills() {
     run(async {
         let (client, handle) = prepared(&fleet, survivor).await;
         // Until the node notices that the others are gone, a request may still be charged.
-        fleet.until("no majority", |fleet| fleet.status(survivor)?["leader"].as_null());
+        fleet.wait_for("no majority", |fleet| fleet.status(survivor)?["leader"].as_null());
         for _ in 0..5 {
-            let asked = Instant::now();
+            let sent_at = Instant::now();
             let refused = client.check(&handle, &post("/buy", "u")).await.unwrap_err();
-            assert_eq!(code(&refused), Some(Code::NoQuorum), "{refused}");
-            assert!(asked.elapsed() < Duration::from_secs(1), "{:?}", asked.elapsed());
-            let asked = Instant::now();
+            assert_eq!(error_code(&refused), Some(Code::NoQuorum), "{refused}");
+            assert!(sent_at.elapsed() < Duration::from_secs(1), "{:?}", sent_at.elapsed());
+            let sent_at = Instant::now();
             let open = client.check(&handle, &post("/open", "u")).await.unwrap();
             assert!(open.is_allowed() && open.failed_open);
-            assert!(asked.elapsed() < Duration::from_secs(1), "{:?}", asked.elapsed());
+            assert!(sent_at.elapsed() < Duration::from_secs(1), "{:?}", sent_at.elapsed());
         }
     });
     let others: Vec<usize> = (0..3).filter(|&node| node != survivor).collect();
@@ -248,7 +250,7 @@ fn answered_charges_survive_kills() {
 /// Asks until the cluster really decides, and does not fail open.
 async fn decided_answer(client: &Client, handle: &Handle, args: &CheckArgs) -> Answer {
     eventually_async(async || {
-        let (answer, _) = ask(client, handle, args).await;
+        let (answer, _) = check_until_decided(client, handle, args).await;
         if answer.failed_open { Err("it fails open") } else { Ok(answer) }
     })
     .await
@@ -266,14 +268,17 @@ fn a_check_sent_again_is_charged_once() {
             let (client, handle) = prepared(fleet, node).await;
             for id in &ids[..3] {
                 let args = post("/three", "u").form(Form::NUMBERS).once(*id);
-                let (answer, _) = ask(&client, &handle, &args).await;
+                let (answer, _) = check_until_decided(&client, &handle, &args).await;
                 let left = left(&handle, &answer);
                 assert_eq!((left["three"], left["region"], left["day"]), (27, 77, 47), "{id:?}");
             }
-            let (answer, _) = ask(&client, &handle, &post("/job", "u").once(ids[3])).await;
+            let (answer, _) =
+                check_until_decided(&client, &handle, &post("/job", "u").once(ids[3])).await;
             assert_eq!(answer.permit.map(|permit| permit.id), permit);
             // The permit is still held, so a check with another id gets none.
-            assert!(!ask(&client, &handle, &post("/job", "u")).await.0.is_allowed());
+            assert!(
+                !check_until_decided(&client, &handle, &post("/job", "u")).await.0.is_allowed()
+            );
         }
     };
     run(async {
@@ -296,8 +301,8 @@ fn a_check_sent_again_is_charged_once() {
     fleet.restart(&[leader]);
     // The same after a restart from a snapshot.
     for node in 0..3 {
-        let taken = fleet.admin_command(node, &["cluster", "snapshot"]);
-        assert_eq!(taken.code, 0, "{taken:?}");
+        let output = fleet.admin_command(node, &["cluster", "snapshot"]);
+        assert_eq!(output.code, 0, "{output:?}");
         fleet.kill(node);
         fleet.restart(&[node]);
         fleet.await_ready();
@@ -310,7 +315,7 @@ fn a_check_sent_again_is_charged_once() {
 #[test]
 #[ignore = "slow; .ci/run runs it"]
 fn a_rolling_restart_loses_no_request() {
-    let _turn = turn();
+    let _exclusive = lock_exclusive();
     let mut fleet = Fleet::plan("cluster-rolling", traffic::POLICY, 3).started(3);
     let traffic = Traffic::start(&fleet);
     for graceful in [true, false] {
@@ -332,7 +337,7 @@ fn a_rolling_restart_loses_no_request() {
 #[test]
 #[ignore = "slow; .ci/run runs it"]
 fn all_nodes_switch_policy_at_the_same_log_entry() {
-    let _turn = turn();
+    let _exclusive = lock_exclusive();
     let policy = |units: u64| {
         format!(
             "schema = 1\n[api.shop]\n[api.shop.limit]\n\
@@ -340,11 +345,13 @@ fn all_nodes_switch_policy_at_the_same_log_entry() {
              when_unavailable = 'deny' }}\n"
         )
     };
-    let fleet = Fleet::plan("cluster-policies", &policy(1_000_000), 3).patient().started(3);
+    let fleet = Fleet::plan("cluster-policies", &policy(1_000_000), 3)
+        .with_long_election_timeout()
+        .started(3);
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
     let stop = Arc::new(AtomicBool::new(false));
     let highest = Arc::new(AtomicU64::new(0));
-    let asking: Vec<_> = (0..3)
+    let tasks: Vec<_> = (0..3)
         .cycle()
         .take(12)
         .map(|node| {
@@ -377,8 +384,8 @@ fn all_nodes_switch_policy_at_the_same_log_entry() {
     }
     stop.store(true, Ordering::Relaxed);
     let mut answers = Vec::new();
-    for asked in asking {
-        answers.extend(runtime.block_on(asked).unwrap());
+    for task in tasks {
+        answers.extend(runtime.block_on(task).unwrap());
     }
     answers.sort_unstable();
     // In log order, the limit only grows, and each policy version has one limit.
@@ -397,7 +404,7 @@ fn all_nodes_switch_policy_at_the_same_log_entry() {
 /// Sends one CL.THROTTLE and returns its five numbers.
 fn throttle(address: &str, key: &str) -> Vec<i64> {
     let mut stream = std::net::TcpStream::connect(address).unwrap();
-    stream.set_read_timeout(Some(PATIENCE)).unwrap();
+    stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
     write!(stream, "CL.THROTTLE {key} 29 30 86400 1\r\n").unwrap();
     let mut lines = BufReader::new(stream).lines().map(Result::unwrap);
     assert_eq!(lines.next().as_deref(), Some("*5"));
@@ -408,24 +415,26 @@ fn throttle(address: &str, key: &str) -> Vec<i64> {
 /// nothing.
 #[test]
 fn a_check_with_no_forward_is_told_who_leads() {
-    let fleet = Fleet::plan("cluster-no-forward", POLICY, 3).patient().started(3);
+    let fleet =
+        Fleet::plan("cluster-no-forward", POLICY, 3).with_long_election_timeout().started(3);
     let leader = fleet.leader();
     run(async {
         for node in fleet.running() {
             let (client, handle) = prepared(&fleet, node).await;
             assert_eq!(client.server().node, node as u64 + 1);
-            let asked = client.check(&handle, &post("/three", "u").no_forward()).await;
+            let result = client.check(&handle, &post("/three", "u").no_forward()).await;
             if node == leader {
-                assert!(asked.unwrap().is_allowed());
+                assert!(result.unwrap().is_allowed());
                 continue;
             }
-            let error = asked.unwrap_err();
+            let error = result.unwrap_err();
             assert!(error.charged_nothing(), "{error}");
             let ClientError::Refused(refused) = error else { panic!("{error:?}") };
             assert_eq!((refused.code, refused.leader), (Code::NotLeader, Some(leader as u64 + 1)));
         }
         let (client, handle) = prepared(&fleet, leader).await;
-        let (answer, _) = ask(&client, &handle, &post("/three", "u").form(Form::NUMBERS)).await;
+        let (answer, _) =
+            check_until_decided(&client, &handle, &post("/three", "u").form(Form::NUMBERS)).await;
         assert_eq!(left(&handle, &answer)["three"], 28);
     });
 }
@@ -435,13 +444,14 @@ fn a_check_with_no_forward_is_told_who_leads() {
 fn redis_and_http_share_counters_across_the_cluster() {
     let fleet = Fleet::plan("cluster-frontends", POLICY, 3)
         .with_flags(&["--resp", "127.0.0.1:0", "--http", "127.0.0.1:0"])
-        .patient()
+        .with_long_election_timeout()
         .started(3);
     let frontends: Vec<(String, String)> = (0..3)
         .map(|node| {
-            let ready = &fleet.node(node).ready;
+            let ready_line = &fleet.node(node).ready_line;
             let address = |word: &str| {
-                let (_, rest) = ready.split_once(word).unwrap_or_else(|| panic!("{ready}"));
+                let (_, rest) =
+                    ready_line.split_once(word).unwrap_or_else(|| panic!("{ready_line}"));
                 rest.split_whitespace().next().unwrap().to_owned()
             };
             (address(" resp "), address(" http "))
@@ -461,12 +471,12 @@ fn redis_and_http_share_counters_across_the_cluster() {
     // One limit of the policy, used at each node through each frontend in turn.
     let body = r#"{"api":"shop","method":"POST","path":"/buy","attributes":{"user":"u"}}"#;
     let mut allowed = 0;
-    for turn in 0..90 {
-        let (resp, http) = &frontends[turn % 3];
-        allowed += u64::from(match turn % 2 {
+    for index in 0..90 {
+        let (resp, http) = &frontends[index % 3];
+        allowed += u64::from(match index % 2 {
             0 => {
                 let mut stream = std::net::TcpStream::connect(resp).unwrap();
-                stream.set_read_timeout(Some(PATIENCE)).unwrap();
+                stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
                 write!(stream, "TOLL.CHECK shop POST /buy user u\r\n").unwrap();
                 let mut lines = BufReader::new(stream).lines().map(Result::unwrap);
                 lines.find(|line| line == "allow" || line == "deny").unwrap() == "allow"
@@ -490,7 +500,7 @@ fn redis_and_http_share_counters_across_the_cluster() {
 /// Adds a fourth node, which must vote after it has caught up, and removes one of the others.
 #[test]
 fn nodes_can_be_added_and_removed() {
-    let mut fleet = Fleet::plan("cluster-grow", POLICY, 4).patient().started(3);
+    let mut fleet = Fleet::plan("cluster-grow", POLICY, 4).with_long_election_timeout().started(3);
     run(async {
         let (client, handle) = prepared(&fleet, 1).await;
         for _ in 0..10 {
@@ -498,10 +508,10 @@ fn nodes_can_be_added_and_removed() {
         }
     });
     let starting = fleet.start(3);
-    let member = fleet.member(3);
-    let added = fleet.at_leader(&["cluster", "add", &member]);
+    let member = fleet.member_arg(3);
+    let added = fleet.leader_command(&["cluster", "add", &member]);
     assert_eq!(added.code, 0, "{added:?}");
-    fleet.nodes[3] = Some(starting.ready());
+    fleet.nodes[3] = Some(starting.wait_ready());
     fleet.await_ready();
     let voters = |fleet: &Fleet, node: usize| -> Option<Vec<u64>> {
         let nodes = fleet.status(node)?["nodes"].as_array()?.clone();
@@ -516,20 +526,21 @@ fn nodes_can_be_added_and_removed() {
         assert_eq!(left(&handle, &answer)["buy"], 49);
     });
     // A number in use cannot be added again.
-    assert_eq!(fleet.at_leader(&["cluster", "add", &member]).code, 2);
-    let gone = (leader + 1) % 3;
-    let removed = fleet.admin_command(leader, &["cluster", "remove", &(gone + 1).to_string()]);
+    assert_eq!(fleet.leader_command(&["cluster", "add", &member]).code, 2);
+    let removed_node = (leader + 1) % 3;
+    let removed =
+        fleet.admin_command(leader, &["cluster", "remove", &(removed_node + 1).to_string()]);
     assert_eq!(removed.code, 0, "{removed:?}");
-    fleet.kill(gone);
+    fleet.kill(removed_node);
     let mut rest: Vec<u64> = (1..=4).collect();
-    rest.retain(|&node| node != gone as u64 + 1);
+    rest.retain(|&node| node != removed_node as u64 + 1);
     assert_eq!(voters(&fleet, leader), Some(rest));
     // The new node's vote counts: when the leader is gone too, two of three nodes still decide.
     fleet.kill(leader);
     run(async {
         let (client, handle) = prepared(&fleet, 3).await;
         let args = post("/buy", "u").form(Form::NUMBERS);
-        let (answer, unknown) = ask(&client, &handle, &args).await;
+        let (answer, unknown) = check_until_decided(&client, &handle, &args).await;
         let left = left(&handle, &answer)["buy"];
         assert!((48 - unknown..=48).contains(&left), "{left}, {unknown} not known");
     });
@@ -540,16 +551,24 @@ fn nodes_can_be_added_and_removed() {
 fn a_cluster_of_one_node_survives_a_kill() {
     let mut fleet = Fleet::plan("cluster-alone", POLICY, 1).started(1);
     for left in [40, 20] {
-        let many = fleet.node(0).ask(&["check", "shop", "POST /buy", "user=u", "--count", "20"]);
+        let many = fleet.node(0).client_command(&[
+            "check",
+            "shop",
+            "POST /buy",
+            "user=u",
+            "--count",
+            "20",
+        ]);
         assert_eq!(many.code, 0, "{many:?}");
         fleet.kill(0);
         fleet.restart(&[0]);
         fleet.await_ready();
-        let peeked = fleet.node(0).ask(&["peek", "shop", "POST /buy", "user=u", "--json"]);
+        let peeked =
+            fleet.node(0).client_command(&["peek", "shop", "POST /buy", "user=u", "--json"]);
         assert_eq!(peeked.json()[0]["limits"][0]["remaining"], left, "{peeked:?}");
     }
     run(async {
-        let client = connect(fleet.seats[0].clients, ANSWERED_WITHIN).await;
+        let client = connect(fleet.node_addresses[0].clients, ANSWERED_WITHIN).await;
         let handle = client.prepare("shop", None).await.unwrap();
         // After this time without contact, a node of a larger cluster refuses requests. A node that
         // is alone must not.
@@ -587,14 +606,15 @@ fn load(to: SocketAddr, in_flight: &str, keys: &str, seconds: &str) -> Value {
 
 /// The remaining units of a key at a node.
 fn left_of(fleet: &Fleet, node: usize, team: &str) -> u64 {
-    let peeked = fleet.node(node).ask(&["peek", "media", "GET /", team, "--json"]);
+    let peeked = fleet.node(node).client_command(&["peek", "media", "GET /", team, "--json"]);
     peeked.json()[0]["limits"][0]["remaining"].as_u64().unwrap()
 }
 
 /// Charges a few keys that the load does not use.
-fn mark(fleet: &Fleet, node: usize) {
+fn charge_marker_keys(fleet: &Fleet, node: usize) {
     for team in ["team=a", "team=b", "team=c"] {
-        let marked = fleet.node(node).ask(&["check", "media", "GET /", team, "--count", "7"]);
+        let marked =
+            fleet.node(node).client_command(&["check", "media", "GET /", team, "--count", "7"]);
         assert_eq!(marked.code, 0, "{marked:?}");
     }
 }
@@ -611,13 +631,13 @@ fn assert_marked(fleet: &Fleet, node: usize) {
 #[test]
 #[ignore = "slow; .ci/run runs it"]
 fn a_node_is_ready_once_it_has_caught_up() {
-    let _turn = turn();
+    let _exclusive = lock_exclusive();
     let mut fleet = Fleet::plan("cluster-ready", LOADED, 3).started(3);
     let leader = fleet.leader();
     let away = (leader + 1) % 3;
     fleet.kill(away);
-    mark(&fleet, leader);
-    load(fleet.seats[leader].clients, "1", "1000", "3");
+    charge_marker_keys(&fleet, leader);
+    load(fleet.node_addresses[leader].clients, "1", "1000", "3");
     fleet.restart(&[away]);
     fleet.await_ready();
     assert_marked(&fleet, away);
@@ -627,37 +647,38 @@ fn a_node_is_ready_once_it_has_caught_up() {
 #[ignore = "fills millions of counters in a release build; .ci/long runs it"]
 fn an_empty_node_joins_a_large_cluster_that_serves() {
     let keys = "5000000";
-    let wanted: u64 = keys.parse().unwrap();
+    let target_keys: u64 = keys.parse().unwrap();
     let mut fleet = Fleet::plan("cluster-large", LOADED, 4)
         .with_flags(&["--max-keys", "20000000", "--log-max-bytes", "1GiB"])
         .started(3);
     let leader = fleet.leader();
-    let at_leader = fleet.seats[leader].clients;
-    mark(&fleet, leader);
+    let at_leader = fleet.node_addresses[leader].clients;
+    charge_marker_keys(&fleet, leader);
     let held = |fleet: &Fleet, node: usize| {
         let status = fleet.node(node).admin_command(&["status", "--json"]).json().remove(0);
         status["keys"]["now"].as_u64().unwrap_or_default()
     };
     let began = Instant::now();
-    while held(&fleet, leader) < wanted * 98 / 100 {
+    while held(&fleet, leader) < target_keys * 98 / 100 {
         // Each run begins with the same keys, so only a long run adds new ones.
         load(at_leader, "128", keys, "60");
-        assert!(began.elapsed() < 10 * PATIENCE, "{} counters", held(&fleet, leader));
+        assert!(began.elapsed() < 10 * WAIT_TIMEOUT, "{} counters", held(&fleet, leader));
     }
     println!("{} counters after {:?}", held(&fleet, leader), began.elapsed());
-    let alone = load(at_leader, "16", keys, "5");
-    println!("load alone: {alone}");
+    let baseline = load(at_leader, "16", keys, "5");
+    println!("load alone: {baseline}");
     let loading = std::thread::scope(|scope| {
         let loading = scope.spawn(|| load(at_leader, "16", keys, "40"));
         std::thread::sleep(Duration::from_secs(1));
         let starting = fleet.start(3);
         let began = Instant::now();
-        let added = fleet.admin_command(leader, &["cluster", "add", &fleet.member(3)]);
+        let added = fleet.admin_command(leader, &["cluster", "add", &fleet.member_arg(3)]);
         println!("cluster add took {:?}", began.elapsed());
         assert_eq!(added.code, 0, "{added:?}");
-        let daemon = starting.ready();
-        let url = format!("http://{}/readyz", fleet.seats[3].admin);
-        fleet.until("the fourth node is ready", |_| ureq::get(&url).call().is_ok().then_some(()));
+        let daemon = starting.wait_ready();
+        let url = format!("http://{}/readyz", fleet.node_addresses[3].admin);
+        fleet
+            .wait_for("the fourth node is ready", |_| ureq::get(&url).call().is_ok().then_some(()));
         println!("ready after {:?}", began.elapsed());
         (loading.join().unwrap(), daemon)
     });
@@ -666,7 +687,7 @@ fn an_empty_node_joins_a_large_cluster_that_serves() {
     println!("load beside it: {loaded}");
     assert_eq!(loaded["errors"].as_u64().unwrap_or_default(), 0);
     assert_marked(&fleet, 3);
-    fleet.until("the fourth node has all counters", |fleet| {
+    fleet.wait_for("the fourth node has all counters", |fleet| {
         (held(fleet, 3) == held(fleet, leader)).then_some(())
     });
     println!("{} counters at the fourth", held(&fleet, 3));
@@ -679,30 +700,30 @@ fn an_empty_node_joins_a_large_cluster_that_serves() {
 fn a_node_that_missed_deleted_log_entries_gets_a_snapshot() {
     let mut fleet = Fleet::plan("cluster-behind", LOADED, 3).started(3);
     let leader = fleet.leader();
-    let at_leader = fleet.seats[leader].clients;
+    let at_leader = fleet.node_addresses[leader].clients;
     let behind = (leader + 1) % 3;
     let applied = |fleet: &Fleet, node: usize| {
         fleet.status(leader).unwrap()["nodes"][node]["applied"].as_u64().unwrap_or_default()
     };
     let at = applied(&fleet, leader);
     fleet.kill(behind);
-    mark(&fleet, leader);
+    charge_marker_keys(&fleet, leader);
     // More entries than a leader keeps after a snapshot. That takes minutes, and longer on a busy machine.
     while let before = applied(&fleet, leader)
         && before < at + 60_000
     {
         load(at_leader, "1", "1000", "5");
-        let made = applied(&fleet, leader) - before;
-        println!("{made} entries in 5 s");
-        assert!(made >= 500, "the log stands nearly still");
+        let new_entries = applied(&fleet, leader) - before;
+        println!("{new_entries} entries in 5 s");
+        assert!(new_entries >= 500, "the log stands nearly still");
     }
     for node in (0..3).filter(|&node| node != behind) {
-        let taken = fleet.admin_command(node, &["cluster", "snapshot"]);
-        assert_eq!(taken.code, 0, "{taken:?}");
+        let output = fleet.admin_command(node, &["cluster", "snapshot"]);
+        assert_eq!(output.code, 0, "{output:?}");
     }
     println!("{} entries missed", applied(&fleet, leader) - at);
     let log = |node: usize| {
-        let log = std::fs::read_dir(format!("{}/log", fleet.data(node))).unwrap();
+        let log = std::fs::read_dir(format!("{}/log", fleet.data_directory(node))).unwrap();
         let mut names: Vec<String> =
             log.map(|file| file.unwrap().file_name().into_string().unwrap()).collect();
         names.sort();
@@ -715,12 +736,12 @@ fn a_node_that_missed_deleted_log_entries_gets_a_snapshot() {
     println!("back and ready after {:?}", began.elapsed());
     assert_marked(&fleet, behind);
     fleet.request_hash();
-    fleet.until("all nodes have the same state hash at the same index", |fleet| {
+    fleet.wait_for("all nodes have the same state hash at the same index", |fleet| {
         let nodes = fleet.status(leader)?["nodes"].clone();
         let hashed: Vec<_> = (0..3)
             .map(|node| (nodes[node]["state_hash_at"].as_u64(), nodes[node]["state_hash"].clone()))
             .collect();
-        let equal = hashed.iter().all(|it| it == &hashed[0]);
+        let equal = hashed.iter().all(|hash| hash == &hashed[0]);
         (hashed[0].0.is_some_and(|at| at > 0) && equal).then_some(())
     });
     assert_eq!(fleet.status(leader).unwrap()["diverged"], false);

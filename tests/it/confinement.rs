@@ -19,10 +19,12 @@ fn token(api: &str) -> String {
 }
 
 fn add_principals(daemon: &Daemon, directory: &Directory) {
-    daemon.admin_command(&["principal", "add", "anonymous", "--rights", "all"]).ok();
+    daemon.admin_command(&["principal", "add", "anonymous", "--rights", "all"]).assert_success();
     for api in ["mine", "shop"] {
         let secret = directory.write(api, &token(api));
-        daemon.admin_command(&["principal", "add", api, "--api", api, "--secret", &secret]).ok();
+        daemon
+            .admin_command(&["principal", "add", api, "--api", api, "--secret", &secret])
+            .assert_success();
     }
 }
 
@@ -33,7 +35,7 @@ fn post(daemon: &Daemon, principal: &str, route: &str, body: &Value) -> http::Re
 }
 
 /// The id of a new reservation or permit of `shop`.
-fn take(daemon: &Daemon, what: &str, path: &str) -> String {
+fn acquire_id(daemon: &Daemon, what: &str, path: &str) -> String {
     let route = if what == "permit" { "check" } else { "reserve" };
     let check =
         json!({ "api": "shop", "method": "GET", "path": path, "attributes": { "user": "u" } });
@@ -44,7 +46,7 @@ fn take(daemon: &Daemon, what: &str, path: &str) -> String {
 
 fn redis(daemon: &Daemon, principal: &str, commands: &str) -> String {
     let text = format!("AUTH {}\r\n{commands}\r\nQUIT\r\n", token(principal));
-    http::send(daemon.serves("resp"), text.as_bytes())
+    http::send(daemon.address_for("resp"), text.as_bytes())
 }
 
 /// Regression: whoever had learnt an id could settle it with any cost.
@@ -60,14 +62,14 @@ fn only_its_own_api_changes_a_reservation_or_a_permit() {
         ("reservation", "/jobs", &["cancel"]),
         ("permit", "/jobs", &["release", "renew"]),
     ] {
-        let id = take(&daemon, what, path);
+        let id = acquire_id(&daemon, what, path);
         let body = json!({ what: id });
         for step in steps {
             assert_eq!(post(&daemon, "mine", step, &body).status, 403, "{step}");
             let reply = redis(&daemon, "mine", &format!("TOLL.{step} {id}"));
             assert!(reply.contains("-NOPERM"), "{reply}");
-            let asked = daemon.ask(&[step, &id, "--token-file", &token_file]);
-            assert!(asked.stderr.contains("FORBIDDEN"), "{asked:?}");
+            let output = daemon.client_command(&[step, &id, "--token-file", &token_file]);
+            assert!(output.stderr.contains("FORBIDDEN"), "{output:?}");
         }
         let own = post(&daemon, "shop", steps[0], &body).json();
         assert!(own["state"] == "closed" || own["units"] == 1, "{own}");
@@ -82,7 +84,10 @@ fn only_its_own_api_changes_a_reservation_or_a_permit() {
 #[ignore = "slow; .ci/run runs it"]
 fn a_follower_confines_an_id_that_it_has_not_applied_yet() {
     let ports = ["--http", "127.0.0.1:0", "--resp", "127.0.0.1:0"];
-    let fleet = Fleet::plan("confined-cluster", POLICY, 3).patient().with_flags(&ports).started(3);
+    let fleet = Fleet::plan("confined-cluster", POLICY, 3)
+        .with_long_election_timeout()
+        .with_flags(&ports)
+        .started(3);
     let leader = fleet.node(fleet.leader());
     let follower = fleet.node((fleet.leader() + 1) % 3);
     add_principals(leader, &Directory::new("confined-tokens"));
@@ -91,7 +96,7 @@ fn a_follower_confines_an_id_that_it_has_not_applied_yet() {
     });
 
     for _ in 0..20 {
-        let id = take(leader, "reservation", "/calls");
+        let id = acquire_id(leader, "reservation", "/calls");
         let reply = redis(follower, "mine", &format!("TOLL.CANCEL {id}"));
         assert!(reply.contains("-NOPERM"), "{reply}");
 

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use tokio::runtime::Runtime;
 use tollkeeper_protocol::client::CheckArgs;
-use tollkeeper_testkit::{Daemon, Directory, Fleet, eventually, turn};
+use tollkeeper_testkit::{Daemon, Directory, Fleet, eventually, lock_exclusive};
 
 use crate::browser::Browser;
 
@@ -71,7 +71,7 @@ fn fits(browser: &Browser, page: &str) {
 }
 
 /// Checks that the page fits, and takes its pictures if they are wanted.
-fn look(browser: &Browser, page: &str) {
+fn check_page(browser: &Browser, page: &str) {
     fits(browser, page);
     let Some(directory) = std::env::var_os(PICTURES) else { return };
     for width in [390, 1280] {
@@ -86,19 +86,21 @@ fn look(browser: &Browser, page: &str) {
 #[test]
 #[ignore = "needs a browser; .ci/run runs it"]
 fn operators_do_their_tasks_in_a_few_clicks() {
-    let _turn = turn();
+    let _exclusive = lock_exclusive();
     let Some(browser) = Browser::start() else { return };
     let mut fleet = Fleet::plan("console", POLICY, 3).started(3);
     let export = ["check", "shop", "POST /exports", "team=acme", "tier=pro", "--count", "23"];
     eventually(|| {
-        Some(fleet.node(1).ask(&export).code).filter(|code| *code == 1).ok_or("no denial")
+        Some(fleet.node(1).client_command(&export).code)
+            .filter(|code| *code == 1)
+            .ok_or("no denial")
     });
     let _load = load(&fleet);
     if std::env::var_os(PICTURES).is_some() {
         // Lets the customers use their quotas.
         std::thread::sleep(Duration::from_secs(83));
     }
-    browser.go(&format!("http://{}", fleet.seats[0].admin));
+    browser.go(&format!("http://{}", fleet.node_addresses[0].admin));
     browser.see("#denied li", "team=pricebot");
     fits(&browser, "overview");
     visit_the_other_pages(&browser);
@@ -117,12 +119,12 @@ fn operators_do_their_tasks_in_a_few_clicks() {
 fn visit_the_other_pages(browser: &Browser) {
     browser.click("nav [href='#limits']");
     browser.see("tbody", "bucket 5/s burst 50 to 10/s burst 100");
-    look(browser, "limits");
+    check_page(browser, "limits");
     browser.click("#filter");
     browser.press("#filter", "sear");
     browser.click("tbody tr:only-child [href$='shop.search']");
     browser.see(".settings", "10/s burst 100 for pro");
-    look(browser, "limit");
+    check_page(browser, "limit");
 
     browser.click("nav [href='#policy']");
     browser.click("[name=request]");
@@ -132,7 +134,7 @@ fn visit_the_other_pages(browser: &Browser) {
     browser.paste(&POLICY.replace("600/hour", "900/hour"));
     browser.click("#compare button");
     assert!(browser.see("#compare output", "900/hour").contains("usage is kept"));
-    look(browser, "policy");
+    check_page(browser, "policy");
 
     browser.click("nav [href='#cluster']");
     browser.see("tbody", "leader");
@@ -148,7 +150,7 @@ fn answer_a_complaint(browser: &Browser) {
     assert!(verdict.starts_with("Denied by exports"), "{verdict}");
     assert_eq!(browser.clicks.get(), 0);
     browser.see(".counter[id^=orders]", "At this rate");
-    look(browser, "subject");
+    check_page(browser, "subject");
 
     browser.click(".counter[id^=exports] details:last-child summary");
     browser.press("[name=reason]", "our own bug\n");
@@ -165,7 +167,8 @@ fn slow_down_the_worst_offender(browser: &Browser, fleet: &Fleet) {
     browser.see(".overrides", "scrapes our prices");
     assert_eq!(browser.clicks.get(), 2);
     eventually(|| {
-        let usage = fleet.admin_command(2, &["usage", "shop", "team=pricebot"]).ok().stdout;
+        let usage =
+            fleet.admin_command(2, &["usage", "shop", "team=pricebot"]).assert_success().stdout;
         usage.contains("burst 5 until").then_some(()).ok_or(usage)
     });
     browser.click(".overrides button");
@@ -175,7 +178,7 @@ fn slow_down_the_worst_offender(browser: &Browser, fleet: &Fleet) {
 #[test]
 #[ignore = "needs a browser; .ci/run runs it"]
 fn looking_needs_one_principal_and_changing_another() {
-    let _turn = turn();
+    let _exclusive = lock_exclusive();
     let Some(browser) = Browser::start() else { return };
     let directory = Directory::new("console-rights");
     let (policy, admin) = (directory.write("policy.toml", POLICY), "the-token-of-the-admin");
@@ -183,12 +186,12 @@ fn looking_needs_one_principal_and_changing_another() {
     let daemon = Daemon::start_with(&["--policy", &policy, "--admin-token-file", &file]);
     // Customers choose their names.
     let team = "team=<img src=x><b>";
-    daemon.ask(&["check", "shop", "POST /exports", team, "--count", "9"]);
+    daemon.client_command(&["check", "shop", "POST /exports", team, "--count", "9"]);
     let add = ["principal", "add", "support", "--rights", "peek", "--token-file", &file, "--json"];
     daemon
         .admin_command(&["principal", "add", "ops", "--rights", "all", "--token-file", &file])
-        .ok();
-    let support = daemon.admin_command(&add).ok().json().remove(0);
+        .assert_success();
+    let support = daemon.admin_command(&add).assert_success().json().remove(0);
 
     browser.go(&format!("http://{}/#overview?span=hour", daemon.admin));
     browser.press("[name=token]", "a guess\n");
@@ -208,7 +211,7 @@ fn looking_needs_one_principal_and_changing_another() {
 #[test]
 #[ignore = "needs a browser; .ci/run runs it"]
 fn operators_see_the_keys_of_an_account_and_change_its_tier() {
-    let _turn = turn();
+    let _exclusive = lock_exclusive();
     let Some(browser) = Browser::start() else { return };
     let directory = Directory::new("console-account");
     let policy = "schema = 1
@@ -223,9 +226,11 @@ limit.orders = { per = ['account'], sliding.tier = { free = '20/hour, 200/day', 
 ";
     let daemon = Daemon::start_with(&["--policy", &directory.write("policy.toml", policy)]);
     for key in ["api_key=k1", "api_key=k2", "session=s1"] {
-        daemon.admin_command(&["identity", "put", key, "account=acme", "tier=free"]).ok();
+        daemon
+            .admin_command(&["identity", "put", key, "account=acme", "tier=free"])
+            .assert_success();
     }
-    daemon.ask(&["check", "shop", "/", "api_key=k1", "--count", "520"]);
+    daemon.client_command(&["check", "shop", "/", "api_key=k1", "--count", "520"]);
     browser.go(&format!("http://{}", daemon.admin));
     browser.press("main", "/");
     browser.press("#search", "acme\n");
@@ -233,7 +238,7 @@ limit.orders = { per = ['account'], sliding.tier = { free = '20/hour, 200/day', 
     browser.see(".counter", "500");
     assert!(browser.see(".account", "3 keys").contains("tier free"));
     browser.click(".account summary");
-    look(&browser, "account");
+    check_page(&browser, "account");
     browser.press(".account select", "p\t\n");
     browser.see(".account .tag", "tier pro");
     browser.see(".counter[id^='orders.hour'] .facts", "Left\n80");

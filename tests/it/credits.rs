@@ -4,7 +4,7 @@ use std::net::TcpListener;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use serde_json::{Value, json};
-use tollkeeper_testkit::{Daemon, Directory, Fleet, Output, Starting, http};
+use tollkeeper_testkit::{Daemon, Directory, Fleet, Output, StartingDaemon, http};
 
 use crate::webhook::{SECRET, receive};
 
@@ -19,10 +19,10 @@ limit.coins = { per = ['account'], prepaid = true }
 const GRANT: &str = "credits grant shop.credits account=acme 100 --id o1";
 const SHOW: &str = "credits show shop.credits account=acme";
 
-fn starting(directory: &Directory, policy: &str, flags: &[&str]) -> Starting {
+fn starting(directory: &Directory, policy: &str, flags: &[&str]) -> StartingDaemon {
     let policy = directory.write("policy.toml", policy);
     let data = directory.0.join("data").display().to_string();
-    Starting::new(
+    StartingDaemon::new(
         &[
             &["--listen", "127.0.0.1:0", "--policy", policy.as_str(), "--data", data.as_str()][..],
             flags,
@@ -32,7 +32,7 @@ fn starting(directory: &Directory, policy: &str, flags: &[&str]) -> Starting {
 }
 
 fn serve(directory: &Directory) -> Daemon {
-    starting(directory, POLICY, &[]).ready()
+    starting(directory, POLICY, &[]).wait_ready()
 }
 
 fn operate(daemon: &Daemon, line: &str) -> Output {
@@ -41,7 +41,8 @@ fn operate(daemon: &Daemon, line: &str) -> Output {
 
 #[track_caller]
 fn answer(daemon: &Daemon, line: &str) -> Value {
-    serde_json::from_str(&operate(daemon, &format!("{line} --json")).ok().stdout).unwrap()
+    serde_json::from_str(&operate(daemon, &format!("{line} --json")).assert_success().stdout)
+        .unwrap()
 }
 
 #[track_caller]
@@ -51,7 +52,9 @@ fn assert_refused(daemon: &Daemon, line: &str, words: &str) {
 }
 
 fn spend(daemon: &Daemon, units: &str) {
-    daemon.ask(&["check", "shop", "/", "account=acme", "--count", units]).ok();
+    daemon
+        .client_command(&["check", "shop", "/", "account=acme", "--count", units])
+        .assert_success();
 }
 
 #[test]
@@ -66,11 +69,11 @@ fn a_grant_counts_once_and_a_revocation_takes_back_the_rest() {
     assert_eq!(http::post(daemon.admin, "/v1/credits/grant", other).status, 409);
 
     spend(&daemon, "30");
-    let revoked = operate(&daemon, "credits revoke shop.credits --id o1").ok().stdout;
+    let revoked = operate(&daemon, "credits revoke shop.credits --id o1").assert_success().stdout;
     assert!(revoked.contains("70 of 100 taken back, 30 used"), "{revoked}");
     assert_eq!(answer(&daemon, "credits revoke shop.credits --id o2")["outcome"], "unknown_id");
     assert_eq!(answer(&daemon, &GRANT.replace("o1", "o2"))["outcome"], "void");
-    let late = operate(&daemon, &GRANT.replace("o1", "o3 --expires 2020-01-01")).ok();
+    let late = operate(&daemon, &GRANT.replace("o1", "o3 --expires 2020-01-01")).assert_success();
     assert!(late.stderr.contains("has expired already"), "{late:?}");
     assert_eq!(answer(&daemon, SHOW)["balance"], 0);
 }
@@ -91,19 +94,19 @@ fn partial_revocations_count_once_and_survive_a_kill_and_an_export() {
     let null = r#"{"api":"shop","limit":"credits","id":"o1","refunded":null}"#;
     assert_eq!(http::post(daemon.admin, "/v1/credits/revoke", null).status, 400);
 
-    operate(&daemon, &refund("o2", 1)).ok();
-    operate(&daemon, "snapshot now").ok();
-    operate(&daemon, &refund("o2", 7)).ok();
+    operate(&daemon, &refund("o2", 1)).assert_success();
+    operate(&daemon, "snapshot now").assert_success();
+    operate(&daemon, &refund("o2", 7)).assert_success();
     daemon.kill();
     drop(daemon);
     let daemon = serve(&directory);
 
     let other_directory = Directory::new("credits-part-imported");
     let other = serve(&other_directory);
-    operate(&other, &refund("o2", 2)).ok();
+    operate(&other, &refund("o2", 2)).assert_success();
     let file = directory.0.join("grants.csv").display().to_string();
-    operate(&daemon, &format!("credits export {file}")).ok();
-    operate(&other, &format!("credits import {file}")).ok();
+    operate(&daemon, &format!("credits export {file}")).assert_success();
+    operate(&other, &format!("credits import {file}")).assert_success();
 
     for daemon in [&daemon, &other] {
         assert_eq!(answer(daemon, SHOW)["balance"], 45);
@@ -118,14 +121,15 @@ fn an_export_keeps_debt_apart_from_a_revoked_part() {
     let mut daemon = serve(&directory);
     let rows = "api,limit,key,id,amount,used,expires,revoked,reason,refunded,debt\n\
                 shop,credits,account=acme,o1,100,9,,,,95,6\n";
-    operate(&daemon, &format!("credits import {}", directory.write("grants.csv", rows))).ok();
+    operate(&daemon, &format!("credits import {}", directory.write("grants.csv", rows)))
+        .assert_success();
     daemon.kill();
     drop(daemon);
     daemon = serve(&directory);
 
     let statement = answer(&daemon, SHOW);
     assert_eq!([&statement["revoked"], &statement["balance"]], [91, -6]);
-    assert_eq!(operate(&daemon, "credits export -").ok().stdout, rows);
+    assert_eq!(operate(&daemon, "credits export -").assert_success().stdout, rows);
 }
 
 #[test]
@@ -135,7 +139,7 @@ fn ignore_others_reads_refunded_and_debt_only_from_an_export_or_on_request() {
     let import = |account: &str, rows: &str, flags: &str| {
         let file = directory.write("grants", &rows.replace('@', account));
         let output = operate(&daemon, &format!("credits import {file} --ignore-others{flags}"));
-        let warnings = output.ok().stderr.matches("skips the column").count();
+        let warnings = output.assert_success().stderr.matches("skips the column").count();
         (answer(&daemon, &SHOW.replace("acme", account))["balance"].as_i64().unwrap(), warnings)
     };
 
@@ -152,7 +156,7 @@ fn ignore_others_reads_refunded_and_debt_only_from_an_export_or_on_request() {
     let export = "api,limit,key,id,amount,used,expires,revoked,reason,refunded,debt,notes\n\
                   shop,credits,account=@,@,100,9,,,,95,6,checked\n";
     assert_eq!(import("f", export, ""), (-6, 0));
-    let json_export = operate(&daemon, "credits export - --json").ok().stdout;
+    let json_export = operate(&daemon, "credits export - --json").assert_success().stdout;
     let in_debt = json_export.lines().find(|line| line.contains("debt")).unwrap();
     assert_eq!(import("g", &in_debt.replace("\"f\"", "\"@\""), ""), (-6, 0));
     assert_eq!(import("h", export, " --ignore reason"), (-6, 0));
@@ -167,7 +171,7 @@ fn an_import_warns_if_no_json_line_has_the_field_of_a_renamed_column() {
     let file = directory.write("grants", row);
     let warnings = |field: &str| {
         let command = format!("credits import {file} --ignore-others --column used={field}");
-        operate(&daemon, &command).ok().stderr
+        operate(&daemon, &command).assert_success().stderr
     };
     assert!(!warnings("spent").contains("no row has"));
     assert!(warnings("spnt").contains("no row has the field `spnt`"));
@@ -178,7 +182,7 @@ fn an_attribute_named_debt_heads_its_column_except_in_an_export() {
     let directory = Directory::new("credits-debt-attribute");
     let policy = "schema = 1\n[api.shop]\nlog_attrs = ['debt']\n\
                   limit.credits = { per = ['debt'], prepaid = true }";
-    let daemon = starting(&directory, policy, &[]).ready();
+    let daemon = starting(&directory, policy, &[]).wait_ready();
     let export = "api,limit,key,id,amount,used,expires,revoked,reason,refunded,debt\n\
                   shop,credits,debt=c,o3,100,9,,,,95,6\n";
     for (key, rows, flags, balance) in [
@@ -186,7 +190,8 @@ fn an_attribute_named_debt_heads_its_column_except_in_an_export() {
         ("7", "limit,debt,id,amount\nshop.credits,7,o2,60\n", " --ignore-others", 60),
         ("c", export, " --ignore-others", -6),
     ] {
-        operate(&daemon, &format!("credits import {}{flags}", directory.write("f", rows))).ok();
+        operate(&daemon, &format!("credits import {}{flags}", directory.write("f", rows)))
+            .assert_success();
         let statement = answer(&daemon, &format!("credits show shop.credits debt={key}"));
         assert_eq!(statement["balance"], balance);
     }
@@ -199,8 +204,8 @@ fn a_recorded_api_key_stands_for_its_account_and_is_not_stored() {
     let by_key = GRANT.replace("account=acme", "api_key=s3cret");
     assert_refused(&daemon, &by_key, "not recorded");
     let keys = directory.write("keys.csv", "api_key,account\ns3cret,acme\n");
-    operate(&daemon, &format!("identity import {keys} --api shop")).ok();
-    operate(&daemon, &by_key).ok();
+    operate(&daemon, &format!("identity import {keys} --api shop")).assert_success();
+    operate(&daemon, &by_key).assert_success();
     assert_eq!(answer(&daemon, SHOW)["key"], json!({ "account": "acme" }));
 }
 
@@ -208,11 +213,11 @@ fn a_recorded_api_key_stands_for_its_account_and_is_not_stored() {
 fn orders_before_and_after_a_snapshot_survive_kills() {
     let directory = Directory::new("credits-kill");
     let mut daemon = serve(&directory);
-    operate(&daemon, GRANT).ok();
+    operate(&daemon, GRANT).assert_success();
     spend(&daemon, "30");
-    operate(&daemon, "snapshot now").ok();
-    operate(&daemon, &GRANT.replace("o1", "o2")).ok();
-    operate(&daemon, "credits revoke shop.credits --id o1").ok();
+    operate(&daemon, "snapshot now").assert_success();
+    operate(&daemon, &GRANT.replace("o1", "o2")).assert_success();
+    operate(&daemon, "credits revoke shop.credits --id o1").assert_success();
     for _ in 0..2 {
         daemon.kill();
         drop(daemon);
@@ -243,21 +248,21 @@ fn the_101st_open_grant_is_refused() {
 fn a_policy_may_not_orphan_balances() {
     let directory = Directory::new("credits-orphan");
     let daemon = serve(&directory);
-    operate(&daemon, GRANT).ok();
-    operate(&daemon, "snapshot now").ok();
+    operate(&daemon, GRANT).assert_success();
+    operate(&daemon, "snapshot now").assert_success();
     drop(daemon);
     let renamed = POLICY.replace("limit.credits", "limit.wallet");
-    let log = starting(&directory, &renamed, &[]).or_ended().err().unwrap();
+    let log = starting(&directory, &renamed, &[]).try_wait_ready().err().unwrap();
     assert!(log.contains("credits give-up shop.credits"), "{log}");
 
     let daemon = serve(&directory);
     let apply = |text: &str| format!("policy apply {}", directory.write("new.toml", text));
     assert_refused(&daemon, &apply(&renamed), "was = \"credits\"");
-    operate(&daemon, &apply(&renamed.replace("low = 10", "was = 'credits'"))).ok();
+    operate(&daemon, &apply(&renamed.replace("low = 10", "was = 'credits'"))).assert_success();
     assert_eq!(answer(&daemon, "credits show shop.wallet account=acme")["balance"], 100);
     assert_refused(&daemon, "credits give-up shop.wallet", "--yes");
     assert_eq!(answer(&daemon, "credits give-up shop.wallet --yes")["customers"], 1);
-    operate(&daemon, &apply(&renamed)).ok();
+    operate(&daemon, &apply(&renamed)).assert_success();
 }
 
 #[test]
@@ -266,16 +271,18 @@ fn credits_need_their_own_right_for_their_api() {
     let daemon = serve(&directory);
     let [ops, hook, gateway] = ["ops", "hook", "gateway"]
         .map(|name| directory.write(name, &format!("{name}-0123456789abcdef")));
-    operate(&daemon, &format!("principal add ops --rights all --secret {ops}")).ok();
+    operate(&daemon, &format!("principal add ops --rights all --secret {ops}")).assert_success();
     let add = format!("principal add --token-file {ops}");
-    operate(&daemon, &format!("{add} hook --rights credits --api shop --secret {hook}")).ok();
-    operate(&daemon, &format!("{add} gateway --rights check,peek,adjust --secret {gateway}")).ok();
+    operate(&daemon, &format!("{add} hook --rights credits --api shop --secret {hook}"))
+        .assert_success();
+    operate(&daemon, &format!("{add} gateway --rights check,peek,adjust --secret {gateway}"))
+        .assert_success();
 
     assert_refused(&daemon, &format!("{GRANT} --token-file {gateway}"), "credits");
-    operate(&daemon, &format!("{GRANT} --token-file {hook}")).ok();
+    operate(&daemon, &format!("{GRANT} --token-file {hook}")).assert_success();
     let foreign = GRANT.replace("shop.credits", "other.coins");
     assert_refused(&daemon, &format!("{foreign} --token-file {hook}"), "other");
-    operate(&daemon, &format!("{foreign} --token-file {ops}")).ok();
+    operate(&daemon, &format!("{foreign} --token-file {ops}")).assert_success();
     assert_eq!(answer(&daemon, &format!("credits list --token-file {hook}"))["all"], 1);
     assert_refused(
         &daemon,
@@ -285,7 +292,7 @@ fn credits_need_their_own_right_for_their_api() {
 }
 
 #[test]
-fn an_export_moves_every_unit_and_changes_nothing_at_home() {
+fn an_export_moves_every_unit_and_changes_nothing_at_the_source() {
     const GRANTS: &str = "limit;account;id;amount;used;expires;revoked
 shop.credits;acme;007;100;30;2090-01-01;
 shop.credits;acme;007;100;30;2090-01-01;
@@ -304,13 +311,14 @@ shop.credits;;late;;;;yes
     );
     assert_eq!(answer(&from, &import(GRANTS))["added"], 5);
 
-    let balances = operate(&from, "credits list").ok().stdout;
+    let balances = operate(&from, "credits list").assert_success().stdout;
     assert!(balances.contains("-15"), "{balances}");
     for format in ["csv", "jsonl"] {
-        let export = operate(&from, &format!("credits export --format {format}")).ok().stdout;
+        let export =
+            operate(&from, &format!("credits export --format {format}")).assert_success().stdout;
         assert_eq!(answer(&from, &import(&export))["unchanged"], 5);
-        operate(&to, &import(&export)).ok();
-        assert_eq!(operate(&to, "credits list").ok().stdout, balances);
+        operate(&to, &import(&export)).assert_success();
+        assert_eq!(operate(&to, "credits list").assert_success().stdout, balances);
     }
     assert_eq!(answer(&to, SHOW)["grants"][1]["id"], "007");
     assert_eq!(answer(&to, &GRANT.replace("o1", "late"))["outcome"], "void");
@@ -325,10 +333,10 @@ fn a_low_balance_is_noticed_once_for_each_top_up() {
     let url = format!("http://{}/hook", listener.local_addr().unwrap());
     let daemon =
         starting(&directory, POLICY, &["--webhook", &url, "--webhook-secret-file", &secret])
-            .ready();
+            .wait_ready();
 
     let [first, second] = ["o1", "o2"].map(|id| {
-        operate(&daemon, &GRANT.replace("o1", id)).ok();
+        operate(&daemon, &GRANT.replace("o1", id)).assert_success();
         spend(&daemon, "100");
         receive(&listener, 200)
     });
@@ -340,7 +348,7 @@ fn a_low_balance_is_noticed_once_for_each_top_up() {
 
 #[test]
 fn every_node_of_a_cluster_knows_a_grant_at_once() {
-    let fleet = Fleet::plan("credits-cluster", POLICY, 3).patient().started(3);
+    let fleet = Fleet::plan("credits-cluster", POLICY, 3).with_long_election_timeout().started(3);
     assert_eq!(answer(fleet.node(0), GRANT)["outcome"], "granted");
     assert_eq!(answer(fleet.node(1), SHOW)["balance"], 100);
     assert_eq!(answer(fleet.node(2), GRANT)["outcome"], "repeated");

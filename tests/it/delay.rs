@@ -30,32 +30,32 @@ fn serve(directory: &Directory, more: &[&str]) -> Daemon {
     serve_policy(&directory.write("policy.toml", POLICY), &[&flags, more].concat())
 }
 
-fn ask(daemon: &Daemon, route: &str, api: &str, can_wait: bool) -> Value {
+fn send_check(daemon: &Daemon, route: &str, api: &str, can_wait: bool) -> Value {
     let mut check = json!({"api": api, "method": "GET", "path": "/", "attributes": {"user": "u"}});
     if can_wait {
         check["can_wait"] = true.into();
     }
-    http::post(daemon.serves("http"), route, &check.to_string()).json()
+    http::post(daemon.address_for("http"), route, &check.to_string()).json()
 }
 
 fn authorize(daemon: &Daemon, api: &str) -> Response {
     let path = format!("/v1/authorize/{api}");
-    http::ask(daemon.serves("http"), "GET", &path, &AUTHORIZE, "").unwrap()
+    http::send_request(daemon.address_for("http"), "GET", &path, &AUTHORIZE, "").unwrap()
 }
 
 /// The delay in whole turns of `slow`.
-fn turns(answer: &Value) -> Option<u64> {
+fn delay_intervals(answer: &Value) -> Option<u64> {
     answer["delay_ms"].as_u64().map(|delay| delay.div_ceil(240_000))
 }
 
 /// Sends the second request to an API, and returns its connection once the answer is held.
 fn hold_second(daemon: &Daemon, api: &str) -> TcpStream {
-    let mut held = TcpStream::connect(daemon.serves("http")).unwrap();
+    let mut held = TcpStream::connect(daemon.address_for("http")).unwrap();
     let head = AUTHORIZE.join("\r\n");
     write!(held, "GET /v1/authorize/{api} HTTP/1.1\r\nhost: x\r\n{head}\r\n\r\n").unwrap();
     let peek = json!({"api": api, "method": "GET", "path": "/", "attributes": {"user": "u"}, "can_wait": true});
     until("an answer is held", || {
-        turns(&http::post(daemon.admin, "/v1/peek", &peek.to_string()).json()) == Some(2)
+        delay_intervals(&http::post(daemon.admin, "/v1/peek", &peek.to_string()).json()) == Some(2)
     });
     held
 }
@@ -64,18 +64,19 @@ fn hold_second(daemon: &Daemon, api: &str) -> TcpStream {
 fn only_a_caller_that_can_wait_gets_a_delay() {
     let directory = Directory::new("delay-told");
     let daemon = serve(&directory, &[]);
-    assert_eq!(turns(&ask(&daemon, "/v1/check", "slow", true)), None);
-    assert_eq!(ask(&daemon, "/v1/check", "slow", false)["decision"], "deny");
+    assert_eq!(delay_intervals(&send_check(&daemon, "/v1/check", "slow", true)), None);
+    assert_eq!(send_check(&daemon, "/v1/check", "slow", false)["decision"], "deny");
     assert_eq!(authorize(&daemon, "slow").status, 429);
     daemon.wait_for_log("raise --http-hold");
-    assert_eq!(turns(&ask(&daemon, "/v1/peek", "slow", true)), Some(1));
-    let explained = daemon.admin_command(&["explain", "slow", "GET /", "user=u"]).ok().stdout;
+    assert_eq!(delay_intervals(&send_check(&daemon, "/v1/peek", "slow", true)), Some(1));
+    let explained =
+        daemon.admin_command(&["explain", "slow", "GET /", "user=u"]).assert_success().stdout;
     assert!(explained.contains("delays it by 2"), "{explained}");
-    assert_eq!(turns(&ask(&daemon, "/v1/check", "slow", true)), Some(1));
+    assert_eq!(delay_intervals(&send_check(&daemon, "/v1/check", "slow", true)), Some(1));
 
     let redis = |more| {
         let command = format!("TOLL.CHECK slow GET / user u {more}\r\nQUIT\r\n");
-        http::send(daemon.serves("resp"), command.as_bytes())
+        http::send(daemon.address_for("resp"), command.as_bytes())
     };
     assert!(redis("").contains("deny"));
     assert!(redis("@can_wait yes").starts_with("-ERR @can_wait must be 0 or 1"));
@@ -84,8 +85,8 @@ fn only_a_caller_that_can_wait_gets_a_delay() {
     assert_eq!(delay.parse::<u64>().unwrap().div_ceil(240_000), 2);
 
     // The third turn is 12 minutes away, and 10 are allowed.
-    let denied = ask(&daemon, "/v1/check", "slow", true);
-    assert_eq!((&denied["decision"], turns(&denied)), (&json!("deny"), None));
+    let denied = send_check(&daemon, "/v1/check", "slow", true);
+    assert_eq!((&denied["decision"], delay_intervals(&denied)), (&json!("deny"), None));
     assert!(denied["limits"][0]["retry_after_ns"].as_u64().unwrap() <= 120_000_000_000);
 }
 
@@ -96,11 +97,11 @@ fn an_answer_is_held_only_as_long_as_the_gateway_waits() {
     let mut envoy = grpc::Client::connect(&daemon);
     let mut passes_envoy = |api, timeout| {
         envoy.connection.timeout = timeout;
-        envoy.ask(api, &[descriptor(&[("user", "u")])]).code == 1
+        envoy.check(api, &[descriptor(&[("user", "u")])]).code == 1
     };
     let began = Instant::now();
     assert_eq!([(); 2].map(|()| authorize(&daemon, "quick").status), [200; 2]);
-    let held = ask(&daemon, "/v1/check", "quick", false);
+    let held = send_check(&daemon, "/v1/check", "quick", false);
     assert_eq!((&held["decision"], held.get("delay_ms")), (&json!("allow"), None));
     assert!(passes_envoy("quick", Some("60S")));
     assert!(began.elapsed() >= Duration::from_millis(595));
@@ -134,18 +135,19 @@ fn one_key_leaves_places_for_other_keys_and_apis() {
     let request = |api: &str, user: &str| json!({"api": api, "method": "GET", "path": "/", "attributes": {"user": user}});
     let decide = |api, user| {
         let check = request(api, user).to_string();
-        http::post(daemon.serves("http"), "/v1/check", &check).json()["decision"].clone()
+        http::post(daemon.address_for("http"), "/v1/check", &check).json()["decision"].clone()
     };
     let hold = |api, user| {
         assert_eq!(decide(api, user), "allow");
         let (mut check, mut held) =
-            (request(api, user), TcpStream::connect(daemon.serves("http")).unwrap());
+            (request(api, user), TcpStream::connect(daemon.address_for("http")).unwrap());
         let head = "POST /v1/check HTTP/1.1\r\nhost: localhost\r\ncontent-type: application/json";
         write!(held, "{head}\r\ncontent-length: {}\r\n\r\n{check}", check.to_string().len())
             .unwrap();
         check["can_wait"] = true.into();
         until("an answer is held", || {
-            turns(&http::post(daemon.admin, "/v1/peek", &check.to_string()).json()) == Some(2)
+            delay_intervals(&http::post(daemon.admin, "/v1/peek", &check.to_string()).json())
+                == Some(2)
         });
         held
     };
@@ -163,12 +165,12 @@ fn a_node_that_stops_releases_the_permit_of_a_held_answer() {
     let data = directory.0.join("data");
     let flags = ["--http-hold", "10min", "--data", data.to_str().unwrap()];
     let free = |daemon: &Daemon| {
-        let peeked = ask(daemon, "/v1/peek", "jobs", false);
+        let peeked = send_check(daemon, "/v1/peek", "jobs", false);
         assert_eq!(peeked["limits"][1]["name"], "running");
         peeked["limits"][1]["remaining"].as_u64().unwrap()
     };
     let daemon = serve(&directory, &flags);
-    assert_eq!(ask(&daemon, "/v1/check", "jobs", false)["decision"], "allow");
+    assert_eq!(send_check(&daemon, "/v1/check", "jobs", false)["decision"], "allow");
     let _held = hold_second(&daemon, "jobs");
     assert_eq!(free(&daemon), 3);
     daemon.terminate();

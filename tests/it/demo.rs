@@ -8,7 +8,9 @@ use std::time::Instant;
 
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use serde_json::json;
-use tollkeeper_testkit::{Directory, PATIENCE, command, eventually, http, run, skipped, until};
+use tollkeeper_testkit::{
+    Directory, WAIT_TIMEOUT, command, eventually, http, report_skipped, run, until,
+};
 
 struct Demo {
     process: Child,
@@ -31,7 +33,7 @@ impl Demo {
     /// Reads up to the next line with this text. The demo prints every few seconds.
     fn read_to(&mut self, text: &str) -> String {
         let began = Instant::now();
-        while let Some(line) = self.output.next().filter(|_| began.elapsed() < PATIENCE) {
+        while let Some(line) = self.output.next().filter(|_| began.elapsed() < WAIT_TIMEOUT) {
             let line = line.unwrap();
             self.printed.push(line.clone());
             if line.contains(text) {
@@ -73,7 +75,7 @@ impl Demo {
         let line = self.printed.iter().find(|line| line.starts_with("  ") && line.contains(text));
         let output = run(Command::new("sh").env("no_proxy", "*").args(["-c", line.expect(text)]));
         if output.code == 127 {
-            skipped(output.stderr.trim());
+            report_skipped(output.stderr.trim());
             return None;
         }
         Some(output.stdout + &output.stderr)
@@ -211,13 +213,13 @@ fn a_demo_that_cannot_start_says_why_and_only_a_demos_directory_is_removed() {
     let wrong =
         directory.write("wrong.toml", "schema = 1\n[api.a.limit.b]\nsliding = '1/fortnight'");
     let path = directory.0.to_str().unwrap();
-    for (flags, says) in [
+    for (flags, expected_error) in [
         (["--policy", &wrong], "fortnight"),
         (["--for", "1s"], "TMPDIR"),
         (["--remove", path], "not the directory of a demo"),
     ] {
         let output = run(command(["demo"]).args(flags).env("TMPDIR", directory.0.join("missing")));
-        assert!(output.code == 2 && output.stderr.contains(says), "{output:?}");
+        assert!(output.code == 2 && output.stderr.contains(expected_error), "{output:?}");
     }
     assert!(std::fs::exists(wrong).unwrap());
 }

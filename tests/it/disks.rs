@@ -3,7 +3,7 @@
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use tollkeeper_testkit::{Fleet, http, turn};
+use tollkeeper_testkit::{Fleet, http, lock_exclusive};
 
 use crate::test_effort::test_effort;
 
@@ -12,7 +12,7 @@ const POLICY: &str = include_str!("../../examples/policies/media.toml");
 /// Runs the heaviest load of `tollkeeper bench`. Returns how many checks were allowed.
 fn bench(fleet: &Fleet, node: usize, seconds: u64) -> u64 {
     let bench = ["bench", "--json", "--in-flight", "256", "--seconds", &seconds.to_string()];
-    let report = fleet.node(node).ask(&bench).json().pop();
+    let report = fleet.node(node).client_command(&bench).json().pop();
     report.and_then(|report| report["allowed"].as_u64()).unwrap_or_default()
 }
 
@@ -23,13 +23,15 @@ fn bench(fleet: &Fleet, node: usize, seconds: u64) -> u64 {
 #[allow(clippy::print_stdout, reason = "its figures are worth reading")]
 fn under_heavy_load_the_log_keeps_to_its_budget() {
     const BUDGET: u64 = 32 << 20;
-    let _turn = turn();
+    let _exclusive = lock_exclusive();
     let mut fleet = Fleet::plan("disks-budget", POLICY, 3);
     fleet.flags = vec![format!("--log-max-bytes={}MiB", BUDGET >> 20)];
     fleet.init(3);
     let log_bytes = |fleet: &Fleet, node| {
-        let files = std::fs::read_dir(format!("{}/log", fleet.data(node))).unwrap().flatten();
-        let segments = files.filter(|file| file.path().extension().is_some_and(|it| it == "log"));
+        let files =
+            std::fs::read_dir(format!("{}/log", fleet.data_directory(node))).unwrap().flatten();
+        let segments = files
+            .filter(|file| file.path().extension().is_some_and(|extension| extension == "log"));
         segments.filter_map(|file| file.metadata().ok()).map(|file| file.len()).sum::<u64>()
     };
     let written = |node| fleet.node(node).metric("tollkeeper_cluster_entry_bytes_total");
@@ -44,16 +46,17 @@ fn under_heavy_load_the_log_keeps_to_its_budget() {
     }
     println!("{allowed} checks in {:?}", began.elapsed());
     fleet.await_ready();
-    fleet.admin_command(1, &["cluster", "snapshot"]).ok();
-    fleet.until("one segment is left", |fleet| (log_bytes(fleet, 1) <= BUDGET / 8).then_some(()));
+    fleet.admin_command(1, &["cluster", "snapshot"]).assert_success();
+    fleet
+        .wait_for("one segment is left", |fleet| (log_bytes(fleet, 1) <= BUDGET / 8).then_some(()));
 }
 
 #[test]
 #[ignore = "slow; .ci/run runs it"]
 fn a_leader_with_a_full_disk_hands_over_and_comes_back_by_itself() {
-    let _turn = turn();
+    let _exclusive = lock_exclusive();
     let mut fleet = Fleet::plan("disks-full", POLICY, 3);
-    if !fleet.small_disks(190) {
+    if !fleet.mount_small_disks(190) {
         return;
     }
     fleet.init(3);
@@ -61,25 +64,30 @@ fn a_leader_with_a_full_disk_hands_over_and_comes_back_by_itself() {
     let other = (full + 1) % 3;
     fleet.fill_disk(full);
     assert!(fleet.await_alarm(full, "disk_low").contains("make room"));
-    fleet.until("its log is full", |fleet| {
+    fleet.wait_for("its log is full", |fleet| {
         bench(fleet, other, 1);
         fleet.status(full)?["alarms"].get("log_full").map(drop)
     });
     assert_eq!(fleet.node(full).metric("tollkeeper_cluster_alarm{alarm=\"log_full\"}"), 1);
-    assert_eq!(http::get(fleet.seats[full].admin, "/readyz").status, 503);
+    assert_eq!(http::get(fleet.node_addresses[full].admin, "/readyz").status, 503);
     let decides = |node: usize| {
-        let asked =
-            fleet.node(node).ask(&["check", "media", "POST /v1/images", "team=t", "--json"]);
-        (asked.code == 0 && asked.json()[0]["error"].is_null()).then_some(())
+        let output = fleet.node(node).client_command(&[
+            "check",
+            "media",
+            "POST /v1/images",
+            "team=t",
+            "--json",
+        ]);
+        (output.code == 0 && output.json()[0]["error"].is_null()).then_some(())
     };
-    fleet.until("another node leads", |fleet| (fleet.leader() != full).then_some(()));
-    fleet.until("the others decide", |_| decides(other));
+    fleet.wait_for("another node leads", |fleet| (fleet.leader() != full).then_some(()));
+    fleet.wait_for("the others decide", |_| decides(other));
     // Regression: it forwarded requests, which were charged, and never heard what became of them.
     let forwarded = || fleet.node(full).metric("tollkeeper_cluster_forwarded_total");
     let before = forwarded();
     assert_eq!((decides(full), forwarded()), (None, before));
     fleet.clear_disk(full);
-    fleet.until("the node decides again", |_| decides(full));
+    fleet.wait_for("the node decides again", |_| decides(full));
 }
 
 /// Regression: during a long replay `/livez` was shut, and SIGTERM had to wait. This replay never ends,
@@ -88,11 +96,11 @@ fn a_leader_with_a_full_disk_hands_over_and_comes_back_by_itself() {
 fn a_node_answers_probes_and_signals_while_it_replays() {
     let mut fleet = Fleet::plan("disks-replay", POLICY, 1).started(1);
     fleet.stop(0);
-    let mark = format!("{}/log/mark", fleet.data(0));
-    std::fs::remove_file(&mark).unwrap();
-    assert!(Command::new("mkfifo").arg(mark).status().unwrap().success());
-    let (starting, admin) = (fleet.start(0), fleet.seats[0].admin);
-    fleet.until("it lives", |_| ureq::get(format!("http://{admin}/livez")).call().ok());
+    let manifest = format!("{}/log/mark", fleet.data_directory(0));
+    std::fs::remove_file(&manifest).unwrap();
+    assert!(Command::new("mkfifo").arg(manifest).status().unwrap().success());
+    let (starting, admin) = (fleet.start(0), fleet.node_addresses[0].admin);
+    fleet.wait_for("it lives", |_| ureq::get(format!("http://{admin}/livez")).call().ok());
     for path in ["/readyz", "/v1/identities"] {
         let answer = http::get(admin, path);
         assert!(answer.status == 503 && answer.body.contains("replaying"), "{}", answer.body);

@@ -12,7 +12,7 @@ use tollkeeper_protocol::request::{
 use tollkeeper_protocol::response::Response;
 use tollkeeper_protocol::{Code, Envelope, Request, next_frame};
 use tollkeeper_testkit::http::read_to_end;
-use tollkeeper_testkit::{Daemon, Fleet, PATIENCE, turn};
+use tollkeeper_testkit::{Daemon, Fleet, WAIT_TIMEOUT, lock_exclusive};
 
 /// The time that `tollkeeper serve --help` promises.
 const DRAINED_WITHIN: Duration = Duration::from_secs(4);
@@ -22,7 +22,7 @@ const QUIET: Duration = Duration::from_millis(500);
 
 fn connect(daemon: &Daemon) -> TcpStream {
     let stream = TcpStream::connect(daemon.address).unwrap();
-    stream.set_read_timeout(Some(PATIENCE)).unwrap();
+    stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
     stream
 }
 
@@ -51,14 +51,15 @@ fn ping(call: u64) -> Vec<u8> {
 fn read_answer<R>(
     stream: &mut TcpStream,
     bytes: &mut Vec<u8>,
-    take: impl FnOnce(u64, &Response<'_>) -> R,
+    on_response: impl FnOnce(u64, &Response<'_>) -> R,
 ) -> R {
     use std::io::Read;
     loop {
         if let Some((frame, length)) = next_frame(bytes, ANSWER_BYTES_MAX).unwrap() {
-            let taken = take(frame.header.call, &Response::decode(&frame.message()).unwrap());
+            let result =
+                on_response(frame.header.call, &Response::decode(&frame.message()).unwrap());
             bytes.drain(..length);
-            return taken;
+            return result;
         }
         let mut chunk = [0; 4096];
         let read = stream.read(&mut chunk).unwrap();
@@ -191,7 +192,7 @@ pub(crate) fn never_read(daemon: &Daemon) -> TcpStream {
 #[test]
 #[ignore = "slow; .ci/run runs it"]
 fn a_client_that_never_reads_does_not_delay_the_exit() {
-    let _turn = turn();
+    let _exclusive = lock_exclusive();
     let daemon = Daemon::start();
     let stuck = never_read(&daemon);
     let signalled_at = Instant::now();
@@ -207,7 +208,7 @@ fn a_client_that_never_reads_does_not_delay_the_exit() {
 #[test]
 #[ignore = "slow; .ci/run runs it"]
 fn a_leader_that_nobody_can_replace_exits_in_time() {
-    let _turn = turn();
+    let _exclusive = lock_exclusive();
     let policy = "schema = 1\n[api.media]\nclass.read = ['GET *']\n[api.media.limit]\n\
                   read = { on = 'read', per = ['team'], bucket = '60/min' }\n";
     let mut fleet = Fleet::plan("drain-leader", policy, 3).started(3);

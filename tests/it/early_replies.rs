@@ -9,7 +9,7 @@ use std::thread::{scope, sleep};
 use std::time::{Duration, Instant};
 
 use tokio::runtime::Builder;
-use tollkeeper_testkit::{Fleet, PATIENCE, turn};
+use tollkeeper_testkit::{Fleet, WAIT_TIMEOUT, lock_exclusive};
 
 use crate::hung_disks;
 use crate::traffic::POLICY;
@@ -33,12 +33,12 @@ struct Connection(BufReader<TcpStream>);
 impl Connection {
     fn to(address: SocketAddr) -> Self {
         let stream = TcpStream::connect(address).unwrap();
-        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
         Self(BufReader::new(stream))
     }
 
     /// The first line of the reply. It is empty if the connection has ended.
-    fn ask(&mut self, command: &str) -> String {
+    fn send(&mut self, command: &str) -> String {
         let _ = self.0.get_mut().write_all(format!("{command}\r\n").as_bytes());
         self.line()
     }
@@ -51,12 +51,12 @@ impl Connection {
 }
 
 #[derive(Debug)]
-struct Told {
+struct AcknowledgedWrite {
     number: usize,
     length: usize,
     /// The reply was made between these two.
     sent_at: Instant,
-    heard_at: Instant,
+    received_at: Instant,
     is_confirmed: bool,
 }
 
@@ -66,17 +66,17 @@ fn plan(name: &str) -> Fleet {
 }
 
 fn port(fleet: &Fleet, node: usize) -> SocketAddr {
-    fleet.node(node).serves("resp")
+    fleet.node(node).address_for("resp")
 }
 
 /// Waits until the leader replies early, and returns it with a connection.
 fn early_leader(fleet: &Fleet) -> (usize, Connection) {
     fleet.await_ready();
-    fleet.until("an early reply", |fleet| {
+    fleet.wait_for("an early reply", |fleet| {
         let leader = fleet.leader();
         let (before, mut connection) =
             (fleet.node(leader).metric(EARLY), Connection::to(port(fleet, leader)));
-        connection.ask("INCR probe");
+        connection.send("INCR probe");
         (fleet.node(leader).metric(EARLY) > before).then_some((leader, connection))
     })
 }
@@ -87,46 +87,47 @@ fn write(
     wait_every: usize,
     numbers: &AtomicUsize,
     stops: &AtomicBool,
-) -> Vec<Told> {
-    let (mut connection, mut told) = (Connection::to(address), Vec::new());
+) -> Vec<AcknowledgedWrite> {
+    let (mut connection, mut acknowledged) = (Connection::to(address), Vec::new());
     while !stops.load(Ordering::Relaxed) {
         let (number, sent_at) = (numbers.fetch_add(1, Ordering::Relaxed), Instant::now());
-        let reply = connection.ask(&format!("EVAL \"{SCRIPT}\" 0 {number}"));
+        let reply = connection.send(&format!("EVAL \"{SCRIPT}\" 0 {number}"));
         match reply.strip_prefix(':') {
             Some(length) => {
                 let length = length.parse().unwrap();
-                told.push(Told {
+                acknowledged.push(AcknowledgedWrite {
                     number,
                     length,
                     sent_at,
-                    heard_at: Instant::now(),
+                    received_at: Instant::now(),
                     is_confirmed: false,
                 });
             }
             None if reply.is_empty() => break,
             None => assert!(reply.starts_with("-CLUSTERDOWN"), "{reply}"),
         }
-        if told.len() % wait_every == 0 && connection.ask("WAIT 1 100") == ":1" {
-            told.iter_mut().for_each(|write| write.is_confirmed = true);
+        if acknowledged.len() % wait_every == 0 && connection.send("WAIT 1 100") == ":1" {
+            acknowledged.iter_mut().for_each(|write| write.is_confirmed = true);
         }
         sleep(Duration::from_millis(2));
     }
-    told
+    acknowledged
 }
 
 /// Lets a fault hit the leader under load, and returns how many writes are lost.
 fn lost_in(fleet: &mut Fleet, fault: impl FnOnce(&mut Fleet, usize)) -> usize {
     let (leader, mut connection) = early_leader(fleet);
-    assert_eq!(connection.ask("FLUSHALL"), "+OK");
+    assert_eq!(connection.send("FLUSHALL"), "+OK");
     let (numbers, stops) = (&AtomicUsize::new(0), &AtomicBool::new(false));
     let writers = [(leader, usize::MAX), (leader, usize::MAX), (leader, 7), ((leader + 1) % 3, 1)];
-    let told: Vec<Told> = scope(|scope| {
+    let acknowledged: Vec<AcknowledgedWrite> = scope(|scope| {
         let threads = writers.map(|(node, wait_every)| {
             let address = port(fleet, node);
             scope.spawn(move || write(address, wait_every, numbers, stops))
         });
         let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
-            fleet.until("some writes", |_| (numbers.load(Ordering::Relaxed) > 200).then_some(()));
+            fleet
+                .wait_for("some writes", |_| (numbers.load(Ordering::Relaxed) > 200).then_some(()));
             fault(fleet, leader);
             fleet.await_ready();
         }));
@@ -136,24 +137,26 @@ fn lost_in(fleet: &mut Fleet, fault: impl FnOnce(&mut Fleet, usize)) -> usize {
     });
 
     let (_, mut connection) = early_leader(fleet);
-    let length: usize = connection.ask("LRANGE writes 0 -1")[1..].parse().unwrap();
+    let length: usize = connection.send("LRANGE writes 0 -1")[1..].parse().unwrap();
     let list: Vec<usize> =
         (0..length).map(|_| (connection.line(), connection.line()).1.parse().unwrap()).collect();
     assert_eq!(
-        connection.ask("INCRBY length 0"),
+        connection.send("INCRBY length 0"),
         format!(":{length}"),
         "a script is applied in part"
     );
     let kept = BTreeSet::from_iter(&list);
     assert_eq!(kept.len(), length, "a write is applied twice");
 
-    let (held, lost): (Vec<_>, Vec<_>) = told.iter().partition(|it| kept.contains(&it.number));
-    assert!(held.iter().all(|it| list[it.length - 1] == it.number));
+    let (held, lost): (Vec<_>, Vec<_>) =
+        acknowledged.iter().partition(|ack| kept.contains(&ack.number));
+    assert!(held.iter().all(|ack| list[ack.length - 1] == ack.number));
     for write in &lost {
         assert!(!write.is_confirmed, "{write:?}");
-        assert!(lost.iter().all(|other| write.sent_at < other.heard_at + LOSS_MAX), "{write:?}");
+        assert!(lost.iter().all(|other| write.sent_at < other.received_at + LOSS_MAX), "{write:?}");
         // Only the next leader gives its position to another write.
-        let is_earlier = |other: &&&Told| lost.iter().any(|last| other.heard_at < last.sent_at);
+        let is_earlier =
+            |other: &&&AcknowledgedWrite| lost.iter().any(|last| other.received_at < last.sent_at);
         assert!(
             held.iter().filter(is_earlier).all(|other| other.length < write.length),
             "{write:?}"
@@ -168,7 +171,7 @@ fn others(leader: usize) -> [usize; 2] {
 
 fn await_successor(fleet: &Fleet, leader: usize) {
     let leads = |node| fleet.status(node).is_some_and(|status| status["state"] == "leader");
-    fleet.until("an election", |_| others(leader).into_iter().find(|node| leads(*node)));
+    fleet.wait_for("an election", |_| others(leader).into_iter().find(|node| leads(*node)));
 }
 
 /// Pauses the leader until the others have elected another one.
@@ -180,8 +183,8 @@ fn depose(fleet: &Fleet, leader: usize) {
 
 #[test]
 #[ignore = "holds several elections; .ci/run runs it"]
-fn nothing_is_lost_in_a_short_pause_a_transfer_or_an_orderly_restart() {
-    let _turn = turn();
+fn nothing_is_lost_in_a_short_pause_a_transfer_or_a_graceful_restart() {
+    let _exclusive = lock_exclusive();
     let fleet = &mut plan("early-orderly").started(3);
     let stutter = |fleet: &mut Fleet, leader| {
         for _ in 0..5 {
@@ -204,7 +207,7 @@ fn nothing_is_lost_in_a_short_pause_a_transfer_or_an_orderly_restart() {
 #[test]
 #[ignore = "holds several elections; .ci/run runs it"]
 fn a_leader_that_fails_loses_only_its_last_writes() {
-    let _turn = turn();
+    let _exclusive = lock_exclusive();
     let fleet = &mut plan("early-faults").started(3);
     lost_in(fleet, |fleet, leader| {
         fleet.kill(leader);
@@ -225,7 +228,7 @@ fn a_leader_that_fails_loses_only_its_last_writes() {
 #[test]
 #[ignore = "holds several elections; .ci/run runs it"]
 fn a_leader_that_is_cut_off_loses_only_its_last_writes() {
-    let _turn = turn();
+    let _exclusive = lock_exclusive();
     let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     let fleet = &mut plan("early-partitions");
     let wires = Wires::in_front_of(fleet, &runtime);
@@ -244,7 +247,7 @@ fn a_leader_that_is_cut_off_loses_only_its_last_writes() {
 #[test]
 #[ignore = "holds several elections; .ci/run runs it"]
 fn hung_disks_lose_only_the_last_writes() {
-    let _turn = turn();
+    let _exclusive = lock_exclusive();
     let fleet = &mut plan("early-hung");
     hung_disks::prepare(fleet);
     fleet.init(3);
@@ -264,18 +267,18 @@ fn hung_disks_lose_only_the_last_writes() {
 #[test]
 #[ignore = "fills a log; .ci/run runs it"]
 fn a_leader_with_a_full_log_loses_nothing() {
-    let _turn = turn();
+    let _exclusive = lock_exclusive();
     let fleet = &mut plan("early-full");
-    if !fleet.small_disks(190) {
+    if !fleet.mount_small_disks(190) {
         return;
     }
     fleet.init(3);
     let fill = |fleet: &mut Fleet, leader| {
         fleet.fill_disk(leader);
         let mut filler = Connection::to(port(fleet, leader));
-        fleet.until("its log is full", |fleet| {
+        fleet.wait_for("its log is full", |fleet| {
             let fills = |_| {
-                filler.ask("EVAL \"return redis.call('set', 'f', ('.'):rep(40000))\" 0") == "+OK"
+                filler.send("EVAL \"return redis.call('set', 'f', ('.'):rep(40000))\" 0") == "+OK"
             };
             let is_refused = !(0..100).all(fills);
             let has_alarm = fleet.status(leader)?["alarms"].get("log_full").is_some();
@@ -290,13 +293,14 @@ fn a_leader_with_a_full_log_loses_nothing() {
 #[test]
 #[ignore = "holds an election; .ci/run runs it"]
 fn status_names_a_leader_that_lacks_the_setting() {
-    let mut fleet =
-        Fleet::plan("early-mixed", POLICY, 3).with_flags(&["--resp=127.0.0.1:0"]).patient();
+    let mut fleet = Fleet::plan("early-mixed", POLICY, 3)
+        .with_flags(&["--resp=127.0.0.1:0"])
+        .with_long_election_timeout();
     fleet.environment[1].push(("TOLLKEEPER_REDIS_REPLY".to_owned(), "early".to_owned()));
     fleet.init(3);
     fleet.make_leader(0);
     assert!(fleet.await_alarm(1, "no_early_replies").contains("node 1 leads without"));
-    fleet.until("the setting is known", |fleet| {
+    fleet.wait_for("the setting is known", |fleet| {
         (fleet.status(0)?["nodes"][1]["replies_early"] == true).then_some(())
     });
 }
@@ -304,17 +308,19 @@ fn status_names_a_leader_that_lacks_the_setting() {
 #[test]
 #[ignore = "holds an election; .ci/run runs it"]
 fn wait_keeps_its_timeout_and_hangs_up_after_a_loss() {
-    let _turn = turn();
+    let _exclusive = lock_exclusive();
     let fleet = &mut plan("early-wait").started(3);
     let lose_a_write = |_| {
         let (leader, mut connection) = early_leader(fleet);
-        assert_eq!(connection.ask("WAIT 1 -1"), "-ERR timeout is negative");
-        fleet.until("the others are known", |_| (connection.ask("WAIT 1 0") == ":1").then_some(()));
+        assert_eq!(connection.send("WAIT 1 -1"), "-ERR timeout is negative");
+        fleet.wait_for("the others are known", |_| {
+            (connection.send("WAIT 1 0") == ":1").then_some(())
+        });
         others(leader).into_iter().for_each(|node| fleet.kill(node));
 
         // On a busy machine, the leader's lease may be over by now.
-        let was_early = connection.ask("INCR lost") == ":1";
-        assert!(!was_early || connection.ask("WAIT 1 20") == ":0");
+        let was_early = connection.send("INCR lost") == ":1";
+        assert!(!was_early || connection.send("WAIT 1 20") == ":0");
         fleet.node(leader).pause();
         fleet.restart(&others(leader));
         depose(fleet, leader);
@@ -326,21 +332,22 @@ fn wait_keeps_its_timeout_and_hangs_up_after_a_loss() {
     fleet.await_ready();
     fleet.make_leader(leader);
     early_leader(fleet);
-    assert_eq!(connection.ask("INCR lost"), ":1");
-    assert_eq!(connection.ask("WAIT 1 0"), "");
+    assert_eq!(connection.send("INCR lost"), ":1");
+    assert_eq!(connection.send("WAIT 1 0"), "");
     assert_eq!(fleet.node(leader).metric(LOST), 1);
 }
 
 #[test]
 #[ignore = "takes seconds; .ci/run runs it"]
 fn status_says_that_most_commands_come_through_followers() {
-    let _turn = turn();
+    let _exclusive = lock_exclusive();
     let fleet = plan("early-detours").started(3);
     let follower = others(early_leader(&fleet).0)[0];
     let mut pool: Vec<_> = (0..50).map(|_| Connection::to(port(&fleet, follower))).collect();
     for _ in 0..30 {
-        pool.iter_mut().for_each(|it| it.0.get_mut().write_all(b"INCR a\r\n").unwrap());
-        assert!(pool.iter_mut().all(|it| it.line().starts_with(':')));
+        pool.iter_mut()
+            .for_each(|connection| connection.0.get_mut().write_all(b"INCR a\r\n").unwrap());
+        assert!(pool.iter_mut().all(|connection| connection.line().starts_with(':')));
     }
     for node in 0..3 {
         assert!(fleet.await_alarm(node, "no_early_replies").contains("through followers"));

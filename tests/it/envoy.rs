@@ -25,7 +25,7 @@ fn a_burst_is_answered_with_statuses_headers_and_body() {
     let mut client = Client::connect(&daemon);
     let began = Instant::now();
     for index in 0..120 {
-        let answer = client.ask("media", &[image("t1")]);
+        let answer = client.check("media", &[image("t1")]);
         assert_eq!((answer.code, answer.statuses.len()), (OK, 1), "{index}: {answer:?}");
         let status = &answer.statuses[0];
         let limit = status.limit.as_ref().unwrap();
@@ -38,7 +38,8 @@ fn a_burst_is_answered_with_statuses_headers_and_body() {
             assert_eq!(status.until_reset.unwrap().nanos, 0);
         }
     }
-    let denied = (0..60).map(|_| client.ask("media", &[image("t1")])).find(|it| it.code != OK);
+    let denied =
+        (0..60).map(|_| client.check("media", &[image("t1")])).find(|response| response.code != OK);
     let denied = denied.expect("the bucket is never empty");
     assert_eq!((denied.code, denied.statuses[0].code), (OVER_LIMIT, OVER_LIMIT));
     assert_eq!(denied.statuses[0].until_reset, Some(Span { seconds: 1, nanos: 0 }));
@@ -55,7 +56,7 @@ fn a_burst_is_answered_with_statuses_headers_and_body() {
     assert_eq!(denied.metadata("decision"), Some("deny"));
     assert_eq!(denied.metadata("limit"), Some("images_post"));
     assert_eq!((denied.metadata("status"), denied.metadata("admitted")), (Some("429"), None));
-    assert_eq!(client.ask("media", &[image("t2")]).metadata("admitted"), Some("true"));
+    assert_eq!(client.check("media", &[image("t2")]).metadata("admitted"), Some("true"));
     assert!(daemon.metric("tollkeeper_requests_total{protocol=\"envoy\"}") >= 122);
     assert_eq!(daemon.metric("tollkeeper_request_errors_total{protocol=\"envoy\"}"), 0);
 }
@@ -74,17 +75,17 @@ fn all_descriptors_of_a_call_are_charged_or_none() {
     let mut client = Client::connect(&daemon);
     let many =
         |team: &str, hits| Descriptor { hits_addend: Some(Number { value: hits }), ..image(team) };
-    assert_eq!(client.ask("media", &[many("t1", 120)]).code, OK);
-    let both = client.ask("media", &[many("t1", 5), many("t2", 7)]);
+    assert_eq!(client.check("media", &[many("t1", 120)]).code, OK);
+    let both = client.check("media", &[many("t1", 5), many("t2", 7)]);
     assert_eq!((both.code, both.statuses[0].code, both.statuses[1].code), (2, 2, 1));
     // The second descriptor was not charged, because the first was denied.
     assert_eq!(both.statuses[1].remaining, 120);
-    let other = client.ask("media", &[many("t3", 20), many("t2", 7)]);
+    let other = client.check("media", &[many("t3", 20), many("t2", 7)]);
     assert_eq!((other.code, other.remaining()), (OK, vec![100, 113]));
     // If two descriptors have the same counter, it is charged for both.
-    let twice = client.ask("media", &[many("t4", 60), many("t4", 61)]);
+    let twice = client.check("media", &[many("t4", 60), many("t4", 61)]);
     assert_eq!(twice.code, OVER_LIMIT);
-    let twice = client.ask("media", &[many("t4", 60), many("t4", 60)]);
+    let twice = client.check("media", &[many("t4", 60), many("t4", 60)]);
     assert_eq!((twice.code, twice.remaining()), (OK, vec![0, 0]));
 }
 
@@ -96,28 +97,28 @@ fn a_descriptor_can_name_a_limit_peek_give_back_and_settle() {
         descriptor(&[&[("limit", limit), ("team", "t1")], more].concat())
     };
     let hits = |value, descriptor| Descriptor { hits_addend: Some(Number { value }), ..descriptor };
-    let used = client.ask("media", &[hits(100, named("images_post", &[]))]);
+    let used = client.check("media", &[hits(100, named("images_post", &[]))]);
     assert_eq!((used.code, used.remaining()), (OK, vec![20]));
     // The limit's name and the route lead to the same counter. With 0 hits, the call only peeks.
-    assert_eq!(client.ask("media", &[hits(0, image("t1"))]).remaining(), [20]);
+    assert_eq!(client.check("media", &[hits(0, image("t1"))]).remaining(), [20]);
     let back = hits(50, named("images_post", &[]));
-    let back = client.ask("media", &[Descriptor { is_negative_hits: true, ..back }]);
+    let back = client.check("media", &[Descriptor { is_negative_hits: true, ..back }]);
     assert_eq!((back.code, back.statuses[0].limit.is_some()), (OK, false));
-    assert_eq!(client.ask("media", &[hits(0, image("t1"))]).remaining(), [70]);
+    assert_eq!(client.check("media", &[hits(0, image("t1"))]).remaining(), [70]);
     // Settling is never refused. While the counter is in debt, a peek is denied.
     let settle = |units| hits(units, named("images_post", &[("settle", "true")]));
-    assert_eq!(client.ask("media", &[settle(100)]).code, OK);
-    assert_eq!(client.ask("media", &[hits(0, image("t1"))]).code, OVER_LIMIT);
+    assert_eq!(client.check("media", &[settle(100)]).code, OK);
+    assert_eq!(client.check("media", &[hits(0, image("t1"))]).code, OVER_LIMIT);
     // A descriptor without hits uses those of the call.
     let call = Call { domain: "media".to_owned(), descriptors: vec![image("t5")], hits_addend: 7 };
     assert_eq!(client.call(&call).unwrap().remaining(), [113]);
     // A descriptor passes if no limit applies to it. If it lacks an attribute that its limit needs,
     // the whole call is denied.
-    let unknown = client.ask("media", &[descriptor(&[("method", "PUT"), ("path", "/x")])]);
+    let unknown = client.check("media", &[descriptor(&[("method", "PUT"), ("path", "/x")])]);
     assert_eq!((unknown.code, unknown.statuses[0].limit.is_some()), (OK, false));
-    let lacking = descriptor(&[("method", "GET"), ("path", "/x")]);
-    assert_eq!(client.ask("media", &[lacking, image("t6")]).code, OVER_LIMIT);
-    assert_eq!(client.ask("media", &[image("t6")]).remaining(), [119]);
+    let incomplete = descriptor(&[("method", "GET"), ("path", "/x")]);
+    assert_eq!(client.check("media", &[incomplete, image("t6")]).code, OVER_LIMIT);
+    assert_eq!(client.check("media", &[image("t6")]).remaining(), [119]);
 }
 
 #[test]
@@ -164,12 +165,12 @@ fn an_invalid_call_gets_a_status_and_a_message() {
     // A value need not be UTF-8.
     let mut odd = image("");
     odd.entries[2].value = vec![0xFF, 0xFE];
-    assert_eq!(client.ask("media", &[odd]).remaining(), [119]);
+    assert_eq!(client.check("media", &[odd]).remaining(), [119]);
     // An odd descriptor beside another is left out, and counts as an error.
     let errors = || daemon.metric("tollkeeper_request_errors_total{protocol=\"envoy\"}");
     let before = errors();
     assert!(before >= 11, "{before}");
-    let answer = client.ask("media", &[image("t"), descriptor(&[("limit", "x")])]);
+    let answer = client.check("media", &[image("t"), descriptor(&[("limit", "x")])]);
     assert_eq!((answer.code, answer.remaining(), errors()), (OK, vec![119, 0], before + 1));
     assert!(answer.metadata("error").unwrap().starts_with("descriptors[1]: entry `limit`"));
     daemon.assert_serves();
@@ -201,18 +202,18 @@ fn a_permit_can_be_released_with_the_id_from_the_answer() {
     let user = descriptor(&[("user", "u1")]);
     let permits: Vec<String> = (0..4)
         .map(|_| {
-            client.ask("jobs", std::slice::from_ref(&user)).metadata("permit").unwrap().to_owned()
+            client.check("jobs", std::slice::from_ref(&user)).metadata("permit").unwrap().to_owned()
         })
         .collect();
-    let denied = client.ask("jobs", std::slice::from_ref(&user));
+    let denied = client.check("jobs", std::slice::from_ref(&user));
     assert_eq!((denied.code, denied.metadata("permit")), (OVER_LIMIT, None));
     // Releasing a permit twice releases it once.
     for _ in 0..2 {
         let release = descriptor(&[("permit", &permits[0])]);
-        assert_eq!(client.ask("jobs", &[release]).code, OK);
+        assert_eq!(client.check("jobs", &[release]).code, OK);
     }
-    assert_eq!(client.ask("jobs", std::slice::from_ref(&user)).code, OK);
-    assert_eq!(client.ask("jobs", &[user]).code, OVER_LIMIT);
+    assert_eq!(client.check("jobs", std::slice::from_ref(&user)).code, OK);
+    assert_eq!(client.check("jobs", &[user]).code, OVER_LIMIT);
 }
 
 /// If a client leaves its proxy while the check is in progress, the proxy resets the stream and
@@ -244,7 +245,7 @@ fn a_call_that_was_reset_holds_no_permit() {
                 _ => tokio::time::sleep(Duration::from_micros(round * 4)).await,
             }
         };
-        let heard = client.runtime.block_on(async {
+        let received = client.runtime.block_on(async {
             let response = tokio::select! {
                 biased;
                 response = &mut response => response.unwrap(),
@@ -253,19 +254,19 @@ fn a_call_that_was_reset_holds_no_permit() {
             Some(read(response).await.unwrap())
         });
         drop(response);
-        let Some(heard) = heard else { continue };
+        let Some(received) = received else { continue };
         answered += 1;
-        let answer = Answer::decode(&heard[5..]).unwrap();
+        let answer = Answer::decode(&received[5..]).unwrap();
         if let Some(permit) = answer.metadata("permit") {
-            client.ask("jobs", &[descriptor(&[("permit", permit)])]);
+            client.check("jobs", &[descriptor(&[("permit", permit)])]);
         }
     }
     assert!((1..500).contains(&answered), "{answered} of 500 calls were answered");
     // Calls in progress end within moments.
     let free = |client: &mut Client| {
-        let look = descriptor(&[("user", "u1")]);
-        let look = Descriptor { hits_addend: Some(Number { value: 0 }), ..look };
-        client.ask("jobs", &[look]).remaining()[0]
+        let peek = descriptor(&[("user", "u1")]);
+        let peek = Descriptor { hits_addend: Some(Number { value: 0 }), ..peek };
+        client.check("jobs", &[peek]).remaining()[0]
     };
     while free(&mut client) != 4 {
         assert!(began.elapsed() < Duration::from_secs(30), "{} of 4 are free", free(&mut client));
@@ -283,7 +284,7 @@ fn invalid_http2_bytes_close_the_connection() {
         // A SETTINGS frame with an impossible length.
         &[preface, &[0, 0, 5, 4, 0, 0, 0, 0, 0, 1, 2, 3, 4, 5][..]].concat(),
     ] {
-        let _ = send(daemon.serves("rls"), bytes);
+        let _ = send(daemon.address_for("rls"), bytes);
     }
     until("they are closed", || daemon.metric("tollkeeper_connections{protocol=\"envoy\"}") == 0);
     // Many streams at once are all answered.
@@ -297,12 +298,12 @@ fn invalid_http2_bytes_close_the_connection() {
         }
     });
     let held: Vec<TcpStream> =
-        (0..2).map(|_| TcpStream::connect(daemon.serves("rls")).unwrap()).collect();
+        (0..2).map(|_| TcpStream::connect(daemon.address_for("rls")).unwrap()).collect();
     let began = Instant::now();
     while daemon.metric("tollkeeper_connections{protocol=\"envoy\"}") < 3 {
         assert!(began.elapsed() < Duration::from_secs(20));
     }
-    let refused = send(daemon.serves("rls"), b"");
+    let refused = send(daemon.address_for("rls"), b"");
     assert!(refused.ends_with('\u{b}'), "{refused:?}");
     drop(held);
     daemon.assert_serves();

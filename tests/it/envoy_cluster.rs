@@ -29,14 +29,19 @@ fn post(path: &str) -> Descriptor {
 
 impl Connection {
     /// Asks about one descriptor, with a deadline. Returns the answer or the gRPC status.
-    async fn ask(&mut self, timeout: &'static str, it: Descriptor) -> Result<Answer, u16> {
+    async fn check(
+        &mut self,
+        timeout: &'static str,
+        descriptor: Descriptor,
+    ) -> Result<Answer, u16> {
         self.timeout = Some(timeout);
-        let call = Call { domain: "shop".to_owned(), descriptors: vec![it], hits_addend: 0 };
+        let call =
+            Call { domain: "shop".to_owned(), descriptors: vec![descriptor], hits_addend: 0 };
         self.call(&call).await.map_err(|refused| refused.status)
     }
 
     async fn passes(&mut self, descriptor: Descriptor) -> bool {
-        let code = self.ask("10S", descriptor).await.unwrap().code;
+        let code = self.check("10S", descriptor).await.unwrap().code;
         assert!([OK, OVER_LIMIT].contains(&code), "{code}");
         code == OK
     }
@@ -51,7 +56,7 @@ impl Connection {
 fn three_nodes_count_envoys_calls_together() {
     let mut fleet = Fleet::plan("cluster-rls", POLICY, 3)
         .with_flags(&["--rls", "127.0.0.1:0"])
-        .patient()
+        .with_long_election_timeout()
         .started(3);
     crate::cluster::run(async {
         let mut nodes = Vec::new();
@@ -59,7 +64,7 @@ fn three_nodes_count_envoys_calls_together() {
             nodes.push(Connection::open(fleet.node(node)).await);
         }
         for node in &mut nodes {
-            let late = node.ask("1n", post("/buy")).await.unwrap_err();
+            let late = node.check("1n", post("/buy")).await.unwrap_err();
             assert_eq!(late, DEADLINE_EXCEEDED);
         }
         let client = fleet.client(1).await;
@@ -67,8 +72,8 @@ fn three_nodes_count_envoys_calls_together() {
         let args = CheckArgs::new().value("method", "POST").value("path", "/buy");
         let args = args.value("user", "u").form(Form::NUMBERS);
         let mut allowed = 0;
-        for turn in 0..45 {
-            allowed += u64::from(nodes[turn % 3].passes(post("/buy")).await);
+        for index in 0..45 {
+            allowed += u64::from(nodes[index % 3].passes(post("/buy")).await);
             allowed += u64::from(client.check(&handle, &args).await.unwrap().is_allowed());
         }
         assert_eq!(allowed, 60);
@@ -76,12 +81,12 @@ fn three_nodes_count_envoys_calls_together() {
             assert!(!node.passes(post("/buy")).await);
         }
 
-        let given = nodes[0].ask("10S", post("/job")).await.unwrap();
-        let permit = given.metadata("permit").unwrap();
+        let answer = nodes[0].check("10S", post("/job")).await.unwrap();
+        let permit = answer.metadata("permit").unwrap();
         assert!(!nodes[1].passes(post("/job")).await);
         let back = || descriptor(&[("permit", permit)]);
         // A release is performed even after the deadline, because Envoy does not repeat it.
-        assert_eq!(nodes[2].ask("1n", back()).await.unwrap().code, OK);
+        assert_eq!(nodes[2].check("1n", back()).await.unwrap().code, OK);
         fleet.await_caught_up(1, 2);
         assert!(nodes[1].passes(post("/job")).await);
     });
@@ -103,6 +108,6 @@ fn three_nodes_count_envoys_calls_together() {
         assert!(node.passes(post("/open")).await);
         assert!(!node.passes(post("/buy")).await);
         let back = Descriptor { is_negative_hits: true, ..post("/buy") };
-        assert_eq!(node.ask("10S", back).await.unwrap_err(), UNAVAILABLE);
+        assert_eq!(node.check("10S", back).await.unwrap_err(), UNAVAILABLE);
     });
 }

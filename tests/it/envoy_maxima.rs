@@ -116,7 +116,7 @@ fn assert_passed(message: &[u8]) {
 fn a_call_above_the_maximum_is_refused_and_the_others_are_answered() {
     let daemon = serve(&[]);
     let mut other = Client::connect(&daemon);
-    let mut raw = Raw::connect(daemon.serves("rls"));
+    let mut raw = Raw::connect(daemon.address_for("rls"));
     for place in 0..STREAMS_MAX {
         raw.begin(2 * place + 1);
     }
@@ -127,7 +127,7 @@ fn a_call_above_the_maximum_is_refused_and_the_others_are_answered() {
     let refused = raw.until(|frame| frame.kind == RST_STREAM);
     assert_eq!((refused.stream, &*refused.payload), (past, &[0, 0, 0, 7][..]));
     // Other connections are not affected, nor are the earlier calls of this one.
-    assert_eq!(other.ask("media", &[image("other")]).code, OK);
+    assert_eq!(other.check("media", &[image("other")]).code, OK);
     raw.end(1, "first");
     assert_passed(&raw.answered(1));
     // The end of a call makes room for another.
@@ -146,7 +146,7 @@ fn a_client_that_respects_the_maximum_waits() {
     let daemon = serve(&[]);
     let mut client = Client::connect(&daemon);
     // After the first answer, the client knows the maximum.
-    assert_eq!(client.ask("media", &[image("t")]).code, OK);
+    assert_eq!(client.check("media", &[image("t")]).code, OK);
     let Client { runtime, connection } = &mut client;
     let send = &mut connection.send;
     let begin = |send: &mut h2::client::SendRequest<bytes::Bytes>| {
@@ -179,10 +179,10 @@ fn a_connection_above_the_maximum_is_closed_with_a_reason_and_the_others_are_ser
     let daemon = serve(&["--max-connections", "3"]);
     let mut clients: Vec<Client> = (0..3).map(|_| Client::connect(&daemon)).collect();
     for client in &mut clients {
-        assert_eq!(client.ask("media", &[image("t")]).code, OK);
+        assert_eq!(client.check("media", &[image("t")]).code, OK);
     }
     // The server sends GOAWAY with a reason and closes.
-    let bytes = http::send(daemon.serves("rls"), b"");
+    let bytes = http::send(daemon.address_for("rls"), b"");
     let goaway = [0, 0, 8, GOAWAY, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 11];
     assert!(bytes.as_bytes().ends_with(&goaway), "{bytes:?}");
     let mut refused = Client::connect(&daemon);
@@ -191,7 +191,7 @@ fn a_connection_above_the_maximum_is_closed_with_a_reason_and_the_others_are_ser
     // The client's own writes may fail first, because the server has closed the socket.
     assert!(error.reason() == Some(Reason::ENHANCE_YOUR_CALM) || error.is_io(), "{error:?}");
     for client in &mut clients {
-        assert_eq!(client.ask("media", &[image("t")]).code, OK);
+        assert_eq!(client.check("media", &[image("t")]).code, OK);
     }
     // When a connection closes, there is room for another.
     drop(clients.pop());
@@ -200,6 +200,6 @@ fn a_connection_above_the_maximum_is_closed_with_a_reason_and_the_others_are_ser
         assert!(began.elapsed() < Duration::from_secs(20));
     }
     let mut next = Client::connect(&daemon);
-    assert_eq!(next.ask("media", &[image("t")]).code, OK);
+    assert_eq!(next.check("media", &[image("t")]).code, OK);
     daemon.assert_serves();
 }

@@ -41,8 +41,8 @@ impl Random {
         self.below(times) == 0
     }
 
-    fn pick<T: Copy>(&mut self, of: &[T]) -> T {
-        of[self.below(of.len())]
+    fn pick<T: Copy>(&mut self, choices: &[T]) -> T {
+        choices[self.below(choices.len())]
     }
 }
 
@@ -80,7 +80,8 @@ fn nodes(random: &mut Random, keys: &[&'static str], depth: usize) -> Vec<Node> 
             units: (!random.one_in(8)).then(|| random.below(7) as u64),
             shadow: random.one_in(8),
             name,
-            replaces: Some(random.pick(&NAMES)).filter(|it| Some(*it) != name && random.one_in(3)),
+            replaces: Some(random.pick(&NAMES))
+                .filter(|other| Some(*other) != name && random.one_in(3)),
         };
         let rate = (!random.one_in(5)).then_some(rate);
         let shares = value.contains('*') && random.one_in(3);
@@ -117,7 +118,9 @@ fn entries(random: &mut Random, mut list: &[Node], keys: &[&'static str]) -> Ent
     let mut entries = Vec::new();
     while !list.is_empty() && (entries.is_empty() || !random.one_in(3)) {
         let node = &list[random.below(list.len())];
-        let fitting = VALUES.into_iter().filter(|it| node.value.is_empty() || fits(node.value, it));
+        let fitting = VALUES
+            .into_iter()
+            .filter(|candidate| node.value.is_empty() || fits(node.value, candidate));
         let fitting: Vec<&str> = fitting.take(6).collect();
         let values = if random.one_in(4) { &VALUES[..] } else { &fitting };
         let value = random.pick(values);
@@ -166,11 +169,14 @@ impl Model {
     /// For each descriptor whether it passes, and what is left of an enforced rate if all pass.
     fn call(&mut self, rules: &[Node], call: &[(Entries, u64)]) -> Vec<(bool, Option<u64>)> {
         let mut found: Vec<_> = call.iter().map(|(entries, _)| find(rules, entries)).collect();
-        let replaced: Vec<_> = found.iter().flatten().filter_map(|(it, _)| it.replaces).collect();
+        let replaced: Vec<_> =
+            found.iter().flatten().filter_map(|(candidate, _)| candidate.replaces).collect();
         let mut after = self.used.clone();
         for (found, (_, hits)) in found.iter_mut().zip(call) {
-            let gone = found.take_if(|(it, _)| it.name.is_some_and(|it| replaced.contains(&it)));
-            self.seen[0] += usize::from(gone.is_some());
+            let dropped = found.take_if(|(candidate, _)| {
+                candidate.name.is_some_and(|candidate| replaced.contains(&candidate))
+            });
+            self.seen[0] += usize::from(dropped.is_some());
             found.take_if(|(rate, _)| rate.shadow || rate.units.is_none());
             if let Some((_, counter)) = found {
                 *after.entry(counter.clone()).or_default() += hits;
@@ -203,7 +209,7 @@ impl Model {
 fn imported_rules_decide_as_the_documented_matching_does() {
     const SETS_OF_A_SERVER: u64 = 40;
     let is_full =
-        std::env::var("TOLLKEEPER_TEST_DOSE").is_ok_and(|test_effort| test_effort == "full");
+        std::env::var("TOLLKEEPER_TEST_EFFORT").is_ok_and(|test_effort| test_effort == "full");
     let (directory, mut model) = (Directory::new("envoy-model"), Model::default());
     let all_keys: Vec<&str> = KEYS.split(' ').collect();
     for server in 0..if is_full { 50 } else { 3 } {
@@ -216,7 +222,8 @@ fn imported_rules_decide_as_the_documented_matching_does() {
             let rules = nodes(&mut random, &keys, 3);
             let yaml = json!({ "domain": format!("d{seed}"), "descriptors": written(&rules) });
             let file = directory.write("rules.yaml", &yaml.to_string());
-            let imported = run(&mut command(["policy", "import", "envoy", &file])).ok().stdout;
+            let imported =
+                run(&mut command(["policy", "import", "envoy", &file])).assert_success().stdout;
             // Each window opens with its first charge, so that none ends during the test.
             let opened = imported.replace("/day\"", "/day\", align = \"first\"");
             policy.push_str(&opened.replace("schema = 1\n", ""));
@@ -228,16 +235,17 @@ fn imported_rules_decide_as_the_documented_matching_does() {
             model.used.clear();
             for _ in 0..60 {
                 let hits_addend = random.pick(&[0, 0, 1, 2]);
-                let (mut asked, mut descriptors) = (Vec::new(), Vec::new());
+                let (mut requested, mut descriptors) = (Vec::new(), Vec::new());
                 for _ in 0..=random.below(3) {
                     let entries = entries(&mut random, &rules, &keys);
                     let own = random.one_in(5).then(|| random.pick(&[0, 1, 3, 1 << 60]));
                     let number = own.map(|value| Number { value });
                     descriptors.push(Descriptor { hits_addend: number, ..descriptor(&entries) });
-                    asked.push((entries, own.unwrap_or(u64::from(hits_addend).max(1))));
+                    requested.push((entries, own.unwrap_or(u64::from(hits_addend).max(1))));
                 }
                 let call = Call { domain: format!("d{seed}"), descriptors, hits_addend };
-                let (answer, expected) = (client.call(&call).unwrap(), model.call(&rules, &asked));
+                let (answer, expected) =
+                    (client.call(&call).unwrap(), model.call(&rules, &requested));
                 let found = answer.statuses.iter().zip(&expected).map(|(status, (_, left))| {
                     (status.code == OK, left.map(|_| u64::from(status.remaining)))
                 });
@@ -245,7 +253,7 @@ fn imported_rules_decide_as_the_documented_matching_does() {
                 assert_eq!(
                     (answer.code == OK, found.collect(), answer.metadata("error")),
                     (passes, expected.clone(), None),
-                    "seed {seed}: {asked:?}\n{texts}"
+                    "seed {seed}: {requested:?}\n{texts}"
                 );
             }
         }

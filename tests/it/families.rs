@@ -22,21 +22,22 @@ cost = 0
 
 fn admin(daemon: &Daemon, words: &str) -> Value {
     let words: Vec<&str> = words.split(' ').chain(["--json"]).collect();
-    serde_json::from_str(&daemon.admin_command(&words).ok().stdout).unwrap()
+    serde_json::from_str(&daemon.admin_command(&words).assert_success().stdout).unwrap()
 }
 
 fn check(daemon: &Daemon, route: &str, model: &str) -> Value {
     daemon
-        .ask(&["check", "llm", route, "org=o", &format!("model={model}"), "--json"])
+        .client_command(&["check", "llm", route, "org=o", &format!("model={model}"), "--json"])
         .json()
         .remove(0)
 }
 
 /// The entry of each counter of `calls`, and what is left of it.
-fn usage(daemon: &Daemon, whose: &str) -> Value {
-    let usage = admin(daemon, &format!("usage llm {whose}"));
-    let calls = usage["limits"].as_array().unwrap().iter().filter(|of| of["limit"] == "calls.day");
-    calls.map(|of| json!([of["key"]["model/entry"], of["remaining"]])).collect()
+fn usage(daemon: &Daemon, subject: &str) -> Value {
+    let usage = admin(daemon, &format!("usage llm {subject}"));
+    let calls =
+        usage["limits"].as_array().unwrap().iter().filter(|limit| limit["limit"] == "calls.day");
+    calls.map(|limit| json!([limit["key"]["model/entry"], limit["remaining"]])).collect()
 }
 
 #[test]
@@ -62,12 +63,12 @@ fn operators_name_the_counter_of_an_entry_and_it_outlasts_other_entries() {
 
     admin(&daemon, "override set llm.calls org=o model=opus-4 5/day --reason test");
     assert!(admin(&daemon, "override list").to_string().contains("opus-*"));
-    daemon.ask(&["reset", "llm", "POST /", "org=o", "model=haiku-*"]).ok();
+    daemon.client_command(&["reset", "llm", "POST /", "org=o", "model=haiku-*"]).assert_success();
     let expected = json!([["a-*", 7], ["haiku-*", 3], ["opus-*", 3], ["*", 1]]);
     assert_eq!(usage(&daemon, "org=o"), expected);
     let wrong = ["override", "set", "llm.calls", "org=o", "model=opos-*", "5/day", "--reason", "x"];
-    let said = daemon.admin_command(&wrong).stderr;
-    assert!(said.contains("its entries are a-*, haiku-*, opus-*, *"), "{said}");
+    let stderr = daemon.admin_command(&wrong).stderr;
+    assert!(stderr.contains("its entries are a-*, haiku-*, opus-*, *"), "{stderr}");
 }
 
 #[test]

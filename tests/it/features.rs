@@ -2,7 +2,7 @@
 //! release is a member, and takes it afterwards even while a node is down.
 
 use tollkeeper::disk::Format;
-use tollkeeper_testkit::{Fleet, Output, binary, command, command_of, eventually, run};
+use tollkeeper_testkit::{Fleet, Output, binary, command, command_for, eventually, run};
 
 use crate::releases::binary_of_format;
 
@@ -184,7 +184,7 @@ fn write_policy(fleet: &Fleet, lines: &str) -> String {
 /// Three nodes, of which the third runs this program. There is room for a fourth.
 fn start_beside(name: &str, third: &str) -> Fleet {
     let mut fleet = Fleet::plan(name, POLICY, 4);
-    // 0.1.0 would refuse the flag of `Fleet::patient`, but ignores its variable.
+    // 0.1.0 would refuse the flag of `Fleet::with_long_election_timeout`, but ignores its variable.
     fleet.environment.fill(vec![("TOLLKEEPER_ELECTION_TIMEOUT".to_owned(), "1s".to_owned())]);
     third.clone_into(&mut fleet.binaries[2]);
     fleet.init(3);
@@ -194,7 +194,7 @@ fn start_beside(name: &str, third: &str) -> Fleet {
 /// Waits until the log has begun the rules of a format. Then a snapshot has that format.
 pub(crate) fn await_format(fleet: &Fleet, format: u8) {
     for node in [0, 1] {
-        fleet.until("a snapshot has the format", |fleet| {
+        fleet.wait_for("a snapshot has the format", |fleet| {
             let path = fleet.directory.0.join("backup").display().to_string();
             let _ = std::fs::remove_file(&path);
             fleet.admin_command(node, &["backup", &path]);
@@ -208,7 +208,7 @@ pub(crate) fn await_format(fleet: &Fleet, format: u8) {
 /// Stops all nodes, and starts the first two from snapshots. They have never met the third then.
 fn restart_without_third(fleet: &mut Fleet) {
     for node in [0, 1] {
-        fleet.admin_command(node, &["cluster", "snapshot"]).ok();
+        fleet.admin_command(node, &["cluster", "snapshot"]).assert_success();
     }
     for node in fleet.running() {
         fleet.kill(node);
@@ -223,7 +223,7 @@ fn assert_takes_up_to(fleet: &Fleet, format: u8) {
     for (needed, uses) in FEATURES {
         for &feature in uses {
             if needed <= format {
-                take(fleet, node, feature);
+                use_feature(fleet, node, feature);
                 fleet.await_caught_up(1 - node, node);
             } else if !feature.is_step() {
                 let refused = feature.at(fleet, node);
@@ -236,8 +236,8 @@ fn assert_takes_up_to(fleet: &Fleet, format: u8) {
 }
 
 /// Uses a feature. Only an election is a reason to try again.
-fn take(fleet: &Fleet, node: usize, feature: Use) {
-    fleet.until("the cluster decides", |fleet| {
+fn use_feature(fleet: &Fleet, node: usize, feature: Use) {
+    fleet.wait_for("the cluster decides", |fleet| {
         let output = feature.at(fleet, node);
         let is_undecided = ["quorum", "majority", "unknown"]
             .iter()
@@ -254,7 +254,8 @@ fn assert_third_follows(fleet: &mut Fleet) {
     fleet.await_caught_up(2, fleet.leader());
     fleet.await_caught_up(0, fleet.leader());
     let known = |node: usize| {
-        let overrides = fleet.admin_command(node, &["override", "list", "--json"]).ok().stdout;
+        let overrides =
+            fleet.admin_command(node, &["override", "list", "--json"]).assert_success().stdout;
         (overrides.matches("\"limit\"").count(), fleet.status(node).unwrap()["policy"].take())
     };
     assert_eq!(known(2), known(0));
@@ -269,7 +270,7 @@ fn one_node_down_blocks_no_feature() {
     await_format(&fleet, LATEST_FORMAT);
     restart_without_third(&mut fleet);
     assert_takes_up_to(&fleet, LATEST_FORMAT);
-    fleet.at_leader(&["cluster", "clock", "--repair"]).ok();
+    fleet.leader_command(&["cluster", "clock", "--repair"]).assert_success();
     assert_third_follows(&mut fleet);
 }
 
@@ -291,15 +292,15 @@ fn beside_format_5_a_cluster_refuses_plans_and_says_what_to_do() {
     let Some(old) = binary_of_format(5) else { return };
     let fleet = start_beside("features-5", &old);
     assert_table_is_true(&fleet, &old, 5);
-    take(&fleet, 0, Command("principal add anonymous --rights all --certificate"));
+    use_feature(&fleet, 0, Command("principal add anonymous --rights all --certificate"));
 
     for leader in [0, 2] {
         fleet.make_leader(leader);
-        assert_asks_for_upgrade(&fleet, OF_FORMAT_6);
+        assert_requires_upgrade(&fleet, OF_FORMAT_6);
     }
 }
 
-fn assert_asks_for_upgrade(fleet: &Fleet, features: &[Use]) {
+fn assert_requires_upgrade(fleet: &Fleet, features: &[Use]) {
     for feature in features {
         // An election may be the first reason for a refusal.
         eventually(|| {
@@ -325,10 +326,10 @@ fn beside_format_6_a_cluster_takes_exactly_what_that_release_knows() {
     fleet.assert_tables_are_equal();
 
     fleet.make_leader(0);
-    assert_asks_for_upgrade(&fleet, OF_FORMAT_7);
+    assert_requires_upgrade(&fleet, OF_FORMAT_7);
     upgrade_third(&mut fleet);
     for &feature in OF_FORMAT_7 {
-        take(&fleet, 0, feature);
+        use_feature(&fleet, 0, feature);
     }
     assert_cannot_join(&mut fleet, old);
 }
@@ -352,10 +353,10 @@ fn beside_format_7_a_cluster_takes_exactly_what_that_release_knows() {
         return;
     }
     fleet.make_leader(0);
-    assert_asks_for_upgrade(&fleet, &later);
+    assert_requires_upgrade(&fleet, &later);
     upgrade_third(&mut fleet);
     for feature in later {
-        take(&fleet, 0, feature);
+        use_feature(&fleet, 0, feature);
     }
     assert_cannot_join(&mut fleet, old);
 }
@@ -391,7 +392,7 @@ fn upgrade_third(fleet: &mut Fleet) {
 fn assert_cannot_join(fleet: &mut Fleet, old: String) {
     fleet.binaries[3] = old;
     let _waiting = fleet.start(3);
-    let refused = fleet.at_leader(&["cluster", "add", &fleet.member(3)]);
+    let refused = fleet.leader_command(&["cluster", "add", &fleet.member_arg(3)]);
     assert!(refused.stderr.contains("node 4 runs an older version"), "{refused:?}");
     assert_eq!(fleet.status(0).unwrap()["nodes"].as_array().unwrap().len(), 3);
 }
@@ -402,7 +403,7 @@ fn assert_table_is_true(fleet: &Fleet, old: &str, format: u8) {
         for feature in uses.iter().filter(|feature| !feature.is_step()) {
             let Policy(lines) = feature else { continue };
             let checked =
-                run(&mut command_of(old, ["policy", "check", &write_policy(fleet, lines)]));
+                run(&mut command_for(old, ["policy", "check", &write_policy(fleet, lines)]));
             assert_eq!(checked.code == 0, needed <= format, "{lines}: {checked:?}");
         }
     }

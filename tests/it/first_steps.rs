@@ -20,13 +20,13 @@ fn init_writes_policies_that_pass_their_tests_without_warnings() {
     let directory = Directory::new("init");
     let at = |words: &[&str]| run(command(words).current_dir(&directory.0));
     for case in ["address", "keys", "tokens"] {
-        at(&["init", case, "--api", "my-api", "--output", case]).ok();
-        let tested = at(&["policy", "test", case]).ok().stdout;
+        at(&["init", case, "--api", "my-api", "--output", case]).assert_success();
+        let tested = at(&["policy", "test", case]).assert_success().stdout;
         assert!(
             tested.ends_with(" passed, 0 failed\n") && !tested.contains("\n0 passed"),
             "{tested}"
         );
-        let checked = at(&["policy", "check", case]).ok();
+        let checked = at(&["policy", "check", case]).assert_success();
         assert!(checked.stdout.contains("my-api"), "{checked:?}");
         assert!(!format!("{checked:?}").contains("warning"), "{checked:?}");
     }
@@ -59,13 +59,16 @@ fn a_test_resets_the_server_and_moves_its_clock() {
     // Whatever today is, the rounds stay in the first days of a month.
     while &advance(&daemon, "1day").json()["now"].as_str().unwrap()[8..10] != "02" {}
     for _ in 0..2 {
-        daemon.admin_command(&["identity", "put", "key=k", "account=a"]).ok();
-        daemon.admin_command(&["override", "set", "shop.minute", "*", "off", "--reason", "x"]).ok();
+        daemon.admin_command(&["identity", "put", "key=k", "account=a"]).assert_success();
+        daemon
+            .admin_command(&["override", "set", "shop.minute", "*", "off", "--reason", "x"])
+            .assert_success();
         let reset: Value = http::post(daemon.admin, "/v1/test/reset", "{}").json();
         assert!(reset["now"].as_str().unwrap().ends_with(":00Z"), "{reset}");
         assert!(!daemon.admin_command(&["identity", "list"]).stdout.contains("key"));
         assert_eq!(all(), [2, 2, 2]);
-        let totals = daemon.admin_command(&["history", "totals", "shop", "--json"]).ok().json();
+        let totals =
+            daemon.admin_command(&["history", "totals", "shop", "--json"]).assert_success().json();
         assert_eq!(totals.iter().map(|row| &row["units"]).collect::<Vec<_>>(), [2]);
         for (by, expected) in [("1min", [2, 0, 0]), ("30min", [2, 1, 0]), ("31day", [2, 2, 2])] {
             assert_eq!(advance(&daemon, by).status, 200);

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 use tollkeeper_testkit::http::{self, send};
-use tollkeeper_testkit::{Daemon, Directory, binary, skipped, turn, until};
+use tollkeeper_testkit::{Daemon, Directory, binary, lock_exclusive, report_skipped, until};
 
 use crate::grpc;
 
@@ -30,11 +30,11 @@ pub(crate) trait ClientPorts {
 
 impl ClientPorts for Daemon {
     fn resp(&self) -> SocketAddr {
-        self.serves("resp")
+        self.address_for("resp")
     }
 
     fn http(&self) -> SocketAddr {
-        self.serves("http")
+        self.address_for("http")
     }
 
     fn assert_serves(&self) {
@@ -59,25 +59,25 @@ pub(crate) fn serve_policy(policy: &str, arguments: &[&str]) -> Daemon {
 
 #[test]
 fn a_proxy_gets_the_response_for_its_client() {
-    let stranger = serve(&[]);
-    let refused = stranger.request("GET", "/v1/authorize/media", &[], "");
+    let untrusting = serve(&[]);
+    let refused = untrusting.request("GET", "/v1/authorize/media", &[], "");
     assert_eq!(refused.status, 403, "{refused:?}");
     assert_eq!(
         refused.error(),
         ("FORBIDDEN".into(), "the proxy may not ask the rate limiter".into())
     );
-    stranger.wait_for_log("start the daemon with --http-trusted");
+    untrusting.wait_for_log("start the daemon with --http-trusted");
 
     let daemon = serve(&["--http-trusted", "127.0.0.0/8", "--http-headers", "team=X-Team"]);
     let headers = ["x-forwarded-method: POST", "x-forwarded-uri: /v1/images?a=b", "x-team: t1"];
-    let ask =
+    let authorize =
         |method: &str, headers: &[&str]| daemon.request(method, "/v1/authorize/media", headers, "");
     for (index, method) in ["GET", "POST", "PUT", "HEAD"].into_iter().cycle().take(120).enumerate()
     {
-        let response = ask(method, &headers);
+        let response = authorize(method, &headers);
         assert_eq!(response.status, 200, "{index} {response:?}");
     }
-    let mut answers = (0..60).map(|_| ask("GET", &headers));
+    let mut answers = (0..60).map(|_| authorize("GET", &headers));
     let denied = answers.find(|response| response.status != 200).unwrap();
     assert_eq!(denied.status, 429);
     for (name, value) in
@@ -87,7 +87,7 @@ fn a_proxy_gets_the_response_for_its_client() {
     }
     assert!(denied.body.contains("too_many_requests"), "{denied:?}");
     let original = ["x-original-method: GET", "x-original-url: http://h/v1/x", "x-team: t1"];
-    let allowed = ask("GET", &original);
+    let allowed = authorize("GET", &original);
     assert_eq!((allowed.status, allowed.header("x-ratelimit-limit")), (200, Some("1200")));
     for (headers, code) in [
         (&["x-forwarded-method: GET"][..], "BAD_REQUEST"),
@@ -96,7 +96,7 @@ fn a_proxy_gets_the_response_for_its_client() {
             "BAD_ATTRIBUTE",
         ),
     ] {
-        let refused = ask("GET", headers);
+        let refused = authorize("GET", headers);
         assert!(refused.status == 400 && refused.body.contains(code), "{refused:?}");
     }
     let refused = daemon.request("GET", "/v1/authorize/nobody", &[], "");
@@ -180,7 +180,7 @@ fn every_frontend_sends_the_policys_type_once_and_the_wait_after_the_denial() {
 
     let entries = [("method", "GET"), ("path", "/"), ("user", "d")];
     let mut envoy = grpc::Client::connect(&daemon);
-    let [_, answer] = [(); 2].map(|()| envoy.ask("shop", &[grpc::descriptor(&entries)]));
+    let [_, answer] = [(); 2].map(|()| envoy.check("shop", &[grpc::descriptor(&entries)]));
     let types = answer.headers.iter().filter(|header| header.key == "content-type");
     assert_eq!(types.map(|header| &header.value).collect::<Vec<_>>(), ["text/html"]);
     let until_reset = answer.statuses[0].until_reset.as_ref().unwrap();
@@ -212,13 +212,13 @@ fn a_missing_attribute_is_loud_at_every_frontend() {
     assert_eq!(daemon.request("GET", "/v1/authorize/pay", &right, "").status, 200);
 
     let body = r#"{"api":"pay","method":"GET","path":"/x","attributes":{"account":"a"}}"#;
-    let report = http::post(daemon.serves("http"), "/v1/check", body).json();
+    let report = http::post(daemon.address_for("http"), "/v1/check", body).json();
     assert_eq!((&report["decision"], &report["status"]), (&json!("deny"), &json!(400)));
     assert_eq!(report["error"]["message"], format!("{MISSING}: send it in `attributes`"));
 
     let entries = [("method", "GET"), ("path", "/x"), ("account", "a")];
     let mut envoy = grpc::Client::connect(&daemon);
-    let answer = envoy.ask("pay", &[grpc::descriptor(&entries)]);
+    let answer = envoy.check("pay", &[grpc::descriptor(&entries)]);
     assert_eq!((answer.code, answer.metadata("status")), (grpc::OVER_LIMIT, Some("400")));
     let how = "send an entry `api_mode` in the descriptor";
     let error = format!("BAD_ATTRIBUTE {MISSING}: {how}");
@@ -226,18 +226,18 @@ fn a_missing_attribute_is_loud_at_every_frontend() {
 
     let line = daemon.wait_for_log("\"missing\":\"api_mode\"");
     let line: Value = serde_json::from_str(&line).unwrap();
-    let of = &line["fields"];
+    let entry = &line["fields"];
     assert_eq!(
-        (&line["level"], &of["api"], &of["limit"]),
+        (&line["level"], &entry["api"], &entry["limit"]),
         (&json!("WARN"), &json!("pay"), &json!("calls"))
     );
-    assert!(of["message"].as_str().unwrap().starts_with("refused: "), "{line}");
+    assert!(entry["message"].as_str().unwrap().starts_with("refused: "), "{line}");
     // This line may come before the other one.
     let region = "\"missing\":\"region\"";
     until("the other limit is logged", || daemon.log().contains(region));
     let log = daemon.log();
-    let of = log.lines().find(|line| line.contains(region)).unwrap();
-    assert!(of.contains("would be denied") && of.contains("\"limit\":\"trial\""), "{of}");
+    let entry = log.lines().find(|line| line.contains(region)).unwrap();
+    assert!(entry.contains("would be denied") && entry.contains("\"limit\":\"trial\""), "{entry}");
     let status = daemon.admin_command(&["status", "--json"]).json().remove(0);
     let missing = &status["missing"][0];
     assert_eq!((&missing["attribute"], &missing["denials"]), (&json!("api_mode"), &json!(3)));
@@ -260,13 +260,13 @@ fn the_admin_api_answers_a_peek_like_the_http_frontend() {
 #[test]
 #[ignore = "slow; .ci/run runs it"]
 fn the_python_client_agrees_with_the_server() {
-    let run = Command::new("python3")
+    let output = Command::new("python3")
         .args(["-B", "-m", "unittest"])
         .current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/clients/python"))
         .env("TOLLKEEPER", binary())
         .output();
-    let Ok(run) = run else { return skipped("there is no python3") };
-    assert!(run.status.success(), "{}", String::from_utf8_lossy(&run.stderr));
+    let Ok(output) = output else { return report_skipped("there is no python3") };
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 }
 
 #[test]
@@ -428,10 +428,10 @@ fn a_connection_above_the_maximum_gets_an_error() {
 #[test]
 #[ignore = "slow; .ci/run runs it"]
 fn clients_that_never_read_use_bounded_memory() {
-    let _turn = turn();
+    let _exclusive = lock_exclusive();
     let daemon = serve(&[]);
     daemon.assert_serves();
-    let before = daemon.resident();
+    let before = daemon.resident_bytes();
     let check = "TOLL.CHECK media POST /v1/images team t\r\n".repeat(500);
     let info = "INFO\r\n".repeat(4000);
     let batch = |checks| {
@@ -470,7 +470,7 @@ fn clients_that_never_read_use_bounded_memory() {
     }
     daemon.assert_serves();
     std::thread::sleep(Duration::from_secs(2));
-    let grown = daemon.resident().saturating_sub(before);
+    let grown = daemon.resident_bytes().saturating_sub(before);
     println!("{clients} clients that never read: {} KiB each", grown / 1024 / clients);
     assert!(grown < clients * MIB, "{grown} bytes");
     daemon.assert_serves();
@@ -479,10 +479,10 @@ fn clients_that_never_read_use_bounded_memory() {
 
 #[test]
 fn silent_connections_use_little_memory() {
-    let _turn = turn();
+    let _exclusive = lock_exclusive();
     let daemon = serve(&[]);
     daemon.assert_serves();
-    let before = daemon.resident();
+    let before = daemon.resident_bytes();
     let count = 400;
     let held: Vec<TcpStream> = (0..count)
         .map(|index| {
@@ -496,7 +496,7 @@ fn silent_connections_use_little_memory() {
     while daemon.metric("tollkeeper_connections{protocol=\"http\"}") < count / 2 {
         assert!(began.elapsed() < Duration::from_secs(20));
     }
-    let grown = daemon.resident().saturating_sub(before);
+    let grown = daemon.resident_bytes().saturating_sub(before);
     println!("{count} silent connections: {} bytes each", grown / count);
     assert!(grown < count * 64 * 1024, "{grown} bytes");
     daemon.assert_serves();
@@ -555,7 +555,11 @@ fn a_reservation_is_found_from_any_frontend_and_after_a_restart() {
     let daemon = start();
     let redis = |command: &str| send(daemon.resp(), format!("{command}\r\nQUIT\r\n").as_bytes());
     let usage = || {
-        let report = daemon.admin_command(&["usage", "a", "org=o", "--json"]).ok().json().remove(0);
+        let report = daemon
+            .admin_command(&["usage", "a", "org=o", "--json"])
+            .assert_success()
+            .json()
+            .remove(0);
         ["used", "reserved"].map(|field| report["limits"][0][field].as_u64().unwrap())
     };
     assert_eq!(usage(), [200, 200]);

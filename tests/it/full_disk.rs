@@ -5,7 +5,7 @@ use std::net::TcpListener;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use serde_json::Value;
-use tollkeeper_testkit::{Daemon, Directory, MountNamespace, Starting, command, http, until};
+use tollkeeper_testkit::{Daemon, Directory, MountNamespace, StartingDaemon, command, http, until};
 
 use crate::webhook::SECRET;
 
@@ -56,7 +56,7 @@ impl Disk {
         serve.args(["--policy", &self.policy(), "--snapshot-interval", "1s"]);
         serve.args(["--webhook", &url, "--webhook-secret-file", &secret]);
         serve.arg("--data").arg(self.directory.0.join("disk/data"));
-        Starting::of(&mut self.namespace.inside(&serve)).ready()
+        StartingDaemon::spawn(&mut self.namespace.wrap_command(&serve)).wait_ready()
     }
 
     /// Makes room, and waits until the node has saved everything.
@@ -82,7 +82,7 @@ fn failed_snapshots(daemon: &Daemon) -> u64 {
 }
 
 fn charge(daemon: &Daemon) {
-    daemon.ask(&["check", "shop", "GET /", "user=ada"]).ok();
+    daemon.client_command(&["check", "shop", "GET /", "user=ada"]).assert_success();
 }
 
 /// The units that the customer has used, and their quota.
@@ -92,7 +92,7 @@ fn usage(daemon: &Daemon) -> [u64; 2] {
 }
 
 fn set_quota(daemon: &Daemon, quota: &str) {
-    daemon.admin_command(&["override", "set", "shop.day", "user=ada", quota]).ok();
+    daemon.admin_command(&["override", "set", "shop.day", "user=ada", quota]).assert_success();
 }
 
 fn stop(daemon: Daemon) {
@@ -112,7 +112,7 @@ fn assert_refuses_changes(disk: &Disk, daemon: &Daemon) {
         daemon.admin_command(&["override", "set", "shop.day", "user=ada", "99/day"]),
         daemon.admin_command(&["principal", "add", "root", "--rights", "all"]),
         daemon.admin_command(&["policy", "apply", &other]),
-        daemon.ask(&["reset", "shop", "GET /", "user=ada"]),
+        daemon.client_command(&["reset", "shop", "GET /", "user=ada"]),
     ];
     for output in outputs {
         assert!(output.code != 0 && output.stderr.contains("make room"), "{output:?}");
@@ -123,7 +123,7 @@ fn assert_refuses_changes(disk: &Disk, daemon: &Daemon) {
 /// The node ended, because it could not rewrite its file of operator changes.
 #[test]
 #[ignore = "slow; .ci/run runs it"]
-fn a_node_decides_from_what_it_has_stored_and_saves_once_there_is_room() {
+fn a_node_decides_from_what_it_has_stored_and_saves_once_there_is_space() {
     for fill in FILLS {
         let Some(disk) = Disk::new("full-stored") else { return };
         let daemon = disk.serve();
@@ -152,7 +152,7 @@ fn a_node_decides_from_what_it_has_stored_and_saves_once_there_is_room() {
 }
 
 #[test]
-fn a_new_node_decides_and_begins_its_directory_once_there_is_room() {
+fn a_new_node_decides_and_begins_its_directory_once_there_is_space() {
     for fill in FILLS {
         let Some(disk) = Disk::new("full-empty") else { return };
         disk.fill(fill);
@@ -173,9 +173,9 @@ fn a_new_node_decides_and_begins_its_directory_once_there_is_room() {
 
 #[test]
 #[ignore = "slow; .ci/run runs it"]
-fn a_directory_of_format_2_is_used_and_upgraded_once_there_is_room() {
+fn a_directory_of_format_2_is_used_and_upgraded_once_there_is_space() {
     let records = |daemon: &Daemon| {
-        let list = |kind| daemon.admin_command(&[kind, "list", "--json"]).ok().json();
+        let list = |kind| daemon.admin_command(&[kind, "list", "--json"]).assert_success().json();
         [list("identity"), list("override")]
     };
     for fill in FILLS {

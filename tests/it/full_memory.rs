@@ -25,7 +25,7 @@ fn send(daemon: &Daemon, commands: impl Iterator<Item = String>) -> Vec<bool> {
     let mut verdicts = Vec::new();
     for some in Vec::from_iter(commands).chunks(100) {
         let text = some.join("\r\n") + "\r\nQUIT\r\n";
-        let replies = http::send(daemon.serves("resp"), text.as_bytes());
+        let replies = http::send(daemon.address_for("resp"), text.as_bytes());
         let decisions = replies.lines().filter(|line| ["allow", "deny"].contains(line));
         verdicts.extend(decisions.map(|decision| decision == "allow"));
     }
@@ -66,7 +66,8 @@ impl Ledger {
     }
 
     fn assert_billed(&self, daemon: &Daemon) {
-        let export = daemon.admin_command(&["history", "totals", "shop", "--json"]).ok();
+        let export =
+            daemon.admin_command(&["history", "totals", "shop", "--json"]).assert_success();
         assert!(!export.stderr.contains("no_room"), "{}", export.stderr);
         let mut billed = BTreeMap::new();
         for row in export.json() {
@@ -98,21 +99,29 @@ fn flood(daemon: &Daemon) {
 
 /// Regression: after a flood of another API, known customers were served without a total, and
 /// neither a paid order nor the block of the flood's cause was taken.
-fn sell_during_floods(daemon: &Daemon, turn_month: impl Fn()) {
+fn sell_during_floods(daemon: &Daemon, advance_month: impl Fn()) {
     let mut ledger = Ledger::default();
     assert_eq!(ledger.buy(daemon, 0..600, 1), 0);
     flood(daemon);
-    turn_month();
+    advance_month();
     assert_eq!(ledger.buy(daemon, 0..600, 15), 0, "known customers get their next totals");
     assert!(ledger.buy(daemon, 600..2600, 15) > 0, "strangers find no memory");
 
     // Regression: an adjustment for a new customer was refused, although its usage was served.
-    let stranger = account(9000);
-    daemon.ask(&["adjust", "shop", "GET /", &format!("account={stranger}"), "--by=3"]).ok();
-    ledger.0.insert(stranger, 3);
+    let unknown_customer = account(9000);
+    daemon
+        .client_command(&[
+            "adjust",
+            "shop",
+            "GET /",
+            &format!("account={unknown_customer}"),
+            "--by=3",
+        ])
+        .assert_success();
+    ledger.0.insert(unknown_customer, 3);
 
     grant(daemon, "bank", 0, 0);
-    daemon.admin_command(&["override", "set", "chat.tokens", "user=u", "block"]).ok();
+    daemon.admin_command(&["override", "set", "chat.tokens", "user=u", "block"]).assert_success();
     daemon.wait_for_log("denies whoever gets none");
     ledger.assert_billed(daemon);
 }
@@ -136,14 +145,21 @@ fn an_account_that_is_recorded_after_it_was_refused_a_total_has_a_gap() {
     let policy = "schema = 1\n[api.shop]\nlog_attrs = ['account']\nsubject.account = ['api_key']\n\
         limit.plan = { per = ['account'], calendar = '900/month', keep = '400day' }";
     let flags = ["--max-memory=70MB", "--resp=127.0.0.1:0", "--answer-within=10s"];
-    let fleet = Fleet::plan("late-account", policy, 3).patient().with_flags(&flags).started(3);
+    let fleet = Fleet::plan("late-account", policy, 3)
+        .with_long_election_timeout()
+        .with_flags(&flags)
+        .started(3);
     let daemon = fleet.node(fleet.leader());
     let record = |customer: u32| {
         let account = format!("account={}", account(customer));
-        daemon.admin_command(&["identity", "put", &format!("api_key=k{customer}"), &account]).ok();
+        daemon
+            .admin_command(&["identity", "put", &format!("api_key=k{customer}"), &account])
+            .assert_success();
     };
     let buy = |customer: u32| {
-        daemon.ask(&["check", "shop", "GET /", &format!("api_key=k{customer}")]).ok();
+        daemon
+            .client_command(&["check", "shop", "GET /", &format!("api_key=k{customer}")])
+            .assert_success();
     };
     let row = |customer: u32| {
         let account = format!("account={}", account(customer));
@@ -172,7 +188,7 @@ fn a_flooded_cluster_bills_all_that_it_serves() {
     avoid_midnight();
     let flags = ["--max-memory=70MB", "--resp=127.0.0.1:0", "--answer-within=10s"];
     let fleet = Fleet::plan("full-memories", &format!("{SHOP}{FLOODED}"), 3);
-    let fleet = fleet.patient().with_flags(&flags).started(3);
+    let fleet = fleet.with_long_election_timeout().with_flags(&flags).started(3);
     sell_during_floods(fleet.node((fleet.leader() + 1) % 3), || ());
     fleet.assert_tables_are_equal();
 }
@@ -219,8 +235,9 @@ fn long_the_memory_that_policy_check_prints_keeps_all_totals() {
         let directory = Directory::new("sized-memory");
         let policy = directory.write("p.toml", &format!("{SHOP}{}", example.limits));
         let count = CUSTOMERS.to_string();
-        let printed =
-            run(&mut command(["policy", "check", &policy, "--customers", &count])).ok().stdout;
+        let printed = run(&mut command(["policy", "check", &policy, "--customers", &count]))
+            .assert_success()
+            .stdout;
         let size = printed.split_whitespace().skip_while(|word| *word != "--max-memory").nth(1);
         let daemon = serve_policy(&policy, &["--for-tests", "--max-memory", size.unwrap()]);
         go_to(&daemon, "2050-01-20");

@@ -37,7 +37,7 @@ fn flood_and_count(daemon: &Daemon) {
     assert_eq!(allowed(daemon, "other", (0..20).map(|_| json!({ "customer": "bob" }))), 5);
     assert!(daemon.metric("tollkeeper_refused_keys_total{api=\"shop\",limit=\"ip.hour\"}") >= 45);
     let alarm = "the limit `shop.ip.hour` is full with 160 counters";
-    assert!(daemon.admin_command(&["status"]).ok().stdout.contains(alarm));
+    assert!(daemon.admin_command(&["status"]).assert_success().stdout.contains(alarm));
     until("the log has the alarm", || daemon.log().contains(alarm));
 }
 
@@ -58,7 +58,7 @@ fn a_good_login_clears_a_private_counter() {
     let passed = |user| allowed(&daemon, "login", (0..5).map(|_| json!({ "user": user })));
     assert_eq!([passed("first"), passed("ada")], [3, 3]);
     assert_eq!(daemon.metric("tollkeeper_local_answers_total{decision=\"allow\"}"), 3);
-    daemon.ask(&["report", "login", "GET /", "user=ada", "status=200"]).ok();
+    daemon.client_command(&["report", "login", "GET /", "user=ada", "status=200"]).assert_success();
     assert_eq!([passed("first"), passed("ada")], [0, 3]);
 }
 
@@ -67,7 +67,7 @@ fn a_good_login_clears_a_private_counter() {
 fn a_flood_at_a_follower_switches_off_no_other_limit() {
     let fleet = Fleet::plan("full-tables", POLICY, 3)
         .with_flags(&["--max-keys", "200"])
-        .patient()
+        .with_long_election_timeout()
         .started(3);
     flood_and_count(fleet.node((fleet.leader() + 1) % 3));
 }

@@ -30,8 +30,8 @@ const ROOT: &str = env!("CARGO_MANIFEST_DIR");
 
 /// How to start a gateway, and how it differs from the others.
 struct Gateway {
-    folder: &'static str,
-    program: &'static str,
+    directory: &'static str,
+    binary: &'static str,
     /// Modules of nginx that must exist besides the program.
     modules: &'static [&'static str],
     arguments: &'static [&'static str],
@@ -62,8 +62,8 @@ struct Gateway {
 
 /// What most gateways have in common.
 const USUAL: Gateway = Gateway {
-    folder: "",
-    program: "",
+    directory: "",
+    binary: "",
     modules: &[],
     arguments: &[],
     environment: &[],
@@ -81,8 +81,8 @@ const USUAL: Gateway = Gateway {
 };
 
 const ENVOY: Gateway = Gateway {
-    folder: "envoy",
-    program: "envoy",
+    directory: "envoy",
+    binary: "envoy",
     arguments: &["-c", "envoy.yaml", "--use-dynamic-base-id", "--log-level", "warning"],
     passes_on_503: false,
     status_without_team: 429,
@@ -94,20 +94,20 @@ const ENVOY: Gateway = Gateway {
 const ONE_PROCESS: &str = "daemon off; master_process off;";
 
 const SOME_NGINX: Gateway = Gateway {
-    program: "nginx",
+    binary: "nginx",
     arguments: &["-p", "DIR", "-c", "DIR/nginx.conf", "-e", "DIR/error.log", "-g", ONE_PROCESS],
     ..USUAL
 };
 
 const NGINX: Gateway = Gateway {
-    folder: "nginx",
+    directory: "nginx",
     passes_on_503: false,
     statuses_without_server: &[502],
     ..SOME_NGINX
 };
 
 const NGINX_LUA: Gateway = Gateway {
-    folder: "nginx-lua",
+    directory: "nginx-lua",
     modules: &["ngx_http_lua_module.so"],
     also: &["clients/lua/tollkeeper.lua"],
     applies_when_unavailable: true,
@@ -115,11 +115,11 @@ const NGINX_LUA: Gateway = Gateway {
 };
 
 const NGINX_NJS: Gateway =
-    Gateway { folder: "nginx-njs", modules: &["ngx_http_js_module.so"], ..SOME_NGINX };
+    Gateway { directory: "nginx-njs", modules: &["ngx_http_js_module.so"], ..SOME_NGINX };
 
 const HAPROXY: Gateway = Gateway {
-    folder: "haproxy",
-    program: "haproxy",
+    directory: "haproxy",
+    binary: "haproxy",
     arguments: &["-f", "haproxy.cfg", "-db"],
     also: &["clients/lua/tollkeeper.lua"],
     applies_when_unavailable: true,
@@ -128,8 +128,8 @@ const HAPROXY: Gateway = Gateway {
 };
 
 const CADDY: Gateway = Gateway {
-    folder: "caddy",
-    program: "caddy",
+    directory: "caddy",
+    binary: "caddy",
     arguments: &["run", "--config", "Caddyfile", "--adapter", "caddyfile"],
     environment: &[("TOLL_TLS", "on")],
     releases: false,
@@ -137,8 +137,8 @@ const CADDY: Gateway = Gateway {
 };
 
 const TRAEFIK: Gateway = Gateway {
-    folder: "traefik",
-    program: "traefik",
+    directory: "traefik",
+    binary: "traefik",
     arguments: &["--configFile=traefik.toml"],
     has_headers_when_allowed: false,
     statuses_without_server: &[502, 503],
@@ -152,13 +152,13 @@ macro_rules! tests {
         #[test]
         #[ignore = "needs a gateway; .ci/run runs it"]
         fn $one() {
-            one_node::try_out(&$gateway);
+            one_node::test_gateway(&$gateway);
         }
 
         #[test]
         #[ignore = "needs a gateway; .ci/run runs it"]
         fn $three() {
-            three_nodes::try_out(&$gateway);
+            three_nodes::test_gateway(&$gateway);
         }
     )*};
 }

@@ -164,7 +164,7 @@ pub(crate) struct Connection {
 
 impl Connection {
     pub(crate) async fn open(daemon: &Daemon) -> Self {
-        Self::over(tokio::net::TcpStream::connect(daemon.serves("rls")).await.unwrap()).await
+        Self::over(tokio::net::TcpStream::connect(daemon.address_for("rls")).await.unwrap()).await
     }
 
     pub(crate) async fn over<S>(stream: S) -> Self
@@ -228,7 +228,7 @@ impl Client {
         self.runtime.block_on(self.connection.call(call))
     }
 
-    pub(crate) fn ask(&mut self, domain: &str, descriptors: &[Descriptor]) -> Answer {
+    pub(crate) fn check(&mut self, domain: &str, descriptors: &[Descriptor]) -> Answer {
         let call =
             Call { domain: domain.to_owned(), descriptors: descriptors.to_vec(), hits_addend: 0 };
         self.call(&call).unwrap()

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use tollkeeper::policy::parse_time;
 use tollkeeper_protocol::client::{CheckArgs, Client};
 use tollkeeper_testkit::{
-    Daemon, Directory, Fleet, avoid_midnight, command, eventually, http, patient, run,
+    Daemon, Directory, Fleet, avoid_midnight, command, eventually, http, relaxed_options, run,
 };
 
 use crate::frontends::serve_policy;
@@ -40,7 +40,7 @@ fn check(daemon: &Daemon, path: &str, user: &str, count: usize) -> usize {
 }
 
 fn list(daemon: &Daemon, words: &[&str]) -> Vec<Value> {
-    daemon.admin_command(&[&["history"], words, &["--json"]].concat()).ok().json()
+    daemon.admin_command(&[&["history"], words, &["--json"]].concat()).assert_success().json()
 }
 
 /// The sum of a field for each user and the value of another field.
@@ -63,12 +63,12 @@ fn stop(daemon: Daemon) {
 }
 
 #[test]
-fn totals_survive_a_reset_and_a_restart_and_a_crash_marks_them() {
+fn totals_survive_a_reset_and_a_restart_and_a_crash_leaves_a_gap() {
     avoid_midnight();
     let directory = Directory::new("history-totals");
     let (daemon, long) = (serve(&directory, &[]), "é".repeat(128));
     assert_eq!(check(&daemon, "/buy", "ada", 8), 5);
-    daemon.ask(&["reset", "shop", "GET /buy", "user=ada"]).ok();
+    daemon.client_command(&["reset", "shop", "GET /buy", "user=ada"]).assert_success();
     assert_eq!(check(&daemon, "/buy", "ada", 2) + check(&daemon, "/see", &long, 3), 5);
     let expected = json!({ "ada plan.month": 7, format!("{long} days.day"): 3 });
     assert_eq!(totals(&daemon), expected);
@@ -100,19 +100,19 @@ fn pages_have_each_total_once_and_csv_keeps_text_as_text() {
         query["after"] = page["next"].take();
     }
     assert_eq!((rows.len(), sums(&rows, "limit", "units").as_object().unwrap().len()), (40, 40));
-    let csv = daemon.admin_command(&["history", "totals", "shop", "--csv"]).ok().stdout;
+    let csv = daemon.admin_command(&["history", "totals", "shop", "--csv"]).assert_success().stdout;
     assert!(csv.starts_with(
         "limit,from,to,units,meter,final,complete,id,hash,key,key.user,carried,gaps,estimated,direction\n"
     ));
     assert!(csv.contains(",\"'=7,\"\"x\"\"\",0,,0,\n"), "{csv}");
-    for (words, complaint) in [
+    for (words, expected_error) in [
         (&["totals", "shp"][..], "choose one of shop"),
         (&["totals", "shop", "usr=ada"], "`user`"),
         (&["denials", "shop", "--from", "yesterday"], "must be a time"),
         (&["erase", "shop"], "must name one customer"),
     ] {
         let output = daemon.admin_command(&[&["history"], words].concat());
-        assert!(output.code != 0 && output.stderr.contains(complaint), "{output:?}");
+        assert!(output.code != 0 && output.stderr.contains(expected_error), "{output:?}");
     }
 }
 
@@ -127,13 +127,13 @@ fn denials_name_their_cause_and_shadow_mode_counts_customers() {
     assert_eq!(of_user("user=mallory"), json!({ "mallory rule": 2 }));
     assert_eq!(of_user("user=7"), json!({ "7 shadow": 2 }));
     assert_eq!(list(&daemon, &["shadow", "shop"]).len(), 30);
-    let table = daemon.admin_command(&["history", "shadow", "shop"]).ok().stdout;
+    let table = daemon.admin_command(&["history", "shadow", "shop"]).assert_success().stdout;
     assert!(table.ends_with("next would have denied 60 requests of 30 customers\n"), "{table}");
     eventually(|| {
-        let top = daemon.admin_command(&["top", "shop.next"]).ok().stdout;
+        let top = daemon.admin_command(&["top", "shop.next"]).assert_success().stdout;
         top.contains("(shadow)").then_some(()).ok_or(top)
     });
-    daemon.admin_command(&["top", "shop.plan"]).ok();
+    daemon.admin_command(&["top", "shop.plan"]).assert_success();
 }
 
 #[test]
@@ -142,7 +142,14 @@ fn names_need_the_right_admin_and_can_be_erased() {
     let token = directory.write("token", "the-token-of-the-admin");
     let daemon = serve(&directory, &["--admin-token-file", &token]);
     for user in ["lovelace", "babbage"] {
-        daemon.ask(&["check", "shop", "GET /buy", &format!("user={user}"), "--count", "6"]);
+        daemon.client_command(&[
+            "check",
+            "shop",
+            "GET /buy",
+            &format!("user={user}"),
+            "--count",
+            "6",
+        ]);
     }
     for store in ["totals", "denials"] {
         let rows = list(&daemon, &[store, "shop"]);
@@ -150,7 +157,9 @@ fn names_need_the_right_admin_and_can_be_erased() {
     }
     let erase = ["history", "erase", "shop", "user=lovelace", "--token-file", &token];
     assert_ne!(daemon.admin_command(&erase[..4]).code, 0);
-    assert!(daemon.admin_command(&erase).ok().stdout.starts_with("erased 1 total and "));
+    assert!(
+        daemon.admin_command(&erase).assert_success().stdout.starts_with("erased 1 total and ")
+    );
     let file = std::fs::read(directory.0.join("data/history/denials.sqlite")).unwrap();
     let has = |name: &str| file.windows(name.len()).any(|bytes| bytes == name.as_bytes());
     assert!(has("babbage") && !has("lovelace"));
@@ -185,7 +194,7 @@ fn a_damaged_or_unwritable_store_stops_no_node() {
     assert_ne!(daemon.admin_command(&["history", "denials", "shop"]).code, 0);
     assert_eq!(daemon.metric("tollkeeper_history_failing{store=\"denials\"}"), 1);
     std::fs::remove_dir(&store).unwrap();
-    let answer = daemon.admin_command(&["history", "denials", "shop"]).ok();
+    let answer = daemon.admin_command(&["history", "denials", "shop"]).assert_success();
     assert!(answer.stderr.contains("3 denials"), "{answer:?}");
 }
 
@@ -209,7 +218,7 @@ fn a_customer_sees_only_their_own_limits_and_is_charged_nothing() {
     }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let text = runtime.block_on(async {
-        let client = Client::connect(&daemon.address.to_string(), patient()).await.unwrap();
+        let client = Client::connect(&daemon.address.to_string(), relaxed_options()).await.unwrap();
         let shop = client.prepare("shop", None).await.unwrap();
         client
             .usage(&shop, &CheckArgs::new().value("user", "ada").value("path", "/see"))
@@ -226,8 +235,8 @@ fn the_usage_of_an_account_has_limits_with_a_condition_on_its_keys() {
     let policy = "schema = 1\n[api.a]\nsubject.account = ['api_key']\n[api.a.limit]\n\
                   plan = { except = { api_key = false }, per = ['account'], sliding = '2/day' }\n";
     let daemon = Daemon::start_with(&["--policy", &directory.write("p.toml", policy)]);
-    daemon.admin_command(&["identity", "put", "api_key=k", "account=acme"]).ok();
-    daemon.ask(&["check", "a", "GET /", "api_key=k", "--count", "3"]);
+    daemon.admin_command(&["identity", "put", "api_key=k", "account=acme"]).assert_success();
+    daemon.client_command(&["check", "a", "GET /", "api_key=k", "--count", "3"]);
     let usage = daemon.admin_command(&["usage", "a", "account=acme", "--json"]).json();
     assert_eq!(usage[0]["limits"][0]["used"], 2, "{usage:?}");
 }
@@ -236,7 +245,7 @@ fn the_usage_of_an_account_has_limits_with_a_condition_on_its_keys() {
 fn policy_check_warns_of_totals_without_names_and_says_their_memory() {
     let directory = Directory::new("history-check");
     let policy = directory.write("p.toml", &POLICY.replace("log_attrs = [\"user\"]", ""));
-    let output = run(&mut command(["policy", "check", &policy])).ok();
+    let output = run(&mut command(["policy", "check", &policy])).assert_success();
     let all = output.stdout + &output.stderr;
     assert!(all.contains("the totals of `plan` will have no name for `user`"), "{all}");
     assert!(all.contains("days.day keeps up to 37 totals"), "{all}");
@@ -246,7 +255,8 @@ fn policy_check_warns_of_totals_without_names_and_says_their_memory() {
 #[test]
 fn a_node_that_joins_and_a_restored_backup_have_the_totals_of_the_cluster() {
     avoid_midnight();
-    let mut fleet = Fleet::plan("history-cluster", POLICY, 3).patient().started(2);
+    let mut fleet =
+        Fleet::plan("history-cluster", POLICY, 3).with_long_election_timeout().started(2);
     let seen = check(fleet.node(0), "/see", "ada", 40) + check(fleet.node(1), "/see", "ada", 40);
     eventually(|| {
         check(fleet.node(1), "/buy", "bob", 5);
@@ -254,23 +264,24 @@ fn a_node_that_joins_and_a_restored_backup_have_the_totals_of_the_cluster() {
         (found == json!({ "ada days.day": seen, "bob plan.month": 5 })).then_some(()).ok_or(found)
     });
     let rows = list(fleet.node(0), &["totals", "shop"]);
-    fleet.at_leader(&["snapshot", "now"]).ok();
+    fleet.leader_command(&["snapshot", "now"]).assert_success();
     fleet.join(2);
-    fleet.until("the new node has them", |fleet| {
+    fleet.wait_for("the new node has them", |fleet| {
         (list(fleet.node(2), &["totals", "shop"]) == rows).then_some(())
     });
     fleet.assert_tables_are_equal();
     let restored = Directory::new("history-restored");
     let [backup, data] = ["backup", "data"].map(|name| restored.0.join(name).display().to_string());
-    fleet.at_leader(&["backup", &backup]).ok();
-    run(&mut command(["restore", &backup, "--data", &data])).ok();
-    let alone = list(&serve(&restored, &[]), &["totals", "shop"]);
-    assert_eq!(sums(&alone, "id", "units"), sums(&rows, "id", "units"));
+    fleet.leader_command(&["backup", &backup]).assert_success();
+    run(&mut command(["restore", &backup, "--data", &data])).assert_success();
+    let standalone = list(&serve(&restored, &[]), &["totals", "shop"]);
+    assert_eq!(sums(&standalone, "id", "units"), sums(&rows, "id", "units"));
 }
 
 #[test]
 fn denials_of_all_nodes_are_found_after_a_restart_and_a_missing_node_is_named() {
-    let mut fleet = Fleet::plan("history-restart", POLICY, 3).patient().started(3);
+    let mut fleet =
+        Fleet::plan("history-restart", POLICY, 3).with_long_election_timeout().started(3);
     let second = || SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs();
     let (began, mut denied) = (second(), BTreeMap::new());
     for user in 0..30 {
@@ -281,9 +292,12 @@ fn denials_of_all_nodes_are_found_after_a_restart_and_a_missing_node_is_named() 
     let ended = second();
     fleet.stop_all();
     fleet.restart(&[0, 1, 2]);
-    let ask = |fleet: &Fleet| fleet.admin_command(0, &["history", "denials", "shop", "--json"]);
+    let query_denials =
+        |fleet: &Fleet| fleet.admin_command(0, &["history", "denials", "shop", "--json"]);
     let rows = fleet
-        .until("all nodes answer", |fleet| Some(ask(fleet)).filter(|all| all.code == 0))
+        .wait_for("all nodes answer", |fleet| {
+            Some(query_denials(fleet)).filter(|all| all.code == 0)
+        })
         .json();
     assert_eq!(sums(&rows, "name", "count"), json!(denied));
     for time in rows.iter().flat_map(|row| [&row["first"], &row["last"]]) {
@@ -291,13 +305,13 @@ fn denials_of_all_nodes_are_found_after_a_restart_and_a_missing_node_is_named() 
         assert!((began - 1..=ended + 1).contains(&time), "{time} is not in {began}..={ended}");
     }
     fleet.kill(2);
-    let partial = ask(&fleet);
+    let partial = query_denials(&fleet);
     assert!(partial.code == 1 && partial.stderr.contains("node 3 are missing"), "{partial:?}");
 }
 
 #[test]
 #[ignore = "slow; .ci/run runs it"]
-fn totals_that_fill_their_memory_leave_room_for_counters_and_mark_no_earlier_row() {
+fn totals_that_fill_their_memory_leave_capacity_for_counters_and_flag_no_earlier_row() {
     avoid_midnight();
     let directory = Directory::new("history-full");
     // With `deny`, a request that gets no total would not pass.

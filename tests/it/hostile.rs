@@ -1,7 +1,7 @@
 //! The binary protocol with broken, slow and hostile clients. Each must get a clear error or a
 //! closed connection. Meanwhile memory must stay bounded, and a good client must be served.
 //!
-//! With `TOLLKEEPER_TEST_DOSE=full` there are 10,000 silent connections and 1,000 that never read
+//! With `TOLLKEEPER_TEST_EFFORT=full` there are 10,000 silent connections and 1,000 that never read
 //! (this needs `ulimit -n 20000`). Ignored tests wait for deadlines of ten seconds.
 
 // These tests print measurements.
@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use tollkeeper_testkit::{Daemon, ProcessorWaits, eventually_within, turn};
+use tollkeeper_testkit::{CpuWaitTimes, Daemon, eventually_within, lock_exclusive};
 
 use crate::test_effort::test_effort;
 
@@ -88,7 +88,7 @@ trait BinaryPort {
     fn greeted(&self) -> Peer;
 
     /// Waits until this many connections are open.
-    fn await_connections(&self, wanted: u64, within: Duration);
+    fn await_connections(&self, expected: u64, within: Duration);
 }
 
 impl BinaryPort for Daemon {
@@ -104,10 +104,10 @@ impl BinaryPort for Daemon {
         peer
     }
 
-    fn await_connections(&self, wanted: u64, within: Duration) {
+    fn await_connections(&self, expected: u64, within: Duration) {
         eventually_within(within, || match self.metric(CONNECTIONS) {
-            open if open == wanted => Ok(()),
-            open => Err(format!("{open} connections are open, not {wanted}")),
+            open if open == expected => Ok(()),
+            open => Err(format!("{open} connections are open, not {expected}")),
         });
     }
 }
@@ -154,7 +154,7 @@ impl Peer {
         })
     }
 
-    fn ask(&mut self, frame: &[u8]) -> Frame {
+    fn round_trip(&mut self, frame: &[u8]) -> Frame {
         self.send(frame);
         self.receive().expect("an answer")
     }
@@ -171,7 +171,7 @@ impl Peer {
 
     /// Asserts that the server still answers on this connection.
     fn assert_served(&mut self) {
-        assert_eq!(self.ask(&frame(PING, 0, 77, &[0, 0])).op, PING | 0x8000);
+        assert_eq!(self.round_trip(&frame(PING, 0, 77, &[0, 0])).op, PING | 0x8000);
     }
 }
 
@@ -244,7 +244,7 @@ struct Handle {
 
 impl Handle {
     fn prepare(peer: &mut Peer) -> Self {
-        let answer = peer.ask(&frame(PREPARE, 0, 2, b"\x05media\x00"));
+        let answer = peer.round_trip(&frame(PREPARE, 0, 2, b"\x05media\x00"));
         assert_eq!(answer.op, PREPARE | 0x8000);
         let number = u32::from_le_bytes(answer.body[..4].try_into().unwrap());
         let layout = u64::from_le_bytes(answer.body[8..16].try_into().unwrap());
@@ -305,17 +305,21 @@ impl GoodClient {
         let mut peer = daemon.greeted();
         let handle = Handle::prepare(&mut peer);
         let stop = Arc::new(AtomicBool::new(false));
-        let (stopped, server) = (Arc::clone(&stop), daemon.id());
+        let (stopped, server) = (Arc::clone(&stop), daemon.pid());
         let thread = std::thread::spawn(move || {
             let mut took = Vec::new();
             let check = handle.check(0b111, &[0], &[b"POST", b"/v1/images", b"good"]);
             while !stopped.load(Ordering::Relaxed) || took.len() < 20 {
-                let waits = ProcessorWaits::of(server);
+                let waits = CpuWaitTimes::for_process(server);
                 let began = Instant::now();
                 let call = took.len() as u64;
-                let answer = peer.ask(&frame(CHECK, NUMBERS | RENDERED, call, &check));
+                let answer = peer.round_trip(&frame(CHECK, NUMBERS | RENDERED, call, &check));
                 // It is not the server's fault if other processes have the processors.
-                took.push(began.elapsed().saturating_sub(ProcessorWaits::of(server).since(&waits)));
+                took.push(
+                    began
+                        .elapsed()
+                        .saturating_sub(CpuWaitTimes::for_process(server).max_since(&waits)),
+                );
                 assert!(answer.allowed() && answer.call == call && answer.flags & 3 == 3);
                 std::thread::sleep(Duration::from_millis(1));
             }
@@ -341,17 +345,17 @@ impl GoodClient {
     }
 }
 
-fn assert_grown_below(daemon: &Daemon, before: u64, most: u64, while_what: &str) {
-    let after = daemon.resident();
+fn assert_grown_below(daemon: &Daemon, before: u64, max_bytes: u64, while_what: &str) {
+    let after = daemon.resident_bytes();
     let grown = after.saturating_sub(before);
     println!(
         "{while_what}: resident {} KiB before, {} KiB after, {} KiB more; allowed {} KiB",
         before / KIB,
         after / KIB,
         grown / KIB,
-        most / KIB
+        max_bytes / KIB
     );
-    assert!(grown < most);
+    assert!(grown < max_bytes);
 }
 
 #[test]
@@ -391,7 +395,7 @@ fn all_complete_frames_of_a_truncated_stream_are_answered() {
 #[test]
 fn a_frame_length_out_of_range_is_refused_before_the_rest_arrives() {
     let daemon = Daemon::start();
-    let before = daemon.resident();
+    let before = daemon.resident_bytes();
     let good = GoodClient::start(&daemon);
     let lengths = [0, 1, 4, 15, 65_537, 262_145, 1 << 24, i32::MAX as u32, u32::MAX];
     for length in lengths.into_iter().chain([4097, 65_536]) {
@@ -427,7 +431,7 @@ fn frames_of_exactly_the_maximum_length_are_accepted() {
     greeting.resize(4096, 0);
     greeting[..4].copy_from_slice(&4096u32.to_le_bytes());
     let mut peer = daemon.connect();
-    assert_eq!(peer.ask(&greeting).op, HELLO | 0x8000);
+    assert_eq!(peer.round_trip(&greeting).op, HELLO | 0x8000);
 
     let limit = |key: usize| inline_limit(1, 1_000_000, &vec![b'k'; key]);
     let mut items: Vec<_> =
@@ -436,7 +440,7 @@ fn frames_of_exactly_the_maximum_length_are_accepted() {
     items.push(item(CHECK_INLINE, NUMBERS, &[vec![1], limit(rest)].concat()));
     let request = frame(BATCH, 0, 2, &batch(&items));
     assert_eq!(request.len(), 65_536);
-    let answer = peer.ask(&request);
+    let answer = peer.round_trip(&request);
     assert_eq!(answer.op, BATCH | 0x8000);
     assert!(self::items(&answer.body).iter().all(|(op, _)| *op == CHECK_INLINE | 0x8000));
 }
@@ -481,9 +485,9 @@ fn an_invalid_hello_gets_an_error_and_closes() {
         }
     }
     // Version 1 lies between 0 and 5.
-    assert_eq!(daemon.connect().ask(&hello(0, 5)).body[..2], [1, 0]);
+    assert_eq!(daemon.connect().round_trip(&hello(0, 5)).body[..2], [1, 0]);
     let mut peer = daemon.greeted();
-    assert_eq!(peer.ask(&hello(1, 1)).error(), (BAD_FRAME, false));
+    assert_eq!(peer.round_trip(&hello(1, 1)).error(), (BAD_FRAME, false));
     peer.assert_served();
 }
 
@@ -556,13 +560,13 @@ fn an_invalid_request_gets_an_error_and_the_connection_stays_open() {
         if index % 8 == 0 {
             peer = daemon.greeted();
         }
-        let answer = peer.ask(wrong);
+        let answer = peer.round_trip(wrong);
         let text = String::from_utf8_lossy(&answer.body);
         assert_eq!((answer.error(), answer.call), ((*code, false), 9), "{wrong:x?}: {text}");
         peer.assert_served();
     }
     // The server ignores bits 12 to 15.
-    assert!(peer.ask(&frame(CHECK, 0xF000, 9, &good)).allowed());
+    assert!(peer.round_trip(&frame(CHECK, 0xF000, 9, &good)).allowed());
 }
 
 #[test]
@@ -571,10 +575,10 @@ fn the_sixteenth_protocol_error_closes_the_connection() {
     let wrong = frame(0x7000, 0, 5, &[]);
     let mut peer = daemon.greeted();
     for _ in 0..15 {
-        assert_eq!(peer.ask(&wrong).error(), (UNSUPPORTED_OP, false));
+        assert_eq!(peer.round_trip(&wrong).error(), (UNSUPPORTED_OP, false));
         peer.assert_served();
     }
-    assert_eq!(peer.ask(&wrong).error(), (UNSUPPORTED_OP, true));
+    assert_eq!(peer.round_trip(&wrong).error(), (UNSUPPORTED_OP, true));
     assert!(peer.receive().is_none());
 
     let mut peer = daemon.greeted();
@@ -610,7 +614,7 @@ fn an_invalid_item_of_a_batch_does_not_affect_the_others() {
         item(CHECK, 0, &handle.check(0b111, &[1, 1], &REQUEST)),
         good,
     ]);
-    let answer = peer.ask(&frame(BATCH, 0, 3, &request));
+    let answer = peer.round_trip(&frame(BATCH, 0, 3, &request));
     assert_eq!(answer.op, BATCH | 0x8000);
     let items = items(&answer.body);
     let codes: HashMap<usize, u16> = items
@@ -619,7 +623,7 @@ fn an_invalid_item_of_a_batch_does_not_affect_the_others() {
         .filter(|(_, (op, _))| *op == ERROR)
         .map(|(index, (_, body))| (index, error_of(body).0))
         .collect();
-    let wanted = [
+    let expected = [
         (1, BAD_FRAME),
         (2, UNSUPPORTED_OP),
         (4, UNSUPPORTED_FLAG),
@@ -628,7 +632,7 @@ fn an_invalid_item_of_a_batch_does_not_affect_the_others() {
         (7, UNSUPPORTED_OP),
         (8, BAD_COST),
     ];
-    assert_eq!(codes, HashMap::from(wanted));
+    assert_eq!(codes, HashMap::from(expected));
     let remaining = |index: usize| {
         let (op, body) = &items[index];
         assert_eq!((*op, body[0]), (CHECK | 0x8000, 1));
@@ -640,7 +644,7 @@ fn an_invalid_item_of_a_batch_does_not_affect_the_others() {
 
 #[test]
 fn random_bytes_get_answers_or_a_closed_connection() {
-    let _turn = turn();
+    let _exclusive = lock_exclusive();
     const SEED: u64 = 20_260_101;
     let daemon = Daemon::start();
     let good = GoodClient::start(&daemon);
@@ -651,7 +655,7 @@ fn random_bytes_get_answers_or_a_closed_connection() {
     for index in 0..connections {
         if index == connections / 10 {
             // Measure memory after the first tenth, when the buffers have grown.
-            before = daemon.resident();
+            before = daemon.resident_bytes();
         }
         let mut bytes = if dice.below(4) > 0 { hello(1, 1) } else { Vec::new() };
         match dice.below(3) {
@@ -768,11 +772,11 @@ fn a_connection_above_the_maximum_gets_an_error() {
 
 #[test]
 fn silent_connections_use_little_memory_and_disturb_nobody() {
-    let _turn = turn();
+    let _exclusive = lock_exclusive();
     let count = test_effort(500, 10_000);
     let daemon = Daemon::start_with(&["--max-connections", "10100"]);
     let good = GoodClient::start(&daemon);
-    let before = daemon.resident();
+    let before = daemon.resident_bytes();
     let began = Instant::now();
     // These connections do the handshake and then send nothing.
     let mut greeted: Vec<_> = (0..count).map(|_| daemon.greeted()).collect();
@@ -799,10 +803,10 @@ fn silent_connections_use_little_memory_and_disturb_nobody() {
 }
 
 /// Writes without reading, until the server takes no more bytes for a while.
-fn stuff(peer: &mut Peer, bytes: &[u8], most: usize) -> usize {
+fn stuff(peer: &mut Peer, bytes: &[u8], max_bytes: usize) -> usize {
     peer.stream.set_nonblocking(true).unwrap();
     let (mut written, mut progress_at) = (0, Instant::now());
-    while written < most {
+    while written < max_bytes {
         match peer.stream.write(&bytes[written % bytes.len()..]) {
             Ok(count) => {
                 written += count;
@@ -838,18 +842,18 @@ const STALLED_BYTES_MAX: u64 = 128 * KIB + 256 * KIB + 256 * KIB + 64 * KIB;
 #[test]
 #[ignore = "slow; .ci/run runs it"]
 fn the_server_stops_reading_from_clients_that_never_read() {
-    let _turn = turn();
+    let _exclusive = lock_exclusive();
     let count = test_effort(24, 1_000);
     let daemon = Daemon::start();
     let good = GoodClient::start(&daemon);
-    let before = daemon.resident();
+    let before = daemon.resident_bytes();
     let requests = peeks();
-    let most = 64 << 20;
+    let max_bytes = 64 << 20;
     let stuffed: Vec<_> = {
         // Many at the same time, because each waits until the server stops reading.
         let peers: Vec<_> = (0..count).map(|_| daemon.greeted()).collect();
         let mut waiting = peers.into_iter();
-        let mut done = Vec::new();
+        let mut results = Vec::new();
         loop {
             let threads: Vec<_> = waiting
                 .by_ref()
@@ -857,15 +861,15 @@ fn the_server_stops_reading_from_clients_that_never_read() {
                 .map(|mut peer| {
                     let requests = requests.clone();
                     std::thread::spawn(move || {
-                        let written = stuff(&mut peer, &requests, most);
+                        let written = stuff(&mut peer, &requests, max_bytes);
                         (peer, written)
                     })
                 })
                 .collect();
             if threads.is_empty() {
-                break done;
+                break results;
             }
-            done.extend(threads.into_iter().map(|thread| thread.join().unwrap()));
+            results.extend(threads.into_iter().map(|thread| thread.join().unwrap()));
         }
     };
     let written = stuffed.iter().map(|(_, written)| *written);
@@ -874,7 +878,7 @@ fn the_server_stops_reading_from_clients_that_never_read() {
         written.clone().min().unwrap(),
         written.clone().max().unwrap()
     );
-    assert!(written.clone().all(|written| written < most), "the server did not stop reading");
+    assert!(written.clone().all(|written| written < max_bytes), "the server did not stop reading");
     assert_grown_below(&daemon, before, 8 * MIB + count * STALLED_BYTES_MAX, "never read");
     good.assert_served("never read");
     // A client that starts to read within the deadline gets the answers to all requests that the
@@ -950,15 +954,15 @@ fn a_frame_that_is_incomplete_for_ten_seconds_closes_the_connection() {
 
 /// Silent connections, clients that never read, and a good client, all at the same time.
 #[test]
-#[ignore = "takes 11,000 descriptors with TOLLKEEPER_TEST_DOSE=full, and a while; .ci/long runs it"]
+#[ignore = "takes 11,000 descriptors with TOLLKEEPER_TEST_EFFORT=full, and a while; .ci/long runs it"]
 fn everything_at_once() {
-    let _turn = turn();
+    let _exclusive = lock_exclusive();
     let (silent, stuffed) = test_effort((500, 50), (10_000, 1_000));
     let daemon = Daemon::start_with(&["--max-connections", "11100"]);
     let good = GoodClient::start(&daemon);
-    let before = daemon.resident();
+    let before = daemon.resident_bytes();
     let silent: Vec<_> = (0..silent).map(|_| daemon.greeted()).collect();
-    let with_silent = daemon.resident();
+    let with_silent = daemon.resident_bytes();
     println!(
         "everything: resident {} KiB, with {} silent connections {} KiB",
         before / KIB,
@@ -987,7 +991,7 @@ fn everything_at_once() {
     };
     let (began, mut peak) = (Instant::now(), 0);
     while began.elapsed() < Duration::from_secs(8) {
-        peak = daemon.resident().max(peak);
+        peak = daemon.resident_bytes().max(peak);
         std::thread::sleep(Duration::from_millis(50));
     }
     let open = daemon.metric(CONNECTIONS);
@@ -999,7 +1003,7 @@ fn everything_at_once() {
     stop.store(true, Ordering::Relaxed);
     println!("everything: bytes taken of each that never read {:?}", stuffing.join().unwrap());
     good.assert_served("everything");
-    let most = silent.len() as u64 * 2 * KIB + stuffed * STALLED_BYTES_MAX + 8 * MIB;
-    assert!(peak - before < most, "allowed {} KiB", most / KIB);
-    println!("everything: resident {} KiB when they are gone", daemon.resident() / KIB);
+    let max_bytes = silent.len() as u64 * 2 * KIB + stuffed * STALLED_BYTES_MAX + 8 * MIB;
+    assert!(peak - before < max_bytes, "allowed {} KiB", max_bytes / KIB);
+    println!("everything: resident {} KiB when they are gone", daemon.resident_bytes() / KIB);
 }

@@ -8,9 +8,9 @@ use tollkeeper_testkit::{Fleet, run};
 pub(crate) fn prepare(fleet: &mut Fleet) {
     let source = fleet.directory.write("disk.c", include_str!("../fixtures/hung-disk.c"));
     let library = format!("{source}.so");
-    run(Command::new("cc").args(["-shared", "-fPIC", "-o", &library, &source])).ok();
+    run(Command::new("cc").args(["-shared", "-fPIC", "-o", &library, &source])).assert_success();
 
-    for node in 0..fleet.seats.len() {
+    for node in 0..fleet.node_addresses.len() {
         let switch = disk_switch(fleet, node);
         let environment = &mut fleet.environment[node];
         environment.push(("HUNG_DISK".to_owned(), switch));
@@ -31,5 +31,5 @@ pub(crate) fn free(fleet: &Fleet, node: usize) {
 
 /// The disk of a node hangs while this file exists.
 fn disk_switch(fleet: &Fleet, node: usize) -> String {
-    format!("{}.hangs", fleet.data(node))
+    format!("{}.hangs", fleet.data_directory(node))
 }

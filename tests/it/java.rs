@@ -5,7 +5,7 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
-use tollkeeper_testkit::{Directory, http, skipped, until};
+use tollkeeper_testkit::{Directory, http, report_skipped, until};
 
 use crate::frontends::serve_policy;
 
@@ -61,7 +61,7 @@ fn the_java_example_checks_renews_reports_and_releases() {
     let jars = ["databind", "core", "annotations"];
     let jars = jars.map(|name| format!("/usr/share/java/jackson-{name}.jar"));
     if !Path::new(&jars[0]).exists() {
-        return skipped("there is no Jackson");
+        return report_skipped("there is no Jackson");
     }
     let directory = Directory::new("java");
     let classes = directory.0.display().to_string();
@@ -72,14 +72,15 @@ fn the_java_example_checks_renews_reports_and_releases() {
         .current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/clients/java"))
         .output()
     else {
-        return skipped("there is no javac");
+        return report_skipped("there is no javac");
     };
     assert!(compiled.status.success(), "{}", String::from_utf8_lossy(&compiled.stderr));
 
     let daemon = serve_policy(&directory.write("shop.toml", POLICY), &[]);
     // No test listens on this address, so the first node is down.
     let dead = TcpListener::bind("127.0.0.77:0").unwrap().local_addr().unwrap();
-    let nodes = [dead, sick_node(), daemon.serves("http")].map(|node| format!("http://{node}"));
+    let nodes =
+        [dead, sick_node(), daemon.address_for("http")].map(|node| format!("http://{node}"));
     let mut java = Command::new("java");
     java.args(["-Dtollkeeper.ms=60000", "-cp", &path, "Shop", "0"])
         .args(nodes)
@@ -88,17 +89,17 @@ fn the_java_example_checks_renews_reports_and_releases() {
     let mut shop = Application(java.spawn().unwrap());
     let line = BufReader::new(shop.0.stdout.take().unwrap()).lines().next().unwrap().unwrap();
     let address: SocketAddr = line.replace("listening ", "127.0.0.1:").parse().unwrap();
-    let ask = |path, customer| {
-        http::ask(address, "GET", path, &[&format!("x-customer: {customer}")], "").unwrap()
+    let get = |path, customer| {
+        http::send_request(address, "GET", path, &[&format!("x-customer: {customer}")], "").unwrap()
     };
 
-    assert_eq!(ask("/search", "ada").header("x-ratelimit-remaining"), Some("1"));
-    assert_eq!(ask("/search?q=1", "ada").status, 200);
-    let denied = ask("/search", "ada");
+    assert_eq!(get("/search", "ada").header("x-ratelimit-remaining"), Some("1"));
+    assert_eq!(get("/search?q=1", "ada").status, 200);
+    let denied = get("/search", "ada");
     assert_eq!((denied.status, &*denied.body), (429, r#"{"by": "search", "for": "ada é"}"#));
     assert_eq!(denied.header("content-type"), Some("application/json"));
     assert_eq!(http::get(address, "/search").status, 400);
-    assert_eq!([ask("/login", "ada").status, ask("/login", "ada").status], [401, 429]);
+    assert_eq!([get("/login", "ada").status, get("/login", "ada").status], [401, 429]);
 
     let mut upload = TcpStream::connect(address).unwrap();
     upload
@@ -119,6 +120,6 @@ fn the_java_example_checks_renews_reports_and_releases() {
     until("the permit is released", || lease_left().is_none());
 
     daemon.kill();
-    until("a node that is not ready decides", || ask("/search", "ada").status == 418);
-    until("requests pass without a server", || ask("/search", "ada").status == 200);
+    until("a node that is not ready decides", || get("/search", "ada").status == 418);
+    until("requests pass without a server", || get("/search", "ada").status == 200);
 }

@@ -1,7 +1,7 @@
 //! Adding nodes to a cluster: a new node is a learner first, and votes once it has caught up.
 
 use serde_json::Value;
-use tollkeeper_testkit::{Fleet, Seat};
+use tollkeeper_testkit::{Fleet, NodeAddresses};
 
 const POLICY: &str = r#"
 schema = 1
@@ -11,9 +11,9 @@ buy = { on = "/buy", per = ["user"], bucket = "60/day burst 60", when_unavailabl
 "#;
 
 /// Adds a node as a learner, without waiting until it votes.
-fn add_learner(at: Seat, node: usize, seat: Seat) {
+fn add_learner(at: NodeAddresses, node: usize, learner: NodeAddresses) {
     let url = format!("http://{}/v1/cluster/add", at.admin);
-    let body = serde_json::json!({ "node": node + 1, "peer": seat.advertised });
+    let body = serde_json::json!({ "node": node + 1, "peer": learner.advertised });
     let sent = ureq::post(&url)
         .config()
         .http_status_as_error(false)
@@ -27,7 +27,7 @@ fn add_learner(at: Seat, node: usize, seat: Seat) {
 
 fn role(fleet: &Fleet, at: usize, node: usize) -> Option<String> {
     let nodes = fleet.status(at)?["nodes"].as_array()?.clone();
-    let found = nodes.into_iter().find(|it: &Value| it["node"] == node as u64 + 1)?;
+    let found = nodes.into_iter().find(|member: &Value| member["node"] == node as u64 + 1)?;
     found["role"].as_str().map(str::to_owned)
 }
 
@@ -36,19 +36,19 @@ fn role(fleet: &Fleet, at: usize, node: usize) -> Option<String> {
 #[test]
 #[ignore = "slow; .ci/run runs it"]
 fn a_node_votes_only_once_it_has_caught_up() {
-    let mut fleet = Fleet::plan("join-late", POLICY, 4).patient().started(3);
+    let mut fleet = Fleet::plan("join-late", POLICY, 4).with_long_election_timeout().started(3);
     let leader = fleet.leader();
     let starting = fleet.start(3);
-    add_learner(fleet.seats[leader], 3, fleet.seats[3]);
-    fleet.nodes[3] = Some(starting.ready());
+    add_learner(fleet.node_addresses[leader], 3, fleet.node_addresses[3]);
+    fleet.nodes[3] = Some(starting.wait_ready());
     assert_eq!(role(&fleet, leader, 3).as_deref(), Some("learner"));
 
     // The node is paused, so its progress is not known. It must get no vote, and it can still be
     // removed.
     fleet.node(3).pause();
-    let member = fleet.member(3);
+    let member = fleet.member_arg(3);
     let add = ["cluster", "add", &member, "--timeout", "1"];
-    let late = fleet.at_leader(&add);
+    let late = fleet.leader_command(&add);
     assert_eq!(late.code, 2, "{late:?}");
     for words in ["node 4 is still a learner", "Run the same command again", "cluster remove 4"] {
         assert!(late.stderr.contains(words), "{late:?}");
@@ -57,22 +57,22 @@ fn a_node_votes_only_once_it_has_caught_up() {
     // Two of three nodes can decide, because the fourth does not vote.
     let other = (leader + 1) % 3;
     fleet.kill(other);
-    fleet.await_ready_of(&[leader]);
-    let asked = fleet.node(leader).ask(&["check", "shop", "POST /buy", "user=u"]);
-    assert_eq!(asked.code, 0, "{asked:?}");
+    fleet.await_nodes_ready(&[leader]);
+    let output = fleet.node(leader).client_command(&["check", "shop", "POST /buy", "user=u"]);
+    assert_eq!(output.code, 0, "{output:?}");
     fleet.restart(&[other]);
-    fleet.await_ready_of(&[0, 1, 2]);
+    fleet.await_nodes_ready(&[0, 1, 2]);
 
     // The same command continues where the first one stopped.
     fleet.node(3).signal("CONT");
-    let added = fleet.at_leader(&["cluster", "add", &member, "--json"]);
+    let added = fleet.leader_command(&["cluster", "add", &member, "--json"]);
     assert_eq!(added.code, 0, "{added:?}");
     assert_eq!(added.json(), [serde_json::json!({ "node": 4, "role": "voter" })]);
     assert_eq!(role(&fleet, fleet.leader(), 3).as_deref(), Some("voter"));
     fleet.await_ready();
     // A peek may read an older state, so this uses a check.
-    let asked = fleet.node(3).ask(&["check", "shop", "POST /buy", "user=u", "--json"]);
-    assert_eq!(asked.json()[0]["limits"][0]["remaining"], 58, "{asked:?}");
+    let output = fleet.node(3).client_command(&["check", "shop", "POST /buy", "user=u", "--json"]);
+    assert_eq!(output.json()[0]["limits"][0]["remaining"], 58, "{output:?}");
 }
 
 /// Regression: a node that was added before it was started never joined, because the leader tried
@@ -82,12 +82,12 @@ fn a_node_votes_only_once_it_has_caught_up() {
 fn a_learner_can_join_late_and_be_removed() {
     let mut fleet = Fleet::plan("join-back", POLICY, 2).started(1);
     let starting = std::thread::scope(|scope| {
-        let [at, seat] = [fleet.seats[0], fleet.seats[1]];
-        scope.spawn(move || add_learner(at, 1, seat));
+        let [at, learner] = [fleet.node_addresses[0], fleet.node_addresses[1]];
+        scope.spawn(move || add_learner(at, 1, learner));
         std::thread::sleep(std::time::Duration::from_millis(500));
         fleet.start(1)
     });
-    fleet.nodes[1] = Some(starting.ready());
+    fleet.nodes[1] = Some(starting.wait_ready());
     assert_eq!(role(&fleet, 0, 1).as_deref(), Some("learner"));
     // The same number with another address is refused.
     let other = fleet.admin_command(0, &["cluster", "add", "2=127.0.0.1:1"]);

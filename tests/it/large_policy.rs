@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use tollkeeper_protocol::client::CheckArgs;
-use tollkeeper_testkit::{Daemon, Directory, Fleet, PATIENCE, connect, turn};
+use tollkeeper_testkit::{Daemon, Directory, Fleet, WAIT_TIMEOUT, connect, lock_exclusive};
 
 /// The policy for the checks.
 const SHOP: &str = "schema = 1\n[api.shop.limit]\n\
@@ -49,34 +49,34 @@ fn assert_answers_go_on(servers: &[SocketAddr], load: impl Fn(&str)) {
 fn slowest_answer(servers: &[SocketAddr], load: impl FnOnce()) -> Duration {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
     let stop = Arc::new(AtomicBool::new(false));
-    let ask = |server: &SocketAddr| {
+    let spawn_client = |server: &SocketAddr| {
         let (server, stop) = (*server, Arc::clone(&stop));
-        let client = runtime.block_on(connect(server, PATIENCE));
+        let client = runtime.block_on(connect(server, WAIT_TIMEOUT));
         let handle = runtime.block_on(client.prepare("shop", None)).unwrap();
         runtime.spawn(async move {
             let request = CheckArgs::new().value("method", "GET").value("path", "/");
             let request = request.value("user", "u");
             let mut slowest = Duration::ZERO;
             while !stop.load(Ordering::Relaxed) {
-                let asked = Instant::now();
+                let sent_at = Instant::now();
                 // On a busy machine, a cluster may elect another leader meanwhile.
                 while client.check(&handle, &request).await.is_err() {}
-                slowest = slowest.max(asked.elapsed());
+                slowest = slowest.max(sent_at.elapsed());
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
             slowest
         })
     };
-    let asking: Vec<_> = servers.iter().map(ask).collect();
+    let tasks: Vec<_> = servers.iter().map(spawn_client).collect();
     load();
     stop.store(true, Ordering::Relaxed);
-    asking.into_iter().map(|asked| runtime.block_on(asked).unwrap()).max().unwrap()
+    tasks.into_iter().map(|sent_at| runtime.block_on(sent_at).unwrap()).max().unwrap()
 }
 
 /// Regression: a policy of 217 kB stopped all answers for 10.8 seconds.
 #[test]
 fn a_node_answers_while_it_loads_a_large_policy() {
-    let _turn = turn();
+    let _exclusive = lock_exclusive();
     let directory = Directory::new("large-policy");
     let path = directory.write("policy.toml", SHOP);
     let daemon = Daemon::start_with(&["--policy", &path]);
@@ -92,9 +92,10 @@ fn a_node_answers_while_it_loads_a_large_policy() {
 #[test]
 #[ignore = "slow; .ci/run runs it"]
 fn a_cluster_answers_while_it_loads_a_large_policy() {
-    let _turn = turn();
+    let _exclusive = lock_exclusive();
     let fleet = Fleet::plan("large-policy-cluster", SHOP, 3).started(3);
-    let servers: Vec<SocketAddr> = fleet.seats.iter().map(|seat| seat.clients).collect();
+    let servers: Vec<SocketAddr> =
+        fleet.node_addresses.iter().map(|addresses| addresses.clients).collect();
     assert_answers_go_on(&servers, |policy| {
         let path = fleet.directory.write("large.toml", policy);
         let applied = fleet.admin_command(1, &["policy", "apply", &path]);

@@ -7,14 +7,14 @@ mod site;
 use std::fs;
 use std::net::TcpListener;
 
-use tollkeeper_testkit::{Fleet, Starting, command, run, until};
+use tollkeeper_testkit::{Fleet, StartingDaemon, command, run, until};
 
 use crate::test_effort::test_effort;
 
 use site::{POLICY, Site, flip};
 
 /// What an empty node logs once a peer has taken it for a member.
-const TOLD: &str = "as a member, but this data directory is empty";
+const MEMBERSHIP_MESSAGE: &str = "as a member, but this data directory is empty";
 
 #[test]
 #[ignore = "slow; .ci/run runs it"]
@@ -45,25 +45,28 @@ fn only_the_named_certificate_or_the_token_creates_a_cluster() {
     let fleet = Fleet::plan("lifecycle-init-by", POLICY, 1);
     let here = |words: &str| run(command(words.split(' ')).current_dir(&fleet.directory.0));
     for words in ["ca", "node --cluster test 1=127.0.0.1", "client ops", "client gateway"] {
-        here(&format!("cert {words}")).ok();
+        here(&format!("cert {words}")).assert_success();
     }
     fleet.directory.write("token", &"t".repeat(40));
-    let seat = fleet.seats[0];
+    let addresses = fleet.node_addresses[0];
     let serve = |more: &str| {
         let words = format!(
             "serve --cluster test --node-id 1 --data data --tls node-1 --listen {} \
              --peer-listen {} --admin 0.0.0.0:{} {more}",
-            seat.clients,
-            seat.peers,
-            seat.admin.port()
+            addresses.clients,
+            addresses.peers,
+            addresses.admin.port()
         );
         let _ = fs::remove_dir_all(fleet.directory.0.join("data"));
-        let node = Starting::of(command(words.split_whitespace()).current_dir(&fleet.directory.0));
+        let node = StartingDaemon::spawn(
+            command(words.split_whitespace()).current_dir(&fleet.directory.0),
+        );
         until("it waits", || node.log().contains("waiting to join"));
         node
     };
-    let ask = |words: &str, by: &str| here(&format!("cluster {words} --admin {} {by}", seat.admin));
-    let init = format!("init --member {}", fleet.member(0));
+    let run_cluster =
+        |words: &str, by: &str| here(&format!("cluster {words} --admin {} {by}", addresses.admin));
+    let init = format!("init --member {}", fleet.member_arg(0));
 
     for (more, allowed) in [
         ("--init-by ops", "--tls ops"),
@@ -72,16 +75,19 @@ fn only_the_named_certificate_or_the_token_creates_a_cluster() {
     ] {
         let node = serve(more);
         for other in ["--tls gateway", "--tls node-1"] {
-            let refused = ask(&init, other);
+            let refused = run_cluster(&init, other);
             assert!(refused.code == 2 && refused.stderr.contains("--init-by"), "{refused:?}");
         }
-        assert_eq!(ask("status --json", "--tls gateway").ok().json()[0]["state"], "waiting");
-        ask(&init, allowed).ok();
+        assert_eq!(
+            run_cluster("status --json", "--tls gateway").assert_success().json()[0]["state"],
+            "waiting"
+        );
+        run_cluster(&init, allowed).assert_success();
         assert!(!node.log().contains("any certificate"));
     }
 
     let node = serve("");
-    ask(&init, "--tls gateway").ok();
+    run_cluster(&init, "--tls gateway").assert_success();
     assert!(node.log().contains("any certificate of the CA may create a cluster"));
 }
 
@@ -97,9 +103,9 @@ fn an_init_that_fails_changes_no_directory_and_binds_no_node() {
         assert!(names.iter().all(|file| file.file_name() == "lock"), "{names:?}");
     }
 
-    site.init(1, &[1]).ok();
+    site.init(1, &[1]).assert_success();
     site.at_leader(&["cluster", "add", &site.member(0)]);
-    site.fleet.await_ready_of(&[0, 1]);
+    site.fleet.await_nodes_ready(&[0, 1]);
 }
 
 #[test]
@@ -110,7 +116,7 @@ fn a_member_without_its_disk_creates_no_cluster_and_joins_the_recovered_one() {
     for machine in [1, 2] {
         site.wipe(machine);
         site.start(machine);
-        site.await_log(machine, TOLD);
+        site.await_log(machine, MEMBERSHIP_MESSAGE);
     }
     site.await_log(0, "`tollkeeper cluster recover`");
     site.terminate(0);
@@ -120,7 +126,15 @@ fn a_member_without_its_disk_creates_no_cluster_and_joins_the_recovered_one() {
     }
 
     site.plant_foreign_files(0);
-    run(&mut command(["cluster", "recover", "--data", &site.fleet.data(0), "--lost", "2,3"])).ok();
+    run(&mut command([
+        "cluster",
+        "recover",
+        "--data",
+        &site.fleet.data_directory(0),
+        "--lost",
+        "2,3",
+    ]))
+    .assert_success();
     site.start(0);
     site.at_leader(&["cluster", "add", &site.member(1)]);
     until("the new node has the charge", || site.has_spent(1, "ann"));
@@ -134,19 +148,19 @@ fn a_recovered_node_whose_first_start_was_cut_short_can_be_recovered_again() {
     let mut site = Site::begin("lifecycle-twice", 3, &[]);
     site.spend(0, "ann");
     (0..3).for_each(|machine| site.kill(machine));
-    let data = site.fleet.data(0);
-    run(&mut command(["cluster", "recover", "--data", &data, "--lost", "2,3"])).ok();
+    let data = site.fleet.data_directory(0);
+    run(&mut command(["cluster", "recover", "--data", &data, "--lost", "2,3"])).assert_success();
 
     // The node opens its log before it listens for peers, and starts Raft after that.
-    let taken = TcpListener::bind("127.0.0.1:0").unwrap();
-    let seat = site.fleet.seats[0];
-    site.fleet.seats[0].peers = taken.local_addr().unwrap();
+    let occupied = TcpListener::bind("127.0.0.1:0").unwrap();
+    let addresses = site.fleet.node_addresses[0];
+    site.fleet.node_addresses[0].peers = occupied.local_addr().unwrap();
     let mut starting = site.fleet.start(0);
-    until("the node ends", || starting.has_ended());
-    site.fleet.seats[0] = seat;
+    until("the node ends", || starting.has_exited());
+    site.fleet.node_addresses[0] = addresses;
 
     fs::remove_dir_all(site.data(0).join("before-recovery")).unwrap();
-    run(&mut command(["cluster", "recover", "--data", &data])).ok();
+    run(&mut command(["cluster", "recover", "--data", &data])).assert_success();
     site.start(0);
     until("the node has the charge", || site.has_spent(0, "ann"));
 }
@@ -158,10 +172,18 @@ fn a_start_finishes_a_recovery_that_was_interrupted() {
     site.spend(0, "ann");
     (0..3).for_each(|machine| site.kill(machine));
     let data = site.data(0);
-    run(&mut command(["cluster", "recover", "--data", &site.fleet.data(0), "--lost", "2,3"])).ok();
+    run(&mut command([
+        "cluster",
+        "recover",
+        "--data",
+        &site.fleet.data_directory(0),
+        "--lost",
+        "2,3",
+    ]))
+    .assert_success();
 
     // It advised moving the old files away, and then took the missing log for damage.
-    let again = run(&mut command(["cluster", "recover", "--data", &site.fleet.data(0)]));
+    let again = run(&mut command(["cluster", "recover", "--data", &site.fleet.data_directory(0)]));
     assert!(again.code == 2 && again.stderr.contains("start the node"), "{again:?}");
 
     fs::create_dir(data.join("unfinished")).unwrap();
@@ -172,7 +194,7 @@ fn a_start_finishes_a_recovery_that_was_interrupted() {
         fs::rename(data.join("before-recovery").join(name), data.join(name)).unwrap();
     }
     site.start(0);
-    site.fleet.await_ready_of(&[0]);
+    site.fleet.await_nodes_ready(&[0]);
     assert!(site.has_spent(0, "ann"));
     assert!(data.join("before-recovery/log/mark").exists());
 }
@@ -203,7 +225,7 @@ fn a_removed_node_deletes_its_own_files_only_and_only_when_a_leader_says_so() {
     site.terminate(2);
     site.start(2);
     site.at_leader(&["cluster", "add", &site.member(2)]);
-    site.fleet.await_ready_of(&[2]);
+    site.fleet.await_nodes_ready(&[2]);
     site.assert_foreign_files_are_whole();
 }
 
@@ -224,7 +246,7 @@ fn sigterm_ends_a_node_at_any_moment_of_its_removal() {
         site.start(2);
         site.await_log(2, "waiting to join");
         site.at_leader(&["cluster", "add", &site.member(2)]);
-        site.fleet.await_ready_of(&[2]);
+        site.fleet.await_nodes_ready(&[2]);
     }
 }
 
@@ -247,7 +269,7 @@ fn a_node_sets_its_damaged_log_aside_and_comes_back_without_a_command() {
     assert!(refused.code == 2 && refused.stderr.contains("was a member"), "{refused:?}");
 
     (0..2).for_each(|machine| site.start(machine));
-    site.fleet.await_ready_of(&[0, 1, 2]);
+    site.fleet.await_nodes_ready(&[0, 1, 2]);
     assert!(site.has_spent(2, "ann"));
     let kept = site.data(2).join("damaged/log").join(segment.file_name().unwrap());
     assert!(fs::read(kept).unwrap() == damaged);
@@ -255,7 +277,7 @@ fn a_node_sets_its_damaged_log_aside_and_comes_back_without_a_command() {
     for log in [0, 1, 2].map(|machine| site.log(machine)) {
         assert!(!log.contains("cluster replace") && !log.contains("cluster init"), "{log}");
     }
-    let own_address = site.fleet.seats[2].peers.to_string();
+    let own_address = site.fleet.node_addresses[2].peers.to_string();
     let is_own = |line: &str| line.contains("cannot connect") && line.contains(&own_address);
     assert!(!site.log(2).lines().any(is_own), "{}", site.log(2));
 }
@@ -277,7 +299,7 @@ fn a_leader_survives_a_damaged_entry_that_a_follower_needs() {
     // After a restart, the entry is no longer in memory.
     site.kill(0);
     site.start(0);
-    site.fleet.await_ready_of(&[0, 1]);
+    site.fleet.await_nodes_ready(&[0, 1]);
     site.make_leader(0);
     let (segment, offset) = site.find_in_log(0, b"# marked").unwrap();
     flip(&segment, offset);
@@ -285,7 +307,7 @@ fn a_leader_survives_a_damaged_entry_that_a_follower_needs() {
     site.start(2);
     assert!(site.fleet.await_alarm(0, "damaged_file").contains(".log is damaged"));
     until("the follower catches up", || site.has_spent(2, "ann"));
-    assert!(site.runs(0));
+    assert!(site.is_running(0));
 }
 
 /// Entries that were also in memory were not verified, and a damaged segment stayed until the next start.
@@ -301,6 +323,6 @@ fn a_damaged_entry_is_found_while_it_is_in_memory_and_the_node_can_start_again()
     until("the segment is gone", || !segment.exists());
     site.kill(1);
     site.start(1);
-    site.fleet.await_ready_of(&[1]);
+    site.fleet.await_nodes_ready(&[1]);
     assert!(site.has_spent(1, "ann"));
 }

@@ -14,7 +14,7 @@ const CONTACT: &str = "tollkeeper_cluster_in_contact";
 
 /// Whether a node decides a request.
 fn decides(fleet: &Fleet, node: usize) -> bool {
-    fleet.node(node).ask(&["check", "shop", "POST /buy", "user=u"]).code == 0
+    fleet.node(node).client_command(&["check", "shop", "POST /buy", "user=u"]).code == 0
 }
 
 /// Whether a node can decide requests, if its status, its metrics and its health check agree.
@@ -23,7 +23,7 @@ fn is_ready(fleet: &Fleet, node: usize) -> Option<bool> {
     let answers = [
         status["problem"] == Value::Null,
         fleet.node(node).metric(CONTACT) == 1,
-        http::get(fleet.seats[node].admin, "/readyz").status == 200,
+        http::get(fleet.node_addresses[node].admin, "/readyz").status == 200,
     ];
     (answers[0] == answers[1] && answers[1] == answers[2]).then_some(answers[0])
 }
@@ -46,7 +46,7 @@ fn one_direction_is_enough_and_the_log_tells_the_story() {
         fleet.node(node).wait_for_log("the peer opens the connections");
     }
     // The leader may have handed over before the others had their new connections.
-    fleet.until("all decide through the leader behind the firewall", |fleet| {
+    fleet.wait_for("all decide through the leader behind the firewall", |fleet| {
         fleet.make_leader(leader);
         let serves = |node| decides(fleet, node) && is_ready(fleet, node) == Some(true);
         (serves(one) && serves(other) && fleet.leader() == leader).then_some(())
@@ -58,7 +58,7 @@ fn one_direction_is_enough_and_the_log_tells_the_story() {
     // Without a majority, nothing names a leader.
     fleet.kill(leader);
     fleet.kill(other);
-    fleet.until("it is not ready", |fleet| (!is_ready(fleet, one)?).then_some(()));
+    fleet.wait_for("it is not ready", |fleet| (!is_ready(fleet, one)?).then_some(()));
     assert_eq!(fleet.status(one).unwrap()["leader"], Value::Null);
     let remove = fleet.admin_command(one, &["cluster", "remove", &(other + 1).to_string()]);
     assert!(remove.stderr.contains("no leader with a majority can be reached"), "{remove:?}");
@@ -69,7 +69,7 @@ fn one_direction_is_enough_and_the_log_tells_the_story() {
 
     // The node may still lead in its old term when the others are back. So only two leaders are certain.
     let log = fleet.stop(one);
-    let leaders = lines(&log).filter(|line| says(line, "leads the cluster"));
+    let leaders = lines(&log).filter(|line| has_message(line, "leads the cluster"));
     let leaders: Vec<_> =
         leaders.map(|line| (line["term"].as_u64(), line["node"].as_u64())).collect();
     assert!(leaders.is_sorted_by(|before, after| before < after), "{log}");
@@ -77,7 +77,7 @@ fn one_direction_is_enough_and_the_log_tells_the_story() {
         assert!(leaders.iter().any(|(_, it)| *it == Some(node as u64 + 1)), "{log}");
     }
     let story = ["leads the cluster", OUTAGE[0], OUTAGE[1], SILENCE[0], SILENCE[1]];
-    let rest = lines(&log).filter(|line| !story.iter().any(|words| says(line, words)));
+    let rest = lines(&log).filter(|line| !story.iter().any(|words| has_message(line, words)));
     assert!(rest.count() < 30, "{log}");
 }
 
@@ -90,7 +90,7 @@ fn lines(log: &str) -> impl Iterator<Item = Value> {
     log.lines().map(|line| serde_json::from_str::<Value>(line).unwrap()["fields"].take())
 }
 
-fn says(line: &Value, words: &str) -> bool {
+fn has_message(line: &Value, words: &str) -> bool {
     line["message"].as_str().is_some_and(|message| message.contains(words))
 }
 
@@ -98,17 +98,20 @@ fn says(line: &Value, words: &str) -> bool {
 /// other node. A problem may come several times, but its beginning and its end must alternate.
 fn await_story(fleet: &Fleet, node: usize, expected: [bool; 3]) {
     let peer = |step: usize| Value::from((node + step) % NODES + 1);
-    fleet.until("the log tells what has happened", |fleet| {
+    fleet.wait_for("the log tells what has happened", |fleet| {
         let log = fleet.node(node).log();
         let lasts = |(words, about): ([&str; 2], Value)| {
             let lines = lines(&log).filter(|line| line["node"] == about);
-            let told: Vec<Value> =
-                lines.filter(|line| words.iter().any(|it| says(line, it))).collect();
+            let logged: Vec<Value> =
+                lines.filter(|line| words.iter().any(|phrase| has_message(line, phrase))).collect();
             assert!(
-                told.iter().zip(words.iter().cycle()).all(|(line, it)| says(line, it)),
+                logged
+                    .iter()
+                    .zip(words.iter().cycle())
+                    .all(|(line, phrase)| has_message(line, phrase)),
                 "{log}"
             );
-            told.len() % 2 == 1
+            logged.len() % 2 == 1
         };
         let found = [(OUTAGE, Value::Null), (SILENCE, peer(1)), (SILENCE, peer(2))].map(lasts);
         (found == expected).then_some(())
@@ -121,11 +124,11 @@ fn await_story(fleet: &Fleet, node: usize, expected: [bool; 3]) {
 #[ignore = "slow; .ci/run runs it"]
 fn a_cluster_that_could_not_begin_begins_at_the_next_attempt() {
     let mut fleet = Fleet::plan("init-again", POLICY, 3);
-    let members: Vec<String> = (0..3).map(|node| fleet.member(node)).collect();
+    let members: Vec<String> = (0..3).map(|node| fleet.member_arg(node)).collect();
     let members = members.iter().flat_map(|member| ["--member", member]);
     let init: Vec<&str> = ["cluster", "init"].into_iter().chain(members).collect();
     let mut starting = vec![fleet.start(0), fleet.start(1)];
-    fleet.until("it waits", |fleet| fleet.status(0));
+    fleet.wait_for("it waits", |fleet| fleet.status(0));
     let early = fleet.admin_command(0, &["status"]);
     assert!(early.stderr.contains("has not joined a cluster yet"), "{early:?}");
     let failed = fleet.admin_command(0, &init);
@@ -137,7 +140,7 @@ fn a_cluster_that_could_not_begin_begins_at_the_next_attempt() {
     // The next command must work at once.
     let status = fleet.admin_command(0, &["status"]);
     assert_eq!(status.code, 0, "{status:?}");
-    fleet.nodes = starting.into_iter().map(|node| Some(node.ready())).collect();
+    fleet.nodes = starting.into_iter().map(|node| Some(node.wait_ready())).collect();
     fleet.await_ready();
     assert!((0..3).all(|node| decides(&fleet, node)));
 }
@@ -148,22 +151,22 @@ fn a_cluster_that_could_not_begin_begins_at_the_next_attempt() {
 fn a_new_node_answers_clients_once_it_knows_the_policy() {
     let mut fleet = Fleet::plan("links-join", POLICY, 2).started(1);
     let starting = fleet.start(1);
-    let server = fleet.seats[1].clients.to_string();
-    let asking = std::thread::spawn(move || {
+    let server = fleet.node_addresses[1].clients.to_string();
+    let client = std::thread::spawn(move || {
         let check = ["check", "shop", "POST /buy", "user=u", "--server", &server];
         loop {
-            let asked = run(&mut command(check));
-            if asked.code == 0 {
+            let output = run(&mut command(check));
+            if output.code == 0 {
                 return;
             }
-            assert!(!asked.stderr.contains("no API"), "{asked:?}");
+            assert!(!output.stderr.contains("no API"), "{output:?}");
         }
     });
-    let member = fleet.member(1);
+    let member = fleet.member_arg(1);
     let added = fleet.admin_command(0, &["cluster", "add", &member]);
     assert_eq!(added.code, 0, "{added:?}");
-    fleet.nodes[1] = Some(starting.ready());
-    asking.join().unwrap();
+    fleet.nodes[1] = Some(starting.wait_ready());
+    client.join().unwrap();
     let uptime = |node: usize| {
         let status = fleet.node(node).admin_command(&["status", "--json"]).json().remove(0);
         status["uptime_seconds"].as_f64().unwrap()
@@ -176,5 +179,5 @@ fn a_new_node_answers_clients_once_it_knows_the_policy() {
 #[test]
 fn a_new_node_refuses_a_policy_with_errors() {
     let fleet = Fleet::plan("wrong-policy", &POLICY.replace("bucket", "buckit"), 1);
-    assert!(fleet.start(0).or_ended().is_err_and(|log| log.contains("buckit")));
+    assert!(fleet.start(0).try_wait_ready().is_err_and(|log| log.contains("buckit")));
 }

@@ -30,7 +30,7 @@ fn the_logs_of_all_nodes_replay_to_the_same_table() {
         });
         assert!(answer.is_allowed());
         places.push((answer.provenance.log_index, u64::from(answer.provenance.position)));
-        let many = fleet.node(node).ask(&[
+        let many = fleet.node(node).client_command(&[
             "check",
             "shop",
             "POST /buy",
@@ -40,7 +40,7 @@ fn the_logs_of_all_nodes_replay_to_the_same_table() {
             "19",
         ]);
         assert!(many.code <= 1, "{many:?}");
-        let job = fleet.node(node).ask(&["check", "shop", "POST /job", "user=u"]);
+        let job = fleet.node(node).client_command(&["check", "shop", "POST /job", "user=u"]);
         assert!(job.code <= 1, "{job:?}");
     }
     let set =
@@ -54,11 +54,11 @@ fn the_logs_of_all_nodes_replay_to_the_same_table() {
         while !fleet.node(node).wait_for_log("changed at another node").contains("\"node\":1") {}
     }
     for node in 0..3 {
-        let taken = fleet.admin_command(node, &["cluster", "snapshot"]);
-        assert_eq!(taken.code, 0, "{taken:?}");
+        let snapshot = fleet.admin_command(node, &["cluster", "snapshot"]);
+        assert_eq!(snapshot.code, 0, "{snapshot:?}");
     }
     let inspect = |node: usize, more: &[&str]| {
-        run(command(["log", "inspect", "--data", &fleet.data(node)]).args(more))
+        run(command(["log", "inspect", "--data", &fleet.data_directory(node)]).args(more))
     };
     let busy = inspect(0, &[]);
     assert!(busy.code == 2 && busy.stderr.contains("another process"), "{busy:?}");
@@ -73,7 +73,7 @@ fn the_logs_of_all_nodes_replay_to_the_same_table() {
         assert!(status.success(), "{log}");
     }
     let inspect = |node: usize, more: &[&str]| {
-        run(command(["log", "inspect", "--data", &fleet.data(node)]).args(more))
+        run(command(["log", "inspect", "--data", &fleet.data_directory(node)]).args(more))
     };
     let committed = |node: usize| {
         let report = inspect(node, &["--json"]).json().remove(0);
@@ -91,9 +91,9 @@ fn the_logs_of_all_nodes_replay_to_the_same_table() {
         let report = lines.pop().unwrap();
         let limit = |name: &str| {
             let limits = report["limits"].as_array().unwrap();
-            let limit = limits.iter().find(|it| it["limit"] == name);
+            let limit = limits.iter().find(|row| row["limit"] == name);
             let limit = limit.unwrap_or_else(|| panic!("no {name}: {report}"));
-            ["asked", "allowed", "units"].map(|of| limit[of].as_u64().unwrap())
+            ["asked", "allowed", "units"].map(|field| limit[field].as_u64().unwrap())
         };
         // A node may deny a check by its own table, without a log entry. So the log does not have
         // all checks.
@@ -117,6 +117,9 @@ fn the_logs_of_all_nodes_replay_to_the_same_table() {
     // The inspection has changed nothing, so the nodes can start again.
     fleet.restart(&[0, 1, 2]);
     fleet.await_ready();
-    let elsewhere = run(&mut command(["log", "inspect", "--data", "/"]));
-    assert!(elsewhere.code == 2 && elsewhere.stderr.contains("node"), "{elsewhere:?}");
+    let wrong_directory = run(&mut command(["log", "inspect", "--data", "/"]));
+    assert!(
+        wrong_directory.code == 2 && wrong_directory.stderr.contains("node"),
+        "{wrong_directory:?}"
+    );
 }

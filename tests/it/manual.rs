@@ -61,7 +61,8 @@ fn escaped(text: &str) -> String {
 /// The rows of all tables whose first column has this title. The cells have no backticks.
 fn rows(page: &str, title: &str) -> Vec<Vec<String>> {
     let tables = page.split("\n\n").filter(|block| block.starts_with(&format!("| {title} |")));
-    let cells = |row: &str| row.split('|').skip(1).map(|it| it.trim().replace('`', "")).collect();
+    let cells =
+        |row: &str| row.split('|').skip(1).map(|cell| cell.trim().replace('`', "")).collect();
     tables.flat_map(|table| table.lines().skip(2)).map(cells).collect()
 }
 
@@ -71,7 +72,7 @@ fn between<'t>(text: &'t str, start: &str, ends: &[char]) -> Vec<&'t str> {
 }
 
 fn help(words: &[&str]) -> String {
-    run(command(words).arg("--help")).ok().stdout
+    run(command(words).arg("--help")).assert_success().stdout
 }
 
 /// Each flag in a help text, with its description on one line.
@@ -145,7 +146,8 @@ fn routes(address: SocketAddr) -> Names {
     let paths = message.split_once("there are ").unwrap().1.split(", ");
     let mut routes = Names::new();
     for path in paths {
-        let answer = http::ask(address, "PATCH", &path.replace("{api}", "media"), &[], "").unwrap();
+        let answer =
+            http::send_request(address, "PATCH", &path.replace("{api}", "media"), &[], "").unwrap();
         // OpenAPI cannot say "every method", so the page has such a route under GET.
         let methods = answer.header("allow").unwrap_or("GET").split(", ");
         routes.extend(methods.map(|method| format!("{method} {path}")));
@@ -156,7 +158,7 @@ fn routes(address: SocketAddr) -> Names {
 #[test]
 fn the_manual_has_the_routes_of_both_ports() {
     let (page, daemon) = (page(), serve(&[]));
-    for (port, address) in [("--http", daemon.serves("http")), ("--admin", daemon.admin)] {
+    for (port, address) in [("--http", daemon.address_for("http")), ("--admin", daemon.admin)] {
         let documented = operations(&page, port).into_iter();
         let documented = documented.map(|(method, path, _)| format!("{method} {path}"));
         assert_same(&documented.collect(), &routes(address));
@@ -193,17 +195,18 @@ fn the_manual_has_all_metrics_with_their_types_and_labels() {
         limit.orders = { per = ["user"], bucket = "1/s" }"#;
     let directory = Directory::new("manual-metrics");
     for words in [&["cert", "ca"][..], &["cert", "node", "127.0.0.1"]] {
-        run(command(words).current_dir(&directory.0)).ok();
+        run(command(words).current_dir(&directory.0)).assert_success();
     }
     let [tls, data] = ["node", "data"].map(|name| directory.0.join(name).display().to_string());
     let policy = directory.write("policy.toml", POLICY);
-    let alone = serve_policy(&policy, &["--tls", &tls, "--data", &data]);
-    alone.admin_command(&["snapshot", "now"]).ok();
+    let standalone = serve_policy(&policy, &["--tls", &tls, "--data", &data]);
+    standalone.admin_command(&["snapshot", "now"]).assert_success();
     let fleet = Fleet::plan("manual-metrics-cluster", POLICY, 2).started(2);
-    let of_cluster = fleet.until("a node knows its peer", |fleet| {
-        Some(http::get(fleet.seats[0].admin, "/metrics").body).filter(|it| it.contains("{peer="))
+    let of_cluster = fleet.wait_for("a node knows its peer", |fleet| {
+        Some(http::get(fleet.node_addresses[0].admin, "/metrics").body)
+            .filter(|body| body.contains("{peer="))
     });
-    let real = &metrics(&http::get(alone.admin, "/metrics").body) | &metrics(&of_cluster);
+    let real = &metrics(&http::get(standalone.admin, "/metrics").body) | &metrics(&of_cluster);
     let lines = Vec::from_iter(real);
     assert_generated("metrics.md", &lines);
 
@@ -232,15 +235,17 @@ fn the_manual_has_the_alerts() {
 
 /// The text files of the repository, by their paths in it. Leaves out what tools put there.
 fn text_files() -> BTreeMap<String, String> {
-    let (mut folders, mut files) = (vec![Path::new(ROOT).to_owned()], BTreeMap::new());
-    while let Some(folder) = folders.pop() {
-        for entry in fs::read_dir(folder).unwrap().map(Result::unwrap) {
+    let (mut directories, mut files) = (vec![Path::new(ROOT).to_owned()], BTreeMap::new());
+    while let Some(directory) = directories.pop() {
+        for entry in fs::read_dir(directory).unwrap().map(Result::unwrap) {
             let (path, name) = (entry.path(), entry.file_name().to_string_lossy().into_owned());
             if entry.file_type().unwrap().is_dir() {
                 let is_foreign = name.starts_with('.')
                     || ["target", "node_modules", "corpus"].contains(&name.as_str())
-                    || ["CACHEDIR.TAG", "pyvenv.cfg"].iter().any(|mark| path.join(mark).exists());
-                folders.extend((!is_foreign).then_some(path));
+                    || ["CACHEDIR.TAG", "pyvenv.cfg"]
+                        .iter()
+                        .any(|marker| path.join(marker).exists());
+                directories.extend((!is_foreign).then_some(path));
             } else if let Ok(text) = fs::read_to_string(&path) {
                 files.insert(path.strip_prefix(ROOT).unwrap().display().to_string(), text);
             }
@@ -265,9 +270,15 @@ fn anchors(page: &str) -> Names {
     let mut anchors = Names::new();
     for line in prose(page).lines().filter(|line| line.starts_with('#')) {
         let title = line.trim_start_matches('#').trim().to_lowercase().replace(' ', "-");
-        let anchor = title.replace(|it: char| !it.is_alphanumeric() && !"-_".contains(it), "");
+        let anchor = title.replace(
+            |candidate: char| !candidate.is_alphanumeric() && !"-_".contains(candidate),
+            "",
+        );
         let repeated = (1..).map(|number| format!("{anchor}-{number}"));
-        let free = [anchor.clone()].into_iter().chain(repeated).find(|it| !anchors.contains(it));
+        let free = [anchor.clone()]
+            .into_iter()
+            .chain(repeated)
+            .find(|candidate| !anchors.contains(candidate));
         anchors.extend(free);
     }
     anchors
@@ -276,7 +287,8 @@ fn anchors(page: &str) -> Names {
 /// The targets of a page's links and images that are in the repository.
 fn links(page: &str) -> Vec<String> {
     let prose = prose(page);
-    let paragraphs = prose.split("\n\n").map(|it| it.split('`').step_by(2).collect::<String>());
+    let paragraphs =
+        prose.split("\n\n").map(|paragraph| paragraph.split('`').step_by(2).collect::<String>());
     let text = paragraphs.collect::<Vec<_>>().join("\n");
     let defined = text.lines().filter(|line| line.starts_with('['));
     let defined = defined.flat_map(|line| between(line, "]: ", &[' ']));
@@ -286,7 +298,8 @@ fn links(page: &str) -> Vec<String> {
 
 /// The pages that a text names by their path, such as `docs/operating/node.md#probes`.
 fn named_pages(text: &str) -> Vec<&str> {
-    let words = text.split(|it: char| !it.is_alphanumeric() && !"/.-_#:".contains(it));
+    let words =
+        text.split(|character: char| !character.is_alphanumeric() && !"/.-_#:".contains(character));
     let paths = words.filter(|word| !word.contains("://"));
     let paths =
         paths.filter_map(|word| Some(word[word.find("docs/")?..].trim_end_matches(['.', ':'])));

@@ -14,7 +14,7 @@ const IMAGES: &str = "POST /v1/images";
 
 fn check(daemon: &Daemon, request: &str, team: &str, more: &[&str]) -> Output {
     let team = format!("team={team}");
-    daemon.ask(&[&["check", "media", request, &team, "--json"], more].concat())
+    daemon.client_command(&[&["check", "media", request, &team, "--json"], more].concat())
 }
 
 fn epoch_seconds() -> u64 {
@@ -172,7 +172,11 @@ fn different_spellings_of_a_path_match_the_same_route() {
 #[test]
 fn the_ready_line_names_the_policy() {
     let daemon = Daemon::start();
-    assert!(daemon.ready.contains("policy: built-in example \"media\""), "{}", daemon.ready);
+    assert!(
+        daemon.ready_line.contains("policy: built-in example \"media\""),
+        "{}",
+        daemon.ready_line
+    );
 }
 
 /// `bench` sends plain checks of a class. They take a shortcut, which keeps only the team.
@@ -181,11 +185,12 @@ fn offenders_have_names_on_a_single_node_and_in_a_cluster() {
     let fleet = Fleet::plan("media-names", tollkeeper::policy::BUILT_IN.text, 1).started(1);
     for daemon in [&Daemon::start(), fleet.node(0)] {
         let load = ["--class=images_post", "--keys=1", "--connections=1", "--requests=400"];
-        daemon.ask(&[&["bench"], &load[..]].concat());
+        daemon.client_command(&[&["bench"], &load[..]].concat());
 
         assert!(daemon.wait_for_log("images_post").contains("team="));
         eventually(|| {
-            let top = daemon.admin_command(&["top", "--last", "hour", "--json"]).ok().json();
+            let top =
+                daemon.admin_command(&["top", "--last", "hour", "--json"]).assert_success().json();
             let offender = top[0]["denied"][0].clone();
             if offender["name"] == "team=00000000" { Ok(()) } else { Err(offender) }
         });

@@ -21,7 +21,7 @@ use tokio::task::JoinHandle;
 use tollkeeper_protocol::client::{Answer, CheckArgs, Client, Handle};
 use tollkeeper_protocol::request::Form;
 use tollkeeper_testkit::{
-    Fleet, PATIENCE, avoid_midnight, check_under_load, connect, until, until_async,
+    Fleet, WAIT_TIMEOUT, avoid_midnight, check_under_load, connect, until, until_async,
 };
 
 /// No unit of these limits comes back during a test. Each limit is on the path of its name.
@@ -60,9 +60,10 @@ fn run(test: impl Future<Output = ()>) {
 async fn begin(name: &str, policy: &str, flags: &[&str]) -> (Fleet, Callers) {
     avoid_midnight();
     let mut fleet = Fleet::plan(name, policy, 3);
-    fleet.flags = ["--election-timeout", "1s"].iter().chain(flags).map(|&it| it.into()).collect();
+    fleet.flags =
+        ["--election-timeout", "1s"].iter().chain(flags).map(|&flag| flag.into()).collect();
     fleet.init(3);
-    let callers = Callers::of(&fleet).await;
+    let callers = Callers::for_fleet(&fleet).await;
     callers.await_memory().await;
     (fleet, callers)
 }
@@ -71,7 +72,7 @@ async fn begin(name: &str, policy: &str, flags: &[&str]) -> (Fleet, Callers) {
 fn await_metric(fleet: &Fleet, name: &str, value: u64) {
     for node in fleet.running() {
         let what = format!("{name} is {value}");
-        fleet.until(&what, |fleet| (fleet.node(node).metric(name) == value).then_some(()));
+        fleet.wait_for(&what, |fleet| (fleet.node(node).metric(name) == value).then_some(()));
     }
 }
 
@@ -93,7 +94,7 @@ struct Caller {
 
 impl Caller {
     async fn connect(address: SocketAddr) -> Self {
-        let client = connect(address, PATIENCE).await;
+        let client = connect(address, WAIT_TIMEOUT).await;
         Self { handle: client.prepare("shop", None).await.unwrap(), client }
     }
 
@@ -109,17 +110,17 @@ impl Caller {
 struct Callers(Vec<Caller>);
 
 impl Callers {
-    async fn of(fleet: &Fleet) -> Self {
+    async fn for_fleet(fleet: &Fleet) -> Self {
         let mut callers = Vec::new();
         for node in fleet.running() {
-            callers.push(Caller::connect(fleet.seats[node].clients).await);
+            callers.push(Caller::connect(fleet.node_addresses[node].clients).await);
         }
         Self(callers)
     }
 
     /// The connection for a request that goes round the nodes.
-    fn at(&self, turn: u64) -> &Caller {
-        &self.0[turn as usize % self.0.len()]
+    fn at(&self, index: u64) -> &Caller {
+        &self.0[index as usize % self.0.len()]
     }
 
     /// Waits until each node answers from memory.
@@ -143,19 +144,19 @@ impl Callers {
     /// Takes all that a customer has left, and returns how much that was. Each node is first asked for
     /// one unit, which it may give from memory. Then the costs fall from large to small.
     async fn take_rest(&self, limit: &str, user: &str) -> u64 {
-        let (mut taken, mut turn) = (0, 0);
+        let (mut allowed, mut index) = (0, 0);
         for caller in &self.0 {
-            taken += u64::from(caller.check(&request(limit, user, 1)).await.is_allowed());
+            allowed += u64::from(caller.check(&request(limit, user, 1)).await.is_allowed());
         }
         for cost in (0..20).rev().map(|power| 1 << power) {
-            turn += 1;
-            while self.at(turn).check(&request(limit, user, cost)).await.is_allowed() {
-                (taken, turn) = (taken + cost, turn + 1);
-                assert!(taken <= LARGE_QUOTA, "{limit} never denies {user}");
+            index += 1;
+            while self.at(index).check(&request(limit, user, cost)).await.is_allowed() {
+                (allowed, index) = (allowed + cost, index + 1);
+                assert!(allowed <= LARGE_QUOTA, "{limit} never denies {user}");
             }
         }
         self.assert_denied(limit, user).await;
-        taken
+        allowed
     }
 
     async fn assert_denied(&self, limit: &str, user: &str) {
@@ -191,7 +192,7 @@ struct Counts {
 impl Load {
     fn start(callers: &Callers) -> Self {
         let counts: Arc<Counts> = Arc::default();
-        let ask = |Caller { client, handle }: Caller| {
+        let spawn_client = |Caller { client, handle }: Caller| {
             let (counts, args) = (Arc::clone(&counts), request("large", "busy", 1));
             tokio::spawn(async move {
                 loop {
@@ -212,7 +213,7 @@ impl Load {
                 }
             })
         };
-        let load = Self { tasks: callers.0.iter().cloned().map(ask).collect(), counts };
+        let load = Self { tasks: callers.0.iter().cloned().map(spawn_client).collect(), counts };
         load.await_more();
         load
     }
@@ -220,8 +221,8 @@ impl Load {
     /// Waits until some more requests have been answered from memory.
     fn await_more(&self) {
         let from_memory = || self.counts.from_memory.load(Ordering::SeqCst);
-        let least = from_memory() + 30;
-        until("the load is answered from memory", || from_memory() >= least);
+        let target = from_memory() + 30;
+        until("the load is answered from memory", || from_memory() >= target);
     }
 
     fn allowed(&self) -> u64 {

@@ -17,7 +17,7 @@ fn refused(line: &str, phrases: &[&str]) {
 #[test]
 fn help_groups_the_commands() {
     for word in ["--help", "-h", "help"] {
-        let help = run(&mut command([word])).ok().stdout;
+        let help = run(&mut command([word])).assert_success().stdout;
         assert!(help.contains("\n\nBasic commands:\n  demo  "), "{help}");
         assert!(help.split("\n\n").all(|block| block.lines().count() <= 8), "{help}");
     }
@@ -25,10 +25,10 @@ fn help_groups_the_commands() {
 
 #[test]
 fn the_short_help_of_serve_fits_a_screen() {
-    let short = run(&mut command(["serve", "-h"])).ok().stdout;
+    let short = run(&mut command(["serve", "-h"])).assert_success().stdout;
     assert!(short.lines().count() <= 24 && short.lines().all(|line| line.len() <= 100), "{short}");
     assert!(short.contains("--policy <") && short.contains("serve --help"), "{short}");
-    let long = run(&mut command(["serve", "--help"])).ok().stdout;
+    let long = run(&mut command(["serve", "--help"])).assert_success().stdout;
     assert!(long.contains("--fsync <") && long.contains("TOLLKEEPER_POLICY"), "{long}");
 }
 
@@ -82,7 +82,7 @@ fn a_policy_given_as_config_gets_its_flag() {
 fn the_port_of_another_protocol_gets_the_right_port() {
     let any = "127.0.0.1:0";
     let daemon = Daemon::start_with(&["--http", any, "--resp", any, "--rls", any]);
-    let [http, resp, rls] = ["http", "resp", "rls"].map(|name| daemon.serves(name));
+    let [http, resp, rls] = ["http", "resp", "rls"].map(|name| daemon.address_for(name));
     for (port, found) in
         [(daemon.admin, "admin port"), (http, "HTTP"), (resp, "Redis"), (rls, "gRPC")]
     {

@@ -5,13 +5,13 @@ use std::path::PathBuf;
 use std::process::Child;
 
 use tollkeeper_testkit::{
-    Directory, binary, command, command_of, eventually, http, run, share, skipped,
+    Directory, binary, command, command_for, eventually, http, lock_shared, report_skipped, run,
 };
 
 /// A server in a terminal of `script`. It is stopped when this is dropped.
 struct InTerminal {
     script: Child,
-    folder: PathBuf,
+    directory: PathBuf,
 }
 
 impl InTerminal {
@@ -19,18 +19,18 @@ impl InTerminal {
     fn start(directory: &Directory, rest: &str) -> Self {
         let serve =
             format!("echo $$ >pid; exec \"$PROGRAM\" serve --admin 127.0.0.1:0 2>log {rest}");
-        let mut script = command_of("script", ["-qfc", &serve, "/dev/null"]);
+        let mut script = command_for("script", ["-qfc", &serve, "/dev/null"]);
         script.envs([("PROGRAM", binary()), ("SHELL", "/bin/sh")]).current_dir(&directory.0);
         script.stdout(fs::File::create(directory.0.join("screen")).unwrap());
 
-        share();
-        Self { script: script.spawn().unwrap(), folder: directory.0.clone() }
+        lock_shared();
+        Self { script: script.spawn().unwrap(), directory: directory.0.clone() }
     }
 
     /// Waits for a whole line with these words.
     fn line_with(&self, words: &str) -> String {
         eventually(|| {
-            let screen = fs::read_to_string(self.folder.join("screen")).unwrap_or_default();
+            let screen = fs::read_to_string(self.directory.join("screen")).unwrap_or_default();
             let mut lines = screen.split_inclusive('\n');
             let found = lines.find(|line| line.contains(words) && line.ends_with('\n'));
             found.map(|line| line.trim().to_owned()).ok_or_else(|| screen.clone())
@@ -39,7 +39,7 @@ impl InTerminal {
 
     fn assert_one_line(self) {
         self.line_with(" ready ");
-        let screen = self.folder.join("screen");
+        let screen = self.directory.join("screen");
         drop(self);
 
         let screen = fs::read_to_string(screen).unwrap();
@@ -49,28 +49,28 @@ impl InTerminal {
 
 impl Drop for InTerminal {
     fn drop(&mut self) {
-        run(command_of("sh", ["-c", "kill $(cat pid)"]).current_dir(&self.folder));
+        run(command_for("sh", ["-c", "kill $(cat pid)"]).current_dir(&self.directory));
         let _ = self.script.wait();
     }
 }
 
 #[test]
 fn only_a_terminal_with_the_built_in_policy_gets_a_line_to_paste_and_it_works() {
-    if !command_of("script", ["--version"]).output().is_ok_and(|output| output.status.success()) {
-        return skipped("`script` of util-linux is not installed");
+    if !command_for("script", ["--version"]).output().is_ok_and(|output| output.status.success()) {
+        return report_skipped("`script` of util-linux is not installed");
     }
     let directory = Directory::new("next-steps");
     let policy = directory.write("own.toml", "schema = 1\napi.a.limit.b = { bucket = '1/s' }\n");
 
     for flags in ["--listen \"unix:$PWD/it's\"", "--listen 127.0.0.1:0 --data data"] {
         let server = InTerminal::start(&directory, flags);
-        let pasted = run(&mut command_of("sh", ["-c", &server.line_with(" check ")]));
+        let pasted = run(&mut command_for("sh", ["-c", &server.line_with(" check ")]));
         assert!(pasted.stdout.contains("deny images_post"), "{pasted:?}");
 
         let console = server.line_with("The console");
         let (_, admin) = console.split_once("http://").unwrap();
         assert_eq!(http::get(admin.parse().unwrap(), "/").status, 200);
-        run(&mut command(["policy", "apply", &policy, "--admin", admin])).ok();
+        run(&mut command(["policy", "apply", &policy, "--admin", admin])).assert_success();
     }
 
     for rest in ["--data data", "--policy own.toml", ">screen"] {

@@ -21,19 +21,19 @@ fn apply(node: &Daemon, text: &str) -> Result<(), String> {
     if answer.status == 200 { Ok(()) } else { Err(answer.body) }
 }
 
-fn ask(node: &Daemon, path: &str, api: &str, user: &str, cost: u64) -> Value {
+fn send_request(node: &Daemon, path: &str, api: &str, user: &str, cost: u64) -> Value {
     let mut body = json!({ "api": api, "method": "GET", "path": "/", "cost": cost });
     body["attributes"] = json!({ "user": user });
     if path == "/v1/reserve" {
         body["lease_ms"] = json!(3_600_000);
     }
-    let answer = http::post(node.serves("http"), path, &body.to_string()).json();
+    let answer = http::post(node.address_for("http"), path, &body.to_string()).json();
     assert!(answer["error"].is_null(), "{answer}");
     answer
 }
 
 fn allows(node: &Daemon, api: &str, user: &str, cost: u64) -> bool {
-    ask(node, "/v1/check", api, user, cost)["decision"] == "allow"
+    send_request(node, "/v1/check", api, user, cost)["decision"] == "allow"
 }
 
 fn billed(node: &Daemon, api: &str) -> Vec<i64> {
@@ -64,7 +64,7 @@ fn numbers_that_format_7_has_reused_survive_an_upgrade() {
 /// A cluster of `first_binary` reuses a number. Then two of its nodes restart with this build.
 fn reuse_numbers(name: &str, first_binary: &str) {
     avoid_midnight();
-    let mut fleet = Fleet::plan(name, &policy(&[SEATS, HELD], 0), 3).patient();
+    let mut fleet = Fleet::plan(name, &policy(&[SEATS, HELD], 0), 3).with_long_election_timeout();
     fleet.binaries.fill(first_binary.to_owned());
     let mut fleet = fleet.with_flags(&["--http", "127.0.0.1:0"]).started(3);
     let leader = fleet.leader();
@@ -73,7 +73,7 @@ fn reuse_numbers(name: &str, first_binary: &str) {
 
     let node = fleet.node(leader);
     assert!(["a", "b", "c"].iter().all(|user| allows(node, "seats", user, 4)));
-    let reservation = ask(node, "/v1/reserve", "held", "a", 1)["reservation"]["id"].take();
+    let reservation = send_request(node, "/v1/reserve", "held", "a", 1)["reservation"]["id"].take();
     apply(node, &policy(&[], 4093)).unwrap();
     let refusal = apply(node, &policy(&[NEW], 4094)).unwrap_err();
     assert!(refusal.contains("let their reservations end"), "{refusal}");
@@ -84,11 +84,11 @@ fn reuse_numbers(name: &str, first_binary: &str) {
     assert_eq!(node.metric_sum("tollkeeper_units_total"), 2);
     assert_eq!(node.metric_sum("tollkeeper_checks_total"), 1);
     let settlement = json!({ "reservation": reservation, "cost": 7 }).to_string();
-    assert_eq!(http::post(node.serves("http"), "/v1/settle", &settlement).status, 200);
+    assert_eq!(http::post(node.address_for("http"), "/v1/settle", &settlement).status, 200);
     assert_eq!([billed(node, "held"), billed(node, "new")], [[7], [2]]);
 
     // One node reads the numbers from a snapshot, and one from the log.
-    node.admin_command(&["snapshot", "now"]).ok();
+    node.admin_command(&["snapshot", "now"]).assert_success();
     fleet.stop(leader);
     for node in [leader, away] {
         binary().clone_into(&mut fleet.binaries[node]);
@@ -107,7 +107,8 @@ fn reuse_numbers(name: &str, first_binary: &str) {
 #[ignore = "needs the program of a release; .ci/long runs it"]
 fn a_cluster_that_has_run_out_takes_new_limits_once_it_is_upgraded() {
     let Some(old) = binary_of_format(6) else { return };
-    let mut fleet = Fleet::plan("numbers-upgrade", &policy(&[], 4095), 3).patient();
+    let mut fleet =
+        Fleet::plan("numbers-upgrade", &policy(&[], 4095), 3).with_long_election_timeout();
     let new = std::mem::replace(&mut fleet.binaries[2], old);
     fleet.init(3);
     let next = policy(&[NEW], 0);
@@ -117,6 +118,6 @@ fn a_cluster_that_has_run_out_takes_new_limits_once_it_is_upgraded() {
     fleet.stop(2);
     fleet.binaries[2] = new;
     fleet.restart(&[2]);
-    fleet.until("the policy is taken", |fleet| apply(fleet.node(2), &next).ok());
+    fleet.wait_for("the policy is taken", |fleet| apply(fleet.node(2), &next).ok());
     fleet.assert_tables_are_equal();
 }

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 
 use serde_json::{Value, json};
 use tollkeeper_testkit::http::{get, post};
-use tollkeeper_testkit::{Daemon, Directory, Fleet, Starting, command, run};
+use tollkeeper_testkit::{Daemon, Directory, Fleet, StartingDaemon, command, run};
 
 use crate::frontends::serve_policy;
 use crate::grpc::{Client, OK, OVER_LIMIT, descriptor};
@@ -49,7 +49,7 @@ fn used(daemon: &Daemon) -> Value {
 #[test]
 fn costs_and_units_are_charged_as_cost_and_by_are() {
     let (_directory, daemon) = shop("old-costs");
-    let http = daemon.serves("http");
+    let http = daemon.address_for("http");
     let costs = |tokens: u64| request(json!({ "costs": { "tokens": tokens } }));
     for port in [http, daemon.admin] {
         assert_eq!(answer(port, "/v1/check", &costs(7))["decision"], "allow");
@@ -82,7 +82,9 @@ fn costs_and_units_are_charged_as_cost_and_by_are() {
 fn an_override_is_cleared_by_the_old_command_and_route() {
     let (_directory, daemon) = shop("old-clear");
     let set = || {
-        daemon.admin_command(&["override", "set", "shop.orders", "*", "off", "--by", "ann"]).ok();
+        daemon
+            .admin_command(&["override", "set", "shop.orders", "*", "off", "--by", "ann"])
+            .assert_success();
     };
     let clear = |more: &[&str]| {
         let output =
@@ -109,7 +111,7 @@ fn an_override_is_cleared_by_the_old_command_and_route() {
 fn identities_are_selected_by_their_value() {
     let (_directory, daemon) = shop("old-identities");
     for (key, account) in [("api_key=k 1", "account=a"), ("api_key=k2", "account=b")] {
-        daemon.admin_command(&["identity", "put", key, account]).ok();
+        daemon.admin_command(&["identity", "put", key, account]).assert_success();
     }
     let found = get(daemon.admin, "/v1/identities?attribute=api_key&value=k%201").json();
     assert_eq!((&found["all"], &found["identities"][0]["account"]), (&json!(1), &json!("a")));
@@ -130,7 +132,8 @@ fn a_node_starts_with_old_settings_and_warns_once() {
         (&[], &[("TOLLKEEPER_LOG", "openraft=loud")], "TOLLKEEPER_LOG is ignored"),
     ] {
         let mut serve = command(["serve", "--listen", "127.0.0.1:0", "--workers", "1"]);
-        let daemon = Starting::of(serve.args(arguments).envs(variables.iter().copied())).ready();
+        let daemon = StartingDaemon::spawn(serve.args(arguments).envs(variables.iter().copied()))
+            .wait_ready();
         daemon.terminate();
         let (_, log) = daemon.wait();
         let warnings: Vec<&str> = log.lines().filter(|line| line.contains("ignored")).collect();
@@ -169,7 +172,8 @@ fn a_diff_has_the_old_fields_beside_the_new_ones() {
         let [old, new] = [("old.toml", old), ("new.toml", new)].map(|(name, text)| {
             directory.write(name, &format!("schema = 1\n[api.a]\nlimit.k.cap = 1\n{text}"))
         });
-        let lines = run(&mut command(["policy", "diff", &old, &new, "--json"])).ok().json();
+        let lines =
+            run(&mut command(["policy", "diff", &old, &new, "--json"])).assert_success().json();
         let [line] = &lines[..] else { panic!("{lines:?}") };
         let fields = ["limit", "window", "changed", "why", "survive", "counters"];
         Value::from_iter(fields.map(|field| line.get(field).unwrap().clone()))
@@ -206,8 +210,12 @@ fn a_diff_has_the_old_fields_beside_the_new_ones() {
 fn a_cluster_takes_and_answers_the_old_fields() {
     let fleet = Fleet::plan("old-cluster", POLICY, 1).started(1);
     let node = fleet.leader();
-    let taken = fleet.admin_command(node, &["cluster", "snapshot", "--json"]).ok().json().remove(0);
-    assert!(taken["snapshot"] == "asked for" && taken["log_bytes"].is_u64(), "{taken}");
+    let response = fleet
+        .admin_command(node, &["cluster", "snapshot", "--json"])
+        .assert_success()
+        .json()
+        .remove(0);
+    assert!(response["snapshot"] == "asked for" && response["log_bytes"].is_u64(), "{response}");
     for path in ["/v1/cluster/promote", "/v1/cluster/remove"] {
         let admin = fleet.node(node).admin;
         let with_peer = post(admin, path, r#"{"node":9,"peer":"a:1"}"#);
@@ -223,6 +231,7 @@ fn envoy_reaches_an_api_and_an_attribute_that_the_importer_calls_otherwise() {
     let policy = "schema = 1\n[api.limit.limit]\nnever = { per = ['tiers'], level = 1 }\n";
     let daemon = serve_policy(&directory.write("policy.toml", policy), &[]);
     let mut client = Client::connect(&daemon);
-    let codes = ["a", "b", "a"].map(|it| client.ask("limit", &[descriptor(&[("tiers", it)])]).code);
+    let codes =
+        ["a", "b", "a"].map(|tier| client.check("limit", &[descriptor(&[("tiers", tier)])]).code);
     assert_eq!(codes, [OK, OK, OVER_LIMIT]);
 }

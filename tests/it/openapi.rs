@@ -29,7 +29,9 @@ pub(crate) fn operations<'p>(page: &'p Value, port: &str) -> Vec<(String, &'p st
         if servers.iter().any(|server| server["description"] == port) {
             let all = item.as_object().unwrap().iter();
             let all = all.filter(|(key, _)| !["servers", "parameters"].contains(&key.as_str()));
-            found.extend(all.map(|(method, it)| (method.to_uppercase(), path.as_str(), it)));
+            found.extend(
+                all.map(|(method, operation)| (method.to_uppercase(), path.as_str(), operation)),
+            );
         }
     }
     found
@@ -63,8 +65,14 @@ fn assert_described(page: &Value, method: &str, path: &str, found: &Response) {
 }
 
 /// Sends a request to an admin port, and asserts that the page describes the answer.
-fn ask(page: &Value, admin: SocketAddr, method: &str, path: &str, body: &str) -> Response {
-    let found = http::ask(admin, method, path, &[JSON], body).unwrap();
+fn send_and_validate(
+    page: &Value,
+    admin: SocketAddr,
+    method: &str,
+    path: &str,
+    body: &str,
+) -> Response {
+    let found = http::send_request(admin, method, path, &[JSON], body).unwrap();
     assert_described(page, method, path, &found);
     found
 }
@@ -169,7 +177,7 @@ fn validate(page: &Value, schema: &Value, value: &Value, at: &str) -> Result<(),
 fn the_openapi_page_describes_what_the_server_does() {
     let page = page();
     let daemon = serve(&["--http-trusted", "127.0.0.1"]);
-    let note = |seen: &mut BTreeSet<String>, path: &str, found: &Response| {
+    let record_status = |seen: &mut BTreeSet<String>, path: &str, found: &Response| {
         assert_described(&page, "POST", path, found);
         seen.insert(found.status.to_string());
     };
@@ -185,12 +193,12 @@ fn the_openapi_page_describes_what_the_server_does() {
             validate(&page, &request["schema"], example, name).unwrap();
             let response = daemon.request("POST", path, &json, &example.to_string());
             assert_eq!(response.status, 200, "{path} {name}: {response:?}");
-            note(&mut seen, path, &response);
+            record_status(&mut seen, path, &response);
         }
         for wrong in ["", "{}", "[]", r#"{"api":"media","pth":1}"#, r#"{"api":1}"#] {
             let response = daemon.request("POST", path, &json, wrong);
             assert_eq!(response.status, 400, "{path} {wrong}: {response:?}");
-            note(&mut seen, path, &response);
+            record_status(&mut seen, path, &response);
         }
         if operation["responses"]["409"].is_object() {
             let mut example =
@@ -198,16 +206,20 @@ fn the_openapi_page_describes_what_the_server_does() {
             example["request_id"] = path.into();
             for team in ["first", "first", "other"] {
                 example["attributes"]["team"] = team.into();
-                note(&mut seen, path, &daemon.request("POST", path, &json, &example.to_string()));
+                record_status(
+                    &mut seen,
+                    path,
+                    &daemon.request("POST", path, &json, &example.to_string()),
+                );
             }
         }
         let response = daemon.request("GET", path, &[], "");
         assert_eq!(response.header("allow"), Some("POST"), "{response:?}");
-        note(&mut seen, path, &response);
+        record_status(&mut seen, path, &response);
         let response = daemon.request("POST", path, &["content-type: text/plain"], "{}");
-        note(&mut seen, path, &response);
+        record_status(&mut seen, path, &response);
         let response = daemon.request("POST", path, &json, &" ".repeat(512 * 1024 + 1));
-        note(&mut seen, path, &response);
+        record_status(&mut seen, path, &response);
         let documented: BTreeSet<String> =
             operation["responses"].as_object().unwrap().keys().cloned().collect();
         // The answers to a request that is too slow, and to a client without rights, have their own
@@ -228,10 +240,11 @@ fn the_page_describes_the_admin_port_of_a_single_node() {
         let costly =
             r#"{"api":"media","class":"images_post","attributes":{"team":"t1"},"cost":100}"#;
         http::post(daemon.admin, "/v1/check", costly);
-        ask(&page, daemon.admin, "POST", "/v1/top", "{}").json()["denied"] != json!([])
+        send_and_validate(&page, daemon.admin, "POST", "/v1/top", "{}").json()["denied"]
+            != json!([])
     });
-    assert_ne!(daemon.ask(&["check", "media", "POST /v1/images"]).code, 0);
-    daemon.ask(&["check", "shop", "GET /", "account=acme"]).ok();
+    assert_ne!(daemon.client_command(&["check", "media", "POST /v1/images"]).code, 0);
+    daemon.client_command(&["check", "shop", "GET /", "account=acme"]).assert_success();
     let own = daemon.request("GET", "/v1/rate-limit/shop", &["x-account: acme"], "");
     assert_eq!(own.json()["limits"][0]["used"], 1);
     assert_described(&page, "GET", "/v1/rate-limit/{api}", &own);
@@ -243,7 +256,8 @@ fn the_page_describes_the_admin_port_of_a_single_node() {
         if path == "/v1/backup" {
             continue;
         }
-        let found = ask(&page, daemon.admin, &method, path, &example(&page, operation));
+        let found =
+            send_and_validate(&page, daemon.admin, &method, path, &example(&page, operation));
         let needs_cluster = operation["tags"][0] == "cluster"
             && !["/v1/cluster/clock", "/v1/cluster/forgive", "/v1/policy"].contains(&path);
         let expected = if needs_cluster || operation["tags"][0] == "tests" { 409 } else { 200 };
@@ -256,7 +270,8 @@ fn the_page_describes_the_routes_of_a_cluster() {
     let page = page();
     let mut fleet = Fleet::plan("openapi-cluster", MEDIA, 2);
     let [first, second] = [0, 1].map(|node| fleet.start(node));
-    let (admin, peers) = (fleet.seats[0].admin, [0, 1].map(|node| fleet.seats[node].peers));
+    let (admin, peers) =
+        (fleet.node_addresses[0].admin, [0, 1].map(|node| fleet.node_addresses[node].peers));
     let mut answered = BTreeSet::new();
     // The cluster refuses some requests for a moment, such as during an election.
     let mut succeed =
@@ -264,24 +279,33 @@ fn the_page_describes_the_routes_of_a_cluster() {
             answered.insert(path);
             eventually(|| {
                 let node = if fleet.running().is_empty() { 0 } else { fleet.leader() };
-                let found = ask(&page, fleet.seats[node].admin, method, path, &body().to_string());
+                let found = send_and_validate(
+                    &page,
+                    fleet.node_addresses[node].admin,
+                    method,
+                    path,
+                    &body().to_string(),
+                );
                 if found.status == 200 { Ok(found.json()) } else { Err(found) }
             })
         };
 
-    eventually(|| http::ask(admin, "GET", "/livez", &[], ""));
-    assert_eq!(ask(&page, admin, "GET", "/v1/cluster", "").json()["state"], "waiting");
+    eventually(|| http::send_request(admin, "GET", "/livez", &[], ""));
+    assert_eq!(
+        send_and_validate(&page, admin, "GET", "/v1/cluster", "").json()["state"],
+        "waiting"
+    );
     for path in ["/readyz", "/v1/status"] {
-        assert_eq!(ask(&page, admin, "GET", path, "").status, 503);
+        assert_eq!(send_and_validate(&page, admin, "GET", path, "").status, 503);
     }
     succeed(&fleet, "POST", "/v1/cluster/init", &|| json!({ "members": { "1": peers[0] } }));
-    fleet.nodes[0] = Some(first.ready());
+    fleet.nodes[0] = Some(first.wait_ready());
     fleet.await_ready();
     succeed(&fleet, "POST", "/v1/cluster/add", &|| json!({ "node": 2, "peer": peers[1] }));
     until("the new node votes", || {
         succeed(&fleet, "POST", "/v1/cluster/promote", &|| json!({ "node": 2 }))["role"] == "voter"
     });
-    fleet.nodes[1] = Some(second.ready());
+    fleet.nodes[1] = Some(second.wait_ready());
     fleet.await_ready();
     for path in [
         "/v1/top",
@@ -311,7 +335,10 @@ fn the_page_names_the_rights_of_each_route() {
     const RIGHTS: [&str; 7] = ["check", "peek", "inline", "permits", "adjust", "credits", "admin"];
     let (page, directory) = (page(), Directory::new("openapi-rights"));
     let daemon = serve_examples(&directory);
-    let root = daemon.admin_command(&["principal", "add", "root", "--rights", "all"]).ok().stdout;
+    let root = daemon
+        .admin_command(&["principal", "add", "root", "--rights", "all"])
+        .assert_success()
+        .stdout;
     let root = directory.write("root.token", &root);
     let mut tokens = BTreeMap::new();
     let mut token_with = |rights: &[&str]| {
@@ -319,9 +346,11 @@ fn the_page_names_the_rights_of_each_route() {
         let name = rights.replace(',', "-");
         let add = ["principal", "add", &name, "--rights", &rights, "--token-file", &root];
         let token = tokens.entry(name.clone());
-        token.or_insert_with(|| daemon.admin_command(&add).ok().stdout.trim().to_owned()).clone()
+        token
+            .or_insert_with(|| daemon.admin_command(&add).assert_success().stdout.trim().to_owned())
+            .clone()
     };
-    for (port, address) in [("--http", daemon.serves("http")), ("--admin", daemon.admin)] {
+    for (port, address) in [("--http", daemon.address_for("http")), ("--admin", daemon.admin)] {
         for (method, path, operation) in operations(&page, port) {
             let body = example(&page, operation);
             let is_let_in = |header: &str| {
@@ -348,11 +377,12 @@ fn the_page_names_the_rights_of_each_route() {
             // A principal has at least one right, and no route needs `inline`.
             assert!(may(&[&needed[..], &["inline"]].concat()), "{method} {path}");
             // Only a node that waits to join can create a cluster. Others tell everybody so.
-            for lacking in needed.iter().filter(|_| path != "/v1/cluster/init") {
-                let mut others: Vec<&str> = RIGHTS.into_iter().filter(|it| it != lacking).collect();
+            for withheld in needed.iter().filter(|_| path != "/v1/cluster/init") {
+                let mut others: Vec<&str> =
+                    RIGHTS.into_iter().filter(|permission| permission != withheld).collect();
                 // `admin` includes `credits`.
-                others.retain(|right| *right != "admin" || *lacking != "credits");
-                assert!(!may(&others), "{method} {path} does not need `{lacking}`");
+                others.retain(|right| *right != "admin" || *withheld != "credits");
+                assert!(!may(&others), "{method} {path} does not need `{withheld}`");
             }
         }
     }

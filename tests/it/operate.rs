@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use serde_json::{Value, json};
 use tollkeeper_testkit::{
-    Daemon, Directory, Output, PATIENCE, avoid_midnight, command, run, until,
+    Daemon, Directory, Output, WAIT_TIMEOUT, avoid_midnight, command, run, until,
 };
 
 /// Limits that refill too slowly for any test to notice.
@@ -49,7 +49,7 @@ fn serve(name: &str, text: &str) -> (Directory, String, Daemon) {
 
 /// What remains of the only limit that applies to a request.
 fn left(daemon: &Daemon, api: &str, words: &[&str]) -> u64 {
-    let peeked = daemon.ask(&[&["peek", api], words, &["--json"]].concat());
+    let peeked = daemon.client_command(&[&["peek", api], words, &["--json"]].concat());
     peeked.json()[0]["limits"][0]["remaining"].as_u64().unwrap_or_else(|| panic!("{peeked:?}"))
 }
 
@@ -71,7 +71,7 @@ fn a_reload_under_load_keeps_the_counters_that_policy_diff_names() {
     ];
     for (_, words) in &requests {
         let half = [&["check", "shop"], *words, &["--count", "5"]].concat();
-        assert_eq!(daemon.ask(&half).code, 0);
+        assert_eq!(daemon.client_command(&half).code, 0);
     }
     let new = directory.write("after.txt", &after());
     let diff = run(command(["policy", "diff"]).args([&path, &new]));
@@ -125,7 +125,7 @@ fn a_reload_under_load_keeps_the_counters_that_policy_diff_names() {
 fn a_prepared_class_keeps_its_number_when_classes_are_added_before_it() {
     let (_directory, path, daemon) = serve("numbers", BEFORE);
     let class = ["orders", "user=u"];
-    assert_eq!(daemon.ask(&["check", "shop", class[0], class[1]]).code, 0);
+    assert_eq!(daemon.client_command(&["check", "shop", class[0], class[1]]).code, 0);
     let more =
         "[api.aaa]\nclass.a = [\"/a\"]\n[api.aaa.limit]\na = { on = \"a\", bucket = \"1/s\" }\n";
     std::fs::write(&path, BEFORE.to_owned() + more).unwrap();
@@ -196,7 +196,10 @@ fn an_override_applies_from_the_next_check_until_it_is_removed() {
     let (_directory, path, daemon) = serve("overrides", BEFORE);
     let ok = |output: Output| assert_eq!(output.code, 0, "{output:?}");
     let size = ["GET /size", "user=u"];
-    assert_eq!(daemon.ask(&["check", "shop", size[0], size[1], "--count", "11"]).code, 1);
+    assert_eq!(
+        daemon.client_command(&["check", "shop", size[0], size[1], "--count", "11"]).code,
+        1
+    );
     ok(daemon.admin_command(&[
         "override",
         "set",
@@ -213,15 +216,16 @@ fn an_override_applies_from_the_next_check_until_it_is_removed() {
     assert_eq!(left(&daemon, "shop", &size), 10);
     assert_eq!(left(&daemon, "shop", &["GET /size", "user=v"]), 10);
     let list = daemon.admin_command(&["override", "list", "--json"]).json().remove(0);
-    let of = &list["overrides"][0];
+    let entry = &list["overrides"][0];
     assert_eq!(
-        (&of["who"], &of["reason"], &of["key"]),
+        (&entry["who"], &entry["reason"], &entry["key"]),
         (&json!("ann"), &json!("ticket 7"), &json!({"user": "u"}))
     );
     assert!(daemon.wait_for_log("override of").contains("ann"));
     // Overrides also apply to classes with a single limit, which take a faster path.
     ok(daemon.admin_command(&["override", "set", "shop.class", "user=u", "1/month"]));
-    let class = |user: &str| daemon.ask(&["check", "shop", "orders", user, "--count", "2"]).code;
+    let class =
+        |user: &str| daemon.client_command(&["check", "shop", "orders", user, "--count", "2"]).code;
     assert_eq!((class("user=u"), class("user=v")), (1, 0));
     // Overrides survive a reload, because they refer to limits by name. Then test the kill switch.
     std::fs::write(&path, after()).unwrap();
@@ -229,13 +233,19 @@ fn an_override_applies_from_the_next_check_until_it_is_removed() {
     assert_eq!(class("user=u"), 1);
     ok(daemon.admin_command(&["override", "set", "shop.*", "*", "off", "--for", "1h"]));
     assert_eq!(class("user=v"), 0);
-    assert_eq!(daemon.ask(&["check", "shop", "orders", "user=w", "--count", "50"]).code, 0);
+    assert_eq!(
+        daemon.client_command(&["check", "shop", "orders", "user=w", "--count", "50"]).code,
+        0
+    );
     ok(daemon.admin_command(&["override", "remove", "shop.*", "*"]));
-    assert_eq!(daemon.ask(&["check", "shop", "orders", "user=w", "--count", "11"]).code, 1);
+    assert_eq!(
+        daemon.client_command(&["check", "shop", "orders", "user=w", "--count", "11"]).code,
+        1
+    );
     ok(daemon.admin_command(&["override", "remove", "shop.class", "user=u"]));
     assert_eq!(daemon.admin_command(&["override", "remove", "shop.class", "user=u"]).code, 1);
     ok(daemon.admin_command(&["override", "set", "shop.size", "user=u", "block"]));
-    let blocked = daemon.ask(&["check", "shop", "GET /size", "user=u"]);
+    let blocked = daemon.client_command(&["check", "shop", "GET /size", "user=u"]);
     assert_eq!(blocked.stdout, "deny size · 0 of 0 left · blocked\n");
     let list = daemon.admin_command(&["override", "list"]);
     assert!(list.stdout.contains("  block  no end  "), "{list:?}");
@@ -263,7 +273,7 @@ fn an_override_ends_at_its_time() {
     assert_eq!(set.code, 0, "{set:?}");
     let began = std::time::Instant::now();
     while left(&daemon, "shop", &["GET /size", "user=u"]) == 1 {
-        assert!(began.elapsed() < PATIENCE);
+        assert!(began.elapsed() < WAIT_TIMEOUT);
     }
     assert_eq!(left(&daemon, "shop", &["GET /size", "user=u"]), 10);
     let list = daemon.admin_command(&["override", "list"]);
@@ -280,22 +290,22 @@ fn identities_of_one_account_share_its_limits() {
         let put = daemon.admin_command(&["identity", "put", identity, "account=a7", "tier=basic"]);
         assert_eq!(put.code, 0, "{put:?}");
     }
-    let ask = |identity: &str| {
+    let send = |identity: &str| {
         let request = ["check", "studio", "POST /v1/generate", identity, "--json"];
-        daemon.ask(&request).json().remove(0)
+        daemon.client_command(&request).json().remove(0)
     };
     let windows = |report: &Value| {
         let limits = report["limits"].as_array().unwrap().iter();
         let one = |limit: &Value| (limit["limit"].as_u64(), limit["remaining"].as_u64().unwrap());
         limits.filter(|limit| limit["name"] == "plan").map(one).collect::<Vec<_>>()
     };
-    let (first, second) = (windows(&ask("api_key=k1")), windows(&ask("session=s1")));
+    let (first, second) = (windows(&send("api_key=k1")), windows(&send("session=s1")));
     assert_eq!(first.len(), 2, "{first:?}");
     for (first, second) in first.iter().zip(&second) {
         assert_eq!(second.1 + 1, first.1);
     }
     daemon.admin_command(&["identity", "put", "api_key=k1", "account=a7", "tier=pro"]);
-    let third = windows(&ask("api_key=k1"));
+    let third = windows(&send("api_key=k1"));
     assert!(third[0].0 > first[0].0, "{third:?}");
     let used = |windows: &[(Option<u64>, u64)]| windows[0].0.unwrap() - windows[0].1;
     assert_eq!(used(&third), 3);
@@ -319,7 +329,7 @@ fn explain_names_the_rule_that_denies() {
     let vault = concat!(env!("CARGO_MANIFEST_DIR"), "/examples/policies/vault.toml");
     let daemon = Daemon::start_with(&["--policy", vault]);
     let words = ["vault", "GET /files", "tier=free", "account=a", "auth=api_key"];
-    let denied = daemon.ask(&[&["check"], &words[..], &["--json"]].concat());
+    let denied = daemon.client_command(&[&["check"], &words[..], &["--json"]].concat());
     assert_eq!((denied.code, &denied.json()[0]["status"]), (1, &json!(403)));
     let explained = daemon.admin_command(&[&["explain"], &words[..]].concat());
     assert_eq!(explained.code, 1);
@@ -328,7 +338,7 @@ fn explain_names_the_rule_that_denies() {
         "{explained:?}"
     );
     let session = ["vault", "GET /files", "tier=free", "account=a", "auth=session"];
-    assert_eq!(daemon.ask(&[&["check"], &session[..]].concat()).code, 0);
+    assert_eq!(daemon.client_command(&[&["check"], &session[..]].concat()).code, 0);
 }
 
 #[test]
@@ -371,22 +381,22 @@ fn explain_says_how_a_cluster_would_answer() {
 fn explain_and_usage_charge_nothing() {
     let (_directory, _path, daemon) = serve("explain", BEFORE);
     let size = ["shop", "GET /size", "user=u"];
-    daemon.ask(&[&["check"], &size[..], &["--count", "10"]].concat());
+    daemon.client_command(&[&["check"], &size[..], &["--count", "10"]].concat());
     for _ in 0..3 {
         let explained = daemon.admin_command(&[&["explain"], &size[..], &["--json"]].concat());
         assert_eq!(explained.code, 1, "{explained:?}");
         let report = explained.json().remove(0);
-        let of = |name: &str| {
+        let limit_named = |name: &str| {
             let limits = report["limits"].as_array().unwrap();
             limits.iter().find(|limit| limit["limit"] == name).unwrap().clone()
         };
-        let size = of("size");
+        let size = limit_named("size");
         assert_eq!(
             (&size["binds"], &size["quota"], &size["used"], &size["key"]),
             (&json!(true), &json!("10/day"), &json!(10), &json!({"user": "u"}))
         );
         assert!(size["retry_after_ns"].as_u64().unwrap() > 0);
-        assert_eq!(of("name")["why"], "is for other requests");
+        assert_eq!(limit_named("name")["why"], "is for other requests");
     }
     let usage =
         daemon.admin_command(&["usage", "shop", "user=v", "tier=free", "--json"]).json().remove(0);
@@ -412,29 +422,32 @@ item = { on = \"/orders/:id\", per = [\"user\", \":id\"], fixed = \"10/day\" }
 verb = { per = [\"user\", \"method\"], fixed = \"20/day\" }
 ";
     let (_directory, _path, daemon) = serve("usage-by-path", text);
-    assert_eq!(daemon.ask(&["check", "shop", "POST /orders/7", "user=u", "--count", "3"]).code, 0);
+    assert_eq!(
+        daemon.client_command(&["check", "shop", "POST /orders/7", "user=u", "--count", "3"]).code,
+        0
+    );
     let usage = |words: &[&str]| {
         let output =
             daemon.admin_command(&[&["usage", "shop", "user=u"], words, &["--json"]].concat());
         assert_eq!(output.code, 0, "{output:?}");
         output.json().remove(0)
     };
-    let of = |report: &Value, name: &str| {
+    let limit_named = |report: &Value, name: &str| {
         let limits = report["limits"].as_array().unwrap();
         limits.iter().find(|limit| limit["limit"] == name).unwrap().clone()
     };
     let all = usage(&[]);
-    let (item, verb) = (of(&all, "item.day"), of(&all, "verb.day"));
+    let (item, verb) = (limit_named(&all, "item.day"), limit_named(&all, "verb.day"));
     assert_eq!((&item["applies"], &item["needs"]), (&json!(false), &json!(["path"])));
     assert_eq!((&verb["used"], &verb["needs"]), (&Value::Null, &json!(["method"])));
     let seven = usage(&["method=POST", "path=/orders/7/"]);
-    let (item, verb) = (of(&seven, "item.day"), of(&seven, "verb.day"));
+    let (item, verb) = (limit_named(&seven, "item.day"), limit_named(&seven, "verb.day"));
     assert_eq!(
         (&item["used"], &item["key"], &item["needs"]),
         (&json!(3), &json!({"user": "u", ":id": "7"}), &Value::Null)
     );
     assert_eq!((&verb["used"], &verb["remaining"]), (&json!(3), &json!(17)));
-    assert_eq!(of(&usage(&["method=GET", "path=/orders/8"]), "item.day")["used"], 0);
+    assert_eq!(limit_named(&usage(&["method=GET", "path=/orders/8"]), "item.day")["used"], 0);
     let words = daemon.admin_command(&["usage", "shop", "user=u"]);
     assert!(words.stdout.contains("depends on path: add path=…"), "{words:?}");
     let wrong = daemon.admin_command(&["usage", "shop", "user=u", "paht=/x"]);
@@ -447,26 +460,34 @@ verb = { per = [\"user\", \"method\"], fixed = \"20/day\" }
 fn the_eleventh_concurrent_chat_passes_after_a_release() {
     let chat = concat!(env!("CARGO_MANIFEST_DIR"), "/examples/policies/chat.toml");
     let daemon = Daemon::start_with(&["--policy", chat]);
-    let ask = || {
+    let send = || {
         let words = ["check", "chat", "POST /mave/chat", "api_key=k", "tier=enterprise", "--json"];
-        daemon.ask(&words).json().remove(0)
+        daemon.client_command(&words).json().remove(0)
     };
-    let permits: Vec<Value> = (0..10).map(|_| ask()["permit"].clone()).collect();
+    let permits: Vec<Value> = (0..10).map(|_| send()["permit"].clone()).collect();
     assert!(permits.iter().all(Value::is_string), "{permits:?}");
-    let denied = ask();
+    let denied = send();
     assert_eq!((&denied["decision"], &denied["status"]), (&json!("deny"), &json!(429)), "{denied}");
     assert!(denied["headers"]["Retry-After"].is_string(), "{denied}");
-    let released = daemon.ask(&["release", permits[3].as_str().unwrap()]);
+    let released = daemon.client_command(&["release", permits[3].as_str().unwrap()]);
     assert_eq!(released.code, 0, "{released:?}");
-    assert_eq!(ask()["decision"], "allow");
-    assert_eq!(ask()["decision"], "deny");
+    assert_eq!(send()["decision"], "allow");
+    assert_eq!(send()["decision"], "deny");
 }
 
 #[test]
 fn denials_are_logged_once_a_second_with_the_permitted_attributes() {
     let text = BEFORE.replace("class.old", "log_attrs = [\"tier\"]\nclass.old");
     let (_directory, _path, daemon) = serve("denials", &text);
-    daemon.ask(&["check", "shop", "GET /plan", "user=secret", "tier=free", "--count", "500"]);
+    daemon.client_command(&[
+        "check",
+        "shop",
+        "GET /plan",
+        "user=secret",
+        "tier=free",
+        "--count",
+        "500",
+    ]);
     let line: Value = serde_json::from_str(&daemon.wait_for_log("\"denied\"")).unwrap();
     let fields = &line["fields"];
     assert_eq!(
@@ -502,38 +523,38 @@ trial = { on = \"/trial\", per = [\"user\"], fixed = \"5/day\", mode = \"shadow\
         let line = daemon.wait_for_log(needle);
         serde_json::from_str::<Value>(&line).unwrap()["fields"].clone()
     };
-    let ask = |words: &[&str]| daemon.ask(&[&["check", "shop"], words].concat()).code;
+    let send = |words: &[&str]| daemon.client_command(&[&["check", "shop"], words].concat()).code;
     let version =
         daemon.admin_command(&["status", "--json"]).json()[0]["policy"]["version"].clone();
 
-    assert_eq!(ask(&["GET /trial", "user=secret", "tier=free", "--count", "100"]), 1);
-    let of = line("no_free");
+    assert_eq!(send(&["GET /trial", "user=secret", "tier=free", "--count", "100"]), 1);
+    let fields = line("no_free");
     assert_eq!(
-        (&of["message"], &of["api"], &of["rule"]),
+        (&fields["message"], &fields["api"], &fields["rule"]),
         (&json!("denied"), &json!("shop"), &json!("no_free"))
     );
-    assert_eq!((&of["attributes"], &of["policy"]), (&json!("tier=\"free\""), &version));
-    assert_eq!(ask(&["GET /closed", "user=secret", "tier=pro"]), 1);
-    let of = line("\"rule\":\"#2\"");
-    assert_eq!((&of["message"], &of["denials"]), (&json!("denied"), &json!(1)));
+    assert_eq!((&fields["attributes"], &fields["policy"]), (&json!("tier=\"free\""), &version));
+    assert_eq!(send(&["GET /closed", "user=secret", "tier=pro"]), 1);
+    let fields = line("\"rule\":\"#2\"");
+    assert_eq!((&fields["message"], &fields["denials"]), (&json!("denied"), &json!(1)));
 
-    assert_eq!(ask(&["GET /trial", "user=secret", "tier=pro", "--count", "5"]), 0);
-    assert_eq!(ask(&["GET /trial", "user=secret", "tier=pro"]), 0);
-    let of = line("trial.day");
-    let message = of["message"].as_str().unwrap();
-    assert!(message.starts_with("would be denied"), "{of}");
-    assert_eq!((&of["would_deny"], &of["denials"]), (&json!(1), &Value::Null));
-    assert_eq!(of["attributes"], "tier=\"pro\"");
+    assert_eq!(send(&["GET /trial", "user=secret", "tier=pro", "--count", "5"]), 0);
+    assert_eq!(send(&["GET /trial", "user=secret", "tier=pro"]), 0);
+    let fields = line("trial.day");
+    let message = fields["message"].as_str().unwrap();
+    assert!(message.starts_with("would be denied"), "{fields}");
+    assert_eq!((&fields["would_deny"], &fields["denials"]), (&json!(1), &Value::Null));
+    assert_eq!(fields["attributes"], "tier=\"pro\"");
 
-    let (_, resp) = daemon.ready.split_once(" · resp ").unwrap();
+    let (_, resp) = daemon.ready_line.split_once(" · resp ").unwrap();
     let mut redis = TcpStream::connect(resp.split_whitespace().next().unwrap()).unwrap();
     redis.write_all(b"CL.THROTTLE secret 1 3 60\r\n".repeat(3).as_slice()).unwrap();
-    let of = line("\"quota\"");
+    let fields = line("\"quota\"");
     assert_eq!(
-        (&of["message"], &of["limit"], &of["kind"], &of["quota"], &of["cost"]),
+        (&fields["message"], &fields["limit"], &fields["kind"], &fields["quota"], &fields["cost"]),
         (&json!("denied"), &json!("inline"), &json!("bucket"), &json!("3/min burst 2"), &json!(1))
     );
-    assert!(of["policy"].is_null(), "{of}");
+    assert!(fields["policy"].is_null(), "{fields}");
 
     let metrics = get(&daemon, "/metrics");
     for (rule, checks) in [("no_free", 100), ("#2", 1)] {
@@ -574,7 +595,7 @@ fn on_a_public_admin_address_changes_need_a_token() {
     );
     assert!(post.starts_with("HTTP/1.1 403"), "{post}");
     // A check charges, so it needs the token. A peek does not.
-    let ask = |daemon: &Daemon, path: &str, header: &str| {
+    let send_post = |daemon: &Daemon, path: &str, header: &str| {
         let body =
             r#"{"api": "shop", "method": "GET", "path": "/size", "attributes": {"user": "u"}}"#;
         let length = body.len();
@@ -586,9 +607,9 @@ fn on_a_public_admin_address_changes_need_a_token() {
         )
     };
     let bearer = "authorization: Bearer 0123456789abcdef\r\n";
-    let refused = ask(&open, "/v1/check", bearer);
+    let refused = send_post(&open, "/v1/check", bearer);
     assert!(refused.starts_with("HTTP/1.1 403"), "{refused}");
-    let seen = ask(&open, "/v1/peek", "");
+    let seen = send_post(&open, "/v1/peek", "");
     assert!(seen.starts_with("HTTP/1.1 200"), "{seen}");
     let locked = Daemon::start_with(&[
         "--policy",
@@ -600,8 +621,8 @@ fn on_a_public_admin_address_changes_need_a_token() {
         "--admin-token-file",
         &token,
     ]);
-    assert!(ask(&locked, "/v1/check", "").starts_with("HTTP/1.1 401"));
-    let allowed = ask(&locked, "/v1/check", bearer);
+    assert!(send_post(&locked, "/v1/check", "").starts_with("HTTP/1.1 401"));
+    let allowed = send_post(&locked, "/v1/check", bearer);
     assert!(allowed.starts_with("HTTP/1.1 200"), "{allowed}");
     let refused = set(&locked, &[]);
     assert!(refused.code == 2 && refused.stderr.contains("Bearer"), "{refused:?}");

@@ -27,7 +27,7 @@ const FRONTENDS: [(&str, Frontend); 5] = [
 
 fn json_of(node: &Daemon, route: &str, path: &str, user: &str) -> Value {
     let check = json!({"api": "shop", "method": "GET", "path": path, "attributes": {"user": user}});
-    http::post(node.serves("http"), route, &check.to_string()).json()
+    http::post(node.address_for("http"), route, &check.to_string()).json()
 }
 
 fn by_json(node: &Daemon, path: &str, user: &str) -> (bool, bool) {
@@ -44,7 +44,7 @@ fn by_forward_auth(node: &Daemon, path: &str, user: &str) -> (bool, bool) {
 
 fn by_redis(node: &Daemon, path: &str, user: &str) -> (bool, bool) {
     let command = format!("TOLL.CHECK shop GET {path} user {user}\r\nQUIT\r\n");
-    let reply = http::send(node.serves("resp"), command.as_bytes());
+    let reply = http::send(node.address_for("resp"), command.as_bytes());
     (reply.contains("decision\r\n$5\r\nallow"), !reply.contains("error\r\n$-1"))
 }
 
@@ -52,13 +52,13 @@ fn by_envoy(node: &Daemon, path: &str, user: &str) -> (bool, bool) {
     let mut client = grpc::Client::connect(node);
     client.connection.timeout = Some("4S");
     let entries = [("method", "GET"), ("path", path), ("user", user)];
-    let answer = client.ask("shop", &[descriptor(&entries)]);
+    let answer = client.check("shop", &[descriptor(&entries)]);
     (answer.code == OK, answer.metadata("error").is_some())
 }
 
 fn by_binary(node: &Daemon, path: &str, user: &str) -> (bool, bool) {
     let (route, user) = (format!("GET {path}"), format!("user={user}"));
-    let answer = node.ask(&["check", "shop", &route, &user, "--json"]).json().remove(0);
+    let answer = node.client_command(&["check", "shop", &route, &user, "--json"]).json().remove(0);
     (answer["decision"] == "allow", !answer["error"].is_null())
 }
 
@@ -77,7 +77,7 @@ fn pair(name: &str, more: &[&str]) -> Fleet {
 }
 
 /// Kills the second node, and returns the first once it answers at once.
-pub(crate) fn leave_alone(fleet: &mut Fleet) -> &Daemon {
+pub(crate) fn isolate_first_node(fleet: &mut Fleet) -> &Daemon {
     fleet.kill(1);
     let node = fleet.node(0);
     until("the node answers at once", || {
@@ -88,7 +88,7 @@ pub(crate) fn leave_alone(fleet: &mut Fleet) -> &Daemon {
     node
 }
 
-pub(crate) fn await_no_debts(node: &Daemon) {
+pub(crate) fn await_no_deferred_writes(node: &Daemon) {
     until("all units are charged", || node.metric("tollkeeper_local_units_open") == 0);
 }
 
@@ -96,27 +96,28 @@ pub(crate) fn await_no_debts(node: &Daemon) {
 #[test]
 fn a_node_that_is_alone_goes_on_from_its_counters_and_charges_afterwards() {
     let mut fleet = pair("outages-alone", &["--election-timeout=1s"]);
-    for (user, ask) in FRONTENDS {
-        assert_eq!(ask(fleet.node(0), "/calls", user), (true, false), "{user}");
+    for (user, check) in FRONTENDS {
+        assert_eq!(check(fleet.node(0), "/calls", user), (true, false), "{user}");
     }
-    let node = leave_alone(&mut fleet);
-    for (user, ask) in FRONTENDS {
-        let answers = [(); 4].map(|()| ask(node, "/calls", user));
+    let node = isolate_first_node(&mut fleet);
+    for (user, check) in FRONTENDS {
+        let answers = [(); 4].map(|()| check(node, "/calls", user));
         assert_eq!(answers, [(true, true), (true, true), (false, false), (false, false)], "{user}");
-        assert_eq!([(); 4].map(|()| ask(node, "/open", user)), [(true, true); 4], "{user}");
-        assert_eq!(ask(node, "/closed", user), (false, true), "{user}");
+        assert_eq!([(); 4].map(|()| check(node, "/open", user)), [(true, true); 4], "{user}");
+        assert_eq!(check(node, "/closed", user), (false, true), "{user}");
     }
     assert_eq!(json_of(node, "/v1/check", "/calls", "json")["local"], true);
     assert_eq!(by_json(node, "/calls", "modest"), (true, true));
-    let status = node.admin_command(&["status"]).ok().stdout;
+    let status = node.admin_command(&["status"]).assert_success().stdout;
     assert!(status.contains("alarm        gets no exact decisions"), "{status}");
 
-    node.admin_command(&["cluster", "emergency", "shop", "allow", "--for", "10min"]).ok();
+    node.admin_command(&["cluster", "emergency", "shop", "allow", "--for", "10min"])
+        .assert_success();
     assert_eq!(by_json(node, "/calls", "json"), (true, true));
-    node.admin_command(&["cluster", "emergency", "shop", "off"]).ok();
+    node.admin_command(&["cluster", "emergency", "shop", "off"]).assert_success();
 
     fleet.restart(&[1]);
-    await_no_debts(fleet.node(0));
+    await_no_deferred_writes(fleet.node(0));
     fleet.await_caught_up(1, 0);
     assert_eq!(FRONTENDS.map(|(user, _)| remaining(fleet.node(1), user)), [0; 5]);
     assert_eq!(remaining(fleet.node(1), "modest"), 2);
@@ -132,11 +133,14 @@ fn a_good_login_clears_private_counters_at_all_nodes() {
         let attributes = json!({"user": user, "status": "200"});
         let report =
             json!({"api": "shop", "method": "GET", "path": "/login", "attributes": attributes});
-        assert_eq!(http::post(node.serves("http"), "/v1/report", &report.to_string()).status, 200);
+        assert_eq!(
+            http::post(node.address_for("http"), "/v1/report", &report.to_string()).status,
+            200
+        );
     };
     until("the node has caught up", || by_json(fleet.node(0), "/open", "probe") == (true, false));
     assert_eq!(by_json(fleet.node(0), "/login", "bob"), (true, false));
-    let node = leave_alone(&mut fleet);
+    let node = isolate_first_node(&mut fleet);
     assert_eq!(["ada", "bob", "eve"].map(|user| passed(node, user)), [3, 2, 3]);
     report_good(node, "ada");
     assert_eq!(passed(node, "ada"), 3);
@@ -146,7 +150,7 @@ fn a_good_login_clears_private_counters_at_all_nodes() {
         report_good(fleet.node(1), "bob");
         json_of(fleet.node(0), "/v1/peek", "/login", "bob")["limits"][0]["remaining"] == 3
     });
-    let node = leave_alone(&mut fleet);
+    let node = isolate_first_node(&mut fleet);
     assert_eq!(["bob", "eve"].map(|user| passed(node, user)), [3, 0]);
 }
 
@@ -158,12 +162,12 @@ fn a_late_log_is_overtaken_and_each_request_is_charged_once() {
     let (leader, follower) = (fleet.node(fleet.leader()), fleet.node(1 - fleet.leader()));
     until("the node has caught up", || by_json(leader, "/open", "probe") == (true, false));
     follower.pause();
-    for (user, ask) in &FRONTENDS[..4] {
-        assert_eq!(ask(leader, "/calls", user), (true, true), "{user}");
+    for (user, check) in &FRONTENDS[..4] {
+        assert_eq!(check(leader, "/calls", user), (true, true), "{user}");
     }
     follower.signal("CONT");
     until("all are charged", || leader.metric("tollkeeper_local_units_charged_total") == 4);
-    await_no_debts(leader);
+    await_no_deferred_writes(leader);
     for (user, _) in &FRONTENDS[..4] {
         assert_eq!(remaining(leader, user), 2, "{user}");
     }

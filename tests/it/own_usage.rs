@@ -9,7 +9,7 @@ use proptest::strategy::ValueTree;
 use proptest::test_runner::TestRunner;
 use serde_json::{Value, json};
 use tollkeeper_protocol::client::{CheckArgs, Client};
-use tollkeeper_testkit::{Daemon, Directory, command, patient, run};
+use tollkeeper_testkit::{Daemon, Directory, command, relaxed_options, run};
 
 use crate::frontends::serve_policy;
 
@@ -62,7 +62,7 @@ fn headers_of(customer: &str) -> Vec<String> {
     headers
 }
 
-fn ask(daemon: &Daemon, path: &str, customer: &str) -> String {
+fn get_usage(daemon: &Daemon, path: &str, customer: &str) -> String {
     let headers = headers_of(customer);
     let headers: Vec<&str> = headers.iter().map(String::as_str).collect();
     let response = daemon.request("GET", path, &headers, "");
@@ -102,8 +102,8 @@ fn keys() -> impl Strategy<Value = Vec<Vec<&'static str>>> {
             },
         )
     };
-    let alone = select(&SHARED[..]).prop_map(|part| vec![part]);
-    let keys = (key(1), vec(prop_oneof![key(0), alone], 1..6))
+    let single = select(&SHARED[..]).prop_map(|part| vec![part]);
+    let keys = (key(1), vec(prop_oneof![key(0), single], 1..6))
         .prop_map(|drawn| [vec![drawn.0], drawn.1].concat());
     // Where only credentials are counted beside it, a team may be the customer.
     keys.prop_filter("a team is a pool of customers", |keys| {
@@ -125,11 +125,12 @@ fn customers_see_all_their_own_counters_and_nothing_that_others_change() {
     let daemon = serve(&directory, &policy);
 
     for (number, keys) in apis.iter().enumerate() {
-        let shown = || rows(&ask(&daemon, &format!("/v1/rate-limit/a{number}"), "ada"));
-        ask(&daemon, &format!("/v1/authorize/a{number}"), "ada");
-        let before = shown();
-        ask(&daemon, &format!("/v1/authorize/a{number}"), "bob");
-        assert_eq!(shown(), before, "{keys:?}");
+        let current_rows =
+            || rows(&get_usage(&daemon, &format!("/v1/rate-limit/a{number}"), "ada"));
+        get_usage(&daemon, &format!("/v1/authorize/a{number}"), "ada");
+        let before = current_rows();
+        get_usage(&daemon, &format!("/v1/authorize/a{number}"), "bob");
+        assert_eq!(current_rows(), before, "{keys:?}");
 
         let mut expected = BTreeSet::new();
         for (limit, key) in keys.iter().enumerate() {
@@ -187,10 +188,10 @@ fn the_policy_says_who_the_customer_is() {
     let directory = Directory::new("own-cases");
     let daemon = serve(&directory, &policy);
     for (number, (settings, keys, expected)) in cases.iter().enumerate() {
-        let shown = rows(&ask(&daemon, &format!("/v1/rate-limit/a{number}"), "ada"));
-        assert_eq!(shown.join(" ").replace(" 0", ""), *expected, "{settings} {keys}");
+        let actual = rows(&get_usage(&daemon, &format!("/v1/rate-limit/a{number}"), "ada"));
+        assert_eq!(actual.join(" ").replace(" 0", ""), *expected, "{settings} {keys}");
     }
-    assert_eq!(rows(&ask(&daemon, "/v1/rate-limit/chain", "ada")), ["extra 0", "own 0"]);
+    assert_eq!(rows(&get_usage(&daemon, "/v1/rate-limit/chain", "ada")), ["extra 0", "own 0"]);
 }
 
 #[test]
@@ -213,11 +214,11 @@ fn policy_check_says_when_it_guesses_the_customer() {
         let policy = format!("schema = 1\n{}", api("a", settings, &[key.split(',').collect()]));
         let path = directory.write("policy.toml", &policy);
 
-        let text = run(&mut command(["policy", "check", &path])).ok().stdout;
+        let text = run(&mut command(["policy", "check", &path])).assert_success().stdout;
         let line = text.lines().find_map(|line| line.strip_prefix("  callers with the same "));
         assert_eq!(line.and_then(|line| line.split(" count as").next()), guess, "{text}");
 
-        let json = run(&mut command(["policy", "check", &path, "--json"])).ok().json();
+        let json = run(&mut command(["policy", "check", &path, "--json"])).assert_success().json();
         assert_eq!(json[0]["apis"][0]["limits"][0]["customer"], customer, "{key}");
     }
 }
@@ -232,27 +233,27 @@ fn a_key_is_found_in_the_query() {
                   page = { per = ['key', 'path'], sliding = '9/day' }\n";
     let directory = Directory::new("own-query");
     let daemon = serve(&directory, policy);
-    daemon.admin_command(&["identity", "put", "key=k 1", "account=acme"]).ok();
-    daemon.ask(&["check", "shop", "GET /?api_key=k+1"]).ok();
+    daemon.admin_command(&["identity", "put", "key=k 1", "account=acme"]).assert_success();
+    daemon.client_command(&["check", "shop", "GET /?api_key=k+1"]).assert_success();
     let own = ["plan 1", "rate 1"];
 
-    let ask = |query: &str, headers: &[&str]| {
+    let send = |query: &str, headers: &[&str]| {
         daemon.request("GET", &format!("/v1/rate-limit/shop{query}"), headers, "")
     };
     let uri = "x-forwarded-uri: /?api_key=k%201";
-    assert_eq!(rows(&ask("", &[uri]).body), own);
-    assert_eq!(rows(&ask("", &["x-original-url: https://shop.example/?api_key=k+1"]).body), own);
-    assert_eq!(rows(&ask("?api_key=k+1", &[]).body), own);
-    assert_eq!(rows(&ask("?api_key=k+1", &[uri]).body), own);
+    assert_eq!(rows(&send("", &[uri]).body), own);
+    assert_eq!(rows(&send("", &["x-original-url: https://shop.example/?api_key=k+1"]).body), own);
+    assert_eq!(rows(&send("?api_key=k+1", &[]).body), own);
+    assert_eq!(rows(&send("?api_key=k+1", &[uri]).body), own);
     for query in ["", "?api_key=", "?api_key=k+1&api_key=other"] {
-        assert!(rows(&ask(query, &["x-toll-key: k 1"]).body).is_empty(), "{query}");
+        assert!(rows(&send(query, &["x-toll-key: k 1"]).body).is_empty(), "{query}");
     }
-    assert!(rows(&ask("?api_key=other", &[uri]).body).is_empty());
-    assert_eq!(ask("", &[uri, "x-original-uri: /?api_key=other"]).status, 400);
+    assert!(rows(&send("?api_key=other", &[uri]).body).is_empty());
+    assert_eq!(send("", &[uri, "x-original-uri: /?api_key=other"]).status, 400);
 
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
-        let client = Client::connect(&daemon.address.to_string(), patient()).await.unwrap();
+        let client = Client::connect(&daemon.address.to_string(), relaxed_options()).await.unwrap();
         let shop = client.prepare("shop", None).await.unwrap();
         for (name, value) in [("path", "/?api_key=k+1"), ("@query", "api_key=k+1"), ("key", "k 1")]
         {

@@ -10,7 +10,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tollkeeper::tls::peer_name;
 use tollkeeper_protocol::client::tls::{self, Credentials};
 use tollkeeper_testkit::http::read_to_end;
-use tollkeeper_testkit::{Fleet, PATIENCE, turn};
+use tollkeeper_testkit::{Fleet, WAIT_TIMEOUT, lock_exclusive};
 
 use crate::tls::{Certificates, block_on};
 use crate::traffic::{self, Traffic};
@@ -41,9 +41,9 @@ async fn greet(port: SocketAddr, certificates: &str, node: &str, hello: &[u8]) -
     let config = Credentials::read(certificates.as_ref()).unwrap().client_config().unwrap();
     let stream = tokio::net::TcpStream::connect(port).await.unwrap();
     let mut stream = tls::connect(Arc::new(config), node, stream).await.unwrap();
-    let shown = stream.get_ref().1.peer_certificates().unwrap()[0].to_vec();
+    let presented = stream.get_ref().1.peer_certificates().unwrap()[0].to_vec();
     let cluster = CLUSTER.as_bytes();
-    assert!(!shown.windows(cluster.len()).any(|part| part == cluster), "it names the cluster");
+    assert!(!presented.windows(cluster.len()).any(|part| part == cluster), "it names the cluster");
     let _ = stream.write_all(hello).await;
     let mut answer = Vec::new();
     let _ = stream.read_to_end(&mut answer).await;
@@ -53,41 +53,41 @@ async fn greet(port: SocketAddr, certificates: &str, node: &str, hello: &[u8]) -
 /// Regression: whoever reached a peer port was told the cluster's name and id, and could replace the
 /// policy of all nodes.
 #[test]
-fn strangers_at_a_peer_port_learn_nothing_and_change_nothing() {
-    let made = Certificates::new("peer-tls-strangers");
-    made.make(&["node", "--cluster", CLUSTER, "1=127.0.0.1", "2=127.0.0.1", "3=127.0.0.1"]);
+fn unauthenticated_clients_at_a_peer_port_learn_nothing_and_change_nothing() {
+    let certs = Certificates::new("peer-tls-strangers");
+    certs.generate(&["node", "--cluster", CLUSTER, "1=127.0.0.1", "2=127.0.0.1", "3=127.0.0.1"]);
     let mut fleet = Fleet::plan("peer-tls", POLICY, 3);
     for node in 0..3 {
-        let certificates = made.path(&format!("node-{}", node + 1));
+        let certificates = certs.path(&format!("node-{}", node + 1));
         fleet.environment[node].push(("TOLLKEEPER_TLS".to_owned(), certificates));
     }
     fleet.init(3);
-    let port = fleet.seats[0].peers;
+    let port = fleet.node_addresses[0].peers;
     let plain = |bytes: &[u8]| {
         let mut stream = TcpStream::connect(port).unwrap();
-        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
         let _ = stream.write_all(bytes);
         read_to_end(&mut stream)
     };
     assert_eq!(plain(&hello(CLUSTER, 2, 1)), b"");
     assert_eq!(plain(&[7; 300]), b"");
     // The name of node 1 among its peers. A stranger does not know it, and uses the address.
-    let credentials = Credentials::read(made.path("node").as_ref()).unwrap();
+    let credentials = Credentials::read(certs.path("node").as_ref()).unwrap();
     let node_1 = peer_name(&credentials.ca[0], CLUSTER, 1);
-    let ask = |certificates: &str, name: &str| {
-        block_on(greet(port, &made.path(certificates), name, &hello(CLUSTER, 2, 1)))
+    let handshake = |certificates: &str, name: &str| {
+        block_on(greet(port, &certs.path(certificates), name, &hello(CLUSTER, 2, 1)))
     };
     // A client of the cluster, and a server without a number in it.
-    assert_eq!(ask("ada", "127.0.0.1"), b"");
-    assert_eq!(ask("node", "127.0.0.1"), b"");
+    assert_eq!(handshake("ada", "127.0.0.1"), b"");
+    assert_eq!(handshake("node", "127.0.0.1"), b"");
     // Another node of the cluster, and a node of another cluster with the same CA.
-    assert_eq!(ask("node-3", &node_1), b"");
-    let others = Certificates::with_ca("peer-tls-others", &made);
-    others.make(&["node", "--cluster", "other", "2=127.0.0.1"]);
+    assert_eq!(handshake("node-3", &node_1), b"");
+    let others = Certificates::with_ca("peer-tls-others", &certs);
+    others.generate(&["node", "--cluster", "other", "2=127.0.0.1"]);
     let (foreign, hello) = (others.path("node-2"), hello(CLUSTER, 2, 1));
     assert_eq!(block_on(greet(port, &foreign, &node_1, &hello)), b"");
     // Node 2 itself is answered. The answer is a refusal, because the id of the cluster is wrong.
-    assert!(String::from_utf8_lossy(&ask("node-2", &node_1)).contains("the log of the node"));
+    assert!(String::from_utf8_lossy(&handshake("node-2", &node_1)).contains("the log of the node"));
     // Hundreds of strangers who never finish keep no node out.
     let _held: Vec<TcpStream> = (0..300)
         .map(|_| {
@@ -99,8 +99,8 @@ fn strangers_at_a_peer_port_learn_nothing_and_change_nothing() {
     fleet.kill(1);
     fleet.restart(&[1]);
     fleet.await_ready();
-    let asked = fleet.node(1).ask(&["check", "shop", "POST /buy", "user=u"]);
-    assert_eq!(asked.code, 0, "{asked:?}");
+    let output = fleet.node(1).client_command(&["check", "shop", "POST /buy", "user=u"]);
+    assert_eq!(output.code, 0, "{output:?}");
 }
 
 /// Each node is restarted twice, once to accept TLS and once to require it, and the cluster goes on
@@ -108,14 +108,14 @@ fn strangers_at_a_peer_port_learn_nothing_and_change_nothing() {
 #[test]
 #[ignore = "slow; .ci/run runs it"]
 fn a_running_cluster_moves_to_tls_node_by_node() {
-    let _turn = turn();
-    let made = Certificates::new("peer-tls-move");
-    made.make(&["node", "--cluster", CLUSTER, "1=127.0.0.1", "2=127.0.0.1", "3=127.0.0.1"]);
+    let _exclusive = lock_exclusive();
+    let certs = Certificates::new("peer-tls-move");
+    certs.generate(&["node", "--cluster", CLUSTER, "1=127.0.0.1", "2=127.0.0.1", "3=127.0.0.1"]);
     let mut fleet = Fleet::plan("peer-move", traffic::POLICY, 3).started(3);
     let traffic = Traffic::start(&fleet);
     for peer_tls in ["accept", "require"] {
         for node in 0..3 {
-            let certificates = made.path(&format!("node-{}", node + 1));
+            let certificates = certs.path(&format!("node-{}", node + 1));
             fleet.environment[node] = vec![
                 ("TOLLKEEPER_TLS".to_owned(), certificates),
                 ("TOLLKEEPER_PEER_TLS".to_owned(), peer_tls.to_owned()),
@@ -126,8 +126,8 @@ fn a_running_cluster_moves_to_tls_node_by_node() {
         }
     }
     traffic.finish(&fleet);
-    for seat in &fleet.seats {
-        let mut stream = TcpStream::connect(seat.peers).unwrap();
+    for addresses in &fleet.node_addresses {
+        let mut stream = TcpStream::connect(addresses.peers).unwrap();
         stream.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
         stream.write_all(&hello(CLUSTER, 2, 1)).unwrap();
         assert!(!matches!(stream.read(&mut [0; 64]), Ok(1..)), "a node still answers without TLS");

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use tollkeeper_protocol::client::{CheckArgs, Client, ClientError, OnUnavailable, Options};
 use tollkeeper_protocol::request::Form;
 use tollkeeper_protocol::status::{Code, Decision, Retry};
-use tollkeeper_testkit::{Daemon, Directory, Fleet, PATIENCE, http};
+use tollkeeper_testkit::{Daemon, Directory, Fleet, WAIT_TIMEOUT, http};
 
 use crate::frontends::serve_policy;
 
@@ -29,7 +29,7 @@ fn daemon(directory: &Directory) -> Daemon {
 fn another_process_can_release_a_permit() {
     let directory = Directory::new("permits-cli");
     let daemon = daemon(&directory);
-    let check = || daemon.ask(&["check", "jobs", "/run", "key=k", "--json"]);
+    let check = || daemon.client_command(&["check", "jobs", "/run", "key=k", "--json"]);
     let permit = check().json()[0]["permit"].as_str().unwrap().to_owned();
     assert_eq!(check().code, 0);
     let denied = check();
@@ -38,18 +38,18 @@ fn another_process_can_release_a_permit() {
     assert!(limit["retry_after_ns"].as_u64().unwrap() <= 600_000_000_000);
     assert_eq!(denied.json()[0]["headers"]["Retry-After"], "30");
 
-    let renewed = daemon.ask(&["renew", &permit, "--lease", "20min"]);
+    let renewed = daemon.client_command(&["renew", &permit, "--lease", "20min"]);
     assert_eq!((renewed.code, &*renewed.stdout), (0, "renewed · ends in 20 min\n"));
-    let released = daemon.ask(&["release", &permit]);
+    let released = daemon.client_command(&["release", &permit]);
     assert_eq!((released.code, &*released.stdout), (0, "released · 1 unit given back\n"));
-    let again = daemon.ask(&["release", &permit]);
+    let again = daemon.client_command(&["release", &permit]);
     assert_eq!((again.code, &*again.stdout), (0, "nothing to release · the permit is not held\n"));
-    let renewed = daemon.ask(&["renew", &permit]);
+    let renewed = daemon.client_command(&["renew", &permit]);
     assert_eq!(renewed.code, 1, "{renewed:?}");
     assert_eq!(check().code, 0);
-    let guessed = daemon.ask(&["release", &"0".repeat(32), "--json"]);
+    let guessed = daemon.client_command(&["release", &"0".repeat(32), "--json"]);
     assert_eq!(guessed.json()[0]["units"], 0);
-    assert_eq!(daemon.ask(&["reset", "jobs", "/run", "key=k"]).code, 0);
+    assert_eq!(daemon.client_command(&["reset", "jobs", "/run", "key=k"]).code, 0);
     assert_eq!(check().json()[0]["limits"][0]["remaining"], 1);
 }
 
@@ -57,7 +57,7 @@ fn another_process_can_release_a_permit() {
 fn a_permit_is_renewed_over_http() {
     let directory = Directory::new("permits-http");
     let daemon = serve_policy(&directory.write("policy.toml", POLICY), &[]);
-    let post = |path, body: Value| http::post(daemon.serves("http"), path, &body.to_string());
+    let post = |path, body: Value| http::post(daemon.address_for("http"), path, &body.to_string());
     let check = json!({"api": "jobs", "method": "GET", "path": "/", "attributes": {"key": "k"}});
     assert!(post("/v1/peek", check.clone()).json().get("permit_expires_after_ms").is_none());
     let allowed = post("/v1/check", check).json();
@@ -83,7 +83,11 @@ fn without_a_majority_a_release_over_http_says_that_it_failed() {
     fleet.kill(2);
     let body = json!({"permit": "0".repeat(32)}).to_string();
     for path in ["/v1/release", "/v1/renew"] {
-        assert_eq!(http::post(fleet.node(0).serves("http"), path, &body).status, 503, "{path}");
+        assert_eq!(
+            http::post(fleet.node(0).address_for("http"), path, &body).status,
+            503,
+            "{path}"
+        );
     }
 }
 
@@ -93,11 +97,11 @@ fn a_level_moves_both_ways_and_a_cap_bounds_one_request() {
     let daemon = daemon(&directory);
     let store = |bytes: &str| {
         let cost = format!("stored_bytes={bytes}");
-        daemon.ask(&["check", "files", "PUT /f", "account=a", "--cost", &cost, "--json"])
+        daemon.client_command(&["check", "files", "PUT /f", "account=a", "--cost", &cost, "--json"])
     };
     let amend = |arguments: &[&str]| {
         let request = ["files", "PUT /f", "account=a", "--limit", "stored"];
-        daemon.ask(&[&arguments[..1], &request, &arguments[1..]].concat())
+        daemon.client_command(&[&arguments[..1], &request, &arguments[1..]].concat())
     };
     assert_eq!(store("60").code, 0);
     assert_eq!(store("40").code, 0);
@@ -117,7 +121,7 @@ fn a_level_moves_both_ways_and_a_cap_bounds_one_request() {
 
 fn run(test: impl Future<Output = ()>) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    runtime.block_on(async { tokio::time::timeout(PATIENCE, test).await.unwrap() });
+    runtime.block_on(async { tokio::time::timeout(WAIT_TIMEOUT, test).await.unwrap() });
 }
 
 async fn connect(daemon: &Daemon) -> Client {
@@ -161,7 +165,7 @@ fn tied_permits_are_released_with_their_connection() {
 }
 
 #[test]
-fn an_adjust_that_is_sent_twice_is_performed_once() {
+fn an_adjust_that_is_sent_twice_is_applied_once() {
     let directory = Directory::new("sessions");
     let daemon = daemon(&directory);
     run(async {
@@ -174,8 +178,8 @@ fn an_adjust_that_is_sent_twice_is_performed_once() {
         let stored = handle.description().limits.iter().position(|limit| limit.name == "stored");
         let stored = stored.map(|index| index as u16);
         for client in [&one, &other, &one] {
-            let done = client.adjust(&handle, &args, stored, 40, Some(id)).await.unwrap();
-            assert_eq!(done.counters, 1);
+            let answer = client.adjust(&handle, &args, stored, 40, Some(id)).await.unwrap();
+            assert_eq!(answer.counters, 1);
         }
         let form = args.clone().form(Form::NUMBERS);
         let numbers = other.peek(&handle, &form).await.unwrap().numbers.unwrap();

@@ -8,7 +8,7 @@ use tollkeeper_protocol::client::{CheckArgs, Client, Cluster};
 use tollkeeper_protocol::request::Form;
 use tollkeeper_protocol::status::Decision;
 use tollkeeper_testkit::{
-    Daemon, Directory, Fleet, Output, avoid_midnight, http, patient, turn, until,
+    Daemon, Directory, Fleet, Output, avoid_midnight, http, lock_exclusive, relaxed_options, until,
 };
 
 use crate::frontends::serve_policy;
@@ -65,15 +65,15 @@ impl Shop {
     fn post(&self, path: &str, more: Value) -> Value {
         let mut body = json!({ "api": "shop", "method": "GET", "path": "/", "attributes": { "account": "a" } });
         body.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
-        http::post(self.daemon.serves("http"), path, &body.to_string()).json()
+        http::post(self.daemon.address_for("http"), path, &body.to_string()).json()
     }
 
     /// What each link has used, and which one pays next.
     fn usage(&self) -> String {
-        let report = self.run("usage shop account=a --json").ok().json().remove(0);
+        let report = self.run("usage shop account=a --json").assert_success().json().remove(0);
         let link = |link: &Value| {
-            let mark = if link["pays"] == true { "*" } else { "" };
-            format!("{mark}{} {}/{}", link["limit"].as_str().unwrap(), link["used"], link["of"])
+            let marker = if link["pays"] == true { "*" } else { "" };
+            format!("{marker}{} {}/{}", link["limit"].as_str().unwrap(), link["used"], link["of"])
         };
         report["limits"].as_array().unwrap().iter().map(link).collect::<Vec<_>>().join(", ")
     }
@@ -82,13 +82,13 @@ impl Shop {
 #[test]
 fn every_frontend_says_who_pays_and_totals_keep_the_links_apart() {
     let shop = Shop::start("frontends");
-    shop.run("identity put account=a extra=YES").ok();
-    shop.run("override set shop.credits account=a 1").ok();
+    shop.run("identity put account=a extra=YES").assert_success();
+    shop.run("override set shop.credits account=a 1").assert_success();
     assert_eq!(shop.usage(), "credits 0/1, overage.month 0/50, *plan.month 0/2");
     let payers = [(); 3].map(|()| shop.post("/v1/check", json!({}))["paid_by"][0].take());
     assert_eq!(payers, ["plan", "plan", "credits"]);
     assert_eq!(shop.post("/v1/peek", json!({}))["headers"]["Payer"], "overage");
-    let explained = shop.run("explain shop / account=a").ok().stdout;
+    let explained = shop.run("explain shop / account=a").assert_success().stdout;
     let line = |name| explained.lines().skip(1).find(|line| line.contains(name)).unwrap();
     assert!(
         line("overage.month").contains("pays") && line("plan.month").contains("on standby"),
@@ -101,30 +101,34 @@ fn every_frontend_says_who_pays_and_totals_keep_the_links_apart() {
         Some("overage")
     );
     let redis =
-        http::send(shop.daemon.serves("resp"), b"TOLL.CHECK shop GET / account a\r\nQUIT\r\n");
+        http::send(shop.daemon.address_for("resp"), b"TOLL.CHECK shop GET / account a\r\nQUIT\r\n");
     assert!(redis.contains("paid_by\r\n$7\r\noverage\r\n"), "{redis}");
     let descriptor = || grpc::descriptor(&[("method", "GET"), ("path", "/"), ("account", "a")]);
-    let answer = grpc::Client::connect(&shop.daemon).ask("shop", &[descriptor(), descriptor()]);
+    let answer = grpc::Client::connect(&shop.daemon).check("shop", &[descriptor(), descriptor()]);
     assert_eq!(answer.metadata("paid_by"), Some("overage"));
-    let line = shop.daemon.ask(&["check", "shop", "GET /", "account=a"]).ok().stdout;
+    let line = shop
+        .daemon
+        .client_command(&["check", "shop", "GET /", "account=a"])
+        .assert_success()
+        .stdout;
     assert!(line.starts_with("allow overage.month · 45 of 50 left"), "{line}");
 
     let reserved = shop.post("/v1/reserve", json!({ "cost": { "requests": 9 } }));
     assert_eq!(reserved["paid_by"], json!(["overage"]));
     assert_eq!(shop.post("/v1/adjust", json!({ "by": -1 }))["error"]["code"], "BAD_LIMIT");
     assert_eq!(shop.post("/v1/adjust", json!({ "by": -1, "limit": "overage" }))["counters"], 1);
-    shop.daemon.ask(&["reset", "shop", "GET /", "account=a"]).ok();
+    shop.daemon.client_command(&["reset", "shop", "GET /", "account=a"]).assert_success();
     let shop = shop.restart();
     let settle = json!({ "reservation": reserved["reservation"]["id"], "cost": { "requests": 3 } });
-    http::post(shop.daemon.serves("http"), "/v1/settle", &settle.to_string());
+    http::post(shop.daemon.address_for("http"), "/v1/settle", &settle.to_string());
     assert_eq!(shop.usage(), "credits 1/1, overage.month 7/50, *plan.month 0/2");
-    let totals = shop.run("history totals shop account=a --json").ok().json();
+    let totals = shop.run("history totals shop account=a --json").assert_success().json();
     let mut totals: Vec<_> =
         totals.iter().map(|row| format!("{} {}", row["limit"], row["units"])).collect();
     totals.sort();
     assert_eq!(totals, ["\"overage.month\" 7", "\"plan.month\" 2"]);
 
-    shop.run("override set shop.plan account=a block").ok();
+    shop.run("override set shop.plan account=a block").assert_success();
     assert_eq!(shop.post("/v1/check", json!({}))["decision"], "deny");
     assert!(!shop.usage().contains('*'));
 }
@@ -132,10 +136,12 @@ fn every_frontend_says_who_pays_and_totals_keep_the_links_apart() {
 #[tokio::test]
 async fn a_repeated_request_names_its_payer_after_a_restart() {
     let shop = Shop::start("repeat");
-    shop.run("override set shop.credits account=a 3").ok();
-    let ask = async |shop: &Shop, id| {
+    shop.run("override set shop.credits account=a 3").assert_success();
+    let send = async |shop: &Shop, id| {
         let client =
-            Client::connect(shop.daemon.serves("binary").to_string(), patient()).await.unwrap();
+            Client::connect(shop.daemon.address_for("binary").to_string(), relaxed_options())
+                .await
+                .unwrap();
         let id = match id {
             Some(id) => id,
             None => client.session().await.unwrap().next_id(),
@@ -149,16 +155,16 @@ async fn a_repeated_request_names_its_payer_after_a_restart() {
             .map(|link| handle.description().limits[usize::from(link.index)].name.clone());
         (id, names.collect::<Vec<_>>())
     };
-    let (id, payers) = ask(&shop, None).await;
+    let (id, payers) = send(&shop, None).await;
     assert_eq!(payers, ["credits"]);
     let shop = shop.restart();
-    shop.run("override set shop.plan account=a 9/month").ok();
-    assert_eq!(ask(&shop, Some(id)).await.1, payers);
+    shop.run("override set shop.plan account=a 9/month").assert_success();
+    assert_eq!(send(&shop, Some(id)).await.1, payers);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn fifty_callers_get_exactly_plan_and_credits_although_the_leader_is_killed() {
-    let _turn = turn();
+    let _exclusive = lock_exclusive();
     avoid_midnight();
     let link = "per = ['account'], when_unavailable = 'deny'";
     let policy = format!(
@@ -169,9 +175,9 @@ async fn fifty_callers_get_exactly_plan_and_credits_although_the_leader_is_kille
     let mut fleet = Fleet::plan("plans-leader", &policy, 3).started(3);
     let (leader, paid) = (fleet.leader(), Arc::new([(); 2].map(|()| AtomicU64::new(0))));
     let nodes: Vec<String> =
-        (0..3).map(|node| fleet.node(node).serves("binary").to_string()).collect();
+        (0..3).map(|node| fleet.node(node).address_for("binary").to_string()).collect();
     let call = async |nodes: Vec<String>, paid: Arc<[AtomicU64; 2]>| {
-        let cluster = Cluster::connect(nodes, patient()).await.unwrap();
+        let cluster = Cluster::connect(nodes, relaxed_options()).await.unwrap();
         let handle = cluster.prepare("shop", None).await.unwrap();
         let args = CheckArgs::new().value("method", "GET").value("path", "/").value("account", "a");
         let args = args.form(Form { rendered: true, ..Form::TERSE });
@@ -191,9 +197,14 @@ async fn fifty_callers_get_exactly_plan_and_credits_although_the_leader_is_kille
         caller.await.unwrap();
     }
     assert_eq!(paid.each_ref().map(|paid| paid.load(Ordering::Relaxed)), [600, 1400]);
-    let usage = fleet.at_leader(&["usage", "shop", "account=a", "--json"]).ok().json().remove(0);
+    let usage = fleet
+        .leader_command(&["usage", "shop", "account=a", "--json"])
+        .assert_success()
+        .json()
+        .remove(0);
     assert_eq!([&usage["limits"][1]["used"], &usage["limits"][0]["used"]], [600, 1400]);
-    let totals = fleet.at_leader(&["history", "totals", "shop", "--json"]).ok().json();
+    let totals =
+        fleet.leader_command(&["history", "totals", "shop", "--json"]).assert_success().json();
     assert_eq!(
         (&totals[0]["units"], &totals[0]["complete"], totals.len()),
         (&json!(600), &json!(true), 1)
@@ -212,7 +223,7 @@ fn a_node_that_is_alone_follows_the_chain_but_spends_no_credits() {
         "identity put account=b extra=yes",
         "override set shop.credits account=b 5",
     ] {
-        fleet.admin_command(0, &words.split(' ').collect::<Vec<_>>()).ok();
+        fleet.admin_command(0, &words.split(' ').collect::<Vec<_>>()).assert_success();
     }
     let payer = |fleet: &Fleet, account: &str| {
         let body = json!({ "api": "shop", "method": "GET", "path": "/", "attributes": { "account": account } });
@@ -224,7 +235,7 @@ fn a_node_that_is_alone_follows_the_chain_but_spends_no_credits() {
     assert_eq!([(); 3].map(|()| payer(&fleet, "a").0), ["plan", "plan", "overage"]);
     assert_eq!([(); 3].map(|()| payer(&fleet, "b").0), ["plan", "plan", "deny"]);
     fleet.restart(&[1]);
-    fleet.until("the log is back", |fleet| {
+    fleet.wait_for("the log is back", |fleet| {
         (payer(fleet, "b") == ("credits".to_owned(), false)).then_some(())
     });
 }
@@ -233,48 +244,58 @@ fn a_node_that_is_alone_follows_the_chain_but_spends_no_credits() {
 fn an_override_on_top_leaves_the_contract_and_a_plain_one_says_what_it_replaces() {
     let shop = Shop::start("on-top");
     let quota = |shop: &Shop| shop.usage().rsplit('/').next().unwrap().to_owned();
-    let listed = |shop: &Shop| shop.run("override list").ok().stdout.lines().count() - 1;
+    let listed =
+        |shop: &Shop| shop.run("override list").assert_success().stdout.lines().count() - 1;
     assert_eq!(
-        shop.run("override set shop.plan account=a 100/month --reason it's").ok().stderr,
+        shop.run("override set shop.plan account=a 100/month --reason it's")
+            .assert_success()
+            .stderr,
         ""
     );
-    shop.run("override set shop.plan account=a 500/month --on-top").ok();
-    shop.run("override set shop.plan account=a 900/month --on-top --for 1h").ok();
+    shop.run("override set shop.plan account=a 500/month --on-top").assert_success();
+    shop.run("override set shop.plan account=a 900/month --on-top --for 1h").assert_success();
     let shop = shop.restart();
     assert_eq!((quota(&shop), listed(&shop)), ("900".to_owned(), 3));
-    let export = shop.run("override export").ok().stdout;
+    let export = shop.run("override export").assert_success().stdout;
     assert!(
         shop.import("override", &export, "--replace")
-            .ok()
+            .assert_success()
             .stdout
             .ends_with("0 removed · 3 unchanged\n")
     );
-    shop.import("override", "limit,account,quota,reason\nshop.plan,a,200/month,it's\n", "").ok();
+    shop.import("override", "limit,account,quota,reason\nshop.plan,a,200/month,it's\n", "")
+        .assert_success();
     for expected in ["900", "500"] {
         assert_eq!(quota(&shop), expected);
-        shop.run("override remove shop.plan account=a --on-top").ok();
+        shop.run("override remove shop.plan account=a --on-top").assert_success();
     }
     assert_eq!(
         (shop.run("override remove shop.plan account=a --on-top").code, quota(&shop)),
         (1, "200".to_owned())
     );
 
-    shop.run("override set shop.plan account=a 300/month --on-top").ok();
-    let Output { stdout, stderr, .. } = shop.run("override set shop.plan account=a 7/month").ok();
-    let way_back = "tollkeeper override set shop.plan account=a 200/month '--reason=it'\\''s'\n";
+    shop.run("override set shop.plan account=a 300/month --on-top").assert_success();
+    let Output { stdout, stderr, .. } =
+        shop.run("override set shop.plan account=a 7/month").assert_success();
+    let undo_command =
+        "tollkeeper override set shop.plan account=a 200/month '--reason=it'\\''s'\n";
     assert!(
-        stdout == "set\n" && stderr.contains(way_back) && stderr.contains("300/month --on-top"),
+        stdout == "set\n" && stderr.contains(undo_command) && stderr.contains("300/month --on-top"),
         "{stderr}"
     );
     assert_eq!((quota(&shop), listed(&shop)), ("7".to_owned(), 1));
-    shop.run("override set shop.plan account=a 300/month --on-top").ok();
-    shop.run("override remove shop.plan account=a").ok();
+    shop.run("override set shop.plan account=a 300/month --on-top").assert_success();
+    shop.run("override remove shop.plan account=a").assert_success();
     assert_eq!(quota(&shop), "2");
 
     assert!(
-        shop.run("override set shop.plan account=a* 9/month").ok().stderr.contains("is no pattern")
+        shop.run("override set shop.plan account=a* 9/month")
+            .assert_success()
+            .stderr
+            .contains("is no pattern")
     );
-    let imported = shop.import("override", "limit,account,quota\nshop.plan,b*,9/month\n", "").ok();
+    let imported =
+        shop.import("override", "limit,account,quota\nshop.plan,b*,9/month\n", "").assert_success();
     assert!(
         imported.stderr.contains(":2: the `*` in `account` is no pattern"),
         "{}",
@@ -291,27 +312,30 @@ fn a_billing_systems_file_imports_as_it_is() {
     );
     let flags = "--ignore-others --column account=customer_id,tier=plan,day=cycle_day,api_key=key";
     assert!(shop.import("identity", &file, flags).stderr.contains(":6: `account` is missing"));
-    let imported =
-        shop.import("identity", &file, &format!("{flags} --skip-incomplete")).ok().stdout;
+    let imported = shop
+        .import("identity", &file, &format!("{flags} --skip-incomplete"))
+        .assert_success()
+        .stdout;
     assert!(imported.starts_with("5 added") && imported.contains("1 skipped"), "{imported}");
     let shop = shop.restart();
-    let own = shop.run("identity get api_key=k1").ok().stdout;
+    let own = shop.run("identity get api_key=k1").assert_success().stdout;
     assert!(own.contains("pro") && own.contains("day=15"), "{own}");
     assert_eq!(shop.run("identity get api_key=Key").code, 1);
 
-    let export = shop.run("identity export").ok().stdout;
+    let export = shop.run("identity export").assert_success().stdout;
     assert!(export.contains("shop,day,,'Oct 7,,,28\n"), "{export}");
     assert!(
         shop.import("identity", &export, "--replace")
-            .ok()
+            .assert_success()
             .stdout
             .ends_with("0 removed · 5 unchanged\n")
     );
-    let replaced = shop.import("identity", "account,day\na,16\nb,\n", "--replace").ok().stdout;
+    let replaced =
+        shop.import("identity", "account,day\na,16\nb,\n", "--replace").assert_success().stdout;
     assert!(replaced.starts_with("0 added · 1 changed · 1 removed"), "{replaced}");
-    shop.run("identity put account=a day= extra=yes tier=free").ok();
-    assert!(!shop.run("identity list --attributes").ok().stdout.contains("day="));
-    for (text, flags, complaint) in [
+    shop.run("identity put account=a day= extra=yes tier=free").assert_success();
+    assert!(!shop.run("identity list --attributes").assert_success().stdout.contains("day="));
+    for (text, flags, expected_error) in [
         ("account,day\na,32\n", "", "needs an anchor"),
         ("account,day\na,1\na,2\n", "", "says something else"),
         ("account,api_key\nNone,k9\n", "", "write for no value"),
@@ -319,6 +343,6 @@ fn a_billing_systems_file_imports_as_it_is() {
         ("account,tier\na,pro\n", "--column plan=tier", "before the `=`"),
     ] {
         let Output { code, stderr, .. } = shop.import("identity", text, flags);
-        assert!(code == 2 && stderr.contains(complaint), "{stderr}");
+        assert!(code == 2 && stderr.contains(expected_error), "{stderr}");
     }
 }

@@ -50,8 +50,8 @@ fn a_policy_error_shows_file_line_and_column() {
         let output = policy(&[action, &path]);
         assert_eq!(output.code, 2, "{output:?}");
         let place = format!("{path}:5:60");
-        for shown in [&place, "orders = { on = \"orders\"", "^^^^^", "burst"] {
-            assert!(output.stderr.contains(shown), "{shown:?} is not in {}", output.stderr);
+        for expected in [&place, "orders = { on = \"orders\"", "^^^^^", "burst"] {
+            assert!(output.stderr.contains(expected), "{expected:?} is not in {}", output.stderr);
         }
         let json = policy(&[action, &path, "--json"]);
         assert_eq!((json.code, json.stderr.as_str()), (2, ""));
@@ -93,7 +93,8 @@ fn check_lists_the_limits_that_stay_on_the_log() {
     assert_eq!((checked.code, &*checked.stdout, &*checked.stderr), (0, expected, ""));
     let json = policy(&["check", &path, "--json"]).json().remove(0);
     let limits = json["apis"][0]["limits"].as_array().unwrap().iter();
-    let found = limits.map(|of| json!([of["answer"], of["share"], of["left_on_log"]["why"]]));
+    let found =
+        limits.map(|limit| json!([limit["answer"], limit["share"], limit["left_on_log"]["why"]]));
     let expected = [
         json!(["log", null, null]),
         json!(["memory", 3, null]),
@@ -110,8 +111,8 @@ fn a_failed_policy_test_shows_what_was_found() {
     assert_eq!(policy(&["check", &path]).code, 0);
     let output = policy(&["test", &path]);
     assert_eq!(output.code, 1);
-    for shown in ["FAIL", "two at once", ":11:", "(3 of 3)", "deny orders"] {
-        assert!(output.stdout.contains(shown), "{shown:?} is not in {}", output.stdout);
+    for expected in ["FAIL", "two at once", ":11:", "(3 of 3)", "deny orders"] {
+        assert!(output.stdout.contains(expected), "{expected:?} is not in {}", output.stdout);
     }
     assert_eq!(output.stdout.lines().last(), Some("2 passed, 1 failed"));
     let json = policy(&["test", &path, "--json"]).json().remove(0);

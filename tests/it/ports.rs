@@ -10,7 +10,9 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio_rustls::rustls::ClientConfig;
 use tokio_rustls::rustls::version::TLS12;
 use tollkeeper_protocol::client::tls::{self, Credentials};
-use tollkeeper_testkit::{Daemon, Directory, PATIENCE, Starting, binary, command_of, http, until};
+use tollkeeper_testkit::{
+    Daemon, Directory, StartingDaemon, WAIT_TIMEOUT, binary, command_for, http, until,
+};
 
 use crate::frontends::serve;
 use crate::grpc::{self, Call, SHOULD_RATE_LIMIT, framed};
@@ -30,15 +32,15 @@ fn port(daemon: &Daemon, protocol: &str) -> SocketAddr {
     let address = match protocol {
         "binary" => daemon.address,
         "admin" => daemon.admin,
-        "envoy" => daemon.serves("rls"),
-        other => daemon.serves(other),
+        "envoy" => daemon.address_for("rls"),
+        other => daemon.address_for(other),
     };
     ([127, 0, 0, 1], address.port()).into()
 }
 
 fn connect(address: SocketAddr) -> TcpStream {
     let stream = TcpStream::connect(address).unwrap();
-    stream.set_read_timeout(Some(PATIENCE)).unwrap();
+    stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
     stream
 }
 
@@ -63,10 +65,10 @@ pub(crate) fn unserved(daemon: &Daemon) -> Vec<String> {
 }
 
 /// Waits until the log and the console have these words.
-pub(crate) fn assert_told(daemon: &Daemon, words: &str) {
+pub(crate) fn assert_reported(daemon: &Daemon, words: &str) {
     until(words, || daemon.log().contains(words));
     let json = ["content-type: application/json"];
-    let top = http::ask(daemon.admin, "POST", "/v1/top", &json, "{}").unwrap().body;
+    let top = http::send_request(daemon.admin, "POST", "/v1/top", &json, "{}").unwrap().body;
     assert!(top.contains(words), "{words}: {top}");
 }
 
@@ -81,22 +83,23 @@ fn a_client_of_another_protocol_is_reported_once() {
         (TLS, "unexpected_tls", "turn TLS off", &["binary", "admin", "resp", "http", "envoy"]),
         (b"EHLO mail.example\r\n", wrong, "appProtocol: grpc", &["binary", "envoy"]),
     ] {
-        let daemon = Starting::new(&PORTS).ready();
+        let daemon = StartingDaemon::new(&PORTS).wait_ready();
         for protocol in protocols {
             send(port(&daemon, protocol), bytes);
         }
-        let expected: Vec<_> = protocols.iter().map(|of| format!("{of} {cause} 1")).collect();
+        let expected: Vec<_> = protocols.iter().map(|name| format!("{name} {cause} 1")).collect();
         assert_eq!(unserved(&daemon), expected);
-        assert_told(&daemon, words);
+        assert_reported(&daemon, words);
     }
 }
 
 #[test]
 fn a_probe_that_only_connects_is_not_reported_but_a_client_without_tls_is() {
-    let made = Certificates::new("ports-probes");
-    let (node, all) = (made.path("node"), "0.0.0.0:0");
+    let certs = Certificates::new("ports-probes");
+    let (node, all) = (certs.path("node"), "0.0.0.0:0");
     let closed = ["--tls", &node, "--listen", all, "--resp", all, "--http", all, "--rls", all];
-    let [plain, closed] = [&PORTS[..], &closed].map(|ports| Starting::new(ports).ready());
+    let [plain, closed] =
+        [&PORTS[..], &closed].map(|ports| StartingDaemon::new(ports).wait_ready());
     let protocols = ["binary", "resp", "http", "envoy"];
     for daemon in [&plain, &closed] {
         for protocol in protocols {
@@ -109,35 +112,36 @@ fn a_probe_that_only_connects_is_not_reported_but_a_client_without_tls_is() {
     }
     let expected = protocols.map(|protocol| format!("{protocol} needs_tls 1"));
     until("all are counted", || unserved(&closed) == expected);
-    assert_told(&closed, "`--rls` get no decision: a client does not speak TLS; turn TLS on");
+    assert_reported(&closed, "`--rls` get no decision: a client does not speak TLS; turn TLS on");
     assert_eq!(unserved(&plain), [""; 0]);
 }
 
 #[test]
 fn calls_that_end_with_an_error_are_reported() {
-    let daemon = Starting::new(&[&PORTS[..], &["--http-trusted", "127.0.0.1"]].concat()).ready();
+    let daemon =
+        StartingDaemon::new(&[&PORTS[..], &["--http-trusted", "127.0.0.1"]].concat()).wait_ready();
     let mut client = grpc::Client::connect(&daemon);
     let old = "/envoy.service.ratelimit.v2.RateLimitService/ShouldRateLimit";
     client.raw(old, framed(b"")).unwrap_err();
     let descriptors = vec![grpc::descriptor(&[("a", "b")])];
     client.call(&Call { domain: "shpo".into(), descriptors, hits_addend: 0 }).unwrap_err();
-    assert_eq!(http::get(daemon.serves("http"), "/v1/authorize/shpo").status, 400);
+    assert_eq!(http::get(daemon.address_for("http"), "/v1/authorize/shpo").status, 400);
     // An operator's typing error is no caller without a decision.
     assert_eq!(http::get(daemon.admin, "/metricks").status, 404);
     assert_eq!(unserved(&daemon), ["http not_found 1", "envoy not_found 1", "envoy bad_request 1"]);
-    assert_told(&daemon, "ratelimit.v2.RateLimitService");
-    assert_told(&daemon, "`domain` is `shpo`");
+    assert_reported(&daemon, "ratelimit.v2.RateLimitService");
+    assert_reported(&daemon, "`domain` is `shpo`");
 }
 
 #[test]
 fn a_connection_above_the_maximum_is_reported() {
     let daemon = serve(&["--max-connections", "1"]);
-    let mut held = connect(daemon.serves("resp"));
+    let mut held = connect(daemon.address_for("resp"));
     held.write_all(REDIS).unwrap();
     held.read_exact(&mut [0; 7]).unwrap();
-    send(daemon.serves("resp"), REDIS);
+    send(daemon.address_for("resp"), REDIS);
     assert_eq!(unserved(&daemon), ["resp too_many_connections 1"]);
-    assert_told(&daemon, "raise `--max-connections`");
+    assert_reported(&daemon, "raise `--max-connections`");
 }
 
 /// Makes one call with this `:authority`, as HPACK writes it. Returns the type of the frame that
@@ -152,7 +156,7 @@ fn call_with_authority(daemon: &Daemon, authority: &[u8]) -> u8 {
     let descriptors = vec![grpc::descriptor(&[("team", "t")])];
     let call = Call { domain: "media".into(), descriptors, hits_addend: 0 };
     let body = frame(0, 1, &framed(&call.encode_to_vec()));
-    let mut stream = connect(daemon.serves("rls"));
+    let mut stream = connect(daemon.address_for("rls"));
     stream.write_all(&[HTTP2, &frame(1, 4, &head), &body].concat()).unwrap();
     loop {
         let mut header = [0; 9];
@@ -170,13 +174,13 @@ fn call_with_authority(daemon: &Daemon, authority: &[u8]) -> u8 {
 /// was reset, every request passed, and nothing said so.
 #[test]
 fn a_cluster_with_istios_name_is_served_and_a_reset_is_reported() {
-    let daemon = Starting::new(&PORTS).ready();
+    let daemon = StartingDaemon::new(&PORTS).wait_ready();
     assert_eq!(call_with_authority(&daemon, b"\x19outbound|8081||tollkeeper"), 0);
     assert_eq!(unserved(&daemon), [""; 0]);
     // `#` in Huffman's code. No character of a host name has a code of its length.
     assert_eq!(call_with_authority(&daemon, b"\x82\xff\xaf"), 3);
     until("the reset is counted", || unserved(&daemon) == ["envoy reset_stream 1"]);
-    assert_told(&daemon, "set `authority`");
+    assert_reported(&daemon, "set `authority`");
 }
 
 /// Connects with at most TLS 1.2, as Envoy does by default.
@@ -195,15 +199,16 @@ async fn tls_12(
 
 #[test]
 fn clients_may_speak_tls_1_2_but_peers_may_not() {
-    let made = Certificates::new("ports-tls12");
-    made.make(&["node", "--cluster", "c", "1=127.0.0.1"]);
-    let (ada, node) = (made.path("ada"), made.path("node-1"));
-    let daemon = Starting::new(&[&["--tls", &node], &PORTS[..]].concat()).ready();
+    let certs = Certificates::new("ports-tls12");
+    certs.generate(&["node", "--cluster", "c", "1=127.0.0.1"]);
+    let (ada, node) = (certs.path("ada"), certs.path("node-1"));
+    let daemon = StartingDaemon::new(&[&["--tls", &node], &PORTS[..]].concat()).wait_ready();
     for protocol in ["binary", "admin", "resp", "http", "envoy"] {
         block_on(tls_12(port(&daemon, protocol), &ada)).unwrap();
     }
     block_on(async {
-        let (mut stream, mut pong) = (tls_12(daemon.serves("resp"), &ada).await.unwrap(), [0; 7]);
+        let (mut stream, mut pong) =
+            (tls_12(daemon.address_for("resp"), &ada).await.unwrap(), [0; 7]);
         stream.write_all(REDIS).await.unwrap();
         stream.read_exact(&mut pong).await.unwrap();
         assert_eq!(&pong, b"+PONG\r\n");
@@ -213,7 +218,7 @@ fn clients_may_speak_tls_1_2_but_peers_may_not() {
     let of_node = tollkeeper::tls::Tls::load(node.as_ref(), None).unwrap();
     block_on(async {
         let listener = tokio::net::TcpListener::bind(ANY).await.unwrap();
-        let accept = async { of_node.accept_node(listener.accept().await.unwrap().0).await };
+        let accept = async { of_node.accept_peer(listener.accept().await.unwrap().0).await };
         let (client, server) = tokio::join!(tls_12(listener.local_addr().unwrap(), &node), accept);
         assert!(client.is_err() && server.is_err());
     });
@@ -222,8 +227,8 @@ fn clients_may_speak_tls_1_2_but_peers_may_not() {
 /// Starts a server with all ports, after a shell has run `ulimit` with these arguments.
 fn with_ulimit(limits: &str, more: &[&str]) -> Daemon {
     let script = format!("ulimit {limits} && exec \"$@\"");
-    let mut shell = command_of("sh", ["-c", &script, "sh", binary(), "serve", "--workers", "1"]);
-    Starting::of(shell.args(PORTS).args(more)).ready()
+    let mut shell = command_for("sh", ["-c", &script, "sh", binary(), "serve", "--workers", "1"]);
+    StartingDaemon::spawn(shell.args(PORTS).args(more)).wait_ready()
 }
 
 #[test]
@@ -236,7 +241,7 @@ fn the_soft_limit_of_open_files_is_raised() {
 #[test]
 fn a_limit_of_memory_is_left_for_counters() {
     let daemon = with_ulimit("-d 1200000", &[]);
-    let status = std::fs::read_to_string(format!("/proc/{}/status", daemon.id())).unwrap();
+    let status = std::fs::read_to_string(format!("/proc/{}/status", daemon.pid())).unwrap();
     let data = status.lines().find_map(|line| line.strip_prefix("VmData:")).unwrap();
     let kibibytes: u64 = data.trim_end_matches("kB").trim().parse().unwrap();
     assert!(kibibytes < 200_000, "{data}");
@@ -253,17 +258,20 @@ fn idle_connections_leave_descriptors_for_files_probes_and_other_ports() {
     let hold = |protocol| [(); 120].map(|()| connect(port(&daemon, protocol)));
     let held = ["resp", "binary", "admin"].map(hold);
     until("the port is full", || {
-        unserved(&daemon).iter().any(|of| of.starts_with("resp open_files"))
+        unserved(&daemon).iter().any(|line| line.starts_with("resp open_files"))
     });
-    assert_eq!(send(daemon.serves("resp"), REDIS), "-ERR max number of clients reached\r\n");
+    assert_eq!(send(daemon.address_for("resp"), REDIS), "-ERR max number of clients reached\r\n");
     assert_eq!(http::get(daemon.admin, "/livez").status, 200);
     let json = ["content-type: application/json"];
-    assert_eq!(http::ask(daemon.admin, "POST", "/v1/snapshot", &json, "{}").unwrap().status, 200);
-    grpc::Client::connect(&daemon).ask("media", &[grpc::descriptor(&[("team", "t")])]);
+    assert_eq!(
+        http::send_request(daemon.admin, "POST", "/v1/snapshot", &json, "{}").unwrap().status,
+        200
+    );
+    grpc::Client::connect(&daemon).check("media", &[grpc::descriptor(&[("team", "t")])]);
     assert!(daemon.metric("process_open_fds") <= 200 - 30);
-    assert_told(&daemon, "raise the hard limit of open files");
+    assert_reported(&daemon, "raise the hard limit of open files");
     drop(held);
-    until("there is room again", || send(daemon.serves("resp"), REDIS) == "+PONG\r\n");
+    until("there is room again", || send(daemon.address_for("resp"), REDIS) == "+PONG\r\n");
 }
 
 /// Something else than a client may use the descriptors up.
@@ -271,11 +279,11 @@ fn idle_connections_leave_descriptors_for_files_probes_and_other_ports() {
 fn a_port_that_cannot_accept_says_so_and_goes_on() {
     use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit};
 
-    let daemon = Starting::new(&PORTS).ready();
+    let daemon = StartingDaemon::new(&PORTS).wait_ready();
     let (pid, Rlimit { maximum, .. }) =
-        (Pid::from_raw(daemon.id() as i32), getrlimit(Resource::Nofile));
+        (Pid::from_raw(daemon.pid() as i32), getrlimit(Resource::Nofile));
     prlimit(pid, Resource::Nofile, Rlimit { current: Some(3), maximum }).unwrap();
-    let mut waiting = connect(daemon.serves("resp"));
+    let mut waiting = connect(daemon.address_for("resp"));
     waiting.write_all(REDIS).unwrap();
     daemon.wait_for_log("cannot accept a connection");
     prlimit(pid, Resource::Nofile, Rlimit { current: maximum, maximum }).unwrap();
@@ -291,17 +299,17 @@ fn files_work_as_windows_saves_them() {
     let utf16: fn(String) -> Vec<u8> =
         |text| text.encode_utf16().flat_map(u16::to_le_bytes).collect();
     for (name, encode) in [("ports-utf8", utf8), ("ports-utf16", utf16)] {
-        let made = Certificates::new(name);
+        let certs = Certificates::new(name);
         let save = |file: &str, text: &str| {
             let text = format!("\u{feff}{}", text.replace('\n', "\r\n"));
-            std::fs::write(made.path(file), encode(text)).unwrap();
-            made.path(file)
+            std::fs::write(certs.path(file), encode(text)).unwrap();
+            certs.path(file)
         };
         let save_again =
-            |file: &str| save(file, &std::fs::read_to_string(made.path(file)).unwrap());
+            |file: &str| save(file, &std::fs::read_to_string(certs.path(file)).unwrap());
         save_again("ca/ca.crt");
         save_again("ca/ca.key");
-        made.make(&["client", "bob"]);
+        certs.generate(&["client", "bob"]);
         for owner in ["node", "bob"] {
             for file in ["ca.crt", "tls.crt", "tls.key"] {
                 save_again(&format!("{owner}/{file}"));
@@ -312,15 +320,17 @@ fn files_work_as_windows_saves_them() {
         let config = format!(
             "resp = '{ANY}'\nresp_password_file = '{password}'\nadmin_token_file = '{token}'\n\
              webhook_secret_file = '{secret}'\ntls = '{}'\n",
-            made.path("node")
+            certs.path("node")
         );
         // No limit of the policy notifies, so nothing is sent.
         let webhook = "http://127.0.0.1:9/";
         let daemon =
             Daemon::start_with(&["--config", &save("c.toml", &config), "--webhook", webhook]);
-        assert_eq!(send(daemon.serves("resp"), b"AUTH sesame\r\n"), "+OK\r\n");
-        let bob = made.path("bob");
-        daemon.admin_command(&["override", "list", "--token-file", &token, "--tls", &bob]).ok();
+        assert_eq!(send(daemon.address_for("resp"), b"AUTH sesame\r\n"), "+OK\r\n");
+        let bob = certs.path("bob");
+        daemon
+            .admin_command(&["override", "list", "--token-file", &token, "--tls", &bob])
+            .assert_success();
     }
 }
 
@@ -329,10 +339,12 @@ fn a_webhook_without_ca_certificates_is_warned_about() {
     let directory = Directory::new("ports-ca");
     let (secret, empty) =
         (directory.write("secret", &"A".repeat(32)), directory.write("ca.pem", ""));
-    let mut serve = command_of(binary(), ["serve", "--listen", ANY]);
+    let mut serve = command_for(binary(), ["serve", "--listen", ANY]);
     // No limit of the policy notifies, so nothing is sent.
     serve.args(["--webhook", "https://127.0.0.1:9/", "--webhook-secret-file", &secret]);
-    let daemon = Starting::of(serve.env("SSL_CERT_FILE", empty).env_remove("SSL_CERT_DIR")).ready();
+    let daemon =
+        StartingDaemon::spawn(serve.env("SSL_CERT_FILE", empty).env_remove("SSL_CERT_DIR"))
+            .wait_ready();
     daemon.wait_for_log("this system has no CA certificates");
 }
 
@@ -341,20 +353,24 @@ fn a_webhook_without_ca_certificates_is_warned_about() {
 fn a_single_node_on_all_addresses_names_the_one_that_was_dialled() {
     let daemon = Daemon::start_with(&["--resp", "0.0.0.0:0", "--insecure", "resp"]);
     for host in [[127, 0, 0, 1], [127, 0, 0, 5]] {
-        let address = SocketAddr::from((host, daemon.serves("resp").port()));
-        let ask = |command: &str| send(address, format!("{command}\r\n").as_bytes());
+        let address = SocketAddr::from((host, daemon.address_for("resp").port()));
+        let send_command = |command: &str| send(address, format!("{command}\r\n").as_bytes());
         for command in [
             "CLUSTER SLOTS",
             "CLUSTER SHARDS",
             "SENTINEL MASTERS",
             "SENTINEL GET-MASTER-ADDR-BY-NAME x",
         ] {
-            assert!(ask(command).contains(&format!("$9\r\n{}\r\n", address.ip())), "{command}");
+            assert!(
+                send_command(command).contains(&format!("$9\r\n{}\r\n", address.ip())),
+                "{command}"
+            );
         }
-        assert!(ask("CLUSTER NODES").contains(&format!(" {address}@")));
+        assert!(send_command("CLUSTER NODES").contains(&format!(" {address}@")));
         assert!(
-            ask("CLUSTER INFO").contains("\ncluster_slots_pfail:0\r\ncluster_slots_fail:0\r\n")
+            send_command("CLUSTER INFO")
+                .contains("\ncluster_slots_pfail:0\r\ncluster_slots_fail:0\r\n")
         );
-        assert!(ask("SENTINEL MASTER x").contains("\r\nquorum\r\n$1\r\n1\r\n"));
+        assert!(send_command("SENTINEL MASTER x").contains("\r\nquorum\r\n$1\r\n1\r\n"));
     }
 }

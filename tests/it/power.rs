@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use tollkeeper_testkit::{Fleet, MountNamespace, turn};
+use tollkeeper_testkit::{Fleet, MountNamespace, lock_exclusive};
 
 const UNITS: u64 = 1_000_000;
 
@@ -24,13 +24,14 @@ fn policy(padding: usize) -> String {
 /// Charges one unit at a node. Returns how long that took.
 fn charge(fleet: &Fleet, node: usize) -> Duration {
     let began = Instant::now();
-    let asked = fleet.node(node).ask(&["check", "shop", "POST /day", "user=u"]);
-    assert_eq!(asked.code, 0, "{asked:?}");
+    let output = fleet.node(node).client_command(&["check", "shop", "POST /day", "user=u"]);
+    assert_eq!(output.code, 0, "{output:?}");
     began.elapsed()
 }
 
 fn used(fleet: &Fleet, node: usize) -> u64 {
-    let peeked = fleet.node(node).ask(&["peek", "shop", "POST /day", "user=u", "--json"]);
+    let peeked =
+        fleet.node(node).client_command(&["peek", "shop", "POST /day", "user=u", "--json"]);
     UNITS - peeked.json()[0]["limits"][0]["remaining"].as_u64().unwrap()
 }
 
@@ -42,9 +43,9 @@ fn used(fleet: &Fleet, node: usize) -> u64 {
 fn a_node_with_a_full_disk_stops_and_the_others_continue() {
     /// With this size, three policies fill a segment.
     const PADDING: usize = 700 << 10;
-    let _turn = turn();
+    let _exclusive = lock_exclusive();
     let mut fleet = Fleet::plan("power-full", &policy(0), 3);
-    let (full, data) = (2, fleet.data(2));
+    let (full, data) = (2, fleet.data_directory(2));
     let mount = format!("mkdir -p {data} && mount -t tmpfs -o size=96m none {data}");
     fleet.namespaces[full] = MountNamespace::new(&mount);
     if fleet.namespaces[full].is_none() {
@@ -64,10 +65,10 @@ fn a_node_with_a_full_disk_stops_and_the_others_continue() {
         });
         let (body, began) = (body.to_string(), Instant::now());
         let mut changes = 0;
-        while !fleet.nodes[full].as_mut().unwrap().has_ended() {
+        while !fleet.nodes[full].as_mut().unwrap().has_exited() {
             changes += 1;
             assert!(changes < 250, "the disk never filled");
-            let url = format!("http://{}/v1/policy", fleet.seats[0].admin);
+            let url = format!("http://{}/v1/policy", fleet.node_addresses[0].admin);
             let sent = ureq::post(&url).header("content-type", "application/json").send(&body);
             assert!(sent.is_ok(), "{sent:?}");
         }
@@ -88,7 +89,7 @@ fn a_node_with_a_full_disk_stops_and_the_others_continue() {
         fleet.restart(&[full]);
         fleet.await_ready();
         // A peek reads the node's own table, which may not have the last entries yet.
-        fleet.until("the node has all charges", |fleet| {
+        fleet.wait_for("the node has all charges", |fleet| {
             (used(fleet, full) == charged).then_some(())
         });
         assert_eq!(fleet.status(full).unwrap()["diverged"], false);
@@ -121,7 +122,7 @@ fn with_fsync_os_a_node_that_lost_power_needs_a_new_number() {
     fleet.kill(lost);
     fleet.restart(&[lost]);
     fleet.await_ready();
-    fleet.until("the node has all charges", |fleet| (used(fleet, lost) == 3).then_some(()));
+    fleet.wait_for("the node has all charges", |fleet| (used(fleet, lost) == 3).then_some(()));
     // A power failure after a clean stop does no harm.
     let daemon = fleet.nodes[lost].take().unwrap();
     daemon.terminate();
@@ -133,7 +134,7 @@ fn with_fsync_os_a_node_that_lost_power_needs_a_new_number() {
     fleet.kill(lost);
     boot(&fleet, 3);
     for _ in 0..2 {
-        let Err(log) = fleet.start(lost).or_ended() else {
+        let Err(log) = fleet.start(lost).try_wait_ready() else {
             panic!("it started with its old number")
         };
         for words in ["must not take part under its number", "cluster replace 3 NEW"] {
@@ -144,9 +145,9 @@ fn with_fsync_os_a_node_that_lost_power_needs_a_new_number() {
     charge(&fleet, 0);
     // Do what the message says.
     let starting = fleet.start(3);
-    let replaced = fleet.at_leader(&["cluster", "replace", "3", &fleet.member(3)]);
+    let replaced = fleet.leader_command(&["cluster", "replace", "3", &fleet.member_arg(3)]);
     assert_eq!(replaced.code, 0, "{replaced:?}");
-    fleet.nodes[3] = Some(starting.ready());
+    fleet.nodes[3] = Some(starting.wait_ready());
     fleet.await_ready();
-    fleet.until("the new node has all charges", |fleet| (used(fleet, 3) == 4).then_some(()));
+    fleet.wait_for("the new node has all charges", |fleet| (used(fleet, 3) == 4).then_some(()));
 }

@@ -10,7 +10,9 @@ use std::time::{Duration, Instant};
 use prost::Message;
 use tollkeeper_protocol::client::{CheckArgs, Client, ClientError, OnUnavailable, Options};
 use tollkeeper_protocol::status::Code;
-use tollkeeper_testkit::{Daemon, Directory, Output, PATIENCE, command, http, patient, run, until};
+use tollkeeper_testkit::{
+    Daemon, Directory, Output, WAIT_TIMEOUT, command, http, relaxed_options, run, until,
+};
 
 use crate::grpc::{self, Call, SHOULD_RATE_LIMIT, descriptor, framed};
 use crate::tls::Certificates;
@@ -142,15 +144,15 @@ impl Server {
                 if !token.is_empty() {
                     command.arg("--token-file").arg(self.directory.0.join(name));
                 }
-                let asked = run(&mut command);
+                let output = run(&mut command);
                 let refusals = ["FORBIDDEN", "UNAUTHENTICATED"];
-                !refusals.iter().any(|refusal| asked.stderr.contains(refusal))
+                !refusals.iter().any(|refusal| output.stderr.contains(refusal))
             }
             "resp" => {
                 let login =
                     if token.is_empty() { String::new() } else { format!("AUTH {token}\r\n") };
                 let text = format!("{login}{what}\r\nQUIT\r\n");
-                let replies = http::send(self.daemon.serves("resp"), text.as_bytes());
+                let replies = http::send(self.daemon.address_for("resp"), text.as_bytes());
                 !replies.contains("-NOPERM") && !replies.contains("-NOAUTH")
             }
             "rls" => {
@@ -166,16 +168,22 @@ impl Server {
                 let address = if frontend == "admin" {
                     self.daemon.admin
                 } else {
-                    self.daemon.serves("http")
+                    self.daemon.address_for("http")
                 };
                 let answer = match what.strip_prefix("GET ") {
-                    Some(path) => http::ask(address, "GET", path, &[&bearer], ""),
+                    Some(path) => http::send_request(address, "GET", path, &[&bearer], ""),
                     None if what.contains("authorize") => {
                         let own = format!("tollkeeper-token: {token}");
                         let own = if token.is_empty() { "x: y" } else { &own };
-                        let asks =
+                        let forwarded_headers =
                             ["x-forwarded-method: GET", "x-forwarded-uri: /", "x-toll-user: u"];
-                        http::ask(address, "GET", what, &[&[own], &asks[..]].concat(), "")
+                        http::send_request(
+                            address,
+                            "GET",
+                            what,
+                            &[&[own], &forwarded_headers[..]].concat(),
+                            "",
+                        )
                     }
                     None => {
                         let body = match what {
@@ -186,7 +194,7 @@ impl Server {
                             }
                             _ => format!("{{{check}}}"),
                         };
-                        http::ask(address, "POST", what, &[&bearer, json], &body)
+                        http::send_request(address, "POST", what, &[&bearer, json], &body)
                     }
                 };
                 let answer = answer.unwrap();
@@ -215,7 +223,8 @@ fn each_principal_may_do_what_its_rights_say_at_every_frontend() {
         let cells = [0, 1, 2, 3, 4, 5, 6, 7, 8].map(|person| {
             let (name, rights) = PEOPLE[person];
             let found = server.may(frontend, what, name, &tokens[person]);
-            let has = |right: &str| rights == "all" || rights.split(',').any(|it| it == right);
+            let has =
+                |right: &str| rights == "all" || rights.split(',').any(|granted| granted == right);
             // All but these requests are about the API `shop`, which is not that of `mails`.
             let is_free = needs == "permits" || needs.ends_with("inline");
             let expected = needs.split(',').all(has) && (name != "mails" || is_free);
@@ -245,7 +254,7 @@ fn principals_survive_a_restart_and_lose_their_rights_at_once() {
         assert_eq!(found.code, 1, "{found:?}");
     }
     server.daemon.kill();
-    while !server.daemon.has_ended() {}
+    while !server.daemon.has_exited() {}
     server.daemon = Server::serve(&server.directory, &data);
     let listed = server.as_ops(&["principal", "list"]);
     assert!(listed.stdout.contains("second  check"), "{listed:?}");
@@ -262,7 +271,7 @@ fn principals_survive_a_restart_and_lose_their_rights_at_once() {
             let options = Options {
                 token: Some(token.to_owned()),
                 on_unavailable: OnUnavailable::Report,
-                ..patient()
+                ..relaxed_options()
             };
             Client::connect(server.daemon.address.to_string(), options)
         };
@@ -291,17 +300,17 @@ fn guessing_is_slow_counted_and_logged() {
     let directory = Directory::new("principals-guess");
     let password = directory.write("password", "correct horse\n");
     let server = Server::start("principals-guessed", &["--resp-password-file", &password]);
-    let address = server.daemon.serves("resp");
+    let address = server.daemon.address_for("resp");
     // How long the answer to a password takes, if it comes in time.
-    let answer = |password: &str, patience: Duration| {
+    let answer = |password: &str, timeout: Duration| {
         let (mut stream, began) = (TcpStream::connect(address).unwrap(), Instant::now());
-        stream.set_read_timeout(Some(patience)).unwrap();
+        stream.set_read_timeout(Some(timeout)).unwrap();
         stream.write_all(format!("AUTH \"{password}\"\r\n").as_bytes()).unwrap();
         stream.read_exact(&mut [0; 5]).ok().map(|()| began.elapsed())
     };
     let (soon, late) = (Duration::from_millis(50), Duration::from_secs(3));
     // A pause would delay all of these answers, and a busy machine only some.
-    assert!((0..20).any(|_| answer("correct horse", PATIENCE).unwrap() < soon));
+    assert!((0..20).any(|_| answer("correct horse", WAIT_TIMEOUT).unwrap() < soon));
     // Regression: the right password was always answered at once. So whoever heard nothing knew that
     // the password was wrong, and could try the next one.
     for _ in 0..30 {
@@ -346,9 +355,9 @@ fn changes_are_logged_and_keys_of_customers_are_kept_nowhere() {
     let file = server.directory.write("key", &format!("{SECRET}\n"));
     let (from_file, token) = (format!("api_key=@{file}"), server.directory.0.join("ops"));
     let ops = |words: &[&str]| {
-        let done = server.as_ops(words);
-        assert_eq!(done.code, 0, "{words:?}: {done:?}");
-        done.stdout
+        let output = server.as_ops(words);
+        assert_eq!(output.code, 0, "{words:?}: {output:?}");
+        output.stdout
     };
     ops(&["identity", "put", &from_file, "account=a6"]);
     ops(&["identity", "put", &from_file, "account=a7"]);
@@ -359,18 +368,23 @@ fn changes_are_logged_and_keys_of_customers_are_kept_nowhere() {
     let found = run(get.stdin(std::fs::File::open(&file).unwrap()));
     assert!(found.code == 0 && found.stdout.contains("a7"), "{found:?}");
     ops(&["override", "set", "keys.all", "account=a7", "3/day burst 3", "--who", "ann"]);
-    let ask = |words: &[&str]| {
-        let mut ask = command(words);
-        ask.args(["--server", &server.daemon.address.to_string()]).arg("--token-file").arg(&token);
-        run(&mut ask)
+    let run_client = |words: &[&str]| {
+        let mut run_client = command(words);
+        run_client
+            .args(["--server", &server.daemon.address.to_string()])
+            .arg("--token-file")
+            .arg(&token);
+        run(&mut run_client)
     };
-    let checked = ask(&["check", "keys", "GET /", &from_file]);
+    let checked = run_client(&["check", "keys", "GET /", &from_file]);
     assert!(checked.stdout.contains("2 of 3 left"), "{checked:?}");
-    assert_eq!(ask(&["set", "keys", "GET /", &from_file, "--used", "3"]).code, 0);
-    assert_eq!(ask(&["adjust", "keys", "GET /", &from_file, "--by=-1"]).code, 0);
+    assert_eq!(run_client(&["set", "keys", "GET /", &from_file, "--used", "3"]).code, 0);
+    assert_eq!(run_client(&["adjust", "keys", "GET /", &from_file, "--by=-1"]).code, 0);
     let secret = std::fs::read_to_string(&token).unwrap();
     let login = format!("AUTH {}\r\nCL.THROTTLE k 9 9 9\r\nDEL k\r\nQUIT\r\n", secret.trim());
-    assert!(http::send(server.daemon.serves("resp"), login.as_bytes()).ends_with(":1\r\n+OK\r\n"));
+    assert!(
+        http::send(server.daemon.address_for("resp"), login.as_bytes()).ends_with(":1\r\n+OK\r\n")
+    );
     ops(&["override", "remove", "keys.all", "account=a7"]);
     ops(&["identity", "remove", &from_file]);
     ops(&["snapshot", "now"]);
@@ -419,24 +433,24 @@ fn a_load_can_show_its_token() {
     let refused = bench(&[]);
     assert!(refused.code == 2 && refused.stderr.contains("UNAUTHENTICATED"), "{refused:?}");
     let token = server.directory.0.join("ops");
-    let done = bench(&["--token-file", token.to_str().unwrap()]);
-    assert_eq!((done.code, &done.json()[0]["allowed"]), (0, &9.into()), "{done:?}");
+    let output = bench(&["--token-file", token.to_str().unwrap()]);
+    assert_eq!((output.code, &output.json()[0]["allowed"]), (0, &9.into()), "{output:?}");
 }
 
 #[test]
 fn a_certificate_has_the_rights_of_the_principal_with_its_name() {
-    let made = Certificates::new("principals-certificates");
-    made.make(&["client", "eve"]);
-    let server = Server::start("principals-named", &["--tls", &made.path("node")]);
+    let certs = Certificates::new("principals-certificates");
+    certs.generate(&["client", "eve"]);
+    let server = Server::start("principals-named", &["--tls", &certs.path("node")]);
     server.add("ops", "all", &[]);
     let add = ["principal", "add", "ada", "--rights", "peek", "--certificate"];
     assert_eq!(server.as_ops(&add).stdout, "added\n");
-    let ask = |what: &str, client: &str| {
+    let send = |what: &str, client: &str| {
         let address = server.daemon.address.to_string();
         let request = [what, "shop", "GET /", "user=u", "--server", &address, "--tls"];
-        run(command(request).arg(made.path(client)))
+        run(command(request).arg(certs.path(client)))
     };
-    assert_eq!(ask("peek", "ada").code, 0);
-    assert!(ask("check", "ada").stderr.contains("FORBIDDEN"));
-    assert!(ask("peek", "eve").stderr.contains("UNAUTHENTICATED"));
+    assert_eq!(send("peek", "ada").code, 0);
+    assert!(send("check", "ada").stderr.contains("FORBIDDEN"));
+    assert!(send("peek", "eve").stderr.contains("UNAUTHENTICATED"));
 }

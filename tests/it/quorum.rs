@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use tollkeeper_protocol::client::CheckArgs;
 use tollkeeper_protocol::request::Form;
 use tollkeeper_protocol::status::Code;
-use tollkeeper_testkit::{Fleet, code, turn, until};
+use tollkeeper_testkit::{Fleet, error_code, lock_exclusive, until};
 
 const UNITS: u64 = 1_000_000;
 
@@ -30,7 +30,7 @@ enum Reply {
 
 #[allow(clippy::print_stdout, reason = "its figures are worth reading")]
 fn test_lost_majority(name: &str, survivor_leads: bool) {
-    let _turn = turn();
+    let _exclusive = lock_exclusive();
     let policy = format!(
         "schema = 1\n[api.shop]\n[api.shop.limit]\n\
          day = {{ on = '/day', per = ['user'], fixed = '{UNITS}/day', align = 'first', \
@@ -46,7 +46,7 @@ fn test_lost_majority(name: &str, survivor_leads: bool) {
     let began = Instant::now();
     let stop = Arc::new(AtomicBool::new(false));
     let allows = Arc::new(AtomicU64::new(0));
-    let asking: Vec<_> = (0..20)
+    let tasks: Vec<_> = (0..20)
         .map(|_| {
             let client = runtime.block_on(fleet.client(survivor));
             let (args, stop) = (args.clone(), Arc::clone(&stop));
@@ -62,7 +62,7 @@ fn test_lost_majority(name: &str, survivor_leads: bool) {
                             allows.fetch_add(1, Ordering::Relaxed);
                             Reply::Allowed
                         }
-                        Err(error) => match code(&error) {
+                        Err(error) => match error_code(&error) {
                             Some(Code::UnknownOutcome) => Reply::Unknown,
                             Some(Code::NoQuorum) => Reply::NoQuorum,
                             _ => panic!("{error:?}"),
@@ -86,11 +86,12 @@ fn test_lost_majority(name: &str, survivor_leads: bool) {
     await_more(&allows);
     stop.store(true, Ordering::Relaxed);
     let answers: Vec<(Duration, Duration, Reply)> =
-        asking.into_iter().flat_map(|asked| runtime.block_on(asked).unwrap()).collect();
+        tasks.into_iter().flat_map(|task| runtime.block_on(task).unwrap()).collect();
 
-    let of = |reply: Reply| answers.iter().filter(move |(_, _, it)| *it == reply);
-    let slowest = |reply: Reply| of(reply).map(|(_, took, _)| *took).max().unwrap_or_default();
-    let count = |reply: Reply| of(reply).count() as u64;
+    let with_reply = |reply: Reply| answers.iter().filter(move |(_, _, actual)| *actual == reply);
+    let slowest =
+        |reply: Reply| with_reply(reply).map(|(_, took, _)| *took).max().unwrap_or_default();
+    let count = |reply: Reply| with_reply(reply).count() as u64;
     let (allowed, unknown) = (count(Reply::Allowed), count(Reply::Unknown));
     println!(
         "survivor leads: {survivor_leads}; {allowed} allowed, slowest {:?}; {unknown} of unknown \

@@ -5,7 +5,9 @@ use std::net::{SocketAddr, TcpStream};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use tollkeeper_testkit::{Daemon, Directory, Fleet, PATIENCE, Starting, binary, command_of};
+use tollkeeper_testkit::{
+    Daemon, Directory, Fleet, StartingDaemon, WAIT_TIMEOUT, binary, command_for,
+};
 
 use crate::releases::binary_of_format;
 use crate::traffic::POLICY;
@@ -94,10 +96,15 @@ fn upgrade_single_node(format: u8) {
     let data = directory.0.join("data").display().to_string();
     let mut count = 0;
     for binary in [&old, binary(), binary()] {
-        let mut serve = command_of(binary, ["serve", "--data", &data, "--resp", "127.0.0.1:0"]);
-        let daemon =
-            Starting::of(serve.args(["--listen", "127.0.0.1:0", "--admin", "127.0.0.1:0"])).ready();
-        let address = daemon.serves("resp");
+        let mut serve = command_for(binary, ["serve", "--data", &data, "--resp", "127.0.0.1:0"]);
+        let daemon = StartingDaemon::spawn(serve.args([
+            "--listen",
+            "127.0.0.1:0",
+            "--admin",
+            "127.0.0.1:0",
+        ]))
+        .wait_ready();
+        let address = daemon.address_for("resp");
         if count == 0 {
             fill_long_window(address);
             (1..=3).for_each(|count| assert_eq!(request(address, "idle"), [Some(count); 4]));
@@ -107,9 +114,10 @@ fn upgrade_single_node(format: u8) {
             assert_eq!(request(address, "ann"), [Some(count); 4]);
         }
         assert!(
-            ask(address, &format!("{MOVING_READ} long 0 {LONG}")).ends_with(&format!(":{LONG}"))
+            send_command(address, &format!("{MOVING_READ} long 0 {LONG}"))
+                .ends_with(&format!(":{LONG}"))
         );
-        assert_eq!(ask(address, &format!("{MOVING} long 0 {LONG} 3600 1")), "$-1");
+        assert_eq!(send_command(address, &format!("{MOVING} long 0 {LONG} 3600 1")), "$-1");
         assert_usage(&daemon, "ann", count);
         assert_usage(&daemon, "idle", 3);
         if count == 9 {
@@ -129,21 +137,21 @@ fn upgrade_cluster(format: u8) {
         .with_flags(&["--resp", "127.0.0.1:0"]);
     fleet.binaries.fill(old.clone());
     fleet.init(3);
-    let address = |fleet: &Fleet, node: usize| fleet.node(node).serves("resp");
+    let address = |fleet: &Fleet, node: usize| fleet.node(node).address_for("resp");
     let mut counts = Counts::default();
     let idle = &idle_user(address(&fleet, 0));
     for (node, binary) in [(0, binary()), (1, binary()), (0, &old), (0, binary()), (2, binary())] {
         let others = [1, 2].map(|next| address(&fleet, (node + next) % 3));
         counts.during(others, || {
-            fleet.admin_command(node, &["cluster", "snapshot"]).ok();
+            fleet.admin_command(node, &["cluster", "snapshot"]).assert_success();
             fleet.stop(node);
             binary.clone_into(&mut fleet.binaries[node]);
             fleet.restart(&[node]);
             fleet.await_ready();
             fleet.make_leader(node);
             if node == 2 {
-                fleet.until("the cluster switches", |fleet| {
-                    (ask(address(fleet, 0), NEW_COMMANDS[0]) == ":1").then_some(())
+                fleet.wait_for("the cluster switches", |fleet| {
+                    (send_command(address(fleet, 0), NEW_COMMANDS[0]) == ":1").then_some(())
                 });
             }
         });
@@ -203,19 +211,23 @@ struct Counts {
 impl Counts {
     /// Sends a request. One that gets no decision may have counted.
     fn add(&mut self, address: SocketAddr) {
-        for ([least, most], found) in self.ranges.iter_mut().zip(request(address, "busy")) {
-            *most += 1;
+        for ([min_count, max_count], found) in self.ranges.iter_mut().zip(request(address, "busy"))
+        {
+            *max_count += 1;
             if let Some(count) = found {
-                assert!(*least < count && count <= *most, "{count} after {least}, of {most}");
-                *least = count;
+                assert!(
+                    *min_count < count && count <= *max_count,
+                    "{count} after {min_count}, of {max_count}"
+                );
+                *min_count = count;
             }
         }
     }
 
     /// Sends requests to two nodes in turns, until `work` is done.
     fn during(&mut self, addresses: [SocketAddr; 2], work: impl FnOnce()) {
-        struct Done<'a>(&'a AtomicBool);
-        impl Drop for Done<'_> {
+        struct SetOnDrop<'a>(&'a AtomicBool);
+        impl Drop for SetOnDrop<'_> {
             fn drop(&mut self) {
                 self.0.store(true, Ordering::Relaxed);
             }
@@ -228,7 +240,7 @@ impl Counts {
                     std::thread::sleep(Duration::from_millis(10));
                 }
             });
-            let _also_in_a_panic = Done(&is_done);
+            let _also_in_a_panic = SetOnDrop(&is_done);
             work();
         });
     }
@@ -238,7 +250,7 @@ impl Counts {
 /// then, or `None` if the cluster had no leader.
 fn request(address: SocketAddr, user: &str) -> [Option<i64>; 4] {
     let last = |command: String| {
-        let reply = ask(address, &command);
+        let reply = send_command(address, &command);
         let number = || reply.rsplit([' ', ':']).next()?.parse::<f64>().ok();
         (!reply.starts_with("-CLUSTERDOWN")).then(|| number().expect(&reply) as i64)
     };
@@ -264,8 +276,10 @@ fn fill_long_window(address: SocketAddr) {
 }
 
 fn assert_usage(daemon: &Daemon, user: &str, count: i64) {
-    let report =
-        daemon.admin_command(&["usage", "redis", &format!("key={user}"), "--json"]).ok().json();
+    let report = daemon
+        .admin_command(&["usage", "redis", &format!("key={user}"), "--json"])
+        .assert_success()
+        .json();
     let rows = report[0]["limits"].as_array().unwrap().iter();
     let mut found: Vec<_> =
         rows.map(|row| (row["limit"].as_str().unwrap(), row["used"].as_i64().unwrap())).collect();
@@ -277,7 +291,7 @@ fn assert_usage(daemon: &Daemon, user: &str, count: i64) {
 /// Reads the keys with plain commands, and Spring's time before its tokens.
 fn assert_keys_of_lua(address: SocketAddr, user: &str, count: i64) {
     let number = |command: &str| -> f64 {
-        let reply = ask(address, &command.replace("USER", user));
+        let reply = send_command(address, &command.replace("USER", user));
         reply.trim_start_matches(':').parse().expect(&reply)
     };
     let now = number("EVAL return(redis.call('time')[1]) 0");
@@ -295,21 +309,21 @@ fn assert_keys_of_lua(address: SocketAddr, user: &str, count: i64) {
 
 /// Asks again while there is no leader.
 fn decided(fleet: &Fleet, node: usize, command: &str) -> String {
-    fleet.until(command, |fleet| {
-        Some(ask(fleet.node(node).serves("resp"), command))
-            .filter(|of| !of.starts_with("-CLUSTERDOWN"))
+    fleet.wait_for(command, |fleet| {
+        Some(send_command(fleet.node(node).address_for("resp"), command))
+            .filter(|reply| !reply.starts_with("-CLUSTERDOWN"))
     })
 }
 
 /// Sends a command, and returns the values of its reply with blanks between them.
-pub(crate) fn ask(address: SocketAddr, command: &str) -> String {
-    ask_all(address, &[&command.split(' ').collect::<Vec<_>>()]).expect(command)
+pub(crate) fn send_command(address: SocketAddr, command: &str) -> String {
+    send_commands(address, &[&command.split(' ').collect::<Vec<_>>()]).expect(command)
 }
 
-/// Like [`ask`], for commands on one connection. Returns `None` if the connection fails.
-pub(crate) fn ask_all(address: SocketAddr, commands: &[&[&str]]) -> Option<String> {
+/// Like [`send_command`], for commands on one connection. Returns `None` if the connection fails.
+pub(crate) fn send_commands(address: SocketAddr, commands: &[&[&str]]) -> Option<String> {
     let stream = TcpStream::connect(address).ok()?;
-    stream.set_read_timeout(Some(PATIENCE)).unwrap();
+    stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
     let mut lines = BufReader::new(&stream).lines().map_while(Result::ok);
     let mut replies = Vec::new();
     for command in commands {

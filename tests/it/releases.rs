@@ -21,8 +21,8 @@ use std::process::Command;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use serde_json::{Value, json};
 use tollkeeper_testkit::{
-    Daemon, Directory, Fleet, PATIENCE, Starting, binary, command, command_of, eventually_within,
-    run, share, skipped,
+    Daemon, Directory, Fleet, StartingDaemon, WAIT_TIMEOUT, binary, command, command_for,
+    eventually_within, lock_shared, report_skipped, run,
 };
 
 use crate::test_effort::tiered;
@@ -40,8 +40,8 @@ const SIXTH: &str = "c0dd18d";
 const RESP: [&str; 2] = ["--resp", "127.0.0.1:0"];
 
 /// The file in which a node of format 7 reserves disk space for its deferred writes, and its size.
-const DEBTS_RESERVE: &str = "debts-reserve";
-const DEBTS_RESERVE_BYTES: u64 = 256 << 10;
+const DEFERRED_WRITES_RESERVE: &str = "debts-reserve";
+const DEFERRED_WRITES_RESERVE_BYTES: u64 = 256 << 10;
 
 /// Each release, and its data format.
 pub(crate) const RELEASES: [(&str, u8); 6] =
@@ -52,7 +52,7 @@ pub(crate) const RELEASES: [(&str, u8); 6] =
 pub(crate) fn binary_of_format(format: u8) -> Option<String> {
     let variable = format!("TOLLKEEPER_TEST_FORMAT_{format}");
     let (release, _) = RELEASES.iter().find(|(_, own)| *own == format).unwrap();
-    let skip = |_: &_| skipped(&format!("{variable} does not name the binary of {release}"));
+    let skip = |_: &_| report_skipped(&format!("{variable} does not name the binary of {release}"));
     std::env::var(&variable).inspect_err(skip).ok()
 }
 
@@ -65,7 +65,7 @@ struct Stored {
     directory: Directory,
     format: u8,
     /// The ids that the release gave out, by place and round.
-    given: Value,
+    recorded: Value,
     /// The program that opens a single node.
     server: String,
     /// Whether it has grants, and reservations on split chains.
@@ -73,7 +73,7 @@ struct Stored {
 }
 
 impl Stored {
-    fn of(release: &str, test: &str) -> Self {
+    fn for_release(release: &str, test: &str) -> Self {
         let name = format!("{test}-{release}");
         Self::copy(&Path::new(FIXTURES).join(release), format_of(release), &name)
     }
@@ -82,8 +82,8 @@ impl Stored {
         let directory = Directory::new(name);
         copy(from, &directory.0);
         directory.write("policy.toml", &policy(format));
-        let given = serde_json::from_slice(&fs::read(from.join("given.json")).unwrap()).unwrap();
-        Self { directory, format, given, server: binary().to_owned(), has_credits: format > 5 }
+        let recorded = serde_json::from_slice(&fs::read(from.join("given.json")).unwrap()).unwrap();
+        Self { directory, format, recorded, server: binary().to_owned(), has_credits: format > 5 }
     }
 
     fn path(&self, name: &str) -> String {
@@ -91,39 +91,39 @@ impl Stored {
     }
 
     fn serve(&self, data: &str) -> Daemon {
-        Starting::of(&mut self.serve_command(data)).ready()
+        StartingDaemon::spawn(&mut self.serve_command(data)).wait_ready()
     }
 
     fn serve_command(&self, data: &str) -> Command {
-        let mut serve = command_of(&self.server, ["serve", "--listen", "127.0.0.1:0"]);
+        let mut serve = command_for(&self.server, ["serve", "--listen", "127.0.0.1:0"]);
         serve.args(["--data", &self.path(data), "--policy", &self.path("policy.toml")]).args(RESP);
         serve
     }
 
     /// Compares the values that were stored at a place, `single` or `cluster`, and changes none.
     fn assert_values(&self, daemon: &Daemon, place: &str) {
-        ROUNDS.iter().for_each(|round| assert_round(daemon, round, &self.given[place][round]));
+        ROUNDS.iter().for_each(|round| assert_round(daemon, round, &self.recorded[place][round]));
         if self.format > 3 {
-            format_4::assert_values(daemon, &self.given[place]);
+            format_4::assert_values(daemon, &self.recorded[place]);
         }
         if self.format > 4 {
-            format_5::assert_values(daemon, &self.given[place]);
+            format_5::assert_values(daemon, &self.recorded[place]);
         }
         if self.has_credits {
-            format_6::assert_rounds(daemon, "values credits", &self.given[place]);
+            format_6::assert_rounds(daemon, "values credits", &self.recorded[place]);
             let totals = match self.format {
                 6 => "values credits, in format 6 only",
                 _ => "values credits, from format 7 on",
             };
-            format_6::assert_rounds(daemon, totals, &self.given[place]);
+            format_6::assert_rounds(daemon, totals, &self.recorded[place]);
         }
         if self.format > 5 {
-            format_6::assert_rounds(daemon, "values", &self.given[place]);
+            format_6::assert_rounds(daemon, "values", &self.recorded[place]);
         }
         if self.format > 6 {
-            format_7::assert_values(daemon, &self.given[place]);
+            format_7::assert_values(daemon, &self.recorded[place]);
         }
-        if self.given[place]["before_skip"].is_object() {
+        if self.recorded[place]["before_skip"].is_object() {
             match self.format {
                 5 => format_5::assert_once(daemon, "values after the skip, in format 5 only"),
                 _ => format_6::run_once(binary(), daemon, "values after the skip"),
@@ -134,26 +134,26 @@ impl Stored {
     /// Compares what the permits and reservations of a place give back. That ends them.
     fn assert_ends(&self, daemon: &Daemon, place: &str) {
         if self.format > 3 {
-            format_4::assert_ends(daemon, &self.given[place]);
+            format_4::assert_ends(daemon, &self.recorded[place]);
         }
         if self.format > 4 {
-            format_5::assert_ends(daemon, &self.given[place]);
+            format_5::assert_ends(daemon, &self.recorded[place]);
         }
         if self.has_credits {
-            format_6::assert_rounds(daemon, "end credits", &self.given[place]);
+            format_6::assert_rounds(daemon, "end credits", &self.recorded[place]);
         }
         if self.format > 5 {
-            format_6::assert_rounds(daemon, "end", &self.given[place]);
+            format_6::assert_rounds(daemon, "end", &self.recorded[place]);
         }
         if self.format > 6 {
-            format_7::assert_ends(daemon, &self.given[place]);
+            format_7::assert_ends(daemon, &self.recorded[place]);
         }
     }
 
     /// Restores a backup of a place as a single node, and compares all of its values.
     fn assert_backup(&self, file: &str, place: &str) {
         let restore = ["restore", &self.path(file), "--data", &self.path("new")];
-        run(&mut command_of(&self.server, restore)).ok();
+        run(&mut command_for(&self.server, restore)).assert_success();
         let daemon = self.serve("new");
         self.assert_values(&daemon, place);
         self.assert_ends(&daemon, place);
@@ -170,7 +170,7 @@ impl Stored {
         }
         if self.format > 4 {
             format_5::assert_once(&daemon, "values late");
-            format_5::assert_rounds(&daemon, "values of the directory", &self.given["single"]);
+            format_5::assert_rounds(&daemon, "values of the directory", &self.recorded["single"]);
         }
         if self.has_credits {
             format_6::run_once(binary(), &daemon, "values late credits");
@@ -189,12 +189,16 @@ impl Stored {
     fn assert_cluster(&self) {
         let (_lock, mut fleet) = fleet_of("stored-cluster", self.format);
         for node in 0..3 {
-            fs::rename(self.path(&format!("node-{}", node + 1)), fleet.data(node)).unwrap();
+            fs::rename(self.path(&format!("node-{}", node + 1)), fleet.data_directory(node))
+                .unwrap();
         }
         if self.format > 3 {
-            let replayed = &self.given["cluster"]["replayed"];
+            let replayed = &self.recorded["cluster"]["replayed"];
             let to = replayed["to"].to_string();
-            assert_eq!(inspect(&fleet.data(2), &["--to", &to])["state_hash"], replayed["hash"]);
+            assert_eq!(
+                inspect(&fleet.data_directory(2), &["--to", &to])["state_hash"],
+                replayed["hash"]
+            );
         }
         // A peek fails during an election, which a busy machine could cause.
         fleet.flags.push("--election-timeout=1s".to_owned());
@@ -205,16 +209,16 @@ impl Stored {
         fleet.await_ready();
         if self.format > 3 {
             // This brings back the limit that the last policy lacks.
-            fleet.at_leader(&["policy", "apply", &self.path("policy.toml")]).ok();
+            fleet.leader_command(&["policy", "apply", &self.path("policy.toml")]).assert_success();
             (0..3).for_each(|node| fleet.await_caught_up(node, fleet.leader()));
         }
         (0..3).for_each(|node| self.assert_values(fleet.node(node), "cluster"));
         if self.format > 4 {
-            let given = &self.given["cluster"];
-            assert_eq!(members(&fleet), given["members"]);
-            format_5::assert_rounds(fleet.node(2), "values of the directory", given);
+            let recorded = &self.recorded["cluster"];
+            assert_eq!(members(&fleet), recorded["members"]);
+            format_5::assert_rounds(fleet.node(2), "values of the directory", recorded);
             // Only format 6 records a gap for a node that is replaced after a graceful shutdown.
-            match self.format == 6 && given["had_outage"] == true {
+            match self.format == 6 && recorded["had_outage"] == true {
                 true => format_6::run_once(binary(), fleet.node(2), "values after the outage"),
                 false => format_5::assert_once(fleet.node(2), "values of the cluster"),
             }
@@ -230,8 +234,8 @@ impl Stored {
         let to = fleet.status(leader).unwrap()["applied"].to_string();
         (0..3).for_each(|node| fleet.await_caught_up(node, leader));
         (0..3).for_each(|node| fleet.kill(node));
-        let hashes =
-            [0, 1, 2].map(|node| inspect(&fleet.data(node), &["--to", &to])["state_hash"].take());
+        let hashes = [0, 1, 2]
+            .map(|node| inspect(&fleet.data_directory(node), &["--to", &to])["state_hash"].take());
         assert!(hashes[0].is_string() && hashes.iter().all(|it| *it == hashes[0]), "{hashes:?}");
     }
 }
@@ -244,8 +248,8 @@ fn copy(from: &Path, to: &Path) {
         fs::write(&path, &bytes).unwrap();
         let length = if is_segment(&name) {
             u64::from_le_bytes(bytes[48..56].try_into().unwrap())
-        } else if name.ends_with(DEBTS_RESERVE) {
-            DEBTS_RESERVE_BYTES
+        } else if name.ends_with(DEFERRED_WRITES_RESERVE) {
+            DEFERRED_WRITES_RESERVE_BYTES
         } else {
             continue;
         };
@@ -265,7 +269,7 @@ fn files(top: &Path) -> Vec<(PathBuf, Vec<u8>)> {
             paths.extend(fs::read_dir(path).unwrap().map(|entry| entry.unwrap().path()));
         } else if !path.ends_with("lock") {
             let mut bytes = fs::read(&path).unwrap();
-            if is_segment(&path) || path.ends_with(DEBTS_RESERVE) {
+            if is_segment(&path) || path.ends_with(DEFERRED_WRITES_RESERVE) {
                 let last_page = bytes.chunks(512).rposition(|page| page != [0; 512]);
                 bytes.truncate(last_page.map_or(0, |page| 512 * (page + 1)));
             }
@@ -281,15 +285,15 @@ fn files(top: &Path) -> Vec<(PathBuf, Vec<u8>)> {
 fn fleet_of(name: &str, format: u8) -> (UdpSocket, Fleet) {
     let address = |node: u16| SocketAddr::from((Ipv4Addr::LOCALHOST, 19_440 + node));
     // Otherwise this could hold the addresses while it waits for a test that needs the whole machine.
-    share();
+    lock_shared();
     // Another test may have them for as long as it takes to record a cluster.
-    let lock = eventually_within(10 * PATIENCE, || UdpSocket::bind(address(0)));
+    let lock = eventually_within(10 * WAIT_TIMEOUT, || UdpSocket::bind(address(0)));
     let mut fleet = Fleet::plan(name, &policy(format), 4);
     // The log records this path, and a fixture must have none of the machine that made it.
     fleet.policy = "policy.toml".to_owned();
     fleet.flags = RESP.map(str::to_owned).to_vec();
-    for (node, seat) in (1..).zip(&mut fleet.seats) {
-        (seat.peers, seat.advertised) = (address(node), address(node));
+    for (node, addresses) in (1..).zip(&mut fleet.node_addresses) {
+        (addresses.peers, addresses.advertised) = (address(node), address(node));
     }
     (lock, fleet)
 }
@@ -312,7 +316,10 @@ fn add_webhook(serve: &mut Command, directory: &Directory) -> TcpListener {
 }
 
 fn inspect(data: &str, more: &[&str]) -> Value {
-    run(command(["log", "inspect", "--json", "--data", data]).args(more)).ok().json().remove(0)
+    run(command(["log", "inspect", "--json", "--data", data]).args(more))
+        .assert_success()
+        .json()
+        .remove(0)
 }
 
 #[test]
@@ -320,7 +327,7 @@ fn a_single_node_of_each_release_opens_whole() {
     // The first release needs an upgrade, and the last one has all kinds of state.
     let [first, .., last] = RELEASES;
     for (release, _) in tiered(vec![first, last], RELEASES.to_vec(), RELEASES.to_vec()) {
-        let stored = Stored::of(release, "single");
+        let stored = Stored::for_release(release, "single");
         let log = stored.assert_single_node().log();
         assert_eq!(log.contains("upgraded the data directory from format 2"), release == FIRST);
         let daemon = stored.assert_single_node();
@@ -332,7 +339,9 @@ fn a_single_node_of_each_release_opens_whole() {
 #[test]
 #[ignore = "slow; .ci/run runs it"]
 fn a_cluster_of_each_release_opens_whole() {
-    RELEASES.iter().for_each(|(release, _)| Stored::of(release, "cluster").assert_cluster());
+    RELEASES
+        .iter()
+        .for_each(|(release, _)| Stored::for_release(release, "cluster").assert_cluster());
 }
 
 #[test]
@@ -352,8 +361,9 @@ fn backups_and_snapshots_of_each_release_are_restored() {
         (SIXTH, "cluster.backup", "cluster"),
     ];
     for (release, file, place) in files {
-        let stored = Stored::of(release, "restore");
-        let report = run(&mut command(["snapshot", "inspect", &stored.path(file), "--json"])).ok();
+        let stored = Stored::for_release(release, "restore");
+        let report = run(&mut command(["snapshot", "inspect", &stored.path(file), "--json"]))
+            .assert_success();
         assert_eq!(report.json()[0]["sessions"], 2);
         stored.assert_backup(file, place);
     }
@@ -362,10 +372,10 @@ fn backups_and_snapshots_of_each_release_are_restored() {
 #[test]
 fn the_notices_that_a_release_could_not_deliver_are_delivered() {
     for release in [THIRD, FOURTH, FIFTH, SIXTH] {
-        let stored = Stored::of(release, "notices");
+        let stored = Stored::for_release(release, "notices");
         let mut serve = stored.serve_command("single");
         let receiver = add_webhook(&mut serve, &stored.directory);
-        let _daemon = Starting::of(&mut serve).ready();
+        let _daemon = StartingDaemon::spawn(&mut serve).wait_ready();
         for _ in ROUNDS {
             let notice = webhook::receive(&receiver, 200);
             assert_eq!([&notice["data"]["percent"], &notice["data"]["remaining"]], [80, 15]);
@@ -380,27 +390,29 @@ fn the_notices_that_a_release_could_not_deliver_are_delivered() {
 /// Such a snapshot has neither the policy nor overrides and identities.
 #[test]
 fn the_snapshot_of_a_single_node_of_the_first_release_restores_its_counters() {
-    let stored = Stored::of(FIRST, "counters");
+    let stored = Stored::for_release(FIRST, "counters");
     let (file, data) = (stored.path("single/000000000002.snap"), stored.path("new"));
     let restore = ["restore", &file, "--data", &data];
     let refused = run(command(restore).args(["--cluster", "c", "--member", "1=127.0.0.1:1"]));
     assert!(refused.code == 2 && refused.stderr.contains("has no policy"), "{refused:?}");
-    let restored = run(&mut command(restore)).ok();
+    let restored = run(&mut command(restore)).assert_success();
     assert!(restored.stderr.contains("no policy, overrides or identities"), "{restored:?}");
     let daemon = stored.serve("new");
-    ROUNDS.iter().for_each(|round| assert_counters(&daemon, round, &stored.given["single"][round]));
+    ROUNDS
+        .iter()
+        .for_each(|round| assert_counters(&daemon, round, &stored.recorded["single"][round]));
 }
 
 #[test]
 fn an_upgrade_keeps_the_old_files_and_hashes_api_keys() {
-    let stored = Stored::of(FIRST, "old-files");
+    let stored = Stored::for_release(FIRST, "old-files");
     let _ = stored.serve("single");
     run(&mut command(["cluster", "recover", "--data", &stored.path("node-1"), "--lost", "2,3"]))
-        .ok();
+        .assert_success();
     for (name, old) in [("single", "format-2"), ("node-1", "before-recovery/format-2")] {
         let (data, fixture) = (stored.directory.0.join(name), Path::new(FIXTURES).join(FIRST));
         assert!(files(&data.join(old)) == files(&fixture.join(name)), "{name}");
-        let has_key = |bytes: &[u8]| bytes.windows(7).any(|it| it == b"secret-");
+        let has_key = |bytes: &[u8]| bytes.windows(7).any(|window| window == b"secret-");
         let mut with_keys = files(&data).into_iter().filter(|(_, bytes)| has_key(bytes)).peekable();
         assert!(with_keys.peek().is_some() && with_keys.all(|(path, _)| path.starts_with(old)));
     }
@@ -408,7 +420,7 @@ fn an_upgrade_keeps_the_old_files_and_hashes_api_keys() {
 
 #[test]
 fn what_cannot_be_upgraded_stays_as_it_is() {
-    let stored = Stored::of(FIRST, "refused");
+    let stored = Stored::for_release(FIRST, "refused");
     let (policy, single) = (stored.path("policy.toml"), stored.path("single"));
     let wrong = stored.directory.write("wrong.toml", "schema = 1\nnothing = 1\n");
     let flip = |name: &str, at: usize| {
@@ -441,26 +453,27 @@ fn what_cannot_be_upgraded_stays_as_it_is() {
 fn an_upgrade_that_is_killed_at_any_step_goes_on_at_the_next_start() {
     let traces = Command::new("strace").args(["-o", "/dev/null", "true"]).status();
     if !traces.is_ok_and(|status| status.success()) {
-        return skipped("strace is not installed, or not permitted");
+        return report_skipped("strace is not installed, or not permitted");
     }
-    share();
+    lock_shared();
     // A server that is not killed ends because its port is taken.
-    let taken = TcpListener::bind("127.0.0.1:0").unwrap();
-    let taken = taken.local_addr().unwrap().to_string();
-    let whole = inspect(&Stored::of(FIRST, "killed").path("node-1"), &[])["state_hash"].take();
+    let occupied = TcpListener::bind("127.0.0.1:0").unwrap();
+    let occupied = occupied.local_addr().unwrap().to_string();
+    let whole =
+        inspect(&Stored::for_release(FIRST, "killed").path("node-1"), &[])["state_hash"].take();
     for name in ["single", "node-1"] {
         let mut killed = 0;
         loop {
-            let stored = Stored::of(FIRST, "killed");
+            let stored = Stored::for_release(FIRST, "killed");
             let (data, policy) = (stored.path(name), stored.path("policy.toml"));
             let inject = format!("inject=/^rename:signal=KILL:when={}", killed + 1);
             let mut serve =
-                command_of("strace", ["-o", "/dev/null", "-e", &inject, binary(), "serve"]);
+                command_for("strace", ["-o", "/dev/null", "-e", &inject, binary(), "serve"]);
             serve.args([
-                "--data", &data, "--policy", &policy, "--listen", &taken, "--admin", &taken,
+                "--data", &data, "--policy", &policy, "--listen", &occupied, "--admin", &occupied,
             ]);
             if name != "single" {
-                serve.args(["--cluster", "test", "--node-id", "1", "--peer-listen", &taken]);
+                serve.args(["--cluster", "test", "--node-id", "1", "--peer-listen", &occupied]);
             }
             let was_killed = serve.output().unwrap().status.signal().is_some();
             match name {

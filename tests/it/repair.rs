@@ -26,20 +26,23 @@ fn begin(name: &str, spare: usize) -> Fleet {
 
 /// Lets a new customer use up the quota.
 fn spend(fleet: &Fleet, user: &str) {
-    fleet.until("a denial", |fleet| {
-        let asked = fleet.node(0).ask(&["check", "shop", "GET /", &format!("user={user}")]);
-        asked.stdout.starts_with("deny calls").then_some(())
+    fleet.wait_for("a denial", |fleet| {
+        let output =
+            fleet.node(0).client_command(&["check", "shop", "GET /", &format!("user={user}")]);
+        output.stdout.starts_with("deny calls").then_some(())
     });
 }
 
 fn used(daemon: &Daemon, user: &str) -> u64 {
-    let report = daemon.admin_command(&["usage", "shop", &format!("user={user}"), "--json"]).ok();
+    let report = daemon
+        .admin_command(&["usage", "shop", &format!("user={user}"), "--json"])
+        .assert_success();
     report.json()[0]["limits"][0]["used"].as_u64().unwrap()
 }
 
 fn await_alarm_at_any(fleet: &Fleet, name: &str) -> String {
     let alarm = |node| Some(fleet.status(node)?["alarms"][name].as_str()?.to_owned());
-    fleet.until(name, |fleet| fleet.running().into_iter().find_map(alarm))
+    fleet.wait_for(name, |fleet| fleet.running().into_iter().find_map(alarm))
 }
 
 fn snapshots(data: &str) -> Vec<PathBuf> {
@@ -66,13 +69,13 @@ fn copy(from: &str, to: &str) {
 fn a_leader_whose_snapshot_is_damaged_writes_a_new_one_for_the_node_that_needs_it() {
     let mut fleet = begin("repair-snapshot", 1);
     spend(&fleet, "ann");
-    fleet.admin_command(0, &["cluster", "snapshot"]).ok();
-    let damaged = snapshots(&fleet.data(0)).pop().unwrap();
+    fleet.admin_command(0, &["cluster", "snapshot"]).assert_success();
+    let damaged = snapshots(&fleet.data_directory(0)).pop().unwrap();
     damage(&damaged);
     fleet.join(3);
     assert_eq!(used(fleet.node(3), "ann"), 3);
     assert!(fleet.await_alarm(0, "damaged_file").contains(".snap is damaged"));
-    fleet.until("the damaged file to go", |_| (!damaged.exists()).then_some(()));
+    fleet.wait_for("the damaged file to go", |_| (!damaged.exists()).then_some(()));
 }
 
 #[test]
@@ -80,30 +83,30 @@ fn a_leader_whose_snapshot_is_damaged_writes_a_new_one_for_the_node_that_needs_i
 fn a_node_starts_without_its_damaged_snapshot_if_the_log_has_the_rest_and_else_is_replaced() {
     let mut fleet = begin("repair-start", 1);
     spend(&fleet, "ann");
-    fleet.admin_command(2, &["snapshot", "now"]).ok();
+    fleet.admin_command(2, &["snapshot", "now"]).assert_success();
     spend(&fleet, "bob");
     fleet.await_caught_up(2, 0);
     fleet.kill(2);
-    damage(&snapshots(&fleet.data(2)).pop().unwrap());
+    damage(&snapshots(&fleet.data_directory(2)).pop().unwrap());
     fleet.restart(&[2]);
     fleet.await_ready();
     assert_eq!(["ann", "bob"].map(|user| used(fleet.node(2), user)), [3, 3]);
 
-    fleet.admin_command(2, &["cluster", "snapshot"]).ok();
+    fleet.admin_command(2, &["cluster", "snapshot"]).assert_success();
     fleet.stop(2);
-    damage(&snapshots(&fleet.data(2)).pop().unwrap());
-    let log = fleet.start(2).or_ended().err().unwrap();
+    damage(&snapshots(&fleet.data_directory(2)).pop().unwrap());
+    let log = fleet.start(2).try_wait_ready().err().unwrap();
     assert!(log.contains("is damaged") && log.contains("cluster replace 3 NEW"), "{log}");
     assert!(!log.contains("--restore previous"), "{log}");
 
     // The advice works, at the old address, and can be followed twice.
-    fleet.seats[3] = fleet.seats[2];
+    fleet.node_addresses[3] = fleet.node_addresses[2];
     let starting = fleet.start(3);
     for _ in 0..2 {
-        let replaced = fleet.at_leader(&["cluster", "replace", "3", "4"]).ok();
+        let replaced = fleet.leader_command(&["cluster", "replace", "3", "4"]).assert_success();
         assert_eq!(replaced.stdout, "node 4 has taken the place of node 3, and votes\n");
     }
-    fleet.nodes[3] = Some(starting.ready());
+    fleet.nodes[3] = Some(starting.wait_ready());
     let status = fleet.status(0).unwrap();
     let members: Vec<_> =
         status["nodes"].as_array().unwrap().iter().map(|node| &node["node"]).collect();
@@ -115,7 +118,8 @@ fn a_node_starts_without_its_damaged_snapshot_if_the_log_has_the_rest_and_else_i
 #[ignore = "slow; .ci/run runs it"]
 fn a_node_with_an_older_or_empty_disk_takes_no_part_and_raises_an_alarm() {
     let mut fleet = begin("repair-older", 0);
-    let (data, old, new) = (fleet.data(2), fleet.data(8), fleet.data(9));
+    let (data, old, new) =
+        (fleet.data_directory(2), fleet.data_directory(8), fleet.data_directory(9));
     fleet.stop(2);
     copy(&data, &old);
     fleet.restart(&[2]);
@@ -126,7 +130,7 @@ fn a_node_with_an_older_or_empty_disk_takes_no_part_and_raises_an_alarm() {
     copy(&data, &new);
 
     copy(&old, &data);
-    let log = match fleet.start(2).or_ended() {
+    let log = match fleet.start(2).try_wait_ready() {
         Ok(daemon) => daemon.wait().1,
         Err(log) => log,
     };
@@ -137,11 +141,11 @@ fn a_node_with_an_older_or_empty_disk_takes_no_part_and_raises_an_alarm() {
 
     fs::remove_dir_all(&data).unwrap();
     let empty = fleet.start(2);
-    fleet.until("the leader to say so", |fleet| {
+    fleet.wait_for("the leader to say so", |fleet| {
         fleet.await_alarm(0, "replace_node").contains("has an empty data").then_some(())
     });
-    let admin = fleet.seats[2].admin.to_string();
-    fleet.until("the node to say so", |_| {
+    let admin = fleet.node_addresses[2].admin.to_string();
+    fleet.wait_for("the node to say so", |_| {
         let own = run(&mut command(["cluster", "status", "--admin", &admin]));
         own.stdout.contains("replace this node").then_some(())
     });
@@ -151,7 +155,7 @@ fn a_node_with_an_older_or_empty_disk_takes_no_part_and_raises_an_alarm() {
     copy(&new, &data);
     fleet.restart(&[2]);
     fleet.await_ready();
-    fleet.until("the alarm to end", |fleet| {
+    fleet.wait_for("the alarm to end", |fleet| {
         fleet.status(0)?["alarms"]["replace_node"].is_null().then_some(())
     });
 }
@@ -162,12 +166,19 @@ fn a_clone_is_refused_and_named_and_the_true_node_goes_on() {
     let fleet = begin("repair-clone", 1);
     spend(&fleet, "ann");
     fleet.node(2).pause();
-    copy(&fleet.data(2), &fleet.data(3));
+    copy(&fleet.data_directory(2), &fleet.data_directory(3));
     fleet.node(2).signal("CONT");
     spend(&fleet, "bob");
     fleet.await_caught_up(2, 0);
-    let mut clone =
-        command(["serve", "--cluster", "test", "--node-id", "3", "--data", &fleet.data(3)]);
+    let mut clone = command([
+        "serve",
+        "--cluster",
+        "test",
+        "--node-id",
+        "3",
+        "--data",
+        &fleet.data_directory(3),
+    ]);
     for flag in ["--listen", "--admin", "--peer-listen"] {
         clone.args([flag, "127.0.0.1:0"]);
     }
@@ -193,12 +204,15 @@ fn a_policy_that_the_smallest_member_has_no_memory_for_is_refused() {
     let limits: String = (0..50).map(limit).collect();
     let large =
         fleet.directory.write("large.toml", &format!("{POLICY}[api.large]\n{classes}{limits}"));
-    fleet.until("the leader to know the budget", |fleet| {
+    fleet.wait_for("the leader to know the budget", |fleet| {
         (fleet.node(0).metric("tollkeeper_memory_state_bytes_max") < 100_000_000).then_some(())
     });
     let refused = fleet.admin_command(0, &["policy", "apply", &large]);
     assert!(refused.code == 2 && refused.stderr.contains("raise --max-memory"), "{refused:?}");
-    assert_eq!(fleet.admin_command(2, &["policy", "show", "--source"]).ok().stdout, POLICY);
+    assert_eq!(
+        fleet.admin_command(2, &["policy", "show", "--source"]).assert_success().stdout,
+        POLICY
+    );
 }
 
 #[test]
@@ -206,8 +220,9 @@ fn a_single_node_keeps_an_applied_policy_until_its_own_files_change() {
     let directory = Directory::new("repair-apply");
     let (own, data) = (directory.write("own.toml", POLICY), directory.0.join("data"));
     let start = || serve_policy(&own, &["--data", data.to_str().unwrap()]);
-    let source =
-        |daemon: &Daemon| daemon.admin_command(&["policy", "show", "--source"]).ok().stdout;
+    let source = |daemon: &Daemon| {
+        daemon.admin_command(&["policy", "show", "--source"]).assert_success().stdout
+    };
     let applied = POLICY.replace("calls", "applied");
     let failing = format!(
         "{applied}[[test]]\nname = 't'\napi = 'shop'\nsteps = [{{ send = 'GET / user=a', expect = 'deny' }}]\n"
@@ -220,13 +235,19 @@ fn a_single_node_keeps_an_applied_policy_until_its_own_files_change() {
         let refused = daemon.admin_command(&["policy", "apply", &path, "--strict"]);
         assert!(refused.code == 2 && refused.stderr.contains(doubt), "{refused:?}");
         assert_eq!(source(&daemon), before);
-        assert!(daemon.admin_command(&["policy", "apply", &path]).ok().stderr.contains(doubt));
+        assert!(
+            daemon
+                .admin_command(&["policy", "apply", &path])
+                .assert_success()
+                .stderr
+                .contains(doubt)
+        );
         assert_eq!(source(&daemon), text);
     }
     daemon
         .admin_command(&["policy", "apply", &directory.write("new.toml", &applied), "--strict"])
-        .ok();
-    daemon.ask(&["check", "shop", "GET /", "user=ann"]).ok();
+        .assert_success();
+    daemon.client_command(&["check", "shop", "GET /", "user=ann"]).assert_success();
     daemon.terminate();
     daemon.wait();
 
@@ -243,7 +264,7 @@ fn a_single_node_keeps_an_applied_policy_until_its_own_files_change() {
 
 fn redis(daemon: &Daemon, commands: &str) -> String {
     let commands = format!("{}\r\nQUIT\r\n", commands.replace('\n', "\r\n"));
-    http::send(daemon.serves("resp"), commands.as_bytes())
+    http::send(daemon.address_for("resp"), commands.as_bytes())
 }
 
 /// `tests/redis/limiters.py` imports from a real Redis. Here another server stands in for it.
@@ -255,10 +276,10 @@ fn an_import_copies_each_type_with_its_expiry_and_a_dry_run_nothing() {
         "SET q:n 7 EX 9000\nRPUSH q:l a a b\nSADD q:s x\nHSET q:h f \"\\x00 v\"\nSET other 1";
     redis(&from, &format!("{writes}\n{fill}\nEXPIRE q:log 9000\nSELECT 3\nSET q:n 9"));
     redis(&to, "SET q:n 1");
-    let [source, target] = [&from, &to].map(|daemon| daemon.serves("resp").to_string());
+    let [source, target] = [&from, &to].map(|daemon| daemon.address_for("resp").to_string());
     let import = |more: &[&str]| {
         run(command(["redis", "import", &source, "--to", &target, "--pattern", "q:*"]).args(more))
-            .ok()
+            .assert_success()
             .stdout
     };
     assert_eq!(import(&["--dry-run"]), "would copy 6 keys · 1 in place of the server's\n");
@@ -306,7 +327,7 @@ fn a_cleanup_of_a_long_log_finishes_and_a_failure_on_it_names_the_key() {
 fn a_connection_that_ends_early_is_no_trouble_with_certificates() {
     let directory = Directory::new("repair-tls");
     for arguments in [&["cert", "ca"][..], &["cert", "node", "--cluster", "test", "1=127.0.0.1"]] {
-        run(command(arguments).current_dir(&directory.0)).ok();
+        run(command(arguments).current_dir(&directory.0)).assert_success();
     }
     let daemon = Daemon::start_with(&["--tls", directory.0.join("node-1").to_str().unwrap()]);
     for bytes in [&b""[..], b"\x16\x03\x01", b"\x16\x03\x01\x02\x00\x01"] {

@@ -16,7 +16,7 @@ fn replay(directory: &Directory, words: &str) -> Output {
 }
 
 /// A directory with the policy `p`, which has these lines of an API, and the log `log`.
-fn given(name: &str, api: &str, log: &str) -> Directory {
+fn directory_with(name: &str, api: &str, log: &str) -> Directory {
     let directory = Directory::new(&format!("replay-{name}"));
     directory.write("p", &format!("schema = 1\n[api.shop]\n{api}"));
     directory.write("log", log);
@@ -24,7 +24,10 @@ fn given(name: &str, api: &str, log: &str) -> Directory {
 }
 
 fn report(directory: &Directory, more: &str) -> Value {
-    replay(directory, format!("--policy p log --json {more}").trim_end()).ok().json().remove(0)
+    replay(directory, format!("--policy p log --json {more}").trim_end())
+        .assert_success()
+        .json()
+        .remove(0)
 }
 
 /// Lines of nginx, each from an address and at a second after eight.
@@ -48,8 +51,8 @@ fn it_says_who_is_denied_by_what_and_what_no_limit_covers() {
         ("::1", 2, "/users/7?x"),
         ("::1", 4, "/admin"),
     ]);
-    let directory = given("who", api, &(log + "noise \x1b[2J\n"));
-    let output = replay(&directory, "--policy p log --json --decisions d").ok();
+    let directory = directory_with("who", api, &(log + "noise \x1b[2J\n"));
+    let output = replay(&directory, "--policy p log --json --decisions d").assert_success();
     assert!(
         output.stdout.starts_with(r#"{"requests":5,"allowed":3,"denied":2,"denied_range":null"#),
         "{}",
@@ -80,7 +83,7 @@ fn it_says_who_is_denied_by_what_and_what_no_limit_covers() {
     );
     let decisions = std::fs::read_to_string(directory.0.join("d")).unwrap();
     assert!(decisions.ends_with("log,1,2026-12-27T08:00:09Z,deny,day.day\n"), "{decisions}");
-    let text = replay(&directory, "--policy p log").ok().stdout;
+    let text = replay(&directory, "--policy p log").assert_success().stdout;
     assert!(
         text.contains("log:6: it has no known format: noise") && !text.contains('\x1b'),
         "{text}"
@@ -103,7 +106,7 @@ fn against_shows_only_what_changes() {
         )
     };
     let log = nginx(&[("10.0.0.1", 1, "/a"), ("10.0.0.2", 1, "/b")].repeat(3));
-    let directory = given("against", &policy(1), &log);
+    let directory = directory_with("against", &policy(1), &log);
     directory.write("old", &format!("schema = 1\n{}", policy(3)));
     let found = report(&directory, "--against old --max-denied 34%");
     assert_eq!(
@@ -116,7 +119,7 @@ fn against_shows_only_what_changes() {
         (limits.len(), customers.len(), &customers[0]["customer"]),
         (1, 1, &json!("ip=10.0.0.1"))
     );
-    let text = replay(&directory, "--policy old --against p log").ok().stdout;
+    let text = replay(&directory, "--policy old --against p log").assert_success().stdout;
     assert!(text.contains("2 → 0") && !text.contains("10.0.0.2"), "{text}");
 }
 
@@ -129,7 +132,7 @@ fn statuses_feed_reports_and_durations_hold_permits() {
                102.0,2,/login,401,a\n101.5,0.5,/login,200,a\n103.0,0,/login,200,a\n\
                209.0,9,/slow\n205.0,0,/slow\n209.5,0,/slow\n\
                300.0,0,/ai,200,,4,5\n301.0,0,/ai,200,,1,1\n302.0,0,/ai,200,,1\n";
-    let directory = given("ends", api, log);
+    let directory = directory_with("ends", api, log);
     report(&directory, "--field tokens=in+out --decisions d");
     let decisions = std::fs::read_to_string(directory.0.join("d")).unwrap();
     let denied = decisions
@@ -144,7 +147,7 @@ fn it_says_what_the_log_cannot() {
     let api = "[api.shop.limit]\nteam = { per = ['team'], bucket = '1/day' }\nslots = { concurrent = 1, lease = '1s' }\n\
                ip = { per = ['ip'], bucket = '4/s burst 1' }";
     let directory =
-        given("gaps", api, &nginx(&[("::1", 0, "/"), ("::1", 0, "/"), ("::1", 1, "/")]));
+        directory_with("gaps", api, &nginx(&[("::1", 0, "/"), ("::1", 0, "/"), ("::1", 1, "/")]));
     let found = report(&directory, "");
     assert_eq!([&found["denied"], &found["denied_range"]], [&json!(1), &json!([0, 2])]);
     let gaps = found["gaps"]
@@ -163,17 +166,17 @@ fn it_says_what_the_log_cannot() {
 
     directory.write("q", "schema = 1\n[api.shop.limit]\na = { on = { kind = 'x' }, level = 1 }\nb = { level = 1, charge = { status = '401' } }");
     directory.write("times", "time,path\n1,/");
-    let text = replay(&directory, "--policy q times").ok().stdout;
+    let text = replay(&directory, "--policy q times").assert_success().stdout;
     assert!(text.contains("read as seconds since 1970"), "{text}");
-    for (lacks, limit) in [("kind", "a"), ("status", "b")] {
+    for (missing, limit) in [("kind", "a"), ("status", "b")] {
         assert!(
-            text.contains(&format!("`{lacks}`, so this says nothing about the limit `{limit}`.")),
+            text.contains(&format!("`{missing}`, so this says nothing about the limit `{limit}`.")),
             "{text}"
         );
     }
 
     directory.write("empty", "");
-    for (words, says) in [
+    for (words, expected_error) in [
         ("--policy p empty", "no request"),
         ("--policy p log ./log", "named twice"),
         ("--policy p log nothing", "cannot read nothing"),
@@ -183,7 +186,11 @@ fn it_says_what_the_log_cannot() {
         ("--suggest --per team log", "$http_x_team"),
     ] {
         let output = replay(&directory, words);
-        assert!(output.code == 2 && output.stderr.contains(says), "{words}: {}", output.stderr);
+        assert!(
+            output.code == 2 && output.stderr.contains(expected_error),
+            "{words}: {}",
+            output.stderr
+        );
     }
 }
 
@@ -193,7 +200,7 @@ fn identities_and_overrides_come_from_files_or_a_backup() {
                limit.plan = { per = ['account'], fixed.tier = { free = '1/day', pro = '3/day' } }";
     let log =
         "time,api_key\n".to_owned() + &format!("{EIGHT},k1\n{EIGHT},k2\n{EIGHT},k3\n").repeat(5);
-    let directory = given("records", api, &log);
+    let directory = directory_with("records", api, &log);
     let keys = directory.write("keys", "api_key,account,tier\nk1,a,pro\nk2,a,\nk3,b,\n");
     let path = |name| directory.0.join(name).display().to_string();
     let daemon = serve_policy(&path("p"), &["--data", &path("data")]);
@@ -204,7 +211,7 @@ fn identities_and_overrides_come_from_files_or_a_backup() {
         &["override", "export", &path("overrides")],
         &["backup", &path("backup")],
     ] {
-        daemon.admin_command(words).ok();
+        daemon.admin_command(words).assert_success();
     }
     for (words, allowed) in [
         ("--identities keys", 4),
@@ -233,8 +240,9 @@ fn the_page_stands_alone_and_text_stays_text() {
     let secret = "sk-0123456789abcdefghij";
     let log =
         format!("time,team,api_key\n{}", format!("{EIGHT},<script>\u{202e},{secret}\n").repeat(3));
-    let directory = given("page", "limit.a = { per = ['team', 'api_key'], fixed = '1/day' }", &log);
-    let text = replay(&directory, "--policy p log --html page").ok().stdout;
+    let directory =
+        directory_with("page", "limit.a = { per = ['team', 'api_key'], fixed = '1/day' }", &log);
+    let text = replay(&directory, "--policy p log --html page").assert_success().stdout;
     let page = std::fs::read_to_string(directory.0.join("page")).unwrap();
     assert!(
         page.contains("team=&lt;script&gt;")
@@ -253,8 +261,8 @@ fn the_page_stands_alone_and_text_stays_text() {
 fn a_first_policy_loads_and_denies_nobody() {
     let bursts: Vec<_> =
         (0..600).map(|number| ("10.0.0.1", number / 30, "/")).chain([("::1", 0, "/")]).collect();
-    let directory = given("first", "", &nginx(&bursts));
-    let policy = replay(&directory, "--suggest --per ip log").ok().stdout;
+    let directory = directory_with("first", "", &nginx(&bursts));
+    let policy = replay(&directory, "--suggest --per ip log").assert_success().stdout;
     assert!(policy.contains("\"5/s burst 505\""), "{policy}");
     directory.write("p", &policy);
     assert_eq!(report(&directory, "")["denied"], 0);
@@ -268,7 +276,7 @@ fn gates_and_suggestions_fail_on_more_than_one_percent_of_unusable_lines() {
                limit.b = { on = '/ai', per = ['ip'], meter = 'tokens', fixed = '999/day' }";
     let line = |ip, path, more: &str| nginx(&[(ip, 0, path)]).replace('\n', &format!(" {more}\n"));
     let good = line("::1", "/ai", "team=a tokens=1").repeat(99);
-    let directory = given("gate", api, "");
+    let directory = directory_with("gate", api, "");
 
     for (bad, cause) in [
         ("noise\n".to_owned(), Some("2 lines cannot be read")),
@@ -281,10 +289,10 @@ fn gates_and_suggestions_fail_on_more_than_one_percent_of_unusable_lines() {
     ] {
         directory.write("one", &(bad.clone() + &good));
         directory.write("two", &(bad.repeat(2) + &good));
-        replay(&directory, "--policy p two").ok();
+        replay(&directory, "--policy p two").assert_success();
         for gate in ["--max-denied 5%", "--suggest"] {
-            replay(&directory, &format!("--policy p one {gate}")).ok();
-            replay(&directory, &format!("--policy p two {gate} --max-unread 2%")).ok();
+            replay(&directory, &format!("--policy p one {gate}")).assert_success();
+            replay(&directory, &format!("--policy p two {gate} --max-unread 2%")).assert_success();
             let output = replay(&directory, &format!("--policy p two {gate}"));
             assert_eq!(output.code, i32::from(cause.is_some()), "{bad}{output:?}");
             assert!(output.stderr.contains(cause.unwrap_or_default()), "{output:?}");
@@ -308,7 +316,7 @@ fn trusted_proxies_name_the_client_and_others_are_doubted() {
     ];
     let lines = requests
         .map(|(peer, header)| nginx(&[(peer, 0, "/")]).replace('\n', &format!(" \"{header}\"\n")));
-    let directory = given("trusted", PER_IP, &lines.concat().repeat(2));
+    let directory = directory_with("trusted", PER_IP, &lines.concat().repeat(2));
 
     let notes = report(&directory, "")["notes"].to_string();
     assert!(notes.contains("X-Forwarded-For") && notes.contains("--trusted 10.0.0.1"), "{notes}");
@@ -323,14 +331,14 @@ fn trusted_proxies_name_the_client_and_others_are_doubted() {
 #[test]
 fn a_directory_gives_the_report_of_its_files_and_says_how_they_were_read() {
     let [new, old] = [7, 3].map(|second| nginx(&[("::1", second, "/"), ("::2", second, "/")]));
-    let directory = given("directory", PER_IP, &(old.clone() + &new));
+    let directory = directory_with("directory", PER_IP, &(old.clone() + &new));
     std::fs::create_dir_all(directory.0.join("logs/old")).unwrap();
     directory.write("logs/access.log", &new);
     directory.write("logs/old/access.log.1", &old);
     directory.write("logs/.hidden", "noise");
     std::os::unix::fs::symlink("access.log", directory.0.join("logs/current")).unwrap();
 
-    let output = replay(&directory, "--policy p logs --json").ok();
+    let output = replay(&directory, "--policy p logs --json").assert_success();
     assert_eq!(output.json()[0], report(&directory, ""));
     assert_eq!(
         output.stderr,
@@ -338,12 +346,12 @@ fn a_directory_gives_the_report_of_its_files_and_says_how_they_were_read() {
          ip=remote_addr, method=request, path=request)\n"
     );
     assert_eq!(
-        replay(&directory, "--show-fields logs").ok().stdout.lines().next().unwrap(),
+        replay(&directory, "--show-fields logs").assert_success().stdout.lines().next().unwrap(),
         "logs/access.log:1: start=2026-12-27T08:00:07Z duration_ms=- method=GET path=/ status=200 ip=::1"
     );
 
     directory.write("logs/copy", &new);
-    let text = replay(&directory, "--policy p logs").ok().stdout;
+    let text = replay(&directory, "--policy p logs").assert_success().stdout;
     assert!(text.contains("logs/copy has the same requests as logs/access.log"), "{text}");
 }
 
@@ -379,7 +387,7 @@ proptest! {
             let limit = |(kind, text): (usize, &&str)| format!("limit.k{kind:02} = {{ on = '/k{kind:02}', per = ['user'], {} }}\n", text.replace('N', &units(kind).to_string()));
             "schema = 1\n[api.shop]\n".to_owned() + &KINDS.iter().enumerate().map(limit).collect::<String>()
         };
-        let directory = given("suggest", "", &log);
+        let directory = directory_with("suggest", "", &log);
         let replayed = |units: &dyn Fn(usize) -> u64| {
             directory.write("p", &policy(units));
             report(&directory, "--suggest")
@@ -399,7 +407,7 @@ fn suggestions_touch_at_most_their_share_of_the_customers() {
     let lines = |user: usize| format!("{EIGHT},u{user}\n").repeat(user.saturating_sub(1968).max(1));
     let log = "time,user\n".to_owned() + &(0..2000).map(lines).collect::<String>();
     let found = report(
-        &given("shares", "limit.a = { per = ['user'], fixed = '5/day' }", &log),
+        &directory_with("shares", "limit.a = { per = ['user'], fixed = '5/day' }", &log),
         "--suggest",
     );
     let choices =
@@ -435,10 +443,10 @@ fn a_heroku_log_counts_each_request_once_from_the_source_with_the_attributes() {
         ("user", log("1.2.3.4", 2), 0, "heroku logs --source app"),
     ] {
         let api = format!("limit.u = {{ per = ['{per}'], fixed = '15/min' }}");
-        let directory = given("heroku", &api, &log);
+        let directory = directory_with("heroku", &api, &log);
         let found = report(&directory, "");
         assert_eq!([&found["requests"], &found["denied"]], [20, denied], "{per}: {log}");
-        let text = replay(&directory, "--policy p log").ok().stdout;
+        let text = replay(&directory, "--policy p log").assert_success().stdout;
         assert!(text.split_whitespace().collect::<Vec<_>>().join(" ").contains(hint), "{text}");
     }
 }

@@ -15,7 +15,8 @@ points = { on = "POST /graphql", per = ["app"], meter = "points", charge = "repo
 "#;
 
 fn login(daemon: &Daemon, client: &str) -> (i32, String) {
-    let checked = daemon.ask(&["check", "shop", "POST /login", &format!("client={client}")]);
+    let checked =
+        daemon.client_command(&["check", "shop", "POST /login", &format!("client={client}")]);
     (checked.code, checked.stdout)
 }
 
@@ -25,13 +26,13 @@ fn every_frontend_takes_reports_and_the_policy_counts_the_failures() {
     let policy = directory.write("policy.toml", POLICY);
     let daemon =
         serve_policy(&policy, &["--http-trusted", "127.0.0.1", "--http-headers", "X-Toll-*"]);
-    let http = daemon.serves("http");
+    let http = daemon.address_for("http");
     let mut envoy = Client::connect(&daemon);
     let mut report = |frontend: &str, status: &str| match frontend {
         "binary" => {
             let status = format!("status={status}");
             let reported = ["report", "shop", "POST /login", "client=binary", &status];
-            daemon.ask(&reported).stdout
+            daemon.client_command(&reported).stdout
         }
         "json" => {
             let attributes = format!(r#"{{"client":"json","status":"{status}"}}"#);
@@ -49,12 +50,12 @@ fn every_frontend_takes_reports_and_the_policy_counts_the_failures() {
         "redis" => {
             let report =
                 format!("TOLL.REPORT shop POST /login client redis status {status}\r\nQUIT\r\n");
-            send(daemon.serves("resp"), report.as_bytes())
+            send(daemon.address_for("resp"), report.as_bytes())
         }
         _ => {
             let route = [("method", "POST"), ("path", "/login"), ("client", "envoy")];
             let entries = [&route[..], &[("status", status), ("report", "true")]].concat();
-            envoy.ask("shop", &[descriptor(&entries)]).code.to_string()
+            envoy.check("shop", &[descriptor(&entries)]).code.to_string()
         }
     };
     for (frontend, counted, ignored) in [
@@ -69,9 +70,9 @@ fn every_frontend_takes_reports_and_the_policy_counts_the_failures() {
             assert_eq!(report(frontend, "200"), ignored, "{frontend}");
             assert_eq!(report(frontend, "401"), counted, "{frontend}");
         }
-        let (code, said) = login(&daemon, frontend);
-        assert_eq!(code, 1, "{frontend}: {said}");
-        assert!(said.starts_with("deny login.hour · 0 of 3 left"), "{said}");
+        let (code, stdout) = login(&daemon, frontend);
+        assert_eq!(code, 1, "{frontend}: {stdout}");
+        assert!(stdout.starts_with("deny login.hour · 0 of 3 left"), "{stdout}");
     }
     assert_eq!(OK, 1, "Envoy's code for a report");
     assert_eq!(daemon.metric("tollkeeper_units_total{api=\"shop\",limit=\"login.hour\"}"), 15);
@@ -84,25 +85,28 @@ fn a_gateway_is_asked_for_reports_and_may_send_the_status_in_the_path_or_as_a_nu
     let policy = directory.write("policy.toml", &text);
     let daemon =
         serve_policy(&policy, &["--http-trusted", "127.0.0.1", "--http-headers", "X-Toll-*"]);
-    let http = daemon.serves("http");
+    let http = daemon.address_for("http");
     let route = ["x-forwarded-method: POST", "x-forwarded-uri: /login", "x-toll-client: 7"];
-    let ask =
+    let send =
         |path: &str, more: &[&str]| daemon.request("GET", path, &[&route[..], more].concat(), "");
     let json = |api: &str| {
         let attributes = r#"{"client":7,"status":401,"new":true}"#;
         format!(r#"{{"api":"{api}","method":"POST","path":"/login","attributes":{attributes}}}"#)
     };
-    for (api, asked) in [("shop", Some("true")), ("plain", None)] {
-        assert_eq!(ask(&format!("/v1/authorize/{api}"), &[]).header("x-toll-report"), asked);
-        assert_eq!(post(http, "/v1/check", &json(api)).header("x-toll-report"), asked);
+    for (api, expected_header) in [("shop", Some("true")), ("plain", None)] {
+        assert_eq!(
+            send(&format!("/v1/authorize/{api}"), &[]).header("x-toll-report"),
+            expected_header
+        );
+        assert_eq!(post(http, "/v1/check", &json(api)).header("x-toll-report"), expected_header);
     }
-    assert_eq!(ask("/v1/report/shop/200", &["x-toll-status: 401"]).json()["counters"], 0);
-    assert_eq!(ask("/v1/report/shop/4o1", &[]).error().0, "BAD_ATTRIBUTE");
-    assert_eq!(ask("/v1/report/shop/401", &[]).json()["counters"], 1);
-    assert_eq!(ask("/v1/report/shop/401", &["x-toll-status: 200"; 2]).json()["counters"], 1);
-    assert_eq!(ask("/v1/authorize/shop", &[]).status, 200);
+    assert_eq!(send("/v1/report/shop/200", &["x-toll-status: 401"]).json()["counters"], 0);
+    assert_eq!(send("/v1/report/shop/4o1", &[]).error().0, "BAD_ATTRIBUTE");
+    assert_eq!(send("/v1/report/shop/401", &[]).json()["counters"], 1);
+    assert_eq!(send("/v1/report/shop/401", &["x-toll-status: 200"; 2]).json()["counters"], 1);
+    assert_eq!(send("/v1/authorize/shop", &[]).status, 200);
     assert_eq!(post(http, "/v1/report", &json("shop")).json()["counters"], 1);
-    assert_eq!(ask("/v1/authorize/shop", &[]).status, 429);
+    assert_eq!(send("/v1/authorize/shop", &[]).status, 429);
     let batch = post(http, "/v1/batch", &format!(r#"{{"checks":[{}]}}"#, json("shop")));
     assert_eq!(batch.json()["reports"][0]["decision"], "deny");
 }
@@ -114,10 +118,10 @@ fn a_limit_that_gets_checks_but_no_report_is_warned_of_until_one_comes() {
     let limit = "login = { charge = { status = '401' }, sliding = '3/min, 9/hour' }";
     let text = format!("schema = 1\n[api.deaf.limit]\n{limit}\n[api.told.limit]\n{limit}\n");
     let daemon = serve_policy(&directory.write("policy.toml", &text), &[]);
-    let ask = |path: &str, api: &str| {
+    let send = |path: &str, api: &str| {
         let body =
             format!(r#"{{"api":"{api}","method":"GET","path":"/","attributes":{{"status":200}}}}"#);
-        assert_eq!(post(daemon.serves("http"), path, &body).status, 200);
+        assert_eq!(post(daemon.address_for("http"), path, &body).status, 200);
     };
     let warned = || {
         let top = post(daemon.admin, "/v1/top", "{}").json();
@@ -125,9 +129,9 @@ fn a_limit_that_gets_checks_but_no_report_is_warned_of_until_one_comes() {
         all.filter(|sentence| sentence.contains("counts only reports")).collect::<Vec<_>>()
     };
     // A report that no limit counts is a report all the same.
-    ask("/v1/report", "told");
+    send("/v1/report", "told");
     for api in ["told", "deaf"] {
-        (0..50).for_each(|_| ask("/v1/check", api));
+        (0..50).for_each(|_| send("/v1/check", api));
     }
     daemon.wait_for_log("the limit `deaf.login` counts only reports");
     assert!(matches!(&warned()[..], [only] if only.contains("`deaf.login`")), "{:?}", warned());
@@ -135,7 +139,7 @@ fn a_limit_that_gets_checks_but_no_report_is_warned_of_until_one_comes() {
         |api| daemon.metric(&format!(r#"tollkeeper_api_alarm{{api="{api}",alarm="no_reports"}}"#));
     assert_eq!(["deaf", "told"].map(alarm), [1, 0]);
     assert_eq!(daemon.metric(r#"tollkeeper_reports_total{api="told"}"#), 1);
-    ask("/v1/report", "deaf");
+    send("/v1/report", "deaf");
     until("the warning ends", || warned().is_empty());
     assert_eq!(alarm("deaf"), 0);
     assert_eq!(daemon.log().matches("counts only reports").count(), 1);
@@ -150,15 +154,15 @@ fn a_proxy_reports_the_cost_that_the_upstream_server_states() {
     let daemon =
         serve_policy(&policy, &["--http-trusted", "127.0.0.1", "--http-headers", "X-Toll-*"]);
     let route = ["x-forwarded-method: POST", "x-forwarded-uri: /graphql", "x-toll-app: a"];
-    let ask = |path: &str, more: &[&str]| {
+    let send = |path: &str, more: &[&str]| {
         daemon.request("POST", path, &[&route[..], more].concat(), "").status
     };
     for cost in ["60", "39", "50"] {
-        assert_eq!(ask("/v1/authorize/shop", &[]), 200, "before {cost}");
-        assert_eq!(ask("/v1/report/shop", &[&format!("x-toll-cost-points: {cost}")]), 200);
+        assert_eq!(send("/v1/authorize/shop", &[]), 200, "before {cost}");
+        assert_eq!(send("/v1/report/shop", &[&format!("x-toll-cost-points: {cost}")]), 200);
     }
-    assert_eq!(ask("/v1/authorize/shop", &[]), 429);
-    assert_eq!(ask("/v1/report/shop", &["x-toll-cost-points: many"]), 400);
+    assert_eq!(send("/v1/authorize/shop", &[]), 429);
+    assert_eq!(send("/v1/report/shop", &["x-toll-cost-points: many"]), 400);
 }
 
 #[test]
@@ -167,11 +171,14 @@ fn failures_that_one_node_of_a_cluster_hears_of_block_the_login_at_all() {
     for node in 0..3 {
         assert_eq!(login(fleet.node(node), "i").0, 0);
         let report = ["report", "shop", "POST /login", "client=i", "status=401"];
-        assert_eq!(fleet.node(node).ask(&report).stdout, "charged 1 counter\n");
+        assert_eq!(fleet.node(node).client_command(&report).stdout, "charged 1 counter\n");
     }
     for node in 0..3 {
-        let (code, said) = login(fleet.node(node), "i");
-        assert!(code == 1 && said.starts_with("deny login.hour · 0 of 3 left"), "{node}: {said}");
+        let (code, stdout) = login(fleet.node(node), "i");
+        assert!(
+            code == 1 && stdout.starts_with("deny login.hour · 0 of 3 left"),
+            "{node}: {stdout}"
+        );
         assert_eq!(login(fleet.node(node), "other").0, 0);
     }
 }
@@ -184,7 +191,10 @@ fn attempts_that_come_together_are_locked_out_and_a_good_login_forgets_them_at_a
     // No attempt is reported before the last one is checked.
     let passed = || (0..12).filter(|at| login(fleet.node(at % 3), "i").0 == 0).count();
     let report = |status: &str| {
-        fleet.node(1).ask(&["report", "shop", "POST /login", "client=i", status]).ok();
+        fleet
+            .node(1)
+            .client_command(&["report", "shop", "POST /login", "client=i", status])
+            .assert_success();
         for node in 0..3 {
             // An answer from the log shows that the node has applied the report.
             login(fleet.node(node), &format!("after-{status}"));
@@ -202,10 +212,13 @@ fn attempts_that_come_together_are_locked_out_and_a_good_login_forgets_them_at_a
 fn a_proxy_gets_no_503_for_a_report_in_doubt() {
     let flags =
         ["--http", "127.0.0.1:0", "--http-trusted", "127.0.0.1", "--http-headers", "X-Toll-*"];
-    let fleet = Fleet::plan("reports-in-doubt", POLICY, 3).with_flags(&flags).patient().started(3);
+    let fleet = Fleet::plan("reports-in-doubt", POLICY, 3)
+        .with_flags(&flags)
+        .with_long_election_timeout()
+        .started(3);
     let headers = ["x-forwarded-method: POST", "x-forwarded-uri: /login", "x-toll-client: ada"];
 
-    let status = fleet.until("a report is in doubt", |fleet| {
+    let status = fleet.wait_for("a report is in doubt", |fleet| {
         fleet.await_ready();
         let leader = fleet.leader();
         let followers = [1, 2].map(|step| fleet.node((leader + step) % 3));
@@ -235,7 +248,8 @@ login  = { on = "/login", per = ["account"], charge = { outcome = "failed" }, sl
 
 /// Returns an account's totals as `LIMIT UNITS GAP_CAUSE...`, sorted by limit.
 fn totals(daemon: &Daemon, account: &str) -> Vec<String> {
-    let rows = daemon.admin_command(&["history", "totals", "shop", "--json"]).ok().json();
+    let rows =
+        daemon.admin_command(&["history", "totals", "shop", "--json"]).assert_success().json();
     let describe = |row: &Value| {
         let gaps = row["gaps"].as_array().unwrap();
         let mut causes: Vec<String> = gaps.iter().map(|gap| format!(" {}", gap["cause"])).collect();
@@ -256,7 +270,7 @@ fn report_as_json(daemon: &Daemon, attributes: &Value, request_id: Option<&str>)
     if let Some(request_id) = request_id {
         body["request_id"] = request_id.into();
     }
-    let response = post(daemon.serves("http"), "/v1/report", &body.to_string());
+    let response = post(daemon.address_for("http"), "/v1/report", &body.to_string());
     assert_eq!(response.status, 200, "{response:?}");
     response.json()
 }
@@ -277,8 +291,9 @@ fn a_report_without_a_numeric_status_is_applied_to_the_other_limits_at_every_fro
     let skipped = json!([{ "limit": "calls.year", "attribute": "status", "message": message }]);
     assert_eq!(response["skipped"], skipped);
 
-    let output =
-        daemon.ask(&["report", "shop", "/", "account=binary", "--cost", "tokens=100"]).ok();
+    let output = daemon
+        .client_command(&["report", "shop", "/", "account=binary", "--cost", "tokens=100"])
+        .assert_success();
     assert_eq!(output.stdout, "charged 1 counter · tokens.year\n");
     assert!(output.stderr.contains("skipped `calls.year`: attribute `status` is missing"));
 
@@ -288,11 +303,11 @@ fn a_report_without_a_numeric_status_is_applied_to_the_other_limits_at_every_fro
     assert_eq!(response["charged"], json!(["tokens.year"]));
 
     let command = "TOLL.REPORT shop GET / account redis status OK @cost.tokens 100\r\nQUIT\r\n";
-    assert_eq!(send(daemon.serves("resp"), command.as_bytes()), ":1\r\n+OK\r\n");
+    assert_eq!(send(daemon.address_for("resp"), command.as_bytes()), ":1\r\n+OK\r\n");
 
     let route = [("method", "GET"), ("path", "/"), ("account", "envoy")];
     let entries = [&route[..], &[("@cost.tokens", "100"), ("report", "true")]].concat();
-    assert_eq!(Client::connect(&daemon).ask("shop", &[descriptor(&entries)]).code, OK);
+    assert_eq!(Client::connect(&daemon).check("shop", &[descriptor(&entries)]).code, OK);
 
     let response = report_as_json(&daemon, &json!({ "account": "other", "status": "200" }), None);
     assert!(response.get("skipped").is_none(), "{response}");
@@ -304,8 +319,8 @@ fn a_report_without_a_numeric_status_is_applied_to_the_other_limits_at_every_fro
     assert_eq!(totals(&daemon, "other"), ["calls.year 1", "tokens.year 100"]);
     daemon.wait_for_log(r#""missing":"status""#);
     until("top warns of the reports", || {
-        let trouble = post(daemon.admin, "/v1/top", "{}").json()["trouble"].to_string();
-        trouble.contains("a limit cannot count reports to `shop`")
+        let problems = post(daemon.admin, "/v1/top", "{}").json()["trouble"].to_string();
+        problems.contains("a limit cannot count reports to `shop`")
     });
 }
 
@@ -314,7 +329,7 @@ fn a_report_without_a_numeric_status_is_applied_to_the_other_limits_at_every_fro
 fn a_cluster_applies_a_report_without_a_status_once_and_locks_out() {
     let fleet = Fleet::plan("reports-partial-cluster", BILLING_POLICY, 3)
         .with_flags(&["--http=127.0.0.1:0"])
-        .patient()
+        .with_long_election_timeout()
         .started(3);
     for node in 0..3 {
         let response = report_as_json(fleet.node(node), &json!({ "account": "a" }), Some("id"));
@@ -325,10 +340,13 @@ fn a_cluster_applies_a_report_without_a_status_once_and_locks_out() {
     assert_eq!(totals(fleet.node(2), "a"), expected);
 
     for node in 0..2 {
-        fleet.node(node).ask(&["check", "shop", "/login", "account=b"]).ok();
-        fleet.node(node).ask(&["report", "shop", "/login", "account=b", "outcome=failed"]).ok();
+        fleet.node(node).client_command(&["check", "shop", "/login", "account=b"]).assert_success();
+        fleet
+            .node(node)
+            .client_command(&["report", "shop", "/login", "account=b", "outcome=failed"])
+            .assert_success();
     }
-    let denied = fleet.node(1).ask(&["check", "shop", "/login", "account=b"]);
+    let denied = fleet.node(1).client_command(&["check", "shop", "/login", "account=b"]);
     assert!(denied.stdout.starts_with("deny login.hour"), "{}", denied.stdout);
     fleet.assert_tables_are_equal();
 }
@@ -344,7 +362,7 @@ fn the_gap_of_a_skipped_limit_survives_a_crash_right_after_the_response() {
     assert_eq!(response["charged"], json!(["tokens.year"]));
 
     let survivors = fleet.running();
-    fleet.await_ready_of(&survivors);
+    fleet.await_nodes_ready(&survivors);
     let survivor = fleet.node(survivors[0]);
     until("the report is applied", || totals(survivor, "a").len() == 3);
     let totals = totals(survivor, "a");

@@ -15,7 +15,7 @@ use tokio::task::JoinSet;
 use tollkeeper_protocol::client::{CheckArgs, Cluster, Handle, Reservation};
 use tollkeeper_protocol::reservation::Total;
 use tollkeeper_protocol::{Form, ReservationState};
-use tollkeeper_testkit::{Daemon, Directory, Fleet, PATIENCE, until};
+use tollkeeper_testkit::{Daemon, Directory, Fleet, WAIT_TIMEOUT, until};
 
 /// No window ends during a test, so only refunds give tokens back.
 const POLICY: &str = r#"
@@ -159,7 +159,7 @@ impl Gateway {
 /// nodes count after the last expiry.
 fn spend(fleet: &mut Fleet, api: &str, strategy: Strategy) -> (Vec<Stream>, u64) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    let cluster = runtime.block_on(fleet.cluster_client(PATIENCE));
+    let cluster = runtime.block_on(fleet.cluster_client(WAIT_TIMEOUT));
     let route = CheckArgs::new().value("method", "POST").value("path", "/");
     let gateway = Arc::new(Gateway {
         strategy,
@@ -190,20 +190,20 @@ fn spend(fleet: &mut Fleet, api: &str, strategy: Strategy) -> (Vec<Stream>, u64)
 /// Waits for the last expiry, and returns the used tokens. All nodes must agree on them.
 async fn counted(fleet: &Fleet, gateway: &Gateway) -> u64 {
     // No answer shows debt. So this gives back more tokens than any debt has.
-    const GIVEN_BACK: u64 = BUDGET / 2;
+    const REFUNDED: u64 = BUDGET / 2;
     let Gateway { cluster, handle, args, .. } = gateway;
-    let done = cluster.adjust(handle, args, None, -(GIVEN_BACK as i64)).await.unwrap();
+    let answer = cluster.adjust(handle, args, None, -(REFUNDED as i64)).await.unwrap();
     let mut left = Vec::new();
     for node in fleet.running() {
-        fleet.until("the node catches up", |fleet| {
-            fleet.status(node)?["applied"].as_u64().filter(|at| *at >= done.provenance.log_index)
+        fleet.wait_for("the node catches up", |fleet| {
+            fleet.status(node)?["applied"].as_u64().filter(|at| *at >= answer.provenance.log_index)
         });
         until("the last expiry", || fleet.node(node).metric("tollkeeper_reservations_open") == 0);
         let (client, args) = (fleet.client(node).await, args.clone().form(Form::NUMBERS));
         left.push(client.peek(handle, &args).await.unwrap().numbers.unwrap().limits[0].remaining);
     }
     assert_eq!(left, [left[0]; 3]);
-    BUDGET - left[0] + GIVEN_BACK
+    BUDGET - left[0] + REFUNDED
 }
 
 /// The stated bound on debt: the largest sum of overruns of reservations that were open at one time.
@@ -229,7 +229,7 @@ fn a_budget_holds_and_no_token_is_lost_while_clients_and_leaders_die() {
         (Strategy::ReserveTheMaximum, "kept"),
     ] {
         let (streams, counted) = spend(&mut fleet, api, strategy);
-        let sum = |of: fn(&Stream) -> Option<u64>| streams.iter().filter_map(of).sum::<u64>();
+        let sum = |units: fn(&Stream) -> Option<u64>| streams.iter().filter_map(units).sum::<u64>();
         let used = sum(|stream| Some(stream.used));
         let early = sum(|stream| stream.is_before_first_denial.then_some(stream.used));
         let settled = sum(|stream| (!stream.has_died).then_some(stream.used));
@@ -256,29 +256,35 @@ fn a_budget_holds_and_no_token_is_lost_while_clients_and_leaders_die() {
 fn other_processes_prolong_settle_and_cancel_a_reservation() {
     let directory = Directory::new("reservations-cli");
     let daemon = Daemon::start_with(&["--policy", &directory.write("policy.toml", POLICY)]);
-    let ask = |line: &str| daemon.ask(&line.split(' ').collect::<Vec<_>>());
-    let says = |line: String, code, text: &str| {
-        let output = ask(&line);
+    let run_client = |line: &str| daemon.client_command(&line.split(' ').collect::<Vec<_>>());
+    let assert_prints = |line: String, code, text: &str| {
+        let output = run_client(&line);
         assert_eq!((output.code, output.stdout.trim_end()), (code, text), "{output:?}");
     };
-    let left = || ask("peek kept / org=o --json").json()[0]["limits"][0]["remaining"].clone();
+    let left =
+        || run_client("peek kept / org=o --json").json()[0]["limits"][0]["remaining"].clone();
     let reserve = "reserve kept / org=o --cost tokens=600000";
 
-    let first = ask(&format!("{reserve} --json")).ok().json().remove(0);
+    let first = run_client(&format!("{reserve} --json")).assert_success().json().remove(0);
     let first = first["reservation"]["id"].as_str().unwrap();
-    assert_eq!(ask(reserve).code, 1);
-    let second = ask(&format!("{reserve} --at-least tokens=1 --lease 20min")).ok().stdout;
+    assert_eq!(run_client(reserve).code, 1);
+    let second =
+        run_client(&format!("{reserve} --at-least tokens=1 --lease 20min")).assert_success().stdout;
     assert!(second.ends_with("tokens=400000 · expires in 20 min\n"), "{second}");
     let second = &second.split_once("reservation ").unwrap().1[..32];
 
     let prolong = format!("prolong {second} --cost tokens=1000000 --at-least tokens=400001");
-    says(prolong.clone(), 1, "more is denied · tokens=400000 · expires in 20 min");
-    assert!(ask(&format!("settle {first} --cost tokns=1")).stderr.contains("BAD_COST"));
-    says(format!("settle {first} --cost tokens=1000"), 0, "settled");
-    says(format!("cancel {first}"), 1, "not cancelled · the reservation is closed or unknown");
-    says(prolong, 0, "prolonged · tokens=999000 · expires in 20 min");
+    assert_prints(prolong.clone(), 1, "more is denied · tokens=400000 · expires in 20 min");
+    assert!(run_client(&format!("settle {first} --cost tokns=1")).stderr.contains("BAD_COST"));
+    assert_prints(format!("settle {first} --cost tokens=1000"), 0, "settled");
+    assert_prints(
+        format!("cancel {first}"),
+        1,
+        "not cancelled · the reservation is closed or unknown",
+    );
+    assert_prints(prolong, 0, "prolonged · tokens=999000 · expires in 20 min");
     assert_eq!(left(), 0);
-    says(format!("cancel {second}"), 0, "cancelled");
+    assert_prints(format!("cancel {second}"), 0, "cancelled");
     assert_eq!(left(), 999_000);
 }
 
@@ -286,7 +292,7 @@ fn other_processes_prolong_settle_and_cancel_a_reservation() {
 fn the_bench_settles_all_that_it_reserves() {
     let daemon = Daemon::start();
     let bench = ["bench", "--reserve", "--requests", "500", "--connections", "2", "--json"];
-    assert_eq!(daemon.ask(&bench).ok().json()[0]["allowed"], 500);
+    assert_eq!(daemon.client_command(&bench).assert_success().json()[0]["allowed"], 500);
     assert_eq!(daemon.metric("tollkeeper_reservations_total{end=\"settled\"}"), 500);
     assert_eq!(daemon.metric("tollkeeper_reservations_open"), 0);
 }

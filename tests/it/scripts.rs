@@ -4,7 +4,7 @@
 use tollkeeper_testkit::{Daemon, Directory, Fleet, http};
 
 use crate::frontends::serve;
-use crate::ports::{assert_told, unserved};
+use crate::ports::{assert_reported, unserved};
 use crate::tls::{self, Certificates, block_on};
 use crate::traffic::POLICY;
 
@@ -20,7 +20,7 @@ const KNOWN: &str = "EVALSHA b8a19d47785922bb04e7a9fdb49e90d89be1b8af 1 k 60000 
 fn reply(daemon: &Daemon, token: &str, command: &str) -> String {
     let login = if token.is_empty() { "SELECT 0".to_owned() } else { format!("AUTH {token}") };
     let commands = format!("{login}\r\n{command}\r\nQUIT\r\n");
-    let replies = http::send(daemon.serves("resp"), commands.as_bytes());
+    let replies = http::send(daemon.address_for("resp"), commands.as_bytes());
     let reply = replies.strip_prefix("+OK\r\n").and_then(|rest| rest.strip_suffix("\r\n+OK\r\n"));
     reply.unwrap_or_else(|| panic!("{command}: {replies}")).to_owned()
 }
@@ -45,8 +45,8 @@ fn abilities(daemon: &Daemon, token: &str) -> String {
     let mut names: Vec<_> = allowed.map(|(name, _)| name).collect();
     // Without the right it is answered too, but removes nothing.
     assert_eq!(reply(daemon, token, "SCRIPT FLUSH"), "+OK");
-    let is_gone = reply(daemon, token, &format!("SCRIPT EXISTS {COUNT_HASH}")) == "*1\r\n:0";
-    names.extend(is_gone.then_some("forget"));
+    let is_removed = reply(daemon, token, &format!("SCRIPT EXISTS {COUNT_HASH}")) == "*1\r\n:0";
+    names.extend(is_removed.then_some("forget"));
     names.join(" ")
 }
 
@@ -71,8 +71,8 @@ fn without_principals_a_limiter_needs_only_the_address_and_its_password() {
         assert_eq!(abilities(daemon, token), EVERYTHING);
         assert_eq!(unserved(daemon), [""; 0]);
     }
-    let stranger = http::send(closed.serves("resp"), b"EVAL 'return 2' 0\r\nQUIT\r\n");
-    assert!(stranger.starts_with("-NOAUTH"), "{stranger}");
+    let unauthenticated = http::send(closed.address_for("resp"), b"EVAL 'return 2' 0\r\nQUIT\r\n");
+    assert!(unauthenticated.starts_with("-NOAUTH"), "{unauthenticated}");
 }
 
 #[test]
@@ -87,7 +87,8 @@ fn a_principal_sends_scripts_only_with_the_right_or_as_an_administrator() {
         ("resets", "check,inline,adjust,scripts", "known run eval load lua-flush forget"),
         ("deploys", "scripts", "load forget"),
     ] {
-        let added = daemon.admin_command(&["principal", "add", name, "--rights", rights]).ok();
+        let added =
+            daemon.admin_command(&["principal", "add", name, "--rights", rights]).assert_success();
         let token = if name == "anonymous" { "" } else { added.stdout.trim() };
         load(&daemon, "");
         assert_eq!(abilities(&daemon, token), expected, "{name}");
@@ -97,17 +98,19 @@ fn a_principal_sends_scripts_only_with_the_right_or_as_an_administrator() {
 }
 
 #[test]
-fn a_certificate_may_send_scripts_until_its_principal_lacks_the_right() {
-    let made = Certificates::new("scripts-certificates");
-    let daemon = serve(&["--tls", &made.path("node")]);
+fn a_certificate_may_send_scripts_until_its_principal_lacks_the_permission() {
+    let certs = Certificates::new("scripts-certificates");
+    let daemon = serve(&["--tls", &certs.path("node")]);
     let commands = format!("EVAL {TWO} 0\r\nQUIT\r\n");
-    let eval = || block_on(tls::ask(daemon.serves("resp"), &made.path("ada"), &commands));
+    let eval = || {
+        block_on(tls::send_with_certs(daemon.address_for("resp"), &certs.path("ada"), &commands))
+    };
     assert_eq!(eval(), ":2\r\n+OK\r\n");
-    daemon.admin_command(&["principal", "add", "anonymous", "--rights", "all"]).ok();
+    daemon.admin_command(&["principal", "add", "anonymous", "--rights", "all"]).assert_success();
     for (rights, start) in [("check,inline", "-NOPERM"), ("check,inline,scripts", ":2")] {
         daemon
             .admin_command(&["principal", "add", "ada", "--rights", rights, "--certificate"])
-            .ok();
+            .assert_success();
         assert!(eval().starts_with(start), "{rights}: {}", eval());
     }
 }
@@ -124,7 +127,7 @@ fn a_node_runs_only_the_scripts_that_its_setting_allows() {
         fleet.flags.pop();
         fleet.await_ready();
     }
-    fleet.until("the cluster runs scripts", |fleet| {
+    fleet.wait_for("the cluster runs scripts", |fleet| {
         (reply(fleet.node(0), "", &format!("EVAL {TWO} 0")) == ":2").then_some(())
     });
     load(fleet.node(0), "");
@@ -137,11 +140,11 @@ fn a_node_runs_only_the_scripts_that_its_setting_allows() {
             let reply = reply(daemon, "", &command);
             assert_eq!(reply.starts_with('-'), !is_allowed, "{command}: {reply}");
             let queued = format!("MULTI\r\n{command}\r\nEXEC\r\nQUIT\r\n");
-            let replies = http::send(daemon.serves("resp"), queued.as_bytes());
+            let replies = http::send(daemon.address_for("resp"), queued.as_bytes());
             assert_eq!(replies.contains("\n-"), !is_allowed, "{command}: {replies}");
         }
         if !is_allowed {
-            assert_told(daemon, hash);
+            assert_reported(daemon, hash);
         }
         assert!(reply(daemon, "", KNOWN).starts_with("*2\r\n"));
     }
@@ -167,7 +170,7 @@ fn each_command_and_script_that_fails_is_in_the_log_the_metric_and_the_console()
     let counts = ["resp refused_script 2", "resp failed_command 2", "resp unknown_command 2"];
     assert_eq!(unserved(&daemon), counts);
     for (_, words) in failures {
-        assert_told(&daemon, words);
+        assert_reported(&daemon, words);
     }
     assert!(!daemon.log().contains("customer-7"));
     assert_eq!(http::get(daemon.admin, "/readyz").status, 200);

@@ -5,7 +5,7 @@ mod many;
 
 use serde_json::{Value, json};
 use tollkeeper_protocol::client::{CheckArgs, Client};
-use tollkeeper_testkit::{Daemon, Directory, Output, eventually, http, patient};
+use tollkeeper_testkit::{Daemon, Directory, Output, eventually, http, relaxed_options};
 
 use crate::frontends::serve_policy;
 
@@ -28,7 +28,7 @@ fn operate(daemon: &Daemon, line: &str) -> Output {
 }
 
 fn spend(daemon: &Daemon, units: &str) -> Output {
-    daemon.ask(&["check", "shop", "/", "account=acme", "--cost", units])
+    daemon.client_command(&["check", "shop", "/", "account=acme", "--cost", units])
 }
 
 /// Sends a request of `acme` to the gateways' port, with these further fields.
@@ -37,7 +37,7 @@ fn post(daemon: &Daemon, route: &str, mut body: Value) -> http::Response {
     body["method"] = json!("GET");
     body["path"] = json!("/");
     body["attributes"] = json!({ "account": "acme" });
-    http::post(daemon.serves("http"), route, &body.to_string())
+    http::post(daemon.address_for("http"), route, &body.to_string())
 }
 
 fn console(daemon: &Daemon, page: &str) -> String {
@@ -47,7 +47,7 @@ fn console(daemon: &Daemon, page: &str) -> String {
 
 /// The totals of the plan, the credits and the overage.
 fn totals(daemon: &Daemon) -> [i64; 3] {
-    let rows = operate(daemon, "history totals shop --json").ok().json();
+    let rows = operate(daemon, "history totals shop --json").assert_success().json();
     ["plan.month", "credits", "overage.month"].map(|limit| {
         let own = rows.iter().filter(|row| row["limit"] == limit);
         own.map(|row| row["units"].as_i64().unwrap()).sum()
@@ -57,8 +57,9 @@ fn totals(daemon: &Daemon) -> [i64; 3] {
 /// A server on which `acme` has used 1000 units of the plan, 200 credits and 300 of overage.
 fn serve_after_purchase(directory: &Directory) -> Daemon {
     let daemon = serve(directory, &["--for-tests"]);
-    operate(&daemon, "credits grant shop.credits account=acme 200 --id o1 --reason gift").ok();
-    spend(&daemon, "1500").ok();
+    operate(&daemon, "credits grant shop.credits account=acme 200 --id o1 --reason gift")
+        .assert_success();
+    spend(&daemon, "1500").assert_success();
     daemon
 }
 
@@ -77,9 +78,9 @@ fn only_a_server_without_data_says_that_it_forgets_money() {
             "history totals shop --csv",
             &format!("policy apply {}/policy.toml", directory.0.display()),
         ] {
-            let output = operate(&daemon, line).ok();
-            let said = output.stdout + &output.stderr;
-            assert_eq!(said.contains("--data DIR"), flags.is_empty(), "{line}: {said}");
+            let output = operate(&daemon, line).assert_success();
+            let printed = output.stdout + &output.stderr;
+            assert_eq!(printed.contains("--data DIR"), flags.is_empty(), "{line}: {printed}");
         }
         if flags.is_empty() {
             daemon.wait_for_log("--data DIR");
@@ -101,8 +102,9 @@ fn an_override_warns_if_it_moves_included_units_to_a_paid_link() {
         ("overage account=e 1/month", false),
         ("rate account=f 1/s", false),
     ] {
-        let said = operate(&daemon, &format!("override set shop.{words}")).ok().stderr;
-        assert_eq!(said.contains("goes to `credits`"), warns, "{words}: {said}");
+        let stderr =
+            operate(&daemon, &format!("override set shop.{words}")).assert_success().stderr;
+        assert_eq!(stderr.contains("goes to `credits`"), warns, "{words}: {stderr}");
     }
 }
 
@@ -110,14 +112,15 @@ fn an_override_warns_if_it_moves_included_units_to_a_paid_link() {
 fn the_console_shows_each_link_of_a_chain_that_denies() {
     let directory = Directory::new("sellers-console");
     let daemon = serve(&directory, &["--for-tests"]);
-    spend(&daemon, "6000").ok();
+    spend(&daemon, "6000").assert_success();
     let page = console(&daemon, "subject");
     assert!(page.contains("chain: plan.month 0; credits 0; overage.month 0."), "{page}");
     assert_eq!(page.matches("A lower quota slows nobody").count(), 1);
 
-    for (word, shown) in [("block", "blocked"), ("off", "off")] {
-        operate(&daemon, &format!("override set shop.credits account=acme {word}")).ok();
-        let expected = format!("chain: plan.month 0; credits ({shown}); overage.month ");
+    for (word, label) in [("block", "blocked"), ("off", "off")] {
+        operate(&daemon, &format!("override set shop.credits account=acme {word}"))
+            .assert_success();
+        let expected = format!("chain: plan.month 0; credits ({label}); overage.month ");
         for page in ["subject", "explain"] {
             let page = console(&daemon, page);
             assert!(page.contains(&expected), "{page}");
@@ -135,29 +138,30 @@ fn the_close_under_an_old_name_warns_and_later_fails() {
     };
     let months = [false, true, false].map(|renames| {
         let month = later_month();
-        spend(&daemon, "1500").ok();
+        spend(&daemon, "1500").assert_success();
         if renames {
             let renamed = directory.write("new.toml", &POLICY.replace("overage", "extra"));
-            daemon.admin_command(&["policy", "apply", &renamed]).ok();
+            daemon.admin_command(&["policy", "apply", &renamed]).assert_success();
         }
         month
     });
     later_month();
 
-    let told = months.map(|month| {
+    let outcomes = months.map(|month| {
         let close =
             operate(&daemon, &format!("history totals shop --limit overage --month {month}"));
         (close.code == 2, close.stderr.contains("these do now: credits, extra.month, plan.month"))
     });
-    assert_eq!(told, [(false, false), (false, true), (true, true)]);
+    assert_eq!(outcomes, [(false, false), (false, true), (true, true)]);
 }
 
 #[test]
 fn a_name_begins_no_line_of_a_statement() {
     let directory = Directory::new("sellers-name");
     let daemon = serve(&directory, &[]);
-    operate(&daemon, "credits grant shop.credits account=a\nforged 5 --id o1").ok();
-    let statement = operate(&daemon, "credits show shop.credits account=a\nforged").ok().stdout;
+    operate(&daemon, "credits grant shop.credits account=a\nforged 5 --id o1").assert_success();
+    let statement =
+        operate(&daemon, "credits show shop.credits account=a\nforged").assert_success().stdout;
     assert!(statement.lines().next().unwrap().ends_with("forged · balance 5"), "{statement}");
 }
 
@@ -167,7 +171,7 @@ fn only_adjusts_the_named_link_even_if_it_is_blocked() {
     let daemon = serve_after_purchase(&directory);
     let adjust = |words: &str| {
         let line = format!("adjust shop / account=acme {words}");
-        daemon.ask(&line.split(' ').collect::<Vec<_>>())
+        daemon.client_command(&line.split(' ').collect::<Vec<_>>())
     };
     for (words, expected) in [
         ("--limit plan --by=-10", [1000, 200, 290]),
@@ -175,14 +179,14 @@ fn only_adjusts_the_named_link_even_if_it_is_blocked() {
         ("--limit credits --by=-30 --only", [980, 170, 290]),
         ("--limit plan --by=25 --only", [1005, 170, 290]),
     ] {
-        adjust(words).ok();
+        adjust(words).assert_success();
         assert_eq!(totals(&daemon), expected, "{words}");
     }
     assert!(adjust("--by=-1 --only").stderr.contains("--limit"));
 
     let links = ["plan", "credits", "overage"];
     for limit in links {
-        operate(&daemon, &format!("override set shop.{limit} account=acme block")).ok();
+        operate(&daemon, &format!("override set shop.{limit} account=acme block")).assert_success();
         let answer =
             post(&daemon, "/v1/adjust", json!({ "limit": limit, "by": -50, "only": true }));
         assert_eq!(answer.json()["counters"], 1, "{}", answer.body);
@@ -190,9 +194,9 @@ fn only_adjusts_the_named_link_even_if_it_is_blocked() {
     assert_eq!(totals(&daemon), [955, 120, 240]);
 
     for limit in links {
-        operate(&daemon, &format!("override remove shop.{limit} account=acme")).ok();
+        operate(&daemon, &format!("override remove shop.{limit} account=acme")).assert_success();
     }
-    spend(&daemon, "126").ok();
+    spend(&daemon, "126").assert_success();
     assert_eq!(totals(&daemon), [1000, 200, 241]);
 }
 
@@ -217,7 +221,7 @@ async fn only_needs_a_limit() {
     assert_eq!(answer.status, 400);
     assert!(answer.body.contains("`only` needs `limit`"), "{}", answer.body);
 
-    let client = Client::connect(daemon.address.to_string(), patient()).await.unwrap();
+    let client = Client::connect(daemon.address.to_string(), relaxed_options()).await.unwrap();
     let handle = client.prepare("shop", None).await.unwrap();
     let args = CheckArgs::new().value("account", "acme").only();
     let error = client.adjust(&handle, &args, None, -1, None).await.unwrap_err();
@@ -235,7 +239,7 @@ fn totals_say_what_is_estimated_and_a_settlement_who_has_paid() {
     let reserve = || post(&daemon, "/v1/reserve", json!({ "cost": { "requests": 40 } })).json();
     let body =
         json!({ "reservation": reserve()["reservation"]["id"], "cost": { "requests": 1007 } });
-    let settled = http::post(daemon.serves("http"), "/v1/settle", &body.to_string()).json();
+    let settled = http::post(daemon.address_for("http"), "/v1/settle", &body.to_string()).json();
     assert_eq!(settled["paid"], json!({ "plan": 1000, "overage": 7 }));
 
     reserve();
@@ -261,17 +265,18 @@ fn totals_say_what_is_estimated_and_a_settlement_who_has_paid() {
 fn erasure_leaves_a_balance_its_units_and_ids() {
     let directory = Directory::new("sellers-erasure");
     let daemon = serve_after_purchase(&directory);
-    operate(&daemon, "credits grant shop.credits account=acme 70 --id o2").ok();
-    let said = operate(&daemon, "history erase shop account=acme").ok().stdout;
-    assert!(said.contains("reasons from 1 balance; units and grant ids stay"), "{said}");
+    operate(&daemon, "credits grant shop.credits account=acme 70 --id o2").assert_success();
+    let stdout = operate(&daemon, "history erase shop account=acme").assert_success().stdout;
+    assert!(stdout.contains("reasons from 1 balance; units and grant ids stay"), "{stdout}");
 
-    let export = operate(&daemon, "credits export -").ok().stdout;
+    let export = operate(&daemon, "credits export -").assert_success().stdout;
     let found = ["acme", "gift", "o1", "o2"].map(|word| export.contains(word));
     assert_eq!(found, [false, false, true, true], "{export}");
-    let statement = operate(&daemon, "credits show shop.credits account=acme").ok().stdout;
+    let statement =
+        operate(&daemon, "credits show shop.credits account=acme").assert_success().stdout;
     assert!(statement.contains("balance 70"), "{statement}");
 
-    let other = operate(&daemon, "history erase shop account=other --json").ok().json();
+    let other = operate(&daemon, "history erase shop account=other --json").assert_success().json();
     assert_eq!(other[0]["balances"], 0);
 }
 
@@ -281,9 +286,11 @@ fn an_export_follows_the_old_name_of_a_balance() {
     let daemon = serve_after_purchase(&directory);
     let renamed =
         POLICY.replace("credits", "wallet").replace("prepaid", "was = 'credits', prepaid");
-    daemon.admin_command(&["policy", "apply", &directory.write("new.toml", &renamed)]).ok();
+    daemon
+        .admin_command(&["policy", "apply", &directory.write("new.toml", &renamed)])
+        .assert_success();
 
-    let export = operate(&daemon, "history totals shop --limit credits --json").ok();
+    let export = operate(&daemon, "history totals shop --limit credits --json").assert_success();
     assert!(export.stderr.contains("renamed, so these are the totals of `wallet`"), "{export:?}");
     let rows = export.json();
     assert_eq!(rows.len(), 1);

@@ -13,11 +13,11 @@ use tollkeeper_protocol::request::{
     CheckInline, Form, Hello, InlineLimit, InlineQuota, Intent, Request,
 };
 use tollkeeper_testkit::http::{self, read_to_end};
-use tollkeeper_testkit::{Daemon, Directory, Fleet, PATIENCE, until};
+use tollkeeper_testkit::{Daemon, Directory, Fleet, WAIT_TIMEOUT, until};
 
 use crate::frontends::serve_policy;
 use crate::grpc::{self, Call, SHOULD_RATE_LIMIT, descriptor, framed};
-use crate::ports::{assert_told, unserved};
+use crate::ports::{assert_reported, unserved};
 use crate::wires::{Wire, Wires};
 
 const POLICY: &str = r#"schema = 1
@@ -42,7 +42,7 @@ fn body(api: &str, path: &str) -> String {
 }
 
 fn check(daemon: &Daemon, api: &str, path: &str) -> Value {
-    http::post(daemon.serves("http"), "/v1/check", &body(api, path)).json()
+    http::post(daemon.address_for("http"), "/v1/check", &body(api, path)).json()
 }
 
 fn http_check(api: &str) -> Vec<u8> {
@@ -78,7 +78,7 @@ fn binary_check(deadline: Option<Duration>) -> Vec<u8> {
 
 fn sent(address: SocketAddr, bytes: &[u8]) -> TcpStream {
     let mut stream = TcpStream::connect(address).unwrap();
-    stream.set_read_timeout(Some(PATIENCE)).unwrap();
+    stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
     stream.write_all(bytes).unwrap();
     stream
 }
@@ -104,7 +104,7 @@ fn api_alarm(daemon: &Daemon, api: &str, alarm: &str) -> u64 {
     daemon.metric(&format!("tollkeeper_api_alarm{{api=\"{api}\",alarm=\"{alarm}\"}}"))
 }
 
-fn trouble(daemon: &Daemon) -> String {
+fn current_problems(daemon: &Daemon) -> String {
     http::post(daemon.admin, "/v1/top", "{}").json()["trouble"].to_string()
 }
 
@@ -123,7 +123,7 @@ fn pair(name: &str, election_timeout: &str) -> Fleet {
 fn local_answers_are_shown_and_their_units_are_accounted_for() {
     let mut fleet = pair("signals-local", "1s");
     let metric = |fleet: &Fleet, name: &str| fleet.node(0).metric(&format!("tollkeeper_{name}"));
-    fleet.until("a check is exact", |fleet| {
+    fleet.wait_for("a check is exact", |fleet| {
         check(fleet.node(0), "login", "/orders")["error"].is_null().then_some(())
     });
     let answers = |fleet: &Fleet| {
@@ -140,7 +140,7 @@ fn local_answers_are_shown_and_their_units_are_accounted_for() {
     assert!(metric(&fleet, "private_counters") >= 1);
     assert_eq!(metric(&fleet, "local_units_open"), 3);
     assert!(metric(&fleet, r#"local_units_uncharged_total{reason="kind"}"#) >= 3);
-    assert_told(fleet.node(0), "checks get local answers");
+    assert_reported(fleet.node(0), "checks get local answers");
     fleet.restart(&[1]);
     until("the units are charged", || metric(&fleet, "local_units_open") == 0);
     assert!(metric(&fleet, "local_units_charged_total") >= 3);
@@ -150,7 +150,7 @@ fn local_answers_are_shown_and_their_units_are_accounted_for() {
 fn callers_that_leave_a_busy_node_are_counted_unless_they_lose_no_decision() {
     let directory = Directory::new("signals-busy");
     let daemon = serve_policy(&directory.write("policy.toml", POLICY), &[]);
-    let (resp, binary) = (daemon.serves("resp"), [hello(), binary_check(None)].concat());
+    let (resp, binary) = (daemon.address_for("resp"), [hello(), binary_check(None)].concat());
 
     daemon.pause();
     drop([sent(resp, b"PING\r\n"), sent(daemon.address, &hello())]);
@@ -163,11 +163,11 @@ fn callers_that_leave_a_busy_node_are_counted_unless_they_lose_no_decision() {
 
     daemon.pause();
     drop([sent(resp, REDIS_CHECK), sent(daemon.address, &binary)]);
-    drop(sent(daemon.serves("http"), &http_check("shop")));
+    drop(sent(daemon.address_for("http"), &http_check("shop")));
     daemon.signal("CONT");
     let expected = ["binary given_up 1", "resp given_up 1", "http given_up 1"];
     until("all are counted", || unserved(&daemon) == expected);
-    assert_told(&daemon, "`--resp` get no decision: a client has left before its answer");
+    assert_reported(&daemon, "`--resp` get no decision: a client has left before its answer");
 }
 
 #[test]
@@ -181,8 +181,8 @@ fn callers_that_give_up_on_the_log_are_counted() {
     leaving.write_all(&binary_check(None)).unwrap();
     let deadline = Duration::from_secs(1);
     staying.write_all(&binary_check(Some(deadline))).unwrap();
-    let http = sent(leader.serves("http"), &http_check("shop"));
-    let resp = sent(leader.serves("resp"), REDIS_CHECK);
+    let http = sent(leader.address_for("http"), &http_check("shop"));
+    let resp = sent(leader.address_for("resp"), REDIS_CHECK);
     until("the checks wait", || waiting() >= 4);
     drop([leaving, http, resp]);
     std::thread::sleep(deadline);
@@ -209,7 +209,7 @@ fn a_caller_that_leaves_while_its_answer_is_held_has_lost_no_decision() {
         allowed() == 2
     });
     drop((reply, envoy));
-    let http = sent(daemon.serves("http"), &http_check("queue"));
+    let http = sent(daemon.address_for("http"), &http_check("queue"));
     until("the next answer is held", || allowed() == 3);
     drop(http);
     until("Envoy's call ends", || {
@@ -224,9 +224,9 @@ fn a_caller_that_leaves_while_its_answer_is_held_has_lost_no_decision() {
 fn a_log_that_stays_slow_raises_an_alarm() {
     let fleet = pair("signals-slow", "1s");
     let (leader, follower) = (fleet.node(fleet.leader()), fleet.node(1 - fleet.leader()));
-    fleet.until("the alarm is raised", |_| {
+    fleet.wait_for("the alarm is raised", |_| {
         follower.pause();
-        let mut waiting = sent(leader.serves("http"), &http_check("login"));
+        let mut waiting = sent(leader.address_for("http"), &http_check("login"));
         std::thread::sleep(Duration::from_millis(500));
         follower.signal("CONT");
         waiting.read_exact(&mut [0]).unwrap();
@@ -234,7 +234,7 @@ fn a_log_that_stays_slow_raises_an_alarm() {
         std::thread::sleep(Duration::from_millis(200));
         (leader.metric(r#"tollkeeper_cluster_alarm{alarm="slow_commits"}"#) == 1).then_some(())
     });
-    assert_told(leader, "requests keep waiting over 333 ms for the log");
+    assert_reported(leader, "requests keep waiting over 333 ms for the log");
 }
 
 #[test]
@@ -255,8 +255,8 @@ fn a_node_that_is_too_far_for_its_callers_says_so_until_it_is_near() {
     };
 
     until("the alarm is raised", || has_alarm(far));
-    assert_told(fleet.node(far), "The nodes are far apart");
-    let status = fleet.node(far).admin_command(&["status"]).ok().stdout;
+    assert_reported(fleet.node(far), "The nodes are far apart");
+    let status = fleet.node(far).admin_command(&["status"]).assert_success().stdout;
     assert!(status.contains("ms, but callers wait only"), "{status}");
     assert!(!has_alarm(fleet.leader()));
 
@@ -274,9 +274,9 @@ fn a_cluster_that_is_created_across_regions_is_reported_as_created() {
     let _nodes = [0, 1].map(|node| fleet.start(node));
     until("both wait", || (0..2).all(|node| fleet.status(node).is_some()));
 
-    let [first, second] = [0, 1].map(|node| fleet.member(node));
+    let [first, second] = [0, 1].map(|node| fleet.member_arg(node));
     let init = ["cluster", "init", "--member", &first, "--member", &second];
-    let created = fleet.admin_command(0, &init).ok();
+    let created = fleet.admin_command(0, &init).assert_success();
     assert!(created.stdout.starts_with("created cluster"), "{created:?}");
 }
 
@@ -285,7 +285,9 @@ fn a_cluster_that_is_created_across_regions_is_reported_as_created() {
 fn an_api_whose_requests_match_no_limit_has_an_alarm_until_one_does() {
     let directory = Directory::new("signals-unmatched");
     let daemon = serve_policy(&directory.write("policy.toml", POLICY), &[]);
-    daemon.admin_command(&["override", "set", "paid.*", "*", "off", "--reason", "a test"]).ok();
+    daemon
+        .admin_command(&["override", "set", "paid.*", "*", "off", "--reason", "a test"])
+        .assert_success();
     for _ in 0..50 {
         check(&daemon, "paid", "/orders");
         check(&daemon, "login", "/about");
@@ -293,15 +295,15 @@ fn an_api_whose_requests_match_no_limit_has_an_alarm_until_one_does() {
         check(&daemon, "shop", "/prefix/orders");
         check(&daemon, "shop", "/health");
     }
-    assert_told(&daemon, "requests to `shop` match no limit");
+    assert_reported(&daemon, "requests to `shop` match no limit");
     let alarms = ["shop", "login", "paid"].map(|api| api_alarm(&daemon, api, "unmatched"));
     assert_eq!(alarms, [1, 0, 0]);
-    let status = daemon.admin_command(&["status"]).ok().stdout;
+    let status = daemon.admin_command(&["status"]).assert_success().stdout;
     assert!(status.contains("requests to `shop` match no limit"), "{status}");
-    daemon.admin_command(&["override", "remove", "paid.*", "*"]).ok();
+    daemon.admin_command(&["override", "remove", "paid.*", "*"]).assert_success();
     check(&daemon, "shop", "/orders");
     until("the alarm ends", || api_alarm(&daemon, "shop", "unmatched") == 0);
-    assert_eq!(trouble(&daemon), "[]");
+    assert_eq!(current_problems(&daemon), "[]");
 }
 
 #[test]
@@ -311,9 +313,11 @@ fn a_chain_is_switched_off_with_its_first_limit() {
     let daemon = serve_policy(&directory.write("policy.toml", POLICY), &[]);
     let alarm = || api_alarm(&daemon, "paid", "switched_off");
     for to in ["unlimited", "shadow", "off"] {
-        daemon.admin_command(&["override", "set", "paid.plan", "*", to, "--reason", "a test"]).ok();
+        daemon
+            .admin_command(&["override", "set", "paid.plan", "*", to, "--reason", "a test"])
+            .assert_success();
         until("the alarm is raised", || alarm() == 1);
-        daemon.admin_command(&["override", "remove", "paid.plan", "*"]).ok();
+        daemon.admin_command(&["override", "remove", "paid.plan", "*"]).assert_success();
         until("the alarm ends", || alarm() == 0);
     }
 }
@@ -323,18 +327,20 @@ fn an_api_has_an_alarm_while_overrides_leave_no_limit_that_can_deny() {
     let directory = Directory::new("signals-off");
     let daemon = serve_policy(&directory.write("policy.toml", POLICY), &[]);
     let set = |limit, key, to| {
-        daemon.admin_command(&["override", "set", limit, key, to, "--reason", "a test"]).ok();
+        daemon
+            .admin_command(&["override", "set", limit, key, to, "--reason", "a test"])
+            .assert_success();
     };
     let alarms = || ["shop", "login", "queue"].map(|api| api_alarm(&daemon, api, "switched_off"));
     set("queue.turns", "user=u", "off");
     set("shop.orders", "*", "unlimited");
     set("login.*", "*", "off");
-    assert_told(&daemon, "overrides have switched off all limits of `login`");
+    assert_reported(&daemon, "overrides have switched off all limits of `login`");
     assert_eq!(alarms(), [0, 1, 0]);
     set("shop.burst", "*", "shadow");
     until("both are off", || alarms() == [1, 1, 0]);
     set("shop.trial", "*", "enforce");
-    daemon.admin_command(&["override", "remove", "login.*", "*"]).ok();
+    daemon.admin_command(&["override", "remove", "login.*", "*"]).assert_success();
     until("both alarms end", || alarms() == [0; 3]);
-    assert_eq!(trouble(&daemon), "[]");
+    assert_eq!(current_problems(&daemon), "[]");
 }

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use serde_json::Value;
 use tollkeeper_protocol::client::{CheckArgs, Client, OnUnavailable, Options};
-use tollkeeper_testkit::{Daemon, Directory, Output, command, http, patient, run, until};
+use tollkeeper_testkit::{Daemon, Directory, Output, command, http, relaxed_options, run, until};
 
 /// Limits that do not refill during a test.
 const POLICY: &str = "schema = 1
@@ -68,7 +68,7 @@ fn stop(daemon: Daemon) {
 }
 
 fn admin(daemon: &Daemon) -> String {
-    let (_, rest) = daemon.ready.split_once("admin http://").unwrap();
+    let (_, rest) = daemon.ready_line.split_once("admin http://").unwrap();
     rest.split_whitespace().next().unwrap().to_owned()
 }
 
@@ -83,23 +83,26 @@ fn inspect(path: &Path) -> Output {
 }
 
 fn check(daemon: &Daemon, request: &str) -> Value {
-    daemon.ask(&["check", "shop", request, "user=u", "--json"]).json().remove(0)
+    daemon.client_command(&["check", "shop", request, "user=u", "--json"]).json().remove(0)
 }
 
 fn left(report: &Value, limit: &str) -> u64 {
     let limits = report["limits"].as_array().unwrap();
-    let limit = limits.iter().find(|of| of["name"] == limit).unwrap();
+    let limit = limits.iter().find(|row| row["name"] == limit).unwrap();
     limit["remaining"].as_u64().unwrap()
 }
 
 #[test]
-fn a_restart_continues_where_the_last_run_stopped() {
+fn a_restart_continues_where_the_last_incarnation_stopped() {
     let place = Place::new("restart");
     let daemon = place.start(&[]);
     let first = check(&daemon, "POST /y");
     assert_eq!((left(&first, "slow"), left(&first, "slots")), (4, 2));
     let permit = first["permit"].as_str().unwrap().to_owned();
-    assert_eq!(daemon.ask(&["check", "shop", "POST /x", "user=u", "--cost", "70"]).code, 0);
+    assert_eq!(
+        daemon.client_command(&["check", "shop", "POST /x", "user=u", "--cost", "70"]).code,
+        0
+    );
     stop(daemon);
     assert_eq!(place.snapshots().len(), 1);
     let report = inspect(&place.snapshots()[0]).json().remove(0);
@@ -111,7 +114,7 @@ fn a_restart_continues_where_the_last_run_stopped() {
     assert_ne!(second["permit"].as_str().unwrap(), permit);
     assert_eq!(left(&check(&daemon, "POST /x"), "held"), 1_000_000_000 - 71);
     // A permit from before the restart can be released after it.
-    assert_eq!(daemon.ask(&["release", &permit]).code, 0);
+    assert_eq!(daemon.client_command(&["release", &permit]).code, 0);
     let third = check(&daemon, "POST /y");
     assert_eq!((left(&third, "slow"), left(&third, "slots")), (2, 1));
     stop(daemon);
@@ -240,11 +243,13 @@ fn operator_changes_that_were_answered_survive_a_kill() {
         drop(daemon);
     };
     let left = |daemon: &Daemon, limit: &str, who: &str| {
-        let report = daemon.ask(&["peek", "shop", "POST /x", who, "--json"]).json().remove(0);
+        let report =
+            daemon.client_command(&["peek", "shop", "POST /x", who, "--json"]).json().remove(0);
         left(&report, limit)
     };
     let set = |daemon: &Daemon, limit: &str, who: &str, used: &str| {
-        ok(daemon.ask(&["set", "shop", "POST /x", who, "--limit", limit, "--used", used]));
+        ok(daemon
+            .client_command(&["set", "shop", "POST /x", who, "--limit", limit, "--used", used]));
     };
 
     let daemon = start();
@@ -288,10 +293,10 @@ fn operator_changes_that_were_answered_survive_a_kill() {
 
     // The snapshot has both the change of `a2` and the charge after it. A restart must not apply
     // the change again, because that would undo the charge.
-    ok(daemon.ask(&["check", "shop", "POST /x", "account=a2", "--cost", "7"]));
+    ok(daemon.client_command(&["check", "shop", "POST /x", "account=a2", "--cost", "7"]));
     take_snapshot(&daemon);
     set(&daemon, "held", "account=a1", "900");
-    ok(daemon.ask(&["reset", "shop", "POST /x", "account=a3"]));
+    ok(daemon.client_command(&["reset", "shop", "POST /x", "account=a3"]));
     ok(daemon.admin_command(&["override", "remove", "shop.slow", "account=a1"]));
     kill(daemon);
     let daemon = start();
@@ -299,7 +304,7 @@ fn operator_changes_that_were_answered_survive_a_kill() {
     assert_eq!(left(&daemon, "held", "account=a1"), 100);
     // Without the override, the bucket has 50 units instead of 70, and 20 are still used.
     assert_eq!(left(&daemon, "slow", "account=a1"), 30);
-    ok(daemon.ask(&["check", "shop", "POST /x", "account=a2", "--cost", "3"]));
+    ok(daemon.client_command(&["check", "shop", "POST /x", "account=a2", "--cost", "3"]));
     take_snapshot(&daemon);
     kill(daemon);
     // The previous snapshot is older than the last charge and the changes before it. The server
@@ -358,7 +363,7 @@ fn setting_a_counter_during_snapshots_survives_a_kill() {
 
 /// For clients that wait for a slow disk, and take no answer for a charge unless the server gave it.
 fn options() -> Options {
-    Options { on_unavailable: OnUnavailable::Report, ..patient() }
+    Options { on_unavailable: OnUnavailable::Report, ..relaxed_options() }
 }
 
 /// Sets a level to 10, 20, 30, … and charges one unit after each. Records the last number that was
@@ -447,8 +452,11 @@ fn kills(name: &str, kills: u64) {
         let kept = acknowledged.iter().filter(|at| **at < taken_at).count() as u64;
         let daemon = place.start(&["--snapshot-interval", "1h"]);
         let found = 1_000_000_000 - left(&check(&daemon, "POST /x"), "held") - 1;
-        let (least, most) = (used + kept, used + load.sent.load(Ordering::Relaxed));
-        assert!(least <= found && found <= most, "kill {kill}: {least} <= {found} <= {most}");
+        let (min_used, max_used) = (used + kept, used + load.sent.load(Ordering::Relaxed));
+        assert!(
+            min_used <= found && found <= max_used,
+            "kill {kill}: {min_used} <= {found} <= {max_used}"
+        );
         forgotten += (used + acknowledged.len() as u64).saturating_sub(found);
         ages.push(
             killed_at.duration_since(taken_at).unwrap_or_default().min(Duration::from_secs(9)),

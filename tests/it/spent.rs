@@ -30,7 +30,9 @@ impl Llm {
     }
 
     fn spend(&self, who: &str, cost: &str) {
-        self.daemon.ask(&["check", "llm", "GET /", who, "--cost", cost]).ok();
+        self.daemon
+            .client_command(&["check", "llm", "GET /", who, "--cost", cost])
+            .assert_success();
     }
 
     fn run(&self, words: &str) -> Output {
@@ -47,7 +49,7 @@ impl Llm {
 #[test]
 fn explain_needs_no_cost_to_see_that_a_limit_is_spent() {
     let llm = Llm::start("explain");
-    let report = llm.run("explain llm / account=a --json").ok().json().remove(0);
+    let report = llm.run("explain llm / account=a --json").assert_success().json().remove(0);
     let payer = report["limits"].as_array().unwrap().iter().find(|limit| limit["pays"] == true);
     assert_eq!(payer.unwrap()["limit"], "overage.month");
 
@@ -57,8 +59,8 @@ fn explain_needs_no_cost_to_see_that_a_limit_is_spent() {
         let Output { code, stdout, .. } = llm.run(&format!("explain llm / {request}"));
         assert!(code == 1 && stdout.contains("no cost was given"), "{stdout}");
     }
-    llm.run("explain llm / account=a --cost tokens=0").ok();
-    assert!(!llm.run("explain llm / account=c").ok().stdout.contains("no cost"));
+    llm.run("explain llm / account=a --cost tokens=0").assert_success();
+    assert!(!llm.run("explain llm / account=c").assert_success().stdout.contains("no cost"));
 
     let query = json!({ "page": "explain", "api": "llm", "request": "/", "who": "account=a" });
     llm.assert_shown(&query, "Denied by");
@@ -76,12 +78,16 @@ fn an_override_says_if_requests_will_not_be_billed() {
         ("set llm.overage account=f off", false),
         (&format!("import {file}"), true),
     ] {
-        let told = llm.run(&format!("override {words}")).ok().stderr;
-        assert_eq!(told.contains("not be billed") && told.contains("`unlimited`"), warns, "{told}");
+        let stderr = llm.run(&format!("override {words}")).assert_success().stderr;
+        assert_eq!(
+            stderr.contains("not be billed") && stderr.contains("`unlimited`"),
+            warns,
+            "{stderr}"
+        );
     }
 
     llm.spend("account=d", "images=777");
-    assert!(llm.run("history totals llm").ok().stdout.contains("777"));
+    assert!(llm.run("history totals llm").assert_success().stdout.contains("777"));
 }
 
 #[test]

@@ -147,8 +147,9 @@ fn list_of(release: &str) -> PathBuf {
 }
 
 fn is_excepted(release: &str, found: &Surface, heading: &str, name: &str) -> bool {
-    let fits = |it: &Exception| it.release == release && name.starts_with(it.names);
-    EXCEPTIONS.iter().any(|it| fits(it) && found.has(heading, it.instead))
+    let fits =
+        |exception: &Exception| exception.release == release && name.starts_with(exception.names);
+    EXCEPTIONS.iter().any(|exception| fits(exception) && found.has(heading, exception.instead))
 }
 
 fn record(release: &str, binary: &str) {
@@ -184,13 +185,13 @@ fn no_name_of_a_release_is_gone() {
     declared::observe(&binary, &directory, &mut found);
     let mut report = String::new();
     for ((release, _), text) in RELEASES.iter().zip(&texts) {
-        let gone = Surface::parse(text).filter(|heading, name| {
+        let removed = Surface::parse(text).filter(|heading, name| {
             !found.has(heading, name)
                 && !is_excepted(release, &found, heading, name)
                 && !declared::is_hidden(&binary, &directory, &found, heading, name)
         });
-        if !gone.0.is_empty() {
-            report += &format!("\n== gone since {release}:\n{gone}");
+        if !removed.0.is_empty() {
+            report += &format!("\n== gone since {release}:\n{removed}");
         }
     }
     assert!(report.is_empty(), "{report}\n== refused steps:\n{refusals}");

@@ -14,17 +14,17 @@ fn a_strict_import_fails_only_if_a_rule_changes() {
     let rules = "domain: a\ndescriptors:\n- key: k\n  value: \"x\\u202e\"\n  detailed_metric: true\n  \
                  rate_limit: {unit: day, requests_per_unit: 1}\n";
     let fine = directory.write("a.yaml", rules);
-    let imported = policy(&["import", "envoy", "--strict", &fine]).ok();
+    let imported = policy(&["import", "envoy", "--strict", &fine]).assert_success();
     assert!(imported.stdout.contains(r#""x\U0000202E""#), "{}", imported.stdout);
     let utf16 =
         format!("\u{feff}{rules}").encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<_>>();
     std::fs::write(&fine, utf16).unwrap();
-    assert_eq!(policy(&["import", "envoy", &fine]).ok().stdout, imported.stdout);
+    assert_eq!(policy(&["import", "envoy", &fine]).assert_success().stdout, imported.stdout);
 
     let changed = rules.replace("domain: a", "domain: b").replace("day", "day, shadow_mode: true");
     let warning = format!("{}:6: `shadow_mode` is left out", directory.write("b.yml", &changed));
     let all = directory.0.to_str().unwrap();
-    let loose = policy(&["import", "envoy", all]).ok();
+    let loose = policy(&["import", "envoy", all]).assert_success();
     assert!(loose.stderr.contains(&format!("warning: {warning}")), "{}", loose.stderr);
     assert!(loose.stdout.lines().nth(1).unwrap().contains(&warning), "{}", loose.stdout);
     assert!(loose.stdout.contains("[api.a]") && loose.stdout.contains("[api.b]"));
@@ -80,7 +80,11 @@ fn structured_fields_stay_valid_with_huge_quotas_and_many_limits() {
     let directory = Directory::new("structured-fields");
     let daemon = Daemon::start_with(&["--policy", &directory.write("p.toml", &text)]);
     let header = |api: &str, name: &str| {
-        let answer = daemon.ask(&["check", "--json", api, "GET /"]).ok().json().remove(0);
+        let answer = daemon
+            .client_command(&["check", "--json", api, "GET /"])
+            .assert_success()
+            .json()
+            .remove(0);
         answer["headers"][name].as_str().unwrap().replace("999999999999999", "MAX")
     };
     for (api, name, expected) in [
@@ -114,12 +118,12 @@ fn the_text_of_others_is_shown_with_escapes_and_keeps_its_value() {
     });
     assert_eq!(post(admin, "/v1/overrides", &set.to_string()).status, 200);
     let changed = daemon.wait_for_log("\"changed\"");
-    daemon.ask(&["check", "a", "GET /", &user]);
+    daemon.client_command(&["check", "a", "GET /", &user]);
     let denied = daemon.wait_for_log("\"denied\"");
     let page = json!({ "page": "subject", "api": "a", "who": user.replace('\u{2028}', "") });
     let listed = daemon.admin_command(&["override", "list", "--json"]);
     let broken = directory.write("broken.toml", &format!("schema = 1\n\"{text}\" = 1\n"));
-    for shown in [
+    for rendered in [
         changed,
         denied,
         listed.stdout.clone(),
@@ -130,8 +134,8 @@ fn the_text_of_others_is_shown_with_escapes_and_keeps_its_value() {
         policy(&["check", &broken]).stderr,
         policy(&[&text]).stderr,
     ] {
-        assert!(!shown.contains(|c| hidden.contains(c)), "{shown:?}");
-        assert!(shown.contains("202e") && shown.contains("नमस्ते"), "{shown}");
+        assert!(!rendered.contains(|c| hidden.contains(c)), "{rendered:?}");
+        assert!(rendered.contains("202e") && rendered.contains("नमस्ते"), "{rendered}");
     }
     let first = &listed.json()[0]["overrides"][0];
     assert_eq!((&first["reason"], &first["key"]["user"]), (&json!(text), &json!(text)));

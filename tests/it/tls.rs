@@ -9,12 +9,13 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tollkeeper::tls::issue::{self, CertificateOwner, Validity};
+use tollkeeper::tls::issue::{self, CertificateSubject, Validity};
 use tollkeeper_protocol::client::tls::{self, Credentials};
 use tollkeeper_protocol::client::{Client, OnUnavailable, Options};
 use tollkeeper_testkit::http::{self, Response};
 use tollkeeper_testkit::{
-    Daemon, Directory, Output, PATIENCE, Starting, command, patient, run, turn, until,
+    Daemon, Directory, Output, StartingDaemon, WAIT_TIMEOUT, command, lock_exclusive,
+    relaxed_options, run, until,
 };
 
 use crate::grpc::{self, HEALTH, SHOULD_RATE_LIMIT, framed};
@@ -26,32 +27,32 @@ pub(crate) struct Certificates(pub(crate) Directory);
 
 impl Certificates {
     pub(crate) fn new(name: &str) -> Self {
-        let made = Self(Directory::new(name));
+        let certs = Self(Directory::new(name));
         for arguments in [&["ca"][..], &["node", "127.0.0.1"], &["client", "ada"]] {
-            made.make(arguments);
+            certs.generate(arguments);
         }
-        made
+        certs
     }
 
     /// An empty directory with the CA of another one.
     pub(crate) fn with_ca(name: &str, other: &Self) -> Self {
-        let made = Self(Directory::new(name));
-        std::fs::create_dir(made.path("ca")).unwrap();
+        let certs = Self(Directory::new(name));
+        std::fs::create_dir(certs.path("ca")).unwrap();
         for file in ["ca/ca.crt", "ca/ca.key"] {
-            std::fs::copy(other.path(file), made.path(file)).unwrap();
+            std::fs::copy(other.path(file), certs.path(file)).unwrap();
         }
-        made
+        certs
     }
 
     /// Runs `tollkeeper cert ARGUMENTS` in the directory.
-    pub(crate) fn try_make(&self, arguments: &[&str]) -> Output {
+    pub(crate) fn try_generate(&self, arguments: &[&str]) -> Output {
         run(command([&["cert"], arguments].concat()).current_dir(&self.0.0))
     }
 
-    pub(crate) fn make(&self, arguments: &[&str]) -> String {
-        let made = self.try_make(arguments);
-        assert_eq!(made.code, 0, "{arguments:?}: {made:?}");
-        made.stdout
+    pub(crate) fn generate(&self, arguments: &[&str]) -> String {
+        let output = self.try_generate(arguments);
+        assert_eq!(output.code, 0, "{arguments:?}: {output:?}");
+        output.stdout
     }
 
     pub(crate) fn path(&self, name: &str) -> String {
@@ -62,13 +63,14 @@ impl Certificates {
     fn serve(&self, more: &[&str]) -> Daemon {
         let all = "0.0.0.0:0";
         let ports = ["--listen", all, "--admin", all, "--resp", all, "--http", all, "--rls", all];
-        Starting::new(&[&["--tls", &self.path("node")], &ports[..], more].concat()).ready()
+        StartingDaemon::new(&[&["--tls", &self.path("node")], &ports[..], more].concat())
+            .wait_ready()
     }
 
     fn options(&self, client: &str) -> Options {
         let credentials = Credentials::read(self.path(client).as_ref()).unwrap();
         let tls = Some(Arc::new(credentials.client_config().unwrap()));
-        Options { tls, on_unavailable: OnUnavailable::Report, ..patient() }
+        Options { tls, on_unavailable: OnUnavailable::Report, ..relaxed_options() }
     }
 }
 
@@ -87,11 +89,11 @@ fn check(address: &str, certificates: Option<&str>) -> Output {
 
 pub(crate) fn block_on<T>(future: impl Future<Output = T>) -> T {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    runtime.block_on(async { tokio::time::timeout(PATIENCE, future).await.unwrap() })
+    runtime.block_on(async { tokio::time::timeout(WAIT_TIMEOUT, future).await.unwrap() })
 }
 
 /// Sends one request with the certificates in a directory, and returns all that comes back.
-pub(crate) async fn ask(port: SocketAddr, certificates: &str, request: &str) -> String {
+pub(crate) async fn send_with_certs(port: SocketAddr, certificates: &str, request: &str) -> String {
     let config = Credentials::read(certificates.as_ref()).unwrap().client_config().unwrap();
     let stream = tokio::net::TcpStream::connect(local(port)).await.unwrap();
     let mut stream = tls::connect(Arc::new(config), "127.0.0.1", stream).await.unwrap();
@@ -104,13 +106,13 @@ pub(crate) async fn ask(port: SocketAddr, certificates: &str, request: &str) -> 
 
 fn get(port: SocketAddr, certificates: &str, path: &str) -> u16 {
     let request = format!("GET {path} HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n");
-    Response::parse(&block_on(ask(port, certificates, &request))).unwrap().status
+    Response::parse(&block_on(send_with_certs(port, certificates, &request))).unwrap().status
 }
 
 #[test]
 fn a_client_with_a_certificate_can_use_every_port() {
-    let made = Certificates::new("tls-ports");
-    let (daemon, ada) = (made.serve(&[]), made.path("ada"));
+    let certs = Certificates::new("tls-ports");
+    let (daemon, ada) = (certs.serve(&[]), certs.path("ada"));
     let checked = check(&local(daemon.address), Some(&ada));
     assert!(checked.stdout.starts_with("allow images_post"), "{checked:?}");
     let admin = local(daemon.admin);
@@ -120,18 +122,20 @@ fn a_client_with_a_certificate_can_use_every_port() {
     let change = ["override", "set", "media.images_post", "*", "1/day", "--admin", &admin];
     let changed = run(command(change).args(["--tls", &ada]));
     assert_eq!(changed.code, 0, "{changed:?}");
-    let pong = block_on(ask(daemon.serves("resp"), &ada, "PING\r\nQUIT\r\n"));
+    let pong = block_on(send_with_certs(daemon.address_for("resp"), &ada, "PING\r\nQUIT\r\n"));
     assert_eq!(pong, "+PONG\r\n+OK\r\n");
-    assert_eq!(get(daemon.serves("http"), &ada, "/v1/authorize/media"), 403);
-    assert!(block_on(grpc_status(daemon.serves("rls"), &ada, SHOULD_RATE_LIMIT)) != 16);
+    assert_eq!(get(daemon.address_for("http"), &ada, "/v1/authorize/media"), 403);
+    assert!(block_on(grpc_status(daemon.address_for("rls"), &ada, SHOULD_RATE_LIMIT)) != 16);
 }
 
 #[test]
 fn the_refusal_of_an_oversized_request_arrives_over_tls() {
-    let made = Certificates::new("tls-oversized");
-    let daemon = Starting::new(&["--tls", &made.path("node"), "--http", "127.0.0.1:0"]).ready();
+    let certs = Certificates::new("tls-oversized");
+    let daemon =
+        StartingDaemon::new(&["--tls", &certs.path("node"), "--http", "127.0.0.1:0"]).wait_ready();
     for (request, expected) in crate::frontends::oversized_requests() {
-        let answer = block_on(ask(daemon.serves("http"), &made.path("ada"), &request));
+        let answer =
+            block_on(send_with_certs(daemon.address_for("http"), &certs.path("ada"), &request));
         assert!(answer.starts_with(expected), "{answer}");
     }
 }
@@ -148,41 +152,42 @@ async fn grpc_status(port: SocketAddr, certificates: &str, method: &str) -> u16 
 /// An orchestrator has no certificate, and must see that the node is healthy.
 #[test]
 fn without_a_certificate_only_health_can_be_asked() {
-    let made = Certificates::new("tls-strangers");
-    let daemon = made.serve(&[]);
-    std::fs::remove_file(made.path("ada/tls.crt")).unwrap();
-    std::fs::remove_file(made.path("ada/tls.key")).unwrap();
-    let stranger = made.path("ada");
+    let certs = Certificates::new("tls-strangers");
+    let daemon = certs.serve(&[]);
+    std::fs::remove_file(certs.path("ada/tls.crt")).unwrap();
+    std::fs::remove_file(certs.path("ada/tls.key")).unwrap();
+    let unauthenticated = certs.path("ada");
     for path in ["/livez", "/readyz", "/healthz"] {
-        assert_eq!(get(daemon.admin, &stranger, path), 200, "{path}");
+        assert_eq!(get(daemon.admin, &unauthenticated, path), 200, "{path}");
     }
     for path in ["/metrics", "/v1/status", "/v1/identities"] {
-        assert_eq!(get(daemon.admin, &stranger, path), 401, "{path}");
+        assert_eq!(get(daemon.admin, &unauthenticated, path), 401, "{path}");
     }
-    assert_eq!(get(daemon.serves("http"), &stranger, "/v1/authorize/media"), 401);
-    let rls = daemon.serves("rls");
-    assert_eq!(block_on(grpc_status(rls, &stranger, HEALTH)), 0);
-    assert_eq!(block_on(grpc_status(rls, &stranger, SHOULD_RATE_LIMIT)), 16);
-    let refused = block_on(ask(daemon.serves("resp"), &stranger, "PING\r\n"));
+    assert_eq!(get(daemon.address_for("http"), &unauthenticated, "/v1/authorize/media"), 401);
+    let rls = daemon.address_for("rls");
+    assert_eq!(block_on(grpc_status(rls, &unauthenticated, HEALTH)), 0);
+    assert_eq!(block_on(grpc_status(rls, &unauthenticated, SHOULD_RATE_LIMIT)), 16);
+    let refused =
+        block_on(send_with_certs(daemon.address_for("resp"), &unauthenticated, "PING\r\n"));
     assert!(refused.starts_with("-NOAUTH the client must show a certificate"), "{refused}");
-    let refused = check(&local(daemon.address), Some(&stranger));
+    let refused = check(&local(daemon.address), Some(&unauthenticated));
     assert!(refused.stderr.contains("the client must show a certificate"), "{refused:?}");
 }
 
 #[test]
 fn each_mistake_gets_an_error_that_says_what_it_is() {
-    let (made, others) = (Certificates::new("tls-mistakes"), Certificates::new("tls-others"));
-    let daemon = made.serve(&[]);
+    let (certs, others) = (Certificates::new("tls-mistakes"), Certificates::new("tls-others"));
+    let daemon = certs.serve(&[]);
     let address = local(daemon.address);
     let fails = |address: &str, certificates: Option<&str>, why: &str| {
         let failed = check(address, certificates);
         assert!(failed.code == 2 && failed.stderr.contains(why), "{why}: {failed:?}");
     };
-    let ada = made.path("ada");
+    let ada = certs.path("ada");
     // The client trusts another CA.
     fails(&address, Some(&others.path("ada")), "from another CA than the one in ca.crt");
     // The client trusts the server's CA, but its own certificate is from another one.
-    std::fs::copy(made.path("ca/ca.crt"), others.path("ada/ca.crt")).unwrap();
+    std::fs::copy(certs.path("ca/ca.crt"), others.path("ada/ca.crt")).unwrap();
     fails(&address, Some(&others.path("ada")), "it refused this end: UnknownCA");
     // The server's certificate is not for this address.
     fails(&format!("127.0.0.2:{}", daemon.address.port()), Some(&ada), "only valid for");
@@ -194,14 +199,15 @@ fn each_mistake_gets_an_error_that_says_what_it_is() {
         http::send(local(daemon.admin).parse().unwrap(), b"GET /livez HTTP/1.1\r\nhost: x\r\n\r\n");
     assert!(plain_http.starts_with("HTTP/1.1 400") && plain_http.contains("only speaks TLS"));
     // The client's certificate was valid for a day in 1970.
-    let key = std::fs::read_to_string(made.path("ca/ca.key")).unwrap();
+    let key = std::fs::read_to_string(certs.path("ca/ca.key")).unwrap();
     let long_ago = Validity { now: Duration::from_secs(1_000_000), days: 1 };
-    let expired = issue::certificate(&CertificateOwner::Client("ada"), long_ago, &key).unwrap();
-    std::fs::write(made.path("ada/tls.crt"), expired.certificate).unwrap();
-    std::fs::write(made.path("ada/tls.key"), expired.key).unwrap();
+    let expired =
+        issue::generate_certificate(&CertificateSubject::Client("ada"), long_ago, &key).unwrap();
+    std::fs::write(certs.path("ada/tls.crt"), expired.certificate).unwrap();
+    std::fs::write(certs.path("ada/tls.key"), expired.key).unwrap();
     fails(&address, Some(&ada), "it refused this end: CertificateExpired");
     // The files do not belong together.
-    std::fs::remove_file(made.path("ada/tls.key")).unwrap();
+    std::fs::remove_file(certs.path("ada/tls.key")).unwrap();
     fails(&address, Some(&ada), "tls.key is missing");
 }
 
@@ -216,20 +222,20 @@ fn the_network_is_refused_without_certificates() {
     for part in ["`listen` is 0.0.0.0:0", "tollkeeper cert ca", "--insecure binary"] {
         assert!(refused.stderr.contains(part), "{part}: {refused:?}");
     }
-    let made = Certificates::new("tls-no-ca");
-    std::fs::remove_file(made.path("node/ca.crt")).unwrap();
-    let refused = start(&["--tls", &made.path("node")]);
+    let certs = Certificates::new("tls-no-ca");
+    std::fs::remove_file(certs.path("node/ca.crt")).unwrap();
+    let refused = start(&["--tls", &certs.path("node")]);
     assert!(refused.code == 2 && refused.stderr.contains("has no ca.crt"), "{refused:?}");
-    let open = Starting::new(&["--listen", "0.0.0.0:0", "--insecure", "binary"]).ready();
+    let open = StartingDaemon::new(&["--listen", "0.0.0.0:0", "--insecure", "binary"]).wait_ready();
     assert_eq!(check(&local(open.address), None).code, 0);
 }
 
 /// On loopback, clients may go on without TLS, so that they can move to it one after the other.
 #[test]
 fn on_loopback_both_kinds_of_clients_are_served() {
-    let made = Certificates::new("tls-both");
-    let daemon = Daemon::start_with(&["--tls", &made.path("node")]);
-    for certificates in [None, Some(made.path("ada"))] {
+    let certs = Certificates::new("tls-both");
+    let daemon = Daemon::start_with(&["--tls", &certs.path("node")]);
+    for certificates in [None, Some(certs.path("ada"))] {
         let checked = check(&daemon.address.to_string(), certificates.as_deref());
         assert_eq!(checked.code, 0, "{checked:?}");
     }
@@ -237,20 +243,20 @@ fn on_loopback_both_kinds_of_clients_are_served() {
 
 #[test]
 fn certificates_are_secret_and_never_overwritten() {
-    let made = Certificates::new("tls-files");
+    let certs = Certificates::new("tls-files");
     let mode =
-        |name: &str| std::fs::metadata(made.path(name)).unwrap().permissions().mode() & 0o777;
+        |name: &str| std::fs::metadata(certs.path(name)).unwrap().permissions().mode() & 0o777;
     for key in ["ca/ca.key", "node/tls.key", "ada/tls.key"] {
         assert_eq!(mode(key), 0o600, "{key}");
     }
     assert_eq!((mode("ca"), mode("node")), (0o700, 0o700));
-    let before = std::fs::read(made.path("ca/ca.key")).unwrap();
+    let before = std::fs::read(certs.path("ca/ca.key")).unwrap();
     for arguments in [&["ca"][..], &["node", "10.0.0.1"], &["client", "ada"]] {
-        let again = made.try_make(arguments);
+        let again = certs.try_generate(arguments);
         assert!(again.code == 2 && again.stderr.contains("exists already"), "{again:?}");
     }
-    assert_eq!(std::fs::read(made.path("ca/ca.key")).unwrap(), before);
-    let half = made.try_make(&["node", "1=10.0.0.1"]);
+    assert_eq!(std::fs::read(certs.path("ca/ca.key")).unwrap(), before);
+    let half = certs.try_generate(&["node", "1=10.0.0.1"]);
     assert!(half.code == 2 && half.stderr.contains("--cluster"), "{half:?}");
 }
 
@@ -258,17 +264,17 @@ fn certificates_are_secret_and_never_overwritten() {
 /// that it had just made.
 #[test]
 fn certificates_are_made_for_all_servers_or_for_none() {
-    let made = Certificates(Directory::new("tls-all-or-none"));
-    made.make(&["ca"]);
-    made.make(&["node", "--cluster", "shop", "3=c"]);
+    let certs = Certificates(Directory::new("tls-all-or-none"));
+    certs.generate(&["ca"]);
+    certs.generate(&["node", "--cluster", "shop", "3=c"]);
     for (arguments, why) in [
         (&["a", "b"][..], "several servers, but no --cluster"),
         (&["--cluster", "shop", "1=a", "1=b"], "node 1 is listed twice"),
         (&["--cluster", "shop", "1=a", "2=b", "3=c"], "node-3 exists already"),
     ] {
-        let refused = made.try_make(&[&["node"], arguments].concat());
+        let refused = certs.try_generate(&[&["node"], arguments].concat());
         assert!(refused.code == 2 && refused.stderr.contains(why), "{refused:?}");
-        let left = std::fs::read_dir(&made.0.0).unwrap().count();
+        let left = std::fs::read_dir(&certs.0.0).unwrap().count();
         assert_eq!(left, 2, "{arguments:?} left files");
     }
 }
@@ -276,12 +282,12 @@ fn certificates_are_made_for_all_servers_or_for_none() {
 /// Replaces the certificates of a server by those of a new CA, while a client sends checks.
 #[test]
 fn new_certificates_are_used_without_a_restart() {
-    let (made, next) = (Certificates::new("tls-reload"), Certificates::new("tls-reload-next"));
-    let daemon = made.serve(&[]);
-    let (address, ada) = (local(daemon.address), made.path("ada"));
+    let (certs, next) = (Certificates::new("tls-reload"), Certificates::new("tls-reload-next"));
+    let daemon = certs.serve(&[]);
+    let (address, ada) = (local(daemon.address), certs.path("ada"));
     let (stop, answers) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
     let load = {
-        let (options, address) = (made.options("ada"), address.clone());
+        let (options, address) = (certs.options("ada"), address.clone());
         let (stop, answers) = (Arc::clone(&stop), Arc::clone(&answers));
         std::thread::spawn(move || {
             block_on(async move {
@@ -297,7 +303,7 @@ fn new_certificates_are_used_without_a_restart() {
     until("the client is connected", || answers.load(Ordering::Relaxed) > 0);
     let replace = |names: &[&str]| {
         for name in names.iter().map(|name| format!("node/{name}")) {
-            std::fs::copy(next.path(&name), made.path(&name)).unwrap();
+            std::fs::copy(next.path(&name), certs.path(&name)).unwrap();
         }
     };
     // A certificate with the key of another one.
@@ -321,10 +327,10 @@ fn new_certificates_are_used_without_a_restart() {
 /// server has room for, and its timeout for a handshake is five seconds.
 #[test]
 fn half_open_handshakes_hold_up_nobody() {
-    let _turn = turn();
-    let made = Certificates::new("tls-half-open");
-    let daemon = made.serve(&["--workers", "1", "--max-connections", "8"]);
-    let (address, ada) = (local(daemon.address), made.path("ada"));
+    let _exclusive = lock_exclusive();
+    let certs = Certificates::new("tls-half-open");
+    let daemon = certs.serve(&["--workers", "1", "--max-connections", "8"]);
+    let (address, ada) = (local(daemon.address), certs.path("ada"));
     let began = Instant::now();
     let _held: Vec<TcpStream> = (0..600)
         .map(|_| {
@@ -344,31 +350,31 @@ fn half_open_handshakes_hold_up_nobody() {
 /// Regression: clients without a certificate could hold all connections of a port: for two minutes
 /// on the HTTP port, and for half an hour on Envoy's.
 #[test]
-fn strangers_keep_no_client_out() {
-    let made = Certificates::new("tls-places");
-    let daemon = made.serve(&["--workers", "1", "--max-connections", "8"]);
-    let (ada, stranger) = (made.path("ada"), made.path("ca"));
+fn unauthenticated_clients_keep_no_client_out() {
+    let certs = Certificates::new("tls-places");
+    let daemon = certs.serve(&["--workers", "1", "--max-connections", "8"]);
+    let (ada, unauthenticated) = (certs.path("ada"), certs.path("ca"));
     block_on(async {
-        let config = Credentials::read(stranger.as_ref()).unwrap().client_config().unwrap();
+        let config = Credentials::read(unauthenticated.as_ref()).unwrap().client_config().unwrap();
         let (config, mut held) = (Arc::new(config), Vec::new());
-        for port in [daemon.serves("http"), daemon.serves("rls")] {
+        for port in [daemon.address_for("http"), daemon.address_for("rls")] {
             for _ in 0..12 {
                 let stream = tokio::net::TcpStream::connect(local(port)).await.unwrap();
                 held.push(tls::connect(Arc::clone(&config), "127.0.0.1", stream).await.unwrap());
             }
         }
         let request = "GET /v1/authorize/media HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n";
-        let answer = ask(daemon.serves("http"), &ada, request).await;
+        let answer = send_with_certs(daemon.address_for("http"), &ada, request).await;
         assert!(answer.starts_with("HTTP/1.1 403"), "{answer}");
-        assert_eq!(grpc_status(daemon.serves("rls"), &ada, HEALTH).await, 0);
+        assert_eq!(grpc_status(daemon.address_for("rls"), &ada, HEALTH).await, 0);
     });
 }
 
 #[test]
 fn certificates_that_expire_soon_are_reported() {
-    let made = Certificates::with_ca("tls-soon", &Certificates::new("tls-later"));
-    made.make(&["node", "127.0.0.1", "--days", "10"]);
-    let daemon = Daemon::start_with(&["--tls", &made.path("node")]);
+    let certs = Certificates::with_ca("tls-soon", &Certificates::new("tls-later"));
+    certs.generate(&["node", "127.0.0.1", "--days", "10"]);
+    let daemon = Daemon::start_with(&["--tls", &certs.path("node")]);
     let line = daemon.wait_for_log("expires soon");
     assert!(line.contains("node/tls.crt") && line.contains("\"days\":9"), "{line}");
     let status = daemon.admin_command(&["status"]).stdout;
@@ -383,8 +389,8 @@ fn certificates_that_expire_soon_are_reported() {
 
 #[test]
 fn failed_handshakes_are_counted_and_logged() {
-    let (made, others) = (Certificates::new("tls-failed"), Certificates::new("tls-strange"));
-    let daemon = Daemon::start_with(&["--tls", &made.path("node")]);
+    let (certs, others) = (Certificates::new("tls-failed"), Certificates::new("tls-strange"));
+    let daemon = Daemon::start_with(&["--tls", &certs.path("node")]);
     assert_eq!(check(&daemon.address.to_string(), Some(&others.path("ada"))).code, 2);
     let line = daemon.wait_for_log("TLS failed with a client: it refused this end: UnknownCA");
     assert!(line.contains("127.0.0.1") && line.contains("binary"), "{line}");

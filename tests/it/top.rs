@@ -16,17 +16,23 @@ limit.post = { per = ['user'], bucket.attr.size = { '*' = '1/day burst 4', large
 fn await_denials(daemon: &Daemon, flags: &[&str], denials: u64) -> Value {
     eventually(|| {
         let top = daemon.admin_command(&[&["top", "--last", "hour", "--json"], flags].concat());
-        let top = top.ok().json().remove(0);
+        let top = top.assert_success().json().remove(0);
         if top["denied"][0]["score"] == denials { Ok(top) } else { Err(top) }
     })
 }
 
 #[test]
 fn one_answer_has_all_nodes_and_its_hashes_stand_for_secret_keys() {
-    let mut fleet = Fleet::plan("top", POLICY, 3).patient().started(3);
+    let mut fleet = Fleet::plan("top", POLICY, 3).with_long_election_timeout().started(3);
     let buy = |fleet: &Fleet, node, count| {
         let check = ["check", "shop", "buy", "api_key=s3cret", "--count", count, "--json"];
-        fleet.node(node).ask(&check).decisions().iter().filter(|it| *it == "deny").count() as u64
+        fleet
+            .node(node)
+            .client_command(&check)
+            .decisions()
+            .iter()
+            .filter(|decision| *decision == "deny")
+            .count() as u64
     };
     let denials = buy(&fleet, 1, "30") + buy(&fleet, 2, "30");
     let top = await_denials(fleet.node(0), &[], denials);
@@ -47,7 +53,7 @@ fn one_answer_has_all_nodes_and_its_hashes_stand_for_secret_keys() {
     };
     shows(&fleet, 0, &hash, "used", 10);
     let set = ["override", "set", "shop.buy", &hash, "1/day burst 99"];
-    fleet.until("the override is set", |fleet| {
+    fleet.wait_for("the override is set", |fleet| {
         (fleet.admin_command(0, &set).code == 0).then_some(())
     });
     // An override by a hash needs no list of offenders, so it survives a restart.
@@ -63,8 +69,8 @@ fn a_principal_sees_only_its_apis_and_names_need_the_right_admin() {
     let (policy, admin) =
         (directory.write("p.toml", POLICY), directory.write("token", "the-token-of-the-admin"));
     let daemon = Daemon::start_with(&["--policy", &policy, "--admin-token-file", &admin]);
-    daemon.ask(&["check", "blog", "/", "user=ada", "size=large", "--count", "9"]);
-    daemon.ask(&["check", "shop", "buy", "api_key=ada", "--count", "11"]);
+    daemon.client_command(&["check", "blog", "/", "user=ada", "size=large", "--count", "9"]);
+    daemon.client_command(&["check", "shop", "buy", "api_key=ada", "--count", "11"]);
     let top = await_denials(&daemon, &["--token-file", &admin], 7);
     assert_eq!(top["denied"][0]["name"], "user=ada");
     assert_eq!(await_denials(&daemon, &[], 7)["denied"][0]["name"], "");
@@ -77,10 +83,11 @@ fn a_principal_sees_only_its_apis_and_names_need_the_right_admin() {
     let headers =
         ["content-type: application/json", "authorization: Bearer the-token-of-the-admin"];
     let reset =
-        http::ask(daemon.admin, "POST", "/v1/reset", &headers, &subject.to_string()).unwrap();
+        http::send_request(daemon.admin, "POST", "/v1/reset", &headers, &subject.to_string())
+            .unwrap();
     assert_eq!(reset.json()["counters"], 1);
     assert!(daemon.wait_for_log("ticket 7").contains("0 of 2 left"));
-    daemon.ask(&["check", "blog", "/", "user=ada", "size=large"]).ok();
+    daemon.client_command(&["check", "blog", "/", "user=ada", "size=large"]).assert_success();
 
     // The quota that an offender was seen with must not hide an override.
     let hash = format!("@hash={}", top["denied"][0]["hash"].as_str().unwrap());
@@ -94,7 +101,7 @@ fn a_principal_sees_only_its_apis_and_names_need_the_right_admin() {
             "--token-file",
             &admin,
         ])
-        .ok();
+        .assert_success();
     assert_eq!(
         daemon.admin_command(&["usage", "blog", &hash, "--json"]).json()[0]["limits"][0]["of"],
         77
@@ -119,8 +126,8 @@ fn a_principal_sees_only_its_apis_and_names_need_the_right_admin() {
     ];
     daemon
         .admin_command(&["principal", "add", "ops", "--rights", "all", "--token-file", &admin])
-        .ok();
-    daemon.admin_command(&add).ok();
+        .assert_success();
+    daemon.admin_command(&add).assert_success();
     let of_shop = await_denials(&daemon, &[], 1);
     assert!(!of_shop.to_string().contains("blog"));
     assert_ne!(
@@ -132,8 +139,8 @@ fn a_principal_sees_only_its_apis_and_names_need_the_right_admin() {
 #[test]
 fn top_says_what_is_wrong() {
     let daemon = Daemon::start();
-    daemon.ask(&["check", "media", "POST /v1/images"]);
-    let top = daemon.admin_command(&["top"]).ok().stdout;
+    daemon.client_command(&["check", "media", "POST /v1/images"]);
+    let top = daemon.admin_command(&["top"]).assert_success().stdout;
     assert!(
         top.contains("lack the attribute `team`: have the gateway send it (1 so far)"),
         "{top}"
@@ -144,10 +151,13 @@ fn top_says_what_is_wrong() {
 #[test]
 fn completions_and_man_pages_know_the_commands() {
     assert!(
-        run(&mut command(["completions", "bash"])).ok().stdout.contains("--webhook-secret-file")
+        run(&mut command(["completions", "bash"]))
+            .assert_success()
+            .stdout
+            .contains("--webhook-secret-file")
     );
     let directory = Directory::new("man");
-    run(command(["man"]).arg(&directory.0)).ok();
+    run(command(["man"]).arg(&directory.0)).assert_success();
     let page = std::fs::read_to_string(directory.0.join("tollkeeper-override-set.1")).unwrap();
     assert!(page.contains("The next check uses it"), "{page}");
 }

@@ -19,7 +19,10 @@ buy = { on = "/buy", per = ["user"], level = "1000000", when_unavailable = "deny
 
 /// The units that `user=u` has used, by the table of a node.
 pub(crate) fn used(fleet: &Fleet, node: usize) -> u64 {
-    let peeked = fleet.node(node).ask(&["peek", "shop", "POST /buy", "user=u", "--json"]).ok();
+    let peeked = fleet
+        .node(node)
+        .client_command(&["peek", "shop", "POST /buy", "user=u", "--json"])
+        .assert_success();
     1_000_000 - peeked.json()[0]["limits"][0]["remaining"].as_u64().unwrap()
 }
 
@@ -42,10 +45,10 @@ impl Traffic {
             runtime.spawn(async move {
                 let (mut sent, mut slowest) = (0, Duration::ZERO);
                 while !stop.load(Ordering::Relaxed) {
-                    let asked = Instant::now();
+                    let sent_at = Instant::now();
                     let answer = cluster.check(&handle, &args).await.unwrap();
                     assert!(answer.is_allowed() && !answer.failed_open, "{answer:?}");
-                    (sent, slowest) = (sent + 1, slowest.max(asked.elapsed()));
+                    (sent, slowest) = (sent + 1, slowest.max(sent_at.elapsed()));
                     tokio::time::sleep(Duration::from_millis(2)).await;
                 }
                 (sent, slowest)
@@ -68,7 +71,7 @@ impl Traffic {
         assert!(sent > 100);
         for node in fleet.running() {
             let all = |fleet: &Fleet| Some(used(fleet, node)).filter(|used| *used >= sent);
-            assert_eq!(fleet.until("the node has all charges", all), sent);
+            assert_eq!(fleet.wait_for("the node has all charges", all), sent);
         }
     }
 }

@@ -6,11 +6,13 @@ use std::os::unix::fs::{MetadataExt, symlink};
 use std::os::unix::net::{UnixListener, UnixStream};
 
 use tollkeeper_protocol::client::Cluster;
-use tollkeeper_testkit::{Daemon, Directory, Output, PATIENCE, Starting, command, patient, run};
+use tollkeeper_testkit::{
+    Daemon, Directory, Output, StartingDaemon, WAIT_TIMEOUT, command, relaxed_options, run,
+};
 
 use crate::envoy::image;
 use crate::grpc::{Call, Connection, OK};
-use crate::ports::assert_told;
+use crate::ports::assert_reported;
 
 const POLICY: &str = "schema = 1\n[api.a.limit]\neach = { per = ['ip'], bucket = '1/day' }\n";
 
@@ -26,11 +28,11 @@ fn serve(directory: &Directory, flags: &str) -> Result<Daemon, String> {
     let flags = flags.replace("DIR", directory.0.to_str().unwrap());
     let mut serve = command(["serve"]);
     serve.args(flags.split(' ')).env("TOLLKEEPER_LISTEN", "127.0.0.1:0");
-    Starting::of(serve.current_dir(&directory.0)).or_ended()
+    StartingDaemon::spawn(serve.current_dir(&directory.0)).try_wait_ready()
 }
 
 /// Runs another command in the same way.
-fn ask(directory: &Directory, line: &str) -> Output {
+fn run_client(directory: &Directory, line: &str) -> Output {
     let line = line.replace("DIR", directory.0.to_str().unwrap());
     run(command(line.split(' ')).current_dir(&directory.0))
 }
@@ -38,7 +40,7 @@ fn ask(directory: &Directory, line: &str) -> Output {
 /// Sends a request after which the server closes the connection, and returns the reply.
 fn exchange(directory: &Directory, socket: &str, request: &str) -> String {
     let mut stream = UnixStream::connect(directory.0.join(socket)).unwrap();
-    stream.set_read_timeout(Some(PATIENCE)).unwrap();
+    stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
     stream.write_all(request.as_bytes()).unwrap();
     let mut reply = String::new();
     stream.read_to_string(&mut reply).unwrap();
@@ -65,7 +67,7 @@ fn a_pipeline_that_is_too_long_is_named_as_the_cause() {
     let commands = format!("ECHO {:01000}\r\n", 0).repeat(50_000);
     let mut stream = UnixStream::connect(directory.0.join("r")).unwrap();
     stream.write_all(commands.as_bytes()).unwrap_err();
-    assert_told(&daemon, "runs again in a retry: send shorter pipelines");
+    assert_reported(&daemon, "runs again in a retry: send shorter pipelines");
 }
 
 #[tokio::test]
@@ -75,12 +77,13 @@ async fn all_protocols_answer_and_a_stop_removes_the_files() {
         "--listen 127.0.0.1:0,unix:DIR/b --resp unix://DIR/r --http unix:DIR/h --rls unix:DIR/e";
     let daemon = serve(&directory, flags).unwrap();
     let binary = format!("unix:{}/b", directory.0.display());
-    assert!(daemon.ready.contains(&binary), "{}", daemon.ready);
+    assert!(daemon.ready_line.contains(&binary), "{}", daemon.ready_line);
     assert_eq!(fs::metadata(directory.0.join("b")).unwrap().mode() & 0o777, 0o660);
 
-    ask(&directory, "check media read team=t --server unix:DIR/b").ok();
-    ask(&directory, &format!("bench --requests 100 --server {binary},{}", daemon.address)).ok();
-    Cluster::connect([format!("{binary}-gone"), binary], patient()).await.unwrap();
+    run_client(&directory, "check media read team=t --server unix:DIR/b").assert_success();
+    run_client(&directory, &format!("bench --requests 100 --server {binary},{}", daemon.address))
+        .assert_success();
+    Cluster::connect([format!("{binary}-gone"), binary], relaxed_options()).await.unwrap();
 
     let reply = exchange(&directory, "r", "INCR k\r\nCLUSTER SLOTS\r\nQUIT\r\n");
     assert!(reply.starts_with(":1\r\n-ERR this node has no TCP address"), "{reply}");
@@ -123,18 +126,20 @@ fn a_proxy_is_trusted_only_on_the_socket() {
 fn a_socket_needs_no_tls_but_principals_apply() {
     let directory = directory("tls");
     for line in ["cert ca", "cert node 127.0.0.1", "cert client gateway"] {
-        ask(&directory, line).ok();
+        run_client(&directory, line).assert_success();
     }
     let daemon = serve(&directory, "--tls node --listen 0.0.0.0:0,unix:DIR/b").unwrap();
-    let check = |flags: &str| ask(&directory, &format!("check media read team=t --server {flags}"));
-    check("unix:DIR/b").ok();
-    check("unix:DIR/b --tls gateway").ok();
+    let check =
+        |flags: &str| run_client(&directory, &format!("check media read team=t --server {flags}"));
+    check("unix:DIR/b").assert_success();
+    check("unix:DIR/b --tls gateway").assert_success();
     assert_eq!(check(&format!("127.0.0.1:{}", daemon.address.port())).code, 2);
 
-    let added = daemon.admin_command(&["principal", "add", "ops", "--rights", "all"]).ok();
+    let added =
+        daemon.admin_command(&["principal", "add", "ops", "--rights", "all"]).assert_success();
     directory.write("token", &added.stdout);
     assert_eq!(check("unix:DIR/b").code, 2);
-    check("unix:DIR/b --token-file token").ok();
+    check("unix:DIR/b --token-file token").assert_success();
 }
 
 #[test]
@@ -191,6 +196,10 @@ fn a_wrong_setting_is_explained_and_touches_nothing() {
     assert_eq!(fs::read_to_string(file).unwrap(), "admin = 'unix:/a'");
     UnixStream::connect(directory.0.join("live")).unwrap();
 
-    assert!(ask(&directory, "check media read --server DIR/a").stderr.contains("unix:/PATH"));
-    assert!(ask(&directory, "check media read --server unix:DIR/a").stderr.contains("running?"));
+    assert!(
+        run_client(&directory, "check media read --server DIR/a").stderr.contains("unix:/PATH")
+    );
+    assert!(
+        run_client(&directory, "check media read --server unix:DIR/a").stderr.contains("running?")
+    );
 }

@@ -6,7 +6,7 @@ mod load;
 mod plans;
 
 use serde_json::Value;
-use tollkeeper_testkit::{Fleet, binary, command, command_of, run};
+use tollkeeper_testkit::{Fleet, binary, command, command_for, run};
 
 use crate::grpc::{Client, OK, OVER_LIMIT, descriptor};
 use crate::releases::binary_of_format;
@@ -71,7 +71,7 @@ fn upgrade_and_go_back(format: u8) {
     let mut credits = Customer::new(format);
     for (binary, nodes) in [(binary(), 2), (&old, 2), (binary(), 3)] {
         for node in 0..nodes {
-            fleet.admin_command(node, &["cluster", "snapshot"]).ok();
+            fleet.admin_command(node, &["cluster", "snapshot"]).assert_success();
             fleet.stop(node);
             fleet.binaries[node] = binary.to_owned();
             fleet.restart(&[node]);
@@ -95,7 +95,7 @@ fn upgrade_and_go_back(format: u8) {
             }
         }
     }
-    fleet.until("buckets keep their units", |fleet| {
+    fleet.wait_for("buckets keep their units", |fleet| {
         let user = users.next().unwrap();
         assert_eq!(call(fleet.node(0), &user, "free", 20), (true, 0));
         (call(fleet.node(1), &user, "pro", 100) == (true, 4880)).then_some(())
@@ -164,8 +164,8 @@ fn compare_hashes(format: u8) {
     fleet.kill(1);
 
     let [by_old, by_new] = [&old, binary()].map(|binary| {
-        let inspect = ["log", "inspect", "--commands", "--data", &fleet.data(1)];
-        run(&mut command_of(binary, inspect)).ok().json()
+        let inspect = ["log", "inspect", "--commands", "--data", &fleet.data_directory(1)];
+        run(&mut command_for(binary, inspect)).assert_success().json()
     });
     assert_eq!(by_old.len(), by_new.len());
     for (old, new) in by_old.iter().zip(&by_new) {
@@ -201,15 +201,19 @@ fn an_empty_node_replaces_itself_in_a_cluster_that_mixes_format_7_with_this_buil
 fn replace_empty_node(format: u8) {
     let Some(old) = binary_of_format(format) else { return };
     for [others, empty] in [[&old, binary()], [binary(), &old]] {
-        let mut fleet = Fleet::plan(&format!("upgrade-seats-{format}"), POLICY, 3).patient();
+        let mut fleet =
+            Fleet::plan(&format!("upgrade-seats-{format}"), POLICY, 3).with_long_election_timeout();
         fleet.binaries = [others, others, empty].map(str::to_owned).to_vec();
         fleet.flags.push("--self-replace".to_owned());
         fleet.init(3);
-        fleet.node(0).ask(&["check", "shop", "POST /buy", "user=u", "--cost", "7"]).ok();
+        fleet
+            .node(0)
+            .client_command(&["check", "shop", "POST /buy", "user=u", "--cost", "7"])
+            .assert_success();
         fleet.kill(2);
-        std::fs::remove_dir_all(fleet.data(2)).unwrap();
+        std::fs::remove_dir_all(fleet.data_directory(2)).unwrap();
         fleet.restart(&[2]);
-        fleet.until("a new number votes in place of the old one", |fleet| {
+        fleet.wait_for("a new number votes in place of the old one", |fleet| {
             let nodes = fleet.status(2)?["nodes"].take();
             let is_new = nodes[2]["node"] != 3 && nodes[2]["role"] == "voter";
             (nodes.as_array()?.len() == 3 && is_new).then_some(())
@@ -233,7 +237,7 @@ fn an_imported_policy_is_refused_until_the_last_node_is_upgraded() {
     let apply = |fleet: &Fleet, file: &str| fleet.admin_command(0, &["policy", "apply", file]);
     for leader in [2, 1, 0] {
         fleet.make_leader(leader);
-        fleet.until("the cluster names the old node", |fleet| {
+        fleet.wait_for("the cluster names the old node", |fleet| {
             let refused = apply(fleet, &imported);
             assert_ne!(refused.code, 0, "{refused:?}");
             refused.stderr.contains("node 3 runs an older version").then_some(())
@@ -241,12 +245,15 @@ fn an_imported_policy_is_refused_until_the_last_node_is_upgraded() {
         let debt =
             format!("[api.other.limit]\nl = {{ fixed = '{}/day', charge = 'debt' }}\n", leader + 1);
         let known = fleet.directory.write("known.toml", &format!("{POLICY}\n{debt}"));
-        fleet.until("the policy is taken", |fleet| (apply(fleet, &known).code == 0).then_some(()));
+        fleet.wait_for("the policy is taken", |fleet| {
+            (apply(fleet, &known).code == 0).then_some(())
+        });
     }
     fleet.stop(2);
     fleet.binaries[2] = binary().to_owned();
     fleet.restart(&[2]);
-    fleet.until("the policy is taken", |fleet| (apply(fleet, &imported).code == 0).then_some(()));
+    fleet
+        .wait_for("the policy is taken", |fleet| (apply(fleet, &imported).code == 0).then_some(()));
     assert_imported_rule_counts(&fleet);
 }
 
@@ -264,16 +271,17 @@ fn all_rights_can_be_given_during_an_upgrade_and_scripts_alone_after_it() {
     };
     for (node, name) in ["anonymous", "b", "c"].into_iter().enumerate() {
         fleet.make_leader(node);
-        fleet
-            .until("all is given", |fleet| (add(fleet, node, name, "all").code == 0).then_some(()));
-        fleet.until("the cluster names the old node", |fleet| {
+        fleet.wait_for("all is given", |fleet| {
+            (add(fleet, node, name, "all").code == 0).then_some(())
+        });
+        fleet.wait_for("the cluster names the old node", |fleet| {
             let refused = add(fleet, 0, "shop", "check,inline,scripts");
             assert_ne!(refused.code, 0, "{refused:?}");
             refused.stderr.contains("node 3 runs an older version").then_some(())
         });
     }
     let restart = |fleet: &mut Fleet, node: usize, binary: &str| {
-        fleet.admin_command(node, &["cluster", "snapshot"]).ok();
+        fleet.admin_command(node, &["cluster", "snapshot"]).assert_success();
         fleet.stop(node);
         binary.clone_into(&mut fleet.binaries[node]);
         fleet.restart(&[node]);
@@ -282,7 +290,7 @@ fn all_rights_can_be_given_during_an_upgrade_and_scripts_alone_after_it() {
     let assert_listed = |fleet: &Fleet, rights: &[&str]| {
         for node in 0..3 {
             fleet.await_caught_up(node, fleet.leader());
-            let list = fleet.admin_command(node, &["principal", "list"]).ok().stdout;
+            let list = fleet.admin_command(node, &["principal", "list"]).assert_success().stdout;
             let found = list.lines().skip(1).filter_map(|row| row.split_whitespace().nth(1));
             assert_eq!(found.collect::<Vec<_>>(), rights);
         }
@@ -292,7 +300,7 @@ fn all_rights_can_be_given_during_an_upgrade_and_scripts_alone_after_it() {
     assert_listed(&fleet, &[all; 3]);
     restart(&mut fleet, 1, binary());
     restart(&mut fleet, 2, binary());
-    fleet.until("scripts is given", |fleet| {
+    fleet.wait_for("scripts is given", |fleet| {
         (add(fleet, 0, "shop", "check,inline,scripts").code == 0).then_some(())
     });
     restart(&mut fleet, 0, binary());
@@ -313,14 +321,14 @@ fn a_new_cluster_begins_with_an_imported_policy() {
 fn import(fleet: &Fleet) -> String {
     let rule = "{key: path, rate_limit: {unit: day, requests_per_unit: 2}}";
     let rules = fleet.directory.write("rules.yaml", &format!("domain: d\ndescriptors: [{rule}]\n"));
-    let policy = run(&mut command(["policy", "import", "envoy", &rules])).ok().stdout;
+    let policy = run(&mut command(["policy", "import", "envoy", &rules])).assert_success().stdout;
     fleet.directory.write("imported.toml", &policy.replace("/day\"", "/day\", align = \"first\""))
 }
 
 fn assert_imported_rule_counts(fleet: &Fleet) {
     let codes = [0, 1, 2].map(|node| {
         fleet.await_caught_up(node, fleet.leader());
-        Client::connect(fleet.node(node)).ask("d", &[descriptor(&[("path", "/a/")])]).code
+        Client::connect(fleet.node(node)).check("d", &[descriptor(&[("path", "/a/")])]).code
     });
     assert_eq!(codes, [OK, OK, OVER_LIMIT]);
 }

@@ -24,9 +24,9 @@ fn serve(name: &str) -> (Daemon, Directory) {
 /// The status that a request gets from JSON, and then from Envoy's service.
 fn twice(daemon: &Daemon, path: &str, name: &str, value: &str) -> String {
     let body = json!({"api": "a", "method": "GET", "path": path, "attributes": {name: value}});
-    let report = http::post(daemon.serves("http"), "/v1/check", &body.to_string()).json();
+    let report = http::post(daemon.address_for("http"), "/v1/check", &body.to_string()).json();
     let descriptor = grpc::descriptor(&[("method", "GET"), ("path", path), (name, value)]);
-    let answer = grpc::Client::connect(daemon).ask("a", &[descriptor]);
+    let answer = grpc::Client::connect(daemon).check("a", &[descriptor]);
     format!("{} {}", report["status"], answer.metadata("status").unwrap())
 }
 
@@ -72,7 +72,7 @@ fn long_values_are_counted_and_longer_ones_denied() {
     }
     let huge = grpc::descriptor(&[("token", &"t".repeat(1 << 20))]);
     let mut client = grpc::Client::connect(&daemon);
-    assert_eq!(client.ask("a", &[huge]).code, grpc::OVER_LIMIT);
+    assert_eq!(client.check("a", &[huge]).code, grpc::OVER_LIMIT);
     for method in ["CheckRateLimit", "Report", "Reserve"] {
         let path = format!("/kuadrant.service.ratelimit.v1.RateLimitService/{method}");
         let answer = client.raw(&path, grpc::framed(&vec![0; (1 << 20) + 1])).unwrap();
@@ -81,8 +81,8 @@ fn long_values_are_counted_and_longer_ones_denied() {
     }
     let value = format!("token={}", token("a"));
     for command in [&["usage", "a", &value][..], &["explain", "a", "GET /token", &value]] {
-        let said = daemon.admin_command(command).stdout;
-        assert!(said.contains(&format!("token={}… (65536 bytes)", "t".repeat(64))), "{said}");
+        let stdout = daemon.admin_command(command).stdout;
+        assert!(stdout.contains(&format!("token={}… (65536 bytes)", "t".repeat(64))), "{stdout}");
     }
 }
 
@@ -93,8 +93,8 @@ fn a_glob_that_misses_the_usual_spelling_gets_a_warning() {
     let unusual = ["2001:DB8:*", "2001:0db8:*", "::ffff:10.*", "[2001:*"].map(|glob| (glob, true));
     for (glob, warns) in usual.into_iter().chain(unusual) {
         let policy = directory.write("a.toml", &POLICY.replace("2001:db8::*", glob));
-        let said = run(&mut command(["policy", "check", &policy])).ok();
-        assert_eq!((said.stdout + &said.stderr).contains("usual spelling"), warns, "{glob}");
+        let output = run(&mut command(["policy", "check", &policy])).assert_success();
+        assert_eq!((output.stdout + &output.stderr).contains("usual spelling"), warns, "{glob}");
     }
 }
 
@@ -112,11 +112,15 @@ const SPELLINGS: [&str; 4] =
     ["192.0.2.1", "192.0.2.1:443", "::ffff:192.0.2.1", "[::FFFF:C000:201%eth0]:80"];
 
 fn admin(daemon: &Daemon, words: &str) -> String {
-    daemon.admin_command(&words.split(' ').collect::<Vec<_>>()).ok().stdout
+    daemon.admin_command(&words.split(' ').collect::<Vec<_>>()).assert_success().stdout
 }
 
 fn usage(daemon: &Daemon, ip: &str) -> serde_json::Value {
-    daemon.admin_command(&["usage", "a", &format!("ip={ip}"), "--json"]).ok().json().remove(0)
+    daemon
+        .admin_command(&["usage", "a", &format!("ip={ip}"), "--json"])
+        .assert_success()
+        .json()
+        .remove(0)
 }
 
 fn listed(daemon: &Daemon, what: &str) -> Vec<serde_json::Value> {
@@ -133,14 +137,15 @@ fn one_address_is_one_subject(one: &Daemon, other: &Daemon, sync: impl Fn()) {
     admin(one, &format!("override set a.ip ip={odd} 3"));
     admin(one, "override set a.net client=[2001:DB8::1]:443 5");
     sync();
-    let keys: Vec<_> = listed(other, "overrides").iter().map(|of| of["key"].clone()).collect();
+    let keys: Vec<_> = listed(other, "overrides").iter().map(|row| row["key"].clone()).collect();
     assert_eq!(keys, [json!({"ip": plain}), json!({"client": "2001:db8::1"})]);
     assert_eq!(listed(other, "identities").len(), 1);
 
-    let binary = |ip: &str| other.ask(&["check", "a", "GET /", &format!("ip={ip}")]).stdout;
+    let binary =
+        |ip: &str| other.client_command(&["check", "a", "GET /", &format!("ip={ip}")]).stdout;
     let redis = |ip: &str| {
         let command = format!("TOLL.CHECK a GET / ip {ip}\r\nQUIT\r\n");
-        http::send(other.serves("resp"), command.as_bytes())
+        http::send(other.address_for("resp"), command.as_bytes())
     };
     assert!(binary(with_port).starts_with("allow"));
     assert!(redis(mapped).contains("allow"));
@@ -152,12 +157,12 @@ fn one_address_is_one_subject(one: &Daemon, other: &Daemon, sync: impl Fn()) {
         assert_eq!(usage["account"], "ada", "{ip}");
         let used = |name: &str| {
             let limits = usage["limits"].as_array().unwrap();
-            let limit = limits.iter().find(|of| of["limit"] == name).unwrap();
+            let limit = limits.iter().find(|row| row["limit"] == name).unwrap();
             (limit["key"][name].as_str().unwrap(), limit["used"].as_u64().unwrap())
         };
         assert_eq!([used("ip"), used("account")], [(plain, 3), ("ada", 3)], "{ip}");
-        let said = one.admin_command(&["explain", "a", "GET /", &format!("ip={ip}")]).stdout;
-        assert!(said.contains(&format!("ip={plain} ")), "{said}");
+        let stdout = one.admin_command(&["explain", "a", "GET /", &format!("ip={ip}")]).stdout;
+        assert!(stdout.contains(&format!("ip={plain} ")), "{stdout}");
         assert!(admin(one, &format!("identity get ip={ip}")).contains("ada"), "{ip}");
     }
     until("`top` names the address", || {
@@ -183,7 +188,7 @@ fn an_address_is_one_subject_at_a_single_node() {
 fn an_address_is_one_subject_in_a_cluster() {
     let fleet = Fleet::plan("one-subjects", ACCOUNTS, 3)
         .with_flags(&["--resp", "127.0.0.1:0"])
-        .patient()
+        .with_long_election_timeout()
         .started(3);
     let leader = fleet.leader();
     let (one, other) = ((leader + 1) % 3, (leader + 2) % 3);
@@ -210,13 +215,18 @@ fn records_with_an_unusual_spelling_hold_and_can_be_replaced_and_removed() {
     let daemon = serve(ACCOUNTS);
     assert_eq!([listed(&daemon, "overrides").len(), listed(&daemon, "identities").len()], [3, 3]);
     assert_eq!(usage(&daemon, "192.0.2.1:1")["account"], "ada");
-    assert!(daemon.ask(&["check", "a", "GET /", "ip=192.0.2.1"]).stdout.contains("6 of 7 left"));
+    assert!(
+        daemon
+            .client_command(&["check", "a", "GET /", "ip=192.0.2.1"])
+            .stdout
+            .contains("6 of 7 left")
+    );
     let query = json!({"page": "subject", "api": "a", "who": "ip=192.0.2.1"});
     let page = http::post(daemon.admin, "/v1/console", &query.to_string()).body;
     assert!(page.contains("id=\"a.ip/ip=192.0.2.1:1\"") && !page.contains("192.0.2.2"), "{page}");
     admin(&daemon, "override set a.ip ip=::ffff:192.0.2.1 5");
     admin(&daemon, "override remove a.ip ip=192.0.2.2");
-    let keys: Vec<_> = listed(&daemon, "overrides").iter().map(|of| of["key"].clone()).collect();
+    let keys: Vec<_> = listed(&daemon, "overrides").iter().map(|row| row["key"].clone()).collect();
     assert_eq!(keys, [json!({"ip": "192.0.2.1"})]);
     assert!(admin(&daemon, "identity put ip=192.0.2.1:1 account=bob").contains("ada"));
     admin(&daemon, "identity put ip=192.0.2.2 account=eve");
@@ -237,8 +247,9 @@ fn the_key_of_an_override_takes_what_a_check_takes() {
     for (token, text) in [(json!(401), "401"), (json!(7.0), "7"), (json!(true), "true")] {
         assert_eq!(change("/v1/overrides", json!({"quota": "5/day"}), &token).status, 200);
         assert_eq!(listed(&daemon, "overrides")[0]["key"], json!({"token": text}));
-        let said = daemon.ask(&["check", "a", "GET /token", &format!("token={text}")]).stdout;
-        assert!(said.contains("4 of 5 left"), "{said}");
+        let stdout =
+            daemon.client_command(&["check", "a", "GET /token", &format!("token={text}")]).stdout;
+        assert!(stdout.contains("4 of 5 left"), "{stdout}");
         let removed = change("/v1/overrides/remove", json!({}), &token).json();
         assert_eq!(removed, json!({"removed": true}));
     }

@@ -60,8 +60,17 @@ fn notices_are_signed_and_survive_failures_and_a_crash() {
         (Daemon::start_with(&[&flags[..], &["--webhook-secret-file", &secret]].concat()), listener)
     };
     let (daemon, listener) = start();
-    let check =
-        |count| daemon.ask(&["check", "llm", "/", "team=red", "api_key=s3cret", "--count", count]);
+    let check = |count| {
+        daemon.client_command(&[
+            "check",
+            "llm",
+            "/",
+            "team=red",
+            "api_key=s3cret",
+            "--count",
+            count,
+        ])
+    };
     // One notice at a time, because of a backlog the newest goes first.
     check("8");
     let first = receive(&listener, 503);
@@ -73,7 +82,8 @@ fn notices_are_signed_and_survive_failures_and_a_crash() {
 
     let (daemon, listener) = start();
     let notices = [500, 200, 200].map(|status| receive(&listener, status));
-    let notices = BTreeMap::from(notices.map(|it| (it["data"]["percent"].as_u64().unwrap(), it)));
+    let notices =
+        BTreeMap::from(notices.map(|event| (event["data"]["percent"].as_u64().unwrap(), event)));
     assert_eq!((&notices[&80], &first["data"]["remaining"]), (&first, &json!(2)));
     assert_eq!(notices[&100]["data"]["attributes"], json!({ "team": "red" }));
     eventually(|| (saved() == 0).then_some(()).ok_or("still saved"));
@@ -98,7 +108,9 @@ fn a_new_notice_is_delivered_although_the_outbox_is_full_of_notices_that_hang() 
     directory.write("data/notices.jsonl", &(0..4096_u32).map(old).collect::<String>());
 
     let daemon = start();
-    daemon.ask(&["check", "llm", "/", "team=red", "api_key=k", "--count", "8"]).ok();
+    daemon
+        .client_command(&["check", "llm", "/", "team=red", "api_key=k", "--count", "8"])
+        .assert_success();
     let mut hanging = Vec::new();
     eventually(|| {
         let (stream, body) = read_notice(&listener);
@@ -117,6 +129,8 @@ fn a_new_notice_is_delivered_although_the_outbox_is_full_of_notices_that_hang() 
 fn notify_without_a_webhook_is_not_silent() {
     let directory = Directory::new("no-webhook");
     let daemon = Daemon::start_with(&["--policy", &directory.write("policy.toml", POLICY)]);
-    daemon.ask(&["check", "llm", "/", "team=red", "api_key=k", "--count", "8"]).ok();
+    daemon
+        .client_command(&["check", "llm", "/", "team=red", "api_key=k", "--count", "8"])
+        .assert_success();
     daemon.wait_for_log("the server has no `--webhook`");
 }

@@ -37,10 +37,10 @@ impl Wires {
     /// Puts a proxy in front of each node of a fleet that has not started.
     pub(crate) fn in_front_of(fleet: &mut Fleet, runtime: &Runtime) -> Arc<Self> {
         let wires = Arc::new(Self(Default::default()));
-        for (node, seat) in fleet.seats.iter_mut().enumerate().take(NODES) {
+        for (node, addresses) in fleet.node_addresses.iter_mut().enumerate().take(NODES) {
             let listener = runtime.block_on(TcpListener::bind("127.0.0.1:0")).unwrap();
-            seat.advertised = listener.local_addr().unwrap();
-            runtime.spawn(Arc::clone(&wires).serve(listener, node, seat.peers));
+            addresses.advertised = listener.local_addr().unwrap();
+            runtime.spawn(Arc::clone(&wires).serve(listener, node, addresses.peers));
         }
         wires
     }
@@ -108,17 +108,17 @@ impl Wires {
         from: usize,
         to: usize,
     ) -> std::io::Result<()> {
-        const LOOK: Duration = Duration::from_millis(10);
+        const POLL_INTERVAL: Duration = Duration::from_millis(10);
         let mut buffer = vec![0; 64 << 10];
         loop {
-            let read = tokio::time::timeout(LOOK, from_side.read(&mut buffer)).await;
+            let read = tokio::time::timeout(POLL_INTERVAL, from_side.read(&mut buffer)).await;
             if read.is_ok()
                 && let Wire::Far(delay) = self.get(from, to)
             {
                 tokio::time::sleep(delay).await;
             }
             while self.get(from, to) == Wire::Stalled {
-                tokio::time::sleep(LOOK).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
             if self.get(from, to) == Wire::Cut {
                 return Ok(());

@@ -2,7 +2,9 @@
 
 use tollkeeper::disk::{SnapshotHeader, VerifiedSnapshot};
 use tollkeeper::engine::time::{SECOND, Timestamp};
-use tollkeeper_testkit::{Daemon, Directory, Fleet, Starting, binary, command, command_of, run};
+use tollkeeper_testkit::{
+    Daemon, Directory, Fleet, StartingDaemon, binary, command, command_for, run,
+};
 
 use crate::releases::binary_of_format;
 use crate::traffic::{self, Traffic};
@@ -19,9 +21,10 @@ limit.calls = { per = ["user"], bucket.tier = { free = "20/30d", pro = "5000/30d
 /// Returns whether a request is allowed, and the units that are left, rounded down to tens.
 pub(crate) fn call(daemon: &Daemon, user: &str, tier: &str, cost: u64) -> (bool, u64) {
     let (user, tier, cost) = (format!("user={user}"), format!("tier={tier}"), cost.to_string());
-    let asked = daemon.ask(&["check", "app", "GET /", &user, &tier, "--cost", &cost, "--json"]);
-    let left = asked.json()[0]["limits"][0]["remaining"].as_u64();
-    (asked.code == 0, left.unwrap_or_else(|| panic!("{asked:?}")) / 10 * 10)
+    let output =
+        daemon.client_command(&["check", "app", "GET /", &user, &tier, "--cost", &cost, "--json"]);
+    let left = output.json()[0]["limits"][0]["remaining"].as_u64();
+    (output.code == 0, left.unwrap_or_else(|| panic!("{output:?}")) / 10 * 10)
 }
 
 /// Makes the data directory of a single node whose cluster time is `age`. Returns its snapshot.
@@ -35,7 +38,7 @@ fn aged(directory: &Directory, policy: &str, age: u64) -> String {
     let young = VerifiedSnapshot::verify(std::fs::read(&path).unwrap().into()).unwrap();
     let header = SnapshotHeader { time: Timestamp::from_nanos(age), ..young.outline().header };
     let mut file = std::fs::File::create(&path).unwrap();
-    young.write_upgraded(&header, young.cluster(), &mut file).unwrap();
+    young.write_upgraded(&header, young.cluster_section(), &mut file).unwrap();
     path
 }
 
@@ -53,7 +56,9 @@ fn a_node_of_thirty_years_keeps_its_buckets_across_restarts_and_changes_of_quota
     let daemon = Daemon::start_with(&["--policy", &policy, "--data", &data]);
     assert_eq!(call(&daemon, "ann", "free", 10), (false, 0));
     assert_eq!(call(&daemon, "ann", "pro", 1980), (true, 3000));
-    daemon.admin_command(&["override", "set", "app.calls", "user=ann", "2500/30d"]).ok();
+    daemon
+        .admin_command(&["override", "set", "app.calls", "user=ann", "2500/30d"])
+        .assert_success();
     assert_eq!(call(&daemon, "ann", "pro", 100), (true, 400));
 }
 
@@ -71,9 +76,9 @@ fn assert_keeps_its_units(old: &str) {
     let policy = directory.write("policy.toml", &format!("schema = 1\n{BUCKETS}"));
     let data = directory.0.join("data").display().to_string();
     let serve = |binary: &str, tier, cost| {
-        let mut serve = command_of(binary, ["serve", "--policy", &policy, "--data", &data]);
+        let mut serve = command_for(binary, ["serve", "--policy", &policy, "--data", &data]);
         serve.args(["--listen", "127.0.0.1:0", "--admin", "127.0.0.1:0"]);
-        let daemon = Starting::of(&mut serve).ready();
+        let daemon = StartingDaemon::spawn(&mut serve).wait_ready();
         let answer = call(&daemon, "ann", tier, cost);
         daemon.terminate();
         assert!(daemon.wait().0.success());
@@ -91,8 +96,8 @@ fn assert_keeps_its_units(old: &str) {
 fn a_cluster_crosses_its_seventh_year_under_load() {
     let mut fleet = Fleet::plan("years-cluster", &format!("{}{BUCKETS}", traffic::POLICY), 3);
     let snapshot = aged(&fleet.directory, &fleet.policy, 7 * YEAR - 6 * SECOND);
-    let restore = ["restore", &snapshot, "--cluster", "test", "--member", &fleet.member(0)];
-    run(command(restore).args(["--data", &fleet.data(0)])).ok();
+    let restore = ["restore", &snapshot, "--cluster", "test", "--member", &fleet.member_arg(0)];
+    run(command(restore).args(["--data", &fleet.data_directory(0)])).assert_success();
     fleet.restart(&[0]);
     fleet.await_ready();
     let began = std::time::Instant::now();
@@ -101,7 +106,7 @@ fn a_cluster_crosses_its_seventh_year_under_load() {
     fleet.await_ready();
     let traffic = Traffic::start(&fleet);
     assert_eq!(call(fleet.node(2), "ann", "free", 20), (true, 0));
-    fleet.admin_command(2, &["cluster", "snapshot"]).ok();
+    fleet.admin_command(2, &["cluster", "snapshot"]).assert_success();
     fleet.stop(2);
     std::thread::sleep(std::time::Duration::from_secs(7).saturating_sub(began.elapsed()));
     assert_eq!(call(fleet.node(0), "ann", "free", 10), (false, 0));

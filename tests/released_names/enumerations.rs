@@ -9,8 +9,8 @@ use std::collections::BTreeSet;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
-use tollkeeper::engine::billing::totals::Cause;
-use tollkeeper::service::observe::activity::{AnswerWay, ApiAlarm, Forecast, Lookback};
+use tollkeeper::engine::billing::totals::GapCause;
+use tollkeeper::service::observe::activity::{ApiAlarm, DecisionPathLabel, Forecast, Lookback};
 use tollkeeper::{admin, policy, service};
 use tollkeeper_protocol::{Code, Op, ReservationState};
 
@@ -85,7 +85,7 @@ fn compiled_enumerations() -> Vec<(&'static str, Names)> {
     fn names<T, N: ToString>(all: impl IntoIterator<Item = T>, name: impl Fn(T) -> N) -> Names {
         all.into_iter().map(|item| name(item).to_string()).collect()
     }
-    let causes = Cause::ALL.map(|(cause, _)| cause);
+    let causes = GapCause::ALL.map(|(cause, _)| cause);
     let requests = (0..0x8000).map(Op).filter(|op| !op.name().is_empty());
     vec![
         ("API alarm kind", names(ApiAlarm::ALL, ApiAlarm::name)),
@@ -99,7 +99,7 @@ fn compiled_enumerations() -> Vec<(&'static str, Names)> {
             names(ReservationState::ALL, |state| format!("{}={}", state.to_wire(), state.name())),
         ),
         ("unserved cause", names(service::UnservedCause::ALL, service::UnservedCause::name)),
-        ("decision path", serialized_variants::<AnswerWay>()),
+        ("decision path", serialized_variants::<DecisionPathLabel>()),
         ("batch row effect", serialized_variants::<admin::bodies::Effect>()),
         ("capacity forecast", serialized_variants::<Forecast>()),
         ("top span", serialized_variants::<Lookback>()),
@@ -240,10 +240,10 @@ fn released_enumerations_keep_their_names() {
     record_if_requested(LIST, "enumeration: name", current.iter().cloned());
 
     let released: Names = RELEASES.iter().flat_map(|release| read_list(release, LIST)).collect();
-    let gone: Vec<_> = released.difference(&current).collect();
+    let removed: Vec<_> = released.difference(&current).collect();
     assert!(
-        gone.is_empty(),
-        "these released names are gone: {gone:#?}\n\
+        removed.is_empty(),
+        "these released names are gone: {removed:#?}\n\
          Programs compare them, so restore them. Rust identifiers may change, but the emitted text \
          may not: use `#[serde(rename = \"...\")]`, or keep the literal. If a name is still \
          emitted and only its table has a new form or crate, update \

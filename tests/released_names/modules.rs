@@ -229,7 +229,8 @@ fn module_paths_follow_declarations_and_not_file_names() {
         ("d/e.rs", ""),
     ];
     let modules = load_example("k", &files);
-    let found: Vec<_> = modules.iter().map(|it| format!("{}={}", it.path, it.file)).collect();
+    let found: Vec<_> =
+        modules.iter().map(|module| format!("{}={}", module.path, module.file)).collect();
     let expected = "k::a::f=a/f.rs k::a::g=z.rs k::a=a.rs k::b::h=b/mod.rs k::b=b/mod.rs \
                     k::c::i=x/i.rs k::c=x/y.rs k::d::e=d/e.rs k::d=lib.rs k=lib.rs";
     assert_eq!(found.join(" "), expected);

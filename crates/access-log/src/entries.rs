@@ -37,7 +37,7 @@ const BUFFER_BYTES: usize = 16 << 10;
 const LENGTH_BYTES: usize = 4;
 const NUMBERS_BYTES: usize = 32;
 const HAS_TEXT_ADDRESS: u64 = 1 << 8;
-const HAS_ODD_STATUS: u64 = 1 << 9;
+const HAS_INVALID_STATUS: u64 = 1 << 9;
 const SOURCE_SHIFT: u32 = 32;
 
 /// Stands for the length of a value if the line has no field for it.
@@ -46,12 +46,12 @@ const NO_FIELD: u16 = u16::MAX;
 pub(super) struct Sorter {
     run_bytes: usize,
     records: Vec<u8>,
-    index: Vec<RecordPlace>,
-    sorted: Sorted,
+    index: Vec<RecordLocation>,
+    sorted: SortedEntries,
 }
 
 /// Where a request lies in [`Sorter::records`].
-struct RecordPlace {
+struct RecordLocation {
     /// When the request began.
     start: u64,
     span: Range<u32>,
@@ -59,7 +59,7 @@ struct RecordPlace {
 
 /// Requests in the order of their starts.
 #[derive(Default)]
-pub struct Sorted {
+pub struct SortedEntries {
     /// The only run, if it fits into memory.
     memory: Vec<u8>,
     file: Option<File>,
@@ -71,7 +71,7 @@ impl Sorter {
     pub(super) fn new(run_bytes: usize) -> Self {
         // With space for the record that fills the run, the buffer is never copied.
         let records = Vec::with_capacity(run_bytes + run_bytes / 8);
-        Self { run_bytes, records, index: Vec::new(), sorted: Sorted::default() }
+        Self { run_bytes, records, index: Vec::new(), sorted: SortedEntries::default() }
     }
 
     pub(super) fn push<'v>(
@@ -82,7 +82,7 @@ impl Sorter {
         let offset = self.records.len();
         entry.encode(values, &mut self.records);
         let end = self.records.len();
-        self.index.push(RecordPlace { start: entry.start, span: offset as u32..end as u32 });
+        self.index.push(RecordLocation { start: entry.start, span: offset as u32..end as u32 });
 
         if end >= self.run_bytes {
             self.spill()?;
@@ -92,7 +92,7 @@ impl Sorter {
 
     fn write_run(&mut self, out: &mut impl Write) -> io::Result<()> {
         self.index.sort_by_key(|place| place.start);
-        for RecordPlace { span, .. } in self.index.drain(..) {
+        for RecordLocation { span, .. } in self.index.drain(..) {
             out.write_all(&self.records[span.start as usize..span.end as usize])?;
         }
         self.records.clear();
@@ -114,24 +114,24 @@ impl Sorter {
         Ok(())
     }
 
-    pub(super) fn finish(mut self) -> io::Result<Sorted> {
+    pub(super) fn finish(mut self) -> io::Result<SortedEntries> {
         let mut memory = Vec::new();
         if self.sorted.file.is_some() {
             self.spill()?;
         } else {
             self.write_run(&mut memory)?;
         }
-        Ok(Sorted { memory, ..self.sorted })
+        Ok(SortedEntries { memory, ..self.sorted })
     }
 }
 
 /// What is left of a run in the file.
-struct RunInFile<'f> {
+struct SpilledRun<'f> {
     file: &'f File,
     rest: Range<u64>,
 }
 
-impl Read for RunInFile<'_> {
+impl Read for SpilledRun<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let length = (self.rest.end - self.rest.start).min(buffer.len() as u64) as usize;
         let count = self.file.read_at(&mut buffer[..length], self.rest.start)?;
@@ -167,7 +167,7 @@ impl<'s> Run<'s> {
 
 /// The next request of a run. Of two with the same start, that of the earlier run comes first.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct NextOfRun {
+struct RunHead {
     start: u64,
     run: usize,
 }
@@ -175,12 +175,12 @@ struct NextOfRun {
 /// Gives the requests one by one.
 pub struct Entries<'s> {
     runs: Vec<Run<'s>>,
-    next: BinaryHeap<Reverse<NextOfRun>>,
+    heads: BinaryHeap<Reverse<RunHead>>,
     /// Whether the first of `next` was returned already.
-    is_taken: bool,
+    is_head_consumed: bool,
 }
 
-impl Sorted {
+impl SortedEntries {
     /// Begins to read all requests. That can be done several times, also at once.
     ///
     /// # Errors
@@ -189,18 +189,18 @@ impl Sorted {
         let mut runs = Vec::new();
         if let Some(file) = &self.file {
             for range in &self.runs {
-                runs.push(Run::new(RunInFile { file, rest: range.clone() }));
+                runs.push(Run::new(SpilledRun { file, rest: range.clone() }));
             }
         }
         runs.push(Run::new(self.memory.as_slice()));
 
-        let mut next = BinaryHeap::new();
+        let mut heads = BinaryHeap::new();
         for (index, run) in runs.iter_mut().enumerate() {
             if let Some(start) = run.advance()? {
-                next.push(Reverse(NextOfRun { start, run: index }));
+                heads.push(Reverse(RunHead { start, run: index }));
             }
         }
-        Ok(Entries { runs, next, is_taken: false })
+        Ok(Entries { runs, heads, is_head_consumed: false })
     }
 }
 
@@ -210,8 +210,8 @@ impl Entries<'_> {
     /// # Errors
     /// The temporary file cannot be read.
     pub fn next_entry(&mut self) -> io::Result<Option<Entry<'_>>> {
-        if self.is_taken
-            && let Some(mut first) = self.next.peek_mut()
+        if self.is_head_consumed
+            && let Some(mut first) = self.heads.peek_mut()
         {
             let Reverse(earliest) = &mut *first;
             match self.runs[earliest.run].advance()? {
@@ -221,9 +221,9 @@ impl Entries<'_> {
                 }
             }
         }
-        self.is_taken = true;
+        self.is_head_consumed = true;
 
-        let Some(Reverse(earliest)) = self.next.peek() else { return Ok(None) };
+        let Some(Reverse(earliest)) = self.heads.peek() else { return Ok(None) };
         Ok(Entry::decode(&self.runs[earliest.run].record))
     }
 }
@@ -234,7 +234,7 @@ pub struct Entry<'a> {
     /// When it began, in nanoseconds since 1970.
     pub start: u64,
     /// The seconds to which the log has cut its time, or 0 if it has fractions.
-    pub grain: u8,
+    pub resolution_secs: u8,
     /// How long it took, in nanoseconds.
     pub duration: Option<u64>,
     /// The number of its file, from 0.
@@ -244,7 +244,7 @@ pub struct Entry<'a> {
     /// Whether its `ip` is neither an address nor a hash.
     pub has_text_address: bool,
     /// Whether its `status` is no HTTP status.
-    pub has_odd_status: bool,
+    pub has_invalid_status: bool,
     /// The encoded values.
     pub(super) values: &'a [u8],
 }
@@ -263,12 +263,12 @@ impl<'a> Entry<'a> {
     /// Appends the record. A value is cut to 65,534 bytes, which is more than a key may have.
     fn encode<'v>(&self, values: impl Iterator<Item = Option<&'v [u8]>>, records: &mut Vec<u8>) {
         let duration = self.duration.map_or(0, |duration| duration + 1);
-        let mut packed = (u64::from(self.source) << SOURCE_SHIFT) | u64::from(self.grain);
+        let mut packed = (u64::from(self.source) << SOURCE_SHIFT) | u64::from(self.resolution_secs);
         if self.has_text_address {
             packed |= HAS_TEXT_ADDRESS;
         }
-        if self.has_odd_status {
-            packed |= HAS_ODD_STATUS;
+        if self.has_invalid_status {
+            packed |= HAS_INVALID_STATUS;
         }
         let numbers = [self.start, duration, self.line, packed];
 
@@ -295,10 +295,10 @@ impl<'a> Entry<'a> {
 
         Some(Self {
             start,
-            grain: packed as u8,
+            resolution_secs: packed as u8,
             duration: duration.checked_sub(1),
             has_text_address: packed & HAS_TEXT_ADDRESS != 0,
-            has_odd_status: packed & HAS_ODD_STATUS != 0,
+            has_invalid_status: packed & HAS_INVALID_STATUS != 0,
             source: (packed >> SOURCE_SHIFT) as u32,
             line,
             values,

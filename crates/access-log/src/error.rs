@@ -16,20 +16,20 @@ pub enum LineError {
     Json,
     /// It is a row of a table with too few or too many cells.
     #[error("it has another number of cells than the header")]
-    Cells,
+    CellCount,
     /// It begins a row of CSV that never ends.
     #[error("a quote is not closed")]
-    Quote,
+    UnclosedQuote,
     /// The file ends within a JSON array.
     #[error("the array is not closed, so the file may be cut off")]
-    Array,
+    UnclosedArray,
     /// It has an array of requests, its line end is missing, or syslog has written it in place of
     /// equal lines.
     #[error("it stands for several requests")]
-    Several,
+    MultipleRequests,
     /// It is a collector's notice of lines that it has lost.
     #[error("it says that lines were dropped, so requests may be missing")]
-    Dropped,
+    DropNotice,
     /// No field is known as its time.
     #[error("it has no time; name the field with --field time=NAME")]
     NoTime,
@@ -38,7 +38,7 @@ pub enum LineError {
     Time,
     /// Its time ends with a name such as `CST`, which several zones have, or none.
     #[error("the name of its time zone is unknown or ambiguous; give one with --zone")]
-    Zone,
+    UnknownZone,
     /// Its date shows that earlier ones were misread.
     #[error(
         "its date has the day first, but earlier ones were read with the month first; give --day-first"
@@ -61,7 +61,7 @@ pub enum LineError {
     Malformed,
     /// It is an error or a notice that the server has written between the requests.
     #[error("it is a message of the server")]
-    Message,
+    ServerMessage,
     /// It is an application's line in a Heroku log whose requests come from the router's lines.
     #[error(
         "only the lines of Heroku's router count; to replay the application's lines instead, save \
@@ -81,7 +81,7 @@ impl LineError {
     pub fn is_harmless(self) -> bool {
         matches!(
             self,
-            Self::Malformed | Self::Message | Self::HerokuApplication | Self::HerokuRouter
+            Self::Malformed | Self::ServerMessage | Self::HerokuApplication | Self::HerokuRouter
         )
     }
 }
@@ -94,21 +94,21 @@ pub enum ReadError {
     Io(io::Error),
     /// Its decoder has an error.
     #[error("it cannot be unpacked, and may be damaged or cut off: {0}")]
-    Damaged(io::Error),
+    Corrupt(io::Error),
     /// It is packed in this way, for which there is no decoder.
     #[error("it is packed as {0}, not with gzip, zstd, bzip2 or xz; unpack it, or save it as CSV")]
-    Packed(&'static str),
+    UnsupportedCompression(&'static str),
     /// It may unpack to itself.
     #[error("it is packed more than twice; unpack it")]
-    Layers,
+    TooManyLayers,
     /// This line, or the JSON value that begins in it, is too long.
     #[error("line {0} has more than {LINE_BYTES_MAX} bytes, so this is no access log")]
-    LongLine(u64),
+    LineTooLong(u64),
     /// It may never end.
     #[error(
         "it unpacks to more than {ratio_max} times its size; if that is right, unpack it into a pipe"
     )]
-    Endless {
+    DecompressionBomb {
         /// The most that a log with this packing gives.
         ratio_max: u64,
     },
@@ -117,7 +117,7 @@ pub enum ReadError {
     Line(u64, LineError),
     /// The requests do not fit into memory, and cannot be kept on disk.
     #[error("cannot keep the requests in a temporary file: {0}; TMPDIR says where that is")]
-    Temporary(io::Error),
+    TempFile(io::Error),
 }
 
 impl From<io::Error> for ReadError {

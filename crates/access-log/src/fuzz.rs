@@ -3,16 +3,19 @@
 use std::io::Read;
 
 use crate::entries::Sorter;
-use crate::{Options, ReadError, Reader, Survey, Wanted};
+use crate::{Options, ReadError, ReadStats, Reader, WantedValue};
 
 /// A request as a test sees it: its start, its duration and its values.
-pub(super) type Seen = (u64, Option<u64>, Vec<String>);
+pub(super) type ParsedRequest = (u64, Option<u64>, Vec<String>);
 
 pub(super) fn options() -> Options {
-    let wanted =
-        |name: &str| Wanted { name: name.to_owned(), field: None, is_amount: name == "tokens" };
+    let wanted_value = |name: &str| WantedValue {
+        name: name.to_owned(),
+        field: None,
+        is_amount: name == "tokens",
+    };
     Options {
-        wanted: ["method", "path", "status", "ip", "team", "tokens"].map(wanted).into(),
+        wanted: ["method", "path", "status", "ip", "team", "tokens"].map(wanted_value).into(),
         ..Options::default()
     }
 }
@@ -20,14 +23,14 @@ pub(super) fn options() -> Options {
 pub(super) fn read(
     logs: Vec<impl Read>,
     options: &Options,
-) -> Result<(Vec<Seen>, Survey), ReadError> {
+) -> Result<(Vec<ParsedRequest>, ReadStats), ReadError> {
     // With small runs, even a short log is sorted in a file.
     let mut reader = Reader::new(options);
     reader.sorter = Sorter::new(2 << 10);
     for log in logs {
         reader.read(log)?;
     }
-    let (sorted, survey) = reader.finish()?;
+    let (sorted, read_stats) = reader.finish()?;
 
     let mut all = Vec::new();
     let mut entries = sorted.entries()?;
@@ -37,7 +40,7 @@ pub(super) fn read(
             .map(|value| String::from_utf8_lossy(value.unwrap_or_default()).into_owned());
         all.push((entry.start, entry.duration, values.collect()));
     }
-    Ok((all, survey))
+    Ok((all, read_stats))
 }
 
 /// Any bytes are read without a panic. The requests are sorted, each has all values, and it does
@@ -49,13 +52,13 @@ pub(crate) fn access_log(input: &[u8]) {
     let (front, back) = input.split_at(input.len() / 3);
     let Ok(found) = read(vec![input], &options) else { return };
 
-    let (requests, survey) = &found;
+    let (requests, read_stats) = &found;
     assert!(requests.is_sorted_by_key(|(start, ..)| *start));
     assert!(requests.iter().all(|(.., values)| values.len() == options.wanted.len()));
-    assert_eq!(requests.len() as u64, survey.requests);
+    assert_eq!(requests.len() as u64, read_stats.requests);
     assert_eq!(
         requests.first().zip(requests.last()).map(|(first, last)| (first.0, last.0)),
-        survey.span
+        read_stats.time_range
     );
     assert_eq!(read(vec![front.chain(back)], &options).ok(), Some(found));
 }

@@ -1,7 +1,7 @@
 //! Reads the access logs of gateways, and gives their requests in the order in which they began.
 //! `docs/guides/replay.md` lists the formats.
 //!
-//! It makes no silent guess. A line is a request whose values are proven, or the [`Survey`] counts
+//! It makes no silent guess. A line is a request whose values are proven, or the [`ReadStats`] counts
 //! what is wrong or doubtful about it.
 //!
 //! | module | what it does |
@@ -28,7 +28,7 @@ mod fields;
 mod formats;
 mod input;
 mod parse;
-mod survey;
+mod stats;
 mod time;
 
 #[cfg(any(test, fuzzing))]
@@ -39,13 +39,13 @@ mod tests;
 #[cfg(any(test, fuzzing))]
 pub mod fuzzing;
 
-pub use entries::{Entries, Entry, Sorted};
+pub use entries::{Entries, Entry, SortedEntries};
 pub use error::{LineError, ReadError};
-pub use fields::Proxied;
+pub use fields::ProxyStats;
 pub use formats::Gateway;
 pub use formats::pattern::{Pattern, PatternError};
-pub use options::{ALWAYS, OWN_FIELDS, Options, Wanted};
+pub use options::{BASE_VALUES, BUILT_IN_FIELDS, Options, WantedValue};
 pub use reader::Reader;
-pub use survey::hint::Hint;
-pub use survey::{FileSurvey, FoundFormat, Oddity, Survey, Unreadable};
+pub use stats::hint::Hint;
+pub use stats::{Anomaly, DetectedFormat, FileStats, ReadStats, UnreadableExample};
 pub use time::zones::{UnknownZone, Zone};

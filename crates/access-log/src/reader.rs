@@ -3,26 +3,26 @@
 use std::borrow::Cow;
 use std::io::Read;
 
-use crate::entries::{Entry, RUN_BYTES, Sorted, Sorter};
+use crate::entries::{Entry, RUN_BYTES, SortedEntries, Sorter};
 use crate::error::{LineError, ReadError};
-use crate::fields::find_client;
-use crate::fields::names::{IP, Names, PATH};
+use crate::fields::names::{FieldNames, IP, PATH};
+use crate::fields::resolve_client;
 use crate::fields::values::AddressKind;
 use crate::formats::{Gateway, Syntax};
 use crate::input::lines::{Lines, NumberedLine};
 use crate::input::wrappers::Wrappers;
 use crate::options::Options;
+use crate::parse::detect::{FormatDetector, ParsedLine};
 use crate::parse::heroku::HerokuLine;
-use crate::parse::recognize::{Reading, Recognizer};
 use crate::parse::table::ROW_LINES_MAX;
-use crate::survey::{FileSurvey, Survey, hint};
+use crate::stats::{FileStats, ReadStats, hint};
 
 /// The format of a file is chosen by so many lines, or by those within so many bytes.
 const SAMPLE_LINES_MAX: usize = 200;
 const SAMPLE_BYTES_MAX: usize = 1 << 20;
 
 /// A file that begins with so many unreadable lines is no log.
-const UNREAD_AT_START_MAX: u64 = 100_000;
+const LEADING_UNREADABLE_MAX: u64 = 100_000;
 
 /// A hint is sought in so many lines of a file.
 const HINT_LINES_MAX: u32 = 20;
@@ -33,23 +33,23 @@ const COMPOSE_PREFIX_WORDS: usize = 2;
 /// Collects the requests of several logs.
 pub struct Reader<'o> {
     options: &'o Options,
-    names: Names,
+    names: FieldNames,
     pub(super) sorter: Sorter,
-    survey: Survey,
+    stats: ReadStats,
 }
 
 /// Reads one of them.
 struct FileReader<'r> {
     options: &'r Options,
     sorter: &'r mut Sorter,
-    survey: &'r mut Survey,
-    file: FileSurvey,
+    stats: &'r mut ReadStats,
+    file: FileStats,
     /// `None` if the user's flags describe the lines with their wrappers.
     wrappers: Option<Wrappers>,
-    recognizer: Recognizer<'r>,
+    detector: FormatDetector<'r>,
     /// The first line, which may be a header with unknown names.
     first_line: Vec<u8>,
-    last_number: u64,
+    last_line_number: u64,
     first_error: Option<(u64, LineError)>,
     hint_lines: u32,
 }
@@ -59,9 +59,9 @@ impl<'o> Reader<'o> {
     pub fn new(options: &'o Options) -> Self {
         Self {
             options,
-            names: Names::new(options),
+            names: FieldNames::new(options),
             sorter: Sorter::new(RUN_BYTES),
-            survey: Survey { with_value: vec![0; options.wanted.len()], ..Survey::default() },
+            stats: ReadStats { with_value: vec![0; options.wanted.len()], ..ReadStats::default() },
         }
     }
 
@@ -71,7 +71,7 @@ impl<'o> Reader<'o> {
     /// See [`ReadError`]. Single lines that cannot be read are only counted.
     pub fn read(&mut self, log: impl Read) -> Result<(), ReadError> {
         let mut lines = Lines::new(log)?;
-        let sample = sample(&mut lines)?;
+        let sample = read_sample(&mut lines)?;
 
         let mut reader = FileReader::new(self, &sample)?;
         let result = reader.read_all(&sample, &mut lines);
@@ -80,21 +80,21 @@ impl<'o> Reader<'o> {
     }
 
     /// What is known about the lines so far, also after an error.
-    pub fn survey(&self) -> &Survey {
-        &self.survey
+    pub fn stats(&self) -> &ReadStats {
+        &self.stats
     }
 
     /// All requests, and what is known about them.
     ///
     /// # Errors
     /// The temporary file cannot be written.
-    pub fn finish(self) -> Result<(Sorted, Survey), ReadError> {
-        Ok((self.sorter.finish().map_err(ReadError::Temporary)?, self.survey))
+    pub fn finish(self) -> Result<(SortedEntries, ReadStats), ReadError> {
+        Ok((self.sorter.finish().map_err(ReadError::TempFile)?, self.stats))
     }
 }
 
 /// Takes the first lines, with their numbers.
-fn sample(lines: &mut Lines<'_>) -> Result<Vec<NumberedLine>, ReadError> {
+fn read_sample(lines: &mut Lines<'_>) -> Result<Vec<NumberedLine>, ReadError> {
     let mut sample = Vec::new();
     let mut bytes = 0;
     let mut counted = 0;
@@ -103,7 +103,7 @@ fn sample(lines: &mut Lines<'_>) -> Result<Vec<NumberedLine>, ReadError> {
         && let Some((number, line)) = lines.next()?
     {
         // On Heroku, a build or a stack trace may come before the first request.
-        if HerokuLine::split(line).is_none_or(|line| line.is_of_router) {
+        if HerokuLine::parse(line).is_none_or(|line| line.is_from_router) {
             counted += 1;
         }
         bytes += line.len();
@@ -114,7 +114,7 @@ fn sample(lines: &mut Lines<'_>) -> Result<Vec<NumberedLine>, ReadError> {
 
 impl<'r> FileReader<'r> {
     fn new(reader: &'r mut Reader<'_>, sample: &[NumberedLine]) -> Result<Self, ReadError> {
-        let Reader { options, names, sorter, survey } = reader;
+        let Reader { options, names, sorter, stats } = reader;
         let mut wrappers = Wrappers::new(sample);
         let mut unwrapped = Vec::new();
         for line in sample {
@@ -123,26 +123,26 @@ impl<'r> FileReader<'r> {
         wrappers.rewind();
 
         let mut wrappers = Some(wrappers);
-        let mut recognizer = Recognizer::new(options, names, &unwrapped);
+        let mut detector = FormatDetector::new(options, names, &unwrapped);
         // The user's flags may describe the lines as they stand in the file, with their wrappers.
-        if recognizer.sampled_requests == 0 && options.describes_lines() {
+        if detector.sampled_requests == 0 && options.specifies_time_field() {
             let wrapped: Vec<Vec<u8>> = sample.iter().map(|line| line.text.clone()).collect();
-            let with_wrappers = Recognizer::new(options, names, &wrapped);
+            let with_wrappers = FormatDetector::new(options, names, &wrapped);
             if with_wrappers.sampled_requests > 0 {
                 wrappers = None;
-                recognizer = with_wrappers;
+                detector = with_wrappers;
             }
         }
 
         Ok(Self {
             options,
             sorter,
-            survey,
-            file: FileSurvey::default(),
+            stats,
+            file: FileStats::default(),
             wrappers,
-            recognizer,
+            detector,
             first_line: unwrapped.into_iter().next().unwrap_or_default(),
-            last_number: 0,
+            last_line_number: 0,
             first_error: None,
             hint_lines: 0,
         })
@@ -170,29 +170,29 @@ impl<'r> FileReader<'r> {
         while let Some(line) = self.wrappers.as_mut().and_then(Wrappers::pop_unfinished) {
             self.read_line(line.number, &line.text)?;
         }
-        let unfinished_row_lines = self.recognizer.unfinished_row_lines();
+        let unfinished_row_lines = self.detector.unfinished_row_lines();
         if unfinished_row_lines > 0 {
             self.add_unfinished_row(unfinished_row_lines)?;
         }
         match lines.line_in_unclosed_array() {
-            Some(number) => self.add_unreadable(number, b"", LineError::Array, 1),
+            Some(number) => self.add_unreadable(number, b"", LineError::UnclosedArray, 1),
             None => Ok(()),
         }
     }
 
     fn read_line(&mut self, number: u64, line: &[u8]) -> Result<(), ReadError> {
-        self.last_number = number;
+        self.last_line_number = number;
         let line = match &mut self.wrappers {
             Some(wrappers) => wrappers.unwrap(number, line)?,
             None => Some(line.into()),
         };
         let Some(line) = line else { return Ok(()) };
 
-        match self.recognizer.read(&line) {
+        match self.detector.read(&line) {
             Ok(None) => Ok(()),
-            Ok(Some(reading)) => self.add_request(number, &line, &reading),
+            Ok(Some(parsed_line)) => self.add_request(number, &line, &parsed_line),
             Err(error @ LineError::DayFirst) => Err(ReadError::Line(number, error)),
-            Err(LineError::Quote) => self.add_unfinished_row(ROW_LINES_MAX),
+            Err(LineError::UnclosedQuote) => self.add_unfinished_row(ROW_LINES_MAX),
             Err(error) => self.add_unreadable(number, &line, error, 1),
         }
     }
@@ -201,45 +201,45 @@ impl<'r> FileReader<'r> {
         &mut self,
         number: u64,
         line: &[u8],
-        reading: &Reading,
+        parsed_line: &ParsedLine,
     ) -> Result<(), ReadError> {
-        let fields = &mut self.recognizer.fields;
-        find_client(fields, &self.options.trusted, &mut self.survey.proxied);
-        self.survey.add_request(reading, fields);
-        self.file.add_request(reading, fields);
-        if reading.prefix_words >= COMPOSE_PREFIX_WORDS {
-            self.file.add_service(line);
+        let fields = &mut self.detector.fields;
+        resolve_client(fields, &self.options.trusted_proxies, &mut self.stats.proxied);
+        self.stats.record_request(parsed_line, fields);
+        self.file.record_request(parsed_line, fields);
+        if parsed_line.prefix_words >= COMPOSE_PREFIX_WORDS {
+            self.file.record_service(line);
         }
 
-        let start = reading.timing.start;
+        let start = parsed_line.timing.start;
         let entry = Entry {
             start: start.nanos,
-            grain: start.grain,
-            duration: reading.timing.duration,
-            source: self.survey.files.len() as u32,
+            resolution_secs: start.resolution_secs,
+            duration: parsed_line.timing.duration,
+            source: self.stats.files.len() as u32,
             line: number,
-            has_text_address: reading.grade.address == AddressKind::Text,
-            has_odd_status: fields.odd_status().is_some(),
+            has_text_address: parsed_line.score.address == AddressKind::Text,
+            has_invalid_status: fields.invalid_status().is_some(),
             values: &[],
         };
-        self.sorter.push(&entry, fields.values()).map_err(ReadError::Temporary)?;
+        self.sorter.push(&entry, fields.values()).map_err(ReadError::TempFile)?;
 
         // Users choose the names in these formats, so a value may be in a field of another name.
-        let format = reading.format;
+        let format = parsed_line.format;
         let has_own_names = format.gateway == Gateway::Other && format.syntax != Syntax::W3c;
         let may_hide_address = has_own_names && fields.get(IP).is_none();
         if entry.has_text_address || may_hide_address {
-            self.seek_hint(line, "ip");
+            self.find_hint(line, "ip");
         } else if has_own_names && fields.get(PATH).is_none() {
-            self.seek_hint(line, "path");
+            self.find_hint(line, "path");
         }
         Ok(())
     }
 
     /// Counts the last lines, which began a row of CSV with a quote that is not closed.
     fn add_unfinished_row(&mut self, count: u64) -> Result<(), ReadError> {
-        let number = (self.last_number + 1).saturating_sub(count);
-        self.add_unreadable(number, b"", LineError::Quote, count)
+        let number = (self.last_line_number + 1).saturating_sub(count);
+        self.add_unreadable(number, b"", LineError::UnclosedQuote, count)
     }
 
     fn add_unreadable(
@@ -249,40 +249,40 @@ impl<'r> FileReader<'r> {
         error: LineError,
         count: u64,
     ) -> Result<(), ReadError> {
-        self.survey.add_unreadable(number, line, error, count);
+        self.stats.record_unreadable(number, line, error, count);
         if error.is_harmless() {
             return Ok(());
         }
 
-        self.file.unread += count;
-        if error != LineError::Zone && self.file.unread > self.file.requests {
-            self.seek_hint(line, "time");
+        self.file.unreadable += count;
+        if error != LineError::UnknownZone && self.file.unreadable > self.file.requests {
+            self.find_hint(line, "time");
         }
 
         let (first_number, first_error) = *self.first_error.get_or_insert((number, error));
-        if self.file.unread >= UNREAD_AT_START_MAX && self.file.requests == 0 {
+        if self.file.unreadable >= LEADING_UNREADABLE_MAX && self.file.requests == 0 {
             return Err(ReadError::Line(first_number, first_error));
         }
         Ok(())
     }
 
     /// Looks for a flag that would find the `lacking` value in a line.
-    fn seek_hint(&mut self, line: &[u8], lacking: &str) {
+    fn find_hint(&mut self, line: &[u8], missing: &str) {
         if self.hint_lines == HINT_LINES_MAX {
             return;
         }
         self.hint_lines += 1;
 
-        let Some(hint) = hint::flag(line, &self.first_line) else { return };
+        let Some(hint) = hint::suggest_flag(line, &self.first_line) else { return };
         let is_better = self.file.hint.as_ref().is_none_or(|best| hint.rank() > best.rank());
-        if is_better && hint.finds.contains(&lacking) {
+        if is_better && hint.found_values.contains(&missing) {
             self.file.hint = Some(hint);
         }
     }
 
     fn finish(mut self) {
         self.file.wrappers = self.wrappers.map_or(Vec::new(), |wrappers| wrappers.found);
-        self.survey.has_guessed_order |= self.recognizer.fields.has_guessed_order();
-        self.survey.files.push(self.file);
+        self.stats.has_guessed_date_order |= self.detector.fields.has_guessed_date_order();
+        self.stats.files.push(self.file);
     }
 }

@@ -7,21 +7,22 @@ use hyper::StatusCode;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use tollkeeper_engine::time::UtcTime;
-use tollkeeper_frontends::http::json::{count_marks, needed};
+use tollkeeper_frontends::http::json::{count_delimiters, required};
 use tollkeeper_frontends::http::request::HttpRequest;
 use tollkeeper_frontends::http::response::{HttpError, HttpResult, respond_json};
 use tollkeeper_policy::{Handle, OverrideRecord, Policy, format_time, short_hash};
 use tollkeeper_service::{
-    Growth, IdentityName, IdentityValue, Layers, LoadedPolicy, ROWS_MAX, Row, RowEffect, RowReport,
+    Growth, IdentityName, IdentityValue, LayerSelector, LoadedPolicy, ROWS_MAX, Row, RowEffect,
+    RowReport,
 };
 
 use super::AdminPort;
 use super::bodies::{
-    BatchGrowth, BatchReport, Effect, IdentityRow, NamedOverride, OverrideRow, RowOutcome,
+    BatchGrowth, BatchReport, Effect, IdentityRow, OverrideRow, OverrideSelector, RowOutcome,
     SetOverride,
 };
-use super::input::wrong;
-use super::overrides::{override_record, removal};
+use super::input::invalid_request;
+use super::overrides::{override_record, removal_row};
 
 /// The most bytes of the error of one row.
 const ERROR_BYTES_MAX: usize = 512;
@@ -30,7 +31,7 @@ const ERROR_BYTES_MAX: usize = 512;
 const CONTAINERS_MAX: usize = 2 * ROWS_MAX + 3;
 
 /// The most bytes that `room_for` counts, so that no sum with what the server has can overflow.
-pub(super) const ROOM_BYTES_MAX: u64 = u64::MAX / 4;
+pub(super) const RESERVED_BYTES_MAX: u64 = u64::MAX / 4;
 
 /// Rows that are checked or applied together.
 #[derive(Deserialize)]
@@ -44,21 +45,21 @@ pub(super) struct Batch<T> {
 }
 
 /// A row that has been read.
-enum Read {
-    ForService(Row),
+enum ParsedRow {
+    Pending(Row),
     /// The service need not see it.
-    Settled(RowOutcome),
+    Resolved(RowOutcome),
 }
 
 /// Reads a row of one kind.
-type Convert<T> = fn(T, &LoadedPolicy, UtcTime) -> Result<Read, HttpError>;
+type RowParser<T> = fn(T, &LoadedPolicy, UtcTime) -> Result<ParsedRow, HttpError>;
 
 pub(super) async fn identities(port: &AdminPort, request: HttpRequest) -> HttpResult {
-    run(port, request, identity_row, identity_attributes).await
+    run_batch(port, request, identity_row, identity_attributes).await
 }
 
 pub(super) async fn overrides(port: &AdminPort, request: HttpRequest) -> HttpResult {
-    run(port, request, override_row, key_attributes).await
+    run_batch(port, request, override_row, key_attributes).await
 }
 
 /// The attributes that a row of identities may name.
@@ -75,31 +76,31 @@ pub fn key_attributes(api: &Handle) -> BTreeSet<String> {
 }
 
 /// A text that is equal for policies that hash subjects alike.
-pub fn origin(policy: &Policy) -> String {
+pub fn seed_fingerprint(policy: &Policy) -> String {
     // No identity has an API without a name.
     short_hash(&policy.identity_hash("", "", b"origin"))
 }
 
-async fn run<T: DeserializeOwned + 'static>(
+async fn run_batch<T: DeserializeOwned + 'static>(
     port: &AdminPort,
     request: HttpRequest,
-    convert: Convert<T>,
+    convert: RowParser<T>,
     attributes: fn(&Handle) -> BTreeSet<String>,
 ) -> HttpResult {
     let body = request.body.clone();
     let now = port.service.now().utc;
     let loaded = port.service.loaded_arc();
-    let batch = off_thread(move || read(&body, convert, &loaded, now)).await??;
+    let batch = run_blocking(move || parse_rows(&body, convert, &loaded, now)).await??;
 
     let mut rows = Vec::new();
     let mut settled = Vec::new();
     for row in batch.rows {
         settled.push(match row {
-            Read::ForService(row) => {
+            ParsedRow::Pending(row) => {
                 rows.push(row);
                 None
             }
-            Read::Settled(outcome) => Some(outcome),
+            ParsedRow::Resolved(outcome) => Some(outcome),
         });
     }
 
@@ -115,20 +116,20 @@ async fn run<T: DeserializeOwned + 'static>(
     let rows: Vec<_> =
         settled.into_iter().filter_map(|outcome| outcome.or_else(|| reported.next())).collect();
     if !batch.dry_run {
-        refuse_wrong_row(&rows)?;
+        reject_invalid_rows(&rows)?;
     }
 
-    let no_room = batch
+    let capacity_error = batch
         .room_for
         .and_then(|growth| port.service.submitter().admit_records(growth.into()).err());
     let loaded = port.service.loaded_arc();
     let of_api =
-        |api: &str| Some((api.to_owned(), attributes(loaded.policy.handle_of(api, None)?)));
+        |api: &str| Some((api.to_owned(), attributes(loaded.policy.find_handle(api, None)?)));
     let report = BatchReport {
         rows,
         growth: report.growth.into(),
-        no_room: no_room.map(|error| HttpError::from(error).report.message),
-        origin: origin(&loaded.policy),
+        no_room: capacity_error.map(|error| HttpError::from(error).report.message),
+        origin: seed_fingerprint(&loaded.policy),
         attributes: loaded.policy.apis().filter_map(of_api).collect(),
         account_attributes: loaded
             .policy
@@ -138,23 +139,23 @@ async fn run<T: DeserializeOwned + 'static>(
             .map(str::to_owned)
             .collect(),
     };
-    off_thread(move || respond_json(&report)).await
+    run_blocking(move || respond_json(&report)).await
 }
 
 /// Fails with the error of the first wrong row, if there is one.
-pub(super) fn refuse_wrong_row(rows: &[RowOutcome]) -> Result<(), HttpError> {
+pub(super) fn reject_invalid_rows(rows: &[RowOutcome]) -> Result<(), HttpError> {
     for (row, number) in rows.iter().zip(1..) {
         if let Some(error) = &row.error {
             let message =
                 format!("the batch has changed nothing, because of row {number}: {error}");
-            return Err(wrong(message));
+            return Err(invalid_request(message));
         }
     }
     Ok(())
 }
 
 /// The thread of this port also answers probes, so it does not read or write a batch.
-pub(super) async fn off_thread<T: Send + 'static>(
+pub(super) async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, HttpError> {
     let stopping =
@@ -162,55 +163,64 @@ pub(super) async fn off_thread<T: Send + 'static>(
     tokio::task::spawn_blocking(work).await.map_err(stopping)
 }
 
-fn read<T: DeserializeOwned>(
+fn parse_rows<T: DeserializeOwned>(
     body: &[u8],
-    convert: Convert<T>,
+    convert: RowParser<T>,
     loaded: &LoadedPolicy,
     now: UtcTime,
-) -> Result<Batch<Read>, HttpError> {
+) -> Result<Batch<ParsedRow>, HttpError> {
     let Batch { rows, dry_run, room_for } = parse_batch::<T>(body)?;
-    let refused = |error: HttpError| Read::Settled(RowOutcome::wrong(&error.report.message));
+    let refused =
+        |error: HttpError| ParsedRow::Resolved(RowOutcome::invalid(&error.report.message));
     let rows = rows.into_iter().map(|row| convert(row, loaded, now).unwrap_or_else(refused));
     Ok(Batch { rows: rows.collect(), dry_run, room_for })
 }
 
 pub(super) fn parse_batch<T: DeserializeOwned>(body: &[u8]) -> Result<Batch<T>, HttpError> {
     // Rows take far more memory than their text, so count them first.
-    if count_marks(body, b"{[") > CONTAINERS_MAX {
-        return Err(wrong(format!("a batch may have at most {ROWS_MAX} rows, but has more")));
+    if count_delimiters(body, b"{[") > CONTAINERS_MAX {
+        return Err(invalid_request(format!(
+            "a batch may have at most {ROWS_MAX} rows, but has more"
+        )));
     }
 
-    let unreadable = |error| wrong(short(format!("the body is not a batch: {error}")));
+    let unreadable =
+        |error| invalid_request(truncate_message(format!("the body is not a batch: {error}")));
     let Batch::<T> { rows, dry_run, room_for } =
         serde_json::from_slice(body).map_err(unreadable)?;
     if rows.len() > ROWS_MAX {
         let count = rows.len();
-        return Err(wrong(format!("a batch may have at most {ROWS_MAX} rows, but has {count}")));
+        return Err(invalid_request(format!(
+            "a batch may have at most {ROWS_MAX} rows, but has {count}"
+        )));
     }
     Ok(Batch { rows, dry_run, room_for })
 }
 
-fn identity_row(row: IdentityRow, _: &LoadedPolicy, _: UtcTime) -> Result<Read, HttpError> {
+fn identity_row(row: IdentityRow, _: &LoadedPolicy, _: UtcTime) -> Result<ParsedRow, HttpError> {
     let IdentityRow { api, attribute, value, hash, account, tier, key_tier, remove } = row;
-    let account = || needed("account", account);
+    let account = || required("account", account);
     let value = match (value, hash) {
-        (Some(_), Some(_)) => return Err(wrong("a row may have `value` or `hash`, but has both")),
+        (Some(_), Some(_)) => {
+            return Err(invalid_request("a row may have `value` or `hash`, but has both"));
+        }
         (Some(value), None) => IdentityValue::Plain(value),
         (None, Some(hash)) => IdentityValue::Id(hash),
         (None, None) if attribute.is_some() || key_tier.is_some() => {
-            return Err(wrong("the identity needs a `value` or a `hash`"));
+            return Err(invalid_request("the identity needs a `value` or a `hash`"));
         }
         (None, None) if remove => {
-            return Ok(Read::ForService(Row::RemoveAccount { api, account: account()? }));
+            return Ok(ParsedRow::Pending(Row::RemoveAccount { api, account: account()? }));
         }
         (None, None) => {
-            let tier = tier.ok_or_else(|| wrong("a row needs an identity, a `tier` or both"))?;
-            return Ok(Read::ForService(Row::PutAccount { api, account: account()?, tier }));
+            let tier =
+                tier.ok_or_else(|| invalid_request("a row needs an identity, a `tier` or both"))?;
+            return Ok(ParsedRow::Pending(Row::PutAccount { api, account: account()?, tier }));
         }
     };
 
-    let name = IdentityName { api, attribute: needed("attribute", attribute)?, value };
-    Ok(Read::ForService(match remove {
+    let name = IdentityName { api, attribute: required("attribute", attribute)?, value };
+    Ok(ParsedRow::Pending(match remove {
         true => Row::RemoveIdentity(name),
         false => Row::PutIdentity { name, account: account()?, tier, key_tier },
     }))
@@ -227,10 +237,11 @@ impl OverrideRow {
     /// # Errors
     /// A field is missing or wrong.
     pub fn into_record(self, now: UtcTime) -> Result<OverrideRecord, RowError> {
-        let Self { api, limit, key, quota, mode, until, who, reason, layer, .. } = self;
+        let Self { api, limit, key, quota, mode, until, who: author, reason, layer, .. } = self;
         let span = None;
         let on_top = false;
-        let set = SetOverride { api, limit, key, quota, mode, until, span, who, reason, on_top };
+        let set =
+            SetOverride { api, limit, key, quota, mode, until, span, who: author, reason, on_top };
         let mut record = override_record(set, now).map_err(RowError)?;
         if let Some(key) = &mut record.key {
             key.sort_unstable();
@@ -239,44 +250,55 @@ impl OverrideRow {
     }
 }
 
-fn override_row(row: OverrideRow, loaded: &LoadedPolicy, now: UtcTime) -> Result<Read, HttpError> {
-    if let OverrideRow { api, limit, key, who, layer, remove: true, .. } = row {
-        let named = NamedOverride { api, limit, key, who, on_top: false, layer: layer.or(Some(0)) };
-        return Ok(Read::ForService(removal(named, now)?));
+fn override_row(
+    row: OverrideRow,
+    loaded: &LoadedPolicy,
+    now: UtcTime,
+) -> Result<ParsedRow, HttpError> {
+    if let OverrideRow { api, limit, key, who: author, layer, remove: true, .. } = row {
+        let named = OverrideSelector {
+            api,
+            limit,
+            key,
+            who: author,
+            on_top: false,
+            layer: layer.or(Some(0)),
+        };
+        return Ok(ParsedRow::Pending(removal_row(named, now)?));
     }
 
-    let record = row.into_record(now).map_err(wrong)?;
-    Ok(if record.has_ended(now) {
-        Read::Settled(RowOutcome::of(Effect::Ended))
-    } else if is_left_over(&record, loaded) {
+    let record = row.into_record(now).map_err(invalid_request)?;
+    Ok(if record.is_expired(now) {
+        ParsedRow::Resolved(RowOutcome::from_effect(Effect::Ended))
+    } else if is_stored_but_invalid(&record, loaded) {
         let id = Some(format!("{:032x}", record.id()));
-        Read::Settled(RowOutcome { id, ..RowOutcome::of(Effect::Unchanged) })
+        ParsedRow::Resolved(RowOutcome { id, ..RowOutcome::from_effect(Effect::Unchanged) })
     } else {
-        Read::ForService(Row::SetOverride(record, Layers::Own))
+        ParsedRow::Pending(Row::SetOverride(record, LayerSelector::Own))
     })
 }
 
 /// Whether this very override is stored, though it could not be set so today: it does not fit the
 /// policy any more, or has an address in an unusual spelling. An export has such overrides.
-fn is_left_over(record: &OverrideRecord, loaded: &LoadedPolicy) -> bool {
+fn is_stored_but_invalid(record: &OverrideRecord, loaded: &LoadedPolicy) -> bool {
     let stored = loaded.overrides().records().get(record.id());
-    if !stored.is_some_and(|stored| says_the_same(&stored.record, record)) {
+    if !stored.is_some_and(|stored| is_equivalent(&stored.record, record)) {
         return false;
     }
 
     let OverrideRecord { api, limit, key, .. } = record;
-    record.counters(&loaded.policy).is_err()
-        || key.as_ref().is_some_and(|key| loaded.policy.usual_key(api, limit, key) != *key)
+    record.counter_count(&loaded.policy).is_err()
+        || key.as_ref().is_some_and(|key| loaded.policy.canonical_key(api, limit, key) != *key)
 }
 
-fn says_the_same(one: &OverrideRecord, other: &OverrideRecord) -> bool {
+fn is_equivalent(one: &OverrideRecord, other: &OverrideRecord) -> bool {
     one.quota == other.quota
         && one.mode == other.mode
         && one.until.map(format_time) == other.until.map(format_time)
         && one.reason == other.reason
 }
 
-pub(super) fn short(mut message: String) -> String {
+pub(super) fn truncate_message(mut message: String) -> String {
     if message.len() > ERROR_BYTES_MAX {
         message.truncate(message.floor_char_boundary(ERROR_BYTES_MAX));
         message.push('…');
@@ -285,14 +307,14 @@ pub(super) fn short(mut message: String) -> String {
 }
 
 impl RowOutcome {
-    pub(super) fn of(effect: Effect) -> Self {
+    pub(super) fn from_effect(effect: Effect) -> Self {
         Self { effect, id: None, account_id: None, error: None, warning: None }
     }
 
-    fn wrong(message: &str) -> Self {
+    fn invalid(message: &str) -> Self {
         // A row has the `id` of an identity as its `hash`.
-        let error = Some(short(message.replacen("`id` ", "`hash` ", 1)));
-        Self { error, ..Self::of(Effect::Wrong) }
+        let error = Some(truncate_message(message.replacen("`id` ", "`hash` ", 1)));
+        Self { error, ..Self::from_effect(Effect::Wrong) }
     }
 }
 
@@ -300,13 +322,13 @@ impl From<Result<RowReport, tollkeeper_service::RowError>> for RowOutcome {
     fn from(report: Result<RowReport, tollkeeper_service::RowError>) -> Self {
         let RowReport { id, account_id, effect, warning } = match report {
             Ok(report) => report,
-            Err(error) => return Self::wrong(&error.to_string()),
+            Err(error) => return Self::invalid(&error.to_string()),
         };
         let effect = match effect {
             RowEffect::New => Effect::Added,
             RowEffect::Changed => Effect::Changed,
             RowEffect::Removed => Effect::Removed,
-            RowEffect::Same | RowEffect::Absent => Effect::Unchanged,
+            RowEffect::Unchanged | RowEffect::Absent => Effect::Unchanged,
         };
         Self { effect, id: Some(id), account_id, error: None, warning }
     }
@@ -326,7 +348,7 @@ impl From<BatchGrowth> for Growth {
             identities: identities.into(),
             accounts: accounts.into(),
             overrides: overrides.into(),
-            bytes: bytes.min(ROOM_BYTES_MAX),
+            bytes: bytes.min(RESERVED_BYTES_MAX),
         }
     }
 }

@@ -14,17 +14,17 @@ use tollkeeper_policy::{WhenUnavailable, format_duration, parse_duration};
 use tollkeeper_service::{ClusterError, ForgiveError, Promotion, operator};
 
 use super::bodies::{
-    Add, Compacted, EmergencySet, Forgive, Forgiven, Node, Removed, SetEmergency, Transfer,
-    Transferred,
+    AddNodeRequest, CompactResponse, ForgiveRequest, ForgiveResponse, NodeRequest, RemoveResponse,
+    SetOutageOverride, SetOutageOverrideResponse, TransferRequest, TransferResponse,
 };
-use super::input::{deserialize, does_not_fit, wrong};
+use super::input::{deserialize, deserialize_error, invalid_request};
 use super::{AdminPort, legacy};
 
 /// A change of the members is answered with an error after this many seconds without a majority.
 const UNREADY_SECONDS_MAX: u32 = 15;
 
 /// The cluster cannot do what it was asked.
-pub(super) fn refused(message: String) -> HttpError {
+pub(super) fn refusal_error(message: String) -> HttpError {
     HttpError::new(StatusCode::CONFLICT, "REFUSED", message)
 }
 
@@ -41,14 +41,14 @@ async fn while_ready<T>(
             match problem() {
                 None => seconds = 0,
                 Some(_) if seconds + 1 < UNREADY_SECONDS_MAX => seconds += 1,
-                Some(why) => break why,
+                Some(reason) => break reason,
             }
         }
     };
     tokio::select! {
         changed = change => Ok(changed?),
-        why = stuck => Err(refused(format!(
-            "{why}; the change may still be made later: `tollkeeper cluster status` shows the members"
+        reason = stuck => Err(refusal_error(format!(
+            "{reason}; the change may still be made later: `tollkeeper cluster status` shows the members"
         ))),
     }
 }
@@ -65,64 +65,70 @@ pub(super) async fn init(port: &AdminPort, _: HttpRequest) -> HttpResult {
 }
 
 #[derive(Serialize)]
-struct Added {
+struct AddNodeResponse {
     node: u64,
     role: &'static str,
 }
 
 #[derive(Serialize)]
-struct Promoted {
+struct PromoteResponse {
     node: u64,
     #[serde(flatten)]
     promotion: Promotion,
 }
 
-impl Node {
+impl NodeRequest {
     fn parse(request: &HttpRequest) -> Result<Self, HttpError> {
         let mut fields = Fields::parse(&request.body)?;
-        legacy::drop_peer(&mut fields);
-        serde_json::from_value(fields.0.into()).map_err(|error| does_not_fit(&error))
+        legacy::remove_peer_field(&mut fields);
+        serde_json::from_value(fields.0.into()).map_err(|error| deserialize_error(&error))
     }
 }
 
-fn log_member(port: &AdminPort, request: &HttpRequest, node: u64, before: &str, after: String) {
-    request.log(&port.service, format!("cluster member {node}"), before.to_owned(), after);
+fn audit_member_change(
+    port: &AdminPort,
+    request: &HttpRequest,
+    node: u64,
+    before: &str,
+    after: String,
+) {
+    request.audit(&port.service, format!("cluster member {node}"), before.to_owned(), after);
 }
 
 pub(super) async fn add(port: &AdminPort, request: HttpRequest) -> HttpResult {
-    let Add { node, peer } = deserialize(&request)?;
+    let AddNodeRequest { node, peer } = deserialize(&request)?;
     let after = format!("learner at {peer}");
     let cluster = port.service.cluster_control()?;
-    let node = while_ready(|| cluster.problem(), cluster.add(node, peer)).await?;
-    log_member(port, &request, node, "none", after);
-    Ok(respond_json(&Added { node, role: "learner" }))
+    let node = while_ready(|| cluster.unready_reason(), cluster.add(node, peer)).await?;
+    audit_member_change(port, &request, node, "none", after);
+    Ok(respond_json(&AddNodeResponse { node, role: "learner" }))
 }
 
 pub(super) async fn promote(port: &AdminPort, request: HttpRequest) -> HttpResult {
-    let Node { node } = Node::parse(&request)?;
+    let NodeRequest { node } = NodeRequest::parse(&request)?;
     let cluster = port.service.cluster_control()?;
-    let promotion = while_ready(|| cluster.problem(), cluster.promote(node)).await?;
+    let promotion = while_ready(|| cluster.unready_reason(), cluster.promote(node)).await?;
     if let Promotion::Votes = promotion {
-        log_member(port, &request, node, "learner", "voter".to_owned());
+        audit_member_change(port, &request, node, "learner", "voter".to_owned());
     }
-    Ok(respond_json(&Promoted { node, promotion }))
+    Ok(respond_json(&PromoteResponse { node, promotion }))
 }
 
 pub(super) async fn remove(port: &AdminPort, request: HttpRequest) -> HttpResult {
-    let Node { node } = Node::parse(&request)?;
+    let NodeRequest { node } = NodeRequest::parse(&request)?;
     let cluster = port.service.cluster_control()?;
-    while_ready(|| cluster.problem(), cluster.remove(node)).await?;
-    log_member(port, &request, node, "member", "none".to_owned());
-    Ok(respond_json(&Removed { api: None, removed: node, note: None }))
+    while_ready(|| cluster.unready_reason(), cluster.remove(node)).await?;
+    audit_member_change(port, &request, node, "member", "none".to_owned());
+    Ok(respond_json(&RemoveResponse { api: None, removed: node, note: None }))
 }
 
 pub(super) async fn transfer(port: &AdminPort, request: HttpRequest) -> HttpResult {
-    let Transfer { node } = deserialize(&request)?;
+    let TransferRequest { node } = deserialize(&request)?;
     let leader = port.service.cluster_control()?.transfer(node).await?;
     let before = "another node".to_owned();
     let after = format!("node {leader}");
-    request.log(&port.service, "leader of the cluster".to_owned(), before, after);
-    Ok(respond_json(&Transferred { leader }))
+    request.audit(&port.service, "leader of the cluster".to_owned(), before, after);
+    Ok(respond_json(&TransferResponse { leader }))
 }
 
 pub(super) async fn snapshot(port: &AdminPort, _: HttpRequest) -> HttpResult {
@@ -130,7 +136,7 @@ pub(super) async fn snapshot(port: &AdminPort, _: HttpRequest) -> HttpResult {
     let log_bytes = || cluster.disk().map(|disk| disk.log_bytes);
     let log_bytes_before = log_bytes();
     cluster.snapshot().await?;
-    let answer = Compacted { log_bytes_before, log_bytes: log_bytes() };
+    let answer = CompactResponse { log_bytes_before, log_bytes: log_bytes() };
     Ok(respond_json(&legacy::with_snapshot(json!(answer))))
 }
 
@@ -144,45 +150,54 @@ pub(super) async fn request_hash(port: &AdminPort, _: HttpRequest) -> HttpResult
 }
 
 /// Sets what this node answers for an API while it has no majority.
-pub(super) async fn set_emergency(port: &AdminPort, request: HttpRequest) -> HttpResult {
+pub(super) async fn set_outage_override(port: &AdminPort, request: HttpRequest) -> HttpResult {
     port.service.cluster_control()?;
-    let SetEmergency { api, answer, span } = deserialize(&request)?;
+    let SetOutageOverride { api, answer, span } = deserialize(&request)?;
     let known = [WhenUnavailable::Allow, WhenUnavailable::Deny];
     let emergency = match (known.into_iter().find(|known| known.name() == answer), span) {
-        (Some(answer), Some(span)) => Some((answer, parse_duration(&span).map_err(wrong)?)),
-        (Some(_), None) => return Err(wrong("say how long it lasts, such as `--for 30min`")),
+        (Some(answer), Some(span)) => {
+            Some((answer, parse_duration(&span).map_err(invalid_request)?))
+        }
+        (Some(_), None) => {
+            return Err(invalid_request("say how long it lasts, such as `--for 30min`"));
+        }
         (None, _) if answer == "off" => None,
         (None, _) => {
             let found = excerpt(&answer);
-            return Err(wrong(format!("the answer must be allow, deny or off, but is `{found}`")));
+            return Err(invalid_request(format!(
+                "the answer must be allow, deny or off, but is `{found}`"
+            )));
         }
     };
 
-    let before = port.service.emergencies().answer(&api).map_or("off", WhenUnavailable::name);
-    port.service.emergencies().set(&port.service.loaded(), &api, emergency).map_err(wrong)?;
+    let before = port.service.outage_overrides().get(&api).map_or("off", WhenUnavailable::name);
+    port.service
+        .outage_overrides()
+        .set(&port.service.loaded(), &api, emergency)
+        .map_err(invalid_request)?;
 
     let after = match emergency {
         Some((_, span)) => format!("{answer} for {}", format_duration(span)),
         None => answer,
     };
-    let what = format!("emergency answer of {api}");
-    request.log(&port.service, what, before.to_owned(), after.clone());
-    Ok(respond_json(&EmergencySet { api, answer: after }))
+    let target = format!("emergency answer of {api}");
+    request.audit(&port.service, target, before.to_owned(), after.clone());
+    Ok(respond_json(&SetOutageOverrideResponse { api, answer: after }))
 }
 
 /// Forgives all customers the write-offs of a limit.
 pub(super) async fn forgive(port: &AdminPort, request: HttpRequest) -> HttpResult {
-    let Forgive { limit } = deserialize(&request)?;
+    let ForgiveRequest { limit } = deserialize(&request)?;
     let write_offs =
         port.service.write_offs().forgive(&limit).await.map_err(|error| match error {
-            ForgiveError::NoLimit { .. } => wrong(error.to_string()),
+            ForgiveError::NoLimit { .. } => invalid_request(error.to_string()),
             ForgiveError::Undecided(undecided) => undecided.into(),
-            ForgiveError::NotSaved(_) => refused(error.to_string()),
+            ForgiveError::NotSaved(_) => refusal_error(error.to_string()),
         })?;
 
-    let what = format!("write-offs of {limit}");
-    request.log(&port.service, what, write_offs.to_string(), "forgiven".to_owned());
-    Ok(respond_json(&Forgiven { limit, write_offs }))
+    let target = format!("write-offs of {limit}");
+    request.audit(&port.service, target, write_offs.to_string(), "forgiven".to_owned());
+    Ok(respond_json(&ForgiveResponse { limit, write_offs }))
 }
 
 #[cfg(test)]

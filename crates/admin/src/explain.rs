@@ -6,66 +6,66 @@ use std::collections::BTreeSet;
 use tollkeeper_engine::charge::{CHARGES_MAX, Charge};
 use tollkeeper_engine::cold_sort::ColdSort;
 use tollkeeper_engine::decision::{Decision, Reading, Refusal, Verdict};
-use tollkeeper_engine::table::Stamp;
+use tollkeeper_engine::delay::MaxDelay;
+use tollkeeper_engine::table::DecisionClock;
 use tollkeeper_engine::time::{Nanos, Now};
-use tollkeeper_engine::turn::MaxDelay;
 use tollkeeper_frontends::http::check_request::CheckRequest;
 use tollkeeper_frontends::http::request::HttpRequest;
 use tollkeeper_frontends::http::response::{HttpError, HttpResult, respond_json};
 use tollkeeper_policy::{
-    Applicability, Explanation, Handle, LimitExplanation, REQUESTS, Rights, RuleEffect, Scratch,
-    version_text,
+    Applicability, Explanation, Handle, LimitExplanation, Permissions, REQUESTS, RuleEffect,
+    Scratch, version_text,
 };
 
 use super::AdminPort;
 use super::bodies::{ExplainReport, LimitState};
-use super::limit_state::reserved;
+use super::limit_state::reserved_units;
 
 /// A server that runs alone explains answers for a cluster of this many nodes.
-const USUAL_NODES: u64 = 3;
+const DEFAULT_CLUSTER_SIZE: u64 = 3;
 
 impl ExplainReport {
     /// What people are told about the answer in a cluster, after the words "in a cluster".
-    pub fn in_cluster(&self) -> Option<String> {
-        let why = self.answer_why.as_ref()?;
+    pub fn cluster_path_text(&self) -> Option<String> {
+        let reason = self.answer_why.as_ref()?;
         // A node denies by its own table, whatever `answer` says.
         let is_denied = self.answer.is_some() && self.decision.as_deref() == Some("deny");
-        Some(format!("{}: {why}", if is_denied { ", if it were allowed" } else { "" }))
+        Some(format!("{}: {reason}", if is_denied { ", if it were allowed" } else { "" }))
     }
 }
 
 /// Explains what would become of a request now.
 pub(super) async fn explain(port: &AdminPort, request: HttpRequest) -> HttpResult {
-    Ok(respond_json(&explanation(port, &request, &CheckRequest::parse(&request.body)?)?))
+    Ok(respond_json(&explain_check(port, &request, &CheckRequest::parse(&request.body)?)?))
 }
 
 /// A meter without a cost counts 0, which even a spent limit allows. That is not what people ask
 /// about. So if a limit has no headroom for 1 of such a meter, the explanation is for that cost,
 /// and says so.
-pub(super) fn explanation(
+pub(super) fn explain_check(
     port: &AdminPort,
     request: &HttpRequest,
     check: &CheckRequest<'_>,
 ) -> Result<ExplainReport, HttpError> {
-    let as_given = explanation_as_given(port, request, check)?;
-    let meters = as_given.limits.iter().filter_map(|limit| limit.meter.clone());
+    let original = explain_with_given_costs(port, request, check)?;
+    let meters = original.limits.iter().filter_map(|limit| limit.meter.clone());
     let mut unnamed: BTreeSet<String> = meters.filter(|meter| meter != REQUESTS).collect();
     for (meter, _) in &check.costs {
         unnamed.remove(meter);
     }
     // A weighted sum gets its cost from its parts.
-    for limit in as_given.limits.iter().filter(|limit| limit.cost > Some(0)) {
+    for limit in original.limits.iter().filter(|limit| limit.cost > Some(0)) {
         if let Some(meter) = &limit.meter {
             unnamed.remove(meter);
         }
     }
-    if unnamed.is_empty() || as_given.decision.as_deref() != Some("allow") {
-        return Ok(as_given);
+    if unnamed.is_empty() || original.decision.as_deref() != Some("allow") {
+        return Ok(original);
     }
 
     let mut costly = check.clone();
     costly.costs.extend(unnamed.iter().map(|meter| (meter.clone(), 1)));
-    let mut report = explanation_as_given(port, request, &costly)?;
+    let mut report = explain_with_given_costs(port, request, &costly)?;
     let mut is_any_spent = false;
     for limit in report.limits.iter_mut().filter(|limit| limit.applies && limit.cost > Some(0)) {
         if let Some(meter) = limit.meter.as_ref().filter(|meter| unnamed.contains(*meter)) {
@@ -73,10 +73,10 @@ pub(super) fn explanation(
             is_any_spent |= limit.fits == Some(false);
         }
     }
-    Ok(if is_any_spent { report } else { as_given })
+    Ok(if is_any_spent { report } else { original })
 }
 
-fn explanation_as_given(
+fn explain_with_given_costs(
     port: &AdminPort,
     request: &HttpRequest,
     check: &CheckRequest<'_>,
@@ -84,8 +84,8 @@ fn explanation_as_given(
     let loaded = port.service.loaded();
     let prepared = check.prepare(&loaded.policy)?;
     let handle = prepared.handle;
-    request.may(Rights::PEEK, handle)?;
-    check.refuse_unknown_attributes(handle)?;
+    request.authorize(Permissions::PEEK, handle)?;
+    check.reject_unknown_attributes(handle)?;
 
     let now = port.service.now();
     let context = loaded.context(now);
@@ -93,34 +93,46 @@ fn explanation_as_given(
     let explained = explained.map_err(|error| {
         HttpError::bad_request("BAD_ATTRIBUTE", error.describe(handle).to_string())
     })?;
-    let charges = charges_of(handle, &explained)?;
+    let charges = request_charges(handle, &explained)?;
 
     let rule = explained.rule.and_then(|rule| handle.rules().get(usize::from(rule)));
-    let undecided =
-        explained.limits.iter().any(|limit| matches!(limit.part, Applicability::TooCostly));
-    let lacks = |limit: &LimitExplanation| matches!(limit.part, Applicability::Lacks(_));
-    let lacking = explained.limits.iter().position(lacks).filter(|_| rule.is_none());
-    let nodes = port.service.peers().peer_count().map_or(USUAL_NODES, |peers| peers + 1);
+    let undecided = explained
+        .limits
+        .iter()
+        .any(|limit| matches!(limit.applicability, Applicability::CostTooLarge));
+    let misses_attribute = |limit: &LimitExplanation| {
+        matches!(limit.applicability, Applicability::MissingAttribute(_))
+    };
+    let missing_attribute_limit =
+        explained.limits.iter().position(misses_attribute).filter(|_| rule.is_none());
+    let nodes = port.service.peers().peer_count().map_or(DEFAULT_CLUSTER_SIZE, |peers| peers + 1);
     let answer = handle.limits().explain_answer(&explained, nodes);
 
     let mut readings = Vec::new();
     let mut peeked = peek_by_rank(port, &charges, now, &mut readings);
     if let Ok(decision) = &mut peeked {
-        let charged = explained.limits.iter().filter(|limit| charge_of(limit).is_some());
+        let charged = explained.limits.iter().filter(|limit| limit_charge(limit).is_some());
         let indexes: Vec<_> = charged.map(|limit| limit.limit).collect();
-        handle.limits().show_free(&indexes, decision, &mut readings);
+        handle.limits().mark_zero_cost_allowed(&indexes, decision, &mut readings);
     }
 
     let decision = match (rule.map(|rule| rule.effect), &peeked) {
         (Some(RuleEffect::Deny), _) => Some(Verdict::Deny),
         (Some(RuleEffect::Bypass), _) => Some(Verdict::Allow),
-        (None, _) if lacking.is_some() => Some(Verdict::Deny),
+        (None, _) if missing_attribute_limit.is_some() => Some(Verdict::Deny),
         (None, Ok(decision)) if !undecided => Some(decision.verdict),
         _ => None,
     };
     let binding = peeked.ok().and_then(|decision| decision.binding);
-    let binding = binding.filter(|_| rule.is_none() && lacking.is_none());
-    let peek = Peek { now, readings, decision, binding, lacking, is_ruled: rule.is_some() };
+    let binding = binding.filter(|_| rule.is_none() && missing_attribute_limit.is_none());
+    let peek = PeekResult {
+        now,
+        readings,
+        decision,
+        binding,
+        missing_attribute_limit,
+        is_decided_by_rule: rule.is_some(),
+    };
     let limits = peek.limit_states(port, handle, explained.limits);
 
     Ok(ExplainReport {
@@ -133,18 +145,18 @@ fn explanation_as_given(
         tier: explained.tier,
         account: explained.account,
         answer: answer.from.map(|from| from.name().to_owned()),
-        answer_why: loaded.policy.names_answer(handle.api()).then_some(answer.why),
+        answer_why: loaded.policy.has_answer_key(handle.api()).then_some(answer.reason),
         policy_version: version_text(loaded.policy.version()),
         limits,
     })
 }
 
 /// The charges of a request whose caller can wait for its turn.
-fn charges_of(handle: &Handle, explained: &Explanation) -> Result<Vec<Charge>, HttpError> {
+fn request_charges(handle: &Handle, explained: &Explanation) -> Result<Vec<Charge>, HttpError> {
     let charged =
-        explained.limits.iter().filter_map(|limit| Some((charge_of(limit)?, limit.limit)));
+        explained.limits.iter().filter_map(|limit| Some((limit_charge(limit)?, limit.limit)));
     let (mut charges, indexes): (Vec<Charge>, Vec<u16>) = charged.unzip();
-    handle.limits().let_wait(MaxDelay::MAX, &mut charges, &indexes);
+    handle.limits().apply_delays(MaxDelay::MAX, &mut charges, &indexes);
     if charges.len() > CHARGES_MAX {
         let found = charges.len();
         let message = format!("at most {CHARGES_MAX} limits may apply to a request, not {found}");
@@ -154,19 +166,19 @@ fn charges_of(handle: &Handle, explained: &Explanation) -> Result<Vec<Charge>, H
 }
 
 /// What a request would get, found without charging it.
-struct Peek {
+struct PeekResult {
     now: Now,
     readings: Vec<Reading>,
     decision: Option<Verdict>,
     /// The index of the reading that binds.
     binding: Option<usize>,
     /// The index of the first limit that denies the request because it lacks an attribute.
-    lacking: Option<usize>,
+    missing_attribute_limit: Option<usize>,
     /// Whether a rule answers before any limit is asked.
-    is_ruled: bool,
+    is_decided_by_rule: bool,
 }
 
-impl Peek {
+impl PeekResult {
     /// Joins what the policy says about each limit with the reading of its counter.
     fn limit_states(
         self,
@@ -174,37 +186,38 @@ impl Peek {
         handle: &Handle,
         explanations: Vec<LimitExplanation>,
     ) -> Vec<LimitState> {
-        let Self { now, readings, decision, binding, lacking, is_ruled } = self;
+        let Self { now, readings, decision, binding, missing_attribute_limit, is_decided_by_rule } =
+            self;
 
         // Only limits with a charge have a reading, in the same order.
         let mut readings = readings.iter().enumerate();
         let mut limits = Vec::new();
         for (index, explained) in explanations.into_iter().enumerate() {
             let limit = &handle.limits()[usize::from(explained.limit)];
-            let charge = charge_of(&explained);
+            let charge = limit_charge(&explained);
             let reading = charge.and_then(|_| readings.next());
-            let reserved = reserved(port, charge);
+            let reserved = reserved_units(port, charge);
             let counter = reading.map(|(_, reading)| reading);
             let state =
-                LimitState::new(handle, limit, explained.key, explained.overridden, counter);
+                LimitState::new(handle, limit, explained.key, explained.active_override, counter);
 
             let is_binding = reading.is_some_and(|(position, _)| Some(position) == binding);
-            let is_charged = decision == Some(Verdict::Allow) && !is_ruled;
-            let is_active_link =
-                limit.chain.is_link() && counter.is_some_and(|reading| !reading.is_on_standby());
+            let is_charged = decision == Some(Verdict::Allow) && !is_decided_by_rule;
+            let is_active_link = limit.chain.is_in_chain()
+                && counter.is_some_and(|reading| !reading.is_on_standby());
             limits.push(LimitState {
-                why: if is_ruled {
+                why: if is_decided_by_rule {
                     "not asked: a rule answers first".to_owned()
                 } else {
-                    why_text(&explained.part, counter)
+                    applicability_text(&explained.applicability, counter)
                 },
-                applies: !is_ruled && reading.is_some(),
-                binds: lacking == Some(index) || is_binding,
+                applies: !is_decided_by_rule && reading.is_some(),
+                binds: missing_attribute_limit == Some(index) || is_binding,
                 cost: counter.map(|reading| reading.cost),
                 pays: is_charged && is_active_link,
                 reserved,
                 written_off: charge
-                    .map_or(0, |charge| port.service.write_offs().units_of(&charge, now)),
+                    .map_or(0, |charge| port.service.write_offs().written_off_units(&charge, now)),
                 ..state
             });
         }
@@ -213,12 +226,12 @@ impl Peek {
 }
 
 /// Says why a limit applies or not, and how long it delays the request.
-fn why_text(part: &Applicability, counter: Option<&Reading>) -> String {
-    match counter.map(Reading::turn).filter(|turn| *turn != Nanos::ZERO) {
-        Some(turn) => format!(
+fn applicability_text(part: &Applicability, counter: Option<&Reading>) -> String {
+    match counter.map(Reading::delay).filter(|delay| *delay != Nanos::ZERO) {
+        Some(delay) => format!(
             "{}; delays it by {} ms, or denies a caller that cannot wait",
             part,
-            turn.get().div_ceil(1_000_000)
+            delay.get().div_ceil(1_000_000)
         ),
         None => part.to_string(),
     }
@@ -233,19 +246,22 @@ fn peek_by_rank(
     readings: &mut Vec<Reading>,
 ) -> Result<Decision, Refusal> {
     let mut positions: Vec<usize> = (0..charges.len()).collect();
-    positions.cold_sort_by_key(|at| (charges[*at].on.link().map_or(0, |link| link.rank), *at));
+    positions.cold_sort_by_key(|at| {
+        (charges[*at].on.chain_position().map_or(0, |position| position.rank), *at)
+    });
     let ranked: Vec<Charge> = positions.iter().map(|at| charges[*at]).collect();
 
     let state = port.service.state();
-    let decision = state.peek(&ranked, &state.table().pin(), &mut Stamp::at(now), readings)?;
+    let decision =
+        state.peek(&ranked, &state.table().pin(), &mut DecisionClock::at(now), readings)?;
     for (at, reading) in positions.iter().zip(readings.clone()) {
         readings[*at] = reading;
     }
     Ok(Decision { binding: decision.binding.map(|binding| positions[binding]), ..decision })
 }
 
-fn charge_of(explained: &LimitExplanation) -> Option<Charge> {
-    match explained.part {
+fn limit_charge(explained: &LimitExplanation) -> Option<Charge> {
+    match explained.applicability {
         Applicability::Charged(charge) => Some(charge),
         _ => None,
     }

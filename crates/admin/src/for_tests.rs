@@ -10,7 +10,7 @@ use tollkeeper_policy::{format_time, parse_duration};
 use tollkeeper_service::ForTestsError;
 
 use super::AdminPort;
-use super::input::{deserialize, wrong};
+use super::input::{deserialize, invalid_request};
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -24,7 +24,9 @@ pub(super) async fn reset(port: &AdminPort, _: HttpRequest) -> HttpResult {
 
 pub(super) async fn advance(port: &AdminPort, request: HttpRequest) -> HttpResult {
     let Advance { by } = deserialize(&request)?;
-    respond_time(port.service.test_controls().advance(parse_duration(&by).map_err(wrong)?))
+    respond_time(
+        port.service.test_controls().advance(parse_duration(&by).map_err(invalid_request)?),
+    )
 }
 
 fn respond_time(now: Result<UtcTime, ForTestsError>) -> HttpResult {

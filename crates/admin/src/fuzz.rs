@@ -5,16 +5,16 @@ use std::sync::Arc;
 
 use hyper::Request;
 use hyper::body::Bytes;
-use tollkeeper_frontends::http::Hosts;
+use tollkeeper_frontends::http::AllowedHosts;
 use tollkeeper_frontends::http::request::RequestBody;
-use tollkeeper_frontends::http::router::answer;
+use tollkeeper_frontends::http::router::handle_request;
 use tollkeeper_frontends::{Client, ConnectionSlot, PortAccess};
-use tollkeeper_policy::{Principals, Rights};
-use tollkeeper_service::fuzz::{Kind, service, wait};
+use tollkeeper_policy::{Permissions, Principals};
+use tollkeeper_service::fuzz::{Kind, block_on, service};
 
-use super::{AdminPort, Vitals};
+use super::{AdminPort, NodeMonitor};
 
-/// The first [`POSTED`] of them get a body, the others a query.
+/// The first [`POST_PATH_COUNT`] of them get a body, the others a query.
 const PATHS: [&str; 15] = [
     "/v1/overrides",
     "/v1/overrides/remove",
@@ -33,7 +33,7 @@ const PATHS: [&str; 15] = [
     "/readyz",
 ];
 
-const POSTED: usize = 11;
+const POST_PATH_COUNT: usize = 11;
 
 /// The most requests of one input.
 const REQUESTS_MAX: usize = 12;
@@ -42,10 +42,10 @@ const REQUESTS_MAX: usize = 12;
 /// byte for its path, two for the length of its body, and the body.
 pub(crate) fn admin(input: &[u8]) {
     let service = service(Kind::default(), 100);
-    let port_access = PortAccess::new(None, true, Rights::ALL, Principals::default());
-    let vitals = Arc::new(Vitals::start(&service, Arc::new(port_access)));
-    let port = AdminPort::new(service, vitals, Hosts::default());
-    let client = RefCell::new(Client::trusted(Rights::ALL));
+    let port_access = PortAccess::new(None, true, Permissions::ALL, Principals::default());
+    let node_stats = Arc::new(NodeMonitor::start(&service, Arc::new(port_access)));
+    let port = AdminPort::new(service, node_stats, AllowedHosts::default());
+    let client = RefCell::new(Client::trusted(Permissions::ALL));
     let mut rest = input;
     for _ in 0..REQUESTS_MAX {
         let [path, low, high, after @ ..] = rest else { return };
@@ -54,7 +54,7 @@ pub(crate) fn admin(input: &[u8]) {
         rest = later;
         let index = usize::from(*path) % PATHS.len();
         let request = match core::str::from_utf8(body) {
-            Ok(query) if index >= POSTED || *path >= 240 => {
+            Ok(query) if index >= POST_PATH_COUNT || *path >= 240 => {
                 let request = Request::get(format!("{}?{query}", PATHS[index]));
                 request.header("host", "localhost").body(Bytes::new())
             }
@@ -66,12 +66,12 @@ pub(crate) fn admin(input: &[u8]) {
         // The query may have bytes that no client can send.
         let Ok(request) = request else { continue };
         let (head, body) = request.into_parts();
-        wait(answer(
+        block_on(handle_request(
             &port,
             &client,
             &ConnectionSlot::default(),
             head.into(),
-            RequestBody::Whole(body),
+            RequestBody::Buffered(body),
         ));
     }
 }

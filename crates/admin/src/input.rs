@@ -3,25 +3,25 @@
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tollkeeper_frontends::http::check_request::attribute_text;
-use tollkeeper_frontends::http::json::{Fields, wrong_field};
+use tollkeeper_frontends::http::json::{Fields, invalid_field};
 use tollkeeper_frontends::http::request::HttpRequest;
 use tollkeeper_frontends::http::response::HttpError;
 use tollkeeper_policy::maxima::LAYERS_MAX;
 
 /// As a key: everybody.
-const EVERYBODY: &str = "*";
+const ALL_KEYS: &str = "*";
 
 /// The key of an override. `None` is every key.
 pub(super) type OverrideKey = Option<Vec<(String, String)>>;
 
 /// The error for a request that the client must change.
-pub(super) fn wrong(message: impl ToString) -> HttpError {
+pub(super) fn invalid_request(message: impl ToString) -> HttpError {
     HttpError::bad_request("BAD_REQUEST", message.to_string())
 }
 
 /// Reads the fields of a change. One that is `null` counts as absent.
-pub(super) fn fields(request: &HttpRequest, allowed: &[&str]) -> Result<Fields, HttpError> {
-    let mut fields = Fields::parse(&request.body)?.only(allowed)?;
+pub(super) fn parse_fields(request: &HttpRequest, allowed: &[&str]) -> Result<Fields, HttpError> {
+    let mut fields = Fields::parse(&request.body)?.reject_unknown(allowed)?;
     fields.0.retain(|_, value| !value.is_null());
     Ok(fields)
 }
@@ -31,33 +31,38 @@ pub(super) fn parse<T: DeserializeOwned>(
     request: &HttpRequest,
     allowed: &[&str],
 ) -> Result<T, HttpError> {
-    let Fields(fields) = fields(request, allowed)?;
+    let Fields(fields) = parse_fields(request, allowed)?;
     for (name, found) in &fields {
         let are_names = found.as_array().is_some_and(|all| all.iter().all(Value::is_string));
         match &**name {
-            "apis" if !are_names => return Err(wrong_field(name, found, "an array of names")),
+            "apis" if !are_names => return Err(invalid_field(name, found, "an array of names")),
             "on_top" if !found.is_boolean() => {
-                return Err(wrong_field(name, found, "true or false"));
+                return Err(invalid_field(name, found, "true or false"));
             }
             "layer" if found.as_u64().is_none_or(|layer| layer > LAYERS_MAX.into()) => {
-                return Err(wrong_field(name, found, &format!("a number from 0 to {LAYERS_MAX}")));
+                return Err(invalid_field(
+                    name,
+                    found,
+                    &format!("a number from 0 to {LAYERS_MAX}"),
+                ));
             }
             "apis" | "key" | "on_top" | "layer" => {}
-            _ if !found.is_string() => return Err(wrong_field(name, found, "a string")),
+            _ if !found.is_string() => return Err(invalid_field(name, found, "a string")),
             _ => {}
         }
     }
 
-    serde_json::from_value(fields.into()).map_err(|error| wrong(error.to_string()))
+    serde_json::from_value(fields.into()).map_err(|error| invalid_request(error.to_string()))
 }
 
 /// Reads the attributes of the subjects that an override is for. `None` is everybody, which a
 /// client must write as `"*"`: to leave the field out may be a mistake.
-pub(super) fn key(found: Option<Value>) -> Result<OverrideKey, HttpError> {
-    let wrong_key = || wrong("field `key` must be an object of strings, or \"*\" for everybody");
+pub(super) fn parse_key(found: Option<Value>) -> Result<OverrideKey, HttpError> {
+    let wrong_key =
+        || invalid_request("field `key` must be an object of strings, or \"*\" for everybody");
     let pair = |(name, value)| Some((name, attribute_text(value).ok()?));
     match found {
-        Some(Value::String(text)) if text == EVERYBODY => Ok(None),
+        Some(Value::String(text)) if text == ALL_KEYS => Ok(None),
         Some(Value::Object(attributes)) if !attributes.is_empty() => {
             attributes.into_iter().map(pair).collect::<Option<_>>().map(Some).ok_or_else(wrong_key)
         }
@@ -67,9 +72,9 @@ pub(super) fn key(found: Option<Value>) -> Result<OverrideKey, HttpError> {
 
 /// Reads a body as serde does.
 pub(super) fn deserialize<T: DeserializeOwned>(request: &HttpRequest) -> Result<T, HttpError> {
-    serde_json::from_slice(&request.body).map_err(|error| does_not_fit(&error))
+    serde_json::from_slice(&request.body).map_err(|error| deserialize_error(&error))
 }
 
-pub(super) fn does_not_fit(error: &serde_json::Error) -> HttpError {
-    wrong(format!("the body does not fit: {error}"))
+pub(super) fn deserialize_error(error: &serde_json::Error) -> HttpError {
+    invalid_request(format!("the body does not fit: {error}"))
 }

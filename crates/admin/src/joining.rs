@@ -7,27 +7,27 @@ use std::time::Duration;
 
 use hyper::{Method, StatusCode};
 use serde::Serialize;
-use tollkeeper_frontends::http::connection::Maxima;
+use tollkeeper_frontends::http::connection::PortLimits;
 use tollkeeper_frontends::http::request::HttpRequest;
 use tollkeeper_frontends::http::response::{HttpError, HttpResult, respond_json};
 use tollkeeper_frontends::http::route::HttpRoute;
 use tollkeeper_frontends::http::router::Port;
-use tollkeeper_frontends::http::{Hosts, health};
+use tollkeeper_frontends::http::{AllowedHosts, health};
 use tollkeeper_policy::Principals;
-use tollkeeper_service::{InitCluster, ShownToken};
+use tollkeeper_service::{InitCluster, TokenValidity};
 
-use super::bodies::Init;
+use super::bodies::InitRequest;
 use super::input::deserialize;
-use super::{MAXIMA, cluster, legacy};
+use super::{LIMITS, cluster, legacy};
 
 /// How long the first answer to a token waits. Also to a right one: otherwise, a client that
 /// guesses could hang up sooner.
-const TOKEN_PAUSE: Duration = Duration::from_secs(1);
+const TOKEN_DELAY: Duration = Duration::from_secs(1);
 
 /// What the handlers share.
 pub struct JoiningPort {
     /// The node's seat.
-    pub node: u64,
+    pub stable_node_id: u64,
     /// Why the node cannot join, once it knows.
     pub problem: Arc<OnceLock<String>>,
     /// Creates a cluster.
@@ -35,7 +35,7 @@ pub struct JoiningPort {
     /// Those that `--init-by` makes. The cluster has the others.
     pub principals: Arc<Principals>,
     /// The names by which clients may address the port.
-    pub hosts: Hosts,
+    pub hosts: AllowedHosts,
 }
 
 impl Port for JoiningPort {
@@ -50,33 +50,33 @@ impl Port for JoiningPort {
         HttpRoute::any_method("/v1/{path}", &not_joined),
     ];
 
-    const MAXIMA: Maxima = MAXIMA;
+    const LIMITS: PortLimits = LIMITS;
 
-    fn current_path(path: &str) -> &str {
-        legacy::path(path)
+    fn canonical_path(path: &str) -> &str {
+        legacy::canonical_path(path)
     }
 
     fn principals(&self) -> Arc<Principals> {
         Arc::clone(&self.principals)
     }
 
-    fn token_pause(&self, _client: IpAddr, _token: ShownToken) -> Duration {
-        TOKEN_PAUSE
+    fn auth_delay(&self, _client: IpAddr, _token: TokenValidity) -> Duration {
+        TOKEN_DELAY
     }
 
-    fn who_may_change(&self) -> Option<&'static str> {
+    fn admin_hint(&self) -> Option<&'static str> {
         (!self.principals.is_empty()).then_some(
             "only the certificate that the node's --init-by names, or its admin token, has the right to \
              create a cluster on it",
         )
     }
 
-    fn hosts(&self) -> &Hosts {
+    fn hosts(&self) -> &AllowedHosts {
         &self.hosts
     }
 
     /// There is no service yet whose counts this could be in.
-    fn count_request(&self, _: &Method, _is_probe: bool, _is_error: bool) {}
+    fn record_request(&self, _: &Method, _is_probe: bool, _is_error: bool) {}
 }
 
 /// Why the node can do nothing else yet.
@@ -85,23 +85,24 @@ const NOT_JOINED: &str = "the node has not joined a cluster yet: if the cluster 
                           add`, unless it replaces itself";
 
 impl JoiningPort {
-    fn why_not_joined(&self) -> String {
-        self.problem.get().map_or(NOT_JOINED, |why| why).to_owned()
+    fn not_joined_reason(&self) -> String {
+        self.problem.get().map_or(NOT_JOINED, |reason| reason).to_owned()
     }
 }
 
 async fn not_joined(port: &JoiningPort, _: HttpRequest) -> HttpResult {
-    Err(HttpError::new(StatusCode::SERVICE_UNAVAILABLE, "NOT_JOINED", port.why_not_joined()))
+    Err(HttpError::new(StatusCode::SERVICE_UNAVAILABLE, "NOT_JOINED", port.not_joined_reason()))
 }
 
 async fn not_ready(port: &JoiningPort, request: HttpRequest) -> HttpResult {
-    let checks = [("cluster", Err(health::NotReady::NotJoined { why: port.why_not_joined() }))];
+    let checks =
+        [("cluster", Err(health::NotReady::NotJoined { reason: port.not_joined_reason() }))];
     let name = if request.head.uri.path() == "/leaderz" { "leaderz" } else { "readyz" };
     Ok(health::report(name, &checks, &request))
 }
 
 #[derive(Serialize)]
-struct Waiting {
+struct JoiningStatus {
     node: u64,
     state: &'static str,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -109,17 +110,17 @@ struct Waiting {
 }
 
 async fn status(port: &JoiningPort, _: HttpRequest) -> HttpResult {
-    Ok(respond_json(&Waiting {
-        node: port.node,
+    Ok(respond_json(&JoiningStatus {
+        node: port.stable_node_id,
         state: "waiting",
         problem: port.problem.get().cloned(),
     }))
 }
 
 async fn init(port: &JoiningPort, request: HttpRequest) -> HttpResult {
-    let Init { members } = deserialize(&request)?;
+    let InitRequest { members } = deserialize(&request)?;
     let begun = (port.initialize)(request.author(), members)
         .await
-        .map_err(|error| cluster::refused(error.to_string()))?;
+        .map_err(|error| cluster::refusal_error(error.to_string()))?;
     Ok(respond_json(&begun))
 }

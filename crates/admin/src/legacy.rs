@@ -11,20 +11,20 @@ use super::bodies::{IdentityList, IdentityReport};
 const CLEAR_OVERRIDE: &str = "/v1/overrides/clear";
 
 /// The path of the route that answers this path.
-pub(super) fn path(path: &str) -> &str {
+pub(super) fn canonical_path(path: &str) -> &str {
     if path == CLEAR_OVERRIDE { "/v1/overrides/remove" } else { path }
 }
 
 /// The answer to a change, if it was asked for at an old path.
-pub(super) fn answer(path: &str, made: &ChangeResult) -> Option<Value> {
-    match (path, made) {
+pub(super) fn legacy_response(path: &str, change: &ChangeResult) -> Option<Value> {
+    match (path, change) {
         (CLEAR_OVERRIDE, ChangeResult::OverrideRemoved(was)) => Some(json!({ "cleared": was })),
         _ => None,
     }
 }
 
 /// Drops the `peer` of a node that is promoted or removed. It has no effect.
-pub(super) fn drop_peer(fields: &mut Fields) {
+pub(super) fn remove_peer_field(fields: &mut Fields) {
     fields.take("peer");
 }
 
@@ -48,5 +48,5 @@ pub(super) fn identities_with_value(
         let hash = loaded.policy.identity_hash(api, attribute, value);
         found.extend(IdentityReport::find(loaded, api, attribute, &hash));
     }
-    IdentityList::of(found)
+    IdentityList::single_page(found)
 }

@@ -14,7 +14,7 @@ pub mod bodies;
 
 pub mod batches;
 
-pub mod words;
+pub mod humanize;
 
 mod cluster;
 
@@ -45,15 +45,15 @@ mod limit_state;
 
 mod history;
 
-mod aside;
+mod blocking;
 
 mod status;
 
 mod top;
 
-mod answers;
+mod decisions;
 
-mod trouble;
+mod problems;
 
 mod redis;
 
@@ -63,7 +63,7 @@ mod stats;
 
 mod for_tests;
 
-mod vitals;
+mod monitor;
 
 mod legacy;
 
@@ -82,10 +82,10 @@ use std::time::Duration;
 
 use hyper::body::Bytes;
 use hyper::{Method, StatusCode};
-use tollkeeper_frontends::http::Hosts;
+use tollkeeper_frontends::http::AllowedHosts;
 use tollkeeper_frontends::http::body::BODY_TIME_MAX;
-use tollkeeper_frontends::http::checks::{self, Decides};
-use tollkeeper_frontends::http::connection::{Maxima, refuse, serve};
+use tollkeeper_frontends::http::checks::{self, HasDecider};
+use tollkeeper_frontends::http::connection::{PortLimits, encode_refusal, serve};
 use tollkeeper_frontends::http::health::{self, NotReady};
 use tollkeeper_frontends::http::request::HttpRequest;
 use tollkeeper_frontends::http::response::{HttpError, HttpResult, respond, respond_json};
@@ -94,16 +94,16 @@ use tollkeeper_frontends::http::router::Port;
 use tollkeeper_frontends::{ConnectionRefusal, Endpoints, Frontend, Listener, PortAccess};
 use tollkeeper_platform::metrics::cells::Protocol;
 use tollkeeper_platform::metrics::export;
-use tollkeeper_policy::{Principals, Rights};
-use tollkeeper_service::{Connections, Service, SharedDecider, ShownToken, TakenSnapshot};
+use tollkeeper_policy::{Permissions, Principals};
+use tollkeeper_service::{Connections, Service, SharedDecider, TakenSnapshot, TokenValidity};
 
-use aside::Aside;
+use blocking::BlockingQueue;
 use bodies::{BATCH_BYTES_MAX, Status};
 
-pub use console::{Bar, STYLE, bars, figure, prose};
+pub use console::{Bar, STYLE, bar_chart, render_message, stat_tile};
 pub use joining::JoiningPort;
 
-pub use vitals::Vitals;
+pub use monitor::NodeMonitor;
 
 /// The most connections. One more waits until another ends, which is soon: see [`SLOTS`].
 const CONNECTIONS_MAX: u64 = 256;
@@ -118,36 +118,37 @@ const _: () = assert!((SLOTS as u64) < CONNECTIONS_MAX);
 /// rest is for the escapes of JSON.
 const POLICY_BODY_BYTES_MAX: usize = 1 << 20;
 
-const MAXIMA: Maxima = Maxima {
+const LIMITS: PortLimits = PortLimits {
     head_bytes: 16 * 1024,
     headers: 64,
-    head_time: Duration::from_secs(5),
+    head_timeout: Duration::from_secs(5),
     // A client that stays gives its slot up soon.
-    connection_time: Duration::from_secs(20),
-    close_time: Duration::from_millis(500),
-    requests_per_turn: 1,
+    connection_lifetime: Duration::from_secs(20),
+    close_timeout: Duration::from_millis(500),
+    requests_per_yield: 1,
     http2: false,
-    short_way: false,
+    fast_path: false,
     slots: Some(SLOTS),
 };
 
 // A head and a body that come as slowly as they may must fit into a connection's life.
 const _: () = assert!(
-    MAXIMA.head_time.as_millis() + BODY_TIME_MAX.as_millis() < MAXIMA.connection_time.as_millis()
+    LIMITS.head_timeout.as_millis() + BODY_TIME_MAX.as_millis()
+        < LIMITS.connection_lifetime.as_millis()
 );
 
 /// What the handlers share.
 struct AdminPort {
     service: Arc<Service>,
-    vitals: Arc<Vitals>,
+    monitor: Arc<NodeMonitor>,
     decider: Arc<SharedDecider>,
-    hosts: Hosts,
+    hosts: AllowedHosts,
     /// Compiles pasted policies.
-    compiling: Aside,
+    compile_queue: BlockingQueue,
     /// Writes the metrics, the status and the policy's page, which have all limits.
-    reporting: Aside,
+    report_queue: BlockingQueue,
     /// Reads all keys of Redis clients, or all totals.
-    searching: Aside,
+    search_queue: BlockingQueue,
 }
 
 impl Port for AdminPort {
@@ -157,52 +158,52 @@ impl Port for AdminPort {
         HttpRoute::probe("/readyz", &ready),
         HttpRoute::probe("/healthz", &ready),
         HttpRoute::probe("/healthcheck", &ready),
-        HttpRoute::probe("/leaderz", &leads),
+        HttpRoute::probe("/leaderz", &leader_probe),
         HttpRoute::get("/v1/status", &status),
-        HttpRoute::post("/v1/check", &checks::check::<Self>).needs(Rights::CHECK),
-        HttpRoute::post("/v1/peek", &checks::peek::<Self>).needs(Rights::PEEK),
-        HttpRoute::post("/v1/explain", &explain::explain).needs(Rights::PEEK),
-        HttpRoute::post("/v1/usage", &usage::usage).needs(Rights::PEEK),
-        HttpRoute::post("/v1/reset", &reset::reset).needs(Rights::ADJUST),
-        HttpRoute::post("/v1/top", &top::top).needs(Rights::PEEK),
-        HttpRoute::post("/v1/history/totals", &history::totals).needs(Rights::PEEK),
-        HttpRoute::post("/v1/history/denials", &history::denials).needs(Rights::PEEK),
-        HttpRoute::change("/v1/history/erase", &history::erase).may_take_long(),
-        HttpRoute::file("/", &console::frame),
+        HttpRoute::post("/v1/check", &checks::check::<Self>).requires(Permissions::CHECK),
+        HttpRoute::post("/v1/peek", &checks::peek::<Self>).requires(Permissions::PEEK),
+        HttpRoute::post("/v1/explain", &explain::explain).requires(Permissions::PEEK),
+        HttpRoute::post("/v1/usage", &usage::usage).requires(Permissions::PEEK),
+        HttpRoute::post("/v1/reset", &reset::reset).requires(Permissions::ADJUST),
+        HttpRoute::post("/v1/top", &top::top).requires(Permissions::PEEK),
+        HttpRoute::post("/v1/history/totals", &history::totals).requires(Permissions::PEEK),
+        HttpRoute::post("/v1/history/denials", &history::denials).requires(Permissions::PEEK),
+        HttpRoute::change("/v1/history/erase", &history::erase).with_long_response(),
+        HttpRoute::file("/", &console::index_page),
         HttpRoute::file("/console.css", &console::style),
         HttpRoute::file("/console.js", &console::script),
-        HttpRoute::post("/v1/console", &console::page).needs(Rights::PEEK),
+        HttpRoute::post("/v1/console", &console::page).requires(Permissions::PEEK),
         HttpRoute::change("/v1/console/diff", &console::compare)
             .with_body_bytes_max(POLICY_BODY_BYTES_MAX),
         HttpRoute::change("/v1/snapshot", &snapshot),
-        HttpRoute::get("/v1/backup", &backup).needs(Rights::ADMIN).may_take_long(),
-        HttpRoute::get("/v1/overrides", &lists::overrides).needs(Rights::ADMIN),
+        HttpRoute::get("/v1/backup", &backup).requires(Permissions::ADMIN).with_long_response(),
+        HttpRoute::get("/v1/overrides", &lists::overrides).requires(Permissions::ADMIN),
         HttpRoute::change("/v1/overrides", &overrides::set_override),
         HttpRoute::change("/v1/overrides/batch", &batches::overrides)
             .with_body_bytes_max(BATCH_BYTES_MAX)
-            .may_take_long(),
+            .with_long_response(),
         HttpRoute::change("/v1/overrides/remove", &overrides::remove_override),
-        HttpRoute::get("/v1/identities", &lists::identities).needs(Rights::ADMIN),
+        HttpRoute::get("/v1/identities", &lists::identities).requires(Permissions::ADMIN),
         HttpRoute::change("/v1/identities", &identities::put_identity),
         HttpRoute::change("/v1/identities/find", &identities::find_identity),
         HttpRoute::change("/v1/identities/batch", &batches::identities)
             .with_body_bytes_max(BATCH_BYTES_MAX)
-            .may_take_long(),
+            .with_long_response(),
         HttpRoute::change("/v1/identities/remove", &identities::remove_identity),
-        HttpRoute::get("/v1/credits", &credits::list).needs(Rights::CREDITS),
-        HttpRoute::post("/v1/credits/show", &credits::show).needs(Rights::CREDITS),
+        HttpRoute::get("/v1/credits", &credits::list).requires(Permissions::CREDITS),
+        HttpRoute::post("/v1/credits/show", &credits::show).requires(Permissions::CREDITS),
         HttpRoute::change("/v1/credits/grant", &credits::grant)
-            .needs(Rights::CREDITS)
-            .may_take_long(),
+            .requires(Permissions::CREDITS)
+            .with_long_response(),
         HttpRoute::change("/v1/credits/revoke", &credits::revoke)
-            .needs(Rights::CREDITS)
-            .may_take_long(),
+            .requires(Permissions::CREDITS)
+            .with_long_response(),
         HttpRoute::change("/v1/credits/batch", &credits::batch)
-            .needs(Rights::CREDITS)
+            .requires(Permissions::CREDITS)
             .with_body_bytes_max(BATCH_BYTES_MAX)
-            .may_take_long(),
-        HttpRoute::change("/v1/credits/give-up", &credits::give_up).may_take_long(),
-        HttpRoute::get("/v1/principals", &principals::list).needs(Rights::ADMIN),
+            .with_long_response(),
+        HttpRoute::change("/v1/credits/give-up", &credits::delete_balances).with_long_response(),
+        HttpRoute::get("/v1/principals", &principals::list).requires(Permissions::ADMIN),
         HttpRoute::change("/v1/principals", &principals::put),
         HttpRoute::change("/v1/principals/remove", &principals::remove),
         HttpRoute::get("/v1/cluster", &cluster::status),
@@ -214,43 +215,43 @@ impl Port for AdminPort {
         HttpRoute::change("/v1/cluster/snapshot", &cluster::snapshot),
         HttpRoute::change("/v1/cluster/clock", &cluster::repair_clock),
         HttpRoute::change("/v1/cluster/hash", &cluster::request_hash),
-        HttpRoute::change("/v1/cluster/emergency", &cluster::set_emergency),
+        HttpRoute::change("/v1/cluster/emergency", &cluster::set_outage_override),
         HttpRoute::change("/v1/cluster/forgive", &cluster::forgive),
         HttpRoute::change("/v1/test/reset", &for_tests::reset),
         HttpRoute::change("/v1/test/advance", &for_tests::advance),
-        HttpRoute::get("/v1/policy", &policy::policy).needs(Rights::ADMIN),
+        HttpRoute::get("/v1/policy", &policy::policy).requires(Permissions::ADMIN),
         HttpRoute::change("/v1/policy", &policy::set_policy)
             .with_body_bytes_max(POLICY_BODY_BYTES_MAX),
     ];
 
-    const MAXIMA: Maxima = MAXIMA;
+    const LIMITS: PortLimits = LIMITS;
 
-    fn current_path(path: &str) -> &str {
-        legacy::path(path)
+    fn canonical_path(path: &str) -> &str {
+        legacy::canonical_path(path)
     }
 
     fn principals(&self) -> Arc<Principals> {
         self.decider.principals()
     }
 
-    fn token_pause(&self, client: IpAddr, token: ShownToken) -> Duration {
-        self.decider.token_pause(client, token)
+    fn auth_delay(&self, client: IpAddr, token: TokenValidity) -> Duration {
+        self.decider.auth_delay(client, token)
     }
 
-    fn hosts(&self) -> &Hosts {
+    fn hosts(&self) -> &AllowedHosts {
         &self.hosts
     }
 
     /// Until the log is replayed, the node does not know who may do what.
     fn check_started(&self) -> Result<(), HttpError> {
-        if !self.vitals.is_replaying.load(Ordering::Acquire) {
+        if !self.monitor.is_replaying.load(Ordering::Acquire) {
             return Ok(());
         }
         Err(HttpError::new(StatusCode::SERVICE_UNAVAILABLE, "STARTING", health::REPLAYING))
     }
 
     /// No route for GET may change a counter on this port: no snapshot would follow.
-    fn count_request(&self, method: &Method, _is_probe: bool, is_error: bool) {
+    fn record_request(&self, method: &Method, _is_probe: bool, is_error: bool) {
         match *method {
             Method::GET | Method::HEAD => self.decider.count_probe(is_error),
             _ => self.decider.count_requests(1, is_error.into()),
@@ -258,19 +259,19 @@ impl Port for AdminPort {
     }
 }
 
-impl Decides for AdminPort {
+impl HasDecider for AdminPort {
     fn decider(&self) -> &Arc<SharedDecider> {
         &self.decider
     }
 }
 
 impl AdminPort {
-    fn new(service: Arc<Service>, vitals: Arc<Vitals>, hosts: Hosts) -> Self {
+    fn new(service: Arc<Service>, monitor: Arc<NodeMonitor>, hosts: AllowedHosts) -> Self {
         let decider = SharedDecider::new(Protocol::Admin, &service);
-        let compiling = Aside::default();
-        let reporting = Aside::default();
-        let searching = Aside::default();
-        Self { service, vitals, decider, hosts, compiling, reporting, searching }
+        let compile_queue = BlockingQueue::default();
+        let report_queue = BlockingQueue::default();
+        let search_queue = BlockingQueue::default();
+        Self { service, monitor, decider, hosts, compile_queue, report_queue, search_queue }
     }
 }
 
@@ -282,12 +283,12 @@ pub fn open(
     endpoints: Endpoints,
     port_access: Arc<PortAccess>,
     service: Arc<Service>,
-    vitals: Arc<Vitals>,
-    hosts: Hosts,
+    node_stats: Arc<NodeMonitor>,
+    hosts: AllowedHosts,
 ) -> io::Result<Listener> {
     let connections = Arc::clone(service.connections(Protocol::Admin));
     connections.set_max(CONNECTIONS_MAX.min(port_access.file_descriptors.max()));
-    listen(endpoints, port_access, AdminPort::new(service, vitals, hosts), connections)
+    listen(endpoints, port_access, AdminPort::new(service, node_stats, hosts), connections)
 }
 
 /// Starts the thread of the admin port for a node that has not joined its cluster yet.
@@ -315,10 +316,12 @@ fn listen<P: Port + Send + Sync>(
         connections,
         alpn_names: &["http/1.1"],
         // To refuse a probe would tell its sender that the node is ill.
-        refuse: Arc::new(|why| if why == ConnectionRefusal::Full { None } else { refuse(why) }),
-        serve: Arc::new(move |_| serve(Arc::clone(&port))),
+        encode_refusal: Arc::new(|reason| {
+            if reason == ConnectionRefusal::Full { None } else { encode_refusal(reason) }
+        }),
+        make_handler: Arc::new(move |_| serve(Arc::clone(&port))),
     };
-    Listener::open(frontend, endpoints, port_access, NonZeroUsize::MIN, 2 * MAXIMA.close_time)
+    Listener::open(frontend, endpoints, port_access, NonZeroUsize::MIN, 2 * LIMITS.close_timeout)
 }
 
 /// Passes while the node takes requests.
@@ -326,28 +329,28 @@ async fn ready(port: &AdminPort, request: HttpRequest) -> HttpResult {
     if port.check_started().is_err() {
         return Ok(health::report("readyz", &[("cluster", Err(NotReady::Replaying))], &request));
     }
-    Ok(health::readiness(&port.service, port.vitals.is_serving.load(Ordering::Relaxed), &request))
+    Ok(health::readiness(&port.service, port.monitor.is_serving.load(Ordering::Relaxed), &request))
 }
 
 /// Passes while the node takes requests, and no other one leads.
-async fn leads(port: &AdminPort, request: HttpRequest) -> HttpResult {
+async fn leader_probe(port: &AdminPort, request: HttpRequest) -> HttpResult {
     if port.check_started().is_err() {
         return Ok(health::report("leaderz", &[("cluster", Err(NotReady::Replaying))], &request));
     }
-    Ok(health::leadership(&port.service, port.vitals.is_serving.load(Ordering::Relaxed), &request))
+    Ok(health::leadership(&port.service, port.monitor.is_serving.load(Ordering::Relaxed), &request))
 }
 
 async fn metrics(port: &AdminPort, _: HttpRequest) -> HttpResult {
     let service = Arc::clone(&port.service);
-    let vitals = Arc::clone(&port.vitals);
-    let page = port.reporting.run(move || stats::render(&service, &vitals)).await?;
+    let node_stats = Arc::clone(&port.monitor);
+    let page = port.report_queue.run(move || stats::render(&service, &node_stats)).await?;
     Ok(respond(StatusCode::OK, export::CONTENT_TYPE, page))
 }
 
 async fn status(port: &AdminPort, _: HttpRequest) -> HttpResult {
     let service = Arc::clone(&port.service);
-    let vitals = Arc::clone(&port.vitals);
-    port.reporting.run(move || respond_json(&Status::new(&service, &vitals))).await
+    let node_stats = Arc::clone(&port.monitor);
+    port.report_queue.run(move || respond_json(&Status::new(&service, &node_stats))).await
 }
 
 async fn snapshot(port: &AdminPort, _: HttpRequest) -> HttpResult {
@@ -356,10 +359,10 @@ async fn snapshot(port: &AdminPort, _: HttpRequest) -> HttpResult {
 
 /// Sends a new snapshot, which has the node's whole state.
 async fn backup(port: &AdminPort, request: HttpRequest) -> HttpResult {
-    let taken = take_snapshot(port).await?;
-    let sent = format!("sent with {} bytes", taken.report.bytes);
-    request.log(&port.service, "backup".to_owned(), String::new(), sent);
-    Ok(respond(StatusCode::OK, "application/octet-stream", Bytes::from_owner(taken)))
+    let snapshot = take_snapshot(port).await?;
+    let sent = format!("sent with {} bytes", snapshot.report.bytes);
+    request.audit(&port.service, "backup".to_owned(), String::new(), sent);
+    Ok(respond(StatusCode::OK, "application/octet-stream", Bytes::from_owner(snapshot)))
 }
 
 async fn take_snapshot(port: &AdminPort) -> Result<TakenSnapshot, HttpError> {
@@ -368,7 +371,7 @@ async fn take_snapshot(port: &AdminPort) -> Result<TakenSnapshot, HttpError> {
         return Err(HttpError::new(StatusCode::CONFLICT, "NO_DATA", message));
     };
     match reply.await {
-        Ok(Ok(taken)) => Ok(taken),
+        Ok(Ok(snapshot)) => Ok(snapshot),
         Ok(Err(failure)) => {
             let status = StatusCode::INTERNAL_SERVER_ERROR;
             Err(HttpError::new(status, "SNAPSHOT_FAILED", failure.to_string()))

@@ -6,7 +6,7 @@ use tollkeeper_engine::decision::Reading;
 use tollkeeper_engine::kinds::finite;
 use tollkeeper_engine::quota::Quota;
 use tollkeeper_engine::time::Nanos;
-use tollkeeper_frontends::http::report::retry_words;
+use tollkeeper_frontends::http::report::retry_fields;
 use tollkeeper_policy::{Handle, Limit, Override};
 
 use super::AdminPort;
@@ -21,7 +21,7 @@ impl LimitState {
         overridden: Option<Override>,
         reading: Option<&Reading>,
     ) -> Self {
-        let retry = reading.map(retry_words);
+        let retry = reading.map(retry_fields);
         Self {
             limit: limit.qualified_name(),
             kind: limit.kind().name().to_owned(),
@@ -67,7 +67,7 @@ fn used_units(reading: &Reading) -> Option<u64> {
 }
 
 /// The units that open reservations have on the counter of a charge.
-pub(super) fn reserved(port: &AdminPort, charge: Option<Charge>) -> u64 {
+pub(super) fn reserved_units(port: &AdminPort, charge: Option<Charge>) -> u64 {
     let Some(charge) = charge else { return 0 };
     let state = port.service.state();
     let charged = state.reservations().reserved(charge.key);

@@ -6,42 +6,44 @@
 
 use std::sync::Arc;
 
+use tollkeeper_engine::batch::SubmitError;
 use tollkeeper_engine::cold_sort::ColdSort;
-use tollkeeper_engine::group::Undecided;
 use tollkeeper_engine::hex;
 use tollkeeper_engine::time::UtcTime;
 use tollkeeper_frontends::http::json::excerpt;
 use tollkeeper_frontends::http::request::HttpRequest;
 use tollkeeper_frontends::http::response::{HttpError, HttpResult, respond_json};
-use tollkeeper_policy::{IdentityIndex, account_attribute, is_about_accounts};
+use tollkeeper_policy::{IdentityIndex, account_attribute, is_account_record};
 use tollkeeper_service::LoadedPolicy;
 
-use super::bodies::{IdentityList, IdentityReport, OF_ACCOUNTS, OverrideList, OverrideReport};
-use super::input::wrong;
+use super::bodies::{
+    ACCOUNT_ATTRIBUTES, IdentityList, IdentityReport, OverrideList, OverrideReport,
+};
+use super::input::invalid_request;
 use super::{AdminPort, legacy};
 
 /// The most records of a page.
-const LISTED_MAX: usize = 10_000;
+const PAGE_RECORDS_MAX: usize = 10_000;
 
 /// If the client pages, a page ends once its texts have so many bytes. JSON may need six times as
 /// many, and the commands read up to 8 MiB.
 const TEXT_BYTES_MAX: usize = 768 << 10;
 
 /// How many more records, and bytes of their texts, fit on a page.
-pub(super) struct PageSpace {
+pub(super) struct PageBudget {
     records: usize,
     bytes: usize,
 }
 
-impl PageSpace {
-    pub(super) fn of(request: &HttpRequest) -> Result<Self, HttpError> {
-        let Some(limit) = text(request, "limit") else {
-            return Ok(Self { records: LISTED_MAX, bytes: usize::MAX });
+impl PageBudget {
+    pub(super) fn from_request(request: &HttpRequest) -> Result<Self, HttpError> {
+        let Some(limit) = query_param(request, "limit") else {
+            return Ok(Self { records: PAGE_RECORDS_MAX, bytes: usize::MAX });
         };
-        let records = limit.parse().ok().filter(|records| (1..=LISTED_MAX).contains(records));
+        let records = limit.parse().ok().filter(|records| (1..=PAGE_RECORDS_MAX).contains(records));
         let records = records.ok_or_else(|| {
-            wrong(format!(
-                "`limit` must be between 1 and {LISTED_MAX}, but is `{}`",
+            invalid_request(format!(
+                "`limit` must be between 1 and {PAGE_RECORDS_MAX}, but is `{}`",
                 excerpt(&limit)
             ))
         })?;
@@ -54,7 +56,7 @@ impl PageSpace {
     }
 
     /// Takes the space for a record. Returns false if the page was full already.
-    pub(super) fn take(&mut self, bytes: usize) -> bool {
+    pub(super) fn try_consume(&mut self, bytes: usize) -> bool {
         let has_space = self.records > 0 && self.bytes > 0;
         self.records = self.records.saturating_sub(1);
         self.bytes = self.bytes.saturating_sub(bytes);
@@ -62,57 +64,64 @@ impl PageSpace {
     }
 }
 
-pub(super) fn text(request: &HttpRequest, name: &str) -> Option<String> {
+pub(super) fn query_param(request: &HttpRequest, name: &str) -> Option<String> {
     request.parameter(name).map(|value| String::from_utf8_lossy(&value).into_owned())
 }
 
 /// Reads the cursor in `after`: `N` names and an id, with dots between. The first page has none.
-fn cursor<const N: usize>(request: &HttpRequest) -> Result<([String; N], u128), HttpError> {
-    let Some(after) = text(request, "after").filter(|after| !after.is_empty()) else {
+fn parse_cursor<const N: usize>(request: &HttpRequest) -> Result<([String; N], u128), HttpError> {
+    let Some(after) = query_param(request, "after").filter(|after| !after.is_empty()) else {
         return Ok(([const { String::new() }; N], 0));
     };
     let mut parts: Vec<String> = after.split('.').map(str::to_owned).collect();
     let id = parts.pop().and_then(|id| hex::parse(id.as_bytes())).map(u128::from_be_bytes);
     parts.try_into().ok().zip(id).ok_or_else(|| {
-        wrong(format!("`after` must be the `next` of a page, but is `{}`", excerpt(&after)))
+        invalid_request(format!(
+            "`after` must be the `next` of a page, but is `{}`",
+            excerpt(&after)
+        ))
     })
 }
 
 /// Makes a page on another thread, so that this one goes on answering probes.
-async fn respond<T: serde::Serialize>(
+async fn respond_with_page<T: serde::Serialize>(
     port: &AdminPort,
     page: impl FnOnce(&LoadedPolicy) -> T + Send + 'static,
 ) -> HttpResult {
     let loaded: Arc<LoadedPolicy> = port.service.loaded_arc();
     let answer = tokio::task::spawn_blocking(move || respond_json(&page(&loaded))).await;
-    answer.map_err(|_| Undecided::Stopping.into())
+    answer.map_err(|_| SubmitError::Stopping.into())
 }
 
 /// Lists overrides that have not ended. `?api=` filters a page after it is cut, so a page may be
 /// empty although more follow.
 pub(super) async fn overrides(port: &AdminPort, request: HttpRequest) -> HttpResult {
-    let space = PageSpace::of(&request)?;
-    let ([], from) = cursor(&request)?;
-    let api = text(&request, "api");
+    let space = PageBudget::from_request(&request)?;
+    let ([], from) = parse_cursor(&request)?;
+    let api = query_param(&request, "api");
     let now = port.service.now().utc;
-    respond(port, move |loaded| page_of_overrides(loaded, api.as_deref(), from, space, now)).await
+    respond_with_page(port, move |loaded| {
+        page_of_overrides(loaded, api.as_deref(), from, space, now)
+    })
+    .await
 }
 
 fn page_of_overrides(
     loaded: &LoadedPolicy,
     api: Option<&str>,
     from: u128,
-    mut space: PageSpace,
+    mut space: PageBudget,
     now: UtcTime,
 ) -> OverrideList {
     let records = loaded.overrides().records();
-    let mut list = OverrideList { overrides: Vec::new(), all: records.count_at(now), next: None };
-    for (id, stored) in records.starting_at(from) {
-        if !space.take(stored.record.text_bytes()) {
+    let mut list =
+        OverrideList { overrides: Vec::new(), all: records.active_count(now), next: None };
+    for (id, stored) in records.iter_from(from) {
+        if !space.try_consume(stored.record.text_bytes()) {
             list.next = Some(format!("{id:032x}"));
             break;
         }
-        if !stored.record.has_ended(now) && api.is_none_or(|api| api == stored.record.api) {
+        if !stored.record.is_expired(now) && api.is_none_or(|api| api == stored.record.api) {
             list.overrides.push(OverrideReport::new(loaded, stored));
         }
     }
@@ -124,14 +133,14 @@ fn page_of_overrides(
 /// Lists identities. `?api=` and `?attribute=` select some of them, and `?attribute=account` lists
 /// the tiers of accounts instead. `?attribute=account.*` lists their other attributes.
 pub(super) async fn identities(port: &AdminPort, request: HttpRequest) -> HttpResult {
-    let space = PageSpace::of(&request)?;
-    let ([api, attribute], id) = cursor(&request)?;
+    let space = PageBudget::from_request(&request)?;
+    let ([api, attribute], id) = parse_cursor(&request)?;
     let start = IdentityCursor { api, attribute, id };
 
-    let api = text(&request, "api");
-    let attribute = text(&request, "attribute");
+    let api = query_param(&request, "api");
+    let attribute = query_param(&request, "attribute");
     let value = request.parameter(legacy::VALUE_PARAMETER);
-    respond(port, move |loaded| {
+    respond_with_page(port, move |loaded| {
         let mut indexes = loaded.identities.identity_indexes();
         indexes.retain(|index| is_selected(index, api.as_deref(), attribute.as_deref()));
         match value {
@@ -151,8 +160,8 @@ struct IdentityCursor {
 
 fn is_selected(index: &IdentityIndex, api: Option<&str>, attribute: Option<&str>) -> bool {
     let has_attribute = match attribute {
-        None => !is_about_accounts(&index.attribute),
-        Some(OF_ACCOUNTS) => account_attribute(&index.attribute).is_some(),
+        None => !is_account_record(&index.attribute),
+        Some(ACCOUNT_ATTRIBUTES) => account_attribute(&index.attribute).is_some(),
         Some(name) => name == account_attribute(&index.attribute).unwrap_or(&index.attribute),
     };
     has_attribute && api.is_none_or(|api| *api == *index.api)
@@ -162,7 +171,7 @@ fn page_of_identities(
     loaded: &LoadedPolicy,
     indexes: &[&IdentityIndex],
     start: &IdentityCursor,
-    mut space: PageSpace,
+    mut space: PageBudget,
 ) -> IdentityList {
     let all = indexes.iter().map(|index| index.count()).sum();
     let mut list = IdentityList { identities: Vec::new(), all, next: None };
@@ -173,10 +182,10 @@ fn page_of_identities(
             core::cmp::Ordering::Greater => 0,
         };
 
-        let report = IdentityReport::maker(loaded, api, attribute);
-        for (hash @ [_, id @ ..], account) in index.starting_at(from) {
+        let report = IdentityReport::factory(loaded, api, attribute);
+        for (hash @ [_, id @ ..], account) in index.iter_from(from) {
             let account_bytes = account.account.len() + account.tier.map_or(0, <[u8]>::len);
-            if !space.take(api.len() + attribute.len() + account_bytes) {
+            if !space.try_consume(api.len() + attribute.len() + account_bytes) {
                 list.next = Some(format!("{api}.{attribute}.{:032x}", u128::from_be_bytes(id)));
                 return list;
             }

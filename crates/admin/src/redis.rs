@@ -10,9 +10,9 @@ use tollkeeper_engine::time::{Nanos, Timestamp};
 use tollkeeper_frontends::http::json::excerpt;
 use tollkeeper_frontends::http::request::HttpRequest;
 use tollkeeper_frontends::http::response::HttpError;
-use tollkeeper_policy::{HASH, Rights, Subject, parse_hash, version_text};
+use tollkeeper_policy::{HASH, Permissions, Subject, parse_hash, version_text};
 use tollkeeper_service::RedisLimiter;
-use tollkeeper_service::observe::activity::Load;
+use tollkeeper_service::observe::activity::LimitTraffic;
 
 use super::AdminPort;
 use super::bodies::{LimitLoad, LimitState, OffenderRow, UsageReport};
@@ -20,25 +20,35 @@ use super::bodies::{LimitLoad, LimitState, OffenderRow, UsageReport};
 pub(super) const API: &str = "redis";
 
 /// Shown instead of a quota, because the policy has none for a project.
-pub(super) const QUOTA: &str = "set by its clients";
+pub(super) const QUOTA_PLACEHOLDER: &str = "set by its clients";
 
 /// The most keys in a report.
 pub(super) const KEYS_MAX: usize = 20;
 
 /// Whether the client may see the API `redis`. An API of that name in the policy hides it.
 pub(super) fn is_visible(port: &AdminPort, request: &HttpRequest) -> bool {
-    request.access.may_use_all()
-        && request.access.may(Rights::PEEK)
-        && port.service.loaded().policy.handle_of(API, None).is_none()
+    request.access.allows_all_apis()
+        && request.access.has_permission(Permissions::PEEK)
+        && port.service.loaded().policy.find_handle(API, None).is_none()
 }
 
-pub(super) fn name_of(project: RedisLimiter) -> String {
+pub(super) fn project_limit_name(project: RedisLimiter) -> String {
     format!("{API}.{}", project.name())
 }
 
-pub(super) fn limit_row(port: &AdminPort, project: RedisLimiter, load: Load) -> LimitLoad {
+pub(super) fn limit_row(
+    port: &AdminPort,
+    project: RedisLimiter,
+    limit_traffic: LimitTraffic,
+) -> LimitLoad {
     let keys = port.service.state().store().size().keys[usize::from(project.number())];
-    LimitLoad { name: name_of(project), quota: QUOTA.into(), mode: "enforce".into(), keys, load }
+    LimitLoad {
+        name: project_limit_name(project),
+        quota: QUOTA_PLACEHOLDER.into(),
+        mode: "enforce".into(),
+        keys,
+        load: limit_traffic,
+    }
 }
 
 pub(super) fn offender_row(
@@ -67,13 +77,13 @@ pub(super) async fn usage(
     request: &HttpRequest,
     attributes: &Map<String, Value>,
 ) -> Result<UsageReport, HttpError> {
-    let is_admin = request.access.may(Rights::ADMIN);
-    let filter = KeyFilter::read(attributes, is_admin)?;
-    let is_meant = move |key: Key, entry: &StoreEntry| filter.matches(key, entry);
+    let is_admin = request.access.has_permission(Permissions::ADMIN);
+    let filter = KeyFilter::from_attributes(attributes, is_admin)?;
+    let is_selected = move |key: Key, entry: &StoreEntry| filter.matches(key, entry);
     let service = Arc::clone(&port.service);
     let found = port
-        .searching
-        .run(move || service.redis_overview().fullest_keys(KEYS_MAX, is_meant))
+        .search_queue
+        .run(move || service.redis_overview().fullest_keys(KEYS_MAX, is_selected))
         .await?;
 
     let now = port.service.now().time;
@@ -86,21 +96,21 @@ pub(super) async fn usage(
 struct KeyFilter {
     project: Option<RedisLimiter>,
     /// A part of their name. Without the right `admin`, it must be the whole.
-    part: Option<String>,
+    substring: Option<String>,
     hash: Option<u64>,
     is_admin: bool,
 }
 
 impl KeyFilter {
-    fn read(attributes: &Map<String, Value>, is_admin: bool) -> Result<Self, HttpError> {
+    fn from_attributes(attributes: &Map<String, Value>, is_admin: bool) -> Result<Self, HttpError> {
         let wrong = |message| HttpError::bad_request("BAD_ATTRIBUTE", message);
         let mut project = None;
-        let mut part = None;
+        let mut substring = None;
         let mut hash = None;
         for (name, value) in attributes {
             match (&**name, value.as_str()) {
-                ("project", Some(value)) => project = Some(project_named(value)?),
-                ("key", Some(value)) => part = Some(value.to_owned()),
+                ("project", Some(value)) => project = Some(parse_project(value)?),
+                ("key", Some(value)) => substring = Some(value.to_owned()),
                 (HASH, Some(value)) => {
                     let parsed = parse_hash(value.as_bytes());
                     hash = Some(parsed.map_err(|error| wrong(error.to_string()))?);
@@ -113,7 +123,7 @@ impl KeyFilter {
                 }
             }
         }
-        Ok(Self { project, part, hash, is_admin })
+        Ok(Self { project, substring, hash, is_admin })
     }
 
     fn matches(&self, key: Key, entry: &StoreEntry) -> bool {
@@ -123,7 +133,7 @@ impl KeyFilter {
     }
 
     fn matches_name(&self, entry: &StoreEntry) -> bool {
-        match &self.part {
+        match &self.substring {
             None => true,
             Some(part) if self.is_admin => String::from_utf8_lossy(entry.name()).contains(part),
             // If a part were enough, a client could guess hidden names letter by letter.
@@ -139,7 +149,7 @@ fn key_state(key: Key, entry: &StoreEntry, is_admin: bool, now: Timestamp) -> Li
         false => (HASH, format!("{:016x}", key.short())),
     };
     LimitState {
-        limit: RedisLimiter::of_number(entry.project()).name().to_owned(),
+        limit: RedisLimiter::from_number(entry.project()).name().to_owned(),
         kind: API.to_owned(),
         mode: "enforce".to_owned(),
         applies: true,
@@ -152,7 +162,7 @@ fn key_state(key: Key, entry: &StoreEntry, is_admin: bool, now: Timestamp) -> Li
     }
 }
 
-fn project_named(name: &str) -> Result<RedisLimiter, HttpError> {
+fn parse_project(name: &str) -> Result<RedisLimiter, HttpError> {
     RedisLimiter::all().find(|limiter| limiter.name() == name).ok_or_else(|| {
         let known = RedisLimiter::all().map(RedisLimiter::name).collect::<Vec<_>>().join(", ");
         let message = format!("`project` must be one of {known}, but is `{}`", excerpt(name));

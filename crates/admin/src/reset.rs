@@ -9,38 +9,42 @@ use tollkeeper_frontends::http::request::HttpRequest;
 use tollkeeper_frontends::http::response::HttpResult;
 use tollkeeper_policy::HASH;
 use tollkeeper_policy::maxima::REASON_BYTES_MAX;
-use tollkeeper_service::Batch;
+use tollkeeper_service::RequestBatch;
 
 use super::AdminPort;
-use super::input::{fields, wrong};
-use super::usage::{Counters, counters};
+use super::input::{invalid_request, parse_fields};
+use super::usage::{SubjectCounters, find_counters};
 
 /// Resets one counter of a subject. The body is that of `/v1/usage`, with the `limit` and `place`
 /// of one entry of its answer, and a `reason`.
 pub(super) async fn reset(port: &AdminPort, request: HttpRequest) -> HttpResult {
     const FIELDS: [&str; 7] = ["api", "method", "path", "attributes", "limit", "place", "reason"];
-    let mut fields = fields(&request, &FIELDS)?;
-    let name = fields.take_needed_text("limit")?;
+    let mut fields = parse_fields(&request, &FIELDS)?;
+    let name = fields.take_required_text("limit")?;
     let place = fields.take_text("place")?;
-    let reason = fields.take_needed_text("reason")?;
+    let reason = fields.take_required_text("reason")?;
     let reason = &reason[..reason.floor_char_boundary(REASON_BYTES_MAX)];
 
-    let mut batch = Batch::new(&port.decider);
+    let mut batch = RequestBatch::new(&port.decider);
     let loaded = Arc::clone(batch.loaded());
-    let Counters { handle: api, usage, .. } = counters(port, &request, &loaded, fields).await?;
-    let counter = usage.uses.into_iter().filter(|used| used.place == place).find_map(|used| {
+    let SubjectCounters { handle: api, usage, .. } =
+        find_counters(port, &request, &loaded, fields).await?;
+    let counter = usage.counters.into_iter().filter(|used| used.label == place).find_map(|used| {
         let limit = api.limits().get(usize::from(used.limit))?;
         Some((limit, used.charge.ok().filter(|_| limit.qualified_name() == name)?))
     });
     let Some((limit, charge)) = counter else {
-        return Err(wrong(format!("`usage` shows no such counter of `{}`", excerpt(&name))));
+        return Err(invalid_request(format!(
+            "`usage` shows no such counter of `{}`",
+            excerpt(&name)
+        )));
     };
 
     // Without a reading, the log says nothing of before.
     let reading = port.service.read_counter(charge, port.service.now());
     let before =
         reading.map(|reading| format!("{} of {} left", reading.remaining(), reading.limit()));
-    let what = format!(
+    let target = format!(
         "counter of {}.{name} {HASH}={:016x}",
         api.api(),
         limit.keys.subject_hash(charge.key)
@@ -49,6 +53,6 @@ pub(super) async fn reset(port: &AdminPort, request: HttpRequest) -> HttpResult 
     let after = format!("asked to reset, reason {}", tollkeeper_policy::printable_quoted(reason));
 
     // Logged first, because the client may leave while the cluster decides.
-    request.log(&port.service, what, before.unwrap_or_default(), after);
+    request.audit(&port.service, target, before.unwrap_or_default(), after);
     checks::amend(batch, api, &[item]).await
 }

@@ -4,40 +4,40 @@ use std::collections::HashSet;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use tollkeeper_engine::charge::LimitId;
-use tollkeeper_engine::local::{LocalStats, Uncharged};
+use tollkeeper_engine::local::{LocalStats, UnchargedReason};
 use tollkeeper_engine::reservation::RECORDS_MAX;
 use tollkeeper_engine::time::{SECOND, UtcTime};
 use tollkeeper_platform::build;
 use tollkeeper_platform::metrics::catalog::{self, INLINE};
 use tollkeeper_platform::metrics::cells::{Cells, OutcomeLabel, Protocol};
 use tollkeeper_platform::metrics::export::MetricsPage;
-use tollkeeper_platform::metrics::process::Process;
+use tollkeeper_platform::metrics::process::ProcessStats;
 use tollkeeper_policy::{AttributeSlot, Rule, SlotUse, version_text};
 use tollkeeper_service::observe::activity::ApiAlarm;
 use tollkeeper_service::{LoadedPolicy, RedisLimiter, Service, UnservedCause};
 
-use super::vitals::Vitals;
+use super::monitor::NodeMonitor;
 
 /// Writes all metrics.
-pub(super) fn render(service: &Service, vitals: &Vitals) -> String {
+pub(super) fn render(service: &Service, node_monitor: &NodeMonitor) -> String {
     let loaded = service.loaded();
     let mut page = MetricsPage::default();
     write_apis(&mut page, service, &loaded);
-    write_local_answers(&mut page, &service.local_answers().stats());
+    write_local_answers(&mut page, &service.local_fallback().stats());
     write_limits(&mut page, service, &loaded);
     write_stores(&mut page, service);
-    write_ports(&mut page, service, vitals);
+    write_ports(&mut page, service, node_monitor);
     write_notices(&mut page, service);
     write_reservations(&mut page, service);
     write_durations(&mut page, service.cells());
     write_policy(&mut page, service, &loaded);
-    write_program(&mut page, service, vitals);
+    write_program(&mut page, service, node_monitor);
     service.peers().write_metrics(&mut page);
     // Those of a cluster's node are among its stats.
-    if service.snapshots().are_saved() && !service.is_in_cluster() {
+    if service.snapshots().are_enabled() && !service.is_in_cluster() {
         write_snapshots(&mut page, service);
     }
-    write_process(&mut page, &Process::observe());
+    write_process(&mut page, &ProcessStats::collect());
     page.into_text()
 }
 
@@ -56,29 +56,35 @@ fn write_apis(page: &mut MetricsPage, service: &Service, loaded: &LoadedPolicy) 
         [("allow", allow), ("deny", deny), ("unavailable", unavailable), ("error", error)]
             .map(|(decision, count)| ([name, decision], count))
     });
-    page.each(&catalog::CHECKS, checks);
+    page.write_rows(&catalog::CHECKS, checks);
 
-    page.each(&catalog::UNMATCHED, per_api(loaded, |api| cells.checks(api, Unmatched)));
-    page.each(&catalog::FROM_MEMORY, per_api(loaded, |api| cells.sum(|w| w.memory_answers(api))));
-    page.each(&catalog::UNAVAILABLE, per_api(loaded, |api| cells.checks(api, Unavailable)));
-    page.each(&catalog::REPORTS, per_api(loaded, |api| cells.sum(|w| w.reports(api))));
+    page.write_rows(&catalog::UNMATCHED, per_api(loaded, |api| cells.checks(api, Unmatched)));
+    page.write_rows(
+        &catalog::FROM_SHARE,
+        per_api(loaded, |api| cells.sum(|w| w.share_decisions(api))),
+    );
+    page.write_rows(&catalog::UNAVAILABLE, per_api(loaded, |api| cells.checks(api, Unavailable)));
+    page.write_rows(&catalog::REPORTS, per_api(loaded, |api| cells.sum(|w| w.reports(api))));
 
     let alarms = loaded.apis().flat_map(|(name, api)| {
         ApiAlarm::ALL
             .map(|alarm| ([name, alarm.name()], service.activity().has_api_alarm(alarm, api)))
     });
-    page.each(&catalog::API_ALARM, alarms);
+    page.write_rows(&catalog::API_ALARM, alarms);
 }
 
 fn write_local_answers(page: &mut MetricsPage, local: &LocalStats) {
-    page.each(&catalog::LOCAL_ANSWERS, [(["allow"], local.allowed), (["deny"], local.denied)]);
-    page.single(&catalog::LOCAL_CHARGED, local.charged);
-    let reasons = Uncharged::ALL.map(|reason| [reason.name()]);
-    page.each(&catalog::LOCAL_UNCHARGED, reasons.into_iter().zip(local.uncharged));
-    page.single(&catalog::LOCAL_OPEN, local.open);
-    page.single(&catalog::LOCAL_UNREFUNDED, local.unrefunded);
-    page.single(&catalog::PRIVATE_COUNTERS, local.counters);
-    page.single(&catalog::PRIVATE_DROPPED, local.dropped);
+    page.write_rows(
+        &catalog::FALLBACK_DECISIONS,
+        [(["allow"], local.allowed), (["deny"], local.denied)],
+    );
+    page.write_single(&catalog::FALLBACK_CHARGED, local.charged);
+    let reasons = UnchargedReason::ALL.map(|reason| [reason.name()]);
+    page.write_rows(&catalog::FALLBACK_UNCHARGED, reasons.into_iter().zip(local.uncharged));
+    page.write_single(&catalog::FALLBACK_PENDING, local.pending);
+    page.write_single(&catalog::FALLBACK_UNREFUNDED, local.unrefunded);
+    page.write_single(&catalog::FALLBACK_COUNTERS, local.counters);
+    page.write_single(&catalog::FALLBACK_EVICTED, local.evicted);
 }
 
 fn write_limits(page: &mut MetricsPage, service: &Service, loaded: &LoadedPolicy) {
@@ -91,139 +97,168 @@ fn write_limits(page: &mut MetricsPage, service: &Service, loaded: &LoadedPolicy
         ];
         counts.map(|(outcome, count)| ([api.clone(), limit.clone(), outcome.to_owned()], count))
     });
-    page.each(&catalog::DECISIONS, decisions);
-    page.each(&catalog::UNITS, per_limit(loaded, |id| cells.sum(|w| &w.limit(id.0).units)));
-    page.each(&catalog::RULES, per_rule(loaded, |rule| cells.sum(|w| w.rule(rule))));
-    page.each(&catalog::LIMIT_SKIPS, per_limit(loaded, |id| cells.sum(|w| w.limit_skips(id.0))));
-    page.each(&catalog::RULE_SKIPS, per_rule(loaded, |rule| cells.sum(|w| w.rule_skips(rule))));
+    page.write_rows(&catalog::DECISIONS, decisions);
+    page.write_rows(&catalog::UNITS, per_limit(loaded, |id| cells.sum(|w| &w.limit(id.0).units)));
+    page.write_rows(&catalog::RULES, per_rule(loaded, |rule| cells.sum(|w| w.rule(rule))));
+    page.write_rows(
+        &catalog::LIMIT_SKIPS,
+        per_limit(loaded, |id| cells.sum(|w| w.limit_skips(id.0))),
+    );
+    page.write_rows(
+        &catalog::RULE_SKIPS,
+        per_rule(loaded, |rule| cells.sum(|w| w.rule_skips(rule))),
+    );
 
     let missing = missing_attributes(cells, loaded);
-    page.each(&catalog::MISSING, missing.map(|(api, slot, denials)| ([api, &*slot.name], denials)));
-    page.each(&catalog::KEYS, per_limit(loaded, |id| service.state().table().keys_of(id)));
-    page.each(&catalog::REFUSED_KEYS, per_limit(loaded, |id| service.capacity().refused_keys(id)));
+    page.write_rows(
+        &catalog::MISSING_ATTRIBUTES,
+        missing.map(|(api, slot, denials)| ([api, &*slot.name], denials)),
+    );
+    page.write_rows(&catalog::KEYS, per_limit(loaded, |id| service.state().table().keys_of(id)));
+    page.write_rows(
+        &catalog::REFUSED_KEYS,
+        per_limit(loaded, |id| service.capacity().refused_keys(id)),
+    );
 }
 
 fn write_stores(page: &mut MetricsPage, service: &Service) {
     let usage = service.state().table().usage();
     let memory = service.memory().stats();
-    page.single(&catalog::KEYS_MAX, usage.keys_max);
-    page.single(&catalog::MEMORY_BUDGET, memory.budget);
-    page.single(&catalog::MEMORY_STATE, memory.used);
-    page.single(&catalog::MEMORY_STATE_MAX, memory.max);
-    page.single(&catalog::MEMORY_IDLE, memory.idle);
+    page.write_single(&catalog::KEYS_MAX, usage.keys_max);
+    page.write_single(&catalog::MEMORY_BUDGET, memory.budget);
+    page.write_single(&catalog::MEMORY_STATE, memory.used);
+    page.write_single(&catalog::MEMORY_STATE_MAX, memory.max);
+    page.write_single(&catalog::MEMORY_IDLE, memory.idle);
 
-    let totals_fullness = service.capacity().totals_fullness();
+    let totals_fullness = service.capacity().totals_utilization();
     let lacks_capacity = totals_fullness.iter().any(|(_, fullness)| *fullness >= 1.0);
     let denials_are_failing = service.denial_spans().failure().is_some();
     let failing = [(["totals"], lacks_capacity), (["denials"], denials_are_failing)];
-    page.single(&catalog::TOTALS_BYTES, service.state().totals().bytes());
-    page.each(&catalog::HISTORY_FAILING, failing);
-    page.each(&catalog::TOTALS_FILL, totals_fullness.into_iter().map(|(api, fill)| ([api], fill)));
+    page.write_single(&catalog::TOTALS_BYTES, service.state().totals().bytes());
+    page.write_rows(&catalog::HISTORY_FAILING, failing);
+    page.write_rows(
+        &catalog::TOTALS_UTILIZATION,
+        totals_fullness.into_iter().map(|(api, fill)| ([api], fill)),
+    );
 
-    let ids = service.state().id_stats(service.now().time);
-    page.single(&catalog::REQUEST_IDS, ids.ids);
-    page.single(&catalog::REQUEST_IDS_BYTES, ids.bytes);
-    page.single(&catalog::REQUEST_IDS_DISPLACED, ids.displaced);
-    page.single(&catalog::REQUEST_IDS_LASTED, ids.lasted.map_or(0, |lasted| lasted.as_secs_ceil()));
+    let ids = service.state().idempotency_stats(service.now().time);
+    page.write_single(&catalog::IDEMPOTENCY_KEYS, ids.ids);
+    page.write_single(&catalog::IDEMPOTENCY_KEYS_BYTES, ids.bytes);
+    page.write_single(&catalog::IDEMPOTENCY_KEYS_EVICTED, ids.evicted);
+    page.write_single(
+        &catalog::IDEMPOTENCY_KEYS_EVICTED_AFTER,
+        ids.evicted_after.map_or(0, |evicted_after| evicted_after.as_secs_ceil()),
+    );
 
     let stored = service.state().store().size();
-    page.single(&catalog::TABLE_BYTES, usage.bytes);
-    page.single(&catalog::REDIS_BYTES, stored.bytes);
-    page.single(&catalog::REDIS_BYTES_MAX, service.memory().redis_bytes_max());
+    page.write_single(&catalog::TABLE_BYTES, usage.bytes);
+    page.write_single(&catalog::REDIS_BYTES, stored.bytes);
+    page.write_single(&catalog::REDIS_BYTES_MAX, service.memory().redis_bytes_max());
     let redis_requests = RedisLimiter::all().flat_map(|project| {
         let requests = service.redis().requests(project);
         [("allow", requests.allowed), ("deny", requests.denied), ("error", requests.undecided)]
             .map(|(outcome, count)| ([project.name(), outcome], count))
     });
-    page.each(&catalog::REDIS_REQUESTS, redis_requests);
+    page.write_rows(&catalog::REDIS_REQUESTS, redis_requests);
 }
 
-fn write_ports(page: &mut MetricsPage, service: &Service, vitals: &Vitals) {
+fn write_ports(page: &mut MetricsPage, service: &Service, node_monitor: &NodeMonitor) {
     let cells = service.cells();
-    let requests = |p| cells.sum_of(p, |w| &w.requests) + cells.sum_of(p, |w| &w.probes);
-    page.each(&catalog::REQUESTS, per_protocol(requests));
-    page.each(&catalog::REQUEST_ERRORS, per_protocol(|p| cells.sum_of(p, |w| &w.errors)));
-    page.each(&catalog::WRONG_TOKENS, per_protocol(|p| cells.sum_of(p, |w| &w.wrong_tokens)));
+    let requests =
+        |p| cells.sum_for_protocol(p, |w| &w.requests) + cells.sum_for_protocol(p, |w| &w.probes);
+    page.write_rows(&catalog::REQUESTS, per_protocol(requests));
+    page.write_rows(
+        &catalog::REQUEST_ERRORS,
+        per_protocol(|p| cells.sum_for_protocol(p, |w| &w.errors)),
+    );
+    page.write_rows(
+        &catalog::AUTH_FAILURES,
+        per_protocol(|p| cells.sum_for_protocol(p, |w| &w.auth_failures)),
+    );
 
     let unserved = |protocol, cause| service.connections(protocol).unserved.count(cause);
     let failed_handshakes = per_protocol(|p| unserved(p, UnservedCause::TlsHandshake));
-    page.each(&catalog::FAILED_HANDSHAKES, failed_handshakes);
+    page.write_rows(&catalog::FAILED_HANDSHAKES, failed_handshakes);
     let causes = Protocol::ALL.into_iter().flat_map(|protocol| {
         UnservedCause::ALL.map(|cause| ([protocol.name(), cause.name()], unserved(protocol, cause)))
     });
-    page.each(&catalog::UNSERVED, causes);
+    page.write_rows(&catalog::UNSERVED, causes);
 
-    let expirations = vitals.certificates().into_iter();
+    let expirations = node_monitor.certificates().into_iter();
     let expirations = expirations.map(|(file, at)| ([file], at.as_nanos() / SECOND));
-    page.each(&catalog::CERTIFICATES, expirations);
-    page.each(&catalog::CONNECTIONS, per_protocol(|p| service.connections(p).open()));
-    page.each(&catalog::CONNECTIONS_MAX, per_protocol(|p| service.connections(p).max()));
-    page.each(&catalog::WORKERS, per_protocol(|p| service.connections(p).workers()));
-    page.single(&catalog::CONNECTIONS_DROPPED, cells.sum(|w| &w.connections_dropped));
+    page.write_rows(&catalog::CERTIFICATES, expirations);
+    page.write_rows(&catalog::CONNECTIONS, per_protocol(|p| service.connections(p).open()));
+    page.write_rows(&catalog::CONNECTIONS_MAX, per_protocol(|p| service.connections(p).max()));
+    page.write_rows(&catalog::WORKERS, per_protocol(|p| service.connections(p).workers()));
+    page.write_single(&catalog::CONNECTIONS_DROPPED, cells.sum(|w| &w.connections_dropped));
 }
 
 fn write_notices(page: &mut MetricsPage, service: &Service) {
-    let counts = service.notices().counts();
+    let counts = service.webhook_events().counts();
     let outcomes = [
         (["delivered"], counts.delivered),
         (["failed"], counts.failed),
         (["dropped"], counts.dropped),
     ];
-    page.each(&catalog::NOTICES, outcomes);
+    page.write_rows(&catalog::WEBHOOK_EVENTS, outcomes);
 }
 
 fn write_reservations(page: &mut MetricsPage, service: &Service) {
     let counts = service.state().reservations().counts();
-    page.single(&catalog::RESERVATIONS_OPEN, counts.open);
-    page.single(&catalog::RESERVATIONS_FILL, counts.records as f64 / RECORDS_MAX as f64);
+    page.write_single(&catalog::RESERVATIONS_OPEN, counts.open);
+    page.write_single(
+        &catalog::RESERVATIONS_UTILIZATION,
+        counts.records as f64 / RECORDS_MAX as f64,
+    );
     let ends = [
         (["settled"], counts.settled),
         (["cancelled"], counts.cancelled),
         (["expired"], counts.expired),
     ];
-    page.each(&catalog::RESERVATIONS, ends);
+    page.write_rows(&catalog::RESERVATIONS, ends);
 }
 
 fn write_durations(page: &mut MetricsPage, cells: &Cells) {
-    let durations = per_protocol(|p| (cells.durations(p), cells.sum_of(p, |w| &w.duration_sum)));
-    page.histogram(&catalog::DURATION, durations);
+    let durations =
+        per_protocol(|p| (cells.durations(p), cells.sum_for_protocol(p, |w| &w.duration_sum)));
+    page.write_histogram(&catalog::DURATION, durations);
 }
 
 fn write_policy(page: &mut MetricsPage, service: &Service, loaded: &LoadedPolicy) {
     let version = version_text(loaded.policy.version());
-    page.each(&catalog::POLICY_INFO, [([&version, &loaded.origin], 1)]);
+    page.write_rows(&catalog::POLICY_INFO, [([&version, &loaded.origin], 1)]);
     let reloads = service.reloads();
     let results = [(["success"], reloads.succeeded()), (["failure"], reloads.failed())];
-    page.each(&catalog::POLICY_RELOADS, results);
-    page.single(&catalog::POLICY_LOADED, loaded.loaded_at.as_nanos() as f64 / 1e9);
+    page.write_rows(&catalog::POLICY_RELOADS, results);
+    page.write_single(&catalog::POLICY_LOADED, loaded.loaded_at.as_nanos() as f64 / 1e9);
 }
 
-fn write_program(page: &mut MetricsPage, service: &Service, vitals: &Vitals) {
-    page.each(&catalog::BUILD_INFO, [([env!("CARGO_PKG_VERSION"), build::KIND], 1)]);
-    page.single(&catalog::UPTIME, service.uptime().get() as f64 / 1e9);
-    page.single(&catalog::WALL_OFFSET, vitals.wall_offset_nanos() as f64 / 1e9);
+fn write_program(page: &mut MetricsPage, service: &Service, node_monitor: &NodeMonitor) {
+    page.write_rows(&catalog::BUILD_INFO, [([env!("CARGO_PKG_VERSION"), build::KIND], 1)]);
+    page.write_single(&catalog::UPTIME, service.uptime().get() as f64 / 1e9);
+    page.write_single(&catalog::WALL_OFFSET, node_monitor.wall_offset_nanos() as f64 / 1e9);
 }
 
 fn write_snapshots(page: &mut MetricsPage, service: &Service) {
     let cells = &service.cells().snapshots;
     let load = |cell: &AtomicU64| cell.load(Ordering::Relaxed);
     let outcomes = [(["written"], load(&cells.written)), (["failed"], load(&cells.failed))];
-    page.each(&catalog::SNAPSHOTS, outcomes);
+    page.write_rows(&catalog::SNAPSHOTS, outcomes);
     if let taken_at @ 1.. = load(&cells.taken_at) {
         let age = service.now().utc - UtcTime::from_nanos(taken_at);
-        page.single(&catalog::SNAPSHOT_AGE, age.get() as f64 / 1e9);
+        page.write_single(&catalog::SNAPSHOT_AGE, age.get() as f64 / 1e9);
     }
-    page.single(&catalog::SNAPSHOT_DURATION, load(&cells.duration) as f64 / 1e9);
-    page.single(&catalog::SNAPSHOT_BYTES, load(&cells.bytes));
-    page.single(&catalog::SNAPSHOT_BEFORE_IMAGES, load(&cells.before_images));
+    page.write_single(&catalog::SNAPSHOT_DURATION, load(&cells.duration) as f64 / 1e9);
+    page.write_single(&catalog::SNAPSHOT_BYTES, load(&cells.bytes));
+    page.write_single(&catalog::SNAPSHOT_PRE_IMAGES, load(&cells.pre_images));
 }
 
-fn write_process(page: &mut MetricsPage, process: &Process) {
-    page.single(&catalog::RESIDENT, process.resident_bytes);
-    page.single(&catalog::CPU, process.cpu_seconds);
-    page.single(&catalog::OPEN_FDS, process.open_fds);
-    page.single(&catalog::MAX_FDS, process.max_fds);
-    page.single(&catalog::START_TIME, process.start_time_seconds);
+fn write_process(page: &mut MetricsPage, process: &ProcessStats) {
+    page.write_single(&catalog::RESIDENT, process.resident_bytes);
+    page.write_single(&catalog::CPU, process.cpu_seconds);
+    page.write_single(&catalog::OPEN_FDS, process.open_fds);
+    page.write_single(&catalog::MAX_FDS, process.max_fds);
+    page.write_single(&catalog::START_TIME, process.start_time_seconds);
 }
 
 /// Returns a row for each API, and a zero row for inline checks. `count` gets the API's number.
@@ -248,7 +283,7 @@ fn per_rule(
     count: impl Fn(u16) -> u64,
 ) -> impl Iterator<Item = ([String; 3], u64)> {
     distinct_rules(loaded).map(move |(api, rule)| {
-        ([api.to_owned(), rule.effect.name().to_owned(), rule.title()], count(rule.number))
+        ([api.to_owned(), rule.effect.name().to_owned(), rule.title()], count(rule.metric_id))
     })
 }
 
@@ -296,7 +331,7 @@ pub(super) fn missing_attributes<'l>(
     let slots = apis.flat_map(|api| api.slots().iter().map(|slot| (api.api(), slot)));
     slots
         .filter(|(_, slot)| slot.slot_use != SlotUse::Text)
-        .map(|(api, slot)| (api, slot, cells.sum(|worker| worker.rule(slot.number))))
+        .map(|(api, slot)| (api, slot, cells.sum(|worker| worker.rule(slot.metric_id))))
 }
 
 #[cfg(test)]
@@ -304,7 +339,7 @@ mod tests {
     use std::sync::Arc;
 
     use tollkeeper_frontends::PortAccess;
-    use tollkeeper_policy::{Principals, Rights};
+    use tollkeeper_policy::{Permissions, Principals};
     use tollkeeper_service::fuzz::{Kind, service};
 
     use super::*;
@@ -313,13 +348,13 @@ mod tests {
     /// directory otherwise.
     fn single_node_page() -> String {
         let service = service(Kind::default(), 100);
-        let port_access = PortAccess::new(None, true, Rights::ALL, Principals::default());
-        let vitals = Vitals::start(&service, Arc::new(port_access));
+        let port_access = PortAccess::new(None, true, Permissions::ALL, Principals::default());
+        let node_monitor = NodeMonitor::start(&service, Arc::new(port_access));
         let taken_at = service.now().utc.as_nanos();
         service.cells().snapshots.taken_at.store(taken_at, Ordering::Relaxed);
         let mut snapshots = MetricsPage::default();
         write_snapshots(&mut snapshots, &service);
-        render(&service, &vitals) + &snapshots.into_text()
+        render(&service, &node_monitor) + &snapshots.into_text()
     }
 
     #[test]

@@ -11,28 +11,30 @@ use tollkeeper_service::{LoadedPolicy, Service, default_limit_keys_max};
 
 use super::bodies::{
     CertificateStatus, LimitStatus, MemoryStatus, MissingAttribute, PolicyStatus, ReloadFailure,
-    RuleStatus, Status, Used,
+    RuleStatus, Status, Utilization,
 };
+use super::monitor::{CheckRates, CheckSample, NodeMonitor};
 use super::stats::{distinct_rules, missing_attributes};
-use super::vitals::{CheckRates, Vitals, VitalsSample};
 
 impl Status {
-    pub(super) fn new(service: &Service, vitals: &Vitals) -> Self {
+    pub(super) fn new(service: &Service, node_stats: &NodeMonitor) -> Self {
         let loaded = service.loaded();
         let usage = service.state().table().usage();
         let reloads = service.reloads();
         let now = service.now();
         let default_keys_max = default_limit_keys_max(usage.keys_max);
-        let CheckRates { checks, denials } = vitals.rates(VitalsSample::take(service));
+        let CheckRates { checks, denials } = node_stats.rates(CheckSample::capture(service));
 
-        let liveness = service.sampler().liveness();
+        let coverage = service.sampler().coverage();
         let missing =
             missing_attributes(service.cells(), &loaded).filter_map(|(api, slot, denials)| {
-                let last = service.denials().last_missing(slot.number).filter(|_| denials > 0)?;
+                let last =
+                    service.denials().last_missing(slot.metric_id).filter(|_| denials > 0)?;
                 let age_seconds = now.time.since(last).get() as f64 / 1e9;
                 let api = api.to_owned();
                 let attribute = slot.name.to_string();
-                let invalid = service.denials().attributes.invalid(slot.number).min(denials);
+                let invalid =
+                    service.denials().attributes.invalid_count(slot.metric_id).min(denials);
                 Some(MissingAttribute { api, attribute, denials, invalid, age_seconds })
             });
 
@@ -41,7 +43,7 @@ impl Status {
         Self {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             uptime_seconds: service.uptime().get() as f64 / 1e9,
-            starting: !vitals.is_serving.load(Ordering::Relaxed),
+            starting: !node_stats.is_serving.load(Ordering::Relaxed),
             draining: service.is_draining(),
             policy: PolicyStatus {
                 origin: service.policy_origin(),
@@ -53,22 +55,22 @@ impl Status {
                     message,
                     age_seconds: (now.utc - at).get() as f64 / 1e9,
                 }),
-                overrides: loaded.overrides().records().count_at(service.now().utc) as u64,
+                overrides: loaded.overrides().records().active_count(service.now().utc) as u64,
                 identities: loaded.identities.count() as u64,
             },
             apis: loaded.policy.apis().map(str::to_owned).collect(),
             limits: limits(service, &loaded, default_keys_max),
             rules: rules(service, &loaded),
-            inline_keys: Used {
+            inline_keys: Utilization {
                 now: service.state().table().keys_of(LimitId::INLINE),
                 max: default_keys_max,
             },
-            keys: Used { now: usage.keys, max: usage.keys_max },
+            keys: Utilization { now: usage.keys, max: usage.keys_max },
             table_bytes: usage.bytes,
             memory: Some(MemoryStatus {
                 budget_bytes: memory.budget,
                 source: memory.source,
-                state_bytes: Used { now: memory.used, max: memory.max },
+                state_bytes: Utilization { now: memory.used, max: memory.max },
                 idle_bytes: memory.idle,
                 smallest_node: memory.smallest_node,
             }),
@@ -77,15 +79,15 @@ impl Status {
             missing: missing.collect(),
             alarms: service.monitor().alarms(),
             warnings: service.sampler().forward_auth_warnings(),
-            notes: liveness
+            notes: coverage
                 .iter()
                 .flat_map(|api| api.notes.clone())
-                .chain(unasked_apis(service, &loaded))
+                .chain(idle_apis_warning(service, &loaded))
                 .collect(),
-            never_applied: liveness.into_iter().flat_map(|api| api.never_applied).collect(),
-            wrong_tokens: service.cells().sum(|worker| &worker.wrong_tokens),
-            connections: Used { now: binary.open(), max: binary.max() },
-            certificates: certificates(vitals, now.utc),
+            never_applied: coverage.into_iter().flat_map(|api| api.never_applied).collect(),
+            wrong_tokens: service.cells().sum(|worker| &worker.auth_failures),
+            connections: Utilization { now: binary.open(), max: binary.max() },
+            certificates: certificates(node_stats, now.utc),
         }
     }
 }
@@ -111,7 +113,7 @@ fn limits(service: &Service, loaded: &LoadedPolicy, default_keys_max: u64) -> Ve
 const IDLE_SECS_MIN: u64 = 45;
 
 /// A note about the APIs without any check. A gateway may name the wrong one, or not ask at all.
-fn unasked_apis(service: &Service, loaded: &LoadedPolicy) -> Option<String> {
+fn idle_apis_warning(service: &Service, loaded: &LoadedPolicy) -> Option<String> {
     let mut unasked = Vec::new();
     for (name, number) in loaded.apis() {
         if OutcomeLabel::ALL.into_iter().all(|outcome| service.cells().checks(number, outcome) == 0)
@@ -121,7 +123,7 @@ fn unasked_apis(service: &Service, loaded: &LoadedPolicy) -> Option<String> {
     }
 
     let has_been_idle = service.uptime() >= Nanos::from_secs(IDLE_SECS_MIN)
-        && OutcomeLabel::ALL.into_iter().all(|outcome| service.cells().checks_of_all(outcome) == 0);
+        && OutcomeLabel::ALL.into_iter().all(|outcome| service.cells().total_checks(outcome) == 0);
     if has_been_idle && !service.is_in_cluster() {
         let advice = "if there is traffic, see whether the gateway asks. Envoy does not if a request \
                       lacks the header of an action without `skip_if_absent`";
@@ -139,17 +141,18 @@ fn rules(service: &Service, loaded: &LoadedPolicy) -> Vec<RuleStatus> {
         api: api.to_owned(),
         name: rule.title(),
         effect: rule.effect.name().to_owned(),
-        matched: service.cells().sum(|worker| worker.rule(rule.number)),
-        skipped: service.cells().sum(|worker| worker.rule_skips(rule.number)),
+        matched: service.cells().sum(|worker| worker.rule(rule.metric_id)),
+        skipped: service.cells().sum(|worker| worker.rule_skips(rule.metric_id)),
     });
     rules.collect()
 }
 
 /// How long each certificate is still valid. The time is negative for one that has expired.
-fn certificates(vitals: &Vitals, now: UtcTime) -> Vec<CertificateStatus> {
-    let statuses = vitals.certificates().into_iter().map(|(file, expires_at)| CertificateStatus {
-        file: file.to_owned(),
-        expires_seconds: (expires_at.as_nanos() as f64 - now.as_nanos() as f64) / 1e9,
-    });
+fn certificates(node_stats: &NodeMonitor, now: UtcTime) -> Vec<CertificateStatus> {
+    let statuses =
+        node_stats.certificates().into_iter().map(|(file, expires_at)| CertificateStatus {
+            file: file.to_owned(),
+            expires_seconds: (expires_at.as_nanos() as f64 - now.as_nanos() as f64) / 1e9,
+        });
     statuses.collect()
 }

@@ -7,17 +7,17 @@ use tollkeeper_engine::cold_sort::ColdSort;
 use tollkeeper_frontends::http::json::excerpt;
 use tollkeeper_frontends::http::request::HttpRequest;
 use tollkeeper_frontends::http::response::{HttpError, HttpResult, respond_json};
-use tollkeeper_policy::{Handle, Limit, Mode, Policy, Rights, Subject};
+use tollkeeper_policy::{Handle, Limit, Mode, Permissions, Policy, Subject};
 use tollkeeper_service::observe::activity::{
-    HISTORY_SECONDS, Load, Lookback, NodeDetails, NodeReport, Offender, Ranking, Rates, Survey,
-    Surveys,
+    ClusterQuery, ClusterResult, HISTORY_SECONDS, LimitTraffic, Lookback, NodeDetails, NodeReport,
+    Offender, Ranking, Rates,
 };
 use tollkeeper_service::{Core, MemberStatus, RedisLimiter};
 
-use super::bodies::{AnswerReport, LimitLoad, NodeRow, OffenderRow, TopQuery, TopReport};
-use super::input::{deserialize, wrong};
-use super::trouble::trouble;
-use super::words::{bytes, grouped, rate};
+use super::bodies::{DecisionReport, LimitLoad, NodeRow, OffenderRow, TopQuery, TopReport};
+use super::humanize::{bytes, rate, thousands};
+use super::input::{deserialize, invalid_request};
+use super::problems::current_problems;
 use super::{AdminPort, redis};
 
 /// The most limits in a report. A filter finds the others.
@@ -31,12 +31,12 @@ pub(super) async fn top(port: &AdminPort, request: HttpRequest) -> HttpResult {
 }
 
 /// A subject as the client may see it. Only the right `admin` shows the keys of customers.
-pub(super) fn visible(subject: Subject, request: &HttpRequest) -> Subject {
-    if request.access.may(Rights::ADMIN) { subject } else { subject.without_names() }
+pub(super) fn redact_subject(subject: Subject, request: &HttpRequest) -> Subject {
+    if request.access.has_permission(Permissions::ADMIN) { subject } else { subject.redacted() }
 }
 
 /// `API.LIMIT`, with the window if the limit has one.
-pub(super) fn name_of(api: &Handle, limit: &Limit) -> String {
+pub(super) fn qualified_limit_name(api: &Handle, limit: &Limit) -> String {
     format!("{}.{}", api.api(), limit.qualified_name())
 }
 
@@ -48,52 +48,54 @@ impl TopReport {
     ) -> Result<Self, HttpError> {
         let service = &port.service;
         let loaded = port.service.loaded_arc();
-        let selected = Selected::new(port, request, &loaded.policy, query);
-        let only = query.limit_ids(&selected.limits, &selected.projects)?;
+        let top_selection = TopSelection::new(port, request, &loaded.policy, query);
+        let only = query.limit_ids(&top_selection.limits, &top_selection.projects)?;
 
-        let offenders = |ranking| offenders_of(service.surveys(), query.span, ranking, &only);
+        let offenders =
+            |ranking| query_offenders(service.cluster_query(), query.span, ranking, &only);
         let (mut details, memory, reports, denied, nearest) = tokio::join!(
-            service.surveys().details(),
-            service.surveys().memory_report(&loaded.policy),
-            service.surveys().reports(),
+            service.cluster_query().details(),
+            service.cluster_query().share_report(&loaded.policy),
+            service.cluster_query().reports(),
             offenders(Ranking::Denied),
             offenders(Ranking::Nearest)
         );
         // A node that reports without details counts as older, so one late answer must not decide.
-        if reports.found.keys().any(|node| !details.contains_key(node)) {
-            details.extend(service.surveys().details().await);
+        if reports.value.keys().any(|node| !details.contains_key(node)) {
+            details.extend(service.cluster_query().details().await);
         }
 
-        let silent = [reports.silent, denied.silent, nearest.silent].concat();
-        let reports = Survey { found: reports.found, silent };
+        let unresponsive =
+            [reports.unresponsive, denied.unresponsive, nearest.unresponsive].concat();
+        let reports = ClusterResult { value: reports.value, unresponsive };
 
-        let mut nearest = nearest.found;
-        nearest.retain(|near| denied.found.iter().all(|offender| offender.key != near.key));
-        let denied = selected.offender_rows(&denied.found, |offender| offender.score);
-        let nearest = selected.offender_rows(&nearest, |offender| offender.percent().into());
+        let mut nearest = nearest.value;
+        nearest.retain(|near| denied.value.iter().all(|offender| offender.key != near.key));
+        let denied = top_selection.offender_rows(&denied.value, |offender| offender.score);
+        let nearest = top_selection.offender_rows(&nearest, |offender| offender.percent().into());
 
-        let Sums { rates, history, loads } = add_up(&reports.found);
-        let mut listed = selected.project_rows(&loads);
+        let ClusterTotals { rates, history, loads: limit_traffics } = aggregate(&reports.value);
+        let mut listed = top_selection.project_rows(&limit_traffics);
         if query.limit.is_empty() {
-            listed.retain(|row| row.keys > 0 || row.load != Load::default());
+            listed.retain(|row| row.keys > 0 || row.load != LimitTraffic::default());
         }
-        let limits_total = listed.len() + selected.limits.len();
-        listed.extend(selected.into_limit_rows(&loads));
-        listed.cold_sort_by_key(|row| row.load.urgency());
+        let limits_total = listed.len() + top_selection.limits.len();
+        listed.extend(top_selection.into_limit_rows(&limit_traffics));
+        listed.cold_sort_by_key(|row| row.load.sort_priority());
         listed.truncate(LIMITS_MAX);
 
-        let nodes = nodes(port, &reports.found, &details).await;
-        let alone = details.values().next().filter(|_| !service.is_in_cluster());
+        let nodes = node_rows(port, &reports.value, &details).await;
+        let standalone = details.values().next().filter(|_| !service.is_in_cluster());
         Ok(Self {
-            trouble: trouble(port, &reports, rates),
+            trouble: current_problems(port, &reports, rates),
             rates,
             history,
             limits: listed,
             limits_total,
             denied,
             nearest,
-            answers: Some(AnswerReport::new(&details, &nodes)),
-            alone: alone.map(|own| own.profile.clone()),
+            answers: Some(DecisionReport::new(&details, &nodes)),
+            alone: standalone.map(|local| local.profile.clone()),
             nodes,
             memory,
         })
@@ -101,14 +103,14 @@ impl TopReport {
 }
 
 /// What a query takes, of all that its client may see.
-struct Selected<'a> {
+struct TopSelection<'a> {
     port: &'a AdminPort,
     request: &'a HttpRequest,
     limits: Vec<(&'a Handle, &'a Limit)>,
     projects: Vec<RedisLimiter>,
 }
 
-impl<'a> Selected<'a> {
+impl<'a> TopSelection<'a> {
     fn new(
         port: &'a AdminPort,
         request: &'a HttpRequest,
@@ -116,10 +118,10 @@ impl<'a> Selected<'a> {
         query: &TopQuery,
     ) -> Self {
         let limits = policy.api_limits().filter(|(api, limit)| {
-            request.access.may_use(api) && query.takes(&name_of(api, limit))
+            request.access.allows_api(api) && query.matches(&qualified_limit_name(api, limit))
         });
         let projects = RedisLimiter::all().filter(|project| {
-            redis::is_visible(port, request) && query.takes(&redis::name_of(*project))
+            redis::is_visible(port, request) && query.matches(&redis::project_limit_name(*project))
         });
         Self { port, request, limits: limits.collect(), projects: projects.collect() }
     }
@@ -131,7 +133,7 @@ impl<'a> Selected<'a> {
     ) -> Vec<OffenderRow> {
         offenders
             .iter()
-            .filter(|offender| offender.stands_out())
+            .filter(|offender| offender.is_significant())
             .filter_map(|offender| self.offender_row(offender, score(offender)))
             .take(OFFENDERS_MAX)
             .collect()
@@ -140,7 +142,7 @@ impl<'a> Selected<'a> {
     /// The row of an offender, if its limit or project is selected.
     fn offender_row(&self, offender: &Offender, score: u64) -> Option<OffenderRow> {
         let Self { port, request, limits, projects } = self;
-        let subject = visible(offender.subject, request);
+        let subject = redact_subject(offender.subject, request);
         if let Some(project) = projects.iter().find(|project| project.limit() == subject.limit()) {
             return Some(redis::offender_row(*project, &subject, score, offender.error));
         }
@@ -148,21 +150,24 @@ impl<'a> Selected<'a> {
         Some(OffenderRow::new(api, limit, &subject, score, offender.error, &port.service))
     }
 
-    fn project_rows(&self, loads: &BTreeMap<LimitId, Load>) -> Vec<LimitLoad> {
+    fn project_rows(&self, limit_traffics: &BTreeMap<LimitId, LimitTraffic>) -> Vec<LimitLoad> {
         let rows = self.projects.iter().map(|project| {
-            let load = loads.get(&project.limit()).copied().unwrap_or_default();
-            redis::limit_row(self.port, *project, load)
+            let limit_traffic = limit_traffics.get(&project.limit()).copied().unwrap_or_default();
+            redis::limit_row(self.port, *project, limit_traffic)
         });
         rows.collect()
     }
 
     /// The rows of the most urgent limits.
-    fn into_limit_rows(mut self, loads: &BTreeMap<LimitId, Load>) -> Vec<LimitLoad> {
-        let load_of = |limit: &Limit| loads.get(&limit.id).copied().unwrap_or_default();
-        self.limits.sort_by_cached_key(|(_, limit)| load_of(limit).urgency());
+    fn into_limit_rows(
+        mut self,
+        limit_traffics: &BTreeMap<LimitId, LimitTraffic>,
+    ) -> Vec<LimitLoad> {
+        let load_of = |limit: &Limit| limit_traffics.get(&limit.id).copied().unwrap_or_default();
+        self.limits.sort_by_cached_key(|(_, limit)| load_of(limit).sort_priority());
 
         let rows = self.limits.iter().take(LIMITS_MAX).map(|&(api, limit)| LimitLoad {
-            name: name_of(api, limit),
+            name: qualified_limit_name(api, limit),
             quota: format!("{} {}", limit.kind().name(), limit.quota_range()),
             mode: limit.mode.name().to_owned(),
             keys: self.port.service.state().table().keys_of(limit.id),
@@ -185,69 +190,74 @@ impl TopQuery {
             _ if let [project] = projects[..] => vec![Some(project.limit())],
             (name, _) => {
                 let name = excerpt(name);
-                return Err(wrong(format!(
+                return Err(invalid_request(format!(
                     "there is no limit `{name}`: write API.LIMIT, or API.LIMIT.WINDOW"
                 )));
             }
         })
     }
 
-    fn takes(&self, name: &str) -> bool {
+    fn matches(&self, name: &str) -> bool {
         // A limit without its window means all its windows.
         let is_window = |rest: &str| rest.starts_with('.') && self.limit.contains('.');
-        let is_meant =
+        let matches_limit =
             name.strip_prefix(&self.limit).is_some_and(|rest| rest.is_empty() || is_window(rest));
-        name.contains(self.filter.trim()) && (self.limit.is_empty() || is_meant)
+        name.contains(self.filter.trim()) && (self.limit.is_empty() || matches_limit)
     }
 }
 
 /// The offenders of these limits together. `None` stands for all limits.
-async fn offenders_of(
-    surveys: Surveys<'_>,
+async fn query_offenders(
+    cluster_query: ClusterQuery<'_>,
     span: Lookback,
     ranking: Ranking,
     limits: &[Option<LimitId>],
-) -> Survey<Vec<Offender>> {
-    let mut all = Survey { found: Vec::new(), silent: Vec::new() };
+) -> ClusterResult<Vec<Offender>> {
+    let mut all = ClusterResult { value: Vec::new(), unresponsive: Vec::new() };
     for limit in limits {
-        let Survey { found, silent } = surveys.offenders(span, ranking, *limit).await;
-        all.found.extend(found);
-        all.silent.extend(silent);
+        let ClusterResult { value, unresponsive } =
+            cluster_query.offenders(span, ranking, *limit).await;
+        all.value.extend(value);
+        all.unresponsive.extend(unresponsive);
     }
     if limits.len() > 1 {
-        all.found.cold_sort_by_key(|offender| core::cmp::Reverse(offender.score));
+        all.value.cold_sort_by_key(|offender| core::cmp::Reverse(offender.score));
     }
     all
 }
 
 /// The figures of all nodes together.
-struct Sums {
+struct ClusterTotals {
     rates: Rates,
     history: Vec<Rates>,
-    loads: BTreeMap<LimitId, Load>,
+    loads: BTreeMap<LimitId, LimitTraffic>,
 }
 
-fn add_up(reports: &BTreeMap<u64, NodeReport>) -> Sums {
+fn aggregate(reports: &BTreeMap<u64, NodeReport>) -> ClusterTotals {
     let mut rates = Rates::default();
     let mut history = vec![Rates::default(); HISTORY_SECONDS];
-    let mut loads: BTreeMap<LimitId, Load> = BTreeMap::new();
+    let mut limit_traffics: BTreeMap<LimitId, LimitTraffic> = BTreeMap::new();
     for report in reports.values() {
         rates = rates + Rates::recent(&report.history);
         for (sum, rates) in history.iter_mut().rev().zip(report.history.iter().rev()) {
             *sum = *sum + *rates;
         }
-        for (limit, load) in &report.loads {
-            let sum = loads.entry(LimitId(*limit)).or_default();
-            sum.rates = sum.rates + load.rates;
-            sum.peak_percent = sum.peak_percent.max(load.peak_percent);
+        for (limit, limit_traffic) in &report.loads {
+            let sum = limit_traffics.entry(LimitId(*limit)).or_default();
+            sum.rates = sum.rates + limit_traffic.rates;
+            sum.peak_percent = sum.peak_percent.max(limit_traffic.peak_percent);
         }
     }
 
     let known = reports.values().map(|report| report.history.len()).max().unwrap_or_default();
-    Sums { rates, history: history.split_off(HISTORY_SECONDS.saturating_sub(known)), loads }
+    ClusterTotals {
+        rates,
+        history: history.split_off(HISTORY_SECONDS.saturating_sub(known)),
+        loads: limit_traffics,
+    }
 }
 
-async fn nodes(
+async fn node_rows(
     port: &AdminPort,
     reports: &BTreeMap<u64, NodeReport>,
     details: &BTreeMap<u64, NodeDetails>,
@@ -285,12 +295,12 @@ async fn nodes(
 
 impl LimitLoad {
     /// What the fullest key of the last minute had left, in words.
-    pub fn headroom(&self) -> String {
+    pub fn headroom_text(&self) -> String {
         match self.load.peak_percent {
             _ if self.load.rates.denied > 0.0 => "none".to_owned(),
             100.. => "none".to_owned(),
             0 if self.load.rates.allowed == 0.0 => "idle".to_owned(),
-            0 if self.quota == redis::QUOTA => "unknown".to_owned(),
+            0 if self.quota == redis::QUOTA_PLACEHOLDER => "unknown".to_owned(),
             0 => "over 50%".to_owned(),
             peak => format!("{}%", 100 - peak),
         }
@@ -331,11 +341,11 @@ impl OffenderRow {
     }
 
     /// Its denials: `1,204`, or `1,190–1,204` if they are not known exactly.
-    pub fn denials(&self) -> String {
+    pub fn denials_text(&self) -> String {
         match self.error {
-            0 => grouped(self.score),
+            0 => thousands(self.score),
             error => {
-                format!("{}–{}", grouped(self.score.saturating_sub(error)), grouped(self.score))
+                format!("{}–{}", thousands(self.score.saturating_sub(error)), thousands(self.score))
             }
         }
     }
@@ -343,7 +353,7 @@ impl OffenderRow {
 
 impl NodeRow {
     /// The names of its [stats](Self::stats).
-    pub const STATS: [&str; 8] =
+    pub const STAT_NAMES: [&str; 8] =
         ["Version", "Full", "Counters", "Checks/s", "Entries behind", "Clock", "Log", "Disk free"];
 
     /// Its stats in words.
@@ -353,9 +363,9 @@ impl NodeRow {
         let stats = [
             profile.map(|profile| profile.version.clone()).or(older),
             profile.map(|profile| format!("{}%", profile.percent_full())),
-            self.keys.map(grouped),
+            self.keys.map(thousands),
             self.checks.map(rate),
-            self.lag.map(grouped),
+            self.lag.map(thousands),
             self.clock_offset_ms.map(|ms| format!("{:+} ms", ms as i64)),
             self.disk.map(|disk| bytes(disk.log_bytes)),
             self.disk.and_then(|disk| disk.free_bytes).map(bytes),

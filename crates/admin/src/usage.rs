@@ -8,14 +8,14 @@ use tollkeeper_frontends::http::json::Fields;
 use tollkeeper_frontends::http::request::HttpRequest;
 use tollkeeper_frontends::http::response::{HttpError, HttpResult, respond_json};
 use tollkeeper_policy::{
-    DenyingRules, Handle, Request, Rights, Role, Scratch, Subject, Usage, version_text,
+    CounterRole, DenyingRules, Handle, Permissions, Request, Scratch, Subject, Usage, version_text,
 };
 use tollkeeper_service::LoadedPolicy;
-use tollkeeper_service::observe::activity::Survey;
+use tollkeeper_service::observe::activity::ClusterResult;
 
 use super::bodies::{LimitState, UsageReport};
-use super::limit_state::reserved;
-use super::top::visible;
+use super::limit_state::reserved_units;
+use super::top::redact_subject;
 use super::{AdminPort, redis};
 
 /// Reports what a subject has used of every limit.
@@ -31,54 +31,55 @@ pub(super) async fn usage(port: &AdminPort, request: HttpRequest) -> HttpResult 
 }
 
 /// The counters of a subject in one API, and the rules that concern it.
-pub(super) struct Counters<'l> {
+pub(super) struct SubjectCounters<'l> {
     pub(super) handle: &'l Handle,
     pub(super) usage: Usage,
     rules: DenyingRules,
 }
 
 /// Finds the counters of a subject, which the fields name by its attributes or by its hash.
-pub(super) async fn counters<'l>(
+pub(super) async fn find_counters<'l>(
     port: &AdminPort,
     request: &HttpRequest,
     loaded: &'l LoadedPolicy,
     subject: Fields,
-) -> Result<Counters<'l>, HttpError> {
-    let mut check = CheckRequest::of_subject(subject)?;
+) -> Result<SubjectCounters<'l>, HttpError> {
+    let mut check = CheckRequest::from_subject_fields(subject)?;
     let hash = check.take_hash()?;
     let handle = check.handle(&loaded.policy)?;
-    request.may(Rights::PEEK, handle)?;
-    check.refuse_unknown_attributes(handle)?;
+    request.authorize(Permissions::PEEK, handle)?;
+    check.reject_unknown_attributes(handle)?;
 
     let context = loaded.context(port.service.now());
     let Some(hash) = hash else {
         let prepared = check.prepare(&loaded.policy)?;
         let usage = handle.usage(&prepared.request(), &context, &mut Scratch::default());
         let rules = handle.denying_rules(&prepared.request(), &context);
-        return Ok(Counters { handle, usage, rules });
+        return Ok(SubjectCounters { handle, usage, rules });
     };
 
-    let seen = seen_with_hash(port, request, handle, hash).await?;
-    let rules =
-        handle.denying_rules(&Request { values: &handle.values_in(&seen), costs: &[] }, &context);
-    Ok(Counters { handle, usage: handle.usage_of(&seen, &context), rules })
+    let seen = subjects_with_hash(port, request, handle, hash).await?;
+    let rules = handle
+        .denying_rules(&Request { values: &handle.observed_values(&seen), costs: &[] }, &context);
+    Ok(SubjectCounters { handle, usage: handle.usage_of(&seen, &context), rules })
 }
 
 /// The offenders of an API that have this hash, as the client may see them. At least one.
-async fn seen_with_hash(
+async fn subjects_with_hash(
     port: &AdminPort,
     request: &HttpRequest,
     handle: &Handle,
     hash: u64,
 ) -> Result<Vec<Subject>, HttpError> {
-    let Survey { found, silent } = port.service.surveys().find_subject(hash).await;
-    let seen = found.into_iter().filter(|subject| handle.limit(subject.limit()).is_some());
-    let seen: Vec<_> = seen.map(|subject| visible(subject, request)).collect();
+    let ClusterResult { value, unresponsive } =
+        port.service.cluster_query().find_subject(hash).await;
+    let seen = value.into_iter().filter(|subject| handle.limit(subject.limit()).is_some());
+    let seen: Vec<_> = seen.map(|subject| redact_subject(subject, request)).collect();
     if !seen.is_empty() {
         return Ok(seen);
     }
 
-    if let Some(node) = silent.first() {
+    if let Some(node) = unresponsive.first() {
         let message = format!("node {node} does not answer, and no other knows this hash");
         return Err(HttpError::new(StatusCode::SERVICE_UNAVAILABLE, "NO_ANSWER", message));
     }
@@ -95,12 +96,13 @@ pub(super) async fn usage_report(
     subject: Fields,
 ) -> Result<UsageReport, HttpError> {
     let loaded = port.service.loaded_arc();
-    let Counters { handle, usage, rules } = counters(port, request, &loaded, subject).await?;
+    let SubjectCounters { handle, usage, rules } =
+        find_counters(port, request, &loaded, subject).await?;
     let now = port.service.now();
 
     let mut limits = Vec::new();
     let mut readings = Vec::new();
-    for found in usage.uses.iter().cloned() {
+    for found in usage.counters.iter().cloned() {
         let limit = &handle.limits()[usize::from(found.limit)];
         // With this cost, the reading also says when the next unit fits.
         let charge = found.charge.clone().ok().map(|charge| Charge { cost: 1, ..charge });
@@ -110,29 +112,37 @@ pub(super) async fn usage_report(
             port.service.activity().forecast(charge.key, &reading, now.time)
         });
 
-        let state = LimitState::new(handle, limit, found.key, found.overridden, reading.as_ref());
+        let state =
+            LimitState::new(handle, limit, found.key, found.active_override, reading.as_ref());
         let written_off =
-            charge.map_or(0, |charge| port.service.write_offs().units_of(&charge, now));
-        let state = LimitState { reserved: reserved(port, charge), written_off, ..state };
+            charge.map_or(0, |charge| port.service.write_offs().written_off_units(&charge, now));
+        let state = LimitState { reserved: reserved_units(port, charge), written_off, ..state };
         let applies = found.charge.is_ok();
-        let (why, needs) = match found.charge {
+        let (reason, needs) = match found.charge {
             Ok(_) => ("may apply".to_owned(), Vec::new()),
-            Err(unknown) => (unknown.why, unknown.needs),
+            Err(unknown) => (unknown.reason, unknown.needs),
         };
-        limits.push(LimitState { applies, why, needs, place: found.place, forecast, ..state });
+        limits.push(LimitState {
+            applies,
+            why: reason,
+            needs,
+            place: found.label,
+            forecast,
+            ..state
+        });
         readings.push(reading);
     }
 
-    for (state, role) in limits.iter_mut().zip(handle.limits().roles(&usage.uses, &readings)) {
-        state.pays = role == Role::Pays;
-        state.standby = role == Role::Standby;
+    for (state, role) in limits.iter_mut().zip(handle.limits().roles(&usage.counters, &readings)) {
+        state.pays = role == CounterRole::Pays;
+        state.standby = role == CounterRole::Standby;
     }
     Ok(UsageReport {
         api: handle.api().to_owned(),
         tier: usage.tier,
         account: usage.account,
-        denied_by: rules.all,
-        may_deny: rules.some,
+        denied_by: rules.denies_all,
+        may_deny: rules.may_deny,
         policy_version: version_text(loaded.policy.version()),
         limits,
     })

@@ -39,7 +39,7 @@ mod capacity;
 
 mod leader;
 
-mod offers;
+mod early_permits;
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -57,25 +57,25 @@ use openraft::impls::ProgressResponder;
 use openraft::storage::RaftStateMachine;
 use tokio::time::sleep;
 use tollkeeper_engine::time::{Nanos, Now};
-use tollkeeper_platform::clock::Stamper;
+use tollkeeper_platform::clock::Timestamper;
 
-use crate::common_rules::{CommonRules, begun_rules};
 use crate::early::EarlyReplies;
 use crate::formats::entry::{Action, EntryData};
-use crate::formats::versions::{CLOCK_RULES, FIRST_RULES, UNITS_RULES};
+use crate::formats::versions::{CLOCK_APPLY_VERSION, FIRST_APPLY_VERSION, UNITS_APPLY_VERSION};
 use crate::host::{Clocks, Host};
 use crate::peer::Links;
 use crate::proposals::Proposals;
+use crate::stats::NodeStats;
 use crate::storage::log_budget::LogCapacity;
 use crate::timing::tick::{Tick, after};
 use crate::types::{EncodedEntry, LeaderId, Membership, NodeId, TypeConfig, since_quorum_ack};
-use crate::vitals::Vitals;
+use crate::version_gate::{VersionGate, active_version};
 
 use forwarding::{ForwardFrame, Proposal};
-use leader::{EntryEnd, LeaderState};
+use leader::{EntryOutcome, LeaderState};
 
 #[cfg(any(test, fuzzing))]
-pub(crate) use forwarding::forwarded_groups;
+pub(crate) use forwarding::forwarded_batches;
 
 pub use inbox::Inbox;
 
@@ -120,15 +120,15 @@ pub struct Batcher<SM: RaftStateMachine<TypeConfig>> {
     links: Arc<dyn Links>,
     host: Arc<dyn Host>,
     clocks: Arc<dyn Clocks>,
-    vitals: Arc<Vitals>,
-    early: Option<Arc<EarlyReplies>>,
+    stats: Arc<NodeStats>,
+    early_replies: Option<Arc<EarlyReplies>>,
     /// Set while this node leads. It stays while the leader has no majority, because the leader may
     /// go on in the same term.
-    leading: Option<LeaderState>,
+    leader_state: Option<LeaderState>,
     /// The last election that this node has won.
-    elected: Election,
+    last_election: Election,
     /// Set while this node forwards to a leader.
-    forwarding: Option<Forwarding>,
+    forwarding: Option<ForwardingState>,
 }
 
 /// Raft takes no more entries, so the batcher ends.
@@ -144,7 +144,7 @@ struct Election {
 
 /// How far this node has forwarded its proposals to one leader.
 #[derive(Clone, Copy)]
-struct Forwarding {
+struct ForwardingState {
     leader: NodeId,
     term: u64,
     /// The highest sequence number sent to this leader over the present connection; 0 if none was.
@@ -160,7 +160,7 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
         links: Arc<dyn Links>,
         host: Arc<dyn Host>,
         clocks: Arc<dyn Clocks>,
-        vitals: Arc<Vitals>,
+        stats: Arc<NodeStats>,
     ) -> Self {
         Self {
             raft,
@@ -169,10 +169,10 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
             links,
             host,
             clocks,
-            vitals,
-            early: None,
-            leading: None,
-            elected: Election::default(),
+            stats,
+            early_replies: None,
+            leader_state: None,
+            last_election: Election::default(),
             forwarding: None,
         }
     }
@@ -188,7 +188,7 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
 
         loop {
             let is_timer_due = select! {
-                () = poll_fn(|context| self.poll_entries(context)) => false,
+                () = poll_fn(|context| self.poll_in_flight(context)) => false,
                 () = proposals.wake.notified() => false,
                 () = &mut check_timer => true,
                 () = &mut gather_timer, if gathers_until.is_some() => {
@@ -197,7 +197,7 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
                 }
             };
             // Another branch may have won, although an entry has ended too.
-            let _ = poll_fn(|context| Poll::Ready(self.poll_entries(context))).await;
+            let _ = poll_fn(|context| Poll::Ready(self.poll_in_flight(context))).await;
             let role = self.role();
             let raw = self.clocks.raw();
 
@@ -209,7 +209,9 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
                 is_idle = is_timer_due && self.is_idle(role) && log.has_capacity_for(0);
                 check_timer.as_mut().reset(match is_idle {
                     // An offer of early replies ends after two ticks, so it must be renewed.
-                    true if self.early.is_some() && self.leading.is_some() => tick.fast(),
+                    true if self.early_replies.is_some() && self.leader_state.is_some() => {
+                        tick.fast()
+                    }
                     true => tick.slow(),
                     false => after(CHECK_INTERVAL),
                 });
@@ -224,7 +226,7 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
                 Role::Follower { leader, term } => {
                     // This node's own leadership is over for good, because a later term has begun.
                     // The other nodes forward their proposals again, to the new leader.
-                    self.leading = None;
+                    self.leader_state = None;
                     self.inbox.drain();
                     // With a full log, this node could not apply the entry and answer its callers.
                     if log.has_capacity_for(0) {
@@ -234,9 +236,9 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
                 Role::UnreadyLeader | Role::NoLeader => self.return_unproposed(),
             }
 
-            self.renew_offer(|| matches!(role, Role::Leader(_)) && log.has_capacity_for(0));
+            self.renew_early_permit(|| matches!(role, Role::Leader(_)) && log.has_capacity_for(0));
 
-            let until = self.gathers_until(raw, role);
+            let until = self.batch_delay_until(raw, role);
             if core::mem::replace(&mut gathers_until, until) != until
                 && let Some(until) = until
             {
@@ -255,12 +257,12 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
         raw: u64,
         log: &dyn LogCapacity,
     ) -> Result<(), RaftStopped> {
-        if self.leading.as_ref().is_none_or(|leading| leading.leader != leader) {
+        if self.leader_state.as_ref().is_none_or(|leader_state| leader_state.leader != leader) {
             self.start_leading(leader);
         } else if is_timer_due {
             self.correct_clock();
             self.request_fence_for_reservations();
-            self.announce_rules();
+            self.request_version_activation();
         }
 
         // With a full log the leader takes no proposals. They soon time out, and their callers can
@@ -268,11 +270,11 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
         let mut has_more = false;
         if log.has_capacity_for(0) {
             self.fill_queue();
-            self.queue_gathered();
+            self.enqueue_buffered();
             has_more = self.evaluate(raw);
         } else {
             self.return_unproposed();
-            self.queue_gathered();
+            self.enqueue_buffered();
         }
 
         self.propose(log).await?;
@@ -287,29 +289,30 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
     fn has_leader_for_proposals(&self, role: Role) -> bool {
         match role {
             Role::Leader(_) => true,
-            Role::Follower { term, .. } => !self.proposals.has_doubts_before(term),
+            Role::Follower { term, .. } => !self.proposals.has_in_doubt_before(term),
             Role::UnreadyLeader | Role::NoLeader => false,
         }
     }
 
     /// The first raw time after `raw` at which proposals stop waiting for others to share their
     /// entry.
-    fn gathers_until(&self, raw: u64, role: Role) -> Option<u64> {
+    fn batch_delay_until(&self, raw: u64, role: Role) -> Option<u64> {
         let at_leader = self
-            .leading
+            .leader_state
             .as_ref()
-            .and_then(|leading| leading.gathering.until().or(leading.flushes_until))
+            .and_then(|leading| leading.linger.until().or(leading.flush_linger_until))
             .filter(|until| *until > raw);
-        let at_callers = self.proposals.gathers_until(raw);
-        let early = self.early.as_ref().filter(|_| matches!(role, Role::Leader(_)));
-        let at_workers = early.and_then(|early| early.due_in()).map(|nanos| raw + nanos);
+        let at_callers = self.proposals.batch_delay_until(raw);
+        let early_replies = self.early_replies.as_ref().filter(|_| matches!(role, Role::Leader(_)));
+        let at_workers =
+            early_replies.and_then(|early_replies| early_replies.due_in()).map(|nanos| raw + nanos);
         at_leader.into_iter().chain(at_callers).chain(at_workers).min()
     }
 
     fn role(&self) -> Role {
         if let Ok(leader) = self.raft.as_leader() {
             let has_quorum =
-                has_quorum(&self.raft, since_quorum_ack(&leader), self.out_of_contact());
+                has_quorum(&self.raft, since_quorum_ack(&leader), self.contact_timeout());
             let leader = leader.to_committed_leader_id();
             let is_ready = has_quorum && self.proposals.applied().leader() == Some(leader);
             return if is_ready { Role::Leader(leader) } else { Role::UnreadyLeader };
@@ -329,10 +332,10 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
     fn is_idle(&self, role: Role) -> bool {
         let is_settled = match role {
             Role::Leader(leader) => {
-                self.leading.as_ref().is_some_and(|leading| {
-                    leading.leader == leader
-                        && leading.queue.is_empty()
-                        && leading.evaluation.is_idle()
+                self.leader_state.as_ref().is_some_and(|leader_state| {
+                    leader_state.leader == leader
+                        && leader_state.queue.is_empty()
+                        && leader_state.evaluation.is_idle()
                 }) && !self.is_reservation_due(Tick::SLOW)
             }
             Role::Follower { .. } => true,
@@ -341,36 +344,36 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
         is_settled && self.proposals.waiting() == 0
     }
 
-    fn out_of_contact(&self) -> Duration {
-        self.proposals.timing().out_of_contact()
+    fn contact_timeout(&self) -> Duration {
+        self.proposals.timing().contact_timeout()
     }
 
     fn is_in_contact_with(&self, leader: NodeId) -> bool {
-        self.inbox.has_heard_leader(self.clocks.raw(), self.out_of_contact())
+        self.inbox.has_recent_heartbeat(self.clocks.raw(), self.contact_timeout())
             && self.links.is_up(leader)
     }
 
     /// Begins to lead, once this node knows the time.
     fn start_leading(&mut self, leader: LeaderId) {
         let reading = self.clocks.read();
-        if self.elected.term != leader.term {
-            self.elected = Election { term: leader.term, ready_at: reading.raw };
+        if self.last_election.term != leader.term {
+            self.last_election = Election { term: leader.term, ready_at: reading.raw };
         }
 
         let applied = self.proposals.applied();
         let timing = self.proposals.timing();
-        let first_time = self.clocks.first_time();
-        let since = self.elected.ready_at;
-        let stamper = clock::start(&applied, &self.vitals, reading, first_time, since, timing);
+        let first_time = self.clocks.initial_time();
+        let since = self.last_election.ready_at;
+        let stamper = clock::start(&applied, &self.stats, reading, first_time, since, timing);
 
         self.forwarding = None;
         let tuning = self.proposals.tuning();
-        self.leading =
-            stamper.map(|stamper| LeaderState::new(leader, stamper, tuning, self.early.clone()));
-        if let Some(early) = &self.early
-            && self.leading.is_some()
+        self.leader_state = stamper
+            .map(|stamper| LeaderState::new(leader, stamper, tuning, self.early_replies.clone()));
+        if let Some(early_replies) = &self.early_replies
+            && self.leader_state.is_some()
         {
-            early.begin(leader.term);
+            early_replies.begin_term(leader.term);
         }
         self.proposals.requeue(leader.term);
         self.correct_clock();
@@ -380,39 +383,39 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
     /// none while all nodes deny from their own tables.
     fn request_fence_for_reservations(&self) {
         if self.is_reservation_due(Duration::ZERO) {
-            self.vitals.due.fence.store(true, Ordering::Relaxed);
+            self.stats.due.fence.store(true, Ordering::Relaxed);
         }
     }
 
     /// Asks for an entry once the last member is upgraded. That entry has the new rules, which
     /// tells all nodes of the upgrade.
-    fn announce_rules(&self) {
-        let common = CommonRules::new(&self.raft, &*self.links, &*self.host);
-        if common.of_every_entry() > begun_rules(&*self.host) {
-            self.vitals.due.fence.store(true, Ordering::Relaxed);
+    fn request_version_activation(&self) {
+        let common = VersionGate::new(&self.raft, &*self.links, &*self.host);
+        if common.min_for_entry() > active_version(&*self.host) {
+            self.stats.due.fence.store(true, Ordering::Relaxed);
         }
     }
 
     /// Evaluates requests of Redis clients. Returns whether it should go on soon.
     fn evaluate(&mut self, raw: u64) -> bool {
-        let Some(leading) = &mut self.leading else { return false };
-        if leading.evaluation.is_idle() || leading.is_backdating {
+        let Some(leader_state) = &mut self.leader_state else { return false };
+        if leader_state.evaluation.is_idle() || leader_state.is_backdating {
             return false;
         }
 
-        let now = self.proposals.applied().now.advanced_to(leading.stamper.now(raw));
-        let common = CommonRules::new(&self.raft, &*self.links, &*self.host);
-        let are_all_upgraded =
-            common.require(UNITS_RULES).is_ok() || self.host.state().store().serials().applied > 0;
+        let now = self.proposals.applied().now.advanced_to(leader_state.stamper.now(raw));
+        let common = VersionGate::new(&self.raft, &*self.links, &*self.host);
+        let are_all_upgraded = common.require(UNITS_APPLY_VERSION).is_ok()
+            || self.host.state().store().serials().applied > 0;
 
         let clocks = Arc::clone(&self.clocks);
         let clock = move || now.after(Nanos::new(clocks.raw().saturating_sub(raw)));
-        leading.evaluation.go_on(
+        leader_state.evaluation.advance(
             &self.host,
             &self.proposals,
             clock,
             are_all_upgraded,
-            &mut leading.queue,
+            &mut leader_state.queue,
         )
     }
 
@@ -424,24 +427,26 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
 
     /// Makes wall time follow the clocks of a majority.
     fn correct_clock(&mut self) {
-        let Some(leading) = self.leading.as_mut().filter(|leading| !leading.awaits_clock) else {
+        let Some(leader_state) =
+            self.leader_state.as_mut().filter(|leader_state| !leader_state.awaits_clock)
+        else {
             return;
         };
-        if matches!(leading.clock_entry, Some(Action::SetClock(_))) {
+        if matches!(leader_state.clock_entry, Some(Action::SetClock(_))) {
             return;
         }
 
         let applied = self.proposals.applied().now;
         let raw = self.clocks.raw();
-        let common = CommonRules::new(&self.raft, &*self.links, &*self.host);
-        // Every version knows a fence. The other entries need `CLOCK_RULES`. If windows are ahead
+        let common = VersionGate::new(&self.raft, &*self.links, &*self.host);
+        // Every version knows a fence. The other entries need `CLOCK_APPLY_VERSION`. If windows are ahead
         // (`applied.lead`), an entry with these rules is applied already, so all members know them.
-        if let Some(entry) = clock::correct(&mut leading.stamper, applied, &self.vitals, raw)
+        if let Some(entry) = clock::correct(&mut leader_state.stamper, applied, &self.stats, raw)
             && (matches!(entry, Action::Fence)
-                || applied.lead.seconds > 0
-                || common.require(CLOCK_RULES).is_ok())
+                || applied.window_offset.seconds > 0
+                || common.require(CLOCK_APPLY_VERSION).is_ok())
         {
-            leading.clock_entry = Some(entry);
+            leader_state.clock_entry = Some(entry);
         }
     }
 
@@ -450,7 +455,7 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
     /// After a new connection or a new leader, it starts again from the first proposal: frames may
     /// have been lost with the old connection. The leader ignores those that it has.
     fn forward(&mut self, leader: NodeId, term: u64) {
-        // Pairs with `Inbox::note_reconnected`. If the link reconnects after this line, the frames
+        // Pairs with `Inbox::record_reconnected`. If the link reconnects after this line, the frames
         // below leave a gap. The leader drops them, and the next pass starts again.
         let is_reconnected = self.inbox.is_reconnected.swap(false, Ordering::AcqRel);
         let mut last_sequence = match self.forwarding {
@@ -464,7 +469,8 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
         };
 
         loop {
-            let mut frame = ForwardFrame { term, after: last_sequence, proposals: Vec::new() };
+            let mut frame =
+                ForwardFrame { term, prev_sequence: last_sequence, proposals: Vec::new() };
             let mut bytes = 0;
             while let Some((id, payload)) = self
                 .proposals
@@ -486,27 +492,27 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
                 self.forwarding = None;
                 return;
             }
-            self.vitals.counts.forwarded.fetch_add(count, Ordering::Relaxed);
+            self.stats.counts.forwarded.fetch_add(count, Ordering::Relaxed);
         }
 
-        self.forwarding = Some(Forwarding { leader, term, last_sequence });
+        self.forwarding = Some(ForwardingState { leader, term, last_sequence });
     }
 
     /// Moves this node's proposals, and those that other nodes forwarded, into the leader's queue.
     fn fill_queue(&mut self) {
-        let Some(leading) = &mut self.leading else { return };
-        leading.requeue_rejected();
-        let term = leading.leader.term;
+        let Some(leader_state) = &mut self.leader_state else { return };
+        leader_state.requeue_rejected();
+        let term = leader_state.leader.term;
 
         // If the queue is full, this node's proposals stay in `Proposals` until they expire.
         // Forwarded ones stay in the inbox, which then stops the links.
-        let mut callers = leading.queued_callers();
+        let mut callers = leader_state.queued_callers();
         while callers < QUEUE_MAX
             && let Some((id, payload)) = self.proposals.next_to_forward(term, |_| true)
         {
             // No check for duplicates: `Proposals` hands out each proposal once, or again after it
             // was returned.
-            callers += leading.push_own(Proposal::new(id, payload));
+            callers += leader_state.push_local(Proposal::new(id, payload));
         }
 
         if callers >= QUEUE_MAX {
@@ -518,7 +524,7 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
         // is a member.
         for frame in self.inbox.drain() {
             if is_from_member(&frame, &metrics.borrow_watched().membership_config) {
-                leading.receive(frame, &*self.host, &self.vitals);
+                leader_state.receive(frame, &*self.host, &self.stats);
             }
         }
     }
@@ -527,83 +533,86 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
     /// they were not charged. If no majority answers soon, their callers are told so.
     fn return_unproposed(&mut self) {
         let keeps_records = self.has_backlog();
-        let Some(leading) = &mut self.leading else { return };
-        leading.requeue_rejected();
+        let Some(leader_state) = &mut self.leader_state else { return };
+        leader_state.requeue_rejected();
 
         let node = self.proposals.node();
-        let (mut returned, forwarded) = core::mem::take(&mut leading.queue)
+        let (mut returned, forwarded) = core::mem::take(&mut leader_state.queue)
             .into_iter()
             .partition::<VecDeque<Proposal>, _>(|proposal| {
-                let must_stay = || keeps_records && proposal.is_for_store();
-                proposal.id().node == node && !must_stay()
-            });
-        leading.queue = forwarded;
+            let must_stay = || keeps_records && proposal.is_for_redis();
+            proposal.id().node == node && !must_stay()
+        });
+        leader_state.queue = forwarded;
 
-        returned.extend(leading.evaluation.take_of(node));
+        returned.extend(leader_state.evaluation.remove_from_node(node));
         self.proposals.return_unproposed(returned.iter().map(|proposal| proposal.id().sequence));
     }
 
     /// Whether the next entry need not wait, neither for earlier entries nor for more proposals.
     fn may_propose(&mut self) -> bool {
         let unapplied_max = if self.has_backlog() { 1 } else { UNAPPLIED_MAX };
-        let Some(leading) = &mut self.leading else { return false };
-        let unapplied = leading.unapplied.len();
+        let Some(leader_state) = &mut self.leader_state else { return false };
+        let unapplied = leader_state.unapplied.len();
         debug_assert!(unapplied <= UNAPPLIED_MAX, "too many entries are on their way");
-        let is_clock_changing = leading.awaits_clock && unapplied > 0;
+        let is_clock_changing = leader_state.awaits_clock && unapplied > 0;
         if unapplied >= unapplied_max || is_clock_changing {
             return false;
         }
 
-        let pace = *self.vitals.latency.pace();
+        let batch_delay = *self.stats.latency.batch_delay();
         let raw = self.clocks.raw();
-        !leading.should_wait(pace, unapplied, raw)
-            && !leading.gathers_flushes(self.host.state(), pace, raw)
+        !leader_state.should_wait(batch_delay, unapplied, raw)
+            && !leader_state.should_wait_for_flushes(self.host.state(), batch_delay, raw)
     }
 
     /// What the entry that is made at the raw time `raw` does, and its stamp.
     fn next_entry(&mut self, log: &dyn LogCapacity, raw: u64) -> Option<(Action, Now)> {
         let has_backlog = self.has_backlog();
-        let leading = self.leading.as_mut()?;
-        if core::mem::take(&mut leading.awaits_clock) {
+        let leader_state = self.leader_state.as_mut()?;
+        if core::mem::take(&mut leader_state.awaits_clock) {
             // The log says whether the clock was set: Raft may have rejected the entry.
             let applied = self.proposals.applied();
-            leading.stamper = Stamper::begin(applied.now, applied.raw);
+            leader_state.stamper = Timestamper::resume(applied.now, applied.raw);
         }
-        let stamp = leading.stamper.now(raw);
+        let stamp = leader_state.stamper.now(raw);
         let now = || self.proposals.applied().now.advanced_to(stamp);
 
-        let latest = self.early.as_ref().and_then(|early| early.latest_stamp(stamp.time));
-        let was_backdating = core::mem::replace(&mut leading.is_backdating, latest.is_some());
-        if was_backdating && !leading.is_backdating {
+        let latest = self
+            .early_replies
+            .as_ref()
+            .and_then(|early_replies| early_replies.clamp_timestamp(stamp.time));
+        let was_backdating = core::mem::replace(&mut leader_state.is_backdating, latest.is_some());
+        if was_backdating && !leader_state.is_backdating {
             self.proposals.wake.notify_one();
         }
         if has_backlog {
-            leading.requeue_rejected();
+            leader_state.requeue_rejected();
         }
         if let Some(latest) = latest {
             // This entry is stamped in the past, so that the records of the backlog stay valid. It
             // takes no checks, because none may be decided at a time before it was asked. All nodes
             // take their time from the last entry, so a fence with the present time follows.
-            self.vitals.due.fence.store(true, Ordering::Relaxed);
-            leading.queue_gathered(&self.proposals);
-            let records = leading.next_records(&*self.host, log.entry_bytes_max(), now())?;
-            return Some((records, leading.stamper.stamp_by(raw, latest)));
+            self.stats.due.fence.store(true, Ordering::Relaxed);
+            leader_state.enqueue_buffered(&self.proposals);
+            let records = leader_state.next_records(&*self.host, log.entry_bytes_max(), now())?;
+            return Some((records, leader_state.stamper.next_timestamp_capped(raw, latest)));
         }
 
-        let action = match leading.next_action(&self.vitals.due) {
+        let action = match leader_state.next_action(&self.stats.due) {
             Some(action) => action,
-            None if leading.queue.is_empty() => return None,
+            None if leader_state.queue.is_empty() => return None,
             None if log.has_capacity_for(0) => {
-                leading.next_groups(&*self.host, log.entry_bytes_max(), now())?
+                leader_state.next_batches(&*self.host, log.entry_bytes_max(), now())?
             }
             // Records that have had early replies must not be dropped. They still fit, because a
             // full log has half a segment to spare, and no further records are made.
             None if has_backlog => {
-                leading.next_records(&*self.host, log.entry_bytes_max(), now())?
+                leader_state.next_records(&*self.host, log.entry_bytes_max(), now())?
             }
             None => return None,
         };
-        Some((action, leading.stamper.stamp(raw)))
+        Some((action, leader_state.stamper.next_timestamp(raw)))
     }
 
     /// Proposes entries until the queue is empty or [`UNAPPLIED_MAX`] entries are on their way.
@@ -614,50 +623,51 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
             }
             let proposed_at = self.clocks.raw();
             let Some((mut action, now)) = self.next_entry(log, proposed_at) else { return Ok(()) };
-            let Some(leading) = &mut self.leading else { return Ok(()) };
+            let Some(leader_state) = &mut self.leader_state else { return Ok(()) };
 
-            let common = CommonRules::new(&self.raft, &*self.links, &*self.host);
-            let needed = rules_needed(&mut action, &common, &*self.host);
-            let rules = leading.keep_rules(needed.max(common.of_every_entry()));
-            let data = EntryData { now, rules, action };
+            let common = VersionGate::new(&self.raft, &*self.links, &*self.host);
+            let needed = required_apply_version(&mut action, &common, &*self.host);
+            let apply_version =
+                leader_state.advance_apply_version(needed.max(common.min_for_entry()));
+            let data = EntryData { now, apply_version, action };
             let bytes = data.encode();
-            self.vitals.counts.proposed(&data, bytes.len());
+            self.stats.counts.record_proposed(&data, bytes.len());
 
-            let (responder, done) = ProgressResponder::complete_only();
+            let (responder, response_rx) = ProgressResponder::complete_only();
             let write = self.raft.write(EncodedEntry(bytes));
-            let write = write.with_leader(leading.leader).responder(responder);
+            let write = write.with_leader(leader_state.leader).responder(responder);
             if write.await.is_err() {
                 return Err(RaftStopped);
             }
 
-            leading.unapplied.push(Box::pin(async move {
-                match done.await {
-                    Ok(Ok(_)) => EntryEnd::Applied { proposed_at },
+            leader_state.unapplied.push(Box::pin(async move {
+                match response_rx.await {
+                    Ok(Ok(_)) => EntryOutcome::Applied { proposed_at },
                     Ok(Err(ClientWriteError::ForwardToLeader(_))) => {
                         sleep(RETRY_AFTER).await;
-                        EntryEnd::Rejected(data.into_proposals())
+                        EntryOutcome::Rejected(data.into_proposals())
                     }
-                    _ => EntryEnd::Unknown,
+                    _ => EntryOutcome::Unknown,
                 }
             }));
         }
     }
 
     /// Takes note of the entries that have ended. Ready if there were any.
-    fn poll_entries(&mut self, context: &mut Context<'_>) -> Poll<()> {
-        let Some(leading) = &mut self.leading else { return Poll::Pending };
+    fn poll_in_flight(&mut self, context: &mut Context<'_>) -> Poll<()> {
+        let Some(leader_state) = &mut self.leader_state else { return Poll::Pending };
         let mut any = Poll::Pending;
-        while let Poll::Ready(Some(end)) = leading.unapplied.poll_next_unpin(context) {
+        while let Poll::Ready(Some(end)) = leader_state.unapplied.poll_next_unpin(context) {
             any = Poll::Ready(());
             match end {
-                EntryEnd::Applied { proposed_at } => {
-                    self.vitals.committed(self.clocks.raw().saturating_sub(proposed_at));
+                EntryOutcome::Applied { proposed_at } => {
+                    self.stats.record_commit(self.clocks.raw().saturating_sub(proposed_at));
                 }
-                EntryEnd::Rejected(proposals) => {
-                    self.vitals.counts.resubmitted.fetch_add(1, Ordering::Relaxed);
-                    leading.rejected.extend(proposals);
+                EntryOutcome::Rejected(proposals) => {
+                    self.stats.counts.resubmitted.fetch_add(1, Ordering::Relaxed);
+                    leader_state.to_retry.extend(proposals);
                 }
-                EntryEnd::Unknown => {}
+                EntryOutcome::Unknown => {}
             }
         }
         any
@@ -666,20 +676,20 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
 
 /// The rules that the entry for an action needs. Groups that some member could not read are marked,
 /// so that all nodes skip them.
-fn rules_needed<SM: RaftStateMachine<TypeConfig>>(
+fn required_apply_version<SM: RaftStateMachine<TypeConfig>>(
     action: &mut Action,
-    common: &CommonRules<'_, SM>,
+    common: &VersionGate<'_, SM>,
     host: &dyn Host,
 ) -> u8 {
     match action {
         Action::Change { change, .. } => {
-            let needed = host.rules_of(change);
+            let needed = host.required_apply_version(change);
             // With lower rules than it needs, all nodes refuse the change.
-            common.require(needed).map_or(FIRST_RULES, |()| needed)
+            common.require(needed).map_or(FIRST_APPLY_VERSION, |()| needed)
         }
-        Action::Groups(groups) => common.of_groups(groups),
-        Action::Fence | Action::Checksum => FIRST_RULES,
-        Action::Lead(_) | Action::SetClock(_) => CLOCK_RULES,
+        Action::Batches(batches) => common.for_batches(batches),
+        Action::Fence | Action::Checksum => FIRST_APPLY_VERSION,
+        Action::WindowOffset(_) | Action::SetClock(_) => CLOCK_APPLY_VERSION,
     }
 }
 

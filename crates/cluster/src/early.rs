@@ -1,24 +1,24 @@
 //! [Early replies](tollkeeper_redis::early) to the commands and scripts of Redis clients.
 //!
-//! 1. In each pass, the batcher of a leader makes an [`Offer`]: the evaluator, the time, and until
+//! 1. In each pass, the batcher of a leader makes an [`EarlyReplyPermit`]: the evaluator, the time, and until
 //!    when a majority's confirmation is valid.
 //! 2. A worker evaluates a request, adds its effects to the `backlog`, and replies.
-//! 3. After [`GATHER_TIME`], the batcher takes what has gathered, as one record.
+//! 3. After [`LINGER_TIME`], the batcher takes what has gathered, as one record.
 //! 4. The state machine says which records are applied. If an entry of a later term comes first,
 //!    the rest is lost.
 //!
 //! Without an offer, or with a [`backlog`] that is too old or too long, a request goes through the
-//! log as usual. While there is a backlog, the batcher takes care that each [`Record`] in it is
+//! log as usual. While there is a backlog, the batcher takes care that each [`EffectsRecord`] in it is
 //! applied. It drops none. It has only one entry on its way, so that no entry overtakes one that
 //! Raft rejects. And it stamps no entry with a time at which a record is no longer valid.
 //!
 //! A worker is a thread of a frontend, and Raft's thread must not wait long for one. So Raft's
-//! thread only tries the lock of the evaluator. The lock of [`EarlyState`] is taken at most for as
+//! thread only tries the lock of the evaluator. The lock of [`EarlyReplyState`] is taken at most for as
 //! long as it takes to copy the effects of a request.
 
 mod backlog;
-mod confirmation;
-mod detours;
+mod forwarded_ratio;
+mod quorum_ack;
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -28,28 +28,28 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::timeout;
 use tollkeeper_engine::store::Serials;
-use tollkeeper_engine::store::effects::Record;
+use tollkeeper_engine::store::effects::EffectsRecord;
 use tollkeeper_engine::store::millis;
 use tollkeeper_engine::time::{Nanos, Now, Timestamp};
 use tollkeeper_platform::logging;
-use tollkeeper_redis::early::{Confirming, Due, EarlyStore, Fate, Ticket};
-use tollkeeper_redis::evaluator::{Effort, Evaluator};
+use tollkeeper_redis::early::{CommitStatus, CommitTicket, ConfirmFuture, EarlyStore, ReplyTiming};
+use tollkeeper_redis::evaluator::{EvaluationMode, Evaluator};
 
 use crate::host::{Clocks, Host};
 use crate::proposals::Proposals;
 
 use backlog::Backlog;
-use detours::Detours;
+use forwarded_ratio::ForwardedRatio;
 
-pub(crate) use backlog::Gathered;
-pub(crate) use confirmation::{Confirmation, Readings};
+pub(crate) use backlog::BufferedRecord;
+pub(crate) use quorum_ack::{ClockPair, QuorumAckClock};
 
 /// How long effects wait for others to share their record, unless somebody waits for them.
-const GATHER_TIME: Duration = Duration::from_millis(10);
+const LINGER_TIME: Duration = Duration::from_millis(10);
 
 /// Each stamp is a nanosecond after the one before, so none may come this close to the end of a
 /// record.
-const STAMP_MARGIN: Nanos = Nanos::new(10_000);
+const TIMESTAMP_MARGIN: Nanos = Nanos::new(10_000);
 
 /// The most terms whose losses a node remembers. All tickets of earlier terms may be lost.
 const LOSSES_MAX: usize = 1024;
@@ -62,34 +62,34 @@ pub(crate) struct SharedEvaluator {
     /// `None` while a long request has it on another thread.
     pub(crate) evaluator: Mutex<Option<Box<Evaluator>>>,
     /// Whether the batcher has found it locked. Workers then leave it alone, and wake the batcher.
-    pub(crate) is_wanted: AtomicBool,
+    pub(crate) is_batcher_waiting: AtomicBool,
 }
 
 /// Lets workers reply early.
 #[derive(Clone)]
-pub(crate) struct Offer {
+pub(crate) struct EarlyReplyPermit {
     pub(crate) shared: Arc<SharedEvaluator>,
     /// The leader's time at the raw time `raw`.
     pub(crate) now: Now,
     pub(crate) raw: u64,
     /// The time since boot until which no other node can lead.
-    pub(crate) until: u64,
+    pub(crate) valid_until: u64,
 }
 
 /// A term in which this node leads, until it applies an entry of a later one.
-struct OwnTerm {
+struct LeaderTerm {
     number: u64,
     backlog: Backlog,
-    offer: Option<Offer>,
+    permit: Option<EarlyReplyPermit>,
     /// Whether [`EarlyReplies::drain`] has ended its offers.
     is_draining: bool,
     /// Whether somebody waits for what has gathered.
-    is_awaited: bool,
+    has_waiter: bool,
 }
 
 /// How many requests have had early replies. Commands that arrive together are one request.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct EarlyCounts {
+pub struct EarlyReplyCounts {
     /// All of them.
     pub replies: u64,
     /// Those whose effects are lost, or may be.
@@ -97,18 +97,18 @@ pub struct EarlyCounts {
 }
 
 #[derive(Default)]
-struct EarlyState {
-    term: Option<OwnTerm>,
+struct EarlyReplyState {
+    term: Option<LeaderTerm>,
     /// For each term that has lost effects, the last ticket that is committed.
-    losses: VecDeque<Ticket>,
+    losses: VecDeque<CommitTicket>,
     /// The last term that has left `losses`.
-    forgotten_term: u64,
+    last_evicted_term: u64,
     /// The present term, if apply has refused a sound record in it.
     broken_term: Option<u64>,
     /// Terms up to this one get no offers, even if they have not begun yet.
     drained_term: u64,
-    counts: EarlyCounts,
-    detours: Detours,
+    counts: EarlyReplyCounts,
+    forwarded_ratio: ForwardedRatio,
 }
 
 /// A node's part in early replies.
@@ -118,7 +118,7 @@ pub struct EarlyReplies {
     proposals: Arc<Proposals>,
     /// The longest span of replies that a failover may lose.
     loss_nanos_max: u64,
-    state: Mutex<EarlyState>,
+    state: Mutex<EarlyReplyState>,
     /// Notified when records are applied or lost.
     progress: Notify,
 }
@@ -129,21 +129,21 @@ impl EarlyStore for EarlyReplies {
         units: &[u8],
         bytes_max: &dyn Fn() -> u64,
         answer: &mut Vec<u8>,
-    ) -> Option<Due> {
-        let (term, offer) = {
+    ) -> Option<ReplyTiming> {
+        let (term, permit) = {
             let state = self.lock();
             let term = state
                 .term
                 .as_ref()
                 .filter(|term| self.may_reply(term, self.clocks.since_boot()))?;
-            (term.number, term.offer.clone()?)
+            (term.number, term.permit.clone()?)
         };
-        let SharedEvaluator { evaluator, is_wanted } = &*offer.shared;
-        if is_wanted.load(Ordering::Relaxed) {
+        let SharedEvaluator { evaluator, is_batcher_waiting } = &*permit.shared;
+        if is_batcher_waiting.load(Ordering::Relaxed) {
             return None;
         }
 
-        let clock = || offer.now.after(Nanos::new(self.clocks.raw().saturating_sub(offer.raw)));
+        let clock = || permit.now.after(Nanos::new(self.clocks.raw().saturating_sub(permit.raw)));
         let mut evaluator = evaluator.lock().unwrap_or_else(PoisonError::into_inner);
         let evaluated = evaluator.as_mut().and_then(|evaluator| {
             evaluator.next_record(
@@ -151,82 +151,85 @@ impl EarlyStore for EarlyReplies {
                 units,
                 bytes_max,
                 &clock,
-                Effort::Early,
+                EvaluationMode::Early,
                 answer,
             )
         });
         // The evaluator stays locked, so that records gather in the order of their serial numbers.
-        let due = evaluated.and_then(|(_, record)| self.gather(term, &record));
+        let reply_timing = evaluated.and_then(|(_, record)| self.buffer(term, &record));
         drop(evaluator);
 
         // If this misses the flag, the batcher's own timer wakes it.
-        if is_wanted.load(Ordering::SeqCst) {
+        if is_batcher_waiting.load(Ordering::SeqCst) {
             self.proposals.wake.notify_one();
         }
-        due
+        reply_timing
     }
 
-    fn fate(&self, ticket: Ticket) -> Option<Fate> {
+    fn commit_status(&self, ticket: CommitTicket) -> Option<CommitStatus> {
         let state = self.lock();
         if let Some(term) = state.term.as_ref().filter(|term| term.number == ticket.term) {
-            return (ticket.serial <= term.backlog.last_applied()).then_some(Fate::Committed);
+            return (ticket.serial <= term.backlog.last_applied())
+                .then_some(CommitStatus::Committed);
         }
-        let is_behind = |last: &Ticket| last.term == ticket.term && last.serial < ticket.serial;
-        let may_be_lost = ticket.term <= state.forgotten_term || state.losses.iter().any(is_behind);
-        Some(if may_be_lost { Fate::MaybeLost } else { Fate::Committed })
+        let is_behind =
+            |last: &CommitTicket| last.term == ticket.term && last.serial < ticket.serial;
+        let may_be_lost =
+            ticket.term <= state.last_evicted_term || state.losses.iter().any(is_behind);
+        Some(if may_be_lost { CommitStatus::InDoubt } else { CommitStatus::Committed })
     }
 
-    fn confirm(&self, ticket: Ticket) -> Confirming<'_> {
-        Box::pin(self.wait_for(move || self.fate(ticket)))
+    fn confirm(&self, ticket: CommitTicket) -> ConfirmFuture<'_> {
+        Box::pin(self.wait_for(move || self.commit_status(ticket)))
     }
 }
 
 // For workers.
 impl EarlyReplies {
-    fn gather(&self, number: u64, record: &Record<'_>) -> Option<Due> {
+    fn buffer(&self, number: u64, record: &EffectsRecord<'_>) -> Option<ReplyTiming> {
         let mut state = self.lock();
-        let EarlyState { term, counts, .. } = &mut *state;
+        let EarlyReplyState { term, counts, .. } = &mut *state;
         let term = term.as_mut().filter(|term| term.number == number)?;
         // The thread may have stood still since it took the offer.
         let now = self.clocks.since_boot();
-        let is_first = term.backlog.gathers_since().is_none();
-        let ticket = Ticket { term: number, serial: record.serial };
+        let is_first = term.backlog.buffered_since().is_none();
+        let ticket = CommitTicket { term: number, serial: record.serial };
 
-        let due = if term.is_draining {
+        let reply_timing = if term.is_draining {
             // The effects are dropped, and the caller submits the request to the log instead. That
             // way it reaches the next leader.
-            term.backlog.void(record, now);
+            term.backlog.push_invalid(record, now);
             None
-        } else if !term.backlog.gather(record, now) {
+        } else if !term.backlog.buffer(record, now) {
             None
         } else if self.may_reply(term, now) {
             term.backlog.count_reply();
             counts.replies += 1;
-            Some(Due::Now(ticket))
+            Some(ReplyTiming::Now(ticket))
         } else {
-            Some(Due::AfterCommit(ticket))
+            Some(ReplyTiming::AfterCommit(ticket))
         };
         drop(state);
 
         if is_first {
             self.proposals.wake.notify_one();
         }
-        due
+        reply_timing
     }
 
-    fn may_reply(&self, term: &OwnTerm, since_boot: u64) -> bool {
-        term.offer.as_ref().is_some_and(|offer| since_boot < offer.until)
+    fn may_reply(&self, term: &LeaderTerm, since_boot: u64) -> bool {
+        term.permit.as_ref().is_some_and(|permit| since_boot < permit.valid_until)
             && term.backlog.is_within(self.loss_nanos_max, since_boot)
     }
 
     /// Sends what has gathered to the log, and waits until `look` finds something.
-    async fn wait_for<T>(&self, look: impl Fn() -> Option<T>) -> T {
+    async fn wait_for<T>(&self, probe: impl Fn() -> Option<T>) -> T {
         loop {
             let progress = self.progress.notified();
-            if let Some(found) = look() {
+            if let Some(found) = probe() {
                 return found;
             }
-            let was_awaited = self.with_term(|term| core::mem::replace(&mut term.is_awaited, true));
+            let was_awaited = self.with_term(|term| core::mem::replace(&mut term.has_waiter, true));
             if was_awaited == Some(false) {
                 self.proposals.wake.notify_one();
             }
@@ -242,7 +245,7 @@ impl EarlyReplies {
         clocks: Arc<dyn Clocks>,
         proposals: Arc<Proposals>,
     ) -> Self {
-        let loss_nanos_max = proposals.timing().early_loss().as_nanos() as u64;
+        let loss_nanos_max = proposals.timing().early_reply_loss_max().as_nanos() as u64;
         Self {
             host,
             clocks,
@@ -253,16 +256,16 @@ impl EarlyReplies {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, EarlyState> {
+    fn lock(&self) -> MutexGuard<'_, EarlyReplyState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn with_term<T>(&self, work: impl FnOnce(&mut OwnTerm) -> T) -> Option<T> {
+    fn with_term<T>(&self, work: impl FnOnce(&mut LeaderTerm) -> T) -> Option<T> {
         self.lock().term.as_mut().map(work)
     }
 
     /// What this run of the node has counted.
-    pub fn counts(&self) -> EarlyCounts {
+    pub fn counts(&self) -> EarlyReplyCounts {
         self.lock().counts
     }
 
@@ -276,7 +279,7 @@ impl EarlyReplies {
                         leads, run `tollkeeper cluster transfer`";
             return Some(text.to_owned());
         }
-        let percent = state.detours.percent(self.clocks.raw())?;
+        let percent = state.forwarded_ratio.majority_percent(self.clocks.raw())?;
         Some(format!(
             "{percent} % of Redis' commands come through followers, and so get no early reply: \
              let clients find the leader in Sentinel or cluster mode, or balancers by /leaderz"
@@ -289,7 +292,7 @@ impl EarlyReplies {
         self.lock().drained_term = drained_term;
         self.with_term(|term| {
             term.is_draining = true;
-            term.offer = None;
+            term.permit = None;
         });
         let drained = self.wait_for(|| (!self.has_backlog()).then_some(()));
         if timeout(self.proposals.timing().transfer(), drained).await.is_err() {
@@ -303,16 +306,16 @@ impl EarlyReplies {
     }
 
     /// Whether this node must give up its term.
-    pub(crate) fn must_resign(&self) -> bool {
+    pub(crate) fn must_step_down(&self) -> bool {
         self.lock().broken_term.is_some()
     }
 
     /// Notes an applied entry of the term `number`, with so many requests that followers have
     /// forwarded.
-    pub(crate) fn note_applied(&self, number: u64, forwarded: u64) {
+    pub(crate) fn record_applied(&self, number: u64, forwarded: u64) {
         let Serials { applied, refused } = self.host.state().store().serials();
         let mut state = self.lock();
-        state.detours.note(applied, forwarded, self.clocks.raw());
+        state.forwarded_ratio.record(applied, forwarded, self.clocks.raw());
 
         state.broken_term.take_if(|broken| *broken < number);
         let Some(term) = &mut state.term else { return };
@@ -320,7 +323,7 @@ impl EarlyReplies {
         // nothing.
         if term.number != number {
             state.end_term();
-        } else if !term.backlog.note_applied(applied, refused) {
+        } else if !term.backlog.record_applied(applied, refused) {
             state.broken_term = Some(number);
             state.end_term();
         }
@@ -329,7 +332,7 @@ impl EarlyReplies {
     }
 
     /// Notes that a snapshot has replaced the state. It does not say which records it has.
-    pub(crate) fn note_snapshot(&self) {
+    pub(crate) fn record_snapshot(&self) {
         self.lock().end_term();
         self.progress.notify_waiters();
     }
@@ -338,19 +341,20 @@ impl EarlyReplies {
 // For the batcher.
 impl EarlyReplies {
     /// Begins a term, once this node has applied its first entry.
-    pub(crate) fn begin(&self, number: u64) {
+    pub(crate) fn begin_term(&self, number: u64) {
         let backlog = Backlog::new(self.host.state().store().serials().applied);
         let mut state = self.lock();
         state.end_term();
         let is_draining = number <= state.drained_term;
-        state.term = Some(OwnTerm { number, backlog, offer: None, is_draining, is_awaited: false });
+        state.term =
+            Some(LeaderTerm { number, backlog, permit: None, is_draining, has_waiter: false });
     }
 
     /// Replaces the last offer.
-    pub(crate) fn offer(&self, offer: Option<Offer>) {
+    pub(crate) fn set_permit(&self, permit: Option<EarlyReplyPermit>) {
         // The first record of a cluster has no answer.
         self.with_term(|term| {
-            term.offer = offer.filter(|_| !term.is_draining && term.backlog.last_applied() > 0)
+            term.permit = permit.filter(|_| !term.is_draining && term.backlog.last_applied() > 0)
         });
     }
 
@@ -361,49 +365,49 @@ impl EarlyReplies {
     /// In how many nanoseconds the batcher must take what has gathered. `None`: nothing has.
     pub(crate) fn due_in(&self) -> Option<u64> {
         self.with_term(|term| {
-            let until = term.backlog.gathers_since()? + GATHER_TIME.as_nanos() as u64;
-            Some(if term.is_awaited { 0 } else { until.saturating_sub(self.clocks.since_boot()) })
+            let until = term.backlog.buffered_since()? + LINGER_TIME.as_nanos() as u64;
+            Some(if term.has_waiter { 0 } else { until.saturating_sub(self.clocks.since_boot()) })
         })?
     }
 
-    pub(crate) fn take_gathered(&self) -> Vec<Gathered> {
-        let taken = self.with_term(|term| {
-            term.is_awaited = false;
-            term.backlog.take_gathered()
+    pub(crate) fn drain_buffered(&self) -> Vec<BufferedRecord> {
+        let drained = self.with_term(|term| {
+            term.has_waiter = false;
+            term.backlog.drain_buffered()
         });
-        taken.unwrap_or_default()
+        drained.unwrap_or_default()
     }
 
     /// Notes a record that the batcher has evaluated, while no worker can.
-    pub(crate) fn note(&self, record: &Record<'_>) {
+    pub(crate) fn track(&self, record: &EffectsRecord<'_>) {
         self.with_term(|term| {
             if !term.is_draining {
-                term.backlog.note(record, self.clocks.since_boot());
+                term.backlog.track(record, self.clocks.since_boot());
             }
         });
     }
 
     /// Notes that the leader wants to stamp an entry with `now`. If a record of the backlog is no
     /// longer valid then, returns the latest time that the stamp may have instead.
-    pub(crate) fn latest_stamp(&self, now: Timestamp) -> Option<Timestamp> {
-        let now = now.after(STAMP_MARGIN);
-        let latest = self.with_term(|term| term.backlog.stamp(millis(now)))?;
+    pub(crate) fn clamp_timestamp(&self, now: Timestamp) -> Option<Timestamp> {
+        let now = now.after(TIMESTAMP_MARGIN);
+        let latest = self.with_term(|term| term.backlog.next_timestamp(millis(now)))?;
         (latest < millis(now))
             .then(|| Timestamp::default().after(Nanos::from_millis(latest as u64)))
     }
 }
 
-impl EarlyState {
+impl EarlyReplyState {
     fn end_term(&mut self) {
-        let Some(OwnTerm { number, backlog, .. }) = self.term.take() else { return };
+        let Some(LeaderTerm { number, backlog, .. }) = self.term.take() else { return };
         if backlog.is_empty() {
             return;
         }
 
         if self.losses.len() == LOSSES_MAX {
-            self.forgotten_term = self.losses.pop_front().map_or(0, |oldest| oldest.term);
+            self.last_evicted_term = self.losses.pop_front().map_or(0, |oldest| oldest.term);
         }
-        self.losses.push_back(Ticket { term: number, serial: backlog.last_applied() });
+        self.losses.push_back(CommitTicket { term: number, serial: backlog.last_applied() });
         let requests = backlog.replies();
         self.counts.lost += requests;
         if requests > 0 {

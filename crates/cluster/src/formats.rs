@@ -11,10 +11,10 @@ pub(crate) mod template;
 
 mod amendment;
 
-pub(crate) mod group;
+pub(crate) mod command_batch;
 
 pub mod entry;
 
-pub mod stored_groups;
+pub mod stored_batches;
 
 pub mod wire;

@@ -3,16 +3,16 @@
 
 use bytes::{Bytes, BytesMut};
 use openraft::EntryPayload;
+use tollkeeper_engine::batch::{CommandBatch, CommandDetails, Outcomes};
 use tollkeeper_engine::decision::Refusal;
-use tollkeeper_engine::group::{Details, Group, Outcomes};
 use tollkeeper_engine::key::Seed;
 use tollkeeper_engine::state::State;
 use tollkeeper_engine::time::{Now, SECOND, Timestamp, UtcTime};
 
-use crate::batcher::forwarded_groups;
+use crate::batcher::forwarded_batches;
 use crate::formats::change::Change;
-use crate::formats::entry::{Action, EntryData, decode_group, encode_group, refusal_at};
-use crate::formats::versions::rules_of_change;
+use crate::formats::entry::{Action, EntryData, decode_batch, encode_batch, refusal_at};
+use crate::formats::versions::apply_version_for_change;
 use crate::formats::wire::{self, FrameKind};
 
 /// Groups with more charges are decoded, but not performed.
@@ -26,8 +26,8 @@ pub(crate) fn peers(input: &[u8]) {
         0 | 1 => frames(rest),
         2 | 3 => body(&bytes),
         4 | 5 => data(bytes),
-        6 => group(bytes, &[]),
-        _ => forwarded_groups(bytes).into_iter().for_each(|bytes| group(bytes, &[])),
+        6 => batch(bytes, &[]),
+        _ => forwarded_batches(bytes).into_iter().for_each(|bytes| batch(bytes, &[])),
     }
 }
 
@@ -44,7 +44,7 @@ fn frames(stream: &[u8]) {
         at = end;
     }
     let mut input = BytesMut::from(&bytes[..]);
-    while let Ok(Some(frame)) = wire::take_frame(&mut input, FrameKind::ALL) {
+    while let Ok(Some(frame)) = wire::read_frame(&mut input, FrameKind::ALL) {
         body(&frame.body);
     }
 }
@@ -59,11 +59,11 @@ fn body(bytes: &Bytes) {
             == Some(entries.len())
         {
             let frame =
-                wire::take_frame(&mut out, FrameKind::ALL).expect("a frame").expect("all of it");
+                wire::read_frame(&mut out, FrameKind::ALL).expect("a frame").expect("all of it");
             let (again, read) = wire::read_append(&frame.body).expect("what was written reads");
             assert_eq!((again, read.entries.len()), (sequence, entries.len()));
         }
-        wire::last_of(before, entries);
+        wire::last_log_id(before, entries);
         for entry in entries {
             if let EntryPayload::Normal(entry) = &entry.payload {
                 data(entry.0.clone());
@@ -78,15 +78,15 @@ fn body(bytes: &Bytes) {
         let again = wire::encode_stored_membership(&stored).expect("what was read can be written");
         assert_eq!(wire::decode_stored_membership(&again).ok(), Some(stored));
     }
-    let _ = wire::read_append_answer(bytes);
+    let _ = wire::read_append_response(bytes);
     let _ = wire::read_vote(bytes, crate::types::Vote::new(0, 0));
-    let _ = wire::read_vote_answer(bytes);
+    let _ = wire::read_vote_response(bytes);
     let _ = wire::read_transfer(bytes);
-    let _ = wire::read_transfer_answer(bytes);
+    let _ = wire::read_transfer_response(bytes);
     let _ = wire::read_hello(bytes);
     let _ = wire::read_welcome(bytes);
     let _ = wire::read_refusal(bytes);
-    let _ = wire::read_callback(bytes);
+    let _ = wire::read_dial_back(bytes);
     let _ = wire::read_numbered(bytes.clone());
     let _ = wire::read_snapshot_begin(bytes);
     let _ = wire::read_snapshot_end(bytes);
@@ -100,8 +100,8 @@ fn data(bytes: Bytes) {
     let again = EntryData::decode(data.encode()).expect("what was written reads");
     assert_eq!(format!("{again:?}"), format!("{data:?}"));
     match data.action {
-        Action::Groups(groups) => {
-            groups.into_iter().for_each(|proposed| group(proposed.body, &proposed.refused));
+        Action::Batches(batches) => {
+            batches.into_iter().for_each(|proposed| batch(proposed.body, &proposed.refused));
         }
         Action::Change { change: bytes, .. } => change(&bytes),
         _ => {}
@@ -111,7 +111,7 @@ fn data(bytes: Bytes) {
 /// Checks that the change in a log entry round-trips. The target `changes` applies operator
 /// changes, and the target `policy` compiles policies.
 fn change(bytes: &[u8]) {
-    let rules = rules_of_change(bytes);
+    let rules = apply_version_for_change(bytes);
     let Ok(change) = Change::decode(bytes) else { return };
     let encoded = match &change {
         Change::Policy(policy) => policy.encode(),
@@ -119,16 +119,17 @@ fn change(bytes: &[u8]) {
     };
     let again = Change::decode(&encoded).expect("an encoded change decodes");
     assert_eq!(format!("{again:?}"), format!("{change:?}"));
-    assert_eq!(rules_of_change(&encoded), rules);
+    assert_eq!(apply_version_for_change(&encoded), rules);
 }
 
-fn group(bytes: Bytes, refused: &[(u32, Refusal)]) {
-    let (mut found, mut again, mut out) = (Group::default(), Group::default(), BytesMut::new());
-    if decode_group(bytes, &mut found).is_err() {
+fn batch(bytes: Bytes, refused: &[(u32, Refusal)]) {
+    let (mut found, mut again, mut out) =
+        (CommandBatch::default(), CommandBatch::default(), BytesMut::new());
+    if decode_batch(bytes, &mut found).is_err() {
         return;
     }
-    encode_group(&found, &mut out);
-    decode_group(out.freeze(), &mut again).expect("what was written reads");
+    encode_batch(&found, &mut out);
+    decode_batch(out.freeze(), &mut again).expect("what was written reads");
     assert_eq!(again.commands, found.commands);
     assert_eq!(again.steps, found.steps);
     assert_eq!(format!("{:?}", again.charges), format!("{:?}", found.charges));
@@ -140,7 +141,7 @@ fn group(bytes: Bytes, refused: &[(u32, Refusal)]) {
     let now =
         Now::new(Timestamp::from_nanos(7 * SECOND), UtcTime::from_nanos(1_714_752_907 * SECOND));
     let refusal = |position| refusal_at(refused, position);
-    state.apply_group(&found, now, refusal, Some(&mut outcomes), &mut Details::default());
+    state.apply_batch(&found, now, refusal, Some(&mut outcomes), &mut CommandDetails::default());
     assert_eq!(outcomes.list.len(), found.commands.len());
     state.hash(now);
 }
@@ -150,7 +151,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     use tollkeeper_disk::{DecodeChangeError, decode_change, encode_change};
-    use tollkeeper_engine::fuzzing::{corpus, missing_order_tags};
+    use tollkeeper_engine::fuzzing::{corpus, missing_credit_change_tags};
     use tollkeeper_policy::OperatorChange;
     use tollkeeper_policy::maxima::LANGUAGE_MAX;
 
@@ -179,13 +180,13 @@ mod tests {
                     let encoded = encode_change(&change);
                     kinds.remove(&u16::from_le_bytes(*encoded.first_chunk().unwrap()));
                     if let OperatorChange::Credits(credits) = change {
-                        orders.extend(credits.orders);
+                        orders.extend(credits.changes);
                     }
                 }
                 Err(_) => {}
             }
         }
-        let tags = missing_order_tags(&orders);
+        let tags = missing_credit_change_tags(&orders);
         assert!(kinds.is_empty(), "fuzz/corpus/peers needs seeds for the kinds {kinds:?}");
         assert!(tags.is_empty(), "fuzz/corpus/peers needs seeds for the orders {tags:?}");
         assert!(languages.is_empty(), "fuzz/corpus/peers needs seeds for languages {languages:?}");

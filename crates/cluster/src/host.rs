@@ -4,10 +4,10 @@
 use core::pin::Pin;
 
 use bytes::Bytes;
-use tollkeeper_disk::{LimitName, Pieces};
+use tollkeeper_disk::{LazyChunks, LimitName};
+use tollkeeper_engine::batch::{AppliedBatch, CommandBatch};
 use tollkeeper_engine::charge::{Charge, LimitId};
-use tollkeeper_engine::group::{AppliedGroup, Group};
-use tollkeeper_engine::memory::Share;
+use tollkeeper_engine::shares::Share;
 use tollkeeper_engine::state::State;
 use tollkeeper_engine::time::{Now, Timestamp};
 use tollkeeper_platform::clock::{ClockReading, SystemClock};
@@ -40,24 +40,24 @@ pub trait Host: Send + Sync + 'static {
 
     /// Notes that the log has set or cleared these counters, which ends what this node has counted
     /// by itself.
-    fn note_set(&self, charges: &[Charge]);
+    fn record_counters_set(&self, charges: &[Charge]);
 
     /// The slow part of a change, if it has one, such as compiling a policy. A running node does it
-    /// on a thread for blocking work, and then calls [`Host::change`], which is quicker for it.
+    /// on a thread for blocking work, and then calls [`Host::apply_change`], which is quicker for it.
     fn prepare(&self, _change: &Bytes) -> Option<Box<dyn FnOnce() + Send>> {
         None
     }
 
     /// The number of the rules that a change needs, see `docs/internals/formats/cluster.md`. Nodes
     /// with older rules do not know the change.
-    fn rules_of(&self, change: &[u8]) -> u8;
+    fn required_apply_version(&self, change: &[u8]) -> u8;
 
     /// Makes a change of the policy, of overrides or of identities. It must come to the same on
     /// every node. The node that proposed the change passes the result on to the caller.
     ///
     /// # Errors
     /// What is wrong with the change, for people. Nothing has changed then.
-    fn change(&self, change: &[u8], now: Now) -> Result<ChangeResult, ChangeRefusal>;
+    fn apply_change(&self, change: &[u8], now: Now) -> Result<ChangeResult, ChangeRefusal>;
 
     /// Checks that a change can be read. The leader does so before it puts the change into the log.
     ///
@@ -80,15 +80,18 @@ pub trait Host: Send + Sync + 'static {
     /// Why they cannot be used, for people. The node cannot continue then.
     fn restore_records(&self, records: LoadedRecords, now: Now) -> Result<(), RestoreError>;
 
-    /// Answers what the host of another node asks by [`ask_hosts`](crate::ask_hosts). It changes
+    /// Answers what the host of another node asks by [`query_hosts`](crate::query_hosts). It changes
     /// nothing, and must be quick. `None`: the peer request is unknown.
-    fn answer(&self, _request: &[u8]) -> Option<Bytes> {
+    fn handle_request(&self, _request: &[u8]) -> Option<Bytes> {
         None
     }
 
     /// Begins to answer a peer request from `ask_hosts` that is too slow for `answer`. `None`:
     /// `answer` handles the request.
-    fn answer_later(&self, _request: &[u8]) -> Option<Pin<Box<dyn Future<Output = Bytes> + Send>>> {
+    fn handle_request_async(
+        &self,
+        _request: &[u8],
+    ) -> Option<Pin<Box<dyn Future<Output = Bytes> + Send>>> {
         None
     }
 
@@ -106,7 +109,7 @@ pub enum ChangeRefusal {
     Invalid(HostReason),
     /// The change needs newer rules than its log entry has.
     #[error("a node runs an older version that does not know this change; upgrade all nodes first")]
-    OlderNode,
+    OutdatedNode,
     /// The host cannot decode the change.
     #[error(transparent)]
     Unreadable(HostReason),
@@ -142,10 +145,10 @@ impl HostReason {
 /// Receives the outcome of every group that is applied, whichever node proposed it.
 pub trait Audit: Send + Sync {
     /// A group was performed.
-    fn performed(&self, id: &ProposalId, group: &Group, performed: &AppliedGroup);
+    fn on_batch_applied(&self, id: &ProposalId, batch: &CommandBatch, applied: &AppliedBatch);
 
     /// An entry or a snapshot with this time was applied.
-    fn reached(&self, _now: Now) {}
+    fn on_time_advanced(&self, _now: Now) {}
 }
 
 /// What a snapshot has of the operators' records.
@@ -155,7 +158,7 @@ pub struct SavedRecords {
     /// The names of all limits that ever had a number. A later policy may bring one back.
     pub limits: Vec<LimitName>,
     /// The records, as bytes that only the host understands.
-    pub bytes: Pieces,
+    pub bytes: LazyChunks,
 }
 
 /// The records of a snapshot, in a form that only the host understands.
@@ -179,7 +182,7 @@ pub trait Clocks: Send + Sync + 'static {
     }
 
     /// The cluster time at which a new cluster begins. Only the simulation begins late.
-    fn first_time(&self) -> Timestamp {
+    fn initial_time(&self) -> Timestamp {
         Timestamp::default()
     }
 }

@@ -22,7 +22,7 @@
 //!
 //! 1. **Received.** The node that a client asks keeps the request as part of a *proposal*, which
 //!    has an id (`proposals`). One proposal has all requests of one read of the client's socket,
-//!    or the checks of several clients (`proposals::bundle`).
+//!    or the checks of several clients (`proposals::coalescing`).
 //! 2. **To the leader.** A follower forwards the proposal to the leader (`batcher`, `peer`).
 //! 3. **Into an entry.** The leader puts all waiting proposals into one log entry (`formats`),
 //!    stamps the time on it, and proposes it to Raft.
@@ -47,7 +47,7 @@
 //! itself. Once it has waited for 1 s, it does so at once (`proposals::progress`). These times grow
 //! with the election timeout (`timing`).
 //!
-//! An entry costs much more than a request in it. `timing::pace` says when proposals wait to share
+//! An entry costs much more than a request in it. `timing::batch_delay` says when proposals wait to share
 //! one, and `peer::outbox` when a follower gets several at once. `timing::tick` keeps an idle node
 //! from waking often.
 //!
@@ -72,7 +72,7 @@
 //! - **It can send hints with a conflict, and name the leader that transferred to a candidate.**
 //!   Our frames have neither, so that all releases understand them. The leader searches for the end
 //!   of a follower's log, and `wire` works out the transfer from the terms.
-//! - **It stops replicating to a follower that has lost its log.** `peer::runs` tells that node,
+//! - **It stops replicating to a follower that has lost its log.** `peer::incarnations` tells that node,
 //!   which must be replaced.
 //!
 //! Releases up to 0.3.0 have an alpha version of openraft, and may be peers during an upgrade. As a
@@ -84,11 +84,11 @@
 #![cfg_attr(all(fuzzing, not(test)), allow(dead_code, unused_imports, unused_macros))]
 
 /// `tokio::select!`, which polls its branches in random order, so that none starves. Tokio's random
-/// numbers cannot be seeded, so a [repeatable](runtime::make_repeatable) thread polls them in the
+/// numbers cannot be seeded, so a [repeatable](runtime::make_deterministic) thread polls them in the
 /// order of the source.
 macro_rules! select {
     ($($branches:tt)*) => {
-        if $crate::runtime::is_repeatable() {
+        if $crate::runtime::is_deterministic() {
             tokio::select! { biased; $($branches)* }
         } else {
             tokio::select! { $($branches)* }
@@ -106,9 +106,9 @@ mod formats;
 
 mod host;
 
-mod vitals;
+mod stats;
 
-mod common_rules;
+mod version_gate;
 
 mod proposals;
 
@@ -120,7 +120,7 @@ mod storage;
 
 mod state_machine;
 
-mod shareholder;
+mod share_holder;
 
 mod early;
 
@@ -137,39 +137,40 @@ pub(crate) mod fuzz;
 pub mod fuzzing;
 
 pub use batcher::{Batcher, Inbox};
-pub use common_rules::{OlderMember, begun_rules};
-pub use early::{EarlyCounts, EarlyReplies};
+pub use early::{EarlyReplies, EarlyReplyCounts};
 pub use formats::entry::ProposalId;
-pub use formats::{change, entry, stored_groups, versions, wire};
+pub use formats::{change, entry, stored_batches, versions, wire};
 pub use host::{
     Audit, ChangeRefusal, Clocks, Host, HostReason, LoadedRecords, RestoreError, SavedRecords,
     SystemClocks,
 };
-pub use membership::seats::{SeatError, keep_seats};
+pub use membership::self_replacement::{ReplacementError, run_self_replacement};
 pub use membership::transfer::TransferError;
 pub use membership::waiting::{
-    Founding, Invitation, Newcomer, Refusal, Waiting, WaitingState, confirm, invite,
+    ClusterBootstrap, Invitation, JoinConfig, Refusal, WaitingNode, WaitingState, confirm, invite,
 };
-pub use membership::{CAUGHT_UP_ENTRIES, CatchUp, MembershipError};
+pub use membership::{CAUGHT_UP_ENTRIES, CatchUpStatus, MembershipError};
 pub use node::{
-    ClockRepairError, ClusterNode, FoundingError, NodeParts, NodeStatus, NotReady,
-    OwnSnapshotError, RaftStatus, TooLargeToHash, ask_hosts,
+    BootstrapError, ClockRepairError, ClusterNode, LocalSnapshotError, NodeParts, NodeStatus,
+    NotReady, RaftStatus, TooLargeToHash, query_hosts,
 };
 pub use peer::Links;
 pub use proposals::{AppliedState, Proposals};
-pub use shareholder::LocalShareholder;
+pub use share_holder::LocalShareHolder;
 pub use state_machine::StateMachine;
 pub use state_machine::replay::{EntryCounts, ReplayInput, ReplayReport, Term, replay};
+pub use stats::NodeStats;
+pub use stats::counts::{DurationHistogram, DurationSummary, NodeCounts};
+pub use stats::files::LocalSnapshot;
+pub use stats::late_log::LateLogReport;
 pub use storage::capture::{LoadedSnapshot, SnapshotPoint, capture};
-pub use storage::home::{SharedHome, meta_of};
-pub use storage::log_budget::{DiskUse, LogBudget};
-pub use storage::section::saved_lead;
+pub use storage::log_budget::{DiskUsage, LogBudget};
+pub use storage::section::saved_window_offset;
+pub use storage::shared::{SharedStorage, snapshot_meta};
 pub use timing::Timing;
 pub use timing::tuning::Tuning;
 pub use types::{
-    Flaw, ListedMember, Member, NodeId, NotLeader, SnapshotFile, SnapshotMeta, seat_of,
+    ListedMember, Member, MemberFault, NodeId, NotLeader, SnapshotFile, SnapshotMeta,
+    stable_node_id,
 };
-pub use vitals::Vitals;
-pub use vitals::counts::{DurationSummary, Durations, NodeCounts};
-pub use vitals::files::OwnSnapshot;
-pub use vitals::late_log::Lateness;
+pub use version_gate::{OutdatedMember, active_version};

@@ -5,13 +5,13 @@
 //! Nodes keep their [seats], the values of `--node-id`, when they get new numbers in Raft. A
 //! learner that becomes a voter replaces the voter on its seat, if there is one.
 //!
-//! [seats]: crate::seat_of
+//! [seats]: crate::stable_node_id
 
 pub(crate) mod transfer;
 
 pub(crate) mod waiting;
 
-pub(crate) mod seats;
+pub(crate) mod self_replacement;
 
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{ClientWriteError, RaftError};
@@ -19,7 +19,7 @@ use openraft::{ChangeMembers, RaftMetrics};
 use tollkeeper_platform::logging;
 
 use crate::node::{APPEND_ENTRIES_MAX, ClusterNode};
-use crate::types::{Member, NodeId, NotLeader, TypeConfig, seat_of};
+use crate::types::{Member, NodeId, NotLeader, TypeConfig, stable_node_id};
 
 /// A learner gets a vote once it lacks at most this many entries, which fit one AppendEntries
 /// request. With a vote it counts for the majority, and the others would have to wait for what it
@@ -30,11 +30,11 @@ pub(crate) const KEEPS_REMOVED_VOTERS: bool = false;
 
 /// How far a node that was added has caught up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum CatchUp {
+pub enum CatchUpStatus {
     /// It is a voter.
-    Votes,
+    Voter,
     /// It is a learner: it gets the log and has no vote.
-    Learns {
+    Learner {
         /// How many entries it has yet to apply; `None` if it does not answer.
         lag: Option<u64>,
     },
@@ -75,7 +75,7 @@ impl ClusterNode {
         self.await_first_commit().await;
         let awaits_catch_up = false;
         let added = self.raft.add_learner(node, member, awaits_catch_up).await;
-        added.map(drop).map_err(|error| self.refused(error))
+        added.map(drop).map_err(|error| self.map_raft_error(error))
     }
 
     /// Gives a learner a vote, if by its own status it lacks at most [`CAUGHT_UP_ENTRIES`] entries.
@@ -83,37 +83,38 @@ impl ClusterNode {
     ///
     /// # Errors
     /// See [`MembershipError`].
-    pub async fn promote(&self, node: NodeId) -> Result<CatchUp, MembershipError> {
-        let _changing = self.changing.lock().await;
-        self.must_lead()?;
+    pub async fn promote(&self, node: NodeId) -> Result<CatchUpStatus, MembershipError> {
+        let _changing = self.membership_lock.lock().await;
+        self.ensure_leader()?;
         if self.is_voter(node) {
-            return Ok(CatchUp::Votes);
+            return Ok(CatchUpStatus::Voter);
         }
         if self.learner(node).is_none() {
             return Err(MembershipError::NotAdded(node));
         }
 
-        let status = self.ask_status(node).await;
+        let status = self.fetch_status(node).await;
         let applied = self.proposals.applied().log_id.map_or(0, |log_id| log_id.index);
         let lag = status.map(|status| applied.saturating_sub(status.applied));
         // In a young cluster, a node that has applied nothing lacks few entries too. It must begin
         // first.
         let has_begun = status.is_some_and(|status| status.applied > 0);
         if !has_begun || lag.is_none_or(|lag| lag > CAUGHT_UP_ENTRIES) {
-            return Ok(CatchUp::Learns { lag });
+            return Ok(CatchUpStatus::Learner { lag });
         }
 
-        let old = self.raft.voter_ids().find(|voter| seat_of(*voter) == seat_of(node));
+        let old =
+            self.raft.voter_ids().find(|voter| stable_node_id(*voter) == stable_node_id(node));
         let change = ChangeMembers::Batch(vec![
             ChangeMembers::AddVoterIds([node].into()),
             ChangeMembers::RemoveVoters(old.into_iter().collect()),
         ]);
         self.await_first_commit().await;
         let changed = self.raft.change_membership(change, KEEPS_REMOVED_VOTERS).await;
-        changed.map_err(|error| self.refused(error))?;
+        changed.map_err(|error| self.map_raft_error(error))?;
 
         logging::info!(node, in_place_of = old, "a node has caught up, and votes");
-        Ok(CatchUp::Votes)
+        Ok(CatchUpStatus::Voter)
     }
 
     /// Removes a voter or a learner.
@@ -132,14 +133,14 @@ impl ClusterNode {
             ChangeMembers::RemoveVoters([node].into())
         };
 
-        self.must_lead()?;
+        self.ensure_leader()?;
         if node == self.proposals.node() {
             self.drain_early_replies().await;
         }
-        self.take_shares_back(node).await;
+        self.revoke_shares(node).await;
         self.await_first_commit().await;
         let changed = self.raft.change_membership(change, KEEPS_REMOVED_VOTERS).await;
-        changed.map(drop).map_err(|error| self.refused(error))
+        changed.map(drop).map_err(|error| self.map_raft_error(error))
     }
 
     /// Whether a node has a vote.
@@ -165,7 +166,7 @@ impl ClusterNode {
     ///
     /// # Errors
     /// The error names the leader.
-    pub fn must_lead(&self) -> Result<(), NotLeader> {
+    pub fn ensure_leader(&self) -> Result<(), NotLeader> {
         if self.leader() == Some(self.proposals.node()) { Ok(()) } else { Err(self.not_leader()) }
     }
 
@@ -176,7 +177,7 @@ impl ClusterNode {
             let committed_by = metrics.cluster_committed.map(|log_id| log_id.leader_id);
             !metrics.state.is_leader() || committed_by == Some(metrics.vote.leader_id)
         };
-        let wait = self.raft.wait(Some(self.timing.forwarded()));
+        let wait = self.raft.wait(Some(self.timing.proposal_timeout()));
         let _ = wait.metrics(is_over, "the leader has committed an entry").await;
     }
 
@@ -188,7 +189,7 @@ impl ClusterNode {
         }
     }
 
-    fn refused(
+    fn map_raft_error(
         &self,
         error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>,
     ) -> MembershipError {

@@ -51,34 +51,34 @@ use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{Fatal, InitializeError, RaftError};
 
 use crate::batcher::Inbox;
-use crate::common_rules::{CommonRules, OlderMember, begun_rules};
 use crate::early::EarlyReplies;
-use crate::formats::versions::SKIPS_RULES;
+use crate::formats::versions::WALL_TIME_STEPS_APPLY_VERSION;
 use crate::host::{Clocks, Host};
 use crate::legacy;
 use crate::peer::{Links, Peers};
 use crate::proposals::Proposals;
-use crate::shareholder::LocalShareholder;
+use crate::share_holder::LocalShareHolder;
 use crate::state_machine::StateMachine;
+use crate::stats::NodeStats;
 use crate::storage::log_budget::BudgetedLog;
 use crate::timing::Timing;
-use crate::types::{Flaw, Member, NodeId, TypeConfig};
-use crate::vitals::Vitals;
+use crate::types::{Member, MemberFault, NodeId, TypeConfig};
+use crate::version_gate::{OutdatedMember, VersionGate, active_version};
 
 use messages::PeerLinks;
-use status::ASK_WHOLE_STATUS;
+use status::FULL_STATUS_REQUEST;
 
 pub use checksums::TooLargeToHash;
 pub use clock::ClockRepairError;
-pub use messages::ask_hosts;
+pub use messages::query_hosts;
 pub use raft_status::RaftStatus;
 pub use readiness::NotReady;
-pub use snapshots::OwnSnapshotError;
+pub use snapshots::LocalSnapshotError;
 pub use start::NodeParts;
 pub use status::NodeStatus;
 
-pub(crate) use alarms::WITHOUT_MAJORITY;
-pub(crate) use status::{ASK_STATUS, INVITATION};
+pub(crate) use alarms::NO_QUORUM_ADVICE;
+pub(crate) use status::{INVITATION, STATUS_REQUEST};
 
 /// The most entries in one AppendEntries request.
 pub(crate) const APPEND_ENTRIES_MAX: u64 = 64;
@@ -88,7 +88,7 @@ pub(crate) type NodeRaft = Raft<TypeConfig, StateMachine>;
 
 /// Why a node could not begin a cluster.
 #[derive(Debug, thiserror::Error)]
-pub enum FoundingError {
+pub enum BootstrapError {
     /// Raft did not accept the first members.
     #[error(transparent)]
     Refused(Box<RaftError<TypeConfig, InitializeError<TypeConfig>>>),
@@ -104,11 +104,11 @@ pub struct ClusterNode {
     /// The proposals of this node that wait for their outcome.
     pub proposals: Arc<Proposals>,
     /// Its part in answers from memory.
-    pub shareholder: Arc<LocalShareholder>,
+    pub share_holder: Arc<LocalShareHolder>,
     /// Its part in early replies, if it gives them.
-    pub early: Option<Arc<EarlyReplies>>,
+    pub early_replies: Option<Arc<EarlyReplies>>,
     /// What its tasks measure and tell each other.
-    pub vitals: Arc<Vitals>,
+    pub stats: Arc<NodeStats>,
     /// Its connections to the other nodes.
     pub peers: Peers,
     /// How long it waits for other nodes.
@@ -122,7 +122,7 @@ pub struct ClusterNode {
     /// Nodes that are being added. They get a link although they are not members yet.
     joining: Mutex<BTreeSet<NodeId>>,
     /// Locked while a node gets a number or a vote, because operators and `seats` both give them.
-    pub(crate) changing: tokio::sync::Mutex<()>,
+    pub(crate) membership_lock: tokio::sync::Mutex<()>,
 }
 
 impl ClusterNode {
@@ -130,61 +130,67 @@ impl ClusterNode {
     ///
     /// # Errors
     /// Why Raft refuses.
-    pub async fn initialize(&self, members: BTreeMap<NodeId, Member>) -> Result<(), FoundingError> {
+    pub async fn initialize(
+        &self,
+        members: BTreeMap<NodeId, Member>,
+    ) -> Result<(), BootstrapError> {
         if self.raft.is_initialized().await.map_err(Box::new)? {
             return Ok(());
         }
-        self.raft.initialize(members).await.map_err(|error| FoundingError::Refused(Box::new(error)))
+        self.raft
+            .initialize(members)
+            .await
+            .map_err(|error| BootstrapError::Refused(Box::new(error)))
     }
 
     /// Runs `work`, and keeps a link to `node` meanwhile although it is not a member yet.
     pub async fn while_joining<T>(&self, node: NodeId, work: impl Future<Output = T>) -> T {
         let joining = || self.joining.lock().unwrap_or_else(PoisonError::into_inner);
         joining().insert(node);
-        let done = work.await;
+        let result = work.await;
         joining().remove(&node);
-        done
+        result
     }
 
     /// Checks that all members know a change. Those that run an older version may not.
     ///
     /// # Errors
     /// Which node must be upgraded or started first.
-    pub fn is_known_to_all(&self, change: &[u8]) -> Result<(), OlderMember> {
-        self.all_know(self.host.rules_of(change))
+    pub fn check_change_supported(&self, change: &[u8]) -> Result<(), OutdatedMember> {
+        self.require_apply_version(self.host.required_apply_version(change))
     }
 
     /// Checks that all members know these rules.
     ///
     /// # Errors
     /// A member that may not know them.
-    pub fn all_know(&self, rules: u8) -> Result<(), OlderMember> {
-        CommonRules::new(&self.raft, &*self.links, &*self.host).require(rules)
+    pub fn require_apply_version(&self, rules: u8) -> Result<(), OutdatedMember> {
+        VersionGate::new(&self.raft, &*self.links, &*self.host).require(rules)
     }
 
     /// Whether the log has said that all members know how to charge local answers afterwards.
-    pub fn takes_late_charges(&self) -> bool {
-        begun_rules(&*self.host) >= SKIPS_RULES
+    pub fn supports_deferred_charges(&self) -> bool {
+        active_version(&*self.host) >= WALL_TIME_STEPS_APPLY_VERSION
     }
 
     /// How long a caller waits at most for a group that a leader has taken.
-    pub fn longest_wait(&self) -> Duration {
-        self.timing.forwarded()
+    pub fn proposal_timeout(&self) -> Duration {
+        self.timing.proposal_timeout()
     }
 
     /// Each member, with whether it is this node or connected to it.
-    pub fn presence(&self) -> BTreeMap<NodeId, bool> {
+    pub fn connectivity(&self) -> BTreeMap<NodeId, bool> {
         let metrics = self.raft.metrics();
         let members = Arc::clone(&metrics.borrow_watched().membership_config);
         members
             .membership()
             .nodes()
-            .map(|(node, _)| (*node, self.links.is_present(*node)))
+            .map(|(node, _)| (*node, self.links.is_reachable(*node)))
             .collect()
     }
 
     /// The number of a member's present run, if it is this node or has answered it lately.
-    pub fn run_of(&self, node: NodeId) -> Option<u64> {
+    pub fn incarnation_of(&self, node: NodeId) -> Option<u64> {
         if node == self.proposals.node() {
             return Some(self.proposals.incarnation());
         }
@@ -193,34 +199,34 @@ impl ClusterNode {
 
     /// Whether this node knows that it was removed.
     pub fn is_removed(&self) -> bool {
-        self.peers.local().removal_told_by.borrow().is_some()
+        self.peers.local().removal_confirmed_by.borrow().is_some()
             || self.was_removed(self.proposals.node())
     }
 
     /// Finds a member whose rules satisfy `is_meant`. A member counts with the rules that it knew
     /// when this node last saw it, unless the log shows later ones. `is_meant` gets `None` for a
     /// member that this node has never seen.
-    pub fn member_with_rules(&self, is_meant: impl Fn(Option<u8>) -> bool) -> Option<NodeId> {
-        CommonRules::new(&self.raft, &*self.links, &*self.host).member_last_seen(is_meant)
+    pub fn find_member_by_version(&self, predicate: impl Fn(Option<u8>) -> bool) -> Option<NodeId> {
+        VersionGate::new(&self.raft, &*self.links, &*self.host).find_member_by_version(predicate)
     }
 
     /// Asks another node for its status. Returns `None` if it does not answer.
-    pub(crate) async fn ask_status(&self, node: NodeId) -> Option<NodeStatus> {
-        let asked_at = self.clocks.raw();
-        let answer = self.peers.ask(node, Bytes::from_static(ASK_WHOLE_STATUS)).await;
+    pub(crate) async fn fetch_status(&self, node: NodeId) -> Option<NodeStatus> {
+        let requested_at = self.clocks.raw();
+        let answer = self.peers.request(node, Bytes::from_static(FULL_STATUS_REQUEST)).await;
         let raw = self.clocks.raw();
-        self.vitals.latency.note_round_trip(
+        self.stats.latency.record_round_trip(
             node,
-            raw.saturating_sub(asked_at),
+            raw.saturating_sub(requested_at),
             answer.as_ref().err(),
         );
         let answer = answer.ok()?;
         if answer.is_empty() {
-            self.peers.note_empty(node);
+            self.peers.record_empty(node);
         }
 
         let mut status = NodeStatus::decode(answer, raw)?;
-        self.peers.note_status(node, status.incarnation, status.durable_index);
+        self.peers.record_status(node, status.incarnation, status.durable_index);
         if status.clock.is_none() && status.applied > 0 {
             let now = self.proposals.applied().now_at(raw);
             status.clock =
@@ -228,13 +234,13 @@ impl ClusterNode {
         }
 
         // If this process stood still meanwhile, the answer is old.
-        let took = Duration::from_nanos(raw.saturating_sub(asked_at));
-        (took < 2 * self.timing.ask()).then_some(status)
+        let took = Duration::from_nanos(raw.saturating_sub(requested_at));
+        (took < 2 * self.timing.request_timeout()).then_some(status)
     }
 
     /// The status of this node.
     pub fn status(&self) -> NodeStatus {
-        NodeStatus::of(&self.proposals, &self.vitals, &*self.host, &*self.clocks)
+        NodeStatus::collect(&self.proposals, &self.stats, &*self.host, &*self.clocks)
     }
 
     /// The status of each other node that answered the last peer request.
@@ -244,7 +250,7 @@ impl ClusterNode {
 
     /// Waits until Raft has stopped, and returns why. Raft stops by itself at the first error of
     /// the log or of the state machine. The node is of no use then.
-    pub async fn ended(&self) -> String {
+    pub async fn wait_stopped(&self) -> String {
         // Votes change rarely, and their channel closes when Raft's task ends.
         let mut changes = self.raft.watch_vote_progress();
         while changes.changed().await.is_ok() {}
@@ -254,22 +260,22 @@ impl ClusterNode {
 
     /// Waits until a peer knows that this node has lost entries, or is a clone. Returns that peer,
     /// and the flaw. The node must stop then.
-    pub async fn flawed(&self) -> (NodeId, Flaw) {
-        let mut flaws = self.vitals.flaw.subscribe();
+    pub async fn wait_for_fault(&self) -> (NodeId, MemberFault) {
+        let mut faults = self.stats.fault.subscribe();
         loop {
-            if let Some(flaw) = flaws.borrow_and_update().clone() {
-                return flaw;
+            if let Some(fault) = faults.borrow_and_update().clone() {
+                return fault;
             }
             // The sender lives as long as this node.
-            let _ = flaws.changed().await;
+            let _ = faults.changed().await;
         }
     }
 
     /// Waits until a leader refuses this node because it was removed. Returns that leader.
-    pub async fn removed(&self) -> NodeId {
-        let mut told_by = self.peers.local().removal_told_by.subscribe();
+    pub async fn wait_removed(&self) -> NodeId {
+        let mut confirmed_by = self.peers.local().removal_confirmed_by.subscribe();
         // The sender lives as long as this node.
-        told_by.wait_for(Option::is_some).await.ok().and_then(|peer| *peer).unwrap_or_default()
+        confirmed_by.wait_for(Option::is_some).await.ok().and_then(|peer| *peer).unwrap_or_default()
     }
 
     /// Stops Raft, and closes the log.

@@ -7,12 +7,12 @@
 //! | answer | when | charged |
 //! | --- | --- | --- |
 //! | the outcome | this node applied the entry | as the outcome says |
-//! | `Stale` | it applied the entry, but another policy was in force | no |
+//! | `StalePolicy` | it applied the entry, but another policy was in force | no |
 //! | `Late` | the caller's deadline passed before a leader took the proposal | no |
-//! | `NoQuorum` | it waited for [`Timing::leaderless`], at least partly without a leader | no |
+//! | `NoQuorum` | it waited for [`Timing::leader_wait`], at least partly without a leader | no |
 //! | `Overloaded` | too much waits here, or at the leader | no |
 //! | `Stopping` | the node stops, and no leader took the proposal | no |
-//! | `Unknown` | a leader took it, and this node cannot know what happened | perhaps |
+//! | `UnknownOutcome` | a leader took it, and this node cannot know what happened | perhaps |
 //!
 //! **After a start, or once a proposal has timed out**, the node submits an empty group, a *probe*,
 //! whenever nothing else waits. Until it has applied a proposal of its own again, its [`LogHealth`]
@@ -26,7 +26,7 @@
 //! leader takes the proposals of a node only in the order of their sequence numbers.
 //!
 //! **A followed group** is one whose outcome still matters after its client has had an answer. It
-//! gets no `Unknown` for being late, but waits on in `overdue`.
+//! gets no `UnknownOutcome` for being late, but waits on in `overdue`.
 //!
 //! A group is *resolved* by a version of the policy: that version has turned its requests into
 //! charges on counters. A forwarded proposal is *in doubt* until this node knows whether it is in
@@ -37,8 +37,8 @@
 mod progress;
 
 mod applied;
-mod bundle;
 mod callers;
+mod coalescing;
 mod overdue;
 mod pending;
 mod state;
@@ -48,30 +48,30 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use tokio::sync::{Notify, oneshot};
-use tollkeeper_engine::charge::CHARGES_MAX;
-use tollkeeper_engine::group::{
-    ANY_POLICY, AppliedGroup, COMMANDS_MAX, Command, Group, LogHealth, Undecided,
+use tollkeeper_engine::batch::{
+    ANY_POLICY, AppliedBatch, COMMANDS_MAX, Command, CommandBatch, LogHealth, SubmitError,
 };
+use tollkeeper_engine::charge::CHARGES_MAX;
 use tollkeeper_engine::time::{Nanos, Now, UtcTime};
 use tollkeeper_policy::ChangeResult;
 
-use crate::formats::entry::{CHANGE_BYTES_MAX, GROUP_BYTES_MAX, ProposalId};
-use crate::formats::group::CHARGE_BYTES;
+use crate::formats::command_batch::CHARGE_BYTES;
+use crate::formats::entry::{BATCH_BYTES_MAX, CHANGE_BYTES_MAX, ProposalId};
 use crate::host::{ChangeRefusal, Clocks};
+use crate::stats::late_log::Average;
 use crate::timing::Timing;
-use crate::timing::pace::{CallerWait, GATHER_NANOS_MAX, were_all_in_entry};
+use crate::timing::batch_delay::{CallerWait, LINGER_NANOS_MAX, were_all_in_entry};
 use crate::timing::tuning::Tuning;
 use crate::types::LogId;
-use crate::vitals::late_log::Average;
 
-use bundle::BundleKind;
 use callers::{Callers, WaitingCaller};
-use pending::{Forwarded, Pending, Responder};
+use coalescing::CoalesceKey;
+use pending::{Forwarded, PendingProposal, Responder};
 use progress::Progress;
-use state::{Answered, ProposalsState, ReceivedEntry};
+use state::{CompletedProposals, ProposalsState, ReceivedEntry};
 
 pub use applied::AppliedState;
-pub(crate) use bundle::BUNDLE_PARTS_MAX;
+pub(crate) use coalescing::COALESCED_PARTS_MAX;
 pub(crate) use pending::ProposalPayload;
 
 /// The most callers that wait at one node. More are refused at once.
@@ -183,16 +183,16 @@ impl Proposals {
     /// which says nothing about the log.
     fn publish_wait(&self, state: &mut ProposalsState) {
         let mut unseen = state.pending.range(state.only_redis_below..);
-        let oldest = unseen.find(|(_, pending)| !pending.payload.is_for_store());
+        let oldest = unseen.find(|(_, pending)| !pending.payload.is_for_redis());
         state.only_redis_below = oldest.map_or(state.next_sequence, |(sequence, _)| *sequence);
 
-        let oldest = oldest.map(|(_, pending)| pending.submitted_at).or(state.bundle.opened_at);
+        let oldest = oldest.map(|(_, pending)| pending.submitted_at).or(state.coalesced.opened_at);
         let waits = [oldest, state.failing_since, state.leaderless_since];
         let since = waits.into_iter().flatten().min();
         // If the leader was missing at any moment of this wait, callers are told that there is no
         // quorum, and not that the log is slow. That stays so until the wait ends.
         let had_leader_throughout = state.leaderless_at < since;
-        self.progress.note_wait(since, had_leader_throughout);
+        self.progress.record_wait(since, had_leader_throughout);
     }
 
     /// How many callers wait for their outcome.
@@ -206,104 +206,109 @@ impl Proposals {
         let raw = self.clocks.raw();
         let mut state = self.lock();
         let oldest = state.pending.values().next().map(|pending| pending.submitted_at);
-        oldest.map(|at| raw.saturating_sub(at)).max(state.pace.take_longest())
+        oldest.map(|at| raw.saturating_sub(at)).max(state.batch_delay.take_longest())
     }
 
     /// Submits a group of commands that was resolved by this version of the policy. If no leader
     /// has taken it `deadline_nanos` from now, the answer is `Late`.
-    pub fn perform(
+    pub fn submit(
         &self,
-        group: &Group,
+        batch: &CommandBatch,
         policy: u64,
         deadline_nanos: Option<u64>,
-    ) -> oneshot::Receiver<Result<AppliedGroup, Undecided>> {
+    ) -> oneshot::Receiver<Result<AppliedBatch, SubmitError>> {
         let (reply, answer) = oneshot::channel();
-        self.perform_for(reply, group, policy, deadline_nanos);
+        self.submit_with_reply(reply, batch, policy, deadline_nanos);
         answer
     }
 
-    /// Like [`Proposals::perform`], for a caller that waits already.
-    pub(crate) fn perform_for(
+    /// Like [`Proposals::submit`], for a caller that waits already.
+    pub(crate) fn submit_with_reply(
         &self,
-        reply: oneshot::Sender<Result<AppliedGroup, Undecided>>,
-        group: &Group,
+        reply: oneshot::Sender<Result<AppliedBatch, SubmitError>>,
+        batch: &CommandBatch,
         policy: u64,
         deadline_nanos: Option<u64>,
     ) {
         let now = self.clocks.raw();
         let deadline_at = deadline_nanos.map_or(u64::MAX, |nanos| now.saturating_add(nanos));
-        let caller = WaitingCaller { reply, commands: group.commands.len(), deadline_at };
-        let Some(kind) = BundleKind::of(group, policy) else {
-            let reply = Responder::of_group(Callers(vec![caller]), group.is_followed);
-            return self.submit_group(group, policy, reply);
+        let caller = WaitingCaller { reply, commands: batch.commands.len(), deadline_at };
+        let Some(kind) = CoalesceKey::for_batch(batch, policy) else {
+            let reply = Responder::for_batch(Callers(vec![caller]), batch.wants_late_outcomes);
+            return self.enqueue_batch(batch, policy, reply);
         };
 
-        let bytes = group.charges.len() * CHARGE_BYTES;
+        let bytes = batch.charges.len() * CHARGE_BYTES;
         let mut state = self.lock();
-        if let Some(reason) = self.obstacle(&state, bytes) {
-            return Callers(vec![caller]).answer(Err(reason));
+        if let Some(reason) = self.rejection_reason(&state, bytes) {
+            return Callers(vec![caller]).complete(Err(reason));
         }
-        if !state.bundle.takes(group, kind, now) {
-            state.submit_bundle();
+        if !state.coalesced.accepts(batch, kind, now) {
+            state.flush_coalesced();
         }
-        state.bundle.join(group, kind, caller, now);
-        self.announce(state, bytes, now);
+        state.coalesced.push(batch, kind, caller, now);
+        self.wake_batcher(state, bytes, now);
     }
 
-    /// Like [`Proposals::perform`], but nobody waits for the outcome. The group must have no
+    /// Like [`Proposals::submit`], but nobody waits for the outcome. The group must have no
     /// charges, so that it means the same under every policy.
-    pub fn perform_unheard(&self, group: &Group, policy: u64) {
-        self.submit_group(group, policy, Responder::None);
+    pub fn submit_without_reply(&self, batch: &CommandBatch, policy: u64) {
+        self.enqueue_batch(batch, policy, Responder::None);
     }
 
-    fn submit_group(&self, group: &Group, policy: u64, reply: Responder) {
+    fn enqueue_batch(&self, batch: &CommandBatch, policy: u64, reply: Responder) {
         // All nodes would skip a group that exceeds these limits.
         let is_too_long = |command: &Command| command.charges() > CHARGES_MAX;
-        if group.commands.len() > COMMANDS_MAX || group.commands.iter().any(is_too_long) {
-            return reply.refuse(Undecided::Overloaded);
+        if batch.commands.len() > COMMANDS_MAX || batch.commands.iter().any(is_too_long) {
+            return reply.fail(SubmitError::Overloaded);
         }
 
-        self.submit(ProposalPayload::of_group(group, policy), reply, GROUP_BYTES_MAX);
+        self.enqueue(ProposalPayload::from_batch(batch, policy), reply, BATCH_BYTES_MAX);
     }
 
     /// Submits a change of the policy, of overrides or of identities.
-    pub fn change(
+    pub fn submit_change(
         &self,
         change: Bytes,
-    ) -> oneshot::Receiver<Result<Result<ChangeResult, ChangeRefusal>, Undecided>> {
+    ) -> oneshot::Receiver<Result<Result<ChangeResult, ChangeRefusal>, SubmitError>> {
         let (reply, answer) = oneshot::channel();
-        self.submit(ProposalPayload::Change(change), Responder::Change(reply), CHANGE_BYTES_MAX);
+        self.enqueue(ProposalPayload::Change(change), Responder::Change(reply), CHANGE_BYTES_MAX);
         answer
     }
 
-    fn submit(&self, payload: ProposalPayload, reply: Responder, bytes_max: usize) {
+    fn enqueue(&self, payload: ProposalPayload, reply: Responder, bytes_max: usize) {
         let now = self.clocks.raw();
         let bytes = payload.bytes();
         let mut state = self.lock();
-        if let Some(reason) = self.obstacle(&state, bytes) {
-            return reply.refuse(reason);
+        if let Some(reason) = self.rejection_reason(&state, bytes) {
+            return reply.fail(reason);
         }
         if bytes > bytes_max {
-            return reply.refuse(Undecided::Overloaded);
+            return reply.fail(SubmitError::Overloaded);
         }
 
-        state.submit_bundle();
-        state.push(Pending::new(payload, reply, now));
-        self.announce(state, bytes, now);
+        state.flush_coalesced();
+        state.push(PendingProposal::new(payload, reply, now));
+        self.wake_batcher(state, bytes, now);
     }
 
     /// Why no further caller may submit so many bytes.
-    fn obstacle(&self, state: &ProposalsState, bytes: usize) -> Option<Undecided> {
+    fn rejection_reason(&self, state: &ProposalsState, bytes: usize) -> Option<SubmitError> {
         if state.is_stopping {
-            return Some(Undecided::Stopping);
+            return Some(SubmitError::Stopping);
         }
         let is_full = state.waiting() >= PENDING_MAX
             || state.pending_bytes + bytes > self.pending_bytes_max.load(Ordering::Relaxed);
-        is_full.then_some(Undecided::Overloaded)
+        is_full.then_some(SubmitError::Overloaded)
     }
 
     /// Wakes the batcher for what a caller has just submitted, unless that should wait for more.
-    fn announce(&self, mut state: MutexGuard<'_, ProposalsState>, bytes: usize, submitted_at: u64) {
+    fn wake_batcher(
+        &self,
+        mut state: MutexGuard<'_, ProposalsState>,
+        bytes: usize,
+        submitted_at: u64,
+    ) {
         state.delayed_bytes += bytes;
         let pending = state.waiting();
         if pending == 1 {
@@ -314,8 +319,8 @@ impl Proposals {
         // An entry that is on its way wakes the batcher soon enough.
         let has_unapplied_entry = state.received.map(|entry| entry.log_id) > state.applied.log_id;
         let awaits_entry = has_unapplied_entry && state.pending.len() > state.unsent.len();
-        let is_delayed =
-            (awaits_entry || state.caller_wait.is_some()) && state.pace.delays(state.delayed_bytes);
+        let is_delayed = (awaits_entry || state.caller_wait.is_some())
+            && state.batch_delay.should_delay(state.delayed_bytes);
         drop(state);
         if !is_delayed {
             self.wake.notify_one();
@@ -324,7 +329,7 @@ impl Proposals {
 
     /// The raw time at which the batcher must look for proposals that did not wake it. If that is
     /// `raw` or earlier, the wait ends here.
-    pub(crate) fn gathers_until(&self, raw: u64) -> Option<u64> {
+    pub(crate) fn batch_delay_until(&self, raw: u64) -> Option<u64> {
         let mut state = self.lock();
         if state.caller_wait.take_if(|wait| wait.until <= raw).is_some() && state.has_unsent() {
             self.wake.notify_one();
@@ -334,7 +339,7 @@ impl Proposals {
 
     /// Notes that this node has written entries. The leader makes the next one as soon as it hears
     /// of that, so this is the moment to forward what waits.
-    pub(crate) fn note_written(&self) {
+    pub(crate) fn record_written(&self) {
         if self.lock().has_unsent() {
             self.wake.notify_one();
         }
@@ -353,18 +358,18 @@ impl Proposals {
         let now = self.clocks.raw();
         let mut state = self.lock();
         let state = &mut *state;
-        if state.has_doubts_before(term) {
+        if state.has_in_doubt_before(term) {
             return None;
         }
 
-        state.submit_bundle();
+        state.flush_coalesced();
         while let Some(&sequence) = state.unsent.front() {
             let Some(pending) = state.pending.get_mut(&sequence) else {
                 state.unsent.pop_front();
                 continue;
             };
             if now >= pending.deadline_at && pending.forwarded.is_none() {
-                state.end_late(sequence, now);
+                state.expire_callers(sequence, now);
                 continue;
             }
             if !fits(pending.payload.bytes()) {
@@ -416,8 +421,8 @@ impl Proposals {
 
     /// Whether proposals that this node forwarded before `term` are still in doubt. Nothing is
     /// forwarded in `term` until this node knows whether they are in the log.
-    pub(crate) fn has_doubts_before(&self, term: u64) -> bool {
-        self.lock().has_doubts_before(term)
+    pub(crate) fn has_in_doubt_before(&self, term: u64) -> bool {
+        self.lock().has_in_doubt_before(term)
     }
 
     /// What this machine's wall clock shows.
@@ -436,7 +441,7 @@ impl Proposals {
         let needs_probe = state.failing_since.is_some() || !self.has_caught_up();
         if has_leader && needs_probe && state.pending.is_empty() {
             drop(state);
-            self.perform_unheard(&Group::default(), ANY_POLICY);
+            self.submit_without_reply(&CommandBatch::default(), ANY_POLICY);
         }
     }
 
@@ -444,13 +449,14 @@ impl Proposals {
     pub(crate) fn stop(&self) {
         let mut state = self.lock();
         state.is_stopping = true;
-        state.submit_bundle();
-        state.overdue.give_up();
+        state.flush_coalesced();
+        state.overdue.fail_all();
 
         for (_, pending) in core::mem::take(&mut state.pending) {
             let is_forwarded = pending.forwarded.is_some();
-            let reason = if is_forwarded { Undecided::Unknown } else { Undecided::Stopping };
-            pending.reply.refuse(reason);
+            let reason =
+                if is_forwarded { SubmitError::UnknownOutcome } else { SubmitError::Stopping };
+            pending.reply.fail(reason);
         }
         state.pending_bytes = 0;
         state.pending_callers = 0;
@@ -458,64 +464,70 @@ impl Proposals {
 
     /// Whether a proposal is of this run of this node and still pending.
     pub(crate) fn is_awaited(&self, id: &ProposalId) -> bool {
-        if !self.is_own(id) {
+        if !self.is_local(id) {
             return false;
         }
         let state = self.lock();
-        state.pending.contains_key(&id.sequence) || state.overdue.has(id.sequence)
+        state.pending.contains_key(&id.sequence) || state.overdue.contains(id.sequence)
     }
 
-    fn is_own(&self, id: &ProposalId) -> bool {
+    fn is_local(&self, id: &ProposalId) -> bool {
         id.node == self.node && id.incarnation == self.incarnation
     }
 
     /// Answers the caller of a group that this node has applied. Ignores the groups of other nodes.
-    pub(crate) fn answer_group(&self, id: &ProposalId, outcome: Result<AppliedGroup, Undecided>) {
-        match self.take(id).map(|pending| pending.reply) {
-            Some(Responder::Group(callers) | Responder::Followed(callers)) => {
-                callers.answer(outcome)
+    pub(crate) fn complete_batch(
+        &self,
+        id: &ProposalId,
+        outcome: Result<AppliedBatch, SubmitError>,
+    ) {
+        match self.remove_applied(id).map(|pending| pending.reply) {
+            Some(Responder::Batch(callers) | Responder::LateOutcome(callers)) => {
+                callers.complete(outcome)
             }
-            None if self.is_own(id) => self.lock().overdue.answer(id.sequence, outcome),
+            None if self.is_local(id) => self.lock().overdue.complete(id.sequence, outcome),
             _ => {}
         }
     }
 
     /// A group was not performed, because `policy` is in force and the group is of another one. The
     /// caller resolves it again. If nobody waits for the group, it is submitted again as it is.
-    pub(crate) fn answer_stale(&self, id: &ProposalId, policy: u64) {
-        match self.take(id) {
-            Some(Pending {
+    pub(crate) fn complete_stale(&self, id: &ProposalId, policy: u64) {
+        match self.remove_applied(id) {
+            Some(PendingProposal {
                 reply: Responder::None,
-                payload: ProposalPayload::Group { body, .. },
+                payload: ProposalPayload::Batch { body, .. },
                 ..
             }) => {
-                self.submit(
-                    ProposalPayload::Group { policy, body },
+                self.enqueue(
+                    ProposalPayload::Batch { policy, body },
                     Responder::None,
-                    GROUP_BYTES_MAX,
+                    BATCH_BYTES_MAX,
                 );
             }
-            Some(pending) => pending.reply.refuse(Undecided::Stale),
-            None => self.answer_group(id, Err(Undecided::Stale)),
+            Some(pending) => pending.reply.fail(SubmitError::StalePolicy),
+            None => self.complete_batch(id, Err(SubmitError::StalePolicy)),
         }
     }
 
     /// Answers the caller of a change that this node has applied. Ignores the changes of other
     /// nodes.
-    pub(crate) fn answer_change(
+    pub(crate) fn complete_change(
         &self,
         id: &ProposalId,
         outcome: Result<ChangeResult, ChangeRefusal>,
     ) {
-        if let Some(Pending { reply: Responder::Change(reply), .. }) = self.take(id) {
+        if let Some(PendingProposal { reply: Responder::Change(reply), .. }) =
+            self.remove_applied(id)
+        {
             // The caller may have gone.
             let _ = reply.send(Ok(outcome));
         }
     }
 
     /// Removes a proposal that this node has found in the log, and notes that the log works.
-    fn take(&self, id: &ProposalId) -> Option<Pending> {
-        if !self.is_own(id) {
+    fn remove_applied(&self, id: &ProposalId) -> Option<PendingProposal> {
+        if !self.is_local(id) {
             return None;
         }
 
@@ -525,41 +537,41 @@ impl Proposals {
         state.last_applied = id.sequence;
         self.publish_wait(&mut state);
 
-        state.answered.count += pending.reply.callers();
-        state.answered.submitted_at.get_or_insert(pending.submitted_at);
-        state.answered.forwarded_at = pending.forwarded.map(|forwarded| forwarded.first_at);
+        state.completed.count += pending.reply.callers();
+        state.completed.submitted_at.get_or_insert(pending.submitted_at);
+        state.completed.forwarded_at = pending.forwarded.map(|forwarded| forwarded.first_at);
         Some(pending)
     }
 
     /// Notes that an entry with a time has arrived. If the leader dies now, this node applies it
     /// only after the election, and the time until then must not be lost.
-    pub(crate) fn note_received(&self, log_id: LogId) {
+    pub(crate) fn record_received(&self, log_id: LogId) {
         self.lock().received = Some(ReceivedEntry { log_id, at: self.clocks.raw() });
     }
 
     /// Notes that this node has applied an entry, and its time if it has one. All proposals in the
     /// entry must be answered before.
-    pub(crate) fn note_applied(&self, log_id: LogId, now: Option<Now>) {
+    pub(crate) fn record_applied(&self, log_id: LogId, now: Option<Now>) {
         let raw = self.clocks.raw();
         let mut state = self.lock();
         let term = log_id.leader_id.term;
         let is_new_term = state.applied.leader().is_none_or(|leader| leader.term < term);
         state.applied.log_id = Some(log_id);
 
-        let Answered { count: answered, forwarded_at, submitted_at } =
-            core::mem::take(&mut state.answered);
+        let CompletedProposals { count: answered, forwarded_at, submitted_at } =
+            core::mem::take(&mut state.completed);
         if let Some(submitted_at) = submitted_at {
             self.applied_waits.add(raw.saturating_sub(submitted_at));
         }
         if let Some(forwarded_at) = forwarded_at {
-            self.progress.note_caught_up();
-            state.pace.note(raw.saturating_sub(forwarded_at));
+            self.progress.record_caught_up();
+            state.batch_delay.record(raw.saturating_sub(forwarded_at));
         }
 
         let pending = state.waiting();
         let awaits_callers =
-            answered >= self.tuning.gathered_min && were_all_in_entry(pending, answered);
-        let wait = CallerWait { wanted: pending + answered, until: raw + GATHER_NANOS_MAX / 2 };
+            answered >= self.tuning.linger_proposals_min && were_all_in_entry(pending, answered);
+        let wait = CallerWait { wanted: pending + answered, until: raw + LINGER_NANOS_MAX / 2 };
         state.caller_wait = awaits_callers.then_some(wait);
 
         if let Some(now) = now {
@@ -578,11 +590,11 @@ impl Proposals {
 
     /// Notes that a snapshot replaced the state. The entries that it covers may have contained
     /// forwarded proposals, so their outcome is unknown.
-    pub(crate) fn note_snapshot(&self, log_id: Option<LogId>, now: Now) {
+    pub(crate) fn record_snapshot(&self, log_id: Option<LogId>, now: Now) {
         let raw = self.clocks.raw();
         let mut state = self.lock();
         state.applied = AppliedState { log_id, now, raw };
-        state.overdue.give_up();
+        state.overdue.fail_all();
 
         let forwarded: Vec<u64> = state
             .pending
@@ -591,7 +603,7 @@ impl Proposals {
             .map(|(&sequence, _)| sequence)
             .collect();
         for sequence in forwarded {
-            state.refuse(sequence, Undecided::Unknown);
+            state.fail(sequence, SubmitError::UnknownOutcome);
         }
     }
 }

@@ -24,12 +24,12 @@ std::thread_local! {
 
 /// Makes the nodes on this thread depend on nothing but their inputs. Raft takes its random numbers
 /// from `seeds`, and work that may block runs in place.
-pub fn make_repeatable(seeds: fn() -> u64) {
+pub fn make_deterministic(seeds: fn() -> u64) {
     SEEDS.set(Some(seeds));
 }
 
-/// Whether [`make_repeatable`] was called on this thread.
-pub(crate) fn is_repeatable() -> bool {
+/// Whether [`make_deterministic`] was called on this thread.
+pub(crate) fn is_deterministic() -> bool {
     SEEDS.get().is_some()
 }
 
@@ -97,8 +97,8 @@ impl AsyncRuntime for Runtime {
             Some(next_seed) => next_seed(),
             None => RandomState::new().hash_one(0),
         };
-        let made = pin!(Seeded::scope(seed, async { Seeded::thread_rng() }));
-        match made.poll(&mut Context::from_waker(Waker::noop())) {
+        let future = pin!(Seeded::scope(seed, async { Seeded::thread_rng() }));
+        match future.poll(&mut Context::from_waker(Waker::noop())) {
             Poll::Ready(rng) => rng,
             Poll::Pending => unreachable!("it waits for nothing"),
         }

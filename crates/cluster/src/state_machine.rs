@@ -5,19 +5,19 @@
 //! measured in bytes of entries.
 //!
 //! Each entry names the [rules] by which it is applied, so that nodes of different releases reach
-//! the same state. The rules also say whether the state has a [`Bound`] for its [shareholders].
+//! the same state. The rules also say whether the state has a [`ShareBound`] for its [shareholders].
 //!
 //! [proposals]: crate::Proposals
 //! [rules]: crate::versions
-//! [shareholders]: tollkeeper_engine::memory::Shareholder
+//! [shareholders]: tollkeeper_engine::shares::Shareholder
 
 mod hashing;
 
 pub(crate) mod replay;
 
-mod groups;
+mod batches;
 
-mod shareholder_feed;
+mod share_holder_feed;
 
 mod snapshots;
 
@@ -32,36 +32,38 @@ use futures_util::{Stream, TryStreamExt};
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend};
 use tollkeeper_disk::{Format, LastApplied, PendingSnapshot};
-use tollkeeper_engine::billing::totals::seconds_of;
-use tollkeeper_engine::group::{Details, Group};
-use tollkeeper_engine::memory::Bound;
-use tollkeeper_engine::table::{Stamp, Table};
+use tollkeeper_engine::batch::{CommandBatch, CommandDetails};
+use tollkeeper_engine::billing::totals::to_epoch_secs;
+use tollkeeper_engine::shares::ShareBound;
+use tollkeeper_engine::table::{DecisionClock, Table};
 use tollkeeper_engine::time::{Now, UtcTime};
 use tollkeeper_platform::logging;
 use tollkeeper_policy::ChangeResult;
 
-use crate::common_rules::begun_rules;
 use crate::early::EarlyReplies;
-use crate::formats::entry::{Action, EntryData, Malformed, ProposalId, has_groups};
-use crate::formats::versions::{BILLING_RULES, HOLDS_RULES, SKIPS_RULES, UNITS_RULES};
+use crate::formats::entry::{Action, EntryData, Malformed, ProposalId, has_batches};
+use crate::formats::versions::{
+    BILLING_APPLY_VERSION, HOLDS_APPLY_VERSION, UNITS_APPLY_VERSION, WALL_TIME_STEPS_APPLY_VERSION,
+};
 use crate::host::{ChangeRefusal, Clocks, Host};
 use crate::proposals::Proposals;
 use crate::runtime::blocking::run_blocking;
-use crate::shareholder::LocalShareholder;
-use crate::state_machine::hashing::Hashing;
+use crate::share_holder::LocalShareHolder;
+use crate::state_machine::hashing::HashTask;
+use crate::stats::NodeStats;
+use crate::stats::files::DamagedFile;
 use crate::storage::capture::{SnapshotPoint, capture};
-use crate::storage::home::{SharedHome, lock, meta_of};
 use crate::storage::log_store::LogStore;
+use crate::storage::shared::{SharedStorage, lock, snapshot_meta};
 use crate::types::{
     ApplyResponse, EncodedEntry, LogEntry, LogId, Membership, NodeId, REMOVED_NODES_MAX,
     RemovedNodes, Snapshot, SnapshotFile, SnapshotMeta, TypeConfig,
 };
-use crate::vitals::Vitals;
-use crate::vitals::files::DamagedFile;
+use crate::version_gate::active_version;
 use crate::wire;
 
-use shareholder_feed::ShareholderFeed;
-use snapshots::{NO_SNAPSHOT, Restored, SnapshotWriter, restore};
+use share_holder_feed::ShareHolderFeed;
+use snapshots::{NO_SNAPSHOT, RestoredMeta, SnapshotWriter, restore};
 
 /// How often a node that must set the clock looks whether its snapshot is finished.
 const COPY_RETRY: Duration = Duration::from_millis(100);
@@ -72,26 +74,26 @@ const EXPIRY_BYTES: usize = 16 << 10;
 pub struct StateMachine {
     host: Arc<dyn Host>,
     proposals: Arc<Proposals>,
-    vitals: Arc<Vitals>,
+    stats: Arc<NodeStats>,
     clocks: Arc<dyn Clocks>,
-    home: SharedHome,
+    storage: SharedStorage,
     removed: Arc<RemovedNodes>,
-    shareholder: ShareholderFeed,
-    early: Option<Arc<EarlyReplies>>,
+    share_holder: ShareHolderFeed,
+    early_replies: Option<Arc<EarlyReplies>>,
     /// Has the data of the entries that Raft applies. `None` while a log is replayed.
     log: Option<LogStore>,
     /// How many requests of Redis clients in the present entry have come through followers.
-    forwarded_for_store: u64,
+    forwarded_redis_requests: u64,
     /// The snapshot from which the node starts.
     start_snapshot: Option<(SnapshotMeta, SnapshotFile)>,
     applied: Option<LogId>,
     membership: Membership,
     /// The bound on shares that the state has.
-    bound: Option<Bound>,
+    bound: Option<ShareBound>,
     now: Now,
     /// The table for the next entry, which sets the clock.
     next_table: Option<Box<Table>>,
-    hashing: Option<Hashing>,
+    hashing: Option<HashTask>,
     /// The bytes that were applied since other tasks last had the thread.
     slice_bytes: usize,
     scratch: Scratch,
@@ -101,8 +103,8 @@ pub struct StateMachine {
 #[derive(Default)]
 struct Scratch {
     members: Vec<NodeId>,
-    group: Group,
-    details: Details,
+    batch: CommandBatch,
+    details: CommandDetails,
 }
 
 impl StateMachine {
@@ -110,27 +112,27 @@ impl StateMachine {
     pub fn new(
         host: Arc<dyn Host>,
         proposals: Arc<Proposals>,
-        vitals: Arc<Vitals>,
+        stats: Arc<NodeStats>,
         clocks: Arc<dyn Clocks>,
-        home: SharedHome,
+        storage: SharedStorage,
         removed: Arc<RemovedNodes>,
     ) -> Self {
         host.state().table().set_keeps_units(false);
-        host.state().set_bound(None);
-        host.state().totals().follow_old_rules();
-        host.state().set_holds_begun(false);
+        host.state().set_share_bound(None);
+        host.state().totals().enable_legacy_rules();
+        host.state().set_holds_enabled(false);
 
         Self {
             host,
             proposals,
-            vitals,
+            stats,
             clocks,
-            home,
+            storage,
             removed,
-            shareholder: ShareholderFeed::default(),
-            early: None,
+            share_holder: ShareHolderFeed::default(),
+            early_replies: None,
             log: None,
-            forwarded_for_store: 0,
+            forwarded_redis_requests: 0,
             start_snapshot: None,
             applied: None,
             membership: Membership::default(),
@@ -147,20 +149,20 @@ impl StateMachine {
     /// shareholder is told of each entry that may concern it.
     pub(crate) fn for_node(
         self,
-        shareholder: Arc<LocalShareholder>,
-        early: Option<Arc<EarlyReplies>>,
+        share_holder: Arc<LocalShareHolder>,
+        early_replies: Option<Arc<EarlyReplies>>,
         start_snapshot: Option<Snapshot>,
     ) -> Self {
         Self {
-            shareholder: ShareholderFeed::to(shareholder),
-            early,
+            share_holder: ShareHolderFeed::new(share_holder),
+            early_replies,
             start_snapshot: start_snapshot.map(|start| (start.meta, start.snapshot)),
             ..self
         }
     }
 
-    /// Lets it read the data of entries from a log that [defers it](LogStore::deferring_data).
-    pub(crate) fn reading_from(self, log: LogStore) -> Self {
+    /// Lets it read the data of entries from a log that [defers it](LogStore::with_deferred_data).
+    pub(crate) fn with_log(self, log: LogStore) -> Self {
         Self { log: Some(log), ..self }
     }
 
@@ -186,7 +188,7 @@ impl StateMachine {
     /// that know what the entry means.
     pub(crate) async fn apply_entry(&mut self, entry: LogEntry) -> io::Result<()> {
         debug_assert!(
-            !self.shareholder.is_behind(),
+            !self.share_holder.is_behind(),
             "the shareholder has not seen the entry before"
         );
 
@@ -195,7 +197,7 @@ impl StateMachine {
             EntryPayload::Blank => None,
             EntryPayload::Normal(EncodedEntry(bytes)) => self.apply_data(log_id, bytes).await?,
             EntryPayload::Membership(membership) => {
-                self.note_removed(&membership);
+                self.record_removed(&membership);
                 self.membership = Membership::new(Some(log_id), membership);
                 self.set_bound(self.bound.is_some());
                 None
@@ -203,13 +205,13 @@ impl StateMachine {
         };
 
         self.applied = Some(log_id);
-        if let Some(early) = &self.early {
-            early.note_applied(
+        if let Some(early_replies) = &self.early_replies {
+            early_replies.record_applied(
                 log_id.leader_id.term,
-                core::mem::take(&mut self.forwarded_for_store),
+                core::mem::take(&mut self.forwarded_redis_requests),
             );
         }
-        self.proposals.note_applied(log_id, now);
+        self.proposals.record_applied(log_id, now);
         Ok(())
     }
 
@@ -218,12 +220,12 @@ impl StateMachine {
         // While the voters change, there are two sets of them.
         let voters =
             self.membership.membership().get_joint_config().iter().map(BTreeSet::len).min();
-        self.bound = is_bounded.then(|| Bound { voters: voters.unwrap_or(1) });
-        self.host.state().set_bound(self.bound);
+        self.bound = is_bounded.then(|| ShareBound { voters: voters.unwrap_or(1) });
+        self.host.state().set_share_bound(self.bound);
     }
 
     /// Remembers the nodes that are not members any more.
-    fn note_removed(&self, next: &wire::Members) {
+    fn record_removed(&self, next: &wire::Members) {
         let before = self.membership.membership().nodes().map(|(node, _)| *node);
         self.removed.send_if_modified(|removed| {
             let old = removed.clone();
@@ -241,81 +243,81 @@ impl StateMachine {
     /// # Errors
     /// The snapshot cannot be read or used.
     pub(crate) fn restore_snapshot(&mut self, meta: &SnapshotMeta, number: u64) -> io::Result<()> {
-        let restored = restore(&self.home, &*self.host, number)?;
-        self.follow_snapshot(meta, restored);
+        let restored = restore(&self.storage, &*self.host, number)?;
+        self.on_snapshot_restored(meta, restored);
         Ok(())
     }
 
-    fn follow_snapshot(&mut self, meta: &SnapshotMeta, restored: Restored) {
-        let Restored { now, removed, format } = restored;
+    fn on_snapshot_restored(&mut self, meta: &SnapshotMeta, restored: RestoredMeta) {
+        let RestoredMeta { now, removed, format } = restored;
         self.now = now;
 
         // Each entry sets these flags. Until the next one, they tell a leader that the members were
         // upgraded.
         let table = self.host.state().table();
-        // Format 4 shows that `UNITS_RULES` have begun: buckets keep their used units when a quota
-        // changes. Format 6 shows `BILLING_RULES`, and format 7 `HOLDS_RULES`.
+        // Format 4 shows that `UNITS_APPLY_VERSION` have begun: buckets keep their used units when a quota
+        // changes. Format 6 shows `BILLING_APPLY_VERSION`, and format 7 `HOLDS_APPLY_VERSION`.
         table.set_keeps_units(format >= Some(Format::Four.number()) || table.has_loaded_rates());
         if format >= Some(Format::Six.number()) {
-            self.host.state().totals().end_old_rules();
+            self.host.state().totals().disable_legacy_rules();
         }
         if format >= Some(Format::Seven.number()) {
-            self.host.state().set_holds_begun(true);
+            self.host.state().set_holds_enabled(true);
         }
 
         self.applied = meta.last_log_id;
         self.membership = meta.last_membership.clone();
-        self.set_bound(begun_rules(&*self.host) >= SKIPS_RULES);
+        self.set_bound(active_version(&*self.host) >= WALL_TIME_STEPS_APPLY_VERSION);
         self.removed.send_replace(removed);
 
-        self.note_time();
-        if let Some(early) = &self.early {
-            early.note_snapshot();
+        self.publish_time();
+        if let Some(early_replies) = &self.early_replies {
+            early_replies.record_snapshot();
         }
-        self.proposals.note_snapshot(self.applied, self.now);
-        self.shareholder.tell(self.now);
+        self.proposals.record_snapshot(self.applied, self.now);
+        self.share_holder.notify(self.now);
     }
 
     /// Tells the totals who the members are. `before` is the second of the previous entry.
-    fn follow_members(&mut self, before: u32) {
+    fn sync_members(&mut self, before: u32) {
         let totals = self.host.state().totals();
         if totals.is_in_use() {
             self.scratch.members.clear();
             self.scratch
                 .members
                 .extend(self.membership.membership().nodes().map(|(node, _)| *node));
-            totals.follow_members(&self.scratch.members, before, self.now);
+            totals.sync_members(&self.scratch.members, before, self.now);
         }
     }
 
-    fn note_time(&self) {
+    fn publish_time(&self) {
         self.host.set_time(self.now);
-        self.host.state().note_time(self.now);
+        self.host.state().observe_time(self.now);
         if let Some(audit) = self.host.audit() {
-            audit.reached(self.now);
+            audit.on_time_advanced(self.now);
         }
     }
 
     /// Makes the state count by the rules of the next entry. Returns whether the bound has changed.
-    fn follow_rules(&mut self, rules: u8) -> bool {
+    fn activate_apply_version(&mut self, rules: u8) -> bool {
         let state = self.host.state();
-        let has_skips = rules >= SKIPS_RULES;
-        state.table().set_keeps_units(rules >= UNITS_RULES);
-        if rules >= BILLING_RULES {
-            state.totals().end_old_rules();
+        let has_wall_time_steps = rules >= WALL_TIME_STEPS_APPLY_VERSION;
+        state.table().set_keeps_units(rules >= UNITS_APPLY_VERSION);
+        if rules >= BILLING_APPLY_VERSION {
+            state.totals().disable_legacy_rules();
         }
-        if rules >= HOLDS_RULES {
-            state.set_holds_begun(true);
+        if rules >= HOLDS_APPLY_VERSION {
+            state.set_holds_enabled(true);
         }
-        if has_skips {
-            state.begin_skips(self.now.time)
+        if has_wall_time_steps {
+            state.enable_wall_time_steps(self.now.time)
         } else {
-            state.forget_skips()
+            state.reset_wall_time_steps()
         }
 
-        let has_changed = has_skips != self.bound.is_some();
+        let has_changed = has_wall_time_steps != self.bound.is_some();
         if has_changed {
-            self.set_bound(has_skips);
+            self.set_bound(has_wall_time_steps);
         }
         has_changed
     }
@@ -325,7 +327,7 @@ impl StateMachine {
     async fn apply_data(&mut self, log_id: LogId, bytes: Bytes) -> io::Result<Option<Now>> {
         let data = match EntryData::decode(bytes) {
             Ok(data) => data,
-            Err(other @ Malformed::OtherVersion { .. }) => {
+            Err(other @ Malformed::UnsupportedVersion { .. }) => {
                 let message = format!("cannot apply entry {} of the log: {other}", log_id.index);
                 return Err(io::Error::new(io::ErrorKind::InvalidData, message));
             }
@@ -335,15 +337,15 @@ impl StateMachine {
             }
         };
 
-        let before = seconds_of(self.now.calendar());
+        let before = to_epoch_secs(self.now.calendar());
         // Leaders stamp rising times. If one did not, time would still not go back.
         self.now = self.now.advanced_to(data.now);
         let now = self.now;
         let host = Arc::clone(&self.host);
         let state = host.state();
-        let concerns_shareholder = self.follow_rules(data.rules)
-            || state.has_margins()
-            || !matches!(data.action, Action::Groups(_));
+        let concerns_share_holder = self.activate_apply_version(data.apply_version)
+            || state.has_outstanding_shares()
+            || !matches!(data.action, Action::Batches(_));
         // The table for another clock has been copied already, so that entry must change no
         // counter.
         if !matches!(data.action, Action::SetClock(_)) {
@@ -351,9 +353,9 @@ impl StateMachine {
         }
 
         match data.action {
-            Action::Groups(groups) => self.apply_groups(log_id, groups).await,
+            Action::Batches(batches) => self.apply_batches(log_id, batches).await,
             Action::Fence => {}
-            Action::Lead(seconds) => self.now = now.with_lead(seconds),
+            Action::WindowOffset(seconds) => self.now = now.with_window_offset(seconds),
             Action::SetClock(to) => {
                 let table =
                     self.next_table.take().map(|table| *table).or_else(self.copy_table(now, to));
@@ -362,14 +364,16 @@ impl StateMachine {
                 host.set_time(self.now);
                 state.set_clock(table);
             }
-            Action::Change { id, change } => self.apply_change(log_id, &id, &change, data.rules),
+            Action::Change { id, change } => {
+                self.apply_change(log_id, &id, &change, data.apply_version)
+            }
             Action::Checksum => self.hash_state(log_id),
         }
 
-        self.follow_members(before);
-        self.note_time();
-        if concerns_shareholder || state.has_margins() {
-            self.shareholder.tell(self.now);
+        self.sync_members(before);
+        self.publish_time();
+        if concerns_share_holder || state.has_outstanding_shares() {
+            self.share_holder.notify(self.now);
         }
         Ok(Some(self.now))
     }
@@ -377,19 +381,19 @@ impl StateMachine {
     /// Makes an operator's change, unless it needs newer rules than the `rules` of its entry.
     fn apply_change(&self, log_id: LogId, id: &ProposalId, change: &[u8], rules: u8) {
         let policy_before = self.host.policy_version();
-        let outcome = if self.host.rules_of(change) > rules {
-            Err(ChangeRefusal::OlderNode)
+        let outcome = if self.host.required_apply_version(change) > rules {
+            Err(ChangeRefusal::OutdatedNode)
         } else {
-            self.host.change(change, self.now)
+            self.host.apply_change(change, self.now)
         };
 
         // An announced policy is not in force yet.
-        let is_made = match outcome {
+        let is_applied = match outcome {
             Ok(ChangeResult::Policy(_)) => self.host.policy_version() != policy_before,
             Ok(ChangeResult::Batch(ref results)) => !results.is_empty(),
             ref outcome => outcome.is_ok(),
         };
-        if is_made && id.node != self.proposals.node() {
+        if is_applied && id.node != self.proposals.node() {
             logging::info!(
                 entry = log_id.index,
                 node = id.node,
@@ -397,35 +401,35 @@ impl StateMachine {
             );
         }
 
-        self.proposals.answer_change(id, outcome);
+        self.proposals.complete_change(id, outcome);
     }
 
     /// Hashes the state at this entry, so that the nodes can compare theirs.
     fn hash_state(&mut self, log_id: LogId) {
         // There is no hash while a snapshot is written. That is not a difference.
         let Some(hash) = self.host.state().begin_hash(self.now) else { return };
-        let vitals = Arc::clone(&self.vitals);
-        let note = move |hash| vitals.report.note_checksum(log_id.index, hash);
+        let stats = Arc::clone(&self.stats);
+        let record_checksum = move |hash| stats.report.record_checksum(log_id.index, hash);
 
         // A replay needs the hash before its next entry.
         if self.is_replay() {
-            return note(hash.finish(|| true));
+            return record_checksum(hash.finish(|| true));
         }
-        self.hashing = Some(Hashing::start(hash, note));
+        self.hashing = Some(HashTask::start(hash, record_checksum));
     }
 
     /// Ends what is due at the time of an entry. If much is, further entries must follow.
     fn expire(&mut self, now: Now) {
-        if self.host.state().expire(&mut Stamp::at(now)) {
+        if self.host.state().expire(&mut DecisionClock::at(now)) {
             self.slice_bytes += EXPIRY_BYTES;
-            self.vitals.due.expiry.store(true, Ordering::Relaxed);
+            self.stats.due.expiry.store(true, Ordering::Relaxed);
             self.proposals.wake.notify_one();
         }
     }
 
     /// Whether it applies the log of a node that is down.
     fn is_replay(&self) -> bool {
-        self.shareholder.is_absent()
+        self.share_holder.is_absent()
     }
 
     fn is_slice_over(&self) -> bool {
@@ -472,7 +476,7 @@ impl StateMachine {
     }
 
     fn log_skipped(&self, log_id: LogId, malformed: Malformed) {
-        if self.vitals.malformed.is_due() {
+        if self.stats.malformed_log_throttle.try_acquire() {
             logging::error!(
                 index = log_id.index,
                 %malformed,
@@ -500,10 +504,10 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         while let Some((mut entry, responder)) = entries.try_next().await? {
             if let Some(log) = &self.log {
                 let following = entries.size_hint().0;
-                entry = log.complete(entry.log_id, following, &mut ahead).await?;
+                entry = log.load_data(entry.log_id, following, &mut ahead).await?;
             }
             if let EntryPayload::Normal(EncodedEntry(bytes)) = &entry.payload
-                && !has_groups(bytes)
+                && !has_batches(bytes)
                 && let Ok(data) = EntryData::decode(bytes.clone())
             {
                 self.yield_if_due(bytes.len()).await;
@@ -514,7 +518,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             if let Some(responder) = responder {
                 responder.send(ApplyResponse);
             }
-            self.shareholder.catch_up(self.now).await?;
+            self.share_holder.catch_up(self.now).await?;
         }
         Ok(())
     }
@@ -526,8 +530,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     /// Fixes the state that the snapshot will have. Raft calls this between two entries, so the
     /// snapshot is exact at one index.
     async fn get_snapshot_builder(&mut self) -> Self::SnapshotBuilder {
-        if let Some(hashing) = self.hashing.take() {
-            hashing.give_way().await;
+        if let Some(hash_task) = self.hashing.take() {
+            hash_task.cancel().await;
         }
 
         let meta =
@@ -543,19 +547,19 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         };
 
         // Its format lets the snapshot show that these rules have begun, whatever else is in it.
-        let format = match begun_rules(&*self.host) {
-            HOLDS_RULES.. => Format::Seven,
-            BILLING_RULES => Format::Six,
-            rules => Format::four_if(rules >= UNITS_RULES),
+        let format = match active_version(&*self.host) {
+            HOLDS_APPLY_VERSION.. => Format::Seven,
+            BILLING_APPLY_VERSION => Format::Six,
+            rules => Format::four_if(rules >= UNITS_APPLY_VERSION),
         };
         let pending = Some(capture(&*self.host, || (point, ())).map(|pending| PendingSnapshot {
-            cluster: pending.cluster.at_least(format),
+            cluster: pending.cluster.with_min_format(format),
             ..pending
         }));
 
-        let home = Arc::clone(&self.home);
-        let vitals = Arc::clone(&self.vitals);
-        SnapshotWriter { pending, meta, home, vitals }
+        let storage = Arc::clone(&self.storage);
+        let stats = Arc::clone(&self.stats);
+        SnapshotWriter { pending, meta, storage, stats }
     }
 
     async fn install_snapshot(
@@ -563,11 +567,11 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         meta: &SnapshotMeta,
         snapshot: SnapshotFile,
     ) -> Result<(), io::Error> {
-        let home = Arc::clone(&self.home);
+        let storage = Arc::clone(&self.storage);
         let host = Arc::clone(&self.host);
-        let restored = run_blocking(move || restore(&home, &*host, snapshot.number)).await??;
-        self.follow_snapshot(meta, restored);
-        self.shareholder.catch_up(self.now).await
+        let restored = run_blocking(move || restore(&storage, &*host, snapshot.number)).await??;
+        self.on_snapshot_restored(meta, restored);
+        self.share_holder.catch_up(self.now).await
     }
 
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot>, io::Error> {
@@ -578,10 +582,10 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                 .map(|(meta, snapshot)| Snapshot { meta, snapshot }));
         }
 
-        let home = Arc::clone(&self.home);
+        let storage = Arc::clone(&self.storage);
         let read = move || {
-            let home = lock(&home);
-            home.last().map(|number| (number, meta_of(&home, number)))
+            let storage = lock(&storage);
+            storage.latest_number().map(|number| (number, snapshot_meta(&storage, number)))
         };
         Ok(run_blocking(read).await?.map(|(number, meta)| match meta {
             Ok(meta) => Snapshot { meta, snapshot: SnapshotFile { number } },
@@ -589,9 +593,9 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                 // Raft would stop with an error, although the state is in memory. It cannot send
                 // `NO_SNAPSHOT`, so it tries again, and by then `node/damage.rs` has written a new
                 // snapshot.
-                self.vitals.files.damage.send_replace(Some(DamagedFile {
+                self.stats.files.damage.send_replace(Some(DamagedFile {
                     snapshot: Some(number),
-                    what: error.to_string(),
+                    description: error.to_string(),
                     found_at: self.clocks.raw(),
                 }));
                 Snapshot { meta: SnapshotMeta::default(), snapshot: NO_SNAPSHOT }

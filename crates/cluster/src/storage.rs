@@ -9,6 +9,6 @@ pub(crate) mod section;
 
 pub(crate) mod capture;
 
-pub(crate) mod home;
+pub(crate) mod shared;
 
 pub(crate) mod snapshots;

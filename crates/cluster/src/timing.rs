@@ -10,13 +10,13 @@ pub(crate) mod tick;
 
 pub(crate) mod tuning;
 
-pub(crate) mod pace;
+pub(crate) mod batch_delay;
 
 use std::time::Duration;
 
 /// The longest wait for the reply to a peer request. The clocks of the nodes are collected in
 /// rounds that wait for every reply, and count only for three seconds.
-const ASK_TIME_MAX: Duration = Duration::from_secs(1);
+const REQUEST_TIMEOUT_MAX: Duration = Duration::from_secs(1);
 
 /// What a node assumes about its network and its machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,7 +25,7 @@ pub struct Timing {
     pub election: Duration,
     /// Whether a machine may be suspended while its clock stands still. Then silence does not show
     /// that a node has stopped answering from memory.
-    pub may_sleep: bool,
+    pub may_suspend: bool,
 }
 
 impl Default for Timing {
@@ -36,7 +36,7 @@ impl Default for Timing {
 
 impl Timing {
     /// For nodes in one region, on machines that do not stall.
-    pub const DEFAULT: Self = Self { election: Duration::from_millis(150), may_sleep: false };
+    pub const DEFAULT: Self = Self { election: Duration::from_millis(150), may_suspend: false };
 
     /// Stretches a wait that suits the default election timeout, in proportion to this one.
     pub const fn scale(self, wait: Duration) -> Duration {
@@ -63,35 +63,35 @@ impl Timing {
     }
 
     /// How long a proposal waits for a leader that takes it.
-    pub const fn leaderless(self) -> Duration {
+    pub const fn leader_wait(self) -> Duration {
         self.election_max()
     }
 
     /// A leader that no majority has answered for this long proposes nothing. A follower that has
     /// not heard from its leader for this long forwards nothing. A proposal that was kept back in
     /// this way is known not to be charged.
-    pub const fn out_of_contact(self) -> Duration {
-        self.leaderless()
+    pub const fn contact_timeout(self) -> Duration {
+        self.leader_wait()
     }
 
     /// How long a proposal waits for its outcome once a leader took it.
     ///
     /// If a new leader can be elected at all, it is elected within this time: a leader that loses
     /// its majority falls silent after its lease, and several elections fit into the rest. A caller
-    /// waits at most for this long, plus [`Timing::leaderless`], plus one check interval of the
+    /// waits at most for this long, plus [`Timing::leader_wait`], plus one check interval of the
     /// batcher.
-    pub fn forwarded(self) -> Duration {
+    pub fn proposal_timeout(self) -> Duration {
         (5 * self.election_max()).max(Duration::from_secs(3))
     }
 
     /// A node that has waited this long for a leader, or for a proposal, lets no caller wait any
     /// more. An election ends sooner.
-    pub fn stalled(self) -> Duration {
-        self.stall(Duration::from_secs(1))
+    pub fn stall_threshold(self) -> Duration {
+        self.stall_timeout(Duration::from_secs(1))
     }
 
     /// The longest span of early replies that a failover may lose.
-    pub const fn early_loss(self) -> Duration {
+    pub const fn early_reply_loss_max(self) -> Duration {
         self.scale(Duration::from_millis(100))
     }
 
@@ -101,25 +101,25 @@ impl Timing {
         self.election_max().saturating_mul(3)
     }
 
-    /// How long to wait for the reply to a peer request. It is shorter than [`Timing::leaderless`].
-    pub fn ask(self) -> Duration {
-        self.scale(Duration::from_millis(200)).min(ASK_TIME_MAX)
+    /// How long to wait for the reply to a peer request. It is shorter than [`Timing::leader_wait`].
+    pub fn request_timeout(self) -> Duration {
+        self.scale(Duration::from_millis(200)).min(REQUEST_TIMEOUT_MAX)
     }
 
     /// The time limit for connecting and the handshake, which take several round trips.
-    pub fn greeting(self) -> Duration {
-        5 * self.ask()
+    pub fn handshake_timeout(self) -> Duration {
+        5 * self.request_timeout()
     }
 
     /// How long a peer or a disk may stall before this node gives up on it: at least `least`, and
     /// as long as followers wait for a silent leader.
-    pub fn stall(self, least: Duration) -> Duration {
-        (2 * self.election_max()).max(least)
+    pub fn stall_timeout(self, min_duration: Duration) -> Duration {
+        (2 * self.election_max()).max(min_duration)
     }
 
-    /// Like [`Timing::stall`], counted in ticks of this `period`.
-    pub fn stall_ticks(self, least: u32, period: Duration) -> u32 {
-        let ticks = self.stall(least * period).as_nanos().div_ceil(period.as_nanos());
+    /// Like [`Timing::stall_timeout`], counted in ticks of this `period`.
+    pub fn stall_ticks(self, min_ticks: u32, period: Duration) -> u32 {
+        let ticks = self.stall_timeout(min_ticks * period).as_nanos().div_ceil(period.as_nanos());
         u32::try_from(ticks).unwrap_or(u32::MAX)
     }
 }
@@ -140,11 +140,11 @@ mod tests {
                 timing.election_max(),
                 timing.heartbeat(),
                 timing.quorum_loss(),
-                timing.leaderless(),
-                timing.forwarded(),
+                timing.leader_wait(),
+                timing.proposal_timeout(),
                 timing.transfer(),
-                timing.ask(),
-                timing.greeting(),
+                timing.request_timeout(),
+                timing.handshake_timeout(),
             ];
             assert_eq!(waits.map(|wait| wait.as_millis()), millis);
             assert_eq!(timing.stall_ticks(4, Duration::from_millis(256)), ticks);

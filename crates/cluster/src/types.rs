@@ -27,12 +27,12 @@ pub type NodeId = u64;
 
 /// All seats are below this. A node that replaces itself adds it to its number, so the nodes on
 /// seat 3 are 3, 10000000003, 20000000003 and so on.
-pub const SEATS: NodeId = 10_000_000_000;
+pub const STABLE_NODE_ID_MODULUS: NodeId = 10_000_000_000;
 
 /// The *seat* of a node: its `--node-id`, and what its certificate names. It stays when the node
 /// gets a new number in Raft.
-pub const fn seat_of(node: NodeId) -> NodeId {
-    node % SEATS
+pub const fn stable_node_id(node: NodeId) -> NodeId {
+    node % STABLE_NODE_ID_MODULUS
 }
 
 openraft::declare_raft_types!(
@@ -150,11 +150,11 @@ pub(crate) fn list_members(members: &Membership) -> Vec<ListedMember> {
 
 /// What keeps a member from taking part.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Flaw {
+pub enum MemberFault {
     /// It waits to join, with an empty data directory.
     Empty,
     /// It has less of the log than it once had.
-    Older,
+    Regressed,
     /// A second process has its number, and has connected from this address.
-    Cloned(String),
+    Duplicate(String),
 }

@@ -11,7 +11,7 @@ mod encode;
 mod decode;
 
 pub use decode::{DecodeChangeError, decode_change};
-pub use encode::{encode_change, encode_records, put_framed};
+pub use encode::{encode_change, encode_records, put_framed_change};
 
 pub(crate) use decode::read_change;
 pub(crate) use encode::put_change;
@@ -31,6 +31,6 @@ mod kind {
     pub(super) const PUT_PRINCIPAL: u16 = 6;
     pub(super) const REMOVE_PRINCIPAL: u16 = 7;
     pub(super) const BATCH: u16 = 8;
-    // 9 is taken by `Format::mark`, which follows the changes in a snapshot and names its format.
+    // 9 is taken by `Format::trailer`, which follows the changes in a snapshot and names its format.
     pub(super) const CREDITS: u16 = 10;
 }

@@ -22,7 +22,7 @@ use tollkeeper_engine::time::{Timestamp, UtcTime};
 use tollkeeper_policy::OperatorChange;
 
 pub use read::{ChangeFileDamage, VerifiedChanges};
-pub use write::{ADDED_BYTES_MAX, ChangeFile};
+pub use write::{APPENDED_BYTES_MAX, ChangeFile};
 
 /// Name of the file.
 pub(super) const FILE_NAME: &str = "changes";
@@ -34,8 +34,8 @@ const RECORD_MAGIC: [u8; 4] = *b"CHNG";
 const RECORD_HEADER_BYTES: usize = 64;
 
 // The header of a record ends with its own checksum, and then the chain.
-const OWN_CHECKSUM_AT: usize = RECORD_HEADER_BYTES - 8;
-const CHAIN_AT: usize = RECORD_HEADER_BYTES - 4;
+const HEADER_CHECKSUM_OFFSET: usize = RECORD_HEADER_BYTES - 8;
+const CHAIN_OFFSET: usize = RECORD_HEADER_BYTES - 4;
 
 /// The kind of a record that has no change, and only says how many bytes are synced.
 const SYNC_MARKER: u16 = 255;
@@ -56,7 +56,7 @@ pub struct ChangeRecord {
 
 /// The number and time of a record.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct ChangeStamp {
+pub struct ChangeMeta {
     /// Number of the change.
     pub number: u64,
     /// When the record was written, in cluster time.

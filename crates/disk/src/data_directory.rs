@@ -23,24 +23,24 @@ use super::error::DiskError;
 use super::files::{self, Directory, OpenError};
 use super::instance::{self, InstanceFile, InstanceIdentity};
 use super::layout::{Damage, SnapshotHeader, read_outline};
-use super::own_files::{EMPTIED, is_state, is_unfinished, own_files};
-use super::relocate::remove_unfinished;
+use super::node_files::{EMPTIED_MARKER, is_state_file, is_temp_file, list_node_files};
+use super::relocate::remove_staging;
 use super::snapshot::{PendingSnapshot, VerifiedSnapshot, WriteError, WrittenSnapshot, write};
-use super::storage::{File, Storage, number_in};
+use super::storage::{File, Storage, parse_file_number};
 
 /// Ending of the names of snapshots.
-pub(super) const ENDING: &str = ".snap";
+pub(super) const SNAPSHOT_SUFFIX: &str = ".snap";
 
 /// Ending of the names of unfinished files. A node removes its own when it starts.
-const UNFINISHED: &str = ".tmp";
+const TEMP_SUFFIX: &str = ".tmp";
 
 /// Ending of the names of snapshots that `--restore previous` has skipped.
-const SET_ASIDE: &str = ".snap.aside";
+const QUARANTINE_SUFFIX: &str = ".snap.aside";
 
 /// The log index of a snapshot that is kept without regard to a log, as on a single node.
 const NO_LOG_INDEX: u64 = 0;
 /// Number of snapshots that are kept.
-pub const SNAPSHOTS_KEPT: usize = 2;
+pub const SNAPSHOTS_RETAINED: usize = 2;
 
 /// To verify its sections, a snapshot is mapped at most this many times.
 const MAPPINGS_MAX: usize = 16;
@@ -49,14 +49,14 @@ const MAPPED_SECTIONS_MIN: usize = 16;
 
 /// Files that may be in a directory without an instance: those that operating systems and backups
 /// add, and those of a cluster's node.
-const HARMLESS: &[&str] = &[files::LOCK, "lost+found", "node", "log"];
+const IGNORED_FILES: &[&str] = &[files::LOCK, "lost+found", "node", "log"];
 
 /// What may be in a directory that counts as empty.
-const EMPTY: &[&str] = &[files::LOCK, "lost+found"];
+const EMPTY_DIRECTORY_FILES: &[&str] = &[files::LOCK, "lost+found"];
 
 /// Which snapshot a node restores when it starts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Restore {
+pub enum RestoreFrom {
     /// The last one.
     #[default]
     Latest,
@@ -66,7 +66,7 @@ pub enum Restore {
 
 /// A snapshot that is being written. That takes long, and others can use the data directory
 /// meanwhile.
-pub struct Draft {
+pub struct StagedSnapshot {
     instance: Arc<InstanceFile>,
     storage: Arc<dyn Storage>,
     number: u64,
@@ -79,7 +79,7 @@ pub struct DataDirectory {
     path: String,
     instance: Arc<InstanceFile>,
     /// Numbers of the snapshots, in ascending order.
-    numbers: Vec<u64>,
+    snapshot_numbers: Vec<u64>,
     /// The highest number that a snapshot has ever had.
     last_number: u64,
     /// The log index of the last snapshot that a cluster's node has kept since it started.
@@ -117,7 +117,7 @@ impl DataDirectory {
         path: String,
         fresh: InstanceIdentity,
     ) -> Result<Self, DiskError> {
-        let names = own_names(&storage, &path)?;
+        let names = clean_and_list_files(&storage, &path)?;
         if let Some(identity) = read_identity(&storage, &path, &names)? {
             return Ok(Self::new(storage, path, &names, identity));
         }
@@ -132,11 +132,12 @@ impl DataDirectory {
         names: &[String],
         identity: InstanceIdentity,
     ) -> Self {
-        let mut numbers: Vec<u64> =
-            names.iter().filter_map(|name| number_in(name, ENDING)).collect();
-        numbers.cold_sort();
-        let set_aside = names.iter().filter_map(|name| number_in(name, SET_ASIDE));
-        let last_number = numbers.iter().copied().chain(set_aside).max().unwrap_or_default();
+        let mut snapshot_numbers: Vec<u64> =
+            names.iter().filter_map(|name| parse_file_number(name, SNAPSHOT_SUFFIX)).collect();
+        snapshot_numbers.cold_sort();
+        let set_aside = names.iter().filter_map(|name| parse_file_number(name, QUARANTINE_SUFFIX));
+        let last_number =
+            snapshot_numbers.iter().copied().chain(set_aside).max().unwrap_or_default();
 
         let storage: Arc<dyn Storage> = Arc::new(storage);
         let instance = Arc::new(InstanceFile::new(Arc::clone(&storage), identity));
@@ -144,7 +145,7 @@ impl DataDirectory {
             storage,
             path,
             instance,
-            numbers,
+            snapshot_numbers,
             last_number,
             last_index: NO_LOG_INDEX,
             is_format_2: false,
@@ -162,7 +163,7 @@ impl DataDirectory {
             read => read.map_err(DiskError::io("read", path()))?,
         };
         let verified = VerifiedChanges::verify(bytes, self.identity().id);
-        verified.map(Some).map_err(|damage| DiskError::Changes { path: path(), damage })
+        verified.map(Some).map_err(|damage| DiskError::ChangeFileDamaged { path: path(), damage })
     }
 
     /// Returns a writer for the file of operator changes. It must rewrite the file before it can
@@ -187,7 +188,7 @@ impl DataDirectory {
     }
 
     /// The path of a snapshot, for messages.
-    pub fn path_of(&self, number: u64) -> String {
+    pub fn snapshot_path(&self, number: u64) -> String {
         format!("{}/{}", self.path, snapshot_name(number))
     }
 
@@ -196,20 +197,20 @@ impl DataDirectory {
     ///
     /// # Errors
     /// See [`DiskError`].
-    pub fn restore(&mut self, which: Restore) -> Result<Option<VerifiedSnapshot>, DiskError> {
-        let position = match (which, self.numbers.len()) {
-            (Restore::Latest, 0) => return Ok(None),
-            (Restore::Latest, count) => count - 1,
-            (Restore::Previous, count) => count
+    pub fn restore(&mut self, source: RestoreFrom) -> Result<Option<VerifiedSnapshot>, DiskError> {
+        let position = match (source, self.snapshot_numbers.len()) {
+            (RestoreFrom::Latest, 0) => return Ok(None),
+            (RestoreFrom::Latest, count) => count - 1,
+            (RestoreFrom::Previous, count) => count
                 .checked_sub(2)
-                .ok_or_else(|| DiskError::NoPrevious { path: self.path.clone() })?,
+                .ok_or_else(|| DiskError::NoPreviousSnapshot { path: self.path.clone() })?,
         };
 
-        let verified = self.read(self.numbers[position])?;
-        if which == Restore::Previous
-            && let Some(skipped) = self.last()
+        let verified = self.read(self.snapshot_numbers[position])?;
+        if source == RestoreFrom::Previous
+            && let Some(skipped) = self.latest_number()
         {
-            self.set_aside(skipped)?;
+            self.quarantine(skipped)?;
         }
         Ok(Some(verified))
     }
@@ -219,19 +220,20 @@ impl DataDirectory {
     ///
     /// # Errors
     /// The operating system's.
-    pub fn set_aside(&mut self, number: u64) -> Result<(), DiskError> {
-        self.numbers.retain(|kept| *kept != number);
-        let renamed =
-            self.storage.rename(&snapshot_name(number), &format!("{number:012}{SET_ASIDE}"));
+    pub fn quarantine(&mut self, number: u64) -> Result<(), DiskError> {
+        self.snapshot_numbers.retain(|kept| *kept != number);
+        let renamed = self
+            .storage
+            .rename(&snapshot_name(number), &format!("{number:012}{QUARANTINE_SUFFIX}"));
         renamed
-            .and_then(|()| self.storage.sync_names())
-            .map_err(DiskError::io("set aside", self.path_of(number)))
+            .and_then(|()| self.storage.sync_directory())
+            .map_err(DiskError::io("set aside", self.snapshot_path(number)))
     }
 
     /// Removes a snapshot that is not the last one.
     pub fn remove(&mut self, number: u64) {
-        if self.last() != Some(number) {
-            self.numbers.retain(|kept| *kept != number);
+        if self.latest_number() != Some(number) {
+            self.snapshot_numbers.retain(|kept| *kept != number);
             // If this fails, there is one file too many, which does no harm.
             let _ = self.storage.remove(&snapshot_name(number));
         }
@@ -244,75 +246,75 @@ impl DataDirectory {
         number: u64,
     ) -> impl FnOnce(&mut dyn FnMut()) -> Result<(), DiskError> + use<> {
         let storage = Arc::clone(&self.storage);
-        let path = self.path_of(number);
+        let path = self.snapshot_path(number);
         move |pace| match verify_file(&*storage, &snapshot_name(number), pace) {
             Ok(()) => Ok(()),
-            Err(WriteError::Unreadable(damage)) => {
-                Err(DiskError::Damaged { path, damage, previous: None })
+            Err(WriteError::VerificationFailed(damage)) => {
+                Err(DiskError::SnapshotDamaged { path, damage, previous: None })
             }
-            Err(WriteError::Io(source)) => Err(DiskError::Io { doing: "read", path, source }),
+            Err(WriteError::Io(source)) => Err(DiskError::Io { operation: "read", path, source }),
             Err(other) => Err(DiskError::io("read", path)(io::Error::other(other.to_string()))),
         }
     }
 
     /// The number of the last snapshot, if there is one.
-    pub fn last(&self) -> Option<u64> {
-        self.numbers.last().copied()
+    pub fn latest_number(&self) -> Option<u64> {
+        self.snapshot_numbers.last().copied()
     }
 
     /// The numbers of the kept snapshots, in ascending order.
-    pub fn numbers(&self) -> &[u64] {
-        &self.numbers
+    pub fn snapshot_numbers(&self) -> &[u64] {
+        &self.snapshot_numbers
     }
 
     /// Reads the file of a snapshot without verifying it.
     ///
     /// # Errors
     /// The operating system's.
-    pub fn bytes(&self, number: u64) -> io::Result<Bytes> {
+    pub fn read_unverified(&self, number: u64) -> io::Result<Bytes> {
         self.storage.read(&snapshot_name(number))
     }
 
     /// Creates a file for a snapshot that another node sends, and returns the snapshot's number
-    /// here. After the last byte the caller syncs the file and calls [`DataDirectory::received`].
+    /// here. After the last byte the caller syncs the file and calls [`DataDirectory::finish_receive`].
     ///
     /// # Errors
     /// The operating system's.
-    pub fn receive(&mut self) -> io::Result<(u64, Box<dyn File>)> {
+    pub fn begin_receive(&mut self) -> io::Result<(u64, Box<dyn File>)> {
         self.last_number += 1;
         let number = self.last_number;
-        Ok((number, self.storage.create(&unfinished_name(number))?))
+        Ok((number, self.storage.create(&temp_name(number))?))
     }
 
     /// Verifies a snapshot that another node has sent, which ends at this log index. If `check`
-    /// finds nothing wrong with it, goes on as [`DataDirectory::keep_at`].
+    /// finds nothing wrong with it, goes on as [`DataDirectory::commit_snapshot`].
     ///
     /// # Errors
     /// See [`WriteError`]. The snapshot is removed, and the one before it stays the last.
-    pub fn received<E: fmt::Display>(
+    pub fn finish_receive<E: fmt::Display>(
         &mut self,
         number: u64,
         index: u64,
         check: impl FnOnce(&VerifiedSnapshot) -> Result<(), E>,
     ) -> Result<u64, WriteError> {
-        let unfinished = unfinished_name(number);
+        let unfinished = temp_name(number);
         let verified = self.read_file(number, &unfinished).map_err(invalid_data);
         let kept =
             verified.and_then(|verified| check(&verified).map_err(invalid_data)).and_then(|()| {
                 let storage = Arc::clone(&self.storage);
                 let instance = Arc::clone(&self.instance);
-                self.keep_at(&Draft { storage, instance, number }, index)
+                self.commit_snapshot(&StagedSnapshot { storage, instance, number }, index)
             });
         if kept.is_err() {
-            self.forget(number);
+            self.discard_temp(number);
         }
         kept
     }
 
     /// Removes the unfinished file of a snapshot.
-    pub fn forget(&self, number: u64) {
+    pub fn discard_temp(&self, number: u64) {
         // If this fails, the next start removes the file.
-        let _ = self.storage.remove(&unfinished_name(number));
+        let _ = self.storage.remove(&temp_name(number));
     }
 
     /// Reads and verifies a snapshot.
@@ -324,26 +326,26 @@ impl DataDirectory {
     }
 
     fn read_file(&self, number: u64, name: &str) -> Result<VerifiedSnapshot, DiskError> {
-        let path = self.path_of(number);
+        let path = self.snapshot_path(number);
         let bytes = self.storage.read(name).map_err(DiskError::io("read", &path))?;
         let verified = VerifiedSnapshot::verify(bytes);
-        let verified = verified.map_err(|damage| self.damaged(number, damage))?;
+        let verified = verified.map_err(|damage| self.damage_error(number, damage))?;
 
         let header = verified.outline().header;
         let identity = self.identity();
         if header.instance != identity.id || header.seed != identity.seed {
             let found = header.instance;
             let expected = identity.id;
-            return Err(DiskError::OtherInstance { path, found, expected });
+            return Err(DiskError::InstanceMismatch { path, found, expected });
         }
         Ok(verified)
     }
 
     /// Returns the error for a damaged snapshot. It names the snapshot that can be used instead.
-    pub fn damaged(&self, number: u64, damage: Damage) -> DiskError {
-        let previous = self.numbers.iter().rev().find(|other| **other < number);
-        let previous = previous.map(|previous| self.path_of(*previous));
-        DiskError::Damaged { path: self.path_of(number), damage, previous }
+    pub fn damage_error(&self, number: u64, damage: Damage) -> DiskError {
+        let previous = self.snapshot_numbers.iter().rev().find(|other| **other < number);
+        let previous = previous.map(|previous| self.snapshot_path(*previous));
+        DiskError::SnapshotDamaged { path: self.snapshot_path(number), damage, previous }
     }
 
     /// Writes the next snapshot, and makes it the last one.
@@ -356,9 +358,9 @@ impl DataDirectory {
         snapshot: PendingSnapshot,
         pace: &mut dyn FnMut(),
     ) -> Result<WrittenSnapshot, WriteError> {
-        let draft = self.draft();
-        let written = draft.write(snapshot, pace)?;
-        self.keep_at(&draft, NO_LOG_INDEX)?;
+        let staged = self.stage_snapshot();
+        let written = staged.write(snapshot, pace)?;
+        self.commit_snapshot(&staged, NO_LOG_INDEX)?;
         Ok(written)
     }
 
@@ -367,23 +369,23 @@ impl DataDirectory {
     ///
     /// # Errors
     /// See [`WriteError`].
-    pub fn copy(
+    pub fn import_snapshot(
         &mut self,
         snapshot: &VerifiedSnapshot,
         header: &SnapshotHeader,
     ) -> Result<(), WriteError> {
-        let draft = self.draft();
-        let mut file = self.storage.create(&draft.name())?;
-        snapshot.write_upgraded(header, snapshot.cluster(), &mut file)?;
+        let staged = self.stage_snapshot();
+        let mut file = self.storage.create(&staged.file_name())?;
+        snapshot.write_upgraded(header, snapshot.cluster_section(), &mut file)?;
         file.sync()?;
-        self.keep_at(&draft, NO_LOG_INDEX).map(drop)
+        self.commit_snapshot(&staged, NO_LOG_INDEX).map(drop)
     }
 
     /// Begins the next snapshot.
-    pub fn draft(&mut self) -> Draft {
+    pub fn stage_snapshot(&mut self) -> StagedSnapshot {
         // Even if this attempt fails, no other snapshot gets its number.
         self.last_number += 1;
-        Draft {
+        StagedSnapshot {
             storage: Arc::clone(&self.storage),
             instance: Arc::clone(&self.instance),
             number: self.last_number,
@@ -398,52 +400,59 @@ impl DataDirectory {
     ///
     /// # Errors
     /// The operating system's. The snapshot before it stays the last one.
-    pub fn keep_at(&mut self, draft: &Draft, index: u64) -> Result<u64, WriteError> {
-        let number = match self.last() {
+    pub fn commit_snapshot(
+        &mut self,
+        staged: &StagedSnapshot,
+        index: u64,
+    ) -> Result<u64, WriteError> {
+        let number = match self.latest_number() {
             Some(last) if index < self.last_index => {
-                self.forget(draft.number);
+                self.discard_temp(staged.number);
                 return Ok(last);
             }
             // A snapshot that began later was kept first, so this one needs a higher number.
-            Some(last) if draft.number < last => self.draft().number,
-            _ => draft.number,
+            Some(last) if staged.number < last => self.stage_snapshot().number,
+            _ => staged.number,
         };
-        debug_assert!(self.last().is_none_or(|last| last <= number), "the numbers stay in order");
+        debug_assert!(
+            self.latest_number().is_none_or(|last| last <= number),
+            "the numbers stay in order"
+        );
 
-        if let Err(error) = self.storage.rename(&draft.name(), &snapshot_name(number)) {
-            self.forget(draft.number);
+        if let Err(error) = self.storage.rename(&staged.file_name(), &snapshot_name(number)) {
+            self.discard_temp(staged.number);
             return Err(error.into());
         }
-        self.storage.sync_names()?;
+        self.storage.sync_directory()?;
 
-        self.numbers.push(number);
+        self.snapshot_numbers.push(number);
         self.last_index = index;
-        self.keep_only(SNAPSHOTS_KEPT);
+        self.retain_latest(SNAPSHOTS_RETAINED);
         Ok(number)
     }
 
     /// Removes all snapshots but the last `count`.
-    pub fn keep_only(&mut self, count: usize) {
-        while self.numbers.len() > count {
-            let oldest = self.numbers.remove(0);
+    pub fn retain_latest(&mut self, count: usize) {
+        while self.snapshot_numbers.len() > count {
+            let oldest = self.snapshot_numbers.remove(0);
             // If this fails, there is one file too many, which does no harm.
             let _ = self.storage.remove(&snapshot_name(oldest));
         }
     }
 }
 
-impl Draft {
+impl StagedSnapshot {
     /// The number of the snapshot.
     pub fn number(&self) -> u64 {
         self.number
     }
 
-    fn name(&self) -> String {
-        unfinished_name(self.number)
+    fn file_name(&self) -> String {
+        temp_name(self.number)
     }
 
     /// Writes the snapshot, and reads it back: memory and disks can fail. Raises the format of the
-    /// directory to that of the snapshot. [`DataDirectory::keep_at`] then makes it the last one.
+    /// directory to that of the snapshot. [`DataDirectory::commit_snapshot`] then makes it the last one.
     ///
     /// # Errors
     /// See [`WriteError`].
@@ -452,14 +461,14 @@ impl Draft {
         snapshot: PendingSnapshot,
         pace: &mut dyn FnMut(),
     ) -> Result<WrittenSnapshot, WriteError> {
-        self.instance.finish_put_off_work()?;
+        self.instance.run_deferred_init()?;
 
-        let name = self.name();
+        let name = self.file_name();
         let identity = self.instance.identity();
         let written = write(&*self.storage, &name, identity, self.number, snapshot, pace);
         let written = written.and_then(|written| {
             verify_file(&*self.storage, &name, pace)?;
-            self.instance.raise_to(written.format)?;
+            self.instance.raise_format(written.format)?;
             Ok(written)
         });
         if written.is_err() {
@@ -479,7 +488,7 @@ pub fn lock(path: &Path) -> Result<Directory, DiskError> {
     Directory::open(path).map_err(|error| match error {
         OpenError::Locked => DiskError::Locked { path: name },
         OpenError::Io(source) => {
-            DiskError::Io { doing: "open the data directory", path: name, source }
+            DiskError::Io { operation: "open the data directory", path: name, source }
         }
     })
 }
@@ -492,18 +501,19 @@ pub fn lock(path: &Path) -> Result<Directory, DiskError> {
 pub fn lock_empty(path: &Path) -> Result<Directory, DiskError> {
     let directory = lock(path)?;
     // If this fails, the folder stays, and is left to the check for files below.
-    let _ = remove_unfinished(path);
+    let _ = remove_staging(path);
 
     let listing_failed = DiskError::io("list", path.display());
-    let names = if path.join(EMPTIED).exists() {
-        let files = own_files(path).map_err(listing_failed)?;
+    let names = if path.join(EMPTIED_MARKER).exists() {
+        let files = list_node_files(path).map_err(listing_failed)?;
         files.iter().map(|file| file.display().to_string()).collect()
     } else {
-        directory.names().map_err(listing_failed)?
+        directory.list().map_err(listing_failed)?
     };
 
     let path = path.display().to_string();
-    let is_ignored = |name: &str| EMPTY.contains(&name) || name.ends_with(UNFINISHED);
+    let is_ignored =
+        |name: &str| EMPTY_DIRECTORY_FILES.contains(&name) || name.ends_with(TEMP_SUFFIX);
     match names.into_iter().find(|name| !is_ignored(name)) {
         Some(found) => Err(DiskError::NotEmpty { path, found }),
         None => Ok(directory),
@@ -511,17 +521,20 @@ pub fn lock_empty(path: &Path) -> Result<Directory, DiskError> {
 }
 
 /// Removes unfinished files, and returns the sorted names of those that belong to an instance.
-pub(super) fn own_names(storage: &dyn Storage, path: &str) -> Result<Vec<String>, DiskError> {
-    let mut names = storage.names().map_err(DiskError::io("list", path))?;
+pub(super) fn clean_and_list_files(
+    storage: &dyn Storage,
+    path: &str,
+) -> Result<Vec<String>, DiskError> {
+    let mut names = storage.list().map_err(DiskError::io("list", path))?;
     names.cold_sort();
-    for name in names.iter().filter(|name| is_unfinished(name)) {
+    for name in names.iter().filter(|name| is_temp_file(name)) {
         storage.remove(name).map_err(DiskError::io("remove", format!("{path}/{name}")))?;
     }
 
-    let is_ignored = |name: &str| name.ends_with(UNFINISHED) || HARMLESS.contains(&name);
+    let is_ignored = |name: &str| name.ends_with(TEMP_SUFFIX) || IGNORED_FILES.contains(&name);
     names.retain(|name| !is_ignored(name));
-    if names.iter().any(|name| name == EMPTIED) {
-        names.retain(|name| is_state(name));
+    if names.iter().any(|name| name == EMPTIED_MARKER) {
+        names.retain(|name| is_state_file(name));
     }
     Ok(names)
 }
@@ -540,10 +553,16 @@ pub(super) fn read_identity(
 
     let path = format!("{path}/{}", instance::FILE_NAME);
     let bytes = storage.read(instance::FILE_NAME).map_err(DiskError::io("read", &path))?;
-    if let Some(found) = instance::other_version(&bytes) {
-        return Err(DiskError::OtherVersion { path, found, supported: instance::VERSION_MAX });
+    if let Some(found) = instance::unsupported_version(&bytes) {
+        return Err(DiskError::UnsupportedVersion {
+            path,
+            found,
+            supported: instance::VERSION_MAX,
+        });
     }
-    InstanceIdentity::decode(&bytes).map(Some).map_err(|what| DiskError::Identity { path, what })
+    InstanceIdentity::decode(&bytes)
+        .map(Some)
+        .map_err(|reason| DiskError::Identity { path, reason })
 }
 
 /// Verifies every byte of a snapshot's file, and calls `pace` after each section.
@@ -552,14 +571,15 @@ fn verify_file(
     name: &str,
     pace: &mut dyn FnMut(),
 ) -> Result<(), WriteError> {
-    let sections = read_outline(&storage.read(name)?).map_err(WriteError::Unreadable)?.sections;
+    let sections =
+        read_outline(&storage.read(name)?).map_err(WriteError::VerificationFailed)?.sections;
 
     // The pages of a mapped file count as the node's memory, so map it anew for each part.
     let sections_per_mapping = sections.len().div_ceil(MAPPINGS_MAX).max(MAPPED_SECTIONS_MIN);
     for part in sections.chunks(sections_per_mapping) {
         let bytes = storage.read(name)?;
         for section in part {
-            section.verify(&bytes).map_err(WriteError::Unreadable)?;
+            section.verify(&bytes).map_err(WriteError::VerificationFailed)?;
             pace();
         }
     }
@@ -572,11 +592,11 @@ fn invalid_data(reason: impl fmt::Display) -> WriteError {
 }
 
 fn snapshot_name(number: u64) -> String {
-    format!("{number:012}{ENDING}")
+    format!("{number:012}{SNAPSHOT_SUFFIX}")
 }
 
-fn unfinished_name(number: u64) -> String {
-    format!("{number:012}{UNFINISHED}")
+fn temp_name(number: u64) -> String {
+    format!("{number:012}{TEMP_SUFFIX}")
 }
 
 #[cfg(test)]
@@ -591,17 +611,26 @@ mod tests {
     #[test]
     fn the_last_snapshot_is_the_one_with_the_highest_index() {
         let path = std::env::temp_dir().join(format!("tollkeeper-order-{}", std::process::id()));
-        let identity = InstanceIdentity { id: [1; 16], seed: [2; 16], made_at: Default::default() };
+        let identity =
+            InstanceIdentity { id: [1; 16], seed: [2; 16], created_at: Default::default() };
         for (indexes, order) in [([9, 5], [0, 1]), ([9, 5], [1, 0]), ([5, 9], [1, 0])] {
-            let mut home = DataDirectory::open(&path, identity).unwrap();
-            let drafts = [home.draft(), home.draft()];
+            let mut data_directory = DataDirectory::open(&path, identity).unwrap();
+            let staged = [data_directory.stage_snapshot(), data_directory.stage_snapshot()];
             for at in order {
-                home.storage.create(&drafts[at].name()).unwrap().write_all(&[indexes[at]]).unwrap();
-                home.keep_at(&drafts[at], indexes[at].into()).unwrap();
+                data_directory
+                    .storage
+                    .create(&staged[at].file_name())
+                    .unwrap()
+                    .write_all(&[indexes[at]])
+                    .unwrap();
+                data_directory.commit_snapshot(&staged[at], indexes[at].into()).unwrap();
             }
-            drop((home, drafts));
-            let home = DataDirectory::open(&path, identity).unwrap();
-            assert_eq!(*home.bytes(home.last().unwrap()).unwrap(), [9]);
+            drop((data_directory, staged));
+            let data_directory = DataDirectory::open(&path, identity).unwrap();
+            assert_eq!(
+                *data_directory.read_unverified(data_directory.latest_number().unwrap()).unwrap(),
+                [9]
+            );
             std::fs::remove_dir_all(&path).unwrap();
         }
     }

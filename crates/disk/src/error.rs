@@ -6,7 +6,7 @@ use core::fmt;
 use std::io;
 
 use super::change_file::ChangeFileDamage;
-use super::files::is_full;
+use super::files::is_disk_full;
 use super::instance::{FILE_NAME, IdentityError, format_id};
 use super::layout::Damage;
 
@@ -40,21 +40,21 @@ pub enum DiskError {
     },
     /// Operator: the file with the identity of the instance is damaged.
     #[error(
-        "{path} is damaged: {what}; restore it from a copy. It has the seed of all keys, \
+        "{path} is damaged: {reason}; restore it from a copy. It has the seed of all keys, \
          so no snapshot in the directory can be used without it"
     )]
     Identity {
         /// The file.
         path: String,
         /// What is wrong with it.
-        what: IdentityError,
+        reason: IdentityError,
     },
     /// Operator: the file belongs to another instance.
     #[error(
         "{path} belongs to instance {}, but the directory belongs to {}; move the file away",
         format_id(*.found), format_id(*.expected)
     )]
-    OtherInstance {
+    InstanceMismatch {
         /// The file.
         path: String,
         /// The instance that wrote the file.
@@ -64,7 +64,7 @@ pub enum DiskError {
     },
     /// Operator: a snapshot is damaged.
     #[error("{path} is damaged: {damage}; nothing was loaded. {}", remedy(.previous.as_deref()))]
-    Damaged {
+    SnapshotDamaged {
         /// The file.
         path: String,
         /// Where it is damaged, and how.
@@ -78,7 +78,7 @@ pub enum DiskError {
          it away to start without overrides, without identities, and without the counters \
          that operators have set since the snapshot"
     )]
-    Changes {
+    ChangeFileDamaged {
         /// The file.
         path: String,
         /// Where it is damaged, and how.
@@ -86,34 +86,37 @@ pub enum DiskError {
     },
     /// Operator: there is no snapshot before the last one.
     #[error("{path} has no snapshot before the last one; start without `--restore previous`")]
-    NoPrevious {
+    NoPreviousSnapshot {
         /// The directory.
         path: String,
     },
     /// Operator: the log is damaged in a part that was synced.
-    #[error("{path} is damaged at offset {offset}: {what}. {LOST}; {}", how_to_replace("OLD"))]
+    #[error(
+        "{path} is damaged at offset {offset}: {detail}. {DATA_LOSS_REMEDY}; {}",
+        replacement_remedy("OLD")
+    )]
     LogDamaged {
         /// The file.
         path: String,
         /// Offset in the file at which the damaged part begins.
         offset: u64,
         /// What was found, and what was expected.
-        what: String,
+        detail: String,
     },
     /// Operator: a file of the log is missing.
-    #[error("{path} is missing: {what}. {LOST}; {}", how_to_replace("OLD"))]
-    LogGone {
+    #[error("{path} is missing: {detail}. {DATA_LOSS_REMEDY}; {}", replacement_remedy("OLD"))]
+    LogFileMissing {
         /// The file.
         path: String,
         /// Why the file should be there.
-        what: String,
+        detail: String,
     },
     /// Operator: the snapshots and the log of a cluster's node together lack entries that it has
     /// had.
-    #[error("{what}, and the log cannot make up for it; {}", how_to_replace(.node))]
+    #[error("{detail}, and the log cannot make up for it; {}", replacement_remedy(.node))]
     StateLost {
         /// What is wrong with the last snapshot.
-        what: String,
+        detail: String,
         /// The node's number.
         node: u64,
     },
@@ -122,7 +125,7 @@ pub enum DiskError {
         "{path} has format version {found}, but this program reads {supported}; start the \
          program that wrote it"
     )]
-    OtherVersion {
+    UnsupportedVersion {
         /// The file.
         path: String,
         /// Version of the file.
@@ -131,10 +134,10 @@ pub enum DiskError {
         supported: u32,
     },
     /// Operator: the operating system reports an error.
-    #[error("cannot {doing} {path}: {source}")]
+    #[error("cannot {operation} {path}: {source}")]
     Io {
         /// What the program tried to do, as in "cannot read".
-        doing: &'static str,
+        operation: &'static str,
         /// The file or directory.
         path: String,
         /// The error.
@@ -143,11 +146,11 @@ pub enum DiskError {
 }
 
 /// What to do about a log that has lost acknowledged records.
-const LOST: &str = "The log has lost records that this node had acknowledged, so the node must not \
+const DATA_LOSS_REMEDY: &str = "The log has lost records that this node had acknowledged, so the node must not \
                     use it any more";
 
 /// What to do with a node of a cluster whose data cannot be trusted. `node` is its number.
-pub fn how_to_replace(node: impl fmt::Display) -> String {
+pub fn replacement_remedy(node: impl fmt::Display) -> String {
     format!(
         "replace this node: start it with an empty --data and a --node-id NEW that was never used, \
          and run `tollkeeper cluster replace {node} NEW` at the leader. With --self-replace, only \
@@ -157,41 +160,43 @@ pub fn how_to_replace(node: impl fmt::Display) -> String {
 
 impl DiskError {
     /// Whether the operation has failed only because the disk is full.
-    pub fn is_full(&self) -> bool {
-        matches!(self, Self::Io { source, .. } if is_full(source))
+    pub fn is_disk_full(&self) -> bool {
+        matches!(self, Self::Io { source, .. } if is_disk_full(source))
     }
 
     /// Whether a node of a cluster has lost a part of its state for good, and must be replaced.
-    pub fn is_lost_state(&self) -> bool {
+    pub fn is_data_loss(&self) -> bool {
         matches!(
             self,
             Self::Identity { .. }
                 | Self::LogDamaged { .. }
-                | Self::LogGone { .. }
+                | Self::LogFileMissing { .. }
                 | Self::StateLost { .. }
         )
     }
 
     /// What is wrong, for a node that has a remedy of its own.
-    pub fn without_remedy(&self) -> String {
+    pub fn message_without_remedy(&self) -> String {
         match self {
-            Self::Damaged { path, damage, .. } => format!("{path} is damaged: {damage}"),
-            Self::Identity { path, what } => format!("{path} is damaged: {what}"),
-            Self::LogDamaged { path, offset, what } => {
-                format!("{path} is damaged at offset {offset}: {what}")
+            Self::SnapshotDamaged { path, damage, .. } => format!("{path} is damaged: {damage}"),
+            Self::Identity { path, reason: detail } => format!("{path} is damaged: {detail}"),
+            Self::LogDamaged { path, offset, detail } => {
+                format!("{path} is damaged at offset {offset}: {detail}")
             }
-            Self::LogGone { path, what } => format!("{path} is missing: {what}"),
-            Self::StateLost { what, .. } => format!("{what}, and the log cannot make up for it"),
+            Self::LogFileMissing { path, detail } => format!("{path} is missing: {detail}"),
+            Self::StateLost { detail, .. } => {
+                format!("{detail}, and the log cannot make up for it")
+            }
             other => other.to_string(),
         }
     }
 
     /// Makes [`DiskError::Io`] of an error of the operating system, for `map_err`.
     pub(super) fn io(
-        doing: &'static str,
+        operation: &'static str,
         path: impl fmt::Display,
     ) -> impl FnOnce(io::Error) -> Self {
-        move |source| Self::Io { doing, path: path.to_string(), source }
+        move |source| Self::Io { operation, path: path.to_string(), source }
     }
 }
 

@@ -50,17 +50,17 @@ struct DiskState {
     names: BTreeMap<String, usize>,
     synced_names: BTreeMap<String, usize>,
     /// Changes since the last sync of the names.
-    changed_names: Vec<NameChange>,
+    unsynced_name_changes: Vec<NameChange>,
     operations: usize,
     fault: Fault,
     /// Whether power has failed.
     has_crashed: bool,
     /// Whether the fault has happened.
-    has_struck: bool,
+    fault_fired: bool,
     /// Bytes written so far.
     written: usize,
-    writes_short: bool,
-    random: u64,
+    short_writes: bool,
+    rng_state: u64,
 }
 
 #[derive(Clone, Default)]
@@ -93,8 +93,8 @@ impl FaultyDisk {
     }
 
     /// From now on, most writes take only a part of the bytes.
-    pub fn write_short(&self) {
-        self.state().writes_short = true;
+    pub fn enable_short_writes(&self) {
+        self.state().short_writes = true;
     }
 
     /// Whether power has failed.
@@ -103,8 +103,8 @@ impl FaultyDisk {
     }
 
     /// Whether the fault has happened since the last call.
-    pub fn take_fault_happened(&self) -> bool {
-        core::mem::take(&mut self.state().has_struck)
+    pub fn take_fault_fired(&self) -> bool {
+        core::mem::take(&mut self.state().fault_fired)
     }
 
     /// Number of operations so far.
@@ -113,7 +113,7 @@ impl FaultyDisk {
     }
 
     /// Flips a bit of a file.
-    pub fn flip(&self, name: &str, bit: usize) {
+    pub fn flip_bit(&self, name: &str, bit: usize) {
         let mut state = self.state();
         let inode = state.names[name];
         state.files[inode].bytes[bit / 8] ^= 1 << (bit % 8);
@@ -123,9 +123,10 @@ impl FaultyDisk {
     pub fn after_power_failure(&self, seed: u64) -> Self {
         let state = self.state();
         let mut random = Random(seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) | 1);
-        let files: Vec<Inode> = state.files.iter().map(|file| file.survivor(&mut random)).collect();
+        let files: Vec<Inode> =
+            state.files.iter().map(|file| file.after_power_failure(&mut random)).collect();
         let mut names = state.synced_names.clone();
-        for change in &state.changed_names {
+        for change in &state.unsynced_name_changes {
             if random.below(2) == 0 {
                 change.apply(&mut names);
             }
@@ -149,11 +150,11 @@ impl FaultyDisk {
         state.operations += 1;
         match state.fault {
             Fault::Fail { at } if at == number => {
-                state.has_struck = true;
+                state.fault_fired = true;
                 Err(io::Error::from_raw_os_error(5))
             }
             Fault::Crash { at } if at == number => {
-                state.has_struck = true;
+                state.fault_fired = true;
                 state.has_crashed = true;
                 Err(io::Error::other("power has failed"))
             }
@@ -171,7 +172,7 @@ impl Inode {
     }
 
     /// Returns what a power failure may leave of the file.
-    fn survivor(&self, random: &mut Random) -> Self {
+    fn after_power_failure(&self, random: &mut Random) -> Self {
         let mut bytes = self.synced.clone();
         // The length may be the old one, the new one, or one in between.
         if self.bytes.len() < bytes.len() {
@@ -214,9 +215,9 @@ impl NameChange {
 }
 
 impl DiskState {
-    fn change(&mut self, change: NameChange) {
+    fn apply_name_change(&mut self, change: NameChange) {
         change.apply(&mut self.names);
-        self.changed_names.push(change);
+        self.unsynced_name_changes.push(change);
     }
 
     fn find(&self, name: &str) -> io::Result<usize> {
@@ -225,7 +226,7 @@ impl DiskState {
 }
 
 impl Storage for FaultyDisk {
-    fn names(&self) -> io::Result<Vec<String>> {
+    fn list(&self) -> io::Result<Vec<String>> {
         Ok(self.state().names.keys().cloned().collect())
     }
 
@@ -236,17 +237,17 @@ impl Storage for FaultyDisk {
         }
         let inode = state.files.len();
         state.files.push(Inode::default());
-        state.change(NameChange::Added(name.to_owned(), inode));
+        state.apply_name_change(NameChange::Added(name.to_owned(), inode));
         Ok(Box::new(FaultyFile { disk: self.clone(), inode }))
     }
 
-    fn append(&self, name: &str) -> io::Result<Box<dyn File>> {
+    fn open_append(&self, name: &str) -> io::Result<Box<dyn File>> {
         let inode = self.start_operation()?.find(name)?;
         Ok(Box::new(FaultyFile { disk: self.clone(), inode }))
     }
 
     fn open(&self, name: &str) -> io::Result<Box<dyn File>> {
-        self.append(name)
+        self.open_append(name)
     }
 
     fn read(&self, name: &str) -> io::Result<Bytes> {
@@ -257,28 +258,28 @@ impl Storage for FaultyDisk {
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
         let mut state = self.start_operation()?;
         let inode = state.find(from)?;
-        state.change(NameChange::Renamed(from.to_owned(), to.to_owned(), inode));
+        state.apply_name_change(NameChange::Renamed(from.to_owned(), to.to_owned(), inode));
         Ok(())
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
         let mut state = self.start_operation()?;
         state.find(name)?;
-        state.change(NameChange::Removed(name.to_owned()));
+        state.apply_name_change(NameChange::Removed(name.to_owned()));
         Ok(())
     }
 
-    fn sync_names(&self) -> io::Result<()> {
+    fn sync_directory(&self) -> io::Result<()> {
         let mut state = self.start_operation()?;
         state.synced_names = state.names.clone();
-        state.changed_names.clear();
+        state.unsynced_name_changes.clear();
         Ok(())
     }
 }
 
 impl FaultyFile {
     /// Writes at this offset, or at the end of the file.
-    fn write_some(&self, bytes: &[u8], offset: Option<u64>) -> io::Result<usize> {
+    fn write_partial(&self, bytes: &[u8], offset: Option<u64>) -> io::Result<usize> {
         let state = self.disk.start_operation();
         let at = |state: &DiskState| {
             offset.map_or(state.files[self.inode].bytes.len(), |at| at as usize)
@@ -293,10 +294,10 @@ impl FaultyFile {
         };
 
         let mut length = bytes.len();
-        if state.writes_short && length > 0 {
-            let mut random = Random(state.random ^ 0xD1B5_4A32_D192_ED03);
-            length = 1 + random.below(length as u64) as usize;
-            state.random = random.0;
+        if state.short_writes && length > 0 {
+            let mut rng_state = Random(state.rng_state ^ 0xD1B5_4A32_D192_ED03);
+            length = 1 + rng_state.below(length as u64) as usize;
+            state.rng_state = rng_state.0;
         }
         if let Fault::Full { bytes } = state.fault {
             length = length.min(bytes.saturating_sub(state.written));
@@ -314,7 +315,7 @@ impl FaultyFile {
 
 impl io::Write for FaultyFile {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.write_some(bytes, None)
+        self.write_partial(bytes, None)
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -362,7 +363,7 @@ impl File for FaultyFile {
     }
 
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<usize> {
-        self.write_some(bytes, Some(offset))
+        self.write_partial(bytes, Some(offset))
     }
 
     fn read_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<usize> {

@@ -26,7 +26,7 @@ pub struct Directory {
 }
 
 /// Whether an error says that there is no space: no blocks, no inodes, or a quota is used up.
-pub fn is_full(error: &io::Error) -> bool {
+pub fn is_disk_full(error: &io::Error) -> bool {
     use io::ErrorKind::{FileTooLarge, QuotaExceeded, StorageFull};
     matches!(error.kind(), StorageFull | QuotaExceeded | FileTooLarge)
 }
@@ -112,7 +112,7 @@ fn options() -> OpenOptions {
 }
 
 impl Storage for Directory {
-    fn names(&self) -> io::Result<Vec<String>> {
+    fn list(&self) -> io::Result<Vec<String>> {
         let mut names = Vec::new();
         if !self.is_locked() && !self.path.exists() {
             return Ok(names);
@@ -129,7 +129,7 @@ impl Storage for Directory {
         Ok(Box::new(file))
     }
 
-    fn append(&self, name: &str) -> io::Result<Box<dyn File>> {
+    fn open_append(&self, name: &str) -> io::Result<Box<dyn File>> {
         self.ensure_locked()?;
         let file = options().append(true).open(self.path.join(name))?;
         Ok(Box::new(file))
@@ -156,13 +156,13 @@ impl Storage for Directory {
 
     fn remove(&self, name: &str) -> io::Result<()> {
         match self.ensure_locked() {
-            Err(error) if !is_full(&error) => Err(error),
+            Err(error) if !is_disk_full(&error) => Err(error),
             // Without space for the lock, no other process has it either.
             _ => removal::remove_file(&self.path, name),
         }
     }
 
-    fn sync_names(&self) -> io::Result<()> {
+    fn sync_directory(&self) -> io::Result<()> {
         fs::File::open(&self.path)?.sync_all()
     }
 }
@@ -173,7 +173,7 @@ impl File for fs::File {
         self.sync_data()
     }
 
-    fn sync_whole(&self) -> io::Result<()> {
+    fn sync_all(&self) -> io::Result<()> {
         self.sync_all()
     }
 
@@ -209,11 +209,11 @@ pub struct DiskSpace {
 
 impl DiskSpace {
     /// Asks the file system that has this path. `None` if it reports no size.
-    pub fn of(path: &Path) -> Option<Self> {
+    pub fn for_path(path: &Path) -> Option<Self> {
         let stats = rustix::fs::statvfs(path).ok().filter(|stats| stats.f_blocks > 0)?;
         let bytes = |blocks: u64| blocks.saturating_mul(stats.f_frsize);
         let soon_free =
-            fs::metadata(path).map_or(0, |metadata| removal::waiting_bytes(metadata.dev()));
+            fs::metadata(path).map_or(0, |metadata| removal::pending_bytes(metadata.dev()));
         Some(Self {
             total: bytes(stats.f_blocks),
             free: bytes(stats.f_bavail).saturating_add(soon_free),
@@ -236,8 +236,8 @@ pub fn boot_id() -> io::Result<[u8; 16]> {
     match u128::from_str_radix(&digits, 16) {
         Ok(id) if digits.len() == 32 => Ok(id.to_be_bytes()),
         _ => {
-            let what = format!("the boot id must have 32 hexadecimal digits, but is {text:?}");
-            Err(io::Error::new(io::ErrorKind::InvalidData, what))
+            let detail = format!("the boot id must have 32 hexadecimal digits, but is {text:?}");
+            Err(io::Error::new(io::ErrorKind::InvalidData, detail))
         }
     }
 }

@@ -5,7 +5,7 @@
 //! format 4 that a cluster allows beside a node of that release. The same holds for each later
 //! format and the release before it.
 //!
-//! A snapshot says its format by a [mark](Format::mark) after its records. A version in its header
+//! A snapshot says its format by a [mark](Format::trailer) after its records. A version in its header
 //! would make the command `backup` of older releases refuse it, but they read the records only to
 //! restore them.
 //!
@@ -18,7 +18,7 @@ use tollkeeper_engine::quota::{Kind, WINDOW_MAX};
 use tollkeeper_engine::table::{Counter, CounterState};
 use tollkeeper_policy::maxima::{FORMAT_3_IDENTITIES_MAX, LANGUAGE_MAX};
 use tollkeeper_policy::{
-    OperatorChange, OperatorRecords, Principal, Rights, account_attribute, is_transition,
+    OperatorChange, OperatorRecords, Permissions, Principal, account_attribute, is_transition,
 };
 
 /// The version of the data, which decides which releases can read it. Each format has all that the
@@ -42,7 +42,7 @@ pub enum Format {
 }
 
 const _: () = assert!(
-    Format::of_language(LANGUAGE_MAX).number() <= Format::LATEST.number(),
+    Format::for_language(LANGUAGE_MAX).number() <= Format::LATEST.number(),
     "a new policy language needs a new data format"
 );
 const _: () = assert!(LANGUAGE_MAX <= 8, "`Format::of_language` lacks a language");
@@ -67,7 +67,7 @@ impl Format {
     /// skips. Later ones have the kind 9 and their number.
     ///
     /// The bytes are the length, 6 (`u32`), the kind (`u16`; 8 is a batch), and a `u32`.
-    pub const fn mark(self) -> &'static [u8] {
+    pub const fn trailer(self) -> &'static [u8] {
         match self {
             Self::Three => &[],
             Self::Four => &[6, 0, 0, 0, 8, 0, 0, 0, 0, 0],
@@ -79,7 +79,7 @@ impl Format {
 
     /// The number in the mark with which a snapshot's records end. `None`: it has format 3, or is
     /// from a release that made no marks.
-    pub fn marked_in(records: &[u8]) -> Option<u32> {
+    pub fn parse_trailer(records: &[u8]) -> Option<u32> {
         match *records.last_chunk()? {
             [6, 0, 0, 0, 8, 0, 0, 0, 0, 0] => Some(4),
             [6, 0, 0, 0, 9, 0, a, b, c, d] => Some(u32::from_le_bytes([a, b, c, d])),
@@ -94,7 +94,7 @@ impl Format {
 
     /// The format that a stored policy in this [language](tollkeeper_policy::Policy::language)
     /// needs.
-    pub const fn of_language(language: u8) -> Self {
+    pub const fn for_language(language: u8) -> Self {
         match language {
             // Releases store these in any format.
             ..=7 => Self::Three,
@@ -103,22 +103,22 @@ impl Format {
     }
 
     /// The format that a change needs.
-    pub(super) fn of_change(change: &OperatorChange) -> Self {
+    pub(super) fn for_change(change: &OperatorChange) -> Self {
         if change.parts().iter().any(puts_transition) {
             return Self::Six;
         }
-        if change.has_layer() || change.parts().iter().any(puts_account_attribute) {
+        if change.is_stacked_override() || change.parts().iter().any(puts_account_attribute) {
             return Self::Five;
         }
 
         match change {
-            OperatorChange::Credits(_) if change.has_orders_of_format_7() => Self::Seven,
+            OperatorChange::Credits(_) if change.has_format_7_credit_changes() => Self::Seven,
             OperatorChange::Credits(_) => Self::Six,
             OperatorChange::PutPrincipal(principal) if has_credits(principal) => Self::Six,
             OperatorChange::PutPrincipal(principal) => Self::four_if(has_scripts(principal)),
             OperatorChange::Batch(_) => Self::Four,
             OperatorChange::PutIdentity(_) | OperatorChange::RemoveIdentity { .. } => {
-                Self::four_if(change.is_of_account())
+                Self::four_if(change.is_account_change())
             }
             OperatorChange::SetOverride(_) | OperatorChange::SetCounters(_) => {
                 Self::four_if(change.has_long_period())
@@ -131,7 +131,7 @@ impl Format {
 
     /// The format that these records need in a snapshot. A node of format 3 would drop the
     /// identities above its maximum, and would never find the tiers of accounts.
-    pub(super) fn of_records(records: &OperatorRecords) -> Self {
+    pub(super) fn for_records(records: &OperatorRecords) -> Self {
         let OperatorRecords { overrides, identities, principals } = records;
         if identities.has_transitions() || principals.iter().any(has_credits) {
             return Self::Six;
@@ -145,7 +145,7 @@ impl Format {
         }
 
         Self::four_if(
-            identities.accounts() > 0
+            identities.account_record_count() > 0
                 || identities.count() > FORMAT_3_IDENTITIES_MAX
                 || principals.iter().any(has_scripts)
                 || overrides.oldest_first().any(|stored| stored.record.has_long_period()),
@@ -153,15 +153,15 @@ impl Format {
     }
 
     /// The format that a window of this many nanoseconds needs. Only calendar years are too long.
-    pub(super) const fn of_window(nanos: u64) -> Self {
+    pub(super) const fn for_window(nanos: u64) -> Self {
         Self::four_if(nanos > WINDOW_MAX.get())
     }
 
     /// The format that a counter needs. Only a wide counter, which is four numbers, has the length
     /// of its window itself.
-    pub(super) fn of_counter(counter: &Counter<'_>) -> Self {
+    pub(super) fn for_counter(counter: &Counter<'_>) -> Self {
         match (counter.kind, &counter.state) {
-            (Kind::Calendar, CounterState::Cell([_, _, longest, _])) => Self::of_window(*longest),
+            (Kind::Calendar, CounterState::Cell([_, _, longest, _])) => Self::for_window(*longest),
             _ => Self::Three,
         }
     }
@@ -177,9 +177,9 @@ fn puts_account_attribute(change: &OperatorChange) -> bool {
 }
 
 fn has_credits(principal: &Principal) -> bool {
-    principal.rights.written().contains(Rights::CREDITS)
+    principal.permissions.without_implied().contains(Permissions::CREDITS)
 }
 
 fn has_scripts(principal: &Principal) -> bool {
-    principal.rights.written().contains(Rights::SCRIPTS)
+    principal.permissions.without_implied().contains(Permissions::SCRIPTS)
 }

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use super::data_directory::{DataDirectory, lock, own_names, read_identity};
+use super::data_directory::{DataDirectory, clean_and_list_files, lock, read_identity};
 use super::error::DiskError;
 use super::files::{self, Directory};
 use super::instance::{self, InstanceIdentity};
@@ -17,32 +17,35 @@ impl DataDirectory {
     /// See [`DiskError`].
     pub fn open_even_if_full(data: &Path, fresh: InstanceIdentity) -> Result<Self, DiskError> {
         let directory = match lock(data) {
-            Err(error) if error.is_full() => Directory::unlocked(data),
+            Err(error) if error.is_disk_full() => Directory::unlocked(data),
             locked => locked?,
         };
         let path = data.display().to_string();
-        let names = own_names(&directory, &path)?;
+        let names = clean_and_list_files(&directory, &path)?;
 
-        if let Some(identity) = format_2::identity_in(data)? {
-            let home = Self::new(directory.clone(), path, &names, identity).with_format_2();
+        if let Some(identity) = format_2::read_legacy_identity(data)? {
+            let data_directory =
+                Self::new(directory.clone(), path, &names, identity).with_format_2();
             let data = data.to_owned();
-            home.instance_file()
-                .put_off(Box::new(move || format_2::upgrade_in_use(&data, &directory)));
-            return Ok(home);
+            data_directory
+                .instance_file()
+                .defer_init(Box::new(move || format_2::upgrade_while_running(&data, &directory)));
+            return Ok(data_directory);
         }
         if let Some(identity) = read_identity(&directory, &path, &names)? {
             return Ok(Self::new(directory, path, &names, identity));
         }
 
-        let home = Self::new(directory.clone(), path, &names, fresh);
-        home.instance_file()
-            .put_off(Box::new(move || instance::write(&directory, &fresh.encode())));
-        match home.instance_file().finish_put_off_work() {
-            Err(error) if !files::is_full(&error) => Err(DiskError::io(
+        let data_directory = Self::new(directory.clone(), path, &names, fresh);
+        data_directory
+            .instance_file()
+            .defer_init(Box::new(move || instance::write(&directory, &fresh.encode())));
+        match data_directory.instance_file().run_deferred_init() {
+            Err(error) if !files::is_disk_full(&error) => Err(DiskError::io(
                 "write",
                 format!("{}/{}", data.display(), instance::FILE_NAME),
             )(error)),
-            _ => Ok(home),
+            _ => Ok(data_directory),
         }
     }
 }

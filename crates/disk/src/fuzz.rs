@@ -2,17 +2,19 @@
 //! that can be used. Most inputs get correct checksums first, so that the fuzzer also tests the
 //! code after the checksums.
 
-use tollkeeper_engine::billing::credits::{Balance, NewGrant, Order};
-use tollkeeper_engine::billing::totals::{KeptLimit, SavedTotals, seconds_of, time_of};
+use tollkeeper_engine::batch::{Command, CommandDetails, Operands};
+use tollkeeper_engine::billing::credits::{Balance, CreditChange, NewGrant};
+use tollkeeper_engine::billing::totals::{
+    RetainedLimit, SavedTotals, from_epoch_secs, to_epoch_secs,
+};
 use tollkeeper_engine::charge::{Amend, Charge, LimitId};
-use tollkeeper_engine::group::{Command, Details, Operands};
 use tollkeeper_engine::key::{Key, Seed};
 use tollkeeper_engine::reservation::{Reservation, ReservationId, Step};
 use tollkeeper_engine::session::{RequestId, SavedSession};
-use tollkeeper_engine::state::{Contents, State};
-use tollkeeper_engine::table::{Stamp, SweepCursor, Table};
+use tollkeeper_engine::state::{State, StateContents};
+use tollkeeper_engine::table::{DecisionClock, SweepCursor, Table};
 use tollkeeper_engine::time::{Now, SECOND, Timestamp, UtcTime};
-use tollkeeper_policy::{CreditOrders, EXAMPLES, OperatorChange, OverrideIndex, Policy};
+use tollkeeper_policy::{CreditChanges, EXAMPLES, OperatorChange, OverrideIndex, Policy};
 
 use crc32c::{crc32c, crc32c_append};
 
@@ -54,24 +56,24 @@ pub(crate) fn snapshot(input: &[u8]) {
     state.restore(contents);
 
     let now = time(7);
-    use_totals(&state, &totals, now);
-    use_sessions(&state, &sessions, now);
+    exercise_totals(&state, &totals, now);
+    exercise_sessions(&state, &sessions, now);
     for (index, reservation) in reservations.iter().take(USED_RECORDS_MAX).enumerate() {
-        use_reservation(&state, &reservation, index, now);
+        exercise_reservation(&state, &reservation, index, now);
     }
     for (key, balance) in credits.iter().take(USED_RECORDS_MAX) {
         state.statement(balance.series, key, now);
-        for order in follow_up_orders(key, balance) {
-            let _ = state.credits().perform(&order, seconds_of(now.calendar()));
+        for credit_change in follow_up_credit_changes(key, balance) {
+            let _ = state.credits().apply(&credit_change, to_epoch_secs(now.calendar()));
         }
     }
 
-    state.expire(&mut Stamp::at(now));
+    state.expire(&mut DecisionClock::at(now));
     state.hash(now);
     state.sweep(&mut SweepCursor::default(), || now);
     state.capture(|| ());
     for later in [time(86_400), time(GRANT_RETENTION_SECS)] {
-        state.expire(&mut Stamp::at(later));
+        state.expire(&mut DecisionClock::at(later));
     }
 }
 
@@ -80,16 +82,16 @@ fn verify_snapshot(input: &[u8]) -> Option<VerifiedSnapshot> {
     let mut bytes = file.to_vec();
     if flags & 1 == 0 && bytes.len() >= HEADER_BYTES {
         if flags & 8 != 0 {
-            correct_lengths(&mut bytes);
+            fix_lengths(&mut bytes);
         }
-        correct_snapshot(&mut bytes, flags & 2 == 0);
+        fix_snapshot(&mut bytes, flags & 2 == 0);
     }
     VerifiedSnapshot::verify(bytes.into()).ok()
 }
 
-fn load_snapshot(verified: &VerifiedSnapshot) -> Option<(State, Contents)> {
+fn load_snapshot(verified: &VerifiedSnapshot) -> Option<(State, StateContents)> {
     let _ = verified.limits();
-    if verified.outline().totals.counters() > 100_000 {
+    if verified.outline().counts.counters() > 100_000 {
         return None;
     }
     let state = State::new(10_000, &SEED);
@@ -100,15 +102,15 @@ fn load_snapshot(verified: &VerifiedSnapshot) -> Option<(State, Contents)> {
 
 /// Assigns the series to the limits 1, 2, and so on, as a policy would. Then reads the totals, and
 /// removes all cluster members but one.
-fn use_totals(state: &State, totals: &SavedTotals, now: Now) {
-    let second = seconds_of(now.calendar());
-    let kept = (1..100).zip(&totals.series).map(|(limit, (id, series))| KeptLimit {
+fn exercise_totals(state: &State, totals: &SavedTotals, now: Now) {
+    let second = to_epoch_secs(now.calendar());
+    let kept = (1..100).zip(&totals.series).map(|(limit, (id, series))| RetainedLimit {
         limit: LimitId(limit),
         id: *id,
         series: series.clone(),
         charged_since: None,
     });
-    state.totals().keep(kept.collect(), second);
+    state.totals().set_retained_limits(kept.collect(), second);
 
     let finality = state.finality(now);
     for (key, customer) in totals.customers() {
@@ -118,31 +120,32 @@ fn use_totals(state: &State, totals: &SavedTotals, now: Now) {
             finality.is_final(series, key, total.window);
         }
     }
-    state.totals().follow_members(&[1], second, now);
+    state.totals().sync_members(&[1], second, now);
 }
 
-fn use_sessions(state: &State, sessions: &[SavedSession], now: Now) {
+fn exercise_sessions(state: &State, sessions: &[SavedSession], now: Now) {
     let apply =
-        |command| state.apply_at(command, Operands::default(), now, &mut Details::default());
+        |command| state.apply_at(command, Operands::default(), now, &mut CommandDetails::default());
     for session in sessions {
         for sequence in [1, session.highest, session.highest.saturating_add(1), u64::MAX] {
-            let id = Some(RequestId::Numbered { session: session.name, sequence });
+            let id = Some(RequestId::Numbered { session: session.id, sequence });
             apply(Command::Check { charges: 0, id });
         }
     }
-    apply(Command::Open { owner: 7 });
+    apply(Command::OpenSession { owner: 7 });
 }
 
 /// Charges and refunds the limits of a reservation. Then, depending on `index`, settles, cancels or
 /// prolongs the reservation, or lets it expire.
-fn use_reservation(state: &State, reservation: &Reservation, index: usize, now: Now) {
-    let apply = |command, operands| state.apply_at(command, operands, now, &mut Details::default());
+fn exercise_reservation(state: &State, reservation: &Reservation, index: usize, now: Now) {
+    let apply =
+        |command, operands| state.apply_at(command, operands, now, &mut CommandDetails::default());
     let charges: Vec<Charge> =
         reservation.charges().map(|charge| Charge { cost: 3, ..*charge }).collect();
     let count = charges.len() as u16;
     let operands = Operands { charges: &charges, ..Operands::default() };
     apply(Command::Check { charges: count, id: None }, operands);
-    for amend in [Amend::AddCost, Amend::GiveBack(5)] {
+    for amend in [Amend::AddCost, Amend::Subtract(5)] {
         apply(Command::Amend { charges: count, amend, id: None }, operands);
     }
 
@@ -161,9 +164,9 @@ fn use_reservation(state: &State, reservation: &Reservation, index: usize, now: 
 }
 
 /// Returns orders that add a grant to a balance, and partially revoke its oldest grant.
-fn follow_up_orders(key: Key, balance: &Balance) -> Vec<Order> {
+fn follow_up_credit_changes(key: Key, balance: &Balance) -> Vec<CreditChange> {
     let series = balance.series;
-    let mut orders = vec![Order::Grant(NewGrant {
+    let mut credit_changes = vec![CreditChange::Grant(NewGrant {
         series,
         key,
         name: Box::default(),
@@ -175,13 +178,13 @@ fn follow_up_orders(key: Key, balance: &Balance) -> Vec<Order> {
         reason: Box::default(),
     })];
     if let Some(grant) = balance.grants().first() {
-        orders.push(Order::RevokePart { series, id: grant.id.clone(), refunded: 2 });
+        credit_changes.push(CreditChange::RevokePart { series, id: grant.id.clone(), refunded: 2 });
     }
-    orders
+    credit_changes
 }
 
 /// Ends each section at the next section magic, so that the fuzzer can insert and remove bytes.
-fn correct_lengths(bytes: &mut [u8]) {
+fn fix_lengths(bytes: &mut [u8]) {
     let mut at = HEADER_BYTES;
     while let Some(rest) = bytes.get(at + SECTION_HEADER_BYTES..) {
         let length = rest.windows(4).position(|magic| magic == b"SECT").unwrap_or(rest.len());
@@ -191,7 +194,7 @@ fn correct_lengths(bytes: &mut [u8]) {
 }
 
 /// Corrects the checksums. If `with_counts`, also corrects the section numbers and the totals.
-fn correct_snapshot(bytes: &mut [u8], with_counts: bool) {
+fn fix_snapshot(bytes: &mut [u8], with_counts: bool) {
     let mut chain = crc32c(&bytes[..HEADER_BYTES - 4]);
     put(bytes, HEADER_BYTES - 4, chain);
     let (mut at, mut number, mut totals) = (HEADER_BYTES, 0, [0_u64; 8]);
@@ -241,7 +244,7 @@ pub(crate) fn changes(input: &[u8]) {
         }
     }
     if !credits.is_empty() {
-        apply_orders(&credits);
+        apply_credit_changes(&credits);
     }
 }
 
@@ -253,31 +256,31 @@ fn decode_changes(input: &[u8]) -> Vec<OperatorChange> {
     }
     let mut bytes = rest.to_vec();
     if flags & 1 == 0 && bytes.len() >= 40 {
-        correct_changes(&mut bytes, flags & 4 == 0);
+        fix_changes(&mut bytes, flags & 4 == 0);
     }
     let instance = core::array::from_fn(|at| bytes.get(16 + at).copied().unwrap_or_default());
     let Ok(read) = VerifiedChanges::verify(bytes.into(), instance) else { return Vec::new() };
     read.last();
-    read.torn();
+    read.torn_bytes();
     read.records().map(|record| record.change).collect()
 }
 
 /// Applies credit orders with validation, as for a log entry, and without, as for the `changes`
 /// file. In both cases, a snapshot must be able to store the resulting balances.
-fn apply_orders(changes: &[CreditOrders]) {
+fn apply_credit_changes(changes: &[CreditChanges]) {
     for is_replay in [false, true] {
         let state = State::new(100, &SEED);
         let mut now = time(0);
-        for CreditOrders { at, orders } in changes {
-            now = Now::new(now.time, time_of(*at));
-            for order in orders {
+        for CreditChanges { at, changes: credit_changes } in changes {
+            now = Now::new(now.time, from_epoch_secs(*at));
+            for credit_change in credit_changes {
                 if is_replay {
-                    state.credits().replay(order, *at);
+                    state.credits().replay(credit_change, *at);
                 } else {
-                    let _ = state.credits().perform(order, *at);
+                    let _ = state.credits().apply(credit_change, *at);
                 }
             }
-            state.expire(&mut Stamp::at(now));
+            state.expire(&mut DecisionClock::at(now));
         }
 
         let balances = state.credits().balances();
@@ -292,7 +295,7 @@ fn apply_orders(changes: &[CreditOrders]) {
 
 /// Corrects the checksums. If `with_offsets`, also corrects the magic and the offsets of the
 /// records.
-fn correct_changes(bytes: &mut [u8], with_offsets: bool) {
+fn fix_changes(bytes: &mut [u8], with_offsets: bool) {
     let file = crc32c(&bytes[..36]);
     put(bytes, 36, file);
     let (mut at, mut chain) = (40, file);
@@ -306,8 +309,8 @@ fn correct_changes(bytes: &mut [u8], with_offsets: bool) {
             let checksum = crc32c(payload);
             put(bytes, at + 12, checksum);
         }
-        let own = crc32c_append(file, &bytes[at..at + 56]);
-        put(bytes, at + 56, own);
+        let header_checksum = crc32c_append(file, &bytes[at..at + 56]);
+        put(bytes, at + 56, header_checksum);
         chain = crc32c_append(chain, &bytes[at..at + 60]);
         put(bytes, at + 60, chain);
         at = end;
@@ -323,9 +326,9 @@ fn apply(change: &OperatorChange) {
         OperatorChange::SetCounters(set) => {
             let (table, mut readings) = (Table::new(100, &SEED), Vec::new());
             for counter in &set.counters {
-                let charge = [counter.charge(policy)];
+                let charge = [counter.to_charge(policy)];
                 let (mut then, mut later) =
-                    (Stamp::new(|| set.now), Stamp::new(|| time(90 * 86_400)));
+                    (DecisionClock::new(|| set.now), DecisionClock::new(|| time(90 * 86_400)));
                 let _ = table.pin().amend(&charge, Amend::Set(set.used), &mut then, &mut readings);
                 let _ = table.pin().check(&charge, &mut later, &mut readings);
             }
@@ -338,7 +341,7 @@ fn apply(change: &OperatorChange) {
 mod tests {
     use std::collections::BTreeSet;
 
-    use tollkeeper_engine::fuzzing::{corpus, missing_order_tags};
+    use tollkeeper_engine::fuzzing::{corpus, missing_credit_change_tags};
 
     use super::*;
     use crate::DecodeChangeError;
@@ -351,7 +354,9 @@ mod tests {
         for (_, input) in corpus("snapshot") {
             let Some(verified) = verify_snapshot(&input) else { continue };
             if load_snapshot(&verified).is_some() {
-                for section in verified.outline().sections.iter().filter(|one| one.records > 0) {
+                for section in
+                    verified.outline().sections.iter().filter(|candidate| candidate.records > 0)
+                {
                     missing.remove(&section.kind);
                 }
             }
@@ -364,17 +369,17 @@ mod tests {
         let is_known =
             |kind: &u16| decode_change(&kind.to_le_bytes()) != Err(DecodeChangeError::UnknownKind);
         let mut missing: BTreeSet<u16> = (0..=u16::MAX).filter(is_known).collect();
-        let mut orders = Vec::new();
+        let mut credit_changes = Vec::new();
         let inputs = corpus("changes").into_iter().map(|(_, input)| input);
         let files = inputs.filter(|input| input.first().is_some_and(|flags| flags & 3 != 3));
         for change in files.flat_map(|file| decode_changes(&file)) {
             missing.remove(&u16::from_le_bytes(*encode_change(&change).first_chunk().unwrap()));
             if let OperatorChange::Credits(credits) = change {
-                orders.extend(credits.orders);
+                credit_changes.extend(credits.changes);
             }
         }
         assert!(missing.is_empty(), "fuzz/corpus/changes needs seeds for the kinds {missing:?}");
-        let missing = missing_order_tags(&orders);
+        let missing = missing_credit_change_tags(&credit_changes);
         assert!(missing.is_empty(), "fuzz/corpus/changes needs seeds for the orders {missing:?}");
     }
 }

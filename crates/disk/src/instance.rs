@@ -21,12 +21,12 @@ use super::storage::{Storage, replace_file};
 pub(super) const FILE_NAME: &str = "instance";
 
 /// Name of the file until it is complete.
-const UNFINISHED: &str = "instance.tmp";
+const TEMP_FILE_NAME: &str = "instance.tmp";
 
 const MAGIC: [u8; 8] = *b"TKINST\r\n";
 /// Version of the way that keys derive from the seed, which all formats from 3 on share. Snapshots
 /// contain it, because a backup is used without this file.
-pub(super) const KEYS_VERSION: u32 = 3;
+pub(super) const KEY_DERIVATION_VERSION: u32 = 3;
 /// The highest version of the file that this program reads.
 pub(super) const VERSION_MAX: u32 = Format::LATEST.number();
 /// The version of the first release. `legacy::format_2` converts its directories.
@@ -41,7 +41,7 @@ pub struct InstanceIdentity {
     /// The secret from which all keys derive.
     pub seed: [u8; 16],
     /// When the instance was created.
-    pub made_at: UtcTime,
+    pub created_at: UtcTime,
 }
 
 /// Why bytes are not the file of an instance.
@@ -80,7 +80,7 @@ pub fn format_id(id: [u8; 16]) -> String {
 
 /// The format version of an instance file, if this program cannot use the directory as it is. That
 /// includes format 2, which must be converted first.
-pub(super) fn other_version(bytes: &[u8]) -> Option<u32> {
+pub(super) fn unsupported_version(bytes: &[u8]) -> Option<u32> {
     let is_instance = bytes.len() >= 12 && bytes[..8] == MAGIC;
     let known = Format::Three.number()..=VERSION_MAX;
     is_instance.then(|| u32_at(bytes, 8)).filter(|version| !known.contains(version))
@@ -88,25 +88,25 @@ pub(super) fn other_version(bytes: &[u8]) -> Option<u32> {
 
 /// Work that a full disk has put off: writing the file `instance` of a new directory, or converting
 /// a directory of format 2. See `DataDirectory::open_even_if_full`.
-pub(super) type Preparation = Box<dyn Fn() -> io::Result<()> + Send>;
+pub(super) type DeferredInit = Box<dyn Fn() -> io::Result<()> + Send>;
 
 /// Writes the file `instance`. The writers of snapshots, operator changes and policies share it.
 pub struct InstanceFile {
     storage: Arc<dyn Storage>,
     identity: InstanceIdentity,
     /// The file has at least this format, also after a power failure. Locked while it is written.
-    synced: Mutex<Format>,
-    preparation: Mutex<Option<Preparation>>,
+    synced_format: Mutex<Format>,
+    deferred_init: Mutex<Option<DeferredInit>>,
 }
 
 impl InstanceFile {
     pub(super) fn new(storage: Arc<dyn Storage>, identity: InstanceIdentity) -> Self {
-        Self { storage, identity, synced: Mutex::default(), preparation: Mutex::default() }
+        Self { storage, identity, synced_format: Mutex::default(), deferred_init: Mutex::default() }
     }
 
     /// Leaves work to `finish_put_off_work`.
-    pub(super) fn put_off(&self, preparation: Preparation) {
-        *self.preparation.lock().unwrap_or_else(PoisonError::into_inner) = Some(preparation);
+    pub(super) fn defer_init(&self, preparation: DeferredInit) {
+        *self.deferred_init.lock().unwrap_or_else(PoisonError::into_inner) = Some(preparation);
     }
 
     /// Does the work that was put off, if there is any. This must succeed before a snapshot or a
@@ -114,11 +114,11 @@ impl InstanceFile {
     ///
     /// # Errors
     /// The operating system's. The next call tries again.
-    pub(super) fn finish_put_off_work(&self) -> io::Result<()> {
-        let mut preparation = self.preparation.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(prepare) = &*preparation {
+    pub(super) fn run_deferred_init(&self) -> io::Result<()> {
+        let mut deferred_init = self.deferred_init.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(prepare) = &*deferred_init {
             prepare()?;
-            *preparation = None;
+            *deferred_init = None;
         }
         Ok(())
     }
@@ -131,12 +131,12 @@ impl InstanceFile {
     ///
     /// # Errors
     /// The operating system's. The policy must not be stored then.
-    pub fn raise_for_language(&self, language: u8) -> io::Result<()> {
-        let format = Format::of_language(language);
+    pub fn raise_format_for_language(&self, language: u8) -> io::Result<()> {
+        let format = Format::for_language(language);
         if format > Format::Three {
-            self.finish_put_off_work()?;
+            self.run_deferred_init()?;
         }
-        self.raise_to(format)
+        self.raise_format(format)
     }
 
     /// Raises the format of the directory to at least `format`. This must succeed before a start
@@ -144,24 +144,24 @@ impl InstanceFile {
     ///
     /// # Errors
     /// The operating system's. The file is then the old one or the new one.
-    pub(super) fn raise_to(&self, format: Format) -> io::Result<()> {
+    pub(super) fn raise_format(&self, format: Format) -> io::Result<()> {
         // Format 3 is the lowest that this program writes, so there is nothing to raise.
         if format == Format::Three {
             return Ok(());
         }
 
-        let mut synced = self.synced.lock().unwrap_or_else(PoisonError::into_inner);
-        if *synced < format {
+        let mut synced_format = self.synced_format.lock().unwrap_or_else(PoisonError::into_inner);
+        if *synced_format < format {
             let found = self.storage.read(FILE_NAME)?;
             let is_whole = InstanceIdentity::decode(&found) == Ok(self.identity);
             let is_high_enough = is_whole && u32_at(&found, 8) >= format.number();
             if is_high_enough {
                 // An earlier attempt may have ended right after its rename.
-                self.storage.sync_names()?;
+                self.storage.sync_directory()?;
             } else {
                 write(&*self.storage, &self.identity.encode_as(format))?;
             }
-            *synced = format;
+            *synced_format = format;
         }
         Ok(())
     }
@@ -169,9 +169,9 @@ impl InstanceFile {
 
 /// Creates or replaces the file in one step.
 pub(super) fn write(storage: &dyn Storage, bytes: &[u8]) -> io::Result<()> {
-    replace_file(storage, UNFINISHED, FILE_NAME, bytes).inspect_err(|_| {
+    replace_file(storage, TEMP_FILE_NAME, FILE_NAME, bytes).inspect_err(|_| {
         // The file may not exist. If it does and this fails, the next attempt tries again.
-        let _ = storage.remove(UNFINISHED);
+        let _ = storage.remove(TEMP_FILE_NAME);
     })
 }
 
@@ -188,7 +188,7 @@ impl InstanceIdentity {
         // Bytes 12..16 and 56..60 are reserved. They stay zero, and only the checksum reads them.
         out[16..32].copy_from_slice(&self.id);
         out[32..48].copy_from_slice(&self.seed);
-        out[48..56].copy_from_slice(&self.made_at.as_nanos().to_le_bytes());
+        out[48..56].copy_from_slice(&self.created_at.as_nanos().to_le_bytes());
         let checksum = crc32c::crc32c(&out[..60]);
         out[60..].copy_from_slice(&checksum.to_le_bytes());
         out
@@ -220,7 +220,7 @@ impl InstanceIdentity {
         Ok(Self {
             id: core::array::from_fn(|byte| bytes[16 + byte]),
             seed: core::array::from_fn(|byte| bytes[32 + byte]),
-            made_at: UtcTime::from_nanos(u64_at(bytes, 48)),
+            created_at: UtcTime::from_nanos(u64_at(bytes, 48)),
         })
     }
 }

@@ -6,7 +6,7 @@
 //! uses a length or a count only after it has compared the checksum that covers it.
 //!
 //! [`SectionKind`] lists what a snapshot can contain. The totals of customers, which are kept for
-//! billing, are those of [`tollkeeper_engine::billing::totals`]. [`Totals`] here is unrelated: it counts the
+//! billing, are those of [`tollkeeper_engine::billing::totals`]. [`SnapshotCounts`] here is unrelated: it counts the
 //! contents of the file.
 
 mod header;
@@ -26,10 +26,11 @@ use tollkeeper_engine::session::WINDOW;
 pub(super) use header::verify_header;
 pub use header::{LastApplied, SnapshotHeader};
 pub(super) use records::{
-    limit_kind, put_counter, put_limit, put_session, put_session_permits, put_window, section_of,
+    limit_kind, put_counter, put_limit, put_session, put_session_permits, put_window,
+    section_kind_for,
 };
-pub(super) use sections::{Encoder, read_outline};
-pub use sections::{Outline, Section, verify};
+pub use sections::{Section, SnapshotOutline, verify};
+pub(super) use sections::{SectionEncoder, read_outline};
 
 /// The format version that this program writes, and the only one that it reads.
 pub const VERSION: u32 = 1;
@@ -38,7 +39,7 @@ pub const VERSION: u32 = 1;
 pub(super) const HEADER_BYTES: usize = 128;
 
 /// The header ends with the version of its keys, and its checksum.
-const KEYS_VERSION_AT: usize = HEADER_BYTES - 8;
+const KEY_DERIVATION_VERSION_OFFSET: usize = HEADER_BYTES - 8;
 
 /// Bytes of a section's header, which stands before its payload.
 pub(super) const SECTION_HEADER_BYTES: usize = 32;
@@ -46,10 +47,10 @@ pub(super) const SECTION_HEADER_BYTES: usize = 32;
 const END_BYTES: usize = 64;
 const NARROW_BYTES: usize = 32;
 const CELL_BYTES: usize = 56;
-const STAKE_BYTES: usize = 56;
+const PERMIT_ENTRY_BYTES: usize = 56;
 const WINDOW_BYTES: usize = 8;
-const DONE_WORDS: usize = (WINDOW / 64) as usize;
-const SESSION_BYTES: usize = 32 + DONE_WORDS * 8;
+const COMPLETED_WORDS: usize = (WINDOW / 64) as usize;
+const SESSION_BYTES: usize = 32 + COMPLETED_WORDS * 8;
 const SESSION_PERMIT_BYTES: usize = 48;
 const SESSION_PAYERS_BYTES: usize = 8 + 2 * WINDOW as usize;
 
@@ -71,7 +72,7 @@ pub enum SectionKind {
     /// Counters of sliding windows.
     Rings = 5,
     /// Stakes of [permits](tollkeeper_engine::permit).
-    Stakes = 6,
+    PermitEntries = 6,
     /// Sessions, which let clients repeat a request safely.
     Sessions = 7,
     /// One record of bytes that only `cluster` reads.
@@ -81,12 +82,12 @@ pub enum SectionKind {
     /// Reservations.
     Reservations = 10,
     /// One record with the nodes that answer [from memory](tollkeeper_engine::memory).
-    Shareholders = 11,
+    ShareHolders = 11,
     /// Skips of wall time.
-    Skips = 12,
+    WallTimeSteps = 12,
     /// One record with the time of the totals, and the limits that have some.
-    KeptLimits = 13,
-    /// The totals of [kept limits](tollkeeper_engine::billing::totals::KeptLimit), with a record for each
+    RetainedLimits = 13,
+    /// The totals of [kept limits](tollkeeper_engine::billing::totals::RetainedLimit), with a record for each
     /// key.
     Customers = 14,
     /// For requests of sessions, which limit has paid where several can pay in place of each other.
@@ -98,30 +99,30 @@ pub enum SectionKind {
     RedisSerial = 17,
     /// One record with the [gaps](tollkeeper_engine::billing::totals::Gap) of kept limits, and what else
     /// format 6 has added to them.
-    GapsOfLimits = 18,
+    LimitGaps = 18,
     /// What format 6 has added to customers, with a record for each one that has any of it.
-    GapsOfCustomers = 19,
+    CustomerGaps = 19,
     /// The request ids that callers have chosen.
-    TextIds = 20,
+    IdempotencyKeys = 20,
     /// For each principal, the time up to which its request ids are forgotten.
-    ForgottenIds = 21,
+    IdempotencyWatermarks = 21,
     /// Prepaid [credits](tollkeeper_engine::billing::credits), with a record for each balance.
     Balances = 22,
     /// Reservations that have holds.
-    HoldingReservations = 23,
+    HoldReservations = 23,
     /// [Holds](tollkeeper_engine::billing::holds), with a record for each customer.
     Holds = 24,
     /// Which units of totals are estimated, and which windows the carried ones correct.
-    Origins = 25,
+    UnitOrigins = 25,
     /// Since when grants are used up, with a record for each balance.
     GrantAges = 26,
     /// For denied requests of sessions, whether their past use was charged.
-    SessionPastUses = 27,
+    SessionRetroactive = 27,
     /// The [standing](tollkeeper_engine::billing::totals::Standing) of each member.
-    Standings = 28,
+    MemberSyncStates = 28,
     /// The partial revocations of grants, with a record for each balance that has any.
-    RevokedParts = 29,
-    /// The last section, with the [`Totals`] of the snapshot.
+    PartialRevocations = 29,
+    /// The last section, with the [`SnapshotCounts`] of the snapshot.
     End = 255,
 }
 
@@ -132,30 +133,30 @@ impl SectionKind {
         Self::Narrow,
         Self::Cells,
         Self::Rings,
-        Self::Stakes,
+        Self::PermitEntries,
         Self::Sessions,
         Self::Cluster,
         Self::SessionPermits,
         Self::Reservations,
-        Self::Shareholders,
-        Self::Skips,
-        Self::KeptLimits,
+        Self::ShareHolders,
+        Self::WallTimeSteps,
+        Self::RetainedLimits,
         Self::Customers,
         Self::SessionPayers,
         Self::RedisKeys,
         Self::RedisSerial,
-        Self::GapsOfLimits,
-        Self::GapsOfCustomers,
-        Self::TextIds,
-        Self::ForgottenIds,
+        Self::LimitGaps,
+        Self::CustomerGaps,
+        Self::IdempotencyKeys,
+        Self::IdempotencyWatermarks,
         Self::Balances,
-        Self::HoldingReservations,
+        Self::HoldReservations,
         Self::Holds,
-        Self::Origins,
+        Self::UnitOrigins,
         Self::GrantAges,
-        Self::SessionPastUses,
-        Self::Standings,
-        Self::RevokedParts,
+        Self::SessionRetroactive,
+        Self::MemberSyncStates,
+        Self::PartialRevocations,
         Self::End,
     ];
 
@@ -167,32 +168,32 @@ impl SectionKind {
             Self::Narrow => "narrow counters",
             Self::Cells => "wide counters",
             Self::Rings => "sliding windows",
-            Self::Stakes => "permits",
+            Self::PermitEntries => "permits",
             Self::Sessions => "sessions",
             Self::Cluster => "cluster",
             Self::SessionPermits => "permits of sessions",
             Self::Reservations => "reservations",
-            Self::Shareholders => "holders of shares",
-            Self::Skips => "skips of wall time",
-            Self::KeptLimits => "kept limits",
+            Self::ShareHolders => "holders of shares",
+            Self::WallTimeSteps => "skips of wall time",
+            Self::RetainedLimits => "kept limits",
             Self::Customers => "totals of customers",
             Self::SessionPayers => "payers of sessions",
             Self::RedisKeys => "keys of Redis clients",
             // Released messages call the serial number a link.
             Self::RedisSerial => "link of effects",
-            Self::GapsOfLimits => "gaps of kept limits",
-            Self::GapsOfCustomers => "gaps of customers",
-            Self::TextIds => "request ids",
-            Self::ForgottenIds => "forgotten request ids",
+            Self::LimitGaps => "gaps of kept limits",
+            Self::CustomerGaps => "gaps of customers",
+            Self::IdempotencyKeys => "request ids",
+            Self::IdempotencyWatermarks => "forgotten request ids",
             Self::Balances => "prepaid balances",
-            Self::HoldingReservations => "reservations with holds",
+            Self::HoldReservations => "reservations with holds",
             Self::Holds => "holds",
-            Self::Origins => "origins of units",
+            Self::UnitOrigins => "origins of units",
             Self::GrantAges => "ages of grants",
             // People see past uses under the name that policies give them.
-            Self::SessionPastUses => "debts of sessions",
-            Self::Standings => "standings of members",
-            Self::RevokedParts => "revoked parts of grants",
+            Self::SessionRetroactive => "debts of sessions",
+            Self::MemberSyncStates => "standings of members",
+            Self::PartialRevocations => "revoked parts of grants",
             Self::End => "end",
         }
     }
@@ -204,16 +205,16 @@ impl SectionKind {
             Self::Windows => Some(WINDOW_BYTES),
             Self::Narrow => Some(NARROW_BYTES),
             Self::Cells => Some(CELL_BYTES),
-            Self::Stakes => Some(STAKE_BYTES),
+            Self::PermitEntries => Some(PERMIT_ENTRY_BYTES),
             Self::Sessions => Some(SESSION_BYTES),
             Self::SessionPermits => Some(SESSION_PERMIT_BYTES),
             Self::SessionPayers => Some(SESSION_PAYERS_BYTES),
-            Self::Shareholders | Self::RedisKeys | Self::KeptLimits | Self::Customers => None,
-            Self::GapsOfLimits | Self::GapsOfCustomers | Self::TextIds | Self::Balances => None,
-            Self::HoldingReservations | Self::Holds | Self::Origins | Self::GrantAges => None,
-            Self::Standings | Self::RevokedParts => None,
-            Self::SessionPastUses => Some(size_of::<u64>() + WINDOW as usize / 8),
-            Self::Skips | Self::ForgottenIds => Some(2 * size_of::<u64>()),
+            Self::ShareHolders | Self::RedisKeys | Self::RetainedLimits | Self::Customers => None,
+            Self::LimitGaps | Self::CustomerGaps | Self::IdempotencyKeys | Self::Balances => None,
+            Self::HoldReservations | Self::Holds | Self::UnitOrigins | Self::GrantAges => None,
+            Self::MemberSyncStates | Self::PartialRevocations => None,
+            Self::SessionRetroactive => Some(size_of::<u64>() + WINDOW as usize / 8),
+            Self::WallTimeSteps | Self::IdempotencyWatermarks => Some(2 * size_of::<u64>()),
             Self::RedisSerial => Some(size_of::<u64>()),
             Self::End => Some(END_BYTES),
         }
@@ -222,7 +223,7 @@ impl SectionKind {
 
 /// How much a snapshot contains. The last section contains these numbers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Totals {
+pub struct SnapshotCounts {
     /// Counters that need one number.
     pub narrow: u64,
     /// Counters that need four numbers.
@@ -230,7 +231,7 @@ pub struct Totals {
     /// Counters of sliding windows.
     pub rings: u64,
     /// Stakes of permits.
-    pub stakes: u64,
+    pub permit_entries: u64,
     /// Keys of Redis clients. Only the headers of their sections have this number.
     pub stored: u64,
     /// Sessions.
@@ -244,26 +245,26 @@ pub struct Totals {
     pub bytes: u64,
 }
 
-impl Totals {
+impl SnapshotCounts {
     /// The fewest bytes of memory that the snapshot's counters and keys take when they are loaded.
     pub const fn memory_min(&self) -> u64 {
         // Each takes this much, and all but narrow counters take more beside it.
-        const EACH: u64 = 40;
+        const SLOT: u64 = 40;
         const CELL: u64 = 32;
         const RING: u64 = 184;
-        const STAKE: u64 = 64;
+        const PERMIT_ENTRY: u64 = 64;
         const REDIS_KEY: u64 = 80;
 
-        self.counters() * EACH
+        self.counters() * SLOT
             + self.cells * CELL
             + self.rings * RING
-            + self.stakes * STAKE
+            + self.permit_entries * PERMIT_ENTRY
             + self.stored * REDIS_KEY
     }
 
     /// Number of counters, stakes of permits, and keys of Redis clients.
     pub const fn counters(&self) -> u64 {
-        self.narrow + self.cells + self.rings + self.stakes + self.stored
+        self.narrow + self.cells + self.rings + self.permit_entries + self.stored
     }
 
     fn add_section(&mut self, kind: SectionKind, is_before_image: bool, records: u64) {
@@ -271,7 +272,7 @@ impl Totals {
             SectionKind::Narrow => self.narrow += records,
             SectionKind::Cells => self.cells += records,
             SectionKind::Rings => self.rings += records,
-            SectionKind::Stakes => self.stakes += records,
+            SectionKind::PermitEntries => self.permit_entries += records,
             SectionKind::RedisKeys => self.stored += records,
             SectionKind::Sessions => self.sessions += records,
             _ => {}
@@ -307,7 +308,7 @@ pub struct Damage {
     /// Offset in the file at which the damaged part begins.
     pub offset: u64,
     /// What was found, and what was expected.
-    pub what: String,
+    pub detail: String,
 }
 
 impl fmt::Display for Damage {
@@ -316,10 +317,10 @@ impl fmt::Display for Damage {
             Some((number, kind)) => write!(f, "section {number} ({})", kind.name())?,
             None => f.write_str("header")?,
         }
-        write!(f, ", offset {}: {}", self.offset, self.what)
+        write!(f, ", offset {}: {}", self.offset, self.detail)
     }
 }
 
 /// The kinds of sections that have the counters of the table.
 pub(super) const COUNTER_KINDS: [SectionKind; 4] =
-    [SectionKind::Narrow, SectionKind::Cells, SectionKind::Rings, SectionKind::Stakes];
+    [SectionKind::Narrow, SectionKind::Cells, SectionKind::Rings, SectionKind::PermitEntries];

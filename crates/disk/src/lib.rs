@@ -43,7 +43,7 @@ mod layout;
 
 mod snapshot;
 
-mod pieces;
+mod chunks;
 
 mod change_codec;
 
@@ -53,7 +53,7 @@ mod error;
 
 mod relocate;
 
-mod own_files;
+mod node_files;
 
 mod data_directory;
 
@@ -76,24 +76,28 @@ mod tests;
 pub mod fuzzing;
 
 pub use change_codec::{
-    DecodeChangeError, decode_change, encode_change, encode_records, put_framed,
+    DecodeChangeError, decode_change, encode_change, encode_records, put_framed_change,
 };
 pub use change_file::{
-    ADDED_BYTES_MAX, ChangeFile, ChangeFileDamage, ChangeRecord, ChangeStamp, VerifiedChanges,
+    APPENDED_BYTES_MAX, ChangeFile, ChangeFileDamage, ChangeMeta, ChangeRecord, VerifiedChanges,
 };
-pub use data_directory::{DataDirectory, Draft, Restore, SNAPSHOTS_KEPT, lock, lock_empty};
-pub use error::{DiskError, how_to_replace};
-pub use files::{Directory, DiskSpace, boot_id, is_full, map_file};
+pub use chunks::LazyChunks;
+pub use data_directory::{
+    DataDirectory, RestoreFrom, SNAPSHOTS_RETAINED, StagedSnapshot, lock, lock_empty,
+};
+pub use error::{DiskError, replacement_remedy};
+pub use files::{Directory, DiskSpace, boot_id, is_disk_full, map_file};
 pub use format::Format;
 pub use instance::{IdentityError, InstanceFile, InstanceIdentity, format_id};
 pub use layout::{
-    Damage, LastApplied, LimitName, Outline, Section, SectionKind, SnapshotHeader, Totals, VERSION,
-    verify,
+    Damage, LastApplied, LimitName, Section, SectionKind, SnapshotCounts, SnapshotHeader,
+    SnapshotOutline, VERSION, verify,
 };
-pub use legacy::format_2::{OLD_FOLDER, Upgrade, UpgradedFiles, finish_upgrade};
-pub use own_files::{NODE, delete_own_files, has_log, mark_emptied, move_own_files};
-pub use pieces::Pieces;
-pub use relocate::{UNFINISHED_FOLDER, has_instance, move_in, remove_unfinished, sync};
+pub use legacy::format_2::{BACKUP_DIRECTORY, Upgrade, UpgradedFiles, finish_upgrade};
+pub use node_files::{NODE_FILE, delete_node_files, has_log, mark_emptied, move_node_files};
+pub use relocate::{
+    STAGING_DIRECTORY, has_instance, install_staged, remove_staging, sync_directory,
+};
 pub use snapshot::{
     LoadCounts, PendingSnapshot, VerifiedSnapshot, WriteError, WrittenSnapshot, pacer,
 };

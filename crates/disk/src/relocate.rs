@@ -13,45 +13,49 @@ use super::files::LOCK;
 use super::instance::FILE_NAME as INSTANCE;
 
 /// Name of the folder in which a new data directory is prepared.
-pub const UNFINISHED_FOLDER: &str = "unfinished";
+pub const STAGING_DIRECTORY: &str = "unfinished";
 
 /// Whether a directory belongs to an instance.
 pub fn has_instance(data: &Path) -> bool {
     data.join(INSTANCE).exists()
 }
 
-/// Removes what an interrupted attempt has left in [`UNFINISHED_FOLDER`]. A folder of that name
+/// Removes what an interrupted attempt has left in [`STAGING_DIRECTORY`]. A folder of that name
 /// that has files, but no lock, is somebody else's.
 ///
 /// # Errors
 /// The operating system's, also if the folder is somebody else's.
-pub fn remove_unfinished(data: &Path) -> io::Result<()> {
-    let folder = data.join(UNFINISHED_FOLDER);
-    if !folder.exists() {
+pub fn remove_staging(data: &Path) -> io::Result<()> {
+    let directory = data.join(STAGING_DIRECTORY);
+    if !directory.exists() {
         return Ok(());
     }
-    if folder.join(LOCK).exists() { fs::remove_dir_all(folder) } else { fs::remove_dir(folder) }
+    if directory.join(LOCK).exists() {
+        fs::remove_dir_all(directory)
+    } else {
+        fs::remove_dir(directory)
+    }
 }
 
-/// Moves a data directory that was prepared in [`UNFINISHED_FOLDER`] to its place.
+/// Moves a data directory that was prepared in [`STAGING_DIRECTORY`] to its place.
 ///
 /// # Errors
 /// The operating system's.
-pub fn move_in(data: &Path) -> io::Result<()> {
-    move_in_from(&data.join(UNFINISHED_FOLDER), data)
+pub fn install_staged(data: &Path) -> io::Result<()> {
+    install_from(&data.join(STAGING_DIRECTORY), data)
 }
 
-pub(super) fn move_in_from(new: &Path, data: &Path) -> io::Result<()> {
-    for name in names(new)?.iter().filter(|name| *name != INSTANCE && *name != LOCK) {
+pub(super) fn install_from(new: &Path, data: &Path) -> io::Result<()> {
+    for name in list_names(new)?.iter().filter(|name| *name != INSTANCE && *name != LOCK) {
         fs::rename(new.join(name), data.join(name))?;
     }
-    sync(data)?;
+    sync_directory(data)?;
     fs::rename(new.join(INSTANCE), data.join(INSTANCE))?;
-    sync(data)?;
+    sync_directory(data)?;
     fs::remove_dir_all(new)
 }
 
-pub(super) fn names(directory: &Path) -> io::Result<Vec<OsString>> {
+pub(super) fn list_names(directory: &Path) -> io::Result<Vec<OsString>> {
     fs::read_dir(directory)?.map(|entry| entry.map(|entry| entry.file_name())).collect()
 }
 
@@ -59,6 +63,6 @@ pub(super) fn names(directory: &Path) -> io::Result<Vec<OsString>> {
 ///
 /// # Errors
 /// The operating system's.
-pub fn sync(directory: &Path) -> io::Result<()> {
+pub fn sync_directory(directory: &Path) -> io::Result<()> {
     fs::File::open(directory)?.sync_all()
 }

@@ -17,7 +17,7 @@ use std::time::Duration;
 const STEP_BYTES: u64 = 2 << 20;
 
 /// The pause after a step. With it, space is freed several times as fast as a log can grow.
-const PAUSE: Duration = Duration::from_millis(10);
+const STEP_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The most files that wait. Further ones are freed at once. Each waiting file takes a file
 /// descriptor. A cluster node has those to spare: it reserves two for each segment of the log's
@@ -30,7 +30,7 @@ const CAPACITY_FACTOR: u64 = 8;
 
 /// The removed files whose space is not freed yet. While there are any, a thread shortens the
 /// first.
-static WAITING: Mutex<VecDeque<Arc<RemovedFile>>> = Mutex::new(VecDeque::new());
+static PENDING: Mutex<VecDeque<Arc<RemovedFile>>> = Mutex::new(VecDeque::new());
 
 /// A file without a name. Closing it frees all that is left of it.
 struct RemovedFile {
@@ -39,8 +39,8 @@ struct RemovedFile {
     directory: PathBuf,
 }
 
-fn waiting() -> MutexGuard<'static, VecDeque<Arc<RemovedFile>>> {
-    WAITING.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock_pending() -> MutexGuard<'static, VecDeque<Arc<RemovedFile>>> {
+    PENDING.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Removes a file. Whoever has it open, or has another name for it, can still read all of it.
@@ -52,8 +52,8 @@ pub(super) fn remove_file(directory: &Path, name: &str) -> io::Result<()> {
 
     // A file that is small, or could not be opened, is left to the system to free at once.
     let Some(Ok(file)) = opened else { return Ok(()) };
-    if file.metadata().is_ok_and(|metadata| metadata.nlink() == 0) && may_shorten(&file) {
-        let mut waiting = waiting();
+    if file.metadata().is_ok_and(|metadata| metadata.nlink() == 0) && may_truncate(&file) {
+        let mut waiting = lock_pending();
         // The thread ends when no file waits, so the first file needs a new one.
         let has_thread = !waiting.is_empty() || start_thread().is_ok();
         if has_thread && waiting.len() < FILES_MAX {
@@ -69,37 +69,37 @@ fn start_thread() -> io::Result<()> {
 }
 
 /// The bytes on this device that will be free in a moment.
-pub(super) fn waiting_bytes(device: u64) -> u64 {
-    let waiting = waiting();
+pub(super) fn pending_bytes(device: u64) -> u64 {
+    let waiting = lock_pending();
     let files = waiting.iter().filter_map(|removed| removed.file.metadata().ok());
     files.filter(|metadata| metadata.dev() == device).map(|metadata| metadata.len()).sum()
 }
 
 fn free_all() {
-    let mut first = waiting().front().cloned();
+    let mut first = lock_pending().front().cloned();
     while let Some(removed) = first {
         // After an error, the rest is freed at once.
-        let _ = shorten(&removed);
-        let mut waiting = waiting();
+        let _ = truncate_step(&removed);
+        let mut waiting = lock_pending();
         waiting.pop_front();
         first = waiting.front().cloned();
     }
 }
 
-fn shorten(removed: &RemovedFile) -> io::Result<()> {
+fn truncate_step(removed: &RemovedFile) -> io::Result<()> {
     // Otherwise a power failure could bring back the name, with only a part of the content.
     File::open(&removed.directory)?.sync_all()?;
     let mut left = removed.file.metadata()?.len();
-    while left > 0 && may_shorten(&removed.file) {
+    while left > 0 && may_truncate(&removed.file) {
         left = left.saturating_sub(STEP_BYTES);
         removed.file.set_len(left)?;
-        std::thread::sleep(PAUSE);
+        std::thread::sleep(STEP_INTERVAL);
     }
     Ok(())
 }
 
-fn may_shorten(file: &File) -> bool {
-    has_capacity(file) && is_only_use(file)
+fn may_truncate(file: &File) -> bool {
+    has_capacity(file) && is_exclusively_open(file)
 }
 
 /// Whether the file's disk has so much free space that the file can wait, see [`CAPACITY_FACTOR`].
@@ -107,14 +107,14 @@ fn has_capacity(file: &File) -> bool {
     let Ok(metadata) = file.metadata() else { return false };
     let Ok(disk) = rustix::fs::fstatvfs(file) else { return false };
 
-    let bytes = metadata.len().max(waiting_bytes(metadata.dev()));
+    let bytes = metadata.len().max(pending_bytes(metadata.dev()));
     disk.f_bavail.saturating_mul(disk.f_frsize) / CAPACITY_FACTOR >= bytes
 }
 
 /// Whether nobody else has this file open, in any process. Only in that case does Linux grant a
 /// write lease (`F_SETLEASE`), so this takes one and gives it back.
 #[cfg(target_os = "linux")]
-fn is_only_use(file: &File) -> bool {
+fn is_exclusively_open(file: &File) -> bool {
     // Linux's number for the `fcntl` command that chooses the signal of a descriptor.
     const F_SETSIG: libc::c_int = 10;
     let descriptor = std::os::fd::AsRawFd::as_raw_fd(file);
@@ -128,7 +128,7 @@ fn is_only_use(file: &File) -> bool {
 }
 
 #[cfg(not(target_os = "linux"))]
-fn is_only_use(_: &File) -> bool {
+fn is_exclusively_open(_: &File) -> bool {
     false
 }
 
@@ -144,10 +144,10 @@ mod tests {
 
     fn wait_until_all_is_free() {
         for _ in 0..6_000 {
-            if waiting().is_empty() {
+            if lock_pending().is_empty() {
                 return;
             }
-            std::thread::sleep(PAUSE);
+            std::thread::sleep(STEP_INTERVAL);
         }
         panic!("files still wait");
     }
@@ -182,9 +182,9 @@ mod tests {
         let path = directory.path().join("segment");
         let file = File::create(&path).unwrap();
         file.set_len(4 * BYTES as u64).unwrap();
-        if !may_shorten(&file) {
-            let why = "the temporary directory has too little room, or grants no leases";
-            return writeln!(io::stderr(), "SKIPPED shortening a removed file: {why}").unwrap();
+        if !may_truncate(&file) {
+            let reason = "the temporary directory has too little room, or grants no leases";
+            return writeln!(io::stderr(), "SKIPPED shortening a removed file: {reason}").unwrap();
         }
         file.set_len(BYTES as u64).unwrap();
         drop(file);

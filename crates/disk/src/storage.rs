@@ -15,7 +15,7 @@ pub trait Storage: Send + Sync + 'static {
     ///
     /// # Errors
     /// The operating system's.
-    fn names(&self) -> io::Result<Vec<String>>;
+    fn list(&self) -> io::Result<Vec<String>>;
 
     /// Creates a file. A power failure may remove it until the file and the names are synced.
     ///
@@ -27,7 +27,7 @@ pub trait Storage: Send + Sync + 'static {
     ///
     /// # Errors
     /// The operating system's.
-    fn append(&self, name: &str) -> io::Result<Box<dyn File>>;
+    fn open_append(&self, name: &str) -> io::Result<Box<dyn File>>;
 
     /// Opens an existing file to read and write at any offset.
     ///
@@ -58,7 +58,7 @@ pub trait Storage: Send + Sync + 'static {
     ///
     /// # Errors
     /// The operating system's. After a power failure, each name may be the old or the new one.
-    fn sync_names(&self) -> io::Result<()>;
+    fn sync_directory(&self) -> io::Result<()>;
 }
 
 /// An open file. A write may take only a part of the bytes.
@@ -73,7 +73,7 @@ pub trait File: Write + Send + Sync {
     ///
     /// # Errors
     /// As for [`File::sync`].
-    fn sync_whole(&self) -> io::Result<()> {
+    fn sync_all(&self) -> io::Result<()> {
         self.sync()
     }
 
@@ -133,11 +133,11 @@ pub(super) fn replace_file(
     file.write_all(bytes)?;
     file.sync()?;
     storage.rename(unfinished, name)?;
-    storage.sync_names()
+    storage.sync_directory()
 }
 
 /// Returns the number in a file name of twelve digits and this ending.
-pub(super) fn number_in(name: &str, ending: &str) -> Option<u64> {
+pub(super) fn parse_file_number(name: &str, ending: &str) -> Option<u64> {
     let digits = name.strip_suffix(ending)?;
     let is_number = digits.len() == 12 && digits.bytes().all(|byte| byte.is_ascii_digit());
     if is_number { digits.parse().ok() } else { None }

@@ -12,13 +12,13 @@ use tollkeeper_engine::key::{KeySpace, Seed};
 use tollkeeper_engine::kinds::{Boundaries, Period};
 use tollkeeper_engine::permit::PermitId;
 use tollkeeper_engine::quota::{Align, Kind, Quota};
-use tollkeeper_engine::session::{Done, GivenPermit, RequestId, Sessions};
-use tollkeeper_engine::state::{Contents, State};
-use tollkeeper_engine::table::{Stamp, Table};
+use tollkeeper_engine::session::{CompletedRequest, IssuedPermit, RequestId, Sessions};
+use tollkeeper_engine::state::{State, StateContents};
+use tollkeeper_engine::table::{DecisionClock, Table};
 use tollkeeper_engine::test_effort::tiered;
 use tollkeeper_engine::time::{Nanos, Now, SECOND, Timestamp, UtcTime};
 
-use super::data_directory::{DataDirectory, Restore};
+use super::data_directory::{DataDirectory, RestoreFrom};
 use super::error::DiskError;
 use super::faulty::{Fault, FaultyDisk};
 use super::instance::InstanceIdentity;
@@ -39,7 +39,7 @@ fn time(seconds: u64) -> Now {
 }
 
 fn identity() -> InstanceIdentity {
-    InstanceIdentity { id: [7; 16], seed: SEED, made_at: UtcTime::from_nanos(START_UTC) }
+    InstanceIdentity { id: [7; 16], seed: SEED, created_at: UtcTime::from_nanos(START_UTC) }
 }
 
 fn state() -> State {
@@ -88,7 +88,8 @@ fn fill(table: &Table, numbers: u64, now: Now) -> Vec<PermitId> {
         for kind in 0..KINDS {
             let cost = if kind == 6 { 1 << 30 } else { 1 + number % 7 };
             let charges = [charge(kind, number, cost)];
-            let decision = table.pin().check(&charges, &mut Stamp::new(|| now), &mut readings);
+            let decision =
+                table.pin().check(&charges, &mut DecisionClock::new(|| now), &mut readings);
             let decision = decision.unwrap();
             assert_eq!(decision.verdict, Verdict::Allow, "kind {kind}");
             permits.extend(decision.permit.map(|permit| permit.id));
@@ -104,7 +105,7 @@ fn remaining(table: &Table, numbers: u64, now: Now) -> Vec<u64> {
     charges
         .map(|(kind, number)| {
             let charge = [charge(kind, number, 1)];
-            table.pin().peek(&charge, &mut Stamp::new(|| now), &mut readings).unwrap();
+            table.pin().peek(&charge, &mut DecisionClock::new(|| now), &mut readings).unwrap();
             readings[0].remaining()
         })
         .collect()
@@ -113,7 +114,15 @@ fn remaining(table: &Table, numbers: u64, now: Now) -> Vec<u64> {
 fn capture(state: &State, now: Now) -> PendingSnapshot {
     let (state, ()) = state.capture(|| ()).unwrap();
     let (wall, limits, cluster) = (now.utc, limits(), Default::default());
-    PendingSnapshot { state, now, wall, applied: Default::default(), policy: 5, limits, cluster }
+    PendingSnapshot {
+        state,
+        now,
+        wall,
+        applied: Default::default(),
+        policy_version: 5,
+        limits,
+        cluster,
+    }
 }
 
 fn save(
@@ -150,8 +159,8 @@ fn a_restart_restores_counters_of_every_kind() {
     let permits = fill(&before.table(), 50, time(60));
     let mut directory = open(&disk).unwrap();
     let written = save(&mut directory, &before, time(61)).unwrap();
-    assert_eq!(written.totals.counters(), 50 * KINDS);
-    let verified = open(&disk).unwrap().restore(Restore::Latest).unwrap().unwrap();
+    assert_eq!(written.counts.counters(), 50 * KINDS);
+    let verified = open(&disk).unwrap().restore(RestoreFrom::Latest).unwrap().unwrap();
     let after = load(&verified);
     for seconds in [61, 200, 3000] {
         let now = time(seconds);
@@ -160,9 +169,9 @@ fn a_restart_restores_counters_of_every_kind() {
     assert_eq!(after.usage().keys, before.table().usage().keys);
     assert_eq!(after.keys_of(LimitId(3)), 50);
     // A permit from before the restart can be released.
-    let mut stamp = Stamp::new(|| time(3000));
-    assert_eq!(after.pin().release(permits[8], &mut stamp), 2);
-    assert_eq!(after.pin().release(permits[8], &mut stamp), 0);
+    let mut decision_clock = DecisionClock::new(|| time(3000));
+    assert_eq!(after.pin().release(permits[8], &mut decision_clock), 2);
+    assert_eq!(after.pin().release(permits[8], &mut decision_clock), 0);
     // Other permits expire at their original time.
     assert_eq!(remaining(&after, 50, time(3661))[7], 1000);
 }
@@ -178,13 +187,13 @@ fn a_restart_keeps_the_counters_of_quarters_and_years_to_their_end() {
                 Quota::calendar(units, period, Boundaries { opens_at, ends_at, next_ends_at });
             let charges = [Charge { quota: quota.unwrap(), ..charge(4, 0, units) }];
             let check = |table: &Table, seconds: u32| {
-                let mut stamp = Stamp::new(|| time(seconds.into()));
-                table.pin().check(&charges, &mut stamp, &mut Vec::new()).unwrap().verdict
+                let mut decision_clock = DecisionClock::new(|| time(seconds.into()));
+                table.pin().check(&charges, &mut decision_clock, &mut Vec::new()).unwrap().verdict
             };
             let (disk, before) = (FaultyDisk::default(), state());
             assert_eq!(check(&before.table(), 1), Verdict::Allow);
             save(&mut open(&disk).unwrap(), &before, time((length - 60).into())).unwrap();
-            let after = load(&open(&disk).unwrap().restore(Restore::Latest).unwrap().unwrap());
+            let after = load(&open(&disk).unwrap().restore(RestoreFrom::Latest).unwrap().unwrap());
             assert_ne!(check(&after, length - 30), Verdict::Allow);
             assert_eq!(check(&after, length), Verdict::Allow);
         }
@@ -196,8 +205,8 @@ fn counters_of_removed_limits_count_as_inline_ones() {
     let bytes = snapshot_of(5);
     let verified = VerifiedSnapshot::verify(bytes.into()).unwrap();
     let loaded = verified.load(&state(), |limit| (limit.id.0 == 2).then_some(LimitId(9)));
-    let (Contents { table, .. }, loaded) = loaded.unwrap();
-    assert_eq!((loaded.counters, loaded.of_unknown_limits), (45, 35));
+    let (StateContents { table, .. }, loaded) = loaded.unwrap();
+    assert_eq!((loaded.counters, loaded.orphaned), (45, 35));
     assert_eq!(table.keys_of(LimitId(9)), 5);
     assert_eq!(table.keys_of(LimitId::INLINE), 45 - 5 + 5);
     // A request with their keys finds their debt.
@@ -210,26 +219,26 @@ fn a_restart_restores_sessions() {
     let mut sessions = Sessions::new(&Seed::new(SEED));
     let session = sessions.open(7, time(1).time);
     let id = |sequence| RequestId::Numbered { session, sequence };
-    let permit = GivenPermit { id: PermitId([7; 16]), ends_at: time(9).time, answers: 2 };
+    let permit = IssuedPermit { id: PermitId([7; 16]), expires_at: time(9).time, references: 2 };
     for (sequence, permit) in [(70, None), (69, Some(permit))] {
         assert_eq!(sessions.find(id(sequence), time(2).time), Ok(None));
-        sessions.mark_done(id(sequence), permit);
+        sessions.mark_completed(id(sequence), permit);
     }
     let mut directory = open(&disk).unwrap();
     let mut snapshot = capture(&state(), time(3));
-    (snapshot.state.saved.sessions_opened, snapshot.state.saved.sessions) = sessions.saved();
+    (snapshot.state.saved.sessions_opened, snapshot.state.saved.sessions) = sessions.snapshot();
     directory.write(snapshot, &mut std::thread::yield_now).unwrap();
-    let verified = open(&disk).unwrap().restore(Restore::Latest).unwrap().unwrap();
+    let verified = open(&disk).unwrap().restore(RestoreFrom::Latest).unwrap().unwrap();
     let mut restored = Sessions::new(&Seed::new(SEED));
     let saved = verified.load(&state(), |_| None).unwrap().0.saved;
     restored.restore(saved.sessions_opened, saved.sessions);
     let known = [
-        (70, Some(Done::default())),
-        (69, Some(Done { permit: Some(permit), ..Done::default() })),
+        (70, Some(CompletedRequest::default())),
+        (69, Some(CompletedRequest { permit: Some(permit), ..CompletedRequest::default() })),
         (71, None),
     ];
-    for (sequence, done) in known {
-        assert_eq!(restored.find(id(sequence), time(4).time), Ok(done));
+    for (sequence, completed) in known {
+        assert_eq!(restored.find(id(sequence), time(4).time), Ok(completed));
     }
     assert_ne!(restored.open(7, time(5).time), session);
 }
@@ -246,7 +255,7 @@ fn every_flipped_bit_and_every_truncation_is_found() {
         SectionKind::Narrow,
         SectionKind::Cells,
         SectionKind::Rings,
-        SectionKind::Stakes,
+        SectionKind::PermitEntries,
     ] {
         assert!(outline.sections.iter().any(|section| section.kind == kind), "{kind:?}");
     }
@@ -275,18 +284,18 @@ fn an_error_about_damage_says_where_it_is_and_what_to_do() {
     fill(&state.table(), 5, time(62));
     save(&mut directory, &state, time(63)).unwrap();
     drop(directory);
-    disk.flip("000000000002.snap", 8 * 600);
-    let error = open(&disk).unwrap().restore(Restore::Latest).err().unwrap().to_string();
+    disk.flip_bit("000000000002.snap", 8 * 600);
+    let error = open(&disk).unwrap().restore(RestoreFrom::Latest).err().unwrap().to_string();
     for part in ["data/000000000002.snap", "section", "offset", "--restore previous", "0001.snap"] {
         assert!(error.contains(part), "{error}");
     }
     let mut directory = open(&disk).unwrap();
-    let verified = directory.restore(Restore::Previous).unwrap().unwrap();
+    let verified = directory.restore(RestoreFrom::Previous).unwrap().unwrap();
     assert_eq!(remaining(&load(&verified), 5, time(63)), before);
     // The next start ignores the damaged snapshot, and does not use its number again.
     assert_eq!(open(&disk).unwrap().next_number(), 3);
-    assert!(open(&disk).unwrap().restore(Restore::Latest).unwrap().is_some());
-    let error = open(&disk).unwrap().restore(Restore::Previous).err().unwrap().to_string();
+    assert!(open(&disk).unwrap().restore(RestoreFrom::Latest).unwrap().is_some());
+    let error = open(&disk).unwrap().restore(RestoreFrom::Previous).err().unwrap().to_string();
     assert!(error.contains("no snapshot before"), "{error}");
 }
 
@@ -308,9 +317,9 @@ fn files_of_others_are_refused() {
     drop(DataDirectory::open_storage(other.clone(), "other".to_owned(), identity).unwrap());
     let mut file = other.create("000000000001.snap").unwrap();
     std::io::Write::write_all(&mut file, &disk.read("000000000001.snap").unwrap()).unwrap();
-    let error = open(&other).unwrap().restore(Restore::Latest).err().unwrap().to_string();
+    let error = open(&other).unwrap().restore(RestoreFrom::Latest).err().unwrap().to_string();
     assert!(error.contains("belongs to instance 07070707"), "{error}");
-    other.flip("instance", 200);
+    other.flip_bit("instance", 200);
     let error = open(&other).err().unwrap().to_string();
     assert!(error.contains("checksum"), "{error}");
 }
@@ -321,7 +330,7 @@ fn files_of_others_are_refused() {
 fn files_of_other_versions_are_not_called_damaged() {
     let disk = FaultyDisk::default();
     drop(open(&disk).unwrap());
-    disk.flip("instance", 8 * 8);
+    disk.flip_bit("instance", 8 * 8);
     let error = open(&disk).err().unwrap().to_string();
     assert!(error.contains("has format version 2") && !error.contains("damaged"), "{error}");
     // A backup has left its directory, so it has the version of its keys too.
@@ -342,8 +351,8 @@ fn write_three(disk: &FaultyDisk) -> u64 {
     for _ in 1..=3 {
         for number in 0..LEVELS {
             let level = charge(8, number, 1);
-            let mut stamp = Stamp::new(|| time(1));
-            assert!(state.table().pin().check_one(&level, &mut stamp).unwrap().fits);
+            let mut decision_clock = DecisionClock::new(|| time(1));
+            assert!(state.table().pin().check_one(&level, &mut decision_clock).unwrap().fits);
         }
         if save(&mut directory, &state, time(2)).is_err() {
             break;
@@ -358,7 +367,7 @@ const LEVELS: u64 = 200;
 /// Restores the last snapshot, if there is one, and returns how many units each level has.
 fn restored_units(disk: &FaultyDisk) -> Option<u64> {
     let mut directory = open(disk).unwrap_or_else(|error| panic!("{error}"));
-    let restored = directory.restore(Restore::Latest).unwrap_or_else(|error| panic!("{error}"));
+    let restored = directory.restore(RestoreFrom::Latest).unwrap_or_else(|error| panic!("{error}"));
     let table = load(&restored?);
     let left = remaining(&table, LEVELS, time(2));
     let levels = left.chunks(KINDS as usize).map(|kinds| (1 << 40) - kinds[8]);
@@ -401,7 +410,7 @@ fn a_crash_at_any_operation_leaves_the_old_snapshot_or_the_new() {
 #[test]
 fn a_full_disk_keeps_the_old_snapshot_and_short_writes_are_completed() {
     let whole = FaultyDisk::default();
-    whole.write_short();
+    whole.enable_short_writes();
     assert_eq!(write_three(&whole), 3);
     assert_eq!(restored_units(&whole.after_power_failure(1)), Some(3));
     for bytes in (0..20_000).step_by(97) {
@@ -424,14 +433,14 @@ fn a_snapshot_of_version_1_can_always_be_read() {
     let limits = verified.limits().unwrap();
     assert_eq!((limits.len(), &*limits[0].name), (KINDS as usize - 1, "limit 1"));
     let restored = load(&verified);
-    let expected = state().empty().table;
+    let expected = state().empty_contents().table;
     let permits = fill(&expected, 10, time(60));
     for seconds in [61, 100, 3000] {
         let now = time(seconds);
         assert_eq!(remaining(&restored, 10, now), remaining(&expected, 10, now));
     }
     for permit in permits {
-        assert!(restored.pin().release(permit, &mut Stamp::new(|| time(61))) > 0);
+        assert!(restored.pin().release(permit, &mut DecisionClock::new(|| time(61))) > 0);
     }
 }
 

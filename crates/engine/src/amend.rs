@@ -28,7 +28,7 @@ pub enum Amend {
     Late(WindowTime),
     /// Gives units back, until none is used. If the units have stopped counting since their charge,
     /// this frees other units, and so can admit that many too much.
-    GiveBack(u64),
+    Subtract(u64),
     /// Gives back the units of an earlier charge that still count.
     Refund {
         /// The most units to give back.
@@ -37,7 +37,7 @@ pub enum Amend {
         charged_at: Timestamp,
         /// The time of the charge as a second of the calendar, if known. It then decides which
         /// window has the units.
-        charged_on: Option<NonZeroU32>,
+        charged_second: Option<NonZeroU32>,
     },
     /// Sets the units used. More than the limit counts as the whole limit, except for a level,
     /// which is set to what is really used.
@@ -47,11 +47,11 @@ pub enum Amend {
 impl Amend {
     /// A refund for a charge that is known by its cluster time.
     pub const fn refund(units: u64, charged_at: Timestamp) -> Self {
-        Self::Refund { units, charged_at, charged_on: None }
+        Self::Refund { units, charged_at, charged_second: None }
     }
 
     /// Whether it changes the used units by a number that a caller has named.
     pub const fn is_adjustment(self) -> bool {
-        matches!(self, Self::Add(_) | Self::GiveBack(_) | Self::Refund { .. })
+        matches!(self, Self::Add(_) | Self::Subtract(_) | Self::Refund { .. })
     }
 }

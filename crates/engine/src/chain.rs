@@ -18,8 +18,8 @@
 //! If an operator has written `block` for it, the policy has left out the links after it, so none
 //! of those can pay in its place.
 
-use super::charge::{Charge, ChargeOn, Effect, Link};
-use super::decision::{Hardness, Reading};
+use super::charge::{ChainPosition, Charge, ChargeOn, Effect};
+use super::decision::{DenialSeverity, Reading};
 use super::kinds::CounterStorage;
 use super::quota::Quota;
 
@@ -29,27 +29,28 @@ pub const LINKS_MAX: u8 = 3;
 /// Chooses the link that decides for each chain, and puts the others on standby. `readings` are
 /// those before any charge.
 #[inline(never)]
-pub fn choose(charges: &[Charge], readings: &mut [Reading]) {
+pub fn choose_links(charges: &[Charge], readings: &mut [Reading]) {
     // A link stays on standby until it is chosen. `add_costs_of_earlier_chains` relies on that.
     for (index, _) in links(charges) {
         readings[index].effect = Effect::Standby;
     }
 
-    for (first, Link { chain, sharing, .. }) in links(charges) {
+    for (first, ChainPosition { chain, sharing, .. }) in links(charges) {
         let is_chain_handled =
-            links(charges).any(|(index, link)| index < first && link.chain == chain);
+            links(charges).any(|(index, position)| index < first && position.chain == chain);
         if is_chain_handled {
             continue;
         }
 
         // The link that is easiest to get past decides. Among equals, the lowest rank does.
         let ranked = (0..LINKS_MAX).filter_map(|rank| {
-            let hardness = update_and_rate(Link { chain, rank, sharing }, charges, readings)?;
-            Some((hardness, rank))
+            let severity =
+                update_and_rank(ChainPosition { chain, rank, sharing }, charges, readings)?;
+            Some((severity, rank))
         });
         let Some((_, rank)) = ranked.min() else { continue };
 
-        for index in windows_of(charges, Link { chain, rank, sharing }) {
+        for index in link_charge_indexes(charges, ChainPosition { chain, rank, sharing }) {
             readings[index].effect = charges[index].effect;
         }
     }
@@ -59,16 +60,20 @@ pub fn choose(charges: &[Charge], readings: &mut [Reading]) {
 /// the link then is to get past, which is as hard as its hardest window. `None`: the chain has no
 /// such link.
 #[inline]
-fn update_and_rate(link: Link, charges: &[Charge], readings: &mut [Reading]) -> Option<Hardness> {
+fn update_and_rank(
+    position: ChainPosition,
+    charges: &[Charge],
+    readings: &mut [Reading],
+) -> Option<DenialSeverity> {
     let mut hardest = None;
-    for index in windows_of(charges, link) {
+    for index in link_charge_indexes(charges, position) {
         add_costs_of_earlier_chains(charges, readings, index);
 
         // Judge the window as if its link were chosen, and no longer on standby. A limit that is
         // not enforced then lets the request pass, even if the cost does not fit.
         let reading = Reading { effect: charges[index].effect, ..readings[index] };
-        let hardness = Reading { fits: reading.passes(), ..reading }.hardness();
-        hardest = hardest.max(Some(hardness));
+        let severity = Reading { fits: reading.passes(), ..reading }.severity();
+        hardest = hardest.max(Some(severity));
     }
     hardest
 }
@@ -91,19 +96,19 @@ pub struct Payers(pub u16);
 
 impl Payers {
     /// The payers of an allowed check.
-    pub fn of(charges: &[Charge], readings: &[Reading]) -> Self {
+    pub fn from_readings(charges: &[Charge], readings: &[Reading]) -> Self {
         let paying = charges.iter().zip(readings).filter(|(_, reading)| !reading.is_on_standby());
-        Self::among(paying.map(|(charge, _)| charge))
+        Self::from_charges(paying.map(|(charge, _)| charge))
     }
 
     /// Takes the last link of each chain among `charges` as its payer. A chain that has no link
     /// among them gets its first link.
-    pub fn among<'c>(charges: impl Iterator<Item = &'c Charge>) -> Self {
-        let links = charges.filter_map(|charge| charge.on.link());
+    pub fn from_charges<'c>(charges: impl Iterator<Item = &'c Charge>) -> Self {
+        let positions = charges.filter_map(|charge| charge.on.chain_position());
         let mut ranks = [0; REMEMBERED_CHAINS];
-        for link in links {
-            if let Some(last) = ranks.get_mut(usize::from(link.chain)) {
-                *last = link.rank.max(*last);
+        for position in positions {
+            if let Some(last) = ranks.get_mut(usize::from(position.chain)) {
+                *last = position.rank.max(*last);
             }
         }
 
@@ -116,18 +121,22 @@ impl Payers {
     /// `None`: the chain comes after the eighth, so its payer is not remembered. Callers then
     /// refund nothing on that chain.
     pub fn may_have_paid(self, charge: &Charge) -> Option<bool> {
-        if charge.on.split_chain().is_some() { Some(true) } else { self.is_last(charge) }
+        if charge.on.split_chain().is_some() { Some(true) } else { self.is_last_payer(charge) }
     }
 
     /// Whether a charge is known to be a link after the last one that has paid in its chain.
     pub fn ends_before(self, charge: &Charge) -> bool {
-        let Some(Link { chain, rank, .. }) = charge.on.link() else { return false };
+        let Some(ChainPosition { chain, rank, .. }) = charge.on.chain_position() else {
+            return false;
+        };
         self.last_rank(chain).is_some_and(|last| last < u16::from(rank))
     }
 
     /// Whether a charge is the link that paid last in its chain, or is in no chain.
-    fn is_last(self, charge: &Charge) -> Option<bool> {
-        let Some(Link { chain, rank, .. }) = charge.on.link() else { return Some(true) };
+    fn is_last_payer(self, charge: &Charge) -> Option<bool> {
+        let Some(ChainPosition { chain, rank, .. }) = charge.on.chain_position() else {
+            return Some(true);
+        };
         Some(self.last_rank(chain)? == u16::from(rank))
     }
 
@@ -141,7 +150,7 @@ impl Payers {
     /// are on standby.
     pub fn apply_to(self, charges: &[Charge], readings: &mut [Reading]) {
         for (charge, reading) in charges.iter().zip(readings) {
-            if let Some(has_paid) = self.is_last(charge) {
+            if let Some(has_paid) = self.is_last_payer(charge) {
                 reading.effect = if has_paid { charge.effect } else { Effect::Standby };
             }
         }
@@ -151,7 +160,7 @@ impl Payers {
 /// Whether a check has links to choose among.
 #[inline]
 pub fn has_choice(charges: &[Charge]) -> bool {
-    charges.len() > 1 && charges.iter().any(|charge| charge.on.link().is_some())
+    charges.len() > 1 && charges.iter().any(|charge| charge.on.chain_position().is_some())
 }
 
 /// Numbers the chains in one part of a check from `first` on, and returns the next free number.
@@ -160,9 +169,9 @@ pub fn has_choice(charges: &[Charge]) -> bool {
 pub fn renumber(charges: &mut [Charge], first: u8) -> u8 {
     let mut next = first;
     for charge in charges {
-        if let ChargeOn::Link(link) = &mut charge.on {
-            link.chain = link.chain.saturating_add(first);
-            next = next.max(link.chain.saturating_add(1));
+        if let ChargeOn::Chain(position) = &mut charge.on {
+            position.chain = position.chain.saturating_add(first);
+            next = next.max(position.chain.saturating_add(1));
         }
     }
     next
@@ -170,20 +179,23 @@ pub fn renumber(charges: &mut [Charge], first: u8) -> u8 {
 
 /// The index and the link of each charge that is in a chain.
 #[inline]
-fn links(charges: &[Charge]) -> impl Iterator<Item = (usize, Link)> {
-    charges.iter().enumerate().filter_map(|(index, charge)| Some((index, charge.on.link()?)))
+fn links(charges: &[Charge]) -> impl Iterator<Item = (usize, ChainPosition)> {
+    charges
+        .iter()
+        .enumerate()
+        .filter_map(|(index, charge)| Some((index, charge.on.chain_position()?)))
 }
 
 /// The indexes of the charges that make up one link.
 #[inline]
-fn windows_of(charges: &[Charge], link: Link) -> impl Iterator<Item = usize> {
-    (0..charges.len()).filter(move |index| charges[*index].on.link() == Some(link))
+fn link_charge_indexes(charges: &[Charge], position: ChainPosition) -> impl Iterator<Item = usize> {
+    (0..charges.len()).filter(move |index| charges[*index].on.chain_position() == Some(position))
 }
 
 /// Whether two charges are for one counter, or are links of one chain.
 pub fn are_linked(one: &Charge, other: &Charge) -> bool {
-    let links = one.on.link().zip(other.on.link());
-    one.key == other.key || links.is_some_and(|(one, other)| one.chain == other.chain)
+    let positions = one.on.chain_position().zip(other.on.chain_position());
+    one.key == other.key || positions.is_some_and(|(one, other)| one.chain == other.chain)
 }
 
 /// Whether the quota of a charge is blocked, and so is that of every other link of its chain.
@@ -194,7 +206,7 @@ pub fn is_all_blocked(charge: &Charge, charges: &[Charge]) -> bool {
 }
 
 /// Whether two charges are on one counter.
-pub(super) fn have_one_counter(one: &Charge, other: &Charge) -> bool {
+pub(super) fn have_same_counter(one: &Charge, other: &Charge) -> bool {
     one.key == other.key
         && one.quota.kind() == other.quota.kind()
         && [one, other].iter().all(|charge| charge.quota.storage() != CounterStorage::None)
@@ -208,7 +220,7 @@ pub(super) fn have_one_counter(one: &Charge, other: &Charge) -> bool {
 fn add_costs_of_earlier_chains(charges: &[Charge], readings: &mut [Reading], index: usize) {
     let charge = &charges[index];
     let same =
-        || charges.iter().zip(&*readings).filter(|(other, _)| have_one_counter(charge, other));
+        || charges.iter().zip(&*readings).filter(|(other, _)| have_same_counter(charge, other));
     if same().count() > 1 {
         let taking =
             same().filter(|(other, reading)| other.on == charge.on || !reading.is_on_standby());

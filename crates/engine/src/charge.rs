@@ -12,12 +12,12 @@
 //!
 //! [chains]: crate::chain
 //! [debt]: crate::kinds#debt
-//! [turns]: crate::turn
+//! [turns]: crate::delay
 
+use super::delay::MaxDelay;
 use super::key::Key;
 use super::kinds::Fill;
 use super::quota::{Kind, Quota};
-use super::turn::MaxDelay;
 
 pub use super::amend::{Amend, PastCharge};
 
@@ -35,13 +35,13 @@ impl LimitId {
 
 /// A position in a [chain](super::chain). The charges of one link are the windows of one limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct Link {
+pub struct ChainPosition {
     /// Tells the chains of one check apart, from 0.
     pub chain: u8,
     /// How many links come before it.
     pub rank: u8,
     /// How the links share a cost. It is the same for all of them.
-    pub sharing: Sharing,
+    pub sharing: CostSharing,
 }
 
 /// How the links of a chain share a cost. Logs and snapshots store the discriminants.
@@ -52,23 +52,23 @@ pub struct Link {
 /// | --- | --- | --- |
 /// | `Whole` | 0 and 10 | nothing: the check is denied |
 /// | `Split` | 3 and 7 | nothing: the check is denied |
-/// | `SplitPastUse` | 3 and 7 | 3 and 57, of which 7 are debt |
+/// | `SplitRetroactive` | 3 and 7 | 3 and 57, of which 7 are debt |
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub enum Sharing {
+pub enum CostSharing {
     /// The first link that has capacity for all of it pays.
     #[default]
     Whole = 0,
     /// Each link [pays what it has](super::billing::payment). A balance alone is a split chain of
     /// one link.
     Split = 1,
-    /// Like [`Sharing::Split`], but the cost was used already, as with [`ChargeOn::PastUse`].
-    SplitPastUse = 2,
+    /// Like [`CostSharing::Split`], but the cost was used already, as with [`ChargeOn::Retroactive`].
+    SplitRetroactive = 2,
 }
 
-impl Sharing {
+impl CostSharing {
     /// Decodes the number that logs and snapshots store.
-    pub fn of_code(code: u8) -> Option<Self> {
-        [Self::Whole, Self::Split, Self::SplitPastUse].get(usize::from(code)).copied()
+    pub fn from_code(code: u8) -> Option<Self> {
+        [Self::Whole, Self::Split, Self::SplitRetroactive].get(usize::from(code)).copied()
     }
 }
 
@@ -92,8 +92,8 @@ pub enum Effect {
 /// | case | a check passes if | the cost is charged | debt goes to |
 /// | --- | --- | --- | --- |
 /// | `Report` | `remaining >= max(cost, 1)` | by a later report | this counter |
-/// | `PastUse` | `remaining >= 1` | by the check, even if denied | this counter |
-/// | `SplitPastUse` | any link has `remaining >= 1` | the same | the last link that allows it |
+/// | `Retroactive` | `remaining >= 1` | by the check, even if denied | this counter |
+/// | `SplitRetroactive` | any link has `remaining >= 1` | the same | the last link that allows it |
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum ChargeOn {
     /// Requests that are allowed. For a shadow limit: those that it would have allowed.
@@ -107,36 +107,42 @@ pub enum ChargeOn {
     /// All requests, because their cost is *past use*: what was used already. It is charged whole,
     /// also into debt. A check passes if one unit was left before it. A policy calls this
     /// `charge = "debt"`.
-    PastUse,
-    /// Requests that are allowed, now or once they have waited for [their turn](super::turn).
-    Turn(MaxDelay),
+    Retroactive,
+    /// Requests that are allowed, now or once they have waited for [their turn](super::delay).
+    Delay(MaxDelay),
     /// No requests. This occurs only in a report, which then empties the counter.
     Clear,
     /// Requests that are allowed, if this is the first link of its chain that the cost fits.
-    /// If the chain splits costs, the link pays its part instead: see `Sharing`.
-    Link(Link),
+    /// If the chain splits costs, the link pays its part instead: see `CostSharing`.
+    Chain(ChainPosition),
 }
 
 impl ChargeOn {
     /// Whether the limit learns a cost only after the request was served.
     #[inline]
-    pub const fn is_afterwards(self) -> bool {
-        matches!(self, Self::Report) || self.is_past_use()
+    pub const fn is_charged_after_serving(self) -> bool {
+        matches!(self, Self::Report) || self.is_retroactive()
     }
 
     /// Whether the cost is that of an earlier request, and is charged whatever the verdict.
     #[inline]
-    pub const fn is_past_use(self) -> bool {
-        matches!(self, Self::PastUse | Self::Link(Link { sharing: Sharing::SplitPastUse, .. }))
+    pub const fn is_retroactive(self) -> bool {
+        matches!(
+            self,
+            Self::Retroactive
+                | Self::Chain(ChainPosition { sharing: CostSharing::SplitRetroactive, .. })
+        )
     }
 
     /// The number of the charge's chain, if that chain splits costs.
     #[inline]
     pub const fn split_chain(self) -> Option<u8> {
         match self {
-            Self::Link(Link { chain, sharing: Sharing::Split | Sharing::SplitPastUse, .. }) => {
-                Some(chain)
-            }
+            Self::Chain(ChainPosition {
+                chain,
+                sharing: CostSharing::Split | CostSharing::SplitRetroactive,
+                ..
+            }) => Some(chain),
             _ => None,
         }
     }
@@ -144,22 +150,22 @@ impl ChargeOn {
     /// Whether a cost that does not fit may still change the counter. The table's fast ways then
     /// give up, and do not deny the check themselves.
     ///
-    /// `PastUse` is not listed, because they give up on past use with a cost before they ask this.
+    /// `Retroactive` is not listed, because they give up on past use with a cost before they ask this.
     #[inline]
-    pub const fn may_charge_without_room(self) -> bool {
-        matches!(self, Self::Always | Self::Turn(_))
+    pub const fn may_charge_over_limit(self) -> bool {
+        matches!(self, Self::Always | Self::Delay(_))
     }
 
     /// The charge's position in a chain, if it is in one.
     #[inline]
-    pub const fn link(self) -> Option<Link> {
-        if let Self::Link(link) = self { Some(link) } else { None }
+    pub const fn chain_position(self) -> Option<ChainPosition> {
+        if let Self::Chain(position) = self { Some(position) } else { None }
     }
 
     /// How long a request may wait.
     #[inline]
     pub const fn max_delay(self) -> MaxDelay {
-        if let Self::Turn(max_delay) = self { max_delay } else { MaxDelay::NONE }
+        if let Self::Delay(max_delay) = self { max_delay } else { MaxDelay::NONE }
     }
 }
 
@@ -184,7 +190,8 @@ pub struct Charge {
 impl Charge {
     /// A placeholder in a list, to be overwritten in place. A charge that is put together elsewhere
     /// and then pushed is copied twice.
-    pub const BLANK: Self = Self::new(Key::NONE, Quota::Unlimited(Kind::Cap), 0, LimitId::INLINE);
+    pub const PLACEHOLDER: Self =
+        Self::new(Key::NONE, Quota::Unlimited(Kind::Cap), 0, LimitId::INLINE);
 
     /// A charge of an enforced limit, for allowed requests only.
     pub const fn new(key: Key, quota: Quota, cost: u64, limit: LimitId) -> Self {
@@ -195,21 +202,23 @@ impl Charge {
     #[inline]
     pub(super) fn fits(&self, fill: Fill, cost: u64) -> bool {
         self.quota.fits(fill, cost)
-            || matches!(self.on, ChargeOn::Turn(max_delay)
-                if max_delay.wait(&self.quota, fill, cost).is_some())
+            || matches!(self.on, ChargeOn::Delay(max_delay)
+                if max_delay.delay_for(&self.quota, fill, cost).is_some())
     }
 
-    /// The same charge outside its chain, once it is known who pays. A link of a `SplitPastUse`
-    /// chain becomes `ChargeOn::PastUse`, and any other link `ChargeOn::Allow`.
+    /// The same charge outside its chain, once it is known who pays. A link of a `SplitRetroactive`
+    /// chain becomes `ChargeOn::Retroactive`, and any other link `ChargeOn::Allow`.
     pub fn without_chain(self) -> Self {
-        let on = if self.on.is_past_use() { ChargeOn::PastUse } else { ChargeOn::Allow };
-        if self.on.link().is_some() { Self { on, ..self } } else { self }
+        let on = if self.on.is_retroactive() { ChargeOn::Retroactive } else { ChargeOn::Allow };
+        if self.on.chain_position().is_some() { Self { on, ..self } } else { self }
     }
 
     /// The same charge, in a chain that shares costs in this way.
-    pub fn sharing(self, sharing: Sharing) -> Self {
-        match self.on.link() {
-            Some(link) => Self { on: ChargeOn::Link(Link { sharing, ..link }), ..self },
+    pub fn with_sharing(self, sharing: CostSharing) -> Self {
+        match self.on.chain_position() {
+            Some(position) => {
+                Self { on: ChargeOn::Chain(ChainPosition { sharing, ..position }), ..self }
+            }
             None => self,
         }
     }
@@ -228,12 +237,12 @@ impl Charge {
 
     /// Whether it takes units from a level that is a link.
     pub fn is_credit(&self) -> bool {
-        self.on.link().is_some() && matches!(self.quota, Quota::Level(_)) && self.cost > 0
+        self.on.chain_position().is_some() && matches!(self.quota, Quota::Level(_)) && self.cost > 0
     }
 
     /// Whether a check changes the counter even if it is denied.
     #[inline]
     pub fn counts_denials(&self) -> bool {
-        self.on == ChargeOn::Always || self.on.is_past_use() && self.cost > 0
+        self.on == ChargeOn::Always || self.on.is_retroactive() && self.cost > 0
     }
 }

@@ -30,20 +30,21 @@ impl<T> ColdSort<T> for [T] {
         if self.len() < 2 {
             return;
         }
-        let sources = order(self.len(), &mut |one, other| compare(&self[one], &self[other]));
-        arrange(sources, &mut |one, other| self.swap(one, other));
+        let sources =
+            sorted_indexes(self.len(), &mut |one, other| compare(&self[one], &self[other]));
+        apply_permutation(sources, &mut |one, other| self.swap(one, other));
     }
 }
 
 /// For each position of the sorted list, the position at which its item is now.
-fn order(length: usize, compare: &mut dyn FnMut(usize, usize) -> Ordering) -> Vec<usize> {
+fn sorted_indexes(length: usize, compare: &mut dyn FnMut(usize, usize) -> Ordering) -> Vec<usize> {
     let mut sources: Vec<usize> = (0..length).collect();
     sources.sort_by(|one, other| compare(*one, *other));
     sources
 }
 
 /// Brings each item from its source to its position, one cycle of the permutation at a time.
-fn arrange(mut sources: Vec<usize>, swap: &mut dyn FnMut(usize, usize)) {
+fn apply_permutation(mut sources: Vec<usize>, swap: &mut dyn FnMut(usize, usize)) {
     for start in 0..sources.len() {
         let mut position = start;
         loop {

@@ -2,16 +2,16 @@
 //!
 //! See also [shares], [the store] and [flushes].
 //!
-//! [shares]: crate::memory::Share
+//! [shares]: crate::shares::Share
 //! [the store]: crate::store
-//! [flushes]: crate::memory
+//! [flushes]: crate::shares
 
 use super::charge::Amend;
-use super::decision::{Decision, Reading, Refusal, Verdict, binding};
-use super::memory::{Recall, ShareholderId, ShareholderStep};
+use super::decision::{Decision, Reading, Refusal, Verdict, binding_index};
 use super::permit::{Permit, PermitId};
 use super::quota::QuotaError;
-use super::session::{RequestId, SessionError, TextId};
+use super::session::{IdempotencyKey, RequestId, SessionError};
+use super::shares::{FlushWait, ShareHolderId, ShareHolderStep};
 use super::store::ClearId;
 use super::time::{Nanos, Now};
 
@@ -51,15 +51,15 @@ pub enum Command {
         /// How many of the group's charges it takes.
         charges: u16,
         /// The id of the request that was allowed.
-        id: TextId,
+        id: IdempotencyKey,
         /// Whether the log has allowed that try as a repeat.
-        is_repeat: bool,
+        is_replay: bool,
     },
     /// Releases a permit.
     Release(PermitId),
     /// Releases a permit that was tied to a connection, which has closed. If the client has sent
     /// the check again, and another answer names the permit too, the permit stays.
-    Untie {
+    ReleaseOnClose {
         /// The permit that the connection had.
         permit: PermitId,
         /// The id of the check.
@@ -83,31 +83,31 @@ pub enum Command {
         /// The most bytes that the store may hold.
         bytes_max: u64,
     },
-    /// Applies the next bytes of the group as a [record](super::store::effects::Record).
+    /// Applies the next bytes of the group as a [record](super::store::effects::EffectsRecord).
     Effects {
         /// The length of the record.
         bytes: u32,
     },
     /// Changes what a node may answer from memory, or flushes the next charges, which it has
     /// admitted.
-    Shareholder {
+    ShareHolder {
         /// How many of the group's charges it takes.
         charges: u16,
-        /// The [shareholder](super::memory) that sends the command, or that the command is about.
-        shareholder: ShareholderId,
+        /// The [shareholder](super::shares) that sends the command, or that the command is about.
+        holder: ShareHolderId,
         /// Its number among the commands of that shareholder.
-        number: u64,
+        sequence: u64,
         /// The change to the registry.
-        step: ShareholderStep,
+        step: ShareHolderStep,
     },
-    /// Acts on the next bytes of the group, which are [notes](super::billing::totals::Note) about
+    /// Acts on the next bytes of the group, which are [notes](super::billing::totals::TotalsEvent) about
     /// totals.
-    Notes {
+    TotalsEvents {
         /// The length of the encoded notes.
         bytes: u32,
     },
     /// Opens a session.
-    Open {
+    OpenSession {
         /// Who asked for it, see [`Sessions::open`](super::session::Sessions::open).
         owner: u64,
     },
@@ -119,7 +119,7 @@ impl Command {
         match *self {
             Self::Check { charges, .. }
             | Self::Amend { charges, .. }
-            | Self::Shareholder { charges, .. }
+            | Self::ShareHolder { charges, .. }
             | Self::Revoke { charges, .. }
             | Self::Reservation { charges, .. } => usize::from(charges),
             _ => 0,
@@ -139,20 +139,20 @@ impl Command {
         match self {
             Self::Check { .. } => "check",
             Self::Amend { .. } | Self::Revoke { .. } => "amend",
-            Self::Release(_) | Self::Untie { .. } => "release",
+            Self::Release(_) | Self::ReleaseOnClose { .. } => "release",
             Self::Reservation { .. } => "reservation",
             Self::Renew(..) => "renew",
-            Self::Open { .. } => "session",
-            Self::Notes { .. } => "totals",
+            Self::OpenSession { .. } => "session",
+            Self::TotalsEvents { .. } => "totals",
             Self::Call { .. } | Self::Evaluate { .. } | Self::Effects { .. } => "redis",
-            Self::Shareholder { step, .. } => step.name(),
+            Self::ShareHolder { step, .. } => step.name(),
         }
     }
 
     /// The command that gives up a permit whose connection has closed. `id` is the id of the check
     /// that got the permit.
-    pub fn after_close(permit: PermitId, id: Option<RequestId>) -> Self {
-        id.map_or(Self::Release(permit), |id| Self::Untie { permit, id })
+    pub fn release_on_close(permit: PermitId, id: Option<RequestId>) -> Self {
+        id.map_or(Self::Release(permit), |id| Self::ReleaseOnClose { permit, id })
     }
 }
 
@@ -163,13 +163,13 @@ pub enum Outcome {
     Decided(Decision),
     /// The request with this id was done before, and nothing was charged twice. If it was a check,
     /// it was allowed then; its readings are as of now. It has a permit if it still needs one.
-    Repeated(Decision),
+    Replayed(Decision),
     /// The engine did not decide. Nothing was charged.
     Refused(Refusal),
     /// How many counters were amended.
     Amended(usize),
     /// A reservation was prolonged, settled or cancelled. Its receipt says what came of that.
-    FollowedUp,
+    ReservationUpdated,
     /// A permit was released. This is how many units it had. 0 if another connection has it too.
     Released(u64),
     /// A permit was renewed for this time. `None`: it has nothing any more.
@@ -178,13 +178,13 @@ pub enum Outcome {
     BadLease(QuotaError),
     /// The store has performed calls or applied effects, and this is its last clear. The replies
     /// are in [`Outcomes`](super::group::Outcomes).
-    Called(ClearId),
+    StoreApplied(ClearId),
     /// A session with this name was opened.
-    Opened(u64),
+    SessionOpened(u64),
     /// The request id cannot be used. Nothing was charged.
     BadId(SessionError),
     /// Nothing was done, because shareholders must flush first. Submit the command again then.
-    Waiting(Recall),
+    AwaitingFlush(FlushWait),
     /// A command of a shareholder took effect, or notes were taken.
     Accepted,
     /// The command came twice or out of order, its shareholder is gone, or the store did not take
@@ -193,8 +193,12 @@ pub enum Outcome {
 }
 
 /// An earlier decision to allow, as it is reported now.
-pub(super) fn allowed_before(now: Now, permit: Option<Permit>, readings: &[Reading]) -> Decision {
+pub(super) fn replayed_decision(
+    now: Now,
+    permit: Option<Permit>,
+    readings: &[Reading],
+) -> Decision {
     let verdict = Verdict::Allow;
-    let delay = readings.iter().map(Reading::last_turn).max().unwrap_or_default();
-    Decision { verdict, binding: binding(verdict, readings), now, permit, delay }
+    let delay = readings.iter().map(Reading::replay_delay).max().unwrap_or_default();
+    Decision { verdict, binding: binding_index(verdict, readings), now, permit, delay }
 }

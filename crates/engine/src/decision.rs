@@ -7,11 +7,11 @@
 use core::fmt;
 
 use super::charge::{Charge, Effect, LimitId};
+use super::delay::MaxDelay;
 use super::kinds::{Fill, FractionLeft, NextUnit, USED_MAX};
 use super::permit::Permit;
 use super::quota::Quota;
 use super::time::{Nanos, Now};
-use super::turn::MaxDelay;
 
 /// Whether a request may pass. A *denial* is the verdict that it is over a limit. That is an
 /// answer, unlike a [`Refusal`].
@@ -36,19 +36,19 @@ pub struct Decision {
     pub now: Now,
     /// The permit, if the check has concurrency limits and was given one.
     pub permit: Option<Permit>,
-    /// How long an allowed request must wait for [its turn](super::turn) before it starts.
+    /// How long an allowed request must wait for [its turn](super::delay) before it starts.
     pub delay: Nanos,
 }
 
 impl Decision {
     /// The answer to a request that was allowed before, by readings that may contain its units.
-    pub fn allowed_again(now: Now, readings: &mut [Reading]) -> Self {
+    pub fn replayed(now: Now, readings: &mut [Reading]) -> Self {
         for reading in readings.iter_mut() {
             reading.fits = true;
         }
 
-        let delay = readings.iter().map(Reading::last_turn).max().unwrap_or_default();
-        Self { delay, ..Self::plain(Verdict::Allow, binding(Verdict::Allow, readings), now) }
+        let delay = readings.iter().map(Reading::replay_delay).max().unwrap_or_default();
+        Self { delay, ..Self::plain(Verdict::Allow, binding_index(Verdict::Allow, readings), now) }
     }
 
     /// A decision without a permit and without a delay.
@@ -124,8 +124,8 @@ impl Reading {
     /// Finds out whether a denied request has [drained](Self::is_drained) the limit of `charge`.
     /// The fill must have the denial's units. Links are left to their chain.
     #[inline]
-    pub(crate) fn note_denial(&mut self, charge: &Charge) {
-        if self.fits && charge.counts_denials() && charge.on.link().is_none() {
+    pub(crate) fn record_denial(&mut self, charge: &Charge) {
+        if self.fits && charge.counts_denials() && charge.on.chain_position().is_none() {
             self.is_drained = !self.quota.fits(self.fill, self.cost);
         }
     }
@@ -159,7 +159,7 @@ impl Reading {
 
     /// Whether the limit takes the cost if the request is allowed.
     #[inline]
-    pub fn pays(&self) -> bool {
+    pub fn is_payer(&self) -> bool {
         self.fits && !self.is_on_standby()
     }
 
@@ -171,15 +171,15 @@ impl Reading {
             // The same result as `wait`, but quicker. During an attack, most checks end here.
             (Quota::Bucket(bucket), Fill::Bucket { backlog }) if self.cost <= bucket.burst() => {
                 let wait = bucket.fits_after(backlog, self.cost).get();
-                Retry::After(Nanos::new(wait.saturating_sub(self.max_delay.span().get())))
+                Retry::After(Nanos::new(wait.saturating_sub(self.max_delay.duration().get())))
             }
-            _ => self.wait(),
+            _ => self.retry_slow(),
         }
     }
 
     /// The general case of [`Reading::retry`], for a request that does not fit.
     #[cold]
-    fn wait(&self) -> Retry {
+    fn retry_slow(&self) -> Retry {
         if let Quota::Prepaid(_) = self.quota {
             return Retry::OnOthers(None);
         }
@@ -195,20 +195,20 @@ impl Reading {
     }
 
     /// How long this limit delays a request, if the counter was read before the charge.
-    pub fn turn(&self) -> Nanos {
+    pub fn delay(&self) -> Nanos {
         if self.max_delay == MaxDelay::NONE || self.effect == Effect::Shadow || self.cost == 0 {
             return Nanos::ZERO;
         }
-        self.max_delay.wait(&self.quota, self.fill, self.cost).unwrap_or_default()
+        self.max_delay.delay_for(&self.quota, self.fill, self.cost).unwrap_or_default()
     }
 
     /// The delay of a request that was charged before and comes again. Its own turn is not known
     /// any more, so it gets that of the last request in the queue, which is no earlier.
-    pub(super) fn last_turn(&self) -> Nanos {
+    pub(super) fn replay_delay(&self) -> Nanos {
         if self.max_delay == MaxDelay::NONE || self.effect == Effect::Shadow || self.cost == 0 {
             return Nanos::ZERO;
         }
-        self.quota.fits_after(self.fill, 0).unwrap_or_default().min(self.max_delay.span())
+        self.quota.fits_after(self.fill, 0).unwrap_or_default().min(self.max_delay.duration())
     }
 
     /// When one more unit is available.
@@ -224,15 +224,15 @@ impl Reading {
     }
 
     /// How hard it is for the request to get past this limit.
-    pub(super) fn hardness(&self) -> Hardness {
+    pub(super) fn severity(&self) -> DenialSeverity {
         match self.retry() {
-            Retry::Now => Hardness::Passes,
-            Retry::After(span) | Retry::OnOthers(Some(span)) => Hardness::Wait(span),
-            Retry::OnOthers(None) => Hardness::UnknownWait,
+            Retry::Now => DenialSeverity::Passes,
+            Retry::After(span) | Retry::OnOthers(Some(span)) => DenialSeverity::Wait(span),
+            Retry::OnOthers(None) => DenialSeverity::UnknownWait,
             Retry::Never => match self.quota {
-                Quota::Blocked(_) => Hardness::Blocked,
-                Quota::Cap(_) => Hardness::OverCap,
-                _ => Hardness::NeverFits,
+                Quota::Blocked(_) => DenialSeverity::Blocked,
+                Quota::Cap(_) => DenialSeverity::OverCap,
+                _ => DenialSeverity::NeverFits,
             },
         }
     }
@@ -240,7 +240,7 @@ impl Reading {
 
 /// How hard it is for a request to get past a limit, from the easiest to the hardest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Hardness {
+pub(super) enum DenialSeverity {
     Passes,
     Wait(Nanos),
     /// It depends on when others give units back.
@@ -256,7 +256,7 @@ impl Charge {
     /// The units that the charge takes if it pays: its cost, or in a split chain its part of the
     /// cost.
     #[inline(always)]
-    pub fn part(&self, reading: &Reading) -> u64 {
+    pub fn paid_units(&self, reading: &Reading) -> u64 {
         if self.on.split_chain().is_some() { reading.cost.min(self.cost) } else { self.cost }
     }
 }
@@ -264,45 +264,45 @@ impl Charge {
 /// Which of `readings` is the binding one. If several are equal, it is the first, so callers list
 /// limits by name. Only an enforced limit is binding.
 #[inline(always)]
-pub fn binding(verdict: Verdict, readings: &[Reading]) -> Option<usize> {
+pub fn binding_index(verdict: Verdict, readings: &[Reading]) -> Option<usize> {
     match (readings, verdict) {
         // With a single limit there is nothing to compare.
         ([reading], _) => (reading.effect == Effect::Enforce).then_some(0),
-        (_, Verdict::Deny) => first_hardest(readings),
-        (_, Verdict::Allow) => first_with_least_left(readings),
+        (_, Verdict::Deny) => first_most_severe(readings),
+        (_, Verdict::Allow) => first_with_min_remaining(readings),
     }
 }
 
 /// The first enforced limit among those that are hardest to get past.
-fn first_hardest(readings: &[Reading]) -> Option<usize> {
-    let mut hardest: Option<(usize, Hardness)> = None;
+fn first_most_severe(readings: &[Reading]) -> Option<usize> {
+    let mut hardest: Option<(usize, DenialSeverity)> = None;
     for (index, reading) in readings.iter().enumerate() {
         if reading.effect != Effect::Enforce {
             continue;
         }
 
-        let hardness = reading.hardness();
-        if hardest.is_none_or(|(_, hardness_max)| hardness > hardness_max) {
-            hardest = Some((index, hardness));
+        let severity = reading.severity();
+        if hardest.is_none_or(|(_, severity_max)| severity > severity_max) {
+            hardest = Some((index, severity));
         }
     }
     hardest.map(|(index, _)| index)
 }
 
 /// The first enforced limit among those with the smallest fraction left.
-fn first_with_least_left(readings: &[Reading]) -> Option<usize> {
-    let mut least: Option<(usize, FractionLeft)> = None;
+fn first_with_min_remaining(readings: &[Reading]) -> Option<usize> {
+    let mut smallest: Option<(usize, FractionLeft)> = None;
     for (index, reading) in readings.iter().enumerate() {
         if reading.effect != Effect::Enforce {
             continue;
         }
 
         let left = reading.quota.fraction_left(&reading.fill);
-        if least.is_none_or(|(_, least_left)| left.is_less_than(least_left)) {
-            least = Some((index, left));
+        if smallest.is_none_or(|(_, min_remaining)| left.is_less_than(min_remaining)) {
+            smallest = Some((index, left));
         }
     }
-    least.map(|(index, _)| index)
+    smallest.map(|(index, _)| index)
 }
 
 /// Why the engine did not decide. Nothing was charged.
@@ -311,7 +311,7 @@ fn first_with_least_left(readings: &[Reading]) -> Option<usize> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
     /// Operator: the table or the limit has as many counters as it may have, and this key is new.
-    #[error("{}", lack_of_capacity(*.limit, *.keys_max))]
+    #[error("{}", table_full_message(*.limit, *.keys_max))]
     TableFull {
         /// Whose cap was reached. `None`: the table's own.
         limit: Option<LimitId>,
@@ -326,7 +326,7 @@ pub enum Refusal {
     },
     /// Caller: two charges of a check are on one counter and have different quotas.
     #[error("two charges on one counter have different quotas")]
-    UnlikeQuotas,
+    ConflictingQuotas,
     /// Caller: the number of permits can only be set to zero. Any other number would have to take
     /// or give somebody's permit.
     #[error("permits can only be set to 0, which releases them, but not to {used}")]
@@ -372,7 +372,7 @@ pub enum Refusal {
 }
 
 /// The message of [`Refusal::TableFull`].
-fn lack_of_capacity(limit: Option<LimitId>, keys_max: u64) -> impl fmt::Display {
+fn table_full_message(limit: Option<LimitId>, keys_max: u64) -> impl fmt::Display {
     let full = if limit.is_some() { "limit" } else { "table" };
     fmt::from_fn(move |f| match keys_max {
         0 => write!(f, "the request needs memory, and the server has reached its --max-memory"),

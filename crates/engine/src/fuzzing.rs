@@ -4,7 +4,7 @@ use alloc::collections::BTreeSet;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use crate::billing::credits::Order;
+use crate::billing::credits::CreditChange;
 
 /// Declares the fuzz targets of a crate, and a test for each that runs it on its corpus. A target
 /// takes any bytes, and panics if the code breaks one of its rules. The rules are in files called
@@ -69,13 +69,14 @@ impl Choices<'_> {
 /// # Panics
 /// If the corpus is unreadable or empty.
 pub fn corpus(name: &str) -> Vec<(String, Vec<u8>)> {
-    let folder = format!("../../fuzz/corpus/{name}");
-    let files = std::fs::read_dir(&folder).unwrap_or_else(|error| panic!("{folder}: {error}"));
+    let directory = format!("../../fuzz/corpus/{name}");
+    let files =
+        std::fs::read_dir(&directory).unwrap_or_else(|error| panic!("{directory}: {error}"));
     let inputs: Vec<_> = files
         .map(|file| file.unwrap().path())
         .map(|path| (format!("{}", path.display()), std::fs::read(&path).unwrap()))
         .collect();
-    assert!(!inputs.is_empty(), "{folder} is empty");
+    assert!(!inputs.is_empty(), "{directory} is empty");
     inputs
 }
 
@@ -90,10 +91,12 @@ pub fn replay(name: &str, target: fn(&[u8])) {
     }
 }
 
-/// Returns the tags that [`Order::decode`] accepts but that none of `orders` has.
+/// Returns the tags that [`CreditChange::decode`] accepts but that none of `orders` has.
 ///
 /// The decoder is probed with every tag, so the result includes new tags automatically.
-pub fn missing_order_tags<'a>(orders: impl IntoIterator<Item = &'a Order>) -> BTreeSet<u8> {
+pub fn missing_credit_change_tags<'a>(
+    credit_changes: impl IntoIterator<Item = &'a CreditChange>,
+) -> BTreeSet<u8> {
     const TAG_OFFSET: usize = 8;
     const FIELD_BYTES: usize = 64;
 
@@ -102,13 +105,13 @@ pub fn missing_order_tags<'a>(orders: impl IntoIterator<Item = &'a Order>) -> BT
         bytes[TAG_OFFSET] = *tag;
         let mut rest = &bytes[..];
         // The decoder reads no field after an unknown tag.
-        Order::decode(&mut rest).is_some() || rest.len() < FIELD_BYTES
+        CreditChange::decode(&mut rest).is_some() || rest.len() < FIELD_BYTES
     };
     let mut missing: BTreeSet<u8> = (0..=u8::MAX).filter(is_known).collect();
     assert!(!missing.is_empty(), "the probe finds no tag");
-    for order in orders {
+    for credit_change in credit_changes {
         let mut bytes = Vec::new();
-        order.encode(&mut bytes);
+        credit_change.encode(&mut bytes);
         missing.remove(&bytes[TAG_OFFSET]);
     }
     missing

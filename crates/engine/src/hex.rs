@@ -1,7 +1,7 @@
 //! The text form of ids and hashes: a fixed number of hexadecimal digits, and nothing else.
 
 /// Two digits for each byte, in lower case.
-pub fn text(bytes: &[u8]) -> String {
+pub fn encode(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 

@@ -39,7 +39,7 @@ impl Key {
     pub const NONE: Self = Self { high: 0, low: 0 };
 
     /// The key as snapshots store it: the high half first.
-    pub const fn words(self) -> [u64; 2] {
+    pub const fn to_words(self) -> [u64; 2] {
         [self.high, self.low]
     }
 
@@ -50,7 +50,7 @@ impl Key {
         self.low
     }
 
-    /// The key with these words, as [`Key::words`] returned them.
+    /// The key with these words, as [`Key::to_words`] returned them.
     pub const fn from_words([high, low]: [u64; 2]) -> Self {
         Self { high, low }
     }
@@ -95,7 +95,7 @@ pub struct ValuesHash {
 
 impl ValuesHash {
     /// The high half, which is secret, and the low half, which people may see.
-    pub const fn words(self) -> [u64; 2] {
+    pub const fn to_words(self) -> [u64; 2] {
         [self.high, self.low]
     }
 
@@ -158,8 +158,8 @@ impl LimitSpace {
     }
 
     /// The reverse of [`LimitSpace::key`].
-    pub fn hash_in(&self, key: Key) -> ValuesHash {
-        ValuesHash::from_words(self.key(ValuesHash::from_words(key.words())).words())
+    pub fn values_hash(&self, key: Key) -> ValuesHash {
+        ValuesHash::from_words(self.key(ValuesHash::from_words(key.to_words())).to_words())
     }
 
     /// The secret of this space.
@@ -202,16 +202,16 @@ fn copy_short(to: &mut [u8], from: &[u8]) {
     }
 
     // This is 8 if a whole word was copied above, and otherwise 0.
-    let done = from.len().min(8) & 8;
-    if done == from.len() {
+    let copied = from.len().min(8) & 8;
+    if copied == from.len() {
         return;
     }
-    if done == 0 {
+    if copied == 0 {
         for (to, from) in to.iter_mut().zip(from) {
             *to = *from;
         }
     } else {
-        to[done..].copy_from_slice(&from[done..]);
+        to[copied..].copy_from_slice(&from[copied..]);
     }
 }
 
@@ -271,7 +271,7 @@ mod tests {
         assert_ne!(one, two);
         assert_ne!(day.key(one), month.key(one));
         assert_ne!(day.key(one), day.key(two));
-        assert_ne!(day.key(one).words(), [one.high, one.low], "a key is not its subject");
+        assert_ne!(day.key(one).to_words(), [one.high, one.low], "a key is not its subject");
     }
 
     #[test]

@@ -26,7 +26,7 @@ pub use kinds::quota;
 
 pub mod key;
 
-pub mod turn;
+pub mod delay;
 
 pub mod charge;
 
@@ -41,12 +41,12 @@ pub mod chain;
 pub mod table;
 
 #[cfg_attr(table_model, allow(dead_code, unused_imports))]
-pub mod memory;
+pub mod shares;
 pub mod store;
 
 pub mod page;
 
-pub mod allowance;
+pub mod growth_budget;
 
 pub mod billing;
 
@@ -58,7 +58,7 @@ pub mod command;
 pub mod reservation;
 
 #[cfg(not(table_model))]
-pub mod group;
+pub mod batch;
 
 #[cfg(not(table_model))]
 pub mod state;

@@ -10,8 +10,8 @@ use core::ops::{Deref, DerefMut};
 use crate::sync::{AtomicU64, Mutex, MutexGuard, Ordering, PoisonError};
 
 /// Something that knows how much memory it takes.
-pub(crate) trait Measured {
-    fn measure(&self) -> u64;
+pub(crate) trait MemorySize {
+    fn memory_size(&self) -> u64;
 }
 
 /// A mutex, metered or not. Poison is ignored: a release build aborts on a panic, so no thread
@@ -45,9 +45,9 @@ pub(crate) struct Metered<T> {
     bytes: AtomicU64,
 }
 
-impl<T: Measured> Metered<T> {
+impl<T: MemorySize> Metered<T> {
     pub(crate) fn new(value: T) -> Self {
-        Self { bytes: AtomicU64::new(value.measure()), value: Mutex::new(value) }
+        Self { bytes: AtomicU64::new(value.memory_size()), value: Mutex::new(value) }
     }
 
     /// The bytes of the value as of the last unlock. Relaxed: no other read depends on this one.
@@ -56,7 +56,7 @@ impl<T: Measured> Metered<T> {
     }
 }
 
-impl<T: Measured> Lock for Box<Metered<T>> {
+impl<T: MemorySize> Lock for Box<Metered<T>> {
     type Guard<'a>
         = MeteredGuard<'a, T>
     where
@@ -68,12 +68,12 @@ impl<T: Measured> Lock for Box<Metered<T>> {
     }
 }
 
-pub(crate) struct MeteredGuard<'a, T: Measured> {
+pub(crate) struct MeteredGuard<'a, T: MemorySize> {
     value: MutexGuard<'a, T>,
     bytes: &'a AtomicU64,
 }
 
-impl<T: Measured> Deref for MeteredGuard<'_, T> {
+impl<T: MemorySize> Deref for MeteredGuard<'_, T> {
     type Target = T;
 
     fn deref(&self) -> &T {
@@ -81,14 +81,14 @@ impl<T: Measured> Deref for MeteredGuard<'_, T> {
     }
 }
 
-impl<T: Measured> DerefMut for MeteredGuard<'_, T> {
+impl<T: MemorySize> DerefMut for MeteredGuard<'_, T> {
     fn deref_mut(&mut self) -> &mut T {
         &mut self.value
     }
 }
 
-impl<T: Measured> Drop for MeteredGuard<'_, T> {
+impl<T: MemorySize> Drop for MeteredGuard<'_, T> {
     fn drop(&mut self) {
-        self.bytes.store(self.value.measure(), Ordering::Relaxed);
+        self.bytes.store(self.value.memory_size(), Ordering::Relaxed);
     }
 }

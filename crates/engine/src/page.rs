@@ -12,7 +12,6 @@ use core::hash::{BuildHasher, Hash};
 use std::collections::HashMap;
 
 /// The entries of a [`Page`]. A hash map is quicker, and a tree has less unused memory.
-#[allow(missing_docs, reason = "the items are those of the standard maps")]
 pub trait Map: Clone + Default {
     type Key: Copy + Ord + Debug;
     type Value: Clone + Debug;
@@ -39,7 +38,7 @@ impl<M: Map> Page<M> {
     /// The value of a key.
     #[inline]
     pub fn get(&self, key: &M::Key) -> Option<&M::Value> {
-        match self.change_of(key) {
+        match self.get_change(key) {
             Some(changed) => changed.as_ref(),
             None => self.entries.get(key),
         }
@@ -47,7 +46,7 @@ impl<M: Map> Page<M> {
 
     /// All entries, in no order.
     pub fn iter(&self) -> impl Iterator<Item = (&M::Key, &M::Value)> {
-        let unchanged = self.entries.iter().filter(|(key, _)| self.change_of(key).is_none());
+        let unchanged = self.entries.iter().filter(|(key, _)| self.get_change(key).is_none());
         let changes = self.changes.iter().flat_map(|changes| changes.iter());
         unchanged.chain(changes.filter_map(|(key, value)| Some((key, value.as_ref()?))))
     }
@@ -72,7 +71,7 @@ impl<M: Map> Page<M> {
     pub(crate) fn get_mut(&mut self, key: &M::Key) -> Option<&mut M::Value> {
         if self.is_shared() {
             self.get(key)?;
-            return self.copy_of(*key).as_mut();
+            return self.copy_on_write(*key).as_mut();
         }
         self.entries_mut().get_mut(key)
     }
@@ -97,7 +96,7 @@ impl<M: Map> Page<M> {
 
     fn set(&mut self, key: M::Key, value: Option<M::Value>) -> Option<M::Value> {
         if self.is_shared() {
-            return core::mem::replace(self.copy_of(key), value);
+            return core::mem::replace(self.copy_on_write(key), value);
         }
         self.entries_mut().set(key, value)
     }
@@ -108,7 +107,7 @@ impl<M: Map> Page<M> {
     }
 
     #[inline]
-    fn change_of(&self, key: &M::Key) -> Option<&Option<M::Value>> {
+    fn get_change(&self, key: &M::Key) -> Option<&Option<M::Value>> {
         let changes = self.changes.as_ref()?;
         let position = changes.binary_search_by_key(key, |(known, _)| *known).ok()?;
         Some(&changes[position].1)
@@ -116,7 +115,7 @@ impl<M: Map> Page<M> {
 
     /// The value of a key among the changes. It begins as a copy of the shared one.
     #[cold]
-    fn copy_of(&mut self, key: M::Key) -> &mut Option<M::Value> {
+    fn copy_on_write(&mut self, key: M::Key) -> &mut Option<M::Value> {
         let changes = Arc::make_mut(self.changes.get_or_insert_default());
         let position = changes.partition_point(|(known, _)| *known < key);
         if changes.get(position).is_none_or(|(known, _)| *known != key) {

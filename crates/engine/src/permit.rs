@@ -43,17 +43,17 @@ const SERIAL_BITS: u32 = 56;
 
 /// A permit's number, and how many stakes it has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Serial {
+pub(super) struct PermitSerial {
     word: u64,
 }
 
-impl Serial {
+impl PermitSerial {
     /// The permit with this number and this many stakes.
-    pub(super) const fn new(number: u64, stakes: u8) -> Self {
-        Self { word: number & ((1 << SERIAL_BITS) - 1) | (stakes as u64) << SERIAL_BITS }
+    pub(super) const fn new(number: u64, entry_count: u8) -> Self {
+        Self { word: number & ((1 << SERIAL_BITS) - 1) | (entry_count as u64) << SERIAL_BITS }
     }
 
-    /// The serial with this word, as [`Serial::word`] returned it.
+    /// The serial with this word, as [`PermitSerial::word`] returned it.
     pub(super) const fn from_word(word: u64) -> Self {
         Self { word }
     }
@@ -67,7 +67,7 @@ impl Serial {
         self.word & ((1 << SERIAL_BITS) - 1)
     }
 
-    pub(super) const fn stakes(self) -> u8 {
+    pub(super) const fn entry_count(self) -> u8 {
         (self.word >> SERIAL_BITS) as u8
     }
 }
@@ -75,18 +75,18 @@ impl Serial {
 /// Derives the ids of permits and the keys of their stakes.
 pub(super) struct PermitSpaces {
     tags: KeySpace,
-    stakes: KeySpace,
+    entries: KeySpace,
 }
 
 impl PermitSpaces {
     pub(super) fn derive(seed: &Seed) -> Self {
         let space = |purpose: &str| KeySpace::derive(seed, [&b"permit"[..], purpose.as_bytes()]);
         // Stored keys derive from the text "share", the former word for a stake.
-        Self { tags: space("tag"), stakes: space("share") }
+        Self { tags: space("tag"), entries: space("share") }
     }
 
     /// The id of a permit.
-    pub(super) fn id(&self, serial: Serial) -> PermitId {
+    pub(super) fn id(&self, serial: PermitSerial) -> PermitId {
         let mut bytes = [0; 16];
         bytes[..8].copy_from_slice(&serial.word.to_le_bytes());
         bytes[8..].copy_from_slice(&self.tag(serial).to_le_bytes());
@@ -94,23 +94,23 @@ impl PermitSpaces {
     }
 
     /// The serial in an id. Returns `None` if the hash is wrong, so no permit ever had this id.
-    pub(super) fn serial(&self, id: PermitId) -> Option<Serial> {
+    pub(super) fn serial(&self, id: PermitId) -> Option<PermitSerial> {
         let word = |offset: usize| Some(u64::from_le_bytes(*id.0.get(offset..)?.first_chunk()?));
-        let serial = Serial { word: word(0)? };
+        let serial = PermitSerial { word: word(0)? };
         let tag = word(8)?;
         (self.tag(serial) == tag).then_some(serial)
     }
 
     /// The keyed hash of a serial.
-    fn tag(&self, serial: Serial) -> u64 {
+    fn tag(&self, serial: PermitSerial) -> u64 {
         self.tags.key_of_one(&serial.word.to_le_bytes()).low
     }
 
     /// The key under which the table stores a stake.
-    pub(super) fn key(&self, serial: Serial, stake: u8) -> Key {
+    pub(super) fn key(&self, serial: PermitSerial, entry_number: u8) -> Key {
         let mut bytes = [0; 9];
         bytes[..8].copy_from_slice(&serial.word.to_le_bytes());
-        bytes[8] = stake;
-        self.stakes.key_of_one(&bytes)
+        bytes[8] = entry_number;
+        self.entries.key_of_one(&bytes)
     }
 }

@@ -16,9 +16,9 @@
 //! [permit]: crate::permit::Permit
 //! [chains]: crate::chain
 
-mod order;
+mod eviction;
+mod idempotency_keys;
 mod record;
-mod text_ids;
 
 use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
@@ -31,10 +31,12 @@ use super::key::{KeySpace, Seed};
 use super::permit::{Permit, PermitId};
 use super::time::{Nanos, Timestamp};
 
-use order::{EvictionOrder, EvictionRank};
+use eviction::{EvictionOrder, EvictionRank};
 use record::SessionRecord;
 
-pub use text_ids::{IdLifetimes, IdStats, SavedTextIds, TextId, TextIds};
+pub use idempotency_keys::{
+    IdempotencyKey, IdempotencyKeys, IdempotencyStats, IdempotencyTtls, SavedIdempotencyKeys,
+};
 
 /// How many numbers of a session are remembered: the highest and those just below it.
 pub const WINDOW: u64 = 1024;
@@ -54,7 +56,7 @@ pub(super) const PERMIT_BYTES: u64 = 96;
 
 /// A session may be forgotten if it had no request for this time. If there are too many sessions,
 /// the owner that has the most loses some earlier.
-pub const IDLE: Nanos = Nanos::from_secs(600);
+pub const IDLE_TIMEOUT: Nanos = Nanos::from_secs(600);
 
 /// The owner of the sessions that were opened in data format 2, which recorded none. No address has
 /// this number.
@@ -76,13 +78,13 @@ pub enum RequestId {
         sequence: u64,
     },
     /// By a text that its caller has chosen.
-    Text(TextId),
+    Key(IdempotencyKey),
 }
 
 impl RequestId {
     /// The next id of the same session.
     #[cfg(any(test, feature = "testing"))]
-    pub fn following(self) -> Self {
+    pub fn next_in_session(self) -> Self {
         let Self::Numbered { session, sequence } = self else { panic!("a text has no successor") };
         Self::Numbered { session, sequence: sequence + 1 }
     }
@@ -115,10 +117,10 @@ pub enum SessionError {
 /// All sessions of an instance.
 pub struct Sessions {
     /// The ids that callers have chosen.
-    pub text_ids: TextIds,
+    pub idempotency_keys: IdempotencyKeys,
     sessions: BTreeMap<u64, SessionRecord>,
     order: EvictionOrder,
-    names: KeySpace,
+    ids: KeySpace,
     opened: u64,
     /// The bytes of all sessions.
     bytes: u64,
@@ -128,35 +130,35 @@ pub struct Sessions {
 
 /// What is remembered of a request that was done.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Done {
+pub struct CompletedRequest {
     /// The permit that it was given, if that is still remembered.
-    pub permit: Option<GivenPermit>,
+    pub permit: Option<IssuedPermit>,
     /// The links that paid, if it had chains.
     pub payers: Payers,
     /// When the request was first done. Only text ids record `at`, `on` and `repeats`.
-    pub at: Timestamp,
+    pub completed_at: Timestamp,
     /// When the request was first done, as a second of calendar time.
-    pub on: u32,
+    pub completed_second: u32,
     /// How many repeats were allowed since, and not taken back.
-    pub repeats: u16,
+    pub replays: u16,
 }
 
 /// A permit that a request was given.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct GivenPermit {
+pub struct IssuedPermit {
     /// The id by which clients renew and release the permit.
     pub id: PermitId,
     /// When it ends if nobody renews or releases it. If it was given back because its connections
     /// have closed: when that happened.
-    pub ends_at: Timestamp,
+    pub expires_at: Timestamp,
     /// How many answers named it. An answer that tied it to a connection counts until that closes.
-    pub answers: u32,
+    pub references: u32,
 }
 
-impl GivenPermit {
+impl IssuedPermit {
     /// A permit that a request was given at `now`.
     pub fn new(permit: Permit, now: Timestamp) -> Self {
-        Self { id: permit.id, ends_at: now.after(permit.expires_after), answers: 1 }
+        Self { id: permit.id, expires_at: now.after(permit.expires_after), references: 1 }
     }
 }
 
@@ -164,7 +166,7 @@ impl GivenPermit {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SavedSession {
     /// The name that [`Sessions::open`] has returned.
-    pub name: u64,
+    pub id: u64,
     /// Who opened it, as [`Sessions::open`] was told.
     pub owner: u64,
     /// The highest number seen.
@@ -172,24 +174,24 @@ pub struct SavedSession {
     /// The time of its last request.
     pub used_at: Timestamp,
     /// One bit for each number that was done, at the number modulo [`WINDOW`].
-    pub done: [u64; (WINDOW / 64) as usize],
+    pub completed: [u64; (WINDOW / 64) as usize],
     /// The permits that were given, by request number.
-    pub permits: Vec<(u64, GivenPermit)>,
+    pub permits: Vec<(u64, IssuedPermit)>,
     /// The payers of each number, at the number modulo [`WINDOW`]. Empty while only first links
     /// have paid.
     pub payers: Vec<Payers>,
     /// Like `done`, for the denied requests whose past use was charged. `None`: there was none yet.
-    pub charged_past_uses: Option<Box<[u64; (WINDOW / 64) as usize]>>,
+    pub retroactive_charged: Option<Box<[u64; (WINDOW / 64) as usize]>>,
 }
 
 impl Sessions {
     /// No sessions yet. Their names derive from `seed`, so that nobody can guess another client's.
     pub fn new(seed: &Seed) -> Self {
         Self {
-            text_ids: TextIds::default(),
+            idempotency_keys: IdempotencyKeys::default(),
             sessions: BTreeMap::new(),
             order: EvictionOrder::default(),
-            names: KeySpace::derive(seed, [&b"session"[..]]),
+            ids: KeySpace::derive(seed, [&b"session"[..]]),
             opened: 0,
             bytes: 0,
             sessions_max: SESSIONS_MAX,
@@ -198,7 +200,7 @@ impl Sessions {
 
     /// An upper bound of the memory that sessions and text ids take. All machines count the same.
     pub fn bytes(&self) -> u64 {
-        self.bytes + self.text_ids.bytes()
+        self.bytes + self.idempotency_keys.bytes()
     }
 
     /// Whether a session would take more memory to remember another permit.
@@ -207,16 +209,16 @@ impl Sessions {
     }
 
     /// How many sessions were ever opened, and those that are remembered.
-    pub fn saved(&self) -> (u64, Vec<SavedSession>) {
-        let saved = self.sessions.iter().map(|(&name, session)| SavedSession {
-            name,
+    pub fn snapshot(&self) -> (u64, Vec<SavedSession>) {
+        let saved = self.sessions.iter().map(|(&id, session)| SavedSession {
+            id,
             owner: session.owner,
             highest: session.highest,
             used_at: session.used_at,
-            done: session.done,
+            completed: session.completed,
             permits: session.permits.iter().map(|(&number, &permit)| (number, permit)).collect(),
             payers: session.payers.clone(),
-            charged_past_uses: session.charged_past_uses.clone(),
+            retroactive_charged: session.retroactive_charged.clone(),
         });
         (self.opened, saved.collect())
     }
@@ -232,33 +234,33 @@ impl Sessions {
 
     fn insert(&mut self, saved: SavedSession) {
         let SavedSession {
-            name,
+            id,
             owner,
             highest,
             used_at,
-            done,
+            completed,
             permits,
             payers,
-            charged_past_uses,
+            retroactive_charged,
         } = saved;
         let permits = permits.into_iter().take(PERMITS_MAX).collect();
-        let rank = EvictionRank { remembers: highest > 0, used_at, name };
+        let rank = EvictionRank { has_requests: highest > 0, used_at, id };
 
         // A snapshot that another node has sent may have a name twice.
-        self.remove(name);
+        self.remove(id);
         self.order.insert(owner, rank);
         let session = SessionRecord {
             owner,
             highest,
-            done,
+            completed,
             used_at,
             permits,
             payers,
-            charged_past_uses,
+            retroactive_charged,
             rank,
         };
         self.bytes += session.bytes();
-        self.sessions.insert(name, session);
+        self.sessions.insert(id, session);
     }
 
     fn remove(&mut self, name: u64) {
@@ -272,31 +274,31 @@ impl Sessions {
     /// address of a client.
     pub fn open(&mut self, owner: u64, now: Timestamp) -> u64 {
         if self.sessions.len() >= self.sessions_max {
-            self.free_capacity(now);
+            self.evict(now);
         }
 
         // The count wraps around, because a snapshot may have set it to any value.
         self.opened = self.opened.wrapping_add(1);
-        let name = self.names.key_of_one(&self.opened.to_le_bytes()).low;
+        let id = self.ids.key_of_one(&self.opened.to_le_bytes()).low;
         self.insert(SavedSession {
-            name,
+            id,
             owner,
             highest: 0,
             used_at: now,
-            done: [0; _],
+            completed: [0; _],
             permits: Vec::new(),
             payers: Vec::new(),
-            charged_past_uses: None,
+            retroactive_charged: None,
         });
-        name
+        id
     }
 
     /// Removes the sessions that are idle. If none is, removes an eighth of those that belong to
     /// the owner with the most. So whoever opens too many only loses sessions of its own.
     ///
     /// All nodes of a cluster must remove the same sessions, also nodes of other versions.
-    fn free_capacity(&mut self, now: Timestamp) {
-        while let Some(name) = self.order.idle(IDLE, now) {
+    fn evict(&mut self, now: Timestamp) {
+        while let Some(name) = self.order.find_idle(IDLE_TIMEOUT, now) {
             self.remove_or_rerank(name);
         }
         if self.sessions.len() < self.sessions_max {
@@ -307,7 +309,7 @@ impl Sessions {
         // rank was outdated, another owner may come first now.
         let (owner, sessions) = loop {
             let Some((owner, sessions)) = self.order.owner_with_most_sessions() else { return };
-            let first = self.order.first_of(owner);
+            let first = self.order.next_victim(owner);
             if first.is_none_or(|first| self.remove_or_rerank(first)) {
                 break (owner, sessions);
             }
@@ -315,7 +317,7 @@ impl Sessions {
 
         // The loop above has removed the first session of the eighth.
         for _ in 1..sessions.div_ceil(EVICT_ONE_IN) {
-            while let Some(first) = self.order.first_of(owner) {
+            while let Some(first) = self.order.next_victim(owner) {
                 if self.remove_or_rerank(first) {
                     break;
                 }
@@ -325,11 +327,11 @@ impl Sessions {
 
     /// Removes a session, or corrects its rank in the order if that is outdated. `true`: the
     /// session is gone. `false`: it only moved back, so the caller must pick a session again.
-    fn remove_or_rerank(&mut self, name: u64) -> bool {
-        let Some(session) = self.sessions.get_mut(&name) else { return true };
-        let rank = EvictionRank { remembers: session.highest > 0, used_at: session.used_at, name };
+    fn remove_or_rerank(&mut self, id: u64) -> bool {
+        let Some(session) = self.sessions.get_mut(&id) else { return true };
+        let rank = EvictionRank { has_requests: session.highest > 0, used_at: session.used_at, id };
         if rank == session.rank {
-            self.remove(name);
+            self.remove(id);
             return true;
         }
 
@@ -343,10 +345,14 @@ impl Sessions {
     ///
     /// # Errors
     /// See [`SessionError`].
-    pub fn find(&mut self, id: RequestId, now: Timestamp) -> Result<Option<Done>, SessionError> {
+    pub fn find(
+        &mut self,
+        id: RequestId,
+        now: Timestamp,
+    ) -> Result<Option<CompletedRequest>, SessionError> {
         let (name, sequence) = match id {
             RequestId::Numbered { session, sequence } => (session, sequence),
-            RequestId::Text(id) => return self.text_ids.find(id, now),
+            RequestId::Key(id) => return self.idempotency_keys.find(id, now),
         };
         let session = self.sessions.get_mut(&name).ok_or(SessionError::Unknown)?;
         session.used_at = session.used_at.max(now);
@@ -355,71 +361,71 @@ impl Sessions {
         if sequence < lowest {
             return Err(SessionError::Stale { lowest });
         }
-        Ok(session.done(sequence))
+        Ok(session.completed_request(sequence))
     }
 
     /// Like [`Sessions::find`], but it does not count as a use of the session. So a replica may ask
     /// it outside the log.
-    pub fn peek(&self, id: RequestId) -> Option<Done> {
+    pub fn peek(&self, id: RequestId) -> Option<CompletedRequest> {
         match id {
             RequestId::Numbered { session, sequence } => {
                 let session = self.sessions.get(&session)?;
                 if sequence < session.lowest() {
                     return None;
                 }
-                session.done(sequence)
+                session.completed_request(sequence)
             }
-            RequestId::Text(id) => self.text_ids.peek(id).ok()?,
+            RequestId::Key(id) => self.idempotency_keys.peek(id).ok()?,
         }
     }
 
     /// Remembers that a request was done, and the permit that it was given. Call [`Sessions::find`]
     /// for it first.
-    pub fn mark_done(&mut self, id: RequestId, permit: Option<GivenPermit>) {
+    pub fn mark_completed(&mut self, id: RequestId, permit: Option<IssuedPermit>) {
         match id {
             RequestId::Numbered { session, sequence } => {
                 let Some(session) = self.sessions.get_mut(&session) else { return };
                 self.bytes -= session.bytes();
-                session.mark_done(sequence, permit);
+                session.mark_completed(sequence, permit);
                 self.bytes += session.bytes();
             }
-            RequestId::Text(id) => self.text_ids.mark_done(id, permit),
+            RequestId::Key(id) => self.idempotency_keys.mark_completed(id, permit),
         }
     }
 
     /// Remembers that a denied request was charged its
-    /// [past use](crate::charge::ChargeOn::PastUse). Call [`Sessions::find`] for it first.
-    pub fn note_charged_past_use(&mut self, session: u64, sequence: u64) {
+    /// [past use](crate::charge::ChargeOn::Retroactive). Call [`Sessions::find`] for it first.
+    pub fn record_retroactive_charge(&mut self, session: u64, sequence: u64) {
         let Some(session) = self.sessions.get_mut(&session) else { return };
         self.bytes -= session.bytes();
-        session.note_charged_past_use(sequence);
+        session.record_retroactive_charge(sequence);
         self.bytes += session.bytes();
     }
 
     /// Whether an earlier try of a request was denied, and charged its past use. Call
     /// [`Sessions::find`] for it first.
-    pub fn has_charged_past_use(&self, session: u64, sequence: u64) -> bool {
-        self.sessions.get(&session).is_some_and(|session| session.has_charged_past_use(sequence))
+    pub fn has_retroactive_charge(&self, session: u64, sequence: u64) -> bool {
+        self.sessions.get(&session).is_some_and(|session| session.has_retroactive_charge(sequence))
     }
 
     /// Notes that a request was allowed again.
-    pub fn note_repeat(&mut self, id: RequestId) {
-        if let RequestId::Text(id) = id {
-            self.text_ids.note_repeat(id);
+    pub fn record_replay(&mut self, id: RequestId) {
+        if let RequestId::Key(id) = id {
+            self.idempotency_keys.record_replay(id);
         }
     }
 
     /// Remembers which links have paid for a request that is done.
     #[inline]
-    pub fn note_payers(&mut self, id: RequestId, charges: &[Charge], readings: &[Reading]) {
-        if charges.iter().all(|charge| charge.on.link().is_none()) {
+    pub fn record_payers(&mut self, id: RequestId, charges: &[Charge], readings: &[Reading]) {
+        if charges.iter().all(|charge| charge.on.chain_position().is_none()) {
             return;
         }
 
-        let payers = Payers::of(charges, readings);
+        let payers = Payers::from_readings(charges, readings);
         let (name, sequence) = match id {
             RequestId::Numbered { session, sequence } => (session, sequence),
-            RequestId::Text(id) => return self.text_ids.note_payers(id, payers),
+            RequestId::Key(id) => return self.idempotency_keys.record_payers(id, payers),
         };
         if let Some(session) = self.sessions.get_mut(&name)
             && (payers != Payers::default() || !session.payers.is_empty())

@@ -39,13 +39,13 @@ impl SpinWait {
 
     /// Whether the other thread has most likely lost its processor, since spinning has taken so
     /// long.
-    pub(crate) const fn is_long(&self) -> bool {
+    pub(crate) const fn is_exhausted(&self) -> bool {
         self.spins >= Self::SPINS_MAX
     }
 
     #[cfg(not(table_model))]
     pub(crate) fn wait(&mut self) {
-        if self.is_long() {
+        if self.is_exhausted() {
             std::thread::yield_now();
         } else {
             self.spins += 1;

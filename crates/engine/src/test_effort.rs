@@ -1,13 +1,13 @@
-//! How many cases, seeds or rounds the randomized tests try. `TOLLKEEPER_TEST_DOSE` names the tier.
+//! How many cases, seeds or rounds the randomized tests try. `TOLLKEEPER_TEST_EFFORT` names the tier.
 
 /// Returns `quick` for `cargo test` and `.ci/run`, and `landing` or `full` for parts of `.ci/long`.
 pub fn tiered<T>(quick: T, landing: T, full: T) -> T {
-    match std::env::var("TOLLKEEPER_TEST_DOSE").as_deref() {
+    match std::env::var("TOLLKEEPER_TEST_EFFORT").as_deref() {
         Err(_) => quick,
         Ok("landing") => landing,
         Ok("full") => full,
         Ok(other) => {
-            panic!("`TOLLKEEPER_TEST_DOSE` must be unset, `landing` or `full`, but is `{other}`")
+            panic!("`TOLLKEEPER_TEST_EFFORT` must be unset, `landing` or `full`, but is `{other}`")
         }
     }
 }

@@ -62,7 +62,7 @@ impl Nanos {
 
     /// The most that wall time advances in this much cluster time, unless it skips. This allows for
     /// 0.2 %, which is twice the rate at which wall time is slewed.
-    pub const fn on_wall_max(self) -> Self {
+    pub const fn max_wall_elapsed(self) -> Self {
         Self(self.0.saturating_add(self.0 / 500))
     }
 
@@ -115,7 +115,7 @@ impl Sub for UtcTime {
 
 /// The time at which a check is decided, on both clocks.
 ///
-/// `clock::stamp` makes these from clock readings. The engine only gets them as arguments.
+/// `clock::time_base` makes these from clock readings. The engine only gets them as arguments.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Now {
     /// Cluster time. Buckets refill by it, and windows that a first charge opened end by it.
@@ -123,22 +123,22 @@ pub struct Now {
     /// Wall time, as people are told it.
     pub utc: UtcTime,
     /// How far windows are ahead of `utc`. Usually they are not.
-    pub lead: Lead,
+    pub window_offset: WindowOffset,
 }
 
 /// How far windows are ahead of wall time, because the clocks of a cluster's machines were set
 /// back. Windows cannot go back with them: they would give out their quotas again.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Lead {
+pub struct WindowOffset {
     /// Fixed windows run on, this many seconds ahead.
     pub seconds: u32,
     /// Calendar windows stand still at this second since the epoch, until wall time reaches it.
-    pub calendar_at: u32,
+    pub calendar_paused_at: u32,
 }
 
-impl Lead {
+impl WindowOffset {
     /// All windows follow wall time.
-    pub const NONE: Self = Self { seconds: 0, calendar_at: 0 };
+    pub const NONE: Self = Self { seconds: 0, calendar_paused_at: 0 };
 }
 
 /// A moment, by the two times that say in which window it lies.
@@ -159,7 +159,7 @@ impl From<Now> for WindowTime {
 impl Now {
     /// A time at which all windows follow wall time.
     pub const fn new(time: Timestamp, utc: UtcTime) -> Self {
-        Self { time, utc, lead: Lead::NONE }
+        Self { time, utc, window_offset: WindowOffset::NONE }
     }
 
     /// The time `duration` later on both clocks.
@@ -170,13 +170,13 @@ impl Now {
     /// The time for fixed windows that are aligned to the clock. The leader stamps this one.
     #[inline]
     pub const fn aligned(self) -> UtcTime {
-        self.utc.after(Nanos::from_secs(self.lead.seconds as u64))
+        self.utc.after(Nanos::from_secs(self.window_offset.seconds as u64))
     }
 
     /// The time for calendar windows.
     #[inline]
     pub fn calendar(self) -> UtcTime {
-        self.utc.max(UtcTime(u64::from(self.lead.calendar_at) * SECOND))
+        self.utc.max(UtcTime(u64::from(self.window_offset.calendar_paused_at) * SECOND))
     }
 
     /// This time, moved on to a leader's stamp. It never goes back, and keeps its lead.
@@ -187,13 +187,13 @@ impl Now {
     }
 
     /// The same moment, with wall time this many seconds behind the windows. No window goes back.
-    pub fn with_lead(self, seconds: u32) -> Self {
+    pub fn with_window_offset(self, seconds: u32) -> Self {
         let whole_seconds = |at: UtcTime| u32::try_from(at.0 / SECOND).unwrap_or(u32::MAX);
         let seconds = seconds.min(whole_seconds(self.aligned()));
-        let calendar_at = if seconds == 0 { 0 } else { whole_seconds(self.calendar()) };
+        let calendar_paused_at = if seconds == 0 { 0 } else { whole_seconds(self.calendar()) };
 
         let utc = UtcTime(self.aligned().0 - u64::from(seconds) * SECOND);
-        Self { utc, lead: Lead { seconds, calendar_at }, ..self }
+        Self { utc, window_offset: WindowOffset { seconds, calendar_paused_at }, ..self }
     }
 }
 
@@ -219,7 +219,7 @@ mod tests {
             for (passed, factor, seconds) in steps {
                 let before = now.calendar();
                 stamp = stamp.after(Nanos(passed));
-                now = now.advanced_to(stamp).with_lead(factor * seconds);
+                now = now.advanced_to(stamp).with_window_offset(factor * seconds);
                 assert_eq!((now.time, now.aligned()), (stamp.time, stamp.utc));
                 // Calendar windows begin at whole seconds.
                 assert!(now.calendar().0 / SECOND >= before.0 / SECOND);

@@ -6,18 +6,18 @@ use std::sync::Arc;
 use tollkeeper_engine::permit::PermitId;
 use tollkeeper_engine::reservation::Step;
 use tollkeeper_engine::time::Nanos;
-use tollkeeper_policy::{ANONYMOUS, Handle, Principal, Rights};
+use tollkeeper_policy::{ANONYMOUS, Handle, Permissions, Principal};
 use tollkeeper_service::Requests;
 
 /// The name of clients without a token, while there are no principals.
-const DEFAULT: &str = "default";
+const DEFAULT_PRINCIPAL: &str = "default";
 
 /// What a client may do.
 #[derive(Debug, Default)]
 pub struct Access {
     /// Name of the principal. Empty: the client is unknown, and may do nothing.
     pub name: Arc<str>,
-    rights: Rights,
+    permissions: Permissions,
     /// The only APIs that it may use. Empty: all.
     apis: Arc<[Box<str>]>,
 }
@@ -27,74 +27,80 @@ pub struct Access {
 pub enum AccessError {
     #[error("the client must show a certificate or a token: see `tollkeeper principal`")]
     UnknownClient,
-    #[error("this needs the right `{needed}`, which `{principal}` lacks")]
-    LacksRight { principal: Box<str>, needed: Rights },
+    #[error("this needs the right `{required}`, which `{principal}` lacks")]
+    MissingPermission { principal: Box<str>, required: Permissions },
     #[error("`{principal}` may not use the API `{api}`")]
-    LacksApi { principal: Box<str>, api: Box<str> },
+    ApiNotAllowed { principal: Box<str>, api: Box<str> },
 }
 
 impl Access {
     /// The access of everybody, while there are no principals.
-    pub(super) fn of_everybody(rights: Rights) -> Self {
-        Self { name: DEFAULT.into(), rights, apis: Arc::default() }
+    pub(super) fn anonymous(permissions: Permissions) -> Self {
+        Self { name: DEFAULT_PRINCIPAL.into(), permissions, apis: Arc::default() }
     }
 
-    pub(super) fn of(principal: &Principal) -> Self {
-        let Principal { name, rights, apis, .. } = principal.clone();
-        Self { name: name.into(), rights, apis: apis.into() }
+    pub(super) fn for_principal(principal: &Principal) -> Self {
+        let Principal { name, permissions, apis, .. } = principal.clone();
+        Self { name: name.into(), permissions, apis: apis.into() }
     }
 
     /// The same access with no other rights than those `offered`.
-    pub(super) fn limited_to(self, offered: Rights) -> Self {
-        Self { rights: self.rights.without(Rights::ALL.without(offered)), ..self }
+    pub(super) fn limited_to(self, offered: Permissions) -> Self {
+        Self {
+            permissions: self.permissions.difference(Permissions::ALL.difference(offered)),
+            ..self
+        }
     }
 
     /// The client's rights. They do not say which APIs it may use.
-    pub(super) fn rights(&self) -> Rights {
-        self.rights
+    pub(super) fn permissions(&self) -> Permissions {
+        self.permissions
     }
 
     /// Whether the client may do this.
     #[inline]
-    pub fn may(&self, needed: Rights) -> bool {
-        self.rights.contains(needed)
+    pub fn has_permission(&self, needed: Permissions) -> bool {
+        self.permissions.contains(needed)
     }
 
     /// A request id that this principal has chosen.
-    pub(super) fn chosen<'a>(&'a self, text: &'a [u8]) -> tollkeeper_service::ChosenId<'a> {
-        tollkeeper_service::ChosenId { principal: &self.name, text }
+    pub(super) fn idempotency_key<'a>(
+        &'a self,
+        text: &'a [u8],
+    ) -> tollkeeper_service::RawIdempotencyKey<'a> {
+        tollkeeper_service::RawIdempotencyKey { principal: &self.name, text }
     }
 
     /// Whether the client may use every API.
-    pub fn may_use_all(&self) -> bool {
+    pub fn allows_all_apis(&self) -> bool {
         self.apis.is_empty()
     }
 
     /// Whether the client may use the API of a handle.
     #[inline]
-    pub fn may_use(&self, handle: &Handle) -> bool {
+    pub fn allows_api(&self, handle: &Handle) -> bool {
         self.apis.is_empty() || self.apis.iter().any(|api| **api == *handle.api())
     }
 
     /// Checks that the client may do this with the API of a handle.
-    pub fn check(&self, needed: Rights, handle: &Handle) -> Result<(), AccessError> {
-        if !self.may(needed) {
-            return Err(self.lacks(needed));
+    pub fn check(&self, needed: Permissions, handle: &Handle) -> Result<(), AccessError> {
+        if !self.has_permission(needed) {
+            return Err(self.permission_error(needed));
         }
-        if !self.may_use(handle) {
-            return Err(self.lacks_api(handle));
+        if !self.allows_api(handle) {
+            return Err(self.api_error(handle));
         }
         Ok(())
     }
 
-    /// [`Requests::follow_up`], within the client's APIs.
-    pub(super) fn follow_up(&self, requests: &mut Requests, step: Step) -> usize {
-        self.confined(requests, |requests| requests.follow_up(step))
+    /// [`Requests::update_reservation`], within the client's APIs.
+    pub(super) fn update_reservation(&self, requests: &mut Requests, step: Step) -> usize {
+        self.with_api_restrictions(requests, |requests| requests.update_reservation(step))
     }
 
     /// [`Requests::release`], within the client's APIs.
     pub(super) fn release(&self, requests: &mut Requests, permit: PermitId) -> usize {
-        self.confined(requests, |requests| requests.release(permit))
+        self.with_api_restrictions(requests, |requests| requests.release(permit))
     }
 
     /// [`Requests::renew`], within the client's APIs.
@@ -104,20 +110,24 @@ impl Access {
         permit: PermitId,
         lease: Option<Nanos>,
     ) -> usize {
-        self.confined(requests, |requests| requests.renew(permit, lease))
+        self.with_api_restrictions(requests, |requests| requests.renew(permit, lease))
     }
 
-    fn confined(&self, requests: &mut Requests, add: impl FnOnce(&mut Requests) -> usize) -> usize {
+    fn with_api_restrictions(
+        &self,
+        requests: &mut Requests,
+        add: impl FnOnce(&mut Requests) -> usize,
+    ) -> usize {
         let index = add(requests);
-        if !self.may_use_all() {
-            requests.confine_last(&self.apis);
+        if !self.allows_all_apis() {
+            requests.restrict_last(&self.apis);
         }
         index
     }
 
     /// Whether the client has shown nothing that belongs to a principal.
     pub(super) fn is_anonymous(&self) -> bool {
-        ["", DEFAULT, ANONYMOUS].contains(&&*self.name)
+        ["", DEFAULT_PRINCIPAL, ANONYMOUS].contains(&&*self.name)
     }
 
     /// Whether the server knows who the client is, or need not know.
@@ -126,15 +136,15 @@ impl Access {
     }
 
     /// Says that the client needs a right that it lacks.
-    pub(super) fn lacks(&self, needed: Rights) -> AccessError {
+    pub(super) fn permission_error(&self, required: Permissions) -> AccessError {
         match &*self.name {
             "" => AccessError::UnknownClient,
-            name => AccessError::LacksRight { principal: name.into(), needed },
+            name => AccessError::MissingPermission { principal: name.into(), required },
         }
     }
 
     /// Says that the client may not use the API of a handle.
-    pub(super) fn lacks_api(&self, handle: &Handle) -> AccessError {
-        AccessError::LacksApi { principal: Box::from(&*self.name), api: handle.api().into() }
+    pub(super) fn api_error(&self, handle: &Handle) -> AccessError {
+        AccessError::ApiNotAllowed { principal: Box::from(&*self.name), api: handle.api().into() }
     }
 }

@@ -2,8 +2,8 @@
 //! trailers.
 
 use serde::{Deserialize, Serialize};
-use tollkeeper_engine::billing::adjustment::Adjusted;
-use tollkeeper_engine::billing::totals::{Booking, time_of};
+use tollkeeper_engine::billing::adjustment::LimitAdjustment;
+use tollkeeper_engine::billing::totals::{TotalsPosting, from_epoch_secs};
 use tollkeeper_engine::kinds::finite;
 use tollkeeper_policy::{Handle, Limit, SkippedLimit, format_time};
 use tollkeeper_service::Requests;
@@ -23,12 +23,12 @@ pub struct Effects {
     pub charged: Option<Vec<String>>,
     /// The limits that could not use a report.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub skipped: Vec<Skipped>,
+    pub skipped: Vec<SkippedLimitReport>,
 }
 
 /// A limit that could not use a report.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct Skipped {
+pub struct SkippedLimitReport {
     /// The limit, with its window.
     pub limit: String,
     /// The attribute that is missing or invalid.
@@ -39,7 +39,7 @@ pub struct Skipped {
 
 /// The answer to a report or an adjustment.
 #[derive(Serialize)]
-pub struct Amended {
+pub struct AmendResponse {
     /// How many counters it concerns.
     pub counters: usize,
     /// The policy that has found them.
@@ -77,23 +77,26 @@ pub struct TotalChange {
 
 impl Effects {
     /// The effects of the request with this index, which must have its outcome.
-    pub(crate) fn of(requests: &Requests, handle: &Handle, index: usize) -> Self {
+    pub(crate) fn for_request(requests: &Requests, handle: &Handle, index: usize) -> Self {
         let item = requests.item(index);
         let changes = item.changes(handle);
         let skipped = item.skipped_limits();
         Self {
-            repeated: item.is_repeated(),
+            repeated: item.is_replay(),
             changes: changes.map(|changes| {
                 changes.into_iter().map(|(limit, change)| limit_change(limit, change)).collect()
             }),
             charged: (!skipped.is_empty())
                 .then(|| item.charged_limits(handle).map(Limit::qualified_name).collect()),
-            skipped: skipped.iter().filter_map(|limit| Skipped::new(handle, *limit)).collect(),
+            skipped: skipped
+                .iter()
+                .filter_map(|limit| SkippedLimitReport::new(handle, *limit))
+                .collect(),
         }
     }
 }
 
-impl Skipped {
+impl SkippedLimitReport {
     fn new(handle: &Handle, skipped: SkippedLimit) -> Option<Self> {
         Some(Self {
             limit: handle.limits().get(usize::from(skipped.limit))?.qualified_name(),
@@ -103,17 +106,18 @@ impl Skipped {
     }
 }
 
-fn limit_change(limit: &Limit, adjusted: Adjusted) -> LimitChange {
-    let total = adjusted.total.map(|Booking { window, units, is_carried }| TotalChange {
-        units,
-        from: window.map(|window| format_time(time_of(window.opens_at))),
-        to: window.map(|window| format_time(time_of(window.ends_at))),
-        carried: is_carried,
-    });
+fn limit_change(limit: &Limit, limit_adjustment: LimitAdjustment) -> LimitChange {
+    let posting =
+        limit_adjustment.posting.map(|TotalsPosting { window, units, is_carried }| TotalChange {
+            units,
+            from: window.map(|window| format_time(from_epoch_secs(window.opens_at))),
+            to: window.map(|window| format_time(from_epoch_secs(window.ends_at))),
+            carried: is_carried,
+        });
     LimitChange {
         limit: limit.qualified_name(),
-        quota: adjusted.quota,
-        remaining: finite(adjusted.remaining),
-        total,
+        quota: limit_adjustment.used_delta,
+        remaining: finite(limit_adjustment.remaining),
+        total: posting,
     }
 }

@@ -27,7 +27,7 @@ pub(super) enum Peer {
 
 impl Peer {
     /// Gives the socket of this peer to the current runtime.
-    pub(super) fn stream(self, socket: OwnedFd) -> io::Result<Stream> {
+    pub(super) fn register_stream(self, socket: OwnedFd) -> io::Result<Stream> {
         match self {
             Self::Tcp(_) => TcpStream::from_std(socket.into()).map(Plain),
             Self::UnixSocket => UnixConnection::new(socket.into()).map(Unix),

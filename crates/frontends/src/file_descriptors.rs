@@ -6,15 +6,15 @@ use std::sync::Arc;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// More descriptors than any port can use.
-const PLENTY: usize = 1 << 24;
+const UNLIMITED: usize = 1 << 24;
 
 /// The file descriptors of one port.
 #[derive(Clone)]
 pub struct FileDescriptors {
     /// How many sockets may be *entering*: accepted, but neither let in nor turned away yet.
-    pub(super) entering: usize,
+    pub(super) pending_max: usize,
     /// For connections of this port only, so that a flood at another port keeps nobody out.
-    own: Arc<Semaphore>,
+    reserved: Arc<Semaphore>,
     /// For connections of any port.
     shared: Arc<Semaphore>,
     max: usize,
@@ -23,9 +23,14 @@ pub struct FileDescriptors {
 impl FileDescriptors {
     /// The descriptors of a port. It has `entering` and `own` for itself, and may also take from
     /// `shared`, of which none may be taken yet.
-    pub fn new(entering: usize, own: usize, shared: &Arc<Semaphore>) -> Self {
-        let max = own + shared.available_permits();
-        Self { entering, own: Arc::new(Semaphore::new(own)), shared: Arc::clone(shared), max }
+    pub fn new(pending_max: usize, reserved: usize, shared: &Arc<Semaphore>) -> Self {
+        let max = reserved + shared.available_permits();
+        Self {
+            pending_max,
+            reserved: Arc::new(Semaphore::new(reserved)),
+            shared: Arc::clone(shared),
+            max,
+        }
     }
 
     /// The most connections that the port can have.
@@ -34,8 +39,8 @@ impl FileDescriptors {
     }
 
     /// Takes the descriptor for a connection, if one is left.
-    pub(super) fn take(&self) -> Option<OwnedSemaphorePermit> {
-        [&self.own, &self.shared]
+    pub(super) fn try_acquire(&self) -> Option<OwnedSemaphorePermit> {
+        [&self.reserved, &self.shared]
             .into_iter()
             .find_map(|pool| Arc::clone(pool).try_acquire_owned().ok())
     }
@@ -44,6 +49,6 @@ impl FileDescriptors {
 impl Default for FileDescriptors {
     /// As many as the port wants.
     fn default() -> Self {
-        Self::new(PLENTY, PLENTY, &Arc::new(Semaphore::new(0)))
+        Self::new(UNLIMITED, UNLIMITED, &Arc::new(Semaphore::new(0)))
     }
 }

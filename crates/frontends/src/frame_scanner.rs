@@ -1,7 +1,7 @@
 //! Finds the resets of streams in the bytes of an HTTP/2 connection. The HTTP/2 library hides some
 //! of them: those of the client that come late, and those that it sends by itself. No I/O.
 
-use super::spoken::HTTP2_PREFACE;
+use super::detected_protocol::HTTP2_PREFACE;
 
 /// The header of a frame.
 pub(super) const HEADER_BYTES: usize = 9;
@@ -26,13 +26,13 @@ pub(super) struct FrameScanner {
 
 impl FrameScanner {
     /// A scanner for what the server of a new connection sends.
-    pub(super) const fn of_server() -> Self {
+    pub(super) const fn for_server() -> Self {
         Self { skip: 0, start: [0; RESET_BYTES], filled: 0, wanted: HEADER_BYTES, last_stream: 0 }
     }
 
     /// A scanner for what the client of a new connection sends.
-    pub(super) const fn of_client() -> Self {
-        Self { skip: HTTP2_PREFACE.len(), ..Self::of_server() }
+    pub(super) const fn for_client() -> Self {
+        Self { skip: HTTP2_PREFACE.len(), ..Self::for_server() }
     }
 
     /// Scans the next bytes. Calls `on_reset` with the number of each stream that is reset, and the
@@ -43,7 +43,7 @@ impl FrameScanner {
             self.skip -= skipped;
             bytes = &bytes[skipped..];
 
-            let taken = match bytes.first_chunk::<HEADER_BYTES>() {
+            let consumed = match bytes.first_chunk::<HEADER_BYTES>() {
                 // Nearly every header comes whole, and a copy of a known length needs no call.
                 Some(header) if self.filled == 0 => {
                     self.start[..HEADER_BYTES].copy_from_slice(header);
@@ -51,13 +51,13 @@ impl FrameScanner {
                 }
                 _ if bytes.is_empty() => return,
                 _ => {
-                    let taken = (self.wanted - self.filled).min(bytes.len());
-                    self.start[self.filled..][..taken].copy_from_slice(&bytes[..taken]);
-                    taken
+                    let consumed = (self.wanted - self.filled).min(bytes.len());
+                    self.start[self.filled..][..consumed].copy_from_slice(&bytes[..consumed]);
+                    consumed
                 }
             };
-            self.filled += taken;
-            bytes = &bytes[taken..];
+            self.filled += consumed;
+            bytes = &bytes[consumed..];
             if self.filled < self.wanted {
                 return;
             }
@@ -125,7 +125,7 @@ mod tests {
             cuts in prop::collection::vec(1_usize..20, 1..200),
         ) {
             let bytes = bytes_of(&frames);
-            let (mut scanner, mut seen) = (FrameScanner::of_client(), Vec::new());
+            let (mut scanner, mut seen) = (FrameScanner::for_client(), Vec::new());
             let mut rest = &bytes[..];
             for cut in cuts.iter().cycle() {
                 let (now, later) = rest.split_at((*cut).min(rest.len()));
@@ -143,7 +143,7 @@ mod tests {
 
         #[test]
         fn any_bytes_are_scanned(bytes: Vec<u8>) {
-            FrameScanner::of_client().scan(&bytes, |_, _| {});
+            FrameScanner::for_client().scan(&bytes, |_, _| {});
         }
     }
 }

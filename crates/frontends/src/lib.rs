@@ -62,25 +62,25 @@ mod socket_file;
 
 mod connection_slots;
 
-mod departure;
+mod disconnect;
 
 mod file_descriptors;
 
-mod own_limits;
+mod caller_limits;
 
 pub mod effects;
 
 mod reporter;
 
-mod spoken;
+mod detected_protocol;
 
-mod loan;
+mod buffer_memory;
 
 mod socket;
 
 mod frame_scanner;
 
-mod head_end;
+mod head_scanner;
 
 mod wakes;
 

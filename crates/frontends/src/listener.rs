@@ -10,13 +10,13 @@
 //! | `lanes` | says which worker serves which connections |
 //! | `load_meter`, `balancer` | change that by the load |
 
-mod entrance;
+mod acceptor;
 
 mod handler;
 
 mod worker;
 
-mod lanes;
+mod connection_group;
 
 mod load_meter;
 
@@ -42,21 +42,23 @@ use tollkeeper_service::{Connections, Service, UnservedCause};
 use super::endpoints::{Endpoints, Peer};
 use super::port_access::PortAccess;
 
-use balancer::{Balancer, Load, STEP};
-use entrance::Entrance;
-use lanes::Lane;
+use acceptor::ConnectionAcceptor;
+use balancer::{Balancer, INTERVAL, LoadSample};
+use connection_group::ConnectionGroup;
 use load_meter::LoadMeter;
-use worker::{Arrival, NewConnection, WorkerSetup};
+use worker::{IncomingConnection, NewConnection, WorkerSetup};
 
-pub(crate) use handler::{AcceptedConnection, ConnectionFuture, ConnectionHandler, Move, staying};
-pub(crate) use lanes::Placement;
+pub(crate) use connection_group::Placement;
+pub(crate) use handler::{
+    AcceptedConnection, ConnectionFuture, ConnectionHandler, Migration, non_migrating,
+};
 
 /// The most connections that wait for one thread to take them.
 const QUEUED_CONNECTIONS_MAX: usize = 1024;
 
 /// Pause after an accept that failed because file descriptors or memory ran out. The cause will
 /// last for a while, and retrying in a tight loop would only burn the processor.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(20);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(20);
 
 /// Why a client is turned away.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -93,43 +95,43 @@ pub struct Frontend {
     /// Makes the last bytes for a client that is turned away. It returns `None` if the frontend
     /// does not turn clients away for that reason: the client then waits for capacity, or may still
     /// show a token.
-    pub refuse: Arc<Refuse>,
+    pub encode_refusal: Arc<EncodeRefusal>,
     /// Runs once on each thread, and returns what serves that thread's connections. Its argument
     /// becomes true when the frontend shuts down.
-    pub serve: Arc<MakeHandler>,
+    pub make_handler: Arc<MakeHandler>,
 }
 
 type MakeHandler = dyn Fn(watch::Receiver<bool>) -> Box<dyn ConnectionHandler> + Send + Sync;
 
-type Refuse = dyn Fn(ConnectionRefusal) -> Option<Vec<u8>> + Send + Sync;
+type EncodeRefusal = dyn Fn(ConnectionRefusal) -> Option<Vec<u8>> + Send + Sync;
 
-/// [`Frontend::refuse`] for a protocol whose clients show their token after they have connected. It
+/// [`Frontend::encode_refusal`] for a protocol whose clients show their token after they have connected. It
 /// lets a client without a certificate in if the port takes tokens.
-pub(crate) fn refuse_unless_token_may_follow(
+pub(crate) fn token_aware_refusal(
     port_access: &Arc<PortAccess>,
     service: &Arc<Service>,
     encode: fn(ConnectionRefusal) -> Vec<u8>,
-) -> Arc<Refuse> {
+) -> Arc<EncodeRefusal> {
     let port_access = Arc::clone(port_access);
     let service = Arc::clone(service);
-    Arc::new(move |why| {
-        let token_may_follow = why == ConnectionRefusal::NeedsCertificate
-            && port_access.takes_tokens(&service.loaded().principals);
-        (!token_may_follow).then(|| encode(why))
+    Arc::new(move |reason| {
+        let token_may_follow = reason == ConnectionRefusal::NeedsCertificate
+            && port_access.accepts_tokens(&service.loaded().principals);
+        (!token_may_follow).then(|| encode(reason))
     })
 }
 
 /// A frontend with an open port. [`Listener::serve`] starts to accept connections.
 pub struct Listener {
     endpoints: Endpoints,
-    entrance: Arc<Entrance>,
+    acceptor: Arc<ConnectionAcceptor>,
     /// For each worker, the connections that it has not taken yet.
-    queues: Arc<[mpsc::Sender<Arrival>]>,
+    queues: Arc<[mpsc::Sender<IncomingConnection>]>,
     threads: Vec<JoinHandle<()>>,
     balancer: Balancer,
-    /// Whether connections can move between workers. Otherwise each worker keeps one [`Lane`].
-    follows_load: bool,
-    measure_load: Box<dyn FnMut() -> Load + Send + Sync>,
+    /// Whether connections can move between workers. Otherwise each worker keeps one [`ConnectionGroup`].
+    is_balanced: bool,
+    measure_load: Box<dyn FnMut() -> LoadSample + Send + Sync>,
     stop: watch::Sender<bool>,
 }
 
@@ -147,63 +149,56 @@ impl Listener {
         grace: Duration,
     ) -> io::Result<Self> {
         let protocol = frontend.protocol;
-        let serve = Arc::clone(&frontend.serve);
-        let entrance = Arc::new(Entrance::new(frontend, port_access, workers));
+        let make_handler = Arc::clone(&frontend.make_handler);
+        let acceptor = Arc::new(ConnectionAcceptor::new(frontend, port_access, workers));
         let (stop, stopped) = watch::channel(false);
-        let (queues, arrivals): (Vec<_>, Vec<_>) =
+        let (queues, connections): (Vec<_>, Vec<_>) =
             (0..workers.get()).map(|_| mpsc::channel(QUEUED_CONNECTIONS_MAX)).unzip();
         let queues = Arc::from(queues);
 
         let mut threads = Vec::new();
         let mut runtimes = Vec::new();
-        for (index, arrivals) in arrivals.into_iter().enumerate() {
+        for (index, connections) in connections.into_iter().enumerate() {
             let setup = WorkerSetup {
                 index,
-                entrance: Arc::clone(&entrance),
+                acceptor: Arc::clone(&acceptor),
                 queues: Arc::clone(&queues),
                 stopped: stopped.clone(),
                 grace,
             };
-            let (thread, runtime) = setup.start(protocol, Arc::clone(&serve), arrivals)?;
+            let (thread, runtime) =
+                setup.start(protocol, Arc::clone(&make_handler), connections)?;
             threads.push(thread);
             runtimes.push(runtime);
         }
 
         // The HTTP libraries do not give a connection back.
-        let follows_load = matches!(protocol, Protocol::Binary | Protocol::Resp);
+        let is_balanced = matches!(protocol, Protocol::Binary | Protocol::Resp);
         // If connections can move, the first worker begins with all lanes.
-        let lanes = (0..workers.get()).map(|index| Lane::new(if follows_load { 0 } else { index }));
-        let balancer = Balancer::new(lanes.collect());
-        entrance.connections.set_workers(balancer.in_use().len() as u64);
+        let connection_groups = (0..workers.get())
+            .map(|index| ConnectionGroup::new(if is_balanced { 0 } else { index }));
+        let balancer = Balancer::new(connection_groups.collect());
+        acceptor.connections.set_workers(balancer.active_workers().len() as u64);
 
         let mut meter = LoadMeter::new(runtimes);
         let measure_load = Box::new(move || meter.measure());
-        Ok(Self {
-            endpoints,
-            entrance,
-            queues,
-            threads,
-            balancer,
-            follows_load,
-            measure_load,
-            stop,
-        })
+        Ok(Self { endpoints, acceptor, queues, threads, balancer, is_balanced, measure_load, stop })
     }
 
     /// Accepts connections until `stop` completes. Then waits for the open ones to end.
     pub async fn serve(mut self, stop: impl Future<Output = ()>) {
         let mut stop = pin!(stop);
-        let mut next_balancing = pin!(sleep(STEP));
-        let waits_for_capacity = (self.entrance.refuse)(ConnectionRefusal::Full).is_none();
+        let mut next_balancing = pin!(sleep(INTERVAL));
+        let waits_for_capacity = (self.acceptor.encode_refusal)(ConnectionRefusal::Full).is_none();
         let entering =
-            Arc::new(Semaphore::new(self.entrance.port_access.file_descriptors.entering));
+            Arc::new(Semaphore::new(self.acceptor.port_access.file_descriptors.pending_max));
 
         let mut lane_index = 0;
         loop {
             let accept = async {
                 let file_descriptor = Arc::clone(&entering).acquire_owned().await;
                 if waits_for_capacity {
-                    self.entrance.connections.has_capacity().await;
+                    self.acceptor.connections.wait_for_capacity().await;
                 }
                 let (socket, peer) = self.endpoints.accept().await?;
                 Ok::<_, io::Error>((socket, peer, file_descriptor.map_err(io::Error::other)?))
@@ -211,15 +206,15 @@ impl Listener {
             tokio::select! {
                 accepted = accept => match accepted {
                     Ok((socket, peer, file_descriptor)) => {
-                        lane_index = (lane_index + 1) % self.balancer.lanes().len();
-                        self.deal(lane_index, socket, peer, file_descriptor).await;
+                        lane_index = (lane_index + 1) % self.balancer.groups().len();
+                        self.dispatch(lane_index, socket, peer, file_descriptor).await;
                     }
-                    Err(error) => self.pause_after(error).await,
+                    Err(error) => self.back_off(error).await,
                 },
-                () = &mut next_balancing, if self.follows_load && self.balancer.has_choice() => {
-                    self.balancer.step(&(self.measure_load)());
-                    self.entrance.connections.set_workers(self.balancer.in_use().len() as u64);
-                    next_balancing.set(sleep(STEP));
+                () = &mut next_balancing, if self.is_balanced && self.balancer.can_rebalance() => {
+                    self.balancer.rebalance(&(self.measure_load)());
+                    self.acceptor.connections.set_workers(self.balancer.active_workers().len() as u64);
+                    next_balancing.set(sleep(INTERVAL));
                 }
                 () = &mut stop => break,
             }
@@ -235,47 +230,47 @@ impl Listener {
         let _ = tokio::task::spawn_blocking(join).await;
     }
 
-    /// Puts a new connection into a [`Lane`], and sends it to the worker that lets it in.
-    async fn deal(
+    /// Puts a new connection into a [`ConnectionGroup`], and sends it to the worker that lets it in.
+    async fn dispatch(
         &self,
         lane_index: usize,
         socket: OwnedFd,
         peer: Peer,
         file_descriptor: OwnedSemaphorePermit,
     ) {
-        let lane = Arc::clone(&self.balancer.lanes()[lane_index]);
-        let connection = NewConnection { socket, peer, file_descriptor, lane };
+        let group = Arc::clone(&self.balancer.groups()[lane_index]);
+        let connection = NewConnection { socket, peer, file_descriptor, group };
 
         // Each worker has only its fraction of the slots for handshakes and strangers. So
         // connections that may need a slot for long are spread over all workers, and move to the
         // worker of their lane later. There are as many workers as lanes, so going through the
         // lanes in order also goes through the workers.
         let round_robin_worker = lane_index;
-        let worker = if self.enters_at_once(&connection) {
-            connection.lane.worker()
+        let worker = if self.can_accept_immediately(&connection) {
+            connection.group.worker()
         } else {
             round_robin_worker
         };
 
         // If the queue is full, this waits, and new connections stay in the system's backlog.
-        let _ = self.queues[worker].send(Arrival::New(connection)).await;
+        let _ = self.queues[worker].send(IncomingConnection::New(connection)).await;
     }
 
     /// Whether a connection needs neither a handshake nor a token, and is not one of a burst.
-    fn enters_at_once(&self, connection: &NewConnection) -> bool {
-        let access = &self.entrance.port_access;
+    fn can_accept_immediately(&self, connection: &NewConnection) -> bool {
+        let access = &self.acceptor.port_access;
         let free_descriptors = connection.file_descriptor.semaphore().available_permits();
-        let entering_connections = access.file_descriptors.entering - free_descriptors;
+        let entering_connections = access.file_descriptors.pending_max - free_descriptors;
 
-        entering_connections == 1 && access.tls.is_none() && access.is_open_to(connection.peer)
+        entering_connections == 1 && access.tls.is_none() && access.trusts(connection.peer)
     }
 
     /// Reports that no connection could be accepted, unless its client has merely left.
-    async fn pause_after(&self, error: io::Error) {
+    async fn back_off(&self, error: io::Error) {
         if error.kind() != io::ErrorKind::ConnectionAborted {
             let detail = format!("cannot accept a connection: {error}");
-            self.entrance.connections.unserved.note(UnservedCause::OpenFiles, None, &detail);
-            sleep(ACCEPT_PAUSE).await;
+            self.acceptor.connections.unserved.record(UnservedCause::OpenFiles, None, &detail);
+            sleep(ACCEPT_BACKOFF).await;
         }
     }
 }

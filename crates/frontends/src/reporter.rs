@@ -8,11 +8,11 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use tollkeeper_platform::metrics::cells::Protocol;
 use tollkeeper_service::{Connections, UnservedCause};
 
-use super::spoken::{HTTP2_PREFACE, Spoken};
+use super::detected_protocol::{DetectedProtocol, HTTP2_PREFACE};
 
 /// Reports for one connection. The default belongs to no port, and reports nothing.
 #[derive(Clone, Default)]
-pub(super) struct Reporter(pub(super) Option<Arc<ConnectionAccount>>);
+pub(super) struct UnservedReporter(pub(super) Option<Arc<ConnectionAccount>>);
 
 /// What the reporters and loans of one connection share.
 pub(super) struct ConnectionAccount {
@@ -21,11 +21,11 @@ pub(super) struct ConnectionAccount {
     address: IpAddr,
     /// Once this is set, later errors are not reported, because they all follow from it.
     speaks_other_protocol: AtomicBool,
-    /// The bytes of all its [`Loan`](crate::loan::Loan)s. One thread at a time touches this.
+    /// The bytes of all its [`BufferMemoryGuard`](crate::buffer_memory::BufferMemoryGuard)s. One thread at a time touches this.
     pub(super) buffer_bytes: AtomicU64,
 }
 
-impl Reporter {
+impl UnservedReporter {
     pub(super) fn new(protocol: Protocol, connections: Arc<Connections>, address: IpAddr) -> Self {
         let speaks_other_protocol = AtomicBool::new(false);
         let buffer_bytes = AtomicU64::new(0);
@@ -40,8 +40,8 @@ impl Reporter {
 
     /// Whether connections have little memory left to borrow.
     #[inline]
-    pub(super) fn is_short(&self) -> bool {
-        self.0.as_ref().is_some_and(|account| account.connections.is_short())
+    pub(super) fn is_memory_low(&self) -> bool {
+        self.0.as_ref().is_some_and(|account| account.connections.is_memory_low())
     }
 
     /// Reports a failure. `detail` is a sentence that says what happened.
@@ -50,7 +50,7 @@ impl Reporter {
         if let Some(account) = &self.0
             && !account.speaks_other_protocol.load(Ordering::Relaxed)
         {
-            account.connections.unserved.note(cause, Some(account.address), detail);
+            account.connections.unserved.record(cause, Some(account.address), detail);
         }
     }
 
@@ -64,28 +64,28 @@ impl Reporter {
 
     /// Reports the client if its first bytes are those of a protocol that the port does not speak.
     #[cold]
-    pub(super) fn check_greeting(&self, first: &[u8]) {
+    pub(super) fn check_protocol(&self, first: &[u8]) {
         let Some(account) = self.0.as_ref().filter(|_| !first.is_empty()) else { return };
-        let name = match (Spoken::of(first), account.protocol) {
-            (Spoken::Binary, Protocol::Binary)
-            | (Spoken::Redis, Protocol::Resp)
-            | (Spoken::Http1, Protocol::Http | Protocol::Admin)
-            | (Spoken::Http2, Protocol::Http | Protocol::Envoy) => return,
-            (Spoken::Unknown, Protocol::Envoy) if !HTTP2_PREFACE.starts_with(first) => {
+        let name = match (DetectedProtocol::detect(first), account.protocol) {
+            (DetectedProtocol::Binary, Protocol::Binary)
+            | (DetectedProtocol::Redis, Protocol::Resp)
+            | (DetectedProtocol::Http1, Protocol::Http | Protocol::Admin)
+            | (DetectedProtocol::Http2, Protocol::Http | Protocol::Envoy) => return,
+            (DetectedProtocol::Unknown, Protocol::Envoy) if !HTTP2_PREFACE.starts_with(first) => {
                 "another protocol"
             }
             // These may be the first few bytes of the right protocol. Its parser will tell.
-            (Spoken::Unknown, _) => return,
-            (Spoken::Binary, _) => "the binary protocol",
-            (Spoken::Tls, _) => "TLS, but the port does not",
-            (Spoken::Http1, _) => "HTTP/1",
-            (Spoken::Http2, _) => "HTTP/2 or gRPC",
-            (Spoken::Redis, _) => "the Redis protocol",
-            (Spoken::Proxy, _) => "the PROXY protocol, which no port does",
+            (DetectedProtocol::Unknown, _) => return,
+            (DetectedProtocol::Binary, _) => "the binary protocol",
+            (DetectedProtocol::Tls, _) => "TLS, but the port does not",
+            (DetectedProtocol::Http1, _) => "HTTP/1",
+            (DetectedProtocol::Http2, _) => "HTTP/2 or gRPC",
+            (DetectedProtocol::Redis, _) => "the Redis protocol",
+            (DetectedProtocol::Proxy, _) => "the PROXY protocol, which no port does",
         };
 
-        let cause = match Spoken::of(first) {
-            Spoken::Tls => UnservedCause::UnexpectedTls,
+        let cause = match DetectedProtocol::detect(first) {
+            DetectedProtocol::Tls => UnservedCause::UnexpectedTls,
             _ => UnservedCause::WrongProtocol,
         };
         self.report(cause, &format_args!("a client speaks {name}"));

@@ -15,11 +15,11 @@ use tokio::time::{Sleep, sleep};
 use tollkeeper_platform::tls::Stream;
 use tollkeeper_service::UnservedCause;
 
+use super::buffer_memory::BufferMemoryGuard;
+use super::detected_protocol::HTTP2_PREFACE;
 use super::frame_scanner::FrameScanner;
-use super::head_end::HeadEnd;
-use super::loan::Loan;
-use super::reporter::Reporter;
-use super::spoken::HTTP2_PREFACE;
+use super::head_scanner::HeadScanner;
+use super::reporter::UnservedReporter;
 
 /// HTTP/2's error codes for a stream that ends in the ordinary way, or that nobody needs any more.
 const NO_ERROR: u32 = 0;
@@ -43,42 +43,42 @@ const FIRST_READ_BYTES_MAX: usize = 12 << 10;
 
 /// An answer up to this length is written in one piece. A copy costs less than the kernel's longer
 /// way for several pieces.
-const JOINED_BYTES_MAX: usize = 2048;
+const COALESCED_BYTES_MAX: usize = 2048;
 
 /// A socket that passes all received bytes to `S`.
 pub(super) struct Socket<S> {
     stream: Stream,
     on_read: S,
     /// Bytes that have been read, and that the next reads get again.
-    put_back: Vec<u8>,
-    stall_max: Duration,
+    pushback: Vec<u8>,
+    stall_timeout: Duration,
     /// Runs while a write waits for the client.
-    stall: Option<Pin<Box<Sleep>>>,
-    reporter: Reporter,
+    stall_timer: Option<Pin<Box<Sleep>>>,
+    reporter: UnservedReporter,
     /// Whether the client's first bytes have arrived.
-    is_greeted: bool,
+    has_first_bytes: bool,
     /// Scans what the server sends. `None`: the client does not speak HTTP/2.
     sent_frames: Option<FrameScanner>,
     linger: Option<Linger>,
     /// Scans what a client of HTTP/1 has sent since the last answer.
-    head_end: HeadEnd,
+    head_scanner: HeadScanner,
     /// What has arrived since the server last sent anything. The library may still have all of it.
     unanswered_bytes: usize,
     /// The size of the read buffer that the library still has from earlier requests of HTTP/1.
     library_buffer_bytes: usize,
-    loan: Loan,
+    memory: BufferMemoryGuard,
 }
 
 /// Reads the rest of a refused request. To close with unread bytes would reset the connection, and
 /// the client might never see the answer.
 struct Linger {
-    time_max: Duration,
-    is_wanted: Arc<AtomicBool>,
-    bytes_left: usize,
+    timeout: Duration,
+    is_enabled: Arc<AtomicBool>,
+    bytes_remaining: usize,
     /// Runs from the first byte that is discarded.
-    end: Option<Pin<Box<Sleep>>>,
+    timer: Option<Pin<Box<Sleep>>>,
     /// Whether the server's side is shut down.
-    is_shut: bool,
+    is_shut_down: bool,
 }
 
 impl Linger {
@@ -89,15 +89,15 @@ impl Linger {
         context: &mut Context<'_>,
         mut is_last: impl FnMut(&[u8]) -> bool,
     ) -> Poll<()> {
-        let end = self.end.get_or_insert_with(|| Box::pin(sleep(self.time_max)));
+        let timer = self.timer.get_or_insert_with(|| Box::pin(sleep(self.timeout)));
         let mut bytes = [0; 8192];
-        while self.bytes_left > 0 && end.as_mut().poll(context).is_pending() {
+        while self.bytes_remaining > 0 && timer.as_mut().poll(context).is_pending() {
             let mut buffer = ReadBuf::new(&mut bytes);
             let read = ready!(Pin::new(&mut *stream).poll_read(context, &mut buffer));
             if read.is_err() || buffer.filled().is_empty() || is_last(buffer.filled()) {
                 break;
             }
-            self.bytes_left = self.bytes_left.saturating_sub(buffer.filled().len());
+            self.bytes_remaining = self.bytes_remaining.saturating_sub(buffer.filled().len());
         }
         Poll::Ready(())
     }
@@ -107,13 +107,13 @@ impl Linger {
         stream: &mut Stream,
         context: &mut Context<'_>,
     ) -> Poll<io::Result<()>> {
-        if !self.is_shut {
+        if !self.is_shut_down {
             ready!(Pin::new(&mut *stream).poll_shutdown(context))?;
-            self.is_shut = true;
-            self.end = None;
+            self.is_shut_down = true;
+            self.timer = None;
         }
         // Relaxed: the connection's own task sets the flag.
-        if self.is_wanted.load(Ordering::Relaxed) {
+        if self.is_enabled.load(Ordering::Relaxed) {
             ready!(self.poll_discard(stream, context, |_| false));
         }
         Poll::Ready(Ok(()))
@@ -122,45 +122,55 @@ impl Linger {
 
 impl<S: FnMut(&[u8]) + Unpin> Socket<S> {
     /// Wraps `stream`. A write fails if the client takes no byte for `stall_max`.
-    pub(super) fn new(stream: Stream, reporter: Reporter, stall_max: Duration, on_read: S) -> Self {
-        let sent_frames = Some(FrameScanner::of_server());
+    pub(super) fn new(
+        stream: Stream,
+        reporter: UnservedReporter,
+        stall_timeout: Duration,
+        on_read: S,
+    ) -> Self {
+        let sent_frames = Some(FrameScanner::for_server());
         Self {
             stream,
             on_read,
-            put_back: Vec::new(),
-            stall_max,
-            stall: None,
+            pushback: Vec::new(),
+            stall_timeout,
+            stall_timer: None,
             unanswered_bytes: 0,
             library_buffer_bytes: 0,
-            loan: Loan::new(&reporter),
+            memory: BufferMemoryGuard::new(&reporter),
             reporter,
-            is_greeted: false,
+            has_first_bytes: false,
             sent_frames,
             linger: None,
-            head_end: HeadEnd::default(),
+            head_scanner: HeadScanner::default(),
         }
     }
 
     /// Makes the refusal of a head wait for its end. While `is_wanted` is set, a shutdown waits
     /// until the client has closed too. Each waits for at most `time_max`.
-    pub(super) fn lingering(self, time_max: Duration, is_wanted: Arc<AtomicBool>) -> Self {
-        let linger =
-            Linger { time_max, is_wanted, bytes_left: LINGER_BYTES_MAX, end: None, is_shut: false };
+    pub(super) fn with_linger(self, timeout: Duration, is_enabled: Arc<AtomicBool>) -> Self {
+        let linger = Linger {
+            timeout,
+            is_enabled,
+            bytes_remaining: LINGER_BYTES_MAX,
+            timer: None,
+            is_shut_down: false,
+        };
         Self { linger: Some(linger), ..self }
     }
 
     /// Lets the next reader begin with these bytes, which are the start of a request.
-    pub(super) fn put_back(&mut self, bytes: &[u8]) {
-        self.put_back = bytes.to_vec();
-        self.head_end = HeadEnd::default();
-        self.head_end.scan(bytes);
+    pub(super) fn push_back(&mut self, bytes: &[u8]) {
+        self.pushback = bytes.to_vec();
+        self.head_scanner = HeadScanner::default();
+        self.head_scanner.scan(bytes);
     }
 
     #[cold]
-    fn read_again(&mut self, buffer: &mut ReadBuf<'_>) {
-        let (now, later) = self.put_back.split_at(self.put_back.len().min(buffer.remaining()));
+    fn read_pushback(&mut self, buffer: &mut ReadBuf<'_>) {
+        let (now, later) = self.pushback.split_at(self.pushback.len().min(buffer.remaining()));
         buffer.put_slice(now);
-        self.put_back = later.to_vec();
+        self.pushback = later.to_vec();
     }
 
     /// Whether the first bytes have shown that the client does not speak HTTP/2.
@@ -168,43 +178,44 @@ impl<S: FnMut(&[u8]) + Unpin> Socket<S> {
         self.sent_frames.is_none()
     }
 
-    fn note_received(&mut self, bytes: &[u8]) {
-        if !self.is_greeted && !bytes.is_empty() {
-            self.is_greeted = true;
-            self.reporter.check_greeting(bytes);
-            let is_http2 = bytes.iter().zip(HTTP2_PREFACE).all(|(found, wanted)| found == wanted);
+    fn record_received(&mut self, bytes: &[u8]) {
+        if !self.has_first_bytes && !bytes.is_empty() {
+            self.has_first_bytes = true;
+            self.reporter.check_protocol(bytes);
+            let is_http2 =
+                bytes.iter().zip(HTTP2_PREFACE).all(|(found, expected)| found == expected);
             if !is_http2 {
                 self.sent_frames = None;
             }
         }
         if self.is_http1() {
-            self.head_end.scan(bytes);
+            self.head_scanner.scan(bytes);
         }
         (self.on_read)(bytes);
     }
 
-    /// Waits for the end of the head if `answer` refuses it. [`HeadEnd`] says why.
+    /// Waits for the end of the head if `answer` refuses it. [`HeadScanner`] says why.
     fn poll_head_end(&mut self, answer: &[u8], context: &mut Context<'_>) -> Poll<()> {
-        let Self { stream, linger, head_end, .. } = self;
+        let Self { stream, linger, head_scanner, .. } = self;
         let Some(linger) = linger else { return Poll::Ready(()) };
-        if head_end.has_arrived() || !answer.starts_with(HEAD_REFUSAL) {
+        if head_scanner.is_complete() || !answer.starts_with(HEAD_REFUSAL) {
             return Poll::Ready(());
         }
 
         linger.poll_discard(stream, context, |bytes| {
-            head_end.scan(bytes);
-            head_end.has_arrived()
+            head_scanner.scan(bytes);
+            head_scanner.is_complete()
         })
     }
 
-    fn note_sent(&mut self, bytes: &[u8]) {
+    fn record_sent(&mut self, bytes: &[u8]) {
         let answered = std::mem::take(&mut self.unanswered_bytes);
         if self.is_http1() {
-            self.head_end.note_answer();
+            self.head_scanner.record_response();
             self.library_buffer_bytes =
                 self.library_buffer_bytes.max(answered).min(LIBRARY_BUFFER_BYTES_MAX);
         }
-        self.loan.resize(self.library_buffer_bytes);
+        self.memory.resize(self.library_buffer_bytes);
 
         let Some(sent_frames) = &mut self.sent_frames else { return };
         sent_frames.scan(bytes, |_, code| {
@@ -220,18 +231,18 @@ impl<S: FnMut(&[u8]) + Unpin> Socket<S> {
     }
 
     /// Turns a write that waits for too long into an error.
-    fn limit_stall<T>(
+    fn enforce_stall_timeout<T>(
         &mut self,
         polled: Poll<io::Result<T>>,
         context: &mut Context<'_>,
     ) -> Poll<io::Result<T>> {
         if polled.is_ready() {
-            self.stall = None;
+            self.stall_timer = None;
             return polled;
         }
-        let stall_max = self.stall_max;
-        let stall = self.stall.get_or_insert_with(|| Box::pin(sleep(stall_max)));
-        stall.as_mut().poll(context).map(|()| Err(io::ErrorKind::TimedOut.into()))
+        let stall_timeout = self.stall_timeout;
+        let stall_timer = self.stall_timer.get_or_insert_with(|| Box::pin(sleep(stall_timeout)));
+        stall_timer.as_mut().poll(context).map(|()| Err(io::ErrorKind::TimedOut.into()))
     }
 }
 
@@ -241,22 +252,22 @@ impl<S: FnMut(&[u8]) + Unpin> AsyncRead for Socket<S> {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        if !self.put_back.is_empty() {
-            self.read_again(buffer);
+        if !self.pushback.is_empty() {
+            self.read_pushback(buffer);
             return Poll::Ready(Ok(()));
         }
 
         let before = buffer.filled().len();
         let polled = Pin::new(&mut self.stream).poll_read(context, buffer);
         if let Poll::Ready(Ok(())) = polled {
-            self.note_received(&buffer.filled()[before..]);
+            self.record_received(&buffer.filled()[before..]);
             self.unanswered_bytes += buffer.filled().len() - before;
             // A buffer that grows has capacity for up to twice as much.
             let bytes =
                 self.library_buffer_bytes.max(self.unanswered_bytes + self.unanswered_bytes / 2);
-            if bytes <= FIRST_READ_BYTES_MAX && self.head_end.has_arrived() {
-                self.loan.resize(bytes);
-            } else if !self.loan.try_resize(bytes) {
+            if bytes <= FIRST_READ_BYTES_MAX && self.head_scanner.is_complete() {
+                self.memory.resize(bytes);
+            } else if !self.memory.try_resize(bytes) {
                 return Poll::Ready(Err(io::ErrorKind::OutOfMemory.into()));
             }
         }
@@ -273,14 +284,14 @@ impl<S: FnMut(&[u8]) + Unpin> AsyncWrite for Socket<S> {
         ready!(self.poll_head_end(bytes, context));
         let polled = Pin::new(&mut self.stream).poll_write(context, bytes);
         if let Poll::Ready(Ok(written)) = polled {
-            self.note_sent(&bytes[..written]);
+            self.record_sent(&bytes[..written]);
         }
-        self.limit_stall(polled, context)
+        self.enforce_stall_timeout(polled, context)
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let polled = Pin::new(&mut self.stream).poll_flush(context);
-        self.limit_stall(polled, context)
+        self.enforce_stall_timeout(polled, context)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -296,10 +307,10 @@ impl<S: FnMut(&[u8]) + Unpin> AsyncWrite for Socket<S> {
         context: &mut Context<'_>,
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        let mut buffer = [MaybeUninit::uninit(); JOINED_BYTES_MAX];
+        let mut buffer = [MaybeUninit::uninit(); COALESCED_BYTES_MAX];
         match slices {
             [only] => return self.poll_write(context, only),
-            [head, body] if head.len() + body.len() <= JOINED_BYTES_MAX => {
+            [head, body] if head.len() + body.len() <= COALESCED_BYTES_MAX => {
                 let mut joined = ReadBuf::uninit(&mut buffer);
                 joined.put_slice(head);
                 joined.put_slice(body);
@@ -313,11 +324,11 @@ impl<S: FnMut(&[u8]) + Unpin> AsyncWrite for Socket<S> {
         if let Poll::Ready(Ok(mut written)) = polled {
             for slice in slices {
                 let part = written.min(slice.len());
-                self.note_sent(&slice[..part]);
+                self.record_sent(&slice[..part]);
                 written -= part;
             }
         }
-        self.limit_stall(polled, context)
+        self.enforce_stall_timeout(polled, context)
     }
 
     fn is_write_vectored(&self) -> bool {

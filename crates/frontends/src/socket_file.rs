@@ -22,7 +22,6 @@ const GROUPS_FILE: &str = "/etc/group";
 
 /// Operator: why a Unix socket cannot be opened.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum SocketFileError {
     #[error("the path is too long: it may have at most {PATH_BYTES_MAX} bytes, but has {0}")]
     TooLong(usize),
@@ -31,7 +30,7 @@ pub enum SocketFileError {
     #[error("this user must be able to write to its directory: {0}")]
     Directory(io::Error),
     #[error("a file that is not a socket is there: remove it, or choose another path")]
-    OtherFile,
+    NotASocket,
     #[error("the socket is in use: stop the server that has it, or choose another path")]
     InUse,
     #[error("a socket is there that this user may not open: remove it if no server has it")]
@@ -47,7 +46,7 @@ pub enum SocketFileError {
 /// A Unix socket that listens. Its file is removed when this is dropped.
 pub struct SocketFile {
     /// Dropped first: while the socket is open, no other file can get the number of its inode.
-    _file: OwnFile,
+    _file: FileGuard,
     listener: UnixListener,
 }
 
@@ -61,16 +60,17 @@ impl SocketFile {
         if path_bytes > PATH_BYTES_MAX {
             return Err(SocketFileError::TooLong(path_bytes));
         }
-        let group = group.map(group_number).transpose()?;
+        let group = group.map(resolve_gid).transpose()?;
         remove_stale(path)?;
 
         let socket = UnixSocket::new_stream()?;
         socket.bind(path).map_err(explain)?;
-        let file = OwnFile { path: path.to_owned(), created: fs::symlink_metadata(path)? };
+        let file = FileGuard { path: path.to_owned(), created: fs::symlink_metadata(path)? };
 
         // Nobody can connect before `listen`, whatever permissions the umask has left.
         if let Some(group) = group.filter(|group| *group != file.created.gid()) {
-            lchown(path, None, Some(group)).map_err(|why| SocketFileError::Group(group, why))?;
+            lchown(path, None, Some(group))
+                .map_err(|reason| SocketFileError::Group(group, reason))?;
         }
         fs::set_permissions(path, Permissions::from_mode(mode))?;
         Ok(Self { listener: socket.listen(BACKLOG_MAX)?, _file: file })
@@ -82,12 +82,12 @@ impl SocketFile {
 }
 
 /// Removes a file, unless another one has taken its path.
-struct OwnFile {
+struct FileGuard {
     path: PathBuf,
     created: Metadata,
 }
 
-impl Drop for OwnFile {
+impl Drop for FileGuard {
     fn drop(&mut self) {
         let Ok(found) = fs::symlink_metadata(&self.path) else { return };
         let is_ours = found.dev() == self.created.dev() && found.ino() == self.created.ino();
@@ -102,7 +102,7 @@ fn remove_stale(path: &Path) -> Result<(), SocketFileError> {
     // If the path cannot be reached, `bind` says why.
     let Ok(found) = fs::symlink_metadata(path) else { return Ok(()) };
     if !found.file_type().is_socket() {
-        return Err(SocketFileError::OtherFile);
+        return Err(SocketFileError::NotASocket);
     }
 
     // A datagram socket is only refused if no process has the file open. A stream would also be
@@ -127,7 +127,7 @@ fn explain(error: io::Error) -> SocketFileError {
     }
 }
 
-fn group_number(group: &str) -> Result<u32, SocketFileError> {
+fn resolve_gid(group: &str) -> Result<u32, SocketFileError> {
     // The highest number tells `chown` to change nothing.
     if let Ok(number) = group.parse::<u32>()
         && number != u32::MAX

@@ -14,7 +14,7 @@ use tokio::time::timeout;
 
 /// A waker for one of a task's futures, which knows whether that future needs a poll. It must stay
 /// in the task that made it.
-pub(super) struct OwnWaker {
+pub(super) struct FlagWaker {
     shared: Arc<Shared>,
     waker: Waker,
 }
@@ -22,50 +22,56 @@ pub(super) struct OwnWaker {
 struct Shared {
     /// Whether a poll is due. The task then knows it or has been woken, so further wakes do
     /// nothing.
-    is_due: AtomicBool,
+    needs_poll: AtomicBool,
     task: Waker,
 }
 
 impl Wake for Shared {
     fn wake(self: Arc<Self>) {
         // Release: pairs with the swap in `take_due`.
-        if !self.is_due.swap(true, Ordering::Release) {
+        if !self.needs_poll.swap(true, Ordering::Release) {
             self.task.wake_by_ref();
         }
     }
 }
 
-impl OwnWaker {
+impl FlagWaker {
     /// A waker for the current task. The first poll is due.
     pub(super) async fn new() -> Self {
         let task = poll_fn(|context| Poll::Ready(context.waker().clone())).await;
-        let shared = Arc::new(Shared { is_due: AtomicBool::new(true), task });
+        let shared = Arc::new(Shared { needs_poll: AtomicBool::new(true), task });
         Self { waker: Arc::clone(&shared).into(), shared }
     }
 
     /// The context for a poll that is due, or `None` if none is.
-    pub(super) fn take_due(&self) -> Option<Context<'_>> {
+    pub(super) fn take_woken(&self) -> Option<Context<'_>> {
         // Acquire: pairs with the swap in `wake`.
-        self.shared.is_due.swap(false, Ordering::Acquire).then(|| Context::from_waker(&self.waker))
+        self.shared
+            .needs_poll
+            .swap(false, Ordering::Acquire)
+            .then(|| Context::from_waker(&self.waker))
     }
 
     /// Makes a poll due without waking the task. The caller must poll before it waits.
-    pub(super) fn set_due(&self) {
+    pub(super) fn mark_woken(&self) {
         // Relaxed: the same task takes it.
-        self.shared.is_due.swap(true, Ordering::Relaxed);
+        self.shared.needs_poll.swap(true, Ordering::Relaxed);
     }
 }
 
 /// Polls a future only when it has asked for it. For deadlines that share a task with requests.
-pub(super) async fn when_woken<F: Future>(future: F) -> F::Output {
-    let waker = OwnWaker::new().await;
+pub(super) async fn poll_when_woken<F: Future>(future: F) -> F::Output {
+    let waker = FlagWaker::new().await;
     let mut future = pin!(future);
-    poll_fn(|_| waker.take_due().map_or(Poll::Pending, |mut due| future.as_mut().poll(&mut due)))
+    poll_fn(|_| waker.take_woken().map_or(Poll::Pending, |mut due| future.as_mut().poll(&mut due)))
         .await
 }
 
 /// Like [`timeout`], but a future that is ready at its first poll costs no timer.
-pub(super) async fn within<F: Future>(time_max: Duration, future: F) -> Result<F::Output, Elapsed> {
+pub(super) async fn lazy_timeout<F: Future>(
+    time_max: Duration,
+    future: F,
+) -> Result<F::Output, Elapsed> {
     let mut future = pin!(future);
     match poll_fn(|context| Poll::Ready(future.as_mut().poll(context))).await {
         Poll::Ready(output) => Ok(output),
@@ -97,7 +103,7 @@ mod tests {
             // From another task, so that only the waker can bring the last poll.
             tokio::spawn(async { sender.send(7) });
         };
-        assert_eq!(tokio::join!(when_woken(counted), busy).0, Ok(7));
+        assert_eq!(tokio::join!(poll_when_woken(counted), busy).0, Ok(7));
         assert_eq!(polls.get(), 2);
     }
 }

@@ -9,18 +9,18 @@ use tollkeeper_policy::envoy_names::api_name;
 use tollkeeper_policy::maxima::{HANDLES_MAX, POLICY_BYTES_MAX};
 use tollkeeper_policy::printable;
 
-use super::envoy::{Overrun, import_domain};
-use super::rule_sets::{RuleSet, Search};
+use super::envoy::{OverrunMode, import_domain};
+use super::rule_sets::{RuleSet, RuleSetFinder};
 use super::yaml::{YamlNode, YamlValue};
-use super::{Imported, Note};
+use super::{Diagnostic, Imported};
 
 /// The most notes of each sort at the top of a policy.
-const NOTES_MAX: usize = 100;
+const DIAGNOSTICS_MAX: usize = 100;
 
 /// The most characters of a note there.
-const NOTE_CHARS_MAX: usize = 500;
+const DIAGNOSTIC_CHARS_MAX: usize = 500;
 
-/// The files of one import. The line of a [`Note`] is counted through all of them.
+/// The files of one import. The line of a [`Diagnostic`] is counted through all of them.
 pub struct EnvoyFiles<'a> {
     files: Vec<InputFile<'a>>,
 }
@@ -48,16 +48,20 @@ impl<'a> EnvoyFiles<'a> {
     ///
     /// # Errors
     /// The first line that is wrong.
-    pub fn import(&self, overrun: Overrun, domain: Option<&str>) -> Result<Imported, Note> {
+    pub fn import(
+        &self,
+        overrun: OverrunMode,
+        domain: Option<&str>,
+    ) -> Result<Imported, Diagnostic> {
         self.convert(overrun, domain).map_err(|mut error| {
             let (source, line) = self.location(error.line);
             // The parser notices a template only in the line after it.
             let near = || source.text.lines().skip(line.saturating_sub(2)).take(2);
             if near().any(|line| line.contains("{{")) {
-                error.text += "; if this is a template, import the output of `helm template`";
+                error.message += "; if this is a template, import the output of `helm template`";
             }
             if near().any(|line| line.contains('\u{a0}')) {
-                error.text += "; this line or the one above has a no-break space (U+00A0), which \
+                error.message += "; this line or the one above has a no-break space (U+00A0), which \
                                is no space to YAML";
             }
             error
@@ -65,10 +69,10 @@ impl<'a> EnvoyFiles<'a> {
     }
 
     /// A note on one line, after its file and line.
-    pub fn describe(&self, note: &Note) -> String {
-        let (Source { name, .. }, line) = self.location(note.line);
+    pub fn describe(&self, diagnostic: &Diagnostic) -> String {
+        let (Source { name, .. }, line) = self.location(diagnostic.line);
         let colon = if name.is_empty() { "line " } else { ":" };
-        printable(&format!("{name}{colon}{line}: {}", note.text)).into_owned()
+        printable(&format!("{name}{colon}{line}: {}", diagnostic.message)).into_owned()
     }
 
     /// The file that has a line, and the number of the line there.
@@ -80,66 +84,70 @@ impl<'a> EnvoyFiles<'a> {
         })
     }
 
-    fn convert(&self, overrun: Overrun, domain: Option<&str>) -> Result<Imported, Note> {
-        let mut search = Search::default();
+    fn convert(&self, overrun: OverrunMode, domain: Option<&str>) -> Result<Imported, Diagnostic> {
+        let mut rule_set_finder = RuleSetFinder::default();
         for InputFile { lines_before, source } in &self.files {
-            let sets = search.sets.len();
-            search.file(source.text, *lines_before)?;
-            if search.sets.len() == sets {
-                search.notes.push(Note::remark(lines_before + 1, "this file has no rule set"));
+            let sets = rule_set_finder.sets.len();
+            rule_set_finder.search_file(source.text, *lines_before)?;
+            if rule_set_finder.sets.len() == sets {
+                rule_set_finder
+                    .diagnostics
+                    .push(Diagnostic::info(lines_before + 1, "this file has no rule set"));
             }
         }
 
-        let Search { sets, mut notes, .. } = search;
+        let RuleSetFinder { sets, mut diagnostics, .. } = rule_set_finder;
         if sets.is_empty() {
             let text = "found no rule set: no document, ConfigMap or value of a chart has `domain` \
                         and `descriptors`";
-            return Err(Note::warning(1, text));
+            return Err(Diagnostic::warning(1, text));
         }
 
         let mut apis = String::new();
         let mut drops_costs = false;
-        for (domain, set) in by_domain(sets, domain, &mut notes)? {
+        for (domain, set) in group_by_domain(sets, domain, &mut diagnostics)? {
             let root = root_table(&domain, set.descriptors, set.line);
             let api = import_domain(&root, overrun)?;
             apis.extend(["\n", &api.policy]);
-            notes.extend(api.notes);
+            diagnostics.extend(api.diagnostics);
             drops_costs |= api.drops_costs;
 
             if apis.len() > POLICY_BYTES_MAX {
                 let text =
                     format!("with this domain, the policy has more than {POLICY_BYTES_MAX} bytes");
-                return Err(Note::warning(set.line, text));
+                return Err(Diagnostic::warning(set.line, text));
             }
         }
 
         // An anchor has its notes once, however many aliases there are.
-        notes.cold_sort_by(|a, b| (a.line, &a.text).cmp(&(b.line, &b.text)));
-        notes.dedup();
-        let policy = format!("{}schema = 1\n{apis}", self.comments(&notes));
-        Ok(Imported { policy, notes, drops_costs })
+        diagnostics.cold_sort_by(|a, b| (a.line, &a.message).cmp(&(b.line, &b.message)));
+        diagnostics.dedup();
+        let policy = format!("{}schema = 1\n{apis}", self.comments(&diagnostics));
+        Ok(Imported { policy, diagnostics, drops_costs })
     }
 
     /// The notes as comments, with the warnings first.
-    fn comments(&self, notes: &[Note]) -> String {
+    fn comments(&self, diagnostics: &[Diagnostic]) -> String {
         let mut out = String::new();
         for (changes_rule, title) in [
             (true, "WARNING: rules are left out, or do not mean what they say."),
             (false, "Notes that change no decision:"),
         ] {
-            let notes: Vec<_> =
-                notes.iter().filter(|note| note.changes_rule == changes_rule).collect();
-            if notes.is_empty() {
+            let diagnostics: Vec<_> = diagnostics
+                .iter()
+                .filter(|diagnostic| diagnostic.changes_rule == changes_rule)
+                .collect();
+            if diagnostics.is_empty() {
                 continue;
             }
 
             // Writing to a `String` cannot fail.
             let _ = writeln!(out, "# {title}");
-            for note in notes.iter().take(NOTES_MAX) {
-                let _ = writeln!(out, "#   {:.NOTE_CHARS_MAX$}", self.describe(note));
+            for diagnostic in diagnostics.iter().take(DIAGNOSTICS_MAX) {
+                let _ = writeln!(out, "#   {:.DIAGNOSTIC_CHARS_MAX$}", self.describe(diagnostic));
             }
-            if notes.len() > NOTES_MAX {
-                let _ = writeln!(out, "#   and {} more", notes.len() - NOTES_MAX);
+            if diagnostics.len() > DIAGNOSTICS_MAX {
+                let _ = writeln!(out, "#   and {} more", diagnostics.len() - DIAGNOSTICS_MAX);
             }
             out.push('\n');
         }
@@ -156,17 +164,17 @@ fn root_table(domain: &str, descriptors: Vec<YamlNode>, line: usize) -> YamlNode
 }
 
 /// Joins the rule sets of each domain.
-fn by_domain(
+fn group_by_domain(
     sets: Vec<RuleSet>,
     default: Option<&str>,
-    notes: &mut Vec<Note>,
-) -> Result<Vec<(String, RuleSet)>, Note> {
+    diagnostics: &mut Vec<Diagnostic>,
+) -> Result<Vec<(String, RuleSet)>, Diagnostic> {
     let mut domains: Vec<(String, RuleSet)> = Vec::new();
     let mut domain_indexes = HashMap::new();
     for set in sets {
         let Some(domain) = set.domain.as_deref().or(default).map(str::to_owned) else {
             let text = "`domain` is missing; if a chart sets it, name it with `--domain`";
-            return Err(Note::warning(set.line, text));
+            return Err(Diagnostic::warning(set.line, text));
         };
 
         let api = api_name(&domain);
@@ -175,18 +183,21 @@ fn by_domain(
             Some((first, _)) if *first != domain => {
                 let text =
                     format!("the domains `{first}` and `{domain}` would both be the API `{api}`");
-                return Err(Note::warning(set.line, text));
+                return Err(Diagnostic::warning(set.line, text));
             }
             Some((_, first)) => {
                 let text = format!(
                     "the domain `{domain}` comes again, and its rules are joined, as with \
                      `MERGE_DOMAIN_CONFIG`"
                 );
-                notes.push(Note::remark(set.line, text));
+                diagnostics.push(Diagnostic::info(set.line, text));
                 first.descriptors.extend(set.descriptors);
             }
             None if index == HANDLES_MAX => {
-                return Err(Note::warning(set.line, format!("more than {HANDLES_MAX} domains")));
+                return Err(Diagnostic::warning(
+                    set.line,
+                    format!("more than {HANDLES_MAX} domains"),
+                ));
             }
             None => domains.push((domain, set)),
         }

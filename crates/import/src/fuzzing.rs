@@ -2,7 +2,7 @@
 
 use tollkeeper_policy::fuzz;
 
-use crate::Overrun;
+use crate::OverrunMode;
 
 tollkeeper_engine::fuzz_targets! {
     /// Rules of envoyproxy/ratelimit.
@@ -12,11 +12,11 @@ tollkeeper_engine::fuzz_targets! {
 /// Imported rules are a valid policy, unless they are too large for one.
 fn import_is_valid(input: &[u8]) {
     let Ok(text) = core::str::from_utf8(input) else { return };
-    let Ok(imported) = crate::envoy(text, Overrun::Deny) else { return };
+    let Ok(imported) = crate::envoy(text, OverrunMode::Deny) else { return };
 
-    if let Err(errors) = fuzz::compile_and_ask(&imported.policy) {
-        let maxima = ["allowed", "more than", "could never", "tables", "matches no"];
-        let is_known = maxima.iter().any(|known| errors.contains(known));
+    if let Err(errors) = fuzz::compile_and_check(&imported.policy) {
+        let known_errors = ["allowed", "more than", "could never", "tables", "matches no"];
+        let is_known = known_errors.iter().any(|known| errors.contains(known));
         assert!(is_known, "what was imported is no policy:\n{errors}\n{}", imported.policy);
     }
 }

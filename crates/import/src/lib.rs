@@ -7,7 +7,7 @@
 
 mod yaml;
 
-mod checked;
+mod normalize;
 
 mod rule_sets;
 
@@ -20,14 +20,14 @@ pub mod fuzzing;
 
 use tollkeeper_policy::Source;
 
-pub use envoy::Overrun;
+pub use envoy::OverrunMode;
 pub use files::EnvoyFiles;
 
 /// Imports the rules of envoyproxy/ratelimit in one YAML text.
 ///
 /// # Errors
 /// The first line that is wrong.
-pub fn envoy(text: &str, overrun: Overrun) -> Result<Imported, Note> {
+pub fn envoy(text: &str, overrun: OverrunMode) -> Result<Imported, Diagnostic> {
     EnvoyFiles::new(&[Source { name: "", text }]).import(overrun, None)
 }
 
@@ -37,31 +37,31 @@ pub struct Imported {
     /// Its text.
     pub policy: String,
     /// What could not be imported, or has another meaning here.
-    pub notes: Vec<Note>,
+    pub diagnostics: Vec<Diagnostic>,
     /// Whether one of its limits charges nothing for a cost that does not fit.
     pub drops_costs: bool,
 }
 
 /// A note about one line of the imported file.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{line}: {text}")]
-pub struct Note {
+#[error("{line}: {message}")]
+pub struct Diagnostic {
     /// Line, from 1. With several files, [`EnvoyFiles::describe`] finds the file and its line.
     pub line: usize,
     /// The note, for people.
-    pub text: String,
+    pub message: String,
     /// Whether a rule is left out, or decides otherwise than it reads.
     pub changes_rule: bool,
 }
 
-impl Note {
+impl Diagnostic {
     /// An error, or a note that a rule is left out or changes its meaning. `--strict` fails on it.
     fn warning(line: usize, text: impl Into<String>) -> Self {
-        Self { line, text: text.into(), changes_rule: true }
+        Self { line, message: text.into(), changes_rule: true }
     }
 
     /// A note about something that changes no decision.
-    fn remark(line: usize, text: impl Into<String>) -> Self {
-        Self { line, text: text.into(), changes_rule: false }
+    fn info(line: usize, text: impl Into<String>) -> Self {
+        Self { line, message: text.into(), changes_rule: false }
     }
 }

@@ -4,12 +4,12 @@
 //! one (a key of a ConfigMap, or a chart's `config: |`), or a table among the values of a chart.
 //! Charts agree on no path, so the search goes by shape.
 
-use super::Note;
-use super::checked::{Origin, check, resembles};
+use super::Diagnostic;
+use super::normalize::{RuleSetOrigin, normalize_rule_set, resembles};
 use super::yaml::{YamlEntry, YamlNode, YamlReader, YamlStyle, YamlValue};
 
 /// How deep YAML may be nested in texts of other YAML.
-const TEXTS_DEPTH_MAX: usize = 3;
+const EMBEDDED_DEPTH_MAX: usize = 3;
 
 /// Keys by which a document is the values of a chart, even with `descriptors` at its top.
 const CHART_KEYS: [&str; 6] =
@@ -27,16 +27,20 @@ pub(super) struct RuleSet {
 
 /// What the files of one import have.
 #[derive(Default)]
-pub(super) struct Search {
+pub(super) struct RuleSetFinder {
     pub(super) sets: Vec<RuleSet>,
-    pub(super) notes: Vec<Note>,
+    pub(super) diagnostics: Vec<Diagnostic>,
     reader: YamlReader,
-    texts_depth: usize,
+    embedded_depth: usize,
 }
 
-impl Search {
+impl RuleSetFinder {
     /// Searches a file. Its lines are counted on from `lines_before`.
-    pub(super) fn file(&mut self, text: &str, lines_before: usize) -> Result<(), Note> {
+    pub(super) fn search_file(
+        &mut self,
+        text: &str,
+        lines_before: usize,
+    ) -> Result<(), Diagnostic> {
         let documents = self.reader.read(text, &|line| lines_before + line)?;
         for document in &documents {
             self.search_document(document)?;
@@ -44,7 +48,7 @@ impl Search {
         Ok(())
     }
 
-    fn search_document(&mut self, document: &YamlNode) -> Result<(), Note> {
+    fn search_document(&mut self, document: &YamlNode) -> Result<(), Diagnostic> {
         let is_kubernetes_object =
             document.find("kind").is_some() && document.find("apiVersion").is_some();
         let is_chart_values = CHART_KEYS.iter().any(|key| document.find(key).is_some());
@@ -52,28 +56,28 @@ impl Search {
             return self.search_values(document, None);
         }
         if document.find("descriptors").is_some() && !has_lists_by_domain(document) {
-            return self.add(document, Origin::File, None);
+            return self.add(document, RuleSetOrigin::File, None);
         }
 
         let sets_before = self.sets.len();
-        let notes_before = self.notes.len();
-        self.search_within(document, None)?;
+        let diagnostics_before = self.diagnostics.len();
+        self.search_children(document, None)?;
 
         // If nothing else was found, the document itself is meant, perhaps with a typo.
         let names = |key| document.entries().iter().any(|entry| resembles(entry.name, key));
         if self.sets.len() == sets_before && (names("domain") || names("descriptors")) {
-            self.notes.truncate(notes_before);
-            self.add(document, Origin::File, None)?;
+            self.diagnostics.truncate(diagnostics_before);
+            self.add(document, RuleSetOrigin::File, None)?;
         }
         Ok(())
     }
 
     /// Searches a value of a chart or of a Kubernetes object. `domain` is its key, if that names a
     /// domain.
-    fn search_values(&mut self, node: &YamlNode, domain: Option<&str>) -> Result<(), Note> {
+    fn search_values(&mut self, node: &YamlNode, domain: Option<&str>) -> Result<(), Diagnostic> {
         if is_rule_set(node) {
             let name = node.find("name").and_then(YamlNode::text);
-            self.add(node, Origin::Values, domain.or(name))?;
+            self.add(node, RuleSetOrigin::ChartValues, domain.or(name))?;
             for entry in node.entries() {
                 if entry.name != "descriptors" {
                     self.search_entry(entry)?;
@@ -81,16 +85,16 @@ impl Search {
             }
             return Ok(());
         }
-        self.search_within(node, domain)
+        self.search_children(node, domain)
     }
 
-    fn search_within(&mut self, node: &YamlNode, domain: Option<&str>) -> Result<(), Note> {
+    fn search_children(&mut self, node: &YamlNode, domain: Option<&str>) -> Result<(), Diagnostic> {
         match (&node.value, domain) {
-            (YamlValue::Text(text), _) => self.search_text(node, text),
+            (YamlValue::Text(text), _) => self.search_embedded(node, text),
             (YamlValue::List(_), Some(_)) if has_descriptors(node) => {
                 let key = YamlNode::new(node.line, YamlValue::Text("descriptors".to_owned()));
                 let root = YamlNode::new(node.line, YamlValue::Table(vec![(key, node.clone())]));
-                self.add(&root, Origin::Values, domain)
+                self.add(&root, RuleSetOrigin::ChartValues, domain)
             }
             (YamlValue::List(items), _) => {
                 for item in items {
@@ -111,7 +115,7 @@ impl Search {
         }
     }
 
-    fn search_entry(&mut self, entry: YamlEntry<'_>) -> Result<(), Note> {
+    fn search_entry(&mut self, entry: YamlEntry<'_>) -> Result<(), Diagnostic> {
         match entry.name {
             "domains" | "descriptors" if entry.node.is_table() => {
                 for domain in entry.node.entries() {
@@ -121,7 +125,7 @@ impl Search {
             }
             name if RATE_KEYS.contains(&name) && !entry.node.is_table() => {
                 let text = "left out: this rate is not in the `descriptors` of a domain";
-                self.notes.push(Note::warning(entry.line, text));
+                self.diagnostics.push(Diagnostic::warning(entry.line, text));
                 Ok(())
             }
             _ => self.search_values(entry.node, None),
@@ -129,14 +133,14 @@ impl Search {
     }
 
     /// Searches a text that may be a file of its own.
-    fn search_text(&mut self, node: &YamlNode, text: &str) -> Result<(), Note> {
+    fn search_embedded(&mut self, node: &YamlNode, text: &str) -> Result<(), Diagnostic> {
         let has_rates = RATE_KEYS.iter().any(|rate| text.contains(rate));
         if !has_rates && !text.contains("descriptors") {
             return Ok(());
         }
-        if self.texts_depth == TEXTS_DEPTH_MAX {
-            let text = format!("YAML is nested in more than {TEXTS_DEPTH_MAX} texts");
-            return Err(Note::warning(node.line, text));
+        if self.embedded_depth == EMBEDDED_DEPTH_MAX {
+            let text = format!("YAML is nested in more than {EMBEDDED_DEPTH_MAX} texts");
+            return Err(Diagnostic::warning(node.line, text));
         }
 
         let line_of = |line: usize| match node.style {
@@ -146,46 +150,52 @@ impl Search {
         let names_domain = text.lines().any(|line| line.starts_with("domain:"));
         let documents = match self.reader.read(text, &line_of) {
             Ok(documents) => documents,
-            Err(error) if names_domain || self.reader.is_spent() => return Err(error),
+            Err(error) if names_domain || self.reader.is_exhausted() => return Err(error),
             Err(_) => Vec::new(),
         };
 
         let sets_before = self.sets.len();
-        let notes_before = self.notes.len();
-        self.texts_depth += 1;
+        let diagnostics_before = self.diagnostics.len();
+        self.embedded_depth += 1;
         for (index, document) in documents.iter().enumerate() {
             if is_rule_set(document) || (has_rates && document.find("domain").is_some()) {
                 if index > 0 {
                     let text = "this document is imported, but envoyproxy/ratelimit reads only \
                                 the first one of a file";
-                    self.notes.push(Note::warning(document.line, text));
+                    self.diagnostics.push(Diagnostic::warning(document.line, text));
                 }
-                self.add(document, Origin::File, None)?;
+                self.add(document, RuleSetOrigin::File, None)?;
             } else if document.text().is_none() {
-                self.search_within(document, None)?;
+                self.search_children(document, None)?;
             }
         }
-        self.texts_depth -= 1;
+        self.embedded_depth -= 1;
 
-        let found_nothing = self.sets.len() == sets_before && self.notes.len() == notes_before;
+        let found_nothing =
+            self.sets.len() == sets_before && self.diagnostics.len() == diagnostics_before;
         if found_nothing && text.contains("requests_per_unit:") {
             let text = "left out: this text has rates, but is not the YAML of a rule set";
-            self.notes.push(Note::warning(node.line, text));
+            self.diagnostics.push(Diagnostic::warning(node.line, text));
         }
         Ok(())
     }
 
     /// Checks a rule set and keeps it. Without `domain`, it is for the domain `name`.
-    fn add(&mut self, node: &YamlNode, origin: Origin, name: Option<&str>) -> Result<(), Note> {
-        let root = check(node, origin, &mut self.notes)?;
+    fn add(
+        &mut self,
+        node: &YamlNode,
+        origin: RuleSetOrigin,
+        name: Option<&str>,
+    ) -> Result<(), Diagnostic> {
+        let root = normalize_rule_set(node, origin, &mut self.diagnostics)?;
         let domain = match (root.find("domain"), name) {
             (Some(domain), _) => {
-                let wrong = || Note::warning(domain.line, "`domain` is not a string");
+                let wrong = || Diagnostic::warning(domain.line, "`domain` is not a string");
                 Some(domain.text().ok_or_else(wrong)?)
             }
             (None, Some(name)) => {
                 let text = format!("`{name}` is taken as the domain; check that Envoy sends it");
-                self.notes.push(Note::remark(node.line, text));
+                self.diagnostics.push(Diagnostic::info(node.line, text));
                 Some(name)
             }
             (None, None) => None,
@@ -194,7 +204,9 @@ impl Search {
         let descriptors = match root.find("descriptors") {
             None => Vec::new(),
             Some(YamlNode { value: YamlValue::List(items), .. }) => items.clone(),
-            Some(other) => return Err(Note::warning(other.line, "`descriptors` is not a list")),
+            Some(other) => {
+                return Err(Diagnostic::warning(other.line, "`descriptors` is not a list"));
+            }
         };
 
         self.sets.push(RuleSet { line: node.line, domain: domain.map(str::to_owned), descriptors });

@@ -5,7 +5,7 @@ use std::collections::HashMap;
 
 use saphyr_parser::{Event, Parser, ScalarStyle};
 
-use super::Note;
+use super::Diagnostic;
 
 /// The most bytes that the trees of one import may take.
 const TREE_BYTES_MAX: usize = 32 << 20;
@@ -63,7 +63,7 @@ impl YamlNode {
     }
 
     pub(super) fn is_null(&self) -> bool {
-        matches!(self.plain(), Some("" | "~" | "null" | "Null" | "NULL"))
+        matches!(self.unquoted_text(), Some("" | "~" | "null" | "Null" | "NULL"))
     }
 
     pub(super) fn is_table(&self) -> bool {
@@ -79,7 +79,7 @@ impl YamlNode {
     }
 
     /// The text, if it has no quotes.
-    pub(super) fn plain(&self) -> Option<&str> {
+    pub(super) fn unquoted_text(&self) -> Option<&str> {
         match &self.value {
             YamlValue::Text(text) if self.style == YamlStyle::Plain => Some(text),
             _ => None,
@@ -101,13 +101,13 @@ impl YamlNode {
                 YamlValue::List(items) => items.as_slice(),
                 _ => core::slice::from_ref(node),
             };
-            if key.plain() == Some("<<") && tables.iter().all(Self::is_table) {
+            if key.unquoted_text() == Some("<<") && tables.iter().all(Self::is_table) {
                 // Of several merged tables, the first one counts.
                 let merged = tables.iter().rev().flat_map(Self::entries);
                 entries
                     .extend(merged.map(|entry| YamlEntry { merged_at: Some(key.line), ..entry }));
             } else {
-                let name = key.plain().or(key.text()).unwrap_or_default();
+                let name = key.unquoted_text().or(key.text()).unwrap_or_default();
                 entries.push(YamlEntry { name, line: key.line, node, merged_at: None });
             }
         }
@@ -119,27 +119,27 @@ impl YamlNode {
         self.entries().into_iter().rfind(|entry| entry.name == name).map(|entry| entry.node)
     }
 
-    fn size(&self) -> Size {
+    fn size(&self) -> NodeSize {
         match &self.value {
-            YamlValue::Text(text) => Size { bytes: NODE_BYTES + text.len(), depth: 0 },
-            YamlValue::List(items) => Size::around(items.iter()),
+            YamlValue::Text(text) => NodeSize { bytes: NODE_BYTES + text.len(), depth: 0 },
+            YamlValue::List(items) => NodeSize::for_container(items.iter()),
             YamlValue::Table(pairs) => {
-                Size::around(pairs.iter().flat_map(|(key, node)| [key, node]))
+                NodeSize::for_container(pairs.iter().flat_map(|(key, node)| [key, node]))
             }
         }
     }
 }
 
 /// What a value takes from the budget.
-struct Size {
+struct NodeSize {
     bytes: usize,
     /// How many lists and tables are nested in it.
     depth: usize,
 }
 
-impl Size {
+impl NodeSize {
     /// The size of a list or a table with these nodes in it.
-    fn around<'n>(nodes: impl Iterator<Item = &'n YamlNode>) -> Self {
+    fn for_container<'n>(nodes: impl Iterator<Item = &'n YamlNode>) -> Self {
         let mut size = Self { bytes: NODE_BYTES, depth: 1 };
         for inner in nodes.map(YamlNode::size) {
             size.bytes += inner.bytes;
@@ -156,10 +156,10 @@ pub(super) struct YamlReader {
 }
 
 /// A list or table whose end has not come yet.
-struct Open {
+struct OpenContainer {
     node: YamlNode,
     /// The key that waits for its value.
-    key: Option<YamlNode>,
+    pending_key: Option<YamlNode>,
     /// The parser's number for its anchor, or [`NO_ANCHOR`].
     anchor: usize,
 }
@@ -171,24 +171,24 @@ impl YamlReader {
         &mut self,
         text: &str,
         line_of: &dyn Fn(usize) -> usize,
-    ) -> Result<Vec<YamlNode>, Note> {
+    ) -> Result<Vec<YamlNode>, Diagnostic> {
         let mut documents = Vec::new();
-        let mut open = Vec::<Open>::new();
+        let mut open = Vec::<OpenContainer>::new();
         let mut anchors = HashMap::<usize, YamlNode>::new();
 
         for event in Parser::new_from_str(text.trim_start_matches('\u{feff}')) {
             let (event, span) = event.map_err(|error| {
                 let text = format!("this is not YAML: {}", error.info());
-                Note::warning(line_of(error.marker().line().max(1)), text)
+                Diagnostic::warning(line_of(error.marker().line().max(1)), text)
             })?;
             let line = line_of(span.start.line().max(1));
 
             let (node, anchor) = match event {
                 Event::Alias(anchor) => {
                     let Some(node) = anchors.get(&anchor) else {
-                        return Err(Note::warning(line, "an alias inside of its own anchor"));
+                        return Err(Diagnostic::warning(line, "an alias inside of its own anchor"));
                     };
-                    self.count(node, open.len(), line)?;
+                    self.consume_budget(node, open.len(), line)?;
                     (node.clone(), NO_ANCHOR)
                 }
                 Event::Scalar(text, style, anchor, tag) => {
@@ -199,7 +199,7 @@ impl YamlReader {
                         _ => YamlStyle::Quoted,
                     };
                     let node = YamlNode { line, value: YamlValue::Text(text.into_owned()), style };
-                    self.count(&node, open.len(), line)?;
+                    self.consume_budget(&node, open.len(), line)?;
                     (node, anchor)
                 }
                 Event::SequenceStart(anchor, _) | Event::MappingStart(anchor, _) => {
@@ -207,19 +207,19 @@ impl YamlReader {
                         Event::SequenceStart(..) => YamlNode::new(line, YamlValue::List(vec![])),
                         _ => YamlNode::new(line, YamlValue::Table(vec![])),
                     };
-                    self.count(&node, open.len(), line)?;
-                    open.push(Open { node, key: None, anchor });
+                    self.consume_budget(&node, open.len(), line)?;
+                    open.push(OpenContainer { node, pending_key: None, anchor });
                     continue;
                 }
                 Event::SequenceEnd | Event::MappingEnd => {
-                    let Some(Open { node, anchor, .. }) = open.pop() else { continue };
+                    let Some(OpenContainer { node, anchor, .. }) = open.pop() else { continue };
                     (node, anchor)
                 }
                 _ => continue,
             };
 
             if anchor != NO_ANCHOR {
-                self.count(&node, open.len(), node.line)?;
+                self.consume_budget(&node, open.len(), node.line)?;
                 anchors.insert(anchor, node.clone());
             }
             match open.last_mut() {
@@ -232,31 +232,36 @@ impl YamlReader {
     }
 
     /// Takes a value from the budget. `depth` lists and tables are around it.
-    fn count(&mut self, node: &YamlNode, depth: usize, line: usize) -> Result<(), Note> {
+    fn consume_budget(
+        &mut self,
+        node: &YamlNode,
+        depth: usize,
+        line: usize,
+    ) -> Result<(), Diagnostic> {
         let size = node.size();
         self.bytes += size.bytes;
 
-        let text = if self.is_spent() {
+        let text = if self.is_exhausted() {
             format!("with all aliases expanded, the values take more than {TREE_BYTES_MAX} bytes")
         } else if depth + size.depth > DEPTH_MAX {
             format!("lists and tables more than {DEPTH_MAX} deep")
         } else {
             return Ok(());
         };
-        Err(Note::warning(line, text))
+        Err(Diagnostic::warning(line, text))
     }
 
-    pub(super) fn is_spent(&self) -> bool {
+    pub(super) fn is_exhausted(&self) -> bool {
         self.bytes > TREE_BYTES_MAX
     }
 }
 
-impl Open {
+impl OpenContainer {
     fn add(&mut self, node: YamlNode) {
-        match (&mut self.node.value, self.key.take()) {
+        match (&mut self.node.value, self.pending_key.take()) {
             (YamlValue::List(list), _) => list.push(node),
             (YamlValue::Table(entries), Some(key)) => entries.push((key, node)),
-            (YamlValue::Table(_), None) => self.key = Some(node),
+            (YamlValue::Table(_), None) => self.pending_key = Some(node),
             (YamlValue::Text(_), _) => {}
         }
     }
@@ -268,7 +273,7 @@ mod tests {
 
     use super::*;
 
-    fn read(text: &str) -> Result<Vec<YamlNode>, Note> {
+    fn read(text: &str) -> Result<Vec<YamlNode>, Diagnostic> {
         YamlReader::default().read(text, &|line| line)
     }
 
@@ -290,7 +295,7 @@ mod tests {
 
     #[test]
     fn expansion_and_nesting_are_bounded() {
-        let refused = |text: &str| read(text).unwrap_err().text;
+        let refused = |message: &str| read(message).unwrap_err().message;
         let chain = |first: &str, copies: usize| {
             let link = |n: usize| format!("- &a{} [{}]\n", n + 1, format!("*a{n},").repeat(copies));
             format!("- &a0 {first}\n{}", (0..70).map(link).collect::<String>())

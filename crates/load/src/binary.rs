@@ -12,19 +12,19 @@ use tollkeeper_protocol::{
     Decision, Envelope, Flags, Frame, Op, Reply, Request, ReservationState, Response, next_frame,
 };
 
-use super::{KEY_DIGITS, LoadAnswer, LoadPlan, LoadProtocol, LoadTarget};
+use super::{KEY_DIGITS, LoadPlan, LoadProtocol, LoadResponse, LoadTarget};
 
 /// A frame's header begins with the frame's length, and ends with its call id.
 const HEADER_BYTES: usize = 16;
 const LENGTH_BYTES: usize = 4;
-const CALL_OFFSET: usize = 8;
+const CALL_ID_OFFSET: usize = 8;
 
-pub(super) struct BinaryChecks {
+pub(super) struct BinaryProtocol {
     /// An encoded check, which ends with its key. Only its call id and its key change.
     frame: Vec<u8>,
 }
 
-impl BinaryChecks {
+impl BinaryProtocol {
     pub(super) async fn prepare(stream: &mut Stream, load: &LoadPlan) -> io::Result<Self> {
         let (handle, layout) = match &load.target {
             Some(target) => handshake(stream, target, load.token.as_deref()).await?,
@@ -47,7 +47,7 @@ impl BinaryChecks {
             costs: [][..].into(),
             values: values[..].into(),
         };
-        let request = if load.reserves {
+        let request = if load.uses_reservations {
             Request::Reserve(Reserve {
                 lease_nanos: None,
                 at_least: [][..].into(),
@@ -63,26 +63,26 @@ impl BinaryChecks {
     }
 }
 
-impl LoadProtocol for BinaryChecks {
+impl LoadProtocol for BinaryProtocol {
     fn push_check(&mut self, call: u64, key: [u8; KEY_DIGITS], out: &mut Vec<u8>) {
         let start = out.len();
         out.extend_from_slice(&self.frame[..self.frame.len() - KEY_DIGITS]);
         out.extend_from_slice(&key);
-        out[start + CALL_OFFSET..start + HEADER_BYTES].copy_from_slice(&call.to_le_bytes());
+        out[start + CALL_ID_OFFSET..start + HEADER_BYTES].copy_from_slice(&call.to_le_bytes());
     }
 
-    fn next_answer(
+    fn next_response(
         &mut self,
         input: &[u8],
         out: &mut Vec<u8>,
-    ) -> io::Result<Option<(LoadAnswer, usize)>> {
+    ) -> io::Result<Option<(LoadResponse, usize)>> {
         let Some((frame, bytes)) = next_frame(input, ANSWER_BYTES_MAX).map_err(io::Error::other)?
         else {
             return Ok(None);
         };
         if frame.header.flags.contains(Flags::RESERVATION) {
             push_settle(&frame, out)?;
-            return Ok(Some((LoadAnswer::Continued, bytes)));
+            return Ok(Some((LoadResponse::Continued, bytes)));
         }
         Ok(Some((classify(&frame), bytes)))
     }
@@ -90,22 +90,22 @@ impl LoadProtocol for BinaryChecks {
 
 /// What the last answer of a call says.
 #[inline]
-fn classify(frame: &Frame<'_>) -> LoadAnswer {
+fn classify(frame: &Frame<'_>) -> LoadResponse {
     let op = frame.header.op;
     let call = frame.header.call;
     if frame.header.flags.contains(Flags::FAILED_OPEN) {
-        return LoadAnswer::Error(call);
+        return LoadResponse::Error(call);
     }
 
     // The first byte of an answer is its decision, or the state of its reservation.
     let first_byte = frame.body.first().copied().unwrap_or(0);
     if op == Op::CHECK.answer() || op == Op::RESERVE.answer() {
         let is_allowed = first_byte == Decision::Allow.to_wire();
-        return if is_allowed { LoadAnswer::Allowed(call) } else { LoadAnswer::Denied(call) };
+        return if is_allowed { LoadResponse::Allowed(call) } else { LoadResponse::Denied(call) };
     }
 
     let is_settled = op == Op::SETTLE.answer() && first_byte == ReservationState::Closed.to_wire();
-    if is_settled { LoadAnswer::Allowed(call) } else { LoadAnswer::Error(call) }
+    if is_settled { LoadResponse::Allowed(call) } else { LoadResponse::Error(call) }
 }
 
 /// Appends a SETTLE of the reservation in an answer, with the same call id. It uses less than was

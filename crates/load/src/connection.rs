@@ -25,16 +25,16 @@ pub trait LoadProtocol {
     ///
     /// # Errors
     /// If the load cannot go on after these bytes.
-    fn next_answer(
+    fn next_response(
         &mut self,
         input: &[u8],
         out: &mut Vec<u8>,
-    ) -> io::Result<Option<(LoadAnswer, usize)>>;
+    ) -> io::Result<Option<(LoadResponse, usize)>>;
 }
 
 /// What an answer says of the call with this number.
 #[derive(Clone, Copy, Debug)]
-pub enum LoadAnswer {
+pub enum LoadResponse {
     /// It passed.
     Allowed(u64),
     /// It was denied.
@@ -48,15 +48,15 @@ pub enum LoadAnswer {
 pub(super) struct LoadConnection<S, P> {
     stream: S,
     protocol: P,
-    keys: u64,
+    key_count: u64,
     is_zipf: bool,
-    random: u64,
+    rng_state: u64,
     /// For each call in flight, from when its latency counts.
     due_at: Vec<Option<Instant>>,
     /// The calls that are not in flight.
-    idle_calls: Vec<u64>,
+    free_call_ids: Vec<u64>,
     input: Vec<u8>,
-    out: Vec<u8>,
+    output: Vec<u8>,
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin, P: LoadProtocol> LoadConnection<S, P> {
@@ -65,13 +65,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin, P: LoadProtocol> LoadConnection<S, P> {
         Self {
             stream,
             protocol,
-            keys: load.keys.max(1),
+            key_count: load.key_count.max(1),
             is_zipf: load.is_zipf,
-            random: seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) | 1,
+            rng_state: seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) | 1,
             due_at: vec![None; in_flight],
-            idle_calls: (0..in_flight as u64).collect(),
+            free_call_ids: (0..in_flight as u64).collect(),
             input: Vec::with_capacity(ANSWER_BYTES_MAX),
-            out: Vec::new(),
+            output: Vec::new(),
         }
     }
 
@@ -79,28 +79,28 @@ impl<S: AsyncRead + AsyncWrite + Unpin, P: LoadProtocol> LoadConnection<S, P> {
     pub(super) async fn run(mut self, run: Rc<LoadRun>) -> io::Result<()> {
         loop {
             let now = Instant::now();
-            while !self.idle_calls.is_empty()
-                && let Some(due_at) = run.pacer.try_take(now)
+            while !self.free_call_ids.is_empty()
+                && let Some(due_at) = run.pacer.try_acquire(now)
             {
                 self.push_check(due_at);
             }
 
-            if !self.out.is_empty() {
-                self.stream.write_all(&self.out).await?;
+            if !self.output.is_empty() {
+                self.stream.write_all(&self.output).await?;
                 self.stream.flush().await?;
-                self.out.clear();
+                self.output.clear();
             }
 
-            let may_send = !self.idle_calls.is_empty();
-            let is_waiting = self.idle_calls.len() < self.due_at.len();
+            let may_send = !self.free_call_ids.is_empty();
+            let is_waiting = self.free_call_ids.len() < self.due_at.len();
             tokio::select! {
                 biased;
-                Some(due_at) = run.pacer.take(), if may_send => self.push_check(due_at),
+                Some(due_at) = run.pacer.acquire(), if may_send => self.push_check(due_at),
                 read = self.stream.read_buf(&mut self.input), if is_waiting => {
                     if read? == 0 {
                         return Err(io::ErrorKind::UnexpectedEof.into());
                     }
-                    self.count_answers(&run)?;
+                    self.record_responses(&run)?;
                 }
                 else => return Ok(()),
             }
@@ -108,27 +108,27 @@ impl<S: AsyncRead + AsyncWrite + Unpin, P: LoadProtocol> LoadConnection<S, P> {
     }
 
     fn push_check(&mut self, due_at: Instant) {
-        let call = self.idle_calls.pop().expect("a check is taken only if there is room");
+        let call = self.free_call_ids.pop().expect("a check is taken only if there is room");
         self.due_at[call as usize] = Some(due_at);
         let key = self.next_key();
-        self.protocol.push_check(call, key, &mut self.out);
+        self.protocol.push_check(call, key, &mut self.output);
     }
 
-    fn count_answers(&mut self, run: &LoadRun) -> io::Result<()> {
+    fn record_responses(&mut self, run: &LoadRun) -> io::Result<()> {
         let now = Instant::now();
         let report = &mut *run.report.borrow_mut();
         let mut bytes_read = 0;
-        let idle_before = self.idle_calls.len();
+        let idle_before = self.free_call_ids.len();
 
         while let Some((answer, bytes)) =
-            self.protocol.next_answer(&self.input[bytes_read..], &mut self.out)?
+            self.protocol.next_response(&self.input[bytes_read..], &mut self.output)?
         {
             bytes_read += bytes;
             let (call, count) = match answer {
-                LoadAnswer::Allowed(call) => (call, &mut report.allowed),
-                LoadAnswer::Denied(call) => (call, &mut report.denied),
-                LoadAnswer::Error(call) => (call, &mut report.errors),
-                LoadAnswer::Continued => continue,
+                LoadResponse::Allowed(call) => (call, &mut report.allowed),
+                LoadResponse::Denied(call) => (call, &mut report.denied),
+                LoadResponse::Error(call) => (call, &mut report.errors),
+                LoadResponse::Continued => continue,
             };
             let Some(due_at) = self.due_at.get_mut(call as usize).and_then(Option::take) else {
                 return Err(io::Error::other("the server answered a call that was not made"));
@@ -136,12 +136,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin, P: LoadProtocol> LoadConnection<S, P> {
 
             *count += 1;
             report.latency.saturating_record((now - due_at).as_nanos() as u64);
-            self.idle_calls.push(call);
+            self.free_call_ids.push(call);
         }
 
         run.progress
-            .answered
-            .fetch_add((self.idle_calls.len() - idle_before) as u64, Ordering::Relaxed);
+            .responses
+            .fetch_add((self.free_call_ids.len() - idle_before) as u64, Ordering::Relaxed);
         self.input.drain(..bytes_read);
         if self.input.len() >= ANSWER_BYTES_MAX {
             return Err(io::Error::other("the server's answer is too long"));
@@ -151,17 +151,17 @@ impl<S: AsyncRead + AsyncWrite + Unpin, P: LoadProtocol> LoadConnection<S, P> {
 
     fn next_key(&mut self) -> [u8; KEY_DIGITS] {
         // xorshift64*: Vigna, "An experimental exploration of Marsaglia's xorshift generators".
-        self.random ^= self.random >> 12;
-        self.random ^= self.random << 25;
-        self.random ^= self.random >> 27;
-        let random = self.random.wrapping_mul(0x2545_F491_4F6C_DD1D);
+        self.rng_state ^= self.rng_state >> 12;
+        self.rng_state ^= self.rng_state << 25;
+        self.rng_state ^= self.rng_state >> 27;
+        let rng_state = self.rng_state.wrapping_mul(0x2545_F491_4F6C_DD1D);
 
         let mut key = if self.is_zipf {
             // Equal chances for the logarithm give the n-th key a chance of about 1/n.
-            let fraction = random as f64 / u64::MAX as f64;
-            (0.5 * (2.0 * self.keys as f64).powf(fraction) - 0.5) as u64
+            let fraction = rng_state as f64 / u64::MAX as f64;
+            (0.5 * (2.0 * self.key_count as f64).powf(fraction) - 0.5) as u64
         } else {
-            ((u128::from(random) * u128::from(self.keys)) >> 64) as u64
+            ((u128::from(rng_state) * u128::from(self.key_count)) >> 64) as u64
         };
 
         let mut digits = [0; KEY_DIGITS];

@@ -32,9 +32,9 @@ use tokio::time::{Instant, timeout};
 use tollkeeper_protocol::client::socket_path;
 use tollkeeper_protocol::client::tls::{self, ClientConfig};
 
-use self::binary::BinaryChecks;
+use self::binary::BinaryProtocol;
 use self::connection::LoadConnection;
-pub use self::connection::{KEY_DIGITS, KEYS_MAX, LoadAnswer, LoadProtocol};
+pub use self::connection::{KEY_DIGITS, KEYS_MAX, LoadProtocol, LoadResponse};
 use tollkeeper_platform::tls::{Encrypted, Plain, Stream, Unix, UnixConnection};
 
 use self::pacer::Pacer;
@@ -51,7 +51,7 @@ const LATENCY_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 const LATENCY_DIGITS: u8 = 3;
 
 /// How long an open loop waits for any answer, once its last check was due.
-const SILENCE_MAX: Duration = Duration::from_secs(10);
+const IDLE_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// The load to send.
 #[derive(Clone, Debug)]
@@ -67,17 +67,17 @@ pub struct LoadPlan {
     /// Checks in flight on each connection.
     pub in_flight: usize,
     /// Number of different keys, chosen at random.
-    pub keys: u64,
+    pub key_count: u64,
     /// Whether the n-th key has about 1/n of the chance of the first. Otherwise all have the same.
     pub is_zipf: bool,
     /// Whether to reserve and settle, instead of each check.
-    pub reserves: bool,
+    pub uses_reservations: bool,
     /// How long a caller waits. Each check is then a last try, which the server answers in time.
     pub deadline: Option<Duration>,
     /// Checks a second on all connections together, in an open loop. `None` is a closed loop.
     pub rate: Option<NonZeroU64>,
     /// When to stop.
-    pub until: Until,
+    pub stop_condition: StopCondition,
     /// The class to check. `None` sends frames of the same size to a server that echoes them.
     pub target: Option<LoadTarget>,
 }
@@ -93,7 +93,7 @@ pub struct LoadTarget {
 
 /// When a load ends.
 #[derive(Clone, Copy, Debug)]
-pub enum Until {
+pub enum StopCondition {
     /// After this many checks.
     Requests(u64),
     /// After this long.
@@ -135,17 +135,17 @@ impl LoadReport {
     }
 
     /// Answers received.
-    pub fn answers(&self) -> u64 {
+    pub fn responses(&self) -> u64 {
         self.allowed + self.denied + self.errors
     }
 
     /// Answers per second.
-    pub fn rate(&self) -> f64 {
-        self.answers() as f64 / self.elapsed.as_secs_f64().max(f64::MIN_POSITIVE)
+    pub fn throughput(&self) -> f64 {
+        self.responses() as f64 / self.elapsed.as_secs_f64().max(f64::MIN_POSITIVE)
     }
 
     /// The latency, in nanoseconds, that this fraction of the answers did not exceed.
-    pub fn latency_at(&self, fraction: f64) -> u64 {
+    pub fn latency_quantile(&self, fraction: f64) -> u64 {
         self.latency.value_at_quantile(fraction)
     }
 }
@@ -153,13 +153,13 @@ impl LoadReport {
 /// Counts checks while the load runs, also for a progress bar.
 #[derive(Debug, Default)]
 pub struct LoadProgress {
-    answered: AtomicU64,
+    responses: AtomicU64,
 }
 
 impl LoadProgress {
     /// Answers so far.
-    pub fn answered(&self) -> u64 {
-        self.answered.load(Ordering::Relaxed)
+    pub fn responses(&self) -> u64 {
+        self.responses.load(Ordering::Relaxed)
     }
 }
 
@@ -168,7 +168,7 @@ impl LoadProgress {
 /// # Errors
 /// If a connection fails, a server does not know the target, or an open loop gets no more answers.
 pub fn run(load: &LoadPlan, progress: &Arc<LoadProgress>) -> io::Result<LoadReport> {
-    run_with(load, progress, async |stream| BinaryChecks::prepare(stream, load).await)
+    run_with(load, progress, async |stream| BinaryProtocol::prepare(stream, load).await)
 }
 
 /// Like [`run`], in the protocol that `prepare` returns for each new connection. The plan's
@@ -187,7 +187,7 @@ pub fn run_with<P: LoadProtocol + 'static>(
         let mut connections = Vec::new();
         for (seed, server) in (0..load.connections as u64).zip(load.servers.iter().cycle()) {
             let mut stream = connect(server, load.tls.as_ref()).await?;
-            let protocol = timeout(SILENCE_MAX, prepare(&mut stream)).await??;
+            let protocol = timeout(IDLE_TIME_MAX, prepare(&mut stream)).await??;
             connections.push(LoadConnection::new(stream, protocol, load, seed));
         }
         drive(load, progress, connections, async |span| timer.sleep(span).await).await
@@ -223,9 +223,9 @@ async fn drive<S: AsyncRead + AsyncWrite + Unpin + 'static, P: LoadProtocol + 's
     sleep: impl AsyncFnMut(Duration) -> io::Result<()>,
 ) -> io::Result<LoadReport> {
     let report = RefCell::new(LoadReport::empty());
-    let schedule = load.rate.map(|rate| Schedule::new(rate, load.until));
+    let schedule = load.rate.map(|rate| Schedule::new(rate, load.stop_condition));
     let began_at = Instant::now();
-    let pacer = Pacer::new(began_at, load.until, schedule);
+    let pacer = Pacer::new(began_at, load.stop_condition, schedule);
     let run = Rc::new(LoadRun { pacer, report, progress: Arc::clone(progress) });
 
     let mut tasks = JoinSet::new();
@@ -247,7 +247,7 @@ async fn drive<S: AsyncRead + AsyncWrite + Unpin + 'static, P: LoadProtocol + 's
         ended = &mut answered => ended?,
         paced = run.pacer.run(schedule, sleep) => {
             paced?;
-            until_silence(answered, &run).await?;
+            drain_responses(answered, &run).await?;
         }
     }
 
@@ -262,19 +262,19 @@ async fn drive<S: AsyncRead + AsyncWrite + Unpin + 'static, P: LoadProtocol + 's
 }
 
 /// Waits for the last answers, as long as any come.
-async fn until_silence(
+async fn drain_responses(
     mut answered: impl Future<Output = io::Result<()>> + Unpin,
     run: &LoadRun,
 ) -> io::Result<()> {
     loop {
-        let answers = run.report.borrow().answers();
-        if let Ok(ended) = timeout(SILENCE_MAX, &mut answered).await {
+        let answers = run.report.borrow().responses();
+        if let Ok(ended) = timeout(IDLE_TIME_MAX, &mut answered).await {
             return ended;
         }
-        if run.report.borrow().answers() == answers {
+        if run.report.borrow().responses() == answers {
             let sent = run.pacer.sent();
             return Err(io::Error::other(format!(
-                "no answer for {SILENCE_MAX:?}; {sent} checks were sent, and {answers} answered"
+                "no answer for {IDLE_TIME_MAX:?}; {sent} checks were sent, and {answers} answered"
             )));
         }
     }

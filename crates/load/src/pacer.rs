@@ -11,15 +11,15 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
-use super::Until;
+use super::StopCondition;
 use super::schedule::Schedule;
 
 /// How long an open loop goes on sending late checks after its time is over.
 const CATCH_UP_MAX: Duration = Duration::from_secs(1);
 
 pub(super) struct Pacer {
-    began_at: Instant,
-    until: Until,
+    started_at: Instant,
+    stop_condition: StopCondition,
     /// `None` in a closed loop, where a check is due whenever a connection has room.
     schedule: Option<Schedule>,
     /// A permit for each check that is due and not sent, so a backlog takes no memory. Connections
@@ -29,12 +29,16 @@ pub(super) struct Pacer {
 }
 
 impl Pacer {
-    pub(super) fn new(began_at: Instant, until: Until, schedule: Option<Schedule>) -> Self {
+    pub(super) fn new(
+        started_at: Instant,
+        stop_condition: StopCondition,
+        schedule: Option<Schedule>,
+    ) -> Self {
         let due = Semaphore::new(0);
         if schedule.is_none_or(|schedule| schedule.checks() == 0) {
             due.close();
         }
-        Self { began_at, until, schedule, due, sent: Cell::new(0) }
+        Self { started_at, stop_condition, schedule, due, sent: Cell::new(0) }
     }
 
     pub(super) fn sent(&self) -> u64 {
@@ -42,15 +46,15 @@ impl Pacer {
     }
 
     /// Takes the oldest check that is due, if there is one. Returns when it was due.
-    pub(super) fn try_take(&self, now: Instant) -> Option<Instant> {
+    pub(super) fn try_acquire(&self, now: Instant) -> Option<Instant> {
         if let Some(schedule) = self.schedule {
             self.due.try_acquire().ok()?.forget();
-            return Some(self.note_sent(schedule));
+            return Some(self.record_sent(schedule));
         }
 
-        let has_ended = match self.until {
-            Until::Requests(checks) => self.sent() >= checks,
-            Until::Elapsed(elapsed) => now - self.began_at >= elapsed,
+        let has_ended = match self.stop_condition {
+            StopCondition::Requests(checks) => self.sent() >= checks,
+            StopCondition::Elapsed(elapsed) => now - self.started_at >= elapsed,
         };
         if has_ended {
             return None;
@@ -60,19 +64,19 @@ impl Pacer {
     }
 
     /// Waits for the next check of the schedule, and takes it. `None` if there will be none.
-    pub(super) async fn take(&self) -> Option<Instant> {
+    pub(super) async fn acquire(&self) -> Option<Instant> {
         let schedule = self.schedule?;
         self.due.acquire().await.ok()?.forget();
-        Some(self.note_sent(schedule))
+        Some(self.record_sent(schedule))
     }
 
     /// Counts the next check of the schedule as sent, and returns when it was due.
-    fn note_sent(&self, schedule: Schedule) -> Instant {
+    fn record_sent(&self, schedule: Schedule) -> Instant {
         let check = self.sent.replace(self.sent() + 1);
         if self.sent() == schedule.checks() {
             self.due.close();
         }
-        self.began_at + schedule.due_after(check)
+        self.started_at + schedule.due_after(check)
     }
 
     /// Makes checks available when they are due. A load of so many checks sends all of them,
@@ -84,13 +88,13 @@ impl Pacer {
     ) -> io::Result<()> {
         let mut released = 0;
         while released < schedule.checks() {
-            sleep(schedule.due_after(released).saturating_sub(self.began_at.elapsed())).await?;
-            let due = schedule.due_within(self.began_at.elapsed());
+            sleep(schedule.due_after(released).saturating_sub(self.started_at.elapsed())).await?;
+            let due = schedule.due_within(self.started_at.elapsed());
             self.due.add_permits((due - released) as usize);
             released = due;
         }
 
-        if let Until::Elapsed(_) = self.until {
+        if let StopCondition::Elapsed(_) = self.stop_condition {
             sleep(CATCH_UP_MAX).await?;
             self.due.close();
         }

@@ -4,7 +4,7 @@
 use std::num::NonZeroU64;
 use std::time::Duration;
 
-use super::Until;
+use super::StopCondition;
 
 const NANOS_PER_SECOND: u128 = 1_000_000_000;
 
@@ -25,10 +25,10 @@ pub(super) struct Schedule {
 }
 
 impl Schedule {
-    pub(super) fn new(rate: NonZeroU64, until: Until) -> Self {
-        let checks = match until {
-            Until::Requests(checks) => checks,
-            Until::Elapsed(elapsed) => Self { rate, checks: u64::MAX }.due_within(elapsed),
+    pub(super) fn new(rate: NonZeroU64, stop_condition: StopCondition) -> Self {
+        let checks = match stop_condition {
+            StopCondition::Requests(checks) => checks,
+            StopCondition::Elapsed(elapsed) => Self { rate, checks: u64::MAX }.due_within(elapsed),
         };
         Self { rate, checks }
     }
@@ -72,14 +72,14 @@ mod tests {
     use super::*;
     use crate::RATE_MAX;
 
-    fn schedule(rate: u64, until: Until) -> Schedule {
-        Schedule::new(NonZeroU64::new(rate).unwrap(), until)
+    fn schedule(rate: u64, stop_condition: StopCondition) -> Schedule {
+        Schedule::new(NonZeroU64::new(rate).unwrap(), stop_condition)
     }
 
     proptest! {
         #[test]
         fn a_check_is_due_from_its_nanosecond_on(rate in 1..=RATE_MAX, check in 0..1_u64 << 32) {
-            let schedule = schedule(rate, Until::Requests(u64::MAX));
+            let schedule = schedule(rate, StopCondition::Requests(u64::MAX));
             let due_after = schedule.due_after(check);
             prop_assert_eq!(schedule.due_within(due_after), check + 1);
             prop_assert_eq!(schedule.due_within(due_after - Duration::from_nanos(1)), check);
@@ -88,7 +88,7 @@ mod tests {
         #[test]
         fn no_rate_drifts(rate in 1..=RATE_MAX, seconds in 1..1_000_000_u64) {
             let span = Duration::from_secs(seconds);
-            let schedule = schedule(rate, Until::Elapsed(span));
+            let schedule = schedule(rate, StopCondition::Elapsed(span));
             prop_assert_eq!(schedule.checks(), rate * seconds);
             prop_assert_eq!(schedule.due_after(rate * seconds - 1), span);
         }
@@ -97,7 +97,7 @@ mod tests {
     #[test]
     fn groups_have_each_check_once() {
         for rest in [0, 1, GROUPS_MAX, GROUPS_MAX + 1, 123_456_789_012] {
-            let schedule = schedule(1000, Until::Requests(7 + rest));
+            let schedule = schedule(1000, StopCondition::Requests(7 + rest));
             assert_eq!(schedule.groups_from(7).map(|(_, checks)| checks).sum::<u64>(), rest);
             assert!(schedule.groups_from(7).count() as u64 <= GROUPS_MAX);
         }
@@ -106,7 +106,7 @@ mod tests {
     #[test]
     fn the_longest_load_does_not_overflow() {
         for rate in [1, RATE_MAX] {
-            let schedule = schedule(rate, Until::Elapsed(Duration::from_secs(u64::MAX)));
+            let schedule = schedule(rate, StopCondition::Elapsed(Duration::from_secs(u64::MAX)));
             assert_eq!(schedule.checks(), u64::MAX);
             assert!(!schedule.is_overrun(Duration::from_secs(1)));
         }

@@ -17,12 +17,12 @@ impl LoadProtocol for OneByte {
         out.push(call as u8);
     }
 
-    fn next_answer(
+    fn next_response(
         &mut self,
         input: &[u8],
         _: &mut Vec<u8>,
-    ) -> io::Result<Option<(LoadAnswer, usize)>> {
-        Ok(input.first().map(|&call| (LoadAnswer::Allowed(call.into()), 1)))
+    ) -> io::Result<Option<(LoadResponse, usize)>> {
+        Ok(input.first().map(|&call| (LoadResponse::Allowed(call.into()), 1)))
     }
 }
 
@@ -38,25 +38,25 @@ async fn serve(mut stream: DuplexStream, millis: u32, stall: Range<u64>) {
     }
 }
 
-fn plan(rate: u64, until: Until) -> LoadPlan {
+fn plan(rate: u64, stop_condition: StopCondition) -> LoadPlan {
     LoadPlan {
         servers: Vec::new(),
         tls: None,
         token: None,
         connections: 1,
         in_flight: 1,
-        keys: 1,
+        key_count: 1,
         is_zipf: false,
-        reserves: false,
+        uses_reservations: false,
         deadline: None,
         rate: NonZeroU64::new(rate),
-        until,
+        stop_condition,
         target: None,
     }
 }
 
-fn seconds(seconds: u64) -> Until {
-    Until::Elapsed(Duration::from_secs(seconds))
+fn seconds(seconds: u64) -> StopCondition {
+    StopCondition::Elapsed(Duration::from_secs(seconds))
 }
 
 /// Runs a load with one connection to each of these servers. See [`serve`].
@@ -65,9 +65,9 @@ fn simulate(load: &LoadPlan, servers: &[(u32, Range<u64>)]) -> io::Result<LoadRe
     let runtime = builder.enable_time().start_paused(true).build().unwrap();
     LocalSet::new().block_on(&runtime, async {
         let connections = servers.iter().map(|(millis, stall)| {
-            let (ours, theirs) = duplex(1024);
-            tokio::spawn(serve(theirs, *millis, stall.clone()));
-            LoadConnection::new(ours, OneByte, load, 0)
+            let (client_side, server_side) = duplex(1024);
+            tokio::spawn(serve(server_side, *millis, stall.clone()));
+            LoadConnection::new(client_side, OneByte, load, 0)
         });
         let sleep = async |span| {
             sleep(span).await;
@@ -78,7 +78,7 @@ fn simulate(load: &LoadPlan, servers: &[(u32, Range<u64>)]) -> io::Result<LoadRe
 }
 
 fn millis_at(report: &LoadReport, share: f64) -> u64 {
-    (report.latency_at(share) as f64 / 1e6).round() as u64
+    (report.latency_quantile(share) as f64 / 1e6).round() as u64
 }
 
 #[test]
@@ -109,7 +109,7 @@ fn a_closed_loop_shows_a_stall_only_in_the_checks_in_flight() {
 }
 
 #[test]
-fn a_check_goes_to_a_connection_that_has_room() {
+fn a_check_goes_to_a_connection_that_has_capacity() {
     let report = simulate(&plan(100, seconds(5)), &[(1, 1..4), (1, 0..0)]).unwrap();
     assert_eq!((report.allowed, millis_at(&report, 0.997)), (500, 1));
 }
@@ -125,23 +125,24 @@ fn checks_that_are_never_sent_count_with_their_wait() {
 
 #[test]
 fn a_number_of_checks_is_sent_however_late() {
-    let report = simulate(&plan(100, Until::Requests(400)), &[(100, 0..0)]).unwrap();
+    let report = simulate(&plan(100, StopCondition::Requests(400)), &[(100, 0..0)]).unwrap();
     assert_eq!((report.allowed, report.unsent, report.has_missed_rate), (400, 0, true));
     assert_eq!(report.elapsed, 40_010 * MILLISECOND);
 }
 
 #[test]
 fn a_server_that_stops_answering_ends_the_load_with_an_error() {
-    for until in [seconds(3), Until::Requests(300)] {
-        let error = simulate(&plan(100, until), &[(0, 1..3600)]).unwrap_err();
+    for stop_condition in [seconds(3), StopCondition::Requests(300)] {
+        let error = simulate(&plan(100, stop_condition), &[(0, 1..3600)]).unwrap_err();
         assert_eq!(error.to_string(), "no answer for 10s; 100 checks were sent, and 99 answered");
     }
 }
 
 #[test]
 fn a_load_without_checks_ends_at_once() {
-    for load in [plan(100, seconds(0)), plan(100, Until::Requests(0)), plan(0, seconds(0))] {
+    for load in [plan(100, seconds(0)), plan(100, StopCondition::Requests(0)), plan(0, seconds(0))]
+    {
         let report = simulate(&load, &[(1, 0..0)]).unwrap();
-        assert_eq!((report.answers(), report.elapsed), (0, Duration::ZERO));
+        assert_eq!((report.responses(), report.elapsed), (0, Duration::ZERO));
     }
 }

@@ -29,7 +29,7 @@ static USES_MIMALLOC: LazyLock<bool> = LazyLock::new(|| {
 pub struct Allocator;
 
 /// mimalloc aligns every block to this. Asking it for an alignment takes longer.
-const USUAL_ALIGN: usize = 8;
+const DEFAULT_ALIGN: usize = 8;
 
 // Safety: both allocators keep the contract, and a process uses only one of them.
 unsafe impl GlobalAlloc for Allocator {
@@ -39,7 +39,7 @@ unsafe impl GlobalAlloc for Allocator {
         unsafe {
             match (*USES_MIMALLOC, layout.align()) {
                 (false, _) => System.alloc(layout),
-                (true, ..=USUAL_ALIGN) => mi::mi_malloc(layout.size()).cast(),
+                (true, ..=DEFAULT_ALIGN) => mi::mi_malloc(layout.size()).cast(),
                 (true, align) => mi::mi_malloc_aligned(layout.size(), align).cast(),
             }
         }
@@ -51,7 +51,7 @@ unsafe impl GlobalAlloc for Allocator {
         unsafe {
             match (*USES_MIMALLOC, layout.align()) {
                 (false, _) => System.alloc_zeroed(layout),
-                (true, ..=USUAL_ALIGN) => mi::mi_zalloc(layout.size()).cast(),
+                (true, ..=DEFAULT_ALIGN) => mi::mi_zalloc(layout.size()).cast(),
                 (true, align) => mi::mi_zalloc_aligned(layout.size(), align).cast(),
             }
         }
@@ -63,7 +63,7 @@ unsafe impl GlobalAlloc for Allocator {
         unsafe {
             match (*USES_MIMALLOC, layout.align()) {
                 (false, _) => System.realloc(block, layout, bytes),
-                (true, ..=USUAL_ALIGN) => mi::mi_realloc(block.cast(), bytes).cast(),
+                (true, ..=DEFAULT_ALIGN) => mi::mi_realloc(block.cast(), bytes).cast(),
                 (true, align) => mi::mi_realloc_aligned(block.cast(), bytes, align).cast(),
             }
         }
@@ -83,7 +83,7 @@ unsafe impl GlobalAlloc for Allocator {
 ///
 /// glibc gives threads arenas of their own. Each reserves 64 MiB, and none uses what another has
 /// freed.
-pub(super) fn fit_into(limit: u64) -> u64 {
+pub(super) fn constrain_to_limit(limit: u64) -> u64 {
     // One more arena for each GiB of the limit.
     let more_arenas = limit.min(LIMIT_BYTES_MIN) >> 30;
     #[cfg(target_env = "gnu")]
@@ -109,7 +109,7 @@ pub(super) fn fit_into(limit: u64) -> u64 {
 /// Gives back the pages that have been free for a second, whichever thread has freed them. mimalloc
 /// does so by itself only while threads allocate, so an idle node would keep all that a burst has
 /// needed.
-pub(super) fn give_back_idle_pages() {
+pub(super) fn release_idle_pages() {
     if *USES_MIMALLOC {
         // Safety: it has no conditions. Any thread may call it.
         unsafe { mi::mi_collect(false) }
@@ -117,7 +117,7 @@ pub(super) fn give_back_idle_pages() {
 }
 
 /// Gives back all memory that is free, with either allocator.
-pub(super) fn give_back_all() {
+pub(super) fn release_free_memory() {
     if *USES_MIMALLOC {
         // Safety: as in `give_back_idle_pages`.
         unsafe { mi::mi_collect(true) }

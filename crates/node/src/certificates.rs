@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::signal::unix::Signal;
 use tollkeeper_platform::clock;
 use tollkeeper_platform::logging;
-use tollkeeper_platform::tls::{Credentials, EXPIRY_NOTICE, Tls};
+use tollkeeper_platform::tls::{Credentials, EXPIRY_WARNING_PERIOD, Tls};
 
 use super::watcher::Watcher;
 
@@ -32,7 +32,7 @@ async fn warn_daily(tls: &Tls) {
                 logging::error!(
                     "a certificate in {path} has expired: others refuse it; replace it"
                 );
-            } else if left < EXPIRY_NOTICE {
+            } else if left < EXPIRY_WARNING_PERIOD {
                 let days = left.as_secs() / DAY.as_secs();
                 logging::warn!(days, "a certificate in {path} expires soon: replace it");
             }
@@ -52,11 +52,11 @@ async fn reload(tls: Arc<Tls>, hang_up: Signal) {
     loop {
         let replaced = match files.changed().await {
             Ok(found) => tls.replace(Arc::clone(found)).map_err(|error| error.to_string()),
-            Err(why) => Err(why.clone()),
+            Err(reason) => Err(reason.clone()),
         };
         match replaced {
             Ok(()) => logging::info!("certificates in {} reloaded", tls.directory().display()),
-            Err(why) => logging::error!("the old certificates stay in use: {why}"),
+            Err(reason) => logging::error!("the old certificates stay in use: {reason}"),
         }
     }
 }

@@ -8,7 +8,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use tokio::sync::oneshot;
-use tollkeeper_disk::{ChangeFile, ChangeRecord, ChangeStamp, is_full};
+use tollkeeper_disk::{ChangeFile, ChangeMeta, ChangeRecord, is_disk_full};
 use tollkeeper_platform::clock;
 use tollkeeper_platform::logging;
 use tollkeeper_policy::OperatorChange;
@@ -54,17 +54,17 @@ impl ChangeWriter {
             on_disk_space: None,
             snapshot: None,
         };
-        writer.remember(counter_changes);
+        writer.retain_counter_changes(counter_changes);
 
         let (rewritten, _) = writer.rewrite(ChangeBatch::default());
         match rewritten {
-            Err(error) if is_full(&error) => {
+            Err(error) if is_disk_full(&error) => {
                 logging::error!(
                     %error,
                     "the disk of the data directory is full: the node decides from what it has \
                      stored, but refuses operator changes, and cannot save new charges; make room"
                 );
-                service.change_queue().wait_for_disk_space();
+                service.change_queue().set_disk_full();
                 writer.on_disk_space = Some(on_disk_space);
             }
             rewritten => rewritten?,
@@ -103,7 +103,7 @@ struct ChangeSaver {
 impl ChangeSaver {
     fn run(mut self) {
         loop {
-            let batch = self.service.change_queue().take(RETRY_AFTER);
+            let batch = self.service.change_queue().drain_timeout(RETRY_AFTER);
             let is_last = batch.is_last;
             if !batch.changes.is_empty() {
                 self.write(batch);
@@ -111,7 +111,7 @@ impl ChangeSaver {
                 // The last write has failed. There may be space on the disk now.
                 self.rewrite_and_reply(batch);
             }
-            self.limit_size();
+            self.compact_if_needed();
             if is_last {
                 return;
             }
@@ -120,11 +120,11 @@ impl ChangeSaver {
 
     /// Appends a batch to the file and replies. If appending fails, rewrites the file.
     fn write(&mut self, mut batch: ChangeBatch) {
-        let stamp = self.stamp(batch.last);
+        let stamp = self.meta(batch.last);
         let changes = std::mem::take(&mut batch.changes);
-        let records: Vec<ChangeRecord> = records(stamp, changes).collect();
+        let records: Vec<ChangeRecord> = to_records(stamp, changes).collect();
         let is_appended = self.file.is_open() && self.append(&records);
-        self.remember(records);
+        self.retain_counter_changes(records);
 
         if is_appended {
             batch.reply(Ok(()));
@@ -135,7 +135,7 @@ impl ChangeSaver {
 
     /// Returns whether it has worked.
     fn append(&mut self, records: &[ChangeRecord]) -> bool {
-        let added = self.file.add(records);
+        let added = self.file.append(records);
         if let Err(error) = &added {
             logging::warn!(
                 %error,
@@ -171,15 +171,15 @@ impl ChangeSaver {
             // The snapshots have probably failed too.
             drop(self.service.snapshots().request());
         }
-        self.service.change_queue().note_write(saved);
+        self.service.change_queue().record_write(saved);
         batch.reply(saved);
     }
 
     /// Remembers changes that set counters, until the snapshots contain them. Other changes need
     /// not be remembered, because the service has their records.
-    fn remember(&mut self, records: impl IntoIterator<Item = ChangeRecord>) {
+    fn retain_counter_changes(&mut self, records: impl IntoIterator<Item = ChangeRecord>) {
         for record in records {
-            if let count @ 1.. = counters_in(&record.change) {
+            if let count @ 1.. = counter_count(&record.change) {
                 self.counters += count;
                 self.counter_changes.push_back(record);
             }
@@ -190,35 +190,36 @@ impl ChangeSaver {
     /// yet. Also takes the changes that were waiting, and returns the batch with their callers
     /// added.
     fn rewrite(&mut self, mut batch: ChangeBatch) -> (std::io::Result<()>, ChangeBatch) {
-        let OperatorState { records: in_force, unsaved } = self.service.records().take_for_saving();
+        let OperatorState { records: in_force, unsaved } =
+            self.service.records().drain_for_saving();
         batch.append(unsaved);
-        let stamp = self.stamp(batch.last);
+        let stamp = self.meta(batch.last);
         let changes = std::mem::take(&mut batch.changes);
-        self.remember(records(stamp, changes));
-        self.forget();
+        self.retain_counter_changes(to_records(stamp, changes));
+        self.prune_counter_changes();
 
         let in_force = in_force.changes().map(|change| (batch.last, change));
-        let records = self.counter_changes.iter().cloned().chain(records(stamp, in_force));
+        let records = self.counter_changes.iter().cloned().chain(to_records(stamp, in_force));
         (self.file.rewrite(stamp, records), batch)
     }
 
     /// Forgets counters that all snapshots contain.
-    fn forget(&mut self) {
-        let in_snapshots = self.service.change_queue().in_snapshots();
+    fn prune_counter_changes(&mut self) {
+        let in_snapshots = self.service.change_queue().snapshotted_through();
         let is_in_snapshots = |record: &mut ChangeRecord| record.number <= in_snapshots;
         while let Some(record) = self.counter_changes.pop_front_if(is_in_snapshots) {
-            self.counters -= counters_in(&record.change);
+            self.counters -= counter_count(&record.change);
         }
     }
 
     /// Keeps the file and the remembered counters small.
-    fn limit_size(&mut self) {
-        self.forget();
-        if self.file.is_long() {
+    fn compact_if_needed(&mut self) {
+        self.prune_counter_changes();
+        if self.file.needs_rewrite() {
             self.rewrite_and_reply(ChangeBatch::default());
         }
 
-        self.service.change_queue().refuse_counters(self.counters >= COUNTERS_MAX);
+        self.service.change_queue().set_refuses_counters(self.counters >= COUNTERS_MAX);
         let is_requested = self.snapshot.as_mut().is_some_and(|report| {
             matches!(report.try_recv(), Err(oneshot::error::TryRecvError::Empty))
         });
@@ -227,25 +228,25 @@ impl ChangeSaver {
         }
     }
 
-    fn stamp(&self, number: u64) -> ChangeStamp {
+    fn meta(&self, number: u64) -> ChangeMeta {
         let time = self.service.now().time;
-        ChangeStamp { number, time, wall: clock::wall_now() }
+        ChangeMeta { number, time, wall: clock::wall_now() }
     }
 }
 
 /// How many counters a change sets. An order for credits counts as one, because snapshots have its
 /// result too.
-fn counters_in(change: &OperatorChange) -> usize {
+fn counter_count(change: &OperatorChange) -> usize {
     match change {
         OperatorChange::SetCounters(set) => set.counters.len(),
-        OperatorChange::Credits(credits) => credits.orders.len(),
+        OperatorChange::Credits(credits) => credits.changes.len(),
         _ => 0,
     }
 }
 
 /// Changes as records of the file, with the time of writing.
-fn records(
-    ChangeStamp { time, wall, .. }: ChangeStamp,
+fn to_records(
+    ChangeMeta { time, wall, .. }: ChangeMeta,
     changes: impl IntoIterator<Item = (u64, OperatorChange)>,
 ) -> impl Iterator<Item = ChangeRecord> {
     changes.into_iter().map(move |(number, change)| ChangeRecord { number, time, wall, change })

@@ -11,9 +11,9 @@ mod node_file;
 
 mod address_file;
 
-mod inviting;
+mod invite;
 
-mod founding;
+mod bootstrap;
 
 mod join;
 
@@ -21,7 +21,7 @@ mod event_loop;
 
 mod thread;
 
-mod own_log;
+mod local_log;
 
 mod policy_change;
 
@@ -45,46 +45,46 @@ use tokio::signal::unix::SignalKind;
 use tokio::sync::oneshot;
 use tollkeeper_cluster::peer::{LocalNode, Tcp};
 use tollkeeper_cluster::{
-    ClusterNode, Host, LogBudget, NodeParts, SharedHome, SystemClocks, Timing, Tuning,
+    ClusterNode, Host, LogBudget, NodeParts, SharedStorage, SystemClocks, Timing, Tuning,
 };
-use tollkeeper_cluster::{keep_seats, seat_of};
+use tollkeeper_cluster::{run_self_replacement, stable_node_id};
 use tollkeeper_disk::{
-    DataDirectory, DiskError, DiskSpace, has_instance, how_to_replace, lock_empty,
+    DataDirectory, DiskError, DiskSpace, has_instance, lock_empty, replacement_remedy,
 };
 use tollkeeper_engine::key::Seed;
 use tollkeeper_platform::logging;
 use tollkeeper_service::Service;
 
-use crate::config::{ClusterConfig, ELECTION_TIMEOUT, PeerTls, WriteOff};
+use crate::config::{ClusterConfig, ELECTION_TIMEOUT, PeerTls, WriteOffMode};
 use crate::host::ServiceHost;
 use crate::policy_sources::PolicySources;
 
 use super::setup::Setup;
-use super::signals::{ShutdownSignals, signals_of};
+use super::signals::{ShutdownSignals, listen_for};
 use super::{ReadyNode, StartError, load_policy, random_bytes, serve};
 
 use join::join;
+use local_log::{log_bytes_max, open_log};
 use node_file::NodeFile;
-use own_log::{log_bytes_max, open_log};
 use policy_change::{first_policy, propose_first_policy};
-use retirement::{Retirement, start_again, until_retired};
+use retirement::{Retirement, reexec, wait_for_retirement};
 
 pub(super) use thread::ClusterThread;
 
 /// The folder of the log, in the data directory.
-const LOG: &str = "log";
+const LOG_DIRECTORY: &str = "log";
 
 /// Resolves once the node has replayed its log.
-pub(super) type Starting = oneshot::Receiver<Result<ClusterThread, StartError>>;
+pub(super) type StartReceiver = oneshot::Receiver<Result<ClusterThread, StartError>>;
 
 /// Checks that the data directory of a node that runs alone does not belong to a cluster. The node
 /// would have none of the cluster's counters.
-pub(super) fn expect_alone(data: &Path) -> Result<(), StartError> {
+pub(super) fn ensure_standalone(data: &Path) -> Result<(), StartError> {
     let Some(NodeFile { node, name, .. }) = NodeFile::read(data)? else { return Ok(()) };
-    let seat = seat_of(node);
+    let stable_id = stable_node_id(node);
     Err(StartError::Refused(format!(
         "{} belongs to node {node} of cluster `{name}`: start it with `--cluster {name} --node-id \
-         {seat}`. To continue without the cluster, run `tollkeeper backup FILE` while the cluster \
+         {stable_id}`. To continue without the cluster, run `tollkeeper backup FILE` while the cluster \
          runs, and then `tollkeeper restore FILE --data DIR` with an empty directory",
         data.display()
     )))
@@ -92,7 +92,7 @@ pub(super) fn expect_alone(data: &Path) -> Result<(), StartError> {
 
 /// Checks that a node which has not joined a cluster has an empty data directory. Otherwise it
 /// would join, and then fail.
-fn expect_unused(data: &Path, cluster: &ClusterConfig) -> Result<(), StartError> {
+fn ensure_empty(data: &Path, cluster: &ClusterConfig) -> Result<(), StartError> {
     if !has_instance(data) {
         return lock_empty(data).map(drop).map_err(StartError::from);
     }
@@ -105,8 +105,8 @@ fn expect_unused(data: &Path, cluster: &ClusterConfig) -> Result<(), StartError>
     )))
 }
 
-fn system(what: &'static str) -> impl FnOnce(io::Error) -> StartError {
-    move |source| StartError::System { what, source }
+fn system_error(resource: &'static str) -> impl FnOnce(io::Error) -> StartError {
+    move |source| StartError::System { resource, source }
 }
 
 /// Runs a node of a cluster until a signal ends it. If it has not joined yet, it first waits to
@@ -119,13 +119,13 @@ pub(super) fn run(
     let config = setup.config;
     let Some(data) = &config.settings.data else {
         let source = io::Error::other("a node of a cluster needs --data to store its log");
-        return Err(StartError::System { what: "data directory", source });
+        return Err(StartError::System { resource: "data directory", source });
     };
 
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
-        .map_err(system("event loop"))?;
+        .map_err(system_error("event loop"))?;
     if cluster.peer_tls == PeerTls::Accept {
         logging::warn!(
             "this node trusts everybody who can reach its peer port; once all nodes have \
@@ -136,19 +136,19 @@ pub(super) fn run(
     let _inside = runtime.enter();
     let mut shutdown = ShutdownSignals::listen()?;
     // Otherwise this signal would end a node that waits or replays.
-    let _hang_up = signals_of(SignalKind::hangup())?;
+    let _hang_up = listen_for(SignalKind::hangup())?;
 
     let retired = runtime.block_on(run_until_retired(setup, cluster, data, &mut shutdown, ready));
     let retirement = match retired {
         Ok(None) => return Ok(()),
         Ok(Some(retirement)) => retirement,
-        Err(StartError::Data(error)) if cluster.self_replaces && error.is_lost_state() => {
+        Err(StartError::Data(error)) if cluster.self_replace && error.is_data_loss() => {
             Retirement::Damaged(error)
         }
         Err(error) => return Err(error),
     };
-    retirement.record(data).map_err(system("data directory"))?;
-    if runtime.block_on(shutdown.leave_to_next_program()) { start_again() } else { Ok(()) }
+    retirement.record(data).map_err(system_error("data directory"))?;
+    if runtime.block_on(shutdown.hand_over_to_exec()) { reexec() } else { Ok(()) }
 }
 
 /// Returns why the node must give up its number, or `None` if a signal has ended it.
@@ -162,7 +162,7 @@ async fn run_until_retired(
     let joined = match NodeFile::read_for(data, cluster)? {
         Some(joined) => Some(joined),
         None => {
-            expect_unused(data, cluster)?;
+            ensure_empty(data, cluster)?;
             // A cluster that began with a wrong policy would never be ready.
             load_policy(setup.config.settings.policy.as_deref(), &Seed::new([0; 16]))?;
             join(setup, cluster, data, shutdown).await?
@@ -185,20 +185,21 @@ fn start_member(
     setup: &Setup<'_>,
     cluster: &ClusterConfig,
     data: &Path,
-    joined: NodeFile,
+    node_file: NodeFile,
     retire: oneshot::Sender<Retirement>,
-) -> Result<(Arc<Service>, Starting), StartError> {
+) -> Result<(Arc<Service>, StartReceiver), StartError> {
     let config = setup.config;
-    let home = DataDirectory::open(data, joined.identity).map_err(|error| match error {
-        DiskError::Identity { .. } if cluster.self_replaces => error.into(),
-        DiskError::Identity { .. } | DiskError::Foreign { .. } => {
-            StartError::Refused(format!("{error}. Or {}", how_to_replace(joined.node)))
-        }
-        error => error.into(),
-    })?;
-    setup.memory.expect_capacity(&home)?;
+    let data_directory =
+        DataDirectory::open(data, node_file.identity).map_err(|error| match error {
+            DiskError::Identity { .. } if cluster.self_replace => error.into(),
+            DiskError::Identity { .. } | DiskError::Foreign { .. } => {
+                StartError::Refused(format!("{error}. Or {}", replacement_remedy(node_file.node)))
+            }
+            error => error.into(),
+        })?;
+    setup.memory.ensure_snapshot_fits(&data_directory)?;
 
-    let identity = home.identity();
+    let identity = data_directory.identity();
     let connections_max = setup.open_files.connections_max;
     let host = Arc::new(ServiceHost::empty(identity, config.capacity.keys_max, connections_max)?);
     let service = Arc::clone(&host.service);
@@ -211,11 +212,11 @@ fn start_member(
     let member = MemberStart {
         data: data.to_owned(),
         cluster: cluster.clone(),
-        joined,
-        home,
+        node_file,
+        data_directory,
         host,
         net,
-        log_cache: setup.memory.plan.log_cache,
+        log_cache_bytes: setup.memory.plan.log_cache,
         policy,
         retire,
     };
@@ -225,7 +226,7 @@ fn start_member(
     let replay = std::thread::Builder::new().name("replay".to_owned());
     replay
         .spawn(|| drop(started.send(member.replay())))
-        .map_err(system("thread for the replay"))?;
+        .map_err(system_error("thread for the replay"))?;
     Ok((service, starting))
 }
 
@@ -233,12 +234,12 @@ fn start_member(
 struct MemberStart {
     data: PathBuf,
     cluster: ClusterConfig,
-    joined: NodeFile,
-    home: DataDirectory,
+    node_file: NodeFile,
+    data_directory: DataDirectory,
     host: Arc<ServiceHost>,
     net: Arc<Tcp>,
     /// The bytes of recent entries that the log keeps in memory.
-    log_cache: u64,
+    log_cache_bytes: u64,
     /// Is put in force if the cluster has no policy yet.
     policy: PolicySources,
     retire: oneshot::Sender<Retirement>,
@@ -247,39 +248,55 @@ struct MemberStart {
 impl MemberStart {
     /// Opens the log, replays it, and connects the service to the cluster. This blocks.
     fn replay(self) -> Result<ClusterThread, StartError> {
-        let Self { data, cluster, joined, home, host, net, log_cache, policy, retire } = self;
+        let Self {
+            data,
+            cluster,
+            node_file,
+            data_directory,
+            host,
+            net,
+            log_cache_bytes,
+            policy,
+            retire,
+        } = self;
         let service = Arc::clone(&host.service);
         let identity = host.identity();
 
         let bytes_max = log_bytes_max(&data, &cluster);
-        let home = SharedHome::new(Mutex::new(home));
+        let data_directory = SharedStorage::new(Mutex::new(data_directory));
         let volume = data.clone();
-        let cluster = ClusterConfig { node_id: joined.node, ..cluster };
+        let cluster = ClusterConfig { node_id: node_file.node, ..cluster };
         let parts = NodeParts {
-            local: LocalNode::new(joined.node, identity.id, cluster.name.clone())
-                .map_err(system("cluster"))?,
+            local: LocalNode::new(node_file.node, identity.id, cluster.name.clone())
+                .map_err(system_error("cluster"))?,
             listen: cluster.peer_listen.to_string(),
-            home: Arc::clone(&home),
-            log: Arc::new(open_log(&data.join(LOG), identity, &cluster, bytes_max, log_cache)?),
+            storage: Arc::clone(&data_directory),
+            log: Arc::new(open_log(
+                &data.join(LOG_DIRECTORY),
+                identity,
+                &cluster,
+                bytes_max,
+                log_cache_bytes,
+            )?),
             log_budget: LogBudget {
-                bytes_max: (!cluster.keeps_log).then_some(bytes_max),
-                free_bytes: Box::new(move || DiskSpace::of(&volume).map(|disk| disk.free)),
+                bytes_max: (!cluster.retains_log).then_some(bytes_max),
+                free_bytes: Box::new(move || DiskSpace::for_path(&volume).map(|disk| disk.free)),
             },
             host: Arc::clone(&host) as Arc<dyn Host>,
             clocks: Arc::new(SystemClocks),
             net,
             incarnation: random_number()?,
             timing: timing(&cluster),
-            replies_early: cluster.replies_early,
+            replies_early: cluster.early_replies,
             tuning: Tuning::DEFAULT,
         };
 
-        let thread = ClusterThread::start(parts, joined.members)?;
-        control::connect(&service, &thread, &host, home, cluster.self_replaces);
+        let thread = ClusterThread::start(parts, node_file.members)?;
+        control::connect(&service, &thread, &host, data_directory, cluster.self_replace);
         thread.runtime.spawn(warn_of_removal(Arc::clone(&thread.node), Arc::clone(&service)));
-        if cluster.self_replaces {
-            thread.runtime.spawn(keep_seats(Arc::downgrade(&thread.node), identity));
-            let retired = until_retired(Arc::clone(&thread.node));
+        if cluster.self_replace {
+            thread.runtime.spawn(run_self_replacement(Arc::downgrade(&thread.node), identity));
+            let retired = wait_for_retirement(Arc::clone(&thread.node));
             thread.runtime.spawn(async { drop(retire.send(retired.await)) });
         }
         thread.runtime.spawn(propose_first_policy(Arc::clone(&thread.node), host, policy));
@@ -288,9 +305,9 @@ impl MemberStart {
 }
 
 async fn warn_of_removal(node: Arc<ClusterNode>, service: Arc<Service>) {
-    node.removed().await;
+    node.wait_removed().await;
     if service.state().totals().is_in_use() {
-        let unbilled_units = service.local_answers().stats().open;
+        let unbilled_units = service.local_fallback().stats().pending;
         logging::warn!(unbilled_units, "this node was removed, and denies limits with totals");
     }
 }
@@ -300,7 +317,7 @@ const _: () = assert!(ELECTION_TIMEOUT.as_nanos() == Timing::DEFAULT.election.as
 fn timing(cluster: &ClusterConfig) -> Timing {
     Timing {
         election: cluster.election_timeout,
-        may_sleep: cluster.write_off == WriteOff::OnRestart,
+        may_suspend: cluster.write_off == WriteOffMode::OnRestart,
     }
 }
 

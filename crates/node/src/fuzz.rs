@@ -7,12 +7,14 @@
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tollkeeper_cluster::wire::{decode_host_message, encode_host_message};
-use tollkeeper_service::observe::activity::{Answer, NodeDetails, PeerRequest, RecentAnswers};
+use tollkeeper_service::observe::activity::{
+    NodeDetails, PeerRequest, PeerResponse, RecentDecisions,
+};
 
 /// Decodes the input both as a request and as a response.
 pub(crate) fn peer_requests(input: &[u8]) {
     round_trip::<PeerRequest>(input);
-    if let Some(Answer::Details(details)) = round_trip(input) {
+    if let Some(PeerResponse::Details(details)) = round_trip(input) {
         aggregate(&details);
     }
 }
@@ -30,7 +32,7 @@ fn round_trip<T: Serialize + DeserializeOwned>(input: &[u8]) -> Option<T> {
 /// Combines the details of two nodes, as the admin API does.
 fn aggregate(details: &NodeDetails) {
     details.profile.percent_full();
-    let mut all = RecentAnswers::default();
+    let mut all = RecentDecisions::default();
     all.merge(&details.answers);
     all.merge(&details.answers);
     let [median, p99] = [50, 99].map(|percent| all.percentile(percent).map(|range| range.over_ns));
@@ -65,6 +67,6 @@ mod tests {
     #[test]
     fn the_corpus_has_every_peer_request_and_response() {
         assert_eq!(missing_variants::<PeerRequest>(), BTreeSet::new(), "requests without a seed");
-        assert_eq!(missing_variants::<Answer>(), BTreeSet::new(), "responses without a seed");
+        assert_eq!(missing_variants::<PeerResponse>(), BTreeSet::new(), "responses without a seed");
     }
 }

@@ -18,155 +18,158 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use tollkeeper_disk::has_instance;
-use tollkeeper_engine::billing::totals::seconds_of;
+use tollkeeper_engine::billing::totals::to_epoch_secs;
 use tollkeeper_engine::time::SECOND;
 use tollkeeper_platform::clock::SystemClock;
 use tollkeeper_platform::logging;
 use tollkeeper_service::Service;
 use tollkeeper_service::observe::denial_spans::{
-    Asked, HistoryAnswer, NamedCause, Pending, StoreQuery, Sums, Tallies,
+    CollectMode, HistoryResponse, HourTotals, NamedCause, PendingDenials, PendingQuery, StoreQuery,
 };
 
 use crate::config::Config;
 
-use store::{Bounds, Store, StoreError};
+use store::{HistoryRetention, HistoryStore, StoreError};
 
 /// The folder in the data directory.
-const FOLDER: &str = "history";
+const DIRECTORY: &str = "history";
 
 /// How often the thread looks for tallies that are filling up, while there are denials.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How often denials are written. A tally that is in use is collected a moment later, and may wait
 /// for one more write, so a crash loses less than twice this.
-const WRITE_EVERY_NANOS: u64 = 4 * SECOND;
+const WRITE_INTERVAL_NANOS: u64 = 4 * SECOND;
 
 /// The most sums that wait for a store that cannot be written.
 const UNWRITTEN_MAX: usize = 4096;
 
 /// The running thread.
-pub(super) struct History {
-    stops: Arc<AtomicBool>,
+pub(super) struct HistoryThread {
+    stop_requested: Arc<AtomicBool>,
     thread: JoinHandle<()>,
 }
 
 /// What the thread works with.
-struct Keeper {
+struct HistoryWorker {
     service: Arc<Service>,
     path: PathBuf,
-    bounds: Bounds,
-    store: Option<Store>,
-    pending: Pending,
+    retention: HistoryRetention,
+    store: Option<HistoryStore>,
+    pending: PendingDenials,
     /// The sums of denials that could not be written.
-    unwritten: BTreeMap<(u32, NamedCause), Sums>,
+    unwritten: BTreeMap<(u32, NamedCause), HourTotals>,
 }
 
-fn make_folder(folder: &Path) -> std::io::Result<()> {
+fn create_directory(directory: &Path) -> std::io::Result<()> {
     // No node starts from a directory that has this folder and no instance.
-    if !folder.parent().is_some_and(has_instance) {
+    if !directory.parent().is_some_and(has_instance) {
         return Err(std::io::Error::other("the data directory has no file `instance` yet"));
     }
-    fs::DirBuilder::new().recursive(true).mode(0o700).create(folder)
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(directory)
 }
 
-impl History {
+impl HistoryThread {
     /// Starts the thread, if the node keeps denials, or has kept some that may have to be erased.
     pub(super) fn start(config: &Config, service: &Arc<Service>) -> Option<Self> {
-        let path = config.settings.data.as_deref()?.join(FOLDER).join("denials.sqlite");
+        let path = config.settings.data.as_deref()?.join(DIRECTORY).join("denials.sqlite");
         let queries = match config.history.days {
             0 if path.exists() => service.denial_spans().take_queries(),
             0 => return None,
             _ => service.denial_spans().subscribe(),
         };
-        let keeper = Keeper {
+        let history_worker = HistoryWorker {
             service: Arc::clone(service),
             path,
-            bounds: Bounds { days: config.history.days, bytes: config.history.bytes_max },
+            retention: HistoryRetention {
+                days: config.history.days,
+                bytes: config.history.bytes_max,
+            },
             store: None,
-            pending: Pending::new(service.memory().stats().budget),
+            pending: PendingDenials::new(service.memory().stats().budget),
             unwritten: BTreeMap::new(),
         };
 
-        let stops = Arc::new(AtomicBool::new(false));
-        let stopped = Arc::clone(&stops);
+        let stop_requested = Arc::new(AtomicBool::new(false));
+        let stopped = Arc::clone(&stop_requested);
         let thread = std::thread::Builder::new().name("history".to_owned());
-        let thread = thread.spawn(move || keeper.run(&queries, &stopped));
+        let thread = thread.spawn(move || history_worker.run(&queries, &stopped));
         let thread = thread.inspect_err(|error| logging::error!(%error, "cannot keep denials"));
-        Some(Self { stops, thread: thread.ok()? })
+        Some(Self { stop_requested, thread: thread.ok()? })
     }
 
     /// Writes the last denials, and ends the thread.
     pub(super) fn stop(self) {
-        self.stops.store(true, Ordering::Release);
+        self.stop_requested.store(true, Ordering::Release);
         self.thread.thread().unpark();
         let _ = self.thread.join();
     }
 }
 
-impl Keeper {
-    fn run(mut self, queries: &Receiver<Asked>, stops: &AtomicBool) {
+impl HistoryWorker {
+    fn run(mut self, queries: &Receiver<PendingQuery>, stops: &AtomicBool) {
         let mut write_at = 0;
         let mut may_rest = false;
         while !stops.load(Ordering::Acquire) {
             if may_rest {
-                self.rest_until(write_at);
+                self.sleep_until(write_at);
             }
-            let asked = queries.recv_timeout(LOOK_EVERY).ok();
-            may_rest = asked.is_none();
+            let received = queries.recv_timeout(CHECK_INTERVAL).ok();
+            may_rest = received.is_none();
 
-            let is_due = asked.is_some() || SystemClock::raw() >= write_at;
+            let is_due = received.is_some() || SystemClock::raw() >= write_at;
             self.service.denial_spans().collect(
                 &self.service.loaded().policy,
                 &mut self.pending,
-                if is_due { Tallies::All } else { Tallies::Urgent },
+                if is_due { CollectMode::All } else { CollectMode::NearlyFull },
             );
-            if is_due || self.pending.is_urgent() {
+            if is_due || self.pending.should_flush() {
                 self.write();
             }
             if is_due {
-                write_at = SystemClock::raw() + WRITE_EVERY_NANOS;
+                write_at = SystemClock::raw() + WRITE_INTERVAL_NANOS;
             }
 
-            if let Some((query, reply)) = asked.filter(|(_, reply)| !reply.is_closed()) {
-                let _ = reply.send(self.answer(&query));
+            if let Some((query, reply)) = received.filter(|(_, reply)| !reply.is_closed()) {
+                let _ = reply.send(self.handle_query(&query));
             }
         }
 
         self.service.denial_spans().collect(
             &self.service.loaded().policy,
             &mut self.pending,
-            Tallies::All,
+            CollectMode::All,
         );
         self.write();
     }
 
     /// Sleeps until a denial or a query comes, or the next look is due for the raw time `write_at`.
-    fn rest_until(&mut self, write_at: u64) {
+    fn sleep_until(&mut self, write_at: u64) {
         let left = Duration::from_nanos(write_at.saturating_sub(SystemClock::raw()));
-        self.service.denial_spans().rest(left.saturating_sub(LOOK_EVERY));
+        self.service.denial_spans().wait_for_work(left.saturating_sub(CHECK_INTERVAL));
         // This learns the names of the policy that has denied, which may soon be replaced.
         self.service.denial_spans().collect(
             &self.service.loaded().policy,
             &mut self.pending,
-            Tallies::Urgent,
+            CollectMode::NearlyFull,
         );
-        if self.pending.is_urgent() {
+        if self.pending.should_flush() {
             self.write();
         }
     }
 
     fn write(&mut self) {
-        if self.bounds.days == 0 {
+        if self.retention.days == 0 {
             return;
         }
-        let (denial_spans, mut sums) = self.pending.take();
+        let (denial_spans, mut sums) = self.pending.drain();
         for (cause, lost) in core::mem::take(&mut self.unwritten) {
             let known = sums.entry(cause).or_default();
             known.denials += lost.denials;
             known.dropped += lost.dropped;
         }
 
-        let now = seconds_of(self.service.now().utc);
+        let now = to_epoch_secs(self.service.now().utc);
         if self.with_store(|store| store.write(&denial_spans, &sums, now)).is_err() {
             for sums in sums.values_mut() {
                 sums.dropped = sums.denials;
@@ -175,65 +178,65 @@ impl Keeper {
         }
     }
 
-    fn answer(&mut self, query: &StoreQuery) -> HistoryAnswer {
+    fn handle_query(&mut self, query: &StoreQuery) -> HistoryResponse {
         let has_to_erase = matches!(query, StoreQuery::Erase(..)) && self.path.exists();
-        if self.bounds.days == 0 && !has_to_erase {
-            return HistoryAnswer::Off;
+        if self.retention.days == 0 && !has_to_erase {
+            return HistoryResponse::Off;
         }
         let answer = self.with_store(|store| match query {
             StoreQuery::DenialSpans(selection) => {
-                store.denial_spans(selection).map(HistoryAnswer::DenialSpans)
+                store.denial_spans(selection).map(HistoryResponse::DenialSpans)
             }
-            StoreQuery::Sums(hour, step) => store.sums(*hour, *step).map(HistoryAnswer::Sums),
-            StoreQuery::Erase(api, whom) => store.erase(api, whom).map(HistoryAnswer::Erased),
+            StoreQuery::Sums(hour, step) => store.sums(*hour, *step).map(HistoryResponse::Sums),
+            StoreQuery::Erase(api, filter) => store.erase(api, filter).map(HistoryResponse::Erased),
         });
-        answer.unwrap_or_else(|error| HistoryAnswer::Unavailable(error.to_string()))
+        answer.unwrap_or_else(|error| HistoryResponse::Unavailable(error.to_string()))
     }
 
     /// Runs `work` on the store, and on a new one if that is damaged.
     fn with_store<T>(
         &mut self,
-        work: impl Fn(&mut Store) -> Result<T, StoreError>,
+        work: impl Fn(&mut HistoryStore) -> Result<T, StoreError>,
     ) -> Result<T, StoreError> {
-        let mut done = self.with_open_store(&work);
-        if let Err(error) = &done
+        let mut result = self.with_open_store(&work);
+        if let Err(error) = &result
             && error.is_damage()
         {
             logging::error!(%error, "replacing {} by an empty store: its denials are lost", self.path.display());
             let _ = fs::remove_file(self.path.with_extension("sqlite-journal"));
-            done = fs::remove_file(&self.path)
+            result = fs::remove_file(&self.path)
                 .map_err(StoreError::from)
                 .and_then(|()| self.with_open_store(&work));
         }
 
-        let failure = done.as_ref().err().map(|error| format!("denials are not kept: {error}"));
+        let failure = result.as_ref().err().map(|error| format!("denials are not kept: {error}"));
         if let Some(failure) = &failure
             && self.service.denial_spans().failure().is_none()
         {
             logging::error!(file = %self.path.display(), "{failure}");
         }
         self.service.denial_spans().set_failure(failure);
-        done
+        result
     }
 
     /// After an error the store is closed.
     fn with_open_store<T>(
         &mut self,
-        work: &dyn Fn(&mut Store) -> Result<T, StoreError>,
+        work: &dyn Fn(&mut HistoryStore) -> Result<T, StoreError>,
     ) -> Result<T, StoreError> {
         let mut store = match self.store.take().filter(|_| self.path.exists()) {
             Some(store) => store,
             None => {
-                self.path.parent().map(make_folder).transpose()?;
-                Store::open(
+                self.path.parent().map(create_directory).transpose()?;
+                HistoryStore::open(
                     &self.path,
-                    self.bounds,
-                    seconds_of(tollkeeper_platform::clock::wall_now()),
+                    self.retention,
+                    to_epoch_secs(tollkeeper_platform::clock::wall_now()),
                 )?
             }
         };
-        let done = work(&mut store)?;
+        let result = work(&mut store)?;
         self.store = Some(store);
-        Ok(done)
+        Ok(result)
     }
 }

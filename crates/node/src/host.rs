@@ -9,23 +9,23 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
-use tollkeeper_cluster::change::{Change, PolicyChange, PolicyStep, UnreadableChange};
-use tollkeeper_cluster::versions::rules_of_change;
+use tollkeeper_cluster::change::{Change, ChangeDecodeError, PolicyChange, PolicyStep};
+use tollkeeper_cluster::versions::apply_version_for_change;
 use tollkeeper_cluster::{
     Audit, ChangeRefusal, Host, HostReason, LoadedRecords, RestoreError, SavedRecords, wire,
 };
-use tollkeeper_disk::{Format, InstanceIdentity, LimitName, Pieces, encode_records};
-use tollkeeper_engine::billing::totals::seconds_of;
+use tollkeeper_disk::{Format, InstanceIdentity, LazyChunks, LimitName, encode_records};
+use tollkeeper_engine::billing::totals::to_epoch_secs;
 use tollkeeper_engine::charge::{Charge, LimitId};
 use tollkeeper_engine::key::Seed;
-use tollkeeper_engine::memory::Share;
-use tollkeeper_engine::numbering::Edition;
+use tollkeeper_engine::numbering::LimitIdEpoch;
 use tollkeeper_engine::quota::Kind;
+use tollkeeper_engine::shares::Share;
 use tollkeeper_engine::state::State;
 use tollkeeper_engine::time::{Now, Timestamp};
 use tollkeeper_platform::clock::{self, Clock};
-use tollkeeper_policy::{ChangeResult, Numbers, OperatorChange, OperatorRecords};
-use tollkeeper_service::observe::activity::{Answer, HISTORY_TIME_MAX, PeerRequest};
+use tollkeeper_policy::{ChangeResult, IdRegistry, OperatorChange, OperatorRecords};
+use tollkeeper_service::observe::activity::{HISTORY_TIMEOUT, PeerRequest, PeerResponse};
 use tollkeeper_service::{LoadedPolicy, PreparedPolicy, ReplaceError, Service, lock};
 
 use crate::policy_sources::PolicySources;
@@ -40,13 +40,13 @@ pub struct ServiceHost {
     pub service: Arc<Service>,
     identity: InstanceIdentity,
     /// A policy that was compiled before the change that puts it in force. Locked while compiling.
-    compiled: Arc<Mutex<Option<Compiled>>>,
+    precompiled: Arc<Mutex<Option<PrecompiledPolicy>>>,
     has_policy: AtomicBool,
     audit: Option<Arc<dyn Audit>>,
 }
 
 /// The files of a policy, and what they and the overrides compile to.
-struct Compiled {
+struct PrecompiledPolicy {
     sources: PolicySources,
     policy: Result<PreparedPolicy, HostError>,
 }
@@ -62,13 +62,19 @@ pub(crate) enum LoggedChange {
 struct SavedPolicy {
     policy: PreparedPolicy,
     sources: PolicySources,
-    numbers: Numbers,
+    ids: IdRegistry,
 }
 
 impl ServiceHost {
     /// The host of a node that runs alone, for its snapshots.
-    pub(crate) fn alone(service: Arc<Service>, identity: InstanceIdentity) -> Self {
-        Self { service, identity, compiled: Arc::default(), has_policy: true.into(), audit: None }
+    pub(crate) fn standalone(service: Arc<Service>, identity: InstanceIdentity) -> Self {
+        Self {
+            service,
+            identity,
+            precompiled: Arc::default(),
+            has_policy: true.into(),
+            audit: None,
+        }
     }
 
     /// A host with a new service, whose state and policy are to come from a log or a snapshot.
@@ -84,12 +90,12 @@ impl ServiceHost {
         let state = State::new(keys_max, &seed);
         let service = Service::with_state(state, connections_max, identity.id, clock, loaded)
             .map_err(|error| StartError::Policy(error.to_string()))?;
-        service.state().table().leave_caps_to_caller();
-        Ok(Self { has_policy: false.into(), ..Self::alone(service, identity) })
+        service.state().table().disable_cap_enforcement();
+        Ok(Self { has_policy: false.into(), ..Self::standalone(service, identity) })
     }
 
     /// Calls `audit` with the outcomes of each group.
-    pub(crate) fn audited(self, audit: Arc<dyn Audit>) -> Self {
+    pub(crate) fn with_audit(self, audit: Arc<dyn Audit>) -> Self {
         Self { audit: Some(audit), ..self }
     }
 
@@ -105,32 +111,33 @@ impl ServiceHost {
 
     /// The files of the policy in force, once the log has brought one.
     fn sources(&self) -> Option<PolicySources> {
-        self.has_policy().then(|| PolicySources::of(&self.service.loaded()))
+        self.has_policy().then(|| PolicySources::from_loaded(&self.service.loaded()))
     }
 
     /// The numbers for the next policy. They begin with the first policy of the log, because each
     /// node may have started with another one.
-    fn numbers(&self) -> Numbers {
-        if self.has_policy() { self.service.policies().numbers() } else { Numbers::default() }
+    fn ids(&self) -> IdRegistry {
+        if self.has_policy() { self.service.policies().ids() } else { IdRegistry::default() }
     }
 
     /// The work of compiling a policy, and the overrides for it, ahead of its change.
-    fn compile_ahead(&self, sources: PolicySources) -> impl FnOnce() + Send + use<> {
-        let compiled = Arc::clone(&self.compiled);
+    fn precompile(&self, sources: PolicySources) -> impl FnOnce() + Send + use<> {
+        let compiled = Arc::clone(&self.precompiled);
         let service = Arc::clone(&self.service);
-        let numbers = self.numbers();
+        let id_registry = self.ids();
         let is_in_force = self.sources().as_ref() == Some(&sources);
         move || {
             let mut compiled = lock(&compiled);
             if is_in_force {
                 return;
             }
-            let policy = match take_compiled(&mut compiled, &sources) {
-                Some(ahead) => ahead
-                    .and_then(|policy| Ok(service.policies().prepare_again(policy, numbers)?)),
-                None => prepare_policy(&sources, &service, numbers),
+            let policy = match take_precompiled(&mut compiled, &sources) {
+                Some(ahead) => ahead.and_then(|policy| {
+                    Ok(service.policies().prepare_again(policy, id_registry)?)
+                }),
+                None => prepare_policy(&sources, &service, id_registry),
             };
-            *compiled = Some(Compiled { sources, policy });
+            *compiled = Some(PrecompiledPolicy { sources, policy });
         }
     }
 
@@ -138,35 +145,35 @@ impl ServiceHost {
     fn announce(&self, sources: PolicySources) -> ChangeResult {
         let version = sources.version();
         // Only one policy is compiled ahead at a time. Any other is compiled when its change comes.
-        if self.compiled.try_lock().is_ok() {
+        if self.precompiled.try_lock().is_ok() {
             let thread = std::thread::Builder::new().name("compile policy".to_owned());
-            let _ = thread.spawn(self.compile_ahead(sources));
+            let _ = thread.spawn(self.precompile(sources));
         }
         ChangeResult::Policy(version)
     }
 
     /// The policy, if it was compiled ahead. Otherwise compiles it now.
-    fn compiled(&self, sources: &PolicySources) -> Result<PreparedPolicy, HostError> {
-        let ahead = take_compiled(&mut lock(&self.compiled), sources);
-        ahead.unwrap_or_else(|| prepare_policy(sources, &self.service, self.numbers()))
+    fn get_or_compile(&self, sources: &PolicySources) -> Result<PreparedPolicy, HostError> {
+        let ahead = take_precompiled(&mut lock(&self.precompiled), sources);
+        ahead.unwrap_or_else(|| prepare_policy(sources, &self.service, self.ids()))
     }
 
-    fn take_policy(
+    fn activate_policy(
         &self,
         policy: PreparedPolicy,
         sources: PolicySources,
         now: Now,
-        numbers: Numbers,
+        id_registry: IdRegistry,
     ) -> Result<ChangeResult, ReplaceError> {
         let version = policy.version();
-        self.service.policies().replace(policy, sources.origin, now.utc, numbers)?;
+        self.service.policies().replace(policy, sources.origin, now.utc, id_registry)?;
         self.has_policy.store(true, Ordering::Release);
         Ok(ChangeResult::Policy(version))
     }
 
     /// Decodes the bytes of [`Host::save_records`]. `None`: the log had brought no policy yet.
     fn decode_saved(&self, bytes: &[u8]) -> Result<Option<SavedPolicy>, HostError> {
-        let Some(SavedState { sources, numbers, changes }) = SavedState::decode(bytes)? else {
+        let Some(SavedState { sources, ids, changes }) = SavedState::decode(bytes)? else {
             return Ok(None);
         };
         let policy = sources.compile(self.state().seed())?;
@@ -174,8 +181,8 @@ impl ServiceHost {
         for change in changes {
             records.replay(change?);
         }
-        let policy = PreparedPolicy::restoring(policy, numbers.clone(), records)?;
-        Ok(Some(SavedPolicy { policy, sources, numbers }))
+        let policy = PreparedPolicy::from_snapshot(policy, ids.clone(), records)?;
+        Ok(Some(SavedPolicy { policy, sources, ids }))
     }
 }
 
@@ -183,46 +190,46 @@ impl ServiceHost {
 fn prepare_policy(
     sources: &PolicySources,
     service: &Service,
-    numbers: Numbers,
+    id_registry: IdRegistry,
 ) -> Result<PreparedPolicy, HostError> {
     let policy = sources.compile(service.state().seed())?;
-    Ok(service.policies().prepare(policy, numbers)?)
+    Ok(service.policies().prepare(policy, id_registry)?)
 }
 
-/// Takes what these files were compiled to. If that failed for lack of free [`Numbers`], it returns
+/// Takes what these files were compiled to. If that failed for lack of free [`IdRegistry`], it returns
 /// `None`, and the caller compiles again. Each node has compiled ahead at another moment, but all
 /// must judge the change by the state at its entry.
-fn take_compiled(
-    compiled: &mut Option<Compiled>,
+fn take_precompiled(
+    compiled: &mut Option<PrecompiledPolicy>,
     sources: &PolicySources,
 ) -> Option<Result<PreparedPolicy, HostError>> {
     let policy = compiled.take_if(|known| known.sources == *sources)?.policy;
-    Some(policy).filter(|policy| !matches!(policy, Err(HostError::OutOfNumbers(_))))
+    Some(policy).filter(|policy| !matches!(policy, Err(HostError::IdAllocation(_))))
 }
 
-pub(crate) fn decode_logged(bytes: &[u8]) -> Result<LoggedChange, HostError> {
+pub(crate) fn decode_logged_change(bytes: &[u8]) -> Result<LoggedChange, HostError> {
     match Change::decode(bytes)? {
         Change::Operator(change) => Ok(LoggedChange::Operator(change)),
         Change::Policy(PolicyChange { step, mut files, .. }) => {
-            let sources = PolicySources::decode(&mut files).ok_or(UnreadableChange::Incomplete)?;
+            let sources = PolicySources::decode(&mut files).ok_or(ChangeDecodeError::Incomplete)?;
             Ok(match step {
                 PolicyStep::Announce => LoggedChange::Announcement(sources),
-                PolicyStep::Enforce => LoggedChange::Policy(sources),
+                PolicyStep::Activate => LoggedChange::Policy(sources),
             })
         }
     }
 }
 
 /// The names of all limits that have a number, as snapshots store them.
-pub(crate) fn limit_names(numbers: &Numbers) -> Vec<LimitName> {
+pub(crate) fn limit_names(id_registry: &IdRegistry) -> Vec<LimitName> {
     let name_of = |(id, kind, names): (LimitId, Kind, &[Box<str>; 3])| {
         let [api, name, window] = names.each_ref().map(ToString::to_string);
         LimitName { id, kind, api, name, window }
     };
-    numbers.limits().map(name_of).collect()
+    id_registry.limits().map(name_of).collect()
 }
 
-fn unreadable_change(error: HostError) -> ChangeRefusal {
+fn undecodable_change(error: HostError) -> ChangeRefusal {
     ChangeRefusal::Unreadable(HostReason::new(error))
 }
 
@@ -253,11 +260,11 @@ impl Host for ServiceHost {
     }
 
     fn set_time(&self, now: Now) {
-        self.service.clock().follow(now);
+        self.service.clock().sync_to_entry(now);
     }
 
-    fn note_set(&self, charges: &[Charge]) {
-        self.service.local_answers().reset_private(charges);
+    fn record_counters_set(&self, charges: &[Charge]) {
+        self.service.local_fallback().reset_counters(charges);
     }
 
     fn prepare(&self, change: &Bytes) -> Option<Box<dyn FnOnce() + Send>> {
@@ -266,58 +273,58 @@ impl Host for ServiceHost {
             return None;
         }
         let sources = PolicySources::decode(&mut files)?;
-        Some(Box::new(self.compile_ahead(sources)))
+        Some(Box::new(self.precompile(sources)))
     }
 
-    fn rules_of(&self, change: &[u8]) -> u8 {
-        rules_of_change(change)
+    fn required_apply_version(&self, change: &[u8]) -> u8 {
+        apply_version_for_change(change)
     }
 
-    fn change(&self, change: &[u8], now: Now) -> Result<ChangeResult, ChangeRefusal> {
-        match decode_logged(change).map_err(unreadable_change)? {
+    fn apply_change(&self, change: &[u8], now: Now) -> Result<ChangeResult, ChangeRefusal> {
+        match decode_logged_change(change).map_err(undecodable_change)? {
             LoggedChange::Announcement(sources) => Ok(self.announce(sources)),
             LoggedChange::Policy(sources) if self.sources().as_ref() == Some(&sources) => {
                 Ok(ChangeResult::Policy(sources.version()))
             }
             LoggedChange::Policy(sources) => {
-                let policy = self.compiled(&sources).map_err(invalid_change)?;
-                self.take_policy(policy, sources, now, self.numbers()).map_err(invalid_change)
+                let policy = self.get_or_compile(&sources).map_err(invalid_change)?;
+                self.activate_policy(policy, sources, now, self.ids()).map_err(invalid_change)
             }
             LoggedChange::Operator(mut change) => {
                 if let OperatorChange::Credits(orders) = &mut change {
-                    orders.at = seconds_of(now.calendar());
+                    orders.at = to_epoch_secs(now.calendar());
                 }
                 // The change is in the log, so there is no need to wait until it is saved.
-                let (made, _) =
+                let (applied, _) =
                     self.service.records().apply_change(change).map_err(invalid_change)?;
-                Ok(made)
+                Ok(applied)
             }
         }
     }
 
     fn check_change(&self, change: &[u8]) -> Result<(), ChangeRefusal> {
-        decode_logged(change).map(drop).map_err(unreadable_change)
+        decode_logged_change(change).map(drop).map_err(undecodable_change)
     }
 
     fn save_records(&self) -> SavedRecords {
         let loaded = self.service.loaded_arc();
         let policy = loaded.policy.version();
-        let sources = self.has_policy().then(|| PolicySources::of(&loaded));
-        let numbers = self.service.policies().numbers();
-        let records = self.service.records().in_force();
+        let sources = self.has_policy().then(|| PolicySources::from_loaded(&loaded));
+        let id_registry = self.service.policies().ids();
+        let records = self.service.records().current();
 
         let bytes = match sources {
             Some(sources) => {
-                let format = match loaded.policy.numbering().edition {
-                    Edition(0) => Format::of_language(loaded.policy.language()),
+                let format = match loaded.policy.numbering().epoch {
+                    LimitIdEpoch(0) => Format::for_language(loaded.policy.language()),
                     _ => Format::Seven,
                 };
-                let head = encode_saved_state(&sources, &numbers, [].into_iter());
-                encode_records(records).after(head).at_least(format)
+                let head = encode_saved_state(&sources, &id_registry, [].into_iter());
+                encode_records(records).with_prefix(head).with_min_format(format)
             }
-            None => Pieces::default().after(vec![NO_POLICY]),
+            None => LazyChunks::default().with_prefix(vec![NO_POLICY]),
         };
-        SavedRecords { policy, limits: limit_names(&numbers), bytes }
+        SavedRecords { policy, limits: limit_names(&id_registry), bytes }
     }
 
     fn load_records(&self, bytes: &[u8]) -> Result<LoadedRecords, RestoreError> {
@@ -329,30 +336,35 @@ impl Host for ServiceHost {
 
     fn restore_records(&self, records: LoadedRecords, now: Now) -> Result<(), RestoreError> {
         let saved = records.downcast().map_err(|_| RestoreError::OtherHost)?;
-        if let Some(SavedPolicy { policy, sources, numbers }) = *saved {
-            self.take_policy(policy, sources, now, numbers)
+        if let Some(SavedPolicy { policy, sources, ids }) = *saved {
+            self.activate_policy(policy, sources, now, ids)
                 .map_err(|error| RestoreError::Invalid(HostReason::new(error)))?;
         }
         Ok(())
     }
 
-    fn answer(&self, request: &[u8]) -> Option<Bytes> {
+    fn handle_request(&self, request: &[u8]) -> Option<Bytes> {
         wire::encode_host_message(
-            &self.service.monitor().answer(wire::decode_host_message(request)?),
+            &self.service.monitor().handle_request(wire::decode_host_message(request)?),
         )
     }
 
-    fn answer_later(&self, request: &[u8]) -> Option<Pin<Box<dyn Future<Output = Bytes> + Send>>> {
+    fn handle_request_async(
+        &self,
+        request: &[u8],
+    ) -> Option<Pin<Box<dyn Future<Output = Bytes> + Send>>> {
         let PeerRequest::History(query) = wire::decode_host_message(request)? else {
             return None;
         };
         // This request shares a connection with votes, which takes only a few requests at a time.
         // So it must end even if the store of denials hangs.
-        let answer =
-            tokio::time::timeout(HISTORY_TIME_MAX, self.service.denial_spans().ask(*query));
+        let peer_response =
+            tokio::time::timeout(HISTORY_TIMEOUT, self.service.denial_spans().query(*query));
         Some(Box::pin(async {
-            let answer = answer.await.ok().map(Answer::History);
-            answer.and_then(|answer| wire::encode_host_message(&answer)).unwrap_or_default()
+            let peer_response = peer_response.await.ok().map(PeerResponse::History);
+            peer_response
+                .and_then(|peer_response| wire::encode_host_message(&peer_response))
+                .unwrap_or_default()
         }))
     }
 
@@ -376,8 +388,8 @@ mod tests {
             PolicySources { origin: "a test".to_owned(), texts }.check_length()
         };
         assert!(sources(CHANGE_BYTES_MAX - 100).is_ok());
-        let why = sources(CHANGE_BYTES_MAX).unwrap_err().to_string();
-        assert!(why.starts_with("a cluster's policy may have at most 819200 bytes"), "{why}");
+        let reason = sources(CHANGE_BYTES_MAX).unwrap_err().to_string();
+        assert!(reason.starts_with("a cluster's policy may have at most 819200 bytes"), "{reason}");
     }
 
     /// Nodes of the first version know the changes 1 and 3. They cannot compile the second policy.
@@ -397,10 +409,10 @@ mod tests {
             let texts = vec![("p.toml".to_owned(), text)];
             let sources = PolicySources { origin: "a test".to_owned(), texts };
             let language = sources.compile(&Seed::new([7; 16])).unwrap().language();
-            let changes = [PolicyStep::Announce, PolicyStep::Enforce]
+            let changes = [PolicyStep::Announce, PolicyStep::Activate]
                 .map(|step| sources.to_change(step, language).unwrap());
             assert_eq!(changes.clone().map(|change| change[0]), kinds);
-            let [ahead, change] = changes.map(|change| decode_logged(&change).unwrap());
+            let [ahead, change] = changes.map(|change| decode_logged_change(&change).unwrap());
             assert!(matches!(ahead, LoggedChange::Announcement(it) if it == sources));
             assert!(matches!(change, LoggedChange::Policy(it) if it == sources));
         }

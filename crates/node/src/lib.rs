@@ -15,27 +15,27 @@ pub mod config;
 
 mod allocator;
 mod applied_policy;
-mod arrears;
 mod certificates;
 mod change_writer;
 mod clock_steps;
 mod cluster;
+mod deferred_writes;
+mod heartbeat;
 mod history;
 mod host;
 mod log;
 mod memory;
 mod memory_limit;
 mod open_files;
+mod persistence;
 mod policy_files;
 mod policy_sources;
 mod port_access;
 mod ports;
-mod pulse;
 mod ready;
 mod redis_nodes;
 mod reload;
 mod restore;
-mod savers;
 mod setup;
 mod signals;
 mod small_file;
@@ -73,29 +73,32 @@ use crate::config::Config;
 
 pub use allocator::Allocator;
 pub use cluster::inspect::{
-    Commands, EachLine, IncompleteRecord, Inspected, Inspection, LimitTotals, Line, inspect,
+    CommandCallback, CommandCounts, IncompleteRecord, InspectOptions, InspectReport, LimitTotals,
+    ReplayedCommand, inspect,
 };
-pub use cluster::recover::{NewInstance, Successor, records_of_backup, recover, restore_backup};
+pub use cluster::recover::{
+    NewInstance, RestoreTarget, read_backup_records, recover, restore_backup,
+};
 pub use host::ServiceHost;
 pub use policy_files::{load_policy, read_policy, read_text};
 pub use policy_sources::{PolicySources, PolicyTooLong};
 pub use ready::{BoundPort, ReadyNode};
 pub use start_error::StartError;
-pub use tollkeeper_cluster::seat_of;
-pub use tollkeeper_disk::Restore;
+pub use tollkeeper_cluster::stable_node_id;
+pub use tollkeeper_disk::RestoreFrom;
 pub use tollkeeper_service::budget::memory_for_customers;
 
 use applied_policy::AppliedPolicy;
 use cluster::legacy::format_2::{upgrade, upgrade_unless_disk_full};
-use history::{History, crash_marker};
+use history::{HistoryThread, crash_marker};
+use persistence::PersistenceThreads;
 use ports::{AdminPort, OpenFrontends, RunningFrontends, open_frontends};
-use restore::Restored;
-use savers::Savers;
+use restore::RestoreOutcome;
 use setup::{Setup, warn_if_exposed};
-use signals::{ShutdownSignals, signals_of};
+use signals::{ShutdownSignals, listen_for};
 
 /// How often the wall clock is slewed towards the system's.
-const SLEW_EVERY: Duration = Duration::from_secs(1);
+const SLEW_INTERVAL: Duration = Duration::from_secs(1);
 
 // The default must be the number that the protocol promises to clients.
 const _: () =
@@ -117,7 +120,7 @@ pub const EXIT_REPLACE: u8 = 5;
 pub fn random_bytes() -> Result<[u8; 16], StartError> {
     let random = ring::rand::generate(&ring::rand::SystemRandom::new());
     random.map(ring::rand::Random::expose).map_err(|_| StartError::System {
-        what: "random bytes",
+        resource: "random bytes",
         source: io::Error::last_os_error(),
     })
 }
@@ -127,7 +130,7 @@ pub fn random_bytes() -> Result<[u8; 16], StartError> {
 ///
 /// # Errors
 /// See [`StartError`].
-pub fn run(config: &Config, restore: Restore, ready: fn(&ReadyNode)) -> Result<(), StartError> {
+pub fn run(config: &Config, restore: RestoreFrom, ready: fn(&ReadyNode)) -> Result<(), StartError> {
     let secrets = [
         &config.settings.data,
         &config.settings.admin_token_file,
@@ -138,26 +141,30 @@ pub fn run(config: &Config, restore: Restore, ready: fn(&ReadyNode)) -> Result<(
         warn_if_exposed(path);
     }
     if cfg!(target_os = "macos") {
-        logging::warn!("{}", tollkeeper_platform::macos::NOT_PROMISED);
+        logging::warn!("{}", tollkeeper_platform::macos::DEVELOPMENT_ONLY_WARNING);
     }
 
-    let config = &with_possible_addresses(memory::with_fitting_workers(config));
+    let config = &with_ipv4_fallback(memory::cap_workers_to_memory(config));
     let setup = Setup::load(config)?;
     match &config.cluster {
         Some(cluster) => run_in_cluster(&setup, cluster, restore, ready),
-        None => run_alone(&setup, restore, ready),
+        None => run_standalone(&setup, restore, ready),
     }
 }
 
-fn run_alone(setup: &Setup<'_>, restore: Restore, ready: fn(&ReadyNode)) -> Result<(), StartError> {
+fn run_standalone(
+    setup: &Setup<'_>,
+    restore: RestoreFrom,
+    ready: fn(&ReadyNode),
+) -> Result<(), StartError> {
     let config = setup.config;
     if let Some(data) = &config.settings.data {
         upgrade_unless_disk_full(data, config.settings.policy.as_deref())?;
-        cluster::expect_alone(data)?;
+        cluster::ensure_standalone(data)?;
     }
 
     // Both times go on from this reading. Otherwise wall time would skip the time of the restore.
-    let started = clock::SystemClock::read_together();
+    let started = clock::SystemClock::read_consistent();
     let wall = UtcTime::from_nanos(started.wall);
     if wall.as_nanos() > clock::WALL_NANOS_MAX {
         logging::error!(
@@ -166,29 +173,31 @@ fn run_alone(setup: &Setup<'_>, restore: Restore, ready: fn(&ReadyNode)) -> Resu
         );
     }
 
-    let fresh = InstanceIdentity { id: random_bytes()?, seed: random_bytes()?, made_at: wall };
-    let home =
+    let fresh = InstanceIdentity { id: random_bytes()?, seed: random_bytes()?, created_at: wall };
+    let data_directory =
         config.settings.data.as_ref().map(|path| DataDirectory::open_even_if_full(path, fresh));
-    let mut home = home.transpose()?;
-    let identity = home.as_ref().map_or(fresh, DataDirectory::identity);
+    let mut data_directory = data_directory.transpose()?;
+    let identity = data_directory.as_ref().map_or(fresh, DataDirectory::identity);
     let seed = Seed::new(identity.seed);
-    let mut own = load_policy(config.settings.policy.as_deref(), &seed)?;
-    let instance = home.as_ref().map(DataDirectory::instance_file);
-    let applied = Arc::new(AppliedPolicy::open(config, instance, &mut own, &seed)?);
-    let (policy, origin) = own;
+    let mut local_policy = load_policy(config.settings.policy.as_deref(), &seed)?;
+    let instance = data_directory.as_ref().map(DataDirectory::instance_file);
+    let applied = Arc::new(AppliedPolicy::open(config, instance, &mut local_policy, &seed)?);
+    let (policy, origin) = local_policy;
 
-    if let Some(home) = &home {
-        setup.memory.expect_capacity(home)?;
+    if let Some(data_directory) = &data_directory {
+        setup.memory.ensure_snapshot_fits(data_directory)?;
     }
     let state = State::new(config.capacity.keys_max, &seed);
-    let restored = home.as_mut().map(|home| restore::restore(home, restore, &policy, &state, wall));
-    let mut restored = restored.transpose()?.unwrap_or_default();
-    applied.forget_replaced()?;
+    let restore_outcome = data_directory
+        .as_mut()
+        .map(|data_directory| restore::restore(data_directory, restore, &policy, &state, wall));
+    let mut restore_outcome = restore_outcome.transpose()?.unwrap_or_default();
+    applied.remove_superseded()?;
 
-    let clock = Clock::resume(restored.now(), started);
-    if config.is_for_tests {
+    let clock = Clock::resume(restore_outcome.now(), started);
+    if config.is_test_mode {
         logging::warn!("this server is for tests: clients may reset it, and move its clock");
-        clock.leave_to_tests();
+        clock.enable_test_control();
     }
     let loaded = LoadedPolicy::new(policy, origin, wall);
     let id = identity.id;
@@ -196,33 +205,45 @@ fn run_alone(setup: &Setup<'_>, restore: Restore, ready: fn(&ReadyNode)) -> Resu
     let service = Service::with_state(state, connections_max, id, clock, loaded)
         .map_err(|error| StartError::Policy(error.to_string()))?;
     setup.memory.enforce(config, &service);
-    service.records().restore(std::mem::take(&mut restored.records));
+    service.records().restore(std::mem::take(&mut restore_outcome.records));
     if let Some(data) = &config.settings.data {
-        crash_marker::note_start(data, &service);
+        crash_marker::record_start(data, &service);
     }
-    clock_steps::warn_of_lead(&service);
-    service.cells().snapshots.taken_at.store(restored.taken_at.as_nanos(), Ordering::Relaxed);
+    clock_steps::warn_of_window_offset(&service);
+    service
+        .cells()
+        .snapshots
+        .taken_at
+        .store(restore_outcome.taken_at.as_nanos(), Ordering::Relaxed);
 
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
-        .map_err(|source| StartError::System { what: "event loop", source })?;
+        .map_err(|source| StartError::System { resource: "event loop", source })?;
     let mut shutdown = {
         let _inside = runtime.enter();
         ShutdownSignals::listen()?
     };
-    let home = home.map(|home| (home, restored));
-    applied.connect(&service);
-    runtime.block_on(serve(setup, service, home, Some(applied), None, &mut shutdown, ready))
+    let data_directory = data_directory.map(|data_directory| (data_directory, restore_outcome));
+    applied.register(&service);
+    runtime.block_on(serve(
+        setup,
+        service,
+        data_directory,
+        Some(applied),
+        None,
+        &mut shutdown,
+        ready,
+    ))
 }
 
 fn run_in_cluster(
     setup: &Setup<'_>,
     cluster: &config::ClusterConfig,
-    restore: Restore,
+    restore: RestoreFrom,
     ready: fn(&ReadyNode),
 ) -> Result<(), StartError> {
-    if restore == Restore::Previous {
+    if restore == RestoreFrom::Previous {
         return Err(StartError::Refused(
             "`--restore previous` is only for a single node: start without it. If the snapshot of \
              this node is damaged, remove the node with `tollkeeper cluster remove`, and add it \
@@ -239,7 +260,7 @@ fn run_in_cluster(
 }
 
 /// `[::]` stands for all addresses of both families, also on a kernel without IPv6.
-fn with_possible_addresses(config: Config) -> Config {
+fn with_ipv4_fallback(config: Config) -> Config {
     let has_ipv6 = std::net::UdpSocket::bind("[::]:0").is_ok();
     if has_ipv6 { config } else { config.without_ipv6() }
 }
@@ -248,9 +269,9 @@ fn with_possible_addresses(config: Config) -> Config {
 async fn serve(
     setup: &Setup<'_>,
     service: Arc<Service>,
-    home: Option<(DataDirectory, Restored)>,
+    data_directory: Option<(DataDirectory, RestoreOutcome)>,
     applied: Option<Arc<AppliedPolicy>>,
-    cluster: Option<cluster::Starting>,
+    cluster: Option<cluster::StartReceiver>,
     shutdown: &mut ShutdownSignals,
     ready: fn(&ReadyNode),
 ) -> Result<(), StartError> {
@@ -265,19 +286,23 @@ async fn serve(
     };
 
     webhook::start(config, &service)?;
-    let history = History::start(config, &service);
-    service.retries().set_id_lifetimes(config.id_lifetimes);
-    if let Some(within) = config.answer_within {
-        service.local_answers().set_answer_within(Nanos::from_millis(within.as_millis() as u64));
+    let history = HistoryThread::start(config, &service);
+    service.idempotency().set_ttls(config.idempotency_ttls);
+    if let Some(within) = config.decision_timeout {
+        service
+            .local_fallback()
+            .set_decision_timeout(Nanos::from_millis(within.as_millis() as u64));
     }
     let OpenFrontends { listeners, binary, addresses } =
         open_frontends(setup, &service, &admin.port)?;
 
     // Started before the frontends answer, so that the first change is already saved.
-    let savers = home.map(|(home, restored)| Savers::start(config, &service, home, restored));
-    let savers = savers.transpose()?;
-    let arrears = match config.settings.data.as_deref().filter(|_| cluster.is_some()) {
-        Some(data) => Some(arrears::Arrears::start(data, &service).await),
+    let threads = data_directory.map(|(data_directory, restore_outcome)| {
+        PersistenceThreads::start(config, &service, data_directory, restore_outcome)
+    });
+    let threads = threads.transpose()?;
+    let deferred_writes = match config.settings.data.as_deref().filter(|_| cluster.is_some()) {
+        Some(data) => Some(deferred_writes::DeferredWriteTasks::start(data, &service).await),
         None => None,
     };
 
@@ -294,16 +319,16 @@ async fn serve(
     frontends.begin_drain();
     let mut admin = admin.frontend;
     let drained = async {
-        drain_and_leave(&mut frontends, arrears, cluster.as_ref()).await;
+        drain_and_leave(&mut frontends, deferred_writes, cluster.as_ref()).await;
         // The admin frontend closes last. Until then `/readyz` reports that the node drains.
         admin.begin_drain();
         admin.drained().await;
         let data = config.settings.data.clone();
-        let _ = tokio::task::spawn_blocking(|| stop_savers(savers, history, data)).await;
+        let _ = tokio::task::spawn_blocking(|| stop_persistence(threads, history, data)).await;
     };
     tokio::select! {
         () = drained => {}
-        () = shutdown.next() => exit_at_once(),
+        () = shutdown.next() => exit_immediately(),
     }
 
     for task in background_tasks {
@@ -315,16 +340,16 @@ async fn serve(
 
 /// Waits until a node of a cluster has replayed its log and has a policy.
 async fn await_replay(
-    cluster: Option<cluster::Starting>,
-    vitals: &admin::Vitals,
+    cluster: Option<cluster::StartReceiver>,
+    monitor: &admin::NodeMonitor,
 ) -> Result<Option<cluster::ClusterThread>, StartError> {
     let Some(starting) = cluster else { return Ok(None) };
     let stopped = |_| StartError::Refused("the replay of the log has stopped".to_owned());
     let cluster = starting.await.map_err(stopped)??;
-    vitals.is_replaying.store(false, Ordering::Release);
+    monitor.is_replaying.store(false, Ordering::Release);
 
     // A node that has just joined would tell clients that their APIs do not exist.
-    cluster.has_policy().await;
+    cluster.wait_for_policy().await;
     Ok(Some(cluster))
 }
 
@@ -332,23 +357,23 @@ async fn await_replay(
 fn start_background_tasks(
     setup: &Setup<'_>,
     service: &Arc<Service>,
-    vitals: Arc<admin::Vitals>,
+    monitor: Arc<admin::NodeMonitor>,
     applied: Option<Arc<AppliedPolicy>>,
 ) -> Result<Vec<JoinHandle<()>>, StartError> {
     let config = setup.config;
-    pulse::start(service);
+    heartbeat::start(service);
     let mut tasks = vec![
-        tokio::spawn(upkeep(Arc::clone(service), vitals)),
+        tokio::spawn(run_maintenance(Arc::clone(service), monitor)),
         tokio::spawn(sweeper::run(Arc::clone(service))),
         tokio::spawn(memory::run(Arc::clone(service), memory::budgets_file(config))),
         tokio::spawn(log::run(Arc::clone(service))),
     ];
 
-    let hang_up = signals_of(SignalKind::hangup())?;
+    let hang_up = listen_for(SignalKind::hangup())?;
     let reload = reload::run(config.settings.policy.clone(), applied, Arc::clone(service), hang_up);
     tasks.push(tokio::spawn(reload));
 
-    let hang_up = signals_of(SignalKind::hangup())?;
+    let hang_up = listen_for(SignalKind::hangup())?;
     if let Some(tls) = setup.tls.clone() {
         tasks.push(tokio::spawn(certificates::watch(tls, hang_up)));
     }
@@ -371,13 +396,13 @@ fn ready_line(setup: &Setup<'_>, core: &Core, addresses: &str) -> String {
 /// could take too long.
 async fn drain_and_leave(
     frontends: &mut RunningFrontends,
-    arrears: Option<arrears::Arrears>,
+    deferred_writes: Option<deferred_writes::DeferredWriteTasks>,
     cluster: Option<&cluster::ClusterThread>,
 ) {
     let drained = async {
         frontends.drained().await;
-        if let Some(arrears) = arrears {
-            arrears.stop().await;
+        if let Some(deferred_writes) = deferred_writes {
+            deferred_writes.stop().await;
         }
     };
     match cluster {
@@ -387,9 +412,13 @@ async fn drain_and_leave(
 }
 
 /// Saves what is left, and ends the threads that write to the data directory.
-fn stop_savers(savers: Option<Savers>, history: Option<History>, data: Option<PathBuf>) {
-    if let Some(savers) = savers {
-        savers.stop(data.as_deref());
+fn stop_persistence(
+    threads: Option<PersistenceThreads>,
+    history: Option<HistoryThread>,
+    data: Option<PathBuf>,
+) {
+    if let Some(threads) = threads {
+        threads.stop(data.as_deref());
     }
     if let Some(history) = history {
         history.stop();
@@ -397,29 +426,29 @@ fn stop_savers(savers: Option<Savers>, history: Option<History>, data: Option<Pa
 }
 
 /// Ends the process at a second signal: the operator does not want to wait for open connections.
-fn exit_at_once() -> ! {
+fn exit_immediately() -> ! {
     std::process::exit(1)
 }
 
 /// Regular work: slews the wall clock, takes samples for the admin frontend, logs unserved callers,
 /// ends overrides and emergency answers, and gives free memory back.
-async fn upkeep(service: Arc<Service>, vitals: Arc<admin::Vitals>) {
-    let mut slews = ticks::every(SLEW_EVERY);
+async fn run_maintenance(service: Arc<Service>, monitor: Arc<admin::NodeMonitor>) {
+    let mut slews = ticks::aligned_interval(SLEW_INTERVAL);
     // Samples must be a second apart, even if that takes them off the common ticks.
     slews.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         slews.tick().await;
-        clock_steps::follow(&service);
+        clock_steps::sync_clock(&service);
         let ahead_nanos = service.clock().slew();
-        vitals.observe(&service, ahead_nanos);
+        monitor.observe(&service, ahead_nanos);
         service.monitor().observe();
-        service.local_answers().sweep_private();
-        service.absences().watch();
+        service.local_fallback().sweep_counters();
+        service.absence_detector().tick();
         log::log_unserved(&service);
-        log::log_warnings_of_checks(&service);
+        log::log_check_warnings(&service);
         service.records().remove_expired_overrides().await;
-        log::log_ended_emergencies(&service);
-        allocator::give_back_idle_pages();
+        log::log_expired_outage_overrides(&service);
+        allocator::release_idle_pages();
     }
 }
 
@@ -436,7 +465,7 @@ mod tests {
         let config =
             Config::resolve(RawSettings::default(), RawSettings::parse("f.toml", text).unwrap())
                 .unwrap();
-        let error = run(&config, Restore::Previous, |_| {}).unwrap_err().to_string();
+        let error = run(&config, RestoreFrom::Previous, |_| {}).unwrap_err().to_string();
         assert!(error.contains("only for a single node"), "{error}");
     }
 }

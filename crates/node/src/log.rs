@@ -11,17 +11,17 @@ use tollkeeper_platform::clock::ticks;
 use tollkeeper_platform::logging;
 use tollkeeper_platform::metrics::cells::Protocol;
 use tollkeeper_policy::{Measure, Policy, diff, format_quota, printable_quoted, version_text};
-use tollkeeper_service::observe::activity::LOCAL_ANSWERS;
+use tollkeeper_service::observe::activity::LOCAL_FALLBACK_MESSAGE;
 use tollkeeper_service::{
-    Author, Cause, Changed, Denial, DeniedBy, FULL_FOR, LogEvent, OutcomeCounts, Service,
+    AuditEntry, Author, Cause, Denial, DeniedBy, FULL_FOR, LogEvent, OutcomeCounts, Service,
     UnservedLine,
 };
 
 /// How often changes without a line of their own are counted, see `service/src/observe/audit.rs`.
-const COUNT_EVERY: Duration = Duration::from_secs(60);
+const SUMMARY_INTERVAL: Duration = Duration::from_secs(60);
 
 /// How often to look for limits that are full.
-const LOOK_EVERY: Duration = Duration::from_millis(250);
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The most changes and warnings of a new policy that are logged, each in a line.
 const CHANGES_MAX: usize = 20;
@@ -34,21 +34,21 @@ const INLINE: &str = "inline";
 
 /// Writes log lines until the task is aborted. Then [`log_changes`] writes the rest.
 pub(super) async fn run(service: Arc<Service>) {
-    let mut minutes = tokio::time::interval(COUNT_EVERY);
+    let mut minutes = tokio::time::interval(SUMMARY_INTERVAL);
     let changes = async {
         loop {
             tokio::select! {
-                () = service.audit().filled.notified() => write_changes(&service),
+                () = service.audit().not_empty.notified() => write_changes(&service),
                 _ = minutes.tick() => log_changes(&service),
             }
         }
     };
-    tokio::join!(changes, log_policies(&service), log_denials(&service), log_full(&service));
+    tokio::join!(changes, log_policies(&service), log_denials(&service), log_full_limits(&service));
 }
 
 /// Writes a line when a limit runs out of capacity, and another each minute while that lasts.
-async fn log_full(service: &Service) {
-    let mut seconds = ticks::every(LOOK_EVERY);
+async fn log_full_limits(service: &Service) {
+    let mut seconds = ticks::aligned_interval(CHECK_INTERVAL);
     let mut logged_at = HashMap::new();
     loop {
         let now = seconds.tick().await;
@@ -69,20 +69,20 @@ async fn log_full(service: &Service) {
 /// Writes the lines of all changes that have none yet.
 pub(super) fn log_changes(service: &Service) {
     write_changes(service);
-    for (Author { who, from }, count) in service.audit().take_unlisted() {
-        logging::info!(who = &*who, %from, count, "changed more counters than have lines here");
+    for (Author { principal, address }, count) in service.audit().drain_suppressed() {
+        logging::info!(who = &*principal, from = %address, count, "changed more counters than have lines here");
     }
 }
 
 fn write_changes(service: &Service) {
-    for change in service.audit().take() {
+    for change in service.audit().drain() {
         log_change(change);
     }
 }
 
 /// Writes a line for each emergency answer that has ended.
-pub(super) fn log_ended_emergencies(service: &Service) {
-    for (api, answer) in service.emergencies().take_ended() {
+pub(super) fn log_expired_outage_overrides(service: &Service) {
+    for (api, answer) in service.outage_overrides().drain_expired() {
         let answer = answer.name();
         logging::warn!(
             api,
@@ -93,34 +93,33 @@ pub(super) fn log_ended_emergencies(service: &Service) {
 }
 
 /// Writes the line of a change.
-pub(super) fn log_change(changed: Changed) {
-    let Changed { by: Author { who, from }, what, before, after } = changed;
-    logging::info!(who = &*who, %from, what, before, after, "changed");
+pub(super) fn log_change(audit_entry: AuditEntry) {
+    let AuditEntry { author: Author { principal, address }, what, before, after } = audit_entry;
+    logging::info!(who = &*principal, from = %address, what, before, after, "changed");
 }
 
 /// Writes the lines that are due about callers that got no decision. Call it once a second.
 pub(super) fn log_unserved(service: &Service) {
     for protocol in Protocol::ALL {
         for line in service.connections(protocol).unserved.tick(protocol) {
-            let UnservedLine { cause, count, client, sentence } = line;
+            let UnservedLine { cause, count, client, message } = line;
             let client = client.map(logging::display);
             let protocol = protocol.name();
             let cause = cause.name();
-            logging::warn!(client, protocol, cause, count, "{sentence}");
+            logging::warn!(client, protocol, cause, count, "{message}");
         }
     }
 }
 
 /// Writes the lines that are due about APIs whose limits deny nothing, and about local answers.
 /// Call it once a second.
-pub(super) fn log_warnings_of_checks(service: &Service) {
+pub(super) fn log_check_warnings(service: &Service) {
     log_forward_auth_warnings(service);
-    for warning in service.monitor().look_for_api_alarms() {
+    for warning in service.monitor().check_api_alarms() {
         logging::warn!("{warning}");
     }
-    if let Some(OutcomeCounts { allowed, denied, .. }) = service.monitor().look_for_local_answers()
-    {
-        logging::warn!(allowed, denied, "{LOCAL_ANSWERS}");
+    if let Some(OutcomeCounts { allowed, denied, .. }) = service.monitor().check_local_fallback() {
+        logging::warn!(allowed, denied, "{LOCAL_FALLBACK_MESSAGE}");
     }
 }
 
@@ -152,7 +151,7 @@ async fn log_policies(service: &Arc<Service>) {
 }
 
 async fn log_denials(service: &Service) {
-    let Some(mut events) = service.denials().take() else { return };
+    let Some(mut events) = service.denials().take_receiver() else { return };
     let mut logged = HashMap::new();
     let mut wrong_tokens = 0;
     while let Some(event) = events.recv().await {
@@ -160,7 +159,7 @@ async fn log_denials(service: &Service) {
             LogEvent::Denied(denial) => log_denial(service, &denial, &mut logged),
             LogEvent::Advice(text) => logging::warn!("forward-auth: {text}"),
             LogEvent::WrongToken(protocol, client) => {
-                let all = service.cells().sum(|worker| &worker.wrong_tokens);
+                let all = service.cells().sum(|worker| &worker.auth_failures);
                 let count = all.wrapping_sub(mem::replace(&mut wrong_tokens, all));
                 let protocol = protocol.name();
                 logging::warn!(%client, protocol, count, "wrong tokens; the last client is named");
@@ -194,13 +193,13 @@ fn log_policy(service: &Service, old: &Policy, new: &Policy) {
     logging::info!(from, before, version, limits, changes, "policy reloaded");
 
     let loaded = service.loaded_arc();
-    let (all, unfit) = loaded.overrides().unfit();
+    let (all, unfit) = loaded.overrides().incompatible();
     for set in unfit.take(CHANGES_MAX) {
-        let problem = loaded.overrides().problem(&set, &loaded.policy).unwrap_or_default();
+        let problem = loaded.overrides().inactive_reason(&set, &loaded.policy).unwrap_or_default();
         let api = &set.record.api;
         let limit = &set.record.limit;
-        let whom = set.record.whom();
-        logging::warn!("override of {api}.{limit} for {whom} is not in force: {problem}");
+        let customer = set.record.describe_key();
+        logging::warn!("override of {api}.{limit} for {customer} is not in force: {problem}");
     }
     if all > CHANGES_MAX {
         logging::warn!("{all} overrides in all are not in force: `override list` says why");

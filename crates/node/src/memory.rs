@@ -13,20 +13,20 @@ use tollkeeper_disk::DataDirectory;
 use tollkeeper_platform::clock::ticks;
 use tollkeeper_platform::logging;
 use tollkeeper_service::Service;
-use tollkeeper_service::budget::{Plan, Topology, megabytes};
+use tollkeeper_service::budget::{MemoryPlan, Topology, format_megabytes};
 
 use crate::config::{Config, KEYS_MAX};
 
-use super::memory_limit::{self, Limit};
+use super::memory_limit::{self, MemoryLimit};
 use super::{StartError, allocator};
 
 /// The file in the data directory with a line for each other member: its id, and the bytes that it
 /// has for the state. So a member's budget also applies if it is down when this node starts.
-const BUDGETS: &str = "budgets";
+const BUDGETS_FILE: &str = "budgets";
 
 /// How often the node looks at its memory, and how often once the state has half of its capacity.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
-const TIGHT_LOOK_EVERY: Duration = Duration::from_millis(100);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const PRESSURE_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// By default, a node has at most one thread of a frontend for so much of its budget.
 const BYTES_PER_THREAD: u64 = 8_000_000;
@@ -56,16 +56,16 @@ struct BudgetTooLow {
 
 /// The budget of this node.
 #[derive(Debug)]
-pub(super) struct Budget {
-    pub(super) plan: Plan,
+pub(super) struct NodeBudget {
+    pub(super) plan: MemoryPlan,
     /// Where it comes from, for people.
     source: String,
     warning: Option<String>,
     /// The lowest limit of the system.
-    ceiling: Option<Limit>,
+    ceiling: Option<MemoryLimit>,
 }
 
-impl Budget {
+impl NodeBudget {
     /// Chooses the budget, and logs it. Call it before any thread starts.
     ///
     /// # Errors
@@ -73,8 +73,12 @@ impl Budget {
     pub(super) fn choose(config: &Config) -> Result<Self, StartError> {
         let threads = threads(config, config.capacity.workers.get());
         let limits = memory_limit::limits(threads);
-        let budget =
-            Self::within(config.capacity.memory_max, &limits, threads, config.cluster.is_some());
+        let budget = Self::from_limits(
+            config.capacity.memory_max,
+            &limits,
+            threads,
+            config.cluster.is_some(),
+        );
         let budget = budget.map_err(|error| StartError::Refused(error.to_string()))?;
         if let Some(warning) = &budget.warning {
             logging::warn!("{warning}");
@@ -82,63 +86,65 @@ impl Budget {
         Ok(budget)
     }
 
-    fn within(
+    fn from_limits(
         setting: Option<u64>,
-        limits: &[Limit],
+        limits: &[MemoryLimit],
         threads: u64,
         is_cluster: bool,
     ) -> Result<Self, BudgetTooLow> {
         let topology = if is_cluster { Topology::Cluster } else { Topology::SingleNode };
-        let least = Plan::least(threads, topology).total;
-        if let Some(bytes) = setting.filter(|bytes| *bytes < least) {
-            return Err(BudgetTooLow { bytes, bytes_min: least });
+        let min_bytes = MemoryPlan::minimum(threads, topology).total;
+        if let Some(bytes) = setting.filter(|bytes| *bytes < min_bytes) {
+            return Err(BudgetTooLow { bytes, bytes_min: min_bytes });
         }
 
-        let describe = |limit: &Limit| format!("{} of {}", limit.name, megabytes(limit.bytes));
+        let describe =
+            |limit: &MemoryLimit| format!("{} of {}", limit.name, format_megabytes(limit.bytes));
         let ceiling = limits.iter().min_by_key(|limit| limit.bytes);
-        let safest = limits.iter().min_by_key(|limit| limit.safe);
-        let safest_own = limits.iter().filter(|limit| limit.is_own).min_by_key(|limit| limit.safe);
+        let safest = limits.iter().min_by_key(|limit| limit.safe_bytes);
+        let safest_own =
+            limits.iter().filter(|limit| limit.is_hard).min_by_key(|limit| limit.safe_bytes);
         let is_lowered = setting.zip(ceiling).is_some_and(|(bytes, limit)| bytes >= limit.bytes);
         let (total, source) = match (setting, safest) {
             (Some(bytes), _) if !is_lowered => (bytes, "--max-memory".to_owned()),
-            (_, Some(limit)) => (limit.safe, describe(limit)),
+            (_, Some(limit)) => (limit.safe_bytes, describe(limit)),
             (_, None) => (BUDGET_BYTES_MAX, "no limit that the node could find".to_owned()),
         };
 
         let warning = match (ceiling, safest_own) {
-            _ if total < least => Some(format!(
+            _ if total < min_bytes => Some(format!(
                 "{source} is too low for this node, which needs {} and may run out of memory: raise \
                  the limit, or lower --workers",
-                megabytes(least)
+                format_megabytes(min_bytes)
             )),
             (Some(limit), _) if is_lowered => Some(format!(
                 "--max-memory must be below {}, so the node keeps to {}: lower the setting, or raise \
                  the limit",
                 describe(limit),
-                megabytes(total)
+                format_megabytes(total)
             )),
-            (_, Some(limit)) if total > limit.safe => Some(format!(
+            (_, Some(limit)) if total > limit.safe_bytes => Some(format!(
                 "--max-memory is so near {} that the node may run out of memory: set at most {}",
                 describe(limit),
-                megabytes(limit.safe)
+                format_megabytes(limit.safe_bytes)
             )),
             _ => None,
         };
 
-        let plan = Plan::divide(total.clamp(least, BUDGET_BYTES_MAX), threads, topology);
+        let plan = MemoryPlan::new(total.clamp(min_bytes, BUDGET_BYTES_MAX), threads, topology);
         Ok(Self { plan, source, warning, ceiling: ceiling.cloned() })
     }
 
     /// The budget and where it comes from, for people.
     pub(super) fn describe(&self) -> String {
-        format!("{} of memory, by {}", megabytes(self.plan.total), self.source)
+        format!("{} of memory, by {}", format_megabytes(self.plan.total), self.source)
     }
 
     /// Puts the budget in force, before any port opens.
     pub(super) fn enforce(&self, config: &Config, service: &Service) {
         service.set_budget(self.plan, self.source.clone(), config.settings.tls.is_some());
         if let Some(path) = budgets_file(config) {
-            service.memory().remember_members(&read_budgets(&path));
+            service.memory().restore_member_budgets(&read_budgets(&path));
         }
     }
 
@@ -147,24 +153,29 @@ impl Budget {
     ///
     /// # Errors
     /// The system would end the node.
-    pub(super) fn expect_capacity(&self, home: &DataDirectory) -> Result<(), StartError> {
+    pub(super) fn ensure_snapshot_fits(
+        &self,
+        data_directory: &DataDirectory,
+    ) -> Result<(), StartError> {
         let Some(limit) = &self.ceiling else { return Ok(()) };
-        let Some(number) = home.last() else { return Ok(()) };
+        let Some(number) = data_directory.latest_number() else { return Ok(()) };
 
         // A small file surely fits. So only a large one is read here, and again when it is loaded.
-        let bytes = std::fs::metadata(home.path_of(number)).map_or(0, |file| file.len());
-        let verified =
-            (bytes > limit.bytes / LOAD_FACTOR_MAX).then(|| home.read(number).ok()).flatten();
-        let least = verified.map_or(0, |verified| verified.outline().totals.memory_min());
-        if least < limit.bytes {
+        let bytes =
+            std::fs::metadata(data_directory.snapshot_path(number)).map_or(0, |file| file.len());
+        let verified = (bytes > limit.bytes / LOAD_FACTOR_MAX)
+            .then(|| data_directory.read(number).ok())
+            .flatten();
+        let min_bytes = verified.map_or(0, |verified| verified.outline().counts.memory_min());
+        if min_bytes < limit.bytes {
             return Ok(());
         }
         Err(StartError::Refused(format!(
             "the counters in {} need more than {}, but {} is {}: give this node more memory",
-            home.path_of(number),
-            megabytes(least),
+            data_directory.snapshot_path(number),
+            format_megabytes(min_bytes),
             limit.name,
-            megabytes(limit.bytes)
+            format_megabytes(limit.bytes)
         )))
     }
 }
@@ -176,29 +187,30 @@ fn threads(config: &Config, workers: usize) -> u64 {
 
 /// The settings, with fewer workers than the default if their threads would take much of the
 /// memory. Call it before any thread starts.
-pub(super) fn with_fitting_workers(config: &Config) -> Config {
+pub(super) fn cap_workers_to_memory(config: &Config) -> Config {
     let fits = |workers| !config.capacity.has_default_workers || has_memory_for(config, workers);
 
     let mut fitting = config.clone();
-    fitting.capacity.workers = most_workers(config.capacity.workers, fits);
+    fitting.capacity.workers = max_workers(config.capacity.workers, fits);
     fitting
 }
 
 fn has_memory_for(config: &Config, workers: usize) -> bool {
     let threads = threads(config, workers);
-    let safe = memory_limit::limits(threads).into_iter().map(|limit| limit.safe).min();
-    threads * BYTES_PER_THREAD <= config.capacity.memory_max.or(safe).unwrap_or(u64::MAX)
+    let safe_bytes = memory_limit::limits(threads).into_iter().map(|limit| limit.safe_bytes).min();
+    threads * BYTES_PER_THREAD <= config.capacity.memory_max.or(safe_bytes).unwrap_or(u64::MAX)
 }
 
 /// The most workers that fit, up to `most`. It does not go below [`WORKERS_MIN`].
-fn most_workers(most: NonZeroUsize, fits: impl Fn(usize) -> bool) -> NonZeroUsize {
-    let workers = (1..=most.get()).rev().find(|workers| *workers <= WORKERS_MIN || fits(*workers));
-    workers.and_then(NonZeroUsize::new).unwrap_or(most)
+fn max_workers(max_workers: NonZeroUsize, fits: impl Fn(usize) -> bool) -> NonZeroUsize {
+    let workers =
+        (1..=max_workers.get()).rev().find(|workers| *workers <= WORKERS_MIN || fits(*workers));
+    workers.and_then(NonZeroUsize::new).unwrap_or(max_workers)
 }
 
 /// Where a cluster's node keeps the budgets of the others.
 pub(super) fn budgets_file(config: &Config) -> Option<PathBuf> {
-    config.cluster.as_ref().and(config.settings.data.as_ref()).map(|data| data.join(BUDGETS))
+    config.cluster.as_ref().and(config.settings.data.as_ref()).map(|data| data.join(BUDGETS_FILE))
 }
 
 /// Without the file, the node learns the budgets from the members that answer.
@@ -224,24 +236,28 @@ pub(super) async fn run(service: Arc<Service>, budgets: Option<PathBuf>) {
         watch_process(&service),
         log_alarms(|| Vec::from_iter(service.memory().alarm())),
         log_alarms(|| service.capacity().totals_alarms()),
-        log_short_reserves(&service),
+        log_insufficient_reserves(&service),
         watch_members(&service, budgets),
     );
 }
 
 async fn watch_process(service: &Service) {
-    let mut seconds = ticks::every(LOOK_EVERY);
+    let mut seconds = ticks::aligned_interval(CHECK_INTERVAL);
     loop {
-        let look = || service.memory().note_resident(memory_limit::resident().unwrap_or_default());
-        let mut is_tight = look();
-        if service.memory().has_uncounted() {
+        let sample = || {
+            service
+                .memory()
+                .record_resident(memory_limit::anonymous_resident_bytes().unwrap_or_default())
+        };
+        let mut is_tight = sample();
+        if service.memory().has_untracked() {
             // The allocator may keep memory that was freed. That must not make the node refuse
             // keys.
-            allocator::give_back_all();
-            is_tight = look();
+            allocator::release_free_memory();
+            is_tight = sample();
         }
         if is_tight {
-            sleep(TIGHT_LOOK_EVERY).await;
+            sleep(PRESSURE_CHECK_INTERVAL).await;
         } else {
             seconds.tick().await;
         }
@@ -249,7 +265,7 @@ async fn watch_process(service: &Service) {
 }
 
 async fn log_alarms(alarms: impl Fn() -> Vec<String>) {
-    let mut seconds = ticks::every(LOOK_EVERY);
+    let mut seconds = ticks::aligned_interval(CHECK_INTERVAL);
     let mut quiet_for = 0_u32;
     loop {
         seconds.tick().await;
@@ -264,8 +280,8 @@ async fn log_alarms(alarms: impl Fn() -> Vec<String>) {
 }
 
 /// Says once for each policy that the budget is too small for its reserves.
-async fn log_short_reserves(service: &Service) {
-    let mut seconds = ticks::every(LOOK_EVERY);
+async fn log_insufficient_reserves(service: &Service) {
+    let mut seconds = ticks::aligned_interval(CHECK_INTERVAL);
     let mut logged_for = None;
     loop {
         seconds.tick().await;
@@ -273,7 +289,7 @@ async fn log_short_reserves(service: &Service) {
         if version == logged_for {
             continue;
         }
-        let Some(text) = service.capacity().short_reserves() else { continue };
+        let Some(text) = service.capacity().reserve_shortfall_warning() else { continue };
 
         logged_for = version;
         // Few budgets have room for as many counters as the default allows.
@@ -288,11 +304,11 @@ async fn log_short_reserves(service: &Service) {
 async fn watch_members(service: &Service, path: Option<PathBuf>) {
     let Some(path) = path else { return };
     let mut saved = read_budgets(&path);
-    let mut seconds = ticks::every(LOOK_EVERY);
+    let mut seconds = ticks::aligned_interval(CHECK_INTERVAL);
     loop {
         seconds.tick().await;
         if let Some(members) =
-            service.memory().ask_members().await.filter(|members| *members != saved)
+            service.memory().fetch_member_budgets().await.filter(|members| *members != saved)
         {
             saved.clone_from(&members);
             let path = path.clone();
@@ -312,11 +328,21 @@ mod tests {
 
     fn budget(setting: Option<u64>, cgroup: u64) -> Result<(u64, String, String), String> {
         let limits = [
-            Limit { name: "a cgroup".into(), bytes: cgroup, safe: cgroup / 4 * 3, is_own: true },
-            Limit { name: "a machine".into(), bytes: 1000 * MB, safe: 500 * MB, is_own: false },
+            MemoryLimit {
+                name: "a cgroup".into(),
+                bytes: cgroup,
+                safe_bytes: cgroup / 4 * 3,
+                is_hard: true,
+            },
+            MemoryLimit {
+                name: "a machine".into(),
+                bytes: 1000 * MB,
+                safe_bytes: 500 * MB,
+                is_hard: false,
+            },
         ];
-        let budget =
-            Budget::within(setting, &limits, 3, false).map_err(|error| error.to_string())?;
+        let budget = NodeBudget::from_limits(setting, &limits, 3, false)
+            .map_err(|error| error.to_string())?;
         Ok((budget.plan.total / MB, budget.source, budget.warning.unwrap_or_default()))
     }
 
@@ -333,8 +359,13 @@ mod tests {
     /// Regression: in a small container on a large machine, the threads left nothing for counters.
     #[test]
     fn the_default_of_workers_goes_down_until_they_fit() {
-        let of = |most, fit| most_workers(NonZeroUsize::new(most).unwrap(), |it| it <= fit).get();
-        assert_eq!([of(64, 99), of(64, 5), of(64, 0), of(1, 0)], [64, 5, 2, 1]);
+        let workers_for = |requested, fit| {
+            max_workers(NonZeroUsize::new(requested).unwrap(), |count| count <= fit).get()
+        };
+        assert_eq!(
+            [workers_for(64, 99), workers_for(64, 5), workers_for(64, 0), workers_for(1, 0)],
+            [64, 5, 2, 1]
+        );
     }
 
     #[test]

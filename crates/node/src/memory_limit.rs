@@ -14,58 +14,61 @@ const OTHER_THREADS: u64 = 12;
 
 /// One limit.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Limit {
+pub(super) struct MemoryLimit {
     /// What sets it, for people.
     pub(super) name: String,
     pub(super) bytes: u64,
     /// The budget that leaves headroom for what the limit counts besides.
-    pub(super) safe: u64,
+    pub(super) safe_bytes: u64,
     /// Whether the node ends at it. The machine's memory is only shared with others.
-    pub(super) is_own: bool,
+    pub(super) is_hard: bool,
 }
 
-impl Limit {
+impl MemoryLimit {
     /// A limit of this process. Of what `aside` leaves of it, `percent` are safe to use.
-    fn own(name: &str, bytes: u64, aside: u64, percent: u64) -> Self {
-        let safe = bytes.saturating_sub(aside) / 100 * percent;
-        Self { name: name.to_owned(), bytes, safe, is_own: true }
+    fn hard(name: &str, bytes: u64, aside: u64, percent: u64) -> Self {
+        let safe_bytes = bytes.saturating_sub(aside) / 100 * percent;
+        Self { name: name.to_owned(), bytes, safe_bytes, is_hard: true }
     }
 }
 
 /// All limits of a process with so many threads of frontends. Also fits the allocator to them.
-pub(super) fn limits(threads: u64) -> Vec<Limit> {
+pub(super) fn limits(threads: u64) -> Vec<MemoryLimit> {
     let read = |path: &Path| std::fs::read_to_string(path).ok();
     let data = getrlimit(Resource::Data).current;
     let address_space = getrlimit(Resource::As).current;
-    let waste = data.into_iter().chain(address_space).min().map_or(0, allocator::fit_into);
+    let waste =
+        data.into_iter().chain(address_space).min().map_or(0, allocator::constrain_to_limit);
     let stacks = (threads + OTHER_THREADS) * STACK_BYTES;
-    let mapped = own_bytes(&["VmSize"]).unwrap_or_default();
+    let mapped = process_status_bytes(&["VmSize"]).unwrap_or_default();
 
     // A cgroup also counts the buffers of sockets, and files that are not yet written.
-    let mut all: Vec<Limit> = cgroup_limits(&read)
+    let mut all: Vec<MemoryLimit> = cgroup_limits(&read)
         .into_iter()
-        .map(|(file, bytes)| Limit::own(&format!("the cgroup's {file}"), bytes, 0, 75))
+        .map(|(file, bytes)| MemoryLimit::hard(&format!("the cgroup's {file}"), bytes, 0, 75))
         .collect();
 
     // These count what is mapped and not yet used, and the second one also mapped snapshots.
-    all.extend(data.map(|bytes| Limit::own("the limit of data (ulimit -d)", bytes, stacks, 80)));
+    all.extend(
+        data.map(|bytes| MemoryLimit::hard("the limit of data (ulimit -d)", bytes, stacks, 80)),
+    );
     let aside = stacks + mapped + waste;
     let name = "the limit of address space (ulimit -v)";
-    all.extend(address_space.map(|bytes| Limit::own(name, bytes, aside, 60)));
+    all.extend(address_space.map(|bytes| MemoryLimit::hard(name, bytes, aside, 60)));
 
     let machine = read("/proc/meminfo".as_ref()).and_then(|text| field_bytes(&text, "MemTotal"));
-    let machine = machine.or_else(|| tollkeeper_platform::macos::number("hw.memsize"));
-    let machine = machine.map(|bytes| Limit::own("the machine's memory", bytes, 0, 50));
-    all.extend(machine.map(|limit| Limit { is_own: false, ..limit }));
+    let machine = machine.or_else(|| tollkeeper_platform::macos::sysctl_u64("hw.memsize"));
+    let machine = machine.map(|bytes| MemoryLimit::hard("the machine's memory", bytes, 0, 50));
+    all.extend(machine.map(|limit| MemoryLimit { is_hard: false, ..limit }));
     all
 }
 
 /// The memory of this process that is no file.
-pub(super) fn resident() -> Option<u64> {
-    own_bytes(&["RssAnon", "VmSwap"])
+pub(super) fn anonymous_resident_bytes() -> Option<u64> {
+    process_status_bytes(&["RssAnon", "VmSwap"])
 }
 
-fn own_bytes(fields: &[&str]) -> Option<u64> {
+fn process_status_bytes(fields: &[&str]) -> Option<u64> {
     let status = std::fs::read_to_string("/proc/self/status").ok()?;
     Some(fields.iter().filter_map(|name| field_bytes(&status, name)).sum())
 }
@@ -82,7 +85,7 @@ fn cgroup_limits(read: &dyn Fn(&Path) -> Option<String>) -> Vec<(&'static str, u
     let mounts = read(Path::new("/proc/self/mountinfo")).unwrap_or_default();
 
     let mut limits = Vec::new();
-    for (top, directory) in mounts.lines().filter_map(|mount| own_cgroup(mount, &groups)) {
+    for (top, directory) in mounts.lines().filter_map(|mount| find_cgroup(mount, &groups)) {
         for directory in directory.ancestors().take_while(|ancestor| ancestor.starts_with(&top)) {
             for file in ["memory.max", "memory.high", "memory.limit_in_bytes"] {
                 let bytes = read(&directory.join(file)).and_then(|text| text.trim().parse().ok());
@@ -100,7 +103,7 @@ fn cgroup_limits(read: &dyn Fn(&Path) -> Option<String>) -> Vec<(&'static str, u
 
 /// If this line of `mountinfo` is of cgroups with memory: where they are mounted, and the directory
 /// of this process's group. See proc_pid_mountinfo(5) and cgroups(7).
-fn own_cgroup(mount: &str, groups: &str) -> Option<(PathBuf, PathBuf)> {
+fn find_cgroup(mount: &str, groups: &str) -> Option<(PathBuf, PathBuf)> {
     let (location, system) = mount.split_once(" - ")?;
     let has_memory = |list: &str| list.split(',').any(|name| name == "memory");
     let is_version_2 = system.starts_with("cgroup2 ");
@@ -128,15 +131,15 @@ fn own_cgroup(mount: &str, groups: &str) -> Option<(PathBuf, PathBuf)> {
 mod tests {
     use super::*;
 
-    fn least(files: &[(&str, &str)]) -> Option<(&'static str, u64)> {
+    fn min_limit(files: &[(&str, &str)]) -> Option<(&'static str, u64)> {
         let read = |path: &Path| {
-            files.iter().find(|(name, _)| path == Path::new(name)).map(|it| it.1.to_owned())
+            files.iter().find(|(name, _)| path == Path::new(name)).map(|file| file.1.to_owned())
         };
         cgroup_limits(&read).into_iter().min_by_key(|(_, bytes)| *bytes)
     }
 
     #[test]
-    fn the_least_limit_of_a_group_and_its_parents_holds() {
+    fn the_lowest_limit_of_a_group_and_its_parents_holds() {
         let mut files = vec![
             ("/proc/self/cgroup", "0::/pods/a\n"),
             ("/proc/self/mountinfo", "1 2 0:3 / /sys/fs/cgroup rw shared:4 - cgroup2 none rw\n"),
@@ -144,11 +147,11 @@ mod tests {
             ("/sys/fs/cgroup/pods/b/memory.max", "1\n"),
             ("/sys/fs/memory.max", "1\n"),
         ];
-        assert_eq!(least(&files), None);
+        assert_eq!(min_limit(&files), None);
         files.push(("/sys/fs/cgroup/pods/memory.max", "500\n"));
-        assert_eq!(least(&files), Some(("memory.max", 500)));
+        assert_eq!(min_limit(&files), Some(("memory.max", 500)));
         files.push(("/sys/fs/cgroup/pods/a/memory.high", "400\n"));
-        assert_eq!(least(&files), Some(("memory.high", 400)));
+        assert_eq!(min_limit(&files), Some(("memory.high", 400)));
     }
 
     #[test]
@@ -162,9 +165,9 @@ mod tests {
             ),
             ("/c/memory/memory.limit_in_bytes", "900\n"),
         ];
-        assert_eq!(least(&files), Some(("memory.limit_in_bytes", 900)));
+        assert_eq!(min_limit(&files), Some(("memory.limit_in_bytes", 900)));
         files.push(("/c/memory/memory.stat", "rss 1\nhierarchical_memory_limit 800\n"));
-        assert_eq!(least(&files), Some(("hierarchical_memory_limit", 800)));
+        assert_eq!(min_limit(&files), Some(("hierarchical_memory_limit", 800)));
         assert_eq!(field_bytes("MemTotalX: 1 kB\nMemTotal:  2 kB\n", "MemTotal"), Some(2048));
     }
 }

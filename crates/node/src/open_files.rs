@@ -28,7 +28,7 @@ const PEER_FILES: usize = 128;
 const ADMIN_MAX: usize = 256;
 
 /// The most sockets of one thread that are neither let in nor turned away yet.
-const ENTERING_MAX: usize = 512;
+const PENDING_MAX: usize = 512;
 
 /// Each port gets this many connections, however low the limit is.
 const CONNECTIONS_MIN: usize = 4;
@@ -42,7 +42,7 @@ pub(super) struct OpenFiles {
 
 /// What the node needs.
 #[derive(Clone, Copy, Debug)]
-struct Needs {
+struct FdRequirements {
     /// Ports for clients, without the admin port.
     ports: usize,
     /// Threads of each.
@@ -53,17 +53,17 @@ struct Needs {
 
 /// How the limit is divided.
 #[derive(Clone, Copy, Debug)]
-struct Division {
+struct FdAllocation {
     /// Connections of the admin port.
     admin: usize,
     /// Its sockets that are neither let in nor turned away yet.
-    admin_entering: usize,
+    admin_pending: usize,
     /// Such sockets at each port for clients.
-    entering: usize,
+    pending: usize,
     /// Connections that each port for clients has for itself.
-    own: usize,
+    reserved: usize,
     /// Connections that any port for clients may take.
-    common: usize,
+    shared: usize,
 }
 
 impl OpenFiles {
@@ -71,12 +71,13 @@ impl OpenFiles {
     /// settings.
     pub(super) fn raise(config: &Config) -> Self {
         let limit = raise_limit();
-        let needs = Needs::of(config);
-        let Division { admin, admin_entering, entering, own, common } = needs.divide(limit);
-        let together = needs.ports * own + common;
+        let fd_requirements = FdRequirements::from_config(config);
+        let FdAllocation { admin, admin_pending, pending, reserved, shared } =
+            fd_requirements.allocate(limit);
+        let together = fd_requirements.ports * reserved + shared;
         let setting = config.capacity.connections_max;
-        let connections_max = setting.min((own + common) as u64);
-        if (together as u64) < needs.ports as u64 * setting {
+        let connections_max = setting.min((reserved + shared) as u64);
+        if (together as u64) < fd_requirements.ports as u64 * setting {
             logging::warn!(
                 "the limit of {limit} open files leaves room for {together} connections of clients \
                  at all ports together, although --max-connections allows {setting} at each: raise \
@@ -85,17 +86,17 @@ impl OpenFiles {
             );
         }
 
-        let common = Arc::new(Semaphore::new(common));
+        let shared = Arc::new(Semaphore::new(shared));
         let none = Arc::new(Semaphore::new(0));
         let ports = config.ports().map(|port| match port.name {
-            "admin" => (port.name, FileDescriptors::new(admin_entering, admin, &none)),
-            _ => (port.name, FileDescriptors::new(entering, own, &common)),
+            "admin" => (port.name, FileDescriptors::new(admin_pending, admin, &none)),
+            _ => (port.name, FileDescriptors::new(pending, reserved, &shared)),
         });
         Self { ports: ports.collect(), connections_max }
     }
 
     /// The descriptors of a port.
-    pub(super) fn of_port(&self, name: &str) -> FileDescriptors {
+    pub(super) fn for_port(&self, name: &str) -> FileDescriptors {
         let found = self.ports.iter().find(|(port, _)| *port == name);
         found.map(|(_, descriptors)| descriptors.clone()).unwrap_or_default()
     }
@@ -105,16 +106,18 @@ impl OpenFiles {
 fn raise_limit() -> usize {
     let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
     // The hard limit of macOS is usually none, but its kernel has a maximum of its own.
-    let current =
-        maximum.into_iter().chain(tollkeeper_platform::macos::number("kern.maxfilesperproc")).min();
+    let current = maximum
+        .into_iter()
+        .chain(tollkeeper_platform::macos::sysctl_u64("kern.maxfilesperproc"))
+        .min();
     if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current, maximum }) {
         logging::warn!(%error, "cannot raise the limit of open files");
     }
     getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX).min(LIMIT_MAX as u64) as usize
 }
 
-impl Needs {
-    fn of(config: &Config) -> Self {
+impl FdRequirements {
+    fn from_config(config: &Config) -> Self {
         let of_cluster = config.cluster.as_ref().map_or(0, |cluster| {
             // Each segment of the log is open. A small log has small segments, and as many as one
             // of the default size. Twice as many, because the log can exceed its budget.
@@ -128,7 +131,7 @@ impl Needs {
         Self { ports, threads, files: NODE_FILES + of_cluster + of_webhook }
     }
 
-    fn divide(self, limit: usize) -> Division {
+    fn allocate(self, limit: usize) -> FdAllocation {
         let Self { ports, threads, files } = self;
         let left = limit.saturating_sub(ports * threads * THREAD_FILES);
         // The node's own files come first. With a high limit they get a sixteenth of it, because a
@@ -136,14 +139,20 @@ impl Needs {
         let left = left - files.max(left / 16).min(left * 3 / 4);
 
         let admin = (left / 8).clamp(CONNECTIONS_MIN, ADMIN_MAX);
-        let admin_entering = (left / 16).clamp(2, ENTERING_MAX);
-        let left = left.saturating_sub(admin + admin_entering);
+        let admin_pending = (left / 16).clamp(2, PENDING_MAX);
+        let left = left.saturating_sub(admin + admin_pending);
 
-        let entering = (left / 8 / ports).clamp(2 * threads, ENTERING_MAX * threads);
-        let left = left.saturating_sub(ports * entering);
+        let pending = (left / 8 / ports).clamp(2 * threads, PENDING_MAX * threads);
+        let left = left.saturating_sub(ports * pending);
 
-        let own = (left / 4 / ports).max(CONNECTIONS_MIN);
-        Division { admin, admin_entering, entering, own, common: left.saturating_sub(ports * own) }
+        let reserved = (left / 4 / ports).max(CONNECTIONS_MIN);
+        FdAllocation {
+            admin,
+            admin_pending,
+            pending,
+            reserved,
+            shared: left.saturating_sub(ports * reserved),
+        }
     }
 }
 
@@ -161,26 +170,26 @@ mod tests {
             threads in 1_usize..=16,
             files in NODE_FILES..300,
         ) {
-            let division = Needs { ports, threads, files }.divide(limit);
-            let Division { admin, admin_entering, entering, own, common } = division;
-            let sockets = admin + admin_entering + ports * (entering + own) + common;
-            prop_assert!(sockets + ports * threads * THREAD_FILES + files <= limit, "{division:?}");
+            let fd_allocation = FdRequirements { ports, threads, files }.allocate(limit);
+            let FdAllocation { admin, admin_pending, pending, reserved, shared } = fd_allocation;
+            let sockets = admin + admin_pending + ports * (pending + reserved) + shared;
+            prop_assert!(sockets + ports * threads * THREAD_FILES + files <= limit, "{fd_allocation:?}");
         }
 
         #[test]
         fn every_port_gets_some_of_any_limit(limit in 0_usize..1024, threads in 1_usize..1024) {
-            let division = Needs { ports: 4, threads, files: 300 }.divide(limit);
-            prop_assert!(division.admin >= 4 && division.own >= 4 && division.entering > threads);
+            let fd_allocation = FdRequirements { ports: 4, threads, files: 300 }.allocate(limit);
+            prop_assert!(fd_allocation.admin >= 4 && fd_allocation.reserved >= 4 && fd_allocation.pending > threads);
         }
     }
 
     /// The Debian package sets this limit.
     #[test]
-    fn a_limit_of_65536_has_room_for_the_default_at_all_ports() {
+    fn a_limit_of_65536_has_capacity_for_the_default_at_all_ports() {
         for threads in [1, 8, 64] {
-            let Division { own, common, .. } =
-                Needs { ports: 4, threads, files: 224 }.divide(65_536);
-            assert!(4 * own + common >= 4 * crate::config::CONNECTIONS_MAX as usize);
+            let FdAllocation { reserved, shared, .. } =
+                FdRequirements { ports: 4, threads, files: 224 }.allocate(65_536);
+            assert!(4 * reserved + shared >= 4 * crate::config::CONNECTIONS_MAX as usize);
         }
     }
 }

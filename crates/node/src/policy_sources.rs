@@ -25,7 +25,7 @@ pub struct PolicyTooLong {
 
 impl PolicySources {
     /// The files of a policy that is in force.
-    pub(crate) fn of(loaded: &LoadedPolicy) -> Self {
+    pub(crate) fn from_loaded(loaded: &LoadedPolicy) -> Self {
         Self { origin: loaded.origin.clone(), texts: loaded.policy.sources().to_vec() }
     }
 
@@ -60,7 +60,7 @@ impl PolicySources {
 
     /// Refuses a policy that fits no log entry, whatever its language. This does not compile it.
     pub(crate) fn check_length(&self) -> Result<(), PolicyTooLong> {
-        self.to_change(PolicyStep::Enforce, 1).map(drop)
+        self.to_change(PolicyStep::Activate, 1).map(drop)
     }
 
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
@@ -73,11 +73,11 @@ impl PolicySources {
     }
 
     pub(crate) fn decode(bytes: &mut &[u8]) -> Option<Self> {
-        let origin = take_text(bytes)?;
+        let origin = read_text(bytes)?;
         let count = bytes.try_get_u32_le().ok()?;
         let mut texts = Vec::new();
         for _ in 0..count {
-            texts.push((take_text(bytes)?, take_text(bytes)?));
+            texts.push((read_text(bytes)?, read_text(bytes)?));
         }
         Some(Self { origin, texts })
     }
@@ -88,7 +88,7 @@ pub(crate) fn put_text(out: &mut Vec<u8>, text: &str) {
     out.put_slice(text.as_bytes());
 }
 
-pub(crate) fn take_text(bytes: &mut &[u8]) -> Option<String> {
+pub(crate) fn read_text(bytes: &mut &[u8]) -> Option<String> {
     let length = bytes.try_get_u32_le().ok()? as usize;
     String::from_utf8(bytes.split_off(..length)?.to_vec()).ok()
 }

@@ -9,7 +9,7 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tollkeeper_admin as admin;
 use tollkeeper_engine::time::Nanos;
-use tollkeeper_frontends::http::{Hosts, api};
+use tollkeeper_frontends::http::{AllowedHosts, api};
 use tollkeeper_frontends::{Endpoints, Listener, SocketFile, binary, envoy, redis};
 use tollkeeper_service::Service;
 
@@ -51,25 +51,31 @@ impl RunningFrontends {
 /// The admin frontend. It opens first, so that it answers probes while the node replays its log.
 pub(crate) struct AdminPort {
     pub(crate) frontend: RunningFrontends,
-    pub(crate) vitals: Arc<admin::Vitals>,
+    pub(crate) vitals: Arc<admin::NodeMonitor>,
     pub(crate) port: BoundPort,
 }
 
 impl AdminPort {
     pub(crate) fn start(setup: &Setup<'_>, service: &Arc<Service>) -> Result<Self, StartError> {
         let config = setup.config;
-        let hosts = hosts(config)?;
+        let hosts = allowed_hosts(config)?;
         let port_access = setup.port_access("admin")?;
-        let needs_tls = !port_access.is_open;
-        let vitals = Arc::new(admin::Vitals::start(service, Arc::clone(&port_access)));
-        vitals.is_replaying.store(config.cluster.is_some(), Ordering::Release);
+        let needs_tls = !port_access.is_trusted;
+        let monitor = Arc::new(admin::NodeMonitor::start(service, Arc::clone(&port_access)));
+        monitor.is_replaying.store(config.cluster.is_some(), Ordering::Release);
 
         let (listener, address) =
             open_port(config, "admin", &config.settings.admin.into(), |endpoints| {
-                admin::open(endpoints, port_access, Arc::clone(service), Arc::clone(&vitals), hosts)
+                admin::open(
+                    endpoints,
+                    port_access,
+                    Arc::clone(service),
+                    Arc::clone(&monitor),
+                    hosts,
+                )
             })?;
         let frontend = RunningFrontends::start(vec![listener]);
-        Ok(Self { frontend, vitals, port: BoundPort { address, needs_tls } })
+        Ok(Self { frontend, vitals: monitor, port: BoundPort { address, needs_tls } })
     }
 }
 
@@ -89,7 +95,7 @@ pub(crate) fn open_frontends(
 ) -> Result<OpenFrontends, StartError> {
     let config = setup.config;
     let port_access = setup.port_access("binary")?;
-    let needs_tls = !port_access.is_open;
+    let needs_tls = !port_access.is_trusted;
     let (binary, binary_address) =
         open_port(config, "the binary protocol", &config.settings.listen, |endpoints| {
             binary::open(
@@ -143,12 +149,12 @@ fn open_http(
 ) -> Result<Option<(Listener, PortAddress)>, StartError> {
     let config = setup.config;
     let forwarded =
-        api::Forwarded::parse(&config.settings.http_trusted, &config.settings.http_headers);
+        api::ForwardedConfig::parse(&config.settings.http_trusted, &config.settings.http_headers);
     let forwarded = forwarded.map_err(|error| StartError::Http(error.to_string()))?;
     let Some(address) = &config.settings.http else { return Ok(None) };
 
     if !config.settings.http_trusted.is_empty() || address.socket.is_some() {
-        service.sampler().watch_forward_auth(forwarded.watched());
+        service.sampler().watch_forward_auth(forwarded.diagnostics());
         log::log_forward_auth_warnings(service);
     }
     if let Some(longest) = config.http.parking_max {
@@ -158,7 +164,7 @@ fn open_http(
     let threads = config.capacity.workers;
     let grace = config.drain_grace;
     let port_access = setup.port_access("http")?;
-    let hosts = hosts(config)?;
+    let hosts = allowed_hosts(config)?;
     let open =
         |endpoints| api::open(endpoints, port_access, threads, grace, forwarded, hosts, service);
     open_port(config, "HTTP", address, open).map(Some)
@@ -187,10 +193,10 @@ pub(crate) fn open_port(
     open: impl FnOnce(Endpoints) -> io::Result<Listener>,
 ) -> Result<(Listener, PortAddress), StartError> {
     let mut endpoints = Endpoints::default();
-    let mut taken = address.clone();
+    let mut bound_address = address.clone();
     if let Some(address) = address.tcp {
         let bound = endpoints.bind(address);
-        taken.tcp =
+        bound_address.tcp =
             Some(bound.map_err(|source| StartError::Listen { frontend, address, source })?);
     }
     if let Some(path) = &address.socket {
@@ -198,8 +204,8 @@ pub(crate) fn open_port(
     }
 
     let listener = open(endpoints)
-        .map_err(|source| StartError::System { what: "threads of a port", source })?;
-    Ok((listener, taken))
+        .map_err(|source| StartError::System { resource: "threads of a port", source })?;
+    Ok((listener, bound_address))
 }
 
 pub(crate) fn open_socket(config: &Config, path: &Path) -> Result<SocketFile, StartError> {
@@ -208,7 +214,7 @@ pub(crate) fn open_socket(config: &Config, path: &Path) -> Result<SocketFile, St
 }
 
 /// Reads the names by which clients may address the HTTP frontends.
-pub(crate) fn hosts(config: &Config) -> Result<Hosts, StartError> {
-    Hosts::parse(&config.settings.allowed_hosts)
+pub(crate) fn allowed_hosts(config: &Config) -> Result<AllowedHosts, StartError> {
+    AllowedHosts::parse(&config.settings.allowed_hosts)
         .map_err(|error| StartError::Http(error.to_string()))
 }

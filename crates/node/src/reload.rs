@@ -15,7 +15,7 @@ use super::applied_policy::AppliedPolicy;
 use super::watcher::Watcher;
 
 /// Names and contents of the files, or the reason why they cannot be read.
-type Texts = Result<Vec<(String, String)>, UnreadablePolicy>;
+type PolicyTexts = Result<Vec<(String, String)>, UnreadablePolicy>;
 
 /// The files of the policy cannot be read.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -52,7 +52,7 @@ pub(super) async fn run(
 
     let mut current = read(&path);
     // The files may have changed since the node has loaded them.
-    if version(&current) != Some(applied.own_version()) {
+    if version(&current) != Some(applied.local_version()) {
         current = Ok(Vec::new());
     }
 
@@ -83,20 +83,20 @@ async fn warn_of_ignored_files(path: PathBuf, core: &Core, hang_up: Signal) {
     }
 }
 
-fn read(path: &Path) -> Texts {
+fn read(path: &Path) -> PolicyTexts {
     super::read_policy(path)
         .map_err(|error| UnreadablePolicy { path: path.to_owned(), source: Arc::new(error) })
 }
 
-fn version(texts: &Texts) -> Option<u64> {
+fn version(texts: &PolicyTexts) -> Option<u64> {
     let texts = texts.as_ref().ok()?;
     Some(Policy::version_of(texts.iter().map(|(_, text)| text.as_str())))
 }
 
 /// Compiles the policy and puts it in force, or logs what is wrong with it.
-fn reload(path: &Path, texts: Texts, applied: &AppliedPolicy, service: &Service) {
+fn reload(path: &Path, texts: PolicyTexts, applied: &AppliedPolicy, service: &Service) {
     let now = clock::wall_now();
-    let failed = |why: String| service.reloads().note_failure(why, now);
+    let failed = |reason: String| service.reloads().record_failure(reason, now);
     let texts = match texts {
         Ok(texts) => texts,
         Err(error) => {

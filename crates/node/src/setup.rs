@@ -12,7 +12,7 @@ use tollkeeper_platform::tls::{KEY, NodeName, Tls};
 use crate::config::{ClusterConfig, Config, PeerTls};
 
 use super::StartError;
-use super::memory::Budget;
+use super::memory::NodeBudget;
 use super::open_files::OpenFiles;
 
 /// Operators filter the events of this file by this name.
@@ -23,7 +23,7 @@ pub(super) struct Setup<'c> {
     pub(super) config: &'c Config,
     pub(super) tls: Option<Arc<Tls>>,
     pub(super) open_files: OpenFiles,
-    pub(super) memory: Budget,
+    pub(super) memory: NodeBudget,
 }
 
 impl<'c> Setup<'c> {
@@ -34,15 +34,15 @@ impl<'c> Setup<'c> {
     /// one of the ports.
     pub(super) fn load(config: &'c Config) -> Result<Self, StartError> {
         let open_files = OpenFiles::raise(config);
-        let memory = Budget::choose(config)?;
+        let memory = NodeBudget::choose(config)?;
 
         let Some(directory) = &config.settings.tls else {
             return Ok(Self { config, tls: None, open_files, memory });
         };
         warn_if_exposed(&directory.join(KEY));
-        let tls = Tls::load(directory, name_for_peers(config)).map_err(StartError::Certificates)?;
+        let tls = Tls::load(directory, peer_node_name(config)).map_err(StartError::Certificates)?;
 
-        let has_client_ca = tls.knows_clients();
+        let has_client_ca = tls.has_client_ca();
         if !has_client_ca
             && let Some(port) = config.ports().find(|port| needs_certificates(config, port.name))
         {
@@ -62,21 +62,25 @@ impl<'c> Setup<'c> {
     /// How to connect to the other nodes of a cluster.
     pub(super) fn peer_network(&self, cluster: &ClusterConfig) -> Tcp {
         let tls = self.tls.clone().filter(|_| cluster.peer_tls != PeerTls::Off);
-        Tcp { tls, allows_plain: cluster.peer_tls == PeerTls::Accept, addresses: Arc::default() }
+        Tcp {
+            tls,
+            allows_plaintext: cluster.peer_tls == PeerTls::Accept,
+            addresses: Arc::default(),
+        }
     }
 }
 
 /// The name that this node's certificate must have, if the node speaks TLS to its peers.
-fn name_for_peers(config: &Config) -> Option<NodeName> {
+fn peer_node_name(config: &Config) -> Option<NodeName> {
     let cluster = config.cluster.as_ref()?;
     let uses_tls = cluster.peer_tls != PeerTls::Off;
-    uses_tls.then(|| NodeName { cluster: cluster.name.clone(), number: cluster.node_id })
+    uses_tls.then(|| NodeName { cluster: cluster.name.clone(), node_id: cluster.node_id })
 }
 
 /// Whether a certificate is the only way for a client to get in at this port.
 fn needs_certificates(config: &Config, port: &str) -> bool {
-    let has_other_way_in = config.is_open(port) || config.takes_secrets(port);
-    !has_other_way_in
+    let has_other_access = config.is_trusted(port) || config.accepts_secrets(port);
+    !has_other_access
 }
 
 /// Warns if other users can read a file or directory with secrets. It is no error, because

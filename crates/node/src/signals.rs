@@ -17,14 +17,14 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use super::StartError;
 
 /// Long enough for the event loop to look once whether a handler has run.
-const LOOK_TIME: Duration = Duration::from_millis(10);
+const POLL_GRACE: Duration = Duration::from_millis(10);
 
 /// Listens for SIGTERM and SIGINT. Create this once, and keep it until the process ends: these
 /// signals no longer end the process by themselves, so a signal that nobody waits for here is lost.
 pub(super) struct ShutdownSignals {
     terminate: Signal,
     interrupt: Signal,
-    has_come: bool,
+    received: bool,
     /// The thread on which the handlers run. It ends when the sender is dropped.
     receiver: Option<(mpsc::Sender<()>, JoinHandle<()>)>,
 }
@@ -37,17 +37,17 @@ impl ShutdownSignals {
     /// If the operating system refuses.
     pub(super) fn listen() -> Result<Self, StartError> {
         set_mask(libc::SIG_BLOCK);
-        let terminate = signals_of(SignalKind::terminate())?;
-        let interrupt = signals_of(SignalKind::interrupt())?;
+        let terminate = listen_for(SignalKind::terminate())?;
+        let interrupt = listen_for(SignalKind::interrupt())?;
 
         let (stop, stopped) = mpsc::channel();
         let thread = thread::Builder::new().name("signals".to_owned()).spawn(move || {
             set_mask(libc::SIG_UNBLOCK);
             let _ = stopped.recv();
         });
-        let what = "thread for signals";
-        let thread = thread.map_err(|source| StartError::System { what, source })?;
-        Ok(Self { terminate, interrupt, has_come: false, receiver: Some((stop, thread)) })
+        let resource = "thread for signals";
+        let thread = thread.map_err(|source| StartError::System { resource, source })?;
+        Ok(Self { terminate, interrupt, received: false, receiver: Some((stop, thread)) })
     }
 
     /// Waits for the next signal. One that came since the last call counts.
@@ -56,26 +56,26 @@ impl ShutdownSignals {
             _ = self.terminate.recv() => {}
             _ = self.interrupt.recv() => {}
         }
-        self.has_come = true;
+        self.received = true;
     }
 
     /// Whether [`ShutdownSignals::next`] has ever returned.
-    pub(super) fn has_come(&self) -> bool {
-        self.has_come
+    pub(super) fn was_received(&self) -> bool {
+        self.received
     }
 
     /// Leaves all later signals to the next program of this process. Returns `false` if one has
     /// come already, so that the process must end instead.
-    pub(super) async fn leave_to_next_program(mut self) -> bool {
+    pub(super) async fn hand_over_to_exec(mut self) -> bool {
         if let Some((stop, thread)) = self.receiver.take() {
             drop(stop);
             let _ = thread.join();
         }
         // The first wait may end before the event loop has looked, if the process stands still.
         for _ in 0..2 {
-            let _ = tokio::time::timeout(LOOK_TIME, self.next()).await;
+            let _ = tokio::time::timeout(POLL_GRACE, self.next()).await;
         }
-        !self.has_come
+        !self.received
     }
 }
 
@@ -93,7 +93,7 @@ fn set_mask(how: libc::c_int) {
 }
 
 /// Listens for one kind of signal.
-pub(super) fn signals_of(kind: SignalKind) -> Result<Signal, StartError> {
-    let what = "signal handler";
-    signal(kind).map_err(|source: io::Error| StartError::System { what, source })
+pub(super) fn listen_for(kind: SignalKind) -> Result<Signal, StartError> {
+    let resource = "signal handler";
+    signal(kind).map_err(|source: io::Error| StartError::System { resource, source })
 }

@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 use tollkeeper_cluster::{SnapshotPoint, capture};
-use tollkeeper_disk::{DataDirectory, SNAPSHOTS_KEPT, pacer};
+use tollkeeper_disk::{DataDirectory, SNAPSHOTS_RETAINED, pacer};
 use tollkeeper_engine::billing::totals::SeriesId;
 use tollkeeper_engine::state::State;
 use tollkeeper_engine::time::Now;
@@ -38,7 +38,7 @@ enum SnapshotRequest {
     /// Write a snapshot now, and reply with it.
     Now(Reply),
     /// Write a last snapshot if anything may have changed, and end.
-    Last,
+    Final,
 }
 
 /// The thread that writes snapshots.
@@ -54,7 +54,7 @@ impl Snapshotter {
     /// # Errors
     /// If the operating system cannot start a thread.
     pub(super) fn start(
-        home: DataDirectory,
+        data_directory: DataDirectory,
         service: &Arc<Service>,
         interval: Duration,
         saved_series: &BTreeSet<SeriesId>,
@@ -67,15 +67,15 @@ impl Snapshotter {
             let _ = sender.send(SnapshotRequest::Now(reply));
             answer
         };
-        service.snapshots().save_with(Box::new(request_snapshot));
+        service.snapshots().set_request_fn(Box::new(request_snapshot));
 
         let mut writer = SnapshotSaver {
-            home,
+            data_directory,
             service: Arc::clone(service),
             saved_activity: activity(service),
             last_changes: VecDeque::new(),
         };
-        if !series_of(service.state()).is_subset(saved_series) {
+        if !series_ids(service.state()).is_subset(saved_series) {
             // A failure is logged, and tried again after the interval.
             let _ = writer.save(&mut std::thread::yield_now);
         }
@@ -88,7 +88,7 @@ impl Snapshotter {
     /// Waits until the thread has written a last snapshot and ended. The caller must make sure that
     /// no more requests are decided. Returns whether the disk has the whole state.
     pub(super) fn stop(self) -> bool {
-        let _ = self.commands.send(SnapshotRequest::Last);
+        let _ = self.commands.send(SnapshotRequest::Final);
         self.thread.join().unwrap_or_else(|_| {
             logging::error!(
                 "the thread that writes snapshots has panicked: there is no last snapshot"
@@ -99,14 +99,14 @@ impl Snapshotter {
 }
 
 /// The series of totals that a state has.
-pub(super) fn series_of(state: &State) -> BTreeSet<SeriesId> {
+pub(super) fn series_ids(state: &State) -> BTreeSet<SeriesId> {
     state.totals().lock_head().series.keys().copied().collect()
 }
 
 /// Waits for a snapshot if a new policy has added to the series that were there `before`. This
 /// blocks.
 pub(super) fn save_new_series(service: &Service, before: &BTreeSet<SeriesId>) {
-    if !series_of(service.state()).is_subset(before)
+    if !series_ids(service.state()).is_subset(before)
         && let Some(snapshot) = service.snapshots().request()
     {
         // A failure is logged, and tried again after the interval.
@@ -115,7 +115,7 @@ pub(super) fn save_new_series(service: &Service, before: &BTreeSet<SeriesId>) {
 }
 
 struct SnapshotSaver {
-    home: DataDirectory,
+    data_directory: DataDirectory,
     service: Arc<Service>,
     /// [`activity`] at the last snapshot.
     saved_activity: u64,
@@ -124,11 +124,11 @@ struct SnapshotSaver {
 }
 
 /// A snapshot that is on disk.
-struct Written {
+struct SavedSnapshot {
     report: SnapshotReport,
     /// The time of its state.
     now: Now,
-    before_images: u64,
+    pre_images: u64,
 }
 
 /// The number of answered requests, except probes of the admin port. While it stays the same, no
@@ -137,17 +137,17 @@ fn activity(service: &Service) -> u64 {
     service.cells().sum(|worker| &worker.requests)
 }
 
-fn not_written(error: impl core::fmt::Display) -> SnapshotFailure {
+fn write_failure(error: impl core::fmt::Display) -> SnapshotFailure {
     SnapshotFailure::NotWritten(NodeReason::new(error))
 }
 
 impl SnapshotSaver {
     /// Writes snapshots until the node stops. Returns whether the disk then has the whole state.
     fn run(mut self, interval: Duration, received: &Receiver<SnapshotRequest>) -> bool {
-        Priority::Low.take();
+        Priority::Low.apply_to_current_thread();
         loop {
             match received.recv_timeout(interval) {
-                Ok(SnapshotRequest::Now(reply)) => _ = reply.send(self.take()),
+                Ok(SnapshotRequest::Now(reply)) => _ = reply.send(self.take_snapshot()),
                 Err(RecvTimeoutError::Timeout) => {
                     let is_outdated = activity(&self.service) != self.saved_activity
                         || self.service.cells().snapshots.is_failing.load(Ordering::Relaxed)
@@ -156,7 +156,7 @@ impl SnapshotSaver {
                         let _ = self.save(&mut pacer());
                     }
                 }
-                Ok(SnapshotRequest::Last) | Err(RecvTimeoutError::Disconnected) => break,
+                Ok(SnapshotRequest::Final) | Err(RecvTimeoutError::Disconnected) => break,
             }
         }
 
@@ -174,19 +174,23 @@ impl SnapshotSaver {
 
     /// Whether the last snapshot has been damaged since it was written. It is logged then.
     fn is_damaged(&self) -> bool {
-        let verified =
-            self.home.last().map(|last| self.home.verifier(last)(&mut std::thread::yield_now));
+        let verified = self
+            .data_directory
+            .latest_number()
+            .map(|last| self.data_directory.verifier(last)(&mut std::thread::yield_now));
         let Some(Err(error)) = verified else { return false };
         logging::error!(
             "{}. The node writes a new snapshot: check its disk",
-            error.without_remedy()
+            error.message_without_remedy()
         );
         true
     }
 
-    fn take(&mut self) -> Result<TakenSnapshot, SnapshotFailure> {
+    fn take_snapshot(&mut self) -> Result<TakenSnapshot, SnapshotFailure> {
         let report = self.save(&mut pacer())?;
-        let bytes = self.home.bytes(self.home.last().unwrap_or_default());
+        let bytes = self
+            .data_directory
+            .read_unverified(self.data_directory.latest_number().unwrap_or_default());
         let bytes = bytes.map_err(|error| SnapshotFailure::Unreadable {
             file: report.file.clone(),
             reason: NodeReason::new(error),
@@ -197,25 +201,30 @@ impl SnapshotSaver {
     fn save(&mut self, pace: &mut dyn FnMut()) -> Result<SnapshotReport, SnapshotFailure> {
         let began = SystemClock::raw();
         let saved_activity = activity(&self.service);
-        let written = self.write(pace);
+        let saved_snapshot = self.write(pace);
         let duration = SystemClock::raw().saturating_sub(began);
 
         let cells = &self.service.cells().snapshots;
-        let was_failing = cells.is_failing.swap(written.is_err(), Ordering::Relaxed);
-        if was_failing && written.is_ok() {
+        let was_failing = cells.is_failing.swap(saved_snapshot.is_err(), Ordering::Relaxed);
+        if was_failing && saved_snapshot.is_ok() {
             logging::info!("snapshots are written again");
         }
 
-        match written {
-            Ok(Written { report, now, before_images }) => {
+        match saved_snapshot {
+            Ok(SavedSnapshot { report, now, pre_images }) => {
                 self.saved_activity = saved_activity;
                 cells.written.fetch_add(1, Ordering::Relaxed);
                 cells.taken_at.store(now.utc.as_nanos(), Ordering::Relaxed);
                 cells.duration.store(duration, Ordering::Relaxed);
                 cells.bytes.store(report.bytes, Ordering::Relaxed);
-                cells.before_images.store(before_images, Ordering::Relaxed);
+                cells.pre_images.store(pre_images, Ordering::Relaxed);
                 let seconds = duration as f64 / 1e9;
-                logging::debug!(file = report.file, seconds, before_images, "snapshot");
+                logging::debug!(
+                    file = report.file,
+                    seconds,
+                    before_images = pre_images,
+                    "snapshot"
+                );
                 Ok(SnapshotReport { seconds, ..report })
             }
             Err(error) => {
@@ -229,7 +238,7 @@ impl SnapshotSaver {
         }
     }
 
-    fn write(&mut self, pace: &mut dyn FnMut()) -> Result<Written, SnapshotFailure> {
+    fn write(&mut self, pace: &mut dyn FnMut()) -> Result<SavedSnapshot, SnapshotFailure> {
         let service = &self.service;
         let point = || {
             // With this lock, the snapshot has the counters that operators have set up to
@@ -238,30 +247,30 @@ impl SnapshotSaver {
             let last_change = lock.as_ref().map_or(0, ChangeLock::last);
             // A counter that is charged between now and the capture is newer than the snapshot
             // says. It refills later than it should, never earlier.
-            (SnapshotPoint::alone(service.now(), clock::wall_now(), last_change), lock)
+            (SnapshotPoint::standalone(service.now(), clock::wall_now(), last_change), lock)
         };
-        let host = ServiceHost::alone(Arc::clone(service), self.home.identity());
-        let snapshot = capture(&host, point).map_err(not_written)?;
+        let host = ServiceHost::standalone(Arc::clone(service), self.data_directory.identity());
+        let snapshot = capture(&host, point).map_err(write_failure)?;
 
-        let number = self.home.next_number();
+        let number = self.data_directory.next_number();
         let now = snapshot.now;
         let last_change = snapshot.applied.index;
-        let written = self.home.write(snapshot, pace).map_err(not_written)?;
+        let written = self.data_directory.write(snapshot, pace).map_err(write_failure)?;
 
         self.last_changes.push_back(last_change);
-        if self.last_changes.len() >= SNAPSHOTS_KEPT {
+        if self.last_changes.len() >= SNAPSHOTS_RETAINED {
             // The oldest snapshot on disk has the counters set up to this change, and so do all
             // newer ones.
             let oldest = self.last_changes.pop_front().unwrap_or_default();
-            service.change_queue().note_in_snapshots(oldest);
+            service.change_queue().set_snapshotted_through(oldest);
         }
 
         let report = SnapshotReport {
-            file: self.home.path_of(number),
-            counters: written.totals.counters(),
-            bytes: written.totals.bytes,
+            file: self.data_directory.snapshot_path(number),
+            counters: written.counts.counters(),
+            bytes: written.counts.bytes,
             seconds: 0.0,
         };
-        Ok(Written { report, now, before_images: written.before_images })
+        Ok(SavedSnapshot { report, now, pre_images: written.pre_images })
     }
 }

@@ -37,23 +37,23 @@ pub enum StartError {
         source: io::Error,
     },
     /// Operator: the file with the token for operator changes cannot be used.
-    #[error("cannot use the token in --admin-token-file {}: {why}", path.display())]
+    #[error("cannot use the token in --admin-token-file {}: {reason}", path.display())]
     Token {
         /// The file.
         path: PathBuf,
         /// What is wrong with it.
-        why: String,
+        reason: String,
     },
     /// Operator: the certificates for TLS cannot be used.
     #[error("{0}")]
     Certificates(io::Error),
     /// Operator: the file with the password for Redis clients cannot be used.
-    #[error("cannot use the password in --resp-password-file {}: {why}", path.display())]
+    #[error("cannot use the password in --resp-password-file {}: {reason}", path.display())]
     Password {
         /// The file.
         path: PathBuf,
         /// What is wrong with it.
-        why: String,
+        reason: String,
     },
     /// Operator: a setting of the HTTP frontends is not valid.
     #[error("{0}")]
@@ -68,10 +68,10 @@ pub enum StartError {
     #[error("{0}")]
     Refused(String),
     /// Operator: the operating system refused something that the node needs.
-    #[error("{what}: {source}")]
+    #[error("{resource}: {source}")]
     System {
         /// What the node needs.
-        what: &'static str,
+        resource: &'static str,
         /// The operating system's reason.
         source: io::Error,
     },

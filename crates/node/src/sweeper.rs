@@ -11,20 +11,20 @@ use tollkeeper_platform::clock::ticks;
 use tollkeeper_service::Service;
 
 /// The time between two steps.
-const STEP_EVERY: Duration = Duration::from_millis(20);
+const STEP_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The same while the table has only a few counters and much headroom, and so is swept in
 /// about a second.
-const SMALL_STEP_EVERY: Duration = Duration::from_millis(100);
+const SMALL_STEP_INTERVAL: Duration = Duration::from_millis(100);
 const SMALL_KEYS_MAX: u64 = 50_000;
 
-/// The same while there is much headroom, and for [`IDLE_AFTER`] steps the number of keys has
+/// The same while there is much headroom, and for [`IDLE_AFTER_STEPS`] steps the number of keys has
 /// stayed the same.
-const IDLE_STEP_EVERY: Duration = Duration::from_millis(250);
-const IDLE_AFTER: u32 = 10;
+const IDLE_STEP_INTERVAL: Duration = Duration::from_millis(250);
+const IDLE_AFTER_STEPS: u32 = 10;
 
 /// The pause between two steps that free cleared keys of Redis clients, or expire many grants.
-const CLEAR_PAUSE: Duration = Duration::from_millis(1);
+const CLEAR_INTERVAL: Duration = Duration::from_millis(1);
 
 /// The table has much headroom if any limit can take this many more counters.
 const HEADROOM_KEYS: u64 = 200_000;
@@ -64,9 +64,9 @@ impl Activity {
 
 /// Runs until the task is aborted.
 pub(super) async fn run(service: Arc<Service>) {
-    let mut usual = ticks::every(STEP_EVERY);
-    let mut small = ticks::every(SMALL_STEP_EVERY);
-    let mut idle = ticks::every(IDLE_STEP_EVERY);
+    let mut usual = ticks::aligned_interval(STEP_INTERVAL);
+    let mut small = ticks::aligned_interval(SMALL_STEP_INTERVAL);
+    let mut idle = ticks::aligned_interval(IDLE_STEP_INTERVAL);
 
     let state = service.state();
     let mut cursor = SweepCursor::default();
@@ -74,14 +74,15 @@ pub(super) async fn run(service: Arc<Service>) {
     let mut unchanged_steps = 0_u32;
     loop {
         // In a cluster the log moves the time, and ends reservations.
-        let is_alone = !service.is_in_cluster();
-        if is_alone {
-            state.note_time(service.clock().now());
+        let is_standalone = !service.is_in_cluster();
+        if is_standalone {
+            state.observe_time(service.clock().now());
         }
-        let has_more_to_expire = is_alone && state.expire(&mut service.clock().stamp());
+        let has_more_to_expire =
+            is_standalone && state.expire(&mut service.clock().decision_clock());
         state.sweep(&mut cursor, || service.clock().sweep_time(LAG_NANOS));
         if state.free_cleared() || has_more_to_expire {
-            sleep(CLEAR_PAUSE).await;
+            sleep(CLEAR_INTERVAL).await;
             continue;
         }
 
@@ -91,12 +92,12 @@ pub(super) async fn run(service: Arc<Service>) {
         unchanged_steps = if is_unchanged { unchanged_steps.saturating_add(1) } else { 0 };
 
         let keys = state.table().keys();
-        let is_idle = unchanged_steps >= IDLE_AFTER;
-        let lacks_headroom = keys > 0 && !state.table().surely_has_capacity(HEADROOM_KEYS);
+        let is_idle = unchanged_steps >= IDLE_AFTER_STEPS;
+        let lacks_headroom = keys > 0 && !state.table().has_ample_capacity(HEADROOM_KEYS);
         let is_urgent = lacks_headroom
             || (state.table().is_tight() && !is_idle)
             || state.table().is_shrinking()
-            || (is_alone && state.reservations().kept() > 0);
+            || (is_standalone && state.reservations().retained_count() > 0);
         // The keys of Redis clients have a budget of their own.
         let is_small = activity.size <= keys && keys <= SMALL_KEYS_MAX;
 

@@ -12,7 +12,7 @@ use tokio::signal::unix::Signal;
 use tokio::time::{Interval, MissedTickBehavior};
 
 /// How often the files are read.
-const READ_EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Watches files. A `T` has their contents, or the reason why they cannot be read.
 pub(super) struct Watcher<T> {
@@ -30,7 +30,7 @@ impl<T: PartialEq + Send + 'static> Watcher<T> {
         hang_up: Signal,
         read: impl Fn() -> T + Send + Sync + 'static,
     ) -> Self {
-        let mut ticks = tokio::time::interval(READ_EVERY);
+        let mut ticks = tokio::time::interval(POLL_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         Self { read: Arc::new(read), current, candidate: None, hang_up, ticks }
     }

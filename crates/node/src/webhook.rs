@@ -23,7 +23,7 @@ use tollkeeper_engine::time::{Nanos, SECOND};
 use tollkeeper_platform::clock::SystemClock;
 use tollkeeper_platform::logging;
 use tollkeeper_policy::{Policy, format_time, parse_time};
-use tollkeeper_service::{Notice, Service};
+use tollkeeper_service::{Service, WebhookEvent};
 
 use crate::config::Config;
 
@@ -31,7 +31,7 @@ use super::StartError;
 
 use delivery::{DeliveryError, Webhook};
 pub(super) use outbox::ATTEMPTS_MAX;
-use outbox::{Message, NOTICES_MAX, Outbox, SLOW_NANOS};
+use outbox::{EVENTS_MAX, Message, Outbox, SLOW_NANOS};
 
 /// The file of the outbox, in the data directory. Each line is the body of a notice.
 const OUTBOX: &str = "notices.jsonl";
@@ -43,23 +43,23 @@ const OUTBOX_BYTES_MAX: u64 = 32 << 20;
 const STACK_BYTES: usize = 512 << 10;
 
 /// How often new notices are fetched during an attempt.
-const BUSY_WAIT: Duration = Duration::from_millis(10);
+const BUSY_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// How often low balances are fetched while nothing else happens.
-const IDLE_WAIT: Duration = Duration::from_secs(1);
+const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A notice that was displaced from the outbox can be queued again after this long, or once the
 /// outbox is empty. If it could be at once, notices would displace each other without end.
-const DISPLACED_NANOS: u64 = 60 * SECOND;
+const REQUEUE_DELAY_NANOS: u64 = 60 * SECOND;
 
 /// The most displaced notices that wait for that.
-const DISPLACED_MAX: usize = 1 << 16;
+const EVICTED_MAX: usize = 1 << 16;
 
 /// A notice that still fails at this age is dropped.
 const AGE_MAX: Nanos = Nanos::from_secs(86_400);
 
 /// The least time between two writes of the file.
-const SAVES_APART_NANOS: u64 = SECOND / 5;
+const SAVE_INTERVAL_NANOS: u64 = SECOND / 5;
 
 /// Starts the thread that delivers notices. It ends with the process.
 pub(super) fn start(config: &Config, service: &Arc<Service>) -> Result<(), StartError> {
@@ -71,26 +71,32 @@ pub(super) fn start(config: &Config, service: &Arc<Service>) -> Result<(), Start
         }
     };
 
-    let notices = service.notices().subscribe();
+    let webhook_events = service.webhook_events().subscribe();
     let service = Arc::clone(service);
     let file = config.settings.data.as_ref().map(|data| data.join(OUTBOX));
     let run = move || match webhook {
-        Some(webhook) => Courier::load(service, file).run(&notices, &Arc::new(webhook)),
-        None => drop_all(&service, &notices),
+        Some(webhook) => {
+            WebhookSender::load(service, file).run(&webhook_events, &Arc::new(webhook))
+        }
+        None => drop_all(&service, &webhook_events),
     };
     let started = std::thread::Builder::new().name("webhook".to_owned()).spawn(run);
-    started.map(drop).map_err(|source| StartError::System { what: "thread for webhooks", source })
+    started
+        .map(drop)
+        .map_err(|source| StartError::System { resource: "thread for webhooks", source })
 }
 
 /// Counts and reports the notices of a server that has no receiver.
-fn drop_all(service: &Service, notices: &Receiver<Notice>) {
+fn drop_all(service: &Service, webhook_events: &Receiver<WebhookEvent>) {
     loop {
-        let reached = u64::from(notices.recv_timeout(IDLE_WAIT).is_ok());
-        let falls = service.low_balances().take(usize::MAX);
-        for (key, count) in [("notify", reached), ("low", falls.all.len() as u64 + falls.dropped)] {
+        let reached = u64::from(webhook_events.recv_timeout(IDLE_POLL_INTERVAL).is_ok());
+        let events = service.low_balances().drain(usize::MAX);
+        for (key, count) in
+            [("notify", reached), ("low", events.events.len() as u64 + events.dropped)]
+        {
             if count > 0 {
-                service.notices().dropped.fetch_add(count, Ordering::Relaxed);
-                report(
+                service.webhook_events().dropped.fetch_add(count, Ordering::Relaxed);
+                report_delivery_status(
                     service,
                     Some(format!("the policy has `{key}`, but the server has no `--webhook`")),
                 );
@@ -100,18 +106,18 @@ fn drop_all(service: &Service, notices: &Receiver<Notice>) {
 }
 
 /// Records for the console whether delivery fails. Logs when it begins or stops failing.
-fn report(service: &Service, failure: Option<String>) {
-    match (service.notices().failure(), &failure) {
+fn report_delivery_status(service: &Service, failure: Option<String>) {
+    match (service.webhook_events().failure(), &failure) {
         (None, Some(why)) => logging::warn!(why, "notices are not delivered"),
         (Some(_), None) => logging::info!("notices are delivered again"),
         _ => {}
     }
-    service.notices().set_failure(failure);
+    service.webhook_events().set_failure(failure);
 }
 
 /// Moves notices from the service through the outbox to the receiver. Its times are raw
 /// nanoseconds.
-struct Courier {
+struct WebhookSender {
     service: Arc<Service>,
     file: Option<PathBuf>,
     outbox: Outbox,
@@ -121,21 +127,21 @@ struct Courier {
     /// The file is not written again before this time.
     save_at: u64,
     /// The dropped notices that have no log line yet, by reason.
-    unlogged: BTreeMap<&'static str, Dropped>,
+    unlogged_drops: BTreeMap<&'static str, DroppedEvents>,
     log_at: u64,
     /// Notices that lost their slot in the outbox. The service still counts them as queued.
-    displaced: Vec<u128>,
+    evicted: Vec<u128>,
     /// When the service may queue these again.
     release_at: u64,
 }
 
 #[derive(Default)]
-struct Dropped {
+struct DroppedEvents {
     count: u64,
     last_id: Option<u128>,
 }
 
-impl Courier {
+impl WebhookSender {
     fn load(service: Arc<Service>, file: Option<PathBuf>) -> Self {
         let read = |file| io::read_to_string(std::fs::File::open(file)?.take(OUTBOX_BYTES_MAX));
         let text = file.as_deref().filter(|file| file.exists()).map(read);
@@ -144,149 +150,160 @@ impl Courier {
             None
         });
 
-        let mut courier = Self {
+        let mut sender = Self {
             service,
             file,
             outbox: Outbox::default(),
             is_saved: true,
             save_failure: None,
             save_at: 0,
-            unlogged: BTreeMap::new(),
+            unlogged_drops: BTreeMap::new(),
             log_at: 0,
-            displaced: Vec::new(),
+            evicted: Vec::new(),
             release_at: 0,
         };
         for line in text.iter().flat_map(|text| text.lines()) {
-            match serde_json::from_str(line).ok().and_then(message_of) {
-                Some(message) => courier.add(message),
+            match serde_json::from_str(line).ok().and_then(message_from_body) {
+                Some(message) => sender.enqueue(message),
                 None => {
-                    courier.note_dropped("their lines in the outbox's file are damaged", 1, None)
+                    sender.record_dropped("their lines in the outbox's file are damaged", 1, None)
                 }
             }
         }
-        courier
+        sender
     }
 
-    fn run(mut self, notices: &Receiver<Notice>, webhook: &Arc<Webhook>) {
+    fn run(mut self, webhook_events: &Receiver<WebhookEvent>, webhook: &Arc<Webhook>) {
         // It buffers at most one outcome for each attempt.
         let (ended, outcomes) = mpsc::channel();
         loop {
             let first = if self.outbox.is_sending() {
-                if let Ok((number, outcome)) = outcomes.recv_timeout(BUSY_WAIT) {
-                    self.end(number, outcome);
+                if let Ok((number, outcome)) = outcomes.recv_timeout(BUSY_POLL_INTERVAL) {
+                    self.finish_attempt(number, outcome);
                 }
                 None
-            } else if self.has_work_left() {
-                notices.recv_timeout(Duration::from_nanos(SLOW_NANOS)).ok()
+            } else if self.has_pending_work() {
+                webhook_events.recv_timeout(Duration::from_nanos(SLOW_NANOS)).ok()
             } else {
-                self.release_displaced();
-                notices.recv_timeout(IDLE_WAIT).ok()
+                self.release_evicted();
+                webhook_events.recv_timeout(IDLE_POLL_INTERVAL).ok()
             };
 
-            for notice in first.into_iter().chain(notices.try_iter()).take(NOTICES_MAX) {
-                self.add_notice(&notice);
+            for webhook_event in first.into_iter().chain(webhook_events.try_iter()).take(EVENTS_MAX)
+            {
+                self.enqueue_event(&webhook_event);
             }
-            self.add_low_balances();
-            self.do_upkeep();
+            self.enqueue_low_balances();
+            self.run_maintenance();
 
-            let Some((number, message)) = self.outbox.begin(SystemClock::raw()) else { continue };
+            let Some((number, message)) = self.outbox.begin_attempt(SystemClock::raw()) else {
+                continue;
+            };
             let webhook = Arc::clone(webhook);
             let ended = ended.clone();
             let thread = std::thread::Builder::new().name("notice".to_owned());
             let send = move || drop(ended.send((number, webhook.send(&message))));
             if let Err(error) = thread.stack_size(STACK_BYTES).spawn(send) {
-                self.end(number, Err(DeliveryError::Thread(error)));
+                self.finish_attempt(number, Err(DeliveryError::Thread(error)));
             }
         }
     }
 
     /// Whether anything is still to be sent, saved or logged.
-    fn has_work_left(&self) -> bool {
-        self.outbox.len() > 0 || !self.is_saved || !self.unlogged.is_empty()
+    fn has_pending_work(&self) -> bool {
+        self.outbox.len() > 0 || !self.is_saved || !self.unlogged_drops.is_empty()
     }
 
-    fn add_notice(&mut self, notice: &Notice) {
-        match body(notice, &self.service.loaded().policy).and_then(message_of) {
-            Some(message) => self.add(message),
-            None => self.note_dropped("a new policy has removed their limit", 1, Some(notice.id)),
+    fn enqueue_event(&mut self, webhook_event: &WebhookEvent) {
+        match body(webhook_event, &self.service.loaded().policy).and_then(message_from_body) {
+            Some(message) => self.enqueue(message),
+            None => self.record_dropped(
+                "a new policy has removed their limit",
+                1,
+                Some(webhook_event.id),
+            ),
         }
     }
 
     /// Adds notices of low balances, but leaves room in the outbox, so that other notices do not
     /// displace them. Unlike those, a notice of a low balance is not made again by a later request.
-    fn add_low_balances(&mut self) {
-        let falls = self.service.low_balances().take(self.outbox.room_for_backlog());
-        if falls.dropped > 0 {
-            self.note_dropped("too many balances were low at once", falls.dropped, None);
+    fn enqueue_low_balances(&mut self) {
+        let events = self.service.low_balances().drain(self.outbox.backlog_capacity());
+        if events.dropped > 0 {
+            self.record_dropped("too many balances were low at once", events.dropped, None);
         }
-        for fall in &falls.all {
-            match low_balance::body(&self.service, fall).and_then(message_of) {
-                Some(message) => self.add(message),
-                None => self.note_dropped("their balances were given up", 1, None),
+        for event in &events.events {
+            match low_balance::body(&self.service, event).and_then(message_from_body) {
+                Some(message) => self.enqueue(message),
+                None => self.record_dropped("their balances were given up", 1, None),
             }
         }
     }
 
-    fn add(&mut self, message: Message) {
+    fn enqueue(&mut self, message: Message) {
         let now = SystemClock::raw();
         self.is_saved = false;
-        let Some(Message { id, .. }) = self.outbox.add(message, now) else { return };
-        self.note_dropped("the outbox is full", 1, Some(id));
-        if self.displaced.len() >= DISPLACED_MAX {
-            self.release_displaced();
+        let Some(Message { id, .. }) = self.outbox.enqueue(message, now) else { return };
+        self.record_dropped("the outbox is full", 1, Some(id));
+        if self.evicted.len() >= EVICTED_MAX {
+            self.release_evicted();
         }
-        if self.displaced.is_empty() {
-            self.release_at = now + DISPLACED_NANOS;
+        if self.evicted.is_empty() {
+            self.release_at = now + REQUEUE_DELAY_NANOS;
         }
-        self.displaced.push(id);
+        self.evicted.push(id);
     }
 
     /// Lets the next requests of their subjects queue the displaced notices again.
-    fn release_displaced(&mut self) {
-        for id in self.displaced.drain(..) {
-            self.service.notices().forget(id);
+    fn release_evicted(&mut self) {
+        for id in self.evicted.drain(..) {
+            self.service.webhook_events().forget(id);
         }
     }
 
-    fn end(&mut self, number: u64, outcome: Result<(), DeliveryError>) {
+    fn finish_attempt(&mut self, number: u64, outcome: Result<(), DeliveryError>) {
         let utc = self.service.now().utc;
-        let stays = |message: &Message| outcome.is_err() && message.made_at.after(AGE_MAX) >= utc;
-        let gone = self.outbox.end(number, SystemClock::raw(), stays);
-        self.is_saved &= gone.is_none();
+        let stays =
+            |message: &Message| outcome.is_err() && message.created_at.after(AGE_MAX) >= utc;
+        let removed = self.outbox.finish_attempt(number, SystemClock::raw(), stays);
+        self.is_saved &= removed.is_none();
 
-        let notices = self.service.notices();
-        match (gone, &outcome) {
-            (None, _) => _ = notices.failed.fetch_add(1, Ordering::Relaxed),
-            (Some(_), Ok(())) => _ = notices.delivered.fetch_add(1, Ordering::Relaxed),
-            (Some(old), Err(_)) => self.note_dropped("they have failed for a day", 1, Some(old.id)),
+        let webhook_events = self.service.webhook_events();
+        match (removed, &outcome) {
+            (None, _) => _ = webhook_events.failed.fetch_add(1, Ordering::Relaxed),
+            (Some(_), Ok(())) => _ = webhook_events.delivered.fetch_add(1, Ordering::Relaxed),
+            (Some(old), Err(_)) => {
+                self.record_dropped("they have failed for a day", 1, Some(old.id))
+            }
         }
         if outcome.is_err() || !self.outbox.has_failures() {
-            report(&self.service, outcome.err().map(|error| error.to_string()));
+            report_delivery_status(&self.service, outcome.err().map(|error| error.to_string()));
         }
     }
 
-    fn note_dropped(&mut self, why: &'static str, count: u64, id: Option<u128>) {
-        self.service.notices().dropped.fetch_add(count, Ordering::Relaxed);
-        let unlogged = self.unlogged.entry(why).or_default();
-        unlogged.count += count;
-        unlogged.last_id = id;
+    fn record_dropped(&mut self, reason: &'static str, count: u64, id: Option<u128>) {
+        self.service.webhook_events().dropped.fetch_add(count, Ordering::Relaxed);
+        let unlogged_drops = self.unlogged_drops.entry(reason).or_default();
+        unlogged_drops.count += count;
+        unlogged_drops.last_id = id;
     }
 
     /// Saves the outbox, logs what was dropped, and releases displaced notices, each if it is due.
-    fn do_upkeep(&mut self) {
+    fn run_maintenance(&mut self) {
         let now = SystemClock::raw();
-        if let count @ 1.. = self.service.notices().take_unqueued() {
-            self.note_dropped("they came faster than the outbox took them", count, None);
+        if let count @ 1.. = self.service.webhook_events().take_overflowed() {
+            self.record_dropped("they came faster than the outbox took them", count, None);
         }
-        if now >= self.log_at && !self.unlogged.is_empty() {
+        if now >= self.log_at && !self.unlogged_drops.is_empty() {
             self.log_at = now + SECOND;
-            for (why, Dropped { count, last_id }) in core::mem::take(&mut self.unlogged) {
+            for (why, DroppedEvents { count, last_id }) in core::mem::take(&mut self.unlogged_drops)
+            {
                 let last_id = last_id.map(|id| format!("{id:032x}"));
                 logging::error!(count, last_id, why, "dropped notices");
             }
         }
         if now >= self.release_at {
-            self.release_displaced();
+            self.release_evicted();
         }
         if now >= self.save_at && !self.is_saved {
             self.save_and_report();
@@ -296,16 +313,16 @@ impl Courier {
     /// Saves the outbox. After a failure it stays unsaved, so it is tried again.
     fn save_and_report(&mut self) {
         let failure = self.save().err().map(|error| format!("cannot write {OUTBOX}: {error}"));
-        let pause = if failure.is_some() { SECOND } else { SAVES_APART_NANOS };
+        let pause = if failure.is_some() { SECOND } else { SAVE_INTERVAL_NANOS };
         self.save_at = SystemClock::raw() + pause;
         self.is_saved = failure.is_none();
 
         // The console shows one failure, either of saving or of delivery. A successful save must
         // clear only the first kind.
-        let is_over = self.is_saved && self.service.notices().failure() == self.save_failure;
+        let is_over = self.is_saved && self.service.webhook_events().failure() == self.save_failure;
         let is_new = !self.is_saved && self.save_failure.is_none();
         if is_new || is_over {
-            report(&self.service, failure.clone());
+            report_delivery_status(&self.service, failure.clone());
         }
         if is_new || self.is_saved {
             self.save_failure = failure;
@@ -320,21 +337,21 @@ impl Courier {
             return Err(io::Error::other("the data directory has no file `instance` yet"));
         }
         let text: String =
-            self.outbox.messages().flat_map(|message| [&*message.text, "\n"]).collect();
+            self.outbox.messages().flat_map(|message| [&*message.body, "\n"]).collect();
         crate::small_file::replace(path, text.as_bytes())
     }
 }
 
 /// `None`: this is not the body of a notice.
-fn message_of(body: Value) -> Option<Message> {
+fn message_from_body(body: Value) -> Option<Message> {
     let id = u128::from_str_radix(body["id"].as_str()?, 16).ok()?;
-    let made_at = parse_time(body["timestamp"].as_str()?)?;
-    Some(Message { id, made_at, text: body.to_string().into() })
+    let created_at = parse_time(body["timestamp"].as_str()?)?;
+    Some(Message { id, created_at, body: body.to_string().into() })
 }
 
 /// What the receiver gets. `None`: a new policy has removed the limit.
-fn body(notice: &Notice, policy: &Policy) -> Option<Value> {
-    let Notice { id, percent, subject, reading, at } = notice;
+fn body(webhook_event: &WebhookEvent, policy: &Policy) -> Option<Value> {
+    let WebhookEvent { id, percent, subject, reading, at } = webhook_event;
     let (api, limit) = policy.api_limits().find(|(_, limit)| limit.id == subject.limit())?;
     let attributes = subject.attributes(limit).map(|(name, value)| (name.into(), value.into()));
     Some(json!({

@@ -5,16 +5,16 @@ use std::fs;
 /// Measures idle time from one call to the next.
 #[derive(Default)]
 pub struct IdleCores {
-    last: Option<Ticks>,
+    last: Option<CpuTicks>,
 }
 
 /// The time of the processors on which this process may run, since the machine has started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Ticks {
+struct CpuTicks {
     cores: u32,
     /// Work with a lowered priority counts as idle, because it gives way.
     idle: u64,
-    all: u64,
+    total: u64,
 }
 
 impl IdleCores {
@@ -23,16 +23,16 @@ impl IdleCores {
     pub fn measure(&mut self) -> Option<f64> {
         let status = fs::read_to_string("/proc/self/status").ok()?;
         let stat = fs::read_to_string("/proc/stat").ok()?;
-        let now = Ticks::parse(&status, &stat)?;
+        let now = CpuTicks::parse(&status, &stat)?;
         let before = self.last.replace(now)?;
 
         let idle = now.idle.saturating_sub(before.idle);
-        let all = now.all.saturating_sub(before.all);
-        (all > 0).then(|| f64::from(now.cores) * idle as f64 / all as f64)
+        let total = now.total.saturating_sub(before.total);
+        (total > 0).then(|| f64::from(now.cores) * idle as f64 / total as f64)
     }
 }
 
-impl Ticks {
+impl CpuTicks {
     /// See proc_pid_status(5) and proc_stat(5).
     fn parse(status: &str, stat: &str) -> Option<Self> {
         let allowed = status.lines().find_map(|line| line.strip_prefix("Cpus_allowed_list:"))?;
@@ -48,7 +48,7 @@ impl Ticks {
             let [_user, nice, _system, idle, waits_for_disk, _irq, _soft_irq, _stolen] = *times;
             ticks.cores += 1;
             ticks.idle += nice + idle + waits_for_disk;
-            ticks.all += times.iter().sum::<u64>();
+            ticks.total += times.iter().sum::<u64>();
         }
         Some(ticks)
     }
@@ -72,8 +72,8 @@ mod tests {
     fn only_the_processors_of_this_process_count() {
         let stat = "cpu  9 9 9 9 9 9 9 9 9 9\ncpu0 1 2 3 4 5 6 7 8 9 9\ncpu1 0 0 0 500 0 0 0 0 0 0\n\
                     cpu2 0 0 0 20 0 0 0 0 0 0\ncpu10 100 0 0 0 0 0 0 0 0 0\nintr 7\n";
-        let ticks = Ticks::parse("Name:\tx\nCpus_allowed_list:\t0,2-10\n", stat);
-        assert_eq!(ticks, Some(Ticks { cores: 3, idle: 31, all: 156 }));
-        assert_eq!(Ticks::parse("", stat), None);
+        let ticks = CpuTicks::parse("Name:\tx\nCpus_allowed_list:\t0,2-10\n", stat);
+        assert_eq!(ticks, Some(CpuTicks { cores: 3, idle: 31, total: 156 }));
+        assert_eq!(CpuTicks::parse("", stat), None);
     }
 }

@@ -54,7 +54,8 @@ macro_rules! log_event {
 #[macro_export]
 macro_rules! log_target {
     () => {{
-        const BYTES: [u8; module_path!().len() + 1] = $crate::logging::target_of(module_path!());
+        const BYTES: [u8; module_path!().len() + 1] =
+            $crate::logging::target_for_module(module_path!());
         const TARGET: &str = match ::core::str::from_utf8(&BYTES) {
             Ok(target) => target,
             Err(_) => panic!("the path of a module is text"),
@@ -65,7 +66,7 @@ macro_rules! log_target {
 
 /// Replaces the `_` after `tollkeeper` by `::`. It runs when the caller is compiled.
 #[doc(hidden)]
-pub const fn target_of<const BYTES: usize>(module: &str) -> [u8; BYTES] {
+pub const fn target_for_module<const BYTES: usize>(module: &str) -> [u8; BYTES] {
     let (program, rest) = module.as_bytes().split_at("tollkeeper".len());
     let [b'_', rest @ ..] = rest else { panic!("only our crates log in this way") };
 
@@ -80,6 +81,6 @@ mod tests {
     #[test]
     fn a_target_names_the_crate_as_a_module_of_the_program() {
         assert_eq!(log_target!(), "tollkeeper::platform::logging::tests");
-        assert_eq!(&super::target_of("tollkeeper_node"), b"tollkeeper::node");
+        assert_eq!(&super::target_for_module("tollkeeper_node"), b"tollkeeper::node");
     }
 }

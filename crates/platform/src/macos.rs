@@ -4,7 +4,7 @@ use std::io;
 use std::process::Command;
 
 /// What a node says when it starts.
-pub const NOT_PROMISED: &str = "macOS is for development, so run production on Linux: here \
+pub const DEVELOPMENT_ONLY_WARNING: &str = "macOS is for development, so run production on Linux: here \
     the node keeps to --max-memory only by its own count, the `process_*` metrics are zero, and \
     snapshots, exports and slow scripts get no lower priority than checks";
 
@@ -12,13 +12,13 @@ pub const NOT_PROMISED: &str = "macOS is for development, so run production on L
 pub fn sysctl(name: &str) -> io::Result<String> {
     let output = Command::new("/usr/sbin/sysctl").args(["-n", name]).output()?;
     if !output.status.success() {
-        let why = String::from_utf8_lossy(&output.stderr);
-        return Err(io::Error::other(format!("sysctl {name}: {}", why.trim())));
+        let reason = String::from_utf8_lossy(&output.stderr);
+        return Err(io::Error::other(format!("sysctl {name}: {}", reason.trim())));
     }
     Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
 }
 
 /// Like [`sysctl`], for a number. `None` on other systems.
-pub fn number(name: &str) -> Option<u64> {
+pub fn sysctl_u64(name: &str) -> Option<u64> {
     cfg!(target_os = "macos").then(|| sysctl(name).ok()?.parse().ok())?
 }

@@ -12,7 +12,7 @@ pub enum Priority {
 
 impl Priority {
     /// Gives this priority to the calling thread, for good. If the system refuses, nothing changes.
-    pub fn take(self) {
+    pub fn apply_to_current_thread(self) {
         // On other systems the whole process would get it.
         if cfg!(target_os = "linux") {
             let _ = rustix::process::nice(self as i32);
@@ -23,14 +23,14 @@ impl Priority {
     /// thread, the caller does the work.
     pub fn run<T: Send>(self, name: &str, work: impl FnOnce() -> T + Send) -> T {
         let mut work = Some(work);
-        let done = std::thread::scope(|scope| {
+        let result = std::thread::scope(|scope| {
             let thread = std::thread::Builder::new().name(name.to_owned());
             let thread = thread.spawn_scoped(scope, || {
-                self.take();
+                self.apply_to_current_thread();
                 work.take().map(|work| work())
             });
             thread.ok()?.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
         });
-        done.or_else(|| work.map(|work| work())).expect("one of the threads has had the work")
+        result.or_else(|| work.map(|work| work())).expect("one of the threads has had the work")
     }
 }

@@ -6,22 +6,22 @@ use tollkeeper_engine::charge::LimitId;
 use tollkeeper_engine::cold_sort::ColdSort;
 use tollkeeper_engine::key::Seed;
 use tollkeeper_engine::kinds::Bucket;
-use tollkeeper_engine::memory::Share;
-use tollkeeper_engine::numbering::Numbering;
+use tollkeeper_engine::numbering::LimitNumbering;
 use tollkeeper_engine::quota::{Kind, Quota};
+use tollkeeper_engine::shares::Share;
 
 use super::compiled_test::Test;
 use super::runtime::address::{self, IP, TEXT_BYTES};
 use super::runtime::bytes::lossy_text;
 use super::runtime::handle::Handle;
 use super::runtime::identities::{
-    ACCOUNT, Account, Identity, IdentityHasher, account_attribute, of_account,
+    ACCOUNT, Account, Identity, IdentityHasher, account_attribute, account_record_name,
 };
 use super::runtime::key::KeyPart;
-use super::runtime::limit::{Limit, without_window};
+use super::runtime::limit::{Limit, strip_window};
 use super::text::document::ApiText;
 use super::text::error::LoadError;
-use super::text::words::Mode;
+use super::text::keywords::Mode;
 
 /// One text of a policy.
 #[derive(Clone, Copy, Debug)]
@@ -46,11 +46,11 @@ pub struct Policy {
     pub(super) seed: Seed,
     /// Sorted by name: each API, and then its classes.
     pub(super) handles: Vec<Handle>,
-    /// For each [place](Handle::place_of), the index of the handle; [`NO_HANDLE`] if there is none.
+    /// For each [place](Handle::table_index), the index of the handle; [`NO_HANDLE`] if there is none.
     pub(super) handle_indexes: Vec<u16>,
     /// Sorted by name.
     pub(super) limits: Vec<LimitInfo>,
-    pub(super) numbering: Numbering,
+    pub(super) numbering: LimitNumbering,
     pub(super) tests: Vec<Test>,
     pub(super) warnings: Vec<LoadError>,
     /// The APIs as they are written, sorted by name. Requests do not need them, but people do.
@@ -84,9 +84,9 @@ pub struct LimitInfo {
 #[derive(Debug)]
 pub struct IdentityHashes {
     /// That of its normal form.
-    pub usual: Box<[u8]>,
+    pub canonical: Box<[u8]>,
     /// That of the value as it is spelled.
-    pub as_sent: Box<[u8]>,
+    pub verbatim: Box<[u8]>,
 }
 
 impl Policy {
@@ -98,11 +98,11 @@ impl Policy {
     /// The version as commands in a cluster's log state it. It differs if the same texts come back
     /// with other numbers.
     pub fn log_version(&self) -> u64 {
-        self.version ^ u64::from(self.numbering.edition.0)
+        self.version ^ u64::from(self.numbering.epoch.0)
     }
 
     /// Which numbers of its limits have belonged to other limits.
-    pub fn numbering(&self) -> &Numbering {
+    pub fn numbering(&self) -> &LimitNumbering {
         &self.numbering
     }
 
@@ -121,7 +121,7 @@ impl Policy {
     pub fn language(&self) -> u8 {
         let limits = self.handles.iter().flat_map(|handle| handle.limits());
         let calendars =
-            limits.filter_map(|limit| Some(limit.capacity.calendar.as_ref()?.language()));
+            limits.filter_map(|limit| Some(limit.capacity.calendar.as_ref()?.required_language()));
         let tests = self.tests.iter().map(|test| test.language);
         let language = tests.chain(calendars).fold(self.language, u8::max);
 
@@ -148,7 +148,7 @@ impl Policy {
     pub fn account_record(&self, api: &str, account: &str, tier: &str) -> Identity {
         let value = self.identity_hash(api, ACCOUNT, account.as_bytes());
         let account = Account {
-            account: self.normal_text(api, ACCOUNT, account).into(),
+            account: self.normalize_text(api, ACCOUNT, account).into(),
             tier: Some(tier.into()),
         };
         Identity { api: api.into(), attribute: ACCOUNT.into(), value, account }
@@ -156,29 +156,29 @@ impl Policy {
 
     /// The record that gives an attribute of an account a value.
     pub fn attribute_record(&self, api: &str, account: &str, name: &str, value: &str) -> Identity {
-        let attribute = of_account(name);
-        let account = self.normal_text(api, ACCOUNT, account);
+        let attribute = account_record_name(name);
+        let account = self.normalize_text(api, ACCOUNT, account);
         let hash = self.identity_hasher(api, &attribute).hash(account.as_bytes());
-        let tier = Some(self.normal_text(api, name, value).into());
+        let tier = Some(self.normalize_text(api, name, value).into());
         let account = Account { account: account.into(), tier };
         Identity { api: api.into(), attribute: attribute.into(), value: hash.into(), account }
     }
 
     /// A value of an attribute in the normal form that the API declares for it.
-    pub fn normal_text(&self, api: &str, attribute: &str, value: &str) -> String {
-        lossy_text(&self.normal_value(api, attribute, value.as_bytes()))
+    pub fn normalize_text(&self, api: &str, attribute: &str, value: &str) -> String {
+        lossy_text(&self.normalize_value(api, attribute, value.as_bytes()))
     }
 
-    fn normal_value<'v>(&self, api: &str, attribute: &str, value: &'v [u8]) -> Cow<'v, [u8]> {
+    fn normalize_value<'v>(&self, api: &str, attribute: &str, value: &'v [u8]) -> Cow<'v, [u8]> {
         // An account's attributes are recorded by its name.
         let attribute = if account_attribute(attribute).is_some() { ACCOUNT } else { attribute };
-        self.handle_of(api, None)
-            .map_or(value.into(), |api| api.slots.normal_value(attribute, value))
+        self.find_handle(api, None)
+            .map_or(value.into(), |api| api.slots.normalize_value(attribute, value))
     }
 
     /// The hash by which a value that identifies an account is recorded.
     pub fn identity_hash(&self, api: &str, attribute: &str, value: &[u8]) -> Box<[u8]> {
-        self.identity_hashes(api, attribute, value).usual
+        self.identity_hashes(api, attribute, value).canonical
     }
 
     /// The hashes by which such a value may have been recorded.
@@ -186,32 +186,32 @@ impl Policy {
         let hasher = IdentityHasher::new(&self.seed, api, attribute);
         let mut text = [0; TEXT_BYTES];
         let is_address = self.is_address(api, attribute);
-        let normal = self.normal_value(api, attribute, value);
+        let normal = self.normalize_value(api, attribute, value);
 
-        let usual = if is_address { address::usual(value, &mut text) } else { &normal };
-        IdentityHashes { usual: hasher.hash(usual).into(), as_sent: hasher.hash(value).into() }
+        let usual = if is_address { address::canonicalize(value, &mut text) } else { &normal };
+        IdentityHashes { canonical: hasher.hash(usual).into(), verbatim: hasher.hash(value).into() }
     }
 
     /// The key of an override, sorted by name, with each value in its usual spelling, and the name
     /// of a table's entry in place of a value that falls to it.
-    pub fn usual_key(
+    pub fn canonical_key(
         &self,
         api: &str,
         limit: &str,
         key: &[(String, String)],
     ) -> Vec<(String, String)> {
-        let limits = self.handle_of(api, None).map_or(&[][..], |handle| handle.limits());
-        let limit = limits.iter().find(|known| *known.name == *without_window(limit));
+        let limits = self.find_handle(api, None).map_or(&[][..], |handle| handle.limits());
+        let limit = limits.iter().find(|known| *known.name == *strip_window(limit));
 
         let mut key = key.to_vec();
         for (name, value) in &mut key {
-            let mut parts = limit.iter().flat_map(|limit| limit.keys.parts_called(name));
-            *value = self.normal_text(api, name, value);
+            let mut parts = limit.iter().flat_map(|limit| limit.keys.parts_named(name));
+            *value = self.normalize_text(api, name, value);
             if self.is_address(api, name) || parts.clone().any(KeyPart::is_address) {
-                *value = lossy_text(address::usual(value.as_bytes(), &mut [0; TEXT_BYTES]));
+                *value = lossy_text(address::canonicalize(value.as_bytes(), &mut [0; TEXT_BYTES]));
             }
 
-            let entry = parts.find_map(|part| part.entries()?.meant_by(value.as_bytes()));
+            let entry = parts.find_map(|part| part.entries()?.resolve_name(value.as_bytes()));
             if let Some(entry) = entry {
                 *value = lossy_text(&entry);
             }
@@ -224,7 +224,7 @@ impl Policy {
     /// Whether the values of an attribute are addresses wherever an API reads them.
     fn is_address(&self, api: &str, attribute: &str) -> bool {
         attribute == IP
-            && !self.handle_of(api, None).is_some_and(|handle| handle.envoy.has_plain_keys())
+            && !self.find_handle(api, None).is_some_and(|handle| handle.envoy.has_plain_keys())
     }
 
     /// Every handle: each API, and then its classes.
@@ -235,21 +235,21 @@ impl Policy {
     /// The handle with this number.
     #[inline]
     pub fn handle(&self, number: u32) -> Option<&Handle> {
-        let index = *self.handle_indexes.get(Handle::place_of(number))?;
+        let index = *self.handle_indexes.get(Handle::table_index(number))?;
         self.handles.get(usize::from(index)).filter(|handle| handle.number == number)
     }
 
     /// Indexes the handles by their numbers.
     pub(super) fn index_handles(&mut self) {
-        let last = self.handles.iter().map(|handle| Handle::place_of(handle.number) + 1).max();
+        let last = self.handles.iter().map(|handle| Handle::table_index(handle.number) + 1).max();
         self.handle_indexes = vec![NO_HANDLE; last.unwrap_or_default()];
         for (index, handle) in self.handles.iter().enumerate() {
-            self.handle_indexes[Handle::place_of(handle.number)] = index as u16;
+            self.handle_indexes[Handle::table_index(handle.number)] = index as u16;
         }
     }
 
     /// The handle of an API, or of one of its classes.
-    pub fn handle_of(&self, api: &str, class: Option<&str>) -> Option<&Handle> {
+    pub fn find_handle(&self, api: &str, class: Option<&str>) -> Option<&Handle> {
         self.handles.iter().find(|handle| handle.api() == api && handle.class() == class)
     }
 
@@ -302,8 +302,8 @@ impl Policy {
     }
 
     /// Whether an API or one of its limits has the key `answer`.
-    pub fn names_answer(&self, api: &str) -> bool {
-        self.texts.iter().any(|text| text.name.value == api && text.names_answer())
+    pub fn has_answer_key(&self, api: &str) -> bool {
+        self.texts.iter().any(|text| text.name.value == api && text.has_answer_key())
     }
 
     /// What the policy probably does not mean as it is written.

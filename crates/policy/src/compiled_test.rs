@@ -4,7 +4,7 @@ use tollkeeper_engine::charge::Amend;
 use tollkeeper_engine::time::{Nanos, UtcTime};
 
 use crate::runtime::identities::Identities;
-use crate::text::document::Verb;
+use crate::text::document::ReservationOp;
 
 /// One `[[test]]` of a policy.
 #[derive(Clone, Debug)]
@@ -40,13 +40,13 @@ impl Test {
     #[cfg(test)]
     pub(crate) fn for_each_check(
         &self,
-        take: &mut dyn FnMut(&crate::Request<'_>, &crate::Context<'_>),
+        visit: &mut dyn FnMut(&crate::Request<'_>, &crate::Context<'_>),
     ) {
         let context = crate::Context { identities: Some(&self.identities), ..Default::default() };
         for step in self.steps.iter().filter(|step| matches!(step.action, StepAction::Send { .. }))
         {
             let values: Vec<_> = step.values.iter().map(Option::as_deref).collect();
-            take(&crate::Request { values: &values, costs: &step.costs }, &context);
+            visit(&crate::Request { values: &values, costs: &step.costs }, &context);
         }
     }
 
@@ -65,7 +65,7 @@ pub(crate) struct TestStep {
     pub(crate) action: StepAction,
     pub(crate) reservation: Option<ReservationStep>,
     /// The step in a few words, for reports.
-    pub(crate) said: String,
+    pub(crate) description: String,
     pub(crate) values: Vec<Option<Vec<u8>>>,
     pub(crate) costs: Vec<u64>,
     pub(crate) times: u64,
@@ -77,7 +77,7 @@ pub(crate) struct TestStep {
     pub(crate) remaining: Vec<(String, u64)>,
     /// The inner `None`: there must be no body.
     pub(crate) body: Option<Option<String>>,
-    /// How long the request must wait for its [turn](tollkeeper_engine::turn), in whole
+    /// How long the request must wait for its [turn](tollkeeper_engine::delay), in whole
     /// milliseconds.
     pub(crate) delay: Option<Nanos>,
 }
@@ -85,7 +85,7 @@ pub(crate) struct TestStep {
 /// What a step does with a reservation. Amounts are by the index of the meter.
 #[derive(Clone, Debug)]
 pub(crate) struct ReservationStep {
-    pub(crate) verb: Verb,
+    pub(crate) verb: ReservationOp,
     pub(crate) name: String,
     pub(crate) costs: Vec<Option<u64>>,
     pub(crate) at_least: Vec<Option<u64>>,
@@ -113,7 +113,7 @@ pub(crate) struct AdjustStep {
     pub(crate) limit: String,
     pub(crate) amend: Amend,
     /// Whether later links of the limit's split chain stay as they are.
-    pub(crate) is_alone: bool,
+    pub(crate) is_single_limit: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -19,15 +19,15 @@ const TIME_NANOS_MAX: u64 = 530 * 366 * 86_400 * SECOND;
 
 /// Writes seconds since the epoch as RFC 3339: `2024-05-03T15:28:20Z`.
 pub(super) fn write_rfc3339(secs: u64, out: &mut impl Write) -> fmt::Result {
-    write!(out, "{}", moment(secs))
+    write!(out, "{}", to_timestamp(secs))
 }
 
 /// Writes seconds since the epoch as HTTP headers have them: `Fri, 03 May 2024 15:28:20 GMT`.
 pub(super) fn write_http_date(secs: u64, out: &mut impl Write) -> fmt::Result {
-    write!(out, "{}", moment(secs).strftime("%a, %d %b %Y %H:%M:%S GMT"))
+    write!(out, "{}", to_timestamp(secs).strftime("%a, %d %b %Y %H:%M:%S GMT"))
 }
 
-fn moment(secs: u64) -> Timestamp {
+fn to_timestamp(secs: u64) -> Timestamp {
     let secs = i64::try_from(secs).unwrap_or(i64::MAX);
     Timestamp::from_second(secs).unwrap_or(Timestamp::MAX)
 }
@@ -59,7 +59,7 @@ pub(super) struct Zone(TimeZone);
 
 impl Zone {
     /// The zone with this name in the IANA database, such as `Europe/Berlin` or `UTC`.
-    pub(super) fn named(name: &str) -> Option<Self> {
+    pub(super) fn from_name(name: &str) -> Option<Self> {
         TimeZoneDatabase::bundled().get(name).ok().map(Self)
     }
 
@@ -105,7 +105,7 @@ const WEEKDAYS: [&str; 7] =
 impl Anchor {
     /// Where windows begin if the policy does not say: at midnight, on Monday, on the first, in
     /// January.
-    pub(super) fn default_of(period: Period) -> Self {
+    pub(super) fn default_for(period: Period) -> Self {
         match period {
             Period::Day => Self::Hour(0),
             Period::Week => Self::Weekday(1),
@@ -118,25 +118,28 @@ impl Anchor {
     pub(super) fn parse(period: Period, text: &str) -> Option<Self> {
         match period {
             Period::Day => match text.split_once(':') {
-                None => number(text, 0..=23).map(Self::Hour),
+                None => parse_in_range(text, 0..=23).map(Self::Hour),
                 Some((_, minute)) if minute.len() != 2 => None,
-                Some((hour, minute)) => {
-                    Some(Self::Minute(number(hour, 0..=23)?, number(minute, 0..=59)?))
-                }
+                Some((hour, minute)) => Some(Self::Minute(
+                    parse_in_range(hour, 0..=23)?,
+                    parse_in_range(minute, 0..=59)?,
+                )),
             },
             Period::Week => {
                 let index = WEEKDAYS.iter().position(|day| day.eq_ignore_ascii_case(text))?;
                 Some(Self::Weekday(index as u8 + 1))
             }
-            Period::Month => number(text, 1..=31).map(Self::Day).or_else(|| Self::date(text)),
+            Period::Month => {
+                parse_in_range(text, 1..=31).map(Self::Day).or_else(|| Self::parse_date(text))
+            }
             // A number alone could be a month or a day.
-            Period::Quarter | Period::Year => Self::date(text),
+            Period::Quarter | Period::Year => Self::parse_date(text),
         }
     }
 
     /// One text for all anchors that give a period the same windows. It is empty for the default.
     /// Keys of counters contain it, so it must never change.
-    pub(super) fn spelling(self, period: Period) -> String {
+    pub(super) fn canonical_text(self, period: Period) -> String {
         let plain = match (self, period) {
             (Self::Minute(hour, 0), _) => Self::Hour(hour),
             (Self::Date(_, day), Period::Month) => Self::Day(day),
@@ -144,7 +147,7 @@ impl Anchor {
             _ => self,
         };
         match plain {
-            _ if plain == Self::default_of(period) => String::new(),
+            _ if plain == Self::default_for(period) => String::new(),
             Self::Hour(number) | Self::Weekday(number) | Self::Day(number) => number.to_string(),
             Self::Minute(hour, minute) => format!("{hour}:{minute:02}"),
             Self::Date(month, day) => format!("{month:02}-{day:02}"),
@@ -152,30 +155,30 @@ impl Anchor {
     }
 
     /// Reads `april`, `april 6`, `6 april`, `04-06`, or `2024-04-06`, whose year does not count.
-    fn date(text: &str) -> Option<Self> {
+    fn parse_date(text: &str) -> Option<Self> {
         /// A year that has every date.
         const LEAP_YEAR: i16 = 2000;
 
         let (month, day) = match (text.split_once(' '), text.split_once('-')) {
-            (Some((day, month)), _) if month_named(month).is_some() => (month_named(month)?, day),
-            (Some((month, day)), _) => (month_named(month)?, day),
+            (Some((day, month)), _) if parse_month(month).is_some() => (parse_month(month)?, day),
+            (Some((month, day)), _) => (parse_month(month)?, day),
             (None, Some((year, rest)))
                 if year.len() == "YYYY".len() && rest.len() == "MM-DD".len() =>
             {
                 let date: Date = text.parse().ok()?;
                 return Some(Self::Date(date.month() as u8, date.day() as u8));
             }
-            (None, Some((month, day))) => (number(month, 1..=12)?, day),
-            (None, None) => (month_named(text)?, "1"),
+            (None, Some((month, day))) => (parse_in_range(month, 1..=12)?, day),
+            (None, None) => (parse_month(text)?, "1"),
         };
 
-        let day = number(day, 1..=31)?;
+        let day = parse_in_range(day, 1..=31)?;
         Date::new(LEAP_YEAR, month as i8, day as i8).ok().map(|_| Self::Date(month, day))
     }
 }
 
 /// The number of the month with this name, or with these first three letters. January is 1.
-fn month_named(name: &str) -> Option<u8> {
+fn parse_month(name: &str) -> Option<u8> {
     let index = MONTHS.iter().position(|month| {
         month.eq_ignore_ascii_case(name) || month[..3].eq_ignore_ascii_case(name)
     })?;
@@ -183,7 +186,7 @@ fn month_named(name: &str) -> Option<u8> {
 }
 
 /// Reads digits, if their number is in the range.
-fn number(text: &str, range: RangeInclusive<u8>) -> Option<u8> {
+fn parse_in_range(text: &str, range: RangeInclusive<u8>) -> Option<u8> {
     let is_digits = text.bytes().all(|byte| byte.is_ascii_digit());
     text.parse().ok().filter(|number| is_digits && range.contains(number))
 }
@@ -201,7 +204,7 @@ pub(super) fn boundaries(
 ) -> Option<Boundaries> {
     let now_secs = i64::try_from(now.as_nanos() / SECOND).ok()?;
     let today = zone.0.to_datetime(Timestamp::from_second(now_secs).ok()?).date();
-    let begins = |offset: i32| begins_at(zone, period, anchor, today, offset);
+    let begins = |offset: i32| window_start(zone, period, anchor, today, offset);
 
     // Today's window may not have begun yet, depending on the anchor.
     let mut offset = -2;
@@ -235,7 +238,13 @@ pub(super) fn boundaries(
 
 /// When the window begins that is `offset` periods after the one of `today`, in seconds since the
 /// epoch.
-fn begins_at(zone: &Zone, period: Period, anchor: Anchor, today: Date, offset: i32) -> Option<i64> {
+fn window_start(
+    zone: &Zone,
+    period: Period,
+    anchor: Anchor,
+    today: Date,
+    offset: i32,
+) -> Option<i64> {
     let date = match period {
         Period::Day => today.checked_add(Span::new().try_days(offset).ok()?).ok()?,
         Period::Week => first_day_of_week(anchor, today, offset)?,
@@ -306,8 +315,8 @@ mod tests {
     }
 
     fn window(zone: &str, period: Period, anchor: &str, now: &str) -> [String; 3] {
-        let anchor = Anchor::parse(period, anchor).unwrap_or(Anchor::default_of(period));
-        let zone = Zone::named(zone).unwrap();
+        let anchor = Anchor::parse(period, anchor).unwrap_or(Anchor::default_for(period));
+        let zone = Zone::from_name(zone).unwrap();
         let at = boundaries(&zone, period, anchor, parse_rfc3339(now).unwrap()).unwrap();
         [at.opens_at, at.ends_at, at.next_ends_at].map(|secs| {
             let mut out = String::new();
@@ -428,7 +437,7 @@ mod tests {
         let mut names = Zone::names();
         names.sort();
         for name in names {
-            let zone = Zone::named(&name).unwrap();
+            let zone = Zone::from_name(&name).unwrap();
             for period in [Period::Day, Period::Day, Period::Month, Period::Quarter, Period::Year] {
                 let day = [1, 28, 29, 30, 31, 1 + below(31)][below(6) as usize];
                 let anchor = match period {
@@ -456,7 +465,7 @@ mod tests {
     #[test]
     fn the_open_window_contains_now_and_the_next_one_follows() {
         for zone in ["UTC", "America/Sao_Paulo", "Asia/Kathmandu", "Australia/Lord_Howe"] {
-            let zone = Zone::named(zone).unwrap();
+            let zone = Zone::from_name(zone).unwrap();
             for (period, anchors) in
                 [(Period::Day, 0..24), (Period::Week, 1..8), (Period::Month, 1..32)]
             {
@@ -481,7 +490,7 @@ mod tests {
             }
         }
         let far = UtcTime::from_nanos(u64::MAX);
-        let zone = Zone::named("UTC").unwrap();
+        let zone = Zone::from_name("UTC").unwrap();
         assert_eq!(boundaries(&zone, Period::Day, Anchor::Hour(0), far), None);
     }
 }

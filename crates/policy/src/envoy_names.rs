@@ -5,8 +5,8 @@ use alloc::borrow::Cow;
 
 use crate::maxima::NAME_BYTES_MAX;
 use crate::text::api::is_reserved;
-use crate::text::keys::is_name;
 use crate::text::matching::NOT_ATTRIBUTES;
+use crate::text::table_reader::is_name;
 
 /// Names that have another meaning in conditions and keys.
 const RESERVED: [&str; 3] = ["class", "route", "endpoint"];
@@ -25,7 +25,7 @@ pub fn attribute_name(key: &str, earlier: usize) -> Cow<'_, str> {
         return Cow::Borrowed(key);
     }
     let number = if earlier == 0 { String::new() } else { format!("_{}", earlier + 1) };
-    Cow::Owned(valid_name(key, NAME_BYTES_MAX - number.len()) + &number)
+    Cow::Owned(sanitize_name(key, NAME_BYTES_MAX - number.len()) + &number)
 }
 
 /// The attribute with the keys of a descriptor in their order, with commas between. With it a
@@ -36,7 +36,7 @@ pub const DESCRIPTOR: &str = "descriptor";
 const RESERVED_FROM_PLAIN: [&str; 5] = ["method", "path", "tier", "limit", DESCRIPTOR];
 
 /// Begins the name of an entry by its position: `entry_1`.
-const ENTRY: &str = "entry_";
+const ENTRY_PREFIX: &str = "entry_";
 
 /// The attributes of a descriptor in an API with plain keys. An entry has two names: one by its
 /// position, and one from its key, unless an earlier entry has that name.
@@ -44,7 +44,7 @@ pub struct PlainNames<'a>(Vec<Cow<'a, str>>);
 
 impl<'a> PlainNames<'a> {
     /// The names for a descriptor with these keys. The time grows with the square of their number.
-    pub fn of(keys: &[&'a str]) -> Self {
+    pub fn from_keys(keys: &[&'a str]) -> Self {
         let names = keys.iter().enumerate().map(|(position, key)| {
             let earlier = keys[..position].iter().filter(|other| *other == key).count();
             if RESERVED_FROM_PLAIN.contains(key) {
@@ -58,7 +58,7 @@ impl<'a> PlainNames<'a> {
 
     /// The index of the entry that an attribute stands for.
     pub fn position_of(&self, attribute: &str) -> Option<usize> {
-        match attribute.strip_prefix(ENTRY).and_then(|number| number.parse::<usize>().ok()) {
+        match attribute.strip_prefix(ENTRY_PREFIX).and_then(|number| number.parse::<usize>().ok()) {
             Some(number) => number.checked_sub(1).filter(|position| *position < self.0.len()),
             None => self.0.iter().position(|name| name == attribute),
         }
@@ -73,7 +73,7 @@ impl<'a> PlainNames<'a> {
 
 /// The name by position of the entry with this index.
 pub fn entry_name(position: usize) -> String {
-    format!("{ENTRY}{}", position + 1)
+    format!("{ENTRY_PREFIX}{}", position + 1)
 }
 
 /// The value of [`DESCRIPTOR`] in an API with plain keys. `,` and `*` in a key are escaped, so that
@@ -97,18 +97,18 @@ pub fn plain_descriptor<'a>(keys: impl IntoIterator<Item = &'a str>) -> String {
 }
 
 /// Whether the release of format 2 reads this key by this name: `tiers`, and not `tiers_`.
-pub fn is_old_attribute_name(name: &str, key: &str) -> bool {
+pub fn is_legacy_attribute_name(name: &str, key: &str) -> bool {
     name == key && NOT_ATTRIBUTES.contains(&key)
 }
 
 /// The API for an Envoy domain, by the same rules. Gateways make up domains such as
 /// `default/gateway/http`, and their users cannot change them.
 pub fn api_name(domain: &str) -> String {
-    let name = valid_name(domain, NAME_BYTES_MAX);
+    let name = sanitize_name(domain, NAME_BYTES_MAX);
     if is_reserved(&name) { name + "_" } else { name }
 }
 
-fn valid_name(text: &str, bytes_max: usize) -> String {
+fn sanitize_name(text: &str, bytes_max: usize) -> String {
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || c == '_' || c == '-';
     let mut name: String = text.chars().map(|c| if is_allowed(c) { c } else { '_' }).collect();
     if !name.starts_with(|c: char| c.is_ascii_alphabetic() || c == '_') {
@@ -138,7 +138,8 @@ mod tests {
 
     #[test]
     fn each_plain_entry_has_a_name_of_its_own() {
-        let names = PlainNames::of(&["path", "path_", "a.b", "a_b", "entry_1", "path", "user"]);
+        let names =
+            PlainNames::from_keys(&["path", "path_", "a.b", "a_b", "entry_1", "path", "user"]);
         let found: Vec<String> = (0..7).map(|position| names.name_of(position)).collect();
         assert_eq!(found, ["path_", "entry_2", "a_b", "entry_4", "entry_5", "path__2", "user"]);
         for (position, name) in found.iter().enumerate() {

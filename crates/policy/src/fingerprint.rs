@@ -14,7 +14,7 @@ impl Fingerprint {
         Self(FNV_OFFSET_BASIS)
     }
 
-    pub(super) fn part(&mut self, part: &[u8]) -> &mut Self {
+    pub(super) fn update(&mut self, part: &[u8]) -> &mut Self {
         for byte in (part.len() as u64).to_le_bytes().iter().chain(part) {
             self.0 = (self.0 ^ u64::from(*byte)).wrapping_mul(FNV_PRIME);
         }
@@ -33,15 +33,15 @@ mod tests {
 
     #[test]
     fn the_hash_depends_on_the_length_of_parts_and_never_changes() {
-        let of = |parts: &[&[u8]]| {
+        let hash_of = |parts: &[&[u8]]| {
             let mut hash = Fingerprint::new();
             for part in parts {
-                hash.part(part);
+                hash.update(part);
             }
             hash.finish()
         };
-        assert_ne!(of(&[b"ab", b"c"]), of(&[b"a", b"bc"]));
-        assert_eq!(of(&[]), 0xcbf2_9ce4_8422_2325);
-        assert_eq!(of(&[b"media", b"images_post"]), of(&[b"media", b"images_post"]));
+        assert_ne!(hash_of(&[b"ab", b"c"]), hash_of(&[b"a", b"bc"]));
+        assert_eq!(hash_of(&[]), 0xcbf2_9ce4_8422_2325);
+        assert_eq!(hash_of(&[b"media", b"images_post"]), hash_of(&[b"media", b"images_post"]));
     }
 }

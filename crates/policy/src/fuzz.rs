@@ -2,10 +2,10 @@
 
 use core::cell::OnceCell;
 
+use tollkeeper_engine::batch::{Command, CommandDetails, Operands, Outcome};
 use tollkeeper_engine::charge::Charge;
 use tollkeeper_engine::decision::Decision;
 use tollkeeper_engine::fuzzing::Choices;
-use tollkeeper_engine::group::{Command, Details, Operands, Outcome};
 use tollkeeper_engine::key::Seed;
 use tollkeeper_engine::kinds::Period;
 use tollkeeper_engine::quota::{Align, Kind};
@@ -21,7 +21,7 @@ use super::text::quota::{QuotaContext, QuotaText, format_quota};
 use super::text::route::Route;
 use super::{
     Account, Applicability, Context, Handle, Identities, Identity, Mode, OverrideText, Overrides,
-    Policy, Rendered, Request, Scratch, Source, Test, diff, parse_time, render_report,
+    Policy, RenderedReply, Request, Scratch, Source, Test, diff, parse_time, render_report,
 };
 
 const SEED: Seed = Seed::new([7; 16]);
@@ -56,7 +56,7 @@ fn compile(text: &str) -> Result<Policy, String> {
     Policy::compile(&[Source { name: "f", text }], &SEED).map_err(|errors| errors.to_string())
 }
 
-fn moment(nanos: u64) -> Now {
+fn now_at(nanos: u64) -> Now {
     let utc = UtcTime::from_nanos(1_714_752_900 * SECOND + nanos);
     Now::new(Timestamp::from_nanos(nanos), utc)
 }
@@ -79,7 +79,7 @@ pub fn policy(input: &[u8]) {
 ///
 /// # Errors
 /// The text is no policy.
-pub fn compile_and_ask(text: &str) -> Result<(), String> {
+pub fn compile_and_check(text: &str) -> Result<(), String> {
     World::new(&compile(text)?, text, &[]).run();
     Ok(())
 }
@@ -122,7 +122,7 @@ fn decide_charges(
     state: &State,
     charges: &[Charge],
     now: Now,
-    details: &mut Details,
+    details: &mut CommandDetails,
 ) -> Option<Decision> {
     let command = Command::Check { charges: charges.len() as u16, id: None };
     let operands = Operands { charges, ..Operands::default() };
@@ -132,8 +132,8 @@ fn decide_charges(
     }
 }
 
-fn assert_valid_reply(handle: &Handle, rendered: &Rendered) {
-    let is_json = handle.reply.body_type == crate::text::words::BodyType::Json;
+fn assert_valid_reply(handle: &Handle, rendered: &RenderedReply) {
+    let is_json = handle.reply.body_type == crate::text::keywords::BodyType::Json;
     if let Some(body) = rendered.body().filter(|_| is_json) {
         let read: Result<serde_json::Value, _> = serde_json::from_str(body);
         // JSON allows numbers such as 2e26040, although they fit no float.
@@ -169,7 +169,7 @@ impl<'a> World<'a> {
         let changes = diff(policy, policy);
         assert!(changes.is_empty(), "a policy differs from itself: {changes:?}");
         for (_, limit) in policy.api_limits() {
-            assert_eq!(limit.share.is_some(), limit.no_share().is_none(), "{limit:?}");
+            assert_eq!(limit.share.is_some(), limit.no_share_reason().is_none(), "{limit:?}");
         }
         assert!(policy.shares().is_empty() || policy.language() >= 5);
 
@@ -188,10 +188,10 @@ impl<'a> World<'a> {
             let request = Request { values: &values, costs: &costs };
             // The service does this when it takes a request.
             handle.slots.with_attributes(&request, |request| {
-                self.request(handle, request);
-                self.by_class(handle, request, text);
+                self.check_request(handle, request);
+                self.check_class_equivalence(handle, request, text);
             });
-            self.change(handle);
+            self.apply_random_change(handle);
         }
     }
 
@@ -215,8 +215,8 @@ impl<'a> World<'a> {
     }
 
     /// Sends a request. The reply must be valid, and the explanation must agree with the charges.
-    fn request(&mut self, handle: &Handle, request: &Request<'_>) {
-        let now = moment(self.nanos);
+    fn check_request(&mut self, handle: &Handle, request: &Request<'_>) {
+        let now = now_at(self.nanos);
         let context = Context {
             now: now.utc,
             calendar: now.utc,
@@ -224,11 +224,11 @@ impl<'a> World<'a> {
             overrides: Some(&self.overrides).filter(|known| !known.is_empty()),
         };
 
-        let (scratch, mut rendered) = (&mut self.scratch, Rendered::default());
+        let (scratch, mut rendered) = (&mut self.scratch, RenderedReply::default());
         let mut charges = Vec::new();
         let mut limits = Vec::new();
-        let mut details = Details::default();
-        handle.keep_payment_totals(&self.state, now.utc);
+        let mut details = CommandDetails::default();
+        handle.configure_payment_totals(&self.state, now.utc);
         match handle.resolve(request, &context, scratch, &mut charges, &mut limits) {
             Ok(resolved) => {
                 let ruled = handle.rules.decision(&resolved, now);
@@ -247,27 +247,34 @@ impl<'a> World<'a> {
             }
             Err(error) => {
                 let _ = error.describe(handle).to_string();
-                handle.render_misfit(request, &self.identities, &mut rendered);
+                handle.render_bad_request(request, &self.identities, &mut rendered);
             }
         }
         assert_valid_reply(handle, &rendered);
 
         if let Ok(explained) = handle.explain(request, &context, scratch)
-            && let Some((None, mut asked)) = resolve(handle, request, &context, scratch)
+            && let Some((None, mut resolved_charges)) = resolve(handle, request, &context, scratch)
         {
-            let told = explained.limits.iter().filter_map(|limit| match &limit.part {
-                Applicability::Charged(charge) => Some(named_charge(handle, limit.limit, charge)),
-                _ => None,
-            });
-            let told: Vec<NamedCharge> = told.collect();
+            let explained_charges =
+                explained.limits.iter().filter_map(|limit| match &limit.applicability {
+                    Applicability::Charged(charge) => {
+                        Some(named_charge(handle, limit.limit, charge))
+                    }
+                    _ => None,
+                });
+            let explained_charges: Vec<NamedCharge> = explained_charges.collect();
             if handle.limits.has_chains() {
                 // Resolving appends fallback limits last, but an explanation is in the order of the
                 // handle's limits. Each charge includes its position in the chain.
-                asked.sort_by_key(|(name, _)| {
+                resolved_charges.sort_by_key(|(name, _)| {
                     handle.limits().iter().position(|limit| limit.qualified_name() == *name)
                 });
             }
-            assert_eq!(told, asked, "explained otherwise than resolved: {}", self.text);
+            assert_eq!(
+                explained_charges, resolved_charges,
+                "explained otherwise than resolved: {}",
+                self.text
+            );
         }
 
         if handle.class().is_none() {
@@ -279,13 +286,13 @@ impl<'a> World<'a> {
     }
 
     /// A request is charged the same whether the caller names its class or lets the router find it.
-    fn by_class(&mut self, api: &Handle, request: &Request<'_>, text: &str) {
+    fn check_class_equivalence(&mut self, api: &Handle, request: &Request<'_>, text: &str) {
         if api.class().is_some() || !request.costs.is_empty() {
             return;
         }
         let context = Context {
-            now: moment(self.nanos).utc,
-            calendar: moment(self.nanos).utc,
+            now: now_at(self.nanos).utc,
+            calendar: now_at(self.nanos).utc,
             identities: Some(&self.identities).filter(|known| known.count() > 0),
             overrides: Some(&self.overrides).filter(|known| !known.is_empty()),
         };
@@ -301,17 +308,17 @@ impl<'a> World<'a> {
                 continue;
             }
             let handle =
-                self.policy.handle_of(api.api(), Some(class)).expect("a class has a handle");
+                self.policy.find_handle(api.api(), Some(class)).expect("a class has a handle");
             let value = |name: &str| api.slot(name).and_then(|slot| request.values[slot]);
             let values: Vec<_> = handle.slots().iter().map(|slot| value(&slot.name)).collect();
             let part = resolve(handle, &Request { values: &values, costs: &[] }, &context, scratch);
             assert_eq!(whole, part, "class `{class}` asks otherwise: {text}\n{values:?}");
-            if let (Some(one), Some((None, charges))) = (handle.single_limit(), &part)
-                && let Some(Some(value)) = values.get(usize::from(one.slot))
+            if let (Some(single), Some((None, charges))) = (handle.single_limit(), &part)
+                && let Some(Some(value)) = values.get(usize::from(single.slot))
                 && context.overrides.is_none()
                 && value.len() <= 1024
             {
-                let key = format!("{:?}", one.key(value));
+                let key = format!("{:?}", single.key(value));
                 assert!(
                     charges.len() == 1 && charges[0].1.contains(&key),
                     "{key} {charges:?} {text}"
@@ -321,7 +328,7 @@ impl<'a> World<'a> {
     }
 
     /// Lets time pass, or sets an identity or an override.
-    fn change(&mut self, handle: &Handle) {
+    fn apply_random_change(&mut self, handle: &Handle) {
         const QUOTAS: [&str; 6] =
             ["600/min burst 1200", "5/day", "unlimited", "block", "3/min, 9/day", "1/month"];
 
@@ -370,11 +377,11 @@ pub fn texts(input: &[u8]) {
     let Some((kind, rest)) = input.split_first() else { return };
     let text = core::str::from_utf8(rest).ok();
     match (kind & 7, text) {
-        (0 | 1, Some(text)) => quota(text),
-        (2, Some(text)) => moments(text),
-        (3, _) => calendar(rest),
-        (4, _) => route(rest),
-        (5, Some(text)) => template(text),
+        (0 | 1, Some(text)) => check_quota(text),
+        (2, Some(text)) => check_times(text),
+        (3, _) => check_calendar(rest),
+        (4, _) => check_route(rest),
+        (5, Some(text)) => check_template(text),
         (6 | 7, _) => {
             let _ = address::parse(rest);
             if let Some(net) = text.and_then(address::IpNetwork::parse) {
@@ -387,7 +394,7 @@ pub fn texts(input: &[u8]) {
 }
 
 /// A quota reads the same after it was written. Errors have their location in the text.
-fn quota(text: &str) {
+fn check_quota(text: &str) {
     let kinds = [
         Kind::Bucket,
         Kind::Sliding,
@@ -434,21 +441,21 @@ fn quota(text: &str) {
     }
 }
 
-fn moments(text: &str) {
+fn check_times(text: &str) {
     if let Some(at) = parse_rfc3339(text) {
         let (secs, mut out) = (at.as_nanos() / SECOND, String::new());
         write_rfc3339(secs, &mut out).expect("a text takes all");
         assert_eq!(parse_rfc3339(&out).map(|again| again.as_nanos() / SECOND), Some(secs), "{out}");
     }
     let _ = parse_time(text);
-    Zone::named(text);
+    Zone::from_name(text);
     for period in Period::ALL {
         let _ = Anchor::parse(period, text);
     }
 }
 
 /// A calendar window contains the time that it was found for, and the next window follows it.
-fn calendar(input: &[u8]) {
+fn check_calendar(input: &[u8]) {
     thread_local!(static ZONES: OnceCell<Vec<String>> = const { OnceCell::new() });
     let mut choices = Choices(input);
     let (period, number) = (choices.u8(), choices.u8());
@@ -462,12 +469,12 @@ fn calendar(input: &[u8]) {
     };
     let secs = u32::from(choices.u16()) | u32::from(choices.u16()) << 16;
 
-    let named = core::str::from_utf8(choices.0).ok().and_then(Zone::named);
+    let named = core::str::from_utf8(choices.0).ok().and_then(Zone::from_name);
     let zone = named.or_else(|| {
         let place = usize::from(choices.u16());
         ZONES.with(|zones| {
             let zones = zones.get_or_init(Zone::names);
-            Zone::named(&zones[place % zones.len()])
+            Zone::from_name(&zones[place % zones.len()])
         })
     });
     let Some(zone) = zone else { return };
@@ -488,7 +495,7 @@ fn calendar(input: &[u8]) {
 }
 
 /// Normalizing twice changes nothing more, and a route reads as it was written.
-fn route(input: &[u8]) {
+fn check_route(input: &[u8]) {
     let (mut scratch, mut again) = (Vec::new(), Vec::new());
     let normal = normalize(input, &mut scratch);
     assert_eq!(normalize(normal, &mut again), normal, "a normal path is changed");
@@ -502,7 +509,7 @@ fn route(input: &[u8]) {
 }
 
 /// Uses a text as a header and as the body of denials.
-fn template(text: &str) {
+fn check_template(text: &str) {
     let quote = |c: char| match c {
         '"' | '\\' => format!("\\{c}"),
         c if c.is_control() => format!("\\u{:04X}", u32::from(c)),

@@ -36,13 +36,13 @@ mod compiled_test;
 
 mod compile;
 
-mod script;
+mod test_runner;
 
 pub mod envoy_names;
 
 // What operators ask for and change while a policy is in force.
 mod describe;
-mod numbers;
+mod id_registry;
 mod operator;
 
 mod legacy;
@@ -71,77 +71,78 @@ pub use compiled::{BUILT_IN, IdentityHashes, LimitInfo, Policy, Source, version_
 pub use compiled_test::Test;
 pub use datetime::month::Month;
 pub use datetime::{format_time, parse_time};
-pub use describe::diff::{Change, ChangeSort, CounterEffect, diff, render_changes};
+pub use describe::diff::{Change, ChangeKind, CounterEffect, diff, render_changes};
 pub use describe::example_requests::{ExampleCustomer, ExampleRequest};
 #[cfg(any(test, feature = "testing"))]
 pub use examples::EXAMPLES;
+pub use id_registry::{IdAllocationError, IdAssignment, IdRegistry, LimitIdRecord, RuleMetricIds};
 pub use legacy::names::WindowChange;
-pub use numbers::{LimitNumber, NumberedName, Numbers, OutOfNumbers, RuleNumbers};
 pub use operator::allowed_scripts::AllowedScripts;
 pub use operator::balances::{CustomerError, PrepaidLimit};
 pub use operator::change::{
-    ChangeResult, CreditOrders, OperatorChange, OperatorRecords, SetCounter, SetCounters, batches,
+    ChangeResult, CreditChanges, OperatorChange, OperatorRecords, SetCounter, SetCounters, batches,
 };
 pub use operator::override_index::OverrideIndex;
 pub use operator::override_records::{
     OverrideId, OverrideRecord, OverrideRecords, StoredOverride, layer_id, override_id,
 };
 pub use operator::principals::{
-    ANONYMOUS, Principal, PrincipalError, Principals, Rights, TokenHash, parse_token,
+    ANONYMOUS, Permissions, Principal, PrincipalError, Principals, TokenHash, parse_token,
 };
 pub use path::is_same_path;
 pub use proxies::{HopSyntax, ProxyNetwork, ProxyNetworkError, TrustedProxies};
 pub use runtime::attributes::address::{UNKNOWN_ADDRESS, parse_address};
-pub use runtime::attributes::carried::AMBIGUOUS_VALUE;
+pub use runtime::attributes::extract::AMBIGUOUS_VALUE;
 #[cfg(any(test, fuzzing))]
-pub use runtime::attributes::carried::fuzz::carried as fuzz_carried;
+pub use runtime::attributes::extract::fuzz::extractors as fuzz_carried;
 pub use runtime::attributes::identities::{
     ACCOUNT, Account, AccountRef, Identities, Identity, IdentityHasher, IdentityIndex,
-    account_attribute, is_about_accounts, is_null, is_placeholder, is_transition, of_account,
-    short_hash,
+    account_attribute, account_record_name, is_account_record, is_null, is_placeholder,
+    is_transition, short_hash,
 };
 pub use runtime::attributes::request::{Request, RequestPart, ValueProblem};
-pub use runtime::attributes::resolved::{Lack, ResolveError, Resolved};
-pub use runtime::billing::roles::Role;
-pub use runtime::billing::totals::{AttributeChange, KeptSize, RunningWindow};
+pub use runtime::attributes::resolved::{ResolveError, Resolved, UnusableAttribute};
+pub use runtime::billing::roles::CounterRole;
+pub use runtime::billing::totals::{AttributeChange, CurrentWindow, RetainedSize};
 pub use runtime::handle::envoy::EnvoySettings;
 pub use runtime::handle::limits::Limits;
 pub use runtime::handle::meters::Meters;
 pub use runtime::handle::routing::Routing;
 pub use runtime::handle::single_limit::SingleLimit;
-pub use runtime::handle::slots::{AttributeSlot, Need, SlotUse, Slots};
-pub use runtime::handle::{Handle, OutageReply};
+pub use runtime::handle::slots::{AttributeSlot, Requirement, SlotUse, Slots};
+pub use runtime::handle::{Handle, UnavailableReply};
+pub use runtime::inspect::coverage::{
+    AddressRole, CoverageTarget, Finding, FindingKind, NeverApplied, PolicyCoverage, Sample,
+    SampleKind,
+};
 pub use runtime::inspect::explain::{
     AnswerExplanation, Applicability, DenyingRules, Explanation, LimitExplanation,
 };
-pub use runtime::inspect::liveness::{
-    AddressRole, Evidence, Finding, FindingKind, Guard, NeverApplied, Occasion, Sample,
-};
 pub use runtime::inspect::subject::{HASH, ParseHashError, Subject, parse_hash};
 pub use runtime::inspect::usage::{CounterUsage, UnknownCounter, Usage};
-pub use runtime::limit::answer::NoShare;
 pub use runtime::limit::capacity::Capacity;
 pub use runtime::limit::charge::Context;
 pub use runtime::limit::key_scheme::KeyScheme;
-pub use runtime::limit::name::{NAME_VALUE_BYTES_MAX, name_attributes, name_has};
+pub use runtime::limit::name::{NAME_VALUE_BYTES_MAX, name_attributes, name_matches};
+pub use runtime::limit::no_share::NoShareReason;
 pub use runtime::limit::overrides::{Override, Overrides};
 pub use runtime::limit::pricing::Pricing;
 pub use runtime::limit::scratch::Scratch;
-pub use runtime::limit::{Alerts, ChainRole, Charging, Limit, Retention, UnfitValue};
+pub use runtime::limit::{Alerts, ChainRole, Charging, Limit, Retention, UnusableValue};
 pub use runtime::matching::rules::{Rule, Rules};
-pub use runtime::render::{Rendered, Requester};
+pub use runtime::render::{RenderedReply, Requester};
 pub use runtime::resolving::facts::AccountAndTier;
 pub use runtime::resolving::resolve::{Price, ResolvedReport, SkippedLimit, follow_up_amounts};
 pub use runtime::templates::structured::window_secs;
-pub use script::report::{TestFailure, TestOutcome, TestReport, render_report};
+pub use test_runner::report::{TestFailure, TestOutcome, TestReport, render_report};
 pub use text::amount::{Measure, format_duration};
 pub use text::amount::{ValueTextError, parse_amount, parse_duration};
 pub use text::attribute::{CARRIERS, Origin};
 pub use text::code::ErrorCode;
 pub use text::document::REQUESTS;
 pub use text::error::{LoadError, LoadErrors, did_you_mean};
-pub use text::keys::is_name;
-pub use text::limit::{HIDDEN_BY_LIMITS, NOT_FOR_LIMITS};
+pub use text::keywords::{AnswerFrom, Mode, RuleEffect, WhenUnavailable};
+pub use text::limit::{RESERVED_LIMIT_NAMES, SHADOWED_BY_LIMITS};
 pub use text::printable::{printable, printable_lines, printable_quoted, printable_toml};
 pub use text::quota::format_quota;
-pub use text::words::{AnswerFrom, Mode, RuleEffect, WhenUnavailable};
+pub use text::table_reader::is_name;

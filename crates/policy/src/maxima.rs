@@ -27,7 +27,7 @@ pub const HANDLES_MAX: usize = 1024;
 pub const HANDLE_NUMBERS_MAX: usize = 1 << 16;
 
 /// APIs with metrics of their own. Any further ones share theirs.
-pub const COUNTED_APIS_MAX: usize = 255;
+pub const METRIC_APIS_MAX: usize = 255;
 
 /// Bytes of a name: of an API, a class, a limit, an attribute or a meter.
 pub const NAME_BYTES_MAX: usize = 64;
@@ -48,7 +48,7 @@ pub const VALUES_MAX: usize = 8192;
 pub const RULES_MAX: usize = 1024;
 
 /// Indexes of rules and attributes in metrics. Any further ones share the last.
-pub const RULE_NUMBERS_MAX: usize = 4096;
+pub const RULE_METRIC_IDS_MAX: usize = 4096;
 
 /// Recorded identities, and also accounts with a tier.
 pub const IDENTITIES_MAX: usize = 20_000_000;
@@ -132,6 +132,6 @@ const _: () = {
     assert!(KEY_ATTRIBUTES_MAX <= SLOTS_MAX);
     assert!(LIMITS_MAX < u16::MAX as usize);
     assert!(HANDLES_MAX < u16::MAX as usize && HANDLES_MAX <= HANDLE_NUMBERS_MAX);
-    assert!(RULES_MAX <= RULE_NUMBERS_MAX && RULE_NUMBERS_MAX <= u16::MAX as usize);
+    assert!(RULES_MAX <= RULE_METRIC_IDS_MAX && RULE_METRIC_IDS_MAX <= u16::MAX as usize);
     assert!(CHARGES_MAX < u16::MAX as usize);
 };

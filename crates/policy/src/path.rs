@@ -25,12 +25,12 @@ pub(crate) fn normalize_method(method: &[u8]) -> &[u8] {
 ///
 /// A path that is normal already is not copied. Any other is written to `scratch`.
 pub(crate) fn normalize<'a>(target: &'a [u8], scratch: &'a mut Vec<u8>) -> &'a [u8] {
-    if let Some(path) = normal_path(target) {
+    if let Some(path) = path_if_normalized(target) {
         return path;
     }
 
     scratch.clear();
-    let target = without_host(target);
+    let target = strip_host(target);
     let end = target.iter().position(|byte| b"?#".contains(byte)).unwrap_or(target.len());
     for segment in target[..end].split(|byte| b"/\\".contains(byte)) {
         push_segment(segment, scratch);
@@ -47,7 +47,7 @@ pub fn is_same_path(a: &[u8], b: &[u8]) -> bool {
 }
 
 /// Bytes that stand for themselves in a normal path. All others are escaped there.
-const PLAIN: [bool; 256] = {
+const UNESCAPED: [bool; 256] = {
     let mut plain = [false; 256];
     let mut byte = 0;
     while byte < 256 {
@@ -61,12 +61,12 @@ const PLAIN: [bool; 256] = {
     plain
 };
 
-fn is_plain(byte: u8) -> bool {
-    PLAIN[usize::from(byte)]
+fn is_unescaped(byte: u8) -> bool {
+    UNESCAPED[usize::from(byte)]
 }
 
 /// The path before the query, if it is in normal form.
-fn normal_path(target: &[u8]) -> Option<&[u8]> {
+fn path_if_normalized(target: &[u8]) -> Option<&[u8]> {
     let [b'/', ..] = target else { return None };
 
     // Where the current segment begins.
@@ -75,10 +75,10 @@ fn normal_path(target: &[u8]) -> Option<&[u8]> {
     loop {
         let byte = target.get(at).copied();
         match byte {
-            Some(byte) if is_plain(byte) => at += 1,
+            Some(byte) if is_unescaped(byte) => at += 1,
             Some(b'%') => {
                 let digits = target.get(at + 1..at + 3)?;
-                let needs_escape = decoded(digits).is_some_and(|byte| !is_plain(byte));
+                let needs_escape = decode_hex_byte(digits).is_some_and(|byte| !is_unescaped(byte));
                 if !needs_escape || digits.iter().any(u8::is_ascii_lowercase) {
                     return None;
                 }
@@ -105,13 +105,13 @@ fn normal_path(target: &[u8]) -> Option<&[u8]> {
 }
 
 /// The byte that the first two hexadecimal digits stand for.
-fn decoded(digits: &[u8]) -> Option<u8> {
+fn decode_hex_byte(digits: &[u8]) -> Option<u8> {
     let digit = |at: usize| char::from(*digits.get(at)?).to_digit(16);
     Some((digit(0)? << 4 | digit(1)?) as u8)
 }
 
 /// A target without `http://host`, which clients may send, too.
-fn without_host(target: &[u8]) -> &[u8] {
+fn strip_host(target: &[u8]) -> &[u8] {
     let of_scheme = |byte: &&u8| byte.is_ascii_alphanumeric() || b"+-.".contains(byte);
     let scheme = target.iter().take_while(of_scheme).count();
     match &target[scheme..] {
@@ -136,13 +136,13 @@ fn push_segment(segment: &[u8], out: &mut Vec<u8>) {
         let escaped = match first {
             // Servers for Java ignore what follows.
             b';' => break,
-            b'%' => decoded(tail),
+            b'%' => decode_hex_byte(tail),
             _ => None,
         };
         rest = if escaped.is_some() { &tail[2..] } else { tail };
 
         let byte = escaped.unwrap_or(*first);
-        if is_plain(byte) {
+        if is_unescaped(byte) {
             out.push(byte)
         } else {
             out.extend([b'%', DIGITS[usize::from(byte >> 4)], DIGITS[usize::from(byte & 0x0F)]])
@@ -274,7 +274,7 @@ pub(crate) mod tests {
         #[test]
         fn normal_form_is_stable(path in "[a-c/.%0-9A-Fa-f?;:\\\\]{0,24}") {
             let once = normal(&path);
-            prop_assert_eq!(normal_path(once.as_bytes()), Some(once.as_bytes()), "{}", path);
+            prop_assert_eq!(path_if_normalized(once.as_bytes()), Some(once.as_bytes()), "{}", path);
             prop_assert_eq!(normal(&once), once);
         }
 
@@ -282,7 +282,7 @@ pub(crate) mod tests {
         fn normal_form_takes_any_bytes(path in prop::collection::vec(any::<u8>(), 0..64)) {
             let mut scratch = Vec::new();
             let once = normalize(&path, &mut scratch).to_vec();
-            prop_assert_eq!(normal_path(&once), Some(&*once));
+            prop_assert_eq!(path_if_normalized(&once), Some(&*once));
         }
     }
 }

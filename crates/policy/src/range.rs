@@ -18,15 +18,15 @@ impl NumberRange {
             return None;
         }
 
-        let min = if min.is_empty() { 0 } else { whole_number(min.as_bytes())? };
-        let max = if max.is_empty() { u64::MAX } else { whole_number(max.as_bytes())? };
+        let min = if min.is_empty() { 0 } else { parse_unsigned(min.as_bytes())? };
+        let max = if max.is_empty() { u64::MAX } else { parse_unsigned(max.as_bytes())? };
         (min <= max).then_some(Self { min, max })
     }
 
     /// Whether the value of an attribute, such as `42`, is a whole number within the range.
     #[inline(never)]
     pub(crate) fn matches(self, value: &[u8]) -> bool {
-        whole_number(value).is_some_and(|number| self.contains(number))
+        parse_unsigned(value).is_some_and(|number| self.contains(number))
     }
 
     pub(crate) fn contains(self, number: u64) -> bool {
@@ -54,7 +54,7 @@ impl fmt::Display for NumberRange {
 }
 
 /// Reads decimal digits, and nothing else. A number that is too large counts as the largest.
-pub(crate) fn whole_number(value: &[u8]) -> Option<u64> {
+pub(crate) fn parse_unsigned(value: &[u8]) -> Option<u64> {
     let mut number = 0_u64;
     for byte in value {
         let digit = char::from(*byte).to_digit(10)?;
@@ -63,7 +63,7 @@ pub(crate) fn whole_number(value: &[u8]) -> Option<u64> {
     (!value.is_empty()).then_some(number)
 }
 
-/// Whether a value is neither empty nor a [`whole_number`]. Many servers still read a number from
+/// Whether a value is neither empty nor a [`parse_unsigned`]. Many servers still read a number from
 /// `+501`, `501x` or `5e3`, so no range can say whether it has such a value.
 pub(crate) fn is_malformed_number(value: &[u8]) -> bool {
     !value.iter().all(u8::is_ascii_digit)

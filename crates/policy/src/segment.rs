@@ -49,11 +49,11 @@ impl SegmentTemplate {
     /// Whether it matches the segment of a request, in any case.
     #[inline(never)]
     pub(crate) fn matches(&self, segment: &[u8]) -> bool {
-        self.place_of(self.separators.len(), segment).is_some()
+        self.parameter_range(self.separators.len(), segment).is_some()
     }
 
     /// Where the parameter with this index is in a segment.
-    pub(crate) fn place_of(&self, index: usize, segment: &[u8]) -> Option<Range<usize>> {
+    pub(crate) fn parameter_range(&self, index: usize, segment: &[u8]) -> Option<Range<usize>> {
         let mut start = self.prefix.len();
         let end = segment.len().checked_sub(self.suffix.len()).filter(|end| *end > start)?;
         let has_ends = segment[..start].eq_ignore_ascii_case(&self.prefix)
@@ -119,7 +119,7 @@ impl Parameter {
         let segment = path.split(|byte| *byte == b'/').nth(self.segment + 1)?;
         match &self.within {
             None => Some(segment),
-            Some((template, index)) => segment.get(template.place_of(*index, segment)?),
+            Some((template, index)) => segment.get(template.parameter_range(*index, segment)?),
         }
     }
 }

@@ -11,7 +11,7 @@ pub(crate) use super::compiled::{Policy, Source};
 #[cfg(test)]
 pub(crate) use super::examples::EXAMPLES;
 #[cfg(test)]
-pub(crate) use super::numbers::Numbers;
+pub(crate) use super::id_registry::IdRegistry;
 
 pub(crate) const SEED: Seed = Seed::new([7; 16]);
 

@@ -1,7 +1,7 @@
 //! How much work a command, a transaction or a script may do.
 //!
-//! Each is first tried where it arrives, with [`Budget::quick`]. Nearly all end within that. The
-//! others change nothing, and are tried again on a thread of their own with [`Budget::slow`].
+//! Each is first tried where it arrives, with [`WorkBudget::fast`]. Nearly all end within that. The
+//! others change nothing, and are tried again on a thread of their own with [`WorkBudget::slow`].
 //!
 //! Steps end nearly all work that is too long. The clock ends the rest: one instruction of Lua can
 //! compare two long strings, or search a table whose keys collide. The slow budget counts only the
@@ -13,13 +13,13 @@
 use tollkeeper_platform::clock::SystemClock;
 
 /// The steps of a first try. A step is about one instruction of Lua, or 10 ns.
-const QUICK_STEPS: u64 = 20_000;
+const FAST_STEPS: u64 = 20_000;
 
 /// The time of a first try. Debug builds have no limit, so that each of their runs is the same.
-const QUICK_NANOS: u64 = if cfg!(debug_assertions) { u64::MAX } else { 250_000 };
+const FAST_NANOS: u64 = if cfg!(debug_assertions) { u64::MAX } else { 250_000 };
 
 /// The memory of a script's first try.
-const QUICK_BYTES: usize = 256 << 10;
+const FAST_BYTES: usize = 256 << 10;
 
 /// The most steps of a command.
 pub const STEPS_MAX: u64 = 20_000_000;
@@ -34,7 +34,7 @@ pub const BYTES_MAX: usize = 16 << 20;
 pub const SCRIPT_BYTES_MAX: usize = 8 << 20;
 
 /// The clock is read once in so many steps, so a usual command never reads it.
-const STEPS_PER_READING: u64 = 2_000;
+const STEPS_PER_CLOCK_CHECK: u64 = 2_000;
 
 /// Long work offers its processor to others after the first time, and then this often. Otherwise a
 /// thread that wakes for a check of a policy can wait for milliseconds, whatever its priority.
@@ -51,7 +51,7 @@ const ITEM_BYTES: usize = 128;
 
 /// The resource that was used up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Exceeded {
+pub enum ExceededResource {
     /// The steps.
     Steps,
     /// The time.
@@ -62,48 +62,48 @@ pub enum Exceeded {
 
 /// What is left for one command. Once it is exceeded, it stays so.
 #[derive(Debug)]
-pub struct Budget {
+pub struct WorkBudget {
     spent: u64,
     steps_max: u64,
     bytes_max: usize,
     nanos_max: u64,
     /// The time so far.
-    nanos: u64,
+    elapsed_nanos: u64,
     /// The raw time of the last reading.
-    read_at: Option<u64>,
+    last_checked_at: Option<u64>,
     /// For how long the thread had worked when a slow budget began. `None` for any other.
-    worked_from: Option<u64>,
+    cpu_start_nanos: Option<u64>,
     /// The clock is read again once so many steps are spent.
-    next_reading: u64,
+    next_clock_check: u64,
     /// It yields once it has taken so many nanoseconds.
     next_yield: u64,
-    exceeded: Option<Exceeded>,
+    exceeded: Option<ExceededResource>,
 }
 
-impl Budget {
+impl WorkBudget {
     /// For a thread that has other requests to serve.
-    pub fn quick() -> Self {
-        Self { bytes_max: QUICK_BYTES, nanos_max: QUICK_NANOS, ..Self::of_steps(QUICK_STEPS) }
+    pub fn fast() -> Self {
+        Self { bytes_max: FAST_BYTES, nanos_max: FAST_NANOS, ..Self::with_steps(FAST_STEPS) }
     }
 
     /// All that a command may use, on the [slow](crate::slow) thread.
     pub fn slow() -> Self {
-        let worked_from = Some(SystemClock::worked());
+        let cpu_start_nanos = Some(SystemClock::thread_cpu_nanos());
         let next_yield = FIRST_YIELD_NANOS;
-        Self { nanos_max: NANOS_MAX, worked_from, next_yield, ..Self::of_steps(STEPS_MAX) }
+        Self { nanos_max: NANOS_MAX, cpu_start_nanos, next_yield, ..Self::with_steps(STEPS_MAX) }
     }
 
     /// So many steps, with all the memory and any time.
-    pub fn of_steps(steps_max: u64) -> Self {
+    pub fn with_steps(steps_max: u64) -> Self {
         Self {
             spent: 0,
             steps_max,
             bytes_max: SCRIPT_BYTES_MAX,
             nanos_max: u64::MAX,
-            nanos: 0,
-            read_at: None,
-            worked_from: None,
-            next_reading: STEPS_PER_READING,
+            elapsed_nanos: 0,
+            last_checked_at: None,
+            cpu_start_nanos: None,
+            next_clock_check: STEPS_PER_CLOCK_CHECK,
             next_yield: u64::MAX,
             exceeded: None,
         }
@@ -114,49 +114,49 @@ impl Budget {
     /// # Errors
     /// The budget is exceeded, so the work must end.
     #[inline]
-    pub fn spend(&mut self, steps: u64) -> Result<(), Exceeded> {
+    pub fn spend(&mut self, steps: u64) -> Result<(), ExceededResource> {
         self.spent = self.spent.saturating_add(steps);
         if self.spent > self.steps_max {
-            self.exceed(Exceeded::Steps);
-        } else if self.spent >= self.next_reading {
-            self.read_clock();
+            self.mark_exceeded(ExceededResource::Steps);
+        } else if self.spent >= self.next_clock_check {
+            self.check_clock();
         }
         self.exceeded.map_or(Ok(()), Err)
     }
 
     /// Ends the budget if its time is over. The time begins with the first reading.
-    pub fn read_clock(&mut self) {
-        self.next_reading = self.spent.saturating_add(STEPS_PER_READING);
+    pub fn check_clock(&mut self) {
+        self.next_clock_check = self.spent.saturating_add(STEPS_PER_CLOCK_CHECK);
         if self.nanos_max < u64::MAX {
             let now = SystemClock::raw();
-            self.handle_time(now, SystemClock::worked);
-            if self.nanos >= self.next_yield {
+            self.update_elapsed(now, SystemClock::thread_cpu_nanos);
+            if self.elapsed_nanos >= self.next_yield {
                 std::thread::yield_now();
                 // On a busy machine, it gives away at most half of its time.
-                let given = SystemClock::raw().saturating_sub(now);
-                self.next_yield = self.nanos + 2 * given + YIELD_NANOS;
+                let yielded = SystemClock::raw().saturating_sub(now);
+                self.next_yield = self.elapsed_nanos + 2 * yielded + YIELD_NANOS;
             }
         }
     }
 
     /// `worked` takes a system call, so it is asked only once the time that has passed is too much.
-    fn handle_time(&mut self, now: u64, worked: impl FnOnce() -> u64) {
-        let last_reading = self.read_at.replace(now).unwrap_or(now);
-        self.nanos += now.saturating_sub(last_reading);
+    fn update_elapsed(&mut self, now: u64, worked: impl FnOnce() -> u64) {
+        let last_reading = self.last_checked_at.replace(now).unwrap_or(now);
+        self.elapsed_nanos += now.saturating_sub(last_reading);
 
-        if let Some(from) = self.worked_from.filter(|_| self.nanos > self.nanos_max) {
-            self.nanos = worked().saturating_sub(from);
-            self.next_yield = self.nanos;
+        if let Some(from) = self.cpu_start_nanos.filter(|_| self.elapsed_nanos > self.nanos_max) {
+            self.elapsed_nanos = worked().saturating_sub(from);
+            self.next_yield = self.elapsed_nanos;
         }
-        if self.nanos > self.nanos_max {
-            self.exceed(Exceeded::Time);
+        if self.elapsed_nanos > self.nanos_max {
+            self.mark_exceeded(ExceededResource::Time);
         }
     }
 
     /// Adds to a slow budget what it takes to work through a large key with so many `items` and
     /// `bytes`. The node has `free` bytes of memory, which a reply and its copy in Lua must share.
-    pub fn add_key(&mut self, items: usize, bytes: usize, free: u64) {
-        let is_slow = self.worked_from.is_some();
+    pub fn extend_for_large_key(&mut self, items: usize, bytes: usize, free: u64) {
+        let is_slow = self.cpu_start_nanos.is_some();
         if !is_slow {
             return;
         }
@@ -165,24 +165,24 @@ impl Budget {
         let items = items.min(bytes / 4);
         let steps = items as u64 * ITEM_STEPS + bytes as u64 / 4;
         self.steps_max = self.steps_max.saturating_add(steps);
-        self.extend(steps.saturating_mul(NANOS_MAX / STEPS_MAX));
+        self.extend_time(steps.saturating_mul(NANOS_MAX / STEPS_MAX));
 
-        let wanted = self.bytes_max.saturating_add(items * ITEM_BYTES + 2 * bytes);
+        let target_bytes = self.bytes_max.saturating_add(items * ITEM_BYTES + 2 * bytes);
         let available = (free / 2).try_into().unwrap_or(usize::MAX);
-        self.bytes_max = wanted.min(available).max(self.bytes_max);
+        self.bytes_max = target_bytes.min(available).max(self.bytes_max);
     }
 
     /// What it allows of a resource, for people.
-    pub fn describe(&self, resource: Exceeded) -> String {
+    pub fn describe(&self, resource: ExceededResource) -> String {
         match resource {
-            Exceeded::Steps => format!("{} steps", self.steps_max),
-            Exceeded::Time => format!("{} ms", self.nanos_max / 1_000_000),
-            Exceeded::Memory => format!("{} bytes", self.bytes_max),
+            ExceededResource::Steps => format!("{} steps", self.steps_max),
+            ExceededResource::Time => format!("{} ms", self.nanos_max / 1_000_000),
+            ExceededResource::Memory => format!("{} bytes", self.bytes_max),
         }
     }
 
     /// Adds time for work that later commands need not repeat.
-    pub fn extend(&mut self, nanos: u64) {
+    pub fn extend_time(&mut self, nanos: u64) {
         self.nanos_max = self.nanos_max.saturating_add(nanos);
     }
 
@@ -192,12 +192,12 @@ impl Budget {
     }
 
     /// Ends the budget, unless it has ended before.
-    pub fn exceed(&mut self, resource: Exceeded) {
+    pub fn mark_exceeded(&mut self, resource: ExceededResource) {
         self.exceeded.get_or_insert(resource);
     }
 
     /// The resource that was used up first.
-    pub fn exceeded(&self) -> Option<Exceeded> {
+    pub fn exceeded(&self) -> Option<ExceededResource> {
         self.exceeded
     }
 
@@ -207,7 +207,7 @@ impl Budget {
     }
 
     /// The steps that are left.
-    pub fn left(&self) -> u64 {
+    pub fn remaining(&self) -> u64 {
         self.steps_max.saturating_sub(self.spent)
     }
 }
@@ -219,22 +219,23 @@ mod tests {
     /// Regression: beside busy processes, a script failed after 4 ms of work.
     #[test]
     fn only_the_time_in_which_the_thread_ran_ends_a_full_budget() {
-        let mut budget = Budget { nanos_max: 300_000_000, worked_from: Some(0), ..Budget::slow() };
+        let mut budget =
+            WorkBudget { nanos_max: 300_000_000, cpu_start_nanos: Some(0), ..WorkBudget::slow() };
         for second in 0..=100 {
-            budget.handle_time(second * 1_000_000_000, || second * 3_000_000);
+            budget.update_elapsed(second * 1_000_000_000, || second * 3_000_000);
             assert_eq!(budget.spend(1), Ok(()));
         }
-        budget.handle_time(101_000_000_000, || 301_000_000);
-        assert_eq!(budget.spend(1), Err(Exceeded::Time));
+        budget.update_elapsed(101_000_000_000, || 301_000_000);
+        assert_eq!(budget.spend(1), Err(ExceededResource::Time));
     }
 
     #[test]
     fn a_large_key_adds_to_the_full_budget_but_no_more_memory_than_is_free() {
-        let (mut quick, mut full) = (Budget::quick(), Budget::slow());
+        let (mut quick, mut full) = (WorkBudget::fast(), WorkBudget::slow());
         [&mut quick, &mut full]
             .into_iter()
-            .for_each(|budget| budget.add_key(1 << 20, 1 << 26, 1 << 26));
-        assert_eq!((quick.left(), quick.bytes_max()), (QUICK_STEPS, QUICK_BYTES));
-        assert_eq!((full.left(), full.bytes_max()), (STEPS_MAX + (216 << 20), 1 << 25));
+            .for_each(|budget| budget.extend_for_large_key(1 << 20, 1 << 26, 1 << 26));
+        assert_eq!((quick.remaining(), quick.bytes_max()), (FAST_STEPS, FAST_BYTES));
+        assert_eq!((full.remaining(), full.bytes_max()), (STEPS_MAX + (216 << 20), 1 << 25));
     }
 }

@@ -1,22 +1,22 @@
-//! What a command has done to the keys, once its [`Draft`](crate::draft::Draft) is finished.
+//! What a command has done to the keys, once its [`StagedWrites`](crate::staged_writes::StagedWrites) is finished.
 
 use tollkeeper_engine::store::effects::{encode_delete, encode_put};
 use tollkeeper_engine::store::{Location, Store, StoreEntry, is_cleared};
 
 /// A changed key of a finished draft.
-pub(super) struct Change {
+pub(super) struct KeyChange {
     pub(super) location: Location,
     /// Its new value. If it is deleted, this has its name and no items.
     pub(super) entry: StoreEntry,
     pub(super) is_deleted: bool,
     /// `None`: it did not exist.
-    pub(super) before: Option<Before>,
+    pub(super) previous: Option<PreviousState>,
     /// The edits that turn its old items into the new ones, encoded for the log. If this is `None`,
     /// the log gets the whole value.
     pub(super) splices: Option<Vec<u8>>,
 }
 
-impl Change {
+impl KeyChange {
     /// Appends the change as an effect.
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
         if self.is_deleted {
@@ -27,9 +27,9 @@ impl Change {
     }
 
     /// Makes the change on a node without a cluster.
-    pub(super) fn make(self, store: &mut Store) {
+    pub(super) fn apply(self, store: &mut Store) {
         if self.is_deleted {
-            _ = store.take(self.location, self.entry.database(), self.entry.name());
+            _ = store.remove(self.location, self.entry.database(), self.entry.name());
         } else {
             store.put(self.location, self.entry);
         }
@@ -38,7 +38,7 @@ impl Change {
 
 /// A key as it was before a change.
 #[derive(Clone, Copy)]
-pub(super) struct Before {
+pub(super) struct PreviousState {
     pub(super) bytes: u64,
     pub(super) expires_at: i64,
 }

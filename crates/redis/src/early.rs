@@ -4,11 +4,11 @@
 use std::pin::Pin;
 
 /// Resolves to the fate of a ticket.
-pub type Confirming<'a> = Pin<Box<dyn Future<Output = Fate> + Send + 'a>>;
+pub type ConfirmFuture<'a> = Pin<Box<dyn Future<Output = CommitStatus> + Send + 'a>>;
 
 /// A node of a cluster that replies early while it leads.
 pub trait EarlyStore: Send + Sync {
-    /// Evaluates the first [`Unit`](crate::request::Unit)s of a request, and appends their answer.
+    /// Evaluates the first [`AtomicUnit`](crate::request::AtomicUnit)s of a request, and appends their answer.
     /// `None`: the request has no effect, and must go through the log. What was appended then means
     /// nothing.
     fn evaluate(
@@ -16,19 +16,19 @@ pub trait EarlyStore: Send + Sync {
         units: &[u8],
         bytes_max: &dyn Fn() -> u64,
         answer: &mut Vec<u8>,
-    ) -> Option<Due>;
+    ) -> Option<ReplyTiming>;
 
     /// What has become of a ticket. `None`: its effects are on their way.
-    fn fate(&self, ticket: Ticket) -> Option<Fate>;
+    fn commit_status(&self, ticket: CommitTicket) -> Option<CommitStatus>;
 
     /// Waits for the fate of a ticket. A node that is cut off learns it only when it is back.
-    fn confirm(&self, ticket: Ticket) -> Confirming<'_>;
+    fn confirm(&self, ticket: CommitTicket) -> ConfirmFuture<'_>;
 }
 
 /// Names the effects of one request that a leader has evaluated, and with them all earlier ones of
 /// its term.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Ticket {
+pub struct CommitTicket {
     /// The leader's term.
     pub term: u64,
     /// The serial number of its [record](tollkeeper_engine::store::effects::Record).
@@ -37,18 +37,18 @@ pub struct Ticket {
 
 /// When the answer to a request may be sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Due {
+pub enum ReplyTiming {
     /// At once.
-    Now(Ticket),
+    Now(CommitTicket),
     /// Once its effects are committed, because the bound on the loss has run out meanwhile.
-    AfterCommit(Ticket),
+    AfterCommit(CommitTicket),
 }
 
-/// What has become of the effects that a [`Ticket`] names.
+/// What has become of the effects that a [`CommitTicket`] names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Fate {
+pub enum CommitStatus {
     /// This node has applied them.
     Committed,
     /// They are lost, or this node cannot know.
-    MaybeLost,
+    InDoubt,
 }

@@ -1,20 +1,20 @@
-//! Evaluates requests, one after the other. A single node makes the changes of each [`Unit`] at
-//! once. A leader turns them into a [`Record`] for the log, and remembers them until that is
+//! Evaluates requests, one after the other. A single node makes the changes of each [`AtomicUnit`] at
+//! once. A leader turns them into a [`EffectsRecord`] for the log, and remembers them until that is
 //! applied.
 
 use tollkeeper_engine::state::State;
-use tollkeeper_engine::store::effects::{self, Record};
+use tollkeeper_engine::store::effects::{self, EffectsRecord};
 use tollkeeper_engine::store::{NAME_BYTES_MAX, NEVER, Serials, StoreError, bytes_for_new_keys};
 use tollkeeper_engine::time::{Now, Timestamp};
 
-use super::ahead::Ahead;
-use super::budget::{BYTES_MAX, Budget, Exceeded};
-use super::change::{Change, Clear};
-use super::draft::{Buffers, Draft, VALUE_BYTES_MAX};
+use super::budget::{BYTES_MAX, ExceededResource, WorkBudget};
+use super::change::{Clear, KeyChange};
 use super::known;
-use super::request::{Trouble, Unit};
+use super::pending_effects::PendingEffects;
+use super::request::{AtomicUnit, ProblemKind};
 use super::scripts::SCRIPTS_DATABASE;
-use super::sizes::Sizes;
+use super::staged_writes::{StagedWrites, StagingBuffers, VALUE_BYTES_MAX};
+use super::thresholds::Thresholds;
 use super::unit;
 use super::watches::Watches;
 
@@ -23,28 +23,28 @@ use super::watches::Watches;
 pub const OUTPUT_BYTES_MAX: usize = 1536 << 10;
 
 /// Once the answer and the effects have so many bytes, the other units must be sent again.
-const ANSWER_BYTES: usize = 48 << 10;
+const RESPONSE_BYTES: usize = 48 << 10;
 
-/// Once a request has taken this many steps of its [`Budget`]s, its other units must be sent again.
+/// Once a request has taken this many steps of its [`WorkBudget`]s, its other units must be sent again.
 /// So other work need not wait for a long pipeline.
-pub const ANSWER_STEPS: u64 = 100_000;
+pub const RESPONSE_STEPS: u64 = 100_000;
 
 /// Even a full store lets keys grow by so many bytes, so that a counter can get another digit.
-const SLIGHT_BYTES: u64 = 32;
+const GROWTH_SLACK_BYTES: u64 = 32;
 
 /// How much work a request may be.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Effort {
-    /// Units are evaluated for as long as each fits [`Budget::quick`].
-    Quick,
-    /// Like `Quick`, for an [early reply](crate::early). It stops before a unit that clears keys,
+pub enum EvaluationMode {
+    /// Units are evaluated for as long as each fits [`WorkBudget::fast`].
+    Fast,
+    /// Like `Fast`, for an [early reply](crate::early). It stops before a unit that clears keys,
     /// because only the log can give that reply.
     Early,
-    /// Only the first unit is evaluated, with [`Budget::slow`].
+    /// Only the first unit is evaluated, with [`WorkBudget::slow`].
     Slow,
 }
 
-/// Where the next record of a leader goes. Each [`Record`] has a serial number, and names that of
+/// Where the next record of a leader goes. Each [`EffectsRecord`] has a serial number, and names that of
 /// the one before.
 struct RecordSequence {
     /// The serial number of the last record, or 0 if it must be read from the store.
@@ -62,24 +62,24 @@ struct RecordSequence {
 }
 
 /// What the changes of a unit ask of the store's memory, in bytes.
-struct Demand {
+struct StoreDemand {
     /// How much the store would grow.
     growth: u64,
     /// The store takes changes that make it grow only while it is smaller than this.
     capacity: u64,
 }
 
-impl Demand {
+impl StoreDemand {
     #[inline(always)]
-    fn new(changes: &[Change], has_existing_key: bool, bytes_max: &dyn Fn() -> u64) -> Self {
+    fn new(changes: &[KeyChange], has_existing_key: bool, bytes_max: &dyn Fn() -> u64) -> Self {
         let mut growth = 0;
         let mut has_new_key = false;
-        for Change { entry, before, is_deleted, .. } in changes {
+        for KeyChange { entry, previous, is_deleted, .. } in changes {
             // Scripts have a maximum of their own.
             if entry.database() != SCRIPTS_DATABASE {
                 growth += if *is_deleted { 0 } else { entry.bytes() as i64 };
-                growth -= before.map_or(0, |before| before.bytes as i64);
-                has_new_key |= before.is_none() && !is_deleted;
+                growth -= previous.map_or(0, |previous| previous.bytes as i64);
+                has_new_key |= previous.is_none() && !is_deleted;
             }
         }
 
@@ -88,7 +88,7 @@ impl Demand {
         let bytes_max = if growth > 0 { bytes_max() } else { u64::MAX };
         let capacity = match (has_new_key, has_existing_key) {
             (true, false) => bytes_for_new_keys(bytes_max),
-            (false, _) if growth <= SLIGHT_BYTES => bytes_max.saturating_add(bytes_max / 16),
+            (false, _) if growth <= GROWTH_SLACK_BYTES => bytes_max.saturating_add(bytes_max / 16),
             _ => bytes_max,
         };
         Self { growth, capacity }
@@ -97,7 +97,7 @@ impl Demand {
 
 /// Appends what a unit does to the effects of a record.
 #[inline(always)]
-fn encode_effects(clears: &[Clear], changes: &[Change], effects: &mut Vec<u8>) {
+fn encode_effects(clears: &[Clear], changes: &[KeyChange], effects: &mut Vec<u8>) {
     for Clear { database, prefix } in clears {
         effects::encode_clear(effects, *database, prefix);
     }
@@ -110,31 +110,31 @@ fn encode_effects(clears: &[Clear], changes: &[Change], effects: &mut Vec<u8>) {
 pub struct Evaluator {
     /// `None` on a single node.
     sequence: Option<RecordSequence>,
-    ahead: Ahead,
+    pending: PendingEffects,
     watches: Watches,
-    buffers: Buffers,
-    changes: Vec<Change>,
+    buffers: StagingBuffers,
+    changes: Vec<KeyChange>,
     /// The time of the last unit. It never goes back.
     latest: Timestamp,
-    sizes: Sizes,
+    thresholds: Thresholds,
 }
 
 impl Evaluator {
     /// For a node without a cluster.
-    pub fn alone() -> Self {
+    pub fn standalone() -> Self {
         Self {
             sequence: None,
-            ahead: Ahead::default(),
+            pending: PendingEffects::default(),
             watches: Watches::new(0),
-            buffers: Buffers::default(),
+            buffers: StagingBuffers::default(),
             changes: Vec::new(),
             latest: Timestamp::default(),
-            sizes: Sizes::DEFAULT,
+            thresholds: Thresholds::DEFAULT,
         }
     }
 
     /// For a leader that has applied all entries of earlier terms.
-    pub fn leading(term: u64) -> Self {
+    pub fn for_leader(term: u64) -> Self {
         let sequence = RecordSequence {
             last: 0,
             next: 0,
@@ -143,17 +143,17 @@ impl Evaluator {
             valid_until: NEVER,
             has_replied_early: false,
         };
-        Self { sequence: Some(sequence), watches: Watches::new(term), ..Self::alone() }
+        Self { sequence: Some(sequence), watches: Watches::new(term), ..Self::standalone() }
     }
 
     /// The same with other thresholds.
     #[must_use]
-    pub fn with_sizes(self, sizes: Sizes) -> Self {
-        Self { sizes, ..self }
+    pub fn with_thresholds(self, thresholds: Thresholds) -> Self {
+        Self { thresholds, ..self }
     }
 
     /// Evaluates the first units of a request. New keys are refused once the store nears
-    /// `bytes_max`. Appends the answer to `out`, or on a leader the [`Record`] with it.
+    /// `bytes_max`. Appends the answer to `out`, or on a leader the [`EffectsRecord`] with it.
     ///
     /// Returns the steps that it took. `None`: nothing was done, because the first unit needs
     /// more effort.
@@ -163,17 +163,17 @@ impl Evaluator {
         request: &[u8],
         bytes_max: &dyn Fn() -> u64,
         clock: &dyn Fn() -> Now,
-        effort: Effort,
+        evaluation_mode: EvaluationMode,
         out: &mut Vec<u8>,
     ) -> Option<u64> {
         if self.sequence.is_none() {
-            return self.evaluate_units(state, request, bytes_max, clock, effort, out);
+            return self.evaluate_units(state, request, bytes_max, clock, evaluation_mode, out);
         }
 
         let mut answer = Vec::new();
         let (steps, record) =
-            self.next_record(state, request, bytes_max, clock, effort, &mut answer)?;
-        Record { answer: &answer, ..record }.encode(out);
+            self.next_record(state, request, bytes_max, clock, evaluation_mode, &mut answer)?;
+        EffectsRecord { reply: &answer, ..record }.encode(out);
         Some(steps)
     }
 
@@ -185,13 +185,13 @@ impl Evaluator {
         request: &[u8],
         bytes_max: &dyn Fn() -> u64,
         clock: &dyn Fn() -> Now,
-        effort: Effort,
+        evaluation_mode: EvaluationMode,
         answer: &mut Vec<u8>,
-    ) -> Option<(u64, Record<'_>)> {
+    ) -> Option<(u64, EffectsRecord<'_>)> {
         let sequence = self.sequence.as_mut()?;
-        sequence.has_replied_early |= effort == Effort::Early;
+        sequence.has_replied_early |= evaluation_mode == EvaluationMode::Early;
         sequence.effects.clear();
-        sequence.effects.shrink_to(ANSWER_BYTES);
+        sequence.effects.shrink_to(RESPONSE_BYTES);
 
         let Serials { applied, refused } = state.store().serials();
         let has_refused_record = refused >= sequence.first;
@@ -200,29 +200,36 @@ impl Evaluator {
             sequence.next = sequence.next.max(applied.max(refused) + 1);
             sequence.last = applied;
             sequence.first = sequence.next;
-            self.ahead = Ahead::default();
+            self.pending = PendingEffects::default();
             if sequence.has_replied_early {
-                self.watches.end_all();
+                self.watches.invalidate_all();
             }
         }
-        self.ahead.note_applied(applied);
+        self.pending.record_applied(applied);
 
         let mut steps = 0;
         // The first record of a cluster is empty. Calls of older nodes may change keys until it is
         // applied.
         if applied > 0 {
-            steps = self.evaluate_units(state, request, bytes_max, clock, effort, answer)?;
+            steps =
+                self.evaluate_units(state, request, bytes_max, clock, evaluation_mode, answer)?;
         }
 
         let sequence = self.sequence.as_mut()?;
         let valid_until = core::mem::replace(&mut sequence.valid_until, NEVER);
-        let after = sequence.last;
+        let previous_serial = sequence.last;
         let serial = sequence.next;
         sequence.last = if applied > 0 { serial } else { 0 };
         sequence.next = serial + 1;
         Some((
             steps,
-            Record { after, serial, valid_until, effects: &sequence.effects, answer: &[] },
+            EffectsRecord {
+                previous_serial,
+                serial,
+                valid_until,
+                effects: &sequence.effects,
+                reply: &[],
+            },
         ))
     }
 
@@ -232,55 +239,63 @@ impl Evaluator {
         request: &[u8],
         bytes_max: &dyn Fn() -> u64,
         clock: &dyn Fn() -> Now,
-        effort: Effort,
+        evaluation_mode: EvaluationMode,
         answer: &mut Vec<u8>,
     ) -> Option<u64> {
         let answer_start = answer.len();
         let mut steps = 0;
-        for unit in Unit::all(request) {
+        for unit in AtomicUnit::decode_all(request) {
             // The clocks of two threads may differ slightly.
             let now = clock();
             let now = now.after(self.latest.since(now.time));
             self.latest = now.time;
 
-            let budget = if effort == Effort::Slow { Budget::slow() } else { Budget::quick() };
-            let mut draft = Draft::new(state, &self.ahead, &mut self.buffers, now, clock, budget);
-            draft.store_bytes_max = bytes_max;
-            draft.sizes = self.sizes;
+            let budget = if evaluation_mode == EvaluationMode::Slow {
+                WorkBudget::slow()
+            } else {
+                WorkBudget::fast()
+            };
+            let mut staged =
+                StagedWrites::new(state, &self.pending, &mut self.buffers, now, clock, budget);
+            staged.store_bytes_max = bytes_max;
+            staged.thresholds = self.thresholds;
 
             let from = answer.len();
-            unit::run(&unit, &mut draft, &mut self.watches, answer);
-            steps += draft.budget.spent();
-            let largest = draft.largest.take();
-            let is_too_long = effort != Effort::Slow && draft.budget.exceeded().is_some();
-            let needs_log = effort == Effort::Early && !draft.clears.is_empty();
+            unit::run(&unit, &mut staged, &mut self.watches, answer);
+            steps += staged.budget.spent();
+            let largest = staged.largest.take();
+            let is_too_long =
+                evaluation_mode != EvaluationMode::Slow && staged.budget.exceeded().is_some();
+            let needs_log = evaluation_mode == EvaluationMode::Early && !staged.clears.is_empty();
             if is_too_long || needs_log {
                 answer.truncate(from);
                 return (from > answer_start).then_some(steps);
             }
 
-            let done = match draft.budget.exceeded() {
-                Some(resource) => Err(Refusal::Exceeded(resource, draft.budget.describe(resource))),
+            let result = match staged.budget.exceeded() {
+                Some(resource) => {
+                    Err(CommitError::Exceeded(resource, staged.budget.describe(resource)))
+                }
                 None => {
-                    let has_existing_key = draft.finish(&mut self.changes);
-                    let clears = draft.clears;
+                    let has_existing_key = staged.finish(&mut self.changes);
+                    let clears = staged.clears;
                     let written = answer.len() - from;
-                    let done = self.commit(state, &clears, has_existing_key, bytes_max, written);
+                    let result = self.commit(state, &clears, has_existing_key, bytes_max, written);
                     self.changes.clear();
                     // A clear ends the answer, because a node can only find the count of the last
                     // one.
-                    steps += if clears.is_empty() { 0 } else { ANSWER_STEPS };
-                    done
+                    steps += if clears.is_empty() { 0 } else { RESPONSE_STEPS };
+                    result
                 }
             };
-            if let Err(refusal) = done {
+            if let Err(error) = result {
                 answer.truncate(from);
-                unit::fail(&unit, &refusal.message(), refusal.trouble_of_script(), largest, answer);
+                unit::fail(&unit, &error.message(), error.script_problem(), largest, answer);
             }
 
             let effects = self.sequence.as_ref().map_or(0, |sequence| sequence.effects.len());
-            let is_long = answer.len() - answer_start + effects >= ANSWER_BYTES;
-            if is_long || steps >= ANSWER_STEPS || effort == Effort::Slow {
+            let is_long = answer.len() - answer_start + effects >= RESPONSE_BYTES;
+            if is_long || steps >= RESPONSE_STEPS || evaluation_mode == EvaluationMode::Slow {
                 break;
             }
         }
@@ -295,12 +310,13 @@ impl Evaluator {
         has_existing_key: bool,
         bytes_max: &dyn Fn() -> u64,
         answer_bytes: usize,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), CommitError> {
         let is_leader = self.sequence.is_some();
         let mut unused = Vec::new();
         let effects = self.sequence.as_mut().map_or(&mut unused, |sequence| &mut sequence.effects);
         let from = effects.len();
-        let Demand { growth, capacity } = Demand::new(&self.changes, has_existing_key, bytes_max);
+        let StoreDemand { growth, capacity } =
+            StoreDemand::new(&self.changes, has_existing_key, bytes_max);
 
         if is_leader {
             encode_effects(clears, &self.changes, effects);
@@ -308,7 +324,7 @@ impl Evaluator {
         let output_max = if is_leader { OUTPUT_BYTES_MAX } else { BYTES_MAX };
         if answer_bytes + effects.len() - from > output_max {
             effects.truncate(from);
-            return Err(Refusal::Output(output_max));
+            return Err(CommitError::OutputTooLarge(output_max));
         }
         if clears.is_empty() && self.changes.is_empty() {
             return Ok(());
@@ -318,17 +334,17 @@ impl Evaluator {
         if !is_leader {
             store.advance(self.latest);
         }
-        let fits = growth == 0 || store.is_below(capacity.saturating_sub(self.ahead.growth()));
+        let fits = growth == 0 || store.is_below(capacity.saturating_sub(self.pending.growth()));
         if !fits {
             effects.truncate(from);
-            return Err(Refusal::Full(bytes_max()));
+            return Err(CommitError::StoreFull(bytes_max()));
         }
 
         for Clear { database, .. } in clears {
-            self.watches.note_clear(*database);
+            self.watches.record_clear(*database);
         }
         for change in &self.changes {
-            self.watches.note_change(change.location);
+            self.watches.record_change(change.location);
         }
 
         let Some(sequence) = &mut self.sequence else {
@@ -336,60 +352,62 @@ impl Evaluator {
                 store.clear(*database, prefix);
             }
             for change in self.changes.drain(..) {
-                change.make(&mut store);
+                change.apply(&mut store);
             }
             return Ok(());
         };
 
         drop(store);
         for clear in clears {
-            self.ahead.clear(sequence.next, clear);
+            self.pending.clear(sequence.next, clear);
         }
-        self.ahead.grow(sequence.next, growth);
-        for Change { location, entry, is_deleted, before, splices } in self.changes.drain(..) {
+        self.pending.record_growth(sequence.next, growth);
+        for KeyChange { location, entry, is_deleted, previous, splices } in self.changes.drain(..) {
             if splices.is_some()
-                && let Some(before) = before
+                && let Some(previous) = previous
             {
-                sequence.valid_until = sequence.valid_until.min(before.expires_at);
+                sequence.valid_until = sequence.valid_until.min(previous.expires_at);
             }
-            self.ahead.put(sequence.next, location, (!is_deleted).then_some(entry));
+            self.pending.put(sequence.next, location, (!is_deleted).then_some(entry));
         }
         Ok(())
     }
 }
 
 /// Why a unit has changed nothing.
-enum Refusal {
+enum CommitError {
     /// With what the budget allowed of that resource.
-    Exceeded(Exceeded, String),
+    Exceeded(ExceededResource, String),
     /// Its reply and its effects may have so many bytes.
-    Output(usize),
+    OutputTooLarge(usize),
     /// The store may have so many bytes.
-    Full(u64),
+    StoreFull(u64),
 }
 
-impl Refusal {
+impl CommitError {
     /// How operators hear of it if the unit has a script.
-    fn trouble_of_script(&self) -> Trouble {
+    fn script_problem(&self) -> ProblemKind {
         match self {
-            Self::Exceeded(..) | Self::Output(_) => Trouble::RefusedScript,
-            Self::Full(_) => Trouble::FailedCommand,
+            Self::Exceeded(..) | Self::OutputTooLarge(_) => ProblemKind::RefusedScript,
+            Self::StoreFull(_) => ProblemKind::FailedCommand,
         }
     }
 
     fn message(&self) -> String {
-        let what = match *self {
-            Self::Full(bytes_max) => return known::message(StoreError::Full { bytes_max }),
-            Self::Exceeded(Exceeded::Memory, ref most) => format!(
-                "it needed more than {most} in Lua, or {BYTES_MAX} for keys, or a key name of more than \
+        let description = match *self {
+            Self::StoreFull(bytes_max) => {
+                return known::error_message(StoreError::Full { bytes_max });
+            }
+            Self::Exceeded(ExceededResource::Memory, ref limit_text) => format!(
+                "it needed more than {limit_text} in Lua, or {BYTES_MAX} for keys, or a key name of more than \
                  {NAME_BYTES_MAX}, or a value of more than {VALUE_BYTES_MAX}"
             ),
-            Self::Exceeded(_, ref most) => format!("it took more than {most}"),
-            Self::Output(bytes) => {
+            Self::Exceeded(_, ref limit_text) => format!("it took more than {limit_text}"),
+            Self::OutputTooLarge(bytes) => {
                 format!("its reply and what it wrote had more than {bytes} bytes")
             }
         };
-        format!("ERR over budget: {what}; nothing was changed")
+        format!("ERR over budget: {description}; nothing was changed")
     }
 }
 

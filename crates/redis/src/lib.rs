@@ -32,24 +32,24 @@ mod number_text;
 
 pub mod budget;
 
-mod sizes;
-pub use sizes::Sizes;
+mod thresholds;
+pub use thresholds::Thresholds;
 
 pub mod request;
 
 mod change;
 
-mod ahead;
+mod pending_effects;
 
-mod stored;
+mod limiter_layout;
 
-pub mod draft;
+pub mod staged_writes;
 
 pub mod commands;
 
 pub mod lua;
 
-pub mod projects;
+pub mod limiters;
 
 pub mod known;
 
@@ -63,7 +63,7 @@ pub mod evaluator;
 
 pub mod early;
 
-pub mod slow;
+pub mod slow_thread;
 
 pub mod legacy;
 

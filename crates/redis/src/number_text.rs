@@ -12,12 +12,12 @@ pub(crate) const LUA_DIGITS: usize = 14;
 const INTEGER_BYTES_MAX: usize = 20;
 
 /// A number as C's `%g` writes it with so many digits.
-pub(crate) fn general(number: f64, digits: usize) -> String {
-    if let Some(whole) = whole(number, digits) {
+pub(crate) fn format_general(number: f64, digits: usize) -> String {
+    if let Some(whole) = as_integer(number, digits) {
         return whole.to_string();
     }
     if (1.0..1e13).contains(&number) && (LUA_DIGITS..=REDIS_DIGITS).contains(&digits) {
-        return fixed(number, digits);
+        return format_fixed(number, digits);
     }
 
     let text = format!("{:.*e}", digits.saturating_sub(1), number.abs());
@@ -43,8 +43,8 @@ pub(crate) fn general(number: f64, digits: usize) -> String {
     [sign, whole, if fraction.is_empty() { "" } else { "." }, fraction, &end].concat()
 }
 
-/// [`general`] for usual times and balances. It is exact, and several times as fast.
-fn fixed(number: f64, digits: usize) -> String {
+/// [`format_general`] for usual times and balances. It is exact, and several times as fast.
+fn format_fixed(number: f64, digits: usize) -> String {
     let decimals = digits as u32 - 1 - (number as u64).ilog10();
     // From 1 on, a number has at most 52 bits after its point.
     let scaled = u128::from((number.fract() * (1_u64 << 52) as f64) as u64) * 10_u128.pow(decimals);
@@ -52,9 +52,9 @@ fn fixed(number: f64, digits: usize) -> String {
     let rounded = ((scaled + (1 << 51) - 1 + (scaled >> 52 & 1)) >> 52) as i64;
 
     let one = 10_i64.pow(decimals);
-    let whole = Decimal::of(number as i64 + rounded / one);
+    let whole = Decimal::new(number as i64 + rounded / one);
     // A leading 1 keeps the zeros after the point, and is cut off again.
-    let fraction = Decimal::of(one + rounded % one);
+    let fraction = Decimal::new(one + rounded % one);
     let fraction = &fraction.text[fraction.start + 1..];
 
     let length = fraction.iter().rposition(|&digit| digit != b'0').map_or(0, |last| last + 1);
@@ -63,8 +63,8 @@ fn fixed(number: f64, digits: usize) -> String {
     String::from_utf8(parts.concat()).unwrap_or_default()
 }
 
-/// The integer as which [`general`] writes a number, if it does.
-pub(crate) fn whole(number: f64, digits: usize) -> Option<i64> {
+/// The integer as which [`format_general`] writes a number, if it does.
+pub(crate) fn as_integer(number: f64, digits: usize) -> Option<i64> {
     let whole = number as i64;
     let is_same = (whole as f64).to_bits() == number.to_bits();
     (is_same && whole.unsigned_abs() < 10_u64.pow(digits.min(REDIS_DIGITS) as u32)).then_some(whole)
@@ -78,7 +78,7 @@ pub(crate) struct Decimal {
 
 impl Decimal {
     /// Writes an integer.
-    pub(crate) fn of(number: i64) -> Self {
+    pub(crate) fn new(number: i64) -> Self {
         let mut text = [b'-'; INTEGER_BYTES_MAX];
         let mut start = INTEGER_BYTES_MAX;
         let mut rest = number.unsigned_abs();
@@ -111,20 +111,20 @@ mod tests {
             [0.0, -0.0, 3.0, -2.5, 0.1, 1e-5, 0.00025, 1e17, 1798234971.951234, f64::INFINITY];
         let long = "0 -0 3 -2.5 0.10000000000000001 1.0000000000000001e-05 0.00025000000000000001 \
                     1e+17 1798234971.9512341 inf";
-        assert_eq!(numbers.map(|number| general(number, 17)).join(" "), long);
+        assert_eq!(numbers.map(|number| format_general(number, 17)).join(" "), long);
         let short = "0 -0 3 -2.5 0.1 1e-05 0.00025 1e+17 1798234971.9512 inf";
-        assert_eq!(numbers.map(|number| general(number, 14)).join(" "), short);
+        assert_eq!(numbers.map(|number| format_general(number, 14)).join(" "), short);
         let odd = [f64::NEG_INFINITY, f64::NAN.copysign(1.0), f64::NAN.copysign(-1.0)];
-        assert_eq!(odd.map(|number| general(number, 17)), ["-inf", "nan", "-nan"]);
+        assert_eq!(odd.map(|number| format_general(number, 17)), ["-inf", "nan", "-nan"]);
     }
 
     #[test]
-    fn the_quick_way_to_write_a_number_agrees_with_the_general_one() {
+    fn the_fast_path_to_write_a_number_agrees_with_the_slow_path() {
         let spread = (0..20_000).map(|step| 1.0015_f64.powi(step));
         let ties = (1..2_000).map(|step| 1e12 + f64::from(step) / 64.0);
         for number in spread.chain(ties).chain([10_f64.next_down(), 1e13_f64.next_down()]) {
             for digits in [14, 17] {
-                assert_eq!(general(number, digits), general(-number, digits)[1..]);
+                assert_eq!(format_general(number, digits), format_general(-number, digits)[1..]);
             }
         }
     }

@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-use super::number_text::{Decimal, REDIS_DIGITS, general, whole};
+use super::number_text::{Decimal, REDIS_DIGITS, as_integer, format_general};
 
 /// What `TTL` replies for a key without an expiry.
 pub(crate) const TTL_NO_EXPIRY: i64 = -1;
@@ -11,16 +11,16 @@ pub(crate) const TTL_NO_EXPIRY: i64 = -1;
 pub(crate) const TTL_NO_KEY: i64 = -2;
 
 /// An error quotes at most so many bytes of what a client has sent.
-const SHOWN_BYTES_MAX: usize = 128;
+const EXCERPT_BYTES_MAX: usize = 128;
 
 /// A version of Redis' protocol.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Version {
     /// RESP2. Every connection starts with it.
     #[default]
-    Two,
+    Resp2,
     /// RESP3, which adds maps and nulls.
-    Three,
+    Resp3,
 }
 
 /// What a command or a script replies.
@@ -62,7 +62,7 @@ impl Reply {
 
     /// Appends the reply's bytes.
     pub fn write(&self, version: Version, out: &mut Vec<u8>) {
-        let is_resp3 = version == Version::Three;
+        let is_resp3 = version == Version::Resp3;
 
         match self {
             Self::NullArray if !is_resp3 => out.extend_from_slice(b"*-1\r\n"),
@@ -76,9 +76,9 @@ impl Reply {
                 integer(out, *second);
             }
             Self::Bulk(bytes) => bulk(out, bytes),
-            Self::Double(number) => match whole(*number, REDIS_DIGITS) {
-                Some(whole) => double(out, version, &Decimal::of(whole)),
-                None => double(out, version, general(*number, REDIS_DIGITS).as_bytes()),
+            Self::Double(number) => match as_integer(*number, REDIS_DIGITS) {
+                Some(whole) => double(out, version, &Decimal::new(whole)),
+                None => double(out, version, format_general(*number, REDIS_DIGITS).as_bytes()),
             },
             Self::LongDouble(text) => double(out, version, text.as_bytes()),
             Self::Bool(value) if is_resp3 => line(out, b'#', if *value { b"t" } else { b"f" }),
@@ -96,7 +96,7 @@ impl Reply {
             }
             Self::Array(list) | Self::Set(list) | Self::Pairs(list) => {
                 let is_set = is_resp3 && matches!(self, Self::Set(_));
-                head(out, if is_set { b'~' } else { b'*' }, list.len());
+                header(out, if is_set { b'~' } else { b'*' }, list.len());
                 write_all(list, version, out);
             }
         }
@@ -112,14 +112,14 @@ fn write_all(replies: &[Reply], version: Version, out: &mut Vec<u8>) {
 /// Writes the text of a number that may have a fraction.
 fn double(out: &mut Vec<u8>, version: Version, text: &[u8]) {
     match version {
-        Version::Two => bulk(out, text),
-        Version::Three => line(out, b',', text),
+        Version::Resp2 => bulk(out, text),
+        Version::Resp3 => line(out, b',', text),
     }
 }
 
 /// What the client sent, cut to a length that fits into an error.
-pub fn shown(found: &[u8]) -> String {
-    String::from_utf8_lossy(&found[..found.len().min(SHOWN_BYTES_MAX)]).into_owned()
+pub fn excerpt(found: &[u8]) -> String {
+    String::from_utf8_lossy(&found[..found.len().min(EXCERPT_BYTES_MAX)]).into_owned()
 }
 
 /// Writes a status.
@@ -145,21 +145,21 @@ pub fn integer(out: &mut Vec<u8>, number: i64) {
         return out.extend_from_slice(&[b':', b'0' + digit, b'\r', b'\n']);
     }
     out.push(b':');
-    out.extend_from_slice(&Decimal::of(number));
+    out.extend_from_slice(&Decimal::new(number));
     out.extend_from_slice(b"\r\n");
 }
 
 /// Writes a bulk string.
 #[inline]
 pub fn bulk(out: &mut Vec<u8>, bytes: &[u8]) {
-    head(out, b'$', bytes.len());
+    header(out, b'$', bytes.len());
     out.extend_from_slice(bytes);
     out.extend_from_slice(b"\r\n");
 }
 
 /// A bulk string that is made of several texts.
 pub fn joined(out: &mut Vec<u8>, parts: &[&str]) {
-    head(out, b'$', parts.iter().map(|part| part.len()).sum());
+    header(out, b'$', parts.iter().map(|part| part.len()).sum());
     for part in parts {
         out.extend_from_slice(part.as_bytes());
     }
@@ -169,15 +169,15 @@ pub fn joined(out: &mut Vec<u8>, parts: &[&str]) {
 /// Begins an array. The caller then writes its elements.
 #[inline]
 pub fn array(out: &mut Vec<u8>, length: usize) {
-    head(out, b'*', length);
+    header(out, b'*', length);
 }
 
 /// Begins a map. The caller then writes each name and its value. In RESP2 this is an array.
 #[inline]
 pub fn map(out: &mut Vec<u8>, version: Version, pairs: usize) {
     match version {
-        Version::Two => head(out, b'*', pairs * 2),
-        Version::Three => head(out, b'%', pairs),
+        Version::Resp2 => header(out, b'*', pairs * 2),
+        Version::Resp3 => header(out, b'%', pairs),
     }
 }
 
@@ -185,18 +185,18 @@ pub fn map(out: &mut Vec<u8>, version: Version, pairs: usize) {
 #[inline]
 pub fn null(out: &mut Vec<u8>, version: Version) {
     out.extend_from_slice(match version {
-        Version::Two => b"$-1\r\n",
-        Version::Three => b"_\r\n",
+        Version::Resp2 => b"$-1\r\n",
+        Version::Resp3 => b"_\r\n",
     });
 }
 
 /// Writes the kind of a value and its length.
-fn head(out: &mut Vec<u8>, kind: u8, length: usize) {
+fn header(out: &mut Vec<u8>, kind: u8, length: usize) {
     if let Ok(digit @ 0..10) = u8::try_from(length) {
         return out.extend_from_slice(&[kind, b'0' + digit, b'\r', b'\n']);
     }
     out.push(kind);
-    out.extend_from_slice(&Decimal::of(length as i64));
+    out.extend_from_slice(&Decimal::new(length as i64));
     out.extend_from_slice(b"\r\n");
 }
 

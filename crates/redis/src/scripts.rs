@@ -3,14 +3,14 @@
 
 use tollkeeper_engine::store::{Call, DATABASES, Program, StoreEntry, ValueKind, millis};
 
-use super::budget::Budget;
-use super::commands::{self, Access};
-use super::draft::Draft;
-use super::known::{self, CallError, Known, READ_ONLY};
-use super::lua::{self, Inputs, Script, World};
-use super::projects::RedisLimiter;
-use super::reply::{Reply, shown};
-use super::request::{Note, Trouble, Unit, flag};
+use super::budget::WorkBudget;
+use super::commands::{self, KeyAccess};
+use super::known::{self, CallError, KnownScript, READ_ONLY};
+use super::limiters::RedisLimiter;
+use super::lua::{self, Inputs, Script, ScriptHost};
+use super::reply::{Reply, excerpt};
+use super::request::{AtomicUnit, ProblemKind, ResponsePart, flag};
+use super::staged_writes::StagedWrites;
 
 /// The database with the texts of scripts. It comes after the last one that clients can select.
 pub(super) const SCRIPTS_DATABASE: u8 = DATABASES;
@@ -23,10 +23,10 @@ pub(super) fn bytes_max(store_bytes_max: u64) -> u64 {
 
 /// How long a script is kept that came only with `EVAL`. Some clients make a new text for each
 /// call.
-const SENT_MILLIS: i64 = 86_400_000;
+const EVAL_TTL_MILLIS: i64 = 86_400_000;
 
 /// How long a script is kept after `SCRIPT LOAD`, and at least half as long after each `EVALSHA`.
-const LOADED_MILLIS: i64 = 90 * SENT_MILLIS;
+const LOADED_TTL_MILLIS: i64 = 90 * EVAL_TTL_MILLIS;
 
 /// The steps of calling an unknown command. A loop may do so again and again, and each call adds a
 /// note.
@@ -52,16 +52,16 @@ const NOT_FOR_SCRIPTS: [&str; 14] = [
 
 /// An `EVAL` or `EVALSHA` in a request. Its words are those of `EVALSHA`, with the hash in lower
 /// case. `EVAL` has the script's text after them.
-pub(super) struct Evaluation<'a> {
+pub(super) struct EvalRequest<'a> {
     pub(super) hash: &'a [u8],
     text: Option<&'a [u8]>,
     inputs: Inputs<'a, 'a>,
-    only_reads: bool,
+    is_read_only: bool,
 }
 
-impl<'a> Evaluation<'a> {
+impl<'a> EvalRequest<'a> {
     /// `None`: it is another command. An `Err` has the text of the error reply.
-    pub(super) fn of(words: &'a [&'a [u8]]) -> Option<Result<Self, &'static str>> {
+    pub(super) fn parse(words: &'a [&'a [u8]]) -> Option<Result<Self, &'static str>> {
         let [name, hash, count, rest @ ..] = words else { return None };
         let (text, rest) = match (*name, rest) {
             (b"evalsha" | b"evalsha_ro", _) => (None, rest),
@@ -69,75 +69,83 @@ impl<'a> Evaluation<'a> {
             _ => return None,
         };
 
-        let only_reads = name.ends_with(b"_ro");
-        Some(split_inputs(count, rest).map(|inputs| Self { hash, text, inputs, only_reads }))
+        let is_read_only = name.ends_with(b"_ro");
+        Some(split_inputs(count, rest).map(|inputs| Self { hash, text, inputs, is_read_only }))
     }
 
-    /// The call of a [`Known`] script.
-    pub(super) fn call(&self, known: &Known) -> Result<Call<'a>, CallError> {
-        if self.only_reads && !known.program.only_reads() {
+    /// The call of a [`KnownScript`] script.
+    pub(super) fn call(&self, known: &KnownScript) -> Result<Call<'a>, CallError> {
+        if self.is_read_only && !known.program.is_read_only() {
             return Err(CallError::ReadOnly);
         }
         known.call(self.inputs)
     }
 
     /// Runs the script. Returns `None` if the reply is the number of cleared keys, which is not
-    /// known yet: see [`Note::ClearCount`].
+    /// known yet: see [`ResponsePart::ClearCount`].
     pub(super) fn run(
         &self,
-        unit: &Unit<'_>,
-        draft: &mut Draft<'_>,
-        notes: &mut Vec<u8>,
+        unit: &AtomicUnit<'_>,
+        staged: &mut StagedWrites<'_>,
+        response: &mut Vec<u8>,
     ) -> Option<Reply> {
-        let Some(known) = Known::of_hash(self.hash) else {
-            return Some(self.run_lua(unit, draft, notes));
+        let Some(known) = KnownScript::from_hash(self.hash) else {
+            return Some(self.run_lua(unit, staged, response));
         };
         let call = match self.call(known) {
             Ok(call) => call,
-            Err(error) => return Some(failed(self.hash, error.to_string(), notes)),
+            Err(error) => return Some(report_failure(self.hash, error.to_string(), response)),
         };
         if call.program == Program::Clear {
-            draft.clear(draft.database, call.names[0]);
-            Note::Deleted { is_clear: true, is_sure: true }.encode(notes);
+            staged.clear(staged.database, call.names[0]);
+            ResponsePart::Deleted { is_clear: true, is_certain: true }.encode(response);
             return None;
         }
 
-        draft.project = call.project;
-        let (reply, usage) = known::run(&call, draft);
-        known::note(&call, !matches!(reply, Reply::Error(_)), usage, notes);
+        staged.limiter = call.project;
+        let (reply, usage) = known::run(&call, staged);
+        known::record_call(&call, !matches!(reply, Reply::Error(_)), usage, response);
         Some(match reply {
-            Reply::Error(message) => failed(self.hash, message.into_owned(), notes),
+            Reply::Error(message) => report_failure(self.hash, message.into_owned(), response),
             reply => reply,
         })
     }
 
-    fn run_lua(&self, unit: &Unit<'_>, draft: &mut Draft<'_>, notes: &mut Vec<u8>) -> Reply {
-        let stored = find(self.hash, draft);
+    fn run_lua(
+        &self,
+        unit: &AtomicUnit<'_>,
+        staged: &mut StagedWrites<'_>,
+        response: &mut Vec<u8>,
+    ) -> Reply {
+        let stored = find(self.hash, staged);
         let text = self.text.or(stored.as_ref().map(StoreEntry::text));
         let Some((hash, text)) = self.hash.try_into().ok().zip(text) else {
             return Reply::Error("NOSCRIPT No matching script. Please use EVAL.".into());
         };
 
         let script = Script { hash, text };
-        let database = draft.database;
-        draft.project = RedisLimiter::SCRIPTS.number();
-        let mut world = ScriptWorld { unit, draft, notes, only_reads: self.only_reads };
+        let database = staged.database;
+        staged.limiter = RedisLimiter::SCRIPTS.number();
+        let mut world = StoreHost { unit, staged, response, is_read_only: self.is_read_only };
         let ran = lua::run(script, self.inputs, &mut world);
-        draft.database = database;
+        staged.database = database;
         let reply = match ran {
             Ok(reply) => reply,
-            Err(error) => return refused(hash, error.to_string(), notes),
+            Err(error) => return report_refusal(hash, error.to_string(), response),
         };
 
-        let retention = if self.text.is_some() { Retention::Sent } else { Retention::Loaded };
-        store_text(script, stored.as_ref(), retention, draft);
+        let retention =
+            if self.text.is_some() { ScriptRetention::Sent } else { ScriptRetention::Loaded };
+        store_text(script, stored.as_ref(), retention, staged);
 
         // An error that a script returns on purpose does not say where it was raised.
         let has_failed = matches!(&reply, Reply::Error(text) if text.contains("user_script:"));
-        Note::Counted { project: RedisLimiter::SCRIPTS.number(), is_done: !has_failed }
-            .encode(notes);
+        ResponsePart::Counted { limiter: RedisLimiter::SCRIPTS.number(), is_ok: !has_failed }
+            .encode(response);
         match reply {
-            Reply::Error(message) if has_failed => failed(hash, message.into_owned(), notes),
+            Reply::Error(message) if has_failed => {
+                report_failure(hash, message.into_owned(), response)
+            }
             reply => reply,
         }
     }
@@ -154,36 +162,36 @@ fn split_inputs<'a>(count: &[u8], words: &'a [&'a [u8]]) -> Result<Inputs<'a, 'a
 }
 
 /// A script that was kept, perhaps by an earlier command of the draft.
-fn find(hash: &[u8], draft: &mut Draft<'_>) -> Option<StoreEntry> {
-    draft.peek(SCRIPTS_DATABASE, hash).or_else(|| {
-        let key = draft.open_in(SCRIPTS_DATABASE, hash);
-        Some(StoreEntry::new(SCRIPTS_DATABASE, hash, draft.value(key)?.clone(), &mut Vec::new()))
+fn find(hash: &[u8], staged: &mut StagedWrites<'_>) -> Option<StoreEntry> {
+    staged.peek(SCRIPTS_DATABASE, hash).or_else(|| {
+        let key = staged.open_in(SCRIPTS_DATABASE, hash);
+        Some(StoreEntry::new(SCRIPTS_DATABASE, hash, staged.value(key)?.clone(), &mut Vec::new()))
     })
 }
 
 /// How a client uses a script. That says how long its text is stored, and how much room it finds.
 #[derive(Clone, Copy)]
-enum Retention {
+enum ScriptRetention {
     /// The client sends the text with `EVAL`.
     Sent,
     /// The client relies on the stored text: it uses `SCRIPT LOAD` or `EVALSHA`.
     Loaded,
 }
 
-impl Retention {
-    fn millis(self) -> i64 {
+impl ScriptRetention {
+    fn ttl_millis(self) -> i64 {
         match self {
-            Self::Sent => SENT_MILLIS,
-            Self::Loaded => LOADED_MILLIS,
+            Self::Sent => EVAL_TTL_MILLIS,
+            Self::Loaded => LOADED_TTL_MILLIS,
         }
     }
 
     /// The most bytes that all scripts may have together with a new one.
-    fn room(self, draft: &Draft<'_>) -> u64 {
-        let room = bytes_max((draft.store_bytes_max)());
+    fn capacity(self, staged: &StagedWrites<'_>) -> u64 {
+        let capacity = bytes_max((staged.store_bytes_max)());
         match self {
-            Self::Sent => room / 2,
-            Self::Loaded => room,
+            Self::Sent => capacity / 2,
+            Self::Loaded => capacity,
         }
     }
 }
@@ -192,46 +200,52 @@ impl Retention {
 fn store_text(
     script: Script<'_>,
     stored: Option<&StoreEntry>,
-    retention: Retention,
-    draft: &mut Draft<'_>,
+    retention: ScriptRetention,
+    staged: &mut StagedWrites<'_>,
 ) -> bool {
-    let span = retention.millis();
+    let span = retention.ttl_millis();
     match stored {
-        Some(stored) if stored.expires_at() > millis(draft.now.time) + span / 2 => return true,
-        None if draft.bytes_of(SCRIPTS_DATABASE) + script.text.len() as u64
-            > retention.room(draft) =>
+        Some(stored) if stored.expires_at() > millis(staged.now.time) + span / 2 => return true,
+        None if staged.database_bytes(SCRIPTS_DATABASE) + script.text.len() as u64
+            > retention.capacity(staged) =>
         {
             return false;
         }
         _ => {}
     }
 
-    let key = draft.open_in(SCRIPTS_DATABASE, script.hash);
-    if draft.kind(key).is_none() {
-        draft.create(key, ValueKind::String);
-        draft.splice(key, 0..0, &[script.text]);
+    let key = staged.open_in(SCRIPTS_DATABASE, script.hash);
+    if staged.kind(key).is_none() {
+        staged.create(key, ValueKind::String);
+        staged.splice(key, 0..0, &[script.text]);
     }
-    draft.set_expiry(key, Some(draft.millis() + span));
+    staged.set_expiry(key, Some(staged.millis() + span));
     true
 }
 
 /// Runs `SCRIPT`. Its second word is in lower case, and `load` has the hash before the text.
-pub(super) fn script(words: &[&[u8]], draft: &mut Draft<'_>, notes: &mut Vec<u8>) -> Reply {
+pub(super) fn script(
+    words: &[&[u8]],
+    staged: &mut StagedWrites<'_>,
+    response: &mut Vec<u8>,
+) -> Reply {
     match *words {
-        [_, b"load", hash, _] if Known::of_hash(hash).is_some() => Reply::Bulk(hash.to_vec()),
+        [_, b"load", hash, _] if KnownScript::from_hash(hash).is_some() => {
+            Reply::Bulk(hash.to_vec())
+        }
         [_, b"load", hash, text] if let Ok(hash) = hash.try_into() => {
-            load(Script { hash, text }, draft, notes)
+            load(Script { hash, text }, staged, response)
         }
         [_, b"exists", ref hashes @ ..] => {
             let mut replies = Vec::with_capacity(hashes.len());
             for hash in hashes {
-                replies.push(Reply::Integer(exists(hash, draft).into()));
+                replies.push(Reply::Integer(exists(hash, staged).into()));
             }
             Reply::Array(replies)
         }
         [_, b"flush"] => {
-            draft.clear(SCRIPTS_DATABASE, b"");
-            Note::Flushed.encode(notes);
+            staged.clear(SCRIPTS_DATABASE, b"");
+            ResponsePart::ScriptsFlushed.encode(response);
             Reply::OK
         }
         _ => Reply::Error("ERR syntax error".into()),
@@ -239,96 +253,99 @@ pub(super) fn script(words: &[&[u8]], draft: &mut Draft<'_>, notes: &mut Vec<u8>
 }
 
 /// `SCRIPT LOAD`.
-fn load(script: Script<'_>, draft: &mut Draft<'_>, notes: &mut Vec<u8>) -> Reply {
+fn load(script: Script<'_>, staged: &mut StagedWrites<'_>, response: &mut Vec<u8>) -> Reply {
     let hash = script.hash;
-    let stored = find(hash, draft);
-    if let Err(error) = lua::compile(script, &mut draft.budget) {
-        return refused(hash, error.to_string(), notes);
+    let stored = find(hash, staged);
+    if let Err(error) = lua::compile(script, &mut staged.budget) {
+        return report_refusal(hash, error.to_string(), response);
     }
-    if store_text(script, stored.as_ref(), Retention::Loaded, draft) {
+    if store_text(script, stored.as_ref(), ScriptRetention::Loaded, staged) {
         return Reply::Bulk(hash.to_vec());
     }
 
     let message = format!(
         "OOM all scripts may take {} bytes: send SCRIPT FLUSH",
-        bytes_max((draft.store_bytes_max)())
+        bytes_max((staged.store_bytes_max)())
     );
-    refused(hash, message, notes)
+    report_refusal(hash, message, response)
 }
 
 /// `SCRIPT EXISTS`, for one hash in any case.
-fn exists(hash: &[u8], draft: &mut Draft<'_>) -> bool {
+fn exists(hash: &[u8], staged: &mut StagedWrites<'_>) -> bool {
     // One more byte keeps a longer word from passing for a hash.
     let hash = hash[..hash.len().min(lua::HASH_DIGITS + 1)].to_ascii_lowercase();
-    Known::of_hash(&hash).is_some() || find(&hash, draft).is_some()
+    KnownScript::from_hash(&hash).is_some() || find(&hash, staged).is_some()
 }
 
-fn failed(hash: &[u8], message: String, notes: &mut Vec<u8>) -> Reply {
-    let text = format!("the script {} has failed: {}", shown(hash), shown(message.as_bytes()));
-    Note::Trouble(Trouble::FailedCommand, text.as_bytes()).encode(notes);
+fn report_failure(hash: &[u8], message: String, response: &mut Vec<u8>) -> Reply {
+    let text = format!("the script {} has failed: {}", excerpt(hash), excerpt(message.as_bytes()));
+    ResponsePart::Problem(ProblemKind::FailedCommand, text.as_bytes()).encode(response);
     Reply::Error(message.into())
 }
 
-fn refused(hash: &[u8], message: String, notes: &mut Vec<u8>) -> Reply {
-    let text = format!("the script {} is refused: {}", shown(hash), shown(message.as_bytes()));
-    Note::Trouble(Trouble::RefusedScript, text.as_bytes()).encode(notes);
+fn report_refusal(hash: &[u8], message: String, response: &mut Vec<u8>) -> Reply {
+    let text = format!("the script {} is refused: {}", excerpt(hash), excerpt(message.as_bytes()));
+    ResponsePart::Problem(ProblemKind::RefusedScript, text.as_bytes()).encode(response);
     Reply::Error(message.into())
 }
 
 /// What a running script reaches.
-struct ScriptWorld<'a, 'd> {
-    unit: &'a Unit<'a>,
-    draft: &'a mut Draft<'d>,
-    notes: &'a mut Vec<u8>,
-    only_reads: bool,
+struct StoreHost<'a, 'd> {
+    unit: &'a AtomicUnit<'a>,
+    staged: &'a mut StagedWrites<'d>,
+    response: &'a mut Vec<u8>,
+    is_read_only: bool,
 }
 
-impl World for ScriptWorld<'_, '_> {
+impl ScriptHost for StoreHost<'_, '_> {
     fn call(&mut self, words: &[&[u8]]) -> Reply {
         let name = words.first().copied().unwrap_or_default();
-        let Some(command) = commands::find(name) else { return self.unknown(name) };
+        let Some(command) = commands::find(name) else { return self.unknown_command(name) };
 
         let error = match command.access {
-            _ if command.name == "unwatch" => return self.unknown(name),
-            _ if !command.takes(words.len()) => {
+            _ if command.name == "unwatch" => return self.unknown_command(name),
+            _ if !command.accepts_arity(words.len()) => {
                 "ERR Wrong number of args calling Redis command from script"
             }
-            Access::Write | Access::Count | Access::Delete | Access::Clear if self.only_reads => {
+            KeyAccess::Write | KeyAccess::Count | KeyAccess::Delete | KeyAccess::Clear
+                if self.is_read_only =>
+            {
                 READ_ONLY
             }
-            Access::Clear if !self.unit.is(flag::MAY_CLEAR) => {
+            KeyAccess::Clear if !self.unit.has_flag(flag::MAY_CLEAR) => {
                 "NOPERM the script deletes all keys, which needs the right `adjust`"
             }
-            Access::List if !self.unit.is(flag::MAY_LIST) => {
+            KeyAccess::List if !self.unit.has_flag(flag::MAY_LIST) => {
                 "NOPERM the script lists keys, which needs the right `admin`"
             }
             access => {
-                if access == Access::Clear {
-                    Note::Deleted { is_clear: true, is_sure: true }.encode(self.notes);
+                if access == KeyAccess::Clear {
+                    ResponsePart::Deleted { is_clear: true, is_certain: true }
+                        .encode(self.response);
                 }
-                return (command.run)(self.draft, words).unwrap_or_else(Reply::Error);
+                return (command.run)(self.staged, words).unwrap_or_else(Reply::Error);
             }
         };
         Reply::Error(error.into())
     }
 
-    fn budget(&mut self) -> &mut Budget {
-        &mut self.draft.budget
+    fn budget(&mut self) -> &mut WorkBudget {
+        &mut self.staged.budget
     }
 
     fn forbid_writes(&mut self) {
-        self.only_reads = true;
+        self.is_read_only = true;
     }
 }
 
-impl ScriptWorld<'_, '_> {
-    fn unknown(&mut self, name: &[u8]) -> Reply {
-        let name = shown(name).to_ascii_uppercase();
-        self.draft.spend(UNKNOWN_COMMAND_STEPS);
+impl StoreHost<'_, '_> {
+    fn unknown_command(&mut self, name: &[u8]) -> Reply {
+        let name = excerpt(name).to_ascii_uppercase();
+        self.staged.spend(UNKNOWN_COMMAND_STEPS);
         let text = format!("the command `{name}`, which a script calls, is unknown");
-        Note::Trouble(Trouble::UnknownCommand, text.as_bytes()).encode(self.notes);
+        ResponsePart::Problem(ProblemKind::UnknownCommand, text.as_bytes()).encode(self.response);
 
-        Reply::Error(match commands::left_out(name.as_bytes()) {
+        Reply::Error(match commands::unsupported_family(name.as_bytes()) {
             Some(family) => format!(
                 "ERR Unknown Redis command called from script (Tollkeeper is a rate limiter, and has no {family})"
             )

@@ -1,14 +1,14 @@
-//! Runs the commands of one [`Unit`] on a [`Draft`], and writes the [`Note`]s about it.
+//! Runs the commands of one [`AtomicUnit`] on a [`StagedWrites`], and writes the [`ResponsePart`]s about it.
 
 use tollkeeper_engine::store::Program;
 
-use super::commands::{self, Access, Command};
-use super::draft::{Draft, LargeKey};
-use super::known::Known;
-use super::projects::RedisLimiter;
-use super::reply::{self, Reply, shown};
-use super::request::{Note, Trouble, Unit, flag};
-use super::scripts::{self, Evaluation};
+use super::commands::{self, Command, KeyAccess};
+use super::known::KnownScript;
+use super::limiters::RedisLimiter;
+use super::reply::{self, Reply, excerpt};
+use super::request::{AtomicUnit, ProblemKind, ResponsePart, flag};
+use super::scripts::{self, EvalRequest};
+use super::staged_writes::{LargeKey, StagedWrites};
 use super::watches::Watches;
 
 /// The [steps](crate::budget) of a command besides its work on keys.
@@ -19,73 +19,73 @@ const SHORT_WORDS_MAX: usize = 12;
 
 /// Appends the notes about a unit, which end with its reply.
 pub(super) fn run(
-    unit: &Unit<'_>,
-    draft: &mut Draft<'_>,
+    unit: &AtomicUnit<'_>,
+    staged: &mut StagedWrites<'_>,
     watches: &mut Watches,
-    notes: &mut Vec<u8>,
+    response: &mut Vec<u8>,
 ) {
-    draft.database = unit.database;
-    let reply = if unit.is(flag::TRANSACTION) {
-        Some(run_transaction(unit, draft, watches, notes))
+    staged.database = unit.database;
+    let reply = if unit.has_flag(flag::TRANSACTION) {
+        Some(run_transaction(unit, staged, watches, response))
     } else if let Some(words) = unit.first_command(&mut [&[][..]; SHORT_WORDS_MAX]) {
-        run_command(words, unit, draft, watches, notes)
+        run_command(words, unit, staged, watches, response)
     } else if let Some(words) = unit.commands().next() {
-        run_command(&words, unit, draft, watches, notes)
+        run_command(&words, unit, staged, watches, response)
     } else {
         Some(Reply::Null)
     };
 
     match reply {
-        _ if draft.budget.exceeded().is_some() => {}
-        Some(reply) => Note::encode_reply(notes, |out| reply.write(unit.version(), out)),
-        None => Note::ClearCount.encode(notes),
+        _ if staged.budget.exceeded().is_some() => {}
+        Some(reply) => ResponsePart::encode_reply(response, |out| reply.write(unit.version(), out)),
+        None => ResponsePart::ClearCount.encode(response),
     }
 }
 
 /// Runs all commands of a unit, unless a key that it watches has changed.
 fn run_transaction(
-    unit: &Unit<'_>,
-    draft: &mut Draft<'_>,
+    unit: &AtomicUnit<'_>,
+    staged: &mut StagedWrites<'_>,
     watches: &mut Watches,
-    notes: &mut Vec<u8>,
+    response: &mut Vec<u8>,
 ) -> Reply {
-    if !watches.are_unchanged(unit.watched, draft) {
+    if !watches.are_unchanged(unit.watched, staged) {
         return Reply::NullArray;
     }
 
     let mut replies = Vec::new();
     for words in unit.commands() {
-        replies.push(run_command(&words, unit, draft, watches, notes).unwrap_or(Reply::Null));
+        replies.push(run_command(&words, unit, staged, watches, response).unwrap_or(Reply::Null));
     }
     Reply::Array(replies)
 }
 
 /// Returns `None` if the reply is the number of cleared keys, which is not known yet: see
-/// [`Note::ClearCount`].
+/// [`ResponsePart::ClearCount`].
 fn run_command(
     words: &[&[u8]],
-    unit: &Unit<'_>,
-    draft: &mut Draft<'_>,
+    unit: &AtomicUnit<'_>,
+    staged: &mut StagedWrites<'_>,
     watches: &mut Watches,
-    notes: &mut Vec<u8>,
+    response: &mut Vec<u8>,
 ) -> Option<Reply> {
-    draft.project = 0;
-    if !draft.spend(COMMAND_STEPS) {
+    staged.limiter = 0;
+    if !staged.spend(COMMAND_STEPS) {
         return Some(Reply::Null);
     }
 
-    if let Some(evaluation) = Evaluation::of(words) {
-        return match evaluation {
-            Ok(evaluation) => evaluation.run(unit, draft, notes),
+    if let Some(eval_request) = EvalRequest::parse(words) {
+        return match eval_request {
+            Ok(eval_request) => eval_request.run(unit, staged, response),
             Err(message) => Some(Reply::Error(message.into())),
         };
     }
 
-    let command = commands::find(words[0]).filter(|command| command.takes(words.len()));
+    let command = commands::find(words[0]).filter(|command| command.accepts_arity(words.len()));
     Some(match (command, words[0]) {
-        (Some(command), _) => run_on_keys(command, words, draft, notes),
-        (None, b"script") => scripts::script(words, draft, notes),
-        (None, b"watch") => watch(&words[1..], draft, watches, notes),
+        (Some(command), _) => run_on_keys(command, words, staged, response),
+        (None, b"script") => scripts::script(words, staged, response),
+        (None, b"watch") => watch(&words[1..], staged, watches, response),
         (None, _) => Reply::Error("ERR the leader does not know this command".into()),
     })
 }
@@ -93,15 +93,15 @@ fn run_command(
 /// `WATCH key...`.
 fn watch(
     names: &[&[u8]],
-    draft: &mut Draft<'_>,
+    staged: &mut StagedWrites<'_>,
     watches: &mut Watches,
-    notes: &mut Vec<u8>,
+    response: &mut Vec<u8>,
 ) -> Reply {
     let mut watched = Vec::new();
     for name in names {
-        watches.watch(draft, name, &mut watched);
+        watches.watch(staged, name, &mut watched);
     }
-    Note::Watched(&watched).encode(notes);
+    ResponsePart::Watched(&watched).encode(response);
     Reply::OK
 }
 
@@ -110,83 +110,91 @@ fn watch(
 fn run_on_keys(
     command: &Command,
     words: &[&[u8]],
-    draft: &mut Draft<'_>,
-    notes: &mut Vec<u8>,
+    staged: &mut StagedWrites<'_>,
+    response: &mut Vec<u8>,
 ) -> Reply {
-    let replied = (command.run)(draft, words);
+    let replied = (command.run)(staged, words);
     match (command.access, &replied) {
-        (Access::Count, _) => {
-            Note::Counted { project: RedisLimiter::COUNTERS.number(), is_done: replied.is_ok() }
-                .encode(notes)
+        (KeyAccess::Count, _) => ResponsePart::Counted {
+            limiter: RedisLimiter::COUNTERS.number(),
+            is_ok: replied.is_ok(),
         }
+        .encode(response),
         (_, Err(_) | Ok(Reply::Integer(0))) => {}
-        (Access::Delete | Access::Clear, _) => {
-            Note::Deleted { is_clear: command.access == Access::Clear, is_sure: true }
-                .encode(notes);
+        (KeyAccess::Delete | KeyAccess::Clear, _) => {
+            ResponsePart::Deleted {
+                is_clear: command.access == KeyAccess::Clear,
+                is_certain: true,
+            }
+            .encode(response);
         }
         _ => {}
     }
 
     replied.unwrap_or_else(|message| {
         let name = command.name.to_ascii_uppercase();
-        let text = format!("`{name}` has failed: {}", shown(message.as_bytes()));
-        Note::Trouble(Trouble::FailedCommand, text.as_bytes()).encode(notes);
+        let text = format!("`{name}` has failed: {}", excerpt(message.as_bytes()));
+        ResponsePart::Problem(ProblemKind::FailedCommand, text.as_bytes()).encode(response);
         Reply::Error(message)
     })
 }
 
 /// Appends the notes about a unit that gets an error as a whole. `may_be_done`: it is not known
 /// whether it was performed.
-pub fn refuse(unit: &Unit<'_>, message: &str, may_be_done: bool, notes: &mut Vec<u8>) {
+pub fn refuse(unit: &AtomicUnit<'_>, message: &str, may_be_applied: bool, response: &mut Vec<u8>) {
     let counters = RedisLimiter::COUNTERS.number();
     for words in unit.commands() {
-        let (access, project) = match Evaluation::of(&words) {
-            Some(Ok(evaluation)) => match Known::of_hash(evaluation.hash) {
-                Some(known) if known.program == Program::Clear => (Access::Clear, counters),
-                Some(known) if known.program.counts_request() => (Access::Count, known.project()),
+        let (access, limiter) = match EvalRequest::parse(&words) {
+            Some(Ok(eval_request)) => match KnownScript::from_hash(eval_request.hash) {
+                Some(known) if known.program == Program::Clear => (KeyAccess::Clear, counters),
+                Some(known) if known.program.counts_request() => {
+                    (KeyAccess::Count, known.limiter())
+                }
                 Some(_) => continue,
-                None => (Access::Count, RedisLimiter::SCRIPTS.number()),
+                None => (KeyAccess::Count, RedisLimiter::SCRIPTS.number()),
             },
-            _ => {
-                (commands::find(words[0]).map_or(Access::None, |command| command.access), counters)
-            }
+            _ => (
+                commands::find(words[0]).map_or(KeyAccess::None, |command| command.access),
+                counters,
+            ),
         };
 
         match access {
-            Access::Count => Note::Counted { project, is_done: false }.encode(notes),
-            Access::Delete | Access::Clear if may_be_done => {
-                Note::Deleted { is_clear: access == Access::Clear, is_sure: false }.encode(notes);
+            KeyAccess::Count => ResponsePart::Counted { limiter, is_ok: false }.encode(response),
+            KeyAccess::Delete | KeyAccess::Clear if may_be_applied => {
+                ResponsePart::Deleted { is_clear: access == KeyAccess::Clear, is_certain: false }
+                    .encode(response);
             }
             _ => {}
         }
     }
-    Note::encode_reply(notes, |out| reply::error(out, message));
+    ResponsePart::encode_reply(response, |out| reply::error(out, message));
 }
 
 /// As [`refuse`], for a reason that operators should hear of. If the unit has a script, they hear
 /// of it as `trouble_of_script`. `large` is a large key that it has used.
 pub(super) fn fail(
-    unit: &Unit<'_>,
+    unit: &AtomicUnit<'_>,
     message: &str,
-    trouble_of_script: Trouble,
+    script_problem: ProblemKind,
     large: Option<LargeKey>,
-    notes: &mut Vec<u8>,
+    response: &mut Vec<u8>,
 ) {
-    let hash = |words: &[&[u8]]| Some(shown(Evaluation::of(words)?.ok()?.hash));
-    let name = || unit.commands().next().map(|words| shown(words[0]).to_ascii_uppercase());
-    let (trouble, subject) = match unit.commands().find_map(|words| hash(&words)) {
-        Some(hash) => (trouble_of_script, format!("the script {hash}")),
-        None => (Trouble::FailedCommand, format!("`{}`", name().unwrap_or_default())),
+    let hash = |words: &[&[u8]]| Some(excerpt(EvalRequest::parse(words)?.ok()?.hash));
+    let name = || unit.commands().next().map(|words| excerpt(words[0]).to_ascii_uppercase());
+    let (problem, subject) = match unit.commands().find_map(|words| hash(&words)) {
+        Some(hash) => (script_problem, format!("the script {hash}")),
+        None => (ProblemKind::FailedCommand, format!("`{}`", name().unwrap_or_default())),
     };
 
     // The key first, because the text is cut where it is shown.
     let about_key = match large {
         Some(LargeKey { bytes, name }) => {
-            format!("the key `{}` has {} MiB, and ", shown(&name), bytes.div_ceil(1 << 20))
+            format!("the key `{}` has {} MiB, and ", excerpt(&name), bytes.div_ceil(1 << 20))
         }
         None => String::new(),
     };
     let text = format!("{about_key}{subject} has failed: {message}");
-    Note::Trouble(trouble, text.as_bytes()).encode(notes);
-    refuse(unit, message, false, notes);
+    ResponsePart::Problem(problem, text.as_bytes()).encode(response);
+    refuse(unit, message, false, response);
 }

@@ -1,7 +1,7 @@
 //! The node's budget of memory: how `--max-memory` is divided, and how much of it the state may
 //! take.
 //!
-//! [`Plan`] sets aside what the program, connections, a cluster's queues and a snapshot need. The
+//! [`MemoryPlan`] sets aside what the program, connections, a cluster's queues and a snapshot need. The
 //! rest is the maximum of the state, to which
 //! [`Headroom`](tollkeeper_engine::state::headroom::Headroom) keeps. Two things lower it while the
 //! node runs: a member of the cluster that has less, and memory that the process occupies although
@@ -24,7 +24,7 @@ use tollkeeper_engine::table::Footprint;
 use tollkeeper_platform::metrics::cells::Protocol;
 use tollkeeper_policy::{LoadErrors, Policy, Source};
 
-use super::observe::activity::{Answer, MemberBudget, PeerRequest};
+use super::observe::activity::{MemberBudget, PeerRequest, PeerResponse};
 use super::{Core, RedisState, Service, lock};
 
 use connections::ConnectionMemory;
@@ -53,14 +53,14 @@ pub const STATE_BYTES_MIN: u64 = 2_000_000;
 
 /// How a budget is divided, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Plan {
+pub struct MemoryPlan {
     /// The whole budget.
     pub total: u64,
     /// The program, its threads, private counters, and in a cluster Raft, its queues and the cache
     /// of the log.
     pub fixed: u64,
     /// The private counters of local answers.
-    pub private: u64,
+    pub fallback_counters: u64,
     /// The recent entries of a cluster's log.
     pub log_cache: u64,
     /// The open connections of clients.
@@ -83,17 +83,17 @@ pub enum Topology {
     Cluster,
 }
 
-impl Plan {
+impl MemoryPlan {
     /// Divides `total` bytes for a node whose frontends have `threads` threads.
-    pub fn divide(total: u64, threads: u64, topology: Topology) -> Self {
+    pub fn new(total: u64, threads: u64, topology: Topology) -> Self {
         let is_cluster = topology == Topology::Cluster;
         // For example, `fraction(32, 64)` is a 32nd of the total, but at most 64 MiB.
         let fraction =
             |divisor: u64, mebibytes_max: u64| (total / divisor).min(mebibytes_max << 20);
         let log_cache = if is_cluster { fraction(32, 64) } else { 0 };
         let raft = if is_cluster { RAFT_BYTES + fraction(16, 256) } else { 0 };
-        let private = fraction(128, 64);
-        let fixed = PROGRAM_BYTES + threads * THREAD_BYTES + private + log_cache + raft;
+        let fallback_counters = fraction(128, 64);
+        let fixed = PROGRAM_BYTES + threads * THREAD_BYTES + fallback_counters + log_cache + raft;
         let connections = total / 8;
         let buffers = fraction(24, 1024);
 
@@ -101,14 +101,14 @@ impl Plan {
         let left = total.saturating_sub(fixed + connections + 2 * buffers);
         // A replica's state counts twice, and that covers its snapshots.
         let state = if is_cluster { left } else { left - left / (SNAPSHOT_DIVISOR + 1) };
-        Self { total, fixed, private, log_cache, connections, buffers, state, is_cluster }
+        Self { total, fixed, fallback_counters, log_cache, connections, buffers, state, is_cluster }
     }
 
     /// The smallest plan that works, in whole megabytes.
-    pub fn least(threads: u64, topology: Topology) -> Self {
-        let mut plan = Self::divide(0, threads, topology);
+    pub fn minimum(threads: u64, topology: Topology) -> Self {
+        let mut plan = Self::new(0, threads, topology);
         while plan.state < STATE_BYTES_MIN {
-            plan = Self::divide(plan.total + 1_000_000, threads, topology);
+            plan = Self::new(plan.total + 1_000_000, threads, topology);
         }
         plan
     }
@@ -118,12 +118,12 @@ impl Plan {
 #[derive(Default)]
 pub(super) struct BudgetState {
     /// Unset in tests and in commands, which have no budget.
-    own: OnceLock<OwnBudget>,
-    known: Mutex<Known>,
+    local: OnceLock<LocalBudget>,
+    observed: Mutex<ObservedMemory>,
 }
 
-struct OwnBudget {
-    plan: Plan,
+struct LocalBudget {
+    plan: MemoryPlan,
     source: String,
     /// The memory of the connections to all ports but the admin port.
     client_pool: Arc<ConnectionMemory>,
@@ -131,9 +131,9 @@ struct OwnBudget {
 }
 
 #[derive(Default)]
-struct Known {
+struct ObservedMemory {
     /// What the process occupies beyond all that is counted.
-    uncounted: u64,
+    untracked: u64,
     /// The last answer of each other member that has ever given one.
     members: BTreeMap<u64, MemberBudget>,
 }
@@ -162,8 +162,8 @@ pub struct MemoryStats {
     "there is no memory for more identities and overrides{}: {} of {} are used, and they may take \
      only five eighths; remove some, or raise {setting}",
     need_clause(*bytes),
-    megabytes(*used),
-    megabytes(*max)
+    format_megabytes(*used),
+    format_megabytes(*max)
 )]
 pub struct NoMemoryForRecords {
     bytes: u64,
@@ -178,11 +178,11 @@ fn need_clause(bytes: u64) -> String {
     if bytes < 1_000_000 {
         return String::new();
     }
-    format!(", which need {}", megabytes(2 * bytes))
+    format!(", which need {}", format_megabytes(2 * bytes))
 }
 
 /// A size for people.
-pub fn megabytes(bytes: u64) -> String {
+pub fn format_megabytes(bytes: u64) -> String {
     format!("{} MB", bytes.saturating_add(500_000) / 1_000_000)
 }
 
@@ -197,11 +197,12 @@ pub struct MemoryBudget<'a> {
 impl MemoryBudget<'_> {
     /// Notes how much memory the process really has, files aside. Returns whether the state has
     /// taken half of its capacity, so that this should be done often.
-    pub fn note_resident(self, resident: u64) -> bool {
-        let Some(OwnBudget { plan, client_pool, admin_pool, .. }) = self.budget.own.get() else {
+    pub fn record_resident(self, resident: u64) -> bool {
+        let Some(LocalBudget { plan, client_pool, admin_pool, .. }) = self.budget.local.get()
+        else {
             return false;
         };
-        self.core.state.budget().set_records(self.core.loaded().record_bytes());
+        self.core.state.budget().set_record_bytes(self.core.loaded().record_bytes());
 
         let table = self.core.state.table();
         // The old values of counters that have changed while a snapshot is written.
@@ -210,53 +211,55 @@ impl MemoryBudget<'_> {
         let counted =
             plan.fixed + connections + before_images + self.core.state.headroom(&table).used();
 
-        let mut known = lock(&self.budget.known);
-        known.uncounted = resident.saturating_sub(counted);
-        self.update_state_max(&known);
+        let mut observed_memory = lock(&self.budget.observed);
+        observed_memory.untracked = resident.saturating_sub(counted);
+        self.update_state_max(&observed_memory);
 
         let headroom = self.core.state.headroom(&table);
         headroom.used() >= headroom.unreserved(WATCH_PERCENT)
     }
 
     /// Whether the process occupies memory that nothing counts, so that the state gets less.
-    pub fn has_uncounted(self) -> bool {
-        lock(&self.budget.known).uncounted > 0
+    pub fn has_untracked(self) -> bool {
+        lock(&self.budget.observed).untracked > 0
     }
 
     /// Asks the other members for their budgets. One that does not answer keeps its last one.
     /// Returns the maximum that each has planned for the state, or `None` if there is no cluster to
     /// ask.
-    pub async fn ask_members(self) -> Option<BTreeMap<u64, u64>> {
-        let answers = self.core.peers().ask_others(PeerRequest::Budget).await.ok()?;
+    pub async fn fetch_member_budgets(self) -> Option<BTreeMap<u64, u64>> {
+        let peer_responses = self.core.peers().query_peers(PeerRequest::Budget).await.ok()?;
 
-        let mut known = lock(&self.budget.known);
-        known.members.retain(|node, _| answers.iter().any(|(member, _)| member == node));
-        for (node, answer) in answers {
-            if let Some(Answer::Budget(budget)) = answer {
-                known.members.insert(node, budget);
-            } else if let Some(silent) = known.members.get_mut(&node) {
+        let mut observed_memory = lock(&self.budget.observed);
+        observed_memory
+            .members
+            .retain(|node, _| peer_responses.iter().any(|(member, _)| member == node));
+        for (node, peer_response) in peer_responses {
+            if let Some(PeerResponse::Budget(budget)) = peer_response {
+                observed_memory.members.insert(node, budget);
+            } else if let Some(silent) = observed_memory.members.get_mut(&node) {
                 // Forget the size of a silent member's table. Otherwise a past flood of keys would
                 // count for as long as that member is down.
                 silent.held = [0; _];
             }
         }
 
-        self.update_state_max(&known);
-        Some(known.members.iter().map(|(node, budget)| (*node, budget.planned)).collect())
+        self.update_state_max(&observed_memory);
+        Some(observed_memory.members.iter().map(|(node, budget)| (*node, budget.planned)).collect())
     }
 
-    /// Takes what [`MemoryBudget::ask_members`] returned before a restart.
-    pub fn remember_members(self, members: &BTreeMap<u64, u64>) {
-        let mut known = lock(&self.budget.known);
+    /// Takes what [`MemoryBudget::fetch_member_budgets`] returned before a restart.
+    pub fn restore_member_budgets(self, members: &BTreeMap<u64, u64>) {
+        let mut observed_memory = lock(&self.budget.observed);
         let budget = |max| MemberBudget { planned: max, max, held: [0; _] };
-        known.members = members.iter().map(|(node, max)| (*node, budget(*max))).collect();
-        self.update_state_max(&known);
+        observed_memory.members = members.iter().map(|(node, max)| (*node, budget(*max))).collect();
+        self.update_state_max(&observed_memory);
     }
 
     /// What this node tells the others.
-    pub(super) fn own_budget(self) -> MemberBudget {
+    pub(super) fn local_budget(self) -> MemberBudget {
         let planned = self.planned_state();
-        let max = planned.saturating_sub(lock(&self.budget.known).uncounted);
+        let max = planned.saturating_sub(lock(&self.budget.observed).untracked);
         MemberBudget { planned, max, held: self.core.state.table().allocated().to_words() }
     }
 
@@ -270,14 +273,14 @@ impl MemoryBudget<'_> {
     ///
     /// # Errors
     /// There is none.
-    pub fn has_room_for_records(
+    pub fn check_record_capacity(
         self,
         kind: OperatorRecord,
         bytes: u64,
     ) -> Result<(), NoMemoryForRecords> {
-        self.core.state.budget().set_records(self.core.loaded().record_bytes());
+        self.core.state.budget().set_record_bytes(self.core.loaded().record_bytes());
         if bytes == 0
-            || self.core.state.headroom(&self.core.state.table()).takes_records(kind, bytes)
+            || self.core.state.headroom(&self.core.state.table()).admits_records(kind, bytes)
         {
             return Ok(());
         }
@@ -307,19 +310,19 @@ impl MemoryBudget<'_> {
 
     /// The budget and its use.
     pub fn stats(self) -> MemoryStats {
-        let Some(own) = self.budget.own.get() else { return MemoryStats::default() };
+        let Some(local) = self.budget.local.get() else { return MemoryStats::default() };
         let headroom = self.core.state.headroom(&self.core.state.table());
-        let known = lock(&self.budget.known);
-        let smallest = known.members.iter().min_by_key(|(_, budget)| budget.planned);
+        let observed_memory = lock(&self.budget.observed);
+        let smallest = observed_memory.members.iter().min_by_key(|(_, budget)| budget.planned);
 
         MemoryStats {
-            budget: own.plan.total,
-            source: own.source.clone(),
+            budget: local.plan.total,
+            source: local.source.clone(),
             used: headroom.needed(),
             idle: headroom.used() - headroom.needed(),
             max: headroom.unreserved(NEW_PERCENT),
             smallest_node: smallest
-                .filter(|(_, member)| member.planned < own.plan.state)
+                .filter(|(_, member)| member.planned < local.plan.state)
                 .map(|(node, _)| *node),
         }
     }
@@ -334,23 +337,23 @@ impl MemoryBudget<'_> {
             format!(
                 "memory is nearly full: counters and other state take {} of {}, and at that new \
                  keys get no exact decision: find out who makes up keys, or raise {}",
-                megabytes(used),
-                megabytes(stats.max),
+                format_megabytes(used),
+                format_megabytes(stats.max),
                 stats.setting()
             )
         })
     }
 
     fn planned_state(self) -> u64 {
-        self.budget.own.get().map_or(u64::MAX, |own| own.plan.state)
+        self.budget.local.get().map_or(u64::MAX, |local| local.plan.state)
     }
 
     /// Gives the state the smallest maximum and the largest footprint of any member, because every
     /// member must be able to store it.
-    fn update_state_max(self, known: &Known) {
-        let mut max = self.planned_state().saturating_sub(known.uncounted);
+    fn update_state_max(self, observed_memory: &ObservedMemory) {
+        let mut max = self.planned_state().saturating_sub(observed_memory.untracked);
         let mut footprint = Footprint::default();
-        for member in known.members.values() {
+        for member in observed_memory.members.values() {
             max = max.min(member.max);
             footprint = Footprint::max(footprint, Footprint::from_words(member.held));
         }
@@ -360,22 +363,22 @@ impl MemoryBudget<'_> {
 
 impl Service {
     /// Puts a budget in force, before the ports open. `source` says where it comes from.
-    pub fn set_budget(&self, plan: Plan, source: String, has_tls: bool) {
+    pub fn set_budget(&self, plan: MemoryPlan, source: String, has_tls: bool) {
         let client_pool = ConnectionMemory::new(plan.connections, plan.buffers);
         let admin_pool = ConnectionMemory::new(u64::MAX, plan.buffers);
         for protocol in Protocol::ALL {
             let pool = if protocol == Protocol::Admin { &admin_pool } else { &client_pool };
-            self.connections(protocol).share(pool, protocol, has_tls);
+            self.connections(protocol).set_memory_pool(pool, protocol, has_tls);
         }
 
-        self.local_answers().set_private_bytes(plan.private);
+        self.local_fallback().set_counter_bytes_max(plan.fallback_counters);
         if plan.is_cluster {
-            self.state.budget().count_as_replica(plan.state);
+            self.state.budget().set_replica_max(plan.state);
         }
 
         // If a budget was set before, its plan stays.
-        let _ = self.budget.own.set(OwnBudget { plan, source, client_pool, admin_pool });
-        self.memory().update_state_max(&lock(&self.budget.known));
+        let _ = self.budget.local.set(LocalBudget { plan, source, client_pool, admin_pool });
+        self.memory().update_state_max(&lock(&self.budget.observed));
     }
 }
 

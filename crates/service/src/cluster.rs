@@ -4,8 +4,8 @@
 //! | trait | what it is for | on a single node |
 //! | --- | --- | --- |
 //! | [`Peers`] | queries about this node and the others | answers that there are no others |
-//! | [`Consensus`] | the log, which decides requests | absent, see `check/way.rs` |
-//! | [`ClusterControl`] | the commands of operators | absent: [`ClusterError::Alone`] |
+//! | [`Consensus`] | the log, which decides requests | absent, see `check/decision_path.rs` |
+//! | [`ClusterControl`] | the commands of operators | absent: [`ClusterError::Standalone`] |
 //!
 //! A *voter* is a member that counts for a majority. A *learner* only receives the log.
 
@@ -18,22 +18,22 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
+use tollkeeper_engine::batch::{AppliedBatch, CommandBatch, LogHealth, SubmitError};
 use tollkeeper_engine::charge::Charge;
 use tollkeeper_engine::decision::{Decision, Reading};
-use tollkeeper_engine::group::{AppliedGroup, Group, LogHealth, Undecided};
-use tollkeeper_engine::memory::Recall;
+use tollkeeper_engine::shares::FlushWait;
 use tollkeeper_engine::table::Pinned;
 use tollkeeper_engine::time::{Nanos, Now, UtcTime};
 use tollkeeper_platform::metrics::export::MetricsPage;
 use tollkeeper_policy::{ChangeResult, OperatorChange};
 use tollkeeper_redis::early::EarlyStore;
 
-use super::observe::activity::{Answer, DiskReport, PeerRequest};
+use super::observe::activity::{DiskReport, PeerRequest, PeerResponse};
 use super::{Author, ClusterStatus, Core};
 
 /// The service's cluster, once it has joined one.
 #[derive(Default)]
-pub(super) struct Membership {
+pub(super) struct ClusterHandles {
     log: OnceLock<Arc<dyn Consensus>>,
     control: OnceLock<Arc<dyn ClusterControl>>,
 }
@@ -75,7 +75,7 @@ impl Core {
 
     /// What this node knows about itself and the others. A single node answers too.
     pub fn peers(&self) -> &dyn Peers {
-        self.log().map_or(&Alone, |log| log)
+        self.log().map_or(&Standalone, |log| log)
     }
 
     /// The commands for this node's cluster.
@@ -83,7 +83,7 @@ impl Core {
     /// # Errors
     /// If the node is in none.
     pub fn cluster_control(&self) -> Result<&dyn ClusterControl, ClusterError> {
-        self.cluster.control.get().map(|control| &**control).ok_or(ClusterError::Alone)
+        self.cluster.control.get().map(|control| &**control).ok_or(ClusterError::Standalone)
     }
 
     /// Whether this node gives early replies while it leads.
@@ -93,12 +93,12 @@ impl Core {
 
     #[inline]
     pub(super) fn early_store(&self) -> Option<&dyn EarlyStore> {
-        self.log()?.early()
+        self.log()?.early_store()
     }
 
-    /// See [`Consensus::has_jumping_time`].
-    pub(super) fn has_jumping_time(&self) -> bool {
-        self.log().is_some_and(|log| log.has_jumping_time())
+    /// See [`Consensus::can_time_jump`].
+    pub(super) fn can_time_jump(&self) -> bool {
+        self.log().is_some_and(|log| log.can_time_jump())
     }
 }
 
@@ -106,7 +106,7 @@ impl Core {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ClusterError {
     /// Caller: this node is in no cluster.
-    Alone,
+    Standalone,
     /// Operator: it cannot be done; the text says why.
     Refused(String),
 }
@@ -140,14 +140,14 @@ pub type ClusterFuture<T, E = ClusterError> = Pin<Box<dyn Future<Output = Result
 
 /// Resolves once a change is replicated and this node has applied it. The outer error says that the
 /// cluster did not decide; the inner one says, for people, why the change is not valid.
-pub type ChangeReply = ClusterFuture<Result<ChangeResult, NodeReason>, Undecided>;
+pub type ChangeReply = ClusterFuture<Result<ChangeResult, NodeReason>, SubmitError>;
 
 /// Resolves to the outcomes of a group once this node has performed it.
-pub type GroupReply = oneshot::Receiver<Result<AppliedGroup, Undecided>>;
+pub type BatchReply = oneshot::Receiver<Result<AppliedBatch, SubmitError>>;
 
 /// The kinds of changes that some releases do not know.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum NewerChange {
+pub enum GatedChange {
     /// Several changes at once.
     Batch,
     /// An override on top of another, or for a network.
@@ -187,17 +187,17 @@ pub trait Peers: Send + Sync {
     }
 
     /// Why this node cannot decide requests. `None`: it can.
-    fn problem(&self) -> Option<String> {
+    fn unready_reason(&self) -> Option<String> {
         self.readiness()?.err().map(|error| error.to_string())
     }
 
     /// Each member, with whether it is this node or connected to it.
-    fn presence(&self) -> BTreeMap<u64, bool> {
+    fn connectivity(&self) -> BTreeMap<u64, bool> {
         BTreeMap::new()
     }
 
     /// The number of a member's present run, if it is this node or has answered it lately.
-    fn run_of(&self, _node: u64) -> Option<u64> {
+    fn incarnation_of(&self, _node: u64) -> Option<u64> {
         None
     }
 
@@ -207,12 +207,12 @@ pub trait Peers: Send + Sync {
     }
 
     /// A member that did not know batches of changes when this node last saw it.
-    fn older_member(&self) -> Option<u64> {
+    fn outdated_member(&self) -> Option<u64> {
         None
     }
 
     /// Which member must be upgraded or started before the cluster takes such changes, for people.
-    fn obstacle_to(&self, _: NewerChange) -> Option<String> {
+    fn upgrade_blocker(&self, _: GatedChange) -> Option<String> {
         None
     }
 
@@ -247,36 +247,36 @@ pub trait Peers: Send + Sync {
 
     /// The status of all nodes, as this one sees them.
     fn status(&self) -> ClusterFuture<ClusterStatus> {
-        Box::pin(ready(Err(ClusterError::Alone)))
+        Box::pin(ready(Err(ClusterError::Standalone)))
     }
 
     /// Asks all other nodes. Returns the number of each, and its answer if that has come in time.
-    fn ask_others(&self, _: PeerRequest) -> ClusterFuture<Vec<(u64, Option<Answer>)>> {
-        Box::pin(ready(Err(ClusterError::Alone)))
+    fn query_peers(&self, _: PeerRequest) -> ClusterFuture<Vec<(u64, Option<PeerResponse>)>> {
+        Box::pin(ready(Err(ClusterError::Standalone)))
     }
 }
 
 /// The peers of a single node.
-struct Alone;
+struct Standalone;
 
-impl Peers for Alone {}
+impl Peers for Standalone {}
 
 /// The cluster's log. In all methods, `policy` is the version of the policy that resolved the
 /// requests.
 pub trait Consensus: Peers {
     /// Sends a group to the log. If no leader takes the group within `deadline_nanos`, it is not
     /// performed. A group that has had to wait is sent once the `recall` is over.
-    fn perform(
+    fn submit(
         &self,
-        group: &Group,
+        batch: &CommandBatch,
         policy: u64,
         deadline_nanos: Option<u64>,
-        recall: Option<Recall>,
-    ) -> GroupReply;
+        flush_wait: Option<FlushWait>,
+    ) -> BatchReply;
 
     /// Allows a check from this node's memory, and gives it its readings. `None`: the log must
     /// decide.
-    fn allow(
+    fn try_allow(
         &self,
         charges: &[Charge],
         policy: u64,
@@ -284,30 +284,30 @@ pub trait Consensus: Peers {
         readings: &mut Vec<Reading>,
     ) -> Option<Decision>;
 
-    /// Begins to load what [`Consensus::allow`] will read besides the counters.
+    /// Begins to load what [`Consensus::try_allow`] will read besides the counters.
     fn prefetch(&self, _: &[Charge], _: &Pinned<'_>) {}
 
     /// This node's early replies, if it gives them.
-    fn early(&self) -> Option<&dyn EarlyStore> {
+    fn early_store(&self) -> Option<&dyn EarlyStore> {
         None
     }
 
     /// Sends a group to the log. Nobody needs its outcomes.
-    fn perform_without_reply(&self, group: &Group, policy: u64);
+    fn submit_without_reply(&self, batch: &CommandBatch, policy: u64);
 
     /// Counts checks that this node denied by its own table, without the log.
     fn count_shortcuts(&self, denials: u64);
 
     /// Whether a request that is submitted now is likely to be decided, and `within` this time.
     fn log_health(&self, _within: Option<Nanos>) -> LogHealth {
-        LogHealth::Well
+        LogHealth::Healthy
     }
 
     /// Notes a request that the log has not decided `within` the time that its caller could wait.
-    fn note_miss(&self, _within: Nanos) {}
+    fn record_deadline_miss(&self, _within: Nanos) {}
 
     /// How long a caller waits at most for a group that a leader has taken.
-    fn longest_wait(&self) -> Duration {
+    fn proposal_timeout(&self) -> Duration {
         Duration::from_secs(3)
     }
 
@@ -318,7 +318,7 @@ pub trait Consensus: Peers {
     }
 
     /// Whether this node's time follows the entries of other nodes, and so can jump.
-    fn has_jumping_time(&self) -> bool {
+    fn can_time_jump(&self) -> bool {
         true
     }
 
@@ -333,7 +333,7 @@ pub trait Consensus: Peers {
     }
 
     /// Whether all members know the command that charges local answers afterwards.
-    fn takes_late_charges(&self) -> bool {
+    fn supports_deferred_charges(&self) -> bool {
         true
     }
 }

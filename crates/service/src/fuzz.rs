@@ -58,22 +58,22 @@ pub fn service(kind: Kind, keys_max: u64) -> Arc<Service> {
     let service = CACHE.with_borrow_mut(|cache| {
         let cached = &mut cache[index];
         if cached.as_ref().is_none_or(|(uses, _)| *uses >= USES_MAX) {
-            *cached = Some((0, begin(kind)));
+            *cached = Some((0, build_service(kind)));
         }
         let (uses, service) = cached.as_mut().expect("there is one");
         *uses += 1;
         Arc::clone(service)
     });
 
-    service.state.restore(State::new(keys_max, &SEED).empty());
+    service.state.restore(State::new(keys_max, &SEED).empty_contents());
     cap_inline(&service.state.table());
     cap_limits(&service.state, &service.policy.load().policy);
-    service.local_answers().set_private_bytes(1 << 20);
-    service.clock.follow(moment());
+    service.local_fallback().set_counter_bytes_max(1 << 20);
+    service.clock.sync_to_entry(moment());
     service
 }
 
-fn begin(kind: Kind) -> Arc<Service> {
+fn build_service(kind: Kind) -> Arc<Service> {
     let sources: Vec<Source<'_>> = EXAMPLES.into_iter().chain([SMALL]).collect();
     let policy = Policy::compile(&sources, &SEED).unwrap_or_else(|errors| panic!("{errors}"));
     let loaded = LoadedPolicy::new(policy, "fuzz".to_owned(), UtcTime::default());
@@ -107,7 +107,7 @@ fn override_limits(service: &Service) {
             mode,
             until: Some(set_at.after(Nanos::from_secs(3600))),
             set_at,
-            who: String::new(),
+            author: String::new(),
             reason: String::new(),
         };
         assert!(
@@ -121,7 +121,7 @@ fn override_limits(service: &Service) {
 }
 
 /// Runs a future to its end. A cluster of [`service`] answers at once.
-pub fn wait<T>(future: impl Future<Output = T>) -> T {
+pub fn block_on<T>(future: impl Future<Output = T>) -> T {
     thread_local!(static RUNTIME: Runtime =
         Builder::new_current_thread().enable_time().build().expect("a runtime"));
     RUNTIME.with(|runtime| runtime.block_on(future))

@@ -10,9 +10,11 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use tollkeeper_engine::allowance::TotalsHeadroom;
-use tollkeeper_engine::billing::totals::{Customer, KeptLimit, Series, SeriesRecord, seconds_of};
+use tollkeeper_engine::billing::totals::{
+    Customer, RetainedLimit, Series, SeriesRecord, to_epoch_secs,
+};
 use tollkeeper_engine::charge::LimitId;
+use tollkeeper_engine::growth_budget::TotalsHeadroom;
 use tollkeeper_engine::quota::Kind;
 use tollkeeper_engine::state::State;
 use tollkeeper_engine::state::reserves::Reserve;
@@ -82,14 +84,14 @@ pub(crate) fn cap_limits(state: &State, policy: &Policy) {
 
 /// Makes the state keep the totals that a policy asks for, from `now` on. `was_charged` says
 /// whether a limit may have been charged before.
-pub(crate) fn keep_totals(
+pub(crate) fn configure_totals(
     state: &State,
     policy: &Policy,
     now: UtcTime,
     was_charged: impl Fn(LimitId) -> bool,
 ) {
     let seconds = |span: Nanos| (span.get() / SECOND) as u32;
-    let ending = ending_series(state, policy);
+    let ending = removed_series(state, policy);
     let with_totals = policy.api_limits().filter_map(|(api, limit)| {
         let series = Series {
             api: api.api().to_owned(),
@@ -104,37 +106,38 @@ pub(crate) fn keep_totals(
         };
 
         let opened_at =
-            seconds_of(now).saturating_sub(limit.capacity.longest_window().map_or(0, seconds));
+            to_epoch_secs(now).saturating_sub(limit.capacity.longest_window().map_or(0, seconds));
         let may_be_renamed =
             ending.iter().any(|old| old.api == series.api && old.meter == series.meter);
-        Some(KeptLimit {
+        Some(RetainedLimit {
             limit: limit.id,
             id: limit.series(),
             series,
             charged_since: (was_charged(limit.id) || may_be_renamed).then_some(opened_at),
         })
     });
-    state.totals().keep(with_totals.collect(), seconds_of(now));
+    state.totals().set_retained_limits(with_totals.collect(), to_epoch_secs(now));
 
-    let strict = policy.api_limits().filter(|(_, limit)| is_strict(limit));
+    let strict = policy.api_limits().filter(|(_, limit)| fails_closed(limit));
     state.totals().set_strict(&strict.map(|(_, limit)| limit.id).collect());
-    state.settle_claim();
+    state.update_billing_reserve();
 }
 
 /// Whether a limit denies the requests that can get no total.
-fn is_strict(limit: &Limit) -> bool {
-    limit.retention.listed_keep().is_some() && limit.when_unavailable == WhenUnavailable::Deny
+fn fails_closed(limit: &Limit) -> bool {
+    limit.retention.configured_keep().is_some() && limit.when_unavailable == WhenUnavailable::Deny
 }
 
 /// The limits that have kept totals so far, and that a policy no longer has.
-fn ending_series(state: &State, policy: &Policy) -> Vec<Series> {
+fn removed_series(state: &State, policy: &Policy) -> Vec<Series> {
     let mut dropped = state.totals().head().series;
     for (_, limit) in policy.api_limits() {
         dropped.remove(&limit.series());
     }
 
     // 0.3.0 marks no row after a rename, and all nodes must mark the same.
-    let is_ending = |series: &Series| series.ended_at.is_none() && !state.totals().has_old_rules();
+    let is_ending =
+        |series: &Series| series.ended_at.is_none() && !state.totals().has_legacy_rules();
     dropped.into_values().filter(is_ending).collect()
 }
 
@@ -154,14 +157,14 @@ impl RefusedKeys {
         Self((0..LIMITS_MAX).map(|_| Refusals::default()).collect())
     }
 
-    pub(super) fn note(&self, limit: LimitId, now: Timestamp) {
+    pub(super) fn record(&self, limit: LimitId, now: Timestamp) {
         if let Some(Refusals { count, last_at }) = self.0.get(usize::from(limit.0)) {
             count.fetch_add(1, Ordering::Relaxed);
             last_at.store(now.as_nanos(), Ordering::Relaxed);
         }
     }
 
-    pub(super) fn restart(&self, limit: LimitId) {
+    pub(super) fn reset(&self, limit: LimitId) {
         if let Some(refusals) = self.0.get(usize::from(limit.0)) {
             refusals.count.store(0, Ordering::Relaxed);
         }
@@ -186,21 +189,22 @@ pub struct Capacity<'a> {
 impl Capacity<'_> {
     /// For each API, the used part of its capacity for totals. From 1 on, unknown customers get no
     /// totals.
-    pub fn totals_fullness(self) -> Vec<(String, f64)> {
-        let allowance = self.core.allowance();
+    pub fn totals_utilization(self) -> Vec<(String, f64)> {
+        let growth_budget = self.core.growth_budget();
         let totals = self.core.state.totals();
         let head = totals.lock_head();
-        let capacities = head.memory_by_api(&allowance);
+        let capacities = head.memory_by_api(&growth_budget);
 
         let mut all = Vec::new();
         for api in self.core.loaded().policy.apis() {
             let fullness = match capacities.get(api) {
                 None => 0.0,
-                Some(_) if totals.has_old_rules() => {
-                    f64::from(allowance.totals != TotalsHeadroom::Any)
+                Some(_) if totals.has_legacy_rules() => {
+                    f64::from(growth_budget.totals != TotalsHeadroom::Any)
                 }
                 Some(headroom) => {
-                    headroom.used as f64 / headroom.for_strangers(allowance.totals).max(1) as f64
+                    headroom.used as f64
+                        / headroom.unknown_customer_threshold(growth_budget.totals).max(1) as f64
                 }
             };
             all.push((api.to_owned(), fullness));
@@ -211,22 +215,22 @@ impl Capacity<'_> {
     /// The alarm of each API whose totals are short of memory.
     pub fn totals_alarms(self) -> Vec<String> {
         let loaded = self.core.loaded();
-        let outgrowing = self.outgrowing_apis();
+        let outgrowing = self.apis_near_capacity();
 
         let mut alarms = Vec::new();
-        for (api, fullness) in self.totals_fullness() {
-            let what = match fullness {
+        for (api, fullness) in self.totals_utilization() {
+            let description = match fullness {
                 1.0.. => "there is no memory for the totals of new customers",
                 _ if outgrowing.contains(&api) => "there is little memory left for the totals",
                 NEARLY_FULL.. => "there is little memory left for the totals of new customers",
                 _ => continue,
             };
-            let mut alarm = format!("{what} of `{api}`");
+            let mut alarm = format!("{description} of `{api}`");
             if outgrowing.contains(&api) {
                 alarm += ", and those of the next window may not fit";
             }
-            let handle = loaded.policy.handle_of(&api, None);
-            if handle.is_some_and(|handle| handle.limits().iter().any(is_strict)) {
+            let handle = loaded.policy.find_handle(&api, None);
+            if handle.is_some_and(|handle| handle.limits().iter().any(fails_closed)) {
                 alarm += "; `when_unavailable = \"deny\"` denies whoever gets none";
             }
             alarms.push(alarm + ": find out who makes up keys, or raise `--max-memory`");
@@ -235,14 +239,14 @@ impl Capacity<'_> {
     }
 
     /// The APIs that may lack the memory to give each of their customers one more total.
-    fn outgrowing_apis(self) -> Vec<String> {
+    fn apis_near_capacity(self) -> Vec<String> {
         let headroom = self.core.state.headroom(&self.core.state.table());
         let totals = self.core.state.totals();
         let all_fit = Customer::growth_max(totals.bytes()) <= headroom.free_for_totals();
 
         let mut apis = Vec::new();
-        for (api, memory) in totals.lock_head().memory_by_api(&headroom.allowance()) {
-            let capacity = if all_fit { memory.most } else { memory.reserve };
+        for (api, memory) in totals.lock_head().memory_by_api(&headroom.growth_budget()) {
+            let capacity = if all_fit { memory.capacity } else { memory.reserve };
             if memory.used + Customer::growth_max(memory.used) > capacity {
                 apis.push(api.to_owned());
             }
@@ -262,19 +266,19 @@ impl Capacity<'_> {
     }
 
     /// What to tell operators if the budget of memory is too small for the reserves of all limits.
-    pub fn short_reserves(self) -> Option<String> {
+    pub fn reserve_shortfall_warning(self) -> Option<String> {
         let loaded = self.core.policy.load();
         let reserves = self.core.state.budget().reserves();
         let keys = loaded.policy.limits().iter().map(|limit| (reserves.keys_of(limit.id), limit));
         let short = keys.filter(|([kept, wanted], _)| kept < wanted);
-        let (whose, [kept, wanted]) = match short.min_by_key(|([kept, _], _)| *kept) {
+        let (subject, [kept, wanted]) = match short.min_by_key(|([kept, _], _)| *kept) {
             Some((keys, limit)) => (format!("the limit `{}.{}` is", limit.api, limit.name), keys),
             None => ("inline limits are".to_owned(), reserves.keys_of(LimitId::INLINE)),
         };
 
         (kept < wanted).then(|| {
             format!(
-                "the memory is too small for the reserves of counters, so in a flood {whose} sure \
+                "the memory is too small for the reserves of counters, so in a flood {subject} sure \
                  of only {kept} counters instead of {wanted}: lower `--max-keys`, or raise {}",
                 self.memory.stats().setting()
             )

@@ -13,7 +13,7 @@
 //! of each limit in the table (`headroom.rs`), and the state for Redis clients (`redis_state.rs`).
 //!
 //! A [`Service`] owns all of this, and hands out small parts that each do one job, such as
-//! [`check::Arrears`] or [`operator::Policies`]. They build on its [`Core`]. A function takes the
+//! [`check::DeferredWrites`] or [`operator::Policies`]. They build on its [`Core`]. A function takes the
 //! part that it needs, and the whole service only if it needs many.
 //!
 //! The doc of an error may begin with who must act on it: `Caller:`, `Operator:`, or `Us:` for the
@@ -46,92 +46,92 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use arc_swap::{ArcSwap, Guard};
-use tollkeeper_engine::allowance::Allowance;
+use tollkeeper_engine::batch::{Command, CommandBatch, CommandDetails, Operands};
 use tollkeeper_engine::billing::finality::Finality;
-use tollkeeper_engine::billing::totals::seconds_of;
+use tollkeeper_engine::billing::totals::to_epoch_secs;
 use tollkeeper_engine::charge::Charge;
 use tollkeeper_engine::decision::Reading;
-use tollkeeper_engine::group::{Command, Details, Group, Operands};
+use tollkeeper_engine::growth_budget::GrowthBudget;
 use tollkeeper_engine::state::State;
-use tollkeeper_engine::table::Stamp;
+use tollkeeper_engine::table::DecisionClock;
 use tollkeeper_engine::time::{Nanos, Now};
 use tollkeeper_platform::clock::{Clock, SystemClock};
 use tollkeeper_platform::metrics::cells::Protocol;
-use tollkeeper_policy::OutOfNumbers;
+use tollkeeper_policy::IdAllocationError;
 
 use budget::{BudgetState, MemoryBudget};
-use check::CheckPart;
-use cluster::Membership;
-use headroom::{RefusedKeys, cap_inline, cap_limits, keep_totals};
-use observe::ObservePart;
-use operator::OperatorPart;
+use check::CheckContext;
+use cluster::ClusterHandles;
+use headroom::{RefusedKeys, cap_inline, cap_limits, configure_totals};
+use observe::ObserveContext;
+use operator::OperatorContext;
 
 pub use budget::connections::{ConnectionGuard, Connections};
 pub use check::InlineSpaces;
-pub use check::batch::{Batch, SharedDecider};
+pub use check::auth_throttle::{TokenValidity, client_key};
 pub use check::decide::Decider;
 pub use check::direct::{DirectCheck, DirectChecks, DirectOutcome, DirectRequest};
-pub use check::early_replies::Unconfirmed;
-pub use check::problem::Problem;
+pub use check::early_replies::UnconfirmedReplies;
+pub use check::error::CheckError;
+pub use check::idempotency::{BadChargeTime, REQUEST_ID_BYTES_MAX, RawIdempotencyKey};
+pub use check::pipeline::RequestPipeline;
 pub use check::redis_requests::StoreRequest;
-pub use check::relay::relay_wakes;
+pub use check::relay::run_wake_relay;
 pub use check::request::{
-    Attempt, Intent, ItemMut, ItemOutcome, ItemView, LogPosition, PartOutcome, Requests,
-    ServiceView, StatedRate, WithRequest,
+    Attempt, Intent, ItemMut, ItemOutcome, ItemView, LogPosition, PartOutcome, RequestRate,
+    Requests, ServiceView, WithRequest,
 };
-pub use check::retries::{BadChargeTime, ChosenId, REQUEST_ID_BYTES_MAX};
-pub use check::round::Round;
-pub use check::wrong_tokens::{ShownToken, client_number};
+pub use check::request_batch::{RequestBatch, SharedDecider};
 pub use cluster::{
-    ChangeReply, ClusterControl, ClusterError, ClusterFuture, Consensus, GroupReply, InitCluster,
-    NewCluster, NewerChange, NodeReason, Peers, Promotion, ReadinessError,
+    BatchReply, ChangeReply, ClusterControl, ClusterError, ClusterFuture, Consensus, GatedChange,
+    InitCluster, NewCluster, NodeReason, Peers, Promotion, ReadinessError,
 };
 pub use headroom::{Capacity, FULL_FOR, LIMIT_KEYS_PERCENT, default_limit_keys_max};
 pub use loaded_policy::LoadedPolicy;
-pub use observe::audit::{AuditLog, Author, Changed};
+pub use observe::audit::{AuditEntry, AuditLog, Author};
 pub use observe::cluster_status::{ClusterCounts, ClusterStatus, MemberStatus};
 pub use observe::denial_log::{
     AdviceTopic, Cause, Denial, DenialLog, DeniedBy, DueDenial, LogEvent,
 };
-pub use observe::notices::{Notice, NoticeCounts, Notices};
-pub use observe::unserved::{LEFT_EARLY, Unserved, UnservedCause, UnservedLine};
-pub use operator::audit_text::perhaps;
-pub use operator::billing::credits::Rehearsal;
+pub use observe::unserved::{DISCONNECTED_EARLY, Unserved, UnservedCause, UnservedLine};
+pub use observe::webhook_events::{WebhookCounts, WebhookEvent, WebhookEvents};
+pub use operator::audit_text::in_doubt_text;
+pub use operator::billing::credits::CreditDryRun;
 pub use operator::billing::erasure::{EraseError, ErasedTotals};
 pub use operator::billing::orphans::{OrphanedBalances, check_balances};
 pub use operator::change_queue::{
     ChangeBatch, ChangeLock, ChangeQueue, NoCapacity, NotSaved, PendingSave,
 };
-pub use operator::emergency::{Emergencies, EmergencyError};
 pub use operator::for_tests::ForTestsError;
 pub use operator::growth::{CapacityError, Growth};
 pub use operator::legacy::NeedsUpgrade;
+pub use operator::outage_override::{OutageOverrideError, OutageOverrides};
 pub use operator::policies::{PreparedPolicy, Reloads, ReplaceError};
 pub use operator::record_rules::RecordError;
 pub use operator::records::{ChangeError, InvalidChange, OperatorState};
 pub use operator::rows::{
-    HashedIdentity, IdentityName, IdentityValue, Layers, ROWS_MAX, Row, RowEffect, RowError,
+    HashedIdentity, IdentityName, IdentityValue, LayerSelector, ROWS_MAX, Row, RowEffect, RowError,
     RowReport, RowsReport,
 };
 pub use operator::snapshots::{
     RequestSnapshot, SnapshotFailure, SnapshotReply, SnapshotReport, TakenSnapshot,
 };
-pub use operator::submit::{RowMade, RowsError};
+pub use operator::submit::{AppliedRow, RowsError};
 pub use operator::write_offs::ForgiveError;
 pub use outcome_counts::OutcomeCounts;
 pub use redis_state::{RedisNode, RedisState};
 pub use tollkeeper_redis::early::EarlyStore;
-pub use tollkeeper_redis::projects::RedisLimiter;
+pub use tollkeeper_redis::limiters::RedisLimiter;
 
 /// The running limiter, which all frontends share. It owns all data, and hands out its *parts*.
 ///
-/// A part, such as [`Service::arrears`], does one job and borrows only what that needs. It is cheap
+/// A part, such as [`Service::deferred_writes`], does one job and borrows only what that needs. It is cheap
 /// to make and to copy. The service dereferences to its [`Core`].
 pub struct Service {
     core: Core,
-    check: CheckPart,
-    operator: OperatorPart,
-    observe: ObservePart,
+    check: CheckContext,
+    operator: OperatorContext,
+    observe: ObserveContext,
     budget: BudgetState,
     connections: [Arc<Connections>; Protocol::ALL.len()],
     refused_keys: RefusedKeys,
@@ -150,31 +150,33 @@ impl Service {
         id: [u8; 16],
         clock: Arc<Clock>,
         mut loaded: LoadedPolicy,
-    ) -> Result<Arc<Self>, OutOfNumbers> {
+    ) -> Result<Arc<Self>, IdAllocationError> {
         let table = state.table();
         let seed = *state.seed();
         cap_inline(&table);
 
         // The counters of a restored table refer to limits by number. So the first policy must keep
         // the numbers that it was compiled with.
-        let operator = OperatorPart::begin(&mut loaded)?;
+        let operator = OperatorContext::new(&mut loaded)?;
         cap_limits(&state, &loaded.policy);
-        state.credits().watch(loaded.policy.low_levels());
-        keep_totals(&state, &loaded.policy, loaded.loaded_at, |limit| table.keys_of(limit) > 0);
+        state.credits().set_low_thresholds(loaded.policy.low_balance_thresholds());
+        configure_totals(&state, &loaded.policy, loaded.loaded_at, |limit| {
+            table.keys_of(limit) > 0
+        });
 
         let core = Core {
             state,
             policy: ArcSwap::from_pointee(loaded),
             clock,
-            cluster: Membership::default(),
+            cluster: ClusterHandles::default(),
             draining: AtomicBool::new(false),
             started_at: SystemClock::raw(),
         };
         Ok(Arc::new(Self {
             core,
-            check: CheckPart::new(&seed),
+            check: CheckContext::new(&seed),
             operator,
-            observe: ObservePart::new(&seed),
+            observe: ObserveContext::new(&seed),
             budget: BudgetState::default(),
             connections: Protocol::ALL.map(|_| Connections::new(connections_max)),
             refused_keys: RefusedKeys::new(),
@@ -225,7 +227,7 @@ pub struct Core {
     /// Operator changes replace it as a whole.
     policy: ArcSwap<LoadedPolicy>,
     clock: Arc<Clock>,
-    cluster: Membership,
+    cluster: ClusterHandles,
     draining: AtomicBool,
     /// When the service started, by the system's raw clock.
     started_at: u64,
@@ -263,7 +265,7 @@ impl Core {
 
     /// The second of the calendar by which grants expire.
     pub fn credits_time(&self) -> u32 {
-        seconds_of(self.now().calendar())
+        to_epoch_secs(self.now().calendar())
     }
 
     /// How long the service has run. Its own clock may be much older: a node that joins a cluster
@@ -285,18 +287,18 @@ impl Core {
 
     /// Whether the node takes new work, and can decide it.
     pub fn is_ready(&self) -> bool {
-        !self.is_draining() && self.peers().problem().is_none()
+        !self.is_draining() && self.peers().unready_reason().is_none()
     }
 
     /// The memory for totals and request ids, as this node sees it.
-    fn allowance(&self) -> Allowance {
-        self.state.headroom(&self.state.table()).allowance()
+    fn growth_budget(&self) -> GrowthBudget {
+        self.state.headroom(&self.state.table()).growth_budget()
     }
 
     /// Looks which totals are final. In a cluster that goes by the time of the last entry.
     pub fn finality(&self) -> Finality {
         if !self.is_in_cluster() {
-            self.state.expire(&mut self.clock.stamp());
+            self.state.expire(&mut self.clock.decision_clock());
         }
         self.state.finality(self.now())
     }
@@ -305,7 +307,8 @@ impl Core {
     pub fn read_counter(&self, charge: Charge, now: Now) -> Option<Reading> {
         let table = self.state.table();
         let mut readings = Vec::new();
-        let _ = self.state.peek(&[charge], &table.pin(), &mut Stamp::at(now), &mut readings);
+        let _ =
+            self.state.peek(&[charge], &table.pin(), &mut DecisionClock::at(now), &mut readings);
         let mut reading = readings.pop()?;
         if !charge.is_payment() {
             // It may be a link that is read outside its chain.
@@ -316,21 +319,20 @@ impl Core {
 
     /// Performs commands without operands, whose outcomes nobody needs: at once, or through the
     /// cluster's log.
-    pub fn perform_without_reply<F: FnMut() -> Now>(
+    pub fn execute_without_reply<F: FnMut() -> Now>(
         &self,
         commands: Vec<Command>,
-        stamp: &mut Stamp<F>,
+        decision_clock: &mut DecisionClock<F>,
     ) {
         if let Some(consensus) = self.log() {
-            let group = Group { commands, ..Group::default() };
-            return consensus
-                .perform_without_reply(&group, self.policy.load().policy.log_version());
+            let batch = CommandBatch { commands, ..CommandBatch::default() };
+            return consensus.submit_without_reply(&batch, self.policy.load().policy.log_version());
         }
 
         let table = self.state.table();
-        let details = &mut Details::default();
+        let details = &mut CommandDetails::default();
         for command in commands {
-            self.state.apply(command, Operands::default(), &table.pin(), stamp, details);
+            self.state.apply(command, Operands::default(), &table.pin(), decision_clock, details);
         }
     }
 }

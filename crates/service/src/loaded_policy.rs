@@ -47,11 +47,12 @@ impl LoadedPolicy {
         self.overridden.clear();
         if !overrides.is_empty() {
             let handles = self.policy.handles();
-            let places = handles.iter().map(|handle| Handle::place_of(handle.number()) + 1).max();
+            let places =
+                handles.iter().map(|handle| Handle::table_index(handle.number()) + 1).max();
             self.overridden.resize(places.unwrap_or_default(), false);
             for handle in handles {
-                let touched = handle.limits().iter().any(|limit| overrides.touches(limit.id));
-                self.overridden[Handle::place_of(handle.number())] = touched;
+                let touched = handle.limits().iter().any(|limit| overrides.has_override(limit.id));
+                self.overridden[Handle::table_index(handle.number())] = touched;
             }
         }
         self.overrides = index;
@@ -79,7 +80,7 @@ impl LoadedPolicy {
     /// on the key.
     #[inline]
     pub fn is_overridden(&self, number: u32) -> bool {
-        self.overridden.get(Handle::place_of(number)).copied().unwrap_or(false)
+        self.overridden.get(Handle::table_index(number)).copied().unwrap_or(false)
     }
 
     /// Whether there are any overrides. Overrides may expire, so resolving then needs the time.

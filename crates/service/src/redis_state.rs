@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::RwLock;
 use tollkeeper_policy::AllowedScripts;
 use tollkeeper_redis::evaluator::Evaluator;
-use tollkeeper_redis::projects::RedisLimiter;
+use tollkeeper_redis::limiters::RedisLimiter;
 
 use crate::OutcomeCounts;
 
@@ -34,13 +34,13 @@ pub struct RedisState {
     /// The Lua scripts that the clients of this node may load and run. Unset: all.
     pub scripts: OnceLock<AllowedScripts>,
     /// This node, once its port is open.
-    pub own: OnceLock<RedisNode>,
+    pub local_node: OnceLock<RedisNode>,
     /// The other nodes that answered when they were last asked.
     pub(super) others: Mutex<Vec<RedisNode>>,
     /// Used only by a node without a cluster.
     pub(super) evaluator: Mutex<Evaluator>,
     /// A long command has this for writing, so that no worker blocks on the evaluator meanwhile.
-    pub(super) turn: Arc<RwLock<()>>,
+    pub(super) evaluator_lock: Arc<RwLock<()>>,
     requests: [RequestCells; RedisLimiter::COUNT],
 }
 
@@ -56,10 +56,10 @@ impl RedisState {
     pub(super) fn new() -> Self {
         Self {
             bytes_max: AtomicU64::new(u64::MAX),
-            evaluator: Mutex::new(Evaluator::alone()),
-            turn: Arc::default(),
+            evaluator: Mutex::new(Evaluator::standalone()),
+            evaluator_lock: Arc::default(),
             scripts: OnceLock::new(),
-            own: OnceLock::new(),
+            local_node: OnceLock::new(),
             others: Mutex::default(),
             requests: Default::default(),
         }

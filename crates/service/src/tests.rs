@@ -3,16 +3,16 @@
 use std::sync::{Arc, Mutex, Weak};
 
 use tokio::sync::oneshot;
+use tollkeeper_engine::batch::{
+    ANY_POLICY, AppliedBatch, Command, CommandBatch, CommandDetails, Outcomes, SubmitError,
+};
 use tollkeeper_engine::charge::Charge;
 use tollkeeper_engine::decision::{Decision, Reading};
-use tollkeeper_engine::group::{
-    ANY_POLICY, AppliedGroup, Command, Details, Group, Outcomes, Undecided,
-};
-use tollkeeper_engine::memory::Recall;
+use tollkeeper_engine::shares::FlushWait;
 use tollkeeper_engine::time::{Now, Timestamp, UtcTime};
-use tollkeeper_redis::evaluator::{Effort, Evaluator};
+use tollkeeper_redis::evaluator::{EvaluationMode, Evaluator};
 
-use super::{Consensus, GroupReply, LoadedPolicy, Peers, Service};
+use super::{BatchReply, Consensus, LoadedPolicy, Peers, Service};
 
 /// The log of a cluster with one node. A test can pause it.
 pub struct Log {
@@ -25,22 +25,22 @@ pub struct Log {
 struct State {
     is_paused: bool,
     waiting: Vec<Waiting>,
-    groups: usize,
+    batches: usize,
     commands: usize,
     has_format_4_member: bool,
 }
 
 struct Waiting {
-    group: Group,
+    batch: CommandBatch,
     policy: u64,
-    reply: Option<oneshot::Sender<Result<AppliedGroup, Undecided>>>,
+    reply: Option<oneshot::Sender<Result<AppliedBatch, SubmitError>>>,
 }
 
 impl Log {
     /// Makes this log decide for a service. The time is [`moment`], unless the test sets another on
     /// the service's clock.
     pub fn decides_for(service: &Arc<Service>) -> Arc<Self> {
-        service.clock.follow(moment());
+        service.clock.sync_to_entry(moment());
         let log = Arc::new(Self {
             service: Arc::downgrade(service),
             state: Mutex::default(),
@@ -56,8 +56,8 @@ impl Log {
     }
 
     /// The number of groups that were submitted.
-    pub fn groups(&self) -> usize {
-        self.state.lock().unwrap().groups
+    pub fn batches(&self) -> usize {
+        self.state.lock().unwrap().batches
     }
 
     /// The number of commands in these groups.
@@ -84,10 +84,10 @@ impl Log {
         waiting.into_iter().for_each(|waiting| self.apply(waiting));
     }
 
-    fn submit(&self, waiting: Waiting) {
+    fn enqueue(&self, waiting: Waiting) {
         let mut state = self.state.lock().unwrap();
-        state.groups += 1;
-        state.commands += waiting.group.commands.len();
+        state.batches += 1;
+        state.commands += waiting.batch.commands.len();
         if state.is_paused {
             return state.waiting.push(waiting);
         }
@@ -95,68 +95,75 @@ impl Log {
         self.apply(waiting);
     }
 
-    fn apply(&self, Waiting { mut group, policy, reply }: Waiting) {
+    fn apply(&self, Waiting { mut batch, policy, reply }: Waiting) {
         let service = self.service.upgrade().expect("a service asks");
-        if let [Command::Evaluate { bytes_max, .. }] = group.commands[..] {
+        if let [Command::Evaluate { bytes_max, .. }] = batch.commands[..] {
             let (state, mut record) = (&service.state, Vec::new());
             let now = || service.clock.sweep_time(0);
             let mut evaluator = self.evaluator.lock().unwrap();
-            let evaluator = evaluator.get_or_insert_with(|| Evaluator::leading(1));
-            evaluator.evaluate(state, &group.calls, &|| bytes_max, &now, Effort::Slow, &mut record);
-            group = Group::for_store(Command::Effects { bytes: record.len() as u32 }, record);
+            let evaluator = evaluator.get_or_insert_with(|| Evaluator::for_leader(1));
+            evaluator.evaluate(
+                state,
+                &batch.payload,
+                &|| bytes_max,
+                &now,
+                EvaluationMode::Slow,
+                &mut record,
+            );
+            batch =
+                CommandBatch::for_store(Command::Effects { bytes: record.len() as u32 }, record);
         }
-        let performed =
-            if [service.policy.load().policy.log_version(), ANY_POLICY].contains(&policy) {
-                let (mut outcomes, now) = (Outcomes::default(), service.clock.sweep_time(0));
-                let details = &mut Details::default();
-                service.state.apply_group(&group, now, |_| None, Some(&mut outcomes), details);
-                Ok(AppliedGroup { outcomes, index: 7, position: 0 })
-            } else {
-                Err(Undecided::Stale)
-            };
+        let result = if [service.policy.load().policy.log_version(), ANY_POLICY].contains(&policy) {
+            let (mut outcomes, now) = (Outcomes::default(), service.clock.sweep_time(0));
+            let details = &mut CommandDetails::default();
+            service.state.apply_batch(&batch, now, |_| None, Some(&mut outcomes), details);
+            Ok(AppliedBatch { outcomes, index: 7, position: 0 })
+        } else {
+            Err(SubmitError::StalePolicy)
+        };
         if let Some(reply) = reply {
             // The caller may have disconnected.
-            let _ = reply.send(performed);
+            let _ = reply.send(result);
         }
     }
 }
 
 /// It is node 0, so its answer to HELLO equals that of a node that runs alone.
 impl Peers for Log {
-    fn obstacle_to(&self, change: crate::NewerChange) -> Option<String> {
-        let is_unknown = change == crate::NewerChange::Override
+    fn upgrade_blocker(&self, change: crate::GatedChange) -> Option<String> {
+        let is_unknown = change == crate::GatedChange::Override
             && self.state.lock().unwrap().has_format_4_member;
         is_unknown.then(|| "a member is older".to_owned())
     }
 }
 
 impl Consensus for Log {
-    fn has_jumping_time(&self) -> bool {
+    fn can_time_jump(&self) -> bool {
         false
     }
 
-    fn allow(&self, _: &[Charge], _: u64, _: Now, _: &mut Vec<Reading>) -> Option<Decision> {
+    fn try_allow(&self, _: &[Charge], _: u64, _: Now, _: &mut Vec<Reading>) -> Option<Decision> {
         None
     }
 
-    fn perform(
+    fn submit(
         &self,
-        group: &Group,
+        batch: &CommandBatch,
         policy: u64,
         deadline_nanos: Option<u64>,
-        _: Option<Recall>,
-    ) -> GroupReply {
+        _: Option<FlushWait>,
+    ) -> BatchReply {
         let (reply, answer) = oneshot::channel();
         if deadline_nanos.is_some_and(|nanos| nanos < 1000) {
-            reply.send(Err(Undecided::Late)).unwrap();
+            reply.send(Err(SubmitError::DeadlineExceeded)).unwrap();
             return answer;
         }
-        self.submit(Waiting { group: group.clone(), policy, reply: Some(reply) });
+        self.enqueue(Waiting { batch: batch.clone(), policy, reply: Some(reply) });
         answer
     }
 
-    fn perform_without_reply(&self, group: &Group, policy: u64) {
-        self.submit(Waiting { group: group.clone(), policy, reply: None });
+    fn submit_without_reply(&self, batch: &CommandBatch, policy: u64) {
+        self.enqueue(Waiting { batch: batch.clone(), policy, reply: None });
     }
 
     fn count_shortcuts(&self, _: u64) {}
@@ -185,7 +192,7 @@ impl Service {
         seed: &tollkeeper_engine::key::Seed,
         clock: Arc<tollkeeper_platform::clock::Clock>,
         loaded: LoadedPolicy,
-    ) -> Result<Arc<Self>, tollkeeper_policy::OutOfNumbers> {
+    ) -> Result<Arc<Self>, tollkeeper_policy::IdAllocationError> {
         Self::with_state(
             tollkeeper_engine::state::State::new(keys_max, seed),
             connections_max,

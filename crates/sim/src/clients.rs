@@ -5,10 +5,12 @@
 use bytes::Bytes;
 use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
+use tollkeeper_engine::batch::{
+    AppliedBatch, Command, CommandBatch, Operands, Outcome, SubmitError,
+};
 use tollkeeper_engine::billing::credits::Breakdown;
 use tollkeeper_engine::charge::Amend;
 use tollkeeper_engine::decision::Verdict;
-use tollkeeper_engine::group::{AppliedGroup, Command, Group, Operands, Outcome, Undecided};
 use tollkeeper_engine::permit::PermitId;
 use tollkeeper_engine::session::RequestId;
 
@@ -16,45 +18,45 @@ use super::history::{FinishedCheck, KnownOutcome, RequestedCharges};
 use super::limits::{KEYS, Limit, QUEUES};
 use super::random::Random;
 use super::redis::RedisClient;
-use super::streams::Stream;
+use super::reservation_clients::ReservationClient;
 use super::world::World;
 
 /// The longest pause between an answer and the next request, in ticks.
-const THINKS_MAX: u64 = 25;
+const THINK_TICKS_MAX: u64 = 25;
 
-pub(super) type Answer = oneshot::Receiver<Result<AppliedGroup, Undecided>>;
+pub(super) type ReplyReceiver = oneshot::Receiver<Result<AppliedBatch, SubmitError>>;
 
 pub(super) struct Client {
     number: usize,
     random: Random,
     session: Option<u64>,
     /// The number of the next request with an id.
-    next: u64,
+    next_sequence: u64,
     /// A request with an id whose outcome is unknown: its number and cost.
-    unanswered: Option<(u64, u64)>,
+    in_doubt: Option<(u64, u64)>,
     /// A permit that the client holds.
     permit: Option<PermitId>,
-    pending: Option<Pending>,
+    pending: Option<PendingRequest>,
     next_at: u64,
     /// The first client makes reservations too.
-    pub(super) stream: Option<Stream>,
+    pub(super) reservation_client: Option<ReservationClient>,
     /// The first ones are Redis clients too.
     redis: Option<RedisClient>,
 }
 
-struct Pending {
+struct PendingRequest {
     node: usize,
     boot: u64,
     called_at: u64,
     policy: u64,
-    what: What,
-    answer: Answer,
+    kind: RequestKind,
+    reply: ReplyReceiver,
 }
 
-enum What {
+enum RequestKind {
     Checks(Vec<RequestedCharges>),
     WithId(u64, u64),
-    Open,
+    OpenSession,
     /// Releases or renews a permit.
     Permit,
 }
@@ -65,53 +67,54 @@ pub(super) struct Tally {
     pub(super) allowed: u64,
     pub(super) denied: u64,
     pub(super) delayed: u64,
-    pub(super) repeated: u64,
+    pub(super) replayed: u64,
     pub(super) unknown: u64,
     pub(super) stale: u64,
     pub(super) refused: u64,
-    pub(super) from_memory: u64,
+    pub(super) from_share: u64,
     /// How often a request has waited for shareholders.
-    pub(super) waited: u64,
+    pub(super) flush_waits: u64,
     pub(super) written_off: u64,
     /// Whether write-offs have left a voter without a share.
     pub(super) had_shortage: bool,
-    pub(super) local: u64,
+    pub(super) local_fallbacks: u64,
     /// Units of local answers that the log has charged.
     pub(super) charged_late: u64,
     /// Private counters that were dropped.
-    pub(super) dropped: u64,
+    pub(super) evicted: u64,
     /// Totals that have become final.
-    pub(super) finals: u64,
+    pub(super) final_totals: u64,
     /// Those of them that have a gap.
     pub(super) with_gaps: u64,
     /// Requests that a later link of a chain has paid.
-    pub(super) fallbacks: u64,
+    pub(super) chain_fallbacks: u64,
     /// Early replies, and writes that were lost after theirs.
-    pub(super) early: u64,
-    pub(super) lost: u64,
+    pub(super) early_replies: u64,
+    pub(super) lost_writes: u64,
     /// The sum of all prepaid balances.
     pub(super) breakdown: Breakdown,
     /// Answers after which a subscriber's bill was judged.
-    pub(super) judged: u64,
+    pub(super) bills_checked: u64,
     /// Units that fitted no link of a split chain.
     pub(super) overdrawn: u64,
 }
 
 impl Client {
     pub(super) fn new(number: usize, mut random: Random) -> Self {
-        let stream = (number == 0).then(|| Stream::new(Random::new(random.below(u64::MAX))));
+        let reservation_client =
+            (number == 0).then(|| ReservationClient::new(Random::new(random.below(u64::MAX))));
         let redis = (number < 3).then(|| RedisClient::new(random.fork()));
         let next_at = 100 + number as u64;
         Self {
             number,
             random,
             session: None,
-            next: 1,
-            unanswered: None,
+            next_sequence: 1,
+            in_doubt: None,
             permit: None,
             pending: None,
             next_at,
-            stream,
+            reservation_client,
             redis,
         }
     }
@@ -119,101 +122,106 @@ impl Client {
     /// Whether it waits for no answer and has nothing to send again.
     pub(super) fn is_done(&self) -> bool {
         self.pending.is_none()
-            && self.unanswered.is_none()
-            && self.stream.iter().all(Stream::is_done)
+            && self.in_doubt.is_none()
+            && self.reservation_client.iter().all(ReservationClient::is_done)
             && self.redis.iter().all(RedisClient::is_done)
     }
 
     /// Takes an answer, or sends a request. Only starts a new request if `asks` is set.
-    pub(super) fn step(&mut self, world: &mut World, asks: bool) {
-        if let Some(stream) = &mut self.stream {
-            stream.step(world, asks);
+    pub(super) fn step(&mut self, world: &mut World, may_send: bool) {
+        if let Some(client) = &mut self.reservation_client {
+            client.step(world, may_send);
         }
         if let Some(redis) = &mut self.redis {
-            redis.step(world, asks);
+            redis.step(world, may_send);
         }
         if let Some(mut pending) = self.pending.take() {
-            let is_gone = world.boot(pending.node) != pending.boot;
-            match pending.answer.try_recv() {
-                Err(TryRecvError::Empty) if !is_gone => {
+            let is_removed = world.boot(pending.node) != pending.boot;
+            match pending.reply.try_recv() {
+                Err(TryRecvError::Empty) if !is_removed => {
                     self.pending = Some(pending);
                     return;
                 }
-                Err(_) => self.answered(world, pending, Err(Undecided::Unknown)),
-                Ok(answer) => self.answered(world, pending, answer),
+                Err(_) => self.on_reply(world, pending, Err(SubmitError::UnknownOutcome)),
+                Ok(reply) => self.on_reply(world, pending, reply),
             }
-            self.next_at = world.tick + self.random.between(1, THINKS_MAX);
+            self.next_at = world.tick + self.random.between(1, THINK_TICKS_MAX);
         }
-        if world.tick < self.next_at || !(asks || self.unanswered.is_some()) {
+        if world.tick < self.next_at || !(may_send || self.in_doubt.is_some()) {
             return;
         }
         let Some(node) = world.random_running_node(&mut self.random) else { return };
-        let (what, group) = self.choose();
-        if let [Command::Release(permit) | Command::Untie { permit, .. }] = group.commands[..] {
-            world.oracle.lock().unwrap().permits.released(permit, world.nanos());
+        let (kind, batch) = self.choose_request();
+        if let [Command::Release(permit) | Command::ReleaseOnClose { permit, .. }] =
+            batch.commands[..]
+        {
+            world.oracle.lock().unwrap().permits.on_release(permit, world.nanos());
         }
         let policy = world.policy_at(node);
-        let answer = world.ask(node, &group, policy);
+        let reply = world.submit(node, &batch, policy);
         let (boot, called_at) = (world.boot(node), world.nanos());
-        self.pending = Some(Pending { node, boot, called_at, policy, what, answer });
+        self.pending = Some(PendingRequest { node, boot, called_at, policy, kind, reply });
     }
 
-    fn choose(&mut self) -> (What, Group) {
-        let mut group = Group::default();
+    fn choose_request(&mut self) -> (RequestKind, CommandBatch) {
+        let mut batch = CommandBatch::default();
         let Some(session) = self.session else {
-            group.commands.push(Command::Open { owner: self.number as u64 });
-            return (What::Open, group);
+            batch.commands.push(Command::OpenSession { owner: self.number as u64 });
+            return (RequestKind::OpenSession, batch);
         };
-        let again = self.unanswered.or_else(|| {
+        let again = self.in_doubt.or_else(|| {
             let cost = self.random.between(1, 3);
-            self.random.in_thousand(250).then(|| {
-                self.next += 1;
-                (self.next - 1, cost)
+            self.random.chance_per_mille(250).then(|| {
+                self.next_sequence += 1;
+                (self.next_sequence - 1, cost)
             })
         });
         if let Some((sequence, cost)) = again {
-            self.unanswered = again;
-            group.charges.push(Limit::TotalById.charge(cost));
+            self.in_doubt = again;
+            batch.charges.push(Limit::TotalById.charge(cost));
             let id = Some(RequestId::Numbered { session, sequence });
-            group.commands.push(Command::Check { charges: 1, id });
-            return (What::WithId(sequence, cost), group);
+            batch.commands.push(Command::Check { charges: 1, id });
+            return (RequestKind::WithId(sequence, cost), batch);
         }
         if self.permit.is_some()
-            && self.random.in_thousand(300)
+            && self.random.chance_per_mille(300)
             && let Some(permit) = self.permit.take()
         {
-            let id = RequestId::Numbered { session, sequence: self.next };
+            let id = RequestId::Numbered { session, sequence: self.next_sequence };
             let commands = [
                 Command::Release(permit),
-                Command::Untie { permit, id },
+                Command::ReleaseOnClose { permit, id },
                 Command::Renew(permit, None),
             ];
-            group.commands.extend(self.random.pick(&commands));
-            if let [Command::Renew(..)] = group.commands[..] {
+            batch.commands.extend(self.random.pick(&commands));
+            if let [Command::Renew(..)] = batch.commands[..] {
                 self.permit = Some(permit);
             }
-            return (What::Permit, group);
+            return (RequestKind::Permit, batch);
         }
-        if self.random.in_thousand(150) {
-            return self.amend();
+        if self.random.chance_per_mille(150) {
+            return self.random_amend();
         }
         let count = self.random.between(1, 4);
-        let asked: Vec<RequestedCharges> = (0..count).map(|_| self.check()).collect();
-        for check in &asked {
-            group.charges.extend(check.charges.iter().map(|(limit, cost)| limit.charge(*cost)));
-            group.commands.push(Command::Check { charges: check.charges.len() as u16, id: None });
+        let requests: Vec<RequestedCharges> = (0..count).map(|_| self.random_check()).collect();
+        for check in &requests {
+            batch.charges.extend(check.charges.iter().map(|(limit, cost)| limit.charge(*cost)));
+            batch.commands.push(Command::Check { charges: check.charges.len() as u16, id: None });
         }
-        (What::Checks(asked), group)
+        (RequestKind::Checks(requests), batch)
     }
 
-    fn amend(&mut self) -> (What, Group) {
-        let (mut group, cost) = (Group::default(), self.random.between(1, 3));
+    fn random_amend(&mut self) -> (RequestKind, CommandBatch) {
+        let (mut batch, cost) = (CommandBatch::default(), self.random.between(1, 3));
         let amend = Command::Amend { charges: 1, amend: Amend::Add(cost), id: None };
-        group.push(amend, Operands { charges: &[Limit::Amended.charge(0)], ..Operands::default() });
-        (What::Checks(vec![RequestedCharges { charges: vec![(Limit::Amended, cost)] }]), group)
+        batch.push(amend, Operands { charges: &[Limit::Amended.charge(0)], ..Operands::default() });
+        (
+            RequestKind::Checks(vec![RequestedCharges { charges: vec![(Limit::Amended, cost)] }]),
+            batch,
+        )
     }
 
-    fn check(&mut self) -> RequestedCharges {
+    fn random_check(&mut self) -> RequestedCharges {
         let cost = self.random.between(1, 3);
         let limits: &[Limit] = match self.random.below(10) {
             0 | 1 => &[Limit::Hot],
@@ -240,92 +248,96 @@ impl Client {
         RequestedCharges { charges }
     }
 
-    fn answered(
+    fn on_reply(
         &mut self,
         world: &mut World,
-        pending: Pending,
-        answer: Result<AppliedGroup, Undecided>,
+        pending: PendingRequest,
+        answer: Result<AppliedBatch, SubmitError>,
     ) {
-        let Pending { node, called_at, policy, what, .. } = pending;
+        let PendingRequest { node, called_at, policy, kind, .. } = pending;
         let mut words = vec![4, self.number as u64, node as u64, called_at];
         match &answer {
-            Ok(performed) => {
-                words.extend([performed.index, performed.outcomes.now.time.as_nanos()]);
-                words.extend(performed.outcomes.list.iter().map(code));
+            Ok(result) => {
+                words.extend([result.index, result.outcomes.now.time.as_nanos()]);
+                words.extend(result.outcomes.list.iter().map(outcome_code));
             }
-            Err(why) => words.push(100 + *why as u64),
+            Err(reason) => words.push(100 + *reason as u64),
         }
         let oracle = world.oracle.clone();
         let mut oracle = oracle.lock().unwrap();
-        oracle.note(
+        oracle.record_event(
             || {
                 let client = self.number;
                 match &answer {
-                    Ok(done) => {
-                        let list = &done.outcomes.list;
+                    Ok(applied) => {
+                        let list = &applied.outcomes.list;
                         format!(
                             "client {client} hears from node {node}: entry {}: {list:?}",
-                            done.index
+                            applied.index
                         )
                     }
-                    Err(why) => format!("client {client} hears from node {node}: {why:?}"),
+                    Err(reason) => format!("client {client} hears from node {node}: {reason:?}"),
                 }
             },
             &words,
         );
-        if let Ok(performed) = &answer {
-            oracle.policies.performed(policy, performed.outcomes.now);
-            world.decided(node, called_at);
+        if let Ok(result) = &answer {
+            oracle.policies.on_applied(policy, result.outcomes.now);
+            world.record_decision(node, called_at);
         }
         match &answer {
-            Err(Undecided::Unknown) => world.tally.unknown += 1,
-            Err(Undecided::Stale) => world.tally.stale += 1,
+            Err(SubmitError::UnknownOutcome) => world.tally.unknown += 1,
+            Err(SubmitError::StalePolicy) => world.tally.stale += 1,
             Err(_) => world.tally.refused += 1,
             Ok(_) => {}
         }
         let replied_at = world.nanos();
-        match what {
-            What::Open => {
-                if let Ok(performed) = answer
-                    && let [Outcome::Opened(name)] = performed.outcomes.list[..]
+        match kind {
+            RequestKind::OpenSession => {
+                if let Ok(result) = answer
+                    && let [Outcome::SessionOpened(name)] = result.outcomes.list[..]
                 {
                     self.session = Some(name);
                 }
             }
             // It does not matter whether the permit was still held.
-            What::Permit => {}
-            What::WithId(sequence, cost) => {
-                let Ok(performed) = answer else { return };
-                match &performed.outcomes.list[..] {
+            RequestKind::Permit => {}
+            RequestKind::WithId(sequence, cost) => {
+                let Ok(result) = answer else { return };
+                match &result.outcomes.list[..] {
                     [Outcome::Decided(decision)] if decision.verdict == Verdict::Allow => {
                         world.tally.allowed += 1;
                     }
-                    [Outcome::Repeated(_)] => world.tally.repeated += 1,
+                    [Outcome::Replayed(_)] => world.tally.replayed += 1,
                     other => {
                         let client = self.number;
-                        let why = format!("client {client}, request {sequence}: {other:?}");
-                        oracle.require(Err(why));
+                        let reason = format!("client {client}, request {sequence}: {other:?}");
+                        oracle.require(Err(reason));
                     }
                 }
-                self.unanswered = None;
-                oracle.once.insert((self.number, sequence), cost);
+                self.in_doubt = None;
+                oracle.charged_by_id.insert((self.number, sequence), cost);
             }
-            What::Checks(asked) => {
-                for (place, asked) in asked.into_iter().enumerate() {
-                    let known = match &answer {
-                        Err(Undecided::Unknown) => KnownOutcome::Unknown,
+            RequestKind::Checks(requested) => {
+                for (place, requested) in requested.into_iter().enumerate() {
+                    let outcome = match &answer {
+                        Err(SubmitError::UnknownOutcome) => KnownOutcome::Unknown,
                         Err(_) => KnownOutcome::NotCharged,
-                        Ok(performed) => match &performed.outcomes.list[place] {
+                        Ok(result) => match &result.outcomes.list[place] {
                             Outcome::Decided(decision) => match decision.verdict {
                                 Verdict::Allow => {
                                     world.tally.allowed += 1;
                                     world.tally.delayed += u64::from(decision.delay.get() > 0);
-                                    oracle.turns.allowed(&asked, decision, (called_at, replied_at));
+                                    oracle.delays.record_allowed(
+                                        &requested,
+                                        decision,
+                                        (called_at, replied_at),
+                                    );
                                     if let Some(permit) = decision.permit {
-                                        let units = asked.cost_of(Limit::Permits);
+                                        let units = requested.cost_of(Limit::Permits);
                                         oracle
                                             .permits
-                                            .given(permit.id, units, called_at, replied_at);
+                                            .on_issued(permit.id, units, called_at, replied_at);
                                         self.permit = Some(permit.id);
                                     }
                                     KnownOutcome::Charged
@@ -339,19 +351,24 @@ impl Client {
                             _ => KnownOutcome::NotCharged,
                         },
                     };
-                    oracle.done.push(FinishedCheck { asked, called_at, replied_at, known });
+                    oracle.finished_checks.push(FinishedCheck {
+                        requested,
+                        called_at,
+                        replied_at,
+                        outcome,
+                    });
                 }
             }
         }
     }
 }
 
-fn code(outcome: &Outcome) -> u64 {
+fn outcome_code(outcome: &Outcome) -> u64 {
     match outcome {
         Outcome::Decided(decision) if decision.verdict == Verdict::Allow => 1,
         Outcome::Decided(_) => 2,
-        Outcome::Repeated(_) => 3,
-        Outcome::Opened(name) => *name,
+        Outcome::Replayed(_) => 3,
+        Outcome::SessionOpened(name) => *name,
         _ => 4,
     }
 }

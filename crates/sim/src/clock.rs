@@ -12,14 +12,14 @@ use tollkeeper_platform::clock::ClockReading;
 pub(super) const TICK_NANOS: u64 = 1_000_000;
 
 /// The wall time at which the simulation begins.
-pub(super) const WALL_AT_FIRST: u64 = 1_800_000_000_000_000_000;
+pub(super) const INITIAL_WALL_TIME: u64 = 1_800_000_000_000_000_000;
 
 /// The largest error of a raw clock, in parts per million. The guarantees allow twice as much.
 pub(super) const DRIFT_PPM_MAX: u64 = 900;
 
 /// The cluster time at which the run of a seed begins. Some runs cross the seventh year, and some
 /// the time at which narrow buckets wrap around.
-pub(super) fn first_time(seed: u64) -> u64 {
+pub(super) fn initial_cluster_time(seed: u64) -> u64 {
     const YEAR: u64 = 365 * 86_400 * SECOND;
     [0, 0, 7 * YEAR - 3 * SECOND, (1 << 61) / 9 - 3 * SECOND, 30 * YEAR][(seed % 5) as usize]
 }
@@ -36,7 +36,7 @@ pub(super) struct SimClocks {
     pub(super) booted_at: u64,
     /// What the raw clock showed at boot.
     pub(super) raw_at_boot: u64,
-    pub(super) first_time: u64,
+    pub(super) initial_cluster_time: u64,
 }
 
 impl Clocks for SimClocks {
@@ -45,12 +45,12 @@ impl Clocks for SimClocks {
         let passed = now - self.booted_at;
         let drifted = i128::from(passed) * i128::from(self.drift_ppm) / 1_000_000;
         let raw = self.raw_at_boot + (i128::from(passed) + drifted) as u64;
-        let wall =
-            (WALL_AT_FIRST + now).saturating_add_signed(self.wall_offset.load(Ordering::Relaxed));
+        let wall = (INITIAL_WALL_TIME + now)
+            .saturating_add_signed(self.wall_offset.load(Ordering::Relaxed));
         ClockReading { raw, wall }
     }
 
-    fn first_time(&self) -> Timestamp {
-        Timestamp::from_nanos(self.first_time)
+    fn initial_time(&self) -> Timestamp {
+        Timestamp::from_nanos(self.initial_cluster_time)
     }
 }

@@ -7,17 +7,17 @@ use super::random::Random;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) enum Fault {
     /// The network is slow, each time by a different amount.
-    Slow,
+    Latency,
     /// The network loses much.
-    Loss,
+    PacketLoss,
     /// The nodes fall into two groups that cannot reach each other.
-    Split,
+    Partition,
     /// The leader is cut off from all others.
-    SplitLeader,
+    IsolateLeader,
     /// One node cannot reach another one, but hears from it.
-    OneWay,
+    OneWayPartition,
     /// All connections between two nodes break.
-    Reset,
+    ResetConnections,
     /// A node loses power.
     Crash,
     /// The leader loses power.
@@ -31,9 +31,9 @@ pub(super) enum Fault {
     /// The leader stands still for a while.
     PauseLeader,
     /// The wall clock of one node is set wrong, by up to ten years.
-    Step,
+    StepClock,
     /// The wall clocks of all nodes are set wrong.
-    StepAll,
+    StepAllClocks,
     /// The disk of a node's log fails at one of its next operations, and the node stops.
     DiskFails,
     /// A node loses power at one of the next operations of its log, in the middle of a write.
@@ -47,18 +47,18 @@ pub(super) enum Fault {
     /// Another policy is put in force.
     Policy,
     /// A node is away until the others have purged the entries that it needs.
-    Away,
+    DownUntilPurged,
     /// From now on nobody can connect to the leader, but it can connect to the others. This fault
     /// never ends.
-    Close,
+    BlockInbound,
     /// The next node that answers from memory for a bucket loses power at once.
-    CrashShareholder,
+    CrashShareHolder,
     /// A node stands still until it is written off.
-    Asleep,
+    PauseUntilWriteOff,
     /// A node runs on, but is cut off until it is written off.
-    Alone,
+    IsolateUntilWriteOff,
     /// A shareholder hears nothing until the others have purged its last reports from their logs.
-    Deaf,
+    BlockReceiveUntilPurged,
     /// A node gives up its shares, stops and starts again.
     Restart,
     /// A node is cut off and connected again, several times.
@@ -66,11 +66,11 @@ pub(super) enum Fault {
     /// The log of a node is not written for a while.
     DiskHangs,
     /// A node loses power, and is cut off when it starts again.
-    StartsAlone,
+    RestartIsolated,
     /// The leader stands still, for less time than its followers wait.
-    Stutter,
+    BriefLeaderPause,
     /// The leader transfers its leadership.
-    HandOver,
+    TransferLeader,
     /// The leader stops in order, and starts again.
     StopLeader,
     /// The leader's disk has no room, and its log is full.
@@ -79,49 +79,61 @@ pub(super) enum Fault {
 
 /// How bad a run with shares gets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Weather {
+pub(super) enum FaultLevel {
     /// No node fails or is late. So no request may be denied falsely, and no refund be lost.
-    Calm,
+    NoFailures,
     /// Nodes restart, pause, fall behind and hold elections. So nothing may be written off.
     Mild,
     /// Anything may happen.
-    Storm,
+    Severe,
 }
 
-impl Weather {
-    pub(super) fn of(seed: u64) -> Self {
+impl FaultLevel {
+    pub(super) fn from_seed(seed: u64) -> Self {
         match seed % 8 {
-            2 => Self::Calm,
+            2 => Self::NoFailures,
             4 => Self::Mild,
-            _ => Self::Storm,
+            _ => Self::Severe,
         }
     }
 
     /// Draws the faults between two ticks.
-    pub(super) fn plan(self, random: &mut Random, from: u64, to: u64) -> Vec<Planned> {
+    pub(super) fn plan(self, random: &mut Random, from: u64, to: u64) -> Vec<PlannedFault> {
         let (mut plan, more): (_, &[Fault]) = match self {
-            Self::Calm => {
+            Self::NoFailures => {
                 (Vec::new(), &[Fault::Policy, Fault::Policy, Fault::Policy, Fault::Snapshot])
             }
-            Self::Mild if random.in_thousand(500) => (Vec::new(), &[Fault::Deaf]),
+            Self::Mild if random.chance_per_mille(500) => {
+                (Vec::new(), &[Fault::BlockReceiveUntilPurged])
+            }
             Self::Mild => (
                 Vec::new(),
-                &[Fault::Policy, Fault::Restart, Fault::Restart, Fault::PauseLeader, Fault::Reset],
+                &[
+                    Fault::Policy,
+                    Fault::Restart,
+                    Fault::Restart,
+                    Fault::PauseLeader,
+                    Fault::ResetConnections,
+                ],
             ),
-            Self::Storm => (plan(random, from, to), &OF_SHAREHOLDERS),
+            Self::Severe => (plan(random, from, to), &SHARE_HOLDER_FAULTS),
         };
         // With all the faults of other runs, nodes would seldom have a lease.
         let kept = random.between(200, 1000);
-        plan.retain(|_| random.in_thousand(kept));
+        plan.retain(|_| random.chance_per_mille(kept));
         for &fault in more {
             let at = random.between(
                 from,
-                if matches!(fault, Fault::Asleep | Fault::Alone) { to / 3 } else { to * 2 / 3 },
+                if matches!(fault, Fault::PauseUntilWriteOff | Fault::IsolateUntilWriteOff) {
+                    to / 3
+                } else {
+                    to * 2 / 3
+                },
             );
-            if self != Self::Storm
-                || random.in_thousand(if fault == Fault::CrashShareholder { 700 } else { 200 })
+            if self != Self::Severe
+                || random.chance_per_mille(if fault == Fault::CrashShareHolder { 700 } else { 200 })
             {
-                plan.push(Planned::new(at, fault));
+                plan.push(PlannedFault::new(at, fault));
             }
         }
         plan
@@ -129,62 +141,69 @@ impl Weather {
 }
 
 /// The faults that only runs with shares have.
-pub(super) const OF_SHAREHOLDERS: [Fault; 5] =
-    [Fault::CrashShareholder, Fault::Deaf, Fault::Asleep, Fault::Alone, Fault::Restart];
+pub(super) const SHARE_HOLDER_FAULTS: [Fault; 5] = [
+    Fault::CrashShareHolder,
+    Fault::BlockReceiveUntilPurged,
+    Fault::PauseUntilWriteOff,
+    Fault::IsolateUntilWriteOff,
+    Fault::Restart,
+];
 
 /// The faults that only runs with early replies have. None may lose a write while the lease holds.
-pub(super) const OF_EARLY_REPLIES: [Fault; 4] =
-    [Fault::Stutter, Fault::HandOver, Fault::StopLeader, Fault::LogFull];
+pub(super) const EARLY_REPLY_FAULTS: [Fault; 4] =
+    [Fault::BriefLeaderPause, Fault::TransferLeader, Fault::StopLeader, Fault::LogFull];
 
 /// The faults that only runs with outages have.
-pub(super) const OF_OUTAGES: [Fault; 3] = [Fault::Flap, Fault::DiskHangs, Fault::StartsAlone];
+pub(super) const OUTAGE_FAULTS: [Fault; 3] =
+    [Fault::Flap, Fault::DiskHangs, Fault::RestartIsolated];
 
 /// Draws the faults of a run with outages.
-pub(super) fn outage_plan(random: &mut Random, from: u64, to: u64) -> Vec<Planned> {
-    let mut plan = Weather::Storm.plan(random, from, to);
+pub(super) fn outage_plan(random: &mut Random, from: u64, to: u64) -> Vec<PlannedFault> {
+    let mut plan = FaultLevel::Severe.plan(random, from, to);
     // Its callers are no customers, whose answers from memory this fault waits for.
-    plan.retain(|planned| planned.fault != Fault::CrashShareholder);
+    plan.retain(|planned| planned.fault != Fault::CrashShareHolder);
     // With all faults at once, few runs of a node would last until their answers are corrected.
     let kept = random.between(100, 1000);
-    plan.retain(|_| random.in_thousand(kept));
-    let sure = random.pick(&OF_OUTAGES);
-    for fault in OF_OUTAGES {
+    plan.retain(|_| random.chance_per_mille(kept));
+    let sure = random.pick(&OUTAGE_FAULTS);
+    for fault in OUTAGE_FAULTS {
         let at = random.between(from, to / 2);
         plan.extend(
-            (Some(fault) == sure || random.in_thousand(300)).then_some(Planned::new(at, fault)),
+            (Some(fault) == sure || random.chance_per_mille(300))
+                .then_some(PlannedFault::new(at, fault)),
         );
     }
     plan
 }
 
 pub(super) const ALL: [Fault; 22] = [
-    Fault::Slow,
-    Fault::Loss,
-    Fault::Split,
-    Fault::SplitLeader,
-    Fault::OneWay,
-    Fault::Reset,
+    Fault::Latency,
+    Fault::PacketLoss,
+    Fault::Partition,
+    Fault::IsolateLeader,
+    Fault::OneWayPartition,
+    Fault::ResetConnections,
     Fault::Crash,
     Fault::CrashLeader,
     Fault::CrashAll,
     Fault::CrashVoter,
     Fault::Pause,
     Fault::PauseLeader,
-    Fault::Step,
-    Fault::StepAll,
+    Fault::StepClock,
+    Fault::StepAllClocks,
     Fault::DiskFails,
     Fault::CrashWriting,
     Fault::Snapshot,
     Fault::SnapshotFails,
     Fault::CrashSnapshot,
     Fault::Policy,
-    Fault::Away,
-    Fault::Close,
+    Fault::DownUntilPurged,
+    Fault::BlockInbound,
 ];
 
 /// A planned fault.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Planned {
+pub(super) struct PlannedFault {
     pub(super) at: u64,
     pub(super) fault: Fault,
     pub(super) has_fired: bool,
@@ -192,27 +211,27 @@ pub(super) struct Planned {
     pub(super) armed: Option<(u64, u64)>,
 }
 
-impl Planned {
+impl PlannedFault {
     pub(super) const fn new(at: u64, fault: Fault) -> Self {
         Self { at, fault, has_fired: false, armed: None }
     }
 }
 
 /// Draws the faults between two ticks, in order of time.
-pub(super) fn plan(random: &mut Random, from: u64, to: u64) -> Vec<Planned> {
+pub(super) fn plan(random: &mut Random, from: u64, to: u64) -> Vec<PlannedFault> {
     let mut plan = Vec::new();
     for fault in ALL {
-        if !random.in_thousand(400) {
+        if !random.chance_per_mille(400) {
             continue;
         }
         for _ in 0..random.between(1, 3) {
             // Some faults wait for an opportunity, so none is planned for the last quarter.
             let at = random.between(from, from + (to - from) * 3 / 4);
-            plan.push(Planned::new(at, fault));
+            plan.push(PlannedFault::new(at, fault));
         }
     }
     if plan.is_empty() {
-        plan.push(Planned::new(from, Fault::CrashLeader));
+        plan.push(PlannedFault::new(from, Fault::CrashLeader));
     }
     plan.sort_by_key(|planned| (planned.at, planned.fault));
     plan

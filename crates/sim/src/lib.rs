@@ -42,33 +42,33 @@
 
 #![cfg(test)]
 
-mod buyers;
-mod callers;
 mod clients;
+mod fallback_clients;
+mod ledger_clients;
 
 mod clock;
-mod customers;
+mod consensus;
 mod early_leaders;
 mod faults;
 mod history;
 mod host;
 mod invariants;
 mod limits;
-mod link;
 mod network;
 mod node;
-mod payers;
-mod plans;
+mod pricing;
 mod random;
 mod redis;
-mod seats;
+mod reservation_clients;
+mod rogue_peer;
+mod self_replacement;
+mod share_clients;
+mod share_limits;
 mod situations;
-mod strangers;
-mod streams;
 mod subscribers;
-mod tariff;
 mod tests;
 mod timeouts;
+mod totals_clients;
 mod tuning;
 mod versions;
 mod world;

@@ -2,10 +2,10 @@
 
 use tollkeeper_disk::{InstanceIdentity, LimitName};
 use tollkeeper_engine::charge::{Charge, ChargeOn, LimitId};
+use tollkeeper_engine::delay::MaxDelay;
 use tollkeeper_engine::key::{KeySpace, Seed};
 use tollkeeper_engine::quota::{Align, Kind, Quota};
 use tollkeeper_engine::time::{Nanos, UtcTime};
-use tollkeeper_engine::turn::MaxDelay;
 
 /// The secret from which the cluster derives its keys.
 pub(super) const SEED: [u8; 16] = [5; 16];
@@ -13,7 +13,7 @@ pub(super) const SEED: [u8; 16] = [5; 16];
 pub(super) const CLUSTER: [u8; 16] = [9; 16];
 
 pub(super) const IDENTITY: InstanceIdentity =
-    InstanceIdentity { id: CLUSTER, seed: SEED, made_at: UtcTime::from_nanos(0) };
+    InstanceIdentity { id: CLUSTER, seed: SEED, created_at: UtcTime::from_nanos(0) };
 
 /// The version of the first policy.
 pub(super) const FIRST_POLICY: u64 = 1;
@@ -59,7 +59,7 @@ pub(super) enum Limit {
     Permits,
     /// A level for reservations.
     Budget,
-    /// A level that only amendments raise. The key [`SUM`] of a Redis client counts the same.
+    /// A level that only amendments raise. The key [`SUM_KEY`] of a Redis client counts the same.
     Amended,
 }
 
@@ -148,7 +148,7 @@ impl Limit {
         let slower = Quota::bucket(14, Nanos::from_secs(1), 10).unwrap();
         let quota = if matches!(self, Self::Hot) && cost > 1 { slower } else { self.quota() };
         let on = match self {
-            Self::Queue(_) => ChargeOn::Turn(MaxDelay::of(Nanos::from_secs(1))),
+            Self::Queue(_) => ChargeOn::Delay(MaxDelay::new(Nanos::from_secs(1))),
             _ => ChargeOn::Allow,
         };
         Charge { on, ..Charge::new(key, quota, cost, LimitId(number)) }

@@ -13,7 +13,7 @@ use std::time::Duration;
 use bytes::{Buf, Bytes};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::sleep;
-use tollkeeper_cluster::peer::{BoxFuture, Handshake, Listen, Net, Stream, unproven};
+use tollkeeper_cluster::peer::{BoxFuture, Handshake, Listen, Net, Stream, unauthenticated};
 use tollkeeper_cluster::types::NodeId;
 
 use super::random::Random;
@@ -23,7 +23,7 @@ const PIPE_BYTES_MAX: usize = 256 << 10;
 
 /// Lost data is sent again after a random time. These are the shortest and the longest one, in
 /// ticks.
-const RESENT_AFTER: (u64, u64) = (20, 220);
+const RETRANSMIT_TICKS: (u64, u64) = (20, 220);
 
 /// How long to wait before trying again to connect during a cut.
 const RETRY_AFTER: Duration = Duration::from_millis(20);
@@ -34,7 +34,7 @@ pub(super) struct Network(Arc<Mutex<State>>);
 
 /// What happened to the data, for checking that the planned faults took place.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Traffic {
+pub(super) struct TrafficStats {
     /// How often data was sent.
     pub(super) sent: u64,
     /// How often data was lost and sent again.
@@ -49,42 +49,42 @@ struct State {
     now: u64,
     random: Random,
     latency: (u64, u64),
-    loss: u64,
+    loss_per_mille: u64,
     blocked: Blocked,
     nodes: Vec<Node>,
     pipes: BTreeMap<u64, Pipe>,
-    next: u64,
-    traffic: Traffic,
+    next_pipe_id: u64,
+    traffic: TrafficStats,
 }
 
 /// What does not get through.
 #[derive(Default)]
 struct Blocked {
     /// From the first node to the second one.
-    cuts: BTreeSet<(usize, usize)>,
+    partitions: BTreeSet<(usize, usize)>,
     /// A node behind a firewall that only lets connections out.
-    closed: Option<usize>,
+    firewalled: Option<usize>,
 }
 
 impl Blocked {
     fn blocks(&self, pipe: &Pipe) -> bool {
-        self.cuts.contains(&(pipe.from, pipe.to))
-            || (self.closed == Some(pipe.to) && pipe.acceptor == pipe.to)
+        self.partitions.contains(&(pipe.from, pipe.to))
+            || (self.firewalled == Some(pipe.to) && pipe.acceptor == pipe.to)
     }
 
     fn blocks_connection(&self, from: usize, to: usize) -> bool {
-        self.closed == Some(to)
-            || self.cuts.contains(&(from, to))
-            || self.cuts.contains(&(to, from))
+        self.firewalled == Some(to)
+            || self.partitions.contains(&(from, to))
+            || self.partitions.contains(&(to, from))
     }
 }
 
 #[derive(Default)]
 struct Node {
     boot: u64,
-    listens: bool,
+    is_listening: bool,
     backlog: VecDeque<(Endpoint, usize)>,
-    accepts: Option<Waker>,
+    accept_waker: Option<Waker>,
 }
 
 struct Pipe {
@@ -94,12 +94,12 @@ struct Pipe {
     acceptor: usize,
     queue: VecDeque<(u64, Bytes)>,
     bytes: usize,
-    last_at: u64,
+    last_delivery_at: u64,
     closes_at: Option<u64>,
     is_broken: bool,
     reader: Option<Waker>,
     writer: Option<Waker>,
-    ends: u8,
+    open_ends: u8,
 }
 
 /// One node's end of a connection.
@@ -107,8 +107,8 @@ struct Endpoint {
     network: Network,
     node: usize,
     boot: u64,
-    reads: u64,
-    writes: u64,
+    read_pipe: u64,
+    write_pipe: u64,
 }
 
 impl Network {
@@ -117,12 +117,12 @@ impl Network {
             now: 0,
             random,
             latency: (1, 2),
-            loss: 0,
+            loss_per_mille: 0,
             blocked: Blocked::default(),
             nodes: (0..nodes).map(|_| Node::default()).collect(),
             pipes: BTreeMap::new(),
-            next: 1,
-            traffic: Traffic::default(),
+            next_pipe_id: 1,
+            traffic: TrafficStats::default(),
         })))
     }
 
@@ -131,11 +131,11 @@ impl Network {
     }
 
     /// The network as this node sees it.
-    pub(super) fn of(&self, node: usize) -> Arc<dyn Net> {
+    pub(super) fn interface(&self, node: usize) -> Arc<dyn Net> {
         Arc::new(Interface { network: self.clone(), node })
     }
 
-    pub(super) fn traffic(&self) -> Traffic {
+    pub(super) fn traffic(&self) -> TrafficStats {
         self.lock().traffic
     }
 
@@ -156,33 +156,33 @@ impl Network {
         woken.into_iter().for_each(Waker::wake);
     }
 
-    pub(super) fn set_latency(&self, least: u64, most: u64) {
-        self.lock().latency = (least, most);
+    pub(super) fn set_latency(&self, min_latency: u64, max_latency: u64) {
+        self.lock().latency = (min_latency, max_latency);
     }
 
     /// Sets how many of a thousand sends are lost.
     pub(super) fn set_loss(&self, in_thousand: u64) {
-        self.lock().loss = in_thousand;
+        self.lock().loss_per_mille = in_thousand;
     }
 
-    pub(super) fn cut(&self, from: usize, to: usize) {
-        self.lock().blocked.cuts.insert((from, to));
+    pub(super) fn partition(&self, from: usize, to: usize) {
+        self.lock().blocked.partitions.insert((from, to));
     }
 
-    pub(super) fn mend(&self, from: usize, to: usize) {
-        self.lock().blocked.cuts.remove(&(from, to));
+    pub(super) fn repair(&self, from: usize, to: usize) {
+        self.lock().blocked.partitions.remove(&(from, to));
     }
 
     /// From now on, nobody can connect to this node. That ends for the node before it.
-    pub(super) fn close(&self, node: usize) {
-        self.lock().blocked.closed = Some(node);
+    pub(super) fn block_inbound(&self, node: usize) {
+        self.lock().blocked.firewalled = Some(node);
     }
 
     /// Ends all cuts, losses and delays. The firewall stays.
     pub(super) fn heal(&self) {
         let mut state = self.lock();
-        state.blocked.cuts.clear();
-        (state.loss, state.latency) = (0, (1, 2));
+        state.blocked.partitions.clear();
+        (state.loss_per_mille, state.latency) = (0, (1, 2));
     }
 
     /// Breaks all connections between two nodes.
@@ -197,8 +197,8 @@ impl Network {
     pub(super) fn crash(&self, node: usize, is_silent: bool) {
         let mut state = self.lock();
         state.nodes[node].boot += 1;
-        state.nodes[node].listens = false;
-        state.nodes[node].accepts = None;
+        state.nodes[node].is_listening = false;
+        state.nodes[node].accept_waker = None;
         let backlog = core::mem::take(&mut state.nodes[node].backlog);
         for pipe in state.pipes.values_mut().filter(|pipe| pipe.from == node || pipe.to == node) {
             pipe.queue.clear();
@@ -211,11 +211,11 @@ impl Network {
         }
     }
 
-    fn break_pipes(&self, which: impl Fn(&Pipe) -> bool) {
+    fn break_pipes(&self, predicate: impl Fn(&Pipe) -> bool) {
         let mut state = self.lock();
         let State { pipes, traffic, .. } = &mut *state;
         let mut woken = Vec::new();
-        for pipe in pipes.values_mut().filter(|pipe| which(pipe) && !pipe.is_broken) {
+        for pipe in pipes.values_mut().filter(|pipe| predicate(pipe) && !pipe.is_broken) {
             traffic.broken += 1;
             pipe.is_broken = true;
             woken.extend(pipe.reader.take());
@@ -227,33 +227,33 @@ impl Network {
 }
 
 impl State {
-    fn pipe(&mut self, from: usize, to: usize, acceptor: usize) -> u64 {
-        let id = self.next;
-        self.next += 1;
+    fn add_pipe(&mut self, from: usize, to: usize, acceptor: usize) -> u64 {
+        let id = self.next_pipe_id;
+        self.next_pipe_id += 1;
         let pipe = Pipe {
             from,
             to,
             acceptor,
             queue: VecDeque::new(),
             bytes: 0,
-            last_at: 0,
+            last_delivery_at: 0,
             closes_at: None,
             is_broken: false,
             reader: None,
             writer: None,
-            ends: 2,
+            open_ends: 2,
         };
         self.pipes.insert(id, pipe);
         id
     }
 
-    fn delay(&mut self) -> u64 {
-        let (least, most) = self.latency;
-        let mut delay = self.random.between(least, most);
+    fn random_delay(&mut self) -> u64 {
+        let (min_latency, max_latency) = self.latency;
+        let mut delay = self.random.between(min_latency, max_latency);
         self.traffic.sent += 1;
-        while self.random.in_thousand(self.loss) {
+        while self.random.chance_per_mille(self.loss_per_mille) {
             self.traffic.lost += 1;
-            delay += self.random.between(RESENT_AFTER.0, RESENT_AFTER.1);
+            delay += self.random.between(RETRANSMIT_TICKS.0, RETRANSMIT_TICKS.1);
         }
         delay
     }
@@ -269,7 +269,7 @@ struct Listener {
     node: usize,
 }
 
-fn place(address: &str) -> io::Result<usize> {
+fn node_index(address: &str) -> io::Result<usize> {
     let number = address.strip_prefix("node-").and_then(|rest| rest.strip_suffix(":1"));
     let number = number.and_then(|number| number.parse::<usize>().ok());
     number.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, address.to_owned()))
@@ -283,7 +283,7 @@ pub(super) fn address(node: usize) -> String {
 impl Net for Interface {
     fn connect<'a>(&'a self, _node: NodeId, address: &'a str) -> BoxFuture<'a, io::Result<Stream>> {
         Box::pin(async move {
-            let (from, to) = (self.node, place(address)?);
+            let (from, to) = (self.node, node_index(address)?);
             loop {
                 let delay = {
                     let mut state = self.network.lock();
@@ -291,7 +291,7 @@ impl Net for Interface {
                         state.traffic.delayed += 1;
                         None
                     } else {
-                        Some(state.delay() + state.delay())
+                        Some(state.random_delay() + state.random_delay())
                     }
                 };
                 let Some(delay) = delay else {
@@ -300,38 +300,38 @@ impl Net for Interface {
                 };
                 sleep(Duration::from_millis(delay)).await;
                 let mut state = self.network.lock();
-                if !state.nodes[to].listens {
+                if !state.nodes[to].is_listening {
                     return Err(io::ErrorKind::ConnectionRefused.into());
                 }
-                let (there, back) = (state.pipe(from, to, to), state.pipe(to, from, to));
+                let (there, back) = (state.add_pipe(from, to, to), state.add_pipe(to, from, to));
                 let boots = (state.nodes[from].boot, state.nodes[to].boot);
                 let network = || self.network.clone();
-                let theirs = Endpoint {
+                let server_end = Endpoint {
                     network: network(),
                     node: to,
                     boot: boots.1,
-                    reads: there,
-                    writes: back,
+                    read_pipe: there,
+                    write_pipe: back,
                 };
-                let ours = Endpoint {
+                let client_end = Endpoint {
                     network: network(),
                     node: from,
                     boot: boots.0,
-                    reads: back,
-                    writes: there,
+                    read_pipe: back,
+                    write_pipe: there,
                 };
-                state.nodes[to].backlog.push_back((theirs, from));
-                let accepts = state.nodes[to].accepts.take();
+                state.nodes[to].backlog.push_back((server_end, from));
+                let accept_waker = state.nodes[to].accept_waker.take();
                 drop(state);
-                accepts.into_iter().for_each(Waker::wake);
-                return Ok(Box::new(ours) as Stream);
+                accept_waker.into_iter().for_each(Waker::wake);
+                return Ok(Box::new(client_end) as Stream);
             }
         })
     }
 
     fn listen<'a>(&'a self, _address: &'a str) -> BoxFuture<'a, io::Result<Box<dyn Listen>>> {
         Box::pin(async move {
-            self.network.lock().nodes[self.node].listens = true;
+            self.network.lock().nodes[self.node].is_listening = true;
             let listener = Listener { network: self.network.clone(), node: self.node };
             Ok(Box::new(listener) as Box<dyn Listen>)
         })
@@ -345,11 +345,11 @@ impl Listen for Listener {
             let node = &mut state.nodes[self.node];
             match node.backlog.pop_front() {
                 Some((end, from)) => {
-                    let handshake = Box::pin(core::future::ready(Ok(unproven(end))));
+                    let handshake = Box::pin(core::future::ready(Ok(unauthenticated(end))));
                     Poll::Ready(Ok((handshake as Handshake, address(from))))
                 }
                 None => {
-                    node.accepts = Some(cx.waker().clone());
+                    node.accept_waker = Some(cx.waker().clone());
                     Poll::Pending
                 }
             }
@@ -369,7 +369,7 @@ impl AsyncRead for Endpoint {
     ) -> Poll<io::Result<()>> {
         let mut state = self.network.lock();
         let State { pipes, blocked, now, traffic, .. } = &mut *state;
-        let Some(pipe) = pipes.get_mut(&self.reads) else { return Poll::Ready(Ok(())) };
+        let Some(pipe) = pipes.get_mut(&self.read_pipe) else { return Poll::Ready(Ok(())) };
         if pipe.is_broken {
             return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into()));
         }
@@ -408,12 +408,12 @@ impl AsyncWrite for Endpoint {
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         let mut state = self.network.lock();
-        let (now, delay) = (state.now, state.delay());
+        let (now, delay) = (state.now, state.random_delay());
         let State { pipes, blocked, traffic, .. } = &mut *state;
-        let Some(pipe) = pipes.get_mut(&self.writes) else {
+        let Some(pipe) = pipes.get_mut(&self.write_pipe) else {
             return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
         };
-        if pipe.is_broken || pipe.ends < 2 {
+        if pipe.is_broken || pipe.open_ends < 2 {
             return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
         }
         let count = bytes.len().min(PIPE_BYTES_MAX - pipe.bytes);
@@ -424,8 +424,8 @@ impl AsyncWrite for Endpoint {
         if blocked.blocks(pipe) {
             traffic.delayed += 1;
         }
-        pipe.last_at = pipe.last_at.max(now + delay);
-        pipe.queue.push_back((pipe.last_at, Bytes::copy_from_slice(&bytes[..count])));
+        pipe.last_delivery_at = pipe.last_delivery_at.max(now + delay);
+        pipe.queue.push_back((pipe.last_delivery_at, Bytes::copy_from_slice(&bytes[..count])));
         pipe.bytes += count;
         Poll::Ready(Ok(count))
     }
@@ -437,8 +437,8 @@ impl AsyncWrite for Endpoint {
     fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
         let mut state = self.network.lock();
         let now = state.now;
-        if let Some(pipe) = state.pipes.get_mut(&self.writes) {
-            pipe.closes_at.get_or_insert(pipe.last_at.max(now + 1));
+        if let Some(pipe) = state.pipes.get_mut(&self.write_pipe) {
+            pipe.closes_at.get_or_insert(pipe.last_delivery_at.max(now + 1));
         }
         Poll::Ready(Ok(()))
     }
@@ -451,17 +451,17 @@ impl Drop for Endpoint {
         // A node without power does not close its connections.
         let is_alive = state.nodes[self.node].boot == self.boot;
         let mut woken = Vec::new();
-        for (id, is_ours) in [(self.writes, true), (self.reads, false)] {
+        for (id, is_outgoing) in [(self.write_pipe, true), (self.read_pipe, false)] {
             let Some(pipe) = state.pipes.get_mut(&id) else { continue };
             if is_alive {
-                pipe.ends -= 1;
-                if is_ours {
-                    pipe.closes_at.get_or_insert(pipe.last_at.max(now + 1));
+                pipe.open_ends -= 1;
+                if is_outgoing {
+                    pipe.closes_at.get_or_insert(pipe.last_delivery_at.max(now + 1));
                 } else {
                     woken.extend(pipe.writer.take());
                 }
             }
-            let is_over = pipe.ends == 0;
+            let is_over = pipe.open_ends == 0;
             if is_over {
                 state.pipes.remove(&id);
             }

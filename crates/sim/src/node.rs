@@ -10,7 +10,7 @@ use std::time::Duration;
 use tollkeeper_cluster::peer::LocalNode;
 use tollkeeper_cluster::types::Member;
 use tollkeeper_cluster::{
-    Clocks, ClusterNode, Host, LogBudget, NodeParts, ReplayInput, Timing, replay, stored_groups,
+    Clocks, ClusterNode, Host, LogBudget, NodeParts, ReplayInput, Timing, replay, stored_batches,
 };
 use tollkeeper_disk::faulty::FaultyDisk;
 use tollkeeper_disk::log::{self, ReadOnlyLog, Settings, Writer};
@@ -19,14 +19,14 @@ use tollkeeper_engine::time::Now;
 use tollkeeper_platform::clock::SystemClock;
 use tollkeeper_platform::metrics::cells::Protocol;
 use tollkeeper_service::SharedDecider;
-use tollkeeper_service::check::keep_correcting;
+use tollkeeper_service::check::run_flusher;
 
 use super::clock::{SimClocks, TrueTime};
+use super::consensus::{SimConsensus, WeakEarlyReplies};
 use super::history::SharedOracle;
 use super::host::SimHost;
-use super::invariants::same_state::State;
+use super::invariants::same_state::StateDigest;
 use super::limits::{CLUSTER, IDENTITY};
-use super::link::{Link, WeakEarly};
 use super::network::{Network, address};
 use super::random::Random;
 use super::tuning::SMALL;
@@ -38,36 +38,36 @@ pub(super) struct Node {
     pub(super) number: usize,
     /// Its id in the cluster. It changes if the node replaces itself.
     pub(super) id: u64,
-    pub(super) home: FaultyDisk,
-    pub(super) log: FaultyDisk,
+    pub(super) data_disk: FaultyDisk,
+    pub(super) log_disk: FaultyDisk,
     /// Whether its disk reports that no room is left.
     pub(super) is_full: Arc<AtomicBool>,
     /// Whether writes of its log do not return.
-    pub(super) hangs: Arc<AtomicBool>,
+    pub(super) is_log_hung: Arc<AtomicBool>,
     pub(super) wall_offset: Arc<AtomicI64>,
     pub(super) drift_ppm: i64,
     pub(super) boot: u64,
     /// Whether it runs the first version.
-    pub(super) is_old: bool,
+    pub(super) is_legacy: bool,
     /// The highest protocol version that it knows, if it runs a version between that and this one.
     pub(super) protocol: Option<u16>,
     pub(super) timing: Timing,
     pub(super) replies_early: bool,
     /// `None` keeps the whole log, as `--keep-log` does.
     pub(super) log_bytes_max: Option<u64>,
-    pub(super) up: Option<RunningNode>,
+    pub(super) process: Option<RunningNode>,
     pub(super) paused_until: Option<u64>,
     /// Ticks that passed while the node stood still.
     pub(super) missed_ticks: u64,
     pub(super) down_until: u64,
     /// The file of its arrears.
-    arrears: Vec<u8>,
+    deferred_writes: Vec<u8>,
     random: Random,
 }
 
 /// A node that has power.
 pub(super) struct RunningNode {
-    pub(super) running: Arc<ClusterNode>,
+    pub(super) cluster_node: Arc<ClusterNode>,
     pub(super) host: Arc<SimHost>,
     /// Whether its disk has failed. The node must stop then.
     pub(super) has_failed: Arc<AtomicBool>,
@@ -92,30 +92,30 @@ impl Node {
         Self {
             number,
             id: id(number),
-            home: FaultyDisk::default(),
-            log: FaultyDisk::default(),
+            data_disk: FaultyDisk::default(),
+            log_disk: FaultyDisk::default(),
             is_full: Arc::default(),
-            hangs: Arc::default(),
+            is_log_hung: Arc::default(),
             wall_offset: Arc::new(AtomicI64::new(0)),
             drift_ppm,
             boot: 0,
-            is_old: false,
+            is_legacy: false,
             protocol: None,
             timing: Timing::DEFAULT,
             replies_early: false,
             log_bytes_max: Some(16 * SEGMENT_BYTES),
-            up: None,
+            process: None,
             paused_until: None,
             missed_ticks: 0,
             down_until: 0,
-            arrears: stored_groups::encode(&[]),
+            deferred_writes: stored_batches::encode(&[]),
             random: random.fork(),
         }
     }
 
     /// Opens its snapshots.
-    pub(super) fn open_home(&self) -> Result<DataDirectory, DiskError> {
-        DataDirectory::open_storage(self.home.clone(), "home".to_owned(), IDENTITY)
+    pub(super) fn open_data_directory(&self) -> Result<DataDirectory, DiskError> {
+        DataDirectory::open_storage(self.data_disk.clone(), "home".to_owned(), IDENTITY)
     }
 
     /// Starts the node with what its disks have.
@@ -127,23 +127,24 @@ impl Node {
     ) -> Result<(), String> {
         self.boot += 1;
         let true_now = now.load(Ordering::Relaxed);
-        let failed =
-            |what: &dyn std::fmt::Display| format!("node {} cannot start: {what}", id(self.number));
-        let home = self.open_home().map_err(|error| failed(&error))?;
+        let failed = |cause: &dyn std::fmt::Display| {
+            format!("node {} cannot start: {cause}", id(self.number))
+        };
+        let data_directory = self.open_data_directory().map_err(|error| failed(&error))?;
         let has_failed = Arc::new(AtomicBool::new(false));
         let mut settings =
-            Settings::new(CLUSTER, "log".to_owned(), [self.boot as u8; 16], self.random.next());
+            Settings::new(CLUSTER, "log".to_owned(), [self.boot as u8; 16], self.random.next_u64());
         settings.segment_bytes = SEGMENT_BYTES;
         settings.recent_bytes = 16 << 10;
         let flag = Arc::clone(&has_failed);
         settings.on_failure = Some(Box::new(move |_| flag.store(true, Ordering::Relaxed)));
-        let (log, writer, _) =
-            log::open_without_thread(self.log.clone(), settings).map_err(|error| failed(&error))?;
+        let (log, writer, _) = log::open_without_thread(self.log_disk.clone(), settings)
+            .map_err(|error| failed(&error))?;
         let mut known = oracle.lock().unwrap();
-        let checked = known.votes.found(self.number, log.vote());
+        let checked = known.votes.check_recovered(self.number, log.vote());
         known.require(checked);
-        known.time.restarted(self.number);
-        known.performed_once.restarted(self.number);
+        known.time.on_restart(self.number);
+        known.applied_once.on_restart(self.number);
         drop(known);
         let clocks = SimClocks {
             now: Arc::clone(now),
@@ -151,20 +152,20 @@ impl Node {
             drift_ppm: self.drift_ppm,
             booted_at: true_now,
             raw_at_boot: self.random.between(1_000_000_000, 1 << 50),
-            first_time: oracle.lock().unwrap().time.first,
+            initial_cluster_time: oracle.lock().unwrap().time.initial,
         };
         let clocks = Arc::new(clocks);
         SystemClock::simulate_raw(clocks.read().raw);
-        let host = Arc::new(SimHost::new(self.number, self.is_old, Arc::clone(oracle)));
+        let host = Arc::new(SimHost::new(self.number, self.is_legacy, Arc::clone(oracle)));
         let local = LocalNode::new(self.id, CLUSTER, "sim");
         let mut local = local.map_err(|error| failed(&error))?;
         local.version_max =
-            if self.is_old { 2 } else { self.protocol.unwrap_or(local.version_max) };
+            if self.is_legacy { 2 } else { self.protocol.unwrap_or(local.version_max) };
         let is_full = Arc::clone(&self.is_full);
         let parts = NodeParts {
             local,
             listen: address(self.number),
-            home: Arc::new(Mutex::new(home)),
+            storage: Arc::new(Mutex::new(data_directory)),
             log: Arc::new(log),
             log_budget: LogBudget {
                 bytes_max: self.log_bytes_max,
@@ -172,8 +173,8 @@ impl Node {
             },
             host: Arc::clone(&host) as Arc<dyn Host>,
             clocks: Arc::clone(&clocks) as Arc<dyn Clocks>,
-            net: network.of(self.number),
-            incarnation: self.random.next(),
+            net: network.interface(self.number),
+            incarnation: self.random.next_u64(),
             timing: self.timing,
             tuning: SMALL,
             replies_early: self.replies_early,
@@ -188,29 +189,32 @@ impl Node {
             random: self.random.fork(),
             node: self.number,
             has_failed: Arc::clone(&has_failed),
-            hangs: Arc::clone(&self.hangs),
+            is_hung: Arc::clone(&self.is_log_hung),
             oracle: Arc::clone(oracle),
         };
         runtime.spawn(writes.run());
-        let running =
+        let cluster_node =
             runtime.block_on(ClusterNode::start(parts)).map_err(|error| failed(&error))?;
-        let (node, service) = (Arc::downgrade(&running), host.service());
-        service.join_log(Arc::new(Link {
+        let (node, service) = (Arc::downgrade(&cluster_node), host.service());
+        service.join_log(Arc::new(SimConsensus {
             node,
-            early: running.early.as_ref().map(|early| WeakEarly(Arc::downgrade(early))),
+            early_replies: cluster_node
+                .early_replies
+                .as_ref()
+                .map(|early_replies| WeakEarlyReplies(Arc::downgrade(early_replies))),
             host: Arc::downgrade(&host),
             oracle: Arc::clone(oracle),
         }));
-        stored_groups::decode(&self.arrears)
+        stored_batches::decode(&self.deferred_writes)
             .unwrap()
             .iter()
-            .for_each(|arrears| service.arrears().resume(arrears));
-        runtime.spawn(keep_correcting(Arc::downgrade(service)));
+            .for_each(|stored| service.deferred_writes().restore(stored));
+        runtime.spawn(run_flusher(Arc::downgrade(service)));
         let decider = SharedDecider::new(Protocol::Envoy, service);
         self.missed_ticks = 0;
         self.paused_until = None;
-        self.up = Some(RunningNode {
-            running,
+        self.process = Some(RunningNode {
+            cluster_node,
             host,
             has_failed,
             has_left: Arc::default(),
@@ -226,57 +230,62 @@ impl Node {
         &self,
         to: Option<u64>,
         oracle: &SharedOracle,
-    ) -> Result<(Option<u64>, Option<State>), String> {
+    ) -> Result<(Option<u64>, Option<StateDigest>), String> {
         let failed =
-            |what: &dyn std::fmt::Display| format!("node {}'s replay: {what}", id(self.number));
-        let home = self.open_home().map_err(|error| failed(&error))?;
-        let log = ReadOnlyLog::read(&self.log, "log", CLUSTER, [self.boot as u8; 16]);
-        let log = log.map_err(|error| failed(&error))?;
+            |cause: &dyn std::fmt::Display| format!("node {}'s replay: {cause}", id(self.number));
+        let data_directory = self.open_data_directory().map_err(|error| failed(&error))?;
+        let log_disk = ReadOnlyLog::read(&self.log_disk, "log", CLUSTER, [self.boot as u8; 16]);
+        let log_disk = log_disk.map_err(|error| failed(&error))?;
         let mut known = oracle.lock().unwrap();
-        known.time.restarted(self.number);
-        known.performed_once.restarted(self.number);
+        known.time.on_restart(self.number);
+        known.applied_once.on_restart(self.number);
         drop(known);
-        let host = Arc::new(SimHost::new(self.number, self.is_old, Arc::clone(oracle)));
+        let host = Arc::new(SimHost::new(self.number, self.is_legacy, Arc::clone(oracle)));
         let plan = ReplayInput {
             node: self.id,
-            home: Arc::new(Mutex::new(home)),
-            log,
+            storage: Arc::new(Mutex::new(data_directory)),
+            log: log_disk,
             host: Arc::clone(&host) as Arc<dyn Host>,
             to,
         };
         let replayed = replay(plan).map_err(|error| failed(&error))?;
-        Ok((replayed.to, host.last()))
+        Ok((replayed.to, host.last_state()))
     }
 
     /// Ends its run, and leaves in the file what the product would have there.
-    pub(super) fn store_arrears(&mut self) {
-        let Some(up) = self.up.take() else { return };
-        up.lend_clock();
-        let service = Arc::clone(up.host.service());
-        let is_orderly = up.has_left.load(Ordering::Relaxed);
-        let gaps = service.arrears().after_loss(&service.arrears().totals_at_risk());
-        drop(up);
-        self.arrears =
-            stored_groups::encode(&if is_orderly { service.arrears().take() } else { vec![gaps] });
+    pub(super) fn save_deferred_writes(&mut self) {
+        let Some(process) = self.process.take() else { return };
+        process.install_clock();
+        let service = Arc::clone(process.host.service());
+        let is_graceful = process.has_left.load(Ordering::Relaxed);
+        let gaps = service
+            .deferred_writes()
+            .crash_recovery_batch(&service.deferred_writes().totals_at_risk());
+        drop(process);
+        self.deferred_writes = stored_batches::encode(&if is_graceful {
+            service.deferred_writes().drain()
+        } else {
+            vec![gaps]
+        });
     }
 
     /// Gives a node without power empty disks and a new id.
-    pub(super) fn renew(&mut self, id: u64) {
+    pub(super) fn wipe(&mut self, id: u64) {
         self.id = id;
-        self.home = FaultyDisk::default();
-        self.log = FaultyDisk::default();
-        self.arrears = stored_groups::encode(&[]);
+        self.data_disk = FaultyDisk::default();
+        self.log_disk = FaultyDisk::default();
+        self.deferred_writes = stored_batches::encode(&[]);
         self.is_full.store(false, Ordering::Relaxed);
     }
 
     /// Takes the power away. Data that was not synced may survive or not.
     pub(super) fn crash(&mut self, network: &Network) {
-        let is_silent = self.random.in_thousand(500);
+        let is_silent = self.random.chance_per_mille(500);
         network.crash(self.number, is_silent);
-        let (home, log) = (self.random.next(), self.random.next());
-        self.home = self.home.after_power_failure(home);
-        self.log = self.log.after_power_failure(log);
-        self.up = None;
+        let (data_seed, log) = (self.random.next_u64(), self.random.next_u64());
+        self.data_disk = self.data_disk.after_power_failure(data_seed);
+        self.log_disk = self.log_disk.after_power_failure(log);
+        self.process = None;
         self.boot += 1;
     }
 }
@@ -285,7 +294,7 @@ impl RunningNode {
     /// Runs the node for one tick. First lets the missed ticks pass at once, as for a process that
     /// stood still.
     pub(super) fn run(&self, missed: u64) {
-        self.lend_clock();
+        self.install_clock();
         if missed > 0 {
             self.runtime.block_on(async {
                 tokio::time::advance(Duration::from_millis(missed)).await;
@@ -295,26 +304,26 @@ impl RunningNode {
     }
 
     /// Makes the service, which reads the system's clock, read this node's.
-    pub(super) fn lend_clock(&self) {
+    pub(super) fn install_clock(&self) {
         SystemClock::simulate_raw(self.clocks.read().raw);
     }
 
     /// The time by this node's clock. `None` before the first entry.
     pub(super) fn now(&self) -> Option<Now> {
-        self.running.proposals.applied().now_at(self.clocks.read().raw)
+        self.cluster_node.proposals.applied().now_at(self.clocks.read().raw)
     }
 
     /// Asks the node something that depends on Raft's clock. Outside its runtime, that is the real
     /// one.
-    pub(super) fn ask<T>(&self, question: impl FnOnce(&ClusterNode) -> T) -> T {
+    pub(super) fn in_runtime<T>(&self, question: impl FnOnce(&ClusterNode) -> T) -> T {
         let _inside = self.runtime.enter();
-        question(&self.running)
+        question(&self.cluster_node)
     }
 
     /// Polls a future as a worker of this node would, at a time when Raft's thread does not run.
     pub(super) fn poll<T>(&self, work: Pin<&mut dyn Future<Output = T>>) -> Poll<T> {
-        self.lend_clock();
-        self.ask(|_| work.poll(&mut Context::from_waker(Waker::noop())))
+        self.install_clock();
+        self.in_runtime(|_| work.poll(&mut Context::from_waker(Waker::noop())))
     }
 
     pub(super) fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {
@@ -328,18 +337,18 @@ struct LogWriter {
     random: Random,
     node: usize,
     has_failed: Arc<AtomicBool>,
-    hangs: Arc<AtomicBool>,
+    is_hung: Arc<AtomicBool>,
     oracle: SharedOracle,
 }
 
 impl LogWriter {
     async fn run(mut self) {
         loop {
-            let is_slow = self.random.in_thousand(5);
-            let (least, most) = if is_slow { (20, 80) } else { (1, 3) };
-            let takes = self.random.between(least, most);
+            let is_slow = self.random.chance_per_mille(5);
+            let (min_ticks, max_ticks) = if is_slow { (20, 80) } else { (1, 3) };
+            let takes = self.random.between(min_ticks, max_ticks);
             tokio::time::sleep(Duration::from_millis(takes)).await;
-            if self.hangs.load(Ordering::Relaxed) {
+            if self.is_hung.load(Ordering::Relaxed) {
                 continue;
             }
             self.writer.write_batch();
@@ -347,7 +356,7 @@ impl LogWriter {
                 // Nobody was told that the last records are on disk.
                 return;
             }
-            self.oracle.lock().unwrap().voted(self.node, self.writer.vote());
+            self.oracle.lock().unwrap().on_vote_saved(self.node, self.writer.vote());
         }
     }
 }

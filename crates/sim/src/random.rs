@@ -11,12 +11,12 @@ std::thread_local! {
 /// Starts a simulation with this seed on this thread.
 pub(super) fn seed_thread(seed: u64) {
     FOR_RAFT.set(Random::new(seed));
-    runtime::make_repeatable(next_for_raft);
+    runtime::make_deterministic(next_for_raft);
 }
 
 fn next_for_raft() -> u64 {
     let mut random = FOR_RAFT.get();
-    let number = random.next();
+    let number = random.next_u64();
     FOR_RAFT.set(random);
     number
 }
@@ -30,7 +30,7 @@ impl Random {
         Self(seed)
     }
 
-    pub(super) fn next(&mut self) -> u64 {
+    pub(super) fn next_u64(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
         let mixed = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
         let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
@@ -39,21 +39,21 @@ impl Random {
 
     /// A new generator, whose numbers do not depend on how often this one is used later.
     pub(super) fn fork(&mut self) -> Self {
-        Self(self.next())
+        Self(self.next_u64())
     }
 
     /// A number from 0 to `bound - 1`.
     pub(super) fn below(&mut self, bound: u64) -> u64 {
-        (self.next() >> 11) % bound
+        (self.next_u64() >> 11) % bound
     }
 
     /// A number from `least` to `most`.
-    pub(super) fn between(&mut self, least: u64, most: u64) -> u64 {
-        least + self.below(most - least + 1)
+    pub(super) fn between(&mut self, min: u64, max: u64) -> u64 {
+        min + self.below(max - min + 1)
     }
 
     /// Returns true this many times in a thousand.
-    pub(super) fn in_thousand(&mut self, times: u64) -> bool {
+    pub(super) fn chance_per_mille(&mut self, times: u64) -> bool {
         self.below(1000) < times
     }
 

@@ -2,13 +2,13 @@
 //! At first they send the calls of format 3, and from a random moment on commands and scripts.
 
 use tokio::sync::oneshot::error::TryRecvError;
-use tollkeeper_engine::group::{ANY_POLICY, Command, Group, Outcome, Outcomes, Undecided};
+use tollkeeper_engine::batch::{ANY_POLICY, Command, CommandBatch, Outcome, Outcomes, SubmitError};
 use tollkeeper_engine::store::{Call, Program, ReplyField, StoreReply};
-use tollkeeper_redis::lua::hash_of;
-use tollkeeper_redis::request::{Note, Unit, flag, put_command};
+use tollkeeper_redis::lua::sha1_hex;
+use tollkeeper_redis::request::{AtomicUnit, ResponsePart, flag, put_command};
 
-use super::clients::Answer;
-use super::invariants::redis_sum::{Addition, SUM};
+use super::clients::ReplyReceiver;
+use super::invariants::redis_sum::{Addition, SUM_KEY};
 use super::random::Random;
 use super::world::World;
 
@@ -32,7 +32,7 @@ pub(super) struct RedisClient {
     /// Whether it has heard that the cluster has the script.
     has_sent_script: bool,
     /// The node that was asked, its boot, the time of the call, and its answer.
-    pending: Option<(usize, u64, u64, Answer)>,
+    pending: Option<(usize, u64, u64, ReplyReceiver)>,
     /// Whether that request adds 1.
     adds: bool,
     next_at: u64,
@@ -50,19 +50,19 @@ impl RedisClient {
     }
 
     /// Takes an answer, or sends a request if `asks` is set.
-    pub(super) fn step(&mut self, world: &mut World, asks: bool) {
+    pub(super) fn step(&mut self, world: &mut World, may_send: bool) {
         if let Some((node, boot, called_at, answer)) = &mut self.pending {
             let called_at = *called_at;
             let sum = match answer.try_recv() {
                 Err(TryRecvError::Empty) if world.boot(*node) == *boot => return,
-                Ok(Ok(performed)) => self.sum_in(&performed.outcomes).map(|sum| sum.map(Some)),
-                Ok(Err(Undecided::Unknown)) | Err(_) => Ok(Some(None)),
+                Ok(Ok(applied)) => self.parse_sum(&applied.outcomes).map(|sum| sum.map(Some)),
+                Ok(Err(SubmitError::UnknownOutcome)) | Err(_) => Ok(Some(None)),
                 Ok(Err(_)) => Ok(None),
             };
             let mut oracle = world.oracle.lock().unwrap();
             if let (true, Ok(Some(sum))) = (self.adds, &sum) {
                 oracle.additions.push(Addition { called_at, replied_at: world.nanos(), sum: *sum });
-                oracle.note(
+                oracle.record_event(
                     || format!("a Redis client hears {sum:?}"),
                     &[9, sum.unwrap_or(0) as u64],
                 );
@@ -70,21 +70,21 @@ impl RedisClient {
             oracle.require(sum.map(drop));
             (self.pending, self.next_at) = (None, world.tick + self.random.between(1, 15));
         }
-        if asks
+        if may_send
             && world.tick >= self.next_at
             && let Some(node) = world.random_running_node(&mut self.random)
         {
-            let (group, policy) = match world.tick < self.upgrades_at {
-                true => (self.calls(), world.policy_at(node)),
+            let (batch, policy) = match world.tick < self.upgrades_at {
+                true => (self.legacy_calls(), world.policy_at(node)),
                 false => (self.request(), ANY_POLICY),
             };
-            let answer = world.ask(node, &group, policy);
+            let answer = world.submit(node, &batch, policy);
             self.pending = Some((node, world.boot(node), world.nanos(), answer));
         }
     }
 
     /// Also uses another key, which expires.
-    fn calls(&mut self) -> Group {
+    fn legacy_calls(&mut self) -> CommandBatch {
         let (name, millis) = ([self.random.below(8) as u8], self.random.between(1, 900) as i64);
         let others = [
             (Program::Set, [7, millis, 0]),
@@ -93,38 +93,45 @@ impl RedisClient {
             (Program::Delete, [0; 3]),
         ];
         let (other, mut calls) = (self.random.pick(&others).unwrap(), Vec::new());
-        for ((program, [a, b, c]), name) in [((Program::Add, [1, 0, 0]), SUM), (other, &name)] {
+        for ((program, [a, b, c]), name) in [((Program::Add, [1, 0, 0]), SUM_KEY), (other, &name)] {
             Call { program, project: 0, names: [name, b""], numbers: [a, b, c, 0, 0] }
                 .encode(&mut calls);
         }
         self.adds = true;
-        Group::for_store(Command::Call { bytes: calls.len() as u32, bytes_max: 1 << 20 }, calls)
+        CommandBatch::for_store(
+            Command::Call { bytes: calls.len() as u32, bytes_max: 1 << 20 },
+            calls,
+        )
     }
 
-    fn request(&mut self) -> Group {
+    fn request(&mut self) -> CommandBatch {
         let (mut request, choice) = (Vec::new(), self.random.below(10));
         let mut push = |flags, watched: &[u8], all: &[&[&[u8]]]| {
             let mut commands = Vec::new();
             all.iter().for_each(|words| put_command(&mut commands, words.iter().copied()));
-            Unit { flags, database: 0, watched, commands: &commands }.encode(&mut request);
+            AtomicUnit { flags, database: 0, watched, commands: &commands }.encode(&mut request);
         };
         self.adds = self.watched.is_some() || choice > 1;
         if let Some((watched, sum)) = self.watched.take() {
             let sum = sum.to_string();
-            push(flag::TRANSACTION, &watched, &[&[b"set", SUM, sum.as_bytes()], &[b"incr", SUM]]);
+            push(
+                flag::TRANSACTION,
+                &watched,
+                &[&[b"set", SUM_KEY, sum.as_bytes()], &[b"incr", SUM_KEY]],
+            );
         } else if choice <= 1 {
             // Both are quick, so nothing comes between them.
-            push(0, b"", &[&[b"incrby", SUM, b"0"]]);
-            push(0, b"", &[&[b"watch", SUM]]);
+            push(0, b"", &[&[b"incrby", SUM_KEY, b"0"]]);
+            push(0, b"", &[&[b"watch", SUM_KEY]]);
         } else if choice == 2 {
             push(
                 flag::TRANSACTION,
                 b"",
-                &[&[b"type", &[self.random.below(8) as u8]], &[b"incr", SUM]],
+                &[&[b"type", &[self.random.below(8) as u8]], &[b"incr", SUM_KEY]],
             );
         } else {
             let (hash, millis) =
-                (hash_of(SCRIPT.as_bytes()), self.random.between(1, 80).to_string());
+                (sha1_hex(SCRIPT.as_bytes()), self.random.between(1, 80).to_string());
             // Too many for the first try.
             let rounds: &[u8] = if choice == 3 { b"30000" } else { b"0" };
             match self.has_sent_script {
@@ -139,24 +146,28 @@ impl RedisClient {
             }
         }
         let command = Command::Evaluate { bytes: request.len() as u32, bytes_max: 1 << 20 };
-        Group::for_store(command, request)
+        CommandBatch::for_store(command, request)
     }
 
     /// The sum in an answer. `None`: the request was ignored, or its transaction has aborted.
-    fn sum_in(&mut self, outcomes: &Outcomes) -> Result<Option<i64>, String> {
-        let mut sum = match (&outcomes.list[..], outcomes.called.first().map(|of| of.reply)) {
-            ([Outcome::Ignored], _) | ([Outcome::Called(_)], None) => None,
-            (_, Some(Ok(StoreReply::One(ReplyField::Integer(sum))))) => Some(sum),
-            other => return Err(format!("a Redis client hears {other:?}")),
-        };
-        for note in Note::all(&outcomes.answer) {
-            match note {
-                Note::Watched(watched) => self.watched = sum.map(|sum| (watched.to_vec(), sum)),
-                Note::Counted { project: 1.., .. } => self.has_sent_script = true,
-                Note::Reply(b"*-1\r\n" | b"+OK\r\n") => {}
-                Note::Reply(reply) => {
+    fn parse_sum(&mut self, outcomes: &Outcomes) -> Result<Option<i64>, String> {
+        let mut sum =
+            match (&outcomes.list[..], outcomes.call_outcomes.first().map(|called| called.reply)) {
+                ([Outcome::Ignored], _) | ([Outcome::StoreApplied(_)], None) => None,
+                (_, Some(Ok(StoreReply::One(ReplyField::Integer(sum))))) => Some(sum),
+                other => return Err(format!("a Redis client hears {other:?}")),
+            };
+        for part in ResponsePart::decode_all(&outcomes.reply) {
+            match part {
+                ResponsePart::Watched(watched) => {
+                    self.watched = sum.map(|sum| (watched.to_vec(), sum))
+                }
+                ResponsePart::Counted { limiter: 1.., .. } => self.has_sent_script = true,
+                ResponsePart::Reply(b"*-1\r\n" | b"+OK\r\n") => {}
+                ResponsePart::Reply(reply) => {
                     let reply = String::from_utf8_lossy(reply);
-                    let number = reply.rsplit(':').next().and_then(|of| of.trim_end().parse().ok());
+                    let number =
+                        reply.rsplit(':').next().and_then(|called| called.trim_end().parse().ok());
                     sum = Some(number.ok_or_else(|| format!("a Redis client hears {reply}"))?);
                 }
                 _ => {}

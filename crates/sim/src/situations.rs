@@ -5,17 +5,17 @@ use std::sync::{Arc, Mutex};
 
 use tollkeeper_cluster::peer::SnapshotStore;
 use tollkeeper_cluster::types::SnapshotMeta;
-use tollkeeper_cluster::{Host, LocalShareholder, meta_of};
+use tollkeeper_cluster::{Host, LocalShareHolder, snapshot_meta};
+use tollkeeper_engine::batch::{Command, CommandBatch, Outcome, Outcomes};
 use tollkeeper_engine::charge::{Amend, Charge};
 use tollkeeper_engine::decision::Refusal;
-use tollkeeper_engine::group::{Command, Group, Outcome, Outcomes};
 use tollkeeper_engine::quota::{Align, Quota};
 use tollkeeper_engine::time::{Nanos, Now, SECOND, Timestamp};
 
 use super::clock::TICK_NANOS;
 use super::limits::FIRST_POLICY;
-use super::plans::{FLOODED_KEYS_MAX, Plan};
-use super::strangers::Majority;
+use super::rogue_peer::TestCluster;
+use super::share_limits::{FLOODED_KEYS_MAX, ShareLimit};
 use super::tuning::SMALL;
 
 const WINDOW_SECONDS: u64 = 100;
@@ -29,57 +29,61 @@ const START_TICKS: u64 = 3000;
 const CHECK: Command = Command::Check { charges: 1, id: None };
 
 /// The same command for each of the charges.
-fn group(command: Command, charges: Vec<Charge>) -> Group {
-    Group { commands: vec![command; charges.len()], charges, ..Group::default() }
+fn batch(command: Command, charges: Vec<Charge>) -> CommandBatch {
+    CommandBatch { commands: vec![command; charges.len()], charges, ..CommandBatch::default() }
 }
 
-fn charge(plan: Plan, key: u64, cost: u64) -> Charge {
-    plan.charge((key, 0), cost, FIRST_POLICY, Now::default())
+fn charge(share_limit: ShareLimit, key: u64, cost: u64) -> Charge {
+    share_limit.charge((key, 0), cost, FIRST_POLICY, Now::default())
 }
 
-impl Majority {
+impl TestCluster {
     /// Submits all groups at once, at the first node.
-    fn perform_all(&mut self, groups: &[Group]) -> Vec<Outcomes> {
-        let proposals = &self.up(0).running.proposals;
+    fn submit_all(&mut self, batches: &[CommandBatch]) -> Vec<Outcomes> {
+        let proposals = &self.running_node(0).cluster_node.proposals;
         let answers: Vec<_> =
-            groups.iter().map(|group| proposals.perform(group, FIRST_POLICY, None)).collect();
+            batches.iter().map(|batch| proposals.submit(batch, FIRST_POLICY, None)).collect();
         self.run(WORK_TICKS);
         answers.into_iter().map(|mut answer| answer.try_recv().unwrap().unwrap().outcomes).collect()
     }
 
     /// Performs a command on a fixed window. Returns its time, and the units used after it.
-    fn on_window(&mut self, command: Command, cost: u64) -> (Timestamp, u64) {
+    fn apply_to_window(&mut self, command: Command, cost: u64) -> (Timestamp, u64) {
         let quota = Quota::fixed(1000, Nanos::from_secs(WINDOW_SECONDS), Align::Clock).unwrap();
-        let charge = Charge { quota, ..charge(Plan::Fixed, 1, cost) };
-        let outcomes = self.perform_all(&[group(command, vec![charge])]).remove(0);
+        let charge = Charge { quota, ..charge(ShareLimit::Fixed, 1, cost) };
+        let outcomes = self.submit_all(&[batch(command, vec![charge])]).remove(0);
         (outcomes.now.time, outcomes.readings(0)[0].fill.used().unwrap())
     }
 
     fn refund(&mut self, units: u64, charged_at: Timestamp) -> u64 {
         let amend = Amend::refund(units, charged_at);
-        self.on_window(Command::Amend { charges: 1, amend, id: None }, 0).1
+        self.apply_to_window(Command::Amend { charges: 1, amend, id: None }, 0).1
     }
 
     fn take_snapshot(&mut self, node: usize) {
-        let running = Arc::clone(&self.up(node).running);
-        self.up(node).spawn(async move { running.snapshot().await.unwrap() });
+        let cluster_node = Arc::clone(&self.running_node(node).cluster_node);
+        self.running_node(node)
+            .spawn(async move { cluster_node.trigger_snapshot().await.unwrap() });
         self.run(WORK_TICKS);
     }
 
     /// Takes a snapshot, and returns its meta and its bytes.
     fn snapshot_to_send(&mut self, node: usize) -> (SnapshotMeta, Vec<u8>) {
-        self.on_window(CHECK, 1);
+        self.apply_to_window(CHECK, 1);
         self.take_snapshot(node);
-        let home = self.nodes[node].open_home().unwrap();
-        let number = home.last().unwrap();
-        (meta_of(&home, number).unwrap(), home.bytes(number).unwrap().to_vec())
+        let data_directory = self.nodes[node].open_data_directory().unwrap();
+        let number = data_directory.latest_number().unwrap();
+        (
+            snapshot_meta(&data_directory, number).unwrap(),
+            data_directory.read_unverified(number).unwrap().to_vec(),
+        )
     }
 
     /// All nodes take a snapshot and lose power. So many seconds later, the first `count` start
     /// again.
     pub(super) fn restart_after(&mut self, seconds: u64, count: usize) {
         for node in 0..self.nodes.len() {
-            if self.nodes[node].up.is_some() {
+            if self.nodes[node].process.is_some() {
                 self.take_snapshot(node);
             }
         }
@@ -96,13 +100,13 @@ impl Majority {
 /// new window, which admitted twice its limit.
 #[test]
 fn a_refund_stays_in_its_window_however_long_all_nodes_were_down() {
-    let mut cluster = Majority::start_with(1, &[false; 3]);
-    let (first_at, _) = cluster.on_window(CHECK, 1000);
+    let mut cluster = TestCluster::start_with(1, &[false; 3]);
+    let (first_at, _) = cluster.apply_to_window(CHECK, 1000);
     cluster.restart_after(WINDOW_SECONDS / 10, 3);
     assert_eq!(cluster.refund(100, first_at), 900);
     // The rules for skips go on without the third node.
     cluster.restart_after(WINDOW_SECONDS, 2);
-    let (second_at, used) = cluster.on_window(CHECK, 1000);
+    let (second_at, used) = cluster.apply_to_window(CHECK, 1000);
     assert_eq!((used, cluster.refund(900, first_at)), (1000, 1000));
     // Now only the snapshots know of that skip.
     cluster.restart_after(0, 3);
@@ -113,14 +117,14 @@ fn a_refund_stays_in_its_window_however_long_all_nodes_were_down() {
 
 /// A node of protocol version 7 keeps no skips, and could not read a snapshot that has any.
 #[test]
-fn skips_are_kept_only_once_all_members_know_their_rules() {
-    let mut cluster = Majority::start_beside(1, 2, 7);
-    for (protocol, skips) in [(Some(7), 0), (None, 1)] {
+fn wall_time_steps_are_kept_only_once_all_members_know_their_rules() {
+    let mut cluster = TestCluster::start_mixed_protocol(1, 2, 7);
+    for (protocol, step_count) in [(Some(7), 0), (None, 1)] {
         cluster.nodes[2].protocol = protocol;
-        cluster.restart_after(if skips == 0 { WINDOW_SECONDS } else { 0 }, 3);
+        cluster.restart_after(if step_count == 0 { WINDOW_SECONDS } else { 0 }, 3);
         for node in 0..3 {
-            let state = cluster.up(node).host.state();
-            assert_eq!(state.skips().all().len().min(1), skips);
+            let state = cluster.running_node(node).host.state();
+            assert_eq!(state.wall_time_steps().all().len().min(1), step_count);
             assert!(state.table().keeps_units());
         }
     }
@@ -132,15 +136,15 @@ fn skips_are_kept_only_once_all_members_know_their_rules() {
 /// own.
 #[test]
 fn no_entry_is_larger_than_a_segment() {
-    let mut cluster = Majority::start_with(1, &[false; 3]);
-    let long = group(CHECK, (0..200).map(|key| charge(Plan::GivenBack, key, 1)).collect());
-    for outcomes in cluster.perform_all(&vec![long; 20]) {
+    let mut cluster = TestCluster::start_with(1, &[false; 3]);
+    let long = batch(CHECK, (0..200).map(|key| charge(ShareLimit::Subtracted, key, 1)).collect());
+    for outcomes in cluster.submit_all(&vec![long; 20]) {
         assert!(matches!(outcomes.list[199], Outcome::Decided(_)));
     }
-    let flood = (0..FLOODED_KEYS_MAX).map(|key| charge(Plan::Flooded, key, 1));
-    cluster.perform_all(&[group(CHECK, flood.collect())]);
-    let refused = group(CHECK, vec![charge(Plan::Flooded, FLOODED_KEYS_MAX, 1); 1000]);
-    for outcomes in cluster.perform_all(&vec![refused; 8]) {
+    let flood = (0..FLOODED_KEYS_MAX).map(|key| charge(ShareLimit::Flooded, key, 1));
+    cluster.submit_all(&[batch(CHECK, flood.collect())]);
+    let refused = batch(CHECK, vec![charge(ShareLimit::Flooded, FLOODED_KEYS_MAX, 1); 1000]);
+    for outcomes in cluster.submit_all(&vec![refused; 8]) {
         assert!(matches!(outcomes.list[999], Outcome::Refused(Refusal::TableFull { .. })));
     }
 }
@@ -150,11 +154,11 @@ fn no_entry_is_larger_than_a_segment() {
 /// twice.
 #[test]
 fn an_earlier_snapshot_does_not_rename_a_later_one() {
-    let mut cluster = Majority::start_with(1, &[false; 3]);
+    let mut cluster = TestCluster::start_with(1, &[false; 3]);
     let [earlier, later] = [(); 2].map(|()| cluster.snapshot_to_send(0));
     assert!(earlier.0.last_log_id < later.0.last_log_id);
-    let home = Arc::new(Mutex::new(cluster.nodes[1].open_home().unwrap()));
-    let store = cluster.up(1).running.snapshot_store(home);
+    let data_directory = Arc::new(Mutex::new(cluster.nodes[1].open_data_directory().unwrap()));
+    let store = cluster.running_node(1).cluster_node.snapshot_store(data_directory);
     let [first, second] = [&later, &earlier].map(|(meta, bytes)| {
         let mut incoming = store.receive(meta, bytes.len() as u64).unwrap();
         incoming.write(bytes).unwrap();
@@ -169,44 +173,46 @@ fn an_earlier_snapshot_does_not_rename_a_later_one() {
 /// snapshot, openraft's own rule then asked for a shorter one, and failed an assertion.
 #[test]
 fn a_snapshot_does_not_shorten_a_purge_that_waits() {
-    let mut cluster = Majority::start_with(1, &[false; 3]);
-    let leader = (0..3).find(|node| cluster.up(*node).running.raft.is_leader()).unwrap();
-    let (running, follower) = (Arc::clone(&cluster.up(leader).running), (leader + 1) % 3);
-    let add_entry = |cluster: &mut Majority| {
-        let check = group(CHECK, vec![charge(Plan::GivenBack, 1, 1)]);
-        drop(running.proposals.perform(&check, FIRST_POLICY, None));
+    let mut cluster = TestCluster::start_with(1, &[false; 3]);
+    let leader =
+        (0..3).find(|node| cluster.running_node(*node).cluster_node.raft.is_leader()).unwrap();
+    let (cluster_node, follower) =
+        (Arc::clone(&cluster.running_node(leader).cluster_node), (leader + 1) % 3);
+    let add_entry = |cluster: &mut TestCluster| {
+        let check = batch(CHECK, vec![charge(ShareLimit::Subtracted, 1, 1)]);
+        drop(cluster_node.proposals.submit(&check, FIRST_POLICY, None));
         cluster.run(20);
     };
     (0..100).for_each(|_| add_entry(&mut cluster));
-    cluster.network.cut(leader, follower);
+    cluster.network.partition(leader, follower);
     for _ in 0..2 {
         add_entry(&mut cluster);
-        let running = Arc::clone(&running);
-        cluster.up(leader).spawn(async move { running.compact().await.unwrap() });
+        let cluster_node = Arc::clone(&cluster_node);
+        cluster.running_node(leader).spawn(async move { cluster_node.compact().await.unwrap() });
         cluster.run(20);
     }
     cluster.require_running("a snapshot while a purge waits");
-    let status = running.raft_status();
+    let status = cluster_node.raft_status();
     assert!(status.purged < status.snapshot, "the purge has not waited");
-    cluster.network.mend(leader, follower);
+    cluster.network.repair(leader, follower);
     cluster.require_decisions();
-    assert_eq!(running.raft_status().purged, status.snapshot);
+    assert_eq!(cluster_node.raft_status().purged, status.snapshot);
 }
 
 /// openraft has a rule of its own for purges after a snapshot. It must be off.
 #[test]
 fn a_node_that_keeps_its_log_purges_nothing_after_a_snapshot() {
-    let mut cluster = Majority::start_prepared(1, 3, |node| node.log_bytes_max = None);
+    let mut cluster = TestCluster::start_configured(1, 3, |node| node.log_bytes_max = None);
     for _ in 0..100 {
-        let check = group(CHECK, vec![charge(Plan::GivenBack, 1, 1)]);
-        drop(cluster.up(0).running.proposals.perform(&check, FIRST_POLICY, None));
+        let check = batch(CHECK, vec![charge(ShareLimit::Subtracted, 1, 1)]);
+        drop(cluster.running_node(0).cluster_node.proposals.submit(&check, FIRST_POLICY, None));
         cluster.run(20);
     }
 
     for node in 0..3 {
         cluster.take_snapshot(node);
         cluster.run(WORK_TICKS);
-        let status = cluster.up(node).running.raft_status();
+        let status = cluster.running_node(node).cluster_node.raft_status();
         assert!(status.snapshot >= Some(100), "{:?}", status.snapshot);
         assert_eq!(status.purged, None);
     }
@@ -216,21 +222,24 @@ fn a_node_that_keeps_its_log_purges_nothing_after_a_snapshot() {
 #[test]
 fn a_leader_changes_the_members_right_after_its_election() {
     for seed in 1..=3 {
-        let mut cluster = Majority::start_with(seed, &[false; 3]);
-        let leader = (0..3).find(|node| cluster.up(*node).running.raft.is_leader()).unwrap();
+        let mut cluster = TestCluster::start_with(seed, &[false; 3]);
+        let leader =
+            (0..3).find(|node| cluster.running_node(*node).cluster_node.raft.is_leader()).unwrap();
         let heir = (leader + 1) % 3;
-        let old = Arc::clone(&cluster.up(leader).running);
-        let new = Arc::clone(&cluster.up(heir).running);
+        let old = Arc::clone(&cluster.running_node(leader).cluster_node);
+        let new = Arc::clone(&cluster.running_node(heir).cluster_node);
         let old_id = old.proposals.node();
         let new_id = new.proposals.node();
-        cluster.up(heir).spawn(async move {
+        cluster.running_node(heir).spawn(async move {
             new.raft.wait(None).current_leader(new_id, "it leads").await.unwrap();
             new.add_learner(old_id, super::node::member(leader)).await.unwrap();
             new.remove(old_id).await.unwrap();
         });
-        cluster.up(leader).spawn(async move { _ = old.transfer(Some(new_id)).await.unwrap() });
+        cluster
+            .running_node(leader)
+            .spawn(async move { _ = old.transfer(Some(new_id)).await.unwrap() });
         cluster.run(3 * WORK_TICKS);
-        assert!(!cluster.up(heir).running.is_voter(old_id), "seed {seed}");
+        assert!(!cluster.running_node(heir).cluster_node.is_voter(old_id), "seed {seed}");
     }
 }
 
@@ -238,26 +247,27 @@ fn a_leader_changes_the_members_right_after_its_election() {
 /// timeout.
 #[test]
 fn other_tasks_run_while_a_large_entry_is_applied() {
-    const GROUPS: u64 = 16;
-    let mut cluster = Majority::start_with(1, &[false; 3]);
+    const BATCHES: u64 = 16;
+    let mut cluster = TestCluster::start_with(1, &[false; 3]);
     // Smaller groups would share a proposal.
-    let checks = |first| (first..first + 33).map(|key| charge(Plan::Fixed, key, 1)).collect();
+    let checks = |first| (first..first + 33).map(|key| charge(ShareLimit::Fixed, key, 1)).collect();
     let submit = |number| {
-        let group = group(CHECK, checks(33 * number));
-        cluster.up(0).running.proposals.perform(&group, FIRST_POLICY, None)
+        let commands = batch(CHECK, checks(33 * number));
+        cluster.running_node(0).cluster_node.proposals.submit(&commands, FIRST_POLICY, None)
     };
-    let answers: Vec<_> = (0..GROUPS).map(submit).collect();
+    let answers: Vec<_> = (0..BATCHES).map(submit).collect();
     let seen = Arc::new(Mutex::new(Vec::new()));
-    let (notes, proposals) = (Arc::clone(&seen), Arc::clone(&cluster.up(0).running.proposals));
-    cluster.up(0).spawn(async move {
+    let (recorded, proposals) =
+        (Arc::clone(&seen), Arc::clone(&cluster.running_node(0).cluster_node.proposals));
+    cluster.running_node(0).spawn(async move {
         for answer in answers {
             let index = answer.await.unwrap().unwrap().index;
-            notes.lock().unwrap().push((index, proposals.waiting() as u64));
+            recorded.lock().unwrap().push((index, proposals.waiting() as u64));
         }
     });
     cluster.run(WORK_TICKS);
     let seen = seen.lock().unwrap();
-    let one_by_one: Vec<_> = (0..GROUPS).rev().map(|waiting| (seen[0].0, waiting)).collect();
+    let one_by_one: Vec<_> = (0..BATCHES).rev().map(|waiting| (seen[0].0, waiting)).collect();
     assert_eq!(*seen, one_by_one);
 }
 
@@ -265,33 +275,35 @@ fn other_tasks_run_while_a_large_entry_is_applied() {
 /// leader sent it nothing until it had waited ten seconds for that answer.
 #[test]
 fn a_follower_that_starts_again_during_a_snapshot_soon_gets_entries() {
-    let mut cluster = Majority::start_with(1, &[false; 3]);
-    let leader = (0..3).find(|node| cluster.up(*node).running.raft.is_leader()).unwrap();
-    let (running, follower) = (Arc::clone(&cluster.up(leader).running), (leader + 1) % 3);
-    let add_entry = |cluster: &mut Majority| {
-        let check = group(CHECK, vec![charge(Plan::GivenBack, 1, 1)]);
-        drop(running.proposals.perform(&check, FIRST_POLICY, None));
+    let mut cluster = TestCluster::start_with(1, &[false; 3]);
+    let leader =
+        (0..3).find(|node| cluster.running_node(*node).cluster_node.raft.is_leader()).unwrap();
+    let (cluster_node, follower) =
+        (Arc::clone(&cluster.running_node(leader).cluster_node), (leader + 1) % 3);
+    let add_entry = |cluster: &mut TestCluster| {
+        let check = batch(CHECK, vec![charge(ShareLimit::Subtracted, 1, 1)]);
+        drop(cluster_node.proposals.submit(&check, FIRST_POLICY, None));
         cluster.run(20);
     };
-    let stop = |cluster: &mut Majority, is_silent| {
+    let stop = |cluster: &mut TestCluster, is_silent| {
         cluster.network.crash(follower, is_silent);
-        cluster.nodes[follower].up = None;
+        cluster.nodes[follower].process = None;
     };
     // Runs until the follower has applied what the leader has now, for at most three seconds.
-    let catches_up = |cluster: &mut Majority| {
-        let wanted = running.proposals.applied().log_id;
+    let catches_up = |cluster: &mut TestCluster| {
+        let target = cluster_node.proposals.applied().log_id;
         (0..START_TICKS).any(|_| {
             cluster.run(1);
-            cluster.up(follower).running.proposals.applied().log_id >= wanted
+            cluster.running_node(follower).cluster_node.proposals.applied().log_id >= target
         })
     };
     stop(&mut cluster, false);
     (0..100).for_each(|_| add_entry(&mut cluster));
-    let compacted = Arc::clone(&running);
-    cluster.up(leader).spawn(async move { compacted.compact().await.unwrap() });
+    let compacted = Arc::clone(&cluster_node);
+    cluster.running_node(leader).spawn(async move { compacted.compact().await.unwrap() });
     // The purge waits until the leader's next attempt to reach the follower has failed.
     cluster.run(3 * WORK_TICKS);
-    assert_eq!(running.raft_status().purged, running.raft_status().snapshot);
+    assert_eq!(cluster_node.raft_status().purged, cluster_node.raft_status().snapshot);
     cluster.start_node(follower);
     assert!(catches_up(&mut cluster));
     stop(&mut cluster, true);
@@ -302,21 +314,22 @@ fn a_follower_that_starts_again_during_a_snapshot_soon_gets_entries() {
 
 /// The others write off a shareholder that they do not hear, so it must have stopped by then.
 #[test]
-fn a_shareholder_that_is_cut_off_answers_from_memory_only_during_its_lease() {
-    let mut cluster = Majority::start_with(1, &[false; 3]);
+fn a_share_holder_that_is_partitioned_decides_from_its_share_only_during_its_lease() {
+    let mut cluster = TestCluster::start_with(1, &[false; 3]);
     cluster.oracle.lock().unwrap().has_shares = true;
     cluster.restart_after(0, 3);
-    let answers_after = |cluster: &mut Majority, ticks| {
+    let answers_after = |cluster: &mut TestCluster, ticks| {
         cluster.run(ticks);
-        let (running, charges) = (&cluster.up(0).running, [charge(Plan::Total, 0, 1)]);
-        let now = running.proposals.applied().now;
-        running.shareholder.allow(&charges, FIRST_POLICY, now, &mut Vec::new()).is_some()
+        let (cluster_node, charges) =
+            (&cluster.running_node(0).cluster_node, [charge(ShareLimit::Total, 0, 1)]);
+        let now = cluster_node.proposals.applied().now;
+        cluster_node.share_holder.try_allow(&charges, FIRST_POLICY, now, &mut Vec::new()).is_some()
     };
     let links = [(0, 1), (1, 0), (0, 2), (2, 0)];
-    links.iter().for_each(|&(from, to)| cluster.network.cut(from, to));
-    let lease = LocalShareholder::lease_of(cluster.nodes[0].timing, &SMALL).0.get() / TICK_NANOS;
+    links.iter().for_each(|&(from, to)| cluster.network.partition(from, to));
+    let lease = LocalShareHolder::lease_for(cluster.nodes[0].timing, &SMALL).0.get() / TICK_NANOS;
     assert_eq!([0, lease].map(|ticks| answers_after(&mut cluster, ticks)), [true, false]);
-    links.iter().for_each(|&(from, to)| cluster.network.mend(from, to));
+    links.iter().for_each(|&(from, to)| cluster.network.repair(from, to));
     assert!(answers_after(&mut cluster, START_TICKS));
     assert_eq!(cluster.oracle.lock().unwrap().violation, None);
 }

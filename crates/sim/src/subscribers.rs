@@ -7,28 +7,28 @@ use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
 use tollkeeper_cluster::ChangeRefusal;
 use tollkeeper_cluster::change::Change;
-use tollkeeper_engine::billing::credits::{NewGrant, Order};
-use tollkeeper_engine::billing::totals::seconds_of;
+use tollkeeper_engine::batch::{Command, CommandBatch, Outcome, Outcomes, SubmitError};
+use tollkeeper_engine::billing::credits::{CreditChange, NewGrant};
+use tollkeeper_engine::billing::totals::to_epoch_secs;
 use tollkeeper_engine::charge::Charge;
 use tollkeeper_engine::decision::Verdict;
-use tollkeeper_engine::group::{Command, Group, Outcome, Outcomes, Undecided};
 use tollkeeper_engine::reservation::{
-    self, Amount, Meter, Receipt, ReservationId, ReservationState, Step, Unsettled,
+    self, Amount, Meter, Receipt, ReservationId, ReservationState, Step, UnsettledAction,
 };
 use tollkeeper_engine::session::RequestId;
 use tollkeeper_engine::time::Now;
-use tollkeeper_policy::{ChangeResult, CreditOrders, OperatorChange};
+use tollkeeper_policy::{ChangeResult, CreditChanges, OperatorChange};
 
-use super::clients::Answer;
-use super::invariants::calculator::{Quotas, Terms};
-use super::invariants::price_list::{Purchases, amount_of};
-use super::payers::{charges_of, conclusion};
+use super::clients::ReplyReceiver;
+use super::invariants::billing_model::{CallTerms, Quotas};
+use super::invariants::bills::{CustomerModel, grant_amount};
+use super::pricing::{MODELS, Model, PRICE_MAX, Product, TIERS, price};
 use super::random::Random;
-use super::tariff::{MODELS, Model, PRICE_MAX, Product, TIERS, price};
+use super::totals_clients::{final_step, resolve_charges};
 use super::world::World;
 
 /// A subscriber's orders have so few numbers that they repeat.
-const ORDERS: u64 = 8;
+const GRANT_IDS: u64 = 8;
 
 /// More than all links together ever have.
 const UNPAYABLE: u64 = 1000;
@@ -36,13 +36,13 @@ const UNPAYABLE: u64 = 1000;
 const OPEN_CALLS_MAX: usize = 6;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Habit {
+enum Behavior {
     /// Stays within the plan, and upgrades when that is used up.
-    Modest,
+    WithinPlan,
     /// Never estimates too little, changes its product or revokes. So its bound of debt is tight.
-    Careful,
+    Conservative,
     /// Does everything.
-    Restless,
+    Unrestricted,
 }
 
 /// When the log has performed requests. The answer to a repeat does not say that.
@@ -51,7 +51,7 @@ pub(super) struct LogTimes {
     /// By session and sequence.
     admissions: BTreeMap<(u64, u64), Admission>,
     /// The second in which each change came first.
-    orders: BTreeMap<Vec<u8>, u32>,
+    credit_changes: BTreeMap<Vec<u8>, u32>,
 }
 
 #[derive(Clone, Copy)]
@@ -61,9 +61,9 @@ struct Admission {
 }
 
 impl LogTimes {
-    pub(super) fn note_group(&mut self, group: &Group, outcomes: &Outcomes, policy: u64) {
-        let second = seconds_of(outcomes.now.calendar());
-        for (command, outcome) in group.commands.iter().zip(&outcomes.list) {
+    pub(super) fn record_batch(&mut self, batch: &CommandBatch, outcomes: &Outcomes, policy: u64) {
+        let second = to_epoch_secs(outcomes.now.calendar());
+        for (command, outcome) in batch.commands.iter().zip(&outcomes.list) {
             if let Command::Check { id, .. } | Command::Reservation { id, .. } = *command
                 && let Some(RequestId::Numbered { session, sequence }) = id
                 && let Outcome::Decided(decision) = outcome
@@ -74,8 +74,8 @@ impl LogTimes {
         }
     }
 
-    pub(super) fn note_order(&mut self, change: &[u8], now: Now) {
-        self.orders.entry(change.to_vec()).or_insert(seconds_of(now.calendar()));
+    pub(super) fn record_credit_change(&mut self, change: &[u8], now: Now) {
+        self.credit_changes.entry(change.to_vec()).or_insert(to_epoch_secs(now.calendar()));
     }
 }
 
@@ -88,16 +88,19 @@ enum Request {
         used: u64,
     },
     /// Settles with this amount, or cancels if it is 0.
-    Conclude(ReservationId, u64),
+    Finalize(ReservationId, u64),
     /// These two have the number of an order.
     Grant(u64),
     Revoke(u64),
 }
 
 enum Reply {
-    Group(Answer),
+    Batch(ReplyReceiver),
     /// The change, and its answer.
-    Order(Vec<u8>, oneshot::Receiver<Result<Result<ChangeResult, ChangeRefusal>, Undecided>>),
+    CreditChange(
+        Vec<u8>,
+        oneshot::Receiver<Result<Result<ChangeResult, ChangeRefusal>, SubmitError>>,
+    ),
 }
 
 struct Attempt {
@@ -112,104 +115,107 @@ pub(super) struct Subscriber {
     random: Random,
     /// Some grants expire around this second.
     pub(super) midnight: u32,
-    habit: Habit,
+    behavior: Behavior,
     product: Product,
     /// The real costs of the calls that were admitted, by day. Open calls count too.
     spent: BTreeMap<usize, u64>,
     last_id: Option<RequestId>,
-    unanswered: Option<Request>,
+    outstanding: Option<Request>,
     attempt: Option<Attempt>,
     next_at: u64,
     /// Each with the amount that its call will use.
     reservations: Vec<(ReservationId, u64)>,
-    pub(super) purchases: Purchases,
+    pub(super) model: CustomerModel,
 }
 
 impl Subscriber {
     pub(super) fn new(number: usize, mut random: Random, midnight: u32) -> Self {
-        let habit = match number {
-            0 => Habit::Modest,
-            1 | 2 => Habit::Careful,
-            _ => Habit::Restless,
+        let behavior = match number {
+            0 => Behavior::WithinPlan,
+            1 | 2 => Behavior::Conservative,
+            _ => Behavior::Unrestricted,
         };
-        let is_prepaid = habit == Habit::Careful && random.in_thousand(500);
+        let is_prepaid = behavior == Behavior::Conservative && random.chance_per_mille(500);
         let model = if is_prepaid { Model::Prepaid } else { Model::Small };
-        let mut purchases = Purchases::default();
-        purchases.stays_within_plan = habit == Habit::Modest;
+        let mut customer_model = CustomerModel::default();
+        customer_model.stays_within_plan = behavior == Behavior::WithinPlan;
         Self {
             number,
             random,
             midnight,
-            habit,
+            behavior,
             product: Product { tier: 0, model },
             spent: BTreeMap::new(),
             last_id: None,
-            unanswered: Some(Request::Grant(0)),
+            outstanding: Some(Request::Grant(0)),
             attempt: None,
             next_at: 500,
             reservations: Vec::new(),
-            purchases,
+            model: customer_model,
         }
     }
 
     pub(super) fn is_done(&self) -> bool {
-        self.unanswered.is_none() && self.reservations.is_empty()
+        self.outstanding.is_none() && self.reservations.is_empty()
     }
 
     /// Takes an answer, or sends a request. Unless `asks` is set, it only ends what it has begun.
-    pub(super) fn step(&mut self, world: &mut World, asks: bool) {
+    pub(super) fn step(&mut self, world: &mut World, may_send: bool) {
         if let Some(attempt) = self.attempt.take() {
             return self.poll(world, attempt);
         }
         if world.tick < self.next_at {
             return;
         }
-        if self.unanswered.is_none() {
-            self.unanswered = if asks { self.choose() } else { self.conclude() };
+        if self.outstanding.is_none() {
+            self.outstanding =
+                if may_send { self.choose_request() } else { self.finalize_reservation() };
         }
 
-        let Some(request) = self.unanswered else { return };
+        let Some(request) = self.outstanding else { return };
         let Some(node) = world.random_running_node(&mut self.random) else { return };
-        let Some(now) = world.up(node).now() else { return };
+        let Some(now) = world.running_node(node).now() else { return };
         let reply = self.send(request, world, node, now);
         self.attempt =
             Some(Attempt { node, boot: world.boot(node), called_at: world.nanos(), reply });
     }
 
-    fn choose(&mut self) -> Option<Request> {
+    fn choose_request(&mut self) -> Option<Request> {
         let Some(id) = &mut self.last_id else { return Some(Request::OpenSession) };
-        *id = id.following();
+        *id = id.next_in_session();
         if self.reservations.len() == OPEN_CALLS_MAX {
-            return self.conclude();
+            return self.finalize_reservation();
         }
-        if self.habit == Habit::Restless {
+        if self.behavior == Behavior::Unrestricted {
             self.product.model = self.random.pick(&MODELS).unwrap();
-            if self.random.in_thousand(100) {
+            if self.random.chance_per_mille(100) {
                 self.product.tier = self.random.below(TIERS.len() as u64) as usize;
             }
         }
 
         match self.random.below(16) {
-            0 | 1 => Some(Request::Grant(self.random.below(ORDERS))),
-            2 if self.habit != Habit::Careful => Some(Request::Revoke(self.random.below(ORDERS))),
+            0 | 1 => Some(Request::Grant(self.random.below(GRANT_IDS))),
+            2 if self.behavior != Behavior::Conservative => {
+                Some(Request::Revoke(self.random.below(GRANT_IDS)))
+            }
             3 => Some(Request::Check(UNPAYABLE)),
             4..=6 => Some(Request::Check(self.choose_amount(7))),
             7..=12 => {
-                let is_cancelled = self.random.in_thousand(200);
+                let is_cancelled = self.random.chance_per_mille(200);
                 let used = if is_cancelled { 0 } else { self.choose_amount(12) };
-                let least = if self.habit == Habit::Careful { used } else { 0 };
-                let wild = self.random.between(least, 60);
-                let estimate = self.random.pick(&[least, used, 2 * used, wild]).unwrap();
+                let min_units = if self.behavior == Behavior::Conservative { used } else { 0 };
+                let wild = self.random.between(min_units, 60);
+                let estimate = self.random.pick(&[min_units, used, 2 * used, wild]).unwrap();
                 Some(Request::Reserve { estimate, used })
             }
-            _ => self.conclude(),
+            _ => self.finalize_reservation(),
         }
     }
 
     /// What a call uses. A modest subscriber makes sure that the plan has it at any price.
-    fn choose_amount(&mut self, most: u64) -> u64 {
-        let amount = self.random.between(1, most);
-        if self.habit != Habit::Modest {
+    fn choose_amount(&mut self, max_amount: u64) -> u64 {
+        let amount = self.random.between(1, max_amount);
+        if self.behavior != Behavior::WithinPlan {
             return amount;
         }
         let spent = self.spent.values().next_back().unwrap_or(&0);
@@ -220,14 +226,14 @@ impl Subscriber {
         amount.min(affordable)
     }
 
-    fn conclude(&mut self) -> Option<Request> {
+    fn finalize_reservation(&mut self) -> Option<Request> {
         self.random.shuffle(&mut self.reservations);
-        self.reservations.pop().map(|(id, used)| Request::Conclude(id, used))
+        self.reservations.pop().map(|(id, used)| Request::Finalize(id, used))
     }
 
     fn send(&self, request: Request, world: &World, node: usize, now: Now) -> Reply {
-        let service = world.up(node).host.service();
-        let links = charges_of(service, &self.product.path(), self.number, now);
+        let service = world.running_node(node).host.service();
+        let links = resolve_charges(service, &self.product.path(), self.number, now);
         let charges = links.len() as u16;
         let each = links[0].cost;
         let costing =
@@ -235,65 +241,73 @@ impl Subscriber {
         let loaded = service.loaded();
         let series = loaded.policy.prepaid_limits().next().unwrap().limit.series();
 
-        let mut group = Group::default();
+        let mut batch = CommandBatch::default();
         match request {
             Request::OpenSession => {
-                group.commands.push(Command::Open { owner: self.number as u64 })
+                batch.commands.push(Command::OpenSession { owner: self.number as u64 })
             }
             Request::Check(amount) => {
-                group.charges.extend(costing(amount));
-                group.commands.push(Command::Check { charges, id: self.last_id });
+                batch.charges.extend(costing(amount));
+                batch.commands.push(Command::Check { charges, id: self.last_id });
             }
             Request::Reserve { estimate, .. } => {
                 let amounts = vec![Amount::exactly(Meter(1), estimate)];
-                let terms = vec![reservation::Terms::plain(0, each, Unsettled::Kept); links.len()];
-                group.charges.extend(costing(estimate));
-                group.commands.push(Command::Reservation { charges, id: self.last_id });
-                group.steps.push(Step::Reserve { amounts, terms, lease: None });
+                let terms =
+                    vec![
+                        reservation::ReservationTerms::plain(0, each, UnsettledAction::Kept);
+                        links.len()
+                    ];
+                batch.charges.extend(costing(estimate));
+                batch.commands.push(Command::Reservation { charges, id: self.last_id });
+                batch.steps.push(Step::Reserve { amounts, terms, lease: None });
             }
-            Request::Conclude(id, used) => {
-                group.commands.push(Command::Reservation { charges: 0, id: None });
-                group.steps.push(conclusion(id, used));
+            Request::Finalize(id, used) => {
+                batch.commands.push(Command::Reservation { charges: 0, id: None });
+                batch.steps.push(final_step(id, used));
             }
             Request::Grant(order) => {
                 let grant = NewGrant {
                     series,
                     key: links[1].key,
                     name: Box::default(),
-                    id: self.id_of(order),
-                    amount: amount_of(order),
+                    id: self.grant_id(order),
+                    amount: grant_amount(order),
                     used: 0,
                     debt: 0,
-                    expires_at: self.expiry_of(order),
+                    expires_at: self.grant_expiry(order),
                     reason: Box::default(),
                 };
-                return place(world, node, Order::Grant(grant));
+                return submit_credit_change(world, node, CreditChange::Grant(grant));
             }
             Request::Revoke(order) => {
-                return place(world, node, Order::Revoke(series, self.id_of(order)));
+                return submit_credit_change(
+                    world,
+                    node,
+                    CreditChange::Revoke(series, self.grant_id(order)),
+                );
             }
         }
-        Reply::Group(world.ask(node, &group, world.policy_at(node)))
+        Reply::Batch(world.submit(node, &batch, world.policy_at(node)))
     }
 
-    fn id_of(&self, order: u64) -> Box<str> {
+    fn grant_id(&self, order: u64) -> Box<str> {
         format!("{}-{order}", self.number).into()
     }
 
     /// Every second order is a trial.
-    fn expiry_of(&self, order: u64) -> Option<u32> {
+    fn grant_expiry(&self, order: u64) -> Option<u32> {
         (order % 2 == 1).then_some(self.midnight - 1 + order as u32 / 2)
     }
 
     fn poll(&mut self, world: &mut World, mut attempt: Attempt) {
         let polled = match &mut attempt.reply {
-            Reply::Group(answer) => answer.try_recv().map(|answer| {
-                if let Ok(performed) = answer {
-                    world.decided(attempt.node, attempt.called_at);
-                    self.handle_outcomes(&performed.outcomes, world);
+            Reply::Batch(answer) => answer.try_recv().map(|answer| {
+                if let Ok(applied) = answer {
+                    world.record_decision(attempt.node, attempt.called_at);
+                    self.handle_outcomes(&applied.outcomes, world);
                 }
             }),
-            Reply::Order(change, answer) => answer.try_recv().map(|answer| {
+            Reply::CreditChange(change, answer) => answer.try_recv().map(|answer| {
                 if let Ok(Ok(result)) = answer {
                     self.handle_receipt(change, &result, world);
                 }
@@ -304,62 +318,62 @@ impl Subscriber {
             self.attempt = Some(attempt);
             return;
         }
-        if self.unanswered.is_none() && is_same_boot && world.expects_holds() {
-            world.check_step(self, attempt.node);
+        if self.outstanding.is_none() && is_same_boot && world.expects_holds() {
+            world.check_bill(self, attempt.node);
         }
-        world.tally.unknown += u64::from(self.unanswered.is_some());
+        world.tally.unknown += u64::from(self.outstanding.is_some());
         self.next_at = world.tick + self.random.between(1, 30);
     }
 
     fn handle_outcomes(&mut self, outcomes: &Outcomes, world: &mut World) {
-        let request = self.unanswered.take().unwrap();
+        let request = self.outstanding.take().unwrap();
         match (request, outcomes.list[0], outcomes.receipt(0)) {
-            (_, Outcome::Opened(session), _) => {
+            (_, Outcome::SessionOpened(session), _) => {
                 self.last_id = Some(RequestId::Numbered { session, sequence: 0 });
             }
-            (_, Outcome::Refused(_), _) => self.unanswered = Some(request),
+            (_, Outcome::Refused(_), _) => self.outstanding = Some(request),
             (_, Outcome::Decided(decision), _) if decision.verdict == Verdict::Deny => {
                 world.tally.denied += 1;
             }
-            (Request::Check(used @ ..UNPAYABLE), Outcome::Decided(_) | Outcome::Repeated(_), _) => {
+            (Request::Check(used @ ..UNPAYABLE), Outcome::Decided(_) | Outcome::Replayed(_), _) => {
                 let terms = self.admit(used, world);
-                self.purchases.book(terms, used);
+                self.model.charge(terms, used);
             }
             (Request::Reserve { estimate, used }, _, Some(receipt)) => {
                 let terms = self.admit(used, world);
-                self.purchases.reserve(receipt.id, terms, estimate);
+                self.model.reserve(receipt.id, terms, estimate);
                 self.reservations.push((receipt.id, used));
             }
-            (Request::Conclude(id, used), Outcome::FollowedUp, Some(receipt)) => {
-                let today = self.day_of(seconds_of(outcomes.now.calendar()));
-                let is_late = self.purchases.calculator.open[&id].quotas.day < today;
+            (Request::Finalize(id, used), Outcome::ReservationUpdated, Some(receipt)) => {
+                let today = self.day_index(to_epoch_secs(outcomes.now.calendar()));
+                let is_late = self.model.billing.open[&id].quotas.day < today;
                 world.tally.charged_late += u64::from(is_late && used > 0);
-                self.handle_conclusion(receipt, used, world);
+                self.handle_finalized(receipt, used, world);
             }
             (_, outcome, _) => panic!("{request:?} was answered {outcome:?}"),
         }
     }
 
-    fn day_of(&self, second: u32) -> usize {
+    fn day_index(&self, second: u32) -> usize {
         usize::from(second >= self.midnight)
     }
 
     /// Counts the call that was just allowed, and returns its terms by the tariff.
-    fn admit(&mut self, used: u64, world: &mut World) -> Terms {
+    fn admit(&mut self, used: u64, world: &mut World) -> CallTerms {
         let Some(RequestId::Numbered { session, sequence }) = self.last_id else { unreachable!() };
         let Admission { second, policy } =
             world.oracle.lock().unwrap().log_times.admissions[&(session, sequence)];
-        let day = self.day_of(second);
+        let day = self.day_index(second);
         *self.spent.entry(day).or_default() += used * price(policy);
         world.tally.allowed += 1;
 
         let included = self.product.included(policy);
         let quotas = Quotas { day, included, ceiling: self.product.ceiling() };
-        Terms { quotas, price: price(policy), second }
+        CallTerms { quotas, price: price(policy), second }
     }
 
-    fn handle_conclusion(&mut self, receipt: &Receipt, used: u64, world: &World) {
-        let paid = self.purchases.conclude(receipt.id, used);
+    fn handle_finalized(&mut self, receipt: &Receipt, used: u64, world: &World) {
+        let paid = self.model.settle(receipt.id, used);
         let parts = [paid.plan, paid.credits, paid.overage].into_iter().filter(|units| *units > 0);
         let is_right = parts.eq(receipt.paid.iter().map(|link| link.units));
         // The answer to a repeat names no links.
@@ -370,21 +384,24 @@ impl Subscriber {
 
     fn handle_receipt(&mut self, change: &[u8], result: &ChangeResult, world: &World) {
         let ChangeResult::Credits(outcomes) = result else { panic!("an order got {result:?}") };
-        let checked = match (self.unanswered.take(), outcomes[0]) {
+        let checked = match (self.outstanding.take(), outcomes[0]) {
             (Some(Request::Grant(order)), Ok(ordered)) => {
-                let second = world.oracle.lock().unwrap().log_times.orders[change];
-                self.purchases.grant(order, ordered, self.expiry_of(order), second)
+                let second = world.oracle.lock().unwrap().log_times.credit_changes[change];
+                self.model.grant(order, ordered, self.grant_expiry(order), second)
             }
-            (Some(Request::Revoke(order)), Ok(ordered)) => self.purchases.revoke(order, ordered),
+            (Some(Request::Revoke(order)), Ok(ordered)) => self.model.revoke(order, ordered),
             (request, outcome) => panic!("{request:?} was answered {outcome:?}"),
         };
         world.oracle.lock().unwrap().require(checked.map_err(|wrong| wrong.0));
     }
 }
 
-fn place(world: &World, node: usize, order: Order) -> Reply {
+fn submit_credit_change(world: &World, node: usize, credit_change: CreditChange) -> Reply {
     // The order gets the time of its entry.
-    let orders = CreditOrders { at: 0, orders: vec![order] };
-    let change = Change::encode_operator(&OperatorChange::Credits(orders));
-    Reply::Order(change.to_vec(), world.up(node).running.proposals.change(change))
+    let changes = CreditChanges { at: 0, changes: vec![credit_change] };
+    let change = Change::encode_operator(&OperatorChange::Credits(changes));
+    Reply::CreditChange(
+        change.to_vec(),
+        world.running_node(node).cluster_node.proposals.submit_change(change),
+    )
 }

@@ -6,14 +6,16 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use tollkeeper_disk::faulty;
+use tollkeeper_engine::batch::{Command, CommandBatch};
 use tollkeeper_engine::billing::credits::Breakdown;
-use tollkeeper_engine::group::{Command, Group};
 use tollkeeper_engine::test_effort::tiered;
 
 use super::clock::TrueTime;
-use super::faults::{ALL, Fault, OF_EARLY_REPLIES, OF_OUTAGES, OF_SHAREHOLDERS, Planned};
+use super::faults::{
+    ALL, EARLY_REPLY_FAULTS, Fault, OUTAGE_FAULTS, PlannedFault, SHARE_HOLDER_FAULTS,
+};
 use super::history::{Oracle, SharedOracle};
-use super::invariants::price_list::BROKEN_LAW;
+use super::invariants::bills::HOLD_INVARIANT_VIOLATED;
 use super::limits::FIRST_POLICY;
 use super::network::Network;
 use super::node::{Node, id, member};
@@ -110,24 +112,24 @@ impl Campaign {
         }
         self.restores += report.restores;
         self.recovered_after.extend(report.recovered_after);
-        self.repeated += report.tally.repeated;
+        self.repeated += report.tally.replayed;
         self.delayed += report.tally.delayed;
         self.unknown += report.tally.unknown;
         self.stale += report.tally.stale;
         self.allowed += report.tally.allowed;
-        self.from_memory += report.tally.from_memory;
-        self.waited += report.tally.waited;
+        self.from_memory += report.tally.from_share;
+        self.waited += report.tally.flush_waits;
         self.written_off += report.tally.written_off;
         self.shortages += u64::from(report.tally.had_shortage);
-        self.local += report.tally.local;
+        self.local += report.tally.local_fallbacks;
         self.charged_late += report.tally.charged_late;
-        self.dropped += report.tally.dropped;
-        self.finals += report.tally.finals;
+        self.dropped += report.tally.evicted;
+        self.finals += report.tally.final_totals;
         self.with_gaps += report.tally.with_gaps;
-        self.fallbacks += report.tally.fallbacks;
-        self.early += report.tally.early;
-        self.lost += report.tally.lost;
-        self.judged += report.tally.judged;
+        self.fallbacks += report.tally.chain_fallbacks;
+        self.early += report.tally.early_replies;
+        self.lost += report.tally.lost_writes;
+        self.judged += report.tally.bills_checked;
         self.overdrawn += report.tally.overdrawn;
         self.breakdown = self.breakdown + report.tally.breakdown;
         for (fault, times) in &report.fired {
@@ -165,7 +167,7 @@ impl Campaign {
                 Scenario::FullMemory => "full_memory_seeds",
                 Scenario::Departures => "departures_seeds",
                 Scenario::Plans => "plans_seeds",
-                Scenario::Early => "early_seeds",
+                Scenario::EarlyReplies => "early_seeds",
                 _ => "seeds",
             };
             let seed = first.split(':').next().unwrap_or_default().trim_start_matches("seed ");
@@ -192,10 +194,10 @@ impl Campaign {
         let Self {
             allowed, from_memory, waited, written_off, local, charged_late, dropped, ..
         } = self;
-        if matches!(scenario, Scenario::Early) {
+        if matches!(scenario, Scenario::EarlyReplies) {
             println!("{} early replies, {} lost writes", self.early, self.lost);
             return assert!(
-                self.lost > 0 && OF_EARLY_REPLIES.iter().all(|it| fired.contains_key(it))
+                self.lost > 0 && EARLY_REPLY_FAULTS.iter().all(|it| fired.contains_key(it))
             );
         }
         if matches!(scenario, Scenario::Plans) {
@@ -238,14 +240,14 @@ impl Campaign {
                 "{local} local answers, {charged_late} of their units charged, {dropped} counters dropped"
             );
             assert!(*local > allowed / 10 && *charged_late > 0 && *dropped > 0 && *from_memory > 0);
-            assert!(OF_OUTAGES.iter().all(|fault| fired.contains_key(fault)));
+            assert!(OUTAGE_FAULTS.iter().all(|fault| fired.contains_key(fault)));
             return;
         }
         if matches!(scenario, Scenario::Shares) {
             assert!(
                 *from_memory > allowed / 10 && *waited > 0 && *written_off > 0 && *restores > 0
             );
-            assert!(OF_SHAREHOLDERS.iter().all(|fault| fired.contains_key(fault)));
+            assert!(SHARE_HOLDER_FAULTS.iter().all(|fault| fired.contains_key(fault)));
             return;
         }
         for fault in ALL {
@@ -283,8 +285,8 @@ fn run_seeds(scenario: Scenario, count: u64) {
 fn run_campaign(scenario: Scenario) {
     let count = number("TOLLKEEPER_SIM_SEEDS").unwrap_or(CAMPAIGN_SEEDS);
     let from = number("TOLLKEEPER_SIM_FROM").unwrap_or(1);
-    let processors = std::thread::available_parallelism().map_or(1, usize::from);
-    Campaign::run(&scenario, from, count, processors).judge(&scenario, count);
+    let cpus = std::thread::available_parallelism().map_or(1, usize::from);
+    Campaign::run(&scenario, from, count, cpus).judge(&scenario, count);
 }
 
 /// Whatever goes wrong, the invariants hold, and all nodes decide again afterwards.
@@ -302,13 +304,13 @@ fn shares_seeds() {
 /// Early replies lose only the last writes of a leader that fails.
 #[test]
 fn early_seeds() {
-    run_seeds(Scenario::Early, tiered(1, 3, 300));
+    run_seeds(Scenario::EarlyReplies, tiered(1, 3, 300));
 }
 
 #[test]
 #[ignore = "a campaign: see .ci/long"]
 fn early_campaign() {
-    run_campaign(Scenario::Early);
+    run_campaign(Scenario::EarlyReplies);
 }
 
 /// Local answers keep their bound, and the log gets each of their units at most once.
@@ -375,9 +377,10 @@ fn plans_campaign() {
 
 /// The judge notices the old rules, even if it looks only after all reservations have ended.
 #[test]
-fn plans_without_holds_break_the_law() {
+fn plans_without_holds_break_the_invariant() {
     let report = run_on_own_thread(3, Scenario::PlansWithoutHolds, false);
-    let is_noticed = matches!(&report.verdict, Verdict::Violated(why) if why.contains(BROKEN_LAW));
+    let is_noticed =
+        matches!(&report.verdict, Verdict::Violated(why) if why.contains(HOLD_INVARIANT_VIOLATED));
     assert!(is_noticed, "{}", summary(&report));
 }
 
@@ -413,9 +416,11 @@ fn shares_campaign() {
 
 #[test]
 #[ignore = "takes long; .ci/long runs it"]
-fn seats_campaign() {
+fn self_replacement_campaign() {
     let from = number("TOLLKEEPER_SIM_FROM").unwrap_or(1);
-    super::seats::run_seeds(from..from + number("TOLLKEEPER_SIM_SEEDS").unwrap_or(CAMPAIGN_SEEDS));
+    super::self_replacement::run_seeds(
+        from..from + number("TOLLKEEPER_SIM_SEEDS").unwrap_or(CAMPAIGN_SEEDS),
+    );
 }
 
 #[test]
@@ -433,7 +438,7 @@ fn the_same_seed_gives_the_same_run() {
 /// stayed up and decided nothing.
 #[test]
 fn a_failed_snapshot_does_not_stop_the_node() {
-    let fails = |at| Planned::new(at, Fault::SnapshotFails);
+    let fails = |at| PlannedFault::new(at, Fault::SnapshotFails);
     for seed in 1..=tiered(1, 3, 3) {
         let plan = vec![fails(700), fails(1500), fails(2300)];
         let report = run_on_own_thread(seed, Scenario::Faults(plan), false);
@@ -447,7 +452,7 @@ fn a_failed_snapshot_does_not_stop_the_node() {
 #[test]
 fn a_leader_that_nobody_can_connect_to_gets_requests() {
     for seed in 1..=2 {
-        let plan = vec![Planned::new(700, Fault::Close)];
+        let plan = vec![PlannedFault::new(700, Fault::BlockInbound)];
         let report = run_on_own_thread(seed, Scenario::Faults(plan), false);
         assert_eq!(report.verdict, Verdict::Passed, "{}", summary(&report));
     }
@@ -464,21 +469,21 @@ fn a_node_reports_that_its_raft_has_stopped() {
         (Arc::default(), Arc::new(Mutex::new(Oracle::new(1, false))));
     let mut node = Node::new(0, random.fork(), 0);
     node.start(&network, &now, &oracle).unwrap();
-    let up = node.up.as_ref().unwrap();
+    let process = node.process.as_ref().unwrap();
     let why: Arc<Mutex<Option<String>>> = Arc::default();
-    let (running, heard) = (Arc::clone(&up.running), Arc::clone(&why));
-    up.spawn(async move {
-        let _ = running.initialize([(id(0), member(0))].into()).await;
-        *heard.lock().unwrap() = Some(running.ended().await);
+    let (cluster_node, reason_slot) = (Arc::clone(&process.cluster_node), Arc::clone(&why));
+    process.spawn(async move {
+        let _ = cluster_node.initialize([(id(0), member(0))].into()).await;
+        *reason_slot.lock().unwrap() = Some(cluster_node.wait_stopped().await);
     });
-    (0..1000).for_each(|_| up.run(0));
-    assert!(up.running.raft.is_leader());
+    (0..1000).for_each(|_| process.run(0));
+    assert!(process.cluster_node.raft.is_leader());
     assert_eq!(*why.lock().unwrap(), None);
-    node.log.set_fault(faulty::Fault::Fail { at: node.log.operations() });
-    let mut group = Group::default();
-    group.commands.push(Command::Open { owner: 7 });
-    let mut answer = up.running.proposals.perform(&group, FIRST_POLICY, None);
-    (0..1000).for_each(|_| up.run(0));
+    node.log_disk.set_fault(faulty::Fault::Fail { at: node.log_disk.operations() });
+    let mut batch = CommandBatch::default();
+    batch.commands.push(Command::OpenSession { owner: 7 });
+    let mut answer = process.cluster_node.proposals.submit(&batch, FIRST_POLICY, None);
+    (0..1000).for_each(|_| process.run(0));
     let why = why.lock().unwrap().clone().unwrap();
     assert!(why.contains("Write Log") && why.contains("Input/output error"), "{why}");
     assert!(answer.try_recv().is_err(), "nobody knows what came of it");

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tollkeeper_cluster::{Host, Timing};
-use tollkeeper_engine::group::Group;
+use tollkeeper_engine::batch::CommandBatch;
 use tollkeeper_engine::test_effort::tiered;
 
 use super::clock::{TICK_NANOS, TrueTime};
@@ -30,11 +30,11 @@ struct Cluster {
 
 impl Cluster {
     /// Begins a cluster with these election timeouts and this delay each way, in milliseconds.
-    fn begin(seed: u64, elections: [u64; 3], delay: u64) -> Self {
-        Self::judged_by(Oracle::new(3, false), seed, elections, delay)
+    fn start(seed: u64, elections: [u64; 3], delay: u64) -> Self {
+        Self::with_oracle(Oracle::new(3, false), seed, elections, delay)
     }
 
-    fn judged_by(oracle: Oracle, seed: u64, elections: [u64; 3], delay: u64) -> Self {
+    fn with_oracle(oracle: Oracle, seed: u64, elections: [u64; 3], delay: u64) -> Self {
         super::random::seed_thread(seed);
         let mut random = Random::new(seed);
         let network = Network::new(3, random.fork());
@@ -48,15 +48,15 @@ impl Cluster {
         };
         let nodes = elections.into_iter().enumerate().map(start).collect();
         let mut cluster = Self { tick: 0, now, oracle, network, nodes };
-        let first = Arc::clone(&cluster.up(0).running);
+        let first = Arc::clone(&cluster.running_node(0).cluster_node);
         let members = (0..3).map(|node| (id(node), member(node))).collect();
-        cluster.up(0).spawn(async move { first.initialize(members).await.unwrap() });
-        cluster.settle();
+        cluster.running_node(0).spawn(async move { first.initialize(members).await.unwrap() });
+        cluster.wait_for_stable_leader();
         cluster
     }
 
-    fn up(&self, node: usize) -> &RunningNode {
-        self.nodes[node].up.as_ref().unwrap()
+    fn running_node(&self, node: usize) -> &RunningNode {
+        self.nodes[node].process.as_ref().unwrap()
     }
 
     /// Advances everything by one millisecond, except the `paused` node.
@@ -68,28 +68,31 @@ impl Cluster {
         for node in &mut self.nodes {
             if paused == Some(node.number) {
                 node.missed_ticks += 1;
-            } else if let Some(up) = &node.up {
-                up.run(core::mem::take(&mut node.missed_ticks));
+            } else if let Some(process) = &node.process {
+                process.run(core::mem::take(&mut node.missed_ticks));
             }
         }
     }
 
-    fn wait_for<T>(&mut self, what: &str, mut found: impl FnMut(&Self) -> Option<T>) -> T {
+    fn wait_for<T>(&mut self, condition: &str, mut found: impl FnMut(&Self) -> Option<T>) -> T {
         let found = (0..TICKS_MAX).find_map(|_| {
             self.step(None);
             found(self)
         });
-        found.unwrap_or_else(|| panic!("waited in vain for {what}"))
+        found.unwrap_or_else(|| panic!("waited in vain for {condition}"))
     }
 
     /// Waits until all running nodes are ready under one running leader. Returns it, and its term.
-    fn settle(&mut self) -> (usize, u64) {
+    fn wait_for_stable_leader(&mut self) -> (usize, u64) {
         self.wait_for("a leader", |cluster| {
-            let running = || cluster.nodes.iter().flat_map(|node| &node.up);
-            let leader = running().find(|up| up.running.raft.is_leader())?.running.raft_status();
+            let running = || cluster.nodes.iter().flat_map(|node| &node.process);
+            let leader =
+                running().find(|up| up.cluster_node.raft.is_leader())?.cluster_node.raft_status();
             running()
                 .all(|up| {
-                    up.ask(|node| node.readiness().is_ok() && node.leader() == Some(leader.node))
+                    up.in_runtime(|node| {
+                        node.readiness().is_ok() && node.leader() == Some(leader.node)
+                    })
                 })
                 .then_some((leader.node as usize - 1, leader.term))
         })
@@ -97,9 +100,9 @@ impl Cluster {
 
     /// Has a request decided at a node.
     fn decide(&mut self, node: usize) {
-        let up = self.up(node);
+        let up = self.running_node(node);
         let policy = up.host.policy_version();
-        let mut answer = up.running.proposals.perform(&Group::default(), policy, None);
+        let mut answer = up.cluster_node.proposals.submit(&CommandBatch::default(), policy, None);
         let answer = self.wait_for("an answer", |_| answer.try_recv().ok());
         assert_eq!(answer.err(), None, "at node {node}");
     }
@@ -108,10 +111,10 @@ impl Cluster {
     /// Returns how often that caused an election.
     fn elections_after_pauses(&mut self) -> usize {
         let causes_election = |_: &u32| {
-            let (leader, term) = self.settle();
+            let (leader, term) = self.wait_for_stable_leader();
             (0..700).for_each(|_| self.step(Some(leader)));
             (0..1000).for_each(|_| self.step(None));
-            self.settle().1 > term
+            self.wait_for_stable_leader().1 > term
         };
         (0..3).filter(causes_election).count()
     }
@@ -120,27 +123,29 @@ impl Cluster {
 #[test]
 fn short_pauses_of_the_leader_cause_elections_only_by_default() {
     for seed in 1..=2 {
-        assert_eq!(Cluster::begin(seed, [150; 3], 1).elections_after_pauses(), 3, "seed {seed}");
-        assert_eq!(Cluster::begin(seed, [1000; 3], 1).elections_after_pauses(), 0, "seed {seed}");
+        assert_eq!(Cluster::start(seed, [150; 3], 1).elections_after_pauses(), 3, "seed {seed}");
+        assert_eq!(Cluster::start(seed, [1000; 3], 1).elections_after_pauses(), 0, "seed {seed}");
     }
 }
 
 #[test]
 fn nodes_that_are_far_apart_decide_and_replace_their_leader() {
     for delay in [70, 150] {
-        let mut cluster = Cluster::begin(delay, [1000; 3], delay);
-        let (leader, term) = cluster.settle();
+        let mut cluster = Cluster::start(delay, [1000; 3], delay);
+        let (leader, term) = cluster.wait_for_stable_leader();
         for _ in 0..3000 {
             cluster.step(None);
-            assert!((0..3).all(|node| cluster.up(node).ask(|node| node.readiness().is_ok())));
+            assert!((0..3).all(|node| {
+                cluster.running_node(node).in_runtime(|node| node.readiness().is_ok())
+            }));
         }
         for node in 0..3 {
             cluster.decide(node);
-            assert_eq!(cluster.up(node).running.peer_statuses().len(), 2);
+            assert_eq!(cluster.running_node(node).cluster_node.peer_statuses().len(), 2);
         }
-        assert_eq!(cluster.settle(), (leader, term));
+        assert_eq!(cluster.wait_for_stable_leader(), (leader, term));
         cluster.nodes[leader].crash(&cluster.network);
-        assert!(cluster.settle().1 > term);
+        assert!(cluster.wait_for_stable_leader().1 > term);
         (0..3).filter(|node| *node != leader).for_each(|node| cluster.decide(node));
     }
 }
@@ -148,24 +153,24 @@ fn nodes_that_are_far_apart_decide_and_replace_their_leader() {
 #[test]
 fn nodes_with_different_timeouts_work_together() {
     for elections in [[30_000, 150, 150], [150, 1000, 30_000]] {
-        let mut cluster = Cluster::begin(1, elections, 1);
-        let before = cluster.settle();
+        let mut cluster = Cluster::start(1, elections, 1);
+        let before = cluster.wait_for_stable_leader();
         assert_eq!(before.0, 0);
         (0..6000).for_each(|_| cluster.step(None));
         (0..3).for_each(|node| cluster.decide(node));
-        assert_eq!(cluster.settle(), before);
+        assert_eq!(cluster.wait_for_stable_leader(), before);
     }
 }
 
 /// Regression: the others waited for almost four seconds, but only for 0.6 if the leader had died.
 #[test]
 fn a_leader_with_a_full_disk_is_replaced_as_soon_as_a_dead_one() {
-    let mut cluster = Cluster::begin(1, [150; 3], 1);
-    let (leader, _) = cluster.settle();
+    let mut cluster = Cluster::start(1, [150; 3], 1);
+    let (leader, _) = cluster.wait_for_stable_leader();
     let [third, other] = [1, 2].map(|step| (leader + step) % 3);
     cluster.nodes[leader].is_full.store(true, Ordering::Relaxed);
     let mut waits = Vec::new();
-    while cluster.up(leader).running.raft.is_leader() {
+    while cluster.running_node(leader).cluster_node.raft.is_leader() {
         let began = cluster.tick;
         cluster.decide(if waits.len() % 2 == 0 { other } else { third });
         waits.push(cluster.tick - began);
@@ -182,12 +187,13 @@ fn a_leader_that_dies_while_all_clocks_step_costs_one_write_off() {
         let mut random = Random::new(seed);
         let mut oracle = Oracle::new(3, false);
         oracle.has_shares = true;
-        let mut cluster = Cluster::judged_by(oracle, seed, [150; 3], 1);
-        let (leader, _) = cluster.settle();
-        let registry =
-            |cluster: &Cluster| cluster.up((leader + 1) % 3).host.state().registry().clone();
+        let mut cluster = Cluster::with_oracle(oracle, seed, [150; 3], 1);
+        let (leader, _) = cluster.wait_for_stable_leader();
+        let registry = |cluster: &Cluster| {
+            cluster.running_node((leader + 1) % 3).host.state().share_registry().clone()
+        };
         cluster.wait_for("shareholders", |cluster| {
-            (registry(cluster).shareholders().len() == 3).then_some(())
+            (registry(cluster).holders().len() == 3).then_some(())
         });
 
         let step = if seed % 2 == 0 { 5_000_000_000 } else { -5_000_000_000 };
@@ -208,7 +214,7 @@ fn a_leader_that_dies_while_all_clocks_step_costs_one_write_off() {
 
         let lost: Vec<u64> = registry(&cluster).losses().iter().map(|(node, _)| *node).collect();
         assert_eq!(
-            (lost, registry(&cluster).shareholders().len()),
+            (lost, registry(&cluster).holders().len()),
             (vec![id(leader)], 3),
             "seed {seed}"
         );

@@ -4,19 +4,19 @@ use std::time::Duration;
 
 use tollkeeper_cluster::Tuning;
 use tollkeeper_engine::time::Nanos;
-use tollkeeper_redis::Sizes;
+use tollkeeper_redis::Thresholds;
 
 /// So small that a run of some seconds crosses each of them.
 pub(super) const SMALL: Tuning = Tuning {
     // The simulated network and disks are slower than real ones.
-    quick_nanos_max: 8_000_000,
+    fast_nanos_max: 8_000_000,
     callers_min: 4,
-    gathered_min: 2,
+    linger_proposals_min: 2,
     slice_bytes_max: 512,
     log_entries_kept: 50,
     lease: Duration::from_millis(250),
-    losses_count_for: Nanos::from_secs(1),
+    write_offs_count_for: Nanos::from_secs(1),
     // A simulation has no other threads, so a third of the entries pretend.
-    seems_contended: |applied| applied.time.as_nanos().count_ones().is_multiple_of(3),
-    redis: Sizes { watches_min: 8, soon_millis: 3, exact_bytes_max: 4 << 10, slots: 200 },
+    simulate_contention: |applied| applied.time.as_nanos().count_ones().is_multiple_of(3),
+    redis: Thresholds { watches_min: 8, expiring_millis: 3, exact_bytes_max: 4 << 10, slots: 200 },
 };

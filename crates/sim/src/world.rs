@@ -3,45 +3,45 @@
 
 mod billing;
 mod departures;
-mod firing;
+mod early_replies;
+mod fault_injection;
 mod ledger;
 mod outages;
-mod selling;
-mod writing;
+mod subscriptions;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use tokio::sync::oneshot;
-use tollkeeper_cluster::{Host, LocalShareholder};
-use tollkeeper_engine::group::{AppliedGroup, Group, Undecided};
-use tollkeeper_engine::memory::Lease;
-use tollkeeper_engine::table::{Stamp, SweepCursor};
+use tollkeeper_cluster::{Host, LocalShareHolder};
+use tollkeeper_engine::batch::{AppliedBatch, CommandBatch, SubmitError};
+use tollkeeper_engine::shares::Lease;
+use tollkeeper_engine::table::{DecisionClock, SweepCursor};
 
-use super::buyers::Buyers;
-use super::callers::Callers;
 use super::clients::{Client, Tally};
-use super::clock::{DRIFT_PPM_MAX, TICK_NANOS, TrueTime, first_time};
-use super::customers::Customers;
-use super::faults::{Fault, Planned, Weather, plan};
+use super::clock::{DRIFT_PPM_MAX, TICK_NANOS, TrueTime, initial_cluster_time};
+use super::fallback_clients::FallbackClients;
+use super::faults::{Fault, FaultLevel, PlannedFault, plan};
 use super::history::{Oracle, SharedOracle};
 use super::invariants::early_replies::Write;
 use super::invariants::{
     all_or_none, lost_charges, over_admission, recovery, redis_sum, request_ids, reservations,
 };
+use super::ledger_clients::LedgerClients;
 use super::limits::{FIRST_POLICY, KEYS, Limit};
 use super::network::Network;
 use super::node::{Node, RunningNode, id, member};
-use super::payers::Payer;
-use super::plans::{self, Plan};
 use super::random::Random;
+use super::share_clients::ShareClients;
+use super::share_limits::{self, ShareLimit};
 use super::subscribers::Subscriber;
+use super::totals_clients::TotalsClient;
 use super::tuning::SMALL;
 use super::versions::PROTOCOL_BEFORE_HOLDS;
 use super::writers::Writer;
 use departures::Departure;
-use firing::FaultEnd;
+use fault_injection::FaultEnd;
 
 /// The tick at which faults end.
 const FAULTS_UNTIL: u64 = 5_000;
@@ -55,10 +55,10 @@ const HEALED_TICKS_MIN: u64 = 1_000;
 const CLIENTS: usize = 8;
 
 /// After this many ticks, a disk has written everything that waited.
-const DISK_CATCHES_UP: u64 = 200;
+const DISK_FLUSH_TICKS: u64 = 200;
 
 /// After this many ticks without faults and requests, the log has all reports.
-const REPORTS_ARRIVE: u64 = 500;
+const SHARE_FLUSH_TICKS: u64 = 500;
 
 pub(super) struct World {
     pub(super) tick: u64,
@@ -68,22 +68,22 @@ pub(super) struct World {
     random: Random,
     network: Network,
     nodes: Vec<Node>,
-    plan: Vec<Planned>,
+    fault_plan: Vec<PlannedFault>,
     /// When each lasting fault ends.
-    ends: Vec<(u64, FaultEnd)>,
+    fault_ends: Vec<(u64, FaultEnd)>,
     /// Whether the next node that votes loses power.
     crashes_next_voter: bool,
     /// Whether the next node that answers from memory for a bucket loses power.
-    crashes_next_shareholder: bool,
+    crashes_next_share_holder: bool,
     /// Only a run with shares has these.
-    weather: Option<Weather>,
-    customers: Option<Customers>,
+    fault_level: Option<FaultLevel>,
+    share_clients: Option<ShareClients>,
     /// Only a run with outages has these.
-    callers: Option<Callers>,
+    fallback_clients: Option<FallbackClients>,
     /// Only a run with totals has these.
-    payers: Vec<Payer>,
+    totals_clients: Vec<TotalsClient>,
     /// Only a run with a ledger has these.
-    buyers: Option<Buyers>,
+    ledger_clients: Option<LedgerClients>,
     /// How nodes leave the cluster, in a run in which they do.
     departure: Option<Departure>,
     /// Only a run with plans has these.
@@ -93,7 +93,7 @@ pub(super) struct World {
     pub(super) writes: Vec<Write>,
     /// The term of a leader that has stood still until its lease was over, unless it has led again
     /// since.
-    lapsed_term: Option<u64>,
+    expired_lease_term: Option<u64>,
     /// Whether its faults must leave no gap, and lose no write.
     is_mild: bool,
     /// How far the time of its leaders was from the true one.
@@ -143,7 +143,7 @@ pub(super) enum Verdict {
 impl World {
     fn new(seed: u64, is_verbose: bool) -> Self {
         let mut random = Random::new(seed);
-        let count = if random.in_thousand(250) { 5 } else { 3 };
+        let count = if random.chance_per_mille(250) { 5 } else { 3 };
         let network = Network::new(count, random.fork());
         let nodes = (0..count)
             .map(|number| {
@@ -151,9 +151,9 @@ impl World {
                 Node::new(number, random.fork(), drift)
             })
             .collect();
-        let plan = plan(&mut random, FAULTS_FROM, FAULTS_UNTIL);
+        let fault_plan = plan(&mut random, FAULTS_FROM, FAULTS_UNTIL);
         let mut oracle = Oracle::new(count, is_verbose);
-        oracle.time.first = first_time(seed);
+        oracle.time.initial = initial_cluster_time(seed);
         Self {
             tick: 0,
             oracle: Arc::new(Mutex::new(oracle)),
@@ -162,20 +162,20 @@ impl World {
             random,
             network,
             nodes,
-            plan,
-            ends: Vec::new(),
+            fault_plan,
+            fault_ends: Vec::new(),
             crashes_next_voter: false,
-            crashes_next_shareholder: false,
-            weather: None,
-            customers: None,
-            callers: None,
-            payers: Vec::new(),
-            buyers: None,
+            crashes_next_share_holder: false,
+            fault_level: None,
+            share_clients: None,
+            fallback_clients: None,
+            totals_clients: Vec::new(),
+            ledger_clients: None,
             departure: None,
             subscribers: Vec::new(),
             writers: Vec::new(),
             writes: Vec::new(),
-            lapsed_term: None,
+            expired_lease_term: None,
             is_mild: false,
             skew: Default::default(),
             policy: FIRST_POLICY,
@@ -189,11 +189,12 @@ impl World {
     }
 
     /// Lets some limits be answered from memory.
-    fn add_shares(&mut self, weather: Weather) {
+    fn add_shares(&mut self, fault_level: FaultLevel) {
         self.oracle.lock().unwrap().has_shares = true;
-        self.plan = weather.plan(&mut self.random, FAULTS_FROM, FAULTS_UNTIL);
-        (self.weather, self.customers) = (Some(weather), Some(Customers::new(self.random.fork())));
-        if weather == Weather::Calm {
+        self.fault_plan = fault_level.plan(&mut self.random, FAULTS_FROM, FAULTS_UNTIL);
+        (self.fault_level, self.share_clients) =
+            (Some(fault_level), Some(ShareClients::new(self.random.fork())));
+        if fault_level == FaultLevel::NoFailures {
             // So that no disk is slow enough to be a fault.
             self.nodes.iter_mut().for_each(|node| node.timing.election *= 3);
         }
@@ -211,19 +212,20 @@ impl World {
 
     /// A random node that has power and does not stand still.
     pub(super) fn random_running_node(&self, random: &mut Random) -> Option<usize> {
-        let up = self.nodes.iter().filter(|node| node.up.is_some() && node.paused_until.is_none());
-        let up: Vec<usize> = up.map(|node| node.number).collect();
-        random.pick(&up)
+        let process =
+            self.nodes.iter().filter(|node| node.process.is_some() && node.paused_until.is_none());
+        let process: Vec<usize> = process.map(|node| node.number).collect();
+        random.pick(&process)
     }
 
     /// The lease of the shareholders.
     pub(super) fn lease(&self) -> Lease {
-        LocalShareholder::lease_of(self.nodes[0].timing, &SMALL)
+        LocalShareHolder::lease_for(self.nodes[0].timing, &SMALL)
     }
 
     /// A node has answered from memory for a bucket. Returns whether it loses power.
-    pub(super) fn has_admitted(&mut self, node: usize) -> bool {
-        let crashes = core::mem::take(&mut self.crashes_next_shareholder);
+    pub(super) fn on_share_admission(&mut self, node: usize) -> bool {
+        let crashes = core::mem::take(&mut self.crashes_next_share_holder);
         if crashes {
             let down = self.random.pick(&[20, 100, 300, 3000]).unwrap();
             self.crash(node, down);
@@ -231,25 +233,25 @@ impl World {
         crashes
     }
 
-    pub(super) fn up(&self, node: usize) -> &RunningNode {
-        self.nodes[node].up.as_ref().unwrap()
+    pub(super) fn running_node(&self, node: usize) -> &RunningNode {
+        self.nodes[node].process.as_ref().unwrap()
     }
 
     pub(super) fn policy_at(&self, node: usize) -> u64 {
-        self.up(node).host.policy_version()
+        self.running_node(node).host.policy_version()
     }
 
-    pub(super) fn ask(
+    pub(super) fn submit(
         &self,
         node: usize,
-        group: &Group,
+        batch: &CommandBatch,
         policy: u64,
-    ) -> oneshot::Receiver<Result<AppliedGroup, Undecided>> {
-        self.up(node).running.proposals.perform(group, policy, None)
+    ) -> oneshot::Receiver<Result<AppliedBatch, SubmitError>> {
+        self.running_node(node).cluster_node.proposals.submit(batch, policy, None)
     }
 
     /// A node decided a request that was sent at `called_at`.
-    pub(super) fn decided(&mut self, node: usize, called_at: u64) {
+    pub(super) fn record_decision(&mut self, node: usize, called_at: u64) {
         if self.healed_at.is_some_and(|healed_at| called_at >= healed_at * TICK_NANOS) {
             self.has_decided[node] = true;
             if !self.has_decided.contains(&false) {
@@ -260,23 +262,23 @@ impl World {
 
     // How the world advances.
 
-    fn note(&self, words: &[u64], what: impl FnOnce() -> String) {
-        self.oracle.lock().unwrap().note(what, words);
+    fn record_event(&self, words: &[u64], describe: impl FnOnce() -> String) {
+        self.oracle.lock().unwrap().record_event(describe, words);
     }
 
     fn start(&mut self, node: usize) {
         let started = self.nodes[node].start(&self.network, &self.now, &self.oracle);
-        self.note(&[5, node as u64], || format!("node {node} starts"));
+        self.record_event(&[5, node as u64], || format!("node {node} starts"));
         self.oracle.lock().unwrap().require(started);
         if self.departure.is_some() {
-            self.keep_standing(node);
+            self.spawn_member_sync(node);
         }
     }
 
     fn crash(&mut self, node: usize, down: u64) {
-        self.note(&[6, node as u64], || format!("node {node} loses power for {down} ms"));
-        if self.oracle.lock().unwrap().has_buyers {
-            self.nodes[node].store_arrears();
+        self.record_event(&[6, node as u64], || format!("node {node} loses power for {down} ms"));
+        if self.oracle.lock().unwrap().has_ledger_clients {
+            self.nodes[node].save_deferred_writes();
         }
         self.nodes[node].crash(&self.network);
         self.nodes[node].down_until = self.tick + down;
@@ -285,62 +287,65 @@ impl World {
     pub(super) fn leader(&self) -> Option<usize> {
         let leads = |node: &&Node| {
             node.paused_until.is_none()
-                && node.up.as_ref().is_some_and(|up| up.running.raft.is_leader())
+                && node
+                    .process
+                    .as_ref()
+                    .is_some_and(|process| process.cluster_node.raft.is_leader())
         };
         self.nodes.iter().find(leads).map(|node| node.number)
     }
 
-    fn is_broken(&self) -> bool {
+    fn has_violation(&self) -> bool {
         self.oracle.lock().unwrap().violation.is_some()
     }
 
     /// Advances those who ask in some scenarios only.
-    fn step_askers(&mut self, asks: bool) {
-        if let Some(mut customers) = self.customers.take() {
-            customers.step(self, asks);
-            self.customers = Some(customers);
+    fn step_scenario_clients(&mut self, may_send: bool) {
+        if let Some(mut share_clients) = self.share_clients.take() {
+            share_clients.step(self, may_send);
+            self.share_clients = Some(share_clients);
         }
-        if let Some(mut callers) = self.callers.take() {
-            callers.step(self, asks);
-            self.callers = Some(callers);
+        if let Some(mut fallback_clients) = self.fallback_clients.take() {
+            fallback_clients.step(self, may_send);
+            self.fallback_clients = Some(fallback_clients);
         }
-        if let Some(mut buyers) = self.buyers.take() {
-            self.note_skew();
-            if buyers.is_short_of_memory {
+        if let Some(mut ledger_clients) = self.ledger_clients.take() {
+            self.record_skew();
+            if ledger_clients.has_memory_pressure {
                 self.vary_memory();
             }
-            buyers.step(self, asks);
-            self.buyers = Some(buyers);
+            ledger_clients.step(self, may_send);
+            self.ledger_clients = Some(ledger_clients);
         }
-        let mut payers = core::mem::take(&mut self.payers);
-        payers.iter_mut().for_each(|payer| payer.step(self, asks));
-        self.payers = payers;
-        self.step_subscribers(asks);
+        let mut totals_clients = core::mem::take(&mut self.totals_clients);
+        totals_clients.iter_mut().for_each(|totals_client| totals_client.step(self, may_send));
+        self.totals_clients = totals_clients;
+        self.step_subscribers(may_send);
         let mut writers = core::mem::take(&mut self.writers);
-        writers.iter_mut().for_each(|writer| writer.step(self, asks));
+        writers.iter_mut().for_each(|writer| writer.step(self, may_send));
         self.writers = writers;
     }
 
     /// Advances everything by one millisecond.
-    fn step(&mut self, clients: &mut [Client], asks: bool) {
+    fn step(&mut self, clients: &mut [Client], may_send: bool) {
         self.tick += 1;
         self.now.store(self.nanos(), Ordering::Relaxed);
         self.oracle.lock().unwrap().now = self.nanos();
         self.network.tick(self.tick);
         self.end_faults();
         if self.healed_at.is_none() {
-            self.fire_faults();
+            self.inject_faults();
         }
         for client in clients {
-            client.step(self, asks);
+            client.step(self, may_send);
         }
-        self.step_askers(asks);
+        self.step_scenario_clients(may_send);
         let mut order: Vec<usize> = (0..self.nodes.len()).collect();
         self.random.shuffle(&mut order);
         for number in order {
-            let votes = self.oracle.lock().unwrap().votes.of(number);
+            let votes = self.oracle.lock().unwrap().votes.last_saved(number);
             let node = &mut self.nodes[number];
-            let Some(up) = &node.up else {
+            let Some(process) = &node.process else {
                 if node.down_until <= self.tick {
                     self.start(number);
                 }
@@ -353,30 +358,30 @@ impl World {
                 }
                 _ => node.paused_until = None,
             }
-            up.run(core::mem::take(&mut node.missed_ticks));
+            process.run(core::mem::take(&mut node.missed_ticks));
             // Each node sweeps at other times.
-            if self.random.in_thousand(4) {
-                let now = up.running.proposals.applied().now;
-                up.host.state().sweep(&mut SweepCursor::default(), || now);
+            if self.random.chance_per_mille(4) {
+                let now = process.cluster_node.proposals.applied().now;
+                process.host.state().sweep(&mut SweepCursor::default(), || now);
             }
             if let (Some(log_id), Some(state)) =
-                (up.running.proposals.applied().log_id, up.host.last())
+                (process.cluster_node.proposals.applied().log_id, process.host.last_state())
             {
-                self.oracle.lock().unwrap().reached(number, log_id.index, state);
+                self.oracle.lock().unwrap().on_applied_index(number, log_id.index, state);
             }
-            self.failed_snapshots += u64::from(node.home.take_fault_happened());
-            if node.home.has_lost_power() || up.has_left.load(Ordering::Relaxed) {
+            self.failed_snapshots += u64::from(node.data_disk.take_fault_fired());
+            if node.data_disk.has_lost_power() || process.has_left.load(Ordering::Relaxed) {
                 let down = self.random.between(1, 500);
                 self.crash(number, down);
                 continue;
             }
-            if up.has_failed.load(Ordering::Relaxed) {
+            if process.has_failed.load(Ordering::Relaxed) {
                 self.failed_logs += 1;
                 let down = self.random.between(50, 500);
                 self.crash(number, down);
                 continue;
             }
-            let voted = self.oracle.lock().unwrap().votes.of(number);
+            let voted = self.oracle.lock().unwrap().votes.last_saved(number);
             let voted_for_other = voted != votes
                 && voted.is_some_and(|vote| vote.node != id(number) && !vote.is_committed);
             if self.crashes_next_voter && voted_for_other {
@@ -393,75 +398,82 @@ impl World {
         let oracle = self.oracle.lock().unwrap();
         oracle.policies.check()?;
         oracle.permits.check()?;
-        oracle.turns.check()?;
+        oracle.delays.check()?;
         let keys = (0..KEYS).map(Limit::PerKey);
         let bounded = [Limit::Hot, Limit::Sliding, Limit::DayBucket, Limit::Day];
         for limit in bounded.into_iter().chain(keys) {
-            over_admission::check(limit, &oracle.done)?;
+            over_admission::check(limit, &oracle.finished_checks)?;
         }
         for node in &self.nodes {
-            let Some(up) = &node.up else { continue };
-            let (table, now) = (up.host.state().table(), up.running.proposals.applied().now);
+            let Some(process) = &node.process else { continue };
+            let (table, now) =
+                (process.host.state().table(), process.cluster_node.proposals.applied().now);
             let used = |limit: Limit| {
                 let mut readings = Vec::new();
                 let charges = [limit.charge(0)];
-                let peeked = table.pin().peek(&charges, &mut Stamp::new(|| now), &mut readings);
-                peeked.map_err(|refusal| refusal.to_string())?;
+                let peeked =
+                    table.pin().peek(&charges, &mut DecisionClock::new(|| now), &mut readings);
+                peeked.map_err(|refused| refused.to_string())?;
                 readings[0].fill.used().ok_or_else(|| "the counter counts nothing".to_owned())
             };
             all_or_none::check(used(Limit::TwinBefore)?, used(Limit::TwinAfter)?)?;
             for limit in [Limit::Total, Limit::TwinBefore, Limit::TwinAfter, Limit::Day] {
-                lost_charges::check(limit, used(limit)?, &oracle.done)?;
+                lost_charges::check(limit, used(limit)?, &oracle.finished_checks)?;
             }
-            lost_charges::check(Limit::Amended, used(Limit::Amended)?, &oracle.done)?;
-            redis_sum::check(&up.host.state().store(), now.time, &oracle.additions)?;
-            request_ids::check(used(Limit::TotalById)?, &oracle.once)?;
-            let settled = clients.iter().flat_map(|of| &of.stream).map(|stream| stream.settled);
+            lost_charges::check(Limit::Amended, used(Limit::Amended)?, &oracle.finished_checks)?;
+            redis_sum::check(&process.host.state().store(), now.time, &oracle.additions)?;
+            request_ids::check(used(Limit::TotalById)?, &oracle.charged_by_id)?;
+            let settled =
+                clients.iter().flat_map(|of| &of.reservation_client).map(|client| client.settled);
             reservations::check(used(Limit::Budget)?, settled.sum())?;
         }
         Ok(())
     }
 
     /// Checks the limits that are answered from memory, once all reports have had time to arrive.
-    fn check_shares(&mut self, weather: Weather) -> Result<(), String> {
-        (0..REPORTS_ARRIVE).for_each(|_| self.step(&mut [], false));
+    fn check_shares(&mut self, fault_level: FaultLevel) -> Result<(), String> {
+        (0..SHARE_FLUSH_TICKS).for_each(|_| self.step(&mut [], false));
         let oracle = self.oracle.lock().unwrap();
         oracle.shares.check_bound()?;
-        let running = || self.nodes.iter().flat_map(|node| &node.up);
-        let up = running().max_by_key(|up| up.running.proposals.applied().log_id).unwrap();
-        let (state, now) = (up.host.state(), up.running.proposals.applied().now);
-        let registry = state.registry().clone();
+        let running = || self.nodes.iter().flat_map(|node| &node.process);
+        let up = running().max_by_key(|up| up.cluster_node.proposals.applied().log_id).unwrap();
+        let (state, now) = (up.host.state(), up.cluster_node.proposals.applied().now);
+        let registry = state.share_registry().clone();
         (self.tally.written_off, self.tally.had_shortage) =
             (registry.written_off(), oracle.had_shortage);
-        if weather != Weather::Storm && registry.written_off() > 0 {
+        if fault_level != FaultLevel::Severe && registry.written_off() > 0 {
             return Err(format!("{:?} were written off without a fault", registry.losses()));
         }
-        let is_running = |id| running().any(|up| up.running.shareholder.id() == Some(id));
-        let gone = registry
-            .shareholders()
-            .iter()
-            .filter(|shareholder| !is_running(shareholder.id))
-            .count();
-        let lost = registry.written_off() + gone as u64;
+        let is_running = |id| running().any(|up| up.cluster_node.share_holder.id() == Some(id));
+        let lost_holders =
+            registry.holders().iter().filter(|share_holder| !is_running(share_holder.id)).count();
+        let lost = registry.written_off() + lost_holders as u64;
         oracle.shares.check_flood(lost)?;
         oracle.shares.check_total(state, now, lost > 0)?;
-        if weather == Weather::Calm {
+        if fault_level == FaultLevel::NoFailures {
             oracle.shares.check_exact(state, now)?;
         }
         // Nothing is pending any more, so each shareholder has its whole share again.
         let has_share = |id| {
-            let shareholder =
-                registry.shareholders().iter().filter(|shareholder| Some(shareholder.id) == id);
-            shareholder
-                .flat_map(|shareholder| shareholder.shares())
-                .any(|share| share.limit == Plan::Total.id())
+            let share_holder =
+                registry.holders().iter().filter(|share_holder| Some(share_holder.id) == id);
+            share_holder
+                .flat_map(|share_holder| share_holder.shares())
+                .any(|share| share.limit == ShareLimit::Total.id())
         };
-        let shareholders = running().filter(|up| up.running.shareholder.is_answering());
-        for up in shareholders.filter(|up| has_share(up.running.shareholder.id())) {
+        let share_holders = running().filter(|up| up.cluster_node.share_holder.is_active());
+        for up in share_holders.filter(|up| has_share(up.cluster_node.share_holder.id())) {
             let (policy, now) = (up.host.policy_version(), up.now().unwrap());
-            let share = plans::shares(policy).into_iter().find(|it| it.limit == Plan::Total.id());
-            let charge = Plan::Total.charge((0, 0), share.unwrap().units, policy, now);
-            if up.running.shareholder.allow(&[charge], policy, now, &mut Vec::new()).is_none() {
+            let share = share_limits::shares(policy)
+                .into_iter()
+                .find(|candidate| candidate.limit == ShareLimit::Total.id());
+            let charge = ShareLimit::Total.charge((0, 0), share.unwrap().units, policy, now);
+            if up
+                .cluster_node
+                .share_holder
+                .try_allow(&[charge], policy, now, &mut Vec::new())
+                .is_none()
+            {
                 return Err("a shareholder has units pending that the log has long had".to_owned());
             }
         }
@@ -471,14 +483,14 @@ impl World {
     fn has_open_reservations(&self) -> bool {
         self.nodes
             .iter()
-            .flat_map(|node| &node.up)
+            .flat_map(|node| &node.process)
             .any(|up| up.host.state().reservations().counts().open > 0)
     }
 
     fn applied(&self) -> Vec<u64> {
         let applied = |node: &Node| {
-            let up = node.up.as_ref()?;
-            Some(up.running.proposals.applied().log_id.map_or(0, |log_id| log_id.index))
+            let process = node.process.as_ref()?;
+            Some(process.cluster_node.proposals.applied().log_id.map_or(0, |log_id| log_id.index))
         };
         self.nodes.iter().map(|node| applied(node).unwrap_or_default()).collect()
     }
@@ -486,55 +498,58 @@ impl World {
     fn run(&mut self, clients: &mut [Client]) -> Result<(), String> {
         (0..self.nodes.len()).for_each(|node| self.start(node));
         let members = (0..self.nodes.len()).map(|node| (id(node), member(node))).collect();
-        if let Some(up) = &self.nodes[0].up {
-            let running = Arc::clone(&up.running);
-            up.spawn(async move { _ = running.initialize(members).await });
+        if let Some(process) = &self.nodes[0].process {
+            let cluster_node = Arc::clone(&process.cluster_node);
+            process.spawn(async move { _ = cluster_node.initialize(members).await });
         }
         let broken = |world: &Self| match &world.oracle.lock().unwrap().violation {
-            Some(why) => Err(why.clone()),
+            Some(reason) => Err(reason.clone()),
             None => Ok(()),
         };
         if let Some(departure) = self.departure {
             self.replace_nodes(departure);
         }
-        while self.tick < FAULTS_UNTIL && !self.is_broken() {
+        while self.tick < FAULTS_UNTIL && !self.has_violation() {
             self.step(clients, true);
         }
         broken(self)?;
         self.heal();
         let healed_at = self.tick;
-        while !self.is_broken()
-            && self.tick < healed_at + recovery::DECIDES_WITHIN
+        while !self.has_violation()
+            && self.tick < healed_at + recovery::RECOVERY_TICKS_MAX
             && (self.tick < healed_at + HEALED_TICKS_MIN || self.has_decided.contains(&false))
         {
             self.step(clients, true);
         }
         broken(self)?;
-        recovery::decides(&self.has_decided)?;
-        let until = self.tick + recovery::SETTLES_WITHIN;
+        recovery::check_all_decide(&self.has_decided)?;
+        let until = self.tick + recovery::CONVERGENCE_TICKS_MAX;
         let waiting =
             |clients: &[Client]| clients.iter().filter(|client| !client.is_done()).count();
-        while !self.is_broken()
+        while !self.has_violation()
             && self.tick < until
-            && (recovery::settles(&self.applied(), waiting(clients)).is_err()
+            && (recovery::check_converged(&self.applied(), waiting(clients)).is_err()
                 || self.has_open_reservations()
                 || !self.writers.iter().all(Writer::is_done)
-                || !self.payers.iter().all(Payer::is_done)
+                || !self.totals_clients.iter().all(TotalsClient::is_done)
                 || !self.subscribers.iter().all(Subscriber::is_done)
-                || self.callers.as_ref().is_some_and(|callers| !callers.is_done())
-                || self.customers.as_ref().is_some_and(|it| !it.is_done()))
+                || self
+                    .fallback_clients
+                    .as_ref()
+                    .is_some_and(|fallback_clients| !fallback_clients.is_done())
+                || self.share_clients.as_ref().is_some_and(|customers| !customers.is_done()))
         {
             self.step(clients, false);
         }
         broken(self)?;
-        recovery::settles(&self.applied(), waiting(clients))?;
-        if self.callers.is_some() {
-            self.check_local().map_err(|violation| violation.0)
-        } else if self.buyers.is_some() {
+        recovery::check_converged(&self.applied(), waiting(clients))?;
+        if self.fallback_clients.is_some() {
+            self.check_local_fallback().map_err(|violation| violation.0)
+        } else if self.ledger_clients.is_some() {
             self.check_ledger().map_err(|wrong| wrong.0)
         } else if !self.subscribers.is_empty() {
             self.check_plans().map_err(|wrong| wrong.0)
-        } else if !self.payers.is_empty() {
+        } else if !self.totals_clients.is_empty() {
             self.check_totals().map_err(|wrong| wrong.0)
         } else {
             self.check_all(clients)
@@ -542,7 +557,7 @@ impl World {
         if !self.writers.is_empty() {
             self.check_writes()?;
         }
-        self.weather.map_or(Ok(()), |weather| self.check_shares(weather))?;
+        self.fault_level.map_or(Ok(()), |fault_level| self.check_shares(fault_level))?;
         self.check_replay()
     }
 
@@ -550,10 +565,10 @@ impl World {
     fn check_replay(&mut self) -> Result<(), String> {
         let number = self.random.below(self.nodes.len() as u64) as usize;
         // A node applies what a majority has on disk. Its own disk may be behind.
-        let up = self.up(number);
-        let applied = up.running.proposals.applied().log_id.map(|log_id| log_id.index);
-        let expected = (applied, up.host.last());
-        (0..DISK_CATCHES_UP).for_each(|_| self.step(&mut [], false));
+        let up = self.running_node(number);
+        let applied = up.cluster_node.proposals.applied().log_id.map(|log_id| log_id.index);
+        let expected = (applied, up.host.last_state());
+        (0..DISK_FLUSH_TICKS).for_each(|_| self.step(&mut [], false));
         let replayed = self.nodes[number].replay(applied, &self.oracle)?;
         // Shareholders go on reporting, so a snapshot may have passed that entry. The oracle has
         // compared it.
@@ -563,7 +578,7 @@ impl World {
             ));
         }
         match &self.oracle.lock().unwrap().violation {
-            Some(why) => Err(why.clone()),
+            Some(reason) => Err(reason.clone()),
             None => Ok(()),
         }
     }
@@ -575,7 +590,7 @@ pub(super) enum Scenario {
     /// Limits on the log, under the faults that the seed draws.
     Log,
     /// The same under these faults.
-    Faults(Vec<Planned>),
+    Faults(Vec<PlannedFault>),
     /// Also limits that are answered from memory.
     Shares,
     /// Limits that answer locally, asked through the service.
@@ -593,7 +608,7 @@ pub(super) enum Scenario {
     /// The same with a member that knows no holds, so that they never begin.
     PlansWithoutHolds,
     /// Early replies to Redis clients, beside limits on the log.
-    Early,
+    EarlyReplies,
 }
 
 /// Runs a seed on this thread.
@@ -601,7 +616,7 @@ pub(super) fn run(seed: u64, scenario: Scenario, is_verbose: bool) -> Report {
     super::random::seed_thread(seed);
     let mut world = World::new(seed, is_verbose);
     let count = match scenario {
-        Scenario::Shares | Scenario::Early => 1,
+        Scenario::Shares | Scenario::EarlyReplies => 1,
         Scenario::Outages | Scenario::Totals | Scenario::Bills | Scenario::FullMemory => 0,
         Scenario::Departures => 0,
         Scenario::Plans | Scenario::PlansWithoutHolds => 0,
@@ -609,14 +624,14 @@ pub(super) fn run(seed: u64, scenario: Scenario, is_verbose: bool) -> Report {
     };
     match scenario {
         Scenario::Log => {}
-        Scenario::Faults(plan) => world.plan = plan,
-        Scenario::Shares => world.add_shares(Weather::of(seed)),
-        Scenario::Outages => world.add_callers(seed),
-        Scenario::Totals => world.add_payers(seed),
-        Scenario::Bills => world.add_buyers(seed),
-        Scenario::FullMemory => world.add_buyers_short_of_memory(seed),
+        Scenario::Faults(fault_plan) => world.fault_plan = fault_plan,
+        Scenario::Shares => world.add_shares(FaultLevel::from_seed(seed)),
+        Scenario::Outages => world.add_fallback_clients(seed),
+        Scenario::Totals => world.add_totals_clients(seed),
+        Scenario::Bills => world.add_ledger_clients(seed),
+        Scenario::FullMemory => world.add_ledger_clients_low_memory(seed),
         Scenario::Departures => world.add_departures(seed),
-        Scenario::Early => world.add_writers(seed),
+        Scenario::EarlyReplies => world.add_writers(seed),
         Scenario::Plans => world.add_subscribers(seed),
         Scenario::PlansWithoutHolds => {
             world.add_subscribers(seed);
@@ -626,14 +641,14 @@ pub(super) fn run(seed: u64, scenario: Scenario, is_verbose: bool) -> Report {
     let mut clients: Vec<Client> =
         (0..count).map(|number| Client::new(number, world.random.fork())).collect();
     let result = world.run(&mut clients);
-    let missing = world.missing();
+    let missing = world.unfired_faults();
     let verdict = match result {
-        Err(why) => Verdict::Violated(why),
+        Err(reason) => Verdict::Violated(reason),
         Ok(()) if !missing.is_empty() => Verdict::Void(missing.join(", ")),
         Ok(()) => Verdict::Passed,
     };
     let mut fired = BTreeMap::new();
-    for planned in world.plan.iter().filter(|planned| planned.has_fired) {
+    for planned in world.fault_plan.iter().filter(|planned| planned.has_fired) {
         *fired.entry(planned.fault).or_default() += 1;
     }
     let oracle = world.oracle.lock().unwrap();
@@ -642,7 +657,7 @@ pub(super) fn run(seed: u64, scenario: Scenario, is_verbose: bool) -> Report {
         nodes: world.nodes.len(),
         trace: oracle.trace(),
         events: oracle.events,
-        entries: oracle.same_state.entries(),
+        entries: oracle.same_state.entry_count(),
         restores: oracle.restores,
         recovered_after: world.recovered_at.zip(world.healed_at).map(|(at, from)| at - from),
         tally: world.tally,

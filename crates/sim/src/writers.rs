@@ -6,18 +6,18 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
-use tollkeeper_engine::group::Undecided;
-use tollkeeper_redis::early::Fate;
-use tollkeeper_redis::lua::hash_of;
-use tollkeeper_redis::request::{Note, Unit, flag, put_command};
-use tollkeeper_service::{StoreRequest, Unconfirmed};
+use tollkeeper_engine::batch::SubmitError;
+use tollkeeper_redis::early::CommitStatus;
+use tollkeeper_redis::lua::sha1_hex;
+use tollkeeper_redis::request::{AtomicUnit, ResponsePart, flag, put_command};
+use tollkeeper_service::{StoreRequest, UnconfirmedReplies};
 
-use super::invariants::early_replies::{Heard, Write};
+use super::invariants::early_replies::{Write, WriteReply};
 use super::random::Random;
 use super::world::World;
 
 /// The key with the numbers of all writes.
-pub(super) const LIST: &[u8] = b"writes";
+pub(super) const LIST_KEY: &[u8] = b"writes";
 
 /// Also keeps a large key that expires soon. Each pair of keys agrees unless a script was applied
 /// in part. The key must exceed 512 bytes, or the log gets all of it instead of its changes.
@@ -32,79 +32,89 @@ const SCRIPT: &str = "for i = 1, tonumber(ARGV[3]) do end
     if redis.call('incr', 'length') ~= length then return redis.error_reply('ERR applied in part') end
     return length";
 
-enum Done {
+enum Completion {
     /// The answer to a write with this number, or to a `WATCH`.
-    Asked(Option<usize>, StoreRequest),
-    Waited(Option<Fate>),
+    Request(Option<usize>, StoreRequest),
+    Wait(Option<CommitStatus>),
 }
 
 #[derive(Default)]
 struct Connection {
     node: usize,
     boot: u64,
-    unconfirmed: Unconfirmed,
+    unconfirmed: UnconfirmedReplies,
     /// The numbers of its writes since the last `WAIT`.
     written: Vec<usize>,
     /// What its `WATCH` has got, and the length that it has read then.
     watched: Option<(Vec<u8>, usize)>,
     /// The length that its transaction must hear.
-    expects: Option<usize>,
-    pending: Option<Pin<Box<dyn Future<Output = Done>>>>,
+    expected_length: Option<usize>,
+    pending: Option<Pin<Box<dyn Future<Output = Completion>>>>,
 }
 
 pub(super) struct Writer {
     random: Random,
     connection: Option<Connection>,
     /// How many of a thousand commands are `WAIT`. One that waits often hardly ever sees a loss.
-    waits: u64,
+    wait_per_mille: u64,
     next_at: u64,
 }
 
 impl Writer {
     pub(super) fn new(mut random: Random) -> Self {
-        Self { waits: random.pick(&[0, 30, 150]).unwrap(), random, connection: None, next_at: 300 }
+        Self {
+            wait_per_mille: random.pick(&[0, 30, 150]).unwrap(),
+            random,
+            connection: None,
+            next_at: 300,
+        }
     }
 
     pub(super) fn is_done(&self) -> bool {
         self.connection.as_ref().is_none_or(|connection| connection.pending.is_none())
     }
 
-    pub(super) fn step(&mut self, world: &mut World, asks: bool) {
+    pub(super) fn step(&mut self, world: &mut World, may_send: bool) {
         self.connection.take_if(|connection| world.boot(connection.node) != connection.boot);
-        if asks && world.tick >= self.next_at && self.is_done() {
+        if may_send && world.tick >= self.next_at && self.is_done() {
             self.connect(world);
             self.send(world);
         }
 
-        let Some(connection) = self.connection.as_mut().filter(|it| !world.stands_still(it.node))
+        let Some(connection) =
+            self.connection.as_mut().filter(|candidate| !world.is_paused(candidate.node))
         else {
             return;
         };
         let Some(pending) = &mut connection.pending else { return };
-        let Poll::Ready(done) = world.up(connection.node).poll(pending.as_mut()) else { return };
+        let Poll::Ready(result) = world.running_node(connection.node).poll(pending.as_mut()) else {
+            return;
+        };
         connection.pending = None;
         self.next_at = world.tick + self.random.between(1, 40);
-        match done {
-            Done::Asked(number, request) => {
-                let heard = connection.hear(number, &request, world);
-                world.oracle.lock().unwrap().require(heard);
+        match result {
+            Completion::Request(number, request) => {
+                let checked = connection.on_reply(number, &request, world);
+                world.oracle.lock().unwrap().require(checked);
             }
-            Done::Waited(Some(Fate::Committed)) => {
+            Completion::Wait(Some(CommitStatus::Committed)) => {
                 for number in connection.written.drain(..) {
                     world.writes[number].is_confirmed = true;
                 }
             }
-            Done::Waited(Some(Fate::MaybeLost)) => self.connection = None,
-            Done::Waited(None) => {}
+            Completion::Wait(Some(CommitStatus::InDoubt)) => self.connection = None,
+            Completion::Wait(None) => {}
         }
     }
 
     fn connect(&mut self, world: &World) {
-        let is_at_leader = self.connection.as_ref().map(|it| it.node) == world.leader();
-        if self.connection.is_none() || self.random.in_thousand(if is_at_leader { 10 } else { 100 })
+        let is_at_leader =
+            self.connection.as_ref().map(|connection| connection.node) == world.leader();
+        if self.connection.is_none()
+            || self.random.chance_per_mille(if is_at_leader { 10 } else { 100 })
         {
             let any = world.random_running_node(&mut self.random);
-            let node = world.leader().filter(|_| self.random.in_thousand(700)).or(any);
+            let node = world.leader().filter(|_| self.random.chance_per_mille(700)).or(any);
             self.connection = node.map(|node| Connection {
                 node,
                 boot: world.boot(node),
@@ -114,15 +124,16 @@ impl Writer {
     }
 
     fn send(&mut self, world: &mut World) {
-        let Some(connection) = self.connection.as_mut().filter(|it| !world.stands_still(it.node))
+        let Some(connection) =
+            self.connection.as_mut().filter(|candidate| !world.is_paused(candidate.node))
         else {
             return;
         };
-        let service = Arc::clone(world.up(connection.node).host.service());
+        let service = Arc::clone(world.running_node(connection.node).host.service());
         let unconfirmed = connection.unconfirmed;
-        if self.random.in_thousand(self.waits) {
+        if self.random.chance_per_mille(self.wait_per_mille) {
             let within = Duration::from_millis(self.random.pick(&[5, 2000]).unwrap());
-            let wait = async move { Done::Waited(unconfirmed.confirm(&service, within).await) };
+            let wait = async move { Completion::Wait(unconfirmed.confirm(&service, within).await) };
             return connection.pending = Some(Box::pin(wait));
         }
 
@@ -131,68 +142,71 @@ impl Writer {
         let mut push = |flags, watched: &[u8], words: &[&[u8]]| {
             let mut commands = Vec::new();
             put_command(&mut commands, words.iter().copied());
-            Unit { flags, database: 0, watched, commands: &commands }.encode(&mut request.units);
+            AtomicUnit { flags, database: 0, watched, commands: &commands }
+                .encode(&mut request.units);
         };
         let (watched, length) = connection.watched.take().unzip();
-        connection.expects = length.map(|length| length + 1);
+        connection.expected_length = length.map(|length| length + 1);
         let number =
-            (watched.is_some() || self.random.in_thousand(900)).then_some(world.writes.len());
+            (watched.is_some() || self.random.chance_per_mille(900)).then_some(world.writes.len());
         if let Some(number) = number {
             world.writes.push(Write {
                 called_at: world.nanos(),
-                heard: Heard::Nothing,
+                reply: WriteReply::Missing,
                 is_confirmed: false,
             });
             // The first are too many for a worker.
-            let rounds = if self.random.in_thousand(20) { 30_000 } else { 0 };
-            let arguments =
-                [number as u64, self.random.between(1, 120), rounds].map(|it| it.to_string());
+            let rounds = if self.random.chance_per_mille(20) { 30_000 } else { 0 };
+            let arguments = [number as u64, self.random.between(1, 120), rounds]
+                .map(|candidate| candidate.to_string());
             let [number, millis, rounds] = arguments.each_ref().map(String::as_bytes);
             let flags = if watched.is_some() { flag::TRANSACTION } else { 0 };
-            let (hash, script) = (hash_of(SCRIPT.as_bytes()), SCRIPT.as_bytes());
+            let (hash, script) = (sha1_hex(SCRIPT.as_bytes()), SCRIPT.as_bytes());
             push(
                 flags,
                 &watched.unwrap_or_default(),
                 &[b"eval", &hash, b"0", number, millis, rounds, script],
             );
         } else {
-            push(0, b"", &[b"llen", LIST]);
-            push(0, b"", &[b"watch", LIST]);
+            push(0, b"", &[b"llen", LIST_KEY]);
+            push(0, b"", &[b"watch", LIST_KEY]);
         }
 
         connection.pending = Some(Box::pin(async move {
-            request.ask(&service, &|| service.now()).await;
-            Done::Asked(number, request)
+            request.execute(&service, &|| service.now()).await;
+            Completion::Request(number, request)
         }));
     }
 }
 
 impl Connection {
-    fn hear(
+    fn on_reply(
         &mut self,
         number: Option<usize>,
         request: &StoreRequest,
         world: &mut World,
     ) -> Result<(), String> {
-        world.tally.early += u64::from(request.unconfirmed != self.unconfirmed);
+        world.tally.early_replies += u64::from(request.unconfirmed != self.unconfirmed);
         self.unconfirmed = request.unconfirmed;
-        let leader = world.up(self.node).ask(|node| {
+        let leader = world.running_node(self.node).in_runtime(|node| {
             node.raft.as_leader().ok().map(|leader| leader.to_committed_leader_id().term)
         });
 
-        let mut heard = Heard::Refusal;
-        for note in Note::all(&request.answer) {
-            match (note, heard) {
-                (Note::Watched(watched), Heard::Length { length, .. }) => {
+        let mut write_reply = WriteReply::Refused;
+        for part in ResponsePart::decode_all(&request.response) {
+            match (part, write_reply) {
+                (ResponsePart::Watched(watched), WriteReply::Length { length, .. }) => {
                     self.watched = Some((watched.to_vec(), length));
                 }
-                (Note::Reply(b"*-1\r\n" | b"+OK\r\n"), _) => {}
-                (Note::Reply(reply), _) => {
+                (ResponsePart::Reply(b"*-1\r\n" | b"+OK\r\n"), _) => {}
+                (ResponsePart::Reply(reply), _) => {
                     let reply = String::from_utf8_lossy(reply);
-                    heard = match reply.rsplit(':').next().unwrap().trim_end().parse() {
-                        Ok(length) => Heard::Length { length, at: world.nanos(), leader },
-                        Err(_) if reply.contains(Undecided::Unknown.describe()) => Heard::Nothing,
-                        Err(_) if reply.starts_with("-CLUSTERDOWN") => Heard::Refusal,
+                    write_reply = match reply.rsplit(':').next().unwrap().trim_end().parse() {
+                        Ok(length) => WriteReply::Length { length, at: world.nanos(), leader },
+                        Err(_) if reply.contains(SubmitError::UnknownOutcome.describe()) => {
+                            WriteReply::Missing
+                        }
+                        Err(_) if reply.starts_with("-CLUSTERDOWN") => WriteReply::Refused,
                         Err(_) => return Err(format!("a writer hears {reply}")),
                     };
                 }
@@ -201,17 +215,16 @@ impl Connection {
         }
 
         let Some(number) = number else { return Ok(()) };
-        world.writes[number].heard = heard;
+        world.writes[number].reply = write_reply;
         self.written.push(number);
         let words = [10, number as u64];
-        world
-            .oracle
-            .lock()
-            .unwrap()
-            .note(|| format!("write {number} at node {}: {heard:?}", self.node), &words);
-        match (heard, self.expects) {
-            (Heard::Length { length, .. }, Some(expected)) if length != expected => {
-                Err(format!("a transaction has run although its key has changed: {heard:?}"))
+        world.oracle.lock().unwrap().record_event(
+            || format!("write {number} at node {}: {write_reply:?}", self.node),
+            &words,
+        );
+        match (write_reply, self.expected_length) {
+            (WriteReply::Length { length, .. }, Some(expected)) if length != expected => {
+                Err(format!("a transaction has run although its key has changed: {write_reply:?}"))
             }
             _ => Ok(()),
         }

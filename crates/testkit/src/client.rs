@@ -8,11 +8,11 @@ use tollkeeper_protocol::client::{
 };
 use tollkeeper_protocol::status::Code;
 
-use crate::wait::PATIENCE;
+use crate::wait::WAIT_TIMEOUT;
 
 /// Options for a client that does not give up because the machine is slow.
-pub fn patient() -> Options {
-    Options { deadline: PATIENCE, connect_within: PATIENCE, ..Options::default() }
+pub fn relaxed_options() -> Options {
+    Options { deadline: WAIT_TIMEOUT, connect_within: WAIT_TIMEOUT, ..Options::default() }
 }
 
 /// A client that returns errors as they are, and does not apply `when_unavailable`.
@@ -35,14 +35,16 @@ pub async fn check_under_load(client: &Client, handle: &Handle, args: &CheckArgs
     let began = Instant::now();
     loop {
         match client.check(handle, args).await {
-            Err(error) if code(&error) == Some(Code::NoQuorum) && began.elapsed() < PATIENCE => {}
+            Err(error)
+                if error_code(&error) == Some(Code::NoQuorum) && began.elapsed() < WAIT_TIMEOUT => {
+            }
             answer => return answer.unwrap(),
         }
     }
 }
 
 /// The error code of the server's answer, if there was one.
-pub fn code(error: &ClientError) -> Option<Code> {
+pub fn error_code(error: &ClientError) -> Option<Code> {
     match error {
         ClientError::Refused(refused) => Some(refused.code),
         _ => None,

@@ -6,8 +6,8 @@ use std::process::{Child, ChildStdout, Command, ExitStatus, Stdio};
 use std::sync::{Arc, Mutex, mpsc};
 use std::thread::JoinHandle;
 
-use crate::program::{Output, command, run};
-use crate::wait::{PATIENCE, until};
+use crate::binary::{Output, command, run};
+use crate::wait::{WAIT_TIMEOUT, until};
 use crate::{http, machine};
 
 /// A running server. It is killed when this is dropped.
@@ -17,9 +17,9 @@ pub struct Daemon {
     _stdout: BufReader<ChildStdout>,
     log: Option<Log>,
     /// Receives each line of the log.
-    logged: mpsc::Receiver<String>,
+    log_lines: mpsc::Receiver<String>,
     /// The line that the server printed when it was ready.
-    pub ready: String,
+    pub ready_line: String,
     /// Address of the binary protocol.
     pub address: SocketAddr,
     /// The admin address.
@@ -33,14 +33,14 @@ struct Log {
 }
 
 impl Log {
-    fn so_far(&self) -> String {
+    fn text_so_far(&self) -> String {
         self.text.lock().unwrap().clone()
     }
 
     /// The log of a server that has ended.
-    fn whole(self) -> String {
+    fn into_text(self) -> String {
         until("the log ends", || self.reader.is_finished());
-        self.so_far()
+        self.text_so_far()
     }
 }
 
@@ -48,7 +48,7 @@ impl Drop for Log {
     #[allow(clippy::print_stdout, reason = "it explains a failure")]
     fn drop(&mut self) {
         if std::thread::panicking() {
-            let text = self.so_far();
+            let text = self.text_so_far();
             let lines: Vec<&str> = text.lines().collect();
             println!(
                 "a server's log ends with:\n{}",
@@ -66,11 +66,11 @@ impl Daemon {
 
     /// The same with more arguments.
     pub fn start_with(arguments: &[&str]) -> Self {
-        Starting::new(&[&["--listen", "127.0.0.1:0"], arguments].concat()).ready()
+        StartingDaemon::new(&[&["--listen", "127.0.0.1:0"], arguments].concat()).wait_ready()
     }
 
     /// Runs `tollkeeper ARGUMENTS --server` with the address of this server.
-    pub fn ask(&self, arguments: &[&str]) -> Output {
+    pub fn client_command(&self, arguments: &[&str]) -> Output {
         run(command(arguments).args(["--server", &self.address.to_string()]))
     }
 
@@ -80,9 +80,9 @@ impl Daemon {
     }
 
     /// The address of a protocol, by its name in the ready line.
-    pub fn serves(&self, protocol: &str) -> SocketAddr {
-        address_after(&self.ready, &format!(" · {protocol} "))
-            .unwrap_or_else(|| panic!("no {protocol}: {}", self.ready))
+    pub fn address_for(&self, protocol: &str) -> SocketAddr {
+        address_after(&self.ready_line, &format!(" · {protocol} "))
+            .unwrap_or_else(|| panic!("no {protocol}: {}", self.ready_line))
     }
 
     /// Sends a request to the port for HTTP.
@@ -93,16 +93,16 @@ impl Daemon {
         headers: &[&str],
         body: &str,
     ) -> http::Response {
-        http::ask(self.serves("http"), method, path, headers, body).unwrap()
+        http::send_request(self.address_for("http"), method, path, headers, body).unwrap()
     }
 
     /// The id of its process.
-    pub fn id(&self) -> u32 {
+    pub fn pid(&self) -> u32 {
         self.child.id()
     }
 
     /// Resident memory, in bytes. The code of the program does not count: it is paged in when it first runs.
-    pub fn resident(&self) -> u64 {
+    pub fn resident_bytes(&self) -> u64 {
         let path = format!("/proc/{}/status", self.child.id());
         let status = std::fs::read_to_string(path).unwrap();
         let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:")).unwrap();
@@ -125,12 +125,12 @@ impl Daemon {
 
     /// All that the server has logged so far.
     pub fn log(&self) -> String {
-        self.log.as_ref().unwrap().so_far()
+        self.log.as_ref().unwrap().text_so_far()
     }
 
     /// Waits for a line of the log and returns it. The next call begins after that line.
     pub fn wait_for_log(&self, words: &str) -> String {
-        while let Ok(line) = self.logged.recv_timeout(PATIENCE) {
+        while let Ok(line) = self.log_lines.recv_timeout(WAIT_TIMEOUT) {
             if line.contains(words) {
                 return line;
             }
@@ -167,14 +167,14 @@ impl Daemon {
     }
 
     /// Whether the server has ended.
-    pub fn has_ended(&mut self) -> bool {
+    pub fn has_exited(&mut self) -> bool {
         self.child.try_wait().unwrap().is_some()
     }
 
     /// Waits until the server ends. Returns its exit status and its log.
     pub fn wait(mut self) -> (ExitStatus, String) {
         let status = self.child.wait().unwrap();
-        (status, self.log.take().unwrap().whole())
+        (status, self.log.take().unwrap().into_text())
     }
 }
 
@@ -198,22 +198,22 @@ fn address_after(ready: &str, word: &str) -> Option<SocketAddr> {
 }
 
 /// A server that is starting. It is killed when this is dropped.
-pub struct Starting {
+pub struct StartingDaemon {
     child: Option<Child>,
     stdout: Option<BufReader<ChildStdout>>,
     log: Option<Log>,
-    logged: Option<mpsc::Receiver<String>>,
+    log_lines: Option<mpsc::Receiver<String>>,
 }
 
-impl Starting {
+impl StartingDaemon {
     /// Starts `tollkeeper serve` with these arguments.
     pub fn new(arguments: &[&str]) -> Self {
-        Self::of(command(["serve"]).args(arguments))
+        Self::spawn(command(["serve"]).args(arguments))
     }
 
     /// Starts a command that runs a server.
-    pub fn of(command: &mut Command) -> Self {
-        machine::share();
+    pub fn spawn(command: &mut Command) -> Self {
+        machine::lock_shared();
         let mut child = command
             // As a variable, because a test can then still override it with `--admin`.
             .env("TOLLKEEPER_ADMIN", "127.0.0.1:0")
@@ -234,49 +234,49 @@ impl Starting {
             }
         });
         let (child, stdout) = (Some(child), Some(stdout));
-        Self { child, stdout, log: Some(Log { text, reader }), logged: Some(logged) }
+        Self { child, stdout, log: Some(Log { text, reader }), log_lines: Some(logged) }
     }
 
     /// Sends SIGTERM, and waits until the server ends.
     pub fn terminate(mut self) -> ExitStatus {
         signal(self.child.as_ref().unwrap(), "TERM");
-        until("the server ends after SIGTERM", || self.has_ended());
+        until("the server ends after SIGTERM", || self.has_exited());
         self.child.as_mut().unwrap().wait().unwrap()
     }
 
     /// Whether the server has ended.
-    pub fn has_ended(&mut self) -> bool {
+    pub fn has_exited(&mut self) -> bool {
         self.child.as_mut().unwrap().try_wait().unwrap().is_some()
     }
 
     /// All that the server has logged so far.
     pub fn log(&self) -> String {
-        self.log.as_ref().unwrap().so_far()
+        self.log.as_ref().unwrap().text_so_far()
     }
 
     /// Waits until the server is ready.
-    pub fn ready(self) -> Daemon {
-        self.or_ended().unwrap_or_else(|log| panic!("no ready line\n{log}"))
+    pub fn wait_ready(self) -> Daemon {
+        self.try_wait_ready().unwrap_or_else(|log| panic!("no ready line\n{log}"))
     }
 
     /// Waits until the server is ready. If it ends instead, returns its log.
-    pub fn or_ended(mut self) -> Result<Daemon, String> {
-        let mut ready = String::new();
+    pub fn try_wait_ready(mut self) -> Result<Daemon, String> {
+        let mut ready_line = String::new();
         let mut stdout = self.stdout.take().unwrap();
-        stdout.read_line(&mut ready).unwrap();
-        let addresses = (address_after(&ready, " binary "), address_after(&ready, "://"));
+        stdout.read_line(&mut ready_line).unwrap();
+        let addresses = (address_after(&ready_line, " binary "), address_after(&ready_line, "://"));
         let mut child = self.child.take().unwrap();
         let (Some(address), Some(admin)) = addresses else {
             let _ = child.kill();
             let _ = child.wait();
-            return Err(self.log.take().unwrap().whole());
+            return Err(self.log.take().unwrap().into_text());
         };
-        let (log, logged) = (self.log.take(), self.logged.take().unwrap());
-        Ok(Daemon { child, _stdout: stdout, log, logged, ready, address, admin })
+        let (log, log_lines) = (self.log.take(), self.log_lines.take().unwrap());
+        Ok(Daemon { child, _stdout: stdout, log, log_lines, ready_line, address, admin })
     }
 }
 
-impl Drop for Starting {
+impl Drop for StartingDaemon {
     fn drop(&mut self) {
         if let Some(child) = &mut self.child {
             let _ = child.kill();

@@ -8,8 +8,9 @@ pub struct Directory(pub PathBuf);
 impl Directory {
     /// Creates it on the disk of the build, because `/tmp` may be in memory.
     pub fn new(name: &str) -> Self {
-        let path =
-            profile_folder().with_file_name("tmp").join(format!("{name}-{}", std::process::id()));
+        let path = profile_directory()
+            .with_file_name("tmp")
+            .join(format!("{name}-{}", std::process::id()));
         std::fs::create_dir_all(&path).unwrap();
         Self(path)
     }
@@ -29,7 +30,7 @@ impl Drop for Directory {
 }
 
 /// Where cargo has built this test, such as `target/debug`. The test itself is in its folder `deps`.
-pub(crate) fn profile_folder() -> PathBuf {
+pub(crate) fn profile_directory() -> PathBuf {
     let test = std::env::current_exe().unwrap();
     test.ancestors().nth(2).unwrap().to_owned()
 }

@@ -8,14 +8,14 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 use tollkeeper_protocol::client::{Client, Cluster};
 
+use crate::binary::{Output, binary, command, command_for, run};
 use crate::client::{connect, options};
-use crate::daemon::{Daemon, Starting};
+use crate::daemon::{Daemon, StartingDaemon};
 use crate::directory::Directory;
 use crate::http;
-use crate::machine::skipped;
+use crate::machine::report_skipped;
 use crate::namespace::MountNamespace;
 use crate::ports::reserve;
-use crate::program::{Output, binary, command, command_of, run};
 use crate::wait::eventually;
 
 /// The library of Debian's package `libfaketime`.
@@ -26,11 +26,11 @@ pub const FAKETIME: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.
 pub const SMALL_LOG: (&str, &str) = ("TOLLKEEPER_LOG_MAX_BYTES", "134217728");
 
 /// Nodes learn each other's hashes once a second. This is enough for a few such rounds.
-const HASH_TIME: Duration = Duration::from_secs(5);
+const HASH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The addresses of one node.
 #[derive(Clone, Copy)]
-pub struct Seat {
+pub struct NodeAddresses {
     /// For the binary protocol.
     pub clients: SocketAddr,
     /// For operators.
@@ -44,7 +44,7 @@ pub struct Seat {
 /// The nodes of a cluster. Their numbers begin at 1, their indexes here at 0.
 pub struct Fleet {
     /// The addresses of each node.
-    pub seats: Vec<Seat>,
+    pub node_addresses: Vec<NodeAddresses>,
     /// The nodes that run and have joined.
     pub nodes: Vec<Option<Daemon>>,
     /// The path of the policy, from the fleet's directory. If it is empty, the nodes get no `--policy`.
@@ -69,17 +69,17 @@ impl Fleet {
         let directory = Directory::new(name);
         let policy = directory.write("policy.toml", policy);
         let addresses = reserve(3 * count);
-        let seat = |at: &[SocketAddr]| Seat {
+        let node_addresses = |at: &[SocketAddr]| NodeAddresses {
             clients: at[0],
             admin: at[1],
             peers: at[2],
             advertised: at[2],
         };
-        let seats = addresses.chunks(3).map(seat).collect();
+        let all_addresses = addresses.chunks(3).map(node_addresses).collect();
         let nodes = (0..count).map(|_| None).collect();
         Self {
             directory,
-            seats,
+            node_addresses: all_addresses,
             nodes,
             policy,
             environment: vec![Vec::new(); count],
@@ -99,7 +99,7 @@ impl Fleet {
 
     /// For tests that need the same leader throughout, also if the machine stalls.
     #[must_use]
-    pub fn patient(self) -> Self {
+    pub fn with_long_election_timeout(self) -> Self {
         self.with_flags(&["--election-timeout=1s"])
     }
 
@@ -113,9 +113,9 @@ impl Fleet {
     /// Starts the first `members` nodes, creates the cluster, and waits until each of them can decide.
     /// Every cluster of a test or a bench begins here, unless its beginning is what is tested.
     pub fn init(&mut self, members: usize) {
-        let starting: Vec<Starting> = (0..members).map(|node| self.start(node)).collect();
+        let starting: Vec<StartingDaemon> = (0..members).map(|node| self.start(node)).collect();
 
-        let list: Vec<String> = (0..members).map(|node| self.member(node)).collect();
+        let list: Vec<String> = (0..members).map(|node| self.member_arg(node)).collect();
         let mut init = vec!["cluster", "init"];
         init.extend(list.iter().flat_map(|member| ["--member", member]));
         eventually(|| {
@@ -124,48 +124,48 @@ impl Fleet {
         });
 
         for (node, starting) in starting.into_iter().enumerate() {
-            self.nodes[node] = Some(starting.ready());
+            self.nodes[node] = Some(starting.wait_ready());
         }
         self.await_ready();
     }
 
     /// A node in the form that `cluster init` and `cluster add` take.
-    pub fn member(&self, node: usize) -> String {
-        format!("{}={}", node + 1, self.seats[node].advertised)
+    pub fn member_arg(&self, node: usize) -> String {
+        format!("{}={}", node + 1, self.node_addresses[node].advertised)
     }
 
     /// The data directory of a node.
-    pub fn data(&self, node: usize) -> String {
+    pub fn data_directory(&self, node: usize) -> String {
         self.directory.0.join(format!("node-{}", node + 1)).display().to_string()
     }
 
     /// Starts a node without waiting for it.
-    pub fn start(&self, node: usize) -> Starting {
+    pub fn start(&self, node: usize) -> StartingDaemon {
         self.start_as(node, node as u64 + 1)
     }
 
     /// The same under another number, with the addresses and the data of `node`.
-    pub fn start_as(&self, node: usize, number: u64) -> Starting {
-        let mut serve = self.serve(node, number);
+    pub fn start_as(&self, node: usize, number: u64) -> StartingDaemon {
+        let mut serve = self.serve_command(node, number);
         if let Some(namespace) = &self.namespaces[node] {
-            return Starting::of(&mut namespace.inside(&serve));
+            return StartingDaemon::spawn(&mut namespace.wrap_command(&serve));
         }
         if !self.is_full_size && !self.flags.iter().any(|flag| flag == "--keep-log") {
             serve.envs([SMALL_LOG]);
         }
-        Starting::of(&mut serve)
+        StartingDaemon::spawn(&mut serve)
     }
 
-    fn serve(&self, node: usize, number: u64) -> Command {
-        let seat = self.seats[node];
-        let mut serve = command_of(&self.binaries[node], ["serve", "--cluster", "test"]);
+    fn serve_command(&self, node: usize, number: u64) -> Command {
+        let node_addresses = self.node_addresses[node];
+        let mut serve = command_for(&self.binaries[node], ["serve", "--cluster", "test"]);
         serve
             .current_dir(&self.directory.0)
-            .args(["--node-id", &number.to_string(), "--data", &self.data(node)])
+            .args(["--node-id", &number.to_string(), "--data", &self.data_directory(node)])
             // As a variable, so that `environment` can add a Unix socket.
-            .env("TOLLKEEPER_LISTEN", seat.clients.to_string())
-            .args(["--admin", &seat.admin.to_string()])
-            .args(["--peer-listen", &seat.peers.to_string()])
+            .env("TOLLKEEPER_LISTEN", node_addresses.clients.to_string())
+            .args(["--admin", &node_addresses.admin.to_string()])
+            .args(["--peer-listen", &node_addresses.peers.to_string()])
             .args(&self.flags)
             .envs(self.environment[node].iter().map(|(name, value)| (name, value)));
         if !self.policy.is_empty() {
@@ -179,25 +179,25 @@ impl Fleet {
 
     /// Starts stopped nodes again and waits until they serve.
     pub fn restart(&mut self, nodes: &[usize]) {
-        let starting: Vec<Starting> = nodes.iter().map(|&node| self.start(node)).collect();
+        let starting: Vec<StartingDaemon> = nodes.iter().map(|&node| self.start(node)).collect();
         for (&node, starting) in nodes.iter().zip(starting) {
-            self.nodes[node] = Some(starting.ready());
+            self.nodes[node] = Some(starting.wait_ready());
         }
     }
 
     /// Starts a node and adds it to the cluster.
     pub fn join(&mut self, node: usize) {
         let starting = self.start(node);
-        let added = self.at_leader(&["cluster", "add", &self.member(node)]);
+        let added = self.leader_command(&["cluster", "add", &self.member_arg(node)]);
         assert_eq!(added.code, 0, "{added:?}");
-        self.nodes[node] = Some(starting.ready());
+        self.nodes[node] = Some(starting.wait_ready());
     }
 
     /// Gives each node a wall clock that [`Fleet::set_clock`] sets. Returns `false` if the test must be
     /// skipped.
     pub fn fake_clocks(&mut self) -> bool {
         if !std::path::Path::new(FAKETIME).exists() {
-            skipped("libfaketime is not installed");
+            report_skipped("libfaketime is not installed");
             return false;
         }
         for node in 0..self.nodes.len() {
@@ -221,9 +221,9 @@ impl Fleet {
     }
 
     /// Gives each node a disk of its own. Returns `false` if the test must be skipped.
-    pub fn small_disks(&mut self, mebibytes: u64) -> bool {
+    pub fn mount_small_disks(&mut self, mebibytes: u64) -> bool {
         (0..self.nodes.len()).all(|node| {
-            let data = self.data(node);
+            let data = self.data_directory(node);
             let mount =
                 format!("mkdir -p {data} && mount -t tmpfs -o size={mebibytes}m none {data}");
             self.namespaces[node] = MountNamespace::new(&mount);
@@ -233,7 +233,7 @@ impl Fleet {
 
     /// Fills the small disk of a node, except for a mebibyte.
     pub fn fill_disk(&self, node: usize) {
-        let (data, disk) = (self.data(node), self.namespaces[node].as_ref().unwrap());
+        let (data, disk) = (self.data_directory(node), self.namespaces[node].as_ref().unwrap());
         let bytes = "$(( $(stat -f -c '%a * %S' .) - 1048576 ))";
         let fill = format!("fallocate -l {bytes} ballast");
         // The first attempt fails if the node begins a file just then.
@@ -242,12 +242,15 @@ impl Fleet {
 
     /// Undoes [`Fleet::fill_disk`].
     pub fn clear_disk(&self, node: usize) {
-        self.namespaces[node].as_ref().unwrap().run(&format!("rm {}/ballast", self.data(node)));
+        self.namespaces[node]
+            .as_ref()
+            .unwrap()
+            .run(&format!("rm {}/ballast", self.data_directory(node)));
     }
 
     /// Waits until a node has raised an alarm, and returns its text.
     pub fn await_alarm(&self, node: usize, name: &str) -> String {
-        self.until(name, |fleet| Some(fleet.status(node)?["alarms"][name].as_str()?.to_owned()))
+        self.wait_for(name, |fleet| Some(fleet.status(node)?["alarms"][name].as_str()?.to_owned()))
     }
 
     /// Stops a node with SIGTERM, and returns its log.
@@ -281,13 +284,13 @@ impl Fleet {
     }
 
     /// The ids of the processes of the running nodes.
-    pub fn processes(&self) -> Vec<u32> {
-        self.nodes.iter().flatten().map(Daemon::id).collect()
+    pub fn pids(&self) -> Vec<u32> {
+        self.nodes.iter().flatten().map(Daemon::pid).collect()
     }
 
     /// The address of each node for the binary protocol.
     pub fn addresses(&self) -> Vec<SocketAddr> {
-        self.seats.iter().map(|seat| seat.clients).collect()
+        self.node_addresses.iter().map(|node| node.clients).collect()
     }
 
     /// The indexes of the running nodes.
@@ -298,13 +301,13 @@ impl Fleet {
     /// Runs `tollkeeper ARGUMENTS --admin` with the address of a node, even if it has not joined
     /// yet.
     pub fn admin_command(&self, node: usize, arguments: &[&str]) -> Output {
-        run(command(arguments).args(["--admin", &self.seats[node].admin.to_string()]))
+        run(command(arguments).args(["--admin", &self.node_addresses[node].admin.to_string()]))
     }
 
     /// Runs a command that only the leader takes. An election can come at any time, so this goes on to
     /// the next leader if the node says that it does not lead.
-    pub fn at_leader(&self, arguments: &[&str]) -> Output {
-        self.until("the leader takes the command", |fleet| {
+    pub fn leader_command(&self, arguments: &[&str]) -> Output {
+        self.wait_for("the leader takes the command", |fleet| {
             let output = fleet.admin_command(fleet.leader(), arguments);
             let refusals = ["this node does not lead", "no leader with a majority can be reached"];
             (!refusals.iter().any(|words| output.stderr.contains(words))).then_some(output)
@@ -314,8 +317,8 @@ impl Fleet {
     /// Makes a node the leader. That takes an election, which a slow node can lose.
     pub fn make_leader(&self, node: usize) {
         let number = (node + 1).to_string();
-        self.until("the node takes over", |fleet| {
-            let output = fleet.at_leader(&["cluster", "transfer", &number]);
+        self.wait_for("the node takes over", |fleet| {
+            let output = fleet.leader_command(&["cluster", "transfer", &number]);
             assert!(output.code == 0 || output.stderr.contains("has not taken over"), "{output:?}");
             (output.stdout == format!("the leader is node {number}\n")).then_some(())
         });
@@ -330,20 +333,21 @@ impl Fleet {
 
     /// Waits until `look` returns a value.
     #[track_caller]
-    pub fn until<T>(&self, what: &str, mut look: impl FnMut(&Self) -> Option<T>) -> T {
-        eventually(|| look(self).ok_or(Awaited { what, fleet: self }))
+    pub fn wait_for<T>(&self, description: &str, mut poll: impl FnMut(&Self) -> Option<T>) -> T {
+        eventually(|| poll(self).ok_or(WaitDiagnostics { what: description, fleet: self }))
     }
 
     /// Waits until all running nodes are ready.
     pub fn await_ready(&self) {
-        self.await_ready_of(&self.running());
+        self.await_nodes_ready(&self.running());
     }
 
     /// Waits until these nodes are ready.
-    pub fn await_ready_of(&self, nodes: &[usize]) {
+    pub fn await_nodes_ready(&self, nodes: &[usize]) {
         for &node in nodes {
-            let ask = || http::ask(self.seats[node].admin, "GET", "/readyz", &[], "");
-            self.until("ready", |_| ask().ok().filter(|answer| answer.status == 200));
+            let probe =
+                || http::send_request(self.node_addresses[node].admin, "GET", "/readyz", &[], "");
+            self.wait_for("ready", |_| probe().ok().filter(|answer| answer.status == 200));
         }
     }
 
@@ -351,19 +355,19 @@ impl Fleet {
     /// table, although units were given back.
     pub fn await_caught_up(&self, node: usize, with: usize) {
         let applied = |node| self.status(node)?["applied"].as_u64();
-        let least = applied(with).unwrap();
-        self.until("the node catches up", |_| applied(node).filter(|index| *index >= least));
+        let min_index = applied(with).unwrap();
+        self.wait_for("the node catches up", |_| applied(node).filter(|index| *index >= min_index));
     }
 
     /// Has all nodes hash their tables at the same new entry, and compares the hashes.
     pub fn assert_tables_are_equal(&self) {
         let since = self.status(0).unwrap()["applied"].as_u64();
-        let mut asked_at: Option<Instant> = None;
-        let nodes = self.until("all nodes have a new hash", |fleet| {
+        let mut requested_at: Option<Instant> = None;
+        let nodes = self.wait_for("all nodes have a new hash", |fleet| {
             // A request is lost if its leader is deposed.
-            if asked_at.is_none_or(|at| at.elapsed() > HASH_TIME) {
+            if requested_at.is_none_or(|at| at.elapsed() > HASH_TIMEOUT) {
                 fleet.request_hash();
-                asked_at = Some(Instant::now());
+                requested_at = Some(Instant::now());
             }
             let nodes = fleet.status(0)?["nodes"].take();
             let at = [0, 1, 2].map(|node| nodes[node]["state_hash_at"].as_u64());
@@ -380,13 +384,19 @@ impl Fleet {
     pub fn request_hash(&self) {
         for node in self.running() {
             let json = ["content-type: application/json"];
-            let _ = http::ask(self.seats[node].admin, "POST", "/v1/cluster/hash", &json, "{}");
+            let _ = http::send_request(
+                self.node_addresses[node].admin,
+                "POST",
+                "/v1/cluster/hash",
+                &json,
+                "{}",
+            );
         }
     }
 
     /// Waits until a node says that it is the leader.
     pub fn leader(&self) -> usize {
-        self.until("a leader", |fleet| {
+        self.wait_for("a leader", |fleet| {
             fleet
                 .running()
                 .into_iter()
@@ -396,23 +406,23 @@ impl Fleet {
 
     /// A client of the whole cluster. It stays with a follower, so that tests use forwarding too.
     pub async fn cluster_client(&self, deadline: Duration) -> Cluster {
-        let addresses = self.seats.iter().map(|seat| seat.clients.to_string());
+        let addresses = self.node_addresses.iter().map(|node| node.clients.to_string());
         Cluster::connect(addresses, options(deadline)).await.unwrap().ignore_leader()
     }
 
     /// A client of one node.
     pub async fn client(&self, node: usize) -> Client {
-        connect(self.seats[node].clients, Duration::from_secs(10)).await
+        connect(self.node_addresses[node].clients, Duration::from_secs(10)).await
     }
 }
 
 /// What a test waits for. If it fails, it shows the status of each node.
-struct Awaited<'a> {
+struct WaitDiagnostics<'a> {
     what: &'a str,
     fleet: &'a Fleet,
 }
 
-impl fmt::Debug for Awaited<'_> {
+impl fmt::Debug for WaitDiagnostics<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let statuses = self.fleet.running().into_iter().map(|node| self.fleet.status(node));
         write!(f, "{}; {:?}", self.what, statuses.collect::<Vec<_>>())

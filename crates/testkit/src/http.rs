@@ -5,7 +5,7 @@ use std::net::{SocketAddr, TcpStream};
 
 use serde_json::Value;
 
-use crate::wait::PATIENCE;
+use crate::wait::WAIT_TIMEOUT;
 
 /// A response.
 #[derive(Debug)]
@@ -28,7 +28,7 @@ impl Response {
         let mut response =
             parsed.ok_or_else(|| Error::other(format!("not a response: {text:?}")))?;
         if response.header("transfer-encoding") == Some("chunked") {
-            response.body = unchunked(&response.body);
+            response.body = decode_chunked(&response.body);
         }
         Ok(response)
     }
@@ -53,7 +53,7 @@ impl Response {
     }
 }
 
-fn unchunked(mut body: &str) -> String {
+fn decode_chunked(mut body: &str) -> String {
     let mut whole = String::new();
     while let Some((length, rest)) = body.split_once("\r\n") {
         let length = usize::from_str_radix(length.trim(), 16).unwrap_or(0);
@@ -73,7 +73,7 @@ pub fn send(address: SocketAddr, bytes: &[u8]) -> String {
 
 fn try_send(address: SocketAddr, bytes: &[u8]) -> Result<String> {
     let mut stream = TcpStream::connect(address)?;
-    stream.set_read_timeout(Some(PATIENCE))?;
+    stream.set_read_timeout(Some(WAIT_TIMEOUT))?;
     // The server may answer a bad request and close before it has read all of it.
     let _ = stream.write_all(bytes);
     let mut answer = Vec::new();
@@ -82,7 +82,7 @@ fn try_send(address: SocketAddr, bytes: &[u8]) -> Result<String> {
 }
 
 /// Sends one request on a new connection. Fails if no complete response comes.
-pub fn ask(
+pub fn send_request(
     address: SocketAddr,
     method: &str,
     path: &str,
@@ -105,12 +105,12 @@ pub fn ask(
 
 /// Sends a GET, which must be answered.
 pub fn get(address: SocketAddr, path: &str) -> Response {
-    ask(address, "GET", path, &[], "").unwrap()
+    send_request(address, "GET", path, &[], "").unwrap()
 }
 
 /// Posts a body as JSON, whether it is valid or not.
 pub fn post(address: SocketAddr, path: &str, body: &str) -> Response {
-    ask(address, "POST", path, &["content-type: application/json"], body).unwrap()
+    send_request(address, "POST", path, &["content-type: application/json"], body).unwrap()
 }
 
 /// Reads from a socket until the end of the connection.

@@ -3,7 +3,7 @@
 //! | to | use |
 //! | --- | --- |
 //! | run a command | [`command`] and [`run`] |
-//! | start one server | [`Daemon`], or [`Starting`] if it may not get ready |
+//! | start one server | [`Daemon`], or [`StartingDaemon`] if it may not get ready |
 //! | start a cluster | [`Fleet::plan`], then [`Fleet::started`] |
 //! | get ports that outlast a server | [`reserve`] |
 //! | wait for an event | [`until`], or [`eventually`] for its result |
@@ -11,7 +11,7 @@
 //!
 //! What goes wrong here fails the test, so these functions panic and return no errors.
 
-mod program;
+mod binary;
 
 mod daemon;
 
@@ -31,12 +31,14 @@ mod namespace;
 
 mod machine;
 
-pub use client::{check_under_load, code, connect, patient};
-pub use daemon::{Daemon, Starting};
+pub use binary::{Output, binary, command, command_for, run};
+pub use client::{check_under_load, connect, error_code, relaxed_options};
+pub use daemon::{Daemon, StartingDaemon};
 pub use directory::Directory;
-pub use fleet::{FAKETIME, Fleet, SMALL_LOG, Seat};
-pub use machine::{ProcessorWaits, Turn, avoid_midnight, share, skipped, turn};
+pub use fleet::{FAKETIME, Fleet, NodeAddresses, SMALL_LOG};
+pub use machine::{
+    CpuWaitTimes, ExclusiveGuard, avoid_midnight, lock_exclusive, lock_shared, report_skipped,
+};
 pub use namespace::MountNamespace;
 pub use ports::reserve;
-pub use program::{Output, binary, command, command_of, run};
-pub use wait::{PATIENCE, eventually, eventually_async, eventually_within, until, until_async};
+pub use wait::{WAIT_TIMEOUT, eventually, eventually_async, eventually_within, until, until_async};

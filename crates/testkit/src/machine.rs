@@ -11,22 +11,22 @@ use std::time::{Duration, SystemTime};
 static MACHINE: RwLock<()> = RwLock::new(());
 
 /// How a test uses the machine.
-enum Claim {
+enum MachineGuard {
     Shared { _guard: RwLockReadGuard<'static, ()> },
-    Whole,
+    Exclusive,
 }
 
 thread_local! {
     /// Each test has a thread of its own, so its claim ends with it.
-    static CLAIM: RefCell<Option<Claim>> = const { RefCell::new(None) };
+    static CLAIM: RefCell<Option<MachineGuard>> = const { RefCell::new(None) };
 }
 
 /// While a test has this, no other test runs a server.
-pub struct Turn {
+pub struct ExclusiveGuard {
     _guard: RwLockWriteGuard<'static, ()>,
 }
 
-impl Drop for Turn {
+impl Drop for ExclusiveGuard {
     fn drop(&mut self) {
         CLAIM.set(None);
     }
@@ -34,24 +34,24 @@ impl Drop for Turn {
 
 /// For tests that load the machine or measure time. Beside such a load, the cluster of another test
 /// would miss heartbeats and lose its leader.
-pub fn turn() -> Turn {
-    CLAIM.set(Some(Claim::Whole));
-    Turn { _guard: MACHINE.write().unwrap_or_else(PoisonError::into_inner) }
+pub fn lock_exclusive() -> ExclusiveGuard {
+    CLAIM.set(Some(MachineGuard::Exclusive));
+    ExclusiveGuard { _guard: MACHINE.write().unwrap_or_else(PoisonError::into_inner) }
 }
 
-/// Waits until no other test has its [`turn`], and lets none begin until this test ends. Must be called
+/// Waits until no other test has its [`lock_exclusive`], and lets none begin until this test ends. Must be called
 /// on the test's own thread.
-pub fn share() {
+pub fn lock_shared() {
     let shared =
-        || Claim::Shared { _guard: MACHINE.read().unwrap_or_else(PoisonError::into_inner) };
-    CLAIM.with_borrow_mut(|claim| _ = claim.get_or_insert_with(shared));
+        || MachineGuard::Shared { _guard: MACHINE.read().unwrap_or_else(PoisonError::into_inner) };
+    CLAIM.with_borrow_mut(|machine_guard| _ = machine_guard.get_or_insert_with(shared));
 }
 
 /// For short tests with windows of a day or a month. If midnight is near, waits until it has passed.
 #[allow(clippy::disallowed_methods, reason = "servers in other processes follow this clock")]
 pub fn avoid_midnight() {
     const DAY: u64 = 86_400;
-    share();
+    lock_shared();
     let left = DAY - SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs() % DAY;
     if left < 30 {
         std::thread::sleep(Duration::from_secs(left + 1));
@@ -59,19 +59,19 @@ pub fn avoid_midnight() {
 }
 
 /// Prints that a test, or a part of one, is skipped, and why.
-pub fn skipped(why: &str) {
+pub fn report_skipped(reason: &str) {
     let thread = std::thread::current();
     let test = thread.name().unwrap_or("a test");
     // `eprintln!` would not do, because the test harness hides its text when a test passes.
-    let _ = writeln!(std::io::stderr(), "SKIPPED {test}: {why}");
+    let _ = writeln!(std::io::stderr(), "SKIPPED {test}: {reason}");
 }
 
 /// How long each thread of a process has waited for a processor so far.
-pub struct ProcessorWaits(BTreeMap<PathBuf, Duration>);
+pub struct CpuWaitTimes(BTreeMap<PathBuf, Duration>);
 
-impl ProcessorWaits {
+impl CpuWaitTimes {
     /// Reads them now.
-    pub fn of(process: u32) -> Self {
+    pub fn for_process(process: u32) -> Self {
         let threads = std::fs::read_dir(format!("/proc/{process}/task")).unwrap().flatten();
         let waits = threads.filter_map(|thread| {
             let stats = std::fs::read_to_string(thread.path().join("schedstat")).ok()?;
@@ -81,7 +81,7 @@ impl ProcessorWaits {
     }
 
     /// The longest that one thread has waited since then. Zero if the system does not say.
-    pub fn since(&self, before: &Self) -> Duration {
+    pub fn max_since(&self, before: &Self) -> Duration {
         let waits =
             self.0.iter().filter_map(|(thread, now)| now.checked_sub(*before.0.get(thread)?));
         waits.max().unwrap_or_default()

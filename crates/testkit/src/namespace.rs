@@ -3,7 +3,7 @@
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
 
-use crate::machine::skipped;
+use crate::machine::report_skipped;
 
 /// A mount namespace, in which a test can replace files. It ends when this is dropped.
 pub struct MountNamespace(Child);
@@ -25,13 +25,13 @@ impl MountNamespace {
             (read.is_ok() && line == "ready\n").then_some(namespace)
         });
         if ready.is_none() {
-            skipped("mount namespaces are not permitted here");
+            report_skipped("mount namespaces are not permitted here");
         }
         ready
     }
 
     /// The same command, but inside this namespace.
-    pub fn inside(&self, command: &Command) -> Command {
+    pub fn wrap_command(&self, command: &Command) -> Command {
         let mut inside = Command::new("nsenter");
         inside.arg(format!("--mount=/proc/{}/ns/mnt", self.0.id()));
         inside.arg("--").arg(command.get_program()).args(command.get_args());
@@ -49,7 +49,7 @@ impl MountNamespace {
     pub fn run(&self, script: &str) {
         let mut shell = Command::new("sh");
         shell.args(["-c", script]);
-        assert!(self.inside(&shell).status().unwrap().success(), "{script}");
+        assert!(self.wrap_command(&shell).status().unwrap().success(), "{script}");
     }
 }
 

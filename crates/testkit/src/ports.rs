@@ -8,13 +8,13 @@ use std::ops::Range;
 const PORTS: Range<u16> = 20_000..30_000;
 
 /// Ports are reserved in blocks of this many.
-const BLOCK: usize = 16;
+const BLOCK_SIZE: usize = 16;
 
 /// Addresses that no other test gets, in this process or in another one.
 pub fn reserve(count: usize) -> Vec<SocketAddr> {
-    assert!(count <= BLOCK);
+    assert!(count <= BLOCK_SIZE);
     let address = |port| SocketAddr::from((Ipv4Addr::LOCALHOST, port));
-    let take = |first: u16| {
+    let try_reserve = |first: u16| {
         // A UDP socket is the lock of a block, until this process ends.
         std::mem::forget(UdpSocket::bind(address(first)).ok()?);
         let block: Vec<SocketAddr> = (first..).take(count).map(address).collect();
@@ -22,5 +22,5 @@ pub fn reserve(count: usize) -> Vec<SocketAddr> {
         // listener open for a moment.
         block.iter().all(|address| TcpStream::connect(address).is_err()).then_some(block)
     };
-    PORTS.step_by(BLOCK).find_map(take).expect("all ports are taken")
+    PORTS.step_by(BLOCK_SIZE).find_map(try_reserve).expect("all ports are taken")
 }

@@ -1,26 +1,26 @@
-//! Waits for events. Each function here looks again and again, and fails the test after [`PATIENCE`].
+//! Waits for events. Each function here looks again and again, and fails the test after [`WAIT_TIMEOUT`].
 
 use std::fmt::Debug;
 use std::time::{Duration, Instant};
 
 /// Longer than anything in these tests takes. A test that waits this long has failed.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The shortest and the longest pause between two looks. It grows with the wait, because a look may start
 /// a process.
-const PAUSE_MIN: Duration = Duration::from_millis(1);
-const PAUSE_MAX: Duration = Duration::from_millis(50);
+const POLL_INTERVAL_MIN: Duration = Duration::from_millis(1);
+const POLL_INTERVAL_MAX: Duration = Duration::from_millis(50);
 
 /// Waits until `holds` returns true.
 #[track_caller]
-pub fn until(what: &str, mut holds: impl FnMut() -> bool) {
-    eventually(|| holds().then_some(()).ok_or(what));
+pub fn until(description: &str, mut holds: impl FnMut() -> bool) {
+    eventually(|| holds().then_some(()).ok_or(description));
 }
 
 /// Tries until an attempt succeeds. Fails with the last error if that takes too long.
 #[track_caller]
 pub fn eventually<T, E: Debug>(attempt: impl FnMut() -> Result<T, E>) -> T {
-    eventually_within(PATIENCE, attempt)
+    eventually_within(WAIT_TIMEOUT, attempt)
 }
 
 /// Like [`eventually`], where the time is a promise, or a longer one is needed.
@@ -33,14 +33,14 @@ pub fn eventually_within<T, E: Debug>(
     loop {
         match attempt() {
             Ok(value) => return value,
-            Err(error) => std::thread::sleep(pause_after(began.elapsed(), time_max, &error)),
+            Err(error) => std::thread::sleep(next_poll_interval(began.elapsed(), time_max, &error)),
         }
     }
 }
 
 /// Like [`until`], without holding up other tasks.
-pub async fn until_async(what: &str, mut holds: impl AsyncFnMut() -> bool) {
-    eventually_async(async || holds().await.then_some(()).ok_or(what)).await;
+pub async fn until_async(description: &str, mut holds: impl AsyncFnMut() -> bool) {
+    eventually_async(async || holds().await.then_some(()).ok_or(description)).await;
 }
 
 /// Like [`eventually`], without holding up other tasks.
@@ -49,14 +49,14 @@ pub async fn eventually_async<T, E: Debug>(mut attempt: impl AsyncFnMut() -> Res
     loop {
         let pause = match attempt().await {
             Ok(value) => return value,
-            Err(error) => pause_after(began.elapsed(), PATIENCE, &error),
+            Err(error) => next_poll_interval(began.elapsed(), WAIT_TIMEOUT, &error),
         };
         tokio::time::sleep(pause).await;
     }
 }
 
 #[track_caller]
-fn pause_after(waited: Duration, time_max: Duration, awaited: &dyn Debug) -> Duration {
+fn next_poll_interval(waited: Duration, time_max: Duration, awaited: &dyn Debug) -> Duration {
     assert!(waited < time_max, "waited in vain for {time_max:?}: {awaited:?}");
-    (waited / 8).clamp(PAUSE_MIN, PAUSE_MAX)
+    (waited / 8).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX)
 }

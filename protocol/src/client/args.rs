@@ -6,7 +6,7 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::time::Duration;
 
-use super::connection::AnswerCopies;
+use super::connection::AnswerCopySender;
 use super::error::ClientError;
 use super::handle::Description;
 use super::trailers::Trailers;
@@ -27,7 +27,7 @@ type Amounts = Vec<(Cow<'static, str>, u64)>;
 
 /// Has values that are looked up only if the handle has a slot for them.
 #[cfg(feature = "tower")]
-pub(super) trait Fallback:
+pub(super) trait SlotFallback:
     core::fmt::Debug + Send + Sync + core::panic::RefUnwindSafe
 {
     fn get(&self, slot: &str) -> Option<&[u8]>;
@@ -53,10 +53,10 @@ pub struct CheckArgs {
     pub(super) trailers: Option<Arc<Trailers>>,
     /// Whether a value for a slot that the handle does not have is left out, and is no error.
     pub(super) ignores_unknown_slots: bool,
-    pub(super) copies: Option<AnswerCopies>,
+    pub(super) copies: Option<AnswerCopySender>,
     /// Fills the slots that have no value.
     #[cfg(feature = "tower")]
-    pub(super) fallback: Option<Arc<dyn Fallback>>,
+    pub(super) fallback: Option<Arc<dyn SlotFallback>>,
     /// Gets the frame of each answer, for the subject in it.
     #[cfg(feature = "tower")]
     pub(super) last_answer: Option<Arc<std::sync::Mutex<bytes::Bytes>>>,
@@ -174,7 +174,7 @@ impl CheckArgs {
     }
 
     /// The arguments of a last try, which has this id.
-    pub(super) fn last_try(self, id: Option<RequestId>) -> Self {
+    pub(super) fn for_last_attempt(self, id: Option<RequestId>) -> Self {
         Self { hints: self.hints.union(Flags::LAST_TRY), id, ..self }
     }
 
@@ -245,12 +245,12 @@ impl CheckArgs {
         if self.costs.is_empty() {
             return self.unnamed_costs.clone();
         }
-        in_order_of_meters(&self.costs, description, |meter| u64::from(meter == "requests"))
+        order_by_meter(&self.costs, description, |meter| u64::from(meter == "requests"))
     }
 
     /// The minimums in the order of the meters of `description`.
     pub(super) fn minimums_for(&self, description: &Description) -> Vec<u64> {
-        in_order_of_meters(&self.at_least, description, |_| COST_MAX)
+        order_by_meter(&self.at_least, description, |_| COST_MAX)
     }
 
     pub(super) fn request<'a>(
@@ -279,7 +279,7 @@ impl CheckArgs {
 
 /// One number for each meter of `description`, or none if there are no amounts. `unnamed` gives the
 /// number of a meter without an amount.
-fn in_order_of_meters(
+fn order_by_meter(
     amounts: &Amounts,
     description: &Description,
     unnamed: fn(&str) -> u64,

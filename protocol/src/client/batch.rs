@@ -99,7 +99,7 @@ impl Client {
         let outcomes = match self.exchange(frame, None, None).await {
             Ok(frame) => batch_answers(&frame, &known)?,
             Err(error) if error.is_unavailable() => {
-                items.iter().map(|_| Err(error.copy())).collect()
+                items.iter().map(|_| Err(error.duplicate())).collect()
             }
             Err(error) => return Err(error),
         };
@@ -126,7 +126,7 @@ impl Client {
             Err(ClientError::Refused(error)) if error.is_stale_handle() => {
                 match self.refresh(handle, known, &error).await {
                     Ok(fresh) => {
-                        self.decide_once(known, &fresh, args, DecisionRequest::Check(*intent)).await
+                        self.try_decide(known, &fresh, args, DecisionRequest::Check(*intent)).await
                     }
                     Err(error) => Err(error),
                 }

@@ -80,17 +80,17 @@ impl Client {
         id: Option<RequestId>,
     ) -> Result<SetAnswer, ClientError> {
         let known = handle.description();
-        let outcome = self.change_once(&known, &known, args, limit, change, id).await;
+        let outcome = self.try_change(&known, &known, args, limit, change, id).await;
         let Err(ClientError::Refused(error)) = &outcome else { return outcome };
         if limit.is_some() || !error.is_stale_handle() {
             return outcome;
         }
 
         let fresh = self.refresh(handle, &known, error).await?;
-        self.change_once(&known, &fresh, args, limit, change, id).await
+        self.try_change(&known, &fresh, args, limit, change, id).await
     }
 
-    async fn change_once(
+    async fn try_change(
         &self,
         written_for: &Description,
         description: &Description,

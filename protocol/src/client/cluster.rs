@@ -9,10 +9,10 @@
 //!
 //! If no node can decide exactly, one of them decides by itself: see the module `outage`.
 
+mod attempts;
 mod drain;
-mod ids;
+mod id_allocator;
 mod leader;
-mod tries;
 
 use alloc::string::String;
 use alloc::sync::Arc;
@@ -35,9 +35,9 @@ use crate::reservation::{ReservationId, Step};
 use crate::response::{ErrorAnswer, ReleaseAnswer, RenewAnswer, SetAnswer};
 use crate::status::Code;
 use drain::Drain;
-use ids::{IdGuard, Ids, NextId};
-use leader::Preference;
-use outage::Outage;
+use id_allocator::{IdAllocator, IdGuard, NextId};
+use leader::LeaderPreference;
+use outage::OutageState;
 
 /// Makes a call at one node after the other, until one answers. This is a macro because the
 /// compiler cannot prove that futures of borrowing closures are `Send`.
@@ -59,10 +59,10 @@ macro_rules! once {
     ($cluster:ident, $until:expr, |$node:ident, $within:ident, $taken:ident| $call:expr) => {{
         let until = $until;
         loop {
-            let $taken = $cluster.take_id(until, None).await?;
-            let mut tries = $cluster.tries(until);
+            let $taken = $cluster.acquire_id(until, None).await?;
+            let mut tries = $cluster.attempts(until);
             let outcome = at_any_node!(tries, |$node, $within| $call);
-            if !tries.is_forgotten(&outcome, $taken.id()) {
+            if !tries.needs_new_session(&outcome, $taken.id()) {
                 break outcome;
             }
         }
@@ -71,7 +71,7 @@ macro_rules! once {
 
 mod outage;
 #[cfg(feature = "tower")]
-mod steady;
+mod steady_retry;
 
 /// Connections to all nodes of a cluster. Clones share them. Requests go to one node as long as it
 /// answers, and then to the next one. While their answers come from the log they move to the
@@ -85,23 +85,23 @@ struct Inner {
     nodes: Vec<Client>,
     /// Index of the node in use.
     preferred: AtomicUsize,
-    preference: Preference,
+    leader_preference: LeaderPreference,
     drain: Drain,
-    ids: Ids,
+    ids: IdAllocator,
     deadline: Duration,
-    pause: Duration,
-    outage: std::sync::Mutex<Outage>,
+    backoff: Duration,
+    outage: std::sync::Mutex<OutageState>,
     /// Only the tower layer's cluster has this.
-    steady: Option<Steady>,
+    steady_retry: Option<SteadyRetry>,
 }
 
 /// Makes all tries equally long, and lets them go on until the deadline.
 #[derive(Debug)]
-struct Steady {
-    try_within: Duration,
-    pause_max: Duration,
+struct SteadyRetry {
+    attempt_timeout: Duration,
+    backoff_max: Duration,
     /// Locked while a session is opened, so that a burst of requests opens only one.
-    opening: Mutex<()>,
+    session_open_lock: Mutex<()>,
 }
 
 impl Cluster {
@@ -129,8 +129,10 @@ impl Cluster {
         files: SecretFiles,
     ) -> Result<Self, ClientError> {
         let node = |addr| NodeState::new(addr, options.clone(), files.clone(), Flags::RETRIES);
-        let connecting: Vec<_> =
-            addrs.into_iter().map(|addr| tokio::spawn(Client::begin(node(addr.into())))).collect();
+        let connecting: Vec<_> = addrs
+            .into_iter()
+            .map(|addr| tokio::spawn(Client::start_connecting(node(addr.into()))))
+            .collect();
 
         let mut nodes = Vec::with_capacity(connecting.len());
         let mut preferred = None;
@@ -149,26 +151,26 @@ impl Cluster {
     }
 
     /// Sends all tries of a request to the same node.
-    pub(super) fn of_one(node: Client) -> Self {
+    pub(super) fn from_node(node: Client) -> Self {
         Self::new(alloc::vec![node], 0, None)
     }
 
-    fn new(nodes: Vec<Client>, preferred: usize, steady: Option<Steady>) -> Self {
-        let Options { deadline, backoff_min: pause, .. } = nodes[preferred].state.options;
+    fn new(nodes: Vec<Client>, preferred: usize, steady_retry: Option<SteadyRetry>) -> Self {
+        let Options { deadline, backoff_min: backoff, .. } = nodes[preferred].state.options;
         let preferred = AtomicUsize::new(preferred);
-        let ids = Ids::default();
-        let outage = Outage::new(nodes.len()).into();
-        let preference = Preference::new(nodes.len());
+        let id_allocator = IdAllocator::default();
+        let outage = OutageState::new(nodes.len()).into();
+        let leader_preference = LeaderPreference::new(nodes.len());
         Self(Arc::new(Inner {
             nodes,
             preferred,
-            preference,
+            leader_preference,
             drain: Drain::default(),
-            ids,
+            ids: id_allocator,
             deadline,
-            pause,
+            backoff,
             outage,
-            steady,
+            steady_retry,
         }))
     }
 
@@ -197,7 +199,7 @@ impl Cluster {
         &self.0.nodes[0].state
     }
 
-    fn prefer(&self, node: usize) {
+    fn set_preferred(&self, node: usize) {
         self.0.preferred.store(node, Ordering::Relaxed);
     }
 
@@ -206,8 +208,8 @@ impl Cluster {
     /// # Errors
     /// Those of [`Client::prepare`].
     pub async fn prepare(&self, api: &str, class: Option<&str>) -> Result<Handle, ClientError> {
-        let mut tries = self.tries(self.until(None));
-        at_any_node!(tries, |node, _within| node.prepare(api, class))
+        let mut attempts = self.attempts(self.deadline_at(None));
+        at_any_node!(attempts, |node, _within| node.prepare(api, class))
     }
 
     /// Like [`Client::check`]. The check is charged once, however often it is sent, unless its
@@ -223,7 +225,7 @@ impl Cluster {
         let charge = DecisionRequest::Check(Intent::Charge);
         // A caller that sets an id wants the check to be charged once.
         let first = if args.id.is_some() { charge } else { DecisionRequest::FirstTry };
-        let outcome = self.ask(handle, args, first).await;
+        let outcome = self.request_decision(handle, args, first).await;
         self.preferred().or_fallback(handle, outcome)
     }
 
@@ -236,24 +238,25 @@ impl Cluster {
         id: ReservationId,
         step: Step<'_>,
     ) -> Result<Receipt, ClientError> {
-        let mut tries = self.tries(self.until(None));
-        at_any_node!(tries, |node, _within| node.follow_up(id, step))
+        let mut attempts = self.attempts(self.deadline_at(None));
+        at_any_node!(attempts, |node, _within| node.follow_up(id, step))
     }
 
     /// Makes a check, a peek or a reservation. It never makes an answer itself.
-    pub(super) async fn ask(
+    pub(super) async fn request_decision(
         &self,
         handle: &Handle,
         args: &CheckArgs,
         decision_request: DecisionRequest,
     ) -> Result<Answer, ClientError> {
-        let call = |node, args, decision_request| self.try_at(node, handle, args, decision_request);
-        self.exact_or_local(args, decision_request, call).await
+        let call =
+            |node, args, decision_request| self.attempt_at(node, handle, args, decision_request);
+        self.exact_or_fallback(args, decision_request, call).await
     }
 
     /// Makes one try. An older node without a quorum may fail open. For a steady cluster that is an
     /// error, so that the next node counts the request.
-    async fn try_at(
+    async fn attempt_at(
         &self,
         node: &Client,
         handle: &Handle,
@@ -267,24 +270,24 @@ impl Cluster {
         }
 
         let mut outcome = None;
-        if !is_last && !is_peek && self.0.preference.claim_leader_probe(node) {
+        if !is_last && !is_peek && self.0.leader_preference.claim_leader_probe(node) {
             let args = args.clone().no_forward();
-            let asked = node.decide_or_fail(handle, &args, decision_request).await;
-            outcome = self.answer_or_follow(asked);
+            let response = node.decide_or_fail(handle, &args, decision_request).await;
+            outcome = self.handle_probe_outcome(response);
         }
         let answer = match outcome {
             Some(outcome) => outcome?,
             None => node.decide_or_fail(handle, &args, decision_request).await?,
         };
 
-        self.0.preference.note(&answer);
+        self.0.leader_preference.record_answer(&answer);
         let is_logged = answer.provenance.log_index != 0;
         if is_last && is_logged {
             self.end_outage();
         }
 
         let is_undecided = answer.failed_open && !is_logged && !answer.is_local();
-        let is_steady = self.0.steady.is_some();
+        let is_steady = self.0.steady_retry.is_some();
         if is_undecided && !is_last && is_steady && node.server().is_in_cluster() {
             let error = ErrorAnswer::new(Code::UnknownOutcome, "the node failed open");
             return Err(ClientError::refused(&error));
@@ -297,7 +300,8 @@ impl Cluster {
     /// # Errors
     /// Those of [`Client::peek`].
     pub async fn peek(&self, handle: &Handle, args: &CheckArgs) -> Result<Answer, ClientError> {
-        let outcome = self.ask(handle, args, DecisionRequest::Check(Intent::Peek)).await;
+        let outcome =
+            self.request_decision(handle, args, DecisionRequest::Check(Intent::Peek)).await;
         self.preferred().or_fallback(handle, outcome)
     }
 
@@ -306,8 +310,8 @@ impl Cluster {
     /// # Errors
     /// Those of [`Client::usage`].
     pub async fn usage(&self, handle: &Handle, args: &CheckArgs) -> Result<String, ClientError> {
-        let mut tries = self.tries(self.until(args.deadline));
-        at_any_node!(tries, |node, _within| node.usage(handle, args))
+        let mut attempts = self.attempts(self.deadline_at(args.deadline));
+        at_any_node!(attempts, |node, _within| node.usage(handle, args))
     }
 
     /// Like [`Client::check_inline`]. The check is charged once, however often it is sent.
@@ -319,12 +323,12 @@ impl Cluster {
         limits: &[InlineLimit<'_>],
         form: Form,
     ) -> Result<Answer, ClientError> {
-        once!(self, self.until(None), |node, _within, taken| {
-            self.try_inline_at(node, limits, form, taken.id())
+        once!(self, self.deadline_at(None), |node, _within, taken| {
+            self.attempt_inline_at(node, limits, form, taken.id())
         })
     }
 
-    async fn try_inline_at(
+    async fn attempt_inline_at(
         &self,
         node: &Client,
         limits: &[InlineLimit<'_>],
@@ -333,12 +337,14 @@ impl Cluster {
     ) -> Result<Answer, ClientError> {
         self.0.drain.wait().await;
         let send = |flags| node.decide_inline(limits, form, Intent::Charge, Some(id), flags);
-        if self.0.preference.claim_leader_probe(node)
-            && let Some(outcome) = self.answer_or_follow(send(Flags::NO_FORWARD).await)
+        if self.0.leader_preference.claim_leader_probe(node)
+            && let Some(outcome) = self.handle_probe_outcome(send(Flags::NO_FORWARD).await)
         {
             return outcome;
         }
-        send(Flags::default()).await.inspect(|answer| self.0.preference.note(answer))
+        send(Flags::default())
+            .await
+            .inspect(|answer| self.0.leader_preference.record_answer(answer))
     }
 
     /// Like [`Client::set`]. It is performed once, however often it is sent.
@@ -352,7 +358,7 @@ impl Cluster {
         limit: Option<u16>,
         used: u64,
     ) -> Result<SetAnswer, ClientError> {
-        once!(self, self.until(args.deadline), |node, _within, taken| {
+        once!(self, self.deadline_at(args.deadline), |node, _within, taken| {
             node.set(handle, args, limit, used, Some(taken.id()))
         })
     }
@@ -368,7 +374,7 @@ impl Cluster {
         limit: Option<u16>,
         units: i64,
     ) -> Result<SetAnswer, ClientError> {
-        once!(self, self.until(args.deadline), |node, _within, taken| {
+        once!(self, self.deadline_at(args.deadline), |node, _within, taken| {
             node.adjust(handle, args, limit, units, Some(taken.id()))
         })
     }
@@ -379,8 +385,8 @@ impl Cluster {
     /// Those of [`Client::release`].
     pub async fn release(&self, permit: PermitId) -> Result<ReleaseAnswer, ClientError> {
         let _tracked = self.0.drain.track();
-        let mut tries = self.tries(self.until(None));
-        at_any_node!(tries, |node, _within| node.release(permit))
+        let mut attempts = self.attempts(self.deadline_at(None));
+        at_any_node!(attempts, |node, _within| node.release(permit))
     }
 
     /// Like [`Client::renew`].
@@ -392,42 +398,45 @@ impl Cluster {
         permit: PermitId,
         lease: Option<Duration>,
     ) -> Result<RenewAnswer, ClientError> {
-        let mut tries = self.tries(self.until(None));
-        at_any_node!(tries, |node, _within| node.renew(permit, lease))
+        let mut attempts = self.attempts(self.deadline_at(None));
+        at_any_node!(attempts, |node, _within| node.renew(permit, lease))
     }
 
-    fn until(&self, deadline: Option<Duration>) -> Instant {
+    fn deadline_at(&self, deadline: Option<Duration>) -> Instant {
         Instant::now() + deadline.unwrap_or(self.0.deadline)
     }
 
     /// Fails early if it is time for the request's last try, which needs no id.
-    async fn take_id(
+    async fn acquire_id(
         &self,
         until: Instant,
         last_within: Option<Duration>,
     ) -> Result<IdGuard<'_>, ClientError> {
         loop {
             let freed = self.0.ids.freed();
-            match self.0.ids.find() {
+            match self.0.ids.try_acquire() {
                 NextId::Id(id) => return Ok(id),
                 NextId::Full => timeout_at(until, freed).await.map_err(|_| ClientError::Busy)?,
                 NextId::NeedsSession => {
                     let mut _opening = None;
-                    if let Some(steady) = &self.0.steady {
+                    if let Some(steady_retry) = &self.0.steady_retry {
                         let late = |_| ClientError::TimedOut { after: self.0.deadline };
-                        _opening =
-                            Some(timeout_at(until, steady.opening.lock()).await.map_err(late)?);
-                        if let NextId::Id(id) = self.0.ids.find() {
+                        _opening = Some(
+                            timeout_at(until, steady_retry.session_open_lock.lock())
+                                .await
+                                .map_err(late)?,
+                        );
+                        if let NextId::Id(id) = self.0.ids.try_acquire() {
                             return Ok(id);
                         }
                     }
 
-                    let mut tries = self.tries(until).with_last_try(last_within);
-                    if tries.last_node().is_some() {
+                    let mut attempts = self.attempts(until).with_last_attempt(last_within);
+                    if attempts.last_attempt_node().is_some() {
                         return Err(ClientError::Busy);
                     }
-                    let session = at_any_node!(tries, |node, _within| node.session())?;
-                    self.0.ids.add(session);
+                    let session = at_any_node!(attempts, |node, _within| node.session())?;
+                    self.0.ids.add_session(session);
                 }
             }
         }
@@ -435,7 +444,7 @@ impl Cluster {
 }
 
 /// Whether another node, or the same one later, may give a better answer.
-pub(super) fn may_try_again(error: &ClientError) -> bool {
+pub(super) fn is_retryable(error: &ClientError) -> bool {
     match error {
         ClientError::Refused(error) => matches!(
             error.code,

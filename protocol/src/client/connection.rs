@@ -38,7 +38,7 @@ const KEEP_ALIVE_CALL: u64 = u64::MAX;
 /// The call id of requests with NO_REPLY. The server answers them only with an error that closes
 /// the connection. Errors about the connection itself have this id too, so the driver treats both
 /// alike.
-const UNANSWERED_CALL: u64 = 0;
+const NO_REPLY_CALL: u64 = 0;
 
 impl Envelope {
     /// The envelope of a frame in a [`Command`]. The driver sets the call id when it sends it.
@@ -51,7 +51,7 @@ impl Envelope {
 pub(super) struct Command {
     pub(super) frame: Bytes,
     pub(super) reply: Option<oneshot::Sender<Result<Bytes, ClientError>>>,
-    pub(super) copies: Option<AnswerCopies>,
+    pub(super) copies: Option<AnswerCopySender>,
 }
 
 impl Command {
@@ -63,10 +63,10 @@ impl Command {
 
 /// Gets a copy of each answer that has a permit or a reservation, even if its try was given up.
 /// Only the caller that sends all tries of a request knows whether to give those back.
-pub(super) type AnswerCopies = mpsc::Sender<Bytes>;
+pub(super) type AnswerCopySender = mpsc::Sender<Bytes>;
 
 /// Why a connection ended.
-enum End {
+enum CloseReason {
     /// All clients were dropped.
     Dropped,
     /// The connection was lost, for this reason.
@@ -91,16 +91,16 @@ pub(super) async fn drive(
 
     loop {
         let mut driver = Driver::new(&state, connection);
-        let end = driver.run(&mut queue).await;
-        for (_, waiting) in driver.waiting.drain() {
-            let _ = waiting.reply.send(Err(ClientError::Lost { addr: state.addr.clone() }));
+        let close_reason = driver.run(&mut queue).await;
+        for (_, pending_call) in driver.pending.drain() {
+            let _ = pending_call.reply.send(Err(ClientError::Lost { addr: state.addr.clone() }));
         }
         drop(driver);
 
-        match end {
-            End::Dropped => return,
-            End::Lost(reason) => state.emit(&Event::Disconnected { reason }),
-            End::WentAway => {
+        match close_reason {
+            CloseReason::Dropped => return,
+            CloseReason::Lost(reason) => state.emit(&Event::Disconnected { reason }),
+            CloseReason::WentAway => {
                 state.emit(&Event::Disconnected { reason: "the server left".into() });
             }
         }
@@ -130,7 +130,7 @@ async fn reconnect(state: &NodeState, queue: &mut mpsc::Receiver<Command>) -> Op
             tokio::select! {
                 command = queue.recv() => {
                     if let Some(reply) = command?.reply {
-                        let _ = reply.send(Err(error.copy()));
+                        let _ = reply.send(Err(error.duplicate()));
                     }
                 }
                 () = sleep_until(until) => break,
@@ -149,12 +149,12 @@ fn jittered(pause: Duration) -> Duration {
 }
 
 /// A caller that waits for an answer.
-struct Waiting {
+struct PendingCall {
     reply: oneshot::Sender<Result<Bytes, ClientError>>,
     /// Whether the request has a request id. The caller may then send it again, and gets the same
     /// permit.
     has_id: bool,
-    copies: Option<AnswerCopies>,
+    copies: Option<AnswerCopySender>,
 }
 
 /// Writes some of the output and flushes it. A later call continues if this one is dropped.
@@ -186,7 +186,7 @@ struct Driver<'s> {
     is_unflushed: bool,
     input: BytesMut,
     output: BytesMut,
-    waiting: HashMap<u64, Waiting>,
+    pending: HashMap<u64, PendingCall>,
     next_call: u64,
     in_flight_max: usize,
     going_away: bool,
@@ -205,7 +205,7 @@ impl<'s> Driver<'s> {
             is_unflushed: false,
             input,
             output: BytesMut::with_capacity(READ_BYTES),
-            waiting: HashMap::new(),
+            pending: HashMap::new(),
             next_call: 1,
             in_flight_max,
             going_away: false,
@@ -214,54 +214,54 @@ impl<'s> Driver<'s> {
         }
     }
 
-    async fn run(&mut self, queue: &mut mpsc::Receiver<Command>) -> End {
+    async fn run(&mut self, queue: &mut mpsc::Receiver<Command>) -> CloseReason {
         // Frames may have arrived together with the answer to HELLO.
-        if let Some(end) = self.take_answers() {
-            return end;
+        if let Some(close_reason) = self.dispatch_answers() {
+            return close_reason;
         }
 
         loop {
-            if self.going_away && self.waiting.is_empty() {
-                return End::WentAway;
+            if self.going_away && self.pending.is_empty() {
+                return CloseReason::WentAway;
             }
-            let has_room = !self.going_away && self.has_room();
+            let has_capacity = !self.going_away && self.has_capacity();
             let has_output = !self.output.is_empty() || self.is_unflushed;
             self.input.reserve(READ_BYTES);
-            let wake_at = self.wake_at();
+            let wake_at = self.keep_alive_at();
 
             tokio::select! {
-                command = queue.recv(), if has_room => {
+                command = queue.recv(), if has_capacity => {
                     let Some(command) = command else {
                         self.shut_down().await;
-                        return End::Dropped;
+                        return CloseReason::Dropped;
                     };
                     self.send(command);
-                    while self.has_room() && let Ok(command) = queue.try_recv() {
+                    while self.has_capacity() && let Ok(command) = queue.try_recv() {
                         self.send(command);
                     }
                 }
                 read = self.reader.read_buf(&mut self.input) => match read {
-                    Ok(0) if self.going_away && self.waiting.is_empty() => return End::WentAway,
-                    Ok(0) => return End::Lost("the server closed the connection".into()),
+                    Ok(0) if self.going_away && self.pending.is_empty() => return CloseReason::WentAway,
+                    Ok(0) => return CloseReason::Lost("the server closed the connection".into()),
                     Ok(_) => {
                         self.last_read_at = Instant::now();
-                        if let Some(end) = self.take_answers() {
-                            return end;
+                        if let Some(close_reason) = self.dispatch_answers() {
+                            return close_reason;
                         }
                     }
-                    Err(error) => return End::Lost(error.to_string()),
+                    Err(error) => return CloseReason::Lost(error.to_string()),
                 },
                 written = write(&mut self.writer, &mut self.output, &mut self.is_unflushed),
                     if has_output =>
                 {
                     self.last_write_at = Instant::now();
                     if let Err(error) = written {
-                        return End::Lost(error.to_string());
+                        return CloseReason::Lost(error.to_string());
                     }
                 }
                 () = sleep_until(wake_at) => {
-                    if let Some(end) = self.wake() {
-                        return end;
+                    if let Some(close_reason) = self.on_keep_alive_timer() {
+                        return close_reason;
                     }
                 }
             }
@@ -269,8 +269,8 @@ impl<'s> Driver<'s> {
     }
 
     /// Whether another request may be taken from the queue.
-    fn has_room(&self) -> bool {
-        self.waiting.len() < self.in_flight_max && self.output.len() < WRITE_BYTES_MAX
+    fn has_capacity(&self) -> bool {
+        self.pending.len() < self.in_flight_max && self.output.len() < WRITE_BYTES_MAX
     }
 
     async fn shut_down(&mut self) {
@@ -290,7 +290,7 @@ impl<'s> Driver<'s> {
             return;
         }
 
-        if self.waiting.is_empty() && command.reply.is_some() {
+        if self.pending.is_empty() && command.reply.is_some() {
             // An answer is due from now on, so the time without one starts now.
             self.last_read_at = Instant::now();
         }
@@ -300,10 +300,10 @@ impl<'s> Driver<'s> {
                 let call = self.next_call;
                 self.next_call += 1;
                 let has_id = has_request_id(&command.frame);
-                self.waiting.insert(call, Waiting { reply, has_id, copies: command.copies });
+                self.pending.insert(call, PendingCall { reply, has_id, copies: command.copies });
                 call
             }
-            None => UNANSWERED_CALL,
+            None => NO_REPLY_CALL,
         };
 
         let (before, after) = command.frame.split_at(CALL_FIELD.start);
@@ -313,31 +313,31 @@ impl<'s> Driver<'s> {
     }
 
     /// Passes on all complete frames that have arrived.
-    fn take_answers(&mut self) -> Option<End> {
+    fn dispatch_answers(&mut self) -> Option<CloseReason> {
         loop {
             let (header, consumed) = match next_frame(&self.input, ANSWER_BYTES_MAX) {
                 Ok(Some((frame, consumed))) => (frame.header, consumed),
                 Ok(None) => return None,
-                Err(error) => return Some(End::Lost(error.to_string())),
+                Err(error) => return Some(CloseReason::Lost(error.to_string())),
             };
             let frame = self.input.split_to(consumed).freeze();
 
             if header.call == KEEP_ALIVE_CALL {
                 continue;
             }
-            if header.call == UNANSWERED_CALL {
-                if let Some(end) = self.handle_unsolicited(header.op, &frame) {
-                    return Some(end);
+            if header.call == NO_REPLY_CALL {
+                if let Some(close_reason) = self.handle_unsolicited(header.op, &frame) {
+                    return Some(close_reason);
                 }
-            } else if let Some(waiting) = self.waiting.remove(&header.call) {
-                self.deliver(waiting, header.flags, frame);
+            } else if let Some(pending_call) = self.pending.remove(&header.call) {
+                self.deliver(pending_call, header.flags, frame);
             }
         }
     }
 
     /// Passes an answer with these flags to its caller.
-    fn deliver(&mut self, waiting: Waiting, flags: Flags, frame: Bytes) {
-        let Waiting { reply, has_id, copies } = waiting;
+    fn deliver(&mut self, pending_call: PendingCall, flags: Flags, frame: Bytes) {
+        let PendingCall { reply, has_id, copies } = pending_call;
         let has_acquired = flags.contains(Flags::PERMIT) || flags.contains(Flags::RESERVATION);
         if has_acquired && let Some(copies) = copies {
             // All tries get the same permit or reservation, so a full channel has it already.
@@ -348,12 +348,12 @@ impl<'s> Driver<'s> {
             && !has_id
         {
             // The caller has given up, so nobody would release the permit in this answer.
-            self.give_back(&frame);
+            self.release_abandoned(&frame);
         }
     }
 
     /// Ends the permits and the reservation in an answer whose caller has given up.
-    fn give_back(&mut self, frame: &[u8]) {
+    fn release_abandoned(&mut self, frame: &[u8]) {
         match super::decode_response(frame) {
             Ok(Response::Check(answer)) => self.release(&answer),
             Ok(Response::Batch(batch)) => {
@@ -378,13 +378,13 @@ impl<'s> Driver<'s> {
         };
 
         let mut frame = Vec::new();
-        if request.encode(Envelope::Call(UNANSWERED_CALL), &mut frame).is_ok() {
+        if request.encode(Envelope::Call(NO_REPLY_CALL), &mut frame).is_ok() {
             self.output.extend_from_slice(&frame);
         }
     }
 
     /// Takes a frame that answers no call.
-    fn handle_unsolicited(&mut self, op: Op, frame: &[u8]) -> Option<End> {
+    fn handle_unsolicited(&mut self, op: Op, frame: &[u8]) -> Option<CloseReason> {
         match super::decode_response(frame) {
             Ok(Response::GoAway(goaway)) => {
                 self.going_away = true;
@@ -392,30 +392,30 @@ impl<'s> Driver<'s> {
                 None
             }
             Ok(Response::Error(error)) => {
-                Some(End::Lost(ServerError::from_wire(&error).to_string()))
+                Some(CloseReason::Lost(ServerError::from_wire(&error).to_string()))
             }
             // A later version may send other frames on its own; ignore them.
             Ok(_) | Err(ClientError::BadAnswer(_)) if op.is_answer() => None,
-            _ => Some(End::Lost("the server sent a request".into())),
+            _ => Some(CloseReason::Lost("the server sent a request".into())),
         }
     }
 
     /// When an idle connection needs a PING, or a busy one counts as lost.
-    fn wake_at(&self) -> Instant {
+    fn keep_alive_at(&self) -> Instant {
         let options = &self.state.options;
-        if self.waiting.is_empty() {
+        if self.pending.is_empty() {
             self.last_write_at.max(self.last_read_at) + options.keep_alive
         } else {
             self.last_read_at + options.stalled_after
         }
     }
 
-    fn wake(&mut self) -> Option<End> {
-        if Instant::now() < self.wake_at() {
+    fn on_keep_alive_timer(&mut self) -> Option<CloseReason> {
+        if Instant::now() < self.keep_alive_at() {
             return None;
         }
-        if !self.waiting.is_empty() {
-            return Some(End::Lost("the server is silent".into()));
+        if !self.pending.is_empty() {
+            return Some(CloseReason::Lost("the server is silent".into()));
         }
 
         let ping = Ping { payload: &[] };

@@ -12,21 +12,21 @@ use crate::status::Code;
 
 /// The cause of an I/O error if one side does not trust the certificate of the other.
 #[derive(Clone, Debug)]
-pub(super) struct Untrusted(pub(super) String);
+pub(super) struct UntrustedCertificate(pub(super) String);
 
-impl Untrusted {
-    pub(super) fn within(error: &std::io::Error) -> Option<&Self> {
+impl UntrustedCertificate {
+    pub(super) fn from_io_error(error: &std::io::Error) -> Option<&Self> {
         error.get_ref()?.downcast_ref()
     }
 }
 
-impl fmt::Display for Untrusted {
+impl fmt::Display for UntrustedCertificate {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0)
     }
 }
 
-impl core::error::Error for Untrusted {}
+impl core::error::Error for UntrustedCertificate {}
 
 /// Why a request failed. Each variant says who must act.
 #[derive(Debug)]
@@ -157,7 +157,7 @@ impl ClientError {
 
     /// Whether TLS failed because one side does not trust the certificate of the other.
     pub fn is_untrusted(&self) -> bool {
-        matches!(self, Self::Unreachable { source, .. } if Untrusted::within(source).is_some())
+        matches!(self, Self::Unreachable { source, .. } if UntrustedCertificate::from_io_error(source).is_some())
     }
 
     /// Whether the request certainly charged nothing.
@@ -173,7 +173,7 @@ impl ClientError {
     }
 
     /// Copies the error, so that several callers can get it.
-    pub(super) fn copy(&self) -> Self {
+    pub(super) fn duplicate(&self) -> Self {
         match self {
             Self::BadArgument(error) => Self::BadArgument(*error),
             Self::UnknownSlot { slot, slots } => {
@@ -182,7 +182,7 @@ impl ClientError {
             Self::Refused(error) => Self::Refused(error.clone()),
             Self::Busy => Self::Busy,
             Self::Unreachable { addr, source } => {
-                Self::Unreachable { addr: addr.clone(), source: copy_io(source) }
+                Self::Unreachable { addr: addr.clone(), source: duplicate_io_error(source) }
             }
             Self::Lost { addr } => Self::Lost { addr: addr.clone() },
             Self::TimedOut { after } => Self::TimedOut { after: *after },
@@ -235,8 +235,8 @@ impl From<EncodeError> for ClientError {
 }
 
 /// Copies an I/O error, so that several callers can get it. Only the kind and the text are kept.
-pub(super) fn copy_io(error: &std::io::Error) -> std::io::Error {
-    match (error.raw_os_error(), Untrusted::within(error)) {
+pub(super) fn duplicate_io_error(error: &std::io::Error) -> std::io::Error {
+    match (error.raw_os_error(), UntrustedCertificate::from_io_error(error)) {
         (Some(number), _) => std::io::Error::from_raw_os_error(number),
         (_, Some(untrusted)) => std::io::Error::new(error.kind(), untrusted.clone()),
         _ => std::io::Error::new(error.kind(), error.to_string()),

@@ -38,17 +38,17 @@ pub(super) struct Connection {
 
 /// Connects and does the handshake, within the time that the options allow.
 pub(super) async fn open(state: &NodeState) -> Result<Connection, ClientError> {
-    match timeout(state.options.connect_within, shake_hands(state)).await {
+    match timeout(state.options.connect_within, handshake(state)).await {
         Ok(outcome) => outcome,
-        Err(_) => Err(state.unreachable(&Error::from(ErrorKind::TimedOut))),
+        Err(_) => Err(state.unreachable_error(&Error::from(ErrorKind::TimedOut))),
     }
 }
 
-async fn shake_hands(state: &NodeState) -> Result<Connection, ClientError> {
-    let options = state.secrets.renewed().map_err(|why| state.unreachable(&why))?;
+async fn handshake(state: &NodeState) -> Result<Connection, ClientError> {
+    let options = state.secrets.reload().map_err(|reason| state.unreachable_error(&reason))?;
     let output = hello_frame(state, options.token.as_deref())?;
 
-    let unreachable = |error: Error| state.unreachable(&error);
+    let unreachable = |error: Error| state.unreachable_error(&error);
     let (mut reader, mut writer) = connect(&state.addr, &options).await.map_err(unreachable)?;
     writer.write_all(&output).await.map_err(unreachable)?;
     writer.flush().await.map_err(unreachable)?;
@@ -89,7 +89,7 @@ fn hello_frame(state: &NodeState, token: Option<&str>) -> Result<Vec<u8>, Client
 
     let mut output = Vec::new();
     hello.encode(Envelope::Call(0), &mut output)?;
-    state.hello.set_in(&mut output);
+    state.hello_flags.set_in(&mut output);
     Ok(output)
 }
 
@@ -110,8 +110,8 @@ async fn read_frame(
         let read = reader.read_buf(input).await;
         #[cfg(feature = "tls")]
         let read = read.map_err(super::tls::explain);
-        if read.map_err(|error| state.unreachable(&error))? == 0 {
-            return Err(state.unreachable(&Error::from(ErrorKind::UnexpectedEof)));
+        if read.map_err(|error| state.unreachable_error(&error))? == 0 {
+            return Err(state.unreachable_error(&Error::from(ErrorKind::UnexpectedEof)));
         }
     }
 }

@@ -69,7 +69,7 @@ use crate::request::{
 use crate::reservation::{FollowUp, ReservationId, Reserve, Step};
 use crate::response::{PrepareAnswer, Response};
 use crate::status::Code;
-use connection::{AnswerCopies, Command};
+use connection::{AnswerCopySender, Command};
 use handshake::Connection;
 use node_state::NodeState;
 use trailers::with_trailers;
@@ -108,12 +108,13 @@ impl Client {
         files: SecretFiles,
     ) -> Result<Self, ClientError> {
         let (client, outcome) =
-            Self::begin(NodeState::new(addr.into(), options, files, Flags::default())).await;
+            Self::start_connecting(NodeState::new(addr.into(), options, files, Flags::default()))
+                .await;
         outcome.map(|()| client)
     }
 
     /// Returns the client even if the first attempt to connect fails. It then keeps trying.
-    async fn begin(state: NodeState) -> (Self, Result<(), ClientError>) {
+    async fn start_connecting(state: NodeState) -> (Self, Result<(), ClientError>) {
         let state = Arc::new(state);
         match handshake::open(&state).await {
             Ok(connection) => (Self::with_driver(state, Some(connection)), Ok(())),
@@ -230,7 +231,7 @@ impl Client {
             }
             Ok(answer) => {
                 if answer.failed_open {
-                    self.state.failed_open_by_server();
+                    self.state.count_server_fail_open();
                 }
                 Ok(answer)
             }
@@ -247,14 +248,14 @@ impl Client {
         decision_request: DecisionRequest,
     ) -> Result<Answer, ClientError> {
         let known = handle.description();
-        let outcome = self.decide_once(&known, &known, args, decision_request).await;
+        let outcome = self.try_decide(&known, &known, args, decision_request).await;
         let Err(ClientError::Refused(error)) = &outcome else { return outcome };
         if !error.is_stale_handle() {
             return outcome;
         }
 
         let fresh = self.refresh(handle, &known, error).await?;
-        self.decide_once(&known, &fresh, args, decision_request).await
+        self.try_decide(&known, &fresh, args, decision_request).await
     }
 
     /// Gets the new description of a handle, after `error` said that `known` is stale.
@@ -276,7 +277,7 @@ impl Client {
     }
 
     /// Sends one request by `description`. `written_for` is the description that the caller knew.
-    async fn decide_once(
+    async fn try_decide(
         &self,
         written_for: &Description,
         description: &Description,
@@ -302,7 +303,7 @@ impl Client {
                 reserve.encode(envelope, &mut frame)?;
             }
         }
-        args.hints_for(self.state.hello).set_in(&mut frame);
+        args.hints_for(self.state.hello_flags).set_in(&mut frame);
 
         let exchange = |frame| self.exchange(frame, args.deadline, args.copies.as_ref());
         let frame = with_trailers(args.trailers.as_deref(), frame, exchange).await?;
@@ -310,7 +311,7 @@ impl Client {
         if let Some(last) = &args.last_answer {
             *last.lock().unwrap_or_else(std::sync::PoisonError::into_inner) = frame.clone();
         }
-        answer(&frame, Some(description))
+        decode_answer(&frame, Some(description))
     }
 
     /// Checks inline limits and charges all of them, or none. If the server does not decide, this
@@ -366,7 +367,7 @@ impl Client {
         let deadline_nanos = None;
         let check = CheckInline { intent, form, tied, no_forward, id, deadline_nanos, limits };
         let frame = self.call(&Request::CheckInline(check), None).await?;
-        answer(&frame, None)
+        decode_answer(&frame, None)
     }
 
     /// Opens a session. With an id from it, a check, [`set`](Self::set) or [`adjust`](Self::adjust)
@@ -411,7 +412,7 @@ impl Client {
         &self,
         frame: Vec<u8>,
         deadline: Option<Duration>,
-        copies: Option<&AnswerCopies>,
+        copies: Option<&AnswerCopySender>,
     ) -> Result<Bytes, ClientError> {
         let after = deadline.unwrap_or(self.state.options.deadline);
         let until = Instant::now() + after;
@@ -436,7 +437,7 @@ impl Client {
                     may_repeat = false;
                 }
                 Ok(Response::Error(error)) => return Err(ClientError::refused(&error)),
-                Err(error) if usage::answer_in(&bytes).is_none() => return Err(error),
+                Err(error) if usage::usage_message(&bytes).is_none() => return Err(error),
                 _ => return Ok(bytes),
             }
         }
@@ -454,7 +455,7 @@ enum DecisionRequest {
 
 impl DecisionRequest {
     /// What a later try asks.
-    fn again(self) -> Self {
+    fn for_retry(self) -> Self {
         if matches!(self, Self::FirstTry) { Self::Check(Intent::Charge) } else { self }
     }
 }
@@ -472,7 +473,7 @@ fn decode_response(frame: &[u8]) -> Result<Response<'_>, ClientError> {
     }
 }
 
-fn answer(frame: &[u8], description: Option<&Description>) -> Result<Answer, ClientError> {
+fn decode_answer(frame: &[u8], description: Option<&Description>) -> Result<Answer, ClientError> {
     match decode_response(frame)? {
         Response::Check(answer) => Ok(Answer::from_wire(&answer, description)),
         _ => Err(ClientError::WrongAnswer),

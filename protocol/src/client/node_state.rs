@@ -9,7 +9,7 @@ use core::sync::atomic::{AtomicU64, Ordering};
 use std::io::Error;
 use std::sync::{PoisonError, RwLock};
 
-use super::error::{ClientError, copy_io};
+use super::error::{ClientError, duplicate_io_error};
 use super::options::{Counters, Event, Options, ServerInfo};
 use super::secrets::{SecretFiles, Secrets};
 use crate::header::Flags;
@@ -17,7 +17,7 @@ use crate::response::HelloAnswer;
 use crate::status::Decision;
 
 /// Most settlements that wait for another try.
-pub(super) const PENDING_MAX: usize = 10_000;
+pub(super) const PENDING_SETTLEMENTS_MAX: usize = 10_000;
 /// Most reports of meters that a reservation does not have.
 const UNKNOWN_METERS_MAX: usize = 64;
 
@@ -27,11 +27,11 @@ pub(super) struct NodeState {
     pub(super) addr: String,
     pub(super) options: Options,
     /// The flags of HELLO.
-    pub(super) hello: Flags,
+    pub(super) hello_flags: Flags,
     /// A place for each settlement that waits for another try.
-    pub(super) pending_places: tokio::sync::Semaphore,
+    pub(super) settlement_slots: tokio::sync::Semaphore,
     /// Locked by the one of them that is being sent.
-    pub(super) pending_turn: tokio::sync::Mutex<()>,
+    pub(super) settlement_lock: tokio::sync::Mutex<()>,
     /// The messages about unknown meters that were reported.
     unknown_meters: std::sync::Mutex<Vec<String>>,
     pub(super) secrets: Secrets,
@@ -42,14 +42,19 @@ pub(super) struct NodeState {
 }
 
 impl NodeState {
-    pub(super) fn new(addr: String, options: Options, files: SecretFiles, hello: Flags) -> Self {
+    pub(super) fn new(
+        addr: String,
+        options: Options,
+        files: SecretFiles,
+        hello_flags: Flags,
+    ) -> Self {
         Self {
             addr,
             secrets: Secrets::new(files, options.clone()),
             options,
-            hello,
-            pending_places: tokio::sync::Semaphore::new(PENDING_MAX),
-            pending_turn: tokio::sync::Mutex::default(),
+            hello_flags,
+            settlement_slots: tokio::sync::Semaphore::new(PENDING_SETTLEMENTS_MAX),
+            settlement_lock: tokio::sync::Mutex::default(),
             unknown_meters: std::sync::Mutex::default(),
             server: RwLock::new(None),
             failed_open: AtomicU64::new(0),
@@ -68,14 +73,14 @@ impl NodeState {
     }
 
     /// The number that the node gave in the last handshake, if there was one.
-    pub(super) fn node(&self) -> Option<u64> {
+    pub(super) fn node_id(&self) -> Option<u64> {
         let server = self.server.read().unwrap_or_else(PoisonError::into_inner);
         server.as_ref().map(|server| server.node)
     }
 
     /// The options for one more connection to this node, which reports no events.
     pub(super) fn quiet_options(&self) -> Option<Options> {
-        Some(Options { on_event: None, ..self.secrets.renewed().ok()? })
+        Some(Options { on_event: None, ..self.secrets.reload().ok()? })
     }
 
     pub(super) fn instance(&self) -> Option<[u8; 16]> {
@@ -83,7 +88,7 @@ impl NodeState {
         server.as_ref().map(|server| server.instance)
     }
 
-    pub(super) fn has_local_answers(&self) -> bool {
+    pub(super) fn supports_local_fallback(&self) -> bool {
         let server = self.server.read().unwrap_or_else(PoisonError::into_inner);
         server.as_ref().is_some_and(|server| server.features & HelloAnswer::LOCAL_ANSWERS != 0)
     }
@@ -125,7 +130,7 @@ impl NodeState {
         self.emit(&Event::UnknownMeter { meter: meter.into(), message });
     }
 
-    pub(super) fn failed_open_by_server(&self) {
+    pub(super) fn count_server_fail_open(&self) {
         self.failed_open.fetch_add(1, Ordering::Relaxed);
         self.emit(&Event::FailedOpen { reason: "the server had no exact decision".into() });
     }
@@ -145,7 +150,7 @@ impl NodeState {
         }
     }
 
-    pub(super) fn unreachable(&self, source: &Error) -> ClientError {
-        ClientError::Unreachable { addr: self.addr.clone(), source: copy_io(source) }
+    pub(super) fn unreachable_error(&self, source: &Error) -> ClientError {
+        ClientError::Unreachable { addr: self.addr.clone(), source: duplicate_io_error(source) }
     }
 }

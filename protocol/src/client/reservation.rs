@@ -109,7 +109,7 @@ impl Reservation {
     /// after a drop.
     pub async fn settle(mut self) -> Result<ReservationState, ClientError> {
         self.used.get_or_insert_default();
-        self.end().await
+        self.finish().await
     }
 
     /// Gives all units back, also the noted ones, and waits for the answer.
@@ -118,7 +118,7 @@ impl Reservation {
     /// Those of [`settle`](Self::settle).
     pub async fn cancel(mut self) -> Result<ReservationState, ClientError> {
         self.used = None;
-        self.end().await
+        self.finish().await
     }
 
     /// Leaves the reservation open, so that another process can end it by its id.
@@ -127,7 +127,7 @@ impl Reservation {
         self.receipt.id
     }
 
-    async fn end(mut self) -> Result<ReservationState, ClientError> {
+    async fn finish(mut self) -> Result<ReservationState, ClientError> {
         let receipt = settle_or_cancel(&self.cluster, self.receipt.id, self.used.as_ref()).await?;
         self.ends_on_drop = false;
         Ok(receipt.state)
@@ -157,7 +157,7 @@ impl Client {
         args: &CheckArgs,
     ) -> Result<(Answer, Option<Reservation>), ClientError> {
         let answer = self.decide(handle, args, DecisionRequest::Reserve).await?;
-        Ok(Reservation::guard(answer, Cluster::of_one(self.clone()), args.meters()))
+        Ok(Reservation::guard(answer, Cluster::from_node(self.clone()), args.meters()))
     }
 }
 
@@ -177,7 +177,7 @@ impl Cluster {
         let handle = handle.clone();
         let args = args.clone();
         let task = tokio::spawn(async move {
-            let outcome = cluster.ask(&handle, &args, DecisionRequest::Reserve).await;
+            let outcome = cluster.request_decision(&handle, &args, DecisionRequest::Reserve).await;
             let answer = cluster.preferred().or_fallback(&handle, outcome)?;
             Ok(Reservation::guard(answer, cluster, args.meters()))
         });

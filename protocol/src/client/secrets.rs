@@ -51,8 +51,8 @@ impl SecretFiles {
 }
 
 fn read_token(file: &Path) -> Result<String> {
-    let wrong = |why: &str| Error::other(format!("cannot use {}: {why}", file.display()));
-    let text = text_file::read(file).map_err(|why| wrong(&why.to_string()))?;
+    let wrong = |reason: &str| Error::other(format!("cannot use {}: {reason}", file.display()));
+    let text = text_file::read(file).map_err(|reason| wrong(&reason.to_string()))?;
     if !(1..=CREDENTIAL_BYTES_MAX).contains(&text.trim().len()) {
         return Err(wrong(&format!("a token has 1 to {CREDENTIAL_BYTES_MAX} bytes")));
     }
@@ -68,31 +68,33 @@ fn absolute(path: PathBuf) -> PathBuf {
 #[derive(Debug)]
 pub(super) struct Secrets {
     files: SecretFiles,
-    last: Mutex<LastSecrets>,
+    cached: Mutex<CachedSecrets>,
 }
 
 #[derive(Debug)]
-struct LastSecrets {
+struct CachedSecrets {
     options: Options,
     /// Whether the files have ever been read into the options.
-    are_read: bool,
+    is_loaded: bool,
 }
 
 impl Secrets {
     pub(super) fn new(files: SecretFiles, mut options: Options) -> Self {
-        let are_read = files.read_into(&mut options).is_ok();
-        Self { files, last: Mutex::new(LastSecrets { options, are_read }) }
+        let is_loaded = files.read_into(&mut options).is_ok();
+        Self { files, cached: Mutex::new(CachedSecrets { options, is_loaded }) }
     }
 
     /// Reads the files again. That can fail in the middle of a renewal, and is an error only if
     /// there are no older secrets.
-    pub(super) fn renewed(&self) -> Result<Options> {
-        let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
-        let LastSecrets { options, are_read } = &mut *last;
+    pub(super) fn reload(&self) -> Result<Options> {
+        let mut cached = self.cached.lock().unwrap_or_else(PoisonError::into_inner);
+        let CachedSecrets { options, is_loaded } = &mut *cached;
         match (self.files.read_into(options), &options.on_event) {
-            (Ok(()), _) => *are_read = true,
-            (Err(why), _) if !*are_read => return Err(why),
-            (Err(why), Some(tell)) => tell(&Event::SecretsNotRead { reason: why.to_string() }),
+            (Ok(()), _) => *is_loaded = true,
+            (Err(reason), _) if !*is_loaded => return Err(reason),
+            (Err(reason), Some(on_event)) => {
+                on_event(&Event::SecretsNotRead { reason: reason.to_string() })
+            }
             (Err(_), None) => {}
         }
         Ok(options.clone())

@@ -10,20 +10,21 @@ use core::time::Duration;
 
 use tokio::time::{sleep, timeout};
 
-use super::node_state::PENDING_MAX;
+use super::node_state::PENDING_SETTLEMENTS_MAX;
 use super::{ClientError, Cluster, Event, Receipt};
 use crate::limits::RESERVATION_NANOS_MAX;
 use crate::reservation::{ReservationId, Step, Usage};
 use crate::status::ReservationState;
 
 /// For how long after its end a reservation can still be settled.
-const LATE_TIME_MAX: Duration = Duration::from_secs(600);
+const LATE_SETTLEMENT_PERIOD: Duration = Duration::from_secs(600);
 /// The longest life of a reservation, and the time for a late settlement. Only the server knows
 /// when a lease ends.
-const PENDING_TIME_MAX: Duration =
-    Duration::from_nanos(RESERVATION_NANOS_MAX).saturating_add(LATE_TIME_MAX);
-const PAUSE: Duration = Duration::from_millis(250);
-const GONE: &str = "either an earlier try has counted, or the server has forgotten the reservation";
+const RETRY_TIMEOUT: Duration =
+    Duration::from_nanos(RESERVATION_NANOS_MAX).saturating_add(LATE_SETTLEMENT_PERIOD);
+const RETRY_INTERVAL: Duration = Duration::from_millis(250);
+const RESERVATION_GONE: &str =
+    "either an earlier try has counted, or the server has forgotten the reservation";
 
 /// A settlement that no caller waits for. It reports its failure when it is dropped, because a
 /// runtime that stops drops its tasks.
@@ -46,29 +47,29 @@ impl Settlement {
 
     pub(super) async fn deliver(mut self) {
         self.failure = match self.send().await {
-            Err(error) if is_unanswered(&error) => timeout(PENDING_TIME_MAX, self.retry(&error))
+            Err(error) if is_unanswered(&error) => timeout(RETRY_TIMEOUT, self.retry(&error))
                 .await
                 .unwrap_or_else(|_| Some("no server answered in time".into())),
             // Several late answers can name one reservation, and each is cancelled.
             Ok(_) if self.used.is_none() => None,
-            outcome => failure_in(outcome),
+            outcome => failure_reason(outcome),
         };
     }
 
     /// Returns why it gave up, if it did.
-    async fn retry(&self, why: &ClientError) -> Option<String> {
+    async fn retry(&self, cause: &ClientError) -> Option<String> {
         let state = self.cluster.state();
-        let Ok(_place) = state.pending_places.try_acquire() else {
-            return Some(format!("{PENDING_MAX} settlements are pending already"));
+        let Ok(_place) = state.settlement_slots.try_acquire() else {
+            return Some(format!("{PENDING_SETTLEMENTS_MAX} settlements are pending already"));
         };
-        state.emit(&Event::SettlementDelayed { reservation: self.id, reason: why.to_string() });
+        state.emit(&Event::SettlementDelayed { reservation: self.id, reason: cause.to_string() });
 
         loop {
             // The lock is fair, so one that always fails does not delay the others.
-            let _turn = state.pending_turn.lock().await;
+            let _guard = state.settlement_lock.lock().await;
             match self.send().await {
-                Err(error) if is_unanswered(&error) => sleep(PAUSE).await,
-                outcome => return failure_in(outcome),
+                Err(error) if is_unanswered(&error) => sleep(RETRY_INTERVAL).await,
+                outcome => return failure_reason(outcome),
             }
         }
     }
@@ -106,9 +107,11 @@ fn is_unanswered(error: &ClientError) -> bool {
     error.is_unavailable() && !matches!(error, ClientError::Closed)
 }
 
-fn failure_in(outcome: Result<Receipt, ClientError>) -> Option<String> {
+fn failure_reason(outcome: Result<Receipt, ClientError>) -> Option<String> {
     match outcome {
-        Ok(receipt) => (receipt.state == ReservationState::Unknown).then(|| GONE.into()),
+        Ok(receipt) => {
+            (receipt.state == ReservationState::Unknown).then(|| RESERVATION_GONE.into())
+        }
         Err(error) => Some(error.to_string()),
     }
 }

@@ -12,7 +12,7 @@ use std::path::Path;
 const BYTES_MAX: u64 = 1 << 20;
 
 /// The byte order mark in UTF-8.
-const MARK: &[u8] = "\u{feff}".as_bytes();
+const BOM: &[u8] = "\u{feff}".as_bytes();
 
 /// The text of a file in UTF-8 or UTF-16, without byte order marks. Line ends stay as they are.
 ///
@@ -27,7 +27,7 @@ pub fn read(path: impl AsRef<Path>) -> Result<String> {
 /// # Errors
 /// As for [`read`].
 pub fn read_from(source: impl Read) -> Result<String> {
-    String::from_utf8(read_bytes(source)?).map_err(|_| not_text())
+    String::from_utf8(read_bytes(source)?).map_err(|_| not_text_error())
 }
 
 /// Like [`read_from`], but lets bytes pass that are not UTF-8. The comments in a PEM file may have
@@ -40,33 +40,37 @@ pub(super) fn read_bytes(source: impl Read) -> Result<Vec<u8>> {
 
     let bytes = match bytes[..] {
         // UTF-32.
-        [0xFF, 0xFE, 0, 0, ..] | [0, 0, 0xFE, 0xFF, ..] => return Err(not_text()),
+        [0xFF, 0xFE, 0, 0, ..] | [0, 0, 0xFE, 0xFF, ..] => return Err(not_text_error()),
         // Without a mark, the zeros in two characters of ASCII give UTF-16 away.
-        [0xFF, 0xFE, ..] | [1..=0x7F, 0, 1..=0x7F, 0, ..] => utf16(&bytes, u16::from_le_bytes)?,
-        [0xFE, 0xFF, ..] | [0, 1..=0x7F, 0, 1..=0x7F, ..] => utf16(&bytes, u16::from_be_bytes)?,
+        [0xFF, 0xFE, ..] | [1..=0x7F, 0, 1..=0x7F, 0, ..] => {
+            decode_utf16(&bytes, u16::from_le_bytes)?
+        }
+        [0xFE, 0xFF, ..] | [0, 1..=0x7F, 0, 1..=0x7F, ..] => {
+            decode_utf16(&bytes, u16::from_be_bytes)?
+        }
         _ => bytes,
     };
 
     // Where files were joined, such as the certificates of two CAs, a mark begins a later line.
     let lines = bytes.split_inclusive(|byte| *byte == b'\n');
-    Ok(lines.flat_map(without_marks).copied().collect())
+    Ok(lines.flat_map(strip_boms).copied().collect())
 }
 
-fn without_marks(mut line: &[u8]) -> &[u8] {
-    while let Some(rest) = line.strip_prefix(MARK) {
+fn strip_boms(mut line: &[u8]) -> &[u8] {
+    while let Some(rest) = line.strip_prefix(BOM) {
         line = rest;
     }
     line
 }
 
 /// Converts UTF-16 to UTF-8.
-fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<Vec<u8>> {
-    let (pairs, []) = bytes.as_chunks() else { return Err(not_text()) };
+fn decode_utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<Vec<u8>> {
+    let (pairs, []) = bytes.as_chunks() else { return Err(not_text_error()) };
     let units: Vec<u16> = pairs.iter().copied().map(unit).collect();
-    String::from_utf16(&units).map(String::into_bytes).map_err(|_| not_text())
+    String::from_utf16(&units).map(String::into_bytes).map_err(|_| not_text_error())
 }
 
-fn not_text() -> Error {
+fn not_text_error() -> Error {
     Error::new(ErrorKind::InvalidData, "it is neither UTF-8 nor UTF-16: save it as UTF-8")
 }
 
@@ -92,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn joined_files_lose_all_their_marks() {
+    fn joined_files_lose_all_their_byte_order_marks() {
         let joined = "\u{feff}\u{feff}a\r\n\u{feff}b\u{feff}\n";
         assert_eq!(read_from(joined.as_bytes()).unwrap(), "a\r\nb\u{feff}\n");
     }

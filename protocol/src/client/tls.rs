@@ -45,21 +45,25 @@ impl Credentials {
     /// A file cannot be read or is not valid, a certificate or a key lacks its partner, or the
     /// directory has none of the files.
     pub fn read(directory: &Path) -> Result<Self> {
-        let ca = certificates(&directory.join(CA))?;
-        let chain = certificates(&directory.join(CERTIFICATE))?;
-        let key = private_key(&directory.join(KEY))?;
+        let ca = read_certificates(&directory.join(CA))?;
+        let chain = read_certificates(&directory.join(CERTIFICATE))?;
+        let key = read_private_key(&directory.join(KEY))?;
 
-        let own = match (chain.is_empty(), key) {
+        let identity = match (chain.is_empty(), key) {
             (false, Some(key)) => Some((chain, key)),
             (true, None) if !ca.is_empty() => None,
             (true, None) => {
-                let why = format!("there is neither {CERTIFICATE} nor {CA} in it");
-                return Err(wrong(directory, &why));
+                let reason = format!("there is neither {CERTIFICATE} nor {CA} in it");
+                return Err(invalid_file_error(directory, &reason));
             }
-            (true, Some(_)) => return Err(wrong(directory, &missing(KEY, CERTIFICATE))),
-            (false, None) => return Err(wrong(directory, &missing(CERTIFICATE, KEY))),
+            (true, Some(_)) => {
+                return Err(invalid_file_error(directory, &missing_file_message(KEY, CERTIFICATE)));
+            }
+            (false, None) => {
+                return Err(invalid_file_error(directory, &missing_file_message(CERTIFICATE, KEY)));
+            }
         };
-        Ok(Self { ca, own })
+        Ok(Self { ca, own: identity })
     }
 
     /// The settings of a client that trusts servers with a certificate of the CA, and shows them
@@ -79,7 +83,7 @@ impl Credentials {
             Some((chain, key)) => builder.with_client_auth_cert(chain.clone(), key.clone_key()),
             None => Ok(builder.with_no_client_auth()),
         }
-        .map_err(|why| Error::other(format!("{CERTIFICATE} or {KEY} cannot be used: {why}")))
+        .map_err(|error| Error::other(format!("{CERTIFICATE} or {KEY} cannot be used: {error}")))
     }
 
     /// The CA's certificates, for checking others.
@@ -90,7 +94,7 @@ impl Credentials {
         let mut roots = RootCertStore::empty();
         for ca in &self.ca {
             let added = roots.add(ca.clone());
-            added.map_err(|why| Error::other(format!("{CA} cannot be used: {why}")))?;
+            added.map_err(|error| Error::other(format!("{CA} cannot be used: {error}")))?;
         }
         Ok(roots)
     }
@@ -132,45 +136,49 @@ pub fn explain(error: Error) -> Error {
         Some(TlsError::InvalidCertificate(CertificateError::ExpiredContext { .. })) => {
             "its certificate has expired".to_string()
         }
-        Some(TlsError::InvalidCertificate(why)) => format!("its certificate is refused: {why}"),
+        Some(TlsError::InvalidCertificate(reason)) => {
+            format!("its certificate is refused: {reason}")
+        }
         Some(TlsError::AlertReceived(alert)) => format!("it refused this end: {alert:?}"),
         _ => return error,
     };
 
     match tls {
         Some(TlsError::InvalidMessage(_)) => Error::new(ErrorKind::InvalidData, text),
-        _ => Error::new(ErrorKind::InvalidData, super::error::Untrusted(text)),
+        _ => Error::new(ErrorKind::InvalidData, super::error::UntrustedCertificate(text)),
     }
 }
 
 /// The certificates in a file. Empty if there is no file.
-fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>> {
-    let pem = read(path)?.unwrap_or_default();
+fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>> {
+    let pem = read_optional(path)?.unwrap_or_default();
     let certificates: core::result::Result<_, _> = CertificateDer::pem_slice_iter(&pem).collect();
-    certificates.map_err(|why| wrong(path, &why.to_string()))
+    certificates.map_err(|error| invalid_file_error(path, &error.to_string()))
 }
 
 /// The private key in a file, if there is such a file.
-fn private_key(path: &Path) -> Result<Option<PrivateKeyDer<'static>>> {
-    let Some(pem) = read(path)? else { return Ok(None) };
-    PrivateKeyDer::from_pem_slice(&pem).map(Some).map_err(|why| wrong(path, &why.to_string()))
+fn read_private_key(path: &Path) -> Result<Option<PrivateKeyDer<'static>>> {
+    let Some(pem) = read_optional(path)? else { return Ok(None) };
+    PrivateKeyDer::from_pem_slice(&pem)
+        .map(Some)
+        .map_err(|error| invalid_file_error(path, &error.to_string()))
 }
 
 /// The contents of a file, if it exists.
-fn read(path: &Path) -> Result<Option<Vec<u8>>> {
+fn read_optional(path: &Path) -> Result<Option<Vec<u8>>> {
     match File::open(path).and_then(text_file::read_bytes) {
         Ok(contents) => Ok(Some(contents)),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(wrong(path, &error.to_string())),
+        Err(error) => Err(invalid_file_error(path, &error.to_string())),
     }
 }
 
-fn missing(found: &str, missing: &str) -> String {
+fn missing_file_message(found: &str, missing: &str) -> String {
     format!("it has {found}, but {missing} is missing or empty")
 }
 
-fn wrong(path: &Path, why: &str) -> Error {
-    Error::other(format!("cannot use {}: {why}", path.display()))
+fn invalid_file_error(path: &Path, reason: &str) -> Error {
+    Error::other(format!("cannot use {}: {reason}", path.display()))
 }
 
 #[cfg(test)]
@@ -180,7 +188,7 @@ mod tests {
     /// A longer file was cut at the maximum, so the certificates at its end were silently missing.
     #[test]
     fn a_file_above_the_maximum_is_refused() {
-        let error = read(Path::new("/dev/zero")).err().map(|error| error.to_string());
+        let error = read_optional(Path::new("/dev/zero")).err().map(|error| error.to_string());
         let expected = "cannot use /dev/zero: it may have at most 1048576 bytes, but has more";
         assert_eq!(error.as_deref(), Some(expected));
     }

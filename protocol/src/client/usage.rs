@@ -17,17 +17,17 @@ impl Client {
     /// [`ClientError`]; `FORBIDDEN` without the capability check.
     pub async fn usage(&self, handle: &Handle, args: &CheckArgs) -> Result<String, ClientError> {
         let known = handle.description();
-        let outcome = self.usage_once(&known, &known, args).await;
+        let outcome = self.try_usage(&known, &known, args).await;
         let Err(ClientError::Refused(error)) = &outcome else { return outcome };
         if !error.is_stale_handle() {
             return outcome;
         }
 
         let fresh = self.refresh(handle, &known, error).await?;
-        self.usage_once(&known, &fresh, args).await
+        self.try_usage(&known, &fresh, args).await
     }
 
-    async fn usage_once(
+    async fn try_usage(
         &self,
         written_for: &Description,
         description: &Description,
@@ -40,14 +40,14 @@ impl Client {
         request.encode(Envelope::UNNUMBERED, &mut frame)?;
 
         let frame = self.exchange(frame, args.deadline, None).await?;
-        let answer = answer_in(&frame).ok_or(ClientError::WrongAnswer)?;
+        let answer = usage_message(&frame).ok_or(ClientError::WrongAnswer)?;
         let answer = UsageAnswer::decode(&answer).map_err(ClientError::BadAnswer)?;
         String::from_utf8(answer.json.to_vec()).map_err(|_| ClientError::WrongAnswer)
     }
 }
 
 /// The message of a frame, if it answers USAGE.
-pub(super) fn answer_in(frame: &[u8]) -> Option<Message<'_>> {
+pub(super) fn usage_message(frame: &[u8]) -> Option<Message<'_>> {
     let (frame, _) = next_frame(frame, ANSWER_BYTES_MAX).ok()??;
     Some(frame.message()).filter(|message| message.op == Op::USAGE.answer())
 }

@@ -80,7 +80,7 @@ impl<'a> Check<'a> {
         }
 
         let presence = u32::from_le_bytes(*presence);
-        let values = Sparse::whole(u64::from(presence), rest, VALUE_BYTES_MAX)?;
+        let values = Sparse::try_from_exact(u64::from(presence), rest, VALUE_BYTES_MAX)?;
         Some(Self {
             intent,
             form,

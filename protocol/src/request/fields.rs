@@ -196,7 +196,7 @@ pub(super) fn write_presence(writer: &mut Writer<'_>, values: &Sparse<'_>) {
 }
 
 #[inline]
-pub(super) fn in_range(
+pub(super) fn require_in_range(
     at: &Reader<'_>,
     field: &'static str,
     found: u64,
@@ -218,7 +218,7 @@ pub(super) fn read_ranged(
 ) -> Result<u64, DecodeError> {
     let at = *reader;
     let found = reader.u64(field)?;
-    in_range(&at, field, found, min, max)?;
+    require_in_range(&at, field, found, min, max)?;
     Ok(found)
 }
 
@@ -226,7 +226,7 @@ pub(super) fn read_lease(reader: &mut Reader<'_>, max: u64) -> Result<Option<u64
     let at = *reader;
     match reader.u64("lease")? {
         0 => Ok(None),
-        nanos => in_range(&at, "lease", nanos, WINDOW_NANOS_MIN, max).map(|()| Some(nanos)),
+        nanos => require_in_range(&at, "lease", nanos, WINDOW_NANOS_MIN, max).map(|()| Some(nanos)),
     }
 }
 

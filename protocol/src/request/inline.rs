@@ -13,8 +13,8 @@ use crate::limits::{
 use crate::status::{Align, Code, Kind};
 
 use super::fields::{
-    Form, Intent, RequestId, body_reader, in_range, optional_field_flags, read_cost, read_deadline,
-    read_ranged,
+    Form, Intent, RequestId, body_reader, optional_field_flags, read_cost, read_deadline,
+    read_ranged, require_in_range,
 };
 
 /// The kind and the numbers of an inline limit. Their ranges are checked when they are decoded and
@@ -92,15 +92,15 @@ struct UncheckedField<'a> {
 
 impl UncheckedField<'_> {
     #[inline(always)]
-    fn within(&self, min: u64, max: u64) -> Result<u64, DecodeError> {
-        in_range(&self.at, self.name, self.value, min, max)?;
+    fn require_in_range(&self, min: u64, max: u64) -> Result<u64, DecodeError> {
+        require_in_range(&self.at, self.name, self.value, min, max)?;
         Ok(self.value)
     }
 
     /// Every kind has all fields on the wire. Those that it does not use must be 0.
     #[inline(always)]
     fn require_zero(&self) -> Result<(), DecodeError> {
-        in_range(&self.at, self.name, self.value, 0, 0)
+        require_in_range(&self.at, self.name, self.value, 0, 0)
     }
 }
 
@@ -114,7 +114,7 @@ struct WireQuota {
 }
 
 impl WireQuota {
-    fn of(quota: InlineQuota) -> Self {
+    fn from_quota(quota: InlineQuota) -> Self {
         match quota {
             InlineQuota::Bucket { units, window_nanos, burst } => {
                 Self { window_nanos, burst, ..Self::new(Kind::Bucket, units) }
@@ -152,13 +152,13 @@ impl<'a> Element<'a> for InlineLimit<'a> {
 
         let quota = match Kind::from_wire(kind) {
             Some(Kind::Bucket) => {
-                let window_nanos = window.within(WINDOW_NANOS_MIN, WINDOW_NANOS_MAX)?;
-                let burst = burst.within(UNITS_MIN, UNITS_MAX)?;
+                let window_nanos = window.require_in_range(WINDOW_NANOS_MIN, WINDOW_NANOS_MAX)?;
+                let burst = burst.require_in_range(UNITS_MIN, UNITS_MAX)?;
                 align.require_zero()?;
                 InlineQuota::Bucket { units, window_nanos, burst }
             }
             Some(Kind::Fixed) => {
-                let window_nanos = window.within(WINDOW_NANOS_MIN, WINDOW_NANOS_MAX)?;
+                let window_nanos = window.require_in_range(WINDOW_NANOS_MIN, WINDOW_NANOS_MAX)?;
                 burst.require_zero()?;
                 let UncheckedField { at, name, value } = align;
                 let Some(align) = Align::from_wire(value as u8) else {
@@ -167,13 +167,13 @@ impl<'a> Element<'a> for InlineLimit<'a> {
                 InlineQuota::Fixed { units, window_nanos, align }
             }
             Some(Kind::Sliding) => {
-                let window_nanos = window.within(WINDOW_NANOS_MIN, WINDOW_NANOS_MAX)?;
+                let window_nanos = window.require_in_range(WINDOW_NANOS_MIN, WINDOW_NANOS_MAX)?;
                 burst.require_zero()?;
                 align.require_zero()?;
                 InlineQuota::Sliding { units, window_nanos }
             }
             Some(Kind::Concurrent) => {
-                let window_nanos = window.within(WINDOW_NANOS_MIN, WINDOW_NANOS_MAX)?;
+                let window_nanos = window.require_in_range(WINDOW_NANOS_MIN, WINDOW_NANOS_MAX)?;
                 burst.require_zero()?;
                 align.require_zero()?;
                 InlineQuota::Concurrent { units, lease_nanos: window_nanos }
@@ -207,7 +207,8 @@ impl<'a> Element<'a> for InlineLimit<'a> {
     }
 
     fn write(&self, writer: &mut Writer<'_>) {
-        let WireQuota { kind, units, window_nanos, burst, align } = WireQuota::of(self.quota);
+        let WireQuota { kind, units, window_nanos, burst, align } =
+            WireQuota::from_quota(self.quota);
 
         writer.check("burst", burst, UNITS_MAX);
         writer.check("cost", self.cost, COST_MAX);

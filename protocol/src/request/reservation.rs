@@ -129,9 +129,9 @@ impl<'a> FollowUp<'a> {
         match self.step {
             Step::Prolong { lease_nanos, totals } => {
                 write_lease(&mut writer, lease_nanos, RESERVATION_NANOS_MAX);
-                write_list(&mut writer, COUNT_OF_AMOUNTS, totals);
+                write_list(&mut writer, AMOUNT_COUNT_FIELD, totals);
             }
-            Step::Settle(used) => write_list(&mut writer, COUNT_OF_AMOUNTS, used),
+            Step::Settle(used) => write_list(&mut writer, AMOUNT_COUNT_FIELD, used),
             Step::Cancel => {}
         }
         writer.finish(FRAME_BYTES_MAX)
@@ -190,7 +190,7 @@ impl<'a> Element<'a> for Usage<'a> {
     }
 }
 
-pub(crate) const COUNT_OF_AMOUNTS: &str = "count of amounts";
+pub(crate) const AMOUNT_COUNT_FIELD: &str = "count of amounts";
 
 fn read_count(reader: &mut Reader<'_>, field: &'static str) -> Result<usize, DecodeError> {
     let at = *reader;
@@ -204,7 +204,7 @@ fn read_count(reader: &mut Reader<'_>, field: &'static str) -> Result<usize, Dec
 pub(crate) fn read_amounts<'a, T: Element<'a>>(
     reader: &mut Reader<'a>,
 ) -> Result<List<'a, T>, DecodeError> {
-    let count = read_count(reader, COUNT_OF_AMOUNTS)?;
+    let count = read_count(reader, AMOUNT_COUNT_FIELD)?;
     reader.list(count)
 }
 

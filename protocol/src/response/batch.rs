@@ -71,7 +71,9 @@ impl<'b> BatchResponse<'b> {
     #[inline]
     pub fn answer(&mut self, request: Op, answer: &Answer<'_>) {
         let before = self.out.len();
-        if answer.encode(request, Envelope::Item, self.out).is_err() || !self.leaves_room() {
+        if answer.encode(request, Envelope::Item, self.out).is_err()
+            || !self.has_capacity_for_rest()
+        {
             self.out.truncate(before);
             // The terse part and the permit always fit.
             let _ = answer.shortest().encode(request, Envelope::Item, self.out);
@@ -100,7 +102,7 @@ impl<'b> BatchResponse<'b> {
     /// Appends an error as the answer to the next item.
     pub fn error(&mut self, error: &ErrorAnswer<'_>) {
         let before = self.out.len();
-        if error.encode(Envelope::Item, self.out).is_err() || !self.leaves_room() {
+        if error.encode(Envelope::Item, self.out).is_err() || !self.has_capacity_for_rest() {
             self.out.truncate(before);
             let bare = ErrorAnswer { message: "", detail: Detail::None, ..*error };
             // Without message and detail, an error is shorter than a terse answer, so it fits.
@@ -113,7 +115,7 @@ impl<'b> BatchResponse<'b> {
     /// That is the longest answer, apart from optional blocks and the message and detail of an
     /// error.
     #[inline]
-    fn leaves_room(&self) -> bool {
+    fn has_capacity_for_rest(&self) -> bool {
         let left = self.expected.saturating_sub(self.items + 1);
         let used = self.out.len() - self.start;
         used + left * (ITEM_HEADER_BYTES + TERSE_BYTES + PERMIT_BYTES) <= ANSWER_BYTES_MAX

@@ -6,7 +6,7 @@ use crate::codec::{List, Reader, Writer};
 use crate::error::{DecodeError, EncodeError};
 use crate::header::{Envelope, Flags, Op};
 use crate::limits::ANSWER_BYTES_MAX;
-use crate::request::reservation::{COUNT_OF_AMOUNTS, ReservationId, read_amounts, write_list};
+use crate::request::reservation::{AMOUNT_COUNT_FIELD, ReservationId, read_amounts, write_list};
 use crate::status::ReservationState;
 
 use super::provenance::Provenance;
@@ -32,7 +32,7 @@ impl<'a> Receipt<'a> {
     pub(crate) fn write(&self, writer: &mut Writer<'_>) {
         writer.raw(&self.id.0);
         writer.u64(self.expires_nanos);
-        write_list(writer, COUNT_OF_AMOUNTS, self.granted);
+        write_list(writer, AMOUNT_COUNT_FIELD, self.granted);
     }
 }
 
@@ -77,7 +77,7 @@ impl<'a> FollowUpAnswer<'a> {
         writer.raw(&[self.state.to_wire(), 0, 0, 0]);
         self.provenance.write(&mut writer);
         writer.u64(self.expires_nanos);
-        write_list(&mut writer, COUNT_OF_AMOUNTS, self.granted);
+        write_list(&mut writer, AMOUNT_COUNT_FIELD, self.granted);
         writer.finish(ANSWER_BYTES_MAX)
     }
 }

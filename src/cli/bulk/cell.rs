@@ -13,10 +13,10 @@ use crate::policy::is_placeholder;
 use crate::policy::printable;
 
 /// A cell that begins with one of these is a formula.
-const FORMULA: [char; 8] = ['=', '+', '-', '@', '＝', '＋', '－', '＠'];
+const FORMULA_PREFIXES: [char; 8] = ['=', '+', '-', '@', '＝', '＋', '－', '＠'];
 
 /// What spreadsheets save for a formula that failed.
-const FAILURES: [&str; 8] =
+const FORMULA_ERRORS: [&str; 8] =
     ["#N/A", "#REF!", "#NAME?", "#VALUE!", "#DIV/0!", "#NUM!", "#NULL!", "#ERROR!"];
 
 /// Spreadsheets know the months of their own language, and the first letters of each: English,
@@ -27,25 +27,26 @@ const MONTHS: &str = "january february march april may june july august septembe
     enero febrero marzo abril mayo junio julio agosto septiembre octubre noviembre diciembre";
 
 /// What is left of a character that a program could not read.
-const LOST: char = char::REPLACEMENT_CHARACTER;
+const REPLACEMENT_CHAR: char = char::REPLACEMENT_CHARACTER;
 
 /// Spreadsheets save a number with more digits as 1.23457E+11.
 const DIGITS_MAX: usize = 11;
 
 /// A spreadsheet has put something else in the place of a name or a key.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Ruined;
+pub(super) struct MangledCell;
 
 /// Adds a text to a line of CSV.
 pub(in crate::cli) fn write(text: &str, line: &mut String) {
     let is_short_number = is_digits(text) && text.len() <= DIGITS_MAX && !text.starts_with('0');
-    let is_odd = trim(text) != text || printable(text) != text || text.contains(LOST);
+    let is_odd = trim(text) != text || printable(text) != text || text.contains(REPLACEMENT_CHAR);
 
     let cell = if is_odd || hides_formula(text) {
         let string = serde_json::Value::from(text).to_string();
-        let escaped = printable(&string).replace(';', "\\u003b").replace(LOST, "\\ufffd");
+        let escaped =
+            printable(&string).replace(';', "\\u003b").replace(REPLACEMENT_CHAR, "\\ufffd");
         Cow::Owned(format!("'{escaped}"))
-    } else if is_converted(text) && !is_short_number {
+    } else if needs_escape(text) && !is_short_number {
         Cow::Owned(format!("'{text}"))
     } else {
         Cow::Borrowed(text)
@@ -60,14 +61,16 @@ pub(in crate::cli) fn write(text: &str, line: &mut String) {
 
 /// Where semicolons separate cells, a formula may begin after one.
 fn hides_formula(text: &str) -> bool {
-    text.split(';').skip(1).any(|rest| rest.trim_start_matches([' ', '"']).starts_with(FORMULA))
+    text.split(';')
+        .skip(1)
+        .any(|rest| rest.trim_start_matches([' ', '"']).starts_with(FORMULA_PREFIXES))
 }
 
 /// The text of a cell.
 pub(super) fn read(cell: &str) -> Cow<'_, str> {
     let cell = trim(cell);
     if let Some(rest) = cell.strip_prefix('\'') {
-        if is_converted(rest) {
+        if needs_escape(rest) {
             return Cow::Borrowed(rest);
         }
         return serde_json::from_str::<String>(rest).map_or(Cow::Borrowed(cell), Cow::Owned);
@@ -79,10 +82,12 @@ pub(super) fn read(cell: &str) -> Cow<'_, str> {
 }
 
 /// Checks that a cell with a name or a key is not what a spreadsheet has made of one.
-pub(super) fn check(cell: &str) -> Result<(), Ruined> {
+pub(super) fn check(cell: &str) -> Result<(), MangledCell> {
     let cell = trim(cell);
-    let is_ruined = is_formatted_number(cell) || FAILURES.contains(&cell) || cell.contains(LOST);
-    if is_ruined { Err(Ruined) } else { Ok(()) }
+    let is_ruined = is_formatted_number(cell)
+        || FORMULA_ERRORS.contains(&cell)
+        || cell.contains(REPLACEMENT_CHAR);
+    if is_ruined { Err(MangledCell) } else { Ok(()) }
 }
 
 /// A cell without its padding.
@@ -92,14 +97,14 @@ pub(super) fn trim(cell: &str) -> &str {
 
 /// Whether a text needs an apostrophe: it is a formula, a number, a date or a truth value, or it
 /// would not be read as it is.
-fn is_converted(text: &str) -> bool {
-    text.starts_with(FORMULA)
+fn needs_escape(text: &str) -> bool {
+    text.starts_with(FORMULA_PREFIXES)
         || text.starts_with('\'')
         || looks_like_number(text)
         || ["true", "false"].iter().any(|word| word.eq_ignore_ascii_case(text))
-        || FAILURES.contains(&text)
+        || FORMULA_ERRORS.contains(&text)
         || is_placeholder(text)
-        || is_date_in_words(text)
+        || is_textual_date(text)
 }
 
 /// `007`, `1e5`, `$3.50` or `10/7`.
@@ -110,15 +115,15 @@ fn looks_like_number(text: &str) -> bool {
 }
 
 /// `Oct 7`, `7-Oct-26`, `MARCH1` or `3 PM`.
-fn is_date_in_words(text: &str) -> bool {
+fn is_textual_date(text: &str) -> bool {
     let mut words =
         text.split(|letter: char| !letter.is_alphabetic()).filter(|word| !word.is_empty());
     text.contains(|letter: char| letter.is_ascii_digit())
         && text.chars().all(|letter| letter.is_alphanumeric() || " .,:/-".contains(letter))
-        && words.all(is_word_of_date)
+        && words.all(is_date_word)
 }
 
-fn is_word_of_date(word: &str) -> bool {
+fn is_date_word(word: &str) -> bool {
     let word = word.to_lowercase();
     let is_month =
         word.chars().count() >= 3 && MONTHS.split(' ').any(|month| month.starts_with(&word));
@@ -185,7 +190,7 @@ mod tests {
     #[test]
     fn ruined_numbers_are_found() {
         for cell in ["1.23E+15", "1,23E+15", "1e+21", " 42.0", "1,234,567", "#N/A"] {
-            assert_eq!(check(cell), Err(Ruined), "{cell}");
+            assert_eq!(check(cell), Err(MangledCell), "{cell}");
         }
         for cell in ["123e45", "10.0.0.0", "192.168.100.200", "1.5", "'1.23E+15", "007"] {
             assert_eq!(check(cell), Ok(()), "{cell}");
@@ -202,7 +207,7 @@ mod tests {
             let mut records = CsvRecords::new(&line).skip(1);
             let cells = records.next().unwrap().cells.unwrap();
             prop_assert_eq!((read(&cells[1]), check(&cells[1])), (Cow::from(&text), Ok(())));
-            prop_assert!(!cells[1].trim_start().starts_with(FORMULA) && records.next().is_none());
+            prop_assert!(!cells[1].trim_start().starts_with(FORMULA_PREFIXES) && records.next().is_none());
         }
     }
 }

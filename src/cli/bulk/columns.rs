@@ -9,7 +9,7 @@ use crate::policy::did_you_mean;
 
 use super::cell;
 use super::csv::CsvError;
-use super::problems::repeatable;
+use super::problems::redact;
 
 /// What is wrong with the names in a header, or in a line of JSON.
 #[derive(Debug, thiserror::Error)]
@@ -19,11 +19,11 @@ pub(super) enum HeaderError {
     #[error("this line must name its columns; choose from {known}")]
     NoHeader { known: String },
     #[error("column `{0}` appears twice")]
-    Twice(String),
+    Duplicate(String),
     #[error("column {number} has the unknown name `{name}`; {help} To skip it, use --ignore")]
     Unknown { number: usize, name: String, help: String },
     #[error("the header has no column `{0}`, which --column names")]
-    Lacks(String),
+    MissingColumn(String),
 }
 
 /// The columns that a file may have.
@@ -40,30 +40,30 @@ pub(super) struct Columns {
     pub(super) ignored: Vec<String>,
     /// Whether unknown ones are skipped too.
     pub(super) ignores_others: bool,
-    pub(super) renamed: Vec<Renamed>,
+    pub(super) mappings: Vec<ColumnMapping>,
 }
 
 /// A column that has another name in the file.
 #[derive(Clone)]
-pub(super) struct Renamed {
+pub(super) struct ColumnMapping {
     pub(super) column: String,
     pub(super) in_file: String,
 }
 
 /// What is wrong with a `--column`.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum RenamedError {
+pub(super) enum ColumnMappingError {
     #[error("write COLUMN=NAME_IN_FILE, such as account=customer_id")]
-    Form,
+    Malformed,
     #[error("--column has the unknown column `{column}` before the `=`; choose from {known}")]
     Unknown { column: String, known: String },
 }
 
-impl FromStr for Renamed {
-    type Err = RenamedError;
+impl FromStr for ColumnMapping {
+    type Err = ColumnMappingError;
 
-    fn from_str(text: &str) -> Result<Self, RenamedError> {
-        let (column, in_file) = text.split_once('=').ok_or(RenamedError::Form)?;
+    fn from_str(text: &str) -> Result<Self, ColumnMappingError> {
+        let (column, in_file) = text.split_once('=').ok_or(ColumnMappingError::Malformed)?;
         Ok(Self { column: column.trim().to_owned(), in_file: in_file.to_owned() })
     }
 }
@@ -79,12 +79,12 @@ pub(super) enum Column<'c> {
 }
 
 /// Compares names without regard to case, spaces, `_` and `-`, so `API Key` is like `api_key`.
-fn is_like(one: &str, other: &str) -> bool {
-    fn letters(name: &str) -> impl Iterator<Item = char> {
+fn names_match(one: &str, other: &str) -> bool {
+    fn normalized_chars(name: &str) -> impl Iterator<Item = char> {
         let counts = |letter: &char| !letter.is_whitespace() && !matches!(letter, '_' | '-');
         name.chars().filter(counts).flat_map(char::to_lowercase)
     }
-    letters(one).eq(letters(other))
+    normalized_chars(one).eq(normalized_chars(other))
 }
 
 impl Columns {
@@ -97,12 +97,14 @@ impl Columns {
     }
 
     /// Checks what the operator has renamed.
-    pub(super) fn check(&self) -> Result<(), RenamedError> {
-        let unknown =
-            self.renamed.iter().find(|renamed| self.names().all(|name| name != renamed.column));
-        unknown.map_or(Ok(()), |renamed| {
-            Err(RenamedError::Unknown {
-                column: renamed.column.clone(),
+    pub(super) fn validate_mappings(&self) -> Result<(), ColumnMappingError> {
+        let unknown = self
+            .mappings
+            .iter()
+            .find(|column_mapping| self.names().all(|name| name != column_mapping.column));
+        unknown.map_or(Ok(()), |column_mapping| {
+            Err(ColumnMappingError::Unknown {
+                column: column_mapping.column.clone(),
                 known: self.listed_names(),
             })
         })
@@ -112,16 +114,19 @@ impl Columns {
         // If two files were joined, the second header may begin with a byte order mark. The CSV
         // reader then takes the quotes of its first name for text, so they are removed here.
         let name = cell::trim(name).trim_matches('"');
-        if let Some(renamed) = self.renamed.iter().find(|renamed| is_like(&renamed.in_file, name)) {
-            return Some(Column::Known(&renamed.column));
+        if let Some(column_mapping) =
+            self.mappings.iter().find(|column_mapping| names_match(&column_mapping.in_file, name))
+        {
+            return Some(Column::Known(&column_mapping.column));
         }
 
         let known = self
             .names()
             .find(|known| *known == name)
-            .or_else(|| self.names().find(|known| is_like(known, name)));
-        let is_replaced = self.renamed.iter().any(|renamed| Some(&*renamed.column) == known);
-        if is_replaced || self.ignored.iter().any(|ignored| is_like(ignored, name)) {
+            .or_else(|| self.names().find(|known| names_match(known, name)));
+        let is_replaced =
+            self.mappings.iter().any(|column_mapping| Some(&*column_mapping.column) == known);
+        if is_replaced || self.ignored.iter().any(|ignored| names_match(ignored, name)) {
             return Some(Column::Ignored);
         }
         known.map(Column::Known).or(name.is_empty().then_some(Column::Unnamed))
@@ -142,7 +147,7 @@ impl Columns {
     /// Whether a header has all columns of an export, even if some of them are ignored.
     fn is_export<'n>(&self, names: impl Iterator<Item = &'n str> + Clone) -> bool {
         let names = names.map(|name| cell::trim(name).trim_matches('"'));
-        self.exported.iter().all(|exported| names.clone().any(|name| is_like(exported, name)))
+        self.exported.iter().all(|exported| names.clone().any(|name| names_match(exported, name)))
     }
 
     /// Marks the [opt-in](Self::opt_in) columns of a header that must not be read.
@@ -150,7 +155,7 @@ impl Columns {
         for column in header {
             if let Some(Column::Known(name)) = *column
                 && self.opt_in.contains(&name)
-                && self.renamed.iter().all(|renamed| renamed.column != name)
+                && self.mappings.iter().all(|column_mapping| column_mapping.column != name)
             {
                 *column = Some(Column::Skipped(name));
             }
@@ -191,27 +196,27 @@ impl Columns {
         for (at, (name, column)) in names.zip(&found).enumerate() {
             match column {
                 Some(Column::Known(name)) if found[..at].contains(column) => {
-                    wrong.push(HeaderError::Twice((*name).to_owned()));
+                    wrong.push(HeaderError::Duplicate((*name).to_owned()));
                 }
                 Some(_) => {}
-                None => wrong.push(self.unknown(at + 1, cell::trim(name))),
+                None => wrong.push(self.unknown_column_error(at + 1, cell::trim(name))),
             }
         }
         if wrong.is_empty() { Ok(found.into_iter().flatten().collect()) } else { Err(wrong) }
     }
 
-    fn unknown(&self, number: usize, name: &str) -> HeaderError {
+    fn unknown_column_error(&self, number: usize, name: &str) -> HeaderError {
         let help = did_you_mean(name, self.names());
         let help = help.unwrap_or_else(|| format!("choose from {}.", self.listed_names()));
-        HeaderError::Unknown { number, name: repeatable(name).to_owned(), help }
+        HeaderError::Unknown { number, name: redact(name).to_owned(), help }
     }
 
     /// What is wrong if a header lacks a name that the operator has given.
-    pub(super) fn lacking(&self, header: &[Column<'_>]) -> Option<HeaderError> {
-        let lacking = self
-            .renamed
+    pub(super) fn missing_column_error(&self, header: &[Column<'_>]) -> Option<HeaderError> {
+        let missing = self
+            .mappings
             .iter()
-            .find(|renamed| !header.contains(&Column::Known(&renamed.column)))?;
-        Some(HeaderError::Lacks(lacking.in_file.clone()))
+            .find(|column_mapping| !header.contains(&Column::Known(&column_mapping.column)))?;
+        Some(HeaderError::MissingColumn(missing.in_file.clone()))
     }
 }

@@ -4,7 +4,7 @@
 use csv_core::{ReadFieldResult, Reader, ReaderBuilder};
 
 use super::cell::trim;
-use super::encoding::line_ends;
+use super::encoding::count_line_endings;
 
 /// The last of these wins if they are equally frequent in the header.
 const SEPARATORS: [u8; 4] = *b"|\t;,";
@@ -27,11 +27,11 @@ const CELLS_MAX: usize = 16_384;
 #[derive(Debug, thiserror::Error)]
 pub(super) enum CsvError {
     #[error("a quote is not closed, or text follows it; write a quote in a cell as \"\"")]
-    Unclosed,
+    UnclosedQuote,
     #[error("a cell is longer than 128 KiB")]
-    LongCell,
+    CellTooLong,
     #[error("the line is longer than 1 MiB, not counting ignored columns")]
-    LongLine,
+    LineTooLong,
     #[error("the line has more columns than a spreadsheet can have")]
     TooManyCells,
 }
@@ -43,7 +43,7 @@ pub(super) struct CsvRecord {
     /// After an error there are no more records.
     pub(super) cells: Result<Vec<String>, CsvError>,
     /// Whether the text ends without ending its line.
-    pub(super) is_unfinished: bool,
+    pub(super) is_unterminated: bool,
 }
 
 /// The records of a text.
@@ -84,7 +84,7 @@ impl<'t> CsvRecords<'t> {
         let separator = stated_separator.unwrap_or_else(|| most_frequent_separator(header));
         Self {
             rest,
-            line: 1 + line_ends(&text.as_bytes()[..text.len() - rest.len()]),
+            line: 1 + count_line_endings(&text.as_bytes()[..text.len() - rest.len()]),
             reader: ReaderBuilder::new().delimiter(separator).build(),
             separator: separator.into(),
             cell: vec![0; CELL_BYTES_MAX],
@@ -97,7 +97,7 @@ impl<'t> CsvRecords<'t> {
         self.rest.len()
     }
 
-    fn cells(&mut self) -> Result<Vec<String>, CsvError> {
+    fn read_cells(&mut self) -> Result<Vec<String>, CsvError> {
         let mut cells = Vec::new();
         let mut counted_bytes = 0;
         while cells.len() < CELLS_MAX {
@@ -111,9 +111,9 @@ impl<'t> CsvRecords<'t> {
 
             let (mut result, read, mut written) =
                 self.reader.read_field(self.rest.as_bytes(), &mut self.cell);
-            let (raw, rest) = self.rest.split_at_checked(read).ok_or(CsvError::Unclosed)?;
-            if raw.starts_with('"') && !is_closed(raw.trim_end_matches(self.separator)) {
-                return Err(CsvError::Unclosed);
+            let (raw, rest) = self.rest.split_at_checked(read).ok_or(CsvError::UnclosedQuote)?;
+            if raw.starts_with('"') && !is_well_quoted(raw.trim_end_matches(self.separator)) {
+                return Err(CsvError::UnclosedQuote);
             }
             if result == ReadFieldResult::InputEmpty {
                 // Empty input tells the reader that the text has ended.
@@ -128,13 +128,13 @@ impl<'t> CsvRecords<'t> {
                 counted_bytes += (bytes_before - rest.len()).saturating_sub(line_end_bytes);
             }
             if counted_bytes > LINE_BYTES_MAX {
-                return Err(CsvError::LongLine);
+                return Err(CsvError::LineTooLong);
             }
 
             cells.push(String::from_utf8_lossy(&self.cell[..written]).into_owned());
             match result {
                 ReadFieldResult::Field { record_end: false } => {}
-                ReadFieldResult::OutputFull => return Err(CsvError::LongCell),
+                ReadFieldResult::OutputFull => return Err(CsvError::CellTooLong),
                 _ => return Ok(cells),
             }
         }
@@ -150,11 +150,11 @@ impl Iterator for CsvRecords<'_> {
             let before = self.rest;
             let line = self.line;
             let is_empty = before.starts_with(['\r', '\n']);
-            let cells = if is_empty { Ok(Vec::new()) } else { self.cells() };
+            let cells = if is_empty { Ok(Vec::new()) } else { self.read_cells() };
 
             self.rest = if cells.is_ok() { self.rest.trim_start_matches(['\r', '\n']) } else { "" };
             let raw = &before[..before.len() - self.rest.len()];
-            self.line += line_ends(raw.as_bytes());
+            self.line += count_line_endings(raw.as_bytes());
 
             let is_blank =
                 cells.as_ref().is_ok_and(|cells| cells.iter().all(|cell| trim(cell).is_empty()));
@@ -162,7 +162,7 @@ impl Iterator for CsvRecords<'_> {
                 return Some(CsvRecord {
                     line,
                     cells,
-                    is_unfinished: !raw.ends_with(['\r', '\n']),
+                    is_unterminated: !raw.ends_with(['\r', '\n']),
                 });
             }
         }
@@ -177,7 +177,7 @@ fn most_frequent_separator(header: &str) -> u8 {
 }
 
 /// Whether a cell that begins with a quote ends with one, and has only pairs of them in between.
-fn is_closed(raw: &str) -> bool {
+fn is_well_quoted(raw: &str) -> bool {
     let inner = raw[1..].trim_end().strip_suffix('"');
     inner.is_some_and(|inner| inner.split("\"\"").all(|part| !part.contains('"')))
 }
@@ -189,11 +189,11 @@ mod tests {
     use super::*;
 
     fn read(text: &str) -> String {
-        let one = |CsvRecord { line, cells, .. }| match cells {
+        let format_record = |CsvRecord { line, cells, .. }| match cells {
             Ok(cells) => format!("{line}:{}", cells.join("|")),
             Err(_) => format!("{line}:error"),
         };
-        CsvRecords::new(text).map(one).collect::<Vec<_>>().join(" ")
+        CsvRecords::new(text).map(format_record).collect::<Vec<_>>().join(" ")
     }
 
     #[test]

@@ -4,35 +4,35 @@
 const WINDOWS_1252: &str = "€\0‚ƒ„…†‡ˆ‰Š‹Œ\0Ž\0\0‘’“”•–—˜™š›œ\0žŸ";
 
 /// The most bytes in a row that are not ASCII, in a Western language. Other scripts have more.
-const ACCENTS_MAX: usize = 2;
+const NON_ASCII_RUN_MAX: usize = 2;
 
-const SAVE_AS: &str = "save it as CSV UTF-8";
+const SAVE_AS_HINT: &str = "save it as CSV UTF-8";
 
 /// Why the bytes of a file are no text that can be read.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum EncodingError {
-    #[error("it is a workbook or an archive; {SAVE_AS}")]
+    #[error("it is a workbook or an archive; {SAVE_AS_HINT}")]
     Workbook,
     #[error("it is compressed; unpack it first")]
     Compressed,
-    #[error("it is UTF-32; {SAVE_AS}")]
+    #[error("it is UTF-32; {SAVE_AS_HINT}")]
     Utf32,
-    #[error("line {line} is not UTF-8; {SAVE_AS}")]
+    #[error("line {line} is not UTF-8; {SAVE_AS_HINT}")]
     NotUtf8 { line: u64 },
     #[error("it is UTF-16, but damaged or cut off")]
-    DamagedUtf16,
+    InvalidUtf16,
 }
 
 /// The text of a file.
 #[derive(Debug)]
-pub(super) struct Decoded {
+pub(super) struct DecodedText {
     pub(super) text: String,
     /// The first line that is not UTF-8, if the file was taken for Windows-1252.
-    pub(super) guessed_at: Option<u64>,
+    pub(super) first_non_utf8_line: Option<u64>,
 }
 
 /// Reads UTF-8, UTF-16 or Windows-1252. A byte order mark stays in the text.
-pub(super) fn decode(bytes: Vec<u8>) -> Result<Decoded, EncodingError> {
+pub(super) fn decode(bytes: Vec<u8>) -> Result<DecodedText, EncodingError> {
     let text = match bytes[..] {
         // These are the signatures of ZIP (.xlsx) and of older Office files (.xls).
         [b'P', b'K', 3, 4, ..] | [0xD0, 0xCF, 0x11, 0xE0, ..] => {
@@ -44,41 +44,45 @@ pub(super) fn decode(bytes: Vec<u8>) -> Result<Decoded, EncodingError> {
             return Err(EncodingError::Utf32);
         }
         // Without a mark, the zeros in two characters of ASCII give UTF-16 away.
-        [0xFF, 0xFE, ..] | [1..=0x7F, 0, 1..=0x7F, 0, ..] => utf16(&bytes, u16::from_le_bytes)?,
-        [0xFE, 0xFF, ..] | [0, 1..=0x7F, 0, 1..=0x7F, ..] => utf16(&bytes, u16::from_be_bytes)?,
+        [0xFF, 0xFE, ..] | [1..=0x7F, 0, 1..=0x7F, 0, ..] => {
+            decode_utf16(&bytes, u16::from_le_bytes)?
+        }
+        [0xFE, 0xFF, ..] | [0, 1..=0x7F, 0, 1..=0x7F, ..] => {
+            decode_utf16(&bytes, u16::from_be_bytes)?
+        }
         _ => match String::from_utf8(bytes) {
             Ok(text) => text,
             Err(error) => {
                 let bytes = error.as_bytes();
                 let valid = error.utf8_error().valid_up_to();
-                let line = 1 + line_ends(&bytes[..valid]);
-                let text = windows_1252(bytes).filter(|_| bytes[..valid].is_ascii());
+                let line = 1 + count_line_endings(&bytes[..valid]);
+                let text = decode_windows_1252(bytes).filter(|_| bytes[..valid].is_ascii());
                 let text = text.ok_or(EncodingError::NotUtf8 { line })?;
-                return Ok(Decoded { text, guessed_at: Some(line) });
+                return Ok(DecodedText { text, first_non_utf8_line: Some(line) });
             }
         },
     };
-    Ok(Decoded { text, guessed_at: None })
+    Ok(DecodedText { text, first_non_utf8_line: None })
 }
 
 /// How many lines end in these bytes, with LF, CRLF or CR.
-pub(super) fn line_ends(bytes: &[u8]) -> u64 {
+pub(super) fn count_line_endings(bytes: &[u8]) -> u64 {
     let ends = |&(at, byte): &(usize, &u8)| {
         *byte == b'\n' || (*byte == b'\r' && bytes.get(at + 1) != Some(&b'\n'))
     };
     bytes.iter().enumerate().filter(ends).count() as u64
 }
 
-fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, EncodingError> {
-    let (pairs, []) = bytes.as_chunks() else { return Err(EncodingError::DamagedUtf16) };
+fn decode_utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, EncodingError> {
+    let (pairs, []) = bytes.as_chunks() else { return Err(EncodingError::InvalidUtf16) };
     let text: Result<String, _> = char::decode_utf16(pairs.iter().copied().map(unit)).collect();
-    text.map_err(|_| EncodingError::DamagedUtf16)
+    text.map_err(|_| EncodingError::InvalidUtf16)
 }
 
 /// `None` if the bytes look like another code page, or like a mix with UTF-8.
-fn windows_1252(bytes: &[u8]) -> Option<String> {
+fn decode_windows_1252(bytes: &[u8]) -> Option<String> {
     let is_other_encoding = |run: &[u8]| {
-        run.len() > ACCENTS_MAX || (!run.is_empty() && std::str::from_utf8(run).is_ok())
+        run.len() > NON_ASCII_RUN_MAX || (!run.is_empty() && std::str::from_utf8(run).is_ok())
     };
     if bytes.split(u8::is_ascii).any(is_other_encoding) {
         return None;
@@ -106,7 +110,7 @@ mod tests {
             assert_eq!(decode(bytes).unwrap().text, text);
         }
         let guessed = decode(b"a\rM\xFCller \x80\x9F".into()).unwrap();
-        assert_eq!((&*guessed.text, guessed.guessed_at), ("a\rMüller €Ÿ", Some(2)));
+        assert_eq!((&*guessed.text, guessed.first_non_utf8_line), ("a\rMüller €Ÿ", Some(2)));
     }
 
     #[test]

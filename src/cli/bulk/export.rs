@@ -11,18 +11,18 @@ use clap::{Args, ValueEnum};
 use serde_json::{Map, Value, json};
 
 use crate::cli::http::AdminClient;
-use crate::cli::text::count;
+use crate::cli::text::pluralize;
 use crate::cli::{fail, succeed};
 use crate::policy::printable;
 
-use super::kind::{Kind, Scope};
+use super::record_kind::{RecordKind, Scope};
 use super::server::{BatchClient, ServerError};
-use super::{STANDARD, cell, key};
+use super::{STDIO_PATH, cell, key};
 
 #[derive(Args)]
 pub(in crate::cli) struct ExportArgs {
     /// The file to write; `-` is standard output
-    #[arg(value_name = "FILE", default_value = STANDARD)]
+    #[arg(value_name = "FILE", default_value = STDIO_PATH)]
     path: PathBuf,
     /// [default: jsonl for a file that ends in .jsonl, .ndjson or .json, and for standard output
     /// with --json; otherwise csv]
@@ -44,14 +44,14 @@ enum Format {
 /// One record as text.
 struct Line {
     /// Lines are sorted by this.
-    position: u64,
+    sort_key: u64,
     text: Box<str>,
-    /// How many cells it has for [`Kind::RARE`].
-    rare_cells: u8,
+    /// How many cells it has for [`RecordKind::OPTIONAL`].
+    optional_cells: u8,
 }
 
 impl ExportArgs {
-    pub(in crate::cli) fn run<K: Kind>(self) -> ExitCode {
+    pub(in crate::cli) fn run<K: RecordKind>(self) -> ExitCode {
         let format = self.format();
         let name = self.path.display().to_string();
         let lines = match self.list::<K>(format) {
@@ -60,7 +60,7 @@ impl ExportArgs {
         };
 
         let write = |out: &mut dyn Write| write::<K>(&lines, format, out);
-        if self.path.as_os_str() == STANDARD {
+        if self.path.as_os_str() == STDIO_PATH {
             return match write(&mut io::stdout().lock()) {
                 Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
                     fail(&format!("cannot write to standard output: {error}"))
@@ -76,7 +76,7 @@ impl ExportArgs {
             Ok(()) if self.node.json => {
                 succeed(&json!({ "file": name, "rows": lines.len() }).to_string())
             }
-            Ok(()) => succeed(&format!("{name} · {}", count(lines.len() as u64, "row"))),
+            Ok(()) => succeed(&format!("{name} · {}", pluralize(lines.len() as u64, "row"))),
         }
     }
 
@@ -84,29 +84,29 @@ impl ExportArgs {
         let ending = self.path.extension().unwrap_or_default();
         let is_json =
             ["jsonl", "ndjson", "json"].iter().any(|known| ending.eq_ignore_ascii_case(known))
-                || (self.node.json && self.path.as_os_str() == STANDARD);
+                || (self.node.json && self.path.as_os_str() == STDIO_PATH);
         self.format.unwrap_or(if is_json { Format::Jsonl } else { Format::Csv })
     }
 
-    fn list<K: Kind>(&self, format: Format) -> Result<Vec<Line>, ServerError> {
+    fn list<K: RecordKind>(&self, format: Format) -> Result<Vec<Line>, ServerError> {
         let mut server = BatchClient::new(&self.node, K::PATH)?;
         let no_author = "";
-        let scope = Scope::ask(&mut server, self.api.as_deref(), no_author)?;
+        let scope = Scope::fetch(&mut server, self.api.as_deref(), no_author)?;
 
         let mut lines = Vec::new();
-        K::export(&mut server, &scope, &mut |position, values| {
+        K::export(&mut server, &scope, &mut |sort_key, values| {
             let last = values[K::EXPORTED.len()..].iter().rposition(|value| !value.is_null());
-            let rare_cells = last.map_or(0, |last| last as u8 + 1);
-            let values = &values[..K::EXPORTED.len() + usize::from(rare_cells)];
+            let optional_cells = last.map_or(0, |last| last as u8 + 1);
+            let values = &values[..K::EXPORTED.len() + usize::from(optional_cells)];
             let text = match format {
                 Format::Csv => csv_line(values),
-                Format::Jsonl => json_line(K::EXPORTED.iter().chain(K::RARE).copied(), values),
+                Format::Jsonl => json_line(K::EXPORTED.iter().chain(K::OPTIONAL).copied(), values),
             };
-            lines.push(Line { position, text: text.as_str().into(), rare_cells });
+            lines.push(Line { sort_key, text: text.as_str().into(), optional_cells });
         })?;
 
         // Two exports of the same records are equal, so that they can be compared.
-        lines.sort_unstable_by(|a, b| (a.position, &a.text).cmp(&(b.position, &b.text)));
+        lines.sort_unstable_by(|a, b| (a.sort_key, &a.text).cmp(&(b.sort_key, &b.text)));
         Ok(lines)
     }
 }
@@ -114,7 +114,7 @@ impl ExportArgs {
 fn csv_line(values: &[Value]) -> String {
     let mut line = String::new();
     for value in values {
-        cell::write(&key::write(value).unwrap_or_default(), &mut line);
+        cell::write(&key::format_key(value).unwrap_or_default(), &mut line);
         line.push(',');
     }
     line.pop();
@@ -126,19 +126,19 @@ fn json_line<'n>(names: impl Iterator<Item = &'n str>, values: &[Value]) -> Stri
     printable(&Value::Object(fields).to_string()).into_owned()
 }
 
-fn write<K: Kind>(lines: &[Line], format: Format, out: &mut dyn Write) -> io::Result<()> {
+fn write<K: RecordKind>(lines: &[Line], format: Format, out: &mut dyn Write) -> io::Result<()> {
     let mut out = BufWriter::with_capacity(64 << 10, out);
     let rare_cells = match format {
-        Format::Csv => lines.iter().map(|line| line.rare_cells).max().unwrap_or(0),
+        Format::Csv => lines.iter().map(|line| line.optional_cells).max().unwrap_or(0),
         Format::Jsonl => 0,
     };
 
     if format == Format::Csv {
         // Excel needs the mark to read UTF-8, but many scripts stumble over it.
-        let mark = if lines.iter().all(|line| line.text.is_ascii()) { "" } else { "\u{feff}" };
+        let bom = if lines.iter().all(|line| line.text.is_ascii()) { "" } else { "\u{feff}" };
         let names: Vec<_> =
-            K::EXPORTED.iter().chain(&K::RARE[..rare_cells.into()]).copied().collect();
-        writeln!(out, "{mark}{}", names.join(","))?;
+            K::EXPORTED.iter().chain(&K::OPTIONAL[..rare_cells.into()]).copied().collect();
+        writeln!(out, "{bom}{}", names.join(","))?;
     }
 
     for line in lines {
@@ -146,7 +146,7 @@ fn write<K: Kind>(lines: &[Line], format: Format, out: &mut dyn Write) -> io::Re
             out,
             "{}{}",
             line.text,
-            ",".repeat(rare_cells.saturating_sub(line.rare_cells).into())
+            ",".repeat(rare_cells.saturating_sub(line.optional_cells).into())
         )?;
     }
     out.flush()

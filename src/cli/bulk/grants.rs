@@ -5,21 +5,23 @@ use std::collections::BTreeSet;
 use serde_json::{Map, Value, json};
 
 use crate::admin::bodies::{CreditList, CreditRow, CreditStatement, GrantReport, VoidedId};
-use crate::cli::text::count;
+use crate::cli::text::pluralize;
 use crate::cli::warn;
 use crate::policy::{HASH, parse_time};
 
-use super::key::EVERYBODY;
-use super::kind::{Kind, Record, RecordError, Scope, Surplus, SurplusError, digest, json};
-use super::overrides::{api_and_limit, key_of_row};
+use super::key::ALL_KEYS;
+use super::overrides::{api_and_limit, row_key};
+use super::record_kind::{
+    Record, RecordError, RecordKind, Scope, Surplus, SurplusError, digest, json,
+};
 use super::rows::Row;
-use super::server::{BatchClient, ServerError, progress};
-use super::values::{End, boolean};
+use super::server::{BatchClient, ServerError, progress_bar};
+use super::values::{ExpiryCell, parse_bool};
 
 /// Grants of prepaid credits.
 pub(in crate::cli) struct Grants;
 
-impl Kind for Grants {
+impl RecordKind for Grants {
     const PATH: &str = "/v1/credits";
     const NOUN: &str = "grant";
     const COLUMNS: &[&str] = &[
@@ -28,27 +30,31 @@ impl Kind for Grants {
     ];
     const EXPORTED: &[&str] =
         &["api", "limit", "key", "id", "amount", "used", "expires", "revoked", "reason"];
-    const RARE: &[&str] = &["refunded", "debt"];
-    const AMBIGUOUS: &[&str] = Self::RARE;
+    const OPTIONAL: &[&str] = &["refunded", "debt"];
+    const AMBIGUOUS: &[&str] = Self::OPTIONAL;
 
-    fn read(mut row: Row<'_>, scope: &Scope) -> Result<Vec<Record>, RecordError> {
+    fn parse_row(mut row: Row<'_>, scope: &Scope) -> Result<Vec<Record>, RecordError> {
         let is_exported = is_exported(&row);
         // An attribute's cell stays in the row, and becomes part of the key.
         let unless_attribute = |row: &mut Row<'_>, column| {
-            if !is_exported && scope.has_attribute(column) { Ok(None) } else { number(row, column) }
+            if !is_exported && scope.has_attribute(column) {
+                Ok(None)
+            } else {
+                take_number(row, column)
+            }
         };
 
         let (api, limit) = api_and_limit(row.take("api"), row.take("limit"), scope)?;
-        let End { time: expires, doubt } = End::read(row.take("expires"));
+        let ExpiryCell { time: expires, ambiguity } = ExpiryCell::parse(row.take("expires"));
         let mut grant = CreditRow {
             api: Some(api),
             limit: Some(limit),
             key: None,
             id: Some(row.take("id").ok_or(RecordError::Missing("id"))?),
-            amount: number(&mut row, "amount")?,
+            amount: take_number(&mut row, "amount")?,
             expires,
             reason: row.take("reason"),
-            used: number(&mut row, "used")?.filter(|used| *used > 0),
+            used: take_number(&mut row, "used")?.filter(|used| *used > 0),
             revoked: is_revoked(&mut row)?.then_some(true),
             debt: unless_attribute(&mut row, "debt")?.filter(|debt| *debt > 0),
             refunded: unless_attribute(&mut row, "refunded")?.filter(|refunded| *refunded > 0),
@@ -68,7 +74,7 @@ impl Kind for Grants {
                     Err(RecordError::NoCustomer)
                 };
             }
-            let mut key = key_of_row(row.take("key"), row)?;
+            let mut key = row_key(row.take("key"), row)?;
             key.sort_all_objects();
             grant.key = Some(key);
         } else if names_customer {
@@ -76,7 +82,7 @@ impl Kind for Grants {
         }
 
         let expires_at = grant.expires.as_deref().and_then(parse_time).map(|at| at.as_nanos());
-        let content = digest((
+        let content_digest = digest((
             json(&grant.key),
             grant.amount,
             grant.used,
@@ -85,7 +91,7 @@ impl Kind for Grants {
             grant.refunded,
             grant.debt,
         ));
-        Ok(vec![Record { json: json(&grant), content, tier: None, doubt }])
+        Ok(vec![Record { json: json(&grant), content_digest, tier_digest: None, ambiguity }])
     }
 
     fn export(
@@ -93,7 +99,7 @@ impl Kind for Grants {
         scope: &Scope,
         write: &mut dyn FnMut(u64, &[Value]),
     ) -> Result<(), ServerError> {
-        let bar = progress("listing credits", 1);
+        let bar = progress_bar("listing credits", 1);
         let mut position = 0;
         let mut unnamed = 0;
 
@@ -112,10 +118,10 @@ impl Kind for Grants {
 
             for VoidedId { api, limit, id } in page.voided {
                 let fields = json!({ "api": api, "limit": limit, "id": id, "revoked": "yes" });
-                write(0, &in_columns(&fields));
+                write(0, &column_values(&fields));
             }
             for early_refund in page.early_refunds {
-                write(0, &in_columns(&json!(early_refund)));
+                write(0, &column_values(&json!(early_refund)));
             }
 
             if let Some(warning) = page.warning.filter(|_| page.next.is_none()) {
@@ -127,13 +133,13 @@ impl Kind for Grants {
         if unnamed > 0 {
             warn(&format!(
                 "the file has only a hash of {}, which no other instance can import: `log_attrs` did not list their attributes, or they were erased",
-                count(unnamed, "customer")
+                pluralize(unnamed, "customer")
             ));
         }
         listed
     }
 
-    fn surplus(
+    fn find_surplus(
         _: &mut BatchClient<'_>,
         _: &Scope,
         _: &BTreeSet<&str>,
@@ -151,7 +157,7 @@ fn is_exported(row: &Row<'_>) -> bool {
         && (is_filled("key") || !is_filled("amount"))
 }
 
-fn number(row: &mut Row<'_>, column: &'static str) -> Result<Option<u64>, RecordError> {
+fn take_number(row: &mut Row<'_>, column: &'static str) -> Result<Option<u64>, RecordError> {
     row.take(column)
         .map(|text| text.parse::<u64>())
         .transpose()
@@ -159,7 +165,7 @@ fn number(row: &mut Row<'_>, column: &'static str) -> Result<Option<u64>, Record
 }
 
 fn is_revoked(row: &mut Row<'_>) -> Result<bool, RecordError> {
-    row.take("revoked").map_or(Ok(false), |text| boolean(&text).ok_or(RecordError::Revoked))
+    row.take("revoked").map_or(Ok(false), |text| parse_bool(&text).ok_or(RecordError::Revoked))
 }
 
 /// Orders the grants, and puts the debt on one, so that an import arrives at the same balance.
@@ -198,7 +204,7 @@ fn prepare_for_import(statement: &mut CreditStatement) -> Option<u64> {
 }
 
 /// The fields of an object in the order of the columns, with `null` for those that it lacks.
-fn in_columns(fields: &Value) -> Vec<Value> {
+fn column_values(fields: &Value) -> Vec<Value> {
     Grants::COLUMNS.iter().map(|column| fields[column].clone()).collect()
 }
 
@@ -206,7 +212,7 @@ fn cells(statement: &CreditStatement, grant: &GrantReport, debt: Option<u64>) ->
     let key = if !statement.named {
         Value::Object(Map::from_iter([(HASH.to_owned(), Value::from(statement.hash.as_str()))]))
     } else if statement.key.is_empty() {
-        Value::from(EVERYBODY)
+        Value::from(ALL_KEYS)
     } else {
         Value::Object(statement.key.clone())
     };

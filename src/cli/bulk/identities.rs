@@ -5,26 +5,28 @@ use std::collections::{BTreeSet, HashSet};
 
 use serde_json::Value;
 
-use crate::admin::bodies::{IdentityList, IdentityReport, IdentityRow, OF_ACCOUNTS};
+use crate::admin::bodies::{ACCOUNT_ATTRIBUTES, IdentityList, IdentityReport, IdentityRow};
 use crate::policy::ACCOUNT;
 
-use super::kind::{Kind, Record, RecordError, Scope, Surplus, SurplusError, digest, json};
+use super::record_kind::{
+    Record, RecordError, RecordKind, Scope, Surplus, SurplusError, digest, json,
+};
 use super::rows::Row;
-use super::server::{BatchClient, ServerError, progress};
-use super::values::Doubt;
+use super::server::{BatchClient, ServerError, progress_bar};
+use super::values::Ambiguity;
 
 /// Identities, and the tiers of their accounts.
 pub(in crate::cli) struct Identities;
 
-impl Kind for Identities {
+impl RecordKind for Identities {
     const PATH: &str = "/v1/identities";
     const NOUN: &str = "identity";
     const COLUMNS: &[&str] = &["api", "attribute", "value", "hash", "account", "tier", "key_tier"];
     const EXPORTED: &[&str] = &["api", "attribute", "hash", "account", "tier"];
-    const RARE: &[&str] = &["key_tier", "value"];
+    const OPTIONAL: &[&str] = &["key_tier", "value"];
 
-    fn read(mut row: Row<'_>, scope: &Scope) -> Result<Vec<Record>, RecordError> {
-        let api = scope.api_of(row.take("api"))?;
+    fn parse_row(mut row: Row<'_>, scope: &Scope) -> Result<Vec<Record>, RecordError> {
+        let api = scope.resolve_api(row.take("api"))?;
         let attribute = row.take("attribute");
         let value = row.take("value");
         let hash = row.take("hash");
@@ -36,7 +38,7 @@ impl Kind for Identities {
             ..IdentityRow::default()
         };
         if common.account.is_none() {
-            return incomplete(scope, RecordError::Missing("account"));
+            return skip_or_reject(scope, RecordError::Missing("account"));
         }
 
         // The other columns have the names of attributes.
@@ -50,7 +52,7 @@ impl Kind for Identities {
         if attribute.is_some() || value.is_some() || hash.is_some() {
             rows.push(IdentityRow { attribute, value, hash, ..common });
         } else if let Some(name) = missing_identity(&row, scope) {
-            return incomplete(scope, RecordError::Empty(name.to_owned()));
+            return skip_or_reject(scope, RecordError::Empty(name.to_owned()));
         } else if rows.is_empty() && has_tier {
             rows.push(common);
         }
@@ -84,7 +86,7 @@ impl Kind for Identities {
             }
         })?;
 
-        list(server, scope, Some(OF_ACCOUNTS), |record| {
+        list(server, scope, Some(ACCOUNT_ATTRIBUTES), |record| {
             let IdentityReport { api, attribute, account, value, .. } = record;
             write(
                 0,
@@ -94,7 +96,7 @@ impl Kind for Identities {
         })
     }
 
-    fn surplus(
+    fn find_surplus(
         server: &mut BatchClient<'_>,
         scope: &Scope,
         columns: &BTreeSet<&str>,
@@ -118,7 +120,7 @@ impl Kind for Identities {
                 }
                 surplus.records.compared += 1;
                 if !is_in_file(&identity.id) {
-                    surplus.records.rows.push(removal(
+                    surplus.records.rows.push(removal_row(
                         identity.api,
                         identity.attribute,
                         identity.id,
@@ -127,12 +129,12 @@ impl Kind for Identities {
             })?;
         }
 
-        list(server, scope, Some(OF_ACCOUNTS), |record| {
+        list(server, scope, Some(ACCOUNT_ATTRIBUTES), |record| {
             let IdentityReport { api, attribute, account, id, .. } = record;
             if covers(&attribute) && !spared.contains(&digest((&api, &account))) {
                 surplus.records.compared += 1;
                 if !is_in_file(&id) {
-                    surplus.records.rows.push(removal(api, attribute, id));
+                    surplus.records.rows.push(removal_row(api, attribute, id));
                 }
             }
         })?;
@@ -146,7 +148,7 @@ impl Kind for Identities {
                 }
                 surplus.tiers.compared += 1;
                 if !is_in_file(&record.id) {
-                    surplus.tiers.rows.push(tier_removal(record.api, record.account));
+                    surplus.tiers.rows.push(tier_removal_row(record.api, record.account));
                 }
             })?;
         }
@@ -155,7 +157,7 @@ impl Kind for Identities {
 }
 
 /// Skips a row that lacks its account or identity, or refuses it.
-fn incomplete(scope: &Scope, error: RecordError) -> Result<Vec<Record>, RecordError> {
+fn skip_or_reject(scope: &Scope, error: RecordError) -> Result<Vec<Record>, RecordError> {
     if scope.skips_incomplete { Ok(Vec::new()) } else { Err(error) }
 }
 
@@ -172,13 +174,13 @@ fn to_record(row: IdentityRow, scope: &Scope) -> Record {
         row.attribute.as_ref().is_some_and(|name| scope.account_attributes.contains(name));
     let account_value = row.value.as_deref().filter(|_| is_of_account);
 
-    let content = digest((&row.account, &row.key_tier, account_value));
-    let doubt = matches!(account_value, Some("t" | "f")).then_some(Doubt::ShortBoolean);
-    Record { json: json(&row), content, tier: row.tier.map(digest), doubt }
+    let content_digest = digest((&row.account, &row.key_tier, account_value));
+    let ambiguity = matches!(account_value, Some("t" | "f")).then_some(Ambiguity::ShortBoolean);
+    Record { json: json(&row), content_digest, tier_digest: row.tier.map(digest), ambiguity }
 }
 
 /// The row of a batch that removes an identity, or an attribute of an account.
-fn removal(api: String, attribute: String, hash: String) -> String {
+fn removal_row(api: String, attribute: String, hash: String) -> String {
     json(&IdentityRow {
         api: Some(api),
         attribute: Some(attribute),
@@ -188,7 +190,7 @@ fn removal(api: String, attribute: String, hash: String) -> String {
     })
 }
 
-fn tier_removal(api: String, account: String) -> String {
+fn tier_removal_row(api: String, account: String) -> String {
     json(&IdentityRow {
         api: Some(api),
         account: Some(account),
@@ -203,7 +205,8 @@ fn list(
     attribute: Option<&str>,
     mut visit: impl FnMut(IdentityReport),
 ) -> Result<(), ServerError> {
-    let bar = progress(if attribute.is_some() { "listing tiers" } else { "listing identities" }, 1);
+    let bar =
+        progress_bar(if attribute.is_some() { "listing tiers" } else { "listing identities" }, 1);
     server.list(&[("api", scope.api.as_deref()), ("attribute", attribute)], |page: IdentityList| {
         bar.set_length(page.all as u64);
         bar.inc(page.identities.len() as u64);

@@ -12,23 +12,23 @@ use serde_json::json;
 
 use crate::admin::bodies::BatchGrowth;
 use crate::cli::http::AdminClient;
-use crate::cli::text::count;
+use crate::cli::text::pluralize;
 use crate::cli::{fail, print_lines, succeed, warn};
 
-use super::STANDARD;
-use super::columns::{Columns, Renamed, RenamedError};
-use super::encoding::{Decoded, decode};
-use super::kind::{Kind, RecordError, Removals, Scope, Surplus, SurplusError};
+use super::STDIO_PATH;
+use super::columns::{ColumnMapping, ColumnMappingError, Columns};
+use super::encoding::{DecodedText, decode};
 use super::plan::Plan;
 use super::problems::Problems;
+use super::record_kind::{RecordError, RecordKind, Removals, Scope, Surplus, SurplusError};
 use super::rows::Rows;
-use super::server::{Batch, BatchClient, ServerError, progress};
+use super::server::{Batch, BatchClient, ServerError, progress_bar};
 
 /// The most bytes of a file. It is kept in memory, so both readings see the same.
 const FILE_BYTES_MAX: u64 = 1 << 30;
 
 /// `--replace` may remove so many records even if they are more than a tenth.
-const FEW_REMOVALS: usize = 10;
+const REMOVALS_ALWAYS_ALLOWED: usize = 10;
 
 /// The text of a report shows its first counts even if they are zero.
 const COUNTS_ALWAYS_SHOWN: usize = 4;
@@ -39,9 +39,9 @@ enum ImportError {
     #[error("cannot read {file}: {error}")]
     Unreadable { file: String, error: io::Error },
     #[error(transparent)]
-    Renamed(#[from] RenamedError),
-    #[error("{file} has {}", count(*.errors, "error"))]
-    Rows { file: String, errors: u64 },
+    ColumnMapping(#[from] ColumnMappingError),
+    #[error("{file} has {}", pluralize(*.errors, "error"))]
+    InvalidRows { file: String, errors: u64 },
     #[error(transparent)]
     Record(#[from] RecordError),
     #[error(transparent)]
@@ -84,7 +84,7 @@ pub(in crate::cli) struct ImportArgs {
     ignore_others: bool,
     /// What the file calls a column, such as account=customer_id,tier=plan
     #[arg(long, value_name = "COLUMN=NAME_IN_FILE", value_delimiter = ',')]
-    column: Vec<Renamed>,
+    column: Vec<ColumnMapping>,
     /// Skip rows that lack an account or an identity, in place of refusing the file
     #[arg(long)]
     skip_incomplete: bool,
@@ -94,7 +94,7 @@ pub(in crate::cli) struct ImportArgs {
 
 /// How far an import has come.
 #[derive(Default)]
-struct Import<'c> {
+struct ImportProgress<'c> {
     plan: Plan<'c>,
     surplus: Surplus,
     /// Whether the counts of the plan are complete.
@@ -102,14 +102,14 @@ struct Import<'c> {
     /// Rows and removals that the server has confirmed.
     applied: usize,
     /// Those of a batch that failed.
-    uncertain: usize,
+    in_doubt: usize,
     /// The line of the last row that the server has confirmed.
     applied_to_line: Option<u64>,
 }
 
 /// The text of a file, or of standard input. Messages call it `name`.
 pub(super) fn read_text(path: &Path, name: &str) -> io::Result<String> {
-    let source: Box<dyn Read> = if path.as_os_str() != STANDARD {
+    let source: Box<dyn Read> = if path.as_os_str() != STDIO_PATH {
         Box::new(File::open(path)?)
     } else {
         if io::stdin().is_terminal() {
@@ -123,18 +123,18 @@ pub(super) fn read_text(path: &Path, name: &str) -> io::Result<String> {
         return Err(io::Error::other(format!("it has more than {FILE_BYTES_MAX} bytes")));
     }
 
-    let Decoded { text, guessed_at } = decode(bytes).map_err(io::Error::other)?;
-    if let Some(line) = guessed_at {
+    let DecodedText { text, first_non_utf8_line } = decode(bytes).map_err(io::Error::other)?;
+    if let Some(line) = first_non_utf8_line {
         warn(&format!("{name}:{line}: not UTF-8, so the file is read as Windows-1252"));
     }
     Ok(text)
 }
 
 impl ImportArgs {
-    pub(in crate::cli) fn run<K: Kind>(self, who: &str) -> ExitCode {
-        let (text, mut server, scope) = match self.begin::<K>(who) {
+    pub(in crate::cli) fn run<K: RecordKind>(self, author: &str) -> ExitCode {
+        let (text, mut server, scope) = match self.prepare::<K>(author) {
             Ok(begun) => begun,
-            Err(why) => return self.report(&Import::default(), Err(why)),
+            Err(cause) => return self.report(&ImportProgress::default(), Err(cause)),
         };
 
         let names = scope.attribute_names().into_iter();
@@ -148,60 +148,67 @@ impl ImportArgs {
             attributes,
             ignored: self.ignore.clone(),
             ignores_others: self.ignore_others,
-            renamed: self.column.clone(),
+            mappings: self.column.clone(),
         };
 
-        let mut import = Import::default();
-        if let Err(error) = columns.check() {
+        let mut import = ImportProgress::default();
+        if let Err(error) = columns.validate_mappings() {
             return self.report(&import, Err(error.into()));
         }
-        let done = self.import::<K>(&text, &columns, &scope, &mut server, &mut import);
-        self.report(&import, done)
+        let result = self.import::<K>(&text, &columns, &scope, &mut server, &mut import);
+        self.report(&import, result)
     }
 
     /// Reads the file, and asks the server about its policy.
-    fn begin<K: Kind>(&self, who: &str) -> Result<(String, BatchClient<'_>, Scope), ImportError> {
-        let text = read_text(&self.path, &self.name())
-            .map_err(|why| ImportError::Unreadable { file: self.name(), error: why })?;
+    fn prepare<K: RecordKind>(
+        &self,
+        author: &str,
+    ) -> Result<(String, BatchClient<'_>, Scope), ImportError> {
+        let text = read_text(&self.path, &self.input_name())
+            .map_err(|error| ImportError::Unreadable { file: self.input_name(), error })?;
         let mut server = BatchClient::new(&self.node, K::PATH)?;
-        let scope = Scope::ask(&mut server, self.api.as_deref(), who)?;
+        let scope = Scope::fetch(&mut server, self.api.as_deref(), author)?;
         let scope = Scope { skips_incomplete: self.skip_incomplete, ..scope };
         Ok((text, server, scope))
     }
 
-    fn name(&self) -> String {
-        if self.path.as_os_str() == STANDARD {
+    fn input_name(&self) -> String {
+        if self.path.as_os_str() == STDIO_PATH {
             "standard input".to_owned()
         } else {
             self.path.display().to_string()
         }
     }
 
-    fn import<'c, K: Kind>(
+    fn import<'c, K: RecordKind>(
         &self,
         text: &str,
         columns: &'c Columns,
         scope: &Scope,
         server: &mut BatchClient<'_>,
-        import: &mut Import<'c>,
+        import: &mut ImportProgress<'c>,
     ) -> Result<(), ImportError> {
-        import.plan = Plan::make::<K>(text, columns, scope, server)?;
+        import.plan = Plan::build::<K>(text, columns, scope, server)?;
         let plan = &mut import.plan;
         if plan.problems.count() > 0 {
-            return Err(ImportError::Rows { file: self.name(), errors: plan.problems.count() });
+            return Err(ImportError::InvalidRows {
+                file: self.input_name(),
+                errors: plan.problems.count(),
+            });
         }
 
         if plan.to_send.is_empty() {
             // An export of nothing in JSON lines is empty. It stands for all records.
-            let header = Rows::header_of(text, columns);
+            let header = Rows::header_columns(text, columns);
             plan.columns.extend(if header.is_empty() { K::EXPORTED } else { &header });
             if plan.empty == 0 {
-                warn(&format!("{} has no rows", self.name()));
+                warn(&format!("{} has no rows", self.input_name()));
             }
         }
 
         if self.replace {
-            import.surplus = K::surplus(server, scope, &plan.columns, &|id| plan.has(id))?;
+            import.surplus =
+                K::find_surplus(server, scope, &plan.columns, &|id| plan.contains(id))?;
         }
         import.is_planned = true;
 
@@ -213,19 +220,19 @@ impl ImportArgs {
             return Ok(());
         }
 
-        let bar = progress("importing", import.changes());
+        let bar = progress_bar("importing", import.change_count());
         if must_remove_first {
-            import.remove(server, &bar)?;
+            import.send_removals(server, &bar)?;
         }
-        import.put::<K>(Rows::new(text, columns), scope, server, &bar)?;
-        if must_remove_first { Ok(()) } else { import.remove(server, &bar) }
+        import.send_rows::<K>(Rows::new(text, columns), scope, server, &bar)?;
+        if must_remove_first { Ok(()) } else { import.send_removals(server, &bar) }
     }
 
     /// An empty or cut file must not wipe the server.
     fn check_removals(
         &self,
         surplus: &Removals,
-        what: &str,
+        noun: &str,
         plan: &Plan<'_>,
     ) -> Result<(), ImportError> {
         let removals = surplus.rows.len();
@@ -233,7 +240,7 @@ impl ImportArgs {
         let usual = if plan.to_send.is_empty() {
             0
         } else {
-            (all / 10).max(FEW_REMOVALS.min(all.div_ceil(2)))
+            (all / 10).max(REMOVALS_ALWAYS_ALLOWED.min(all.div_ceil(2)))
         };
 
         let allowed = self.max_removals.unwrap_or(usual);
@@ -241,23 +248,26 @@ impl ImportArgs {
             return Err(ImportError::TooManyRemovals {
                 removals,
                 all,
-                what: what.to_owned(),
+                what: noun.to_owned(),
                 allowed,
             });
         }
         Ok(())
     }
 
-    fn report(&self, import: &Import<'_>, done: Result<(), ImportError>) -> ExitCode {
-        let Import { plan, applied, uncertain, applied_to_line, is_planned, .. } = import;
+    fn report(&self, import: &ImportProgress<'_>, result: Result<(), ImportError>) -> ExitCode {
+        let ImportProgress { plan, applied, in_doubt, applied_to_line, is_planned, .. } = import;
         let counts = import.counts();
 
-        for line in plan.warnings.lines(&self.name()).iter() {
+        for line in plan.warnings.lines(&self.input_name()).iter() {
             warn(&crate::policy::printable(line));
         }
-        if let Some(line) = plan.first_ended {
-            let all = count(plan.ended as u64, "row");
-            warn(&format!("{}:{line}: `until` has passed; skipping {all} like this", self.name()));
+        if let Some(line) = plan.first_expired_line {
+            let all = pluralize(plan.expired as u64, "row");
+            warn(&format!(
+                "{}:{line}: `until` has passed; skipping {all} like this",
+                self.input_name()
+            ));
         }
 
         if self.node.json {
@@ -266,36 +276,36 @@ impl ImportArgs {
                 report[json_name] = is_planned.then_some(number).into();
             }
             report["applied"] = json!(applied);
-            report["uncertain"] = json!(uncertain);
+            report["uncertain"] = json!(in_doubt);
             report["applied_to_line"] = json!(applied_to_line);
-            report["error"] = json!(done.as_ref().err().map(ToString::to_string));
+            report["error"] = json!(result.as_ref().err().map(ToString::to_string));
             report["errors"] = plan.problems.json();
             report["warnings"] = plan.warnings.json();
             succeed(&report.to_string());
-        } else if *is_planned && (done.is_ok() || self.dry_run) {
-            let mut shown = Vec::new();
+        } else if *is_planned && (result.is_ok() || self.dry_run) {
+            let mut parts = Vec::new();
             for (index, Count { label, number, .. }) in counts.into_iter().enumerate() {
                 if index < COUNTS_ALWAYS_SHOWN || number > 0 {
-                    shown.push(format!("{number} {label}"));
+                    parts.push(format!("{number} {label}"));
                 }
             }
             let dry_run = if self.dry_run { "dry run, which changes nothing: " } else { "" };
-            succeed(&format!("{dry_run}{}", shown.join(" · ")));
+            succeed(&format!("{dry_run}{}", parts.join(" · ")));
         }
 
-        let Err(why) = done else { return ExitCode::SUCCESS };
-        for line in plan.problems.lines(&self.name()) {
+        let Err(error) = result else { return ExitCode::SUCCESS };
+        for line in plan.problems.lines(&self.input_name()) {
             let _ = print_lines(&mut io::stderr().lock(), &crate::policy::printable(&line));
         }
-        if applied + uncertain == 0 {
-            return fail(&format!("{why}\nNothing was changed."));
+        if applied + in_doubt == 0 {
+            return fail(&format!("{error}\nNothing was changed."));
         }
 
         let rows = applied_to_line.map(|line| format!(", with all rows up to line {line}"));
         fail(&format!(
-            "{why}\nThe import stopped. {applied} of {} changes are made{}, and the next \
-             {uncertain} may be. Run the same command again to finish it.",
-            import.changes(),
+            "{error}\nThe import stopped. {applied} of {} changes are made{}, and the next \
+             {in_doubt} may be. Run the same command again to finish it.",
+            import.change_count(),
             rows.unwrap_or_default()
         ))
     }
@@ -308,7 +318,7 @@ struct Count {
     number: usize,
 }
 
-impl Import<'_> {
+impl ImportProgress<'_> {
     fn counts(&self) -> [Count; 8] {
         let Self { plan, surplus, .. } = self;
         [
@@ -321,11 +331,11 @@ impl Import<'_> {
                 label: "left without a tier",
                 number: surplus.tiers.rows.len(),
             },
-            Count { json_name: "repeated", label: "repeated in the file", number: plan.repeated },
+            Count { json_name: "repeated", label: "repeated in the file", number: plan.duplicates },
             Count {
                 json_name: "ended",
                 label: "skipped because they have ended",
-                number: plan.ended,
+                number: plan.expired,
             },
             Count {
                 json_name: "empty",
@@ -336,13 +346,13 @@ impl Import<'_> {
     }
 
     /// How many rows and removals there are to send.
-    fn changes(&self) -> usize {
+    fn change_count(&self) -> usize {
         let rows = self.plan.to_send.iter().filter(|is_sent| **is_sent).count();
         rows + self.surplus.records.rows.len() + self.surplus.tiers.rows.len()
     }
 
     /// Reads the file again, and sends the rows that change something.
-    fn put<K: Kind>(
+    fn send_rows<K: RecordKind>(
         &mut self,
         mut rows: Rows<'_, '_>,
         scope: &Scope,
@@ -353,9 +363,9 @@ impl Import<'_> {
         let mut index = 0;
         let mut whole_line = None;
 
-        while let Some(row) = rows.next(&mut Problems::default()) {
+        while let Some(row) = rows.next_row(&mut Problems::default()) {
             let line = row.line;
-            for record in K::read(row, scope)? {
+            for record in K::parse_row(row, scope)? {
                 if batch.is_full() {
                     self.send(std::mem::take(&mut batch), server, bar)?;
                     self.applied_to_line = whole_line;
@@ -373,7 +383,7 @@ impl Import<'_> {
         Ok(())
     }
 
-    fn remove(
+    fn send_removals(
         &mut self,
         server: &mut BatchClient<'_>,
         bar: &ProgressBar,
@@ -395,11 +405,11 @@ impl Import<'_> {
         server: &mut BatchClient<'_>,
         bar: &ProgressBar,
     ) -> Result<(), ImportError> {
-        self.uncertain = batch.rows().len();
-        if self.uncertain > 0 {
+        self.in_doubt = batch.rows().len();
+        if self.in_doubt > 0 {
             server.apply(&batch)?;
         }
-        self.applied += std::mem::take(&mut self.uncertain);
+        self.applied += std::mem::take(&mut self.in_doubt);
         bar.set_position(self.applied as u64);
         Ok(())
     }
@@ -412,13 +422,13 @@ fn must_remove_first(
     surplus: &Surplus,
     server: &mut BatchClient<'_>,
 ) -> Result<bool, ImportError> {
-    let Some(why) = server.lack_of_capacity(growth)? else { return Ok(false) };
+    let Some(reason) = server.check_capacity(growth)? else { return Ok(false) };
     if surplus.records.rows.is_empty() && surplus.tiers.rows.is_empty() {
-        return Err(ImportError::NoCapacity(why));
+        return Err(ImportError::NoCapacity(reason));
     }
 
-    match server.lack_of_capacity(net_growth(growth, surplus))? {
-        Some(why) => Err(ImportError::NoCapacity(why)),
+    match server.check_capacity(net_growth(growth, surplus))? {
+        Some(reason) => Err(ImportError::NoCapacity(reason)),
         None => Ok(true),
     }
 }

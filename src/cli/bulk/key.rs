@@ -3,7 +3,7 @@
 use serde_json::{Map, Value};
 
 /// As a key: everybody.
-pub(super) const EVERYBODY: &str = "*";
+pub(super) const ALL_KEYS: &str = "*";
 
 /// The text of a JSON value. `None` for fractions, which may be long numbers that were rounded.
 pub(super) fn scalar(value: &Value) -> Option<String> {
@@ -15,7 +15,7 @@ pub(super) fn scalar(value: &Value) -> Option<String> {
 }
 
 /// Writes a key, which is an object or `"*"`. A value with spaces or quotes becomes a JSON string.
-pub(super) fn write(key: &Value) -> Option<String> {
+pub(super) fn format_key(key: &Value) -> Option<String> {
     let Value::Object(pairs) = key else { return scalar(key) };
 
     let mut words = Vec::new();
@@ -30,7 +30,7 @@ pub(super) fn write(key: &Value) -> Option<String> {
 }
 
 /// Reads the pairs of a key. `None` if the text has another form, or a name twice.
-pub(super) fn read(text: &str) -> Option<Map<String, Value>> {
+pub(super) fn parse_key(text: &str) -> Option<Map<String, Value>> {
     let mut pairs = Map::new();
     let mut rest = text.trim_start();
     while !rest.is_empty() {
@@ -61,11 +61,11 @@ mod tests {
     #[test]
     fn a_key_is_read_as_it_was_written() {
         let key = json!({ "team": "a=b", "route": "GET /\"x\"", "user": "" });
-        let text = write(&key).unwrap();
+        let text = format_key(&key).unwrap();
         assert_eq!(text, r#"team=a=b route="GET /\"x\"" user="""#);
-        assert_eq!(read(&text).map(Value::Object), Some(key));
+        assert_eq!(parse_key(&text).map(Value::Object), Some(key));
         for wrong in ["t9", "team=", "team=a b", "team=a b c=d", "a=1 a=2", "a=\"b"] {
-            assert_eq!(read(wrong), None, "{wrong}");
+            assert_eq!(parse_key(wrong), None, "{wrong}");
         }
     }
 }

@@ -29,7 +29,7 @@ mod rows;
 
 mod server;
 
-mod kind;
+mod record_kind;
 
 mod identities;
 
@@ -52,7 +52,7 @@ pub(super) use identities::Identities;
 pub(super) use import::ImportArgs;
 pub(super) use offline::{RecordsError, read_identities, read_overrides};
 pub(super) use overrides::Overrides;
-pub(super) use server::progress;
+pub(super) use server::progress_bar;
 
 /// As a file: standard input or output.
-pub(super) const STANDARD: &str = "-";
+pub(super) const STDIO_PATH: &str = "-";

@@ -14,8 +14,8 @@ use crate::policy::{self, Account, Handle, Identity, OverrideRecords, Policy};
 
 use super::columns::Columns;
 use super::import::read_text;
-use super::kind::{Kind, RecordError, Scope};
 use super::problems::Problems;
+use super::record_kind::{RecordError, RecordKind, Scope};
 use super::rows::Rows;
 use super::{Identities, Overrides};
 
@@ -29,17 +29,17 @@ pub(in crate::cli) enum RecordsError {
 }
 
 enum RecordOrigin {
-    Own,
+    SameCluster,
     /// Its hash was made with another seed, so no request can match it.
     OtherCluster,
 }
 
 /// Gives `take` each record of a file. Returns how many it has left out because their hashes are of
 /// another cluster.
-fn read<K: Kind, R: DeserializeOwned>(
+fn read_records<K: RecordKind, R: DeserializeOwned>(
     path: &Path,
     scope: &Scope,
-    mut take: impl FnMut(R) -> Result<RecordOrigin, RowError>,
+    mut on_record: impl FnMut(R) -> Result<RecordOrigin, RowError>,
 ) -> Result<u64, RecordsError> {
     let name = path.display().to_string();
     let text =
@@ -55,16 +55,16 @@ fn read<K: Kind, R: DeserializeOwned>(
         attributes: attributes.cloned().collect(),
         ignored: Vec::new(),
         ignores_others: scope.skips_incomplete,
-        renamed: Vec::new(),
+        mappings: Vec::new(),
     };
 
     let mut rows = Rows::new(&text, &columns);
     let mut problems = Problems::default();
     let mut foreign = 0;
     let mut doubts = BTreeSet::new();
-    while let Some(row) = rows.next(&mut problems) {
+    while let Some(row) = rows.next_row(&mut problems) {
         let line = row.line;
-        let records = K::read(row, scope).unwrap_or_else(|error| {
+        let records = K::parse_row(row, scope).unwrap_or_else(|error| {
             match error {
                 RecordError::ForeignHash => foreign += 1,
                 other => problems.add(line, other),
@@ -72,14 +72,14 @@ fn read<K: Kind, R: DeserializeOwned>(
             Vec::new()
         });
 
-        for doubt in records.iter().filter_map(|record| record.doubt) {
-            if doubts.insert(doubt) {
-                warn(&format!("{}:{line}: {doubt}", policy::printable(&name)));
+        for ambiguity in records.iter().filter_map(|record| record.ambiguity) {
+            if doubts.insert(ambiguity) {
+                warn(&format!("{}:{line}: {ambiguity}", policy::printable(&name)));
             }
         }
         for record in records.iter().filter_map(|record| serde_json::from_str(&record.json).ok()) {
-            match take(record) {
-                Ok(RecordOrigin::Own) => {}
+            match on_record(record) {
+                Ok(RecordOrigin::SameCluster) => {}
                 Ok(RecordOrigin::OtherCluster) => foreign += 1,
                 Err(error) => problems.add(line, error.to_string()),
             }
@@ -96,8 +96,8 @@ fn scope(policy: &Policy, attributes: fn(&Handle) -> BTreeSet<String>) -> Scope 
         attributes: apis.clone().map(|api| (api.api().to_owned(), attributes(api))).collect(),
         account_attributes: apis.flat_map(Handle::account_attributes).map(str::to_owned).collect(),
         skips_incomplete: false,
-        origin: batches::origin(policy),
-        who: String::new(),
+        seed_fingerprint: batches::seed_fingerprint(policy),
+        author: String::new(),
     }
 }
 
@@ -109,26 +109,26 @@ pub(in crate::cli) fn read_identities(
     all: &mut policy::Identities,
 ) -> Result<u64, RecordsError> {
     let scope = Scope { skips_incomplete: true, ..scope(policy, batches::identity_attributes) };
-    read::<Identities, _>(path, &scope, |row: IdentityRow| {
+    read_records::<Identities, _>(path, &scope, |row: IdentityRow| {
         let account = row.account.unwrap_or_default();
-        let is_meant = row.api.is_none_or(|named| named == api);
-        if !is_meant {
-            return Ok(RecordOrigin::Own);
+        let is_selected = row.api.is_none_or(|named| named == api);
+        if !is_selected {
+            return Ok(RecordOrigin::SameCluster);
         }
 
         if let Some(tier) = &row.tier {
             all.put(&policy.account_record(api, &account, tier));
         }
 
-        let Some(attribute) = row.attribute else { return Ok(RecordOrigin::Own) };
+        let Some(attribute) = row.attribute else { return Ok(RecordOrigin::SameCluster) };
         let value = match (row.value, row.hash) {
             (Some(value), _) if scope.account_attributes.contains(&attribute) => {
                 all.put(&policy.attribute_record(api, &account, &attribute, &value));
-                return Ok(RecordOrigin::Own);
+                return Ok(RecordOrigin::SameCluster);
             }
             (Some(value), _) => policy.identity_hash(api, &attribute, value.as_bytes()),
             (None, hash) => {
-                match policy.identity_hasher(api, &attribute).hash_in(&hash.unwrap_or_default()) {
+                match policy.identity_hasher(api, &attribute).parse_id(&hash.unwrap_or_default()) {
                     Ok(hash) => hash,
                     Err(_) => return Ok(RecordOrigin::OtherCluster),
                 }
@@ -136,11 +136,11 @@ pub(in crate::cli) fn read_identities(
         };
 
         let account = Account {
-            account: policy.normal_text(api, policy::ACCOUNT, &account).into(),
+            account: policy.normalize_text(api, policy::ACCOUNT, &account).into(),
             tier: row.key_tier.map(Into::into),
         };
         all.put(&Identity { api: api.into(), attribute: attribute.into(), value, account });
-        Ok(RecordOrigin::Own)
+        Ok(RecordOrigin::SameCluster)
     })
 }
 
@@ -150,11 +150,16 @@ pub(in crate::cli) fn read_overrides(
     policy: &Policy,
     all: &mut OverrideRecords,
 ) -> Result<u64, RecordsError> {
-    read::<Overrides, _>(path, &scope(policy, batches::key_attributes), |row: OverrideRow| {
-        // An override that has ended by today may have been in force when the log was written.
-        let mut record = row.into_record(UtcTime::default())?;
-        record.key = record.key.map(|key| policy.usual_key(&record.api, &record.limit, &key));
-        all.put(&record);
-        Ok(RecordOrigin::Own)
-    })
+    read_records::<Overrides, _>(
+        path,
+        &scope(policy, batches::key_attributes),
+        |row: OverrideRow| {
+            // An override that has ended by today may have been in force when the log was written.
+            let mut record = row.into_record(UtcTime::default())?;
+            record.key =
+                record.key.map(|key| policy.canonical_key(&record.api, &record.limit, &key));
+            all.put(&record);
+            Ok(RecordOrigin::SameCluster)
+        },
+    )
 }

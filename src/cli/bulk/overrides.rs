@@ -7,31 +7,33 @@ use serde_json::{Map, Value};
 use crate::admin::bodies::{OverrideList, OverrideReport, OverrideRow};
 use crate::policy::{HASH, Mode, parse_time};
 
-use super::key::{self, EVERYBODY};
-use super::kind::{Kind, Record, RecordError, Scope, Surplus, SurplusError, digest, json};
-use super::problems::repeatable;
+use super::key::{self, ALL_KEYS};
+use super::problems::redact;
+use super::record_kind::{
+    Record, RecordError, RecordKind, Scope, Surplus, SurplusError, digest, json,
+};
 use super::rows::Row;
-use super::server::{Batch, BatchClient, ServerError, progress};
-use super::values::End;
+use super::server::{Batch, BatchClient, ServerError, progress_bar};
+use super::values::ExpiryCell;
 
 /// Overrides.
 pub(in crate::cli) struct Overrides;
 
-impl Kind for Overrides {
+impl RecordKind for Overrides {
     const PATH: &str = "/v1/overrides";
     const NOUN: &str = "override";
     const COLUMNS: &[&str] =
         &["api", "limit", "key", "quota", "mode", "until", "who", "reason", "layer"];
     const EXPORTED: &[&str] = Self::COLUMNS.split_at(8).0;
-    const RARE: &[&str] = &["layer"];
+    const OPTIONAL: &[&str] = &["layer"];
 
-    fn read(mut row: Row<'_>, scope: &Scope) -> Result<Vec<Record>, RecordError> {
+    fn parse_row(mut row: Row<'_>, scope: &Scope) -> Result<Vec<Record>, RecordError> {
         let (api, limit) = api_and_limit(row.take("api"), row.take("limit"), scope)?;
         let key = row.take("key");
         let mut quota = row.take("quota");
         let mode = row.take("mode");
         let until = row.take("until");
-        let who = row.take("who");
+        let author = row.take("who");
         let reason = row.take("reason");
         let layer = row.take("layer").map(|layer| layer.parse()).transpose();
         let layer = layer.map_err(|_| RecordError::Layer)?;
@@ -45,21 +47,21 @@ impl Kind for Overrides {
             word.make_ascii_lowercase();
         }
 
-        let mut key = key_of_row(key, row)?;
+        let mut key = row_key(key, row)?;
         if let Some(Value::String(text)) = key.get_mut(HASH)
             && let Some((hash, origin)) = text.split_once('-')
         {
-            if origin != scope.origin {
+            if origin != scope.seed_fingerprint {
                 return Err(RecordError::ForeignHash);
             }
             text.truncate(hash.len());
         }
 
-        let End { time: until, doubt } = End::read(until);
+        let ExpiryCell { time: until, ambiguity } = ExpiryCell::parse(until);
         let ends_at = until.as_deref().and_then(parse_time).map(|at| at.as_nanos());
-        let content = digest((&quota, &mode, ends_at, &reason));
+        let content_digest = digest((&quota, &mode, ends_at, &reason));
 
-        let who = who.or_else(|| Some(scope.who.clone()));
+        let author = author.or_else(|| Some(scope.author.clone()));
         let row = OverrideRow {
             api: Some(api),
             limit: Some(limit),
@@ -67,12 +69,12 @@ impl Kind for Overrides {
             quota,
             mode,
             until,
-            who,
+            who: author,
             reason,
             layer,
             remove: false,
         };
-        Ok(vec![Record { json: json(&row), content, tier: None, doubt }])
+        Ok(vec![Record { json: json(&row), content_digest, tier_digest: None, ambiguity }])
     }
 
     fn export(
@@ -84,21 +86,21 @@ impl Kind for Overrides {
             let mut key = key_value(record.key);
             if let Some(Value::String(hash)) = key.get_mut(HASH) {
                 // The hash of a subject means nothing to another cluster.
-                hash.extend(["-", &scope.origin]);
+                hash.extend(["-", &scope.seed_fingerprint]);
             }
 
             let [quota, mode, until] = [record.quota, record.mode, record.until].map(Value::from);
-            let [api, limit, who, reason] =
+            let [api, limit, author, reason] =
                 [record.api, record.limit, record.who, record.reason].map(Value::from);
             // Of two overrides for one counter the later wins, so the file keeps their order.
             write(
                 record.order,
-                &[api, limit, key, quota, mode, until, who, reason, record.layer.into()],
+                &[api, limit, key, quota, mode, until, author, reason, record.layer.into()],
             );
         })
     }
 
-    fn surplus(
+    fn find_surplus(
         server: &mut BatchClient<'_>,
         scope: &Scope,
         _: &BTreeSet<&str>,
@@ -112,7 +114,7 @@ impl Kind for Overrides {
                     api: Some(record.api),
                     limit: Some(record.limit),
                     key: Some(key_value(record.key)),
-                    who: Some(scope.who.clone()),
+                    who: Some(scope.author.clone()),
                     layer: record.layer,
                     remove: true,
                     ..Default::default()
@@ -125,7 +127,7 @@ impl Kind for Overrides {
         let mut rows = std::mem::take(&mut surplus.records.rows).into_iter().peekable();
         while rows.peek().is_some() {
             let batch = Batch::fill(&mut rows);
-            let checked = batch.rows().iter().zip(server.check(&batch)?.rows);
+            let checked = batch.rows().iter().zip(server.dry_run(&batch)?.rows);
             let stray =
                 checked.filter(|(_, outcome)| !outcome.id.as_deref().is_some_and(is_in_file));
             surplus.records.rows.extend(stray.map(|(row, _)| row.clone()));
@@ -147,30 +149,28 @@ pub(super) fn api_and_limit(
             Some((api, limit)) => (Some(api.to_owned()), limit.to_owned()),
             None => (api, limit),
         };
-    Ok((scope.api_of(api)?.ok_or(RecordError::NoApi)?, limit))
+    Ok((scope.resolve_api(api)?.ok_or(RecordError::NoApi)?, limit))
 }
 
 /// The key of a row, from the column `key` and from those with the names of attributes.
-pub(super) fn key_of_row(key: Option<String>, row: Row<'_>) -> Result<Value, RecordError> {
+pub(super) fn row_key(key: Option<String>, row: Row<'_>) -> Result<Value, RecordError> {
     let mut filled = row.cells.into_iter().filter(|(_, value)| !value.is_empty()).peekable();
     let mut pairs = match key.as_deref() {
-        Some(EVERYBODY) if filled.peek().is_none() => return Ok(EVERYBODY.into()),
-        Some(EVERYBODY) => return Err(RecordError::EverybodyAndSubject),
+        Some(ALL_KEYS) if filled.peek().is_none() => return Ok(ALL_KEYS.into()),
+        Some(ALL_KEYS) => return Err(RecordError::WildcardWithSubject),
         // A secret that ends in `=` looks like a name.
-        Some(text) => key::read(text)
-            .filter(|pairs| {
-                pairs.iter().all(|(name, value)| value != "=" || repeatable(name) == name)
-            })
+        Some(text) => key::parse_key(text)
+            .filter(|pairs| pairs.iter().all(|(name, value)| value != "=" || redact(name) == name))
             .ok_or(RecordError::Key)?,
         None => Map::new(),
     };
 
     for (name, value) in filled {
-        if value == EVERYBODY {
-            return Err(RecordError::EverybodyInAttribute(name.to_owned()));
+        if value == ALL_KEYS {
+            return Err(RecordError::WildcardInAttribute(name.to_owned()));
         }
         if pairs.insert(name.to_owned(), value.into()).is_some() {
-            return Err(RecordError::Twice(name.to_owned()));
+            return Err(RecordError::Duplicate(name.to_owned()));
         }
     }
 
@@ -178,7 +178,7 @@ pub(super) fn key_of_row(key: Option<String>, row: Row<'_>) -> Result<Value, Rec
 }
 
 fn key_value(key: Option<Map<String, Value>>) -> Value {
-    key.map_or(EVERYBODY.into(), Value::Object)
+    key.map_or(ALL_KEYS.into(), Value::Object)
 }
 
 fn list(
@@ -186,7 +186,7 @@ fn list(
     scope: &Scope,
     mut visit: impl FnMut(OverrideReport),
 ) -> Result<(), ServerError> {
-    let bar = progress("listing overrides", 1);
+    let bar = progress_bar("listing overrides", 1);
     server.list(&[("api", scope.api.as_deref())], |page: OverrideList| {
         bar.set_length(page.all as u64);
         bar.inc(page.overrides.len() as u64);

@@ -6,15 +6,15 @@ use std::collections::{BTreeSet, HashMap};
 
 use crate::admin::bodies::{BatchGrowth, Effect, RowOutcome};
 
-use super::columns::{Columns, Renamed};
-use super::kind::{Kind, Record, Scope, digest};
-use super::problems::{Problems, without_secrets};
+use super::columns::{ColumnMapping, Columns};
+use super::problems::{Problems, redact_error};
+use super::record_kind::{Record, RecordKind, Scope, digest};
 use super::rows::Rows;
-use super::server::{Batch, BatchClient, ROW_BYTES_MAX, ServerError, progress};
+use super::server::{Batch, BatchClient, ROW_BYTES_MAX, ServerError, progress_bar};
 
 /// How a row contradicts the one in the line `first`.
 #[derive(Debug, thiserror::Error)]
-enum Contradiction {
+enum RowConflict {
     #[error("line {first} has the same {noun}, but says something else about it")]
     Record { first: u32, noun: &'static str },
     #[error("line {first} gives this account another tier; an account has only one")]
@@ -32,59 +32,61 @@ pub(super) struct Plan<'c> {
     pub(super) changed: usize,
     pub(super) unchanged: usize,
     /// Records that an earlier row has too.
-    pub(super) repeated: usize,
+    pub(super) duplicates: usize,
     /// Overrides whose end has passed.
-    pub(super) ended: usize,
+    pub(super) expired: usize,
     /// The line of the first of them.
-    pub(super) first_ended: Option<u64>,
+    pub(super) first_expired_line: Option<u64>,
     /// For each record of the file, whether it must be sent.
     pub(super) to_send: Vec<bool>,
     /// The columns that any row has.
     pub(super) columns: BTreeSet<&'c str>,
     growth: BatchGrowth,
     /// The account of each identity, or the content of each override.
-    records: Claims,
+    records: SeenRecords,
     /// The tier of each account.
-    tiers: Claims,
+    tiers: SeenRecords,
 }
 
 /// What the file has said so far, by the digest of each `id`.
 #[derive(Default)]
-struct Claims(HashMap<u64, FirstClaim>);
+struct SeenRecords(HashMap<u64, FirstOccurrence>);
 
 /// The first line that says something about an `id`, and a digest of what it says.
-struct FirstClaim {
+struct FirstOccurrence {
     line: u32,
-    content: u32,
+    digest: u32,
 }
 
 /// A row contradicts the one in this line.
-struct Contradicts(u32);
+struct ConflictingLine(u32);
 
 /// Whether an earlier row has said the same.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Mention {
+enum Occurrence {
     First,
-    Repeat,
+    Duplicate,
 }
 
-impl Claims {
+impl SeenRecords {
     /// Notes what the row in this line says about an `id`. `content` is a digest of that.
-    fn claim(&mut self, id: &str, line: u64, content: u64) -> Result<Mention, Contradicts> {
+    fn insert(&mut self, id: &str, line: u64, content: u64) -> Result<Occurrence, ConflictingLine> {
         match self.0.entry(digest(id)) {
             Entry::Vacant(entry) => {
-                entry.insert(FirstClaim { line: line as u32, content: content as u32 });
-                Ok(Mention::First)
+                entry.insert(FirstOccurrence { line: line as u32, digest: content as u32 });
+                Ok(Occurrence::First)
             }
-            Entry::Occupied(first) if first.get().content == content as u32 => Ok(Mention::Repeat),
-            Entry::Occupied(first) => Err(Contradicts(first.get().line)),
+            Entry::Occupied(first) if first.get().digest == content as u32 => {
+                Ok(Occurrence::Duplicate)
+            }
+            Entry::Occupied(first) => Err(ConflictingLine(first.get().line)),
         }
     }
 }
 
 impl<'c> Plan<'c> {
     /// Reads a text, and has the server check its rows.
-    pub(super) fn make<K: Kind>(
+    pub(super) fn build<K: RecordKind>(
         text: &str,
         columns: &'c Columns,
         scope: &Scope,
@@ -96,9 +98,9 @@ impl<'c> Plan<'c> {
         let mut waiting = Vec::new();
         let mut doubts = BTreeSet::new();
         let mut skipped = BTreeSet::new();
-        let bar = progress("checking", text.len());
+        let bar = progress_bar("checking", text.len());
 
-        while let Some(row) = rows.next(&mut plan.problems) {
+        while let Some(row) = rows.next_row(&mut plan.problems) {
             let line = row.line;
             plan.columns.extend(row.cells.iter().map(|(name, _)| name));
             for name in row.skipped.iter().filter(|name| skipped.insert(**name)) {
@@ -109,10 +111,10 @@ impl<'c> Plan<'c> {
                 plan.warnings.add(line, warning);
             }
 
-            let records = match K::read(row, scope) {
+            let records = match K::parse_row(row, scope) {
                 Ok(records) => records,
-                Err(why) => {
-                    plan.problems.add(line, why);
+                Err(error) => {
+                    plan.problems.add(line, error);
                     continue;
                 }
             };
@@ -125,22 +127,22 @@ impl<'c> Plan<'c> {
                     plan.problems.add(line, format!("the row has more than {ROW_BYTES_MAX} bytes"));
                     continue;
                 }
-                if let Some(doubt) = record.doubt
-                    && doubts.insert(doubt)
+                if let Some(ambiguity) = record.ambiguity
+                    && doubts.insert(ambiguity)
                 {
-                    plan.warnings.add(line, doubt);
+                    plan.warnings.add(line, ambiguity);
                 }
 
                 batch.push(std::mem::take(&mut record.json));
                 waiting.push((line, record));
                 if batch.is_full() {
-                    plan.check::<K>(server, &std::mem::take(&mut batch), &mut waiting)?;
+                    plan.check_batch::<K>(server, &std::mem::take(&mut batch), &mut waiting)?;
                     bar.set_position((text.len() - rows.bytes_left()) as u64);
                 }
             }
         }
 
-        plan.check::<K>(server, &batch, &mut waiting)?;
+        plan.check_batch::<K>(server, &batch, &mut waiting)?;
         plan.warn_of_absent_fields(columns);
         Ok(plan)
     }
@@ -148,7 +150,7 @@ impl<'c> Plan<'c> {
     /// Warns if no row has a field that `--column` names. JSON lines have no header that would
     /// reveal a misspelt name, and a field may be optional, so this is not an error.
     fn warn_of_absent_fields(&mut self, columns: &Columns) {
-        for Renamed { column, in_file } in &columns.renamed {
+        for ColumnMapping { column, in_file } in &columns.mappings {
             if !self.columns.is_empty() && !self.columns.contains(column.as_str()) {
                 let warning = format!("no row has the field `{in_file}`, which --column names");
                 self.warnings.add(1, warning);
@@ -157,7 +159,7 @@ impl<'c> Plan<'c> {
     }
 
     /// Whether the file has the record with this `id`.
-    pub(super) fn has(&self, id: &str) -> bool {
+    pub(super) fn contains(&self, id: &str) -> bool {
         let id = digest(id);
         self.records.0.contains_key(&id) || self.tiers.0.contains_key(&id)
     }
@@ -173,13 +175,13 @@ impl<'c> Plan<'c> {
         }
     }
 
-    fn check<K: Kind>(
+    fn check_batch<K: RecordKind>(
         &mut self,
         server: &mut BatchClient<'_>,
         batch: &Batch,
         waiting: &mut Vec<(u64, Record)>,
     ) -> Result<(), ServerError> {
-        let report = server.check(batch)?;
+        let report = server.dry_run(batch)?;
 
         let sum = &mut self.growth;
         let more = report.growth;
@@ -195,41 +197,42 @@ impl<'c> Plan<'c> {
                 self.warnings.add(line, warning);
             }
             if let Some(error) = &outcome.error {
-                self.problems.add(line, without_secrets(error, row));
-            } else if let Err(why) = self.count(line, &record, &outcome, K::NOUN) {
-                self.problems.add(line, why);
+                self.problems.add(line, redact_error(error, row));
+            } else if let Err(row_error) = self.record_outcome(line, &record, &outcome, K::NOUN) {
+                self.problems.add(line, row_error);
             }
         }
         Ok(())
     }
 
-    fn count(
+    fn record_outcome(
         &mut self,
         line: u64,
         record: &Record,
         outcome: &RowOutcome,
         noun: &'static str,
-    ) -> Result<(), Contradiction> {
+    ) -> Result<(), RowConflict> {
         let Some(id) = &outcome.id else {
-            self.ended += 1;
-            self.first_ended.get_or_insert(line);
+            self.expired += 1;
+            self.first_expired_line.get_or_insert(line);
             return Ok(());
         };
 
         let of_record = self
             .records
-            .claim(id, line, record.content)
-            .map_err(|Contradicts(first)| Contradiction::Record { first, noun })?;
+            .insert(id, line, record.content_digest)
+            .map_err(|ConflictingLine(first)| RowConflict::Record { first, noun })?;
 
         let account = outcome.account_id.as_ref().unwrap_or(id);
-        let of_tier = record.tier.map(|tier| self.tiers.claim(account, line, tier));
         let of_tier =
-            of_tier.transpose().map_err(|Contradicts(first)| Contradiction::Tier { first })?;
+            record.tier_digest.map(|tier_digest| self.tiers.insert(account, line, tier_digest));
+        let of_tier =
+            of_tier.transpose().map_err(|ConflictingLine(first)| RowConflict::Tier { first })?;
 
-        let says_something_new = of_record == Mention::First || of_tier == Some(Mention::First);
+        let is_first_mention = of_record == Occurrence::First || of_tier == Some(Occurrence::First);
         match outcome.effect {
-            Effect::Changed if says_something_new => self.changed += 1,
-            _ if of_record == Mention::Repeat => self.repeated += 1,
+            Effect::Changed if is_first_mention => self.changed += 1,
+            _ if of_record == Occurrence::Duplicate => self.duplicates += 1,
             Effect::Added => self.added += 1,
             _ => self.unchanged += 1,
         }

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 const SHOWN_MAX: usize = 50;
 
 /// A longer text of a file may be a secret key in the wrong column, so no message repeats it.
-const REPEATED_CHARS_MAX: usize = 15;
+const ECHO_CHARS_MAX: usize = 15;
 
 /// The problems of one file.
 #[derive(Default)]
@@ -56,20 +56,20 @@ impl Problems {
 /// A text of the file as a message may repeat it: if it only has words in lower case, or is short
 /// and does not mix letters and digits. So `customer_name` and `5000` are repeated, but `sk_4f9a`
 /// becomes `…`.
-pub(super) fn repeatable(text: &str) -> &str {
-    let is_words = text.len() <= 2 * REPEATED_CHARS_MAX
+pub(super) fn redact(text: &str) -> &str {
+    let is_words = text.len() <= 2 * ECHO_CHARS_MAX
         && text.chars().all(|c| c.is_lowercase() || "_. ".contains(c));
     let is_mixed = text.contains(char::is_numeric) && text.contains(char::is_alphabetic);
-    let is_short = text.chars().count() <= REPEATED_CHARS_MAX;
+    let is_short = text.chars().count() <= ECHO_CHARS_MAX;
     if is_words || (is_short && !is_mixed) { text } else { "…" }
 }
 
 /// The server's error about a row, without what it quotes of the row and may be a secret.
-pub(super) fn without_secrets(error: &str, row: &str) -> String {
+pub(super) fn redact_error(error: &str, row: &str) -> String {
     let parts = error.split('`').enumerate().map(|(at, part)| {
-        let start = &part[..part.floor_char_boundary(REPEATED_CHARS_MAX)];
+        let start = &part[..part.floor_char_boundary(ECHO_CHARS_MAX)];
         let is_quoted = at % 2 == 1;
-        if is_quoted && row.contains(start) { repeatable(part) } else { part }
+        if is_quoted && row.contains(start) { redact(part) } else { part }
     });
     parts.collect::<Vec<_>>().join("`")
 }

@@ -21,17 +21,17 @@ enum CellError {
     #[error(transparent)]
     Csv(#[from] CsvError),
     #[error("{}", .0.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "))]
-    Names(Vec<HeaderError>),
+    Header(Vec<HeaderError>),
     #[error("the line ends in the middle of its object")]
-    UnfinishedObject,
+    TruncatedObject,
     #[error("the line is not one JSON object; see character {character}")]
-    NoObject { character: usize },
+    NotAnObject { character: usize },
     #[error("a field has no name")]
     UnnamedField,
     #[error("`{0}` must be a string or a whole number of 64 bits")]
-    NoScalar(String),
+    NotAScalar(String),
     #[error("the file ends in the middle of this row; is it cut off?")]
-    UnfinishedRow,
+    TruncatedRow,
     #[error(
         "`{name}` is `{text}`, which programs write for no value. If the cell is right, begin \
          it with an apostrophe"
@@ -42,9 +42,9 @@ enum CellError {
          error, or has a lost character. Format the column as text and fill it again. If the \
          cell is right, begin it with an apostrophe"
     )]
-    Ruined(String),
+    Mangled(String),
     #[error("`{0}` has a line break or another hidden character in it")]
-    Control(String),
+    ControlCharacter(String),
     #[error("column {0} has a value, but no name; a cell with a separator needs quotes")]
     UnnamedColumn(usize),
 }
@@ -89,9 +89,9 @@ impl<'t, 'c> Rows<'t, 'c> {
     }
 
     /// The columns that the header of a text names.
-    pub(super) fn header_of(text: &'t str, columns: &'c Columns) -> Vec<&'c str> {
+    pub(super) fn header_columns(text: &'t str, columns: &'c Columns) -> Vec<&'c str> {
         let first = CsvRecords::new(text).next();
-        let header = first.and_then(|first| columns.header(first, &mut Problems::default()));
+        let header = first.and_then(|first| columns.parse_header(first, &mut Problems::default()));
         let name = |column| if let Column::Known(name) = column { Some(name) } else { None };
         header.into_iter().flatten().filter_map(name).collect()
     }
@@ -105,25 +105,26 @@ impl<'t, 'c> Rows<'t, 'c> {
     }
 
     /// The next row that can be read. Those that cannot become problems.
-    pub(super) fn next(&mut self, problems: &mut Problems) -> Option<Row<'c>> {
+    pub(super) fn next_row(&mut self, problems: &mut Problems) -> Option<Row<'c>> {
         loop {
             let (line, row) = match &mut self.source {
                 Source::Csv { records, header: Some(header) } => {
                     let record = records.next()?;
-                    if header.len() > 1 && is_of_psql(&record) {
+                    if header.len() > 1 && is_psql_decoration(&record) {
                         continue;
                     }
                     if let Ok(cells) = &record.cells
                         && self.columns.is_header(cells, header)
                     {
-                        *header = self.columns.header(record, problems)?;
+                        *header = self.columns.parse_header(record, problems)?;
                         records.is_ignored = ignored_columns(header);
                         continue;
                     }
                     (record.line, csv_row(record, header))
                 }
                 Source::Csv { records, header } => {
-                    let header = header.insert(self.columns.header(records.next()?, problems)?);
+                    let header =
+                        header.insert(self.columns.parse_header(records.next()?, problems)?);
                     records.is_ignored = ignored_columns(header);
                     continue;
                 }
@@ -156,11 +157,13 @@ impl<'t, 'c> Rows<'t, 'c> {
 }
 
 impl Columns {
-    fn header(&self, record: CsvRecord, problems: &mut Problems) -> Option<Vec<Column<'_>>> {
+    fn parse_header(&self, record: CsvRecord, problems: &mut Problems) -> Option<Vec<Column<'_>>> {
         let names = record.cells.map_err(|error| vec![HeaderError::Csv(error)]);
         let header = names.and_then(|names| self.resolve(names.iter().map(String::as_str)));
-        let header = header
-            .and_then(|header| self.lacking(&header).map_or(Ok(header), |why| Err(vec![why])));
+        let header = header.and_then(|header| {
+            self.missing_column_error(&header)
+                .map_or(Ok(header), |header_error| Err(vec![header_error]))
+        });
 
         for error in header.as_ref().err().into_iter().flatten() {
             problems.add(record.line, error);
@@ -187,23 +190,23 @@ impl Columns {
     fn json_row(&self, line: u64, text: &str) -> Result<Row<'_>, CellError> {
         let is_long = text.len() > LINE_BYTES_MAX;
         if is_long && text.len() - self.ignored_json_bytes(text) > LINE_BYTES_MAX {
-            return Err(CsvError::LongLine.into());
+            return Err(CsvError::LineTooLong.into());
         }
 
         let mut parser = serde_json::Deserializer::from_str(text);
-        let visitor = Fields { discards: |name: &str| is_long && self.is_ignored(name) };
+        let visitor = FieldsVisitor { discards: |name: &str| is_long && self.is_ignored(name) };
         let fields = parser.deserialize_map(visitor).and_then(|all| parser.end().map(|()| all));
         // serde's own message may repeat a value.
         let fields = fields.map_err(|error| {
             if error.is_eof() {
-                CellError::UnfinishedObject
+                CellError::TruncatedObject
             } else {
-                CellError::NoObject { character: error.column() }
+                CellError::NotAnObject { character: error.column() }
             }
         })?;
 
         let columns = self.resolve(fields.iter().map(|(name, _)| name.as_str()));
-        let columns = columns.map_err(CellError::Names)?;
+        let columns = columns.map_err(CellError::Header)?;
 
         let mut row = Row { line, cells: Vec::new(), skipped: Vec::new() };
         for (column, (_, value)) in columns.into_iter().zip(fields) {
@@ -218,11 +221,11 @@ impl Columns {
             };
             let text = match value {
                 Value::Null => Some(String::new()),
-                Value::Object(_) if name == "key" => key::write(&value),
+                Value::Object(_) if name == "key" => key::format_key(&value),
                 Value::Bool(flag) if name == "revoked" => Some(flag.to_string()),
                 other => key::scalar(&other),
             };
-            let wrong = || CellError::NoScalar(name.to_owned());
+            let wrong = || CellError::NotAScalar(name.to_owned());
             row.cells.push((name, text.ok_or_else(wrong)?));
         }
         Ok(row)
@@ -241,7 +244,7 @@ fn ignored_columns(header: &[Column<'_>]) -> Vec<bool> {
 }
 
 /// Whether a line is one that psql adds to a table: the rule below the header, or `(3 rows)`.
-fn is_of_psql(record: &CsvRecord) -> bool {
+fn is_psql_decoration(record: &CsvRecord) -> bool {
     let Ok([line]) = record.cells.as_deref() else { return false };
     let is_rule = line.contains("-+-") && line.bytes().all(|byte| b"-+".contains(&byte));
     let count = line.strip_prefix('(').and_then(|rest| rest.strip_suffix(" rows)"));
@@ -252,8 +255,8 @@ fn csv_row<'c>(record: CsvRecord, header: &[Column<'c>]) -> Result<Row<'c>, Cell
     let found = record.cells?;
     // Spreadsheets may leave out empty cells at the end of a row, but they end its line.
     let named = header.iter().rposition(|column| *column != Column::Unnamed).map_or(0, |at| at + 1);
-    if record.is_unfinished && found.len() < named {
-        return Err(CellError::UnfinishedRow);
+    if record.is_unterminated && found.len() < named {
+        return Err(CellError::TruncatedRow);
     }
 
     let mut row = Row { line: record.line, cells: Vec::new(), skipped: Vec::new() };
@@ -283,22 +286,22 @@ fn csv_cell(name: &str, raw: &str) -> Result<String, CellError> {
             return Err(CellError::Placeholder { name: name.to_owned(), text: trimmed.to_owned() });
         }
         if cell::check(raw).is_err() {
-            return Err(CellError::Ruined(name.to_owned()));
+            return Err(CellError::Mangled(name.to_owned()));
         }
         if trimmed.contains(char::is_control) {
-            return Err(CellError::Control(name.to_owned()));
+            return Err(CellError::ControlCharacter(name.to_owned()));
         }
     }
     Ok(cell::read(raw).into_owned())
 }
 
 /// Reads the fields of an object. A map would hide that one appears twice.
-struct Fields<F> {
+struct FieldsVisitor<F> {
     /// Whether a field's value is replaced by `null` instead of being stored.
     discards: F,
 }
 
-impl<'de, F: Fn(&str) -> bool> Visitor<'de> for Fields<F> {
+impl<'de, F: Fn(&str) -> bool> Visitor<'de> for FieldsVisitor<F> {
     type Value = Vec<(String, Value)>;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -28,7 +28,7 @@ pub(in crate::cli) enum ServerError {
     #[error("{admin}: {reason}")]
     Refused { admin: String, reason: String },
     #[error("{admin}: the answer is not about the rows sent")]
-    OtherRows { admin: String },
+    RowCountMismatch { admin: String },
     #[error("unknown API `{api}`; {help}")]
     UnknownApi { api: String, help: String },
 }
@@ -75,12 +75,12 @@ impl Batch {
 
 impl<'n> BatchClient<'n> {
     pub(super) fn new(node: &'n AdminClient, path: &'static str) -> Result<Self, ServerError> {
-        let client = RetryingClient::new(node).map_err(|error| classify(node, error))?;
+        let client = RetryingClient::new(node).map_err(|error| classify_error(node, error))?;
         Ok(Self { node, client, path })
     }
 
     /// Asks what rows would do.
-    pub(super) fn check(&mut self, batch: &Batch) -> Result<BatchReport, ServerError> {
+    pub(super) fn dry_run(&mut self, batch: &Batch) -> Result<BatchReport, ServerError> {
         self.send(batch, r#""dry_run":true"#)
     }
 
@@ -89,7 +89,7 @@ impl<'n> BatchClient<'n> {
     }
 
     /// Why the server has no capacity for more records.
-    pub(super) fn lack_of_capacity(
+    pub(super) fn check_capacity(
         &mut self,
         growth: BatchGrowth,
     ) -> Result<Option<String>, ServerError> {
@@ -103,10 +103,10 @@ impl<'n> BatchClient<'n> {
 
     fn send(&mut self, batch: &Batch, fields: &str) -> Result<BatchReport, ServerError> {
         let body = format!(r#"{{{fields},"rows":[{}]}}"#, batch.rows.join(","));
-        let report = self.client.ask(&format!("{}/batch", self.path), Some(&body));
-        let report: BatchReport = report.map_err(|error| classify(self.node, error))?;
+        let report = self.client.request(&format!("{}/batch", self.path), Some(&body));
+        let report: BatchReport = report.map_err(|error| classify_error(self.node, error))?;
         if report.rows.len() != batch.rows.len() {
-            return Err(ServerError::OtherRows { admin: self.node.admin.clone() });
+            return Err(ServerError::RowCountMismatch { admin: self.node.admin.clone() });
         }
         Ok(report)
     }
@@ -126,7 +126,10 @@ impl<'n> BatchClient<'n> {
                     path += &format!("&{name}={value}");
                 }
             }
-            let page = self.client.ask(&path, None).map_err(|error| classify(self.node, error))?;
+            let page = self
+                .client
+                .request(&path, None)
+                .map_err(|error| classify_error(self.node, error))?;
             after = visit(page);
             if after.is_none() {
                 return Ok(());
@@ -135,22 +138,22 @@ impl<'n> BatchClient<'n> {
     }
 }
 
-fn classify(node: &AdminClient, error: AdminError) -> ServerError {
+fn classify_error(node: &AdminClient, error: AdminError) -> ServerError {
     let admin = node.admin.clone();
     match error {
         AdminError::Unreachable(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
             ServerError::NotRunning { admin }
         }
         AdminError::Unreachable(error) => ServerError::Unreachable { admin, error },
-        AdminError::Refused(what) if what.starts_with("there is no path") => {
+        AdminError::Refused(message) if message.starts_with("there is no path") => {
             ServerError::NoRoute { admin }
         }
-        AdminError::Refused(what) => ServerError::Refused { admin, reason: what },
+        AdminError::Refused(message) => ServerError::Refused { admin, reason: message },
     }
 }
 
 /// A bar that only a terminal shows, and that is cleared when it is dropped.
-pub(in crate::cli) fn progress(doing: &'static str, length: usize) -> ProgressBar {
+pub(in crate::cli) fn progress_bar(doing: &'static str, length: usize) -> ProgressBar {
     let style = ProgressStyle::with_template("{bar:40} {percent}% · {msg}");
     let style = style.unwrap_or(ProgressStyle::default_bar());
     let bar = ProgressBar::new(length as u64).with_style(style).with_message(doing);

@@ -3,16 +3,16 @@
 use crate::policy::parse_time;
 
 /// Stands for `-infinity`.
-const LONG_AGO: &str = "1970-01-01T00:00:01Z";
+const DISTANT_PAST: &str = "1970-01-01T00:00:01Z";
 
 /// A cell that may mean something else than it is taken for. A file gets one warning of each kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
-pub(super) enum Doubt {
+pub(super) enum Ambiguity {
     #[error(
         "this time has no zone, so it and all like it are read as UTC; for another zone, add an \
          offset such as +02:00"
     )]
-    NoZone,
+    NoTimeZone,
     #[error(
         "an attribute is `t` or `f`, and stays that text here and below; if the policy compares it \
          with `true` or `false`, export the column as `NAME::text`"
@@ -22,32 +22,35 @@ pub(super) enum Doubt {
 
 /// When an override or a grant ends.
 #[derive(Debug, Default)]
-pub(super) struct End {
+pub(super) struct ExpiryCell {
     /// As the server reads it, which also refuses what is no time. `None`: never.
     pub(super) time: Option<String>,
-    pub(super) doubt: Option<Doubt>,
+    pub(super) ambiguity: Option<Ambiguity>,
 }
 
-impl End {
-    pub(super) fn read(cell: Option<String>) -> Self {
+impl ExpiryCell {
+    pub(super) fn parse(cell: Option<String>) -> Self {
         let Some(text) = cell else { return Self::default() };
         match text.to_ascii_lowercase().as_str() {
             "infinity" | "+infinity" => return Self::default(),
-            "-infinity" => return Self { time: Some(LONG_AGO.to_owned()), doubt: None },
+            "-infinity" => return Self { time: Some(DISTANT_PAST.to_owned()), ambiguity: None },
             _ => {}
         }
 
         let with_named_zone = text.strip_suffix(" UTC");
         let in_utc = format!("{}Z", with_named_zone.unwrap_or(&text));
         if parse_time(&in_utc).is_none() {
-            return Self { time: Some(text), doubt: None };
+            return Self { time: Some(text), ambiguity: None };
         }
-        Self { time: Some(in_utc), doubt: with_named_zone.is_none().then_some(Doubt::NoZone) }
+        Self {
+            time: Some(in_utc),
+            ambiguity: with_named_zone.is_none().then_some(Ambiguity::NoTimeZone),
+        }
     }
 }
 
 /// `None` if the text is no truth value.
-pub(super) fn boolean(text: &str) -> Option<bool> {
+pub(super) fn parse_bool(text: &str) -> Option<bool> {
     match text.to_ascii_lowercase().as_str() {
         "yes" | "y" | "true" | "t" | "on" | "1" => Some(true),
         "no" | "n" | "false" | "f" | "off" | "0" => Some(false),
@@ -61,19 +64,23 @@ mod tests {
 
     #[test]
     fn a_time_is_read_by_its_offset_or_with_a_doubt() {
-        for (cell, expected, doubt) in [
+        for (cell, expected, ambiguity) in [
             ("2026-07-14 08:20:10.123456+00", "2026-07-14T08:20:10.123456Z", None),
             ("2026-07-14 13:50:10+05:30", "2026-07-14T08:20:10Z", None),
             ("2026-07-14 01:20:10-07", "2026-07-14T08:20:10Z", None),
             ("1971-07-14 07:35:40-00:44:30", "1971-07-14T08:20:10Z", None),
             ("2026-07-14 08:20:10 UTC", "2026-07-14T08:20:10Z", None),
             ("2026-07-14", "2026-07-14T00:00:00Z", None),
-            ("-infinity", LONG_AGO, None),
-            ("2026-07-14 08:20:10.5", "2026-07-14T08:20:10.5Z", Some(Doubt::NoZone)),
+            ("-infinity", DISTANT_PAST, None),
+            ("2026-07-14 08:20:10.5", "2026-07-14T08:20:10.5Z", Some(Ambiguity::NoTimeZone)),
         ] {
-            let end = End::read(Some(cell.to_owned()));
-            let time = parse_time(&end.time.unwrap()).expect(cell);
-            assert_eq!((Some(time), end.doubt), (parse_time(expected), doubt), "{cell}");
+            let expiry_cell = ExpiryCell::parse(Some(cell.to_owned()));
+            let time = parse_time(&expiry_cell.time.unwrap()).expect(cell);
+            assert_eq!(
+                (Some(time), expiry_cell.ambiguity),
+                (parse_time(expected), ambiguity),
+                "{cell}"
+            );
         }
     }
 
@@ -82,7 +89,7 @@ mod tests {
         for cell in
             ["07/08/2026 08:20:10 UTC", "2026-07-14 08:20:10 IST", "2026-07-14 08:20:10+00 BC"]
         {
-            assert_eq!(End::read(Some(cell.to_owned())).time.as_deref(), Some(cell));
+            assert_eq!(ExpiryCell::parse(Some(cell.to_owned())).time.as_deref(), Some(cell));
             assert_eq!(parse_time(cell), None);
         }
     }

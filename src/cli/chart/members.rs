@@ -10,22 +10,22 @@ use clap::{Args, ValueEnum};
 use serde_json::json;
 
 use crate::admin::bodies::ClusterStatus;
-use crate::cli::backup::newest_in;
+use crate::cli::backup::newest_backup;
 use crate::cli::succeed;
 use crate::disk::has_instance;
-use crate::node::{self, Successor, seat_of};
+use crate::node::{self, RestoreTarget, stable_node_id};
 
-use super::pods::{HelmRelease, IF_LOST, Pod, Revision, WAITING};
-use super::{ChartError, policy, within};
+use super::pods::{HelmRelease, Pod, QUORUM_LOSS_HINT, Revision, WAITING_STATE};
+use super::{ChartError, policy, retry_for};
 
 /// How long the pods have to start and catch up.
-const TIME_MAX: Duration = Duration::from_secs(1800);
+const JOB_TIMEOUT: Duration = Duration::from_secs(1800);
 
 /// The same for a hook. Kubernetes ends it after 280 s, and deletes its log.
-const HOOK_TIME_MAX: Duration = Duration::from_secs(240);
+const HOOK_TIMEOUT: Duration = Duration::from_secs(240);
 
 /// How long a cluster whose pods are all ready may refuse the policy.
-const POLICY_TIME_MAX: Duration = Duration::from_secs(5);
+const POLICY_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Args)]
 pub(super) struct Members {
@@ -62,15 +62,15 @@ enum PolicyMode {
 }
 
 /// What a job may still do, and what it has still to do.
-struct Duties {
+struct JobState {
     may_create: bool,
-    owes_policy: bool,
+    is_policy_pending: bool,
     /// Whether a policy of `policy apply` stays.
-    keeps_applied: bool,
+    keeps_applied_policy: bool,
 }
 
 #[derive(Args)]
-pub(super) struct RestoreAlone {
+pub(super) struct RestoreStandalone {
     /// The backup, or a directory whose newest backup is taken
     #[arg(long, value_name = "FILE|DIR")]
     backup: PathBuf,
@@ -79,10 +79,14 @@ pub(super) struct RestoreAlone {
     data: PathBuf,
 }
 
-impl RestoreAlone {
+impl RestoreStandalone {
     pub(super) fn run(self) -> Result<(), ChartError> {
         let Self { backup, data } = self;
-        if has_instance(&data) { Ok(()) } else { restore(&backup, &data, &Successor::Alone) }
+        if has_instance(&data) {
+            Ok(())
+        } else {
+            restore(&backup, &data, &RestoreTarget::Standalone)
+        }
     }
 }
 
@@ -90,137 +94,139 @@ impl Members {
     pub(super) fn run(self) -> Result<(), ChartError> {
         let is_install = !self.unless.as_deref().is_some_and(Path::exists);
         // An install starts the pods together with this job. So if one is ready, it ran before.
-        let keeps_applied = self.policy == Some(PolicyMode::UnlessApplied)
-            && self.release.read(&self.installed)?.pods.iter().any(Pod::is_ready);
-        let mut duties = Duties {
+        let keeps_applied_policy = self.policy == Some(PolicyMode::UnlessApplied)
+            && self.release.read_revision(&self.installed)?.pods.iter().any(Pod::is_ready);
+        let mut tasks = JobState {
             may_create: is_install && self.create,
-            owes_policy: is_install && self.policy.is_some(),
-            keeps_applied,
+            is_policy_pending: is_install && self.policy.is_some(),
+            keeps_applied_policy,
         };
 
-        let time_max = if self.is_hook() { HOOK_TIME_MAX } else { TIME_MAX };
-        within(time_max, || self.step(&mut duties))
+        let time_max = if self.is_hook() { HOOK_TIMEOUT } else { JOB_TIMEOUT };
+        retry_for(time_max, || self.reconcile(&mut tasks))
     }
 
     fn is_hook(&self) -> bool {
         self.policy == Some(PolicyMode::Only)
     }
 
-    fn step(&self, duties: &mut Duties) -> Result<(), ChartError> {
-        let revision = self.release.read(&self.installed)?;
+    fn reconcile(&self, tasks: &mut JobState) -> Result<(), ChartError> {
+        let revision = self.release.read_revision(&self.installed)?;
         if revision.pods.is_empty() {
             return Err(ChartError::Refused("the ConfigMap names no pods".to_owned()));
         }
 
         let added = match revision.leader() {
             Ok(_) if self.is_hook() => Ok(()),
-            Ok((leader, status)) => add_missing(&revision, leader, &status),
+            Ok((leader, status)) => add_missing_voters(&revision, leader, &status),
             // With principals, this job may not be allowed to ask for the leader.
             Err(_) if revision.pods.iter().all(|pod| pod.status().is_err() && pod.is_ready()) => {
                 Ok(())
             }
-            Err(why) => return self.step_without_leader(&revision, duties, &why),
+            Err(error) => return self.reconcile_without_leader(&revision, tasks, &error),
         };
 
         // There is a cluster. If its pods are empty later, they have lost their volumes.
-        duties.may_create = false;
-        if duties.owes_policy {
-            settle_policy(&revision, duties.keeps_applied)?;
-            duties.owes_policy = false;
+        tasks.may_create = false;
+        if tasks.is_policy_pending {
+            reconcile_policy(&revision, tasks.keeps_applied_policy)?;
+            tasks.is_policy_pending = false;
         }
         added
     }
 
-    fn step_without_leader(
+    fn reconcile_without_leader(
         &self,
         revision: &Revision,
-        duties: &mut Duties,
-        why: &ChartError,
+        tasks: &mut JobState,
+        cause: &ChartError,
     ) -> Result<(), ChartError> {
-        let is_blank = revision.is_blank();
+        let is_blank = revision.all_volumes_empty();
         if is_blank {
             // A new cluster begins with the pods' file.
-            duties.owes_policy = false;
+            tasks.is_policy_pending = false;
         }
 
-        if duties.may_create {
+        if tasks.may_create {
             return self.create_cluster(revision);
         }
         if is_blank && self.release.chart_creates {
-            return Err(ChartError::Refused(self.release.all_blank(revision)));
+            return Err(ChartError::Refused(self.release.empty_volumes_message(revision)));
         }
         if is_blank && self.is_hook() {
             return Ok(());
         }
         if revision.has_member() {
-            return Err(ChartError::NotYet(format!("{why}. {IF_LOST}")));
+            return Err(ChartError::Retryable(format!("{cause}. {QUORUM_LOSS_HINT}")));
         }
-        Err(ChartError::NotYet(format!("{why}. {}", self.release.advice(revision))))
+        Err(ChartError::Retryable(format!("{cause}. {}", self.release.recovery_hint(revision))))
     }
 
     fn create_cluster(&self, revision: &Revision) -> Result<(), ChartError> {
         for (index, pod) in revision.pods.iter().enumerate() {
             let status = pod.status()?;
             // An earlier try may have invited some pods. They have no log yet.
-            let is_invited = index > 0 && status.state != WAITING && status.nodes.is_empty();
-            let is_free = status.state == WAITING && status.problem.is_none();
+            let is_invited = index > 0 && status.state != WAITING_STATE && status.nodes.is_empty();
+            let is_free = status.state == WAITING_STATE && status.problem.is_none();
             if !is_invited && !is_free {
-                let why = format!("{} belongs to a cluster, which has no leader yet", pod.name);
-                return Err(ChartError::NotYet(why));
+                let reason = format!("{} belongs to a cluster, which has no leader yet", pod.name);
+                return Err(ChartError::Retryable(reason));
             }
         }
 
         let first = &revision.pods[0];
         if let Some(backup) = &self.backup
             && let Some(data) = &self.data
-            && let Some(node) = first.seat
+            && let Some(node) = first.stable_node_id
         {
             let name = self.release.name.clone();
             let peer = first.peer.clone();
             if !has_instance(data) {
-                restore(backup, data, &Successor::Cluster { name, node, peer })?;
+                restore(backup, data, &RestoreTarget::Cluster { name, node, peer })?;
             }
         } else {
             first.post("/v1/cluster/init", &json!({ "members": revision.members() }))?;
             succeed("created the cluster");
         }
-        Err(ChartError::NotYet("the new cluster elects its leader".to_owned()))
+        Err(ChartError::Retryable("the new cluster elects its leader".to_owned()))
     }
 }
 
 /// Puts the policy in force. While a pod is missing that may be the cause, so no failure is final.
-fn settle_policy(revision: &Revision, keeps_applied: bool) -> Result<(), ChartError> {
+fn reconcile_policy(revision: &Revision, keeps_applied: bool) -> Result<(), ChartError> {
     let replace = || policy::replace(revision, keeps_applied);
     if !revision.pods.iter().all(Pod::is_ready) {
         return replace();
     }
-    within(POLICY_TIME_MAX, replace).map_err(|why| {
+    retry_for(POLICY_TIMEOUT, replace).map_err(|error| {
         ChartError::Refused(format!(
-            "the volumes hold a cluster, and the value `policy` cannot be put in force there: {why}. If \
+            "the volumes hold a cluster, and the value `policy` cannot be put in force there: {error}. If \
              it has principals, set `adminTokenSecret`. To keep its policy, leave `policy` empty"
         ))
     })
 }
 
-fn restore(backup: &Path, data: &Path, successor: &Successor) -> Result<(), ChartError> {
+fn restore(backup: &Path, data: &Path, restore_target: &RestoreTarget) -> Result<(), ChartError> {
     let unreadable = |source| ChartError::Unreadable { path: backup.into(), source };
-    let file = newest_in(backup).map_err(unreadable)?;
-    let counters = node::restore_backup(&file, data, successor)?.counters;
+    let file = newest_backup(backup).map_err(unreadable)?;
+    let counters = node::restore_backup(&file, data, restore_target)?.counters;
     succeed(&format!("restored {counters} counters from {}", file.display()));
     Ok(())
 }
 
 /// Does the next step for each pod whose seat has no voter.
-fn add_missing(
+fn add_missing_voters(
     revision: &Revision,
     leader: &Pod,
     status: &ClusterStatus,
 ) -> Result<(), ChartError> {
     let voters = status.nodes.iter().filter(|member| member.role == "voter");
-    let taken: Vec<u64> = voters.map(|member| seat_of(member.node)).collect();
+    let used_ids: Vec<u64> = voters.map(|member| stable_node_id(member.node)).collect();
 
-    let missing =
-        revision.pods.iter().filter(|pod| pod.seat.is_some_and(|at| !taken.contains(&at)));
+    let missing = revision
+        .pods
+        .iter()
+        .filter(|pod| pod.stable_node_id.is_some_and(|at| !used_ids.contains(&at)));
 
     // Every pod gets its step, also after an error of another.
     let results: Vec<_> = missing.map(|pod| add_voter(leader, pod)).collect();
@@ -231,10 +237,11 @@ fn add_voter(leader: &Pod, pod: &Pod) -> Result<(), ChartError> {
     // The leader would wait ten seconds for a pod that has not started.
     pod.status()?;
 
-    let added = leader.post("/v1/cluster/add", &json!({ "node": pod.seat, "peer": pod.peer }))?;
+    let added =
+        leader.post("/v1/cluster/add", &json!({ "node": pod.stable_node_id, "peer": pod.peer }))?;
     let promoted = leader.post("/v1/cluster/promote", &json!({ "node": added["node"] }))?;
     if promoted["role"] != "voter" {
-        return Err(ChartError::NotYet(format!("{} catches up", pod.name)));
+        return Err(ChartError::Retryable(format!("{} catches up", pod.name)));
     }
 
     succeed(&format!("{} votes as node {}", pod.name, added["node"]));

@@ -22,7 +22,7 @@ use crate::node::StartError;
 use super::{fail, succeed, warn};
 
 /// How long to wait between two tries.
-const PAUSE: Duration = Duration::from_millis(500);
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Does the steps of the Helm chart's jobs. Each can be repeated. Exits 0, or 2 on an error.
 #[derive(Args)]
@@ -40,7 +40,7 @@ enum Step {
     /// force in the one that the volumes hold
     Members(members::Members),
     /// Restore a backup for a single node, unless it has data
-    Restore(members::RestoreAlone),
+    Restore(members::RestoreStandalone),
 }
 
 /// Why a step has not succeeded.
@@ -52,39 +52,39 @@ enum ChartError {
     Restore(#[from] StartError),
     /// It may go away, so the step is tried again.
     #[error("{0}")]
-    NotYet(String),
+    Retryable(String),
     #[error("{0}")]
     Refused(String),
 }
 
 impl ChartCommand {
     pub(super) fn run(self) -> ExitCode {
-        let done = match self.step {
+        let result = match self.step {
             Step::Prepare(prepare) => prepare.run(),
             Step::Members(members) => members.run(),
             Step::Restore(restore) => restore.run(),
         };
-        done.map_or_else(|error| fail(&error.to_string()), |()| succeed("done"))
+        result.map_or_else(|error| fail(&error.to_string()), |()| succeed("done"))
     }
 }
 
 /// Repeats a step until it succeeds, fails for good, or the time is over. Says what it waits for.
-fn within<T>(
+fn retry_for<T>(
     time: Duration,
     mut step: impl FnMut() -> Result<T, ChartError>,
 ) -> Result<T, ChartError> {
     let began = Instant::now();
-    let mut told = String::new();
+    let mut last_reason = String::new();
     loop {
         match step() {
-            Err(ChartError::NotYet(why)) if began.elapsed() < time => {
-                if why != told {
-                    warn(&format!("waiting: {why}"));
+            Err(ChartError::Retryable(reason)) if began.elapsed() < time => {
+                if reason != last_reason {
+                    warn(&format!("waiting: {reason}"));
                 }
-                told = why;
+                last_reason = reason;
             }
             result => return result,
         }
-        std::thread::sleep(PAUSE);
+        std::thread::sleep(RETRY_INTERVAL);
     }
 }

@@ -10,16 +10,16 @@ use serde_json::Value;
 use crate::admin::bodies::{ClusterStatus, PolicyFiles};
 use crate::cli::connection::{TlsArgs, TokenArgs};
 use crate::cli::http::{AdminClient, AdminError};
-use crate::cli::members::TIME_MAX;
+use crate::cli::members::IDLE_TIMEOUT;
 use crate::config::{ADMIN, PEER_LISTEN, RawSettings};
 
 use super::ChartError;
 
 /// The state of a node whose volume is empty.
-pub(super) const WAITING: &str = "waiting";
+pub(super) const WAITING_STATE: &str = "waiting";
 
 /// The way out when no majority comes back.
-pub(super) const IF_LOST: &str =
+pub(super) const QUORUM_LOSS_HINT: &str =
     "If most volumes are lost, restore a backup or recover the cluster";
 
 /// How to reach the pods of a release.
@@ -57,20 +57,23 @@ pub(super) struct Revision {
 pub(super) struct Pod {
     pub(super) name: String,
     /// `None`: it runs alone.
-    pub(super) seat: Option<u64>,
+    pub(super) stable_node_id: Option<u64>,
     /// Its address for other nodes.
     pub(super) peer: String,
     admin: AdminClient,
 }
 
 impl HelmRelease {
-    pub(super) fn read(&self, directory: &Path) -> Result<Revision, ChartError> {
+    pub(super) fn read_revision(&self, directory: &Path) -> Result<Revision, ChartError> {
         let mut revision = Revision { directory: directory.into(), pods: Vec::new() };
         loop {
             let name = format!("{}-{}", self.name, revision.pods.len());
-            let Some(text) = revision.file(&format!("{name}.toml"))? else { return Ok(revision) };
+            let Some(text) = revision.read_key(&format!("{name}.toml"))? else {
+                return Ok(revision);
+            };
             let settings = RawSettings::parse(&name, &text);
-            let seat = settings.map_err(|error| ChartError::Refused(error.to_string()))?.node_id;
+            let stable_node_id =
+                settings.map_err(|error| ChartError::Refused(error.to_string()))?.node_id;
 
             let host = format!("{name}.{}", self.service);
             let admin = format!("{host}.{}:{}", self.cluster_domain, ADMIN.port());
@@ -78,50 +81,50 @@ impl HelmRelease {
             let token = self.token.clone();
             let admin = AdminClient { admin, tls, token, json: false };
             let peer = format!("{host}:{}", PEER_LISTEN.port());
-            revision.pods.push(Pod { name, seat, peer, admin });
+            revision.pods.push(Pod { name, stable_node_id, peer, admin });
         }
     }
 
     /// What a person can do when no pod is known to have a cluster. The command that deletes
     /// volumes is named only if each pod has said that its volume is empty.
-    pub(super) fn advice(&self, revision: &Revision) -> String {
+    pub(super) fn recovery_hint(&self, revision: &Revision) -> String {
         let namespace = self.service.split('.').nth(1).unwrap_or("default");
         let release = self.helm_name.as_ref().unwrap_or(&self.name);
         let uninstall = format!("helm -n {namespace} uninstall {release}");
-        if !revision.is_blank() {
+        if !revision.all_volumes_empty() {
             return format!(
-                "{IF_LOST}. If the first install failed, run `{uninstall}`, which keeps the volumes, \
+                "{QUORUM_LOSS_HINT}. If the first install failed, run `{uninstall}`, which keeps the volumes, \
                  and install again"
             );
         }
 
         let name = &self.name;
         let mut init = format!("kubectl -n {namespace} exec {name}-0 -- tollkeeper cluster init");
-        for (seat, peer) in revision.members() {
-            init += &format!(" --member {seat}={peer}");
+        for (stable_node_id, peer) in revision.members() {
+            init += &format!(" --member {stable_node_id}={peer}");
         }
         let labels =
             format!("app.kubernetes.io/name=tollkeeper,app.kubernetes.io/instance={release}");
         format!(
-            "{IF_LOST}. If there never was a cluster, create it with `{init}`. Or run `{uninstall}` and \
+            "{QUORUM_LOSS_HINT}. If there never was a cluster, create it with `{init}`. Or run `{uninstall}` and \
              `kubectl -n {namespace} delete pvc -l {labels}`, and install again"
         )
     }
 
     /// The message for pods that all have empty volumes, when this is not the time to create a
     /// cluster.
-    pub(super) fn all_blank(&self, revision: &Revision) -> String {
+    pub(super) fn empty_volumes_message(&self, revision: &Revision) -> String {
         format!(
             "all pods are empty, so there is no majority. Lost volumes look like a first install that \
              failed, so the chart creates no cluster. {}",
-            self.advice(revision)
+            self.recovery_hint(revision)
         )
     }
 }
 
 impl Revision {
     /// The text of a key, if the ConfigMap has it.
-    pub(super) fn file(&self, key: &str) -> Result<Option<String>, ChartError> {
+    pub(super) fn read_key(&self, key: &str) -> Result<Option<String>, ChartError> {
         let path = self.directory.join(key);
         match fs::read_to_string(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -131,18 +134,18 @@ impl Revision {
 
     /// The address of each seat.
     pub(super) fn members(&self) -> BTreeMap<u64, &str> {
-        self.pods.iter().filter_map(|pod| Some((pod.seat?, pod.peer.as_str()))).collect()
+        self.pods.iter().filter_map(|pod| Some((pod.stable_node_id?, pod.peer.as_str()))).collect()
     }
 
     /// Whether each pod answers, and has an empty volume.
-    pub(super) fn is_blank(&self) -> bool {
-        self.pods.iter().all(|pod| pod.status().is_ok_and(|status| status.state == WAITING))
+    pub(super) fn all_volumes_empty(&self) -> bool {
+        self.pods.iter().all(|pod| pod.status().is_ok_and(|status| status.state == WAITING_STATE))
     }
 
     /// Whether some pod answers as a member of a cluster.
     pub(super) fn has_member(&self) -> bool {
         self.pods.iter().any(|pod| match pod.status() {
-            Ok(status) => status.state != WAITING,
+            Ok(status) => status.state != WAITING_STATE,
             // With principals, a job may not be allowed to ask.
             Err(_) => pod.is_ready(),
         })
@@ -150,15 +153,15 @@ impl Revision {
 
     /// The pod that leads, and what it says of the cluster.
     pub(super) fn leader(&self) -> Result<(&Pod, ClusterStatus), ChartError> {
-        let mut why = String::new();
+        let mut reason = String::new();
         for pod in &self.pods {
             match pod.status() {
                 Ok(status) if status.leader == Some(status.node) => return Ok((pod, status)),
                 Ok(_) => {}
-                Err(error) => why = format!(" ({error})"),
+                Err(error) => reason = format!(" ({error})"),
             }
         }
-        Err(ChartError::NotYet(format!("no pod leads a majority{why}")))
+        Err(ChartError::Retryable(format!("no pod leads a majority{reason}")))
     }
 }
 
@@ -169,23 +172,29 @@ impl Pod {
     }
 
     pub(super) fn status(&self) -> Result<ClusterStatus, ChartError> {
-        self.admin.get("/v1/cluster").map(|(status, _)| status).map_err(|error| self.failed(error))
+        self.admin
+            .get("/v1/cluster")
+            .map(|(status, _)| status)
+            .map_err(|error| self.to_chart_error(error))
     }
 
     /// The policy in force.
     pub(super) fn policy(&self) -> Result<PolicyFiles, ChartError> {
-        self.admin.get("/v1/policy").map(|(policy, _)| policy).map_err(|error| self.failed(error))
+        self.admin
+            .get("/v1/policy")
+            .map(|(policy, _)| policy)
+            .map_err(|error| self.to_chart_error(error))
     }
 
     pub(super) fn post(&self, path: &str, body: &Value) -> Result<Value, ChartError> {
-        let answer = self.admin.post_within(path, body, TIME_MAX);
-        answer.map(|(value, _)| value).map_err(|error| self.failed(error))
+        let answer = self.admin.post_with_timeout(path, body, IDLE_TIMEOUT);
+        answer.map(|(value, _)| value).map_err(|error| self.to_chart_error(error))
     }
 
-    fn failed(&self, error: AdminError) -> ChartError {
-        ChartError::NotYet(match error {
+    fn to_chart_error(&self, error: AdminError) -> ChartError {
+        ChartError::Retryable(match error {
             AdminError::Unreachable(error) => format!("cannot reach {}: {error}", self.name),
-            AdminError::Refused(why) => format!("{}: {why}", self.name),
+            AdminError::Refused(reason) => format!("{}: {reason}", self.name),
         })
     }
 }

@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use crate::cli::policy::{ANY_SEED, load_with_files};
+use crate::cli::policy::{DUMMY_SEED, load_with_files};
 use crate::cli::{succeed, warn};
 
 use super::ChartError;
@@ -16,18 +16,19 @@ const ORIGIN: &str = "Helm's values";
 
 /// How the origin of any policy begins that came from the values. The first policy of a cluster is
 /// the pods' file, or the example.
-const ORIGINS_OF_VALUES: [&str; 3] = [ORIGIN, "/etc/tollkeeper/policy.toml", "built-in example"];
+const VALUES_ORIGIN_PREFIXES: [&str; 3] =
+    [ORIGIN, "/etc/tollkeeper/policy.toml", "built-in example"];
 
 /// The text of a revision's policy, unless it is empty.
-pub(super) fn text(revision: &Revision) -> Result<Option<String>, ChartError> {
-    Ok(revision.file(POLICY_FILE)?.filter(|text| !text.is_empty()))
+pub(super) fn read_text(revision: &Revision) -> Result<Option<String>, ChartError> {
+    Ok(revision.read_key(POLICY_FILE)?.filter(|text| !text.is_empty()))
 }
 
 /// Checks that a revision's policy loads, and passes its tests.
 pub(super) fn check(revision: &Revision) -> Result<(), ChartError> {
-    let refused = |why: &str| ChartError::Refused(format!("the value `policy` {why}"));
+    let refused = |reason: &str| ChartError::Refused(format!("the value `policy` {reason}"));
     let path = revision.directory.join(POLICY_FILE);
-    let (policy, _) = load_with_files(&path, &ANY_SEED).map_err(|error| {
+    let (policy, _) = load_with_files(&path, &DUMMY_SEED).map_err(|error| {
         let _ = error.print();
         refused("is not valid")
     })?;
@@ -48,7 +49,7 @@ pub(super) fn apply(revision: &Revision, text: &str) -> Result<(), ChartError> {
 /// Puts a revision's policy in force in the cluster that its volumes have. With `keeps_applied`, a
 /// policy stays if it may have come from `policy apply`.
 pub(super) fn replace(revision: &Revision, keeps_applied: bool) -> Result<(), ChartError> {
-    let Some(text) = text(revision)? else { return Ok(()) };
+    let Some(text) = read_text(revision)? else { return Ok(()) };
     let pod = ready_pod(revision)?;
     let in_force = match pod.policy() {
         Ok(in_force) => in_force,
@@ -63,7 +64,7 @@ pub(super) fn replace(revision: &Revision, keeps_applied: bool) -> Result<(), Ch
     }
 
     let origin = in_force.origin;
-    if keeps_applied && !ORIGINS_OF_VALUES.iter().any(|start| origin.starts_with(start)) {
+    if keeps_applied && !VALUES_ORIGIN_PREFIXES.iter().any(|start| origin.starts_with(start)) {
         warn(&format!("the policy from {origin} stays in force until the value `policy` changes"));
         return Ok(());
     }
@@ -71,6 +72,6 @@ pub(super) fn replace(revision: &Revision, keeps_applied: bool) -> Result<(), Ch
 }
 
 fn ready_pod(revision: &Revision) -> Result<&Pod, ChartError> {
-    let nobody = || ChartError::NotYet("no pod is ready to take the policy".to_owned());
-    revision.pods.iter().find(|pod| pod.is_ready()).ok_or_else(nobody)
+    let no_ready_pod = || ChartError::Retryable("no pod is ready to take the policy".to_owned());
+    revision.pods.iter().find(|pod| pod.is_ready()).ok_or_else(no_ready_pod)
 }

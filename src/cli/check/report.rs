@@ -19,7 +19,7 @@ pub(super) fn report(answer: &Answer, description: &Description) -> CheckReport 
 
     let rendered = answer.rendered.as_ref();
     CheckReport {
-        decision: word(answer.decision),
+        decision: decision_name(answer.decision),
         status: rendered.map_or(200, |rendered| rendered.status),
         binding: answer
             .binding
@@ -79,7 +79,7 @@ fn limit_report(numbers: &LimitNumbers, description: &Description) -> Option<Lim
 
 /// The report if the server sent an error instead of a decision. The request passes or is denied,
 /// as at a gateway.
-pub(super) fn undecided(error: &ServerError, description: &Description) -> CheckReport {
+pub(super) fn undecided_report(error: &ServerError, description: &Description) -> CheckReport {
     let (decision, status) = description.without_decision(Some(error.code));
     let mut message = error.message.clone();
     if let Some((_, attribute, None)) = &error.attribute {
@@ -94,7 +94,7 @@ pub(super) fn undecided(error: &ServerError, description: &Description) -> Check
         Decision::Deny => &description.static_headers[..],
     };
     CheckReport {
-        decision: word(decision),
+        decision: decision_name(decision),
         status,
         binding: None,
         limits: Vec::new(),
@@ -113,7 +113,7 @@ pub(super) fn undecided(error: &ServerError, description: &Description) -> Check
     }
 }
 
-fn word(decision: Decision) -> &'static str {
+fn decision_name(decision: Decision) -> &'static str {
     match decision {
         Decision::Allow => "allow",
         Decision::Deny => "deny",

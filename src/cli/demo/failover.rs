@@ -9,22 +9,22 @@ use super::nodes::DemoCluster;
 pub(super) enum Failover {
     None,
     Electing { killed: u64, killed_at: Instant },
-    Done { killed: u64, successor: u64, took: Duration },
+    Done { killed: u64, successor: u64, elapsed: Duration },
 }
 
 impl Failover {
     /// Kills the leader, if the cluster can bear that now.
-    pub(super) fn begin(cluster: &mut DemoCluster) -> Option<Self> {
+    pub(super) fn start(cluster: &mut DemoCluster) -> Option<Self> {
         let killed_at = Instant::now();
         cluster.kill_leader().map(|killed| Self::Electing { killed, killed_at })
     }
 
     /// Stops the clock once a node leads and can decide.
-    pub(super) fn follow(&mut self, cluster: &DemoCluster) {
+    pub(super) fn update(&mut self, cluster: &DemoCluster) {
         if let Self::Electing { killed, killed_at } = *self
             && let Some(successor) = cluster.leader()
         {
-            *self = Self::Done { killed, successor, took: killed_at.elapsed() };
+            *self = Self::Done { killed, successor, elapsed: killed_at.elapsed() };
         }
 
         // If the user has killed the successor, the demo does not know when, and has no time to show.
@@ -35,15 +35,15 @@ impl Failover {
         }
     }
 
-    pub(super) fn line(self) -> Option<String> {
+    pub(super) fn status_line(self) -> Option<String> {
         match self {
             Self::None => None,
             Self::Electing { killed, .. } => {
                 Some(format!("Node {killed} was killed. The others are electing a leader."))
             }
-            Self::Done { killed, successor, took } => Some(format!(
+            Self::Done { killed, successor, elapsed } => Some(format!(
                 "Node {killed} was killed. The failover took {} ms, and node {successor} took over.",
-                took.as_millis(),
+                elapsed.as_millis(),
             )),
         }
     }

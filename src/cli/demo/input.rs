@@ -7,13 +7,13 @@ use std::time::Duration;
 use rustix::termios::{self, LocalModes, OptionalActions, SpecialCodeIndex, Termios};
 use tokio::signal::unix::{SignalKind, signal};
 
-const QUEUED_WISHES_MAX: usize = 16;
+const QUEUED_EVENTS_MAX: usize = 16;
 
 /// The script of the package for npm names its process here, because it cannot pass SIGKILL on.
 const LAUNCHER_VARIABLE: &str = "TOLLKEEPER_LAUNCHER_PID";
 
 #[derive(Clone, Copy)]
-pub(super) enum Wish {
+pub(super) enum InputEvent {
     KillLeader,
     Quit,
     /// The user has brought the demo back to the foreground, so the screen may show anything.
@@ -22,15 +22,15 @@ pub(super) enum Wish {
 
 /// While it lives, a terminal passes each key on at once, and does not show it.
 pub(super) struct Keyboard {
-    wishes: Receiver<Wish>,
+    events: Receiver<InputEvent>,
     launcher_pid: Option<u32>,
     /// The settings that the terminal gets back.
-    usual_settings: Option<Termios>,
+    saved_settings: Option<Termios>,
 }
 
 impl Keyboard {
     pub(super) fn open() -> io::Result<Self> {
-        let (sender, wishes) = sync_channel(QUEUED_WISHES_MAX);
+        let (sender, events) = sync_channel(QUEUED_EVENTS_MAX);
         forward_signals(sender.clone())?;
 
         if !io::stdin().is_terminal() {
@@ -38,26 +38,26 @@ impl Keyboard {
         }
 
         let launcher_pid = std::env::var(LAUNCHER_VARIABLE).ok().and_then(|pid| pid.parse().ok());
-        let mut keyboard = Self { wishes, launcher_pid, usual_settings: None };
+        let mut keyboard = Self { events, launcher_pid, saved_settings: None };
         if is_in_foreground(&io::stdin()) {
-            keyboard.take_single_keys()?;
+            keyboard.enable_cbreak_mode()?;
         }
         Ok(keyboard)
     }
 
     /// Waits at most `time_max` for the next wish.
-    pub(super) fn next_wish(&mut self, time_max: Duration) -> Option<Wish> {
+    pub(super) fn next_event(&mut self, time_max: Duration) -> Option<InputEvent> {
         if self.launcher_pid.is_some_and(|pid| pid != std::os::unix::process::parent_id()) {
-            return Some(Wish::Quit);
+            return Some(InputEvent::Quit);
         }
 
         // A terminal that fails has been closed, and has no more keys.
-        self.wishes.recv_timeout(time_max).ok().or_else(|| self.poll_terminal().ok()?)
+        self.events.recv_timeout(time_max).ok().or_else(|| self.poll_terminal().ok()?)
     }
 
     /// This never waits for a key: the system stops a job that reads its terminal in the
     /// background, and the demo can be sent there at any time.
-    fn poll_terminal(&mut self) -> io::Result<Option<Wish>> {
+    fn poll_terminal(&mut self) -> io::Result<Option<InputEvent>> {
         let stdin = io::stdin();
         if !is_in_foreground(&stdin) {
             return Ok(None);
@@ -65,23 +65,23 @@ impl Keyboard {
 
         // A shell that had the terminal meanwhile has set it to whole lines again.
         if termios::tcgetattr(&stdin)?.local_modes.contains(LocalModes::ICANON) {
-            self.take_single_keys()?;
-            return Ok(Some(Wish::Redraw));
+            self.enable_cbreak_mode()?;
+            return Ok(Some(InputEvent::Redraw));
         }
 
         for _ in 0..rustix::io::ioctl_fionread(&stdin)? {
             let mut key = [0];
             rustix::io::read(&stdin, &mut key)?;
-            if let Some(wish) = wish_of(key[0]) {
-                return Ok(Some(wish));
+            if let Some(action) = event_for_key(key[0]) {
+                return Ok(Some(action));
             }
         }
         Ok(None)
     }
 
-    fn take_single_keys(&mut self) -> io::Result<()> {
+    fn enable_cbreak_mode(&mut self) -> io::Result<()> {
         let mut settings = termios::tcgetattr(io::stdin())?;
-        self.usual_settings = Some(settings.clone());
+        self.saved_settings = Some(settings.clone());
 
         settings.local_modes -= LocalModes::ICANON | LocalModes::ECHO;
         settings.special_codes[SpecialCodeIndex::VMIN] = 1;
@@ -91,7 +91,7 @@ impl Keyboard {
 
 impl Drop for Keyboard {
     fn drop(&mut self) {
-        if let Some(settings) = &self.usual_settings
+        if let Some(settings) = &self.saved_settings
             && is_in_foreground(&io::stdin())
         {
             let _ = termios::tcsetattr(io::stdin(), OptionalActions::Now, settings);
@@ -101,27 +101,28 @@ impl Drop for Keyboard {
 
 /// Whether a stream is a terminal that no other job has at the moment.
 pub(super) fn is_in_foreground(stream: &(impl IsTerminal + std::os::fd::AsFd)) -> bool {
-    let is_taken = termios::tcgetpgrp(stream).is_ok_and(|job| job != rustix::process::getpgrp());
-    stream.is_terminal() && !is_taken
+    let is_other_job =
+        termios::tcgetpgrp(stream).is_ok_and(|job| job != rustix::process::getpgrp());
+    stream.is_terminal() && !is_other_job
 }
 
-fn wish_of(key: u8) -> Option<Wish> {
+fn event_for_key(key: u8) -> Option<InputEvent> {
     match key.to_ascii_lowercase() {
-        b'k' => Some(Wish::KillLeader),
-        b'q' => Some(Wish::Quit),
+        b'k' => Some(InputEvent::KillLeader),
+        b'q' => Some(InputEvent::Quit),
         _ => None,
     }
 }
 
 /// The end of the input does not end the demo, which may never have had any.
-fn forward_piped_keys(wishes: &SyncSender<Wish>) {
-    for wish in io::stdin().lock().bytes().map_while(Result::ok).filter_map(wish_of) {
-        let _ = wishes.send(wish);
+fn forward_piped_keys(actions: &SyncSender<InputEvent>) {
+    for action in io::stdin().lock().bytes().map_while(Result::ok).filter_map(event_for_key) {
+        let _ = actions.send(action);
     }
 }
 
 /// Other signals end the demo at once, and [`orphans`](super::orphans) cleans up.
-fn forward_signals(wishes: SyncSender<Wish>) -> io::Result<()> {
+fn forward_signals(actions: SyncSender<InputEvent>) -> io::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build()?;
     let context = runtime.enter();
     let mut interrupt = signal(SignalKind::interrupt())?;
@@ -135,7 +136,7 @@ fn forward_signals(wishes: SyncSender<Wish>) -> io::Result<()> {
                 _ = terminate.recv() => {}
             }
         });
-        let _ = wishes.send(Wish::Quit);
+        let _ = actions.send(InputEvent::Quit);
     });
     Ok(())
 }

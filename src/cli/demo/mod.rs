@@ -1,8 +1,8 @@
 //! `tollkeeper demo`: runs a real cluster on this machine, sends it requests, and kills its leader
 //! on demand. It uses the nodes only as any client could.
 
-mod calls;
 mod error;
+mod http_client;
 
 // The cluster.
 mod failover;
@@ -31,19 +31,19 @@ use clap::Args;
 use crate::policy::{ExampleRequest, Policy, ValueTextError, parse_duration};
 
 use super::fail;
-use super::policy::{ANY_SEED, PolicyError, load_with_files};
+use super::policy::{DUMMY_SEED, PolicyError, load_with_files};
 
 use error::DemoError;
 use failover::Failover;
-use input::{Keyboard, Wish};
+use input::{InputEvent, Keyboard};
 use nodes::DemoCluster;
-use screen::{DemoScreen, Figures};
+use screen::{DemoScreen, StatsText};
 use traffic::Traffic;
 
 /// How often the demo looks at the nodes. During an election it looks more often, because that
 /// decides how exact the failover's time is.
-const LOOK_EVERY: Duration = Duration::from_millis(200);
-const LOOK_EVERY_IN_ELECTION: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const ELECTION_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 const NO_TRAFFIC: &str = "The demo sends no requests, because it finds none that this policy allows and limits.\n\
     Send your own, or give the policy a [[test]] with such a request.";
@@ -67,10 +67,10 @@ pub(super) struct Demo {
     #[arg(long, value_name = "FILE|DIR")]
     policy: Option<PathBuf>,
     /// Kill the leader this often, as the key k does: 10s. A kill waits until all nodes are back
-    #[arg(long, value_name = "DURATION", value_parser = duration)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration_arg)]
     kill_every: Option<Duration>,
     /// End after this long: 30s, 5min
-    #[arg(long = "for", value_name = "DURATION", value_parser = duration)]
+    #[arg(long = "for", value_name = "DURATION", value_parser = parse_duration_arg)]
     ends_after: Option<Duration>,
     /// Only remove the directory of a demo that has died
     #[arg(long, value_name = "DIR", hide = true, exclusive = true)]
@@ -84,8 +84,8 @@ impl Demo {
         }
 
         let policy = match &self.policy {
-            Some(path) => load_with_files(path, &ANY_SEED).map(|(policy, _)| policy),
-            None => Policy::compile(&[shop::POLICY], &ANY_SEED).map_err(PolicyError::Invalid),
+            Some(path) => load_with_files(path, &DUMMY_SEED).map(|(policy, _)| policy),
+            None => Policy::compile(&[shop::POLICY], &DUMMY_SEED).map_err(PolicyError::Invalid),
         };
         match policy.map(|policy| self.run_with(&policy)) {
             Ok(Ok(())) => ExitCode::SUCCESS,
@@ -100,27 +100,27 @@ impl Demo {
 
         let request = match self.policy {
             None => shop::request(policy, shop::SEARCH),
-            Some(_) => requests::first_limited(policy, cluster.nodes[0].addresses.admin),
+            Some(_) => requests::first_limited_example(policy, cluster.nodes[0].addresses.admin),
         };
 
         let keyboard = Keyboard::open().map_err(DemoError::Input)?;
-        let screen = DemoScreen::open(self.welcome(policy, request.clone(), &cluster));
+        let screen = DemoScreen::open(self.welcome_text(policy, request.clone(), &cluster));
 
         let nodes: Vec<_> = cluster.nodes.iter().map(|node| node.addresses.http).collect();
         let traffic = request.map(|request| Traffic::start(&request, &nodes)).unwrap_or_default();
-        self.watch(&mut cluster, &traffic, keyboard, screen)
+        self.event_loop(&mut cluster, &traffic, keyboard, screen)
     }
 
     /// The text above the figures. `sent` is the customers' request.
-    fn welcome(
+    fn welcome_text(
         &self,
         policy: &Policy,
         sent: Option<ExampleRequest>,
         cluster: &DemoCluster,
     ) -> String {
-        let console = welcome::console(&cluster.nodes);
+        let console = welcome::console_hint(&cluster.nodes);
         let (invitation, pasted) = match self.policy {
-            None => (shop::INVITATION, shop::request(policy, shop::ORDERS)),
+            None => (shop::PASTE_HINT, shop::request(policy, shop::ORDERS)),
             Some(_) => ("The customers send this request. Paste it into another terminal:", sent),
         };
         let Some(pasted) = pasted else { return format!("{console}\n\n{NO_TRAFFIC}") };
@@ -130,7 +130,7 @@ impl Demo {
     }
 
     /// Shows the figures and obeys the keys, until the demo ends.
-    fn watch(
+    fn event_loop(
         &self,
         cluster: &mut DemoCluster,
         traffic: &Traffic,
@@ -142,53 +142,58 @@ impl Demo {
         let mut next_kill_at = self.kill_every.map(|interval| began_at + interval);
 
         while self.ends_after.is_none_or(|time| began_at.elapsed() < time) {
-            cluster.tend()?;
-            failover.follow(cluster);
+            cluster.supervise()?;
+            failover.update(cluster);
 
             let mut is_kill_due = next_kill_at.is_some_and(|at| at <= Instant::now());
-            if is_kill_due && let Some(begun) = Failover::begin(cluster) {
+            if is_kill_due && let Some(begun) = Failover::start(cluster) {
                 failover = begun;
                 next_kill_at = self.kill_every.map(|interval| Instant::now() + interval);
                 is_kill_due = false;
             }
 
-            let mut figures = self.figures(cluster, traffic, failover);
+            let mut stats_text = self.render_stats(cluster, traffic, failover);
             if is_kill_due {
-                figures.counts += "The next kill waits until all nodes are back.\n";
+                stats_text.counts += "The next kill waits until all nodes are back.\n";
             }
 
             // A closed pipe ends the demo: its reader has seen enough.
-            if screen.show(&figures).is_err() {
+            if screen.show(&stats_text).is_err() {
                 break;
             }
 
             let pause = match failover {
-                Failover::Electing { .. } => LOOK_EVERY_IN_ELECTION,
-                _ => LOOK_EVERY,
+                Failover::Electing { .. } => ELECTION_POLL_INTERVAL,
+                _ => POLL_INTERVAL,
             };
-            match keyboard.next_wish(pause) {
-                Some(Wish::KillLeader) => next_kill_at = Some(Instant::now()),
-                Some(Wish::Quit) => break,
-                Some(Wish::Redraw) => screen.invalidate(),
+            match keyboard.next_event(pause) {
+                Some(InputEvent::KillLeader) => next_kill_at = Some(Instant::now()),
+                Some(InputEvent::Quit) => break,
+                Some(InputEvent::Redraw) => screen.invalidate(),
                 None => {}
             }
         }
 
-        let _ = screen.print(&self.figures(cluster, traffic, failover));
+        let _ = screen.print(&self.render_stats(cluster, traffic, failover));
         Ok(())
     }
 
-    fn figures(&self, cluster: &DemoCluster, traffic: &Traffic, failover: Failover) -> Figures {
+    fn render_stats(
+        &self,
+        cluster: &DemoCluster,
+        traffic: &Traffic,
+        failover: Failover,
+    ) -> StatsText {
         let tallies = traffic.tallies();
         let customers = (!tallies.is_empty()).then(|| tables::customers(&tallies));
         let verdict = self.policy.is_none().then(|| shop::verdict(&tallies));
 
-        let parts = [customers, verdict, failover.line()];
+        let parts = [customers, verdict, failover.status_line()];
         let counts = parts.into_iter().flatten().map(|part| part + "\n").collect();
-        Figures { nodes: tables::nodes(&cluster.nodes), counts }
+        StatsText { nodes: tables::nodes(&cluster.nodes), counts }
     }
 }
 
-fn duration(text: &str) -> Result<Duration, ValueTextError> {
+fn parse_duration_arg(text: &str) -> Result<Duration, ValueTextError> {
     parse_duration(text).map(|time| Duration::from_nanos(time.get()))
 }

@@ -13,8 +13,8 @@ use tempfile::TempDir;
 use crate::admin::bodies;
 use crate::policy::Policy;
 
-use super::calls::HttpClient;
 use super::error::{CallError, DemoError};
+use super::http_client::HttpClient;
 use super::orphans::DIRECTORY_PREFIX;
 use super::ports::{Addresses, PortBlock};
 
@@ -24,15 +24,15 @@ const NODES: u16 = 3;
 const DOWN_TIME: Duration = Duration::from_secs(3);
 
 /// The longest wait for one step of the start, and the pause between its tries.
-const START_TIME_MAX: Duration = Duration::from_secs(60);
-const START_PAUSE: Duration = Duration::from_millis(20);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
+const START_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
-const PROBE_TIME_MAX: Duration = Duration::from_millis(500);
+const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// How many lines of a failed node's log are shown.
 const LOG_LINES_MAX: usize = 5;
 
-const POLICY_FOLDER: &str = "policy";
+const POLICY_DIRECTORY: &str = "policy";
 
 /// The settings that all nodes share.
 const SETTINGS: [&str; 6] = [
@@ -48,7 +48,7 @@ const SETTINGS: [&str; 6] = [
 pub(super) struct DemoCluster {
     pub(super) nodes: Vec<DemoNode>,
     directory: TempDir,
-    program: PathBuf,
+    executable: PathBuf,
     prober: HttpClient,
     ports: PortBlock,
 }
@@ -78,37 +78,37 @@ impl DemoCluster {
         let mut cluster = Self {
             nodes: Vec::new(),
             ports: PortBlock::find()?,
-            program: std::env::current_exe().map_err(DemoError::Process)?,
-            prober: HttpClient::new(PROBE_TIME_MAX),
-            directory: directory_with(policy)
+            executable: std::env::current_exe().map_err(DemoError::Process)?,
+            prober: HttpClient::new(PROBE_TIMEOUT),
+            directory: create_directory(policy)
                 .map_err(|error| DemoError::Directory(std::env::temp_dir(), error))?,
         };
 
         for number in 1..=NODES {
             let id = number.into();
             let addresses = cluster.ports.addresses(number);
-            let process = spawn(&cluster.program, cluster.directory.path(), id, addresses)?;
+            let process = spawn(&cluster.executable, cluster.directory.path(), id, addresses)?;
             cluster.nodes.push(DemoNode { id, addresses, state: NodeState::NotReady, process });
         }
 
         cluster.retry(|cluster| cluster.probe_all("/livez"))?;
         cluster.retry(Self::init)?;
         cluster.retry(|cluster| cluster.probe_all("/readyz"))?;
-        cluster.tend()?;
+        cluster.supervise()?;
         Ok(cluster)
     }
 
     /// Looks at each node, and starts those again that have been down for long enough.
-    pub(super) fn tend(&mut self) -> Result<(), DemoError> {
+    pub(super) fn supervise(&mut self) -> Result<(), DemoError> {
         let directory = self.directory.path();
         for node in &mut self.nodes {
             match node.state {
                 NodeState::Down { since } if since.elapsed() < DOWN_TIME => {}
                 NodeState::Down { .. } => {
-                    node.process = spawn(&self.program, directory, node.id, node.addresses)?;
+                    node.process = spawn(&self.executable, directory, node.id, node.addresses)?;
                     node.state = NodeState::NotReady;
                 }
-                _ => node.state = node.look(&self.prober, directory)?,
+                _ => node.state = node.probe_state(&self.prober, directory)?,
             }
         }
         Ok(())
@@ -134,11 +134,11 @@ impl DemoCluster {
     fn retry(&mut self, step: fn(&Self) -> Result<(), CallError>) -> Result<(), DemoError> {
         let began_at = Instant::now();
         while let Err(error) = step(self) {
-            if began_at.elapsed() > START_TIME_MAX {
+            if began_at.elapsed() > START_TIMEOUT {
                 return Err(DemoError::NoCluster(error));
             }
-            self.tend()?;
-            std::thread::sleep(START_PAUSE);
+            self.supervise()?;
+            std::thread::sleep(START_RETRY_INTERVAL);
         }
         Ok(())
     }
@@ -149,9 +149,9 @@ impl DemoCluster {
 
     fn init(&self) -> Result<(), CallError> {
         let members = self.nodes.iter().map(|node| (node.id, node.addresses.peer.to_string()));
-        let body = json!(bodies::Init { members: members.collect() });
+        let body = json!(bodies::InitRequest { members: members.collect() });
         let admin = self.nodes[0].addresses.admin;
-        HttpClient::new(START_TIME_MAX).post::<Value>(admin, "/v1/cluster/init", &body).map(drop)
+        HttpClient::new(START_TIMEOUT).post::<Value>(admin, "/v1/cluster/init", &body).map(drop)
     }
 }
 
@@ -164,7 +164,11 @@ impl DemoNode {
         }
     }
 
-    fn look(&mut self, prober: &HttpClient, directory: &Path) -> Result<NodeState, DemoError> {
+    fn probe_state(
+        &mut self,
+        prober: &HttpClient,
+        directory: &Path,
+    ) -> Result<NodeState, DemoError> {
         let admin = self.addresses.admin;
         match self.process.try_wait().map_err(DemoError::Process)? {
             Some(status) if status.code().is_some_and(|code| code != 0) => {
@@ -195,20 +199,20 @@ impl Drop for DemoNode {
 
 /// Makes the demo's directory. It gets a copy of the policy, since the user may edit the original
 /// before a node comes back.
-fn directory_with(policy: &Policy) -> io::Result<TempDir> {
+fn create_directory(policy: &Policy) -> io::Result<TempDir> {
     let directory = TempDir::with_prefix(DIRECTORY_PREFIX)?;
-    let folder = directory.path().join(POLICY_FOLDER);
-    fs::create_dir(&folder)?;
+    let policy_directory = directory.path().join(POLICY_DIRECTORY);
+    fs::create_dir(&policy_directory)?;
 
     for (name, text) in policy.sources() {
         let name = Path::new(name).with_extension("toml");
-        fs::write(folder.join(name.file_name().unwrap_or_default()), text)?;
+        fs::write(policy_directory.join(name.file_name().unwrap_or_default()), text)?;
     }
     Ok(directory)
 }
 
 fn spawn(
-    program: &Path,
+    binary: &Path,
     directory: &Path,
     id: u64,
     addresses: Addresses,
@@ -216,11 +220,11 @@ fn spawn(
     let log = File::create(log_path(directory, id))
         .map_err(|error| DemoError::Directory(directory.to_owned(), error))?;
 
-    let mut command = Command::new(program);
+    let mut command = Command::new(binary);
     command.current_dir(directory).arg("serve").args(SETTINGS).args([
         format!("--node-id={id}"),
         format!("--data=node-{id}"),
-        format!("--policy={POLICY_FOLDER}"),
+        format!("--policy={POLICY_DIRECTORY}"),
         format!("--listen={}", addresses.binary),
         format!("--peer-listen={}", addresses.peer),
         format!("--admin={}", addresses.admin),

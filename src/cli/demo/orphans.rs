@@ -9,23 +9,23 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 
-use crate::cli::{FAILED, fail};
+use crate::cli::{EXIT_FAILED, fail};
 
 /// How the name of a demo's directory begins. No other directory is ever removed.
 pub(super) const DIRECTORY_PREFIX: &str = "tollkeeper-demo-";
 
 /// Makes this process, which is a node, end when its demo does.
-pub(in crate::cli) fn end_with_demo(directory: PathBuf) {
+pub(in crate::cli) fn exit_with_demo(directory: PathBuf) {
     std::thread::spawn(move || {
         let _ = io::copy(&mut io::stdin(), &mut io::sink());
 
-        if let Ok(program) = std::env::current_exe() {
-            let _ = Command::new(program).args(["demo", "--remove"]).arg(&directory).exec();
+        if let Ok(binary) = std::env::current_exe() {
+            let _ = Command::new(binary).args(["demo", "--remove"]).arg(&directory).exec();
         }
 
         // The program's file is gone, so this is the best that is left.
         remove(&directory);
-        std::process::exit(FAILED.into());
+        std::process::exit(EXIT_FAILED.into());
     });
 }
 

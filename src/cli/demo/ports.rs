@@ -32,11 +32,11 @@ pub(super) struct PortBlock {
 
 impl PortBlock {
     pub(super) fn find() -> Result<Self, DemoError> {
-        let found = PORTS.step_by(PORTS_PER_DEMO.into()).find_map(Self::take);
+        let found = PORTS.step_by(PORTS_PER_DEMO.into()).find_map(Self::try_reserve);
         found.ok_or(DemoError::NoPorts { first: PORTS.start, last: PORTS.end - 1 })
     }
 
-    fn take(first: u16) -> Option<Self> {
+    fn try_reserve(first: u16) -> Option<Self> {
         let lock = UdpSocket::bind(loopback(first)).ok()?;
         let is_free =
             (first..first + PORTS_PER_DEMO).all(|port| TcpListener::bind(loopback(port)).is_ok());

@@ -7,36 +7,36 @@ use serde_json::{Value, json};
 
 use crate::policy::{ExampleCustomer, ExampleRequest, Policy};
 
-use super::calls::HttpClient;
 use super::error::DemoError;
-use super::tally::CheckAnswer;
+use super::http_client::HttpClient;
+use super::tally::CheckResponse;
 
 /// A customer whose requests the demo sends.
-pub(super) struct Sender {
+pub(super) struct SimulatedCustomer {
     pub(super) customer: ExampleCustomer<'static>,
     /// The time between an answer and the next request.
-    pub(super) pause: Duration,
+    pub(super) think_time: Duration,
 }
 
-pub(super) const SENDERS: [Sender; 3] = [
-    Sender {
+pub(super) const CUSTOMERS: [SimulatedCustomer; 3] = [
+    SimulatedCustomer {
         customer: ExampleCustomer { name: "ada", ip: "192.0.2.1" },
-        pause: Duration::from_millis(1000),
+        think_time: Duration::from_millis(1000),
     },
-    Sender {
+    SimulatedCustomer {
         customer: ExampleCustomer { name: "bob", ip: "192.0.2.2" },
-        pause: Duration::from_millis(250),
+        think_time: Duration::from_millis(250),
     },
-    Sender {
+    SimulatedCustomer {
         customer: ExampleCustomer { name: "greedy", ip: "192.0.2.3" },
-        pause: Duration::from_millis(50),
+        think_time: Duration::from_millis(50),
     },
 ];
 
 /// The customer in the lines to paste.
 pub(super) const USER: ExampleCustomer<'static> = ExampleCustomer { name: "you", ip: "192.0.2.4" };
 
-const CALL_TIME_MAX: Duration = Duration::from_secs(30);
+const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The body of a check or a peek.
 pub(super) fn check_body(request: &ExampleRequest, customer: ExampleCustomer<'_>) -> Value {
@@ -54,11 +54,11 @@ pub(super) fn check_body(request: &ExampleRequest, customer: ExampleCustomer<'_>
 
 /// Gives each customer an account of the first tier, in each API that has accounts.
 pub(super) fn record_identities(policy: &Policy, admin: SocketAddr) -> Result<(), DemoError> {
-    let client = HttpClient::new(CALL_TIME_MAX);
-    for api in policy.apis().filter_map(|api| policy.handle_of(api, None)) {
+    let client = HttpClient::new(CALL_TIMEOUT);
+    for api in policy.apis().filter_map(|api| policy.find_handle(api, None)) {
         let Some(attribute) = api.identities().next() else { continue };
 
-        for customer in SENDERS.iter().map(|sender| sender.customer).chain([USER]) {
+        for customer in CUSTOMERS.iter().map(|sender| sender.customer).chain([USER]) {
             let body = json!({
                 "api": api.api(),
                 "attribute": attribute,
@@ -73,10 +73,10 @@ pub(super) fn record_identities(policy: &Policy, admin: SocketAddr) -> Result<()
 }
 
 /// The first of the policy's examples that the cluster would allow, and count on a limit.
-pub(super) fn first_limited(policy: &Policy, admin: SocketAddr) -> Option<ExampleRequest> {
-    let client = HttpClient::new(CALL_TIME_MAX);
+pub(super) fn first_limited_example(policy: &Policy, admin: SocketAddr) -> Option<ExampleRequest> {
+    let client = HttpClient::new(CALL_TIMEOUT);
     policy.example_requests().into_iter().find(|request| {
-        let answer = client.post::<CheckAnswer>(admin, "/v1/peek", &check_body(request, USER));
+        let answer = client.post::<CheckResponse>(admin, "/v1/peek", &check_body(request, USER));
         answer.is_ok_and(|answer| answer.allows() && !answer.limits.is_empty())
     })
 }

@@ -11,9 +11,9 @@ use crate::cli::succeed;
 use super::input::is_in_foreground;
 
 /// How often an output that is no terminal gets the figures while no node changes.
-const PRINT_EVERY: Duration = Duration::from_secs(5);
+const PRINT_INTERVAL: Duration = Duration::from_secs(5);
 
-const KEYS: &str = "Press k to kill the leader, which comes back by itself, or q to quit.";
+const KEY_HELP: &str = "Press k to kill the leader, which comes back by itself, or q to quit.";
 
 const ERASE_LINE: &str = "\r\x1b[K";
 const ERASE_BELOW: &str = "\x1b[J";
@@ -22,7 +22,7 @@ const ONE_LINE_UP: &str = "\x1b[A";
 
 /// The text that changes. Each of its lines ends with a newline.
 #[derive(Default)]
-pub(super) struct Figures {
+pub(super) struct StatsText {
     pub(super) nodes: String,
     pub(super) counts: String,
 }
@@ -51,32 +51,33 @@ impl DemoScreen {
         self.drawn_size = None;
     }
 
-    pub(super) fn show(&mut self, figures: &Figures) -> io::Result<()> {
+    pub(super) fn show(&mut self, stats_text: &StatsText) -> io::Result<()> {
         let can_draw =
             is_in_foreground(&io::stdout()) && std::env::var("TERM").as_deref() != Ok("dumb");
         if can_draw {
-            return self.draw(figures);
+            return self.draw(stats_text);
         }
 
         self.drawn_lines = 0;
-        let is_due = self.printed_at.is_none_or(|at| at.elapsed() >= PRINT_EVERY);
-        if is_due || figures.nodes != self.printed_nodes {
-            self.print(figures)?;
+        let is_due = self.printed_at.is_none_or(|at| at.elapsed() >= PRINT_INTERVAL);
+        if is_due || stats_text.nodes != self.printed_nodes {
+            self.print(stats_text)?;
         }
         Ok(())
     }
 
     /// Prints the figures for good, and uncut.
-    pub(super) fn print(&mut self, figures: &Figures) -> io::Result<()> {
+    pub(super) fn print(&mut self, stats_text: &StatsText) -> io::Result<()> {
         let erase = format!("{ONE_LINE_UP}{ERASE_LINE}").repeat(self.drawn_lines);
         self.drawn_lines = 0;
-        self.printed_nodes.clone_from(&figures.nodes);
+        self.printed_nodes.clone_from(&stats_text.nodes);
         self.printed_at = Some(Instant::now());
-        write(&format!("{erase}\n{}\n{}", figures.nodes, figures.counts))
+        write(&format!("{erase}\n{}\n{}", stats_text.nodes, stats_text.counts))
     }
 
-    fn draw(&mut self, figures: &Figures) -> io::Result<()> {
-        let text = format!("\n{}\n{}{}", figures.nodes, figures.counts, style(KEYS).bold());
+    fn draw(&mut self, stats_text: &StatsText) -> io::Result<()> {
+        let text =
+            format!("\n{}\n{}{}", stats_text.nodes, stats_text.counts, style(KEY_HELP).bold());
 
         let (height, width) = Term::stdout().size();
         if self.drawn_size != Some((height, width)) {

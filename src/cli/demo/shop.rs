@@ -1,6 +1,6 @@
 //! The demo's own policy. The demo knows what its limits promise, so it can say whether they hold.
 
-use crate::cli::text::count;
+use crate::cli::text::pluralize;
 use crate::policy::{ExampleRequest, Policy, Source};
 
 use super::tally::{LimitNumbers, SPAN, Tally};
@@ -17,7 +17,7 @@ pub(super) const ORDERS: &str = "/orders";
 /// The quota of the limit `rate`.
 const SEARCHES_PER_SPAN: u64 = 50;
 
-pub(super) const INVITATION: &str =
+pub(super) const PASTE_HINT: &str =
     "You may order twice a minute. Paste these into another terminal to use that up:";
 
 pub(super) fn request(policy: &Policy, path: &str) -> Option<ExampleRequest> {
@@ -26,24 +26,24 @@ pub(super) fn request(policy: &Policy, path: &str) -> Option<ExampleRequest> {
 
 /// Compares what the customers were told with the limit `rate`, and with the count of `plan`.
 pub(super) fn verdict(tallies: &[Tally]) -> String {
-    let busiest = tallies.iter().map(|tally| tally.busiest).max().unwrap_or(0);
-    let state = if busiest <= SEARCHES_PER_SPAN { "holds" } else { "WAS EXCEEDED" };
+    let peak_allowed = tallies.iter().map(|tally| tally.peak_allowed).max().unwrap_or(0);
+    let state = if peak_allowed <= SEARCHES_PER_SPAN { "holds" } else { "WAS EXCEEDED" };
     let limit = format!("The limit of {SEARCHES_PER_SPAN} in {} s {state}.", SPAN.as_secs());
 
-    let requests = count(tallies.iter().map(|tally| tally.allowed).sum(), "request");
-    match tallies.iter().find(|tally| counted(tally) != tally.allowed) {
+    let requests = pluralize(tallies.iter().map(|tally| tally.allowed).sum(), "request");
+    match tallies.iter().find(|tally| counted_units(tally) != tally.allowed) {
         None => format!("{limit} Callers and cluster both count {requests}."),
         Some(tally) => format!(
             "{limit} THE COUNTS DIFFER: {} counts {}, the cluster {}.\n\
              They must, if you have asked in that name or changed its limits.",
             tally.customer,
             tally.allowed,
-            counted(tally),
+            counted_units(tally),
         ),
     }
 }
 
-fn counted(tally: &Tally) -> u64 {
+fn counted_units(tally: &Tally) -> u64 {
     tally.limit("plan").and_then(LimitNumbers::used).unwrap_or(0)
 }
 

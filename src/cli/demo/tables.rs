@@ -1,6 +1,6 @@
 //! The demo's figures as text.
 
-use crate::cli::text::{count, dash, table};
+use crate::cli::text::{or_dash, pluralize, table};
 
 use super::nodes::{DemoNode, NodeState};
 use super::tally::{SPAN, Tally};
@@ -22,7 +22,7 @@ pub(super) fn nodes(nodes: &[DemoNode]) -> String {
         rows.push([
             node.id.to_string(),
             state.to_owned(),
-            dash(node.pid()),
+            or_dash(node.pid()),
             format!("http://{}", node.addresses.admin),
             node.addresses.http.port().to_string(),
             node.addresses.redis.port().to_string(),
@@ -49,7 +49,7 @@ pub(super) fn customers(tallies: &[Tally]) -> String {
             tally.customer.to_owned(),
             tally.allowed.to_string(),
             tally.denied.to_string(),
-            tally.busiest.to_string(),
+            tally.peak_allowed.to_string(),
             limits(tally),
         ]);
     }
@@ -57,13 +57,13 @@ pub(super) fn customers(tallies: &[Tally]) -> String {
 
     let inexact = tallies.iter().map(|tally| tally.inexact).sum();
     if inexact > 0 {
-        let requests = count(inexact, "request");
+        let requests = pluralize(inexact, "request");
         text += &format!("{requests} passed without the cluster, as `when_unavailable` allows.\n");
     }
 
     let unanswered = tallies.iter().map(|tally| tally.unanswered).sum();
     if unanswered > 0 {
-        let requests = count(unanswered, "request");
+        let requests = pluralize(unanswered, "request");
         text += &format!("{requests} got no decision, and may have been charged.\n");
     }
     text

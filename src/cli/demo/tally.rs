@@ -7,12 +7,12 @@ use std::time::{Duration, Instant};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
-/// The span in which [`Tally::busiest`] counts. It is the window of `rate` in `shop.toml`.
+/// The span in which [`Tally::peak_allowed`] counts. It is the window of `rate` in `shop.toml`.
 pub(super) const SPAN: Duration = Duration::from_secs(10);
 
 /// The fields that the demo reads in the answer to a check.
 #[derive(Default, Deserialize)]
-pub(super) struct CheckAnswer {
+pub(super) struct CheckResponse {
     decision: String,
     pub(super) limits: Vec<LimitNumbers>,
     pub(super) permit: Option<String>,
@@ -41,14 +41,14 @@ pub(super) struct Tally {
     /// Requests that the customer has given up. The cluster may have charged them.
     pub(super) unanswered: u64,
     /// The most requests that were allowed within one [`SPAN`].
-    pub(super) busiest: u64,
+    pub(super) peak_allowed: u64,
     /// The limits as they stood after the last exact allow.
     pub(super) limits: Vec<LimitNumbers>,
     /// When the allowed requests of the last span were first sent.
     recent: VecDeque<Instant>,
 }
 
-impl CheckAnswer {
+impl CheckResponse {
     pub(super) fn allows(&self) -> bool {
         self.decision == "allow"
     }
@@ -80,7 +80,7 @@ impl Tally {
     }
 
     /// Counts an answer that came `waited` after the request was first sent.
-    pub(super) fn add(&mut self, answer: CheckAnswer, sent_at: Instant, waited: Duration) {
+    pub(super) fn add(&mut self, answer: CheckResponse, sent_at: Instant, waited: Duration) {
         if !answer.allows() {
             self.denied += 1;
             return;
@@ -98,7 +98,7 @@ impl Tally {
         let answered_at = sent_at + waited;
         self.recent.push_back(sent_at);
         self.recent.retain(|sent_at| answered_at - *sent_at < SPAN);
-        self.busiest = self.busiest.max(self.recent.len() as u64);
+        self.peak_allowed = self.peak_allowed.max(self.recent.len() as u64);
     }
 }
 
@@ -120,13 +120,13 @@ mod tests {
                 let sent_at = now + Duration::from_secs(pause);
                 now = sent_at + Duration::from_secs(wait);
                 let decision = if allows { "allow" } else { "deny" }.to_owned();
-                tally.add(CheckAnswer { decision, ..CheckAnswer::default() }, sent_at, now - sent_at);
+                tally.add(CheckResponse { decision, ..CheckResponse::default() }, sent_at, now - sent_at);
                 allowed.extend(allows.then_some(sent_at..now));
             }
 
             let within = |from| allowed.iter().filter(|call| call.start >= from && call.end < from + SPAN).count();
             let busiest = allowed.iter().map(|call| within(call.start)).max().unwrap_or(0);
-            prop_assert_eq!((tally.allowed, tally.busiest), (allowed.len() as u64, busiest as u64));
+            prop_assert_eq!((tally.allowed, tally.peak_allowed), (allowed.len() as u64, busiest as u64));
         }
     }
 }

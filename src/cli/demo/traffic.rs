@@ -10,16 +10,16 @@ use serde_json::{Value, json};
 
 use crate::policy::ExampleRequest;
 
-use super::calls::HttpClient;
-use super::requests::{SENDERS, Sender, check_body};
-use super::tally::{CheckAnswer, Tally};
+use super::http_client::HttpClient;
+use super::requests::{CUSTOMERS, SimulatedCustomer, check_body};
+use super::tally::{CheckResponse, Tally};
 
 /// A node that runs answers within 3 s, with a decision or without.
-const TRY_TIME_MAX: Duration = Duration::from_secs(4);
-const RETRY_PAUSE: Duration = Duration::from_millis(10);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(4);
+const RETRY_DELAY: Duration = Duration::from_millis(10);
 
 /// After this time, a customer gives a request up.
-const REQUEST_TIME_MAX: Duration = Duration::from_secs(60);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The running senders. They end with the process.
 #[derive(Default)]
@@ -31,13 +31,14 @@ impl Traffic {
     /// Lets each customer send this request to the HTTP ports `nodes`, again and again.
     pub(super) fn start(request: &ExampleRequest, nodes: &[SocketAddr]) -> Self {
         let mut tallies = Vec::new();
-        for sender in SENDERS {
-            let tally = Arc::new(Mutex::new(Tally::new(sender.customer.name)));
+        for customer in CUSTOMERS {
+            let tally = Arc::new(Mutex::new(Tally::new(customer.customer.name)));
             tallies.push(Arc::clone(&tally));
 
-            let body = check_body(request, sender.customer);
-            let balancer = Balancer { client: HttpClient::new(TRY_TIME_MAX), nodes: nodes.into() };
-            std::thread::spawn(move || keep_sending(&sender, body, balancer, &tally));
+            let body = check_body(request, customer.customer);
+            let balancer =
+                Balancer { client: HttpClient::new(ATTEMPT_TIMEOUT), nodes: nodes.into() };
+            std::thread::spawn(move || run_customer(&customer, body, balancer, &tally));
         }
         Self { tallies }
     }
@@ -47,9 +48,14 @@ impl Traffic {
     }
 }
 
-fn keep_sending(sender: &Sender, mut body: Value, mut balancer: Balancer, tally: &Mutex<Tally>) {
+fn run_customer(
+    customer: &SimulatedCustomer,
+    mut body: Value,
+    mut balancer: Balancer,
+    tally: &Mutex<Tally>,
+) {
     for number in 1_u64.. {
-        body["request_id"] = format!("{}-{number}", sender.customer.name).into();
+        body["request_id"] = format!("{}-{number}", customer.customer.name).into();
         let sent_at = Instant::now();
         let Some(mut answer) = balancer.check(&body) else {
             lock(tally).unanswered += 1;
@@ -59,7 +65,7 @@ fn keep_sending(sender: &Sender, mut body: Value, mut balancer: Balancer, tally:
         let permit = answer.permit.take();
         lock(tally).add(answer, sent_at, sent_at.elapsed());
 
-        std::thread::sleep(sender.pause);
+        std::thread::sleep(customer.think_time);
         if let Some(permit) = permit {
             balancer.release(&permit);
         }
@@ -77,9 +83,9 @@ struct Balancer {
 }
 
 impl Balancer {
-    fn check(&mut self, body: &Value) -> Option<CheckAnswer> {
+    fn check(&mut self, body: &Value) -> Option<CheckResponse> {
         self.try_nodes(|client, node| {
-            let answer: CheckAnswer = client.post(node, "/v1/check", body).ok()?;
+            let answer: CheckResponse = client.post(node, "/v1/check", body).ok()?;
             Some(answer).filter(|answer| !answer.is_undecided())
         })
     }
@@ -92,12 +98,12 @@ impl Balancer {
 
     fn try_nodes<T>(&mut self, call: impl Fn(&HttpClient, SocketAddr) -> Option<T>) -> Option<T> {
         let began_at = Instant::now();
-        while began_at.elapsed() < REQUEST_TIME_MAX {
+        while began_at.elapsed() < REQUEST_TIMEOUT {
             self.nodes.rotate_left(1);
             if let Some(result) = call(&self.client, self.nodes[0]) {
                 return Some(result);
             }
-            std::thread::sleep(RETRY_PAUSE);
+            std::thread::sleep(RETRY_DELAY);
         }
         None
     }

@@ -2,14 +2,14 @@
 
 use std::net::SocketAddr;
 
-use crate::cli::paste::{program, quoted};
+use crate::cli::shell::{binary_command, quote};
 use crate::policy::{ExampleRequest, Policy};
 
 use super::nodes::{DemoNode, NodeState};
 use super::requests::{USER, check_body};
 
 /// Names the console of a follower, which stays up when the leader is killed.
-pub(super) fn console(nodes: &[DemoNode]) -> String {
+pub(super) fn console_hint(nodes: &[DemoNode]) -> String {
     let node = nodes.iter().rfind(|node| node.state == NodeState::Follower).unwrap_or(&nodes[0]);
     format!("Three nodes are running. The console is at http://{}", node.addresses.admin)
 }
@@ -17,7 +17,7 @@ pub(super) fn console(nodes: &[DemoNode]) -> String {
 /// One request in three protocols, each for another node.
 pub(super) fn commands(policy: &Policy, request: &ExampleRequest, nodes: &[DemoNode]) -> String {
     // Forward-auth would look for declared attributes in cookies, tokens and the like.
-    let api = policy.handle_of(&request.api, None);
+    let api = policy.find_handle(&request.api, None);
     let needs_json = api.is_some_and(|api| api.slots().declares_attributes());
     let curl = if needs_json { curl_json } else { curl_forward_auth };
 
@@ -25,7 +25,7 @@ pub(super) fn commands(policy: &Policy, request: &ExampleRequest, nodes: &[DemoN
         "  {}\n  {}\n  {}",
         curl(request, nodes[0].addresses.http),
         redis_cli(request, nodes[1].addresses.redis),
-        check(request, nodes[2].addresses.binary),
+        check_command(request, nodes[2].addresses.binary),
     )
 }
 
@@ -45,13 +45,13 @@ fn curl_forward_auth(request: &ExampleRequest, http: SocketAddr) -> String {
 
     let mut line = format!("curl -i {http}/v1/authorize/{api}");
     for header in headers {
-        line += &format!(" -H {}", quoted(&header));
+        line += &format!(" -H {}", quote(&header));
     }
     line
 }
 
 fn curl_json(request: &ExampleRequest, http: SocketAddr) -> String {
-    let body = quoted(&check_body(request, USER).to_string());
+    let body = quote(&check_body(request, USER).to_string());
     format!("curl {http}/v1/check -H 'Content-Type: application/json' -d {body}")
 }
 
@@ -59,9 +59,9 @@ fn redis_cli(request: &ExampleRequest, redis: SocketAddr) -> String {
     let ExampleRequest { api, method, path, costs, .. } = request;
     let port = redis.port();
     let mut line =
-        format!("redis-cli -p {port} TOLL.CHECK {api} {} {}", quoted(method), quoted(path));
+        format!("redis-cli -p {port} TOLL.CHECK {api} {} {}", quote(method), quote(path));
     for (name, value) in request.attributes(USER) {
-        line += &format!(" {} {}", quoted(name), quoted(value));
+        line += &format!(" {} {}", quote(name), quote(value));
     }
     for (meter, units) in costs {
         line += &format!(" @cost.{meter} {units}");
@@ -69,13 +69,14 @@ fn redis_cli(request: &ExampleRequest, redis: SocketAddr) -> String {
     line
 }
 
-fn check(request: &ExampleRequest, binary: SocketAddr) -> String {
+fn check_command(request: &ExampleRequest, binary: SocketAddr) -> String {
     let ExampleRequest { api, method, path, costs, .. } = request;
-    let mut line = format!("{} check {api} {}", program(), quoted(&format!("{method} {path}")));
+    let mut line =
+        format!("{} check {api} {}", binary_command(), quote(&format!("{method} {path}")));
     for (name, value) in request.attributes(USER) {
         // A single `@` would make the command read a file.
         let escape = if value.starts_with('@') { "@" } else { "" };
-        line += &format!(" {}", quoted(&format!("{name}={escape}{value}")));
+        line += &format!(" {}", quote(&format!("{name}={escape}{value}")));
     }
     for (meter, units) in costs {
         line += &format!(" --cost {meter}={units}");

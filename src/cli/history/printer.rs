@@ -29,13 +29,18 @@ pub(super) struct Printer<'a, const N: usize> {
 }
 
 /// A value as the text of a cell. An array is a list of gaps, each written as `CAUSE FROM/TO`.
-fn plain(value: &Value) -> String {
+fn cell_text(value: &Value) -> String {
     match value {
         Value::Null => String::new(),
         Value::String(text) => text.clone(),
         Value::Array(gaps) => {
             let gap = |gap: &Value| {
-                format!("{} {}/{}", plain(&gap["cause"]), plain(&gap["from"]), plain(&gap["to"]))
+                format!(
+                    "{} {}/{}",
+                    cell_text(&gap["cause"]),
+                    cell_text(&gap["from"]),
+                    cell_text(&gap["to"])
+                )
             };
             gaps.iter().map(gap).collect::<Vec<_>>().join("; ")
         }
@@ -44,7 +49,10 @@ fn plain(value: &Value) -> String {
 }
 
 fn key_text(key: &Map<String, Value>) -> String {
-    key.iter().map(|(name, value)| format!("{name}={}", plain(value))).collect::<Vec<_>>().join(" ")
+    key.iter()
+        .map(|(name, value)| format!("{name}={}", cell_text(value)))
+        .collect::<Vec<_>>()
+        .join(" ")
 }
 
 fn customer_name<const N: usize>(row: &HistoryRow<N>) -> String {
@@ -56,7 +64,7 @@ fn customer_name<const N: usize>(row: &HistoryRow<N>) -> String {
 }
 
 /// Says something beside the list.
-pub(super) fn remark(text: &str) {
+pub(super) fn print_note(text: &str) {
     let _ = print_lines(&mut io::stderr().lock(), text);
 }
 
@@ -117,14 +125,17 @@ impl<'a, const N: usize> Printer<'a, N> {
                 Some(text) if !matches!(*column, "from" | "to" | "first" | "last") => {
                     write_cell(text, &mut line)
                 }
-                _ => line.push_str(&plain(value)),
+                _ => line.push_str(&cell_text(value)),
             }
             line.push(',');
         }
 
         write_cell(hash, &mut line);
-        let named =
-            self.attributes.iter().flatten().map(|name| key.get(name).map_or(String::new(), plain));
+        let named = self
+            .attributes
+            .iter()
+            .flatten()
+            .map(|name| key.get(name).map_or(String::new(), cell_text));
         for text in [key_text(key)].into_iter().chain(named) {
             line.push(',');
             write_cell(&text, &mut line);
@@ -133,8 +144,8 @@ impl<'a, const N: usize> Printer<'a, N> {
         for value in last {
             line.push(',');
             match value {
-                Value::Number(_) => line.push_str(&plain(value)),
-                _ => write_cell(&plain(value), &mut line),
+                Value::Number(_) => line.push_str(&cell_text(value)),
+                _ => write_cell(&cell_text(value), &mut line),
             }
         }
         line
@@ -146,7 +157,7 @@ impl<'a, const N: usize> Printer<'a, N> {
         let mut cells = vec![self.columns.map(str::to_uppercase)];
         let mut customers = vec!["CUSTOMER".to_owned()];
         for row in rows {
-            cells.push(row.values.each_ref().map(plain));
+            cells.push(row.values.each_ref().map(cell_text));
             customers.push(customer_name(row) + &self.extra_lines(row));
         }
 
@@ -170,8 +181,11 @@ impl<'a, const N: usize> Printer<'a, N> {
     }
 
     fn extra_lines(&self, row: &HistoryRow<N>) -> String {
-        let last =
-            self.columns.iter().zip(row.values.iter().map(plain)).skip(self.leading_column_count());
+        let last = self
+            .columns
+            .iter()
+            .zip(row.values.iter().map(cell_text))
+            .skip(self.leading_column_count());
         let notable = last.filter(|(_, text)| !["", "0"].contains(&text.as_str()));
         notable.map(|(column, text)| format!("\n  {column}: {text}")).collect()
     }
@@ -179,7 +193,7 @@ impl<'a, const N: usize> Printer<'a, N> {
     /// Says so if a table has had no rows.
     pub(super) fn finish(&self, nothing: &str) {
         if self.rows == 0 && !self.args.csv && !self.args.customer.node.json {
-            remark(nothing);
+            print_note(nothing);
         }
     }
 }

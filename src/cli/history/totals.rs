@@ -11,10 +11,10 @@ use clap::Args;
 use serde_json::json;
 
 use crate::admin::bodies::{GapRow, HistoryQuery, LimitGap, TotalList, TotalRow};
-use crate::cli::text::count;
+use crate::cli::text::pluralize;
 
-use super::printer::{HistoryRow, Printer, remark};
-use super::{INCOMPLETE, ListArgs, ListError, PAGE_TIME_MAX};
+use super::printer::{HistoryRow, Printer, print_note};
+use super::{EXIT_INCOMPLETE, ListArgs, ListError, PAGE_TIMEOUT};
 
 const COLUMNS: [&str; 12] = [
     "limit",
@@ -66,7 +66,7 @@ fn print(list: &ListArgs, mut query: HistoryQuery) -> Result<u8, ListError> {
 
     let (next_time, away) = loop {
         let (page, _): (TotalList, _) =
-            list.customer.node.post_within("/v1/history/totals", &query, PAGE_TIME_MAX)?;
+            list.customer.node.post_with_timeout("/v1/history/totals", &query, PAGE_TIMEOUT)?;
         estimated_rows += page.totals.iter().filter(|total| total.estimated > 0).count();
         summary.add(&page.totals);
         printer.print(&page.attributes, page.totals.into_iter().map(row).collect())?;
@@ -84,41 +84,41 @@ fn print(list: &ListArgs, mut query: HistoryQuery) -> Result<u8, ListError> {
     printer.finish("no totals");
     // Not subject to `is_polled`: the server warns a polling query only if usage may go unbilled.
     for warning in warnings {
-        remark(&format!("warning: {warning}"));
+        print_note(&format!("warning: {warning}"));
     }
 
     // Scripts that poll with `--ended-after --json` take each new remark for an alarm.
     let is_polled = query.ended_after.is_some() && list.customer.node.json;
     if estimated_rows > 0 && !is_polled {
-        let rows = count(estimated_rows as u64, "row");
-        remark(&format!(
+        let rows = pluralize(estimated_rows as u64, "row");
+        print_note(&format!(
             "reservations that nobody settled count at their estimates in {rows}: see `estimated`"
         ));
     }
     if let Some(text) = summary.text().filter(|_| !is_polled) {
-        remark(&text);
+        print_note(&text);
     }
 
     for LimitGap { limit, gap: GapRow { from, to, cause, .. } } in gaps {
-        remark(&format!(
+        print_note(&format!(
             "{limit} has a gap from {from} to {to} ({cause}): customers without a row may have been served"
         ));
     }
     for (node, since) in away {
-        remark(&format!(
+        print_note(&format!(
             "node {node} has been away since {since}, so rows of that time may still get gaps"
         ));
     }
     if let Some(time) = expired_before {
-        remark(&format!("older than `keep`, and not listed: rows that ended before {time}"));
+        print_note(&format!("older than `keep`, and not listed: rows that ended before {time}"));
     }
     if let Some(time) = next_time {
-        remark(&format!("next time: --ended-after {time}"));
+        print_note(&format!("next time: --ended-after {time}"));
     }
 
     let Some(final_at) = final_at else { return Ok(0) };
-    remark(&format!("the month is not final yet, so do not bill it: come back at {final_at}"));
-    Ok(INCOMPLETE)
+    print_note(&format!("the month is not final yet, so do not bill it: come back at {final_at}"));
+    Ok(EXIT_INCOMPLETE)
 }
 
 /// How many rows have gaps of each direction.
@@ -145,7 +145,7 @@ impl GapSummary {
     fn text(&self) -> Option<String> {
         let Self { too_low, too_high, both, .. } = self;
         let with_gaps = too_low + too_high + both;
-        let rows = count(self.rows, "row");
+        let rows = pluralize(self.rows, "row");
         (with_gaps > 0).then(|| {
             format!(
                 "gaps in {with_gaps} of {rows}: {too_low} can only be too low, {too_high} only too \

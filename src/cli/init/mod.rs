@@ -9,7 +9,7 @@ use clap::{Args, ValueEnum};
 
 use crate::policy::{Policy, Source};
 
-use super::policy::ANY_SEED;
+use super::policy::DUMMY_SEED;
 use super::{fail, succeed};
 
 /// The name of the API in the files beside this one.
@@ -22,8 +22,8 @@ const API: &str = "shop";
   tollkeeper init keys --api search --output search.toml")]
 pub(super) struct Init {
     /// What the policy counts
-    #[arg(value_enum, default_value_t = Case::Address)]
-    case: Case,
+    #[arg(value_enum, default_value_t = PolicyTemplate::Address)]
+    case: PolicyTemplate,
     /// Name of the API
     #[arg(long, value_name = "NAME", default_value = API)]
     api: String,
@@ -33,7 +33,7 @@ pub(super) struct Init {
 }
 
 #[derive(Clone, Copy, ValueEnum)]
-enum Case {
+enum PolicyTemplate {
     /// Requests of each client address
     Address,
     /// Requests of each account, with API keys, tiers and a monthly plan
@@ -42,7 +42,7 @@ enum Case {
     Tokens,
 }
 
-impl Case {
+impl PolicyTemplate {
     fn policy(self, api: &str) -> String {
         let text = match self {
             Self::Address => include_str!("address.toml"),
@@ -61,7 +61,8 @@ impl Init {
         // The templates are valid policies, so only the API's name can keep one from compiling.
         let is_name =
             self.api.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_-".contains(&byte));
-        if !is_name || Policy::compile(&[Source { name: &name, text: &text }], &ANY_SEED).is_err() {
+        if !is_name || Policy::compile(&[Source { name: &name, text: &text }], &DUMMY_SEED).is_err()
+        {
             return fail(&format!(
                 "--api must have up to 64 letters, digits, `_` and `-`, begin with a letter or `_`, and \
                  not be `inline`, but is `{}`",

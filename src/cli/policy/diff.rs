@@ -5,9 +5,9 @@ use std::process::ExitCode;
 
 use serde_json::{Value, json};
 
-use crate::cli::FAILED;
+use crate::cli::EXIT_FAILED;
 use crate::cli::legacy::with_diff_fields;
-use crate::policy::{self, ChangeSort, CounterEffect};
+use crate::policy::{self, ChangeKind, CounterEffect};
 
 use super::loading::load;
 use super::print;
@@ -19,7 +19,7 @@ pub(super) fn run(old: &Path, new: &Path, json: bool) -> ExitCode {
             for error in [old.err(), new.err()].into_iter().flatten() {
                 error.print();
             }
-            return ExitCode::from(FAILED);
+            return ExitCode::from(EXIT_FAILED);
         }
     };
 
@@ -34,22 +34,22 @@ pub(super) fn run(old: &Path, new: &Path, json: bool) -> ExitCode {
 }
 
 fn change_as_json(change: &policy::Change) -> Value {
-    let policy::Change { api, what, name, sort, details, counters } = change;
-    let sort = match sort {
-        ChangeSort::Added => "added",
-        ChangeSort::Removed => "removed",
-        ChangeSort::Changed => "changed",
+    let policy::Change { api, section, name, kind, details, counters } = change;
+    let kind = match kind {
+        ChangeKind::Added => "added",
+        ChangeKind::Removed => "removed",
+        ChangeKind::Changed => "changed",
     };
     let (counters, windows) = match counters {
         None => (None, &[][..]),
         Some(CounterEffect::Kept) => (Some("kept"), &[][..]),
-        Some(CounterEffect::New(_)) => (Some("new"), &[][..]),
-        Some(CounterEffect::Partly(windows)) => (Some("partly new"), windows.as_slice()),
-        Some(CounterEffect::Gone) => (Some("gone"), &[][..]),
+        Some(CounterEffect::Reset(_)) => (Some("new"), &[][..]),
+        Some(CounterEffect::PartlyReset(windows)) => (Some("partly new"), windows.as_slice()),
+        Some(CounterEffect::Removed) => (Some("gone"), &[][..]),
     };
 
     json!({
-        "api": api, "what": what, "name": name, "change": sort, "details": details,
+        "api": api, "what": section, "name": name, "change": kind, "details": details,
         "counters": counters, "new_windows": windows,
     })
 }

@@ -6,13 +6,13 @@ use std::process::ExitCode;
 
 use serde_json::{Value, json};
 
-use crate::cli::{FAILED, fail};
+use crate::cli::{EXIT_FAILED, fail};
 use crate::engine::key::Seed;
 use crate::node;
 use crate::policy::{LoadError, LoadErrors, Policy, Source};
 
 /// A seed only places keys in the table; it changes neither a policy nor its tests.
-pub(in crate::cli) const ANY_SEED: Seed = Seed::new([0; 16]);
+pub(in crate::cli) const DUMMY_SEED: Seed = Seed::new([0; 16]);
 
 /// Why a policy could not be loaded.
 #[derive(Debug, thiserror::Error)]
@@ -30,13 +30,13 @@ impl PolicyError {
             Self::Unreadable(message) => fail(message),
             Self::Invalid(errors) => {
                 let mut stderr = io::stderr().lock();
-                let shown = if stderr.is_terminal() {
+                let rendered = if stderr.is_terminal() {
                     errors.render_colored()
                 } else {
                     errors.render_plain()
                 };
-                let _ = write!(stderr, "{shown}");
-                ExitCode::from(FAILED)
+                let _ = write!(stderr, "{rendered}");
+                ExitCode::from(EXIT_FAILED)
             }
         }
     }
@@ -64,7 +64,7 @@ pub(super) fn finding_as_json(finding: &LoadError) -> Value {
 }
 
 pub(super) fn load(path: &Path) -> Result<Policy, PolicyError> {
-    load_with_files(path, &ANY_SEED).map(|(policy, _)| policy)
+    load_with_files(path, &DUMMY_SEED).map(|(policy, _)| policy)
 }
 
 /// A policy, and the names and texts of its files.
@@ -80,5 +80,5 @@ pub(in crate::cli) fn load_with_files(
 }
 
 pub(super) fn compile(sources: &[Source<'_>]) -> Result<Policy, PolicyError> {
-    Policy::compile(sources, &ANY_SEED).map_err(PolicyError::Invalid)
+    Policy::compile(sources, &DUMMY_SEED).map_err(PolicyError::Invalid)
 }

@@ -6,11 +6,11 @@ use serde_json::{Value, json};
 
 use crate::cli::text::table;
 use crate::engine::billing::credits::Balance;
-use crate::frontends::http::api::header_of;
+use crate::frontends::http::api::default_header_for;
 use crate::node;
 use crate::policy::{
-    AnswerFrom, AttributeSlot, Handle, KeptSize, Limit, Need, NoShare, Origin, Policy, SlotUse,
-    version_text,
+    AnswerFrom, AttributeSlot, Handle, Limit, NoShareReason, Origin, Policy, Requirement,
+    RetainedSize, SlotUse, version_text,
 };
 
 use super::loading::{PolicyError, finding_as_json};
@@ -21,7 +21,7 @@ pub(super) fn as_text(prefix: &str, policy: &Policy, customers: u32) -> String {
     for (line, api) in policy.summary().lines().zip(apis(policy)) {
         text += &format!("{prefix}{line}\n{}", details(api));
     }
-    text.extend(memory(policy, customers));
+    text.extend(memory_text(policy, customers));
     text
 }
 
@@ -47,7 +47,7 @@ pub(super) fn error_as_json(name: &str, error: &PolicyError) -> Value {
 
 fn api_as_json(policy: &Policy, handle: &Handle) -> Value {
     let api = handle.api();
-    let attributes = attributes_of(handle).map(|slot| attribute_as_json(handle, slot));
+    let attributes = request_attributes(handle).map(|slot| attribute_as_json(handle, slot));
     let limits = handle.limits().iter().map(limit_as_json);
     json!({
         "name": api,
@@ -60,10 +60,10 @@ fn api_as_json(policy: &Policy, handle: &Handle) -> Value {
 
 fn attribute_as_json(handle: &Handle, slot: &AttributeSlot) -> Value {
     // An identity may stand for an attribute that was recorded for it.
-    let recorded = slot.need == Need::Recorded;
+    let recorded = slot.requirement == Requirement::Recorded;
     json!({
         "name": slot.name,
-        "needed": slot.need != Need::Optional,
+        "needed": slot.requirement != Requirement::Optional,
         "or": handle.identities().filter(|_| recorded).collect::<Vec<_>>(),
         "header": header_for(handle, slot),
     })
@@ -71,7 +71,9 @@ fn attribute_as_json(handle: &Handle, slot: &AttributeSlot) -> Value {
 
 fn limit_as_json(limit: &Limit) -> Value {
     let answer = limit.share.map_or(AnswerFrom::Log, |_| AnswerFrom::Memory);
-    let left = limit.left_on_log().map(|reason| json!({ "why": reason.why, "help": reason.help }));
+    let left = limit
+        .unmet_share_request()
+        .map(|reason| json!({ "why": reason.reason, "help": reason.help }));
     json!({
         "name": limit.name,
         "window": Some(&*limit.window).filter(|window| !window.is_empty()),
@@ -80,7 +82,7 @@ fn limit_as_json(limit: &Limit) -> Value {
         "answer": answer.name(),
         "share": limit.share.map(|share| share.units),
         "left_on_log": left,
-        "customer": limit.keys.customer().collect::<Vec<_>>(),
+        "customer": limit.keys.customer_names().collect::<Vec<_>>(),
     })
 }
 
@@ -90,7 +92,7 @@ fn apis(policy: &Policy) -> impl Iterator<Item = &Handle> {
 }
 
 /// The attributes that requests of an API bring besides method and path.
-fn attributes_of(api: &Handle) -> impl Iterator<Item = &AttributeSlot> {
+fn request_attributes(api: &Handle) -> impl Iterator<Item = &AttributeSlot> {
     api.slots().iter().filter(|slot| slot.slot_use != SlotUse::Route && !slot.is_carrier())
 }
 
@@ -99,34 +101,41 @@ fn header_for(api: &Handle, slot: &AttributeSlot) -> String {
     let origin = api.slot(&slot.name).and_then(|index| api.slots().origin(index));
     match origin {
         Some(Origin::Header(name)) => name.to_string(),
-        _ => header_of(origin.and_then(Origin::carrier).unwrap_or(&slot.name)),
+        _ => default_header_for(origin.and_then(Origin::carrier).unwrap_or(&slot.name)),
     }
 }
 
 /// The lines below the summary of an API.
 fn details(api: &Handle) -> String {
-    [attributes(api), guessed_customer(api), left_on_log(api), totals(api), payments(api)].concat()
+    [
+        attributes_table(api),
+        inferred_customer_text(api),
+        log_only_limits_text(api),
+        totals_text(api),
+        billing_text(api),
+    ]
+    .concat()
 }
 
 /// The attributes of an API as a table, or nothing if it reads none.
-fn attributes(api: &Handle) -> String {
+fn attributes_table(api: &Handle) -> String {
     let identities: Vec<&str> = api.identities().collect();
     let mut rows = vec![["", "attribute", "needed", "forward-auth header"].map(str::to_owned)];
-    for slot in attributes_of(api) {
-        let need = match slot.need {
-            Need::Required => "yes".to_owned(),
-            Need::Recorded => format!("yes, or {}", identities.join(" or ")),
-            Need::Optional => "no".to_owned(),
+    for slot in request_attributes(api) {
+        let requirement = match slot.requirement {
+            Requirement::Required => "yes".to_owned(),
+            Requirement::Recorded => format!("yes, or {}", identities.join(" or ")),
+            Requirement::Optional => "no".to_owned(),
         };
-        rows.push([String::new(), slot.name.to_string(), need, header_for(api, slot)]);
+        rows.push([String::new(), slot.name.to_string(), requirement, header_for(api, slot)]);
     }
     if rows.len() > 1 { table(&rows, &[]) } else { String::new() }
 }
 
 /// Who is shown a counter as their own, if the policy leaves that to a guess. Otherwise nothing.
-fn guessed_customer(api: &Handle) -> String {
+fn inferred_customer_text(api: &Handle) -> String {
     let limits = api.limits().iter().filter(|limit| limit.keys.is_customer_guessed);
-    let names: BTreeSet<&str> = limits.flat_map(|limit| limit.keys.customer()).collect();
+    let names: BTreeSet<&str> = limits.flat_map(|limit| limit.keys.customer_names()).collect();
     if names.is_empty() {
         return String::new();
     }
@@ -143,10 +152,10 @@ fn guessed_customer(api: &Handle) -> String {
 }
 
 /// The limits that stay on the log although their API has `answer = "memory"`, or nothing.
-fn left_on_log(api: &Handle) -> String {
+fn log_only_limits_text(api: &Handle) -> String {
     let mut rows = Vec::new();
     for limit in api.limits() {
-        if let Some(NoShare { why, help }) = limit.left_on_log() {
+        if let Some(NoShareReason { reason: why, help }) = limit.unmet_share_request() {
             let reason = format!("{why}; {help}");
             rows.push([String::new(), String::new(), limit.qualified_name(), reason]);
         }
@@ -160,7 +169,7 @@ fn left_on_log(api: &Handle) -> String {
 }
 
 /// The line with the memory that a policy needs, if it keeps totals.
-fn memory(policy: &Policy, customers: u32) -> Option<String> {
+fn memory_text(policy: &Policy, customers: u32) -> Option<String> {
     let megabytes = node::memory_for_customers(policy, customers)? / 1_000_000;
     Some(format!(
         "--max-memory {megabytes}MB on each node keeps the totals of {customers} customers for each API\n"
@@ -168,11 +177,11 @@ fn memory(policy: &Policy, customers: u32) -> Option<String> {
 }
 
 /// What the totals of an API's limits cost, or nothing.
-fn totals(api: &Handle) -> String {
+fn totals_text(api: &Handle) -> String {
     let mut text = String::new();
     for limit in api.limits() {
-        if let Some(KeptSize { totals, bytes }) =
-            limit.retention.listed_keep().and(limit.kept_size())
+        if let Some(RetainedSize { totals, bytes }) =
+            limit.retention.configured_keep().and(limit.retained_size())
         {
             let name = limit.qualified_name();
             text += &format!(
@@ -184,7 +193,7 @@ fn totals(api: &Handle) -> String {
 }
 
 /// What the balances and split chains of an API cost, and which chains should split.
-fn payments(api: &Handle) -> String {
+fn billing_text(api: &Handle) -> String {
     let mut lines = Vec::new();
     for limit in api.limits() {
         let name = limit.qualified_name();
@@ -197,8 +206,8 @@ fn payments(api: &Handle) -> String {
             ));
         }
 
-        if limit.retention.listed_keep().is_none()
-            && let Some(KeptSize { bytes, .. }) = limit.kept_size()
+        if limit.retention.configured_keep().is_none()
+            && let Some(RetainedSize { bytes, .. }) = limit.retained_size()
         {
             lines.push(format!(
                 "  {name} remembers what it has paid in about {bytes} bytes for each customer\n"
@@ -206,7 +215,7 @@ fn payments(api: &Handle) -> String {
         }
     }
 
-    for name in api.limits().chains_to_split() {
+    for name in api.limits().unsplit_billed_chains() {
         lines.push(format!(
             "  advice: one link of the chain of {name} pays a whole request, so large costs and \
              estimates change the bill; with `split = true` each link pays what it has\n"

@@ -13,7 +13,7 @@ use std::path::PathBuf;
 
 use percent_encoding::percent_decode_str;
 
-use options::Meaning;
+use options::OptionKind;
 
 pub(super) const REDIS_PORT: u16 = 6379;
 const SENTINEL_PORT: u16 = 26379;
@@ -24,7 +24,7 @@ const ADDRESS_BYTES_MAX: usize = 32 << 10;
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum AddressError {
     #[error("the address must have 1 to {ADDRESS_BYTES_MAX} bytes")]
-    Length,
+    TooLong,
     #[error(
         "the address has the scheme `{0}`; known are redis, rediss, valkey, valkeys, unix and \
          sentinel, and combinations such as redis+sentinel"
@@ -79,7 +79,7 @@ impl Endpoint {
 
         let in_brackets = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));
         let host = in_brackets.unwrap_or(host).replace("%25", "%");
-        if !is_ipv6(&host) && !is_word(&host) {
+        if !is_ipv6(&host) && !is_hostname_like(&host) {
             return Err(AddressError::Host);
         }
         let host = if host.is_empty() { "localhost".to_owned() } else { host };
@@ -141,7 +141,7 @@ pub(super) struct Address {
 impl Address {
     pub(super) fn parse(text: &str) -> Result<Self, AddressError> {
         if text.is_empty() || text.len() > ADDRESS_BYTES_MAX {
-            return Err(AddressError::Length);
+            return Err(AddressError::TooLong);
         }
         let Some((scheme, rest)) = split_scheme(text) else {
             return Self::parse_without_scheme(text);
@@ -244,37 +244,41 @@ impl Address {
         let (name, value) = option.split_once('=').ok_or(AddressError::MalformedOption)?;
         let bytes = decode(&value.replace('+', " "));
         let text = String::from_utf8_lossy(&bytes).into_owned();
-        let meaning = match options::meaning(name) {
-            Some(meaning) => meaning,
-            None if is_word(name) => return Err(AddressError::UnknownOption(name.to_owned())),
+        let option_kind = match options::option_kind(name) {
+            Some(option_kind) => option_kind,
+            None if is_hostname_like(name) => {
+                return Err(AddressError::UnknownOption(name.to_owned()));
+            }
             None => return Err(AddressError::MalformedOption),
         };
         if bytes.is_empty() {
             return Ok(());
         }
 
-        match meaning {
-            Meaning::Database => self.set_database(&text)?,
-            Meaning::Host => self.add_host(&text)?,
-            Meaning::Master => self.set_master(text)?,
-            Meaning::User => set_once(&mut self.option_login.user, bytes, "the user")?,
-            Meaning::Password => set_once(&mut self.option_login.password, bytes, "the password")?,
-            Meaning::SentinelUser => {
+        match option_kind {
+            OptionKind::Database => self.set_database(&text)?,
+            OptionKind::Host => self.add_host(&text)?,
+            OptionKind::Master => self.set_master(text)?,
+            OptionKind::User => set_once(&mut self.option_login.user, bytes, "the user")?,
+            OptionKind::Password => {
+                set_once(&mut self.option_login.password, bytes, "the password")?
+            }
+            OptionKind::SentinelUser => {
                 set_once(&mut self.sentinel_login.user, bytes, "the Sentinel's user")?;
             }
-            Meaning::SentinelPassword => {
+            OptionKind::SentinelPassword => {
                 set_once(&mut self.sentinel_login.password, bytes, "the Sentinel's password")?;
             }
-            Meaning::Tls => match text.to_ascii_lowercase().as_str() {
+            OptionKind::Tls => match text.to_ascii_lowercase().as_str() {
                 "true" | "yes" | "1" => self.has_tls = true,
                 "false" | "no" | "0" if self.has_tls => return Err(AddressError::Conflict("TLS")),
                 "false" | "no" | "0" => {}
                 _ => return Err(AddressError::NotBoolean(name.to_owned())),
             },
-            Meaning::TlsFile => {
+            OptionKind::TlsFile => {
                 self.tls_file_option.get_or_insert_with(|| name.to_owned());
             }
-            Meaning::Harmless => {}
+            OptionKind::Ignored => {}
         }
         Ok(())
     }
@@ -311,14 +315,14 @@ impl Address {
 
 fn split_scheme(text: &str) -> Option<(&str, &str)> {
     let (scheme, rest) = text.split_once("://")?;
-    is_word(&scheme.replace('+', "-")).then_some((scheme, rest))
+    is_hostname_like(&scheme.replace('+', "-")).then_some((scheme, rest))
 }
 
 /// Splits at the `@` that ends the login. People often leave passwords unescaped, so these may have
 /// any character. The value of an option may have an `@` too.
 fn split_login(text: &str, is_socket: bool) -> (&str, &str) {
     let end = if !is_socket {
-        text[..start_of_options(text)].rfind('@')
+        text[..options_offset(text)].rfind('@')
     } else if text.starts_with('/') {
         None
     } else {
@@ -328,18 +332,18 @@ fn split_login(text: &str, is_socket: bool) -> (&str, &str) {
 }
 
 /// Finds the first known option. Without one, it returns the end of the text.
-fn start_of_options(text: &str) -> usize {
+fn options_offset(text: &str) -> usize {
     let Some(first) = text.find('?') else { return text.len() };
     let mut starts = text[first..].match_indices(['?', '&']).map(|(start, _)| first + start);
     let known = starts.find(|start| {
         let option = text[start + 1..].split_once('=');
-        option.is_some_and(|(name, _)| options::meaning(name).is_some())
+        option.is_some_and(|(name, _)| options::option_kind(name).is_some())
     });
     known.unwrap_or(text.len())
 }
 
 /// Whether a text has only the characters of a host name.
-fn is_word(text: &str) -> bool {
+fn is_hostname_like(text: &str) -> bool {
     text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-_".contains(&byte))
 }
 
@@ -354,10 +358,10 @@ fn decode_text(text: &str) -> String {
 fn set_once<T: PartialEq>(
     place: &mut Option<T>,
     value: T,
-    what: &'static str,
+    setting: &'static str,
 ) -> Result<(), AddressError> {
     if place.as_ref().is_some_and(|earlier| *earlier != value) {
-        return Err(AddressError::Conflict(what));
+        return Err(AddressError::Conflict(setting));
     }
     *place = Some(value);
     Ok(())

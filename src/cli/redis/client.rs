@@ -75,18 +75,18 @@ pub(super) struct Route {
 
 impl Route {
     /// To a server that the user has named.
-    pub(super) fn to(endpoint: &Endpoint) -> Self {
+    pub(super) fn new(endpoint: &Endpoint) -> Self {
         Self { endpoint: endpoint.clone(), tls_name: endpoint.host().to_owned(), timeout: TIMEOUT }
     }
 }
 
-trait Wire: Read + Write {}
+trait Transport: Read + Write {}
 
-impl<T: Read + Write> Wire for T {}
+impl<T: Read + Write> Transport for T {}
 
 pub(super) struct Client {
     pub(super) route: Route,
-    stream: BufReader<Box<dyn Wire>>,
+    stream: BufReader<Box<dyn Transport>>,
     database: u32,
 }
 
@@ -102,12 +102,12 @@ impl Client {
 
     /// Sends commands, and returns a reply for each. These must be short, or the commands few: it
     /// reads nothing before all are sent.
-    pub(super) fn call_all(&mut self, commands: &[Command<'_>]) -> Result<Vec<Reply>, Error> {
+    pub(super) fn pipeline(&mut self, commands: &[Command<'_>]) -> Result<Vec<Reply>, Error> {
         self.exchange(commands).map_err(|cause| {
             let cause = match cause.kind() {
                 io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => {
-                    let why = format!("no reply within {} s", self.route.timeout.as_secs());
-                    io::Error::new(io::ErrorKind::TimedOut, why)
+                    let reason = format!("no reply within {} s", self.route.timeout.as_secs());
+                    io::Error::new(io::ErrorKind::TimedOut, reason)
                 }
                 _ => explain(cause),
             };
@@ -117,7 +117,7 @@ impl Client {
 
     /// Sends a command that must succeed.
     pub(super) fn call(&mut self, words: &[&[u8]]) -> Result<Reply, Error> {
-        let mut reply = match self.call_all(&[words.to_vec()])?.pop().unwrap_or(Reply::Null) {
+        let mut reply = match self.pipeline(&[words.to_vec()])?.pop().unwrap_or(Reply::Null) {
             Reply::Error(text) => text,
             Reply::TooLarge => format!("its reply has more than {REPLIES_BYTES_MAX} bytes"),
             reply => return Ok(reply),
@@ -140,8 +140,8 @@ impl Client {
     }
 
     /// The error that this server is not what the import needs.
-    pub(super) fn unfit(&self, why: &str) -> Error {
-        Error::Unfit { server: self.route.endpoint.clone(), why: why.to_owned() }
+    pub(super) fn unsuitable_error(&self, reason: &str) -> Error {
+        Error::Unsuitable { server: self.route.endpoint.clone(), why: reason.to_owned() }
     }
 
     fn exchange(&mut self, commands: &[Command<'_>]) -> io::Result<Vec<Reply>> {
@@ -160,7 +160,7 @@ impl Client {
     }
 }
 
-fn open(route: &Route, tls: Option<Arc<ClientConfig>>) -> io::Result<Box<dyn Wire>> {
+fn open(route: &Route, tls: Option<Arc<ClientConfig>>) -> io::Result<Box<dyn Transport>> {
     let timeout = route.timeout;
     match &route.endpoint {
         Endpoint::Unix(_) if tls.is_some() => Err(io::Error::other("a Unix socket has no TLS")),
@@ -171,11 +171,11 @@ fn open(route: &Route, tls: Option<Arc<ClientConfig>>) -> io::Result<Box<dyn Wir
             Ok(Box::new(stream))
         }
         Endpoint::Tcp { host, port } => {
-            let mut tried = Err(io::ErrorKind::NotFound.into());
+            let mut result = Err(io::ErrorKind::NotFound.into());
             for found in (host.as_str(), *port).to_socket_addrs()? {
-                tried = tried.or_else(|_| TcpStream::connect_timeout(&found, timeout));
+                result = result.or_else(|_| TcpStream::connect_timeout(&found, timeout));
             }
-            let stream = tried?;
+            let stream = result?;
             stream.set_read_timeout(Some(timeout))?;
             stream.set_write_timeout(Some(timeout))?;
             stream.set_nodelay(true)?;

@@ -7,15 +7,15 @@ use std::time::Duration;
 
 use indicatif::ProgressBar;
 
-use crate::cli::text::count;
+use crate::cli::text::pluralize;
 use crate::engine::cold_sort::ColdSort;
 
 use super::error::Error;
-use super::layout::Layout;
-use super::read::{Miss, Reading, Redirection, SlotRole, Value, read_keys};
+use super::read::{ReadFailure, ReadResult, Redirection, SlotRole, Value, read_keys};
 use super::server::{Dialer, Server};
 use super::tally::{Key, KeyTally, Outcome};
 use super::target::{self, NAME_BYTES_MAX, Refusal, Target};
+use super::topology::Topology;
 
 /// How many keys one `SCAN` looks at, and the most that are read together.
 const SCAN_COUNT: usize = 200;
@@ -24,10 +24,10 @@ const SCAN_COUNT: usize = 200;
 const RETRIES_MAX: u32 = 8;
 
 /// Two redirections are usual for a slot that migrates. After more, the nodes need time to agree.
-const RETRIES_WITHOUT_PAUSE: u32 = 3;
-const RETRY_PAUSE: Duration = Duration::from_millis(20);
+const IMMEDIATE_RETRIES: u32 = 3;
+const RETRY_DELAY: Duration = Duration::from_millis(20);
 
-/// The most keys of a slot among which [`is_stranded`] searches.
+/// The most keys of a slot among which [`is_orphaned`] searches.
 const SLOT_KEYS_MAX: &[u8] = b"100000";
 
 /// What the user wants copied, and how.
@@ -55,7 +55,7 @@ pub(super) struct Copier {
 
 /// A key that is to be copied.
 #[derive(Clone, Copy)]
-struct Wanted<'a> {
+struct PendingKey<'a> {
     key: Key<'a>,
     /// Whether the target has it.
     exists: bool,
@@ -65,9 +65,9 @@ struct Wanted<'a> {
 struct Sources<'a> {
     scanned: &'a mut Server,
     /// Without it, redirections are not followed.
-    layout: Option<&'a Layout>,
+    topology: Option<&'a Topology>,
     /// The nodes that redirections have named, by host and port.
-    others: HashMap<(String, u16), Server>,
+    redirect_targets: HashMap<(String, u16), Server>,
 }
 
 impl Copier {
@@ -75,7 +75,7 @@ impl Copier {
     pub(super) fn copy_server(
         &mut self,
         server: &mut Server,
-        layout: Option<&Layout>,
+        topology: Option<&Topology>,
     ) -> Result<(), Error> {
         let endpoint = server.client.route.endpoint.to_string();
         let listed = server.info.databases();
@@ -102,7 +102,7 @@ impl Copier {
         for (database, keys) in databases {
             self.bar.set_position(0);
             self.bar.set_length(keys);
-            self.copy_database(server, layout, database)?;
+            self.copy_database(server, topology, database)?;
         }
         Ok(())
     }
@@ -110,7 +110,7 @@ impl Copier {
     fn copy_database(
         &mut self,
         server: &mut Server,
-        layout: Option<&Layout>,
+        topology: Option<&Topology>,
         database: u32,
     ) -> Result<(), Error> {
         server.client.select(database)?;
@@ -121,8 +121,9 @@ impl Copier {
             let pattern = self.options.pattern.as_bytes();
             let scan = [b"SCAN", &cursor[..], b"MATCH", pattern, b"COUNT", scan_count.as_bytes()];
             let mut page = server.client.call(&scan)?.into_texts().into_iter();
-            cursor =
-                page.next().ok_or_else(|| server.client.unfit("its reply to SCAN is empty"))?;
+            cursor = page
+                .next()
+                .ok_or_else(|| server.client.unsuitable_error("its reply to SCAN is empty"))?;
 
             let mut names: Vec<Vec<u8>> = page.collect();
             // With a pattern, Redis does not say how many keys it has looked at.
@@ -132,22 +133,23 @@ impl Copier {
             let mut keys: Vec<Key<'_>> = names.iter().map(|name| Key { database, name }).collect();
             keys.retain(|key| !self.tally.is_finished(*key));
 
-            let mut sources = Sources { scanned: server, layout, others: HashMap::new() };
+            let mut sources =
+                Sources { scanned: server, topology, redirect_targets: HashMap::new() };
             let copied =
                 keys.chunks(SCAN_COUNT).try_for_each(|some| self.copy_keys(&mut sources, some));
             if let Err(error) = copied {
                 keys.retain(|key| !self.tally.is_finished(*key));
-                let why = match error {
+                let reason = match error {
                     Error::Target(_) => format!("{error}; the server may have a part of the key"),
                     _ => error.to_string(),
                 };
                 for key in keys {
-                    self.tally.record(key, Outcome::Failed(why.clone()));
+                    self.tally.record(key, Outcome::Failed(reason.clone()));
                 }
                 return Err(error);
             }
 
-            self.bar.set_message(count(self.tally.copied, "key"));
+            self.bar.set_message(pluralize(self.tally.copied, "key"));
             if cursor == b"0" {
                 return Ok(());
             }
@@ -156,121 +158,132 @@ impl Copier {
 
     /// Records an outcome for each key, unless a connection fails.
     fn copy_keys(&mut self, sources: &mut Sources<'_>, keys: &[Key<'_>]) -> Result<(), Error> {
-        let wanted = self.choose(keys)?;
-        let names: Vec<&[u8]> = wanted.iter().map(|wanted| wanted.key.name).collect();
+        let selected = self.select_keys(keys)?;
+        let names: Vec<&[u8]> = selected.iter().map(|selected| selected.key.name).collect();
         let readings = read_keys(sources.scanned, &names, SlotRole::Owner)?;
-        assert_eq!(readings.len(), wanted.len(), "each key has a reading");
+        assert_eq!(readings.len(), selected.len(), "each key has a reading");
 
         let mut values = Vec::new();
         let mut misses = Vec::new();
-        for (wanted, reading) in wanted.into_iter().zip(readings) {
+        for (selected, reading) in selected.into_iter().zip(readings) {
             match reading {
-                Ok(value) => values.push((wanted, value)),
-                Err(miss) => misses.push((wanted, miss)),
+                Ok(value) => values.push((selected, value)),
+                Err(read_failure) => misses.push((selected, read_failure)),
             }
         }
         self.write(values)?;
 
-        for (wanted, miss) in misses {
-            let outcome = match self.read_again(sources, wanted.key, miss)? {
+        for (selected, read_failure) in misses {
+            let outcome = match self.retry_read(sources, selected.key, read_failure)? {
                 Ok(value) => {
-                    self.write(vec![(wanted, value)])?;
+                    self.write(vec![(selected, value)])?;
                     continue;
                 }
-                Err(Miss::Gone) => Outcome::Gone,
-                Err(Miss::Temporary(why) | Miss::Failed(why)) => Outcome::Failed(why),
-                Err(Miss::Redirected(Redirection { slot, host, port, .. })) => {
+                Err(ReadFailure::NotFound) => Outcome::NotFound,
+                Err(ReadFailure::Temporary(reason) | ReadFailure::Failed(reason)) => {
+                    Outcome::Failed(reason)
+                }
+                Err(ReadFailure::Redirected(Redirection { slot, host, port, .. })) => {
                     Outcome::Failed(format!("its slot {slot} has moved to {host}:{port}"))
                 }
             };
-            self.tally.record(wanted.key, outcome);
+            self.tally.record(selected.key, outcome);
         }
         Ok(())
     }
 
     /// Asks the target about keys of one database, and records those that need not be read.
-    fn choose<'a>(&mut self, keys: &[Key<'a>]) -> Result<Vec<Wanted<'a>>, Error> {
+    fn select_keys<'a>(&mut self, keys: &[Key<'a>]) -> Result<Vec<PendingKey<'a>>, Error> {
         let (keys, too_long): (Vec<Key<'a>>, Vec<Key<'a>>) =
             keys.iter().partition(|key| key.name.len() <= NAME_BYTES_MAX);
         for key in too_long {
-            let why = format!("its name has more than {NAME_BYTES_MAX} bytes");
-            self.tally.record(key, Outcome::Failed(why));
+            let reason = format!("its name has more than {NAME_BYTES_MAX} bytes");
+            self.tally.record(key, Outcome::Failed(reason));
         }
         let Some(first) = keys.first() else { return Ok(Vec::new()) };
 
         let names: Vec<&[u8]> = keys.iter().map(|key| key.name).collect();
-        let answers = self.target.has(first.database, &names)?;
-        let mut wanted = Vec::new();
+        let answers = self.target.exists(first.database, &names)?;
+        let mut selected = Vec::new();
         for (key, answer) in keys.into_iter().zip(answers) {
             match answer {
-                Err(Refusal(why)) => self.tally.record(key, Outcome::Failed(why)),
+                Err(Refusal(reason)) => self.tally.record(key, Outcome::Failed(reason)),
                 Ok(true) if self.options.keeps_existing => {
                     self.tally.record(key, Outcome::SkippedExisting)
                 }
-                Ok(exists) => wanted.push(Wanted { key, exists }),
+                Ok(exists) => selected.push(PendingKey { key, exists }),
             }
         }
-        Ok(wanted)
+        Ok(selected)
     }
 
     /// Follows the redirections of one key, and reads it again after temporary errors.
-    fn read_again(
+    fn retry_read(
         &mut self,
         sources: &mut Sources<'_>,
         key: Key<'_>,
-        mut miss: Miss,
-    ) -> Result<Reading, Error> {
-        let moved_slot = match &miss {
-            Miss::Redirected(redirection) if redirection.role == SlotRole::Owner => {
+        mut read_failure: ReadFailure,
+    ) -> Result<ReadResult, Error> {
+        let moved_slot = match &read_failure {
+            ReadFailure::Redirected(redirection) if redirection.role == SlotRole::Owner => {
                 Some(redirection.slot)
             }
             _ => None,
         };
         for retry in 0..RETRIES_MAX {
-            if retry >= RETRIES_WITHOUT_PAUSE && !matches!(miss, Miss::Gone | Miss::Failed(_)) {
-                thread::sleep(RETRY_PAUSE);
+            if retry >= IMMEDIATE_RETRIES
+                && !matches!(read_failure, ReadFailure::NotFound | ReadFailure::Failed(_))
+            {
+                thread::sleep(RETRY_DELAY);
             }
-            let reading = match (&miss, sources.layout) {
-                (Miss::Temporary(_), _) => {
+            let reading = match (&read_failure, sources.topology) {
+                (ReadFailure::Temporary(_), _) => {
                     read_keys(sources.scanned, &[key.name], SlotRole::Owner)?.remove(0)
                 }
-                (Miss::Redirected(redirection), Some(layout)) => {
-                    let followed = self.follow(&mut sources.others, layout, key, redirection);
+                (ReadFailure::Redirected(redirection), Some(topology)) => {
+                    let followed = self.follow_redirection(
+                        &mut sources.redirect_targets,
+                        topology,
+                        key,
+                        redirection,
+                    );
                     followed.unwrap_or_else(|error| {
-                        sources.others.clear();
-                        Err(Miss::Failed(error.to_string()))
+                        sources.redirect_targets.clear();
+                        Err(ReadFailure::Failed(error.to_string()))
                     })
                 }
                 _ => break,
             };
-            miss = match reading {
+            read_failure = match reading {
                 Ok(value) => return Ok(Ok(value)),
-                Err(miss) => miss,
+                Err(read_failure) => read_failure,
             };
         }
 
-        if matches!(miss, Miss::Gone)
+        if matches!(read_failure, ReadFailure::NotFound)
             && let Some(slot) = moved_slot
-            && is_stranded(sources.scanned, slot, key)?
+            && is_orphaned(sources.scanned, slot, key)?
         {
             let node = &sources.scanned.client.route.endpoint;
-            miss = Miss::Failed(format!("it lies on {node}, which does not serve its slot {slot}"));
+            read_failure = ReadFailure::Failed(format!(
+                "it lies on {node}, which does not serve its slot {slot}"
+            ));
         }
-        Ok(Err(miss))
+        Ok(Err(read_failure))
     }
 
-    fn follow(
+    fn follow_redirection(
         &mut self,
         others: &mut HashMap<(String, u16), Server>,
-        layout: &Layout,
+        topology: &Topology,
         key: Key<'_>,
         redirection: &Redirection,
-    ) -> Result<Reading, Error> {
+    ) -> Result<ReadResult, Error> {
         let Redirection { host, port, role, .. } = redirection;
         let server = match others.entry((host.clone(), *port)) {
             Entry::Occupied(entry) => entry.into_mut(),
             Entry::Vacant(entry) => {
-                let routes = layout.routes_to(host, *port, &self.dialer);
+                let routes = topology.routes_to(host, *port, &self.dialer);
                 entry.insert(self.dialer.open(&routes)?)
             }
         };
@@ -278,40 +291,41 @@ impl Copier {
         Ok(read_keys(server, &[key.name], *role)?.remove(0))
     }
 
-    fn write(&mut self, values: Vec<(Wanted<'_>, Value)>) -> Result<(), Error> {
+    fn write(&mut self, values: Vec<(PendingKey<'_>, Value)>) -> Result<(), Error> {
         let mut small = Vec::new();
-        for (wanted, value) in values {
-            let refusal = target::too_large(wanted.key.name, &value);
+        for (selected, value) in values {
+            let refusal = target::too_large(selected.key.name, &value);
             if refusal.is_some() || self.options.mode == CopyMode::DryRun {
-                self.record_write(wanted, refusal);
+                self.record_write(selected, refusal);
             } else if target::is_small(&value) {
-                small.push((wanted, value));
+                small.push((selected, value));
             } else {
-                let refusal = self.target.write_large(wanted.key.name, &value)?;
-                self.record_write(wanted, refusal);
+                let refusal = self.target.write_large(selected.key.name, &value)?;
+                self.record_write(selected, refusal);
             }
         }
 
-        let keys: Vec<_> = small.iter().map(|(wanted, value)| (wanted.key.name, value)).collect();
+        let keys: Vec<_> =
+            small.iter().map(|(selected, value)| (selected.key.name, value)).collect();
         let refusals = self.target.write_small(&keys)?;
-        for ((wanted, _), refusal) in small.iter().zip(refusals) {
-            self.record_write(*wanted, refusal);
+        for ((selected, _), refusal) in small.iter().zip(refusals) {
+            self.record_write(*selected, refusal);
         }
         Ok(())
     }
 
-    fn record_write(&mut self, wanted: Wanted<'_>, refusal: Option<Refusal>) {
+    fn record_write(&mut self, selected: PendingKey<'_>, refusal: Option<Refusal>) {
         let outcome = match refusal {
-            Some(Refusal(why)) => Outcome::Failed(why),
-            None => Outcome::Copied { has_replaced: wanted.exists },
+            Some(Refusal(reason)) => Outcome::Failed(reason),
+            None => Outcome::Copied { has_replaced: selected.exists },
         };
-        self.tally.record(wanted.key, outcome);
+        self.tally.record(selected.key, outcome);
     }
 }
 
 /// Whether a node still has a key that the slot's master lacks. An abandoned migration leaves such
 /// keys. They have not expired, but no command can read them.
-fn is_stranded(server: &mut Server, slot: u16, key: Key<'_>) -> Result<bool, Error> {
+fn is_orphaned(server: &mut Server, slot: u16, key: Key<'_>) -> Result<bool, Error> {
     let slot = slot.to_string();
     let reply =
         server.client.call(&[b"CLUSTER", b"GETKEYSINSLOT", slot.as_bytes(), SLOT_KEYS_MAX])?;

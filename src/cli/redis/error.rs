@@ -21,10 +21,10 @@ pub(super) enum Error {
     Refused { server: Endpoint, command: String, reply: String },
     /// The server answers, but is not what the import needs.
     #[error("{server}: {why}")]
-    Unfit { server: Endpoint, why: String },
+    Unsuitable { server: Endpoint, why: String },
     /// An error of each server that was tried.
     #[error("{}", .0.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "))]
-    Several(Vec<Error>),
+    Multiple(Vec<Error>),
     /// An error of the server to which the keys go.
     #[error(transparent)]
     Target(Box<Error>),
@@ -34,7 +34,7 @@ pub(super) enum Error {
 
 impl Error {
     /// Whether it is useless to go on with another shard.
-    pub(super) fn ends_the_import(&self) -> bool {
+    pub(super) fn is_fatal(&self) -> bool {
         matches!(self, Self::Target(_) | Self::TooMany { .. })
     }
 

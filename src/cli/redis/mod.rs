@@ -8,7 +8,6 @@ mod address;
 mod client;
 mod copy;
 mod error;
-mod layout;
 mod read;
 mod report;
 mod sentinel;
@@ -17,6 +16,7 @@ mod shards;
 mod source;
 mod tally;
 mod target;
+mod topology;
 
 use std::io::{self, IsTerminal};
 use std::path::PathBuf;
@@ -28,10 +28,10 @@ use indicatif::{ProgressBar, ProgressStyle};
 use tollkeeper_protocol::client::text_file;
 use tollkeeper_protocol::client::tls::{ClientConfig, Credentials};
 
-use crate::tls::blocking::trusting_the_system;
+use crate::tls::blocking::config_with_system_roots;
 
 use super::connection::{TlsArgs, TokenArgs};
-use super::text::count;
+use super::text::pluralize;
 use super::{fail, print_lines, succeed};
 
 use address::{Address, Endpoint, REDIS_PORT};
@@ -42,7 +42,7 @@ use tally::KeyTally;
 use target::Target;
 
 /// Exit code if some keys were not copied.
-const INCOMPLETE: u8 = 1;
+const EXIT_INCOMPLETE: u8 = 1;
 
 /// Works with the keys of limiters that were written for Redis.
 #[derive(Args)]
@@ -117,7 +117,7 @@ impl RedisCommand {
         };
 
         let copied = if import.only_this_node {
-            source::copy_one(&mut copier, server)
+            source::copy_local_keys(&mut copier, server)
         } else {
             source::copy_all(&mut copier, server)
         };
@@ -125,7 +125,7 @@ impl RedisCommand {
 
         match copied {
             Ok(()) => import.report(&copier.tally),
-            Err(error) => import.report_stop(copier.tally, &error),
+            Err(error) => import.report_abort(copier.tally, &error),
         }
     }
 }
@@ -176,7 +176,9 @@ impl Import {
         if let Some(directory) = &self.from_tls {
             let config = Credentials::read(directory)
                 .and_then(|credentials| credentials.client_config())
-                .map_err(|why| Error::Flag(format!("--from-tls {}: {why}", directory.display())))?;
+                .map_err(|error| {
+                    Error::Flag(format!("--from-tls {}: {error}", directory.display()))
+                })?;
             return Ok(Some(Arc::new(config)));
         }
         if let Some(option) = &address.tls_file_option {
@@ -185,8 +187,8 @@ impl Import {
                  into a directory as ca.crt, tls.crt and tls.key, and name it with --from-tls"
             )));
         }
-        let config = address.has_tls.then(trusting_the_system).transpose();
-        config.map_err(|why| Error::Flag(format!("cannot use the system's CAs: {why}")))
+        let config = address.has_tls.then(config_with_system_roots).transpose();
+        config.map_err(|error| Error::Flag(format!("cannot use the system's CAs: {error}")))
     }
 
     fn progress_bar(&self) -> ProgressBar {
@@ -200,11 +202,11 @@ impl Import {
     fn report(&self, tally: &KeyTally) -> ExitCode {
         self.print(tally);
         warn(tally);
-        if tally.is_complete() { ExitCode::SUCCESS } else { ExitCode::from(INCOMPLETE) }
+        if tally.is_complete() { ExitCode::SUCCESS } else { ExitCode::from(EXIT_INCOMPLETE) }
     }
 
     /// Reports an import that an error has ended.
-    fn report_stop(&self, mut tally: KeyTally, error: &Error) -> ExitCode {
+    fn report_abort(&self, mut tally: KeyTally, error: &Error) -> ExitCode {
         warn(&tally);
         if tally.found() > 0 {
             tally.unscanned.insert(error.to_string());
@@ -213,7 +215,7 @@ impl Import {
         if tally.copied == 0 || self.dry_run {
             return fail(&error.to_string());
         }
-        let copied = count(tally.copied, "key");
+        let copied = pluralize(tally.copied, "key");
         fail(&format!("{error}; {copied} copied so far, and the same command copies all again"))
     }
 

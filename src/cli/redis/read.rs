@@ -11,30 +11,48 @@ use super::server::Server;
 pub(super) struct KeyType {
     name: &'static str,
     /// The command that reads it, and the words after the key.
-    read: &'static [u8],
+    read_command: &'static [u8],
     read_arguments: &'static [&'static [u8]],
-    pub(super) write: &'static [u8],
+    pub(super) write_command: &'static [u8],
     /// How many words an element has.
-    pub(super) width: usize,
+    pub(super) words_per_element: usize,
 }
 
 static TYPES: [KeyType; 5] = [
-    KeyType { name: "string", read: b"GET", read_arguments: &[], write: b"SET", width: 1 },
+    KeyType {
+        name: "string",
+        read_command: b"GET",
+        read_arguments: &[],
+        write_command: b"SET",
+        words_per_element: 1,
+    },
     KeyType {
         name: "list",
-        read: b"LRANGE",
+        read_command: b"LRANGE",
         read_arguments: &[b"0", b"-1"],
-        write: b"RPUSH",
-        width: 1,
+        write_command: b"RPUSH",
+        words_per_element: 1,
     },
-    KeyType { name: "set", read: b"SMEMBERS", read_arguments: &[], write: b"SADD", width: 1 },
-    KeyType { name: "hash", read: b"HGETALL", read_arguments: &[], write: b"HSET", width: 2 },
+    KeyType {
+        name: "set",
+        read_command: b"SMEMBERS",
+        read_arguments: &[],
+        write_command: b"SADD",
+        words_per_element: 1,
+    },
+    KeyType {
+        name: "hash",
+        read_command: b"HGETALL",
+        read_arguments: &[],
+        write_command: b"HSET",
+        words_per_element: 2,
+    },
     KeyType {
         name: "zset",
-        read: b"ZRANGE",
+        read_command: b"ZRANGE",
         read_arguments: &[b"0", b"-1", b"WITHSCORES"],
-        write: b"ZADD",
-        width: 2,
+        write_command: b"ZADD",
+        words_per_element: 2,
     },
 ];
 
@@ -58,7 +76,7 @@ pub(super) struct Value {
 }
 
 impl Value {
-    pub(super) fn time_left(&self) -> Option<Duration> {
+    pub(super) fn remaining_ttl(&self) -> Option<Duration> {
         Some(self.time_to_live?.saturating_sub(self.read_at.elapsed()))
     }
 }
@@ -95,17 +113,17 @@ impl Redirection {
 }
 
 /// Why a key was not read.
-pub(super) enum Miss {
+pub(super) enum ReadFailure {
     /// It has expired, or was deleted.
-    Gone,
+    NotFound,
     Redirected(Redirection),
     /// Another attempt for this key alone may succeed.
     Temporary(String),
     Failed(String),
 }
 
-impl Miss {
-    fn of_error(error: &str) -> Self {
+impl ReadFailure {
+    fn from_error(error: &str) -> Self {
         match Redirection::parse(error) {
             Some(redirection) => Self::Redirected(redirection),
             // The key has got another type since it was asked for that.
@@ -116,14 +134,14 @@ impl Miss {
     }
 }
 
-pub(super) type Reading = Result<Value, Miss>;
+pub(super) type ReadResult = Result<Value, ReadFailure>;
 
 /// Reads keys of the selected database, and returns a reading for each.
 pub(super) fn read_keys(
     server: &mut Server,
     names: &[&[u8]],
     role: SlotRole,
-) -> Result<Vec<Reading>, Error> {
+) -> Result<Vec<ReadResult>, Error> {
     let asking: &[Command<'_>] = if role == SlotRole::Importer { &[vec![b"ASKING"]] } else { &[] };
 
     let mut commands = Vec::new();
@@ -131,36 +149,36 @@ pub(super) fn read_keys(
         commands.extend_from_slice(asking);
         commands.push(vec![b"TYPE", name]);
     }
-    let mut replies = server.client.call_all(&commands)?.into_iter();
+    let mut replies = server.client.pipeline(&commands)?.into_iter();
     let mut types = Vec::new();
     for _ in names {
-        types.push(last_of(replies.by_ref().take(asking.len() + 1)).and_then(key_type));
+        types.push(last_reply(replies.by_ref().take(asking.len() + 1)).and_then(parse_key_type));
     }
 
     commands.clear();
     for (name, key_type) in names.iter().zip(&types) {
-        let Ok(KeyType { read, read_arguments, .. }) = key_type else { continue };
+        let Ok(KeyType { read_command, read_arguments, .. }) = key_type else { continue };
         commands.extend_from_slice(asking);
         commands.push(vec![b"MULTI"]);
         commands.push(vec![b"PTTL", name]);
-        commands.push([&[*read, name], *read_arguments].concat());
+        commands.push([&[*read_command, name], *read_arguments].concat());
         commands.push(vec![b"EXEC"]);
     }
-    let mut replies = server.client.call_all(&commands)?.into_iter();
+    let mut replies = server.client.pipeline(&commands)?.into_iter();
     let read_at = Instant::now();
 
     let mut readings = Vec::new();
     for (name, key_type) in names.iter().zip(types) {
         let mut reading = key_type.and_then(|key_type| {
-            match last_of(replies.by_ref().take(asking.len() + TRANSACTION_COMMANDS))? {
+            match last_reply(replies.by_ref().take(asking.len() + TRANSACTION_COMMANDS))? {
                 Reply::TooLarge => Err(too_large(names.len())),
-                reply => value(key_type, reply, read_at),
+                reply => parse_value(key_type, reply, read_at),
             }
         });
         if let Ok(value) = &reading
-            && let Some(miss) = expiring_fields(server, name, value, asking)?
+            && let Some(read_failure) = check_field_expiry(server, name, value, asking)?
         {
-            reading = Err(miss);
+            reading = Err(read_failure);
         }
         readings.push(reading);
     }
@@ -168,43 +186,44 @@ pub(super) fn read_keys(
 }
 
 /// Takes the replies for one key, and returns the last, unless one of them is an error.
-fn last_of(replies: impl Iterator<Item = Reply>) -> Result<Reply, Miss> {
+fn last_reply(replies: impl Iterator<Item = Reply>) -> Result<Reply, ReadFailure> {
     let mut replies: Vec<Reply> = replies.collect();
     match replies.iter().find_map(Reply::error) {
-        Some(error) => Err(Miss::of_error(error)),
+        Some(error) => Err(ReadFailure::from_error(error)),
         None => Ok(replies.pop().unwrap_or(Reply::Null)),
     }
 }
 
-fn key_type(reply: Reply) -> Result<&'static KeyType, Miss> {
+fn parse_key_type(reply: Reply) -> Result<&'static KeyType, ReadFailure> {
     let name = reply.into_strings().concat();
     match TYPES.iter().find(|known| known.name == name) {
         Some(key_type) => Ok(key_type),
-        None if name == "none" => Err(Miss::Gone),
-        None => Err(Miss::Failed(format!("there is no type {name} here"))),
+        None if name == "none" => Err(ReadFailure::NotFound),
+        None => Err(ReadFailure::Failed(format!("there is no type {name} here"))),
     }
 }
 
 /// Keys that were read together have shared the memory, so each may still fit alone.
-fn too_large(keys_read: usize) -> Miss {
-    let why = format!("it takes more than {REPLIES_BYTES_MAX} bytes");
-    if keys_read == 1 { Miss::Failed(why) } else { Miss::Temporary(why) }
+fn too_large(keys_read: usize) -> ReadFailure {
+    let reason = format!("it takes more than {REPLIES_BYTES_MAX} bytes");
+    if keys_read == 1 { ReadFailure::Failed(reason) } else { ReadFailure::Temporary(reason) }
 }
 
 /// The content of a key, by the reply to its transaction.
-fn value(key_type: &'static KeyType, reply: Reply, read_at: Instant) -> Reading {
-    let unclear = || Miss::Failed("the reply to its transaction cannot be understood".to_owned());
+fn parse_value(key_type: &'static KeyType, reply: Reply, read_at: Instant) -> ReadResult {
+    let unclear =
+        || ReadFailure::Failed("the reply to its transaction cannot be understood".to_owned());
     let mut texts = reply.into_texts().into_iter();
     let millis = texts.next().and_then(|text| String::from_utf8(text).ok()?.parse::<i64>().ok());
     let mut words: Vec<Vec<u8>> = texts.collect();
 
     let time_to_live = match millis.ok_or_else(unclear)? {
-        _ if words.is_empty() => return Err(Miss::Gone),
-        PTTL_NO_KEY => return Err(Miss::Gone),
+        _ if words.is_empty() => return Err(ReadFailure::NotFound),
+        PTTL_NO_KEY => return Err(ReadFailure::NotFound),
         PTTL_NO_EXPIRY => None,
         millis => Some(Duration::from_millis(millis.try_into().map_err(|_| unclear())?)),
     };
-    if !words.len().is_multiple_of(key_type.width) {
+    if !words.len().is_multiple_of(key_type.words_per_element) {
         return Err(unclear());
     }
 
@@ -218,12 +237,12 @@ fn value(key_type: &'static KeyType, reply: Reply, read_at: Instant) -> Reading 
 }
 
 /// Refuses a hash whose fields expire one by one. In a copy they would count for ever.
-fn expiring_fields(
+fn check_field_expiry(
     server: &mut Server,
     name: &[u8],
     value: &Value,
     asking: &[Command<'_>],
-) -> Result<Option<Miss>, Error> {
+) -> Result<Option<ReadFailure>, Error> {
     if value.key_type.name != "hash" || !server.info.has_expiring_fields {
         return Ok(None);
     }
@@ -232,14 +251,14 @@ fn expiring_fields(
         let mut command = vec![b"HPTTL", name, b"FIELDS", count.as_bytes()];
         command.extend(pairs.iter().step_by(2).map(Vec::as_slice));
 
-        let replies = server.client.call_all(&[asking, &[command]].concat())?;
-        let times = match last_of(replies.into_iter()) {
+        let replies = server.client.pipeline(&[asking, &[command]].concat())?;
+        let times = match last_reply(replies.into_iter()) {
             Ok(reply) => reply.into_texts(),
-            Err(miss) => return Ok(Some(miss)),
+            Err(read_failure) => return Ok(Some(read_failure)),
         };
         if times.iter().any(|millis| !millis.starts_with(b"-")) {
-            let why = "its fields have an expiry of their own, which no hash has here";
-            return Ok(Some(Miss::Failed(why.to_owned())));
+            let reason = "its fields have an expiry of their own, which no hash has here";
+            return Ok(Some(ReadFailure::Failed(reason.to_owned())));
         }
     }
     Ok(None)

@@ -5,7 +5,7 @@
 
 use serde_json::json;
 
-use crate::cli::text::count;
+use crate::cli::text::pluralize;
 
 use super::copy::CopyMode;
 use super::tally::KeyTally;
@@ -17,16 +17,16 @@ pub(super) fn text(tally: &KeyTally, mode: CopyMode) -> String {
         CopyMode::Write => "copied",
         CopyMode::DryRun => "would copy",
     };
-    let mut text = format!("{verb} {}", count(tally.copied, "key"));
+    let mut text = format!("{verb} {}", pluralize(tally.copied, "key"));
 
     let further_counts = [
         (tally.replaced, "in place of the server's"),
         (tally.skipped_existing, "kept"),
-        (tally.gone, "expired meanwhile"),
+        (tally.not_found, "expired meanwhile"),
         (failures.len() as u64, "not copied"),
     ];
-    for (keys, what) in further_counts.into_iter().filter(|(keys, _)| *keys > 0) {
-        text.push_str(&format!(" · {keys} {what}"));
+    for (keys, label) in further_counts.into_iter().filter(|(keys, _)| *keys > 0) {
+        text.push_str(&format!(" · {keys} {label}"));
     }
 
     for failure in failures {
@@ -46,7 +46,7 @@ pub(super) fn json(tally: &KeyTally, mode: CopyMode) -> String {
         "copied": tally.copied,
         "replaced": tally.replaced,
         "kept": tally.skipped_existing,
-        "gone": tally.gone,
+        "gone": tally.not_found,
         "failed": failures.len(),
         "failures": failures,
         "found": tally.found(),
@@ -62,7 +62,7 @@ pub(super) fn json(tally: &KeyTally, mode: CopyMode) -> String {
 pub(super) fn warnings(tally: &KeyTally) -> Vec<String> {
     let mut lines = Vec::new();
     for (number, keys) in tally.other_databases() {
-        let keys = count(keys, "key");
+        let keys = pluralize(keys, "key");
         lines.push(format!("warning: the address leaves out database {number}, which has {keys}"));
     }
     for reason in &tally.unscanned {

@@ -17,13 +17,13 @@ pub(super) fn open_master(
 ) -> Result<Server, Error> {
     let name = match name {
         Some(name) => name.to_owned(),
-        None => match &names_of_masters(sentinel)?[..] {
+        None => match &master_names(sentinel)?[..] {
             [only] => only.clone(),
-            [] => return Err(sentinel.unfit("this Sentinel watches no master")),
+            [] => return Err(sentinel.unsuitable_error("this Sentinel watches no master")),
             names => {
                 let names = names.join(", ");
-                let why = format!("this Sentinel watches {names}; choose one with --master");
-                return Err(sentinel.unfit(&why));
+                let reason = format!("this Sentinel watches {names}; choose one with --master");
+                return Err(sentinel.unsuitable_error(&reason));
             }
         },
     };
@@ -31,34 +31,38 @@ pub(super) fn open_master(
     let reply = sentinel.call(&[b"SENTINEL", b"GET-MASTER-ADDR-BY-NAME", name.as_bytes()])?;
     let [host, port] = &reply.into_strings()[..] else {
         // The name is not repeated: it may be the end of a password with a # in it.
-        let names = names_of_masters(sentinel)?.join(", ");
-        let why = format!("this Sentinel has no master of that name; it watches: {names}");
-        return Err(sentinel.unfit(&why));
+        let names = master_names(sentinel)?.join(", ");
+        let reason = format!("this Sentinel has no master of that name; it watches: {names}");
+        return Err(sentinel.unsuitable_error(&reason));
     };
-    let port = port.parse().map_err(|_| sentinel.unfit("this Sentinel names no valid port"))?;
+    let port =
+        port.parse().map_err(|_| sentinel.unsuitable_error("this Sentinel names no valid port"))?;
 
     dialer.is_behind_sentinel = true;
     let routes = dialer.routes(&[host], port);
     let master = dialer.open(&routes).map_err(|error| {
-        sentinel.unfit(&format!("the master {name} of this Sentinel cannot be read: {error}"))
+        sentinel.unsuitable_error(&format!(
+            "the master {name} of this Sentinel cannot be read: {error}"
+        ))
     })?;
     if master.info.is_replica() || master.info.is_sentinel() {
-        return Err(master.client.unfit(
+        return Err(master.client.unsuitable_error(
             "a Sentinel names this server, but it is no master; try again after the failover",
         ));
     }
     Ok(master)
 }
 
-fn names_of_masters(sentinel: &mut Client) -> Result<Vec<String>, Error> {
+fn master_names(sentinel: &mut Client) -> Result<Vec<String>, Error> {
     let Reply::Array(masters) = sentinel.call(&[b"SENTINEL", b"MASTERS"])? else {
-        return Err(sentinel.unfit("this Sentinel does not list its masters"));
+        return Err(sentinel.unsuitable_error("this Sentinel does not list its masters"));
     };
     let mut names = Vec::new();
     for master in masters {
         let fields = master.into_strings();
         let name = fields.chunks_exact(2).find(|field| field[0] == "name");
-        let name = name.ok_or_else(|| sentinel.unfit("a master of this Sentinel has no name"))?;
+        let name =
+            name.ok_or_else(|| sentinel.unsuitable_error("a master of this Sentinel has no name"))?;
         names.push(name[1].clone());
     }
     names.cold_sort();

@@ -52,7 +52,7 @@ impl Info {
         matches!(self.field("role"), Some("slave" | "replica"))
     }
 
-    pub(super) fn has_lost_its_master(&self) -> bool {
+    pub(super) fn is_master_link_down(&self) -> bool {
         self.is_replica() && self.field("master_link_status") == Some("down")
     }
 
@@ -95,9 +95,9 @@ pub(super) struct Dialer {
     /// two.
     pub(super) is_behind_sentinel: bool,
     /// The host that the user has named, and that has answered.
-    first_host: String,
+    seed_host: String,
     /// The servers that have let a timeout pass. The import waits for none of them twice.
-    silent: HashSet<Endpoint>,
+    unresponsive: HashSet<Endpoint>,
 }
 
 impl Dialer {
@@ -109,18 +109,18 @@ impl Dialer {
         Self {
             tls,
             credentials: credentials(address, password_variable),
-            sentinel_credentials: words_of(&address.sentinel_login).into_iter().collect(),
+            sentinel_credentials: auth_arguments(&address.sentinel_login).into_iter().collect(),
             is_behind_sentinel: false,
-            first_host: String::new(),
-            silent: HashSet::new(),
+            seed_host: String::new(),
+            unresponsive: HashSet::new(),
         }
     }
 
     /// Connects to a server that the user has named.
-    pub(super) fn open_first(&mut self, endpoint: &Endpoint) -> Result<Server, Error> {
-        endpoint.host().clone_into(&mut self.first_host);
+    pub(super) fn open_seed(&mut self, endpoint: &Endpoint) -> Result<Server, Error> {
+        endpoint.host().clone_into(&mut self.seed_host);
         let credentials = [&self.sentinel_credentials[..], &self.credentials].concat();
-        self.log_in(&Route::to(endpoint), &credentials).map_err(|mut error| {
+        self.log_in(&Route::new(endpoint), &credentials).map_err(|mut error| {
             if let Error::Refused { reply, .. } = &mut error
                 && (reply.starts_with("NOAUTH") || reply.starts_with("WRONGPASS"))
             {
@@ -137,9 +137,9 @@ impl Dialer {
     pub(super) fn open(&mut self, routes: &[Route]) -> Result<Server, Error> {
         let mut errors: Vec<Error> = Vec::new();
         for route in routes {
-            let opened = if self.silent.contains(&route.endpoint) {
-                let why = format!("no reply within {} s", route.timeout.as_secs());
-                Err(Error::Unfit { server: route.endpoint.clone(), why })
+            let opened = if self.unresponsive.contains(&route.endpoint) {
+                let reason = format!("no reply within {} s", route.timeout.as_secs());
+                Err(Error::Unsuitable { server: route.endpoint.clone(), why: reason })
             } else {
                 self.log_in(route, &self.credentials)
             };
@@ -149,13 +149,13 @@ impl Dialer {
             };
 
             if error.is_timeout() {
-                self.silent.insert(route.endpoint.clone());
+                self.unresponsive.insert(route.endpoint.clone());
             }
             if errors.iter().all(|earlier| earlier.to_string() != error.to_string()) {
                 errors.push(error);
             }
         }
-        Err(Error::Several(errors))
+        Err(Error::Multiple(errors))
     }
 
     /// The routes to a server that another one has announced by these hosts. Its certificate may be
@@ -164,7 +164,7 @@ impl Dialer {
     pub(super) fn routes(&self, hosts: &[&str], port: u16) -> Vec<Route> {
         let mut hosts: Vec<&str> = hosts.iter().copied().filter(|host| !host.is_empty()).collect();
         if hosts.is_empty() {
-            hosts.push(&self.first_host);
+            hosts.push(&self.seed_host);
         }
 
         let mut routes = Vec::new();
@@ -172,7 +172,7 @@ impl Dialer {
             let mut tls_names = vec![*host];
             if self.tls.is_some() {
                 tls_names.extend(&hosts);
-                tls_names.push(&self.first_host);
+                tls_names.push(&self.seed_host);
             }
             for tls_name in tls_names {
                 let route = Route {
@@ -238,7 +238,7 @@ fn credentials(address: &Address, password_variable: Option<Vec<u8>>) -> Vec<Cre
     }
 
     let mut all = Vec::new();
-    for words in logins.iter().filter_map(words_of) {
+    for words in logins.iter().filter_map(auth_arguments) {
         if !all.contains(&words) {
             all.push(words);
         }
@@ -246,7 +246,7 @@ fn credentials(address: &Address, password_variable: Option<Vec<u8>>) -> Vec<Cre
     all
 }
 
-fn words_of(login: &Login) -> Option<Credentials> {
+fn auth_arguments(login: &Login) -> Option<Credentials> {
     let password = login.password.clone()?;
     Some(login.user.iter().cloned().chain([password]).collect())
 }

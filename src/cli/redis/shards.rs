@@ -14,44 +14,44 @@ use std::time::Duration;
 
 use super::copy::Copier;
 use super::error::Error;
-use super::layout::{Layout, SLOTS};
+use super::topology::{SLOTS, Topology};
 
 const PASSES_MAX: usize = 20;
 
 /// Gives a migration or a failover time to end.
-const PASS_PAUSE: Duration = Duration::from_millis(250);
+const PASS_DELAY: Duration = Duration::from_millis(250);
 
 /// A slot that is not done.
 struct PendingSlot {
     slot: usize,
     /// In how many passes in a row its masters were scanned, and their claims stayed the same.
-    still_passes: u8,
+    stable_passes: u8,
 }
 
-pub(super) fn copy_cluster(copier: &mut Copier, mut layout: Layout) -> Result<(), Error> {
+pub(super) fn copy_cluster(copier: &mut Copier, mut topology: Topology) -> Result<(), Error> {
     let mut pending: Vec<PendingSlot> =
-        (0..SLOTS).map(|slot| PendingSlot { slot, still_passes: 0 }).collect();
+        (0..SLOTS).map(|slot| PendingSlot { slot, stable_passes: 0 }).collect();
     let mut failed_masters = HashMap::new();
 
     for pass in 0..PASSES_MAX {
         if pass > 0 {
-            thread::sleep(PASS_PAUSE);
+            thread::sleep(PASS_DELAY);
         }
-        let claims = pending.iter().flat_map(|PendingSlot { slot, .. }| &layout.claims[*slot]);
+        let claims = pending.iter().flat_map(|PendingSlot { slot, .. }| &topology.claims[*slot]);
         let claimants: HashSet<&str> = claims.map(|claim| claim.node.as_str()).collect();
-        failed_masters = scan(copier, &layout, |id| pass == 0 || claimants.contains(id))?;
+        failed_masters = scan(copier, &topology, |id| pass == 0 || claimants.contains(id))?;
 
-        let after = layout.refresh(&mut copier.dialer);
+        let after = topology.refresh(&mut copier.dialer);
         let mut unreachable = Vec::new();
-        pending.retain_mut(|PendingSlot { slot, still_passes }| {
-            let claims = &layout.claims[*slot];
+        pending.retain_mut(|PendingSlot { slot, stable_passes }| {
+            let claims = &topology.claims[*slot];
             let is_scanned = claims.iter().all(|claim| !failed_masters.contains_key(&claim.node));
             let is_still = is_scanned && *claims == after.claims[*slot];
-            *still_passes = if is_still { *still_passes + 1 } else { 0 };
+            *stable_passes = if is_still { *stable_passes + 1 } else { 0 };
 
-            let is_reachable = layout.reaches_all_keys_of(*slot);
+            let is_reachable = topology.covers_slot(*slot);
             let passes_needed = if is_reachable && claims.len() == 1 { 1 } else { 2 };
-            let is_done = *still_passes >= passes_needed;
+            let is_done = *stable_passes >= passes_needed;
             if is_done && !is_reachable {
                 unreachable.push(*slot);
             }
@@ -60,13 +60,14 @@ pub(super) fn copy_cluster(copier: &mut Copier, mut layout: Layout) -> Result<()
 
         if !unreachable.is_empty() {
             let unscanned = &mut copier.tally.unscanned;
-            unscanned.insert(format!("no master answers for the slots {}", ranges(&unreachable)));
+            unscanned
+                .insert(format!("no master answers for the slots {}", format_ranges(&unreachable)));
             unscanned.extend(after.errors.iter().map(ToString::to_string));
         }
         if pending.is_empty() {
             return Ok(());
         }
-        layout = after;
+        topology = after;
     }
 
     let slots: Vec<usize> = pending.iter().map(|PendingSlot { slot, .. }| *slot).collect();
@@ -74,7 +75,7 @@ pub(super) fn copy_cluster(copier: &mut Copier, mut layout: Layout) -> Result<()
     copier.tally.unscanned.insert(format!(
         "in {PASSES_MAX} scans, the slots {} kept moving or their masters failed; import again \
          when the cluster is at rest",
-        ranges(&slots)
+        format_ranges(&slots)
     ));
     Ok(())
 }
@@ -83,15 +84,15 @@ pub(super) fn copy_cluster(copier: &mut Copier, mut layout: Layout) -> Result<()
 /// with their errors.
 fn scan(
     copier: &mut Copier,
-    layout: &Layout,
-    is_wanted: impl Fn(&str) -> bool,
+    topology: &Topology,
+    is_selected: impl Fn(&str) -> bool,
 ) -> Result<HashMap<String, Error>, Error> {
     let mut failed_masters = HashMap::new();
-    for master in layout.masters.iter().filter(|master| is_wanted(&master.node.id)) {
+    for master in topology.masters.iter().filter(|master| is_selected(&master.node.id)) {
         let server = copier.dialer.open(slice::from_ref(&master.route));
-        match server.and_then(|mut server| copier.copy_server(&mut server, Some(layout))) {
+        match server.and_then(|mut server| copier.copy_server(&mut server, Some(topology))) {
             Ok(()) => {}
-            Err(error) if error.ends_the_import() => return Err(error),
+            Err(error) if error.is_fatal() => return Err(error),
             Err(error @ Error::Refused { .. }) => {
                 copier.tally.unscanned.insert(error.to_string());
             }
@@ -104,7 +105,7 @@ fn scan(
 }
 
 /// Writes ascending numbers as in `0-5, 9`.
-fn ranges(slots: &[usize]) -> String {
+fn format_ranges(slots: &[usize]) -> String {
     let texts = slots.chunk_by(|slot, next| slot + 1 == *next).map(|adjacent| match adjacent {
         [first, .., last] => format!("{first}-{last}"),
         _ => adjacent[0].to_string(),

@@ -3,8 +3,8 @@
 use super::address::{Address, Endpoint};
 use super::copy::Copier;
 use super::error::Error;
-use super::layout::Layout;
 use super::server::{Dialer, Server};
+use super::topology::Topology;
 use super::{sentinel, shards};
 
 /// Connects to the first server of the address that answers. If that is a Sentinel, it goes on to
@@ -12,25 +12,29 @@ use super::{sentinel, shards};
 pub(super) fn open(address: &Address, dialer: &mut Dialer) -> Result<Server, Error> {
     let mut errors = Vec::new();
     for endpoint in &address.endpoints {
-        match open_one(address, endpoint, dialer) {
+        match open_endpoint(address, endpoint, dialer) {
             Ok(server) => return Ok(server),
             Err(error) => errors.push(error),
         }
     }
-    Err(Error::Several(errors))
+    Err(Error::Multiple(errors))
 }
 
-fn open_one(address: &Address, endpoint: &Endpoint, dialer: &mut Dialer) -> Result<Server, Error> {
-    let mut server = dialer.open_first(endpoint)?;
+fn open_endpoint(
+    address: &Address,
+    endpoint: &Endpoint,
+    dialer: &mut Dialer,
+) -> Result<Server, Error> {
+    let mut server = dialer.open_seed(endpoint)?;
     if server.info.is_sentinel() {
         return sentinel::open_master(&mut server.client, address.master.as_deref(), dialer);
     }
     if address.needs_sentinel() {
-        let why = "this is no Sentinel, but the address or a flag is meant for one";
-        return Err(server.client.unfit(why));
+        let reason = "this is no Sentinel, but the address or a flag is meant for one";
+        return Err(server.client.unsuitable_error(reason));
     }
     if address.endpoints.len() > 1 && !server.info.is_sharded() {
-        return Err(server.client.unfit(
+        return Err(server.client.unsuitable_error(
             "the address has several hosts, but this is neither a Sentinel nor a node of a \
              cluster; import each server by itself",
         ));
@@ -42,7 +46,7 @@ fn open_one(address: &Address, endpoint: &Endpoint, dialer: &mut Dialer) -> Resu
 pub(super) fn copy_all(copier: &mut Copier, mut server: Server) -> Result<(), Error> {
     let endpoint = server.client.route.endpoint.clone();
     if !server.info.is_sharded() {
-        if server.info.has_lost_its_master() {
+        if server.info.is_master_link_down() {
             copier.tally.unscanned.insert(format!(
                 "{endpoint} is a replica without a link to its master, so its keys may be old or \
                  missing; import the master, or accept that with --only-this-node"
@@ -51,20 +55,20 @@ pub(super) fn copy_all(copier: &mut Copier, mut server: Server) -> Result<(), Er
         return copier.copy_server(&mut server, None);
     }
 
-    match Layout::read(&mut server.client, &mut copier.dialer) {
-        Ok(layout) => shards::copy_cluster(copier, layout),
+    match Topology::discover(&mut server.client, &mut copier.dialer) {
+        Ok(topology) => shards::copy_cluster(copier, topology),
         Err(error) => {
             copier.tally.unscanned.insert(format!(
                 "the other shards of the cluster cannot be found: {error}; import each master with \
                  --only-this-node"
             ));
-            copy_one(copier, server)
+            copy_local_keys(copier, server)
         }
     }
 }
 
 /// Copies the keys that this server has itself.
-pub(super) fn copy_one(copier: &mut Copier, mut server: Server) -> Result<(), Error> {
+pub(super) fn copy_local_keys(copier: &mut Copier, mut server: Server) -> Result<(), Error> {
     if server.info.is_sharded() && server.info.is_replica() {
         server.client.call(&[b"READONLY"])?;
     }

@@ -25,7 +25,7 @@ pub(super) struct Key<'a> {
 pub(super) enum Outcome {
     Copied { has_replaced: bool },
     SkippedExisting,
-    Gone,
+    NotFound,
     Failed(String),
 }
 
@@ -38,7 +38,7 @@ pub(super) struct KeyTally {
     /// Keys that the target had already, and that `--keep-existing` leaves alone.
     pub(super) skipped_existing: u64,
     /// Keys that expired or were deleted meanwhile.
-    pub(super) gone: u64,
+    pub(super) not_found: u64,
     /// What could not be scanned, in words. Nobody knows how many keys are missing for that.
     pub(super) unscanned: BTreeSet<String>,
     /// The servers that were scanned, with the number of keys in each database that the address
@@ -66,9 +66,9 @@ impl KeyTally {
                 self.replaced += u64::from(has_replaced);
             }
             Outcome::SkippedExisting => self.skipped_existing += 1,
-            Outcome::Gone => self.gone += 1,
-            Outcome::Failed(why) => {
-                self.failures.insert(fingerprint, describe(key, &why));
+            Outcome::NotFound => self.not_found += 1,
+            Outcome::Failed(reason) => {
+                self.failures.insert(fingerprint, describe(key, &reason));
                 return;
             }
         }
@@ -123,13 +123,13 @@ impl KeyTally {
     }
 }
 
-fn describe(key: Key<'_>, why: &str) -> String {
-    let shown = &key.name[..key.name.len().min(NAME_BYTES_SHOWN)];
-    let mut line = shown.escape_ascii().to_string();
-    if shown.len() < key.name.len() {
+fn describe(key: Key<'_>, reason: &str) -> String {
+    let excerpt = &key.name[..key.name.len().min(NAME_BYTES_SHOWN)];
+    let mut line = excerpt.escape_ascii().to_string();
+    if excerpt.len() < key.name.len() {
         line.push_str(&format!("… ({} bytes)", key.name.len()));
     }
-    line.push_str(&format!(": {why}"));
+    line.push_str(&format!(": {reason}"));
     if key.database != 0 {
         line.push_str(&format!(" (database {})", key.database));
     }

@@ -11,8 +11,8 @@ use super::read::Value;
 use super::server::Info;
 
 /// One command writes at most so many words, and so many bytes unless one element has more.
-const PART_WORDS_MAX: usize = 1000;
-const PART_BYTES_MAX: usize = 32 << 10;
+const CHUNK_WORDS_MAX: usize = 1000;
+const CHUNK_BYTES_MAX: usize = 32 << 10;
 
 /// The longest name of a key.
 pub(super) const NAME_BYTES_MAX: usize = 65_535;
@@ -36,20 +36,20 @@ impl Target {
         tls: Option<Arc<ClientConfig>>,
         token: Option<&str>,
     ) -> Result<Self, Error> {
-        let mut client = Client::connect(&Route::to(endpoint), tls)?;
+        let mut client = Client::connect(&Route::new(endpoint), tls)?;
         if let Some(token) = token {
             client.call(&[b"AUTH", token.as_bytes()])?;
         }
         // Above all it must not be the Redis itself, which often has the default address.
         if !Info::read(&mut client)?.is_tollkeeper() {
-            let why = "this is no Tollkeeper; give its port for Redis clients with --to";
-            return Err(client.unfit(why));
+            let reason = "this is no Tollkeeper; give its port for Redis clients with --to";
+            return Err(client.unsuitable_error(reason));
         }
         Ok(Self(client))
     }
 
     /// Selects a database, and says of each key whether it exists there.
-    pub(super) fn has(
+    pub(super) fn exists(
         &mut self,
         database: u32,
         names: &[&[u8]],
@@ -64,7 +64,7 @@ impl Target {
         }
 
         let commands: Vec<_> = names.iter().map(|name| vec![&b"EXISTS"[..], name]).collect();
-        let answers = self.call_all(&commands)?.into_iter().map(|reply| match reply {
+        let answers = self.pipeline_and_wait(&commands)?.into_iter().map(|reply| match reply {
             Reply::Error(error) => Err(Refusal(error)),
             reply => Ok(reply.into_texts() == [b"1"]),
         });
@@ -76,7 +76,7 @@ impl Target {
         &mut self,
         keys: &[(&[u8], &Value)],
     ) -> Result<Vec<Option<Refusal>>, Error> {
-        let expiries: Vec<_> = keys.iter().map(|(_, value)| millis_left(value)).collect();
+        let expiries: Vec<_> = keys.iter().map(|(_, value)| ttl_millis(value)).collect();
         let mut commands = Vec::new();
         let mut lengths = Vec::new();
         for ((name, value), millis) in keys.iter().zip(&expiries) {
@@ -87,10 +87,10 @@ impl Target {
             commands.extend(transaction);
         }
 
-        let mut replies = self.call_all(&commands)?.into_iter();
+        let mut replies = self.pipeline_and_wait(&commands)?.into_iter();
         let refusals = lengths.into_iter().map(|length| {
             let of_key: Vec<Reply> = replies.by_ref().take(length).collect();
-            refusal_in(&of_key)
+            find_refusal(&of_key)
         });
         Ok(refusals.collect())
     }
@@ -103,26 +103,29 @@ impl Target {
         name: &[u8],
         value: &Value,
     ) -> Result<Option<Refusal>, Error> {
-        for (number, part) in parts(value).into_iter().enumerate() {
-            let millis = millis_left(value);
+        for (number, part) in chunks(value).into_iter().enumerate() {
+            let millis = ttl_millis(value);
             let mode = if number == 0 { WriteMode::Replace } else { WriteMode::Append };
             let commands = transaction(name, value, part, millis.as_deref(), mode);
-            let Some(Refusal(mut why)) = refusal_in(&self.call_all(&commands)?) else { continue };
+            let Some(Refusal(mut reason)) = find_refusal(&self.pipeline_and_wait(&commands)?)
+            else {
+                continue;
+            };
             if number > 0 {
                 let deletion = [vec![&b"MULTI"[..]], vec![b"DEL", name], vec![b"EXEC"]];
-                if refusal_in(&self.call_all(&deletion)?).is_some() {
-                    why.push_str("; a part of the key is left on the server");
+                if find_refusal(&self.pipeline_and_wait(&deletion)?).is_some() {
+                    reason.push_str("; a part of the key is left on the server");
                 }
             }
-            return Ok(Some(Refusal(why)));
+            return Ok(Some(Refusal(reason)));
         }
         Ok(None)
     }
 
     /// Returns the replies once no failover can undo them. If one may have, the server hangs up.
-    fn call_all(&mut self, commands: &[Command<'_>]) -> Result<Vec<Reply>, Error> {
+    fn pipeline_and_wait(&mut self, commands: &[Command<'_>]) -> Result<Vec<Reply>, Error> {
         let of_target = |error: Error| Error::Target(error.into());
-        let replies = self.0.call_all(commands).map_err(of_target)?;
+        let replies = self.0.pipeline(commands).map_err(of_target)?;
         self.0.call(&[b"WAIT", b"1", b"0"]).map_err(of_target)?;
         Ok(replies)
     }
@@ -133,43 +136,44 @@ pub(super) fn too_large(name: &[u8], value: &Value) -> Option<Refusal> {
     if value.words.iter().any(|word| word.len() > ELEMENT_BYTES_MAX) {
         return Some(Refusal(format!("it has an element of more than {ELEMENT_BYTES_MAX} bytes")));
     }
-    let mut elements = value.words.chunks(value.key_type.width);
-    elements.any(|element| name.len() + bytes_of(element) > COMMAND_BYTES_MAX).then(|| {
+    let mut elements = value.words.chunks(value.key_type.words_per_element);
+    elements.any(|element| name.len() + total_bytes(element) > COMMAND_BYTES_MAX).then(|| {
         Refusal(format!("its name and an element have more than {COMMAND_BYTES_MAX} bytes"))
     })
 }
 
 /// Whether one command can write it.
 pub(super) fn is_small(value: &Value) -> bool {
-    parts(value).len() == 1
+    chunks(value).len() == 1
 }
 
 /// Its words, in parts that each fit a command. A part keeps pairs together.
-fn parts(value: &Value) -> Vec<&[Vec<u8>]> {
+fn chunks(value: &Value) -> Vec<&[Vec<u8>]> {
     let mut parts = Vec::new();
     let mut start = 0;
     let mut end = 0;
     let mut bytes = 0;
-    for element in value.words.chunks(value.key_type.width) {
-        let is_full = bytes + bytes_of(element) > PART_BYTES_MAX || end - start >= PART_WORDS_MAX;
+    for element in value.words.chunks(value.key_type.words_per_element) {
+        let is_full =
+            bytes + total_bytes(element) > CHUNK_BYTES_MAX || end - start >= CHUNK_WORDS_MAX;
         if is_full && end > start {
             parts.push(&value.words[start..end]);
             start = end;
             bytes = 0;
         }
         end += element.len();
-        bytes += bytes_of(element);
+        bytes += total_bytes(element);
     }
     parts.push(&value.words[start..]);
     parts
 }
 
-fn bytes_of(words: &[Vec<u8>]) -> usize {
+fn total_bytes(words: &[Vec<u8>]) -> usize {
     words.iter().map(Vec::len).sum()
 }
 
-fn millis_left(value: &Value) -> Option<String> {
-    Some(value.time_left()?.as_millis().max(1).to_string())
+fn ttl_millis(value: &Value) -> Option<String> {
+    Some(value.remaining_ttl()?.as_millis().max(1).to_string())
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -192,9 +196,9 @@ fn transaction<'a>(
         commands.push(vec![b"DEL", name]);
     }
 
-    let mut write = vec![value.key_type.write, name];
-    write.extend(part.iter().map(Vec::as_slice));
-    commands.push(write);
+    let mut write_command = vec![value.key_type.write_command, name];
+    write_command.extend(part.iter().map(Vec::as_slice));
+    commands.push(write_command);
 
     if let Some(millis) = millis {
         commands.push(vec![b"PEXPIRE", name, millis.as_bytes()]);
@@ -204,7 +208,7 @@ fn transaction<'a>(
 }
 
 /// Why a transaction has failed, by its replies.
-fn refusal_in(replies: &[Reply]) -> Option<Refusal> {
+fn find_refusal(replies: &[Reply]) -> Option<Refusal> {
     match (replies.iter().find_map(Reply::error), replies.last()) {
         (Some(error), _) => Some(Refusal(error.to_owned())),
         (None, Some(Reply::Array(_))) => None,

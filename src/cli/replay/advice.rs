@@ -23,16 +23,23 @@ struct HeaderField<'f> {
 }
 
 /// For each gateway, the lines that log these fields, and times to the millisecond.
-pub(super) fn lines(log: &Log, fields: &[String]) -> Vec<String> {
+pub(super) fn config_lines(log: &Log, fields: &[String]) -> Vec<String> {
     let mut headers = Vec::new();
     for name in fields.iter().filter(|name| !BUILT_IN.contains(&name.as_str())) {
-        headers.push(HeaderField { name: name.trim_start_matches('@'), header: header(log, name) });
+        headers.push(HeaderField {
+            name: name.trim_start_matches('@'),
+            header: header_name(log, name),
+        });
     }
 
-    log.survey.gateways.iter().flat_map(|gateway| of_gateway(*gateway, fields, &headers)).collect()
+    log.stats
+        .gateways
+        .iter()
+        .flat_map(|gateway| gateway_lines(*gateway, fields, &headers))
+        .collect()
 }
 
-fn of_gateway(gateway: Gateway, fields: &[String], headers: &[HeaderField<'_>]) -> Vec<String> {
+fn gateway_lines(gateway: Gateway, fields: &[String], headers: &[HeaderField<'_>]) -> Vec<String> {
     match gateway {
         Gateway::NginxOrApache => vec![
             format!("nginx: log_format replay '{NGINX_FORMAT} {}';", nginx_fields(headers)),
@@ -113,7 +120,7 @@ fn haproxy_lines(headers: &[HeaderField<'_>]) -> Vec<String> {
 
 /// The header that the policy names for an attribute, or else the usual one: `X-Api-Key` for
 /// `api_key`, or `Cookie` for `@cookie`.
-fn header(log: &Log, name: &str) -> String {
+fn header_name(log: &Log, name: &str) -> String {
     let words = match log.headers.iter().find(|(attribute, _)| attribute == name) {
         Some((_, header)) => header.clone(),
         None => name.strip_prefix('@').map_or(format!("x-{name}"), str::to_owned),

@@ -8,20 +8,20 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::config::KEYS_MAX_HIGHEST;
+use crate::engine::batch::{Command, CommandDetails, Operands, Outcome};
 use crate::engine::charge::{Amend, Charge};
 use crate::engine::decision::{Decision, Reading, Verdict};
-use crate::engine::group::{Command, Details, Operands, Outcome};
 use crate::engine::key::Seed;
 use crate::engine::permit::PermitId;
 use crate::engine::state::State;
-use crate::engine::table::{Stamp, SweepCursor, Table};
+use crate::engine::table::{DecisionClock, SweepCursor, Table};
 use crate::engine::time::{Nanos, Now, Timestamp, UtcTime};
 use crate::policy::Handle;
 
 use super::ReplayError;
 
 /// The most requests that run at once. To make room, the one that would end next is ended early.
-const RUNNING_MAX: usize = 1 << 20;
+const IN_FLIGHT_MAX: usize = 1 << 20;
 
 /// After so many checks, some counters that are fresh again are freed.
 const SWEEP_CHECKS: u64 = 4096;
@@ -37,7 +37,7 @@ pub(super) struct Call<'c> {
 }
 
 /// What is left to do when an allowed request ends.
-struct Running {
+struct InFlightRequest {
     permit: Option<PermitId>,
     report: Vec<Charge>,
 }
@@ -47,13 +47,13 @@ pub(super) struct Counters {
     state: State,
     /// The table of `state`. A replay never replaces it.
     table: Arc<Table>,
-    details: Details,
+    details: CommandDetails,
     /// When the log begins, and how far it has come, in nanoseconds since 1970.
     origin: u64,
     time: u64,
     checks: u64,
     /// By the time at which each request ends, and then by the number of its check.
-    running: BTreeMap<(u64, u64), Running>,
+    in_flight: BTreeMap<(u64, u64), InFlightRequest>,
     cursor: SweepCursor,
 }
 
@@ -68,14 +68,14 @@ impl Counters {
             origin,
             time: origin,
             checks: 0,
-            running: Default::default(),
+            in_flight: Default::default(),
             cursor: Default::default(),
         }
     }
 
     /// Keeps the totals that the split chains and balances of an API need.
-    pub(super) fn with_payments(self, handle: &Handle) -> Self {
-        handle.keep_payment_totals(&self.state, self.now().utc);
+    pub(super) fn with_billing(self, handle: &Handle) -> Self {
+        handle.configure_payment_totals(&self.state, self.now().utc);
         self
     }
 
@@ -84,16 +84,21 @@ impl Counters {
     }
 
     /// Advances the clock to `time`, unless it is later already.
-    fn move_to(&mut self, time: u64) {
+    fn advance_to(&mut self, time: u64) {
         self.time = self.time.max(time);
-        self.table.reach(self.now());
+        self.table.advance_to(self.now());
     }
 
     fn apply(&mut self, command: Command, charges: &[Charge]) -> Result<Outcome, ReplayError> {
         let operands = Operands { charges, ..Operands::default() };
-        let mut stamp = Stamp::at(self.now());
-        match self.state.apply(command, operands, &self.table.pin(), &mut stamp, &mut self.details)
-        {
+        let mut decision_clock = DecisionClock::at(self.now());
+        match self.state.apply(
+            command,
+            operands,
+            &self.table.pin(),
+            &mut decision_clock,
+            &mut self.details,
+        ) {
             Outcome::Refused(refusal) => Err(ReplayError::Refused(refusal)),
             outcome => Ok(outcome),
         }
@@ -109,8 +114,8 @@ impl Counters {
 
     /// Ends the requests that have ended by then, and decides a new one.
     pub(super) fn check(&mut self, time: u64, call: &Call<'_>) -> Result<Decision, ReplayError> {
-        self.end_requests(time)?;
-        self.move_to(time);
+        self.complete_requests(time)?;
+        self.advance_to(time);
 
         self.checks += 1;
         if self.checks.is_multiple_of(SWEEP_CHECKS) {
@@ -128,16 +133,18 @@ impl Counters {
         let has_work_at_end = permit.is_some() || !call.report.is_empty();
         if decision.verdict == Verdict::Allow && has_work_at_end {
             let end = self.time + decision.delay.get() + call.duration;
-            self.running
-                .insert((end, self.checks), Running { permit, report: call.report.to_vec() });
+            self.in_flight.insert(
+                (end, self.checks),
+                InFlightRequest { permit, report: call.report.to_vec() },
+            );
         }
         Ok(decision)
     }
 
     /// Releases the permits and charges the reports of the requests that have ended by this time.
-    fn end_requests(&mut self, time: u64) -> Result<(), ReplayError> {
-        while let Some((end, Running { permit, report })) = self.pop_ended(time) {
-            self.move_to(end.min(time));
+    fn complete_requests(&mut self, time: u64) -> Result<(), ReplayError> {
+        while let Some((end, InFlightRequest { permit, report })) = self.pop_completed(time) {
+            self.advance_to(end.min(time));
             if let Some(permit) = permit {
                 self.apply(Command::Release(permit), &[])?;
             }
@@ -151,9 +158,9 @@ impl Counters {
     }
 
     /// Takes the request that ends first, with its end, if it has ended or must make room.
-    fn pop_ended(&mut self, time: u64) -> Option<(u64, Running)> {
-        let is_full = self.running.len() >= RUNNING_MAX;
-        let first = self.running.first_entry()?;
+    fn pop_completed(&mut self, time: u64) -> Option<(u64, InFlightRequest)> {
+        let is_full = self.in_flight.len() >= IN_FLIGHT_MAX;
+        let first = self.in_flight.first_entry()?;
         let (end, _) = *first.key();
         (is_full || end <= time).then(|| (end, first.remove()))
     }
@@ -166,7 +173,7 @@ impl Counters {
     /// The units that a counter has in use after this time, if nothing is charged until then.
     pub(super) fn used_after(&self, charge: &Charge, span: Nanos) -> Result<u64, ReplayError> {
         let later = self.now().after(span);
-        self.table.reach(later);
+        self.table.advance_to(later);
         let fill = self.table.pin().read(charge, later).map_err(ReplayError::Refused)?;
         Ok(charge.quota.limit() - charge.quota.remaining(fill))
     }

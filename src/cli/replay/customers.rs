@@ -30,7 +30,7 @@ pub(super) struct Customers {
 impl BackupRecords {
     pub(super) fn open(arguments: &Replay) -> Result<Self, ReplayError> {
         let (seed, identities, overrides) = match &arguments.backup {
-            Some(path) => node::records_of_backup(path)?,
+            Some(path) => node::read_backup_records(path)?,
             // Clients choose the keys, so they must not know where those lie in the table.
             None => (
                 Seed::new(node::random_bytes()?),
@@ -74,7 +74,7 @@ impl BackupRecords {
 
 impl Customers {
     /// The context in which a policy resolves a request at this time.
-    pub(super) fn at(&self, time: u64) -> Context<'_> {
+    pub(super) fn context_at(&self, time: u64) -> Context<'_> {
         let has_overrides = self.overrides.records().count() > 0;
         let overrides = has_overrides.then_some(self.overrides.compiled());
         Context {

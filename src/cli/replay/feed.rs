@@ -5,21 +5,21 @@ use std::io::{self, BufWriter, Write};
 use std::path::Path;
 
 use crate::access_log::Entry;
-use crate::cli::bulk::{progress, write_cell};
+use crate::cli::bulk::{progress_bar, write_cell};
 use crate::engine::time::UtcTime;
 use crate::policy::format_time;
 
 use super::ReplayError;
-use super::log::{GuessedStarts, Log, LoggedRequest};
-use super::range::Guesser;
-use super::trial::Trial;
+use super::log::{EstimatedStarts, Log, LoggedRequest};
+use super::policy_run::PolicyRun;
+use super::range::StartEstimator;
 
 /// The progress bar moves after so many requests.
 const PROGRESS_REQUESTS: u64 = 1 << 14;
 
 /// How many requests a new policy decides otherwise than the old one.
 #[derive(Clone, Copy, Default)]
-pub(super) struct Change {
+pub(super) struct DecisionDiff {
     pub(super) newly_denied: u64,
     pub(super) newly_allowed: u64,
 }
@@ -28,34 +28,38 @@ pub(super) struct Change {
 /// for those of the first.
 pub(super) fn replay(
     log: &Log,
-    trials: &mut [Trial<'_>],
-    decisions: Option<&Path>,
-) -> Result<Change, ReplayError> {
-    let mut decisions = decisions.map(Decisions::create).transpose()?;
-    let bar = progress("deciding", log.survey.requests as usize);
+    policy_runs: &mut [PolicyRun<'_>],
+    decision_writer: Option<&Path>,
+) -> Result<DecisionDiff, ReplayError> {
+    let mut decision_writer = decision_writer.map(DecisionWriter::create).transpose()?;
+    let bar = progress_bar("deciding", log.stats.requests as usize);
     let mut entries = log.sorted.entries()?;
-    let mut guesser = Guesser::new(log)?;
+    let mut start_estimator = StartEstimator::new(log)?;
 
-    let mut change = Change::default();
+    let mut decision_diff = DecisionDiff::default();
     let mut count = 0_u64;
     while let Some(entry) = entries.next_entry()? {
-        let guessed_starts = if log.survey.coarse > 0 {
-            guesser.starts(&entry)?
+        let estimated_starts = if log.stats.with_coarse_time > 0 {
+            start_estimator.estimate(&entry)?
         } else {
-            GuessedStarts { spread: entry.start, together: entry.start }
+            EstimatedStarts { spread: entry.start, clustered: entry.start }
         };
-        let logged = LoggedRequest::new(log, entry, guessed_starts);
+        let logged = LoggedRequest::new(log, entry, estimated_starts);
 
-        let denial = trials[0].decide(&logged)?;
-        if let Some(old) = trials.get_mut(1) {
+        let denial = policy_runs[0].decide(&logged)?;
+        if let Some(old) = policy_runs.get_mut(1) {
             match (old.decide(&logged)?, denial) {
-                (None, Some(_)) => change.newly_denied += 1,
-                (Some(_), None) => change.newly_allowed += 1,
+                (None, Some(_)) => decision_diff.newly_denied += 1,
+                (Some(_), None) => decision_diff.newly_allowed += 1,
                 _ => {}
             }
         }
-        if let Some(decisions) = &mut decisions {
-            decisions.write(log, &entry, denial.map(|cause| trials[0].name_of(cause)))?;
+        if let Some(decision_writer) = &mut decision_writer {
+            decision_writer.write(
+                log,
+                &entry,
+                denial.map(|cause| policy_runs[0].cause_name(cause)),
+            )?;
         }
 
         count += 1;
@@ -64,19 +68,19 @@ pub(super) fn replay(
         }
     }
 
-    if let Some(Decisions { path, out }) = &mut decisions {
+    if let Some(DecisionWriter { path, out }) = &mut decision_writer {
         out.flush().map_err(|error| write_error(path, error))?;
     }
-    Ok(change)
+    Ok(decision_diff)
 }
 
 /// The file of `--decisions`.
-struct Decisions<'p> {
+struct DecisionWriter<'p> {
     path: &'p Path,
     out: BufWriter<File>,
 }
 
-impl<'p> Decisions<'p> {
+impl<'p> DecisionWriter<'p> {
     fn create(path: &'p Path) -> Result<Self, ReplayError> {
         let mut out = BufWriter::new(File::create(path).map_err(|error| write_error(path, error))?);
         writeln!(out, "file,line,time,decision,by").map_err(|error| write_error(path, error))?;

@@ -17,7 +17,7 @@ pub(super) fn find(arguments: &[PathBuf]) -> Result<Vec<PathBuf>, ReplayError> {
     let mut files = Vec::new();
     for path in arguments {
         if path.is_dir() {
-            files.extend(files_below(path)?);
+            files.extend(walk_directory(path)?);
         } else {
             files.push(path.clone());
         }
@@ -27,7 +27,7 @@ pub(super) fn find(arguments: &[PathBuf]) -> Result<Vec<PathBuf>, ReplayError> {
     let mut seen = BTreeSet::new();
     for path in &files {
         if !seen.insert(path.canonicalize().unwrap_or(path.clone())) {
-            return Err(ReplayError::Twice(path.display().to_string()));
+            return Err(ReplayError::DuplicateFile(path.display().to_string()));
         }
     }
     Ok(files)
@@ -35,7 +35,7 @@ pub(super) fn find(arguments: &[PathBuf]) -> Result<Vec<PathBuf>, ReplayError> {
 
 /// The files below a directory that are not hidden. One that has several names there counts once,
 /// like the link `current` of a rotation.
-fn files_below(directory: &Path) -> Result<Vec<PathBuf>, ReplayError> {
+fn walk_directory(directory: &Path) -> Result<Vec<PathBuf>, ReplayError> {
     let mut files = Vec::new();
     let mut seen = BTreeSet::new();
     let mut waiting = BTreeSet::from([directory.to_owned()]);

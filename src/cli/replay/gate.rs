@@ -1,11 +1,11 @@
 //! Decides whether `--max-denied` and `--suggest` pass. Neither may rest on a part of the logs.
 
+use super::humanize::{percentage, pluralize};
 use super::report::Report;
-use super::words::{many, percentage};
 
 /// Why a replay fails although it has a result.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Failure {
+pub(super) enum GateFailure {
     #[error("{percentage} of the requests are denied, and --max-denied allows {percent_max} %")]
     Denied { percentage: String, percent_max: f64 },
     #[error(
@@ -20,10 +20,11 @@ pub(super) enum Failure {
 }
 
 /// Fails if more than this percentage of the requests is denied.
-pub(super) fn check_denials(report: &Report, percent_max: f64) -> Result<(), Failure> {
-    let denied = report.against.as_ref().map_or(report.denied, |against| against.newly_denied);
+pub(super) fn check_denials(report: &Report, percent_max: f64) -> Result<(), GateFailure> {
+    let denied =
+        report.against.as_ref().map_or(report.denied, |comparison| comparison.newly_denied);
     if denied as f64 * 100.0 > percent_max * report.requests as f64 {
-        return Err(Failure::Denied {
+        return Err(GateFailure::Denied {
             percentage: percentage(denied, report.requests),
             percent_max,
         });
@@ -36,11 +37,11 @@ pub(super) fn check_coverage(
     report: &Report,
     percent_max: f64,
     consequence: &'static str,
-) -> Result<(), Failure> {
+) -> Result<(), GateFailure> {
     if let Some(limit) = report.omissions.iter().flat_map(|omission| &omission.limits).next()
         && percent_max < 100.0
     {
-        return Err(Failure::Omission { consequence, limit: limit.clone() });
+        return Err(GateFailure::Omission { consequence, limit: limit.clone() });
     }
 
     let unread = report.unreadable - report.harmless;
@@ -52,13 +53,13 @@ pub(super) fn check_coverage(
 
     let mut causes = Vec::new();
     if unread > 0 {
-        causes.push(format!("{} cannot be read", many(unread, "line")));
+        causes.push(format!("{} cannot be read", pluralize(unread, "line")));
     }
-    for (lacks, requests) in &report.incomplete {
-        causes.push(format!("a valid `{lacks}` is missing in {}", many(*requests, "line")));
+    for (missing, requests) in &report.incomplete {
+        causes.push(format!("a valid `{missing}` is missing in {}", pluralize(*requests, "line")));
     }
     let causes = causes.join(" and ");
-    Err(Failure::Unread {
+    Err(GateFailure::Unread {
         consequence,
         causes,
         percentage: percentage(unusable, lines),

@@ -5,14 +5,16 @@ use std::fs::File;
 use std::io::{self, IsTerminal};
 use std::path::PathBuf;
 
-use crate::access_log::{ALWAYS, OWN_FIELDS, Options, ReadError, Reader, Survey, Wanted};
-use crate::cli::bulk::{STANDARD, progress};
+use crate::access_log::{
+    BASE_VALUES, BUILT_IN_FIELDS, Options, ReadError, ReadStats, Reader, WantedValue,
+};
+use crate::cli::bulk::{STDIO_PATH, progress_bar};
 use crate::cli::text::printable;
 use crate::cli::warn;
 use crate::policy::{Handle, Origin, TrustedProxies};
 
 use super::log::Log;
-use super::{Replay, ReplayError, reading, unreadable, warnings};
+use super::{Replay, ReplayError, input_summary, unreadable, warnings};
 
 /// Reads the files, and says on standard error which formats they have.
 pub(super) fn read(
@@ -22,12 +24,12 @@ pub(super) fn read(
 ) -> Result<Log, ReplayError> {
     let options = options(arguments, apis)?;
     let bytes: u64 = paths.iter().filter_map(|path| Some(path.metadata().ok()?.len())).sum();
-    let bar = progress("reading", bytes as usize);
+    let bar = progress_bar("reading", bytes as usize);
 
     let mut reader = Reader::new(&options);
     let mut files = Vec::new();
     for path in paths {
-        let is_stdin = path.as_os_str() == STANDARD;
+        let is_stdin = path.as_os_str() == STDIO_PATH;
         if is_stdin && io::stdin().is_terminal() {
             warn("reading standard input; end it with Ctrl-D");
         }
@@ -42,24 +44,25 @@ pub(super) fn read(
                 .and_then(|file| reader.read(bar.wrap_read(file)))
         };
         if let Err(error) = result {
-            let survey = reader.survey();
+            let stats = reader.stats();
             let has_unknown_format = matches!(error, ReadError::Line(..))
-                && survey.files.last().is_some_and(|file| file.requests == 0);
-            let help = if has_unknown_format { help(&files, survey) } else { String::new() };
+                && stats.files.last().is_some_and(|file| file.requests == 0);
+            let help =
+                if has_unknown_format { unknown_format_help(&files, stats) } else { String::new() };
             return Err(ReplayError::Log { name, error, help });
         }
     }
     drop(bar);
 
-    let (sorted, survey) = reader.finish()?;
-    if survey.requests == 0 {
-        return Err(ReplayError::NoRequests(help(&files, &survey)));
+    let (sorted, stats) = reader.finish()?;
+    if stats.requests == 0 {
+        return Err(ReplayError::NoRequests(unknown_format_help(&files, &stats)));
     }
 
-    let has_trusted = !arguments.trusted.is_empty();
+    let has_trusted_proxies = !arguments.trusted.is_empty();
     let Options { wanted, headers, .. } = options;
-    let log = Log { files, wanted, headers, sorted, survey, has_trusted };
-    for line in reading::formats(&log) {
+    let log = Log { files, wanted, headers, sorted, stats, has_trusted_proxies };
+    for line in input_summary::formats(&log) {
         warn(&line);
     }
     Ok(log)
@@ -70,58 +73,59 @@ fn options(arguments: &Replay, apis: &[&Handle]) -> Result<Options, ReplayError>
     let wanted = wanted_values(arguments, apis);
     check_field_names(arguments, &wanted)?;
 
-    let mut renamed = Vec::new();
-    for name in OWN_FIELDS {
-        if let Some(field) = given_field(arguments, name) {
-            renamed.push((name.to_owned(), field.to_owned()));
+    let mut field_overrides = Vec::new();
+    for name in BUILT_IN_FIELDS {
+        if let Some(field) = custom_field_name(arguments, name) {
+            field_overrides.push((name.to_owned(), field.to_owned()));
         }
     }
 
     Ok(Options {
         wanted,
         headers: declared_headers(apis),
-        renamed,
+        field_overrides,
         pattern: arguments.log_format.clone(),
         zone: arguments.zone.clone(),
         is_day_first: arguments.day_first,
-        trusted: TrustedProxies(arguments.trusted.clone()),
-        requests_max: arguments.show_fields.then_some(reading::SHOWN_REQUESTS_MAX),
+        trusted_proxies: TrustedProxies(arguments.trusted.clone()),
+        requests_max: arguments.show_fields.then_some(input_summary::SHOWN_REQUESTS_MAX),
     })
 }
 
 /// What `--field` says that the logs call a value. The last such flag counts.
-fn given_field<'a>(arguments: &'a Replay, name: &str) -> Option<&'a str> {
+fn custom_field_name<'a>(arguments: &'a Replay, name: &str) -> Option<&'a str> {
     arguments.field.iter().rfind(|field| field.name == name).map(|field| &*field.value)
 }
 
 /// The values to keep of each request: the attributes of the APIs, and then their meters.
-fn wanted_values(arguments: &Replay, apis: &[&Handle]) -> Vec<Wanted> {
+fn wanted_values(arguments: &Replay, apis: &[&Handle]) -> Vec<WantedValue> {
     let slots = apis.iter().flat_map(|api| api.slots()).map(|slot| &*slot.name);
-    let attributes: BTreeSet<&str> = slots.filter(|name| !ALWAYS.contains(name)).collect();
+    let attributes: BTreeSet<&str> = slots.filter(|name| !BASE_VALUES.contains(name)).collect();
     let meters: BTreeSet<&str> =
         apis.iter().flat_map(|api| api.meters()).map(|meter| &**meter).collect();
 
     let mut wanted = Vec::new();
-    for name in ALWAYS.into_iter().chain(attributes) {
-        let field = given_field(arguments, name).map(str::to_owned);
-        wanted.push(Wanted { name: name.to_owned(), field, is_amount: false });
+    for name in BASE_VALUES.into_iter().chain(attributes) {
+        let field = custom_field_name(arguments, name).map(str::to_owned);
+        wanted.push(WantedValue { name: name.to_owned(), field, is_amount: false });
     }
 
     for meter in meters {
-        let fields = match given_field(arguments, meter) {
+        let fields = match custom_field_name(arguments, meter) {
             Some(sum) => sum.split('+').map(|field| Some(field.to_owned())).collect(),
             None => vec![None],
         };
         for field in fields {
-            wanted.push(Wanted { name: meter.to_owned(), field, is_amount: true });
+            wanted.push(WantedValue { name: meter.to_owned(), field, is_amount: true });
         }
     }
     wanted
 }
 
 /// Refuses a `--field` for a value that nothing reads.
-fn check_field_names(arguments: &Replay, wanted: &[Wanted]) -> Result<(), ReplayError> {
-    let known: BTreeSet<&str> = wanted.iter().map(|value| &*value.name).chain(OWN_FIELDS).collect();
+fn check_field_names(arguments: &Replay, wanted: &[WantedValue]) -> Result<(), ReplayError> {
+    let known: BTreeSet<&str> =
+        wanted.iter().map(|value| &*value.name).chain(BUILT_IN_FIELDS).collect();
     match arguments.field.iter().find(|field| !known.contains(&*field.name)) {
         Some(unknown) => Err(ReplayError::Field {
             name: unknown.name.clone(),
@@ -144,11 +148,11 @@ fn declared_headers(apis: &[&Handle]) -> Vec<(String, String)> {
 }
 
 /// The end of the message about logs of an unknown format: their first lines, and what to try.
-fn help(files: &[String], survey: &Survey) -> String {
-    let unreadable = unreadable::lines(files, survey);
+fn unknown_format_help(files: &[String], read_stats: &ReadStats) -> String {
+    let unreadable = unreadable::lines(files, read_stats);
     let mut lines: Vec<String> = unreadable.iter().map(|line| format!("  {line}")).collect();
 
-    let hints = warnings::hints(files, survey);
+    let hints = warnings::hints(files, read_stats);
     if hints.is_empty() {
         let help = "Name another format with --log-format, or the column with the time with --field \
                     time=NAME.";

@@ -1,11 +1,11 @@
 //! The requests of the logs, as the rest of a replay sees them.
 
-use crate::access_log::{Entry, Sorted, Survey, Wanted};
+use crate::access_log::{Entry, ReadStats, SortedEntries, WantedValue};
 
 /// Stands for the time that a request took, among the names of attributes.
 pub(super) const DURATION: &str = "duration";
 
-/// The indexes of [`ALWAYS`](crate::access_log::ALWAYS) among the values of a request.
+/// The indexes of [`BASE_VALUES`](crate::access_log::BASE_VALUES) among the values of a request.
 pub(super) const METHOD: usize = 0;
 pub(super) const PATH: usize = 1;
 pub(super) const STATUS: usize = 2;
@@ -15,30 +15,30 @@ pub(super) const IP: usize = 3;
 pub(super) struct Log {
     pub(super) files: Vec<String>,
     /// The values of each request.
-    pub(super) wanted: Vec<Wanted>,
+    pub(super) wanted: Vec<WantedValue>,
     /// Attributes, each with the header from which a policy takes it.
     pub(super) headers: Vec<(String, String)>,
-    pub(super) sorted: Sorted,
-    pub(super) survey: Survey,
+    pub(super) sorted: SortedEntries,
+    pub(super) stats: ReadStats,
     /// Whether the user has named proxies.
-    pub(super) has_trusted: bool,
+    pub(super) has_trusted_proxies: bool,
 }
 
 /// One request of a log.
 pub(super) struct LoggedRequest<'l> {
     pub(super) entry: Entry<'l>,
     fields: Vec<Option<&'l [u8]>>,
-    pub(super) guessed_starts: GuessedStarts,
+    pub(super) estimated_starts: EstimatedStarts,
 }
 
 /// Two guesses for when a request really began, if its log has only whole seconds. Usually the
 /// truth is between them.
 #[derive(Clone, Copy)]
-pub(super) struct GuessedStarts {
+pub(super) struct EstimatedStarts {
     /// The requests of one second are spread evenly over it.
     pub(super) spread: u64,
     /// The requests of two seconds come at once, where those seconds meet.
-    pub(super) together: u64,
+    pub(super) clustered: u64,
 }
 
 impl Log {
@@ -54,29 +54,29 @@ impl Log {
 
     /// Whether some request has an attribute.
     pub(super) fn has_attribute(&self, name: &str) -> bool {
-        self.has_each(self.attribute_indexes(name))
+        self.has_all(self.attribute_indexes(name))
     }
 
     /// Whether each amount of a meter is in some request.
     pub(super) fn has_meter(&self, name: &str) -> bool {
-        self.has_each(self.meter_indexes(name))
+        self.has_all(self.meter_indexes(name))
     }
 
     fn indexes(&self, name: &str) -> impl Iterator<Item = usize> {
         (0..self.wanted.len()).filter(move |index| self.wanted[*index].name == name)
     }
 
-    fn has_each(&self, indexes: impl Iterator<Item = usize>) -> bool {
-        let counts = indexes.map(|index| self.survey.with_value[index]);
+    fn has_all(&self, indexes: impl Iterator<Item = usize>) -> bool {
+        let counts = indexes.map(|index| self.stats.with_value[index]);
         counts.min().is_some_and(|count| count > 0)
     }
 }
 
 impl<'l> LoggedRequest<'l> {
-    pub(super) fn new(log: &Log, entry: Entry<'l>, guessed_starts: GuessedStarts) -> Self {
+    pub(super) fn new(log: &Log, entry: Entry<'l>, estimated_starts: EstimatedStarts) -> Self {
         let mut fields = Vec::with_capacity(log.wanted.len());
         fields.extend(entry.values());
-        Self { entry, fields, guessed_starts }
+        Self { entry, fields, estimated_starts }
     }
 
     /// What the line has for a value, which may be empty. `None` if it has no such field.

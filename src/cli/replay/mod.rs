@@ -19,21 +19,21 @@
 
 mod customers;
 mod files;
+mod input_summary;
 mod inputs;
 mod log;
-mod reading;
 mod unreadable;
 
 mod counters;
 mod feed;
 mod never_applied;
+mod policy_run;
 mod range;
 mod sources;
 mod tally;
-mod trial;
 
-mod first_policy;
 mod peaks;
+mod starter_policy;
 
 mod advice;
 mod assumptions;
@@ -42,12 +42,12 @@ mod omissions;
 mod warnings;
 
 mod gate;
+mod humanize;
 mod page;
 mod report;
 mod rows;
 mod secrets;
 mod text;
-mod words;
 
 use std::io;
 use std::path::PathBuf;
@@ -67,12 +67,12 @@ use super::{fail, succeed, warn};
 
 use customers::BackupRecords;
 use feed::replay;
-use reading::FirstLines;
+use input_summary::FirstLines;
+use policy_run::PolicyRun;
 use report::Report;
-use trial::Trial;
 
 /// The exit code if too many requests are denied, or too many lines are unread.
-const TOO_MANY: u8 = 1;
+const EXIT_GATE_FAILED: u8 = 1;
 
 /// Shows whom a policy would have denied in your access logs. It needs no server.
 ///
@@ -113,11 +113,11 @@ pub(super) struct Replay {
     per: Vec<String>,
     /// Exit with 1 if a larger percentage of the requests is denied, such as 0.5%. With --against, only
     /// new denials count
-    #[arg(long, value_name = "PERCENT", value_parser = percent)]
+    #[arg(long, value_name = "PERCENT", value_parser = parse_percent)]
     max_denied: Option<f64>,
     /// --max-denied and --suggest fail if a larger percentage of the lines cannot be read, or lacks what
     /// a limit needs
-    #[arg(long, value_name = "PERCENT", value_parser = percent, default_value = "1%")]
+    #[arg(long, value_name = "PERCENT", value_parser = parse_percent, default_value = "1%")]
     max_unread: f64,
     /// Only print the first lines of each log as they are understood
     #[arg(long, conflicts_with_all = ["max_denied", "html", "decisions"])]
@@ -181,9 +181,9 @@ enum ReplayError {
     #[error("there are more than {} files; replay fewer at once", files::FILES_MAX)]
     TooManyFiles,
     #[error("{0} is named twice, so its requests would count twice")]
-    Twice(String),
+    DuplicateFile(String),
     #[error("{0} is also an input, so it is not overwritten")]
-    Overwrites(String),
+    OutputIsInput(String),
     #[error("the logs have no request that can be read{0}")]
     NoRequests(String),
     #[error(
@@ -195,7 +195,7 @@ enum ReplayError {
     #[error(transparent)]
     Records(#[from] RecordsError),
     #[error("cannot read the temporary file: {0}")]
-    Temporary(#[from] io::Error),
+    TempFile(#[from] io::Error),
     #[error("cannot write {0}: {1}")]
     Write(String, io::Error),
     #[error("the engine has refused a request: {0}")]
@@ -209,15 +209,15 @@ enum ReplayError {
 #[error("write a percentage from 0% to 100%, such as 0.5%")]
 struct PercentError;
 
-fn percent(text: &str) -> Result<f64, PercentError> {
+fn parse_percent(text: &str) -> Result<f64, PercentError> {
     // Without the sign, 0.5 could be a half.
     let number = text.strip_suffix('%').or((text == "0").then_some(text));
     let number = number.and_then(|number| number.trim().parse().ok());
     number.filter(|number| (0.0..=100.0).contains(number)).ok_or(PercentError)
 }
 
-fn handle_of<'p>(policy: &'p Policy, api: Option<&str>) -> Result<&'p Handle, ReplayError> {
-    api.and_then(|api| policy.handle_of(api, None)).ok_or_else(|| ReplayError::Api {
+fn find_api<'p>(policy: &'p Policy, api: Option<&str>) -> Result<&'p Handle, ReplayError> {
+    api.and_then(|api| policy.find_handle(api, None)).ok_or_else(|| ReplayError::Api {
         problem: api
             .map_or("name an API with --api".to_owned(), |api| format!("unknown API `{api}`")),
         known: policy.apis().collect::<Vec<_>>().join(", "),
@@ -245,11 +245,11 @@ impl Replay {
         let mut policies = self.policies(&records)?;
 
         let only_api = policies[0].apis().next().filter(|_| policies[0].apis().count() == 1);
-        let api = handle_of(&policies[0], self.api.as_deref().or(only_api))?.api().to_owned();
+        let api = find_api(&policies[0], self.api.as_deref().or(only_api))?.api().to_owned();
         let mut handles = Vec::new();
         let mut customers = Vec::new();
         for policy in &policies {
-            handles.push(handle_of(policy, Some(&api))?);
+            handles.push(find_api(policy, Some(&api))?);
             customers.push(records.for_policy(self, policy, &api)?);
         }
 
@@ -261,33 +261,34 @@ impl Replay {
 
         let mut suggested_policy = None;
         if self.policy.is_none() {
-            let probe = Trial::new(&policies[0], handles[0], customers.remove(0), &log);
-            let text = suggested_policy.insert(first_policy::find(probe, &self.per, &log)?);
+            let probe = PolicyRun::new(&policies[0], handles[0], customers.remove(0), &log);
+            let text = suggested_policy.insert(starter_policy::generate(probe, &self.per, &log)?);
             policies[0] = compile(text, &records)?;
             customers.push(records.for_policy(self, &policies[0], &api)?);
         }
 
-        let mut trials = Vec::new();
+        let mut policy_runs = Vec::new();
         for (policy, customers) in policies.iter().zip(customers) {
-            let mut trial = Trial::new(policy, handle_of(policy, Some(&api))?, customers, &log);
+            let mut policy_run =
+                PolicyRun::new(policy, find_api(policy, Some(&api))?, customers, &log);
             // A first policy skips requests without the attribute, but the user has not chosen
             // that.
-            trial.incomplete.counts_empty = suggested_policy.is_some();
+            policy_run.incomplete.treats_empty_as_missing = suggested_policy.is_some();
 
-            let is_new_policy = trials.is_empty();
+            let is_new_policy = policy_runs.is_empty();
             if is_new_policy {
-                trial = trial.with_range();
+                policy_run = policy_run.with_range();
                 if self.suggest || self.html.is_some() {
-                    trial = trial.with_peaks();
+                    policy_run = policy_run.with_peaks();
                 }
             }
-            trials.push(trial);
+            policy_runs.push(policy_run);
         }
 
-        let change = replay(&log, &mut trials, self.decisions.as_deref())?;
-        self.conclude(Report {
+        let decision_diff = replay(&log, &mut policy_runs, self.decisions.as_deref())?;
+        self.print_and_check(Report {
             policy: suggested_policy,
-            ..Report::new(&log, &trials, change, self.suggest)
+            ..Report::new(&log, &policy_runs, decision_diff, self.suggest)
         })
     }
 
@@ -295,7 +296,9 @@ impl Replay {
     fn policies(&self, records: &BackupRecords) -> Result<Vec<Policy>, PolicyError> {
         let mut policies = vec![match &self.policy {
             Some(path) => records.load_policy(path)?,
-            None => compile(&first_policy::probe(self.api.as_deref(), &self.per), records)?,
+            None => {
+                compile(&starter_policy::probe_policy(self.api.as_deref(), &self.per), records)?
+            }
         }];
         if let Some(old) = &self.against {
             policies.push(records.load_policy(old)?);
@@ -304,7 +307,7 @@ impl Replay {
     }
 
     /// Prints the report, and whether it passes.
-    fn conclude(&self, mut report: Report) -> Result<ExitCode, ReplayError> {
+    fn print_and_check(&self, mut report: Report) -> Result<ExitCode, ReplayError> {
         let coverage = match self.max_denied {
             Some(_) => {
                 gate::check_coverage(&report, self.max_unread, "--max-denied cannot be checked")
@@ -314,7 +317,8 @@ impl Replay {
             }
             None => Ok(()),
         };
-        let denials = self.max_denied.map_or(Ok(()), |most| gate::check_denials(&report, most));
+        let denials =
+            self.max_denied.map_or(Ok(()), |max_denied| gate::check_denials(&report, max_denied));
 
         // The JSON always has the same fields. A program tells a failure by the exit code.
         if coverage.is_err() && !self.json {
@@ -327,7 +331,7 @@ impl Replay {
         let mut code = ExitCode::SUCCESS;
         for failure in [denials, coverage].into_iter().filter_map(Result::err) {
             warn(&failure.to_string());
-            code = ExitCode::from(TOO_MANY);
+            code = ExitCode::from(EXIT_GATE_FAILED);
         }
         Ok(code)
     }
@@ -362,7 +366,7 @@ impl Replay {
 
         for output in self.html.iter().chain(&self.decisions) {
             if output.canonicalize().is_ok_and(|path| inputs.contains(&path)) {
-                return Err(ReplayError::Overwrites(output.display().to_string()));
+                return Err(ReplayError::OutputIsInput(output.display().to_string()));
             }
         }
         Ok(())

@@ -8,8 +8,8 @@ use crate::engine::quota::Kind;
 use crate::policy::{Handle, Limit, Mode, Origin, REQUESTS};
 
 use super::log::{DURATION, Log};
-use super::tally::Cause;
-use super::trial::Trial;
+use super::policy_run::PolicyRun;
+use super::tally::DenialCause;
 
 /// Something that the policy needs, and that no request of the log has.
 #[derive(Serialize, PartialEq)]
@@ -23,11 +23,11 @@ pub(super) struct Omission {
 }
 
 impl Omission {
-    fn new(lacks: &str, handle: &Handle, needs: impl Fn(&Limit) -> bool, effect: &str) -> Self {
+    fn new(missing: &str, handle: &Handle, needs: impl Fn(&Limit) -> bool, effect: &str) -> Self {
         let limits = handle.limits().iter().filter(|limit| limit.mode != Mode::Off && needs(limit));
         let mut limits: Vec<String> = limits.map(|limit| limit.name.to_string()).collect();
         limits.dedup();
-        Self { lacks: lacks.to_owned(), limits, effect: effect.to_owned() }
+        Self { lacks: missing.to_owned(), limits, effect: effect.to_owned() }
     }
 }
 
@@ -40,17 +40,19 @@ fn is_recorded(handle: &Handle, name: &str) -> bool {
 
 /// Whether a limit has a counter for each value of an attribute, or for each network, as in
 /// `ip/24`.
-fn is_per(limit: &Limit, name: &str) -> bool {
+fn is_keyed_by(limit: &Limit, name: &str) -> bool {
     limit.keys.names().iter().any(|part| part.split('/').next() == Some(name))
 }
 
 /// All that one policy needs and the log lacks.
-pub(super) fn find(trial: &Trial<'_>, log: &Log) -> Vec<Omission> {
-    let handle = trial.handle;
-    let reached = ReachedLimits::of(trial);
+pub(super) fn find(policy_run: &PolicyRun<'_>, log: &Log) -> Vec<Omission> {
+    let handle = policy_run.handle;
+    let reached = ReachedLimits::from_trial(policy_run);
 
-    let mut omissions: Vec<Omission> =
-        trial.lacking().map(|name| omitted_attribute(trial, &reached, name)).collect();
+    let mut omissions: Vec<Omission> = policy_run
+        .missing_attributes()
+        .map(|name| omitted_attribute(policy_run, &reached, name))
+        .collect();
 
     for (meter, name) in (0..).zip(handle.meters()) {
         let mut limits = handle.limits().iter().filter(|limit| limit.pricing.meter == meter);
@@ -65,7 +67,7 @@ pub(super) fn find(trial: &Trial<'_>, log: &Log) -> Vec<Omission> {
         }
     }
 
-    if log.survey.with_duration == 0 {
+    if log.stats.with_duration == 0 {
         let effect = "Permits are given back at once.";
         let omission =
             Omission::new(DURATION, handle, |limit| limit.kind() == Kind::Concurrent, effect);
@@ -75,7 +77,8 @@ pub(super) fn find(trial: &Trial<'_>, log: &Log) -> Vec<Omission> {
     }
 
     if !log.has_attribute("path") {
-        let needs_path = |limit: &Limit| reached.misses(limit) && !is_left_out(trial, limit);
+        let needs_path =
+            |limit: &Limit| reached.is_unreached(limit) && !is_skipped(policy_run, limit);
         let omission =
             Omission::new("path", handle, needs_path, "Every request is taken for `GET /`.");
         if !omission.limits.is_empty() {
@@ -89,43 +92,53 @@ pub(super) fn find(trial: &Trial<'_>, log: &Log) -> Vec<Omission> {
 struct ReachedLimits(BTreeSet<String>);
 
 impl ReachedLimits {
-    fn of(trial: &Trial<'_>) -> Self {
-        let counts = trial.tally.customers.iter().flat_map(|customer| &customer.causes);
-        let causes: BTreeSet<Cause> = counts.map(|counts| counts.cause).collect();
-        Self(causes.into_iter().map(|cause| trial.name_of(cause)).collect())
+    fn from_trial(policy_run: &PolicyRun<'_>) -> Self {
+        let counts = policy_run.tally.customers.iter().flat_map(|customer| &customer.causes);
+        let causes: BTreeSet<DenialCause> = counts.map(|counts| counts.cause).collect();
+        Self(causes.into_iter().map(|cause| policy_run.cause_name(cause)).collect())
     }
 
     /// Whether a limit has counted nothing. For a fallback, that is normal.
-    fn misses(&self, limit: &Limit) -> bool {
+    fn is_unreached(&self, limit: &Limit) -> bool {
         !limit.chain.is_fallback && !self.0.contains(&limit.qualified_name())
     }
 }
 
-fn omitted_attribute(trial: &Trial<'_>, reached: &ReachedLimits, name: &str) -> Omission {
-    let effect = if is_recorded(trial.handle, name) {
+fn omitted_attribute(policy_run: &PolicyRun<'_>, reached: &ReachedLimits, name: &str) -> Omission {
+    let effect = if is_recorded(policy_run.handle, name) {
         "It has its default, if there is one. --identities or --backup give each key its own."
     } else {
         "Conditions and rules see requests without it."
     };
-    Omission::new(name, trial.handle, |limit| needs_attribute(trial, reached, limit, name), effect)
+    Omission::new(
+        name,
+        policy_run.handle,
+        |limit| needs_attribute(policy_run, reached, limit, name),
+        effect,
+    )
 }
 
 /// Whether the lack of an attribute may be why a limit could not be replayed.
-fn needs_attribute(trial: &Trial<'_>, reached: &ReachedLimits, limit: &Limit, name: &str) -> bool {
-    let is_missed = reached.misses(limit);
-    let for_key = is_per(limit, name) && is_missed;
+fn needs_attribute(
+    policy_run: &PolicyRun<'_>,
+    reached: &ReachedLimits,
+    limit: &Limit,
+    name: &str,
+) -> bool {
+    let is_missed = reached.is_unreached(limit);
+    let for_key = is_keyed_by(limit, name) && is_missed;
     let for_condition =
-        trial.handle.slots().is_condition(limit, name) && (name == "status" || is_missed);
+        policy_run.handle.slots().is_in_condition(limit, name) && (name == "status" || is_missed);
 
     // If its key does not explain why a limit was left out, any lacking attribute may.
-    let lacks_key = trial.lacking().any(|lacking| is_per(limit, lacking));
-    let is_unexplained = is_left_out(trial, limit) && !lacks_key;
+    let is_key_missing = policy_run.missing_attributes().any(|missing| is_keyed_by(limit, missing));
+    let is_unexplained = is_skipped(policy_run, limit) && !is_key_missing;
 
     for_key || for_condition || is_unexplained
 }
 
-fn is_left_out(trial: &Trial<'_>, limit: &Limit) -> bool {
-    trial.left_out.contains(&*limit.name)
+fn is_skipped(policy_run: &PolicyRun<'_>, limit: &Limit) -> bool {
+    policy_run.skipped_limits.contains(&*limit.name)
 }
 
 /// Whether the logs tell what a limit charges. One meter is enough to replay a weighted sum.
@@ -136,15 +149,15 @@ fn has_amounts(handle: &Handle, limit: &Limit, log: &Log) -> bool {
 }
 
 /// What a gateway must log for the omissions, under the names by which a replay finds it.
-pub(super) fn fields_for(trial: &Trial<'_>, omissions: &[Omission]) -> Vec<String> {
-    omissions.iter().filter_map(|omission| field_for(trial.handle, &omission.lacks)).collect()
+pub(super) fn fields_for(policy_run: &PolicyRun<'_>, omissions: &[Omission]) -> Vec<String> {
+    omissions.iter().filter_map(|omission| field_for(policy_run.handle, &omission.lacks)).collect()
 }
 
-fn field_for(handle: &Handle, lacking: &str) -> Option<String> {
-    match handle.slot(lacking).and_then(|slot| handle.slots().origin(slot)) {
+fn field_for(handle: &Handle, missing: &str) -> Option<String> {
+    match handle.slot(missing).and_then(|slot| handle.slots().origin(slot)) {
         Some(Origin::Query(_)) => None,
-        Some(origin) => Some(origin.carrier().unwrap_or(lacking).to_owned()),
-        None if is_recorded(handle, lacking) => None,
-        None => Some(lacking.to_owned()),
+        Some(origin) => Some(origin.carrier().unwrap_or(missing).to_owned()),
+        None if is_recorded(handle, missing) => None,
+        None => Some(missing.to_owned()),
     }
 }

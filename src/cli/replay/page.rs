@@ -3,15 +3,15 @@
 
 use maud::{DOCTYPE, Markup, PreEscaped, html};
 
-use crate::admin::words::{duration, grouped};
-use crate::admin::{Bar, STYLE, bars, figure, prose};
+use crate::admin::humanize::{duration, thousands};
+use crate::admin::{Bar, STYLE, bar_chart, render_message, stat_tile};
 use crate::cli::text::printable;
 use crate::engine::time::SECOND;
 
+use super::humanize::{percentage, pluralize};
 use super::peaks::{PeakRange, Suggestion};
-use super::report::{Report, Step};
+use super::report::{Report, TimelineStep};
 use super::text::{self, Table};
-use super::words::{many, percentage};
 
 /// The most distributions on a page.
 const DISTRIBUTIONS_MAX: usize = 24;
@@ -40,15 +40,15 @@ fn content(report: &Report, top: usize) -> Markup {
             h1 { "Replay of " (report.api) }
             span .muted { (report.from) " to " (report.to) }
         }
-        @if let Some(against) = &report.against {
-            p .notice.good { (text::change(report, against)) }
+        @if let Some(comparison) = &report.against {
+            p .notice.good { (text::change_summary(report, comparison)) }
         }
         @for caveat in &caveats {
             @let (sentence, lines) = caveat.split_once('\n').unwrap_or((caveat, ""));
-            @if lines.is_empty() { p .notice.warn { (prose(sentence)) } }
+            @if lines.is_empty() { p .notice.warn { (render_message(sentence)) } }
         }
 
-        section .card { (figures(report)) (timeline(report)) }
+        section .card { (stat_tiles(report)) (timeline(report)) }
         (card("Limits", &text::limits(report)))
         (card("Limits and rules that never applied", &text::never_applied(report, top)))
         div .halves.peaks {
@@ -68,14 +68,14 @@ fn content(report: &Report, top: usize) -> Markup {
     }
 }
 
-fn figures(report: &Report) -> Markup {
+fn stat_tiles(report: &Report) -> Markup {
     let denied_percentage = percentage(report.denied, report.requests);
-    let of_all = format!("of {}", grouped(report.customers as u64));
+    let of_all = format!("of {}", thousands(report.customers as u64));
     html! {
         dl .figures {
-            (figure("good", "Allowed", &grouped(report.allowed), ""))
-            (figure("bad", "Denied", &grouped(report.denied), &denied_percentage))
-            (figure("plain", "Customers denied", &grouped(report.customers_denied as u64), &of_all))
+            (stat_tile("good", "Allowed", &thousands(report.allowed), ""))
+            (stat_tile("bad", "Denied", &thousands(report.denied), &denied_percentage))
+            (stat_tile("plain", "Customers denied", &thousands(report.customers_denied as u64), &of_all))
         }
     }
 }
@@ -84,15 +84,15 @@ fn timeline(report: &Report) -> Markup {
     let label = format!("Requests in each {}", duration(report.step_seconds * SECOND));
     let steps: Vec<Bar> = report.timeline.iter().map(timeline_bar).collect();
     html! {
-        (bars(&label, &steps, [html! { (report.from) }, html! { (report.to) }]))
+        (bar_chart(&label, &steps, [html! { (report.from) }, html! { (report.to) }]))
         p .muted.caption { (label) }
     }
 }
 
-fn timeline_bar(Step { from, allowed, denied }: &Step) -> Bar {
+fn timeline_bar(TimelineStep { from, allowed, denied }: &TimelineStep) -> Bar {
     Bar {
-        title: format!("{from}: {} allowed, {} denied", grouped(*allowed), grouped(*denied)),
-        parts: vec![("good", *allowed), ("bad", *denied)],
+        title: format!("{from}: {} allowed, {} denied", thousands(*allowed), thousands(*denied)),
+        segments: vec![("good", *allowed), ("bad", *denied)],
     }
 }
 
@@ -106,7 +106,7 @@ fn distribution(found: &Suggestion) -> Markup {
         section .card {
             div .heading {
                 h2 { (found.limit) @if let Some(tier) = &found.tier { " " span .tag { (tier) } } }
-                span .muted { "Peaks of " (many(found.customers as u64, "customer")) }
+                span .muted { "Peaks of " (pluralize(found.customers as u64, "customer")) }
             }
             ol .distribution {
                 @for (index, range) in found.distribution.iter().enumerate() {
@@ -114,9 +114,9 @@ fn distribution(found: &Suggestion) -> Markup {
                     @let is_limit = *end == found.units;
                     li .(if *end > found.units { "bad" } else { "good" }) .limit[is_limit] {
                         @if is_limit { em .left[index * 2 > last] { (found.quota) } }
-                        span { @if *customers > 0 { (grouped(*customers as u64)) } }
+                        span { @if *customers > 0 { (thousands(*customers as u64)) } }
                         div style=(format!("height: {:.0}px", height(*customers))) {}
-                        small { @if *customers > 0 || index < last { "≤" (short(*end)) } }
+                        small { @if *customers > 0 || index < last { "≤" (format_compact(*end)) } }
                     }
                 }
             }
@@ -129,7 +129,7 @@ fn distribution(found: &Suggestion) -> Markup {
 }
 
 /// A number that fits under a bar: `88`, `12k`, `1.5M`.
-fn short(number: u64) -> String {
+fn format_compact(number: u64) -> String {
     let units = [(1e15, 'P'), (1e12, 'T'), (1e9, 'G'), (1e6, 'M'), (1e3, 'k')];
     match units.into_iter().find(|(unit, _)| number as f64 >= *unit) {
         Some((unit, letter)) if number as f64 >= 10.0 * unit => {
@@ -142,7 +142,7 @@ fn short(number: u64) -> String {
 
 fn card<const N: usize>(title: &str, table: &Table<N>) -> Markup {
     let headings = &table.rows[0];
-    let is_text = |column: usize| !table.numbers.contains(&column);
+    let is_text = |column: usize| !table.number_columns.contains(&column);
     html! {
         @if !table.is_empty() {
             section .card.stack {
@@ -162,7 +162,7 @@ fn card<const N: usize>(title: &str, table: &Table<N>) -> Markup {
                         }
                     } } }
                 }
-                @if table.more > 0 { p .muted { "… and " (grouped(table.more as u64)) " more" } }
+                @if table.omitted_rows > 0 { p .muted { "… and " (thousands(table.omitted_rows as u64)) " more" } }
             }
         }
     }

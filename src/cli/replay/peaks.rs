@@ -31,7 +31,7 @@ struct Cohort {
 }
 
 /// Whose charge it is.
-pub(super) struct Owner<'o> {
+pub(super) struct ChargeOwner<'o> {
     pub(super) limit: u16,
     pub(super) tier: Option<&'o str>,
     /// `None` if the customer has an override, and so says nothing about the quota of the others.
@@ -116,9 +116,9 @@ impl Peaks {
     /// The charge with the largest quota. Of a chain, only the first link is needed then.
     fn widen(&mut self, charge: &Charge) -> Option<Charge> {
         let on = match charge.on {
-            ChargeOn::Link(link) if link.rank > 0 => return None,
-            on if on.is_past_use() => ChargeOn::PastUse,
-            ChargeOn::Link(_) | ChargeOn::Turn(_) => ChargeOn::Allow,
+            ChargeOn::Chain(position) if position.rank > 0 => return None,
+            on if on.is_retroactive() => ChargeOn::Retroactive,
+            ChargeOn::Chain(_) | ChargeOn::Delay(_) => ChargeOn::Allow,
             on => on,
         };
         let quota = self.widest(charge.quota)?;
@@ -139,25 +139,25 @@ impl Peaks {
     }
 
     /// Counts a request. `owners` has one for each of its charges.
-    pub(super) fn count(
+    pub(super) fn record(
         &mut self,
         handle: &Handle,
         time: u64,
         call: &Call<'_>,
-        owners: &[Owner<'_>],
+        owners: &[ChargeOwner<'_>],
     ) -> Result<(), ReplayError> {
         self.widen_call(call);
         let widened = Call { charges: &self.charges, report: &self.report, ..*call };
         self.counters.check(time, &widened)?;
 
         for index in 0..self.charges.len() {
-            let needed = self.needed(index, call)?;
+            let needed = self.required_quota(index, call)?;
             let position = self.positions[index];
             let owner = &owners[position];
             let Some(customer) = owner.customer else { continue };
 
             let limit = &handle.limits()[usize::from(owner.limit)];
-            let cohort = self.cohort(limit, owner, &call.charges[position].quota);
+            let cohort = self.cohort_mut(limit, owner, &call.charges[position].quota);
             let peak = cohort.peaks.entry(customer).or_default();
             *peak = needed.max(*peak);
         }
@@ -182,10 +182,10 @@ impl Peaks {
     }
 
     /// The smallest quota with which a charge of the last check would have passed.
-    fn needed(&mut self, index: usize, call: &Call<'_>) -> Result<u64, ReplayError> {
+    fn required_quota(&mut self, index: usize, call: &Call<'_>) -> Result<u64, ReplayError> {
         let charge = &call.charges[self.positions[index]];
-        let reading = self.counters.readings()[index];
-        let used = UNITS_MAX - reading.remaining();
+        let read_result = self.counters.readings()[index];
+        let used = UNITS_MAX - read_result.remaining();
 
         // The request that takes the last unit of a lockout begins its block.
         let is_lockout =
@@ -193,18 +193,19 @@ impl Peaks {
         let spare = u64::from(is_lockout);
 
         Ok(match charge.on {
-            _ if reading.cost == 0 => 0,
-            ChargeOn::Report => used + reading.cost,
-            ChargeOn::PastUse => used.saturating_sub(charge.cost) + 1,
-            ChargeOn::Turn(max_delay) => {
-                self.counters.used_after(&self.charges[index], max_delay.span())?.max(charge.cost)
-            }
+            _ if read_result.cost == 0 => 0,
+            ChargeOn::Report => used + read_result.cost,
+            ChargeOn::Retroactive => used.saturating_sub(charge.cost) + 1,
+            ChargeOn::Delay(max_delay) => self
+                .counters
+                .used_after(&self.charges[index], max_delay.duration())?
+                .max(charge.cost),
             _ => used.max(charge.cost) + spare,
         })
     }
 
     /// Finds the cohort of a charge, or begins it.
-    fn cohort(&mut self, limit: &Limit, owner: &Owner<'_>, quota: &Quota) -> &mut Cohort {
+    fn cohort_mut(&mut self, limit: &Limit, owner: &ChargeOwner<'_>, quota: &Quota) -> &mut Cohort {
         let found = self.cohorts.iter().position(|cohort| cohort.matches(owner, quota));
         let position = found.unwrap_or(self.cohorts.len());
         if found.is_none() {
@@ -235,7 +236,7 @@ impl Peaks {
 }
 
 impl Cohort {
-    fn matches(&self, owner: &Owner<'_>, quota: &Quota) -> bool {
+    fn matches(&self, owner: &ChargeOwner<'_>, quota: &Quota) -> bool {
         if self.limit != owner.limit || self.tier.as_deref() != owner.tier {
             return false;
         }

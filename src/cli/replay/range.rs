@@ -9,23 +9,23 @@ use crate::engine::time::SECOND;
 
 use super::ReplayError;
 use super::counters::{Call, Counters};
-use super::log::{GuessedStarts, Log};
+use super::log::{EstimatedStarts, Log};
 
-/// How many requests limits have denied, at the logged times and at both [`GuessedStarts`].
+/// How many requests limits have denied, at the logged times and at both [`EstimatedStarts`].
 pub(super) struct DenialRange {
     /// The denials at the logged times.
     denied: u64,
-    spread: Guess,
-    together: Guess,
+    spread: Estimate,
+    clustered: Estimate,
 }
 
-/// The counters for one of the [`GuessedStarts`], and how many requests they have denied.
-struct Guess {
+/// The counters for one of the [`EstimatedStarts`], and how many requests they have denied.
+struct Estimate {
     counters: Counters,
     denied: u64,
 }
 
-impl Guess {
+impl Estimate {
     fn check(&mut self, start: u64, call: &Call<'_>) -> Result<(), ReplayError> {
         if self.counters.check(start, call)?.verdict == Verdict::Deny {
             self.denied += 1;
@@ -38,79 +38,81 @@ impl DenialRange {
     pub(super) fn new(empty_counters: impl Fn() -> Counters) -> Self {
         Self {
             denied: 0,
-            spread: Guess { counters: empty_counters(), denied: 0 },
-            together: Guess { counters: empty_counters(), denied: 0 },
+            spread: Estimate { counters: empty_counters(), denied: 0 },
+            clustered: Estimate { counters: empty_counters(), denied: 0 },
         }
     }
 
     pub(super) fn prefetch(&self, charges: &[Charge]) {
         self.spread.counters.prefetch(charges);
-        self.together.counters.prefetch(charges);
+        self.clustered.counters.prefetch(charges);
     }
 
     /// Decides a request at its two guessed times. `verdict` is the one at its logged time.
     pub(super) fn check(
         &mut self,
-        starts: GuessedStarts,
+        starts: EstimatedStarts,
         call: &Call<'_>,
         verdict: Verdict,
     ) -> Result<(), ReplayError> {
         self.denied += u64::from(verdict == Verdict::Deny);
         self.spread.check(starts.spread, call)?;
-        self.together.check(starts.together, call)
+        self.clustered.check(starts.clustered, call)
     }
 
     /// The fewest and the most denials, if they differ. `all_denied` includes those of rules.
     pub(super) fn bounds(&self, all_denied: u64) -> Option<[u64; 2]> {
-        let fewest = self.denied.min(self.spread.denied).min(self.together.denied);
-        let most = self.denied.max(self.spread.denied).max(self.together.denied);
+        let min_denied = self.denied.min(self.spread.denied).min(self.clustered.denied);
+        let max_denied = self.denied.max(self.spread.denied).max(self.clustered.denied);
 
         let by_rules = all_denied - self.denied;
-        (fewest < most).then_some([by_rules + fewest, by_rules + most])
+        (min_denied < max_denied).then_some([by_rules + min_denied, by_rules + max_denied])
     }
 }
 
-/// Finds the [`GuessedStarts`] of each request of a log, in their order.
-pub(super) struct Guesser<'s> {
+/// Finds the [`EstimatedStarts`] of each request of a log, in their order.
+pub(super) struct StartEstimator<'s> {
     /// Reads ahead, to count the requests with one time.
-    ahead: Entries<'s>,
+    lookahead: Entries<'s>,
     /// The start of the request that it has read but not counted.
-    next: Option<u64>,
+    next_start: Option<u64>,
     /// How many requests have the current time, and how many of those have their guesses.
     count: u64,
     index: u64,
 }
 
-impl<'s> Guesser<'s> {
+impl<'s> StartEstimator<'s> {
     pub(super) fn new(log: &'s Log) -> Result<Self, ReplayError> {
-        Ok(Self { ahead: log.sorted.entries()?, next: None, count: 0, index: 0 })
+        Ok(Self { lookahead: log.sorted.entries()?, next_start: None, count: 0, index: 0 })
     }
 
     /// Both guesses for the next request of the log.
-    pub(super) fn starts(&mut self, entry: &Entry<'_>) -> Result<GuessedStarts, ReplayError> {
+    pub(super) fn estimate(&mut self, entry: &Entry<'_>) -> Result<EstimatedStarts, ReplayError> {
         if self.index == self.count {
             self.count_requests_at(entry.start)?;
         }
 
-        let grain = u64::from(entry.grain) * SECOND;
-        let offset = u128::from(grain) * u128::from(self.index) / u128::from(self.count.max(1));
+        let resolution_secs = u64::from(entry.resolution_secs) * SECOND;
+        let offset =
+            u128::from(resolution_secs) * u128::from(self.index) / u128::from(self.count.max(1));
         self.index += 1;
 
         // The requests of an even second move to its end, next to those of the odd one after it.
-        let is_even = entry.start.checked_div(grain).is_some_and(|grains| grains % 2 == 0);
-        Ok(GuessedStarts {
+        let is_even =
+            entry.start.checked_div(resolution_secs).is_some_and(|grains| grains % 2 == 0);
+        Ok(EstimatedStarts {
             spread: entry.start + offset as u64,
-            together: if is_even { entry.start + grain - 1 } else { entry.start },
+            clustered: if is_even { entry.start + resolution_secs - 1 } else { entry.start },
         })
     }
 
     fn count_requests_at(&mut self, start: u64) -> Result<(), ReplayError> {
-        self.count = u64::from(self.next.take().is_some());
+        self.count = u64::from(self.next_start.take().is_some());
         self.index = 0;
 
-        while let Some(later) = self.ahead.next_entry()? {
+        while let Some(later) = self.lookahead.next_entry()? {
             if later.start != start {
-                self.next = Some(later.start);
+                self.next_start = Some(later.start);
                 break;
             }
             self.count += 1;

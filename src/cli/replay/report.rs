@@ -7,16 +7,16 @@ use serde::Serialize;
 use crate::engine::cold_sort::ColdSort;
 use crate::engine::time::SECOND;
 
-use super::feed::Change;
+use super::feed::DecisionDiff;
+use super::humanize::time;
 use super::log::Log;
 use super::never_applied::NeverAppliedRow;
 use super::omissions::{self, Omission};
 use super::peaks::Suggestion;
+use super::policy_run::PolicyRun;
 use super::rows::{self, CauseRow, CustomerRow, EndpointRow};
 use super::tally::{DenialTally, StepCounts};
-use super::trial::Trial;
 use super::unreadable::{self, UnreadableLine};
-use super::words::time;
 use super::{advice, assumptions, warnings};
 
 #[derive(Serialize)]
@@ -35,13 +35,13 @@ pub(super) struct Report {
     pub(super) from: String,
     pub(super) to: String,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) against: Option<Against>,
+    pub(super) against: Option<BaselineComparison>,
     pub(super) limits: Vec<CauseRow>,
     pub(super) never_applied: Vec<NeverAppliedRow>,
     pub(super) denied_customers: Vec<CustomerRow>,
     pub(super) uncovered_endpoints: Vec<EndpointRow>,
     pub(super) step_seconds: u64,
-    pub(super) timeline: Vec<Step>,
+    pub(super) timeline: Vec<TimelineStep>,
     /// The page needs them even without `--suggest`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(super) suggestions: Vec<Suggestion>,
@@ -65,7 +65,7 @@ pub(super) struct Report {
 
 /// What the old policy does, and how many requests the new one decides otherwise.
 #[derive(Serialize)]
-pub(super) struct Against {
+pub(super) struct BaselineComparison {
     pub(super) allowed: u64,
     pub(super) denied: u64,
     pub(super) newly_denied: u64,
@@ -73,50 +73,54 @@ pub(super) struct Against {
 }
 
 #[derive(Serialize)]
-pub(super) struct Step {
+pub(super) struct TimelineStep {
     pub(super) from: String,
     pub(super) allowed: u64,
     pub(super) denied: u64,
 }
 
 /// What never applies under the new policy. With `--against`, only new findings are listed.
-fn never_applied(trials: &[Trial<'_>]) -> Vec<NeverAppliedRow> {
-    let before = trials.get(1).map_or(Vec::new(), |old| old.evidence.never_applied());
-    let mut rows = trials[0].evidence.never_applied();
+fn never_applied(policy_runs: &[PolicyRun<'_>]) -> Vec<NeverAppliedRow> {
+    let before = policy_runs.get(1).map_or(Vec::new(), |old| old.coverage.never_applied());
+    let mut rows = policy_runs[0].coverage.never_applied();
     rows.retain(|row| !before.iter().any(|old| old.kind == row.kind && old.name == row.name));
     rows
 }
 
 /// What the logs lack for any of the policies, and the lines for a gateway's config that add it.
-fn omissions_and_advice(log: &Log, trials: &[Trial<'_>]) -> (Vec<Omission>, Vec<String>) {
+fn omissions_and_advice(log: &Log, policy_runs: &[PolicyRun<'_>]) -> (Vec<Omission>, Vec<String>) {
     let mut omissions = Vec::new();
     let mut fields = Vec::new();
-    for trial in trials {
-        let mut found = omissions::find(trial, log);
+    for policy_run in policy_runs {
+        let mut found = omissions::find(policy_run, log);
         found.retain(|omission| !omissions.contains(omission));
-        fields.extend(omissions::fields_for(trial, &found));
+        fields.extend(omissions::fields_for(policy_run, &found));
         omissions.extend(found);
     }
     fields.cold_sort();
     fields.dedup();
 
-    if fields.is_empty() && trials[0].range().is_none() {
+    if fields.is_empty() && policy_runs[0].range().is_none() {
         return (omissions, Vec::new());
     }
-    (omissions, advice::lines(log, &fields))
+    (omissions, advice::config_lines(log, &fields))
 }
 
 /// The incomplete requests under the policy that has more of them.
-fn incomplete(trials: &[Trial<'_>]) -> BTreeMap<String, u64> {
-    let counts = trials.iter().map(|trial| &trial.incomplete.requests);
-    let most = counts.max_by_key(|requests| requests.values().sum::<u64>());
-    most.into_iter().flatten().map(|(lacks, requests)| ((*lacks).to_owned(), *requests)).collect()
+fn incomplete(policy_runs: &[PolicyRun<'_>]) -> BTreeMap<String, u64> {
+    let counts = policy_runs.iter().map(|policy_run| &policy_run.incomplete.requests);
+    let largest = counts.max_by_key(|requests| requests.values().sum::<u64>());
+    largest
+        .into_iter()
+        .flatten()
+        .map(|(missing, requests)| ((*missing).to_owned(), *requests))
+        .collect()
 }
 
-fn timeline(tally: &DenialTally) -> Vec<Step> {
+fn timeline(tally: &DenialTally) -> Vec<TimelineStep> {
     let mut steps = Vec::new();
     for (index, &StepCounts { allowed, denied }) in (0..).zip(&tally.timeline) {
-        steps.push(Step { from: time(tally.origin + index * tally.step), allowed, denied });
+        steps.push(TimelineStep { from: time(tally.origin + index * tally.step), allowed, denied });
     }
     steps
 }
@@ -125,22 +129,22 @@ impl Report {
     /// `trials` has the new policy, and perhaps the old one.
     pub(super) fn new(
         log: &Log,
-        trials: &[Trial<'_>],
-        change: Change,
+        policy_runs: &[PolicyRun<'_>],
+        decision_diff: DecisionDiff,
         shows_suggestions: bool,
     ) -> Self {
-        let trial = &trials[0];
-        let old_trial = trials.get(1);
-        let tally = &trial.tally;
-        let survey = &log.survey;
-        let (omissions, advice) = omissions_and_advice(log, trials);
-        let (first, last) = survey.span.unwrap_or_default();
+        let policy_run = &policy_runs[0];
+        let old_trial = policy_runs.get(1);
+        let tally = &policy_run.tally;
+        let stats = &log.stats;
+        let (omissions, advice) = omissions_and_advice(log, policy_runs);
+        let (first, last) = stats.time_range.unwrap_or_default();
 
         Self {
-            requests: survey.requests,
-            allowed: survey.requests - tally.denied,
+            requests: stats.requests,
+            allowed: stats.requests - tally.denied,
             denied: tally.denied,
-            denied_range: trial.range(),
+            denied_range: policy_run.range(),
             delayed: tally.delayed,
             uncovered: tally.uncovered,
             customers: tally.customers.len(),
@@ -149,31 +153,32 @@ impl Report {
                 .iter()
                 .filter(|customer| customer.is_denied())
                 .count(),
-            unreadable: survey.unreadable,
-            api: trial.handle.api().to_owned(),
+            unreadable: stats.unreadable,
+            api: policy_run.handle.api().to_owned(),
             from: time(first),
             to: time(last),
-            against: old_trial.map(|old| Against {
-                allowed: survey.requests - old.tally.denied,
+            against: old_trial.map(|old| BaselineComparison {
+                allowed: stats.requests - old.tally.denied,
                 denied: old.tally.denied,
-                newly_denied: change.newly_denied,
-                newly_allowed: change.newly_allowed,
+                newly_denied: decision_diff.newly_denied,
+                newly_allowed: decision_diff.newly_allowed,
             }),
-            limits: rows::causes(trial, old_trial),
-            never_applied: never_applied(trials),
-            denied_customers: rows::customers(trial, old_trial),
-            uncovered_endpoints: rows::endpoints(trial, old_trial),
+            limits: rows::causes(policy_run, old_trial),
+            never_applied: never_applied(policy_runs),
+            denied_customers: rows::customers(policy_run, old_trial),
+            uncovered_endpoints: rows::endpoints(policy_run, old_trial),
             step_seconds: tally.step / SECOND,
             timeline: timeline(tally),
-            suggestions: trial.suggestions(),
+            suggestions: policy_run.suggestions(),
             shows_suggestions,
             policy: None,
             advice,
             omissions,
-            notes: [assumptions::notes(trials, log), warnings::all(trial, log)].concat(),
-            unreadable_lines: unreadable::lines(&log.files, survey),
-            harmless: survey.harmless,
-            incomplete: incomplete(trials),
+            notes: [assumptions::notes(policy_runs, log), warnings::collect(policy_run, log)]
+                .concat(),
+            unreadable_lines: unreadable::lines(&log.files, stats),
+            harmless: stats.harmless,
+            incomplete: incomplete(policy_runs),
         }
     }
 }

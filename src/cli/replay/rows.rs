@@ -1,5 +1,5 @@
 //! The rows of a report about limits, customers and endpoints. With `--against` there is also a
-//! [`Trial`] of the old policy, and the rows show only what has changed since.
+//! [`PolicyRun`] of the old policy, and the rows show only what has changed since.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -9,10 +9,10 @@ use serde_json::{Map, Value};
 
 use crate::policy::name_attributes;
 
-use super::secrets::shown;
-use super::tally::{Cause, Counts, Customer};
-use super::trial::Trial;
-use super::words::time;
+use super::humanize::time;
+use super::policy_run::PolicyRun;
+use super::secrets::redact;
+use super::tally::{CauseCounts, Customer, DenialCause};
 
 /// The most endpoints that are listed.
 const ENDPOINTS_MAX: usize = 1000;
@@ -53,8 +53,11 @@ pub(super) struct EndpointRow {
 }
 
 /// All limits, and whatever else has denied, sorted by name.
-pub(super) fn causes(trial: &Trial<'_>, old_trial: Option<&Trial<'_>>) -> Vec<CauseRow> {
-    let rows = causes_by_name(trial);
+pub(super) fn causes(
+    policy_run: &PolicyRun<'_>,
+    old_trial: Option<&PolicyRun<'_>>,
+) -> Vec<CauseRow> {
+    let rows = causes_by_name(policy_run);
     let Some(old_trial) = old_trial else { return rows.into_values().collect() };
 
     let mut old_rows = causes_by_name(old_trial);
@@ -75,10 +78,13 @@ pub(super) fn causes(trial: &Trial<'_>, old_trial: Option<&Trial<'_>>) -> Vec<Ca
 }
 
 /// The customers who are hit, the hardest first.
-pub(super) fn customers(trial: &Trial<'_>, old_trial: Option<&Trial<'_>>) -> Vec<CustomerRow> {
+pub(super) fn customers(
+    policy_run: &PolicyRun<'_>,
+    old_trial: Option<&PolicyRun<'_>>,
+) -> Vec<CustomerRow> {
     let mut rows = match old_trial {
-        Some(old_trial) => changed_customers(trial, old_trial),
-        None => hit_customers(trial).into_values().collect(),
+        Some(old_trial) => changed_customers(policy_run, old_trial),
+        None => affected_customers(policy_run).into_values().collect(),
     };
     rows.sort_by_key(|row| {
         let change = row.denied.abs_diff(row.denied_before.unwrap_or(0));
@@ -88,12 +94,15 @@ pub(super) fn customers(trial: &Trial<'_>, old_trial: Option<&Trial<'_>>) -> Vec
 }
 
 /// The endpoints that no limit covers, the busiest first.
-pub(super) fn endpoints(trial: &Trial<'_>, old_trial: Option<&Trial<'_>>) -> Vec<EndpointRow> {
-    if old_trial.is_some_and(|old| old.tally.uncovered == trial.tally.uncovered) {
+pub(super) fn endpoints(
+    policy_run: &PolicyRun<'_>,
+    old_trial: Option<&PolicyRun<'_>>,
+) -> Vec<EndpointRow> {
+    if old_trial.is_some_and(|old| old.tally.uncovered == policy_run.tally.uncovered) {
         return Vec::new();
     }
 
-    let mut endpoints: Vec<_> = trial.tally.endpoints.iter().collect();
+    let mut endpoints: Vec<_> = policy_run.tally.endpoints.iter().collect();
     endpoints.sort_unstable_by_key(|&(endpoint, requests)| (Reverse(*requests), endpoint));
 
     let mut rows = Vec::new();
@@ -104,36 +113,36 @@ pub(super) fn endpoints(trial: &Trial<'_>, old_trial: Option<&Trial<'_>>) -> Vec
     rows
 }
 
-fn causes_by_name(trial: &Trial<'_>) -> BTreeMap<String, CauseRow> {
+fn causes_by_name(policy_run: &PolicyRun<'_>) -> BTreeMap<String, CauseRow> {
     let mut rows = BTreeMap::new();
-    for (index, limit) in (0..).zip(trial.handle.limits()) {
-        if !trial.left_out.contains(&*limit.name) {
+    for (index, limit) in (0..).zip(policy_run.handle.limits()) {
+        if !policy_run.skipped_limits.contains(&*limit.name) {
             let row = CauseRow { quota: Some(limit.quota_range()), ..CauseRow::default() };
-            rows.insert(Cause::Limit(index), row);
+            rows.insert(DenialCause::Limit(index), row);
         }
     }
 
-    for counts in trial.tally.customers.iter().flat_map(|customer| &customer.causes) {
+    for counts in policy_run.tally.customers.iter().flat_map(|customer| &customer.causes) {
         let row = rows.entry(counts.cause).or_default();
         row.requests += counts.requests;
         row.denied += counts.denied;
         row.would_deny += counts.would_deny;
         row.customers += 1;
-        row.customers_denied += usize::from(counts.is_hit());
+        row.customers_denied += usize::from(counts.is_affected());
     }
 
     let mut by_name = BTreeMap::new();
     for (cause, row) in rows {
-        let name = trial.name_of(cause);
+        let name = policy_run.cause_name(cause);
         by_name.insert(name.clone(), CauseRow { name, ..row });
     }
     by_name
 }
 
-fn changed_customers(trial: &Trial<'_>, old_trial: &Trial<'_>) -> Vec<CustomerRow> {
-    let mut old_rows = hit_customers(old_trial);
+fn changed_customers(policy_run: &PolicyRun<'_>, old_trial: &PolicyRun<'_>) -> Vec<CustomerRow> {
+    let mut old_rows = affected_customers(old_trial);
     let mut changed = BTreeMap::new();
-    for (name, row) in hit_customers(trial) {
+    for (name, row) in affected_customers(policy_run) {
         let old = old_rows.remove(name).unwrap_or_default();
         if row.denied != old.denied || row.would_deny != old.would_deny {
             changed.insert(name, CustomerRow { denied_before: Some(old.denied), ..row });
@@ -148,10 +157,12 @@ fn changed_customers(trial: &Trial<'_>, old_trial: &Trial<'_>) -> Vec<CustomerRo
     changed.into_values().collect()
 }
 
-fn hit_customers<'r>(trial: &'r Trial<'_>) -> BTreeMap<&'r [u8], CustomerRow> {
+fn affected_customers<'r>(policy_run: &'r PolicyRun<'_>) -> BTreeMap<&'r [u8], CustomerRow> {
     let mut rows = BTreeMap::new();
-    for (name, index) in &trial.tally.names {
-        if let Some(row) = customer_row(trial, name, &trial.tally.customers[*index as usize]) {
+    for (name, index) in &policy_run.tally.names {
+        if let Some(row) =
+            customer_row(policy_run, name, &policy_run.tally.customers[*index as usize])
+        {
             rows.insert(&**name, row);
         }
     }
@@ -159,15 +170,20 @@ fn hit_customers<'r>(trial: &'r Trial<'_>) -> BTreeMap<&'r [u8], CustomerRow> {
 }
 
 /// `None` if nothing has hit the customer.
-fn customer_row(trial: &Trial<'_>, name: &[u8], customer: &Customer) -> Option<CustomerRow> {
-    let hits: Vec<&Counts> = customer.causes.iter().filter(|counts| counts.is_hit()).collect();
+fn customer_row(
+    policy_run: &PolicyRun<'_>,
+    name: &[u8],
+    customer: &Customer,
+) -> Option<CustomerRow> {
+    let hits: Vec<&CauseCounts> =
+        customer.causes.iter().filter(|counts| counts.is_affected()).collect();
     let first = hits.iter().map(|counts| counts.first).min()?;
     let last = hits.iter().map(|counts| counts.last).max()?;
 
     let mut key = Map::new();
     let mut words = Vec::new();
     for (attribute, value) in name_attributes(name) {
-        let value = shown(trial.handle, &attribute, value);
+        let value = redact(policy_run.handle, &attribute, value);
         words.push(format!("{attribute}={value}"));
         key.insert(attribute, value.into());
     }
@@ -179,7 +195,7 @@ fn customer_row(trial: &Trial<'_>, name: &[u8], customer: &Customer) -> Option<C
         denied: hits.iter().map(|counts| counts.denied).sum(),
         denied_before: None,
         would_deny: hits.iter().map(|counts| counts.would_deny).sum(),
-        limits: hits.iter().map(|counts| trial.name_of(counts.cause)).collect(),
+        limits: hits.iter().map(|counts| policy_run.cause_name(counts.cause)).collect(),
         first: time(first),
         last: time(last),
     })

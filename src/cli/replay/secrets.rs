@@ -14,7 +14,7 @@ const START_CHARS: usize = 6;
 const END_CHARS: usize = 4;
 
 /// The value of an attribute as a report may show it.
-pub(super) fn shown(handle: &Handle, attribute: &str, value: String) -> String {
+pub(super) fn redact(handle: &Handle, attribute: &str, value: String) -> String {
     let letters: Vec<char> = value.chars().collect();
     if letters.len() <= SECRET_CHARS_MAX || !is_secret(handle, attribute) {
         return value;

@@ -8,28 +8,28 @@ use crate::policy::{Handle, Identities, Origin};
 use super::log::Log;
 
 /// Maps the slots and meters of one API to the values of a logged request.
-pub(super) struct Sources {
+pub(super) struct ValueSources {
     /// For each slot, the index of its value.
     pub(super) slots: Vec<usize>,
     /// For each slot, whether neither the logs nor the identities have it for any request.
-    pub(super) is_lacking: Vec<bool>,
+    pub(super) is_missing: Vec<bool>,
     /// For each meter, the indexes of the amounts that add up to it.
     pub(super) meters: Vec<Vec<usize>>,
     /// The meters of which a gateway knows the amount only when it reports.
     pub(super) reported_meters: Vec<usize>,
 }
 
-impl Sources {
+impl ValueSources {
     pub(super) fn new(handle: &Handle, log: &Log, identities: &Identities) -> Self {
         let knows_accounts = knows_accounts(handle, log, identities);
 
         let mut slots = Vec::new();
-        let mut is_lacking = Vec::new();
+        let mut is_missing = Vec::new();
         for slot in handle.slots() {
             let is_recorded =
-                knows_accounts && follows_from_account(handle, identities, &slot.name);
+                knows_accounts && is_derived_from_account(handle, identities, &slot.name);
             slots.extend(log.attribute_indexes(&slot.name).next());
-            is_lacking.push(!is_in_log(handle, log, &slot.name) && !is_recorded);
+            is_missing.push(!is_in_log(handle, log, &slot.name) && !is_recorded);
         }
 
         let mut meters = Vec::new();
@@ -44,7 +44,7 @@ impl Sources {
             }
         }
 
-        Self { slots, is_lacking, meters, reported_meters }
+        Self { slots, is_missing, meters, reported_meters }
     }
 }
 
@@ -53,7 +53,7 @@ fn is_in_log(handle: &Handle, log: &Log, name: &str) -> bool {
     let origin = handle.slot(name).and_then(|slot| handle.slots().origin(slot));
     let has_carrier =
         origin.and_then(Origin::carrier).is_some_and(|carrier| log.has_attribute(carrier));
-    let has_query = matches!(origin, Some(Origin::Query(_))) && log.survey.has_queries;
+    let has_query = matches!(origin, Some(Origin::Query(_))) && log.stats.has_queries;
     log.has_attribute(name) || has_carrier || has_query
 }
 
@@ -65,7 +65,7 @@ fn knows_accounts(handle: &Handle, log: &Log, identities: &Identities) -> bool {
 }
 
 /// Whether a request whose account is known can do without this attribute in its line.
-fn follows_from_account(handle: &Handle, identities: &Identities, name: &str) -> bool {
+fn is_derived_from_account(handle: &Handle, identities: &Identities, name: &str) -> bool {
     match name {
         "account" => true,
         "tier" => !identities.is_empty(),

@@ -23,7 +23,7 @@ const DAY_SECONDS: u64 = 86_400;
 
 /// What denies a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Cause {
+pub(super) enum DenialCause {
     /// The limit with this index.
     Limit(u16),
     /// The rule with this index.
@@ -36,7 +36,7 @@ pub(super) enum Cause {
 
 /// What became of a request at one cause.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Treatment {
+pub(super) enum RequestOutcome {
     /// It has passed, or something else has denied it.
     Counted,
     Denied,
@@ -45,13 +45,13 @@ pub(super) enum Treatment {
 }
 
 /// The requests of one customer at one cause.
-pub(super) struct Counts {
-    pub(super) cause: Cause,
+pub(super) struct CauseCounts {
+    pub(super) cause: DenialCause,
     pub(super) requests: u64,
     pub(super) denied: u64,
     pub(super) would_deny: u64,
     /// When the first and the last request began that was denied, or would have been. They have a
-    /// meaning only if [`Counts::is_hit`].
+    /// meaning only if [`CauseCounts::is_affected`].
     pub(super) first: u64,
     pub(super) last: u64,
 }
@@ -62,7 +62,7 @@ pub(super) struct Customer {
     pub(super) requests: u64,
     /// The number of its last request, from 1. A request counts once, however many limits it meets.
     last_request: u64,
-    pub(super) causes: Vec<Counts>,
+    pub(super) causes: Vec<CauseCounts>,
 }
 
 /// The counts of one replay.
@@ -90,13 +90,13 @@ pub(super) struct StepCounts {
     pub(super) denied: u64,
 }
 
-impl Counts {
-    fn new(cause: Cause) -> Self {
+impl CauseCounts {
+    fn new(cause: DenialCause) -> Self {
         Self { cause, requests: 0, denied: 0, would_deny: 0, first: u64::MAX, last: 0 }
     }
 
     /// Whether a request was denied, or would have been without shadow mode.
-    pub(super) fn is_hit(&self) -> bool {
+    pub(super) fn is_affected(&self) -> bool {
         self.denied + self.would_deny > 0
     }
 }
@@ -121,7 +121,7 @@ impl DenialTally {
 
     /// Counts the current request for a customer, who is added if new. Returns the customer's
     /// index.
-    pub(super) fn customer(&mut self, name: &[u8]) -> Result<u32, ReplayError> {
+    pub(super) fn record_customer(&mut self, name: &[u8]) -> Result<u32, ReplayError> {
         let index = match self.names.get(name) {
             Some(index) => *index,
             None if self.customers.len() == CUSTOMERS_MAX => {
@@ -144,20 +144,26 @@ impl DenialTally {
         Ok(index)
     }
 
-    pub(super) fn count(&mut self, customer: u32, cause: Cause, treatment: Treatment, time: u64) {
+    pub(super) fn count(
+        &mut self,
+        customer: u32,
+        cause: DenialCause,
+        request_outcome: RequestOutcome,
+        time: u64,
+    ) {
         let causes = &mut self.customers[customer as usize].causes;
         let known = causes.iter().position(|counts| counts.cause == cause);
         let index = known.unwrap_or(causes.len());
         if known.is_none() {
             causes.reserve_exact(1);
-            causes.push(Counts::new(cause));
+            causes.push(CauseCounts::new(cause));
         }
 
         let counts = &mut causes[index];
         counts.requests += 1;
-        counts.denied += u64::from(treatment == Treatment::Denied);
-        counts.would_deny += u64::from(treatment == Treatment::WouldBeDenied);
-        if treatment != Treatment::Counted {
+        counts.denied += u64::from(request_outcome == RequestOutcome::Denied);
+        counts.would_deny += u64::from(request_outcome == RequestOutcome::WouldBeDenied);
+        if request_outcome != RequestOutcome::Counted {
             counts.first = counts.first.min(time);
             counts.last = time;
         }
@@ -180,7 +186,7 @@ impl DenialTally {
     }
 
     /// Ends the current request.
-    pub(super) fn finish(&mut self, time: u64, denial: Option<Cause>) {
+    pub(super) fn finish_request(&mut self, time: u64, denial: Option<DenialCause>) {
         self.requests += 1;
 
         let step = &mut self.timeline[((time - self.origin) / self.step) as usize];

@@ -1,12 +1,12 @@
 //! The result of a replay as text. Its tables are those of the page, too.
 
-use crate::admin::words::grouped;
-use crate::cli::text::{dash, printable, table};
+use crate::admin::humanize::thousands;
+use crate::cli::text::{or_dash, printable, table};
 
 use super::advice::indented;
+use super::humanize::{percentage, pluralize};
 use super::omissions::Omission;
-use super::report::{Against, Report};
-use super::words::{many, percentage};
+use super::report::{BaselineComparison, Report};
 
 /// The most characters of a customer's name in a table.
 const NAME_CHARS_MAX: usize = 80;
@@ -15,23 +15,23 @@ const NAME_CHARS_MAX: usize = 80;
 pub(super) struct Table<const N: usize> {
     pub(super) rows: Vec<[String; N]>,
     /// The columns with numbers.
-    pub(super) numbers: &'static [usize],
+    pub(super) number_columns: &'static [usize],
     /// How many rows are left out.
-    pub(super) more: usize,
+    pub(super) omitted_rows: usize,
 }
 
 impl<const N: usize> Table<N> {
     fn new(
         headings: [&str; N],
-        numbers: &'static [usize],
+        number_columns: &'static [usize],
         all: impl ExactSizeIterator<Item = [String; N]>,
         top: usize,
     ) -> Self {
-        let more = all.len().saturating_sub(top);
+        let omitted_rows = all.len().saturating_sub(top);
         Self {
             rows: [headings.map(str::to_owned)].into_iter().chain(all.take(top)).collect(),
-            numbers,
-            more,
+            number_columns,
+            omitted_rows,
         }
     }
 
@@ -44,35 +44,35 @@ impl<const N: usize> Table<N> {
             return String::new();
         }
 
-        let mut text = format!("\n{}", table(&self.rows, self.numbers));
-        if self.more > 0 {
-            text += &format!("… and {} more; --top shows them\n", self.more);
+        let mut text = format!("\n{}", table(&self.rows, self.number_columns));
+        if self.omitted_rows > 0 {
+            text += &format!("… and {} more; --top shows them\n", self.omitted_rows);
         }
         text
     }
 }
 
 fn denials(denied: u64, before: Option<u64>, would_deny: u64) -> String {
-    let before = before.map_or(String::new(), |before| format!("{} → ", grouped(before)));
+    let before = before.map_or(String::new(), |before| format!("{} → ", thousands(before)));
     let shadow = if would_deny > 0 {
-        format!(" ({} in shadow)", grouped(would_deny))
+        format!(" ({} in shadow)", thousands(would_deny))
     } else {
         String::new()
     };
-    format!("{before}{}{shadow}", grouped(denied))
+    format!("{before}{}{shadow}", thousands(denied))
 }
 
 pub(super) fn limits(report: &Report) -> Table<5> {
     let rows = report.limits.iter().map(|row| {
         [
             row.name.clone(),
-            dash(row.quota.as_ref()),
-            grouped(row.requests),
+            or_dash(row.quota.as_ref()),
+            thousands(row.requests),
             denials(row.denied, row.denied_before, row.would_deny),
             format!(
                 "{} of {}",
-                grouped(row.customers_denied as u64),
-                grouped(row.customers as u64)
+                thousands(row.customers_denied as u64),
+                thousands(row.customers as u64)
             ),
         ]
     });
@@ -86,10 +86,9 @@ pub(super) fn limits(report: &Report) -> Table<5> {
 }
 
 pub(super) fn never_applied(report: &Report, top: usize) -> Table<3> {
-    let rows = report
-        .never_applied
-        .iter()
-        .map(|row| [format!("{} {}", row.kind, row.name), grouped(row.skipped), row.cause.clone()]);
+    let rows = report.never_applied.iter().map(|row| {
+        [format!("{} {}", row.kind, row.name), thousands(row.skipped), row.cause.clone()]
+    });
 
     Table::new(["never applied", "skipped", "likely cause"], &[1], rows, top)
 }
@@ -103,7 +102,7 @@ pub(super) fn customers(report: &Report, top: usize) -> Table<6> {
         let denied = denials(row.denied, row.denied_before, row.would_deny);
         [
             name,
-            grouped(row.requests),
+            thousands(row.requests),
             denied,
             row.limits.join(", "),
             row.first.clone(),
@@ -115,16 +114,18 @@ pub(super) fn customers(report: &Report, top: usize) -> Table<6> {
 }
 
 pub(super) fn endpoints(report: &Report, top: usize) -> Table<2> {
-    let rows =
-        report.uncovered_endpoints.iter().map(|row| [row.endpoint.clone(), grouped(row.requests)]);
+    let rows = report
+        .uncovered_endpoints
+        .iter()
+        .map(|row| [row.endpoint.clone(), thousands(row.requests)]);
 
     Table::new(["no limit covers", "requests"], &[1], rows, top)
 }
 
 pub(super) fn suggestions(report: &Report) -> Table<7> {
     let rows = report.suggestions.iter().map(|row| {
-        let tier = dash(row.tier.as_ref());
-        let customers = grouped(row.customers as u64);
+        let tier = or_dash(row.tier.as_ref());
+        let customers = thousands(row.customers as u64);
         [
             row.limit.clone(),
             tier,
@@ -142,18 +143,18 @@ pub(super) fn suggestions(report: &Report) -> Table<7> {
 }
 
 /// What the change of the policy does, in a sentence.
-pub(super) fn change(report: &Report, against: &Against) -> String {
-    match against {
-        Against { newly_denied: 0, newly_allowed: 0, .. } => {
+pub(super) fn change_summary(report: &Report, comparison: &BaselineComparison) -> String {
+    match comparison {
+        BaselineComparison { newly_denied: 0, newly_allowed: 0, .. } => {
             "Both policies decide every request alike.".to_owned()
         }
-        Against { denied, newly_denied, newly_allowed, .. } => format!(
+        BaselineComparison { denied, newly_denied, newly_allowed, .. } => format!(
             "The old policy denies {}. The new one denies {} that had passed ({}), and allows {} \
              that had not.",
-            grouped(*denied),
-            many(*newly_denied, "request"),
+            thousands(*denied),
+            pluralize(*newly_denied, "request"),
             percentage(*newly_denied, report.requests),
-            grouped(*newly_allowed)
+            thousands(*newly_allowed)
         ),
     }
 }
@@ -162,12 +163,12 @@ pub(super) fn change(report: &Report, against: &Against) -> String {
 /// are data.
 pub(super) fn caveats(report: &Report) -> Vec<String> {
     let mut all: Vec<String> = report.omissions.iter().map(describe_omission).collect();
-    if let Some([fewest, most]) = report.denied_range {
+    if let Some([min_denied, max_denied]) = report.denied_range {
         all.push(format!(
             "The logs have only whole seconds, so the true number of denials may be anywhere from \
              {} to {}.",
-            grouped(fewest),
-            grouped(most)
+            thousands(min_denied),
+            thousands(max_denied)
         ));
     }
     if !report.advice.is_empty() {
@@ -175,37 +176,37 @@ pub(super) fn caveats(report: &Report) -> Vec<String> {
     }
 
     all.extend(report.notes.iter().map(|note| printable(note).into_owned()));
-    for (lacks, requests) in &report.incomplete {
-        if report.omissions.iter().all(|omission| omission.lacks != *lacks) {
-            let lines = many(*requests, "line");
-            all.push(format!("A limit needs a valid `{lacks}`, which is missing in {lines}."));
+    for (missing, requests) in &report.incomplete {
+        if report.omissions.iter().all(|omission| omission.lacks != *missing) {
+            let lines = pluralize(*requests, "line");
+            all.push(format!("A limit needs a valid `{missing}`, which is missing in {lines}."));
         }
     }
-    all.extend(left_out(report));
+    all.extend(skipped_lines(report));
     all
 }
 
-fn describe_omission(Omission { lacks, limits, effect }: &Omission) -> String {
+fn describe_omission(Omission { lacks: missing, limits, effect }: &Omission) -> String {
     match &limits[..] {
-        [] => format!("The logs lack `{lacks}`. {effect}"),
+        [] => format!("The logs lack `{missing}`. {effect}"),
         _ => format!(
-            "The logs lack `{lacks}`, so this says nothing about the limit `{}`. {effect}",
+            "The logs lack `{missing}`, so this says nothing about the limit `{}`. {effect}",
             limits.join("` or `")
         ),
     }
 }
 
 /// The lines that are no requests.
-fn left_out(report: &Report) -> Vec<String> {
+fn skipped_lines(report: &Report) -> Vec<String> {
     let mut caveats = Vec::new();
     let unread = report.unreadable - report.harmless;
     if unread > 0 {
-        let shown = report.unreadable_lines.iter().filter(|line| !line.harmless);
+        let examples = report.unreadable_lines.iter().filter(|line| !line.harmless);
         let lines: Vec<String> =
-            shown.map(|line| printable(&line.to_string()).into_owned()).collect();
+            examples.map(|line| printable(&line.to_string()).into_owned()).collect();
         caveats.push(format!(
             "{} cannot be read, and {} left out:{}",
-            many(unread, "line"),
+            pluralize(unread, "line"),
             if unread == 1 { "is" } else { "are" },
             indented(&lines)
         ));
@@ -215,7 +216,7 @@ fn left_out(report: &Report) -> Vec<String> {
         let first = report.unreadable_lines.iter().find(|line| line.harmless);
         caveats.push(format!(
             "The server's own messages and malformed requests are left out: {}.{}",
-            many(report.harmless, "line"),
+            pluralize(report.harmless, "line"),
             indented(first.map(|line| printable(&line.to_string()).into_owned()).as_slice())
         ));
     }
@@ -227,20 +228,20 @@ pub(super) fn render(report: &Report, top: usize) -> String {
     let Report { requests, allowed, denied, delayed, uncovered, api, from, to, .. } = report;
     let mut text = format!(
         "{} · {} allowed · {} denied ({}) · {} of {} denied\n{api} · {from} to {to}",
-        many(*requests, "request"),
-        grouped(*allowed),
-        grouped(*denied),
+        pluralize(*requests, "request"),
+        thousands(*allowed),
+        thousands(*denied),
         percentage(*denied, *requests),
-        grouped(report.customers_denied as u64),
-        many(report.customers as u64, "customer"),
+        thousands(report.customers_denied as u64),
+        pluralize(report.customers as u64, "customer"),
     );
-    for (count, what) in [(delayed, "delayed"), (uncovered, "covered by no limit")] {
+    for (count, label) in [(delayed, "delayed"), (uncovered, "covered by no limit")] {
         if *count > 0 {
-            text += &format!(" · {} {what}", grouped(*count));
+            text += &format!(" · {} {label}", thousands(*count));
         }
     }
-    if let Some(against) = &report.against {
-        text += &format!("\n{}", change(report, against));
+    if let Some(comparison) = &report.against {
+        text += &format!("\n{}", change_summary(report, comparison));
     }
     text.push('\n');
 

@@ -4,7 +4,7 @@ use std::fmt;
 
 use serde::Serialize;
 
-use crate::access_log::Survey;
+use crate::access_log::ReadStats;
 
 /// A line that is no request.
 #[derive(Serialize)]
@@ -19,18 +19,18 @@ pub(super) struct UnreadableLine {
 
 impl fmt::Display for UnreadableLine {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { file, line, why, text, .. } = self;
-        write!(out, "{file}:{line}: {why}{}{text}", if text.is_empty() { "" } else { ": " })
+        let Self { file, line, why: reason, text, .. } = self;
+        write!(out, "{file}:{line}: {reason}{}{text}", if text.is_empty() { "" } else { ": " })
     }
 }
 
-pub(super) fn lines(files: &[String], survey: &Survey) -> Vec<UnreadableLine> {
-    let shown = survey.first_unreadable.iter().map(|found| UnreadableLine {
+pub(super) fn lines(files: &[String], read_stats: &ReadStats) -> Vec<UnreadableLine> {
+    let examples = read_stats.first_unreadable.iter().map(|found| UnreadableLine {
         file: files[found.source as usize].clone(),
         line: found.line,
         why: found.error.to_string(),
         text: found.excerpt.clone(),
         harmless: found.error.is_harmless(),
     });
-    shown.collect()
+    examples.collect()
 }

@@ -20,14 +20,14 @@ use super::{explain, fail, succeed};
 
 use screen::{Screen, Tab};
 
-const REFRESH_EVERY: Duration = Duration::from_secs(1);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How soon the screen adapts to a terminal that has changed its size.
-const RESIZE_WITHIN: Duration = Duration::from_millis(100);
+const RESIZE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Switches to the terminal's second screen, hides the cursor, and turns off line wrapping.
-const ENTER: &str = "\x1b[?1049h\x1b[?25l\x1b[?7l";
-const LEAVE: &str = "\x1b[?7h\x1b[?25h\x1b[?1049l";
+const ENTER_ALT_SCREEN: &str = "\x1b[?1049h\x1b[?25l\x1b[?7l";
+const LEAVE_ALT_SCREEN: &str = "\x1b[?7h\x1b[?25h\x1b[?1049l";
 
 /// Shows what is wrong, how many checks there are, who is denied most, who is nearest to a quota, and
 /// how limits and nodes are doing. In a cluster the figures are those of all nodes.
@@ -65,13 +65,13 @@ struct Subject {
 }
 
 /// The report, and the usage of the subject as text.
-type Answer = Result<(TopReport, String), AdminError>;
+type FetchResult = Result<(TopReport, String), AdminError>;
 
 enum Event {
     Key(Key),
-    Answer(Box<Answer>),
+    Fetched(Box<FetchResult>),
     /// The user quits, or the keyboard cannot be read.
-    End(io::Result<()>),
+    Quit(io::Result<()>),
 }
 
 impl Top {
@@ -79,7 +79,7 @@ impl Top {
         let Self { limit, last, node } = self;
         let span = Lookback::ALL.into_iter().find(|span| span.name() == last).unwrap_or_default();
         let query = Query { span, limit: limit.unwrap_or_default(), subject: None };
-        let report = match query.ask(&node) {
+        let report = match query.fetch(&node) {
             Ok((report, _)) if node.json => return succeed(&json!(report).to_string()),
             Ok((report, _)) => report,
             Err(error) => return error.print(&node),
@@ -91,8 +91,9 @@ impl Top {
         }
 
         let terminal = Term::stdout();
-        let watched = terminal.write_str(ENTER).and_then(|()| watch(&terminal, screen, node));
-        let _ = terminal.write_str(LEAVE);
+        let watched =
+            terminal.write_str(ENTER_ALT_SCREEN).and_then(|()| event_loop(&terminal, screen, node));
+        let _ = terminal.write_str(LEAVE_ALT_SCREEN);
         watched.map_or_else(
             |error| fail(&format!("cannot use the terminal: {error}")),
             |()| ExitCode::SUCCESS,
@@ -101,34 +102,34 @@ impl Top {
 }
 
 impl Query {
-    fn ask(&self, node: &AdminClient) -> Answer {
+    fn fetch(&self, node: &AdminClient) -> FetchResult {
         let query = TopQuery { span: self.span, limit: self.limit.clone(), filter: String::new() };
         let (top, _) = node.post("/v1/top", &query)?;
         let Some(Subject { api, hash }) = &self.subject else { return Ok((top, String::new())) };
         let subject = json!({ "api": api, "attributes": { HASH: hash } });
-        Ok((top, explain::used(&node.post("/v1/usage", &subject)?.0)))
+        Ok((top, explain::usage_text(&node.post("/v1/usage", &subject)?.0)))
     }
 
     /// Asks again and again. It has a thread of its own, so keys work while the server is slow.
-    fn keep_asking(mut self, node: &AdminClient, queries: &Receiver<Self>, events: &Sender<Event>) {
+    fn poll_loop(mut self, node: &AdminClient, queries: &Receiver<Self>, events: &Sender<Event>) {
         loop {
-            match queries.recv_timeout(REFRESH_EVERY) {
+            match queries.recv_timeout(REFRESH_INTERVAL) {
                 Ok(query) => self = queries.try_iter().last().unwrap_or(query),
                 Err(RecvTimeoutError::Timeout) => {}
                 Err(RecvTimeoutError::Disconnected) => return,
             }
-            let _ = events.send(Event::Answer(Box::new(self.ask(node))));
+            let _ = events.send(Event::Fetched(Box::new(self.fetch(node))));
         }
     }
 }
 
-fn watch(terminal: &Term, mut screen: Screen, node: AdminClient) -> io::Result<()> {
+fn event_loop(terminal: &Term, mut screen: Screen, node: AdminClient) -> io::Result<()> {
     let (query, queries) = channel();
     let (event, events) = channel();
     let first = screen.query.clone();
     let keys = event.clone();
-    std::thread::spawn(move || first.keep_asking(&node, &queries, &event));
-    std::thread::spawn(move || keys.send(Event::End(read_keys(&keys))).is_ok());
+    std::thread::spawn(move || first.poll_loop(&node, &queries, &event));
+    std::thread::spawn(move || keys.send(Event::Quit(read_keys(&keys))).is_ok());
 
     let mut shown_frame = String::new();
     let mut shown_width = 0;
@@ -144,18 +145,20 @@ fn watch(terminal: &Term, mut screen: Screen, node: AdminClient) -> io::Result<(
         }
 
         let before = screen.query.clone();
-        match events.recv_timeout(RESIZE_WITHIN) {
-            Ok(Event::Key(key)) => press(&mut screen, &key),
-            Ok(Event::Answer(answer)) => match *answer {
+        match events.recv_timeout(RESIZE_POLL_INTERVAL) {
+            Ok(Event::Key(key)) => handle_key(&mut screen, &key),
+            Ok(Event::Fetched(answer)) => match *answer {
                 Ok((report, usage)) => {
                     screen.report = report;
                     screen.usage = usage;
-                    screen.failure = None;
+                    screen.last_error = None;
                 }
-                Err(AdminError::Refused(why)) => screen.failure = Some(why),
-                Err(AdminError::Unreachable(why)) => screen.failure = Some(why.to_string()),
+                Err(AdminError::Refused(reason)) => screen.last_error = Some(reason),
+                Err(AdminError::Unreachable(reason)) => {
+                    screen.last_error = Some(reason.to_string())
+                }
             },
-            Ok(Event::End(result)) => return result,
+            Ok(Event::Quit(result)) => return result,
             Err(_) => {}
         }
 
@@ -176,35 +179,38 @@ fn read_keys(events: &Sender<Event>) -> io::Result<()> {
     }
 }
 
-fn press(screen: &mut Screen, key: &Key) {
-    let Screen { query, tab, row, report, .. } = screen;
+fn handle_key(screen: &mut Screen, key: &Key) {
+    let Screen { query, tab, selected_row, report, .. } = screen;
     match key {
         Key::Escape if query.subject.is_some() => query.subject = None,
         _ if query.subject.is_some() => {}
         Key::Escape => query.limit.clear(),
         Key::Tab | Key::ArrowRight => {
             *tab = tab.next();
-            *row = 0;
+            *selected_row = 0;
         }
         Key::BackTab | Key::ArrowLeft => {
             *tab = tab.previous();
-            *row = 0;
+            *selected_row = 0;
         }
-        Key::ArrowDown | Key::Char('j') => *row += 1,
-        Key::ArrowUp | Key::Char('k') => *row = row.saturating_sub(1),
+        Key::ArrowDown | Key::Char('j') => *selected_row += 1,
+        Key::ArrowUp | Key::Char('k') => *selected_row = selected_row.saturating_sub(1),
         Key::Char('m') => query.span = Lookback::Minute,
         Key::Char('h') => query.span = Lookback::Hour,
         Key::Char('d') => query.span = Lookback::Day,
         Key::Enter if *tab == Tab::Limits => {
-            query.limit =
-                report.limits.get(*row).map(|limit| limit.name.clone()).unwrap_or_default();
+            query.limit = report
+                .limits
+                .get(*selected_row)
+                .map(|limit| limit.name.clone())
+                .unwrap_or_default();
             *tab = Tab::Denied;
-            *row = 0;
+            *selected_row = 0;
         }
         Key::Enter if *tab != Tab::Nodes => {
             let list = if *tab == Tab::Denied { &report.denied } else { &report.nearest };
             query.subject = list
-                .get(*row)
+                .get(*selected_row)
                 .map(|offender| Subject { api: offender.api.clone(), hash: offender.hash.clone() });
         }
         _ => {}

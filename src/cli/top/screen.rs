@@ -3,34 +3,34 @@
 use console::{Alignment, Color, measure_text_width, pad_str, style, truncate_str};
 
 use crate::admin::bodies::{LimitLoad, NodeRow, OffenderRow, Rates, TopReport};
-use crate::admin::words::{duration, grouped, rate};
-use crate::cli::cluster::shareholders_text;
+use crate::admin::humanize::{duration, rate, thousands};
+use crate::cli::cluster::share_holders_text;
 use crate::cli::text::{printable, table};
 
 use super::Query;
 
-const KEYS: &str = "←→ view  ↑↓ choose  enter open  esc back  m h d minute, hour, day  q quit";
+const KEY_HELP: &str = "←→ view  ↑↓ choose  enter open  esc back  m h d minute, hour, day  q quit";
 
 /// The most lines for what is wrong.
-const TROUBLE_LINES_MAX: usize = 6;
+const PROBLEM_LINES_MAX: usize = 6;
 
 /// A cell of a chart, by the eighths that are filled.
 const BARS: [char; 9] = [' ', '▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
 
 /// What may come of a check. Each has a chart.
-struct Outcome {
+struct ChartSeries {
     name: &'static str,
     colour: Color,
-    rate_in: fn(&Rates) -> f32,
+    rate: fn(&Rates) -> f32,
 }
 
 /// A chart has a label, two lines of bars, and an axis.
 const CHART_LINES: usize = 4;
 
-const OUTCOMES: [Outcome; 3] = [
-    Outcome { name: "allowed", colour: Color::Green, rate_in: |rates| rates.allowed },
-    Outcome { name: "denied", colour: Color::Red, rate_in: |rates| rates.denied },
-    Outcome { name: "undecided", colour: Color::Yellow, rate_in: |rates| rates.undecided },
+const CHART_SERIES: [ChartSeries; 3] = [
+    ChartSeries { name: "allowed", colour: Color::Green, rate: |rates| rates.allowed },
+    ChartSeries { name: "denied", colour: Color::Red, rate: |rates| rates.denied },
+    ChartSeries { name: "undecided", colour: Color::Yellow, rate: |rates| rates.undecided },
 ];
 
 #[derive(Clone, Copy, Default, PartialEq)]
@@ -71,18 +71,18 @@ pub(super) struct Screen {
     /// The usage of the subject that is open.
     pub(super) usage: String,
     /// Why the last question got no answer.
-    pub(super) failure: Option<String>,
+    pub(super) last_error: Option<String>,
     pub(super) tab: Tab,
-    pub(super) row: usize,
+    pub(super) selected_row: usize,
 }
 
 impl Screen {
     pub(super) fn as_text(&self) -> String {
-        let rates = OUTCOMES.map(|Outcome { name, rate_in, .. }| {
+        let rates = CHART_SERIES.map(|ChartSeries { name, rate: rate_in, .. }| {
             format!("{} {name}/s", rate(rate_in(&self.report.rates)))
         });
-        let head = [self.title(), rates.join(" · ")].into_iter().chain(self.memory());
-        let head = head.chain(self.answers()).chain(self.report.trouble.clone());
+        let head = [self.title(), rates.join(" · ")].into_iter().chain(self.shares_line());
+        let head = head.chain(self.decision_lines()).chain(self.report.trouble.clone());
         let tables =
             Tab::ALL.map(|tab| format!("\n{}\n{}", tab.title(), self.table(tab).trim_end()));
         head.chain(tables).collect::<Vec<_>>().join("\n")
@@ -94,14 +94,14 @@ impl Screen {
     }
 
     /// A line about answers from memory, if the policy has them.
-    fn memory(&self) -> Option<String> {
+    fn shares_line(&self) -> Option<String> {
         let memory = self.report.memory.as_ref()?;
-        let holders = shareholders_text(&memory.holders, memory.write_offs);
+        let holders = share_holders_text(&memory.holders, memory.write_offs);
         Some(format!("from memory {} of allowed · {holders}", memory.percent_text()))
     }
 
     /// A line about the time to answer, and one about the ways, if there were checks.
-    fn answers(&self) -> Vec<String> {
+    fn decision_lines(&self) -> Vec<String> {
         let answers = self.report.answers.as_ref().filter(|answers| !answers.ways.is_empty());
         let Some(answers) = answers else { return Vec::new() };
 
@@ -110,16 +110,18 @@ impl Screen {
         times.extend(answers.commit_p50_ns.map(|nanos| format!("log entry {}", duration(nanos))));
         times.extend(answers.caveat());
 
-        let ways = answers.ways.iter().map(|row| format!("{} {}/s", row.title(), rate(row.checks)));
-        vec![times.join(" · "), ways.collect::<Vec<_>>().join(" · ")]
+        let paths =
+            answers.ways.iter().map(|row| format!("{} {}/s", row.title(), rate(row.checks)));
+        vec![times.join(" · "), paths.collect::<Vec<_>>().join(" · ")]
     }
 
     /// The lines that fill a terminal of this size. Also keeps the chosen row within its table.
     pub(super) fn lines(&mut self, width: usize, height: usize) -> Vec<String> {
         let title = format!("{}  {}", style("Tollkeeper").bold(), printable(&self.title()));
-        let mut lines = [vec![title], self.trouble(width), self.charts(width)].join(&String::new());
-        lines.extend(self.memory());
-        lines.extend(self.answers().iter().flat_map(|line| wrap(line, width)));
+        let mut lines =
+            [vec![title], self.problem_lines(width), self.charts(width)].join(&String::new());
+        lines.extend(self.shares_line());
+        lines.extend(self.decision_lines().iter().flat_map(|line| wrap(line, width)));
         lines.push(String::new());
 
         if self.query.subject.is_some() {
@@ -137,16 +139,16 @@ impl Screen {
         }
 
         lines.resize(height.saturating_sub(2), String::new());
-        lines.extend([String::new(), style(KEYS).dim().to_string()]);
+        lines.extend([String::new(), style(KEY_HELP).dim().to_string()]);
         lines.iter().take(height).map(|line| truncate_str(line, width, "").into()).collect()
     }
 
-    fn trouble(&self, width: usize) -> Vec<String> {
-        let old = self.failure.iter().map(|why| format!("these figures are old: {why}"));
+    fn problem_lines(&self, width: usize) -> Vec<String> {
+        let old = self.last_error.iter().map(|reason| format!("these figures are old: {reason}"));
         let all = old.chain(self.report.trouble.clone());
         let mut lines: Vec<_> = all.flat_map(|text| wrap(&printable(&text), width)).collect();
-        if lines.len() > TROUBLE_LINES_MAX {
-            let more = lines.drain(TROUBLE_LINES_MAX - 1..).len();
+        if lines.len() > PROBLEM_LINES_MAX {
+            let more = lines.drain(PROBLEM_LINES_MAX - 1..).len();
             lines.push(format!("{more} more lines: `tollkeeper top | cat` shows all"));
         }
 
@@ -157,24 +159,24 @@ impl Screen {
     /// The rate of each outcome above a chart of its last seconds, side by side.
     fn charts(&self, width: usize) -> Vec<String> {
         const GAP: &str = "  ";
-        let width = width.saturating_sub(2 * GAP.len()) / OUTCOMES.len();
-        let charts = OUTCOMES.map(|outcome| self.chart(outcome, width));
+        let width = width.saturating_sub(2 * GAP.len()) / CHART_SERIES.len();
+        let charts = CHART_SERIES.map(|chart_series| self.chart(chart_series, width));
         (0..CHART_LINES)
             .map(|line| charts.each_ref().map(|chart| &*chart[line]).join(GAP))
             .collect()
     }
 
-    fn chart(&self, outcome: Outcome, width: usize) -> [String; CHART_LINES] {
-        let Outcome { name, colour, rate_in } = outcome;
+    fn chart(&self, chart_series: ChartSeries, width: usize) -> [String; CHART_LINES] {
+        let ChartSeries { name, colour, rate: rate_in } = chart_series;
         let now = format!("{}/s", rate(rate_in(&self.report.rates)));
         let label = format!("{} {}", style(name).fg(colour), style(now).bold());
 
         let history = &self.report.history;
         let seconds = history[history.len().saturating_sub(width)..].iter().map(rate_in);
-        let most = seconds.clone().fold(1.0, f32::max);
+        let max_rate = seconds.clone().fold(1.0, f32::max);
 
         // A chart is two cells high, which is 16 eighths.
-        let eighths = seconds.map(|rate| (rate / most * 16.0).ceil() as usize);
+        let eighths = seconds.map(|rate| (rate / max_rate * 16.0).ceil() as usize);
         let [upper, lower] = [8, 0].map(|below| {
             let cells = eighths.clone().map(|all| BARS[all.saturating_sub(below).min(8)]);
             format!("{:>width$}", String::from_iter(cells))
@@ -191,16 +193,17 @@ impl Screen {
         let mut rows = table.lines();
         let head = style(rows.next().unwrap_or_default()).dim().to_string();
 
-        self.row = self.row.min(rows.clone().count().saturating_sub(1));
-        let shown = rows.enumerate().skip((self.row + 1).saturating_sub(count)).take(count);
-        let shown = shown.map(|(index, row)| {
-            if index == self.row {
+        self.selected_row = self.selected_row.min(rows.clone().count().saturating_sub(1));
+        let visible =
+            rows.enumerate().skip((self.selected_row + 1).saturating_sub(count)).take(count);
+        let visible = visible.map(|(index, row)| {
+            if index == self.selected_row {
                 style(format!("{row:width$}")).reverse().force_styling(true).to_string()
             } else {
                 row.to_owned()
             }
         });
-        core::iter::once(head).chain(shown).collect()
+        core::iter::once(head).chain(visible).collect()
     }
 
     /// Figures come first, so that a narrow terminal cuts only long names.
@@ -215,36 +218,36 @@ impl Screen {
             Tab::Nearest if nearest.is_empty() => {
                 "no other key has passed half of its quota".to_owned()
             }
-            Tab::Nodes if let Some(own) = &self.report.alone => format!(
+            Tab::Nodes if let Some(profile) = &self.report.alone => format!(
                 "this node runs alone · version {} · {}% full · counters {}",
-                printable(&own.version),
-                own.percent_full(),
-                grouped(own.keys)
+                printable(&profile.version),
+                profile.percent_full(),
+                thousands(profile.keys)
             ),
             Tab::Nodes if nodes.is_empty() => "this node runs alone".to_owned(),
-            Tab::Denied => headed(
+            Tab::Denied => table_with_header(
                 ["  denials", "limit", "@hash", "subject"],
-                denied.iter().map(|row| offender(row.denials(), row)),
+                denied.iter().map(|row| offender(row.denials_text(), row)),
                 &[0],
             ),
-            Tab::Nearest => headed(
+            Tab::Nearest => table_with_header(
                 ["     used", "limit", "@hash", "subject"],
                 nearest.iter().map(|row| offender(format!("{}%", row.score), row)),
                 &[0],
             ),
-            Tab::Limits => headed(
+            Tab::Limits => table_with_header(
                 ["allowed/s", "denied/s", "headroom", "counters", "limit", "quota"],
-                limits.iter().map(limit),
+                limits.iter().map(limit_row),
                 &[0, 1, 2, 3],
             ),
             Tab::Nodes => {
-                let [version, full, keys, checks, lag, clock, log, free] = NodeRow::STATS;
-                headed(
+                let [version, full, keys, checks, lag, clock, log, free] = NodeRow::STAT_NAMES;
+                table_with_header(
                     [
                         "node", "state", version, full, keys, checks, lag, clock, log, free,
                         "address",
                     ],
-                    nodes.iter().map(node),
+                    nodes.iter().map(node_row),
                     &[3, 4, 5, 6, 7, 8, 9],
                 )
             }
@@ -266,7 +269,7 @@ fn wrap(text: &str, width: usize) -> Vec<String> {
     lines
 }
 
-fn headed<const N: usize>(
+fn table_with_header<const N: usize>(
     head: [&str; N],
     rows: impl Iterator<Item = [String; N]>,
     numbers: &[usize],
@@ -274,20 +277,20 @@ fn headed<const N: usize>(
     table(&core::iter::once(head.map(str::to_lowercase)).chain(rows).collect::<Vec<_>>(), numbers)
 }
 
-fn limit(limit: &LimitLoad) -> [String; 6] {
+fn limit_row(limit: &LimitLoad) -> [String; 6] {
     let LimitLoad { name, quota, mode, keys, load } = limit.clone();
     let quota = if mode == "enforce" { quota } else { format!("{quota} ({mode})") };
     [
         rate(load.rates.allowed),
         rate(load.rates.denied),
-        limit.headroom(),
-        grouped(keys),
+        limit.headroom_text(),
+        thousands(keys),
         name,
         quota,
     ]
 }
 
-fn node(node: &NodeRow) -> [String; 11] {
+fn node_row(node: &NodeRow) -> [String; 11] {
     let [version, full, keys, checks, lag, clock, log, free] = node.stats();
     [
         node.node.to_string(),
@@ -306,7 +309,7 @@ fn node(node: &NodeRow) -> [String; 11] {
 
 #[cfg(test)]
 mod tests {
-    use crate::admin::bodies::MemoryReport;
+    use crate::admin::bodies::ShareReport;
 
     use super::*;
 
@@ -316,7 +319,7 @@ mod tests {
         assert!(!screen.as_text().contains("memory"));
         for (percent, text) in [(Some(99.7), "99%"), (Some(100.0), "100%"), (None, "–")] {
             screen.report.memory =
-                Some(MemoryReport { percent, holders: vec![1, 3], write_offs: 2 });
+                Some(ShareReport { percent, holders: vec![1, 3], write_offs: 2 });
             let line = format!("from memory {text} of allowed · holders 1, 3 · write-offs 2");
             assert_eq!(screen.as_text().lines().nth(2), Some(&*line));
             assert!(screen.lines(80, 24).contains(&line));
@@ -326,10 +329,10 @@ mod tests {
     #[test]
     fn problems_that_do_not_fit_are_announced() {
         let mut screen = Screen::default();
-        screen.report.trouble = (1..=TROUBLE_LINES_MAX).map(|at| format!("problem {at}")).collect();
-        assert!(screen.trouble(80)[5].contains("problem 6"));
+        screen.report.trouble = (1..=PROBLEM_LINES_MAX).map(|at| format!("problem {at}")).collect();
+        assert!(screen.problem_lines(80)[5].contains("problem 6"));
         screen.report.trouble.push("problem 7".to_owned());
-        assert!(screen.trouble(80)[5].contains("2 more lines"));
+        assert!(screen.problem_lines(80)[5].contains("2 more lines"));
         assert!(screen.as_text().contains("problem 7"));
     }
 
@@ -337,7 +340,7 @@ mod tests {
     fn the_lines_fill_any_terminal_and_show_the_chosen_row() {
         let offender =
             |at| OffenderRow { name: format!("客户 {at} \x1b[2J"), ..Default::default() };
-        let mut screen = Screen { row: 99, ..Screen::default() };
+        let mut screen = Screen { selected_row: 99, ..Screen::default() };
         screen.report.denied = (0..20).map(offender).collect();
         screen.report.trouble = vec!["the disk is nearly full; ".repeat(3)];
         screen.report.history = vec![Rates { allowed: 3.5, ..Rates::default() }; 60];

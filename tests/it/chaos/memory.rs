@@ -13,7 +13,7 @@ use tollkeeper_protocol::client::CheckArgs;
 use tollkeeper_protocol::request::Form;
 use tollkeeper_testkit::connect;
 
-use super::{Admitted, DEADLINE, REST, most_over, most_within, prepare};
+use super::{Admitted, DEADLINE, REST, max_excess, max_within, prepare};
 
 const SECOND: u64 = 1_000_000_000;
 
@@ -46,7 +46,7 @@ pub(super) struct Answered {
 }
 
 /// Asks one node about one limit, without request ids, until the test stops.
-pub(super) async fn ask_on(
+pub(super) async fn send_checks_until_stopped(
     (node, address): (usize, SocketAddr),
     kind: &'static str,
     stop: Arc<AtomicBool>,
@@ -79,17 +79,17 @@ pub(super) async fn ask_on(
 #[allow(clippy::print_stdout, reason = "its figures are what the test is run for")]
 pub(super) fn judge(kind: &str, answers: &[Answered]) {
     let mut customers: BTreeMap<u64, Vec<(u64, Admitted)>> = BTreeMap::new();
-    for it in answers {
-        if let Some(admitted) = it.admitted {
-            customers.entry(it.customer).or_default().push((it.reset_at, admitted));
+    for answer in answers {
+        if let Some(admitted) = answer.admitted {
+            customers.entry(answer.customer).or_default().push((answer.reset_at, admitted));
         }
     }
     let (mut allowed, mut at_limit) = (0, 0);
     for (customer, all) in &mut customers {
-        let admitted: Vec<Admitted> = all.iter().map(|(_, it)| *it).collect();
-        let most = match kind {
-            "bucket" => most_over(&admitted, BUCKET_RATE).max(0) as usize,
-            "sliding" => most_within(&admitted, SECOND),
+        let admitted: Vec<Admitted> = all.iter().map(|(_, answer)| *answer).collect();
+        let max_allowed = match kind {
+            "bucket" => max_excess(&admitted, BUCKET_RATE).max(0) as usize,
+            "sliding" => max_within(&admitted, SECOND),
             _ => {
                 // The ends of two windows are a minute apart, and no answer takes half as long.
                 all.sort_unstable_by_key(|(reset_at, _)| *reset_at);
@@ -97,11 +97,14 @@ pub(super) fn judge(kind: &str, answers: &[Answered]) {
                 windows.map(<[_]>::len).max().unwrap()
             }
         };
-        assert!(most <= QUOTA as usize, "{kind} from memory: customer {customer} got {most}");
+        assert!(
+            max_allowed <= QUOTA as usize,
+            "{kind} from memory: customer {customer} got {max_allowed}"
+        );
         allowed += admitted.len();
-        at_limit += usize::from(most == QUOTA as usize);
+        at_limit += usize::from(max_allowed == QUOTA as usize);
     }
-    let from_memory = answers.iter().filter(|it| it.is_from_memory).count();
+    let from_memory = answers.iter().filter(|answer| answer.is_from_memory).count();
     let denied = answers.len() - allowed;
     println!(
         "{kind} from memory: admitted {allowed}, {from_memory} of them from memory · denied {denied} \

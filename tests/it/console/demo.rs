@@ -8,11 +8,11 @@ use std::path::Path;
 use std::process::Child;
 use std::time::Duration;
 
-use tollkeeper_testkit::{Directory, command, eventually, run, turn};
+use tollkeeper_testkit::{Directory, command, eventually, lock_exclusive, run};
 
 use crate::browser::Browser;
 
-use super::{PICTURES, fits, look};
+use super::{PICTURES, check_page, fits};
 
 struct RunningDemo(Child);
 
@@ -36,7 +36,7 @@ fn word_after(file: &Path, before: &str) -> String {
 #[test]
 #[ignore = "needs a browser; .ci/run runs it"]
 fn operators_get_their_first_questions_answered() {
-    let _turn = turn();
+    let _exclusive = lock_exclusive();
     let Some(browser) = Browser::start() else { return };
     let directory = Directory::new("console-demo");
     let printed = directory.0.join("printed");
@@ -57,12 +57,12 @@ fn operators_get_their_first_questions_answered() {
     browser.see("#denied li", "customer=greedy");
     browser.see("#speed", "≤");
     browser.see("#ways", "Waits for a majority");
-    look(&browser, "overview");
+    check_page(&browser, "overview");
 
     browser.click("nav [href='#cluster']");
     browser.see("#nodes", env!("CARGO_PKG_VERSION"));
     browser.see(".thirds", "% full");
-    look(&browser, "cluster");
+    check_page(&browser, "cluster");
 
     browser.press("main", "/");
     browser.press("#search", "greedi\n");

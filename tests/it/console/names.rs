@@ -45,9 +45,17 @@ impl Server {
             "--data",
             data.to_str().unwrap(),
         ]);
-        daemon.ask(&["check", "feed", "/", "token=glo-secret", "mail=glo-secret", "--count", "9"]);
-        daemon.ask(&["check", "blog", "/", "user=globex", "--count", "9"]);
-        daemon.ask(&["check", "maps", "/", "team=glossy"]).ok();
+        daemon.client_command(&[
+            "check",
+            "feed",
+            "/",
+            "token=glo-secret",
+            "mail=glo-secret",
+            "--count",
+            "9",
+        ]);
+        daemon.client_command(&["check", "blog", "/", "user=globex", "--count", "9"]);
+        daemon.client_command(&["check", "maps", "/", "team=glossy"]).assert_success();
 
         let server = Self { daemon, token_file, directory };
         server.run("identity put badge=glo-secret account=Gloria");
@@ -59,13 +67,14 @@ impl Server {
 
     fn run(&self, line: &str) -> String {
         let words: Vec<_> = line.split(' ').chain(["--token-file", &self.token_file]).collect();
-        self.daemon.admin_command(&words).ok().stdout
+        self.daemon.admin_command(&words).assert_success().stdout
     }
 
     fn page(&self, token: &str, page: &str, who: &str) -> String {
         let headers = ["content-type: application/json", &format!("authorization: Bearer {token}")];
         let query = json!({ "page": page, "who": who }).to_string();
-        let answer = http::ask(self.daemon.admin, "POST", "/v1/console", &headers, &query).unwrap();
+        let answer =
+            http::send_request(self.daemon.admin, "POST", "/v1/console", &headers, &query).unwrap();
         assert_eq!(answer.status, 200, "{}", answer.body);
         answer.body
     }
@@ -105,8 +114,8 @@ fn only_admins_get_suggestions_and_none_is_a_secret() {
 fn only_a_name_with_a_trace_is_shown_as_healthy() {
     let server = Server::start("console-unknown");
     server.run("override set blog.posts * 3/day");
-    for nobody in ["user=Globex", "team=glos", "account=gloria", "org=unpaid"] {
-        let page = server.page(ADMIN, "subject", nobody);
+    for unknown_subject in ["user=Globex", "team=glos", "account=gloria", "org=unpaid"] {
+        let page = server.page(ADMIN, "subject", unknown_subject);
         assert!(page.contains("No usage or record") && !page.contains("notice good"), "{page}");
     }
     for customer in ["account=Gloria", "badge=glo-secret", "team=glossy", "user=glove", "org=paid"]

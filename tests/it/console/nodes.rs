@@ -27,14 +27,14 @@ fn shows(daemon: &Daemon, page: &str, words: &str) {
 }
 
 /// Sends checks to one node until another reports their way. Returns all ways that it reports.
-fn await_way(asked: &Daemon, path: &str, reporting: &Daemon, way: &str) -> Vec<Value> {
+fn await_path(target: &Daemon, path: &str, reporting: &Daemon, decision_path: &str) -> Vec<Value> {
     eventually(|| {
-        asked.ask(&["check", "shop", path, "user=ada", "--count", "5"]);
+        target.client_command(&["check", "shop", path, "user=ada", "--count", "5"]);
         let answers = top(reporting)["answers"].take();
-        let ways: Vec<_> =
+        let decision_paths: Vec<_> =
             answers["ways"].as_array().unwrap().iter().map(|row| row["way"].clone()).collect();
-        if ways.contains(&json!(way)) && answers["p99"].is_object() {
-            Ok(ways)
+        if decision_paths.contains(&json!(decision_path)) && answers["p99"].is_object() {
+            Ok(decision_paths)
         } else {
             Err(answers)
         }
@@ -49,27 +49,29 @@ fn a_single_node_shows_itself_and_no_time_before_it_has_measured_one() {
         top(&daemon)["answers"],
         json!({ "p50": null, "p99": null, "commit_p50_ns": null, "ways": [], "without": [] })
     );
-    assert_eq!(await_way(&daemon, "/many", &daemon, "alone"), ["alone"]);
+    assert_eq!(await_path(&daemon, "/many", &daemon, "alone"), ["alone"]);
 
     let status = daemon.admin_command(&["status", "--json"]).json().remove(0);
     let own = top(&daemon)["alone"].take();
     assert_eq!((&own["keys"], &own["keys_max"]), (&json!(1), &status["keys"]["max"]));
     shows(&daemon, "cluster", &format!("runs version {VERSION}"));
-    let text = daemon.admin_command(&["top"]).ok().stdout;
+    let text = daemon.admin_command(&["top"]).assert_success().stdout;
     assert!(text.contains(&format!("runs alone · version {VERSION}")), "{text}");
 }
 
 #[test]
-fn a_node_shows_the_ways_of_the_others_and_invents_nothing_for_a_dead_one() {
+fn a_node_shows_the_decision_paths_of_the_others_and_invents_nothing_for_a_dead_one() {
     let fast =
         "limit.fast = { on = '/fast', per = ['user'], sliding = '1000000/day', answer = 'memory' }";
-    let mut fleet = Fleet::plan("console-ways", &format!("{POLICY}{fast}"), 3).patient().started(3);
+    let mut fleet = Fleet::plan("console-ways", &format!("{POLICY}{fast}"), 3)
+        .with_long_election_timeout()
+        .started(3);
     let mut earlier = Vec::new();
-    for (path, way) in
+    for (path, decision_path) in
         [("/many", "log"), ("/admin", "policy"), ("/once", "table_denial"), ("/fast", "memory")]
     {
-        assert!(!earlier.contains(&json!(way)), "{earlier:?}");
-        earlier = await_way(fleet.node(1), path, fleet.node(0), way);
+        assert!(!earlier.contains(&json!(decision_path)), "{earlier:?}");
+        earlier = await_path(fleet.node(1), path, fleet.node(0), decision_path);
     }
 
     fleet.kill(2);
@@ -78,21 +80,21 @@ fn a_node_shows_the_ways_of_the_others_and_invents_nothing_for_a_dead_one() {
     shows(fleet.node(0), "overview", "without node 3");
 
     fleet.kill(1);
-    await_way(fleet.node(0), "/many", fleet.node(0), "local");
+    await_path(fleet.node(0), "/many", fleet.node(0), "local");
 }
 
 #[test]
 #[ignore = "needs the program of a release; .ci/run runs it"]
 fn nodes_of_format_7_and_of_this_build_show_each_others_details() {
     let Some(old) = binary_of_format(7) else { return };
-    let mut fleet = Fleet::plan("console-format-7", POLICY, 3).patient();
+    let mut fleet = Fleet::plan("console-format-7", POLICY, 3).with_long_election_timeout();
     fleet.binaries[1..].fill(old);
     let fleet = fleet.started(3);
 
-    await_way(fleet.node(1), "/many", fleet.node(0), "log");
+    await_path(fleet.node(1), "/many", fleet.node(0), "log");
     for node in [0, 1] {
         eventually(|| {
-            let text = fleet.admin_command(node, &["top"]).ok().stdout;
+            let text = fleet.admin_command(node, &["top"]).assert_success().stdout;
             let versions = ["0.5.0", VERSION].map(|version| text.matches(version).count());
             (versions == [2, 1]).then_some(()).ok_or(text)
         });
@@ -103,7 +105,7 @@ fn nodes_of_format_7_and_of_this_build_show_each_others_details() {
 #[ignore = "needs the program of a release; .ci/long runs it"]
 fn a_node_of_an_older_release_shows_what_it_tells() {
     let Some(older) = binary_of_format(6) else { return };
-    let mut fleet = Fleet::plan("console-older", POLICY, 3).patient();
+    let mut fleet = Fleet::plan("console-older", POLICY, 3).with_long_election_timeout();
     let current = fleet.binaries[0].clone();
     fleet.binaries.fill(older);
     let mut fleet = fleet.started(3);
@@ -111,9 +113,9 @@ fn a_node_of_an_older_release_shows_what_it_tells() {
     fleet.binaries[0] = current;
     fleet.restart(&[0]);
 
-    await_way(fleet.node(0), "/many", fleet.node(0), "log");
+    await_path(fleet.node(0), "/many", fleet.node(0), "log");
     eventually(|| {
-        let text = fleet.admin_command(0, &["top"]).ok().stdout;
+        let text = fleet.admin_command(0, &["top"]).assert_success().stdout;
         let words = text.split_whitespace().collect::<Vec<_>>().join(" ");
         (words.matches(" older – 1 ").count() == 2 && words.contains(VERSION))
             .then_some(())
@@ -121,5 +123,5 @@ fn a_node_of_an_older_release_shows_what_it_tells() {
     });
     shows(fleet.node(0), "overview", "without nodes 2, 3");
     shows(fleet.node(0), "cluster", "It runs an older release");
-    fleet.admin_command(1, &["top"]).ok();
+    fleet.admin_command(1, &["top"]).assert_success();
 }

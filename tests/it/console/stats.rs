@@ -31,7 +31,7 @@ fn start(name: &str) -> (Directory, Daemon) {
 
 fn post(daemon: &Daemon, path: &str, body: &Value) -> http::Response {
     let headers = ["content-type: application/json", &format!("authorization: Bearer {TOKEN}")];
-    http::ask(daemon.admin, "POST", path, &headers, &body.to_string()).unwrap()
+    http::send_request(daemon.admin, "POST", path, &headers, &body.to_string()).unwrap()
 }
 
 /// Waits until the page of a subject has all these words.
@@ -46,12 +46,20 @@ fn see(daemon: &Daemon, api: &str, who: &str, words: &[&str]) -> String {
 
 /// A search for a customer who was denied opened the first API, and said that all limits had room.
 #[test]
-fn a_search_opens_the_api_that_denies_and_never_claims_room_that_it_has_not_seen() {
+fn a_search_opens_the_api_that_denies_and_never_claims_capacity_that_it_has_not_seen() {
     let (_directory, daemon) = start("console-search");
-    daemon.ask(&["check", "alpha", "/", "user=ada"]).ok();
-    daemon.ask(&["check", "shop", "/", "account=ada", "--count", "30"]);
-    daemon.ask(&["check", "files", "PUT /a", "user=bob", "ip=192.0.2.1", "--count", "9"]);
-    daemon.ask(&["check", "models", "/", "user=dan", "model=large", "--count", "3"]);
+    daemon.client_command(&["check", "alpha", "/", "user=ada"]).assert_success();
+    daemon.client_command(&["check", "shop", "/", "account=ada", "--count", "30"]);
+    daemon.client_command(&[
+        "check",
+        "files",
+        "PUT /a",
+        "user=bob",
+        "ip=192.0.2.1",
+        "--count",
+        "9",
+    ]);
+    daemon.client_command(&["check", "models", "/", "user=dan", "model=large", "--count", "3"]);
     see(&daemon, "", "ada", &["<h1>account=ada", "selected>shop", "Denied by calls.hour."]);
     see(&daemon, "alpha", "ada", &["All limits have room.", ">account=ada in shop</a>"]);
     let words = ["selected>files", "Denied 7 times in the last hour.", "user=bob ip=192.0.2.1"];
@@ -59,13 +67,17 @@ fn a_search_opens_the_api_that_denies_and_never_claims_room_that_it_has_not_seen
     see(&daemon, "", "dan", &["selected>models", "Denied by large.day."]);
     see(&daemon, "", "evil", &["selected>files", "Denied by the rule banned."]);
     see(&daemon, "files", "user=cy", &["could not check", "rule inside", "<dt>pair"]);
-    daemon.ask(&["check", "files", "PUT /a", "user=cy", "ip=192.0.2.1"]).ok();
+    daemon
+        .client_command(&["check", "files", "PUT /a", "user=cy", "ip=192.0.2.1"])
+        .assert_success();
     see(&daemon, "files", "user=cy ip=192.0.2.1", &["All limits have room."]);
     see(&daemon, "models", "eve", &["could not check", "add size=…"]);
-    daemon.ask(&["check", "models", "/", "user=eve", "size=s", "model=small"]).ok();
+    daemon
+        .client_command(&["check", "models", "/", "user=eve", "size=s", "model=small"])
+        .assert_success();
     see(&daemon, "models", "user=eve size=s", &["All limits have room."]);
 
-    let usage = |api, who| daemon.admin_command(&["usage", api, who]).ok().stdout;
+    let usage = |api, who| daemon.admin_command(&["usage", api, who]).assert_success().stdout;
     assert!(usage("files", "user=evil").starts_with("files · denied by rule banned\n"));
     assert!(usage("files", "user=cy").starts_with("files · rules that may deny: inside\n"));
     assert!(usage("models", "user=dan").contains("\nlarge.day "));
@@ -80,7 +92,14 @@ fn a_limit_allows_no_more_than_the_node() {
     let mut accounts = 0;
     let top = eventually(|| {
         accounts += 1;
-        daemon.ask(&["check", "shop", "/", &format!("account={accounts}"), "--count", "100"]);
+        daemon.client_command(&[
+            "check",
+            "shop",
+            "/",
+            &format!("account={accounts}"),
+            "--count",
+            "100",
+        ]);
         let top = daemon.admin_command(&["top", "--json"]).json().remove(0);
         if top["rates"]["denied"].as_f64() > Some(0.0) { Ok(top) } else { Err(top) }
     });
@@ -89,8 +108,11 @@ fn a_limit_allows_no_more_than_the_node() {
     eventually(|| {
         let top = daemon.admin_command(&["top", "--json"]).json().remove(0);
         let all = top["rates"]["allowed"].as_f64().unwrap();
-        let day =
-            top["limits"].as_array().unwrap().iter().find(|of| of["name"] == "shop.calls.day");
+        let day = top["limits"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .find(|limit| limit["name"] == "shop.calls.day");
         let day = day.unwrap()["load"]["rates"]["allowed"].as_f64().unwrap();
         assert!(day <= all * 1.5 + 2.0, "{top}");
         if (day - all).abs() < 0.01 { Ok(()) } else { Err(top) }
@@ -100,12 +122,12 @@ fn a_limit_allows_no_more_than_the_node() {
 #[test]
 fn an_invalid_tier_is_not_called_missing() {
     let (_directory, daemon) = start("console-invalid");
-    daemon.ask(&["check", "shop", "/", "account=a", "tier=gold"]);
-    daemon.ask(&["check", "alpha", "/"]);
-    let top = daemon.admin_command(&["top"]).ok().stdout;
+    daemon.client_command(&["check", "shop", "/", "account=a", "tier=gold"]);
+    daemon.client_command(&["check", "alpha", "/"]);
+    let top = daemon.admin_command(&["top"]).assert_success().stdout;
     let invalid = "`tier` has an invalid value: the policy has the tiers free, pro (1 so far)";
     assert!(top.contains(invalid) && !top.contains("lack the attribute `tier`"), "{top}");
-    let status = daemon.admin_command(&["status"]).ok().stdout;
+    let status = daemon.admin_command(&["status"]).assert_success().stdout;
     assert!(status.contains("1 in shop for an invalid `tier`"), "{status}");
     assert!(status.contains("1 in alpha for lack of `user`"), "{status}");
     assert!(daemon.wait_for_log(r#""missing":"tier""#).contains(r#""problem":"invalid""#));
@@ -118,7 +140,9 @@ fn only_an_admin_sees_the_keys_of_an_account_and_many_identities_are_read_only_o
     let import = |rows: String| {
         let file = directory.write("keys.csv", &format!("api_key,account\n{rows}"));
         let token = directory.write("token", TOKEN);
-        daemon.admin_command(&["identity", "import", &file, "--token-file", &token]).ok();
+        daemon
+            .admin_command(&["identity", "import", &file, "--token-file", &token])
+            .assert_success();
     };
     import("s3cret,a7\nk2,a7\nk3,a8\n".to_owned());
     let named = json!({ "attribute": "api_key", "value": "s3cret" });

@@ -5,7 +5,7 @@ use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::path::Path;
 
 use tollkeeper_testkit::http::{Response, read_to_end};
-use tollkeeper_testkit::{Daemon, PATIENCE};
+use tollkeeper_testkit::{Daemon, WAIT_TIMEOUT};
 
 use super::front::{Files, Front, front};
 use super::{Gateway, NGINX};
@@ -57,7 +57,7 @@ impl Client {
     }
 
     /// `request` is a method and a path.
-    pub(super) fn ask(self, front: &Front, request: &str, headers: &[&str]) -> Response {
+    pub(super) fn send(self, front: &Front, request: &str, headers: &[&str]) -> Response {
         let usual = ["host: api.example", "connection: close", "content-length: 0"];
         let headers = [&usual[..], headers].concat().join("\r\n");
 
@@ -74,7 +74,7 @@ impl Client {
 
         let stream = runtime.block_on(socket.connect(address))?.into_std()?;
         stream.set_nonblocking(false)?;
-        stream.set_read_timeout(Some(PATIENCE))?;
+        stream.set_read_timeout(Some(WAIT_TIMEOUT))?;
         Ok(stream)
     }
 }

@@ -3,9 +3,9 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use tollkeeper_testkit::{Directory, turn};
+use tollkeeper_testkit::{Directory, lock_exclusive};
 
-use super::front::{ask, front, installed};
+use super::front::{front, installed, send_request};
 use super::ingress::INGRESS;
 use super::nodes::daemon;
 use super::upstream::Upstream;
@@ -31,18 +31,18 @@ fn token(payload: &str) -> String {
     format!("eyJhbGciOiJIUzI1NiJ9.{}.c2ln", URL_SAFE_NO_PAD.encode(payload))
 }
 
-fn try_out(gateway: &Gateway) {
-    let Some(program) = installed(gateway) else { return };
-    let _turn = turn();
-    let directory = Directory::new(&format!("carried-{}", gateway.folder));
+fn test_gateway(gateway: &Gateway) {
+    let Some(binary) = installed(gateway) else { return };
+    let _exclusive = lock_exclusive();
+    let directory = Directory::new(&format!("carried-{}", gateway.directory));
     let daemon = daemon(&directory.write("policy.toml", POLICY));
     let upstream = Upstream::start();
-    let front = front(gateway, &program, &daemon, upstream.address);
+    let front = front(gateway, &binary, &daemon, upstream.address);
     let expect = |statuses: &[u16], path: &str, headers: &[&str]| {
         let has_host = headers.iter().any(|header| header.starts_with("host:"));
         let host: &[&str] = if has_host { &[] } else { &["host: api.example"] };
         upstream.take();
-        let response = ask(front.address, path, &[host, headers].concat()).unwrap();
+        let response = send_request(front.address, path, &[host, headers].concat()).unwrap();
         assert!(statuses.contains(&response.status), "{path} {headers:?}: {response:?}");
         assert_eq!(upstream.take().len(), usize::from(response.status == 200), "{path}");
     };
@@ -66,7 +66,7 @@ fn try_out(gateway: &Gateway) {
     let long = bearer(&format!(r#"{{"pad":"{}","sub":"ann"}}"#, "x".repeat(4000)));
     is_limited("/claim", &[&long]);
     // The scripts of the other gateways name the team themselves.
-    if [CADDY, ENVOY, NGINX, TRAEFIK].iter().any(|known| known.folder == gateway.folder) {
+    if [CADDY, ENVOY, NGINX, TRAEFIK].iter().any(|known| known.directory == gateway.directory) {
         is_limited("/claim", &[&ann, "x-team: fresh"]);
         passes("/claim", &["x-team: ann"]);
     }
@@ -119,7 +119,7 @@ macro_rules! tests {
         #[test]
         #[ignore = "needs a gateway; .ci/run runs it"]
         fn $name() {
-            try_out(&$gateway);
+            test_gateway(&$gateway);
         }
     )*};
 }

@@ -83,15 +83,15 @@ impl Setup {
         Daemon::start_with(&flags)
     }
 
-    fn try_out(self) {
+    fn run(self) {
         let gateway = &self.gateway;
-        let Some(program) = installed(gateway) else { return };
+        let Some(binary) = installed(gateway) else { return };
         let Some(nginx) = installed(&NGINX) else { return };
 
         let directory = Directory::new(&std::thread::current().name().unwrap().replace(':', "-"));
         let daemon = self.daemon(&directory.write("policy.toml", &policy()));
         let changes: Vec<_> = self.changes.iter().map(|(old, new)| (*old, new.as_str())).collect();
-        let front = front_with(gateway, &program, &daemon, upstream(), &changes);
+        let front = front_with(gateway, &binary, &daemon, upstream(), &changes);
         let balancer = balancer(&nginx, &daemon, &front);
 
         each_client_has_one_counter(&balancer, &front);
@@ -109,7 +109,7 @@ impl Setup {
 }
 
 fn visit(client: Client, front: &Front, headers: &[&str]) -> u16 {
-    client.ask(front, "GET /visits", headers).status
+    client.send(front, "GET /visits", headers).status
 }
 
 fn each_client_has_one_counter(balancer: &Front, gateway: &Front) {
@@ -158,16 +158,17 @@ fn nothing_can_be_forged(client: Client, front: &Front) {
 }
 
 fn a_report_counts_for_its_client(balancer: &Front) {
-    let login = |number| Client::numbered(number).ask(balancer, "POST /login", &[]).status;
+    let login = |number| Client::numbered(number).send(balancer, "POST /login", &[]).status;
     assert_eq!(login(1), 401);
     until("the client is locked out", || login(1) == 429);
     assert_eq!(login(2), 401);
 }
 
 fn the_application_sees_what_was_counted(balancer: &Front) {
-    let ask = |headers: &[&str]| Client::numbered(1).ask(balancer, "GET /headers", headers);
+    let send_headers =
+        |headers: &[&str]| Client::numbered(1).send(balancer, "GET /headers", headers);
     let apps = ["x-app: spent", "X-APP: spent", "x-app: a, b", "x-app: a, c", "x-app: c, b"];
-    assert_eq!(apps.map(|app| ask(&[app]).status), [200, 429, 200, 200, 200]);
+    assert_eq!(apps.map(|app| send_headers(&[app]).status), [200, 429, 200, 200, 200]);
 
     for headers in [
         ["x-app: first", "x-app: spent"],
@@ -175,7 +176,7 @@ fn the_application_sees_what_was_counted(balancer: &Front) {
         ["x-app: hyphen", "x_app: spent"],
         ["x-app: host", "x-forwarded-host: spent"],
     ] {
-        let response = ask(&headers);
+        let response = send_headers(&headers);
         assert!([200, 400, 429].contains(&response.status), "{headers:?}: {response:?}");
         assert!(!response.body.lines().any(|line| line.ends_with(": spent")), "{response:?}");
     }
@@ -184,7 +185,7 @@ fn the_application_sees_what_was_counted(balancer: &Front) {
 fn preflights_pass_within_their_own_limit(gateway: &Gateway, balancer: &Front) {
     let status = |number, request, headers: &[&str]| {
         let preflight = ["origin: https://app.example", "access-control-request-method: GET"];
-        Client::numbered(number).ask(balancer, request, &[&preflight[..], headers].concat()).status
+        Client::numbered(number).send(balancer, request, &[&preflight[..], headers].concat()).status
     };
     let statuses = [1, 1, 1, 2].map(|number| status(number, "OPTIONS /headers", &[]));
     assert_eq!(statuses, [200, 200, 429, 200]);
@@ -198,7 +199,7 @@ fn preflights_pass_within_their_own_limit(gateway: &Gateway, balancer: &Front) {
 fn a_page_can_read_a_denial(balancer: &Front) {
     let headers = ["origin: https://app.example", "x-app: page"];
     let [allowed, denied] =
-        [(); 2].map(|()| Client::numbered(1).ask(balancer, "GET /headers", &headers));
+        [(); 2].map(|()| Client::numbered(1).send(balancer, "GET /headers", &headers));
     assert_eq!((allowed.status, allowed.header("access-control-allow-origin")), (200, None));
 
     assert_eq!((denied.status, &*denied.body), (429, r#"{"title": "slow down"}"#));
@@ -210,7 +211,7 @@ fn a_page_can_read_a_denial(balancer: &Front) {
 
 /// It asks the gateway itself, because the balancer would hide a second such header.
 fn a_denial_has_the_content_type_of_the_policy(gateway: &Front) {
-    let [_, denied] = [(); 2].map(|()| Client::numbered(20).ask(gateway, "GET /visits", &[]));
+    let [_, denied] = [(); 2].map(|()| Client::numbered(20).send(gateway, "GET /visits", &[]));
     let head = denied.head.to_lowercase();
     let types: Vec<_> =
         head.lines().filter_map(|line| line.strip_prefix("content-type: ")).collect();
@@ -221,14 +222,14 @@ fn a_denial_has_the_content_type_of_the_policy(gateway: &Front) {
 #[ignore = "needs a gateway; .ci/run runs it"]
 fn nginx_of_the_guide() {
     let setup = || Setup { has_tls: false, ..Setup::new(GUIDE_NGINX) };
-    setup().with_trust_of_server().try_out();
-    setup().with_real_ip().try_out();
+    setup().with_trust_of_server().run();
+    setup().with_real_ip().run();
 }
 
 #[test]
 #[ignore = "needs a gateway; .ci/run runs it"]
 fn nginx() {
-    Setup::new(NGINX).with_real_ip().try_out();
+    Setup::new(NGINX).with_real_ip().run();
 }
 
 #[test]
@@ -238,7 +239,7 @@ fn nginx_lua() {
         .with_real_ip()
         .before("ip = function", &block(GUIDE, "app = function"))
         .before("proxy_pass http://127", &block(GUIDE, "proxy_set_header X-App"))
-        .try_out();
+        .run();
 }
 
 #[test]
@@ -248,7 +249,7 @@ fn nginx_njs() {
         .with_real_ip()
         .before("attributes['@host']", &block(GUIDE, "attributes.app"))
         .before("proxy_pass http://127", &block(GUIDE, "proxy_set_header X-App"))
-        .try_out();
+        .run();
 }
 
 #[test]
@@ -259,7 +260,7 @@ fn ingress_nginx() {
         .before("lua_package_path", &ingress::real_ip(&block(guide, "enable-real-ip")))
         .before("ip = ngx.var", &block(guide, "app = ngx.var"))
         .before("access_by_lua_block", &block(guide, "proxy_set_header X-App"))
-        .try_out();
+        .run();
 }
 
 #[test]
@@ -269,20 +270,20 @@ fn haproxy() {
         .before("http-request set-var", &block(GUIDE, "set-src"))
         .before("ip = txn.f", &block(GUIDE, "app = txn"))
         .before("http-request lua.toll_check", &block(GUIDE, "set-header X-App"))
-        .try_out();
+        .run();
 }
 
 #[test]
 #[ignore = "needs a gateway; .ci/run runs it"]
 fn caddy() {
-    Setup::new(CADDY).before("max_header_size", &block(GUIDE, "trusted_proxies")).try_out();
+    Setup::new(CADDY).before("max_header_size", &block(GUIDE, "trusted_proxies")).run();
 }
 
 #[test]
 #[ignore = "needs a gateway; .ci/run runs it"]
 fn traefik() {
     let lines = format!("[entryPoints.web]\n{}", block(GUIDE, "trustedIPs"));
-    Setup::new(TRAEFIK).replace("[entryPoints.web]", &lines).with_trust_of_server().try_out();
+    Setup::new(TRAEFIK).replace("[entryPoints.web]", &lines).with_trust_of_server().run();
 }
 
 #[test]
@@ -293,25 +294,25 @@ fn envoy() {
         .before("- request_headers: { header_name: x-team", &block("envoy", "descriptor_key: app"))
         .before("virtual_hosts:", &block("envoy", "request_headers_to_add"))
         .before("route_config:", &block("envoy", "headers_with_underscores_action"))
-        .try_out();
+        .run();
 }
 
 /// It counts by tenant, so no address matters.
 #[test]
 #[ignore = "needs a gateway; .ci/run runs it"]
 fn envoy_ai() {
-    let Some(program) = installed(&ENVOY_AI) else { return };
+    let Some(binary) = installed(&ENVOY_AI) else { return };
     let Some(nginx) = installed(&NGINX) else { return };
 
     let directory = Directory::new("deployed-envoy-ai");
     let policy = envoy_ai::policy().replace("1000/min\"", "50/day\", align = \"first\"");
     let daemon = daemon(&directory.write("policy.toml", &policy));
-    let front = front(&ENVOY_AI, &program, &daemon, upstream());
+    let front = front(&ENVOY_AI, &binary, &daemon, upstream());
     let balancer = balancer(&nginx, &daemon, &front);
 
-    let call = |number, tenant| Client::numbered(number).ask(&balancer, "POST /calls", &[tenant]);
+    let call = |number, tenant| Client::numbered(number).send(&balancer, "POST /calls", &[tenant]);
     until("the tokens are used up", || call(1, "x-tenant-id: ada").status == 429);
     assert_eq!(call(2, "x-tenant-id: ada").status, 429);
     assert_eq!(call(1, "x-tenant-id: bob").status, 200);
-    assert_eq!(Client::numbered(1).ask(&balancer, "OPTIONS /calls", &[]).status, 200);
+    assert_eq!(Client::numbered(1).send(&balancer, "OPTIONS /calls", &[]).status, 200);
 }

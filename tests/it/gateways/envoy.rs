@@ -8,9 +8,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use tollkeeper_testkit::{Daemon, eventually, http, turn};
+use tollkeeper_testkit::{Daemon, eventually, http, lock_exclusive};
 
-use super::front::{Front, ask, front, front_with, installed, request};
+use super::front::{Front, front, front_with, installed, request, send_request};
 use super::nodes::daemon;
 use super::upstream::upstream;
 use super::{ENVOY, Gateway, ROOT};
@@ -27,30 +27,30 @@ const CLIENTS: u64 = 24;
 #[test]
 #[ignore = "needs a gateway; .ci/run runs it"]
 fn pages_headers_failure_mode_and_permits() {
-    let Some(program) = installed(&ENVOY) else { return };
-    let _turn = turn();
-    let (gateway, program) = (&ENVOY, &program);
-    pages(gateway, program);
-    own_headers(gateway, program);
-    missing_descriptors(gateway, program);
-    deny_mode(gateway, program);
-    permits(gateway, program);
+    let Some(binary) = installed(&ENVOY) else { return };
+    let _exclusive = lock_exclusive();
+    let (gateway, binary) = (&ENVOY, &binary);
+    pages(gateway, binary);
+    own_headers(gateway, binary);
+    missing_descriptors(gateway, binary);
+    deny_mode(gateway, binary);
+    permits(gateway, binary);
 }
 
 fn policy(gateway: &Gateway, name: &str, text: &str) -> String {
-    let folder = Path::new(env!("CARGO_TARGET_TMPDIR"));
-    let path = folder.join(format!("{}-{name}-{}.toml", gateway.folder, std::process::id()));
+    let directory = Path::new(env!("CARGO_TARGET_TMPDIR"));
+    let path = directory.join(format!("{}-{name}-{}.toml", gateway.directory, std::process::id()));
     std::fs::write(&path, text).unwrap();
     path.to_str().unwrap().to_owned()
 }
 
 /// Tests the API page of `generate.toml`, and that different spellings of a path match the same
 /// route.
-fn pages(gateway: &Gateway, program: &Path) {
+fn pages(gateway: &Gateway, binary: &Path) {
     let daemon = daemon(&format!("{ROOT}/examples/policies"));
-    let front = front(gateway, program, &daemon, upstream());
+    let front = front(gateway, binary, &daemon, upstream());
     let generate = |path: &str, user: &str| {
-        ask(front.address, path, &[GENERATE, &format!("x-user: {user}")]).unwrap()
+        send_request(front.address, path, &[GENERATE, &format!("x-user: {user}")]).unwrap()
     };
     // If the window ends during the test, three more requests pass.
     let answers: Vec<_> = (0..7).map(|_| generate("/txt2img", "u1")).collect();
@@ -75,11 +75,12 @@ fn pages(gateway: &Gateway, program: &Path) {
     // user.
     assert_eq!(generate("/img2img", "u1").status, 200);
     assert_eq!(generate("/txt2img", "u2").status, 200);
-    assert_eq!(ask(front.address, "/txt2img", &[GENERATE]).unwrap().status, 429);
+    assert_eq!(send_request(front.address, "/txt2img", &[GENERATE]).unwrap().status, 429);
     // All these paths match the same route.
     let forms = ["/v1/images", "/v1/images?a=/b", "/v1/images/", "//v1///images", "/v1/./im%61ges"];
     for (index, form) in forms.into_iter().enumerate() {
-        let response = ask(front.address, form, &["host: api.example", "x-team: paths"]).unwrap();
+        let response =
+            send_request(front.address, form, &["host: api.example", "x-team: paths"]).unwrap();
         let left = response.header("x-ratelimit-remaining").unwrap_or("none").parse::<usize>();
         // One unit may have returned in the meantime.
         assert!(left.is_ok_and(|left| (119 - index..120).contains(&left)), "{form}: {response:?}");
@@ -87,7 +88,7 @@ fn pages(gateway: &Gateway, program: &Path) {
 }
 
 /// If the policy defines no headers, Envoy makes its own from our answer. They must be correct.
-fn own_headers(gateway: &Gateway, program: &Path) {
+fn own_headers(gateway: &Gateway, binary: &Path) {
     let text = "schema = 1\n[api.media.limit]\ncalls = { per = [\"team\"], sliding = \"5/min\" }\n\
                 slow = { per = [\"team\"], bucket = \"100/hour burst 50\" }\n";
     let path = policy(gateway, "own", text);
@@ -96,7 +97,7 @@ fn own_headers(gateway: &Gateway, program: &Path) {
         ("# enable_x_ratelimit_headers", "enable_x_ratelimit_headers"),
         ("# enable_retry_after_header", "enable_retry_after_header"),
     ];
-    let front = front_with(gateway, program, &daemon, upstream(), &on);
+    let front = front_with(gateway, binary, &daemon, upstream(), &on);
     for index in 0..6 {
         let response = request(front.address, "t1").unwrap();
         let limit = response.header("x-ratelimit-limit");
@@ -115,7 +116,7 @@ fn own_headers(gateway: &Gateway, program: &Path) {
 /// A request may lack a header that an action in Envoy's config names. By default Envoy then leaves
 /// out the whole descriptor. If no descriptor is left, it does not ask the server, and the request
 /// passes regardless of the policy. With `skip_if_absent` it does ask, and the request is denied.
-fn missing_descriptors(gateway: &Gateway, program: &Path) {
+fn missing_descriptors(gateway: &Gateway, binary: &Path) {
     const SENT: &str = "descriptor_key: team, skip_if_absent: true";
     const LEFT_OUT: &str = "descriptor_key: team";
     const ALSO_ALL: &str = "rate_limits: &rate_limits\n                  - actions:\n                    \
@@ -126,26 +127,27 @@ fn missing_descriptors(gateway: &Gateway, program: &Path) {
     let path = policy(gateway, "missing", text);
     let daemon = daemon(&path);
     // Not the requests, which include Envoy's health checks.
-    let asked = || daemon.metric_sum("tollkeeper_checks_total");
-    let ask_without =
-        |front: &Front| ask(front.address, "/v1/images", &["host: api.example"]).unwrap().status;
+    let checks = || daemon.metric_sum("tollkeeper_checks_total");
+    let send_without_descriptors = |front: &Front| {
+        send_request(front.address, "/v1/images", &["host: api.example"]).unwrap().status
+    };
     for (changes, case) in [
         (&[][..], "skip_if_absent"),
         (&[(SENT, LEFT_OUT)], "left out"),
         (&[(SENT, LEFT_OUT), ("rate_limits: &rate_limits", ALSO_ALL)], "one of two left out"),
     ] {
-        let front = front_with(gateway, program, &daemon, upstream(), changes);
-        let before = asked();
-        let statuses: Vec<u16> = (0..70).map(|_| ask_without(&front)).collect();
+        let front = front_with(gateway, binary, &daemon, upstream(), changes);
+        let before = checks();
+        let statuses: Vec<u16> = (0..70).map(|_| send_without_descriptors(&front)).collect();
         let passed = statuses.iter().filter(|status| **status == 200).count();
         // A request from the start of the gateway may be counted late, so this is rounded.
-        let asked = (asked() - before + 5) / 10 * 10;
+        let checks = (checks() - before + 5) / 10 * 10;
         match case {
-            "skip_if_absent" => assert_eq!((passed, asked), (0, 70), "{case}: {statuses:?}"),
-            "left out" => assert_eq!((passed, asked), (70, 0), "{case}: {statuses:?}"),
+            "skip_if_absent" => assert_eq!((passed, checks), (0, 70), "{case}: {statuses:?}"),
+            "left out" => assert_eq!((passed, checks), (70, 0), "{case}: {statuses:?}"),
             // The requests at the start have used some of the sixty units.
             _ => {
-                assert!((1..60).contains(&passed) && asked == 70, "{case}: {passed}, {asked}");
+                assert!((1..60).contains(&passed) && checks == 70, "{case}: {passed}, {checks}");
                 assert!(statuses[..passed].iter().all(|status| *status == 200), "{statuses:?}");
             }
         }
@@ -154,34 +156,34 @@ fn missing_descriptors(gateway: &Gateway, program: &Path) {
 }
 
 /// With `failure_mode_deny`, Envoy denies requests when the server is gone.
-fn deny_mode(gateway: &Gateway, program: &Path) {
+fn deny_mode(gateway: &Gateway, binary: &Path) {
     let daemon = daemon(&format!("{ROOT}/examples/policies/media.toml"));
     let deny = [("failure_mode_deny: false", "failure_mode_deny: true")];
-    let front = front_with(gateway, program, &daemon, upstream(), &deny);
+    let front = front_with(gateway, binary, &daemon, upstream(), &deny);
     // A domain that the policy does not have is an error, not a decision.
-    let unknown = ask(front.address, "/txt2img", &[GENERATE]).unwrap();
+    let unknown = send_request(front.address, "/txt2img", &[GENERATE]).unwrap();
     assert_eq!(unknown.status, 500, "{unknown:?}");
     drop(daemon);
     assert_eq!(request(front.address, "t1").unwrap().status, 500);
 }
 
 /// A slow upstream server that records how many requests it had at once.
-fn counting_upstream(most: &Arc<AtomicU64>) -> SocketAddr {
+fn counting_upstream(peak: &Arc<AtomicU64>) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
-    let (live, most) = (Arc::new(AtomicU64::new(0)), Arc::clone(most));
+    let (live, peak) = (Arc::new(AtomicU64::new(0)), Arc::clone(peak));
     std::thread::spawn(move || {
         for stream in listener.incoming().flatten() {
-            let (live, most) = (Arc::clone(&live), Arc::clone(&most));
-            std::thread::spawn(move || serve_slowly(stream, &live, &most));
+            let (live, peak) = (Arc::clone(&live), Arc::clone(&peak));
+            std::thread::spawn(move || serve_slowly(stream, &live, &peak));
         }
     });
     address
 }
 
-fn serve_slowly(mut stream: TcpStream, live: &AtomicU64, most: &AtomicU64) {
+fn serve_slowly(mut stream: TcpStream, live: &AtomicU64, peak: &AtomicU64) {
     let mut reader = BufReader::new(stream.try_clone().unwrap());
-    for turn in 0_u64.. {
+    for iteration in 0_u64.. {
         let mut line = String::new();
         while reader.read_line(&mut line).is_ok_and(|bytes| bytes > 2) {
             line.clear();
@@ -189,8 +191,8 @@ fn serve_slowly(mut stream: TcpStream, live: &AtomicU64, most: &AtomicU64) {
         if line.is_empty() {
             return;
         }
-        most.fetch_max(live.fetch_add(1, Ordering::SeqCst) + 1, Ordering::SeqCst);
-        std::thread::sleep(Duration::from_micros(random(turn) % 6000));
+        peak.fetch_max(live.fetch_add(1, Ordering::SeqCst) + 1, Ordering::SeqCst);
+        std::thread::sleep(Duration::from_micros(random(iteration) % 6000));
         live.fetch_sub(1, Ordering::SeqCst);
         if stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\nhello").is_err() {
             return;
@@ -209,20 +211,20 @@ fn random(seed: u64) -> u64 {
 /// Number of free slots, asked without Envoy.
 fn free_slots(daemon: &Daemon) -> u64 {
     let body = r#"{"api":"media","method":"GET","path":"/","attributes":{"team":"t1"},"cost":0}"#;
-    let peeked = http::post(daemon.serves("http"), "/v1/peek", body).json();
+    let peeked = http::post(daemon.address_for("http"), "/v1/peek", body).json();
     peeked["limits"][0]["remaining"].as_u64().unwrap()
 }
 
 /// The slots of a concurrency limit are released when a request ends, is denied, or is given up at
 /// any time.
-fn permits(gateway: &Gateway, program: &Path) {
+fn permits(gateway: &Gateway, binary: &Path) {
     let text = format!(
         "schema = 1\n[api.media.limit]\n\
          slots = {{ per = [\"team\"], concurrent = {SLOTS}, lease = \"1hour\", retry_after = \"1s\" }}\n"
     );
     let path = policy(gateway, "permits", &text);
-    let (daemon, most) = (daemon(&path), Arc::new(AtomicU64::new(0)));
-    let front = front(gateway, program, &daemon, counting_upstream(&most));
+    let (daemon, peak) = (daemon(&path), Arc::new(AtomicU64::new(0)));
+    let front = front(gateway, binary, &daemon, counting_upstream(&peak));
     let address = front.address;
     let requests = test_effort(1_200, 10_000);
     let all_free = |what: &str| {
@@ -249,11 +251,11 @@ fn permits(gateway: &Gateway, program: &Path) {
     });
     all_free("after requests that ended normally");
     let (passed, denied) = (passed.into_inner(), denied.into_inner());
-    let at_once = most.load(Ordering::SeqCst);
+    let at_once = peak.load(Ordering::SeqCst);
     assert!(passed > 0 && denied > 0 && at_once <= SLOTS, "{passed} {denied} {at_once}");
     println!(
         "{}: {passed} passed and {denied} were denied in {:?}, at most {at_once} of {SLOTS} at once",
-        gateway.folder,
+        gateway.directory,
         began.elapsed()
     );
 
@@ -261,8 +263,8 @@ fn permits(gateway: &Gateway, program: &Path) {
     std::thread::scope(|scope| {
         for client in 0..CLIENTS {
             scope.spawn(move || {
-                for turn in 0..requests / CLIENTS {
-                    let chance = random(client << 32 | turn);
+                for iteration in 0..requests / CLIENTS {
+                    let chance = random(client << 32 | iteration);
                     let mut stream = TcpStream::connect(address).unwrap();
                     let text = "POST /v1/images HTTP/1.1\r\nHost: x\r\nX-Team: t1\r\n\
                                 Content-Length: 0\r\n\r\n";
@@ -277,7 +279,7 @@ fn permits(gateway: &Gateway, program: &Path) {
     all_free("after requests that were given up");
     println!(
         "{}: {requests} requests given up in {:?}, no slot lost",
-        gateway.folder,
+        gateway.directory,
         began.elapsed()
     );
     let _ = std::fs::remove_file(path);

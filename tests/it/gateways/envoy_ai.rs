@@ -5,23 +5,24 @@ use std::io::{BufRead, BufReader, Write};
 use std::net::{SocketAddr, TcpListener};
 use std::time::{Duration, Instant};
 
-use tollkeeper_testkit::{Directory, command, run, turn, until};
+use tollkeeper_testkit::{Directory, command, lock_exclusive, run, until};
 
-use super::front::{ask, front, installed};
+use super::front::{front, installed, send_request};
 use super::nodes::{cluster, daemon};
 use super::odd::Post;
-use super::three_nodes::{Laws, kill_next};
+use super::three_nodes::{Invariants, kill_next};
 use super::upstream::{TOKENS, Upstream};
 use super::{ENVOY, Gateway, ROOT};
 
 const WINDOW: Duration = Duration::from_secs(10);
 
-pub(super) const ENVOY_AI: Gateway = Gateway { folder: "envoy-ai", ..ENVOY };
+pub(super) const ENVOY_AI: Gateway = Gateway { directory: "envoy-ai", ..ENVOY };
 
 /// The rules of the example, imported. They give each tenant 1,000 tokens a minute.
 pub(super) fn policy() -> String {
     let rules = format!("{ROOT}/examples/gateways/envoy-ai/ratelimit.yaml");
-    let imported = run(&mut command(["policy", "import", "envoy", "--debt", &rules])).ok();
+    let imported =
+        run(&mut command(["policy", "import", "envoy", "--debt", &rules])).assert_success();
     assert_eq!(imported.stderr, "");
     imported.stdout
 }
@@ -47,20 +48,20 @@ fn model() -> SocketAddr {
 #[test]
 #[ignore = "needs a gateway; .ci/run runs it"]
 fn tokens_are_charged_when_the_stream_ends_and_deny_until_the_window_ends() {
-    let Some(program) = installed(&ENVOY_AI) else { return };
-    let _turn = turn();
+    let Some(binary) = installed(&ENVOY_AI) else { return };
+    let _exclusive = lock_exclusive();
     // The window is short, and it opens with the first charge, so the test knows when it ends.
     let window = format!("/{}s\", align = \"first\"", WINDOW.as_secs());
     let directory = Directory::new("envoy-ai");
     let daemon = daemon(&directory.write("p.toml", &policy().replace("/min\"", &window)));
-    let front = front(&ENVOY_AI, &program, &daemon, model());
+    let front = front(&ENVOY_AI, &binary, &daemon, model());
     // Not the requests, which include Envoy's health checks.
     let calls = || daemon.metric_sum("tollkeeper_checks_total");
     // The tokens that were left when the request began, or `None` if it is denied.
     let chat = |tenant: &str| {
         let before = calls();
         let headers = ["host: ai.example", &format!("x-tenant-id: {tenant}")];
-        let response = ask(front.address, "/v1/chat/completions", &headers).unwrap();
+        let response = send_request(front.address, "/v1/chat/completions", &headers).unwrap();
         if response.status == 429 {
             return None;
         }
@@ -90,28 +91,28 @@ fn tokens_are_charged_when_the_stream_ends_and_deny_until_the_window_ends() {
 #[test]
 #[ignore = "needs a gateway; .ci/run runs it"]
 fn with_three_nodes() {
-    let Some(program) = installed(&ENVOY_AI) else { return };
-    let _turn = turn();
+    let Some(binary) = installed(&ENVOY_AI) else { return };
+    let _exclusive = lock_exclusive();
     let policy = policy().replace("/min\"", "/day\", align = \"first\"");
     let (mut fleet, upstream) = (cluster("envoy-ai", &policy), Upstream::start());
-    let front = front(&ENVOY_AI, &program, fleet.node(0), upstream.address);
-    let laws = Laws { front: front.address, upstream };
-    let spend = |team: &str, least: usize| {
+    let front = front(&ENVOY_AI, &binary, fleet.node(0), upstream.address);
+    let invariants = Invariants { front: front.address, upstream };
+    let spend = |team: &str, min_requests: usize| {
         let passes = || Post::default().send(front.address, team.as_bytes()) != Some(429);
         until("the tokens are used up", || !passes());
-        assert!(laws.upstream.take().len() >= least, "{team}");
+        assert!(invariants.upstream.take().len() >= min_requests, "{team}");
     };
     let quota = 1000 / TOKENS;
     spend("spent", quota);
-    laws.ordinary_requests_pass(|team| spend(team, quota - 1));
-    laws.nothing_passes_over_the_quota();
-    laws.odd_teams_are_counted(10 * quota);
-    laws.a_failed_post_is_sent_once();
-    laws.checks_follow_the_leader(&fleet);
+    invariants.ordinary_requests_pass(|team| spend(team, quota - 1));
+    invariants.nothing_passes_over_the_quota();
+    invariants.odd_teams_are_counted(10 * quota);
+    invariants.a_failed_post_is_sent_once();
+    invariants.checks_follow_the_leader(&fleet);
     for round in 0..2 {
         kill_next(&mut fleet);
-        assert_eq!(laws.passing("spent", 60), 0, "with {:?}", fleet.running());
+        assert_eq!(invariants.passing("spent", 60), 0, "with {:?}", fleet.running());
         spend(&format!("fresh-{round}"), quota);
-        laws.checks_reach_the_leader(&fleet);
+        invariants.checks_reach_the_leader(&fleet);
     }
 }

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 use tollkeeper_testkit::http::{self, Response};
-use tollkeeper_testkit::{Daemon, Directory, eventually, reserve, skipped};
+use tollkeeper_testkit::{Daemon, Directory, eventually, report_skipped, reserve};
 
 use super::nodes::certificates;
 use super::{Gateway, ROOT};
@@ -25,13 +25,13 @@ pub(super) type Files = BTreeMap<String, String>;
 pub(super) struct Front {
     pub(super) address: SocketAddr,
     process: Child,
-    folder: Directory,
+    directory: Directory,
 }
 
 impl Front {
     /// A file that the gateway has written.
     pub(super) fn file(&self, name: &str) -> String {
-        std::fs::read_to_string(self.folder.0.join(name)).unwrap_or_default()
+        std::fs::read_to_string(self.directory.0.join(name)).unwrap_or_default()
     }
 }
 
@@ -40,7 +40,7 @@ impl Drop for Front {
         let _ = self.process.kill();
         let _ = self.process.wait();
         for name in ["log", "error.log"].iter().filter(|_| std::thread::panicking()) {
-            let log = std::fs::read(self.folder.0.join(name)).unwrap_or_default();
+            let log = std::fs::read(self.directory.0.join(name)).unwrap_or_default();
             let log = String::from_utf8_lossy(&log);
             let lines: Vec<&str> = log.lines().collect();
             for line in &lines[lines.len().saturating_sub(12)..] {
@@ -52,54 +52,57 @@ impl Drop for Front {
 
 /// Uploads an image, which `media.toml` limits.
 pub(super) fn request(address: SocketAddr, team: &str) -> std::io::Result<Response> {
-    ask(address, "/v1/images?size=1", &["host: api.example", &format!("x-team: {team}")])
+    send_request(address, "/v1/images?size=1", &["host: api.example", &format!("x-team: {team}")])
 }
 
-pub(super) fn ask(address: SocketAddr, path: &str, headers: &[&str]) -> std::io::Result<Response> {
-    http::ask(address, "POST", path, headers, "")
+pub(super) fn send_request(
+    address: SocketAddr,
+    path: &str,
+    headers: &[&str],
+) -> std::io::Result<Response> {
+    http::send_request(address, "POST", path, headers, "")
 }
 
 /// Finds a gateway's program, or skips the test if it is not installed.
 pub(super) fn installed(gateway: &Gateway) -> Option<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     // Debian installs servers in a folder that is only on root's PATH.
-    let folders = std::env::split_paths(&path).chain([PathBuf::from("/usr/sbin")]);
-    let mut programs = folders.flat_map(|folder| folder.join(gateway.program).canonicalize());
-    let program = programs.find(|program| {
-        gateway.modules.iter().all(|module| usr(program).join(MODULES).join(module).exists())
+    let directories = std::env::split_paths(&path).chain([PathBuf::from("/usr/sbin")]);
+    let mut programs =
+        directories.flat_map(|directory| directory.join(gateway.binary).canonicalize());
+    let binary = programs.find(|binary| {
+        gateway.modules.iter().all(|module| usr(binary).join(MODULES).join(module).exists())
     });
-    if program.is_none() {
-        let why = format!(
-            "there is no {}",
-            [&[gateway.program], gateway.modules].concat().join(" with ")
-        );
+    if binary.is_none() {
+        let why =
+            format!("there is no {}", [&[gateway.binary], gateway.modules].concat().join(" with "));
         let all = std::env::var("TOLLKEEPER_GATEWAYS").is_ok_and(|which| which == "all");
         assert!(!all, "{why}");
-        skipped(&why);
+        report_skipped(&why);
     }
-    program
+    binary
 }
 
 /// The /usr of a program. It is elsewhere if the program's package was only unpacked.
-fn usr(program: &Path) -> &Path {
-    program.ancestors().nth(2).unwrap_or(program)
+fn usr(binary: &Path) -> &Path {
+    binary.ancestors().nth(2).unwrap_or(binary)
 }
 
 /// Starts a gateway with its example config, and waits until it serves. `first` is the node at
 /// 127.0.0.1.
 pub(super) fn front(
     gateway: &Gateway,
-    program: &Path,
+    binary: &Path,
     first: &Daemon,
     upstream: SocketAddr,
 ) -> Front {
-    front_with(gateway, program, first, upstream, &[])
+    front_with(gateway, binary, first, upstream, &[])
 }
 
 /// Like [`front`], with changes to the config.
 pub(super) fn front_with(
     gateway: &Gateway,
-    program: &Path,
+    binary: &Path,
     first: &Daemon,
     upstream: SocketAddr,
     changes: &[(&str, &str)],
@@ -110,12 +113,12 @@ pub(super) fn front_with(
         ("8079", own[1]),
         ("9000", upstream),
         ("7440", first.address),
-        ("7443", first.serves("http")),
-        ("8081", first.serves("rls")),
+        ("7443", first.address_for("http")),
+        ("8081", first.address_for("rls")),
     ];
-    let folder = Directory::new(&format!("gateway-{}-{}", gateway.folder, own[0].port()));
-    std::os::unix::fs::symlink(certificates("gateway"), folder.0.join("gateway")).unwrap();
-    let usr = usr(program).display();
+    let directory = Directory::new(&format!("gateway-{}-{}", gateway.directory, own[0].port()));
+    std::os::unix::fs::symlink(certificates("gateway"), directory.0.join("gateway")).unwrap();
+    let usr = usr(binary).display();
     for (name, text) in files(gateway) {
         let text = with_ports(&text, &ports)
             .replace(&format!("/usr/{MODULES}"), &format!("{usr}/{MODULES}"))
@@ -126,16 +129,16 @@ pub(super) fn front_with(
             .replace("timeout: 0.1s", "timeout: 0.5s")
             .replace("timeout: 0.2s", "timeout: 0.5s");
         let text = changes.iter().fold(text, |text, (old, new)| text.replace(old, new));
-        folder.write(&name, &text);
+        directory.write(&name, &text);
     }
-    let log = std::fs::File::create(folder.0.join("log")).unwrap();
+    let log = std::fs::File::create(directory.0.join("log")).unwrap();
     let arguments = gateway.arguments.iter();
     let libraries = format!("lib/{}-linux-gnu", std::env::consts::ARCH);
-    let process = Command::new(program)
-        .args(arguments.map(|text| text.replace("DIR", folder.0.to_str().unwrap())))
-        .current_dir(&folder.0)
+    let process = Command::new(binary)
+        .args(arguments.map(|text| text.replace("DIR", directory.0.to_str().unwrap())))
+        .current_dir(&directory.0)
         .envs(gateway.environment.iter().copied())
-        .env("HOME", &folder.0)
+        .env("HOME", &directory.0)
         .env("LD_LIBRARY_PATH", format!("{usr}/{libraries}:{usr}/../{libraries}"))
         .env("LUA_PATH", format!("{usr}/share/lua/5.1/?.lua;;"))
         .stdin(Stdio::null())
@@ -143,10 +146,10 @@ pub(super) fn front_with(
         .stderr(log)
         .spawn()
         .unwrap();
-    let mut front = Front { address: own[0], process, folder };
+    let mut front = Front { address: own[0], process, directory };
     // These requests are those of another team, so that they use up no quota of a test.
     eventually(|| {
-        assert_eq!(front.process.try_wait().unwrap(), None, "{} has ended", gateway.folder);
+        assert_eq!(front.process.try_wait().unwrap(), None, "{} has ended", gateway.directory);
         match request(front.address, "warm") {
             Ok(response) if response.status == 200 => Ok(()),
             other => Err(other),
@@ -156,7 +159,7 @@ pub(super) fn front_with(
 }
 
 pub(super) fn files(gateway: &Gateway) -> Files {
-    let own = std::fs::read_dir(format!("{ROOT}/examples/gateways/{}", gateway.folder)).unwrap();
+    let own = std::fs::read_dir(format!("{ROOT}/examples/gateways/{}", gateway.directory)).unwrap();
     let own = own.map(|entry| entry.unwrap().path()).filter(|file| file.is_file());
 
     let mut files = Files::new();
@@ -170,7 +173,7 @@ pub(super) fn files(gateway: &Gateway) -> Files {
 
 /// The text of an example's file, after the gateway's script if the file is its config.
 fn example(gateway: &Gateway, file: &Path) -> String {
-    let is_config = file.file_stem().is_some_and(|stem| stem == gateway.program);
+    let is_config = file.file_stem().is_some_and(|stem| stem == gateway.binary);
     let Some(script) = gateway.sed_script.filter(|_| is_config) else {
         return std::fs::read_to_string(file).unwrap();
     };

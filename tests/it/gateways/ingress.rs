@@ -1,16 +1,16 @@
 //! The recipe for ingress-nginx, in a plain nginx. This file does the controller's part: it puts the
 //! snippets of `values.yaml` among the directives that the template of version 1.15 has around them.
 
-use tollkeeper_testkit::{Directory, turn, until};
+use tollkeeper_testkit::{Directory, lock_exclusive, until};
 
-use super::front::{Files, ask, front, front_with, installed};
+use super::front::{Files, front, front_with, installed, send_request};
 use super::guides::block;
 use super::nodes::daemon;
 use super::upstream::upstream;
 use super::{Gateway, NGINX_LUA, ROOT, one_node};
 
 pub(super) const INGRESS: Gateway = Gateway {
-    folder: "ingress-nginx",
+    directory: "ingress-nginx",
     prepare: act_as_controller,
     reports: false,
     releases: false,
@@ -86,14 +86,14 @@ pub(super) fn real_ip(keys: &str) -> String {
 #[test]
 #[ignore = "needs a gateway; .ci/run runs it"]
 fn the_client_gets_the_status_headers_and_body_of_the_policy() {
-    let Some(program) = installed(&INGRESS) else { return };
-    let _turn = turn();
+    let Some(binary) = installed(&INGRESS) else { return };
+    let _exclusive = lock_exclusive();
     let daemon = daemon(&format!("{ROOT}/examples/policies/media.toml"));
-    let front = front(&INGRESS, &program, &daemon, upstream());
+    let front = front(&INGRESS, &binary, &daemon, upstream());
 
     one_node::burst(&INGRESS, front.address);
-    one_node::refuse_unknown_keys(&INGRESS, &program);
-    one_node::deny_without_server(&INGRESS, &program);
+    one_node::refuse_unknown_keys(&INGRESS, &binary);
+    one_node::deny_without_server(&INGRESS, &binary);
 }
 
 #[test]
@@ -105,13 +105,14 @@ teams = { on = "/private", per = ["team"], bucket = "1/day" }
 paths = { on = ["/errors", "/unlisted"], per = ["route"], bucket = "1/day" }
 jobs  = { on = "/jobs", concurrent = 1, lease = "1hour" }
 "#;
-    let Some(program) = installed(&INGRESS) else { return };
+    let Some(binary) = installed(&INGRESS) else { return };
     let directory = Directory::new("ingress-annotations");
     let daemon = daemon(&directory.write("policy.toml", POLICY));
     let verified_team = block("ingress-nginx", "authHeader0");
     let changes = [("team = ngx.var.http_x_team,", verified_team.as_str())];
-    let front = front_with(&INGRESS, &program, &daemon, upstream(), &changes);
-    let status = |path, headers: &[&str]| ask(front.address, path, headers).unwrap().status;
+    let front = front_with(&INGRESS, &binary, &daemon, upstream(), &changes);
+    let status =
+        |path, headers: &[&str]| send_request(front.address, path, headers).unwrap().status;
 
     assert_eq!(["/private", "/any", "/unlisted/any"].map(|path| status(path, &[])), [401; 3]);
     assert_eq!(status("/private", &["cookie: a=1"]), 200);

@@ -2,7 +2,7 @@
 
 use tollkeeper_testkit::{Directory, eventually};
 
-use super::front::{ask, front_with, installed};
+use super::front::{front_with, installed, send_request};
 use super::nodes::daemon;
 use super::upstream::upstream;
 use super::{Gateway, NGINX, NGINX_LUA, NGINX_NJS};
@@ -14,21 +14,21 @@ const LIMITS: [&str; 3] = [
     "running = { per = ['team'], concurrent = 9, lease = '1min' }",
 ];
 
-fn try_out(gateway: &Gateway, directive: &str) {
-    let Some(program) = installed(gateway) else { return };
+fn test_gateway(gateway: &Gateway, directive: &str) {
+    let Some(binary) = installed(gateway) else { return };
     for limit in LIMITS {
-        let directory = Directory::new(&format!("logged-{}", gateway.folder));
+        let directory = Directory::new(&format!("logged-{}", gateway.directory));
         let policy = format!(
             "schema = 1\n[api.media.limit]\n\
              once = {{ on = '/once', per = ['team'], bucket = '1/day' }}\n{limit}\n"
         );
         let daemon = daemon(&directory.write("policy.toml", &policy));
         let changes = [("access_log off;", directive)];
-        let front = front_with(gateway, &program, &daemon, upstream(), &changes);
+        let front = front_with(gateway, &binary, &daemon, upstream(), &changes);
 
         let mut lines = Vec::new();
         let mut send = |path: &str, headers: &[&str]| {
-            let response = ask(front.address, path, headers).unwrap();
+            let response = send_request(front.address, path, headers).unwrap();
             lines.push(format!("\"POST {path} HTTP/1.1\" {} ", response.status));
             response.status
         };
@@ -51,17 +51,17 @@ fn try_out(gateway: &Gateway, directive: &str) {
 #[test]
 #[ignore = "needs a gateway; .ci/run runs it"]
 fn nginx_logs_the_status_of_the_client() {
-    try_out(&NGINX, "access_log access.log client;");
+    test_gateway(&NGINX, "access_log access.log client;");
 }
 
 #[test]
 #[ignore = "needs a gateway; .ci/run runs it"]
 fn nginx_lua_logs_the_status_of_the_client() {
-    try_out(&NGINX_LUA, "access_log access.log;");
+    test_gateway(&NGINX_LUA, "access_log access.log;");
 }
 
 #[test]
 #[ignore = "needs a gateway; .ci/run runs it"]
 fn nginx_njs_logs_the_status_of_the_client() {
-    try_out(&NGINX_NJS, "access_log access.log;");
+    test_gateway(&NGINX_NJS, "access_log access.log;");
 }

@@ -2,9 +2,9 @@
 
 use std::net::{SocketAddr, TcpListener};
 
-use tollkeeper_testkit::{Daemon, Directory, turn, until};
+use tollkeeper_testkit::{Daemon, Directory, lock_exclusive, until};
 
-use super::front::{ask, front_with, installed};
+use super::front::{front_with, installed, send_request};
 use super::nodes::{certificates, daemon};
 use super::upstream::upstream;
 use super::{Gateway, HAPROXY, NGINX_LUA};
@@ -23,18 +23,18 @@ fn in_each_host(changes: &[(&str, &str)], test: impl Fn(SocketAddr)) {
 }
 
 fn in_host(gateway: &Gateway, changes: &[(&str, &str)], test: impl Fn(SocketAddr)) {
-    let Some(program) = installed(gateway) else { return };
-    let _turn = turn();
-    println!("in {}", gateway.folder);
+    let Some(binary) = installed(gateway) else { return };
+    let _exclusive = lock_exclusive();
+    println!("in {}", gateway.directory);
     let name = std::thread::current().name().unwrap().replace(':', "-");
     let directory = Directory::new(&format!("{name}-policy"));
     let daemon = daemon(&directory.write("policy.toml", POLICY));
-    let front = front_with(gateway, &program, &daemon, upstream(), changes);
+    let front = front_with(gateway, &binary, &daemon, upstream(), changes);
     test(front.address);
 }
 
 fn status(front: SocketAddr, path: &str, team: &str) -> u16 {
-    ask(front, path, &["host: api.example", &format!("x-team: {team}")]).unwrap().status
+    send_request(front, path, &["host: api.example", &format!("x-team: {team}")]).unwrap().status
 }
 
 /// Regression: requests with a value of more than 1,024 bytes were denied.
@@ -102,7 +102,7 @@ fn first_node(directory: &Directory, limit: &str) -> (Daemon, String) {
 /// Regression: it went on to the next node after each local allow, and got the limit again there.
 #[test]
 #[ignore = "needs a gateway; .ci/run runs it"]
-fn the_client_stays_with_a_node_that_has_no_room() {
+fn the_client_stays_with_a_node_that_has_no_capacity() {
     let directory = Directory::new("lua-no-room");
     let (_node, nodes) = first_node(&directory, "bucket = '1/day burst 2', max_keys = 1");
     // The request that waits for the gateway takes the only counter.
@@ -123,7 +123,9 @@ fn a_request_that_passed_without_an_answer_is_reported() {
         assert_eq!(status(front, "/calls", "t"), 200);
         let peek = ["peek", "media", "POST /calls", "team=t"];
         let tls = ["--tls", &certificates("gateway")];
-        until("the report is counted", || node.ask(&[&peek[..], &tls].concat()).code == 1);
+        until("the report is counted", || {
+            node.client_command(&[&peek[..], &tls].concat()).code == 1
+        });
     });
 }
 

@@ -19,21 +19,21 @@ fn an_allow_leads_to_a_named_location_and_the_log_says_what_nginx_cannot_do() {
     let directory = Directory::new("nginx-route");
     let policy = directory.write("policy.toml", POLICY);
     let daemon = serve_policy(&policy, &["--http-trusted", "127.0.0.1"]);
-    let ask = |query: &str, path: &str| {
+    let send = |query: &str, path: &str| {
         let uri = format!("x-forwarded-uri: {path}");
         let headers = ["x-forwarded-method: GET", &uri, "authorization: Bearer unknown"];
         daemon.request("GET", &format!("/v1/authorize/a/nginx?{query}"), &headers, "")
     };
     for wrong in ["", "then=/admin", "then=@a%0d%0ax:y"] {
-        assert_eq!(ask(wrong, "/busy").error().0, "BAD_REQUEST", "{wrong}");
+        assert_eq!(send(wrong, "/busy").error().0, "BAD_REQUEST", "{wrong}");
     }
-    let allowed = ask("then=@app&headers=RateLimit", "/busy");
+    let allowed = send("then=@app&headers=RateLimit", "/busy");
     assert_eq!((allowed.status, allowed.header("x-accel-redirect")), (200, Some("@app")));
     daemon.wait_for_log("nginx drops the header `X-Left` of allowed requests");
-    let denied = ask("then=@app", "/busy");
+    let denied = send("then=@app", "/busy");
     assert_eq!((denied.status, denied.header("x-accel-redirect")), (429, None));
 
-    assert_eq!(ask("then=@app", "/plan").status, 400);
+    assert_eq!(send("then=@app", "/plan").status, 400);
     let advice = daemon.wait_for_log("tollkeeper identity put");
     assert!(!advice.contains("--http-headers"), "{advice}");
 }

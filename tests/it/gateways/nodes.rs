@@ -14,15 +14,15 @@ thread_local! {
         let test = std::thread::current().name().unwrap().replace(':', "-");
         let made = Certificates::new(&test);
         let nodes = ["1=127.0.0.1", "2=127.0.0.2", "3=127.0.0.3"];
-        made.make(&[&["node", "--cluster", "test"], &nodes[..]].concat());
-        made.make(&["client", "gateway"]);
+        made.generate(&[&["node", "--cluster", "test"], &nodes[..]].concat());
+        made.generate(&["client", "gateway"]);
         made
     };
 }
 
 /// The folder with the certificates of `gateway`, or of a node such as `node-1`.
-pub(super) fn certificates(whose: &str) -> String {
-    CERTIFICATES.with(|made| made.path(whose))
+pub(super) fn certificates(name: &str) -> String {
+    CERTIFICATES.with(|certs| certs.path(name))
 }
 
 /// Starts only the first node, without a cluster. `policy` is a path.
@@ -48,7 +48,7 @@ pub(super) fn plan(name: &str, policy: &str) -> Fleet {
     let ports = reserve(3);
     for node in 0..3 {
         let at = |port: usize| SocketAddr::from(([127, 0, 0, node as u8 + 1], ports[port].port()));
-        fleet.seats[node].clients = at(0);
+        fleet.node_addresses[node].clients = at(0);
         fleet.environment[node] = vec![
             ("TOLLKEEPER_HTTP".to_owned(), at(1).to_string()),
             ("TOLLKEEPER_RLS".to_owned(), at(2).to_string()),

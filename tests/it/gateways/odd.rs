@@ -3,7 +3,7 @@
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpStream};
 
-use tollkeeper_testkit::PATIENCE;
+use tollkeeper_testkit::WAIT_TIMEOUT;
 use tollkeeper_testkit::http::Response;
 
 const KIB: usize = 1024;
@@ -60,7 +60,7 @@ impl Post {
             bytes.extend(&self.body);
         }
         let stream = TcpStream::connect(address).unwrap();
-        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
         // The answer may come before the gateway has read the request.
         std::thread::scope(|scope| {
             scope.spawn(|| (&stream).write_all(&bytes));

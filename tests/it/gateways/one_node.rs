@@ -6,28 +6,28 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use tollkeeper_testkit::{Directory, turn, until};
+use tollkeeper_testkit::{Directory, lock_exclusive, until};
 
-use super::front::{ask, front, installed, request};
+use super::front::{front, installed, request, send_request};
 use super::nodes::daemon;
 use super::upstream::upstream;
 use super::{Gateway, ROOT};
 
-pub(super) fn try_out(gateway: &Gateway) {
-    let Some(program) = installed(gateway) else { return };
-    let _turn = turn();
+pub(super) fn test_gateway(gateway: &Gateway) {
+    let Some(binary) = installed(gateway) else { return };
+    let _exclusive = lock_exclusive();
     let daemon = daemon(&format!("{ROOT}/examples/policies/media.toml"));
-    let front = front(gateway, &program, &daemon, upstream());
+    let front = front(gateway, &binary, &daemon, upstream());
     burst(gateway, front.address);
-    let without_team = ask(front.address, "/v1/images", &["host: api.example"]).unwrap();
+    let without_team = send_request(front.address, "/v1/images", &["host: api.example"]).unwrap();
     assert_eq!(without_team.status, gateway.status_without_team, "{without_team:?}");
     drop(daemon);
     let response = request(front.address, "t1").unwrap();
     assert!(gateway.statuses_without_server.contains(&response.status), "{response:?}");
-    refuse_unknown_keys(gateway, &program);
-    release_permits_or_be_warned(gateway, &program);
+    refuse_unknown_keys(gateway, &binary);
+    release_permits_or_be_warned(gateway, &binary);
     if gateway.applies_when_unavailable {
-        deny_without_server(gateway, &program);
+        deny_without_server(gateway, &binary);
     }
 }
 
@@ -65,7 +65,7 @@ pub(super) fn burst(gateway: &Gateway, front: SocketAddr) {
 }
 
 /// A key that is unknown or missing must get the policy's 401, with its header and body.
-pub(super) fn refuse_unknown_keys(gateway: &Gateway, program: &Path) {
+pub(super) fn refuse_unknown_keys(gateway: &Gateway, binary: &Path) {
     let text = r#"schema = 1
 [api.media]
 subject.account = ["team"]
@@ -73,10 +73,10 @@ deny = [{ when = { account = false, method = "POST" }, unless = { team = "warm" 
 headers.denied.WWW-Authenticate = "Bearer"
 denied.body = '{"error": "unknown key"}'
 "#;
-    let directory = Directory::new(&format!("unknown-{}", gateway.folder));
+    let directory = Directory::new(&format!("unknown-{}", gateway.directory));
     let daemon = daemon(&directory.write("policy.toml", text));
-    let front = front(gateway, program, &daemon, upstream());
-    let without_key = ask(front.address, "/v1/images", &["host: api.example"]);
+    let front = front(gateway, binary, &daemon, upstream());
+    let without_key = send_request(front.address, "/v1/images", &["host: api.example"]);
     for response in [request(front.address, "t1").unwrap(), without_key.unwrap()] {
         let found = (response.status, response.header("www-authenticate"), &*response.body);
         assert_eq!(found, (401, Some("Bearer"), r#"{"error": "unknown key"}"#), "{response:?}");
@@ -84,12 +84,12 @@ denied.body = '{"error": "unknown key"}'
 }
 
 /// Regression: behind nginx, `concurrent = 3` denied the fourth request in a row.
-fn release_permits_or_be_warned(gateway: &Gateway, program: &Path) {
+fn release_permits_or_be_warned(gateway: &Gateway, binary: &Path) {
     let text = "schema = 1\n[api.media.limit]\n\
                 jobs = { per = ['team'], concurrent = 1, lease = '1hour' }";
-    let directory = Directory::new(&format!("permits-{}", gateway.folder));
+    let directory = Directory::new(&format!("permits-{}", gateway.directory));
     let daemon = daemon(&directory.write("policy.toml", text));
-    let front = front(gateway, program, &daemon, upstream());
+    let front = front(gateway, binary, &daemon, upstream());
     let passes = || request(front.address, "t1").unwrap().status == 200;
     if gateway.releases {
         (0..5).for_each(|_| until("the permit is free", passes));
@@ -100,15 +100,15 @@ fn release_permits_or_be_warned(gateway: &Gateway, program: &Path) {
 }
 
 /// When the server is gone, the gateway must also respect `when_unavailable = "deny"`.
-pub(super) fn deny_without_server(gateway: &Gateway, program: &Path) {
+pub(super) fn deny_without_server(gateway: &Gateway, binary: &Path) {
     let text = std::fs::read_to_string(format!("{ROOT}/examples/policies/media.toml")).unwrap();
     let text = text.replace(
         "bucket = \"60/min burst 120\" }",
         "bucket = \"60/min burst 120\", when_unavailable = \"deny\" }",
     );
-    let directory = Directory::new(&format!("deny-{}", gateway.folder));
+    let directory = Directory::new(&format!("deny-{}", gateway.directory));
     let daemon = daemon(&directory.write("policy.toml", &text));
-    let front = front(gateway, program, &daemon, upstream());
+    let front = front(gateway, binary, &daemon, upstream());
     drop(daemon);
     let response = request(front.address, "t1").unwrap();
     assert_eq!(response.status, 429, "{response:?}");

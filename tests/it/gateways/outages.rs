@@ -5,10 +5,10 @@ use std::cell::Cell;
 use std::net::SocketAddr;
 
 use tollkeeper_testkit::http::{self, Response};
-use tollkeeper_testkit::{Fleet, turn, until};
+use tollkeeper_testkit::{Fleet, lock_exclusive, until};
 
 use super::envoy_ai::{self, ENVOY_AI};
-use super::front::{ask, front, installed};
+use super::front::{front, installed, send_request};
 use super::nodes::plan;
 use super::odd::Post;
 use super::upstream::upstream;
@@ -30,7 +30,7 @@ logins = { on = "POST /login", per = ["team"], charge = { status = "401" }, slid
 "#;
 
 /// Where a gateway listens, and how many teams it has seen.
-struct Entrance<'g> {
+struct Endpoint<'g> {
     gateway: &'g Gateway,
     address: SocketAddr,
     teams: Cell<usize>,
@@ -39,7 +39,7 @@ struct Entrance<'g> {
 #[test]
 #[ignore = "needs a gateway; .ci/run runs it"]
 fn gateways_prefer_a_ready_node_and_take_any_before_none() {
-    let _turn = turn();
+    let _exclusive = lock_exclusive();
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
     let runtime = runtime.unwrap();
@@ -49,35 +49,35 @@ fn gateways_prefer_a_ready_node_and_take_any_before_none() {
     fleet.flags.push("--peer-tls=off".to_owned());
     let wires = Wires::in_front_of(&mut fleet, &runtime);
     fleet.init(3);
-    let (mut fronts, mut entrances) = (Vec::new(), Vec::new());
+    let (mut fronts, mut endpoints) = (Vec::new(), Vec::new());
     for gateway in &GATEWAYS {
-        let Some(program) = installed(gateway) else { continue };
-        let front = front(gateway, &program, fleet.node(0), upstream());
-        entrances.push(Entrance { gateway, address: front.address, teams: Cell::new(0) });
+        let Some(binary) = installed(gateway) else { continue };
+        let front = front(gateway, &binary, fleet.node(0), upstream());
+        endpoints.push(Endpoint { gateway, address: front.address, teams: Cell::new(0) });
         fronts.push(front);
     }
     if_ready_changes_only_a_status(&fleet);
 
     // The Lua client begins with the first node.
     wires.around(0, Wire::Cut);
-    fleet.until("it is not ready", |fleet| {
-        (http::get(fleet.seats[0].admin, "/readyz").status == 503).then_some(())
+    fleet.wait_for("it is not ready", |fleet| {
+        (http::get(fleet.node_addresses[0].admin, "/readyz").status == 503).then_some(())
     });
-    fleet.await_ready_of(&[1, 2]);
+    fleet.await_nodes_ready(&[1, 2]);
     if_ready_is_declined(&fleet);
-    together(&mut entrances, Entrance::leaves_the_sick_node);
+    together(&mut endpoints, Endpoint::leaves_the_sick_node);
 
     // Nodes that stand still take connections, so they are harder to pass over than dead ones.
     fleet.node(1).pause();
     fleet.node(2).pause();
-    together(&mut entrances, Entrance::passes_on_local_answers);
+    together(&mut endpoints, Endpoint::passes_on_local_answers);
 }
 
 /// Runs a step for all gateways at once, because they mostly wait.
-fn together<'g>(entrances: &mut [Entrance<'g>], step: fn(&Entrance<'g>)) {
+fn together<'g>(endpoints: &mut [Endpoint<'g>], step: fn(&Endpoint<'g>)) {
     std::thread::scope(|scope| {
-        for entrance in entrances {
-            scope.spawn(move || step(entrance));
+        for endpoint in endpoints {
+            scope.spawn(move || step(endpoint));
         }
     });
 }
@@ -86,7 +86,12 @@ fn together<'g>(entrances: &mut [Entrance<'g>], step: fn(&Entrance<'g>)) {
 fn authorize(fleet: &Fleet, query: &str, target: &str, team: &str) -> Response {
     let (target, team) = (format!("x-forwarded-uri: {target}"), format!("x-team: {team}"));
     let headers = ["x-forwarded-method: POST", &target, &team];
-    ask(fleet.node(0).serves("http"), &format!("/v1/authorize/media{query}"), &headers).unwrap()
+    send_request(
+        fleet.node(0).address_for("http"),
+        &format!("/v1/authorize/media{query}"),
+        &headers,
+    )
+    .unwrap()
 }
 
 /// A proxy must not take the 503 of a policy for that of a node that is not ready.
@@ -97,7 +102,7 @@ fn if_ready_changes_only_a_status(fleet: &Fleet) {
 }
 
 fn if_ready_is_declined(fleet: &Fleet) {
-    let address = fleet.node(0).serves("http");
+    let address = fleet.node(0).address_for("http");
     let body =
         r#"{"api": "media", "method": "POST", "path": "/calls", "attributes": {"team": "d"}}"#;
     let by_json = ["check", "peek", "report"]
@@ -115,13 +120,14 @@ fn if_ready_is_declined(fleet: &Fleet) {
     assert_eq!(found, (200, Some("2"), Some("NO_QUORUM")), "{local:?}");
 }
 
-impl Entrance<'_> {
+impl Endpoint<'_> {
     fn new_team(&self) -> String {
-        format!("{}-{}", self.gateway.folder, self.teams.replace(self.teams.get() + 1))
+        format!("{}-{}", self.gateway.directory, self.teams.replace(self.teams.get() + 1))
     }
 
     fn post(&self, path: &str, team: &str) -> Response {
-        ask(self.address, path, &["host: api.example", &format!("x-team: {team}")]).unwrap()
+        send_request(self.address, path, &["host: api.example", &format!("x-team: {team}")])
+            .unwrap()
     }
 
     /// Whether a new team gets its quota, and is then denied so many times in a row.
@@ -130,43 +136,43 @@ impl Entrance<'_> {
         let status = || Post::default().send(self.address, team.as_bytes());
         let passed = (0..10 * QUOTA).take_while(|_| status() == Some(200)).count();
         // Tokens are charged after the answer, so a few more requests may pass.
-        let is_late = self.gateway.folder == ENVOY_AI.folder && passed > QUOTA;
+        let is_late = self.gateway.directory == ENVOY_AI.directory && passed > QUOTA;
         (passed == QUOTA || is_late) && (0..denials).all(|_| status() == Some(429))
     }
 
     /// The sick node would grant a quota of its own. A health check takes a moment to find it.
     fn leaves_the_sick_node(&self) {
-        let folder = self.gateway.folder;
-        until(&format!("{folder} asks only ready nodes"), || self.limits_a_new_team(40));
-        if folder == ENVOY_AI.folder {
+        let directory = self.gateway.directory;
+        until(&format!("{directory} asks only ready nodes"), || self.limits_a_new_team(40));
+        if directory == ENVOY_AI.directory {
             return;
         }
         let team = self.new_team();
         let statuses = [(); 4].map(|()| self.post("/busy", &team).status);
         let denied = if self.gateway.passes_on_503 { 503 } else { 429 };
-        assert_eq!(statuses, [200, denied, denied, denied], "{folder}");
+        assert_eq!(statuses, [200, denied, denied, denied], "{directory}");
     }
 
     fn passes_on_local_answers(&self) {
-        let folder = self.gateway.folder;
-        until(&format!("{folder} asks the node that is left"), || self.limits_a_new_team(3));
-        if folder == ENVOY_AI.folder {
+        let directory = self.gateway.directory;
+        until(&format!("{directory} asks the node that is left"), || self.limits_a_new_team(3));
+        if directory == ENVOY_AI.directory {
             return;
         }
         let team = self.new_team();
         for left in (0..QUOTA).rev() {
             let allowed = self.post("/calls?if_ready", &team);
-            assert_eq!(allowed.status, 200, "{folder}: {allowed:?}");
+            assert_eq!(allowed.status, 200, "{directory}: {allowed:?}");
             if self.gateway.has_headers_when_allowed {
                 let found = allowed.header("x-ratelimit-remaining");
-                assert_eq!(found, Some(&*left.to_string()), "{folder}: {allowed:?}");
+                assert_eq!(found, Some(&*left.to_string()), "{directory}: {allowed:?}");
             }
         }
         let denied = self.post("/calls", &team);
         let found = (denied.status, denied.header("retry-after").is_some());
-        assert_eq!(found, (429, true), "{folder}: {denied:?}");
+        assert_eq!(found, (429, true), "{directory}: {denied:?}");
         if self.gateway.reports {
-            until(&format!("{folder} reports"), || self.post("/login", &team).status == 429);
+            until(&format!("{directory} reports"), || self.post("/login", &team).status == 429);
         }
     }
 }

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use tollkeeper_testkit::{Directory, command, eventually, run, turn};
+use tollkeeper_testkit::{Directory, command, eventually, lock_exclusive, run};
 
-use super::front::{ask, front_with, installed};
+use super::front::{front_with, installed, send_request};
 use super::nodes::daemon;
 use super::upstream::upstream;
 use super::{CADDY, ENVOY, Gateway, HAPROXY, NGINX, TRAEFIK};
@@ -38,7 +38,8 @@ fn bursts(address: SocketAddr, team: u64) -> Vec<(String, bool, u64)> {
             format!("/{}/{team}/{second}/{number}.", ["window", "bucket"][number as usize % 2])
         });
         let send = |path: String| {
-            let status = ask(address, &path, &[&format!("x-team: t{team}")]).unwrap().status;
+            let status =
+                send_request(address, &path, &[&format!("x-team: t{team}")]).unwrap().status;
             assert!([200, 429].contains(&status), "{path}: {status}");
             (path, status == 429)
         };
@@ -57,21 +58,21 @@ fn bursts(address: SocketAddr, team: u64) -> Vec<(String, bool, u64)> {
 }
 
 /// `change` gets the advice without the gateway's name, and returns a change of the example's config.
-fn try_out(
+fn test_gateway(
     gateway: &Gateway,
     default_line: &str,
     file: &str,
     change: fn(&[&str]) -> (&'static str, String),
 ) {
-    let Some(program) = installed(gateway) else { return };
-    let _turn = turn();
-    let directory = Directory::new(&format!("replayed-{}", gateway.folder));
+    let Some(binary) = installed(gateway) else { return };
+    let _exclusive = lock_exclusive();
+    let directory = Directory::new(&format!("replayed-{}", gateway.directory));
     let (policy, decisions) =
         (directory.write("policy.toml", POLICY), directory.write("decisions", ""));
     let replay = |log: &str| {
         let log = directory.write("log", log);
         let flags = ["--policy", &policy, "--decisions", &decisions];
-        run(command(["replay", "--json", &log]).args(flags)).ok().json().remove(0)
+        run(command(["replay", "--json", &log]).args(flags)).assert_success().json().remove(0)
     };
     let advice = replay(default_line)["advice"].take();
     let advice = advice
@@ -81,7 +82,7 @@ fn try_out(
         .map(|line| line.as_str().unwrap().split_once(": ").unwrap().1);
     let (old, new) = change(&advice.collect::<Vec<_>>());
     let daemon = daemon(&policy);
-    let front = front_with(gateway, &program, &daemon, upstream(), &[(old, &new)]);
+    let front = front_with(gateway, &binary, &daemon, upstream(), &[(old, &new)]);
     let address = front.address;
     let teams = [0, 1, 2].map(|team| std::thread::spawn(move || bursts(address, team)));
     let live: Vec<_> = teams.into_iter().flat_map(|team| team.join().unwrap()).collect();
@@ -114,7 +115,7 @@ fn compare(gateway: &Gateway, live: &[(String, bool, u64)], log: &str, decisions
     let denied = live.iter().filter(|(_, is_denied, _)| *is_denied).count();
     println!(
         "{}: {} requests, {denied} denied, {unlike} decided otherwise by the replay",
-        gateway.folder,
+        gateway.directory,
         live.len()
     );
     // A bucket gains units between the gateway's time and the server's.
@@ -131,7 +132,7 @@ fn compare(gateway: &Gateway, live: &[(String, bool, u64)], log: &str, decisions
 #[ignore = "needs a gateway; .ci/run runs it"]
 fn a_replay_decides_as_nginx_did() {
     let line = r#"::1 - - [27/Dec/2026:08:59:00 +0000] "GET / HTTP/1.1" 200 5 "-" "curl""#;
-    try_out(&NGINX, line, "access.log", |advice| {
+    test_gateway(&NGINX, line, "access.log", |advice| {
         ("access_log off;", format!("{} access_log access.log replay;", advice[0]))
     });
 }
@@ -149,7 +150,7 @@ fn a_replay_decides_as_envoy_did() {
         "--file-flush-interval-msec",
         "100",
     ];
-    try_out(&Gateway { arguments, ..ENVOY }, line, "access.log", |advice| {
+    test_gateway(&Gateway { arguments, ..ENVOY }, line, "access.log", |advice| {
         let log = serde_json::json!([{ "name": "file", "typed_config": {
             "@type": "type.googleapis.com/envoy.extensions.access_loggers.file.v3.FileAccessLog",
             "path": "access.log",
@@ -163,7 +164,7 @@ fn a_replay_decides_as_envoy_did() {
 #[ignore = "needs a gateway; .ci/run runs it"]
 fn a_replay_decides_as_caddy_did() {
     let line = r#"{"ts":1798358400.5,"request":{"method":"GET","uri":"/"},"resp_headers":{}}"#;
-    try_out(&CADDY, line, "access.log", |advice| {
+    test_gateway(&CADDY, line, "access.log", |advice| {
         ("\troute {", format!("\tlog {{\noutput file access.log\n}}\n{}\n\troute {{", advice[0]))
     });
 }
@@ -172,7 +173,7 @@ fn a_replay_decides_as_caddy_did() {
 #[ignore = "needs a gateway; .ci/run runs it"]
 fn a_replay_decides_as_traefik_did() {
     let line = r#"::1 - - [27/Dec/2026:08:59:00 +0000] "GET / HTTP/1.1" 200 5 "-" "-" 1 "all@file" "http://10.0.0.1" 3ms"#;
-    try_out(&TRAEFIK, line, "access.log", |advice| {
+    test_gateway(&TRAEFIK, line, "access.log", |advice| {
         let key = |flag: &str| flag.replace("--accesslog.", "").replace('=', " = \"") + "\"\n";
         let keys: String = advice[0].split(' ').map(key).collect();
         (
@@ -186,7 +187,7 @@ fn a_replay_decides_as_traefik_did() {
 #[ignore = "needs a gateway; .ci/run runs it"]
 fn a_replay_decides_as_haproxy_did() {
     let line = r#"::1:5000 [27/Dec/2026:08:58:57.033] gate app/app 0/0/0/1/1 200 5 - - ---- 1/1/0/0/0 0/0 "GET / HTTP/1.1""#;
-    try_out(&Gateway { environment: &[("TZ", "UTC")], ..HAPROXY }, line, "log", |advice| {
+    test_gateway(&Gateway { environment: &[("TZ", "UTC")], ..HAPROXY }, line, "log", |advice| {
         (
             "frontend gate",
             format!("frontend gate\nlog stdout format raw local0\n{}", advice.join("\n")),

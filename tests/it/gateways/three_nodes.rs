@@ -3,10 +3,10 @@
 
 use std::net::SocketAddr;
 
-use tollkeeper_testkit::{Fleet, eventually, http, turn, until};
+use tollkeeper_testkit::{Fleet, eventually, http, lock_exclusive, until};
 
 use super::Gateway;
-use super::front::{ask, front, installed};
+use super::front::{front, installed, send_request};
 use super::nodes::cluster;
 use super::odd::{self, Post};
 use super::upstream::Upstream;
@@ -23,33 +23,35 @@ uploads = { on = "POST /uploads", per = ["ip"], bucket = "1/day burst 3" }
 logins  = { on = "POST /login", per = ["team"], charge = { status = "401" }, sliding = "3/10min", block = "30min" }
 "#;
 
-pub(super) fn try_out(gateway: &Gateway) {
-    let Some(program) = installed(gateway) else { return };
-    let _turn = turn();
-    let (mut fleet, upstream) = (cluster(gateway.folder, POLICY), Upstream::start());
-    let front = front(gateway, &program, fleet.node(0), upstream.address);
+pub(super) fn test_gateway(gateway: &Gateway) {
+    let Some(binary) = installed(gateway) else { return };
+    let _exclusive = lock_exclusive();
+    let (mut fleet, upstream) = (cluster(gateway.directory, POLICY), Upstream::start());
+    let front = front(gateway, &binary, fleet.node(0), upstream.address);
     forged_headers_change_nothing(front.address);
     if gateway.reports {
         failed_logins_lock_out(front.address, "before");
     }
-    let laws = Laws { front: front.address, upstream };
-    assert_eq!(laws.passing("spent", QUOTA + 3), QUOTA);
-    laws.ordinary_requests_pass(|team| assert_eq!(laws.passing(team, QUOTA), QUOTA - 1, "{team}"));
-    laws.nothing_passes_over_the_quota();
-    laws.odd_teams_are_counted(QUOTA);
-    laws.a_failed_post_is_sent_once();
+    let invariants = Invariants { front: front.address, upstream };
+    assert_eq!(invariants.passing("spent", QUOTA + 3), QUOTA);
+    invariants.ordinary_requests_pass(|team| {
+        assert_eq!(invariants.passing(team, QUOTA), QUOTA - 1, "{team}")
+    });
+    invariants.nothing_passes_over_the_quota();
+    invariants.odd_teams_are_counted(QUOTA);
+    invariants.a_failed_post_is_sent_once();
     if gateway.probes_for_leader {
-        laws.checks_follow_the_leader(&fleet);
+        invariants.checks_follow_the_leader(&fleet);
     }
     for round in 0..2 {
         let (half, fresh) = (format!("half-{round}"), format!("fresh-{round}"));
-        assert_eq!(laws.passing(&half, QUOTA / 2), QUOTA / 2);
+        assert_eq!(invariants.passing(&half, QUOTA / 2), QUOTA / 2);
         kill_next(&mut fleet);
-        assert_eq!(laws.passing("spent", 60), 0, "with {:?}", fleet.running());
-        assert_eq!(laws.passing(&half, QUOTA), QUOTA / 2, "with {:?}", fleet.running());
-        assert_eq!(laws.passing(&fresh, QUOTA + 3), QUOTA, "with {:?}", fleet.running());
+        assert_eq!(invariants.passing("spent", 60), 0, "with {:?}", fleet.running());
+        assert_eq!(invariants.passing(&half, QUOTA), QUOTA / 2, "with {:?}", fleet.running());
+        assert_eq!(invariants.passing(&fresh, QUOTA + 3), QUOTA, "with {:?}", fleet.running());
         if gateway.probes_for_leader {
-            laws.checks_reach_the_leader(&fleet);
+            invariants.checks_reach_the_leader(&fleet);
         }
     }
     if gateway.reports {
@@ -58,12 +60,12 @@ pub(super) fn try_out(gateway: &Gateway) {
 }
 
 /// The laws for a gateway that limits each team's requests to `/calls`.
-pub(super) struct Laws {
+pub(super) struct Invariants {
     pub(super) front: SocketAddr,
     pub(super) upstream: Upstream,
 }
 
-impl Laws {
+impl Invariants {
     /// Sends plain requests, and returns how many passed. The others must be denied.
     pub(super) fn passing(&self, team: &str, count: usize) -> usize {
         self.upstream.take();
@@ -100,13 +102,13 @@ impl Laws {
         assert!(passed.is_empty(), "{passed:#?}");
     }
 
-    pub(super) fn odd_teams_are_counted(&self, most: usize) {
+    pub(super) fn odd_teams_are_counted(&self, max_passed: usize) {
         for team in odd::teams() {
-            for _ in 0..most + 3 {
+            for _ in 0..max_passed + 3 {
                 Post::default().send(self.front, &team);
             }
             let passed = self.upstream.take().len();
-            assert!(passed <= most, "{passed} for a team of {}", odd::describe(&team));
+            assert!(passed <= max_passed, "{passed} for a team of {}", odd::describe(&team));
         }
     }
 
@@ -143,7 +145,8 @@ impl Laws {
         for body in ["", "pay"] {
             assert_eq!(self.passing(&format!("crash-{body}"), 1), 1);
             let headers = ["host: api.example", "x-team: crash", "x-tenant-id: crash"];
-            let response = http::ask(self.front, "POST", "/crash", &headers, body).unwrap();
+            let response =
+                http::send_request(self.front, "POST", "/crash", &headers, body).unwrap();
             assert!([502, 503].contains(&response.status), "{response:?}");
             assert_eq!(self.upstream.take(), [body.as_bytes()]);
         }
@@ -163,7 +166,7 @@ pub(super) fn kill_next(fleet: &mut Fleet) {
     };
     fleet.kill(victim);
     // A follower is ready as long as it believes in the dead leader.
-    fleet.until("the others follow one leader", |fleet| {
+    fleet.wait_for("the others follow one leader", |fleet| {
         let leader = fleet.leader() + 1;
         let follows = |node| fleet.status(node).is_some_and(|status| status["leader"] == leader);
         fleet.running().into_iter().all(follows).then_some(())
@@ -175,7 +178,7 @@ pub(super) fn kill_next(fleet: &mut Fleet) {
 fn failed_logins_lock_out(front: SocketAddr, team: &str) {
     let login = |team: &str| {
         let headers = ["host: api.example", &format!("x-team: {team}")];
-        http::ask(front, "POST", "/login", &headers, "password=wrong").unwrap()
+        http::send_request(front, "POST", "/login", &headers, "password=wrong").unwrap()
     };
     let mut failed = 0;
     // A report arrives shortly after the answer, so a few more logins may pass.
@@ -196,7 +199,8 @@ fn failed_logins_lock_out(front: SocketAddr, team: &str) {
 /// Regression: behind Caddy, clients evaded limits per address with the header `X-Toll-Ip`. Behind
 /// nginx, they chose the path whose limits counted with `X-Forwarded-Uri`.
 fn forged_headers_change_nothing(front: SocketAddr) {
-    let status = |forged| ask(front, "/uploads", &["host: api.example", forged]).unwrap().status;
+    let status =
+        |forged| send_request(front, "/uploads", &["host: api.example", forged]).unwrap().status;
     assert_eq!([(); 4].map(|()| status("x-team: t1")), [200, 200, 200, 429]);
     for forged in [
         "x-toll-ip: 9.9.9.9",

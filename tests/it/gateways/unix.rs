@@ -2,9 +2,9 @@
 
 use std::net::SocketAddr;
 
-use tollkeeper_testkit::{Daemon, Directory, Starting, until};
+use tollkeeper_testkit::{Daemon, Directory, StartingDaemon, until};
 
-use super::front::{ask, front_with, installed};
+use super::front::{front_with, installed, send_request};
 use super::nodes::certificates;
 use super::upstream::upstream;
 use super::{ENVOY, Gateway, HAPROXY, NGINX, NGINX_LUA};
@@ -22,7 +22,7 @@ fn the_scripts_put_the_examples_on_a_socket() {
     for gateway in [NGINX, NGINX_LUA, ENVOY] {
         let gateway = Gateway { sed_script: Some("unix.sed"), ..gateway };
         // Not every system has that user.
-        try_out(&gateway, "script", &[("user www-data;", "")]);
+        test_gateway(&gateway, "script", &[("user www-data;", "")]);
     }
 }
 
@@ -34,22 +34,22 @@ fn the_lua_client_takes_a_socket_as_its_host_or_among_its_nodes() {
     let nodes = "nodes = { { host = 'unix:/run/tollkeeper/missing.sock' }, \
                  { host = 'unix:///run/tollkeeper/binary.sock', tls = false } }, unused = {";
     for gateway in [NGINX_LUA, HAPROXY] {
-        try_out(&gateway, "host", &[("nodes = {", host), ("tls = ", "unused_tls = ")]);
-        try_out(&gateway, "nodes", &[("nodes = {", nodes)]);
+        test_gateway(&gateway, "host", &[("nodes = {", host), ("tls = ", "unused_tls = ")]);
+        test_gateway(&gateway, "nodes", &[("nodes = {", nodes)]);
     }
 }
 
 /// The quota holds, permits come back, and the gateway finds the node again after a restart.
-fn try_out(gateway: &Gateway, case: &str, changes: &[(&str, &str)]) {
-    let Some(program) = installed(gateway) else { return };
-    println!("{case} in {}", gateway.folder);
+fn test_gateway(gateway: &Gateway, case: &str, changes: &[(&str, &str)]) {
+    let Some(binary) = installed(gateway) else { return };
+    println!("{case} in {}", gateway.directory);
     // A path in the target directory may be too long for a socket.
     let sockets = format!("/tmp/tollkeeper-{case}-{}", std::process::id());
     std::fs::create_dir_all(&sockets).unwrap();
     let directory = Directory(sockets.clone().into());
     let first = node(&directory);
     let changes = [changes, &[("/run/tollkeeper", sockets.as_str())]].concat();
-    let front = front_with(gateway, &program, &first, upstream(), &changes);
+    let front = front_with(gateway, &binary, &first, upstream(), &changes);
 
     assert_eq!([(); 3].map(|()| status(front.address, "/calls")), [200, 200, 429]);
     for _ in 0..3 {
@@ -72,9 +72,9 @@ fn node(directory: &Directory) -> Daemon {
         ["--tls", &certificates("node-1")],
         ["--policy", &directory.write("policy.toml", POLICY)],
     ];
-    Starting::new(flags.as_flattened()).ready()
+    StartingDaemon::new(flags.as_flattened()).wait_ready()
 }
 
 fn status(front: SocketAddr, path: &str) -> u16 {
-    ask(front, path, &["host: api.example", "x-team: t"]).unwrap().status
+    send_request(front, path, &["host: api.example", "x-team: t"]).unwrap().status
 }

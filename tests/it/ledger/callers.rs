@@ -9,9 +9,9 @@ use std::time::{Duration, Instant, SystemTime};
 
 use jiff::{SignedDuration, Timestamp};
 use serde_json::{Value, json};
-use tollkeeper_testkit::{PATIENCE, http};
+use tollkeeper_testkit::{WAIT_TIMEOUT, http};
 
-use super::model::{Entry, Ledger, Span, Told};
+use super::model::{CallerOutcome, Entry, Ledger, Span};
 use crate::chaos::Random;
 
 /// The part of a policy that these callers use. Each path has the name of its limit.
@@ -85,7 +85,7 @@ impl Callers {
         for number in 0..nodes.len() * CALLERS_PER_NODE {
             let caller = Caller {
                 nodes: nodes.to_vec(),
-                home: number % nodes.len(),
+                preferred_node: number % nodes.len(),
                 clock,
                 random: Random(unique()),
                 entries: Vec::new(),
@@ -129,7 +129,7 @@ enum Retry {
 struct Caller {
     nodes: Vec<SocketAddr>,
     /// The node that it asks first.
-    home: usize,
+    preferred_node: usize,
     clock: Clock,
     random: Random,
     entries: Vec<Entry>,
@@ -164,55 +164,55 @@ impl Caller {
         if retry != Retry::Never {
             body = with_id(body);
         }
-        self.ask(route, &body, retry, &mut entry);
+        self.send(route, &body, retry, &mut entry);
         self.entries.push(entry);
     }
 
     fn reserve(&mut self) {
         let mut estimate = self.draw("reserved");
         let body = with_id(request(&estimate, "cost"));
-        let answer = self.ask("/v1/reserve", &body, Retry::UntilDecided, &mut estimate);
+        let answer = self.send("/v1/reserve", &body, Retry::UntilDecided, &mut estimate);
         assert!(answer["reservation"]["id"].is_string(), "{answer} {estimate:?}");
 
         let used = self.random.below(12) as i64;
         let mut settlement = Entry { units: used - estimate.units, ..estimate.clone() };
         let body = json!({ "reservation": answer["reservation"]["id"], "cost": used });
-        self.ask("/v1/settle", &body, Retry::UntilDecided, &mut settlement);
-        settlement.booked = estimate.booked;
+        self.send("/v1/settle", &body, Retry::UntilDecided, &mut settlement);
+        settlement.posted = estimate.posted;
         self.entries.extend([estimate, settlement]);
     }
 
     fn adjust(&mut self) {
         let mut charge = self.draw("adjusted");
         let body = with_id(request(&charge, "by"));
-        self.ask("/v1/adjust", &body, Retry::OnceTooOften, &mut charge);
+        self.send("/v1/adjust", &body, Retry::OnceTooOften, &mut charge);
         self.entries.push(charge);
     }
 
     fn refund(&mut self) {
         let day = |time: Timestamp| time.as_second() / 86_400;
-        let has_known_day = |entry: &&Entry| day(entry.booked.from) == day(entry.booked.to);
+        let has_known_day = |entry: &&Entry| day(entry.posted.from) == day(entry.posted.to);
         let mut charges = self.entries.iter().filter(|entry| entry.limit == "adjusted");
         let Some(charge) = charges.find(has_known_day) else { return };
 
         let mut refund = Entry { units: -1, ..charge.clone() };
         let mut body = with_id(request(&refund, "by"));
-        body["charged_at"] = json!(format!("{:.0}", charge.booked.from));
-        self.ask("/v1/adjust", &body, Retry::OnceTooOften, &mut refund);
-        refund.booked = charge.booked;
+        body["charged_at"] = json!(format!("{:.0}", charge.posted.from));
+        self.send("/v1/adjust", &body, Retry::OnceTooOften, &mut refund);
+        refund.posted = charge.posted;
         self.entries.push(refund);
     }
 
     /// Asks one node after the other, and notes the result in the entry. Returns the last allow.
-    fn ask(&self, route: &str, body: &Value, mut retry: Retry, entry: &mut Entry) -> Value {
+    fn send(&self, route: &str, body: &Value, mut retry: Retry, entry: &mut Entry) -> Value {
         let began = self.clock.now();
-        let deadline = Instant::now() + 2 * PATIENCE;
+        let deadline = Instant::now() + 2 * WAIT_TIMEOUT;
         let mut allow = Value::Null;
         let mut trace = Vec::new();
         let mut is_plain = true;
-        entry.told = Told::No;
+        entry.outcome = CallerOutcome::No;
 
-        for node in (0..self.nodes.len()).cycle().skip(self.home) {
+        for node in (0..self.nodes.len()).cycle().skip(self.preferred_node) {
             assert!(Instant::now() < deadline, "no decision for {body}: {trace:?}");
             let reply = Reply::to(self.nodes[node], route, body);
             let line = format!("node {} {}", node + 1, reply.summary());
@@ -225,21 +225,23 @@ impl Caller {
 
             let is_done = match reply {
                 Reply::Allowed(answer) => {
-                    entry.told = Told::Yes;
+                    entry.outcome = CallerOutcome::Yes;
                     entry.failed_open |= !answer["error"].is_null();
                     allow = answer;
                     true
                 }
                 // If it gave up now, no node could know whether it has heard the allow, and a gap would be right.
-                reply if entry.told == Told::Yes => matches!(reply, Reply::Denied),
+                reply if entry.outcome == CallerOutcome::Yes => matches!(reply, Reply::Denied),
                 Reply::Denied => {
-                    entry.told = Told::No;
+                    entry.outcome = CallerOutcome::No;
                     true
                 }
-                Reply::DeniedAlone(_) => retry == Retry::UntilAnswered && entry.told == Told::No,
+                Reply::DeniedLocally(_) => {
+                    retry == Retry::UntilAnswered && entry.outcome == CallerOutcome::No
+                }
                 Reply::Unavailable => false,
                 Reply::Lost => {
-                    entry.told = Told::Nothing;
+                    entry.outcome = CallerOutcome::Nothing;
                     false
                 }
             };
@@ -250,7 +252,7 @@ impl Caller {
             }
         }
 
-        entry.booked = entry.sent;
+        entry.posted = entry.sent;
         if !is_plain {
             entry.trace = format!("{route} id {}: {}", body["request_id"], trace.join(", "));
         }
@@ -265,7 +267,7 @@ pub(super) enum Reply {
     Allowed(Value),
     Denied,
     /// Denied without the log.
-    DeniedAlone(Value),
+    DeniedLocally(Value),
     /// The node is down, or says that it has charged nothing.
     Unavailable,
     /// No answer came, or one that leaves the outcome open.
@@ -275,7 +277,7 @@ pub(super) enum Reply {
 impl Reply {
     pub(super) fn to(node: SocketAddr, route: &str, body: &Value) -> Self {
         let headers = ["content-type: application/json"];
-        let response = match http::ask(node, "POST", route, &headers, &body.to_string()) {
+        let response = match http::send_request(node, "POST", route, &headers, &body.to_string()) {
             Ok(response) => response,
             Err(error) if error.kind() == ErrorKind::ConnectionRefused => return Self::Unavailable,
             Err(_) => return Self::Lost,
@@ -286,7 +288,7 @@ impl Reply {
             (200, _) if answer.is_null() => Self::Lost,
             (200, _) if answer["decision"] != "deny" => Self::Allowed(answer),
             (200, None) if answer["local"] != true => Self::Denied,
-            (200, _) => Self::DeniedAlone(answer),
+            (200, _) => Self::DeniedLocally(answer),
             (_, Some("UNKNOWN_OUTCOME")) => Self::Lost,
             (503, _) | (_, Some("NO_QUORUM" | "OVERLOADED" | "SHUTTING_DOWN")) => Self::Unavailable,
             _ => panic!("{route} refuses {body}: {}", response.body),
@@ -298,7 +300,7 @@ impl Reply {
         match self {
             Self::Allowed(answer) => answer["error"].is_null(),
             Self::Denied | Self::Unavailable => true,
-            Self::DeniedAlone(_) | Self::Lost => false,
+            Self::DeniedLocally(_) | Self::Lost => false,
         }
     }
 
@@ -309,7 +311,7 @@ impl Reply {
                 format!("allows {}", answer["error"]["code"].as_str().unwrap_or(exact))
             }
             Self::Denied => "denies".to_owned(),
-            Self::DeniedAlone(answer) => {
+            Self::DeniedLocally(answer) => {
                 format!("denies {}", answer["error"]["code"].as_str().unwrap_or("locally"))
             }
             Self::Unavailable => "unavailable".to_owned(),

@@ -8,8 +8,8 @@ use serde_json::json;
 use tollkeeper_testkit::{Fleet, avoid_midnight, eventually, http, reserve, until};
 
 use super::callers::{Callers, Clock, POLICY, Reply, Work};
-use super::model::{Ledger, Told};
-use super::site::skip_to;
+use super::model::{CallerOutcome, Ledger};
+use super::site::step_wall_time_to;
 use super::totals::Totals;
 use crate::wires::NODES;
 
@@ -68,15 +68,15 @@ impl Shop {
     }
 
     /// Has a node allow requests without the log for some seconds.
-    fn run_into_debt(&mut self, node: usize, seconds: u64) {
+    fn accumulate_deferred_writes(&mut self, node: usize, seconds: u64) {
         let callers = Callers::start(&self.http[node..=node], self.clock, &[Work::Check("local")]);
         until("a debt", || self.fleet.node(node).metric("tollkeeper_local_units_open") > 0);
         sleep(Duration::from_secs(seconds));
         self.ledger.entries.extend(callers.finish().entries);
     }
 
-    fn skip_to(&mut self, time: &str) {
-        skip_to(&self.fleet, &mut self.clock, time.parse().unwrap());
+    fn step_wall_time_to(&mut self, time: &str) {
+        step_wall_time_to(&self.fleet, &mut self.clock, time.parse().unwrap());
     }
 
     fn await_answers_from_memory(&self, node: usize) {
@@ -87,33 +87,33 @@ impl Shop {
 
     fn restart(&mut self, node: usize) {
         self.fleet.stop(node);
-        self.fleet.nodes[node] = Some(self.fleet.start_as(node, self.numbers[node]).ready());
+        self.fleet.nodes[node] = Some(self.fleet.start_as(node, self.numbers[node]).wait_ready());
         self.fleet.await_ready();
     }
 
     /// Replaces a node that has ended.
     fn replace(&mut self, node: usize) {
-        std::fs::remove_dir_all(self.fleet.data(node)).unwrap();
+        std::fs::remove_dir_all(self.fleet.data_directory(node)).unwrap();
         let old = self.numbers[node].to_string();
         self.numbers[node] += 10;
         let new = self.numbers[node].to_string();
 
         let starting = self.fleet.start_as(node, self.numbers[node]);
         eventually(|| {
-            let output = self.fleet.at_leader(&["cluster", "replace", &old, &new]);
+            let output = self.fleet.leader_command(&["cluster", "replace", &old, &new]);
             if output.code == 0 { Ok(()) } else { Err(output) }
         });
-        self.fleet.nodes[node] = Some(starting.ready());
+        self.fleet.nodes[node] = Some(starting.wait_ready());
         self.fleet.await_ready();
     }
 
     fn totals(&self) -> Totals {
-        Totals::read(self.fleet.seats[self.fleet.leader()].admin)
+        Totals::read(self.fleet.node_addresses[self.fleet.leader()].admin)
     }
 
     /// Waits until the totals agree with the ledger, and returns the causes of their gaps.
     fn judge(&self) -> Vec<String> {
-        assert!(self.ledger.count(|entry| entry.told == Told::Yes) > 0);
+        assert!(self.ledger.count(|entry| entry.outcome == CallerOutcome::Yes) > 0);
         let totals = eventually(|| {
             let totals = self.totals();
             let differences = self.ledger.differences(&totals);
@@ -138,14 +138,18 @@ fn a_node_that_is_removed_settles_first_and_admits_nothing_more() {
     let node = shop.follower();
     let callers = Callers::start(&shop.http, Clock::default(), &WORK);
     until("a row", || !shop.totals().rows.is_empty());
-    shop.fleet.at_leader(&["override", "set", "bill.reserved", "account=ada", "off"]).ok();
-    shop.fleet.at_leader(&["cluster", "remove", &shop.numbers[node].to_string()]).ok();
+    shop.fleet
+        .leader_command(&["override", "set", "bill.reserved", "account=ada", "off"])
+        .assert_success();
+    shop.fleet
+        .leader_command(&["cluster", "remove", &shop.numbers[node].to_string()])
+        .assert_success();
 
     // A limit that is off would need a gap, which the node could not send any more.
     for path in ["/open", "/local", "/memory", "/reserved"] {
         let body = json!({ "api": "bill", "method": "GET", "path": path, "attributes": { "account": "ada" } });
         let reply = Reply::to(shop.http[node], "/v1/check", &body);
-        assert!(matches!(reply, Reply::DeniedAlone(_) | Reply::Unavailable), "{reply:?}");
+        assert!(matches!(reply, Reply::DeniedLocally(_) | Reply::Unavailable), "{reply:?}");
     }
     shop.fleet.stop(node);
     shop.ledger = callers.finish();
@@ -163,14 +167,14 @@ fn long_a_month_of_planned_work_on_every_node_has_no_gap() {
     let mut shop = Shop::start(fleet);
 
     for (node, day) in ["01", "06", "11"].into_iter().enumerate() {
-        shop.skip_to(&format!("2050-03-{day}T12:00:00Z"));
+        shop.step_wall_time_to(&format!("2050-03-{day}T12:00:00Z"));
         shop.under_load(|shop| {
             shop.await_answers_from_memory(node);
             shop.restart(node);
         });
     }
     for day in ["16", "21", "31"] {
-        shop.skip_to(&format!("2050-03-{day}T12:00:00Z"));
+        shop.step_wall_time_to(&format!("2050-03-{day}T12:00:00Z"));
         let is_old = |node: &usize| shop.numbers[*node] <= NODES as u64;
         let node = [shop.fleet.leader(), 0, 1, 2].into_iter().find(is_old).unwrap();
         shop.under_load(|shop| {
@@ -182,7 +186,7 @@ fn long_a_month_of_planned_work_on_every_node_has_no_gap() {
         });
     }
 
-    shop.skip_to("2050-04-02T00:00:00Z");
+    shop.step_wall_time_to("2050-04-02T00:00:00Z");
     until("final rows", || shop.totals().rows.iter().all(|row| row.is_final));
     shop.assert_no_gaps();
     shop.fleet.assert_tables_are_equal();
@@ -191,12 +195,12 @@ fn long_a_month_of_planned_work_on_every_node_has_no_gap() {
 /// Regression: the debts of a node made no row and no gap once their limit was removed.
 #[test]
 #[ignore = "takes seconds; .ci/run runs it"]
-fn debts_on_a_limit_that_is_removed_meanwhile_leave_a_gap() {
+fn deferred_writes_on_a_limit_that_is_removed_meanwhile_leave_a_gap() {
     avoid_midnight();
     let mut shop = Shop::start(Shop::plan("ledger-unkept"));
     shop.fleet.stop(1);
     shop.fleet.stop(2);
-    shop.run_into_debt(0, 1);
+    shop.accumulate_deferred_writes(0, 1);
     shop.fleet.stop(0);
 
     shop.fleet.restart(&[1, 2]);
@@ -204,7 +208,7 @@ fn debts_on_a_limit_that_is_removed_meanwhile_leave_a_gap() {
     let others = POLICY.lines().filter(|line| !line.starts_with("local"));
     let policy = format!("schema = 1{}", Vec::from_iter(others).join("\n"));
     let path = shop.fleet.directory.write("fewer.toml", &policy);
-    shop.fleet.at_leader(&["policy", "apply", &path]).ok();
+    shop.fleet.leader_command(&["policy", "apply", &path]).assert_success();
 
     shop.fleet.restart(&[0]);
     shop.judge();
@@ -221,16 +225,16 @@ fn long_answers_of_a_node_that_is_lost_without_witnesses_lie_in_its_gap() {
     let mut shop = Shop::start(Shop::plan("ledger-lost"));
     // Its orderly stop must not speak for its next run.
     shop.under_load(|shop| shop.restart(0));
-    shop.fleet.at_leader(&["cluster", "snapshot"]).ok();
+    shop.fleet.leader_command(&["cluster", "snapshot"]).assert_success();
     shop.fleet.kill(1);
     shop.fleet.kill(2);
-    shop.run_into_debt(0, 15);
+    shop.accumulate_deferred_writes(0, 15);
     shop.fleet.kill(0);
     shop.fleet.restart(&[1, 2]);
     shop.replace(0);
 
     assert!(shop.judge().contains(&"node_lost".to_owned()));
-    let close = shop.fleet.at_leader(&["history", "totals", "bill", "--csv"]).ok();
+    let close = shop.fleet.leader_command(&["history", "totals", "bill", "--csv"]).assert_success();
     assert!(close.stdout.lines().any(|line| line.ends_with(",both")), "{close:?}");
     assert!(close.stderr.contains("0 can only be too low"), "{close:?}");
 }
@@ -238,22 +242,24 @@ fn long_answers_of_a_node_that_is_lost_without_witnesses_lie_in_its_gap() {
 /// Regression: a node could store neither its debts nor their gap.
 #[test]
 #[ignore = "takes long; .ci/long runs it"]
-fn long_debts_outlast_a_stop_and_a_crash_on_a_full_disk() {
+fn long_deferred_writes_outlast_a_stop_and_a_crash_on_a_full_disk() {
     let mut fleet = Shop::plan("ledger-full");
-    if !fleet.small_disks(64) {
+    if !fleet.mount_small_disks(64) {
         return;
     }
     let mut shop = Shop::start(fleet);
     shop.under_load(|_| ());
 
-    for is_orderly in [true, false] {
+    for is_graceful in [true, false] {
         shop.fleet.stop(1);
         shop.fleet.stop(2);
-        until("no leader", || http::get(shop.fleet.seats[0].admin, "/readyz").status != 200);
-        let fill = format!("! cat /dev/zero >{}/ballast 2>/dev/null", shop.fleet.data(0));
+        until("no leader", || {
+            http::get(shop.fleet.node_addresses[0].admin, "/readyz").status != 200
+        });
+        let fill = format!("! cat /dev/zero >{}/ballast 2>/dev/null", shop.fleet.data_directory(0));
         shop.fleet.namespaces[0].as_ref().unwrap().run(&fill);
-        shop.run_into_debt(0, 2);
-        if is_orderly {
+        shop.accumulate_deferred_writes(0, 2);
+        if is_graceful {
             // Its exit code may say that it could not close its log.
             let daemon = shop.fleet.nodes[0].take().unwrap();
             daemon.terminate();
@@ -263,12 +269,12 @@ fn long_debts_outlast_a_stop_and_a_crash_on_a_full_disk() {
         }
 
         // An empty file makes 0.4.0, which knows no reserve, leave a gap.
-        let is_empty = format!("test $(stat -c %s {}/debts) = 0", shop.fleet.data(0));
+        let is_empty = format!("test $(stat -c %s {}/debts) = 0", shop.fleet.data_directory(0));
         shop.fleet.namespaces[0].as_ref().unwrap().run(&is_empty);
 
         shop.fleet.clear_disk(0);
         shop.fleet.restart(&[0, 1, 2]);
         shop.fleet.await_ready();
-        assert_eq!(shop.judge().contains(&"node_lost".to_owned()), !is_orderly);
+        assert_eq!(shop.judge().contains(&"node_lost".to_owned()), !is_graceful);
     }
 }

@@ -11,7 +11,7 @@ use jiff::Timestamp;
 use tollkeeper_testkit::{eventually, until};
 
 use super::callers::{Callers, OVERAGE_MAX, Work};
-use super::model::{Ledger, Span, Told};
+use super::model::{CallerOutcome, Ledger, Span};
 use super::site::{Site, back_up, restore};
 use super::totals::{Gap, Row, Totals};
 use crate::wires::{NODES, Wire};
@@ -94,7 +94,7 @@ fn callers_who_retry_are_billed_what_they_were_told() {
 
 #[test]
 #[ignore = "takes minutes; .ci/long runs it"]
-fn long_runs_under_all_faults_bill_what_was_told_or_list_a_gap() {
+fn long_runs_under_all_faults_bill_what_was_acknowledged_or_list_a_gap() {
     use Fault::*;
 
     let Some(site) = Site::start("ledger-long", USUAL) else { return };
@@ -180,7 +180,7 @@ impl Trial {
         // A holder that is lost within a lease of the skip may owe units of the last round's day.
         let flushed_after =
             SECOND.mul_f64(1.25 * self.site.election_timeout.div_duration_f64(USUAL));
-        self.site.skip_to(midnight - EVENING - flushed_after);
+        self.site.step_wall_time_to(midnight - EVENING - flushed_after);
         sleep(flushed_after);
 
         let mut work = self.work.clone();
@@ -199,27 +199,27 @@ impl Trial {
         let has_used_memory =
             self.site.fleet.node(node).metric_sum("tollkeeper_checks_from_memory_total") > 0;
         until("midnight is near", || self.site.clock.now() > midnight - SECOND);
-        let struck_at = self.site.clock.now();
+        let injected_at = self.site.clock.now();
         self.strike(fault, node);
-        let outage = Span { from: struck_at, to: self.site.clock.now() };
+        let outage = Span { from: injected_at, to: self.site.clock.now() };
         println!("{fault:?} of {victim:?} {}: {:.1} to {:.1}", node + 1, outage.from, outage.to);
 
         self.site.fleet.await_ready();
         sleep(SECOND / 2);
         until("midnight has passed", || self.site.clock.now() > midnight + SECOND);
         let mut entries = callers.finish().entries;
-        self.site.await_no_debts();
+        self.site.await_no_deferred_writes();
 
         if fault == Fault::Absence {
             self.return_late(node);
             for entry in entries.iter_mut().filter(|entry| entry.sent.overlaps(outage)) {
                 entry.is_late = true;
-                entry.booked.to = self.site.clock.now();
+                entry.posted.to = self.site.clock.now();
             }
         }
         if !fault.causes().is_empty() {
             // Too many write-offs would end the answers from memory. There may be none to forgive.
-            self.site.fleet.at_leader(&["cluster", "forgive", "bill.memory"]);
+            self.site.fleet.leader_command(&["cluster", "forgive", "bill.memory"]);
         }
         self.ledger.entries.extend(entries);
         let days = Span { from: midnight - DAY, to: self.end_of_today() };
@@ -272,13 +272,13 @@ impl Trial {
         self.close();
         self.site.fleet.restart(&[node]);
         self.site.fleet.await_ready();
-        self.site.await_no_debts();
+        self.site.await_no_deferred_writes();
     }
 
     /// Skips to tomorrow evening, and waits until the rows up to today are final.
     fn close(&mut self) {
         let end = self.end_of_today();
-        self.site.skip_to(end + DAY * 3 / 4);
+        self.site.step_wall_time_to(end + DAY * 3 / 4);
         eventually(|| {
             self.read_totals();
             let open = self.totals.rows.iter().find(|row| row.window.to <= end && !row.is_final);
@@ -288,7 +288,7 @@ impl Trial {
 
     fn read_totals(&mut self) {
         let fleet = &self.site.fleet;
-        let totals = Totals::read(fleet.seats[fleet.leader()].admin);
+        let totals = Totals::read(fleet.node_addresses[fleet.leader()].admin);
         totals.assert_keeps(&self.totals);
         self.totals = totals;
     }
@@ -297,18 +297,18 @@ impl Trial {
         self.close();
         self.print_stats();
 
-        let mut complaints = self.ledger.differences(&self.totals);
+        let mut violations = self.ledger.differences(&self.totals);
         for row in &self.totals.rows {
             for gap in row.gaps.iter().filter(|gap| !self.explains(row, gap)) {
-                complaints.push(format!("{} {} has a needless {gap:?}", row.customer(), row.limit));
+                violations.push(format!("{} {} has a needless {gap:?}", row.customer(), row.limit));
             }
         }
-        assert!(complaints.is_empty(), "{}", complaints.join("\n"));
+        assert!(violations.is_empty(), "{}", violations.join("\n"));
         self.totals.assert_well_formed(OVERAGE_MAX);
 
-        for seat in &self.site.fleet.seats {
+        for addresses in &self.site.fleet.node_addresses {
             until("all nodes have the same rows", || {
-                Totals::read(seat.admin).rows == self.totals.rows
+                Totals::read(addresses.admin).rows == self.totals.rows
             });
         }
     }
@@ -338,9 +338,9 @@ impl Trial {
             "{} s · {} requests: {} denied, {} passed without the log, {} unanswered",
             self.began.elapsed().as_secs(),
             self.ledger.entries.len(),
-            self.ledger.count(|entry| entry.told == Told::No),
+            self.ledger.count(|entry| entry.outcome == CallerOutcome::No),
             self.ledger.count(|entry| entry.failed_open),
-            self.ledger.count(|entry| entry.told == Told::Nothing),
+            self.ledger.count(|entry| entry.outcome == CallerOutcome::Nothing),
         );
         let rows = &self.totals.rows;
         println!(

@@ -18,7 +18,8 @@ const COST: i64 = 7;
 #[ignore = "slow; .ci/run runs it"]
 fn an_id_at_three_nodes_at_once_is_charged_once_also_across_elections() {
     let mut fleet = Fleet::plan("ledger-ids", &format!("schema = 1{POLICY}"), 3).started(3);
-    let nodes: Vec<SocketAddr> = fleet.seats.iter().map(|seat| seat.admin).collect();
+    let nodes: Vec<SocketAddr> =
+        fleet.node_addresses.iter().map(|addresses| addresses.admin).collect();
 
     let sent = AtomicI64::new(0);
     let send_until = |is_done: &dyn Fn() -> bool| {
@@ -64,7 +65,7 @@ fn first_answers(nodes: &[SocketAddr], id: i64) -> usize {
         "request_id": id.to_string(),
     });
     let start = Barrier::new(nodes.len());
-    let ask = |node| -> Value {
+    let send = |node| -> Value {
         start.wait();
         eventually(|| match Reply::to(node, "/v1/check", &body) {
             Reply::Allowed(answer) => Ok(answer),
@@ -73,7 +74,7 @@ fn first_answers(nodes: &[SocketAddr], id: i64) -> usize {
     };
 
     scope(|scope| {
-        let threads: Vec<_> = nodes.iter().map(|&node| scope.spawn(move || ask(node))).collect();
+        let threads: Vec<_> = nodes.iter().map(|&node| scope.spawn(move || send(node))).collect();
         let answers = threads.into_iter().map(|thread| thread.join().unwrap());
         answers.filter(|answer| answer["repeated"] != true).count()
     })

@@ -35,7 +35,7 @@ impl Span {
 
 /// What a caller was told in the end.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(super) enum Told {
+pub(super) enum CallerOutcome {
     /// The request was allowed or acknowledged.
     Yes,
     No,
@@ -50,11 +50,11 @@ pub(super) struct Entry {
     /// The limit, or the first link of its chain.
     pub(super) limit: &'static str,
     pub(super) units: i64,
-    pub(super) told: Told,
+    pub(super) outcome: CallerOutcome,
     /// From the first call to the last answer.
     pub(super) sent: Span,
     /// The units belong to a window of this time. For a settlement or refund, it is that of the charge.
-    pub(super) booked: Span,
+    pub(super) posted: Span,
     /// Whether it may reach the log after the row of its charge is final.
     pub(super) is_late: bool,
     /// Whether an answer said that it passed without the log.
@@ -69,9 +69,9 @@ impl Entry {
             customer,
             limit,
             units,
-            told: Told::Yes,
+            outcome: CallerOutcome::Yes,
             sent,
-            booked: sent,
+            posted: sent,
             is_late: false,
             failed_open: false,
             trace: String::new(),
@@ -80,13 +80,13 @@ impl Entry {
 
     /// What this may add to the rows of a span that it overlaps, if they have no gap.
     fn share_of(&self, span: Span) -> RangeInclusive<i64> {
-        let is_inside = span.contains(self.booked);
-        match self.told {
-            Told::Yes if is_inside => self.units..=self.units,
-            Told::No if is_inside || !self.is_late => 0..=0,
+        let is_inside = span.contains(self.posted);
+        match self.outcome {
+            CallerOutcome::Yes if is_inside => self.units..=self.units,
+            CallerOutcome::No if is_inside || !self.is_late => 0..=0,
             // One row has the charge, and a later one its refund.
-            Told::No => -self.units.abs()..=self.units.abs(),
-            Told::Yes | Told::Nothing => self.units.min(0)..=self.units.max(0),
+            CallerOutcome::No => -self.units.abs()..=self.units.abs(),
+            CallerOutcome::Yes | CallerOutcome::Nothing => self.units.min(0)..=self.units.max(0),
         }
     }
 }
@@ -144,7 +144,7 @@ impl Account<'_> {
                     break;
                 }
                 let end = Span { from: windows[last].to, to: windows[last].to };
-                if !self.entries.iter().any(|entry| entry.booked.overlaps(end)) {
+                if !self.entries.iter().any(|entry| entry.posted.overlaps(end)) {
                     break;
                 }
             }
@@ -186,16 +186,16 @@ impl Account<'_> {
         let units: i64 = self.rows_in(span).map(|row| row.units).sum();
         let carried: i64 = self.rows_in(span).map(|row| row.carried).sum();
 
-        let entries = self.entries.iter().copied().filter(|entry| entry.booked.overlaps(span));
-        let told = expected(entries.clone(), span, &gaps);
+        let entries = self.entries.iter().copied().filter(|entry| entry.posted.overlaps(span));
+        let expected_units = expected(entries.clone(), span, &gaps);
         let late = expected(entries.clone().filter(|entry| entry.is_late), span, &gaps);
         // Over several windows, a late entry may have been in time for its own.
-        if told.contains(&units) && (windows.len() > 1 || late.contains(&carried)) {
+        if expected_units.contains(&units) && (windows.len() > 1 || late.contains(&carried)) {
             return None;
         }
 
         let mut text = format!(
-            "{span:?}: billed {units}, told {told:?}; carried {carried}, late {late:?}; {gaps:?}"
+            "{span:?}: billed {units}, told {expected_units:?}; carried {carried}, late {late:?}; {gaps:?}"
         );
         for entry in entries.filter(|entry| !entry.trace.is_empty()).take(20) {
             text += &format!("\n    {} units at {:?}: {}", entry.units, entry.sent, entry.trace);
@@ -210,18 +210,18 @@ fn expected<'a>(
     span: Span,
     gaps: &[&Gap],
 ) -> RangeInclusive<i64> {
-    let mut least = 0;
-    let mut most = 0;
+    let mut min_units = 0;
+    let mut max_units = 0;
     for entry in entries {
         let share = entry.share_of(span);
         let slack_unless = |direction: &str| {
             let mut excuses = gaps.iter().filter(|gap| gap.direction != direction);
             if excuses.any(|gap| gap.span.overlaps(entry.sent)) { entry.units.abs() } else { 0 }
         };
-        least += share.start() - slack_unless("too_high");
-        most += share.end() + slack_unless("too_low");
+        min_units += share.start() - slack_unless("too_high");
+        max_units += share.end() + slack_unless("too_low");
     }
-    least..=most
+    min_units..=max_units
 }
 
 #[test]
@@ -231,7 +231,7 @@ fn the_judge_excuses_only_what_a_gap_or_the_end_of_a_window_explains() {
     let at = |second| Timestamp::from_second(second).unwrap();
     let entry =
         |units, from, to| Entry::new("ada", "plan", units, Span { from: at(from), to: at(to) });
-    let denied = Entry { told: Told::No, ..entry(50, 30, 31) };
+    let denied = Entry { outcome: CallerOutcome::No, ..entry(50, 30, 31) };
     let ledger =
         Ledger { entries: vec![entry(5, 10, 11), denied, entry(3, 99, 101), entry(7, 150, 151)] };
     let gap = |from| json!({ "limit": "plan.day", "from": at(from).to_string(), "to": at(from + 5).to_string(), "cause": "off" });

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use tollkeeper_testkit::{Daemon, Directory, Output, http, until};
 
 use super::callers::{pick, request, with_id};
-use super::model::{Entry, Ledger, Span, Told};
+use super::model::{CallerOutcome, Entry, Ledger, Span};
 use super::totals::{Row, Totals};
 use crate::chaos::Random;
 use crate::test_effort::test_effort;
@@ -128,7 +128,7 @@ impl Shop {
             let account = format!("account={}", customer.name);
             let day = format!("day={}", customer.billing_day);
             let zone = format!("zone={}", customer.zone);
-            daemon.admin_command(&["identity", "put", &account, &day, &zone]).ok();
+            daemon.admin_command(&["identity", "put", &account, &day, &zone]).assert_success();
         }
 
         let now = advance(&daemon, 1);
@@ -185,7 +185,7 @@ impl Shop {
     }
 
     fn post(&self, route: &str, body: &Value) -> Value {
-        let response = http::post(self.daemon.serves("http"), route, &body.to_string());
+        let response = http::post(self.daemon.address_for("http"), route, &body.to_string());
         assert_eq!(response.status, 200, "{route} {body}: {}", response.body);
         response.json()
     }
@@ -196,12 +196,16 @@ impl Shop {
         let body = if is_repeated { with_id(body) } else { body };
         let answer = self.post(route, &body);
         if answer["decision"] == "deny" {
-            entry.told = Told::No;
+            entry.outcome = CallerOutcome::No;
         }
 
         if is_repeated {
             let again = self.post(route, &body);
-            assert_eq!(again["repeated"] == true, entry.told == Told::Yes, "{body}: {again}");
+            assert_eq!(
+                again["repeated"] == true,
+                entry.outcome == CallerOutcome::Yes,
+                "{body}: {again}"
+            );
             assert_eq!(again["decision"], answer["decision"], "{body}");
             assert_eq!(again["reservation"]["id"], answer["reservation"]["id"], "{body}");
         }
@@ -235,7 +239,7 @@ impl Shop {
         let mut refund = Entry { units: -charge.units, sent: self.moment(), ..charge };
         if window_of(&refund).to + FINAL_AFTER < self.now {
             refund.is_late = true;
-            refund.booked = refund.sent;
+            refund.posted = refund.sent;
         }
         let mut body = request(&refund, "by");
         body["charged_at"] = json!(charged_at.to_string());
@@ -249,10 +253,14 @@ impl Shop {
     fn serve_while_off(&mut self, customer: &'static str) {
         let account = format!("account={customer}");
         self.check_between_pauses(customer);
-        self.daemon.admin_command(&["override", "set", "bill.monthly", &account, "off"]).ok();
+        self.daemon
+            .admin_command(&["override", "set", "bill.monthly", &account, "off"])
+            .assert_success();
         let unbilled = self.check_between_pauses(customer);
         self.unbilled.push(unbilled);
-        self.daemon.admin_command(&["override", "remove", "bill.monthly", &account]).ok();
+        self.daemon
+            .admin_command(&["override", "remove", "bill.monthly", &account])
+            .assert_success();
         self.check_between_pauses(customer);
         self.judge();
     }
@@ -306,7 +314,7 @@ impl Shop {
     }
 
     fn export_ended(&mut self) {
-        let output = self.export("--ended-after", &self.ended_after).ok();
+        let output = self.export("--ended-after", &self.ended_after).assert_success();
         let next =
             output.stderr.lines().find_map(|line| line.strip_prefix("next time: --ended-after "));
         self.ended_after = next.unwrap_or_else(|| panic!("{output:?}")).to_owned();
@@ -321,7 +329,7 @@ impl Shop {
     fn export_months(&self, first: Date) -> Vec<Row> {
         let mut all = Vec::new();
         for month in first.first_of_month().series(1.month()).take(5) {
-            for row in rows(&self.export_month(month).ok()) {
+            for row in rows(&self.export_month(month).assert_success()) {
                 let last_day = Customer::named(row.customer()).date(row.window.to - SECOND);
                 assert_eq!(last_day.first_of_month(), month, "{row:?}");
                 all.push(row);
@@ -331,7 +339,7 @@ impl Shop {
     }
 
     fn assert_hard_cases_were_met(&self) {
-        assert!(self.ledger.count(|entry| entry.told == Told::No) > 0);
+        assert!(self.ledger.count(|entry| entry.outcome == CallerOutcome::No) > 0);
         assert!(self.ledger.count(|entry| entry.is_late) > 0);
         assert!(self.ledger.count(|entry| !window_of(entry).contains(entry.sent)) > 0);
         assert!(self.totals.rows.iter().any(|row| row.units < 0));
@@ -346,7 +354,7 @@ fn advance(daemon: &Daemon, seconds: i64) -> Timestamp {
 }
 
 fn window_of(entry: &Entry) -> Span {
-    Customer::named(entry.customer).window(entry.limit, entry.booked.from)
+    Customer::named(entry.customer).window(entry.limit, entry.posted.from)
 }
 
 fn rows(output: &Output) -> Vec<Row> {

@@ -36,7 +36,7 @@ const KILLS_AT: [u64; 2] = [CALLS_PER_ROUND / 2, CUSTOMERS_PER_ROUND];
 #[test]
 #[ignore = "slow; .ci/run runs it"]
 fn plan_credits_and_overage_equal_the_ledger_after_two_kills_and_a_restore() {
-    let mut fleet = Fleet::plan("ledger-plans", &policy(), NODES).patient();
+    let mut fleet = Fleet::plan("ledger-plans", &policy(), NODES).with_long_election_timeout();
     let http = reserve(NODES);
     for (environment, address) in fleet.environment.iter_mut().zip(&http) {
         environment.extend([("TOLLKEEPER_HTTP".to_owned(), address.to_string())]);
@@ -44,7 +44,7 @@ fn plan_credits_and_overage_equal_the_ledger_after_two_kills_and_a_restore() {
     fleet.init(NODES);
 
     let began = Instant::now();
-    let nodes = fleet.seats.iter().map(|seat| seat.admin).collect();
+    let nodes = fleet.node_addresses.iter().map(|addresses| addresses.admin).collect();
     let shop = Shop { nodes, http, ..Shop::default() };
 
     scope(|scope| {
@@ -82,7 +82,7 @@ fn plan_credits_and_overage_equal_the_ledger_after_two_kills_and_a_restore() {
     let backup = back_up(&fleet);
     restore(&mut fleet, &backup);
     for grant in ledger.keys().flat_map(|account| grants_of(account)) {
-        assert_eq!(shop.ask(&shop.nodes, "/v1/credits/grant", &grant)["outcome"], "repeated");
+        assert_eq!(shop.send(&shop.nodes, "/v1/credits/grant", &grant)["outcome"], "repeated");
     }
     shop.assert_nodes_have(&ledger);
     println!("all nodes agree with the ledger, also after a restore; {:.1?}", began.elapsed());
@@ -130,14 +130,14 @@ impl Shop {
             "cost": { "input": estimate },
             "request_id": call.to_string(),
         });
-        let answer = self.ask(&nodes, "/v1/reserve", &request);
+        let answer = self.send(&nodes, "/v1/reserve", &request);
         let id = &answer["reservation"]["id"];
         assert!(id.is_string(), "{answer}");
 
         // The call's work, which shuffles the settlements.
         sleep(Duration::from_millis(random.below(300)));
         nodes.rotate_left(1);
-        self.ask(&nodes, "/v1/settle", &json!({ "reservation": id, "cost": { "input": used } }));
+        self.send(&nodes, "/v1/settle", &json!({ "reservation": id, "cost": { "input": used } }));
         customer.used.fetch_add(used.cast_signed(), Ordering::Relaxed);
         self.overruns.fetch_add(u64::from(used > estimate), Ordering::Relaxed);
     }
@@ -153,9 +153,9 @@ impl Shop {
         let mut nodes = self.nodes.clone();
         for grant in grants_of(account) {
             // This may be a repeat too, if an answer was lost.
-            self.ask(&nodes[..1], "/v1/credits/grant", &grant);
+            self.send(&nodes[..1], "/v1/credits/grant", &grant);
             for &node in &nodes[1..] {
-                let receipt = self.ask(&[node], "/v1/credits/grant", &grant);
+                let receipt = self.send(&[node], "/v1/credits/grant", &grant);
                 assert_eq!(receipt["outcome"], "repeated", "{receipt}");
             }
             nodes.rotate_left(1);
@@ -163,9 +163,9 @@ impl Shop {
     }
 
     /// Asks these nodes in turn, until one allows or acknowledges the request.
-    fn ask(&self, nodes: &[SocketAddr], route: &str, body: &Value) -> Value {
-        let mut turns = nodes.iter().cycle();
-        eventually(|| match Reply::to(*turns.next().unwrap(), route, body) {
+    fn send(&self, nodes: &[SocketAddr], route: &str, body: &Value) -> Value {
+        let mut rotation = nodes.iter().cycle();
+        eventually(|| match Reply::to(*rotation.next().unwrap(), route, body) {
             Reply::Allowed(answer) => Ok(answer),
             Reply::Denied => panic!("the overage has room for {body}"),
             other => {
@@ -210,7 +210,7 @@ impl Shop {
 
         let granted: i64 = GRANTS.iter().sum();
         for ((account, parts), &node) in ledger.iter().zip(self.nodes.iter().cycle()) {
-            let statement = self.ask(&[node], "/v1/credits/show", &balance_of(account));
+            let statement = self.send(&[node], "/v1/credits/show", &balance_of(account));
             assert_eq!(statement["granted"], granted, "{statement}");
             assert_eq!(statement["used"], parts.credits, "{statement}");
             assert_eq!(statement["balance"], granted - parts.credits, "{statement}");

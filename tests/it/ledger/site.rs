@@ -27,11 +27,11 @@ impl Site {
     /// Returns `None` if the test must be skipped.
     pub(super) fn start(name: &str, election_timeout: Duration) -> Option<Self> {
         let fleet = Fleet::plan(name, &format!("schema = 1{POLICY}"), NODES);
-        Self::of(fleet.with_flags(&["--answer-within=300ms"]), election_timeout)
+        Self::from_fleet(fleet.with_flags(&["--answer-within=300ms"]), election_timeout)
     }
 
     /// The same for a planned fleet with its own policy and flags.
-    pub(super) fn of(fleet: Fleet, election_timeout: Duration) -> Option<Self> {
+    pub(super) fn from_fleet(fleet: Fleet, election_timeout: Duration) -> Option<Self> {
         let mut fleet =
             fleet.with_flags(&[&format!("--election-timeout={}ms", election_timeout.as_millis())]);
         fleet.fake_clocks().then_some(())?;
@@ -55,8 +55,8 @@ impl Site {
         })
     }
 
-    pub(super) fn skip_to(&mut self, time: Timestamp) {
-        skip_to(&self.fleet, &mut self.clock, time);
+    pub(super) fn step_wall_time_to(&mut self, time: Timestamp) {
+        step_wall_time_to(&self.fleet, &mut self.clock, time);
     }
 
     pub(super) fn hang_disk(&self, node: usize) {
@@ -68,42 +68,45 @@ impl Site {
     }
 
     /// Waits until no running node has anything left to tell the log.
-    pub(super) fn await_no_debts(&self) {
+    pub(super) fn await_no_deferred_writes(&self) {
         for node in self.fleet.running() {
             for metric in ["tollkeeper_local_units_open", "tollkeeper_cluster_waiting"] {
                 self.fleet
-                    .until(metric, |fleet| (fleet.node(node).metric(metric) == 0).then_some(()));
+                    .wait_for(metric, |fleet| (fleet.node(node).metric(metric) == 0).then_some(()));
             }
-            let debts = std::path::Path::new(&self.fleet.data(node)).join("debts");
-            self.fleet.until("no doubts", |_| (!debts.exists()).then_some(()));
+            let deferred_file =
+                std::path::Path::new(&self.fleet.data_directory(node)).join("debts");
+            self.fleet.wait_for("no doubts", |_| (!deferred_file.exists()).then_some(()));
         }
     }
 }
 
 /// Sets all clocks forward, and makes the cluster follow them.
-pub(super) fn skip_to(fleet: &Fleet, clock: &mut Clock, time: Timestamp) {
+pub(super) fn step_wall_time_to(fleet: &Fleet, clock: &mut Clock, time: Timestamp) {
     clock.ahead_seconds += time.duration_since(clock.now()).as_secs();
     for node in 0..NODES {
         fleet.set_clock(node, clock.ahead_seconds);
     }
 
-    let least = time - Duration::from_secs(60);
+    let earliest = time - Duration::from_secs(60);
     eventually(|| {
-        let repair = fleet.at_leader(&["cluster", "clock", "--repair"]);
-        let has_followed = |node| wall_time(fleet, node).is_some_and(|time| time > least);
+        let repair = fleet.leader_command(&["cluster", "clock", "--repair"]);
+        let has_followed = |node| wall_time(fleet, node).is_some_and(|time| time > earliest);
         fleet.running().into_iter().all(has_followed).then_some(()).ok_or(repair)
     });
 }
 
 fn wall_time(fleet: &Fleet, node: usize) -> Option<Timestamp> {
-    let status = http::get(fleet.seats[node].admin, "/v1/cluster").json();
+    let status = http::get(fleet.node_addresses[node].admin, "/v1/cluster").json();
     status["calendar_time"].as_str()?.parse().ok()
 }
 
 /// Returns the path of the backup.
 pub(super) fn back_up(fleet: &Fleet) -> String {
     let path = fleet.directory.0.join("backup").display().to_string();
-    fleet.until("a backup", |fleet| (fleet.at_leader(&["backup", &path]).code == 0).then_some(()));
+    fleet.wait_for("a backup", |fleet| {
+        (fleet.leader_command(&["backup", &path]).code == 0).then_some(())
+    });
     path
 }
 
@@ -111,12 +114,12 @@ pub(super) fn back_up(fleet: &Fleet) -> String {
 pub(super) fn restore(fleet: &mut Fleet, backup: &str) {
     for node in 0..NODES {
         fleet.kill(node);
-        std::fs::remove_dir_all(fleet.data(node)).unwrap();
+        std::fs::remove_dir_all(fleet.data_directory(node)).unwrap();
     }
 
     let mut restore = command(["restore", backup, "--cluster", "test"]);
-    restore.args(["--data", &fleet.data(0), "--member", &fleet.member(0)]);
-    run(restore.envs(fleet.environment[0].clone())).ok();
+    restore.args(["--data", &fleet.data_directory(0), "--member", &fleet.member_arg(0)]);
+    run(restore.envs(fleet.environment[0].clone())).assert_success();
     fleet.restart(&[0]);
     fleet.await_ready();
     fleet.join(1);

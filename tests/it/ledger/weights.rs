@@ -6,7 +6,7 @@ use tollkeeper_testkit::{Daemon, Directory, http};
 use super::price_list::{CEILING, Parts, policy};
 use crate::frontends::{ClientPorts, serve_policy};
 use crate::grpc::{Client, Descriptor, Number, OK, descriptor};
-use crate::redis_upgrade::ask;
+use crate::redis_upgrade::send_command;
 
 /// These cost 400 + 1,200 + 10.1 units.
 const COSTS: &str = "--cost input=400 --cost output=200 --cost cached=101";
@@ -37,7 +37,7 @@ fn a_reservation_keeps_its_weights_after_a_new_policy_and_a_restart() {
     let id = answer["reservation"]["id"].as_str().unwrap();
 
     directory.write("policy.toml", &old.replace("output = 6", "output = 60"));
-    daemon.admin_command(&["policy", "apply", &path]).ok();
+    daemon.admin_command(&["policy", "apply", &path]).assert_success();
     daemon.terminate();
     let (status, log) = daemon.wait();
     assert!(status.success(), "{log}");
@@ -61,7 +61,9 @@ fn a_refund_reaches_the_last_payer_behind_an_override() {
         let account = format!("account={link}");
         grant(&daemon, link);
         run(&daemon, &format!("check bill / {account} {COSTS}"));
-        daemon.admin_command(&["override", "set", &format!("bill.{link}"), &account, word]).ok();
+        daemon
+            .admin_command(&["override", "set", &format!("bill.{link}"), &account, word])
+            .assert_success();
         run(&daemon, &format!("adjust bill / {account} --by=-300{named}"));
         assert_parts(&daemon, link, REFUNDED);
     }
@@ -101,7 +103,7 @@ fn a_free_descriptor_changes_nothing_for_a_paid_one() {
                 ("@cost.input", "1611"),
             ])
         });
-        assert_eq!(Client::connect(&daemon).ask("bill", &parts).code, OK);
+        assert_eq!(Client::connect(&daemon).check("bill", &parts).code, OK);
         assert_parts(&daemon, account, CHARGED);
     }
 }
@@ -128,15 +130,15 @@ fn over_http(daemon: &Daemon) {
 fn over_redis(daemon: &Daemon) {
     let request = "bill GET / @cost.input 400 @cost.output 200 @cost.cached 101";
     grant(daemon, "checked");
-    let reply = ask(daemon.resp(), &format!("TOLL.CHECK {request} account checked"));
+    let reply = send_command(daemon.resp(), &format!("TOLL.CHECK {request} account checked"));
     assert!(reply.contains("paid_by overage"), "{reply}");
     assert_parts(daemon, "checked", CHARGED);
 
     grant(daemon, "reserved");
-    let reply = ask(daemon.resp(), &format!("TOLL.RESERVE {request} account reserved"));
+    let reply = send_command(daemon.resp(), &format!("TOLL.RESERVE {request} account reserved"));
     let id = reply.split(' ').skip_while(|word| *word != "id").nth(1).expect(&reply);
     assert_held(daemon, "reserved", CHARGED);
-    ask(daemon.resp(), &format!("TOLL.SETTLE {id} @cost.output 150"));
+    send_command(daemon.resp(), &format!("TOLL.SETTLE {id} @cost.output 150"));
     assert_parts(daemon, "reserved", REFUNDED);
 }
 
@@ -149,7 +151,7 @@ fn over_envoy(daemon: &Daemon) {
         ("@cost.output", "200"),
         ("@cost.cached", "101"),
     ]);
-    let answer = client.ask("bill", &[check]);
+    let answer = client.check("bill", &[check]);
     assert_eq!(answer.metadata("paid_by"), Some("overage"), "{answer:?}");
     assert_parts(daemon, "envoy", CHARGED);
 
@@ -158,7 +160,7 @@ fn over_envoy(daemon: &Daemon) {
         is_negative_hits: true,
         ..descriptor(&[("account", "envoy"), ("limit", "plan")])
     };
-    assert_eq!(client.ask("bill", &[refund]).code, OK);
+    assert_eq!(client.check("bill", &[refund]).code, OK);
     assert_parts(daemon, "envoy", REFUNDED);
 }
 
@@ -172,12 +174,14 @@ fn on_the_command_line(daemon: &Daemon) {
 
 fn run(daemon: &Daemon, words: &str) -> Value {
     let arguments: Vec<&str> = words.split(' ').chain(["--json"]).collect();
-    daemon.ask(&arguments).ok().json().remove(0)
+    daemon.client_command(&arguments).assert_success().json().remove(0)
 }
 
 fn grant(daemon: &Daemon, account: &str) {
     let key = format!("account={account}");
-    daemon.admin_command(&["credits", "grant", "bill.credits", &key, "500", "--id", account]).ok();
+    daemon
+        .admin_command(&["credits", "grant", "bill.credits", &key, "500", "--id", account])
+        .assert_success();
 }
 
 #[track_caller]

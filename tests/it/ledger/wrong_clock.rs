@@ -28,7 +28,7 @@ fn long_doubts_about_the_clock_outlast_a_stop() {
 fn answer_a_day_ahead(name: &str, restarts: usize) {
     let Some(mut site) = Site::start(name, Duration::from_millis(500)) else { return };
     let noon = (site.clock.now().as_second() / DAY + 2) * DAY + DAY / 2;
-    site.skip_to(jiff::Timestamp::from_second(noon).unwrap());
+    site.step_wall_time_to(jiff::Timestamp::from_second(noon).unwrap());
     let node = (site.fleet.leader() + 1) % NODES;
     let address = site.http[node];
     let check = || {
@@ -36,8 +36,8 @@ fn answer_a_day_ahead(name: &str, restarts: usize) {
         assert_eq!(http::post(address, "/v1/check", &body.to_string()).json()["decision"], "allow");
     };
     check();
-    site.await_no_debts();
-    site.fleet.admin_command(node, &["cluster", "snapshot"]).ok();
+    site.await_no_deferred_writes();
+    site.fleet.admin_command(node, &["cluster", "snapshot"]).assert_success();
 
     site.fleet.stop(node);
     site.wires.around(node, Wire::Cut);
@@ -50,8 +50,8 @@ fn answer_a_day_ahead(name: &str, restarts: usize) {
     }
     site.wires.around(node, Wire::Whole);
 
-    let rows = site.fleet.until("all units are billed", |fleet| {
-        let rows = Totals::read(fleet.seats[node].admin).rows;
+    let rows = site.fleet.wait_for("all units are billed", |fleet| {
+        let rows = Totals::read(fleet.node_addresses[node].admin).rows;
         (rows.iter().map(|row| row.units).sum::<i64>() >= 6).then_some(rows)
     });
     // After a stop, tomorrow is in doubt too.

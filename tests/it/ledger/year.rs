@@ -76,7 +76,7 @@ calendar = '1000000000/month'
 #[ignore = "takes minutes; .ci/long runs it"]
 fn long_year_of_a_business_is_billed_as_by_a_calculator_without_estimates() {
     let fleet = Fleet::plan("ledger-year", &policy(FIRST_PRICE), NODES);
-    let Some(site) = Site::of(fleet, Duration::from_secs(1)) else { return };
+    let Some(site) = Site::from_fleet(fleet, Duration::from_secs(1)) else { return };
     let first_month = month_of(site.clock.now()) + 1.month();
     let mut business = Business::new(site);
 
@@ -172,11 +172,11 @@ impl Business {
 
     fn trade_through(&mut self, midnight: Timestamp, next_midnight: Timestamp) {
         let evening = midnight - HOUR;
-        self.site.skip_to(evening);
+        self.site.step_wall_time_to(evening);
         self.trial_end = midnight;
         self.trade();
 
-        self.site.skip_to(midnight + HOUR);
+        self.site.step_wall_time_to(midnight + HOUR);
         self.trial_end = next_midnight;
         for call in &mut self.calls {
             let customer = &self.customers[call.customer];
@@ -215,10 +215,10 @@ impl Business {
     fn lose_leader(&mut self) {
         let leader = self.site.fleet.leader();
         if self.random.below(2) == 0 {
-            self.site.fleet.admin_command(leader, &["cluster", "snapshot"]).ok();
+            self.site.fleet.admin_command(leader, &["cluster", "snapshot"]).assert_success();
         }
         self.site.fleet.kill(leader);
-        self.mark_calls(None, "calls across a kill");
+        self.tag_calls(None, "calls across a kill");
         for _ in 0..self.calls.len() / 2 {
             self.step += 1;
             self.end_call();
@@ -241,10 +241,10 @@ impl Business {
     }
 
     fn close_year(&mut self) {
-        self.site.skip_to(self.site.clock.now() + HOUR * 24 * 33);
-        for seat in &self.site.fleet.seats {
+        self.site.step_wall_time_to(self.site.clock.now() + HOUR * 24 * 33);
+        for addresses in &self.site.fleet.node_addresses {
             eventually(|| {
-                let open = Totals::read(seat.admin).rows.into_iter().find(|row| !row.is_final);
+                let open = Totals::read(addresses.admin).rows.into_iter().find(|row| !row.is_final);
                 open.map(Box::new).map_or(Ok(()), Err)
             });
         }
@@ -287,7 +287,7 @@ impl Business {
 
     /// Returns the answer, unless it is a denial.
     fn admit(&mut self, customer: usize, route: &str, request: &Value) -> Option<Value> {
-        let answer = self.ask(&self.site.http, route, request);
+        let answer = self.send(&self.site.http, route, request);
         if answer.is_none() {
             assert!(self.customers[customer].is_overage_blocked, "there is room for {request}");
             self.count("denied calls");
@@ -310,7 +310,7 @@ impl Business {
         let Some(call) = self.draw_call() else { return };
         let estimate = self.draw_estimate();
         let body = json!({ "reservation": self.calls[call].reservation, "cost": cost(estimate) });
-        if self.ask(&self.site.http, "/v1/prolong", &body).unwrap()["state"] == "open" {
+        if self.send(&self.site.http, "/v1/prolong", &body).unwrap()["state"] == "open" {
             self.calls[call].cases.insert("prolonged calls");
         }
     }
@@ -320,12 +320,12 @@ impl Business {
         let call = self.calls.swap_remove(call);
         let mut body = json!({ "reservation": call.reservation });
         let Some(tokens) = call.tokens else {
-            self.ask(&self.site.http, "/v1/cancel", &body);
+            self.send(&self.site.http, "/v1/cancel", &body);
             return self.count("cancelled calls");
         };
 
         body["cost"] = cost(tokens);
-        self.ask(&self.site.http, "/v1/settle", &body);
+        self.send(&self.site.http, "/v1/settle", &body);
         self.customers[call.customer].calculator.end(call.number, tokens);
         self.count("settled calls");
         for case in call.cases {
@@ -340,25 +340,25 @@ impl Business {
         body["id"] = json!(id);
         body["amount"] = json!(amount);
         body["expires"] = json!(expires.map(|time| time.to_string()));
-        self.ask_admin("/v1/credits/grant", &body);
+        self.send_admin("/v1/credits/grant", &body);
         self.customers[customer].calculator.grant(id, amount, expires);
-        self.mark_calls(Some(customer), "calls across a grant");
+        self.tag_calls(Some(customer), "calls across a grant");
     }
 
     fn revoke(&mut self, customer: usize) {
         let statement = self.customers[customer].calculator.statement(self.site.clock.now());
         let Some(grant) = statement.grants.iter().find(|line| line.balance > 0) else { return };
         let body = json!({ "api": "bill", "limit": "credits", "id": grant.id });
-        self.ask_admin("/v1/credits/revoke", &body);
+        self.send_admin("/v1/credits/revoke", &body);
         self.customers[customer].calculator.revoke(&grant.id);
-        self.mark_calls(Some(customer), "calls across a revocation");
+        self.tag_calls(Some(customer), "calls across a revocation");
     }
 
     fn change_tier(&mut self, customer: usize) {
         self.customers[customer].is_pro ^= true;
         let tier = if self.customers[customer].is_pro { "tier=pro" } else { "tier=free" };
         self.operate(&["identity", "put", &self.key(customer), tier]);
-        self.mark_calls(Some(customer), "calls across a change of tier");
+        self.tag_calls(Some(customer), "calls across a change of tier");
     }
 
     fn change_deal(&mut self, customer: usize) {
@@ -380,36 +380,39 @@ impl Business {
             Some(quota) => self.operate(&["override", "set", limit, &key, &quota]),
             None => self.operate(&["override", "remove", limit, &key]),
         }
-        self.mark_calls(Some(customer), "calls across an override");
+        self.tag_calls(Some(customer), "calls across an override");
     }
 
     fn change_price(&mut self) {
         self.output_price = self.output_price % 6 + 1;
         let file = self.site.fleet.directory.write("next.toml", &policy(self.output_price));
         self.operate(&["policy", "apply", &file]);
-        self.mark_calls(None, "calls across a change of price");
+        self.tag_calls(None, "calls across a change of price");
     }
 
     fn judge_invoices(&mut self) {
-        for seat in &self.site.fleet.seats {
-            let totals = Totals::read(seat.admin);
+        for addresses in &self.site.fleet.node_addresses {
+            let totals = Totals::read(addresses.admin);
             totals.assert_well_formed(i64::MAX);
             assert!(totals.gaps.is_empty(), "{:?}", totals.gaps);
             for customer in &self.customers {
                 let billed = invoices(&totals, &customer.name);
-                let owed = &customer.calculator.invoices;
-                for month in billed.keys().chain(owed.keys()) {
+                let expected_invoices = &customer.calculator.invoices;
+                for month in billed.keys().chain(expected_invoices.keys()) {
                     let billed = billed.get(month).copied().unwrap_or_default();
-                    let owed = owed.get(month).copied().unwrap_or_default();
-                    if billed != owed {
+                    let expected_invoices =
+                        expected_invoices.get(month).copied().unwrap_or_default();
+                    if billed != expected_invoices {
                         let name = format!("invoice {month} {}", customer.name);
-                        self.differences.entry(name).or_insert(format!("{billed:?}, not {owed:?}"));
+                        self.differences
+                            .entry(name)
+                            .or_insert(format!("{billed:?}, not {expected_invoices:?}"));
                     }
                 }
             }
         }
 
-        let totals = Totals::read(self.site.fleet.seats[0].admin);
+        let totals = Totals::read(self.site.fleet.node_addresses[0].admin);
         totals.assert_keeps(&self.totals);
         self.totals = totals;
     }
@@ -422,7 +425,7 @@ impl Business {
                 continue;
             }
             self.step += 1;
-            let answer = self.ask_admin("/v1/credits/show", &balance_of(name));
+            let answer = self.send_admin("/v1/credits/show", &balance_of(name));
             let found: Statement = serde_json::from_value(answer).unwrap();
             if found != expected {
                 expected.grants.retain(|line| !found.grants.contains(line));
@@ -471,24 +474,25 @@ impl Business {
     }
 
     /// Asks the nodes in turn, until the log has decided. Returns `None` for a denial.
-    fn ask(&self, nodes: &[SocketAddr], route: &str, body: &Value) -> Option<Value> {
-        let mut turns = nodes.iter().cycle().skip(self.step as usize % NODES);
-        eventually(|| match Reply::to(*turns.next().unwrap(), route, body) {
+    fn send(&self, nodes: &[SocketAddr], route: &str, body: &Value) -> Option<Value> {
+        let mut rotation = nodes.iter().cycle().skip(self.step as usize % NODES);
+        eventually(|| match Reply::to(*rotation.next().unwrap(), route, body) {
             Reply::Allowed(answer) => Ok(Some(answer)),
             Reply::Denied => Ok(None),
             other => Err(other),
         })
     }
 
-    fn ask_admin(&self, route: &str, body: &Value) -> Value {
-        let nodes: Vec<SocketAddr> = self.site.fleet.seats.iter().map(|seat| seat.admin).collect();
-        self.ask(&nodes, route, body).unwrap()
+    fn send_admin(&self, route: &str, body: &Value) -> Value {
+        let nodes: Vec<SocketAddr> =
+            self.site.fleet.node_addresses.iter().map(|addresses| addresses.admin).collect();
+        self.send(&nodes, route, body).unwrap()
     }
 
     /// Each node finds the terms of its requests by itself, so this waits until all have the change.
     fn operate(&self, words: &[&str]) {
         eventually(|| {
-            let output = self.site.fleet.at_leader(words);
+            let output = self.site.fleet.leader_command(words);
             // A repeated removal finds nothing, and exits with 1.
             if output.code < 2 { Ok(()) } else { Err(output) }
         });
@@ -503,7 +507,7 @@ impl Business {
     }
 
     /// Notes a case for the open calls of one customer, or of all.
-    fn mark_calls(&mut self, customer: Option<usize>, case: &'static str) {
+    fn tag_calls(&mut self, customer: Option<usize>, case: &'static str) {
         for call in &mut self.calls {
             if customer.is_none_or(|customer| customer == call.customer) {
                 call.cases.insert(case);

@@ -14,11 +14,11 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
-use tollkeeper_testkit::{PATIENCE, command, run, until};
+use tollkeeper_testkit::{WAIT_TIMEOUT, command, run, until};
 
 use crate::chaos::Random;
 
-use super::TOLD;
+use super::MEMBERSHIP_MESSAGE;
 use super::site::{Site, flip};
 
 const MACHINES: usize = 4;
@@ -56,7 +56,7 @@ pub(super) fn run_seed(seed: u64, rounds: usize) {
             trial.step();
             trial.site.assert_foreign_files_are_whole();
         }
-        voters = trial.mend();
+        voters = trial.repair();
         trial.site.assert_foreign_files_are_whole();
     }
 }
@@ -115,26 +115,27 @@ impl Trial {
     }
 
     fn at_some_leader(&mut self, words: &[&str]) {
-        let admin = self.site.fleet.seats[self.site.leader().unwrap_or(self.keeper)].admin;
+        let admin = self.site.fleet.node_addresses[self.site.leader().unwrap_or(self.keeper)].admin;
         self.interrupt(command(["cluster"]).args(words).arg(format!("--admin={admin}")), 600);
     }
 
     fn init_at(&mut self, machine: usize) {
         // Half of the time, the peers have had a round of questions before.
         let end = Instant::now() + Duration::from_millis(1500 * self.below(2) as u64);
-        until("the time is over", || Instant::now() >= end || self.is_told(machine));
+        until("the time is over", || Instant::now() >= end || self.knows_membership(machine));
 
         let mut members = vec![machine];
         members.extend((0..MACHINES).filter(|other| *other != machine && self.below(4) == 0));
-        let admin = format!("--admin={}", self.site.fleet.seats[machine].admin);
+        let admin = format!("--admin={}", self.site.fleet.node_addresses[machine].admin);
         self.interrupt(command(self.site.init_words(&members)).arg(admin), 1000);
         self.remove_other_clusters();
     }
 
     /// Whether a peer has told a node of its membership, since the node last began to wait.
-    fn is_told(&self, machine: usize) -> bool {
+    fn knows_membership(&self, machine: usize) -> bool {
         let log = self.site.log(machine);
-        log.rsplit_once("waiting to join").is_some_and(|(_, since)| since.contains(TOLD))
+        log.rsplit_once("waiting to join")
+            .is_some_and(|(_, since)| since.contains(MEMBERSHIP_MESSAGE))
     }
 
     /// The lines of a machine's file `node`: number, name, identity, and the members if it is a founder.
@@ -149,8 +150,12 @@ impl Trial {
         for machine in 0..MACHINES {
             let file = self.node_file(machine);
             if !file.is_empty() && file[2] != own[2] {
-                let is_founder = file.len() > 3;
-                assert!(!(is_founder && self.is_told(machine)), "{}", self.site.log(machine));
+                let is_initial_member = file.len() > 3;
+                assert!(
+                    !(is_initial_member && self.knows_membership(machine)),
+                    "{}",
+                    self.site.log(machine)
+                );
                 println!("machine {machine} is in another cluster");
                 self.site.wipe(machine);
             }
@@ -175,7 +180,7 @@ impl Trial {
             }
         }
 
-        let data = self.site.fleet.data(self.keeper);
+        let data = self.site.fleet.data_directory(self.keeper);
         let mut words = ["cluster", "recover", "--data", &data].map(String::from).to_vec();
         for _ in 0..4 {
             let output = run(&mut command(&words));
@@ -195,20 +200,20 @@ impl Trial {
 
     /// Follows the advice until three or more voters, and no other members, have all charges. Returns
     /// their machines.
-    fn mend(&mut self) -> Vec<usize> {
+    fn repair(&mut self) -> Vec<usize> {
         let began = Instant::now();
         let mut waits_since = began;
         loop {
             self.start_all();
             let statuses: Vec<Value> = (0..MACHINES).map(|at| self.site.status(at)).collect();
-            assert!(began.elapsed() < 3 * PATIENCE, "the cluster is not mended: {statuses:#?}");
+            assert!(began.elapsed() < 3 * WAIT_TIMEOUT, "the cluster is not mended: {statuses:#?}");
 
             let waited = waits_since.elapsed();
             let has_acted = match self.site.leader() {
                 None => self.recover_if_advised(&statuses, waited),
                 Some(leader) => match self.whole_cluster(&statuses[leader]) {
                     Some(voters) => return voters,
-                    None => self.mend_members(leader, &statuses, waited),
+                    None => self.repair_members(leader, &statuses, waited),
                 },
             };
             if has_acted {
@@ -222,7 +227,7 @@ impl Trial {
     fn start_all(&mut self) {
         self.remove_other_clusters();
         for machine in 0..MACHINES {
-            if self.site.machines[machine].process.is_some() && !self.site.runs(machine) {
+            if self.site.machines[machine].process.is_some() && !self.site.is_running(machine) {
                 assert!(!self.site.self_replaces, "it has ended: {}", self.site.log(machine));
                 self.site.await_log(machine, "replace this node");
                 self.renew(machine);
@@ -244,13 +249,16 @@ impl Trial {
     }
 
     fn machine_of(&self, member: &Value) -> usize {
-        let seats = &self.site.fleet.seats;
-        seats.iter().position(|seat| member["peer"] == seat.peers.to_string().as_str()).unwrap()
+        let all_addresses = &self.site.fleet.node_addresses;
+        all_addresses
+            .iter()
+            .position(|addresses| member["peer"] == addresses.peers.to_string().as_str())
+            .unwrap()
     }
 
     fn whole_cluster(&self, leader: &Value) -> Option<Vec<usize>> {
         let members = leader["nodes"].as_array().filter(|members| members.len() >= 3)?;
-        let is_well = |member: &Value| {
+        let is_healthy = |member: &Value| {
             let machine = self.machine_of(member);
             let status = self.site.status(machine);
             member["role"] == "voter"
@@ -258,7 +266,10 @@ impl Trial {
                 && status["leader"].is_u64()
                 && self.users.iter().all(|user| self.site.has_spent(machine, user))
         };
-        members.iter().all(is_well).then(|| members.iter().map(|at| self.machine_of(at)).collect())
+        members
+            .iter()
+            .all(is_healthy)
+            .then(|| members.iter().map(|at| self.machine_of(at)).collect())
     }
 
     /// Recovers the keeper if voters have lost their data, there is no leader, and its log advises that.
@@ -278,7 +289,7 @@ impl Trial {
     }
 
     /// Runs one command that the leader's status asks for. Returns whether there was one.
-    fn mend_members(&mut self, leader: usize, statuses: &[Value], waited: Duration) -> bool {
+    fn repair_members(&mut self, leader: usize, statuses: &[Value], waited: Duration) -> bool {
         let members = statuses[leader]["nodes"].as_array().cloned().unwrap_or_default();
         let alarm = statuses[leader]["alarms"]["replace_node"].as_str().unwrap_or_default();
         for member in &members {

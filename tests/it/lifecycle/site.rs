@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
 
 use serde_json::Value;
-use tollkeeper_testkit::{Fleet, Output, Starting, command, eventually, run, until};
+use tollkeeper_testkit::{Fleet, Output, StartingDaemon, command, eventually, run, until};
 
 pub(super) const POLICY: &str = "schema = 1
 api.shop.limit.once = { per = ['user'], sliding = '1/300day', when_unavailable = 'deny' }
@@ -26,7 +26,7 @@ const FOREIGN_FILES: [&str; 8] = [
 pub(super) struct Machine {
     /// Its `--node-id`.
     pub(super) number: u64,
-    pub(super) process: Option<Starting>,
+    pub(super) process: Option<StartingDaemon>,
     has_foreign_files: bool,
 }
 
@@ -55,27 +55,27 @@ impl Site {
     /// The same, and makes a cluster of the first three, which the first one leads.
     pub(super) fn begin(name: &str, count: usize, flags: &[&str]) -> Self {
         let site = Self::waiting(name, count, flags);
-        site.init(0, &[0, 1, 2]).ok();
-        site.fleet.await_ready_of(&[0, 1, 2]);
+        site.init(0, &[0, 1, 2]).assert_success();
+        site.fleet.await_nodes_ready(&[0, 1, 2]);
         site.make_leader(0);
         site
     }
 
     /// Starts a node unless it runs, and waits until it answers or has ended.
     pub(super) fn start(&mut self, machine: usize) {
-        if self.runs(machine) {
+        if self.is_running(machine) {
             return;
         }
-        let seat = self.fleet.seats[machine];
+        let addresses = self.fleet.node_addresses[machine];
         let starting = self.fleet.start_as(machine, self.machines[machine].number);
         self.machines[machine].process = Some(starting);
 
-        let livez = format!("http://{}/livez", seat.admin);
-        until("the node answers", || !self.runs(machine) || ureq::get(&livez).call().is_ok());
+        let livez = format!("http://{}/livez", addresses.admin);
+        until("the node answers", || !self.is_running(machine) || ureq::get(&livez).call().is_ok());
     }
 
-    pub(super) fn runs(&mut self, machine: usize) -> bool {
-        self.machines[machine].process.as_mut().is_some_and(|process| !process.has_ended())
+    pub(super) fn is_running(&mut self, machine: usize) -> bool {
+        self.machines[machine].process.as_mut().is_some_and(|process| !process.has_exited())
     }
 
     pub(super) fn kill(&mut self, machine: usize) {
@@ -84,8 +84,8 @@ impl Site {
 
     /// Sends SIGTERM to a node that runs, and waits for its end.
     pub(super) fn terminate(&mut self, machine: usize) -> Option<ExitStatus> {
-        let runs = self.runs(machine);
-        self.machines[machine].process.take().filter(|_| runs).map(Starting::terminate)
+        let is_running = self.is_running(machine);
+        self.machines[machine].process.take().filter(|_| is_running).map(StartingDaemon::terminate)
     }
 
     /// Gives a machine a new disk.
@@ -97,12 +97,12 @@ impl Site {
     }
 
     pub(super) fn data(&self, machine: usize) -> PathBuf {
-        self.fleet.data(machine).into()
+        self.fleet.data_directory(machine).into()
     }
 
     /// The log of a machine's last process.
     pub(super) fn log(&self, machine: usize) -> String {
-        self.machines[machine].process.as_ref().map(Starting::log).unwrap_or_default()
+        self.machines[machine].process.as_ref().map(StartingDaemon::log).unwrap_or_default()
     }
 
     pub(super) fn await_log(&self, machine: usize, words: &str) {
@@ -116,7 +116,7 @@ impl Site {
 
     /// A machine as `cluster init` and `cluster add` take it.
     pub(super) fn member(&self, machine: usize) -> String {
-        format!("{}={}", self.machines[machine].number, self.fleet.seats[machine].peers)
+        format!("{}={}", self.machines[machine].number, self.fleet.node_addresses[machine].peers)
     }
 
     pub(super) fn init_words(&self, members: &[usize]) -> Vec<String> {
@@ -125,7 +125,7 @@ impl Site {
     }
 
     pub(super) fn init(&self, at: usize, members: &[usize]) -> Output {
-        let admin = self.fleet.seats[at].admin.to_string();
+        let admin = self.fleet.node_addresses[at].admin.to_string();
         run(command(self.init_words(members)).args(["--admin", &admin]))
     }
 
@@ -154,7 +154,7 @@ impl Site {
 
     /// Uses up the quota of a new customer.
     pub(super) fn spend(&self, machine: usize, user: &str) {
-        let server = self.fleet.seats[machine].clients.to_string();
+        let server = self.fleet.node_addresses[machine].clients.to_string();
         let check = ["check", "shop", "GET /", &format!("user={user}"), "--server", &server];
         until("the quota is used", || {
             run(&mut command(check));

@@ -17,7 +17,9 @@ limit.month = { per = ["user"], calendar.tier = { free = "100/year", pro = "1000
 /// What a new customer of each tier has used, and how much of that is written off.
 fn usage(fleet: &Fleet, node: usize) -> [[u64; 2]; 2] {
     ["tier=free", "tier=pro"].map(|tier| {
-        let report = fleet.admin_command(node, &["usage", "shop", "user=new", tier, "--json"]).ok();
+        let report = fleet
+            .admin_command(node, &["usage", "shop", "user=new", tier, "--json"])
+            .assert_success();
         let limit: &Value = &report.json()[0]["limits"][0];
         ["used", "written_off"].map(|field| limit[field].as_u64().unwrap())
     })
@@ -34,7 +36,7 @@ fn begin_tiers(name: &str) -> Fleet {
 fn await_answering(fleet: &Fleet, node: usize) {
     let is_answering =
         |fleet: &Fleet| fleet.node(node).metric("tollkeeper_cluster_answers_from_memory") == 1;
-    fleet.until("answers from memory", |fleet| is_answering(fleet).then_some(()));
+    fleet.wait_for("answers from memory", |fleet| is_answering(fleet).then_some(()));
 }
 
 #[test]
@@ -50,14 +52,15 @@ fn a_crash_loop_ends_at_the_bound_spares_the_small_tier_and_can_be_forgiven() {
         await_metric(&fleet, WRITE_OFFS, crashes.min(4));
     }
     assert_eq!(usage(&fleet, 0), [[0, 0], [200, 200]]);
-    let text = fleet.admin_command(0, &["usage", "shop", "user=new", "tier=pro"]).ok().stdout;
+    let text =
+        fleet.admin_command(0, &["usage", "shop", "user=new", "tier=pro"]).assert_success().stdout;
     assert!(text.contains("200 (200 written off)"), "{text}");
     let alarm = fleet.await_alarm(0, "write_offs");
     assert!(alarm.contains("`shop.month` uses the log at 1 of 3 nodes until"), "{alarm}");
 
     let typo = fleet.admin_command(1, &["cluster", "forgive", "shop.monht"]);
     assert!(typo.code == 2 && typo.stderr.contains("shop.month"), "{typo:?}");
-    let forgiven = fleet.admin_command(1, &["cluster", "forgive", "shop.month"]).ok();
+    let forgiven = fleet.admin_command(1, &["cluster", "forgive", "shop.month"]).assert_success();
     assert_eq!(forgiven.stdout, "forgave 4 write-offs of shop.month\n");
     assert_eq!(usage(&fleet, 1), [[0, 0]; 2]);
     await_answering(&fleet, 2);
@@ -70,7 +73,7 @@ fn removing_a_healthy_node_costs_nothing() {
     let mut fleet = begin_tiers("memory-remove");
     fleet.make_leader(0);
     await_metric(&fleet, HOLDERS, 3);
-    fleet.admin_command(0, &["cluster", "remove", "3"]).ok();
+    fleet.admin_command(0, &["cluster", "remove", "3"]).assert_success();
     fleet.kill(2);
     (0..2).for_each(|node| await_answering(&fleet, node));
     let status = fleet.status(0).unwrap();

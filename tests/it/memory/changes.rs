@@ -9,7 +9,7 @@ use super::{
 
 fn apply(fleet: &Fleet, node: usize, policy: &str) {
     let path = fleet.directory.write("next.toml", policy);
-    fleet.admin_command(node, &["policy", "apply", &path]).ok();
+    fleet.admin_command(node, &["policy", "apply", &path]).assert_success();
 }
 
 #[test]
@@ -17,8 +17,8 @@ fn apply(fleet: &Fleet, node: usize, policy: &str) {
 fn resets_and_refunds_do_not_overtake_answers_from_memory() {
     run(async {
         let (_fleet, callers) = begin("memory-amend", POLICY, &[]).await;
-        for (turn, limit) in (0..).zip(KINDS) {
-            let Caller { client, handle } = callers.at(turn);
+        for (index, limit) in (0..).zip(KINDS) {
+            let Caller { client, handle } = callers.at(index);
 
             callers.spend_from_memory(limit, "reset", SHARE).await;
             client.set(handle, &request(limit, "reset", 1), None, 0, None).await.unwrap();
@@ -31,7 +31,7 @@ fn resets_and_refunds_do_not_overtake_answers_from_memory() {
             // A refund that came before its charge would stop at zero.
             for user in ["plain", "dated"] {
                 let mut args = request(limit, user, SHARE);
-                let charged = callers.at(turn + 1).check(&args).await;
+                let charged = callers.at(index + 1).check(&args).await;
                 assert!(charged.is_from_memory(), "{charged:?}");
                 if user == "dated" {
                     args = args.charged_at(charged.provenance.cluster_nanos);
@@ -55,7 +55,7 @@ fn an_override_holds_at_all_nodes_once_it_is_acknowledged() {
                 let (name, user) = (format!("shop.{limit}"), format!("u{number}"));
                 callers.spend_from_memory(limit, &user, 30).await;
                 let set = ["override", "set", &name, &format!("user={user}"), quota];
-                fleet.admin_command(number % 3, &set).ok();
+                fleet.admin_command(number % 3, &set).assert_success();
                 assert_eq!(callers.take_rest(limit, &user).await, rest, "{limit}, {quota}");
             }
         }

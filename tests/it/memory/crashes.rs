@@ -3,7 +3,7 @@
 use std::ops::RangeInclusive;
 use std::time::Instant;
 
-use tollkeeper_testkit::{Daemon, Fleet, PATIENCE, command};
+use tollkeeper_testkit::{Daemon, Fleet, WAIT_TIMEOUT, command};
 
 use super::{
     Caller, Callers, HOLDERS, KINDS, LARGE_SHARE, Load, POLICY, QUOTA, SHARE, WRITE_OFFS,
@@ -53,7 +53,7 @@ fn a_killed_node_that_starts_again_costs_each_customer_one_share() {
         fleet.restart(&[follower]);
         fleet.await_ready();
         await_metric(&fleet, WRITE_OFFS, 1);
-        let callers = Callers::of(&fleet).await;
+        let callers = Callers::for_fleet(&fleet).await;
         callers.await_memory().await;
         await_metric(&fleet, HOLDERS, 3);
 
@@ -78,26 +78,26 @@ fn a_killed_node_that_starts_again_costs_each_customer_one_share() {
 fn a_killed_node_that_stays_away_costs_each_customer_one_share() {
     async fn assert_gets(callers: &Callers, user: &str, units: u64) {
         for limit in ["sliding", "bucket", "fixed"] {
-            let (began, mut taken) = (Instant::now(), 0);
-            while taken < units && began.elapsed() < PATIENCE {
+            let (began, mut allowed) = (Instant::now(), 0);
+            while allowed < units && began.elapsed() < WAIT_TIMEOUT {
                 for cost in (0..15).rev().map(|power| 1 << power) {
-                    let answer = callers.at(taken).check(&request(limit, user, cost)).await;
-                    taken += cost * u64::from(answer.is_allowed());
+                    let answer = callers.at(allowed).check(&request(limit, user, cost)).await;
+                    allowed += cost * u64::from(answer.is_allowed());
                 }
             }
-            assert_eq!(taken, units, "{limit}, {user}");
+            assert_eq!(allowed, units, "{limit}, {user}");
             callers.assert_denied(limit, user).await;
         }
     }
     run(async {
         let mut fleet = Fleet::plan("memory-gone", POLICY, 3).started(3);
-        let callers = Callers::of(&fleet).await;
+        let callers = Callers::for_fleet(&fleet).await;
         callers.await_memory().await;
         spend(&callers).await;
         fleet.kill(fleet.leader());
         fleet.leader();
         fleet.await_ready();
-        let callers = Callers::of(&fleet).await;
+        let callers = Callers::for_fleet(&fleet).await;
         // The share is held back until the write-off, and counts as spent from then on.
         assert_gets(&callers, "early", QUOTA - SHARE).await;
         await_metric(&fleet, WRITE_OFFS, 1);
@@ -117,32 +117,36 @@ fn a_backup_has_every_acknowledged_unit_and_counts_the_shares_as_spent() {
         let (mut fleet, callers) = begin("memory-backup", POLICY, &[]).await;
         let (follower, load) = ((fleet.leader() + 1) % 3, Load::start(&callers));
         let path = |name: &str| fleet.directory.0.join(name).to_str().unwrap().to_owned();
-        let (backup, alone) = (path("shop.backup"), path("alone"));
+        let (backup, standalone_dir) = (path("shop.backup"), path("alone"));
         spend(&callers).await;
-        let least = load.allowed();
-        fleet.admin_command(follower, &["backup", &backup]).ok();
-        let saved = least..=*load.finish().await.end();
+        let min_allowed = load.allowed();
+        fleet.admin_command(follower, &["backup", &backup]).assert_success();
+        let saved = min_allowed..=*load.finish().await.end();
         // The backup costs the running cluster nothing.
         callers.assert_rest("ann", QUOTA - SPENT).await;
         for node in 0..3 {
             fleet.kill(node);
-            std::fs::remove_dir_all(fleet.data(node)).unwrap();
+            std::fs::remove_dir_all(fleet.data_directory(node)).unwrap();
         }
 
         let restore = ["restore", &backup, "--json", "--data"];
-        let cluster = [&fleet.data(0), "--cluster", "test", "--member", &fleet.member(0)];
-        tollkeeper_testkit::run(command(restore).args(cluster)).ok();
+        let cluster =
+            [&fleet.data_directory(0), "--cluster", "test", "--member", &fleet.member_arg(0)];
+        tollkeeper_testkit::run(command(restore).args(cluster)).assert_success();
         fleet.restart(&[0]);
         fleet.await_ready();
         fleet.join(1);
         fleet.await_ready();
-        let callers = Callers::of(&fleet).await;
+        let callers = Callers::for_fleet(&fleet).await;
         // Two voters may have four shares, so three write-offs leave one.
         assert!(fleet.await_alarm(1, "write_offs").contains("uses the log at 1 of"));
         assert_written_off(&callers, 3, &saved).await;
 
-        let restored = tollkeeper_testkit::run(command(restore).arg(&alone)).ok().json().remove(0);
-        let serve = ["--policy", restored["policy"].as_str().unwrap(), "--data", &alone];
+        let restored = tollkeeper_testkit::run(command(restore).arg(&standalone_dir))
+            .assert_success()
+            .json()
+            .remove(0);
+        let serve = ["--policy", restored["policy"].as_str().unwrap(), "--data", &standalone_dir];
         let daemon = Daemon::start_with(&serve);
         assert_written_off(&Callers(vec![Caller::connect(daemon.address).await]), 3, &saved).await;
 
@@ -156,7 +160,9 @@ fn a_backup_has_every_acknowledged_unit_and_counts_the_shares_as_spent() {
 
         // So does their end.
         for limit in KINDS {
-            daemon.admin_command(&["cluster", "forgive", &format!("shop.{limit}")]).ok();
+            daemon
+                .admin_command(&["cluster", "forgive", &format!("shop.{limit}")])
+                .assert_success();
         }
         drop(daemon);
         let daemon = Daemon::start_with(&serve);
@@ -173,11 +179,11 @@ fn a_recovered_cluster_counts_the_shares_of_the_old_one_as_spent() {
         spend(&callers).await;
         (0..3).for_each(|node| fleet.kill(node));
         let counted = load.finish().await;
-        let recover = ["cluster", "recover", "--data", &fleet.data(0), "--lost", "2,3"];
-        tollkeeper_testkit::run(&mut command(recover)).ok();
+        let recover = ["cluster", "recover", "--data", &fleet.data_directory(0), "--lost", "2,3"];
+        tollkeeper_testkit::run(&mut command(recover)).assert_success();
         fleet.restart(&[0]);
         fleet.await_ready();
-        let callers = Callers::of(&fleet).await;
+        let callers = Callers::for_fleet(&fleet).await;
         assert!(fleet.await_alarm(0, "write_offs").contains("uses the log at 1 of 1 nodes"));
         assert_written_off(&callers, 3, &reported(&counted, 3)).await;
     });

@@ -5,7 +5,7 @@ use std::time::Instant;
 use serde_json::json;
 use tollkeeper_protocol::client::Answer;
 use tollkeeper_protocol::request::Form;
-use tollkeeper_testkit::{Daemon, Directory, Fleet, PATIENCE, avoid_midnight, http, until};
+use tollkeeper_testkit::{Daemon, Directory, Fleet, WAIT_TIMEOUT, avoid_midnight, http, until};
 
 use super::{Caller, Callers, KINDS, POLICY, QUOTA, begin, remaining, request, run};
 use crate::grpc::{Call, Connection, OK, descriptor};
@@ -27,7 +27,7 @@ impl Frontend {
 
     /// Sends a request that must be allowed. Returns what its customer gets to see. An answer that
     /// can have the mark must have it if and only if the API is `shop`.
-    async fn ask(self, fleet: &Fleet, node: usize, [api, limit, user]: [&str; 3]) -> String {
+    async fn send(self, fleet: &Fleet, node: usize, [api, limit, user]: [&str; 3]) -> String {
         let (daemon, path) = (fleet.node(node), format!("/{limit}"));
         let args = request(limit, user, 1).form(Form::RENDERED);
         let seen = |answer: Answer| {
@@ -43,13 +43,13 @@ impl Frontend {
                 seen(client.check(&handle, &args).await.unwrap())
             }
             Self::Cluster => {
-                let cluster = fleet.cluster_client(PATIENCE).await;
+                let cluster = fleet.cluster_client(WAIT_TIMEOUT).await;
                 let handle = cluster.prepare(api, None).await.unwrap();
                 seen(cluster.check(&handle, &args).await.unwrap())
             }
             Self::Redis => {
                 let command = format!("TOLL.CHECK {api} POST {path} user {user}\r\nQUIT\r\n");
-                let reply = http::send(daemon.serves("resp"), command.as_bytes());
+                let reply = http::send(daemon.address_for("resp"), command.as_bytes());
                 assert!(reply.contains("decision\r\n$5\r\nallow\r\n"), "{reply}");
                 reply
             }
@@ -57,7 +57,8 @@ impl Frontend {
                 let attributes = json!({"user": user});
                 let check =
                     json!({"api": api, "method": "POST", "path": path, "attributes": attributes});
-                let report = http::post(daemon.serves("http"), "/v1/check", &check.to_string());
+                let report =
+                    http::post(daemon.address_for("http"), "/v1/check", &check.to_string());
                 let report = report.json();
                 assert_eq!(report["decision"], "allow");
                 assert_eq!(report.get("from_memory"), (api == "shop").then_some(&json!(true)));
@@ -92,23 +93,23 @@ fn every_frontend_answers_from_memory_as_the_log_would() {
         let metric = "tollkeeper_checks_from_memory_total{api=\"shop\"}";
         let from_memory = || (0..3).map(|node| fleet.node(node).metric(metric)).sum::<u64>();
         // Each node has answered one probe from memory.
-        let (mut asked, began) = (3, Instant::now());
+        let (mut sent, began) = (3, Instant::now());
         for frontend in Frontend::ALL {
             for limit in KINDS {
                 // The headers count seconds, so the two may differ if a second ends between them.
                 loop {
-                    asked += 1;
-                    let (node, user) = (asked as usize % 3, format!("u{asked}"));
-                    let logged = frontend.ask(&fleet, node, ["twin", limit, &user]).await;
-                    let seen = frontend.ask(&fleet, node, ["shop", limit, &user]).await;
+                    sent += 1;
+                    let (node, user) = (sent as usize % 3, format!("u{sent}"));
+                    let logged = frontend.send(&fleet, node, ["twin", limit, &user]).await;
+                    let seen = frontend.send(&fleet, node, ["shop", limit, &user]).await;
                     assert!(seen.contains(&format!("r={}", QUOTA - 1)), "{frontend:?}: {seen}");
                     if seen == logged {
                         break;
                     }
-                    assert!(began.elapsed() < PATIENCE, "{frontend:?}: {seen}\n{logged}");
+                    assert!(began.elapsed() < WAIT_TIMEOUT, "{frontend:?}: {seen}\n{logged}");
                 }
             }
-            until(&format!("{frontend:?} has answered from memory"), || from_memory() == asked);
+            until(&format!("{frontend:?} has answered from memory"), || from_memory() == sent);
         }
     });
 }
@@ -119,7 +120,7 @@ fn a_check_with_the_callers_own_id_uses_the_log_and_is_charged_once() {
     run(async {
         let (fleet, callers) = begin("memory-ids", POLICY, &[]).await;
         let session = callers.at(0).client.session().await.unwrap();
-        let cluster = fleet.cluster_client(PATIENCE).await;
+        let cluster = fleet.cluster_client(WAIT_TIMEOUT).await;
         let handle = cluster.prepare("shop", None).await.unwrap();
         for limit in KINDS {
             let args = request(limit, "ann", 7).once(session.next_id());

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
 use serde_json::Value;
-use tollkeeper_testkit::{Fleet, command, run, turn};
+use tollkeeper_testkit::{Fleet, command, lock_exclusive, run};
 
 const POLICY: &str = r#"
 schema = 1
@@ -31,7 +31,7 @@ impl Drop for Stop<'_> {
 #[test]
 #[ignore = "takes all processors for 20 seconds, and needs an optimized program; .ci/long runs it"]
 fn a_flood_on_a_busy_machine_causes_no_election() {
-    let _turn = turn();
+    let _exclusive = lock_exclusive();
     let fleet = Fleet::plan("memory-overload", POLICY, 3).started(3);
     let servers = [0, 1, 2].map(|node| fleet.node(node).address.to_string()).join(",");
     let term = || fleet.node(0).metric("tollkeeper_cluster_term");

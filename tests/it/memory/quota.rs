@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
-use tollkeeper_testkit::turn;
+use tollkeeper_testkit::lock_exclusive;
 
 use super::{Callers, LARGE_QUOTA, POLICY, begin, remaining, request, run};
 use crate::test_effort::test_effort;
@@ -21,7 +21,7 @@ struct Limit {
 
 /// How a customer's requests come.
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Pace {
+enum ArrivalPattern {
     /// One after the other, with pauses in which the nodes report.
     Spread,
     /// From six connections at once, as many as the quota allows.
@@ -70,13 +70,13 @@ impl Limit {
     }
 
     /// Asserts that a new customer gets exactly the quota. Returns the answers from memory.
-    async fn assert_exact(self, pace: Pace, connections: Callers) -> u64 {
+    async fn assert_exact(self, pattern: ArrivalPattern, connections: Callers) -> u64 {
         let (name, cost, mut attempt) = (self.name(), self.cost(), 0);
         loop {
             attempt += 1;
             let (began, window) = (Instant::now(), self.window_number(-2));
-            let user = format!("{pace:?}{attempt}");
-            let (allowed, from_memory) = self.ask(pace, &user, &connections).await;
+            let user = format!("{pattern:?}{attempt}");
+            let (allowed, from_memory) = self.send_requests(pattern, &user, &connections).await;
             let mut more = 0;
             for caller in &connections.0 {
                 more += u64::from(caller.check(&request(&name, &user, 1)).await.is_allowed());
@@ -90,35 +90,43 @@ impl Limit {
             let units = allowed * cost;
             assert!(
                 units >= self.quota && units + more <= self.quota + refilled,
-                "{self:?}, {pace:?}: {units} units, and then {more}"
+                "{self:?}, {pattern:?}: {units} units, and then {more}"
             );
             return from_memory;
         }
     }
 
     /// Sends requests round the nodes. Returns how many were allowed, and how many of them from memory.
-    async fn ask(self, pace: Pace, user: &str, connections: &Callers) -> (u64, u64) {
-        let requests = self.quota / self.cost() + if pace == Pace::Flood { 30 } else { 0 };
+    async fn send_requests(
+        self,
+        pattern: ArrivalPattern,
+        user: &str,
+        connections: &Callers,
+    ) -> (u64, u64) {
+        let requests =
+            self.quota / self.cost() + if pattern == ArrivalPattern::Flood { 30 } else { 0 };
         let (args, sent) = (request(&self.name(), user, self.cost()), Arc::new(AtomicU64::new(0)));
         let spawn = |own| {
             let (args, sent, connections) = (args.clone(), Arc::clone(&sent), connections.clone());
             tokio::spawn(async move {
                 let (mut allowed, mut from_memory) = (0, 0);
-                while let turn = sent.fetch_add(1, Ordering::Relaxed)
-                    && turn < requests
+                while let index = sent.fetch_add(1, Ordering::Relaxed)
+                    && index < requests
                 {
-                    let caller = connections.at(if pace == Pace::Spread { turn } else { own });
+                    let caller =
+                        connections.at(if pattern == ArrivalPattern::Spread { index } else { own });
                     let answer = caller.check(&args).await;
                     allowed += u64::from(answer.is_allowed());
                     from_memory += u64::from(answer.is_from_memory());
-                    if pace == Pace::Spread && turn % requests.div_ceil(40) == 0 {
+                    if pattern == ArrivalPattern::Spread && index % requests.div_ceil(40) == 0 {
                         tokio::time::sleep(Duration::from_millis(15)).await;
                     }
                 }
                 (allowed, from_memory)
             })
         };
-        let tasks: Vec<_> = (0..if pace == Pace::Spread { 1 } else { 6 }).map(spawn).collect();
+        let tasks: Vec<_> =
+            (0..if pattern == ArrivalPattern::Spread { 1 } else { 6 }).map(spawn).collect();
         let mut all = (0, 0);
         for task in tasks {
             let (allowed, from_memory) = task.await.unwrap();
@@ -131,19 +139,19 @@ impl Limit {
 #[test]
 #[ignore = "slow; .ci/run runs it"]
 fn requests_that_go_round_the_nodes_get_exactly_their_quota() {
-    let _turn = turn();
+    let _exclusive = lock_exclusive();
     run(async {
         let limits = Limit::all();
         let policy = limits.iter().fold(POLICY.to_owned(), |text, limit| text + &limit.line());
         let (fleet, callers) = begin("memory-quota", &policy, &[]).await;
-        for pace in [Pace::Spread, Pace::Burst, Pace::Flood] {
+        for pattern in [ArrivalPattern::Spread, ArrivalPattern::Burst, ArrivalPattern::Flood] {
             let mut tasks = Vec::new();
             for limit in &limits {
-                let both = [Callers::of(&fleet).await.0, Callers::of(&fleet).await.0];
-                tasks.push(tokio::spawn(limit.assert_exact(pace, Callers(both.concat()))));
+                let both = [Callers::for_fleet(&fleet).await.0, Callers::for_fleet(&fleet).await.0];
+                tasks.push(tokio::spawn(limit.assert_exact(pattern, Callers(both.concat()))));
             }
             for (task, limit) in tasks.into_iter().zip(&limits) {
-                assert!(task.await.unwrap() > 0, "{limit:?}, {pace:?}: none from memory");
+                assert!(task.await.unwrap() > 0, "{limit:?}, {pattern:?}: none from memory");
             }
         }
 
@@ -169,25 +177,25 @@ slow = { on = "/mixed", per = ["team"], sliding = "6/300day", when_unavailable =
 "#;
     run(async {
         let (_fleet, callers) = begin("memory-several", &format!("{POLICY}{LIMITS}"), &[]).await;
-        let ask = async |path, user, team: &str, requests| {
+        let send_checks = async |path, user, team: &str, requests| {
             let (args, mut counts) = (request(path, user, 2).value("team", team), (0, 0));
-            for turn in 0..requests {
-                let answer = callers.at(turn).check(&args).await;
+            for index in 0..requests {
+                let answer = callers.at(index).check(&args).await;
                 counts.0 += 2 * u64::from(answer.is_allowed());
                 counts.1 += u64::from(answer.is_from_memory());
             }
             (counts.0, counts.1 > 0)
         };
         // Ann's own limit denies her, and the team's limit Bob. Neither denial costs the other limit.
-        assert_eq!(ask("both", "ann", "red", 280).await, (512, true));
-        assert_eq!(ask("both", "bob", "red", 150).await, (256, true));
-        assert_eq!(ask("both", "bob", "blue", 150).await, (256, true));
-        assert_eq!(ask("both", "cat", "blue", 280).await, (512, true));
+        assert_eq!(send_checks("both", "ann", "red", 280).await, (512, true));
+        assert_eq!(send_checks("both", "bob", "red", 150).await, (256, true));
+        assert_eq!(send_checks("both", "bob", "blue", 150).await, (256, true));
+        assert_eq!(send_checks("both", "cat", "blue", 280).await, (512, true));
         // One limit without a share takes the whole request to the log.
-        assert_eq!(ask("mixed", "ann", "red", 9).await, (6, false));
+        assert_eq!(send_checks("mixed", "ann", "red", 9).await, (6, false));
         let other_team = request("mixed", "ann", 2).value("team", "blue");
         let numbers = callers.at(0).check(&other_team).await.numbers.unwrap();
-        let fast = numbers.limits.iter().find(|it| it.limit == 512).unwrap();
+        let fast = numbers.limits.iter().find(|limit| limit.limit == 512).unwrap();
         assert_eq!(fast.remaining, 512 - 8);
     });
 }
@@ -216,10 +224,10 @@ fn remaining_is_within_a_share_and_exact_near_the_limit() {
         let (args, mut is_closed) = (request("small", "round", 1), false);
         for left in (0..320).rev() {
             let answer = callers.at(left).check(&args).await;
-            let shown = remaining(&answer);
-            is_closed |= !answer.is_from_memory() && shown < 3 * SHARE;
-            assert!(answer.is_allowed() && shown + SHARE >= left, "{left}: {answer:?}");
-            assert!(!is_closed || shown == left, "{left}: {answer:?}");
+            let reported = remaining(&answer);
+            is_closed |= !answer.is_from_memory() && reported < 3 * SHARE;
+            assert!(answer.is_allowed() && reported + SHARE >= left, "{left}: {answer:?}");
+            assert!(!is_closed || reported == left, "{left}: {answer:?}");
         }
         for node in 0..3 {
             let answer = callers.at(node).check(&args).await;

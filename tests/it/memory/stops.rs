@@ -18,7 +18,7 @@ async fn spend(callers: &Callers) -> Load {
 
 /// Asserts that just those units count that [`spend`] has taken.
 async fn assert_nothing_lost(fleet: &Fleet, load: Load) {
-    let (counted, callers) = (load.finish().await, Callers::of(fleet).await);
+    let (counted, callers) = (load.finish().await, Callers::for_fleet(fleet).await);
     callers.assert_rest("ann", QUOTA - 90).await;
     callers.assert_rest("new", QUOTA).await;
     let used = used_by_load(&callers).await;
@@ -52,7 +52,7 @@ fn new_leaders_and_a_rolling_restart_cost_nothing() {
             fleet.stop(node);
             fleet.restart(&[node]);
             fleet.await_ready();
-            Callers::of(&fleet).await.await_memory().await;
+            Callers::for_fleet(&fleet).await.await_memory().await;
             load.await_more();
         }
         assert_nothing_lost(&fleet, load).await;

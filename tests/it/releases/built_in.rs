@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use tollkeeper::policy::BUILT_IN;
 use tollkeeper_testkit::{
-    Daemon, Directory, Fleet, Starting, binary, command_of, eventually, http,
+    Daemon, Directory, Fleet, StartingDaemon, binary, command_for, eventually, http,
 };
 
 use super::{FIFTH, FOURTH, RELEASES, RESP, SIXTH, Stored, binary_of_format, format_of};
@@ -19,9 +19,10 @@ const ORDER: [&str; 5] = ["check", "shop", "/", "user=ann", "--json"];
 const IMAGE: [&str; 5] = ["check", "media", "images_post", "team=t1", "--json"];
 
 /// Starts a single node without `--policy`.
-fn serve(program: &str, directory: &Directory) -> Daemon {
-    let mut serve = command_of(program, ["serve", "--listen", "127.0.0.1:0"]);
-    Starting::of(serve.args(RESP).arg("--data").arg(directory.0.join("single"))).ready()
+fn serve(executable: &str, directory: &Directory) -> Daemon {
+    let mut serve = command_for(executable, ["serve", "--listen", "127.0.0.1:0"]);
+    StartingDaemon::spawn(serve.args(RESP).arg("--data").arg(directory.0.join("single")))
+        .wait_ready()
 }
 
 fn stop(daemon: Daemon) {
@@ -30,11 +31,13 @@ fn stop(daemon: Daemon) {
 }
 
 fn left_after(daemon: &Daemon, check: &[&str]) -> u64 {
-    daemon.ask(check).ok().json()[0]["limits"][0]["remaining"].as_u64().unwrap()
+    daemon.client_command(check).assert_success().json()[0]["limits"][0]["remaining"]
+        .as_u64()
+        .unwrap()
 }
 
 fn source(daemon: &Daemon) -> String {
-    daemon.admin_command(&["policy", "show", "--source"]).ok().stdout
+    daemon.admin_command(&["policy", "show", "--source"]).assert_success().stdout
 }
 
 fn version(daemon: &Daemon) -> String {
@@ -50,7 +53,7 @@ fn old_programs() -> impl Iterator<Item = String> {
 #[test]
 fn the_applied_policy_in_the_data_of_a_release_stays_until_the_node_gets_files() {
     for release in [FOURTH, FIFTH, SIXTH] {
-        let stored = Stored::of(release, "built-in");
+        let stored = Stored::for_release(release, "built-in");
         let file = stored.path("single/applied-policy");
         // The fixtures were recorded with `--policy`.
         let mut applied = fs::read(&file).unwrap();
@@ -69,41 +72,43 @@ fn the_applied_policy_in_the_data_of_a_release_stays_until_the_node_gets_files()
 
 #[test]
 #[ignore = "needs the program of a release; .ci/run runs it"]
-fn an_applied_policy_outlasts_an_upgrade_and_the_way_back() {
+fn an_applied_policy_outlasts_an_upgrade_and_a_downgrade() {
     for old in [FOURTH, FIFTH, SIXTH].map(format_of).into_iter().filter_map(binary_of_format) {
         let directory = Directory::new("built-in-applied");
         let mut applied = None;
 
-        for (program, left) in [(old.as_str(), 9), (binary(), 8), (old.as_str(), 7)] {
-            let daemon = serve(program, &directory);
+        for (executable, left) in [(old.as_str(), 9), (binary(), 8), (old.as_str(), 7)] {
+            let daemon = serve(executable, &directory);
             if let Some(applied) = &applied {
-                assert_eq!(&source(&daemon), applied, "{program}");
+                assert_eq!(&source(&daemon), applied, "{executable}");
             }
 
             let text = applied.insert(format!("{SHOP}# {left}\n"));
-            daemon.admin_command(&["policy", "apply", &directory.write("shop.toml", text)]).ok();
-            assert_eq!(left_after(&daemon, &ORDER), left, "{program}");
+            daemon
+                .admin_command(&["policy", "apply", &directory.write("shop.toml", text)])
+                .assert_success();
+            assert_eq!(left_after(&daemon, &ORDER), left, "{executable}");
             stop(daemon);
 
             let file = fs::read(directory.0.join("single/applied-policy")).unwrap();
-            assert!(file.starts_with(&WITHOUT_FILES), "{program}");
+            assert!(file.starts_with(&WITHOUT_FILES), "{executable}");
         }
     }
 }
 
 #[test]
 #[ignore = "needs the program of a release; .ci/run runs it"]
-fn counters_of_the_built_in_policy_outlast_an_upgrade_and_the_way_back() {
+fn counters_of_the_built_in_policy_outlast_an_upgrade_and_a_downgrade() {
     for old in old_programs() {
         let directory = Directory::new("built-in-counters");
         let began = Instant::now();
 
-        for (program, left) in [(old.as_str(), 80), (binary(), 40), (old.as_str(), 0)] {
-            let daemon = serve(program, &directory);
+        for (executable, left) in [(old.as_str(), 80), (binary(), 40), (old.as_str(), 0)] {
+            let daemon = serve(executable, &directory);
             let found = left_after(&daemon, &[&IMAGE[..], &["--cost", "40"]].concat());
             let refilled = began.elapsed().as_secs() + 1;
-            assert!(found <= left + refilled, "{program} has {found} left");
-            if program == binary() {
+            assert!(found <= left + refilled, "{executable} has {found} left");
+            if executable == binary() {
                 assert_eq!(source(&daemon), BUILT_IN.text);
             }
             stop(daemon);
@@ -124,7 +129,7 @@ fn a_cluster_keeps_the_policy_of_its_log_whatever_is_built_into_its_nodes() {
 
         // A new node that is the first leader gives its example to old ones.
         for file in [fleet.directory.write("example.toml", BUILT_IN.text), shop] {
-            fleet.at_leader(&["policy", "apply", &file]).ok();
+            fleet.leader_command(&["policy", "apply", &file]).assert_success();
             let text = fs::read_to_string(&file).unwrap();
             let applied = format!("{:016x}", tollkeeper::policy::Policy::version_of([&*text]));
             assert_kept(&mut fleet, &old, &applied);
@@ -134,9 +139,9 @@ fn a_cluster_keeps_the_policy_of_its_log_whatever_is_built_into_its_nodes() {
 }
 
 /// Restarts the first node with a program. All nodes must then have this version of the policy.
-fn assert_kept(fleet: &mut Fleet, program: &str, expected: &str) {
+fn assert_kept(fleet: &mut Fleet, executable: &str, expected: &str) {
     fleet.stop(0);
-    fleet.binaries[0] = program.to_owned();
+    fleet.binaries[0] = executable.to_owned();
     fleet.restart(&[0]);
     fleet.await_ready();
 

@@ -6,7 +6,7 @@ use tokio::runtime::Runtime;
 use tollkeeper_protocol::client::{CheckArgs, Client};
 use tollkeeper_protocol::request::{Form, InlineLimit, InlineQuota, RequestId};
 use tollkeeper_protocol::status::Align;
-use tollkeeper_testkit::{Daemon, PATIENCE, binary, connect, eventually};
+use tollkeeper_testkit::{Daemon, WAIT_TIMEOUT, binary, connect, eventually};
 
 use super::scenario::ROUNDS;
 use super::steps::Steps;
@@ -36,7 +36,9 @@ pub(super) fn request(path: &str, user: &str, cost: u64) -> CheckArgs {
 }
 
 pub(super) fn with_client<T>(daemon: &Daemon, work: impl AsyncFnOnce(&Client) -> T) -> T {
-    Runtime::new().unwrap().block_on(async { work(&connect(daemon.address, PATIENCE).await).await })
+    Runtime::new()
+        .unwrap()
+        .block_on(async { work(&connect(daemon.address, WAIT_TIMEOUT).await).await })
 }
 
 /// Stores a round with the program `client`, and returns the ids that the server gave out. `session` has
@@ -83,9 +85,10 @@ fn left(daemon: &Daemon, api: &str, path: &str, user: &str) -> u64 {
 }
 
 /// Compares all values, and changes none. `given` has the rounds of a place.
-pub(super) fn assert_values(daemon: &Daemon, given: &Value) {
+pub(super) fn assert_values(daemon: &Daemon, recorded: &Value) {
     for round in ROUNDS {
-        Steps { format: 4, client: binary(), daemon, round }.run("values", &given[round]["more"]);
+        Steps { format: 4, client: binary(), daemon, round }
+            .run("values", &recorded[round]["more"]);
         let key = format!("inline-{round}");
         let inline = INLINE_QUOTAS.map(|quota| InlineLimit { cost: 1, quota, key: key.as_bytes() });
         let peeked =
@@ -94,11 +97,11 @@ pub(super) fn assert_values(daemon: &Daemon, given: &Value) {
         assert_eq!(limits.iter().map(|limit| limit.remaining).collect::<Vec<_>>(), [94; 6]);
     }
     assert!(
-        left(daemon, "more", "busy", "busy") <= 1_000_000_000 - given["busy"].as_u64().unwrap()
+        left(daemon, "more", "busy", "busy") <= 1_000_000_000 - recorded["busy"].as_u64().unwrap()
     );
 
     // Each holder that was written off, before the data was stored or by this start, costs one share.
-    let quota = FAST_QUOTA - SHARE * given["lost_shares"].as_u64().unwrap();
+    let quota = FAST_QUOTA - SHARE * recorded["lost_shares"].as_u64().unwrap();
     let spent = [("new", 0), ("last", SHARE + 1), (ROUNDS[0], SHARE + 31), (ROUNDS[1], SHARE + 31)];
     for (user, spent) in spent {
         eventually(|| {
@@ -114,8 +117,8 @@ pub(super) fn assert_late_values(daemon: &Daemon) {
 }
 
 /// Ends the permits and the reservations, and compares what they give back.
-pub(super) fn assert_ends(daemon: &Daemon, given: &Value) {
+pub(super) fn assert_ends(daemon: &Daemon, recorded: &Value) {
     for round in ROUNDS {
-        Steps { format: 4, client: binary(), daemon, round }.run("end", &given[round]["more"]);
+        Steps { format: 4, client: binary(), daemon, round }.run("end", &recorded[round]["more"]);
     }
 }

@@ -47,7 +47,7 @@ pub(super) fn store_round(client: &str, daemon: &Daemon, round: &str, session: u
     assert_eq!(payer(daemon, round, session), "extra");
     // From now on the first link would pay, if the server forgot the payer.
     let account = format!("account=repeated-{round}");
-    daemon.admin_command(&["override", "set", "paid.plan", &account, "1000/year"]).ok();
+    daemon.admin_command(&["override", "set", "paid.plan", &account, "1000/year"]).assert_success();
     run(client, daemon, round, "store", &json!({}))
 }
 
@@ -75,16 +75,16 @@ fn refund_day(daemon: &Daemon, account: &str, charged_at: u64) {
 }
 
 /// Charges two accounts before wall time skips three days. Returns the cluster times of the charges.
-pub(super) fn store_before_skip(daemon: &Daemon) -> Value {
+pub(super) fn store_before_wall_step(daemon: &Daemon) -> Value {
     let skipped = charge_day(daemon, "skipped", 20);
     let waiting = charge_day(daemon, "waiting", 20);
     json!({ "skipped": skipped, "waiting": waiting })
 }
 
 /// Waits for the skip. Then there are final totals, and this adds a correction that waits for a window.
-pub(super) fn store_after_skip(daemon: &Daemon, before: &Value) {
+pub(super) fn store_after_wall_step(daemon: &Daemon, before: &Value) {
     until("the server follows the clock", || {
-        let peeked = daemon.ask(&["peek", "paid", "/days", "account=skipped", "--json"]);
+        let peeked = daemon.client_command(&["peek", "paid", "/days", "account=skipped", "--json"]);
         peeked.json().pop().is_some_and(|answer| answer["limits"][0]["remaining"] == 100)
     });
     charge_day(daemon, "skipped", 30);
@@ -92,9 +92,9 @@ pub(super) fn store_after_skip(daemon: &Daemon, before: &Value) {
 }
 
 /// Runs the steps below a heading for each round. `given` has the rounds of a place.
-pub(super) fn assert_rounds(daemon: &Daemon, heading: &str, given: &Value) {
+pub(super) fn assert_rounds(daemon: &Daemon, heading: &str, recorded: &Value) {
     for round in ROUNDS {
-        run(binary(), daemon, round, heading, &given[round]["paid"]);
+        run(binary(), daemon, round, heading, &recorded[round]["paid"]);
     }
 }
 
@@ -104,23 +104,23 @@ pub(super) fn assert_once(daemon: &Daemon, heading: &str) {
 }
 
 /// Compares all values that a backup has too, and changes none.
-pub(super) fn assert_values(daemon: &Daemon, given: &Value) {
+pub(super) fn assert_values(daemon: &Daemon, recorded: &Value) {
     for round in ROUNDS {
-        assert_eq!(payer(daemon, round, given[round]["session"].as_u64().unwrap()), "extra");
+        assert_eq!(payer(daemon, round, recorded[round]["session"].as_u64().unwrap()), "extra");
     }
-    assert_rounds(daemon, "values", given);
-    if given["before_skip"].is_object() {
+    assert_rounds(daemon, "values", recorded);
+    if recorded["before_skip"].is_object() {
         assert_once(daemon, "values after the skip");
     }
-    if given["had_outage"] == true {
+    if recorded["had_outage"] == true {
         assert_once(daemon, "values after the outage");
     }
 }
 
 /// Compares what only changes can show.
-pub(super) fn assert_ends(daemon: &Daemon, given: &Value) {
-    assert_rounds(daemon, "end", given);
-    if let Some(charged_at) = given["before_skip"]["skipped"].as_u64() {
+pub(super) fn assert_ends(daemon: &Daemon, recorded: &Value) {
+    assert_rounds(daemon, "end", recorded);
+    if let Some(charged_at) = recorded["before_skip"]["skipped"].as_u64() {
         refund_day(daemon, "skipped", charged_at);
         assert_once(daemon, "end after the skip");
     }

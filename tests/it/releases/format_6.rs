@@ -13,16 +13,16 @@ use super::steps::Steps;
 pub(super) const POLICY: &str = include_str!("../../fixtures/releases/policy-6.toml");
 
 /// The units that a node owes the log when it stops.
-const OWED: u64 = 13;
+const DEFERRED_UNITS: u64 = 13;
 
 /// Stores a round, and returns the ids that the server gave out.
 pub(super) fn store_round(release: &Release, daemon: &Daemon, round: &str) -> Value {
     let steps = Steps { format: 6, client: &release.binary, daemon, round };
-    let mut given = json!({});
+    let mut recorded = json!({});
     if release.stores_credits() {
-        given = steps.run("store credits", &given);
+        recorded = steps.run("store credits", &recorded);
     }
-    steps.run("store", &given)
+    steps.run("store", &recorded)
 }
 
 /// Runs the steps below a heading that belongs to no round.
@@ -31,9 +31,9 @@ pub(super) fn run_once(client: &str, daemon: &Daemon, heading: &str) {
 }
 
 /// Runs the steps below a heading for each round. `given` has the rounds of a place.
-pub(super) fn assert_rounds(daemon: &Daemon, heading: &str, given: &Value) {
+pub(super) fn assert_rounds(daemon: &Daemon, heading: &str, recorded: &Value) {
     for round in ROUNDS {
-        Steps { format: 6, client: binary(), daemon, round }.run(heading, &given[round]["sold"]);
+        Steps { format: 6, client: binary(), daemon, round }.run(heading, &recorded[round]["sold"]);
     }
 }
 
@@ -42,25 +42,33 @@ pub(super) fn assert_rounds(daemon: &Daemon, heading: &str, given: &Value) {
 pub(super) fn stop_in_debt(fleet: &mut Fleet, more_requests: impl FnOnce(&Daemon)) {
     fleet.kill(1);
     fleet.kill(2);
-    fleet.until("the node knows that it is alone", |fleet| {
+    fleet.wait_for("the node knows that it is alone", |fleet| {
         (fleet.node(0).metric("tollkeeper_cluster_in_contact") == 0).then_some(())
     });
 
-    let check = ["check", "sold", "/local", "account=owed", "--cost", &OWED.to_string(), "--json"];
-    let answer = fleet.node(0).ask(&check).json().remove(0);
+    let check = [
+        "check",
+        "sold",
+        "/local",
+        "account=owed",
+        "--cost",
+        &DEFERRED_UNITS.to_string(),
+        "--json",
+    ];
+    let answer = fleet.node(0).client_command(&check).json().remove(0);
     assert!(answer["decision"] == "allow" && answer["error"].is_object(), "{answer}");
     more_requests(fleet.node(0));
     fleet.stop(0);
-    assert!(Path::new(&fleet.data(0)).join("debts").exists());
+    assert!(Path::new(&fleet.data_directory(0)).join("debts").exists());
 }
 
 /// Waits until another node has the units of [`stop_in_debt`].
 pub(super) fn assert_debt_is_paid(fleet: &Fleet) {
-    let row = fleet.until("the debt is in the log", |fleet| {
+    let row = fleet.wait_for("the debt is in the log", |fleet| {
         fleet
             .admin_command(1, &["history", "totals", "sold", "account=owed", "--json"])
             .json()
             .pop()
     });
-    assert_eq!(row["units"], OWED, "{row}");
+    assert_eq!(row["units"], DEFERRED_UNITS, "{row}");
 }

@@ -7,7 +7,7 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 use tollkeeper::disk::{VerifiedSnapshot, decode_change};
-use tollkeeper::engine::billing::credits::Order;
+use tollkeeper::engine::billing::credits::CreditChange;
 use tollkeeper::policy::OperatorChange;
 use tollkeeper_protocol::client::CheckArgs;
 use tollkeeper_protocol::request::RequestId;
@@ -35,9 +35,9 @@ pub(super) fn run(client: &str, daemon: &Daemon, heading: &str) -> Value {
 }
 
 /// Stores the state of both places, and adds the ids that the server returned to `given`.
-pub(super) fn store(client: &str, daemon: &Daemon, given: &mut Value) {
-    given["metered"] = run(client, daemon, "store");
-    send_denied_check(daemon, given);
+pub(super) fn store(client: &str, daemon: &Daemon, recorded: &mut Value) {
+    recorded["metered"] = run(client, daemon, "store");
+    send_denied_check(daemon, recorded);
 }
 
 fn request(path: &str, account: &str, cost: u64) -> CheckArgs {
@@ -46,8 +46,8 @@ fn request(path: &str, account: &str, cost: u64) -> CheckArgs {
 }
 
 /// Sends the fifth request of a session. It is denied, and only its first attempt is charged as debt.
-fn send_denied_check(daemon: &Daemon, given: &Value) {
-    let session = given[ROUNDS[1]]["session"].as_u64().unwrap();
+fn send_denied_check(daemon: &Daemon, recorded: &Value) {
+    let session = recorded[ROUNDS[1]]["session"].as_u64().unwrap();
     let args = request("/debt", "session", 4).once(RequestId { session, sequence: 5 });
     with_client(daemon, async |client| {
         let metered = client.prepare("metered", None).await.unwrap();
@@ -65,8 +65,8 @@ pub(super) fn give_up_balances(daemon: &Daemon) {
     let body = json!({ "rows": Value::from_iter((0..DROPPED_BALANCES).map(row)) });
     let response = http::post(daemon.admin, "/v1/credits/batch", &body.to_string());
     assert_eq!(response.status, 200, "{}", response.body);
-    daemon.ask(&["peek", "metered", "/dropped", "account=dropped-250"]).ok();
-    daemon.admin_command(&["credits", "give-up", "metered.dropped", "--yes"]).ok();
+    daemon.client_command(&["peek", "metered", "/dropped", "account=dropped-250"]).assert_success();
+    daemon.admin_command(&["credits", "give-up", "metered.dropped", "--yes"]).assert_success();
 }
 
 /// Waits until the unsettled reservations from before the restart are billed at their estimates.
@@ -98,25 +98,25 @@ pub(super) fn stop_in_doubt(client: &str, fleet: &mut Fleet) {
 }
 
 /// Checks all values that a backup has too, and changes none. `given` has the ids of one place.
-pub(super) fn assert_values(daemon: &Daemon, given: &Value) {
-    send_denied_check(daemon, given);
+pub(super) fn assert_values(daemon: &Daemon, recorded: &Value) {
+    send_denied_check(daemon, recorded);
     run(binary(), daemon, "values");
-    if given["had_restart"] == true {
+    if recorded["had_restart"] == true {
         run(binary(), daemon, "values after the restart");
     }
-    if given["had_partition"] == true {
+    if recorded["had_partition"] == true {
         run(binary(), daemon, "values after the partition");
     }
 }
 
 /// Ends the holds, and checks the values that only a change can show.
-pub(super) fn assert_ends(daemon: &Daemon, given: &Value) {
-    Steps { format: 7, client: binary(), daemon, round: "" }.run("end", &given["metered"]);
+pub(super) fn assert_ends(daemon: &Daemon, recorded: &Value) {
+    Steps { format: 7, client: binary(), daemon, round: "" }.run("end", &recorded["metered"]);
 }
 
 /// Waits until another node has the deferred writes that the first node stored when it stopped.
 pub(super) fn assert_deferred_writes(fleet: &Fleet) {
-    fleet.until("the deferred writes are replicated", |fleet| {
+    fleet.wait_for("the deferred writes are replicated", |fleet| {
         let totals = |key| fleet.admin_command(1, &["history", "totals", "metered", key, "--json"]);
         let has_gap = totals("account=first").stdout.contains("uncounted");
         (has_gap && totals("account=deferred").json().len() == 4).then_some(())
@@ -153,12 +153,13 @@ fn the_fixtures_have_every_kind_of_section() {
 /// The numbered names follow the policy's text: their count (4 bytes), the edition as a record of kind 5
 /// (5 bytes), and the limits, whose records have kind 6 if they have editions.
 #[test]
-fn the_fixtures_have_an_edition_of_limit_numbers() {
+fn the_fixtures_have_a_limit_id_epoch() {
     let policy = last_policy(7);
     for name in ["cluster.backup", "single.backup"] {
         let snapshot = read_snapshot(name);
-        let records = snapshot.cluster();
-        let start = records.windows(policy.len()).position(|it| it == policy.as_bytes()).unwrap();
+        let records = snapshot.cluster_section();
+        let start =
+            records.windows(policy.len()).position(|window| window == policy.as_bytes()).unwrap();
         let names = &records[start + policy.len() + 4..];
         assert_eq!([names[0], names[5]], [5, 6], "{name}");
     }
@@ -167,17 +168,27 @@ fn the_fixtures_have_an_edition_of_limit_numbers() {
 #[test]
 fn the_changes_of_the_single_node_have_every_new_credit_order() {
     let file = read_fixture("single/changes");
-    let (mut records, mut orders) = (&file[40..], Vec::new());
+    let (mut records, mut credit_changes) = (&file[40..], Vec::new());
     while let Some((header, rest)) = records.split_first_chunk::<64>() {
         let length = u32::from_le_bytes(header[8..12].try_into().unwrap());
         let (payload, rest) = rest.split_at(length as usize);
         let change = decode_change(&[&header[4..6], payload].concat());
         if let Ok(OperatorChange::Credits(credits)) = change {
-            orders.extend(credits.orders.iter().cloned());
+            credit_changes.extend(credits.changes.iter().cloned());
         }
         records = rest;
     }
-    assert!(orders.iter().any(|order| matches!(order, Order::GiveUpSome(..))));
-    assert!(orders.iter().any(|order| matches!(order, Order::RevokePart { .. })));
-    assert!(orders.iter().any(|order| matches!(order, Order::Grant(grant) if grant.debt > 0)));
+    assert!(
+        credit_changes
+            .iter()
+            .any(|credit_change| matches!(credit_change, CreditChange::DeleteSomeBalances(..)))
+    );
+    assert!(
+        credit_changes
+            .iter()
+            .any(|credit_change| matches!(credit_change, CreditChange::RevokePart { .. }))
+    );
+    assert!(credit_changes.iter().any(
+        |credit_change| matches!(credit_change, CreditChange::Grant(grant) if grant.debt > 0)
+    ));
 }

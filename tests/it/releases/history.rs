@@ -5,7 +5,7 @@ use std::fs;
 use std::path::Path;
 
 use serde_json::Value;
-use tollkeeper_testkit::{Daemon, Fleet, command_of, eventually, run};
+use tollkeeper_testkit::{Daemon, Fleet, command_for, eventually, run};
 
 use super::format_4::{request, with_client};
 
@@ -15,8 +15,14 @@ const WRITE_OFFS: &str = "tollkeeper_cluster_write_offs_total";
 /// Waits until three nodes answer from memory.
 pub(super) fn await_holders(fleet: &Fleet) {
     for node in 0..3 {
-        fleet.until("the node answers from memory", |fleet| {
-            let answer = fleet.node(node).ask(&["check", "fast", "/fixed", "user=probe", "--json"]);
+        fleet.wait_for("the node answers from memory", |fleet| {
+            let answer = fleet.node(node).client_command(&[
+                "check",
+                "fast",
+                "/fixed",
+                "user=probe",
+                "--json",
+            ]);
             (answer.stdout.contains("\"from_memory\":true")
                 && fleet.node(node).metric(HOLDERS) == 3)
                 .then_some(())
@@ -32,21 +38,21 @@ pub(super) fn live_through(fleet: &mut Fleet, format: u8, ahead: i64) -> u64 {
     fleet.await_ready();
     if format > 6 {
         // The log records that a running node is asked to leave, and that it has left.
-        fleet.at_leader(&["cluster", "remove", "4"]).ok();
+        fleet.leader_command(&["cluster", "remove", "4"]).assert_success();
         fleet.kill(3);
     } else {
         fleet.stop(3);
-        fleet.at_leader(&["cluster", "remove", "4"]).ok();
+        fleet.leader_command(&["cluster", "remove", "4"]).assert_success();
     }
 
     set_clocks_back(fleet, ahead - 100);
-    fleet.at_leader(&["cluster", "clock", "--repair"]).ok();
+    fleet.leader_command(&["cluster", "clock", "--repair"]).assert_success();
     set_clocks_back(fleet, ahead - 200);
 
     fleet.make_leader(2);
     await_holders(fleet);
     fleet.kill(0);
-    fleet.until("the silent node is written off", |fleet| {
+    fleet.wait_for("the silent node is written off", |fleet| {
         (fleet.node(2).metric(WRITE_OFFS) == 1).then_some(())
     });
     fleet.stop(1);
@@ -66,35 +72,35 @@ pub(super) fn live_through(fleet: &mut Fleet, format: u8, ahead: i64) -> u64 {
 pub(super) fn live_through_outage(fleet: &mut Fleet) -> u64 {
     fleet.stop(1);
     fleet.stop(2);
-    fleet.until("the node knows that it is alone", |fleet| {
+    fleet.wait_for("the node knows that it is alone", |fleet| {
         (fleet.node(0).metric("tollkeeper_cluster_in_contact") == 0).then_some(())
     });
     let check = ["check", "paid", "/local", "account=outage", "--cost", "9", "--json"];
-    let answer = fleet.node(0).ask(&check).json().remove(0);
+    let answer = fleet.node(0).client_command(&check).json().remove(0);
     assert!(answer["decision"] == "allow" && answer["error"].is_object(), "{answer}");
     fleet.restart(&[1, 2]);
     fleet.await_ready();
-    fleet.until("the log has the local answer", |fleet| {
+    fleet.wait_for("the log has the local answer", |fleet| {
         (fleet.node(0).metric("tollkeeper_local_units_open") == 0).then_some(())
     });
 
     fleet.stop(2);
-    fs::remove_dir_all(fleet.data(2)).unwrap();
+    fs::remove_dir_all(fleet.data_directory(2)).unwrap();
     fleet.restart(&[2]);
     fleet.await_ready();
-    fleet.until("the old number is gone", |fleet| {
+    fleet.wait_for("the old number is gone", |fleet| {
         let nodes = fleet.status(0)?["nodes"].take();
         (nodes.as_array()?.len() == 3 && nodes[2]["node"] != 3).then_some(())
     });
     await_holders(fleet);
-    fleet.at_leader(&["cluster", "forgive", "swift.forgiven"]).ok();
+    fleet.leader_command(&["cluster", "forgive", "swift.forgiven"]).assert_success();
     fleet.node(0).metric(WRITE_OFFS)
 }
 
 /// Sets the clocks, and waits until the calendar stands still.
 fn set_clocks_back(fleet: &Fleet, ahead: i64) {
     let await_alarms = |holds: fn(&Value) -> bool| {
-        fleet.until("the nodes see the clocks", |fleet| {
+        fleet.wait_for("the nodes see the clocks", |fleet| {
             let at =
                 |node| fleet.status(node).is_some_and(|status| holds(&status["alarms"]["clock"]));
             (0..3).all(at).then_some(())
@@ -117,9 +123,9 @@ pub(super) fn back_up_under_load(binary: &str, daemon: &Daemon, to: &Path) {
         let (file, admin) = (to.to_str().unwrap(), daemon.admin.to_string());
         eventually(|| {
             let _ = fs::remove_file(to);
-            run(&mut command_of(binary, ["backup", file, "--admin", &admin])).ok();
-            let inspected = run(&mut command_of(binary, ["snapshot", "inspect", "--json", file]));
-            let counters = inspected.ok().json()[0]["counters"].take();
+            run(&mut command_for(binary, ["backup", file, "--admin", &admin])).assert_success();
+            let inspected = run(&mut command_for(binary, ["snapshot", "inspect", "--json", file]));
+            let counters = inspected.assert_success().json()[0]["counters"].take();
             (counters["changed_meanwhile"] != 0).then_some(()).ok_or(counters)
         });
     });

@@ -13,8 +13,8 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 use tollkeeper_testkit::{
-    Daemon, Directory, FAKETIME, Fleet, Starting, avoid_midnight, binary, command_of, http, run,
-    until,
+    Daemon, Directory, FAKETIME, Fleet, StartingDaemon, avoid_midnight, binary, command_for, http,
+    run, until,
 };
 
 use super::format_4::{self, SHARE};
@@ -30,7 +30,7 @@ use super::{format_5, format_6, format_7};
 const AHEAD: i64 = 20_000 * 86_400;
 
 /// The same before wall time skips, which it does from data format 5 on.
-const AHEAD_BEFORE_SKIP: i64 = AHEAD - 3 * 86_400;
+const AHEAD_BEFORE_WALL_STEP: i64 = AHEAD - 3 * 86_400;
 
 /// How long a single node is down before the skip, from data format 7 on. That is longer than an expired
 /// reservation can be settled. The downtime of a cluster does not count for that.
@@ -123,27 +123,27 @@ impl Recording {
         Self { release, is_fixture: false, out: Directory::new(name) }
     }
 
-    fn finish(&self, given: &Value) {
+    fn finish(&self, recorded: &Value) {
         if self.release.format == 2 {
             self.strict_cluster();
         }
-        self.out.write("given.json", &format!("{given:#}\n"));
+        self.out.write("given.json", &format!("{recorded:#}\n"));
         fs::remove_file(self.out.0.join("policy.toml")).unwrap();
     }
 
-    fn has_skip(&self) -> bool {
+    fn has_wall_step(&self) -> bool {
         self.is_fixture && self.release.format > 4
     }
 
     /// By how many seconds the clock is ahead at the start.
     fn first_ahead(&self) -> i64 {
-        if self.has_skip() { AHEAD_BEFORE_SKIP } else { AHEAD }
+        if self.has_wall_step() { AHEAD_BEFORE_WALL_STEP } else { AHEAD }
     }
 
     fn single_node(&self) -> Value {
         let Self { release, out, .. } = self;
         out.write("policy.toml", &policy(release.format));
-        let mut serve = command_of(&release.binary, ["serve", "--listen", "127.0.0.1:0"]);
+        let mut serve = command_for(&release.binary, ["serve", "--listen", "127.0.0.1:0"]);
         // The paths are relative, because the data has that of the policy.
         serve.args(["--data", "single", "--policy", "policy.toml"]).args(RESP).current_dir(&out.0);
         let clocks = Directory::new(&format!("{}-clock", out.0.file_name().unwrap().display()));
@@ -159,56 +159,58 @@ impl Recording {
         }
         // This receiver never answers.
         let _receiver = (release.format > 3).then(|| add_webhook(&mut serve, out));
-        let mut given = json!({});
+        let mut recorded = json!({});
         let has_restart = self.is_fixture && release.format > 6;
         if has_restart {
             set_clock(self.first_ahead() - DOWNTIME_SECS);
-            let daemon = Starting::of(&mut serve).ready();
+            let daemon = StartingDaemon::spawn(&mut serve).wait_ready();
             format_7::run(&release.binary, &daemon, "store before the restart");
             daemon.terminate();
             assert!(daemon.wait().0.success());
             set_clock(self.first_ahead());
         }
-        let daemon = Starting::of(&mut serve).ready();
+        let daemon = StartingDaemon::spawn(&mut serve).wait_ready();
         if has_restart {
             format_7::await_estimates(&daemon);
-            given["had_restart"] = json!(true);
+            recorded["had_restart"] = json!(true);
         }
-        if self.has_skip() {
-            given["before_skip"] = format_5::store_before_skip(&daemon);
+        if self.has_wall_step() {
+            recorded["before_skip"] = format_5::store_before_wall_step(&daemon);
             self.store_of_format_6(&daemon, "store before the skip");
             set_clock(AHEAD);
-            format_5::store_after_skip(&daemon, &given["before_skip"]);
+            format_5::store_after_wall_step(&daemon, &recorded["before_skip"]);
         }
         for round in ROUNDS {
-            given[round] = release.store_round(&daemon, round);
+            recorded[round] = release.store_round(&daemon, round);
             release.operate(&daemon, &["snapshot", "now"]);
         }
         if release.format > 3 {
-            self.end_single_node(&daemon, &mut given);
+            self.end_single_node(&daemon, &mut recorded);
         } else {
             self.back_up(&daemon, "single.backup");
         }
-        release.ask(&daemon, &["set", "shop", "PUT /files", "user=late", "--used", "42"]);
-        given
+        release.run_client(&daemon, &["set", "shop", "PUT /files", "user=late", "--used", "42"]);
+        recorded
     }
 
-    fn end_single_node(&self, daemon: &Daemon, given: &mut Value) {
+    fn end_single_node(&self, daemon: &Daemon, recorded: &mut Value) {
         let Self { release, out, .. } = self;
         if release.format > 6 {
-            format_7::store(&release.binary, daemon, given);
+            format_7::store(&release.binary, daemon, recorded);
             out.write("policy.toml", &(policy(release.format) + &format_7::filler_apis()));
             daemon.signal("HUP");
-            until("the APIs are there", || daemon.ask(&["peek", "z0", "/"]).code == 0);
+            until("the APIs are there", || daemon.client_command(&["peek", "z0", "/"]).code == 0);
         }
         // This build would store the time without a kept limit as a gap, in format 6.
         if release.format != 5 || release.binary != binary() {
             out.write("policy.toml", &last_policy(release.format));
             daemon.signal("HUP");
-            until("the API is gone", || daemon.ask(&["peek", "retired", "/", "user=u"]).code == 2);
+            until("the API is gone", || {
+                daemon.client_command(&["peek", "retired", "/", "user=u"]).code == 2
+            });
         }
-        self.charge_last(daemon, given);
-        given["lost_shares"] = json!(0);
+        self.charge_last(daemon, recorded);
+        recorded["lost_shares"] = json!(0);
         match self.is_fixture {
             true => {
                 history::back_up_under_load(&release.binary, daemon, &out.0.join("single.backup"))
@@ -242,17 +244,21 @@ impl Recording {
         let own = policy(self.release.format);
         self.out.write("policy.toml", &own);
         daemon.signal("HUP");
-        until("the API is back", || daemon.ask(&["peek", "retired", "/", "user=u"]).code == 0);
+        until("the API is back", || {
+            daemon.client_command(&["peek", "retired", "/", "user=u"]).code == 0
+        });
         apply(daemon, &(own + format_5::APPLIED_API));
     }
 
     /// After a write-off, these charges leave a bucket that has paid it, and closed counters.
-    fn charge_last(&self, daemon: &Daemon, given: &mut Value) {
-        self.release
-            .ask(daemon, &["check", "more", "/busy", "user=busy", "--cost", &BUSY.to_string()]);
-        given["busy"] = json!(BUSY);
+    fn charge_last(&self, daemon: &Daemon, recorded: &mut Value) {
+        self.release.run_client(
+            daemon,
+            &["check", "more", "/busy", "user=busy", "--cost", &BUSY.to_string()],
+        );
+        recorded["busy"] = json!(BUSY);
         // The limit has no room for this key.
-        daemon.ask(&["check", "more", "/few", "user=third"]);
+        daemon.client_command(&["check", "more", "/few", "user=third"]);
         format_4::charge_fast_limits(daemon, "last", SHARE + 1);
         format_4::charge_fast_limits(daemon, "near", 252 * SHARE);
         if self.release.stores_credits() {
@@ -272,7 +278,8 @@ impl Recording {
         fleet.binaries.fill(self.release.binary.clone());
         if self.is_fixture {
             assert!(fleet.fake_clocks());
-            (0..fleet.seats.len()).for_each(|node| _ = fleet.set_clock(node, self.first_ahead()));
+            (0..fleet.node_addresses.len())
+                .for_each(|node| _ = fleet.set_clock(node, self.first_ahead()));
         }
         (lock, fleet)
     }
@@ -288,10 +295,10 @@ impl Recording {
         if release.format > 4 {
             fleet.flags.push("--self-replace".to_owned());
         }
-        let mut given = json!({});
-        if self.has_skip() {
-            given["before_skip"] = self.init_with_downtime(&mut fleet);
-            given["had_partition"] = json!(release.format > 6);
+        let mut recorded = json!({});
+        if self.has_wall_step() {
+            recorded["before_skip"] = self.init_with_downtime(&mut fleet);
+            recorded["had_partition"] = json!(release.format > 6);
         } else {
             fleet.init(3);
         }
@@ -301,19 +308,20 @@ impl Recording {
         for (node, round) in ROUNDS.into_iter().enumerate() {
             // The log of the first release also has the policies that it refused.
             let wrong = json!({ "origin": "wrong.toml", "files": [{ "name": "wrong.toml", "text": "schema = 0" }] });
-            let refused = http::post(fleet.seats[node].admin, "/v1/policy", &wrong.to_string());
+            let refused =
+                http::post(fleet.node_addresses[node].admin, "/v1/policy", &wrong.to_string());
             assert_ne!(refused.status, 200);
-            given[round] = release.store_round(fleet.node(node), round);
+            recorded[round] = release.store_round(fleet.node(node), round);
             if release.format > 3 && node == 1 {
-                self.end_cluster(&mut fleet, &mut given);
+                self.end_cluster(&mut fleet, &mut recorded);
             }
             release.operate(fleet.node(node), &["cluster", "snapshot"]);
-            let snapshot = Path::new(&fleet.data(node)).join("000000000001.snap");
-            fleet.until("the snapshot is written", |_| snapshot.exists().then_some(()));
+            let snapshot = Path::new(&fleet.data_directory(node)).join("000000000001.snap");
+            fleet.wait_for("the snapshot is written", |_| snapshot.exists().then_some(()));
         }
         self.back_up(fleet.node(1), "cluster.backup");
         (0..3).for_each(|node| fleet.await_caught_up(node, 1));
-        given["members"] = members(&fleet);
+        recorded["members"] = members(&fleet);
         match release.format {
             ..=5 => (0..3).for_each(|node| fleet.kill(node)),
             6 => format_6::stop_in_debt(&mut fleet, |_| {}),
@@ -322,15 +330,16 @@ impl Recording {
             }),
         }
         for node in 0..3 {
-            keep(fleet.data(node).as_ref(), &out.0.join(format!("node-{}", node + 1)));
+            keep(fleet.data_directory(node).as_ref(), &out.0.join(format!("node-{}", node + 1)));
         }
         if release.format > 3 {
-            let inspect = ["log", "inspect", "--json", "--data", &fleet.data(2)];
-            let report = run(&mut command_of(&release.binary, inspect)).ok().json().remove(0);
-            given["replayed"] =
+            let inspect = ["log", "inspect", "--json", "--data", &fleet.data_directory(2)];
+            let report =
+                run(&mut command_for(&release.binary, inspect)).assert_success().json().remove(0);
+            recorded["replayed"] =
                 json!({ "to": report["replayed_to"], "hash": report["state_hash"] });
         }
-        given
+        recorded
     }
 
     /// Creates the cluster, and keeps it down for three days. Returns the times of the charges before that.
@@ -345,24 +354,24 @@ impl Recording {
         }
         fleet.init(3);
         fleet.environment = variables;
-        let before = format_5::store_before_skip(fleet.node(0));
+        let before = format_5::store_before_wall_step(fleet.node(0));
         self.store_of_format_6(fleet.node(0), "store before the skip");
         match self.release.format {
             ..=6 => fleet.stop_all(),
             _ => format_7::stop_in_doubt(&self.release.binary, fleet),
         }
-        (0..fleet.seats.len()).for_each(|node| _ = fleet.set_clock(node, AHEAD));
+        (0..fleet.node_addresses.len()).for_each(|node| _ = fleet.set_clock(node, AHEAD));
         fleet.restart(&[0, 1, 2]);
         fleet.await_ready();
-        format_5::store_after_skip(fleet.node(0), &before);
+        format_5::store_after_wall_step(fleet.node(0), &before);
         apply(fleet.node(0), &whole);
         before
     }
 
-    fn end_cluster(&self, fleet: &mut Fleet, given: &mut Value) {
+    fn end_cluster(&self, fleet: &mut Fleet, recorded: &mut Value) {
         let format = self.release.format;
         if format > 6 {
-            format_7::store(&self.release.binary, fleet.node(1), given);
+            format_7::store(&self.release.binary, fleet.node(1), recorded);
             format_7::give_up_balances(fleet.node(1));
             apply(fleet.node(1), &(policy(format) + &format_7::filler_apis()));
         }
@@ -371,12 +380,12 @@ impl Recording {
             if self.is_fixture { history::live_through(fleet, format, AHEAD) } else { 0 };
         if self.is_fixture && format > 4 {
             write_offs = history::live_through_outage(fleet);
-            given["had_outage"] = json!(true);
+            recorded["had_outage"] = json!(true);
         }
         history::await_holders(fleet);
         // The three holders are written off at the next start.
-        given["lost_shares"] = json!(write_offs + 3);
-        self.charge_last(fleet.node(1), given);
+        recorded["lost_shares"] = json!(write_offs + 3);
+        self.charge_last(fleet.node(1), recorded);
     }
 
     /// A cluster of one node, under a policy that later releases refuse.
@@ -384,9 +393,9 @@ impl Recording {
         let (_lock, mut fleet) = self.fleet();
         fleet.directory.write("policy.toml", &policy(2).replace("GET /plan", "GET /plan/{id}"));
         fleet.init(1);
-        self.release.ask(fleet.node(0), &["check", "shop", "PUT /files", "user=u"]);
+        self.release.run_client(fleet.node(0), &["check", "shop", "PUT /files", "user=u"]);
         fleet.kill(0);
-        keep(fleet.data(0).as_ref(), &self.out.0.join("strict"));
+        keep(fleet.data_directory(0).as_ref(), &self.out.0.join("strict"));
     }
 
     fn back_up(&self, daemon: &Daemon, name: &str) {

@@ -13,9 +13,9 @@
 //! `$round` is the name of the round.
 
 use serde_json::{Value, json};
-use tollkeeper_testkit::{Daemon, command_of, http, run};
+use tollkeeper_testkit::{Daemon, command_for, http, run};
 
-use crate::redis_upgrade::ask_all;
+use crate::redis_upgrade::send_commands;
 
 /// Runs steps against one server.
 pub(super) struct Steps<'a> {
@@ -71,7 +71,7 @@ impl Steps<'_> {
 
     fn send(&self, verb: &str, words: &[&str]) -> Value {
         let command = |flag: &str, address: String| {
-            let mut command = command_of(self.client, words);
+            let mut command = command_for(self.client, words);
             let output = run(command.args(["--json", flag, &address]).env("USER", "ops"));
             // A denial exits with 1.
             assert!(output.code < 2, "{words:?}: {output:?}");
@@ -88,15 +88,16 @@ impl Steps<'_> {
             }
             "redis" => {
                 let commands: Vec<&[&str]> = words.split(|word| *word == ";").collect();
-                json!({ "reply": ask_all(self.daemon.serves("resp"), &commands).unwrap() })
+                json!({ "reply": send_commands(self.daemon.address_for("resp"), &commands).unwrap() })
             }
             _ => panic!("`{verb}` is no verb"),
         }
     }
 
     fn rows(&self, fields: &str, words: &[&str]) -> String {
-        let mut command = command_of(self.client, words);
-        let output = run(command.args(["--json", "--admin", &self.daemon.admin.to_string()])).ok();
+        let mut command = command_for(self.client, words);
+        let output = run(command.args(["--json", "--admin", &self.daemon.admin.to_string()]))
+            .assert_success();
         let mut rows = Vec::new();
         for row in output.json() {
             let cells: Vec<String> = fields.split(',').map(|field| cell(&row, field)).collect();
@@ -149,6 +150,6 @@ fn has_value(answer: &Value, pair: &str) -> bool {
     let limit = answer["limits"].as_array().into_iter().flatten().find(is_named);
     let found = limit.map_or(&answer[name], |limit| &limit[field]);
     let Some(number) = found.as_u64() else { return found == expected };
-    let (least, most) = expected.split_once("..").unwrap_or((expected, expected));
-    (least.parse().unwrap()..=most.parse().unwrap()).contains(&number)
+    let (min, max) = expected.split_once("..").unwrap_or((expected, expected));
+    (min.parse().unwrap()..=max.parse().unwrap()).contains(&number)
 }

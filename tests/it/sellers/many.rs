@@ -41,10 +41,12 @@ log_attrs = ['account', 'user']
 limit.plan = { per = ['account'], calendar = '99/year', keep = '400day' }
 limit.seat = { per = ['account', 'user'], calendar = '99/year', keep = '400day' }";
     let daemon = serve_policy(&directory.write("policy.toml", policy), &[]);
-    operate(&daemon, "identity put api_key=k account=a").ok();
+    operate(&daemon, "identity put api_key=k account=a").assert_success();
     for (account, user, cost) in [("a", "x", "1"), ("a", "y", "2"), ("b", "x", "4")] {
         let attributes = [format!("account={account}"), format!("user={user}")];
-        daemon.ask(&["check", "shop", "/", &attributes[0], &attributes[1], "--cost", cost]).ok();
+        daemon
+            .client_command(&["check", "shop", "/", &attributes[0], &attributes[1], "--cost", cost])
+            .assert_success();
     }
 
     for (query, expected) in [
@@ -55,7 +57,9 @@ limit.seat = { per = ['account', 'user'], calendar = '99/year', keep = '400day' 
         ("api_key=k", &[1, 2, 3]),
         ("user=x", &[1, 4]),
     ] {
-        let rows = operate(&daemon, &format!("history totals shop {query} --json")).ok().json();
+        let rows = operate(&daemon, &format!("history totals shop {query} --json"))
+            .assert_success()
+            .json();
         let mut units = Vec::from_iter(rows.iter().map(|row| row["units"].as_i64().unwrap()));
         units.sort_unstable();
         assert_eq!(units, expected, "{query}");

@@ -34,7 +34,7 @@ fn no_value_of_a_released_chart_is_gone() {
         let file = top.join("tests/fixtures/releases").join(release).join("values.yaml");
         let released = value_names(&fs::read_to_string(file).unwrap());
         assert!(released.contains("podMonitor.secret"), "{released:?}");
-        let gone: Vec<&String> = released.difference(&today).collect();
-        assert!(gone.is_empty(), "gone since {release}: {gone:?}");
+        let removed: Vec<&String> = released.difference(&today).collect();
+        assert!(removed.is_empty(), "gone since {release}: {removed:?}");
     }
 }

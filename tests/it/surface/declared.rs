@@ -4,7 +4,7 @@
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 
-use tollkeeper_testkit::{Directory, Output, command_of, run};
+use tollkeeper_testkit::{Directory, Output, command_for, run};
 
 use super::Surface;
 
@@ -29,7 +29,8 @@ pub(super) fn observe(binary: &str, directory: &Directory, found: &mut Surface) 
 fn read_help(binary: &str, command: &str, found: &mut Surface) {
     let heading = format!("command {command}");
     let heading = heading.trim_end();
-    let help = run(command_of(binary, command.split_whitespace()).arg("--help")).ok().stdout;
+    let help =
+        run(command_for(binary, command.split_whitespace()).arg("--help")).assert_success().stdout;
     // `subject` is the flag or the argument that a line describes.
     let (mut section, mut subject, mut arguments) = ("", String::new(), 0);
     for line in help.lines() {
@@ -59,11 +60,13 @@ fn read_help(binary: &str, command: &str, found: &mut Surface) {
             }
             _ => {}
         }
-        let note = |start| text.split_once(start)?.1.split([']', '=']).next();
-        if let Some(variable) = note("[env: ") {
+        let annotation = |start| text.split_once(start)?.1.split([']', '=']).next();
+        if let Some(variable) = annotation("[env: ") {
             found.add(heading, format!("${variable}"));
         }
-        for value in note("[possible values: ").into_iter().flat_map(|values| values.split(", ")) {
+        for value in
+            annotation("[possible values: ").into_iter().flat_map(|values| values.split(", "))
+        {
             found.add(heading, format!("{subject}{value}"));
         }
     }
@@ -84,7 +87,7 @@ pub(super) fn is_hidden(
     let Some(command) = heading.strip_prefix("command") else { return false };
     // The parser stops at `--help`, so the command does not run.
     let parse = |words: &[&str]| {
-        run(command_of(binary, command.split_whitespace()).args(words).arg("--help"))
+        run(command_for(binary, command.split_whitespace()).args(words).arg("--help"))
     };
     if let Some(variable) = name.strip_prefix('$') {
         let help = parse(&[]);
@@ -123,5 +126,5 @@ fn takes_key(binary: &str, directory: &Directory, key: &str, kind: &str) -> bool
 fn serve(binary: &str, directory: &Directory, line: &str, variable: Option<&str>) -> Output {
     let config = directory.write("config.toml", &format!("{line}\n{NO_KEY} = 1\n"));
     let variables = variable.map(|name| (name, OsStr::from_bytes(b"\xff")));
-    run(command_of(binary, ["serve", "--config", &config]).envs(variables))
+    run(command_for(binary, ["serve", "--config", &config]).envs(variables))
 }

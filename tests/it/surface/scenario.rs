@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::process::Command;
 
 use serde_json::Value;
-use tollkeeper_testkit::{Directory, Fleet, Starting, command_of, eventually, http, run};
+use tollkeeper_testkit::{Directory, Fleet, StartingDaemon, command_for, eventually, http, run};
 
 use super::Surface;
 
@@ -71,7 +71,7 @@ pub(super) fn observe(binary: &str, known: &Surface) -> (Surface, String) {
     if format > 6 {
         user.steps(&section("offline 7"));
     }
-    user.try_settings();
+    user.probe_settings();
     user.use_node(known);
     user.use_cluster_of_one();
     user.change_members();
@@ -88,7 +88,7 @@ fn write_newest_policy(binary: &str, directory: &Directory) -> u8 {
     for next in [4, 5, 6, 7] {
         let longer = policy.clone() + &file(&format!("format-{next}.toml"));
         let check = ["policy", "check", &directory.write("newest.toml", &longer)];
-        if run(&mut command_of(binary, check)).code != 0 {
+        if run(&mut command_for(binary, check)).code != 0 {
             break;
         }
         policy = longer;
@@ -114,12 +114,12 @@ struct User<'a> {
 
 impl User<'_> {
     /// Values and variables that only a start shows.
-    fn try_settings(&mut self) {
+    fn probe_settings(&mut self) {
         for interval in ["500ms", "60s", "5m", "5min", "1h", "1hour"] {
             let serve =
                 format!("serve --listen 127.0.0.1:0 --data brief --snapshot-interval {interval}");
-            let Ok(node) =
-                Starting::of(self.command(&serve).env("TOLLKEEPER_LOG", "off")).or_ended()
+            let Ok(node) = StartingDaemon::spawn(self.command(&serve).env("TOLLKEEPER_LOG", "off"))
+                .try_wait_ready()
             else {
                 continue;
             };
@@ -135,7 +135,9 @@ impl User<'_> {
         let mut serve = "serve --policy live.toml --data data --admin-token-file token --workers 1 \
                          --listen 127.0.0.1:0 --http 127.0.0.1:0 --resp 127.0.0.1:0 --rls 127.0.0.1:0"
             .to_owned();
-        if ["cert ca", "cert node localhost"].iter().all(|it| run(&mut self.command(it)).code == 0)
+        if ["cert ca", "cert node localhost"]
+            .iter()
+            .all(|value| run(&mut self.command(value)).code == 0)
         {
             serve += " --tls node";
         }
@@ -144,23 +146,26 @@ impl User<'_> {
         }
         std::fs::copy(self.directory.join("newest.toml"), self.directory.join("live.toml"))
             .unwrap();
-        let node = Starting::of(&mut self.command(&serve)).ready();
-        self.ports =
-            vec![("binary", node.address), ("admin", node.admin), ("http", node.serves("http"))];
+        let node = StartingDaemon::spawn(&mut self.command(&serve)).wait_ready();
+        self.ports = vec![
+            ("binary", node.address),
+            ("admin", node.admin),
+            ("http", node.address_for("http")),
+        ];
 
-        let mut redis = TcpStream::connect(node.serves("resp")).unwrap();
+        let mut redis = TcpStream::connect(node.address_for("resp")).unwrap();
         redis.write_all(b"*2\r\n$4\r\nINCR\r\n$6\r\nvisits\r\n").unwrap();
         redis.read_exact(&mut [0]).unwrap();
         self.steps(&section("changes"));
         for port in ["admin", "http"] {
             self.steps(&section("checks").replace("$port", port));
-            self.try_routes(port, known);
+            self.probe_routes(port, known);
         }
         self.steps(&section("node"));
         if self.format > 4 {
             self.steps(&section("plans"));
             self.steps(&section("node 5"));
-            self.use_node_for_tests(node.serves("resp"));
+            self.use_node_for_tests(node.address_for("resp"));
         }
         if self.format > 5 {
             self.use_credits();
@@ -176,14 +181,16 @@ impl User<'_> {
             self.use_other_node(flags, "no data");
             self.use_other_node("--data restored-credits", "restored");
         }
-        self.try_token_variable();
+        self.probe_token_variable();
         self.inspect_snapshots();
 
         self.await_top(&["/history/0", "/denied/0", "/nearest/0"]);
         std::fs::copy(self.directory.join("broken.toml"), self.directory.join("live.toml"))
             .unwrap();
         node.signal("HUP");
-        self.await_answer("admin GET /v1/status", |it| it["policy"]["last_error"].is_object());
+        self.await_answer("admin GET /v1/status", |value| {
+            value["policy"]["last_error"].is_object()
+        });
         self.steps("status |");
         self.read_metrics();
         if self.format > 5 {
@@ -227,7 +234,7 @@ impl User<'_> {
             "serve --policy newest.toml --admin-token-file token --workers 1 \
              --listen 127.0.0.1:0 {flags}"
         );
-        let node = Starting::of(&mut self.command(&serve)).ready();
+        let node = StartingDaemon::spawn(&mut self.command(&serve)).wait_ready();
         let ports = std::mem::replace(&mut self.ports, vec![("admin", node.admin)]);
         self.steps(&section(steps));
         self.ports = ports;
@@ -237,10 +244,10 @@ impl User<'_> {
     fn use_node_for_tests(&mut self, redis: SocketAddr) {
         let serve = "serve --for-tests --policy policy.toml --admin-token-file token --workers 1 \
                      --listen 127.0.0.1:0 --resp 127.0.0.1:0";
-        let node = Starting::of(&mut self.command(serve)).ready();
+        let node = StartingDaemon::spawn(&mut self.command(serve)).wait_ready();
         let ports = std::mem::replace(&mut self.ports, vec![("admin", node.admin)]);
         let steps = section("for tests").replace("$redis", &redis.to_string());
-        self.steps(&steps.replace("$own", &node.serves("resp").to_string()));
+        self.steps(&steps.replace("$own", &node.address_for("resp").to_string()));
         self.ports = ports;
     }
 
@@ -254,7 +261,7 @@ impl User<'_> {
         }
     }
 
-    fn try_token_variable(&mut self) {
+    fn probe_token_variable(&mut self) {
         let remove = "identity remove | shop api_key=k2";
         let mut without = self.command(&remove.replace('|', ""));
         let without = run(without.env_remove("TOLLKEEPER_ADMIN_TOKEN_FILE"));
@@ -265,8 +272,8 @@ impl User<'_> {
 
     /// Inspects a whole snapshot and a damaged one.
     fn inspect_snapshots(&mut self) {
-        let taken = self.step("admin POST /v1/snapshot {}").unwrap();
-        let file = self.directory.join(taken["file"].as_str().unwrap());
+        let snapshot = self.step("admin POST /v1/snapshot {}").unwrap();
+        let file = self.directory.join(snapshot["file"].as_str().unwrap());
         let mut bytes = std::fs::read(&file).unwrap();
         std::fs::write(self.directory.join("whole.snap"), &bytes).unwrap();
         bytes.truncate(bytes.len() / 2);
@@ -280,16 +287,16 @@ impl User<'_> {
         self.set_redis_reply(&mut fleet, "early");
         let starting = [0, 1].map(|node| fleet.start(node));
         for node in [1, 0] {
-            self.turn_to(&fleet, node);
-            self.await_answer("admin GET /v1/cluster", |it| it["state"] == "waiting");
+            self.switch_to(&fleet, node);
+            self.await_answer("admin GET /v1/cluster", |status| status["state"] == "waiting");
         }
-        let [own, other] = [0, 1].map(|node| fleet.seats[node].peers);
+        let [own, other] = [0, 1].map(|node| fleet.node_addresses[node].peers);
         self.await_answer(
             &format!(r#"admin POST /v1/cluster/init {{"members":{{"1":"{own}"}}}}"#),
             |_| true,
         );
         let [first, second] = starting;
-        fleet.nodes[0] = Some(first.ready());
+        fleet.nodes[0] = Some(first.wait_ready());
         fleet.await_ready();
 
         self.await_answer(
@@ -299,7 +306,7 @@ impl User<'_> {
         drop(second);
         self.steps(&section("learner"));
         self.steps(&section("snapshot"));
-        self.await_answer("admin GET /v1/cluster", |it| it["snapshot_index"].is_u64());
+        self.await_answer("admin GET /v1/cluster", |status| status["snapshot_index"].is_u64());
         self.steps(&section("changes"));
         self.steps(&section("cluster"));
         self.await_top(&["/history/0", "/nodes/0/checks", "/nodes/0/disk"]);
@@ -307,7 +314,8 @@ impl User<'_> {
             self.answer_from_memory();
         }
         fleet.stop(0);
-        std::os::unix::fs::symlink(fleet.data(0), self.directory.join("stopped")).unwrap();
+        std::os::unix::fs::symlink(fleet.data_directory(0), self.directory.join("stopped"))
+            .unwrap();
         self.steps("log inspect | --data stopped --commands\ncluster recover | --data stopped");
     }
 
@@ -338,12 +346,12 @@ impl User<'_> {
         let mut fleet = self.plan("surface-two", 2);
         self.set_redis_reply(&mut fleet, "committed");
         let [first, second] = [0, 1].map(|node| fleet.start(node));
-        self.turn_to(&fleet, 0);
-        self.await_answer(&format!("cluster init | --member {}", fleet.member(0)), |_| true);
-        fleet.nodes[0] = Some(first.ready());
+        self.switch_to(&fleet, 0);
+        self.await_answer(&format!("cluster init | --member {}", fleet.member_arg(0)), |_| true);
+        fleet.nodes[0] = Some(first.wait_ready());
         fleet.await_ready();
-        self.await_answer(&format!("cluster add | {}", fleet.member(1)), |_| true);
-        fleet.nodes[1] = Some(second.ready());
+        self.await_answer(&format!("cluster add | {}", fleet.member_arg(1)), |_| true);
+        fleet.nodes[1] = Some(second.wait_ready());
         let knows_both = |status: &Value| {
             [0, 1].iter().all(|node| status["nodes"][node]["clock_offset_ms"].is_number())
                 && status["leader"].is_u64()
@@ -360,7 +368,7 @@ impl User<'_> {
         ] {
             eventually(|| {
                 let node = fleet.leader();
-                self.turn_to(&fleet, node);
+                self.switch_to(&fleet, node);
                 self.step(&step.replace("$other", &(2 - node).to_string()))
             });
         }
@@ -370,21 +378,26 @@ impl User<'_> {
     fn lose_nodes(&mut self) {
         let mut fleet = self.plan("surface-three", 4);
         let starting = [0, 1, 2, 3].map(|node| fleet.start(node));
-        let members = [0, 1, 2].map(|node| format!("--member {}", fleet.member(node)));
-        self.turn_to(&fleet, 0);
+        let members = [0, 1, 2].map(|node| format!("--member {}", fleet.member_arg(node)));
+        self.switch_to(&fleet, 0);
         self.await_answer(&format!("cluster init | {}", members.join(" ")), |_| true);
         let [first, second, third, spare] = starting;
-        fleet.nodes = vec![Some(first.ready()), Some(second.ready()), Some(third.ready()), None];
+        fleet.nodes = vec![
+            Some(first.wait_ready()),
+            Some(second.wait_ready()),
+            Some(third.wait_ready()),
+            None,
+        ];
         fleet.await_ready();
 
         fleet.kill(2);
         eventually(|| {
-            self.turn_to(&fleet, fleet.leader());
-            self.step(&format!("cluster replace | 3 {}", fleet.member(3)))
+            self.switch_to(&fleet, fleet.leader());
+            self.step(&format!("cluster replace | 3 {}", fleet.member_arg(3)))
         });
         drop(spare);
         fleet.kill(1);
-        self.turn_to(&fleet, 0);
+        self.switch_to(&fleet, 0);
         let check = r#"admin POST /v1/check {"api":"shop","class":"search","attributes":{"account":"a1","region":"eu"}}"#;
         self.await_answer(check, |answer| {
             answer["local"] == true && answer["error"]["code"] == "NO_QUORUM"
@@ -409,9 +422,11 @@ impl User<'_> {
         }
     }
 
-    fn turn_to(&mut self, fleet: &Fleet, node: usize) {
-        self.ports =
-            vec![("binary", fleet.seats[node].clients), ("admin", fleet.seats[node].admin)];
+    fn switch_to(&mut self, fleet: &Fleet, node: usize) {
+        self.ports = vec![
+            ("binary", fleet.node_addresses[node].clients),
+            ("admin", fleet.node_addresses[node].admin),
+        ];
     }
 
     fn port(&self, name: &str) -> Option<SocketAddr> {
@@ -420,7 +435,7 @@ impl User<'_> {
 
     /// A command that finds the server and the token by its variables.
     fn command(&self, line: &str) -> Command {
-        let mut command = command_of(self.binary, line.split(' ').filter(|word| !word.is_empty()));
+        let mut command = command_for(self.binary, line.split(' ').filter(|word| !word.is_empty()));
         command.current_dir(&self.directory).env("TOLLKEEPER_ADMIN_TOKEN_FILE", "token");
         for (variable, port) in [("TOLLKEEPER_SERVER", "binary"), ("TOLLKEEPER_ADMIN", "admin")] {
             command.envs(self.port(port).map(|address| (variable, address.to_string())));
@@ -483,7 +498,7 @@ impl User<'_> {
             None => self.request(&step)?,
         };
         for answer in &answers {
-            note_fields(&mut self.found, &format!("answer {}{subject}", self.place), "", answer);
+            record_fields(&mut self.found, &format!("answer {}{subject}", self.place), "", answer);
             for ((_, id), new) in
                 self.ids.iter_mut().zip([&answer["permit"], &answer["reservation"]["id"]])
             {
@@ -500,8 +515,8 @@ impl User<'_> {
         let authorization = format!("authorization: Bearer {TOKEN}");
         let headers = ["content-type: application/json", &authorization];
         let address = self.port(port).unwrap();
-        let ask = |target: &str| http::ask(address, method, target, &headers, body);
-        let response = ask(target).map_err(|error| error.to_string())?;
+        let send = |target: &str| http::send_request(address, method, target, &headers, body);
+        let response = send(target).map_err(|error| error.to_string())?;
         // A batch is answered with 200 even if its first check is refused.
         let failed =
             response.status != 200 || response.body.starts_with(r#"{"reports":[{"error":{"#);
@@ -514,14 +529,14 @@ impl User<'_> {
         // Servers ignore unknown parameters. One that is known changes the answer.
         for (name, _) in query.split('&').filter_map(|pair| pair.split_once('=')) {
             let other = target.replace(&format!("{name}="), &format!("{name}=other"));
-            if ask(&other).unwrap().body != response.body {
+            if send(&other).unwrap().body != response.body {
                 self.found.add(&heading, format!("?{name}"));
             }
         }
         if must_fail {
             subject = format!("{} to {subject}", response.status);
         } else if !body.is_empty() {
-            note_fields(&mut self.found, &heading, "", &serde_json::from_str(body).unwrap());
+            record_fields(&mut self.found, &heading, "", &serde_json::from_str(body).unwrap());
         }
         // The console answers with HTML, which is noted as a string.
         let answer = serde_json::from_str(&response.body).unwrap_or(Value::String(response.body));
@@ -529,7 +544,7 @@ impl User<'_> {
     }
 
     /// Tries each method on each path. No request has a body, so none changes anything.
-    fn try_routes(&mut self, port: &str, known: &Surface) {
+    fn probe_routes(&mut self, port: &str, known: &Surface) {
         let address = self.port(port).unwrap();
         let (_, message) = http::get(address, "/no/such/path").error();
         let listed = message.split_once("there are ").map_or("", |(_, paths)| paths).split(", ");
@@ -538,8 +553,10 @@ impl User<'_> {
         let with_api = |path: &str| path.replace("{api}", "shop").replace("API", "shop");
         for path in listed.chain(known).map(with_api).collect::<BTreeSet<_>>() {
             for method in ["GET", "HEAD", "POST", "PUT", "DELETE"] {
-                if !matches!(http::ask(address, method, &path, &[], "").unwrap().status, 404 | 405)
-                {
+                if !matches!(
+                    http::send_request(address, method, &path, &[], "").unwrap().status,
+                    404 | 405
+                ) {
                     self.found.add(&format!("{prefix}{path}"), method);
                 }
             }
@@ -595,7 +612,7 @@ fn is_among(words: &str, word: &str) -> bool {
 }
 
 /// Notes the path and the type of a value and of all that it contains.
-fn note_fields(found: &mut Surface, heading: &str, path: &str, value: &Value) {
+fn record_fields(found: &mut Surface, heading: &str, path: &str, value: &Value) {
     let field = path.rsplit('.').next().unwrap();
     let inner =
         |name: &str| if path.is_empty() { name.to_owned() } else { format!("{path}.{name}") };
@@ -612,13 +629,13 @@ fn note_fields(found: &mut Surface, heading: &str, path: &str, value: &Value) {
             "string"
         }
         Value::Array(items) => {
-            items.iter().for_each(|item| note_fields(found, heading, &format!("{path}[]"), item));
+            items.iter().for_each(|item| record_fields(found, heading, &format!("{path}[]"), item));
             "array"
         }
         Value::Object(fields) => {
             fields
                 .iter()
-                .for_each(|(name, value)| note_fields(found, heading, &inner(name), value));
+                .for_each(|(name, value)| record_fields(found, heading, &inner(name), value));
             "object"
         }
     };

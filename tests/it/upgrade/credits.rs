@@ -34,7 +34,7 @@ impl Customer {
     pub(super) fn take_step(&mut self, fleet: &Fleet, node: usize) {
         if let Some(id) = self.reservation.take() {
             assert_eq!(self.reserve(fleet, node), id, "a repeat gets the same reservation");
-            ask(fleet.node(node), &format!("settle {id} --cost {COST}"));
+            send_until_ok(fleet.node(node), &format!("settle {id} --cost {COST}"));
         }
 
         self.steps += 1;
@@ -63,7 +63,8 @@ impl Customer {
 
     fn reserve(&self, fleet: &Fleet, node: usize) -> String {
         let options = format!("--cost {ESTIMATE} --lease 1h --request-id {}", self.steps);
-        let answer = ask(fleet.node(node), &format!("reserve sold / account=a {options}"));
+        let answer =
+            send_until_ok(fleet.node(node), &format!("reserve sold / account=a {options}"));
         answer["reservation"]["id"].as_str().unwrap().to_owned()
     }
 }
@@ -78,8 +79,8 @@ fn billed(node: &Daemon) -> u64 {
 }
 
 /// Sends a command to the binary port until it succeeds. All of these may be repeated.
-pub(super) fn ask(node: &Daemon, command: &str) -> Value {
-    repeat(command, |words| node.ask(words))
+pub(super) fn send_until_ok(node: &Daemon, command: &str) -> Value {
+    repeat(command, |words| node.client_command(words))
 }
 
 /// The same for the admin port.

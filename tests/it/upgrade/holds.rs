@@ -3,10 +3,10 @@
 
 use serde_json::Value;
 use tollkeeper_testkit::{
-    Daemon, Directory, Fleet, Starting, avoid_midnight, binary, command_of, eventually,
+    Daemon, Directory, Fleet, StartingDaemon, avoid_midnight, binary, command_for, eventually,
 };
 
-use super::credits::{ask, operate};
+use super::credits::{operate, send_until_ok};
 use crate::features::{LATEST_FORMAT, await_format};
 use crate::releases::binary_of_format;
 
@@ -88,7 +88,7 @@ fn a_single_node_bills_once_what_format_6_left_open() {
 fn a_cluster_bills_once_what_format_6_left_open_and_holds_after_its_last_node() {
     let Some(old) = binary_of_format(6) else { return };
     avoid_midnight();
-    let mut fleet = Fleet::plan("upgrade-holds", POLICY, 3).patient();
+    let mut fleet = Fleet::plan("upgrade-holds", POLICY, 3).with_long_election_timeout();
     fleet.binaries.fill(old);
     fleet.init(3);
     let groups = ["first", "second", "third"].map(|name| Account::open_all(fleet.node(0), name));
@@ -125,14 +125,15 @@ fn a_cluster_bills_once_what_format_6_left_open_and_holds_after_its_last_node() 
 fn a_removal_beside_format_6_leaves_a_gap() {
     let Some(old) = binary_of_format(6) else { return };
     avoid_midnight();
-    let mut fleet = Fleet::plan("upgrade-removal", POLICY, 3).patient();
+    let mut fleet = Fleet::plan("upgrade-removal", POLICY, 3).with_long_election_timeout();
     fleet.binaries[1..].fill(old);
     fleet.init(3);
     fleet.make_leader(0);
-    ask(fleet.node(0), "check sold /plan account=ada");
+    send_until_ok(fleet.node(0), "check sold /plan account=ada");
 
-    fleet.admin_command(0, &["cluster", "remove", "3"]).ok();
-    let rows = fleet.admin_command(0, &["history", "totals", "sold", "--json"]).ok().json();
+    fleet.admin_command(0, &["cluster", "remove", "3"]).assert_success();
+    let rows =
+        fleet.admin_command(0, &["history", "totals", "sold", "--json"]).assert_success().json();
     assert_eq!(rows[0]["gaps"][0]["cause"], "node_lost", "{rows:?}");
 }
 
@@ -142,14 +143,14 @@ fn a_removal_beside_format_6_leaves_a_gap() {
 fn only_gaps_from_after_the_upgrade_are_surely_too_low() {
     let Some(old) = binary_of_format(6) else { return };
     avoid_midnight();
-    let mut fleet = Fleet::plan("upgrade-directions", POLICY, 3).patient();
+    let mut fleet = Fleet::plan("upgrade-directions", POLICY, 3).with_long_election_timeout();
     fleet.binaries[2] = old;
     fleet.init(3);
     let pass_while_off = |fleet: &Fleet, node, account: &str| {
         operate(fleet.node(node), &format!("override set sold.plan account={account} off"));
-        ask(fleet.node(node), &format!("check sold /plan account={account}"));
+        send_until_ok(fleet.node(node), &format!("check sold /plan account={account}"));
         let totals = ["history", "totals", "sold", &format!("account={account}"), "--json"];
-        fleet.until("the gap", |fleet| {
+        fleet.wait_for("the gap", |fleet| {
             let rows = fleet.admin_command(0, &totals).json();
             Some(rows.first()?["direction"].as_str()?.to_owned())
         })
@@ -172,13 +173,13 @@ fn only_gaps_from_after_the_upgrade_are_surely_too_low() {
 fn a_refund_beside_format_6_counts_once_on_a_chain_in_shadow_mode() {
     let Some(old) = binary_of_format(6) else { return };
     avoid_midnight();
-    let mut fleet = Fleet::plan("upgrade-shadow", POLICY, 3).patient();
+    let mut fleet = Fleet::plan("upgrade-shadow", POLICY, 3).with_long_election_timeout();
     fleet.binaries[2] = old;
     fleet.init(3);
     let node = fleet.node(0);
-    ask(node, "check sold /plan account=ada --cost 108 --request-id call");
+    send_until_ok(node, "check sold /plan account=ada --cost 108 --request-id call");
     operate(node, "override set sold.overage account=ada shadow");
-    ask(node, "adjust sold /plan account=ada --by=-5 --request-id refund");
+    send_until_ok(node, "adjust sold /plan account=ada --by=-5 --request-id refund");
 
     let units = ["plan", "overage"].map(|limit| {
         operate(node, &format!("history totals sold account=ada --limit {limit}"))["units"].clone()
@@ -188,9 +189,9 @@ fn a_refund_beside_format_6_counts_once_on_a_chain_in_shadow_mode() {
 }
 
 fn serve(binary: &str, directory: &Directory) -> Daemon {
-    let mut serve = command_of(binary, ["serve", "--listen", "127.0.0.1:0", "--data", "data"]);
+    let mut serve = command_for(binary, ["serve", "--listen", "127.0.0.1:0", "--data", "data"]);
     serve.args(["--policy", &directory.write("policy.toml", POLICY)]);
-    Starting::of(serve.current_dir(&directory.0)).ready()
+    StartingDaemon::spawn(serve.current_dir(&directory.0)).wait_ready()
 }
 
 /// Stops a single node, and starts this build from its snapshot.
@@ -203,7 +204,7 @@ fn restart(daemon: Daemon, directory: &Directory) -> Daemon {
 /// The second node gets the reservations from the release's log, and the others from its snapshots.
 fn upgrade(fleet: &mut Fleet, node: usize) {
     if node != 1 {
-        fleet.admin_command(node, &["cluster", "snapshot"]).ok();
+        fleet.admin_command(node, &["cluster", "snapshot"]).assert_success();
     }
     fleet.stop(node);
     binary().clone_into(&mut fleet.binaries[node]);
@@ -215,7 +216,7 @@ fn upgrade(fleet: &mut Fleet, node: usize) {
 fn restart_from_snapshots(fleet: &mut Fleet) {
     for node in 0..3 {
         fleet.await_caught_up(node, fleet.leader());
-        fleet.admin_command(node, &["cluster", "snapshot"]).ok();
+        fleet.admin_command(node, &["cluster", "snapshot"]).assert_success();
     }
     fleet.stop_all();
     fleet.restart(&[0, 1, 2]);
@@ -236,7 +237,7 @@ struct Account {
     /// A second reservation, from after the upgrade.
     hold: Option<String>,
     /// The units that its totals must have.
-    booked: i64,
+    posted: i64,
 }
 
 impl Account {
@@ -251,8 +252,8 @@ impl Account {
                 operate(node, &format!("credits grant sold.{balance} {key} {granted} --id {name}"));
                 let reservation = reserve(node, product, &key, ESTIMATE);
                 let account =
-                    Self { key, product, ending, reservation, hold: None, booked: ESTIMATE };
-                account.assert_books(node);
+                    Self { key, product, ending, reservation, hold: None, posted: ESTIMATE };
+                account.assert_ledger(node);
                 all.push(account);
             }
         }
@@ -261,12 +262,12 @@ impl Account {
 
     fn hold(&mut self, node: &Daemon) {
         self.hold = Some(reserve(node, self.product, &self.key, HOLD_ESTIMATE));
-        self.assert_books(node);
+        self.assert_ledger(node);
     }
 
     /// Ends its reservations.
     fn finish(mut self, nodes: &[&Daemon]) {
-        self.assert_books(nodes[0]);
+        self.assert_ledger(nodes[0]);
         let id = self.reservation.clone();
         if let Ending::ProlongAndSettle(_) = self.ending {
             let prolong = format!("prolong {id} --cost {PROLONGED_ESTIMATE} --lease 1h");
@@ -280,31 +281,31 @@ impl Account {
         }
         if let Some(id) = self.hold.take() {
             let settle = format!("settle {id} --cost {HOLD_COST}");
-            self.follow_up(nodes, &settle, self.booked + HOLD_COST);
+            self.follow_up(nodes, &settle, self.posted + HOLD_COST);
         }
         assert_eq!(self.statement(nodes[0])["reserved"], 0, "{self:?}");
     }
 
     /// Sends a step to the first node, and repeats it at the last. Then all must have booked these units.
-    fn follow_up(&mut self, nodes: &[&Daemon], command: &str, booked: i64) {
+    fn follow_up(&mut self, nodes: &[&Daemon], command: &str, posted: i64) {
         let words: Vec<&str> = command.split(' ').collect();
         for node in [nodes[0], nodes[nodes.len() - 1]] {
             eventually(|| {
-                let output = node.ask(&words);
+                let output = node.client_command(&words);
                 // A step exits with 1 if its reservation has ended.
                 if output.code < 2 { Ok(()) } else { Err(output) }
             });
         }
-        self.booked = booked;
+        self.posted = posted;
         for node in nodes {
-            self.assert_books(node);
+            self.assert_ledger(node);
         }
     }
 
     /// A statement counts a hold, and totals do not.
-    fn assert_books(&self, node: &Daemon) {
+    fn assert_ledger(&self, node: &Daemon) {
         let held = if self.hold.is_some() { HOLD_ESTIMATE } else { 0 };
-        let used = self.product.parts(self.booked + held)[1];
+        let used = self.product.parts(self.posted + held)[1];
         let statement = self.statement(node);
         assert_eq!(statement["used"], used, "{self:?}: {statement}");
         assert_eq!(statement["balance"], self.product.granted - used, "{self:?}: {statement}");
@@ -317,7 +318,7 @@ impl Account {
             let own = rows.iter().filter(|row| row["limit"] == limit);
             own.map(|row| row["units"].as_i64().unwrap()).sum::<i64>()
         });
-        assert_eq!(units, self.product.parts(self.booked), "{self:?}: {rows:?}");
+        assert_eq!(units, self.product.parts(self.posted), "{self:?}: {rows:?}");
         assert!(rows.iter().all(|row| row["complete"] == true), "{rows:?}");
         assert!(rows.iter().all(|row| row["estimated"] == 0), "{rows:?}");
     }
@@ -329,6 +330,6 @@ impl Account {
 
 fn reserve(node: &Daemon, product: Product, key: &str, estimate: i64) -> String {
     let options = format!("--cost {estimate} --lease 1h --request-id {key}-{estimate}");
-    let answer = ask(node, &format!("reserve sold {} {key} {options}", product.path));
+    let answer = send_until_ok(node, &format!("reserve sold {} {key} {options}", product.path));
     answer["reservation"]["id"].as_str().unwrap().to_owned()
 }

@@ -16,10 +16,10 @@ use tollkeeper_protocol::client::{
 };
 use tollkeeper_protocol::reservation::Total;
 use tollkeeper_protocol::status::Code;
-use tollkeeper_testkit::{Fleet, Seat, code, http, patient, reserve};
+use tollkeeper_testkit::{Fleet, NodeAddresses, error_code, http, relaxed_options, reserve};
 
 use crate::chaos::Random;
-use crate::redis_upgrade::ask_all;
+use crate::redis_upgrade::send_commands;
 
 /// The APIs of the load. They need data format 4.
 const POLICY: &str = r#"
@@ -133,7 +133,7 @@ enum Work {
 
 impl Work {
     /// A turn with credits has many more commands than the others.
-    fn turns_to_await(self) -> u64 {
+    fn iterations_to_await(self) -> u64 {
         if matches!(self, Self::Credits | Self::Postpaid) { BALANCES.len() as u64 } else { 10 }
     }
 
@@ -169,7 +169,7 @@ pub(super) struct RedisPorts(Vec<SocketAddr>);
 impl RedisPorts {
     /// Gives each node a port. The nodes must not run yet.
     pub(super) fn open(fleet: &mut Fleet) -> Self {
-        let addresses = reserve(fleet.seats.len());
+        let addresses = reserve(fleet.node_addresses.len());
         for (variables, address) in fleet.environment.iter_mut().zip(&addresses) {
             variables.push(("TOLLKEEPER_RESP".to_owned(), address.to_string()));
         }
@@ -181,7 +181,7 @@ impl RedisPorts {
 struct Running {
     work: Work,
     /// How often it has done its work in full.
-    done: Arc<AtomicU64>,
+    completed: Arc<AtomicU64>,
     task: JoinHandle<()>,
 }
 
@@ -196,25 +196,29 @@ impl Load {
         let runtime = Runtime::new().unwrap();
         let start = |place: usize| {
             let work = CLIENTS[place];
-            let seats = fleet.seats.iter().cycle().skip(place).take(fleet.seats.len());
-            let addresses = seats.map(|seat| seat.clients.to_string());
-            let cluster =
-                runtime.block_on(Cluster::connect(addresses, patient())).unwrap().ignore_leader();
+            let nodes =
+                fleet.node_addresses.iter().cycle().skip(place).take(fleet.node_addresses.len());
+            let addresses = nodes.map(|node| node.clients.to_string());
+            let cluster = runtime
+                .block_on(Cluster::connect(addresses, relaxed_options()))
+                .unwrap()
+                .ignore_leader();
             let prepare = |api| runtime.block_on(cluster.prepare(api, None)).unwrap();
             let [kinds, fast] = ["kinds", "fast"].map(prepare);
             let plans = (format > 4).then(|| prepare("plans"));
             let (redis, late) = (redis.clone(), VecDeque::new());
-            let seats = fleet.seats.clone();
-            let mut client = Client { cluster, kinds, fast, plans, seats, redis, turn: 0, late };
-            let done: Arc<AtomicU64> = Arc::default();
-            let count = Arc::clone(&done);
+            let nodes = fleet.node_addresses.clone();
+            let mut client =
+                Client { cluster, kinds, fast, plans, nodes, redis, iteration: 0, late };
+            let completed: Arc<AtomicU64> = Arc::default();
+            let count = Arc::clone(&completed);
             let task = runtime.spawn(async move {
                 loop {
-                    count.fetch_add(client.take_turn(work).await.into(), Ordering::Relaxed);
+                    count.fetch_add(client.run_iteration(work).await.into(), Ordering::Relaxed);
                     tokio::time::sleep(Duration::from_millis(20)).await;
                 }
             });
-            Running { work, done, task }
+            Running { work, completed, task }
         };
         let is_known = |place: &usize| CLIENTS[*place].is_known_to(format);
         let clients = (0..CLIENTS.len()).filter(is_known).map(start).collect();
@@ -223,12 +227,12 @@ impl Load {
 
     /// Waits until each client has done its work several more times.
     pub(super) fn await_more(&self, fleet: &Fleet) {
-        let done = |client: &Running| client.done.load(Ordering::Relaxed);
-        let before: Vec<u64> = self.clients.iter().map(done).collect();
+        let completed = |client: &Running| client.completed.load(Ordering::Relaxed);
+        let before: Vec<u64> = self.clients.iter().map(completed).collect();
         for (client, before) in self.clients.iter().zip(before) {
-            fleet.until(&format!("{:?} go on", client.work), |_| {
+            fleet.wait_for(&format!("{:?} go on", client.work), |_| {
                 assert!(!client.task.is_finished(), "{:?} have failed", client.work);
-                (done(client) >= before + client.work.turns_to_await()).then_some(())
+                (completed(client) >= before + client.work.iterations_to_await()).then_some(())
             });
         }
     }
@@ -239,17 +243,17 @@ struct Client {
     kinds: Handle,
     fast: Handle,
     plans: Option<Handle>,
-    seats: Vec<Seat>,
+    nodes: Vec<NodeAddresses>,
     redis: RedisPorts,
-    turn: usize,
+    iteration: usize,
     /// Refunds that are not sent yet, the oldest first.
     late: VecDeque<CheckArgs>,
 }
 
 impl Client {
     /// Returns whether the work was done in full. It is not if a limit denies, or a node is down.
-    async fn take_turn(&mut self, work: Work) -> bool {
-        self.turn += 1;
+    async fn run_iteration(&mut self, work: Work) -> bool {
+        self.iteration += 1;
         match work {
             Work::Checks => self.check().await,
             Work::Refunds => self.refund().await,
@@ -264,16 +268,16 @@ impl Client {
     }
 
     fn request(&self, paths: &[&str], cost: u64) -> CheckArgs {
-        let path = format!("/{}", paths[self.turn % paths.len()]);
-        let user = (self.turn / paths.len() % 2).to_string();
+        let path = format!("/{}", paths[self.iteration % paths.len()]);
+        let user = (self.iteration / paths.len() % 2).to_string();
         let args = CheckArgs::new().value("method", "GET").value("path", path);
         args.value("user", user).cost("requests", cost)
     }
 
     async fn check(&self) -> bool {
-        let args = self.request(&PATHS, 1 + self.turn as u64 % 5).can_wait();
+        let args = self.request(&PATHS, 1 + self.iteration as u64 % 5).can_wait();
         let answer = self.cluster.check(&self.kinds, &args).await.unwrap();
-        if self.turn.is_multiple_of(31) {
+        if self.iteration.is_multiple_of(31) {
             self.cluster.set(&self.kinds, &args, None, 2).await.unwrap();
         }
         answer.is_allowed() && !answer.failed_open
@@ -301,7 +305,7 @@ impl Client {
         let answer = self.cluster.check(&self.kinds, &self.request(&["jobs"], 1)).await.unwrap();
         let Some(permit) = answer.permit else { return false };
         self.cluster.renew(permit.id, None).await.unwrap();
-        if !self.turn.is_multiple_of(3) {
+        if !self.iteration.is_multiple_of(3) {
             self.cluster.release(permit.id).await.unwrap();
         }
         true
@@ -310,14 +314,14 @@ impl Client {
     async fn reserve(&self) -> bool {
         let args = self.request(&["all", "bucket"], 2);
         let Some(reservation) = self.reserve_briefly(&self.kinds, args).await else { return false };
-        finish(reservation, self.turn as u64).await;
+        finish(reservation, self.iteration as u64).await;
         true
     }
 
     async fn reserve_briefly(&self, api: &Handle, args: CheckArgs) -> Option<Reservation> {
         match self.cluster.reserve(api, &args.lease(Duration::from_millis(500))).await {
             // The first answer was lost with its node, and the lease ended before the next try.
-            Err(error) if code(&error) == Some(Code::ReservationEnded) => None,
+            Err(error) if error_code(&error) == Some(Code::ReservationEnded) => None,
             outcome => outcome.unwrap().1,
         }
     }
@@ -327,8 +331,8 @@ impl Client {
     async fn check_from_memory(&self) -> bool {
         let args = self.request(&FAST_PATHS, 3);
         let answer = self.cluster.check(&self.fast, &args).await.unwrap();
-        let is_first_user = (self.turn / FAST_PATHS.len()).is_multiple_of(2);
-        if answer.is_from_memory() && is_first_user && self.turn.is_multiple_of(7) {
+        let is_first_user = (self.iteration / FAST_PATHS.len()).is_multiple_of(2);
+        if answer.is_from_memory() && is_first_user && self.iteration.is_multiple_of(7) {
             let args = args.charged_at(answer.provenance.cluster_nanos);
             self.cluster.adjust(&self.fast, &args, None, -1).await.unwrap();
         }
@@ -340,15 +344,15 @@ impl Client {
         let plans = self.plans.as_ref().unwrap();
         let login = self.request(&["login"], 1);
         self.cluster.check(plans, &login).await.unwrap();
-        if self.turn.is_multiple_of(11) {
+        if self.iteration.is_multiple_of(11) {
             // The node may be down.
             let _ = self.report(&login.value("status", "200")).await;
         }
 
-        let args = self.request(&["plan"], 1 + self.turn as u64 % 3);
+        let args = self.request(&["plan"], 1 + self.iteration as u64 % 3);
         let answer = self.cluster.check(plans, &args).await.unwrap();
         if let (_, Some(mut reservation)) = self.cluster.reserve(plans, &args).await.unwrap() {
-            reservation.note("requests", self.turn as u64 % 5);
+            reservation.note("requests", self.iteration as u64 % 5);
             reservation.settle().await.unwrap();
         }
         answer.is_allowed() && !answer.failed_open
@@ -358,10 +362,10 @@ impl Client {
     /// and the balance `tab` make debts. A customer stays for three turns of each balance.
     async fn use_credits(&self) -> bool {
         let plans = self.plans.as_ref().unwrap();
-        let mut random = Random(self.turn as u64);
-        let balance = BALANCES[self.turn % BALANCES.len()];
-        let user = format!("buyer-{}", self.turn / (3 * BALANCES.len()));
-        let order = json!({ "api": "plans", "limit": balance, "id": self.turn.to_string() });
+        let mut random = Random(self.iteration as u64);
+        let balance = BALANCES[self.iteration % BALANCES.len()];
+        let user = format!("buyer-{}", self.iteration / (3 * BALANCES.len()));
+        let order = json!({ "api": "plans", "limit": balance, "id": self.iteration.to_string() });
         let is_granted = self.grant(order.clone(), &user).await;
 
         let mut open = Vec::new();
@@ -385,20 +389,20 @@ impl Client {
     /// client also sends checks that are denied, but charged as debt.
     async fn use_postpaid(&self) -> bool {
         let plans = self.plans.as_ref().unwrap();
-        let turn = self.turn as u64;
-        let user = format!("reporter-{}", turn / 4);
+        let iteration = self.iteration as u64;
+        let user = format!("reporter-{}", iteration / 4);
         let args = CheckArgs::new().value("method", "GET").value("path", "/metered");
-        let args = args.value("user", user.clone()).value("seats", (1 + turn % 3).to_string());
-        let args = args.cost("requests", 1 + turn % 5);
-        let mut order = json!({ "api": "plans", "limit": "postpaid", "id": turn.to_string() });
+        let args = args.value("user", user.clone()).value("seats", (1 + iteration % 3).to_string());
+        let args = args.cost("requests", 1 + iteration % 5);
+        let mut order = json!({ "api": "plans", "limit": "postpaid", "id": iteration.to_string() });
         let is_granted = self.grant(order.clone(), &user).await;
 
         let hold = self.reserve_briefly(plans, args.clone()).await;
-        order["refunded"] = json!(1 + turn % 14);
+        order["refunded"] = json!(1 + iteration % 14);
         let is_revoked = self.post("/v1/credits/revoke", order).await;
         let is_reported = self.report(&args.value("status", "200")).await.is_ok();
         if let Some(hold) = hold {
-            finish(hold, turn).await;
+            finish(hold, iteration).await;
         }
         self.cluster.check(&self.kinds, &self.request(&["debt"], 9)).await.unwrap();
         is_granted && is_revoked && is_reported
@@ -408,7 +412,7 @@ impl Client {
     async fn grant(&self, mut order: Value, user: &str) -> bool {
         order["key"] = json!({ "user": user });
         order["amount"] = json!(15);
-        if self.turn.is_multiple_of(2) {
+        if self.iteration.is_multiple_of(2) {
             let now = Timestamp::try_from(SystemTime::now()).unwrap();
             let expires = Timestamp::from_second(now.as_second() + 1).unwrap();
             order["expires"] = json!(expires.to_string());
@@ -418,34 +422,34 @@ impl Client {
 
     /// Returns whether an admin port has taken the request. Its node may be down.
     async fn post(&self, route: &'static str, body: Value) -> bool {
-        let admin = self.seats[self.turn / 2 % self.seats.len()].admin;
+        let admin = self.nodes[self.iteration / 2 % self.nodes.len()].admin;
         let headers = ["content-type: application/json"];
-        let ask = move || http::ask(admin, "POST", route, &headers, &body.to_string());
-        tokio::task::spawn_blocking(ask).await.unwrap().is_ok_and(|answer| answer.status == 200)
+        let send = move || http::send_request(admin, "POST", route, &headers, &body.to_string());
+        tokio::task::spawn_blocking(send).await.unwrap().is_ok_and(|answer| answer.status == 200)
     }
 
     /// Only the client of one node can report.
     async fn report(&self, args: &CheckArgs) -> Result<(), ClientError> {
         let node =
-            NodeClient::connect(self.seats[0].clients.to_string(), Options::default()).await?;
+            NodeClient::connect(self.nodes[0].clients.to_string(), Options::default()).await?;
         node.report(&node.prepare("plans", None).await?, args, None).await?;
         Ok(())
     }
 
     async fn run_script(&self) -> bool {
-        let address = self.redis.0[self.turn % self.redis.0.len()];
-        let ask = move || ask_all(address, &[&["EVAL", SCRIPT, "1", "{load}"]]);
-        let Some(reply) = tokio::task::spawn_blocking(ask).await.unwrap() else { return false };
+        let address = self.redis.0[self.iteration % self.redis.0.len()];
+        let send = move || send_commands(address, &[&["EVAL", SCRIPT, "1", "{load}"]]);
+        let Some(reply) = tokio::task::spawn_blocking(send).await.unwrap() else { return false };
         reply.starts_with(':')
     }
 }
 
 /// Prolongs a reservation. Then it is settled, cancelled or left to expire, in turns.
-async fn finish(mut reservation: Reservation, turn: u64) {
+async fn finish(mut reservation: Reservation, iteration: u64) {
     let total = Total { meter: "requests", amount: 4, at_least: 3 };
     reservation.prolong(&[total], None).await.unwrap();
-    reservation.note("requests", turn % 7);
-    match turn % 3 {
+    reservation.note("requests", iteration % 7);
+    match iteration % 3 {
         0 => _ = reservation.settle().await.unwrap(),
         1 => _ = reservation.cancel().await.unwrap(),
         _ => _ = reservation.detach(),

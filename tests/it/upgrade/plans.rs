@@ -35,7 +35,7 @@ pub(super) fn change(fleet: &Fleet, step: u64, policy: &str) {
     for command in commands {
         let words: Vec<&str> = command.split(' ').collect();
         // The release refuses these for a moment if it has no connection to a member.
-        fleet.until(&command, |fleet| (fleet.at_leader(&words).code == 0).then_some(()));
+        fleet.wait_for(&command, |fleet| (fleet.leader_command(&words).code == 0).then_some(()));
     }
 
     let leader = fleet.leader();
@@ -54,15 +54,18 @@ pub(super) fn change(fleet: &Fleet, step: u64, policy: &str) {
 fn remaining(fleet: &Fleet, node: usize, request: &str) -> u64 {
     let peek = format!("peek {request} --json");
     let words: Vec<&str> = peek.split(' ').collect();
-    fleet.until(&peek, |fleet| {
-        fleet.node(node).ask(&words).json().pop()?["limits"][0]["remaining"].as_u64()
+    fleet.wait_for(&peek, |fleet| {
+        fleet.node(node).client_command(&words).json().pop()?["limits"][0]["remaining"].as_u64()
     })
 }
 
 /// At each node, the totals of the chain must add up to what the traffic was charged.
 pub(super) fn assert_totals(fleet: &Fleet) {
     for node in 0..3 {
-        let rows = fleet.admin_command(node, &["history", "totals", "shop", "--json"]).ok().json();
+        let rows = fleet
+            .admin_command(node, &["history", "totals", "shop", "--json"])
+            .assert_success()
+            .json();
         let units = |row: &Value| row["units"].as_u64().unwrap();
         assert_eq!(rows.iter().map(units).sum::<u64>(), used(fleet, node), "{rows:?}");
         assert!(rows.iter().all(|row| row["complete"] == true), "{rows:?}");

@@ -15,7 +15,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 
 use serde_json::Value;
-use tollkeeper_testkit::{Fleet, Starting, command};
+use tollkeeper_testkit::{Fleet, StartingDaemon, command};
 
 use crate::{PRODUCT, RELEASES, read_list, record_if_requested};
 
@@ -133,11 +133,13 @@ fn released_events_keep_their_targets_and_fields() {
     record_if_requested(LIST, "target | level | fields | message", lines.into_iter());
 
     for release in RELEASES {
-        let released: Vec<_> = read_list(release, LIST).iter().map(|it| Event::parse(it)).collect();
+        let released: Vec<_> =
+            read_list(release, LIST).iter().map(|entry| Event::parse(entry)).collect();
         assert!(released.len() > 100, "the list of {release} is incomplete");
         let (missing, unused) = unmatched(&released, &current);
         let missing: Vec<_> = missing.iter().map(|event| format!("  {event}")).collect();
-        let unused: Vec<_> = unused.iter().map(|it| format!("  {}: {it}", it.location)).collect();
+        let unused: Vec<_> =
+            unused.iter().map(|entry| format!("  {}: {entry}", entry.location)).collect();
         assert!(
             missing.is_empty(),
             "\nThese events of {release}, or others with the same target and fields, are gone:\n\
@@ -159,15 +161,16 @@ fn real_logs() -> String {
     let mut serve = command(["serve", "--listen", "127.0.0.1:0", "--policy", &fleet.policy]);
     serve.args(["--data", "single"]).current_dir(&fleet.directory.0).envs([FILTER]);
     // This obsolete setting makes the binary's own crate log, which uses `tracing` directly.
-    let single = Starting::of(serve.env("TOLLKEEPER_ADVERTISE", "127.0.0.1:1")).ready();
-    assert_eq!(single.ask(&["check", "shop", "/", "user=ann", "--count", "2"]).code, 1);
-    single.admin_command(&["override", "set", "shop.all", "user=bob", "2/day"]).ok();
-    single.admin_command(&["snapshot", "now"]).ok();
+    let single =
+        StartingDaemon::spawn(serve.env("TOLLKEEPER_ADVERTISE", "127.0.0.1:1")).wait_ready();
+    assert_eq!(single.client_command(&["check", "shop", "/", "user=ann", "--count", "2"]).code, 1);
+    single.admin_command(&["override", "set", "shop.all", "user=bob", "2/day"]).assert_success();
+    single.admin_command(&["snapshot", "now"]).assert_success();
     single.terminate();
     let mut logs = vec![single.wait().1];
 
     fleet.init(3);
-    fleet.at_leader(&["cluster", "snapshot"]);
+    fleet.leader_command(&["cluster", "snapshot"]);
     logs.push(fleet.stop(fleet.leader()));
     logs.extend(fleet.running().into_iter().map(|node| fleet.node(node).log()));
     logs.join("\n")

@@ -6,7 +6,7 @@
 //! clients.
 //!
 //! Suppose that a line has the address 10.0.0.1 and `X-Forwarded-For: 203.0.113.7`. If 10.0.0.1 is
-//! a trusted proxy, the client is 203.0.113.7. Otherwise it is 10.0.0.1, and [`Proxied`] counts the
+//! a trusted proxy, the client is 203.0.113.7. Otherwise it is 10.0.0.1, and [`ProxyStats`] counts the
 //! request as a sign that a proxy is missing from the trusted ones.
 
 pub(crate) mod names;
@@ -22,32 +22,32 @@ use tollkeeper_policy::{TrustedProxies, UNKNOWN_ADDRESS, is_null, parse_address}
 
 use crate::error::LineError;
 use crate::formats::Format;
-use crate::options::{ALWAYS, Options};
+use crate::options::{BASE_VALUES, Options};
 use crate::time::{
-    DateOrder, MICROSECOND, MILLISECOND, Moment, NANOSECOND, TimeReader, begins_with_clock,
-    duration,
+    DateOrder, LogTime, MICROSECOND, MILLISECOND, NANOSECOND, TimeReader, parse_duration,
+    starts_with_time_of_day,
 };
 
 use names::{
-    DATE, END, FORWARDED, IP, METHOD, MICROS, MILLIS, Meaning, NANOS, PATH, QUERY, REQUEST,
+    DATE, END, FORWARDED, FieldMapping, IP, METHOD, MICROS, MILLIS, NANOS, PATH, QUERY, REQUEST,
     RankedColumn, SECONDS, START, STATUS, TIME, TIME_TAKEN, ZONE,
 };
 use values::{
-    AddressKind, hop_syntax, host_of_url, is_no_status, is_status, last_hop, split_request,
+    AddressKind, hop_syntax, host_of_url, is_status, is_status_placeholder, last_hop, split_request,
 };
 
 /// No spelling of null has more bytes.
 const NULL_BYTES_MAX: usize = 6;
 
 /// Is added to the rank of a `status` that is no HTTP status, so that a field with a real one wins.
-const ODD_STATUS: usize = 1 << 20;
+const INVALID_STATUS_PENALTY: usize = 1 << 20;
 
 /// The rank of a column for which the line has no field, and of one whose field is empty.
 const NO_FIELD: usize = usize::MAX;
 
 const EMPTY_FIELD: usize = usize::MAX - 1;
 
-/// The first column after those of [`ALWAYS`].
+/// The first column after those of [`BASE_VALUES`].
 const FIRST_OPTIONAL: usize = IP + 1;
 
 /// The most addresses that are remembered as possible proxies, and as clients behind them.
@@ -77,7 +77,7 @@ pub(super) struct Fields {
 /// When a request ran.
 #[derive(Clone, Copy)]
 pub(super) struct Timing {
-    pub(super) start: Moment,
+    pub(super) start: LogTime,
     pub(super) duration: Option<u64>,
     /// The column that has the time.
     pub(super) column: usize,
@@ -86,7 +86,7 @@ pub(super) struct Timing {
 impl Fields {
     pub(super) fn new(options: &Options) -> Self {
         let names = options.wanted.iter().map(|wanted| &*wanted.name);
-        assert!(names.clone().take(ALWAYS.len()).eq(ALWAYS));
+        assert!(names.clone().take(BASE_VALUES.len()).eq(BASE_VALUES));
 
         let empty =
             Column { is_amount: false, value: Vec::new(), rank: NO_FIELD, field: "".into() };
@@ -115,8 +115,8 @@ impl Fields {
 
     /// Of two fields with one name the later counts, because a gateway writes its own after the
     /// client's.
-    pub(super) fn put(&mut self, meaning: &Meaning, value: &[u8]) {
-        for &RankedColumn { index, rank } in &meaning.columns {
+    pub(super) fn set(&mut self, field_mapping: &FieldMapping, value: &[u8]) {
+        for &RankedColumn { index, rank } in &field_mapping.columns {
             let column = &mut self.columns[index];
             let mut value = value.trim_ascii();
             // Data frames write whole numbers so.
@@ -137,28 +137,28 @@ impl Fields {
                 }
                 continue;
             }
-            if is_empty(value) || (index == STATUS && is_no_status(value)) {
+            if is_empty(value) || (index == STATUS && is_status_placeholder(value)) {
                 column.rank = column.rank.min(EMPTY_FIELD);
                 continue;
             }
 
             let is_odd_status = index == STATUS && !is_status(value);
             // Only Logstash has the status in this field. Others have the body.
-            if is_odd_status && &*meaning.field == "response" {
+            if is_odd_status && &*field_mapping.field == "response" {
                 continue;
             }
 
-            let rank = if is_odd_status { rank + ODD_STATUS } else { rank };
+            let rank = if is_odd_status { rank + INVALID_STATUS_PENALTY } else { rank };
             if rank <= column.rank {
                 column.rank = rank;
-                column.field.clone_from(&meaning.field);
+                column.field.clone_from(&field_mapping.field);
                 value.clone_into(&mut column.value);
             }
         }
     }
 
     /// Says that the line has all headers of its request. So what it lacks, the request lacked.
-    pub(super) fn expect_all_headers(&mut self) {
+    pub(super) fn mark_headers_complete(&mut self) {
         for column in &mut self.columns[FIRST_OPTIONAL..] {
             column.rank = column.rank.min(EMPTY_FIELD);
         }
@@ -174,12 +174,12 @@ impl Fields {
     }
 
     /// The status, if it is no HTTP status.
-    pub(super) fn odd_status(&self) -> Option<&[u8]> {
+    pub(super) fn invalid_status(&self) -> Option<&[u8]> {
         self.get(STATUS).filter(|status| !is_status(status))
     }
 
     pub(super) fn address_kind(&self) -> AddressKind {
-        AddressKind::of(&self.columns[IP].value)
+        AddressKind::classify(&self.columns[IP].value)
     }
 
     /// Replaces the logged address with that of the client.
@@ -189,8 +189,8 @@ impl Fields {
 
     /// The wanted values. One is empty if its field is, and `None` if the line has no such field.
     pub(super) fn values(&self) -> impl Iterator<Item = Option<&[u8]>> {
-        let wanted = self.columns[METHOD..].iter();
-        wanted.map(|column| (column.rank != NO_FIELD).then_some(&*column.value))
+        let value_columns = self.columns[METHOD..].iter();
+        value_columns.map(|column| (column.rank != NO_FIELD).then_some(&*column.value))
     }
 
     /// Whether the line has a field for the method and the path, even an empty one.
@@ -200,19 +200,19 @@ impl Fields {
     }
 
     /// Whether the line has an attribute or an amount that not every log has.
-    pub(super) fn has_own_values(&self) -> bool {
+    pub(super) fn has_optional_values(&self) -> bool {
         (FIRST_OPTIONAL..self.columns.len())
             .any(|column| self.get(column).is_some() && Some(column) != self.host)
     }
 
     /// Whether all dates so far could also have the day first.
-    pub(super) fn has_guessed_order(&self) -> bool {
-        self.times.has_guessed_order()
+    pub(super) fn has_guessed_date_order(&self) -> bool {
+        self.times.has_guessed_date_order()
     }
 
     /// Completes the values, and returns when the request ran.
     pub(super) fn finish(&mut self, format: &Format) -> Result<Timing, LineError> {
-        let timing = self.timing(format)?;
+        let timing = self.parse_timing(format)?;
         self.complete_request();
 
         // A server may log the header in the place of the address.
@@ -240,39 +240,39 @@ impl Fields {
         }
     }
 
-    fn timing(&mut self, format: &Format) -> Result<Timing, LineError> {
+    fn parse_timing(&mut self, format: &Format) -> Result<Timing, LineError> {
         // `request_time` is a duration for nginx, and the start for AWS.
         let has_misnamed_time = self.get(SECONDS).is_some_and(has_date_and_time);
-        let stated = self.stated_duration()?;
+        let stated = self.logged_duration()?;
 
         let columns = [START, END, TIME, DATE];
         let column = columns.into_iter().find(|column| self.get(*column).is_some());
         let column = column.or(has_misnamed_time.then_some(SECONDS)).ok_or(LineError::NoTime)?;
-        let time = self.moment(column, format)?;
+        let time = self.parse_time(column, format)?;
 
         let timing = Timing { start: time, duration: stated, column };
-        let needs_end = stated.is_none() || time.grain > 0;
+        let needs_end = stated.is_none() || time.resolution_secs > 0;
         let end = match column {
             END => time,
-            START if needs_end && self.get(END).is_some() => self.moment(END, format)?,
+            START if needs_end && self.get(END).is_some() => self.parse_time(END, format)?,
             _ => return Ok(timing),
         };
 
         // The end and the duration give the start, if the line has none or a coarser one. The start
         // and the end give the duration, if the end is no coarser.
         match stated {
-            Some(duration) if column == END || end.grain < time.grain => {
-                let start = Moment { nanos: end.nanos.saturating_sub(duration), ..end };
+            Some(duration) if column == END || end.resolution_secs < time.resolution_secs => {
+                let start = LogTime { nanos: end.nanos.saturating_sub(duration), ..end };
                 Ok(Timing { start, column: END, ..timing })
             }
-            None if column == START && end.grain <= time.grain => {
+            None if column == START && end.resolution_secs <= time.resolution_secs => {
                 Ok(Timing { duration: Some(end.nanos.saturating_sub(time.nanos)), ..timing })
             }
             _ => Ok(timing),
         }
     }
 
-    fn stated_duration(&self) -> Result<Option<u64>, LineError> {
+    fn logged_duration(&self) -> Result<Option<u64>, LineError> {
         for column in [SECONDS, MILLIS, MICROS, NANOS, TIME_TAKEN] {
             let Some(text) = self.get(column) else { continue };
             let unit = match column {
@@ -284,15 +284,15 @@ impl Fields {
                 MICROS => MICROSECOND,
                 _ => NANOSECOND,
             };
-            return duration(text, unit);
+            return parse_duration(text, unit);
         }
         Ok(None)
     }
 
     /// Reads the time in a column. Its date and its zone may have columns of their own.
-    fn moment(&mut self, column: usize, format: &Format) -> Result<Moment, LineError> {
+    fn parse_time(&mut self, column: usize, format: &Format) -> Result<LogTime, LineError> {
         let time = &*self.columns[column].value;
-        let is_time_of_day = begins_with_clock(time);
+        let is_time_of_day = starts_with_time_of_day(time);
         let date = if is_time_of_day { &*self.columns[DATE].value } else { b"" };
         let zone = match &*self.columns[ZONE].value {
             [] if format.is_utc && is_time_of_day => b"Z",
@@ -308,26 +308,26 @@ impl Fields {
     /// Takes what the line lacks of method, path and host from `GET /path HTTP/1.1`, and adds the
     /// query.
     fn complete_request(&mut self) {
-        let (own, wanted) = self.columns.split_at_mut(METHOD);
-        let [method, path, others @ ..] = wanted else { return };
+        let (built_in, value_columns) = self.columns.split_at_mut(METHOD);
+        let [method, path, others @ ..] = value_columns else { return };
 
-        let request = &own[REQUEST];
+        let request = &built_in[REQUEST];
         if let Some([logged_method, target]) = split_request(&request.value) {
-            method.complete(logged_method, request);
-            path.complete(target, request);
+            method.fill_if_empty(logged_method, request);
+            path.fill_if_empty(target, request);
         } else if request.value.starts_with(b"/") {
             // Logstash has the target in `request`, and the name of the log's file in `path`.
             if &*path.field == "path" {
                 path.value.clear();
             }
-            path.complete(&request.value, request);
+            path.fill_if_empty(&request.value, request);
         }
 
         if let Some((column, host)) = self.host.zip(host_of_url(&path.value)) {
-            others[column - STATUS].complete(host, path);
+            others[column - STATUS].fill_if_empty(host, path);
         }
 
-        let query = &own[QUERY].value;
+        let query = &built_in[QUERY].value;
         if !query.is_empty() && !path.value.is_empty() && !path.value.contains(&b'?') {
             path.value.push(b'?');
             path.value.extend_from_slice(query.strip_prefix(b"?").unwrap_or(query));
@@ -337,7 +337,7 @@ impl Fields {
 
 impl Column {
     /// Takes a part of another column's value, unless this one has a value.
-    fn complete(&mut self, part: &[u8], whole: &Self) {
+    fn fill_if_empty(&mut self, part: &[u8], whole: &Self) {
         if self.value.is_empty() {
             self.value.extend_from_slice(part);
             self.rank = whole.rank;
@@ -361,7 +361,7 @@ fn has_date_and_time(text: &[u8]) -> bool {
 /// The requests whose forwarded header has another address behind the one that counts as the
 /// client.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Proxied {
+pub struct ProxyStats {
     /// How many there are.
     pub requests: u64,
     /// How many of them each address has sent.
@@ -369,7 +369,7 @@ pub struct Proxied {
     clients: ahash::HashSet<IpAddr>,
 }
 
-impl Proxied {
+impl ProxyStats {
     /// The addresses that have sent them, the busiest first.
     pub fn proxies(&self) -> Vec<IpAddr> {
         let mut proxies: Vec<IpAddr> = self.proxies.keys().copied().collect();
@@ -378,11 +378,11 @@ impl Proxied {
     }
 
     /// How many addresses are behind those, at least.
-    pub fn clients(&self) -> usize {
+    pub fn client_count(&self) -> usize {
         self.clients.len()
     }
 
-    fn add(&mut self, proxy: IpAddr, client: IpAddr) {
+    fn record(&mut self, proxy: IpAddr, client: IpAddr) {
         self.requests += 1;
         if self.proxies.len() < PROXIES_MAX || self.proxies.contains_key(&proxy) {
             *self.proxies.entry(proxy).or_default() += 1;
@@ -394,7 +394,11 @@ impl Proxied {
 }
 
 /// Puts the client's address in the place of the logged one, as a server with these proxies would.
-pub(super) fn find_client(fields: &mut Fields, trusted: &TrustedProxies, proxied: &mut Proxied) {
+pub(super) fn resolve_client(
+    fields: &mut Fields,
+    trusted: &TrustedProxies,
+    proxy_stats: &mut ProxyStats,
+) {
     let Some(logged) = fields.get(IP) else { return };
     let Some(forwarded) = fields.get(FORWARDED) else { return };
 
@@ -420,7 +424,7 @@ pub(super) fn find_client(fields: &mut Fields, trusted: &TrustedProxies, proxied
     if let Some(behind) = hops.flatten().find(|hop| *hop != client)
         && text != UNKNOWN_ADDRESS
     {
-        proxied.add(client, behind);
+        proxy_stats.record(client, behind);
     }
     fields.set_client(text);
 }

@@ -5,7 +5,7 @@
 use std::rc::Rc;
 
 use crate::formats::Format;
-use crate::options::{OWN_FIELDS, Options, Wanted};
+use crate::options::{BUILT_IN_FIELDS, Options, WantedValue};
 
 // The indexes of the columns. The reader needs those up to `QUERY` itself.
 pub(crate) const START: usize = 0;
@@ -25,8 +25,8 @@ pub(crate) const DATE: usize = 10;
 pub(super) const ZONE: usize = 11;
 pub(crate) const QUERY: usize = 12;
 
-/// The wanted values follow, and begin with [`ALWAYS`](crate::ALWAYS).
-pub(crate) const METHOD: usize = OWN.len();
+/// The wanted values follow, and begin with [`BASE_VALUES`](crate::BASE_VALUES).
+pub(crate) const METHOD: usize = BUILT_IN_NAMES.len();
 pub(crate) const PATH: usize = METHOD + 1;
 pub(crate) const STATUS: usize = METHOD + 2;
 pub(crate) const IP: usize = METHOD + 3;
@@ -35,10 +35,10 @@ pub(crate) const IP: usize = METHOD + 3;
 pub(crate) const UNNAMED: &str = "a field without a name";
 
 /// What the host is called if it stands before the line.
-pub(crate) const HOST_BEFORE: &str = "the word before the line";
+pub(crate) const PREFIX_HOST: &str = "the word before the line";
 
 /// The names of the columns up to [`QUERY`].
-const OWN: [&str; 13] = [
+const BUILT_IN_NAMES: [&str; 13] = [
     "start start_time started_at request_start request_time_epoch",
     "end end_time msec time_iso8601 time_local",
     "time timestamp ts date_time created_at timestamp_ms",
@@ -56,7 +56,7 @@ const OWN: [&str; 13] = [
 ];
 
 /// More names of some attributes.
-const KNOWN: [(&str, &str); 7] = [
+const ATTRIBUTE_ALIASES: [(&str, &str); 7] = [
     ("method", "request_method verb"),
     (
         "path",
@@ -77,7 +77,7 @@ const KNOWN: [(&str, &str); 7] = [
 ];
 
 /// What stands before the name of a header.
-const PREFIXES: [&str; 8] =
+const HEADER_PREFIXES: [&str; 8] =
     ["", "http", "request_headers", "headers", "request", "req_headers", "req", "cs"];
 
 /// The most names of one format whose meaning is remembered, and the most bytes of one.
@@ -86,7 +86,7 @@ pub(crate) const NAME_BYTES_MAX: usize = 256;
 
 /// What one field gives.
 #[derive(Clone, Default)]
-pub(crate) struct Meaning {
+pub(crate) struct FieldMapping {
     pub(crate) field: Rc<str>,
     pub(crate) columns: Vec<RankedColumn>,
 }
@@ -100,137 +100,144 @@ pub(crate) struct RankedColumn {
 }
 
 /// The names of all columns.
-pub(crate) struct Names(Vec<ColumnNames>);
+pub(crate) struct FieldNames(Vec<ColumnNames>);
 
 enum ColumnNames {
     /// The user has named the field.
-    Given(Vec<u8>),
-    Usual(Vec<Vec<u8>>),
+    Custom(Vec<u8>),
+    Default(Vec<Vec<u8>>),
 }
 
 /// Remembers the meanings of the names that the lines of one format bring with them.
 #[derive(Default)]
-pub(crate) struct MeaningCache(ahash::HashMap<Vec<u8>, Meaning>);
+pub(crate) struct MappingCache(ahash::HashMap<Vec<u8>, FieldMapping>);
 
-impl Meaning {
-    pub(crate) fn is_any_of(&self, columns: &[usize]) -> bool {
+impl FieldMapping {
+    pub(crate) fn fills_any(&self, columns: &[usize]) -> bool {
         self.columns.iter().any(|column| columns.contains(&column.index))
     }
 }
 
-impl Names {
+impl FieldNames {
     pub(crate) fn new(options: &Options) -> Self {
-        let given = |column: usize| options.field(OWN_FIELDS.get(column)?);
+        let custom_field = |column: usize| options.field(BUILT_IN_FIELDS.get(column)?);
 
         let mut columns = Vec::new();
-        for (column, usual) in OWN.into_iter().enumerate() {
+        for (column, usual) in BUILT_IN_NAMES.into_iter().enumerate() {
             // A time or a duration that the user has named is the only one.
-            let rivals: &[usize] = match column {
+            let alternatives: &[usize] = match column {
                 START..=TIME => &[START, END, TIME],
                 SECONDS..=NANOS | TIME_TAKEN => &[SECONDS, MILLIS, MICROS, NANOS],
                 _ => &[],
             };
             let usual = match column {
-                _ if rivals.iter().any(|rival| given(*rival).is_some()) => String::new(),
-                FORWARDED => usual.split_whitespace().map(as_header).collect(),
+                _ if alternatives
+                    .iter()
+                    .any(|alternative| custom_field(*alternative).is_some()) =>
+                {
+                    String::new()
+                }
+                FORWARDED => usual.split_whitespace().map(header_aliases).collect(),
                 _ => usual.to_owned(),
             };
-            columns.push(ColumnNames::new(given(column), &usual));
+            columns.push(ColumnNames::new(custom_field(column), &usual));
         }
 
-        for Wanted { name, field, .. } in &options.wanted {
-            let usual = usual_names(name, options);
+        for WantedValue { name, field, .. } in &options.wanted {
+            let usual = default_names(name, options);
             columns.push(ColumnNames::new(field.as_deref(), &usual));
         }
         Self(columns)
     }
 
     /// What a field of a format means.
-    pub(crate) fn meaning(&self, field: &[u8], format: &Format) -> Meaning {
-        let name = normalized(field);
-        let alias =
-            format.aliases.iter().find(|(own, _)| own.as_bytes().eq_ignore_ascii_case(field));
-        let usual = alias.map_or(name.clone(), |(_, usual)| normalized(usual.as_bytes()));
+    pub(crate) fn mapping(&self, field: &[u8], format: &Format) -> FieldMapping {
+        let name = normalize(field);
+        let alias = format
+            .aliases
+            .iter()
+            .find(|(alias_name, _)| alias_name.as_bytes().eq_ignore_ascii_case(field));
+        let usual = alias.map_or(name.clone(), |(_, usual)| normalize(usual.as_bytes()));
 
         let mut columns = Vec::new();
         for (column, names) in self.0.iter().enumerate() {
             let rank = match names {
-                ColumnNames::Given(given) => (*given == name).then_some(0),
-                ColumnNames::Usual(names) => names.iter().position(|known| *known == usual),
+                ColumnNames::Custom(custom) => (*custom == name).then_some(0),
+                ColumnNames::Default(names) => names.iter().position(|known| *known == usual),
             };
             if let Some(rank) = rank {
                 columns.push(RankedColumn { index: column, rank });
             }
         }
-        Meaning { field: String::from_utf8_lossy(field).into(), columns }
+        FieldMapping { field: String::from_utf8_lossy(field).into(), columns }
     }
 }
 
 impl ColumnNames {
-    fn new(given: Option<&str>, usual: &str) -> Self {
-        match given {
-            Some(name) => Self::Given(normalized(name.as_bytes())),
+    fn new(custom: Option<&str>, usual: &str) -> Self {
+        match custom {
+            Some(name) => Self::Custom(normalize(name.as_bytes())),
             None => {
-                Self::Usual(usual.split_whitespace().map(str::as_bytes).map(normalized).collect())
+                Self::Default(usual.split_whitespace().map(str::as_bytes).map(normalize).collect())
             }
         }
     }
 }
 
-impl MeaningCache {
+impl MappingCache {
     /// Gives `take` the meaning of a field.
-    pub(crate) fn with(
+    pub(crate) fn with_mapping(
         &mut self,
-        names: &Names,
+        names: &FieldNames,
         field: &[u8],
         format: &Format,
-        take: impl FnOnce(&Meaning),
+        visit: impl FnOnce(&FieldMapping),
     ) {
         if field.len() > NAME_BYTES_MAX {
             return;
         }
-        if let Some(meaning) = self.0.get(field) {
-            return take(meaning);
+        if let Some(field_mapping) = self.0.get(field) {
+            return visit(field_mapping);
         }
 
         if self.0.len() == NAMES_MAX {
             self.0.clear();
         }
-        take(self.0.entry(field.to_vec()).or_insert(names.meaning(field, format)));
+        visit(self.0.entry(field.to_vec()).or_insert(names.mapping(field, format)));
     }
 }
 
 /// The names that logs give an attribute or a meter, with spaces between, the best first.
-fn usual_names(name: &str, options: &Options) -> String {
-    let known = KNOWN.iter().find(|(known, _)| *known == name);
+fn default_names(name: &str, options: &Options) -> String {
+    let known = ATTRIBUTE_ALIASES.iter().find(|(known, _)| *known == name);
     let known = known.map_or("", |(_, names)| names);
-    let mut usual = format!("{name} {known} {}", as_header(name));
+    let mut usual = format!("{name} {known} {}", header_aliases(name));
 
     if let Some((_, header)) = options.headers.iter().find(|(attribute, _)| attribute == name) {
-        usual = format!("{} {name}", of_header(header));
+        usual = format!("{} {name}", exact_header_aliases(header));
     }
     if ["@host", "host"].contains(&name) {
-        usual += &format!("vhost {}", HOST_BEFORE.replace(' ', "_"));
+        usual += &format!("vhost {}", PREFIX_HOST.replace(' ', "_"));
     }
     usual
 }
 
 /// The names that logs give a header, each followed by a space.
-fn as_header(name: &str) -> String {
-    PREFIXES.map(|prefix| format!("{prefix}{name} {prefix}x{name} ")).concat()
+fn header_aliases(name: &str) -> String {
+    HEADER_PREFIXES.map(|prefix| format!("{prefix}{name} {prefix}x{name} ")).concat()
 }
 
 /// The names that logs give a header whose whole name is known.
-fn of_header(header: &str) -> String {
+fn exact_header_aliases(header: &str) -> String {
     let others = match header {
         "user-agent" => "ua agent user_agent_original",
         "referer" => "referrer http_referrer http_request_referer http_request_referrer",
         _ => header.strip_prefix("x-").unwrap_or_default(),
     };
-    PREFIXES.map(|prefix| format!("{prefix}{header} ")).concat() + others
+    HEADER_PREFIXES.map(|prefix| format!("{prefix}{header} ")).concat() + others
 }
 
-fn normalized(name: &[u8]) -> Vec<u8> {
+fn normalize(name: &[u8]) -> Vec<u8> {
     let letters = name.iter().filter(|byte| byte.is_ascii_alphanumeric() || !byte.is_ascii());
     letters.map(u8::to_ascii_lowercase).collect()
 }

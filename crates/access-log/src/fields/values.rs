@@ -20,7 +20,7 @@ const BASE64_CHARS_MIN: usize = 16;
 
 impl AddressKind {
     /// What a value is. Of a list, the last entry counts.
-    pub(crate) fn of(value: &[u8]) -> Self {
+    pub(crate) fn classify(value: &[u8]) -> Self {
         if is_ipv4(value) {
             return Self::Address;
         }
@@ -88,7 +88,7 @@ pub(crate) fn is_status(value: &[u8]) -> bool {
 }
 
 /// Whether a value is what servers log in place of a status if they have sent none.
-pub(crate) fn is_no_status(value: &[u8]) -> bool {
+pub(crate) fn is_status_placeholder(value: &[u8]) -> bool {
     matches!(value, b"" | b"-" | b"0" | b"000" | b"-1")
 }
 

@@ -50,9 +50,9 @@ pub(super) struct Format {
     pub(super) gateway: Gateway,
     pub(super) syntax: Syntax,
     /// Each line has all these texts. For a table, its header has them.
-    pub(super) marks: &'static [&'static str],
+    pub(super) markers: &'static [&'static str],
     /// A line with one of these texts is no request of a client, though it looks like one.
-    pub(super) message_marks: &'static [&'static str],
+    pub(super) message_markers: &'static [&'static str],
     /// Names of fields, each with the usual name for what it has. `names` lists the usual ones.
     pub(super) aliases: &'static [(&'static str, &'static str)],
     /// Whether each request has a method and a path.
@@ -61,26 +61,27 @@ pub(super) struct Format {
     pub(super) is_utc: bool,
 }
 
-const PLAIN: Format = Format {
+const DEFAULT_FORMAT: Format = Format {
     name: "",
     gateway: Gateway::Other,
     syntax: Syntax::Text(""),
-    marks: &[],
-    message_marks: &[],
+    markers: &[],
+    message_markers: &[],
     aliases: &[],
     is_http: true,
     is_utc: false,
 };
 
 /// Stands for the pattern that a user gives.
-pub(super) static GIVEN: Format = Format { name: "--log-format", gateway: Gateway::Nginx, ..PLAIN };
+pub(super) static CUSTOM_FORMAT: Format =
+    Format { name: "--log-format", gateway: Gateway::Nginx, ..DEFAULT_FORMAT };
 
 /// The router writes a line when the response has ended. It appends its peer to `fwd`.
 pub(super) const HEROKU: Format = Format {
     name: "Heroku's router",
     syntax: Syntax::Heroku,
     aliases: &[("time", "end"), ("fwd", "forwarded_for"), ("service", "duration_ms")],
-    ..PLAIN
+    ..DEFAULT_FORMAT
 };
 
 /// Of two formats that fit a line equally well, the first is right.
@@ -91,7 +92,7 @@ pub(super) static FORMATS: &[Format] = &[
         syntax: Syntax::Text(
             r#"$remote_addr $ident $remote_user [$start] "$request" $status $bytes "$http_referer" "$http_user_agent" $request_count $router $server ${duration_ms}ms"#,
         ),
-        ..PLAIN
+        ..DEFAULT_FORMAT
     },
     Format {
         name: "ingress-nginx",
@@ -99,7 +100,7 @@ pub(super) static FORMATS: &[Format] = &[
         syntax: Syntax::Text(
             r#"$remote_addr $ident $remote_user [$time_local] "$request" $status $body_bytes_sent "$http_referer" "$http_user_agent" $request_length $request_time [$proxy_upstream_name]"#,
         ),
-        ..PLAIN
+        ..DEFAULT_FORMAT
     },
     Format {
         name: "nginx-proxy",
@@ -107,7 +108,7 @@ pub(super) static FORMATS: &[Format] = &[
         syntax: Syntax::Text(
             r#"$vhost $remote_addr $ident $remote_user [$time_local] "$request" $status $body_bytes_sent "$http_referer" "$http_user_agent" "$upstream_addr""#,
         ),
-        ..PLAIN
+        ..DEFAULT_FORMAT
     },
     Format {
         name: "nginx's main format",
@@ -115,7 +116,7 @@ pub(super) static FORMATS: &[Format] = &[
         syntax: Syntax::Text(
             r#"$remote_addr $ident $remote_user [$time_local] "$request" $status $body_bytes_sent "$http_referer" "$http_user_agent" "$http_x_forwarded_for""#,
         ),
-        ..PLAIN
+        ..DEFAULT_FORMAT
     },
     Format {
         name: "Apache's vhost_combined format",
@@ -123,7 +124,7 @@ pub(super) static FORMATS: &[Format] = &[
         syntax: Syntax::Text(
             r#"$vhost:$port $remote_addr $ident $remote_user [$start] "$request" $status $bytes "$http_referer" "$http_user_agent""#,
         ),
-        ..PLAIN
+        ..DEFAULT_FORMAT
     },
     Format {
         name: "the combined format",
@@ -131,7 +132,7 @@ pub(super) static FORMATS: &[Format] = &[
         syntax: Syntax::Text(
             r#"$remote_addr $ident $remote_user [$time_local] "$request" $status $body_bytes_sent "$http_referer" "$http_user_agent""#,
         ),
-        ..PLAIN
+        ..DEFAULT_FORMAT
     },
     Format {
         name: "the common format",
@@ -139,7 +140,7 @@ pub(super) static FORMATS: &[Format] = &[
         syntax: Syntax::Text(
             r#"$remote_addr $ident $remote_user [$time_local] "$request" $status $body_bytes_sent"#,
         ),
-        ..PLAIN
+        ..DEFAULT_FORMAT
     },
     // The three fields about upstreams may be lists with spaces, so `$_` takes them together.
     Format {
@@ -148,7 +149,7 @@ pub(super) static FORMATS: &[Format] = &[
         syntax: Syntax::Text(
             r#"$remote_addr $ident $remote_user [$time_local] $vhost "$request" $status $body_bytes_sent $request_time "$http_referer" "$http_user_agent" $_ "$upstream_url""#,
         ),
-        ..PLAIN
+        ..DEFAULT_FORMAT
     },
     Format {
         name: "APISIX without the upstream's URL",
@@ -156,7 +157,7 @@ pub(super) static FORMATS: &[Format] = &[
         syntax: Syntax::Text(
             r#"$remote_addr $ident $remote_user [$time_local] $vhost "$request" $status $body_bytes_sent $request_time "$http_referer" "$http_user_agent""#,
         ),
-        ..PLAIN
+        ..DEFAULT_FORMAT
     },
     Format {
         name: "Nginx Proxy Manager's proxy format",
@@ -164,7 +165,7 @@ pub(super) static FORMATS: &[Format] = &[
         syntax: Syntax::Text(
             r#"[$time_local] $upstream_cache_status $upstream_status $status - $request_method $scheme $host "$request_uri" [Client $remote_addr] [Length $body_bytes_sent] [Gzip $gzip_ratio] [Sent-to $server] "$http_user_agent" "$http_referer""#,
         ),
-        ..PLAIN
+        ..DEFAULT_FORMAT
     },
     Format {
         name: "Nginx Proxy Manager's standard format",
@@ -172,7 +173,7 @@ pub(super) static FORMATS: &[Format] = &[
         syntax: Syntax::Text(
             r#"[$time_local] $status - $request_method $scheme $host "$request_uri" [Client $remote_addr] [Length $body_bytes_sent] [Gzip $gzip_ratio] "$http_user_agent" "$http_referer""#,
         ),
-        ..PLAIN
+        ..DEFAULT_FORMAT
     },
     Format {
         name: "HAProxy",
@@ -180,7 +181,7 @@ pub(super) static FORMATS: &[Format] = &[
         syntax: Syntax::Text(
             r#"$remote_addr:$port [$start] $frontend $backend $_/$_/$_/$_/$duration_ms $status $bytes $unnamed "$request""#,
         ),
-        ..PLAIN
+        ..DEFAULT_FORMAT
     },
     Format {
         name: "AWS ALB",
@@ -188,7 +189,7 @@ pub(super) static FORMATS: &[Format] = &[
         syntax: Syntax::Text(
             r#"$type $end $elb $remote_addr:$port $target $_ $_ $_ $status $_ $received_bytes $sent_bytes "$request" "$user_agent" $_ $_ $_ "$_" "$host" "$_" $_ $start "$actions""#,
         ),
-        ..PLAIN
+        ..DEFAULT_FORMAT
     },
     Format {
         name: "AWS ALB without start times",
@@ -196,7 +197,7 @@ pub(super) static FORMATS: &[Format] = &[
         syntax: Syntax::Text(
             r#"$type $end $elb $remote_addr:$port $target $_ $_ $_ $status $_ $received_bytes $sent_bytes "$request" "$user_agent""#,
         ),
-        ..PLAIN
+        ..DEFAULT_FORMAT
     },
     Format {
         name: "AWS classic ELB",
@@ -205,14 +206,14 @@ pub(super) static FORMATS: &[Format] = &[
             r#"$start $elb $remote_addr:$port $target $request_processing_time $backend_processing_time $response_processing_time $status $_ $received_bytes $sent_bytes "$request" "$user_agent""#,
         ),
         aliases: &[("backend_processing_time", "duration")],
-        ..PLAIN
+        ..DEFAULT_FORMAT
     },
     Format {
         name: "AWS S3",
         syntax: Syntax::Text(
             r#"$owner $bucket [$start] $remote_addr $requester $request_id $operation $object "$request" $status $error_code $sent_bytes $object_size $duration_ms $_ "$http_referer" "$http_user_agent""#,
         ),
-        ..PLAIN
+        ..DEFAULT_FORMAT
     },
     Format {
         name: "Envoy",
@@ -220,7 +221,7 @@ pub(super) static FORMATS: &[Format] = &[
         syntax: Syntax::Text(
             r#"[$start] "$request" $status $flags $received $sent $duration_ms $_ "$x_forwarded_for" "$user_agent" "$x_request_id" "$authority" "$upstream_host""#,
         ),
-        ..PLAIN
+        ..DEFAULT_FORMAT
     },
     Format {
         name: "Istio",
@@ -228,7 +229,7 @@ pub(super) static FORMATS: &[Format] = &[
         syntax: Syntax::Text(
             r#"[$start] "$request" $status $flags $_ $_ "$_" $received $sent $duration_ms $_ "$x_forwarded_for" "$user_agent" "$x_request_id" "$authority" "$upstream_host" $cluster $_ $_ $downstream_remote_address"#,
         ),
-        ..PLAIN
+        ..DEFAULT_FORMAT
     },
     Format {
         name: "Istio before 1.9",
@@ -236,7 +237,7 @@ pub(super) static FORMATS: &[Format] = &[
         syntax: Syntax::Text(
             r#"[$start] "$request" $status $flags "$_" $received $sent $duration_ms $_ "$x_forwarded_for" "$user_agent" "$x_request_id" "$authority" "$upstream_host" $cluster $_ $_ $downstream_remote_address"#,
         ),
-        ..PLAIN
+        ..DEFAULT_FORMAT
     },
     Format {
         name: "Istio with Mixer",
@@ -244,61 +245,61 @@ pub(super) static FORMATS: &[Format] = &[
         syntax: Syntax::Text(
             r#"[$start] "$request" $status $flags "$_" "$_" $received $sent $duration_ms $_ "$x_forwarded_for" "$user_agent" "$x_request_id" "$authority" "$upstream_host" $cluster $_ $_ $downstream_remote_address"#,
         ),
-        ..PLAIN
+        ..DEFAULT_FORMAT
     },
     Format {
         name: "Caddy's console format",
         gateway: Gateway::Caddy,
         syntax: Syntax::Text("$ts\t$level\thttp.log.access$_\t$msg\t$json"),
         aliases: &[("ts", "end")],
-        ..PLAIN
+        ..DEFAULT_FORMAT
     },
     Format {
         name: "Caddy's console format with spaces",
         gateway: Gateway::Caddy,
         syntax: Syntax::Text("$date $ts $level http.log.access$_ handled request$json"),
         aliases: &[("ts", "end")],
-        ..PLAIN
+        ..DEFAULT_FORMAT
     },
     Format {
         name: "Caddy's JSON",
         gateway: Gateway::Caddy,
         syntax: Syntax::Json,
-        marks: &["\"ts\"", "\"resp_headers\""],
+        markers: &["\"ts\"", "\"resp_headers\""],
         aliases: &[("ts", "end")],
-        ..PLAIN
+        ..DEFAULT_FORMAT
     },
     Format {
         name: "Traefik's JSON",
         gateway: Gateway::Traefik,
         syntax: Syntax::Json,
-        marks: &["\"StartUTC\"", "\"Duration\""],
+        markers: &["\"StartUTC\"", "\"Duration\""],
         aliases: &[
             ("StartUTC", "start"),
             ("Duration", "duration_ns"),
             ("DownstreamStatus", "status"),
         ],
-        ..PLAIN
+        ..DEFAULT_FORMAT
     },
     Format {
         name: "Envoy's JSON",
         gateway: Gateway::Envoy,
         syntax: Syntax::Json,
-        marks: &["\"start_time\"", "\"response_code\""],
+        markers: &["\"start_time\"", "\"response_code\""],
         aliases: &[("duration", "duration_ms")],
-        ..PLAIN
+        ..DEFAULT_FORMAT
     },
     Format {
         name: "Kong's JSON",
         syntax: Syntax::Json,
-        marks: &["\"started_at\"", "\"latencies\""],
+        markers: &["\"started_at\"", "\"latencies\""],
         aliases: &[("latencies.request", "duration_ms")],
-        ..PLAIN
+        ..DEFAULT_FORMAT
     },
     Format {
         name: "nginx-proxy's JSON",
         syntax: Syntax::Json,
-        marks: &[
+        markers: &[
             "\"time_local\"",
             "\"client_ip\"",
             "\"upstream_addr\"",
@@ -306,12 +307,12 @@ pub(super) static FORMATS: &[Format] = &[
             "\"http_referrer\"",
         ],
         aliases: &[("client_ip", "x_forwarded_for")],
-        ..PLAIN
+        ..DEFAULT_FORMAT
     },
     Format {
         name: "Cloudflare's JSON",
         syntax: Syntax::Json,
-        marks: &["\"Edge", "\"Client"],
+        markers: &["\"Edge", "\"Client"],
         aliases: &[
             ("EdgeStartTimestamp", "start"),
             ("EdgeEndTimestamp", "end"),
@@ -323,12 +324,12 @@ pub(super) static FORMATS: &[Format] = &[
             ("EdgeResponseStatus", "status"),
         ],
         is_http: false,
-        ..PLAIN
+        ..DEFAULT_FORMAT
     },
     Format {
         name: "Google's JSON",
         syntax: Syntax::Json,
-        marks: &["\"httpRequest\"", "\"requestMethod\""],
+        markers: &["\"httpRequest\"", "\"requestMethod\""],
         aliases: &[
             ("httpRequest.latency", "duration"),
             ("httpRequest.remoteIp", "ip"),
@@ -337,13 +338,13 @@ pub(super) static FORMATS: &[Format] = &[
             ("httpRequest.status", "status"),
             ("httpRequest.userAgent", "user_agent"),
         ],
-        ..PLAIN
+        ..DEFAULT_FORMAT
     },
     // Azure does not say whether the time is the start. In v1, `requestQuery` is not the client's.
     Format {
         name: "Azure Application Gateway v1",
         syntax: Syntax::Json,
-        marks: &["\"ApplicationGatewayAccess", "\"ApplicationGatewayRole_"],
+        markers: &["\"ApplicationGatewayAccess", "\"ApplicationGatewayRole_"],
         aliases: &[
             ("properties.timeTaken", "duration_ms"),
             ("properties.clientIP", "ip"),
@@ -355,12 +356,12 @@ pub(super) static FORMATS: &[Format] = &[
             ("properties.host", "authority"),
             ("properties.httpStatus", "status"),
         ],
-        ..PLAIN
+        ..DEFAULT_FORMAT
     },
     Format {
         name: "Azure Application Gateway v2",
         syntax: Syntax::Json,
-        marks: &["\"ApplicationGatewayAccess"],
+        markers: &["\"ApplicationGatewayAccess"],
         aliases: &[
             ("properties.timeTaken", "duration"),
             ("properties.clientIP", "ip"),
@@ -373,12 +374,12 @@ pub(super) static FORMATS: &[Format] = &[
             ("properties.host", "authority"),
             ("properties.httpStatus", "status"),
         ],
-        ..PLAIN
+        ..DEFAULT_FORMAT
     },
     Format {
         name: "Azure Front Door",
         syntax: Syntax::Json,
-        marks: &["AccessLog", "\"httpStatusCode\""],
+        markers: &["AccessLog", "\"httpStatusCode\""],
         aliases: &[
             ("time", "end"),
             ("properties.timeTaken", "duration"),
@@ -390,21 +391,21 @@ pub(super) static FORMATS: &[Format] = &[
             ("properties.httpStatusCode", "status"),
         ],
         // Its origin shield logs a request again.
-        message_marks: &["\"isReceivedFromClient\":false", "\"isReceivedFromClient\": false"],
-        ..PLAIN
+        message_markers: &["\"isReceivedFromClient\":false", "\"isReceivedFromClient\": false"],
+        ..DEFAULT_FORMAT
     },
     Format {
         name: "AWS API Gateway's JSON",
         syntax: Syntax::Json,
-        marks: &["\"requestId\"", "\"requestTime"],
+        markers: &["\"requestId\"", "\"requestTime"],
         aliases: &[("responseLatency", "duration_ms"), ("domainName", "host")],
         is_http: false,
-        ..PLAIN
+        ..DEFAULT_FORMAT
     },
     Format {
         name: "CloudFront's JSON",
         syntax: Syntax::Json,
-        marks: &["\"c-ip\"", "\"x-edge-"],
+        markers: &["\"c-ip\"", "\"x-edge-"],
         aliases: &[
             ("time", "end"),
             ("timestamp(ms)", "end_time"),
@@ -414,19 +415,19 @@ pub(super) static FORMATS: &[Format] = &[
         ],
         is_http: false,
         is_utc: true,
-        ..PLAIN
+        ..DEFAULT_FORMAT
     },
     Format {
         name: "JSON",
         syntax: Syntax::Json,
         is_http: false,
         // Caddy's errors have the fields of a request, which has a line of its own too.
-        message_marks: &[
+        message_markers: &[
             "\"logger\":\"http.log.error",
             "\"logger\":\"http.handlers.",
             "\"logger\":\"admin.api",
         ],
-        ..PLAIN
+        ..DEFAULT_FORMAT
     },
     Format {
         name: "LTSV",
@@ -439,31 +440,31 @@ pub(super) static FORMATS: &[Format] = &[
             ("ua", "user_agent"),
         ],
         is_http: false,
-        ..PLAIN
+        ..DEFAULT_FORMAT
     },
-    Format { name: "logfmt", syntax: Syntax::Logfmt, ..PLAIN },
+    Format { name: "logfmt", syntax: Syntax::Logfmt, ..DEFAULT_FORMAT },
     HEROKU,
     Format {
         name: "CloudFront's W3C format",
         syntax: Syntax::W3c,
-        marks: &["x-edge-"],
+        markers: &["x-edge-"],
         aliases: &[("time", "end"), ("time-taken", "duration"), ("x-host-header", "host")],
         is_utc: true,
-        ..PLAIN
+        ..DEFAULT_FORMAT
     },
     Format {
         name: "the W3C format in local time",
         syntax: Syntax::W3c,
-        marks: &["time-local"],
+        markers: &["time-local"],
         aliases: &[("date-local", "date"), ("time-local", "end"), ("date", ""), ("time", "")],
-        ..PLAIN
+        ..DEFAULT_FORMAT
     },
     Format {
         name: "the W3C format",
         syntax: Syntax::W3c,
         aliases: &[("time", "end")],
         is_utc: true,
-        ..PLAIN
+        ..DEFAULT_FORMAT
     },
-    Format { name: "CSV", syntax: Syntax::Csv, is_http: false, ..PLAIN },
+    Format { name: "CSV", syntax: Syntax::Csv, is_http: false, ..DEFAULT_FORMAT },
 ];

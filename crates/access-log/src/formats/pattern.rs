@@ -11,7 +11,7 @@ use super::quoting::{Escapes, find_delimiter};
 #[derive(Clone, Debug)]
 pub struct Pattern {
     /// The text before the first variable.
-    pub(crate) before: Vec<u8>,
+    pub(crate) prefix: Vec<u8>,
     variables: Vec<Variable>,
     pub(crate) escapes: Escapes,
 }
@@ -20,13 +20,13 @@ pub struct Pattern {
 struct Variable {
     name: String,
     /// The text that follows it.
-    after: Vec<u8>,
-    end: End,
+    delimiter: Vec<u8>,
+    end: Terminator,
 }
 
 /// Where the value of a variable ends.
 #[derive(Clone, Copy, Debug)]
-enum End {
+enum Terminator {
     /// At the text that follows, after so many spaces of its own.
     Text { own_spaces: usize },
     /// At the last colon of a word, as in `$remote_addr:$remote_port`. An IPv6 address has colons
@@ -54,11 +54,11 @@ pub enum PatternError {
     NoVariable,
     /// This variable is directly followed by another.
     #[error("nothing says where ${0} ends and the next variable begins")]
-    NoEnd(String),
+    NoDelimiter(String),
 }
 
 /// The format itself, if the text is nginx's whole directive or its quoted strings.
-fn unquoted(text: &str) -> Cow<'_, str> {
+fn unquote(text: &str) -> Cow<'_, str> {
     if !text.trim_start().starts_with("log_format") && !text.trim_start().starts_with('\'') {
         return text.into();
     }
@@ -84,9 +84,9 @@ impl FromStr for Pattern {
     type Err = PatternError;
 
     fn from_str(text: &str) -> Result<Self, PatternError> {
-        let text = unquoted(text).replace("$is_args$args", "").replace("\\t", "\t");
+        let text = unquote(text).replace("$is_args$args", "").replace("\\t", "\t");
         let mut parts = text.trim().split('$').peekable();
-        let before = parts.next().unwrap_or_default().into();
+        let prefix = parts.next().unwrap_or_default().into();
 
         let mut variables = Vec::new();
         while let Some(part) = parts.next() {
@@ -94,14 +94,18 @@ impl FromStr for Pattern {
                 Some(in_braces) => in_braces,
                 None => part.split_at(part.find(ends_name).unwrap_or(part.len())),
             };
-            let end = End::of(name, after, parts.peek().copied())?;
-            variables.push(Variable { name: name.to_owned(), after: after.into(), end });
+            let terminator = Terminator::for_variable(name, after, parts.peek().copied())?;
+            variables.push(Variable {
+                name: name.to_owned(),
+                delimiter: after.into(),
+                end: terminator,
+            });
         }
 
         if variables.is_empty() {
             return Err(PatternError::NoVariable);
         }
-        Ok(Self { before, variables, escapes: Escapes::Backslash })
+        Ok(Self { prefix, variables, escapes: Escapes::Backslash })
     }
 }
 
@@ -114,15 +118,16 @@ impl Pattern {
     pub(crate) fn separators(&self) -> impl Iterator<Item = u8> {
         self.variables
             .iter()
-            .flat_map(|variable| &variable.after)
+            .flat_map(|variable| &variable.delimiter)
             .copied()
             .filter(|byte| *byte != b' ')
     }
 
     /// Lets the last variable take one word, so that any fields may follow it.
     pub(crate) fn end_with_word(&mut self) {
-        if let Some(Variable { end: end @ End::Line, .. }) = self.variables.last_mut() {
-            *end = End::Word;
+        if let Some(Variable { end: terminator @ Terminator::Line, .. }) = self.variables.last_mut()
+        {
+            *terminator = Terminator::Word;
         }
     }
 
@@ -134,15 +139,15 @@ impl Pattern {
         spans: &mut Vec<Range<usize>>,
     ) -> Option<&'l [u8]> {
         spans.clear();
-        let mut rest = line.strip_prefix(&*self.before)?;
+        let mut rest = line.strip_prefix(&*self.prefix)?;
         for variable in &self.variables {
             let length = variable.value_length(rest, self.escapes)?;
             let start = line.len() - rest.len();
             spans.push(start..start + length);
 
             rest = match variable.end {
-                End::Padding => rest[length..].trim_ascii_start(),
-                _ => &rest[length + variable.after.len()..],
+                Terminator::Padding => rest[length..].trim_ascii_start(),
+                _ => &rest[length + variable.delimiter.len()..],
             };
         }
         Some(rest)
@@ -153,31 +158,31 @@ impl Variable {
     /// The length of this variable's value, with which `rest` begins.
     #[inline]
     fn value_length(&self, rest: &[u8], escapes: Escapes) -> Option<usize> {
-        let Self { after, end, .. } = self;
-        let length = match *end {
-            End::Line => {
+        let Self { delimiter, end: terminator, .. } = self;
+        let length = match *terminator {
+            Terminator::Line => {
                 let more = memchr::memchr2(b'=', b'"', rest);
                 more.and_then(|more| memchr::memrchr(b' ', &rest[..more])).unwrap_or(rest.len())
             }
-            End::Word => memchr::memchr(b' ', rest).unwrap_or(rest.len()),
-            End::Rest => rest.len(),
-            End::Padding => find_delimiter(rest, after, Escapes::None)
+            Terminator::Word => memchr::memchr(b' ', rest).unwrap_or(rest.len()),
+            Terminator::Rest => rest.len(),
+            Terminator::Padding => find_delimiter(rest, delimiter, Escapes::None)
                 .or_else(|| find_delimiter(rest, b" ", Escapes::None))?,
-            End::Path => memchr::memchr(b'/', rest)?,
-            End::Port => memchr::memrchr(b':', rest.split(|byte| *byte == b' ').next()?)?,
-            End::Text { own_spaces: 0 } => find_delimiter(rest, after, escapes)?,
-            End::Text { own_spaces } => {
-                let own = memchr::memchr_iter(b' ', rest).nth(own_spaces - 1)? + 1;
-                own + find_delimiter(&rest[own..], after, escapes)?
+            Terminator::Path => memchr::memchr(b'/', rest)?,
+            Terminator::Port => memchr::memrchr(b':', rest.split(|byte| *byte == b' ').next()?)?,
+            Terminator::Text { own_spaces: 0 } => find_delimiter(rest, delimiter, escapes)?,
+            Terminator::Text { own_spaces } => {
+                let inner_length = memchr::memchr_iter(b' ', rest).nth(own_spaces - 1)? + 1;
+                inner_length + find_delimiter(&rest[inner_length..], delimiter, escapes)?
             }
         };
         Some(length)
     }
 }
 
-impl End {
+impl Terminator {
     /// For a variable that the text `after` follows. `next` begins with the next variable's name.
-    fn of(name: &str, after: &str, next: Option<&str>) -> Result<Self, PatternError> {
+    fn for_variable(name: &str, after: &str, next: Option<&str>) -> Result<Self, PatternError> {
         let next_name = next.and_then(|next| next.split(ends_name).next());
         let own_spaces = match name {
             // `27/Dec/2026:08:00:00 +0000`
@@ -193,7 +198,7 @@ impl End {
             ("", Some(next)) if next.starts_with("request_uri") || next.starts_with("uri") => {
                 Self::Path
             }
-            ("", Some(_)) => return Err(PatternError::NoEnd(name.to_owned())),
+            ("", Some(_)) => return Err(PatternError::NoDelimiter(name.to_owned())),
             (":", Some(next)) if next.ends_with("port") => Self::Port,
             ("  ", _) if own_spaces == 0 => Self::Padding,
             _ if after.starts_with(' ') => Self::Text { own_spaces },

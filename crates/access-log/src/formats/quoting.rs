@@ -16,7 +16,7 @@ impl Escapes {
     pub(crate) fn decode(self, text: &[u8]) -> Cow<'_, [u8]> {
         match self {
             Self::None => text.into(),
-            Self::Backslash => unescaped(text),
+            Self::Backslash => unescape(text),
         }
     }
 }
@@ -46,7 +46,7 @@ pub(super) fn find_delimiter(line: &[u8], delimiter: &[u8], escapes: Escapes) ->
         };
         let others_follow = match (others, &line[from..]) {
             ([], _) => true,
-            ([wanted], [next, ..]) => wanted == next,
+            ([expected], [next, ..]) => expected == next,
             (_, rest) => rest.starts_with(others),
         };
         if !is_part_of_value && others_follow {
@@ -56,7 +56,7 @@ pub(super) fn find_delimiter(line: &[u8], delimiter: &[u8], escapes: Escapes) ->
 }
 
 /// A value without the escapes of nginx and Apache: `\x22`, `\"` and `\\`.
-pub(crate) fn unescaped(value: &[u8]) -> Cow<'_, [u8]> {
+pub(crate) fn unescape(value: &[u8]) -> Cow<'_, [u8]> {
     if !value.contains(&b'\\') {
         return value.into();
     }
@@ -80,10 +80,10 @@ pub(crate) fn unescaped(value: &[u8]) -> Cow<'_, [u8]> {
 }
 
 /// Gives `take` each `NAME=VALUE` and `NAME="VALUE"` in the rest of a line.
-pub(crate) fn pairs<'l>(
+pub(crate) fn for_each_pair<'l>(
     mut rest: &'l [u8],
     escapes: Escapes,
-    mut take: impl FnMut(&[u8], &'l [u8]),
+    mut on_pair: impl FnMut(&[u8], &'l [u8]),
 ) {
     while let Some(at) = memchr::memchr2(b'=', b'"', rest) {
         let has_name = rest[at] == b'=';
@@ -96,7 +96,7 @@ pub(crate) fn pairs<'l>(
         };
         let end = end.unwrap_or(value.len());
         if has_name {
-            take(name, &value[..end]);
+            on_pair(name, &value[..end]);
         }
         rest = value.get(end + 1..).unwrap_or_default();
     }

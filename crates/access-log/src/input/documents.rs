@@ -9,11 +9,11 @@ use serde::de::IgnoredAny;
 const ENVELOPE_FIELDS: [&str; 4] = ["\"Records\"", "\"records\"", "\"events\"", "\"entries\""];
 
 /// A piece at the start of a text.
-pub(super) struct Piece {
+pub(super) struct TextSegment {
     pub(super) bytes: usize,
     /// How many of the first bytes are a record. `None` for what stands between records.
     pub(super) record_bytes: Option<usize>,
-    pub(super) line_ends: u64,
+    pub(super) newline_count: u64,
 }
 
 /// Where in its JSON a file is.
@@ -25,19 +25,19 @@ pub(super) enum JsonPosition {
     InEnvelope,
 }
 
-impl Piece {
+impl TextSegment {
     pub(super) fn record(text: &[u8]) -> Self {
-        Self { record_bytes: Some(text.trim_ascii_end().len()), ..Self::filler(text) }
+        Self { record_bytes: Some(text.trim_ascii_end().len()), ..Self::separator(text) }
     }
 
-    fn filler(text: &[u8]) -> Self {
-        let line_ends = memchr::memchr_iter(b'\n', text).count() as u64;
-        Self { bytes: text.len(), record_bytes: None, line_ends }
+    fn separator(text: &[u8]) -> Self {
+        let newline_count = memchr::memchr_iter(b'\n', text).count() as u64;
+        Self { bytes: text.len(), record_bytes: None, newline_count }
     }
 }
 
 /// Whether a file that begins with this text must be divided by its brackets.
-pub(super) fn is_divided_by_brackets(text: &[u8]) -> bool {
+pub(super) fn needs_bracket_splitting(text: &[u8]) -> bool {
     let text = text.trim_ascii_start();
     if let Some(elements) = text.strip_prefix(b"[") {
         return matches!(elements.trim_ascii(), [b'{', ..] | b"]");
@@ -65,7 +65,7 @@ impl JsonPosition {
     }
 
     /// The first piece of a text, or `None` if more text is needed to tell where it ends.
-    pub(super) fn next_piece(&mut self, text: &[u8]) -> Option<Piece> {
+    pub(super) fn next_segment(&mut self, text: &[u8]) -> Option<TextSegment> {
         let separators =
             text.iter().take_while(|byte| byte.is_ascii_whitespace() || **byte == b',').count();
 
@@ -77,16 +77,18 @@ impl JsonPosition {
             }
             (Self::InArray, b']') => (1, Self::Outside),
             // Two brackets are open: that of the array, and that of the envelope.
-            (Self::InEnvelope, b']') => (until_closed(text, 2)?, Self::Outside),
-            (_, b'{' | b'[') => return Some(Piece::record(&text[..until_closed(text, 0)?])),
+            (Self::InEnvelope, b']') => (bytes_until_closed(text, 2)?, Self::Outside),
+            (_, b'{' | b'[') => {
+                return Some(TextSegment::record(&text[..bytes_until_closed(text, 0)?]));
+            }
             _ => {
                 let bytes = 1 + memchr::memchr3(b'\n', b',', b']', &text[1..])?;
-                return Some(Piece::record(&text[..bytes]));
+                return Some(TextSegment::record(&text[..bytes]));
             }
         };
 
         *self = next;
-        Some(Piece::filler(&text[..bytes]))
+        Some(TextSegment::separator(&text[..bytes]))
     }
 }
 
@@ -101,7 +103,7 @@ fn envelope_prefix_bytes(text: &[u8]) -> Option<usize> {
 
 /// The bytes up to where all brackets are closed, if `open` of them are open before the text. No
 /// string has a line end, so one within a string ends a record that was cut off.
-fn until_closed(text: &[u8], mut open: usize) -> Option<usize> {
+fn bytes_until_closed(text: &[u8], mut open: usize) -> Option<usize> {
     let mut is_in_string = false;
     let mut bytes = text.iter().enumerate();
     while let Some((index, byte)) = bytes.next() {

@@ -8,8 +8,8 @@ use encoding_rs_io::DecodeReaderBytesBuilder;
 
 use crate::error::{LINE_BYTES_MAX, ReadError};
 
-use super::documents::{self, JsonPosition, Piece};
-use super::packing::{SizeLimit, peek, unpack};
+use super::compression::{SizeLimit, decompress, peek};
+use super::documents::{self, JsonPosition, TextSegment};
 
 /// How much is read at a time.
 const CHUNK_BYTES: usize = 128 << 10;
@@ -21,9 +21,9 @@ const COUNTED_BYTES_MIN: usize = 32;
 const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
 
 const TAR_HEADER_BYTES: usize = 512;
-const TAR_MARK: &[u8] = b"\0ustar";
-const TAR_MARK_AT: usize = 256;
-const TAR_TYPE_AT: usize = 156;
+const TAR_MAGIC: &[u8] = b"\0ustar";
+const TAR_MAGIC_OFFSET: usize = 256;
+const TAR_TYPE_OFFSET: usize = 156;
 
 /// A line that was read ahead, or that waits for its last part.
 pub(crate) struct NumberedLine {
@@ -39,7 +39,7 @@ pub(crate) struct Lines<'r> {
     /// Where the next line begins in `buffer`.
     position: usize,
     /// Whether `buffer` has all that is left of the text.
-    is_drained: bool,
+    is_eof: bool,
     /// The number of the line at `position`, from 1.
     number: u64,
     /// `None` if line ends divide the file.
@@ -51,23 +51,23 @@ pub(crate) struct Lines<'r> {
 
 impl<'r> Lines<'r> {
     pub(crate) fn new(file: impl Read + 'r) -> Result<Self, ReadError> {
-        let (content, size_limit) = unpack(file)?;
+        let (content, size_limit) = decompress(file)?;
         let (first_bytes, content) = peek(content)?;
 
         // Without a mark, the zeros in two characters of ASCII give UTF-16 away.
-        let mark: &[u8] = match first_bytes[..] {
+        let bom: &[u8] = match first_bytes[..] {
             [1..=0x7F, 0, 1..=0x7F, 0] => b"\xff\xfe",
             [0, 1..=0x7F, 0, 1..=0x7F] => b"\xfe\xff",
             _ => b"",
         };
         let mut decoder = DecodeReaderBytesBuilder::new();
-        let text = decoder.utf8_passthru(true).strip_bom(true).build(mark.chain(content));
+        let text = decoder.utf8_passthru(true).strip_bom(true).build(bom.chain(content));
 
         let mut lines = Self {
             text: Box::new(text),
             buffer: Vec::new(),
             position: 0,
-            is_drained: false,
+            is_eof: false,
             number: 1,
             json_position: None,
             size_limit,
@@ -75,7 +75,7 @@ impl<'r> Lines<'r> {
         };
         lines.read_chunk()?;
         lines.json_position =
-            documents::is_divided_by_brackets(&lines.buffer).then(JsonPosition::default);
+            documents::needs_bracket_splitting(&lines.buffer).then(JsonPosition::default);
         Ok(lines)
     }
 
@@ -88,24 +88,24 @@ impl<'r> Lines<'r> {
     pub(crate) fn next(&mut self) -> Result<Option<(u64, &[u8])>, ReadError> {
         let Some((number, range)) = self.next_range()? else { return Ok(None) };
         if range.len() > LINE_BYTES_MAX {
-            return Err(ReadError::LongLine(number));
+            return Err(ReadError::LineTooLong(number));
         }
-        Ok(Some((number, without_filler(&self.buffer[range]))))
+        Ok(Some((number, trim_padding(&self.buffer[range]))))
     }
 
     fn next_range(&mut self) -> Result<Option<(u64, Range<usize>)>, ReadError> {
         loop {
             let rest = &self.buffer[self.position..];
-            let piece = match &mut self.json_position {
-                Some(json_position) => json_position.next_piece(rest),
+            let text_segment = match &mut self.json_position {
+                Some(json_position) => json_position.next_segment(rest),
                 None => first_line(rest),
             };
-            let piece = match piece {
-                Some(piece) => piece,
-                None if self.is_drained && rest.is_empty() => return Ok(None),
-                None if self.is_drained => Piece::record(rest),
+            let text_segment = match text_segment {
+                Some(text_segment) => text_segment,
+                None if self.is_eof && rest.is_empty() => return Ok(None),
+                None if self.is_eof => TextSegment::record(rest),
                 None if rest.len() > LINE_BYTES_MAX => {
-                    return Err(ReadError::LongLine(self.number));
+                    return Err(ReadError::LineTooLong(self.number));
                 }
                 None => {
                     self.read_chunk()?;
@@ -115,12 +115,12 @@ impl<'r> Lines<'r> {
 
             let number = self.number;
             let start = self.position;
-            self.number += piece.line_ends;
-            self.position += piece.bytes;
-            self.counted_bytes += piece.bytes.max(COUNTED_BYTES_MIN) as u64;
+            self.number += text_segment.newline_count;
+            self.position += text_segment.bytes;
+            self.counted_bytes += text_segment.bytes.max(COUNTED_BYTES_MIN) as u64;
             self.size_limit.check(self.counted_bytes)?;
 
-            if let Some(record_bytes) = piece.record_bytes {
+            if let Some(record_bytes) = text_segment.record_bytes {
                 return Ok(Some((number, start..start + record_bytes)));
             }
         }
@@ -132,28 +132,32 @@ impl<'r> Lines<'r> {
 
         self.buffer.reserve(CHUNK_BYTES);
         let count = self.text.by_ref().take(CHUNK_BYTES as u64).read_to_end(&mut self.buffer)?;
-        self.is_drained = count < CHUNK_BYTES;
+        self.is_eof = count < CHUNK_BYTES;
         Ok(())
     }
 }
 
 /// The first line of a text, or `None` if more text is needed to tell where it ends.
-fn first_line(text: &[u8]) -> Option<Piece> {
+fn first_line(text: &[u8]) -> Option<TextSegment> {
     let end = memchr::memchr2(b'\n', b'\r', text)?;
     let is_crlf = text[end] == b'\r' && *text.get(end + 1)? == b'\n';
-    Some(Piece { bytes: end + 1 + usize::from(is_crlf), record_bytes: Some(end), line_ends: 1 })
+    Some(TextSegment {
+        bytes: end + 1 + usize::from(is_crlf),
+        record_bytes: Some(end),
+        newline_count: 1,
+    })
 }
 
 /// Files that were joined have byte order marks in the middle, and one that was cut while it was
 /// open begins with zeros. In a tar archive, zeros and a header stand before the first line of each
 /// file.
-fn without_filler(mut line: &[u8]) -> &[u8] {
+fn trim_padding(mut line: &[u8]) -> &[u8] {
     loop {
         line = line.strip_prefix(BYTE_ORDER_MARK).unwrap_or(line);
         line = &line[line.iter().take_while(|byte| **byte == 0).count()..];
         match line.split_at_checked(TAR_HEADER_BYTES) {
-            Some((header, rest)) if header[TAR_MARK_AT..].starts_with(TAR_MARK) => {
-                let is_about_next_file = header[TAR_TYPE_AT] == b'x';
+            Some((header, rest)) if header[TAR_MAGIC_OFFSET..].starts_with(TAR_MAGIC) => {
+                let is_about_next_file = header[TAR_TYPE_OFFSET] == b'x';
                 line = if is_about_next_file { b"" } else { rest };
             }
             _ => return line,

@@ -3,8 +3,8 @@
 //! `packing` decompresses the file, and `lines` and `documents` split it into lines. `wrappers` and
 //! `prefix` remove what container runtimes and log collectors added to each line.
 
+mod compression;
 mod documents;
 pub(crate) mod lines;
-mod packing;
 pub(crate) mod prefix;
 pub(crate) mod wrappers;

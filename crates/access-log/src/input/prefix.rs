@@ -10,9 +10,9 @@ const HOST_BYTES_MAX: usize = 260;
 
 /// A line, divided at the start of a word.
 #[derive(Clone, Copy)]
-pub(crate) struct Cut<'l> {
+pub(crate) struct PrefixSplit<'l> {
     /// How many words stand before `rest`.
-    pub(crate) words: usize,
+    pub(crate) prefix_words: usize,
     /// The last of them, or nothing.
     pub(crate) last_word: &'l [u8],
     pub(crate) rest: &'l [u8],
@@ -20,20 +20,20 @@ pub(crate) struct Cut<'l> {
 
 /// The whole line, and then the line without more and more words. No cut is within a quoted text or
 /// a JSON object, where clients choose the words.
-pub(crate) fn cuts(line: &[u8]) -> impl Iterator<Item = Cut<'_>> {
-    std::iter::successors(cut(line, 0), Cut::next).take(WORDS_MAX + 1)
+pub(crate) fn prefix_splits(line: &[u8]) -> impl Iterator<Item = PrefixSplit<'_>> {
+    std::iter::successors(split_prefix(line, 0), PrefixSplit::next).take(WORDS_MAX + 1)
 }
 
 /// The line without so many words.
-pub(crate) fn cut(line: &[u8], words: usize) -> Option<Cut<'_>> {
-    let whole = Cut { words: 0, last_word: b"", rest: line };
-    (0..words).try_fold(whole, |cut, _| cut.next())
+pub(crate) fn split_prefix(line: &[u8], words: usize) -> Option<PrefixSplit<'_>> {
+    let whole = PrefixSplit { prefix_words: 0, last_word: b"", rest: line };
+    (0..words).try_fold(whole, |prefix_split, _| prefix_split.next())
 }
 
-impl Cut<'_> {
+impl PrefixSplit<'_> {
     /// Whether `rest` is the whole line, or follows a prefix of a known kind.
     pub(crate) fn is_at_start(&self) -> bool {
-        self.words == 0 || ends_prefix(self.last_word)
+        self.prefix_words == 0 || ends_prefix(self.last_word)
     }
 
     fn next(&self) -> Option<Self> {
@@ -41,7 +41,7 @@ impl Cut<'_> {
             return None;
         }
         let (last_word, rest) = self.rest.split_at(memchr::memchr2(b' ', b'\t', self.rest)?);
-        Some(Self { words: self.words + 1, last_word, rest: rest.trim_ascii_start() })
+        Some(Self { prefix_words: self.prefix_words + 1, last_word, rest: rest.trim_ascii_start() })
     }
 }
 

@@ -10,7 +10,7 @@ use serde_json::{Map, Value};
 use crate::error::{LINE_BYTES_MAX, ReadError};
 
 use super::lines::NumberedLine;
-use super::prefix::{Cut, cuts};
+use super::prefix::{PrefixSplit, prefix_splits};
 
 /// The most wrappers around one line.
 const DEPTH_MAX: usize = 8;
@@ -25,28 +25,28 @@ struct JsonWrapper {
     name: &'static str,
     field: &'static str,
     /// It has one of these fields too.
-    companions: &'static [&'static str],
+    marker_fields: &'static [&'static str],
 }
 
 const DOCKER: &str = "Docker's json-file";
 
 const JSON_WRAPPERS: [JsonWrapper; 4] = [
-    JsonWrapper { name: DOCKER, field: "log", companions: &["stream", "container_id"] },
-    JsonWrapper { name: "journald's JSON", field: "MESSAGE", companions: &["MESSAGE"] },
+    JsonWrapper { name: DOCKER, field: "log", marker_fields: &["stream", "container_id"] },
+    JsonWrapper { name: "journald's JSON", field: "MESSAGE", marker_fields: &["MESSAGE"] },
     JsonWrapper {
         name: "CloudWatch's JSON",
         field: "message",
-        companions: &["ingestionTime", "logStreamName"],
+        marker_fields: &["ingestionTime", "logStreamName"],
     },
     JsonWrapper {
         name: "Cloud Logging's JSON",
         field: "textPayload",
-        companions: &["textPayload"],
+        marker_fields: &["textPayload"],
     },
 ];
 
 /// What one wrapper has in it.
-struct Content {
+struct WrappedLine {
     wrapper: &'static str,
     text: Vec<u8>,
     /// The parts of one line have the same stream. Lines of other streams may come between them.
@@ -59,7 +59,7 @@ struct Content {
 struct StreamKey {
     /// How many other wrappers are around the one that has split the line.
     depth: usize,
-    /// See [`Content::stream`].
+    /// See [`WrappedLine::stream`].
     stream: Vec<u8>,
 }
 
@@ -74,22 +74,22 @@ pub(crate) struct Wrappers {
     /// Finds the `stdout` or `stderr` in a line of a container runtime.
     stream_finder: memmem::Finder<'static>,
     /// Find the companions of [`JSON_WRAPPERS`]. Most lines have none, and are not parsed twice.
-    companion_finders: Vec<memmem::Finder<'static>>,
+    marker_finders: Vec<memmem::Finder<'static>>,
 }
 
 impl Wrappers {
     /// For a file that begins with these lines.
     pub(crate) fn new(sample: &[NumberedLine]) -> Self {
-        let mut companion_finders = Vec::new();
-        for name in JSON_WRAPPERS.iter().flat_map(|wrapper| wrapper.companions) {
-            companion_finders.push(memmem::Finder::new(&format!("\"{name}\"")).into_owned());
+        let mut marker_finders = Vec::new();
+        for name in JSON_WRAPPERS.iter().flat_map(|wrapper| wrapper.marker_fields) {
+            marker_finders.push(memmem::Finder::new(&format!("\"{name}\"")).into_owned());
         }
         let mut wrappers = Self {
             has_line_ends: false,
             unfinished: BTreeMap::new(),
             found: Vec::new(),
             stream_finder: memmem::Finder::new(" std"),
-            companion_finders,
+            marker_finders,
         };
 
         // The first line may come in parts, so `has_line_ends` must be known before it.
@@ -122,16 +122,17 @@ impl Wrappers {
 
         for depth in 0..DEPTH_MAX {
             if line.contains(&ESCAPE) {
-                line = without_colours(&line).into();
+                line = strip_colors(&line).into();
             }
-            let content = cuts(&line)
-                .find_map(|cut| cri_content(cut).or_else(|| self.json_content(cut.rest)));
-            let Some(content) = content else { break };
+            let wrapped_line = prefix_splits(&line).find_map(|prefix_split| {
+                unwrap_cri(prefix_split).or_else(|| self.unwrap_json(prefix_split.rest))
+            });
+            let Some(wrapped_line) = wrapped_line else { break };
 
-            if !self.found.contains(&content.wrapper) {
-                self.found.push(content.wrapper);
+            if !self.found.contains(&wrapped_line.wrapper) {
+                self.found.push(wrapped_line.wrapper);
             }
-            match self.join(number, depth, content)? {
+            match self.join(number, depth, wrapped_line)? {
                 Some(whole) => line = whole.into(),
                 None => return Ok(None),
             }
@@ -149,29 +150,29 @@ impl Wrappers {
         &mut self,
         number: u64,
         depth: usize,
-        content: Content,
+        wrapped_line: WrappedLine,
     ) -> Result<Option<Vec<u8>>, ReadError> {
-        let key = StreamKey { depth, stream: content.stream };
+        let key = StreamKey { depth, stream: wrapped_line.stream };
         let mut line =
             self.unfinished.remove(&key).unwrap_or(NumberedLine { number, text: Vec::new() });
-        line.text.extend_from_slice(&content.text);
+        line.text.extend_from_slice(&wrapped_line.text);
 
         let waiting = self.unfinished.iter();
         let waiting_bytes: usize =
             waiting.map(|(key, line)| key.stream.len() + line.text.len()).sum();
         if line.text.len() + waiting_bytes > LINE_BYTES_MAX {
-            return Err(ReadError::LongLine(line.number));
+            return Err(ReadError::LineTooLong(line.number));
         }
 
-        if content.is_last_part || self.unfinished.len() == UNFINISHED_MAX {
+        if wrapped_line.is_last_part || self.unfinished.len() == UNFINISHED_MAX {
             return Ok(Some(line.text));
         }
         self.unfinished.insert(key, line);
         Ok(None)
     }
 
-    fn json_content(&mut self, text: &[u8]) -> Option<Content> {
-        let mut finders = self.companion_finders.iter();
+    fn unwrap_json(&mut self, text: &[u8]) -> Option<WrappedLine> {
+        let mut finders = self.marker_finders.iter();
         if !text.starts_with(b"{") || !finders.any(|finder| finder.find(text).is_some()) {
             return None;
         }
@@ -184,7 +185,7 @@ impl Wrappers {
         }
         let wrapper = JSON_WRAPPERS.iter().find(|wrapper| {
             object.contains_key(wrapper.field)
-                && wrapper.companions.iter().any(|name| object.contains_key(*name))
+                && wrapper.marker_fields.iter().any(|name| object.contains_key(*name))
         })?;
 
         // journald writes a line that is not printable as an array of bytes.
@@ -205,18 +206,18 @@ impl Wrappers {
 
         let stream = ["stream", "CONTAINER_ID", "PRIORITY"].into_iter().filter_map(string);
         let stream = stream.flat_map(str::bytes).collect();
-        Some(Content { wrapper: wrapper.name, text, stream, is_last_part })
+        Some(WrappedLine { wrapper: wrapper.name, text, stream, is_last_part })
     }
 }
 
 /// Reads `2026-12-27T08:58:57Z stdout F text`, cut after its time. `P` in place of `F` marks a
 /// part.
-fn cri_content(cut: Cut<'_>) -> Option<Content> {
-    if !cut.rest.starts_with(b"std") || !cut.last_word.contains(&b'T') {
+fn unwrap_cri(prefix_split: PrefixSplit<'_>) -> Option<WrappedLine> {
+    if !prefix_split.rest.starts_with(b"std") || !prefix_split.last_word.contains(&b'T') {
         return None;
     }
 
-    let mut words = cut.rest.splitn(3, |byte| *byte == b' ');
+    let mut words = prefix_split.rest.splitn(3, |byte| *byte == b' ');
     let stream = words.next().filter(|word| matches!(*word, b"stdout" | b"stderr"))?;
     let is_last_part = match words.next()? {
         [b'F'] | [b'F', b':', ..] => true,
@@ -224,11 +225,11 @@ fn cri_content(cut: Cut<'_>) -> Option<Content> {
         _ => return None,
     };
     let text = words.next().unwrap_or_default().to_vec();
-    Some(Content { wrapper: "CRI", text, stream: stream.to_vec(), is_last_part })
+    Some(WrappedLine { wrapper: "CRI", text, stream: stream.to_vec(), is_last_part })
 }
 
 /// A line without the sequences that set a terminal's colours, such as `ESC [34m`.
-fn without_colours(line: &[u8]) -> Vec<u8> {
+fn strip_colors(line: &[u8]) -> Vec<u8> {
     let mut pieces = line.split(|byte| *byte == ESCAPE);
     let mut plain = pieces.next().unwrap_or_default().to_vec();
     for piece in pieces {

@@ -15,14 +15,14 @@ use memchr::memmem;
 
 use crate::error::LineError;
 use crate::fields::Fields;
-use crate::fields::names::{FORWARDED, IP, MeaningCache, Names};
+use crate::fields::names::{FORWARDED, FieldNames, IP, MappingCache};
 use crate::formats::HEROKU;
-use crate::formats::quoting::{Escapes, pairs, unescaped};
-use crate::input::prefix::cuts;
-use crate::options::ALWAYS;
+use crate::formats::quoting::{Escapes, for_each_pair, unescape};
+use crate::input::prefix::prefix_splits;
+use crate::options::BASE_VALUES;
 
 /// How the notices of lost lines begin.
-const LOSSES: [&[u8]; 4] = [b"Error L10", b"Error L11", b"Error L12", b"Error L13"];
+const DROP_NOTICES: [&[u8]; 4] = [b"Error L10", b"Error L11", b"Error L12", b"Error L13"];
 
 /// The application's request count may differ from the router's by this much. A sample can end
 /// between the two lines of a request.
@@ -32,7 +32,7 @@ const COUNT_TOLERANCE_PERCENT: usize = 10;
 #[derive(Default)]
 pub(crate) struct SourceSample {
     requests: usize,
-    /// The indexes of the wanted values that some request has, apart from [`ALWAYS`].
+    /// The indexes of the wanted values that some request has, apart from [`BASE_VALUES`].
     values: BTreeSet<usize>,
     /// The address of each request that has one.
     clients: Vec<Vec<u8>>,
@@ -41,7 +41,7 @@ pub(crate) struct SourceSample {
 impl SourceSample {
     pub(crate) fn add(&mut self, fields: &Fields) {
         self.requests += 1;
-        for (index, value) in fields.values().enumerate().skip(ALWAYS.len()) {
+        for (index, value) in fields.values().enumerate().skip(BASE_VALUES.len()) {
             if value.is_some_and(|value| !value.is_empty()) {
                 self.values.insert(index);
             }
@@ -67,20 +67,20 @@ impl SourceSample {
 /// One line of such a log.
 pub(crate) struct HerokuLine<'l> {
     time: &'l [u8],
-    pub(crate) is_of_platform: bool,
-    pub(crate) is_of_router: bool,
+    pub(crate) is_from_platform: bool,
+    pub(crate) is_from_router: bool,
     text: &'l [u8],
 }
 
 impl<'l> HerokuLine<'l> {
     /// `None` for a line of another log. The first source counts, because a text may quote others.
-    pub(crate) fn split(line: &'l [u8]) -> Option<Self> {
+    pub(crate) fn parse(line: &'l [u8]) -> Option<Self> {
         let mut time = None;
-        for cut in cuts(line) {
-            if is_time(cut.last_word) {
-                time = Some(cut.last_word);
+        for prefix_split in prefix_splits(line) {
+            if is_time(prefix_split.last_word) {
+                time = Some(prefix_split.last_word);
             }
-            if let Some(line) = time.and_then(|time| Self::from_source(time, cut.rest)) {
+            if let Some(line) = time.and_then(|time| Self::from_source(time, prefix_split.rest)) {
                 return Some(line);
             }
         }
@@ -88,7 +88,7 @@ impl<'l> HerokuLine<'l> {
     }
 
     fn from_source(time: &'l [u8], rest: &'l [u8]) -> Option<Self> {
-        let (is_of_platform, rest) = match rest.strip_prefix(b"heroku") {
+        let (is_from_platform, rest) = match rest.strip_prefix(b"heroku") {
             Some(rest) => (true, rest),
             None => (false, rest.strip_prefix(b"app")?),
         };
@@ -110,8 +110,8 @@ impl<'l> HerokuLine<'l> {
         let padding = rest.iter().take_while(|byte| b":- \t".contains(byte)).count();
         Some(Self {
             time,
-            is_of_platform,
-            is_of_router: is_of_platform && process == b"router",
+            is_from_platform,
+            is_from_router: is_from_platform && process == b"router",
             text: &rest[padding..],
         })
     }
@@ -119,38 +119,40 @@ impl<'l> HerokuLine<'l> {
     /// Replaces `fields` with those of the line.
     pub(crate) fn read(
         &self,
-        names: &Names,
-        cache: &mut MeaningCache,
+        names: &FieldNames,
+        cache: &mut MappingCache,
         fields: &mut Fields,
     ) -> Result<(), LineError> {
-        if LOSSES.iter().any(|notice| self.text.starts_with(notice)) {
-            return Err(LineError::Dropped);
+        if DROP_NOTICES.iter().any(|notice| self.text.starts_with(notice)) {
+            return Err(LineError::DropNotice);
         }
         // A drain frames each line by its length, so several may follow each other without line
         // ends.
         if memmem::find(self.text, b" heroku router - ").is_some() {
-            return Err(LineError::Several);
+            return Err(LineError::MultipleRequests);
         }
-        if !self.is_of_router {
-            return Err(if self.is_of_platform {
-                LineError::Message
+        if !self.is_from_router {
+            return Err(if self.is_from_platform {
+                LineError::ServerMessage
             } else {
                 LineError::HerokuApplication
             });
         }
         if memmem::find_iter(self.text, b" method=").nth(1).is_some() {
-            return Err(LineError::Several);
+            return Err(LineError::MultipleRequests);
         }
 
         fields.clear();
         // A target has no spaces, but may have quotes and backslashes that nobody has escaped.
         let (before, path, after) = split_at_path(self.text).ok_or(LineError::Request)?;
         let mut put = |name: &[u8], value: &[u8]| {
-            cache.with(names, name, &HEROKU, |meaning| fields.put(meaning, value));
+            cache.with_mapping(names, name, &HEROKU, |field_mapping| {
+                fields.set(field_mapping, value)
+            });
         };
-        pairs(before, Escapes::Backslash, &mut put);
-        pairs(after, Escapes::Backslash, &mut put);
-        put(b"path", &unescaped(path));
+        for_each_pair(before, Escapes::Backslash, &mut put);
+        for_each_pair(after, Escapes::Backslash, &mut put);
+        put(b"path", &unescape(path));
         put(b"time", self.time);
         Ok(())
     }

@@ -12,12 +12,13 @@ use crate::fields::names::NAME_BYTES_MAX;
 /// which elements were left out.
 pub(super) fn split(
     line: &[u8],
-    take: &mut dyn FnMut(&[u8], &[u8]),
+    on_field: &mut dyn FnMut(&[u8], &[u8]),
 ) -> Result<Vec<Vec<u8>>, LineError> {
     // The lossy conversion is much slower, even for valid text.
     let line = str::from_utf8(line).map_or_else(|_| String::from_utf8_lossy(line), Into::into);
     let mut parser = serde_json::Deserializer::from_str(&line);
-    let mut visitor = FieldVisitor { name: Vec::with_capacity(64), take, long_arrays: Vec::new() };
+    let mut visitor =
+        FieldVisitor { name: Vec::with_capacity(64), on_field, long_arrays: Vec::new() };
     parser
         .deserialize_map(&mut visitor)
         .and_then(|()| parser.end())
@@ -31,7 +32,7 @@ struct FieldVisitor<'t> {
     long_arrays: Vec<Vec<u8>>,
     /// The name of the current value.
     name: Vec<u8>,
-    take: &'t mut dyn FnMut(&[u8], &[u8]),
+    on_field: &'t mut dyn FnMut(&[u8], &[u8]),
 }
 
 /// Appends a key to a name.
@@ -77,7 +78,7 @@ impl<'de> Visitor<'de> for &mut FieldVisitor<'_> {
     }
 
     fn visit_str<E>(self, text: &str) -> Result<(), E> {
-        (self.take)(&self.name, text.as_bytes());
+        (self.on_field)(&self.name, text.as_bytes());
         Ok(())
     }
 

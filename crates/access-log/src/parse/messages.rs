@@ -3,13 +3,13 @@
 
 use memchr::memmem;
 
-use crate::input::prefix::cuts;
+use crate::input::prefix::prefix_splits;
 
 /// Only so many bytes at the start of a message are compared.
 const COMPARED_BYTES_MAX: usize = 200;
 
 /// How messages begin that may quote a request. `9` stands for a digit, and `*` for any text.
-const ERRORS: &[&str] = &[
+const ERROR_PATTERNS: &[&str] = &[
     // nginx
     "9999/99/99 99:99:99 [*] 9*#9",
     // Apache
@@ -25,7 +25,7 @@ const ERRORS: &[&str] = &[
 ];
 
 /// How other messages begin. A line that names a method is none of them.
-const NOTICES: &[&str] = &[
+const NOTICE_PATTERNS: &[&str] = &[
     // nginx, and its images
     "nginx: [*] ",
     "/docker-entrypoint.sh: ",
@@ -90,9 +90,9 @@ pub(crate) const METHODS: [&str; 7] = ["GET", "POST", "PUT", "PATCH", "DELETE", 
 
 /// Whether a line that is no request is a message of a server.
 pub(super) fn is_message(line: &[u8]) -> bool {
-    let looks_like_notice = has_level_and_text(line) || has_shape(line, NOTICES);
+    let looks_like_notice = has_level_and_text(line) || matches_any_pattern(line, NOTICE_PATTERNS);
     let is_notice = looks_like_notice && !METHODS.iter().any(|method| contains(line, method));
-    is_notice || has_shape(line, ERRORS)
+    is_notice || matches_any_pattern(line, ERROR_PATTERNS)
 }
 
 /// Whether a line of JSON has the two fields that logging libraries give each message.
@@ -104,22 +104,22 @@ fn contains(line: &[u8], text: &str) -> bool {
     memmem::find(line, text.as_bytes()).is_some()
 }
 
-fn has_shape(line: &[u8], shapes: &[&str]) -> bool {
-    cuts(line).any(|cut| {
-        let start = &cut.rest[..cut.rest.len().min(COMPARED_BYTES_MAX)];
-        shapes.iter().any(|shape| begins_like(start, shape.as_bytes()))
+fn matches_any_pattern(line: &[u8], shapes: &[&str]) -> bool {
+    prefix_splits(line).any(|prefix_split| {
+        let start = &prefix_split.rest[..prefix_split.rest.len().min(COMPARED_BYTES_MAX)];
+        shapes.iter().any(|shape| matches_pattern(start, shape.as_bytes()))
     })
 }
 
 /// Whether a text begins with a shape. Each piece after a `*` is taken where it first fits.
-fn begins_like(mut text: &[u8], shape: &[u8]) -> bool {
-    if !begins_with(text, &shape[..1]) {
+fn matches_pattern(mut text: &[u8], shape: &[u8]) -> bool {
+    if !matches_piece(text, &shape[..1]) {
         return false;
     }
 
     for (index, piece) in shape.split(|byte| *byte == b'*').enumerate() {
         let skipped_max = if index == 0 { 0 } else { text.len() };
-        match (0..=skipped_max).find(|skipped| begins_with(&text[*skipped..], piece)) {
+        match (0..=skipped_max).find(|skipped| matches_piece(&text[*skipped..], piece)) {
             Some(skipped) => text = &text[skipped + piece.len()..],
             None => return false,
         }
@@ -128,9 +128,10 @@ fn begins_like(mut text: &[u8], shape: &[u8]) -> bool {
 }
 
 /// The same for a piece without `*`.
-fn begins_with(text: &[u8], piece: &[u8]) -> bool {
+fn matches_piece(text: &[u8], piece: &[u8]) -> bool {
     let mut pairs = piece.iter().zip(text);
     text.len() >= piece.len()
-        && pairs
-            .all(|(wanted, found)| wanted == found || (*wanted == b'9' && found.is_ascii_digit()))
+        && pairs.all(|(expected, found)| {
+            expected == found || (*expected == b'9' && found.is_ascii_digit())
+        })
 }

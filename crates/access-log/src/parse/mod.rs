@@ -4,10 +4,10 @@
 //! and `heroku` parse lines of text. `named`, `json` and `table` parse lines and tables that name
 //! their own fields.
 
+pub(crate) mod detect;
 pub(crate) mod heroku;
 mod json;
+pub(crate) mod key_value;
 pub(crate) mod messages;
-pub(crate) mod named;
-pub(crate) mod recognize;
 pub(crate) mod table;
 pub(crate) mod text;

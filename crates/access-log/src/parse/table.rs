@@ -11,9 +11,9 @@ use memchr::memmem;
 
 use crate::error::LineError;
 use crate::fields::Fields;
-use crate::fields::names::{DATE, END, Meaning, Names, PATH, QUERY, START, TIME};
+use crate::fields::names::{DATE, END, FieldMapping, FieldNames, PATH, QUERY, START, TIME};
 use crate::formats::{FORMATS, Format, Syntax};
-use crate::input::prefix::{Cut, cut, cuts};
+use crate::input::prefix::{PrefixSplit, prefix_splits, split_prefix};
 
 /// The most bytes of a header.
 const HEADER_BYTES_MAX: usize = 64 << 10;
@@ -32,7 +32,7 @@ pub(crate) struct Table {
     pub(crate) format: &'static Format,
     /// How many words stand before the header, and before each row.
     prefix_words: usize,
-    meanings: Vec<Meaning>,
+    mappings: Vec<FieldMapping>,
     /// `None` for the W3C format.
     csv: Option<CsvSplitter>,
 }
@@ -42,44 +42,48 @@ pub(crate) struct Table {
 pub(crate) enum Row {
     Complete,
     /// A row without values, or a part of a row.
-    Nothing,
+    Skipped,
 }
 
 impl Table {
     /// The table that begins with this line, if it has `#Fields:`.
-    pub(super) fn w3c(cut: Cut<'_>, names: &Names) -> Option<Self> {
-        let header = cut.rest.strip_prefix(b"#Fields:")?;
-        let format = format_of(Syntax::W3c, header)?;
+    pub(super) fn from_w3c_header(
+        prefix_split: PrefixSplit<'_>,
+        names: &FieldNames,
+    ) -> Option<Self> {
+        let header = prefix_split.rest.strip_prefix(b"#Fields:")?;
+        let format = detect_format(Syntax::W3c, header)?;
         let columns = header.split(u8::is_ascii_whitespace).filter(|name| !name.is_empty());
-        let meanings = columns.map(|name| names.meaning(name, format)).collect();
-        Some(Self { format, prefix_words: cut.words, meanings, csv: None })
+        let mappings = columns.map(|name| names.mapping(name, format)).collect();
+        Some(Self { format, prefix_words: prefix_split.prefix_words, mappings, csv: None })
     }
 
     /// The table that begins with this line, if it is CSV and one of its cells names a time.
-    pub(super) fn csv(line: &[u8], names: &Names) -> Option<Self> {
+    pub(super) fn from_csv_header(line: &[u8], names: &FieldNames) -> Option<Self> {
         let mut best: Option<Self> = None;
-        for cut in cuts(line).filter(Cut::is_at_start) {
-            let format = format_of(Syntax::Csv, cut.rest)?;
+        for prefix_split in prefix_splits(line).filter(PrefixSplit::is_at_start) {
+            let format = detect_format(Syntax::Csv, prefix_split.rest)?;
             // Most lines that come here are no header, and a splitter is slow to make.
-            let mut words = cut.rest.split(|byte| b",;|\t".contains(byte));
-            if !words.any(|word| is_time(&names.meaning(word, format))) {
+            let mut words = prefix_split.rest.split(|byte| b",;|\t".contains(byte));
+            if !words.any(|word| is_time(&names.mapping(word, format))) {
                 continue;
             }
 
-            let mut csv = CsvSplitter::new(cut.rest);
-            let cells = csv.add(cut.rest).into_iter().flatten();
-            let meanings = cells.map(|name| names.meaning(name, format)).collect();
-            let table = Self { format, prefix_words: cut.words, meanings, csv: Some(csv) };
+            let mut csv = CsvSplitter::new(prefix_split.rest);
+            let cells = csv.push_line(prefix_split.rest).into_iter().flatten();
+            let mappings = cells.map(|name| names.mapping(name, format)).collect();
+            let table =
+                Self { format, prefix_words: prefix_split.prefix_words, mappings, csv: Some(csv) };
             if table.known_columns() > best.as_ref().map_or(0, Self::known_columns) {
                 best = Some(table);
             }
         }
-        best.filter(|table| table.meanings.iter().any(is_time))
+        best.filter(|table| table.mappings.iter().any(is_time))
     }
 
     /// How many columns have something that a replay needs.
     pub(super) fn known_columns(&self) -> usize {
-        self.meanings.iter().filter(|meaning| !meaning.columns.is_empty()).count()
+        self.mappings.iter().filter(|field_mapping| !field_mapping.columns.is_empty()).count()
     }
 
     /// How many lines were read of a row whose closing quote has not come yet.
@@ -88,48 +92,48 @@ impl Table {
     }
 
     /// Replaces `fields` with those of a row. If a quote is not closed within [`ROW_LINES_MAX`]
-    /// lines, one [`LineError::Quote`] stands for all those lines.
+    /// lines, one [`LineError::UnclosedQuote`] stands for all those lines.
     pub(crate) fn read(&mut self, line: &[u8], fields: &mut Fields) -> Result<Row, LineError> {
-        let line = match cut(line, self.prefix_words) {
-            Some(cut) => cut.rest,
+        let line = match split_prefix(line, self.prefix_words) {
+            Some(prefix_split) => prefix_split.rest,
             None if self.unfinished_row_lines() > 0 => b"",
-            None => return Err(LineError::Cells),
+            None => return Err(LineError::CellCount),
         };
 
         fields.clear();
         match &mut self.csv {
-            Some(csv) => read_csv(csv, line, &self.meanings, fields),
-            None => read_w3c(line.trim_ascii(), &self.meanings, fields),
+            Some(csv) => read_csv(csv, line, &self.mappings, fields),
+            None => read_w3c(line.trim_ascii(), &self.mappings, fields),
         }
     }
 }
 
-fn format_of(syntax: Syntax, header: &[u8]) -> Option<&'static Format> {
+fn detect_format(syntax: Syntax, header: &[u8]) -> Option<&'static Format> {
     if header.len() > HEADER_BYTES_MAX {
         return None;
     }
     FORMATS.iter().find(|format| {
         format.syntax == syntax
-            && format.marks.iter().all(|mark| memmem::find(header, mark.as_bytes()).is_some())
+            && format.markers.iter().all(|marker| memmem::find(header, marker.as_bytes()).is_some())
     })
 }
 
-fn is_time(meaning: &Meaning) -> bool {
-    meaning.is_any_of(&[START, END, TIME, DATE])
+fn is_time(field_mapping: &FieldMapping) -> bool {
+    field_mapping.fills_any(&[START, END, TIME, DATE])
 }
 
 fn read_csv(
     csv: &mut CsvSplitter,
     line: &[u8],
-    meanings: &[Meaning],
+    field_mappings: &[FieldMapping],
     fields: &mut Fields,
 ) -> Result<Row, LineError> {
-    let mut row = Row::Nothing;
-    for (index, cell) in csv.add(line).into_iter().flatten().enumerate() {
+    let mut row = Row::Skipped;
+    for (index, cell) in csv.push_line(line).into_iter().flatten().enumerate() {
         let is_filled = !cell.trim_ascii().is_empty();
-        match meanings.get(index) {
-            Some(meaning) => fields.put(meaning, cell),
-            None if is_filled => return Err(LineError::Cells),
+        match field_mappings.get(index) {
+            Some(field_mapping) => fields.set(field_mapping, cell),
+            None if is_filled => return Err(LineError::CellCount),
             None => {}
         }
         if is_filled {
@@ -139,27 +143,31 @@ fn read_csv(
 
     if csv.unfinished_row_lines == ROW_LINES_MAX {
         csv.reset();
-        return Err(LineError::Quote);
+        return Err(LineError::UnclosedQuote);
     }
     Ok(row)
 }
 
-fn read_w3c(line: &[u8], meanings: &[Meaning], fields: &mut Fields) -> Result<Row, LineError> {
+fn read_w3c(
+    line: &[u8],
+    field_mappings: &[FieldMapping],
+    fields: &mut Fields,
+) -> Result<Row, LineError> {
     let separator = if line.contains(&b'\t') { b'\t' } else { b' ' };
     let mut rest = line;
-    for meaning in meanings {
-        let cell = take_w3c_cell(&mut rest, separator).ok_or(LineError::Cells)?;
-        if meaning.columns.is_empty() || meaning.is_any_of(&[PATH, QUERY]) {
-            fields.put(meaning, cell);
+    for field_mapping in field_mappings {
+        let cell = next_w3c_cell(&mut rest, separator).ok_or(LineError::CellCount)?;
+        if field_mapping.columns.is_empty() || field_mapping.fills_any(&[PATH, QUERY]) {
+            fields.set(field_mapping, cell);
         } else {
-            fields.put(meaning, &with_spaces(cell, &meaning.field));
+            fields.set(field_mapping, &decode_spaces(cell, &field_mapping.field));
         }
     }
-    if rest.is_empty() { Ok(Row::Complete) } else { Err(LineError::Cells) }
+    if rest.is_empty() { Ok(Row::Complete) } else { Err(LineError::CellCount) }
 }
 
 /// Takes the first cell off a row, without its quotes.
-fn take_w3c_cell<'l>(rest: &mut &'l [u8], separator: u8) -> Option<&'l [u8]> {
+fn next_w3c_cell<'l>(rest: &mut &'l [u8], separator: u8) -> Option<&'l [u8]> {
     let quoted_end = match **rest {
         [] => return None,
         [b'"', ..] => {
@@ -179,7 +187,7 @@ fn take_w3c_cell<'l>(rest: &mut &'l [u8], separator: u8) -> Option<&'l [u8]> {
 
 /// A header's value with its spaces, for which CloudFront writes `%20` and IIS writes `+`. A key
 /// may have a `+` of its own, so only those are replaced where a space is usual.
-fn with_spaces<'l>(cell: &'l [u8], field: &str) -> Cow<'l, [u8]> {
+fn decode_spaces<'l>(cell: &'l [u8], field: &str) -> Cow<'l, [u8]> {
     if memchr::memchr2(b'%', b'+', cell).is_none() {
         return cell.into();
     }
@@ -225,16 +233,19 @@ impl CsvSplitter {
     }
 
     /// Adds a line that is not empty, unless a quote is open. Returns the cells if it ends a row.
-    pub(crate) fn add(&mut self, line: &[u8]) -> Option<impl ExactSizeIterator<Item = &[u8]>> {
+    pub(crate) fn push_line(
+        &mut self,
+        line: &[u8],
+    ) -> Option<impl ExactSizeIterator<Item = &[u8]>> {
         if self.unfinished_row_lines == 0 {
             self.bytes = 0;
             self.cells = 0;
         }
 
         // Each byte, and the line end, may add a byte or a cell. The reader needs one to spare.
-        let room = line.len() + 2;
-        self.text.resize(self.text.len().max(self.bytes + room), 0);
-        self.ends.resize(self.ends.len().max(self.cells + room), 0);
+        let capacity = line.len() + 2;
+        self.text.resize(self.text.len().max(self.bytes + capacity), 0);
+        self.ends.resize(self.ends.len().max(self.cells + capacity), 0);
 
         let mut has_ended = false;
         // The reader takes empty input for the end of the file.
@@ -270,7 +281,7 @@ impl CsvSplitter {
 }
 
 /// How often a byte stands outside the quotes of a line.
-fn count_unquoted(line: &[u8], wanted: u8) -> usize {
+fn count_unquoted(line: &[u8], needle: u8) -> usize {
     let unquoted = line.split(|byte| *byte == b'"').step_by(2).flatten();
-    unquoted.filter(|byte| **byte == wanted).count()
+    unquoted.filter(|byte| **byte == needle).count()
 }

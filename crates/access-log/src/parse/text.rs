@@ -7,10 +7,10 @@ use memchr::memmem;
 
 use crate::error::LineError;
 use crate::fields::Fields;
-use crate::fields::names::{Meaning, MeaningCache, Names, UNNAMED};
-use crate::fields::values::{is_address, is_bare_address, is_no_status, last_hop};
+use crate::fields::names::{FieldMapping, FieldNames, MappingCache, UNNAMED};
+use crate::fields::values::{is_address, is_bare_address, is_status_placeholder, last_hop};
 use crate::formats::pattern::Pattern;
-use crate::formats::quoting::{Escapes, pairs};
+use crate::formats::quoting::{Escapes, for_each_pair};
 use crate::formats::{Format, Gateway};
 use crate::input::prefix::{ends_prefix, is_host};
 
@@ -18,7 +18,7 @@ use super::json;
 
 /// How well the words of a line fit a pattern.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Fit {
+pub(crate) enum MatchQuality {
     /// Some variable has taken up words that belong to none.
     Loose,
     Exact,
@@ -26,7 +26,7 @@ pub(crate) enum Fit {
 
 /// What the value of a variable is.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Role {
+enum VariableRole {
     Any,
     /// The one with which a user's pattern begins.
     First,
@@ -51,15 +51,15 @@ enum Role {
 pub(crate) struct TextReader {
     format: &'static Format,
     pattern: Pattern,
-    variables: Vec<(Role, Meaning)>,
+    variables: Vec<(VariableRole, FieldMapping)>,
     /// Where the values of the current line are.
     spans: Vec<Range<usize>>,
-    cache: MeaningCache,
+    cache: MappingCache,
 }
 
 impl TextReader {
     /// For one of our own patterns.
-    pub(crate) fn known(format: &'static Format, pattern: &str, names: &Names) -> Self {
+    pub(crate) fn built_in(format: &'static Format, pattern: &str, names: &FieldNames) -> Self {
         let mut pattern: Pattern = pattern.parse().expect("a test reads a sample of each format");
         if matches!(format.gateway, Gateway::Envoy | Gateway::Haproxy) {
             pattern.escapes = Escapes::None;
@@ -69,28 +69,29 @@ impl TextReader {
         let mut variables = Vec::new();
         for name in pattern.names() {
             let field = if name == "vhost" { "host" } else { name };
-            variables.push((Role::of(name), names.meaning(field.as_bytes(), format)));
+            variables
+                .push((VariableRole::for_variable(name), names.mapping(field.as_bytes(), format)));
         }
-        Self { format, pattern, variables, spans: Vec::new(), cache: MeaningCache::default() }
+        Self { format, pattern, variables, spans: Vec::new(), cache: MappingCache::default() }
     }
 
     /// For a user's pattern, whose variables may have any values. But the first one should not take
     /// up the words before the line.
-    pub(crate) fn given(format: &'static Format, pattern: Pattern, names: &Names) -> Self {
+    pub(crate) fn custom(format: &'static Format, pattern: Pattern, names: &FieldNames) -> Self {
         let mut variables = Vec::new();
         for name in pattern.names() {
-            let role = if variables.is_empty() && pattern.before.is_empty() {
-                Role::First
+            let role = if variables.is_empty() && pattern.prefix.is_empty() {
+                VariableRole::First
             } else {
-                Role::Any
+                VariableRole::Any
             };
-            variables.push((role, names.meaning(name.as_bytes(), format)));
+            variables.push((role, names.mapping(name.as_bytes(), format)));
         }
-        Self { format, pattern, variables, spans: Vec::new(), cache: MeaningCache::default() }
+        Self { format, pattern, variables, spans: Vec::new(), cache: MappingCache::default() }
     }
 
     /// A quick test, which most lines of other formats fail whatever stands before them.
-    pub(super) fn may_fit(&self, line: &[u8]) -> bool {
+    pub(super) fn may_match(&self, line: &[u8]) -> bool {
         self.pattern.separators().all(|separator| memchr::memchr(separator, line).is_some())
     }
 
@@ -98,70 +99,74 @@ impl TextReader {
     pub(crate) fn read(
         &mut self,
         line: &[u8],
-        names: &Names,
+        names: &FieldNames,
         fields: &mut Fields,
-    ) -> Result<Fit, LineError> {
+    ) -> Result<MatchQuality, LineError> {
         let rest = self.pattern.split(line, &mut self.spans).ok_or(LineError::Format)?;
-        let fit = self.check_fit(line, rest)?;
+        let match_quality = self.check_match(line, rest)?;
 
         let has_escapes =
             self.pattern.escapes == Escapes::Backslash && memchr::memchr(b'\\', line).is_some();
         let escapes = if has_escapes { Escapes::Backslash } else { Escapes::None };
         let mut put_named = |fields: &mut Fields, name: &[u8], value: &[u8]| {
-            self.cache.with(names, name, self.format, |meaning| fields.put(meaning, value));
+            self.cache.with_mapping(names, name, self.format, |field_mapping| {
+                fields.set(field_mapping, value)
+            });
         };
 
         fields.clear();
         let mut unnamed = rest;
-        for ((role, meaning), span) in self.variables.iter().zip(&self.spans) {
+        for ((role, field_mapping), span) in self.variables.iter().zip(&self.spans) {
             let value = &line[span.clone()];
             match role {
-                Role::Unnamed => unnamed = value,
-                Role::Json => {
-                    fields.expect_all_headers();
+                VariableRole::Unnamed => unnamed = value,
+                VariableRole::Json => {
+                    fields.mark_headers_complete();
                     json::split(value, &mut |name, value| put_named(fields, name, value))?;
                 }
-                _ if meaning.columns.is_empty() => {}
-                _ => fields.put(meaning, &escapes.decode(value)),
+                _ if field_mapping.columns.is_empty() => {}
+                _ => fields.set(field_mapping, &escapes.decode(value)),
             }
         }
 
         if rest.is_empty() && unnamed.is_empty() {
-            return Ok(fit);
+            return Ok(match_quality);
         }
-        pairs(rest, escapes, |name, value| put_named(fields, name, &escapes.decode(value)));
+        for_each_pair(rest, escapes, |name, value| put_named(fields, name, &escapes.decode(value)));
         if let Some(list) = address_list(unnamed) {
             put_named(fields, UNNAMED.as_bytes(), list);
         }
-        Ok(fit)
+        Ok(match_quality)
     }
 
     /// Checks each value of a line that was split. `rest` is what the line has after its pattern.
-    fn check_fit(&self, line: &[u8], rest: &[u8]) -> Result<Fit, LineError> {
-        let mut fit = Fit::Exact;
+    fn check_match(&self, line: &[u8], rest: &[u8]) -> Result<MatchQuality, LineError> {
+        let mut match_quality = MatchQuality::Exact;
         let mut status = Ok(());
         for ((role, _), span) in self.variables.iter().zip(&self.spans) {
             match role.check(&line[span.clone()], rest) {
                 // The status is to blame only if all else fits.
                 Err(LineError::Status) => status = Err(LineError::Status),
-                checked => fit = fit.min(checked?),
+                checked => match_quality = match_quality.min(checked?),
             }
         }
         status?;
 
         // An address with a port and one word too many after it is a virtual host.
-        if fit == Fit::Loose && is_address_with_port(&line[self.spans[0].clone()]) {
+        if match_quality == MatchQuality::Loose
+            && is_address_with_port(&line[self.spans[0].clone()])
+        {
             return Err(LineError::Format);
         }
         if has_two_requests(line) || has_request(rest) {
-            return Err(LineError::Several);
+            return Err(LineError::MultipleRequests);
         }
-        Ok(fit)
+        Ok(match_quality)
     }
 }
 
-impl Role {
-    fn of(variable: &str) -> Self {
+impl VariableRole {
+    fn for_variable(variable: &str) -> Self {
         match variable {
             "port" | "received" | "sent" | "received_bytes" | "sent_bytes" | "request_length"
             | "request_count" => Self::Number,
@@ -178,15 +183,15 @@ impl Role {
     }
 
     /// `rest` is what the line has after its pattern.
-    fn check(self, value: &[u8], rest: &[u8]) -> Result<Fit, LineError> {
+    fn check(self, value: &[u8], rest: &[u8]) -> Result<MatchQuality, LineError> {
         let mut words = value.split(|byte| *byte == b' ');
         let fits = match self {
             Self::Any | Self::Unnamed | Self::Json => true,
             _ if value == b"-" => true,
-            Self::First if words.any(ends_prefix) => return Ok(Fit::Loose),
+            Self::First if words.any(ends_prefix) => return Ok(MatchQuality::Loose),
             Self::First => true,
             Self::Number => is_number(value),
-            Self::Status if is_three_digits(value) || is_no_status(value) => true,
+            Self::Status if is_three_digits(value) || is_status_placeholder(value) => true,
             Self::Status => return Err(LineError::Status),
             Self::Host => is_host(value),
             Self::Scheme => value.len() <= "grpcs".len() && is_host(value),
@@ -197,11 +202,11 @@ impl Role {
             Self::Upstream => !is_bare_address(last_hop(value)),
             Self::User if words.clone().any(ends_prefix) => false,
             Self::User if words.any(|word| word == b"-" || is_address(word)) => {
-                return Ok(Fit::Loose);
+                return Ok(MatchQuality::Loose);
             }
             Self::User => true,
         };
-        if fits { Ok(Fit::Exact) } else { Err(LineError::Format) }
+        if fits { Ok(MatchQuality::Exact) } else { Err(LineError::Format) }
     }
 }
 

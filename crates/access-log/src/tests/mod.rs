@@ -11,7 +11,7 @@ use proptest::test_runner::RngSeed;
 use tollkeeper_engine::time::SECOND;
 use tollkeeper_policy::TrustedProxies;
 
-use super::fuzz::{Seen, options, read};
+use super::fuzz::{ParsedRequest, options, read};
 use super::*;
 use samples::{SAMPLES, fill};
 use writers::*;
@@ -23,7 +23,7 @@ const EIGHT: u64 = 1_798_358_400 * SECOND;
 
 const LINE: &str = "1.1.1.1 - - [27/Dec/2026:08:00:00 +0000] \"GET / HTTP/1.1\" 200 5";
 
-fn request() -> impl Strategy<Value = Seen> {
+fn request() -> impl Strategy<Value = ParsedRequest> {
     let ip = prop_oneof!["10\\.0\\.0\\.[1-9]", "2001:db8::[1-9]?"];
     (0..3_500_000_u64, 0..99_000_u64, "/[a-z]{0,3}(\\?k=[a-z])?", ip, "t[a-zé]{0,3}").prop_map(
         |(start, millis, path, ip, team)| {
@@ -41,7 +41,7 @@ struct File {
     document: usize,
     encoding: usize,
     packers: Vec<usize>,
-    requests: Vec<Seen>,
+    requests: Vec<ParsedRequest>,
 }
 
 prop_compose! {
@@ -76,7 +76,7 @@ impl File {
 }
 
 /// Numbers in JSON are exact to less than a microsecond.
-fn to_the_millisecond(mut requests: Vec<Seen>) -> Vec<Seen> {
+fn to_the_millisecond(mut requests: Vec<ParsedRequest>) -> Vec<ParsedRequest> {
     for (start, ..) in &mut requests {
         *start = (*start + MILLI / 2) / MILLI * MILLI;
     }
@@ -85,31 +85,36 @@ fn to_the_millisecond(mut requests: Vec<Seen>) -> Vec<Seen> {
 }
 
 /// How many lines and values the user is warned of.
-fn warnings(survey: &Survey) -> u64 {
-    let oddities = [
-        &survey.hashed_addresses,
-        &survey.text_addresses,
-        &survey.crowded_addresses,
-        &survey.odd_statuses,
-        &survey.early_times,
+fn warnings(read_stats: &ReadStats) -> u64 {
+    let anomalies = [
+        &read_stats.hashed_addresses,
+        &read_stats.text_addresses,
+        &read_stats.addresses_with_extra_fields,
+        &read_stats.invalid_statuses,
+        &read_stats.implausible_times,
     ];
-    survey.unreadable + oddities.iter().map(|oddity| oddity.requests).sum::<u64>()
+    read_stats.unreadable + anomalies.iter().map(|anomaly| anomaly.requests).sum::<u64>()
 }
 
 fn assert_is_read(files: &[File]) {
     let mut expected = Vec::new();
     for file in files {
-        expected
-            .extend(file.requests.iter().map(|request| SAMPLES[file.sample].told(request.clone())));
+        expected.extend(
+            file.requests.iter().map(|request| SAMPLES[file.sample].representable(request.clone())),
+        );
     }
     let logs = files.iter().map(|file| io::Cursor::new(file.bytes())).collect();
-    let (found, survey) = read(logs, &options()).unwrap();
-    assert_eq!((warnings(&survey), survey.coarse), (0, 0), "{survey:?} {files:?}");
+    let (found, read_stats) = read(logs, &options()).unwrap();
+    assert_eq!(
+        (warnings(&read_stats), read_stats.with_coarse_time),
+        (0, 0),
+        "{read_stats:?} {files:?}"
+    );
     assert!(found.is_sorted_by_key(|(start, ..)| *start));
-    assert_eq!(to_the_millisecond(found), to_the_millisecond(expected), "{survey:?} {files:?}");
+    assert_eq!(to_the_millisecond(found), to_the_millisecond(expected), "{read_stats:?} {files:?}");
 }
 
-fn one_request() -> Seen {
+fn one_request() -> ParsedRequest {
     let values = ["POST", "/a?k=b", "401", "10.0.0.1", "t", ""].map(str::to_owned);
     (EIGHT + 1250 * MILLI, Some(125 * MILLI), values.into())
 }
@@ -120,9 +125,9 @@ fn each_format_has_a_sample_that_is_read_in_each_wrapper() {
         assert!(SAMPLES.iter().any(|sample| sample.format == format.name), "{}", format.name);
     }
     for (index, sample) in SAMPLES.iter().enumerate() {
-        let (_, survey) = of_text(&sample.text(&[one_request()]), &options());
-        let names: Vec<_> = survey.files[0].formats.iter().map(|found| found.name).collect();
-        assert_eq!(names, [sample.format], "{survey:?}");
+        let (_, read_stats) = of_text(&sample.text(&[one_request()]), &options());
+        let names: Vec<_> = read_stats.files[0].formats.iter().map(|found| found.name).collect();
+        assert_eq!(names, [sample.format], "{read_stats:?}");
 
         for wrapper in WRAPPERS {
             assert_is_read(&[File {
@@ -157,18 +162,18 @@ proptest! {
         let line = places.split(' ').fold(sample.line.to_owned(), |line, place| line.replace(place, &text));
         let log = sample.text(&vec![one_request(); good_lines]) + &fill(&line, &one_request());
 
-        let (found, survey) = of_text(&log, &options());
-        let expected = vec![sample.told(one_request()); good_lines + 1];
-        prop_assert!(warnings(&survey) > 0 || to_the_millisecond(found) == expected, "{log}");
+        let (found, read_stats) = of_text(&log, &options());
+        let expected = vec![sample.representable(one_request()); good_lines + 1];
+        prop_assert!(warnings(&read_stats) > 0 || to_the_millisecond(found) == expected, "{log}");
     }
 }
 
-fn of_text(text: &str, options: &Options) -> (Vec<Seen>, Survey) {
+fn of_text(text: &str, options: &Options) -> (Vec<ParsedRequest>, ReadStats) {
     read(vec![text.as_bytes()], options).unwrap()
 }
 
 #[test]
-fn times_may_be_spelled_in_many_ways() {
+fn times_may_be_spelled_in_many_formats() {
     let spellings = [
         "2026-12-27T08:00:00Z",
         "2026-12-27 09:00:00+01",
@@ -212,20 +217,24 @@ fn times_may_be_spelled_in_many_ways() {
         "2026-12-27 08:00:00 12",
         "soon",
     ] {
-        let (_, survey) = of_text(&format!("time;team\n{wrong};a"), &options);
-        assert_eq!(survey.first_unreadable[0].error, LineError::Time, "{wrong}");
+        let (_, read_stats) = of_text(&format!("time;team\n{wrong};a"), &options);
+        assert_eq!(read_stats.first_unreadable[0].error, LineError::Time, "{wrong}");
     }
 }
 
 #[test]
 fn a_date_that_shows_the_day_to_be_first_is_not_mixed_with_others() {
-    let is_guess = |date| of_text(&format!("time\n{date} 08:00"), &options()).1.has_guessed_order;
+    let is_guess =
+        |date| of_text(&format!("time\n{date} 08:00"), &options()).1.has_guessed_date_order;
     assert_eq!(["12/11/2026", "11/13/2026", "13/11/2026"].map(is_guess), [true, false, false]);
     let text = "time\n12/11/2026 23:59\n13/11/2026 00:00\n";
     let error = read(vec![text.as_bytes()], &options()).unwrap_err();
     assert!(matches!(error, ReadError::Line(3, LineError::DayFirst)), "{error}");
-    let (found, survey) = of_text(text, &Options { is_day_first: true, ..options() });
-    assert_eq!((found[1].0 - found[0].0, survey.coarse, survey.lacks_zone), (60 * SECOND, 2, true));
+    let (found, read_stats) = of_text(text, &Options { is_day_first: true, ..options() });
+    assert_eq!(
+        (found[1].0 - found[0].0, read_stats.with_coarse_time, read_stats.lacks_zone),
+        (60 * SECOND, 2, true)
+    );
 }
 
 #[test]
@@ -234,7 +243,7 @@ fn a_log_format_and_names_of_fields_can_be_given() {
         '$request_method $scheme://$host$request_uri ${status}|$org $took';"#;
     let mut options = Options {
         pattern: directive.parse().ok(),
-        renamed: vec![("duration_ms".into(), "took".into())],
+        field_overrides: vec![("duration_ms".into(), "took".into())],
         ..options()
     };
     options.wanted[4].field = Some("org".into());
@@ -265,9 +274,9 @@ fn lines_that_cannot_be_read_are_counted_and_cost_no_others() {
         &good.replace("Dec", "Dez"),
         good,
     ];
-    let (found, survey) = of_text(&lines.join("\n"), &options());
+    let (found, read_stats) = of_text(&lines.join("\n"), &options());
     let errors: Vec<_> =
-        survey.first_unreadable.iter().map(|found| (found.line, found.error)).collect();
+        read_stats.first_unreadable.iter().map(|found| (found.line, found.error)).collect();
     assert_eq!(
         errors,
         [
@@ -277,22 +286,22 @@ fn lines_that_cannot_be_read_are_counted_and_cost_no_others() {
             (6, LineError::Time)
         ]
     );
-    assert_eq!((found.len(), survey.coarse), (2, 2));
+    assert_eq!((found.len(), read_stats.with_coarse_time), (2, 2));
 
     let text = format!("time,tokens\n1,x\n1,2,3\ntokens,time\n1,\"2\n{}1,\"", "1,2\n".repeat(20));
-    let (found, survey) = of_text(&text, &options());
+    let (found, read_stats) = of_text(&text, &options());
     let errors: Vec<_> =
-        survey.first_unreadable.iter().map(|found| (found.line, found.error)).collect();
+        read_stats.first_unreadable.iter().map(|found| (found.line, found.error)).collect();
     assert_eq!(
         errors,
         [
             (2, LineError::Cost),
-            (3, LineError::Cells),
-            (5, LineError::Quote),
-            (26, LineError::Quote)
+            (3, LineError::CellCount),
+            (5, LineError::UnclosedQuote),
+            (26, LineError::UnclosedQuote)
         ]
     );
-    assert_eq!((found.len(), survey.unreadable), (5, 19));
+    assert_eq!((found.len(), read_stats.unreadable), (5, 19));
 }
 
 #[test]
@@ -306,32 +315,39 @@ fn a_file_without_an_end_is_refused() {
         }
     }
     let refusal = |bytes: Vec<u8>| read(vec![Repeated(bytes, 0)], &options()).unwrap_err();
-    assert!(matches!(refusal(vec![b'a'; 999]), ReadError::LongLine(1)));
+    assert!(matches!(refusal(vec![b'a'; 999]), ReadError::LineTooLong(1)));
     for packer in PACKERS {
-        assert!(matches!(refusal(packer(&[0; 99_999])), ReadError::LongLine(1)));
+        assert!(matches!(refusal(packer(&[0; 99_999])), ReadError::LineTooLong(1)));
     }
     for endless in
         ["[{\"a\":", "2026-12-27T08:00:00Z stdout P and so on and so on and so on and so on\n"]
     {
-        assert!(matches!(refusal(endless.repeat(99).into()), ReadError::LongLine(1)), "{endless}");
+        assert!(
+            matches!(refusal(endless.repeat(99).into()), ReadError::LineTooLong(1)),
+            "{endless}"
+        );
     }
     assert!(matches!(
         refusal(gzip(format!("#{}\n", " ".repeat(999_999)).as_bytes())),
-        ReadError::Endless { .. }
+        ReadError::DecompressionBomb { .. }
     ));
     assert!(matches!(refusal("{\n".into()), ReadError::Line(1, LineError::Json)));
-    assert!(matches!(refusal(gzip(&gzip(&gzip(b"a")))), ReadError::Layers));
+    assert!(matches!(refusal(gzip(&gzip(&gzip(b"a")))), ReadError::TooManyLayers));
 }
 
 #[test]
 fn a_file_that_is_cut_off_or_damaged_is_not_taken_for_whole() {
     let text = format!("{LINE}\n").repeat(3);
     for packer in PACKERS {
-        let packed = packer(text.as_bytes());
-        for index in 10..packed.len() {
-            assert!(read(vec![&packed[..index]], &options()).is_err(), "{:?}", &packed[..index]);
+        let compressed = packer(text.as_bytes());
+        for index in 10..compressed.len() {
+            assert!(
+                read(vec![&compressed[..index]], &options()).is_err(),
+                "{:?}",
+                &compressed[..index]
+            );
 
-            let mut damaged = packed.clone();
+            let mut damaged = compressed.clone();
             damaged[index] ^= 4;
             if let Ok((found, _)) = read(vec![&damaged[..]], &options()) {
                 assert_eq!(found, of_text(&text, &options()).0, "{damaged:?}");
@@ -357,8 +373,10 @@ fn a_host_before_the_line_is_not_the_client_even_if_it_is_an_address() {
 
 #[test]
 fn the_client_and_the_path_are_found_among_fields_that_look_alike() {
-    let options =
-        Options { trusted: TrustedProxies(vec!["10.0.0.0/8".parse().unwrap()]), ..options() };
+    let options = Options {
+        trusted_proxies: TrustedProxies(vec!["10.0.0.0/8".parse().unwrap()]),
+        ..options()
+    };
     let log = |line: &str| {
         ["1.1.1.1", "2.2.2.2"].map(|client| line.replace("1.1.1.1", client) + "\n").concat()
     };
@@ -390,9 +408,10 @@ fn what_clients_and_applications_write_hides_no_request() {
         assert_eq!(found, [(EIGHT, "1.1.1.1")], "{text}");
     }
 
-    let options = Options { renamed: vec![("time".into(), "calls.at".into())], ..options() };
-    let (_, survey) = of_text(r#"{"calls":[{"at":1798358400},{"at":1798358401}]}"#, &options);
-    assert_eq!(survey.first_unreadable[0].error, LineError::Several);
+    let options =
+        Options { field_overrides: vec![("time".into(), "calls.at".into())], ..options() };
+    let (_, read_stats) = of_text(r#"{"calls":[{"at":1798358400},{"at":1798358401}]}"#, &options);
+    assert_eq!(read_stats.first_unreadable[0].error, LineError::MultipleRequests);
 
     let compose = ["web-1", "web-2", "gate-1"].map(|name| format!("{name}  | {LINE}\n")).concat();
     assert_eq!(of_text(&compose, &self::options()).1.files[0].services, ["web", "gate"]);
@@ -401,7 +420,7 @@ fn what_clients_and_applications_write_hides_no_request() {
 #[test]
 fn an_ambiguous_zone_is_refused_unless_the_user_names_one() {
     let line = LINE.replace("08:00:00 +0000", "16:00:00 CST");
-    assert_eq!(of_text(&line, &options()).1.first_unreadable[0].error, LineError::Zone);
+    assert_eq!(of_text(&line, &options()).1.first_unreadable[0].error, LineError::UnknownZone);
     let options = Options { zone: "Asia/Shanghai".parse().ok(), ..options() };
     assert_eq!(of_text(&line, &options).0[0].0, EIGHT);
 }
@@ -431,9 +450,9 @@ fn only_messages_of_servers_and_refused_requests_are_harmless() {
     ];
     for (lines, count) in [(&harmless[..], 1), (&unread[..], 0)] {
         for line in lines {
-            let (_, survey) = of_text(&format!("{line}\n{LINE}"), &options());
+            let (_, read_stats) = of_text(&format!("{line}\n{LINE}"), &options());
             assert_eq!(
-                (survey.requests, survey.unreadable, survey.harmless),
+                (read_stats.requests, read_stats.unreadable, read_stats.harmless),
                 (1, 1, count),
                 "{line}"
             );
@@ -464,16 +483,16 @@ fn the_flag_that_is_hinted_reads_the_line() {
         r#"{"at":"2026-12-27T08:00:00Z","to":"9.9.9.9","peer":{"v4":"1.1.1.1"},"m":"GET","p":"/","code":200}"#,
         "when,who,what,result code\n2026-12-27T08:00:00Z,1.1.1.1,GET /,200",
     ] {
-        let (_, mut survey) = of_text(text, &options());
-        let flag = survey.files[0].hint.take().expect(text).flag;
+        let (_, mut read_stats) = of_text(text, &options());
+        let flag = read_stats.files[0].hint.take().expect(text).flag;
 
         let mut options = options();
         options.pattern = flag.split('\'').nth(1).map(|format| format.parse().unwrap());
         for pair in flag.strip_prefix("--field ").iter().flat_map(|pairs| pairs.split(',')) {
             let (name, field) = pair.split_once('=').unwrap();
-            match options.wanted.iter_mut().find(|wanted| wanted.name == name) {
-                Some(wanted) => wanted.field = Some(field.to_owned()),
-                None => options.renamed.push((name.to_owned(), field.to_owned())),
+            match options.wanted.iter_mut().find(|wanted_value| wanted_value.name == name) {
+                Some(wanted_value) => wanted_value.field = Some(field.to_owned()),
+                None => options.field_overrides.push((name.to_owned(), field.to_owned())),
             }
         }
         assert_eq!(of_text(text, &options).0, of_text(LINE, &self::options()).0, "{flag}");

@@ -1,6 +1,6 @@
 //! A line of each format, with a word in capitals for each part of a request.
 
-use super::{EIGHT, MILLI, Seen};
+use super::{EIGHT, MILLI, ParsedRequest};
 
 pub(super) struct Sample {
     pub(super) format: &'static str,
@@ -239,7 +239,10 @@ pub(super) const SAMPLES: &[Sample] = &[
 
 impl Sample {
     /// A request without what this sample has no place for.
-    pub(super) fn told(&self, (start, duration, mut values): Seen) -> Seen {
+    pub(super) fn representable(
+        &self,
+        (start, duration, mut values): ParsedRequest,
+    ) -> ParsedRequest {
         if !self.line.contains("TEAM") {
             values[4].clear();
         }
@@ -248,13 +251,13 @@ impl Sample {
         (start, duration.filter(|_| has_duration), values)
     }
 
-    pub(super) fn text(&self, requests: &[Seen]) -> String {
+    pub(super) fn text(&self, requests: &[ParsedRequest]) -> String {
         let lines = requests.iter().map(|request| fill(self.line, request));
         self.header.to_owned() + &lines.collect::<String>()
     }
 }
 
-pub(super) fn fill(line: &str, (start, duration, values): &Seen) -> String {
+pub(super) fn fill(line: &str, (start, duration, values): &ParsedRequest) -> String {
     let clock = |time: u64| {
         let since = (time - EIGHT) / MILLI;
         format!("08:{:02}:{:02}.{:03}", since / 60_000, since / 1000 % 60, since % 1000)

@@ -7,7 +7,7 @@ const ROUTED: &str =
     r#"at=info method=GET path="/" host=shop fwd="1.1.1.1" service=0ms status=200"#;
 
 /// Method, path, status and address of each request.
-fn requests(found: &[Seen]) -> Vec<String> {
+fn requests(found: &[ParsedRequest]) -> Vec<String> {
     found.iter().map(|(.., values)| values[..4].join(" ")).collect()
 }
 
@@ -23,12 +23,12 @@ fn apisix_may_have_no_upstream_or_several() {
             let line = format!(
                 r#"1.1.1.1 - - [27/Dec/2026:08:00:00 +0000] {host} "GET /a HTTP/1.1" 404 5 0.000 "-" "a b" {upstreams}"#
             );
-            let (found, survey) = of_text(&line, &options());
+            let (found, read_stats) = of_text(&line, &options());
             assert_eq!(requests(&found), ["GET /a 404 1.1.1.1"], "{line}");
-            assert_eq!((warnings(&survey), survey.with_forwarded), (0, 0), "{line}");
+            assert_eq!((warnings(&read_stats), read_stats.with_forwarded), (0, 0), "{line}");
 
-            let (_, survey) = of_text(&line.repeat(2), &options());
-            assert_eq!(survey.unreadable, 1, "{line}");
+            let (_, read_stats) = of_text(&line.repeat(2), &options());
+            assert_eq!(read_stats.unreadable, 1, "{line}");
         }
     }
 }
@@ -56,9 +56,9 @@ fn on_heroku_only_the_routers_lines_are_requests() {
             log.extend([text, "\n"]);
         }
 
-        let (found, survey) = of_text(&log, &options());
+        let (found, read_stats) = of_text(&log, &options());
         assert_eq!(requests(&found), ["GET / 200 1.1.1.1"], "{log}");
-        assert_eq!(survey.files[0].unread, 0, "{log}");
+        assert_eq!(read_stats.files[0].unreadable, 0, "{log}");
     }
 }
 
@@ -90,10 +90,13 @@ fn the_routers_errors_are_requests_too() {
 fn requests_that_heroku_has_lost_or_joined_are_reported() {
     let routed = format!("99 <158>1 {TIME} host heroku router - {ROUTED}");
     for (line, error) in [
-        (format!("{TIME} heroku[logplex]: Error L10 (overflow): 7 dropped"), LineError::Dropped),
-        (routed.repeat(2), LineError::Several),
+        (format!("{TIME} heroku[logplex]: Error L10 (overflow): 7 dropped"), LineError::DropNotice),
+        (routed.repeat(2), LineError::MultipleRequests),
     ] {
-        let (_, survey) = of_text(&format!("{routed}\n{line}"), &options());
-        assert_eq!((survey.files[0].unread, survey.first_unreadable[0].error), (1, error));
+        let (_, read_stats) = of_text(&format!("{routed}\n{line}"), &options());
+        assert_eq!(
+            (read_stats.files[0].unreadable, read_stats.first_unreadable[0].error),
+            (1, error)
+        );
     }
 }

@@ -70,9 +70,9 @@ fn wrapped_part(part: &str, wrapper: Wrapper, is_last: bool) -> String {
 pub(super) const DOCUMENTS: usize = 6;
 
 /// JSON lines as an array or the like. Other lines stay as they are.
-pub(super) fn as_document(text: &str, way: usize) -> String {
+pub(super) fn as_document(text: &str, variant: usize) -> String {
     let values: Result<Vec<Value>, _> = text.lines().map(serde_json::from_str).collect();
-    match (way, values) {
+    match (variant, values) {
         (0, Ok(values)) => json!(values).to_string(),
         (1, Ok(values)) => format!("{:#}\n", json!(values)),
         (2, Ok(values)) => {
@@ -88,8 +88,8 @@ pub(super) fn as_document(text: &str, way: usize) -> String {
 pub(super) const ENCODINGS: usize = 5;
 
 /// A text as some program saves it.
-pub(super) fn saved(text: &str, way: usize) -> Vec<u8> {
-    match way {
+pub(super) fn saved(text: &str, variant: usize) -> Vec<u8> {
+    match variant {
         0 => text.into(),
         1 => format!("\u{feff}{}", text.replace('\n', "\r\n")).into(),
         2 => text.trim_end().replace('\n', "\r").into(),
@@ -103,9 +103,9 @@ pub(super) type Packer = fn(&[u8]) -> Vec<u8>;
 pub(super) const PACKERS: [Packer; 4] = [gzip, zstd, bzip2, xz];
 
 pub(super) fn gzip(bytes: &[u8]) -> Vec<u8> {
-    let mut packed = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::default());
-    packed.write_all(bytes).unwrap();
-    packed.finish().unwrap()
+    let mut compressed = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::default());
+    compressed.write_all(bytes).unwrap();
+    compressed.finish().unwrap()
 }
 
 /// Like pzstd, it begins with a frame to skip.
@@ -116,14 +116,14 @@ fn zstd(bytes: &[u8]) -> Vec<u8> {
 }
 
 fn bzip2(bytes: &[u8]) -> Vec<u8> {
-    let mut packed = bzip2::write::BzEncoder::new(Vec::new(), bzip2::Compression::fast());
-    packed.write_all(bytes).unwrap();
-    packed.finish().unwrap()
+    let mut compressed = bzip2::write::BzEncoder::new(Vec::new(), bzip2::Compression::fast());
+    compressed.write_all(bytes).unwrap();
+    compressed.finish().unwrap()
 }
 
 fn xz(bytes: &[u8]) -> Vec<u8> {
-    let mut packed =
+    let mut compressed =
         lzma_rust2::XzWriter::new(Vec::new(), lzma_rust2::XzOptions::with_preset(0)).unwrap();
-    packed.write_all(bytes).unwrap();
-    packed.finish().unwrap()
+    compressed.write_all(bytes).unwrap();
+    compressed.finish().unwrap()
 }

@@ -53,32 +53,32 @@ pub(super) enum DateOrder {
 
 /// A time in a log.
 #[derive(Clone, Copy)]
-pub(super) struct Moment {
+pub(super) struct LogTime {
     /// Since 1970.
     pub(super) nanos: u64,
     /// The seconds to which it was cut: 1, 60, or 0 if it has a fraction.
-    pub(super) grain: u8,
+    pub(super) resolution_secs: u8,
     /// Whether it was taken for UTC, because neither the log nor the user names a zone.
     pub(super) lacks_zone: bool,
 }
 
-impl Moment {
+impl LogTime {
     pub(super) fn is_plausible(self) -> bool {
         self.nanos >= PLAUSIBLE_NANOS_MIN
     }
 }
 
 /// A time of the day.
-struct Clock {
+struct TimeOfDay {
     hour: u64,
     minute: u64,
     second: Option<u64>,
     billionths: Option<u64>,
 }
 
-impl Clock {
-    /// See [`Moment::grain`].
-    fn grain(&self) -> u8 {
+impl TimeOfDay {
+    /// See [`LogTime::resolution_secs`].
+    fn resolution_secs(&self) -> u8 {
         match (self.second, self.billionths) {
             (None, _) => 60,
             (Some(_), None) => 1,
@@ -100,14 +100,14 @@ pub(super) struct TimeReader {
     /// The order in dates such as `01/02/2027`, once one was read.
     order: Option<DateOrder>,
     /// Whether some date has shown that the month is first.
-    has_late_day: bool,
+    is_month_first_confirmed: bool,
     /// The last two times with their texts. The next line often has one of them too.
-    recent: [(Vec<u8>, Option<Moment>); 2],
+    recent: [(Vec<u8>, Option<LogTime>); 2],
 }
 
 /// Seconds, milliseconds, microseconds or nanoseconds since 1970. The size of the number tells
 /// which.
-fn since_1970(text: &[u8]) -> Option<Moment> {
+fn parse_unix_time(text: &[u8]) -> Option<LogTime> {
     let mut scanner = Scanner::new(text);
     let count = scanner.number()?;
     let fraction = scanner.fraction();
@@ -117,12 +117,16 @@ fn since_1970(text: &[u8]) -> Option<Moment> {
 
     let units = [SECOND, MILLISECOND, MICROSECOND, NANOSECOND];
     let unit = units.into_iter().find(|unit| count < NANOS_MAX / unit)?;
-    let grain = u8::from(unit == SECOND && fraction.is_none());
-    Some(Moment { nanos: in_nanos(count, fraction.unwrap_or(0), unit)?, grain, lacks_zone: false })
+    let resolution_secs = u8::from(unit == SECOND && fraction.is_none());
+    Some(LogTime {
+        nanos: to_nanos(count, fraction.unwrap_or(0), unit)?,
+        resolution_secs,
+        lacks_zone: false,
+    })
 }
 
 /// `2026-12-27 08:00:00` for `20261227080000`. As a count since 1970, it would be in that year.
-fn with_separators(text: &[u8]) -> Option<String> {
+fn expand_compact_time(text: &[u8]) -> Option<String> {
     let has_length = text.len() == "YYYYMMDDhhmmss".len();
     if !has_length || !text.starts_with(b"20") || !text.iter().all(u8::is_ascii_digit) {
         return None;
@@ -137,58 +141,58 @@ fn with_separators(text: &[u8]) -> Option<String> {
 impl TimeReader {
     /// `zone` is for times that name none.
     pub(super) fn new(zone: Option<Zone>, order: Option<DateOrder>) -> Self {
-        Self { zone, order, has_late_day: false, recent: Default::default() }
+        Self { zone, order, is_month_first_confirmed: false, recent: Default::default() }
     }
 
     /// Whether all dates could also have the day first.
-    pub(super) fn has_guessed_order(&self) -> bool {
-        self.order == Some(DateOrder::MonthFirst) && !self.has_late_day
+    pub(super) fn has_guessed_date_order(&self) -> bool {
+        self.order == Some(DateOrder::MonthFirst) && !self.is_month_first_confirmed
     }
 
-    pub(super) fn read(&mut self, text: &[u8]) -> Result<Moment, LineError> {
-        if let Some((_, Some(moment))) = self.recent.iter().find(|(recent, _)| recent == text) {
-            return Ok(*moment);
+    pub(super) fn read(&mut self, text: &[u8]) -> Result<LogTime, LineError> {
+        if let Some((_, Some(log_time))) = self.recent.iter().find(|(recent, _)| recent == text) {
+            return Ok(*log_time);
         }
 
-        let moment = if let Some(spelled) = with_separators(text) {
-            self.date_and_time(&mut Scanner::new(spelled.as_bytes()))?
-        } else if let Some(moment) = since_1970(text) {
-            moment
+        let log_time = if let Some(spelled) = expand_compact_time(text) {
+            self.read_date_and_time(&mut Scanner::new(spelled.as_bytes()))?
+        } else if let Some(log_time) = parse_unix_time(text) {
+            log_time
         } else {
-            self.date_and_time(&mut Scanner::new(text))?
+            self.read_date_and_time(&mut Scanner::new(text))?
         };
 
         self.recent.swap(0, 1);
         let (last_text, last_moment) = &mut self.recent[0];
         text.clone_into(last_text);
-        *last_moment = Some(moment);
-        Ok(moment)
+        *last_moment = Some(log_time);
+        Ok(log_time)
     }
 
-    fn date_and_time(&mut self, scanner: &mut Scanner<'_>) -> Result<Moment, LineError> {
-        let mut date = self.date(scanner)?;
-        let clock = read_clock(scanner).ok_or(LineError::Time)?;
+    fn read_date_and_time(&mut self, scanner: &mut Scanner<'_>) -> Result<LogTime, LineError> {
+        let mut date = self.read_date(scanner)?;
+        let time_of_day = read_time_of_day(scanner).ok_or(LineError::Time)?;
         let zone_name = scanner.word();
         scanner.skip_spaces();
         if date.year.is_none() {
             date.year = scanner.number();
             scanner.skip_spaces();
         }
-        let civil = civil(&date, &clock).ok_or(LineError::Time)?;
+        let civil = to_civil(&date, &time_of_day).ok_or(LineError::Time)?;
 
-        let zone = self.zone(zone_name, scanner, civil)?;
+        let zone = self.read_zone(zone_name, scanner, civil)?;
         let time = zone.as_ref().unwrap_or(&Zone::UTC).timestamp(civil).ok_or(LineError::Time)?;
         let seconds = u64::try_from(time.as_second()).map_err(|_| LineError::Time)?;
-        let nanos = in_nanos(seconds, clock.billionths.unwrap_or(0), SECOND);
-        Ok(Moment {
+        let nanos = to_nanos(seconds, time_of_day.billionths.unwrap_or(0), SECOND);
+        Ok(LogTime {
             nanos: nanos.filter(|nanos| *nanos < NANOS_MAX).ok_or(LineError::Time)?,
-            grain: clock.grain(),
+            resolution_secs: time_of_day.resolution_secs(),
             lacks_zone: zone.is_none(),
         })
     }
 
     /// Reads what is left after the time and the name of its zone, which may be empty.
-    fn zone(
+    fn read_zone(
         &self,
         name: &[u8],
         scanner: &mut Scanner<'_>,
@@ -204,16 +208,18 @@ impl TimeReader {
             }
             b"" | b"]" if name.is_empty() => Ok(self.zone.clone()),
             b"" | b"]" | b"[UTC]" | b"[GMT]" | b"[Etc/UTC]" => {
-                Zone::named(name, civil, self.zone.as_ref()).map(Some).ok_or(LineError::Zone)
+                Zone::from_name(name, civil, self.zone.as_ref())
+                    .map(Some)
+                    .ok_or(LineError::UnknownZone)
             }
             _ => Err(LineError::Time),
         }
     }
 
-    fn date(&mut self, scanner: &mut Scanner<'_>) -> Result<Date, LineError> {
-        scanner.take(|byte| b" [".contains(byte));
+    fn read_date(&mut self, scanner: &mut Scanner<'_>) -> Result<Date, LineError> {
+        scanner.take_while(|byte| b" [".contains(byte));
         let mut after_word = Scanner::new(scanner.rest);
-        if month(after_word.take(u8::is_ascii_alphabetic)).is_none() {
+        if parse_month(after_word.take_while(u8::is_ascii_alphabetic)).is_none() {
             // Any other word is the day of the week.
             *scanner = after_word;
         }
@@ -222,19 +228,19 @@ impl TimeReader {
         let mut month_name_index = None;
         let mut has_dots = false;
         for index in 0..parts.len() {
-            let separator = scanner.take(|byte| b" ,./-".contains(byte));
+            let separator = scanner.take_while(|byte| b" ,./-".contains(byte));
             has_dots |= separator == b".";
-            let is_at_clock = separator == b" " && begins_with_clock(scanner.rest);
+            let is_at_clock = separator == b" " && starts_with_time_of_day(scanner.rest);
             if index == 2 && is_at_clock {
                 let date = Date { year: None, month: parts[0], day: parts[1] };
                 return if month_name_index == Some(0) { Ok(date) } else { Err(LineError::Time) };
             }
 
-            let part = match scanner.take(u8::is_ascii_alphabetic) {
+            let part = match scanner.take_while(u8::is_ascii_alphabetic) {
                 [] => scanner.number(),
                 word => {
                     month_name_index = Some(index);
-                    month(word)
+                    parse_month(word)
                 }
             };
             parts[index] = part.ok_or(LineError::Time)?;
@@ -242,7 +248,7 @@ impl TimeReader {
         }
 
         // What is no time must not decide the order in the dates that follow.
-        read_clock(&mut Scanner::new(scanner.rest)).ok_or(LineError::Time)?;
+        read_time_of_day(&mut Scanner::new(scanner.rest)).ok_or(LineError::Time)?;
 
         let [first, second, third] = parts;
         if first > DAY_MAX {
@@ -253,9 +259,9 @@ impl TimeReader {
             Some(1) => DateOrder::DayFirst,
             Some(_) => DateOrder::MonthFirst,
             None if has_dots => DateOrder::DayFirst,
-            None => self.order_of_file(first)?,
+            None => self.resolve_date_order(first)?,
         };
-        self.has_late_day |= second > MONTH_MAX;
+        self.is_month_first_confirmed |= second > MONTH_MAX;
 
         let year = Some(if third < 100 { third + 2000 } else { third });
         Ok(match order {
@@ -265,7 +271,7 @@ impl TimeReader {
     }
 
     /// The order in a date that has only numbers. The first such date decides for its whole file.
-    fn order_of_file(&mut self, first_number: u64) -> Result<DateOrder, LineError> {
+    fn resolve_date_order(&mut self, first_number: u64) -> Result<DateOrder, LineError> {
         if first_number <= MONTH_MAX {
             return Ok(*self.order.get_or_insert(DateOrder::MonthFirst));
         }
@@ -277,15 +283,15 @@ impl TimeReader {
 }
 
 /// The number of the month whose name begins like this word, from 1.
-fn month(word: &[u8]) -> Option<u64> {
+fn parse_month(word: &[u8]) -> Option<u64> {
     let start = word.get(..3)?;
     let index = MONTHS.iter().position(|month| start.eq_ignore_ascii_case(month.as_bytes()))?;
     Some(index as u64 + 1)
 }
 
-fn civil(date: &Date, clock: &Clock) -> Option<DateTime> {
+fn to_civil(date: &Date, time_of_day: &TimeOfDay) -> Option<DateTime> {
     // The last second of a minute stands for a leap second.
-    let second = match clock.second {
+    let second = match time_of_day.second {
         Some(60) => 59,
         second => second.unwrap_or(0),
     };
@@ -293,14 +299,14 @@ fn civil(date: &Date, clock: &Clock) -> Option<DateTime> {
     let year = date.year?.try_into().ok()?;
     let month = date.month.try_into().ok()?;
     let day = date.day.try_into().ok()?;
-    let hour = clock.hour.try_into().ok()?;
-    let minute = clock.minute.try_into().ok()?;
+    let hour = time_of_day.hour.try_into().ok()?;
+    let minute = time_of_day.minute.try_into().ok()?;
     DateTime::new(year, month, day, hour, minute, second.try_into().ok()?, 0).ok()
 }
 
 /// `08:00`, `08:00:00.25` or `8:00 PM`.
-fn read_clock(scanner: &mut Scanner<'_>) -> Option<Clock> {
-    scanner.take(|byte| b" ,:Tt@-_".contains(byte));
+fn read_time_of_day(scanner: &mut Scanner<'_>) -> Option<TimeOfDay> {
+    scanner.take_while(|byte| b" ,:Tt@-_".contains(byte));
     let mut hour = scanner.number()?;
     scanner.skip(b":")?;
     let minute = scanner.number()?;
@@ -314,24 +320,25 @@ fn read_clock(scanner: &mut Scanner<'_>) -> Option<Clock> {
         hour = if is_afternoon { hour % 12 + 12 } else { hour % 12 };
         *scanner = after;
     }
-    Some(Clock { hour, minute, second, billionths })
+    Some(TimeOfDay { hour, minute, second, billionths })
 }
 
 /// Seconds east of UTC, such as `+01:00`.
 fn read_offset(scanner: &mut Scanner<'_>) -> Option<i32> {
     let sign = if scanner.skip(b"+-")? == b'-' { -1 } else { 1 };
-    let digits = scanner.take(u8::is_ascii_digit);
+    let digits = scanner.take_while(u8::is_ascii_digit);
     let (hours, minutes) = match digits.split_at_checked(2) {
-        Some((hours, minutes @ [_, _])) => (whole_number(hours)?, whole_number(minutes)?),
-        _ => {
-            (whole_number(digits)?, scanner.skip(b":").and_then(|_| scanner.number()).unwrap_or(0))
-        }
+        Some((hours, minutes @ [_, _])) => (parse_unsigned(hours)?, parse_unsigned(minutes)?),
+        _ => (
+            parse_unsigned(digits)?,
+            scanner.skip(b":").and_then(|_| scanner.number()).unwrap_or(0),
+        ),
     };
     (hours <= OFFSET_HOURS_MAX && minutes < 60).then(|| sign * (hours * 3600 + minutes * 60) as i32)
 }
 
 /// Whether a text begins like `8:00` or `08:00`.
-pub(super) fn begins_with_clock(text: &[u8]) -> bool {
+pub(super) fn starts_with_time_of_day(text: &[u8]) -> bool {
     matches!(text, [_, b':', ..] | [_, _, b':', ..])
 }
 
@@ -344,7 +351,7 @@ fn skip_ordinal_suffix(scanner: &mut Scanner<'_>) {
 
 /// Reads `0.25`, `9.5e-05` or `250ms` as nanoseconds. A bare number counts in units of `unit`
 /// nanoseconds. A negative number gives `None`.
-pub(super) fn duration(text: &[u8], unit: u64) -> Result<Option<u64>, LineError> {
+pub(super) fn parse_duration(text: &[u8], unit: u64) -> Result<Option<u64>, LineError> {
     let mut scanner = Scanner::new(text);
     if scanner.skip(b"+-") == Some(b'-') {
         return Ok(None);
@@ -352,7 +359,7 @@ pub(super) fn duration(text: &[u8], unit: u64) -> Result<Option<u64>, LineError>
 
     let count = scanner.number();
     let fraction = scanner.fraction().unwrap_or(0);
-    let in_unit = |unit| in_nanos(count?, fraction, unit);
+    let in_unit = |unit| to_nanos(count?, fraction, unit);
 
     let nanos = match scanner.rest.trim_ascii_start() {
         b"" => in_unit(unit),
@@ -362,20 +369,20 @@ pub(super) fn duration(text: &[u8], unit: u64) -> Result<Option<u64>, LineError>
         b"us" | b"\xc2\xb5s" => in_unit(MICROSECOND),
         b"ns" => in_unit(NANOSECOND),
         [b'm', seconds @ .., b's'] if !seconds.contains(&b'm') => {
-            count.and_then(|minutes| minutes_and_seconds(minutes, seconds))
+            count.and_then(|minutes| parse_minutes_and_seconds(minutes, seconds))
         }
-        _ => with_exponent(text, unit),
+        _ => parse_scientific(text, unit),
     };
     nanos.filter(|nanos| *nanos <= DURATION_MAX).map(Some).ok_or(LineError::Duration)
 }
 
 /// Go writes `1m2.5s`.
-fn minutes_and_seconds(minutes: u64, seconds: &[u8]) -> Option<u64> {
-    let nanos = duration(seconds, SECOND).ok().flatten()?;
+fn parse_minutes_and_seconds(minutes: u64, seconds: &[u8]) -> Option<u64> {
+    let nanos = parse_duration(seconds, SECOND).ok().flatten()?;
     minutes.checked_mul(60 * SECOND)?.checked_add(nanos)
 }
 
-fn with_exponent(text: &[u8], unit: u64) -> Option<u64> {
+fn parse_scientific(text: &[u8], unit: u64) -> Option<u64> {
     let number: f64 = str::from_utf8(text).ok()?.parse().ok()?;
     number.is_finite().then_some((number * unit as f64) as u64)
 }
@@ -391,11 +398,11 @@ impl<'t> Scanner<'t> {
     }
 
     /// Takes bytes as long as they fit.
-    pub(super) fn take(&mut self, fits: impl Fn(&u8) -> bool) -> &'t [u8] {
-        let (taken, rest) =
+    pub(super) fn take_while(&mut self, fits: impl Fn(&u8) -> bool) -> &'t [u8] {
+        let (prefix, rest) =
             self.rest.split_at(self.rest.iter().take_while(|byte| fits(byte)).count());
         self.rest = rest;
-        taken
+        prefix
     }
 
     /// Skips one of these bytes.
@@ -406,29 +413,29 @@ impl<'t> Scanner<'t> {
     }
 
     pub(super) fn number(&mut self) -> Option<u64> {
-        whole_number(self.take(u8::is_ascii_digit))
+        parse_unsigned(self.take_while(u8::is_ascii_digit))
     }
 
     /// The billionths that follow a decimal point or comma.
     fn fraction(&mut self) -> Option<u64> {
         self.skip(b".,")?;
-        let digits = self.take(u8::is_ascii_digit);
+        let digits = self.take_while(u8::is_ascii_digit);
         let padded = digits.iter().chain(&[b'0'; FRACTION_DIGITS]).take(FRACTION_DIGITS);
         Some(padded.fold(0, |all, digit| all * 10 + u64::from(digit - b'0')))
     }
 
     fn skip_spaces(&mut self) {
-        self.take(|byte| !byte.is_ascii_graphic());
+        self.take_while(|byte| !byte.is_ascii_graphic());
     }
 
     /// The next word, after any spaces. It may be the name of a zone, such as `America/New_York`.
     fn word(&mut self) -> &'t [u8] {
         self.skip_spaces();
-        self.take(|byte| byte.is_ascii_alphabetic() || b"/_".contains(byte))
+        self.take_while(|byte| byte.is_ascii_alphabetic() || b"/_".contains(byte))
     }
 }
 
-fn whole_number(digits: &[u8]) -> Option<u64> {
+fn parse_unsigned(digits: &[u8]) -> Option<u64> {
     if digits.is_empty() {
         return None;
     }
@@ -442,6 +449,6 @@ fn whole_number(digits: &[u8]) -> Option<u64> {
 
 /// A decimal number of units in nanoseconds, or `None` if that overflows. For `1.5ms`, `count` is
 /// 1, `billionths` is 500,000,000, and `unit` is [`MILLISECOND`].
-fn in_nanos(count: u64, billionths: u64, unit: u64) -> Option<u64> {
+fn to_nanos(count: u64, billionths: u64, unit: u64) -> Option<u64> {
     count.checked_mul(unit)?.checked_add(billionths * unit / SECOND)
 }

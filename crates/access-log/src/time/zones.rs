@@ -59,7 +59,11 @@ impl Zone {
 
     /// The zone that a name after a time stands for. `given` is the user's zone. It counts if it
     /// has that abbreviation at that time, or if the name is unknown.
-    pub(crate) fn named(name: &[u8], time: DateTime, given: Option<&Self>) -> Option<Self> {
+    pub(crate) fn from_name(
+        name: &[u8],
+        time: DateTime,
+        custom_zone: Option<&Self>,
+    ) -> Option<Self> {
         let name = str::from_utf8(name).ok()?;
         if name == "Z" {
             return Some(Self::UTC);
@@ -67,7 +71,7 @@ impl Zone {
         if name.contains('/') {
             return name.parse().ok();
         }
-        if let Some(zone) = given
+        if let Some(zone) = custom_zone
             && zone.0.to_offset_info(zone.timestamp(time)?).abbreviation() == name
         {
             return Some(zone.clone());
@@ -78,7 +82,7 @@ impl Zone {
             .find(|(_, names)| names.split(' ').any(|known| known.eq_ignore_ascii_case(name)));
         match known {
             Some((minutes, _)) => Self::fixed(minutes * 60),
-            None => given.cloned(),
+            None => custom_zone.cloned(),
         }
     }
 

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 /// Starts a cluster.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Init {
+pub struct InitRequest {
     /// Addresses for peers, by node.
     pub members: BTreeMap<u64, String>,
 }
@@ -15,7 +15,7 @@ pub struct Init {
 /// Adds a learner.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Add {
+pub struct AddNodeRequest {
     /// Its number.
     pub node: u64,
     /// Its address for peers.
@@ -25,7 +25,7 @@ pub struct Add {
 /// Promotes or removes a node.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Node {
+pub struct NodeRequest {
     /// Its number.
     pub node: u64,
 }
@@ -33,7 +33,7 @@ pub struct Node {
 /// Makes another node the leader.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Transfer {
+pub struct TransferRequest {
     /// `None`: any node that has caught up.
     #[serde(default)]
     pub node: Option<u64>,
@@ -41,14 +41,14 @@ pub struct Transfer {
 
 /// Another node leads.
 #[derive(Serialize, Deserialize)]
-pub struct Transferred {
+pub struct TransferResponse {
     /// Its number.
     pub leader: u64,
 }
 
 /// A node of a cluster has taken a snapshot.
 #[derive(Serialize, Deserialize)]
-pub struct Compacted {
+pub struct CompactResponse {
     /// Size of its log before.
     pub log_bytes_before: Option<u64>,
     /// Size of its log after.
@@ -58,14 +58,14 @@ pub struct Compacted {
 /// Forgives the write-offs of a limit.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Forgive {
+pub struct ForgiveRequest {
     /// The limit, with its API: `shop.search`.
     pub limit: String,
 }
 
 /// The write-offs of a limit are forgiven.
 #[derive(Serialize, Deserialize)]
-pub struct Forgiven {
+pub struct ForgiveResponse {
     /// The limit.
     pub limit: String,
     /// How many it had.

@@ -158,7 +158,7 @@ pub struct CreditList {
 
 /// The balances of a limit are dropped.
 #[derive(Serialize, Deserialize)]
-pub struct CreditsGivenUp {
+pub struct BalancesDeleted {
     /// How many there were.
     pub customers: u64,
 }

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
-use tollkeeper_engine::billing::totals::Direction;
-use tollkeeper_service::observe::denial_spans::Denier;
+use tollkeeper_engine::billing::totals::GapDirection;
+use tollkeeper_service::observe::denial_spans::DenierKind;
 
 /// The body of a query about the history.
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -41,7 +41,7 @@ pub struct HistoryQuery {
 
 /// What was erased.
 #[derive(Serialize, Deserialize)]
-pub struct Erased {
+pub struct EraseResponse {
     /// How many totals.
     pub totals: usize,
     /// The units of those that were not final.
@@ -68,7 +68,7 @@ pub struct DenialRow {
     /// Stands for all attributes, as `@hash=…`.
     pub hash: String,
     /// What has denied.
-    pub by: Denier,
+    pub by: DenierKind,
     /// The name of that limit, rule or attribute.
     pub name: String,
     /// The first denial.
@@ -162,7 +162,7 @@ pub struct GapRow {
 
 /// A server of 0.4.0 names no direction.
 fn unknown_direction() -> String {
-    Direction::Both.name().to_owned()
+    GapDirection::Both.name().to_owned()
 }
 
 /// A gap in which customers of a limit may have been served who have no total.

@@ -3,12 +3,12 @@
 use serde::{Deserialize, Serialize};
 
 /// As the attribute of a list of identities: all attributes of accounts but their tiers.
-pub const OF_ACCOUNTS: &str = "account.*";
+pub const ACCOUNT_ATTRIBUTES: &str = "account.*";
 
 /// Records, finds or removes an identity. With an account but no attribute, it is about that
 /// account's tier.
 #[derive(Default, Serialize, Deserialize)]
-pub struct NamedIdentity {
+pub struct IdentityRequest {
     /// Required if the attribute identifies accounts in several APIs.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub api: Option<String>,
@@ -39,7 +39,7 @@ pub struct IdentityList {
 
 impl IdentityList {
     /// A list of one page.
-    pub fn of(identities: Vec<IdentityReport>) -> Self {
+    pub fn single_page(identities: Vec<IdentityReport>) -> Self {
         Self { all: identities.len(), identities, next: None }
     }
 }

@@ -32,35 +32,43 @@ use serde::{Deserialize, Serialize};
 pub use batches::{
     BATCH_BYTES_MAX, BatchGrowth, BatchReport, Effect, IdentityRow, OverrideRow, RowOutcome,
 };
-pub use cluster::{Add, Compacted, Forgive, Forgiven, Init, Node, Transfer, Transferred};
+pub use cluster::{
+    AddNodeRequest, CompactResponse, ForgiveRequest, ForgiveResponse, InitRequest, NodeRequest,
+    TransferRequest, TransferResponse,
+};
 pub use credits::{
-    CreditBreakdown, CreditList, CreditReceipt, CreditRow, CreditStatement, CreditsGivenUp,
+    BalancesDeleted, CreditBreakdown, CreditList, CreditReceipt, CreditRow, CreditStatement,
     EarlyRefund, GrantReport, VoidedId,
 };
 pub use explain::{ExplainReport, LimitState, UsageReport};
 pub use history::{
-    DenialList, DenialRow, Erased, GapRow, HistoryQuery, LimitGap, MissingNode, TotalList, TotalRow,
+    DenialList, DenialRow, EraseResponse, GapRow, HistoryQuery, LimitGap, MissingNode, TotalList,
+    TotalRow,
 };
-pub use identities::{AccountReport, IdentityList, IdentityReport, NamedIdentity, OF_ACCOUNTS};
+pub use identities::{
+    ACCOUNT_ATTRIBUTES, AccountReport, IdentityList, IdentityReport, IdentityRequest,
+};
 pub use overrides::{
-    EmergencySet, NamedOverride, OverrideList, OverrideReport, OverrideSet, SetEmergency,
-    SetOverride,
+    OverrideList, OverrideReport, OverrideSelector, SetOutageOverride, SetOutageOverrideResponse,
+    SetOverride, SetOverrideResponse,
 };
 pub use policy::{PolicyApplied, PolicyFile, PolicyFiles};
 pub use principals::{PrincipalList, PrincipalReport, PutPrincipal, RemovePrincipal};
 pub use status::{
     CertificateStatus, CountAndRate, LimitStatus, MemoryStatus, MissingAttribute, PolicyStatus,
-    ReloadFailure, RuleStatus, Status, Used,
+    ReloadFailure, RuleStatus, Status, Utilization,
 };
 pub use tollkeeper_service::observe::activity::{
-    Forecast, IdleGuard, Lookback, MemoryReport, Rates,
+    Forecast, Lookback, Rates, ShareReport, UnmatchedTarget,
 };
 pub use tollkeeper_service::{ClusterStatus, NewCluster, Promotion, SnapshotReport};
-pub use top::{AnswerReport, LimitLoad, NodeRow, OffenderRow, TopQuery, TopReport, WayRow};
+pub use top::{
+    DecisionPathRow, DecisionReport, LimitLoad, NodeRow, OffenderRow, TopQuery, TopReport,
+};
 
 /// An identity or a principal is recorded.
 #[derive(Serialize, Deserialize)]
-pub struct Recorded<T> {
+pub struct PutResponse<T> {
     /// The API of an identity.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub api: Option<Box<str>>,
@@ -73,7 +81,7 @@ pub struct Recorded<T> {
 
 /// The answer to a removal.
 #[derive(Serialize, Deserialize)]
-pub struct Removed<T> {
+pub struct RemoveResponse<T> {
     /// The API of an identity.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub api: Option<Box<str>>,

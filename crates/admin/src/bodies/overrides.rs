@@ -32,7 +32,7 @@ pub struct SetOverride {
 
 /// The answer to [`SetOverride`].
 #[derive(Serialize, Deserialize)]
-pub struct OverrideSet {
+pub struct SetOverrideResponse {
     /// How many counters it is for.
     pub counters: usize,
     /// The overrides that it has replaced. Absent if there were none.
@@ -45,7 +45,7 @@ pub struct OverrideSet {
 
 /// Removes an override. The console's form that sets one starts with these fields too.
 #[derive(Serialize, Deserialize)]
-pub struct NamedOverride {
+pub struct OverrideSelector {
     /// Name of the API. Required.
     pub api: Option<String>,
     /// Name of the limit. Required.
@@ -111,7 +111,7 @@ pub struct OverrideReport {
 /// Sets what a node answers while it has no majority.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct SetEmergency {
+pub struct SetOutageOverride {
     /// Name of the API.
     pub api: String,
     /// `allow`, `deny` or `off`.
@@ -123,7 +123,7 @@ pub struct SetEmergency {
 
 /// An emergency answer is set.
 #[derive(Serialize, Deserialize)]
-pub struct EmergencySet {
+pub struct SetOutageOverrideResponse {
     /// Name of the API.
     pub api: String,
     /// In words: `allow for 30min`.

@@ -1,7 +1,7 @@
 //! The state of one node.
 
 use serde::{Deserialize, Serialize};
-use tollkeeper_service::observe::activity::IdleGuard;
+use tollkeeper_service::observe::activity::UnmatchedTarget;
 
 /// A node at a glance.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -23,9 +23,9 @@ pub struct Status {
     /// The policy's limits. Each window of a limit has its own entry.
     pub limits: Vec<LimitStatus>,
     /// Counters of inline limits.
-    pub inline_keys: Used,
+    pub inline_keys: Utilization,
     /// Counters of all limits.
-    pub keys: Used,
+    pub keys: Utilization,
     /// Bytes of the counters' table.
     pub table_bytes: u64,
     /// The budget of memory. An older server does not tell.
@@ -51,11 +51,11 @@ pub struct Status {
     pub rules: Vec<RuleStatus>,
     /// What has not applied at this node under this policy, although its API has had checks.
     #[serde(default)]
-    pub never_applied: Vec<IdleGuard>,
+    pub never_applied: Vec<UnmatchedTarget>,
     /// Wrong tokens and passwords, at all ports.
     pub wrong_tokens: u64,
     /// Connections of the binary protocol.
-    pub connections: Used,
+    pub connections: Utilization,
     /// The server's certificates, if it speaks TLS.
     #[serde(default)]
     pub certificates: Vec<CertificateStatus>,
@@ -69,7 +69,7 @@ pub struct MemoryStatus {
     /// The setting or the limit of the system from which it comes.
     pub source: String,
     /// What counters and other state count, and from where on there is no capacity for new keys.
-    pub state_bytes: Used,
+    pub state_bytes: Utilization,
     /// What removed counters have left, for others of their kind.
     pub idle_bytes: u64,
     /// The other member of the cluster whose budget applies, because it is smaller.
@@ -175,7 +175,7 @@ pub struct RuleStatus {
 
 /// How much of a maximum is in use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Used {
+pub struct Utilization {
     /// In use now.
     pub now: u64,
     /// The maximum.

@@ -2,7 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 use tollkeeper_service::observe::activity::{
-    AnswerWay, DiskReport, DurationRange, Load, Lookback, MemoryReport, NodeProfile, Rates,
+    DecisionPathLabel, DiskReport, DurationRange, LimitTraffic, Lookback, NodeProfile, Rates,
+    ShareReport,
 };
 
 /// What a report is about.
@@ -39,10 +40,10 @@ pub struct TopReport {
     pub nodes: Vec<NodeRow>,
     /// Answers from memory. `None` unless this is a cluster whose policy has them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub memory: Option<MemoryReport>,
+    pub memory: Option<ShareReport>,
     /// How fast answers are, and which ways they take. An older release does not report it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub answers: Option<AnswerReport>,
+    pub answers: Option<DecisionReport>,
     /// The version of a node that runs alone, and how full it is.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub alone: Option<NodeProfile>,
@@ -50,7 +51,7 @@ pub struct TopReport {
 
 /// The answers of all nodes in the last ten seconds.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct AnswerReport {
+pub struct DecisionReport {
     /// The median time from reading a request to deciding it. `None` if there was no request.
     pub p50: Option<DurationRange>,
     /// The 99th percentile of that time.
@@ -58,16 +59,16 @@ pub struct AnswerReport {
     /// The leader's median time for a log entry, since its start.
     pub commit_p50_ns: Option<u64>,
     /// The ways that checks have taken.
-    pub ways: Vec<WayRow>,
+    pub ways: Vec<DecisionPathRow>,
     /// The nodes that these figures lack, because they are silent or run an older release.
     pub without: Vec<u64>,
 }
 
 /// One way to an answer.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct WayRow {
+pub struct DecisionPathRow {
     /// The way.
-    pub way: AnswerWay,
+    pub way: DecisionPathLabel,
     /// The checks that take it in a second.
     pub checks: f32,
 }
@@ -84,7 +85,7 @@ pub struct LimitLoad {
     /// How many counters it has.
     pub keys: u64,
     /// Its checks a second, and how full its fullest key was.
-    pub load: Load,
+    pub load: LimitTraffic,
 }
 
 /// One key of one limit.

@@ -6,22 +6,22 @@ use maud::{Markup, html};
 use serde_json::json;
 use tollkeeper_frontends::http::json::excerpt;
 use tollkeeper_frontends::http::response::HttpError;
-use tollkeeper_policy::{ACCOUNT, Account, Handle, IdentityIndex, Rights, is_about_accounts};
+use tollkeeper_policy::{ACCOUNT, Account, Handle, IdentityIndex, Permissions, is_account_record};
 use tollkeeper_service::LoadedPolicy;
 
 use crate::bodies::IdentityReport;
-use crate::input::wrong;
-use crate::words::grouped;
+use crate::humanize::thousands;
+use crate::input::invalid_request;
 
-use super::parts::prose;
-use super::{Page, Visit};
+use super::components::render_message;
+use super::{PageRequest, PageResult};
 
 /// The most keys that are shown.
 const KEYS_MAX: usize = 50;
 
 /// Nothing leads from an account to its keys, so all identities of the API must be read. Up to so
 /// many, each refresh of the page does that. With more, the operator asks for it.
-const READ_UNASKED_MAX: usize = 20_000;
+const AUTO_SCAN_MAX: usize = 20_000;
 
 /// The tier that is recorded for an account.
 pub(super) fn tier(loaded: &LoadedPolicy, api: &Handle, account: &str) -> Option<Box<str>> {
@@ -33,22 +33,22 @@ pub(super) fn tier(loaded: &LoadedPolicy, api: &Handle, account: &str) -> Option
 pub(super) fn identity_indexes<'l>(loaded: &'l LoadedPolicy, api: &str) -> Vec<&'l IdentityIndex> {
     let mut identity_indexes = loaded.identities.identity_indexes();
     identity_indexes.retain(|identity_index| {
-        *identity_index.api == *api && !is_about_accounts(&identity_index.attribute)
+        *identity_index.api == *api && !is_account_record(&identity_index.attribute)
     });
     identity_indexes
 }
 
 /// Like the commands, it shows and changes identities only with the right `admin`.
 pub(super) async fn card(
-    visit: &Visit<'_>,
+    page_request: &PageRequest<'_>,
     loaded: &LoadedPolicy,
     api: &Handle,
     account: &str,
-) -> Page {
-    if !visit.may(Rights::ADMIN) {
+) -> PageResult {
+    if !page_request.has_permissions(Permissions::ADMIN) {
         let text =
             "With the right `admin`, you see the keys of this account, and can change its tier.";
-        return Ok(html! { p .muted { (prose(text)) } });
+        return Ok(html! { p .muted { (render_message(text)) } });
     }
 
     let identities: usize = identity_indexes(loaded, api.api())
@@ -56,7 +56,7 @@ pub(super) async fn card(
         .map(|identity_index| identity_index.count())
         .sum();
     let keys = match identities {
-        ..=READ_UNASKED_MAX => Some(keys(visit, api.api(), account).await?),
+        ..=AUTO_SCAN_MAX => Some(render_keys(page_request, api.api(), account).await?),
         _ => None,
     };
     let tier = tier(loaded, api, account);
@@ -75,7 +75,7 @@ pub(super) async fn card(
                         },
                         None => span .tag { "no tier recorded" },
                     }
-                    @for IdentityReport { attribute, value, .. } in IdentityReport::of_account(loaded, api.api(), account) {
+                    @for IdentityReport { attribute, value, .. } in IdentityReport::for_account(loaded, api.api(), account) {
                         " " span .tag { (attribute) " " (value.unwrap_or_default()) }
                     }
                 }
@@ -103,7 +103,7 @@ pub(super) async fn card(
                     data-with=(json!({ "page": "keys", "api": api.api(), "who": account })) {
                     div .heading {
                         span .muted {
-                            "To find its keys, this node reads " (grouped(identities as u64))
+                            "To find its keys, this node reads " (thousands(identities as u64))
                             " identities."
                         }
                         button .quiet { "Show keys" }
@@ -116,22 +116,26 @@ pub(super) async fn card(
 }
 
 /// The answer to the button "Show keys".
-pub(super) async fn asked_keys(visit: &Visit<'_>) -> Page {
-    let loaded = visit.port.service.loaded_arc();
-    let name = &visit.query.api;
+pub(super) async fn show_keys(page_request: &PageRequest<'_>) -> PageResult {
+    let loaded = page_request.port.service.loaded_arc();
+    let name = &page_request.query.api;
     let api = loaded.policy.handles().iter().find(|api| api.api() == name);
-    let api = api.ok_or_else(|| wrong(format!("there is no API `{}`", excerpt(name))))?;
-    visit.request.may(Rights::ADMIN, api)?;
-    keys(visit, name, &visit.query.who).await
+    let api = api.ok_or_else(|| invalid_request(format!("there is no API `{}`", excerpt(name))))?;
+    page_request.request.authorize(Permissions::ADMIN, api)?;
+    render_keys(page_request, name, &page_request.query.who).await
 }
 
 /// Reads a copy of the identities on another thread, so it delays neither checks nor changes.
-async fn keys(visit: &Visit<'_>, api: &str, account: &str) -> Result<Markup, HttpError> {
-    let loaded: Arc<LoadedPolicy> = visit.port.service.loaded_arc();
+async fn render_keys(
+    page_request: &PageRequest<'_>,
+    api: &str,
+    account: &str,
+) -> Result<Markup, HttpError> {
+    let loaded: Arc<LoadedPolicy> = page_request.port.service.loaded_arc();
     let api = api.to_owned();
     let account = account.to_owned();
     let (keys, count) =
-        visit.port.searching.run(move || find_keys(&loaded, &api, &account)).await?;
+        page_request.port.search_queue.run(move || find_keys(&loaded, &api, &account)).await?;
 
     Ok(html! {
         ul .keys hidden[keys.is_empty()] {
@@ -146,7 +150,7 @@ async fn keys(visit: &Visit<'_>, api: &str, account: &str) -> Result<Markup, Htt
             @match count {
                 0 => "No key is recorded for this account.",
                 1 => "1 key. Only its hash is stored.",
-                _ => { (grouped(count as u64)) " keys. Only their hashes are stored." },
+                _ => { (thousands(count as u64)) " keys. Only their hashes are stored." },
             }
             @if count > KEYS_MAX { " " code { "tollkeeper identity list" } " shows all." }
         }
@@ -158,8 +162,8 @@ fn find_keys(loaded: &LoadedPolicy, api: &str, account: &str) -> (Vec<IdentityRe
     let mut keys = Vec::new();
     let mut count = 0;
     for index in identity_indexes(loaded, api) {
-        let report = IdentityReport::maker(loaded, api, &index.attribute);
-        for (hash, identity) in index.starting_at(0) {
+        let report = IdentityReport::factory(loaded, api, &index.attribute);
+        for (hash, identity) in index.iter_from(0) {
             if identity.account != account.as_bytes() {
                 continue;
             }

@@ -5,18 +5,18 @@
 use tollkeeper_policy::{Policy, REQUESTS};
 
 use crate::bodies::LimitState;
-use crate::words::grouped;
+use crate::humanize::thousands;
 
 /// Units of a limit: `1,204,000 tokens`.
-pub(super) fn amount(units: u64, limit: &LimitState) -> String {
+pub(super) fn format_amount(units: u64, limit: &LimitState) -> String {
     match limit.meter.as_deref() {
-        None | Some(REQUESTS) => grouped(units),
-        Some(meter) => format!("{} {meter}", grouped(units)),
+        None | Some(REQUESTS) => thousands(units),
+        Some(meter) => format!("{} {meter}", thousands(units)),
     }
 }
 
 /// A quota that is written as in a policy: `1,500,000/month (tokens)`.
-pub(super) fn quota_text(written: &str, meter: Option<&str>) -> String {
+pub(super) fn format_quota(written: &str, meter: Option<&str>) -> String {
     let text = written.split(' ').map(with_separators).collect::<Vec<_>>().join(" ");
     match meter {
         None | Some(REQUESTS) => text,
@@ -25,14 +25,14 @@ pub(super) fn quota_text(written: &str, meter: Option<&str>) -> String {
 }
 
 /// The same for the quota of a counter.
-pub(super) fn quota_of(limit: &LimitState) -> String {
-    quota_text(limit.quota.as_deref().unwrap_or_default(), limit.meter.as_deref())
+pub(super) fn format_counter_quota(limit: &LimitState) -> String {
+    format_quota(limit.quota.as_deref().unwrap_or_default(), limit.meter.as_deref())
 }
 
 /// The meter of the limit with a name such as `shop.plan` or `shop.plan.day`.
-pub(super) fn meter_of<'p>(policy: &'p Policy, name: &str) -> Option<&'p str> {
+pub(super) fn find_meter<'p>(policy: &'p Policy, name: &str) -> Option<&'p str> {
     let (api, name) = name.split_once('.')?;
-    let api = policy.handle_of(api, None)?;
+    let api = policy.find_handle(api, None)?;
     let limit = api.limits().iter().find(|limit| limit.is_named(name))?;
     api.meters().get(usize::from(limit.pricing.meter)).map(|meter| &**meter)
 }
@@ -40,5 +40,5 @@ pub(super) fn meter_of<'p>(policy: &'p Policy, name: &str) -> Option<&'p str> {
 /// Groups the digits with which a word begins.
 fn with_separators(word: &str) -> String {
     let (digits, rest) = word.split_at(word.bytes().take_while(u8::is_ascii_digit).count());
-    digits.parse().map_or_else(|_| word.to_owned(), |number| grouped(number) + rest)
+    digits.parse().map_or_else(|_| word.to_owned(), |number| thousands(number) + rest)
 }

@@ -4,37 +4,37 @@ use maud::{Markup, html};
 use tollkeeper_service::observe::activity::NodeProfile;
 
 use crate::bodies::{NodeRow, TopReport};
-use crate::words::{bytes, grouped};
+use crate::humanize::{bytes, thousands};
 
-use super::Visit;
-use super::parts::{figure, gauge, memory, prose, time, trouble};
+use super::PageRequest;
+use super::components::{gauge, problem_list, render_message, share_stats, stat_tile, time};
 
-pub(super) fn page(visit: &Visit<'_>, top: &TopReport) -> Markup {
-    let service = &visit.port.service;
+pub(super) fn page(page_request: &PageRequest<'_>, top: &TopReport) -> Markup {
+    let service = &page_request.port.service;
     let leader = top.nodes.iter().find(|node| node.state == "leader");
     let leader = leader.map_or("none".to_owned(), |leader| format!("node {}", leader.node));
     let answering = top.nodes.iter().filter(|node| node.state != "unreachable").count();
 
     html! {
         h1 { "Cluster" }
-        (trouble(top))
+        (problem_list(top))
         @if service.is_in_cluster() {
             dl .card.figures {
-                (figure("plain", "Leader", &leader, ""))
-                (figure("plain", "Nodes up", &answering.to_string(), &format!("of {}", top.nodes.len())))
-                (figure("plain", "Counters", &grouped(service.state().table().usage().keys), ""))
+                (stat_tile("plain", "Leader", &leader, ""))
+                (stat_tile("plain", "Nodes up", &answering.to_string(), &format!("of {}", top.nodes.len())))
+                (stat_tile("plain", "Counters", &thousands(service.state().table().usage().keys), ""))
             }
-            (memory(top))
+            (share_stats(top))
             section #nodes .card {
                 table {
                     thead {
-                        tr { th .wide { "Node" } @for name in NodeRow::STATS { th { (name) } } }
+                        tr { th .wide { "Node" } @for name in NodeRow::STAT_NAMES { th { (name) } } }
                     }
                     tbody { @for node in &top.nodes { (row(node, top)) } }
                 }
             }
             div .thirds {
-                @for node in &top.nodes { (fullness_of_member(node)) }
+                @for node in &top.nodes { (member_capacity_card(node)) }
             }
             p .muted {
                 "As node " (service.peers().node()) " sees it, at " (time(service.now().utc))
@@ -43,17 +43,17 @@ pub(super) fn page(visit: &Visit<'_>, top: &TopReport) -> Markup {
             }
         } @else {
             @if let Some(own) = &top.alone {
-                (fullness(&format!("This node runs version {}", own.version), own))
+                (capacity_card(&format!("This node runs version {}", own.version), own))
             }
             p .card.empty {
-                (prose("This node runs alone. To keep counting when a machine dies, start three nodes with `serve --cluster`."))
+                (render_message("This node runs alone. To keep counting when a machine dies, start three nodes with `serve --cluster`."))
             }
         }
     }
 }
 
 fn row(node: &NodeRow, top: &TopReport) -> Markup {
-    let is_shareholder =
+    let is_share_holder =
         top.memory.as_ref().is_some_and(|memory| memory.holders.contains(&node.node));
     html! {
         tr {
@@ -62,20 +62,20 @@ fn row(node: &NodeRow, top: &TopReport) -> Markup {
                 span .tag.good[node.state == "leader"].bad[node.state == "unreachable"] {
                     (node.state)
                 }
-                @if is_shareholder { " " span .tag { "holds shares" } }
+                @if is_share_holder { " " span .tag { "holds shares" } }
                 p .muted { (node.peer) }
             }
-            @for (name, stat) in NodeRow::STATS.iter().zip(node.stats()) {
+            @for (name, stat) in NodeRow::STAT_NAMES.iter().zip(node.stats()) {
                 td data-label=(name) { (stat) }
             }
         }
     }
 }
 
-fn fullness_of_member(node: &NodeRow) -> Markup {
+fn member_capacity_card(node: &NodeRow) -> Markup {
     let title = format!("Node {}", node.node);
     if let Some(profile) = &node.profile {
-        return fullness(&title, profile);
+        return capacity_card(&title, profile);
     }
 
     html! {
@@ -83,7 +83,7 @@ fn fullness_of_member(node: &NodeRow) -> Markup {
             h3 { (title) }
             p .empty {
                 @if node.is_older {
-                    (prose("It runs an older release. Ask it with `tollkeeper status`."))
+                    (render_message("It runs an older release. Ask it with `tollkeeper status`."))
                 } @else {
                     "It has not said how full it is."
                 }
@@ -92,7 +92,7 @@ fn fullness_of_member(node: &NodeRow) -> Markup {
     }
 }
 
-fn fullness(title: &str, profile: &NodeProfile) -> Markup {
+fn capacity_card(title: &str, profile: &NodeProfile) -> Markup {
     html! {
         section .card.stack {
             div .heading { h3 { (title) } span { (profile.percent_full()) "% full" } }
@@ -104,7 +104,7 @@ fn fullness(title: &str, profile: &NodeProfile) -> Markup {
                 }
                 div .heading {
                     dt { "Counters" }
-                    dd { (grouped(profile.keys)) " of " (grouped(profile.keys_max)) }
+                    dd { (thousands(profile.keys)) " of " (thousands(profile.keys_max)) }
                 }
             }
         }

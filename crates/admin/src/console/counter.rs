@@ -2,18 +2,23 @@
 
 use maud::{Markup, html};
 use serde_json::{Map, Value, json};
-use tollkeeper_policy::{Handle, Rights};
+use tollkeeper_policy::{Handle, Permissions};
 use tollkeeper_service::observe::activity::Forecast;
 
-use crate::bodies::{LimitState, NamedOverride};
-use crate::words::{duration, grouped};
+use crate::bodies::{LimitState, OverrideSelector};
+use crate::humanize::{duration, thousands};
 
-use super::Visit;
-use super::amounts::{amount, quota_of};
-use super::parts::{gauge, mode, named_override};
-use super::verdict::after;
+use super::PageRequest;
+use super::amounts::{format_amount, format_counter_quota};
+use super::components::{gauge, mode_badge, override_selector};
+use super::verdict::time_after;
 
-pub(super) fn stats(visit: &Visit<'_>, api: &Handle, counter: &LimitState, denials: u64) -> Markup {
+pub(super) fn stats(
+    page_request: &PageRequest<'_>,
+    api: &Handle,
+    counter: &LimitState,
+    denials: u64,
+) -> Markup {
     let used = counter.used.unwrap_or_default();
     let percent =
         counter.of.map_or(0, |quota| used.saturating_mul(100).checked_div(quota).unwrap_or(100));
@@ -29,41 +34,41 @@ pub(super) fn stats(visit: &Visit<'_>, api: &Handle, counter: &LimitState, denia
                 @if counter.overridden.is_some() { " " span .tag.warn { "override" } }
                 @if counter.pays { " " span .tag.good { "pays" } }
                 @if let Some(next) = &counter.otherwise { " " span .tag { "otherwise " (next) } }
-                (mode(&counter.mode))
+                (mode_badge(&counter.mode))
             }
-            span .muted { (counter.kind) " " (quota_of(counter)) }
+            span .muted { (counter.kind) " " (format_counter_quota(counter)) }
         }
         (gauge(percent))
         dl .facts {
             div {
                 dt { "Used" }
-                dd { (amount(used, counter)) }
+                dd { (format_amount(used, counter)) }
                 @if counter.reserved > 0 {
-                    dd .muted { (amount(counter.reserved, counter)) " reserved" }
+                    dd .muted { (format_amount(counter.reserved, counter)) " reserved" }
                 }
                 @if counter.written_off > 0 {
                     dd .muted {
-                        (amount(counter.written_off, counter)) " written off after crashes"
+                        (format_amount(counter.written_off, counter)) " written off after crashes"
                     }
                 }
             }
             div {
                 dt { "Left" }
                 dd {
-                    (counter.remaining.map_or("unlimited".to_owned(), |left| amount(left, counter)))
+                    (counter.remaining.map_or("unlimited".to_owned(), |left| format_amount(left, counter)))
                 }
             }
             div {
                 dt {
                     @if counter.mode == "shadow" { "Would deny" } @else { "Denied" } ", last hour"
                 }
-                dd { @if denials > 0 { (grouped(denials)) } @else { "–" } }
+                dd { @if denials > 0 { (thousands(denials)) } @else { "–" } }
             }
             div {
                 dt { "Resets" }
                 dd {
                     @match counter.full_ns.filter(|_| used > 0) {
-                        Some(nanos) => (after(visit, nanos)),
+                        Some(nanos) => (time_after(page_request, nanos)),
                         None => "–",
                     }
                 }
@@ -84,15 +89,15 @@ pub(super) fn stats(visit: &Visit<'_>, api: &Handle, counter: &LimitState, denia
 }
 
 pub(super) fn forms(
-    visit: &Visit<'_>,
+    page_request: &PageRequest<'_>,
     api: &Handle,
     subject: &Map<String, Value>,
     counter: &LimitState,
 ) -> Markup {
     let key = Some(counter.key.clone()).filter(|key| !key.is_empty());
-    let set = json!(NamedOverride {
+    let set = json!(OverrideSelector {
         on_top: true,
-        ..named_override(visit, api.api(), &counter.limit, key)
+        ..override_selector(page_request, api.api(), &counter.limit, key)
     });
     let is_balance = counter.kind == "prepaid";
     let mut reset = json!(subject);
@@ -102,7 +107,7 @@ pub(super) fn forms(
 
     html! {
         div .actions {
-            @if visit.may(Rights::ADMIN) {
+            @if page_request.has_permissions(Permissions::ADMIN) {
                 details {
                     summary { @if is_balance { "Block" } @else { "Override" } }
                     @if let Some(next) = counter.otherwise.as_ref().filter(|_| !is_balance) {
@@ -128,7 +133,7 @@ pub(super) fn forms(
                     }
                 }
             }
-            @if visit.may(Rights::ADJUST) && !is_balance {
+            @if page_request.has_permissions(Permissions::ADJUST) && !is_balance {
                 details {
                     summary { "Reset" }
                     form .row data-post="v1/reset" data-with=(reset)

@@ -7,33 +7,38 @@ use serde_json::{Map, Value};
 use tollkeeper_engine::billing::totals::SeriesId;
 use tollkeeper_engine::key::Key;
 use tollkeeper_frontends::http::json::Fields;
-use tollkeeper_policy::{Handle, Limit, Rights};
+use tollkeeper_policy::{Handle, Limit, Permissions};
 use tollkeeper_service::{LoadedPolicy, Service};
 
 use crate::bodies::{CreditBreakdown, CreditStatement};
-use crate::credits::Bookkeeper;
-use crate::usage::counters;
-use crate::words::grouped;
+use crate::credits::StatementBuilder;
+use crate::humanize::thousands;
+use crate::usage::find_counters;
 
-use super::{Page, Visit};
+use super::{PageRequest, PageResult};
 
 /// The most grants of a statement on the page.
 const GRANTS_MAX: usize = 20;
 
 /// A card for each balance of a subject, if the visitor may read statements.
 pub(super) async fn statements(
-    visit: &Visit<'_>,
+    page_request: &PageRequest<'_>,
     loaded: &LoadedPolicy,
     api: &Handle,
     subject: &Map<String, Value>,
-) -> Page {
-    if !visit.request.access.may(Rights::CREDITS) || !api.limits().iter().any(Limit::is_prepaid) {
+) -> PageResult {
+    if !page_request.request.access.has_permission(Permissions::CREDITS)
+        || !api.limits().iter().any(Limit::is_prepaid)
+    {
         return Ok(Markup::default());
     }
 
-    let usage = counters(visit.port, visit.request, loaded, Fields(subject.clone())).await?.usage;
+    let usage =
+        find_counters(page_request.port, page_request.request, loaded, Fields(subject.clone()))
+            .await?
+            .usage;
     let mut keys = Vec::new();
-    for counter in &usage.uses {
+    for counter in &usage.counters {
         let limit = &api.limits()[usize::from(counter.limit)];
         if limit.is_prepaid()
             && let Ok(charge) = &counter.charge
@@ -42,18 +47,18 @@ pub(super) async fn statements(
         }
     }
 
-    let service = Arc::clone(&visit.port.service);
-    visit.port.searching.run(move || cards(&service, &keys)).await
+    let service = Arc::clone(&page_request.port.service);
+    page_request.port.search_queue.run(move || cards(&service, &keys)).await
 }
 
 fn cards(service: &Service, keys: &[(SeriesId, Key)]) -> Markup {
     let loaded = service.loaded_arc();
     let limits = loaded.policy.prepaid_by_series();
-    let bookkeeper = Bookkeeper::new(service);
+    let builder = StatementBuilder::new(service);
     html! {
         @for (series, key) in keys {
             @if let Some(prepaid) = limits.get(series) {
-                (card(&bookkeeper.statement(*prepaid, *key)))
+                (card(&builder.statement(*prepaid, *key)))
             }
         }
     }
@@ -90,7 +95,7 @@ fn card(statement: &CreditStatement) -> Markup {
             @if has_more { p .muted { code { "tollkeeper credits show" } " lists older grants." } }
             @if statement.debt > 0 {
                 p .notice.warn {
-                    "The next grant first pays a debt of " (grouped(statement.debt)) "."
+                    "The next grant first pays a debt of " (thousands(statement.debt)) "."
                 }
             }
             @for gap in &statement.gaps {
@@ -106,9 +111,9 @@ fn card(statement: &CreditStatement) -> Markup {
 fn cells(breakdown: CreditBreakdown) -> Markup {
     let parts = [breakdown.granted, breakdown.used, breakdown.expired, breakdown.revoked];
     html! {
-        @for units in parts { td { (grouped(units)) } }
+        @for units in parts { td { (thousands(units)) } }
         td {
-            @if breakdown.balance.is_negative() { "−" } (grouped(breakdown.balance.unsigned_abs()))
+            @if breakdown.balance.is_negative() { "−" } (thousands(breakdown.balance.unsigned_abs()))
         }
     }
 }

@@ -6,20 +6,20 @@ use std::sync::Arc;
 
 use maud::{Markup, html};
 use serde_json::{Map, Value};
-use tollkeeper_engine::billing::totals::seconds_of;
+use tollkeeper_engine::billing::totals::to_epoch_secs;
 use tollkeeper_engine::cold_sort::ColdSort;
 use tollkeeper_engine::time::{SECOND, UtcTime};
 use tollkeeper_frontends::http::response::HttpError;
 use tollkeeper_policy::{Handle, parse_time};
-use tollkeeper_service::observe::denial_spans::{DenialSpan, Denier, HOUR};
+use tollkeeper_service::observe::denial_spans::{DenialSpan, DenierKind, HOUR};
 
 use crate::bodies::{HistoryQuery, MissingNode, TotalRow};
-use crate::history::{DenialKind, Scope, find_denial_spans, find_sums, find_totals};
-use crate::words::grouped;
+use crate::history::{DenialKind, QueryScope, find_denial_spans, find_hourly_sums, find_totals};
+use crate::humanize::thousands;
 
-use super::charts::{Bar, bars};
-use super::parts::{figure, key_text, prose, time};
-use super::{Page, Visit};
+use super::charts::{Bar, bar_chart};
+use super::components::{key_text, render_message, stat_tile, time};
+use super::{PageRequest, PageResult};
 
 /// The most windows in a chart of totals, and the most such charts.
 const WINDOWS_MAX: usize = 35;
@@ -45,84 +45,90 @@ pub(super) struct Period {
     /// Its name in the query.
     pub(super) name: &'static str,
     /// Its name for people.
-    pub(super) words: &'static str,
+    pub(super) label: &'static str,
     bars: u32,
     hours_per_bar: u32,
 }
 
-const LAST_DAY: Period = Period { name: "day", words: "Last day", bars: 24, hours_per_bar: 1 };
-const TWO_WEEKS: Period = Period { name: "weeks", words: "Two weeks", bars: 56, hours_per_bar: 6 };
+const LAST_DAY: Period = Period { name: "day", label: "Last day", bars: 24, hours_per_bar: 1 };
+const TWO_WEEKS: Period = Period { name: "weeks", label: "Two weeks", bars: 56, hours_per_bar: 6 };
 
 pub(super) const PERIODS: [Period; 2] = [LAST_DAY, TWO_WEEKS];
 
-fn at(second: u32) -> Markup {
+fn time_markup(second: u32) -> Markup {
     time(UtcTime::from_nanos(u64::from(second) * SECOND))
 }
 
-fn second_of(text: &str) -> u32 {
-    parse_time(text).map_or(0, seconds_of)
+fn parse_unix_seconds(text: &str) -> u32 {
+    parse_time(text).map_or(0, to_epoch_secs)
 }
 
 /// The day in the middle of a window of a day, or the first day of a longer one, in any zone.
-fn day_of(second: u32) -> String {
-    crate::history::time_text(second.saturating_add(DAY / 2))
+fn format_day(second: u32) -> String {
+    crate::history::format_timestamp(second.saturating_add(DAY / 2))
         .chars()
         .take("YYYY-MM-DD".len())
         .collect()
 }
 
-fn signed(units: i64) -> String {
-    format!("{}{}", if units < 0 { "−" } else { "" }, grouped(units.unsigned_abs()))
+fn format_signed(units: i64) -> String {
+    format!("{}{}", if units < 0 { "−" } else { "" }, thousands(units.unsigned_abs()))
 }
 
 fn bar_title(row: &TotalRow) -> String {
-    let mut title =
-        format!("{}: {} {}", day_of(second_of(&row.from)), signed(row.units), row.meter);
+    let mut title = format!(
+        "{}: {} {}",
+        format_day(parse_unix_seconds(&row.from)),
+        format_signed(row.units),
+        row.meter
+    );
     if row.estimated > 0 {
-        title += &format!(", {} of them estimated", signed(row.estimated));
+        title += &format!(", {} of them estimated", format_signed(row.estimated));
     }
     title
 }
 
 /// The mark under the bar of a window: its day, or its month if bars are an average `step` apart.
-fn window_mark(opens_at: u32, length: u32, step: u32) -> Markup {
+fn window_label(opens_at: u32, length: u32, step: u32) -> Markup {
     if step == length {
-        return html! { (day_of(opens_at)) };
+        return html! { (format_day(opens_at)) };
     }
-    let middle = day_of(opens_at.saturating_add(step / 2));
+    let middle = format_day(opens_at.saturating_add(step / 2));
     html! { (middle[.."YYYY-MM".len()]) }
 }
 
 /// The last totals of one key as a chart. Windows without a total stay empty.
 fn totals_chart(rows: &[TotalRow]) -> Markup {
     let Some(last) = rows.last() else { return Markup::default() };
-    let opens_at = second_of(&last.from);
-    let length = second_of(&last.to).saturating_sub(opens_at).max(1);
+    let opens_at = parse_unix_seconds(&last.from);
+    let length = parse_unix_seconds(&last.to).saturating_sub(opens_at).max(1);
     let count = if length < 3 * DAY { WINDOWS_MAX } else { LONG_WINDOWS_MAX };
     // Months differ in length, so windows are counted back by the average one.
     let is_month = (27..33).contains(&(length / DAY));
     let step = if is_month { MONTH } else { length };
 
-    let mut shown: Vec<Bar> =
-        (0..count).map(|_| Bar { title: String::new(), parts: Vec::new() }).collect();
+    let mut chart_bars: Vec<Bar> =
+        (0..count).map(|_| Bar { title: String::new(), segments: Vec::new() }).collect();
     let mut sum = 0_i64;
     let mut estimated = 0_i64;
     let mut gaps = Vec::new();
     for row in rows {
-        let seconds_ago = opens_at.saturating_sub(second_of(&row.from));
+        let seconds_ago = opens_at.saturating_sub(parse_unix_seconds(&row.from));
         let ago = (seconds_ago.saturating_add(step / 2) / step) as usize;
-        let Some(bar) = count.checked_sub(ago + 1).map(|index| &mut shown[index]) else { continue };
+        let Some(bar) = count.checked_sub(ago + 1).map(|index| &mut chart_bars[index]) else {
+            continue;
+        };
         sum = sum.saturating_add(row.units);
         estimated = estimated.saturating_add(row.estimated);
         gaps.extend(&row.gaps);
 
         let class = if row.is_complete { "good" } else { "warn" };
         bar.title = bar_title(row);
-        bar.parts.push((class, row.units.max(0).unsigned_abs()));
+        bar.segments.push((class, row.units.max(0).unsigned_abs()));
     }
 
     let first = opens_at.saturating_sub(step.saturating_mul(count as u32 - 1));
-    let marks = [first, opens_at].map(|second| window_mark(second, length, step));
+    let axis_labels = [first, opens_at].map(|second| window_label(second, length, step));
     html! {
         section .card id={ "totals/" (last.limit) "/" (last.hash) } {
             div .heading {
@@ -130,12 +136,12 @@ fn totals_chart(rows: &[TotalRow]) -> Markup {
                     "Used of " span .name { (last.limit) }
                     @if last.key.len() > 1 { " " span .tag { (key_text(&last.key)) } }
                 }
-                span .muted { (signed(sum)) " " (last.meter) }
+                span .muted { (format_signed(sum)) " " (last.meter) }
             }
-            (bars(&format!("Totals of {}", last.limit), &shown, marks))
+            (bar_chart(&format!("Totals of {}", last.limit), &chart_bars, axis_labels))
             @if estimated > 0 {
                 p .muted {
-                    "Estimated: " (signed(estimated)) ", from reservations that nobody settled."
+                    "Estimated: " (format_signed(estimated)) ", from reservations that nobody settled."
                 }
             }
             p .muted hidden[gaps.is_empty()] {
@@ -147,7 +153,7 @@ fn totals_chart(rows: &[TotalRow]) -> Markup {
                     @for gap in gaps.iter().rev().take(ROWS_MAX) {
                         tr {
                             td .wide { span .name { (gap.cause) } }
-                            td { (at(second_of(&gap.from))) } td { (at(second_of(&gap.to))) }
+                            td { (time_markup(parse_unix_seconds(&gap.from))) } td { (time_markup(parse_unix_seconds(&gap.to))) }
                         }
                     }
                 }
@@ -161,19 +167,24 @@ fn totals_chart(rows: &[TotalRow]) -> Markup {
 
 /// The [`DenialSpan`]s of up to [`PAGES_MAX`] pages.
 #[derive(Default)]
-struct FoundSpans {
+struct SpanResults {
     denial_spans: Vec<DenialSpan>,
     has_more: bool,
     missing: Vec<MissingNode>,
 }
 
-impl FoundSpans {
-    async fn read(visit: &Visit<'_>, scope: &Scope, kind: DenialKind) -> Result<Self, HttpError> {
+impl SpanResults {
+    async fn query(
+        page_request: &PageRequest<'_>,
+        scope: &QueryScope,
+        kind: DenialKind,
+    ) -> Result<Self, HttpError> {
         let mut found = Self { has_more: true, ..Self::default() };
         let mut start = None;
         for _ in 0..PAGES_MAX {
             let (page, missing) =
-                find_denial_spans(visit.port.service.surveys(), scope, kind, start).await?;
+                find_denial_spans(page_request.port.service.cluster_query(), scope, kind, start)
+                    .await?;
             found.denial_spans.extend(page.denial_spans);
             found.missing = missing;
             found.has_more = page.next.is_some();
@@ -186,18 +197,18 @@ impl FoundSpans {
     }
 
     /// How many customers the limit with this name has denied, in words.
-    fn customers_of(&self, limit: &str) -> String {
+    fn customer_count_text(&self, limit: &str) -> String {
         let spans = self.denial_spans.iter().filter(|span| span.id.by == limit);
         let count = spans.map(|span| span.id.subject).collect::<BTreeSet<_>>().len();
-        format!("{}{}", if self.has_more { "over " } else { "" }, grouped(count as u64))
+        format!("{}{}", if self.has_more { "over " } else { "" }, thousands(count as u64))
     }
 }
 
-fn missing(nodes: &[MissingNode]) -> Markup {
+fn missing_nodes_warning(nodes: &[MissingNode]) -> Markup {
     html! {
         @for MissingNode { node, why } in nodes {
             p .notice.warn {
-                "The denials of node " (node) " are missing, because " (prose(why)) "."
+                "The denials of node " (node) " are missing, because " (render_message(why)) "."
             }
         }
     }
@@ -205,22 +216,22 @@ fn missing(nodes: &[MissingNode]) -> Markup {
 
 /// Sums of denials, apart by whether they were enforced.
 #[derive(Clone, Copy, Default)]
-struct Denials {
+struct DenialCounts {
     enforced: u64,
     shadow: u64,
 }
 
-impl Denials {
-    fn add(&mut self, denier: Denier, count: u64) {
-        let sum = if denier == Denier::Shadow { &mut self.shadow } else { &mut self.enforced };
+impl DenialCounts {
+    fn add(&mut self, denier: DenierKind, count: u64) {
+        let sum = if denier == DenierKind::Shadow { &mut self.shadow } else { &mut self.enforced };
         *sum = sum.saturating_add(count);
     }
 
     fn bar(self) -> Bar {
         let Self { enforced, shadow } = self;
         Bar {
-            title: format!("{} denied, {} in shadow mode", grouped(enforced), grouped(shadow)),
-            parts: vec![("bad", enforced), ("shadow", shadow)],
+            title: format!("{} denied, {} in shadow mode", thousands(enforced), thousands(shadow)),
+            segments: vec![("bad", enforced), ("shadow", shadow)],
         }
     }
 }
@@ -229,9 +240,9 @@ impl Denials {
 fn denials_chart(
     first: u32,
     period: Period,
-    denials: impl Iterator<Item = (u32, Denier, u64)>,
+    denials: impl Iterator<Item = (u32, DenierKind, u64)>,
 ) -> Markup {
-    let mut sums = vec![Denials::default(); period.bars as usize];
+    let mut sums = vec![DenialCounts::default(); period.bars as usize];
     for (hour, denier, count) in denials {
         if let Some(hours) = hour.checked_sub(first)
             && let Some(sum) = sums.get_mut((hours / period.hours_per_bar) as usize)
@@ -240,47 +251,56 @@ fn denials_chart(
         }
     }
 
-    let shown: Vec<Bar> = sums.into_iter().map(Denials::bar).collect();
-    bars("Denials", &shown, [at(first.saturating_mul(HOUR)), html! { "now" }])
+    let chart_bars: Vec<Bar> = sums.into_iter().map(DenialCounts::bar).collect();
+    bar_chart("Denials", &chart_bars, [time_markup(first.saturating_mul(HOUR)), html! { "now" }])
 }
 
-fn cause(denier: Denier, name: &str) -> Markup {
+fn cause(denier: DenierKind, name: &str) -> Markup {
     html! {
         span .name { (name) }
-        @if denier != Denier::Limit { " " span .tag { (denier.name()) } }
+        @if denier != DenierKind::Limit { " " span .tag { (denier.name()) } }
     }
 }
 
 /// The first hour of a chart that ends now.
-fn first_hour(visit: &Visit<'_>, Period { bars, hours_per_bar, .. }: Period) -> u32 {
-    let hour = seconds_of(visit.port.service.now().utc) / HOUR;
+fn first_hour(page_request: &PageRequest<'_>, Period { bars, hours_per_bar, .. }: Period) -> u32 {
+    let hour = to_epoch_secs(page_request.port.service.now().utc) / HOUR;
     let end_of_last_bar = hour - hour % hours_per_bar + hours_per_bar;
     end_of_last_bar.saturating_sub(bars * hours_per_bar)
 }
 
 /// A customer's totals, and their denials in two weeks.
-pub(super) async fn of_customer(
-    visit: &Visit<'_>,
+pub(super) async fn customer_history(
+    page_request: &PageRequest<'_>,
     api: &Handle,
     attributes: Map<String, Value>,
 ) -> Result<CustomerHistory, HttpError> {
     let query = HistoryQuery { api: api.api().to_owned(), attributes, ..HistoryQuery::default() };
-    let Ok(scope) = Scope::new(visit.port, visit.request, &query) else {
+    let Ok(scope) = QueryScope::new(page_request.port, page_request.request, &query) else {
         return Ok(CustomerHistory::default());
     };
 
-    let service = Arc::clone(&visit.port.service);
+    let service = Arc::clone(&page_request.port.service);
     let of_totals = scope.clone();
-    let totals =
-        visit.port.searching.run(move || find_totals(&service, &of_totals, None)).await??.totals;
-    let mut keys: Vec<_> =
-        totals.chunk_by(|one, next| (&one.limit, &one.hash) == (&next.limit, &next.hash)).collect();
+    let totals = page_request
+        .port
+        .search_queue
+        .run(move || find_totals(&service, &of_totals, None))
+        .await??
+        .totals;
+    let mut keys: Vec<_> = totals
+        .chunk_by(|previous, next| (&previous.limit, &previous.hash) == (&next.limit, &next.hash))
+        .collect();
     keys.cold_sort_by_key(|rows| (&rows[0].limit, &rows[0].hash));
 
-    let first = first_hour(visit, TWO_WEEKS);
-    let found =
-        FoundSpans::read(visit, &Scope { from: first * HOUR, ..scope }, DenialKind::Enforced).await;
-    let FoundSpans { mut denial_spans, has_more, missing: nodes } = found.unwrap_or_default();
+    let first = first_hour(page_request, TWO_WEEKS);
+    let found = SpanResults::query(
+        page_request,
+        &QueryScope { from: first * HOUR, ..scope },
+        DenialKind::Enforced,
+    )
+    .await;
+    let SpanResults { mut denial_spans, has_more, missing: nodes } = found.unwrap_or_default();
     denial_spans.cold_sort_by_key(|span| core::cmp::Reverse(span.last));
     let denials = denial_spans.iter().map(|span| (span.id.hour, span.id.denier, span.count));
 
@@ -290,15 +310,15 @@ pub(super) async fn of_customer(
         }
         section #episodes .card hidden[denial_spans.is_empty() && nodes.is_empty()] {
             h3 { "Denials in two weeks" }
-            (missing(&nodes))
+            (missing_nodes_warning(&nodes))
             (denials_chart(first, TWO_WEEKS, denials))
             table {
                 thead { tr { th .wide { "By" } th { "From" } th { "To" } th { "Denials" } } }
                 tbody { @for DenialSpan { id, last, count, .. } in denial_spans.iter().take(ROWS_MAX) { tr {
                     td .wide { (cause(id.denier, &id.by)) }
-                    td data-label="From" { (at(id.first)) }
-                    td data-label="To" { (at(*last)) }
-                    td data-label="Denials" { (grouped(*count)) }
+                    td data-label="From" { (time_markup(id.first)) }
+                    td data-label="To" { (time_markup(*last)) }
+                    td data-label="Denials" { (thousands(*count)) }
                 } } }
             }
             p .muted hidden[!has_more && denial_spans.len() <= ROWS_MAX] {
@@ -317,16 +337,20 @@ pub(super) struct CustomerHistory {
 }
 
 /// The denials of all customers in a period.
-pub(super) async fn of_all(visit: &Visit<'_>, period: Period) -> Page {
-    let first = first_hour(visit, period);
-    let loaded = visit.port.service.loaded_arc();
+pub(super) async fn denial_history(page_request: &PageRequest<'_>, period: Period) -> PageResult {
+    let first = first_hour(page_request, period);
+    let loaded = page_request.port.service.loaded_arc();
     let (mut sums, nodes) =
-        find_sums(visit.port.service.surveys(), first, period.hours_per_bar).await;
+        find_hourly_sums(page_request.port.service.cluster_query(), first, period.hours_per_bar)
+            .await;
     sums.retain(|sum| {
-        loaded.policy.handle_of(&sum.api, None).is_some_and(|api| visit.request.access.may_use(api))
+        loaded
+            .policy
+            .find_handle(&sum.api, None)
+            .is_some_and(|api| page_request.request.access.allows_api(api))
     });
 
-    let mut total = Denials::default();
+    let mut total = DenialCounts::default();
     let mut causes: BTreeMap<_, u64> = BTreeMap::new();
     for sum in &sums {
         total.add(sum.denier, sum.denials);
@@ -336,25 +360,28 @@ pub(super) async fn of_all(visit: &Visit<'_>, period: Period) -> Page {
     causes.cold_sort_by_key(|(_, denials)| core::cmp::Reverse(*denials));
     causes.truncate(ROWS_MAX);
 
-    let mut shadows: BTreeMap<&str, FoundSpans> = BTreeMap::new();
+    let mut shadows: BTreeMap<&str, SpanResults> = BTreeMap::new();
     for ((api, denier, _), _) in &causes {
-        if *denier == Denier::Shadow && !shadows.contains_key(api.as_str()) {
+        if *denier == DenierKind::Shadow && !shadows.contains_key(api.as_str()) {
             let query = HistoryQuery { api: (*api).clone(), ..HistoryQuery::default() };
-            let scope = Scope::new(visit.port, visit.request, &query)?;
-            let found =
-                FoundSpans::read(visit, &Scope { from: first * HOUR, ..scope }, DenialKind::Shadow)
-                    .await?;
+            let scope = QueryScope::new(page_request.port, page_request.request, &query)?;
+            let found = SpanResults::query(
+                page_request,
+                &QueryScope { from: first * HOUR, ..scope },
+                DenialKind::Shadow,
+            )
+            .await?;
             shadows.insert(api, found);
         }
     }
 
     let denials = sums.iter().map(|sum| (sum.hour, sum.denier, sum.denials));
     Ok(html! {
-        (missing(&nodes))
+        (missing_nodes_warning(&nodes))
         section .card {
             dl .figures {
-                (figure("bad", "Denied", &grouped(total.enforced), "requests"))
-                (figure("shadow", "Would be denied", &grouped(total.shadow), "in shadow mode"))
+                (stat_tile("bad", "Denied", &thousands(total.enforced), "requests"))
+                (stat_tile("shadow", "Would be denied", &thousands(total.shadow), "in shadow mode"))
             }
             (denials_chart(first, period, denials))
         }
@@ -363,10 +390,10 @@ pub(super) async fn of_all(visit: &Visit<'_>, period: Period) -> Page {
                 thead { tr { th .wide { "By" } th { "Requests" } th { "Customers in shadow" } } }
                 tbody { @for ((api, denier, by), denials) in &causes { tr {
                     td .wide { (cause(*denier, &format!("{api}.{by}"))) }
-                    td data-label="Requests" { (grouped(*denials)) }
+                    td data-label="Requests" { (thousands(*denials)) }
                     td data-label="Customers" {
                         @match shadows.get(api.as_str()) {
-                            Some(found) if *denier == Denier::Shadow => (found.customers_of(by)),
+                            Some(found) if *denier == DenierKind::Shadow => (found.customer_count_text(by)),
                             _ => "–",
                         }
                     }
@@ -374,7 +401,7 @@ pub(super) async fn of_all(visit: &Visit<'_>, period: Period) -> Page {
             }
         }
         p .muted {
-            (prose("`tollkeeper history denials` and `tollkeeper history shadow` list the customers."))
+            (render_message("`tollkeeper history denials` and `tollkeeper history shadow` list the customers."))
         }
     })
 }

@@ -1,37 +1,39 @@
 //! The list of limits, and the page of one limit.
 
 use maud::{Markup, html};
-use tollkeeper_policy::{Policy, Rights};
+use tollkeeper_policy::{Permissions, Policy};
 
 use crate::bodies::{LimitLoad, TopReport};
-use crate::redis::QUOTA;
-use crate::top::name_of;
-use crate::words::{grouped, rate};
+use crate::humanize::{rate, thousands};
+use crate::redis::QUOTA_PLACEHOLDER;
+use crate::top::qualified_limit_name;
 
-use super::amounts::{meter_of, quota_text};
-use super::liveness::Doubts;
-use super::parts::{figure, mode, offenders, overrides};
-use super::{Page, Visit, redis};
+use super::amounts::{find_meter, format_quota};
+use super::components::{mode_badge, offenders, overrides, stat_tile};
+use super::policy_coverage::CoverageWarnings;
+use super::{PageRequest, PageResult, redis};
 
 /// The most values of one setting. The policy's text has all.
 const VALUES_MAX: usize = 12;
 
-pub(super) async fn page(visit: &Visit<'_>, top: &TopReport) -> Page {
-    let page = match top.limits.first().filter(|_| !visit.query.limit.is_empty()) {
-        Some(limit) if limit.quota == QUOTA => return redis::project(visit, top, limit).await,
-        Some(limit) => one(visit, top, limit),
-        None => list(visit, top),
+pub(super) async fn page(page_request: &PageRequest<'_>, top: &TopReport) -> PageResult {
+    let page = match top.limits.first().filter(|_| !page_request.query.limit.is_empty()) {
+        Some(limit) if limit.quota == QUOTA_PLACEHOLDER => {
+            return redis::project_page(page_request, top, limit).await;
+        }
+        Some(limit) => detail_page(page_request, top, limit),
+        None => list(page_request, top),
     };
-    let never_applied = Doubts::collect(visit).await.for_limits(visit);
+    let never_applied = CoverageWarnings::collect(page_request).await.for_limits(page_request);
     Ok(html! { (page) (never_applied) })
 }
 
-fn list(visit: &Visit<'_>, top: &TopReport) -> Markup {
-    let policy = &visit.port.service.loaded().policy;
+fn list(page_request: &PageRequest<'_>, top: &TopReport) -> Markup {
+    let policy = &page_request.port.service.loaded().policy;
     html! {
         div .heading {
             h1 { "Limits" }
-            input #filter type="search" name="filter" value=(visit.query.filter)
+            input #filter type="search" name="filter" value=(page_request.query.filter)
                 placeholder="Filter by name" aria-label="Filter by name" autocapitalize="off";
         }
         section .card {
@@ -48,7 +50,7 @@ fn list(visit: &Visit<'_>, top: &TopReport) -> Markup {
             "Headroom is what the fullest key had left in the last minute."
             @if top.limits_total > top.limits.len() {
                 " These are the busiest " (top.limits.len()) " of "
-                (grouped(top.limits_total as u64)) " limits."
+                (thousands(top.limits_total as u64)) " limits."
             }
         }
     }
@@ -59,42 +61,43 @@ fn row(limit: &LimitLoad, policy: &Policy) -> Markup {
     html! {
         tr {
             td .wide {
-                a .name href={ "#limits?limit=" (limit.name) } { (limit.name) } (mode(&limit.mode))
-                p .muted { (quota_text(&limit.quota, meter_of(policy, &limit.name))) }
+                a .name href={ "#limits?limit=" (limit.name) } { (limit.name) } (mode_badge(&limit.mode))
+                p .muted { (format_quota(&limit.quota, find_meter(policy, &limit.name))) }
             }
             td data-label="Allowed/s" { (rate(rates.allowed)) }
             td .bad.text[rates.denied > 0.0] data-label="Denied/s" { (rate(rates.denied)) }
-            td data-label="Headroom" { (limit.headroom()) }
-            td data-label="Counters" { (grouped(limit.keys)) }
+            td data-label="Headroom" { (limit.headroom_text()) }
+            td data-label="Counters" { (thousands(limit.keys)) }
         }
     }
 }
 
-fn one(visit: &Visit<'_>, top: &TopReport, shown: &LimitLoad) -> Markup {
-    let policy = &visit.port.service.loaded().policy;
-    let Some((api, limit)) =
-        policy.api_limits().find(|(api, limit)| name_of(api, limit) == shown.name)
+fn detail_page(page_request: &PageRequest<'_>, top: &TopReport, limit_load: &LimitLoad) -> Markup {
+    let policy = &page_request.port.service.loaded().policy;
+    let Some((api, limit)) = policy
+        .api_limits()
+        .find(|(api, limit)| qualified_limit_name(api, limit) == limit_load.name)
     else {
-        return list(visit, top);
+        return list(page_request, top);
     };
 
     let names = ["*", &limit.name, &limit.qualified_name()];
     // Conditions and tables may name customers.
-    let settings = match visit.may(Rights::ADMIN) {
+    let settings = match page_request.has_permissions(Permissions::ADMIN) {
         true => policy.settings_of(api, &limit.name),
         false => vec![(limit.kind().name(), vec![limit.quota_range()])],
     };
-    let meter = meter_of(policy, &shown.name);
-    let denied = if shown.mode == "shadow" { "Would deny" } else { "Denied" };
+    let meter = find_meter(policy, &limit_load.name);
+    let denied = if limit_load.mode == "shadow" { "Would deny" } else { "Denied" };
     let for_all = names.map(|name| tollkeeper_policy::override_id(api.api(), name, None));
 
     html! {
-        h1 { (shown.name) (mode(&shown.mode)) }
+        h1 { (limit_load.name) (mode_badge(&limit_load.mode)) }
         section .card {
             dl .figures {
-                (figure("good", "Allowed", &rate(shown.load.rates.allowed), "/s"))
-                (figure("bad", denied, &rate(shown.load.rates.denied), "/s"))
-                (figure("plain", "Headroom", &shown.headroom(), ""))
+                (stat_tile("good", "Allowed", &rate(limit_load.load.rates.allowed), "/s"))
+                (stat_tile("bad", denied, &rate(limit_load.load.rates.denied), "/s"))
+                (stat_tile("plain", "Headroom", &limit_load.headroom_text(), ""))
             }
             dl .settings {
                 @for (name, values) in settings {
@@ -103,7 +106,7 @@ fn one(visit: &Visit<'_>, top: &TopReport, shown: &LimitLoad) -> Markup {
                         @for value in values.iter().take(VALUES_MAX) {
                             div {
                                 @if name == limit.kind().name() {
-                                    (quota_text(value, meter))
+                                    (format_quota(value, meter))
                                 } @else {
                                     (value)
                                 }
@@ -111,14 +114,14 @@ fn one(visit: &Visit<'_>, top: &TopReport, shown: &LimitLoad) -> Markup {
                         }
                         @if values.len() > VALUES_MAX {
                             a href="#policy" {
-                                (grouped((values.len() - VALUES_MAX) as u64)) " more"
+                                (thousands((values.len() - VALUES_MAX) as u64)) " more"
                             }
                         }
                     }
                 }
             }
         }
-        (offenders(visit, top, usize::MAX))
-        (overrides(visit, &for_all, &|set| set.api == api.api() && names.contains(&&*set.limit)))
+        (offenders(page_request, top, usize::MAX))
+        (overrides(page_request, &for_all, &|set| set.api == api.api() && names.contains(&&*set.limit)))
     }
 }

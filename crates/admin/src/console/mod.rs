@@ -8,18 +8,18 @@
 
 mod overview;
 
-mod answers;
+mod decisions;
 
 mod limits;
-mod liveness;
+mod policy_coverage;
 
 mod subject;
 
 mod counter;
 
+mod presence;
 mod search;
 mod suggestions;
-mod traces;
 
 mod verdict;
 
@@ -35,7 +35,7 @@ mod policy;
 
 mod cluster;
 
-mod parts;
+mod components;
 
 mod charts;
 
@@ -45,15 +45,15 @@ use serde::Deserialize;
 use tollkeeper_frontends::http::json::excerpt;
 use tollkeeper_frontends::http::request::HttpRequest;
 use tollkeeper_frontends::http::response::{HttpError, HttpResponse, HttpResult, respond};
-use tollkeeper_policy::{Rights, printable, printable_lines};
+use tollkeeper_policy::{Permissions, printable, printable_lines};
 use tollkeeper_service::observe::activity::Lookback;
 
 use super::AdminPort;
 use super::bodies::{TopQuery, TopReport};
-use super::input::{deserialize, wrong};
+use super::input::{deserialize, invalid_request};
 
-pub use charts::{Bar, bars};
-pub use parts::{figure, prose};
+pub use charts::{Bar, bar_chart};
+pub use components::{render_message, stat_tile};
 pub(super) use policy::compare;
 
 /// The style sheet.
@@ -89,43 +89,43 @@ struct Query {
 }
 
 /// One request for a page.
-struct Visit<'a> {
+struct PageRequest<'a> {
     port: &'a AdminPort,
     request: &'a HttpRequest,
     query: Query,
 }
 
-type Page = Result<Markup, HttpError>;
+type PageResult = Result<Markup, HttpError>;
 
-impl Visit<'_> {
+impl PageRequest<'_> {
     async fn top(&self) -> Result<TopReport, HttpError> {
         let Query { span, limit, filter, .. } = &self.query;
         let query = TopQuery { span: *span, limit: limit.clone(), filter: filter.clone() };
         TopReport::new(self.port, self.request, &query).await
     }
 
-    fn may(&self, rights: Rights) -> bool {
-        self.request.access.may(rights)
+    fn has_permissions(&self, permissions: Permissions) -> bool {
+        self.request.access.has_permission(permissions)
     }
 }
 
 pub(super) async fn page(port: &AdminPort, request: HttpRequest) -> HttpResult {
-    let visit = Visit { port, request: &request, query: deserialize(&request)? };
-    let page = match &*visit.query.page {
-        "overview" => overview::page(&visit, &visit.top().await?).await?,
-        "limits" => limits::page(&visit, &visit.top().await?).await?,
-        "subject" => subject::page(&visit).await?,
-        "suggestions" => suggestions::list(&visit).await?,
-        "keys" => account::asked_keys(&visit).await?,
-        "policy" => return policy::page(&visit).await,
-        "explain" => policy::explain(&visit)?,
-        "cluster" => cluster::page(&visit, &visit.top().await?),
-        other => return Err(wrong(format!("there is no page `{}`", excerpt(other)))),
+    let page_request = PageRequest { port, request: &request, query: deserialize(&request)? };
+    let page = match &*page_request.query.page {
+        "overview" => overview::page(&page_request, &page_request.top().await?).await?,
+        "limits" => limits::page(&page_request, &page_request.top().await?).await?,
+        "subject" => subject::page(&page_request).await?,
+        "suggestions" => suggestions::list(&page_request).await?,
+        "keys" => account::show_keys(&page_request).await?,
+        "policy" => return policy::page(&page_request).await,
+        "explain" => policy::explain(&page_request)?,
+        "cluster" => cluster::page(&page_request, &page_request.top().await?),
+        other => return Err(invalid_request(format!("there is no page `{}`", excerpt(other)))),
     };
     Ok(respond_html(page))
 }
 
-pub(super) async fn frame(_: &AdminPort, _: HttpRequest) -> HttpResult {
+pub(super) async fn index_page(_: &AdminPort, _: HttpRequest) -> HttpResult {
     Ok(respond_html(html! {
         (DOCTYPE)
         html lang="en" {
@@ -162,7 +162,7 @@ pub(super) async fn frame(_: &AdminPort, _: HttpRequest) -> HttpResult {
                     form .stack {
                         h2 #sign-in { "Sign in" }
                         p .muted {
-                            (parts::prose("Looking needs the right `peek`, changing needs `admin`. This tab keeps the token until you close it."))
+                            (components::render_message("Looking needs the right `peek`, changing needs `admin`. This tab keeps the token until you close it."))
                         }
                         label { "Token" input type="password" name="token" required; }
                         div .row {

@@ -4,13 +4,13 @@ use maud::{Markup, html};
 use tollkeeper_service::observe::activity::Rates;
 
 use crate::bodies::TopReport;
-use crate::words::{grouped, rate};
+use crate::humanize::{rate, thousands};
 
-use super::charts::round_up;
+use super::charts::round_axis_max;
+use super::components::{offenders, overrides, problem_list, share_stats, stat_tile};
 use super::history::{self, PERIODS, Period};
-use super::liveness::Doubts;
-use super::parts::{figure, memory, offenders, overrides, trouble};
-use super::{Page, Visit, answers};
+use super::policy_coverage::CoverageWarnings;
+use super::{PageRequest, PageResult, decisions};
 
 /// The most offenders in each list. The page of a limit shows more.
 const OFFENDERS_MAX: usize = 6;
@@ -18,55 +18,59 @@ const OFFENDERS_MAX: usize = 6;
 /// The chart spans a multiple of this many seconds. So it grows in steps after a node starts.
 const STEP_SECONDS: usize = 30;
 
-pub(super) async fn page(visit: &Visit<'_>, top: &TopReport) -> Page {
-    let period = PERIODS.into_iter().find(|period| period.name == visit.query.period);
+pub(super) async fn page(page_request: &PageRequest<'_>, top: &TopReport) -> PageResult {
+    let period = PERIODS.into_iter().find(|period| period.name == page_request.query.period);
     Ok(html! {
         div .heading {
             h1 { "Overview" }
             div .choice role="group" aria-label="Period" {
                 button name="period" value="now" aria-pressed=(period.is_none()) { "Now" }
-                @for Period { name, words, .. } in PERIODS {
-                    button name="period" value=(name) aria-pressed=(name == visit.query.period) {
+                @for Period { name, label: words, .. } in PERIODS {
+                    button name="period" value=(name) aria-pressed=(name == page_request.query.period) {
                         (words)
                     }
                 }
             }
         }
-        (trouble(top))
+        (problem_list(top))
         @match period {
-            Some(period) => (history::of_all(visit, period).await?),
-            None => (present(visit, top, &Doubts::collect(visit).await)),
+            Some(period) => (history::denial_history(page_request, period).await?),
+            None => (current_activity(page_request, top, &CoverageWarnings::collect(page_request).await)),
         }
     })
 }
 
-fn present(visit: &Visit<'_>, top: &TopReport, doubts: &Doubts) -> Markup {
+fn current_activity(
+    page_request: &PageRequest<'_>,
+    top: &TopReport,
+    warnings: &CoverageWarnings,
+) -> Markup {
     html! {
         section .card {
             dl .figures {
-                (figure("good", "Allowed", &rate(top.rates.allowed), "/s"))
-                (figure("bad", "Denied", &rate(top.rates.denied), "/s"))
-                (figure("warn", "Undecided", &rate(top.rates.undecided), "/s"))
+                (stat_tile("good", "Allowed", &rate(top.rates.allowed), "/s"))
+                (stat_tile("bad", "Denied", &rate(top.rates.denied), "/s"))
+                (stat_tile("warn", "Undecided", &rate(top.rates.undecided), "/s"))
             }
             (chart(&top.history))
         }
-        @if let Some(report) = &top.answers { (answers::cards(report)) }
-        (memory(top))
-        (offenders(visit, top, OFFENDERS_MAX))
-        (overrides(visit, &[], &|_| true))
-        (doubts.for_overview())
+        @if let Some(report) = &top.answers { (decisions::cards(report)) }
+        (share_stats(top))
+        (offenders(page_request, top, OFFENDERS_MAX))
+        (overrides(page_request, &[], &|_| true))
+        (warnings.for_overview())
     }
 }
 
 /// Checks a second, as a stacked chart of the outcomes.
 fn chart(history: &[Rates]) -> Markup {
     let seconds = history.len().max(1).next_multiple_of(STEP_SECONDS);
-    let top = round_up(history.iter().map(|rates| rates.total()).fold(0.0, f32::max));
+    let top = round_axis_max(history.iter().map(|rates| rates.total()).fold(0.0, f32::max));
     let area = |height| area_path(history, height, seconds, top);
 
     html! {
         div .chart {
-            div .y { @for mark in [top, top / 2, 0] { span { (grouped(mark)) } } }
+            div .y { @for mark in [top, top / 2, 0] { span { (thousands(mark)) } } }
             svg viewBox={ "0 0 " (seconds) " 100" } preserveAspectRatio="none" role="img"
                 aria-label={ "Checks a second in the last " (seconds) " seconds" } {
                 path .grid d={ "M0 0H" (seconds) "M0 50H" (seconds) "M0 100H" (seconds) } {}

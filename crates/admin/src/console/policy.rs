@@ -10,25 +10,25 @@ use tollkeeper_frontends::http::check_request::CheckRequest;
 use tollkeeper_frontends::http::json::Fields;
 use tollkeeper_frontends::http::request::HttpRequest;
 use tollkeeper_frontends::http::response::HttpResult;
-use tollkeeper_policy::{ChangeSort, Policy, Rights, Source, diff, version_text};
+use tollkeeper_policy::{ChangeKind, Permissions, Policy, Source, diff, version_text};
 use tollkeeper_service::LoadedPolicy;
 
 use crate::AdminPort;
-use crate::explain::explanation;
-use crate::input::fields;
+use crate::explain::explain_check;
+use crate::input::parse_fields;
 
-use super::amounts::amount;
-use super::parts::{attributes, mode, prose, time};
-use super::verdict::{chain, wait};
-use super::{Page, Visit, respond_html};
+use super::amounts::format_amount;
+use super::components::{mode_badge, parse_attributes, render_message, time};
+use super::verdict::{chain_summary, retry_hint};
+use super::{PageRequest, PageResult, respond_html};
 
 /// A seed only places keys in the table, and a pasted policy is compared but never put in force.
-const ANY_SEED: Seed = Seed::new([0; 16]);
+const DUMMY_SEED: Seed = Seed::new([0; 16]);
 
-pub(super) async fn page(visit: &Visit<'_>) -> HttpResult {
-    let loaded = visit.port.service.loaded_arc();
-    let access = Arc::clone(&visit.request.access);
-    let worker = &visit.port.reporting;
+pub(super) async fn page(page_request: &PageRequest<'_>) -> HttpResult {
+    let loaded = page_request.port.service.loaded_arc();
+    let access = Arc::clone(&page_request.request.access);
+    let worker = &page_request.port.report_queue;
     worker.run(move || respond_html(content(&loaded, &access))).await
 }
 
@@ -51,7 +51,7 @@ fn content(loaded: &LoadedPolicy, access: &Access) -> Markup {
                 label .short {
                     "API"
                     select name="api" {
-                        @for api in apis.filter(|api| access.may_use(api)) {
+                        @for api in apis.filter(|api| access.allows_api(api)) {
                             option { (api.api()) }
                         }
                     }
@@ -68,7 +68,7 @@ fn content(loaded: &LoadedPolicy, access: &Access) -> Markup {
             }
             output .stack {}
         }
-        @if access.may(Rights::ADMIN) {
+        @if access.has_permission(Permissions::ADMIN) {
             @for (name, text) in sources {
                 section .card.stack {
                     h3 title=(name) { "In force: " (name.rsplit('/').next().unwrap_or_default()) }
@@ -92,15 +92,15 @@ fn content(loaded: &LoadedPolicy, access: &Access) -> Markup {
             }
         } @else {
             p .card.empty {
-                (prose("A policy may name customers, so reading it needs the right `admin`."))
+                (render_message("A policy may name customers, so reading it needs the right `admin`."))
             }
         }
     }
 }
 
 /// The answer to the form "Try a request".
-pub(super) fn explain(visit: &Visit<'_>) -> Page {
-    let query = &visit.query;
+pub(super) fn explain(page_request: &PageRequest<'_>) -> PageResult {
+    let query = &page_request.query;
     let target = match query.request.trim().split_once(' ') {
         Some((method, path)) => vec![("method", method), ("path", path.trim())],
         None if query.request.contains('/') => {
@@ -112,9 +112,13 @@ pub(super) fn explain(visit: &Visit<'_>) -> Page {
     let pairs = target.into_iter().chain([("api", &*query.api)]);
     let mut body: Map<String, Value> =
         pairs.map(|(name, value)| (name.into(), value.into())).collect();
-    body.insert("attributes".to_owned(), attributes(&query.who).into());
+    body.insert("attributes".to_owned(), parse_attributes(&query.who).into());
 
-    let report = explanation(visit.port, visit.request, &CheckRequest::from_fields(Fields(body))?)?;
+    let report = explain_check(
+        page_request.port,
+        page_request.request,
+        &CheckRequest::from_fields(Fields(body))?,
+    )?;
     let is_allowed = report.decision.as_deref() == Some("allow");
     let binding_limit = report.limits.iter().find(|limit| limit.binds);
     // There is no decision if, for example, the engine refuses the charges of the request.
@@ -128,14 +132,14 @@ pub(super) fn explain(visit: &Visit<'_>) -> Page {
                 strong { "It would pass." } " Nothing was charged."
             } @else if let Some(limit) = deciding_limit {
                 strong { "Denied by " (limit.limit) "." }
-                " " (wait(visit, limit)) (chain(&report.limits, limit))
+                " " (retry_hint(page_request, limit)) (chain_summary(&report.limits, limit))
             } @else {
                 strong { "It would get no decision." }
             }
         }
         // The rest begins with its own punctuation: ": …" or ", if it were allowed: …".
-        @if let Some(rest_of_sentence) = report.in_cluster() {
-            p .muted { "In a cluster" (prose(&rest_of_sentence)) "." }
+        @if let Some(rest_of_sentence) = report.cluster_path_text() {
+            p .muted { "In a cluster" (render_message(&rest_of_sentence)) "." }
         }
         table {
             thead { tr { th .wide { "Limit" } th { "Cost" } th { "Used" } th { "Left" } } }
@@ -143,12 +147,12 @@ pub(super) fn explain(visit: &Visit<'_>) -> Page {
                 @for limit in &report.limits {
                     tr .muted[!limit.applies && !limit.binds] {
                         td .wide {
-                            span .name { (limit.limit) } (mode(&limit.mode)) " " (prose(&limit.why))
+                            span .name { (limit.limit) } (mode_badge(&limit.mode)) " " (render_message(&limit.why))
                         }
                         @for (name, units) in [("Cost", limit.cost), ("Used", limit.used), ("Left", limit.remaining)] {
                             td data-label=(name) {
                                 @if limit.applies {
-                                    (units.map_or("–".to_owned(), |units| amount(units, limit)))
+                                    (units.map_or("–".to_owned(), |units| format_amount(units, limit)))
                                 }
                             }
                         }
@@ -161,19 +165,19 @@ pub(super) fn explain(visit: &Visit<'_>) -> Page {
 
 /// The answer to the form "Compare with another policy".
 pub(crate) async fn compare(port: &AdminPort, request: HttpRequest) -> HttpResult {
-    let mut form = fields(&request, &["file", "text"])?;
-    let file = form.take_needed_text("file")?;
-    let text = form.take_needed_text("text")?;
+    let mut form = parse_fields(&request, &["file", "text"])?;
+    let file = form.take_required_text("file")?;
+    let text = form.take_required_text("text")?;
     let old = Arc::clone(&port.service.loaded().policy);
-    let compare = move || respond_html(changes(&old, Source { name: &file, text: &text }));
-    let worker = &port.compiling;
+    let compare = move || respond_html(render_diff(&old, Source { name: &file, text: &text }));
+    let worker = &port.compile_queue;
     worker.run(compare).await
 }
 
-fn changes(old: &Policy, new: Source<'_>) -> Markup {
+fn render_diff(old: &Policy, new: Source<'_>) -> Markup {
     let others = old.sources().iter().filter(|(name, _)| name != new.name);
     let sources: Vec<_> = others.map(|(name, text)| Source { name, text }).chain([new]).collect();
-    let changes = match Policy::compile(&sources, &ANY_SEED) {
+    let changes = match Policy::compile(&sources, &DUMMY_SEED) {
         Ok(new) => diff(old, &new),
         Err(errors) => {
             return html! { p .notice.bad { "This policy has errors." } pre { (errors) } };
@@ -184,12 +188,12 @@ fn changes(old: &Policy, new: Source<'_>) -> Markup {
         @if changes.is_empty() { p .notice.good { "Callers would notice no difference." } }
         @for change in &changes {
             div {
-                @match change.sort {
-                    ChangeSort::Added => span .tag.good { "new" },
-                    ChangeSort::Removed => span .tag.bad { "removed" },
-                    ChangeSort::Changed => span .tag.warn { "changed" },
+                @match change.kind {
+                    ChangeKind::Added => span .tag.good { "new" },
+                    ChangeKind::Removed => span .tag.bad { "removed" },
+                    ChangeKind::Changed => span .tag.warn { "changed" },
                 }
-                " " strong { (change.api) ": " (change.what) " " (change.name) }
+                " " strong { (change.api) ": " (change.section) " " (change.name) }
                 @for detail in &change.details { p { (detail) } }
                 @if let Some(counters) = &change.counters { p .muted { (counters) } }
             }

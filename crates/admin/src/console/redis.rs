@@ -3,40 +3,50 @@
 use maud::html;
 
 use crate::bodies::{LimitLoad, TopReport};
+use crate::humanize::{duration, rate, thousands};
 use crate::redis::{API, KEYS_MAX, usage};
-use crate::words::{duration, grouped, rate};
 
-use super::parts::{attributes, figure, offenders};
-use super::{Page, Visit};
+use super::components::{offenders, parse_attributes, stat_tile};
+use super::{PageRequest, PageResult};
 
-pub(super) async fn project(visit: &Visit<'_>, top: &TopReport, shown: &LimitLoad) -> Page {
-    let keys = keys(visit, &shown.name.replacen(&format!("{API}."), "project=", 1)).await?;
+pub(super) async fn project_page(
+    page_request: &PageRequest<'_>,
+    top: &TopReport,
+    limit_load: &LimitLoad,
+) -> PageResult {
+    let keys =
+        render_keys(page_request, &limit_load.name.replacen(&format!("{API}."), "project=", 1))
+            .await?;
     Ok(html! {
-        h1 { (shown.name) }
+        h1 { (limit_load.name) }
         section .card {
             dl .figures {
-                (figure("good", "Allowed", &rate(shown.load.rates.allowed), "/s"))
-                (figure("bad", "Denied", &rate(shown.load.rates.denied), "/s"))
-                (figure("plain", "Keys", &grouped(shown.keys), ""))
+                (stat_tile("good", "Allowed", &rate(limit_load.load.rates.allowed), "/s"))
+                (stat_tile("bad", "Denied", &rate(limit_load.load.rates.denied), "/s"))
+                (stat_tile("plain", "Keys", &thousands(limit_load.keys), ""))
             }
             p .muted {
                 "If a limiter does not send its quota, all its requests count as allowed here."
             }
         }
         (keys)
-        (offenders(visit, top, usize::MAX))
+        (offenders(page_request, top, usize::MAX))
     })
 }
 
-pub(super) async fn subject(visit: &Visit<'_>) -> Page {
-    let who = visit.query.who.trim();
-    let keys =
-        keys(visit, &format!("{}{who}", if who.contains('=') { "" } else { "key=" })).await?;
-    Ok(html! { h1 { (who) } (keys) })
+pub(super) async fn subject_page(page_request: &PageRequest<'_>) -> PageResult {
+    let search_text = page_request.query.who.trim();
+    let keys = render_keys(
+        page_request,
+        &format!("{}{search_text}", if search_text.contains('=') { "" } else { "key=" }),
+    )
+    .await?;
+    Ok(html! { h1 { (search_text) } (keys) })
 }
 
-async fn keys(visit: &Visit<'_>, typed: &str) -> Page {
-    let keys = usage(visit.port, visit.request, &attributes(typed)).await?.limits;
+async fn render_keys(page_request: &PageRequest<'_>, typed: &str) -> PageResult {
+    let keys =
+        usage(page_request.port, page_request.request, &parse_attributes(typed)).await?.limits;
     Ok(html! {
         section #keys .card {
             table {
@@ -50,10 +60,10 @@ async fn keys(visit: &Visit<'_>, typed: &str) -> Page {
                                         (name.as_str().unwrap_or_default())
                                     }
                                 }
-                                @if visit.query.limit.is_empty() { p .muted { (key.limit) } }
+                                @if page_request.query.limit.is_empty() { p .muted { (key.limit) } }
                             }
-                            td data-label="Used" { (grouped(key.used.unwrap_or_default())) }
-                            td data-label="Quota" { (key.of.map_or("unknown".to_owned(), grouped)) }
+                            td data-label="Used" { (thousands(key.used.unwrap_or_default())) }
+                            td data-label="Quota" { (key.of.map_or("unknown".to_owned(), thousands)) }
                             td data-label="Expires in" {
                                 (key.full_ns.map_or("never".to_owned(), duration))
                             }

@@ -13,17 +13,18 @@ use tollkeeper_service::{LoadedPolicy, Service};
 
 use crate::bodies::{LimitState, OffenderRow, UsageReport};
 use crate::redis;
-use crate::top::visible;
+use crate::top::redact_subject;
 use crate::usage::usage_report;
 
+use super::components::{key_text, offender, overrides, render_message};
 use super::counter::{forms, stats};
-use super::parts::{key_text, offender, overrides, prose};
+use super::presence::Presence;
 use super::search::{
-    Guess, Signs, certain_denials, has_accounts, main_attribute, readings, search, subject_fields,
+    Activity, Candidate, has_accounts, interpret_query, min_denials, primary_attribute, search,
+    subject_fields,
 };
-use super::traces::Traces;
-use super::verdict::{Unchecked, unchecked, verdict};
-use super::{Page, Visit, account, credits, history, suggestions};
+use super::verdict::{UncheckedLimit, unchecked_limits, verdict};
+use super::{PageRequest, PageResult, account, credits, history, suggestions};
 
 /// The most APIs that the help lists, and the most links in other lists.
 const APIS_MAX: usize = 12;
@@ -34,26 +35,30 @@ const HASHES_MAX: usize = 4;
 /// The most counters on the page.
 const COUNTERS_MAX: usize = 50;
 
-pub(super) async fn page(visit: &Visit<'_>) -> Page {
-    if visit.query.api == redis::API && redis::is_visible(visit.port, visit.request) {
-        return super::redis::subject(visit).await;
+pub(super) async fn page(page_request: &PageRequest<'_>) -> PageResult {
+    if page_request.query.api == redis::API
+        && redis::is_visible(page_request.port, page_request.request)
+    {
+        return super::redis::subject_page(page_request).await;
     }
 
-    let loaded = visit.port.service.loaded_arc();
+    let loaded = page_request.port.service.loaded_arc();
     let apis = loaded.policy.handles().iter().filter(|handle| handle.class().is_none());
-    let apis: Vec<_> = apis.filter(|api| visit.request.access.may_use(api)).collect();
-    let who = visit.query.who.trim();
-    let named = apis.iter().copied().find(|api| api.api() == visit.query.api);
-    let Some(first) = apis.first().copied().filter(|_| !who.is_empty()) else {
+    let apis: Vec<_> = apis.filter(|api| page_request.request.access.allows_api(api)).collect();
+    let search_text = page_request.query.who.trim();
+    let named = apis.iter().copied().find(|api| api.api() == page_request.query.api);
+    let Some(first) = apis.first().copied().filter(|_| !search_text.is_empty()) else {
         return Ok(help(&apis));
     };
 
-    let mut others = search(visit, &loaded, &apis, who).await?;
-    let best = others.iter().position(|guess| named.is_none_or(|api| api.api() == guess.api.api()));
-    let guess = best.map(|at| others.remove(at)).unwrap_or_else(|| {
+    let mut others = search(page_request, &loaded, &apis, search_text).await?;
+    let best = others
+        .iter()
+        .position(|candidate| named.is_none_or(|api| api.api() == candidate.api.api()));
+    let candidate = best.map(|at| others.remove(at)).unwrap_or_else(|| {
         let api = named.unwrap_or(first);
-        let typed = readings(api, who).into_iter().next().unwrap_or_default();
-        Guess { api, typed, signs: Signs::default(), offenders: Vec::new() }
+        let attributes = interpret_query(api, search_text).into_iter().next().unwrap_or_default();
+        Candidate { api, attributes, activity: Activity::default(), offenders: Vec::new() }
     });
 
     let choice = html! {
@@ -62,38 +67,39 @@ pub(super) async fn page(visit: &Visit<'_>) -> Page {
             // hands.
             select name="api" aria-label="API" data-keep {
                 @for other in &apis {
-                    option selected[other.api() == guess.api.api()] { (other.api()) }
+                    option selected[other.api() == candidate.api.api()] { (other.api()) }
                 }
             }
         }
     };
 
-    match found(visit, &loaded, guess, &others, &choice).await {
+    match candidate_page(page_request, &loaded, candidate, &others, &choice).await {
         // The operator may have meant another API.
         Err(error) if error.report.code == "BAD_ATTRIBUTE" => Ok(html! {
-            div .heading { h1 { (who) } (choice) }
-            p .notice.bad { (prose(&error.report.message)) "." }
-            (elsewhere(&others))
+            div .heading { h1 { (search_text) } (choice) }
+            p .notice.bad { (render_message(&error.report.message)) "." }
+            (other_matches(&others))
         }),
         page => page,
     }
 }
 
 /// The address of a subject's page.
-fn address_of(api: &Handle, who: &str) -> String {
-    let who = percent_encoding::utf8_percent_encode(who, percent_encoding::NON_ALPHANUMERIC);
-    format!("#subject?api={}&who={who}", api.api())
+fn subject_url(api: &Handle, search_text: &str) -> String {
+    let search_text =
+        percent_encoding::utf8_percent_encode(search_text, percent_encoding::NON_ALPHANUMERIC);
+    format!("#subject?api={}&who={search_text}", api.api())
 }
 
 /// Leads to the other APIs and attributes under which the customer is denied.
-fn elsewhere(others: &[Guess<'_>]) -> Markup {
-    let others: Vec<_> = others.iter().filter(|other| other.signs.has_denials()).collect();
+fn other_matches(others: &[Candidate<'_>]) -> Markup {
+    let others: Vec<_> = others.iter().filter(|other| other.activity.has_denials()).collect();
     html! {
         p #elsewhere .notice.warn hidden[others.is_empty()] {
             strong { "Denied elsewhere:" }
-            @for (index, Guess { api, typed, .. }) in others.iter().take(APIS_MAX).enumerate() {
+            @for (index, Candidate { api, attributes, .. }) in others.iter().take(APIS_MAX).enumerate() {
                 @if index > 0 { "," } " "
-                a href=(address_of(api, &key_text(typed))) { (key_text(typed)) " in " (api.api()) }
+                a href=(subject_url(api, &key_text(attributes))) { (key_text(attributes)) " in " (api.api()) }
             }
         }
     }
@@ -114,7 +120,7 @@ fn help(apis: &[&Handle]) -> Markup {
             }
             dl .settings {
                 @for api in apis.iter().take(APIS_MAX) {
-                    dt { (api.api()) } dd { (main_attribute(api)) "=…" }
+                    dt { (api.api()) } dd { (primary_attribute(api)) "=…" }
                 }
             }
         }
@@ -123,36 +129,36 @@ fn help(apis: &[&Handle]) -> Markup {
 
 /// What the lists of offenders know of a subject.
 #[derive(Default)]
-struct Listed {
+struct OffenderMatches {
     hashes: Vec<String>,
-    seen: Vec<Subject>,
+    subjects: Vec<Subject>,
     denials: Vec<Offender>,
 }
 
-impl Listed {
+impl OffenderMatches {
     async fn find(
         service: &Service,
         loaded: &LoadedPolicy,
         subject: &Map<String, Value>,
     ) -> Result<Self, HttpError> {
-        let mut check = CheckRequest::of_subject(Fields(subject.clone()))?;
+        let mut check = CheckRequest::from_subject_fields(Fields(subject.clone()))?;
         let named = check.take_hash()?;
         let prepared = check.prepare(&loaded.policy)?;
         let context = loaded.context(service.now());
         let hashes =
             named.into_iter().chain(prepared.handle.hashes_of(&prepared.request(), &context));
 
-        let mut listed = Self::default();
+        let mut offender_matches = Self::default();
         for hash in hashes.take(HASHES_MAX) {
             let (seen, denials) = tokio::join!(
-                service.surveys().find_subject(hash),
-                service.surveys().denials_of(Lookback::Hour, hash)
+                service.cluster_query().find_subject(hash),
+                service.cluster_query().subject_denials(Lookback::Hour, hash)
             );
-            listed.hashes.push(format!("{hash:016x}"));
-            listed.seen.extend(seen.found);
-            listed.denials.extend(denials);
+            offender_matches.hashes.push(format!("{hash:016x}"));
+            offender_matches.subjects.extend(seen.value);
+            offender_matches.denials.extend(denials);
         }
-        Ok(listed)
+        Ok(offender_matches)
     }
 }
 
@@ -170,7 +176,7 @@ fn likely_overrides(
         let without_window = counter.limit.split('.').next().unwrap_or_default();
         for limit in [without_window, &counter.limit] {
             for key in &keys {
-                let usual = loaded.policy.usual_key(api.api(), limit, key);
+                let usual = loaded.policy.canonical_key(api.api(), limit, key);
                 ids.push(override_id(api.api(), limit, Some(&usual)));
             }
             ids.push(override_id(api.api(), limit, None));
@@ -210,72 +216,77 @@ fn is_for_subject(
     hashes: &[String],
 ) -> bool {
     let key = set.key.as_deref().unwrap_or_default();
-    loaded.policy.usual_key(&set.api, &set.limit, key).iter().all(|(name, value)| {
+    loaded.policy.canonical_key(&set.api, &set.limit, key).iter().all(|(name, value)| {
         let mut own_values = usage.limits.iter().filter_map(|state| state.key.get(name));
-        hashes.contains(value) || own_values.any(|own| own == value)
+        hashes.contains(value) || own_values.any(|candidate| candidate == value)
     })
 }
 
-async fn found(
-    visit: &Visit<'_>,
+async fn candidate_page(
+    page_request: &PageRequest<'_>,
     loaded: &LoadedPolicy,
-    Guess { api, typed, offenders, signs }: Guess<'_>,
-    others: &[Guess<'_>],
+    Candidate { api, attributes, offenders, activity }: Candidate<'_>,
+    others: &[Candidate<'_>],
     choice: &Markup,
-) -> Page {
-    let mut title = key_text(&typed);
-    let is_hashed = typed.contains_key(HASH);
-    let named_account = typed.get(ACCOUNT).and_then(Value::as_str).filter(|_| has_accounts(api));
+) -> PageResult {
+    let mut title = key_text(&attributes);
+    let is_hashed = attributes.contains_key(HASH);
+    let named_account =
+        attributes.get(ACCOUNT).and_then(Value::as_str).filter(|_| has_accounts(api));
     if let Some(account) = named_account.filter(|_| !api.reads_account()) {
-        let card = account::card(visit, loaded, api, account).await?;
+        let card = account::card(page_request, loaded, api, account).await?;
         return Ok(account_without_counters(&title, choice, &card));
     }
 
-    let asks_tier = !is_hashed && !typed.contains_key("tier") && api.slot("tier").is_some();
-    let mut subject = subject_fields(api, typed.clone());
-    let Listed { hashes, mut seen, mut denials } =
-        Listed::find(&visit.port.service, loaded, &subject).await?;
+    let needs_tier = !is_hashed && !attributes.contains_key("tier") && api.slot("tier").is_some();
+    let mut subject = subject_fields(api, attributes.clone());
+    let OffenderMatches { hashes, mut subjects, mut denials } =
+        OffenderMatches::find(&page_request.port.service, loaded, &subject).await?;
     denials.retain(|offender| api.limit(offender.subject.limit()).is_some());
     // Keys that have more than the typed attributes, such as a route or an address.
     let mut wider = offenders;
     wider.retain(|offender| denials.iter().all(|known| known.key != offender.key));
-    seen.extend(wider.iter().map(|offender| offender.subject));
+    subjects.extend(wider.iter().map(|offender| offender.subject));
     let (usage, account) =
-        usage_in_tier(visit, loaded, api, &mut subject, &seen, asks_tier).await?;
+        usage_in_tier(page_request, loaded, api, &mut subject, &subjects, needs_tier).await?;
 
     let counters = sorted_counters(api, &usage, &denials);
     if let Some(first) = counters.iter().find(|counter| is_hashed && !counter.key.is_empty()) {
         title = key_text(&first.key);
     }
     let all_denials = enforced_denials(api, &usage, denials.iter().chain(&wider));
-    let unchecked =
-        unchecked(&usage, |counter| unnamed_attribute(api, counter, &typed, account.as_deref()));
-    let is_meant =
+    let unchecked = unchecked_limits(&usage, |counter| {
+        unspecified_attribute(api, counter, &attributes, account.as_deref())
+    });
+    let applies =
         |set: &OverrideRecord| set.api == api.api() && is_for_subject(set, loaded, &usage, &hashes);
 
-    let history = history::of_customer(visit, api, typed.clone()).await?;
+    let history = history::customer_history(page_request, api, attributes.clone()).await?;
     let likely = likely_overrides(loaded, api, &usage.limits, &hashes);
-    let traces = if history.has_entries || !seen.is_empty() {
-        Traces::Found
+    let presence = if history.has_entries || !subjects.is_empty() {
+        Presence::Found
     } else {
-        others.iter().map(|other| other.signs.traces()).fold(signs.traces(), Traces::max)
+        others
+            .iter()
+            .map(|other| other.activity.presence())
+            .fold(activity.presence(), Presence::max)
     };
 
     Ok(html! {
         div .heading {
             h1 { (title) }
-            div .row { (tiers(api, &usage, asks_tier)) (choice) }
+            div .row { (tiers(api, &usage, needs_tier)) (choice) }
         }
-        (verdict(visit, &usage, all_denials, &unchecked, traces))
-        @if traces != Traces::Found { (suggestions::similar(visit).await?) }
-        (elsewhere(others))
-        @if let Some(account) = &account { (account::card(visit, loaded, api, account).await?) }
-        (wider_card(visit, api, &wider))
-        (counter_cards(visit, api, &subject, &counters, &denials))
-        (credits::statements(visit, loaded, api, &subject).await?)
+        (verdict(page_request, &usage, all_denials, &unchecked, presence))
+        @if presence != Presence::Found { (suggestions::similar(page_request).await?) }
+        (other_matches(others))
+        @if let Some(account) = &account { (account::card(page_request, loaded, api, account).await?) }
+        (compound_keys_card(page_request, api, &wider))
+        (counter_cards(page_request, api, &subject, &counters, &denials))
+        (credits::statements(page_request, loaded, api, &subject).await?)
         (history.cards)
-        (overrides(visit, &likely, &is_meant))
-        (unchecked_card(&unchecked))
+        (overrides(page_request, &likely, &applies))
+        (unchecked_limits_card(&unchecked))
         @if counters.len().max(unchecked.len()) > COUNTERS_MAX {
             p .muted { code { "tollkeeper usage" } " shows more." }
         }
@@ -293,25 +304,27 @@ fn account_without_counters(title: &str, choice: &Markup, card: &Markup) -> Mark
 /// The subject's usage and its account. With `asks_tier`, the usage is for the tier that the
 /// operator has chosen or in which the subject was `seen`, and `subject` gets that tier.
 async fn usage_in_tier(
-    visit: &Visit<'_>,
+    page_request: &PageRequest<'_>,
     loaded: &LoadedPolicy,
     api: &Handle,
     subject: &mut Map<String, Value>,
     seen: &[Subject],
-    asks_tier: bool,
+    needs_tier: bool,
 ) -> Result<(UsageReport, Option<String>), HttpError> {
-    let mut usage = usage_report(visit.port, visit.request, Fields(subject.clone())).await?;
+    let mut usage =
+        usage_report(page_request.port, page_request.request, Fields(subject.clone())).await?;
     let account = usage.account.clone().filter(|_| has_accounts(api));
 
     // Operators rarely know the tier, and with the wrong tier all stats would be wrong. The lists
     // of offenders may be older than the tier of an account.
     let is_recorded =
         account.as_ref().is_some_and(|name| account::tier(loaded, api, name).is_some());
-    let chosen = api.tiers().find(|tier| *tier == visit.query.tier);
-    let tier = chosen.or(api.tier_in(seen).filter(|_| !is_recorded));
-    if let Some(tier) = tier.filter(|tier| asks_tier && usage.tier.as_deref() != Some(tier)) {
+    let chosen = api.tiers().find(|tier| *tier == page_request.query.tier);
+    let tier = chosen.or(api.observed_tier(seen).filter(|_| !is_recorded));
+    if let Some(tier) = tier.filter(|tier| needs_tier && usage.tier.as_deref() != Some(tier)) {
         subject["attributes"]["tier"] = tier.into();
-        usage = usage_report(visit.port, visit.request, Fields(subject.clone())).await?;
+        usage =
+            usage_report(page_request.port, page_request.request, Fields(subject.clone())).await?;
     }
     Ok((usage, account))
 }
@@ -327,7 +340,7 @@ fn sorted_counters<'a>(
     counters.sort_by_cached_key(|counter| {
         (
             counter.fits != Some(false),
-            denials_by(api, denials, counter) == 0,
+            counter_denials(api, denials, counter) == 0,
             counter.key.is_empty(),
         )
     });
@@ -335,9 +348,9 @@ fn sorted_counters<'a>(
 }
 
 /// How often the limit of a counter has denied the subject.
-fn denials_by(api: &Handle, denials: &[Offender], counter: &LimitState) -> u64 {
+fn counter_denials(api: &Handle, denials: &[Offender], counter: &LimitState) -> u64 {
     let is_its = |id| api.limit(id).is_some_and(|limit| limit.qualified_name() == counter.limit);
-    denials.iter().find(|offender| is_its(offender.subject.limit())).map_or(0, certain_denials)
+    denials.iter().find(|offender| is_its(offender.subject.limit())).map_or(0, min_denials)
 }
 
 /// The sum of the denials, without those of limits that are not enforced for the subject.
@@ -348,7 +361,7 @@ fn enforced_denials<'a>(
 ) -> u64 {
     denials
         .filter(|offender| is_enforced(api, usage, offender))
-        .map(certain_denials)
+        .map(min_denials)
         .fold(0, u64::saturating_add)
 }
 
@@ -359,7 +372,7 @@ fn is_enforced(api: &Handle, usage: &UsageReport, offender: &Offender) -> bool {
 }
 
 /// An attribute that chooses the quota of a counter, and whose value the page does not know.
-fn unnamed_attribute<'a>(
+fn unspecified_attribute<'a>(
     api: &'a Handle,
     counter: &LimitState,
     typed: &Map<String, Value>,
@@ -373,18 +386,18 @@ fn unnamed_attribute<'a>(
     })
 }
 
-fn wider_card(visit: &Visit<'_>, api: &Handle, wider: &[Offender]) -> Markup {
+fn compound_keys_card(page_request: &PageRequest<'_>, api: &Handle, wider: &[Offender]) -> Markup {
     html! {
         section #wider .card hidden[wider.is_empty()] {
             h3 { "Denied in the last hour, by keys with more parts" }
             ol .ranking {
                 @for denied in wider.iter().take(APIS_MAX) {
                     @if let Some(limit) = api.limit(denied.subject.limit()) {
-                        @let subject = visible(denied.subject, visit.request);
+                        @let subject = redact_subject(denied.subject, page_request.request);
                         @let row = OffenderRow::new(
-                            api, limit, &subject, denied.score, denied.error, &visit.port.service,
+                            api, limit, &subject, denied.score, denied.error, &page_request.port.service,
                         );
-                        (offender(&row, &row.denials(), &Markup::default()))
+                        (offender(&row, &row.denials_text(), &Markup::default()))
                     }
                 }
             }
@@ -393,7 +406,7 @@ fn wider_card(visit: &Visit<'_>, api: &Handle, wider: &[Offender]) -> Markup {
 }
 
 fn counter_cards(
-    visit: &Visit<'_>,
+    page_request: &PageRequest<'_>,
     api: &Handle,
     subject: &Map<String, Value>,
     counters: &[&LimitState],
@@ -404,21 +417,21 @@ fn counter_cards(
             @for counter in counters.iter().take(COUNTERS_MAX) {
                 section .card.counter
                     id={ (counter.limit) "/" (counter.place.as_deref().unwrap_or_default()) } {
-                    (stats(visit, api, counter, denials_by(api, denials, counter)))
-                    (forms(visit, api, subject, counter))
+                    (stats(page_request, api, counter, counter_denials(api, denials, counter)))
+                    (forms(page_request, api, subject, counter))
                 }
             }
         }
     }
 }
 
-fn unchecked_card(unchecked: &[Unchecked]) -> Markup {
+fn unchecked_limits_card(unchecked: &[UncheckedLimit]) -> Markup {
     html! {
         section #unchecked .card hidden[unchecked.is_empty()] {
             h3 { "Not checked" }
             dl .settings.words {
                 @for entry in unchecked.iter().take(COUNTERS_MAX) {
-                    dt { (entry.name) } dd { (prose(&entry.why)) }
+                    dt { (entry.name) } dd { (render_message(&entry.reason)) }
                 }
             }
         }

@@ -11,22 +11,22 @@ use maud::{Markup, html};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use tollkeeper_engine::billing::totals::PAGES;
 use tollkeeper_frontends::http::response::HttpError;
-use tollkeeper_policy::{ACCOUNT, Handle, Origin, Rights, is_transition, name_attributes};
+use tollkeeper_policy::{ACCOUNT, Handle, Origin, Permissions, is_transition, name_attributes};
 use tollkeeper_service::observe::activity::{Lookback, Offender, Ranking};
 use tollkeeper_service::{LoadedPolicy, Service};
 
-use super::search::{has_accounts, names};
-use super::traces::RECORDS_MAX;
-use super::{Page, Visit};
+use super::presence::RECORDS_MAX;
+use super::search::{customer_attributes, has_accounts};
+use super::{PageRequest, PageResult};
 
 /// The most suggestions.
 const SUGGESTIONS_MAX: usize = 8;
 
 /// A similar name may differ from what was typed in so many characters at its end.
-const MISTYPED_MAX: usize = 2;
+const TYPO_CHARS_MAX: usize = 2;
 
 /// But it must share so many at its start.
-const SHARED_MIN: usize = 3;
+const PREFIX_CHARS_MIN: usize = 3;
 
 /// An attribute with one of these words in its name is taken for a secret, even in `log_attrs`.
 const SECRET_WORDS: [&str; 9] = [
@@ -42,8 +42,8 @@ const SECRET_WORDS: [&str; 9] = [
 ];
 
 /// The list under the search field.
-pub(super) async fn list(visit: &Visit<'_>) -> Page {
-    let found = NameSearch::new(&visit.query.who).run(visit).await?;
+pub(super) async fn list(page_request: &PageRequest<'_>) -> PageResult {
+    let found = NameSearch::new(&page_request.query.who).run(page_request).await?;
     Ok(html! {
         @for suggestion in &found.best { (suggestion.link()) }
         @if found.is_partial {
@@ -53,12 +53,12 @@ pub(super) async fn list(visit: &Visit<'_>) -> Page {
 }
 
 /// Offers names that are like one which was not found.
-pub(super) async fn similar(visit: &Visit<'_>) -> Page {
-    let mut search = NameSearch::new(&visit.query.who);
-    let typed = search.start.len();
-    search.shared_min = typed.saturating_sub(MISTYPED_MAX).max(SHARED_MIN).min(typed);
+pub(super) async fn similar(page_request: &PageRequest<'_>) -> PageResult {
+    let mut search = NameSearch::new(&page_request.query.who);
+    let typed = search.prefix.len();
+    search.prefix_len_min = typed.saturating_sub(TYPO_CHARS_MAX).max(PREFIX_CHARS_MIN).min(typed);
 
-    let found = search.run(visit).await?;
+    let found = search.run(page_request).await?;
     Ok(html! {
         @if !found.best.is_empty() {
             p #similar .card.row {
@@ -73,15 +73,15 @@ pub(super) async fn similar(visit: &Visit<'_>) -> Page {
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Suggestion {
     /// How many characters at its start were typed.
-    shared: Reverse<usize>,
+    prefix_len: Reverse<usize>,
     value: String,
     attribute: String,
 }
 
 impl Suggestion {
     fn link(&self) -> Markup {
-        let who = format!("{}={}", self.attribute, self.value);
-        html! { a .name href={ "#subject?who=" (utf8_percent_encode(&who, NON_ALPHANUMERIC)) } { (who) } }
+        let search_text = format!("{}={}", self.attribute, self.value);
+        html! { a .name href={ "#subject?who=" (utf8_percent_encode(&search_text, NON_ALPHANUMERIC)) } { (search_text) } }
     }
 }
 
@@ -90,11 +90,11 @@ struct NameSearch {
     /// The attribute, if one was typed.
     attribute: Option<String>,
     /// The start of the value, in lower case.
-    start: Vec<char>,
+    prefix: Vec<char>,
     /// How many of these characters a name must have.
-    shared_min: usize,
+    prefix_len_min: usize,
     /// The attributes that may be suggested, for each API that the visitor may use.
-    public: BTreeMap<String, Vec<String>>,
+    public_attributes: BTreeMap<String, Vec<String>>,
     best: BTreeSet<Suggestion>,
     /// Whether some records were not read.
     is_partial: bool,
@@ -106,80 +106,80 @@ impl NameSearch {
             Some((attribute, value)) => (Some(attribute.trim().to_owned()), value),
             None => (None, typed),
         };
-        let start: Vec<char> = value.trim().chars().flat_map(char::to_lowercase).collect();
-        Self { attribute, shared_min: start.len(), start, ..Self::default() }
+        let prefix: Vec<char> = value.trim().chars().flat_map(char::to_lowercase).collect();
+        Self { attribute, prefix_len_min: prefix.len(), prefix, ..Self::default() }
     }
 
-    async fn run(mut self, visit: &Visit<'_>) -> Result<Self, HttpError> {
-        if !visit.may(Rights::ADMIN) || self.start.is_empty() {
+    async fn run(mut self, page_request: &PageRequest<'_>) -> Result<Self, HttpError> {
+        if !page_request.has_permissions(Permissions::ADMIN) || self.prefix.is_empty() {
             return Ok(self);
         }
 
-        let service = Arc::clone(&visit.port.service);
+        let service = Arc::clone(&page_request.port.service);
         let loaded = service.loaded_arc();
         let apis = loaded.policy.handles().iter().filter(|handle| handle.class().is_none());
-        for api in apis.filter(|api| visit.request.access.may_use(api)) {
-            self.public.insert(api.api().to_owned(), public_attributes(api));
+        for api in apis.filter(|api| page_request.request.access.allows_api(api)) {
+            self.public_attributes.insert(api.api().to_owned(), public_attributes(api));
         }
 
         // The worst of a day may have crowded out those who are denied right now.
         for span in [Lookback::Minute, Lookback::Day] {
             let (denied, nearest) = tokio::join!(
-                service.surveys().offenders(span, Ranking::Denied, None),
-                service.surveys().offenders(span, Ranking::Nearest, None)
+                service.cluster_query().offenders(span, Ranking::Denied, None),
+                service.cluster_query().offenders(span, Ranking::Nearest, None)
             );
-            self.read_offenders(&loaded, &[denied.found, nearest.found].concat());
+            self.scan_offenders(&loaded, &[denied.value, nearest.value].concat());
         }
 
-        let search = visit.port.searching.run(move || {
-            self.read_overrides(&loaded);
-            self.read_accounts(&loaded);
-            self.read_totals(&service);
+        let search = page_request.port.search_queue.run(move || {
+            self.scan_overrides(&loaded);
+            self.scan_accounts(&loaded);
+            self.scan_totals(&service);
             self
         });
         search.await
     }
 
-    fn read_offenders(&mut self, loaded: &LoadedPolicy, offenders: &[Offender]) {
+    fn scan_offenders(&mut self, loaded: &LoadedPolicy, offenders: &[Offender]) {
         for (api, limit) in loaded.policy.api_limits() {
             for offender in offenders.iter().filter(|offender| offender.subject.limit() == limit.id)
             {
                 for (attribute, value) in offender.subject.attributes(limit) {
-                    self.offer(api.api(), attribute, value);
+                    self.add_candidate(api.api(), attribute, value);
                 }
             }
         }
     }
 
-    fn read_overrides(&mut self, loaded: &LoadedPolicy) {
+    fn scan_overrides(&mut self, loaded: &LoadedPolicy) {
         let records = loaded.overrides().records();
         for set in records.newest_first().take(RECORDS_MAX) {
             for (attribute, value) in set.record.key.iter().flatten() {
-                self.offer(&set.record.api, attribute, value);
+                self.add_candidate(&set.record.api, attribute, value);
             }
         }
         self.is_partial |= records.count() > RECORDS_MAX;
     }
 
-    fn read_accounts(&mut self, loaded: &LoadedPolicy) {
+    fn scan_accounts(&mut self, loaded: &LoadedPolicy) {
         let mut indexes = loaded.identities.identity_indexes();
         indexes.retain(|index| {
-            self.public.contains_key(&*index.api) && !is_transition(&index.attribute)
+            self.public_attributes.contains_key(&*index.api) && !is_transition(&index.attribute)
         });
         // So an API with many keys does not hide the accounts of the others.
         indexes.sort_by_cached_key(|index| index.count());
 
         let mut left = RECORDS_MAX;
         for index in indexes {
-            for (_, identity) in index.starting_at(0).take(left) {
-                self.offer(&index.api, ACCOUNT, &String::from_utf8_lossy(identity.account));
+            for (_, identity) in index.iter_from(0).take(left) {
+                self.add_candidate(&index.api, ACCOUNT, &String::from_utf8_lossy(identity.account));
             }
             self.is_partial |= index.count() > left;
             left = left.saturating_sub(index.count());
         }
     }
 
-    fn read_totals(&mut self, service: &Service) {
+    fn scan_totals(&mut self, service: &Service) {
         let totals = service.state().totals();
         let apis: BTreeMap<_, _> = totals
             .lock_head()
@@ -199,25 +199,31 @@ impl NameSearch {
 
                 let Some(api) = apis.get(&customer.series) else { continue };
                 for (attribute, value) in name_attributes(&customer.name) {
-                    self.offer(api, &attribute, &value);
+                    self.add_candidate(api, &attribute, &value);
                 }
             }
         }
     }
 
     /// Keeps a name if it fits, is no secret, and is among the best so far.
-    fn offer(&mut self, api: &str, attribute: &str, value: &str) {
+    fn add_candidate(&mut self, api: &str, attribute: &str, value: &str) {
         let characters = value.chars().flat_map(char::to_lowercase);
-        let shared = characters.zip(&self.start).take_while(|(own, typed)| own == *typed).count();
-        let is_wanted = shared >= self.shared_min
+        let shared = characters
+            .zip(&self.prefix)
+            .take_while(|(character, typed)| character == *typed)
+            .count();
+        let is_match = shared >= self.prefix_len_min
             && self.attribute.as_ref().is_none_or(|typed| typed == attribute)
-            && self.public.get(api).is_some_and(|all| all.iter().any(|name| name == attribute));
-        if !is_wanted {
+            && self
+                .public_attributes
+                .get(api)
+                .is_some_and(|all| all.iter().any(|name| name == attribute));
+        if !is_match {
             return;
         }
 
         self.best.insert(Suggestion {
-            shared: Reverse(shared),
+            prefix_len: Reverse(shared),
             value: value.to_owned(),
             attribute: attribute.to_owned(),
         });
@@ -229,7 +235,7 @@ impl NameSearch {
 
 /// The attributes that name a customer of the API, and are no secrets.
 fn public_attributes(api: &Handle) -> Vec<String> {
-    let logged = names(api).filter(|name| is_public(api, name));
+    let logged = customer_attributes(api).filter(|name| is_public(api, name));
     logged.chain(has_accounts(api).then_some(ACCOUNT)).map(str::to_owned).collect()
 }
 

@@ -6,57 +6,61 @@ use tollkeeper_engine::time::Nanos;
 use tollkeeper_policy::maxima::OVERRIDE_COUNTERS_MAX;
 
 use crate::bodies::{LimitState, UsageReport};
-use crate::words::{duration, grouped};
+use crate::humanize::{duration, thousands};
 
-use super::Visit;
-use super::amounts::{amount, quota_of};
-use super::parts::time;
-use super::traces::Traces;
+use super::PageRequest;
+use super::amounts::{format_amount, format_counter_quota};
+use super::components::time;
+use super::presence::Presence;
 
-const NO_TRACE: &str = "No usage or record of this name was found.";
+const NO_RECORDS: &str = "No usage or record of this name was found.";
 
 /// Something that may deny the subject, and why the page cannot tell.
-pub(super) struct Unchecked {
+pub(super) struct UncheckedLimit {
     pub(super) name: String,
-    pub(super) why: String,
+    pub(super) reason: String,
     pub(super) can_deny: bool,
 }
 
 /// `unnamed` gives an attribute that chooses a limit's quota, and that the operator has not named.
-pub(super) fn unchecked<'a>(
+pub(super) fn unchecked_limits<'a>(
     usage: &UsageReport,
     unnamed: impl Fn(&LimitState) -> Option<&'a str>,
-) -> Vec<Unchecked> {
+) -> Vec<UncheckedLimit> {
     let mut all = Vec::new();
     for rule in &usage.may_deny {
-        let why = "denies some requests, by their route or by other attributes".to_owned();
-        all.push(Unchecked { name: format!("rule {rule}"), why, can_deny: true });
+        let reason = "denies some requests, by their route or by other attributes".to_owned();
+        all.push(UncheckedLimit { name: format!("rule {rule}"), reason, can_deny: true });
     }
 
     for limit in &usage.limits {
-        let why = match (limit.fits, unnamed(limit)) {
+        let reason = match (limit.fits, unnamed(limit)) {
             _ if limit.kind == "cap" => "denies requests that are too large".to_owned(),
             (None, _) => limit.why.clone(),
             (_, Some(name)) => format!("its quota depends on `{name}`: add {name}=…"),
             _ => continue,
         };
-        all.push(Unchecked { name: limit.limit.clone(), why, can_deny: limit.mode == "enforce" });
+        all.push(UncheckedLimit {
+            name: limit.limit.clone(),
+            reason,
+            can_deny: limit.mode == "enforce",
+        });
     }
 
     if usage.limits.len() >= OVERRIDE_COUNTERS_MAX {
-        let why = "there are too many counters to read all".to_owned();
-        all.push(Unchecked { name: "others".to_owned(), why, can_deny: true });
+        let reason = "there are too many counters to read all".to_owned();
+        all.push(UncheckedLimit { name: "others".to_owned(), reason, can_deny: true });
     }
     all
 }
 
 /// `denials` are those of the last hour.
 pub(super) fn verdict(
-    visit: &Visit<'_>,
+    page_request: &PageRequest<'_>,
     usage: &UsageReport,
     denials: u64,
-    unchecked: &[Unchecked],
-    traces: Traces,
+    unchecked: &[UncheckedLimit],
+    presence: Presence,
 ) -> Markup {
     let denying =
         usage.limits.iter().filter(|limit| limit.kind != "cap" && limit.mode == "enforce");
@@ -66,7 +70,7 @@ pub(super) fn verdict(
         .max_by_key(|limit| limit.retry_after_ns.unwrap_or(u64::MAX));
     let may_be_denied = unchecked.iter().any(|entry| entry.can_deny);
     let payer =
-        usage.limits.iter().find(|limit| limit.pays && links_of(&usage.limits, limit).len() > 1);
+        usage.limits.iter().find(|limit| limit.pays && chain_links(&usage.limits, limit).len() > 1);
 
     html! {
         @if let Some(rule) = &usage.denied_by {
@@ -76,17 +80,17 @@ pub(super) fn verdict(
         } @else if let Some(limit) = denying {
             p #verdict .notice.bad {
                 strong { "Denied by " (limit.limit) "." }
-                " " (wait(visit, limit)) (chain(&usage.limits, limit))
-                @if traces == Traces::Absent { " " (NO_TRACE) }
+                " " (retry_hint(page_request, limit)) (chain_summary(&usage.limits, limit))
+                @if presence == Presence::Absent { " " (NO_RECORDS) }
             }
         } @else if denials > 0 {
             p #verdict .notice.warn {
                 strong {
                     "Denied "
-                    @if denials == 1 { "once" } @else { (grouped(denials)) " times" }
+                    @if denials == 1 { "once" } @else { (thousands(denials)) " times" }
                     " in the last hour."
                 }
-                @if let Some(payer) = payer { (chain(&usage.limits, payer)) }
+                @if let Some(payer) = payer { (chain_summary(&usage.limits, payer)) }
                 @if may_be_denied { " The page could not check everything: see the list below." }
                 @else if payer.is_none() { " Right now, each limit has at least one unit left." }
             }
@@ -95,11 +99,11 @@ pub(super) fn verdict(
                 strong { "No denial was found," }
                 " but the page could not check everything: see the list below."
             }
-        } @else if traces != Traces::Found {
-            (without_traces(traces))
+        } @else if presence != Presence::Found {
+            (unknown_subject_verdict(presence))
         } @else if usage.limits.is_empty() {
             p #verdict .notice.good { strong { "No limit applies." } }
-        } @else if let Some((used_up, payer)) = paying_fallback(usage) {
+        } @else if let Some((used_up, payer)) = active_fallback(usage) {
             p #verdict .notice.good {
                 strong { "Requests pass." }
                 " " (used_up.limit) " is used up, so " (payer.limit) " pays."
@@ -115,11 +119,11 @@ pub(super) fn verdict(
     }
 }
 
-fn without_traces(traces: Traces) -> Markup {
+fn unknown_subject_verdict(presence: Presence) -> Markup {
     html! {
         p #verdict .notice.warn {
-            @if traces == Traces::Absent {
-                strong { (NO_TRACE) }
+            @if presence == Presence::Absent {
+                strong { (NO_RECORDS) }
                 " Check its spelling and case. If it is right, the customer has all units left."
             } @else {
                 strong { "No recent usage was found." }
@@ -131,15 +135,15 @@ fn without_traces(traces: Traces) -> Markup {
 
 /// Says what each link of a limit's chain has left. An operator who sees only one may raise the
 /// wrong one.
-pub(super) fn chain(limits: &[LimitState], limit: &LimitState) -> Markup {
-    let links = links_of(limits, limit);
+pub(super) fn chain_summary(limits: &[LimitState], limit: &LimitState) -> Markup {
+    let links = chain_links(limits, limit);
     // A subject's usage omits the limits that cannot apply to it.
     let absent = links.last().and_then(|link| link.otherwise.as_deref());
     html! {
         @if links.len() > 1 || absent.is_some() {
             " Left in the chain:"
             @for (index, link) in links.iter().enumerate() {
-                @if index > 0 { ";" } " " (link.limit) " " (left_in(link))
+                @if index > 0 { ";" } " " (link.limit) " " (remaining_text(link))
             }
             @if let Some(name) = absent { "; " (name) " (does not apply)" }
             "."
@@ -148,7 +152,7 @@ pub(super) fn chain(limits: &[LimitState], limit: &LimitState) -> Markup {
 }
 
 /// What a link has left, or why it cannot pay.
-fn left_in(link: &LimitState) -> String {
+fn remaining_text(link: &LimitState) -> String {
     let mut quotas = link.overridden.iter().chain(&link.quota);
     if link.mode == "off" {
         "(off)".to_owned()
@@ -157,12 +161,12 @@ fn left_in(link: &LimitState) -> String {
     } else if link.fits.is_none() {
         format!("({})", link.why)
     } else {
-        link.remaining.map_or("unlimited".to_owned(), |left| amount(left, link))
+        link.remaining.map_or("unlimited".to_owned(), |left| format_amount(left, link))
     }
 }
 
 /// The links of the longest chain that has this limit, in their order.
-fn links_of<'a>(limits: &'a [LimitState], limit: &LimitState) -> Vec<&'a LimitState> {
+fn chain_links<'a>(limits: &'a [LimitState], limit: &LimitState) -> Vec<&'a LimitState> {
     let next = |link: &&LimitState| next_link(limits, link, limit);
     let read = limits.iter().filter(|state| state.fits.is_some());
     let chains = read.map(|first| Vec::from_iter(core::iter::successors(Some(first), next)));
@@ -186,7 +190,7 @@ fn next_link<'a>(
 }
 
 /// A link that has no units left, and the one that pays in its place.
-fn paying_fallback(usage: &UsageReport) -> Option<(&LimitState, &LimitState)> {
+fn active_fallback(usage: &UsageReport) -> Option<(&LimitState, &LimitState)> {
     for used_up in usage.limits.iter().filter(|limit| limit.standby && limit.fits == Some(false)) {
         let fallback = used_up.otherwise.as_deref();
         let mut payers = usage.limits.iter().filter(|limit| limit.pays);
@@ -198,14 +202,14 @@ fn paying_fallback(usage: &UsageReport) -> Option<(&LimitState, &LimitState)> {
 }
 
 /// Says when a limit that denies lets the next request pass.
-pub(super) fn wait(visit: &Visit<'_>, limit: &LimitState) -> Markup {
+pub(super) fn retry_hint(page_request: &PageRequest<'_>, limit: &LimitState) -> Markup {
     // A balance has a quota only if it is blocked.
     let needs_grant = limit.kind == "prepaid" && limit.quota.is_none();
     html! {
         @match (limit.retry.as_deref(), limit.retry_after_ns) {
             (Some("after"), Some(nanos)) => {
-                "It allows " (quota_of(limit)) ". The next request passes in "
-                (duration(nanos)) ", at " (after(visit, nanos)) "."
+                "It allows " (format_counter_quota(limit)) ". The next request passes in "
+                (duration(nanos)) ", at " (time_after(page_request, nanos)) "."
             },
             _ if needs_grant => "Requests pass again after a grant of credits.",
             (Some("on_others"), _) => "Requests pass again when some units are given back.",
@@ -215,6 +219,6 @@ pub(super) fn wait(visit: &Visit<'_>, limit: &LimitState) -> Markup {
 }
 
 /// The time after so many nanoseconds.
-pub(super) fn after(visit: &Visit<'_>, nanos: u64) -> Markup {
-    time(visit.port.service.now().utc.after(Nanos::new(nanos)))
+pub(super) fn time_after(page_request: &PageRequest<'_>, nanos: u64) -> Markup {
+    time(page_request.port.service.now().utc.after(Nanos::new(nanos)))
 }

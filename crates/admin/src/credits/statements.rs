@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use tollkeeper_engine::billing::credits::{Balance, Breakdown, Grant};
 use tollkeeper_engine::billing::payment::Statement;
-use tollkeeper_engine::billing::totals::{Gap, Gaps, PAGES, SeriesId, page_of, time_of};
+use tollkeeper_engine::billing::totals::{Gap, Gaps, PAGES, SeriesId, from_epoch_secs, page_of};
 use tollkeeper_engine::cold_sort::ColdSort;
 use tollkeeper_engine::hex;
 use tollkeeper_engine::key::{Key, KeySpace};
@@ -13,7 +13,7 @@ use tollkeeper_frontends::Access;
 use tollkeeper_frontends::http::json::excerpt;
 use tollkeeper_frontends::http::request::HttpRequest;
 use tollkeeper_frontends::http::response::{HttpResult, respond_json};
-use tollkeeper_policy::{PrepaidLimit, Rights, format_time, name_attributes};
+use tollkeeper_policy::{Permissions, PrepaidLimit, format_time, name_attributes};
 use tollkeeper_service::{Core, Service};
 
 use crate::AdminPort;
@@ -21,10 +21,12 @@ use crate::bodies::{
     CreditBreakdown, CreditList, CreditRow, CreditStatement, EarlyRefund, GapRow, GrantReport,
     VoidedId,
 };
-use crate::input::wrong;
-use crate::lists::{PageSpace, text};
+use crate::input::invalid_request;
+use crate::lists::{PageBudget, query_param};
 
-use super::{attributes_of, find_limit, hash_in, no_limit, read};
+use super::{
+    customer_attributes, customer_hash, find_limit, parse_credit_row, unknown_limit_error,
+};
 
 /// The most gaps of a statement. Beyond that, neighbours merge.
 const GAPS_MAX: usize = 32;
@@ -33,7 +35,7 @@ const GAPS_MAX: usize = 32;
 const ENTRY_BYTES: usize = 64;
 
 /// Makes statements while charges go on.
-pub(crate) struct Bookkeeper<'s> {
+pub(crate) struct StatementBuilder<'s> {
     core: &'s Core,
     /// What reservations of old releases, which charge in place of a hold, have taken from each
     /// grant.
@@ -41,9 +43,9 @@ pub(crate) struct Bookkeeper<'s> {
     now: u32,
 }
 
-impl<'s> Bookkeeper<'s> {
+impl<'s> StatementBuilder<'s> {
     pub(crate) fn new(core: &'s Core) -> Self {
-        let charged = core.state().reservations().drawing_on_grants();
+        let charged = core.state().reservations().snapshot_if_drawing_on_grants();
         let charged = charged.map(|saved| saved.reserved_by_grant()).unwrap_or_default();
         Self { core, charged, now: core.credits_time() }
     }
@@ -98,8 +100,8 @@ impl<'s> Bookkeeper<'s> {
             totals.lock_head().series.get(&series).map(|series| series.record.gaps.all().to_vec());
         let mut all = common.unwrap_or_default();
         totals.with_customer(key, |customer| {
-            for remark in &customer.remarks {
-                all.extend_from_slice(remark.gaps.all());
+            for metadata in &customer.metadata {
+                all.extend_from_slice(metadata.gaps.all());
             }
         });
 
@@ -112,40 +114,40 @@ impl<'s> Bookkeeper<'s> {
 /// A grant, and the balance of its customer.
 pub(super) fn find_grant(core: &Core, series: SeriesId, id: &str) -> Option<(GrantReport, i64)> {
     let (key, _) = core.state().credits().find(series, id)?;
-    let bookkeeper = Bookkeeper::new(core);
-    let statement = bookkeeper.read(series, key)?;
+    let builder = StatementBuilder::new(core);
+    let statement = builder.read(series, key)?;
     let grant =
         statement.balance.grants().iter().rfind(|grant| *grant.id == *id && grant.amount > 0)?;
-    let balance = statement.balance.breakdown(bookkeeper.now).balance;
-    Some((bookkeeper.report(key, grant, &statement), balance))
+    let balance = statement.balance.breakdown(builder.now).balance;
+    Some((builder.report(key, grant, &statement), balance))
 }
 
 pub(crate) async fn show(port: &AdminPort, request: HttpRequest) -> HttpResult {
-    let row = read(&request, &["api", "limit", "key"])?;
-    port.service.orders().catch_up().await?;
+    let row = parse_credit_row(&request, &["api", "limit", "key"])?;
+    port.service.credit_submitter().read_barrier().await?;
     let service = Arc::clone(&port.service);
     let access = Arc::clone(&request.access);
-    port.searching.run(move || find_statement(&service, &access, &row)).await?
+    port.search_queue.run(move || find_statement(&service, &access, &row)).await?
 }
 
 fn find_statement(core: &Core, access: &Access, row: &CreditRow) -> HttpResult {
     let loaded = core.loaded_arc();
     let prepaid = find_limit(&loaded.policy, access, row)?;
     let series = prepaid.limit.series();
-    let attributes = attributes_of(row)?;
+    let attributes = customer_attributes(row)?;
 
-    let bookkeeper = Bookkeeper::new(core);
-    let key = match hash_in(&attributes)? {
-        None => prepaid.customer(attributes, &loaded.identities)?.0,
+    let builder = StatementBuilder::new(core);
+    let key = match customer_hash(&attributes)? {
+        None => prepaid.resolve_customer(attributes, &loaded.identities)?.0,
         Some(hash) => {
             let balances = core.state().credits().balances();
             let found = balances.iter().find(|(key, balance)| {
                 series.subject_hash(*key) == hash && balance.series == series
             });
-            found.ok_or_else(|| wrong(format!("no balance has the hash {hash:016x}")))?.0
+            found.ok_or_else(|| invalid_request(format!("no balance has the hash {hash:016x}")))?.0
         }
     };
-    Ok(respond_json(&bookkeeper.statement(prepaid, key)))
+    Ok(respond_json(&builder.statement(prepaid, key)))
 }
 
 /// Which statements a page is asked for.
@@ -154,89 +156,92 @@ struct CreditQuery {
     limit: Option<String>,
     /// The number of a page of the state in the high half, and a hash of a key in the low one.
     start: u128,
-    space: PageSpace,
+    budget: PageBudget,
 }
 
 pub(crate) async fn list(port: &AdminPort, request: HttpRequest) -> HttpResult {
-    let start = match text(&request, "after").filter(|after| !after.is_empty()) {
+    let start = match query_param(&request, "after").filter(|after| !after.is_empty()) {
         None => 0,
         Some(after) => hex::parse(after.as_bytes()).map(u128::from_be_bytes).ok_or_else(|| {
-            wrong(format!("`after` must be the `next` of a page, but is `{}`", excerpt(&after)))
+            invalid_request(format!(
+                "`after` must be the `next` of a page, but is `{}`",
+                excerpt(&after)
+            ))
         })?,
     };
-    let space = PageSpace::of(&request)?.bounded();
+    let budget = PageBudget::from_request(&request)?.bounded();
     let query = CreditQuery {
-        api: text(&request, "api"),
-        limit: text(&request, "limit_name"),
+        api: query_param(&request, "api"),
+        limit: query_param(&request, "limit_name"),
         start,
-        space,
+        budget,
     };
 
-    port.service.orders().catch_up().await?;
+    port.service.credit_submitter().read_barrier().await?;
     let service = Arc::clone(&port.service);
     let access = Arc::clone(&request.access);
-    port.searching.run(move || find_page(&service, &access, query)).await?
+    port.search_queue.run(move || find_page(&service, &access, query)).await?
 }
 
 fn find_page(service: &Service, access: &Access, query: CreditQuery) -> HttpResult {
     let loaded = service.loaded_arc();
     let api = query.api.as_deref();
     let limit = query.limit.as_deref();
-    if let Some(handle) = api.and_then(|api| loaded.policy.handle_of(api, None)) {
-        access.check(Rights::CREDITS, handle)?;
+    if let Some(handle) = api.and_then(|api| loaded.policy.find_handle(api, None)) {
+        access.check(Permissions::CREDITS, handle)?;
     }
 
     let mut limits = loaded.policy.prepaid_by_series();
     limits.retain(|_, prepaid| {
-        access.may_use(prepaid.api)
+        access.allows_api(prepaid.api)
             && api.is_none_or(|api| api == prepaid.api.api())
             && limit.is_none_or(|name| prepaid.limit.is_named(name))
     });
     if limits.is_empty() && api.or(limit).is_some() {
         let title = format!("{}.{}", api.unwrap_or("*"), limit.unwrap_or("*"));
-        return Err(no_limit(&loaded.policy, access, &title));
+        return Err(unknown_limit_error(&loaded.policy, access, &title));
     }
 
     let counts = service.state().credits().customers().clone();
     let all: u64 = limits.keys().filter_map(|series| counts.get(series)).sum();
-    let page = fill_page(&Bookkeeper::new(service), &limits, query.start, query.space);
+    let page = fill_page(&StatementBuilder::new(service), &limits, query.start, query.budget);
     let warning = service.snapshots().storage_warning().map(str::to_owned);
     Ok(respond_json(&CreditList { all: all as usize, warning, ..page }))
 }
 
 fn fill_page(
-    bookkeeper: &Bookkeeper<'_>,
+    builder: &StatementBuilder<'_>,
     limits: &BTreeMap<SeriesId, PrepaidLimit<'_>>,
     start: u128,
-    mut space: PageSpace,
+    mut space: PageBudget,
 ) -> CreditList {
     // Keys are secret, so customers are listed by a hash of them.
-    let ids = KeySpace::derive(bookkeeper.core.state().seed(), [&b"statement"[..]]);
-    let balances = bookkeeper.core.state().credits().balances();
+    let ids = KeySpace::derive(builder.core.state().seed(), [&b"statement"[..]]);
+    let balances = builder.core.state().credits().balances();
     let mut list = CreditList::default();
     for number in (start >> 64) as usize..PAGES {
-        let mut wanted = Vec::new();
+        let mut selected = Vec::new();
         for (key, balance) in
-            balances.starting_at(number).take_while(|(key, _)| page_of(*key) == number)
+            balances.iter_from_page(number).take_while(|(key, _)| page_of(*key) == number)
         {
             let Some(prepaid) = limits.get(&balance.series) else { continue };
-            let id = ids.key_of_one(key.words().map(u64::to_le_bytes).as_flattened()).short();
-            wanted.push(((number as u128) << 64 | u128::from(id), key, balance, *prepaid));
+            let id = ids.key_of_one(key.to_words().map(u64::to_le_bytes).as_flattened()).short();
+            selected.push(((number as u128) << 64 | u128::from(id), key, balance, *prepaid));
         }
-        wanted.cold_sort_by_key(|(position, ..)| *position);
+        selected.cold_sort_by_key(|(position, ..)| *position);
 
         for (position, key, balance, prepaid) in
-            wanted.into_iter().filter(|(position, ..)| *position >= start)
+            selected.into_iter().filter(|(position, ..)| *position >= start)
         {
-            let statement = bookkeeper.statement(prepaid, key);
+            let statement = builder.statement(prepaid, key);
             let texts: usize =
                 statement.grants.iter().map(|grant| grant.id.len() + grant.reason.len()).sum();
             let entries = 1 + statement.grants.len() + statement.gaps.len();
-            if !space.take(balance.name.len() + texts + entries * ENTRY_BYTES) {
+            if !space.try_consume(balance.name.len() + texts + entries * ENTRY_BYTES) {
                 return CreditList { next: Some(format!("{position:032x}")), ..list };
             }
             if balance.is_tombstone() {
-                list_tombstone(&mut list, statement, &balance.grants()[0]);
+                push_tombstone(&mut list, statement, &balance.grants()[0]);
             } else {
                 list.statements.push(statement);
             }
@@ -246,7 +251,7 @@ fn fill_page(
 }
 
 /// Lists an id that was revoked or refunded before any grant had it.
-fn list_tombstone(list: &mut CreditList, statement: CreditStatement, tombstone: &Grant) {
+fn push_tombstone(list: &mut CreditList, statement: CreditStatement, tombstone: &Grant) {
     let CreditStatement { api, limit, .. } = statement;
     let id = tombstone.id.to_string();
     if tombstone.revoked_at.is_some() {
@@ -261,9 +266,9 @@ fn grant_report(grant: &Grant, reserved: u64, now: u32) -> GrantReport {
         id: grant.id.to_string(),
         // Another request's refund may have come off this grant.
         breakdown: credit_breakdown(grant.breakdown(now), reserved.min(grant.used)),
-        granted_at: second_text(grant.granted_at),
-        expires: grant.expires_at.map(second_text),
-        revoked_at: grant.revoked_at.map(second_text),
+        granted_at: format_timestamp(grant.granted_at),
+        expires: grant.expires_at.map(format_timestamp),
+        revoked_at: grant.revoked_at.map(format_timestamp),
         refunded: (grant.refunded > 0).then_some(grant.refunded),
         reason: grant.reason.to_string(),
     }
@@ -276,13 +281,13 @@ fn credit_breakdown(breakdown: Breakdown, reserved: u64) -> CreditBreakdown {
 
 fn gap_row(gap: Gap) -> GapRow {
     GapRow {
-        from: second_text(gap.span.from),
-        to: second_text(gap.span.to.saturating_add(1)),
+        from: format_timestamp(gap.span.from),
+        to: format_timestamp(gap.span.to.saturating_add(1)),
         cause: gap.cause.name().to_owned(),
         direction: gap.cause.direction().name().to_owned(),
     }
 }
 
-fn second_text(second: u32) -> String {
-    format_time(time_of(second))
+fn format_timestamp(second: u32) -> String {
+    format_time(from_epoch_secs(second))
 }

@@ -4,16 +4,17 @@ use hyper::StatusCode;
 use tollkeeper_frontends::http::request::HttpRequest;
 use tollkeeper_frontends::http::response::{HttpError, HttpResult, respond_json};
 use tollkeeper_policy::version_text;
-use tollkeeper_service::observe::activity::Surveys;
+use tollkeeper_service::observe::activity::ClusterQuery;
 use tollkeeper_service::observe::denial_spans::{
-    DenialSpan, DenialSpanId, DenialSpanPage, Denier, HistoryAnswer, HourSum, Selection, StoreQuery,
+    DenialSpan, DenialSpanId, DenialSpanPage, DenierKind, HistoryResponse, HourSum, SpanFilter,
+    StoreQuery,
 };
 
 use crate::AdminPort;
 use crate::bodies::{DenialList, DenialRow, HistoryQuery, MissingNode};
 use crate::input::deserialize;
 
-use super::{Scope, bad_cursor, time_text};
+use super::{QueryScope, bad_cursor, format_timestamp};
 
 /// Which denials are listed.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -25,29 +26,31 @@ pub(crate) enum DenialKind {
 }
 
 impl MissingNode {
-    pub(super) fn new(node: u64, answer: Option<HistoryAnswer>) -> Self {
-        let why = match answer {
-            Some(HistoryAnswer::Unavailable(why)) => why,
-            Some(HistoryAnswer::Off) => {
+    pub(super) fn new(node: u64, answer: Option<HistoryResponse>) -> Self {
+        let reason = match answer {
+            Some(HistoryResponse::Unavailable(reason)) => reason,
+            Some(HistoryResponse::Off) => {
                 "it keeps no denials: that needs --data, and --history-days above 0".to_owned()
             }
             _ => "it does not answer, or runs an older version".to_owned(),
         };
-        Self { node, why }
+        Self { node, why: reason }
     }
 }
 
-fn cursor_text(DenialSpanId { hour, subject, denier, by, policy, first }: &DenialSpanId) -> String {
+fn format_cursor(
+    DenialSpanId { hour, subject, denier, by, policy, first }: &DenialSpanId,
+) -> String {
     format!("{hour}.{subject}.{}.{policy}.{first}.{by}", *denier as u8)
 }
 
-fn read_cursor(text: &str) -> Option<DenialSpanId> {
+fn parse_cursor(text: &str) -> Option<DenialSpanId> {
     let [hour, subject, denier, policy, first, by] =
         text.splitn(6, '.').collect::<Vec<_>>().try_into().ok()?;
     Some(DenialSpanId {
         hour: hour.parse().ok()?,
         subject: subject.parse().ok()?,
-        denier: *Denier::ALL.get(denier.parse::<usize>().ok()?)?,
+        denier: *DenierKind::ALL.get(denier.parse::<usize>().ok()?)?,
         by: by.to_owned(),
         policy: policy.parse().ok()?,
         first: first.parse().ok()?,
@@ -62,31 +65,31 @@ pub(crate) async fn denials(port: &AdminPort, request: HttpRequest) -> HttpResul
         return Err(HttpError::bad_request("BAD_REQUEST", message));
     }
 
-    let scope = Scope::new(port, &request, &query)?;
+    let scope = QueryScope::new(port, &request, &query)?;
     let start =
-        query.after.as_deref().map(|after| read_cursor(after).ok_or_else(|| bad_cursor(after)));
+        query.after.as_deref().map(|after| parse_cursor(after).ok_or_else(|| bad_cursor(after)));
     let kind = if query.shadow { DenialKind::Shadow } else { DenialKind::Enforced };
     let (page, missing) =
-        find_denial_spans(port.service.surveys(), &scope, kind, start.transpose()?).await?;
+        find_denial_spans(port.service.cluster_query(), &scope, kind, start.transpose()?).await?;
 
     Ok(respond_json(&DenialList {
         denials: page.denial_spans.into_iter().map(|span| denial_row(&scope, span)).collect(),
         attributes: scope.attributes.clone(),
         dropped: page.dropped,
-        since: time_text(page.since),
+        since: format_timestamp(page.since),
         missing,
-        next: page.next.as_ref().map(cursor_text),
+        next: page.next.as_ref().map(format_cursor),
     }))
 }
 
-fn denial_row(scope: &Scope, DenialSpan { id, last, count, name }: DenialSpan) -> DenialRow {
+fn denial_row(scope: &QueryScope, DenialSpan { id, last, count, name }: DenialSpan) -> DenialRow {
     DenialRow {
-        key: scope.key(&name),
+        key: scope.visible_key(&name),
         hash: format!("{:016x}", id.subject),
         by: id.denier,
         name: id.by,
-        first: time_text(id.first),
-        last: time_text(last),
+        first: format_timestamp(id.first),
+        last: format_timestamp(last),
         count,
         policy_version: version_text(id.policy as u64),
     }
@@ -94,45 +97,52 @@ fn denial_row(scope: &Scope, DenialSpan { id, last, count, name }: DenialSpan) -
 
 /// A page of the denial spans of all nodes that answer, and the other nodes.
 pub(crate) async fn find_denial_spans(
-    surveys: Surveys<'_>,
-    scope: &Scope,
+    cluster_query: ClusterQuery<'_>,
+    scope: &QueryScope,
     kind: DenialKind,
     start: Option<DenialSpanId>,
 ) -> Result<(DenialSpanPage, Vec<MissingNode>), HttpError> {
-    let Scope { api, whom, from, to, rows: most, .. } = scope.clone();
+    let QueryScope { api, customer_filter, from, to, rows_max: max_rows, .. } = scope.clone();
     let is_shadow = kind == DenialKind::Shadow;
-    let selection =
-        Selection { api, whom, is_shadow, from, to, start: start.unwrap_or_default(), most };
+    let span_filter = SpanFilter {
+        api,
+        whom: customer_filter,
+        is_shadow,
+        from,
+        to,
+        start: start.unwrap_or_default(),
+        most: max_rows,
+    };
 
     let mut pages = Vec::new();
     let mut missing = Vec::new();
-    for (node, answer) in surveys.histories(StoreQuery::DenialSpans(selection)).await {
+    for (node, answer) in cluster_query.histories(StoreQuery::DenialSpans(span_filter)).await {
         match answer {
-            Some(HistoryAnswer::DenialSpans(page)) => pages.push(page),
+            Some(HistoryResponse::DenialSpans(page)) => pages.push(page),
             other => missing.push(MissingNode::new(node, other)),
         }
     }
 
     match missing.first() {
-        Some(MissingNode { why, .. }) if pages.is_empty() => {
-            let message = format!("this node cannot say who was denied, because {why}");
+        Some(MissingNode { why: reason, .. }) if pages.is_empty() => {
+            let message = format!("this node cannot say who was denied, because {reason}");
             Err(HttpError::new(StatusCode::CONFLICT, "NO_HISTORY", message))
         }
-        _ => Ok((DenialSpanPage::merged(pages, most as usize), missing)),
+        _ => Ok((DenialSpanPage::merged(pages, max_rows as usize), missing)),
     }
 }
 
 /// The sums of all nodes from an hour on, over `step` hours each, and the nodes that are missing.
-pub(crate) async fn find_sums(
-    surveys: Surveys<'_>,
+pub(crate) async fn find_hourly_sums(
+    cluster_query: ClusterQuery<'_>,
     hour: u32,
     step: u32,
 ) -> (Vec<HourSum>, Vec<MissingNode>) {
     let mut sums = Vec::new();
     let mut missing = Vec::new();
-    for (node, answer) in surveys.histories(StoreQuery::Sums(hour, step)).await {
+    for (node, answer) in cluster_query.histories(StoreQuery::Sums(hour, step)).await {
         match answer {
-            Some(HistoryAnswer::Sums(more)) => sums.extend(more),
+            Some(HistoryResponse::Sums(more)) => sums.extend(more),
             other => missing.push(MissingNode::new(node, other)),
         }
     }

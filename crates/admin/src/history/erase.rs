@@ -3,15 +3,15 @@
 use hyper::StatusCode;
 use tollkeeper_frontends::http::request::HttpRequest;
 use tollkeeper_frontends::http::response::{HttpError, HttpResult, respond_json};
-use tollkeeper_policy::{ACCOUNT, HASH, Rights};
+use tollkeeper_policy::{ACCOUNT, HASH, Permissions};
 use tollkeeper_service::EraseError;
-use tollkeeper_service::observe::denial_spans::{HistoryAnswer, StoreQuery};
+use tollkeeper_service::observe::denial_spans::{HistoryResponse, StoreQuery};
 
 use crate::AdminPort;
-use crate::bodies::{Erased, HistoryQuery, MissingNode};
-use crate::input::{deserialize, wrong};
+use crate::bodies::{EraseResponse, HistoryQuery, MissingNode};
+use crate::input::{deserialize, invalid_request};
 
-use super::named::Named;
+use super::customer_selector::CustomerSelector;
 use super::{find_api, selects_totals};
 
 /// Erases a customer from the totals, and from the denials of all nodes. Their balances lose the
@@ -19,35 +19,39 @@ use super::{find_api, selects_totals};
 pub(crate) async fn erase(port: &AdminPort, request: HttpRequest) -> HttpResult {
     let query: HistoryQuery = deserialize(&request)?;
     let loaded = port.service.loaded_arc();
-    let handle = find_api(port, &request, Rights::ADMIN, &loaded, &query.api)?;
-    if selects_part(&query) {
-        return Err(wrong("a customer is erased as a whole: give only `api` and `attributes`"));
+    let handle = find_api(port, &request, Permissions::ADMIN, &loaded, &query.api)?;
+    if is_partial_query(&query) {
+        return Err(invalid_request(
+            "a customer is erased as a whole: give only `api` and `attributes`",
+        ));
     }
 
-    let named = Named::read(&loaded, handle, &query)?.filter(|named| !named.is_shared_only());
-    let named = named.ok_or_else(|| wrong("`attributes` must name one customer"))?;
+    let selector = CustomerSelector::from_query(&loaded, handle, &query)?
+        .filter(|selector| !selector.is_shared_only());
+    let selector =
+        selector.ok_or_else(|| invalid_request("`attributes` must name one customer"))?;
 
-    let account = named.account(&loaded, handle);
-    let mut whom = named.exactly(handle);
+    let account = selector.account(&loaded, handle);
+    let mut filter = selector.into_exact_filter(handle);
     if let Some(account) = &account {
-        let of_account =
-            Named::Attributes(vec![(ACCOUNT.to_owned(), account.clone())]).exactly(handle);
-        whom.hashes.extend(of_account.hashes);
-        whom.attributes.extend(of_account.attributes);
+        let of_account = CustomerSelector::Attributes(vec![(ACCOUNT.to_owned(), account.clone())])
+            .into_exact_filter(handle);
+        filter.hashes.extend(of_account.hashes);
+        filter.attributes.extend(of_account.attributes);
     }
 
-    let found = port.service.eraser().erase_totals(&query.api, &whom, query.only_if_final).await;
+    let found = port.service.eraser().erase_totals(&query.api, &filter, query.only_if_final).await;
     let found = found.map_err(|error| match error {
-        EraseError::NotFinal(_) | EraseError::Held => {
+        EraseError::NotFinal(_) | EraseError::HasOpenHolds => {
             HttpError::new(StatusCode::CONFLICT, "NOT_FINAL", error.to_string())
         }
         _ => HttpError::new(StatusCode::SERVICE_UNAVAILABLE, "NOT_ERASED", error.to_string()),
     })?;
     let totals = found.totals;
     // The audit log has no name, or it would keep what was erased.
-    let hashes: Vec<String> = whom.hashes.iter().map(|hash| format!("{hash:016x}")).collect();
-    let what = format!("history of {} {HASH}={}", query.api, hashes.join(","));
-    let mut erased = Erased {
+    let hashes: Vec<String> = filter.hashes.iter().map(|hash| format!("{hash:016x}")).collect();
+    let target = format!("history of {} {HASH}={}", query.api, hashes.join(","));
+    let mut erased = EraseResponse {
         totals,
         units_not_final: found.open_units,
         balances: found.balances,
@@ -56,21 +60,22 @@ pub(crate) async fn erase(port: &AdminPort, request: HttpRequest) -> HttpResult 
         missing: Vec::new(),
     };
 
-    for (node, answer) in port.service.surveys().histories(StoreQuery::Erase(query.api, whom)).await
+    for (node, answer) in
+        port.service.cluster_query().histories(StoreQuery::Erase(query.api, filter)).await
     {
         match answer {
-            Some(HistoryAnswer::Erased(count)) => erased.denials += count,
-            Some(HistoryAnswer::Off) => {}
+            Some(HistoryResponse::Erased(count)) => erased.denials += count,
+            Some(HistoryResponse::Off) => {}
             other => erased.missing.push(MissingNode::new(node, other)),
         }
     }
     let after = format!("erased {totals} totals and {} episodes", erased.denials);
-    request.log(&port.service, what, String::new(), after);
+    request.audit(&port.service, target, String::new(), after);
     Ok(respond_json(&erased))
 }
 
 /// Whether a query asks for less than the whole history of its customer.
-fn selects_part(query: &HistoryQuery) -> bool {
+fn is_partial_query(query: &HistoryQuery) -> bool {
     let has_span = query.from.is_some() || query.to.is_some();
     let is_paged = query.limit.is_some() || query.after.is_some();
     has_span || is_paged || query.shadow || selects_totals(query)

@@ -2,36 +2,36 @@
 //! how to erase both (`erase.rs`). This file reads what a query is about. As with offenders, only
 //! the right `admin` shows names.
 
-mod close;
+mod billing_close;
+mod customer_selector;
 mod denials;
 mod erase;
-mod named;
 mod totals;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Map, Value};
 use tollkeeper_engine::billing::totals::{
-    Customer, PAGES, Series, SeriesId, page_of, seconds_of, time_of,
+    Customer, PAGES, Series, SeriesId, from_epoch_secs, page_of, to_epoch_secs,
 };
 use tollkeeper_engine::key::Key;
 use tollkeeper_frontends::http::json::excerpt;
 use tollkeeper_frontends::http::request::HttpRequest;
 use tollkeeper_frontends::http::response::HttpError;
 use tollkeeper_policy::{
-    Context, Handle, Request, Rights, format_time, name_attributes, parse_time,
+    Context, Handle, Permissions, Request, format_time, name_attributes, parse_time,
 };
 use tollkeeper_service::LoadedPolicy;
-use tollkeeper_service::observe::denial_spans::Whom;
+use tollkeeper_service::observe::denial_spans::CustomerFilter;
 
 use super::AdminPort;
 use super::bodies::HistoryQuery;
-use super::input::wrong;
+use super::input::invalid_request;
 
-use close::Ends;
-use named::{Named, values_of};
+use billing_close::WindowEndFilter;
+use customer_selector::{CustomerSelector, slot_values};
 
-pub(super) use denials::{DenialKind, denials, find_denial_spans, find_sums};
+pub(super) use denials::{DenialKind, denials, find_denial_spans, find_hourly_sums};
 pub(super) use erase::erase;
 pub(super) use totals::{find_totals, totals};
 
@@ -40,61 +40,64 @@ const ROWS_MAX: u32 = 10_000;
 
 /// A query that is valid, and that its client may ask.
 #[derive(Clone)]
-pub(super) struct Scope {
+pub(super) struct QueryScope {
     pub(super) api: String,
-    pub(super) whom: Option<Whom>,
+    pub(super) customer_filter: Option<CustomerFilter>,
     /// In seconds since the epoch.
     pub(super) from: u32,
     pub(super) to: u32,
-    pub(super) ends: Ends,
+    pub(super) end_filter: WindowEndFilter,
     /// The name of a limit, or of one window of it.
     pub(super) limit: Option<String>,
-    pub(super) rows: u32,
+    pub(super) rows_max: u32,
     pub(super) shows_names: bool,
     /// The attributes that the API's names may have.
     pub(super) attributes: Vec<String>,
 }
 
-impl Scope {
+impl QueryScope {
     pub(super) fn new(
         port: &AdminPort,
         request: &HttpRequest,
         query: &HistoryQuery,
     ) -> Result<Self, HttpError> {
         let loaded = port.service.loaded();
-        let handle = find_api(port, request, Rights::PEEK, &loaded, &query.api)?;
-        let from = query.from.as_ref().map_or(Ok(0), |text| read_time("from", text))?;
-        let to = query.to.as_ref().map_or(Ok(u32::MAX), |text| read_time("to", text))?;
-        let rows = query.limit.unwrap_or(ROWS_MAX);
+        let handle = find_api(port, request, Permissions::PEEK, &loaded, &query.api)?;
+        let from = query.from.as_ref().map_or(Ok(0), |text| parse_time_field("from", text))?;
+        let to = query.to.as_ref().map_or(Ok(u32::MAX), |text| parse_time_field("to", text))?;
+        let rows_max = query.limit.unwrap_or(ROWS_MAX);
         if from >= to {
-            return Err(wrong("`from` must be before `to`".to_owned()));
+            return Err(invalid_request("`from` must be before `to`".to_owned()));
         }
-        if !(1..=ROWS_MAX).contains(&rows) {
-            return Err(wrong(format!("`limit` must be between 1 and {ROWS_MAX}, but is {rows}")));
+        if !(1..=ROWS_MAX).contains(&rows_max) {
+            return Err(invalid_request(format!(
+                "`limit` must be between 1 and {ROWS_MAX}, but is {rows_max}"
+            )));
         }
 
-        let named = Named::read(&loaded, handle, query)?;
+        let selector = CustomerSelector::from_query(&loaded, handle, query)?;
         let logged = handle
             .iter()
             .flat_map(|api| api.slots().logged().map(|slot| api.slots()[slot].name.to_string()));
         Ok(Self {
             api: query.api.clone(),
-            whom: named.map(|named| named.with_account(&loaded, handle)),
+            customer_filter: selector
+                .map(|selector| selector.into_filter_with_account(&loaded, handle)),
             from,
             to,
-            rows,
-            ends: Ends::read(query)?,
+            rows_max,
+            end_filter: WindowEndFilter::from_query(query)?,
             limit: query.limit_name.clone(),
-            shows_names: request.access.may(Rights::ADMIN),
+            shows_names: request.access.has_permission(Permissions::ADMIN),
             attributes: logged.collect(),
         })
     }
 
     /// Whether it asks for the totals of a limit.
-    fn has(&self, series: &Series) -> bool {
+    fn includes_series(&self, series: &Series) -> bool {
         series.api == self.api
             && series.is_listed()
-            && self.limit.as_ref().is_none_or(|name| is_named(series, name))
+            && self.limit.as_ref().is_none_or(|name| matches_limit_name(series, name))
     }
 
     /// The numbers of the pages that may have its customers of these limits.
@@ -112,29 +115,29 @@ impl Scope {
 
     /// Its customer's keys at the limits where they are known.
     fn keys(&self, loaded: &LoadedPolicy) -> Option<BTreeMap<SeriesId, Vec<Key>>> {
-        let api = loaded.policy.handle_of(&self.api, None)?;
-        let names = &self.whom.as_ref()?.attributes;
-        let request = Request { values: &values_of(api, names.first()?), costs: &[] };
+        let api = loaded.policy.find_handle(&self.api, None)?;
+        let names = &self.customer_filter.as_ref()?.attributes;
+        let request = Request { values: &slot_values(api, names.first()?), costs: &[] };
         let context = Context { identities: Some(&loaded.identities), ..Context::default() };
         Some(api.keys_of(&request, &context, names))
     }
 
     /// Whether it asks for a customer.
-    fn is_about(&self, key: Key, customer: &Customer) -> bool {
-        self.whom
+    fn includes_customer(&self, key: Key, customer: &Customer) -> bool {
+        self.customer_filter
             .as_ref()
-            .is_none_or(|whom| whom.has(customer.series.subject_hash(key), &customer.name))
+            .is_none_or(|filter| filter.matches(customer.series.subject_hash(key), &customer.name))
     }
 
     /// A name as the client may see it.
-    fn key(&self, name: &[u8]) -> Map<String, Value> {
+    fn visible_key(&self, name: &[u8]) -> Map<String, Value> {
         let attributes = name_attributes(if self.shows_names { name } else { &[] });
         attributes.into_iter().map(|(attribute, value)| (attribute, value.into())).collect()
     }
 }
 
 /// Whether a name is that of a series' limit, with or without its window.
-fn is_named(series: &Series, name: &str) -> bool {
+fn matches_limit_name(series: &Series, name: &str) -> bool {
     series.limit.strip_prefix(name).is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
 }
 
@@ -142,17 +145,17 @@ fn is_named(series: &Series, name: &str) -> bool {
 fn find_api<'l>(
     port: &AdminPort,
     request: &HttpRequest,
-    needed: Rights,
+    needed: Permissions,
     loaded: &'l LoadedPolicy,
     api: &str,
 ) -> Result<Option<&'l Handle>, HttpError> {
-    if let Some(handle) = loaded.policy.handle_of(api, None) {
-        return request.may(needed, handle).map(|()| Some(handle));
+    if let Some(handle) = loaded.policy.find_handle(api, None) {
+        return request.authorize(needed, handle).map(|()| Some(handle));
     }
 
     let head = port.service.state().totals().head();
-    if request.access.may(Rights::ADMIN)
-        && request.access.may_use_all()
+    if request.access.has_permission(Permissions::ADMIN)
+        && request.access.allows_all_apis()
         && head.series.values().any(|series| series.api == api)
     {
         return Ok(None);
@@ -163,10 +166,10 @@ fn find_api<'l>(
     Err(HttpError::bad_request("UNKNOWN_API", message))
 }
 
-fn read_time(field: &str, text: &str) -> Result<u32, HttpError> {
-    parse_time(text).map(seconds_of).ok_or_else(|| {
+fn parse_time_field(field: &str, text: &str) -> Result<u32, HttpError> {
+    parse_time(text).map(to_epoch_secs).ok_or_else(|| {
         let text = excerpt(text);
-        wrong(format!(
+        invalid_request(format!(
             "`{field}` must be a time such as 2026-11-30T14:00:00Z, or a day, but is `{text}`"
         ))
     })
@@ -178,10 +181,10 @@ fn selects_totals(query: &HistoryQuery) -> bool {
 }
 
 /// A second since the epoch as RFC 3339.
-pub(super) fn time_text(second: u32) -> String {
-    format_time(time_of(second))
+pub(super) fn format_timestamp(second: u32) -> String {
+    format_time(from_epoch_secs(second))
 }
 
 fn bad_cursor(after: &str) -> HttpError {
-    wrong(format!("`after` must be the `next` of a page, but is `{}`", excerpt(after)))
+    invalid_request(format!("`after` must be the `next` of a page, but is `{}`", excerpt(after)))
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use hyper::StatusCode;
 use tollkeeper_engine::billing::totals::{
-    Cause, Customer, Direction, Gap, Series, SeriesId, Total, sorted,
+    Customer, Gap, GapCause, GapDirection, Series, SeriesId, Total, sorted,
 };
 use tollkeeper_engine::cold_sort::ColdSort;
 use tollkeeper_engine::hex;
@@ -17,10 +17,10 @@ use tollkeeper_service::{Core, Service};
 
 use crate::AdminPort;
 use crate::bodies::{GapRow, HistoryQuery, LimitGap, TotalList, TotalRow};
-use crate::input::{deserialize, wrong};
+use crate::input::{deserialize, invalid_request};
 
-use super::close::{Close, Ends};
-use super::{Scope, bad_cursor, is_named, time_text};
+use super::billing_close::{BillingClose, WindowEndFilter};
+use super::{QueryScope, bad_cursor, format_timestamp, matches_limit_name};
 
 /// A page ends once its names have so many bytes. JSON may need six times as many, and the commands
 /// read up to 8 MiB.
@@ -51,20 +51,20 @@ impl Cursor {
         })
     }
 
-    fn text(self) -> String {
+    fn encode(self) -> String {
         format!("{:08x}{:08x}{:016x}", self.through, self.page, self.customer)
     }
 }
 
 pub(crate) async fn totals(port: &AdminPort, request: HttpRequest) -> HttpResult {
     let query: HistoryQuery = deserialize(&request)?;
-    let mut scope = Scope::new(port, &request, &query)?;
-    let renamed = follow_renaming(&port.service, &mut scope);
+    let mut scope = QueryScope::new(port, &request, &query)?;
+    let renamed = resolve_renamed_limit(&port.service, &mut scope);
     let start = query.after.as_deref().map(Cursor::parse).transpose()?;
-    expect_totals(&port.service, &scope)?;
+    require_totals(&port.service, &scope)?;
 
     let service = Arc::clone(&port.service);
-    let answer = port.searching.run(move || {
+    let answer = port.search_queue.run(move || {
         let mut list = find_totals(&service, &scope, start)?;
         list.warnings.extend(renamed.filter(|_| !is_polling(&scope)));
         Ok(respond_json(&list))
@@ -74,18 +74,19 @@ pub(crate) async fn totals(port: &AdminPort, request: HttpRequest) -> HttpResult
 
 /// Whether the query polls with `ended_after`. Billing scripts that do so raise an alarm for each
 /// new warning, so they only get warnings about usage that may go unbilled.
-fn is_polling(scope: &Scope) -> bool {
-    matches!(scope.ends, Ends::After(_))
+fn is_polling(scope: &QueryScope) -> bool {
+    matches!(scope.end_filter, WindowEndFilter::FinalAfter(_))
 }
 
 /// Replaces the old name of a balance, whose totals have moved to the new one. Returns a warning
 /// if it has.
-fn follow_renaming(core: &Core, scope: &mut Scope) -> Option<String> {
+fn resolve_renamed_limit(core: &Core, scope: &mut QueryScope) -> Option<String> {
     let loaded = core.loaded();
     let old_name = scope.limit.as_deref()?;
     let name = loaded.policy.renamed_balance(&scope.api, old_name)?;
     // Another limit may have totals under that name.
-    if core.state().totals().lock_head().series.values().any(|series| scope.has(series)) {
+    if core.state().totals().lock_head().series.values().any(|series| scope.includes_series(series))
+    {
         return None;
     }
 
@@ -95,9 +96,9 @@ fn follow_renaming(core: &Core, scope: &mut Scope) -> Option<String> {
 }
 
 /// Refuses a query that no total could ever answer, because an empty list would bill nobody.
-fn expect_totals(core: &Core, scope: &Scope) -> Result<(), HttpError> {
+fn require_totals(core: &Core, scope: &QueryScope) -> Result<(), HttpError> {
     let head = core.state().totals().lock_head();
-    if head.series.values().any(|series| scope.has(series)) {
+    if head.series.values().any(|series| scope.includes_series(series)) {
         return Ok(());
     }
 
@@ -108,7 +109,7 @@ fn expect_totals(core: &Core, scope: &Scope) -> Result<(), HttpError> {
         .filter(|series| series.api == *api && series.is_listed())
         .map(|series| &*series.limit)
         .collect();
-    Err(wrong(match &scope.limit {
+    Err(invalid_request(match &scope.limit {
         Some(name) if !kept.is_empty() => {
             format!("no limit `{}` keeps totals: choose one of {}", excerpt(name), kept.join(", "))
         }
@@ -121,10 +122,10 @@ fn expect_totals(core: &Core, scope: &Scope) -> Result<(), HttpError> {
 /// The first page of totals, or the one that begins at a cursor.
 pub(crate) fn find_totals(
     service: &Service,
-    scope: &Scope,
+    scope: &QueryScope,
     start: Option<Cursor>,
 ) -> Result<TotalList, HttpError> {
-    let close = Close::new(service, scope, start.map(|start| start.through));
+    let close = BillingClose::new(service, scope, start.map(|start| start.through));
     let mut cursor = start.unwrap_or_default();
     if cursor.through > close.final_through {
         let message = "this node is behind the one that gave the first page: ask again";
@@ -132,67 +133,73 @@ pub(crate) fn find_totals(
     }
 
     let mut next_ended_after = None;
-    if let Ends::After(second) = scope.ends {
+    if let WindowEndFilter::FinalAfter(second) = scope.end_filter {
         cursor.through = start.map_or(close.final_through, |start| start.through);
-        next_ended_after = Some(time_text(cursor.through.max(second)));
+        next_ended_after = Some(format_timestamp(cursor.through.max(second)));
     }
 
     let (totals, next) = page_of_rows(service, scope, &close, cursor);
     let mut warnings = Vec::from_iter(service.snapshots().storage_warning().map(str::to_owned));
     if let Some(ended_at) = close.ended_at() {
-        let message = ended_text(&close, scope, ended_at);
+        let message = ended_limits_message(&close, scope, ended_at);
         let is_empty = start.is_none() && totals.is_empty();
-        let is_later = close.last_seconds.values().all(|wanted| ended_at <= wanted.opens_at);
+        let is_later = close.last_seconds.values().all(|span| ended_at <= span.opens_at);
         let may_be_unbilled = may_have_continued(service, scope, &close);
-        if may_be_unbilled && is_empty && is_later && matches!(scope.ends, Ends::In(_)) {
-            return Err(wrong(message));
+        if may_be_unbilled
+            && is_empty
+            && is_later
+            && matches!(scope.end_filter, WindowEndFilter::InMonth(_))
+        {
+            return Err(invalid_request(message));
         }
         if may_be_unbilled || !is_polling(scope) {
             warnings.push(message);
         }
     }
 
-    let away =
-        close.finality.head.away.iter().filter(|(_, since)| {
-            close.last_seconds.values().any(|wanted| **since < wanted.ends_at)
-        });
+    let away = close
+        .finality
+        .head
+        .disconnected_since
+        .iter()
+        .filter(|(_, since)| close.last_seconds.values().any(|span| **since < span.ends_at));
     let gaps = close.gaps.into_iter().filter(|_| start.is_none());
     Ok(TotalList {
         totals,
         gaps: gaps.map(|(limit, gap)| LimitGap { limit, gap: gap_row(gap) }).collect(),
-        away: away.map(|(node, since)| (*node, time_text(*since))).collect(),
-        final_at: close.final_at.map(time_text),
+        away: away.map(|(node, since)| (*node, format_timestamp(*since))).collect(),
+        final_at: close.final_at.map(format_timestamp),
         next_ended_after,
-        expired_before: close.expired_before.map(time_text),
+        expired_before: close.expired_before.map(format_timestamp),
         warnings,
         attributes: scope.attributes.clone(),
-        next: next.map(Cursor::text),
+        next: next.map(Cursor::encode),
     })
 }
 
 /// Whether the usage of the queried limits, which have all ended, may have continued into the
 /// queried period: a limit only lost its `keep`, or another limit of the API replaced it.
-fn may_have_continued(core: &Core, scope: &Scope, close: &Close) -> bool {
+fn may_have_continued(core: &Core, scope: &QueryScope, close: &BillingClose) -> bool {
     let loaded = core.loaded();
     let is_in_policy = |series: &Series| {
         let mut limits = loaded.policy.api_limits();
-        limits.any(|(api, limit)| api.api() == scope.api && is_named(series, &limit.name))
+        limits.any(|(api, limit)| api.api() == scope.api && matches_limit_name(series, &limit.name))
     };
-    let period_start = close.last_seconds.values().map(|wanted| wanted.opens_at).min();
+    let period_start = close.last_seconds.values().map(|span| span.opens_at).min();
 
     // A replacement may have been replaced in turn, so visit the limits in order of their ends.
     let mut all: Vec<&Series> =
         close.finality.head.series.values().filter(|series| series.api == scope.api).collect();
     all.cold_sort_by_key(|series| series.ended_at.unwrap_or(u32::MAX));
-    let queried = all.iter().filter(|series| scope.has(series));
+    let queried = all.iter().filter(|series| scope.includes_series(series));
     let mut ends: Vec<u32> = queried.filter_map(|series| series.ended_at).collect();
 
     for series in all {
-        if scope.has(series) {
+        if scope.includes_series(series) {
             if is_in_policy(series) {
                 return true;
             }
-        } else if ends.iter().any(|end| began_at(series, *end)) {
+        } else if ends.iter().any(|end| started_at(series, *end)) {
             match series.ended_at {
                 Some(end) if Some(end) <= period_start && !is_in_policy(series) => ends.push(end),
                 _ => return true,
@@ -204,13 +211,15 @@ fn may_have_continued(core: &Core, scope: &Scope, close: &Close) -> bool {
 
 /// Whether a series began at `second` and may have taken over earlier usage. A series does not
 /// store its start, but in that case it has a gap that ends there.
-fn began_at(series: &Series, second: u32) -> bool {
-    let mut gaps = series.gaps_of_absent();
-    gaps.any(|gap| matches!(gap.cause, Cause::NotKept | Cause::Unknown) && gap.span.to == second)
+fn started_at(series: &Series, second: u32) -> bool {
+    let mut gaps = series.gaps_without_total();
+    gaps.any(|gap| {
+        matches!(gap.cause, GapCause::NotKept | GapCause::Unknown) && gap.span.to == second
+    })
 }
 
 /// Says that the policy no longer has the limits that were asked for, and which it has.
-fn ended_text(close: &Close, scope: &Scope, ended_at: u32) -> String {
+fn ended_limits_message(close: &BillingClose, scope: &QueryScope, ended_at: u32) -> String {
     let of_api = close.finality.head.series.values().filter(|series| series.api == scope.api);
     let running = of_api.filter(|series| series.is_listed() && series.ended_at.is_none());
     let mut names: Vec<&str> = running.map(|series| &*series.limit).collect();
@@ -223,20 +232,20 @@ fn ended_text(close: &Close, scope: &Scope, ended_at: u32) -> String {
     format!(
         "`{}` has kept no totals since {}, when it was renamed, removed or lost its `keep`{help}",
         scope.limit.as_ref().unwrap_or(&scope.api),
-        time_text(ended_at),
+        format_timestamp(ended_at),
     )
 }
 
 /// Some rows from a position on, and the position of the next ones.
 fn page_of_rows(
     core: &Core,
-    scope: &Scope,
-    close: &Close,
+    scope: &QueryScope,
+    close: &BillingClose,
     start: Cursor,
 ) -> (Vec<TotalRow>, Option<Cursor>) {
     let ids = KeySpace::derive(core.state().seed(), [&b"total"[..]]);
-    let is_wanted = |key: Key, customer: &Customer| {
-        close.last_seconds.contains_key(&customer.series) && scope.is_about(key, customer)
+    let is_selected = |key: Key, customer: &Customer| {
+        close.last_seconds.contains_key(&customer.series) && scope.includes_customer(key, customer)
     };
     let has_customers = |id: &SeriesId| close.finality.head.series[id].bytes > 0;
     let limits = close.last_seconds.keys().copied().filter(has_customers);
@@ -246,15 +255,15 @@ fn page_of_rows(
     let mut bytes = 0;
     for &number in pages.range(start.page..) {
         let Some(page) = core.state().totals().page(number) else { continue };
-        let with_id = |(key, customer)| (id_of(&ids, key, customer), key, customer);
-        let mut wanted: Vec<_> = sorted(&page, is_wanted).into_iter().map(with_id).collect();
-        wanted.cold_sort_by_key(|(id, ..)| *id);
+        let with_id = |(key, customer)| (customer_id(&ids, key, customer), key, customer);
+        let mut selected: Vec<_> = sorted(&page, is_selected).into_iter().map(with_id).collect();
+        selected.cold_sort_by_key(|(id, ..)| *id);
 
-        for (id, key, customer) in wanted {
+        for (id, key, customer) in selected {
             if (number, id) < (start.page, start.customer) {
                 continue;
             }
-            let is_full = found.len() >= scope.rows as usize || bytes > NAME_BYTES_MAX;
+            let is_full = found.len() >= scope.rows_max as usize || bytes > NAME_BYTES_MAX;
             if is_full {
                 return (found, Some(Cursor { page: number, customer: id, ..start }));
             }
@@ -269,8 +278,8 @@ fn page_of_rows(
 
 /// Keys are secret, so customers are listed by a hash of them. One who was erased comes back with
 /// another.
-fn id_of(ids: &KeySpace, key: Key, customer: &Customer) -> u64 {
-    let key = key.words().map(u64::to_le_bytes);
+fn customer_id(ids: &KeySpace, key: Key, customer: &Customer) -> u64 {
+    let key = key.to_words().map(u64::to_le_bytes);
     match customer.generation {
         0 => ids.key_of_one(key.as_flattened()).short(),
         generation => ids.key([key.as_flattened(), &generation.to_le_bytes()]).short(),
@@ -281,29 +290,29 @@ fn rows(
     id: u64,
     key: Key,
     customer: &Customer,
-    close: &Close,
-    scope: &Scope,
+    close: &BillingClose,
+    scope: &QueryScope,
 ) -> impl Iterator<Item = TotalRow> {
     let head = &close.finality.head;
     let series = &head.series[&customer.series];
-    let name = scope.key(&customer.name);
-    let wanted = customer.totals.iter().filter(|Total { window, .. }| {
+    let name = scope.visible_key(&customer.name);
+    let selected = customer.totals.iter().filter(|Total { window, .. }| {
         let overlaps_span = window.ends_at > scope.from && window.opens_at < scope.to;
         let last_second = window.ends_at.saturating_sub(1);
         overlaps_span
-            && close.last_seconds[&customer.series].has(last_second)
-            && series.keeps(*window, head.reached)
+            && close.last_seconds[&customer.series].contains(last_second)
+            && series.retains(*window, head.last_applied_second)
     });
 
-    wanted.map(move |&Total { window, units }| {
+    selected.map(move |&Total { window, units }| {
         let gaps = customer.gaps(window, series);
         TotalRow {
             id: format!("{id:016x}{:08x}{:08x}", window.opens_at, window.ends_at),
             limit: series.limit.clone(),
             key: name.clone(),
             hash: format!("{:016x}", customer.series.subject_hash(key)),
-            from: time_text(window.opens_at),
-            to: time_text(window.ends_at),
+            from: format_timestamp(window.opens_at),
+            to: format_timestamp(window.ends_at),
             meter: series.meter_of(window).to_owned(),
             units,
             is_final: close.finality.is_final(series, key, window),
@@ -311,7 +320,7 @@ fn rows(
             carried: customer.carried(window),
             // A refund does not say which units it means.
             estimated: customer.estimated(window).min(units.max(0)),
-            direction: Direction::of(&gaps).map(|direction| direction.name().to_owned()),
+            direction: GapDirection::from_gaps(&gaps).map(|direction| direction.name().to_owned()),
             gaps: gaps.into_iter().map(gap_row).collect(),
         }
     })
@@ -319,8 +328,8 @@ fn rows(
 
 fn gap_row(Gap { cause, span }: Gap) -> GapRow {
     GapRow {
-        from: time_text(span.from),
-        to: time_text(span.to.saturating_add(1)),
+        from: format_timestamp(span.from),
+        to: format_timestamp(span.to.saturating_add(1)),
         cause: cause.name().to_owned(),
         direction: cause.direction().name().to_owned(),
     }

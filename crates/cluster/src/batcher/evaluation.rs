@@ -6,7 +6,7 @@
 //! Its *effects* are the writes and the answer that result, and only they go into the log. *Steps*
 //! measure the work of an evaluation.
 //!
-//! A [`Record`] has the effects of a request. With [early replies](crate::early), the frontends'
+//! A [`EffectsRecord`] has the effects of a request. With [early replies](crate::early), the frontends'
 //! threads evaluate requests too. They are called workers here.
 
 use std::collections::VecDeque;
@@ -15,18 +15,18 @@ use std::sync::atomic::Ordering;
 
 use bytes::BytesMut;
 use tokio::sync::oneshot;
-use tollkeeper_engine::group::{ANY_POLICY, Command, Group};
+use tollkeeper_engine::batch::{ANY_POLICY, Command, CommandBatch};
 use tollkeeper_engine::state::State;
-use tollkeeper_engine::store::effects::Record;
+use tollkeeper_engine::store::effects::EffectsRecord;
 use tollkeeper_engine::time::{Now, Timestamp};
-use tollkeeper_redis::Sizes;
-use tollkeeper_redis::evaluator::{ANSWER_STEPS, Effort, Evaluator};
+use tollkeeper_redis::Thresholds;
+use tollkeeper_redis::evaluator::{EvaluationMode, Evaluator, RESPONSE_STEPS};
 
 use crate::early::{EarlyReplies, SharedEvaluator};
-use crate::formats::entry::{ProposedGroup, TOO_NEW, decode_group, encode_group};
+use crate::formats::entry::{ProposedBatch, TOO_NEW, decode_batch, encode_batch};
 use crate::host::Host;
 use crate::proposals::Proposals;
-use crate::runtime::blocking::start_slow;
+use crate::runtime::blocking::spawn_slow;
 use crate::types::NodeId;
 
 use super::QUEUE_MAX;
@@ -36,44 +36,53 @@ use super::forwarding::Proposal;
 const QUEUED_BYTES_MAX: usize = 4 << 20;
 
 /// The requests of Redis clients that a leader has taken, and whose effects it does not know yet.
-pub(super) struct Evaluation {
-    /// The requests in order, each with the time at which [`Evaluation::go_on`] first saw it.
-    waiting: VecDeque<(ProposedGroup, Option<Timestamp>)>,
+pub(super) struct EvaluationQueue {
+    /// The requests in order, each with the time at which [`EvaluationQueue::advance`] first saw it.
+    waiting: VecDeque<(ProposedBatch, Option<Timestamp>)>,
     pub(super) shared: Arc<SharedEvaluator>,
-    early: Option<Arc<EarlyReplies>>,
+    early_replies: Option<Arc<EarlyReplies>>,
     /// Brings the evaluator back from the thread for long requests.
-    slow_result: Option<oneshot::Receiver<(Box<Evaluator>, Evaluated)>>,
+    slow_result: Option<oneshot::Receiver<(Box<Evaluator>, EvaluatedRequest)>>,
 }
 
 /// A request, and its encoded record.
-struct Evaluated {
-    group: ProposedGroup,
+struct EvaluatedRequest {
+    batch: ProposedBatch,
     record: Vec<u8>,
 }
 
-impl Evaluation {
-    pub(super) fn new(term: u64, sizes: Sizes, early: Option<Arc<EarlyReplies>>) -> Self {
-        let evaluator = Some(Box::new(Evaluator::leading(term).with_sizes(sizes)));
-        let shared =
-            Arc::new(SharedEvaluator { evaluator: evaluator.into(), is_wanted: false.into() });
-        Self { waiting: VecDeque::new(), shared, early, slow_result: None }
+impl EvaluationQueue {
+    pub(super) fn new(
+        term: u64,
+        thresholds: Thresholds,
+        early_replies: Option<Arc<EarlyReplies>>,
+    ) -> Self {
+        let evaluator = Some(Box::new(Evaluator::for_leader(term).with_thresholds(thresholds)));
+        let shared = Arc::new(SharedEvaluator {
+            evaluator: evaluator.into(),
+            is_batcher_waiting: false.into(),
+        });
+        Self { waiting: VecDeque::new(), shared, early_replies, slow_result: None }
     }
 
     pub(super) fn is_idle(&self) -> bool {
         self.waiting.is_empty() && self.slow_result.is_none()
     }
 
-    pub(super) fn push(&mut self, group: ProposedGroup) {
-        self.waiting.push_back((group, None));
+    pub(super) fn push(&mut self, batch: ProposedBatch) {
+        self.waiting.push_back((batch, None));
     }
 
     /// Removes the waiting requests of a node.
-    pub(super) fn take_of(&mut self, node: NodeId) -> impl Iterator<Item = Proposal> + use<> {
-        let (taken, others): (VecDeque<_>, _) =
-            self.waiting.drain(..).partition(|(group, _)| group.id.node == node);
+    pub(super) fn remove_from_node(
+        &mut self,
+        node: NodeId,
+    ) -> impl Iterator<Item = Proposal> + use<> {
+        let (matching, others): (VecDeque<_>, _) =
+            self.waiting.drain(..).partition(|(batch, _)| batch.id.node == node);
         self.waiting = others;
-        self.shared.is_wanted.store(false, Ordering::Relaxed);
-        taken.into_iter().map(|(group, _)| Proposal::Group(group))
+        self.shared.is_batcher_waiting.store(false, Ordering::Relaxed);
+        matching.into_iter().map(|(batch, _)| Proposal::Batch(batch))
     }
 
     /// Queues the effects of the long request, if the other thread has finished it.
@@ -96,39 +105,40 @@ impl Evaluation {
     }
 
     /// Replaces a request by its record.
-    fn finish(&self, Evaluated { mut group, record }: Evaluated) -> Proposal {
-        if let Some(decoded) = Record::decode(&record) {
-            if let Some(early) = &self.early {
-                early.note(&decoded);
+    fn finish(&self, EvaluatedRequest { mut batch, record }: EvaluatedRequest) -> Proposal {
+        if let Some(decoded) = EffectsRecord::decode(&record) {
+            if let Some(early_replies) = &self.early_replies {
+                early_replies.track(&decoded);
             }
-            set_command(&mut group, Command::Effects { bytes: record.len() as u32 }, record);
+            set_command(&mut batch, Command::Effects { bytes: record.len() as u32 }, record);
         }
-        Proposal::Group(group)
+        Proposal::Batch(batch)
     }
 
     /// The records of workers. They must follow all records in the queue.
-    pub(super) fn take_gathered(&self, proposals: &Proposals) -> Vec<Proposal> {
-        let gathered = self.early.iter().flat_map(|early| early.take_gathered());
-        let groups = gathered.map(|gathered| {
+    pub(super) fn drain_buffered(&self, proposals: &Proposals) -> Vec<Proposal> {
+        let buffered_record =
+            self.early_replies.iter().flat_map(|early_replies| early_replies.drain_buffered());
+        let batches = buffered_record.map(|buffered_record| {
             let mut record = Vec::new();
-            gathered.record().encode(&mut record);
+            buffered_record.record().encode(&mut record);
             let id = proposals.new_id();
-            let mut group = ProposedGroup {
+            let mut batch = ProposedBatch {
                 id,
                 policy: ANY_POLICY,
                 refused: Vec::new(),
                 body: Default::default(),
                 callers: 1,
             };
-            set_command(&mut group, Command::Effects { bytes: record.len() as u32 }, record);
-            Proposal::Group(group)
+            set_command(&mut batch, Command::Effects { bytes: record.len() as u32 }, record);
+            Proposal::Batch(batch)
         });
-        groups.collect()
+        batches.collect()
     }
 
     /// Evaluates some requests, and appends them to the queue. Returns whether it should go on
     /// soon.
-    pub(super) fn go_on(
+    pub(super) fn advance(
         &mut self,
         host: &Arc<dyn Host>,
         proposals: &Arc<Proposals>,
@@ -137,44 +147,44 @@ impl Evaluation {
         queue: &mut VecDeque<Proposal>,
     ) -> bool {
         let shared = Arc::clone(&self.shared);
-        shared.is_wanted.store(true, Ordering::SeqCst);
+        shared.is_batcher_waiting.store(true, Ordering::SeqCst);
         // If a worker has locked the evaluator, it sees `is_wanted` and wakes the batcher later.
         let Ok(mut idle_evaluator) = shared.evaluator.try_lock() else { return false };
-        shared.is_wanted.store(false, Ordering::Relaxed);
-        queue.extend(self.take_gathered(proposals));
+        shared.is_batcher_waiting.store(false, Ordering::Relaxed);
+        queue.extend(self.drain_buffered(proposals));
         self.collect_slow_result(&mut idle_evaluator, queue);
 
         // A late request is refused while its caller still waits. So no request takes effect after
         // its caller has given up.
         let now = clock();
-        let wait_nanos_max = proposals.timing().forwarded().as_nanos() as u64 / 2;
+        let wait_nanos_max = proposals.timing().proposal_timeout().as_nanos() as u64 / 2;
         for (_, since) in self.waiting.iter_mut().rev().take_while(|(_, since)| since.is_none()) {
             *since = Some(now.time);
         }
 
         let mut steps = 0;
         let mut bytes = queue.iter().map(Proposal::bytes).sum::<usize>();
-        while let Some((mut group, since)) = self.waiting.pop_front() {
+        while let Some((mut batch, since)) = self.waiting.pop_front() {
             let is_late = since.is_some_and(|since| now.time.since(since).get() > wait_nanos_max);
             let is_overloaded = self.waiting.len() >= QUEUE_MAX;
             if !are_all_upgraded || is_late || is_overloaded {
                 if !are_all_upgraded {
-                    group.policy = TOO_NEW;
+                    batch.policy = TOO_NEW;
                 }
-                set_command(&mut group, Command::Evaluate { bytes: 0, bytes_max: 0 }, Vec::new());
-                queue.push_back(Proposal::Group(group));
+                set_command(&mut batch, Command::Evaluate { bytes: 0, bytes_max: 0 }, Vec::new());
+                queue.push_back(Proposal::Batch(batch));
                 continue;
             }
 
-            let may_begin = steps < ANSWER_STEPS && bytes < QUEUED_BYTES_MAX;
+            let may_begin = steps < RESPONSE_STEPS && bytes < QUEUED_BYTES_MAX;
             let Some(mut evaluator) = idle_evaluator.take_if(|_| may_begin) else {
-                self.waiting.push_front((group, since));
+                self.waiting.push_front((batch, since));
                 break;
             };
 
-            let mut request = Evaluated { group, record: Vec::new() };
+            let mut request = EvaluatedRequest { batch, record: Vec::new() };
             if let Some(steps_taken) =
-                evaluate(&mut evaluator, host.state(), &mut request, &clock, Effort::Quick)
+                evaluate(&mut evaluator, host.state(), &mut request, &clock, EvaluationMode::Fast)
             {
                 steps += steps_taken;
                 let proposal = self.finish(request);
@@ -189,15 +199,15 @@ impl Evaluation {
             let proposals = Arc::clone(proposals);
             self.slow_result = Some(slow_result);
             let clock = clock.clone();
-            start_slow(move || {
-                evaluate(&mut evaluator, host.state(), &mut request, &clock, Effort::Slow);
+            spawn_slow(move || {
+                evaluate(&mut evaluator, host.state(), &mut request, &clock, EvaluationMode::Slow);
                 // Nobody listens if the term is over.
                 let _ = sender.send((evaluator, request));
                 proposals.wake.notify_one();
             });
         }
 
-        steps >= ANSWER_STEPS && !self.waiting.is_empty()
+        steps >= RESPONSE_STEPS && !self.waiting.is_empty()
     }
 }
 
@@ -206,12 +216,12 @@ impl Evaluation {
 fn evaluate(
     evaluator: &mut Evaluator,
     state: &State,
-    Evaluated { group: proposed, record }: &mut Evaluated,
+    EvaluatedRequest { batch: proposed, record }: &mut EvaluatedRequest,
     now: &dyn Fn() -> Now,
-    effort: Effort,
+    evaluation_mode: EvaluationMode,
 ) -> Option<u64> {
-    let mut group = Group::default();
-    let bytes_max = match (decode_group(proposed.body.clone(), &mut group), &group.commands[..]) {
+    let mut batch = CommandBatch::default();
+    let bytes_max = match (decode_batch(proposed.body.clone(), &mut batch), &batch.commands[..]) {
         (Ok(()), [Command::Evaluate { bytes_max, .. }]) => *bytes_max,
         // No node sends anything else, and it must not be applied under any policy.
         _ => {
@@ -220,12 +230,12 @@ fn evaluate(
         }
     };
 
-    evaluator.evaluate(state, &group.calls, &|| bytes_max, now, effort, record)
+    evaluator.evaluate(state, &batch.payload, &|| bytes_max, now, evaluation_mode, record)
 }
 
 /// Replaces the body of a group by a single command for the Redis store.
-fn set_command(proposed: &mut ProposedGroup, command: Command, bytes: Vec<u8>) {
+fn set_command(proposed: &mut ProposedBatch, command: Command, bytes: Vec<u8>) {
     let mut body = BytesMut::new();
-    encode_group(&Group::for_store(command, bytes), &mut body);
+    encode_batch(&CommandBatch::for_store(command, bytes), &mut body);
     proposed.body = body.freeze();
 }

@@ -6,34 +6,34 @@
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-use crate::formats::entry::{Action, EntryData, Malformed, ProposalId, ProposedGroup};
+use crate::formats::entry::{Action, EntryData, Malformed, ProposalId, ProposedBatch};
 use crate::proposals::ProposalPayload;
 
 /// The bytes of a frame before its proposals: `term`, `after` and the number of proposals.
 const FRAME_HEADER_BYTES: usize = 20;
 
 // The first byte of each proposal in a frame.
-const KIND_GROUP: u8 = 1;
+const KIND_BATCH: u8 = 1;
 const KIND_CHANGE: u8 = 2;
 
 /// A group or a change that has an id, and is in no log entry yet.
 pub(super) enum Proposal {
-    Group(ProposedGroup),
+    Batch(ProposedBatch),
     Change(ProposalId, Bytes),
 }
 
 impl Proposal {
     pub(super) fn id(&self) -> &ProposalId {
         match self {
-            Self::Group(group) => &group.id,
+            Self::Batch(batch) => &batch.id,
             Self::Change(id, _) => id,
         }
     }
 
     pub(super) fn new(id: ProposalId, payload: ProposalPayload) -> Self {
         match payload {
-            ProposalPayload::Group { policy, body } => {
-                Self::Group(ProposedGroup { id, policy, refused: Vec::new(), body, callers: 1 })
+            ProposalPayload::Batch { policy, body } => {
+                Self::Batch(ProposedBatch { id, policy, refused: Vec::new(), body, callers: 1 })
             }
             ProposalPayload::Change(change) => Self::Change(id, change),
         }
@@ -41,19 +41,19 @@ impl Proposal {
 
     pub(super) fn callers(&self) -> usize {
         match self {
-            Self::Group(group) => group.callers,
+            Self::Batch(batch) => batch.callers,
             Self::Change(..) => 1,
         }
     }
 
     /// Whether it concerns only the keys of Redis clients.
-    pub(super) fn is_for_store(&self) -> bool {
-        matches!(self, Self::Group(group) if group.policy == tollkeeper_engine::group::ANY_POLICY)
+    pub(super) fn is_for_redis(&self) -> bool {
+        matches!(self, Self::Batch(commands) if commands.policy == tollkeeper_engine::batch::ANY_POLICY)
     }
 
     pub(super) fn bytes(&self) -> usize {
         match self {
-            Self::Group(group) => group.bytes(),
+            Self::Batch(batch) => batch.bytes(),
             Self::Change(_, change) => change.len() + 32,
         }
     }
@@ -64,7 +64,7 @@ pub(super) struct ForwardFrame {
     pub(super) term: u64,
     /// The highest sequence number that this node forwarded before, in this term and over this
     /// connection; 0 in the first frame. By it the leader notices that frames are missing.
-    pub(super) after: u64,
+    pub(super) prev_sequence: u64,
     pub(super) proposals: Vec<Proposal>,
 }
 
@@ -73,14 +73,14 @@ impl ForwardFrame {
         let bytes: usize = self.proposals.iter().map(|proposal| 1 + proposal.bytes()).sum();
         let mut out = BytesMut::with_capacity(FRAME_HEADER_BYTES + bytes);
         out.put_u64_le(self.term);
-        out.put_u64_le(self.after);
+        out.put_u64_le(self.prev_sequence);
         out.put_u32_le(self.proposals.len() as u32);
 
         for proposal in &self.proposals {
             match proposal {
-                Proposal::Group(group) => {
-                    out.put_u8(KIND_GROUP);
-                    group.encode(&mut out);
+                Proposal::Batch(batch) => {
+                    out.put_u8(KIND_BATCH);
+                    batch.encode(&mut out);
                 }
                 Proposal::Change(id, change) => {
                     out.put_u8(KIND_CHANGE);
@@ -95,37 +95,37 @@ impl ForwardFrame {
 
     pub(super) fn decode(mut bytes: Bytes) -> Result<Self, Malformed> {
         if bytes.len() < FRAME_HEADER_BYTES {
-            return Err(Malformed::Short);
+            return Err(Malformed::Truncated);
         }
         let term = bytes.get_u64_le();
-        let after = bytes.get_u64_le();
+        let prev_sequence = bytes.get_u64_le();
         let count = bytes.get_u32_le();
 
         let mut proposals = Vec::new();
         for _ in 0..count {
             if bytes.is_empty() {
-                return Err(Malformed::Short);
+                return Err(Malformed::Truncated);
             }
             proposals.push(match bytes.get_u8() {
-                KIND_GROUP => Proposal::Group(ProposedGroup::decode(&mut bytes)?),
+                KIND_BATCH => Proposal::Batch(ProposedBatch::decode(&mut bytes)?),
                 KIND_CHANGE => {
                     let id = ProposalId::decode(&mut bytes)?;
-                    let length = bytes.try_get_u32_le().map_err(|_| Malformed::Short)? as usize;
+                    let length = bytes.try_get_u32_le().map_err(|_| Malformed::Truncated)? as usize;
                     if bytes.len() < length {
-                        return Err(Malformed::Short);
+                        return Err(Malformed::Truncated);
                     }
                     Proposal::Change(id, bytes.split_to(length))
                 }
                 other => {
                     let found = other.into();
-                    return Err(Malformed::Field {
+                    return Err(Malformed::InvalidField {
                         field: "the kind of a forwarded proposal",
                         found,
                     });
                 }
             });
         }
-        Ok(Self { term, after, proposals })
+        Ok(Self { term, prev_sequence, proposals })
     }
 }
 
@@ -133,9 +133,11 @@ impl EntryData {
     /// Takes the proposals out of an entry that Raft did not append.
     pub(super) fn into_proposals(self) -> Vec<Proposal> {
         match self.action {
-            Action::Groups(groups) => groups.into_iter().map(Proposal::Group).collect(),
+            Action::Batches(batches) => batches.into_iter().map(Proposal::Batch).collect(),
             Action::Change { id, change } => vec![Proposal::Change(id, change)],
-            Action::Fence | Action::Checksum | Action::Lead(_) | Action::SetClock(_) => Vec::new(),
+            Action::Fence | Action::Checksum | Action::WindowOffset(_) | Action::SetClock(_) => {
+                Vec::new()
+            }
         }
     }
 }
@@ -143,13 +145,13 @@ impl EntryData {
 /// Decodes a frame for the fuzz target and returns its groups. Panics if the frame is not written
 /// as it was read.
 #[cfg(any(test, fuzzing))]
-pub(crate) fn forwarded_groups(bytes: Bytes) -> Vec<Bytes> {
+pub(crate) fn forwarded_batches(bytes: Bytes) -> Vec<Bytes> {
     let Ok(read) = ForwardFrame::decode(bytes) else { return Vec::new() };
     let written = read.encode();
     assert!(ForwardFrame::decode(written.clone()).is_ok_and(|again| again.encode() == written));
-    let group = |proposal| match proposal {
-        Proposal::Group(group) => Some(group.body),
+    let batch = |proposal| match proposal {
+        Proposal::Batch(batch) => Some(batch.body),
         Proposal::Change(..) => None,
     };
-    read.proposals.into_iter().filter_map(group).collect()
+    read.proposals.into_iter().filter_map(batch).collect()
 }

@@ -30,7 +30,7 @@ pub struct Inbox {
     bytes: AtomicUsize,
     pub(super) is_reconnected: AtomicBool,
     /// The raw time of the leader's last heartbeat; 0 if there was none.
-    heard_at: AtomicU64,
+    last_heartbeat_at: AtomicU64,
     committed: AtomicU64,
 }
 
@@ -44,7 +44,10 @@ impl Inbox {
         let frame = ForwardFrame::decode(frame)?;
         let mut nodes = frame.proposals.iter().map(|proposal| proposal.id().node);
         if let Some(found) = nodes.find(|node| *node != from) {
-            return Err(Malformed::Field { field: "the node of a forwarded proposal", found });
+            return Err(Malformed::InvalidField {
+                field: "the node of a forwarded proposal",
+                found,
+            });
         }
 
         self.frames.lock().unwrap_or_else(PoisonError::into_inner).push_back(frame);
@@ -54,16 +57,16 @@ impl Inbox {
 
     /// Notes that the link to another node has a new connection. Frames sent over the old one may
     /// be lost.
-    pub fn note_reconnected(&self) {
+    pub fn record_reconnected(&self) {
         self.is_reconnected.store(true, Ordering::Release);
     }
 
     /// Notes a heartbeat of the leader: when it came, by this node's raw clock, and up to which
     /// index the leader had committed its log.
-    pub fn note_heartbeat(&self, raw: u64, committed: u64) {
+    pub fn record_heartbeat(&self, raw: u64, committed: u64) {
         // `heard_at` last: whoever sees the new heartbeat also sees its commit index.
         self.committed.store(committed, Ordering::Relaxed);
-        self.heard_at.store(raw, Ordering::Release);
+        self.last_heartbeat_at.store(raw, Ordering::Release);
     }
 
     /// The leader's commit index as of its last heartbeat; 0 if there was none.
@@ -72,9 +75,9 @@ impl Inbox {
     }
 
     /// Whether a heartbeat came less than `span` before `raw`, a time of this node's raw clock.
-    pub fn has_heard_leader(&self, raw: u64, span: Duration) -> bool {
-        let heard_at = self.heard_at.load(Ordering::Acquire);
-        heard_at > 0 && u128::from(raw.saturating_sub(heard_at)) < span.as_nanos()
+    pub fn has_recent_heartbeat(&self, raw: u64, span: Duration) -> bool {
+        let last_heartbeat_at = self.last_heartbeat_at.load(Ordering::Acquire);
+        last_heartbeat_at > 0 && u128::from(raw.saturating_sub(last_heartbeat_at)) < span.as_nanos()
     }
 
     /// Whether the transport may read another frame from the links.

@@ -1,4 +1,4 @@
-//! The [records](Record) that a leader has evaluated and not applied. It reads no clock: times are
+//! The [records](EffectsRecord) that a leader has evaluated and not applied. It reads no clock: times are
 //! nanoseconds since the machine has booted, unless they are milliseconds of cluster time.
 //!
 //! A record is *sound* if every node will accept it: it follows the last sound one, and no entry
@@ -8,7 +8,7 @@
 use std::collections::VecDeque;
 
 use tollkeeper_engine::store::NEVER;
-use tollkeeper_engine::store::effects::Record;
+use tollkeeper_engine::store::effects::EffectsRecord;
 
 /// Replies are early only while the backlog has fewer bytes.
 const BYTES_MAX: usize = 1 << 20;
@@ -22,22 +22,22 @@ const SHARED_BYTES_MAX: usize = 16 << 10;
 
 /// A record without an answer, in which the effects of workers gather.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Gathered {
+pub(crate) struct BufferedRecord {
     after: u64,
     serial: u64,
     valid_until: i64,
     effects: Vec<u8>,
 }
 
-impl Gathered {
-    pub(crate) fn record(&self) -> Record<'_> {
-        let Self { after, serial, valid_until, ref effects } = *self;
-        Record { after, serial, valid_until, effects, answer: &[] }
+impl BufferedRecord {
+    pub(crate) fn record(&self) -> EffectsRecord<'_> {
+        let Self { after: previous_serial, serial, valid_until, ref effects } = *self;
+        EffectsRecord { previous_serial, serial, valid_until, effects, reply: &[] }
     }
 }
 
 /// What is remembered of a sound record until it is applied.
-struct Unapplied {
+struct UnappliedRecord {
     serial: u64,
     valid_until: i64,
     /// When its first request was evaluated.
@@ -50,12 +50,12 @@ struct Unapplied {
 /// The records of one term.
 pub(super) struct Backlog {
     /// The records of workers that the batcher has not taken.
-    gathered: Vec<Gathered>,
+    buffered: Vec<BufferedRecord>,
     /// When the first of them was begun.
-    gathers_since: u64,
-    unapplied: VecDeque<Unapplied>,
+    buffered_since: u64,
+    unapplied: VecDeque<UnappliedRecord>,
     bytes: usize,
-    last_sound: u64,
+    last_valid: u64,
     last_applied: u64,
     /// The millisecond of the latest stamp.
     stamped_at: i64,
@@ -65,11 +65,11 @@ impl Backlog {
     /// For a store whose last record has the serial number `applied`.
     pub(super) fn new(applied: u64) -> Self {
         Self {
-            gathered: Vec::new(),
-            gathers_since: 0,
+            buffered: Vec::new(),
+            buffered_since: 0,
             unapplied: VecDeque::new(),
             bytes: 0,
-            last_sound: applied,
+            last_valid: applied,
             last_applied: applied,
             stamped_at: 0,
         }
@@ -91,31 +91,31 @@ impl Backlog {
 
     /// Whether a reply at `now` keeps the loss within `span_nanos`, and within [`BYTES_MAX`].
     pub(super) fn is_within(&self, span_nanos: u64, now: u64) -> bool {
-        let is_young = |oldest: &Unapplied| now < oldest.began_at + span_nanos;
+        let is_young = |oldest: &UnappliedRecord| now < oldest.began_at + span_nanos;
         self.bytes < BYTES_MAX && self.unapplied.front().is_none_or(is_young)
     }
 
-    pub(super) fn gathers_since(&self) -> Option<u64> {
-        (!self.gathered.is_empty()).then_some(self.gathers_since)
+    pub(super) fn buffered_since(&self) -> Option<u64> {
+        (!self.buffered.is_empty()).then_some(self.buffered_since)
     }
 
-    pub(super) fn take_gathered(&mut self) -> Vec<Gathered> {
-        core::mem::take(&mut self.gathered)
+    pub(super) fn drain_buffered(&mut self) -> Vec<BufferedRecord> {
+        core::mem::take(&mut self.buffered)
     }
 
     /// Adds the record of a worker. `false`: it is not sound, and its effects will never be
     /// applied.
-    pub(super) fn gather(&mut self, record: &Record<'_>, now: u64) -> bool {
-        let Record { after, serial, valid_until, effects, .. } = *record;
-        if !self.is_sound(record) {
-            self.void(record, now);
+    pub(super) fn buffer(&mut self, record: &EffectsRecord<'_>, now: u64) -> bool {
+        let EffectsRecord { previous_serial, serial, valid_until, effects, .. } = *record;
+        if !self.is_valid(record) {
+            self.push_invalid(record, now);
             return false;
         }
 
         let bytes = REQUEST_BYTES + effects.len();
-        match (self.gathered.last_mut(), self.unapplied.back_mut()) {
+        match (self.buffered.last_mut(), self.unapplied.back_mut()) {
             (Some(shared), Some(last))
-                if shared.serial == after && last.bytes + bytes <= SHARED_BYTES_MAX =>
+                if shared.serial == previous_serial && last.bytes + bytes <= SHARED_BYTES_MAX =>
             {
                 shared.serial = serial;
                 shared.valid_until = shared.valid_until.min(valid_until);
@@ -124,11 +124,11 @@ impl Backlog {
                 last.valid_until = shared.valid_until;
                 last.bytes += bytes;
                 self.bytes += bytes;
-                self.last_sound = serial;
+                self.last_valid = serial;
             }
             _ => {
                 self.push(record, now);
-                self.note(record, now);
+                self.track(record, now);
             }
         }
         true
@@ -136,16 +136,21 @@ impl Backlog {
 
     /// Adds a record that all nodes refuse, in place of this one. The evaluator then forgets its
     /// effects.
-    pub(super) fn void(&mut self, record: &Record<'_>, now: u64) {
-        self.push(&Record { valid_until: i64::MIN, effects: &[], ..*record }, now);
+    pub(super) fn push_invalid(&mut self, record: &EffectsRecord<'_>, now: u64) {
+        self.push(&EffectsRecord { valid_until: i64::MIN, effects: &[], ..*record }, now);
     }
 
-    fn push(&mut self, record: &Record<'_>, now: u64) {
-        if self.gathered.is_empty() {
-            self.gathers_since = now;
+    fn push(&mut self, record: &EffectsRecord<'_>, now: u64) {
+        if self.buffered.is_empty() {
+            self.buffered_since = now;
         }
-        let Record { after, serial, valid_until, effects, .. } = *record;
-        self.gathered.push(Gathered { after, serial, valid_until, effects: effects.to_vec() });
+        let EffectsRecord { previous_serial, serial, valid_until, effects, .. } = *record;
+        self.buffered.push(BufferedRecord {
+            after: previous_serial,
+            serial,
+            valid_until,
+            effects: effects.to_vec(),
+        });
     }
 
     /// Notes that the last gathered request has had its reply.
@@ -156,11 +161,11 @@ impl Backlog {
     }
 
     /// Notes a record that goes to the log by itself. Later ones depend on it.
-    pub(super) fn note(&mut self, record: &Record<'_>, now: u64) {
-        if self.is_sound(record) {
-            let Record { serial, valid_until, effects, answer, .. } = *record;
-            let bytes = REQUEST_BYTES + effects.len() + answer.len();
-            self.unapplied.push_back(Unapplied {
+    pub(super) fn track(&mut self, record: &EffectsRecord<'_>, now: u64) {
+        if self.is_valid(record) {
+            let EffectsRecord { serial, valid_until, effects, reply, .. } = *record;
+            let bytes = REQUEST_BYTES + effects.len() + reply.len();
+            self.unapplied.push_back(UnappliedRecord {
                 serial,
                 valid_until,
                 began_at: now,
@@ -168,16 +173,16 @@ impl Backlog {
                 replies: 0,
             });
             self.bytes += bytes;
-            self.last_sound = serial;
+            self.last_valid = serial;
         }
     }
 
-    fn is_sound(&self, record: &Record<'_>) -> bool {
-        record.after == self.last_sound && record.valid_until >= self.stamped_at
+    fn is_valid(&self, record: &EffectsRecord<'_>) -> bool {
+        record.previous_serial == self.last_valid && record.valid_until >= self.stamped_at
     }
 
     /// The millisecond for the next stamp: `now`, or an earlier one that keeps all records sound.
-    pub(super) fn stamp(&mut self, now: i64) -> i64 {
+    pub(super) fn next_timestamp(&mut self, now: i64) -> i64 {
         let valid_until = self.unapplied.iter().map(|record| record.valid_until).min();
         let millis = now.min(valid_until.unwrap_or(NEVER));
         self.stamped_at = self.stamped_at.max(millis);
@@ -186,12 +191,12 @@ impl Backlog {
 
     /// Takes the serial numbers that the store has last applied and refused. `false`: it has
     /// refused a sound record, so all that are left are lost.
-    pub(super) fn note_applied(&mut self, applied: u64, refused: u64) -> bool {
+    pub(super) fn record_applied(&mut self, applied: u64, refused: u64) -> bool {
         while let Some(record) = self.unapplied.pop_front_if(|record| record.serial <= applied) {
             self.bytes -= record.bytes;
         }
         self.last_applied = applied;
-        self.last_sound = self.last_sound.max(applied);
+        self.last_valid = self.last_valid.max(applied);
         self.unapplied.front().is_none_or(|next| next.serial > refused)
     }
 }
@@ -200,49 +205,54 @@ impl Backlog {
 mod tests {
     use super::*;
 
-    fn record(after: u64, serial: u64, valid_until: i64, effects: &[u8]) -> Record<'_> {
-        Record { after, serial, valid_until, effects, answer: &[] }
+    fn record(
+        previous_serial: u64,
+        serial: u64,
+        valid_until: i64,
+        effects: &[u8],
+    ) -> EffectsRecord<'_> {
+        EffectsRecord { previous_serial, serial, valid_until, effects, reply: &[] }
     }
 
     #[test]
     fn requests_share_a_record_that_holds_the_stamps_back() {
         let mut backlog = Backlog::new(7);
-        assert!(backlog.gather(&record(7, 8, 50, b"a"), 1000));
-        assert!(backlog.gather(&record(8, 9, NEVER, b"b"), 1090));
-        assert_eq!(backlog.take_gathered()[0].record(), record(7, 9, 50, b"ab"));
+        assert!(backlog.buffer(&record(7, 8, 50, b"a"), 1000));
+        assert!(backlog.buffer(&record(8, 9, NEVER, b"b"), 1090));
+        assert_eq!(backlog.drain_buffered()[0].record(), record(7, 9, 50, b"ab"));
         assert_eq!([1099, 1100].map(|now| backlog.is_within(100, now)), [true, false]);
-        assert_eq!([40, 900].map(|now| backlog.stamp(now)), [40, 50]);
+        assert_eq!([40, 900].map(|now| backlog.next_timestamp(now)), [40, 50]);
 
-        assert!(backlog.note_applied(9, 0) && backlog.is_within(100, 5000));
-        assert_eq!(backlog.stamp(900), 900);
+        assert!(backlog.record_applied(9, 0) && backlog.is_within(100, 5000));
+        assert_eq!(backlog.next_timestamp(900), 900);
     }
 
     /// A worker stands still during an evaluation, and meanwhile its key expires.
     #[test]
     fn a_record_that_a_stamp_has_overtaken_is_given_up_with_all_behind_it() {
         let mut backlog = Backlog::new(7);
-        assert!(backlog.gather(&record(7, 8, NEVER, b"a"), 0));
-        backlog.stamp(51);
-        assert!(!backlog.gather(&record(8, 9, 50, b"b"), 0));
-        assert!(!backlog.gather(&record(9, 10, NEVER, b"c"), 0));
+        assert!(backlog.buffer(&record(7, 8, NEVER, b"a"), 0));
+        backlog.next_timestamp(51);
+        assert!(!backlog.buffer(&record(8, 9, 50, b"b"), 0));
+        assert!(!backlog.buffer(&record(9, 10, NEVER, b"c"), 0));
         let effects: Vec<_> =
-            backlog.take_gathered().into_iter().flat_map(|it| it.effects).collect();
+            backlog.drain_buffered().into_iter().flat_map(|buffered| buffered.effects).collect();
         assert_eq!(effects, b"a");
 
-        assert!(backlog.note_applied(8, 9));
-        assert!(backlog.gather(&record(8, 11, NEVER, b"d"), 0));
-        assert!(backlog.note_applied(8, 10));
-        assert!(!backlog.note_applied(8, 11));
+        assert!(backlog.record_applied(8, 9));
+        assert!(backlog.buffer(&record(8, 11, NEVER, b"d"), 0));
+        assert!(backlog.record_applied(8, 10));
+        assert!(!backlog.record_applied(8, 11));
     }
 
     #[test]
     fn its_bytes_have_a_maximum() {
         let mut backlog = Backlog::new(0);
         let fitting = (0..).take_while(|after| {
-            backlog.gather(&record(*after, after + 1, NEVER, &[0; 1008]), 0)
+            backlog.buffer(&record(*after, after + 1, NEVER, &[0; 1008]), 0)
                 && backlog.is_within(1, 0)
         });
         assert_eq!(fitting.count(), 1023);
-        assert_eq!(backlog.take_gathered().len(), 64);
+        assert_eq!(backlog.drain_buffered().len(), 64);
     }
 }

@@ -9,10 +9,10 @@ use bytes::{Buf, BufMut};
 use tollkeeper_engine::charge::Amend;
 use tollkeeper_engine::time::{Timestamp, UtcTime, WindowTime};
 
-use crate::formats::malformed::{Malformed, borrow, malformed};
+use crate::formats::malformed::{Malformed, malformed, split_slice};
 
 const KIND_ADD: u8 = 1;
-const KIND_GIVE_BACK: u8 = 2;
+const KIND_SUBTRACT: u8 = 2;
 const KIND_SET: u8 = 3;
 const KIND_ADD_COST: u8 = 4;
 const KIND_REFUND: u8 = 5;
@@ -23,15 +23,15 @@ const KIND_DATED_REFUND: u8 = 7;
 pub(super) fn encode_amendment(amend: Amend, out: &mut Vec<u8>) {
     let (kind, words): (u8, &[u64]) = match amend {
         Amend::Add(units) => (KIND_ADD, &[units]),
-        Amend::GiveBack(units) => (KIND_GIVE_BACK, &[units]),
+        Amend::Subtract(units) => (KIND_SUBTRACT, &[units]),
         Amend::Set(units) => (KIND_SET, &[units]),
         // The decoder reads a first word for every kind, and ignores this one.
         Amend::AddCost => (KIND_ADD_COST, &[0]),
-        Amend::Refund { units, charged_at, charged_on: None } => {
+        Amend::Refund { units, charged_at, charged_second: None } => {
             (KIND_REFUND, &[units, charged_at.as_nanos()])
         }
         Amend::Late(at) => (KIND_LATE, &[at.aligned.as_nanos(), at.calendar.as_nanos()]),
-        Amend::Refund { units, charged_at, charged_on: Some(second) } => {
+        Amend::Refund { units, charged_at, charged_second: Some(second) } => {
             (KIND_DATED_REFUND, &[units, charged_at.as_nanos(), second.get().into()])
         }
     };
@@ -43,13 +43,13 @@ pub(super) fn encode_amendment(amend: Amend, out: &mut Vec<u8>) {
 }
 
 pub(super) fn decode_amendment(bytes: &mut &[u8]) -> Result<Amend, Malformed> {
-    let kind = borrow(bytes, 1)?.get_u8();
-    let mut word = || borrow(bytes, 8).map(|mut word| word.get_u64_le());
+    let kind = split_slice(bytes, 1)?.get_u8();
+    let mut word = || split_slice(bytes, 8).map(|mut word| word.get_u64_le());
     let first_word = word()?;
 
     Ok(match kind {
         KIND_ADD => Amend::Add(first_word),
-        KIND_GIVE_BACK => Amend::GiveBack(first_word),
+        KIND_SUBTRACT => Amend::Subtract(first_word),
         KIND_SET => Amend::Set(first_word),
         KIND_ADD_COST => Amend::AddCost,
         KIND_REFUND => Amend::refund(first_word, Timestamp::from_nanos(word()?)),
@@ -63,7 +63,7 @@ pub(super) fn decode_amendment(bytes: &mut &[u8]) -> Result<Amend, Malformed> {
             let charged_on = u32::try_from(charged_second).ok().and_then(NonZeroU32::new);
             let charged_on =
                 charged_on.ok_or_else(|| malformed("the second of a refund", charged_second))?;
-            Amend::Refund { units: first_word, charged_at, charged_on: Some(charged_on) }
+            Amend::Refund { units: first_word, charged_at, charged_second: Some(charged_on) }
         }
         other => return Err(malformed("the kind of an amendment", other)),
     })

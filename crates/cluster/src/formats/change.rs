@@ -44,13 +44,12 @@ pub enum PolicyStep {
     /// They compile it, while they still decide by the old one.
     Announce = 3,
     /// They put it in force.
-    Enforce = 1,
+    Activate = 1,
 }
 
 /// Why bytes are not a change.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages explain the variants")]
-pub enum UnreadableChange {
+pub enum ChangeDecodeError {
     #[error("the change is empty")]
     Empty,
     #[error("the change is incomplete")]
@@ -65,11 +64,11 @@ impl<'a> Change<'a> {
     /// Decodes a change of any release.
     ///
     /// # Errors
-    /// See [`UnreadableChange`].
-    pub fn decode(bytes: &'a [u8]) -> Result<Self, UnreadableChange> {
+    /// See [`ChangeDecodeError`].
+    pub fn decode(bytes: &'a [u8]) -> Result<Self, ChangeDecodeError> {
         match bytes {
             [OPERATOR, rest @ ..] => {
-                decode_change(rest).map(Self::Operator).map_err(UnreadableChange::Malformed)
+                decode_change(rest).map(Self::Operator).map_err(ChangeDecodeError::Malformed)
             }
             _ => PolicyChange::decode(bytes).map(Self::Policy),
         }
@@ -85,25 +84,25 @@ impl<'a> PolicyChange<'a> {
     /// Decodes a change that must be of a policy.
     ///
     /// # Errors
-    /// See [`UnreadableChange`].
-    pub fn decode(bytes: &'a [u8]) -> Result<Self, UnreadableChange> {
+    /// See [`ChangeDecodeError`].
+    pub fn decode(bytes: &'a [u8]) -> Result<Self, ChangeDecodeError> {
         match *bytes {
-            [] => Err(UnreadableChange::Empty),
+            [] => Err(ChangeDecodeError::Empty),
             [NUMBERED_POLICY, step, language, ref files @ ..] => {
                 // Older releases refuse this form, so this one must not apply it for a language
                 // that they know.
                 if language <= legacy::LAST_LANGUAGE {
-                    return Err(UnreadableChange::UnknownKind(NUMBERED_POLICY));
+                    return Err(ChangeDecodeError::UnknownKind(NUMBERED_POLICY));
                 }
                 let step = PolicyStep::decode(step)
-                    .ok_or(UnreadableChange::UnknownKind(NUMBERED_POLICY))?;
+                    .ok_or(ChangeDecodeError::UnknownKind(NUMBERED_POLICY))?;
                 Ok(Self { step, language, files })
             }
-            [NUMBERED_POLICY, ..] => Err(UnreadableChange::Incomplete),
+            [NUMBERED_POLICY, ..] => Err(ChangeDecodeError::Incomplete),
             [first, ref files @ ..] => {
-                let step = PolicyStep::decode(legacy::without_bits(first))
-                    .ok_or(UnreadableChange::UnknownKind(first))?;
-                Ok(Self { step, language: legacy::language_in(first), files })
+                let step = PolicyStep::decode(legacy::strip_language_bits(first))
+                    .ok_or(ChangeDecodeError::UnknownKind(first))?;
+                Ok(Self { step, language: legacy::decode_language(first), files })
             }
         }
     }
@@ -111,7 +110,7 @@ impl<'a> PolicyChange<'a> {
     /// Encodes it so that each release which knows the language can read it.
     pub fn encode(&self) -> Bytes {
         let step = self.step as u8;
-        let mut bytes = match legacy::bit_of(self.language) {
+        let mut bytes = match legacy::language_bit(self.language) {
             Some(bit) => vec![step | bit],
             None => vec![NUMBERED_POLICY, step, self.language],
         };
@@ -122,7 +121,7 @@ impl<'a> PolicyChange<'a> {
 
 impl PolicyStep {
     fn decode(byte: u8) -> Option<Self> {
-        [Self::Announce, Self::Enforce].into_iter().find(|step| *step as u8 == byte)
+        [Self::Announce, Self::Activate].into_iter().find(|step| *step as u8 == byte)
     }
 }
 
@@ -133,7 +132,7 @@ mod tests {
     #[test]
     fn each_language_comes_back_as_it_was_written() {
         for language in 1..=u8::MAX {
-            for step in [PolicyStep::Announce, PolicyStep::Enforce] {
+            for step in [PolicyStep::Announce, PolicyStep::Activate] {
                 let change = PolicyChange { step, language, files: b"files" };
                 assert_eq!(PolicyChange::decode(&change.encode()).unwrap(), change);
             }
@@ -145,9 +144,9 @@ mod tests {
         let bytes = |step, language| PolicyChange { step, language, files: &[] }.encode().to_vec();
         let released =
             |step| (1..=7).flat_map(|language| bytes(step, language)).collect::<Vec<_>>();
-        assert_eq!(released(PolicyStep::Enforce), [1, 129, 65, 33, 17, 9, 5]);
+        assert_eq!(released(PolicyStep::Activate), [1, 129, 65, 33, 17, 9, 5]);
         assert_eq!(released(PolicyStep::Announce), [3, 131, 67, 35, 19, 11, 7]);
-        assert_eq!(bytes(PolicyStep::Enforce, 8), [4, 1, 8]);
+        assert_eq!(bytes(PolicyStep::Activate, 8), [4, 1, 8]);
         assert_eq!(bytes(PolicyStep::Announce, 200), [4, 3, 200]);
     }
 

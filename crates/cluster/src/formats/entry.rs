@@ -1,32 +1,32 @@
 //! The bytes of log entries. Pure. `docs/internals/formats/cluster.md` describes them by offset.
 //!
 //! An entry has a time, its [rules](crate::versions), and an [`Action`]. Most have groups of
-//! commands, whose bodies stay encoded until [`decode_group`] reads them.
+//! commands, whose bodies stay encoded until [`decode_batch`] reads them.
 //!
 //! Every node reads an entry, perhaps years after it was written. So the layout depends on no
 //! library, and the meaning of a byte changes only with the format number.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use tollkeeper_engine::batch::{ANY_POLICY, COMMANDS_MAX};
 use tollkeeper_engine::charge::LimitId;
 use tollkeeper_engine::decision::Refusal;
-use tollkeeper_engine::group::{ANY_POLICY, COMMANDS_MAX};
 use tollkeeper_engine::time::{Now, Timestamp, UtcTime};
 
-use crate::formats::group::skip_checks;
-use crate::formats::malformed::{malformed, take};
-use crate::formats::versions::{RULES_MAX, rules_of_mark};
+use crate::formats::command_batch::skip_checks;
+use crate::formats::malformed::{malformed, split_bytes};
+use crate::formats::versions::{APPLY_VERSION_MAX, apply_version_for_tag};
 
-pub use super::group::{decode_group, encode_group};
+pub use super::command_batch::{decode_batch, encode_batch};
 pub use super::malformed::Malformed;
 pub use super::versions::FORMAT;
 
 /// The length of an entry's header, which comes before the data of its [`Action`].
 pub(crate) const HEADER_BYTES: usize = 32;
-const GROUP_HEADER_BYTES: usize = 40;
+const BATCH_HEADER_BYTES: usize = 40;
 const REFUSAL_BYTES: usize = 16;
 
 /// The most bytes of an encoded group. Only effects on the store may fill a whole entry.
-pub const GROUP_BYTES_MAX: usize = 1 << 19;
+pub const BATCH_BYTES_MAX: usize = 1 << 19;
 
 /// The most bytes of an entry with groups.
 pub const ENTRY_BYTES_MAX: usize = 1 << 21;
@@ -36,7 +36,7 @@ pub const ENTRY_BYTES_MAX: usize = 1 << 21;
 pub const COMMANDS_PER_ENTRY: usize = 16_384;
 
 /// The most groups in one entry.
-pub const GROUPS_MAX: usize = 8192;
+pub const BATCHES_MAX: usize = 8192;
 
 /// The most bytes of a change. A change may be a whole policy, and is forwarded in one frame.
 pub const CHANGE_BYTES_MAX: usize = 800 << 10;
@@ -51,7 +51,7 @@ pub struct EntryData {
     /// The time at which all nodes apply the entry. The leader stamps it.
     pub now: Now,
     /// The number of the rules by which all nodes apply the entry.
-    pub rules: u8,
+    pub apply_version: u8,
     /// What applying the entry does.
     pub action: Action,
 }
@@ -60,7 +60,7 @@ pub struct EntryData {
 #[derive(Clone, Debug)]
 pub enum Action {
     /// Performs groups of commands.
-    Groups(Vec<ProposedGroup>),
+    Batches(Vec<ProposedBatch>),
     /// Carries only the time. Each leader begins with one, which starts its clock.
     Fence,
     /// Changes the policy, overrides or identities.
@@ -72,8 +72,8 @@ pub enum Action {
     },
     /// Makes every node hash its table, so that the hashes can be compared.
     Checksum,
-    /// Says how many seconds windows are ahead of the machines' clocks, see [`Now::with_lead`].
-    Lead(u32),
+    /// Says how many seconds windows are ahead of the machines' clocks, see [`Now::with_window_offset`].
+    WindowOffset(u32),
     /// Sets wall time, and moves windows that would lie in the future to the present.
     SetClock(UtcTime),
 }
@@ -91,7 +91,7 @@ pub struct ProposalId {
 
 /// A group of commands as a node proposed it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ProposedGroup {
+pub struct ProposedBatch {
     /// Tells the proposing node which caller waits for the outcomes.
     pub id: ProposalId,
     /// The version of the policy by which the group was resolved.
@@ -100,24 +100,24 @@ pub struct ProposedGroup {
     /// positions in the group, ascending, each with its reason. A last element beyond all commands
     /// may state the memory for totals (`state_allowance` in `batcher/capacity.rs`).
     pub refused: Vec<(u32, Refusal)>,
-    /// The commands, as [`encode_group`] writes them.
+    /// The commands, as [`encode_batch`] writes them.
     pub body: Bytes,
     /// How many callers wait for it, as far as the leader knows. This is not in the log.
     pub callers: usize,
 }
 
-const KIND_GROUPS: u8 = 1;
+const KIND_BATCHES: u8 = 1;
 const KIND_FENCE: u8 = 2;
 const KIND_CHANGE: u8 = 3;
 const KIND_CHECKSUM: u8 = 4;
-const KIND_LEAD: u8 = 5;
+const KIND_WINDOW_OFFSET: u8 = 5;
 const KIND_SET_CLOCK: u8 = 6;
 
 /// Stands for the policy of a group that some node could not read. So all nodes skip the group.
 pub(crate) const TOO_NEW: u64 = u64::MAX - 1;
 
 /// Takes a time from a header. Time never goes back, so one absurd time would stay for ever.
-fn take_time(header: &mut Bytes, field: &'static str) -> Result<u64, Malformed> {
+fn read_time(header: &mut Bytes, field: &'static str) -> Result<u64, Malformed> {
     let nanos = header.get_u64_le();
     if nanos > TIME_NANOS_MAX { Err(malformed(field, nanos)) } else { Ok(nanos) }
 }
@@ -127,31 +127,31 @@ impl EntryData {
     pub fn encode(&self) -> Bytes {
         let mut out = BytesMut::with_capacity(HEADER_BYTES + self.action.bytes());
         let (kind, parts) = match &self.action {
-            Action::Groups(groups) => (KIND_GROUPS, groups.len() as u32),
+            Action::Batches(batches) => (KIND_BATCHES, batches.len() as u32),
             Action::Fence => (KIND_FENCE, 0),
             Action::Change { change, .. } => (KIND_CHANGE, change.len() as u32),
             Action::Checksum => (KIND_CHECKSUM, 0),
-            Action::Lead(seconds) => (KIND_LEAD, *seconds),
+            Action::WindowOffset(seconds) => (KIND_WINDOW_OFFSET, *seconds),
             Action::SetClock(_) => (KIND_SET_CLOCK, 0),
         };
 
-        out.put_slice(&[FORMAT, self.rules, kind, 0]);
+        out.put_slice(&[FORMAT, self.apply_version, kind, 0]);
         out.put_u32_le(parts);
         out.put_u64_le(self.now.time.as_nanos());
         out.put_u64_le(self.now.utc.as_nanos());
         out.put_u64_le(if let Action::SetClock(to) = self.action { to.as_nanos() } else { 0 });
 
         match &self.action {
-            Action::Groups(groups) => {
-                for group in groups {
-                    group.encode(&mut out);
+            Action::Batches(batches) => {
+                for batch in batches {
+                    batch.encode(&mut out);
                 }
             }
             Action::Change { id, change } => {
                 id.encode(&mut out);
                 out.put_slice(change);
             }
-            Action::Fence | Action::Checksum | Action::Lead(_) | Action::SetClock(_) => {}
+            Action::Fence | Action::Checksum | Action::WindowOffset(_) | Action::SetClock(_) => {}
         }
         out.freeze()
     }
@@ -159,11 +159,13 @@ impl EntryData {
     /// Checks that this version can apply an entry.
     ///
     /// # Errors
-    /// [`Malformed::OtherVersion`].
+    /// [`Malformed::UnsupportedVersion`].
     pub fn check_version(bytes: &[u8]) -> Result<(), Malformed> {
         match *bytes {
-            [format, rules, ..] if format != FORMAT || !(1..=RULES_MAX).contains(&rules) => {
-                Err(Malformed::OtherVersion { format, rules })
+            [format, apply_version, ..]
+                if format != FORMAT || !(1..=APPLY_VERSION_MAX).contains(&apply_version) =>
+            {
+                Err(Malformed::UnsupportedVersion { format, apply_version })
             }
             _ => Ok(()),
         }
@@ -176,59 +178,59 @@ impl EntryData {
     pub fn decode(mut bytes: Bytes) -> Result<Self, Malformed> {
         Self::check_version(&bytes)?;
 
-        let mut header = take(&mut bytes, HEADER_BYTES)?;
+        let mut header = split_bytes(&mut bytes, HEADER_BYTES)?;
         header.advance(1);
-        let rules = header.get_u8();
+        let apply_version = header.get_u8();
         let kind = header.get_u8();
         header.advance(1);
         let parts = header.get_u32_le() as usize;
-        let time = Timestamp::from_nanos(take_time(&mut header, "cluster time")?);
-        let now = Now::new(time, UtcTime::from_nanos(take_time(&mut header, "wall time")?));
+        let time = Timestamp::from_nanos(read_time(&mut header, "cluster time")?);
+        let now = Now::new(time, UtcTime::from_nanos(read_time(&mut header, "wall time")?));
 
         let action = match kind {
-            KIND_GROUPS => {
-                if parts > GROUPS_MAX {
+            KIND_BATCHES => {
+                if parts > BATCHES_MAX {
                     return Err(malformed("the number of groups", parts as u64));
                 }
-                let groups = (0..parts).map(|_| ProposedGroup::decode(&mut bytes));
-                Action::Groups(groups.collect::<Result<_, _>>()?)
+                let batches = (0..parts).map(|_| ProposedBatch::decode(&mut bytes));
+                Action::Batches(batches.collect::<Result<_, _>>()?)
             }
             KIND_FENCE => Action::Fence,
             KIND_CHANGE => {
                 let id = ProposalId::decode(&mut bytes)?;
-                Action::Change { id, change: take(&mut bytes, parts)? }
+                Action::Change { id, change: split_bytes(&mut bytes, parts)? }
             }
             KIND_CHECKSUM => Action::Checksum,
-            KIND_LEAD => Action::Lead(parts as u32),
+            KIND_WINDOW_OFFSET => Action::WindowOffset(parts as u32),
             KIND_SET_CLOCK => {
-                Action::SetClock(UtcTime::from_nanos(take_time(&mut header, "the new wall time")?))
+                Action::SetClock(UtcTime::from_nanos(read_time(&mut header, "the new wall time")?))
             }
             other => return Err(malformed("the entry's kind", other)),
         };
 
         if !bytes.is_empty() {
-            return Err(Malformed::Long(bytes.len()));
+            return Err(Malformed::TrailingBytes(bytes.len()));
         }
-        Ok(Self { now, rules, action })
+        Ok(Self { now, apply_version, action })
     }
 }
 
 /// Whether an encoded entry has requests of clients.
-pub fn has_groups(entry: &[u8]) -> bool {
-    entry.get(2) == Some(&KIND_GROUPS)
+pub fn has_batches(entry: &[u8]) -> bool {
+    entry.get(2) == Some(&KIND_BATCHES)
 }
 
 /// Whether an encoded entry has nothing but checks, and `node` has proposed none of them.
-pub(crate) fn has_only_checks_of_others(entry: &Bytes, node: u64) -> bool {
-    if !has_groups(entry) {
+pub(crate) fn has_only_remote_checks(entry: &Bytes, node: u64) -> bool {
+    if !has_batches(entry) {
         return false;
     }
 
-    let mut groups = entry.clone();
+    let mut batches = entry.clone();
     // An entry that is too short for its header is too short for a group, so the loop ends at once.
-    let _ = take(&mut groups, HEADER_BYTES);
-    while let Ok(group) = ProposedGroup::decode(&mut groups) {
-        if group.id.node == node || skip_checks(&group.body).is_none() {
+    let _ = split_bytes(&mut batches, HEADER_BYTES);
+    while let Ok(batch) = ProposedBatch::decode(&mut batches) {
+        if batch.id.node == node || skip_checks(&batch.body).is_none() {
             return false;
         }
     }
@@ -238,9 +240,9 @@ pub(crate) fn has_only_checks_of_others(entry: &Bytes, node: u64) -> bool {
 impl Action {
     fn bytes(&self) -> usize {
         match self {
-            Self::Groups(groups) => groups.iter().map(ProposedGroup::bytes).sum(),
+            Self::Batches(batches) => batches.iter().map(ProposedBatch::bytes).sum(),
             Self::Change { change, .. } => ProposalId::BYTES + change.len(),
-            Self::Fence | Self::Checksum | Self::Lead(_) | Self::SetClock(_) => 0,
+            Self::Fence | Self::Checksum | Self::WindowOffset(_) | Self::SetClock(_) => 0,
         }
     }
 }
@@ -260,24 +262,24 @@ impl ProposalId {
     /// # Errors
     /// There are too few bytes.
     pub fn decode(bytes: &mut Bytes) -> Result<Self, Malformed> {
-        let mut id = take(bytes, Self::BYTES)?;
+        let mut id = split_bytes(bytes, Self::BYTES)?;
         Ok(Self { node: id.get_u64_le(), incarnation: id.get_u64_le(), sequence: id.get_u64_le() })
     }
 }
 
-impl ProposedGroup {
+impl ProposedBatch {
     /// The length of the encoded group with its header.
     pub fn bytes(&self) -> usize {
-        GROUP_HEADER_BYTES + self.refused.len() * REFUSAL_BYTES + self.body.len()
+        BATCH_HEADER_BYTES + self.refused.len() * REFUSAL_BYTES + self.body.len()
     }
 
     /// The rules that a node must know to perform the group, or to skip it.
-    pub(crate) fn rules(&self) -> u8 {
-        let mark = match self.body.get(6) {
-            Some(&mark) if self.policy != TOO_NEW => mark,
+    pub(crate) fn required_version(&self) -> u8 {
+        let version_tag = match self.body.get(6) {
+            Some(&version_tag) if self.policy != TOO_NEW => version_tag,
             _ => 0,
         };
-        rules_of_mark(mark)
+        apply_version_for_tag(version_tag)
     }
 
     /// Appends the encoded group with its header.
@@ -306,12 +308,12 @@ impl ProposedGroup {
     /// See [`Malformed`].
     pub fn decode(bytes: &mut Bytes) -> Result<Self, Malformed> {
         let id = ProposalId::decode(bytes)?;
-        let mut header = take(bytes, GROUP_HEADER_BYTES - ProposalId::BYTES)?;
+        let mut header = split_bytes(bytes, BATCH_HEADER_BYTES - ProposalId::BYTES)?;
         let policy = header.get_u64_le();
         let body_bytes = header.get_u32_le() as usize;
         let refused = header.get_u32_le() as usize;
 
-        let body_bytes_max = if policy == ANY_POLICY { ENTRY_BYTES_MAX } else { GROUP_BYTES_MAX };
+        let body_bytes_max = if policy == ANY_POLICY { ENTRY_BYTES_MAX } else { BATCH_BYTES_MAX };
         if body_bytes > body_bytes_max {
             return Err(malformed("the bytes of a group", body_bytes as u64));
         }
@@ -320,7 +322,7 @@ impl ProposedGroup {
             return Err(malformed("the number of refused commands", refused as u64));
         }
 
-        let mut records = take(bytes, refused * REFUSAL_BYTES)?;
+        let mut records = split_bytes(bytes, refused * REFUSAL_BYTES)?;
         let refused = (0..refused).map(|_| {
             let position = records.get_u32_le();
             let limit = records.get_u32_le();
@@ -328,7 +330,7 @@ impl ProposedGroup {
             (position, Refusal::TableFull { limit, keys_max: records.get_u64_le() })
         });
         let refused = refused.collect();
-        Ok(Self { id, policy, refused, body: take(bytes, body_bytes)?, callers: 1 })
+        Ok(Self { id, policy, refused, body: split_bytes(bytes, body_bytes)?, callers: 1 })
     }
 }
 

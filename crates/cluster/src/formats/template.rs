@@ -11,11 +11,11 @@
 
 use bytes::Buf;
 use tollkeeper_engine::chain::LINKS_MAX;
-use tollkeeper_engine::charge::{Charge, ChargeOn, Effect, LimitId, Link, Sharing};
+use tollkeeper_engine::charge::{ChainPosition, Charge, ChargeOn, CostSharing, Effect, LimitId};
+use tollkeeper_engine::delay::MaxDelay;
 use tollkeeper_engine::key::Key;
 use tollkeeper_engine::quota::Quota;
 use tollkeeper_engine::time::Nanos;
-use tollkeeper_engine::turn::MaxDelay;
 
 use crate::formats::malformed::{Malformed, malformed};
 
@@ -28,24 +28,24 @@ const SHADOW: u8 = 1;
 const ON_ALLOW: u8 = 0;
 const ON_ALWAYS: u8 = 2;
 const ON_REPORT: u8 = 4;
-const ON_PAST_USE: u8 = 6;
-const ON_TURN: u8 = 8;
+const ON_RETROACTIVE: u8 = 6;
+const ON_DELAY: u8 = 8;
 const ON_CLEAR: u8 = 10;
-const ON_LINK: u8 = 12;
+const ON_CHAIN: u8 = 12;
 
 /// Encodes all of a charge but its key and cost.
 #[inline]
-pub(super) fn template_of(charge: &Charge) -> [u8; TEMPLATE_BYTES] {
-    let (code, words) = charge.quota.words();
+pub(super) fn encode_template(charge: &Charge) -> [u8; TEMPLATE_BYTES] {
+    let (code, words) = charge.quota.to_words();
     let shadow = if charge.effect == Effect::Shadow { SHADOW } else { 0 };
     let on = match charge.on {
         ChargeOn::Allow => ON_ALLOW,
         ChargeOn::Always => ON_ALWAYS,
         ChargeOn::Report => ON_REPORT,
-        ChargeOn::PastUse => ON_PAST_USE,
-        ChargeOn::Turn(_) => ON_TURN,
+        ChargeOn::Retroactive => ON_RETROACTIVE,
+        ChargeOn::Delay(_) => ON_DELAY,
         ChargeOn::Clear => ON_CLEAR,
-        ChargeOn::Link(_) => ON_LINK,
+        ChargeOn::Chain(_) => ON_CHAIN,
     };
 
     let mut template = [0; TEMPLATE_BYTES];
@@ -53,7 +53,7 @@ pub(super) fn template_of(charge: &Charge) -> [u8; TEMPLATE_BYTES] {
     template[1] = shadow | on;
     template[2..4].copy_from_slice(&charge.limit.0.to_le_bytes());
     template[4..8].copy_from_slice(&match charge.on {
-        ChargeOn::Link(Link { chain, rank, sharing }) => [chain, rank, sharing as u8, 0],
+        ChargeOn::Chain(ChainPosition { chain, rank, sharing }) => [chain, rank, sharing as u8, 0],
         on => on.max_delay().millis().to_le_bytes(),
     });
     for (word, to) in words.iter().zip(template[8..].chunks_exact_mut(8)) {
@@ -68,8 +68,8 @@ pub(super) fn decode_template(mut template: &[u8]) -> Result<Charge, Malformed> 
     let code = template.get_u8();
     let flags = template.get_u8();
     let limit = LimitId(template.get_u16_le());
-    let link_or_delay = template.get_u32_le();
-    let [chain, rank, sharing, _] = link_or_delay.to_le_bytes();
+    let position_or_delay = template.get_u32_le();
+    let [chain, rank, sharing, _] = position_or_delay.to_le_bytes();
     let words = [template.get_u64_le(), template.get_u64_le(), template.get_u64_le()];
 
     let quota = Quota::from_words(code, words);
@@ -79,14 +79,14 @@ pub(super) fn decode_template(mut template: &[u8]) -> Result<Charge, Malformed> 
         ON_ALLOW => ChargeOn::Allow,
         ON_ALWAYS => ChargeOn::Always,
         ON_REPORT => ChargeOn::Report,
-        ON_PAST_USE => ChargeOn::PastUse,
-        ON_TURN => ChargeOn::Turn(MaxDelay::of(Nanos::from_millis(link_or_delay.into()))),
+        ON_RETROACTIVE => ChargeOn::Retroactive,
+        ON_DELAY => ChargeOn::Delay(MaxDelay::new(Nanos::from_millis(position_or_delay.into()))),
         ON_CLEAR => ChargeOn::Clear,
-        ON_LINK
+        ON_CHAIN
             if rank < LINKS_MAX
-                && let Some(sharing) = Sharing::of_code(sharing) =>
+                && let Some(sharing) = CostSharing::from_code(sharing) =>
         {
-            ChargeOn::Link(Link { chain, rank, sharing })
+            ChargeOn::Chain(ChainPosition { chain, rank, sharing })
         }
         _ => return Err(malformed("the flags of a quota", flags)),
     };

@@ -7,15 +7,15 @@
 //!
 //! *Rules* are the number in each entry that says by which version's behaviour all nodes apply it.
 //! A group of commands states the rules that it needs in its *mark*: 0 stands for rules 1, and any
-//! other mark counts from `UNMARKED_RULES`. For example, a group that needs rules 6 has the mark 3.
+//! other mark counts from `VERSION_TAG_BASE`. For example, a group that needs rules 6 has the mark 3.
 
+use tollkeeper_engine::batch::{Command, CommandBatch};
 use tollkeeper_engine::charge::{Amend, Charge, ChargeOn};
-use tollkeeper_engine::group::{Command, Group};
-use tollkeeper_engine::memory::ShareholderStep;
 use tollkeeper_engine::reservation::Step;
 use tollkeeper_engine::session::RequestId;
+use tollkeeper_engine::shares::ShareHolderStep;
 use tollkeeper_policy::maxima::LANGUAGE_MAX;
-use tollkeeper_policy::{OperatorChange, Rights};
+use tollkeeper_policy::{OperatorChange, Permissions};
 
 use crate::formats::change::Change;
 
@@ -25,105 +25,110 @@ pub const FORMAT: u8 = 1;
 /// What is new in one version.
 struct Version {
     /// The number of the rules by which it applies entries.
-    rules: u8,
+    apply_version: u8,
     /// Its protocol version, from which its peers learn all the rest. The way in which keys derive
     /// from the seed is part of it: nodes with different keys would count on different counters.
     protocol: u16,
     /// The newest policy language that it knows.
     language: u8,
     /// Whether an operator change needs this version.
-    change: fn(&OperatorChange) -> bool,
+    required_by_change: fn(&OperatorChange) -> bool,
     /// Whether a command needs this version.
-    command: fn(&Command) -> bool,
+    required_by_command: fn(&Command) -> bool,
     /// Whether a charge needs this version.
-    charge: fn(&Charge) -> bool,
+    required_by_charge: fn(&Charge) -> bool,
     /// Whether a step of a reservation needs this version.
-    step: fn(&Step) -> bool,
+    required_by_step: fn(&Step) -> bool,
 }
 
 const FIRST: Version = Version {
-    rules: 1,
+    apply_version: 1,
     protocol: 2,
     language: 1,
-    change: |_| false,
-    command: |_| false,
-    charge: |_| false,
-    step: |_| false,
+    required_by_change: |_| false,
+    required_by_command: |_| false,
+    required_by_charge: |_| false,
+    required_by_step: |_| false,
 };
 
 /// All versions, the oldest first.
 const VERSIONS: &[Version] = &[
     FIRST,
-    Version { rules: 2, protocol: CALLBACK_PROTOCOL, language: 2, ..FIRST },
-    Version { rules: CLOCK_RULES, protocol: 4, language: 2, ..FIRST },
+    Version { apply_version: 2, protocol: DIAL_BACK_PROTOCOL, language: 2, ..FIRST },
+    Version { apply_version: CLOCK_APPLY_VERSION, protocol: 4, language: 2, ..FIRST },
     Version {
-        rules: 4,
+        apply_version: 4,
         protocol: 5,
         language: 3,
-        command: |command| match command {
+        required_by_command: |command| match command {
             Command::Amend { amend, .. } => matches!(amend, Amend::Refund { .. }),
             _ => matches!(command, Command::Call { .. } | Command::Reservation { .. }),
         },
-        charge: |charge| charge.on == ChargeOn::PastUse,
+        required_by_charge: |charge| charge.on == ChargeOn::Retroactive,
         ..FIRST
     },
-    Version { rules: 5, protocol: 6, language: 4, ..FIRST },
+    Version { apply_version: 5, protocol: 6, language: 4, ..FIRST },
     Version {
-        rules: 6,
+        apply_version: 6,
         protocol: 7,
         language: 5,
-        change: |change| {
+        required_by_change: |change| {
             matches!(change, OperatorChange::Batch(_))
-                || change.gives(Rights::SCRIPTS)
+                || change.grants_permission(Permissions::SCRIPTS)
                 || change.has_long_period()
         },
-        command: |command| {
+        required_by_command: |command| {
             matches!(
                 command,
-                Command::Shareholder { .. } | Command::Evaluate { .. } | Command::Effects { .. }
+                Command::ShareHolder { .. } | Command::Evaluate { .. } | Command::Effects { .. }
             )
         },
-        charge: |charge| matches!(charge.on, ChargeOn::Turn(_)) || charge.quota.has_long_period(),
+        required_by_charge: |charge| {
+            matches!(charge.on, ChargeOn::Delay(_)) || charge.quota.has_long_period()
+        },
         ..FIRST
     },
     Version {
-        rules: SKIPS_RULES,
+        apply_version: WALL_TIME_STEPS_APPLY_VERSION,
         protocol: INTRODUCTION_PROTOCOL,
         language: 6,
-        command: |command| match command {
-            Command::Shareholder { step: ShareholderStep::Hold(share), .. } => share.is_paid_late,
-            Command::Shareholder { step, .. } => matches!(step, ShareholderStep::Forgive(_)),
+        required_by_command: |command| match command {
+            Command::ShareHolder { step: ShareHolderStep::Acquire(share), .. } => {
+                share.is_paid_late
+            }
+            Command::ShareHolder { step, .. } => matches!(step, ShareHolderStep::Forgive(_)),
             _ => matches!(
                 command,
-                Command::Amend { amend: Amend::Late(_), .. } | Command::Notes { .. }
+                Command::Amend { amend: Amend::Late(_), .. } | Command::TotalsEvents { .. }
             ),
         },
-        charge: |charge| matches!(charge.on, ChargeOn::Clear | ChargeOn::Link(_)),
-        change: OperatorChange::has_layer,
+        required_by_charge: |charge| matches!(charge.on, ChargeOn::Clear | ChargeOn::Chain(_)),
+        required_by_change: OperatorChange::is_stacked_override,
         ..FIRST
     },
     // Nodes send the new kinds of notes, and late charges on the limits of a chain, only once these
     // rules have begun. So this row need not look for them.
     Version {
-        rules: BILLING_RULES,
+        apply_version: BILLING_APPLY_VERSION,
         protocol: 9,
         language: 7,
-        change: |change| {
-            matches!(change, OperatorChange::Credits(_)) || change.gives(Rights::CREDITS)
+        required_by_change: |change| {
+            matches!(change, OperatorChange::Credits(_))
+                || change.grants_permission(Permissions::CREDITS)
         },
-        step: Step::has_weights,
-        command: |command| match command {
+        required_by_step: Step::has_weights,
+        required_by_command: |command| match command {
             Command::Revoke { .. }
-            | Command::Amend { amend: Amend::Refund { charged_on: Some(_), .. }, .. } => true,
-            _ => matches!(command.id(), Some(RequestId::Text(_))),
+            | Command::Amend { amend: Amend::Refund { charged_second: Some(_), .. }, .. } => true,
+            _ => matches!(command.id(), Some(RequestId::Key(_))),
         },
-        charge: Charge::is_payment,
+        required_by_charge: Charge::is_payment,
     },
     Version {
-        rules: HOLDS_RULES,
+        apply_version: HOLDS_APPLY_VERSION,
         protocol: 10,
         language: 8,
-        change: OperatorChange::has_orders_of_format_7,
+        required_by_change: OperatorChange::has_format_7_credit_changes,
         ..FIRST
     },
 ];
@@ -134,107 +139,116 @@ const _: () = assert!(
 );
 
 /// The rules that every version knows.
-pub(crate) const FIRST_RULES: u8 = FIRST.rules;
+pub(crate) const FIRST_APPLY_VERSION: u8 = FIRST.apply_version;
 /// The newest rules that this program knows.
-pub const RULES_MAX: u8 = VERSIONS[VERSIONS.len() - 1].rules;
+pub const APPLY_VERSION_MAX: u8 = VERSIONS[VERSIONS.len() - 1].apply_version;
 pub(crate) const PROTOCOL_MIN: u16 = FIRST.protocol;
 /// The newest protocol that it speaks.
 pub const PROTOCOL_MAX: u16 = VERSIONS[VERSIONS.len() - 1].protocol;
 
 /// From this protocol version on, nodes connect when they are asked.
-pub(crate) const CALLBACK_PROTOCOL: u16 = 3;
+pub(crate) const DIAL_BACK_PROTOCOL: u16 = 3;
 
 /// From this protocol version on, both ends of a connection say how much of the log they have.
 pub(crate) const INTRODUCTION_PROTOCOL: u16 = 8;
 
 /// The rules of the release of format 3, which is the oldest that can be a member beside this one.
-pub(crate) const OLDEST_RELEASED_RULES: u8 = 4;
+pub(crate) const OLDEST_RELEASED_APPLY_VERSION: u8 = 4;
 
 /// The rules that entries need which set the clock or its lead.
-pub(crate) const CLOCK_RULES: u8 = 3;
+pub(crate) const CLOCK_APPLY_VERSION: u8 = 3;
 
 /// From these rules on, buckets keep the units used when their quota changes. That concerns all
 /// entries, so all have these rules once every member knows them.
-pub(crate) const UNITS_RULES: u8 = 6;
+pub(crate) const UNITS_APPLY_VERSION: u8 = 6;
 
 /// From these rules on, a refund allows for the skips of wall time since its charge. Any entry may
 /// be a skip, so all have these rules too once every member knows them. They also have late
 /// charges, and a bound on write-offs.
-pub(crate) const SKIPS_RULES: u8 = 7;
+pub(crate) const WALL_TIME_STEPS_APPLY_VERSION: u8 = 7;
 
 /// From these rules on, totals are kept as [`tollkeeper_engine::billing::totals`] describes it, and not as
 /// 0.3.0 kept them. Any entry may change a total, so all have these rules once every member knows
 /// them.
-pub const BILLING_RULES: u8 = 8;
+pub const BILLING_APPLY_VERSION: u8 = 8;
 
 /// From these rules on, reservations make holds. No command shows that, so all entries have these
 /// rules once every member knows them.
-pub const HOLDS_RULES: u8 = 9;
+pub const HOLDS_APPLY_VERSION: u8 = 9;
 
 /// The rules that a batch of operator changes needs.
-pub const BATCH_RULES: u8 = 6;
+pub const CHANGE_BATCH_APPLY_VERSION: u8 = 6;
 
 /// The rules that an override needs which is on top of another, or for a network. The bytes of a
 /// change do not show the second, because it depends on the policy. So the node that is asked must
 /// check it.
-pub const OVERRIDE_RULES: u8 = 7;
+pub const OVERRIDE_APPLY_VERSION: u8 = 7;
 
 /// The mark of a group that every version can apply.
-const FIRST_RULES_MARK: u8 = 0;
+const FIRST_VERSION_TAG: u8 = 0;
 
 /// The last rules that have nothing new for groups. The mark of a group counts from here.
-const UNMARKED_RULES: u8 = 3;
+const VERSION_TAG_BASE: u8 = 3;
 
 /// The rules of the newest version that `matches`.
-fn newest(matches: impl Fn(&Version) -> bool) -> u8 {
-    VERSIONS.iter().rfind(|version| matches(version)).map_or(FIRST.rules, |version| version.rules)
+fn newest_matching(matches: impl Fn(&Version) -> bool) -> u8 {
+    VERSIONS
+        .iter()
+        .rfind(|version| matches(version))
+        .map_or(FIRST.apply_version, |version| version.apply_version)
 }
 
 /// The highest rules that a node with this protocol version knows.
-pub fn rules_of_protocol(protocol: u16) -> u8 {
-    newest(|version| version.protocol <= protocol)
+pub fn apply_version_for_protocol(protocol: u16) -> u8 {
+    newest_matching(|version| version.protocol <= protocol)
 }
 
 /// The rules that an encoded [`Change`] needs.
-pub fn rules_of_change(bytes: &[u8]) -> u8 {
+pub fn apply_version_for_change(bytes: &[u8]) -> u8 {
     match Change::decode(bytes) {
-        Ok(Change::Policy(policy)) => rules_of_language(policy.language),
-        Ok(Change::Operator(change)) => newest(|version| (version.change)(&change)),
+        Ok(Change::Policy(policy)) => apply_version_for_language(policy.language),
+        Ok(Change::Operator(required_by_change)) => {
+            newest_matching(|version| (version.required_by_change)(&required_by_change))
+        }
         // Nodes refuse it under any rules.
-        Err(_) => FIRST_RULES,
+        Err(_) => FIRST_APPLY_VERSION,
     }
 }
 
-/// The rules that a policy in this language needs. They are above [`RULES_MAX`] if this program
+/// The rules that a policy in this language needs. They are above [`APPLY_VERSION_MAX`] if this program
 /// does not know the language.
-pub fn rules_of_language(language: u8) -> u8 {
+pub fn apply_version_for_language(language: u8) -> u8 {
     let oldest = VERSIONS.iter().find(|version| version.language >= language);
-    oldest.map_or(RULES_MAX + 1, |version| version.rules)
+    oldest.map_or(APPLY_VERSION_MAX + 1, |version| version.apply_version)
 }
 
 /// The mark in the header of a group, which says what rules it needs.
-pub(crate) fn mark_of(group: &Group) -> u8 {
+pub(crate) fn version_tag(batch: &CommandBatch) -> u8 {
     // Most groups have only plain checks, which every version knows.
     let is_plain_check = |command: &Command| {
         matches!(command, Command::Check { id: None | Some(RequestId::Numbered { .. }), .. })
     };
     let is_plain_charge =
         |charge: &Charge| charge.on == ChargeOn::Allow && !charge.quota.has_long_period();
-    if group.commands.iter().all(is_plain_check) && group.charges.iter().all(is_plain_charge) {
-        return FIRST_RULES_MARK;
+    if batch.commands.iter().all(is_plain_check) && batch.charges.iter().all(is_plain_charge) {
+        return FIRST_VERSION_TAG;
     }
 
-    let rules = newest(|version| {
-        group.commands.iter().any(version.command)
-            || group.steps.iter().any(version.step)
-            || group.charges.iter().any(version.charge)
+    let rules = newest_matching(|version| {
+        batch.commands.iter().any(version.required_by_command)
+            || batch.steps.iter().any(version.required_by_step)
+            || batch.charges.iter().any(version.required_by_charge)
     });
-    rules.saturating_sub(UNMARKED_RULES)
+    rules.saturating_sub(VERSION_TAG_BASE)
 }
 
 /// The rules that a group with this mark needs.
-pub(crate) fn rules_of_mark(mark: u8) -> u8 {
-    if mark == FIRST_RULES_MARK { FIRST.rules } else { mark.saturating_add(UNMARKED_RULES) }
+pub(crate) fn apply_version_for_tag(version_tag: u8) -> u8 {
+    if version_tag == FIRST_VERSION_TAG {
+        FIRST.apply_version
+    } else {
+        version_tag.saturating_add(VERSION_TAG_BASE)
+    }
 }
 
 #[cfg(test)]
@@ -244,38 +258,44 @@ mod tests {
     use tollkeeper_engine::kinds::{Boundaries, Period};
     use tollkeeper_engine::quota::Quota;
     use tollkeeper_engine::time::{Now, Timestamp, UtcTime};
-    use tollkeeper_policy::{CreditOrders, OverrideRecord, Principal, SetCounter, SetCounters};
+    use tollkeeper_policy::{CreditChanges, OverrideRecord, Principal, SetCounter, SetCounters};
 
     use super::*;
 
     fn rules(change: OperatorChange) -> u8 {
-        rules_of_change(&Change::encode_operator(&change))
+        apply_version_for_change(&Change::encode_operator(&change))
     }
 
     #[test]
     fn each_version_follows_the_one_before() {
         for [old, new] in VERSIONS.array_windows() {
-            assert!(new.rules == old.rules + 1 && new.protocol > old.protocol, "{}", new.rules);
-            assert!(new.language >= old.language, "{}", new.rules);
+            assert!(
+                new.apply_version == old.apply_version + 1 && new.protocol > old.protocol,
+                "{}",
+                new.apply_version
+            );
+            assert!(new.language >= old.language, "{}", new.apply_version);
         }
     }
 
     #[test]
     fn no_entry_of_this_version_has_the_rules_for_a_later_language() {
         for language in LANGUAGE_MAX + 1..=u8::MAX {
-            assert!(rules_of_change(&[4, 1, language]) > RULES_MAX, "{language}");
+            assert!(apply_version_for_change(&[4, 1, language]) > APPLY_VERSION_MAX, "{language}");
         }
     }
 
     #[test]
     fn only_new_rights_without_admin_need_new_rules() {
-        let rules = |rights| {
-            let (name, rights) = ("a".into(), Rights::parse(rights).unwrap());
-            let principal = Principal { name, token: Some([0xFF; 32]), rights, apis: [].into() };
+        let rules = |permissions| {
+            let (name, permissions) = ("a".into(), Permissions::parse(permissions).unwrap());
+            let principal =
+                Principal { name, token: Some([0xFF; 32]), permissions, apis: [].into() };
             rules(OperatorChange::PutPrincipal(principal))
         };
-        let rights = ["all", "admin,scripts", "check,inline", "scripts", "check,inline,scripts"];
-        assert_eq!(rights.map(rules), [1, 1, 1, 6, 6]);
+        let permissions =
+            ["all", "admin,scripts", "check,inline", "scripts", "check,inline,scripts"];
+        assert_eq!(permissions.map(rules), [1, 1, 1, 6, 6]);
         assert_eq!(["admin,credits", "credits"].map(rules), [1, 8]);
     }
 
@@ -286,20 +306,20 @@ mod tests {
         for ((period, name), needed) in Period::ALL.into_iter().zip(names).zip([1, 1, 1, 6, 6]) {
             let at = Boundaries { opens_at: 0, ends_at: 1, next_ends_at: 2 };
             let quota = Quota::calendar(5, period, at).unwrap();
-            let (code, words) = quota.words();
+            let (code, words) = quota.to_words();
             assert_eq!(Quota::from_words(code, words), Some(quota));
-            let group = Group {
+            let batch = CommandBatch {
                 commands: vec![Command::Check { charges: 1, id: None }],
                 charges: vec![Charge::new(key, quota, 1, LimitId(1))],
-                ..Group::default()
+                ..CommandBatch::default()
             };
-            assert_eq!(rules_of_mark(mark_of(&group)), needed, "{name}");
+            assert_eq!(apply_version_for_tag(version_tag(&batch)), needed, "{name}");
             let (api, limit, window) = ("a".into(), "l".into(), name.into());
             let counters = vec![SetCounter { key, quota, api, limit, window }];
             let now = Now::new(Timestamp::from_nanos(1), set_at);
             let set = SetCounters { now, used: 1, id: None, counters };
             assert_eq!(rules(OperatorChange::SetCounters(set)), needed, "{name}");
-            let [api, limit, who, reason] = ["a", "l", "me", "a year"].map(String::from);
+            let [api, limit, author, reason] = ["a", "l", "me", "a year"].map(String::from);
             let (key, quota, mode, until) = (None, Some(format!("5/{name}")), None, None);
             let record = OverrideRecord {
                 api,
@@ -309,7 +329,7 @@ mod tests {
                 mode,
                 until,
                 set_at,
-                who,
+                author,
                 reason,
                 layer: 0,
             };
@@ -320,20 +340,28 @@ mod tests {
     /// Logs and running nodes have these numbers.
     #[test]
     fn released_numbers_stay() {
-        assert_eq!([2, 3, 4, 5, 6, 7, 8, 9].map(rules_of_protocol), [1, 2, 3, 4, 5, 6, 7, 8]);
+        assert_eq!(
+            [2, 3, 4, 5, 6, 7, 8, 9].map(apply_version_for_protocol),
+            [1, 2, 3, 4, 5, 6, 7, 8]
+        );
         for firsts in [[1, 129, 65, 33, 17, 9, 5], [3, 131, 67, 35, 19, 11, 7]] {
-            assert_eq!(firsts.map(|first| rules_of_change(&[first])), [1, 2, 4, 5, 6, 7, 8]);
+            assert_eq!(
+                firsts.map(|first| apply_version_for_change(&[first])),
+                [1, 2, 4, 5, 6, 7, 8]
+            );
         }
         let changes = [
             OperatorChange::RemovePrincipal("a".into()),
             OperatorChange::Batch(Vec::new()),
             OperatorChange::SetOverride(OverrideRecord { layer: 1, ..OverrideRecord::default() }),
-            OperatorChange::Credits(CreditOrders { at: 0, orders: Vec::new() }),
+            OperatorChange::Credits(CreditChanges { at: 0, changes: Vec::new() }),
         ];
         assert_eq!(changes.map(rules), [1, 6, 7, 8]);
-        assert_eq!([0, 1, 2, 3].map(rules_of_mark), [1, 4, 5, 6]);
-        let mark = |command| mark_of(&Group { commands: vec![command], ..Group::default() });
-        assert_eq!(mark(Command::Check { charges: 0, id: None }), 0);
-        assert_eq!(mark(Command::Reservation { charges: 0, id: None }), 1);
+        assert_eq!([0, 1, 2, 3].map(apply_version_for_tag), [1, 4, 5, 6]);
+        let tag = |command| {
+            version_tag(&CommandBatch { commands: vec![command], ..CommandBatch::default() })
+        };
+        assert_eq!(tag(Command::Check { charges: 0, id: None }), 0);
+        assert_eq!(tag(Command::Reservation { charges: 0, id: None }), 1);
     }
 }

@@ -31,21 +31,23 @@ mod snapshots;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-use append_entries::{APPEND_HEAD_BYTES_MAX, ENTRY_HEAD_BYTES};
+use append_entries::{APPEND_HEADER_BYTES_MAX, ENTRY_HEADER_BYTES};
 
 pub use append_entries::{Envelope, Sequence, put_append};
-pub(crate) use append_entries::{last_of, put_append_answer, read_append, read_append_answer};
+pub(crate) use append_entries::{
+    last_log_id, put_append_response, read_append, read_append_response,
+};
 pub(crate) use control::{
-    put_empty, put_failure, put_transfer_answer, put_vote_answer, read_numbered, read_transfer,
-    read_transfer_answer, read_vote, read_vote_answer,
+    put_empty, put_failure, put_transfer_response, put_vote_response, read_numbered, read_transfer,
+    read_transfer_response, read_vote, read_vote_response,
 };
 pub use control::{put_link, put_numbered, put_transfer, put_vote};
 pub use error::WireError;
-pub use handshake::{HandshakeRefusal, Reason};
+pub use handshake::{HandshakeRefusal, RefusalReason};
 pub use handshake::{Hello, Introduction, Purpose, UsedBy, put_hello, put_introduction};
 pub(crate) use handshake::{
-    Welcome, put_callback, put_refusal, put_welcome, read_callback, read_hello, read_introduction,
-    read_refusal, read_welcome,
+    Welcome, put_dial_back, put_refusal, put_welcome, read_dial_back, read_hello,
+    read_introduction, read_refusal, read_welcome,
 };
 pub use membership::{
     Members, decode_membership, decode_snapshot_meta, decode_stored_membership, encode_membership,
@@ -69,21 +71,21 @@ pub const INDEX_MAX: u64 = 1 << 62;
 /// The longest body of an AppendEntries request. More entries go into the next frame.
 pub const APPEND_BYTES_MAX: usize = 4 << 20;
 /// The longest log entry, so that one fits into a frame.
-pub const ENTRY_BYTES_MAX: usize = APPEND_BYTES_MAX - APPEND_HEAD_BYTES_MAX - ENTRY_HEAD_BYTES;
+pub const ENTRY_BYTES_MAX: usize = APPEND_BYTES_MAX - APPEND_HEADER_BYTES_MAX - ENTRY_HEADER_BYTES;
 /// The longest body of a vote and of most answers.
-pub const ANSWER_BYTES_MAX: usize = 256;
+pub const RESPONSE_BYTES_MAX: usize = 256;
 /// The longest body of a hello and of its answer.
 pub const HELLO_BYTES_MAX: usize = 768;
 /// The longest name of a cluster.
 pub const NAME_BYTES_MAX: usize = 64;
 /// The longest text in a refusal or a failure.
 pub const TEXT_BYTES_MAX: usize = 512;
-/// The longest request and reply of [`ask`](crate::peer::Peers::ask).
-pub const ASK_BYTES_MAX: usize = 16 << 10;
+/// The longest request and reply of [`ask`](crate::peer::Peers::request).
+pub const REQUEST_BYTES_MAX: usize = 16 << 10;
 
 /// The most bytes of an answer to a peer request that is new in protocol 8. Older nodes take no
-/// more than [`ASK_BYTES_MAX`].
-pub const ASK_ANSWER_BYTES_MAX: usize = 256 << 10;
+/// more than [`REQUEST_BYTES_MAX`].
+pub const LARGE_RESPONSE_BYTES_MAX: usize = 256 << 10;
 /// The longest frame of a link.
 pub const LINK_BYTES_MAX: usize = 1 << 20;
 /// The most bytes of a snapshot in one frame.
@@ -94,11 +96,11 @@ pub const MEMBERSHIP_BYTES_MAX: usize = 64 << 10;
 pub const SNAPSHOT_META_BYTES_MAX: usize = MEMBERSHIP_BYTES_MAX + 128;
 
 // Offsets in the header of a frame.
-const LENGTH_AT: usize = 0;
-const VERSION_AT: usize = 4;
-const KIND_AT: usize = 5;
-const PADDING_AT: usize = 6;
-const CHECKSUM_AT: usize = 8;
+const LENGTH_OFFSET: usize = 0;
+const VERSION_OFFSET: usize = 4;
+const KIND_OFFSET: usize = 5;
+const PADDING_OFFSET: usize = 6;
+const CHECKSUM_OFFSET: usize = 8;
 
 /// Defines [`FrameKind`] from a table with the name, the code and the longest body of each kind.
 macro_rules! kinds {
@@ -133,21 +135,21 @@ kinds! {
     Pong = 5, 0;
     Introduction = 6, 32;
     Append = 16, APPEND_BYTES_MAX;
-    AppendAnswer = 17, ANSWER_BYTES_MAX;
-    Vote = 32, ANSWER_BYTES_MAX;
-    PreVote = 33, ANSWER_BYTES_MAX;
-    VoteAnswer = 34, ANSWER_BYTES_MAX;
-    Transfer = 35, ANSWER_BYTES_MAX;
-    TransferAnswer = 36, ANSWER_BYTES_MAX;
-    Ask = 37, 8 + ASK_BYTES_MAX;
-    AskAnswer = 38, 8 + ASK_ANSWER_BYTES_MAX;
+    AppendAnswer = 17, RESPONSE_BYTES_MAX;
+    Vote = 32, RESPONSE_BYTES_MAX;
+    PreVote = 33, RESPONSE_BYTES_MAX;
+    VoteAnswer = 34, RESPONSE_BYTES_MAX;
+    Transfer = 35, RESPONSE_BYTES_MAX;
+    TransferAnswer = 36, RESPONSE_BYTES_MAX;
+    Ask = 37, 8 + REQUEST_BYTES_MAX;
+    AskAnswer = 38, 8 + LARGE_RESPONSE_BYTES_MAX;
     Failure = 39, 8 + TEXT_BYTES_MAX;
     SnapshotBegin = 48, 64 + SNAPSHOT_META_BYTES_MAX;
     SnapshotReady = 49, 0;
     SnapshotChunk = 50, 8 + CHUNK_BYTES_MAX;
     SnapshotEnd = 51, 8;
     SnapshotWorking = 52, 0;
-    SnapshotDone = 53, ANSWER_BYTES_MAX;
+    SnapshotDone = 53, RESPONSE_BYTES_MAX;
     SnapshotFailed = 54, TEXT_BYTES_MAX;
     Link = 64, LINK_BYTES_MAX;
     Callback = 65, 1;
@@ -183,33 +185,34 @@ pub(crate) fn put_frame(
 
     let frame = &mut out[start..];
     // All maxima are far below 4 GiB.
-    frame[LENGTH_AT..VERSION_AT].copy_from_slice(&(length as u32).to_le_bytes());
-    frame[VERSION_AT] = VERSION;
-    frame[KIND_AT] = kind as u8;
-    let crc = crc32c::crc32c_append(crc32c::crc32c(&frame[..CHECKSUM_AT]), &frame[HEADER_BYTES..]);
-    frame[CHECKSUM_AT..HEADER_BYTES].copy_from_slice(&crc.to_le_bytes());
+    frame[LENGTH_OFFSET..VERSION_OFFSET].copy_from_slice(&(length as u32).to_le_bytes());
+    frame[VERSION_OFFSET] = VERSION;
+    frame[KIND_OFFSET] = kind as u8;
+    let crc =
+        crc32c::crc32c_append(crc32c::crc32c(&frame[..CHECKSUM_OFFSET]), &frame[HEADER_BYTES..]);
+    frame[CHECKSUM_OFFSET..HEADER_BYTES].copy_from_slice(&crc.to_le_bytes());
     Ok(())
 }
 
 /// Takes a frame from the front of `buffer`, once it is complete. Until then, reserves capacity for
 /// the rest. Any kind that is not `expected` is an error, so a peer cannot make this node reserve
 /// more than it needs.
-pub(crate) fn take_frame(
+pub(crate) fn read_frame(
     buffer: &mut BytesMut,
     expected: &[FrameKind],
 ) -> Result<Option<Frame>, WireError> {
     let Some(header) = buffer.first_chunk::<HEADER_BYTES>() else { return Ok(None) };
     let u32_at = |at: usize| u32::from_le_bytes([0, 1, 2, 3].map(|byte| header[at + byte]));
-    if header[VERSION_AT] != VERSION {
-        return Err(WireError::Version(header[VERSION_AT]));
+    if header[VERSION_OFFSET] != VERSION {
+        return Err(WireError::Version(header[VERSION_OFFSET]));
     }
-    let is_padding_zero = header[PADDING_AT] == 0 && header[PADDING_AT + 1] == 0;
-    let kind = match FrameKind::from_code(header[KIND_AT]) {
+    let is_padding_zero = header[PADDING_OFFSET] == 0 && header[PADDING_OFFSET + 1] == 0;
+    let kind = match FrameKind::from_code(header[KIND_OFFSET]) {
         Some(kind) if expected.contains(&kind) && is_padding_zero => kind,
-        _ => return Err(WireError::Kind(header[KIND_AT])),
+        _ => return Err(WireError::Kind(header[KIND_OFFSET])),
     };
 
-    let length = u32_at(LENGTH_AT) as usize;
+    let length = u32_at(LENGTH_OFFSET) as usize;
     let max = kind.body_bytes_max();
     if length > max {
         return Err(WireError::Length { what: name(kind), found: length, max });
@@ -221,8 +224,8 @@ pub(crate) fn take_frame(
         return Ok(None);
     }
 
-    let checksum = u32_at(CHECKSUM_AT);
-    let header_crc = crc32c::crc32c(&header[..CHECKSUM_AT]);
+    let checksum = u32_at(CHECKSUM_OFFSET);
+    let header_crc = crc32c::crc32c(&header[..CHECKSUM_OFFSET]);
     let mut body = buffer.split_to(frame_bytes).freeze();
     body.advance(HEADER_BYTES);
     if crc32c::crc32c_append(header_crc, &body) != checksum {

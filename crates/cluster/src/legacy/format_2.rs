@@ -7,11 +7,11 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use tollkeeper_disk::log::Entry;
 use tollkeeper_engine::session::NO_OWNER;
 
-use crate::formats::entry::{Action, EntryData, Malformed};
-use crate::formats::group::{
-    CHARGE_BYTES, OP_AMEND, OP_CHECK, OP_OPEN, OP_RELEASE, OP_RENEW, WITH_ID,
+use crate::formats::command_batch::{
+    CHARGE_BYTES, OP_AMEND, OP_CHECK, OP_OPEN_SESSION, OP_RELEASE, OP_RENEW, WITH_ID,
 };
-use crate::formats::malformed::{malformed, take};
+use crate::formats::entry::{Action, EntryData, Malformed};
+use crate::formats::malformed::{malformed, split_bytes};
 use crate::formats::template::TEMPLATE_BYTES;
 use crate::storage::log_store::NORMAL;
 use crate::storage::section::{ClusterSection, decode_cluster_section, encode_cluster_section};
@@ -24,10 +24,10 @@ pub fn upgrade_entry(entry: Entry, host: impl FnOnce(&mut Action)) -> Entry {
     }
     let Ok(mut data) = EntryData::decode(entry.payload.clone()) else { return entry };
 
-    if let Action::Groups(groups) = &mut data.action {
-        for group in groups {
-            if let Ok(body) = add_owners(group.body.clone()) {
-                group.body = body;
+    if let Action::Batches(batches) = &mut data.action {
+        for batch in batches {
+            if let Ok(body) = add_owners(batch.body.clone()) {
+                batch.body = body;
             }
         }
     }
@@ -46,8 +46,8 @@ pub fn upgrade_section(
     if section.is_empty() {
         return Ok(Vec::new());
     }
-    let ClusterSection { meta, removed, lead, records } = decode_cluster_section(section)?;
-    Ok(encode_cluster_section(&meta, &removed, lead, &host(records)?))
+    let ClusterSection { meta, removed, window_offset, records } = decode_cluster_section(section)?;
+    Ok(encode_cluster_section(&meta, &removed, window_offset, &host(records)?))
 }
 
 /// The bytes of the host in the cluster's section of a snapshot.
@@ -76,7 +76,7 @@ fn add_owners(mut old: Bytes) -> Result<Bytes, Malformed> {
         let charges = usize::from(front.get_u8());
         let id_bytes = if op & WITH_ID == 0 { 0 } else { 16 };
         let field_bytes = match op & !WITH_ID {
-            OP_CHECK | OP_OPEN => 0,
+            OP_CHECK | OP_OPEN_SESSION => 0,
             OP_AMEND => 9,
             OP_RELEASE => 16,
             OP_RENEW => 24,
@@ -84,17 +84,17 @@ fn add_owners(mut old: Bytes) -> Result<Bytes, Malformed> {
         };
 
         copy(&mut old, &mut new, id_bytes + field_bytes + CHARGE_BYTES * charges)?;
-        if op == OP_OPEN {
+        if op == OP_OPEN_SESSION {
             new.put_u64_le(NO_OWNER);
         }
     }
 
-    if old.is_empty() { Ok(new.freeze()) } else { Err(Malformed::Long(old.len())) }
+    if old.is_empty() { Ok(new.freeze()) } else { Err(Malformed::TrailingBytes(old.len())) }
 }
 
 /// Moves `count` bytes from the front of `old` to the end of `new`, and returns them.
 fn copy(old: &mut Bytes, new: &mut BytesMut, count: usize) -> Result<Bytes, Malformed> {
-    let bytes = take(old, count)?;
+    let bytes = split_bytes(old, count)?;
     new.put_slice(&bytes);
     Ok(bytes)
 }

@@ -6,5 +6,5 @@ use tollkeeper_platform::clock::ClockReport;
 /// Works out a node's clock from how far it is ahead of cluster time, which is `now`.
 pub(crate) fn clock_report(ahead_nanos: u64, now: Now, raw: u64) -> ClockReport {
     let system = now.time.as_nanos().saturating_add(ahead_nanos);
-    ClockReport { system, counted: None, raw }
+    ClockReport { system, extrapolated: None, raw }
 }

@@ -17,7 +17,7 @@ pub enum TransferError {
     NotLeader(#[from] NotLeader),
     /// The node that the operator named is not a voter.
     #[error("node {0} has no vote, so it cannot lead")]
-    NoVote(NodeId),
+    NotVoter(NodeId),
     /// This node is the only voter.
     #[error("there is no other node to lead")]
     NoSuccessor,
@@ -41,12 +41,12 @@ impl ClusterNode {
     /// # Errors
     /// See [`TransferError`].
     pub async fn transfer(&self, to: Option<NodeId>) -> Result<NodeId, TransferError> {
-        self.must_lead()?;
+        self.ensure_leader()?;
         let this_node = self.proposals.node();
         let to = match to {
             Some(to) if to == this_node => return Ok(this_node),
             Some(to) if !self.is_voter(to) => {
-                return Err(TransferError::NoVote(to));
+                return Err(TransferError::NotVoter(to));
             }
             to => to.or_else(|| self.successor()).ok_or(TransferError::NoSuccessor)?,
         };
@@ -65,9 +65,9 @@ impl ClusterNode {
     /// A successor does not wait for this leader's lease, and may take over even after a transfer
     /// has timed out. So early replies end for the whole term.
     pub(super) async fn drain_early_replies(&self) {
-        if let Some(early) = &self.early {
+        if let Some(early_replies) = &self.early_replies {
             let term = self.raft.metrics().borrow_watched().current_term;
-            early.drain(term).await;
+            early_replies.drain(term).await;
         }
     }
 

@@ -5,7 +5,7 @@
 //! A *ticket* is a number that an empty node hands to a leader. The node takes a new number only
 //! together with its latest ticket. To *found* a cluster is to create it by `cluster init`.
 //!
-//! [seat]: crate::seat_of
+//! [seat]: crate::stable_node_id
 
 mod states;
 
@@ -16,12 +16,12 @@ use std::time::Duration;
 use bytes::{Buf, Bytes};
 use futures_util::future::join_all;
 use tokio::sync::oneshot;
-use tollkeeper_disk::{InstanceIdentity, how_to_replace};
+use tollkeeper_disk::{InstanceIdentity, replacement_remedy};
 use tollkeeper_platform::logging;
 
 use crate::formats::wire::read_text;
 use crate::host::Clocks;
-use crate::node::{ASK_STATUS, INVITATION, WITHOUT_MAJORITY};
+use crate::node::{INVITATION, NO_QUORUM_ADVICE, STATUS_REQUEST};
 use crate::peer::{
     self, BoxFuture, Caller, LinkDirection, Listen, LocalNode, NO_CLUSTER, Net, Peers,
 };
@@ -37,19 +37,19 @@ pub use states::{Invitation, Refusal};
 const LOG_TARGET: &str = "tollkeeper::cluster::waiting";
 
 /// The peer request for a ticket. The answer has 8 bytes.
-const ASK_TICKET: u8 = 4;
+const TICKET_REQUEST: u8 = 4;
 
 /// First byte of an invitation under a new number. The ticket, the number and the cluster's id and
 /// seed follow.
-const SUCCESSION: u8 = 5;
+const REPLACEMENT_INVITATION: u8 = 5;
 
 /// The answer to an invitation that the node follows.
 pub(crate) const ACCEPTED: &[u8] = b"ok";
 
 /// A node that is about to wait.
-pub struct Newcomer {
+pub struct JoinConfig {
     /// The number with which it was started.
-    pub seat: NodeId,
+    pub stable_node_id: NodeId,
     /// The name of its cluster.
     pub name: String,
     /// A random number from which its tickets count. `None`: it takes no new number.
@@ -59,19 +59,19 @@ pub struct Newcomer {
 }
 
 /// A node that waits.
-pub struct Waiting {
-    /// Its transport, which must [serve](Waiting::serve).
+pub struct WaitingNode {
+    /// Its transport, which must [serve](WaitingNode::serve).
     pub peers: Peers,
     /// What the node has heard from peers and operators so far.
     pub state: Arc<WaitingState>,
     /// Resolves when it joins the cluster of another node.
-    pub invited: oneshot::Receiver<Invitation>,
+    pub invitation: oneshot::Receiver<Invitation>,
 }
 
 /// The state of a node that waits, which its peers and its operator share.
 pub struct WaitingState {
-    seat: NodeId,
-    takes_new_number: bool,
+    stable_node_id: NodeId,
+    accepts_new_id: bool,
     clocks: Arc<dyn Clocks>,
     node: Mutex<EmptyNode>,
     join: Mutex<Option<oneshot::Sender<Invitation>>>,
@@ -81,9 +81,9 @@ pub struct WaitingState {
 
 /// A `cluster init` that runs at this node. If this is dropped before its end, the node is empty
 /// again.
-pub struct Founding<'s>(&'s WaitingState);
+pub struct ClusterBootstrap<'s>(&'s WaitingState);
 
-impl Waiting {
+impl WaitingNode {
     /// Answers the requests of peers until the future is dropped. It is boxed so that only this
     /// crate compiles the server.
     pub fn serve(peers: Peers, listener: Box<dyn Listen>) -> BoxFuture<'static, ()> {
@@ -91,28 +91,28 @@ impl Waiting {
     }
 }
 
-impl Newcomer {
+impl JoinConfig {
     /// Makes the transport on which the node waits.
     ///
     /// # Errors
     /// The cluster's name is too long.
-    pub fn wait(self, net: Arc<dyn Net>, timing: Timing) -> io::Result<Waiting> {
-        let Self { seat, name, first_ticket, clocks } = self;
-        let mut local = LocalNode::new(seat, NO_CLUSTER, name)?;
+    pub fn into_waiting(self, net: Arc<dyn Net>, timing: Timing) -> io::Result<WaitingNode> {
+        let Self { stable_node_id, name, first_ticket, clocks } = self;
+        let mut local = LocalNode::new(stable_node_id, NO_CLUSTER, name)?;
         local.is_waiting = true;
 
-        let (join, invited) = oneshot::channel();
+        let (join, invitation) = oneshot::channel();
         let state = Arc::new(WaitingState {
-            seat,
-            takes_new_number: first_ticket.is_some(),
+            stable_node_id,
+            accepts_new_id: first_ticket.is_some(),
             clocks,
-            node: Mutex::new(EmptyNode::new(seat, first_ticket)),
+            node: Mutex::new(EmptyNode::new(stable_node_id, first_ticket)),
             join: Mutex::new(Some(join)),
             problem: Arc::default(),
         });
         let handler = Arc::clone(&state);
         let peers = Peers::new(net, local, Arc::new(NoSnapshots), handler, timing);
-        Ok(Waiting { peers, state, invited })
+        Ok(WaitingNode { peers, state, invitation })
     }
 }
 
@@ -128,7 +128,7 @@ pub async fn invite(
 
 async fn invite_one(peers: &Peers, node: NodeId, identity: InstanceIdentity) -> io::Result<()> {
     let request = [&[INVITATION][..], &identity.encode()].concat();
-    match peers.ask(node, request.into()).await? {
+    match peers.request(node, request.into()).await? {
         answer if answer == ACCEPTED => Ok(()),
         answer if answer.is_empty() => Err(io::Error::other("it does not take the invitation")),
         answer => Err(io::Error::other(read_text(&answer))),
@@ -138,21 +138,22 @@ async fn invite_one(peers: &Peers, node: NodeId, identity: InstanceIdentity) -> 
 /// Tells nodes that were invited that they are members now. If this is lost, the next request for
 /// their status does the same.
 pub async fn confirm(peers: &Peers, nodes: &[NodeId]) {
-    let request = Bytes::from_static(&[ASK_STATUS]);
-    join_all(nodes.iter().map(|node| peers.ask(*node, request.clone()))).await;
+    let request = Bytes::from_static(&[STATUS_REQUEST]);
+    join_all(nodes.iter().map(|node| peers.request(*node, request.clone()))).await;
 }
 
 /// Takes a ticket from the waiting node that answers as `node`.
-pub(crate) async fn ask_ticket(peers: &Peers, node: NodeId, within: Duration) -> Option<u64> {
-    let answer = peers.ask_within(node, Bytes::from_static(&[ASK_TICKET]), Some(within)).await;
+pub(crate) async fn request_ticket(peers: &Peers, node: NodeId, within: Duration) -> Option<u64> {
+    let answer =
+        peers.request_with_timeout(node, Bytes::from_static(&[TICKET_REQUEST]), Some(within)).await;
     answer.ok()?.try_get_u64_le().ok()
 }
 
 /// The peer request that gives a number to the node whose last ticket this is.
-pub(crate) fn succession(ticket: u64, node: NodeId, identity: InstanceIdentity) -> Bytes {
+pub(crate) fn encode_replacement(ticket: u64, node: NodeId, identity: InstanceIdentity) -> Bytes {
     let ticket = ticket.to_le_bytes();
     let node = node.to_le_bytes();
-    [&[SUCCESSION][..], &ticket, &node, &identity.encode()].concat().into()
+    [&[REPLACEMENT_INVITATION][..], &ticket, &node, &identity.encode()].concat().into()
 }
 
 /// Reads a peer request. Returns `None` if it is malformed.
@@ -160,14 +161,14 @@ fn read_message(request: &[u8]) -> Option<Message> {
     let (&kind, mut rest) = request.split_first()?;
     Some(match kind {
         INVITATION => Message::Invite(InstanceIdentity::decode(rest).ok()?),
-        ASK_TICKET => Message::AskTicket,
-        SUCCESSION => {
+        TICKET_REQUEST => Message::TicketRequest,
+        REPLACEMENT_INVITATION => {
             let ticket = rest.try_get_u64_le().ok()?;
             let node = rest.try_get_u64_le().ok()?;
             let identity = InstanceIdentity::decode(rest).ok()?;
-            Message::Succeed { ticket, invitation: Invitation { node, identity } }
+            Message::Replace { ticket, invitation: Invitation { node, identity } }
         }
-        _ => Message::AskMember,
+        _ => Message::MemberRequest,
     })
 }
 
@@ -176,9 +177,9 @@ impl WaitingState {
     ///
     /// # Errors
     /// Why the node creates no cluster now.
-    pub fn begin_founding(&self) -> Result<Founding<'_>, Refusal> {
-        self.lock().begin_founding(self.now())?;
-        Ok(Founding(self))
+    pub fn begin_bootstrap(&self) -> Result<ClusterBootstrap<'_>, Refusal> {
+        self.lock().begin_bootstrap(self.now())?;
+        Ok(ClusterBootstrap(self))
     }
 
     /// From now on, the node neither joins nor creates a cluster.
@@ -195,17 +196,17 @@ impl WaitingState {
     }
 
     /// Says, once, that a peer takes this node for a member.
-    fn note_lost(&self, peer: NodeId) {
-        let node = self.seat;
+    fn report_data_loss(&self, peer: NodeId) {
+        let node = self.stable_node_id;
         self.problem.get_or_init(|| {
-            let remedy = if self.takes_new_number {
+            let remedy = if self.accepts_new_id {
                 "a leader with --self-replace gives it a new number by itself".to_owned()
             } else {
-                how_to_replace(node)
+                replacement_remedy(node)
             };
             let problem = format!(
                 "node {peer} knows node {node} as a member, but this data directory is empty, so \
-                 the node takes no part; {remedy}. {WITHOUT_MAJORITY}"
+                 the node takes no part; {remedy}. {NO_QUORUM_ADVICE}"
             );
             logging::error!(target: LOG_TARGET, "{problem}");
             problem
@@ -222,36 +223,36 @@ impl WaitingState {
     }
 }
 
-impl Founding<'_> {
+impl ClusterBootstrap<'_> {
     /// Checks that the node may go on.
     ///
     /// # Errors
     /// A peer has taken it for a member meanwhile, or it stops.
     pub fn check(&self) -> Result<(), Refusal> {
-        self.0.lock().expect_founding()
+        self.0.lock().ensure_bootstrapping()
     }
 
     /// Creates the cluster with `save`, unless the node may no longer. No message is handled
     /// meanwhile.
     ///
     /// # Errors
-    /// Those of [`Founding::check`] and of `save`.
+    /// Those of [`ClusterBootstrap::check`] and of `save`.
     pub fn finish<E: From<Refusal>>(
         self,
         cluster: [u8; 16],
         save: impl FnOnce() -> Result<(), E>,
     ) -> Result<(), E> {
         let mut node = self.0.lock();
-        node.expect_founding()?;
+        node.ensure_bootstrapping()?;
         save()?;
-        node.end_founding(Some(cluster));
+        node.end_bootstrap(Some(cluster));
         Ok(())
     }
 }
 
-impl Drop for Founding<'_> {
+impl Drop for ClusterBootstrap<'_> {
     fn drop(&mut self) {
-        self.0.lock().end_founding(None);
+        self.0.lock().end_bootstrap(None);
     }
 }
 
@@ -264,18 +265,18 @@ impl peer::PeerHandler for WaitingState {
 
     fn on_link_down(&self, _: NodeId, _: LinkDirection, _: u64) {}
 
-    fn answer_peer_request(&self, from: Caller, request: Bytes) -> Bytes {
+    fn handle_request(&self, from: Caller, request: Bytes) -> Bytes {
         let Some(message) = read_message(&request) else { return Bytes::new() };
         let sender = Origin { cluster: from.cluster, node: from.node, at: self.now() };
         let outcome = self.lock().handle(sender, message);
         match outcome {
-            Ok(Outcome::Joins(invitation)) => self.join(from.node, invitation),
-            Ok(Outcome::Lost) => self.note_lost(from.node),
+            Ok(Outcome::Join(invitation)) => self.join(from.node, invitation),
+            Ok(Outcome::DataLost) => self.report_data_loss(from.node),
             _ => {}
         }
 
         match (message, outcome) {
-            (_, Ok(Outcome::Accepted)) | (Message::Succeed { .. }, Ok(Outcome::Joins(_))) => {
+            (_, Ok(Outcome::Accepted)) | (Message::Replace { .. }, Ok(Outcome::Join(_))) => {
                 Bytes::from_static(ACCEPTED)
             }
             (_, Ok(Outcome::Ticket(ticket))) => Bytes::copy_from_slice(&ticket.to_le_bytes()),

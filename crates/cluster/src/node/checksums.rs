@@ -36,11 +36,11 @@ impl ClusterNode {
     /// See [`TooLargeToHash`].
     pub fn request_hash(&self) -> Result<(), TooLargeToHash> {
         let size = self.host.state().size();
-        if size > CHECKSUM_KEYS_MAX && !self.host.state().have_holds_begun() {
+        if size > CHECKSUM_KEYS_MAX && !self.host.state().are_holds_enabled() {
             return Err(TooLargeToHash(size));
         }
 
-        self.vitals.due.request_checksum();
+        self.stats.due.request_checksum();
         self.proposals.wake.notify_one();
         Ok(())
     }

@@ -6,7 +6,7 @@
 //! with them, so they are now an hour ahead: that is the [lead]. An operator ends it with
 //! [`ClusterNode::repair_clock`].
 //!
-//! [lead]: tollkeeper_engine::time::Lead
+//! [lead]: tollkeeper_engine::time::WindowOffset
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -14,11 +14,11 @@ use std::time::Duration;
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::sleep;
 use tollkeeper_engine::time::{Now, SECOND};
-use tollkeeper_platform::clock::Correction;
+use tollkeeper_platform::clock::ClockCorrection;
 
-use crate::common_rules::OlderMember;
-use crate::formats::versions::CLOCK_RULES;
+use crate::formats::versions::CLOCK_APPLY_VERSION;
 use crate::types::NotLeader;
+use crate::version_gate::OutdatedMember;
 
 use super::ClusterNode;
 
@@ -39,7 +39,7 @@ pub enum ClockRepairError {
     NoAgreement,
     /// A member may not know the entry that sets the clock.
     #[error(transparent)]
-    OlderMember(#[from] OlderMember),
+    OutdatedMember(#[from] OutdatedMember),
     /// The clock was still wrong at the end of the wait.
     #[error("the clock was not set in time; run the command again")]
     TimedOut,
@@ -47,14 +47,14 @@ pub enum ClockRepairError {
 
 impl ClusterNode {
     /// The time by this node's log, and what the clocks of a majority say about it.
-    pub(super) fn clock(&self) -> Option<(Now, Correction)> {
+    pub(super) fn clock(&self) -> Option<(Now, ClockCorrection)> {
         let raw = self.clocks.raw();
         let now = self.proposals.applied().now_at(raw)?;
-        Some((now, self.vitals.majority_clock().correction(now, raw)?))
+        Some((now, self.stats.majority_clock().correction(now, raw)?))
     }
 
     /// By how many seconds windows are ahead of the clocks of a majority, if one answers.
-    pub fn clock_lead_seconds(&self) -> Option<f64> {
+    pub fn window_offset_seconds(&self) -> Option<f64> {
         let (now, correction) = self.clock()?;
         Some((i128::from(now.aligned().as_nanos()) - i128::from(correction.target)) as f64 / 1e9)
     }
@@ -65,21 +65,21 @@ impl ClusterNode {
     /// # Errors
     /// See [`ClockRepairError`].
     pub async fn repair_clock(&self) -> Result<(), ClockRepairError> {
-        self.must_lead()?;
+        self.ensure_leader()?;
         let Some((now, _)) = self.clock().filter(|(_, correction)| correction.is_certain) else {
             return Err(ClockRepairError::NoAgreement);
         };
-        if self.is_clock_right() {
+        if self.is_clock_in_sync() {
             return Ok(());
         }
-        if now.lead.seconds == 0 {
-            self.all_know(CLOCK_RULES)?;
+        if now.window_offset.seconds == 0 {
+            self.require_apply_version(CLOCK_APPLY_VERSION)?;
         }
 
-        self.vitals.due.clock_repair.store(true, Ordering::Relaxed);
+        self.stats.due.clock_repair.store(true, Ordering::Relaxed);
         let mut waited = Duration::ZERO;
         let mut applied = None;
-        while !self.is_clock_right() && waited < REPAIR_TIME_MAX {
+        while !self.is_clock_in_sync() && waited < REPAIR_TIME_MAX {
             sleep(REPAIR_INTERVAL).await;
             let before = core::mem::replace(&mut applied, self.proposals.applied().log_id);
             let last = self.raft.metrics().borrow_watched().last_log_index;
@@ -89,12 +89,12 @@ impl ClusterNode {
             }
         }
 
-        self.vitals.due.clock_repair.store(false, Ordering::Relaxed);
-        if self.is_clock_right() { Ok(()) } else { Err(ClockRepairError::TimedOut) }
+        self.stats.due.clock_repair.store(false, Ordering::Relaxed);
+        if self.is_clock_in_sync() { Ok(()) } else { Err(ClockRepairError::TimedOut) }
     }
 
     /// Whether wall time is within a second of the clocks of a majority.
-    fn is_clock_right(&self) -> bool {
+    fn is_clock_in_sync(&self) -> bool {
         self.clock().is_some_and(|(now, correction)| {
             now.aligned().as_nanos().abs_diff(correction.target) < SECOND
         })

@@ -10,7 +10,7 @@
 //!   over](super::handover) if it leads.
 //!
 //! A *step* is usually `STEP_BYTES`. Asking Raft for a purge or a snapshot fails only if Raft has
-//! stopped. `ClusterNode::ended` reports that, so the error is ignored here.
+//! stopped. `ClusterNode::wait_stopped` reports that, so the error is ignored here.
 //!
 //! [budget]: crate::LogBudget
 
@@ -20,13 +20,13 @@ use std::time::Duration;
 use tokio::time::{sleep, sleep_until, timeout};
 
 use crate::runtime::blocking::run_blocking;
-use crate::storage::home::SharedHome;
-use crate::storage::log_budget::{DiskUse, LogCapacity};
+use crate::stats::files::LocalSnapshot;
+use crate::storage::log_budget::{DiskUsage, LogCapacity};
+use crate::storage::shared::SharedStorage;
 use crate::timing::tick::Tick;
-use crate::vitals::files::OwnSnapshot;
 
 use super::handover::Handover;
-use super::{ClusterNode, OwnSnapshotError};
+use super::{ClusterNode, LocalSnapshotError};
 
 /// How often a node measures its log and its disk. While the log is idle, each slow tick is
 /// enough.
@@ -46,15 +46,15 @@ const STEP_BYTES: u64 = 64 << 20;
 const COUNTER_BYTES: u64 = 32;
 
 /// The pause after a snapshot that could not be written.
-const FAILURE_PAUSE: Duration = Duration::from_secs(5);
+const FAILURE_BACKOFF: Duration = Duration::from_secs(5);
 
 /// How long an operator waits for the log to shrink. A leader keeps entries that it is sending.
 const PURGE_TIME_MAX: Duration = Duration::from_secs(3);
 
 impl ClusterNode {
     /// How this node uses its disk.
-    pub fn disk_use(&self) -> DiskUse {
-        self.log.disk_use()
+    pub fn disk_usage(&self) -> DiskUsage {
+        self.log.disk_usage()
     }
 
     /// About how many bytes of the log this node would replay after a restart.
@@ -66,10 +66,10 @@ impl ClusterNode {
     ///
     /// # Errors
     /// The snapshot could not be written.
-    pub async fn compact(&self) -> Result<(), OwnSnapshotError> {
+    pub async fn compact(&self) -> Result<(), LocalSnapshotError> {
         let index = self.snapshot_at(self.status().applied).await?.index;
         let purge = async {
-            while self.disk_use().log_max.is_some() && self.raft_status().purged < Some(index) {
+            while self.disk_usage().log_max.is_some() && self.raft_status().purged < Some(index) {
                 let _ = self.raft.trigger().purge_log(index).await;
                 sleep(MEASURE_INTERVAL).await;
             }
@@ -90,7 +90,7 @@ struct RecentSnapshots {
 }
 
 impl RecentSnapshots {
-    fn note(&mut self, newest: Option<u64>) {
+    fn record(&mut self, newest: Option<u64>) {
         if newest != self.last {
             self.previous = self.last;
             self.last = newest;
@@ -99,8 +99,8 @@ impl RecentSnapshots {
 }
 
 /// Takes snapshots and deletes entries until the node is dropped.
-pub(super) async fn keep_budget(node: Weak<ClusterNode>, home: SharedHome, tick: Tick) {
-    let Some(mut written) = node.upgrade().map(|node| node.vitals.files.own_snapshot.subscribe())
+pub(super) async fn run_compaction(node: Weak<ClusterNode>, storage: SharedStorage, tick: Tick) {
+    let Some(mut written) = node.upgrade().map(|node| node.stats.files.local_snapshot.subscribe())
     else {
         return;
     };
@@ -120,10 +120,10 @@ pub(super) async fn keep_budget(node: Weak<ClusterNode>, home: SharedHome, tick:
         let Some(node) = node.upgrade() else { return };
         if written.has_changed().unwrap_or_default() {
             match &*written.borrow_and_update() {
-                Some(Ok(OwnSnapshot { totals, .. })) => {
+                Some(Ok(LocalSnapshot { totals, .. })) => {
                     other_bytes = totals.bytes.saturating_sub(totals.counters() * COUNTER_BYTES);
                 }
-                _ => pause = FAILURE_PAUSE,
+                _ => pause = FAILURE_BACKOFF,
             }
         }
 
@@ -132,10 +132,10 @@ pub(super) async fn keep_budget(node: Weak<ClusterNode>, home: SharedHome, tick:
         pause = pause.saturating_sub(MEASURE_INTERVAL);
         let disk = node.log.measure(node.status().keys * COUNTER_BYTES + other_bytes, full_for);
         if is_full {
-            handover.note_full(&node, full_for);
+            handover.on_log_full(&node, full_for);
         }
         if disk.free.is_some_and(|free| free < disk.free_min()) {
-            drop_older_snapshots(Arc::clone(&home)).await;
+            drop_older_snapshots(Arc::clone(&storage)).await;
         }
 
         let raft = node.raft_status();
@@ -145,10 +145,10 @@ pub(super) async fn keep_budget(node: Weak<ClusterNode>, home: SharedHome, tick:
         let is_compacting = core::mem::replace(&mut last_progress, progress) != progress;
         let is_busy = new_entries > IDLE_ENTRIES_MAX || is_compacting || is_full;
         is_idle = !is_busy && pause.is_zero();
-        snapshots.note(raft.snapshot);
+        snapshots.record(raft.snapshot);
 
         let RecentSnapshots { last, previous } = snapshots;
-        let allowed = disk.log_room().min(disk.log_max.unwrap_or(u64::MAX));
+        let allowed = disk.log_capacity().min(disk.log_max.unwrap_or(u64::MAX));
         let purge = if is_full || disk.log >= allowed / 4 * 3 { last } else { previous };
         let entries_max = node.proposals.tuning().log_entries_kept;
         let purge = purge.max(last.and_then(|last| last.checked_sub(entries_max)));
@@ -162,13 +162,15 @@ pub(super) async fn keep_budget(node: Weak<ClusterNode>, home: SharedHome, tick:
         let may_write = || disk.has_capacity_for_file(disk.snapshot) && pause.is_zero();
         if is_due && has_new_entries && may_write() {
             // Raft ignores this while it writes a snapshot.
-            let _ = node.snapshot().await;
+            let _ = node.trigger_snapshot().await;
         }
     }
 }
 
 /// Removes all snapshots but the last, unless the directory is in use.
-async fn drop_older_snapshots(home: SharedHome) {
+async fn drop_older_snapshots(storage: SharedStorage) {
     // A snapshot that is being written has the lock, and a handover must not wait for it.
-    let _ = run_blocking(move || home.try_lock().map(|mut home| home.keep_only(1)).ok()).await;
+    let _ =
+        run_blocking(move || storage.try_lock().map(|mut storage| storage.retain_latest(1)).ok())
+            .await;
 }

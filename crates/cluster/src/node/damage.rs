@@ -15,83 +15,87 @@ use tollkeeper_disk::pacer;
 use tollkeeper_platform::logging;
 
 use crate::runtime::blocking::run_blocking;
-use crate::storage::home::{SharedHome, lock};
-use crate::vitals::files::DamagedFile;
+use crate::stats::files::DamagedFile;
+use crate::storage::shared::{SharedStorage, lock};
 
 use super::ClusterNode;
 
 /// The shortest pause between two rounds.
-const PAUSE_MIN: Duration = Duration::from_secs(30);
+const SCRUB_INTERVAL_MIN: Duration = Duration::from_secs(30);
 
 /// The pause is at least this many times as long as the last round took. So verifying takes a
 /// bounded part of the time, however large the files are.
-const PAUSE_FACTOR: u32 = 200;
+const SCRUB_INTERVAL_FACTOR: u32 = 200;
 
 /// The pause after a mend. If the disk damages each new snapshot too, it is not kept busy.
-const MEND_PAUSE: Duration = Duration::from_secs(5);
+const REPAIR_BACKOFF: Duration = Duration::from_secs(5);
 
 /// Looks for damaged files, and mends those that it or another task finds, until the node is
 /// dropped.
-pub(super) async fn keep_files_whole(node: Weak<ClusterNode>, home: SharedHome) {
-    let Some(mut damages) = node.upgrade().map(|node| node.vitals.files.damage.subscribe()) else {
+pub(super) async fn run_scrubber(node: Weak<ClusterNode>, storage: SharedStorage) {
+    let Some(mut damages) = node.upgrade().map(|node| node.stats.files.damage.subscribe()) else {
         return;
     };
-    let mut pause = PAUSE_MIN;
+    let mut pause = SCRUB_INTERVAL_MIN;
     loop {
         let is_due = timeout(pause, damages.changed()).await.is_err();
         let Some(node) = node.upgrade() else { return };
 
         if is_due {
             let found_at = node.clocks.raw();
-            let home = Arc::clone(&home);
+            let storage = Arc::clone(&storage);
             let log = Arc::clone(&node.log.log);
             if let Ok(damage @ Some(_)) =
-                run_blocking(move || find_damage(&home, &log, found_at)).await
+                run_blocking(move || find_damage(&storage, &log, found_at)).await
             {
-                node.vitals.files.damage.send_replace(damage);
+                node.stats.files.damage.send_replace(damage);
             }
             let took = Duration::from_nanos(node.clocks.raw().saturating_sub(found_at));
-            pause = PAUSE_MIN.max(took * PAUSE_FACTOR);
+            pause = SCRUB_INTERVAL_MIN.max(took * SCRUB_INTERVAL_FACTOR);
             // If damage was found, `damages` has changed, and the next iteration mends it.
             continue;
         }
 
         let Some(damage) = damages.borrow_and_update().clone() else { continue };
-        mend(&node, damage, &home).await;
+        repair(&node, damage, &storage).await;
         // Other tasks may have found the same damage while it was mended.
         damages.mark_unchanged();
         drop(node);
-        sleep(MEND_PAUSE).await;
+        sleep(REPAIR_BACKOFF).await;
     }
 }
 
 /// Returns the first damaged file. This blocks.
-fn find_damage(home: &SharedHome, log: &Log, found_at: u64) -> Option<DamagedFile> {
-    let numbers = lock(home).numbers().to_vec();
+fn find_damage(storage: &SharedStorage, log: &Log, found_at: u64) -> Option<DamagedFile> {
+    let numbers = lock(storage).snapshot_numbers().to_vec();
     let mut pace = pacer();
     for number in numbers.into_iter().rev() {
-        let verify = lock(home).verifier(number);
+        let verify = lock(storage).verifier(number);
         // A newer snapshot may have taken its place meanwhile.
         if let Err(error) = verify(&mut pace)
-            && lock(home).numbers().contains(&number)
+            && lock(storage).snapshot_numbers().contains(&number)
         {
             return Some(DamagedFile {
                 snapshot: Some(number),
-                what: error.without_remedy(),
+                description: error.message_without_remedy(),
                 found_at,
             });
         }
     }
 
-    let mut next = log.first()?;
+    let mut next = log.first_index()?;
     let last = log.last()?.index;
     while next <= last {
         next = match log.verify_from(next) {
             Ok(next) => next?,
             // The entry was purged meanwhile.
-            Err(_) if log.first().is_none_or(|first| first > next) => break,
+            Err(_) if log.first_index().is_none_or(|first| first > next) => break,
             Err(error) => {
-                return Some(DamagedFile { snapshot: None, what: error.to_string(), found_at });
+                return Some(DamagedFile {
+                    snapshot: None,
+                    description: error.to_string(),
+                    found_at,
+                });
             }
         };
         pace();
@@ -101,26 +105,26 @@ fn find_damage(home: &SharedHome, log: &Log, found_at: u64) -> Option<DamagedFil
 
 /// Writes a new snapshot, and removes the damaged one or the entries that it covers. A failure
 /// has an alarm of its own, and the next round finds the damage again.
-async fn mend(node: &ClusterNode, damage: DamagedFile, home: &SharedHome) {
-    let Some(number) = damage.snapshot else { return mend_log(node).await };
+async fn repair(node: &ClusterNode, damage: DamagedFile, storage: &SharedStorage) {
+    let Some(number) = damage.snapshot else { return repair_log(node).await };
     if node.snapshot_at(node.status().applied).await.is_ok() {
-        let home = Arc::clone(home);
+        let storage = Arc::clone(storage);
         // If the file stays, the next round finds it again.
-        let _ = run_blocking(move || lock(&home).remove(number)).await;
+        let _ = run_blocking(move || lock(&storage).remove(number)).await;
     }
 }
 
 /// Gets rid of all segments that the log has now. The next start would read their damage, even
 /// in an entry that is purged.
-async fn mend_log(node: &ClusterNode) {
+async fn repair_log(node: &ClusterNode) {
     let damaged_until = node.log.log.last().map(|last| last.index);
-    if node.disk_use().log_max.is_some() {
-        node.log.log.end_segment();
+    if node.disk_usage().log_max.is_some() {
+        node.log.log.request_rollover();
     }
 
     // If compacting fails, the damage stays, and the next round finds it again.
     let _ = node.compact().await;
-    if node.raft_status().purged < damaged_until && node.must_lead().is_ok() {
+    if node.raft_status().purged < damaged_until && node.ensure_leader().is_ok() {
         // A leader keeps the entries that a follower waits for, and cannot send this one.
         let error = node.transfer(None).await.err().map(|error| error.to_string());
         logging::warn!(error, "this node's log is damaged, and it transfers the leadership");

@@ -27,16 +27,16 @@ pub(super) struct Handover {
 
 impl Handover {
     /// Notes that the log has been full for this long, and hands over if waiting is no use.
-    pub(super) fn note_full(&mut self, node: &Arc<ClusterNode>, full_for: Duration) {
-        let has_snapshot_failed = matches!(*node.vitals.files.own_snapshot.borrow(), Some(Err(_)));
-        let wait_max = if has_snapshot_failed || node.log.lacks_disk() {
+    pub(super) fn on_log_full(&mut self, node: &Arc<ClusterNode>, full_for: Duration) {
+        let has_snapshot_failed = matches!(*node.stats.files.local_snapshot.borrow(), Some(Err(_)));
+        let wait_max = if has_snapshot_failed || node.log.is_disk_full() {
             PURGE_TIME
         } else {
             // The log is at its budget, and a snapshot is about to let it shrink.
-            node.timing.stall(PURGE_TIME)
+            node.timing.stall_timeout(PURGE_TIME)
         };
 
-        let should_hand_over = full_for >= wait_max && node.must_lead().is_ok();
+        let should_hand_over = full_for >= wait_max && node.ensure_leader().is_ok();
         if should_hand_over && self.attempt.as_ref().is_none_or(JoinHandle::is_finished) {
             self.attempt = Some(tokio::spawn(hand_over(Arc::clone(node))));
         }
@@ -48,7 +48,7 @@ async fn hand_over(node: Arc<ClusterNode>) {
     // The statuses of the last round may be a second old.
     let others = node.raft.voter_ids().filter(|voter| *voter != node.proposals.node());
     let others: Vec<NodeId> = others.collect();
-    let answers = join_all(others.iter().map(|other| node.ask_status(*other))).await;
+    let answers = join_all(others.iter().map(|other| node.fetch_status(*other))).await;
     let statuses =
         others.into_iter().zip(answers).filter_map(|(other, status)| Some((other, status?)));
 

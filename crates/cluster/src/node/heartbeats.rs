@@ -11,7 +11,7 @@ use crate::types::Vote;
 use super::ClusterNode;
 
 /// Sends heartbeats whenever this node leads, until the node is dropped.
-pub(super) async fn keep_heartbeats(node: Weak<ClusterNode>, tick: Tick) {
+pub(super) async fn run_heartbeats(node: Weak<ClusterNode>, tick: Tick) {
     while let Some(node) = node.upgrade() {
         let mut votes = node.raft.watch_vote_progress();
         let this_node = node.proposals.node();
@@ -23,7 +23,7 @@ pub(super) async fn keep_heartbeats(node: Weak<ClusterNode>, tick: Tick) {
         let leads = is_own(&votes.get());
 
         if leads {
-            // This fails only if Raft has stopped, which `ClusterNode::ended` reports.
+            // This fails only if Raft has stopped, which `ClusterNode::wait_stopped` reports.
             let _ = node.raft.trigger().heartbeat().await;
         }
         drop(node);

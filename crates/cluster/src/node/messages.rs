@@ -1,7 +1,7 @@
 //! Connects the batcher to the transport: forwarded proposals and [peer requests] come in,
 //! forwarded proposals go out.
 //!
-//! [peer requests]: crate::peer::Peers::ask
+//! [peer requests]: crate::peer::Peers::request
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -14,20 +14,20 @@ use serde::de::DeserializeOwned;
 use tollkeeper_platform::logging;
 
 use crate::batcher::Inbox;
-use crate::common_rules::begun_rules;
 use crate::formats::entry::{ENTRY_BYTES_MAX, EntryData, Malformed};
 use crate::formats::wire;
 use crate::host::{Clocks, Host};
 use crate::peer::{self, BoxFuture, Caller, LinkDirection, Links, Peers};
 use crate::proposals::{PENDING_BYTES_MAX, Proposals};
+use crate::stats::NodeStats;
 use crate::storage::log_budget::LogCapacity;
-use crate::types::{Flaw, NodeId};
-use crate::vitals::Vitals;
+use crate::types::{MemberFault, NodeId};
+use crate::version_gate::active_version;
 
-use super::status::{ASK_STATUS, INVITATION, NodeStatus};
+use super::status::{INVITATION, NodeStatus, STATUS_REQUEST};
 
-/// First byte of a peer request for [`Host::answer`].
-const ASK_HOST: u8 = 3;
+/// First byte of a peer request for [`Host::handle_request`].
+const HOST_REQUEST: u8 = 3;
 
 /// The most bytes of a node's proposals that wait, and of the entries that wait for its log. The
 /// leader's queue has the proposals of all nodes, so this follows the smallest member's memory.
@@ -38,16 +38,18 @@ pub(super) fn queue_bytes_max(host: &dyn Host) -> usize {
 
 /// Asks the hosts of these nodes, all at the same time. A node has no answer if it is late, or does
 /// not know the peer request.
-pub async fn ask_hosts<A: DeserializeOwned>(
+pub async fn query_hosts<A: DeserializeOwned>(
     peers: &Peers,
     nodes: Vec<NodeId>,
     request: &impl Serialize,
     within: Option<Duration>,
 ) -> Vec<(NodeId, Option<A>)> {
     let request = wire::encode_host_message(request).unwrap_or_default();
-    let request = Bytes::from([&[ASK_HOST][..], &request].concat());
-    let answers =
-        join_all(nodes.iter().map(|node| peers.ask_within(*node, request.clone(), within))).await;
+    let request = Bytes::from([&[HOST_REQUEST][..], &request].concat());
+    let answers = join_all(
+        nodes.iter().map(|node| peers.request_with_timeout(*node, request.clone(), within)),
+    )
+    .await;
     let answers = answers.into_iter().map(|answer| wire::decode_host_message(&answer.ok()?));
     nodes.into_iter().zip(answers).collect()
 }
@@ -56,7 +58,7 @@ pub async fn ask_hosts<A: DeserializeOwned>(
 pub(super) struct MessageHandler {
     pub(super) inbox: Arc<Inbox>,
     pub(super) proposals: Arc<Proposals>,
-    pub(super) vitals: Arc<Vitals>,
+    pub(super) stats: Arc<NodeStats>,
     pub(super) host: Arc<dyn Host>,
     pub(super) clocks: Arc<dyn Clocks>,
     pub(super) log: Arc<dyn LogCapacity>,
@@ -87,7 +89,7 @@ impl peer::PeerHandler for MessageHandler {
                 }))
             }
             Err(malformed) => {
-                if self.vitals.malformed.is_due() {
+                if self.stats.malformed_log_throttle.try_acquire() {
                     logging::warn!(peer = from, %malformed, "ignored forwarded proposals");
                 }
                 None
@@ -101,7 +103,7 @@ impl peer::PeerHandler for MessageHandler {
             connections.insert(peer, connection);
             // The flag is set after the connection is stored, so a batcher that sees it sends over
             // the new one.
-            self.inbox.note_reconnected();
+            self.inbox.record_reconnected();
             self.proposals.wake.notify_one();
         }
     }
@@ -115,49 +117,49 @@ impl peer::PeerHandler for MessageHandler {
         }
     }
 
-    fn answer_peer_request(&self, _from: Caller, request: Bytes) -> Bytes {
+    fn handle_request(&self, _from: Caller, request: Bytes) -> Bytes {
         match request.first() {
-            Some(&ASK_STATUS) => {
-                NodeStatus::of(&self.proposals, &self.vitals, &*self.host, &*self.clocks)
+            Some(&STATUS_REQUEST) => {
+                NodeStatus::collect(&self.proposals, &self.stats, &*self.host, &*self.clocks)
                     .encode(&request)
             }
             // Only nodes of this cluster can ask, so this is an invitation that was repeated.
             Some(&INVITATION) => Bytes::from_static(b"ok"),
-            Some(&ASK_HOST) => self.host.answer(&request[1..]).unwrap_or_default(),
+            Some(&HOST_REQUEST) => self.host.handle_request(&request[1..]).unwrap_or_default(),
             _ => Bytes::new(),
         }
     }
 
-    fn answer_later(&self, request: &[u8]) -> Option<BoxFuture<'static, Bytes>> {
-        self.host.answer_later(request.strip_prefix(&[ASK_HOST])?)
+    fn handle_request_async(&self, request: &[u8]) -> Option<BoxFuture<'static, Bytes>> {
+        self.host.handle_request_async(request.strip_prefix(&[HOST_REQUEST])?)
     }
 
     fn check_entry(&self, data: &[u8]) -> Result<(), Malformed> {
         EntryData::check_version(data)
     }
 
-    fn begun_rules(&self) -> u8 {
-        begun_rules(&*self.host)
+    fn active_version(&self) -> u8 {
+        active_version(&*self.host)
     }
 
     fn has_capacity_for(&self, bytes: usize) -> bool {
         bytes <= queue_bytes_max(&*self.host) && self.log.has_capacity_for(bytes)
     }
 
-    fn keeps_stalling(&self) -> bool {
-        self.log.keeps_stalling()
+    fn is_disk_stalling(&self) -> bool {
+        self.log.is_disk_stalling()
     }
 
     fn last_index(&self) -> u64 {
         self.log.last_index().max(self.proposals.applied().log_id.map_or(0, |last| last.index))
     }
 
-    fn on_flaw(&self, by: NodeId, flaw: Flaw) {
-        self.vitals.flaw.send_replace(Some((by, flaw)));
+    fn on_fault(&self, by: NodeId, fault: MemberFault) {
+        self.stats.fault.send_replace(Some((by, fault)));
     }
 
     fn on_heartbeat(&self, committed: u64) {
-        self.inbox.note_heartbeat(self.clocks.raw(), committed);
+        self.inbox.record_heartbeat(self.clocks.raw(), committed);
     }
 }
 
@@ -179,11 +181,11 @@ impl Links for PeerLinks {
         self.connections.lock().unwrap_or_else(PoisonError::into_inner).contains_key(&to)
     }
 
-    fn is_present(&self, node: NodeId) -> bool {
+    fn is_reachable(&self, node: NodeId) -> bool {
         node == self.peers.local().node || self.is_up(node)
     }
 
-    fn last_rules(&self, node: NodeId) -> Option<u8> {
-        self.peers.rules_of(node)
+    fn last_apply_version(&self, node: NodeId) -> Option<u8> {
+        self.peers.apply_version_of(node)
     }
 }

@@ -15,7 +15,7 @@
 //!
 //! [slow tick]: crate::timing::tick::Tick::SLOW
 //! [link]: crate::peer::link
-//! [seat]: crate::seat_of
+//! [seat]: crate::stable_node_id
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -28,14 +28,14 @@ use openraft::metrics::RaftServerMetrics;
 use openraft::type_config::alias::WatchReceiverOf;
 use openraft::{RaftMetrics, ServerState};
 use tokio::time::sleep_until;
-use tollkeeper_platform::clock::Watchdog;
+use tollkeeper_platform::clock::DriftWatchdog;
 use tollkeeper_platform::logging;
 
 use crate::peer::Links;
+use crate::stats::NodeStats;
 use crate::storage::log_budget::LogCapacity;
 use crate::timing::tick::Tick;
-use crate::types::{LogId, NodeId, TypeConfig, seat_of};
-use crate::vitals::Vitals;
+use crate::types::{LogId, NodeId, TypeConfig, stable_node_id};
 
 use super::ClusterNode;
 use super::checksums::{ROUNDS_PER_CHECKSUM, rounds_per_checksum};
@@ -49,7 +49,7 @@ const STATUS_INTERVAL: Duration = Tick::SLOW.saturating_mul(4);
 
 /// A leader hands over after it could not serve for this many rounds. Links take a moment to come
 /// up.
-const UNSERVED_ROUNDS_MAX: u64 = 2;
+const UNAVAILABLE_ROUNDS_MAX: u64 = 2;
 
 type Role = RaftServerMetrics<TypeConfig>;
 
@@ -61,7 +61,7 @@ struct RoleChanges {
 }
 
 impl RoleChanges {
-    fn of(node: &ClusterNode) -> Self {
+    fn new(node: &ClusterNode) -> Self {
         Self { reports: node.raft.server_metrics(), seen: None }
     }
 
@@ -80,7 +80,7 @@ impl RoleChanges {
 
 /// Runs the checks until the node is dropped.
 pub(super) async fn monitor(running: Weak<ClusterNode>, tick: Tick) {
-    let Some(mut changes) = running.upgrade().map(|node| RoleChanges::of(&node)) else {
+    let Some(mut changes) = running.upgrade().map(|node| RoleChanges::new(&node)) else {
         return;
     };
     let mut round_at = tick.next(STATUS_INTERVAL);
@@ -101,35 +101,35 @@ pub(super) async fn monitor(running: Weak<ClusterNode>, tick: Tick) {
             .store(queue_bytes_max(&*running.host), Ordering::Relaxed);
 
         let readiness = running.readiness();
-        is_calm = readiness.is_ok() && running.vitals.majority_clock().has_caught_up();
-        monitor.logger.note_leader(running.proposals.node(), running.leader_and_term());
-        monitor.logger.note_readiness(running.clocks.raw(), readiness);
+        is_calm = readiness.is_ok() && running.stats.majority_clock().has_caught_up();
+        monitor.logger.record_leader(running.proposals.node(), running.leader_and_term());
+        monitor.logger.record_readiness(running.clocks.raw(), readiness);
 
         let metrics = running.raft.metrics().borrow_watched().clone();
         let membership = metrics.membership_config.membership();
         let voters: Vec<NodeId> = membership.voter_ids().collect();
         // Another number on this node's seat has this node's address.
-        let is_other = |node: &NodeId| seat_of(*node) != seat_of(metrics.id);
+        let is_other = |node: &NodeId| stable_node_id(*node) != stable_node_id(metrics.id);
         let others = membership.nodes().map(|(node, _)| *node).filter(is_other);
         let others: Vec<NodeId> = others.collect();
-        note_own(&running, &voters);
+        update_self_report(&running, &voters);
 
         let next_round = tick.next(STATUS_INTERVAL);
         let is_between_rounds = core::mem::replace(&mut round_at, next_round) == next_round;
         if is_between_rounds {
             // A node that has just started, or was cut off, needs the clocks before it can lead.
-            if running.must_lead().is_ok() && running.clock().is_none() {
-                ask_all(&running, &others, &voters).await;
+            if running.ensure_leader().is_ok() && running.clock().is_none() {
+                fetch_statuses(&running, &others, &voters).await;
             }
             continue;
         }
 
         let applied = running.proposals.applied().log_id;
-        let is_idle = is_calm && monitor.well_at == applied;
-        monitor.well_at = None;
+        let is_idle = is_calm && monitor.healthy_at == applied;
+        monitor.healthy_at = None;
         // Reports of clocks count for three seconds, so the round after a skipped one must be
         // quick.
-        let is_round_quick = running.timing.ask() < STATUS_INTERVAL / 2;
+        let is_round_quick = running.timing.request_timeout() < STATUS_INTERVAL / 2;
         if is_idle && is_round_quick && metrics.state == ServerState::Follower {
             continue;
         }
@@ -142,11 +142,11 @@ pub(super) async fn monitor(running: Weak<ClusterNode>, tick: Tick) {
 struct Monitor {
     rounds: u64,
     /// The rounds in a row in which this node has led, but could not serve.
-    unserved_rounds: u64,
+    unavailable_rounds: u64,
     /// The last applied entry, if the last round has found nothing wrong. A follower that applies
     /// nothing more skips the next round.
-    well_at: Option<LogId>,
-    watchdog: Watchdog,
+    healthy_at: Option<LogId>,
+    watchdog: DriftWatchdog,
     logger: StatusLogger,
 }
 
@@ -161,38 +161,40 @@ impl Monitor {
     ) {
         let applied = running.proposals.applied();
         if let Some(leader) = applied.leader() {
-            self.watchdog.note(leader.term, applied.now.time.as_nanos(), applied.raw);
-            running.vitals.report.note_fast_clock(self.watchdog.fast());
+            self.watchdog.record_entry(leader.term, applied.now.time.as_nanos(), applied.raw);
+            running.stats.report.record_fast_clock(self.watchdog.fast_clock_term());
         }
 
         let own_status = running.status();
         self.logger.retain_members(|node| others.contains(&node));
-        let statuses = ask_all(running, others, voters).await;
+        let statuses = fetch_statuses(running, others, voters).await;
         let raw = running.clocks.raw();
         for node in others {
-            self.logger.note_answer(raw, *node, statuses.contains_key(node));
+            self.logger.record_response(raw, *node, statuses.contains_key(node));
         }
         for (node, peer) in &statuses {
-            compare_tables(&running.vitals, &own_status, *node, peer);
+            compare_tables(&running.stats, &own_status, *node, peer);
         }
 
-        running.note_waits();
-        running.note_lateness(voters);
+        running.record_waits();
+        running.update_late_log(voters);
         let alarms = running.alarms();
-        let is_well =
+        let is_healthy =
             statuses.len() == others.len() && alarms.iter().all(|(_, text)| text.is_none());
-        self.well_at = applied.log_id.filter(|_| is_well);
+        self.healthy_at = applied.log_id.filter(|_| is_healthy);
         for (alarm, text) in alarms {
-            self.logger.note_alarm(raw, alarm, text);
+            self.logger.record_alarm(raw, alarm, text);
         }
 
-        let better = running.must_lead().ok().and_then(|()| better_leader(voters, statuses));
-        self.unserved_rounds = if better.is_some() { self.unserved_rounds + 1 } else { 0 };
-        if let Some((why, to)) = better.filter(|_| self.unserved_rounds >= UNSERVED_ROUNDS_MAX) {
+        let better = running.ensure_leader().ok().and_then(|()| better_leader(voters, statuses));
+        self.unavailable_rounds = if better.is_some() { self.unavailable_rounds + 1 } else { 0 };
+        if let Some((why, to)) =
+            better.filter(|_| self.unavailable_rounds >= UNAVAILABLE_ROUNDS_MAX)
+        {
             let error = running.transfer(Some(to)).await.err().map(|error| error.to_string());
             logging::warn!(why, to, error, "this node cannot serve, and transfers the leadership");
         }
-        check_complaints(running, metrics, voters).await;
+        check_fast_clock_reports(running, metrics, voters).await;
         check_early_replies(running).await;
 
         self.rounds += 1;
@@ -201,7 +203,7 @@ impl Monitor {
             // If the state is not hashed, a fence does it: an entry with only the time.
             let is_due = self.rounds.is_multiple_of(rounds_per_checksum(running.host.state()));
             if !is_due || running.request_hash().is_err() {
-                running.vitals.due.fence.store(true, Ordering::Relaxed);
+                running.stats.due.fence.store(true, Ordering::Relaxed);
                 running.proposals.wake.notify_one();
             }
         }
@@ -249,12 +251,12 @@ fn update_links(running: &ClusterNode) {
 }
 
 /// Asks all other members for their status, and notes the clocks of the voters.
-async fn ask_all(
+async fn fetch_statuses(
     running: &ClusterNode,
     others: &[NodeId],
     voters: &[NodeId],
 ) -> BTreeMap<NodeId, NodeStatus> {
-    let answers = join_all(others.iter().map(|node| running.ask_status(*node))).await;
+    let answers = join_all(others.iter().map(|node| running.fetch_status(*node))).await;
     let answers = others.iter().zip(answers).filter_map(|(node, status)| Some((*node, status?)));
     let statuses: BTreeMap<NodeId, NodeStatus> = answers.collect();
 
@@ -264,45 +266,45 @@ async fn ask_all(
         let status = if is_own { Some(running.status()) } else { statuses.get(voter).copied() };
         reports.extend(status.and_then(|status| status.clock));
     }
-    running.vitals.majority_clock().note_reports(reports, voters.len());
+    running.stats.majority_clock().set_reports(reports, voters.len());
 
     running.peer_statuses.lock().unwrap_or_else(PoisonError::into_inner).clone_from(&statuses);
     statuses
 }
 
 /// Notes what this node will report about itself.
-fn note_own(running: &ClusterNode, voters: &[NodeId]) {
+fn update_self_report(running: &ClusterNode, voters: &[NodeId]) {
     let is_linked = |node: &NodeId| *node == running.proposals.node() || running.links.is_up(*node);
     let has_links = voters.iter().copied().filter(is_linked).count() > voters.len() / 2;
     running
-        .vitals
+        .stats
         .report
         .can_lead
         .store(has_links && running.log.has_capacity_for(0), Ordering::Relaxed);
-    running.peers.local().leads.store(running.must_lead().is_ok(), Ordering::Relaxed);
+    running.peers.local().is_leader.store(running.ensure_leader().is_ok(), Ordering::Relaxed);
     let cannot_forward = running.leader().is_some_and(|leader| !is_linked(&leader));
-    running.vitals.report.cannot_forward.store(cannot_forward, Ordering::Relaxed);
+    running.stats.report.cannot_forward.store(cannot_forward, Ordering::Relaxed);
 
     let flushed = running.raft.watch_log_progress().get().and_then(|point| point.last_log_id);
     // The last applied entry is durable if the disk has it. Ids compare by their leaders first, so
     // a higher index of an earlier leader does not count: that entry may be about to be removed.
     let durable = running.proposals.applied().log_id.filter(|applied| Some(*applied) <= flushed);
     running
-        .vitals
+        .stats
         .report
         .durable_index
         .fetch_max(durable.map_or(0, |log_id| log_id.index), Ordering::Relaxed);
 
     let raw = running.clocks.raw();
     if let Some(now) = running.proposals.applied().now_at(raw) {
-        running.vitals.majority_clock().note_own(now, raw);
+        running.stats.majority_clock().record_local_time(now, raw);
     }
 }
 
 /// Gives up a term in which the log has refused effects that have had early replies.
 async fn check_early_replies(running: &ClusterNode) {
-    if running.early.as_ref().is_some_and(|early| early.must_resign())
-        && running.must_lead().is_ok()
+    if running.early_replies.as_ref().is_some_and(|early_replies| early_replies.must_step_down())
+        && running.ensure_leader().is_ok()
     {
         let error = running.transfer(None).await.err().map(|error| error.to_string());
         logging::error!(
@@ -314,7 +316,7 @@ async fn check_early_replies(running: &ClusterNode) {
 
 /// Transfers the leadership if a majority finds that this leader's clock runs fast. Cluster
 /// time follows that clock, so all limits would refill too fast.
-async fn check_complaints(
+async fn check_fast_clock_reports(
     running: &ClusterNode,
     metrics: &RaftMetrics<TypeConfig>,
     voters: &[NodeId],
@@ -340,7 +342,7 @@ async fn check_complaints(
          the clock of this machine"
     );
     match running.transfer(None).await {
-        Ok(_) => _ = running.vitals.counts.clock_handovers.fetch_add(1, Ordering::Relaxed),
+        Ok(_) => _ = running.stats.counts.clock_handovers.fetch_add(1, Ordering::Relaxed),
         Err(error) => {
             logging::error!(error = error.to_string(), "the leadership could not be transferred")
         }
@@ -348,14 +350,14 @@ async fn check_complaints(
 }
 
 /// Raises an alarm if this node and another one hashed different tables at the same log index.
-fn compare_tables(vitals: &Vitals, own: &NodeStatus, node: NodeId, peer: &NodeStatus) {
-    let is_comparable = own.hashed_at > 0 && own.hashed_at == peer.hashed_at;
-    if is_comparable && own.hash != peer.hash {
-        vitals.counts.diverged.store(true, Ordering::Relaxed);
+fn compare_tables(stats: &NodeStats, local: &NodeStatus, node: NodeId, peer: &NodeStatus) {
+    let is_comparable = local.hashed_at > 0 && local.hashed_at == peer.hashed_at;
+    if is_comparable && local.hash != peer.hash {
+        stats.counts.diverged.store(true, Ordering::Relaxed);
         logging::error!(
-            index = own.hashed_at,
+            index = local.hashed_at,
             node,
-            own = own.hash,
+            own = local.hash,
             other = peer.hash,
             "two nodes have different tables at the same log index: replace the node that differs \
              from the majority, and report this"

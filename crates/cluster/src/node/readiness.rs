@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
-use tollkeeper_engine::group::LogHealth;
+use tollkeeper_engine::batch::LogHealth;
 
 use crate::batcher::has_quorum;
 use crate::peer::Links;
-use crate::types::{NodeId, seat_of, since_quorum_ack};
+use crate::types::{NodeId, since_quorum_ack, stable_node_id};
 
 use super::{APPEND_ENTRIES_MAX, ClusterNode};
 
@@ -31,7 +31,7 @@ pub enum NotReady {
     SlowLog,
     /// This node has replaced itself, and is still a learner.
     #[error("the node has a new number, and no vote yet")]
-    NoVote,
+    NotVoter,
 }
 
 impl ClusterNode {
@@ -40,7 +40,7 @@ impl ClusterNode {
     /// # Errors
     /// The first obstacle that it finds.
     pub fn readiness(&self) -> Result<(), NotReady> {
-        if self.disk_use().is_stuck {
+        if self.disk_usage().is_stuck {
             return Err(NotReady::LogFull);
         }
         let Some(leader) = self.leader() else {
@@ -49,18 +49,18 @@ impl ClusterNode {
         if leader != self.proposals.node() && !self.links.is_up(leader) {
             return Err(NotReady::NoLink(leader));
         }
-        if !self.was_in_contact(self.timing.out_of_contact()) {
+        if !self.was_in_contact(self.timing.contact_timeout()) {
             return Err(NotReady::CatchingUp);
         }
-        if self.proposals.log_health(None) != LogHealth::Well {
+        if self.proposals.log_health(None) != LogHealth::Healthy {
             return Err(NotReady::SlowLog);
         }
 
         // Whoever restarts nodes one by one must not count on a node that has no vote yet.
         let this_node = self.proposals.node();
-        let has_new_number = this_node != seat_of(this_node);
+        let has_new_number = this_node != stable_node_id(this_node);
         if has_new_number && !self.is_voter(this_node) {
-            return Err(NotReady::NoVote);
+            return Err(NotReady::NotVoter);
         }
         Ok(())
     }
@@ -80,7 +80,7 @@ impl ClusterNode {
                 && has_quorum(&self.raft, acked, span);
         }
 
-        if !self.inbox.has_heard_leader(self.clocks.raw(), span) {
+        if !self.inbox.has_recent_heartbeat(self.clocks.raw(), span) {
             return false;
         }
 
@@ -102,7 +102,7 @@ impl ClusterNode {
     pub(super) fn leader_and_term(&self) -> Option<(NodeId, u64)> {
         if let Ok(leader) = self.raft.as_leader() {
             let has_quorum =
-                has_quorum(&self.raft, since_quorum_ack(&leader), self.timing.out_of_contact());
+                has_quorum(&self.raft, since_quorum_ack(&leader), self.timing.contact_timeout());
             return has_quorum
                 .then(|| (self.proposals.node(), leader.to_committed_leader_id().term));
         }
@@ -110,7 +110,8 @@ impl ClusterNode {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         let leader = (metrics.current_leader?, metrics.current_term);
-        let is_heard = self.inbox.has_heard_leader(self.clocks.raw(), self.timing.out_of_contact());
-        is_heard.then_some(leader)
+        let has_heartbeat =
+            self.inbox.has_recent_heartbeat(self.clocks.raw(), self.timing.contact_timeout());
+        has_heartbeat.then_some(leader)
     }
 }

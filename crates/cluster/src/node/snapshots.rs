@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use openraft::errors::Fatal;
 use tokio::time::timeout;
-use tollkeeper_engine::group::{Group, Undecided};
+use tollkeeper_engine::batch::{CommandBatch, SubmitError};
 
 use crate::peer::SnapshotStore;
-use crate::storage::home::SharedHome;
-use crate::storage::snapshots::HomeSnapshots;
+use crate::stats::files::LocalSnapshot;
+use crate::storage::shared::SharedStorage;
+use crate::storage::snapshots::DiskSnapshotStore;
 use crate::types::TypeConfig;
-use crate::vitals::files::OwnSnapshot;
 
 use super::ClusterNode;
 
@@ -21,10 +21,10 @@ const SNAPSHOT_RETRY: Duration = Duration::from_millis(200);
 
 /// Why a node has not taken a snapshot.
 #[derive(Clone, Debug, thiserror::Error)]
-pub enum OwnSnapshotError {
+pub enum LocalSnapshotError {
     /// The node could not make sure that it has applied all acknowledged charges.
     #[error("{}", .0.describe())]
-    Undecided(Undecided),
+    Undecided(SubmitError),
     /// The file could not be written.
     #[error(transparent)]
     Write(Arc<io::Error>),
@@ -38,31 +38,31 @@ impl ClusterNode {
     ///
     /// # Errors
     /// Raft has stopped.
-    pub async fn snapshot(&self) -> Result<(), OwnSnapshotError> {
+    pub async fn trigger_snapshot(&self) -> Result<(), LocalSnapshotError> {
         self.raft
             .trigger()
             .snapshot()
             .await
-            .map_err(|error| OwnSnapshotError::Stopped(Box::new(error)))
+            .map_err(|error| LocalSnapshotError::Stopped(Box::new(error)))
     }
 
     /// Writes a snapshot with every charge that any node has acknowledged before this call.
     ///
     /// # Errors
     /// There is no majority, or the snapshot could not be written.
-    pub async fn snapshot_now(&self) -> Result<OwnSnapshot, OwnSnapshotError> {
-        self.shareholder.recall_all().await;
+    pub async fn snapshot_now(&self) -> Result<LocalSnapshot, LocalSnapshotError> {
+        self.share_holder.wait_for_all_flushes().await;
 
         // Once this node has applied an empty group, it has applied all that came before.
         let index_min = loop {
             let version = self.host.policy_version();
-            let performed = self.proposals.perform(&Group::default(), version, None).await;
-            match performed.unwrap_or(Err(Undecided::Stopping)) {
+            let result = self.proposals.submit(&CommandBatch::default(), version, None).await;
+            match result.unwrap_or(Err(SubmitError::Stopping)) {
                 Ok(applied) => break applied.index,
-                Err(Undecided::Stale) => {}
+                Err(SubmitError::StalePolicy) => {}
                 // A slow disk delays the group. Another one does no harm.
-                Err(Undecided::Unknown) if self.is_in_contact() => {}
-                Err(undecided) => return Err(OwnSnapshotError::Undecided(undecided)),
+                Err(SubmitError::UnknownOutcome) if self.is_in_contact() => {}
+                Err(undecided) => return Err(LocalSnapshotError::Undecided(undecided)),
             }
         };
         self.snapshot_at(index_min).await
@@ -72,24 +72,24 @@ impl ClusterNode {
     ///
     /// # Errors
     /// The snapshot could not be written.
-    pub async fn snapshot_at(&self, index_min: u64) -> Result<OwnSnapshot, OwnSnapshotError> {
-        let mut written = self.vitals.files.own_snapshot.subscribe();
+    pub async fn snapshot_at(&self, index_min: u64) -> Result<LocalSnapshot, LocalSnapshotError> {
+        let mut written = self.stats.files.local_snapshot.subscribe();
         loop {
             // Raft ignores this while it writes a snapshot. That one may have begun too early.
-            self.snapshot().await?;
+            self.trigger_snapshot().await?;
             if !matches!(timeout(SNAPSHOT_RETRY, written.changed()).await, Ok(Ok(()))) {
                 continue;
             }
             match &*written.borrow_and_update() {
                 Some(Ok(snapshot)) if snapshot.index >= index_min => return Ok(*snapshot),
-                Some(Err(error)) => return Err(OwnSnapshotError::Write(Arc::clone(error))),
+                Some(Err(error)) => return Err(LocalSnapshotError::Write(Arc::clone(error))),
                 _ => {}
             }
         }
     }
 
     /// Where this node would put the snapshots that it receives, if `home` were its directory.
-    pub fn snapshot_store(&self, home: SharedHome) -> impl SnapshotStore + use<> {
-        HomeSnapshots { home, host: Arc::clone(&self.host), log: Arc::clone(&self.log) }
+    pub fn snapshot_store(&self, storage: SharedStorage) -> impl SnapshotStore + use<> {
+        DiskSnapshotStore { storage, host: Arc::clone(&self.host), log: Arc::clone(&self.log) }
     }
 }

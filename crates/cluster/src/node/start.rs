@@ -14,24 +14,24 @@ use crate::early::EarlyReplies;
 use crate::host::{Clocks, Host};
 use crate::peer::{BoxFuture, Links, LocalNode, Net, Peers};
 use crate::proposals::Proposals;
-use crate::shareholder::LocalShareholder;
+use crate::share_holder::LocalShareHolder;
 use crate::state_machine::StateMachine;
-use crate::storage::home::SharedHome;
+use crate::stats::NodeStats;
+use crate::stats::files::DamageReporter;
 use crate::storage::log_budget::{BudgetedLog, LogBudget, LogCapacity};
 use crate::storage::log_store::LogStore;
-use crate::storage::snapshots::{HomeSnapshots, first_snapshot};
+use crate::storage::shared::SharedStorage;
+use crate::storage::snapshots::{DiskSnapshotStore, startup_snapshot};
 use crate::timing::Timing;
 use crate::timing::tuning::Tuning;
 use crate::types::NodeId;
-use crate::vitals::Vitals;
-use crate::vitals::files::DamageReporter;
 
-use super::compaction::keep_budget;
-use super::damage::keep_files_whole;
-use super::heartbeats::keep_heartbeats;
+use super::compaction::run_compaction;
+use super::damage::run_scrubber;
+use super::heartbeats::run_heartbeats;
 use super::messages::{MessageHandler, PeerLinks};
 use super::monitor::monitor;
-use super::shares::keep_shares;
+use super::shares::run_share_manager;
 use super::{APPEND_ENTRIES_MAX, ClusterNode};
 
 /// The longest time for installing a snapshot, in milliseconds.
@@ -47,7 +47,7 @@ pub struct NodeParts {
     /// The address on which it listens for peers.
     pub listen: String,
     /// The data directory with its snapshots.
-    pub home: SharedHome,
+    pub storage: SharedStorage,
     /// Its Raft log, which is open already.
     pub log: Arc<tollkeeper_disk::log::Log>,
     /// How large the log may grow.
@@ -79,10 +79,10 @@ impl NodeParts {
     fn state_machine(
         &self,
         proposals: &Arc<Proposals>,
-        vitals: &Arc<Vitals>,
+        stats: &Arc<NodeStats>,
         early: Option<Arc<EarlyReplies>>,
-    ) -> io::Result<(StateMachine, Arc<LocalShareholder>)> {
-        let shareholder = Arc::new(LocalShareholder::new(
+    ) -> io::Result<(StateMachine, Arc<LocalShareHolder>)> {
+        let share_holder = Arc::new(LocalShareHolder::new(
             Arc::clone(&self.host),
             Arc::clone(proposals),
             Arc::clone(&self.clocks),
@@ -91,14 +91,14 @@ impl NodeParts {
         let machine = StateMachine::new(
             Arc::clone(&self.host),
             Arc::clone(proposals),
-            Arc::clone(vitals),
+            Arc::clone(stats),
             Arc::clone(&self.clocks),
-            Arc::clone(&self.home),
+            Arc::clone(&self.storage),
             Arc::clone(&self.local.removed),
         );
 
-        let first = first_snapshot(&self.home, &self.log, self.local.node)?;
-        Ok((machine.for_node(Arc::clone(&shareholder), early, first), shareholder))
+        let first = startup_snapshot(&self.storage, &self.log, self.local.node)?;
+        Ok((machine.for_node(Arc::clone(&share_holder), early, first), share_holder))
     }
 }
 
@@ -115,35 +115,37 @@ impl ClusterNode {
     async fn start_raft(parts: NodeParts) -> io::Result<Arc<Self>> {
         let NodeParts { incarnation, timing, tuning, .. } = parts;
         let node = parts.local.node;
-        let vitals = Arc::new(Vitals::new(&tuning));
+        let stats = Arc::new(NodeStats::new(&tuning));
         let proposals =
             Arc::new(Proposals::new(node, incarnation, Arc::clone(&parts.clocks), timing, tuning));
-        let early = parts.early_replies(&proposals);
-        vitals.report.replies_early.store(early.is_some(), Ordering::Relaxed);
-        let (machine, shareholder) = parts.state_machine(&proposals, &vitals, early.clone())?;
+        let early_replies = parts.early_replies(&proposals);
+        stats.report.replies_early.store(early_replies.is_some(), Ordering::Relaxed);
+        let (machine, share_holder) =
+            parts.state_machine(&proposals, &stats, early_replies.clone())?;
 
-        let NodeParts { mut local, listen, home, log, log_budget, host, clocks, net, .. } = parts;
+        let NodeParts { mut local, listen, storage, log, log_budget, host, clocks, net, .. } =
+            parts;
         local.incarnation = incarnation;
         let config = Arc::new(config(timing).map_err(io::Error::other)?);
         let log = Arc::new(BudgetedLog::new(log, log_budget));
         let store = LogStore::new(Arc::clone(&log.log), Arc::clone(&proposals))
-            .reporting_damage(DamageReporter::new(Arc::clone(&vitals), Arc::clone(&clocks)))
-            .deferring_data();
-        let machine = machine.reading_from(store.clone());
+            .with_damage_reporter(DamageReporter::new(Arc::clone(&stats), Arc::clone(&clocks)))
+            .with_deferred_data();
+        let machine = machine.with_log(store.clone());
 
         let inbox: Arc<Inbox> = Arc::default();
         let connections: Arc<Mutex<HashMap<NodeId, u64>>> = Arc::default();
         let handler = MessageHandler {
             inbox: Arc::clone(&inbox),
             proposals: Arc::clone(&proposals),
-            vitals: Arc::clone(&vitals),
+            stats: Arc::clone(&stats),
             host: Arc::clone(&host),
             clocks: Arc::clone(&clocks),
             log: Arc::clone(&log) as Arc<dyn LogCapacity>,
             connections: Arc::clone(&connections),
         };
-        let snapshots = Arc::new(HomeSnapshots {
-            home: Arc::clone(&home),
+        let snapshots = Arc::new(DiskSnapshotStore {
+            storage: Arc::clone(&storage),
             host: Arc::clone(&host),
             log: Arc::clone(&log),
         });
@@ -157,9 +159,9 @@ impl ClusterNode {
         let running = Arc::new(Self {
             raft,
             proposals,
-            shareholder,
-            early,
-            vitals,
+            share_holder,
+            early_replies,
+            stats,
             peers,
             timing,
             host,
@@ -169,18 +171,18 @@ impl ClusterNode {
             inbox,
             links,
             joining: Mutex::default(),
-            changing: tokio::sync::Mutex::default(),
+            membership_lock: tokio::sync::Mutex::default(),
         });
 
         let peers = running.peers.clone();
         let raft = running.raft.clone();
         tokio::spawn(async move { peers.serve(listener, raft).await });
-        running.spawn_tasks(home, incarnation);
+        running.spawn_tasks(storage, incarnation);
         Ok(running)
     }
 
     /// Starts the batcher, and the tasks that do the node's regular work until it is dropped.
-    fn spawn_tasks(self: &Arc<Self>, home: SharedHome, incarnation: u64) {
+    fn spawn_tasks(self: &Arc<Self>, storage: SharedStorage, incarnation: u64) {
         let tick = self.peers.tick();
         let batcher = Batcher::new(
             self.raft.clone(),
@@ -189,15 +191,15 @@ impl ClusterNode {
             Arc::clone(&self.links) as Arc<dyn Links>,
             Arc::clone(&self.host),
             Arc::clone(&self.clocks),
-            Arc::clone(&self.vitals),
+            Arc::clone(&self.stats),
         )
-        .with_early_replies(self.early.clone());
+        .with_early_replies(self.early_replies.clone());
         tokio::spawn(batcher.run(Arc::clone(&self.log) as Arc<dyn LogCapacity>, tick));
 
-        tokio::spawn(keep_heartbeats(Arc::downgrade(self), tick));
-        tokio::spawn(keep_files_whole(Arc::downgrade(self), Arc::clone(&home)));
-        tokio::spawn(keep_budget(Arc::downgrade(self), home, tick));
-        tokio::spawn(keep_shares(Arc::downgrade(self), incarnation));
+        tokio::spawn(run_heartbeats(Arc::downgrade(self), tick));
+        tokio::spawn(run_scrubber(Arc::downgrade(self), Arc::clone(&storage)));
+        tokio::spawn(run_compaction(Arc::downgrade(self), storage, tick));
+        tokio::spawn(run_share_manager(Arc::downgrade(self), incarnation));
         tokio::spawn(monitor(Arc::downgrade(self), tick));
     }
 }

@@ -13,8 +13,8 @@ use tollkeeper_platform::clock::ClockReport;
 
 use crate::host::{Clocks, Host};
 use crate::proposals::Proposals;
-use crate::vitals::Vitals;
-use crate::vitals::report::Checksum;
+use crate::stats::NodeStats;
+use crate::stats::report::Checksum;
 
 /// What a node reports about itself.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -47,10 +47,10 @@ pub struct NodeStatus {
 }
 
 /// First byte of the peer request that asks a node for its status.
-pub(crate) const ASK_STATUS: u8 = 1;
+pub(crate) const STATUS_REQUEST: u8 = 1;
 
 /// The whole request. Older versions send only the first byte, and take only the first six numbers.
-pub(super) const ASK_WHOLE_STATUS: &[u8] = &[ASK_STATUS, 1];
+pub(super) const FULL_STATUS_REQUEST: &[u8] = &[STATUS_REQUEST, 1];
 
 /// First byte of an invitation to join a cluster. The id and the seed of the cluster follow.
 pub(crate) const INVITATION: u8 = 2;
@@ -62,9 +62,9 @@ const REPLIES_EARLY: u64 = 4;
 
 impl NodeStatus {
     /// This node's status now.
-    pub(super) fn of(
+    pub(super) fn collect(
         proposals: &Proposals,
-        vitals: &Vitals,
+        stats: &NodeStats,
         host: &dyn Host,
         clocks: &dyn Clocks,
     ) -> Self {
@@ -72,11 +72,11 @@ impl NodeStatus {
         let reading = clocks.read();
         let passed = reading.raw.saturating_sub(applied.raw);
         let time = applied.now.time.as_nanos().saturating_add(passed);
-        let Checksum { index: hashed_at, hash } = vitals.report.checksum().unwrap_or_default();
+        let Checksum { index: hashed_at, hash } = stats.report.checksum().unwrap_or_default();
 
-        let counted =
-            applied.now_at(reading.raw).filter(|_| vitals.majority_clock().has_caught_up());
-        let counted = counted.map(|now| now.aligned().as_nanos());
+        let extrapolated =
+            applied.now_at(reading.raw).filter(|_| stats.majority_clock().has_caught_up());
+        let extrapolated = extrapolated.map(|now| now.aligned().as_nanos());
 
         Self {
             ahead_nanos: reading.wall.saturating_sub(time),
@@ -84,13 +84,13 @@ impl NodeStatus {
             hashed_at,
             hash,
             keys: host.state().table().keys(),
-            fast_clock_term: vitals.report.fast_clock_term(),
-            clock: Some(ClockReport { system: reading.wall, counted, raw: reading.raw }),
-            can_lead: vitals.report.can_lead.load(Ordering::Relaxed),
-            cannot_forward: vitals.report.cannot_forward.load(Ordering::Relaxed),
-            replies_early: vitals.report.replies_early.load(Ordering::Relaxed),
+            fast_clock_term: stats.report.fast_clock_term(),
+            clock: Some(ClockReport { system: reading.wall, extrapolated, raw: reading.raw }),
+            can_lead: stats.report.can_lead.load(Ordering::Relaxed),
+            cannot_forward: stats.report.cannot_forward.load(Ordering::Relaxed),
+            replies_early: stats.report.replies_early.load(Ordering::Relaxed),
             incarnation: proposals.incarnation(),
-            durable_index: vitals.report.durable_index.load(Ordering::Relaxed),
+            durable_index: stats.report.durable_index.load(Ordering::Relaxed),
         }
     }
 
@@ -102,9 +102,9 @@ impl NodeStatus {
             out.put_u64_le(word);
         }
 
-        if let Some(clock) = self.clock.filter(|_| request.starts_with(ASK_WHOLE_STATUS)) {
+        if let Some(clock) = self.clock.filter(|_| request.starts_with(FULL_STATUS_REQUEST)) {
             out.put_u64_le(clock.system);
-            out.put_u64_le(clock.counted.unwrap_or_default());
+            out.put_u64_le(clock.extrapolated.unwrap_or_default());
             let can_lead = if self.can_lead { CAN_LEAD } else { 0 };
             let cannot_forward = if self.cannot_forward { CANNOT_FORWARD } else { 0 };
             let replies_early = if self.replies_early { REPLIES_EARLY } else { 0 };
@@ -130,8 +130,8 @@ impl NodeStatus {
 
         // An older version sends none of the rest, or only its first words.
         let system = next_word();
-        let counted = next_word().filter(|at| *at > 0);
-        status.clock = system.map(|system| ClockReport { system, counted, raw });
+        let extrapolated = next_word().filter(|at| *at > 0);
+        status.clock = system.map(|system| ClockReport { system, extrapolated, raw });
 
         let flags = next_word().unwrap_or_default();
         status.can_lead = flags & CAN_LEAD != 0;
@@ -146,7 +146,10 @@ impl NodeStatus {
     /// By how many seconds the node's clock is ahead of another one's.
     pub fn seconds_ahead_of(&self, other: &Self) -> f64 {
         let offset = |clock: ClockReport| i128::from(clock.system) - i128::from(clock.raw);
-        let nanos = self.clock.zip(other.clock).map(|(own, other)| offset(own) - offset(other));
+        let nanos = self
+            .clock
+            .zip(other.clock)
+            .map(|(local_clock, other)| offset(local_clock) - offset(other));
         nanos.unwrap_or_default() as f64 / 1e9
     }
 }

@@ -22,7 +22,7 @@ const MISSED_MAX: u64 = 3;
 
 /// An alarm is over once it was not seen for this long. The delay keeps it from flapping, because
 /// free space rises and falls with each snapshot.
-const QUIET_NANOS: u64 = 10 * SECOND;
+const ALARM_CLEAR_NANOS: u64 = 10 * SECOND;
 
 /// What was logged so far, so that only changes are logged.
 #[derive(Default)]
@@ -31,7 +31,7 @@ pub(super) struct StatusLogger {
     leader: Option<(NodeId, u64)>,
     outage: Option<Outage>,
     /// The nodes that have not answered the last status request.
-    silent: BTreeMap<NodeId, Silence>,
+    unresponsive: BTreeMap<NodeId, UnresponsivePeer>,
     /// The alarms that are raised, and when each was seen last.
     alarms: BTreeMap<&'static str, u64>,
 }
@@ -43,14 +43,14 @@ struct Outage {
 }
 
 /// Another node does not answer status requests.
-struct Silence {
+struct UnresponsivePeer {
     since: u64,
     missed: u64,
 }
 
 impl StatusLogger {
     /// Notes who leads, and in which term.
-    pub(super) fn note_leader(&mut self, this_node: NodeId, leader: Option<(NodeId, u64)>) {
+    pub(super) fn record_leader(&mut self, this_node: NodeId, leader: Option<(NodeId, u64)>) {
         let Some((node, term)) = leader.filter(|_| leader != self.leader) else { return };
         self.leader = leader;
         if node == this_node {
@@ -61,7 +61,7 @@ impl StatusLogger {
     }
 
     /// Notes whether this node can decide requests at `now`, by its raw clock.
-    pub(super) fn note_readiness(&mut self, now: u64, readiness: Result<(), NotReady>) {
+    pub(super) fn record_readiness(&mut self, now: u64, readiness: Result<(), NotReady>) {
         let is_long = |outage: &Outage| now.saturating_sub(outage.since) >= OUTAGE_NANOS_MIN;
         match (readiness, &mut self.outage) {
             (Ok(()), None) => {}
@@ -86,14 +86,15 @@ impl StatusLogger {
     }
 
     /// Notes whether a node has answered a status request.
-    pub(super) fn note_answer(&mut self, now: u64, node: NodeId, has_answered: bool) {
+    pub(super) fn record_response(&mut self, now: u64, node: NodeId, has_answered: bool) {
         if !has_answered {
-            let silence = self.silent.entry(node).or_insert(Silence { since: now, missed: 0 });
-            silence.missed += 1;
-            if silence.missed == MISSED_MAX {
+            let peer =
+                self.unresponsive.entry(node).or_insert(UnresponsivePeer { since: now, missed: 0 });
+            peer.missed += 1;
+            if peer.missed == MISSED_MAX {
                 logging::warn!(node, "a node does not answer");
             }
-        } else if let Some(Silence { since, missed }) = self.silent.remove(&node)
+        } else if let Some(UnresponsivePeer { since, missed }) = self.unresponsive.remove(&node)
             && missed >= MISSED_MAX
         {
             logging::info!(node, seconds = seconds_between(since, now), "a node answers again");
@@ -101,12 +102,16 @@ impl StatusLogger {
     }
 
     /// Notes whether an alarm is raised.
-    pub(super) fn note_alarm(&mut self, now: u64, alarm: &'static str, text: Option<String>) {
+    pub(super) fn record_alarm(&mut self, now: u64, alarm: &'static str, text: Option<String>) {
         if let Some(text) = text {
             if self.alarms.insert(alarm, now).is_none() {
                 logging::error!(alarm, "{text}");
             }
-        } else if self.alarms.get(alarm).is_some_and(|at| now.saturating_sub(*at) >= QUIET_NANOS) {
+        } else if self
+            .alarms
+            .get(alarm)
+            .is_some_and(|at| now.saturating_sub(*at) >= ALARM_CLEAR_NANOS)
+        {
             self.alarms.remove(alarm);
             logging::info!(alarm, "an alarm is over");
         }
@@ -114,7 +119,7 @@ impl StatusLogger {
 
     /// Forgets the nodes that were removed.
     pub(super) fn retain_members(&mut self, is_member: impl Fn(NodeId) -> bool) {
-        self.silent.retain(|node, _| is_member(*node));
+        self.unresponsive.retain(|node, _| is_member(*node));
     }
 }
 

@@ -24,22 +24,22 @@ const NAMES_MAX: usize = 64;
 const ADDRESSES_MAX: usize = 8;
 
 /// Two lookups of a name begin at least this many nanoseconds apart.
-const LOOKUPS_APART_NANOS: u64 = SECOND / 4;
+const LOOKUP_INTERVAL_NANOS: u64 = SECOND / 4;
 
-type LookUp = Box<dyn Fn(&str) -> io::Result<Vec<SocketAddr>> + Send + Sync>;
-type Save = Box<dyn Fn(&str) -> io::Result<()> + Send + Sync>;
+type ResolveFn = Box<dyn Fn(&str) -> io::Result<Vec<SocketAddr>> + Send + Sync>;
+type SaveFn = Box<dyn Fn(&str) -> io::Result<()> + Send + Sync>;
 
 /// The addresses of names such as `node-1.example:7441`.
 pub struct AddressBook {
-    names: Mutex<BTreeMap<String, Name>>,
-    look_up: LookUp,
-    save: Save,
+    names: Mutex<BTreeMap<String, NameEntry>>,
+    resolve: ResolveFn,
+    save: SaveFn,
     /// The text that was saved last, or the error if that failed. Locked while saving.
     saved: Mutex<Result<String, io::ErrorKind>>,
 }
 
 #[derive(Default)]
-struct Name {
+struct NameEntry {
     resolved: watch::Sender<Resolved>,
     is_lookup_running: bool,
     /// When the next lookup may begin, in nanoseconds of `SystemClock::raw`.
@@ -73,13 +73,13 @@ impl AddressBook {
                 Resolved { addresses: addresses.take(ADDRESSES_MAX).collect(), failure: None };
             Some((
                 name.to_owned(),
-                Name { resolved: watch::Sender::new(resolved), ..Name::default() },
+                NameEntry { resolved: watch::Sender::new(resolved), ..NameEntry::default() },
             ))
         });
 
         Self {
             names: Mutex::new(names.collect()),
-            look_up: Box::new(|name| Ok(name.to_socket_addrs()?.collect())),
+            resolve: Box::new(|name| Ok(name.to_socket_addrs()?.collect())),
             save: Box::new(save),
             saved: Mutex::new(Ok(text.to_owned())),
         }
@@ -143,14 +143,14 @@ impl AddressBook {
                     .resolved
                     .send_modify(|resolved| resolved.failure = Some(error.to_string())),
             }
-            known.due_at = raw + LOOKUPS_APART_NANOS;
+            known.due_at = raw + LOOKUP_INTERVAL_NANOS;
         }
         Ok(known.resolved.subscribe())
     }
 
     fn run_lookup(&self, name: &str, resolved: &watch::Sender<Resolved>) {
         let before = resolved.borrow().clone();
-        let addresses = (self.look_up)(name).and_then(|mut addresses| {
+        let addresses = (self.resolve)(name).and_then(|mut addresses| {
             addresses.truncate(ADDRESSES_MAX);
             if addresses.is_empty() {
                 return Err(io::Error::other("the name has no address"));
@@ -239,15 +239,17 @@ mod tests {
 
     impl Dns {
         fn new(text: &str) -> Self {
-            let ((answers, asked), (save, saved)) = (mpsc::channel(), mpsc::channel());
-            let asked: Mutex<mpsc::Receiver<Option<&str>>> = Mutex::new(asked);
-            let look_up = Box::new(move |_: &str| {
-                let answer = lock(&asked).recv().ok().flatten();
-                answer.map(|it| vec![it.parse().unwrap()]).ok_or(io::Error::other("no DNS"))
+            let ((answers, receiver), (save, saved)) = (mpsc::channel(), mpsc::channel());
+            let receiver: Mutex<mpsc::Receiver<Option<&str>>> = Mutex::new(receiver);
+            let resolve = Box::new(move |_: &str| {
+                let answer = lock(&receiver).recv().ok().flatten();
+                answer
+                    .map(|address| vec![address.parse().unwrap()])
+                    .ok_or(io::Error::other("no DNS"))
             });
             let save = move |text: &str| save.send(text.to_owned()).map_err(io::Error::other);
             Self {
-                book: Arc::new(AddressBook { look_up, ..AddressBook::new(text, save) }),
+                book: Arc::new(AddressBook { resolve, ..AddressBook::new(text, save) }),
                 answers,
                 saved,
             }
@@ -309,8 +311,8 @@ mod tests {
     #[test]
     fn lookups_that_hang_are_bounded() {
         let dns = Dns::new("");
-        let begun =
-            (0..2 * NAMES_MAX).filter(|it| dns.book.refresh(&format!("{it}.test:1")).is_ok());
+        let begun = (0..2 * NAMES_MAX)
+            .filter(|number| dns.book.refresh(&format!("{number}.test:1")).is_ok());
         assert_eq!((begun.count(), dns.lookups()), (NAMES_MAX, NAMES_MAX));
     }
 }

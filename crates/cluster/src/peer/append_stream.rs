@@ -22,11 +22,11 @@ use crate::formats::wire::{self, Envelope, FrameKind, Sequence};
 use crate::timing::tick::after;
 use crate::types::{LogId, NodeId, TypeConfig, Vote};
 
-use super::claims::check_answer;
 use super::connection::closed_by_peer;
 use super::dialer::{DialState, Dialer};
+use super::incarnations::IncarnationTracker;
 use super::outbox::Outbox;
-use super::runs::Runs;
+use super::validation::check_answer;
 use super::{Environment, net};
 
 /// The most requests of one stream that wait for their answer.
@@ -39,7 +39,7 @@ const IN_FLIGHT_BYTES_MAX: usize = 16 << 20;
 /// election timeout raises it.
 const APPEND_TIME_MAX: Duration = Duration::from_secs(10);
 
-pub(super) type Appended = Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>;
+pub(super) type AppendOutcome = Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>;
 
 /// A stream of AppendEntries requests to one peer. Many are in flight, and the answers come in
 /// order.
@@ -47,21 +47,21 @@ pub(super) struct AppendStream<'s, S> {
     local: NodeId,
     peer: NodeId,
     dialer: &'s mut Dialer,
-    runs: &'s Runs,
+    incarnations: &'s IncarnationTracker,
     handler: &'s dyn super::PeerHandler,
     /// `None` once the input has ended.
     input: Option<Outbox<S>>,
     /// A request that did not fit into one frame: the entries that are yet to be sent.
     partly_sent: Option<AppendEntriesRequest<TypeConfig>>,
     /// The number of the next request in this session.
-    next: u64,
+    next_sequence: u64,
     in_flight: VecDeque<InFlight>,
     in_flight_bytes: usize,
     /// When the answer to the oldest request is overdue.
     deadline: Pin<Box<Sleep>>,
     /// The time limit for each answer.
-    time_max: Duration,
-    is_over: bool,
+    timeout: Duration,
+    is_finished: bool,
 }
 
 /// A request that waits for its answer, with what the answer is checked against.
@@ -85,22 +85,22 @@ impl<'s, S> AppendStream<'s, S> {
         environment: &'s Environment,
     ) -> Self {
         let local = environment.local.node;
-        let time_max = environment.timing.stall(APPEND_TIME_MAX);
+        let timeout = environment.timing.stall_timeout(APPEND_TIME_MAX);
 
         Self {
             local,
             peer,
             dialer,
-            runs: &environment.runs,
+            incarnations: &environment.incarnations,
             handler: &*environment.handler,
             input: Some(Outbox::new(input, peer)),
             partly_sent: None,
-            next: 0,
+            next_sequence: 0,
             in_flight: VecDeque::new(),
             in_flight_bytes: 0,
-            deadline: Box::pin(sleep(time_max)),
-            time_max,
-            is_over: false,
+            deadline: Box::pin(sleep(timeout)),
+            timeout,
+            is_finished: false,
         }
     }
 }
@@ -109,29 +109,29 @@ impl<S> Stream for AppendStream<'_, S>
 where
     S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin,
 {
-    type Item = Appended;
+    type Item = AppendOutcome;
 
     /// `Ready(None)`: no more answers will come, or an earlier item was an error.
-    fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Appended>> {
+    fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<AppendOutcome>> {
         let this = self.get_mut();
-        if this.is_over {
+        if this.is_finished {
             return Poll::Ready(None);
         }
 
-        match ready!(this.poll_answer(cx)) {
+        match ready!(this.poll_response(cx)) {
             Ok(Some(answer)) => {
                 // After an error, openraft ends the stream. It does not need the other answers.
-                this.is_over = answer.is_err();
+                this.is_finished = answer.is_err();
                 Poll::Ready(Some(Ok(answer.map_err(AppendError::from))))
             }
             Ok(None) => {
-                this.is_over = true;
+                this.is_finished = true;
                 Poll::Ready(None)
             }
             Err(error) => {
-                this.is_over = true;
+                this.is_finished = true;
                 this.dialer.disconnect();
-                Poll::Ready(Some(Err(failed(error, this.local, this.peer, this.time_max))))
+                Poll::Ready(Some(Err(to_rpc_error(error, this.local, this.peer, this.timeout))))
             }
         }
     }
@@ -141,7 +141,7 @@ impl<S> AppendStream<'_, S>
 where
     S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin,
 {
-    fn poll_answer(
+    fn poll_response(
         &mut self,
         cx: &mut Context<'_>,
     ) -> Poll<io::Result<Option<StreamAppendResult<TypeConfig>>>> {
@@ -160,9 +160,9 @@ where
             match connection.poll_frame(cx)? {
                 Poll::Ready(None) => return Poll::Ready(Err(closed_by_peer())),
                 Poll::Ready(Some(frame)) if frame.kind == FrameKind::AppendAnswer => {
-                    let (sequence, result) = wire::read_append_answer(&frame.body)?;
+                    let (sequence, result) = wire::read_append_response(&frame.body)?;
                     if sequence.session == self.dialer.session {
-                        return Poll::Ready(self.take_answer(sequence, result).map(Some));
+                        return Poll::Ready(self.handle_response(sequence, result).map(Some));
                     }
                 }
                 Poll::Ready(Some(_)) => {}
@@ -170,9 +170,9 @@ where
                 Poll::Pending if was_buffer_full && connection.is_flushed() => {}
                 Poll::Pending => {
                     if !self.in_flight.is_empty() && self.deadline.as_mut().poll(cx).is_ready() {
-                        return Poll::Ready(Err(net::timed_out(self.time_max)));
+                        return Poll::Ready(Err(net::timed_out(self.timeout)));
                     }
-                    ready!(self.dialer.keep_alive.poll_due(cx));
+                    ready!(self.dialer.keep_alive.poll_tick(cx));
                     self.dialer.keep_alive.ping(connection)?;
                 }
             }
@@ -207,7 +207,7 @@ where
                 },
             };
 
-            let sequence = Sequence { session: self.dialer.session, number: self.next };
+            let sequence = Sequence { session: self.dialer.session, number: self.next_sequence };
             let envelope = Envelope { vote: request.vote, commit: request.leader_commit };
             let prev = request.prev_log_id;
             let entries = &request.entries;
@@ -217,21 +217,22 @@ where
                 Ok((count, out.len() - before))
             })?;
 
-            let last = wire::last_of(prev, &entries[..count]);
+            let last = wire::last_log_id(prev, &entries[..count]);
             if count < entries.len() {
                 request.entries.drain(..count);
                 request.prev_log_id = last;
                 self.partly_sent = Some(request);
             }
 
-            self.next += 1;
+            self.next_sequence += 1;
             self.in_flight_bytes += bytes;
             if self.in_flight.is_empty() {
-                self.deadline.as_mut().reset(after(self.time_max));
+                self.deadline.as_mut().reset(after(self.timeout));
             }
             let Envelope { vote, commit: committed } = envelope;
-            let was_acknowledged =
-                prev.is_some_and(|prev| self.runs.has_acknowledged(self.peer, vote, prev.index));
+            let was_acknowledged = prev.is_some_and(|prev| {
+                self.incarnations.has_acknowledged(self.peer, vote, prev.index)
+            });
             self.in_flight.push_back(InFlight {
                 vote,
                 prev,
@@ -245,16 +246,16 @@ where
 
     /// Takes an answer. It must belong to the oldest request and name an entry of that request,
     /// because openraft relies on it.
-    fn take_answer(
+    fn handle_response(
         &mut self,
         sequence: Sequence,
         result: StreamAppendResult<TypeConfig>,
     ) -> io::Result<StreamAppendResult<TypeConfig>> {
         debug_assert!(self.in_flight.len() <= IN_FLIGHT_MAX, "requests in flight are bounded");
 
-        let oldest = self.next - self.in_flight.len() as u64;
+        let oldest = self.next_sequence - self.in_flight.len() as u64;
         let Some(append) = self.in_flight.pop_front().filter(|_| sequence.number == oldest) else {
-            return Err(invalid_answer("the peer answered a request that was not sent"));
+            return Err(invalid_response("the peer answered a request that was not sent"));
         };
         self.in_flight_bytes -= append.bytes;
         debug_assert_eq!(
@@ -262,7 +263,7 @@ where
             self.in_flight_bytes == 0,
             "only requests in flight count"
         );
-        self.deadline.as_mut().reset(after(self.time_max));
+        self.deadline.as_mut().reset(after(self.timeout));
 
         let matches_request = match &result {
             Ok(matched) => *matched == append.last,
@@ -276,36 +277,46 @@ where
         let had_entries = append.last != append.prev;
         if had_entries && let Some(last) = append.last {
             if let Some(outbox) = &mut self.input {
-                outbox.note_written(last);
-                if self.handler.keeps_stalling() {
-                    outbox.note_needed();
+                outbox.record_written(last);
+                if self.handler.is_disk_stalling() {
+                    outbox.mark_needed_for_quorum();
                 }
             }
             if matches_request && result.is_ok() {
                 let committed = append.committed.map_or(0, |committed| committed.index);
-                self.runs.note_acknowledged(self.peer, append.vote, last.index, committed);
+                self.incarnations.record_acknowledged(
+                    self.peer,
+                    append.vote,
+                    last.index,
+                    committed,
+                );
             }
         }
 
         // openraft would silently stop sending to a follower that has lost an acknowledged entry.
         if append.was_acknowledged && matches!(result, Err(StreamAppendError::Conflict(_))) {
-            self.runs.note_lost(self.peer);
-            return Err(invalid_answer("the peer lacks an entry that it has acknowledged"));
+            self.incarnations.record_data_loss(self.peer);
+            return Err(invalid_response("the peer lacks an entry that it has acknowledged"));
         }
         if matches_request {
             Ok(result)
         } else {
-            Err(invalid_answer("the peer's answer names an entry that was not sent"))
+            Err(invalid_response("the peer's answer names an entry that was not sent"))
         }
     }
 }
 
-fn invalid_answer(text: &str) -> io::Error {
+fn invalid_response(text: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, text)
 }
 
 /// Tells openraft that a connection broke while it was in use.
-fn failed(error: io::Error, id: NodeId, target: NodeId, timeout: Duration) -> RPCError<TypeConfig> {
+fn to_rpc_error(
+    error: io::Error,
+    id: NodeId,
+    target: NodeId,
+    timeout: Duration,
+) -> RPCError<TypeConfig> {
     if error.kind() == io::ErrorKind::TimedOut {
         let action = RPCTypes::AppendEntries;
         return RPCError::Timeout(Timeout { action, id, target, timeout });

@@ -9,7 +9,7 @@
 //! end, if that has introduced itself.
 //!
 //! [frames]: crate::wire
-//! [runs]: crate::peer::runs
+//! [runs]: crate::peer::incarnations
 
 use core::future::poll_fn;
 use core::pin::{Pin, pin};
@@ -24,21 +24,21 @@ use tokio::io::{AsyncReadExt, AsyncWrite};
 use tokio::time::{Sleep, sleep_until};
 
 use crate::formats::wire::{self, Frame, FrameKind, WireError};
-use crate::timing::tick::{Moment, Tick};
+use crate::timing::tick::{Tick, TickInstant};
 
 use super::net::{Stream, timed_out};
 use super::{Environment, TransportCounts};
 
 /// The node that uses a connection closes it after this many slow ticks without any input. A long
-/// election timeout raises this number and [`SILENT_MAX_ACCEPTED`].
-const SILENT_MAX_DIALED: u32 = 4;
+/// election timeout raises this number and [`IDLE_TICKS_MAX_ACCEPTED`].
+const IDLE_TICKS_MAX_DIALED: u32 = 4;
 /// The node that serves a connection waits longer, because the other end may pause between two
 /// uses.
-const SILENT_MAX_ACCEPTED: u32 = 20;
+const IDLE_TICKS_MAX_ACCEPTED: u32 = 20;
 /// How often the node that serves a connection sends a ping.
-const ACCEPTED_PING_EVERY: Duration = Tick::SLOW.saturating_mul(2);
+const ACCEPTED_PING_INTERVAL: Duration = Tick::SLOW.saturating_mul(2);
 /// How often the node that uses it does. That is enough, because the other end waits longer.
-const DIALED_PING_EVERY: Duration = Tick::SLOW.saturating_mul(8);
+const DIALED_PING_INTERVAL: Duration = Tick::SLOW.saturating_mul(8);
 
 /// How many bytes one read asks for. The rest of a longer frame is read at once.
 const READ_BYTES: usize = 64 << 10;
@@ -91,7 +91,7 @@ impl PeerConnection {
     }
 
     /// Changes the kinds of frames that are accepted.
-    pub(super) fn expect(&mut self, expected: &'static [FrameKind]) {
+    pub(super) fn set_expected(&mut self, expected: &'static [FrameKind]) {
         self.expected = expected;
     }
 
@@ -106,7 +106,7 @@ impl PeerConnection {
     }
 
     /// Whether bytes arrived since the last call.
-    pub(super) fn has_read(&mut self) -> bool {
+    pub(super) fn take_has_read(&mut self) -> bool {
         core::mem::take(&mut self.has_read)
     }
 
@@ -141,7 +141,7 @@ impl PeerConnection {
     /// Reads the next frame. Returns `None` at the end of the stream.
     pub(super) fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<Option<Frame>>> {
         loop {
-            if let Some(frame) = wire::take_frame(&mut self.input, self.expected)? {
+            if let Some(frame) = wire::read_frame(&mut self.input, self.expected)? {
                 self.counts.frames_received.fetch_add(1, Relaxed);
                 return Poll::Ready(Ok(Some(frame)));
             }
@@ -174,7 +174,7 @@ impl PeerConnection {
 
     /// Reads the next frame, and writes the buffered output meanwhile. Returns `None` at the end of
     /// the stream.
-    pub(super) async fn frame(&mut self) -> io::Result<Option<Frame>> {
+    pub(super) async fn read_frame(&mut self) -> io::Result<Option<Frame>> {
         poll_fn(|cx| {
             if let Poll::Ready(Err(error)) = self.poll_flush(cx) {
                 return Poll::Ready(Err(error));
@@ -202,7 +202,7 @@ impl PeerConnection {
 
     /// Writes the buffered output. If `reads`, also waits for the next frame. Otherwise it returns
     /// only with an error.
-    pub(super) async fn frame_if(&mut self, reads: bool) -> io::Result<Frame> {
+    pub(super) async fn flush_and_read_if(&mut self, reads: bool) -> io::Result<Frame> {
         poll_fn(|cx| match self.poll_flush(cx) {
             Poll::Ready(Err(error)) => Poll::Ready(Err(error)),
             _ if reads => Poll::Ready(ready!(self.poll_frame(cx))?.ok_or_else(closed_by_peer)),
@@ -211,9 +211,9 @@ impl PeerConnection {
         .await
     }
 
-    /// Like [`PeerConnection::frame`], but the end of the stream is an error.
+    /// Like [`PeerConnection::read_frame`], but the end of the stream is an error.
     pub(super) async fn expect_frame(&mut self) -> io::Result<Frame> {
-        self.frame().await?.ok_or_else(closed_by_peer)
+        self.read_frame().await?.ok_or_else(closed_by_peer)
     }
 }
 
@@ -229,53 +229,53 @@ pub(super) enum Event {
 pub(super) struct KeepAlive {
     tick: Tick,
     next: Pin<Box<Sleep>>,
-    ping_every: Duration,
+    ping_interval: Duration,
     /// When the next ping is due. All connections keep to one grid, so the peer wakes once for
     /// them.
-    ping_at: Moment,
+    ping_at: TickInstant,
     /// The slow ticks in a row in which nothing has arrived.
-    silent: u32,
-    silent_max: u32,
+    idle_ticks: u32,
+    idle_ticks_max: u32,
 }
 
 impl KeepAlive {
     /// For the node that uses the connection.
     pub(super) fn dialed(environment: &Environment) -> Self {
         // One tick between two pings is silent anyway.
-        let silent_max = environment.timing.stall_ticks(SILENT_MAX_DIALED, Tick::SLOW) + 1;
-        Self { ping_every: DIALED_PING_EVERY, silent_max, ..Self::accepted(environment) }
+        let idle_ticks_max = environment.timing.stall_ticks(IDLE_TICKS_MAX_DIALED, Tick::SLOW) + 1;
+        Self { ping_interval: DIALED_PING_INTERVAL, idle_ticks_max, ..Self::accepted(environment) }
     }
 
     /// For the node that serves the connection.
     pub(super) fn accepted(environment: &Environment) -> Self {
         let Environment { tick, timing, .. } = *environment;
         let next = Box::pin(sleep_until(tick.slow()));
-        let silent_max = timing.stall_ticks(SILENT_MAX_ACCEPTED, Tick::SLOW);
+        let idle_ticks_max = timing.stall_ticks(IDLE_TICKS_MAX_ACCEPTED, Tick::SLOW);
         Self {
             tick,
             next,
-            ping_every: ACCEPTED_PING_EVERY,
+            ping_interval: ACCEPTED_PING_INTERVAL,
             ping_at: tick.slow(),
-            silent: 0,
-            silent_max,
+            idle_ticks: 0,
+            idle_ticks_max,
         }
     }
 
     /// Waits for the next slow tick, at which the caller must call [`KeepAlive::ping`].
-    pub(super) fn poll_due(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+    pub(super) fn poll_tick(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         ready!(self.next.as_mut().poll(cx));
         self.next.as_mut().reset(self.tick.slow());
         Poll::Ready(())
     }
 
     /// Waits for the next slow tick, at which the caller must call [`KeepAlive::ping`].
-    pub(super) async fn due(&mut self) {
-        poll_fn(|cx| self.poll_due(cx)).await;
+    pub(super) async fn wait_tick(&mut self) {
+        poll_fn(|cx| self.poll_tick(cx)).await;
     }
 
     /// Forgets the silence so far, because this end has not been reading.
-    pub(super) fn excuse(&mut self) {
-        self.silent = 0;
+    pub(super) fn reset_idle(&mut self) {
+        self.idle_ticks = 0;
     }
 
     /// Encodes a ping, if one is due.
@@ -283,15 +283,15 @@ impl KeepAlive {
     /// # Errors
     /// Nothing has arrived for too long.
     pub(super) fn ping(&mut self, connection: &mut PeerConnection) -> io::Result<()> {
-        self.silent = if connection.has_read() { 0 } else { self.silent + 1 };
-        if self.silent >= self.silent_max {
-            return Err(timed_out(Tick::SLOW * self.silent_max));
+        self.idle_ticks = if connection.take_has_read() { 0 } else { self.idle_ticks + 1 };
+        if self.idle_ticks >= self.idle_ticks_max {
+            return Err(timed_out(Tick::SLOW * self.idle_ticks_max));
         }
 
-        if Moment::now() < self.ping_at {
+        if TickInstant::now() < self.ping_at {
             return Ok(());
         }
-        self.ping_at = self.tick.next(self.ping_every);
+        self.ping_at = self.tick.next(self.ping_interval);
         // While the peer does not read, one ping in the buffer is enough.
         if connection.is_flushed() {
             connection.put(|out| wire::put_empty(FrameKind::Ping, out))?;

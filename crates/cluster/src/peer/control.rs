@@ -2,7 +2,7 @@
 //! Each call has one answer, and many calls may be open at a time.
 //!
 //! A *peer request* is a message of another part of the node, whose bytes the transport does not
-//! read (`Peers::ask`). Calls are numbered for each connection, and an answer repeats the number of
+//! read (`Peers::request`). Calls are numbered for each connection, and an answer repeats the number of
 //! its call.
 
 use std::collections::BTreeMap;
@@ -20,13 +20,13 @@ use crate::types::TypeConfig;
 
 use super::connection::{Event, KeepAlive, PeerConnection};
 use super::handshake::dial;
-use super::net::{Backoff, within};
+use super::net::{Backoff, with_timeout};
 use super::{Environment, Peer};
 
 /// The most calls to one peer that wait to be sent, and the most that wait for their answer.
 pub(super) const CALLS_MAX: usize = 64;
 
-const ANSWERS: &[FrameKind] = &[
+const RESPONSE_KINDS: &[FrameKind] = &[
     FrameKind::VoteAnswer,
     FrameKind::TransferAnswer,
     FrameKind::AskAnswer,
@@ -39,7 +39,7 @@ pub(super) enum PeerCall {
     Vote(VoteRequest<TypeConfig>),
     PreVote(VoteRequest<TypeConfig>),
     Transfer(TransferLeaderRequest<TypeConfig>),
-    Ask(Bytes),
+    Request(Bytes),
 }
 
 impl PeerCall {
@@ -48,7 +48,7 @@ impl PeerCall {
             Self::Vote(request) => wire::put_vote(FrameKind::Vote, number, request, out),
             Self::PreVote(request) => wire::put_vote(FrameKind::PreVote, number, request, out),
             Self::Transfer(request) => wire::put_transfer(number, request, out),
-            Self::Ask(bytes) => wire::put_numbered(FrameKind::Ask, number, bytes, out),
+            Self::Request(bytes) => wire::put_numbered(FrameKind::Ask, number, bytes, out),
         }
     }
 }
@@ -60,13 +60,13 @@ pub(super) struct CallSender {
 
 struct PendingCall {
     call: PeerCall,
-    answer: oneshot::Sender<io::Result<Frame>>,
+    response: oneshot::Sender<io::Result<Frame>>,
 }
 
 impl PendingCall {
     fn fail(self, error: &io::Error) {
         // Sending fails only if the caller has given up, and so needs no answer.
-        let _ = self.answer.send(Err(io::Error::new(error.kind(), error.to_string())));
+        let _ = self.response.send(Err(io::Error::new(error.kind(), error.to_string())));
     }
 }
 
@@ -78,8 +78,8 @@ impl CallSender {
 
     /// Sends a call, and waits at most `time` for the answer.
     pub(super) async fn call(&self, call: PeerCall, time: Duration) -> io::Result<Frame> {
-        let (answer, answered) = oneshot::channel();
-        self.calls.try_send(PendingCall { call, answer }).map_err(|_| {
+        let (response, answered) = oneshot::channel();
+        self.calls.try_send(PendingCall { call, response }).map_err(|_| {
             let text = format!(
                 "{CALLS_MAX} questions already wait for this peer, which is the most allowed"
             );
@@ -89,7 +89,7 @@ impl CallSender {
         let answered = async {
             answered.await.unwrap_or_else(|_| Err(io::Error::other("the connection closed")))
         };
-        let frame = within(time, answered).await?;
+        let frame = with_timeout(time, answered).await?;
         if frame.kind == FrameKind::Failure {
             let (_, text) = wire::read_numbered(frame.body)?;
             return Err(io::Error::other(wire::read_text(&text)));
@@ -105,15 +105,17 @@ pub(super) struct CallReceiver(mpsc::Receiver<PendingCall>);
 pub(super) async fn run(environment: Arc<Environment>, peer: Arc<Peer>, mut calls: CallReceiver) {
     let mut backoff = Backoff::new();
     while let Some(first) = calls.0.recv().await {
-        if first.answer.is_closed() {
+        if first.response.is_closed() {
             continue;
         }
 
         match dial(&environment, &peer, Purpose::Control).await {
             Ok(mut connection) => {
                 backoff.reset();
-                connection.expect(ANSWERS);
-                if let Err(error) = carry(&environment, &mut connection, &mut calls, first).await {
+                connection.set_expected(RESPONSE_KINDS);
+                if let Err(error) =
+                    drive_connection(&environment, &mut connection, &mut calls, first).await
+                {
                     logging::debug!(peer = peer.node, %error, "control connection closed");
                 }
             }
@@ -130,7 +132,7 @@ pub(super) async fn run(environment: Arc<Environment>, peer: Arc<Peer>, mut call
 }
 
 /// Sends calls and receives their answers, until the connection breaks.
-async fn carry(
+async fn drive_connection(
     environment: &Environment,
     connection: &mut PeerConnection,
     calls: &mut CallReceiver,
@@ -142,10 +144,10 @@ async fn carry(
     let mut next = Some(first);
 
     loop {
-        if let Some(PendingCall { call, answer }) = next.take() {
+        if let Some(PendingCall { call, response }) = next.take() {
             match connection.put(|out| call.put(number, out)) {
-                Ok(()) => _ = in_flight.insert(number, answer),
-                Err(error) => _ = answer.send(Err(error.into())),
+                Ok(()) => _ = in_flight.insert(number, response),
+                Err(error) => _ = response.send(Err(error.into())),
             }
             number += 1;
         }
@@ -164,12 +166,12 @@ async fn carry(
                 }
                 let (number, _) = wire::read_numbered(frame.body.clone())?;
                 // The caller may have given up.
-                if let Some(answer) = in_flight.remove(&number) {
-                    let _ = answer.send(Ok(frame));
+                if let Some(response) = in_flight.remove(&number) {
+                    let _ = response.send(Ok(frame));
                 }
             }
-            () = keep_alive.due() => {
-                in_flight.retain(|_, answer: &mut oneshot::Sender<_>| !answer.is_closed());
+            () = keep_alive.wait_tick() => {
+                in_flight.retain(|_, response: &mut oneshot::Sender<_>| !response.is_closed());
                 keep_alive.ping(connection)?;
             }
         }

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::AtomicU64;
 
-use crate::vitals::OncePerSecond;
+use crate::stats::LogThrottle;
 
 /// Counts since the start, over all peers.
 #[derive(Debug, Default)]
@@ -24,11 +24,11 @@ pub struct TransportCounts {
     /// Connections that this node refused, or on which no valid hello came.
     pub refused: AtomicU64,
     /// Connections that this node closed because of invalid data.
-    pub broken: AtomicU64,
+    pub protocol_errors: AtomicU64,
     /// Snapshots sent completely.
     pub snapshots_sent: AtomicU64,
     /// Snapshots received completely and verified.
     pub snapshots_received: AtomicU64,
     /// Limits the log lines about connections that were refused, or closed because of invalid data.
-    pub(super) faults: OncePerSecond,
+    pub(super) error_log_throttle: LogThrottle,
 }

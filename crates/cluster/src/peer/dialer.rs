@@ -28,7 +28,7 @@ pub(super) struct Dialer {
 pub(super) enum DialState {
     Down,
     /// Connecting failed. The next attempt comes after this time.
-    Waiting(Pin<Box<Sleep>>),
+    Backoff(Pin<Box<Sleep>>),
     Dialing(BoxFuture<'static, io::Result<PeerConnection>>),
     Up(PeerConnection),
 }
@@ -72,18 +72,18 @@ impl Dialer {
                     Ok(mut connection) => {
                         self.backoff.reset();
                         self.keep_alive = KeepAlive::dialed(environment);
-                        connection.expect(answer_kinds(self.purpose));
+                        connection.set_expected(response_kinds(self.purpose));
                         self.state = DialState::Up(connection);
                         break;
                     }
                     Err(error) => {
                         let wait = Box::pin(sleep(self.backoff.next()));
-                        self.state = DialState::Waiting(wait);
+                        self.state = DialState::Backoff(wait);
                         return Poll::Ready(Err(error));
                     }
                 },
                 // Without this wait, each heartbeat would dial a peer that is away.
-                DialState::Waiting(wait) => {
+                DialState::Backoff(wait) => {
                     ready!(wait.as_mut().poll(cx));
                     self.state = DialState::Down;
                 }
@@ -120,7 +120,7 @@ fn drain_and_check_closed(connection: &mut PeerConnection, cx: &mut Context<'_>)
 }
 
 /// The frames that a follower may send back on a connection with this purpose.
-fn answer_kinds(purpose: Purpose) -> &'static [FrameKind] {
+fn response_kinds(purpose: Purpose) -> &'static [FrameKind] {
     match purpose {
         Purpose::Snapshot => &[
             FrameKind::SnapshotReady,

@@ -12,7 +12,7 @@
 //! The introductions show whether one of the two [runs] has lost data or is a clone. A node whose
 //! release is too old for the [rules] of the log is refused too.
 //!
-//! [runs]: crate::peer::runs
+//! [runs]: crate::peer::incarnations
 //! [rules]: crate::versions
 
 use std::collections::BTreeSet;
@@ -26,16 +26,16 @@ use tollkeeper_platform::logging;
 use tollkeeper_platform::tls::explain;
 
 use crate::formats::versions::{
-    INTRODUCTION_PROTOCOL, PROTOCOL_MAX, PROTOCOL_MIN, rules_of_protocol,
+    INTRODUCTION_PROTOCOL, PROTOCOL_MAX, PROTOCOL_MIN, apply_version_for_protocol,
 };
 use crate::formats::wire::{
-    self, FrameKind, HandshakeRefusal, Hello, Introduction, Purpose, Reason, UsedBy, Welcome,
+    self, FrameKind, HandshakeRefusal, Hello, Introduction, Purpose, RefusalReason, UsedBy, Welcome,
 };
-use crate::types::{NodeId, RemovedNodes, seat_of};
+use crate::types::{NodeId, RemovedNodes, stable_node_id};
 
 use super::connection::{PeerConnection, closed_by_peer};
-use super::net::within;
-use super::runs::Unfit;
+use super::incarnations::FaultyEnd;
+use super::net::with_timeout;
 use super::{Environment, Identity, Peer, lock};
 
 /// The cluster id of a node that belongs to no cluster yet. Such a node connects to nobody.
@@ -56,12 +56,12 @@ pub struct LocalNode {
     /// The nodes whose connections this node refuses.
     pub(crate) removed: Arc<RemovedNodes>,
     /// A leader that has refused this node because it was removed.
-    pub(crate) removal_told_by: watch::Sender<Option<NodeId>>,
+    pub(crate) removal_confirmed_by: watch::Sender<Option<NodeId>>,
     /// Whether this node leads, with a majority. Only then does it confirm a removal.
-    pub(crate) leads: AtomicBool,
-    /// Whether a [seat](seat_of) may be used again. If not, the certificate of a removed node is
+    pub(crate) is_leader: AtomicBool,
+    /// Whether a [seat](stable_node_id) may be used again. If not, the certificate of a removed node is
     /// valid only for numbers among the `members`.
-    pub(crate) reuses_seats: AtomicBool,
+    pub(crate) reuses_stable_node_ids: AtomicBool,
     pub(crate) members: Mutex<BTreeSet<NodeId>>,
     /// Whether this node has no data yet. Then it answers every cluster of its name, for every
     /// number on its seat.
@@ -89,9 +89,9 @@ impl LocalNode {
             incarnation: 0,
             cluster: RwLock::new(cluster),
             removed: Arc::default(),
-            removal_told_by: watch::Sender::default(),
-            leads: AtomicBool::new(false),
-            reuses_seats: AtomicBool::new(false),
+            removal_confirmed_by: watch::Sender::default(),
+            is_leader: AtomicBool::new(false),
+            reuses_stable_node_ids: AtomicBool::new(false),
             members: Mutex::default(),
             is_waiting: false,
         })
@@ -114,30 +114,30 @@ pub(super) async fn dial(
     peer: &Peer,
     purpose: Purpose,
 ) -> io::Result<PeerConnection> {
-    let connection = dial_or_ask(environment, peer, purpose).await?;
+    let connection = dial_or_dial_back(environment, peer, purpose).await?;
     peer.version.store(connection.version, Relaxed);
     Ok(connection)
 }
 
 /// Opens a connection to `peer`, or has the peer open it if this node cannot.
-async fn dial_or_ask(
+async fn dial_or_dial_back(
     environment: &Environment,
     peer: &Peer,
     purpose: Purpose,
 ) -> io::Result<PeerConnection> {
-    let callbacks = &environment.callbacks;
-    let time = environment.timing.greeting();
+    let dial_backs = &environment.dial_backs;
+    let time = environment.timing.handshake_timeout();
 
     // If the peer has a link to this node, it is up. So a failure means that only connections from
     // this node to the peer are blocked.
-    let Some(link) = callbacks.link_of(peer.node) else {
+    let Some(link) = dial_backs.link_of(peer.node) else {
         return connect(environment, peer, purpose, UsedBy::Dialer).await;
     };
 
     // Connecting and asking the peer to connect are tried one after the other. If both connections
     // opened, the second one would replace the first one at the peer.
     if peer.is_blocked.load(Relaxed)
-        && let Ok(connection) = callbacks.ask(&link, peer.node, purpose, time).await
+        && let Ok(connection) = dial_backs.request_connection(&link, peer.node, purpose, time).await
     {
         return Ok(connection);
     }
@@ -146,7 +146,7 @@ async fn dial_or_ask(
     let called = match dialed {
         Ok(_) => None,
         // If asking fails too, the caller gets the error in `dialed`.
-        Err(_) => callbacks.ask(&link, peer.node, purpose, time).await.ok(),
+        Err(_) => dial_backs.request_connection(&link, peer.node, purpose, time).await.ok(),
     };
 
     let was_blocked = peer.is_blocked.swap(called.is_some(), Relaxed);
@@ -180,7 +180,7 @@ pub(super) async fn connect(
             "this node belongs to no cluster yet, so it cannot connect to peers",
         ));
     }
-    if seat_of(node) == seat_of(local.node) {
+    if stable_node_id(node) == stable_node_id(local.node) {
         return Err(io::Error::other(
             "that number is on this node's own seat, and has its address",
         ));
@@ -196,28 +196,29 @@ pub(super) async fn connect(
         purpose,
         used_by,
     };
-    let greeting = greet(environment, &address, &hello);
-    let dialed = within(environment.timing.greeting(), greeting).await.map_err(explain);
+    let greeting = client_handshake(environment, &address, &hello);
+    let dialed =
+        with_timeout(environment.timing.handshake_timeout(), greeting).await.map_err(explain);
 
-    let trouble = dialed.as_ref().err().filter(|error| {
+    let failure = dialed.as_ref().err().filter(|error| {
         let is_refused = error.get_ref().is_some_and(|cause| cause.is::<HandshakeRefusal>());
         is_refused || error.kind() == io::ErrorKind::InvalidData
     });
-    peer.note_trouble(trouble.map(ToString::to_string));
+    peer.record_error(failure.map(ToString::to_string));
     let count = if dialed.is_ok() { &counts.dialed } else { &counts.dial_failures };
     count.fetch_add(1, Relaxed);
     dialed
 }
 
 /// Connects to `address`, and does the dialer's part of the handshake. The caller sets a timeout.
-async fn greet(
+async fn client_handshake(
     environment: &Environment,
     address: &str,
     hello: &Hello,
 ) -> io::Result<PeerConnection> {
     let Environment { net, local, counts, .. } = environment;
     let node = hello.to;
-    let about = environment.runs.about(node);
+    let about = environment.incarnations.introduction_for(node);
     let stream = net.connect(node, address).await?;
     let expected = &[FrameKind::Welcome, FrameKind::Refusal];
     let mut connection = PeerConnection::new(stream, expected, Arc::clone(counts));
@@ -227,7 +228,7 @@ async fn greet(
     if answer.kind == FrameKind::Refusal {
         let refusal = wire::read_refusal(&answer.body)?;
         if refusal.is_confirmed_removal() {
-            local.removal_told_by.send_replace(Some(node));
+            local.removal_confirmed_by.send_replace(Some(node));
         }
         return Err(io::Error::new(io::ErrorKind::ConnectionRefused, refusal));
     }
@@ -238,9 +239,9 @@ async fn greet(
     check_release(environment, node, connection.version).map_err(io::Error::other)?;
 
     if connection.version >= INTRODUCTION_PROTOCOL {
-        let theirs = hear_introduction(&mut connection).await?;
-        let ours = introduce(&mut connection, environment, about).await?;
-        meet(environment, node, &ours, &theirs, None)?;
+        let peer_intro = read_introduction(&mut connection).await?;
+        let local_intro = send_introduction(&mut connection, environment, about).await?;
+        verify_introductions(environment, node, &local_intro, &peer_intro, None)?;
     }
     Ok(connection)
 }
@@ -252,9 +253,9 @@ fn check_welcome(welcome: &Welcome, hello: &Hello, address: &str) -> io::Result<
     let text = if welcome.from != node || welcome.cluster != hello.cluster {
         format!(
             "expected node {node} of cluster {} at {address}, but found node {} of cluster {}",
-            id_text(hello.cluster),
+            format_cluster_id(hello.cluster),
             welcome.from,
-            id_text(welcome.cluster)
+            format_cluster_id(welcome.cluster)
         )
     } else if !(hello.version_min..=hello.version_max).contains(&version) {
         format!("node {node} chose protocol version {version}, which this node did not offer")
@@ -265,7 +266,7 @@ fn check_welcome(welcome: &Welcome, hello: &Hello, address: &str) -> io::Result<
 }
 
 /// Sends this node's introduction, and returns it. `about` has the part about the other end.
-async fn introduce(
+async fn send_introduction(
     connection: &mut PeerConnection,
     environment: &Environment,
     about: Introduction,
@@ -273,37 +274,37 @@ async fn introduce(
     debug_assert!(connection.version >= INTRODUCTION_PROTOCOL, "the peer expects an introduction");
 
     let incarnation = environment.local.incarnation;
-    let has = environment.handler.last_index();
-    let ours = Introduction { incarnation, has, ..about };
-    connection.put(|out| wire::put_introduction(&ours, out))?;
+    let last_index = environment.handler.last_index();
+    let local_intro = Introduction { incarnation, last_index, ..about };
+    connection.put(|out| wire::put_introduction(&local_intro, out))?;
     connection.flush().await?;
-    Ok(ours)
+    Ok(local_intro)
 }
 
-async fn hear_introduction(connection: &mut PeerConnection) -> io::Result<Introduction> {
-    connection.expect(&[FrameKind::Introduction]);
-    let theirs = wire::read_introduction(&connection.expect_frame().await?.body)?;
-    connection.incarnation = Some(theirs.incarnation);
-    Ok(theirs)
+async fn read_introduction(connection: &mut PeerConnection) -> io::Result<Introduction> {
+    connection.set_expected(&[FrameKind::Introduction]);
+    let peer_intro = wire::read_introduction(&connection.expect_frame().await?.body)?;
+    connection.incarnation = Some(peer_intro.incarnation);
+    Ok(peer_intro)
 }
 
-/// Fails if either end has lost data or is a clone, see [`Runs::meet`](super::runs::Runs::meet).
-fn meet(
+/// Fails if either end has lost data or is a clone, see [`IncarnationTracker::verify_introductions`](super::incarnations::IncarnationTracker::verify_introductions).
+fn verify_introductions(
     environment: &Environment,
     node: NodeId,
-    ours: &Introduction,
-    theirs: &Introduction,
+    local_intro: &Introduction,
+    peer_intro: &Introduction,
     caller: Option<&str>,
 ) -> io::Result<()> {
-    let met = environment.runs.meet(node, ours, theirs, caller);
-    if let Err(Unfit::Own(flaw)) = &met {
-        environment.handler.on_flaw(node, flaw.clone());
+    let met = environment.incarnations.verify_introductions(node, local_intro, peer_intro, caller);
+    if let Err(FaultyEnd::Local(fault)) = &met {
+        environment.handler.on_fault(node, fault.clone());
     }
     met.map_err(io::Error::other)
 }
 
 /// The text of a refusal for a node that may be a stranger.
-const DETAIL_FOR_STRANGERS: &str = "the log of the node that refused says why";
+const UNAUTHENTICATED_DETAIL: &str = "the log of the node that refused says why";
 
 /// Does the handshake on a connection that a peer opened from `address`. Afterwards, the caller
 /// must say which frames it expects.
@@ -314,7 +315,7 @@ pub(super) async fn accept(
     environment: &Environment,
 ) -> io::Result<Hello> {
     let local = &environment.local;
-    let frame = connection.frame().await?.ok_or_else(closed_by_peer)?;
+    let frame = connection.read_frame().await?.ok_or_else(closed_by_peer)?;
     let hello = wire::read_hello(&frame.body)?;
     if !is_node(hello.from) {
         // A caller without the certificate gets no answer, not even a refusal.
@@ -325,7 +326,8 @@ pub(super) async fn accept(
     let checked = check_hello(&hello, local);
     let is_of_cluster = checked.is_ok();
     let checked = checked.and_then(|version| check_release(environment, hello.from, version));
-    if hello.used_by == UsedBy::Acceptor && !environment.callbacks.awaits(hello.from, hello.purpose)
+    if hello.used_by == UsedBy::Acceptor
+        && !environment.dial_backs.is_awaited(hello.from, hello.purpose)
     {
         return Err(io::Error::other("this node no longer needs the connection"));
     }
@@ -337,10 +339,16 @@ pub(super) async fn accept(
             connection.version = version;
             connection.cluster = hello.cluster;
             if version >= INTRODUCTION_PROTOCOL {
-                let about = environment.runs.about(hello.from);
-                let ours = introduce(connection, environment, about).await?;
-                let theirs = hear_introduction(connection).await?;
-                meet(environment, hello.from, &ours, &theirs, Some(address))?;
+                let about = environment.incarnations.introduction_for(hello.from);
+                let local_intro = send_introduction(connection, environment, about).await?;
+                let peer_intro = read_introduction(connection).await?;
+                verify_introductions(
+                    environment,
+                    hello.from,
+                    &local_intro,
+                    &peer_intro,
+                    Some(address),
+                )?;
             }
             connection.flush().await.map(|()| hello)
         }
@@ -348,12 +356,12 @@ pub(super) async fn accept(
             // Details go only to nodes that have given the cluster's name and id. `check_hello`
             // answers `Removed` only after it has compared both.
             let detail = match refusal.reason {
-                Reason::Removed => refusal.detail.clone(),
-                Reason::Version if is_of_cluster => refusal.detail.clone(),
-                _ => DETAIL_FOR_STRANGERS.to_owned(),
+                RefusalReason::Removed => refusal.detail.clone(),
+                RefusalReason::Version if is_of_cluster => refusal.detail.clone(),
+                _ => UNAUTHENTICATED_DETAIL.to_owned(),
             };
-            let told = HandshakeRefusal { reason: refusal.reason.told(), detail };
-            connection.put(|out| wire::put_refusal(&told, out))?;
+            let public_refusal = HandshakeRefusal { reason: refusal.reason.redacted(), detail };
+            connection.put(|out| wire::put_refusal(&public_refusal, out))?;
             connection.flush().await?;
             Err(io::Error::new(io::ErrorKind::PermissionDenied, refusal))
         }
@@ -363,46 +371,47 @@ pub(super) async fn accept(
 /// Returns the protocol version to speak, or why to refuse.
 pub(super) fn check_hello(hello: &Hello, local: &LocalNode) -> Result<u16, HandshakeRefusal> {
     let refuse = |reason, detail| Err(HandshakeRefusal { reason, detail });
-    let Hello { version_min, version_max, cluster, name: ref theirs, from, to, .. } = *hello;
+    let Hello { version_min, version_max, cluster, name: ref peer_name, from, to, .. } = *hello;
     let local_cluster = local.cluster();
 
-    if *theirs != local.name {
+    if *peer_name != local.name {
         let detail = format!(
-            "node {from} belongs to the cluster named {theirs:?}, but node {} to {:?}",
+            "node {from} belongs to the cluster named {peer_name:?}, but node {} to {:?}",
             local.node, local.name
         );
-        return refuse(Reason::Name, detail);
+        return refuse(RefusalReason::Name, detail);
     }
 
     // A connection that this node will use itself must lead to its own cluster.
     let takes_any_cluster = local.is_waiting && hello.used_by == UsedBy::Dialer;
     let is_foreign = cluster != local_cluster && !takes_any_cluster;
     if cluster == NO_CLUSTER || is_foreign {
-        return Err(other_cluster(hello, local_cluster));
+        return Err(wrong_cluster_refusal(hello, local_cluster));
     }
 
-    let wanted = if local.is_waiting { seat_of(to) } else { to };
-    if local.node != wanted {
+    let expected_id = if local.is_waiting { stable_node_id(to) } else { to };
+    if local.node != expected_id {
         let detail = format!("node {from} wants node {to}, but has reached node {}", local.node);
-        return refuse(Reason::WrongNode, detail);
+        return refuse(RefusalReason::WrongNode, detail);
     }
     if from == local.node {
         let detail = format!("two nodes have the id of node {from}, or it connects to itself");
-        return refuse(Reason::Itself, detail);
+        return refuse(RefusalReason::Itself, detail);
     }
 
     if local.removed.borrow().contains(&from) {
-        return Err(removed(from, local));
+        return Err(removed_refusal(from, local));
     }
-    let may_use_seat = || local.reuses_seats.load(Relaxed) || lock(&local.members).contains(&from);
-    if local.removed.borrow().contains(&seat_of(from)) && !may_use_seat() {
+    let may_reuse_stable_node_id =
+        || local.reuses_stable_node_ids.load(Relaxed) || lock(&local.members).contains(&from);
+    if local.removed.borrow().contains(&stable_node_id(from)) && !may_reuse_stable_node_id() {
         // This node may just be behind. So the reason is not `Removed`, at which the peer may
         // delete its data.
         let detail = format!(
             "node {from} is on the seat of a removed node, and node {} runs without --self-replace",
             local.node
         );
-        return refuse(Reason::WrongNode, detail);
+        return refuse(RefusalReason::WrongNode, detail);
     }
 
     // Versions are compared last, so that no stranger is told this reason.
@@ -413,21 +422,21 @@ pub(super) fn check_hello(hello: &Hello, local: &LocalNode) -> Result<u16, Hands
               speaks {PROTOCOL_MIN} to {local_max}",
             local.node
         );
-        return refuse(Reason::Version, detail);
+        return refuse(RefusalReason::Version, detail);
     }
     Ok(version_max.min(local_max))
 }
 
-fn removed(node: NodeId, local: &LocalNode) -> HandshakeRefusal {
-    let remedy = if local.reuses_seats.load(Relaxed) {
+fn removed_refusal(node: NodeId, local: &LocalNode) -> HandshakeRefusal {
+    let remedy = if local.reuses_stable_node_ids.load(Relaxed) {
         "with --self-replace it deletes its data once it reaches the leader. If it knows no node \
          that leads, empty its --data"
     } else {
         "start it with an empty --data and a --node-id that was never used"
     };
     let detail = format!("node {node} was removed from the cluster; {remedy}");
-    let refusal = HandshakeRefusal { reason: Reason::Removed, detail };
-    if local.leads.load(Relaxed) { refusal.confirmed() } else { refusal }
+    let refusal = HandshakeRefusal { reason: RefusalReason::Removed, detail };
+    if local.is_leader.load(Relaxed) { refusal.confirmed() } else { refusal }
 }
 
 /// Returns the protocol version of a peer, unless that peer could not apply the log.
@@ -436,8 +445,8 @@ fn check_release(
     node: NodeId,
     version: u16,
 ) -> Result<u16, HandshakeRefusal> {
-    let known = rules_of_protocol(version);
-    let needed = environment.handler.begun_rules();
+    let known = apply_version_for_protocol(version);
+    let needed = environment.handler.active_version();
     if known >= needed {
         return Ok(version);
     }
@@ -447,19 +456,19 @@ fn check_release(
          rules {needed}, and that node knows only rules {known}. Start it with the version of the \
          others"
     );
-    Err(HandshakeRefusal { reason: Reason::Version, detail })
+    Err(HandshakeRefusal { reason: RefusalReason::Version, detail })
 }
 
-fn other_cluster(hello: &Hello, local_cluster: [u8; 16]) -> HandshakeRefusal {
-    let found = id_text(hello.cluster);
-    let expected = id_text(local_cluster);
+fn wrong_cluster_refusal(hello: &Hello, local_cluster: [u8; 16]) -> HandshakeRefusal {
+    let found = format_cluster_id(hello.cluster);
+    let expected = format_cluster_id(local_cluster);
     let detail = format!(
         "node {} belongs to the cluster with id {found}, but this node to {expected}",
         hello.from
     );
-    HandshakeRefusal { reason: Reason::Cluster, detail }
+    HandshakeRefusal { reason: RefusalReason::Cluster, detail }
 }
 
-fn id_text(cluster: [u8; 16]) -> String {
+fn format_cluster_id(cluster: [u8; 16]) -> String {
     if cluster == NO_CLUSTER { "none".to_owned() } else { tollkeeper_disk::format_id(cluster) }
 }

@@ -120,29 +120,29 @@ impl LinkQueue {
 pub(super) struct LinkConnection {
     handler: Arc<dyn PeerHandler>,
     peer: NodeId,
-    way: LinkDirection,
+    direction: LinkDirection,
     /// The number by which the handler tells this connection from earlier ones.
     pub(super) connection: u64,
 }
 
 impl LinkConnection {
-    pub(super) fn new(environment: &Environment, peer: NodeId, way: LinkDirection) -> Self {
-        let connection = environment.connections.fetch_add(1, Relaxed);
+    pub(super) fn new(environment: &Environment, peer: NodeId, direction: LinkDirection) -> Self {
+        let connection = environment.next_connection.fetch_add(1, Relaxed);
         let handler = Arc::clone(&environment.handler);
-        Self { handler, peer, way, connection }
+        Self { handler, peer, direction, connection }
     }
 
-    pub(super) fn announce(&self) {
-        logging::debug!(peer = self.peer, way = ?self.way, connection = self.connection, "link up");
-        self.handler.on_link_up(self.peer, self.way, self.connection);
+    pub(super) fn notify_up(&self) {
+        logging::debug!(peer = self.peer, way = ?self.direction, connection = self.connection, "link up");
+        self.handler.on_link_up(self.peer, self.direction, self.connection);
     }
 }
 
 impl Drop for LinkConnection {
     fn drop(&mut self) {
         let connection = self.connection;
-        logging::debug!(peer = self.peer, way = ?self.way, connection, "link down");
-        self.handler.on_link_down(self.peer, self.way, self.connection);
+        logging::debug!(peer = self.peer, way = ?self.direction, connection, "link down");
+        self.handler.on_link_down(self.peer, self.direction, self.connection);
     }
 }
 
@@ -152,14 +152,14 @@ pub(super) async fn run(environment: Arc<Environment>, peer: Arc<Peer>) {
     loop {
         match dial(&environment, &peer, Purpose::Link).await {
             Ok(mut connection) => {
-                connection.expect(&[FrameKind::Ping, FrameKind::Callback]);
+                connection.set_expected(&[FrameKind::Ping, FrameKind::Callback]);
                 let link = LinkConnection::new(&environment, peer.node, LinkDirection::Out);
                 let down = DownOnDrop { environment: &environment, peer: &peer };
-                environment.runs.note_link(peer.node, connection.incarnation);
+                environment.incarnations.record_link(peer.node, connection.incarnation);
                 peer.link.reset(Some(link.connection));
-                link.announce();
+                link.notify_up();
 
-                let carried = carry(&environment, &peer, &mut connection, &mut backoff);
+                let carried = drive_connection(&environment, &peer, &mut connection, &mut backoff);
                 if let Err(error) = carried.await {
                     logging::debug!(peer = peer.node, %error, "link closed");
                 }
@@ -183,13 +183,13 @@ impl Drop for DownOnDrop<'_> {
     fn drop(&mut self) {
         let Self { environment, peer } = self;
         peer.link.reset(None);
-        environment.runs.note_link(peer.node, None);
+        environment.incarnations.record_link(peer.node, None);
     }
 }
 
 /// Sends frames until the connection breaks. Resets the backoff once the connection has lasted
 /// until a tick of `KeepAlive`.
-async fn carry(
+async fn drive_connection(
     environment: &Environment,
     peer: &Arc<Peer>,
     connection: &mut PeerConnection,
@@ -201,14 +201,14 @@ async fn carry(
         select! {
             event = connection.next_event(has_more) => match event? {
                 Event::Frame(frame) if frame.kind == FrameKind::Callback => {
-                    let purpose = wire::read_callback(&frame.body)?;
-                    environment.callbacks.note_request(peer, purpose);
+                    let purpose = wire::read_dial_back(&frame.body)?;
+                    environment.dial_backs.enqueue_request(peer, purpose);
                 }
                 // The buffer can take more frames, or a ping came.
                 Event::Flushed | Event::Frame(_) => {}
             },
             () = peer.link.wake.notified(), if !has_more => {}
-            () = keep_alive.due() => {
+            () = keep_alive.wait_tick() => {
                 keep_alive.ping(connection)?;
                 backoff.reset();
             }
@@ -225,9 +225,9 @@ pub trait Links: Send + Sync + 'static {
     fn is_up(&self, to: NodeId) -> bool;
 
     /// Whether a node is this one, or its link is up.
-    fn is_present(&self, node: NodeId) -> bool;
+    fn is_reachable(&self, node: NodeId) -> bool;
 
     /// The highest rules for log entries that a node knew when it was last connected, if it ever
     /// was.
-    fn last_rules(&self, node: NodeId) -> Option<u8>;
+    fn last_apply_version(&self, node: NodeId) -> Option<u8>;
 }

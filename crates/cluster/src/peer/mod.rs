@@ -21,20 +21,20 @@
 
 mod addresses;
 mod append_stream;
-mod callbacks;
-mod claims;
 mod connection;
 mod control;
 mod counts;
+mod dial_back;
 mod dialer;
 mod handshake;
+mod incarnations;
 mod link;
 mod net;
 mod outbox;
 mod raft_network;
-mod runs;
 mod server;
 mod snapshots;
+mod validation;
 
 #[cfg(test)]
 mod tests;
@@ -51,24 +51,26 @@ use tokio::task::AbortHandle;
 use tollkeeper_platform::logging;
 
 use crate::formats::entry::Malformed;
-use crate::formats::versions::{FIRST_RULES, rules_of_protocol};
-use crate::formats::wire::{ASK_BYTES_MAX, read_numbered};
+use crate::formats::versions::{FIRST_APPLY_VERSION, apply_version_for_protocol};
+use crate::formats::wire::{REQUEST_BYTES_MAX, read_numbered};
 use crate::timing::Timing;
 use crate::timing::tick::Tick;
-use crate::types::{Flaw, Member, NodeId};
+use crate::types::{Member, MemberFault, NodeId};
 
 pub use addresses::AddressBook;
 pub use counts::TransportCounts;
 pub use handshake::{LocalNode, NO_CLUSTER};
 pub use link::{LINK_QUEUE_BYTES_MAX, LINK_QUEUE_FRAMES_MAX, LinkDirection, LinkError, Links};
-pub use net::{BoxFuture, Handshake, Identity, Listen, Net, Stream, Tcp, Wire, unproven};
+pub use net::{
+    AsyncStream, BoxFuture, Handshake, Identity, Listen, Net, Stream, Tcp, unauthenticated,
+};
 pub use raft_network::{NetworkFactory, PeerNetwork};
 pub use snapshots::{IncomingSnapshot, OutgoingSnapshot, SnapshotStore};
 
-use callbacks::Callbacks;
 use control::{CallSender, PeerCall};
+use dial_back::DialBacks;
+use incarnations::{HAS_NO_LOG, IncarnationTracker};
 use link::LinkQueue;
-use runs::{HAS_NO_LOG, Runs};
 
 /// The most peers that a node knows.
 pub const PEERS_MAX: usize = 32;
@@ -102,16 +104,16 @@ pub trait PeerHandler: Send + Sync + 'static {
     /// A link has a new connection. For an outgoing link, pass `connection` to [`Peers::send`] from
     /// now on. Frames that were sent over earlier connections may be lost. The numbers of
     /// connections rise.
-    fn on_link_up(&self, peer: NodeId, way: LinkDirection, connection: u64);
+    fn on_link_up(&self, peer: NodeId, direction: LinkDirection, connection: u64);
 
     /// This connection of a link is closed. No more frames arrive or leave over it.
-    fn on_link_down(&self, peer: NodeId, way: LinkDirection, connection: u64);
+    fn on_link_down(&self, peer: NodeId, direction: LinkDirection, connection: u64);
 
-    /// Answers a request that a peer has sent with [`Peers::ask`]. The reply has at most 16 KiB.
-    fn answer_peer_request(&self, from: Caller, request: Bytes) -> Bytes;
+    /// Answers a request that a peer has sent with [`Peers::request`]. The reply has at most 16 KiB.
+    fn handle_request(&self, from: Caller, request: Bytes) -> Bytes;
 
     /// Begins to answer a request that takes a while. Returns `None` for any other request.
-    fn answer_later(&self, _request: &[u8]) -> Option<BoxFuture<'static, Bytes>> {
+    fn handle_request_async(&self, _request: &[u8]) -> Option<BoxFuture<'static, Bytes>> {
         None
     }
 
@@ -125,8 +127,8 @@ pub trait PeerHandler: Send + Sync + 'static {
 
     /// The version of the [rules](crate::versions) by which all new log entries are applied. A peer
     /// whose release is too old to know these rules is refused.
-    fn begun_rules(&self) -> u8 {
-        FIRST_RULES
+    fn active_version(&self) -> u8 {
+        FIRST_APPLY_VERSION
     }
 
     /// Whether the log can take entries with requests, after `bytes` more.
@@ -135,7 +137,7 @@ pub trait PeerHandler: Send + Sync + 'static {
     }
 
     /// Whether this node's disk has lately stalled more than once.
-    fn keeps_stalling(&self) -> bool {
+    fn is_disk_stalling(&self) -> bool {
         false
     }
 
@@ -144,8 +146,8 @@ pub trait PeerHandler: Send + Sync + 'static {
         HAS_NO_LOG
     }
 
-    /// The peer `by` has found a [`Flaw`] of this node, which must not go on.
-    fn on_flaw(&self, _by: NodeId, _flaw: Flaw) {}
+    /// The peer `by` has found a [`MemberFault`] of this node, which must not go on.
+    fn on_fault(&self, _by: NodeId, _flaw: MemberFault) {}
 
     /// Raft accepted a heartbeat of the leader, which has committed its log up to this index.
     fn on_heartbeat(&self, _committed: u64) {}
@@ -168,10 +170,10 @@ struct Environment {
     snapshots: Arc<dyn SnapshotStore>,
     handler: Arc<dyn PeerHandler>,
     counts: Arc<TransportCounts>,
-    callbacks: Callbacks,
-    runs: Runs,
+    dial_backs: DialBacks,
+    incarnations: IncarnationTracker,
     /// The number of the next connection.
-    connections: AtomicU64,
+    next_connection: AtomicU64,
     tick: Tick,
     timing: Timing,
 }
@@ -183,7 +185,7 @@ struct Peer {
     /// The protocol version of the newest connection that this node opened, or [`NO_VERSION`].
     version: AtomicU16,
     /// Why the last connection failed, if an operator must act.
-    trouble: Mutex<Option<String>>,
+    last_error: Mutex<Option<String>>,
     /// Whether the peer is there, but this node could not connect to it the last time.
     is_blocked: AtomicBool,
     control: CallSender,
@@ -197,14 +199,14 @@ impl Peer {
 
     /// Logs why a connection failed if an operator must act. Each reason is logged once, until a
     /// connection succeeds.
-    fn note_trouble(&self, latest: Option<String>) {
-        let mut trouble = lock(&self.trouble);
+    fn record_error(&self, latest: Option<String>) {
+        let mut last_error = lock(&self.last_error);
         if let Some(reason) = &latest
-            && *trouble != latest
+            && *last_error != latest
         {
             logging::warn!(peer = self.node, address = self.address(), "cannot connect: {reason}");
         }
-        *trouble = latest;
+        *last_error = latest;
     }
 }
 
@@ -237,9 +239,9 @@ impl Peers {
             snapshots,
             handler,
             counts: Arc::default(),
-            callbacks: Callbacks::new(),
-            runs: Runs::default(),
-            connections: AtomicU64::new(FIRST_CONNECTION),
+            dial_backs: DialBacks::new(),
+            incarnations: IncarnationTracker::default(),
+            next_connection: AtomicU64::new(FIRST_CONNECTION),
             tick: Tick::start(),
             timing,
         };
@@ -277,7 +279,7 @@ impl Peers {
         if node == self.local().node {
             return Ok(());
         }
-        self.peer(node, member).map(drop)
+        self.get_or_add(node, member).map(drop)
     }
 
     /// Forgets the peers that are not members any more, and closes the connections to them.
@@ -289,38 +291,38 @@ impl Peers {
         if !all_are_members {
             let mut known = self.0.known.write().unwrap_or_else(PoisonError::into_inner);
             for (node, _peer) in known.extract_if(.., |node, _| !is_member(*node)) {
-                self.0.environment.runs.forget(node);
+                self.0.environment.incarnations.forget(node);
             }
         }
     }
 
-    /// Notes the [incarnation](runs) of a peer, and the index of a committed entry that it has on
+    /// Notes the [incarnation](incarnations) of a peer, and the index of a committed entry that it has on
     /// disk.
-    pub(super) fn note_status(&self, node: NodeId, incarnation: u64, durable_index: u64) {
-        self.0.environment.runs.note_status(node, incarnation, durable_index);
+    pub(super) fn record_status(&self, node: NodeId, incarnation: u64, durable_index: u64) {
+        self.0.environment.incarnations.record_status(node, incarnation, durable_index);
     }
 
     /// Notes that a member has answered like a node that waits to join, and so may have lost its
     /// data.
-    pub(super) fn note_empty(&self, node: NodeId) {
-        self.0.environment.runs.note_empty(node);
+    pub(super) fn record_empty(&self, node: NodeId) {
+        self.0.environment.incarnations.record_empty(node);
     }
 
     /// The peers that have lost their data, or have a clone.
-    pub fn flaws(&self) -> Vec<(NodeId, Flaw)> {
-        self.0.environment.runs.flaws()
+    pub fn faults(&self) -> Vec<(NodeId, MemberFault)> {
+        self.0.environment.incarnations.faults()
     }
 
     /// The newest [rules](crate::versions) that a node knew when this node last connected to it.
     /// Returns `None` if this node has not connected to it since it started.
-    pub fn rules_of(&self, node: NodeId) -> Option<u8> {
+    pub fn apply_version_of(&self, node: NodeId) -> Option<u8> {
         if node == self.local().node {
-            return Some(rules_of_protocol(self.local().version_max));
+            return Some(apply_version_for_protocol(self.local().version_max));
         }
 
         let known = self.0.known.read().unwrap_or_else(PoisonError::into_inner);
         let version = known.get(&node).map(|known| known.peer.version.load(Ordering::Relaxed));
-        version.filter(|version| *version != NO_VERSION).map(rules_of_protocol)
+        version.filter(|version| *version != NO_VERSION).map(apply_version_for_protocol)
     }
 
     /// Queues a frame of at most 1 MiB for the link to `node`, over the connection that
@@ -334,28 +336,29 @@ impl Peers {
         known.get(&node).ok_or(LinkError::Down)?.peer.link.send(connection, frame)
     }
 
-    /// Sends `node` a request of at most 16 KiB, and waits at most [`Timing::ask`] for the reply.
+    /// Sends `node` a request of at most 16 KiB, and waits at most [`Timing::request_timeout`] for the reply.
     ///
     /// # Errors
     /// The node is unknown, cannot be reached, or does not reply in time.
-    pub async fn ask(&self, node: NodeId, request: Bytes) -> io::Result<Bytes> {
-        self.ask_within(node, request, None).await
+    pub async fn request(&self, node: NodeId, request: Bytes) -> io::Result<Bytes> {
+        self.request_with_timeout(node, request, None).await
     }
 
-    /// Like [`Peers::ask`], but `within` replaces the usual timeout.
+    /// Like [`Peers::request`], but `within` replaces the usual timeout.
     ///
     /// # Errors
-    /// As [`Peers::ask`].
-    pub async fn ask_within(
+    /// As [`Peers::request`].
+    pub async fn request_with_timeout(
         &self,
         node: NodeId,
         request: Bytes,
         within: Option<Duration>,
     ) -> io::Result<Bytes> {
-        if request.len() > ASK_BYTES_MAX {
+        if request.len() > REQUEST_BYTES_MAX {
             let found = request.len();
-            let text =
-                format!("the question must have at most {ASK_BYTES_MAX} bytes, but has {found}");
+            let text = format!(
+                "the question must have at most {REQUEST_BYTES_MAX} bytes, but has {found}"
+            );
             return Err(io::Error::new(io::ErrorKind::InvalidInput, text));
         }
 
@@ -370,14 +373,14 @@ impl Peers {
             ));
         };
 
-        let timeout = within.unwrap_or(self.0.environment.timing.ask());
-        let answer = peer.control.call(PeerCall::Ask(request), timeout).await?;
+        let timeout = within.unwrap_or(self.0.environment.timing.request_timeout());
+        let answer = peer.control.call(PeerCall::Request(request), timeout).await?;
         let (_, reply) = read_numbered(answer.body)?;
         Ok(reply)
     }
 
     /// Returns a peer, and adds it if it is new.
-    fn peer(&self, node: NodeId, member: &Member) -> io::Result<Arc<Peer>> {
+    fn get_or_add(&self, node: NodeId, member: &Member) -> io::Result<Arc<Peer>> {
         let mut known = self.0.known.write().unwrap_or_else(PoisonError::into_inner);
         let count = known.len();
         debug_assert!(count <= PEERS_MAX, "known peers are bounded");
@@ -403,7 +406,7 @@ impl Peers {
                     node,
                     address: RwLock::new(member.peer.clone()),
                     version: AtomicU16::new(NO_VERSION),
-                    trouble: Mutex::default(),
+                    last_error: Mutex::default(),
                     is_blocked: AtomicBool::new(false),
                     control,
                     link: LinkQueue::default(),

@@ -6,7 +6,7 @@
 //! Certificates name [seats], the values of `--node-id`. So a certificate stays valid when its node
 //! gets a new number in Raft.
 //!
-//! [seats]: crate::seat_of
+//! [seats]: crate::stable_node_id
 
 use std::io;
 use std::net::SocketAddr;
@@ -19,7 +19,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::time::sleep;
 use tollkeeper_platform::tls::{Tls, begins_with_tls};
 
-use crate::types::{NodeId, seat_of};
+use crate::types::{NodeId, stable_node_id};
 
 use super::addresses::AddressBook;
 
@@ -27,12 +27,12 @@ use super::addresses::AddressBook;
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
 /// Both directions of a connection.
-pub trait Wire: AsyncRead + AsyncWrite + Send + Unpin {}
+pub trait AsyncStream: AsyncRead + AsyncWrite + Send + Unpin {}
 
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Wire for T {}
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> AsyncStream for T {}
 
 /// An open connection of any [`Net`].
-pub type Stream = Box<dyn Wire>;
+pub type Stream = Box<dyn AsyncStream>;
 
 /// Tells whether the other end of a connection can be a certain node, by its certificate.
 pub type Identity = Box<dyn Fn(NodeId) -> bool + Send + Sync>;
@@ -70,7 +70,7 @@ pub struct Tcp {
     pub tls: Option<Arc<Tls>>,
     /// Whether this node also connects to nodes without TLS, and lets them connect. This is for a
     /// cluster that is moving to TLS.
-    pub allows_plain: bool,
+    pub allows_plaintext: bool,
     /// The addresses behind the names of peers.
     pub addresses: Arc<AddressBook>,
 }
@@ -85,10 +85,12 @@ impl Net for Tcp {
         Box::pin(async move {
             let stream = self.addresses.connect(address, open).await?;
             let Some(tls) = &self.tls else { return Ok(Box::new(stream) as Stream) };
-            match tls.connect_to_node(seat_of(node), stream).await {
+            match tls.connect_to_peer(stable_node_id(node), stream).await {
                 Ok(stream) => Ok(Box::new(stream) as Stream),
                 // A node without TLS takes the handshake for an invalid frame, and hangs up.
-                Err(error) if self.allows_plain && error.kind() != io::ErrorKind::InvalidData => {
+                Err(error)
+                    if self.allows_plaintext && error.kind() != io::ErrorKind::InvalidData =>
+                {
                     Ok(Box::new(self.addresses.connect(address, open).await?) as Stream)
                 }
                 Err(error) => Err(error),
@@ -117,7 +119,7 @@ impl Listen for Listener {
         Box::pin(async move {
             let (stream, from) = self.listener.accept().await?;
             stream.set_nodelay(true)?;
-            Ok((Box::pin(self.net.clone().shake_hands(stream)) as Handshake, from.to_string()))
+            Ok((Box::pin(self.net.clone().handshake(stream)) as Handshake, from.to_string()))
         })
     }
 
@@ -127,33 +129,33 @@ impl Listen for Listener {
 }
 
 impl Tcp {
-    async fn shake_hands(self, stream: TcpStream) -> io::Result<(Stream, Identity)> {
-        let Some(tls) = self.tls else { return Ok(unproven(stream)) };
+    async fn handshake(self, stream: TcpStream) -> io::Result<(Stream, Identity)> {
+        let Some(tls) = self.tls else { return Ok(unauthenticated(stream)) };
         if !begins_with_tls(&stream).await? {
-            if self.allows_plain {
-                return Ok(unproven(stream));
+            if self.allows_plaintext {
+                return Ok(unauthenticated(stream));
             }
             return Err(io::Error::new(io::ErrorKind::InvalidData, "it does not speak TLS"));
         }
 
-        let stream = tls.accept_node(stream).await?;
-        let certificate = stream.certificate().cloned();
+        let stream = tls.accept_peer(stream).await?;
+        let certificate = stream.peer_certificate().cloned();
         let is_node = move |node| {
-            certificate
-                .as_ref()
-                .is_some_and(|certificate| tls.is_of_node(certificate, seat_of(node)))
+            certificate.as_ref().is_some_and(|certificate| {
+                tls.is_node_certificate(certificate, stable_node_id(node))
+            })
         };
         Ok((Box::new(stream), Box::new(is_node)))
     }
 }
 
 /// A connection whose other end may be any node.
-pub fn unproven(stream: impl Wire + 'static) -> (Stream, Identity) {
+pub fn unauthenticated(stream: impl AsyncStream + 'static) -> (Stream, Identity) {
     (Box::new(stream), Box::new(|_| true))
 }
 
 /// Fails with `TimedOut` unless `work` is done within `time`.
-pub(super) async fn within<T>(
+pub(super) async fn with_timeout<T>(
     time: Duration,
     work: impl Future<Output = io::Result<T>>,
 ) -> io::Result<T> {

@@ -30,9 +30,9 @@ use openraft::EntryPayload;
 use openraft::raft::AppendEntriesRequest;
 use tokio::time::{Sleep, sleep};
 
-use crate::formats::entry::has_only_checks_of_others;
-use crate::formats::wire::last_of;
-use crate::timing::tick::{Moment, after};
+use crate::formats::entry::has_only_remote_checks;
+use crate::formats::wire::last_log_id;
+use crate::timing::tick::{TickInstant, after};
 use crate::types::{EncodedEntry, LogId, NodeId, TypeConfig};
 
 /// The longest wait of a request.
@@ -55,19 +55,19 @@ pub(super) struct Outbox<S> {
     /// Ends the wait. `None` until a request has waited.
     timer: Option<Pin<Box<Sleep>>>,
     /// When the wait of `buffered` ends.
-    due_at: Moment,
+    due_at: TickInstant,
     /// The leader's commit index, as the last request has it.
     committed: u64,
     /// The commit index that was sent. `None` before the first request, which must not wait.
     commit_sent: Option<u64>,
     /// The index of the last entry that concerns the follower.
-    last_concerning: u64,
+    last_relevant_index: u64,
     /// An entry before this time follows the last one closely.
-    busy_until: Moment,
+    busy_until: TickInstant,
     /// Whether the last entry followed the one before it closely.
     is_busy: bool,
     /// Whether a majority had the follower's last entry before the follower did.
-    is_spare: bool,
+    is_outside_quorum: bool,
 }
 
 impl<S> Outbox<S> {
@@ -82,25 +82,25 @@ impl<S> Outbox<S> {
             due_at: now,
             committed: 0,
             commit_sent: None,
-            last_concerning: 0,
+            last_relevant_index: 0,
             busy_until: now,
             is_busy: false,
-            is_spare: false,
+            is_outside_quorum: false,
         }
     }
 
     /// Notes that the follower has written the entries up to this one.
-    pub(super) fn note_written(&mut self, last: LogId) {
-        self.is_spare = last.index <= self.committed;
+    pub(super) fn record_written(&mut self, last: LogId) {
+        self.is_outside_quorum = last.index <= self.committed;
     }
 
     /// Notes that the follower is not spare, because the leader's own disk may be late.
-    pub(super) fn note_needed(&mut self) {
-        self.is_spare = false;
+    pub(super) fn mark_needed_for_quorum(&mut self) {
+        self.is_outside_quorum = false;
     }
 
-    fn is_unconcerned(&self) -> bool {
-        self.is_busy && self.commit_sent >= Some(self.last_concerning)
+    fn can_defer(&self) -> bool {
+        self.is_busy && self.commit_sent >= Some(self.last_relevant_index)
     }
 
     /// Adds a request to the one that is buffered. Returns `true` if the merged request may wait,
@@ -115,7 +115,7 @@ impl<S> Outbox<S> {
         self.committed = request.leader_commit.map_or(0, |log_id| log_id.index);
         if self.commit_sent.is_none() {
             // An earlier stream may have sent entries that concern the follower.
-            self.last_concerning = request.prev_log_id.map_or(0, |log_id| log_id.index);
+            self.last_relevant_index = request.prev_log_id.map_or(0, |log_id| log_id.index);
         }
 
         for entry in &request.entries {
@@ -123,8 +123,8 @@ impl<S> Outbox<S> {
                 EntryPayload::Normal(EncodedEntry(bytes)) => Some(bytes),
                 _ => None,
             };
-            if !bytes.is_some_and(|bytes| has_only_checks_of_others(bytes, self.follower)) {
-                self.last_concerning = entry.log_id.index;
+            if !bytes.is_some_and(|bytes| has_only_remote_checks(bytes, self.follower)) {
+                self.last_relevant_index = entry.log_id.index;
             }
             self.buffered_bytes += bytes.map_or(0, |bytes| bytes.len());
         }
@@ -138,7 +138,7 @@ impl<S> Outbox<S> {
         match &mut self.buffered {
             Some(buffered) => {
                 debug_assert_eq!(
-                    last_of(buffered.prev_log_id, &buffered.entries),
+                    last_log_id(buffered.prev_log_id, &buffered.entries),
                     request.prev_log_id
                 );
                 buffered.entries.append(&mut request.entries);
@@ -151,15 +151,15 @@ impl<S> Outbox<S> {
         }
 
         // In the last fifth of the wait, a new entry takes the buffered ones along at once.
-        let entries_may_wait = self.is_spare
-            && self.is_unconcerned()
+        let entries_may_wait = self.is_outside_quorum
+            && self.can_defer()
             && self.buffered_bytes <= BUFFERED_BYTES_MAX
             && now + DELAY / 5 < self.due_at;
         self.commit_sent.is_some() && (!has_entries || entries_may_wait)
     }
 
     /// Ends the wait, and returns the merged request.
-    fn release(&mut self) -> Option<Request> {
+    fn flush(&mut self) -> Option<Request> {
         let request = self.buffered.take()?;
         self.commit_sent = Some(request.leader_commit.map_or(0, |log_id| log_id.index));
         self.buffered_bytes = 0;
@@ -184,7 +184,7 @@ impl<S: Stream<Item = Request> + Unpin> Stream for Outbox<S> {
                 }
                 Poll::Ready(None) => this.input = None,
                 Poll::Pending if this.buffered.is_none() => return Poll::Pending,
-                Poll::Pending if this.is_unconcerned() => {
+                Poll::Pending if this.can_defer() => {
                     let timer = this.timer.get_or_insert_with(|| Box::pin(sleep(DELAY)));
                     timer.as_mut().reset(this.due_at);
                     ready!(timer.as_mut().poll(cx));
@@ -195,7 +195,7 @@ impl<S: Stream<Item = Request> + Unpin> Stream for Outbox<S> {
             }
             break;
         }
-        Poll::Ready(this.release())
+        Poll::Ready(this.flush())
     }
 }
 
@@ -205,11 +205,11 @@ mod tests {
     use futures_util::StreamExt;
     use proptest::prelude::*;
     use tokio::sync::mpsc;
-    use tollkeeper_engine::group::{Command, Group};
+    use tollkeeper_engine::batch::{Command, CommandBatch};
     use tollkeeper_engine::time::Now;
 
     use super::*;
-    use crate::formats::entry::{Action, EntryData, ProposalId, ProposedGroup, encode_group};
+    use crate::formats::entry::{Action, EntryData, ProposalId, ProposedBatch, encode_batch};
     use crate::types::{LeaderId, LogEntry, Vote};
 
     const FOLLOWER: NodeId = 2;
@@ -222,19 +222,26 @@ mod tests {
     fn entry(index: u64, node: NodeId, is_check: bool) -> LogEntry {
         let command = match is_check {
             true => Command::Check { charges: 0, id: None },
-            false => Command::Open { owner: 1 },
+            false => Command::OpenSession { owner: 1 },
         };
         let mut body = BytesMut::new();
-        encode_group(&Group { commands: vec![command], ..Group::default() }, &mut body);
+        encode_batch(
+            &CommandBatch { commands: vec![command], ..CommandBatch::default() },
+            &mut body,
+        );
         let proposal = ProposalId { node, incarnation: 1, sequence: index };
-        let group = ProposedGroup {
+        let batch = ProposedBatch {
             id: proposal,
             policy: 1,
             refused: Vec::new(),
             body: body.freeze(),
             callers: 1,
         };
-        let data = EntryData { now: Now::default(), rules: 1, action: Action::Groups(vec![group]) };
+        let data = EntryData {
+            now: Now::default(),
+            apply_version: 1,
+            action: Action::Batches(vec![batch]),
+        };
         LogEntry { log_id: id(index), payload: EntryPayload::Normal(EncodedEntry(data.encode())) }
     }
 
@@ -250,8 +257,8 @@ mod tests {
             let (input, mut requests) = mpsc::unbounded_channel();
             let requests = futures_util::stream::poll_fn(move |cx| requests.poll_recv(cx));
             let mut outbox = Outbox::new(requests, FOLLOWER);
-            let make = async {
-                let (vote, mut made) = (Vote { leader_id: LEADER, committed: true }, Vec::new());
+            let producer = async {
+                let (vote, mut sent) = (Vote { leader_id: LEADER, committed: true }, Vec::new());
                 for (index, &(pause, node, is_check, _)) in (1..).zip(steps) {
                     let send = |last, entries| {
                         let (prev_log_id, leader_commit) = (Some(id(last)), Some(id(last)));
@@ -261,14 +268,14 @@ mod tests {
                     sleep(Duration::from_millis(pause)).await;
                     let proposed_at = send(index - 1, vec![entry(index, node, is_check)]);
                     sleep(Duration::from_millis(1)).await;
-                    made.push([proposed_at, send(index, Vec::new())]);
+                    sent.push([proposed_at, send(index, Vec::new())]);
                 }
                 sleep(10 * DELAY).await;
                 drop(input);
-                made
+                sent
             };
-            let take = async {
-                let (mut count, mut got, mut told) = (0, Vec::new(), Vec::new());
+            let consumer = async {
+                let (mut count, mut got, mut notified) = (0, Vec::new(), Vec::new());
                 while let Some(request) = outbox.next().await {
                     let now = after(Duration::ZERO);
                     count += 1;
@@ -278,18 +285,18 @@ mod tests {
                         assert_eq!(entry.log_id, id(got.len() as u64));
                     }
                     let committed = request.leader_commit.unwrap().index as usize;
-                    assert!((told.len()..=got.len()).contains(&committed));
-                    told.resize(committed, now);
+                    assert!((notified.len()..=got.len()).contains(&committed));
+                    notified.resize(committed, now);
                     if let Some(last) = request.entries.last().map(|entry| entry.log_id) {
                         let is_first = steps[last.index as usize - 1].3;
-                        outbox.note_written(if is_first { last } else { id(0) });
+                        outbox.record_written(if is_first { last } else { id(0) });
                     }
                 }
-                (count, got, told)
+                (count, got, notified)
             };
-            let (made, (count, got, told)) = tokio::join!(make, take);
-            assert_eq!((got.len(), told.len()), (steps.len(), steps.len()));
-            let waits = |at: usize| [got[at] - made[at][0], told[at] - made[at][1]];
+            let (sent, (count, got, notified)) = tokio::join!(producer, consumer);
+            assert_eq!((got.len(), notified.len()), (steps.len(), steps.len()));
+            let waits = |at: usize| [got[at] - sent[at][0], notified[at] - sent[at][1]];
             (count, (0..steps.len()).map(waits).collect())
         })
     }

@@ -26,11 +26,11 @@ use tollkeeper_platform::logging;
 use crate::formats::wire::{self, Purpose};
 use crate::types::{Member, NodeId, Snapshot, SnapshotFile, TypeConfig, Vote};
 
-use super::append_stream::{AppendStream, Appended};
-use super::claims::check_answer;
+use super::append_stream::{AppendOutcome, AppendStream};
 use super::connection::closed_by_peer;
 use super::control::PeerCall;
 use super::dialer::{DialState, Dialer};
+use super::validation::check_answer;
 use super::{Environment, Peer, Peers, net, snapshots};
 
 /// Makes a network for each peer, for openraft.
@@ -48,7 +48,7 @@ pub struct PeerNetwork {
 
 impl NetworkFactory {
     fn network(&self, node: NodeId, member: &Member, purpose: Purpose) -> PeerNetwork {
-        let peer = match self.0.peer(node, member) {
+        let peer = match self.0.get_or_add(node, member) {
             Ok(peer) => Some(peer),
             Err(error) => {
                 logging::error!(peer = node, %error, "the peer is ignored");
@@ -90,7 +90,7 @@ impl NetStreamAppend<TypeConfig> for PeerNetwork {
         &'s mut self,
         input: S,
         _option: RPCOption,
-    ) -> BoxFuture<'s, Result<BoxStream<'s, Appended>, RPCError<TypeConfig>>>
+    ) -> BoxFuture<'s, Result<BoxStream<'s, AppendOutcome>, RPCError<TypeConfig>>>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
     {
@@ -112,7 +112,7 @@ impl NetVote<TypeConfig> for PeerNetwork {
         request: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.ask_for_vote(request.vote, PeerCall::Vote(request), &option).await
+        self.request_vote(request.vote, PeerCall::Vote(request), &option).await
     }
 
     async fn pre_vote(
@@ -120,7 +120,7 @@ impl NetVote<TypeConfig> for PeerNetwork {
         request: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.ask_for_vote(request.vote, PeerCall::PreVote(request), &option).await
+        self.request_vote(request.vote, PeerCall::PreVote(request), &option).await
     }
 }
 
@@ -131,24 +131,24 @@ impl NetTransferLeader<TypeConfig> for PeerNetwork {
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<TypeConfig>, RPCError<TypeConfig>> {
         let call = PeerCall::Transfer(request);
-        self.ask(call, &option, RPCTypes::TransferLeader, wire::read_transfer_answer).await
+        self.call(call, &option, RPCTypes::TransferLeader, wire::read_transfer_response).await
     }
 }
 
 impl PeerNetwork {
-    async fn ask_for_vote(
+    async fn request_vote(
         &self,
         vote: Vote,
         call: PeerCall,
         option: &RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        let answer = self.ask(call, option, RPCTypes::Vote, wire::read_vote_answer).await?;
+        let answer = self.call(call, option, RPCTypes::Vote, wire::read_vote_response).await?;
         check_answer(&vote, &answer.vote).map_err(|error| NetworkError::new(&error))?;
         Ok(answer)
     }
 
     /// Sends a call over the control connection, which all networks of a peer share.
-    async fn ask<T>(
+    async fn call<T>(
         &self,
         call: PeerCall,
         option: &RPCOption,
@@ -199,7 +199,7 @@ impl NetSnapshot<TypeConfig> for PeerNetwork {
             // A machine that loses power closes no connection, and a receiver may be silent for
             // long. So sending also ends when another process answers for the peer.
             let node = peer.map_or(0, |peer| peer.node);
-            let restarted = environment.runs.replaced(node, connection.incarnation);
+            let restarted = environment.incarnations.wait_replaced(node, connection.incarnation);
             let answer = tokio::select! {
                 biased;
                 answer = snapshots::send(environment, connection, vote, meta, file) => answer?,

@@ -22,15 +22,15 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tollkeeper_platform::logging;
 
-use crate::formats::versions::CALLBACK_PROTOCOL;
+use crate::formats::versions::DIAL_BACK_PROTOCOL;
 use crate::formats::wire::{self, FrameKind, HandshakeRefusal, Purpose, SnapshotBegin, UsedBy};
 use crate::types::{NodeId, SnapshotFile, TypeConfig};
 
-use super::claims::LocalRaftState;
 use super::connection::{KeepAlive, PeerConnection};
 use super::link::{LinkConnection, LinkDirection};
-use super::net::{BoxFuture, Handshake, Listen, within};
+use super::net::{BoxFuture, Handshake, Listen, with_timeout};
 use super::snapshots::{self, RECEIVING_MAX, RECEIVING_WAIT};
+use super::validation::LocalRaftState;
 use super::{Environment, PEERS_MAX, Peer, Peers, handshake};
 
 /// The number of variants of [`Purpose`].
@@ -41,7 +41,7 @@ const CONNECTIONS_MAX: usize = PURPOSES * PEERS_MAX;
 const HANDSHAKES_MAX: usize = 32;
 /// How long to wait after accepting failed, for instance because there are no more file
 /// descriptors.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 
 type Raft<M> = openraft::Raft<TypeConfig, M>;
 
@@ -71,8 +71,8 @@ impl Peers {
             environment: Arc::clone(&self.0.environment),
             raft,
             incoming: Mutex::default(),
-            receiving: Semaphore::new(RECEIVING_MAX),
-            unanswered: Arc::default(),
+            snapshot_permits: Semaphore::new(RECEIVING_MAX),
+            in_flight_token: Arc::default(),
             connections: Semaphore::new(CONNECTIONS_MAX),
         });
 
@@ -83,14 +83,14 @@ impl Peers {
         let mut is_failing = false;
         // Dropping this set ends all its tasks.
         let mut tasks = JoinSet::new();
-        let mut connect_requests = self.0.environment.callbacks.request_receiver.lock().await;
+        let mut connect_requests = self.0.environment.dial_backs.request_receiver.lock().await;
 
         loop {
             let accepted = select! {
                 accepted = listener.accept() => accepted,
                 Some((peer, purpose)) = connect_requests.recv() => {
                     let server = Arc::clone(&server);
-                    tasks.spawn(async move { server.call_back(&peer, purpose).await });
+                    tasks.spawn(async move { server.dial_back(&peer, purpose).await });
                     continue;
                 }
                 Some(_) = tasks.join_next() => continue,
@@ -102,7 +102,7 @@ impl Peers {
                         logging::warn!(%error, "cannot accept peers");
                     }
                     is_failing = true;
-                    sleep(ACCEPT_PAUSE).await;
+                    sleep(ACCEPT_BACKOFF).await;
                     continue;
                 }
             };
@@ -120,7 +120,7 @@ impl Peers {
             debug_assert!(newest.len() <= HANDSHAKES_MAX, "handshakes are bounded");
 
             let server = Arc::clone(&server);
-            tasks.spawn(async move { server.greet(handshake, &from, evicted).await });
+            tasks.spawn(async move { server.handle_incoming(handshake, &from, evicted).await });
         }
     }
 }
@@ -134,8 +134,8 @@ where
     raft: Option<Raft<M>>,
     incoming: Mutex<BTreeMap<(NodeId, Purpose), Incoming>>,
     /// Has a permit for each snapshot that may arrive at a time.
-    receiving: Semaphore,
-    unanswered: append_entries::Unanswered,
+    snapshot_permits: Semaphore,
+    in_flight_token: append_entries::InFlightToken,
     connections: Semaphore,
 }
 
@@ -184,8 +184,13 @@ where
 
     /// Does the handshake with whoever connected, unless `evicted` ends before, and serves the
     /// peer until the connection ends.
-    async fn greet(&self, handshake: Handshake, from: &str, evicted: oneshot::Receiver<()>) {
-        let Environment { counts, callbacks, .. } = &*self.environment;
+    async fn handle_incoming(
+        &self,
+        handshake: Handshake,
+        from: &str,
+        evicted: oneshot::Receiver<()>,
+    ) {
+        let Environment { counts, dial_backs, .. } = &*self.environment;
         let greet = async {
             let (stream, is_node) = handshake.await?;
             let mut connection =
@@ -195,16 +200,16 @@ where
             Ok((connection, hello))
         };
         let greeted = select! {
-            greeted = within(self.environment.timing.greeting(), greet) => greeted,
+            greeted = with_timeout(self.environment.timing.handshake_timeout(), greet) => greeted,
             _ = evicted => Err(io::Error::other("newer connections took its place")),
         };
 
         let (connection, hello) = match greeted {
             Ok(greeted) => greeted,
-            Err(error) => return self.note_refused(from, &error),
+            Err(error) => return self.record_refused(from, &error),
         };
         if hello.used_by == UsedBy::Acceptor {
-            return callbacks.hand_over(hello.from, hello.purpose, connection);
+            return dial_backs.deliver(hello.from, hello.purpose, connection);
         }
 
         // Peers do not open this many connections. If one of them is a peer, it tries again.
@@ -213,11 +218,11 @@ where
             return;
         };
         counts.accepted.fetch_add(1, Relaxed);
-        self.attend(connection, hello.from, hello.purpose, from).await;
+        self.serve_until_replaced(connection, hello.from, hello.purpose, from).await;
     }
 
     /// Counts and logs a handshake that has failed.
-    fn note_refused(&self, from: &str, error: &io::Error) {
+    fn record_refused(&self, from: &str, error: &io::Error) {
         let counts = &self.environment.counts;
         let refused = counts.refused.fetch_add(1, Relaxed) + 1;
 
@@ -225,10 +230,10 @@ where
         let is_fault =
             matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::PermissionDenied);
         match refusal {
-            Some(refusal) if counts.faults.is_due() => {
+            Some(refusal) if counts.error_log_throttle.try_acquire() => {
                 logging::warn!(from, reason = ?refusal.reason, refused, "peer {refusal}");
             }
-            None if is_fault && counts.faults.is_due() => {
+            None if is_fault && counts.error_log_throttle.try_acquire() => {
                 logging::warn!(from, refused, "refused a connection: {error}");
             }
             _ => logging::debug!(from, %error, "the connection is not from a peer"),
@@ -237,24 +242,26 @@ where
 
     /// Connects to a peer that cannot connect to this node, and serves it until the connection
     /// ends.
-    async fn call_back(&self, peer: &Peer, purpose: Purpose) {
+    async fn dial_back(&self, peer: &Peer, purpose: Purpose) {
         let Ok(_permit) = self.connections.try_acquire() else { return };
         match handshake::connect(&self.environment, peer, purpose, UsedBy::Acceptor).await {
-            Ok(connection) => self.attend(connection, peer.node, purpose, &peer.address()).await,
+            Ok(connection) => {
+                self.serve_until_replaced(connection, peer.node, purpose, &peer.address()).await
+            }
             Err(error) => logging::debug!(peer = peer.node, %error, "cannot call back"),
         }
     }
 
     /// Serves a peer until the connection ends or a newer one replaces it.
-    async fn attend(
+    async fn serve_until_replaced(
         &self,
         mut connection: PeerConnection,
         peer: NodeId,
         purpose: Purpose,
         at: &str,
     ) {
-        let Environment { local, counts, connections, .. } = &*self.environment;
-        let number = connections.fetch_add(1, Relaxed);
+        let Environment { local, counts, next_connection, .. } = &*self.environment;
+        let number = next_connection.fetch_add(1, Relaxed);
 
         // `_ended` is dropped last. That tells a newer connection that nothing of this one is left.
         let (_ended, ended) = oneshot::channel();
@@ -283,9 +290,9 @@ where
 
         let Err(error) = served else { return };
         if error.kind() == io::ErrorKind::InvalidData {
-            let broken = counts.broken.fetch_add(1, Relaxed) + 1;
-            if counts.faults.is_due() {
-                logging::warn!(peer, at, %purpose, broken, %error, "connection closed");
+            let protocol_errors = counts.protocol_errors.fetch_add(1, Relaxed) + 1;
+            if counts.error_log_throttle.try_acquire() {
+                logging::warn!(peer, at, %purpose, broken = protocol_errors, %error, "connection closed");
             }
         } else {
             logging::debug!(peer, at, %purpose, %error, "connection closed");
@@ -299,44 +306,48 @@ where
         purpose: Purpose,
     ) -> io::Result<()> {
         match purpose {
-            Purpose::Append => self.appends(connection, peer).await,
-            Purpose::Heartbeat => self.heartbeats(connection, peer).await,
-            Purpose::Snapshot => self.snapshots(connection, peer).await,
-            Purpose::Control => self.calls(connection, peer).await,
-            Purpose::Link => self.link(connection, peer).await,
+            Purpose::Append => self.serve_appends(connection, peer).await,
+            Purpose::Heartbeat => self.serve_heartbeats(connection, peer).await,
+            Purpose::Snapshot => self.serve_snapshots(connection, peer).await,
+            Purpose::Control => self.serve_calls(connection, peer).await,
+            Purpose::Link => self.serve_link(connection, peer).await,
         }
     }
 
     /// Receives snapshots, one after the other.
-    async fn snapshots(&self, connection: &mut PeerConnection, peer: NodeId) -> io::Result<()> {
+    async fn serve_snapshots(
+        &self,
+        connection: &mut PeerConnection,
+        peer: NodeId,
+    ) -> io::Result<()> {
         let mut keep_alive = KeepAlive::accepted(&self.environment);
         loop {
-            connection.expect(&[FrameKind::SnapshotBegin, FrameKind::Ping]);
+            connection.set_expected(&[FrameKind::SnapshotBegin, FrameKind::Ping]);
             select! {
-                frame = connection.frame_if(true) => {
+                frame = connection.flush_and_read_if(true) => {
                     let frame = frame?;
                     if frame.kind == FrameKind::SnapshotBegin {
-                        connection.expect(&[FrameKind::SnapshotChunk, FrameKind::SnapshotEnd]);
-                        if let Err(error) = self.snapshot(connection, peer, &frame.body).await {
-                            snapshots::failed(connection, &error).await?;
+                        connection.set_expected(&[FrameKind::SnapshotChunk, FrameKind::SnapshotEnd]);
+                        if let Err(error) = self.receive_snapshot(connection, peer, &frame.body).await {
+                            snapshots::send_failure(connection, &error).await?;
                             return Err(error);
                         }
                     }
                 }
-                () = keep_alive.due() => keep_alive.ping(connection)?,
+                () = keep_alive.wait_tick() => keep_alive.ping(connection)?,
             }
         }
     }
 
     /// Receives and installs the snapshot that the frame `begin` announces.
-    async fn snapshot(
+    async fn receive_snapshot(
         &self,
         connection: &mut PeerConnection,
         peer: NodeId,
         begin: &[u8],
     ) -> io::Result<()> {
         let mut begin = wire::read_snapshot_begin(begin)?;
-        let Ok(Ok(_permit)) = timeout(RECEIVING_WAIT, self.receiving.acquire()).await else {
+        let Ok(Ok(_permit)) = timeout(RECEIVING_WAIT, self.snapshot_permits.acquire()).await else {
             let text = "another snapshot is being received";
             return Err(io::Error::new(io::ErrorKind::WouldBlock, text));
         };
@@ -352,9 +363,10 @@ where
         self.check_snapshot(peer, &begin).await?;
 
         let install = self.raft()?.install_full_snapshot(begin.vote, snapshot);
-        let answer = snapshots::working(connection, install).await?.map_err(io::Error::other)?;
+        let answer =
+            snapshots::with_progress(connection, install).await?.map_err(io::Error::other)?;
         connection.put(|out| wire::put_snapshot_done(answer.vote, out))?;
-        within(snapshots::CHUNK_TIME_MAX, connection.flush()).await
+        with_timeout(snapshots::CHUNK_TIME_MAX, connection.flush()).await
     }
 
     /// openraft ends the process if a snapshot contradicts what this node has committed.
@@ -365,14 +377,15 @@ where
     }
 
     /// Passes frames to the handler, in order. Stops reading while the handler is busy.
-    async fn link(&self, connection: &mut PeerConnection, peer: NodeId) -> io::Result<()> {
-        connection.expect(&[FrameKind::Link, FrameKind::Ping]);
+    async fn serve_link(&self, connection: &mut PeerConnection, peer: NodeId) -> io::Result<()> {
+        connection.set_expected(&[FrameKind::Link, FrameKind::Ping]);
         let mut keep_alive = KeepAlive::accepted(&self.environment);
         let link = LinkConnection::new(&self.environment, peer, LinkDirection::In);
-        link.announce();
+        link.notify_up();
 
-        let calls_back = connection.version >= CALLBACK_PROTOCOL;
-        let mut connect_requests = calls_back.then(|| self.environment.callbacks.begin_link(peer));
+        let calls_back = connection.version >= DIAL_BACK_PROTOCOL;
+        let mut connect_requests =
+            calls_back.then(|| self.environment.dial_backs.register_link(peer));
         let mut handler_ready: Option<BoxFuture<'static, ()>> = None;
 
         loop {
@@ -384,7 +397,7 @@ where
                 }
             };
             select! {
-                frame = connection.frame_if(is_free) => {
+                frame = connection.flush_and_read_if(is_free) => {
                     let frame = frame?;
                     if frame.kind == FrameKind::Link {
                         let handler = &self.environment.handler;
@@ -393,13 +406,13 @@ where
                 }
                 () = wait => handler_ready = None,
                 Some(purpose) = async { connect_requests.as_mut()?.recv().await } => {
-                    connection.put(|out| wire::put_callback(purpose, out))?;
+                    connection.put(|out| wire::put_dial_back(purpose, out))?;
                 }
                 // While the handler is busy, nothing is read. So silence says nothing about the
                 // peer.
-                () = keep_alive.due() => {
+                () = keep_alive.wait_tick() => {
                     if !is_free {
-                        keep_alive.excuse();
+                        keep_alive.reset_idle();
                     }
                     keep_alive.ping(connection)?;
                 }

@@ -20,12 +20,12 @@ use crate::types::{Snapshot, SnapshotFile, SnapshotMeta, Vote};
 
 use super::Environment;
 use super::connection::{Event, PeerConnection};
-use super::net::{timed_out, within};
+use super::net::{timed_out, with_timeout};
 
 /// The time limit for one chunk, and for the next sign that the receiver is still installing.
 pub(super) const CHUNK_TIME_MAX: Duration = Duration::from_secs(10);
 /// How often a receiver that is installing a snapshot says so.
-const WORKING_TIME: Duration = Duration::from_secs(1);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 /// How many snapshots a node receives at a time.
 pub(super) const RECEIVING_MAX: usize = 1;
 /// How long a new snapshot waits for the one before it to end.
@@ -87,9 +87,9 @@ pub(super) async fn send(
     let length = reading.length();
 
     connection.put(|out| wire::put_snapshot_begin(&SnapshotBegin { vote, length, meta }, out))?;
-    let frame = answer(connection).await?;
+    let frame = read_response(connection).await?;
     if frame.kind != FrameKind::SnapshotReady {
-        return outcome(&frame);
+        return parse_outcome(&frame);
     }
 
     let mut offset = 0;
@@ -117,30 +117,30 @@ pub(super) async fn send(
         offset += chunk.len() as u64;
 
         // Wait until the chunk is written. The receiver sends a frame here only if it gives up.
-        match within(CHUNK_TIME_MAX, connection.next_event(true)).await? {
+        match with_timeout(CHUNK_TIME_MAX, connection.next_event(true)).await? {
             Event::Flushed => {}
-            Event::Frame(frame) => return outcome(&frame),
+            Event::Frame(frame) => return parse_outcome(&frame),
         }
     }
 
     debug_assert_eq!(offset, length, "the chunks add up to the announced length");
     connection.put(|out| wire::put_snapshot_end(checksum, out))?;
     loop {
-        let frame = answer(connection).await?;
+        let frame = read_response(connection).await?;
         if frame.kind != FrameKind::SnapshotWorking {
-            let vote = outcome(&frame)?;
+            let vote = parse_outcome(&frame)?;
             environment.counts.snapshots_sent.fetch_add(1, Relaxed);
             return Ok(vote);
         }
     }
 }
 
-async fn answer(connection: &mut PeerConnection) -> io::Result<Frame> {
-    within(CHUNK_TIME_MAX, connection.expect_frame()).await
+async fn read_response(connection: &mut PeerConnection) -> io::Result<Frame> {
+    with_timeout(CHUNK_TIME_MAX, connection.expect_frame()).await
 }
 
 /// The result that the receiver reports.
-fn outcome(frame: &Frame) -> io::Result<Vote> {
+fn parse_outcome(frame: &Frame) -> io::Result<Vote> {
     match frame.kind {
         FrameKind::SnapshotDone => Ok(wire::read_snapshot_done(&frame.body)?),
         FrameKind::SnapshotFailed => Err(io::Error::other(wire::read_text(&frame.body))),
@@ -163,7 +163,7 @@ pub(super) async fn receive(
     let mut received = 0;
     let mut checksum = 0;
     let expected = loop {
-        let frame = within(CHUNK_TIME_MAX, connection.expect_frame()).await?;
+        let frame = with_timeout(CHUNK_TIME_MAX, connection.expect_frame()).await?;
         match frame.kind {
             FrameKind::SnapshotChunk => {}
             FrameKind::SnapshotEnd => break wire::read_snapshot_end(&frame.body)?,
@@ -201,19 +201,19 @@ pub(super) async fn receive(
 
     let finishing = run_blocking(move || receiving.finish());
     // The connection, the blocking task and the snapshot itself can each fail.
-    let snapshot = working(connection, finishing).await???;
+    let snapshot = with_progress(connection, finishing).await???;
     environment.counts.snapshots_received.fetch_add(1, Relaxed);
     Ok(snapshot)
 }
 
 /// Runs `work`, and tells the sender at intervals that it is still running. There is no time limit,
 /// because tables differ in size.
-pub(super) async fn working<T>(
+pub(super) async fn with_progress<T>(
     connection: &mut PeerConnection,
     work: impl Future<Output = T>,
 ) -> io::Result<T> {
     let mut work = core::pin::pin!(work);
-    let mut sign = interval(WORKING_TIME);
+    let mut sign = interval(PROGRESS_INTERVAL);
     loop {
         tokio::select! {
             biased;
@@ -229,8 +229,11 @@ pub(super) async fn working<T>(
 }
 
 /// Tells the sender that receiving or installing failed, and why.
-pub(super) async fn failed(connection: &mut PeerConnection, error: &io::Error) -> io::Result<()> {
+pub(super) async fn send_failure(
+    connection: &mut PeerConnection,
+    error: &io::Error,
+) -> io::Result<()> {
     let text = error.to_string();
     connection.put(|out| wire::put_snapshot_failed(&text, out))?;
-    within(CHUNK_TIME_MAX, connection.flush()).await
+    with_timeout(CHUNK_TIME_MAX, connection.flush()).await
 }

@@ -2,18 +2,18 @@
 //! has gone, so that error is ignored.
 
 use tokio::sync::oneshot;
-use tollkeeper_engine::group::{AppliedGroup, Group, Undecided};
+use tollkeeper_engine::batch::{AppliedBatch, CommandBatch, SubmitError};
 
 /// Somebody who waits for the outcomes of some commands.
 pub(super) struct WaitingCaller {
-    pub(super) reply: oneshot::Sender<Result<AppliedGroup, Undecided>>,
+    pub(super) reply: oneshot::Sender<Result<AppliedBatch, SubmitError>>,
     /// How many commands of the group are this caller's.
     pub(super) commands: usize,
     /// After this raw time, they are not forwarded any more.
     pub(super) deadline_at: u64,
 }
 
-/// The callers of a group, in the order of their commands. A [bundle](super::bundle) has several.
+/// The callers of a group, in the order of their commands. A [bundle](super::coalescing) has several.
 #[derive(Default)]
 pub(super) struct Callers(pub(super) Vec<WaitingCaller>);
 
@@ -23,12 +23,12 @@ impl Callers {
         self.0.iter().map(|caller| caller.deadline_at).min().unwrap_or(u64::MAX)
     }
 
-    pub(super) fn have_all_gone(&self) -> bool {
+    pub(super) fn all_closed(&self) -> bool {
         self.0.iter().all(|caller| caller.reply.is_closed())
     }
 
     /// Gives each caller the outcomes of its own commands.
-    pub(super) fn answer(mut self, answer: Result<AppliedGroup, Undecided>) {
+    pub(super) fn complete(mut self, answer: Result<AppliedBatch, SubmitError>) {
         if self.0.len() == 1 {
             let _ = self.0.remove(0).reply.send(answer);
             return;
@@ -37,7 +37,7 @@ impl Callers {
         let mut first = 0;
         for WaitingCaller { reply, commands, .. } in self.0 {
             let _ = reply.send(match &answer {
-                Ok(applied) => Ok(applied.part(first..first + commands)),
+                Ok(applied) => Ok(applied.slice(first..first + commands)),
                 Err(reason) => Err(*reason),
             });
             first += commands;
@@ -45,9 +45,9 @@ impl Callers {
     }
 
     /// Answers the callers whose deadline has passed. Returns the commands of the others.
-    pub(super) fn end_late(&mut self, group: &Group, now: u64) -> Group {
-        let mut rest = Group::default();
-        let mut commands = group.iter();
+    pub(super) fn expire(&mut self, batch: &CommandBatch, now: u64) -> CommandBatch {
+        let mut rest = CommandBatch::default();
+        let mut commands = batch.iter();
         for caller in &self.0 {
             for (command, operands) in commands.by_ref().take(caller.commands) {
                 if now < caller.deadline_at {
@@ -57,7 +57,7 @@ impl Callers {
         }
 
         for late in self.0.extract_if(.., |caller| now >= caller.deadline_at) {
-            let _ = late.reply.send(Err(Undecided::Late));
+            let _ = late.reply.send(Err(SubmitError::DeadlineExceeded));
         }
         rest
     }

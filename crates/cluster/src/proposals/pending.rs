@@ -2,10 +2,10 @@
 
 use bytes::{Bytes, BytesMut};
 use tokio::sync::oneshot;
-use tollkeeper_engine::group::{ANY_POLICY, Group, Undecided};
+use tollkeeper_engine::batch::{ANY_POLICY, CommandBatch, SubmitError};
 use tollkeeper_policy::ChangeResult;
 
-use crate::formats::entry::{decode_group, encode_group};
+use crate::formats::entry::{decode_batch, encode_batch};
 use crate::host::ChangeRefusal;
 
 use super::callers::Callers;
@@ -17,7 +17,7 @@ const NO_COMMANDS: [u8; 4] = 0_u32.to_le_bytes();
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum ProposalPayload {
     /// A group of commands.
-    Group {
+    Batch {
         /// The version of the policy by which it was resolved.
         policy: u64,
         /// The encoded group.
@@ -28,21 +28,21 @@ pub(crate) enum ProposalPayload {
 }
 
 impl ProposalPayload {
-    pub(super) fn of_group(group: &Group, policy: u64) -> Self {
+    pub(super) fn from_batch(batch: &CommandBatch, policy: u64) -> Self {
         let mut body = BytesMut::new();
-        encode_group(group, &mut body);
-        Self::Group { policy, body: body.freeze() }
+        encode_batch(batch, &mut body);
+        Self::Batch { policy, body: body.freeze() }
     }
 
     /// Whether it is a request of Redis clients. Such a group is valid under any policy. So is a
     /// [probe](super), but that has no command.
-    pub(super) fn is_for_store(&self) -> bool {
-        matches!(self, Self::Group { policy: ANY_POLICY, body } if !body.starts_with(&NO_COMMANDS))
+    pub(super) fn is_for_redis(&self) -> bool {
+        matches!(self, Self::Batch { policy: ANY_POLICY, body } if !body.starts_with(&NO_COMMANDS))
     }
 
     pub(super) fn bytes(&self) -> usize {
         match self {
-            Self::Group { body, .. } => body.len(),
+            Self::Batch { body, .. } => body.len(),
             Self::Change(change) => change.len(),
         }
     }
@@ -50,31 +50,31 @@ impl ProposalPayload {
 
 /// How to answer the caller.
 pub(super) enum Responder {
-    Group(Callers),
-    /// See [`Group::is_followed`].
-    Followed(Callers),
-    Change(oneshot::Sender<Result<Result<ChangeResult, ChangeRefusal>, Undecided>>),
+    Batch(Callers),
+    /// See [`Group::wants_late_outcomes`].
+    LateOutcome(Callers),
+    Change(oneshot::Sender<Result<Result<ChangeResult, ChangeRefusal>, SubmitError>>),
     /// The caller does not wait for an answer.
     None,
 }
 
 impl Responder {
-    pub(super) fn of_group(callers: Callers, is_followed: bool) -> Self {
-        if is_followed { Self::Followed(callers) } else { Self::Group(callers) }
+    pub(super) fn for_batch(callers: Callers, is_followed: bool) -> Self {
+        if is_followed { Self::LateOutcome(callers) } else { Self::Batch(callers) }
     }
 
     /// How many submissions it stands for.
     pub(super) fn callers(&self) -> usize {
         match self {
-            Self::Group(callers) | Self::Followed(callers) => callers.0.len(),
+            Self::Batch(callers) | Self::LateOutcome(callers) => callers.0.len(),
             Self::Change(_) | Self::None => 1,
         }
     }
 
-    pub(super) fn refuse(self, reason: Undecided) {
+    pub(super) fn fail(self, reason: SubmitError) {
         // The caller may have gone.
         match self {
-            Self::Group(callers) | Self::Followed(callers) => callers.answer(Err(reason)),
+            Self::Batch(callers) | Self::LateOutcome(callers) => callers.complete(Err(reason)),
             Self::Change(reply) => _ = reply.send(Err(reason)),
             Self::None => {}
         }
@@ -82,7 +82,7 @@ impl Responder {
 }
 
 /// A proposal that waits for its outcome. Its times are those of the raw clock.
-pub(super) struct Pending {
+pub(super) struct PendingProposal {
     pub(super) payload: ProposalPayload,
     pub(super) reply: Responder,
     pub(super) submitted_at: u64,
@@ -100,10 +100,10 @@ pub(super) struct Forwarded {
     pub(super) first_at: u64,
 }
 
-impl Pending {
+impl PendingProposal {
     pub(super) fn new(payload: ProposalPayload, reply: Responder, submitted_at: u64) -> Self {
         let deadline_at = match &reply {
-            Responder::Group(callers) | Responder::Followed(callers) => callers.deadline_at(),
+            Responder::Batch(callers) | Responder::LateOutcome(callers) => callers.deadline_at(),
             Responder::Change(_) | Responder::None => u64::MAX,
         };
         Self { payload, reply, submitted_at, deadline_at, forwarded: None }
@@ -111,19 +111,19 @@ impl Pending {
 
     /// Answers the callers whose deadline has passed. Returns the proposal of the others, if any.
     #[cold]
-    pub(super) fn end_late(mut self, now: u64) -> Option<Self> {
+    pub(super) fn expire(mut self, now: u64) -> Option<Self> {
         debug_assert!(self.forwarded.is_none(), "a leader may have the late commands");
-        let mut group = Group::default();
-        if let Responder::Group(callers) | Responder::Followed(callers) = &mut self.reply
+        let mut batch = CommandBatch::default();
+        if let Responder::Batch(callers) | Responder::LateOutcome(callers) = &mut self.reply
             && callers.0.iter().any(|caller| now < caller.deadline_at)
-            && let ProposalPayload::Group { policy, body } = self.payload
-            && decode_group(body, &mut group).is_ok()
+            && let ProposalPayload::Batch { policy, body } = self.payload
+            && decode_batch(body, &mut batch).is_ok()
         {
-            let payload = ProposalPayload::of_group(&callers.end_late(&group, now), policy);
+            let payload = ProposalPayload::from_batch(&callers.expire(&batch, now), policy);
             return Some(Self::new(payload, self.reply, self.submitted_at));
         }
 
-        self.reply.refuse(Undecided::Late);
+        self.reply.fail(SubmitError::DeadlineExceeded);
         None
     }
 }

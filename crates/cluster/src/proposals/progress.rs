@@ -9,7 +9,7 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use tollkeeper_engine::group::{LogHealth, Undecided};
+use tollkeeper_engine::batch::{LogHealth, SubmitError};
 use tollkeeper_engine::time::Nanos;
 
 use crate::timing::Timing;
@@ -17,20 +17,20 @@ use crate::timing::Timing;
 #[derive(Default)]
 pub(crate) struct Progress {
     /// The raw time at which the longest wait began, plus one. Zero: nothing waits.
-    waits_since: AtomicU64,
+    waiting_since: AtomicU64,
     is_leaderless: AtomicBool,
     has_caught_up: AtomicBool,
 }
 
 impl Progress {
     /// Publishes the raw time at which the longest wait began, or that nothing waits.
-    pub(crate) fn note_wait(&self, since: Option<u64>, has_leader: bool) {
+    pub(crate) fn record_wait(&self, since: Option<u64>, has_leader: bool) {
         self.is_leaderless.store(!has_leader, Ordering::Relaxed);
         // Pairs with the load in `log_health`: whoever sees a wait sees its reason.
-        self.waits_since.store(since.map_or(0, |since| since + 1), Ordering::Release);
+        self.waiting_since.store(since.map_or(0, |since| since + 1), Ordering::Release);
     }
 
-    pub(crate) fn note_caught_up(&self) {
+    pub(crate) fn record_caught_up(&self) {
         // Release: whoever sees this also sees the clock and the table of that entry.
         self.has_caught_up.store(true, Ordering::Release);
     }
@@ -49,21 +49,21 @@ impl Progress {
         within: Option<Nanos>,
         timing: Timing,
     ) -> LogHealth {
-        let Some(since) = self.waits_since.load(Ordering::Acquire).checked_sub(1) else {
-            return LogHealth::Well;
+        let Some(since) = self.waiting_since.load(Ordering::Acquire).checked_sub(1) else {
+            return LogHealth::Healthy;
         };
 
         let waited = raw().saturating_sub(since);
         let is_leaderless = self.is_leaderless.load(Ordering::Relaxed);
-        let reason = if is_leaderless { Undecided::NoQuorum } else { Undecided::Slow };
-        if u128::from(waited) >= timing.stalled().as_nanos() {
+        let reason = if is_leaderless { SubmitError::NoQuorum } else { SubmitError::SlowLog };
+        if u128::from(waited) >= timing.stall_threshold().as_nanos() {
             LogHealth::Stalled(reason)
         } else if let Some(within) = within
             && waited >= within.get()
         {
             LogHealth::Late(reason)
         } else {
-            LogHealth::Well
+            LogHealth::Healthy
         }
     }
 }

@@ -7,18 +7,18 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use tollkeeper_engine::group::Undecided;
+use tollkeeper_engine::batch::SubmitError;
 use tollkeeper_engine::time::Now;
 
 use crate::timing::Timing;
-use crate::timing::pace::{CallerWait, Pace};
+use crate::timing::batch_delay::{BatchDelay, CallerWait};
 use crate::timing::tuning::Tuning;
 use crate::types::LogId;
 
 use super::applied::AppliedState;
-use super::bundle::Bundle;
-use super::overdue::Overdue;
-use super::pending::{Forwarded, Pending, ProposalPayload, Responder};
+use super::coalescing::CoalescedChecks;
+use super::overdue::OverdueBatches;
+use super::pending::{Forwarded, PendingProposal, ProposalPayload, Responder};
 
 /// While there is a leader, an operator's change waits this many times as long for its outcome as a
 /// check does. A slow disk or a large change may delay it, and no gateway waits for it.
@@ -26,7 +26,7 @@ const CHANGE_TIMEOUT_FACTOR: u64 = 20;
 
 /// The proposals of this node that one entry has answered.
 #[derive(Default)]
-pub(super) struct Answered {
+pub(super) struct CompletedProposals {
     pub(super) count: usize,
     /// When the last of them was first forwarded.
     pub(super) forwarded_at: Option<u64>,
@@ -46,12 +46,12 @@ pub(super) struct ReceivedEntry {
 pub(super) struct ProposalsState {
     pub(super) next_sequence: u64,
     /// By sequence number.
-    pub(super) pending: BTreeMap<u64, Pending>,
+    pub(super) pending: BTreeMap<u64, PendingProposal>,
     pub(super) pending_bytes: usize,
     pub(super) pending_callers: usize,
     /// The checks that will be the next pending proposal.
-    pub(super) bundle: Bundle,
-    pub(super) overdue: Overdue,
+    pub(super) coalesced: CoalescedChecks,
+    pub(super) overdue: OverdueBatches,
     /// The sequence number of the last proposal that was applied in time.
     pub(super) last_applied: u64,
     /// All pending proposals with a lower sequence number are requests of Redis clients.
@@ -61,9 +61,9 @@ pub(super) struct ProposalsState {
     /// Bytes of the proposals that were submitted since one was last forwarded.
     pub(super) delayed_bytes: usize,
     /// How long proposals take from here to the leader and back.
-    pub(super) pace: Pace,
+    pub(super) batch_delay: BatchDelay,
     /// What the entry that is being applied has answered so far.
-    pub(super) answered: Answered,
+    pub(super) completed: CompletedProposals,
     /// While this wait lasts, small proposals do not wake the batcher.
     pub(super) caller_wait: Option<CallerWait>,
     pub(super) applied: AppliedState,
@@ -85,14 +85,14 @@ impl ProposalsState {
             pending: BTreeMap::new(),
             pending_bytes: 0,
             pending_callers: 0,
-            bundle: Bundle::default(),
-            overdue: Overdue::default(),
+            coalesced: CoalescedChecks::default(),
+            overdue: OverdueBatches::default(),
             last_applied: 0,
             only_redis_below: 0,
             unsent: VecDeque::new(),
             delayed_bytes: 0,
-            pace: Pace::new(tuning),
-            answered: Answered::default(),
+            batch_delay: BatchDelay::new(tuning),
+            completed: CompletedProposals::default(),
             caller_wait: None,
             applied: AppliedState { log_id: None, now: Now::default(), raw: 0 },
             received: None,
@@ -112,10 +112,10 @@ impl ProposalsState {
             self.leaderless_since.get_or_insert(now);
         }
 
-        self.submit_bundle();
+        self.flush_coalesced();
         let mut expired = Vec::new();
-        let leaderless_max = timing.leaderless().as_nanos() as u64;
-        let forwarded_max = timing.forwarded().as_nanos() as u64;
+        let leaderless_max = timing.leader_wait().as_nanos() as u64;
+        let forwarded_max = timing.proposal_timeout().as_nanos() as u64;
         for (&sequence, pending) in &self.pending {
             let age = now.saturating_sub(pending.submitted_at);
             // A leader that has only just come is not the reason why the proposal has waited.
@@ -123,13 +123,13 @@ impl ProposalsState {
             let may_wait = has_leader && matches!(pending.reply, Responder::Change(_));
             let forwarded_max = forwarded_max * if may_wait { CHANGE_TIMEOUT_FACTOR } else { 1 };
             let reason = match pending.forwarded {
-                None if now >= pending.deadline_at => Undecided::Late,
-                None if age >= leaderless_max && had_leader => Undecided::Overloaded,
-                None if age >= leaderless_max => Undecided::NoQuorum,
+                None if now >= pending.deadline_at => SubmitError::DeadlineExceeded,
+                None if age >= leaderless_max && had_leader => SubmitError::Overloaded,
+                None if age >= leaderless_max => SubmitError::NoQuorum,
                 Some(Forwarded { first_at, .. })
                     if now.saturating_sub(first_at) >= forwarded_max =>
                 {
-                    Undecided::Unknown
+                    SubmitError::UnknownOutcome
                 }
                 _ => continue,
             };
@@ -137,71 +137,71 @@ impl ProposalsState {
         }
 
         for (sequence, reason, submitted_at) in expired {
-            if reason == Undecided::Late {
-                self.end_late(sequence, now);
+            if reason == SubmitError::DeadlineExceeded {
+                self.expire_callers(sequence, now);
                 continue;
             }
             self.failing_since.get_or_insert(submitted_at);
             match self.remove(sequence) {
-                Some(Pending {
-                    reply: Responder::Followed(reply),
+                Some(PendingProposal {
+                    reply: Responder::LateOutcome(reply),
                     forwarded: Some(Forwarded { term, .. }),
                     ..
                 }) => {
                     self.overdue.push(sequence, term, reply);
                 }
-                Some(pending) => pending.reply.refuse(reason),
+                Some(pending) => pending.reply.fail(reason),
                 None => {}
             }
         }
 
-        self.overdue.end_before_term(self.applied.term());
+        self.overdue.fail_before_term(self.applied.term());
         if has_leader {
-            self.overdue.end_passed(self.last_applied, now, leaderless_max);
+            self.overdue.fail_overtaken(self.last_applied, now, leaderless_max);
         }
     }
 
     /// How many callers wait, also in the bundle.
     pub(super) fn waiting(&self) -> usize {
-        self.pending_callers + self.bundle.callers.0.len()
+        self.pending_callers + self.coalesced.callers.0.len()
     }
 
     pub(super) fn has_unsent(&self) -> bool {
-        !self.unsent.is_empty() || self.bundle.opened_at.is_some()
+        !self.unsent.is_empty() || self.coalesced.opened_at.is_some()
     }
 
     /// Makes a pending proposal of the bundle, unless it is empty.
-    pub(super) fn submit_bundle(&mut self) {
-        let Some(opened_at) = self.bundle.opened_at.take() else { return };
-        let Bundle { kind, group, callers, .. } = &mut self.bundle;
-        let payload = ProposalPayload::of_group(group, kind.policy);
-        let reply = Responder::of_group(core::mem::take(callers), kind.is_followed);
-        group.clear();
-        self.push(Pending::new(payload, reply, opened_at));
+    pub(super) fn flush_coalesced(&mut self) {
+        let Some(opened_at) = self.coalesced.opened_at.take() else { return };
+        let CoalescedChecks { key, batch, callers, .. } = &mut self.coalesced;
+        let payload = ProposalPayload::from_batch(batch, key.policy);
+        let reply = Responder::for_batch(core::mem::take(callers), key.wants_late_outcomes);
+        batch.clear();
+        self.push(PendingProposal::new(payload, reply, opened_at));
     }
 
     /// Gives a new proposal its sequence number.
-    pub(super) fn push(&mut self, pending: Pending) {
+    pub(super) fn push(&mut self, pending: PendingProposal) {
         self.next_sequence += pending.reply.callers() as u64;
         let sequence = self.next_sequence - 1;
         self.insert(sequence, pending);
         self.unsent.push_back(sequence);
     }
 
-    fn insert(&mut self, sequence: u64, pending: Pending) {
+    fn insert(&mut self, sequence: u64, pending: PendingProposal) {
         self.pending_bytes += pending.payload.bytes();
         self.pending_callers += pending.reply.callers();
         self.pending.insert(sequence, pending);
     }
 
-    /// See [`Pending::end_late`].
-    pub(super) fn end_late(&mut self, sequence: u64, now: u64) {
-        if let Some(rest) = self.remove(sequence).and_then(|pending| pending.end_late(now)) {
+    /// See [`PendingProposal::expire`].
+    pub(super) fn expire_callers(&mut self, sequence: u64, now: u64) {
+        if let Some(rest) = self.remove(sequence).and_then(|pending| pending.expire(now)) {
             self.insert(sequence, rest);
         }
     }
 
-    pub(super) fn remove(&mut self, sequence: u64) -> Option<Pending> {
+    pub(super) fn remove(&mut self, sequence: u64) -> Option<PendingProposal> {
         let pending = self.pending.remove(&sequence)?;
         self.pending_bytes -= pending.payload.bytes();
         self.pending_callers -= pending.reply.callers();
@@ -212,14 +212,14 @@ impl ProposalsState {
         Some(pending)
     }
 
-    pub(super) fn refuse(&mut self, sequence: u64, reason: Undecided) {
+    pub(super) fn fail(&mut self, sequence: u64, reason: SubmitError) {
         if let Some(pending) = self.remove(sequence) {
-            pending.reply.refuse(reason);
+            pending.reply.fail(reason);
         }
     }
 
-    /// See [`super::Proposals::has_doubts_before`].
-    pub(super) fn has_doubts_before(&self, term: u64) -> bool {
+    /// See [`super::Proposals::has_in_doubt_before`].
+    pub(super) fn has_in_doubt_before(&self, term: u64) -> bool {
         let has_applied_term = self.applied.leader().is_some_and(|leader| leader.term >= term);
         let is_earlier = |forwarded: Forwarded| forwarded.term < term;
         !has_applied_term
@@ -229,8 +229,9 @@ impl ProposalsState {
     /// Rebuilds the list of unsent proposals: those that were never forwarded, and those that were
     /// forwarded in a term for which `is_lost` is true.
     pub(super) fn requeue_if(&mut self, is_lost: impl Fn(u64) -> bool) {
-        let is_unsent =
-            |pending: &Pending| pending.forwarded.is_none_or(|forwarded| is_lost(forwarded.term));
+        let is_unsent = |pending: &PendingProposal| {
+            pending.forwarded.is_none_or(|forwarded| is_lost(forwarded.term))
+        };
         let unsent = self.pending.iter().filter(|(_, pending)| is_unsent(pending));
         self.unsent = unsent.map(|(&sequence, _)| sequence).collect();
     }

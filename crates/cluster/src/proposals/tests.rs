@@ -11,7 +11,7 @@ use tollkeeper_engine::state::State;
 use tollkeeper_engine::time::{Nanos, Timestamp, UtcTime};
 use tollkeeper_platform::clock::ClockReading;
 
-use crate::formats::entry::decode_group;
+use crate::formats::entry::decode_batch;
 
 use super::*;
 
@@ -43,8 +43,8 @@ fn new_proposals() -> (Proposals, Arc<ManualClock>) {
     )
 }
 
-fn group() -> Group {
-    Group { commands: vec![Command::Open { owner: 7 }], ..Group::default() }
+fn batch() -> CommandBatch {
+    CommandBatch { commands: vec![Command::OpenSession { owner: 7 }], ..CommandBatch::default() }
 }
 
 fn charge() -> Charge {
@@ -69,19 +69,19 @@ fn forwarded(proposals: &Proposals, term: u64) -> Vec<u64> {
 #[test]
 fn a_proposal_is_forwarded_again_only_once_it_is_known_to_be_lost() {
     let (proposals, _) = new_proposals();
-    let answers: Vec<_> = (0..3).map(|_| proposals.perform(&group(), 5, None)).collect();
+    let answers: Vec<_> = (0..3).map(|_| proposals.submit(&batch(), 5, None)).collect();
     assert_eq!(forwarded(&proposals, 1), [1, 2, 3]);
     // Term 2 has a leader, but entries of term 1 may still arrive. So nothing is forwarded to it.
     proposals.requeue(2);
     assert_eq!(forwarded(&proposals, 2), [0_u64; 0]);
     // One of the three arrives in an entry of term 1.
-    proposals.note_applied(entry(1, 10), now(1));
+    proposals.record_applied(entry(1, 10), now(1));
     let id = ProposalId { node: 7, incarnation: 1, sequence: 2 };
     assert!(proposals.is_awaited(&id));
-    proposals.answer_group(&id, Ok(AppliedGroup::default()));
+    proposals.complete_batch(&id, Ok(AppliedBatch::default()));
     assert_eq!(forwarded(&proposals, 2), [0_u64; 0]);
     // This is the first entry of term 2, so the other two were lost.
-    proposals.note_applied(entry(2, 11), None);
+    proposals.record_applied(entry(2, 11), None);
     assert_eq!(forwarded(&proposals, 2), [1, 3]);
     // The connection to the same leader broke. The leader ignores what it has.
     proposals.requeue(2);
@@ -92,28 +92,29 @@ fn a_proposal_is_forwarded_again_only_once_it_is_known_to_be_lost() {
 /// One read of a client may bring five batches of 1,024 releases. They once made an entry that no
 /// node could apply.
 #[test]
-fn a_group_that_no_node_could_apply_is_refused() {
+fn a_batch_that_no_node_could_apply_is_refused() {
     let (proposals, _) = new_proposals();
     let releases = |count: usize| {
         let release = |number: usize| Command::Release(PermitId((number as u128).to_le_bytes()));
-        Group { commands: (0..count).map(release).collect(), ..Group::default() }
+        CommandBatch { commands: (0..count).map(release).collect(), ..CommandBatch::default() }
     };
-    let mut refused = proposals.perform(&releases(COMMANDS_MAX + 1), 5, None);
-    assert_eq!(refused.try_recv().unwrap().unwrap_err(), Undecided::Overloaded);
-    proposals.perform_unheard(&releases(COMMANDS_MAX + 1), 5);
+    let mut refused = proposals.submit(&releases(COMMANDS_MAX + 1), 5, None);
+    assert_eq!(refused.try_recv().unwrap().unwrap_err(), SubmitError::Overloaded);
+    proposals.submit_without_reply(&releases(COMMANDS_MAX + 1), 5);
     assert_eq!(proposals.waiting(), 0);
     let charges = vec![charge(); 256];
     let commands = vec![Command::Check { charges: 256, id: None }];
-    proposals.perform_unheard(&Group { commands, charges, ..Group::default() }, 5);
+    proposals
+        .submit_without_reply(&CommandBatch { commands, charges, ..CommandBatch::default() }, 5);
     assert_eq!(proposals.waiting(), 0);
-    let most = releases(COMMANDS_MAX);
-    let _answer = proposals.perform(&most, 5, None);
-    let Some((_, ProposalPayload::Group { body, .. })) = proposals.next_to_forward(1, |_| true)
+    let largest = releases(COMMANDS_MAX);
+    let _answer = proposals.submit(&largest, 5, None);
+    let Some((_, ProposalPayload::Batch { body, .. })) = proposals.next_to_forward(1, |_| true)
     else {
         panic!("it is not forwarded");
     };
-    let mut read = Group::default();
-    decode_group(body, &mut read).unwrap();
+    let mut read = CommandBatch::default();
+    decode_batch(body, &mut read).unwrap();
     assert_eq!(read.commands.len(), COMMANDS_MAX);
 }
 
@@ -123,64 +124,66 @@ fn a_group_that_no_node_could_apply_is_refused() {
 fn releases_that_nobody_waits_for_survive_a_change_of_the_policy() {
     let (proposals, _) = new_proposals();
     let commands = vec![Command::Release(PermitId([3; 16]))];
-    proposals.perform_unheard(&Group { commands, ..Group::default() }, 5);
-    let (id, ProposalPayload::Group { policy: 5, body }) =
+    proposals.submit_without_reply(&CommandBatch { commands, ..CommandBatch::default() }, 5);
+    let (id, ProposalPayload::Batch { policy: 5, body }) =
         proposals.next_to_forward(1, |_| true).unwrap()
     else {
         panic!("another policy");
     };
-    proposals.answer_stale(&id, 6);
+    proposals.complete_stale(&id, 6);
     let (again, payload) = proposals.next_to_forward(1, |_| true).unwrap();
     assert_eq!(
         (again.sequence, payload),
-        (id.sequence + 1, ProposalPayload::Group { policy: 6, body })
+        (id.sequence + 1, ProposalPayload::Batch { policy: 6, body })
     );
     // Whoever waits resolves its requests by the new policy.
-    let mut answer = proposals.perform(&group(), 5, None);
+    let mut answer = proposals.submit(&batch(), 5, None);
     let (id, _) = proposals.next_to_forward(1, |_| true).unwrap();
-    proposals.answer_stale(&id, 6);
-    assert_eq!(answer.try_recv().unwrap().unwrap_err(), Undecided::Stale);
+    proposals.complete_stale(&id, 6);
+    assert_eq!(answer.try_recv().unwrap().unwrap_err(), SubmitError::StalePolicy);
     assert_eq!(proposals.waiting(), 1);
 }
 
 #[test]
-fn proposals_of_other_runs_and_nodes_are_not_answered() {
+fn proposals_of_other_incarnations_and_nodes_are_not_answered() {
     let (proposals, _) = new_proposals();
-    let mut answer = proposals.perform(&group(), 5, None);
+    let mut answer = proposals.submit(&batch(), 5, None);
     for id in [
         ProposalId { node: 7, incarnation: 2, sequence: 1 },
         ProposalId { node: 8, incarnation: 1, sequence: 1 },
     ] {
-        proposals.answer_group(&id, Ok(AppliedGroup::default()));
+        proposals.complete_batch(&id, Ok(AppliedBatch::default()));
         assert!(answer.try_recv().is_err());
     }
-    proposals
-        .answer_group(&ProposalId { node: 7, incarnation: 1, sequence: 1 }, Err(Undecided::Stale));
-    assert_eq!(answer.try_recv().unwrap().unwrap_err(), Undecided::Stale);
+    proposals.complete_batch(
+        &ProposalId { node: 7, incarnation: 1, sequence: 1 },
+        Err(SubmitError::StalePolicy),
+    );
+    assert_eq!(answer.try_recv().unwrap().unwrap_err(), SubmitError::StalePolicy);
     assert_eq!(proposals.waiting(), 0);
 }
 
 #[test]
 fn each_wait_ends_with_the_right_reason() {
     let (proposals, clock) = new_proposals();
-    let mut late = proposals.perform(&group(), 5, Some(100));
-    let mut leaderless = proposals.perform(&group(), 5, None);
+    let mut late = proposals.submit(&batch(), 5, Some(100));
+    let mut leaderless = proposals.submit(&batch(), 5, None);
     proposals.expire(false);
     assert!(late.try_recv().is_err());
     clock.0.store(100, Ordering::Relaxed);
     proposals.expire(false);
-    assert_eq!(late.try_recv().unwrap().unwrap_err(), Undecided::Late);
+    assert_eq!(late.try_recv().unwrap().unwrap_err(), SubmitError::DeadlineExceeded);
     clock.0.store(LEADERLESS_NANOS_MAX, Ordering::Relaxed);
     proposals.expire(false);
-    assert_eq!(leaderless.try_recv().unwrap().unwrap_err(), Undecided::NoQuorum);
-    let mut unknown = proposals.perform(&group(), 5, Some(1_000));
+    assert_eq!(leaderless.try_recv().unwrap().unwrap_err(), SubmitError::NoQuorum);
+    let mut unknown = proposals.submit(&batch(), 5, Some(1_000));
     assert_eq!(forwarded(&proposals, 1), [3]);
     clock.0.store(LEADERLESS_NANOS_MAX + FORWARDED_NANOS_MAX - 1, Ordering::Relaxed);
     proposals.expire(true);
     assert!(unknown.try_recv().is_err(), "the deadline does not count once a leader took it");
     clock.0.store(LEADERLESS_NANOS_MAX + FORWARDED_NANOS_MAX, Ordering::Relaxed);
     proposals.expire(true);
-    assert_eq!(unknown.try_recv().unwrap().unwrap_err(), Undecided::Unknown);
+    assert_eq!(unknown.try_recv().unwrap().unwrap_err(), SubmitError::UnknownOutcome);
 }
 
 /// A leader that lost its majority had taken proposals and put them into no entry. Their callers
@@ -188,7 +191,7 @@ fn each_wait_ends_with_the_right_reason() {
 #[test]
 fn a_proposal_in_no_entry_is_answered_as_not_charged() {
     let (proposals, clock) = new_proposals();
-    let mut answers: Vec<_> = (0..4).map(|_| proposals.perform(&group(), 5, None)).collect();
+    let mut answers: Vec<_> = (0..4).map(|_| proposals.submit(&batch(), 5, None)).collect();
     for sequence in 1..=3 {
         assert_eq!(proposals.next_to_forward(1, |_| true).unwrap().0.sequence, sequence);
     }
@@ -200,12 +203,12 @@ fn a_proposal_in_no_entry_is_answered_as_not_charged() {
     clock.0.store(LEADERLESS_NANOS_MAX, Ordering::Relaxed);
     proposals.expire(false);
     for answer in &mut answers[1..] {
-        assert_eq!(answer.try_recv().unwrap().unwrap_err(), Undecided::NoQuorum);
+        assert_eq!(answer.try_recv().unwrap().unwrap_err(), SubmitError::NoQuorum);
     }
     assert!(answers[0].try_recv().is_err());
     clock.0.store(FORWARDED_NANOS_MAX, Ordering::Relaxed);
     proposals.expire(false);
-    assert_eq!(answers[0].try_recv().unwrap().unwrap_err(), Undecided::Unknown);
+    assert_eq!(answers[0].try_recv().unwrap().unwrap_err(), SubmitError::UnknownOutcome);
     // Proposals that were answered meanwhile do not return.
     proposals.return_unproposed([1, 2].into_iter());
     assert_eq!(forwarded(&proposals, 1), [0_u64; 0]);
@@ -214,25 +217,25 @@ fn a_proposal_in_no_entry_is_answered_as_not_charged() {
 #[test]
 fn a_snapshot_that_skips_entries_leaves_the_outcome_unknown() {
     let (proposals, _) = new_proposals();
-    let mut sent = proposals.perform(&group(), 5, None);
+    let mut sent = proposals.submit(&batch(), 5, None);
     assert_eq!(forwarded(&proposals, 1), [1]);
-    let mut kept = proposals.perform(&group(), 5, None);
-    proposals.note_snapshot(Some(entry(3, 40)), now(9).unwrap());
-    assert_eq!(sent.try_recv().unwrap().unwrap_err(), Undecided::Unknown);
+    let mut kept = proposals.submit(&batch(), 5, None);
+    proposals.record_snapshot(Some(entry(3, 40)), now(9).unwrap());
+    assert_eq!(sent.try_recv().unwrap().unwrap_err(), SubmitError::UnknownOutcome);
     assert!(kept.try_recv().is_err());
     assert_eq!(forwarded(&proposals, 3), [2]);
     proposals.stop();
-    assert_eq!(kept.try_recv().unwrap().unwrap_err(), Undecided::Unknown);
-    let mut refused = proposals.perform(&group(), 5, None);
-    assert_eq!(refused.try_recv().unwrap().unwrap_err(), Undecided::Stopping);
+    assert_eq!(kept.try_recv().unwrap().unwrap_err(), SubmitError::UnknownOutcome);
+    let mut refused = proposals.submit(&batch(), 5, None);
+    assert_eq!(refused.try_recv().unwrap().unwrap_err(), SubmitError::Stopping);
 }
 
 #[test]
 fn proposals_beyond_the_maximum_are_refused() {
     let (proposals, _) = new_proposals();
-    let answers: Vec<_> = (0..PENDING_MAX).map(|_| proposals.perform(&group(), 5, None)).collect();
-    let mut over = proposals.perform(&group(), 5, None);
-    assert_eq!(over.try_recv().unwrap().unwrap_err(), Undecided::Overloaded);
+    let answers: Vec<_> = (0..PENDING_MAX).map(|_| proposals.submit(&batch(), 5, None)).collect();
+    let mut over = proposals.submit(&batch(), 5, None);
+    assert_eq!(over.try_recv().unwrap().unwrap_err(), SubmitError::Overloaded);
     drop(answers);
 }
 
@@ -240,14 +243,14 @@ fn proposals_beyond_the_maximum_are_refused() {
 #[test]
 fn a_proposal_that_waited_for_a_leader_is_not_answered_as_overloaded() {
     let (proposals, clock) = new_proposals();
-    let mut before = proposals.perform(&group(), 5, None);
+    let mut before = proposals.submit(&batch(), 5, None);
     proposals.expire(false);
     clock.0.store(1, Ordering::Relaxed);
-    let mut after = proposals.perform(&group(), 5, None);
+    let mut after = proposals.submit(&batch(), 5, None);
     clock.0.store(1 + LEADERLESS_NANOS_MAX, Ordering::Relaxed);
     proposals.expire(true);
-    assert_eq!(before.try_recv().unwrap().unwrap_err(), Undecided::NoQuorum);
-    assert_eq!(after.try_recv().unwrap().unwrap_err(), Undecided::Overloaded);
+    assert_eq!(before.try_recv().unwrap().unwrap_err(), SubmitError::NoQuorum);
+    assert_eq!(after.try_recv().unwrap().unwrap_err(), SubmitError::Overloaded);
 }
 
 /// What one caller submits in the law below.
@@ -275,9 +278,9 @@ fn calls() -> impl Strategy<Value = Vec<Call>> {
 }
 
 /// Checks on one or two counters. Their outcomes depend on all checks before them.
-fn group_of(call: &Call) -> Group {
+fn batch_for(call: &Call) -> CommandBatch {
     let quota = Quota::bucket(1, Nanos::from_secs(60), 2000).unwrap();
-    let mut checks = if call.has_other_command { group() } else { Group::default() };
+    let mut checks = if call.has_other_command { batch() } else { CommandBatch::default() };
     for cost in 1..=call.checks {
         let charges = [1, 2]
             .map(|key| Charge::new(Key::from_words([key, key]), quota, cost, LimitId::INLINE));
@@ -289,22 +292,22 @@ fn group_of(call: &Call) -> Group {
 }
 
 /// Applies groups as if one entry had them all, and policy 5 were in force.
-fn new_log() -> impl FnMut(&Group, u64) -> Result<AppliedGroup, Undecided> {
+fn new_log() -> impl FnMut(&CommandBatch, u64) -> Result<AppliedBatch, SubmitError> {
     let state = State::new(1000, &Seed::new([7; 16]));
     let mut position = 0;
-    move |group, policy| {
+    move |batch, policy| {
         if policy != 5 {
-            return Err(Undecided::Stale);
+            return Err(SubmitError::StalePolicy);
         }
-        let mut applied = AppliedGroup { position, ..AppliedGroup::default() };
-        state.apply_group(
-            group,
+        let mut applied = AppliedBatch { position, ..AppliedBatch::default() };
+        state.apply_batch(
+            batch,
             now(1).unwrap(),
             |_| None,
             Some(&mut applied.outcomes),
             &mut Default::default(),
         );
-        position += group.commands.len() as u32;
+        position += batch.commands.len() as u32;
         Ok(applied)
     }
 }
@@ -315,7 +318,7 @@ proptest! {
         let (proposals, clock) = new_proposals();
         let mut answers = Vec::new();
         for call in &calls {
-            answers.push(proposals.perform(&group_of(call), call.policy, call.deadline));
+            answers.push(proposals.submit(&batch_for(call), call.policy, call.deadline));
             clock.0.fetch_add(1, Ordering::Relaxed);
             if call.then_expires {
                 proposals.expire(false);
@@ -323,17 +326,17 @@ proptest! {
         }
 
         let mut log = new_log();
-        while let Some((id, ProposalPayload::Group { policy, body })) = proposals.next_to_forward(1, |_| true) {
-            let mut group = Group::default();
-            decode_group(body, &mut group).unwrap();
-            proposals.answer_group(&id, log(&group, policy));
+        while let Some((id, ProposalPayload::Batch { policy, body })) = proposals.next_to_forward(1, |_| true) {
+            let mut commands = CommandBatch::default();
+            decode_batch(body, &mut commands).unwrap();
+            proposals.complete_batch(&id, log(&commands, policy));
         }
         prop_assert_eq!(proposals.waiting(), 0);
 
         let mut model = new_log();
         for (at, call) in calls.iter().enumerate() {
             let is_late = call.deadline.is_some_and(|nanos| at + nanos as usize <= calls.len());
-            let expected = if is_late { Err(Undecided::Late) } else { model(&group_of(call), call.policy) };
+            let expected = if is_late { Err(SubmitError::DeadlineExceeded) } else { model(&batch_for(call), call.policy) };
             prop_assert_eq!(format!("{:?}", answers[at].try_recv().unwrap()), format!("{expected:?}"));
         }
     }
@@ -343,8 +346,8 @@ proptest! {
 fn the_checks_of_a_pool_are_one_proposal_whose_number_counts_them() {
     let (proposals, _) = new_proposals();
     let commands = vec![Command::Check { charges: 1, id: None }];
-    let check = Group { commands, charges: vec![charge()], ..Group::default() };
-    let _answers: Vec<_> = (0..300).map(|_| proposals.perform(&check, 5, None)).collect();
+    let check = CommandBatch { commands, charges: vec![charge()], ..CommandBatch::default() };
+    let _answers: Vec<_> = (0..300).map(|_| proposals.submit(&check, 5, None)).collect();
     assert_eq!(proposals.waiting(), 300);
     assert_eq!(forwarded(&proposals, 1), [256, 300]);
 }

@@ -34,9 +34,9 @@ struct Listener {
 }
 
 /// Ends a wait when its future is dropped.
-struct Waiting<'r, T>(&'r mut Receiver<T>);
+struct WaitGuard<'r, T>(&'r mut Receiver<T>);
 
-impl<T> Drop for Waiting<'_, T> {
+impl<T> Drop for WaitGuard<'_, T> {
     fn drop(&mut self) {
         if let Some(listener) = &self.0.listener {
             listener.is_waiting.store(false, Ordering::Relaxed);
@@ -106,8 +106,8 @@ impl<T> Receiver<T> {
     }
 
     fn stop_listening(&mut self) {
-        if let Some(own) = self.listener.take() {
-            self.shared.listeners().retain(|listener| !Arc::ptr_eq(listener, &own));
+        if let Some(registered) = self.listener.take() {
+            self.shared.listeners().retain(|listener| !Arc::ptr_eq(listener, &registered));
         }
     }
 }
@@ -194,8 +194,8 @@ impl<T> Drop for Receiver<T> {
 
 impl<T: OptionalSend + OptionalSync> WatchReceiver<Watch, T> for Receiver<T> {
     async fn changed(&mut self) -> Result<(), RecvError> {
-        let waiting = Waiting(self);
-        poll_fn(|context| waiting.0.poll_changed(context.waker())).await
+        let wait_guard = WaitGuard(self);
+        poll_fn(|context| wait_guard.0.poll_changed(context.waker())).await
     }
 
     fn borrow_watched(&self) -> RwLockReadGuard<'_, T> {

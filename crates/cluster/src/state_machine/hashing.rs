@@ -7,38 +7,38 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::sync::oneshot;
 use tollkeeper_engine::state::PendingHash;
 
-use crate::runtime::blocking::{at_low_priority, start_blocking};
+use crate::runtime::blocking::{at_low_priority, spawn_blocking};
 
 /// A hash that another thread takes, or has taken.
-pub(crate) struct Hashing {
+pub(crate) struct HashTask {
     /// Cleared to make the other thread give up. No other data depends on it, so relaxed ordering
     /// is enough.
-    is_wanted: Arc<AtomicBool>,
+    keep_running: Arc<AtomicBool>,
     /// Nothing is sent here. The other thread drops the sender once it no longer needs the table.
-    uses_table: oneshot::Receiver<()>,
+    table_released: oneshot::Receiver<()>,
 }
 
-impl Hashing {
+impl HashTask {
     /// Finishes a hash, and passes the result to `note`.
     pub(crate) fn start(
         hash: PendingHash,
-        note: impl FnOnce(Option<u64>) + Send + 'static,
+        on_hash: impl FnOnce(Option<u64>) + Send + 'static,
     ) -> Self {
-        let is_wanted = Arc::new(AtomicBool::new(true));
-        let (table_in_use, uses_table) = oneshot::channel();
-        let hashing = Self { is_wanted: Arc::clone(&is_wanted), uses_table };
+        let keep_running = Arc::new(AtomicBool::new(true));
+        let (table_in_use, table_released) = oneshot::channel();
+        let hash_task = Self { keep_running: Arc::clone(&keep_running), table_released };
         let goes_on = move || {
             std::thread::yield_now();
-            is_wanted.load(Ordering::Relaxed) && !table_in_use.is_closed()
+            keep_running.load(Ordering::Relaxed) && !table_in_use.is_closed()
         };
-        start_blocking(move || note(at_low_priority("hash", || hash.finish(goes_on))));
-        hashing
+        spawn_blocking(move || on_hash(at_low_priority("hash", || hash.finish(goes_on))));
+        hash_task
     }
 
     /// Returns once the table is free. The hash is given up if it still needs the table.
-    pub(crate) async fn give_way(self) {
-        self.is_wanted.store(false, Ordering::Relaxed);
+    pub(crate) async fn cancel(self) {
+        self.keep_running.store(false, Ordering::Relaxed);
         // Nothing is ever sent.
-        let _ = self.uses_table.await;
+        let _ = self.table_released.await;
     }
 }

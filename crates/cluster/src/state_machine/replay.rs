@@ -13,12 +13,12 @@ use crate::formats::entry::{Action, EntryData};
 use crate::host::{Host, SystemClocks};
 use crate::proposals::Proposals;
 use crate::state_machine::StateMachine;
-use crate::storage::home::{SharedHome, lock, meta_of};
+use crate::stats::NodeStats;
 use crate::storage::log_store::from_disk;
+use crate::storage::shared::{SharedStorage, lock, snapshot_meta};
 use crate::timing::Timing;
 use crate::timing::tuning::Tuning;
 use crate::types::{self, ListedMember, LogEntry, NodeId, list_members};
-use crate::vitals::Vitals;
 
 /// A report lists at most this many terms and hashes, the last ones.
 const LIST_MAX: usize = 1000;
@@ -28,7 +28,7 @@ pub struct ReplayInput {
     /// The node whose log it is.
     pub node: NodeId,
     /// Its snapshots. If the first entries are purged, the replay starts from a snapshot.
-    pub home: SharedHome,
+    pub storage: SharedStorage,
     /// Its log.
     pub log: ReadOnlyLog,
     /// The state to which the log is applied. It must be empty. Its audit receives each group.
@@ -70,7 +70,7 @@ pub struct EntryCounts {
     /// The first entry of each leader.
     pub fence: u64,
     /// Entries with requests.
-    pub groups: u64,
+    pub batches: u64,
     /// Changes of the policy, of overrides, of identities, and of counters set by an operator.
     pub change: u64,
     /// Entries at which all nodes hash their tables.
@@ -96,23 +96,23 @@ pub struct Term {
 /// The remaining entries begin after the last snapshot, a snapshot cannot be read, or an entry
 /// cannot be applied.
 pub fn replay(input: ReplayInput) -> io::Result<ReplayReport> {
-    let ReplayInput { node, home, log, host, to } = input;
+    let ReplayInput { node, storage, log, host, to } = input;
     let clocks = Arc::new(SystemClocks);
-    let vitals: Arc<Vitals> = Arc::default();
+    let stats: Arc<NodeStats> = Arc::default();
     // No caller waits for these proposals.
     let proposals =
         Arc::new(Proposals::new(node, 0, clocks.clone(), Timing::DEFAULT, Tuning::DEFAULT));
     let mut machine = StateMachine::new(
         Arc::clone(&host),
         proposals,
-        Arc::clone(&vitals),
+        Arc::clone(&stats),
         clocks,
-        Arc::clone(&home),
+        Arc::clone(&storage),
         Arc::default(),
     );
 
     let mut replayed = ReplayReport {
-        from: restore_snapshot(&mut machine, &home, &log)?,
+        from: restore_snapshot(&mut machine, &storage, &log)?,
         ..ReplayReport::default()
     };
     let to = to.or(log.committed().map(|committed| committed.index));
@@ -127,10 +127,10 @@ pub fn replay(input: ReplayInput) -> io::Result<ReplayReport> {
             return Ok(());
         }
 
-        replayed.note(&entry)?;
+        replayed.record(&entry)?;
         let applied = machine.apply_entry(from_disk(entry)?).now_or_never();
         applied.ok_or_else(|| io::Error::other("the replay of an entry has stalled"))??;
-        if let Some(checksum) = vitals.report.checksum().filter(|latest| latest.index == index) {
+        if let Some(checksum) = stats.report.checksum().filter(|latest| latest.index == index) {
             push_bounded(&mut replayed.hashes, (index, checksum.hash));
         }
         Ok::<_, io::Error>(())
@@ -147,7 +147,7 @@ pub fn replay(input: ReplayInput) -> io::Result<ReplayReport> {
 /// snapshot's number and the index of its last entry, or `None` if none was restored.
 fn restore_snapshot(
     machine: &mut StateMachine,
-    home: &SharedHome,
+    storage: &SharedStorage,
     log: &ReadOnlyLog,
 ) -> io::Result<Option<(u64, u64)>> {
     // A node that begins with a snapshot has an empty log for a moment, before it records the
@@ -157,9 +157,9 @@ fn restore_snapshot(
     }
 
     let purged = log.purged().map(|purged| purged.index);
-    let numbers = lock(home).numbers().to_vec();
+    let numbers = lock(storage).snapshot_numbers().to_vec();
     for number in numbers {
-        let meta = meta_of(&lock(home), number)?;
+        let meta = snapshot_meta(&lock(storage), number)?;
         let Some(index) = meta.last_log_id.as_ref().map(|log_id| log_id.index) else { continue };
         if Some(index) >= purged {
             machine.restore_snapshot(&meta, number)?;
@@ -177,7 +177,7 @@ fn restore_snapshot(
 
 impl ReplayReport {
     /// Counts an entry that is about to be applied.
-    fn note(&mut self, entry: &Entry) -> io::Result<()> {
+    fn record(&mut self, entry: &Entry) -> io::Result<()> {
         let Position { term, node: leader, index } = entry.position;
         match self.terms.last_mut() {
             Some(latest) if latest.term == term && latest.leader == leader => latest.last = index,
@@ -192,8 +192,8 @@ impl ReplayReport {
                 let data = EntryData::decode(bytes);
                 // A malformed entry is skipped. Most entries have groups.
                 match data.map(|data| data.action) {
-                    Ok(Action::Groups(_)) | Err(_) => &mut self.kinds.groups,
-                    Ok(Action::Fence | Action::Lead(_) | Action::SetClock(_)) => {
+                    Ok(Action::Batches(_)) | Err(_) => &mut self.kinds.batches,
+                    Ok(Action::Fence | Action::WindowOffset(_) | Action::SetClock(_)) => {
                         &mut self.kinds.fence
                     }
                     Ok(Action::Change { .. }) => &mut self.kinds.change,

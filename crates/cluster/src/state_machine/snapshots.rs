@@ -6,18 +6,18 @@ use std::io;
 use std::sync::Arc;
 
 use openraft::storage::RaftSnapshotBuilder;
-use tollkeeper_disk::{PendingSnapshot, Totals, WriteError, pacer};
+use tollkeeper_disk::{PendingSnapshot, SnapshotCounts, WriteError, pacer};
 use tollkeeper_engine::time::{Now, SECOND};
 use tollkeeper_platform::clock::SystemClock;
 use tollkeeper_platform::logging;
 
 use crate::host::Host;
 use crate::runtime::blocking::{at_low_priority, run_blocking};
+use crate::stats::NodeStats;
+use crate::stats::files::LocalSnapshot;
 use crate::storage::capture::LoadedSnapshot;
-use crate::storage::home::{SharedHome, lock};
+use crate::storage::shared::{SharedStorage, lock};
 use crate::types::{NodeId, Snapshot, SnapshotFile, SnapshotMeta, TypeConfig};
-use crate::vitals::Vitals;
-use crate::vitals::files::OwnSnapshot;
 
 /// The released name by which operators filter these log lines.
 const LOG_TARGET: &str = "tollkeeper::cluster::state_machine";
@@ -26,22 +26,26 @@ const LOG_TARGET: &str = "tollkeeper::cluster::state_machine";
 pub(super) const NO_SNAPSHOT: SnapshotFile = SnapshotFile { number: 0 };
 
 /// What a state machine needs of the snapshot that has replaced its state.
-pub(super) struct Restored {
+pub(super) struct RestoredMeta {
     pub(super) now: Now,
     pub(super) removed: BTreeSet<NodeId>,
     pub(super) format: Option<u32>,
 }
 
 /// Loads a snapshot of this node completely, and then replaces the state by it.
-pub(super) fn restore(home: &SharedHome, host: &dyn Host, number: u64) -> io::Result<Restored> {
-    let home = lock(home);
-    let verified = home.read(number).map_err(io::Error::other)?;
-    let path = home.path_of(number);
-    drop(home);
+pub(super) fn restore(
+    storage: &SharedStorage,
+    host: &dyn Host,
+    number: u64,
+) -> io::Result<RestoredMeta> {
+    let storage = lock(storage);
+    let verified = storage.read(number).map_err(io::Error::other)?;
+    let path = storage.snapshot_path(number);
+    drop(storage);
 
     let loaded = LoadedSnapshot::load(&verified, host);
     let loaded = loaded.map_err(|error| io::Error::other(format!("{path}: {error}")))?;
-    Ok(Restored {
+    Ok(RestoredMeta {
         removed: loaded.removed.clone(),
         format: loaded.format,
         now: loaded.restore(host)?,
@@ -52,8 +56,8 @@ pub(super) fn restore(home: &SharedHome, host: &dyn Host, number: u64) -> io::Re
 pub struct SnapshotWriter {
     pub(super) pending: Option<io::Result<PendingSnapshot>>,
     pub(super) meta: SnapshotMeta,
-    pub(super) home: SharedHome,
-    pub(super) vitals: Arc<Vitals>,
+    pub(super) storage: SharedStorage,
+    pub(super) stats: Arc<NodeStats>,
 }
 
 impl RaftSnapshotBuilder<TypeConfig> for SnapshotWriter {
@@ -62,8 +66,10 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotWriter {
     async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
         let written = self.write().await.map_err(Arc::new);
         let index = self.meta.last_log_id.map_or(0, |log_id| log_id.index);
-        self.vitals.files.own_snapshot.send_replace(Some(match &written {
-            Ok((number, totals)) => Ok(OwnSnapshot { number: *number, index, totals: *totals }),
+        self.stats.files.local_snapshot.send_replace(Some(match &written {
+            Ok((number, snapshot_counts)) => {
+                Ok(LocalSnapshot { number: *number, index, totals: *snapshot_counts })
+            }
             Err(error) => Err(Arc::clone(error)),
         }));
 
@@ -86,22 +92,23 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotWriter {
 }
 
 impl SnapshotWriter {
-    async fn write(&mut self) -> io::Result<(u64, Totals)> {
+    async fn write(&mut self) -> io::Result<(u64, SnapshotCounts)> {
         let pending =
             self.pending.take().ok_or_else(|| io::Error::other("it is written already"))??;
-        let home = Arc::clone(&self.home);
+        let storage = Arc::clone(&self.storage);
         let written = run_blocking(move || {
             let began = SystemClock::raw();
             let index = pending.applied.index;
-            let draft = lock(&home).draft();
-            let totals = at_low_priority("snapshot", || draft.write(pending, &mut pacer()))?.totals;
-            let number = lock(&home).keep_at(&draft, index)?;
+            let staged = lock(&storage).stage_snapshot();
+            let snapshot_counts =
+                at_low_priority("snapshot", || staged.write(pending, &mut pacer()))?.counts;
+            let number = lock(&storage).commit_snapshot(&staged, index)?;
 
             let seconds = SystemClock::raw().saturating_sub(began) as f64 / SECOND as f64;
-            let counters = totals.counters();
-            let bytes = totals.bytes;
+            let counters = snapshot_counts.counters();
+            let bytes = snapshot_counts.bytes;
             logging::info!(target: LOG_TARGET, index, counters, bytes, seconds, "took a snapshot");
-            Ok::<_, WriteError>((number, totals))
+            Ok::<_, WriteError>((number, snapshot_counts))
         });
         written.await?.map_err(|error| io::Error::other(error.to_string()))
     }

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
 use tollkeeper_disk::{Format, LastApplied, PendingSnapshot, VerifiedSnapshot};
-use tollkeeper_engine::state::Contents;
+use tollkeeper_engine::state::StateContents;
 use tollkeeper_engine::time::{Nanos, Now, UtcTime};
 
 use crate::formats::wire::Members;
@@ -26,7 +26,7 @@ pub struct SnapshotPoint {
 
 impl SnapshotPoint {
     /// For a node that runs alone, whose counters include the operator changes up to `last_change`.
-    pub fn alone(now: Now, wall: UtcTime, last_change: u64) -> Self {
+    pub fn standalone(now: Now, wall: UtcTime, last_change: u64) -> Self {
         Self {
             now,
             wall,
@@ -41,7 +41,7 @@ impl SnapshotPoint {
     ///
     /// # Errors
     /// openraft refuses the membership.
-    pub fn beginning_cluster(self, node: NodeId, peer: String) -> io::Result<Self> {
+    pub fn for_new_cluster(self, node: NodeId, peer: String) -> io::Result<Self> {
         let last_log_id = Some(LogId { leader_id: LeaderId { term: 0, node_id: node }, index: 0 });
         let member = Member { peer, clients: String::new() };
         let members = Members::new(vec![[node].into()], BTreeMap::from([(node, member)]));
@@ -65,17 +65,18 @@ pub fn capture<L>(
         captured.ok_or_else(|| io::Error::other("another snapshot is being written"))?;
 
     // A single node may not have noted the last step of its clock yet.
-    state.saved.skips.note(now, Nanos::ZERO);
+    state.saved.wall_time_steps.observe(now, Nanos::ZERO);
 
     // Read after the state, so that every counter in it has a name.
-    let SavedRecords { policy, limits, bytes } = host.save_records();
-    let cluster = bytes.after(encode_cluster_section(&meta, &removed, now.lead, &[]));
-    Ok(PendingSnapshot { state, now, wall, applied, policy, limits, cluster })
+    let SavedRecords { policy: policy_version, limits, bytes } = host.save_records();
+    let cluster =
+        bytes.with_prefix(encode_cluster_section(&meta, &removed, now.window_offset, &[]));
+    Ok(PendingSnapshot { state, now, wall, applied, policy_version, limits, cluster })
 }
 
 /// A snapshot that is loaded completely, and not in force yet.
 pub struct LoadedSnapshot {
-    contents: Contents,
+    contents: StateContents,
     records: LoadedRecords,
     pub(crate) meta: SnapshotMeta,
     pub(crate) removed: BTreeSet<NodeId>,
@@ -92,15 +93,15 @@ impl LoadedSnapshot {
     /// The snapshot is damaged.
     pub fn load(verified: &VerifiedSnapshot, host: &dyn Host) -> io::Result<Self> {
         let header = verified.outline().header;
-        let ClusterSection { meta, removed, lead, records } =
-            decode_cluster_section(verified.cluster())?;
+        let ClusterSection { meta, removed, window_offset, records } =
+            decode_cluster_section(verified.cluster_section())?;
         // A limit has the same number on all nodes, for as long as the cluster exists.
         let loaded = verified.load(host.state(), |limit| Some(limit.id));
         let (contents, _) = loaded.map_err(|damage| io::Error::other(damage.to_string()))?;
         let records = host.load_records(records).map_err(io::Error::other)?;
 
-        let now = Now { time: header.time, utc: header.utc, lead };
-        let format = Format::marked_in(verified.cluster());
+        let now = Now { time: header.time, utc: header.utc, window_offset };
+        let format = Format::parse_trailer(verified.cluster_section());
         Ok(Self { contents, records, meta, removed, format, now })
     }
 
@@ -112,7 +113,7 @@ impl LoadedSnapshot {
         host.set_time(self.now);
         host.restore_records(self.records, self.now).map_err(io::Error::other)?;
         host.state().restore(self.contents);
-        host.state().note_time(self.now);
+        host.state().observe_time(self.now);
         Ok(self.now)
     }
 }

@@ -33,7 +33,7 @@ pub struct LogBudget {
 
 /// How a node uses its disk. All numbers are bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct DiskUse {
+pub struct DiskUsage {
     /// The files of the log.
     pub log: u64,
     /// The budget for those files; `None` if the log keeps all entries.
@@ -48,9 +48,9 @@ pub struct DiskUse {
     pub is_low: bool,
 }
 
-impl DiskUse {
+impl DiskUsage {
     /// How large the log can be, if the next snapshot is to fit beside it.
-    pub(crate) fn log_room(&self) -> u64 {
+    pub(crate) fn log_capacity(&self) -> u64 {
         let free = self.free.unwrap_or(u64::MAX);
         free.saturating_add(self.log).saturating_sub(self.snapshot + SPARE_BYTES)
     }
@@ -65,7 +65,7 @@ impl DiskUse {
         let bytes = size.bytes + size.growth;
         // Segments from a run with a larger budget can be deleted only once there are newer ones.
         let is_in_budget = size.segments <= 2 || self.log_max.is_none_or(|max| bytes <= max);
-        size.growth == 0 || is_in_budget && bytes <= self.log_room()
+        size.growth == 0 || is_in_budget && bytes <= self.log_capacity()
     }
 
     /// How much should be free: enough for the log to reach its budget, and for two snapshots. A
@@ -75,7 +75,7 @@ impl DiskUse {
         growth + 2 * (self.snapshot + SPARE_BYTES)
     }
 
-    /// Sets `is_low`. One of the two snapshots of [`DiskUse::free_min`] may be on the disk already,
+    /// Sets `is_low`. One of the two snapshots of [`DiskUsage::free_min`] may be on the disk already,
     /// because it is being written. So `is_low` is set only if the other one does not fit, and
     /// stays set until both fit.
     fn with_low_flag(self, before: Self) -> Self {
@@ -95,17 +95,17 @@ pub(crate) trait LogCapacity: Send + Sync {
     /// The index of its last entry, or 0.
     fn last_index(&self) -> u64;
 
-    /// See [`Log::keeps_stalling`].
-    fn keeps_stalling(&self) -> bool;
+    /// See [`Log::is_stalling`].
+    fn is_disk_stalling(&self) -> bool;
 }
 
 /// A log with its budget.
 pub(crate) struct BudgetedLog {
     pub(crate) log: Arc<Log>,
     budget: LogBudget,
-    last_measured: Mutex<DiskUse>,
+    last_measured: Mutex<DiskUsage>,
     /// The [`LogSize::unused`] at which the log's growth last caused a look at the disk.
-    unused_at_look: AtomicU64,
+    unused_at_last_check: AtomicU64,
 }
 
 impl BudgetedLog {
@@ -114,7 +114,7 @@ impl BudgetedLog {
             log,
             budget,
             last_measured: Mutex::default(),
-            unused_at_look: AtomicU64::new(u64::MAX),
+            unused_at_last_check: AtomicU64::new(u64::MAX),
         };
         new.measure(0, Duration::ZERO);
         new
@@ -122,8 +122,8 @@ impl BudgetedLog {
 
     /// Measures the log and the disk, and keeps the result. `snapshot` is the expected size of the
     /// next snapshot, and `full_for` how long the log has been full.
-    pub(crate) fn measure(&self, snapshot: u64, full_for: Duration) -> DiskUse {
-        let measured = DiskUse {
+    pub(crate) fn measure(&self, snapshot: u64, full_for: Duration) -> DiskUsage {
+        let measured = DiskUsage {
             log: self.log.size(0).bytes,
             log_max: self.budget.bytes_max,
             free: (self.budget.free_bytes)(),
@@ -131,31 +131,32 @@ impl BudgetedLog {
             is_stuck: full_for >= STUCK_AFTER,
             is_low: false,
         };
-        let measured = measured.with_low_flag(self.disk_use());
+        let measured = measured.with_low_flag(self.disk_usage());
         *self.last_measured.lock().unwrap_or_else(PoisonError::into_inner) = measured;
         measured
     }
 
     /// Renews what is known of the disk, if the log has grown much since the last look.
-    fn follow_growth(&self, size: LogSize) {
+    fn remeasure_if_grown(&self, size: LogSize) {
         // Relaxed: a look too many does no harm.
-        if self.unused_at_look.load(Ordering::Relaxed).abs_diff(size.unused) < UNMEASURED_BYTES_MAX
+        if self.unused_at_last_check.load(Ordering::Relaxed).abs_diff(size.unused)
+            < UNMEASURED_BYTES_MAX
         {
             return;
         }
-        self.unused_at_look.store(size.unused, Ordering::Relaxed);
+        self.unused_at_last_check.store(size.unused, Ordering::Relaxed);
 
         let free = (self.budget.free_bytes)();
         let mut known = self.last_measured.lock().unwrap_or_else(PoisonError::into_inner);
-        *known = DiskUse { log: size.bytes, free, ..*known };
+        *known = DiskUsage { log: size.bytes, free, ..*known };
     }
 
     /// Whether the disk is too full for the log to grow, whatever its budget.
-    pub(crate) fn lacks_disk(&self) -> bool {
-        !DiskUse { log_max: None, ..self.disk_use() }.allows(self.log.size(0))
+    pub(crate) fn is_disk_full(&self) -> bool {
+        !DiskUsage { log_max: None, ..self.disk_usage() }.allows(self.log.size(0))
     }
 
-    pub(crate) fn disk_use(&self) -> DiskUse {
+    pub(crate) fn disk_usage(&self) -> DiskUsage {
         *self.last_measured.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -164,17 +165,17 @@ impl LogCapacity for BudgetedLog {
     fn has_capacity_for(&self, bytes: usize) -> bool {
         let size = self.log.size(bytes as u64);
         if size.growth > 0 {
-            self.follow_growth(size);
+            self.remeasure_if_grown(size);
         }
-        self.disk_use().allows(size)
+        self.disk_usage().allows(size)
     }
 
     fn entry_bytes_max(&self) -> usize {
         self.log.payload_max()
     }
 
-    fn keeps_stalling(&self) -> bool {
-        self.log.keeps_stalling()
+    fn is_disk_stalling(&self) -> bool {
+        self.log.is_stalling()
     }
 
     fn last_index(&self) -> u64 {
@@ -190,10 +191,10 @@ mod tests {
     #[test]
     fn snapshots_do_not_turn_the_alarm_on_and_off() {
         let snapshot = 50 << 20;
-        let mut disk = DiskUse { log_max: Some(64 << 20), snapshot, ..DiskUse::default() };
+        let mut disk = DiskUsage { log_max: Some(64 << 20), snapshot, ..DiskUsage::default() };
         let enough = disk.free_min();
         let mut is_low = |free| {
-            disk = DiskUse { free: Some(free), ..disk }.with_low_flag(disk);
+            disk = DiskUsage { free: Some(free), ..disk }.with_low_flag(disk);
             disk.is_low
         };
         let two_snapshots = |free| [free - snapshot, free, free - snapshot, free];

@@ -3,7 +3,7 @@
 //!
 //! openraft collects the entries that it will apply by their number, whatever their size. So it
 //! gets them without their data, and the state machine reads that in parts, with
-//! [`LogStore::complete`]. Only `limited_get_log_entries` returns data, and openraft replicates
+//! [`LogStore::load_data`]. Only `limited_get_log_entries` returns data, and openraft replicates
 //! nothing else.
 
 use core::fmt::Debug;
@@ -20,8 +20,8 @@ use tollkeeper_disk::log::{self, Log, Position};
 use crate::formats::wire;
 use crate::proposals::Proposals;
 use crate::runtime::blocking::run_blocking;
+use crate::stats::files::DamageReporter;
 use crate::types::{EncodedEntry, LeaderId, LogEntry, LogId, TypeConfig, Vote};
-use crate::vitals::files::DamageReporter;
 
 /// The most bytes of entries that are read at once. A single longer entry is read whole.
 pub(crate) const READ_BYTES_MAX: usize = 2 << 20;
@@ -47,12 +47,12 @@ impl LogStore {
     }
 
     /// The same log, which survives a damaged entry that it reads for a follower.
-    pub(crate) fn reporting_damage(self, damage: DamageReporter) -> Self {
+    pub(crate) fn with_damage_reporter(self, damage: DamageReporter) -> Self {
         Self { damage: Some(damage), ..self }
     }
 
-    /// The same log, for a state machine that calls [`LogStore::complete`].
-    pub(crate) fn deferring_data(self) -> Self {
+    /// The same log, for a state machine that calls [`LogStore::load_data`].
+    pub(crate) fn with_deferred_data(self) -> Self {
         Self { defers_data: true, ..self }
     }
 
@@ -61,7 +61,7 @@ impl LogStore {
     ///
     /// # Errors
     /// The log cannot be read, or does not have this entry.
-    pub(crate) async fn complete(
+    pub(crate) async fn load_data(
         &self,
         id: LogId,
         following: usize,
@@ -69,7 +69,7 @@ impl LogStore {
     ) -> io::Result<LogEntry> {
         if ahead.is_empty() {
             let end = id.index.saturating_add(1 + following as u64);
-            *ahead = self.read_some(id.index, end, READ_BYTES_MAX).await?.into();
+            *ahead = self.read_bounded(id.index, end, READ_BYTES_MAX).await?.into();
         }
         let entry = ahead.pop_front().filter(|entry| entry.log_id == id);
         entry.ok_or_else(|| io::Error::other(format!("the log lacks the committed entry {id}")))
@@ -86,7 +86,12 @@ impl LogStore {
 
     /// Reads the entries from index `from` to before `to`, as many as fit into `bytes_max`. Returns
     /// at least one entry if there is any.
-    async fn read_some(&self, from: u64, to: u64, bytes_max: usize) -> io::Result<Vec<LogEntry>> {
+    async fn read_bounded(
+        &self,
+        from: u64,
+        to: u64,
+        bytes_max: usize,
+    ) -> io::Result<Vec<LogEntry>> {
         let entries = if self.log.is_in_memory(from) {
             self.log.read(from..to, bytes_max)
         } else {
@@ -106,7 +111,7 @@ impl LogStore {
             if from >= to {
                 return Ok(None);
             }
-            let mut entries = store.read_some(from, to, READ_BYTES_MAX).await?;
+            let mut entries = store.read_bounded(from, to, READ_BYTES_MAX).await?;
             for entry in &mut entries {
                 if store.defers_data
                     && let EntryPayload::Normal(data) = &mut entry.payload
@@ -134,7 +139,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
     }
 
     async fn read_vote(&mut self) -> Result<Option<Vote>, io::Error> {
-        Ok(self.log.vote().map(vote_of))
+        Ok(self.log.vote().map(to_vote))
     }
 
     async fn limited_get_log_entries(
@@ -142,7 +147,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
         start: u64,
         end: u64,
     ) -> Result<Vec<LogEntry>, io::Error> {
-        let read = self.read_some(start, end, READ_BYTES_MAX).await;
+        let read = self.read_bounded(start, end, READ_BYTES_MAX).await;
         // An error would end Raft, although the state is in memory. Without entries it tries again,
         // and meanwhile `node/damage.rs` puts a snapshot in their place.
         if let Err(error) = &read
@@ -172,8 +177,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn get_log_state(&mut self) -> Result<LogState<TypeConfig>, io::Error> {
         Ok(LogState {
-            last_purged_log_id: self.log.purged().map(log_id_of),
-            last_log_id: self.log.last().map(log_id_of),
+            last_purged_log_id: self.log.purged().map(to_log_id),
+            last_log_id: self.log.last().map(to_log_id),
         })
     }
 
@@ -188,28 +193,28 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             node: vote.leader_id.node_id,
             is_committed: vote.committed,
         };
-        let done: log::Done = Box::new(move |outcome| {
+        let on_written: log::WriteCallback = Box::new(move |outcome| {
             // The caller may no longer wait.
             let _ = sender.send(outcome);
         });
 
         if self.log.has_capacity() {
-            self.log.save_vote(vote, done);
+            self.log.save_vote(vote, on_written);
         } else {
-            self.run_blocking(move |log| log.save_vote(vote, done)).await?;
+            self.run_blocking(move |log| log.save_vote(vote, on_written)).await?;
         }
         saved.await.map_err(io::Error::other)?
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
         if let Some(committed) = committed {
-            self.log.save_committed(position_of(&committed));
+            self.log.save_committed(to_position(&committed));
         }
         Ok(())
     }
 
     async fn read_committed(&mut self) -> Result<Option<LogId>, io::Error> {
-        Ok(self.log.committed().map(log_id_of))
+        Ok(self.log.committed().map(to_log_id))
     }
 
     async fn append<I>(
@@ -224,21 +229,21 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let entries: Result<Vec<_>, io::Error> = entries.into_iter().map(to_disk).collect();
         let entries = entries?;
         if let Some(last) = entries.iter().rfind(|entry| entry.kind == NORMAL) {
-            self.proposals.note_received(log_id_of(last.position));
+            self.proposals.record_received(to_log_id(last.position));
         }
 
         let proposals = Arc::clone(&self.proposals);
-        let done: log::Done = Box::new(move |outcome| {
+        let on_written: log::WriteCallback = Box::new(move |outcome| {
             // A later batch may have told openraft already. It then ignores this one.
             callback.io_completed(outcome);
-            proposals.note_written();
+            proposals.record_written();
         });
 
         if self.log.has_capacity() {
-            self.log.append(entries, done);
+            self.log.append(entries, on_written);
             return Ok(());
         }
-        self.run_blocking(move |log| log.append(entries, done)).await
+        self.run_blocking(move |log| log.append(entries, on_written)).await
     }
 
     async fn truncate_after(&mut self, last: Option<LogId>) -> Result<(), io::Error> {
@@ -246,7 +251,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn purge(&mut self, upto: LogId) -> Result<(), io::Error> {
-        self.log.purge_to(position_of(&upto));
+        self.log.purge_to(to_position(&upto));
         Ok(())
     }
 }
@@ -266,17 +271,17 @@ fn indices(range: &impl RangeBounds<u64>) -> (u64, u64) {
     (from, to)
 }
 
-fn position_of(log_id: &LogId) -> Position {
+fn to_position(log_id: &LogId) -> Position {
     let LeaderId { term, node_id: node } = log_id.leader_id;
     Position { term, node, index: log_id.index }
 }
 
-fn log_id_of(position: Position) -> LogId {
+fn to_log_id(position: Position) -> LogId {
     let Position { term, node, index } = position;
     LogId { leader_id: LeaderId { term, node_id: node }, index }
 }
 
-fn vote_of(vote: log::Vote) -> Vote {
+fn to_vote(vote: log::Vote) -> Vote {
     let leader_id = LeaderId { term: vote.term, node_id: vote.node };
     Vote { leader_id, committed: vote.is_committed }
 }
@@ -288,7 +293,7 @@ fn to_disk(entry: LogEntry) -> io::Result<log::Entry> {
         EntryPayload::Normal(EncodedEntry(bytes)) => (NORMAL, bytes),
         EntryPayload::Membership(members) => (MEMBERSHIP, wire::encode_membership(&members)?),
     };
-    Ok(log::Entry { position: position_of(&entry.log_id), kind, payload })
+    Ok(log::Entry { position: to_position(&entry.log_id), kind, payload })
 }
 
 /// Translates an entry of the log for openraft.
@@ -303,7 +308,7 @@ pub(crate) fn from_disk(entry: log::Entry) -> io::Result<LogEntry> {
             return Err(io::Error::new(io::ErrorKind::InvalidData, message));
         }
     };
-    Ok(LogEntry { log_id: log_id_of(entry.position), payload })
+    Ok(LogEntry { log_id: to_log_id(entry.position), payload })
 }
 
 #[cfg(test)]

@@ -6,13 +6,13 @@
 //! The section also saves the [lead], if there is one: how far windows are ahead of wall time after
 //! the clocks were set back.
 //!
-//! [lead]: tollkeeper_engine::time::Lead
+//! [lead]: tollkeeper_engine::time::WindowOffset
 
 use std::collections::BTreeSet;
 use std::io;
 
 use bytes::Buf;
-use tollkeeper_engine::time::Lead;
+use tollkeeper_engine::time::WindowOffset;
 
 use crate::formats::wire;
 use crate::types::{NodeId, SnapshotMeta};
@@ -21,14 +21,14 @@ use crate::types::{NodeId, SnapshotMeta};
 const HAS_REMOVED_NODES: u32 = 1 << 31;
 
 /// Set in the length of the meta if a lead follows.
-const HAS_LEAD: u32 = 1 << 30;
+const HAS_WINDOW_OFFSET: u32 = 1 << 30;
 
 /// Encodes the section of a snapshot that only clusters read: the length of the meta, the meta, the
 /// removed nodes and the lead if there are any, then the bytes of the host.
 pub(crate) fn encode_cluster_section(
     meta: &SnapshotMeta,
     removed: &BTreeSet<NodeId>,
-    lead: Lead,
+    window_offset: WindowOffset,
     records: &[u8],
 ) -> Vec<u8> {
     // Raft's proposals bound the size of a membership, so this cannot fail.
@@ -39,8 +39,8 @@ pub(crate) fn encode_cluster_section(
     if !removed.is_empty() {
         length_and_flags |= HAS_REMOVED_NODES;
     }
-    if lead != Lead::NONE {
-        length_and_flags |= HAS_LEAD;
+    if window_offset != WindowOffset::NONE {
+        length_and_flags |= HAS_WINDOW_OFFSET;
     }
     out.extend_from_slice(&length_and_flags.to_le_bytes());
     out.extend_from_slice(&meta);
@@ -51,9 +51,9 @@ pub(crate) fn encode_cluster_section(
             out.extend_from_slice(&node.to_le_bytes());
         }
     }
-    if lead != Lead::NONE {
-        out.extend_from_slice(&lead.seconds.to_le_bytes());
-        out.extend_from_slice(&lead.calendar_at.to_le_bytes());
+    if window_offset != WindowOffset::NONE {
+        out.extend_from_slice(&window_offset.seconds.to_le_bytes());
+        out.extend_from_slice(&window_offset.calendar_paused_at.to_le_bytes());
     }
     out.extend_from_slice(records);
     out
@@ -64,7 +64,7 @@ pub(crate) fn encode_cluster_section(
 pub(crate) struct ClusterSection<'a> {
     pub(crate) meta: SnapshotMeta,
     pub(crate) removed: BTreeSet<NodeId>,
-    pub(crate) lead: Lead,
+    pub(crate) window_offset: WindowOffset,
     /// What operators have set, in bytes that only the host understands.
     pub(crate) records: &'a [u8],
 }
@@ -73,7 +73,7 @@ pub(crate) fn decode_cluster_section(bytes: &[u8]) -> io::Result<ClusterSection<
     let damaged = || io::Error::other("the snapshot's cluster section is cut off");
     let (length, rest) = bytes.split_first_chunk::<4>().ok_or_else(damaged)?;
     let length_and_flags = u32::from_le_bytes(*length);
-    let meta_length = (length_and_flags & !(HAS_REMOVED_NODES | HAS_LEAD)) as usize;
+    let meta_length = (length_and_flags & !(HAS_REMOVED_NODES | HAS_WINDOW_OFFSET)) as usize;
     let (meta, mut records) = rest.split_at_checked(meta_length).ok_or_else(damaged)?;
     let meta = wire::decode_snapshot_meta(meta).map_err(io::Error::other)?;
 
@@ -87,17 +87,17 @@ pub(crate) fn decode_cluster_section(bytes: &[u8]) -> io::Result<ClusterSection<
         records = rest;
     }
 
-    let mut lead = Lead::NONE;
-    if length_and_flags & HAS_LEAD != 0 {
+    let mut window_offset = WindowOffset::NONE;
+    if length_and_flags & HAS_WINDOW_OFFSET != 0 {
         let mut number = || records.try_get_u32_le().map_err(|_| damaged());
-        lead = Lead { seconds: number()?, calendar_at: number()? };
+        window_offset = WindowOffset { seconds: number()?, calendar_paused_at: number()? };
     }
-    Ok(ClusterSection { meta, removed, lead, records })
+    Ok(ClusterSection { meta, removed, window_offset, records })
 }
 
 /// The lead in a snapshot's cluster section. Old snapshots of single nodes have no such section.
-pub fn saved_lead(section: &[u8]) -> Lead {
-    decode_cluster_section(section).map_or(Lead::NONE, |section| section.lead)
+pub fn saved_window_offset(section: &[u8]) -> WindowOffset {
+    decode_cluster_section(section).map_or(WindowOffset::NONE, |section| section.window_offset)
 }
 
 #[cfg(test)]
@@ -116,10 +116,10 @@ mod tests {
             seconds in 0..3_u32,
         ) {
             let meta = SnapshotMeta::default();
-            let lead = Lead { seconds, calendar_at: 7 * seconds };
-            let section = encode_cluster_section(&meta, &removed, lead, &opaque);
+            let window_offset = WindowOffset { seconds, calendar_paused_at: 7 * seconds };
+            let section = encode_cluster_section(&meta, &removed, window_offset, &opaque);
             let read = decode_cluster_section(&section).unwrap();
-            prop_assert_eq!(read, ClusterSection { meta, removed, lead, records: &opaque });
+            prop_assert_eq!(read, ClusterSection { meta, removed, window_offset, records: &opaque });
         }
     }
 }

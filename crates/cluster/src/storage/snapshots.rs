@@ -14,16 +14,16 @@ use tollkeeper_platform::logging;
 use crate::host::Host;
 use crate::peer::{IncomingSnapshot, OutgoingSnapshot, SnapshotStore};
 use crate::storage::capture::LoadedSnapshot;
-use crate::storage::home::{SharedHome, lock, meta_of};
 use crate::storage::log_budget::BudgetedLog;
+use crate::storage::shared::{SharedStorage, lock, snapshot_meta};
 use crate::types::{NodeId, Snapshot, SnapshotFile, SnapshotMeta};
 
 /// The released name by which operators filter these log lines.
 const LOG_TARGET: &str = "tollkeeper::cluster::snapshots";
 
 /// The snapshots of a node.
-pub(crate) struct HomeSnapshots {
-    pub(crate) home: SharedHome,
+pub(crate) struct DiskSnapshotStore {
+    pub(crate) storage: SharedStorage,
     pub(crate) host: Arc<dyn Host>,
     pub(crate) log: Arc<BudgetedLog>,
 }
@@ -33,16 +33,16 @@ pub(crate) struct HomeSnapshots {
 ///
 /// # Errors
 /// The snapshots and the log together lack entries that the node has had.
-pub(crate) fn first_snapshot(
-    home: &SharedHome,
+pub(crate) fn startup_snapshot(
+    storage: &SharedStorage,
     log: &Log,
     node: NodeId,
 ) -> io::Result<Option<Snapshot>> {
-    let mut home = lock(home);
+    let mut storage = lock(storage);
     let mut unusable = Vec::new();
     let mut first = None;
-    for &number in home.numbers().iter().rev() {
-        match meta_of(&home, number) {
+    for &number in storage.snapshot_numbers().iter().rev() {
+        match snapshot_meta(&storage, number) {
             Ok(meta) => {
                 first = Some(Snapshot { meta, snapshot: SnapshotFile { number } });
                 break;
@@ -57,25 +57,25 @@ pub(crate) fn first_snapshot(
     let has_gap = covered < purged;
     let cannot_replay_unusable = !unusable.is_empty() && last <= covered;
     if has_gap || cannot_replay_unusable {
-        let what = unusable
+        let detail = unusable
             .first()
             .map_or("a snapshot is missing".to_owned(), |(_, error)| error.to_string());
-        return Err(io::Error::other(DiskError::StateLost { what, node }));
+        return Err(io::Error::other(DiskError::StateLost { detail, node }));
     }
 
     for (number, error) in unusable {
         logging::error!(target: LOG_TARGET, %error, "a snapshot is set aside, and the log replays it: check the disk");
-        home.set_aside(number).map_err(io::Error::other)?;
+        storage.quarantine(number).map_err(io::Error::other)?;
     }
     Ok(first)
 }
 
 /// The bytes of a snapshot that is being sent.
-struct Sent(Bytes);
+struct OutgoingFile(Bytes);
 
 /// A snapshot that is being received. If it is dropped before its end, its file is forgotten.
-struct Received {
-    home: SharedHome,
+struct IncomingFile {
+    storage: SharedStorage,
     host: Arc<dyn Host>,
     meta: SnapshotMeta,
     number: u64,
@@ -97,10 +97,10 @@ enum UnusableSnapshot {
     Unreadable(#[from] io::Error),
 }
 
-impl Received {
+impl IncomingFile {
     /// Checks that this node could install the snapshot.
     fn check(&self, verified: &VerifiedSnapshot) -> Result<(), UnusableSnapshot> {
-        let bytes_min = verified.outline().totals.memory_min();
+        let bytes_min = verified.outline().counts.memory_min();
         if self.host.state().budget().replica_max().is_some_and(|max| bytes_min > max) {
             return Err(UnusableSnapshot::TooLarge { bytes_min });
         }
@@ -113,25 +113,25 @@ impl Received {
     }
 }
 
-impl SnapshotStore for HomeSnapshots {
+impl SnapshotStore for DiskSnapshotStore {
     fn read(&self, file: SnapshotFile) -> io::Result<Box<dyn OutgoingSnapshot>> {
-        Ok(Box::new(Sent(lock(&self.home).bytes(file.number)?)))
+        Ok(Box::new(OutgoingFile(lock(&self.storage).read_unverified(file.number)?)))
     }
 
     fn receive(&self, meta: &SnapshotMeta, length: u64) -> io::Result<Box<dyn IncomingSnapshot>> {
-        if !self.log.disk_use().has_capacity_for_file(length) {
+        if !self.log.disk_usage().has_capacity_for_file(length) {
             let message = format!("the disk has no room for a snapshot of {length} bytes");
             return Err(io::Error::new(io::ErrorKind::StorageFull, message));
         }
 
-        let (number, file) = lock(&self.home).receive()?;
-        let home = Arc::clone(&self.home);
+        let (number, file) = lock(&self.storage).begin_receive()?;
+        let storage = Arc::clone(&self.storage);
         let host = Arc::clone(&self.host);
-        Ok(Box::new(Received { home, host, meta: meta.clone(), number, file: Some(file) }))
+        Ok(Box::new(IncomingFile { storage, host, meta: meta.clone(), number, file: Some(file) }))
     }
 }
 
-impl OutgoingSnapshot for Sent {
+impl OutgoingSnapshot for OutgoingFile {
     fn length(&self) -> u64 {
         self.0.len() as u64
     }
@@ -143,7 +143,7 @@ impl OutgoingSnapshot for Sent {
     }
 }
 
-impl IncomingSnapshot for Received {
+impl IncomingSnapshot for IncomingFile {
     fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
         match &mut self.file {
             Some(file) => file.write_all(bytes),
@@ -159,20 +159,20 @@ impl IncomingSnapshot for Received {
         let index = self.meta.last_log_id.map_or(0, |log_id| log_id.index);
         // If the node could not use the snapshot, it would end when it installs it, and at each
         // start.
-        let mut home = lock(&self.home);
-        let kept = home.received(self.number, index, |verified| self.check(verified));
+        let mut storage = lock(&self.storage);
+        let kept = storage.finish_receive(self.number, index, |verified| self.check(verified));
         let number = kept.map_err(|error| io::Error::other(error.to_string()))?;
 
         // A later snapshot stays the last one. Under the announced meta, Raft would apply some of
         // its entries a second time.
-        Ok(Snapshot { meta: meta_of(&home, number)?, snapshot: SnapshotFile { number } })
+        Ok(Snapshot { meta: snapshot_meta(&storage, number)?, snapshot: SnapshotFile { number } })
     }
 }
 
-impl Drop for Received {
+impl Drop for IncomingFile {
     fn drop(&mut self) {
         if self.file.take().is_some() {
-            lock(&self.home).forget(self.number);
+            lock(&self.storage).discard_temp(self.number);
         }
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// A time by the runtime's clock.
-pub(crate) type Moment = Instant;
+pub(crate) type TickInstant = Instant;
 
 /// A grid of moments.
 #[derive(Clone, Copy, Debug)]
@@ -30,23 +30,23 @@ impl Tick {
     }
 
     /// The next moment that is a multiple of `period` from the origin.
-    pub(crate) fn next(self, period: Duration) -> Moment {
+    pub(crate) fn next(self, period: Duration) -> TickInstant {
         let periods = self.origin.elapsed().as_nanos() / period.as_nanos() + 1;
         self.origin + Duration::from_nanos((periods * period.as_nanos()) as u64)
     }
 
     /// The next tick.
-    pub(crate) fn fast(self) -> Moment {
+    pub(crate) fn fast(self) -> TickInstant {
         self.next(Self::FAST)
     }
 
     /// The next slow tick.
-    pub(crate) fn slow(self) -> Moment {
+    pub(crate) fn slow(self) -> TickInstant {
         self.next(Self::SLOW)
     }
 }
 
 /// The moment that is `span` from now.
-pub(crate) fn after(span: Duration) -> Moment {
+pub(crate) fn after(span: Duration) -> TickInstant {
     Instant::now() + span
 }

@@ -9,18 +9,18 @@
 use std::time::Duration;
 
 use tollkeeper_engine::time::{Nanos, Now};
-use tollkeeper_redis::Sizes;
+use tollkeeper_redis::Thresholds;
 
 /// When a node batches, yields and forgets.
 #[derive(Clone, Copy, Debug)]
 pub struct Tuning {
     /// A cluster is quick if an entry can take less than this, in nanoseconds.
-    pub quick_nanos_max: u64,
+    pub fast_nanos_max: u64,
     /// A leader does not wait for fewer callers than this.
     pub callers_min: usize,
     /// If an entry answers this many proposals, and hardly any are left, the next ones wait for
     /// each other.
-    pub gathered_min: usize,
+    pub linger_proposals_min: usize,
     /// After it has applied this many bytes, the state machine lets heartbeats have the thread,
     /// also between the groups of an entry.
     pub slice_bytes_max: usize,
@@ -30,25 +30,25 @@ pub struct Tuning {
     /// The lease of a shareholder with the default election timeout.
     pub lease: Duration,
     /// For how long a write-off counts against a node that wants to answer from memory again.
-    pub losses_count_for: Nanos,
+    pub write_offs_count_for: Nanos,
     /// Whether to apply the entry with this time as if another thread had locked the journals.
-    pub seems_contended: fn(Now) -> bool,
+    pub simulate_contention: fn(Now) -> bool,
     /// The sizes with which a leader evaluates Redis' commands.
-    pub redis: Sizes,
+    pub redis: Thresholds,
 }
 
 impl Tuning {
     /// For real networks and loads.
     pub const DEFAULT: Self = Self {
-        quick_nanos_max: 2_000_000,
+        fast_nanos_max: 2_000_000,
         callers_min: 20,
-        gathered_min: 8,
+        linger_proposals_min: 8,
         // Applying this many bytes takes about a millisecond.
         slice_bytes_max: 64 << 10,
         log_entries_kept: 20_000,
         lease: Duration::from_secs(1),
-        losses_count_for: Nanos::from_secs(60),
-        seems_contended: |_| false,
-        redis: Sizes::DEFAULT,
+        write_offs_count_for: Nanos::from_secs(60),
+        simulate_contention: |_| false,
+        redis: Thresholds::DEFAULT,
     };
 }

@@ -3,7 +3,7 @@
 //! Each call of a [`FieldReader`] consumes bytes. So the order of the calls, also within a struct
 //! literal, is the order of the fields that `encode.rs` writes.
 
-use tollkeeper_engine::billing::credits::Order;
+use tollkeeper_engine::billing::credits::CreditChange;
 use tollkeeper_engine::charge::CHARGES_MAX;
 use tollkeeper_engine::key::Key;
 use tollkeeper_engine::kinds::{Boundaries, Period};
@@ -12,7 +12,7 @@ use tollkeeper_engine::session::RequestId;
 use tollkeeper_engine::time::{Nanos, Now, Timestamp, UtcTime};
 use tollkeeper_policy::maxima::{KEY_ATTRIBUTES_MAX, LAYERS_MAX, PRINCIPAL_APIS_MAX};
 use tollkeeper_policy::{
-    Account, CreditOrders, Identity, Mode, OperatorChange, OverrideRecord, Principal, Rights,
+    Account, CreditChanges, Identity, Mode, OperatorChange, OverrideRecord, Permissions, Principal,
     SetCounter, SetCounters,
 };
 
@@ -25,7 +25,7 @@ use super::{KIND_BYTES, kind};
 pub enum DecodeChangeError {
     /// The change is cut off.
     #[error("the change is cut off")]
-    CutOff,
+    Truncated,
     /// Bytes follow after the end of the change.
     #[error("bytes follow after the end of the change")]
     TrailingBytes,
@@ -49,16 +49,16 @@ pub enum DecodeChangeError {
     UnknownLayer,
     /// A batch may change only overrides and identities.
     #[error("a batch may change only overrides and identities")]
-    NotForBatch,
+    NotBatchable,
     /// A change has too many orders for credits.
     #[error("a change has too many orders for credits")]
-    TooManyOrders,
+    TooManyCreditChanges,
     /// An order for credits is malformed.
     #[error("an order for credits is malformed")]
-    MalformedOrder,
+    MalformedCreditChange,
     /// A right is unknown.
     #[error("a right is unknown")]
-    UnknownRight,
+    UnknownPermission,
     /// A principal has too many APIs.
     #[error("a principal has too many APIs")]
     TooManyApis,
@@ -79,7 +79,7 @@ pub enum DecodeChangeError {
 /// What is wrong with the bytes.
 pub fn decode_change(bytes: &[u8]) -> Result<OperatorChange, DecodeChangeError> {
     let (kind, payload) =
-        bytes.split_first_chunk::<KIND_BYTES>().ok_or(DecodeChangeError::CutOff)?;
+        bytes.split_first_chunk::<KIND_BYTES>().ok_or(DecodeChangeError::Truncated)?;
     read_change(u16::from_le_bytes(*kind), payload)
 }
 
@@ -95,7 +95,7 @@ pub(crate) fn read_change(kind: u16, payload: &[u8]) -> Result<OperatorChange, D
             api: fields.text()?,
             limit: fields.text()?,
             key: fields.key()?,
-            who: fields.text()?,
+            author: fields.text()?,
             layer: fields.layer()?,
         },
         kind::PUT_IDENTITY => OperatorChange::PutIdentity(Identity {
@@ -115,7 +115,7 @@ pub(crate) fn read_change(kind: u16, payload: &[u8]) -> Result<OperatorChange, D
         kind::SET_COUNTERS => OperatorChange::SetCounters(fields.counters()?),
         kind::PUT_PRINCIPAL => OperatorChange::PutPrincipal(fields.principal()?),
         kind::REMOVE_PRINCIPAL => OperatorChange::RemovePrincipal(fields.text()?.into()),
-        kind::CREDITS => OperatorChange::Credits(fields.orders()?),
+        kind::CREDITS => OperatorChange::Credits(fields.credit_changes()?),
         kind::BATCH => OperatorChange::Batch(fields.batch()?),
         _ => return Err(DecodeChangeError::UnknownKind),
     };
@@ -130,7 +130,7 @@ struct FieldReader<'a> {
 
 impl<'a> FieldReader<'a> {
     fn array<const N: usize>(&mut self) -> Result<[u8; N], DecodeChangeError> {
-        let (array, rest) = self.rest.split_first_chunk().ok_or(DecodeChangeError::CutOff)?;
+        let (array, rest) = self.rest.split_first_chunk().ok_or(DecodeChangeError::Truncated)?;
         self.rest = rest;
         Ok(*array)
     }
@@ -153,8 +153,9 @@ impl<'a> FieldReader<'a> {
 
     fn bytes(&mut self) -> Result<&'a [u8], DecodeChangeError> {
         let length = u32::from_le_bytes(self.array()?);
-        let length = usize::try_from(length).map_err(|_| DecodeChangeError::CutOff)?;
-        let (bytes, rest) = self.rest.split_at_checked(length).ok_or(DecodeChangeError::CutOff)?;
+        let length = usize::try_from(length).map_err(|_| DecodeChangeError::Truncated)?;
+        let (bytes, rest) =
+            self.rest.split_at_checked(length).ok_or(DecodeChangeError::Truncated)?;
         self.rest = rest;
         Ok(bytes)
     }
@@ -198,10 +199,10 @@ impl<'a> FieldReader<'a> {
         let end = UtcTime::from_nanos(self.u64()?);
         let until = has_end.then_some(end);
         let set_at = UtcTime::from_nanos(self.u64()?);
-        let who = self.text()?;
+        let author = self.text()?;
         let reason = self.text()?;
         let layer = self.layer()?;
-        Ok(OverrideRecord { api, limit, key, quota, mode, until, set_at, who, reason, layer })
+        Ok(OverrideRecord { api, limit, key, quota, mode, until, set_at, author, reason, layer })
     }
 
     /// Reads the [layer](OverrideRecord::layer) of an override, the last field of its change. Layer
@@ -217,41 +218,47 @@ impl<'a> FieldReader<'a> {
     fn batch(&mut self) -> Result<Vec<OperatorChange>, DecodeChangeError> {
         let mut changes = Vec::new();
         for _ in 0..u32::from_le_bytes(self.array()?) {
-            let (kind, payload) =
-                self.bytes()?.split_first_chunk::<KIND_BYTES>().ok_or(DecodeChangeError::CutOff)?;
+            let (kind, payload) = self
+                .bytes()?
+                .split_first_chunk::<KIND_BYTES>()
+                .ok_or(DecodeChangeError::Truncated)?;
             changes.push(match u16::from_le_bytes(*kind) {
                 kind @ kind::SET_OVERRIDE..=kind::REMOVE_IDENTITY => read_change(kind, payload)?,
-                _ => return Err(DecodeChangeError::NotForBatch),
+                _ => return Err(DecodeChangeError::NotBatchable),
             });
         }
         Ok(changes)
     }
 
-    fn orders(&mut self) -> Result<CreditOrders, DecodeChangeError> {
+    fn credit_changes(&mut self) -> Result<CreditChanges, DecodeChangeError> {
         let at = u32::from_le_bytes(self.array()?);
         let count = usize::from(u16::from_le_bytes(self.array()?));
-        if count > CreditOrders::MAX {
-            return Err(DecodeChangeError::TooManyOrders);
+        if count > CreditChanges::MAX {
+            return Err(DecodeChangeError::TooManyCreditChanges);
         }
 
-        let mut orders = Vec::new();
+        let mut changes = Vec::new();
         for _ in 0..count {
-            orders.push(Order::decode(&mut self.rest).ok_or(DecodeChangeError::MalformedOrder)?);
+            changes.push(
+                CreditChange::decode(&mut self.rest)
+                    .ok_or(DecodeChangeError::MalformedCreditChange)?,
+            );
         }
-        Ok(CreditOrders { at, orders })
+        Ok(CreditChanges { at, changes })
     }
 
     fn principal(&mut self) -> Result<Principal, DecodeChangeError> {
         let name = self.text()?.into();
         let token = if self.bool()? { Some(self.array()?) } else { None };
-        let rights = Rights::from_bits(self.u8()?).ok_or(DecodeChangeError::UnknownRight)?;
+        let permissions =
+            Permissions::from_bits(self.u8()?).ok_or(DecodeChangeError::UnknownPermission)?;
 
         let count = usize::from(self.u8()?);
         if count > PRINCIPAL_APIS_MAX {
             return Err(DecodeChangeError::TooManyApis);
         }
         let apis = (0..count).map(|_| self.text().map(String::into_boxed_str));
-        Ok(Principal { name, token, rights, apis: apis.collect::<Result<_, _>>()? })
+        Ok(Principal { name, token, permissions, apis: apis.collect::<Result<_, _>>()? })
     }
 
     fn counters(&mut self) -> Result<SetCounters, DecodeChangeError> {
@@ -277,7 +284,7 @@ impl<'a> FieldReader<'a> {
         for number in &mut numbers {
             *number = self.u64()?;
         }
-        let quota = quota_from(kind, numbers).ok_or(DecodeChangeError::InvalidQuota)?;
+        let quota = quota_from_words(kind, numbers).ok_or(DecodeChangeError::InvalidQuota)?;
 
         let api = self.text()?.into();
         let limit = self.text()?.into();
@@ -287,7 +294,7 @@ impl<'a> FieldReader<'a> {
 }
 
 /// The inverse of the encoder's `quota_numbers`. `None` if no quota of this kind has these numbers.
-fn quota_from(kind: Kind, numbers: [u64; 5]) -> Option<Quota> {
+fn quota_from_words(kind: Kind, numbers: [u64; 5]) -> Option<Quota> {
     let quota = match (kind, numbers) {
         (Kind::Bucket, [units, window, burst, ..]) => {
             Quota::bucket(units, Nanos::new(window), burst)
@@ -301,7 +308,7 @@ fn quota_from(kind: Kind, numbers: [u64; 5]) -> Option<Quota> {
             Quota::fixed(units, Nanos::new(window), align)
         }
         (Kind::Calendar, [units, period, opens_at, ends_at, next_ends_at]) => {
-            let period = Period::of_number(period)?;
+            let period = Period::from_number(period)?;
             let boundaries = Boundaries {
                 opens_at: opens_at.try_into().ok()?,
                 ends_at: ends_at.try_into().ok()?,

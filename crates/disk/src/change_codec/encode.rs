@@ -10,13 +10,13 @@ use tollkeeper_engine::quota::Quota;
 use tollkeeper_engine::session::RequestId;
 use tollkeeper_engine::time::Now;
 use tollkeeper_policy::{
-    AccountRef, CreditOrders, Identity, Mode, OperatorChange, OperatorRecords, OverrideRecord,
+    AccountRef, CreditChanges, Identity, Mode, OperatorChange, OperatorRecords, OverrideRecord,
     Principal, SetCounter,
 };
 
+use crate::chunks::{CHUNK_BYTES, LazyChunks, Sink};
 use crate::encoding::put_u64s;
 use crate::format::Format;
-use crate::pieces::{PIECE_BYTES, Pieces, Sink};
 
 use super::{KIND_BYTES, LENGTH_BYTES, kind};
 
@@ -29,7 +29,7 @@ pub fn encode_change(change: &OperatorChange) -> Vec<u8> {
 }
 
 /// Appends the length of an encoded change, and that change.
-pub fn put_framed(out: &mut Vec<u8>, change: &OperatorChange) {
+pub fn put_framed_change(out: &mut Vec<u8>, change: &OperatorChange) {
     put_frame(out, |out| put_change(out, change));
 }
 
@@ -44,23 +44,23 @@ fn put_frame(out: &mut Vec<u8>, put: impl FnOnce(&mut Vec<u8>) -> u16) {
     out[start + LENGTH_BYTES..][..KIND_BYTES].copy_from_slice(&kind.to_le_bytes());
 }
 
-/// Encodes the changes that rebuild these records, each as [`put_framed`] writes it. It uses no
+/// Encodes the changes that rebuild these records, each as [`put_framed_change`] writes it. It uses no
 /// batch, so the bytes need only [`Format`] 3 unless one of the records needs a later one.
-pub fn encode_records(records: OperatorRecords) -> Pieces {
+pub fn encode_records(records: OperatorRecords) -> LazyChunks {
     let for_format = records.clone();
-    let pieces = Pieces::new(move |sink| write_records(&records, sink));
-    pieces.needing(move || Format::of_records(&for_format))
+    let lazy_chunks = LazyChunks::new(move |sink| write_records(&records, sink));
+    lazy_chunks.with_format(move || Format::for_records(&for_format))
 }
 
 fn write_records(records: &OperatorRecords, sink: Sink<'_>) -> io::Result<()> {
     let mut piece = Vec::new();
     for stored in records.overrides.oldest_first() {
-        put_framed(&mut piece, &OperatorChange::SetOverride(stored.record));
+        put_framed_change(&mut piece, &OperatorChange::SetOverride(stored.record));
         flush_if_full(&mut piece, sink)?;
     }
 
     for index in records.identities.identity_indexes() {
-        for (hash, account) in index.starting_at(0) {
+        for (hash, account) in index.iter_from(0) {
             put_frame(&mut piece, |out| {
                 put_identity(out, &index.api, &index.attribute, &hash, account)
             });
@@ -69,14 +69,14 @@ fn write_records(records: &OperatorRecords, sink: Sink<'_>) -> io::Result<()> {
     }
 
     for principal in records.principals.iter() {
-        put_framed(&mut piece, &OperatorChange::PutPrincipal(principal.clone()));
+        put_framed_change(&mut piece, &OperatorChange::PutPrincipal(principal.clone()));
         flush_if_full(&mut piece, sink)?;
     }
     sink(&piece)
 }
 
 fn flush_if_full(piece: &mut Vec<u8>, sink: Sink<'_>) -> io::Result<()> {
-    if piece.len() >= PIECE_BYTES {
+    if piece.len() >= CHUNK_BYTES {
         sink(piece)?;
         piece.clear();
     }
@@ -90,11 +90,11 @@ pub(crate) fn put_change(out: &mut Vec<u8>, change: &OperatorChange) -> u16 {
             put_override(out, record);
             kind::SET_OVERRIDE
         }
-        OperatorChange::RemoveOverride { api, limit, key, who, layer } => {
+        OperatorChange::RemoveOverride { api, limit, key, author, layer } => {
             put_text(out, api.as_bytes());
             put_text(out, limit.as_bytes());
             put_key(out, key.as_deref());
-            put_text(out, who.as_bytes());
+            put_text(out, author.as_bytes());
             put_layer(out, *layer);
             kind::REMOVE_OVERRIDE
         }
@@ -107,7 +107,7 @@ pub(crate) fn put_change(out: &mut Vec<u8>, change: &OperatorChange) -> u16 {
         OperatorChange::Batch(changes) => {
             out.extend_from_slice(&(changes.len() as u32).to_le_bytes());
             for change in changes {
-                put_framed(out, change);
+                put_framed_change(out, change);
             }
             kind::BATCH
         }
@@ -133,12 +133,12 @@ pub(crate) fn put_change(out: &mut Vec<u8>, change: &OperatorChange) -> u16 {
             }
             kind::SET_COUNTERS
         }
-        OperatorChange::PutPrincipal(Principal { name, token, rights, apis }) => {
+        OperatorChange::PutPrincipal(Principal { name, token, permissions, apis }) => {
             put_text(out, name.as_bytes());
             out.push(token.is_some().into());
             out.extend_from_slice(token.as_ref().map_or(&[], |token| token));
             // A valid principal has at most `PRINCIPAL_APIS_MAX` APIs.
-            out.extend_from_slice(&[rights.bits(), apis.len() as u8]);
+            out.extend_from_slice(&[permissions.bits(), apis.len() as u8]);
             for api in apis {
                 put_text(out, api.as_bytes());
             }
@@ -149,16 +149,16 @@ pub(crate) fn put_change(out: &mut Vec<u8>, change: &OperatorChange) -> u16 {
             kind::REMOVE_PRINCIPAL
         }
         OperatorChange::Credits(credits) => {
-            put_orders(out, credits);
+            put_credit_changes(out, credits);
             kind::CREDITS
         }
     }
 }
 
-fn put_orders(out: &mut Vec<u8>, credits: &CreditOrders) {
+fn put_credit_changes(out: &mut Vec<u8>, credits: &CreditChanges) {
     out.extend_from_slice(&credits.at.to_le_bytes());
-    out.extend_from_slice(&(credits.orders.len() as u16).to_le_bytes());
-    for order in &credits.orders {
+    out.extend_from_slice(&(credits.changes.len() as u16).to_le_bytes());
+    for order in &credits.changes {
         order.encode(out);
     }
 }
@@ -217,7 +217,7 @@ fn put_override(out: &mut Vec<u8>, record: &OverrideRecord) {
     let until = record.until.unwrap_or_default();
     put_u64s(out, &[until.as_nanos(), record.set_at.as_nanos()]);
 
-    put_text(out, record.who.as_bytes());
+    put_text(out, record.author.as_bytes());
     put_text(out, record.reason.as_bytes());
     put_layer(out, record.layer);
 }
@@ -231,10 +231,10 @@ fn put_layer(out: &mut Vec<u8>, layer: u8) {
 }
 
 fn put_counter(out: &mut Vec<u8>, counter: &SetCounter) {
-    let [high, low] = counter.key.words();
+    let [high, low] = counter.key.to_words();
     put_u64s(out, &[high, low]);
     out.push(counter.quota.kind() as u8);
-    put_u64s(out, &quota_numbers(&counter.quota));
+    put_u64s(out, &quota_to_words(&counter.quota));
     for name in [&counter.api, &counter.limit, &counter.window] {
         put_text(out, name.as_bytes());
     }
@@ -242,7 +242,7 @@ fn put_counter(out: &mut Vec<u8>, counter: &SetCounter) {
 
 /// The five numbers that describe a quota. `quota_from` is the inverse. A cap, a balance and an
 /// unlimited quota have no counter that could be set, so they have no numbers.
-fn quota_numbers(quota: &Quota) -> [u64; 5] {
+fn quota_to_words(quota: &Quota) -> [u64; 5] {
     match quota {
         Quota::Bucket(bucket) => {
             let (units, window) = bucket.rate();

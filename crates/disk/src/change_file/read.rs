@@ -12,21 +12,21 @@ use crate::encoding::{ByteReader, checksum_mismatch, u32_at};
 use crate::layout::{Damage, verify_header};
 
 use super::{
-    CHAIN_AT, ChangeRecord, ChangeStamp, HEADER_BYTES, MAGIC, OWN_CHECKSUM_AT, RECORD_HEADER_BYTES,
-    RECORD_MAGIC, SYNC_MARKER, VERSION,
+    CHAIN_OFFSET, ChangeMeta, ChangeRecord, HEADER_BYTES, HEADER_CHECKSUM_OFFSET, MAGIC,
+    RECORD_HEADER_BYTES, RECORD_MAGIC, SYNC_MARKER, VERSION,
 };
 
 /// Offset of the instance's id in the header of the file.
-const INSTANCE_AT: usize = 16;
+const INSTANCE_OFFSET: usize = 16;
 
 /// Where the file of operator changes is damaged, and how.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("offset {offset}: {what}")]
+#[error("offset {offset}: {detail}")]
 pub struct ChangeFileDamage {
     /// Offset in the file at which the damaged part begins.
     pub offset: u64,
     /// What was found, and what was expected.
-    pub what: String,
+    pub detail: String,
 }
 
 /// Why the records of the file cannot be read any further.
@@ -36,8 +36,8 @@ enum RecordError {
     InvalidHeader,
     #[error("the chained {}", checksum_mismatch(*.expected, *.found))]
     ChainedChecksum { expected: u32, found: u32 },
-    #[error("the payload has {length} bytes, but the file has only {left} more")]
-    PayloadCutOff { length: usize, left: usize },
+    #[error("the payload has {length} bytes, but the file has only {remaining} more")]
+    PayloadTruncated { length: usize, remaining: usize },
     #[error("{}", checksum_mismatch(*.expected, *.found))]
     PayloadChecksum { expected: u32, found: u32 },
     #[error("a sync marker has a payload")]
@@ -54,8 +54,8 @@ enum RecordError {
 pub struct VerifiedChanges {
     bytes: Bytes,
     /// Number of bytes that are verified.
-    verified: usize,
-    last: ChangeStamp,
+    verified_bytes: usize,
+    last: ChangeMeta,
 }
 
 impl VerifiedChanges {
@@ -64,33 +64,33 @@ impl VerifiedChanges {
     /// # Errors
     /// The first damage. An unfinished end is not damage.
     pub fn verify(bytes: Bytes, instance: [u8; 16]) -> Result<Self, ChangeFileDamage> {
-        let (verified, last) = verify(&bytes, instance)?;
-        Ok(Self { bytes, verified, last })
+        let (verified_bytes, last) = verify(&bytes, instance)?;
+        Ok(Self { bytes, verified_bytes, last })
     }
 
     /// Number and time of the last record.
-    pub fn last(&self) -> ChangeStamp {
+    pub fn last(&self) -> ChangeMeta {
         self.last
     }
 
     /// Bytes of the unfinished end. They can be ignored, because nobody was told that they are
     /// kept.
-    pub fn torn(&self) -> usize {
-        self.bytes.len() - self.verified
+    pub fn torn_bytes(&self) -> usize {
+        self.bytes.len() - self.verified_bytes
     }
 
     /// All changes, in order.
     pub fn records(&self) -> impl Iterator<Item = ChangeRecord> {
         let mut offset = HEADER_BYTES;
         core::iter::from_fn(move || {
-            while offset < self.verified {
+            while offset < self.verified_bytes {
                 let header = RecordHeader::read(&self.bytes[offset..])?;
                 let payload = offset + RECORD_HEADER_BYTES;
                 offset = payload + header.payload_bytes;
                 if header.kind != SYNC_MARKER {
                     // `verify` has decoded these bytes before, so this cannot fail.
                     let change = read_change(header.kind, &self.bytes[payload..offset]).ok()?;
-                    let ChangeStamp { number, time, wall } = header.stamp;
+                    let ChangeMeta { number, time, wall } = header.meta;
                     return Some(ChangeRecord { number, time, wall, change });
                 }
             }
@@ -104,11 +104,11 @@ struct RecordHeader {
     kind: u16,
     payload_bytes: usize,
     payload_checksum: u32,
-    stamp: ChangeStamp,
+    meta: ChangeMeta,
     /// Offset of the record in the file.
     offset: u64,
     /// Bytes of the file that were synced before the record was written.
-    synced: u64,
+    synced_bytes: u64,
 }
 
 impl RecordHeader {
@@ -124,38 +124,45 @@ impl RecordHeader {
         let time = Timestamp::from_nanos(reader.u64());
         let wall = UtcTime::from_nanos(reader.u64());
         let offset = reader.u64();
-        let synced = reader.u64();
+        let synced_bytes = reader.u64();
 
         let is_record = header[..4] == RECORD_MAGIC && zero == 0;
-        let stamp = ChangeStamp { number, time, wall };
+        let meta = ChangeMeta { number, time, wall };
         let payload_bytes = usize::try_from(length).ok()?;
-        is_record.then_some(Self { kind, payload_bytes, payload_checksum, stamp, offset, synced })
+        is_record.then_some(Self {
+            kind,
+            payload_bytes,
+            payload_checksum,
+            meta,
+            offset,
+            synced_bytes,
+        })
     }
 
     /// Reads the header at `offset` and verifies it by itself. Its checksum continues from that of
     /// the file's header. So a record from another file does not pass, nor one from another offset.
     fn read_verified(bytes: &[u8], offset: usize, file_checksum: u32) -> Option<Self> {
         let header = bytes.get(offset..)?.first_chunk::<RECORD_HEADER_BYTES>()?;
-        let expected = crc32c::crc32c_append(file_checksum, &header[..OWN_CHECKSUM_AT]);
-        let is_intact = expected == u32_at(header, OWN_CHECKSUM_AT);
+        let expected = crc32c::crc32c_append(file_checksum, &header[..HEADER_CHECKSUM_OFFSET]);
+        let is_intact = expected == u32_at(header, HEADER_CHECKSUM_OFFSET);
         Self::read(header).filter(|header| is_intact && header.offset == offset as u64)
     }
 }
 
 /// Returns how many bytes are verified, and the stamp of the last record.
-fn verify(bytes: &[u8], instance: [u8; 16]) -> Result<(usize, ChangeStamp), ChangeFileDamage> {
-    let damage = |offset: usize, what: String| ChangeFileDamage { offset: offset as u64, what };
+fn verify(bytes: &[u8], instance: [u8; 16]) -> Result<(usize, ChangeMeta), ChangeFileDamage> {
+    let damage = |offset: usize, detail: String| ChangeFileDamage { offset: offset as u64, detail };
     let wrong_magic_message = "the file does not begin with `TKHAND`";
     let (mut reader, file_checksum) =
         verify_header::<HEADER_BYTES>(bytes, MAGIC, VERSION, wrong_magic_message)
-            .map_err(|Damage { offset, what, .. }| ChangeFileDamage { offset, what })?;
+            .map_err(|Damage { offset, detail, .. }| ChangeFileDamage { offset, detail })?;
     if reader.array() != instance {
-        return Err(damage(INSTANCE_AT, "the file belongs to another instance".to_owned()));
+        return Err(damage(INSTANCE_OFFSET, "the file belongs to another instance".to_owned()));
     }
 
     let mut offset = HEADER_BYTES;
     let mut chain = file_checksum;
-    let mut last = ChangeStamp::default();
+    let mut last = ChangeMeta::default();
     let mut has_marker = false;
     let problem = loop {
         if offset == bytes.len() {
@@ -163,13 +170,13 @@ fn verify(bytes: &[u8], instance: [u8; 16]) -> Result<(usize, ChangeStamp), Chan
         }
         match verify_record(bytes, offset, file_checksum, chain) {
             Ok(VerifiedRecord { header, next_offset, next_chain }) => {
-                if header.stamp.number < last.number {
+                if header.meta.number < last.number {
                     break Some(RecordError::OutOfOrder);
                 }
                 has_marker |= header.kind == SYNC_MARKER;
                 offset = next_offset;
                 chain = next_chain;
-                last = header.stamp;
+                last = header.meta;
             }
             Err(error) => break Some(error),
         }
@@ -205,8 +212,8 @@ fn verify_record(
     };
 
     let header_bytes = &bytes[offset..offset + RECORD_HEADER_BYTES];
-    let expected = crc32c::crc32c_append(chain, &header_bytes[..CHAIN_AT]);
-    let found = u32_at(header_bytes, CHAIN_AT);
+    let expected = crc32c::crc32c_append(chain, &header_bytes[..CHAIN_OFFSET]);
+    let found = u32_at(header_bytes, CHAIN_OFFSET);
     if found != expected {
         return Err(RecordError::ChainedChecksum { expected, found });
     }
@@ -215,8 +222,8 @@ fn verify_record(
     let payload = start.checked_add(header.payload_bytes).and_then(|end| bytes.get(start..end));
     let Some(payload) = payload else {
         let length = header.payload_bytes;
-        let left = bytes.len() - start;
-        return Err(RecordError::PayloadCutOff { length, left });
+        let remaining = bytes.len() - start;
+        return Err(RecordError::PayloadTruncated { length, remaining });
     };
     let checksum = crc32c::crc32c(payload);
     if checksum != header.payload_checksum {
@@ -239,6 +246,6 @@ fn was_synced(bytes: &[u8], offset: usize, file_checksum: u32) -> bool {
     let candidates = rest.windows(RECORD_MAGIC.len()).enumerate();
     candidates.filter(|(_, window)| *window == RECORD_MAGIC).any(|(distance, _)| {
         let header = RecordHeader::read_verified(bytes, offset + 1 + distance, file_checksum);
-        header.is_some_and(|header| header.synced > offset as u64)
+        header.is_some_and(|header| header.synced_bytes > offset as u64)
     })
 }

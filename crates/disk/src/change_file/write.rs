@@ -10,17 +10,17 @@ use crate::instance::InstanceFile;
 use crate::storage::{File, Storage};
 
 use super::{
-    ChangeRecord, ChangeStamp, FILE_NAME, MAGIC, RECORD_HEADER_BYTES, RECORD_MAGIC, SYNC_MARKER,
+    ChangeMeta, ChangeRecord, FILE_NAME, MAGIC, RECORD_HEADER_BYTES, RECORD_MAGIC, SYNC_MARKER,
     VERSION,
 };
 
 /// Name of a rewritten file until it is complete.
-const UNFINISHED: &str = "changes.tmp";
+const TEMP_FILE_NAME: &str = "changes.tmp";
 
 /// The file should be rewritten once more than this was appended, and more than it had after the
 /// last rewrite. So each byte is written about twice, however many changes there are.
 /// A file of 10 KiB is due after another 1 MiB, and one of 5 MiB after another 5 MiB.
-pub const ADDED_BYTES_MAX: u64 = 1 << 20;
+pub const APPENDED_BYTES_MAX: u64 = 1 << 20;
 
 /// A rewrite writes to the file whenever it has collected this many bytes.
 const WRITE_BYTES: usize = 256 << 10;
@@ -45,11 +45,11 @@ struct OpenFile {
     /// Bytes of the file, including those in `buffer`.
     bytes: u64,
     /// Bytes that are synced.
-    synced: u64,
+    synced_bytes: u64,
     /// Bytes that the file had after the rewrite.
     bytes_after_rewrite: u64,
     /// Stamp of the last record.
-    last: ChangeStamp,
+    last: ChangeMeta,
 }
 
 impl ChangeFile {
@@ -69,17 +69,17 @@ impl ChangeFile {
             .map_or((0, 0), |open| (open.bytes, open.bytes - open.bytes_after_rewrite))
     }
 
-    /// Whether so much was appended that the file should be rewritten, see [`ADDED_BYTES_MAX`].
-    pub fn is_long(&self) -> bool {
+    /// Whether so much was appended that the file should be rewritten, see [`APPENDED_BYTES_MAX`].
+    pub fn needs_rewrite(&self) -> bool {
         let (bytes, added) = self.bytes();
-        added > ADDED_BYTES_MAX.max(bytes - added)
+        added > APPENDED_BYTES_MAX.max(bytes - added)
     }
 
     /// Appends changes and syncs them together. Their numbers must not be lower than those before.
     ///
     /// # Errors
     /// The operating system's, or that a change is too long. The file must be rewritten then.
-    pub fn add<'r>(
+    pub fn append<'r>(
         &mut self,
         records: impl IntoIterator<Item = &'r ChangeRecord>,
     ) -> io::Result<()> {
@@ -88,7 +88,7 @@ impl ChangeFile {
         };
 
         for record in records {
-            self.instance.raise_to(Format::of_change(&record.change))?;
+            self.instance.raise_format(Format::for_change(&record.change))?;
             open.put(record)?;
         }
         open.sync()?;
@@ -107,17 +107,17 @@ impl ChangeFile {
     /// number of the last change and the present time.
     ///
     /// # Errors
-    /// As for [`ChangeFile::add`]. The file is then the old one or the new one.
+    /// As for [`ChangeFile::append`]. The file is then the old one or the new one.
     pub fn rewrite(
         &mut self,
-        stamp: ChangeStamp,
+        stamp: ChangeMeta,
         records: impl Iterator<Item = ChangeRecord>,
     ) -> io::Result<()> {
         self.open = None;
-        self.instance.finish_put_off_work()?;
+        self.instance.run_deferred_init()?;
 
         // An earlier attempt may have left a file.
-        match self.storage.remove(UNFINISHED) {
+        match self.storage.remove(TEMP_FILE_NAME) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}
         }
@@ -125,7 +125,7 @@ impl ChangeFile {
         let open = self.replace(stamp, records).inspect_err(|_| {
             // The part that was written must not keep the last space of a full disk. If this fails,
             // the next attempt removes it.
-            let _ = self.storage.remove(UNFINISHED);
+            let _ = self.storage.remove(TEMP_FILE_NAME);
         })?;
         self.open = Some(open);
         Ok(())
@@ -133,25 +133,26 @@ impl ChangeFile {
 
     fn replace(
         &self,
-        stamp: ChangeStamp,
+        stamp: ChangeMeta,
         records: impl Iterator<Item = ChangeRecord>,
     ) -> io::Result<OpenFile> {
-        let mut open = OpenFile::new(self.storage.create(UNFINISHED)?, self.instance.identity().id);
+        let mut open =
+            OpenFile::new(self.storage.create(TEMP_FILE_NAME)?, self.instance.identity().id);
         for record in records {
-            self.instance.raise_to(Format::of_change(&record.change))?;
+            self.instance.raise_format(Format::for_change(&record.change))?;
             open.put(&record)?;
         }
 
         open.last = stamp;
         // The marker says that all records are synced. That is not so yet, but it is by the time
         // that the file gets its name.
-        open.synced = open.bytes;
+        open.synced_bytes = open.bytes;
         open.put_marker();
         open.sync()?;
         open.bytes_after_rewrite = open.bytes;
 
-        self.storage.rename(UNFINISHED, FILE_NAME)?;
-        self.storage.sync_names()?;
+        self.storage.rename(TEMP_FILE_NAME, FILE_NAME)?;
+        self.storage.sync_directory()?;
         Ok(open)
     }
 }
@@ -173,9 +174,9 @@ impl OpenFile {
             chain: checksum,
             bytes: buffer.len() as u64,
             buffer,
-            synced: 0,
+            synced_bytes: 0,
             bytes_after_rewrite: 0,
-            last: ChangeStamp::default(),
+            last: ChangeMeta::default(),
         }
     }
 
@@ -184,12 +185,12 @@ impl OpenFile {
         let kind = put_change(&mut payload, &record.change);
         if payload.len() > CHANGE_BYTES_MAX {
             let found = payload.len();
-            let what =
+            let detail =
                 format!("a change must have at most {CHANGE_BYTES_MAX} bytes, but has {found}");
-            return Err(io::Error::other(what));
+            return Err(io::Error::other(detail));
         }
 
-        self.last = ChangeStamp { number: record.number, time: record.time, wall: record.wall };
+        self.last = ChangeMeta { number: record.number, time: record.time, wall: record.wall };
         self.put_record(kind, &payload);
         if self.buffer.len() >= WRITE_BYTES { self.flush() } else { Ok(()) }
     }
@@ -206,8 +207,8 @@ impl OpenFile {
         self.buffer.extend_from_slice(&[0; 2]);
         self.buffer.extend_from_slice(&(payload.len() as u32).to_le_bytes());
         self.buffer.extend_from_slice(&crc32c::crc32c(payload).to_le_bytes());
-        let ChangeStamp { number, time, wall } = self.last;
-        let numbers = [number, time.as_nanos(), wall.as_nanos(), self.bytes, self.synced];
+        let ChangeMeta { number, time, wall } = self.last;
+        let numbers = [number, time.as_nanos(), wall.as_nanos(), self.bytes, self.synced_bytes];
         put_u64s(&mut self.buffer, &numbers);
 
         let checksum = crc32c::crc32c_append(self.header_checksum, &self.buffer[start..]);
@@ -230,7 +231,7 @@ impl OpenFile {
     fn sync(&mut self) -> io::Result<()> {
         self.flush()?;
         self.file.sync()?;
-        self.synced = self.bytes;
+        self.synced_bytes = self.bytes;
         Ok(())
     }
 }

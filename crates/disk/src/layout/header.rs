@@ -5,15 +5,15 @@ use tollkeeper_engine::time::{Timestamp, UtcTime};
 use crate::encoding::{ByteReader, checksum_mismatch, put_u64s, u32_at};
 use crate::instance;
 
-use super::{Damage, HEADER_BYTES, KEYS_VERSION_AT, VERSION};
+use super::{Damage, HEADER_BYTES, KEY_DERIVATION_VERSION_OFFSET, VERSION};
 
 /// The first bytes of every snapshot. The line end in them shows whether a transfer changed line
 /// ends.
 const MAGIC: [u8; 8] = *b"TKSNAP\r\n";
 
 // Offsets in the header of a snapshot, and in that of the file of changes.
-const VERSION_AT: usize = 8;
-const FIELDS_AT: usize = 16;
+const VERSION_OFFSET: usize = 8;
+const FIELDS_OFFSET: usize = 16;
 
 /// The first part of a snapshot: whose it is, and when it was taken.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,7 +32,7 @@ pub struct SnapshotHeader {
     /// was down.
     pub wall: UtcTime,
     /// Version of the policy in force.
-    pub policy: u64,
+    pub policy_version: u64,
     /// Number of the next permit. All permits given so far have lower numbers.
     pub next_permit: u64,
     /// The last log entry or operator change that the counters include.
@@ -64,14 +64,14 @@ impl SnapshotHeader {
             self.time.as_nanos(),
             self.utc.as_nanos(),
             self.wall.as_nanos(),
-            self.policy,
+            self.policy_version,
             self.next_permit,
             self.applied.index,
             self.applied.term,
             self.sessions_opened,
         ];
         put_u64s(&mut out, &numbers);
-        out.extend_from_slice(&instance::KEYS_VERSION.to_le_bytes());
+        out.extend_from_slice(&instance::KEY_DERIVATION_VERSION.to_le_bytes());
 
         let checksum = crc32c::crc32c(&out);
         out.extend_from_slice(&checksum.to_le_bytes());
@@ -94,7 +94,7 @@ impl SnapshotHeader {
             time: Timestamp::from_nanos(reader.u64()),
             utc: UtcTime::from_nanos(reader.u64()),
             wall: UtcTime::from_nanos(reader.u64()),
-            policy: reader.u64(),
+            policy_version: reader.u64(),
             next_permit: reader.u64(),
             applied: LastApplied { index: reader.u64(), term: reader.u64() },
             sessions_opened: reader.u64(),
@@ -102,13 +102,13 @@ impl SnapshotHeader {
 
         match reader.u32() {
             // Format 2 has zeros in place of the version of its keys.
-            0 | instance::KEYS_VERSION => Ok((header, checksum)),
+            0 | instance::KEY_DERIVATION_VERSION => Ok((header, checksum)),
             keys => {
-                let what = format!(
+                let detail = format!(
                     "its keys are of version {keys}, but this program has keys of version {}",
-                    instance::KEYS_VERSION
+                    instance::KEY_DERIVATION_VERSION
                 );
-                Err(Damage { section: None, offset: KEYS_VERSION_AT as u64, what })
+                Err(Damage { section: None, offset: KEY_DERIVATION_VERSION_OFFSET as u64, detail })
             }
         }
     }
@@ -123,18 +123,18 @@ pub(crate) fn verify_header<'a, const N: usize>(
     version: u32,
     wrong_magic_message: &str,
 ) -> Result<(ByteReader<'a>, u32), Damage> {
-    let damage = |offset, what| Err(Damage { section: None, offset, what });
+    let damage = |offset, detail| Err(Damage { section: None, offset, detail });
     let Some(header) = bytes.first_chunk::<N>() else {
         return damage(0, format!("the file has {} bytes, but a header has {N}", bytes.len()));
     };
-    if header[..VERSION_AT] != magic {
+    if header[..VERSION_OFFSET] != magic {
         return damage(0, wrong_magic_message.to_owned());
     }
 
-    let found = u32_at(header, VERSION_AT);
+    let found = u32_at(header, VERSION_OFFSET);
     if found != version {
-        let what = format!("format version is {found}, but this program reads {version}");
-        return damage(VERSION_AT as u64, what);
+        let detail = format!("format version is {found}, but this program reads {version}");
+        return damage(VERSION_OFFSET as u64, detail);
     }
 
     let checksum = crc32c::crc32c(&header[..N - 4]);
@@ -142,5 +142,5 @@ pub(crate) fn verify_header<'a, const N: usize>(
     if found != checksum {
         return damage(0, checksum_mismatch(checksum, found));
     }
-    Ok((ByteReader(&header[FIELDS_AT..]), checksum))
+    Ok((ByteReader(&header[FIELDS_OFFSET..]), checksum))
 }

@@ -12,18 +12,18 @@ use tollkeeper_engine::charge::LimitId;
 use tollkeeper_engine::kinds::{Ring, SUB_WINDOWS};
 use tollkeeper_engine::permit::PermitId;
 use tollkeeper_engine::quota::Kind;
-use tollkeeper_engine::session::{GivenPermit, SavedSession};
-use tollkeeper_engine::table::{Counter, CounterState, InvalidCounter, PermitStake};
+use tollkeeper_engine::session::{IssuedPermit, SavedSession};
+use tollkeeper_engine::table::{Counter, CounterState, InvalidCounter, SavedPermitEntry};
 use tollkeeper_engine::time::{Nanos, Timestamp};
 
 use crate::encoding::{ByteReader, put_u64s};
 
 use super::{LimitName, NARROW_BYTES, SectionKind};
 
-const RING_HEAD_BYTES: usize = 40;
+const RING_HEADER_BYTES: usize = 40;
 /// Bytes of a ring whose counts all have the smallest width.
-pub(super) const RING_BYTES_MIN: usize = RING_HEAD_BYTES + SUB_WINDOWS * size_of::<u16>();
-const LIMIT_HEAD_BYTES: usize = 10;
+pub(super) const RING_BYTES_MIN: usize = RING_HEADER_BYTES + SUB_WINDOWS * size_of::<u16>();
+const LIMIT_HEADER_BYTES: usize = 10;
 
 /// Why the record of a counter cannot be loaded.
 #[derive(Debug, thiserror::Error)]
@@ -31,7 +31,7 @@ pub(super) enum CounterError {
     #[error("the kind of a limit is unknown")]
     UnknownLimitKind,
     #[error("a sliding window is cut off")]
-    RingCutOff,
+    RingTruncated,
     #[error("the counts of a sliding window must be 2, 4 or 8 bytes wide")]
     RingWidth,
     #[error("the counts of a sliding window add up to too much")]
@@ -44,17 +44,17 @@ pub(super) enum CounterError {
 }
 
 /// The kind of section to which a counter belongs.
-pub(crate) fn section_of(counter: &Counter<'_>) -> SectionKind {
+pub(crate) fn section_kind_for(counter: &Counter<'_>) -> SectionKind {
     match counter.state {
         CounterState::Narrow(_) => SectionKind::Narrow,
         CounterState::Cell(_) => SectionKind::Cells,
         CounterState::Ring(_) => SectionKind::Rings,
-        CounterState::PermitStake(_) => SectionKind::Stakes,
+        CounterState::PermitEntry(_) => SectionKind::PermitEntries,
     }
 }
 
 pub(crate) fn put_counter(out: &mut Vec<u8>, counter: &Counter<'_>) {
-    let [high, low] = counter.key.words();
+    let [high, low] = counter.key.to_words();
     let limit = counter.limit.0.to_le_bytes();
     // Narrow counters and cells store the detail in two fields: 0x0100_0002 is the byte 1 and then
     // the `u32` 2. A node of format 3 ignores that byte, and refuses a `u32` above 24 bits.
@@ -98,12 +98,12 @@ pub(crate) fn put_counter(out: &mut Vec<u8>, counter: &Counter<'_>) {
                 out.extend_from_slice(&count.to_le_bytes()[..width]);
             }
         }
-        CounterState::PermitStake(stake) => {
-            let expires_at = stake.expires_at.as_nanos();
-            let lease = stake.lease.get();
-            put_u64s(out, &[high, low, stake.serial, stake.units, expires_at, lease]);
+        CounterState::PermitEntry(permit_entry) => {
+            let expires_at = permit_entry.expires_at.as_nanos();
+            let lease = permit_entry.lease.get();
+            put_u64s(out, &[high, low, permit_entry.serial, permit_entry.units, expires_at, lease]);
             out.extend_from_slice(&limit);
-            out.extend_from_slice(&[stake.number, 0, 0, 0, 0, 0]);
+            out.extend_from_slice(&[permit_entry.number, 0, 0, 0, 0, 0]);
         }
     }
 }
@@ -132,17 +132,17 @@ pub(crate) fn put_window(out: &mut Vec<u8>, window: Nanos) {
 }
 
 pub(crate) fn put_session(out: &mut Vec<u8>, session: &SavedSession) {
-    put_u64s(out, &[session.name, session.highest, session.used_at.as_nanos()]);
-    put_u64s(out, &session.done);
+    put_u64s(out, &[session.id, session.highest, session.used_at.as_nanos()]);
+    put_u64s(out, &session.completed);
     put_u64s(out, &[session.owner]);
 }
 
 /// Adds a record for each permit that was given to a request of the session. Returns their number.
 pub(crate) fn put_session_permits(out: &mut Vec<u8>, session: &SavedSession) -> u32 {
     for (sequence, permit) in &session.permits {
-        put_u64s(out, &[session.name, *sequence]);
+        put_u64s(out, &[session.id, *sequence]);
         out.extend_from_slice(&permit.id.0);
-        put_u64s(out, &[permit.ends_at.as_nanos(), permit.answers.into()]);
+        put_u64s(out, &[permit.expires_at.as_nanos(), permit.references.into()]);
     }
     session.permits.len() as u32
 }
@@ -175,8 +175,8 @@ impl ByteReader<'_> {
 
     /// Overwrites `ring` with the next sliding window, and returns a counter that borrows it.
     pub(super) fn ring<'r>(&mut self, ring: &'r mut Ring) -> Result<Counter<'r>, CounterError> {
-        if self.0.len() < RING_HEAD_BYTES {
-            return Err(CounterError::RingCutOff);
+        if self.0.len() < RING_HEADER_BYTES {
+            return Err(CounterError::RingTruncated);
         }
 
         let key = self.key();
@@ -192,7 +192,7 @@ impl ByteReader<'_> {
             return Err(CounterError::RingWidth);
         }
         if self.0.len() < SUB_WINDOWS * width {
-            return Err(CounterError::RingCutOff);
+            return Err(CounterError::RingTruncated);
         }
 
         for count in &mut ring.counts {
@@ -207,7 +207,7 @@ impl ByteReader<'_> {
         Ok(Counter { key, kind, limit, detail, state: CounterState::Ring(ring) })
     }
 
-    pub(super) fn stake(&mut self) -> Counter<'static> {
+    pub(super) fn permit_entry(&mut self) -> Counter<'static> {
         let key = self.key();
         let serial = self.u64();
         let units = self.u64();
@@ -216,13 +216,18 @@ impl ByteReader<'_> {
         let limit = LimitId(self.u16());
         let number = self.u8();
         let _padding = self.array::<5>();
-        let state =
-            CounterState::PermitStake(PermitStake { serial, number, units, expires_at, lease });
+        let state = CounterState::PermitEntry(SavedPermitEntry {
+            serial,
+            number,
+            units,
+            expires_at,
+            lease,
+        });
         Counter { key, kind: Kind::Concurrent, limit, detail: u16::MAX.into(), state }
     }
 
     pub(crate) fn limit(&mut self) -> Option<LimitName> {
-        if self.0.len() < LIMIT_HEAD_BYTES {
+        if self.0.len() < LIMIT_HEADER_BYTES {
             return None;
         }
         let id = LimitId(self.u16());
@@ -246,30 +251,30 @@ impl ByteReader<'_> {
 
     /// Reads a session without its permits and payers, which have sections of their own.
     pub(super) fn session(&mut self) -> SavedSession {
-        let name = self.u64();
+        let id = self.u64();
         let highest = self.u64();
         let used_at = Timestamp::from_nanos(self.u64());
-        let done = core::array::from_fn(|_| self.u64());
+        let completed = core::array::from_fn(|_| self.u64());
         SavedSession {
-            name,
+            id,
             owner: self.u64(),
             highest,
             used_at,
-            done,
+            completed,
             permits: Vec::new(),
             payers: Vec::new(),
-            charged_past_uses: None,
+            retroactive_charged: None,
         }
     }
 
     /// Reads the session and the sequence number of a request, and the permit that it was given.
-    pub(super) fn session_permit(&mut self) -> ([u64; 2], GivenPermit) {
+    pub(super) fn session_permit(&mut self) -> ([u64; 2], IssuedPermit) {
         let request = [self.u64(), self.u64()];
         let id = PermitId(self.array());
-        let ends_at = Timestamp::from_nanos(self.u64());
-        let answers = self.u32();
+        let expires_at = Timestamp::from_nanos(self.u64());
+        let references = self.u32();
         let _padding = self.u32();
-        (request, GivenPermit { id, ends_at, answers })
+        (request, IssuedPermit { id, expires_at, references })
     }
 }
 

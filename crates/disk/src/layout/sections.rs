@@ -10,24 +10,25 @@ use std::borrow::Cow;
 
 use tollkeeper_engine::chain::Payers;
 use tollkeeper_engine::kinds::{Ring, SUB_WINDOWS};
-use tollkeeper_engine::session::{GivenPermit, SavedSession, WINDOW};
+use tollkeeper_engine::session::{IssuedPermit, SavedSession, WINDOW};
 use tollkeeper_engine::table::{Counter, InvalidCounter};
 use tollkeeper_engine::time::Nanos;
 
 use crate::encoding::{ByteReader, checksum_mismatch, put_u64s, u32_at};
 
-use super::legacy::format_2::{short_record_bytes, widen};
+use super::legacy::format_2::{legacy_record_bytes, widen};
 use super::records::{CounterError, RING_BYTES_MIN};
 use super::{
-    Damage, END_BYTES, HEADER_BYTES, KEYS_VERSION_AT, SECTION_HEADER_BYTES, SESSION_BYTES,
-    SESSION_PAYERS_BYTES, SESSION_PERMIT_BYTES, SectionKind, SnapshotHeader, Totals, WINDOW_BYTES,
+    Damage, END_BYTES, HEADER_BYTES, KEY_DERIVATION_VERSION_OFFSET, SECTION_HEADER_BYTES,
+    SESSION_BYTES, SESSION_PAYERS_BYTES, SESSION_PERMIT_BYTES, SectionKind, SnapshotCounts,
+    SnapshotHeader, WINDOW_BYTES,
 };
 
 const SECTION_MAGIC: [u8; 4] = *b"SECT";
 
 // Offsets in the header of a section.
-const KIND_AT: usize = SECTION_MAGIC.len();
-const CHAIN_AT: usize = SECTION_HEADER_BYTES - size_of::<u32>();
+const KIND_OFFSET: usize = SECTION_MAGIC.len();
+const CHAIN_OFFSET: usize = SECTION_HEADER_BYTES - size_of::<u32>();
 
 /// A section whose header is verified.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -38,7 +39,7 @@ pub struct Section {
     pub kind: SectionKind,
     /// Whether the section contains before-images: the old states of counters that changed while
     /// the snapshot was written.
-    pub is_before_image: bool,
+    pub is_pre_image: bool,
     /// Number of records.
     pub records: u32,
     /// Where the payload is in the file.
@@ -48,44 +49,50 @@ pub struct Section {
 
 /// A snapshot whose headers are verified. Its payloads may still be damaged.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Outline {
+pub struct SnapshotOutline {
     /// The header of the snapshot.
     pub header: SnapshotHeader,
     /// All sections but the last.
     pub sections: Vec<Section>,
     /// The totals from the last section.
-    pub totals: Totals,
+    pub counts: SnapshotCounts,
     /// Whether it is of data format 2, which has shorter sessions and does not hash identities.
     pub is_format_2: bool,
 }
 
 /// Makes the headers of the sections, and counts what is written.
-pub(crate) struct Encoder {
+pub(crate) struct SectionEncoder {
     /// Checksum of all headers so far.
     chain: u32,
-    totals: Totals,
+    counts: SnapshotCounts,
 }
 
-impl Encoder {
+impl SectionEncoder {
     /// Starts after the header of the snapshot.
     pub(crate) fn new(header: &[u8; HEADER_BYTES]) -> Self {
-        let totals = Totals { bytes: HEADER_BYTES as u64, ..Totals::default() };
-        Self { chain: u32_at(header, HEADER_BYTES - 4), totals }
+        let counts = SnapshotCounts { bytes: HEADER_BYTES as u64, ..SnapshotCounts::default() };
+        Self { chain: u32_at(header, HEADER_BYTES - 4), counts }
     }
 
     /// Returns the header of the next section, which has this payload.
-    pub(crate) fn section(
+    pub(crate) fn encode_header(
         &mut self,
         kind: SectionKind,
         is_before_image: bool,
         records: u32,
         payload: &[u8],
     ) -> [u8; SECTION_HEADER_BYTES] {
-        self.section_of(kind, is_before_image, records, payload.len(), crc32c::crc32c(payload))
+        self.encode_header_with_checksum(
+            kind,
+            is_before_image,
+            records,
+            payload.len(),
+            crc32c::crc32c(payload),
+        )
     }
 
     /// Returns the header of the next section, whose payload has this length and checksum.
-    pub(crate) fn section_of(
+    pub(crate) fn encode_header_with_checksum(
         &mut self,
         kind: SectionKind,
         is_before_image: bool,
@@ -93,9 +100,9 @@ impl Encoder {
         length: usize,
         checksum: u32,
     ) -> [u8; SECTION_HEADER_BYTES] {
-        let number = self.totals.sections as u32;
-        self.totals.add_section(kind, is_before_image, records.into());
-        self.totals.bytes += (SECTION_HEADER_BYTES + length) as u64;
+        let number = self.counts.sections as u32;
+        self.counts.add_section(kind, is_before_image, records.into());
+        self.counts.bytes += (SECTION_HEADER_BYTES + length) as u64;
 
         let mut out = Vec::with_capacity(SECTION_HEADER_BYTES);
         out.extend_from_slice(&SECTION_MAGIC);
@@ -112,26 +119,26 @@ impl Encoder {
     }
 
     /// Returns the totals, and the last section, which contains them.
-    pub(crate) fn end(mut self) -> (Totals, Vec<u8>) {
-        let mut totals = self.totals;
-        totals.sections += 1;
-        totals.bytes += (SECTION_HEADER_BYTES + END_BYTES) as u64;
+    pub(crate) fn finish(mut self) -> (SnapshotCounts, Vec<u8>) {
+        let mut snapshot_counts = self.counts;
+        snapshot_counts.sections += 1;
+        snapshot_counts.bytes += (SECTION_HEADER_BYTES + END_BYTES) as u64;
 
         let numbers = [
-            totals.narrow,
-            totals.cells,
-            totals.rings,
-            totals.stakes,
-            totals.sessions,
-            totals.before_images,
-            totals.sections,
-            totals.bytes,
+            snapshot_counts.narrow,
+            snapshot_counts.cells,
+            snapshot_counts.rings,
+            snapshot_counts.permit_entries,
+            snapshot_counts.sessions,
+            snapshot_counts.before_images,
+            snapshot_counts.sections,
+            snapshot_counts.bytes,
         ];
         let mut payload = Vec::with_capacity(END_BYTES);
         put_u64s(&mut payload, &numbers);
-        let mut out = self.section(SectionKind::End, false, 1, &payload).to_vec();
+        let mut out = self.encode_header(SectionKind::End, false, 1, &payload).to_vec();
         out.extend_from_slice(&payload);
-        (totals, out)
+        (snapshot_counts, out)
     }
 }
 
@@ -139,19 +146,19 @@ impl Encoder {
 ///
 /// # Errors
 /// The first damage.
-pub(crate) fn read_outline(bytes: &[u8]) -> Result<Outline, Damage> {
+pub(crate) fn read_outline(bytes: &[u8]) -> Result<SnapshotOutline, Damage> {
     let (header, mut chain) = SnapshotHeader::decode(bytes)?;
     let mut sections = Vec::new();
-    let mut counted = Totals::default();
+    let mut counted = SnapshotCounts::default();
     let mut offset = HEADER_BYTES;
     // Format 2 has zeros where later ones have the version of their keys.
-    let is_format_2 = u32_at(bytes, KEYS_VERSION_AT) == 0;
+    let is_format_2 = u32_at(bytes, KEY_DERIVATION_VERSION_OFFSET) == 0;
 
     loop {
         let number = sections.len() as u32;
         let section = read_section(bytes, offset, number, &mut chain)?;
         section.check_records(is_format_2)?;
-        counted.add_section(section.kind, section.is_before_image, section.records.into());
+        counted.add_section(section.kind, section.is_pre_image, section.records.into());
         offset = section.payload.end;
         if section.kind != SectionKind::End {
             sections.push(section);
@@ -159,17 +166,17 @@ pub(crate) fn read_outline(bytes: &[u8]) -> Result<Outline, Damage> {
         }
 
         section.verify(bytes)?;
-        let totals = read_totals(&bytes[section.payload.clone()], counted.stored);
+        let counts = read_counts(&bytes[section.payload.clone()], counted.stored);
         counted.bytes = offset as u64;
-        if totals != counted {
-            let what = format!("the totals are {totals:?}, but the file has {counted:?}");
-            return Err(section.damage(0, what));
+        if counts != counted {
+            let detail = format!("the totals are {counts:?}, but the file has {counted:?}");
+            return Err(section.damage(0, detail));
         }
         if bytes.len() != offset {
-            let what = format!("{} bytes follow after the last section", bytes.len() - offset);
-            return Err(section.damage(section.payload.len(), what));
+            let detail = format!("{} bytes follow after the last section", bytes.len() - offset);
+            return Err(section.damage(section.payload.len(), detail));
         }
-        return Ok(Outline { header, sections, totals, is_format_2 });
+        return Ok(SnapshotOutline { header, sections, counts, is_format_2 });
     }
 }
 
@@ -177,7 +184,7 @@ pub(crate) fn read_outline(bytes: &[u8]) -> Result<Outline, Damage> {
 ///
 /// # Errors
 /// The first damage.
-pub fn verify(bytes: &[u8]) -> Result<Outline, Damage> {
+pub fn verify(bytes: &[u8]) -> Result<SnapshotOutline, Damage> {
     let outline = read_outline(bytes)?;
     for section in &outline.sections {
         section.verify(bytes)?;
@@ -200,58 +207,58 @@ fn read_section(
             "the file ends before the section".to_owned(),
         ));
     };
-    let expected = crc32c::crc32c_append(*chain, &header[..CHAIN_AT]);
-    let found = u32_at(header, CHAIN_AT);
+    let expected = crc32c::crc32c_append(*chain, &header[..CHAIN_OFFSET]);
+    let found = u32_at(header, CHAIN_OFFSET);
     if expected != found {
-        let what = format!("the header's {}", checksum_mismatch(expected, found));
-        return Err(unreadable_header(number, offset, what));
+        let detail = format!("the header's {}", checksum_mismatch(expected, found));
+        return Err(unreadable_header(number, offset, detail));
     }
     *chain = found;
 
-    let mut reader = ByteReader(&header[KIND_AT..]);
+    let mut reader = ByteReader(&header[KIND_OFFSET..]);
     let kind = reader.u16();
     let before_image = reader.u16();
     let Some(kind) = SectionKind::ALL.into_iter().find(|known| *known as u16 == kind) else {
-        let what = format!("kind {kind} is unknown");
-        return Err(unreadable_header(number, offset + KIND_AT, what));
+        let detail = format!("kind {kind} is unknown");
+        return Err(unreadable_header(number, offset + KIND_OFFSET, detail));
     };
 
-    let damage = |what| Damage { section: Some((number, kind)), offset: offset as u64, what };
+    let damage = |detail| Damage { section: Some((number, kind)), offset: offset as u64, detail };
     let found_number = reader.u32();
     let records = reader.u32();
     let length = reader.u64();
-    if header[..KIND_AT] != SECTION_MAGIC || found_number != number || before_image > 1 {
-        let what = "the header has a wrong magic, number or before-image field";
-        return Err(damage(what.to_owned()));
+    if header[..KIND_OFFSET] != SECTION_MAGIC || found_number != number || before_image > 1 {
+        let detail = "the header has a wrong magic, number or before-image field";
+        return Err(damage(detail.to_owned()));
     }
 
     let start = offset + SECTION_HEADER_BYTES;
     let end = usize::try_from(length).ok().and_then(|length| start.checked_add(length));
     let Some(end) = end.filter(|end| *end <= bytes.len()) else {
         let left = bytes.len() - start;
-        let what = format!("the payload has {length} bytes, but the file has only {left} more");
-        return Err(damage(what));
+        let detail = format!("the payload has {length} bytes, but the file has only {left} more");
+        return Err(damage(detail));
     };
 
-    let is_before_image = before_image == 1;
+    let is_pre_image = before_image == 1;
     let checksum = reader.u32();
-    Ok(Section { number, kind, is_before_image, records, payload: start..end, checksum })
+    Ok(Section { number, kind, is_pre_image, records, payload: start..end, checksum })
 }
 
 /// Damage that leaves the kind of a section unknown.
-fn unreadable_header(number: u32, offset: usize, what: String) -> Damage {
-    Damage { section: None, offset: offset as u64, what: format!("section {number}: {what}") }
+fn unreadable_header(number: u32, offset: usize, detail: String) -> Damage {
+    Damage { section: None, offset: offset as u64, detail: format!("section {number}: {detail}") }
 }
 
 /// Reads the payload of the last section. It lacks the number of Redis keys, so the caller passes
 /// what it has counted in the headers.
-fn read_totals(payload: &[u8], redis_keys: u64) -> Totals {
+fn read_counts(payload: &[u8], redis_keys: u64) -> SnapshotCounts {
     let mut reader = ByteReader(payload);
-    Totals {
+    SnapshotCounts {
         narrow: reader.u64(),
         cells: reader.u64(),
         rings: reader.u64(),
-        stakes: reader.u64(),
+        permit_entries: reader.u64(),
         stored: redis_keys,
         sessions: reader.u64(),
         before_images: reader.u64(),
@@ -272,17 +279,17 @@ impl Section {
             SectionKind::Rings => records <= length / RING_BYTES_MIN as u64,
             _ => kind.record_bytes().is_none_or(fills),
         };
-        if fits || (is_format_2 && short_record_bytes(kind).is_some_and(fills)) {
+        if fits || (is_format_2 && legacy_record_bytes(kind).is_some_and(fills)) {
             return Ok(());
         }
 
-        let what = format!("{records} records do not fit a payload of {length} bytes");
+        let detail = format!("{records} records do not fit a payload of {length} bytes");
         let offset = (self.payload.start - SECTION_HEADER_BYTES) as u64;
-        Err(Damage { section: Some((self.number, kind)), offset, what })
+        Err(Damage { section: Some((self.number, kind)), offset, detail })
     }
 
     /// The payload. The shorter records of format 2 are widened to the current length.
-    pub(crate) fn payload_of<'a>(&self, bytes: &'a [u8]) -> Cow<'a, [u8]> {
+    pub(crate) fn read_payload<'a>(&self, bytes: &'a [u8]) -> Cow<'a, [u8]> {
         let payload = &bytes[self.payload.clone()];
         widen(self.kind, self.records, payload).map_or(payload.into(), Cow::from)
     }
@@ -300,9 +307,9 @@ impl Section {
     }
 
     /// Describes damage at an offset in the payload.
-    pub fn damage(&self, offset: usize, what: String) -> Damage {
+    pub fn damage(&self, offset: usize, detail: String) -> Damage {
         let offset = (self.payload.start + offset) as u64;
-        Damage { section: Some((self.number, self.kind)), offset, what }
+        Damage { section: Some((self.number, self.kind)), offset, detail }
     }
 
     /// Calls `each` with every counter of the section. If `each` returns an error, the record of
@@ -320,7 +327,7 @@ impl Section {
             let counter = match self.kind {
                 SectionKind::Narrow => reader.narrow()?,
                 SectionKind::Cells => reader.cell()?,
-                SectionKind::Stakes => reader.stake(),
+                SectionKind::PermitEntries => reader.permit_entry(),
                 SectionKind::Rings => reader.ring(&mut ring)?,
                 _ => return Err(CounterError::WrongSection),
             };
@@ -336,7 +343,7 @@ impl Section {
 
     /// The sessions in a section of sessions.
     pub fn sessions(&self, bytes: &[u8]) -> Vec<SavedSession> {
-        let payload = self.payload_of(bytes);
+        let payload = self.read_payload(bytes);
         let records = payload.chunks_exact(SESSION_BYTES);
         records.map(|record| ByteReader(record).session()).collect()
     }
@@ -344,7 +351,7 @@ impl Section {
     /// The sessions in a section of payers, each with the payers of its requests.
     pub fn session_payers(&self, bytes: &[u8]) -> Vec<(u64, Vec<Payers>)> {
         let mut sessions = Vec::new();
-        for record in self.payload_of(bytes).chunks_exact(SESSION_PAYERS_BYTES) {
+        for record in self.read_payload(bytes).chunks_exact(SESSION_PAYERS_BYTES) {
             let mut reader = ByteReader(record);
             let session = reader.u64();
             let payers = (0..WINDOW).map(|_| Payers(reader.u16())).collect();
@@ -354,8 +361,8 @@ impl Section {
     }
 
     /// The requests in a section of session permits, each with the permit that it was given.
-    pub fn session_permits(&self, bytes: &[u8]) -> Vec<([u64; 2], GivenPermit)> {
-        let payload = self.payload_of(bytes);
+    pub fn session_permits(&self, bytes: &[u8]) -> Vec<([u64; 2], IssuedPermit)> {
+        let payload = self.read_payload(bytes);
         let records = payload.chunks_exact(SESSION_PERMIT_BYTES);
         records.map(|record| ByteReader(record).session_permit()).collect()
     }
@@ -376,7 +383,7 @@ impl Section {
         if reader.0.is_empty() {
             return Ok(());
         }
-        let what = format!("{} bytes follow after {} records", reader.0.len(), self.records);
-        Err(self.damage(payload.len() - reader.0.len(), what))
+        let detail = format!("{} bytes follow after {} records", reader.0.len(), self.records);
+        Err(self.damage(payload.len() - reader.0.len(), detail))
     }
 }

@@ -14,26 +14,26 @@ use bytes::Bytes;
 use tollkeeper_engine::key::Seed;
 
 use crate::change_file::{self, ChangeRecord, VerifiedChanges};
-use crate::data_directory::{DataDirectory, ENDING, lock};
+use crate::data_directory::{DataDirectory, SNAPSHOT_SUFFIX, lock};
 use crate::error::DiskError;
 use crate::files::{Directory, LOCK, create_directory};
 use crate::instance::{self, FILE_NAME as INSTANCE, InstanceIdentity};
-use crate::relocate::{move_in_from, names, sync};
+use crate::relocate::{install_from, list_names, sync_directory};
 use crate::snapshot::VerifiedSnapshot;
-use crate::storage::{Storage, number_in};
+use crate::storage::{Storage, parse_file_number};
 
 /// The folder in which the new files are written.
-const NEW_FOLDER: &str = "upgrading";
+const STAGING_DIRECTORY: &str = "upgrading";
 
 /// The folder that keeps the old files. With them, the old program can start again.
-pub const OLD_FOLDER: &str = "format-2";
+pub const BACKUP_DIRECTORY: &str = "format-2";
 
 /// An upgrade that has not changed any old file yet. If it is dropped, the new files are removed.
 pub struct Upgrade {
-    data: PathBuf,
+    data_dir: PathBuf,
     old: Directory,
     identity: InstanceIdentity,
-    is_decided: bool,
+    is_committed: bool,
 }
 
 /// How much was converted.
@@ -45,7 +45,7 @@ pub struct UpgradedFiles {
     pub changes: usize,
 }
 
-fn failed(doing: &'static str, path: &Path) -> impl FnOnce(io::Error) -> DiskError {
+fn io_error(doing: &'static str, path: &Path) -> impl FnOnce(io::Error) -> DiskError {
     DiskError::io(doing, path.display())
 }
 
@@ -64,12 +64,12 @@ impl Upgrade {
 
     fn begin_locked(data: &Path, old: Directory) -> Result<Option<Self>, DiskError> {
         // Another process may have upgraded the directory before this one got the lock.
-        let Some(identity) = identity_in(data)? else { return Ok(None) };
-        let upgrade = Self { data: data.to_owned(), old, identity, is_decided: false };
+        let Some(identity) = read_legacy_identity(data)? else { return Ok(None) };
+        let upgrade = Self { data_dir: data.to_owned(), old, identity, is_committed: false };
 
-        let new = upgrade.folder();
+        let new = upgrade.staging_directory();
         if new.exists() {
-            fs::remove_dir_all(&new).map_err(failed("remove", &new))?;
+            fs::remove_dir_all(&new).map_err(io_error("remove", &new))?;
         }
         DataDirectory::open(&new, identity)?;
         Ok(Some(upgrade))
@@ -81,8 +81,8 @@ impl Upgrade {
     }
 
     /// The folder with the new files. It is a data directory itself.
-    pub fn folder(&self) -> PathBuf {
-        self.data.join(NEW_FOLDER)
+    pub fn staging_directory(&self) -> PathBuf {
+        self.data_dir.join(STAGING_DIRECTORY)
     }
 
     /// Converts the snapshots and the operator changes. `cluster` converts the cluster's section of
@@ -95,15 +95,15 @@ impl Upgrade {
         &self,
         cluster: impl Fn(&[u8]) -> io::Result<Vec<u8>>,
     ) -> Result<UpgradedFiles, DiskError> {
-        let folder = self.folder();
+        let directory = self.staging_directory();
         let mut files = UpgradedFiles::default();
-        let names = self.old.names().map_err(failed("list", &self.data))?;
-        let new = lock(&folder)?;
-        for name in names.iter().filter(|name| number_in(name, ENDING).is_some()) {
-            let path = self.data.join(name);
-            let bytes = self.old.read(name).map_err(failed("read", &path))?;
+        let names = self.old.list().map_err(io_error("list", &self.data_dir))?;
+        let new = lock(&directory)?;
+        for name in names.iter().filter(|name| parse_file_number(name, SNAPSHOT_SUFFIX).is_some()) {
+            let path = self.data_dir.join(name);
+            let bytes = self.old.read(name).map_err(io_error("read", &path))?;
             convert_snapshot(&new, name, &bytes, &cluster, &mut files)
-                .map_err(failed("upgrade", &path))?;
+                .map_err(io_error("upgrade", &path))?;
         }
         drop(new);
 
@@ -114,10 +114,11 @@ impl Upgrade {
     }
 
     fn convert_changes(&self) -> Result<usize, DiskError> {
-        let path = self.data.join(change_file::FILE_NAME);
-        let bytes = self.old.read(change_file::FILE_NAME).map_err(failed("read", &path))?;
-        let old = VerifiedChanges::verify(bytes, self.identity.id)
-            .map_err(|damage| DiskError::Changes { path: path.display().to_string(), damage })?;
+        let path = self.data_dir.join(change_file::FILE_NAME);
+        let bytes = self.old.read(change_file::FILE_NAME).map_err(io_error("read", &path))?;
+        let old = VerifiedChanges::verify(bytes, self.identity.id).map_err(|damage| {
+            DiskError::ChangeFileDamaged { path: path.display().to_string(), damage }
+        })?;
 
         let seed = Seed::new(self.identity.seed);
         let mut count = 0;
@@ -125,8 +126,8 @@ impl Upgrade {
             count += 1;
             ChangeRecord { change: record.change.with_hashed_identity(&seed), ..record }
         });
-        let mut new = DataDirectory::open(&self.folder(), self.identity)?.change_file();
-        new.rewrite(old.last(), records).map_err(failed("upgrade", &path))?;
+        let mut new = DataDirectory::open(&self.staging_directory(), self.identity)?.change_file();
+        new.rewrite(old.last(), records).map_err(io_error("upgrade", &path))?;
         Ok(count)
     }
 
@@ -135,26 +136,28 @@ impl Upgrade {
     /// # Errors
     /// See [`DiskError`]. The next start goes on.
     pub fn commit(mut self) -> Result<(), DiskError> {
-        let new = self.folder();
-        let old = self.data.join(OLD_FOLDER);
-        if names(&old).is_ok_and(|names| !names.is_empty()) {
+        let new = self.staging_directory();
+        let old = self.data_dir.join(BACKUP_DIRECTORY);
+        if list_names(&old).is_ok_and(|names| !names.is_empty()) {
             let error = io::Error::other("it is left from an earlier upgrade; move it away");
-            return Err(failed("keep the old files in", &old)(error));
+            return Err(io_error("keep the old files in", &old)(error));
         }
 
-        create_directory(&old).and_then(|()| sync(&new)).map_err(failed("create", &old))?;
-        let instance = self.data.join(INSTANCE);
-        fs::rename(&instance, old.join(INSTANCE)).map_err(failed("move", &instance))?;
-        self.is_decided = true;
-        swap(&self.data).map_err(failed("finish the upgrade of", &self.data))
+        create_directory(&old)
+            .and_then(|()| sync_directory(&new))
+            .map_err(io_error("create", &old))?;
+        let instance = self.data_dir.join(INSTANCE);
+        fs::rename(&instance, old.join(INSTANCE)).map_err(io_error("move", &instance))?;
+        self.is_committed = true;
+        swap(&self.data_dir).map_err(io_error("finish the upgrade of", &self.data_dir))
     }
 }
 
 impl Drop for Upgrade {
     fn drop(&mut self) {
-        if !self.is_decided {
+        if !self.is_committed {
             // If this fails, the next attempt removes the folder.
-            let _ = fs::remove_dir_all(self.folder());
+            let _ = fs::remove_dir_all(self.staging_directory());
         }
     }
 }
@@ -169,7 +172,7 @@ fn convert_snapshot(
 ) -> io::Result<()> {
     let mut file = new.create(name)?;
     if let Ok(verified) = VerifiedSnapshot::verify(bytes.clone()) {
-        let section = cluster(verified.cluster())?;
+        let section = cluster(verified.cluster_section())?;
         verified.write_upgraded(&verified.outline().header, &section, &mut file)?;
         files.snapshots += 1;
     } else {
@@ -189,21 +192,22 @@ pub fn finish_upgrade(data: &Path) -> Result<bool, DiskError> {
     let _lock = lock(data)?;
     // Another process may have been at work until this one got the lock.
     if is_interrupted(data) {
-        swap(data).map_err(failed("finish the upgrade of", data))?;
+        swap(data).map_err(io_error("finish the upgrade of", data))?;
     }
     Ok(true)
 }
 
 /// Upgrades the directory of a single node that runs already, because the disk was full at its
 /// start.
-pub(crate) fn upgrade_in_use(data: &Path, directory: &Directory) -> io::Result<()> {
+pub(crate) fn upgrade_while_running(data: &Path, directory: &Directory) -> io::Result<()> {
     directory.ensure_locked()?;
     if is_interrupted(data) {
         return swap(data);
     }
 
     upgrade_single_node(data, directory).map_err(|error| {
-        let kind = if error.is_full() { io::ErrorKind::StorageFull } else { io::ErrorKind::Other };
+        let kind =
+            if error.is_disk_full() { io::ErrorKind::StorageFull } else { io::ErrorKind::Other };
         io::Error::new(kind, error)
     })
 }
@@ -216,35 +220,37 @@ fn upgrade_single_node(data: &Path, directory: &Directory) -> Result<(), DiskErr
 }
 
 /// The identity of the instance, if the directory is of format 2.
-pub(crate) fn identity_in(data: &Path) -> Result<Option<InstanceIdentity>, DiskError> {
+pub(crate) fn read_legacy_identity(data: &Path) -> Result<Option<InstanceIdentity>, DiskError> {
     let Some(bytes) = read_instance(data) else { return Ok(None) };
     let path = data.join(INSTANCE).display().to_string();
-    InstanceIdentity::decode(&bytes).map(Some).map_err(|what| DiskError::Identity { path, what })
+    InstanceIdentity::decode(&bytes)
+        .map(Some)
+        .map_err(|reason| DiskError::Identity { path, reason })
 }
 
 /// The file `instance`, if it is of format 2. Whoever opens the directory next reports why it
 /// cannot be read.
 fn read_instance(data: &Path) -> Option<Vec<u8>> {
     let bytes = fs::read(data.join(INSTANCE)).ok()?;
-    (instance::other_version(&bytes) == Some(instance::FORMAT_2)).then_some(bytes)
+    (instance::unsupported_version(&bytes) == Some(instance::FORMAT_2)).then_some(bytes)
 }
 
 fn is_interrupted(data: &Path) -> bool {
-    let has_instance = |folder: &str| data.join(folder).join(INSTANCE).exists();
-    !has_instance("") && has_instance(NEW_FOLDER) && has_instance(OLD_FOLDER)
+    let has_instance = |directory: &str| data.join(directory).join(INSTANCE).exists();
+    !has_instance("") && has_instance(STAGING_DIRECTORY) && has_instance(BACKUP_DIRECTORY)
 }
 
 /// Moves the old files out and the new ones in. As long as a new file is in its folder, a file of
 /// that name in the data directory is the old one. So this can be repeated after a crash.
 fn swap(data: &Path) -> io::Result<()> {
-    let new = data.join(NEW_FOLDER);
-    let old = data.join(OLD_FOLDER);
-    let sync_both = || sync(&old).and_then(|()| sync(data));
+    let new = data.join(STAGING_DIRECTORY);
+    let old = data.join(BACKUP_DIRECTORY);
+    let sync_both = || sync_directory(&old).and_then(|()| sync_directory(data));
     sync_both()?;
 
-    for name in names(&new)?.iter().filter(|name| *name != LOCK && data.join(name).exists()) {
+    for name in list_names(&new)?.iter().filter(|name| *name != LOCK && data.join(name).exists()) {
         fs::rename(data.join(name), old.join(name))?;
     }
     sync_both()?;
-    move_in_from(&new, data)
+    install_from(&new, data)
 }

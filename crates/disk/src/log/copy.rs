@@ -7,7 +7,7 @@ use crate::error::DiskError;
 use crate::files::Directory;
 use crate::storage::replace_file;
 
-use super::layout::{MARK_NAME, Mark, Tail, UNFINISHED};
+use super::layout::{LogManifest, MANIFEST_NAME, TEMP_SUFFIX, TailStatus};
 use super::read_only::ReadOnlyLog;
 use super::record::Entry;
 use super::settings::Settings;
@@ -25,7 +25,7 @@ pub fn copy(
 ) -> Result<(), DiskError> {
     let id = settings.id;
     let path = settings.path.clone();
-    let failed = |source| DiskError::Io { doing: "write", path: path.clone(), source };
+    let failed = |source| DiskError::Io { operation: "write", path: path.clone(), source };
     let (log, _) = Log::open(open()?, settings)?;
 
     // `close` returns the error of a write, so the callbacks can ignore it.
@@ -49,14 +49,15 @@ pub fn copy(
     }
     drop(log);
 
-    if old.tail() == Tail::MaybeLost {
+    if old.tail_status() == TailStatus::MaybeLost {
         // The copy lacks what the old log lacks, so its node must not vote either.
         let storage = open()?;
-        let mark = files::read_mark(&storage, &[MARK_NAME.to_owned()], &path, id)?;
-        if let Some(mark) = mark {
-            let mark = Mark { may_have_lost_acks: true, ..mark };
-            let unfinished = format!("{MARK_NAME}{UNFINISHED}");
-            replace_file(&storage, &unfinished, MARK_NAME, &mark.encode()).map_err(failed)?;
+        let manifest = files::read_manifest(&storage, &[MANIFEST_NAME.to_owned()], &path, id)?;
+        if let Some(manifest) = manifest {
+            let manifest = LogManifest { may_have_lost_acks: true, ..manifest };
+            let unfinished = format!("{MANIFEST_NAME}{TEMP_SUFFIX}");
+            replace_file(&storage, &unfinished, MANIFEST_NAME, &manifest.encode())
+                .map_err(failed)?;
         }
     }
     Ok(())

@@ -3,7 +3,7 @@
 //! The [mark] is a file beside the segments. It names the last segment and a synced record, so that
 //! their loss is noticed.
 //!
-//! [mark]: crate::log::layout::Mark
+//! [mark]: crate::log::layout::LogManifest
 
 use std::collections::BTreeMap;
 use std::io;
@@ -13,10 +13,11 @@ use bytes::Bytes;
 use tollkeeper_engine::cold_sort::ColdSort;
 
 use crate::error::DiskError;
-use crate::storage::{File, Storage, number_in};
+use crate::storage::{File, Storage, parse_file_number};
 
 use super::layout::{
-    HeaderError, MARK_NAME, Mark, SEGMENT_ENDING, SegmentHeader, UNFINISHED, VERSION, segment_name,
+    HeaderError, LogManifest, MANIFEST_NAME, SEGMENT_SUFFIX, SegmentHeader, TEMP_SUFFIX, VERSION,
+    segment_name,
 };
 
 /// An open segment. The writer and the readers share it.
@@ -32,31 +33,33 @@ pub(super) struct Segment {
 pub(super) type Segments = BTreeMap<u64, Arc<Segment>>;
 
 /// Reads the file `mark`, if there is one.
-pub(super) fn read_mark(
+pub(super) fn read_manifest(
     storage: &dyn Storage,
     names: &[String],
     path: &str,
     id: [u8; 16],
-) -> Result<Option<Mark>, DiskError> {
-    if !names.iter().any(|name| name == MARK_NAME) {
+) -> Result<Option<LogManifest>, DiskError> {
+    if !names.iter().any(|name| name == MANIFEST_NAME) {
         return Ok(None);
     }
 
-    let path = format!("{path}/{MARK_NAME}");
-    let bytes = storage.read(MARK_NAME).map_err(DiskError::io("read", &path))?;
-    match Mark::decode(&bytes) {
-        Ok(mark) if mark.id == id => Ok(Some(mark)),
-        Ok(Mark { id: found, .. }) => Err(DiskError::OtherInstance { path, found, expected: id }),
-        Err(HeaderError::Damaged(what)) => Err(DiskError::LogDamaged { path, offset: 0, what }),
+    let path = format!("{path}/{MANIFEST_NAME}");
+    let bytes = storage.read(MANIFEST_NAME).map_err(DiskError::io("read", &path))?;
+    match LogManifest::decode(&bytes) {
+        Ok(manifest) if manifest.id == id => Ok(Some(manifest)),
+        Ok(LogManifest { id: found, .. }) => {
+            Err(DiskError::InstanceMismatch { path, found, expected: id })
+        }
+        Err(HeaderError::Damaged(detail)) => Err(DiskError::LogDamaged { path, offset: 0, detail }),
         Err(HeaderError::Version(found)) => {
-            Err(DiskError::OtherVersion { path, found, supported: VERSION })
+            Err(DiskError::UnsupportedVersion { path, found, supported: VERSION })
         }
     }
 }
 
 /// The numbers of all segments, in order.
 pub(super) fn segment_numbers(names: &[String]) -> Vec<u64> {
-    let numbers = names.iter().filter_map(|name| number_in(name, SEGMENT_ENDING));
+    let numbers = names.iter().filter_map(|name| parse_file_number(name, SEGMENT_SUFFIX));
     let mut numbers: Vec<u64> = numbers.collect();
     numbers.cold_sort();
     numbers
@@ -64,7 +67,7 @@ pub(super) fn segment_numbers(names: &[String]) -> Vec<u64> {
 
 /// Takes the segments after the last gap out of `numbers`, and returns them. They are the log. The
 /// others were purged, but a power failure has undone the removal of some of their files.
-pub(super) fn take_current(numbers: &mut Vec<u64>) -> Vec<u64> {
+pub(super) fn split_off_live_segments(numbers: &mut Vec<u64>) -> Vec<u64> {
     let gap = (1..numbers.len()).rev().find(|index| numbers[*index] != numbers[index - 1] + 1);
     numbers.split_off(gap.unwrap_or_default())
 }
@@ -92,7 +95,7 @@ pub(super) fn create_segment(
     header: &SegmentHeader,
 ) -> io::Result<Arc<Segment>> {
     let name = segment_name(header.number);
-    let unfinished = format!("{name}{UNFINISHED}");
+    let unfinished = format!("{name}{TEMP_SUFFIX}");
     let file = storage.create(&unfinished)?;
     file.allocate(header.bytes)?;
     let bytes = header.encode();
@@ -100,7 +103,7 @@ pub(super) fn create_segment(
     file.sync()?;
 
     storage.rename(&unfinished, &name)?;
-    storage.sync_names()?;
+    storage.sync_directory()?;
 
     let (_, header_checksum) = SegmentHeader::decode(&bytes).expect("it was just encoded");
     Ok(Arc::new(Segment { number: header.number, header_checksum, bytes: header.bytes, file }))

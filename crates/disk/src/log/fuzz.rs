@@ -8,7 +8,7 @@ use crate::faulty::FaultyDisk;
 use crate::fuzz::put;
 use crate::storage::Storage;
 
-use super::layout::{ALIGN, Mark, RECORD_HEADER_BYTES, SEGMENT_HEADER_BYTES, segment_name};
+use super::layout::{ALIGN, LogManifest, RECORD_HEADER_BYTES, SEGMENT_HEADER_BYTES, segment_name};
 use super::replay::replay;
 use super::{Entry, Position, SEGMENT_BYTES_MIN, Settings, open_without_thread};
 
@@ -38,7 +38,7 @@ pub(crate) fn log(input: &[u8]) {
             return;
         }
         if flags & 1 == 0 {
-            chain = Some(correct_checksums(&mut segment, chain.filter(|_| flags & 2 == 0)));
+            chain = Some(fix_checksums(&mut segment, chain.filter(|_| flags & 2 == 0)));
         }
         segments.push((u64_at(&segment, 32), segment));
     }
@@ -53,7 +53,7 @@ pub(crate) fn log(input: &[u8]) {
 
 /// Corrects all checksums, and clears the high bytes of the segment's size, because no disk has so
 /// much space. Returns the chained checksum.
-fn correct_checksums(segment: &mut [u8], chain: Option<u32>) -> u32 {
+fn fix_checksums(segment: &mut [u8], chain: Option<u32>) -> u32 {
     if let Some(chain) = chain {
         put(segment, 56, chain);
     }
@@ -68,14 +68,14 @@ fn correct_checksums(segment: &mut [u8], chain: Option<u32>) -> u32 {
             chain = crc32c_append(crc32c_append(chain, &segment[at..at + 48]), payload);
             put(segment, at + 48, chain);
         }
-        let own = crc32c_append(header_checksum, &segment[at..at + 52]);
-        put(segment, at + 52, own);
+        let record_checksum = crc32c_append(header_checksum, &segment[at..at + 52]);
+        put(segment, at + 52, record_checksum);
         at = end;
     }
     chain
 }
 
-fn check_reopen(id: [u8; 16], segments: &[(u64, Vec<u8>)], has_mark: bool) {
+fn check_reopen(id: [u8; 16], segments: &[(u64, Vec<u8>)], has_manifest: bool) {
     let disk = FaultyDisk::default();
     let write = |name: &str, bytes: &[u8]| {
         let mut file = disk.create(name).expect("the disk does not fail");
@@ -83,11 +83,18 @@ fn check_reopen(id: [u8; 16], segments: &[(u64, Vec<u8>)], has_mark: bool) {
         file.sync().expect("the disk does not fail");
     };
     segments.iter().for_each(|(number, bytes)| write(&segment_name(*number), bytes));
-    if let Some((segment, _)) = segments.last().filter(|_| has_mark) {
-        let (boot, segment) = ([1; 16], *segment);
+    if let Some((segment, _)) = segments.last().filter(|_| has_manifest) {
+        let (boot_id, segment) = ([1; 16], *segment);
         let (acks_before_sync, may_have_lost_acks) = (false, false);
-        let mark = Mark { id, boot, segment, last_synced: 0, acks_before_sync, may_have_lost_acks };
-        write("mark", &mark.encode());
+        let manifest = LogManifest {
+            id,
+            boot_id,
+            segment,
+            last_synced: 0,
+            acks_before_sync,
+            may_have_lost_acks,
+        };
+        write("mark", &manifest.encode());
     }
     let open = |salt| {
         let settings = Settings::new(id, "log".to_owned(), [1; 16], salt);

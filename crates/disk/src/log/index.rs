@@ -12,7 +12,7 @@
 
 use std::collections::VecDeque;
 
-use super::layout::Location;
+use super::layout::RecordLocation;
 use super::record::Entry;
 
 /// The distance between two points of the index is about this many bytes. A reader scans the
@@ -74,13 +74,13 @@ impl RecentEntries {
     }
 
     /// The index of the oldest entry.
-    pub(super) fn first(&self) -> Option<u64> {
+    pub(super) fn first_index(&self) -> Option<u64> {
         self.entries.front().map(|(_, entry)| entry.position.index)
     }
 
     /// The entries from this index on. Empty if the entry with this index is not in memory.
-    pub(super) fn from(&self, index: u64) -> impl Iterator<Item = &Entry> {
-        let skipped = self.first().and_then(|first| index.checked_sub(first));
+    pub(super) fn iter_from(&self, index: u64) -> impl Iterator<Item = &Entry> {
+        let skipped = self.first_index().and_then(|first| index.checked_sub(first));
         let skipped = skipped.map_or(usize::MAX, |skipped| skipped as usize);
         self.entries.iter().skip(skipped).map(|(_, entry)| entry)
     }
@@ -90,7 +90,7 @@ impl RecentEntries {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct IndexPoint {
     pub(super) index: u64,
-    pub(super) location: Location,
+    pub(super) location: RecordLocation,
 }
 
 /// The locations of some of the written entries: the first one of each segment, the first one after
@@ -108,7 +108,7 @@ pub(super) struct SparseIndex {
 
 impl SparseIndex {
     /// Adds an entry that was written.
-    pub(super) fn push(&mut self, index: u64, location: Location) {
+    pub(super) fn push(&mut self, index: u64, location: RecordLocation) {
         let is_near = self.points.back().is_some_and(|last| {
             last.location.segment == location.segment
                 && location.offset - last.location.offset < INDEX_STEP_BYTES

@@ -5,7 +5,7 @@
 //! | --- | --- |
 //! | segment header | [`SegmentHeader`] |
 //! | record | [`Record`], and [`RecordHeader`] while it is being read |
-//! | file `mark` | [`Mark`] |
+//! | file `mark` | [`LogManifest`] |
 //!
 //! A reader uses the length in a [record] header after it has compared the header's own checksum,
 //! and the rest of the record after it has compared the chained checksum.
@@ -27,7 +27,7 @@ use super::state::LogState;
 const MAGIC: [u8; 8] = *b"TKLOGS\r\n";
 
 /// The first bytes of the mark.
-const MARK_MAGIC: [u8; 8] = *b"TKMARK\r\n";
+const MANIFEST_MAGIC: [u8; 8] = *b"TKMARK\r\n";
 
 /// The format version that this program writes, and the only one that it reads.
 pub const VERSION: u32 = 1;
@@ -39,7 +39,7 @@ pub(super) const SEGMENT_HEADER_BYTES: usize = 160;
 pub(super) const RECORD_HEADER_BYTES: usize = 56;
 
 /// Bytes of the mark.
-const MARK_BYTES: usize = 72;
+const MANIFEST_BYTES: usize = 72;
 
 /// The highest number of a segment or record in a header. No log gets there, and counting on from
 /// a number below it cannot overflow.
@@ -49,17 +49,17 @@ const NUMBER_MAX: u64 = u64::MAX >> 1;
 pub(super) const ALIGN: usize = 8;
 
 /// Ending of the names of segments.
-pub(super) const SEGMENT_ENDING: &str = ".log";
+pub(super) const SEGMENT_SUFFIX: &str = ".log";
 
-/// Name of the file that contains the [`Mark`].
-pub(super) const MARK_NAME: &str = "mark";
+/// Name of the file that contains the [`LogManifest`].
+pub(super) const MANIFEST_NAME: &str = "mark";
 
 /// Ending of the names of unfinished files. A start removes them.
-pub(super) const UNFINISHED: &str = ".tmp";
+pub(super) const TEMP_SUFFIX: &str = ".tmp";
 
 /// The name of a segment's file.
 pub(super) fn segment_name(number: u64) -> String {
-    format!("{number:012}{SEGMENT_ENDING}")
+    format!("{number:012}{SEGMENT_SUFFIX}")
 }
 
 /// The header of a segment.
@@ -82,7 +82,7 @@ pub(super) struct SegmentHeader {
 
 /// Where a record is, and what the record must match.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Location {
+pub(super) struct RecordLocation {
     /// Number of the segment.
     pub(super) segment: u64,
     /// Offset in the segment.
@@ -108,18 +108,18 @@ pub(super) struct RecordHeader {
     /// The kind of an entry. Otherwise 1 for a committed vote or a truncation that keeps an entry.
     detail: u8,
     /// Term, node and index, as far as the record has them. `Opened` has its salt first.
-    numbers: [u64; 3],
+    words: [u64; 3],
 }
 
 /// What the file `mark` says about the log. The node writes it when it opens the log, starts a
 /// segment, or closes the log. It names the last segment and a synced record, so that their loss is
 /// noticed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Mark {
+pub(super) struct LogManifest {
     /// Id of the log's owner.
     pub(super) id: [u8; 16],
     /// The kernel's boot id.
-    pub(super) boot: [u8; 16],
+    pub(super) boot_id: [u8; 16],
     /// Number of the last segment.
     pub(super) segment: u64,
     /// All records up to this number are synced.
@@ -132,7 +132,7 @@ pub(super) struct Mark {
 
 /// Whether the log has every record that the node has acknowledged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Tail {
+pub enum TailStatus {
     /// No acknowledged record can be missing.
     Complete,
     /// Perhaps not. Now or earlier, the machine restarted while the node acknowledged records
@@ -165,11 +165,11 @@ const HAS_PURGED: u32 = 1 << 3;
 const HAS_COMMITTED: u32 = 1 << 4;
 
 // The header of a record ends with the chain, and then its own checksum.
-const CHAIN_AT: usize = RECORD_HEADER_BYTES - 8;
-const OWN_CHECKSUM_AT: usize = RECORD_HEADER_BYTES - 4;
+const CHAIN_OFFSET: usize = RECORD_HEADER_BYTES - 8;
+const HEADER_CHECKSUM_OFFSET: usize = RECORD_HEADER_BYTES - 4;
 
 /// A position in the order in which files have its fields.
-fn numbers_of(position: &Position) -> [u64; 3] {
+fn position_to_words(position: &Position) -> [u64; 3] {
     [position.term, position.node, position.index]
 }
 
@@ -197,16 +197,16 @@ impl Record {
         &self,
         out: &mut Vec<u8>,
         header_checksum: u32,
-        location: Location,
+        location: RecordLocation,
         last_synced: u64,
     ) -> u32 {
         let (kind, detail, [term, node, index]) = match self {
-            Self::Entry(entry) => (KIND_ENTRY, entry.kind, numbers_of(&entry.position)),
+            Self::Entry(entry) => (KIND_ENTRY, entry.kind, position_to_words(&entry.position)),
             Self::Vote(vote) => (KIND_VOTE, vote.is_committed.into(), [vote.term, vote.node, 0]),
-            Self::Truncate(Some(kept)) => (KIND_TRUNCATE, 1, numbers_of(kept)),
+            Self::Truncate(Some(kept)) => (KIND_TRUNCATE, 1, position_to_words(kept)),
             Self::Truncate(None) => (KIND_TRUNCATE, 0, [0; 3]),
-            Self::Purge(position) => (KIND_PURGE, 0, numbers_of(position)),
-            Self::Committed(position) => (KIND_COMMITTED, 0, numbers_of(position)),
+            Self::Purge(position) => (KIND_PURGE, 0, position_to_words(position)),
+            Self::Committed(position) => (KIND_COMMITTED, 0, position_to_words(position)),
             Self::Opened(salt) => (KIND_OPENED, 0, [*salt, 0, 0]),
         };
 
@@ -234,15 +234,15 @@ impl RecordHeader {
     /// segment header.
     pub(super) fn decode(bytes: &[u8], header_checksum: u32) -> Option<Self> {
         let bytes = bytes.first_chunk::<RECORD_HEADER_BYTES>()?;
-        let expected = crc32c::crc32c_append(header_checksum, &bytes[..OWN_CHECKSUM_AT]);
-        (u32_at(bytes, OWN_CHECKSUM_AT) == expected).then(|| Self {
+        let expected = crc32c::crc32c_append(header_checksum, &bytes[..HEADER_CHECKSUM_OFFSET]);
+        (u32_at(bytes, HEADER_CHECKSUM_OFFSET) == expected).then(|| Self {
             payload_bytes: u32_at(bytes, 0) as usize,
             kind: bytes[4],
             detail: bytes[5],
             number: u64_at(bytes, 8),
             last_synced: u64_at(bytes, 16),
-            numbers: [u64_at(bytes, 24), u64_at(bytes, 32), u64_at(bytes, 40)],
-            chain: u32_at(bytes, CHAIN_AT),
+            words: [u64_at(bytes, 24), u64_at(bytes, 32), u64_at(bytes, 40)],
+            chain: u32_at(bytes, CHAIN_OFFSET),
         })
     }
 
@@ -254,19 +254,19 @@ impl RecordHeader {
     /// Whether the record is intact and follows the record with the chained checksum `chain`.
     /// `record` is the whole record, with this header.
     pub(super) fn is_chained(&self, record: &[u8], chain: u32) -> bool {
-        let chain = crc32c::crc32c_append(chain, &record[..CHAIN_AT]);
+        let chain = crc32c::crc32c_append(chain, &record[..CHAIN_OFFSET]);
         crc32c::crc32c_append(chain, &record[RECORD_HEADER_BYTES..]) == self.chain
     }
 
     /// The index of the entry, if the record is one.
     pub(super) fn entry_index(&self) -> Option<u64> {
-        (self.kind == KIND_ENTRY).then_some(self.numbers[2])
+        (self.kind == KIND_ENTRY).then_some(self.words[2])
     }
 
     /// Decodes the whole record, which [`RecordHeader::is_chained`] has verified. Returns `None` if
     /// no known version writes such a record.
-    pub(super) fn record(&self, record: &[u8]) -> Option<Record> {
-        let [term, node, index] = self.numbers;
+    pub(super) fn decode_record(&self, record: &[u8]) -> Option<Record> {
+        let [term, node, index] = self.words;
         let position = Position { term, node, index };
         Some(match (self.kind, self.detail) {
             (KIND_ENTRY, kind) => {
@@ -307,7 +307,7 @@ impl SegmentHeader {
         out.extend_from_slice(&flags.to_le_bytes());
         put_u64s(&mut out, &vote.map_or([0; 2], |vote| [vote.term, vote.node]));
         for position in [last, purged, committed] {
-            put_u64s(&mut out, &position.as_ref().map_or([0; 3], numbers_of));
+            put_u64s(&mut out, &position.as_ref().map_or([0; 3], position_to_words));
         }
 
         out.resize(SEGMENT_HEADER_BYTES - 4, 0);
@@ -323,28 +323,28 @@ impl SegmentHeader {
         let Some(bytes) = bytes.first_chunk::<SEGMENT_HEADER_BYTES>() else {
             let found = bytes.len();
             let expected = SEGMENT_HEADER_BYTES;
-            let what = format!("the file has {found} bytes, but a header has {expected}");
-            return Err(HeaderError::Damaged(what));
+            let detail = format!("the file has {found} bytes, but a header has {expected}");
+            return Err(HeaderError::Damaged(detail));
         };
         let checksum = verify(bytes, MAGIC, "TKLOGS")?;
 
         let segment_bytes = u64_at(bytes, 48);
         if segment_bytes < SEGMENT_HEADER_BYTES as u64 {
-            let what = format!(
+            let detail = format!(
                 "a segment must have at least {SEGMENT_HEADER_BYTES} bytes, but the header says \
                  {segment_bytes}"
             );
-            return Err(HeaderError::Damaged(what));
+            return Err(HeaderError::Damaged(detail));
         }
 
         let number = u64_at(bytes, 32);
         let first_record = u64_at(bytes, 40);
         if number.max(first_record) > NUMBER_MAX {
-            let what = format!(
+            let detail = format!(
                 "segment {number} says that it starts with record {first_record}, but no number \
                  can be above {NUMBER_MAX}"
             );
-            return Err(HeaderError::Damaged(what));
+            return Err(HeaderError::Damaged(detail));
         }
 
         let header = Self {
@@ -364,7 +364,7 @@ impl SegmentHeader {
 
         let is_committed = has(VOTE_IS_COMMITTED);
         let vote = Vote { term: u64_at(bytes, 64), node: u64_at(bytes, 72), is_committed };
-        LogState::at_segment(
+        LogState::from_segment_header(
             has(HAS_VOTE).then_some(vote),
             has(HAS_LAST).then_some(position_at(bytes, 80)),
             has(HAS_PURGED).then_some(position_at(bytes, 104)),
@@ -373,29 +373,29 @@ impl SegmentHeader {
     }
 }
 
-impl Mark {
+impl LogManifest {
     /// Whether the log may have lost acknowledged records. `boot` is the present boot id.
-    pub(super) fn tail(&self, boot: [u8; 16]) -> Tail {
-        let has_restarted = self.boot != boot;
+    pub(super) fn tail_status(&self, boot: [u8; 16]) -> TailStatus {
+        let has_restarted = self.boot_id != boot;
         if self.may_have_lost_acks || (self.acks_before_sync && has_restarted) {
-            Tail::MaybeLost
+            TailStatus::MaybeLost
         } else {
-            Tail::Complete
+            TailStatus::Complete
         }
     }
 
     /// Encodes the mark.
-    pub(super) fn encode(&self) -> [u8; MARK_BYTES] {
-        let mut out = [0; MARK_BYTES];
-        out[..8].copy_from_slice(&MARK_MAGIC);
+    pub(super) fn encode(&self) -> [u8; MANIFEST_BYTES] {
+        let mut out = [0; MANIFEST_BYTES];
+        out[..8].copy_from_slice(&MANIFEST_MAGIC);
         out[8..12].copy_from_slice(&VERSION.to_le_bytes());
         out[12] = u8::from(self.acks_before_sync) | u8::from(self.may_have_lost_acks) << 1;
         out[16..32].copy_from_slice(&self.id);
-        out[32..48].copy_from_slice(&self.boot);
+        out[32..48].copy_from_slice(&self.boot_id);
         out[48..56].copy_from_slice(&self.segment.to_le_bytes());
         out[56..64].copy_from_slice(&self.last_synced.to_le_bytes());
-        let checksum = crc32c::crc32c(&out[..MARK_BYTES - 4]);
-        out[MARK_BYTES - 4..].copy_from_slice(&checksum.to_le_bytes());
+        let checksum = crc32c::crc32c(&out[..MANIFEST_BYTES - 4]);
+        out[MANIFEST_BYTES - 4..].copy_from_slice(&checksum.to_le_bytes());
         out
     }
 
@@ -404,14 +404,14 @@ impl Mark {
     /// # Errors
     /// See [`HeaderError`].
     pub(super) fn decode(bytes: &[u8]) -> Result<Self, HeaderError> {
-        let Ok(bytes) = <&[u8; MARK_BYTES]>::try_from(bytes) else {
-            let what = format!("the file has {} bytes, expected {MARK_BYTES}", bytes.len());
-            return Err(HeaderError::Damaged(what));
+        let Ok(bytes) = <&[u8; MANIFEST_BYTES]>::try_from(bytes) else {
+            let detail = format!("the file has {} bytes, expected {MANIFEST_BYTES}", bytes.len());
+            return Err(HeaderError::Damaged(detail));
         };
-        verify(bytes, MARK_MAGIC, "TKMARK")?;
+        verify(bytes, MANIFEST_MAGIC, "TKMARK")?;
         Ok(Self {
             id: core::array::from_fn(|byte| bytes[16 + byte]),
-            boot: core::array::from_fn(|byte| bytes[32 + byte]),
+            boot_id: core::array::from_fn(|byte| bytes[32 + byte]),
             segment: u64_at(bytes, 48),
             last_synced: u64_at(bytes, 56),
             acks_before_sync: bytes[12] & 1 != 0,
@@ -423,8 +423,8 @@ impl Mark {
 /// Checks the magic at the start, the version, and the checksum at the end. Returns the checksum.
 fn verify(bytes: &[u8], magic: [u8; 8], magic_text: &str) -> Result<u32, HeaderError> {
     if bytes[..8] != magic {
-        let what = format!("the file does not begin with `{magic_text}`");
-        return Err(HeaderError::Damaged(what));
+        let detail = format!("the file does not begin with `{magic_text}`");
+        return Err(HeaderError::Damaged(detail));
     }
 
     let end = bytes.len() - 4;

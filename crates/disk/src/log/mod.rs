@@ -8,7 +8,7 @@
 //!
 //! [`Log::open`] starts a thread that writes. On a quick disk, handing a batch to that thread and
 //! back costs more than the batch, so a caller can offer to write such batches:
-//! [`Log::let_caller_write`]. [`open_without_thread`] returns the [`Writer`] instead, so that the
+//! [`Log::enable_inline_writes`]. [`open_without_thread`] returns the [`Writer`] instead, so that the
 //! simulation and the tests decide when it writes.
 //!
 //! Read the files in this order. Each imports only from those above it:
@@ -76,19 +76,19 @@ use super::storage::Storage;
 
 use record::Record;
 use shared::{QueueItem, SharedLog};
-use state::{LogState, WrongIndex};
+use state::{IndexMismatch, LogState};
 
 pub use copy::copy;
-pub use layout::{Tail, VERSION};
+pub use layout::{TailStatus, VERSION};
 pub use read_only::ReadOnlyLog;
 pub use record::{Entry, Position, Vote};
-pub use recovery::Recovered;
-pub use replay::UnfinishedEnd;
+pub use recovery::RecoveryReport;
+pub use replay::TornTail;
 pub use settings::{
-    BATCH_BYTES_MAX, Durability, OnFailure, PAYLOAD_BYTES_MAX, QUEUE_BYTES_MAX, RECENT_BYTES,
+    BATCH_BYTES_MAX, Durability, FailureCallback, PAYLOAD_BYTES_MAX, QUEUE_BYTES_MAX, RECENT_BYTES,
     SEGMENT_BYTES, SEGMENT_BYTES_MIN, Settings,
 };
-pub use shared::Done;
+pub use shared::WriteCallback;
 pub use writer::Writer;
 
 /// An open log. Readers never wait for a sync.
@@ -123,7 +123,7 @@ enum AppendError {
     #[error("entry {index} must have at most {max} bytes, but has {found}")]
     TooLong { index: u64, max: usize, found: usize },
     #[error(transparent)]
-    WrongIndex(#[from] WrongIndex),
+    IndexMismatch(#[from] IndexMismatch),
 }
 
 impl Log {
@@ -132,9 +132,12 @@ impl Log {
     ///
     /// # Errors
     /// See [`DiskError`].
-    pub fn open(storage: impl Storage, settings: Settings) -> Result<(Self, Recovered), DiskError> {
+    pub fn open(
+        storage: impl Storage,
+        settings: Settings,
+    ) -> Result<(Self, RecoveryReport), DiskError> {
         let path = settings.path.clone();
-        let (mut log, writer, recovered) = open_without_thread(storage, settings)?;
+        let (mut log, writer, recovery_report) = open_without_thread(storage, settings)?;
         log.shared.lock().has_thread = true;
         let writer = Arc::new(Mutex::new(writer));
         log.writer = Some(Arc::clone(&writer));
@@ -143,7 +146,7 @@ impl Log {
         let thread = thread.spawn(move || Writer::run(&writer));
         let thread = thread.map_err(DiskError::io("start a thread to write", path))?;
         *log.thread.lock().unwrap_or_else(PoisonError::into_inner) = Some(thread);
-        Ok((log, recovered))
+        Ok((log, recovery_report))
     }
 
     /// Adds entries. The log calls `done` once they are durable, see [`Durability`]. Waits if the
@@ -152,35 +155,35 @@ impl Log {
     /// `done` may get an error. If its kind is `InvalidInput`, the log has added none of these
     /// entries, because one of them is too long or is not the next one. After any other error the
     /// log writes nothing more.
-    pub fn append(&self, entries: Vec<Entry>, done: Done) {
+    pub fn append(&self, entries: Vec<Entry>, callback: WriteCallback) {
         let mut shared = self.shared.lock_with_capacity();
         if shared.is_closed {
             drop(shared);
-            return done(Err(closed()));
+            return callback(Err(closed_error()));
         }
 
         let mut state = shared.log;
         if let Err(error) = self.check_entries(&entries, &mut state) {
-            let refused = Some(io::Error::new(io::ErrorKind::InvalidInput, error));
-            shared.enqueue(QueueItem { record: None, refused, done: Some(done) });
+            let rejection = Some(io::Error::new(io::ErrorKind::InvalidInput, error));
+            shared.enqueue(QueueItem { record: None, rejection, callback: Some(callback) });
         } else {
             shared.log = state;
             // The callback goes with the last entry, or alone if there are no entries.
-            let mut done = Some(done);
+            let mut callback = Some(callback);
             let count = entries.len();
             for (index, entry) in entries.into_iter().enumerate() {
                 let number = shared.next_record;
                 shared.recent.push(number, entry.clone());
-                let done = if index + 1 == count { done.take() } else { None };
+                let callback = if index + 1 == count { callback.take() } else { None };
                 let record = Some(Record::Entry(entry));
-                shared.enqueue(QueueItem { record, refused: None, done });
+                shared.enqueue(QueueItem { record, rejection: None, callback });
             }
-            if done.is_some() {
-                shared.enqueue(QueueItem { record: None, refused: None, done });
+            if callback.is_some() {
+                shared.enqueue(QueueItem { record: None, rejection: None, callback });
             }
         }
 
-        if !shared.leave_to_caller() {
+        if !shared.try_mark_inline() {
             drop(shared);
             self.shared.notify_writer();
         }
@@ -200,30 +203,30 @@ impl Log {
     }
 
     /// From now on, [`Log::append`] may leave short batches to its caller, while the disk is quick.
-    /// The caller must ask [`Log::is_left_to_caller`] before it waits for anything. If it does not,
+    /// The caller must ask [`Log::has_inline_batch`] before it waits for anything. If it does not,
     /// the log's thread writes the batch within a second.
-    pub fn let_caller_write(&self) {
-        self.shared.lock().caller_writes = true;
+    pub fn enable_inline_writes(&self) {
+        self.shared.lock().inline_writes_enabled = true;
     }
 
-    /// Whether a batch waits for [`Log::write_here`].
-    pub fn is_left_to_caller(&self) -> bool {
-        self.shared.lock().is_left_to_caller
+    /// Whether a batch waits for [`Log::write_inline`].
+    pub fn has_inline_batch(&self) -> bool {
+        self.shared.lock().has_inline_batch
     }
 
     /// Whether the disk has lately stalled more than once.
-    pub fn keeps_stalling(&self) -> bool {
-        self.shared.lock().keeps_stalling
+    pub fn is_stalling(&self) -> bool {
+        self.shared.lock().is_stalling
     }
 
     /// Writes the next batch on this thread, and returns what runs its remaining callbacks. The
     /// caller must call that. Neither later batches nor [`Log::close`] wait for it. If the log's
     /// thread is at work, it gets this batch too.
     #[must_use]
-    pub fn write_here(&self) -> Option<impl FnOnce() + use<>> {
+    pub fn write_inline(&self) -> Option<impl FnOnce() + use<>> {
         let writer = self.writer.as_ref().and_then(|writer| writer.try_lock().ok());
         let mut shared = self.shared.lock();
-        if !core::mem::take(&mut shared.is_left_to_caller) {
+        if !core::mem::take(&mut shared.has_inline_batch) {
             return None;
         }
         drop(shared);
@@ -238,16 +241,16 @@ impl Log {
 
     /// Saves a vote. The log calls `done` once the vote and everything before it is durable, see
     /// [`Durability`]. Waits if the queue is full.
-    pub fn save_vote(&self, vote: Vote, done: Done) {
+    pub fn save_vote(&self, vote: Vote, callback: WriteCallback) {
         let mut shared = self.shared.lock_with_capacity();
         if shared.is_closed {
             drop(shared);
-            return done(Err(closed()));
+            return callback(Err(closed_error()));
         }
 
         shared.log.vote = Some(vote);
         let record = Some(Record::Vote(vote));
-        shared.enqueue(QueueItem { record, refused: None, done: Some(done) });
+        shared.enqueue(QueueItem { record, rejection: None, callback: Some(callback) });
         drop(shared);
         self.shared.notify_writer();
     }
@@ -265,17 +268,17 @@ impl Log {
             None => None,
             Some(index) if self.last().is_none_or(|last| last.index <= index) => return Ok(()),
             Some(index) => Some(self.position(index)?.ok_or_else(|| {
-                let what = format!("cannot truncate after entry {index}: there is no such entry");
-                io::Error::new(io::ErrorKind::InvalidInput, what)
+                let detail = format!("cannot truncate after entry {index}: there is no such entry");
+                io::Error::new(io::ErrorKind::InvalidInput, detail)
             })?),
         };
 
         let mut shared = self.shared.lock();
         shared.log.truncate(kept);
-        let next = shared.log.next().unwrap_or_default();
+        let next = shared.log.next_index().unwrap_or_default();
         shared.recent.truncate(next);
         let record = Some(Record::Truncate(kept));
-        shared.enqueue(QueueItem { record, refused: None, done: None });
+        shared.enqueue(QueueItem { record, rejection: None, callback: None });
         drop(shared);
         self.shared.notify_writer();
         Ok(())
@@ -289,7 +292,7 @@ impl Log {
         shared.log.purge(position);
         shared.recent.purge(position.index);
         let record = Some(Record::Purge(position));
-        shared.enqueue(QueueItem { record, refused: None, done: None });
+        shared.enqueue(QueueItem { record, rejection: None, callback: None });
         drop(shared);
         self.shared.notify_writer();
     }
@@ -300,7 +303,7 @@ impl Log {
         shared.log.committed = Some(position);
         // This does not wake the writer. It writes the record with the next batch.
         let record = Some(Record::Committed(position));
-        shared.enqueue(QueueItem { record, refused: None, done: None });
+        shared.enqueue(QueueItem { record, rejection: None, callback: None });
     }
 
     /// The last vote.
@@ -314,8 +317,8 @@ impl Log {
     }
 
     /// The index of the first entry.
-    pub fn first(&self) -> Option<u64> {
-        self.shared.lock().log.first()
+    pub fn first_index(&self) -> Option<u64> {
+        self.shared.lock().log.first_index()
     }
 
     /// The last entry, or the last purged one if no later one is left.
@@ -354,7 +357,7 @@ impl Log {
     /// About how many bytes were written from the entry with this index on.
     pub fn bytes_from(&self, index: u64) -> u64 {
         let shared = self.shared.lock();
-        let index = index.max(shared.log.first().unwrap_or_default());
+        let index = index.max(shared.log.first_index().unwrap_or_default());
         let Some((point, _)) = shared.index.find(index) else { return 0 };
         let segments = shared.segments.range(point.location.segment..);
         let bytes: u64 = segments.map(|(_, segment)| segment.bytes).sum();
@@ -364,7 +367,8 @@ impl Log {
     /// Whether all entries from this index on can be read without reading a file.
     pub fn is_in_memory(&self, index: u64) -> bool {
         let shared = self.shared.lock();
-        shared.recent.first().is_none_or(|first| first <= index) || shared.log.first().is_none()
+        shared.recent.first_index().is_none_or(|first| first <= index)
+            || shared.log.first_index().is_none()
     }
 
     /// Returns the entries with these indices, in order. It skips indices before the first entry.
@@ -388,8 +392,8 @@ impl Log {
     }
 
     /// Lets the next batch begin a new segment, so that a purge can remove the present one.
-    pub fn end_segment(&self) {
-        self.shared.lock().ends_segment = true;
+    pub fn request_rollover(&self) {
+        self.shared.lock().rollover_requested = true;
     }
 
     /// Returns the position of the entry with this index. Also works for the last purged entry.
@@ -436,9 +440,9 @@ impl Drop for Log {
 pub fn open_without_thread(
     storage: impl Storage,
     settings: Settings,
-) -> Result<(Log, Writer, Recovered), DiskError> {
+) -> Result<(Log, Writer, RecoveryReport), DiskError> {
     let path = settings.path.clone();
-    let (writer, recovered) = recovery::recover(Box::new(storage), settings)?;
+    let (writer, recovery_report) = recovery::recover(Box::new(storage), settings)?;
     let log = Log {
         shared: Arc::clone(&writer.shared),
         path,
@@ -447,9 +451,9 @@ pub fn open_without_thread(
         thread: Mutex::new(None),
         writer: None,
     };
-    Ok((log, writer, recovered))
+    Ok((log, writer, recovery_report))
 }
 
-fn closed() -> io::Error {
+fn closed_error() -> io::Error {
     io::Error::new(io::ErrorKind::BrokenPipe, "the log is closed")
 }

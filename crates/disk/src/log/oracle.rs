@@ -14,7 +14,7 @@ use raft_log::{Config, RaftLog, Types};
 use crate::faulty::FaultyDisk;
 
 use super::record::Position;
-use super::tests::{Model, Op, Run, ops, settings};
+use super::tests::{Harness, Model, Op, ops, settings};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct LogTypes;
@@ -40,12 +40,7 @@ fn id(position: Position) -> (u64, u64) {
 }
 
 /// Performs a step on the other log. `before` and `after` are the model before and after it.
-fn perform(
-    other: &mut RaftLog<LogTypes>,
-    op: &Op,
-    before: &Model,
-    after: &Model,
-) -> io::Result<()> {
+fn apply(other: &mut RaftLog<LogTypes>, op: &Op, before: &Model, after: &Model) -> io::Result<()> {
     match op {
         Op::Append(..) => {
             let new = after
@@ -99,9 +94,9 @@ proptest! {
         let config = Arc::new(config);
         let mut other = RaftLog::<LogTypes>::open(Arc::clone(&config)).unwrap();
         let disk = FaultyDisk::default();
-        let mut run = Run::open(&disk, settings(1), Model::default()).unwrap();
+        let mut harness = Harness::open(&disk, settings(1), Model::default()).unwrap();
         for (number, op) in ops.iter().enumerate() {
-            let before = run.current().clone();
+            let before = harness.current().clone();
             if let Op::Truncate(count) = op {
                 // The other log refuses to drop committed entries.
                 let kept = before.last().map_or(0, |last| last.index + 1).checked_sub(*count);
@@ -110,25 +105,25 @@ proptest! {
                     continue;
                 }
             }
-            run.perform(op);
-            let after = run.current().clone();
-            perform(&mut other, op, &before, &after).unwrap();
+            harness.apply(op);
+            let after = harness.current().clone();
+            apply(&mut other, op, &before, &after).unwrap();
             if number == opened_after {
-                run.perform(&Op::Write);
-                perform(&mut other, &Op::Write, &after, &after).unwrap();
-                drop((run, other));
-                run = Run::open(&disk, settings(2), after).unwrap();
+                harness.apply(&Op::Write);
+                apply(&mut other, &Op::Write, &after, &after).unwrap();
+                drop((harness, other));
+                harness = Harness::open(&disk, settings(2), after).unwrap();
                 other = RaftLog::open(Arc::clone(&config)).unwrap();
             }
             let state = other.log_state();
-            prop_assert_eq!(run.log.last().map(id), state.last().copied());
-            prop_assert_eq!(run.log.purged().map(id), state.purged().copied());
-            prop_assert_eq!(run.log.committed().map(id), state.committed().copied());
+            prop_assert_eq!(harness.log.last().map(id), state.last().copied());
+            prop_assert_eq!(harness.log.purged().map(id), state.purged().copied());
+            prop_assert_eq!(harness.log.committed().map(id), state.committed().copied());
             prop_assert_eq!(
-                run.log.vote().map(|vote| (vote.term, vote.node)),
+                harness.log.vote().map(|vote| (vote.term, vote.node)),
                 state.vote().copied()
             );
-            let ours = run.log.read(0..u64::MAX, usize::MAX).unwrap();
+            let ours = harness.log.read(0..u64::MAX, usize::MAX).unwrap();
             let ours: BTreeMap<_, _> =
                 ours.into_iter().map(|entry| (id(entry.position), entry.payload.to_vec())).collect();
             let theirs: Result<BTreeMap<_, _>, _> = other.read(0, u64::MAX).collect();

@@ -17,13 +17,13 @@ use super::record::{Entry, Record};
 use super::shared::SharedLog;
 
 /// The entries to return, up to a number of bytes.
-struct Batch {
+struct ReadBatch {
     entries: Vec<Entry>,
     bytes: usize,
     bytes_max: usize,
 }
 
-impl Batch {
+impl ReadBatch {
     /// Adds an entry if it fits, and returns whether it did. The first one always fits.
     fn try_push(&mut self, entry: Entry) -> bool {
         self.bytes = self.bytes.saturating_add(entry.payload.len());
@@ -42,11 +42,11 @@ pub(super) fn read_entries(
     indices: Range<u64>,
     bytes_max: usize,
 ) -> io::Result<Vec<Entry>> {
-    let mut batch = Batch { entries: Vec::new(), bytes: 0, bytes_max };
+    let mut batch = ReadBatch { entries: Vec::new(), bytes: 0, bytes_max };
     let mut next = indices.start;
     loop {
         let state = shared.lock();
-        let Some(first) = state.log.first() else { return Ok(batch.entries) };
+        let Some(first) = state.log.first_index() else { return Ok(batch.entries) };
         let Some(last) = state.log.last else { return Ok(batch.entries) };
         if next < first && !batch.entries.is_empty() {
             // The log was purged since the last round, so the rest is gone.
@@ -59,9 +59,9 @@ pub(super) fn read_entries(
             return Ok(batch.entries);
         }
 
-        let first_in_memory = state.recent.first().unwrap_or(u64::MAX);
+        let first_in_memory = state.recent.first_index().unwrap_or(u64::MAX);
         if next >= first_in_memory {
-            for entry in state.recent.from(next).take((end - next) as usize) {
+            for entry in state.recent.iter_from(next).take((end - next) as usize) {
                 if !batch.try_push(entry.clone()) {
                     break;
                 }
@@ -76,8 +76,8 @@ pub(super) fn read_entries(
         drop(state);
 
         let Some((point, next_point_index, segment)) = located else {
-            let what = format!("entry {next} is in no segment; this is a bug in tollkeeper");
-            return Err(io::Error::other(what));
+            let detail = format!("entry {next} is in no segment; this is a bug in tollkeeper");
+            return Err(io::Error::other(detail));
         };
         let until = next_point_index.min(end).min(first_in_memory);
         if !read_from_segment(&segment, path, point, next..until, &mut batch)? {
@@ -96,7 +96,7 @@ pub(super) fn verify_from(shared: &SharedLog, path: &str, index: u64) -> io::Res
     drop(state);
 
     let Some(segment) = segment.filter(|_| index < until) else { return Ok(None) };
-    let mut batch = Batch { entries: Vec::new(), bytes: 0, bytes_max: 0 };
+    let mut batch = ReadBatch { entries: Vec::new(), bytes: 0, bytes_max: 0 };
     // This range is empty, so the scan verifies the records and keeps no entry.
     read_from_segment(&segment, path, point, until..until, &mut batch)?;
     Ok(Some(until))
@@ -109,7 +109,7 @@ fn read_from_segment(
     path: &str,
     point: IndexPoint,
     indices: Range<u64>,
-    batch: &mut Batch,
+    batch: &mut ReadBatch,
 ) -> io::Result<bool> {
     let mut location = point.location;
     let mut buffer =
@@ -119,16 +119,16 @@ fn read_from_segment(
         let header = buffer.get(location.offset, RECORD_HEADER_BYTES)?;
         let header = header.and_then(|bytes| RecordHeader::decode(bytes, segment.header_checksum));
         let Some(header) = header.filter(|header| header.number == location.record) else {
-            return Err(changed(path, segment, location.offset, "the header of a record"));
+            return Err(damage_error(path, segment, location.offset, "the header of a record"));
         };
         let record = buffer.get(location.offset, header.bytes())?;
         let Some(record) = record.filter(|record| header.is_chained(record, location.chain)) else {
-            return Err(changed(path, segment, location.offset, "a record"));
+            return Err(damage_error(path, segment, location.offset, "a record"));
         };
 
         if header.entry_index() == Some(next_index) {
             if next_index >= indices.start
-                && let Some(Record::Entry(entry)) = header.record(record)
+                && let Some(Record::Entry(entry)) = header.decode_record(record)
                 && !batch.try_push(entry)
             {
                 return Ok(false);
@@ -189,9 +189,9 @@ impl ReadBuffer<'_> {
 }
 
 /// The error for bytes of a segment that no longer match their checksum.
-fn changed(directory: &str, segment: &Segment, offset: u64, what: &str) -> io::Error {
+fn damage_error(directory: &str, segment: &Segment, offset: u64, detail: &str) -> io::Error {
     let path = format!("{directory}/{}", segment_name(segment.number));
     let message =
-        format!("{path} is damaged at offset {offset}: {what} has changed since it was written");
+        format!("{path} is damaged at offset {offset}: {detail} has changed since it was written");
     io::Error::new(io::ErrorKind::InvalidData, message)
 }

@@ -13,25 +13,25 @@ use bytes::Bytes;
 use crate::error::DiskError;
 use crate::storage::Storage;
 
-use super::files::{read_mark, read_segments, segment_numbers, take_current};
-use super::layout::{Mark, Tail};
+use super::files::{read_manifest, read_segments, segment_numbers, split_off_live_segments};
+use super::layout::{LogManifest, TailStatus};
 use super::record::{Entry, Position, Record, Vote};
-use super::replay::{Replayed, UnfinishedEnd, replay};
+use super::replay::{ReplayedLog, TornTail, replay};
 use super::state::LogState;
 
 /// A log that was read completely. Its segments are in memory, or mapped.
 pub struct ReadOnlyLog {
     path: String,
     id: [u8; 16],
-    mark: Option<Mark>,
+    manifest: Option<LogManifest>,
     segments: Vec<(u64, Bytes)>,
     state: LogState,
     /// The entries that were not dropped: their indices, with the numbers of their records.
     entries: BTreeMap<u64, u64>,
     records: u64,
     bytes: u64,
-    cut: Option<UnfinishedEnd>,
-    tail: Tail,
+    torn_tail: Option<TornTail>,
+    tail_status: TailStatus,
 }
 
 impl ReadOnlyLog {
@@ -46,33 +46,37 @@ impl ReadOnlyLog {
         id: [u8; 16],
         boot: [u8; 16],
     ) -> Result<Self, DiskError> {
-        let names = storage.names().map_err(DiskError::io("list", path))?;
-        let mark = read_mark(storage, &names, path, id)?;
-        let current = take_current(&mut segment_numbers(&names));
+        let names = storage.list().map_err(DiskError::io("list", path))?;
+        let manifest = read_manifest(storage, &names, path, id)?;
+        let current = split_off_live_segments(&mut segment_numbers(&names));
         let segments = read_segments(storage, current, path)?;
 
         let mut entries = BTreeMap::new();
-        let replayed = replay(path, id, mark, &segments, |location, record, state| match record {
-            Record::Entry(entry) => _ = entries.insert(entry.position.index, location.record),
-            Record::Truncate(_) => _ = entries.split_off(&state.next().unwrap_or_default()),
-            Record::Purge(position) => {
-                entries = entries.split_off(&position.index.saturating_add(1));
-            }
-            Record::Vote(_) | Record::Committed(_) | Record::Opened(_) => {}
-        })?;
+        let replayed =
+            replay(path, id, manifest, &segments, |location, record, state| match record {
+                Record::Entry(entry) => _ = entries.insert(entry.position.index, location.record),
+                Record::Truncate(_) => {
+                    _ = entries.split_off(&state.next_index().unwrap_or_default())
+                }
+                Record::Purge(position) => {
+                    entries = entries.split_off(&position.index.saturating_add(1));
+                }
+                Record::Vote(_) | Record::Committed(_) | Record::Opened(_) => {}
+            })?;
 
-        let Replayed { state, next, cut, .. } = replayed;
+        let ReplayedLog { state, next, torn_tail, .. } = replayed;
         Ok(Self {
             path: path.to_owned(),
             id,
-            mark,
+            manifest,
             state,
             entries,
             records: next.record - 1,
             bytes: segments.iter().map(|(_, bytes)| bytes.len() as u64).sum(),
             segments,
-            cut,
-            tail: mark.map_or(Tail::Complete, |mark| mark.tail(boot)),
+            torn_tail,
+            tail_status: manifest
+                .map_or(TailStatus::Complete, |manifest| manifest.tail_status(boot)),
         })
     }
 
@@ -83,7 +87,7 @@ impl ReadOnlyLog {
     pub fn for_each<E>(&self, mut each: impl FnMut(Entry) -> Result<(), E>) -> Result<(), E> {
         let mut outcome = Ok(());
         let replayed =
-            replay(&self.path, self.id, self.mark, &self.segments, |location, record, _| {
+            replay(&self.path, self.id, self.manifest, &self.segments, |location, record, _| {
                 let Record::Entry(entry) = record else { return };
                 let is_current = self.entries.get(&entry.position.index) == Some(&location.record);
                 if is_current && outcome.is_ok() {
@@ -100,8 +104,8 @@ impl ReadOnlyLog {
     }
 
     /// The index of the first entry.
-    pub fn first(&self) -> Option<u64> {
-        self.state.first()
+    pub fn first_index(&self) -> Option<u64> {
+        self.state.first_index()
     }
 
     /// The last entry, or the last purged one if no later one is left.
@@ -136,12 +140,12 @@ impl ReadOnlyLog {
     }
 
     /// The unfinished end that the next start will cut off.
-    pub fn cut(&self) -> Option<&UnfinishedEnd> {
-        self.cut.as_ref()
+    pub fn torn_tail(&self) -> Option<&TornTail> {
+        self.torn_tail.as_ref()
     }
 
     /// Whether the log has every record that the node has acknowledged.
-    pub fn tail(&self) -> Tail {
-        self.tail
+    pub fn tail_status(&self) -> TailStatus {
+        self.tail_status
     }
 }

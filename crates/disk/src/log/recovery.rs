@@ -4,23 +4,24 @@
 //! their loss is noticed. Recovery compares the segments with the old mark, and writes a new one.
 //!
 //! [unfinished end]: crate::log::replay
-//! [mark]: crate::log::layout::Mark
+//! [mark]: crate::log::layout::LogManifest
 
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 
 use crate::error::DiskError;
-use crate::own_files::is_unfinished_in_log;
+use crate::node_files::is_log_temp_file;
 use crate::storage::{File, Storage};
 
 use super::files::{
-    Segment, Segments, create_segment, read_mark, read_segments, segment_numbers, take_current,
+    Segment, Segments, create_segment, read_manifest, read_segments, segment_numbers,
+    split_off_live_segments,
 };
 use super::index::{RecentEntries, SparseIndex};
-use super::layout::{Location, Mark, SegmentHeader, Tail, segment_name};
+use super::layout::{LogManifest, RecordLocation, SegmentHeader, TailStatus, segment_name};
 use super::record::Record;
-use super::replay::{Replayed, ReplayedSegment, UnfinishedEnd, replay};
+use super::replay::{ReplayedLog, ReplayedSegment, TornTail, replay};
 use super::settings::{Durability, SEGMENT_BYTES_MIN, Settings};
 use super::shared::{SharedLog, SharedState};
 use super::state::LogState;
@@ -28,13 +29,13 @@ use super::writer::{SealedSegment, Writer};
 
 /// What was found when the log was opened.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Recovered {
+pub struct RecoveryReport {
     /// Number of records that the log has ever had, without those that were cut off.
     pub records: u64,
     /// What was cut off, if anything. With `Durability::Always`, it was never acknowledged.
-    pub cut: Option<UnfinishedEnd>,
+    pub torn_tail: Option<TornTail>,
     /// Whether the log has every record that the node has acknowledged.
-    pub tail: Tail,
+    pub tail_status: TailStatus,
 }
 
 /// Opens a log and returns its writer. In an empty directory, a new log begins.
@@ -45,31 +46,33 @@ pub struct Recovered {
 pub(super) fn recover(
     storage: Box<dyn Storage>,
     settings: Settings,
-) -> Result<(Writer, Recovered), DiskError> {
+) -> Result<(Writer, RecoveryReport), DiskError> {
     let path = settings.path.clone();
     let segment_bytes = settings.segment_bytes.max(SEGMENT_BYTES_MIN);
     let settings = Settings { segment_bytes, ..settings };
 
-    let names = storage.names().map_err(DiskError::io("list", &path))?;
-    for name in names.iter().filter(|name| is_unfinished_in_log(name)) {
-        storage.remove(name).map_err(failed("remove", &path, name))?;
+    let names = storage.list().map_err(DiskError::io("list", &path))?;
+    for name in names.iter().filter(|name| is_log_temp_file(name)) {
+        storage.remove(name).map_err(io_error("remove", &path, name))?;
     }
 
-    let old_mark = read_mark(&*storage, &names, &path, settings.id)?;
-    let tail = old_mark.map_or(Tail::Complete, |mark| mark.tail(settings.boot));
+    let old_manifest = read_manifest(&*storage, &names, &path, settings.id)?;
+    let tail_status = old_manifest
+        .map_or(TailStatus::Complete, |manifest| manifest.tail_status(settings.boot_id));
     let mut numbers = segment_numbers(&names);
-    if numbers.is_empty() && old_mark.is_none() {
+    if numbers.is_empty() && old_manifest.is_none() {
         create_first_segment(&*storage, &settings)?;
         numbers.push(1);
     }
-    let current = take_current(&mut numbers);
+    let current = split_off_live_segments(&mut numbers);
     let segments = read_segments(&*storage, current, &path)?;
 
     let mut recent = RecentEntries::new(settings.recent_bytes);
     let mut index = SparseIndex::default();
-    let replayed = replay(&path, settings.id, old_mark, &segments, |location, record, state| {
-        index_record(&mut recent, &mut index, location, record, state);
-    })?;
+    let replayed =
+        replay(&path, settings.id, old_manifest, &segments, |location, record, state| {
+            index_record(&mut recent, &mut index, location, record, state);
+        })?;
 
     let (_, bytes) = segments.last().expect("replay fails without segments");
     let length = bytes.len() as u64;
@@ -83,7 +86,7 @@ pub(super) fn recover(
     let files = open_segments(&*storage, &replayed, &sizes, &path)?;
     let active = Arc::clone(&files[&replayed.last_segment.number]);
     let active_name = segment_name(active.number);
-    repair_end(&*storage, &*active.file, length, &unsynced, &replayed).map_err(failed(
+    repair_tail(&*storage, &*active.file, length, &unsynced, &replayed).map_err(io_error(
         "repair",
         &path,
         &active_name,
@@ -92,20 +95,24 @@ pub(super) fn recover(
     // The segments that are left in `numbers` were purged earlier.
     for number in numbers {
         let name = segment_name(number);
-        storage.remove(&name).map_err(failed("remove", &path, &name))?;
+        storage.remove(&name).map_err(io_error("remove", &path, &name))?;
     }
 
     let salt = settings.salt;
     let shared = SharedState::new(replayed.state, recent, index, files);
-    let mut writer = new_writer(storage, settings, shared, active, &replayed, tail);
-    write_opened(&mut writer, salt).map_err(failed("write", &path, &active_name))?;
+    let mut writer = new_writer(storage, settings, shared, active, &replayed, tail_status);
+    write_opened(&mut writer, salt).map_err(io_error("write", &path, &active_name))?;
 
-    let recovered = Recovered { records: replayed.next.record - 1, cut: replayed.cut, tail };
-    Ok((writer, recovered))
+    let recovery_report = RecoveryReport {
+        records: replayed.next.record - 1,
+        torn_tail: replayed.torn_tail,
+        tail_status,
+    };
+    Ok((writer, recovery_report))
 }
 
 /// [`DiskError::io`] for a file in the directory of the log.
-fn failed(doing: &'static str, path: &str, name: &str) -> impl FnOnce(io::Error) -> DiskError {
+fn io_error(doing: &'static str, path: &str, name: &str) -> impl FnOnce(io::Error) -> DiskError {
     DiskError::io(doing, format!("{path}/{name}"))
 }
 
@@ -118,21 +125,25 @@ fn create_first_segment(storage: &dyn Storage, settings: &Settings) -> Result<()
         chain: 0,
         state: LogState::default(),
     };
-    create_segment(storage, &header).map_err(failed("create", &settings.path, &segment_name(1)))?;
+    create_segment(storage, &header).map_err(io_error(
+        "create",
+        &settings.path,
+        &segment_name(1),
+    ))?;
     Ok(())
 }
 
 /// Opens the segments that were replayed. `sizes` has their bytes, by their numbers.
 fn open_segments(
     storage: &dyn Storage,
-    replayed: &Replayed,
+    replayed: &ReplayedLog,
     sizes: &BTreeMap<u64, u64>,
     path: &str,
 ) -> Result<Segments, DiskError> {
     let mut segments = BTreeMap::new();
     for &ReplayedSegment { number, header_checksum, .. } in &replayed.segments {
         let name = segment_name(number);
-        let file = storage.open(&name).map_err(failed("open", path, &name))?;
+        let file = storage.open(&name).map_err(io_error("open", path, &name))?;
         let bytes = sizes.get(&number).copied().unwrap_or_default();
         segments.insert(number, Arc::new(Segment { number, header_checksum, bytes, file }));
     }
@@ -141,18 +152,18 @@ fn open_segments(
 
 /// Cuts an unfinished end off the last segment, gives the file its whole size, and syncs it.
 /// `length` is its present size, and `unsynced` has the records that are not known to be synced.
-fn repair_end(
+fn repair_tail(
     storage: &dyn Storage,
     file: &dyn File,
     length: u64,
     unsynced: &[u8],
-    replayed: &Replayed,
+    replayed: &ReplayedLog,
 ) -> io::Result<()> {
-    let Replayed { last_segment, next, unsynced_from, cut, .. } = replayed;
-    if cut.is_some() {
+    let ReplayedLog { last_segment, next, unsynced_from, torn_tail, .. } = replayed;
+    if torn_tail.is_some() {
         file.truncate(next.offset)?;
     }
-    if cut.is_some() || length < last_segment.bytes {
+    if torn_tail.is_some() || length < last_segment.bytes {
         file.allocate(last_segment.bytes)?;
     }
 
@@ -160,7 +171,7 @@ fn repair_end(
     // written. A sync alone would not write it again.
     file.write_all_at(unsynced, *unsynced_from)?;
     file.sync()?;
-    storage.sync_names()
+    storage.sync_directory()
 }
 
 /// The writer that continues a log. All replayed records must be synced.
@@ -169,10 +180,10 @@ fn new_writer(
     settings: Settings,
     shared: SharedState,
     active: Arc<Segment>,
-    replayed: &Replayed,
-    tail: Tail,
+    replayed: &ReplayedLog,
+    tail: TailStatus,
 ) -> Writer {
-    let Replayed { state, last_segment, next, .. } = *replayed;
+    let ReplayedLog { state, last_segment, next, .. } = *replayed;
     let last_synced = next.record - 1;
 
     let mut sealed = Vec::new();
@@ -181,13 +192,13 @@ fn new_writer(
     }
     let highest_index = sealed.pop().and_then(|active| active.highest_index);
 
-    let mark = Mark {
+    let manifest = LogManifest {
         id: settings.id,
-        boot: settings.boot,
+        boot_id: settings.boot_id,
         segment: last_segment.number,
         last_synced,
         acks_before_sync: settings.durability != Durability::Always,
-        may_have_lost_acks: tail == Tail::MaybeLost,
+        may_have_lost_acks: tail == TailStatus::MaybeLost,
     };
     Writer {
         storage,
@@ -195,7 +206,7 @@ fn new_writer(
         durability: settings.durability,
         segment_bytes: settings.segment_bytes,
         on_failure: settings.on_failure,
-        mark,
+        manifest,
         active,
         active_bytes: last_segment.bytes,
         next,
@@ -205,7 +216,7 @@ fn new_writer(
         highest_index,
         buffer: Vec::new(),
         index_changes: Vec::new(),
-        filled: 0,
+        filled_bytes: 0,
         sync_at: None,
         speed: Default::default(),
     }
@@ -213,7 +224,7 @@ fn new_writer(
 
 /// Notes in the file `mark` and in a record that the log is open.
 fn write_opened(writer: &mut Writer, salt: u64) -> io::Result<()> {
-    writer.write_mark()?;
+    writer.write_manifest()?;
     writer.encode(&Record::Opened(salt))?;
     writer.flush()?;
 
@@ -227,7 +238,7 @@ fn write_opened(writer: &mut Writer, salt: u64) -> io::Result<()> {
 fn index_record(
     recent: &mut RecentEntries,
     index: &mut SparseIndex,
-    location: Location,
+    location: RecordLocation,
     record: &Record,
     state: &LogState,
 ) {
@@ -238,13 +249,13 @@ fn index_record(
             recent.evict(location.record);
         }
         Record::Truncate(_) => {
-            let next = state.next().unwrap_or_default();
+            let next = state.next_index().unwrap_or_default();
             index.truncate(next);
             recent.truncate(next);
         }
         Record::Purge(position) => {
             recent.purge(position.index);
-            if state.first().is_none() {
+            if state.first_index().is_none() {
                 index.clear();
             } else {
                 index.purge(position.index);

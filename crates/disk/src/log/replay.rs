@@ -15,7 +15,7 @@
 //! shows whether a record follows the one before it.
 //!
 //! [Records]: crate::log::record::Record
-//! [mark]: crate::log::layout::Mark
+//! [mark]: crate::log::layout::LogManifest
 //! [chain]: crate::log::layout
 
 use core::ops::Deref;
@@ -24,35 +24,35 @@ use std::collections::VecDeque;
 use crate::error::DiskError;
 
 use super::layout::{
-    ALIGN, HeaderError, Location, Mark, RECORD_HEADER_BYTES, RecordHeader, SEGMENT_HEADER_BYTES,
-    SegmentHeader, VERSION, segment_name,
+    ALIGN, HeaderError, LogManifest, RECORD_HEADER_BYTES, RecordHeader, RecordLocation,
+    SEGMENT_HEADER_BYTES, SegmentHeader, VERSION, segment_name,
 };
 use super::record::Record;
 use super::state::LogState;
 
 /// The offset of a segment's number in its header.
-const SEGMENT_NUMBER_AT: u64 = 32;
+const SEGMENT_NUMBER_OFFSET: u64 = 32;
 /// The offset at which that header has the number of the first record.
-const FIRST_RECORD_AT: u64 = 40;
+const FIRST_RECORD_OFFSET: u64 = 40;
 /// The offset of a record's number in the record's header.
-const RECORD_NUMBER_AT: usize = 8;
+const RECORD_NUMBER_OFFSET: usize = 8;
 
 /// What the segments contain, and where the log continues.
 #[derive(Clone, Debug)]
-pub(super) struct Replayed {
+pub(super) struct ReplayedLog {
     /// The state of the log after the last record.
     pub(super) state: LogState,
     /// Header of the last segment.
     pub(super) last_segment: SegmentHeader,
     /// Where the next record goes.
-    pub(super) next: Location,
+    pub(super) next: RecordLocation,
     /// All records up to this number are known to be synced.
     #[cfg_attr(not(test), expect(dead_code, reason = "only tests read it"))]
     pub(super) last_synced: u64,
     /// Offset in the last segment of the first record that is not known to be synced.
     pub(super) unsynced_from: u64,
     /// The unfinished end at `next`, if there is one. It must be cut off.
-    pub(super) cut: Option<UnfinishedEnd>,
+    pub(super) torn_tail: Option<TornTail>,
     /// All segments, in order.
     pub(super) segments: Vec<ReplayedSegment>,
 }
@@ -69,13 +69,13 @@ pub(super) struct ReplayedSegment {
 /// The end of a log that was being written when the power failed or the process ended. The next
 /// start cuts it off.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct UnfinishedEnd {
+pub struct TornTail {
     /// The file.
     pub path: String,
     /// Offset in the file at which the unfinished end begins.
     pub offset: u64,
     /// What was found there.
-    pub what: String,
+    pub detail: String,
 }
 
 /// Reads the segments, which must be in order and without gaps. Calls `each` with every record, its
@@ -86,31 +86,35 @@ pub struct UnfinishedEnd {
 pub(super) fn replay<B: Deref<Target = [u8]>>(
     path: &str,
     id: [u8; 16],
-    mark: Option<Mark>,
+    manifest: Option<LogManifest>,
     segments: &[(u64, B)],
-    mut each: impl FnMut(Location, &Record, &LogState),
-) -> Result<Replayed, DiskError> {
+    mut each: impl FnMut(RecordLocation, &Record, &LogState),
+) -> Result<ReplayedLog, DiskError> {
     let headers = read_headers(path, id, segments)?;
-    let marked_segment = mark.map_or(1, |mark| mark.segment);
+    let marked_segment = manifest.map_or(1, |manifest| manifest.segment);
     let ends = headers.first().zip(headers.last());
     let Some((&(first, _), &(last, _))) =
         ends.filter(|(_, (last, _))| last.number >= marked_segment)
     else {
-        return Err(missing(path, marked_segment, "it was the last segment of the log".to_owned()));
+        return Err(missing_segment_error(
+            path,
+            marked_segment,
+            "it was the last segment of the log".to_owned(),
+        ));
     };
 
-    let mut cursor = Cursor {
+    let mut cursor = ReplayCursor {
         path,
         state: first.state,
-        next: Location {
+        next: RecordLocation {
             segment: first.number,
             offset: 0,
             record: first.first_record,
             chain: first.chain,
         },
-        last_synced: mark.map_or(0, |mark| mark.last_synced),
+        last_synced: manifest.map_or(0, |manifest| manifest.last_synced),
         unsynced: VecDeque::new(),
-        cut: None,
+        torn_tail: None,
     };
     let mut replayed = Vec::with_capacity(segments.len());
     for (index, (_, bytes)) in segments.iter().enumerate() {
@@ -124,24 +128,32 @@ pub(super) fn replay<B: Deref<Target = [u8]>>(
         replayed.push(segment);
     }
 
-    let Cursor { state, next, last_synced, unsynced, cut, .. } = cursor;
+    let ReplayCursor { state, next, last_synced, unsynced, torn_tail, .. } = cursor;
     check_start(path, &first, &state)?;
 
     let unsynced_from = unsynced.front().map_or(next.offset, |record| record.offset);
     let segments = replayed;
-    Ok(Replayed { state, last_segment: last, next, last_synced, unsynced_from, cut, segments })
+    Ok(ReplayedLog {
+        state,
+        last_segment: last,
+        next,
+        last_synced,
+        unsynced_from,
+        torn_tail,
+        segments,
+    })
 }
 
-/// How far a replay has come. [`Replayed`] explains the fields that both have.
-struct Cursor<'a> {
+/// How far a replay has come. [`ReplayedLog`] explains the fields that both have.
+struct ReplayCursor<'a> {
     /// The directory, for messages.
     path: &'a str,
     state: LogState,
-    next: Location,
+    next: RecordLocation,
     last_synced: u64,
     /// The records in the present segment that are not known to be synced.
     unsynced: VecDeque<UnsyncedRecord>,
-    cut: Option<UnfinishedEnd>,
+    torn_tail: Option<TornTail>,
 }
 
 struct UnsyncedRecord {
@@ -149,13 +161,13 @@ struct UnsyncedRecord {
     offset: u64,
 }
 
-impl Cursor<'_> {
+impl ReplayCursor<'_> {
     /// Moves to the first record of a segment, which must follow the last record that was read.
     fn enter_segment(&mut self, header: &SegmentHeader) -> Result<(), DiskError> {
         if self.next.record != header.first_record || self.next.chain != header.chain {
             let before = self.next.record.saturating_sub(1);
-            let what = format!("the segment does not follow record {before}");
-            return Err(damaged(self.path, header.number, FIRST_RECORD_AT, what));
+            let detail = format!("the segment does not follow record {before}");
+            return Err(damage_error(self.path, header.number, FIRST_RECORD_OFFSET, detail));
         }
 
         // A segment is created only after all records before it are synced.
@@ -173,7 +185,7 @@ impl Cursor<'_> {
         bytes: &[u8],
         header_checksum: u32,
         end_record: Option<u64>,
-        each: &mut impl FnMut(Location, &Record, &LogState),
+        each: &mut impl FnMut(RecordLocation, &Record, &LogState),
     ) -> Result<ReplayedSegment, DiskError> {
         let mut highest_index = None;
         while end_record.is_none_or(|end| self.next.record < end) {
@@ -186,10 +198,10 @@ impl Cursor<'_> {
                     self.advance(&header);
                 }
                 Err(problem) if end_record.is_some() => {
-                    return Err(self.damaged_here(lost(self.next.record, problem)));
+                    return Err(self.damage_error(lost_record_message(self.next.record, problem)));
                 }
                 Err(problem) => {
-                    check_end(
+                    check_tail(
                         self.path,
                         rest,
                         header_checksum,
@@ -197,7 +209,7 @@ impl Cursor<'_> {
                         self.last_synced,
                         problem,
                     )?;
-                    self.cut = self.unfinished_end(problem);
+                    self.torn_tail = self.to_torn_tail(problem);
                     break;
                 }
             }
@@ -210,14 +222,14 @@ impl Cursor<'_> {
     fn apply(&mut self, header: &RecordHeader, raw: &[u8]) -> Result<Record, DiskError> {
         let expected = self.next.record;
         if header.number != expected || header.last_synced >= header.number {
-            let what = format!("the record has number {}, expected {expected}", header.number);
-            return Err(self.damaged_here(what));
+            let detail = format!("the record has number {}, expected {expected}", header.number);
+            return Err(self.damage_error(detail));
         }
-        let Some(record) = header.record(raw) else {
-            return Err(self.damaged_here(format!("record {expected} is of an unknown kind")));
+        let Some(record) = header.decode_record(raw) else {
+            return Err(self.damage_error(format!("record {expected} is of an unknown kind")));
         };
 
-        self.state.apply(&record).map_err(|error| self.damaged_here(error.to_string()))?;
+        self.state.apply(&record).map_err(|error| self.damage_error(error.to_string()))?;
         Ok(record)
     }
 
@@ -235,16 +247,16 @@ impl Cursor<'_> {
     }
 
     /// What must be cut off if the log ends here. Zeros can stay.
-    fn unfinished_end(&self, problem: NoRecord) -> Option<UnfinishedEnd> {
-        if problem == NoRecord::OnlyZeros {
+    fn to_torn_tail(&self, problem: InvalidRecord) -> Option<TornTail> {
+        if problem == InvalidRecord::OnlyZeros {
             return None;
         }
         let path = format!("{}/{}", self.path, segment_name(self.next.segment));
-        Some(UnfinishedEnd { path, offset: self.next.offset, what: problem.to_string() })
+        Some(TornTail { path, offset: self.next.offset, detail: problem.to_string() })
     }
 
-    fn damaged_here(&self, what: String) -> DiskError {
-        damaged(self.path, self.next.segment, self.next.offset, what)
+    fn damage_error(&self, detail: String) -> DiskError {
+        damage_error(self.path, self.next.segment, self.next.offset, detail)
     }
 }
 
@@ -252,14 +264,14 @@ impl Cursor<'_> {
 /// Otherwise segments are missing.
 fn check_start(path: &str, first: &SegmentHeader, state: &LogState) -> Result<(), DiskError> {
     let Some(needed) = first.state.last else { return Ok(()) };
-    let what = match state.purged {
+    let detail = match state.purged {
         Some(purged) if purged.index >= needed.index => return Ok(()),
         Some(purged) => format!("only entries up to {} are purged", purged.index),
         None => "no entry is purged".to_owned(),
     };
 
-    let what = format!("entries up to {} were in it and before it, but {what}", needed.index);
-    Err(missing(path, first.number.saturating_sub(1), what))
+    let detail = format!("entries up to {} were in it and before it, but {detail}", needed.index);
+    Err(missing_segment_error(path, first.number.saturating_sub(1), detail))
 }
 
 /// Reads and verifies the headers of all segments. Returns each with its checksum.
@@ -272,18 +284,24 @@ fn read_headers<B: Deref<Target = [u8]>>(
     for (number, bytes) in segments {
         let file = || format!("{path}/{}", segment_name(*number));
         let (header, checksum) = SegmentHeader::decode(bytes).map_err(|error| match error {
-            HeaderError::Damaged(what) => damaged(path, *number, 0, format!("header: {what}")),
+            HeaderError::Damaged(detail) => {
+                damage_error(path, *number, 0, format!("header: {detail}"))
+            }
             HeaderError::Version(found) => {
-                DiskError::OtherVersion { path: file(), found, supported: VERSION }
+                DiskError::UnsupportedVersion { path: file(), found, supported: VERSION }
             }
         })?;
 
         if header.id != id {
-            return Err(DiskError::OtherInstance { path: file(), found: header.id, expected: id });
+            return Err(DiskError::InstanceMismatch {
+                path: file(),
+                found: header.id,
+                expected: id,
+            });
         }
         if header.number != *number {
-            let what = format!("header: the segment has number {}", header.number);
-            return Err(damaged(path, *number, SEGMENT_NUMBER_AT, what));
+            let detail = format!("header: the segment has number {}", header.number);
+            return Err(damage_error(path, *number, SEGMENT_NUMBER_OFFSET, detail));
         }
         headers.push((header, checksum));
     }
@@ -292,18 +310,18 @@ fn read_headers<B: Deref<Target = [u8]>>(
 
 /// Why there is no valid record at an offset.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-enum NoRecord {
+enum InvalidRecord {
     /// The rest of the segment is zeros, as at the end of a log.
     #[error("there is nothing")]
     OnlyZeros,
     #[error("the segment ends in the middle of a record header")]
-    HeaderCutOff,
+    HeaderTruncated,
     #[error("the checksum of the record header is wrong")]
     HeaderChecksum,
-    #[error("the record has {length} bytes, but the segment has only {left} more")]
-    CutOff { length: usize, left: usize },
+    #[error("the record has {length} bytes, but the segment has only {remaining} more")]
+    Truncated { length: usize, remaining: usize },
     #[error("the checksum is wrong, or the record does not follow the one before")]
-    NotChained,
+    BrokenChain,
 }
 
 /// Returns the record at the start of these bytes, with its header.
@@ -311,22 +329,22 @@ fn read_record(
     bytes: &[u8],
     header_checksum: u32,
     chain: u32,
-) -> Result<(RecordHeader, &[u8]), NoRecord> {
+) -> Result<(RecordHeader, &[u8]), InvalidRecord> {
     let Some(header) = RecordHeader::decode(bytes, header_checksum) else {
         return Err(if is_zero(bytes) {
-            NoRecord::OnlyZeros
+            InvalidRecord::OnlyZeros
         } else if bytes.len() < RECORD_HEADER_BYTES {
-            NoRecord::HeaderCutOff
+            InvalidRecord::HeaderTruncated
         } else {
-            NoRecord::HeaderChecksum
+            InvalidRecord::HeaderChecksum
         });
     };
 
     let Some(record) = bytes.get(..header.bytes()) else {
-        return Err(NoRecord::CutOff { length: header.bytes(), left: bytes.len() });
+        return Err(InvalidRecord::Truncated { length: header.bytes(), remaining: bytes.len() });
     };
     if !header.is_chained(record, chain) {
-        return Err(NoRecord::NotChained);
+        return Err(InvalidRecord::BrokenChain);
     }
     Ok((header, record))
 }
@@ -336,13 +354,13 @@ fn read_record(
 ///
 /// # Errors
 /// The record was synced, so acknowledged data is lost.
-fn check_end(
+fn check_tail(
     path: &str,
     rest: &[u8],
     header_checksum: u32,
-    next: Location,
+    next: RecordLocation,
     last_synced: u64,
-    problem: NoRecord,
+    problem: InvalidRecord,
 ) -> Result<(), DiskError> {
     let later = find_later_record(rest, header_checksum, next.record);
     let proof = later.filter(|(_, header)| header.last_synced >= next.record);
@@ -350,15 +368,15 @@ fn check_end(
         return Ok(());
     }
 
-    let mut what = lost(next.record, problem);
+    let mut detail = lost_record_message(next.record, problem);
     if let Some((distance, RecordHeader { number, last_synced, .. })) = proof {
         let offset = next.offset + distance as u64;
-        what += &format!(
+        detail += &format!(
             " (record {number} at offset {offset} says that all records up to {last_synced} were \
              synced)"
         );
     }
-    Err(damaged(path, next.segment, next.offset, what))
+    Err(damage_error(path, next.segment, next.offset, detail))
 }
 
 /// Searches the bytes behind the damaged record `damaged` for intact record headers. Returns the
@@ -377,7 +395,7 @@ fn find_later_record(
     offsets
         .filter_map(|offset| {
             let bytes = &bytes[offset..];
-            let number = u64::from_le_bytes(*bytes[RECORD_NUMBER_AT..].first_chunk()?);
+            let number = u64::from_le_bytes(*bytes[RECORD_NUMBER_OFFSET..].first_chunk()?);
             // This rules out most offsets without computing a checksum.
             if !numbers.contains(&number) {
                 return None;
@@ -395,14 +413,14 @@ fn is_zero(bytes: &[u8]) -> bool {
     bytes.chunks(ZEROS.len()).all(|block| block == &ZEROS[..block.len()])
 }
 
-fn lost(record: u64, problem: NoRecord) -> String {
+fn lost_record_message(record: u64, problem: InvalidRecord) -> String {
     format!("record {record} was synced, but is lost: {problem}")
 }
 
-fn damaged(path: &str, segment: u64, offset: u64, what: String) -> DiskError {
-    DiskError::LogDamaged { path: format!("{path}/{}", segment_name(segment)), offset, what }
+fn damage_error(path: &str, segment: u64, offset: u64, detail: String) -> DiskError {
+    DiskError::LogDamaged { path: format!("{path}/{}", segment_name(segment)), offset, detail }
 }
 
-fn missing(path: &str, segment: u64, what: String) -> DiskError {
-    DiskError::LogGone { path: format!("{path}/{}", segment_name(segment)), what }
+fn missing_segment_error(path: &str, segment: u64, detail: String) -> DiskError {
+    DiskError::LogFileMissing { path: format!("{path}/{}", segment_name(segment)), detail }
 }

@@ -28,7 +28,7 @@ pub const QUEUE_BYTES_MAX: usize = 64 << 20;
 pub const BATCH_BYTES_MAX: usize = 8 << 20;
 
 /// The log calls this with its first error.
-pub type OnFailure = Box<dyn FnOnce(&io::Error) + Send>;
+pub type FailureCallback = Box<dyn FnOnce(&io::Error) + Send>;
 
 /// When the log acknowledges a record, that is, calls the caller back.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -57,23 +57,23 @@ pub struct Settings {
     /// When the log acknowledges a record.
     pub durability: Durability,
     /// The kernel's boot id, see [`crate::boot_id`].
-    pub boot: [u8; 16],
+    pub boot_id: [u8; 16],
     /// A random number, different each time that the log is opened.
     pub salt: u64,
     /// Is called with the first error. The log writes nothing after an error.
-    pub on_failure: Option<OnFailure>,
+    pub on_failure: Option<FailureCallback>,
 }
 
 impl Settings {
     /// The default settings.
-    pub fn new(id: [u8; 16], path: String, boot: [u8; 16], salt: u64) -> Self {
+    pub fn new(id: [u8; 16], path: String, boot_id: [u8; 16], salt: u64) -> Self {
         Self {
             id,
             path,
             segment_bytes: SEGMENT_BYTES,
             recent_bytes: RECENT_BYTES,
             durability: Durability::Always,
-            boot,
+            boot_id,
             salt,
             on_failure: None,
         }

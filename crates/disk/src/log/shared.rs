@@ -3,7 +3,7 @@
 //!
 //! An *item* of the queue has a record, a callback, or both. Every item is *urgent* unless it only
 //! notes a commit. A batch is *left to the caller* if the thread that appended it is to write it
-//! (`Log::let_caller_write`).
+//! (`Log::enable_inline_writes`).
 //!
 //! [records]: crate::log::record::Record
 
@@ -21,10 +21,10 @@ use super::settings::{BATCH_BYTES_MAX, QUEUE_BYTES_MAX};
 use super::state::LogState;
 
 /// A longer batch is for the log's thread, so that its caller can do other work meanwhile.
-const QUICK_BYTES_MAX: usize = 32 << 10;
+const INLINE_BYTES_MAX: usize = 32 << 10;
 
 /// The log calls this once a request is done, or with the error that prevents it.
-pub type Done = Box<dyn FnOnce(io::Result<()>) + Send>;
+pub type WriteCallback = Box<dyn FnOnce(io::Result<()>) + Send>;
 
 /// One step of work for the writer.
 pub(super) struct QueueItem {
@@ -32,9 +32,9 @@ pub(super) struct QueueItem {
     pub(super) record: Option<Record>,
     /// Why the request was refused. A refusal goes through the queue too, so that it comes only
     /// after earlier items are written.
-    pub(super) refused: Option<io::Error>,
+    pub(super) rejection: Option<io::Error>,
     /// The callback, if the caller waits for this item.
-    pub(super) done: Option<Done>,
+    pub(super) callback: Option<WriteCallback>,
 }
 
 impl QueueItem {
@@ -53,18 +53,18 @@ impl QueueItem {
 pub(super) struct WriteFailure {
     kind: io::ErrorKind,
     os_error: Option<i32>,
-    text: String,
+    message: String,
 }
 
 impl WriteFailure {
     pub(super) fn new(error: &io::Error) -> Self {
-        Self { kind: error.kind(), os_error: error.raw_os_error(), text: error.to_string() }
+        Self { kind: error.kind(), os_error: error.raw_os_error(), message: error.to_string() }
     }
 
     pub(super) fn to_error(&self) -> io::Error {
         match self.os_error {
             Some(number) => io::Error::from_raw_os_error(number),
-            None => io::Error::new(self.kind, self.text.clone()),
+            None => io::Error::new(self.kind, self.message.clone()),
         }
     }
 }
@@ -85,7 +85,7 @@ pub(super) struct SharedState {
     /// Bytes that are left in the last segment.
     pub(super) unused_bytes: u64,
     /// Number of urgent items in the queue.
-    urgent: usize,
+    urgent_count: usize,
     /// The number that the next record in the queue gets.
     pub(super) next_record: u64,
     pub(super) failure: Option<WriteFailure>,
@@ -93,15 +93,15 @@ pub(super) struct SharedState {
     pub(super) has_thread: bool,
     /// Until when small batches are left to the caller, in nanoseconds of `SystemClock::raw`. It is
     /// 0 unless the disk is known to be quick, see `Writer::write_timed`.
-    pub(super) quick_until: u64,
-    /// See `DiskSpeed::keeps_stalling`.
-    pub(super) keeps_stalling: bool,
+    pub(super) inline_until: u64,
+    /// See `DiskSpeed::is_stalling`.
+    pub(super) is_stalling: bool,
     /// Whether the caller writes the batches that are left to it.
-    pub(super) caller_writes: bool,
+    pub(super) inline_writes_enabled: bool,
     /// Whether a batch is left to the caller now.
-    pub(super) is_left_to_caller: bool,
+    pub(super) has_inline_batch: bool,
     /// Whether the next batch begins a new segment.
-    pub(super) ends_segment: bool,
+    pub(super) rollover_requested: bool,
     /// Whether the writer should write what is left, and then end.
     pub(super) is_closing: bool,
     /// Whether the log takes no more records.
@@ -111,9 +111,9 @@ pub(super) struct SharedState {
 pub(super) struct SharedLog {
     state: Mutex<SharedState>,
     /// Wakes the writer when there is something to write.
-    work: Condvar,
+    work_available: Condvar,
     /// Wakes callers when there is capacity in the queue.
-    capacity: Condvar,
+    capacity_available: Condvar,
 }
 
 /// Why the writer was woken.
@@ -141,15 +141,15 @@ impl SharedState {
             queue_bytes: 0,
             unwritten_bytes: 0,
             unused_bytes: 0,
-            urgent: 0,
+            urgent_count: 0,
             next_record: 0,
             failure: None,
             has_thread: false,
-            quick_until: 0,
-            keeps_stalling: false,
-            caller_writes: false,
-            is_left_to_caller: false,
-            ends_segment: false,
+            inline_until: 0,
+            is_stalling: false,
+            inline_writes_enabled: false,
+            has_inline_batch: false,
+            rollover_requested: false,
             is_closing: false,
             is_closed: false,
         }
@@ -164,7 +164,7 @@ impl SharedState {
         self.queue_bytes += item.bytes();
         self.unwritten_bytes += item.bytes() as u64;
         if item.is_urgent() {
-            self.urgent += 1;
+            self.urgent_count += 1;
         }
         if item.record.is_some() {
             self.next_record += 1;
@@ -181,36 +181,40 @@ impl SharedState {
     }
 
     /// Leaves the queue to the caller, if it will be written quickly. Returns whether it does.
-    pub(super) fn leave_to_caller(&mut self) -> bool {
-        self.is_left_to_caller = self.caller_writes
-            && self.queue_bytes <= QUICK_BYTES_MAX
-            && SystemClock::raw() < self.quick_until;
-        self.is_left_to_caller
+    pub(super) fn try_mark_inline(&mut self) -> bool {
+        self.has_inline_batch = self.inline_writes_enabled
+            && self.queue_bytes <= INLINE_BYTES_MAX
+            && SystemClock::raw() < self.inline_until;
+        self.has_inline_batch
     }
 
     /// Moves the next batch from the queue to `items`.
-    pub(super) fn take_batch(&mut self, items: &mut Vec<QueueItem>) {
-        self.is_left_to_caller = false;
+    pub(super) fn drain_batch(&mut self, items: &mut Vec<QueueItem>) {
+        self.has_inline_batch = false;
         let mut bytes = 0;
         while bytes < BATCH_BYTES_MAX
             && let Some(item) = self.queue.pop_front()
         {
             bytes += item.bytes();
             if item.is_urgent() {
-                self.urgent -= 1;
+                self.urgent_count -= 1;
             }
             items.push(item);
         }
         self.queue_bytes -= bytes;
 
-        debug_assert!(self.urgent <= self.queue.len(), "only queued items count as urgent");
+        debug_assert!(self.urgent_count <= self.queue.len(), "only queued items count as urgent");
         debug_assert!(self.queue_bytes == 0 || !self.queue.is_empty(), "only queued bytes count");
     }
 }
 
 impl SharedLog {
     pub(super) fn new(state: SharedState) -> Arc<Self> {
-        Arc::new(Self { state: Mutex::new(state), work: Condvar::new(), capacity: Condvar::new() })
+        Arc::new(Self {
+            state: Mutex::new(state),
+            work_available: Condvar::new(),
+            capacity_available: Condvar::new(),
+        })
     }
 
     pub(super) fn lock(&self) -> MutexGuard<'_, SharedState> {
@@ -220,24 +224,24 @@ impl SharedLog {
     /// Waits for capacity in the queue, and locks.
     pub(super) fn lock_with_capacity(&self) -> MutexGuard<'_, SharedState> {
         let state = self.lock();
-        self.capacity
+        self.capacity_available
             .wait_while(state, |state| state.has_thread && !state.has_capacity())
             .unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(super) fn notify_writer(&self) {
-        self.work.notify_one();
+        self.work_available.notify_one();
     }
 
     pub(super) fn notify_callers(&self) {
-        self.capacity.notify_all();
+        self.capacity_available.notify_all();
     }
 
     /// Waits until there is urgent work or the log is closing, but at most for `timeout`.
     pub(super) fn wait_for_work(&self, timeout: Duration) -> Wakeup {
-        let is_idle = |state: &mut SharedState| state.urgent == 0 && !state.is_closing;
-        let waited = self.work.wait_timeout_while(self.lock(), timeout, is_idle);
+        let is_idle = |state: &mut SharedState| state.urgent_count == 0 && !state.is_closing;
+        let waited = self.work_available.wait_timeout_while(self.lock(), timeout, is_idle);
         let (state, _) = waited.unwrap_or_else(PoisonError::into_inner);
-        if state.urgent == 0 && state.is_closing { Wakeup::Closing } else { Wakeup::Work }
+        if state.urgent_count == 0 && state.is_closing { Wakeup::Closing } else { Wakeup::Work }
     }
 }

@@ -7,40 +7,40 @@
 use std::ops::Range;
 
 /// A quick disk takes less than this for a batch, on average.
-const QUICK_NANOS_MAX: u64 = 1_000_000;
+const FAST_NANOS_MAX: u64 = 1_000_000;
 
 /// A batch that takes this long is a stall.
 const STALL_NANOS: u64 = 5_000_000;
 
 /// For how long a stall counts against a disk.
-const STALL_COUNTS_NANOS: u64 = 2_000_000_000;
+const STALL_PENALTY_NANOS: u64 = 2_000_000_000;
 
 #[derive(Default)]
 pub(super) struct DiskSpeed {
     /// A moving average, in which the newest batch counts for a sixteenth.
     batch_nanos: u64,
     last_stall_at: Option<u64>,
-    earlier_stall_at: Option<u64>,
+    previous_stall_at: Option<u64>,
 }
 
 impl DiskSpeed {
-    pub(super) fn note(&mut self, batch: Range<u64>) {
+    pub(super) fn record_batch(&mut self, batch: Range<u64>) {
         let nanos = batch.end.saturating_sub(batch.start);
         self.batch_nanos = (self.batch_nanos * 15 + nanos) / 16;
         if nanos >= STALL_NANOS {
-            self.earlier_stall_at = self.last_stall_at.replace(batch.end);
+            self.previous_stall_at = self.last_stall_at.replace(batch.end);
         }
     }
 
     /// Whether the disk has lately stalled twice, so that it will likely do so again.
-    pub(super) fn keeps_stalling(&self, now: u64) -> bool {
-        self.earlier_stall_at.is_some_and(|at| now < at + STALL_COUNTS_NANOS)
+    pub(super) fn is_stalling(&self, now: u64) -> bool {
+        self.previous_stall_at.is_some_and(|at| now < at + STALL_PENALTY_NANOS)
     }
 
     /// Whether Raft's thread may write by itself. It stalls with its disk then, although the other
     /// nodes could commit.
-    pub(super) fn is_quick(&self, now: u64) -> bool {
-        self.batch_nanos < QUICK_NANOS_MAX && !self.keeps_stalling(now)
+    pub(super) fn is_fast(&self, now: u64) -> bool {
+        self.batch_nanos < FAST_NANOS_MAX && !self.is_stalling(now)
     }
 }
 
@@ -57,8 +57,8 @@ mod tests {
         for millis in (20..6000).step_by(20) {
             let stalls = millis % 200 == 0 && millis <= 1000;
             let end = millis * MS;
-            speed.note(end - if stalls { 6 * MS } else { MS / 10 }..end);
-            assert_eq!(speed.is_quick(end), !(400..2800).contains(&millis), "{millis}");
+            speed.record_batch(end - if stalls { 6 * MS } else { MS / 10 }..end);
+            assert_eq!(speed.is_fast(end), !(400..2800).contains(&millis), "{millis}");
         }
     }
 }

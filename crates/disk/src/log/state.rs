@@ -27,15 +27,15 @@ pub(super) struct LogState {
 /// An entry does not directly follow the last one.
 #[derive(Debug, thiserror::Error)]
 #[error("the next entry must have index {expected}, but has {found}")]
-pub(super) struct WrongIndex {
+pub(super) struct IndexMismatch {
     expected: u64,
     found: u64,
 }
 
 impl LogState {
     /// The state from a segment header. Entries of earlier segments do not count for
-    /// [`LogState::first`].
-    pub(super) fn at_segment(
+    /// [`LogState::first_index`].
+    pub(super) fn from_segment_header(
         vote: Option<Vote>,
         last: Option<Position>,
         purged: Option<Position>,
@@ -46,12 +46,12 @@ impl LogState {
     }
 
     /// The index of the first entry, if there is one.
-    pub(super) fn first(&self) -> Option<u64> {
+    pub(super) fn first_index(&self) -> Option<u64> {
         self.last.filter(|last| last.index >= self.start).map(|_| self.start)
     }
 
     /// The index that the next entry must have. `None` allows any.
-    pub(super) fn next(&self) -> Option<u64> {
+    pub(super) fn next_index(&self) -> Option<u64> {
         self.last.map(|last| last.index.saturating_add(1))
     }
 
@@ -59,7 +59,7 @@ impl LogState {
     ///
     /// # Errors
     /// The record is an entry, but not the next one.
-    pub(super) fn apply(&mut self, record: &Record) -> Result<(), WrongIndex> {
+    pub(super) fn apply(&mut self, record: &Record) -> Result<(), IndexMismatch> {
         match record {
             Record::Entry(entry) => return self.push(entry.position),
             Record::Vote(vote) => self.vote = Some(*vote),
@@ -75,14 +75,14 @@ impl LogState {
     ///
     /// # Errors
     /// It is not the next one.
-    pub(super) fn push(&mut self, position: Position) -> Result<(), WrongIndex> {
-        if let Some(next) = self.next()
+    pub(super) fn push(&mut self, position: Position) -> Result<(), IndexMismatch> {
+        if let Some(next) = self.next_index()
             && position.index != next
         {
-            return Err(WrongIndex { expected: next, found: position.index });
+            return Err(IndexMismatch { expected: next, found: position.index });
         }
 
-        if self.first().is_none() {
+        if self.first_index().is_none() {
             self.start = position.index;
         }
         self.last = Some(position);
@@ -91,8 +91,8 @@ impl LogState {
 
     /// Drops all entries after `kept`, or all entries. Purged entries stay purged.
     pub(super) fn truncate(&mut self, kept: Option<Position>) {
-        self.last = later(kept, self.purged);
-        self.start = self.start.min(self.next().unwrap_or_default());
+        self.last = max_by_index(kept, self.purged);
+        self.start = self.start.min(self.next_index().unwrap_or_default());
     }
 
     /// Drops all entries up to this one.
@@ -101,13 +101,13 @@ impl LogState {
             return;
         }
         self.purged = Some(position);
-        self.last = later(self.last, self.purged);
+        self.last = max_by_index(self.last, self.purged);
         self.start = self.start.max(position.index.saturating_add(1));
     }
 }
 
 /// Returns the position with the higher index, or the first one if both have the same.
-fn later(first: Option<Position>, second: Option<Position>) -> Option<Position> {
+fn max_by_index(first: Option<Position>, second: Option<Position>) -> Option<Position> {
     let index = |position: Option<Position>| position.map(|position| position.index);
     if index(second) > index(first) { second } else { first }
 }

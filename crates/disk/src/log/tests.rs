@@ -15,21 +15,21 @@ use crate::faulty::{Fault, FaultyDisk};
 use crate::storage::Storage;
 use crate::{Directory, DiskError};
 
-use super::layout::{Location, SEGMENT_HEADER_BYTES, SegmentHeader, segment_name};
+use super::layout::{RecordLocation, SEGMENT_HEADER_BYTES, SegmentHeader, segment_name};
 use super::read_only::ReadOnlyLog;
 use super::record::Record;
 use super::replay::replay;
 use super::state::LogState;
 use super::{
-    Done, Durability, Entry, Log, Position, Recovered, SEGMENT_BYTES_MIN, Settings, Tail,
-    UnfinishedEnd, Vote, Writer, open_without_thread,
+    Durability, Entry, Log, Position, RecoveryReport, SEGMENT_BYTES_MIN, Settings, TailStatus,
+    TornTail, Vote, WriteCallback, Writer, open_without_thread,
 };
 
 const ID: [u8; 16] = *b"a log of a node.";
 const BOOT: [u8; 16] = [1; 16];
 
 const FIXTURE: &[u8] = include_bytes!("../../../../tests/fixtures/log-1.log");
-const FIXTURE_MARK: &[u8] = include_bytes!("../../../../tests/fixtures/log-1.mark");
+const FIXTURE_MANIFEST: &[u8] = include_bytes!("../../../../tests/fixtures/log-1.mark");
 
 pub(super) fn settings(salt: u64) -> Settings {
     Settings {
@@ -86,7 +86,7 @@ impl Model {
 
 /// Compares what readers see of a log with the model.
 fn compare(log: &Log, model: &Model) -> Result<(), String> {
-    let found = (log.vote(), log.purged(), log.committed(), log.first(), log.last());
+    let found = (log.vote(), log.purged(), log.committed(), log.first_index(), log.last());
     let first = model.entries.keys().next().copied();
     let expected = (model.vote, model.purged, model.committed, first, model.last());
     if found != expected {
@@ -100,7 +100,7 @@ fn compare(log: &Log, model: &Model) -> Result<(), String> {
 }
 
 /// An open log, with the model after each record.
-pub(super) struct Run {
+pub(super) struct Harness {
     pub(super) log: Log,
     writer: Writer,
     pub(super) states: Vec<Model>,
@@ -110,7 +110,7 @@ pub(super) struct Run {
     failures: Arc<AtomicUsize>,
 }
 
-impl Run {
+impl Harness {
     pub(super) fn open(
         disk: &FaultyDisk,
         settings: Settings,
@@ -122,7 +122,7 @@ impl Run {
     }
 
     /// A callback that acknowledges all states up to this one.
-    fn done(&self, state: usize) -> Done {
+    fn callback(&self, state: usize) -> WriteCallback {
         let (acknowledged, failures) = (Arc::clone(&self.acknowledged), Arc::clone(&self.failures));
         Box::new(move |outcome| {
             if outcome.is_err() {
@@ -139,7 +139,7 @@ impl Run {
         self.states.last().unwrap()
     }
 
-    pub(super) fn perform(&mut self, op: &Op) {
+    pub(super) fn apply(&mut self, op: &Op) {
         let mut state = self.current().clone();
         match *op {
             Op::Append(count, bytes) => {
@@ -150,8 +150,8 @@ impl Run {
                     entries.push(entry);
                     self.states.push(state.clone());
                 }
-                let done = self.done(self.states.len() - 1);
-                self.log.append(entries, done);
+                let callback = self.callback(self.states.len() - 1);
+                self.log.append(entries, callback);
             }
             Op::Vote => {
                 state.term += 1;
@@ -159,8 +159,8 @@ impl Run {
                     Vote { term: state.term, node: 2, is_committed: state.term.is_multiple_of(2) };
                 state.vote = Some(vote);
                 self.states.push(state);
-                let done = self.done(self.states.len() - 1);
-                self.log.save_vote(vote, done);
+                let callback = self.callback(self.states.len() - 1);
+                self.log.save_vote(vote, callback);
             }
             Op::Truncate(count) => {
                 for _ in 0..count {
@@ -247,10 +247,10 @@ fn script() -> Vec<Op> {
     ]
 }
 
-fn run_script(disk: &FaultyDisk, ops: &[Op]) -> Option<Run> {
-    let mut run = Run::open(disk, settings(1), Model::default()).ok()?;
-    ops.iter().for_each(|op| run.perform(op));
-    Some(run)
+fn run_script(disk: &FaultyDisk, ops: &[Op]) -> Option<Harness> {
+    let mut harness = Harness::open(disk, settings(1), Model::default()).ok()?;
+    ops.iter().for_each(|op| harness.apply(op));
+    Some(harness)
 }
 
 /// Opens a log and returns its state, which must be one of the allowed ones.
@@ -267,19 +267,19 @@ fn open_and_match(disk: &FaultyDisk, salt: u64, allowed: &[Model]) -> Model {
 #[test]
 fn the_script_fills_and_purges_several_segments() {
     let disk = FaultyDisk::default();
-    let run = run_script(&disk, &script()).unwrap();
-    compare(&run.log, run.current()).unwrap();
-    assert_eq!(run.allowed().len(), 1);
+    let harness = run_script(&disk, &script()).unwrap();
+    compare(&harness.log, harness.current()).unwrap();
+    assert_eq!(harness.allowed().len(), 1);
     let segments: Vec<_> =
-        disk.names().unwrap().into_iter().filter(|name| name.ends_with(".log")).collect();
+        disk.list().unwrap().into_iter().filter(|name| name.ends_with(".log")).collect();
     // The first segments are purged and removed.
     assert!(
         !segments.contains(&segment_name(1)) && !segments.contains(&segment_name(2)),
         "{segments:?}"
     );
-    drop(run);
+    drop(harness);
     let again = run_script(&disk, &[]).unwrap();
-    let last = disk.names().unwrap().into_iter().rfind(|name| name.ends_with(".log")).unwrap();
+    let last = disk.list().unwrap().into_iter().rfind(|name| name.ends_with(".log")).unwrap();
     assert!(last > segment_name(4), "{last}");
     drop(again);
 }
@@ -299,19 +299,21 @@ fn a_crash_at_any_operation_loses_no_acknowledged_record() {
         for fault in [Fault::Crash { at }, Fault::Fail { at }] {
             let disk = FaultyDisk::default();
             disk.set_fault(fault);
-            let run = run_script(&disk, &script());
-            let states = run.as_ref().map_or(vec![Model::default()], |run| run.allowed().to_vec());
-            if let Some(run) = &run {
-                let last = run.failures.load(Ordering::Relaxed);
+            let harness = run_script(&disk, &script());
+            let states = harness
+                .as_ref()
+                .map_or(vec![Model::default()], |harness| harness.allowed().to_vec());
+            if let Some(harness) = &harness {
+                let last = harness.failures.load(Ordering::Relaxed);
                 assert!(
                     last > 0 || states.len() == 1,
                     "a record was neither acknowledged nor refused"
                 );
             }
             for seed in 0..SEEDS {
-                let (_, _, recovered) =
+                let (_, _, recovery_report) =
                     open_without_thread(disk.after_power_failure(seed), settings(2)).unwrap();
-                cuts += u64::from(recovered.cut.is_some());
+                cuts += u64::from(recovery_report.torn_tail.is_some());
                 let survivor = disk.after_power_failure(seed);
                 // Power fails again while the log is opened.
                 survivor.set_fault(Fault::Crash { at: (seed * 7 + at as u64) as usize % 14 });
@@ -320,14 +322,14 @@ fn a_crash_at_any_operation_loses_no_acknowledged_record() {
                 let state = open_and_match(&survivor, 3, &states);
                 cases += 1;
                 newer += u64::from(state != states[0]);
-                let mut run = Run::open(&survivor, settings(4), state.clone()).unwrap();
-                run.perform(&Op::Append(2, 100));
-                run.perform(&Op::Write);
-                run.perform(&Op::Append(2, 100));
-                run.perform(&Op::Vote);
-                run.perform(&Op::Write);
-                assert_eq!(run.allowed().len(), 1);
-                open_and_match(&survivor.after_power_failure(seed + 2000), 5, run.allowed());
+                let mut harness = Harness::open(&survivor, settings(4), state.clone()).unwrap();
+                harness.apply(&Op::Append(2, 100));
+                harness.apply(&Op::Write);
+                harness.apply(&Op::Append(2, 100));
+                harness.apply(&Op::Vote);
+                harness.apply(&Op::Write);
+                assert_eq!(harness.allowed().len(), 1);
+                open_and_match(&survivor.after_power_failure(seed + 2000), 5, harness.allowed());
             }
         }
     }
@@ -344,8 +346,9 @@ fn records_found_after_a_failed_sync_survive_a_power_failure() {
     for at in 0..whole.operations() {
         let disk = FaultyDisk::default();
         disk.set_fault(Fault::Fail { at });
-        let run = run_script(&disk, &script());
-        let states = run.as_ref().map_or(vec![Model::default()], |run| run.allowed().to_vec());
+        let harness = run_script(&disk, &script());
+        let states =
+            harness.as_ref().map_or(vec![Model::default()], |harness| harness.allowed().to_vec());
         let state = open_and_match(&disk, 2, &states);
         for seed in 0..6 {
             open_and_match(&disk.after_power_failure(seed), 3, std::slice::from_ref(&state));
@@ -360,35 +363,35 @@ fn the_first_error_ends_all_writing() {
     let disk = FaultyDisk::default();
     let outcomes = Arc::new(Mutex::new(Vec::new()));
     let hook = Arc::clone(&outcomes);
-    let on_failure: super::OnFailure =
+    let on_failure: super::FailureCallback =
         Box::new(move |error| hook.lock().unwrap().push(("hook", error.raw_os_error())));
     let settings = Settings { on_failure: Some(on_failure), ..settings(1) };
-    let mut run = Run::open(&disk, settings, Model::default()).unwrap();
-    run.perform(&Op::Append(1, 10));
-    run.perform(&Op::Write);
+    let mut harness = Harness::open(&disk, settings, Model::default()).unwrap();
+    harness.apply(&Op::Append(1, 10));
+    harness.apply(&Op::Write);
     // The write of the next batch succeeds, but its sync fails.
     disk.set_fault(Fault::Fail { at: disk.operations() + 1 });
     for _ in 0..3 {
         let outcomes = Arc::clone(&outcomes);
-        let entry = run.current().entry(10);
-        run.states.push({
-            let mut state = run.current().clone();
+        let entry = harness.current().entry(10);
+        harness.states.push({
+            let mut state = harness.current().clone();
             state.entries.insert(entry.position.index, entry.clone());
             state
         });
-        let done = move |outcome: io::Result<()>| {
+        let callback = move |outcome: io::Result<()>| {
             outcomes.lock().unwrap().push(("append", outcome.unwrap_err().raw_os_error()));
         };
-        run.log.append(vec![entry], Box::new(done));
+        harness.log.append(vec![entry], Box::new(callback));
     }
-    run.perform(&Op::Write);
+    harness.apply(&Op::Write);
     let operations = disk.operations();
-    run.perform(&Op::Vote);
-    run.perform(&Op::Write);
-    run.writer.sync();
-    assert_eq!(run.writer.close().unwrap_err().raw_os_error(), Some(5));
-    run.perform(&Op::Append(1, 10));
-    assert_eq!(run.failures.load(Ordering::Relaxed), 2);
+    harness.apply(&Op::Vote);
+    harness.apply(&Op::Write);
+    harness.writer.sync();
+    assert_eq!(harness.writer.close().unwrap_err().raw_os_error(), Some(5));
+    harness.apply(&Op::Append(1, 10));
+    assert_eq!(harness.failures.load(Ordering::Relaxed), 2);
     assert_eq!(disk.operations(), operations);
     let outcomes = outcomes.lock().unwrap().clone();
     assert_eq!(outcomes[0].0, "hook");
@@ -398,71 +401,71 @@ fn the_first_error_ends_all_writing() {
 /// A caller that follows how far the log is synced gets the newest position first.
 #[test]
 fn the_callbacks_of_a_batch_run_from_last_to_first() {
-    let mut run = Run::open(&FaultyDisk::default(), settings(1), Model::default()).unwrap();
+    let mut harness = Harness::open(&FaultyDisk::default(), settings(1), Model::default()).unwrap();
     let outcomes = Arc::new(Mutex::new(Vec::new()));
     for number in 0..6 {
         let outcomes = Arc::clone(&outcomes);
-        let done: Done =
+        let callback: WriteCallback =
             Box::new(move |outcome| outcomes.lock().unwrap().push((number, outcome.is_ok())));
         if number % 2 == 0 {
             let position = Position { term: 1, node: 1, index: number / 2 };
-            run.log.append(vec![Entry { position, kind: 0, payload: Bytes::new() }], done);
+            harness.log.append(vec![Entry { position, kind: 0, payload: Bytes::new() }], callback);
         } else {
-            run.log.save_vote(Vote { term: number, node: 1, is_committed: false }, done);
+            harness.log.save_vote(Vote { term: number, node: 1, is_committed: false }, callback);
         }
         if number == 2 {
-            run.perform(&Op::Write);
+            harness.apply(&Op::Write);
         }
     }
-    run.perform(&Op::Write);
-    run.perform(&Op::Write);
+    harness.apply(&Op::Write);
+    harness.apply(&Op::Write);
     assert_eq!(*outcomes.lock().unwrap(), [2, 1, 0, 5, 4, 3].map(|number| (number, true)));
 }
 
 #[test]
 fn a_batch_takes_one_write_and_one_sync() {
     let disk = FaultyDisk::default();
-    let mut run = Run::open(&disk, settings(1), Model::default()).unwrap();
-    run.perform(&Op::Append(2, 10));
-    run.perform(&Op::Vote);
-    run.perform(&Op::Commit);
-    run.perform(&Op::Append(2, 10));
+    let mut harness = Harness::open(&disk, settings(1), Model::default()).unwrap();
+    harness.apply(&Op::Append(2, 10));
+    harness.apply(&Op::Vote);
+    harness.apply(&Op::Commit);
+    harness.apply(&Op::Append(2, 10));
     let before = disk.operations();
-    run.perform(&Op::Write);
+    harness.apply(&Op::Write);
     assert_eq!(disk.operations(), before + 2);
-    assert_eq!(run.allowed().len(), 1);
+    assert_eq!(harness.allowed().len(), 1);
     // Nobody waits for a commit record, so it needs no sync.
-    run.perform(&Op::Commit);
-    run.perform(&Op::Write);
+    harness.apply(&Op::Commit);
+    harness.apply(&Op::Write);
     assert_eq!(disk.operations(), before + 3);
 }
 
 #[test]
 fn an_invalid_request_is_refused_and_others_go_on() {
     let disk = FaultyDisk::default();
-    let mut run = Run::open(&disk, settings(1), Model::default()).unwrap();
-    run.perform(&Op::Append(2, 10));
+    let mut harness = Harness::open(&disk, settings(1), Model::default()).unwrap();
+    harness.apply(&Op::Append(2, 10));
     let outcomes = Arc::new(Mutex::new(Vec::new()));
     let wrong = |index, bytes| {
         let position = Position { term: 1, node: 1, index };
         let entry = Entry { position, kind: 0, payload: Bytes::from(vec![0; bytes]) };
         let outcomes = Arc::clone(&outcomes);
-        let done = move |outcome: io::Result<()>| {
+        let callback = move |outcome: io::Result<()>| {
             let error = outcome.unwrap_err();
             outcomes.lock().unwrap().push((error.kind(), error.to_string()));
         };
-        run.log.append(vec![entry], Box::new(done));
+        harness.log.append(vec![entry], Box::new(callback));
     };
     wrong(5, 0);
     wrong(1, 0);
     wrong(2, SEGMENT_BYTES_MIN as usize);
-    run.log.truncate_after(Some(7)).unwrap();
-    run.perform(&Op::Append(1, 10));
-    run.perform(&Op::Purge(2));
-    let error = run.log.truncate_after(Some(0)).unwrap_err();
+    harness.log.truncate_after(Some(7)).unwrap();
+    harness.apply(&Op::Append(1, 10));
+    harness.apply(&Op::Purge(2));
+    let error = harness.log.truncate_after(Some(0)).unwrap_err();
     assert_eq!(error.kind(), io::ErrorKind::InvalidInput);
-    run.perform(&Op::Write);
-    compare(&run.log, run.current()).unwrap();
+    harness.apply(&Op::Write);
+    compare(&harness.log, harness.current()).unwrap();
     let outcomes = outcomes.lock().unwrap();
     assert!(outcomes.iter().all(|(kind, _)| *kind == io::ErrorKind::InvalidInput));
     assert!(outcomes[2].1.contains("the next entry must have index 2, but has 5"), "{outcomes:?}");
@@ -475,7 +478,7 @@ fn an_invalid_request_is_refused_and_others_go_on() {
 /// Copies all files to another disk. `change` may alter a file or leave it out.
 fn copy(disk: &FaultyDisk, change: impl Fn(&str, Vec<u8>) -> Option<Vec<u8>>) -> FaultyDisk {
     let copy = FaultyDisk::default();
-    for name in disk.names().unwrap() {
+    for name in disk.list().unwrap() {
         if let Some(bytes) = change(&name, disk.read(&name).unwrap().to_vec()) {
             copy.create(&name).unwrap().write_all_at(&bytes, 0).unwrap();
         }
@@ -484,24 +487,24 @@ fn copy(disk: &FaultyDisk, change: impl Fn(&str, Vec<u8>) -> Option<Vec<u8>>) ->
 }
 
 /// Opens the log and returns what was found, or the message of the error.
-fn recover(disk: &FaultyDisk) -> Result<Recovered, String> {
+fn recover(disk: &FaultyDisk) -> Result<RecoveryReport, String> {
     open_without_thread(disk.clone(), settings(9))
-        .map(|(_, _, recovered)| recovered)
+        .map(|(_, _, recovery_report)| recovery_report)
         .map_err(|e| e.to_string())
 }
 
 #[test]
 fn lost_data_is_refused_and_an_unfinished_end_is_cut_off() {
     let disk = FaultyDisk::default();
-    let mut run = Run::open(&disk, settings(1), Model::default()).unwrap();
+    let mut harness = Harness::open(&disk, settings(1), Model::default()).unwrap();
     for _ in 0..3 {
-        run.perform(&Op::Append(2, 100));
-        run.perform(&Op::Write);
+        harness.apply(&Op::Append(2, 100));
+        harness.apply(&Op::Write);
     }
     let at = |record: u64| {
         let mut offset = None;
         let bytes = disk.read(&segment_name(1)).unwrap();
-        let each = |location: Location, _: &Record, _: &LogState| {
+        let each = |location: RecordLocation, _: &Record, _: &LogState| {
             if location.record == record {
                 offset = Some(location.offset);
             }
@@ -510,7 +513,7 @@ fn lost_data_is_refused_and_an_unfinished_end_is_cut_off() {
         offset.unwrap()
     };
     let end = at(7) + 56 + 112;
-    assert!(recover(&copy(&disk, |_, bytes| Some(bytes))).unwrap().cut.is_none());
+    assert!(recover(&copy(&disk, |_, bytes| Some(bytes))).unwrap().torn_tail.is_none());
     // Nothing proves that the last record of the last batch was ever synced.
     let flipped = |record: u64, byte: u64| {
         let offset = (at(record) + byte) as usize;
@@ -521,11 +524,11 @@ fn lost_data_is_refused_and_an_unfinished_end_is_cut_off() {
             Some(bytes)
         }))
     };
-    let UnfinishedEnd { path, offset, what } = flipped(7, 70).unwrap().cut.unwrap();
+    let TornTail { path, offset, detail } = flipped(7, 70).unwrap().torn_tail.unwrap();
     assert_eq!((path, offset), ("log/000000000001.log".to_owned(), at(7)));
-    assert!(what.contains("checksum is wrong"), "{what}");
+    assert!(detail.contains("checksum is wrong"), "{detail}");
     // Byte 1 is a part of the record's length.
-    assert!(flipped(7, 1).unwrap().cut.unwrap().what.contains("header"));
+    assert!(flipped(7, 1).unwrap().torn_tail.unwrap().detail.contains("header"));
     // Record 5 ends the batch before. The last batch says that it was synced.
     for byte in [0, 2, 50, 54, 70] {
         let error = flipped(5, byte).unwrap_err();
@@ -551,22 +554,22 @@ fn lost_data_is_refused_and_an_unfinished_end_is_cut_off() {
     assert_eq!(zeroed(end).unwrap().records, 8 - 1);
     assert_eq!(zeroed(at(6)).unwrap().records, 5);
     // After the log was closed, the mark proves that all records were synced.
-    run.writer.close().unwrap();
+    harness.writer.close().unwrap();
     assert!(
         zeroed(at(7)).unwrap_err().contains("record 7 was synced, but is lost: there is nothing")
     );
     assert!(flipped(7, 70).unwrap_err().contains("record 7"));
-    let gone = recover(&copy(&disk, |name, bytes| (name == "mark").then_some(bytes)));
-    assert!(gone.unwrap_err().contains("000000000001.log is missing"));
+    let missing = recover(&copy(&disk, |name, bytes| (name == "mark").then_some(bytes)));
+    assert!(missing.unwrap_err().contains("000000000001.log is missing"));
 }
 
 #[test]
 fn a_log_with_missing_damaged_or_foreign_files_is_refused() {
     let disk = FaultyDisk::default();
-    let mut run = Run::open(&disk, settings(1), Model::default()).unwrap();
+    let mut harness = Harness::open(&disk, settings(1), Model::default()).unwrap();
     for _ in 0..8 {
-        run.perform(&Op::Append(2, 900));
-        run.perform(&Op::Write);
+        harness.apply(&Op::Append(2, 900));
+        harness.apply(&Op::Write);
     }
     let last = (1..).take_while(|number| disk.read(&segment_name(*number)).is_ok()).last().unwrap();
     assert!(last >= 4, "{last}");
@@ -590,11 +593,11 @@ fn a_log_with_missing_damaged_or_foreign_files_is_refused() {
     let error = open_without_thread(disk.clone(), other).err().unwrap().to_string();
     assert!(error.contains("belongs to instance"), "{error}");
     // After a power failure, a removed segment may be back although the next one is gone.
-    run.perform(&Op::Purge(13));
-    run.perform(&Op::Write);
+    harness.apply(&Op::Purge(13));
+    harness.apply(&Op::Write);
     assert!(disk.read(&segment_name(2)).is_err());
     let left = copy(&disk, |_, bytes| Some(bytes));
-    let old = run.current().clone();
+    let old = harness.current().clone();
     left.create(&segment_name(1)).unwrap().write_all_at(b"anything", 0).unwrap();
     open_and_match(&left, 3, &[old]);
     assert!(left.read(&segment_name(1)).is_err());
@@ -608,17 +611,17 @@ fn no_flipped_bit_changes_a_record() {
     let step = tiered(37, 7, 1);
     let disk = FaultyDisk::default();
     let settings = Settings { segment_bytes: 16 << 10, ..settings(1) };
-    let mut run = Run::open(&disk, settings, Model::default()).unwrap();
-    run.perform(&Op::Vote);
+    let mut harness = Harness::open(&disk, settings, Model::default()).unwrap();
+    harness.apply(&Op::Vote);
     while disk.read(&segment_name(4)).is_err() {
-        run.perform(&Op::Append(3, 500));
-        run.perform(&Op::Commit);
-        run.perform(&Op::Write);
-        run.perform(&Op::Truncate(1));
+        harness.apply(&Op::Append(3, 500));
+        harness.apply(&Op::Commit);
+        harness.apply(&Op::Write);
+        harness.apply(&Op::Truncate(1));
     }
     for _ in 0..3 {
-        run.perform(&Op::Append(4, 300));
-        run.perform(&Op::Write);
+        harness.apply(&Op::Append(4, 300));
+        harness.apply(&Op::Write);
     }
     let mut segments: Vec<(u64, Vec<u8>)> = (1..=4)
         .map(|number| (number, disk.read(&segment_name(number)).unwrap().to_vec()))
@@ -643,7 +646,7 @@ fn no_flipped_bit_changes_a_record() {
                     if count == expected.len() {
                         same += 1;
                     } else {
-                        assert!(replayed.cut.is_some());
+                        assert!(replayed.torn_tail.is_some());
                         cut += 1;
                     }
                 }
@@ -658,35 +661,42 @@ fn no_flipped_bit_changes_a_record() {
 fn a_log_that_acknowledges_early_reports_a_power_failure() {
     for durability in [Durability::Os, Durability::Interval(Duration::from_secs(1))] {
         let disk = FaultyDisk::default();
-        let weak = |boot: u8| Settings { durability, boot: [boot; 16], ..settings(boot.into()) };
-        let tail = |disk: &FaultyDisk, boot| {
-            open_without_thread(disk.clone(), weak(boot))
-                .map(|(_, writer, recovered)| (writer, recovered.tail))
+        let weak = |boot_id: u8| Settings {
+            durability,
+            boot_id: [boot_id; 16],
+            ..settings(boot_id.into())
         };
-        let mut run = Run::open(&disk, weak(1), Model::default()).unwrap();
+        let tail = |disk: &FaultyDisk, boot_id| {
+            open_without_thread(disk.clone(), weak(boot_id))
+                .map(|(_, writer, recovery_report)| (writer, recovery_report.tail_status))
+        };
+        let mut harness = Harness::open(&disk, weak(1), Model::default()).unwrap();
         let before = disk.operations();
-        run.perform(&Op::Append(2, 50));
-        run.perform(&Op::Vote);
-        run.perform(&Op::Write);
-        assert_eq!(run.allowed().len(), 1);
+        harness.apply(&Op::Append(2, 50));
+        harness.apply(&Op::Vote);
+        harness.apply(&Op::Write);
+        assert_eq!(harness.allowed().len(), 1);
         assert_eq!(disk.operations(), before + 1);
         // If only the process is killed, the page cache still has everything.
-        assert_eq!(tail(&disk, 1).unwrap().1, Tail::Complete);
+        assert_eq!(tail(&disk, 1).unwrap().1, TailStatus::Complete);
         // Another boot id means that power may have failed.
         let lost = disk.after_power_failure(1);
         let (mut writer, found) = tail(&lost, 2).unwrap();
-        assert_eq!(found, Tail::MaybeLost);
+        assert_eq!(found, TailStatus::MaybeLost);
         // The log remembers that, even if it is closed properly.
         writer.close().unwrap();
-        assert_eq!(tail(&lost, 2).unwrap().1, Tail::MaybeLost);
-        let always = Settings { boot: [3; 16], ..settings(3) };
-        assert_eq!(open_without_thread(lost.clone(), always).unwrap().2.tail, Tail::MaybeLost);
+        assert_eq!(tail(&lost, 2).unwrap().1, TailStatus::MaybeLost);
+        let always = Settings { boot_id: [3; 16], ..settings(3) };
+        assert_eq!(
+            open_without_thread(lost.clone(), always).unwrap().2.tail_status,
+            TailStatus::MaybeLost
+        );
         // A log that was closed properly survives a power failure.
-        run.perform(&Op::Append(2, 50));
-        run.writer.close().unwrap();
-        let state = run.current().clone();
+        harness.apply(&Op::Append(2, 50));
+        harness.writer.close().unwrap();
+        let state = harness.current().clone();
         let disk = disk.after_power_failure(2);
-        assert_eq!(tail(&disk, 2).unwrap().1, Tail::Complete);
+        assert_eq!(tail(&disk, 2).unwrap().1, TailStatus::Complete);
         open_and_match(&disk, 77, &[state]);
     }
 }
@@ -720,20 +730,20 @@ proptest! {
         ranges in proptest::collection::vec((0..60_u64, 0..60_u64, 0..4000_usize), 1..8),
     ) {
         let disk = FaultyDisk::default();
-        disk.write_short();
+        disk.enable_short_writes();
         let settings = |salt| Settings { recent_bytes, ..settings(salt) };
-        let mut run = Run::open(&disk, settings(1), Model::default()).unwrap();
+        let mut harness = Harness::open(&disk, settings(1), Model::default()).unwrap();
         for (number, op) in ops.iter().enumerate() {
             if let Op::Truncate(count) = op
-                && *count > run.current().entries.len() as u64
+                && *count > harness.current().entries.len() as u64
             {
                 continue;
             }
-            run.perform(op);
-            prop_assert_eq!(compare(&run.log, run.current()), Ok(()));
-            let all = &run.current().entries;
+            harness.apply(op);
+            prop_assert_eq!(compare(&harness.log, harness.current()), Ok(()));
+            let all = &harness.current().entries;
             for (from, to, bytes_max) in &ranges {
-                let found = run.log.read(*from..*to, *bytes_max).unwrap();
+                let found = harness.log.read(*from..*to, *bytes_max).unwrap();
                 let mut bytes = 0;
                 let expected = all.range(*from..(*to).max(*from)).map(|(_, entry)| entry);
                 let expected: Vec<_> = expected
@@ -747,10 +757,10 @@ proptest! {
                 prop_assert_eq!(found, expected);
             }
             if number == opened_after {
-                run.perform(&Op::Write);
-                let state = run.current().clone();
-                drop(run);
-                run = Run::open(&disk, settings(2), state).unwrap();
+                harness.apply(&Op::Write);
+                let state = harness.current().clone();
+                drop(harness);
+                harness = Harness::open(&disk, settings(2), state).unwrap();
             }
         }
     }
@@ -762,12 +772,12 @@ proptest! {
 fn a_log_of_version_1_can_always_be_read() {
     let disk = FaultyDisk::default();
     disk.create(&segment_name(1)).unwrap().write_all_at(FIXTURE, 0).unwrap();
-    disk.create("mark").unwrap().write_all_at(FIXTURE_MARK, 0).unwrap();
+    disk.create("mark").unwrap().write_all_at(FIXTURE_MANIFEST, 0).unwrap();
     let (written, _) = fixture();
     open_and_match(&disk, 5, &[written]);
-    let (log, _, recovered) = open_without_thread(disk, settings(6)).unwrap();
+    let (log, _, recovery_report) = open_without_thread(disk, settings(6)).unwrap();
     // 11 records from the steps, and one for each of the two times that the log was opened.
-    assert_eq!((recovered.records, recovered.tail), (13, Tail::Complete));
+    assert_eq!((recovery_report.records, recovery_report.tail_status), (13, TailStatus::Complete));
     assert_eq!(log.vote(), Some(Vote { term: 3, node: 2, is_committed: false }));
     assert_eq!(log.purged(), Some(Position { term: 1, node: 1, index: 1 }));
     let entries = log.read(3..4, 0).unwrap();
@@ -789,12 +799,12 @@ fn fixture() -> (Model, FaultyDisk) {
         Op::Purge(2),
         Op::Write,
     ];
-    let mut run = Run::open(&disk, settings(42), Model::default()).unwrap();
+    let mut harness = Harness::open(&disk, settings(42), Model::default()).unwrap();
     for op in &ops {
-        run.perform(op);
+        harness.apply(op);
     }
-    run.writer.close().unwrap();
-    (run.current().clone(), disk)
+    harness.writer.close().unwrap();
+    (harness.current().clone(), disk)
 }
 
 #[test]
@@ -828,17 +838,20 @@ fn a_thread_writes_real_files() {
             let settings = Settings { durability, ..settings(3) };
             Log::open(Directory::open(&directory.0).unwrap(), settings).unwrap()
         };
-        let (log, recovered) = open();
-        assert_eq!(recovered, Recovered { records: 0, cut: None, tail: Tail::Complete });
+        let (log, recovery_report) = open();
+        assert_eq!(
+            recovery_report,
+            RecoveryReport { records: 0, torn_tail: None, tail_status: TailStatus::Complete }
+        );
         let mut model = Model::default();
         let (sender, receiver) = std::sync::mpsc::channel();
         for number in 0..200 {
             let entry = model.entry(100);
             model.entries.insert(entry.position.index, entry.clone());
             let sender = sender.clone();
-            let done =
+            let callback =
                 move |outcome: io::Result<()>| sender.send((number, outcome.is_ok())).unwrap();
-            log.append(vec![entry], Box::new(done));
+            log.append(vec![entry], Box::new(callback));
         }
         let mut outcomes: Vec<_> = receiver.iter().take(200).collect();
         outcomes.sort_unstable();
@@ -852,8 +865,11 @@ fn a_thread_writes_real_files() {
         );
         assert_eq!(receiver.recv(), Ok((999, false)));
         drop(log);
-        let (log, recovered) = open();
-        assert_eq!((recovered.cut, recovered.tail), (None, Tail::Complete));
+        let (log, recovery_report) = open();
+        assert_eq!(
+            (recovery_report.torn_tail, recovery_report.tail_status),
+            (None, TailStatus::Complete)
+        );
         let entries = log.read(0..u64::MAX, usize::MAX).unwrap();
         assert!(entries.iter().eq(model.entries.range(100..).map(|(_, entry)| entry)));
         assert!(!directory.0.join(segment_name(1)).exists());
@@ -868,18 +884,18 @@ fn a_caller_and_the_thread_write_in_turns() {
     {
         let disk = FaultyDisk::default();
         let (log, _) = Log::open(disk.clone(), Settings { durability, ..settings(3) }).unwrap();
-        log.let_caller_write();
+        log.enable_inline_writes();
         let (mut model, mut left) = (Model::default(), 0);
         let (sender, receiver) = std::sync::mpsc::channel();
         for number in 0..300 {
             let (entry, sender) = (model.entry(100), sender.clone());
             model.entries.insert(entry.position.index, entry.clone());
             // Stands for a quick disk and for a slow one, however busy this machine is.
-            log.shared.lock().quick_until = if number % 3 == 0 { 0 } else { u64::MAX };
-            log.append(vec![entry], Box::new(move |done| sender.send((number, done)).unwrap()));
-            left += usize::from(log.is_left_to_caller());
-            log.write_here().into_iter().for_each(|call_back| call_back());
-            assert!(matches!(receiver.recv().unwrap(), (done, Ok(())) if done == number));
+            log.shared.lock().inline_until = if number % 3 == 0 { 0 } else { u64::MAX };
+            log.append(vec![entry], Box::new(move |result| sender.send((number, result)).unwrap()));
+            left += usize::from(log.has_inline_batch());
+            log.write_inline().into_iter().for_each(|call_back| call_back());
+            assert!(matches!(receiver.recv().unwrap(), (result, Ok(())) if result == number));
         }
         assert!(left > 0);
         log.close().unwrap();
@@ -895,16 +911,16 @@ proptest! {
     #[test]
     fn a_read_only_log_has_all_entries_and_changes_nothing(ops in ops()) {
         let disk = FaultyDisk::default();
-        let mut run = Run::open(&disk, settings(1), Model::default()).unwrap();
+        let mut harness = Harness::open(&disk, settings(1), Model::default()).unwrap();
         for op in &ops {
-            run.perform(op);
+            harness.apply(op);
         }
-        run.perform(&Op::Write);
-        let model = run.current().clone();
+        harness.apply(&Op::Write);
+        let model = harness.current().clone();
         let before = disk.operations();
         let log = ReadOnlyLog::read(&disk, "log", ID, BOOT).unwrap();
         let found =
-            (log.vote(), log.purged(), log.committed(), log.first(), log.last());
+            (log.vote(), log.purged(), log.committed(), log.first_index(), log.last());
         let first = model.entries.keys().next().copied();
         let expected = (model.vote, model.purged, model.committed, first, model.last());
         prop_assert_eq!(found, expected);
@@ -914,7 +930,7 @@ proptest! {
         let ended = log.for_each(|entry| Err(entry.position.index));
         prop_assert_eq!(ended.err(), first);
         prop_assert_eq!(disk.operations(), before);
-        prop_assert!(log.cut().is_none() && log.tail() == Tail::Complete);
+        prop_assert!(log.torn_tail().is_none() && log.tail_status() == TailStatus::Complete);
     }
 }
 

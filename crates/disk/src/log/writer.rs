@@ -7,7 +7,7 @@
 //! segment or closes the log. The [queue] says which batches are left to the caller.
 //!
 //! [purges]: crate::log::state
-//! [mark]: crate::log::layout::Mark
+//! [mark]: crate::log::layout::LogManifest
 //! [queue]: crate::log::shared
 
 use std::io;
@@ -20,11 +20,11 @@ use crate::storage::{Storage, replace_file};
 
 use super::files::{Segment, create_segment};
 use super::layout::{
-    Location, MARK_NAME, Mark, RECORD_HEADER_BYTES, SEGMENT_HEADER_BYTES, SegmentHeader,
-    UNFINISHED, segment_name,
+    LogManifest, MANIFEST_NAME, RECORD_HEADER_BYTES, RecordLocation, SEGMENT_HEADER_BYTES,
+    SegmentHeader, TEMP_SUFFIX, segment_name,
 };
 use super::record::Record;
-use super::settings::{Durability, OnFailure, PAYLOAD_BYTES_MAX};
+use super::settings::{Durability, FailureCallback, PAYLOAD_BYTES_MAX};
 use super::shared::{QueueItem, SharedLog, Wakeup, WriteFailure};
 use super::speed::DiskSpeed;
 use super::state::LogState;
@@ -34,12 +34,12 @@ const IDLE_MAX: Duration = Duration::from_secs(1);
 
 /// A batch is left to the caller only this soon after the one before, in nanoseconds. A rare batch
 /// is cheaper for the log's thread, because a caller that writes needs another thread to watch it.
-const QUICK_GAP_NANOS_MAX: u64 = 5_000_000;
+const INLINE_GAP_NANOS_MAX: u64 = 5_000_000;
 
 /// Before a short batch is synced, the segment is filled with zeros up to the next multiple of
 /// this. The file system then has to record only once that these blocks are in use, and not at each
 /// sync.
-const ZEROS_BYTES: u64 = 64 << 10;
+const ZERO_FILL_BYTES: u64 = 64 << 10;
 
 /// Writes a log. Its owner decides when: a thread, or a test step by step.
 pub struct Writer {
@@ -47,15 +47,15 @@ pub struct Writer {
     pub(super) shared: Arc<SharedLog>,
     pub(super) durability: Durability,
     pub(super) segment_bytes: u64,
-    pub(super) on_failure: Option<OnFailure>,
+    pub(super) on_failure: Option<FailureCallback>,
     /// The content of the file `mark`.
-    pub(super) mark: Mark,
+    pub(super) manifest: LogManifest,
     /// The last segment, to which records are written.
     pub(super) active: Arc<Segment>,
     /// Bytes of the active segment.
     pub(super) active_bytes: u64,
     /// Where the next record goes.
-    pub(super) next: Location,
+    pub(super) next: RecordLocation,
     /// All records up to this number are synced.
     pub(super) last_synced: u64,
     /// The state of the log after the last encoded record.
@@ -69,7 +69,7 @@ pub struct Writer {
     /// What changes in the index once the buffer is written.
     pub(super) index_changes: Vec<IndexChange>,
     /// The active segment was written up to here, with records or zeros.
-    pub(super) filled: u64,
+    pub(super) filled_bytes: u64,
     /// The time, in nanoseconds of `SystemClock::raw`, at which [`Durability::Interval`] needs the
     /// next sync.
     pub(super) sync_at: Option<u64>,
@@ -85,7 +85,7 @@ pub(super) struct SealedSegment {
 
 /// A change to the index of written entries.
 pub(super) enum IndexChange {
-    Add(u64, Location),
+    Add(u64, RecordLocation),
     /// The log was truncated. This is its state after that.
     Truncate(LogState),
     /// The log was purged. This is its state after that.
@@ -133,16 +133,16 @@ impl Writer {
     }
 
     /// Writes the next batch, and notes by its time whether the next one can be left to the caller.
-    pub(super) fn write_timed(&mut self, take: impl FnOnce(Callbacks)) {
+    pub(super) fn write_timed(&mut self, on_callbacks: impl FnOnce(Callbacks)) {
         let began = SystemClock::raw();
-        self.write_batch_for(take);
+        self.write_batch_with(on_callbacks);
         let ended = SystemClock::raw();
 
-        self.speed.note(began..ended);
+        self.speed.record_batch(began..ended);
         let mut shared = self.shared.lock();
-        shared.keeps_stalling = self.speed.keeps_stalling(ended);
-        shared.quick_until =
-            if self.speed.is_quick(ended) { ended + QUICK_GAP_NANOS_MAX } else { 0 };
+        shared.is_stalling = self.speed.is_stalling(ended);
+        shared.inline_until =
+            if self.speed.is_fast(ended) { ended + INLINE_GAP_NANOS_MAX } else { 0 };
     }
 
     /// Writes the next batch, syncs it if a caller waits for that, and runs the callbacks.
@@ -150,33 +150,33 @@ impl Writer {
     /// The callbacks of a batch run from the last to the first. After the first error the writer
     /// writes nothing more, and all later callers get that error too.
     pub fn write_batch(&mut self) {
-        self.write_batch_for(Callbacks::run);
+        self.write_batch_with(Callbacks::run);
     }
 
     /// Like [`Writer::write_batch`], but hands the callbacks to `take`. If the batch has a purge,
     /// it runs them itself.
-    fn write_batch_for(&mut self, take: impl FnOnce(Callbacks)) {
+    fn write_batch_with(&mut self, on_callbacks: impl FnOnce(Callbacks)) {
         let mut items = Vec::new();
         let mut state = self.shared.lock();
         let had_capacity = state.has_capacity();
-        state.take_batch(&mut items);
+        state.drain_batch(&mut items);
         let failure = state.failure.clone();
-        let ends_segment = std::mem::take(&mut state.ends_segment);
+        let rollover_requested = std::mem::take(&mut state.rollover_requested);
         drop(state);
 
         if !had_capacity {
             self.shared.notify_callers();
         }
         if let Some(failure) = failure {
-            return take(Callbacks { items, outcome: Err(failure) });
+            return on_callbacks(Callbacks { items, outcome: Err(failure) });
         }
 
-        let begun = if ends_segment { self.start_segment() } else { Ok(()) };
+        let begun = if rollover_requested { self.roll_segment() } else { Ok(()) };
         let outcome =
             begun.and_then(|()| self.write_items(&items)).map_err(|error| self.fail(&error));
         let has_purge = items.iter().any(|item| matches!(item.record, Some(Record::Purge(_))));
         if !has_purge || outcome.is_err() {
-            return take(Callbacks { items, outcome });
+            return on_callbacks(Callbacks { items, outcome });
         }
 
         // The callbacks run first, so that no caller waits while segments are removed.
@@ -226,8 +226,8 @@ impl Writer {
             return Err(failure.to_error());
         }
 
-        self.mark.acks_before_sync = false;
-        let marked = self.write_mark();
+        self.manifest.acks_before_sync = false;
+        let marked = self.write_manifest();
         if let Err(error) = &marked {
             self.fail(error);
         }
@@ -256,7 +256,7 @@ impl Writer {
             needs_sync |= match &item.record {
                 // Segments may be removed only after the purge is synced.
                 Some(Record::Purge(_)) => true,
-                _ => item.done.is_some() && self.durability == Durability::Always,
+                _ => item.callback.is_some() && self.durability == Durability::Always,
             };
             if let Some(record) = &item.record {
                 self.encode(record)?;
@@ -271,7 +271,7 @@ impl Writer {
         debug_assert!(
             self.durability != Durability::Always
                 || !self.has_unsynced()
-                || items.iter().all(|item| item.done.is_none()),
+                || items.iter().all(|item| item.callback.is_none()),
             "a record is synced before it is acknowledged"
         );
         Ok(())
@@ -280,7 +280,7 @@ impl Writer {
     /// Adds a record to the buffer. If the active segment is full, starts a new one first.
     pub(super) fn encode(&mut self, record: &Record) -> io::Result<()> {
         if self.next.offset + record.bytes() as u64 > self.active_bytes {
-            self.start_segment()?;
+            self.roll_segment()?;
         }
 
         let location = self.next;
@@ -314,12 +314,13 @@ impl Writer {
 
         let bytes = self.buffer.len() as u64;
         let offset = self.next.offset - bytes;
-        // Pad a short batch with zeros, see `ZEROS_BYTES`.
-        let reaches_new_blocks = self.next.offset > self.filled;
-        let is_short = bytes < ZEROS_BYTES / 4;
+        // Pad a short batch with zeros, see `ZERO_FILL_BYTES`.
+        let reaches_new_blocks = self.next.offset > self.filled_bytes;
+        let is_short = bytes < ZERO_FILL_BYTES / 4;
         if reaches_new_blocks && self.durability == Durability::Always && is_short {
-            self.filled = self.next.offset.next_multiple_of(ZEROS_BYTES).min(self.active_bytes);
-            self.buffer.resize((self.filled - offset) as usize, 0);
+            self.filled_bytes =
+                self.next.offset.next_multiple_of(ZERO_FILL_BYTES).min(self.active_bytes);
+            self.buffer.resize((self.filled_bytes - offset) as usize, 0);
         }
         self.active.file.write_all_at(&self.buffer, offset)?;
 
@@ -331,9 +332,9 @@ impl Writer {
             match change {
                 IndexChange::Add(index, location) => shared.index.push(index, location),
                 IndexChange::Truncate(state) => {
-                    shared.index.truncate(state.next().unwrap_or_default());
+                    shared.index.truncate(state.next_index().unwrap_or_default());
                 }
-                IndexChange::Purge(state) if state.first().is_none() => shared.index.clear(),
+                IndexChange::Purge(state) if state.first_index().is_none() => shared.index.clear(),
                 IndexChange::Purge(state) => {
                     shared.index.purge(state.purged.map_or(0, |purged| purged.index));
                 }
@@ -353,13 +354,13 @@ impl Writer {
     }
 
     /// Syncs the active segment, and continues in a new one.
-    fn start_segment(&mut self) -> io::Result<()> {
+    fn roll_segment(&mut self) -> io::Result<()> {
         self.flush()?;
         self.sync_active()?;
         debug_assert!(!self.has_unsynced(), "a segment follows only synced records");
 
         let header = SegmentHeader {
-            id: self.mark.id,
+            id: self.manifest.id,
             number: self.next.segment + 1,
             first_record: self.next.record,
             bytes: self.segment_bytes,
@@ -377,18 +378,18 @@ impl Writer {
 
         self.active = active;
         self.active_bytes = header.bytes;
-        self.filled = 0;
+        self.filled_bytes = 0;
         self.next.segment = header.number;
         self.next.offset = SEGMENT_HEADER_BYTES as u64;
-        self.write_mark()
+        self.write_manifest()
     }
 
     /// Writes the file `mark`, with the active segment and the last synced record.
-    pub(super) fn write_mark(&mut self) -> io::Result<()> {
-        self.mark.segment = self.active.number;
-        self.mark.last_synced = self.last_synced;
-        let unfinished = format!("{MARK_NAME}{UNFINISHED}");
-        replace_file(&*self.storage, &unfinished, MARK_NAME, &self.mark.encode())
+    pub(super) fn write_manifest(&mut self) -> io::Result<()> {
+        self.manifest.segment = self.active.number;
+        self.manifest.last_synced = self.last_synced;
+        let unfinished = format!("{MANIFEST_NAME}{TEMP_SUFFIX}");
+        replace_file(&*self.storage, &unfinished, MANIFEST_NAME, &self.manifest.encode())
     }
 
     /// Removes the segments at the start of the log whose entries are all purged. The purge must be
@@ -419,11 +420,11 @@ impl Callbacks {
     /// Runs the last one first. So a caller that tracks how far the log is synced learns the newest
     /// position at once.
     pub(super) fn run(self) {
-        for QueueItem { refused, done, .. } in self.items.into_iter().rev() {
-            let Some(done) = done else { continue };
-            done(match (&self.outcome, refused) {
+        for QueueItem { rejection, callback, .. } in self.items.into_iter().rev() {
+            let Some(callback) = callback else { continue };
+            callback(match (&self.outcome, rejection) {
                 (Err(failure), _) => Err(failure.to_error()),
-                (Ok(()), Some(refused)) => Err(refused),
+                (Ok(()), Some(rejection)) => Err(rejection),
                 (Ok(()), None) => Ok(()),
             });
         }

@@ -10,10 +10,10 @@ use bytes::Bytes;
 use tollkeeper_engine::billing::credits::Balance;
 use tollkeeper_engine::billing::totals::{Customer, SavedTotals};
 use tollkeeper_engine::charge::LimitId;
-use tollkeeper_engine::memory::Registry;
 use tollkeeper_engine::reservation::{RECORDS_MAX, Reservation};
-use tollkeeper_engine::session::{GivenPermit, SavedSession, SavedTextIds};
-use tollkeeper_engine::state::{Contents, Saved, Skip, State};
+use tollkeeper_engine::session::{IssuedPermit, SavedIdempotencyKeys, SavedSession};
+use tollkeeper_engine::shares::ShareRegistry;
+use tollkeeper_engine::state::{SavedParts, State, StateContents, WallTimeStep};
 use tollkeeper_engine::store::effects::SERIAL_MAX;
 use tollkeeper_engine::store::{Store, StoreEntry};
 use tollkeeper_engine::table::{Loader, Table};
@@ -21,8 +21,8 @@ use tollkeeper_engine::time::{Nanos, Timestamp};
 
 use crate::encoding::ByteReader;
 use crate::layout::{
-    COUNTER_KINDS, Damage, Encoder, LimitName, Outline, Section, SectionKind, SnapshotHeader,
-    read_outline,
+    COUNTER_KINDS, Damage, LimitName, Section, SectionEncoder, SectionKind, SnapshotHeader,
+    SnapshotOutline, read_outline,
 };
 
 /// The most threads that verify or load a snapshot.
@@ -34,29 +34,29 @@ enum BadRecord {
     #[error("the names of a limit are malformed")]
     Limits,
     #[error("the holders are malformed")]
-    Shareholders,
+    ShareHolders,
     #[error("a customer's holds are malformed")]
     Holds,
     #[error("the debts of a session are malformed")]
-    SessionPastUses,
+    SessionRetroactive,
     #[error("a skip is malformed")]
-    Skips,
+    WallTimeSteps,
     #[error("a reservation is malformed, or one too many")]
     Reservations,
     #[error("a prepaid balance is malformed")]
     Balances,
     #[error("the kept limits are malformed")]
-    KeptLimits,
+    RetainedLimits,
     #[error("the totals of a key are malformed")]
     Customers,
     #[error("the gaps of limits are malformed")]
-    GapsOfLimits,
+    LimitGaps,
     #[error("the gaps of a key are malformed")]
-    GapsOfCustomers,
+    CustomerGaps,
     #[error("a request id is malformed")]
-    TextIds,
+    IdempotencyKeys,
     #[error("the owner of ids is malformed")]
-    ForgottenIds,
+    IdempotencyWatermarks,
     #[error("the link of effects is too high")]
     RedisSerial,
     #[error("the key is malformed")]
@@ -66,7 +66,7 @@ enum BadRecord {
 /// A snapshot of which every byte is verified.
 pub struct VerifiedSnapshot {
     bytes: Bytes,
-    outline: Outline,
+    outline: SnapshotOutline,
 }
 
 /// How many counters were loaded from a snapshot.
@@ -75,7 +75,7 @@ pub struct LoadCounts {
     /// Counters and stakes of permits.
     pub counters: u64,
     /// How many of them belong to a limit that is not in the policy any more.
-    pub of_unknown_limits: u64,
+    pub orphaned: u64,
 }
 
 impl VerifiedSnapshot {
@@ -85,12 +85,12 @@ impl VerifiedSnapshot {
     /// The snapshot is damaged. This is usually the first damage in the file.
     pub fn verify(bytes: Bytes) -> Result<Self, Damage> {
         let outline = read_outline(&bytes)?;
-        in_parallel(&outline.sections, |section| section.verify(&bytes))?;
+        for_each_parallel(&outline.sections, |section| section.verify(&bytes))?;
         Ok(Self { bytes, outline })
     }
 
     /// The header, the sections and the totals.
-    pub fn outline(&self) -> &Outline {
+    pub fn outline(&self) -> &SnapshotOutline {
         &self.outline
     }
 
@@ -109,31 +109,31 @@ impl VerifiedSnapshot {
 
     /// The sessions, with the permits that were given to their requests.
     fn sessions(&self) -> Result<Vec<SavedSession>, Damage> {
-        let mut permits: BTreeMap<u64, Vec<(u64, GivenPermit)>> = BTreeMap::new();
-        for section in self.sections_of(SectionKind::SessionPermits) {
+        let mut permits: BTreeMap<u64, Vec<(u64, IssuedPermit)>> = BTreeMap::new();
+        for section in self.sections_of_kind(SectionKind::SessionPermits) {
             for ([session, sequence], permit) in section.session_permits(&self.bytes) {
                 permits.entry(session).or_default().push((sequence, permit));
             }
         }
 
-        let sections = self.sections_of(SectionKind::SessionPayers);
+        let sections = self.sections_of_kind(SectionKind::SessionPayers);
         let mut payers: BTreeMap<_, _> =
             sections.flat_map(|section| section.session_payers(&self.bytes)).collect();
 
         let mut charged_past_uses = BTreeMap::new();
-        self.read_each(SectionKind::SessionPastUses, BadRecord::SessionPastUses, |reader| {
+        self.read_each(SectionKind::SessionRetroactive, BadRecord::SessionRetroactive, |reader| {
             charged_past_uses
                 .insert(reader.u64(), Box::new(core::array::from_fn(|_| reader.u64())));
             Some(())
         })?;
 
-        let sections = self.sections_of(SectionKind::Sessions);
+        let sections = self.sections_of_kind(SectionKind::Sessions);
         let mut sessions: Vec<SavedSession> =
             sections.flat_map(|section| section.sessions(&self.bytes)).collect();
         for session in &mut sessions {
-            session.permits = permits.remove(&session.name).unwrap_or_default();
-            session.payers = payers.remove(&session.name).unwrap_or_default();
-            session.charged_past_uses = charged_past_uses.remove(&session.name);
+            session.permits = permits.remove(&session.id).unwrap_or_default();
+            session.payers = payers.remove(&session.id).unwrap_or_default();
+            session.retroactive_charged = charged_past_uses.remove(&session.id);
         }
         Ok(sessions)
     }
@@ -151,25 +151,25 @@ impl VerifiedSnapshot {
         let header = header.encode();
         out.write_all(&header)?;
 
-        let mut encoder = Encoder::new(&header);
+        let mut encoder = SectionEncoder::new(&header);
         for section in &self.outline.sections {
             let kind = section.kind;
-            let payload = section.payload_of(&self.bytes);
+            let payload = section.read_payload(&self.bytes);
             let payload = if kind == SectionKind::Cluster { cluster } else { &payload };
             let section_header =
-                encoder.section(kind, section.is_before_image, section.records, payload);
+                encoder.encode_header(kind, section.is_pre_image, section.records, payload);
             out.write_all(&section_header)?;
             out.write_all(payload)?;
         }
 
-        let (_, end) = encoder.end();
+        let (_, end) = encoder.finish();
         out.write_all(&end)
     }
 
     /// The bytes that only `cluster` reads. Empty if a node that ran alone wrote the snapshot in
     /// data format 2.
-    pub fn cluster(&self) -> &[u8] {
-        let section = self.sections_of(SectionKind::Cluster).next();
+    pub fn cluster_section(&self) -> &[u8] {
+        let section = self.sections_of_kind(SectionKind::Cluster).next();
         section.map_or(&[], |section| &self.bytes[section.payload.clone()])
     }
 
@@ -186,7 +186,7 @@ impl VerifiedSnapshot {
         &self,
         state: &State,
         id_of: impl Fn(&LimitName) -> Option<LimitId>,
-    ) -> Result<(Contents, LoadCounts), Damage> {
+    ) -> Result<(StateContents, LoadCounts), Damage> {
         let names = self.limits()?;
         let length =
             names.iter().map(|limit| usize::from(limit.id.0) + 1).max().unwrap_or_default();
@@ -201,16 +201,16 @@ impl VerifiedSnapshot {
             is_known[index] = id.is_some();
         }
 
-        let Contents { mut table, mut saved } = state.empty();
-        self.load_saved(&mut saved, &limits)?;
+        let StateContents { mut table, mut saved } = state.empty_contents();
+        self.load_saved_parts(&mut saved, &limits)?;
         let counts = self.load_counters(&mut table, &limits, &is_known)?;
-        table.loaded_at(self.outline.header.time);
-        Ok((Contents { table, saved }, counts))
+        table.set_loaded_at(self.outline.header.time);
+        Ok((StateContents { table, saved }, counts))
     }
 
     /// Loads all but the counters. `limits` maps the numbers of limits in the snapshot to those in
     /// the policy in force.
-    fn load_saved(&self, saved: &mut Saved, limits: &[LimitId]) -> Result<(), Damage> {
+    fn load_saved_parts(&self, saved: &mut SavedParts, limits: &[LimitId]) -> Result<(), Damage> {
         let SnapshotHeader { next_permit, sessions_opened, .. } = self.outline.header;
         saved.next_permit = next_permit;
         saved.sessions_opened = sessions_opened;
@@ -218,15 +218,15 @@ impl VerifiedSnapshot {
 
         let number_of =
             |old: LimitId| limits.get(usize::from(old.0)).copied().unwrap_or(LimitId::INLINE);
-        self.read_each(SectionKind::Shareholders, BadRecord::Shareholders, |reader| {
-            saved.registry = Registry::read(&mut || reader.try_u64())?;
+        self.read_each(SectionKind::ShareHolders, BadRecord::ShareHolders, |reader| {
+            saved.registry = ShareRegistry::read(&mut || reader.try_u64())?;
             saved.registry.renumber(number_of);
             Some(())
         })?;
-        self.read_each(SectionKind::Skips, BadRecord::Skips, |reader| {
+        self.read_each(SectionKind::WallTimeSteps, BadRecord::WallTimeSteps, |reader| {
             let at = Timestamp::from_nanos(reader.u64());
-            let span = Nanos::new(reader.u64());
-            saved.skips.push(Skip { at, span });
+            let size = Nanos::new(reader.u64());
+            saved.wall_time_steps.push(WallTimeStep { at, size });
             Some(())
         })?;
 
@@ -240,20 +240,20 @@ impl VerifiedSnapshot {
         self.read_each(SectionKind::GrantAges, BadRecord::Balances, |reader| {
             saved.credits.decode_ages(&mut reader.0)
         })?;
-        self.read_each(SectionKind::RevokedParts, BadRecord::Balances, |reader| {
+        self.read_each(SectionKind::PartialRevocations, BadRecord::Balances, |reader| {
             saved.credits.decode_revoked_parts(&mut reader.0)
         })?;
-        self.load_text_ids(&mut saved.text_ids)?;
+        self.load_idempotency_keys(&mut saved.idempotency_keys)?;
         self.load_redis_keys(&mut saved.store)
     }
 
     fn load_reservations(
         &self,
-        saved: &mut Saved,
+        saved: &mut SavedParts,
         number_of: impl Fn(LimitId) -> LimitId,
     ) -> Result<(), Damage> {
         let mut records = 0;
-        for kind in [SectionKind::Reservations, SectionKind::HoldingReservations] {
+        for kind in [SectionKind::Reservations, SectionKind::HoldReservations] {
             self.read_each(kind, BadRecord::Reservations, |reader| {
                 let mut reservation = match kind {
                     SectionKind::Reservations => Reservation::read(&mut || reader.try_u64())?,
@@ -275,7 +275,7 @@ impl VerifiedSnapshot {
 
     /// The order matters: the head replaces all totals, and gaps are added to what is loaded.
     fn load_totals(&self, totals: &mut SavedTotals) -> Result<(), Damage> {
-        self.read_each(SectionKind::KeptLimits, BadRecord::KeptLimits, |reader| {
+        self.read_each(SectionKind::RetainedLimits, BadRecord::RetainedLimits, |reader| {
             *totals = SavedTotals::decode_head(&mut reader.0)?;
             Some(())
         })?;
@@ -285,29 +285,33 @@ impl VerifiedSnapshot {
             Some(())
         })?;
 
-        self.read_each(SectionKind::GapsOfLimits, BadRecord::GapsOfLimits, |reader| {
-            totals.decode_additions(&mut reader.0)
+        self.read_each(SectionKind::LimitGaps, BadRecord::LimitGaps, |reader| {
+            totals.decode_extensions(&mut reader.0)
         })?;
-        self.read_each(SectionKind::GapsOfCustomers, BadRecord::GapsOfCustomers, |reader| {
-            totals.decode_additions_of_customer(&mut reader.0)
+        self.read_each(SectionKind::CustomerGaps, BadRecord::CustomerGaps, |reader| {
+            totals.decode_customer_extensions(&mut reader.0)
         })?;
-        self.read_each(SectionKind::Standings, BadRecord::GapsOfLimits, |reader| {
-            totals.decode_standing(&mut reader.0)
+        self.read_each(SectionKind::MemberSyncStates, BadRecord::LimitGaps, |reader| {
+            totals.decode_sync_state(&mut reader.0)
         })?;
-        self.read_each(SectionKind::Origins, BadRecord::Customers, |reader| {
-            totals.decode_origins_of_customer(&mut reader.0)
+        self.read_each(SectionKind::UnitOrigins, BadRecord::Customers, |reader| {
+            totals.decode_customer_origins(&mut reader.0)
         })
     }
 
-    fn load_text_ids(&self, ids: &mut SavedTextIds) -> Result<(), Damage> {
-        self.read_each(SectionKind::TextIds, BadRecord::TextIds, |reader| {
+    fn load_idempotency_keys(&self, ids: &mut SavedIdempotencyKeys) -> Result<(), Damage> {
+        self.read_each(SectionKind::IdempotencyKeys, BadRecord::IdempotencyKeys, |reader| {
             ids.decode(&mut reader.0)
         })?;
-        self.read_each(SectionKind::ForgottenIds, BadRecord::ForgottenIds, |reader| {
-            let owner = reader.u64().try_into().ok()?;
-            ids.forgotten_through.insert(owner, Timestamp::from_nanos(reader.u64()));
-            Some(())
-        })
+        self.read_each(
+            SectionKind::IdempotencyWatermarks,
+            BadRecord::IdempotencyWatermarks,
+            |reader| {
+                let owner = reader.u64().try_into().ok()?;
+                ids.forgotten_through.insert(owner, Timestamp::from_nanos(reader.u64()));
+                Some(())
+            },
+        )
     }
 
     fn load_redis_keys(&self, store: &mut Store) -> Result<(), Damage> {
@@ -332,11 +336,11 @@ impl VerifiedSnapshot {
         is_known: &[bool],
     ) -> Result<LoadCounts, Damage> {
         let windows: Vec<Nanos> = self
-            .sections_of(SectionKind::Windows)
+            .sections_of_kind(SectionKind::Windows)
             .flat_map(|section| section.windows(&self.bytes))
             .collect();
-        let totals = self.outline.totals;
-        table.reserve(totals.counters() - totals.stored);
+        let snapshot_counts = self.outline.counts;
+        table.reserve(snapshot_counts.counters() - snapshot_counts.stored);
         let table = &*table;
 
         let sections: Vec<Section> = self
@@ -347,8 +351,8 @@ impl VerifiedSnapshot {
             .cloned()
             .collect();
 
-        let sums = Mutex::new(LoadCounts { counters: totals.stored, of_unknown_limits: 0 });
-        in_parallel(&sections, |section| {
+        let sums = Mutex::new(LoadCounts { counters: snapshot_counts.stored, orphaned: 0 });
+        for_each_parallel(&sections, |section| {
             let loader = Loader::new(table, limits, &windows);
             let mut loader = loader.map_err(|invalid| section.damage(0, invalid.to_string()))?;
             let mut counts = LoadCounts::default();
@@ -361,14 +365,14 @@ impl VerifiedSnapshot {
                 counts.counters += 1;
                 let known = is_known.get(usize::from(counter.limit.0)).copied();
                 if !known.unwrap_or(counter.limit == LimitId::INLINE) {
-                    counts.of_unknown_limits += 1;
+                    counts.orphaned += 1;
                 }
                 Ok(())
             })?;
 
             let mut sums = sums.lock().unwrap_or_else(PoisonError::into_inner);
             sums.counters += counts.counters;
-            sums.of_unknown_limits += counts.of_unknown_limits;
+            sums.orphaned += counts.orphaned;
             Ok(())
         })?;
         Ok(sums.into_inner().unwrap_or_else(PoisonError::into_inner))
@@ -379,28 +383,28 @@ impl VerifiedSnapshot {
     fn read_each(
         &self,
         kind: SectionKind,
-        what: BadRecord,
+        bad_record: BadRecord,
         mut read: impl FnMut(&mut ByteReader<'_>) -> Option<()>,
     ) -> Result<(), Damage> {
-        for section in self.sections_of(kind) {
-            section.for_each_record(&self.bytes, |reader| read(reader).ok_or(what))?;
+        for section in self.sections_of_kind(kind) {
+            section.for_each_record(&self.bytes, |reader| read(reader).ok_or(bad_record))?;
         }
         Ok(())
     }
 
-    fn sections_of(&self, kind: SectionKind) -> impl Iterator<Item = &Section> {
+    fn sections_of_kind(&self, kind: SectionKind) -> impl Iterator<Item = &Section> {
         self.outline.sections.iter().filter(move |section| section.kind == kind)
     }
 }
 
 /// Calls `work` with every section, on one thread for each processor, up to [`THREADS_MAX`]. Stops
 /// after the first damage. If several threads find damage, returns the one with the lowest offset.
-fn in_parallel(
+fn for_each_parallel(
     sections: &[Section],
     work: impl Fn(&Section) -> Result<(), Damage> + Sync,
 ) -> Result<(), Damage> {
-    let processors = std::thread::available_parallelism().map_or(1, usize::from);
-    let threads = processors.min(THREADS_MAX).min(sections.len());
+    let cpus = std::thread::available_parallelism().map_or(1, usize::from);
+    let threads = cpus.min(THREADS_MAX).min(sections.len());
     if threads <= 1 {
         return sections.iter().try_for_each(work);
     }

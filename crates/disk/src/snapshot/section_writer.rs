@@ -8,11 +8,11 @@ use std::io::{self, Write};
 
 use tollkeeper_engine::table::{Counter, FoundIn};
 
+use crate::chunks::{CHUNK_BYTES, LazyChunks};
 use crate::layout::{
-    COUNTER_KINDS, Encoder, SECTION_BYTES, SectionKind, SnapshotHeader, Totals, put_counter,
-    section_of,
+    COUNTER_KINDS, SECTION_BYTES, SectionEncoder, SectionKind, SnapshotCounts, SnapshotHeader,
+    put_counter, section_kind_for,
 };
-use crate::pieces::{PIECE_BYTES, Pieces};
 use crate::storage::File;
 
 /// The writer syncs the file after this many bytes, so that no sync takes long.
@@ -21,7 +21,7 @@ const SYNC_BYTES: u64 = 16 << 20;
 /// Writes sections to a file.
 pub(super) struct SectionWriter {
     file: Box<dyn File>,
-    encoder: Encoder,
+    encoder: SectionEncoder,
     /// Bytes written since the last sync.
     unsynced: u64,
 }
@@ -31,15 +31,15 @@ impl SectionWriter {
     pub(super) fn begin(mut file: Box<dyn File>, header: &SnapshotHeader) -> io::Result<Self> {
         let header = header.encode();
         file.write_all(&header)?;
-        Ok(Self { file, encoder: Encoder::new(&header), unsynced: 0 })
+        Ok(Self { file, encoder: SectionEncoder::new(&header), unsynced: 0 })
     }
 
     /// Writes the last section, and syncs the file.
-    pub(super) fn finish(mut self) -> io::Result<Totals> {
-        let (totals, end) = self.encoder.end();
+    pub(super) fn finish(mut self) -> io::Result<SnapshotCounts> {
+        let (snapshot_counts, end) = self.encoder.finish();
         self.file.write_all(&end)?;
-        self.file.sync_whole()?;
-        Ok(totals)
+        self.file.sync_all()?;
+        Ok(snapshot_counts)
     }
 
     /// Writes the sections of one kind. `encode` returns how many records an item has.
@@ -52,15 +52,15 @@ impl SectionWriter {
     ) -> io::Result<()> {
         let has_one_section =
             matches!(kind, SectionKind::Limits | SectionKind::Windows | SectionKind::Sessions);
-        let mut records = Records::default();
+        let mut record_buffer = RecordBuffer::default();
         for item in items {
-            records.count += encode(&mut records.payload, item);
-            if records.payload.len() >= SECTION_BYTES && !has_one_section {
-                self.put(kind, false, &mut records)?;
+            record_buffer.count += encode(&mut record_buffer.payload, item);
+            if record_buffer.payload.len() >= SECTION_BYTES && !has_one_section {
+                self.put(kind, false, &mut record_buffer)?;
                 pace();
             }
         }
-        self.put(kind, false, &mut records)
+        self.put(kind, false, &mut record_buffer)
     }
 
     /// As [`SectionWriter::put_all`], with one record for each item.
@@ -82,14 +82,14 @@ impl SectionWriter {
         &mut self,
         kind: SectionKind,
         is_before_image: bool,
-        records: &mut Records,
+        record_buffer: &mut RecordBuffer,
     ) -> io::Result<()> {
-        if records.count == 0 {
+        if record_buffer.count == 0 {
             return Ok(());
         }
 
-        let Records { payload, count } = records;
-        self.file.write_all(&self.encoder.section(kind, is_before_image, *count, payload))?;
+        let RecordBuffer { payload, count } = record_buffer;
+        self.file.write_all(&self.encoder.encode_header(kind, is_before_image, *count, payload))?;
         self.write(payload)?;
         payload.clear();
         *count = 0;
@@ -98,28 +98,30 @@ impl SectionWriter {
 
     /// Writes a section of one record, unless that is empty. It reads the pieces twice, because the
     /// section's header has their length and checksum.
-    pub(super) fn put_pieces(
+    pub(super) fn put_chunks(
         &mut self,
         kind: SectionKind,
-        pieces: &Pieces,
+        lazy_chunks: &LazyChunks,
         pace: &mut dyn FnMut(),
     ) -> io::Result<()> {
         let mut length = 0;
         let mut checksum = 0;
-        pieces.each(&mut |piece| {
+        lazy_chunks.write_to(&mut |piece| {
             length += piece.len();
             checksum = crc32c::crc32c_append(checksum, piece);
-            if piece.len() >= PIECE_BYTES {
+            if piece.len() >= CHUNK_BYTES {
                 pace();
             }
             Ok(())
         })?;
         if length > 0 {
-            self.file.write_all(&self.encoder.section_of(kind, false, 1, length, checksum))?;
+            self.file.write_all(
+                &self.encoder.encode_header_with_checksum(kind, false, 1, length, checksum),
+            )?;
         }
 
-        pieces.each(&mut |piece| {
-            if piece.len() >= PIECE_BYTES {
+        lazy_chunks.write_to(&mut |piece| {
+            if piece.len() >= CHUNK_BYTES {
                 pace();
             }
             self.write(piece)
@@ -139,7 +141,7 @@ impl SectionWriter {
 
 /// Records that will become one section.
 #[derive(Default)]
-struct Records {
+struct RecordBuffer {
     payload: Vec<u8>,
     count: u32,
 }
@@ -147,31 +149,30 @@ struct Records {
 /// Records of counters that are not written yet, for each of [`COUNTER_KINDS`].
 #[derive(Default)]
 pub(super) struct CounterRecords {
-    ordinary: [Records; COUNTER_KINDS.len()],
-    before_images: [Records; COUNTER_KINDS.len()],
+    ordinary: [RecordBuffer; COUNTER_KINDS.len()],
+    pre_images: [RecordBuffer; COUNTER_KINDS.len()],
 }
 
 impl CounterRecords {
     pub(super) fn add(&mut self, found_in: FoundIn, counter: &Counter<'_>) {
-        let kind = section_of(counter);
+        let kind = section_kind_for(counter);
         let index = COUNTER_KINDS.iter().position(|known| *known == kind).unwrap_or_default();
-        let records = if found_in == FoundIn::BeforeImage {
-            &mut self.before_images[index]
+        let record_buffer = if found_in == FoundIn::BeforeImage {
+            &mut self.pre_images[index]
         } else {
             &mut self.ordinary[index]
         };
-        put_counter(&mut records.payload, counter);
-        records.count += 1;
+        put_counter(&mut record_buffer.payload, counter);
+        record_buffer.count += 1;
     }
 
     /// Writes a section for each kind that has at least this many bytes.
     pub(super) fn flush(&mut self, bytes_min: usize, out: &mut SectionWriter) -> io::Result<()> {
-        for (is_before_image, kinds) in
-            [(false, &mut self.ordinary), (true, &mut self.before_images)]
+        for (is_before_image, kinds) in [(false, &mut self.ordinary), (true, &mut self.pre_images)]
         {
-            for (kind, records) in COUNTER_KINDS.into_iter().zip(kinds) {
-                if records.payload.len() >= bytes_min {
-                    out.put(kind, is_before_image, records)?;
+            for (kind, record_buffer) in COUNTER_KINDS.into_iter().zip(kinds) {
+                if record_buffer.payload.len() >= bytes_min {
+                    out.put(kind, is_before_image, record_buffer)?;
                 }
             }
         }

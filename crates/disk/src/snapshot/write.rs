@@ -12,21 +12,21 @@ use tollkeeper_engine::billing::holds::SavedHolds;
 use tollkeeper_engine::billing::totals::{SavedTotals, sorted};
 use tollkeeper_engine::quota::Kind;
 use tollkeeper_engine::reservation::SavedReservations;
-use tollkeeper_engine::session::{SavedSession, SavedTextIds};
-use tollkeeper_engine::state::{Capture, Saved};
+use tollkeeper_engine::session::{SavedIdempotencyKeys, SavedSession};
+use tollkeeper_engine::state::{Capture, SavedParts};
 use tollkeeper_engine::store::Store;
 use tollkeeper_engine::table::{Snapshot, Table, TooManyChanges, WalkProgress};
 use tollkeeper_engine::time::{Now, Timestamp, UtcTime};
 use tollkeeper_platform::clock::SystemClock;
 
+use crate::chunks::LazyChunks;
 use crate::encoding::put_u64s;
 use crate::format::Format;
 use crate::instance::InstanceIdentity;
 use crate::layout::{
-    Damage, LastApplied, LimitName, SECTION_BYTES, SectionKind, SnapshotHeader, Totals, put_limit,
-    put_session, put_session_permits, put_window,
+    Damage, LastApplied, LimitName, SECTION_BYTES, SectionKind, SnapshotCounts, SnapshotHeader,
+    put_limit, put_session, put_session_permits, put_window,
 };
-use crate::pieces::Pieces;
 use crate::storage::Storage;
 
 use super::section_writer::{CounterRecords, SectionWriter};
@@ -55,7 +55,7 @@ pub enum WriteError {
     },
     /// Us: the file does not verify after it was written.
     #[error("the snapshot is damaged right after it was written: {0}")]
-    Unreadable(Damage),
+    VerificationFailed(Damage),
 }
 
 impl From<TooManyChanges> for WriteError {
@@ -75,11 +75,11 @@ pub struct PendingSnapshot {
     /// The last log entry or operator change in `state`, see [`SnapshotHeader::applied`].
     pub applied: LastApplied,
     /// Version of the policy in force.
-    pub policy: u64,
+    pub policy_version: u64,
     /// Names of the limits to which counters refer by number.
     pub limits: Vec<LimitName>,
     /// Bytes that only `cluster` reads.
-    pub cluster: Pieces,
+    pub cluster: LazyChunks,
 }
 
 /// Writes a snapshot to a new file and syncs it. Calls `pace` between steps of work, and while it
@@ -95,7 +95,7 @@ pub(crate) fn write(
     pending: PendingSnapshot,
     pace: &mut dyn FnMut(),
 ) -> Result<WrittenSnapshot, WriteError> {
-    let PendingSnapshot { state, now, wall, applied, policy, limits, cluster } = pending;
+    let PendingSnapshot { state, now, wall, applied, policy_version, limits, cluster } = pending;
     let Capture { counters: mut snapshot, saved } = state;
     while !snapshot.can_walk() {
         pace();
@@ -108,7 +108,7 @@ pub(crate) fn write(
         time: now.time,
         utc: now.utc,
         wall,
-        policy,
+        policy_version,
         next_permit: saved.next_permit,
         applied,
         sessions_opened: saved.sessions_opened,
@@ -121,27 +121,27 @@ pub(crate) fn write(
     // a step that returns it needs nothing newer. `Format` says what the later ones add.
     let mut format = Format::Three;
     out.put_each(SectionKind::Windows, snapshot.windows(), pace, |out, window| {
-        format = format.max(Format::of_window(window.get()));
+        format = format.max(Format::for_window(window.get()));
         put_window(out, window);
     })?;
     format = format.max(out.put_sessions(&saved.sessions, pace)?);
     format = format.max(out.put_reservations(&saved.reservations, pace)?);
     format = format.max(out.put_holds(&saved, pace)?);
-    format = format.max(out.put_shareholders_and_skips(&saved, pace)?);
+    format = format.max(out.put_share_holders_and_wall_time_steps(&saved, pace)?);
 
     format = format.max(out.put_counters(&mut snapshot, pace)?);
-    let before_images = snapshot.changes();
+    let pre_images = snapshot.changes();
     drop(snapshot);
 
     format = format.max(out.put_totals(saved.totals, pace)?);
     format = format.max(out.put_credits(saved.credits, &limits, pace)?);
-    format = format.max(out.put_text_ids(saved.text_ids, pace)?);
+    format = format.max(out.put_idempotency_keys(saved.idempotency_keys, pace)?);
     format = format.max(out.put_redis_keys(&saved.store, now.time, pace)?);
 
-    let (cluster, format) = cluster.marked(format);
-    out.put_pieces(SectionKind::Cluster, &cluster, pace)?;
-    let totals = out.finish()?;
-    Ok(WrittenSnapshot { format, totals, before_images })
+    let (cluster, format) = cluster.with_format_trailer(format);
+    out.put_chunks(SectionKind::Cluster, &cluster, pace)?;
+    let counts = out.finish()?;
+    Ok(WrittenSnapshot { format, counts, pre_images })
 }
 
 /// Returns a function to call between steps of work. It pauses as long as the step took, so that
@@ -161,10 +161,10 @@ pub struct WrittenSnapshot {
     /// The format that its contents need.
     pub format: Format,
     /// The totals in its last section.
-    pub totals: Totals,
+    pub counts: SnapshotCounts,
     /// Counters whose old state the table saved, because they changed while the snapshot was
     /// written.
-    pub before_images: u64,
+    pub pre_images: u64,
 }
 
 impl SectionWriter {
@@ -181,15 +181,15 @@ impl SectionWriter {
         let with_payers = sessions.iter().filter(|session| !session.payers.is_empty());
         self.put_each(SectionKind::SessionPayers, with_payers, pace, |out, session| {
             format = Format::Five;
-            put_u64s(out, &[session.name]);
+            put_u64s(out, &[session.id]);
             out.extend(session.payers.iter().flat_map(|payers| payers.0.to_le_bytes()));
         })?;
 
         let past_uses = sessions
             .iter()
-            .filter_map(|session| Some((session.name, session.charged_past_uses.as_deref()?)));
+            .filter_map(|session| Some((session.id, session.retroactive_charged.as_deref()?)));
         self.put_each(
-            SectionKind::SessionPastUses,
+            SectionKind::SessionRetroactive,
             past_uses,
             pace,
             |out, (name, charged_past_uses)| {
@@ -220,10 +220,10 @@ impl SectionWriter {
     }
 
     /// Writes the holds with their reservations, and returns the format that they need.
-    fn put_holds(&mut self, saved: &Saved, pace: &mut dyn FnMut()) -> io::Result<Format> {
+    fn put_holds(&mut self, saved: &SavedParts, pace: &mut dyn FnMut()) -> io::Result<Format> {
         let mut format = Format::Three;
         let holding = saved.reservations.iter().filter(|reservation| reservation.has_holds());
-        self.put_each(SectionKind::HoldingReservations, holding, pace, |out, reservation| {
+        self.put_each(SectionKind::HoldReservations, holding, pace, |out, reservation| {
             format = Format::Seven;
             reservation.write(&mut |words| put_u64s(out, words));
         })?;
@@ -234,20 +234,25 @@ impl SectionWriter {
     }
 
     /// Writes the shareholders and the skips of wall time, and returns the format that they need.
-    fn put_shareholders_and_skips(
+    fn put_share_holders_and_wall_time_steps(
         &mut self,
-        saved: &Saved,
+        saved: &SavedParts,
         pace: &mut dyn FnMut(),
     ) -> io::Result<Format> {
         let mut format = Format::Three;
-        self.put_each(SectionKind::Shareholders, saved.registry.words(), pace, |out, words| {
+        self.put_each(SectionKind::ShareHolders, saved.registry.to_words(), pace, |out, words| {
             format = format.max(Format::Four);
             put_u64s(out, &words);
         })?;
-        self.put_each(SectionKind::Skips, saved.skips.all(), pace, |out, skip| {
-            format = format.max(Format::Five);
-            put_u64s(out, &[skip.at.as_nanos(), skip.span.get()]);
-        })?;
+        self.put_each(
+            SectionKind::WallTimeSteps,
+            saved.wall_time_steps.all(),
+            pace,
+            |out, step| {
+                format = format.max(Format::Five);
+                put_u64s(out, &[step.at.as_nanos(), step.size.get()]);
+            },
+        )?;
         Ok(format)
     }
 
@@ -261,7 +266,7 @@ impl SectionWriter {
         let mut counters = CounterRecords::default();
         loop {
             let progress = snapshot.walk(SLOTS_PER_STEP, |found_in, counter| {
-                format = format.max(Format::of_counter(counter));
+                format = format.max(Format::for_counter(counter));
                 counters.add(found_in, counter);
             })?;
             if progress == WalkProgress::Complete {
@@ -284,7 +289,7 @@ impl SectionWriter {
     ) -> io::Result<Format> {
         let mut format = Format::Three;
         self.put_each(SectionKind::RedisKeys, store.live(now), pace, |out, entry| {
-            format = format.max(Format::four_if(!entry.is_old()));
+            format = format.max(Format::four_if(!entry.is_legacy()));
             entry.encode(out);
         })?;
 
@@ -304,17 +309,17 @@ impl SectionWriter {
             return Ok(Format::Three);
         }
 
-        self.put_each(SectionKind::KeptLimits, [&totals], pace, |out, totals| {
+        self.put_each(SectionKind::RetainedLimits, [&totals], pace, |out, totals| {
             totals.encode_head(out)
         })?;
         self.put_each(SectionKind::Customers, totals.customers(), pace, |out, (key, customer)| {
             customer.encode(key, out);
         })?;
 
-        let head = Some(&totals).filter(|totals| totals.has_additions());
+        let head = Some(&totals).filter(|totals| totals.has_extensions());
         let pages = totals.pages.values();
         let mut customers =
-            pages.flat_map(|page| sorted(page, |_, customer| customer.has_additions())).peekable();
+            pages.flat_map(|page| sorted(page, |_, customer| customer.has_extensions())).peekable();
         let has_unlisted = totals.series.values().any(|series| !series.is_listed());
         let mut format = if totals.has_gap_of_format_7() {
             Format::Seven
@@ -324,29 +329,27 @@ impl SectionWriter {
             Format::Five
         };
 
-        self.put_each(SectionKind::GapsOfLimits, head, pace, |out, head| {
-            head.encode_additions(out)
-        })?;
-        self.put_each(SectionKind::GapsOfCustomers, customers, pace, |out, (key, customer)| {
+        self.put_each(SectionKind::LimitGaps, head, pace, |out, head| head.encode_extensions(out))?;
+        self.put_each(SectionKind::CustomerGaps, customers, pace, |out, (key, customer)| {
             if customer.has_gap_of_format_7() {
                 format = Format::Seven;
             }
-            customer.encode_additions(key, out);
+            customer.encode_extensions(key, out);
         })?;
 
         let pages = totals.pages.values();
         let customers = pages.flat_map(|page| sorted(page, |_, customer| customer.has_origins()));
-        self.put_each(SectionKind::Origins, customers, pace, |out, (key, customer)| {
+        self.put_each(SectionKind::UnitOrigins, customers, pace, |out, (key, customer)| {
             format = Format::Seven;
             customer.encode_origins(key, out);
         })?;
         self.put_each(
-            SectionKind::Standings,
-            totals.standings.iter(),
+            SectionKind::MemberSyncStates,
+            totals.sync_states.iter(),
             pace,
-            |out, (node, standing)| {
+            |out, (node, sync_state)| {
                 format = Format::Seven;
-                standing.encode(*node, out);
+                sync_state.encode(*node, out);
             },
         )?;
         Ok(format)
@@ -373,7 +376,7 @@ impl SectionWriter {
         })?;
 
         let with_parts = credits.iter().filter(|(_, balance)| balance.has_revoked_parts());
-        self.put_each(SectionKind::RevokedParts, with_parts, pace, |out, (key, balance)| {
+        self.put_each(SectionKind::PartialRevocations, with_parts, pace, |out, (key, balance)| {
             format = Format::Seven;
             balance.encode_revoked_parts(key, out);
         })?;
@@ -381,16 +384,22 @@ impl SectionWriter {
     }
 
     /// Writes the request ids of callers, and returns the format that they need.
-    fn put_text_ids(&mut self, ids: SavedTextIds, pace: &mut dyn FnMut()) -> io::Result<Format> {
-        self.put_each(SectionKind::TextIds, ids.encoders(), pace, |out, encode| encode(out))?;
+    fn put_idempotency_keys(
+        &mut self,
+        ids: SavedIdempotencyKeys,
+        pace: &mut dyn FnMut(),
+    ) -> io::Result<Format> {
+        self.put_each(SectionKind::IdempotencyKeys, ids.encoders(), pace, |out, encode| {
+            encode(out)
+        })?;
         self.put_each(
-            SectionKind::ForgottenIds,
+            SectionKind::IdempotencyWatermarks,
             &ids.forgotten_through,
             pace,
             |out, (owner, at)| {
                 put_u64s(out, &[(*owner).into(), at.as_nanos()]);
             },
         )?;
-        Ok(if ids == SavedTextIds::default() { Format::Three } else { Format::Six })
+        Ok(if ids == SavedIdempotencyKeys::default() { Format::Three } else { Format::Six })
     }
 }

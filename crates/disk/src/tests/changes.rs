@@ -11,12 +11,12 @@ use tollkeeper_engine::session::RequestId;
 use tollkeeper_engine::time::{Nanos, Timestamp, UtcTime};
 use tollkeeper_policy::maxima::LAYERS_MAX;
 use tollkeeper_policy::{
-    Account, Identity, Mode, OperatorChange, OverrideRecord, Principal, Rights, SetCounter,
+    Account, Identity, Mode, OperatorChange, OverrideRecord, Permissions, Principal, SetCounter,
     SetCounters,
 };
 
 use crate::change_codec::{put_change, read_change};
-use crate::change_file::{ChangeFile, ChangeRecord, ChangeStamp, VerifiedChanges};
+use crate::change_file::{ChangeFile, ChangeMeta, ChangeRecord, VerifiedChanges};
 use crate::error::DiskError;
 use crate::faulty::{Fault, FaultyDisk};
 use crate::instance::InstanceFile;
@@ -51,7 +51,7 @@ fn quota() -> impl Strategy<Value = Quota> {
             let align = if flag { Align::Clock } else { Align::First };
             let (opens_at, ends_at, next_ends_at) = (1_000, 2_000, 3_000 + (units % 1000) as u32);
             let at = Boundaries { opens_at, ends_at, next_ends_at };
-            let made = match kind {
+            let result = match kind {
                 0 => Quota::bucket(units, window, burst),
                 1 => Quota::lockout(units, window, if flag { window } else { Nanos::ZERO }),
                 2 => Quota::fixed(units_or_none, window, align),
@@ -59,7 +59,7 @@ fn quota() -> impl Strategy<Value = Quota> {
                 4 => Quota::concurrent(units, window),
                 _ => Quota::level(units_or_none),
             };
-            made.unwrap()
+            result.unwrap()
         },
     )
 }
@@ -86,9 +86,9 @@ fn set_counters() -> impl Strategy<Value = SetCounters> {
 fn principal() -> impl Strategy<Value = Principal> {
     let apis = proptest::collection::vec(text().prop_map(String::into_boxed_str), 0..4);
     (text(), proptest::option::of(any::<[u8; 32]>()), 0..0x80_u8, apis).prop_map(
-        |(name, token, rights, apis)| {
-            let (name, rights) = (name.into(), Rights::from_bits(rights).unwrap());
-            Principal { name, token, rights, apis: apis.into() }
+        |(name, token, permissions, apis)| {
+            let (name, permissions) = (name.into(), Permissions::from_bits(permissions).unwrap());
+            Principal { name, token, permissions, apis: apis.into() }
         },
     )
 }
@@ -104,16 +104,29 @@ fn change() -> impl Strategy<Value = OperatorChange> {
         ),
         (text(), text(), 0..=LAYERS_MAX),
     )
-        .prop_map(|((api, limit, key, quota), (mode, until, set_at), (who, reason, layer))| {
-            let (until, set_at) = (until.map(UtcTime::from_nanos), UtcTime::from_nanos(set_at));
-            OverrideRecord { api, limit, key, quota, mode, until, set_at, who, reason, layer }
-        });
+        .prop_map(
+            |((api, limit, key, quota), (mode, until, set_at), (author, reason, layer))| {
+                let (until, set_at) = (until.map(UtcTime::from_nanos), UtcTime::from_nanos(set_at));
+                OverrideRecord {
+                    api,
+                    limit,
+                    key,
+                    quota,
+                    mode,
+                    until,
+                    set_at,
+                    author,
+                    reason,
+                    layer,
+                }
+            },
+        );
     let named = || (text(), text(), proptest::collection::vec(any::<u8>(), 0..9));
     prop_oneof![
         record.prop_map(OperatorChange::SetOverride),
         (text(), text(), key(), text(), 0..=LAYERS_MAX).prop_map(
-            |(api, limit, key, who, layer)| {
-                OperatorChange::RemoveOverride { api, limit, key, who, layer }
+            |(api, limit, key, author, layer)| {
+                OperatorChange::RemoveOverride { api, limit, key, author, layer }
             }
         ),
         (named(), text(), proptest::option::of(text())).prop_map(
@@ -152,9 +165,9 @@ fn numbered(number: u64) -> ChangeRecord {
     }
 }
 
-fn stamp(number: u64) -> ChangeStamp {
+fn stamp(number: u64) -> ChangeMeta {
     let ChangeRecord { number, time, wall, .. } = numbered(number);
-    ChangeStamp { number, time, wall }
+    ChangeMeta { number, time, wall }
 }
 
 fn file(disk: &FaultyDisk) -> ChangeFile {
@@ -176,7 +189,7 @@ proptest! {
         let mut bytes = Vec::new();
         let kind = put_change(&mut bytes, &change);
         // Without its last byte, an override on top is one of layer 0.
-        let needed = bytes.len() - usize::from(change.has_layer() && change.parts().len() == 1);
+        let needed = bytes.len() - usize::from(change.is_stacked_override() && change.parts().len() == 1);
         prop_assert_eq!(read_change(kind, &bytes), Ok(change));
         for length in 0..needed {
             prop_assert!(read_change(kind, &bytes[..length]).is_err(), "{} bytes", length);
@@ -235,9 +248,9 @@ fn sample() -> Vec<u8> {
     let disk = FaultyDisk::default();
     let mut file = file(&disk);
     file.rewrite(stamp(1), [numbered(1)].into_iter()).unwrap();
-    file.add(&[numbered(2), numbered(3)]).unwrap();
-    file.add(&[numbered(4)]).unwrap();
-    file.add(&[numbered(5)]).unwrap();
+    file.append(&[numbered(2), numbered(3)]).unwrap();
+    file.append(&[numbered(4)]).unwrap();
+    file.append(&[numbered(5)]).unwrap();
     disk.read(NAME).unwrap().to_vec()
 }
 
@@ -286,14 +299,14 @@ fn an_error_about_damage_says_where_it_is_and_what_to_do() {
     let directory = open(&disk).unwrap();
     assert!(directory.read_changes().unwrap().is_none());
     let mut file = directory.change_file();
-    assert!(file.add(&[numbered(1)]).is_err(), "the file was not rewritten yet");
+    assert!(file.append(&[numbered(1)]).is_err(), "the file was not rewritten yet");
     file.rewrite(stamp(1), [numbered(1)].into_iter()).unwrap();
-    file.add(&[numbered(2)]).unwrap();
+    file.append(&[numbered(2)]).unwrap();
     let read = directory.read_changes().unwrap().unwrap();
-    assert_eq!((read.records().count(), read.last(), read.torn()), (2, stamp(2), 0));
-    disk.flip(NAME, 8 * 50);
+    assert_eq!((read.records().count(), read.last(), read.torn_bytes()), (2, stamp(2), 0));
+    disk.flip_bit(NAME, 8 * 50);
     let error = directory.read_changes().err().unwrap();
-    assert!(matches!(error, DiskError::Changes { .. }));
+    assert!(matches!(error, DiskError::ChangeFileDamaged { .. }));
     let error = error.to_string();
     for part in ["data/changes", "offset 40", "without overrides", "from a copy"] {
         assert!(error.contains(part), "{error}");
@@ -309,7 +322,7 @@ fn add_batches(disk: &FaultyDisk) -> (u64, u64) {
         let batch: Vec<ChangeRecord> =
             (0..1 + round % 3).map(|more| numbered(number + 1 + more)).collect();
         number += batch.len() as u64;
-        let added = file.is_open() && round % 4 != 3 && file.add(&batch).is_ok();
+        let added = file.is_open() && round % 4 != 3 && file.append(&batch).is_ok();
         let rewritten =
             |file: &mut ChangeFile| file.rewrite(stamp(number), (1..=number).map(numbered)).is_ok();
         // The thread that writes changes also tries again, a second later.
@@ -347,7 +360,7 @@ fn a_crash_at_any_operation_loses_no_acknowledged_change() {
                         let read = VerifiedChanges::verify(bytes, identity().id);
                         let read =
                             read.unwrap_or_else(|damage| panic!("{fault:?} {seed}: {damage}"));
-                        torn += u64::from(read.torn() > 0);
+                        torn += u64::from(read.torn_bytes() > 0);
                         read.records().collect()
                     }
                     Err(_) => Vec::new(),
@@ -367,7 +380,7 @@ fn a_crash_at_any_operation_loses_no_acknowledged_change() {
 #[test]
 fn a_full_disk_loses_no_acknowledged_change_and_short_writes_are_completed() {
     let whole = FaultyDisk::default();
-    whole.write_short();
+    whole.enable_short_writes();
     let (kept, all) = add_batches(&whole);
     assert_eq!(kept, all);
     assert_eq!(
@@ -391,15 +404,15 @@ fn the_file_is_long_once_more_was_added_than_it_had_before() {
     let mut file = file(&disk);
     file.rewrite(stamp(0), std::iter::empty()).unwrap();
     let mut number = 0;
-    while !file.is_long() {
+    while !file.needs_rewrite() {
         let batch: Vec<ChangeRecord> = (1..=100).map(|more| numbered(number + more)).collect();
         number += 100;
-        file.add(&batch).unwrap();
+        file.append(&batch).unwrap();
     }
     let (bytes, added) = file.bytes();
     assert!((1 << 20..2 << 20).contains(&added) && bytes == added + 40 + 64, "{bytes}, {added}");
     file.rewrite(stamp(number), [numbered(number)].into_iter()).unwrap();
-    assert!(!file.is_long());
+    assert!(!file.needs_rewrite());
     assert_eq!(read(disk.read(NAME).unwrap().to_vec()), Ok(vec![numbered(number)]));
 }
 
@@ -415,7 +428,7 @@ fn fixture() -> Vec<u8> {
         mode: Some(Mode::Shadow),
         until: Some(UtcTime::from_nanos(START_UTC)),
         set_at: UtcTime::from_nanos(START_UTC - 7),
-        who: "ada".to_owned(),
+        author: "ada".to_owned(),
         reason: "ticket 7".to_owned(),
     };
     let account = Account { account: "a1".into(), tier: Some("pro".into()) };
@@ -448,7 +461,7 @@ fn fixture() -> Vec<u8> {
             api: "media".to_owned(),
             limit: "*".to_owned(),
             key: None,
-            who: String::new(),
+            author: String::new(),
         },
         OperatorChange::RemoveIdentity {
             api: "media".into(),
@@ -464,7 +477,7 @@ fn fixture() -> Vec<u8> {
     let disk = FaultyDisk::default();
     let mut file = file(&disk);
     file.rewrite(stamp(2), records[..2].iter().cloned()).unwrap();
-    file.add(&records[2..]).unwrap();
+    file.append(&records[2..]).unwrap();
     disk.read(NAME).unwrap().to_vec()
 }
 
@@ -488,9 +501,9 @@ fn writes_the_changes_fixture() {
 fn bytes_after_the_last_record_count_as_an_unfinished_end() {
     let disk = FaultyDisk::default();
     file(&disk).rewrite(stamp(1), [numbered(1)].into_iter()).unwrap();
-    let mut handle = disk.append(NAME).unwrap();
+    let mut handle = disk.open_append(NAME).unwrap();
     std::io::Write::write_all(&mut handle, b"CHNG and more").unwrap();
     handle.sync().unwrap();
     let read = VerifiedChanges::verify(disk.read(NAME).unwrap(), identity().id).unwrap();
-    assert_eq!((read.torn(), read.records().count()), (13, 1));
+    assert_eq!((read.torn_bytes(), read.records().count()), (13, 1));
 }

@@ -4,13 +4,13 @@
 use tollkeeper_engine::charge::{Charge, LimitId};
 use tollkeeper_engine::kinds::{Boundaries, Period};
 use tollkeeper_engine::quota::Quota;
-use tollkeeper_engine::state::{Skip, State};
-use tollkeeper_engine::table::Stamp;
+use tollkeeper_engine::state::{State, WallTimeStep};
+use tollkeeper_engine::table::DecisionClock;
 use tollkeeper_engine::time::{Now, SECOND};
 use tollkeeper_policy::maxima::FORMAT_3_IDENTITIES_MAX;
 use tollkeeper_policy::{Account, Identity, OperatorChange, OperatorRecords};
 
-use crate::{ChangeRecord, ChangeStamp, Format, Restore, Storage};
+use crate::{ChangeMeta, ChangeRecord, Format, RestoreFrom, Storage};
 
 use super::{Fault, FaultyDisk, START_UTC, charge, fill, load, open, remaining, save, state, time};
 
@@ -28,7 +28,9 @@ fn state_with(units: u64, period: Period) -> State {
     let charge = Charge::new(charge(4, 99, 1).key, quota, 1, LimitId(4));
     let state = state();
     fill(&state.table(), 2, time(1));
-    assert!(state.table().pin().check_one(&charge, &mut Stamp::new(|| time(1))).unwrap().fits);
+    assert!(
+        state.table().pin().check_one(&charge, &mut DecisionClock::new(|| time(1))).unwrap().fits
+    );
     state
 }
 
@@ -54,7 +56,7 @@ fn only_counters_of_a_year_raise_the_version() {
             assert_eq!(disk.read(SNAPSHOT).unwrap()[120], 3, "the keys stay the same");
             let mut directory = open(&disk).unwrap();
             assert_eq!(directory.identity(), super::identity());
-            let after = load(&directory.restore(Restore::Latest).unwrap().unwrap());
+            let after = load(&directory.restore(RestoreFrom::Latest).unwrap().unwrap());
             assert_eq!(remaining(&after, 2, time(2)), remaining(&before.table(), 2, time(2)));
             // The directory never goes back.
             save(&mut directory, &state(), time(3)).unwrap();
@@ -64,19 +66,22 @@ fn only_counters_of_a_year_raise_the_version() {
 }
 
 #[test]
-fn a_skip_of_wall_time_needs_format_5_and_format_4_does_not_undo_that() {
+fn a_step_of_wall_time_needs_format_5_and_format_4_does_not_undo_that() {
     let (disk, before) = (FaultyDisk::default(), state());
-    before.note_time(time(1));
-    before.note_time(time(2));
+    before.observe_time(time(1));
+    before.observe_time(time(2));
     save(&mut open(&disk).unwrap(), &before, time(2)).unwrap();
     assert_eq!(version(&disk, "instance"), Some(3));
     let later = Now { utc: time(9000).utc, ..time(2) };
-    before.note_time(later);
+    before.observe_time(later);
     save(&mut open(&disk).unwrap(), &before, later).unwrap();
     let mut directory = open(&disk).unwrap();
-    let verified = directory.restore(Restore::Latest).unwrap().unwrap();
+    let verified = directory.restore(RestoreFrom::Latest).unwrap().unwrap();
     let (after, _) = verified.load(&state(), |limit| Some(limit.id)).unwrap();
-    assert_eq!(after.saved.skips.all(), [Skip { at: later.time, span: later.utc - time(2).utc }]);
+    assert_eq!(
+        after.saved.wall_time_steps.all(),
+        [WallTimeStep { at: later.time, size: later.utc - time(2).utc }]
+    );
     save(&mut directory, &state_with(9, Period::Year), later).unwrap();
     assert_eq!(version(&disk, "instance"), Some(5));
 }
@@ -85,15 +90,16 @@ fn a_skip_of_wall_time_needs_format_5_and_format_4_does_not_undo_that() {
 fn only_a_policy_in_a_language_after_those_of_format_6_raises_the_version() {
     for (language, expected) in [(1, 3), (7, 3), (8, 7)] {
         let disk = FaultyDisk::default();
-        open(&disk).unwrap().instance_file().raise_for_language(language).unwrap();
+        open(&disk).unwrap().instance_file().raise_format_for_language(language).unwrap();
         assert_eq!(version(&disk, "instance"), Some(expected));
         assert_eq!(open(&disk).is_ok(), u32::from(expected) <= Format::LATEST.number());
 
         let records = crate::encode_records(OperatorRecords::default());
-        let (records, format) =
-            records.at_least(Format::of_language(language)).marked(Format::Three);
+        let (records, format) = records
+            .with_min_format(Format::for_language(language))
+            .with_format_trailer(Format::Three);
         assert_eq!(format.number(), u32::from(expected));
-        assert_eq!(Format::marked_in(&records.to_vec()).unwrap_or(3), format.number());
+        assert_eq!(Format::parse_trailer(&records.to_vec()).unwrap_or(3), format.number());
     }
 }
 
@@ -101,9 +107,9 @@ fn only_a_policy_in_a_language_after_those_of_format_6_raises_the_version() {
 fn one_identity_more_than_format_3_keeps_needs_format_4() {
     let mut records = OperatorRecords::default();
     (0..FORMAT_3_IDENTITIES_MAX).for_each(|number| records.replay(identity("key", number)));
-    assert_eq!(Format::of_records(&records), Format::Three);
+    assert_eq!(Format::for_records(&records), Format::Three);
     records.replay(identity("key", FORMAT_3_IDENTITIES_MAX));
-    assert_eq!(Format::of_records(&records), Format::Four);
+    assert_eq!(Format::for_records(&records), Format::Four);
 }
 
 /// Lets each disk operation fail or lose power. `store` is tried twice, as the threads that write
@@ -145,7 +151,7 @@ fn no_crash_leaves_a_new_snapshot_in_a_directory_of_format_3() {
     assert_the_version_comes_first(
         |disk| open(disk).is_ok_and(|mut directory| save(&mut directory, &state, time(2)).is_ok()),
         |disk| {
-            let restored = open(disk).unwrap().restore(Restore::Latest).unwrap();
+            let restored = open(disk).unwrap().restore(RestoreFrom::Latest).unwrap();
             restored.is_some()
         },
     );
@@ -164,8 +170,8 @@ fn no_crash_leaves_a_new_change_in_a_directory_of_format_3() {
                 return false;
             };
             let first = if is_appended { &old } else { &new };
-            file.rewrite(ChangeStamp::default(), [first.clone()].into_iter()).is_ok()
-                && file.add([&new]).is_ok()
+            file.rewrite(ChangeMeta::default(), [first.clone()].into_iter()).is_ok()
+                && file.append([&new]).is_ok()
         };
         assert_the_version_comes_first(store, is_stored);
     }

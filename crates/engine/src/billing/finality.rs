@@ -10,7 +10,7 @@
 
 use alloc::collections::BTreeMap;
 
-use crate::billing::totals::{SavedTotals, Series, SeriesId, Window, seconds_of};
+use crate::billing::totals::{SavedTotals, Series, SeriesId, Window, to_epoch_secs};
 use crate::key::Key;
 use crate::time::{Now, Timestamp};
 
@@ -43,7 +43,7 @@ pub struct ReservedTotal {
 /// Converts a cluster time to the calendar. `now` has both clocks, so a time that is 90 seconds
 /// ahead on one is as far ahead on the other.
 fn calendar_second_of(time: Timestamp, now: Now) -> CalendarSecond {
-    seconds_of(now.calendar()).saturating_add(time.since(now.time).as_secs_ceil() as u32)
+    to_epoch_secs(now.calendar()).saturating_add(time.since(now.time).as_secs_ceil() as u32)
 }
 
 impl Finality {
@@ -56,7 +56,7 @@ impl Finality {
     ) -> Self {
         let mut reserved = BTreeMap::new();
         for (total @ ReservedTotal { key, window, .. }, gone_at) in reserved_totals {
-            let has_ended = window.ends_at <= head.reached;
+            let has_ended = window.ends_at <= head.last_applied_second;
             if has_ended {
                 let second = calendar_second_of(gone_at, now);
                 let (known, latest) = reserved.entry((key, window)).or_insert((total, second));
@@ -70,7 +70,7 @@ impl Finality {
 
     /// Whether the units of a total will never change again.
     pub fn is_final(&self, series: &Series, key: Key, window: Window) -> bool {
-        let is_closed = window.ends_at <= series.closed_through(self.head.reached);
+        let is_closed = window.ends_at <= series.closed_through(self.head.last_applied_second);
         is_closed && !self.reserved.contains_key(&(key, window))
     }
 

@@ -25,39 +25,40 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::ops::DerefMut;
 
-use crate::allowance::{Allowance, TotalsHeadroom};
 use crate::chain::{Payers, are_linked};
-use crate::charge::{Amend, CHARGES_MAX, Charge, LimitId, Link};
+use crate::charge::{Amend, CHARGES_MAX, ChainPosition, Charge, LimitId};
 use crate::decision::{Decision, Reading, Refusal, Verdict};
+use crate::growth_budget::{GrowthBudget, TotalsHeadroom};
 use crate::key::{Key, Seed};
 use crate::kinds::{CounterStorage, finite};
-use crate::memory::Shareholder;
-use crate::metered::{Measured, Metered, MeteredGuard, lock};
+use crate::metered::{MemorySize, Metered, MeteredGuard, lock};
 use crate::quota::Kind;
-use crate::table::{Pinned, Stamp};
+use crate::shares::QuotaShareHolder;
+use crate::table::{DecisionClock, Pinned};
 use crate::time::{Nanos, Now, WindowTime};
 
-use super::adjustment::Adjusted;
-use super::credits::{Balance, Books, Credits, SavedCredits};
+use super::adjustment::LimitAdjustment;
+use super::credits::{Balance, CreditLedger, Credits, SavedCredits};
 use super::holds::{CustomerId, SavedHolds};
 use super::payment::{
-    Division, Payments, Purpose, SplitChain, Statement, customer_of, has_payment, refund_groups,
+    AllocationPurpose, CostAllocation, Payments, SplitChain, Statement, customer_of, has_payment,
+    refund_groups,
 };
 use super::totals::{
-    ApiMemory, Booking, Cause, Concerned, Customer, Gap, Note, SavedTotals, SeriesId, Span, Window,
-    seconds_of,
+    ApiMemory, Customer, Gap, GapCause, GapScope, SavedTotals, SeriesId, Span, TotalsEvent,
+    TotalsPosting, Window, to_epoch_secs,
 };
-use super::totals_store::{Totals, signed};
+use super::totals_store::{Totals, saturating_signed};
 
 /// The largest percentage that is kept free for grants.
-const GRANTS_CLAIM_PERCENT: u64 = 10;
+const GRANTS_RESERVE_PERCENT: u64 = 10;
 
 /// The billing state of one instance: its prepaid credits, holds and usage totals.
 pub struct Billing {
     // Boxed, so that the lock shares no cache line with what checks read.
     credits: Box<Metered<Credits>>,
     /// The balances of `credits`, and the holds. They are locked by customer.
-    books: Arc<Books>,
+    ledger: Arc<CreditLedger>,
     totals: Totals,
 }
 
@@ -66,7 +67,7 @@ impl Billing {
     pub(crate) fn new(seed: &Seed) -> Self {
         let credits = Credits::new(seed, SavedCredits::default());
         Self {
-            books: credits.books(),
+            ledger: credits.ledger(),
             credits: Box::new(Metered::new(credits)),
             totals: Totals::new(),
         }
@@ -86,14 +87,14 @@ impl Billing {
     /// Whether reservations make [holds](crate::billing::holds). In a cluster they begin once all
     /// members know them, together with all else that data format 7 stores.
     #[inline]
-    pub(crate) fn have_holds_begun(&self) -> bool {
-        self.books.holds.have_begun()
+    pub(crate) fn are_holds_enabled(&self) -> bool {
+        self.ledger.holds.is_enabled()
     }
 
-    /// Sets [`Billing::have_holds_begun`]. All nodes of a cluster must do that at the same entry.
-    pub(crate) fn set_holds_begun(&self, have_begun: bool) {
-        self.books.holds.set_begun(have_begun);
-        self.totals.set_format_7(have_begun);
+    /// Sets [`Billing::are_holds_enabled`]. All nodes of a cluster must do that at the same entry.
+    pub(crate) fn set_holds_enabled(&self, is_enabled: bool) {
+        self.ledger.holds.set_enabled(is_enabled);
+        self.totals.set_format_7(is_enabled);
     }
 
     /// Whether any limit has totals, or had some.
@@ -118,7 +119,7 @@ impl Billing {
             return 0;
         }
         let customer = customer_of(link, &self.totals);
-        self.payments_of(customer, pinned).held(now).of(link.key, now)
+        self.payments_for(customer, pinned).held(now).for_key(link.key, now)
     }
 
     /// The statement of a balance, if its key has had a [grant](crate::billing::credits::Grant).
@@ -129,7 +130,7 @@ impl Billing {
         pinned: &Pinned<'_>,
         now: Now,
     ) -> Option<Statement> {
-        self.payments_of(CustomerId::of(series, key), pinned).statement(key, now)
+        self.payments_for(CustomerId::new(series, key), pinned).statement(key, now)
     }
 }
 
@@ -142,10 +143,10 @@ impl Billing {
         charges: &[Charge],
         readings: &[Reading],
         decision: &Decision,
-        allowance: &Allowance,
+        growth_budget: &GrowthBudget,
     ) {
         if self.totals.is_in_use() {
-            self.totals.count_check(charges, readings, decision, allowance);
+            self.totals.post_check(charges, readings, decision, growth_budget);
         }
     }
 
@@ -155,16 +156,17 @@ impl Billing {
         &self,
         charges: &[Charge],
         pinned: &Pinned<'_>,
-        stamp: &mut Stamp<F>,
+        decision_clock: &mut DecisionClock<F>,
         readings: &mut Vec<Reading>,
-        allowance: &Allowance,
+        growth_budget: &GrowthBudget,
     ) -> Result<Decision, Refusal> {
-        let mut payments = self.payments(pinned, allowance);
+        let mut payments = self.payments(pinned, growth_budget);
         payments.lock_payers(charges);
         // Read the clock under the lock, so that no earlier owner of the lock had a later time.
-        let checked = payments.decide(charges, Purpose::Check, stamp.renew(), readings);
+        let checked =
+            payments.decide(charges, AllocationPurpose::Check, decision_clock.refresh(), readings);
         if let Ok(decision) = &checked {
-            self.totals.count_check(charges, readings, decision, allowance);
+            self.totals.post_check(charges, readings, decision, growth_budget);
         }
         checked
     }
@@ -179,16 +181,16 @@ impl Billing {
         readings: &mut Vec<Reading>,
         peek_plain: impl FnOnce(&[Charge], &mut Vec<Reading>) -> Result<Decision, Refusal>,
     ) -> Result<Decision, Refusal> {
-        let mut division = Division::default();
-        let mut payments = self.payments(pinned, &Allowance::NONE);
+        let mut cost_allocation = CostAllocation::default();
+        let mut payments = self.payments(pinned, &GrowthBudget::NONE);
         payments.lock_payers(charges);
-        payments.divide(charges, Purpose::Peek, now, &mut division)?;
+        payments.allocate(charges, AllocationPurpose::Peek, now, &mut cost_allocation)?;
         // The other limits may need the registry, whose lock comes first.
         drop(payments);
 
-        let mut decision = peek_plain(&division.plain, readings)?;
-        division.show(charges, readings);
-        division.bind(&mut decision, charges, readings);
+        let mut decision = peek_plain(&cost_allocation.plain, readings)?;
+        cost_allocation.expand_readings(charges, readings);
+        cost_allocation.choose_binding(&mut decision, charges, readings);
         Ok(decision)
     }
 
@@ -202,7 +204,7 @@ impl Billing {
         if !has_payment(charges) {
             return Cow::Borrowed(charges);
         }
-        let mut payments = self.payments(pinned, &Allowance::NONE);
+        let mut payments = self.payments(pinned, &GrowthBudget::NONE);
         payments.lock_payers(charges);
         // Callers only look ahead. If the cost cannot be divided, the check itself reports the
         // refusal when it is applied.
@@ -211,33 +213,34 @@ impl Billing {
 
     /// Notes that a command was refused. Its request may still pass, and no total has its units.
     #[cold]
-    pub(crate) fn note_refusal(
+    pub(crate) fn record_refusal(
         &self,
         charges: &[Charge],
         refusal: Refusal,
         is_amendment: bool,
         now: Now,
-        allowance: &Allowance,
+        growth_budget: &GrowthBudget,
     ) {
         let Refusal::TableFull { limit: full_limit, .. } = refusal else { return };
-        let second = seconds_of(now.calendar());
-        let gap = Gap { cause: Cause::NoCapacity, span: Span::at(second) };
+        let second = to_epoch_secs(now.calendar());
+        let gap = Gap { cause: GapCause::NoCapacity, span: Span::at(second) };
         // A key without a counter is likely to be made up, and gets no total for its gap.
-        let allowance = if allowance.is_for_account { allowance } else { &Allowance::NONE };
+        let growth_budget =
+            if growth_budget.is_for_account { growth_budget } else { &GrowthBudget::NONE };
 
         for charge in
             charges.iter().filter(|charge| full_limit.is_none_or(|full| full == charge.limit))
         {
-            let was_served = is_amendment || charge.on.is_past_use() && charge.cost > 0;
+            let was_served = is_amendment || charge.on.is_retroactive() && charge.cost > 0;
             if self.totals.is_strict(charge) && !was_served {
                 // The request is denied, so nothing is missing.
                 continue;
             }
-            let concerned = Concerned::by(charge, second);
+            let scope = GapScope::for_charge(charge, second);
             if self.totals.series_of(charge.limit).is_some()
-                && (concerned.total.is_some() || self.totals.marks_whole_limits())
+                && (scope.total.is_some() || self.totals.marks_whole_limits())
             {
-                self.totals.note_gap(concerned, gap, now, allowance);
+                self.totals.record_gap(scope, gap, now, growth_budget);
             }
         }
     }
@@ -259,15 +262,15 @@ impl Billing {
         changes: impl Iterator<Item = (Charge, i64)>,
         verdict: Verdict,
         now: Now,
-        allowance: &Allowance,
+        growth_budget: &GrowthBudget,
     ) {
         let billed = changes.filter(|(charge, _)| self.totals.bills(charge, verdict));
-        self.totals.count_reserved(billed, now, allowance);
+        self.totals.post_reserved(billed, now, growth_budget);
     }
 
     /// Adds the changes from expired reservations to the totals.
     pub(crate) fn settle_expired(&self, changes: impl Iterator<Item = (Charge, i64)>, now: Now) {
-        self.totals.count_reserved(changes, now, &Allowance::NONE);
+        self.totals.post_reserved(changes, now, &GrowthBudget::NONE);
     }
 
     /// Begins the payments of one command. No customer is locked yet.
@@ -275,14 +278,14 @@ impl Billing {
     pub(crate) fn payments<'a>(
         &'a self,
         pinned: &'a Pinned<'a>,
-        allowance: &Allowance,
+        growth_budget: &GrowthBudget,
     ) -> Payments<'a> {
-        Payments::new(pinned, &self.books, &self.totals, allowance)
+        Payments::new(pinned, &self.ledger, &self.totals, growth_budget)
     }
 
     /// Locks one customer for reading.
-    fn payments_of<'a>(&'a self, customer: CustomerId, pinned: &'a Pinned<'a>) -> Payments<'a> {
-        let mut payments = self.payments(pinned, &Allowance::NONE);
+    fn payments_for<'a>(&'a self, customer: CustomerId, pinned: &'a Pinned<'a>) -> Payments<'a> {
+        let mut payments = self.payments(pinned, &GrowthBudget::NONE);
         payments.lock(core::iter::once(customer));
         payments
     }
@@ -291,9 +294,9 @@ impl Billing {
 /// The table and the allowance for one amendment, and the buffers for its results.
 pub(crate) struct AmendContext<'a> {
     pub(crate) pinned: &'a Pinned<'a>,
-    pub(crate) allowance: &'a Allowance,
+    pub(crate) growth_budget: &'a GrowthBudget,
     pub(crate) readings: &'a mut Vec<Reading>,
-    pub(crate) adjusted: &'a mut Vec<Adjusted>,
+    pub(crate) adjusted: &'a mut Vec<LimitAdjustment>,
 }
 
 // Reports, adjustments, refunds and late charges.
@@ -307,14 +310,14 @@ impl Billing {
         amend: Amend,
         skipped: impl FnOnce() -> Nanos,
         now: Now,
-        allowance: &Allowance,
-    ) -> Option<Booking> {
+        growth_budget: &GrowthBudget,
+    ) -> Option<TotalsPosting> {
         let total = if self.totals.is_in_use() {
-            self.totals.count_amendment(charge, amend, skipped(), now, allowance)
+            self.totals.post_amendment(charge, amend, skipped(), now, growth_budget)
         } else {
             None
         };
-        self.totals.note_refund(charge, total);
+        self.totals.record_refund(charge, total);
         total
     }
 
@@ -352,7 +355,7 @@ impl Billing {
         }
         let (payment_charges, others): (Vec<Charge>, Vec<Charge>) =
             charges.iter().partition(|charge| charge.is_payment());
-        let mut payments = self.payments(context.pinned, context.allowance);
+        let mut payments = self.payments(context.pinned, context.growth_budget);
         payments.lock_payers(charges);
 
         // Each group is the links of one chain, which are amended together.
@@ -366,17 +369,17 @@ impl Billing {
         }
 
         for links in chains.iter().filter(|_| amend == Amend::AddCost) {
-            payments.make_counters(&SplitChain::running(links, now), links[0].cost, now)?;
+            payments.ensure_counters(&SplitChain::current(links, now), links[0].cost, now)?;
         }
 
         // The other charges go first, because only they can be refused.
         let mut changed = amend_plain(&others, context)?;
 
         for links in chains {
-            let adjusted = self.amend_chain(links, amend, skipped(), now, &mut payments);
-            changed += adjusted.len();
+            let limit_adjustment = self.amend_chain(links, amend, skipped(), now, &mut payments);
+            changed += limit_adjustment.len();
             if amend.is_adjustment() {
-                context.adjusted.extend(adjusted);
+                context.adjusted.extend(limit_adjustment);
             }
         }
 
@@ -408,9 +411,9 @@ impl Billing {
         skipped: Nanos,
         now: Now,
         payments: &mut Payments<'_>,
-    ) -> Vec<Adjusted> {
+    ) -> Vec<LimitAdjustment> {
         let by_link =
-            links.iter().filter_map(|link| self.totals.units_of(link, amend, skipped, now));
+            links.iter().filter_map(|link| self.totals.amendment_delta(link, amend, skipped, now));
         // The links are amended in one window. `None` sorts first, so a link that finds the window
         // wins over one that does not, and a later window over an earlier one.
         let Some(added) = by_link.max_by_key(|added| added.window) else { return Vec::new() };
@@ -427,33 +430,34 @@ impl Billing {
         };
 
         for (link, change) in chain.links.iter().zip(&changes) {
-            self.totals.note_refund(link, change.total);
+            self.totals.record_refund(link, change.posting);
         }
         if let [_, middle, _] = changes[..] {
-            self.totals.note_refund_after(&chain.links[0], middle.total);
+            self.totals.record_next_link_refund(&chain.links[0], middle.posting);
         }
 
         let has_changed = changes.iter().any(|change| change.units != 0);
         let held = payments.held(now);
-        let mut adjusted = Vec::new();
+        let mut limit_adjustment = Vec::new();
         for ((link, before), change) in chain.links.iter().zip(before).zip(changes) {
             let after = payments.read(link, now);
             if let Ok(before) = before
                 && let Ok(mut after) = after
                 && (change.units != 0 || !has_changed)
             {
-                let used_change = signed(after.used()) - signed(before.used());
-                after.count_as_used(held.of(link.key, now));
-                let total = change.total.filter(|_| self.totals.is_listed(link.limit));
-                adjusted.push(Adjusted {
+                let used_change =
+                    saturating_signed(after.used()) - saturating_signed(before.used());
+                after.count_as_used(held.for_key(link.key, now));
+                let posting = change.posting.filter(|_| self.totals.is_listed(link.limit));
+                limit_adjustment.push(LimitAdjustment {
                     key: link.key.short(),
-                    quota: used_change,
+                    used_delta: used_change,
                     remaining: after.remaining(),
-                    total,
+                    posting,
                 });
             }
         }
-        adjusted
+        limit_adjustment
     }
 
     /// Charges what a node has admitted by itself. A later link of a chain pays only what still
@@ -469,14 +473,19 @@ impl Billing {
         let pinned = context.pinned;
         let mut billed = charges.to_vec();
         for charge in &mut billed {
-            let Some(Link { chain, rank, .. }) = charge.on.link() else { continue };
+            let Some(ChainPosition { chain, rank, .. }) = charge.on.chain_position() else {
+                continue;
+            };
             let is_later_link = |other: &&Charge| {
-                other.on.link().is_some_and(|link| link.chain == chain && link.rank > 0)
+                other
+                    .on
+                    .chain_position()
+                    .is_some_and(|position| position.chain == chain && position.rank > 0)
             };
 
             let mut excess = 0;
             for payer in charges.iter().filter(is_later_link) {
-                let left = self.left_for(payer, admitted, pinned, now)?;
+                let left = self.remaining_for(payer, admitted, pinned, now)?;
                 let beyond = payer.cost.saturating_sub(left);
                 if charge.on.split_chain().is_none() {
                     // The payers are the windows of one link.
@@ -484,7 +493,7 @@ impl Billing {
                 } else if rank == 0 || payer.on == charge.on {
                     excess = beyond.saturating_add(excess);
                 }
-                if rank == 0 && Window::first(charge).is_none() {
+                if rank == 0 && Window::resolved_for(charge).is_none() {
                     // A quota of 0 has no windows of its own.
                     charge.quota = payer.quota;
                 }
@@ -494,32 +503,33 @@ impl Billing {
         }
 
         // A counter takes the units only while their window runs. The totals take them in any case.
-        let second = seconds_of(admitted.calendar);
+        let second = to_epoch_secs(admitted.calendar);
         let mut counted = Vec::new();
         for charge in &billed {
-            if charge.on.link().is_none_or(|link| link.rank > 0) {
-                let cost = if is_running(charge, admitted, now) { charge.cost } else { 0 };
+            if charge.on.chain_position().is_none_or(|position| position.rank > 0) {
+                let cost = if is_window_current(charge, admitted, now) { charge.cost } else { 0 };
                 let used = pinned.read(charge, now).ok().and_then(|fill| fill.used());
                 let unreturned =
-                    used.map_or(0, |used| self.totals.unreturned(charge, second, used));
+                    used.map_or(0, |used| self.totals.unapplied_refunds(charge, second, used));
                 counted.push(Charge { cost: cost.saturating_sub(unreturned), ..*charge });
             }
         }
         let amend = Amend::Late(admitted);
-        let (counters, _) = pinned.amend(&counted, amend, &mut Stamp::at(now), context.readings)?;
+        let (counters, _) =
+            pinned.amend(&counted, amend, &mut DecisionClock::at(now), context.readings)?;
 
-        let allowance = Allowance { may_be_for_account: true, ..*context.allowance };
+        let growth_budget = GrowthBudget { may_be_for_account: true, ..*context.growth_budget };
         if self.totals.is_in_use() {
             for charge in &billed {
-                self.totals.count_amendment(charge, amend, Nanos::ZERO, now, &allowance);
+                self.totals.post_amendment(charge, amend, Nanos::ZERO, now, &growth_budget);
             }
-            self.totals.note_overtaken(&billed, second, now, &allowance);
+            self.totals.record_early_refund_gaps(&billed, second, now, &growth_budget);
         }
         Ok(counters)
     }
 
     /// What is left of a charge's quota in the window of its admission.
-    fn left_for(
+    fn remaining_for(
         &self,
         charge: &Charge,
         admitted: WindowTime,
@@ -529,10 +539,10 @@ impl Billing {
         if finite(charge.quota.limit()).is_none() {
             return Ok(u64::MAX);
         }
-        if is_running(charge, admitted, now) {
+        if is_window_current(charge, admitted, now) {
             return Ok(charge.quota.remaining(pinned.read(charge, now)?));
         }
-        Ok(self.totals.left_at(charge, seconds_of(admitted.calendar), now))
+        Ok(self.totals.remaining_at(charge, to_epoch_secs(admitted.calendar), now))
     }
 }
 
@@ -540,32 +550,42 @@ impl Billing {
 impl Billing {
     /// Applies the encoded notes of a command, up to the first that is not valid.
     #[inline(never)]
-    pub(crate) fn take_notes(&self, mut notes: &[u8], now: Now, allowance: &mut Allowance) {
-        while let Some(note) = Note::decode(&mut notes) {
-            self.totals.take_note(note, now, allowance);
-            if let Note::Erase(key) = note
-                && self.books.erases_names()
+    pub(crate) fn apply_events(
+        &self,
+        mut events: &[u8],
+        now: Now,
+        growth_budget: &mut GrowthBudget,
+    ) {
+        while let Some(event) = TotalsEvent::decode(&mut events) {
+            self.totals.apply_event(event, now, growth_budget);
+            if let TotalsEvent::Erase(key) = event
+                && self.ledger.erases_names()
             {
-                lock(&self.credits).erase(key, seconds_of(now.calendar()));
+                lock(&self.credits).erase(key, to_epoch_secs(now.calendar()));
             }
         }
     }
 
     /// Adds the charges that a shareholder has flushed to the totals.
-    pub(crate) fn record_flush(&self, charges: &[Charge], now: Now, allowance: &Allowance) {
-        self.totals.count_flushed(charges, now, allowance);
+    pub(crate) fn record_flush(&self, charges: &[Charge], now: Now, growth_budget: &GrowthBudget) {
+        self.totals.post_flushed(charges, now, growth_budget);
     }
 
     /// Records gaps for the charges that a written-off shareholder may not have flushed.
-    pub(crate) fn record_write_off(&self, lost: &Shareholder, now: Now, allowance: &Allowance) {
-        self.totals.note_write_off(lost, now, allowance);
+    pub(crate) fn record_write_off(
+        &self,
+        lost: &QuotaShareHolder,
+        now: Now,
+        growth_budget: &GrowthBudget,
+    ) {
+        self.totals.record_write_off(lost, now, growth_budget);
     }
 
     /// Tracks the time spans for which shareholders may have unflushed charges.
     #[inline]
-    pub(crate) fn follow_shareholders(&self, shareholders: &[Shareholder], now: Now) {
+    pub(crate) fn sync_share_holders(&self, share_holders: &[QuotaShareHolder], now: Now) {
         if self.totals.is_in_use() {
-            self.totals.follow_shareholders(shareholders, now);
+            self.totals.sync_share_holders(share_holders, now);
         }
     }
 
@@ -574,14 +594,14 @@ impl Billing {
     #[inline]
     pub(crate) fn maintain_totals(&self, now: Now, is_held: &dyn Fn(Key) -> bool) {
         if self.totals.is_in_use() {
-            self.totals.reach(now, is_held);
+            self.totals.advance_to(now, is_held);
         }
     }
 
     /// Processes some of the grants that are due. Returns whether more remain.
     #[inline]
     pub(crate) fn maintain_credits(&self, now: Now) -> bool {
-        self.credits.bytes() > 0 && lock(&self.credits).tidy(seconds_of(now.calendar()))
+        self.credits.bytes() > 0 && lock(&self.credits).prune(to_epoch_secs(now.calendar()))
     }
 }
 
@@ -610,24 +630,28 @@ impl Billing {
 
     /// Computes the claim for a state of at most `max` bytes. `publish` runs with the head of the
     /// totals locked, so that an older claim cannot overwrite a newer one.
-    pub(crate) fn compute_claim(&self, max: u64, publish: impl FnOnce(MemoryClaim)) {
-        let allowance = Allowance { max, ..Allowance::default() };
+    pub(crate) fn compute_claim(&self, max_bytes: u64, publish: impl FnOnce(MemoryClaim)) {
+        let growth_budget = GrowthBudget { max_bytes, ..GrowthBudget::default() };
         let head = self.totals.lock_head();
-        let apis = head.memory_by_api(&allowance);
+        let apis = head.memory_by_api(&growth_budget);
         let unused = apis.values().map(|memory| memory.reserve.saturating_sub(memory.used)).sum();
 
         let balances_max = self.credits.bytes() / (Balance::BYTES + Balance::GRANT_BYTES);
-        let for_grants =
-            (balances_max * Balance::GRANT_BYTES).min(allowance.part(GRANTS_CLAIM_PERCENT));
+        let for_grants = (balances_max * Balance::GRANT_BYTES)
+            .min(growth_budget.percent_of_max(GRANTS_RESERVE_PERCENT));
         // Each API's capacity includes the memory that none has taken yet.
-        let free = ApiMemory::of_all(&allowance).saturating_sub(self.totals.bytes()).max(unused);
-        let for_totals = apis.values().map(ApiMemory::claim).sum::<u64>().min(free);
+        let free = ApiMemory::total_capacity(&growth_budget)
+            .saturating_sub(self.totals.bytes())
+            .max(unused);
+        let for_totals = apis.values().map(ApiMemory::billing_reserve).sum::<u64>().min(free);
 
         let mut ample = u64::MAX;
         if !apis.is_empty() {
             let strict = self.totals.strict_series().filter_map(|id| head.series.get(&id));
             for memory in strict.filter_map(|series| apis.get(&*series.api)) {
-                let left = memory.for_strangers(TotalsHeadroom::Any).saturating_sub(memory.used);
+                let left = memory
+                    .unknown_customer_threshold(TotalsHeadroom::Any)
+                    .saturating_sub(memory.used);
                 // The other half is for commands that pass between two looks at the memory.
                 ample = ample.min(self.totals.bytes() + left / 2);
             }
@@ -647,7 +671,7 @@ impl Billing {
 
     /// Whether any link in the chain of a charge has a total for the current window.
     pub(crate) fn has_current_total(&self, charge: &Charge, charges: &[Charge], now: Now) -> bool {
-        let second = seconds_of(now.calendar());
+        let second = to_epoch_secs(now.calendar());
         chain_of(charge, charges).any(|link| self.totals.has_total_at(link, second))
     }
 
@@ -667,11 +691,11 @@ impl Billing {
     pub(crate) fn admit_total(
         &self,
         charge: &Charge,
-        allowance: &Allowance,
+        growth_budget: &GrowthBudget,
         pending_bytes: u64,
         is_known: impl FnOnce() -> bool,
     ) -> Result<u64, Refusal> {
-        let Some(mut memory) = self.totals.memory_of(charge.limit, allowance) else {
+        let Some(mut memory) = self.totals.api_memory(charge.limit, growth_budget) else {
             return Ok(0);
         };
         let needed = if is_known() {
@@ -681,7 +705,7 @@ impl Billing {
             memory.used += pending_bytes;
             TotalsHeadroom::Any
         };
-        if memory.left(allowance.totals) > needed {
+        if memory.headroom(growth_budget.totals) > needed {
             return Err(Refusal::TableFull { limit: Some(charge.limit), keys_max: 0 });
         }
 
@@ -694,16 +718,16 @@ impl Billing {
 impl Billing {
     /// Copies the billing state for [`SavedBilling::hash`], locking one part at a time.
     pub(crate) fn begin_hash(&self) -> SavedBilling {
-        let totals = self.totals.saved();
+        let totals = self.totals.snapshot();
         let credits = lock(&self.credits).balances();
-        let (holds, _) = self.books.holds.lock_all();
+        let (holds, _) = self.ledger.holds.lock_all();
         SavedBilling { totals, credits, holds }
     }
 
     /// Begins a snapshot. Orders and payments block until it is finished or dropped.
     pub(crate) fn begin_snapshot(&self) -> PendingSnapshot<'_, impl Sized> {
         let locked_credits = lock(&self.credits);
-        let (holds, locked_customers) = self.books.holds.lock_all();
+        let (holds, locked_customers) = self.ledger.holds.lock_all();
         let credits = locked_credits.balances();
         PendingSnapshot {
             totals: &self.totals,
@@ -726,7 +750,7 @@ impl Billing {
         RestoredBalances { credits, holds }: RestoredBalances,
     ) -> Credits {
         let old_credits = lock(&self.credits).replace(credits);
-        self.books.holds.restore(holds);
+        self.ledger.holds.restore(holds);
         old_credits
     }
 }
@@ -756,7 +780,7 @@ pub(crate) struct PendingSnapshot<'b, Customers> {
 impl<Customers> PendingSnapshot<'_, Customers> {
     /// Copies the totals, and releases the locks.
     pub(crate) fn finish(self) -> SavedBilling {
-        SavedBilling { totals: self.totals.saved(), credits: self.credits, holds: self.holds }
+        SavedBilling { totals: self.totals.snapshot(), credits: self.credits, holds: self.holds }
     }
 }
 
@@ -773,8 +797,8 @@ impl RestoredBalances {
     }
 }
 
-impl Measured for Credits {
-    fn measure(&self) -> u64 {
+impl MemorySize for Credits {
+    fn memory_size(&self) -> u64 {
         self.bytes()
     }
 }
@@ -792,8 +816,8 @@ fn chain_of<'c>(charge: &'c Charge, charges: &'c [Charge]) -> impl Iterator<Item
 }
 
 /// Whether the window in which a charge was admitted is still the current one.
-fn is_running(charge: &Charge, admitted: WindowTime, now: Now) -> bool {
-    let knows_window = Window::first(charge).is_none()
-        || Window::counting(charge, seconds_of(admitted.calendar)).is_some();
+fn is_window_current(charge: &Charge, admitted: WindowTime, now: Now) -> bool {
+    let knows_window = Window::resolved_for(charge).is_none()
+        || Window::charged_at(charge, to_epoch_secs(admitted.calendar)).is_some();
     knows_window && charge.quota.window_at(admitted) == charge.quota.window_at(now.into())
 }

@@ -4,21 +4,23 @@ use alloc::vec::Vec;
 
 use proptest::prelude::*;
 
-use crate::allowance::{Allowance, TotalsHeadroom};
+use crate::batch::{
+    Command, CommandBatch, CommandDetails, GROWTH_BUDGET_INDEXES, Operands, Outcome, Outcomes,
+};
 use crate::billing::totals::{
-    Cause, Customer, FINAL_AFTER, Gap, Gaps, KeptLimit, Note, PAGES, SavedTotals, Series, SeriesId,
-    Span, Total, Window, seconds_of,
+    Customer, FINAL_AFTER, Gap, GapCause, Gaps, PAGES, RetainedLimit, SavedTotals, Series,
+    SeriesId, Span, Total, TotalsEvent, Window, to_epoch_secs,
 };
 use crate::billing::totals_store::Totals;
 use crate::charge::{Amend, Charge, LimitId};
-use crate::group::{ALLOWANCE_INDEXES, Command, Details, Group, Operands, Outcome, Outcomes};
+use crate::growth_budget::{GrowthBudget, TotalsHeadroom};
 use crate::key::{Key, Seed};
 use crate::kinds::{Boundaries, Period};
 use crate::quota::Quota;
-use crate::reservation::{Amount, Meter, Step, Terms, Unsettled};
-use crate::session::{RequestId, SessionError, TextId};
+use crate::reservation::{Amount, Meter, ReservationTerms, Step, UnsettledAction};
+use crate::session::{IdempotencyKey, RequestId, SessionError};
 use crate::state::State;
-use crate::table::Stamp;
+use crate::table::DecisionClock;
 use crate::time::{Nanos, Now, SECOND, Timestamp, UtcTime};
 
 mod directions;
@@ -52,17 +54,19 @@ impl Node {
 
     fn keep(&self, is_kept: bool) {
         let series = Series { keep: 3 * DAY, ..Series::default() };
-        let kept = KeptLimit { limit: LIMIT, id: SERIES, series, charged_since: None };
-        self.state.totals().keep(is_kept.then_some(kept).into_iter().collect(), self.second());
+        let kept = RetainedLimit { limit: LIMIT, id: SERIES, series, charged_since: None };
+        self.state
+            .totals()
+            .set_retained_limits(is_kept.then_some(kept).into_iter().collect(), self.second());
     }
 
     fn second(&self) -> u32 {
-        seconds_of(self.now.utc)
+        to_epoch_secs(self.now.utc)
     }
 
     fn pass(&mut self, seconds: u32) {
         self.now = self.now.after(Nanos::from_secs(seconds.into()));
-        self.state.expire(&mut Stamp::new(|| self.now));
+        self.state.expire(&mut DecisionClock::new(|| self.now));
     }
 
     fn charge(&self, customer: u64, cost: u64) -> Charge {
@@ -73,18 +77,18 @@ impl Node {
     }
 
     fn apply(&self, command: Command, charge: Charge, step: Option<&Step>) -> Outcome {
-        let mut group = Group::default();
-        group.push(command, Operands { charges: &[charge], step, ..Operands::default() });
+        let mut batch = CommandBatch::default();
+        batch.push(command, Operands { charges: &[charge], step, ..Operands::default() });
         let refusal = crate::decision::Refusal::TableFull { limit: None, keys_max: 0 };
         let refused =
-            |place| ALLOWANCE_INDEXES.contains(&(place, self.headroom)).then_some(refusal);
+            |place| GROWTH_BUDGET_INDEXES.contains(&(place, self.headroom)).then_some(refusal);
         let mut outcomes = Outcomes::default();
-        self.state.apply_group(
-            &group,
+        self.state.apply_batch(
+            &batch,
             self.now,
             refused,
             Some(&mut outcomes),
-            &mut Details::default(),
+            &mut CommandDetails::default(),
         );
         outcomes.list[0]
     }
@@ -95,7 +99,7 @@ impl Node {
 
     /// The units of each day, and whether they are complete.
     fn days(&self, customer: u64) -> Vec<(i64, bool)> {
-        let saved = self.state.totals().saved();
+        let saved = self.state.totals().snapshot();
         let Some((_, found)) = saved.customers().find(|(known, _)| *known == key(customer)) else {
             return Vec::new();
         };
@@ -121,13 +125,13 @@ fn a_refund_of_a_final_total_corrects_the_current_one() {
 /// While nodes answer from memory, a charge just after a skip counts as one before it. Its refund
 /// went to the total of the day before.
 #[test]
-fn a_refund_of_a_charge_just_after_a_skip_goes_to_the_new_day() {
+fn a_refund_of_a_charge_just_after_a_wall_time_step_goes_to_the_new_day() {
     let mut node = Node::at_noon();
     node.check(0, 100);
     node.pass(1);
     node.now.utc = node.now.utc.after(Nanos::from_secs(DAY.into()));
-    let (at, span) = (node.now.time.after(Nanos::from_secs(1)), Nanos::from_secs(DAY.into()));
-    node.state.push_skip(crate::state::Skip { at, span });
+    let (at, size) = (node.now.time.after(Nanos::from_secs(1)), Nanos::from_secs(DAY.into()));
+    node.state.push_skip(crate::state::WallTimeStep { at, size });
     node.check(0, 9);
     let amend = Amend::refund(5, node.now.time);
     node.apply(Command::Amend { charges: 1, amend, id: None }, node.charge(0, 0), None);
@@ -171,9 +175,9 @@ fn a_local_answer_is_billed_in_the_day_whose_quota_it_uses() {
 fn a_reservation_that_expires_after_midnight_leaves_its_first_day() {
     let mut node = Node::at_noon();
     node.pass(DAY / 2 - 1);
-    for (unsettled, units) in [(Unsettled::Kept, 7), (Unsettled::Returned, 50)] {
+    for (unsettled, units) in [(UnsettledAction::Kept, 7), (UnsettledAction::Returned, 50)] {
         let amounts = vec![Amount::exactly(Meter(1), units)];
-        let terms = vec![Terms::plain(0, 1, unsettled)];
+        let terms = vec![ReservationTerms::plain(0, 1, unsettled)];
         let step = Step::Reserve { amounts, terms, lease: Some(Nanos::from_secs(5)) };
         node.apply(Command::Reservation { charges: 1, id: None }, node.charge(0, 1), Some(&step));
     }
@@ -190,7 +194,7 @@ fn a_reservation_that_is_resolved_before_midnight_and_made_after_it_counts_in_th
     node.check(0, 1);
     let charge = node.charge(0, 1);
     node.pass(DAY / 2);
-    let terms = vec![Terms::plain(0, 1, Unsettled::Kept)];
+    let terms = vec![ReservationTerms::plain(0, 1, UnsettledAction::Kept)];
     let step = Step::Reserve { amounts: vec![Amount::exactly(Meter(1), 7)], terms, lease: None };
     node.apply(Command::Reservation { charges: 1, id: None }, charge, Some(&step));
     assert_eq!(node.days(0), [(1, true), (7, true)]);
@@ -203,10 +207,16 @@ fn the_debt_of_a_denied_check_is_billed_once() {
     node.pass(DAY / 2 - 1);
     node.check(0, 1000);
     let passes = |node: &Node, name, cost: u32| {
-        let id =
-            TextId { name: [name; 12], request: cost, lasts: 60, owner: 0, is_adjustment: false };
-        let debt = Charge { on: crate::charge::ChargeOn::PastUse, ..node.charge(0, cost.into()) };
-        match node.apply(Command::Check { charges: 1, id: Some(RequestId::Text(id)) }, debt, None) {
+        let id = IdempotencyKey {
+            hash: [name; 12],
+            request_hash: cost,
+            ttl_secs: 60,
+            owner: 0,
+            is_adjustment: false,
+        };
+        let debt =
+            Charge { on: crate::charge::ChargeOn::Retroactive, ..node.charge(0, cost.into()) };
+        match node.apply(Command::Check { charges: 1, id: Some(RequestId::Key(id)) }, debt, None) {
             Outcome::Decided(decision) => decision.verdict == crate::decision::Verdict::Allow,
             other => panic!("{other:?}"),
         }
@@ -221,7 +231,7 @@ fn the_debt_of_a_denied_check_is_billed_once() {
 }
 
 #[test]
-fn without_room_requests_are_decided_and_only_those_who_were_refused_have_a_gap() {
+fn without_capacity_requests_are_decided_and_only_those_who_were_refused_have_a_gap() {
     let mut node = Node::at_noon();
     node.check(0, 1);
     node.pass(DAY);
@@ -255,7 +265,7 @@ fn totals_outlive_their_limit_and_then_give_their_memory_back() {
     assert_eq!((node.days(0), node.days(1)), (vec![(2, false)], vec![]));
     node.pass(400 * DAY);
     (0..PAGES).for_each(|_| node.pass(1));
-    assert_eq!((node.state.totals().bytes(), node.state.totals().saved().hash()), (0, 0));
+    assert_eq!((node.state.totals().bytes(), node.state.totals().snapshot().hash()), (0, 0));
 }
 
 proptest! {
@@ -267,17 +277,17 @@ proptest! {
         let mut node = Node::at_noon();
         for (customer, cost, pause) in checks {
             node.check(customer, cost);
-            node.state.totals().take_note(Note::Name { key: key(customer), shown: 1, name: &name }, node.now, &mut Allowance::default());
+            node.state.totals().apply_event(TotalsEvent::Name { key: key(customer), name_mask: 1, name: &name }, node.now, &mut GrowthBudget::default());
             node.pass(pause);
-            (cost == 1).then(|| node.state.totals().note_crash(node.now.utc));
+            (cost == 1).then(|| node.state.totals().record_crash(node.now.utc));
         }
-        let (saved, mut bytes) = (node.state.totals().saved(), Vec::new());
+        let (saved, mut bytes) = (node.state.totals().snapshot(), Vec::new());
         saved.encode_head(&mut bytes);
-        saved.encode_additions(&mut bytes);
+        saved.encode_extensions(&mut bytes);
         saved.customers().for_each(|(key, customer)| customer.encode(key, &mut bytes));
         let mut rest = &bytes[..];
         let mut read = SavedTotals::decode_head(&mut rest).unwrap();
-        read.decode_additions(&mut rest).unwrap();
+        read.decode_extensions(&mut rest).unwrap();
         while let Some((key, customer)) = Customer::decode(&mut rest) {
             read.insert(key, customer);
         }
@@ -297,20 +307,20 @@ proptest! {
         for opens_at in (0..10 * DAY).step_by(900) {
             let window = Window { opens_at, ends_at: opens_at + DAY };
             let is_touched = gaps.iter().any(|(from, length)| *from < window.ends_at && from + length >= opens_at);
-            prop_assert_eq!(series.gaps(window).next(), is_touched.then_some(Gap { cause: Cause::Unknown, span: Span::of(window) }));
+            prop_assert_eq!(series.gaps(window).next(), is_touched.then_some(Gap { cause: GapCause::Unknown, span: Span::from_window(window) }));
         }
     }
 
     #[test]
-    fn gaps_are_few_and_cover_all_that_was_noted(
-        noted in prop::collection::vec((0..Cause::ALL.len(), 0..DAY, 0..500_u32), 0..80),
+    fn gaps_are_few_and_cover_all_that_was_recorded(
+        recorded in prop::collection::vec((0..GapCause::ALL.len(), 0..DAY, 0..500_u32), 0..80),
     ) {
-        let gap = |&(cause, from, length): &(usize, u32, u32)| Gap { cause: Cause::ALL[cause].0, span: Span { from, to: from + length } };
-        let gaps: Gaps<16> = noted.iter().map(gap).collect();
-        let causes = std::collections::BTreeSet::from_iter(noted.iter().map(|(cause, ..)| cause));
+        let gap = |&(cause, from, length): &(usize, u32, u32)| Gap { cause: GapCause::ALL[cause].0, span: Span { from, to: from + length } };
+        let gaps: Gaps<16> = recorded.iter().map(gap).collect();
+        let causes = std::collections::BTreeSet::from_iter(recorded.iter().map(|(cause, ..)| cause));
         prop_assert!(gaps.all().len() <= causes.len().max(16));
-        for noted in noted.iter().map(gap) {
-            prop_assert!(gaps.all().iter().any(|gap| gap.cause == noted.cause && gap.span.covers(noted.span)));
+        for recorded in recorded.iter().map(gap) {
+            prop_assert!(gaps.all().iter().any(|gap| gap.cause == recorded.cause && gap.span.covers(recorded.span)));
         }
     }
 
@@ -326,14 +336,14 @@ proptest! {
         for (name, cost, revokes, pause) in steps {
             node.pass(pause);
             model.retain(|_, (_, ends_at, allows)| *ends_at > node.second() && *allows > 0);
-            let id = TextId { name: [name; 12], request: cost, lasts: 60, owner: 0, is_adjustment: false };
-            let check = Command::Check { charges: 1, id: Some(RequestId::Text(id)) };
+            let id = IdempotencyKey { hash: [name; 12], request_hash: cost, ttl_secs: 60, owner: 0, is_adjustment: false };
+            let check = Command::Check { charges: 1, id: Some(RequestId::Key(id)) };
             // The first try is taken back first.
-            let is_repeat = model.get(&name).is_some_and(|(first, ..)| revokes && *first == cost && !revoked.insert(name));
-            let command = if revokes { Command::Revoke { charges: 1, id, is_repeat } } else { check };
+            let is_replay = model.get(&name).is_some_and(|(first, ..)| revokes && *first == cost && !revoked.insert(name));
+            let command = if revokes { Command::Revoke { charges: 1, id, is_replay } } else { check };
             match (model.get_mut(&name), node.apply(command, node.charge(0, cost.into()), None)) {
                 (Some((first, ..)), Outcome::BadId(SessionError::Reused)) if *first != cost => {}
-                (Some((first, _, allows)), Outcome::Repeated(_)) if *first == cost => *allows += 1,
+                (Some((first, _, allows)), Outcome::Replayed(_)) if *first == cost => *allows += 1,
                 (Some((first, _, allows)), Outcome::Amended(_)) if *first == cost => {
                     *allows -= 1;
                     billed -= if *allows == 0 { cost } else { 0 };
@@ -348,8 +358,8 @@ proptest! {
             }
             prop_assert_eq!(node.days(0).first().map_or(0, |day| day.0), i64::from(billed));
             // A node that has denied some try leaves no gap while a repeat stands.
-            if let Some(done) = node.state.done(RequestId::Text(id)) {
-                prop_assert_eq!(u32::from(done.repeats), model[&name].2 - u32::from(!revoked.contains(&name)));
+            if let Some(done) = node.state.completed_request(RequestId::Key(id)) {
+                prop_assert_eq!(u32::from(done.replays), model[&name].2 - u32::from(!revoked.contains(&name)));
             }
         }
     }
@@ -357,8 +367,8 @@ proptest! {
     #[test]
     fn no_bytes_make_a_reader_panic(bytes in prop::collection::vec(0..4_u8, 0..120)) {
         let (mut notes, mut again) = (&bytes[..], Vec::new());
-        while let Some(note) = Note::decode(&mut notes) {
-            note.encode(&mut again);
+        while let Some(totals_event) = TotalsEvent::decode(&mut notes) {
+            totals_event.encode(&mut again);
         }
         prop_assert!(bytes.starts_with(&again));
         Customer::decode(&mut &bytes[..]);

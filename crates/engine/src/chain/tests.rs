@@ -5,16 +5,16 @@ use alloc::vec::Vec;
 
 use proptest::prelude::*;
 
+use crate::batch::{CommandDetails, Operands};
 use crate::charge::LimitId;
 use crate::command::{Command, Outcome};
 use crate::decision::{Retry, Verdict};
-use crate::group::{Details, Operands};
 use crate::key::{Key, Seed};
 use crate::quota::{Align, Kind, Quota};
-use crate::reservation::{Amount, Meter, ReservationId, Step, Terms, Unsettled};
+use crate::reservation::{Amount, Meter, ReservationId, ReservationTerms, Step, UnsettledAction};
 use crate::session::RequestId;
 use crate::state::State;
-use crate::table::Stamp;
+use crate::table::DecisionClock;
 use crate::time::{Nanos, Now, Timestamp, UtcTime};
 
 use super::*;
@@ -22,7 +22,7 @@ use super::*;
 const USERS: u64 = 2;
 
 #[derive(Clone, Debug)]
-enum Deed {
+enum Action {
     Wait(u64),
     /// One check of these users together, each with a cost.
     Check(Vec<(u64, u64)>),
@@ -50,20 +50,20 @@ fn quota() -> impl Strategy<Value = Quota> {
     })
 }
 
-fn deed() -> impl Strategy<Value = Deed> {
+fn action() -> impl Strategy<Value = Action> {
     let part = || (0..USERS, 1..5_u64);
     prop_oneof![
-        2 => (1..3000_u64).prop_map(Deed::Wait),
-        6 => part().prop_map(|part| Deed::Check(vec![part])),
-        1 => prop::collection::vec(part(), 2..4).prop_map(Deed::Check),
-        1 => Just(Deed::Repeat),
-        2 => (part(), 0..3_u64).prop_map(|((user, cost), less)| Deed::Reserve { user, cost: cost + less, at_least: cost }),
-        1 => (1..9_u64).prop_map(Deed::Prolong),
-        2 => (0..7_u64).prop_map(Deed::Settle),
+        2 => (1..3000_u64).prop_map(Action::Wait),
+        6 => part().prop_map(|part| Action::Check(vec![part])),
+        1 => prop::collection::vec(part(), 2..4).prop_map(Action::Check),
+        1 => Just(Action::Repeat),
+        2 => (part(), 0..3_u64).prop_map(|((user, cost), less)| Action::Reserve { user, cost: cost + less, at_least: cost }),
+        1 => (1..9_u64).prop_map(Action::Prolong),
+        2 => (0..7_u64).prop_map(Action::Settle),
     ]
 }
 
-struct Run {
+struct Harness {
     /// The windows of each link. The last link is a pool that all users share.
     links: Vec<Vec<Quota>>,
     /// A limit beside the chain.
@@ -84,17 +84,17 @@ fn apply(
     step: Option<&Step>,
     id: Option<RequestId>,
     now: Now,
-) -> (Outcome, Details) {
-    let (count, mut details) = (charges.len() as u16, Details::default());
+) -> (Outcome, CommandDetails) {
+    let (count, mut details) = (charges.len() as u16, CommandDetails::default());
     let command = match step {
         None => Command::Check { charges: count, id },
         Some(_) => Command::Reservation { charges: count, id },
     };
-    (state.apply_at(command, Operands { charges, step, calls: &[] }, now, &mut details), details)
+    (state.apply_at(command, Operands { charges, step, payload: &[] }, now, &mut details), details)
 }
 
 fn passes(state: &State, charges: &[Charge], now: Now) -> bool {
-    state.table().pin().peek(charges, &mut Stamp::at(now), &mut Vec::new()).unwrap().verdict
+    state.table().pin().peek(charges, &mut DecisionClock::at(now), &mut Vec::new()).unwrap().verdict
         == Verdict::Allow
 }
 
@@ -104,19 +104,20 @@ fn after(now: Now, span: Nanos) -> Now {
 
 /// The rank of the link that pays in each chain.
 fn ranks(charges: &[Charge], readings: &[Reading]) -> Vec<u8> {
-    let paying = charges.iter().zip(readings).filter(|(_, reading)| reading.pays());
-    let mut links: Vec<Link> = paying.filter_map(|(charge, _)| charge.on.link()).collect();
-    links.dedup();
-    links.iter().map(|link| link.rank).collect()
+    let paying = charges.iter().zip(readings).filter(|(_, reading)| reading.is_payer());
+    let mut positions: Vec<ChainPosition> =
+        paying.filter_map(|(charge, _)| charge.on.chain_position()).collect();
+    positions.dedup();
+    positions.iter().map(|position| position.rank).collect()
 }
 
-impl Run {
+impl Harness {
     fn new(links: Vec<Vec<Quota>>, beside: Quota) -> Self {
         let states = [(); 2].map(|()| State::new(99, &Seed::new([7; 16])));
         let now = Now::new(Timestamp::from_nanos(1), UtcTime::from_nanos(1));
-        let open = Command::Open { owner: 1 };
-        let Outcome::Opened(session) =
-            states[0].apply_at(open, Operands::default(), now, &mut Details::default())
+        let open = Command::OpenSession { owner: 1 };
+        let Outcome::SessionOpened(session) =
+            states[0].apply_at(open, Operands::default(), now, &mut CommandDetails::default())
         else {
             panic!()
         };
@@ -154,8 +155,11 @@ impl Run {
         let (mut chained, mut plain, mut payers) = (vec![self.beside()], Vec::new(), Vec::new());
         for (chain, &(user, cost)) in (0..).zip(parts) {
             for rank in 0..self.links.len() {
-                let on =
-                    ChargeOn::Link(Link { chain, rank: rank as u8, sharing: Default::default() });
+                let on = ChargeOn::Chain(ChainPosition {
+                    chain,
+                    rank: rank as u8,
+                    sharing: Default::default(),
+                });
                 chained.extend(
                     self.link(rank, user, cost).into_iter().map(|charge| Charge { on, ..charge }),
                 );
@@ -175,7 +179,7 @@ impl Run {
 
     fn check(&mut self, parts: &[(u64, u64)]) -> Result<(), TestCaseError> {
         let ((chained, plain, payers), now) = (self.charges(parts), self.now);
-        self.id = self.id.following();
+        self.id = self.id.next_in_session();
         prop_assert_eq!(passes(&self.states[0], &chained, now), plain.is_some());
         let (Outcome::Decided(decision), details) =
             apply(&self.states[0], &chained, None, Some(self.id), now)
@@ -199,31 +203,33 @@ impl Run {
         Ok(())
     }
 
-    fn reserve(&mut self, user: u64, most: u64, at_least: u64) -> Result<(), TestCaseError> {
+    fn reserve(&mut self, user: u64, max_cost: u64, at_least: u64) -> Result<(), TestCaseError> {
         let step = |charges: &[Charge], amount, at_least| {
             let meter = |charge: &Charge| (charge.limit == LimitId(9)).into();
-            let terms =
-                charges.iter().map(|charge| Terms::plain(meter(charge), 1, Unsettled::Kept));
+            let terms = charges
+                .iter()
+                .map(|charge| ReservationTerms::plain(meter(charge), 1, UnsettledAction::Kept));
             let amounts =
                 vec![Amount { meter: Meter(1), amount, at_least }, Amount::exactly(Meter(2), 1)];
             Step::Reserve { amounts, terms: terms.collect(), lease: None }
         };
-        let granted =
-            (at_least..=most).rev().find_map(|cost| Some((cost, self.charges(&[(user, cost)]).1?)));
+        let granted = (at_least..=max_cost)
+            .rev()
+            .find_map(|cost| Some((cost, self.charges(&[(user, cost)]).1?)));
         let (chained, _, payers) =
-            self.charges(&[(user, granted.as_ref().map_or(most, |(cost, _)| *cost))]);
-        self.id = self.id.following();
+            self.charges(&[(user, granted.as_ref().map_or(max_cost, |(cost, _)| *cost))]);
+        self.id = self.id.next_in_session();
         let reserve = || {
             apply(
                 &self.states[0],
                 &chained,
-                Some(&step(&chained, most, at_least)),
+                Some(&step(&chained, max_cost, at_least)),
                 Some(self.id),
                 self.now,
             )
             .1
         };
-        let Details { receipt, readings, .. } = reserve();
+        let CommandDetails { receipt, readings, .. } = reserve();
         prop_assert_eq!(
             receipt.as_ref().map(|receipt| receipt.amount(Meter(1))),
             granted.as_ref().map(|(cost, _)| *cost)
@@ -244,23 +250,23 @@ impl Run {
         }
     }
 
-    fn perform(&mut self, deed: Deed) -> Result<(), TestCaseError> {
+    fn apply(&mut self, action: Action) -> Result<(), TestCaseError> {
         let amounts = |units| vec![Amount::exactly(Meter(1), units)];
-        match deed {
-            Deed::Wait(millis) => self.now = after(self.now, Nanos::from_millis(millis)),
-            Deed::Check(parts) => self.check(&parts)?,
-            Deed::Reserve { user, cost, at_least } => self.reserve(user, cost, at_least)?,
-            Deed::Prolong(total) => {
+        match action {
+            Action::Wait(millis) => self.now = after(self.now, Nanos::from_millis(millis)),
+            Action::Check(parts) => self.check(&parts)?,
+            Action::Reserve { user, cost, at_least } => self.reserve(user, cost, at_least)?,
+            Action::Prolong(total) => {
                 self.follow_up(|id| Step::Prolong { id, totals: amounts(total), lease: None })
             }
-            Deed::Settle(used) => {
+            Action::Settle(used) => {
                 self.follow_up(|id| Step::Settle { id, amounts: amounts(used) });
                 self.open.pop();
             }
-            Deed::Repeat => {
+            Action::Repeat => {
                 let Some((charges, id, payers)) = &self.last else { return Ok(()) };
                 let (outcome, details) = apply(&self.states[0], charges, None, Some(*id), self.now);
-                prop_assert!(matches!(outcome, Outcome::Repeated(_)));
+                prop_assert!(matches!(outcome, Outcome::Replayed(_)));
                 prop_assert_eq!(&ranks(charges, &details.readings), payers);
             }
         }
@@ -282,29 +288,32 @@ proptest! {
     fn a_chain_charges_what_its_first_link_with_room_would_alone(
         links in prop::collection::vec(prop::collection::vec(quota(), 1..3), 1..=3),
         beside in (2..30_u64).prop_map(|units| Quota::bucket(units, Nanos::from_secs(9), units).unwrap()),
-        deeds in prop::collection::vec(deed(), 1..60),
+        actions in prop::collection::vec(action(), 1..60),
     ) {
-        let mut run = Run::new(links, beside);
-        deeds.into_iter().try_for_each(|deed| run.perform(deed))?;
+        let mut harness = Harness::new(links, beside);
+        actions.into_iter().try_for_each(|deed| harness.apply(deed))?;
     }
 }
 
-fn levels(units: [u64; 2]) -> (Run, Vec<Charge>) {
-    let run = Run::new(
+fn levels(units: [u64; 2]) -> (Harness, Vec<Charge>) {
+    let harness = Harness::new(
         units.map(|units| vec![Quota::level(units).unwrap()]).into(),
         Quota::Unlimited(Kind::Level),
     );
-    let (charges, ..) = run.charges(&[(0, 1)]);
-    (run, charges)
+    let (charges, ..) = harness.charges(&[(0, 1)]);
+    (harness, charges)
 }
 
 #[test]
-fn only_the_link_that_pays_needs_room_and_lack_of_room_never_falls_through() {
+fn only_the_link_that_pays_needs_capacity_and_lack_of_capacity_never_falls_through() {
     for (full, expected) in [(3, [true, false]), (1, [false, false])] {
-        let (run, charges) = levels([1, 9]);
-        run.states[0].table().set_limit_cap(LimitId(full), 0);
+        let (harness, charges) = levels([1, 9]);
+        harness.states[0].table().set_limit_cap(LimitId(full), 0);
         let is_decided = || {
-            matches!(apply(&run.states[0], &charges, None, None, run.now).0, Outcome::Decided(_))
+            matches!(
+                apply(&harness.states[0], &charges, None, None, harness.now).0,
+                Outcome::Decided(_)
+            )
         };
         assert_eq!([is_decided(), is_decided()], expected);
     }

@@ -31,7 +31,7 @@ impl Quota {
             (
                 Self::Calendar(_),
                 Fill::Window { opened, .. },
-                Amend::Refund { units, charged_on: Some(second), .. },
+                Amend::Refund { units, charged_second: Some(second), .. },
             ) => {
                 let counted = if opened <= second.get().into() { units } else { 0 };
                 self.map_used(fill, |used| used.saturating_sub(counted))
@@ -42,7 +42,7 @@ impl Quota {
             (Self::Bucket(bucket), Fill::Bucket { backlog }, Amend::Add(units)) => {
                 Fill::Bucket { backlog: bucket.with_debt(backlog, units) }
             }
-            (Self::Bucket(bucket), Fill::Bucket { backlog }, Amend::GiveBack(units)) => {
+            (Self::Bucket(bucket), Fill::Bucket { backlog }, Amend::Subtract(units)) => {
                 Fill::Bucket { backlog: backlog.saturating_sub(bucket.ticks(units)) }
             }
             (Self::Bucket(bucket), Fill::Bucket { .. }, Amend::Set(units)) => {
@@ -51,7 +51,7 @@ impl Quota {
             (_, _, Amend::Add(units)) => {
                 self.map_used(fill, |used| used.max(used.saturating_add(units).min(deepest)))
             }
-            (_, _, Amend::GiveBack(units)) => {
+            (_, _, Amend::Subtract(units)) => {
                 self.map_used(fill, |used| used.saturating_sub(units))
             }
             // A level is set to what is really used, even if that is too much.
@@ -71,7 +71,7 @@ impl Quota {
             Self::Calendar(calendar) => {
                 let now = Now::new(Timestamp::default(), at.calendar);
                 // A charge knows two windows. What lies beyond them is in neither.
-                Some(if calendar.is_stale(now) { at.calendar } else { calendar.opening(now) })
+                Some(if calendar.is_stale(now) { at.calendar } else { calendar.opened_at(now) })
             }
             _ => None,
         }
@@ -101,12 +101,13 @@ impl Quota {
     ) -> Fill {
         let age = now.time.since(past.at);
         // The earliest wall time at which the charge can have been made.
-        let earliest =
-            |now: u64| now.saturating_sub(age.on_wall_max().get()).saturating_sub(skipped.get());
+        let earliest = |now: u64| {
+            now.saturating_sub(age.max_wall_elapsed().get()).saturating_sub(skipped.get())
+        };
 
         let still_counts = match (self, fill, past.window) {
             (Self::Bucket(bucket), Fill::Bucket { backlog }, _) => {
-                let refund = bucket.ticks(units).min(bucket.not_refilled(past.units, age));
+                let refund = bucket.ticks(units).min(bucket.unrefilled_ticks(past.units, age));
                 return Fill::Bucket { backlog: backlog.saturating_sub(refund) };
             }
             (_, Fill::Window { opened, .. }, Some(window)) => opened == window,

@@ -94,7 +94,7 @@ impl Bucket {
 
     /// A bucket of one unit, with the rate by which a counter was last charged. `cell` is the
     /// counter if it is wide. `None`: its generation does not tell.
-    pub(crate) fn of_counter(rate: Generation, cell: Option<Cell>) -> Option<Self> {
+    pub(crate) fn from_counter(rate: Generation, cell: Option<Cell>) -> Option<Self> {
         let emission = rate.emission()?;
         let ticks_per_ns = Self::ticks_per_ns_of(cell);
         let narrow_span = if cell.is_none() { emission } else { 0 };
@@ -106,7 +106,7 @@ impl Bucket {
     }
 
     /// Whether a counter, which is narrow or in this cell, is written in this bucket's ticks.
-    pub(crate) fn has_ticks_of(&self, cell: Option<Cell>) -> bool {
+    pub(crate) fn has_same_ticks(&self, cell: Option<Cell>) -> bool {
         self.ticks_per_ns == Self::ticks_per_ns_of(cell)
     }
 
@@ -118,13 +118,13 @@ impl Bucket {
 
     /// Converts a backlog of the bucket `past` so that it stands for the same units here, rounded
     /// up to a tick.
-    pub(crate) fn keeping_units(&self, past: &Self, backlog: u128) -> u128 {
+    pub(crate) fn convert_keeping_units(&self, past: &Self, backlog: u128) -> u128 {
         scaled(backlog, past.emission, self.emission)
     }
 
     /// A backlog that another quota has left, cut to one whole refill. It is in this bucket's
     /// ticks.
-    pub(crate) fn keeping_time(&self, backlog: u128) -> u128 {
+    pub(crate) fn convert_keeping_time(&self, backlog: u128) -> u128 {
         backlog.min(self.ticks(self.burst))
     }
 
@@ -135,7 +135,7 @@ impl Bucket {
 
     /// The time of a whole refill.
     #[inline]
-    pub fn refills_in(&self) -> Nanos {
+    pub fn refill_time(&self) -> Nanos {
         self.refilled_after(self.ticks(self.burst))
     }
 
@@ -283,7 +283,7 @@ impl Bucket {
 
     /// The ticks of a charge that count for certain after `age`. At worst, all that the bucket has
     /// refilled since belonged to this charge.
-    pub(super) fn not_refilled(&self, units: u64, age: Nanos) -> u128 {
+    pub(super) fn unrefilled_ticks(&self, units: u64, age: Nanos) -> u128 {
         self.refilled(self.ticks(units), age)
     }
 
@@ -293,7 +293,7 @@ impl Bucket {
     }
 
     /// How long until one more unit fits. `None`: the bucket is refilled.
-    pub(super) fn next_after(&self, backlog: u128) -> Option<Nanos> {
+    pub(super) fn next_unit_after(&self, backlog: u128) -> Option<Nanos> {
         let remaining = self.remaining(backlog);
         (remaining < self.burst).then(|| self.fits_after(backlog, remaining + 1))
     }

@@ -36,7 +36,7 @@ impl Period {
     pub const ALL: [Self; 5] = [Self::Day, Self::Week, Self::Month, Self::Quarter, Self::Year];
 
     /// The period that files and log entries call by this number.
-    pub fn of_number(number: u64) -> Option<Self> {
+    pub fn from_number(number: u64) -> Option<Self> {
         Self::ALL.into_iter().find(|period| *period as u64 == number)
     }
 
@@ -47,7 +47,7 @@ impl Period {
 
     /// Longer than any window of this period in any zone: clocks change by at most a few hours, and
     /// no zone has skipped more than a day.
-    pub const fn longest(self) -> Nanos {
+    pub const fn max_length(self) -> Nanos {
         const HOUR: u64 = 3600;
         match self {
             Self::Day => Nanos::from_secs(50 * HOUR),
@@ -75,13 +75,13 @@ pub struct Boundaries {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Calendar {
     units: u64,
-    at: Boundaries,
+    boundaries: Boundaries,
     period: Period,
 }
 
 /// The least time between two openings of one counter's window, in seconds. The shortest days of
 /// any zone, after a change of its laws, were longer.
-const OPENINGS_APART: u64 = 20 * 3600;
+const OPENING_INTERVAL_MIN_SECS: u64 = 20 * 3600;
 
 /// Bits of the narrow form that count units. The bits above hold the minute in which the window
 /// opened, up to the year 2225.
@@ -91,15 +91,15 @@ const MINUTE_SECS: u64 = 60;
 
 impl Calendar {
     /// The numbers are in the ranges that `Quota::calendar` checks.
-    pub(crate) fn new(units: u64, period: Period, at: Boundaries) -> Self {
-        Self { units, at, period }
+    pub(crate) fn new(units: u64, period: Period, boundaries: Boundaries) -> Self {
+        Self { units, boundaries, period }
     }
 
     /// Sets the boundaries of another window. They must be valid for the period, as
     /// `Quota::calendar` checks it.
     #[inline]
     pub fn move_to(&mut self, at: Boundaries) {
-        self.at = at;
+        self.boundaries = at;
     }
 
     /// Units allowed in each window. [`super::UNLIMITED`] counts and never denies.
@@ -114,24 +114,24 @@ impl Calendar {
 
     /// The window that was current when the charge was resolved, and the one after it.
     pub const fn boundaries(&self) -> Boundaries {
-        self.at
+        self.boundaries
     }
 
     /// Whether the window in which the charge was resolved is over.
     pub(crate) fn has_ended(&self, now: Now) -> bool {
-        now.calendar() >= utc(self.at.ends_at)
+        now.calendar() >= utc(self.boundaries.ends_at)
     }
 
     /// Whether `now` is after all windows that the charge knows, because it was resolved too long
     /// ago.
     pub(crate) fn is_stale(&self, now: Now) -> bool {
-        now.calendar() >= utc(self.at.next_ends_at)
+        now.calendar() >= utc(self.boundaries.next_ends_at)
     }
 
     /// Whether the charge was resolved at about `now`, and not before the clock was set. Its first
     /// window may open up to 60 seconds after `now`.
-    pub fn is_for(&self, now: Now) -> bool {
-        !self.is_stale(now) && utc(self.at.opens_at.saturating_sub(60)) <= now.calendar()
+    pub fn is_valid_at(&self, now: Now) -> bool {
+        !self.is_stale(now) && utc(self.boundaries.opens_at.saturating_sub(60)) <= now.calendar()
     }
 
     pub(crate) fn is_narrow(&self) -> bool {
@@ -140,8 +140,8 @@ impl Calendar {
 
     /// When the window at `now` opens and ends, in seconds.
     #[inline]
-    fn current(&self, now: Now) -> (u64, u64) {
-        let Boundaries { opens_at, ends_at, next_ends_at } = self.at;
+    fn current_bounds(&self, now: Now) -> (u64, u64) {
+        let Boundaries { opens_at, ends_at, next_ends_at } = self.boundaries;
         let (opens, ends) = if now.calendar() < utc(ends_at) {
             (opens_at, ends_at)
         } else {
@@ -152,8 +152,8 @@ impl Calendar {
     }
 
     /// When the window at `now` has opened.
-    pub(crate) fn opening(&self, now: Now) -> UtcTime {
-        let (opens, _) = self.current(now);
+    pub(crate) fn opened_at(&self, now: Now) -> UtcTime {
+        let (opens, _) = self.current_bounds(now);
         UtcTime::from_nanos(opens * SECOND)
     }
 
@@ -167,8 +167,8 @@ impl Calendar {
     ///   with two versions of the data would open it twice.
     #[inline(always)]
     fn window(&self, opened: u64, used: u64, now: Now) -> WindowState {
-        let (opens, ends) = self.current(now);
-        let stays = (1..OPENINGS_APART).contains(&opens.saturating_sub(opened));
+        let (opens, ends) = self.current_bounds(now);
+        let stays = (1..OPENING_INTERVAL_MIN_SECS).contains(&opens.saturating_sub(opened));
         let (opened, used, ends) = if stays {
             (opened, used, self.resets_at(opened, opens, ends, now))
         } else if opened <= opens {
@@ -182,17 +182,17 @@ impl Calendar {
     }
 
     /// When a counter that stays in its own window begins the next one. That is the first boundary
-    /// of the charge's windows that is at least [`OPENINGS_APART`] after `opened`. `opens` and
+    /// of the charge's windows that is at least [`OPENING_INTERVAL_MIN_SECS`] after `opened`. `opens` and
     /// `ends` are the boundaries of the charge's current window.
     #[cold]
     fn resets_at(&self, opened: u64, opens: u64, ends: u64, now: Now) -> u64 {
-        let next_ends = if now.calendar() < utc(self.at.ends_at) {
-            u64::from(self.at.next_ends_at)
+        let next_ends = if now.calendar() < utc(self.boundaries.ends_at) {
+            u64::from(self.boundaries.next_ends_at)
         } else {
             ends.saturating_add(ends - opens)
         };
 
-        let earliest = opened.saturating_add(OPENINGS_APART);
+        let earliest = opened.saturating_add(OPENING_INTERVAL_MIN_SECS);
         if ends >= earliest {
             ends
         } else if next_ends >= earliest {
@@ -222,44 +222,48 @@ impl Calendar {
     }
 
     pub(super) fn wide(&self, used: u64, opened: u64) -> Cell {
-        [opened, used, self.period.longest().get(), 0]
+        [opened, used, self.period.max_length().get(), 0]
     }
 
     /// Moves a narrow counter to the window at `now`, if its own is later.
-    pub(crate) fn narrow_moved_back(value: u64, now: Now) -> u64 {
-        let opened = Self::moved_back((value >> COUNT_BITS) * MINUTE_SECS, now);
+    pub(crate) fn rewind_narrow(value: u64, now: Now) -> u64 {
+        let opened = Self::rewound_opening((value >> COUNT_BITS) * MINUTE_SECS, now);
         (opened / MINUTE_SECS) << COUNT_BITS | value & ((1 << COUNT_BITS) - 1)
     }
 
     /// Moves a wide counter to the window at `now`, if its own is later.
-    pub(crate) fn wide_moved_back(cell: Cell, now: Now) -> Cell {
+    pub(crate) fn rewind_wide(cell: Cell, now: Now) -> Cell {
         let [opened, used, longest, _] = cell;
-        [Self::moved_back(opened, now), used, longest, 0]
+        [Self::rewound_opening(opened, now), used, longest, 0]
     }
 
     /// The opening that a counter gets when the clock is set back to `now`.
     ///
     /// Only charges know when the window at `now` has opened. But a counter stays in its own window
-    /// until one opens [`OPENINGS_APART`] later. So if it has opened that long before the next
+    /// until one opens [`OPENING_INTERVAL_MIN_SECS`] later. So if it has opened that long before the next
     /// minute, it counts for the window at `now` and for no later one, in any zone and period.
-    fn moved_back(opened: u64, now: Now) -> u64 {
+    fn rewound_opening(opened: u64, now: Now) -> u64 {
         let next_minute = (now.calendar().as_nanos() / SECOND / MINUTE_SECS + 1) * MINUTE_SECS;
-        if opened < next_minute { opened } else { next_minute.saturating_sub(OPENINGS_APART) }
+        if opened < next_minute {
+            opened
+        } else {
+            next_minute.saturating_sub(OPENING_INTERVAL_MIN_SECS)
+        }
     }
 
     /// Whether a narrow counter's window has ended at `now` for certain. No window is longer than
     /// `longest`.
     pub(crate) fn narrow_is_fresh(value: u64, longest: Nanos, now: Now) -> bool {
-        Self::is_over((value >> COUNT_BITS) * MINUTE_SECS, longest.get(), now)
+        Self::has_window_ended((value >> COUNT_BITS) * MINUTE_SECS, longest.get(), now)
     }
 
     /// Whether a wide counter's window has ended at `now` for certain.
     pub(crate) fn wide_is_fresh(cell: Cell, now: Now) -> bool {
         let [opened, _, longest_ns, _] = cell;
-        Self::is_over(opened, longest_ns, now)
+        Self::has_window_ended(opened, longest_ns, now)
     }
 
-    fn is_over(opened: u64, longest_ns: u64, now: Now) -> bool {
+    fn has_window_ended(opened: u64, longest_ns: u64, now: Now) -> bool {
         opened.saturating_mul(SECOND).saturating_add(longest_ns) <= now.calendar().as_nanos()
     }
 }
@@ -320,7 +324,10 @@ mod tests {
             if opened_at != Some(opened) {
                 prop_assert_eq!(used, 0);
                 if let Some(before) = opened_at.replace(opened) {
-                    prop_assert!(opened - before >= OPENINGS_APART, "{before}, then {opened}");
+                    prop_assert!(
+                        opened - before >= OPENING_INTERVAL_MIN_SECS,
+                        "{before}, then {opened}"
+                    );
                 }
             }
             if quota.fits(fill, 1) {

@@ -82,7 +82,7 @@ impl Fixed {
     pub(super) fn window_narrow(&self, value: u64, now: Now) -> WindowState {
         if matches!(self.align, Align::First) {
             // These counters are always wide. Only a fresh one has a narrow value.
-            return self.unopened(now);
+            return self.unopened_window(now);
         }
         let count_bits = self.count_bits;
         let ordinal = value >> count_bits;
@@ -99,7 +99,7 @@ impl Fixed {
         let ends_at = opened.saturating_add(self.window_ns);
         let now_ns = now.time.as_nanos();
         if now_ns >= ends_at || used == 0 {
-            return self.unopened(now).fill();
+            return self.unopened_window(now).fill();
         }
         Fill::Window { used, opened, ends_after: Nanos::new(ends_at - now_ns) }
     }
@@ -118,7 +118,7 @@ impl Fixed {
     }
 
     /// An unused window, which the next charge will open.
-    fn unopened(&self, now: Now) -> WindowState {
+    fn unopened_window(&self, now: Now) -> WindowState {
         WindowState { used: 0, opened: now.time.as_nanos(), ends_after: Nanos::ZERO }
     }
 
@@ -142,14 +142,14 @@ impl Fixed {
     }
 
     /// Moves a narrow counter to the window at `now`, if its own is later.
-    pub(crate) fn narrow_moved_back(value: u64, window: Nanos, now: Now) -> u64 {
+    pub(crate) fn rewind_narrow(value: u64, window: Nanos, now: Now) -> u64 {
         let count_bits = Self::count_bits(window.get());
         let ordinal = (value >> count_bits).min(now.aligned().as_nanos() / window.get());
         ordinal << count_bits | value & ((1 << count_bits) - 1)
     }
 
     /// Moves a wide counter to the window at `now`, if its own is later.
-    pub(crate) fn wide_moved_back(cell: Cell, now: Now) -> Cell {
+    pub(crate) fn rewind_wide(cell: Cell, now: Now) -> Cell {
         let [opened, used, window_ns, align] = cell;
         if align != Align::Clock as u64 {
             return cell;

@@ -43,7 +43,7 @@ pub(crate) use generation::Generation;
 pub use level::Level;
 pub(crate) use remaining::FractionLeft;
 pub use remaining::NextUnit;
-pub use sliding::{Packed, Ring, SUB_WINDOWS, Sliding};
+pub use sliding::{PackedRing, Ring, SUB_WINDOWS, Sliding};
 
 use quota::Quota;
 
@@ -100,7 +100,7 @@ pub enum Fill {
         /// Time until this cost fits. Zero if it fits now, or never will.
         fits_after: Nanos,
         /// Time until one more unit fits. Zero if all units do.
-        next_after: Nanos,
+        next_unit_after: Nanos,
         /// Time until nothing counts any more.
         refilled_after: Nanos,
     },
@@ -170,7 +170,7 @@ impl WindowState {
         units: u64,
         narrow: impl FnOnce(u64, u64) -> Option<u64>,
     ) -> Option<NarrowCharge> {
-        let Some(used) = within(self.used, cost, units) else {
+        let Some(used) = add_within_limit(self.used, cost, units) else {
             return Some(NarrowCharge { value, fill: self.fill(), fits: false });
         };
 
@@ -184,7 +184,7 @@ const MISMATCH: &str = "a fill of another kind than its quota";
 
 /// The units used after a charge, if it fits.
 #[inline]
-fn within(used: u64, cost: u64, units: u64) -> Option<u64> {
+fn add_within_limit(used: u64, cost: u64, units: u64) -> Option<u64> {
     let used_after = used.saturating_add(cost);
     (units == UNLIMITED || used_after <= units).then_some(used_after)
 }
@@ -385,13 +385,13 @@ impl Quota {
             return fill;
         }
         match (self, fill) {
-            (Self::Sliding(sliding), Fill::Sliding { used, fits_after, next_after, .. }) => {
-                let refilled_after = sliding.counts_for(now.time);
-                let next_after = if used == 0 { refilled_after } else { next_after };
+            (Self::Sliding(sliding), Fill::Sliding { used, fits_after, next_unit_after, .. }) => {
+                let refilled_after = sliding.charge_lifetime(now.time);
+                let next_unit_after = if used == 0 { refilled_after } else { next_unit_after };
                 Fill::Sliding {
                     used: used.saturating_add(units),
                     fits_after,
-                    next_after,
+                    next_unit_after,
                     refilled_after,
                 }
             }
@@ -411,12 +411,14 @@ impl Quota {
             (_, Fill::Window { used, opened, ends_after }) => {
                 Fill::Window { used, opened, ends_after: shortened(ends_after) }
             }
-            (_, Fill::Sliding { used, fits_after, next_after, refilled_after }) => Fill::Sliding {
-                used,
-                fits_after: shortened(fits_after),
-                next_after: shortened(next_after),
-                refilled_after: shortened(refilled_after),
-            },
+            (_, Fill::Sliding { used, fits_after, next_unit_after, refilled_after }) => {
+                Fill::Sliding {
+                    used,
+                    fits_after: shortened(fits_after),
+                    next_unit_after: shortened(next_unit_after),
+                    refilled_after: shortened(refilled_after),
+                }
+            }
             _ => fill,
         }
     }
@@ -443,7 +445,7 @@ impl Fill {
     pub(crate) const EMPTY_SLIDING: Self = Self::Sliding {
         used: 0,
         fits_after: Nanos::ZERO,
-        next_after: Nanos::ZERO,
+        next_unit_after: Nanos::ZERO,
         refilled_after: Nanos::ZERO,
     };
 

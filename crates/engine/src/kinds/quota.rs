@@ -46,7 +46,7 @@ const BLOCKED_CODE: u8 = 0x40;
 
 impl Kind {
     /// The kind with this code.
-    pub const fn of_code(code: u8) -> Option<Self> {
+    pub const fn from_code(code: u8) -> Option<Self> {
         Some(match code {
             1 => Self::Bucket,
             2 => Self::Sliding,
@@ -170,7 +170,7 @@ impl Quota {
     pub fn calendar(units: u64, period: Period, at: Boundaries) -> Result<Self, QuotaError> {
         check_units_or_unlimited(units)?;
 
-        let longest = period.longest().as_secs_ceil() as u32;
+        let longest = period.max_length().as_secs_ceil() as u32;
         let Boundaries { opens_at, ends_at, next_ends_at } = at;
         check_boundary("ends_at", opens_at, ends_at, longest)?;
         check_boundary("next_ends_at", ends_at, next_ends_at, longest)?;
@@ -251,7 +251,7 @@ impl Quota {
     /// The quota in a fixed layout, for logs: a code and three words. Equal quotas have equal
     /// words.
     #[inline]
-    pub fn words(&self) -> (u8, [u64; 3]) {
+    pub fn to_words(&self) -> (u8, [u64; 3]) {
         let pair = |low: u32, high: u32| u64::from(low) | u64::from(high) << 32;
         match *self {
             Self::Bucket(bucket) => {
@@ -284,10 +284,10 @@ impl Quota {
         }
     }
 
-    /// The quota with these words, as [`Quota::words`] returned them. `None`: no quota has such
+    /// The quota with these words, as [`Quota::to_words`] returned them. `None`: no quota has such
     /// words.
     pub fn from_words(code: u8, words: [u64; 3]) -> Option<Self> {
-        let kind = Kind::of_code(code & !(UNLIMITED_CODE | BLOCKED_CODE))?;
+        let kind = Kind::from_code(code & !(UNLIMITED_CODE | BLOCKED_CODE))?;
         match code & (UNLIMITED_CODE | BLOCKED_CODE) {
             0 => {}
             UNLIMITED_CODE => return Some(Self::Unlimited(kind)),
@@ -310,7 +310,7 @@ impl Quota {
                 Self::fixed(first, Nanos::new(second), align).ok()
             }
             Kind::Calendar | Kind::Prepaid => {
-                let period = Period::of_number(high(third).into())?;
+                let period = Period::from_number(high(third).into())?;
                 let at = Boundaries {
                     opens_at: low(second),
                     ends_at: high(second),
@@ -340,8 +340,8 @@ fn check_units_or_unlimited(units: u64) -> Result<(), QuotaError> {
     if units == UNLIMITED { Ok(()) } else { check_range("units", units, 1, UNITS_MAX) }
 }
 
-fn check_range(number: &'static str, found: u64, min: u64, max: u64) -> Result<(), QuotaError> {
-    if (min..=max).contains(&found) { Ok(()) } else { Err(QuotaError { number, found, min, max }) }
+fn check_range(field: &'static str, found: u64, min: u64, max: u64) -> Result<(), QuotaError> {
+    if (min..=max).contains(&found) { Ok(()) } else { Err(QuotaError { field, found, min, max }) }
 }
 
 /// Checks that a calendar window lasts at least one second, and at most `longest` seconds.
@@ -362,11 +362,11 @@ fn check_window(window: Nanos) -> Result<(), QuotaError> {
 
 /// A number of a quota is out of range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("`{number}` must be between {min} and {max}, but is {found}")]
+#[error("`{field}` must be between {min} and {max}, but is {found}")]
 pub struct QuotaError {
     /// Which number: `units`, `burst`, `window_ns`, `block_ns`, `lease_ns`, `ends_at` or
     /// `next_ends_at`.
-    pub number: &'static str,
+    pub field: &'static str,
     /// Its value.
     pub found: u64,
     /// The lowest value allowed.
@@ -383,9 +383,9 @@ mod tests {
     fn a_quota_with_a_number_out_of_range_cannot_be_built() {
         let second = Nanos::from_secs(1);
         let error = Quota::bucket(0, second, 1).unwrap_err();
-        assert_eq!((error.number, error.found, error.min), ("units", 0, 1));
-        assert_eq!(Quota::bucket(1, second, 0).unwrap_err().number, "burst");
-        assert_eq!(Quota::fixed(1, Nanos::ZERO, Align::Clock).unwrap_err().number, "window_ns");
+        assert_eq!((error.field, error.found, error.min), ("units", 0, 1));
+        assert_eq!(Quota::bucket(1, second, 0).unwrap_err().field, "burst");
+        assert_eq!(Quota::fixed(1, Nanos::ZERO, Align::Clock).unwrap_err().field, "window_ns");
         let error = Quota::fixed(UNITS_MAX + 1, second, Align::First).unwrap_err();
         assert_eq!(
             error.to_string(),

@@ -85,12 +85,12 @@ impl Quota {
     pub fn next_unit(&self, fill: Fill) -> NextUnit {
         match (self, fill) {
             (Self::Bucket(bucket), Fill::Bucket { backlog }) => {
-                bucket.next_after(backlog).map_or(NextUnit::All, NextUnit::After)
+                bucket.next_unit_after(backlog).map_or(NextUnit::All, NextUnit::After)
             }
             _ if self.limit() == UNLIMITED => NextUnit::All,
             (_, Fill::Window { used: 0, .. } | Fill::Sliding { used: 0, .. }) => NextUnit::All,
             (_, Fill::Window { ends_after, .. }) => NextUnit::After(ends_after),
-            (_, Fill::Sliding { next_after, .. }) => NextUnit::After(next_after),
+            (_, Fill::Sliding { next_unit_after, .. }) => NextUnit::After(next_unit_after),
             (_, Fill::Permits { used: 0, .. }) => NextUnit::All,
             (_, Fill::Permits { expires_after, .. }) => {
                 expires_after.map_or(NextUnit::Unknown, NextUnit::After)

@@ -19,14 +19,14 @@
 use crate::sync::{AtomicU64, Ordering};
 use crate::time::{Nanos, Now, Timestamp};
 
-use super::{Fill, within};
+use super::{Fill, add_within_limit};
 
 /// How many sub-windows count at the same time: the current one, and those before it that may share
 /// a window with it.
 pub const SUB_WINDOWS: usize = 76;
 
 /// W is made longer by this fraction: one five-hundredth.
-const DRIFT_PARTS: u64 = 500;
+const DRIFT_DIVISOR: u64 = 500;
 
 /// The quota of a sliding window.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,7 +45,7 @@ impl Sliding {
     /// The numbers are in the ranges that `Quota::lockout` checks.
     pub(crate) fn new(units: u64, window: Nanos, block: Nanos) -> Self {
         let window_ns = window.get();
-        let enforced_ns = window_ns + window_ns.div_ceil(DRIFT_PARTS);
+        let enforced_ns = window_ns + window_ns.div_ceil(DRIFT_DIVISOR);
         Self { units, window_ns, sub_ns: enforced_ns.div_ceil(SUB_WINDOWS as u64 - 1), block }
     }
 
@@ -65,7 +65,7 @@ impl Sliding {
     }
 
     /// For how long a charge at this time counts.
-    pub(super) fn counts_for(&self, at: Timestamp) -> Nanos {
+    pub(super) fn charge_lifetime(&self, at: Timestamp) -> Nanos {
         Nanos::new(SUB_WINDOWS as u64 * self.sub_ns - at.as_nanos() % self.sub_ns)
     }
 
@@ -133,21 +133,21 @@ const BLOCKED_SUB_NS: u64 = 1;
 /// `bits` bits. Counts are read and written in place, since a decision needs few of them. All
 /// operations are relaxed, because the slot's lock orders them.
 #[derive(Clone, Copy)]
-pub struct Packed<'w> {
+pub struct PackedRing<'w> {
     words: &'w [AtomicU64],
     bits: u32,
 }
 
-impl<'w> Packed<'w> {
+impl<'w> PackedRing<'w> {
     /// How many words a counter takes whose counts have 16, 32 or 64 bits.
-    pub(crate) const fn words(bits: u32) -> usize {
+    pub(crate) const fn word_count(bits: u32) -> usize {
         HEAD + (SUB_WINDOWS * bits as usize).div_ceil(64)
     }
 
     /// The counter in these words.
     #[inline(always)]
     pub(crate) fn new(words: &'w [AtomicU64], bits: u32) -> Self {
-        debug_assert_eq!(words.len(), Self::words(bits), "the words hold exactly one ring");
+        debug_assert_eq!(words.len(), Self::word_count(bits), "the words hold exactly one ring");
         Self { words, bits }
     }
 
@@ -227,19 +227,19 @@ impl<'w> Packed<'w> {
 
     /// The first sub-window that holds anything, counted from the oldest.
     #[inline(always)]
-    fn first(&self) -> usize {
+    fn first_nonempty(&self) -> usize {
         self.head(FIRST).saturating_sub(self.head(NEWEST) + 1) as usize
     }
 
     /// Moves `FIRST` to the first sub-window that holds something.
     fn skip_empty(&self) {
-        let step = self.next_holding(self.first(), SUB_WINDOWS);
+        let step = self.next_nonempty(self.first_nonempty(), SUB_WINDOWS);
         self.set_head(FIRST, self.head(NEWEST) + 1 + step as u64);
     }
 
     /// The first sub-window from `step` on and before `end` that holds something, or else `end`.
     /// All three are counted from the oldest.
-    fn next_holding(&self, mut step: usize, end: usize) -> usize {
+    fn next_nonempty(&self, mut step: usize, end: usize) -> usize {
         let oldest = self.oldest();
         while step < end {
             // The counts fill whole words, so no word reaches beyond the end of the ring.
@@ -255,11 +255,11 @@ impl<'w> Packed<'w> {
     }
 
     /// The indexes of the counts that hold something, among the oldest `end` sub-windows.
-    fn holding(&self, end: usize) -> impl Iterator<Item = usize> {
+    fn nonempty_indexes(&self, end: usize) -> impl Iterator<Item = usize> {
         let oldest = self.oldest();
-        let mut next = self.first();
+        let mut next = self.first_nonempty();
         core::iter::from_fn(move || {
-            let step = self.next_holding(next, end);
+            let step = self.next_nonempty(next, end);
             next = step + 1;
             (step < end).then(|| wrapped(oldest + step))
         })
@@ -267,18 +267,18 @@ impl<'w> Packed<'w> {
 
     /// How many of the oldest sub-windows no longer count at `now`. If `now` is before the newest
     /// charge, the time of that charge is used.
-    fn expired(&self, now: Now) -> usize {
+    fn expired_count(&self, now: Now) -> usize {
         let current = now.time.as_nanos() / self.head(SUB_NS);
         current.saturating_sub(self.head(NEWEST)).min(SUB_WINDOWS as u64) as usize
     }
 
     /// Units that count at `now`.
     pub(crate) fn used(&self, now: Now) -> u64 {
-        let expired = self.expired(now);
+        let expired = self.expired_count(now);
         if expired == SUB_WINDOWS {
             return 0;
         }
-        self.total() - self.holding(expired).map(|index| self.count(index)).sum::<u64>()
+        self.total() - self.nonempty_indexes(expired).map(|index| self.count(index)).sum::<u64>()
     }
 
     /// Removes what no longer counts at `now`. Call this before a change.
@@ -290,7 +290,7 @@ impl<'w> Packed<'w> {
             }
             self.clear(sliding);
         } else if self.total() > 0 {
-            for index in self.holding(self.expired(now)) {
+            for index in self.nonempty_indexes(self.expired_count(now)) {
                 self.set_head(TOTAL, self.total() - self.count(index));
                 self.set_count(index, 0);
             }
@@ -322,12 +322,12 @@ impl<'w> Packed<'w> {
             return None;
         }
 
-        let fits = |used| within(used, cost, sliding.units).is_some();
+        let fits = |used| add_within_limit(used, cost, sliding.units).is_some();
         Some(fits(self.total()) || fits(self.used(now)))
     }
 
-    /// Makes a charge of one unit or more that [`Packed::fits`]. This is the fast version of
-    /// [`Packed::advance`], [`Packed::charge`] and [`Packed::fill`], with the same result. `None`:
+    /// Makes a charge of one unit or more that [`PackedRing::fits`]. This is the fast version of
+    /// [`PackedRing::advance`], [`PackedRing::charge`] and [`PackedRing::fill`], with the same result. `None`:
     /// the counts may need more bits, and nothing has changed.
     #[inline(always)]
     pub(crate) fn try_charge(&self, sliding: &Sliding, cost: u64, now: Now) -> Option<Fill> {
@@ -348,8 +348,12 @@ impl<'w> Packed<'w> {
         let left = sliding.units.saturating_sub(cost);
         Some(Fill::Sliding {
             used,
-            fits_after: if used <= left { Nanos::ZERO } else { self.falls_to(left, used, now) },
-            next_after: self.ends_after(self.first(), now),
+            fits_after: if used <= left {
+                Nanos::ZERO
+            } else {
+                self.time_until_at_most(left, used, now)
+            },
+            next_unit_after: self.ends_after(self.first_nonempty(), now),
             refilled_after: self.ends_after(SUB_WINDOWS - 1, now),
         })
     }
@@ -361,7 +365,7 @@ impl<'w> Packed<'w> {
         [&self.words[0], &self.words[HEAD - 1], count]
     }
 
-    /// Words in the cache lines that [`Packed::is_fresh`] needs. This reads none of them.
+    /// Words in the cache lines that [`PackedRing::is_fresh`] needs. This reads none of them.
     pub(crate) fn words_to_sweep(&self) -> [&'w AtomicU64; 2] {
         [&self.words[NEWEST], &self.words[SUB_NS]]
     }
@@ -372,7 +376,7 @@ impl<'w> Packed<'w> {
     }
 
     /// Begins a block: from now on all units count until it has passed.
-    pub(crate) fn block(&self, block: Nanos, now: Now) {
+    pub(crate) fn start_block(&self, block: Nanos, now: Now) {
         let ends_at = now.time.after(block).as_nanos();
         let newest = ends_at.saturating_sub(SUB_WINDOWS as u64);
         let total = self.total();
@@ -383,16 +387,16 @@ impl<'w> Packed<'w> {
 
     /// Gives back up to `units`, the oldest first. Whichever charge was meant, the counts that stay
     /// are never less than what a later window really holds.
-    pub(crate) fn give_back(&self, units: u64) {
+    pub(crate) fn subtract(&self, units: u64) {
         let total = self.total();
         let mut left = units.min(total);
         self.set_head(TOTAL, total - left);
 
-        for step in self.first()..SUB_WINDOWS {
+        for step in self.first_nonempty()..SUB_WINDOWS {
             let index = wrapped(self.oldest() + step);
-            let given = left.min(self.count(index));
-            self.set_count(index, self.count(index) - given);
-            left -= given;
+            let refunded = left.min(self.count(index));
+            self.set_count(index, self.count(index) - refunded);
+            left -= refunded;
             if left == 0 {
                 return self.skip_empty();
             }
@@ -413,9 +417,9 @@ impl<'w> Packed<'w> {
 
         if still_counts && !self.is_blocked() && !may_be_blocked {
             let index = index_of(charged_in);
-            let given = units.min(self.count(index));
-            self.set_count(index, self.count(index) - given);
-            self.set_head(TOTAL, self.total() - given);
+            let refunded = units.min(self.count(index));
+            self.set_count(index, self.count(index) - refunded);
+            self.set_head(TOTAL, self.total() - refunded);
             self.skip_empty();
         }
     }
@@ -428,12 +432,12 @@ impl<'w> Packed<'w> {
 
     /// How long after `now`, when `used` units count, until at most `left` count. Zero if that is
     /// already so.
-    fn falls_to(&self, left: u64, mut used: u64, now: Now) -> Nanos {
+    fn time_until_at_most(&self, left: u64, mut used: u64, now: Now) -> Nanos {
         let oldest = self.oldest();
         if used <= left {
             return Nanos::ZERO;
         }
-        for step in self.expired(now).max(self.first())..SUB_WINDOWS {
+        for step in self.expired_count(now).max(self.first_nonempty())..SUB_WINDOWS {
             used -= self.count(wrapped(oldest + step));
             if used <= left {
                 return self.ends_after(step, now);
@@ -468,8 +472,12 @@ impl<'w> Packed<'w> {
         let remaining = units.saturating_sub(used);
         Fill::Sliding {
             used,
-            fits_after: self.falls_to(units.saturating_sub(cost), used, now),
-            next_after: self.falls_to(units.saturating_sub(remaining + 1), used, now),
+            fits_after: self.time_until_at_most(units.saturating_sub(cost), used, now),
+            next_unit_after: self.time_until_at_most(
+                units.saturating_sub(remaining + 1),
+                used,
+                now,
+            ),
             refilled_after: self.empties_after(now),
         }
     }
@@ -510,7 +518,7 @@ mod tests {
     }
 
     fn words(bits: u32) -> Vec<AtomicU64> {
-        (0..Packed::words(bits)).map(|_| AtomicU64::new(0)).collect()
+        (0..PackedRing::word_count(bits)).map(|_| AtomicU64::new(0)).collect()
     }
 
     proptest! {
@@ -523,7 +531,7 @@ mod tests {
         ) {
             let sliding = Sliding::new(units, Nanos::new(SECOND), Nanos::ZERO);
             let words = [words(bits), words(bits)];
-            let [fast, steps] = [&words[0], &words[1]].map(|words| Packed::new(words, bits));
+            let [fast, steps] = [&words[0], &words[1]].map(|words| PackedRing::new(words, bits));
             fast.clear(&sliding);
             steps.clear(&sliding);
             let mut nanos = 0;

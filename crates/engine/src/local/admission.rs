@@ -1,6 +1,6 @@
 //! What a request has added to [private counters], and so what its node owes the log.
 //!
-//! A node that is cut off allows a request of 5 units by itself. Its [`Admission`] remembers those
+//! A node that is cut off allows a request of 5 units by itself. Its [`LocalAdmission`] remembers those
 //! 5 for each counter, and the time, so that the log can charge them later to the right windows. Of
 //! [chains], it remembers the links that have paid, and the first link.
 //!
@@ -9,9 +9,9 @@
 
 use alloc::vec::Vec;
 
-use crate::billing::totals::{Span, Window, seconds_of, time_of};
+use crate::billing::totals::{Span, Window, from_epoch_secs, to_epoch_secs};
 use crate::charge::Charge;
-use crate::numbering::{Edition, Numbering};
+use crate::numbering::{LimitIdEpoch, LimitNumbering};
 use crate::time::Now;
 
 /// The serial number of an admission whose units no private counter has.
@@ -19,7 +19,7 @@ pub(super) const UNCOUNTED: u64 = 0;
 
 /// What one request has added to private counters, or the sum of several.
 #[derive(Clone, Debug)]
-pub struct Admission {
+pub struct LocalAdmission {
     /// One charge for each counter, whose cost is what was added. The first link of a chain becomes
     /// a plain charge here, and only later links stay links.
     pub(super) charges: Vec<Charge>,
@@ -36,18 +36,18 @@ pub struct Admission {
 }
 
 fn chain_of(charge: &Charge) -> Option<u8> {
-    charge.on.link().map(|link| link.chain)
+    charge.on.chain_position().map(|position| position.chain)
 }
 
 pub(super) fn is_first_link(charge: &Charge) -> bool {
-    charge.on.link().is_some_and(|link| link.rank == 0)
+    charge.on.chain_position().is_some_and(|position| position.rank == 0)
 }
 
-impl Admission {
+impl LocalAdmission {
     /// An admission of a request with the charges `asked`, of which `paid` were made.
     pub(super) fn new(
         mut paid: Vec<Charge>,
-        asked: impl Iterator<Item = Charge>,
+        requested: impl Iterator<Item = Charge>,
         at: Now,
         serial: u64,
     ) -> Self {
@@ -57,32 +57,32 @@ impl Admission {
 
         let has_fallen_back =
             |first: &Charge| paid.iter().any(|payer| chain_of(payer) == chain_of(first));
-        let first_links = asked.filter(is_first_link).filter(has_fallen_back);
+        let first_links = requested.filter(is_first_link).filter(has_fallen_back);
         let first_links = first_links.map(|first| Charge { cost: 0, ..first }).collect();
-        Self { charges: paid, first_links, at, since: seconds_of(at.calendar()), serial }
+        Self { charges: paid, first_links, at, since: to_epoch_secs(at.calendar()), serial }
     }
 
     /// An admission that no private counter has: the repeat of a request, or
     /// [arrears](crate::local) from before the node has restarted.
-    pub fn uncounted(paid: Vec<Charge>, asked: &[Charge], at: Now) -> Self {
-        Self::new(paid, asked.iter().copied(), at, UNCOUNTED)
+    pub fn uncounted(paid: Vec<Charge>, requested: &[Charge], at: Now) -> Self {
+        Self::new(paid, requested.iter().copied(), at, UNCOUNTED)
     }
 
     /// Notes that its request came in this second, and has waited since.
-    pub fn note_asked(&mut self, second: u32) {
+    pub fn record_requested_at(&mut self, second: u32) {
         self.since = self.since.min(second);
     }
 
     /// Makes the log charge it to the windows of another second. In the private counters, its units
     /// stay in the windows in which they were admitted.
     pub fn move_to(&mut self, second: u32) {
-        self.at.utc = time_of(second);
+        self.at.utc = from_epoch_secs(second);
         self.since = second;
         self.serial = UNCOUNTED;
     }
 
-    /// See [`Numbering::renumber`].
-    pub fn renumber(&mut self, numbering: &Numbering, since: Edition) {
+    /// See [`LimitNumbering::renumber`].
+    pub fn renumber(&mut self, numbering: &LimitNumbering, since: LimitIdEpoch) {
         numbering.renumber(&mut self.charges, since);
         numbering.renumber(&mut self.first_links, since);
     }
@@ -93,18 +93,18 @@ impl Admission {
     }
 
     /// Whether it has units of the counter of this charge.
-    pub fn pays(&self, charge: &Charge) -> bool {
+    pub fn has_charge_for(&self, charge: &Charge) -> bool {
         self.charges.iter().any(|paid| paid.key == charge.key)
     }
 
     /// The seconds from its first request to its last.
     pub(super) fn span(&self) -> Span {
-        Span::at(self.since).joined(Span::at(seconds_of(self.at.calendar())))
+        Span::at(self.since).union(Span::at(to_epoch_secs(self.at.calendar())))
     }
 
     /// Whether it belongs to a calendar window that has not opened at this second. After an outage,
     /// the log's time may be behind that of the answers.
-    pub(super) fn is_early(&self, second: u32) -> bool {
+    pub(super) fn is_in_future_window(&self, second: u32) -> bool {
         let admitted = self.span().to;
         let mut windows = self.charges.iter().filter_map(|charge| Window::at(charge, admitted));
         admitted > second && windows.any(|window| window.opens_at > second)
@@ -117,10 +117,10 @@ impl Admission {
 
     /// Moves some charges to an admission of their own.
     pub fn split_off(&mut self, should_move: impl Fn(&Charge) -> bool) -> Self {
-        let taken = self.charges.extract_if(.., |charge| should_move(charge)).collect();
+        let moved = self.charges.extract_if(.., |charge| should_move(charge)).collect();
         Self {
             since: self.since,
-            ..Self::new(taken, self.first_links.iter().copied(), self.at, self.serial)
+            ..Self::new(moved, self.first_links.iter().copied(), self.at, self.serial)
         }
     }
 

@@ -10,28 +10,28 @@ use alloc::collections::{BTreeMap, VecDeque};
 use alloc::vec::Vec;
 use core::num::NonZeroU32;
 
+use crate::batch::{CommandBatch, Operands};
 use crate::billing::payment::refund_groups;
-use crate::billing::totals::{Cause, Gap, Span, Window};
+use crate::billing::totals::{Gap, GapCause, Span, Window};
 use crate::billing::totals_store::Totals;
 use crate::charge::{Amend, Charge};
 use crate::command::Command;
-use crate::group::{Group, Operands};
-use crate::numbering::{Edition, Numbering};
+use crate::numbering::{LimitIdEpoch, LimitNumbering};
 use crate::permit::PermitId;
-use crate::reservation::{LATE_MAX, ReservationId, Step};
-use crate::session::{RequestId, TextId};
+use crate::reservation::{LATE_SETTLEMENT_MAX, ReservationId, Step};
+use crate::session::{IdempotencyKey, RequestId};
 use crate::time::Timestamp;
 
-use super::admission::Admission;
+use super::admission::LocalAdmission;
 use super::counters::CounterId;
-use super::stats::Uncharged;
-use super::unreported::Unreported;
+use super::pending_events::PendingEvents;
+use super::stats::UnchargedReason;
 
 /// A command that makes the table agree with an answer.
 #[derive(Clone, Debug)]
 pub enum Correction {
     /// Charges the windows of what the node has admitted, unless the request with this id is done.
-    Charge(Admission, Option<RequestId>),
+    Charge(LocalAdmission, Option<RequestId>),
     /// Refunds what the log charged for a request that the node has denied.
     Refund {
         /// One charge, or the links of a [split chain](crate::billing::payment).
@@ -46,11 +46,11 @@ pub enum Correction {
         /// What to refund. The charges of a reservation have no cost.
         charges: Vec<Charge>,
         /// The id of the request.
-        id: TextId,
+        id: IdempotencyKey,
         /// When its totals went wrong.
         span: Span,
         /// Whether the log has allowed that try as a repeat.
-        is_repeat: bool,
+        is_replay: bool,
     },
     /// Releases a permit that nobody was told of.
     Release(PermitId),
@@ -80,7 +80,7 @@ impl Correction {
     }
 
     /// Adds its command to a group, in a form that the rules of these totals know.
-    pub fn push_to(&self, group: &mut Group, totals: &Totals) {
+    pub fn push_to(&self, batch: &mut CommandBatch, totals: &Totals) {
         let charges: Vec<Charge> = match self {
             Self::Charge(admission, _) if !totals.follows_chains_in_late_charges() => {
                 admission.charges.iter().map(|charge| charge.without_chain()).collect()
@@ -91,7 +91,7 @@ impl Correction {
 
         let count = charges.len() as u16;
         let (command, step) = match *self {
-            Self::Charge(Admission { at, .. }, id) => {
+            Self::Charge(LocalAdmission { at, .. }, id) => {
                 (Command::Amend { charges: count, amend: Amend::Late(at.into()), id }, None)
             }
             Self::Refund { charged_at, span, .. } => {
@@ -101,20 +101,20 @@ impl Correction {
                     None
                 };
                 let units = charges.first().map_or(0, |charge| charge.cost);
-                let charged_on =
-                    window.and_then(|window| NonZeroU32::new(span.moved_into(window).to));
-                let amend = Amend::Refund { units, charged_at, charged_on };
+                let charged_second =
+                    window.and_then(|window| NonZeroU32::new(span.clamp_to(window).to));
+                let amend = Amend::Refund { units, charged_at, charged_second };
                 (Command::Amend { charges: count, amend, id: None }, None)
             }
-            Self::Revoke { id, is_repeat, .. } => {
-                (Command::Revoke { charges: count, id, is_repeat }, None)
+            Self::Revoke { id, is_replay, .. } => {
+                (Command::Revoke { charges: count, id, is_replay }, None)
             }
             Self::Release(permit) => (Command::Release(permit), None),
             Self::Cancel { id, .. } => {
                 (Command::Reservation { charges: 0, id: None }, Some(Step::Cancel(id)))
             }
         };
-        group.push(command, Operands { charges: &charges, step: step.as_ref(), calls: &[] });
+        batch.push(command, Operands { charges: &charges, step: step.as_ref(), payload: &[] });
     }
 
     /// The charges whose totals it may change.
@@ -128,7 +128,7 @@ impl Correction {
         }
     }
 
-    pub(super) fn renumber(&mut self, numbering: &Numbering, since: Edition) {
+    pub(super) fn renumber(&mut self, numbering: &LimitNumbering, since: LimitIdEpoch) {
         match self {
             Self::Charge(admission, _) => admission.renumber(numbering, since),
             Self::Refund { charges, .. }
@@ -153,45 +153,45 @@ impl Correction {
 
     /// Leaves a gap if the correction ends a reservation, and may come too late at `second`. The
     /// reservation is gone then, and its estimate was billed.
-    pub(super) fn note_delay(&self, second: u32, unreported: &mut Unreported) {
+    pub(super) fn record_gap_if_late(&self, second: u32, pending_events: &mut PendingEvents) {
         if let Self::Revoke { charges, span, .. } | Self::Cancel { charges, span, .. } = self
             && charges.iter().all(|charge| charge.cost == 0)
-            && u64::from(second.saturating_sub(span.from)) >= LATE_MAX.as_secs_ceil()
+            && u64::from(second.saturating_sub(span.from)) >= LATE_SETTLEMENT_MAX.as_secs_ceil()
         {
-            unreported.note_gap(charges, Gap { cause: Cause::InDoubt, span: *span });
+            pending_events.record_gap(charges, Gap { cause: GapCause::InDoubt, span: *span });
         }
     }
 
     /// Whether it takes effect once, however often the log performs it.
-    pub(super) fn may_repeat(&self) -> bool {
+    pub(super) fn is_idempotent(&self) -> bool {
         !matches!(self, Self::Charge(_, None) | Self::Refund { .. } | Self::Revoke { .. })
     }
 
-    pub(super) fn into_admission(self) -> Option<Admission> {
+    pub(super) fn into_admission(self) -> Option<LocalAdmission> {
         if let Self::Charge(admission, _) = self { Some(admission) } else { None }
     }
 
     /// Counts its units and leaves a gap, because it will not be sent again.
-    pub(super) fn give_up(self, reason: Uncharged, unreported: &mut Unreported) {
+    pub(super) fn abandon(self, reason: UnchargedReason, pending_events: &mut PendingEvents) {
         let charges = self.charges();
 
         let span = self.span();
         let cause = match self {
-            Self::Charge(..) if reason != Uncharged::NoCapacity => {
-                return unreported.count_lost(reason, &charges, span);
+            Self::Charge(..) if reason != UnchargedReason::NoCapacity => {
+                return pending_events.record_lost(reason, &charges, span);
             }
             Self::Charge(..) => {
-                unreported.stats.count_uncharged(reason, &charges);
-                Cause::NoCapacity
+                pending_events.stats.count_uncharged(reason, &charges);
+                GapCause::NoCapacity
             }
             Self::Refund { .. } | Self::Revoke { .. } => {
-                unreported.stats.count_unrefunded(&charges);
-                Cause::MaybeUnrefunded
+                pending_events.stats.count_unrefunded(&charges);
+                GapCause::MaybeUnrefunded
             }
             // Permits and reservations end with their leases.
-            Self::Release(_) | Self::Cancel { .. } => Cause::InDoubt,
+            Self::Release(_) | Self::Cancel { .. } => GapCause::InDoubt,
         };
-        unreported.note_gap(&charges, Gap { cause, span });
+        pending_events.record_gap(&charges, Gap { cause, span });
     }
 
     /// An estimate of the memory that it takes in a map whose nodes are half full.
@@ -199,7 +199,7 @@ impl Correction {
         (2 * size_of::<Self>() + size_of_val(&*self.charges())) as u64
     }
 
-    pub(super) fn owed_units(&self) -> u128 {
+    pub(super) fn deferred_units(&self) -> u128 {
         let Self::Charge(admission, _) = self else { return 0 };
         admission.charges.iter().map(|charge| u128::from(charge.cost)).sum()
     }
@@ -207,28 +207,28 @@ impl Correction {
 
 /// Charges without an id are added up if all of this is equal.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-struct SumId {
+struct MergeKey {
     /// The counters, each with its calendar window.
     counters: Vec<(CounterId, Option<Window>)>,
-    is_counted_privately: bool,
+    is_counted_locally: bool,
 }
 
-impl SumId {
-    fn of(admission: &Admission) -> Self {
+impl MergeKey {
+    fn for_admission(admission: &LocalAdmission) -> Self {
         let charges = admission.charges.iter().chain(&admission.first_links);
-        let counters =
-            charges.map(|charge| (CounterId::of(charge), Window::at(charge, admission.span().to)));
+        let counters = charges
+            .map(|charge| (CounterId::for_charge(charge), Window::at(charge, admission.span().to)));
         Self {
             counters: counters.collect(),
-            is_counted_privately: admission.serial != super::admission::UNCOUNTED,
+            is_counted_locally: admission.serial != super::admission::UNCOUNTED,
         }
     }
 }
 
 /// The corrections that wait to be sent, within their part of the node's memory.
-pub(super) struct Corrections {
+pub(super) struct CorrectionQueue {
     /// Charges without an id.
-    sums: BTreeMap<SumId, Correction>,
+    merged: BTreeMap<MergeKey, Correction>,
     /// Charges with an id. They go before the sums, because their sessions soon forget them.
     with_id: VecDeque<Correction>,
     /// Refunds, revocations, releases and cancellations.
@@ -238,10 +238,10 @@ pub(super) struct Corrections {
     bytes_max: u64,
 }
 
-impl Corrections {
+impl CorrectionQueue {
     pub(super) fn new(bytes_max: u64) -> Self {
         Self {
-            sums: BTreeMap::new(),
+            merged: BTreeMap::new(),
             with_id: VecDeque::new(),
             others: VecDeque::new(),
             units: 0,
@@ -253,14 +253,15 @@ impl Corrections {
     pub(super) fn is_empty(&self) -> bool {
         debug_assert_eq!(
             self.bytes == 0,
-            self.sums.is_empty() && self.with_id.is_empty() && self.others.is_empty(),
+            self.merged.is_empty() && self.with_id.is_empty() && self.others.is_empty(),
             "exactly the stored corrections are counted"
         );
         self.bytes == 0
     }
 
-    pub(super) fn renumber(&mut self, numbering: &Numbering, since: Edition) {
-        for correction in self.sums.values_mut().chain(&mut self.with_id).chain(&mut self.others) {
+    pub(super) fn renumber(&mut self, numbering: &LimitNumbering, since: LimitIdEpoch) {
+        for correction in self.merged.values_mut().chain(&mut self.with_id).chain(&mut self.others)
+        {
             correction.renumber(numbering, since);
         }
     }
@@ -270,95 +271,107 @@ impl Corrections {
         self.units
     }
 
-    pub(super) fn push(&mut self, correction: Correction, unreported: &mut Unreported) {
-        unreported.note_arrears(&correction.charges(), correction.span());
+    pub(super) fn push(&mut self, correction: Correction, pending_events: &mut PendingEvents) {
+        pending_events.record_deferred_span(&correction.charges(), correction.span());
         if let Correction::Charge(admission, None) = correction {
-            return self.add_to_sums(admission, unreported);
+            return self.merge_charge(admission, pending_events);
         }
 
-        match self.count_in(correction, unreported) {
+        match self.try_reserve(correction, pending_events) {
             Some(charge @ Correction::Charge(..)) => self.with_id.push_back(charge),
             Some(other) => self.others.push_back(other),
             None => {}
         }
     }
 
-    fn add_to_sums(&mut self, admission: Admission, unreported: &mut Unreported) {
+    fn merge_charge(&mut self, admission: LocalAdmission, pending_events: &mut PendingEvents) {
         for mut sum in admission.into_parts() {
-            let id = SumId::of(&sum);
+            let id = MergeKey::for_admission(&sum);
             if let Some(known) = self.remove(&id).and_then(Correction::into_admission) {
-                sum = added(known, sum, unreported);
+                sum = merge_admissions(known, sum, pending_events);
             }
-            if let Some(correction) = self.count_in(Correction::Charge(sum, None), unreported) {
-                self.sums.insert(id, correction);
+            if let Some(correction) =
+                self.try_reserve(Correction::Charge(sum, None), pending_events)
+            {
+                self.merged.insert(id, correction);
             }
         }
     }
 
     /// Counts a correction that is about to be stored. `None`: there is no memory for it, and it
     /// was given up.
-    fn count_in(
+    fn try_reserve(
         &mut self,
         correction: Correction,
-        unreported: &mut Unreported,
+        pending_events: &mut PendingEvents,
     ) -> Option<Correction> {
         if self.bytes + correction.bytes() > self.bytes_max {
-            correction.give_up(Uncharged::Dropped, unreported);
+            correction.abandon(UnchargedReason::Dropped, pending_events);
             return None;
         }
         self.bytes += correction.bytes();
-        self.units += correction.owed_units();
+        self.units += correction.deferred_units();
         Some(correction)
     }
 
-    /// The reverse of [`Corrections::count_in`], for a correction that is no longer stored.
-    fn count_out(&mut self, correction: Correction) -> Correction {
+    /// The reverse of [`CorrectionQueue::try_reserve`], for a correction that is no longer stored.
+    fn release(&mut self, correction: Correction) -> Correction {
         self.bytes -= correction.bytes();
-        self.units -= correction.owed_units();
+        self.units -= correction.deferred_units();
         correction
     }
 
-    fn remove(&mut self, id: &SumId) -> Option<Correction> {
-        self.sums.remove(id).map(|sum| self.count_out(sum))
+    fn remove(&mut self, id: &MergeKey) -> Option<Correction> {
+        self.merged.remove(id).map(|sum| self.release(sum))
     }
 
     /// Forgets what is owed on the counter of a charge, in its running window.
-    pub(super) fn forgive(&mut self, charge: &Charge, unreported: &mut Unreported) {
-        let counter = (CounterId::of(charge), Window::first(charge));
-        let first = SumId { counters: vec![counter], is_counted_privately: false };
-        let ids = self.sums.range(first..).map(|(id, _)| id);
-        let ids: Vec<SumId> = ids.take_while(|id| id.counters[0] == counter).cloned().collect();
+    pub(super) fn discard_for_counter(
+        &mut self,
+        charge: &Charge,
+        pending_events: &mut PendingEvents,
+    ) {
+        let counter = (CounterId::for_charge(charge), Window::resolved_for(charge));
+        let first = MergeKey { counters: vec![counter], is_counted_locally: false };
+        let ids = self.merged.range(first..).map(|(id, _)| id);
+        let ids: Vec<MergeKey> = ids.take_while(|id| id.counters[0] == counter).cloned().collect();
 
         for id in &ids {
             if let Some(sum) = self.remove(id) {
-                sum.give_up(Uncharged::Reset, unreported);
+                sum.abandon(UnchargedReason::Reset, pending_events);
             }
         }
     }
 
     /// Takes corrections, until they have about `parts_max` commands and charges. Unless
     /// `may_charge`, each [`Correction::Charge`] stays queued.
-    pub(super) fn take(&mut self, parts_max: usize, may_charge: bool) -> Vec<Correction> {
-        let mut taken = Vec::new();
+    pub(super) fn drain_up_to(&mut self, parts_max: usize, may_charge: bool) -> Vec<Correction> {
+        let mut drained = Vec::new();
         let mut parts = 0;
         while parts < parts_max {
             let mut next = self.others.pop_front();
             if next.is_none() && may_charge {
-                next =
-                    self.with_id.pop_front().or_else(|| self.sums.pop_first().map(|(_, sum)| sum));
+                next = self
+                    .with_id
+                    .pop_front()
+                    .or_else(|| self.merged.pop_first().map(|(_, sum)| sum));
             }
             let Some(next) = next else { break };
 
             parts += 1 + next.charges().len();
-            taken.push(self.count_out(next));
+            drained.push(self.release(next));
         }
-        taken
+        drained
     }
 }
 
 /// The sum of two admissions on the same counters. If their fixed windows differ, the earlier one
 /// has ended.
-fn added(one: Admission, other: Admission, unreported: &mut Unreported) -> Admission {
+fn merge_admissions(
+    one: LocalAdmission,
+    other: LocalAdmission,
+    pending_events: &mut PendingEvents,
+) -> LocalAdmission {
     let (earlier, mut later) =
         if one.at.time <= other.at.time { (one, other) } else { (other, one) };
 
@@ -368,13 +381,13 @@ fn added(one: Admission, other: Admission, unreported: &mut Unreported) -> Admis
             new.cost = new.cost.saturating_add(old.cost);
             has_earlier_units = true;
         } else {
-            unreported.count_lost(Uncharged::WindowEnded, &[*old], earlier.span());
+            pending_events.record_lost(UnchargedReason::WindowEnded, &[*old], earlier.span());
         }
     }
 
     if has_earlier_units {
         later.serial = later.serial.min(earlier.serial);
-        later.note_asked(earlier.since);
+        later.record_requested_at(earlier.since);
     }
     later
 }

@@ -16,19 +16,19 @@
 use alloc::boxed::Box;
 
 use crate::charge::{Charge, ChargeOn, PastCharge};
-use crate::kinds::{Cell, Fill, Packed, Sliding};
+use crate::kinds::{Cell, Fill, PackedRing, Sliding};
 use crate::quota::Quota;
 use crate::sync::AtomicU64;
 use crate::time::{Nanos, Now, UtcTime};
 
-use super::{LocalTime, Part};
+use super::{LocalCharge, LocalTime};
 
 /// The bits for each sub-window in the ring of a sliding window.
 const RING_BITS: u32 = 64;
-const RING_WORDS: usize = Packed::words(RING_BITS);
+const RING_WORDS: usize = PackedRing::word_count(RING_BITS);
 
 /// The units that this node has admitted by itself on one key.
-pub(super) struct PrivateCounter {
+pub(super) struct FallbackCounter {
     /// The quota of its last request.
     quota: Quota,
     /// Its numbers, unless it has a ring.
@@ -38,25 +38,25 @@ pub(super) struct PrivateCounter {
     /// The table and `cell` both refill, so their sum alone would give the same turn twice.
     queue: Option<Cell>,
     /// When it was last charged.
-    charged: LocalTime,
+    charged_at: LocalTime,
     /// The serial number of the admission that made it.
     pub(super) serial: u64,
     /// How many requests have read it. The counters with the fewest are dropped first.
     pub(super) uses: u32,
 }
 
-impl PrivateCounter {
+impl FallbackCounter {
     /// A counter without units.
     pub(super) fn new(quota: Quota, time: LocalTime, serial: u64) -> Self {
         let (cell, ring) = match &quota {
             Quota::Sliding(sliding) => {
                 let words = Box::new(core::array::from_fn(|_| AtomicU64::new(0)));
-                Packed::new(&words[..], RING_BITS).clear(sliding);
+                PackedRing::new(&words[..], RING_BITS).clear(sliding);
                 (Cell::default(), Some(words))
             }
             _ => (quota.wide(quota.fill_narrow(0, time.now), time.now), None),
         };
-        Self { quota, cell, ring, queue: None, charged: time, serial, uses: 1 }
+        Self { quota, cell, ring, queue: None, charged_at: time, serial, uses: 1 }
     }
 
     /// An estimate of the memory that it takes in a map whose nodes are half full.
@@ -65,9 +65,9 @@ impl PrivateCounter {
         (2 * (size_of::<Self>() + 24) + ring_bytes) as u64
     }
 
-    fn ring(&self) -> Option<(Packed<'_>, &Sliding)> {
+    fn ring(&self) -> Option<(PackedRing<'_>, &Sliding)> {
         let Quota::Sliding(sliding) = &self.quota else { return None };
-        Some((Packed::new(&self.ring.as_ref()?[..], RING_BITS), sliding))
+        Some((PackedRing::new(&self.ring.as_ref()?[..], RING_BITS), sliding))
     }
 
     /// Whether nothing counts any more.
@@ -75,13 +75,17 @@ impl PrivateCounter {
         match self.ring() {
             Some((ring, _)) => ring.is_fresh(now),
             // Only the next request brings the calendar by which to judge an early counter.
-            None if self.charged.is_early && self.age(now) < longest_window(&self.quota) => false,
-            None => self.quota.fill_wide(self.cell, now).is_fresh() && self.queued(now) == 0,
+            None if self.charged_at.is_stale && self.age(now) < max_window_length(&self.quota) => {
+                false
+            }
+            None => {
+                self.quota.fill_wide(self.cell, now).is_fresh() && self.queued_backlog(now) == 0
+            }
         }
     }
 
     /// The backlog behind which the next request must wait, whatever the table has.
-    fn queued(&self, now: Now) -> u128 {
+    fn queued_backlog(&self, now: Now) -> u128 {
         match self.queue.map(|queue| self.quota.fill_wide(queue, now)) {
             Some(Fill::Bucket { backlog }) => backlog,
             _ => 0,
@@ -89,11 +93,11 @@ impl PrivateCounter {
     }
 
     fn age(&self, now: Now) -> Nanos {
-        now.time.since(self.charged.now.time)
+        now.time.since(self.charged_at.now.time)
     }
 
     /// Takes the quota of a request, and keeps the units.
-    pub(super) fn catch_up(&mut self, quota: Quota, LocalTime { now, is_early }: LocalTime) {
+    pub(super) fn catch_up(&mut self, quota: Quota, LocalTime { now, is_stale }: LocalTime) {
         let old = core::mem::replace(&mut self.quota, quota);
 
         if let Quota::Bucket(past) = &old
@@ -102,43 +106,43 @@ impl PrivateCounter {
         {
             for cell in core::iter::once(&mut self.cell).chain(&mut self.queue) {
                 let Fill::Bucket { backlog } = old.fill_wide(*cell, now) else { return };
-                let fill = Fill::Bucket { backlog: bucket.keeping_units(past, backlog) };
+                let fill = Fill::Bucket { backlog: bucket.convert_keeping_units(past, backlog) };
                 *cell = quota.wide(fill, now);
             }
-        } else if self.charged.is_early
+        } else if self.charged_at.is_stale
             && let Some(opening) = quota.window_at(now.into())
-            && Some(opening) != old.window_at(self.charged.now.into())
+            && Some(opening) != old.window_at(self.charged_at.now.into())
             && self.age(now) < wall_time(&quota, now) - opening
         {
             // Wall time has jumped since the last charge, which was really made in the present
             // window.
-            let used = old.fill_wide(self.cell, self.charged.now).used().unwrap_or(0);
+            let used = old.fill_wide(self.cell, self.charged_at.now).used().unwrap_or(0);
             let fill = quota.charged(quota.fill_narrow(0, now), used);
-            self.charged = LocalTime { now, is_early };
+            self.charged_at = LocalTime { now, is_stale };
             self.cell = quota.wide(fill, now);
         }
     }
 
     /// The fill of the counter together with that of the table.
-    pub(super) fn read(&self, Part { known, .. }: &Part, now: Now) -> Fill {
+    pub(super) fn read(&self, LocalCharge { replicated, .. }: &LocalCharge, now: Now) -> Fill {
         if let Some((ring, sliding)) = self.ring() {
-            return with_ring(known.fill, ring, sliding.units(), known.cost, now);
+            return combine_with_ring(replicated.fill, ring, sliding.units(), replicated.cost, now);
         }
 
-        match (known.fill, self.quota.fill_wide(self.cell, now)) {
-            (Fill::Bucket { backlog: known }, Fill::Bucket { backlog }) => {
-                Fill::Bucket { backlog: backlog.saturating_add(known).max(self.queued(now)) }
-            }
+        match (replicated.fill, self.quota.fill_wide(self.cell, now)) {
+            (Fill::Bucket { backlog: replicated }, Fill::Bucket { backlog }) => Fill::Bucket {
+                backlog: backlog.saturating_add(replicated).max(self.queued_backlog(now)),
+            },
             (Fill::Window { used: 0, .. }, private) => private,
             (
-                Fill::Window { used: known, ends_after: known_end, .. },
+                Fill::Window { used: replicated, ends_after: known_end, .. },
                 Fill::Window { used, opened, ends_after },
             ) => {
-                let used = used.saturating_add(known);
+                let used = used.saturating_add(replicated);
                 let ends_after = ends_after.max(known_end);
                 Fill::Window { used, opened, ends_after }
             }
-            (known, _) => known,
+            (replicated, _) => replicated,
         }
     }
 
@@ -149,7 +153,7 @@ impl PrivateCounter {
         let used_before = before.used();
         let used = after.used();
         let units = used.unwrap_or(0) - used_before.unwrap_or(0);
-        self.charged = time;
+        self.charged_at = time;
 
         if let Some((ring, sliding)) = self.ring() {
             ring.advance(sliding, now);
@@ -158,12 +162,12 @@ impl PrivateCounter {
             if sliding.block() != Nanos::ZERO && is_full(used) && !is_full(used_before) {
                 // The table's units may end before the block does.
                 ring.charge(sliding.units().saturating_sub(ring.total()));
-                ring.block(sliding.block(), now);
+                ring.start_block(sliding.block(), now);
             }
             return;
         }
 
-        if matches!(on, ChargeOn::Turn(_)) || self.queued(now) > 0 {
+        if matches!(on, ChargeOn::Delay(_)) || self.queued_backlog(now) > 0 {
             self.queue = Some(self.quota.wide(after, now));
         }
 
@@ -179,7 +183,7 @@ impl PrivateCounter {
     }
 
     /// Frees the turn of a charge that was added at `at`, because its request will not start.
-    pub(super) fn free_turn(&mut self, charge: &Charge, at: Now, now: Now) {
+    pub(super) fn cancel_delay(&mut self, charge: &Charge, at: Now, now: Now) {
         let Some(queue) = &mut self.queue else { return };
         let past = PastCharge { units: charge.cost, at: at.time, window: None };
         let fill = self.quota.fill_wide(*queue, now);
@@ -188,7 +192,7 @@ impl PrivateCounter {
     }
 
     /// Removes what still counts of a charge that was added at `at`.
-    pub(super) fn take_back(&mut self, charge: &Charge, at: Now, now: Now) {
+    pub(super) fn undo_charge(&mut self, charge: &Charge, at: Now, now: Now) {
         if let Some((ring, sliding)) = self.ring() {
             ring.advance(sliding, now);
             return ring.refund(sliding, charge.cost, at.time, now);
@@ -208,10 +212,10 @@ impl PrivateCounter {
 }
 
 /// How long a window of a fixed or calendar quota lasts at most.
-fn longest_window(quota: &Quota) -> Nanos {
+fn max_window_length(quota: &Quota) -> Nanos {
     match quota {
         Quota::Fixed(fixed) => fixed.window(),
-        Quota::Calendar(calendar) => calendar.period().longest(),
+        Quota::Calendar(calendar) => calendar.period().max_length(),
         _ => Nanos::ZERO,
     }
 }
@@ -223,14 +227,14 @@ fn wall_time(quota: &Quota, now: Now) -> UtcTime {
 
 /// The table's sliding window together with a private one. The table does not say when each of its
 /// units ends, so a wait may be longer than it has to be, but never shorter.
-fn with_ring(known: Fill, ring: Packed<'_>, units: u64, cost: u64, now: Now) -> Fill {
-    let Fill::Sliding { used, fits_after, next_after, refilled_after } = known else {
+fn combine_with_ring(known: Fill, ring: PackedRing<'_>, units: u64, cost: u64, now: Now) -> Fill {
+    let Fill::Sliding { used, fits_after, next_unit_after, refilled_after } = known else {
         return known;
     };
     let Fill::Sliding {
         used: private_used @ 1..,
         fits_after: private_fits_after,
-        next_after: private_next_after,
+        next_unit_after: private_next_after,
         refilled_after: private_refilled_after,
     } = ring.fill(units, cost, now)
     else {
@@ -251,7 +255,11 @@ fn with_ring(known: Fill, ring: Packed<'_>, units: u64, cost: u64, now: Now) -> 
     Fill::Sliding {
         used: used.saturating_add(private_used),
         fits_after: beside_table.min(after_table),
-        next_after: if used == 0 { private_next_after } else { next_after.min(private_next_after) },
+        next_unit_after: if used == 0 {
+            private_next_after
+        } else {
+            next_unit_after.min(private_next_after)
+        },
         refilled_after: refilled_after.max(private_refilled_after),
     }
 }

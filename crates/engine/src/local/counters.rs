@@ -6,7 +6,7 @@
 //!
 //! [private counters]: crate::local
 //! [fresh counters]: crate::kinds#fresh-counters
-//! [admissions]: crate::local::Admission
+//! [admissions]: crate::local::LocalAdmission
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
@@ -16,8 +16,8 @@ use crate::key::Key;
 use crate::kinds::Fill;
 use crate::time::Now;
 
-use super::counter::PrivateCounter;
-use super::{LocalTime, Part};
+use super::counter::FallbackCounter;
+use super::{LocalCharge, LocalTime};
 
 /// How many counters one sweep looks at.
 const SWEEP_COUNTERS: usize = 4096;
@@ -27,7 +27,7 @@ const SWEEP_COUNTERS: usize = 4096;
 const SAMPLE_COUNTERS: usize = 256;
 
 /// One counter is dropped for every this many in the sample.
-const SAMPLE_PER_DROPPED: usize = 8;
+const SAMPLES_PER_EVICTION: usize = 8;
 
 /// Names a counter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -39,31 +39,31 @@ pub(super) struct CounterId {
 impl CounterId {
     const FIRST: Self = Self { key: Key::from_words([0, 0]), kind: 0 };
 
-    pub(super) fn of(charge: &Charge) -> Self {
+    pub(super) fn for_charge(charge: &Charge) -> Self {
         Self { key: charge.key, kind: charge.quota.kind() as u8 }
     }
 }
 
 /// A counter that could be dropped. The least used sort first, and among those the oldest.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct Candidate {
+struct EvictionCandidate {
     uses: u32,
     serial: u64,
     id: CounterId,
 }
 
-pub(super) struct Counters {
-    by_id: BTreeMap<CounterId, PrivateCounter>,
+pub(super) struct FallbackCounters {
+    by_id: BTreeMap<CounterId, FallbackCounter>,
     bytes: u64,
     bytes_max: u64,
     /// Where the next sweep or sample begins.
     cursor: CounterId,
-    dropped: u64,
+    evicted: u64,
 }
 
-impl Counters {
+impl FallbackCounters {
     pub(super) fn new(bytes_max: u64) -> Self {
-        Self { by_id: BTreeMap::new(), bytes: 0, bytes_max, cursor: CounterId::FIRST, dropped: 0 }
+        Self { by_id: BTreeMap::new(), bytes: 0, bytes_max, cursor: CounterId::FIRST, evicted: 0 }
     }
 
     pub(super) fn count(&self) -> u64 {
@@ -71,46 +71,49 @@ impl Counters {
     }
 
     /// How many counters were dropped for lack of memory.
-    pub(super) fn dropped(&self) -> u64 {
-        self.dropped
+    pub(super) fn evicted(&self) -> u64 {
+        self.evicted
     }
 
     /// The fill of the table's counter and the private one together. This counts as a use of the
     /// private counter, and brings it up to `time`.
-    pub(super) fn read(&mut self, part: &Part, time: LocalTime) -> Fill {
-        let Some(counter) = self.by_id.get_mut(&CounterId::of(&part.charge)) else {
-            return part.known.fill;
+    pub(super) fn read(&mut self, local_charge: &LocalCharge, time: LocalTime) -> Fill {
+        let Some(counter) = self.by_id.get_mut(&CounterId::for_charge(&local_charge.charge)) else {
+            return local_charge.replicated.fill;
         };
         counter.uses = counter.uses.saturating_add(1);
-        counter.catch_up(part.charge.quota, time);
-        counter.read(part, time.now)
+        counter.catch_up(local_charge.charge.quota, time);
+        counter.read(local_charge, time.now)
     }
 
-    /// See [`PrivateCounter::add`]. Returns the new fill.
+    /// See [`FallbackCounter::add`]. Returns the new fill.
     pub(super) fn add(
         &mut self,
-        part: &Part,
+        local_charge: &LocalCharge,
         before: Fill,
         after: Fill,
         time: LocalTime,
         serial: u64,
     ) -> Fill {
-        let counter = self.by_id.entry(CounterId::of(&part.charge)).or_insert_with(|| {
-            let counter = PrivateCounter::new(part.charge.quota, time, serial);
-            self.bytes += counter.bytes();
-            counter
-        });
-        counter.add(part.charge.on, before, after, time);
-        counter.read(part, time.now)
+        let counter =
+            self.by_id.entry(CounterId::for_charge(&local_charge.charge)).or_insert_with(|| {
+                let counter = FallbackCounter::new(local_charge.charge.quota, time, serial);
+                self.bytes += counter.bytes();
+                counter
+            });
+        counter.add(local_charge.charge.on, before, after, time);
+        counter.read(local_charge, time.now)
     }
 
     /// The counter that has the units of an admission, unless it was dropped or reset since.
-    pub(super) fn of_admission(
+    pub(super) fn get_for_admission(
         &mut self,
         charge: &Charge,
         serial: u64,
-    ) -> Option<&mut PrivateCounter> {
-        self.by_id.get_mut(&CounterId::of(charge)).filter(|counter| counter.serial <= serial)
+    ) -> Option<&mut FallbackCounter> {
+        self.by_id
+            .get_mut(&CounterId::for_charge(charge))
+            .filter(|counter| counter.serial <= serial)
     }
 
     pub(super) fn remove(&mut self, id: CounterId) {
@@ -125,27 +128,27 @@ impl Counters {
     }
 
     pub(super) fn sweep(&mut self, now: Now) {
-        self.free_fresh_among_next(SWEEP_COUNTERS, now);
+        self.sweep_next(SWEEP_COUNTERS, now);
     }
 
     /// Drops the counters that were used least, until the others fit their memory.
-    pub(super) fn free_capacity(&mut self, now: Now) {
+    pub(super) fn evict_to_fit(&mut self, now: Now) {
         while self.bytes > self.bytes_max {
-            let mut sample = self.free_fresh_among_next(SAMPLE_COUNTERS, now);
+            let mut sample = self.sweep_next(SAMPLE_COUNTERS, now);
             if self.bytes <= self.bytes_max {
                 break;
             }
 
             sample.sort_unstable();
-            for candidate in &sample[..sample.len().div_ceil(SAMPLE_PER_DROPPED)] {
+            for candidate in &sample[..sample.len().div_ceil(SAMPLES_PER_EVICTION)] {
                 self.remove(candidate.id);
-                self.dropped += 1;
+                self.evicted += 1;
             }
         }
     }
 
     /// Looks at the next `count` counters, frees those that are fresh, and returns the others.
-    fn free_fresh_among_next(&mut self, count: usize, now: Now) -> Vec<Candidate> {
+    fn sweep_next(&mut self, count: usize, now: Now) -> Vec<EvictionCandidate> {
         let mut next = self.by_id.range(self.cursor..).chain(self.by_id.range(..self.cursor));
         let mut fresh = Vec::new();
         let mut candidates = Vec::new();
@@ -153,7 +156,11 @@ impl Counters {
             if counter.is_fresh(now) {
                 fresh.push(id);
             } else {
-                candidates.push(Candidate { uses: counter.uses, serial: counter.serial, id });
+                candidates.push(EvictionCandidate {
+                    uses: counter.uses,
+                    serial: counter.serial,
+                    id,
+                });
             }
         }
         self.cursor = next.next().map_or(CounterId::FIRST, |(id, _)| *id);

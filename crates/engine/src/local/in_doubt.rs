@@ -17,14 +17,14 @@
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 
-use crate::billing::totals::{Cause, Gap, Span, Window, seconds_of};
+use crate::billing::totals::{Gap, GapCause, Span, Window, to_epoch_secs};
 use crate::charge::Charge;
-use crate::numbering::{Edition, Numbering};
-use crate::session::{Done, RequestId};
+use crate::numbering::{LimitIdEpoch, LimitNumbering};
+use crate::session::{CompletedRequest, RequestId};
 use crate::time::{Nanos, Now, Timestamp};
 
 use super::corrections::Correction;
-use super::unreported::Unreported;
+use super::pending_events::PendingEvents;
 
 /// A node can watch at least this many in-doubt requests. A session remembers no more ids than
 /// this.
@@ -35,7 +35,7 @@ const IN_DOUBT_BYTES: u64 = 256;
 
 /// A request is no longer in doubt once the node has been well for this long. No node forwards a
 /// request for longer.
-const WATCHED_FOR: Nanos = Nanos::from_secs(4);
+const IN_DOUBT_TIMEOUT: Nanos = Nanos::from_secs(4);
 
 /// A request that the log may have allowed without anybody hearing of it.
 #[derive(Debug)]
@@ -55,39 +55,39 @@ impl InDoubtRequest {
     /// When an earlier try may have been sent.
     fn span(&self) -> Span {
         Span {
-            from: self.second.saturating_sub(WATCHED_FOR.as_secs_ceil() as u32),
+            from: self.second.saturating_sub(IN_DOUBT_TIMEOUT.as_secs_ceil() as u32),
             to: self.second,
         }
     }
 
-    fn leave_gap(&self, span: Span, unreported: &mut Unreported) {
-        unreported.note_gap(&self.charges, Gap { cause: Cause::InDoubt, span });
+    fn record_gap(&self, span: Span, pending_events: &mut PendingEvents) {
+        pending_events.record_gap(&self.charges, Gap { cause: GapCause::InDoubt, span });
     }
 
     /// Takes back what an earlier try has got.
     fn undo(
         &self,
-        done: Done,
+        completed: CompletedRequest,
         now: Now,
-        unreported: &mut Unreported,
+        pending_events: &mut PendingEvents,
         corrections: &mut Vec<Correction>,
     ) {
-        if let Some(given) = done.permit {
-            corrections.push(Correction::Release(given.id));
+        if let Some(issued) = completed.permit {
+            corrections.push(Correction::Release(issued.id));
         }
 
-        let charged_within = self.span().joined(Span::at(seconds_of(now.calendar())));
+        let charged_within = self.span().union(Span::at(to_epoch_secs(now.calendar())));
         let mut paid = Vec::new();
         for charge in &self.charges {
-            let may_have_paid = done.payers.may_have_paid(charge);
-            if may_have_paid == Some(true) && !done.payers.ends_before(charge) {
+            let may_have_paid = completed.payers.may_have_paid(charge);
+            if may_have_paid == Some(true) && !completed.payers.ends_before(charge) {
                 paid.push(*charge);
             }
 
             let knows_window = Window::at(charge, self.second)
-                .is_none_or(|window| Span::of(window).covers(charged_within));
+                .is_none_or(|window| Span::from_window(window).covers(charged_within));
             if may_have_paid.is_none() || !knows_window {
-                self.leave_gap(charged_within, unreported);
+                self.record_gap(charged_within, pending_events);
             }
         }
 
@@ -95,15 +95,15 @@ impl InDoubtRequest {
     }
 }
 
-struct Watched {
+struct InDoubtEntry {
     request: InDoubtRequest,
     /// Since when the node has been well, by its own clock.
-    well_since: Option<Timestamp>,
+    healthy_since: Option<Timestamp>,
 }
 
 /// The requests that a node watches for an earlier try.
 pub(super) struct InDoubtRequests {
-    by_id: BTreeMap<RequestId, Watched>,
+    by_id: BTreeMap<RequestId, InDoubtEntry>,
     capacity: usize,
 }
 
@@ -117,66 +117,68 @@ impl InDoubtRequests {
         self.by_id.is_empty()
     }
 
-    pub(super) fn push(&mut self, request: InDoubtRequest, unreported: &mut Unreported) {
-        unreported.note_arrears(&request.charges, request.span());
+    pub(super) fn push(&mut self, request: InDoubtRequest, pending_events: &mut PendingEvents) {
+        pending_events.record_deferred_span(&request.charges, request.span());
 
         // Two last tries with one id must not both be refunded.
-        if let Some(Watched { request: known, .. }) = self.by_id.get_mut(&request.id) {
-            if let RequestId::Text(_) = request.id {
+        if let Some(InDoubtEntry { request: known, .. }) = self.by_id.get_mut(&request.id) {
+            if let RequestId::Key(_) = request.id {
                 known.at = known.at.max(request.at);
             }
         } else if self.by_id.len() < self.capacity {
-            self.by_id.insert(request.id, Watched { request, well_since: None });
+            self.by_id.insert(request.id, InDoubtEntry { request, healthy_since: None });
         } else {
-            unreported.stats.count_unrefunded(&request.charges);
-            request.leave_gap(request.span(), unreported);
+            pending_events.stats.count_unrefunded(&request.charges);
+            request.record_gap(request.span(), pending_events);
         }
     }
 
-    pub(super) fn note_arrears(&self, unreported: &mut Unreported) {
-        for Watched { request, .. } in self.by_id.values() {
-            unreported.note_arrears(&request.charges, request.span());
+    pub(super) fn record_deferred_spans(&self, pending_events: &mut PendingEvents) {
+        for InDoubtEntry { request, .. } in self.by_id.values() {
+            pending_events.record_deferred_span(&request.charges, request.span());
         }
     }
 
-    pub(super) fn renumber(&mut self, numbering: &Numbering, since: Edition) {
-        for Watched { request, .. } in self.by_id.values_mut() {
+    pub(super) fn renumber(&mut self, numbering: &LimitNumbering, since: LimitIdEpoch) {
+        for InDoubtEntry { request, .. } in self.by_id.values_mut() {
             numbering.renumber(&mut request.charges, since);
         }
     }
 
     pub(super) fn pop(&mut self) -> Option<InDoubtRequest> {
-        self.by_id.pop_first().map(|(_, watched)| watched.request)
+        self.by_id.pop_first().map(|(_, in_doubt_entry)| in_doubt_entry.request)
     }
 
     /// Stops watching the requests that are resolved, and returns their corrections.
     pub(super) fn resolve(
         &mut self,
-        done: impl Fn(RequestId) -> Option<Done>,
-        is_well: bool,
+        find_completed: impl Fn(RequestId) -> Option<CompletedRequest>,
+        is_healthy: bool,
         now: Now,
-        unreported: &mut Unreported,
+        pending_events: &mut PendingEvents,
     ) -> Vec<Correction> {
         let mut corrections = Vec::new();
-        self.by_id.retain(|id, Watched { request, well_since }| {
-            if !is_well {
-                *well_since = None;
+        self.by_id.retain(|id, InDoubtEntry { request, healthy_since }| {
+            if !is_healthy {
+                *healthy_since = None;
                 return true;
             }
 
-            let since = *well_since.get_or_insert(now.time);
-            let is_watched = now.time.since(since) < WATCHED_FOR;
-            let Some(done) = done(*id) else { return is_watched };
+            let since = *healthy_since.get_or_insert(now.time);
+            let is_watched = now.time.since(since) < IN_DOUBT_TIMEOUT;
+            let Some(find_completed) = find_completed(*id) else { return is_watched };
 
             match id {
-                RequestId::Numbered { .. } => request.undo(done, now, unreported, &mut corrections),
+                RequestId::Numbered { .. } => {
+                    request.undo(find_completed, now, pending_events, &mut corrections)
+                }
                 // The charge is that of a later try.
-                RequestId::Text(_) if done.at > request.at => {}
+                RequestId::Key(_) if find_completed.completed_at > request.at => {}
                 // A repeat that its caller was not told of is revoked meanwhile.
-                RequestId::Text(_) if is_watched => return true,
+                RequestId::Key(_) if is_watched => return true,
                 // The caller has asked again, and has heard of the allow.
-                RequestId::Text(_) if done.repeats > 0 => {}
-                RequestId::Text(_) => request.leave_gap(request.span(), unreported),
+                RequestId::Key(_) if find_completed.replays > 0 => {}
+                RequestId::Key(_) => request.record_gap(request.span(), pending_events),
             }
             false
         });

@@ -2,7 +2,7 @@
 //! explains this to users.
 //!
 //! The node counts what it admits in *private counters*, one for each key. Each request leaves an
-//! [`Admission`] there. When its [`Resolution`] is known, a [`Correction`] makes the table agree
+//! [`LocalAdmission`] there. When its [`Resolution`] is known, a [`Correction`] makes the table agree
 //! with the answer that was given.
 //!
 //! All of it is outside [`State`](crate::state::State), so no hash, snapshot or other node sees it.
@@ -21,15 +21,15 @@
 //! [totals]: crate::billing::totals::Total
 
 mod admission;
-mod arrears;
 mod corrections;
 mod counter;
 mod counters;
-mod editions;
+mod deferred_writes;
+mod epochs;
 mod in_doubt;
 mod links;
+mod pending_events;
 mod stats;
-mod unreported;
 
 #[cfg(test)]
 mod tests;
@@ -37,37 +37,37 @@ mod tests;
 use alloc::collections::{BTreeSet, VecDeque};
 use alloc::vec::Vec;
 
-use crate::billing::payment::note_drained_chains;
-use crate::billing::totals::{Gap, Note, Span};
+use crate::billing::payment::mark_drained_chains;
+use crate::billing::totals::{Gap, Span, TotalsEvent};
 use crate::charge::{Amend, Charge, ChargeOn};
 use crate::decision::{Decision, Reading, Verdict};
 use crate::kinds::{CounterStorage, Fill};
-use crate::numbering::{Edition, Numbering};
+use crate::numbering::{LimitIdEpoch, LimitNumbering};
 use crate::quota::Quota;
-use crate::session::{Done, RequestId};
+use crate::session::{CompletedRequest, RequestId};
 use crate::time::{Nanos, Now};
 
-use corrections::Corrections;
-use counters::{CounterId, Counters};
+use corrections::CorrectionQueue;
+use counters::{CounterId, FallbackCounters};
 use in_doubt::InDoubtRequests;
-use unreported::Unreported;
+use pending_events::PendingEvents;
 
-pub use admission::Admission;
-pub use arrears::Instalment;
+pub use admission::LocalAdmission;
 pub use corrections::Correction;
+pub use deferred_writes::DeferredBatch;
 pub use in_doubt::InDoubtRequest;
-pub use stats::{LocalStats, Uncharged};
-pub use unreported::TRUSTED_LEAD_MAX;
+pub use pending_events::TRUSTED_CLOCK_SKEW_MAX;
+pub use stats::{LocalStats, UnchargedReason};
 
 /// An estimate of the memory that one remembered request id takes.
 const ID_BYTES: u64 = 64;
 
 /// What one node has answered by itself.
-pub struct Local {
-    counters: Counters,
-    corrections: Corrections,
+pub struct LocalFallback {
+    counters: FallbackCounters,
+    corrections: CorrectionQueue,
     /// The units of the corrections that are on their way through the log.
-    units_sent: u128,
+    units_in_flight: u128,
     in_doubt: InDoubtRequests,
     /// The ids of admitted requests.
     ids: BTreeSet<RequestId>,
@@ -76,26 +76,26 @@ pub struct Local {
     ids_max: usize,
     /// How many admissions there were.
     serial: u64,
-    unreported: Unreported,
+    pending_events: PendingEvents,
     /// How many answered requests wait for what the log makes of them.
-    awaited: usize,
-    is_paying: bool,
+    requests_in_flight: usize,
+    is_flushing: bool,
     /// That of the policy in force.
-    numbering: Numbering,
+    numbering: LimitNumbering,
     /// The [edition](crate::numbering) of all arrears. After a start, it
     /// may be ahead of the policy in force.
-    edition: Edition,
+    epoch: LimitIdEpoch,
 }
 
 /// One limit's part in a local answer.
 #[derive(Clone, Copy, Debug)]
-pub struct Part {
+pub struct LocalCharge {
     /// What the request charges.
     pub charge: Charge,
     /// The reading of that charge in this node's table.
-    pub known: Reading,
+    pub replicated: Reading,
     /// Whether the limit allows every request that gets no exact decision.
-    pub is_waived: bool,
+    pub fails_open: bool,
     /// For a link of a [split chain](crate::billing::payment), the units that are
     /// [held](crate::billing::holds) besides `known`. It is `None` until holds have begun, and then
     /// one link pays the whole cost.
@@ -104,7 +104,7 @@ pub struct Part {
 
 /// What a local answer counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Counting {
+pub enum CountMode {
     /// Nothing: the counters are only read.
     Peek,
     /// What a check charges.
@@ -120,7 +120,7 @@ pub struct LocalTime {
     pub now: Now,
     /// Whether the node has applied no new entry since it started. Its table and its wall time may
     /// be far behind.
-    pub is_early: bool,
+    pub is_stale: bool,
 }
 
 /// What the log has made of a request that a node answered by itself.
@@ -132,43 +132,47 @@ pub enum Resolution {
     /// limits are owed.
     Denied(Option<RequestId>),
     /// The log has not charged it. With an id: it may have, and the id will tell.
-    Owed(Option<RequestId>),
+    Deferred(Option<RequestId>),
     /// Its units will not be charged.
-    Uncharged(Uncharged),
+    Uncharged(UnchargedReason),
     /// Another limit has denied it after all, so its units come back.
     Withdrawn,
 }
 
-impl Part {
+impl LocalCharge {
     /// Whether a private counter counts it.
     fn is_counted(&self) -> bool {
-        !self.is_waived && Local::can_count(&self.charge.quota)
+        !self.fails_open && LocalFallback::can_count(&self.charge.quota)
     }
 
     /// The same part, as if the table had no units for it.
     fn with_fresh_counter(&self, now: Now) -> Self {
         let fill = self.charge.quota.fill_narrow(0, now);
-        Self { known: Reading { fill, ..self.known }, held: self.held.and(Some(0)), ..*self }
+        Self {
+            replicated: Reading { fill, ..self.replicated },
+            held: self.held.and(Some(0)),
+            ..*self
+        }
     }
 }
 
-impl Local {
+impl LocalFallback {
     /// Starts without answers. All that is remembered later takes about `bytes_max` at most.
     pub fn new(bytes_max: u64) -> Self {
         Self {
-            counters: Counters::new(bytes_max / 2),
-            corrections: Corrections::new(bytes_max / 8 * 3),
-            units_sent: 0,
+            counters: FallbackCounters::new(bytes_max / 2),
+            corrections: CorrectionQueue::new(bytes_max / 8 * 3),
+            units_in_flight: 0,
             in_doubt: InDoubtRequests::new(bytes_max / 8),
             ids: BTreeSet::new(),
             ids_by_age: VecDeque::new(),
             ids_max: (bytes_max / 8 / ID_BYTES) as usize,
             serial: 0,
-            unreported: Unreported::default(),
-            awaited: 0,
-            is_paying: false,
-            numbering: Numbering::default(),
-            edition: Edition::default(),
+            pending_events: PendingEvents::default(),
+            requests_in_flight: 0,
+            is_flushing: false,
+            numbering: LimitNumbering::default(),
+            epoch: LimitIdEpoch::default(),
         }
     }
 
@@ -180,51 +184,76 @@ impl Local {
     }
 
     /// Decides by the table's readings and the private counters together. `readings` becomes one
-    /// reading for each part. The caller must [settle](Local::settle) the admission.
+    /// reading for each part. The caller must [settle](LocalFallback::reconcile) the admission.
     pub fn decide(
         &mut self,
-        parts: &[Part],
-        counting: Counting,
+        local_charges: &[LocalCharge],
+        count_mode: CountMode,
         time: LocalTime,
         readings: &mut Vec<Reading>,
-    ) -> (Decision, Admission) {
+    ) -> (Decision, LocalAdmission) {
         // The table of a node that has just started may be days old.
-        let fresh = |part: &Part| part.with_fresh_counter(time.now);
-        let parts: &mut [Part] =
-            &mut if time.is_early { parts.iter().map(fresh).collect() } else { parts.to_vec() };
+        let fresh = |local_charge: &LocalCharge| local_charge.with_fresh_counter(time.now);
+        let local_charges: &mut [LocalCharge] = &mut if time.is_stale {
+            local_charges.iter().map(fresh).collect()
+        } else {
+            local_charges.to_vec()
+        };
 
         // The log never gets a clear afterwards. It would also erase the attempts that came later.
-        for part in &*parts {
-            if counting == Counting::Report && part.charge.on == ChargeOn::Clear {
-                self.reset(&[part.charge]);
+        for local_charge in &*local_charges {
+            if count_mode == CountMode::Report && local_charge.charge.on == ChargeOn::Clear {
+                self.reset(&[local_charge.charge]);
             }
         }
 
         readings.clear();
-        for part @ Part { charge, known, .. } in &*parts {
-            let fill = if part.is_counted() { self.counters.read(part, time) } else { known.fill };
-            let fits =
-                part.is_waived || counting == Counting::Report || charge.fits(fill, known.cost);
-            readings.push(Reading { fill, fits, ..*known });
+        for local_charge @ LocalCharge { charge, replicated, .. } in &*local_charges {
+            let fill = if local_charge.is_counted() {
+                self.counters.read(local_charge, time)
+            } else {
+                replicated.fill
+            };
+            let fits = local_charge.fails_open
+                || count_mode == CountMode::Report
+                || charge.fits(fill, replicated.cost);
+            readings.push(Reading { fill, fits, ..*replicated });
         }
-        links::choose(parts, readings);
+        links::choose_links(local_charges, readings);
 
         let passes = readings.iter().all(Reading::passes);
-        let turns = parts.iter().zip(&*readings).filter(|(part, _)| passes && !part.is_waived);
-        let delay = turns.map(|(_, reading)| reading.turn()).max().unwrap_or_default();
+        let delays = local_charges
+            .iter()
+            .zip(&*readings)
+            .filter(|(local_charge, _)| passes && !local_charge.fails_open);
+        let delay = delays.map(|(_, reading)| reading.delay()).max().unwrap_or_default();
 
         self.serial += 1;
-        let paid = self.charge_counters(parts, counting, passes.then_some(delay), time, readings);
-        self.counters.free_capacity(time.now);
-        links::show_holds(parts, readings);
-        if !passes && counting == Counting::Check {
-            note_denial(parts, readings);
+        let paid = self.charge_counters(
+            local_charges,
+            count_mode,
+            passes.then_some(delay),
+            time,
+            readings,
+        );
+        self.counters.evict_to_fit(time.now);
+        links::count_holds_as_used(local_charges, readings);
+        if !passes && count_mode == CountMode::Check {
+            record_denial(local_charges, readings);
         }
 
         let verdict = if passes { Verdict::Allow } else { Verdict::Deny };
-        let decision = Decision::plain(verdict, links::binding(verdict, parts, readings), time.now);
-        let admission =
-            Admission::new(paid, parts.iter().map(|part| part.charge), time.now, self.serial);
+        let decision = Decision::plain(
+            verdict,
+            links::binding_index(verdict, local_charges, readings),
+            time.now,
+        );
+        let admission = LocalAdmission::new(
+            paid,
+            local_charges.iter().map(|local_charge| local_charge.charge),
+            time.now,
+            self.serial,
+        );
         (Decision { delay, ..decision }, admission)
     }
 
@@ -232,28 +261,31 @@ impl Local {
     /// `None` if the request is denied. Returns a charge for each counter that took units.
     fn charge_counters(
         &mut self,
-        parts: &[Part],
-        counting: Counting,
+        local_charges: &[LocalCharge],
+        count_mode: CountMode,
         delay: Option<Nanos>,
         time: LocalTime,
         readings: &mut [Reading],
     ) -> Vec<Charge> {
-        debug_assert_eq!(parts.len(), readings.len(), "each part has one reading");
+        debug_assert_eq!(local_charges.len(), readings.len(), "each part has one reading");
 
         let mut paid = Vec::new();
-        for (index, part) in parts.iter().enumerate().filter(|(_, part)| part.is_counted()) {
+        for (index, local_charge) in
+            local_charges.iter().enumerate().filter(|(_, local_charge)| local_charge.is_counted())
+        {
             // The first part on a counter charges it for all parts that share it.
-            let is_same =
-                |other: &Part| CounterId::of(&other.charge) == CounterId::of(&part.charge);
-            if let Some(first) = parts[..index].iter().position(is_same) {
+            let is_same = |other: &LocalCharge| {
+                CounterId::for_charge(&other.charge) == CounterId::for_charge(&local_charge.charge)
+            };
+            if let Some(first) = local_charges[..index].iter().position(is_same) {
                 readings[index].fill = readings[first].fill;
                 continue;
             }
 
-            let mut charge = Charge { cost: 0, ..part.charge };
+            let mut charge = Charge { cost: 0, ..local_charge.charge };
             let mut has_payer = false;
             let mut fits = true;
-            for (other, reading) in parts.iter().zip(&*readings) {
+            for (other, reading) in local_charges.iter().zip(&*readings) {
                 if !reading.is_on_standby() && is_same(other) {
                     charge.cost = charge.cost.saturating_add(other.charge.cost);
                     has_payer = true;
@@ -264,11 +296,12 @@ impl Local {
                 continue;
             }
 
-            let before = as_numbers(readings[index].fill);
-            let turn = if fits { delay } else { None };
-            let (after, cost) = charged(&charge, before, counting, turn);
+            let before = to_numeric_fill(readings[index].fill);
+            let applied_delay = if fits { delay } else { None };
+            let (after, cost) = apply_charge(&charge, before, count_mode, applied_delay);
             if after != before {
-                readings[index].fill = self.counters.add(part, before, after, time, self.serial);
+                readings[index].fill =
+                    self.counters.add(local_charge, before, after, time, self.serial);
                 if cost > 0 {
                     paid.push(Charge { cost, ..charge });
                 }
@@ -278,10 +311,10 @@ impl Local {
     }
 
     /// Counts an answer to a check in the stats.
-    pub fn count_answer(&mut self, verdict: Verdict) {
+    pub fn record_decision(&mut self, verdict: Verdict) {
         match verdict {
-            Verdict::Allow => self.unreported.stats.allowed += 1,
-            Verdict::Deny => self.unreported.stats.denied += 1,
+            Verdict::Allow => self.pending_events.stats.allowed += 1,
+            Verdict::Deny => self.pending_events.stats.denied += 1,
         }
     }
 
@@ -292,7 +325,7 @@ impl Local {
 
     /// Remembers that this node has admitted a request, and forgets the oldest id if there are too
     /// many.
-    pub fn note_admitted(&mut self, id: RequestId) {
+    pub fn record_admitted(&mut self, id: RequestId) {
         if self.ids.insert(id) {
             self.ids_by_age.push_back(id);
         }
@@ -305,77 +338,80 @@ impl Local {
     }
 
     /// Acts on what the log has made of a request.
-    pub fn settle(&mut self, mut admission: Admission, resolution: Resolution, now: Now) {
-        let (mut owed, id) = match resolution {
+    pub fn reconcile(&mut self, mut admission: LocalAdmission, resolution: Resolution, now: Now) {
+        let (mut deferred, id) = match resolution {
             Resolution::Uncharged(reason) => {
-                return self.unreported.count_lost(
+                return self.pending_events.record_lost(
                     reason,
                     &admission.all_charges(),
                     admission.span(),
                 );
             }
             Resolution::Denied(id) => (admission.split_off(|charge| !charge.counts_denials()), id),
-            Resolution::Owed(id) => (admission.split_off(|_| true), id),
+            Resolution::Deferred(id) => (admission.split_off(|_| true), id),
             Resolution::Charged | Resolution::Withdrawn => (admission.split_off(|_| false), None),
         };
 
         // What is not owed leaves the private counters: the table has it, or it was withdrawn.
-        let Admission { charges, at, serial, .. } = admission;
+        let LocalAdmission { charges, at, serial, .. } = admission;
         for charge in &charges {
-            if let Some(counter) = self.counters.of_admission(charge, serial) {
-                counter.take_back(charge, at, now);
+            if let Some(counter) = self.counters.get_for_admission(charge, serial) {
+                counter.undo_charge(charge, at, now);
                 if resolution == Resolution::Withdrawn {
-                    counter.free_turn(charge, at, now);
+                    counter.cancel_delay(charge, at, now);
                 }
             }
             if resolution != Resolution::Withdrawn {
-                self.unreported.stats.charged =
-                    self.unreported.stats.charged.saturating_add(charge.cost);
+                self.pending_events.stats.charged =
+                    self.pending_events.stats.charged.saturating_add(charge.cost);
             }
         }
 
         // Only windows by the calendar or the clock can be charged afterwards.
-        let in_windows = owed.split_off(|charge| charge.quota.window_at(at.into()).is_some());
-        self.unreported.stats.count_uncharged(Uncharged::Kind, &owed.charges);
+        let in_windows = deferred.split_off(|charge| charge.quota.window_at(at.into()).is_some());
+        self.pending_events
+            .stats
+            .count_uncharged(UnchargedReason::UnalignedWindow, &deferred.charges);
         if !in_windows.is_empty() {
-            self.correct(Correction::Charge(in_windows, id));
+            self.enqueue_correction(Correction::Charge(in_windows, id));
         }
     }
 
     /// Queues a correction for the log.
-    pub fn correct(&mut self, correction: Correction) {
-        self.corrections.push(correction, &mut self.unreported);
+    pub fn enqueue_correction(&mut self, correction: Correction) {
+        self.corrections.push(correction, &mut self.pending_events);
     }
 
     /// Notes that a request with these charges was answered while it is on its way through the log.
-    pub fn begin_wait(&mut self, charges: &[Charge], asked: Span) {
-        self.awaited += 1;
-        self.unreported.note_arrears(charges, asked);
+    pub fn begin_in_flight(&mut self, charges: &[Charge], request_span: Span) {
+        self.requests_in_flight += 1;
+        self.pending_events.record_deferred_span(charges, request_span);
     }
 
     /// Notes that the node has acted on what the log has made of a request for which
-    /// [`Local::begin_wait`] was called.
-    pub fn end_wait(&mut self) {
-        debug_assert!(self.awaited > 0, "a wait must begin before it ends");
-        self.awaited = self.awaited.saturating_sub(1);
+    /// [`LocalFallback::begin_in_flight`] was called.
+    pub fn end_in_flight(&mut self) {
+        debug_assert!(self.requests_in_flight > 0, "a wait must begin before it ends");
+        self.requests_in_flight = self.requests_in_flight.saturating_sub(1);
     }
 
     /// Watches for an earlier try of a request.
-    pub fn watch_in_doubt(&mut self, request: InDoubtRequest) {
-        self.in_doubt.push(request, &mut self.unreported);
+    pub fn track_in_doubt(&mut self, request: InDoubtRequest) {
+        self.in_doubt.push(request, &mut self.pending_events);
     }
 
     /// Queues corrections for the in-doubt requests that are done, and forgets those that never
     /// will be.
     pub fn resolve_in_doubt(
         &mut self,
-        done: impl Fn(RequestId) -> Option<Done>,
-        is_well: bool,
+        find_completed: impl Fn(RequestId) -> Option<CompletedRequest>,
+        is_healthy: bool,
         now: Now,
     ) {
-        let corrections = self.in_doubt.resolve(done, is_well, now, &mut self.unreported);
+        let corrections =
+            self.in_doubt.resolve(find_completed, is_healthy, now, &mut self.pending_events);
         for correction in corrections {
-            self.correct(correction);
+            self.enqueue_correction(correction);
         }
     }
 
@@ -385,25 +421,25 @@ impl Local {
     }
 
     /// Whether some notes about totals wait.
-    pub fn has_notes(&self) -> bool {
-        self.unreported.has_notes()
+    pub fn has_events(&self) -> bool {
+        self.pending_events.has_events()
     }
 
     /// Queues a gap for the totals of these charges.
-    pub fn note_gap(&mut self, charges: &[Charge], gap: Gap) {
-        self.unreported.note_gap(charges, gap);
+    pub fn record_gap(&mut self, charges: &[Charge], gap: Gap) {
+        self.pending_events.record_gap(charges, gap);
     }
 
     /// Queues a note for the log.
-    pub fn owe(&mut self, note: Note<'_>) {
-        self.unreported.owe(note);
+    pub fn enqueue_event(&mut self, event: TotalsEvent<'_>) {
+        self.pending_events.enqueue(event);
     }
 
     /// Forgets the units of counters that an operator has set, or a report has cleared.
     pub fn reset(&mut self, charges: &[Charge]) {
         for charge in charges {
-            self.counters.remove(CounterId::of(charge));
-            self.corrections.forgive(charge, &mut self.unreported);
+            self.counters.remove(CounterId::for_charge(charge));
+            self.corrections.discard_for_counter(charge, &mut self.pending_events);
         }
     }
 
@@ -415,44 +451,56 @@ impl Local {
     /// The stats of all local answers since the node started.
     pub fn stats(&self) -> LocalStats {
         let counters = self.counters.count();
-        let dropped = self.counters.dropped();
-        let open = u64::try_from(self.corrections.units() + self.units_sent).unwrap_or(u64::MAX);
-        LocalStats { open, counters, dropped, ..self.unreported.stats }
+        let evicted = self.counters.evicted();
+        let pending =
+            u64::try_from(self.corrections.units() + self.units_in_flight).unwrap_or(u64::MAX);
+        LocalStats { pending, counters, evicted, ..self.pending_events.stats }
     }
 }
 
 /// Marks the limits that a denied request has [drained](Reading::is_drained).
-fn note_denial(parts: &[Part], readings: &mut [Reading]) {
-    if !parts.iter().any(|part| part.charge.counts_denials()) {
+fn record_denial(local_charges: &[LocalCharge], readings: &mut [Reading]) {
+    if !local_charges.iter().any(|local_charge| local_charge.charge.counts_denials()) {
         return;
     }
 
     // A waived limit has counted nothing, and will allow the request again.
-    let charges: Vec<Charge> =
-        parts.iter().map(|part| if part.is_waived { Charge::BLANK } else { part.charge }).collect();
+    let charges: Vec<Charge> = local_charges
+        .iter()
+        .map(
+            |local_charge| {
+                if local_charge.fails_open { Charge::PLACEHOLDER } else { local_charge.charge }
+            },
+        )
+        .collect();
     for (charge, reading) in charges.iter().zip(&mut *readings) {
-        reading.note_denial(charge);
+        reading.record_denial(charge);
     }
-    note_drained_chains(&charges, readings);
+    mark_drained_chains(&charges, readings);
 }
 
 /// A fill with which the arithmetic of numbers can count. A sliding window keeps only its sum.
-fn as_numbers(fill: Fill) -> Fill {
+fn to_numeric_fill(fill: Fill) -> Fill {
     if let Fill::Sliding { used, .. } = fill { Fill::Level { used } } else { fill }
 }
 
 /// A fill after a request, as the table would have it, and the units that the request took. `turn`
 /// is the request's delay if it passes and fits this counter.
-fn charged(charge: &Charge, fill: Fill, counting: Counting, turn: Option<Nanos>) -> (Fill, u64) {
+fn apply_charge(
+    charge: &Charge,
+    fill: Fill,
+    count_mode: CountMode,
+    applied_delay: Option<Nanos>,
+) -> (Fill, u64) {
     let Charge { quota, cost, on, .. } = *charge;
-    match (counting, on, turn) {
-        (Counting::Report, ..) => {
+    match (count_mode, on, applied_delay) {
+        (CountMode::Report, ..) => {
             (quota.amended(fill, Amend::AddCost, cost, Nanos::ZERO, Now::default()), cost)
         }
-        (Counting::Peek, ..) | (_, ChargeOn::Report, _) => (fill, 0),
+        (CountMode::Peek, ..) | (_, ChargeOn::Report, _) => (fill, 0),
         _ if cost == 0 => (fill, 0),
-        _ if on.is_past_use() => (quota.overrun(fill, cost), cost),
-        (_, ChargeOn::Turn(_), Some(delay)) => (quota.charged_after(fill, cost, delay), cost),
+        _ if on.is_retroactive() => (quota.overrun(fill, cost), cost),
+        (_, ChargeOn::Delay(_), Some(delay)) => (quota.charged_after(fill, cost, delay), cost),
         (_, _, Some(_)) => (quota.charged(fill, cost), cost),
         (_, ChargeOn::Always, None) => {
             (quota.saturated(fill, cost), cost.min(quota.remaining(fill)))

@@ -7,9 +7,9 @@ use crate::decision::Refusal;
 
 /// Why units that a node admitted by itself were not charged in the table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Uncharged {
+pub enum UnchargedReason {
     /// Their limit has no window by the calendar or the clock. Such units only expire.
-    Kind,
+    UnalignedWindow,
     /// The client may have sent the request to another node too.
     Retried,
     /// Nobody knows whether the log has charged them.
@@ -24,10 +24,10 @@ pub enum Uncharged {
     Reset,
 }
 
-impl Uncharged {
+impl UnchargedReason {
     /// All reasons, in the order of their numbers.
     pub const ALL: [Self; 7] = [
-        Self::Kind,
+        Self::UnalignedWindow,
         Self::Retried,
         Self::UnknownOutcome,
         Self::WindowEnded,
@@ -37,7 +37,7 @@ impl Uncharged {
     ];
 
     /// The reason why the log has refused a [late charge](crate::charge::Amend::Late).
-    pub(super) const fn of_refusal(refusal: Refusal) -> Self {
+    pub(super) const fn from_refusal(refusal: Refusal) -> Self {
         if matches!(refusal, Refusal::TableFull { .. }) {
             Self::NoCapacity
         } else {
@@ -48,7 +48,7 @@ impl Uncharged {
     /// The value of the label in metrics.
     pub const fn name(self) -> &'static str {
         match self {
-            Self::Kind => "kind",
+            Self::UnalignedWindow => "kind",
             Self::Retried => "retried",
             Self::UnknownOutcome => "unknown_outcome",
             Self::WindowEnded => "window_ended",
@@ -68,16 +68,16 @@ pub struct LocalStats {
     pub denied: u64,
     /// Units that it admitted, and that the log has charged, with the request or afterwards.
     pub charged: u64,
-    /// Units that will never be charged, in the order of [`Uncharged::ALL`].
-    pub uncharged: [u64; Uncharged::ALL.len()],
+    /// Units that will never be charged, in the order of [`UnchargedReason::ALL`].
+    pub uncharged: [u64; UnchargedReason::ALL.len()],
     /// Units that still wait for the log.
-    pub open: u64,
+    pub pending: u64,
     /// Units of requests that it denied, which the log has charged and may not have refunded.
     pub unrefunded: u64,
     /// How many private counters it has.
     pub counters: u64,
     /// How many it has dropped for lack of memory, while their units still counted.
-    pub dropped: u64,
+    pub evicted: u64,
 }
 
 impl LocalStats {
@@ -87,7 +87,7 @@ impl LocalStats {
         }
     }
 
-    pub(super) fn count_uncharged(&mut self, reason: Uncharged, charges: &[Charge]) {
+    pub(super) fn count_uncharged(&mut self, reason: UnchargedReason, charges: &[Charge]) {
         let count = &mut self.uncharged[reason as usize];
         for charge in charges {
             *count = count.saturating_add(charge.cost);

@@ -3,17 +3,17 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::billing::totals::{Cause, KeptLimit, Series, SeriesId};
+use crate::batch::{CommandDetails, Outcomes, SubmitError};
+use crate::billing::totals::{GapCause, RetainedLimit, Series, SeriesId};
 use crate::charge::{Effect, LimitId};
 use crate::decision::Retry;
-use crate::group::{Details, Outcomes, Undecided};
+use crate::delay::MaxDelay;
 use crate::key::{Key, KeySpace, Seed};
 use crate::kinds::{Boundaries, Period};
 use crate::quota::Align;
 use crate::state::State;
-use crate::table::Stamp;
+use crate::table::DecisionClock;
 use crate::time::{SECOND, Timestamp, UtcTime};
-use crate::turn::MaxDelay;
 
 const SEED: Seed = Seed::new([7; 16]);
 const DAY: u64 = 86_400;
@@ -47,36 +47,43 @@ fn daily(units: u64, now: Now) -> Quota {
 
 struct Node {
     state: State,
-    local: Local,
+    local: LocalFallback,
 }
 
 impl Node {
     fn new(bytes: u64) -> Self {
-        Self { state: State::new(1000, &SEED), local: Local::new(bytes) }
+        Self { state: State::new(1000, &SEED), local: LocalFallback::new(bytes) }
     }
 
     fn exact(&self, charges: &[Charge], now: Now) -> (Decision, Vec<Reading>) {
         let mut readings = Vec::new();
-        let decision = self.state.table().pin().check(charges, &mut Stamp::at(now), &mut readings);
+        let decision =
+            self.state.table().pin().check(charges, &mut DecisionClock::at(now), &mut readings);
         (decision.unwrap(), readings)
     }
 
     fn decide(
         &mut self,
         charges: &[Charge],
-        counting: Counting,
+        count_mode: CountMode,
         time: LocalTime,
-    ) -> (Decision, Vec<Reading>, Admission) {
+    ) -> (Decision, Vec<Reading>, LocalAdmission) {
         let mut readings = Vec::new();
-        self.state.table().pin().peek(charges, &mut Stamp::at(time.now), &mut readings).unwrap();
-        let part = |(charge, known): (&Charge, &Reading)| Part {
+        self.state
+            .table()
+            .pin()
+            .peek(charges, &mut DecisionClock::at(time.now), &mut readings)
+            .unwrap();
+        let local_charge = |(charge, known): (&Charge, &Reading)| LocalCharge {
             charge: *charge,
-            known: *known,
-            is_waived: false,
+            replicated: *known,
+            fails_open: false,
             held: None,
         };
-        let parts: Vec<Part> = charges.iter().zip(&readings).map(part).collect();
-        let (decision, admission) = self.local.decide(&parts, counting, time, &mut readings);
+        let local_charges: Vec<LocalCharge> =
+            charges.iter().zip(&readings).map(local_charge).collect();
+        let (decision, admission) =
+            self.local.decide(&local_charges, count_mode, time, &mut readings);
         (decision, readings, admission)
     }
 
@@ -84,34 +91,34 @@ impl Node {
     fn passes(&mut self, charge: Charge, count: usize, resolution: Resolution, now: Now) -> usize {
         let mut passes = || {
             let (decision, _, admission) =
-                self.decide(&[charge], Counting::Check, LocalTime { now, is_early: false });
-            self.local.settle(admission, resolution, now);
+                self.decide(&[charge], CountMode::Check, LocalTime { now, is_stale: false });
+            self.local.reconcile(admission, resolution, now);
             decision.verdict == Verdict::Allow
         };
         (0..count).filter(|_| passes()).count()
     }
 
     /// Performs its corrections. It hears the outcomes unless there is an `error`.
-    fn correct(&mut self, now: Now, error: Option<Undecided>) {
-        let instalment = self.local.pay(self.state.totals(), true, now, |_| None);
+    fn correct(&mut self, now: Now, error: Option<SubmitError>) {
+        let deferred_batch = self.local.begin_flush(self.state.totals(), true, now, |_| None);
         let mut outcomes = Outcomes::default();
-        if error.is_none_or(|error| error == Undecided::Unknown) {
-            self.state.apply_group(
-                &instalment.group,
+        if error.is_none_or(|error| error == SubmitError::UnknownOutcome) {
+            self.state.apply_batch(
+                &deferred_batch.batch,
                 now,
                 |_| None,
                 Some(&mut outcomes),
-                &mut Details::default(),
+                &mut CommandDetails::default(),
             );
         }
-        self.local.note_paid(instalment, error.map_or(Ok(&outcomes), Err), now);
+        self.local.finish_flush(deferred_batch, error.map_or(Ok(&outcomes), Err), now);
     }
 
     fn used(&self, charge: Charge, now: Now) -> u64 {
         self.exact(&[Charge { cost: 0, ..charge }], now).1[0].fill.used().unwrap()
     }
 
-    fn uncharged(&self, reason: Uncharged) -> u64 {
+    fn uncharged(&self, reason: UnchargedReason) -> u64 {
         self.local.stats().uncharged[reason as usize]
     }
 }
@@ -130,20 +137,20 @@ fn limits() -> impl Strategy<Value = (Quota, ChargeOn, Effect)> {
         units().prop_map(|units| Ok(daily(units, at(0)))),
         units().prop_map(Quota::cap),
     ];
-    let turn = ChargeOn::Turn(MaxDelay::of(Nanos::from_secs(20)));
+    let delay = ChargeOn::Delay(MaxDelay::new(Nanos::from_secs(20)));
     let ons = vec![
         ChargeOn::Allow,
         ChargeOn::Allow,
         ChargeOn::Always,
         ChargeOn::Report,
-        ChargeOn::PastUse,
-        turn,
+        ChargeOn::Retroactive,
+        delay,
     ];
     let effects = prop::sample::select(&[Effect::Enforce, Effect::Enforce, Effect::Shadow][..]);
     (quota, prop::sample::select(ons), effects).prop_map(|(quota, on, effect)| {
         let quota = quota.unwrap();
-        let is_meant = matches!(quota, Quota::Bucket(_)) || !matches!(on, ChargeOn::Turn(_));
-        (quota, if is_meant { on } else { ChargeOn::Allow }, effect)
+        let is_supported = matches!(quota, Quota::Bucket(_)) || !matches!(on, ChargeOn::Delay(_));
+        (quota, if is_supported { on } else { ChargeOn::Allow }, effect)
     })
 }
 
@@ -165,10 +172,10 @@ proptest! {
                 Some(Charge { on, effect, ..charge(*index as u64, quota, *cost) })
             });
             let charges: Vec<Charge> = charges.collect();
-            let counting = if is_report { Counting::Report } else { Counting::Check };
-            let (decision, readings, _) = alone.decide(&charges, counting, LocalTime { now, is_early: false });
+            let count_mode = if is_report { CountMode::Report } else { CountMode::Check };
+            let (decision, readings, _) = alone.decide(&charges, count_mode, LocalTime { now, is_stale: false });
             if is_report {
-                exact.state.table().pin().amend(&charges, Amend::AddCost, &mut Stamp::at(now), &mut Vec::new()).unwrap();
+                exact.state.table().pin().amend(&charges, Amend::AddCost, &mut DecisionClock::at(now), &mut Vec::new()).unwrap();
                 continue;
             }
             let shown = |readings: &[Reading]| -> Vec<_> {
@@ -183,28 +190,31 @@ proptest! {
     /// waited.
     #[test]
     fn a_node_goes_on_from_its_table((quota, ..) in limits(), used in 0..12_u64, gap in 0..30_u64) {
-        prop_assume!(Local::can_count(&quota));
+        prop_assume!(LocalFallback::can_count(&quota));
         let (mut node, charge, now) = (Node::new(1 << 20), charge(0, quota, 1), at(gap));
         (0..used).for_each(|_| _ = node.exact(&[charge], at(0)));
         let left = node.exact(&[Charge { cost: 0, ..charge }], now).1[0].remaining();
-        prop_assert_eq!(node.passes(charge, 30, Resolution::Owed(None), now) as u64, left);
-        let (_, readings, _) = node.decide(&[charge], Counting::Check, LocalTime { now, is_early: false });
+        prop_assert_eq!(node.passes(charge, 30, Resolution::Deferred(None), now) as u64, left);
+        let (_, readings, _) = node.decide(&[charge], CountMode::Check, LocalTime { now, is_stale: false });
         let Retry::After(wait) = readings[0].retry() else { panic!("{readings:?}") };
-        prop_assert_eq!(node.passes(charge, 1, Resolution::Owed(None), now.after(wait)), 1);
+        prop_assert_eq!(node.passes(charge, 1, Resolution::Deferred(None), now.after(wait)), 1);
     }
 }
 
 #[test]
 fn windows_are_charged_afterwards_and_other_units_only_expire() {
-    let (mut node, resolution) = (Node::new(1 << 20), Resolution::Owed(None));
+    let (mut node, resolution) = (Node::new(1 << 20), Resolution::Deferred(None));
     let (day, sliding) =
         (charge(0, daily(5, at(0)), 1), charge(1, Quota::sliding(5, MINUTE).unwrap(), 1));
     assert_eq!([day, sliding].map(|charge| node.passes(charge, 3, resolution, at(0))), [3, 3]);
-    node.correct(at(1), Some(Undecided::NoQuorum));
-    assert_eq!((node.used(day, at(1)), node.local.stats().open), (0, 3));
+    node.correct(at(1), Some(SubmitError::NoQuorum));
+    assert_eq!((node.used(day, at(1)), node.local.stats().pending), (0, 3));
     node.correct(at(2), None);
     assert_eq!([day, sliding].map(|charge| node.used(charge, at(2))), [3, 0]);
-    assert_eq!((node.local.stats().charged, node.uncharged(Uncharged::Kind)), (3, 3));
+    assert_eq!(
+        (node.local.stats().charged, node.uncharged(UnchargedReason::UnalignedWindow)),
+        (3, 3)
+    );
     // Neither counts twice, and neither is forgotten.
     assert_eq!([day, sliding].map(|charge| node.passes(charge, 9, resolution, at(3))), [2, 2]);
 }
@@ -213,31 +223,36 @@ fn windows_are_charged_afterwards_and_other_units_only_expire() {
 #[test]
 fn units_stay_open_until_the_log_has_answered() {
     let (mut node, day) = (Node::new(1 << 20), charge(0, daily(5, at(0)), 1));
-    node.passes(day, 3, Resolution::Owed(None), at(0));
-    for (outcome, open) in [(Undecided::NoQuorum, 3), (Undecided::Unknown, 0)] {
-        let instalment = node.local.pay(node.state.totals(), true, at(1), |_| None);
-        assert_eq!(node.local.stats().open, 3);
-        node.local.note_paid(instalment, Err(outcome), at(1));
-        assert_eq!(node.local.stats().open, open);
+    node.passes(day, 3, Resolution::Deferred(None), at(0));
+    for (outcome, open) in [(SubmitError::NoQuorum, 3), (SubmitError::UnknownOutcome, 0)] {
+        let deferred_batch = node.local.begin_flush(node.state.totals(), true, at(1), |_| None);
+        assert_eq!(node.local.stats().pending, 3);
+        node.local.finish_flush(deferred_batch, Err(outcome), at(1));
+        assert_eq!(node.local.stats().pending, open);
     }
 }
 
 #[test]
-fn the_next_run_pays_what_a_stopped_node_owed_once() {
+fn the_next_incarnation_flushes_what_a_stopped_node_deferred_once() {
     for (customers, stops) in [(1, 1), (3, 2), (2000, 1)] {
         let mut node = Node::new(64 << 20);
         node.state = State::new(100_000, &SEED);
         let day = |customer| charge(customer, daily(5, at(0)), 1);
-        let asks = |customer: u64| customer % 7 + 1;
+        let request_count = |customer: u64| customer % 7 + 1;
         for customer in 0..customers {
-            node.passes(day(customer), asks(customer) as usize, Resolution::Owed(None), at(0));
+            node.passes(
+                day(customer),
+                request_count(customer) as usize,
+                Resolution::Deferred(None),
+                at(0),
+            );
         }
 
         for _ in 0..stops {
-            let stored = node.local.take_arrears(node.state.totals());
-            node.local = Local::new(64 << 20);
-            for group in &stored {
-                node.local.resume(group);
+            let stored = node.local.drain_deferred_writes(node.state.totals());
+            node.local = LocalFallback::new(64 << 20);
+            for batch in &stored {
+                node.local.restore_deferred_writes(batch);
             }
         }
         for _ in 0..=customers {
@@ -246,7 +261,7 @@ fn the_next_run_pays_what_a_stopped_node_owed_once() {
 
         for customer in 0..customers {
             let used = node.used(day(customer), at(2));
-            assert_eq!(used, asks(customer).min(5), "a stop keeps all debts");
+            assert_eq!(used, request_count(customer).min(5), "a stop keeps all debts");
         }
     }
 }
@@ -256,58 +271,61 @@ fn a_late_charge_goes_to_its_own_window_or_to_none() {
     let minutely = Quota::fixed(5, MINUTE, Align::Clock).unwrap();
     for (quota, later) in [(minutely, 60), (daily(5, at(0)), DAY), (daily(5, at(0)), 3 * DAY)] {
         let mut node = Node::new(1 << 20);
-        node.passes(charge(0, quota, 1), 4, Resolution::Owed(None), at(59));
+        node.passes(charge(0, quota, 1), 4, Resolution::Deferred(None), at(59));
         node.correct(at(later), None);
         let quota = if later == 60 { quota } else { daily(5, at(later)) };
         assert_eq!(node.used(charge(0, quota, 1), at(later)), 0);
-        assert_eq!((node.uncharged(Uncharged::WindowEnded), node.local.stats().open), (4, 0));
+        assert_eq!(
+            (node.uncharged(UnchargedReason::WindowEnded), node.local.stats().pending),
+            (4, 0)
+        );
     }
 }
 
 #[test]
 fn a_late_charge_with_an_unknown_outcome_is_not_sent_again() {
     let (mut node, day) = (Node::new(1 << 20), charge(0, daily(9, at(0)), 1));
-    node.passes(day, 2, Resolution::Owed(None), at(0));
-    node.correct(at(1), Some(Undecided::Unknown));
+    node.passes(day, 2, Resolution::Deferred(None), at(0));
+    node.correct(at(1), Some(SubmitError::UnknownOutcome));
     node.correct(at(2), None);
-    assert_eq!((node.used(day, at(2)), node.uncharged(Uncharged::UnknownOutcome)), (2, 2));
+    assert_eq!((node.used(day, at(2)), node.uncharged(UnchargedReason::UnknownOutcome)), (2, 2));
 }
 
 #[test]
-fn a_reset_ends_private_units_and_what_is_owed() {
+fn a_reset_ends_fallback_units_and_what_is_deferred() {
     let (mut node, day) = (Node::new(1 << 20), charge(0, daily(5, at(0)), 1));
-    assert_eq!(node.passes(day, 9, Resolution::Owed(None), at(0)), 5);
+    assert_eq!(node.passes(day, 9, Resolution::Deferred(None), at(0)), 5);
     node.local.reset(&[day]);
-    assert_eq!((node.uncharged(Uncharged::Reset), node.local.has_corrections()), (5, false));
-    assert!(node.local.has_notes(), "no total will have these units");
-    assert_eq!(node.passes(day, 9, Resolution::Owed(None), at(0)), 5);
+    assert_eq!((node.uncharged(UnchargedReason::Reset), node.local.has_corrections()), (5, false));
+    assert!(node.local.has_events(), "no total will have these units");
+    assert_eq!(node.passes(day, 9, Resolution::Deferred(None), at(0)), 5);
 }
 
 #[test]
 fn a_flood_of_new_keys_leaves_a_heavy_key_limited() {
     let (mut node, quota) = (Node::new(200_000), Quota::sliding(3, MINUTE).unwrap());
-    let (resolution, mut heavy) = (Resolution::Owed(None), 0);
+    let (resolution, mut heavy) = (Resolution::Deferred(None), 0);
     for number in 1..20_000 {
         assert_eq!(node.passes(charge(number, quota, 1), 1, resolution, at(0)), 1);
         heavy += node.passes(charge(0, quota, 1), usize::from(number % 10 == 0), resolution, at(0));
     }
-    let LocalStats { counters, dropped, .. } = node.local.stats();
-    assert_eq!((heavy, counters + dropped), (3, 20_000));
+    let LocalStats { counters, evicted, .. } = node.local.stats();
+    assert_eq!((heavy, counters + evicted), (3, 20_000));
     assert!(counters < 200_000 / 1000, "{counters}");
     node.local.sweep(at(62));
-    assert_eq!((node.local.stats().counters, node.local.stats().dropped), (0, dropped));
+    assert_eq!((node.local.stats().counters, node.local.stats().evicted), (0, evicted));
 }
 
 #[test]
-fn owed_units_beyond_their_memory_are_counted() {
+fn deferred_units_beyond_their_memory_are_counted() {
     let mut node = Node::new(20_000);
     (0..1000).for_each(|number| {
-        _ = node.passes(charge(number, daily(5, at(0)), 1), 1, Resolution::Owed(None), at(0))
+        _ = node.passes(charge(number, daily(5, at(0)), 1), 1, Resolution::Deferred(None), at(0))
     });
-    let open = node.local.stats().open;
+    let pending = node.local.stats().pending;
     assert!(
-        (1..100).contains(&open) && open + node.uncharged(Uncharged::Dropped) == 1000,
-        "{open}"
+        (1..100).contains(&pending) && pending + node.uncharged(UnchargedReason::Dropped) == 1000,
+        "{pending}"
     );
 }
 
@@ -317,12 +335,12 @@ fn a_node_that_starts_alone_ignores_its_old_table_and_keeps_what_it_admits() {
     let mut node = Node::new(1 << 20);
     let old = charge(0, daily(5, at(0)), 1);
     node.exact(&[Charge { cost: 5, ..old }], at(0));
-    let early = LocalTime { now: at(10), is_early: true };
-    let verdicts = [(); 3].map(|()| node.decide(&[old], Counting::Check, early).0.verdict);
+    let early = LocalTime { now: at(10), is_stale: true };
+    let verdicts = [(); 3].map(|()| node.decide(&[old], CountMode::Check, early).0.verdict);
     assert_eq!(verdicts, [Verdict::Allow; 3]);
     let today = Now { time: at(20).time, ..at(3 * DAY + 500) };
     node.local.sweep(today);
-    assert_eq!(node.passes(charge(0, daily(5, today), 1), 9, Resolution::Owed(None), today), 2);
+    assert_eq!(node.passes(charge(0, daily(5, today), 1), 9, Resolution::Deferred(None), today), 2);
 }
 
 #[test]
@@ -331,9 +349,9 @@ fn reports_of_table_and_node_together_begin_a_block() {
         (Node::new(1 << 20), Quota::lockout(3, MINUTE, Nanos::from_secs(600)).unwrap());
     node.exact(&[charge(0, quota, 2)], at(0));
     let login = Charge { on: ChargeOn::Report, ..charge(0, quota, 1) };
-    node.decide(&[login], Counting::Report, LocalTime { now: at(30), is_early: false });
+    node.decide(&[login], CountMode::Report, LocalTime { now: at(30), is_stale: false });
     let passes =
-        [31, 629, 631].map(|second| node.passes(login, 1, Resolution::Owed(None), at(second)));
+        [31, 629, 631].map(|second| node.passes(login, 1, Resolution::Deferred(None), at(second)));
     assert_eq!(passes, [0, 0, 1]);
 }
 
@@ -342,25 +360,25 @@ fn a_new_rate_keeps_the_units_of_a_private_bucket() {
     let bucket = |units| charge(0, Quota::bucket(units, Nanos::from_secs(DAY), units).unwrap(), 1);
     let mut node = Node::new(1 << 20);
     let passes =
-        [20, 50, 10].map(|units| node.passes(bucket(units), 99, Resolution::Owed(None), at(0)));
+        [20, 50, 10].map(|units| node.passes(bucket(units), 99, Resolution::Deferred(None), at(0)));
     assert_eq!(passes, [20, 30, 0]);
 }
 
 /// Lets limits 1 and 2 keep their totals in these series.
 fn keep(node: &Node, series: [u64; 2]) {
-    let kept = (1..).zip(series).map(|(limit, id)| KeptLimit {
+    let kept = (1..).zip(series).map(|(limit, id)| RetainedLimit {
         limit: LimitId(limit),
         id: SeriesId(id),
         series: Series { keep: 40 * DAY as u32, ..Series::default() },
         charged_since: None,
     });
-    node.state.totals().keep(kept.collect(), START as u32);
+    node.state.totals().set_retained_limits(kept.collect(), START as u32);
 }
 
 /// The first edition, in which this number has passed to another limit.
-fn reusing(limit: u16) -> Numbering {
-    let reused_in = alloc::sync::Arc::new([(LimitId(limit), Edition(1))].into());
-    Numbering { edition: Edition(1), reused_in }
+fn reusing(limit: u16) -> LimitNumbering {
+    let reused_in = alloc::sync::Arc::new([(LimitId(limit), LimitIdEpoch(1))].into());
+    LimitNumbering { epoch: LimitIdEpoch(1), reused_in }
 }
 
 #[test]
@@ -369,27 +387,28 @@ fn no_debt_reaches_the_limit_that_has_since_got_its_number() {
         let mut node = Node::new(1 << 20);
         let on = |limit, key| Charge { limit: LimitId(limit), ..charge(key, daily(5, at(0)), 1) };
         let restart = |node: &mut Node| {
-            let stored = node.local.take_arrears(node.state.totals());
-            node.local = Local::new(1 << 20);
-            node.local.follow(&reusing(1));
-            stored.iter().for_each(|group| node.local.resume(group));
+            let stored = node.local.drain_deferred_writes(node.state.totals());
+            node.local = LocalFallback::new(1 << 20);
+            node.local.sync_numbering(&reusing(1));
+            stored.iter().for_each(|batch| node.local.restore_deferred_writes(batch));
         };
         keep(&node, [10, 20]);
-        node.passes(on(1, 0), 1, Resolution::Owed(None), at(0));
-        node.passes(on(1, 1), 1, Resolution::Uncharged(Uncharged::Dropped), at(0));
-        node.passes(on(2, 2), 1, Resolution::Owed(None), at(0));
+        node.passes(on(1, 0), 1, Resolution::Deferred(None), at(0));
+        node.passes(on(1, 1), 1, Resolution::Uncharged(UnchargedReason::Dropped), at(0));
+        node.passes(on(2, 2), 1, Resolution::Deferred(None), at(0));
 
         match place {
-            "queue" => node.local.follow(&reusing(1)),
+            "queue" => node.local.sync_numbering(&reusing(1)),
             "disk" => restart(&mut node),
             _ => {
-                let instalment = node.local.pay(node.state.totals(), true, at(1), |_| None);
-                node.local.follow(&reusing(1));
-                node.local.note_paid(instalment, Err(Undecided::Stale), at(1));
+                let deferred_batch =
+                    node.local.begin_flush(node.state.totals(), true, at(1), |_| None);
+                node.local.sync_numbering(&reusing(1));
+                node.local.finish_flush(deferred_batch, Err(SubmitError::StalePolicy), at(1));
             }
         }
         keep(&node, [30, 20]);
-        node.passes(on(1, 3), 1, Resolution::Owed(None), at(1));
+        node.passes(on(1, 3), 1, Resolution::Deferred(None), at(1));
         restart(&mut node);
         node.correct(at(2), None);
 
@@ -401,38 +420,38 @@ fn no_debt_reaches_the_limit_that_has_since_got_its_number() {
 }
 
 #[test]
-fn debts_leave_a_gap_on_a_limit_that_has_lost_its_number_and_is_back() {
+fn deferred_writes_leave_a_gap_on_a_limit_that_has_lost_its_number_and_is_back() {
     let mut node = Node::new(1 << 20);
     keep(&node, [10, 20]);
-    node.passes(charge(0, daily(5, at(0)), 1), 1, Resolution::Owed(None), at(500));
+    node.passes(charge(0, daily(5, at(0)), 1), 1, Resolution::Deferred(None), at(500));
     keep(&node, [30, 20]);
     keep(&node, [10, 20]);
-    node.local.follow(&reusing(1));
+    node.local.sync_numbering(&reusing(1));
     node.correct(at(501), None);
 
-    let gap = Gap { cause: Cause::InDoubt, span: Span::at(START as u32 + 500) };
+    let gap = Gap { cause: GapCause::InDoubt, span: Span::at(START as u32 + 500) };
     assert!(node.state.totals().head().series[&SeriesId(10)].record.gaps.all().contains(&gap));
 }
 
 /// A request on `bucket = "10/s burst 3", delay = "1s"`.
 fn waiting() -> Charge {
     let second = Nanos::from_secs(1);
-    let on = ChargeOn::Turn(MaxDelay::of(second));
+    let on = ChargeOn::Delay(MaxDelay::new(second));
     Charge { on, ..charge(0, Quota::bucket(10, second, 3).unwrap(), 1) }
 }
 
 /// Regression: a private unit came back while its request still waited behind the table's queue. So
 /// all requests that came during that wait got the same turn.
 #[test]
-fn local_turns_follow_those_of_the_table_one_by_one() {
+fn local_delays_follow_those_of_the_table_one_by_one() {
     let mut node = Node::new(1 << 20);
     (0..10).for_each(|_| _ = node.exact(&[waiting()], at(0)));
     for tenth in 0..30 {
-        let time = LocalTime { now: at_nanos(tenth * SECOND / 10), is_early: false };
+        let time = LocalTime { now: at_nanos(tenth * SECOND / 10), is_stale: false };
         node.local.sweep(time.now);
-        let (.., withdrawn) = node.decide(&[waiting()], Counting::Check, time);
-        node.local.settle(withdrawn, Resolution::Withdrawn, time.now);
-        let (decision, ..) = node.decide(&[waiting()], Counting::Check, time);
+        let (.., withdrawn) = node.decide(&[waiting()], CountMode::Check, time);
+        node.local.reconcile(withdrawn, Resolution::Withdrawn, time.now);
+        let (decision, ..) = node.decide(&[waiting()], CountMode::Check, time);
         assert_eq!(decision.delay, Nanos::from_millis(800), "request {tenth}");
     }
 }
@@ -446,15 +465,15 @@ proptest! {
         let (mut node, mut nanos, mut starts) = (Node::new(1 << 20), 0, Vec::new());
         for (gap, kind) in steps {
             nanos += gap;
-            let time = LocalTime { now: at_nanos(nanos), is_early: false };
+            let time = LocalTime { now: at_nanos(nanos), is_stale: false };
             node.local.sweep(time.now);
             if kind == 0 {
                 (0..5).for_each(|_| _ = node.exact(&[waiting()], time.now));
             }
-            let (decision, _, admission) = node.decide(&[waiting()], Counting::Check, time);
+            let (decision, _, admission) = node.decide(&[waiting()], CountMode::Check, time);
             starts.extend((decision.verdict == Verdict::Allow).then(|| nanos + decision.delay.get()));
             if kind == 1 && node.exact(&[waiting()], time.now).0.verdict == Verdict::Allow {
-                node.local.settle(admission, Resolution::Charged, time.now);
+                node.local.reconcile(admission, Resolution::Charged, time.now);
             }
         }
         prop_assert!(starts.is_sorted());

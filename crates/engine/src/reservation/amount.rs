@@ -11,7 +11,7 @@ pub struct Meter(pub u64);
 
 impl Meter {
     /// The meter with this name.
-    pub fn named(name: &[u8]) -> Self {
+    pub fn from_name(name: &[u8]) -> Self {
         Self(Sip::new([0; 16]).hash(name).0)
     }
 }

@@ -9,7 +9,9 @@ use alloc::vec::Vec;
 
 use crate::billing::credits::Draw;
 use crate::billing::holds::{CustomerId, HoldId};
-use crate::charge::{CHARGES_MAX, Charge, ChargeOn, Effect, LimitId, Link, PastCharge, Sharing};
+use crate::charge::{
+    CHARGES_MAX, ChainPosition, Charge, ChargeOn, CostSharing, Effect, LimitId, PastCharge,
+};
 use crate::key::Key;
 use crate::permit::PermitId;
 use crate::quota::{Quota, UNITS_MAX};
@@ -19,7 +21,7 @@ use super::amount::{Amount, Meter};
 use super::hold::Hold;
 use super::part::{DRAWS_MAX, REFUNDABLE_MAX, ReservedPart};
 use super::record::Reservation;
-use super::step::{METERS_MAX, ReservationId, Step, Terms, Unsettled};
+use super::step::{METERS_MAX, ReservationId, ReservationTerms, Step, UnsettledAction};
 use super::weights::{Weight, WeightedPart, Weights};
 
 type Writer<'a> = dyn FnMut(&[u64]) + 'a;
@@ -31,7 +33,7 @@ const NONE: u64 = u64::MAX;
 /// The bit of terms that says that a list of weights follows.
 const HAS_WEIGHTS: u64 = 1 << 54;
 
-/// The bit of terms that stands for [`Unsettled::Returned`].
+/// The bit of terms that stands for [`UnsettledAction::Returned`].
 const IS_RETURNED: u64 = 1 << 55;
 
 /// The index of the meter is the highest byte of terms.
@@ -56,17 +58,17 @@ impl Step {
             }
             Self::Prolong { id, totals, lease } => {
                 put(&[TAG_PROLONG, lease_word(lease)]);
-                put(&halves(id.0));
+                put(&id_to_words(id.0));
                 write_list(put, totals, write_amount);
             }
             Self::Settle { id, amounts } => {
                 put(&[TAG_SETTLE]);
-                put(&halves(id.0));
+                put(&id_to_words(id.0));
                 write_list(put, amounts, write_amount);
             }
             Self::Cancel(id) => {
                 put(&[TAG_CANCEL]);
-                put(&halves(id.0));
+                put(&id_to_words(id.0));
             }
         }
     }
@@ -75,13 +77,13 @@ impl Step {
     pub fn read(next: &mut Reader<'_>, charges: usize) -> Option<Self> {
         Some(match (next()?, charges) {
             (TAG_RESERVE, _) => Self::Reserve {
-                lease: optional(next()?).map(Nanos::new),
+                lease: decode_optional(next()?).map(Nanos::new),
                 amounts: read_list(next, METERS_MAX, read_amount)?,
                 terms: read_list(next, charges, read_terms)
                     .filter(|terms| terms.len() == charges)?,
             },
             (TAG_PROLONG, 0) => Self::Prolong {
-                lease: optional(next()?).map(Nanos::new),
+                lease: decode_optional(next()?).map(Nanos::new),
                 id: ReservationId(read_id(next)?),
                 totals: read_list(next, METERS_MAX, read_amount)?,
             },
@@ -98,10 +100,10 @@ impl Step {
 impl Reservation {
     /// Writes the reservation, and then its holds if it has any.
     pub fn write(&self, put: &mut Writer<'_>) {
-        put(&halves(self.id.0));
+        put(&id_to_words(self.id.0));
         put(&[self.began_at.as_nanos(), self.due_at.as_nanos(), self.lease.get()]);
         put(&[self.has_expired.into()]);
-        write_list(put, self.permit.as_slice(), |put, permit| put(&halves(permit.0)));
+        write_list(put, self.permit.as_slice(), |put, permit| put(&id_to_words(permit.0)));
         write_list(put, &self.amounts, write_amount);
         write_list(put, &self.parts, write_part);
         if self.has_holds() {
@@ -127,14 +129,14 @@ impl Reservation {
             amounts: read_list(next, METERS_MAX, read_amount)?,
             parts: read_list(next, CHARGES_MAX, read_part)?,
             holds: Vec::new(),
-            notes_seen: 0,
+            applied_set_serial: 0,
         })
     }
 }
 
 fn write_hold(put: &mut Writer<'_>, hold: &Hold) {
     put(&[hold.id.customer.0, hold.id.number]);
-    put(&[hold.reserved_at.into(), hold.is_sure_of_totals.into()]);
+    put(&[hold.reserved_at.into(), hold.has_admitted_totals.into()]);
     write_terms(put, &hold.terms);
     write_list(put, &hold.links, write_charge);
 }
@@ -143,26 +145,26 @@ fn read_hold(next: &mut Reader<'_>) -> Option<Hold> {
     Some(Hold {
         id: HoldId { customer: CustomerId(next()?), number: next()? },
         reserved_at: next()?.try_into().ok()?,
-        is_sure_of_totals: next()? != 0,
+        has_admitted_totals: next()? != 0,
         terms: read_terms(next)?,
         links: read_list(next, CHARGES_MAX, read_charge)?,
     })
 }
 
 fn write_charge(put: &mut Writer<'_>, charge: &Charge) {
-    let (code, quota) = charge.quota.words();
+    let (code, quota) = charge.quota.to_words();
     let [limit_low, limit_high] = charge.limit.0.to_le_bytes();
     let shadow = charge.effect == Effect::Shadow;
     let always = charge.on == ChargeOn::Always;
-    let queues = matches!(charge.on, ChargeOn::Turn(_)).into();
+    let queues = matches!(charge.on, ChargeOn::Delay(_)).into();
     // The position in a chain counts from 1. Zero stands for a charge that is not a link.
-    let link = charge.on.link();
-    let position = link.map_or(0, |link| link.rank + 1);
-    let chain = link.map_or(0, |link| link.chain);
+    let chain_position = charge.on.chain_position();
+    let position = chain_position.map_or(0, |chain_position| chain_position.rank + 1);
+    let chain = chain_position.map_or(0, |chain_position| chain_position.chain);
     let head = [limit_low, limit_high, code, shadow.into(), always.into(), queues, position, chain];
 
     put(&[u64::from_le_bytes(head)]);
-    put(&charge.key.words());
+    put(&charge.key.to_words());
     put(&quota);
     put(&[charge.cost]);
 }
@@ -185,18 +187,18 @@ fn read_charge(next: &mut Reader<'_>) -> Option<Charge> {
     let [limit_low, limit_high, code, shadow, always, queues, position, chain] =
         next()?.to_le_bytes();
     let on = if position > 0 {
-        ChargeOn::Link(Link { chain, rank: position - 1, sharing: Sharing::Split })
+        ChargeOn::Chain(ChainPosition { chain, rank: position - 1, sharing: CostSharing::Split })
     } else if always != 0 {
         ChargeOn::Always
     } else if queues != 0 {
-        ChargeOn::Turn(Default::default())
+        ChargeOn::Delay(Default::default())
     } else {
         ChargeOn::Allow
     };
     Some(Charge {
         key: Key::from_words([next()?, next()?]),
         quota: Quota::from_words(code, [next()?, next()?, next()?])?,
-        cost: units(next()?)?,
+        cost: decode_units(next()?)?,
         limit: LimitId(u16::from_le_bytes([limit_low, limit_high])),
         effect: if shadow == 0 { Effect::Enforce } else { Effect::Shadow },
         on,
@@ -208,9 +210,9 @@ fn read_part(next: &mut Reader<'_>) -> Option<ReservedPart> {
 
     let terms = read_terms(next)?;
     let refundable = read_list(next, REFUNDABLE_MAX, |next| {
-        let units = units(next()?)?;
+        let units = decode_units(next()?)?;
         let at = Timestamp::from_nanos(next()?);
-        Some(PastCharge { units, at, window: optional(next()?) })
+        Some(PastCharge { units, at, window: decode_optional(next()?) })
     })?;
     let draws =
         if charge.is_prepaid() { read_list(next, DRAWS_MAX, read_draw)? } else { Vec::new() };
@@ -218,7 +220,7 @@ fn read_part(next: &mut Reader<'_>) -> Option<ReservedPart> {
 }
 
 fn read_draw(next: &mut Reader<'_>) -> Option<Draw> {
-    Some(Draw { grant: next()?.try_into().ok()?, units: units(next()?)? })
+    Some(Draw { grant: next()?.try_into().ok()?, units: decode_units(next()?)? })
 }
 
 fn write_amount(put: &mut Writer<'_>, amount: &Amount) {
@@ -229,9 +231,9 @@ fn read_amount(next: &mut Reader<'_>) -> Option<Amount> {
     Some(Amount { meter: Meter(next()?), amount: next()?, at_least: next()? })
 }
 
-fn write_terms(put: &mut Writer<'_>, terms: &Terms) {
-    let returned = if terms.unsettled == Unsettled::Returned { IS_RETURNED } else { 0 };
-    let word = terms.each | returned | u64::from(terms.meter) << METER_SHIFT;
+fn write_terms(put: &mut Writer<'_>, terms: &ReservationTerms) {
+    let returned = if terms.unsettled == UnsettledAction::Returned { IS_RETURNED } else { 0 };
+    let word = terms.unit_cost | returned | u64::from(terms.meter) << METER_SHIFT;
     if terms.weights.is_empty() {
         put(&[word]);
     } else {
@@ -240,12 +242,13 @@ fn write_terms(put: &mut Writer<'_>, terms: &Terms) {
     }
 }
 
-fn read_terms(next: &mut Reader<'_>) -> Option<Terms> {
+fn read_terms(next: &mut Reader<'_>) -> Option<ReservationTerms> {
     let word = next()?;
-    let unsettled = if word & IS_RETURNED == 0 { Unsettled::Kept } else { Unsettled::Returned };
+    let unsettled =
+        if word & IS_RETURNED == 0 { UnsettledAction::Kept } else { UnsettledAction::Returned };
     let meter = (word >> METER_SHIFT) as u8;
-    let each = units(word & (HAS_WEIGHTS - 1))?;
-    let mut terms = Terms::plain(meter, each, unsettled);
+    let each = decode_units(word & (HAS_WEIGHTS - 1))?;
+    let mut terms = ReservationTerms::plain(meter, each, unsettled);
 
     if word & HAS_WEIGHTS != 0 {
         let parts = read_list(next, METERS_MAX, read_weight)?;
@@ -282,22 +285,22 @@ fn read_list<T>(
 }
 
 fn read_id(next: &mut Reader<'_>) -> Option<[u8; 16]> {
-    Some(joined([next()?, next()?]))
+    Some(id_from_words([next()?, next()?]))
 }
 
-fn units(word: u64) -> Option<u64> {
+fn decode_units(word: u64) -> Option<u64> {
     (word <= UNITS_MAX).then_some(word)
 }
 
-fn optional(word: u64) -> Option<u64> {
+fn decode_optional(word: u64) -> Option<u64> {
     (word != NONE).then_some(word)
 }
 
-pub(super) fn halves(id: [u8; 16]) -> [u64; 2] {
+pub(super) fn id_to_words(id: [u8; 16]) -> [u64; 2] {
     let id = u128::from_le_bytes(id);
     [id as u64, (id >> 64) as u64]
 }
 
-pub(super) fn joined([low, high]: [u64; 2]) -> [u8; 16] {
+pub(super) fn id_from_words([low, high]: [u64; 2]) -> [u8; 16] {
     (u128::from(low) | u128::from(high) << 64).to_le_bytes()
 }

@@ -5,12 +5,12 @@
 
 use alloc::vec::Vec;
 
-use crate::billing::payment::{Payments, Purpose, SplitChain, has_payment, split_chains};
-use crate::billing::totals::seconds_of;
+use crate::billing::payment::{AllocationPurpose, Payments, SplitChain, has_payment, split_chains};
+use crate::billing::totals::to_epoch_secs;
 use crate::chain::LINKS_MAX;
-use crate::charge::{Charge, ChargeOn, Effect, Link};
+use crate::charge::{ChainPosition, Charge, ChargeOn, Effect};
 use crate::decision::{Decision, Reading, Refusal, Verdict};
-use crate::table::Stamp;
+use crate::table::DecisionClock;
 use crate::time::Now;
 
 use super::amount::Amount;
@@ -27,13 +27,13 @@ pub(super) fn fit_chains(
     now: Now,
 ) {
     if accepts_less(amounts) {
-        for positions in split_chains(charges) {
-            let links = positions.pick(charges);
+        for position_set in split_chains(charges) {
+            let links = position_set.select(charges);
             if links.iter().any(|link| link.effect == Effect::Shadow) {
                 continue;
             }
-            let chain = SplitChain::reserved(&links, seconds_of(now.calendar()));
-            parts[positions.first()].fit_units(amounts, payments.free(&chain, now));
+            let chain = SplitChain::for_reservation(&links, to_epoch_secs(now.calendar()));
+            parts[position_set.first()].fit_units(amounts, payments.free_units(&chain, now));
         }
     }
 }
@@ -44,16 +44,21 @@ pub(super) fn fitted_charges<F: FnMut() -> Now>(
     parts: &[&mut ReservedPart],
     amounts: &mut [Amount],
     payments: &mut Payments<'_>,
-    stamp: &mut Stamp<F>,
+    decision_clock: &mut DecisionClock<F>,
     readings: &mut Vec<Reading>,
 ) -> Result<Vec<Charge>, Refusal> {
     if accepts_less(amounts) {
-        payments.peek(&missing_charges(parts, amounts), stamp, readings)?;
+        payments.peek(&missing_charges(parts, amounts), decision_clock, readings)?;
         for (part, reading) in parts.iter().zip(&*readings) {
             if part.is_split() {
                 continue;
             }
-            match part.charge.on.link().and_then(|link| chain_amount_max(link, parts, readings)) {
+            match part
+                .charge
+                .on
+                .chain_position()
+                .and_then(|position| chain_amount_max(position, parts, readings))
+            {
                 Some(amount_max) => part.terms.fit(amounts, amount_max),
                 None => part.fit_units(amounts, reading.remaining()),
             }
@@ -63,7 +68,7 @@ pub(super) fn fitted_charges<F: FnMut() -> Now>(
 }
 
 fn accepts_less(amounts: &[Amount]) -> bool {
-    amounts.iter().any(|wanted| wanted.at_least < wanted.amount)
+    amounts.iter().any(|requested| requested.at_least < requested.amount)
 }
 
 /// For each part, the charge for what it still lacks of these amounts.
@@ -74,10 +79,14 @@ fn missing_charges(parts: &[&mut ReservedPart], amounts: &[Amount]) -> Vec<Charg
 /// The largest amount that the chain of `link` can pay without splitting. One link must pay it on
 /// all of its windows. For example, a plan has 30 left today and 500 this month, so it can pay 30.
 /// If its overage limit can pay 80, so can the chain.
-fn chain_amount_max(link: Link, parts: &[&mut ReservedPart], readings: &[Reading]) -> Option<u64> {
+fn chain_amount_max(
+    position: ChainPosition,
+    parts: &[&mut ReservedPart],
+    readings: &[Reading],
+) -> Option<u64> {
     let mut chain_max = None;
     for rank in 0..LINKS_MAX {
-        let on = ChargeOn::Link(Link { rank, ..link });
+        let on = ChargeOn::Chain(ChainPosition { rank, ..position });
         let windows =
             parts.iter().zip(readings).filter(|(part, _)| !part.is_split() && part.charge.on == on);
         let link_max = windows.map(|(part, reading)| part.amount_max(reading)).min();
@@ -91,18 +100,18 @@ pub(super) fn charge<F: FnMut() -> Now>(
     parts: &mut [&mut ReservedPart],
     charges: &[Charge],
     payments: &mut Payments<'_>,
-    stamp: &mut Stamp<F>,
+    decision_clock: &mut DecisionClock<F>,
     readings: &mut Vec<Reading>,
 ) -> Result<Decision, Refusal> {
-    let decision = if has_payment(charges) && payments.books.holds.have_begun() {
-        payments.decide(charges, Purpose::Hold, stamp.now(), readings)?
+    let decision = if has_payment(charges) && payments.ledger.holds.is_enabled() {
+        payments.decide(charges, AllocationPurpose::Hold, decision_clock.now(), readings)?
     } else {
-        payments.check(charges, stamp, readings)?
+        payments.check(charges, decision_clock, readings)?
     };
 
     if decision.verdict == Verdict::Allow {
         for ((part, charge), reading) in parts.iter_mut().zip(charges).zip(readings) {
-            part.note(charge.cost, reading, decision.now.time);
+            part.record_charge(charge.cost, reading, decision.now.time);
         }
     }
     Ok(decision)

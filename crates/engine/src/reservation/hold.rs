@@ -6,15 +6,15 @@
 
 use alloc::vec::Vec;
 
-use crate::allowance::Allowance;
-use crate::billing::holds::{CustomerId, HoldId, HoldTerms, Links};
+use crate::billing::holds::{ChainLinks, CustomerId, HoldId, HoldTerms};
 use crate::billing::payment::{Payments, SplitChain};
-use crate::billing::totals::seconds_of;
+use crate::billing::totals::to_epoch_secs;
 use crate::charge::{Charge, Effect};
+use crate::growth_budget::GrowthBudget;
 use crate::time::Now;
 
 use super::amount::Amount;
-use super::step::{PaidLink, Terms};
+use super::step::{PaidLink, ReservationTerms};
 
 /// The estimate of a reservation on one [split chain](crate::billing::payment) or balance. Its
 /// customer must be locked for each step.
@@ -23,37 +23,37 @@ pub(super) struct Hold {
     pub(super) id: HoldId,
     /// The links with the quotas that they had at first. Their costs are 0.
     pub(super) links: Vec<Charge>,
-    pub(super) terms: Terms,
+    pub(super) terms: ReservationTerms,
     /// The calendar second at which the reservation was made.
     pub(super) reserved_at: u32,
     /// Whether there was memory for the links' totals. The settlement then gets them however full
     /// the memory is, because it frees more than they take.
-    pub(super) is_sure_of_totals: bool,
+    pub(super) has_admitted_totals: bool,
 }
 
 impl Hold {
     /// Holds the units of these amounts, which must be free.
     pub(super) fn open(
         customer: CustomerId,
-        links: Links,
-        terms: Terms,
+        links: ChainLinks,
+        terms: ReservationTerms,
         amounts: &[Amount],
         payments: &mut Payments<'_>,
         now: Now,
     ) -> Self {
-        let reserved_at = seconds_of(now.calendar());
+        let reserved_at = to_epoch_secs(now.calendar());
         let expiries = links.iter().filter(|link| link.is_prepaid()).filter_map(|link| {
-            payments.books.with_balance(link.key, |balance| balance.lapsed_until(reserved_at))
+            payments.ledger.with_balance(link.key, |balance| balance.last_expiry_until(reserved_at))
         });
-        let lapsed_until = expiries.max().unwrap_or(0);
+        let last_expiry = expiries.max().unwrap_or(0);
 
-        let hold_terms = HoldTerms { links: links.clone(), reserved_at, lapsed_until };
+        let hold_terms = HoldTerms { links: links.clone(), reserved_at, last_expiry };
         let units = terms.units(amounts);
-        let number = payments.customers.change(customer, |holds| holds.add(hold_terms, units));
+        let number = payments.customers.update(customer, |holds| holds.add(hold_terms, units));
 
-        let is_sure_of_totals = payments.totals.admit_hold(&links, &payments.allowance);
+        let has_admitted_totals = payments.totals.admit_hold(&links, &payments.growth_budget);
         let id = HoldId { customer, number };
-        Self { id, links: links.to_vec(), terms, reserved_at, is_sure_of_totals }
+        Self { id, links: links.to_vec(), terms, reserved_at, has_admitted_totals }
     }
 
     /// The most units that it could hold, if it now holds those of `amounts`.
@@ -62,25 +62,26 @@ impl Hold {
             return u64::MAX;
         }
         let links = self.current_links(payments);
-        payments.free(&self.chain(&links), now).saturating_add(self.terms.units(amounts))
+        payments.free_units(&self.chain(&links), now).saturating_add(self.terms.units(amounts))
     }
 
     pub(super) fn resize(&self, units: u64, payments: &mut Payments<'_>) {
-        payments.customers.change(self.id.customer, |holds| holds.resize(self.id.number, units));
+        payments.customers.update(self.id.customer, |holds| holds.resize(self.id.number, units));
     }
 
     /// Drops the hold, and books `units` on its terms. Returns the links that have paid, each with
     /// its part as its cost.
-    pub(super) fn close(&self, units: u64, payments: &mut Payments<'_>, now: Now) -> Links {
+    pub(super) fn close(&self, units: u64, payments: &mut Payments<'_>, now: Now) -> ChainLinks {
         let mut links = self.current_links(payments);
-        payments.customers.change(self.id.customer, |holds| holds.remove(self.id.number));
+        payments.customers.update(self.id.customer, |holds| holds.remove(self.id.number));
 
         // The allowance is replaced for this one booking. The default sets no bound on memory.
-        let allowance = payments.allowance;
-        payments.allowance = if self.is_sure_of_totals { Allowance::default() } else { allowance };
-        payments.allowance.may_be_for_account = true;
+        let growth_budget = payments.growth_budget;
+        payments.growth_budget =
+            if self.has_admitted_totals { GrowthBudget::default() } else { growth_budget };
+        payments.growth_budget.may_be_for_account = true;
         let changes = payments.book_served(&self.chain(&links), units, now);
-        payments.allowance = allowance;
+        payments.growth_budget = growth_budget;
 
         for (link, change) in links.iter_mut().zip(changes) {
             link.cost = change.units.unsigned_abs();
@@ -96,7 +97,7 @@ impl Hold {
         payments: &mut Payments<'_>,
         now: Now,
     ) -> impl Iterator<Item = PaidLink> {
-        let is_running = self.chain(&self.links).is_running(now);
+        let is_running = self.chain(&self.links).is_current(now);
         self.close(self.terms.units(amounts), payments, now).into_iter().map(move |link| {
             let reading = payments.read(&link, now).ok().filter(|_| is_running);
             let series = self.id.customer.series_of(link.key);
@@ -105,8 +106,8 @@ impl Hold {
     }
 
     /// The links, with the larger quotas that bookings have passed to the hold.
-    fn current_links(&self, payments: &Payments<'_>) -> Links {
-        let mut links = Links::from_slice(&self.links);
+    fn current_links(&self, payments: &Payments<'_>) -> ChainLinks {
+        let mut links = ChainLinks::from_slice(&self.links);
         if let Some(holds) = payments.customers.get(self.id.customer)
             && let Some(terms) = holds.terms_of(self.id.number)
         {
@@ -119,6 +120,6 @@ impl Hold {
 
     fn chain<'l>(&self, links: &'l [Charge]) -> SplitChain<'l> {
         let customer = Some(self.id.customer);
-        SplitChain { customer, ..SplitChain::reserved(links, self.reserved_at) }
+        SplitChain { customer, ..SplitChain::for_reservation(links, self.reserved_at) }
     }
 }

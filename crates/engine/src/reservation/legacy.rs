@@ -1,15 +1,15 @@
 //! Split chains under the rules of data format 6: a reservation is charged its estimate, and the
 //! rest is refunded. Reservations are made so until
-//! [holds have begun](crate::state::State::have_holds_begun), and those end so too.
+//! [holds have begun](crate::state::State::are_holds_enabled), and those end so too.
 //!
 //! Each link has a part, and their costs add up to what the chain was charged. Which link gets a
 //! refund does not depend on them.
 
 use alloc::vec::Vec;
 
-use crate::billing::holds::Links;
-use crate::billing::payment::{Payments, Positions, SplitChain, split_chains};
-use crate::billing::totals::seconds_of;
+use crate::billing::holds::ChainLinks;
+use crate::billing::payment::{Payments, PositionSet, SplitChain, split_chains};
+use crate::billing::totals::to_epoch_secs;
 use crate::charge::Charge;
 use crate::time::Now;
 
@@ -18,18 +18,23 @@ use super::part::ReservedPart;
 
 /// The parts of one [split chain](crate::billing::payment).
 pub(super) struct ChargedChain {
-    positions: Positions,
-    links: Links,
+    positions: PositionSet,
+    links: ChainLinks,
 }
 
 impl ChargedChain {
-    pub(super) fn all(parts: &[ReservedPart]) -> Vec<Self> {
+    pub(super) fn from_parts(parts: &[ReservedPart]) -> Vec<Self> {
         if !parts.iter().any(ReservedPart::is_split) {
             return Vec::new();
         }
         let charges: Vec<Charge> = parts.iter().map(|part| part.charge).collect();
         let chains = split_chains(&charges);
-        chains.map(|positions| Self { positions, links: positions.pick(&charges) }).collect()
+        chains
+            .map(|position_set| Self {
+                positions: position_set,
+                links: position_set.select(&charges),
+            })
+            .collect()
     }
 
     /// The part of its first link. All links have the same terms.
@@ -45,8 +50,9 @@ impl ChargedChain {
         payments: &mut Payments<'_>,
         now: Now,
     ) {
-        let own = self.positions.map(|position| &parts[position]);
-        payments.draws = Some(own.map(|part| (part.charge.key, part.draws.clone())).collect());
+        let chain_parts = self.positions.map(|position| &parts[position]);
+        payments.draws =
+            Some(chain_parts.map(|part| (part.charge.key, part.draws.clone())).collect());
 
         let charged = self.charged();
         if units > charged {
@@ -64,12 +70,12 @@ impl ChargedChain {
             }
             debug_assert_eq!(rest, 0, "the parts add up to the settled units");
         }
-        keep_draws(parts, self.positions, payments);
+        store_draws(parts, self.positions, payments);
     }
 
     /// The most units that the reservation could have in all.
     fn units_max(&self, payments: &Payments<'_>, now: Now) -> u64 {
-        payments.free(&self.chain(now), now).saturating_add(self.charged())
+        payments.free_units(&self.chain(now), now).saturating_add(self.charged())
     }
 
     fn charged(&self) -> u64 {
@@ -77,7 +83,7 @@ impl ChargedChain {
     }
 
     fn chain(&self, now: Now) -> SplitChain<'_> {
-        SplitChain::reserved(&self.links, seconds_of(now.calendar()))
+        SplitChain::for_reservation(&self.links, to_epoch_secs(now.calendar()))
     }
 }
 
@@ -89,7 +95,7 @@ pub(super) fn fit(
     payments: &Payments<'_>,
     now: Now,
 ) -> bool {
-    let chains = ChargedChain::all(parts);
+    let chains = ChargedChain::from_parts(parts);
     for chain in &chains {
         let first = chain.first(parts);
         first.fit_units(amounts, chain.units_max(payments, now) - first.charge.cost);
@@ -104,14 +110,14 @@ pub(super) fn settle(
     payments: &mut Payments<'_>,
     now: Now,
 ) {
-    for chain in ChargedChain::all(parts) {
+    for chain in ChargedChain::from_parts(parts) {
         let units = chain.first(parts).units(amounts);
         chain.settle(parts, units, payments, now);
     }
 }
 
 /// Moves the draws that `payments` has collected to the parts at these positions.
-pub(super) fn keep_draws(
+pub(super) fn store_draws(
     parts: &mut [ReservedPart],
     positions: impl Iterator<Item = usize>,
     payments: &mut Payments<'_>,
@@ -119,6 +125,6 @@ pub(super) fn keep_draws(
     let mut draws = payments.draws.take().unwrap_or_default();
     for position in positions {
         let part = &mut parts[position];
-        part.keep_draws(draws.remove(&part.charge.key).unwrap_or_default());
+        part.store_draws(draws.remove(&part.charge.key).unwrap_or_default());
     }
 }

@@ -47,12 +47,12 @@ use super::billing::holds::{CustomerHolds, CustomerId};
 use super::billing::payment::{Payments, customer_of};
 use super::billing::totals::units_of_check;
 use super::charge::{Charge, ChargeOn, LimitId};
-use super::command::{Outcome, allowed_before};
+use super::command::{Outcome, replayed_decision};
 use super::decision::{Decision, Reading, Refusal, Verdict};
 use super::key::{Key, KeySpace, Seed};
 use super::quota::{Quota, WINDOW_MIN};
 use super::session::{RequestId, Sessions};
-use super::table::{Pinned, Stamp};
+use super::table::{DecisionClock, Pinned};
 use super::time::{Nanos, Now, Timestamp};
 
 pub use amount::{Amount, Meter};
@@ -62,7 +62,8 @@ pub use record::Reservation;
 use record::is_calendar;
 pub use saved::SavedReservations;
 pub use step::{
-    METERS_MAX, PaidLink, Receipt, ReservationId, ReservationState, Step, Terms, Unsettled,
+    METERS_MAX, PaidLink, Receipt, ReservationId, ReservationState, ReservationTerms, Step,
+    UnsettledAction,
 };
 pub use weights::{Weight, WeightedPart, Weights};
 
@@ -71,10 +72,10 @@ pub const LEASE_DEFAULT: Nanos = Nanos::from_secs(600);
 
 /// The longest time that a reservation stays open, however often it is prolonged. Its charges know
 /// only the current calendar window and the next one, so this must be less than a day.
-pub const LIFE_MAX: Nanos = Nanos::from_secs(12 * 3600);
+pub const LIFETIME_MAX: Nanos = Nanos::from_secs(12 * 3600);
 
 /// For how long an expired reservation can still be settled.
-pub const LATE_MAX: Nanos = Nanos::from_secs(600);
+pub const LATE_SETTLEMENT_MAX: Nanos = Nanos::from_secs(600);
 
 /// The maximum number of records. A reservation takes one, and one more for each of its limits.
 pub const RECORDS_MAX: usize = 1_000_000;
@@ -89,7 +90,7 @@ pub struct Reservations {
     ids: KeySpace,
     /// Counts only the reservations that have ended. `all` has the sums of the others.
     counts: ReservationCounts,
-    /// See [`Reservations::take_changes`].
+    /// See [`Reservations::drain_changes`].
     changes: Vec<(Charge, i64)>,
 }
 
@@ -110,105 +111,114 @@ pub struct ReservationCounts {
 
 /// The outcome of a step. There is no receipt if the step is refused, or if a new reservation is
 /// denied or has no charges.
-type Answer = (Outcome, Option<Receipt>);
+type StepResult = (Outcome, Option<Receipt>);
 
 /// A reservation that is not decided yet. It has a part for each charge that was `asked`.
-struct Wanted<'c> {
+struct PendingReservation<'c> {
     reservation: Reservation,
-    asked: &'c [Charge],
+    requested: &'c [Charge],
     /// The customer of each payment, by its key. They are locked.
     customers: Vec<(Key, CustomerId)>,
 }
 
-impl<'c> Wanted<'c> {
-    fn lock(reservation: Reservation, asked: &'c [Charge], payments: &mut Payments<'_>) -> Self {
-        let links = asked.iter().filter(|charge| charge.is_payment());
+impl<'c> PendingReservation<'c> {
+    fn lock(
+        reservation: Reservation,
+        requested: &'c [Charge],
+        payments: &mut Payments<'_>,
+    ) -> Self {
+        let links = requested.iter().filter(|charge| charge.is_payment());
         let customers: Vec<_> =
             links.map(|link| (link.key, customer_of(link, payments.totals))).collect();
         payments.lock(customers.iter().map(|(_, customer)| *customer));
-        Self { reservation, asked, customers }
+        Self { reservation, requested, customers }
     }
 }
 
 impl Reservations {
     /// No reservations yet. Their ids derive from `seed`.
     pub fn new(seed: &Seed) -> Self {
-        Self::restored(seed, SavedReservations::default())
+        Self::from_saved(seed, SavedReservations::default())
     }
 
     /// The reservations of a snapshot.
-    pub fn restored(seed: &Seed, all: SavedReservations) -> Self {
+    pub fn from_saved(seed: &Seed, all: SavedReservations) -> Self {
         let by_time =
-            all.unnoted().map(|reservation| (reservation.due_at, reservation.id)).collect();
+            all.iter_raw().map(|reservation| (reservation.due_at, reservation.id)).collect();
         let ids = KeySpace::derive(seed, [&b"reservation"[..]]);
         Self { all, by_time, ids, counts: ReservationCounts::default(), changes: Vec::new() }
     }
 
     /// Takes what the last step, or the last call of `expire`, has charged or refunded on
     /// calendar limits.
-    pub fn take_changes(&mut self) -> impl Iterator<Item = (Charge, i64)> {
+    pub fn drain_changes(&mut self) -> impl Iterator<Item = (Charge, i64)> {
         self.changes.drain(..)
     }
 
     /// Performs a step. Only [`Step::Reserve`] has charges, readings, and perhaps a request id.
-    pub(crate) fn perform<F: FnMut() -> Now>(
+    pub(crate) fn apply<F: FnMut() -> Now>(
         &mut self,
         step: &Step,
         charges: &[Charge],
         once: Option<(RequestId, &mut Sessions)>,
         payments: &mut Payments<'_>,
-        stamp: &mut Stamp<F>,
+        decision_clock: &mut DecisionClock<F>,
         readings: &mut Vec<Reading>,
-    ) -> Answer {
+    ) -> StepResult {
         readings.clear();
         self.changes.clear();
 
-        let followed_up = |receipt| (Outcome::FollowedUp, Some(receipt));
+        let followed_up = |receipt| (Outcome::ReservationUpdated, Some(receipt));
         let answer = match step {
             Step::Reserve { lease: Some(lease), .. } | Step::Prolong { lease: Some(lease), .. }
-                if !(WINDOW_MIN..=LIFE_MAX).contains(lease) =>
+                if !(WINDOW_MIN..=LIFETIME_MAX).contains(lease) =>
             {
                 Err(Refusal::BadLease { found: *lease })
             }
             // A cluster node does this without the log, so it must not take a serial number.
             Step::Reserve { .. } if charges.is_empty() => {
-                Ok((Outcome::Decided(allowed_before(stamp.now(), None, &[])), None))
+                Ok((Outcome::Decided(replayed_decision(decision_clock.now(), None, &[])), None))
             }
             Step::Reserve { amounts, terms, lease } => {
                 let reservation = Reservation {
                     // It gets its id if it is allowed.
                     id: ReservationId([0; 16]),
-                    began_at: stamp.now().time,
-                    due_at: stamp.now().time,
+                    began_at: decision_clock.now().time,
+                    due_at: decision_clock.now().time,
                     lease: lease.unwrap_or(LEASE_DEFAULT),
                     has_expired: false,
                     permit: None,
                     amounts: amounts.clone(),
                     parts: new_parts(charges, terms).collect(),
                     holds: Vec::new(),
-                    notes_seen: 0,
+                    applied_set_serial: 0,
                 };
-                let wanted = Wanted::lock(reservation, charges, payments);
+                let pending = PendingReservation::lock(reservation, charges, payments);
                 match once {
-                    Some((request, sessions)) => {
-                        self.reserve_once(wanted, request, sessions, payments, stamp, readings)
-                    }
-                    None => self.reserve(wanted, None, payments, stamp, readings),
+                    Some((request, sessions)) => self.reserve_idempotent(
+                        pending,
+                        request,
+                        sessions,
+                        payments,
+                        decision_clock,
+                        readings,
+                    ),
+                    None => self.reserve(pending, None, payments, decision_clock, readings),
                 }
             }
             Step::Prolong { id, totals, lease } => {
-                self.prolong(*id, totals, *lease, payments, stamp).map(followed_up)
+                self.prolong(*id, totals, *lease, payments, decision_clock).map(followed_up)
             }
             Step::Settle { id, amounts } => {
-                self.close(*id, Some(amounts), payments, stamp).map(followed_up)
+                self.close(*id, Some(amounts), payments, decision_clock).map(followed_up)
             }
-            Step::Cancel(id) => self.close(*id, None, payments, stamp).map(followed_up),
+            Step::Cancel(id) => self.close(*id, None, payments, decision_clock).map(followed_up),
         };
         answer.unwrap_or_else(|refusal| (Outcome::Refused(refusal), None))
     }
 
     /// The most that a step may be granted on each counter.
-    pub fn wanted(
+    pub fn max_charges(
         &self,
         step: &Step,
         charges: &[Charge],
@@ -227,7 +237,7 @@ impl Reservations {
                 let single = reservation.parts.iter().filter(|part| !part.is_split());
                 let charges = single.map(|part| part.missing_charge(&amounts));
                 let may_grow = |charge: &Charge| {
-                    charge.cost > 0 && !pinned.is_outdated(charge, &mut Stamp::at(now))
+                    charge.cost > 0 && !pinned.is_outdated(charge, &mut DecisionClock::at(now))
                 };
                 charges.filter(may_grow).collect()
             }
@@ -238,33 +248,36 @@ impl Reservations {
     /// The id of the reservation that a request has made at `done_at`. It derives from the
     /// request's id, so that a repeat finds the reservation. A text id can be used again once it is
     /// forgotten, and then names another reservation.
-    pub fn id_of(&self, request: RequestId, done_at: Timestamp) -> ReservationId {
+    pub fn id_for_request(&self, request: RequestId, completed_at: Timestamp) -> ReservationId {
         let key = match request {
             RequestId::Numbered { session, sequence } => {
                 self.ids.key_of_one([session, sequence].map(u64::to_le_bytes).as_flattened())
             }
-            RequestId::Text(id) => self.ids.key([&id.name[..], &done_at.as_nanos().to_le_bytes()]),
+            RequestId::Key(id) => {
+                self.ids.key([&id.hash[..], &completed_at.as_nanos().to_le_bytes()])
+            }
         };
-        ReservationId(encoding::joined(key.words()))
+        ReservationId(encoding::id_from_words(key.to_words()))
     }
 
     /// Sets an estimate aside. If all limits allow it, gives the reservation an id and stores it.
     fn reserve<F: FnMut() -> Now>(
         &mut self,
-        Wanted { reservation: mut new, asked, customers }: Wanted<'_>,
+        PendingReservation { reservation: mut new, requested, customers }: PendingReservation<'_>,
         request: Option<RequestId>,
         payments: &mut Payments<'_>,
-        stamp: &mut Stamp<F>,
+        decision_clock: &mut DecisionClock<F>,
         readings: &mut Vec<Reading>,
-    ) -> Result<Answer, Refusal> {
-        let makes_holds = payments.books.holds.have_begun();
+    ) -> Result<StepResult, Refusal> {
+        let makes_holds = payments.ledger.holds.is_enabled();
         let is_full = self.all.sums.records + new.records() > RECORDS_MAX
             || payments.customers.iter().any(CustomerHolds::is_full);
-        fit_chains(asked, &new.parts, &mut new.amounts, payments, stamp.now());
+        fit_chains(requested, &new.parts, &mut new.amounts, payments, decision_clock.now());
         let mut parts: Vec<&mut ReservedPart> = new.parts.iter_mut().collect();
-        let mut charges = fitted_charges(&parts, &mut new.amounts, payments, stamp, readings)?;
+        let mut charges =
+            fitted_charges(&parts, &mut new.amounts, payments, decision_clock, readings)?;
         if makes_holds {
-            ask_for_one_unit(&mut charges, asked, &parts);
+            require_one_unit(&mut charges, requested, &parts);
         } else {
             payments.draws = Some(BTreeMap::new());
         }
@@ -272,30 +285,30 @@ impl Reservations {
         if is_full {
             // A caller that gets a refusal has no decision, and may let the request pass. So if a
             // limit is used up, the answer is its denial and not the refusal.
-            let peeked = payments.peek(&charges, stamp, readings)?;
+            let peeked = payments.peek(&charges, decision_clock, readings)?;
             if peeked.verdict == Verdict::Deny {
                 return Ok((Outcome::Decided(peeked), None));
             }
             return Err(Refusal::TooManyReservations);
         }
 
-        let decision = charge(&mut parts, &charges, payments, stamp, readings)?;
+        let decision = charge(&mut parts, &charges, payments, decision_clock, readings)?;
         for (charge, reading) in charges.iter().zip(&*readings) {
             if is_calendar(charge) && !(makes_holds && charge.is_payment()) {
-                self.note_reserved(charge, reading, decision.verdict);
+                self.record_reserved(charge, reading, decision.verdict);
             }
         }
         if decision.verdict == Verdict::Deny {
             return Ok((Outcome::Decided(decision), None));
         }
 
-        new.keep_needed_parts(readings);
+        new.retain_needed_parts(readings);
         if !makes_holds {
             let positions = 0..new.parts.len();
-            legacy::keep_draws(&mut new.parts, positions, payments);
+            legacy::store_draws(&mut new.parts, positions, payments);
         } else if !customers.is_empty() {
-            new.open_holds(&customers, payments, stamp.now());
-            payments.read_again(&charges, stamp.now(), readings);
+            new.open_holds(&customers, payments, decision_clock.now());
+            payments.refresh_readings(&charges, decision_clock.now(), readings);
         }
         new.parts.shrink_to_fit();
 
@@ -305,19 +318,19 @@ impl Reservations {
             session: payments.pinned.next_serial(),
             sequence: 0,
         });
-        new.id = self.id_of(request, new.began_at);
+        new.id = self.id_for_request(request, new.began_at);
         new.permit = decision.permit.map(|permit| permit.id);
-        new.renew(None, payments.pinned, stamp);
+        new.renew(None, payments.pinned, decision_clock);
 
-        let receipt = new.receipt(ReservationState::Open, stamp.now());
+        let receipt = new.receipt(ReservationState::Open, decision_clock.now());
         self.insert(Arc::new(new));
         Ok((Outcome::Decided(Decision { permit: None, ..decision }), Some(receipt)))
     }
 
     /// Notes for the totals what a new reservation has charged on a calendar limit.
-    fn note_reserved(&mut self, charge: &Charge, reading: &Reading, verdict: Verdict) {
+    fn record_reserved(&mut self, charge: &Charge, reading: &Reading, verdict: Verdict) {
         let units = units_of_check(charge, reading, verdict);
-        let is_empty_estimate = units == 0 && verdict == Verdict::Allow && reading.pays();
+        let is_empty_estimate = units == 0 && verdict == Verdict::Allow && reading.is_payer();
         if is_empty_estimate && charge.on != ChargeOn::Report {
             // Even an estimate of nothing opens a total, because only this request brings the
             // customer's name. Totals ignore a change of 0, so one unit is added and taken off.
@@ -328,42 +341,42 @@ impl Reservations {
     }
 
     /// Reserves, unless this request did so before. A denial is not remembered.
-    fn reserve_once<F: FnMut() -> Now>(
+    fn reserve_idempotent<F: FnMut() -> Now>(
         &mut self,
-        wanted: Wanted<'_>,
+        pending: PendingReservation<'_>,
         request: RequestId,
         sessions: &mut Sessions,
         payments: &mut Payments<'_>,
-        stamp: &mut Stamp<F>,
+        decision_clock: &mut DecisionClock<F>,
         readings: &mut Vec<Reading>,
-    ) -> Result<Answer, Refusal> {
-        let new = &wanted.reservation;
+    ) -> Result<StepResult, Refusal> {
+        let new = &pending.reservation;
         match sessions.find(request, new.began_at) {
             Err(error) => Ok((Outcome::BadId(error), None)),
-            Ok(Some(done)) => {
-                let id = self.id_of(request, done.at);
+            Ok(Some(completed)) => {
+                let id = self.id_for_request(request, completed.completed_at);
                 let known = self.all.find(id).filter(|known| !known.has_expired);
                 let known = known.ok_or(Refusal::ReservationEnded)?;
 
                 let charges: Vec<_> =
                     new.parts.iter().map(|part| part.missing_charge(&known.amounts)).collect();
-                let now = payments.peek(&charges, stamp, readings)?.now;
+                let now = payments.peek(&charges, decision_clock, readings)?.now;
                 for reading in readings.iter_mut() {
                     reading.fits = true;
                 }
-                done.payers.apply_to(&charges, readings);
+                completed.payers.apply_to(&charges, readings);
 
-                sessions.note_repeat(request);
+                sessions.record_replay(request);
                 let receipt = known.receipt(ReservationState::Open, now);
-                Ok((Outcome::Repeated(allowed_before(now, None, readings)), Some(receipt)))
+                Ok((Outcome::Replayed(replayed_decision(now, None, readings)), Some(receipt)))
             }
             Ok(None) => {
-                let charges = wanted.asked;
+                let charges = pending.requested;
                 let (outcome, receipt) =
-                    self.reserve(wanted, Some(request), payments, stamp, readings)?;
+                    self.reserve(pending, Some(request), payments, decision_clock, readings)?;
                 if receipt.is_some() {
-                    sessions.mark_done(request, None);
-                    sessions.note_payers(request, charges, readings);
+                    sessions.mark_completed(request, None);
+                    sessions.record_payers(request, charges, readings);
                 }
                 Ok((outcome, receipt))
             }
@@ -376,24 +389,25 @@ impl Reservations {
         totals: &[Amount],
         lease: Option<Nanos>,
         payments: &mut Payments<'_>,
-        stamp: &mut Stamp<F>,
+        decision_clock: &mut DecisionClock<F>,
     ) -> Result<Receipt, Refusal> {
-        let Some(mut taken) = self.remove(id) else { return Ok(unknown(id)) };
-        let reservation = Arc::make_mut(&mut taken);
+        let Some(mut removed) = self.remove(id) else { return Ok(unknown_receipt(id)) };
+        let reservation = Arc::make_mut(&mut removed);
         reservation.lock_customers(payments);
         let state = if reservation.has_expired {
             Ok(ReservationState::Expired)
         } else {
-            let raised = reservation
-                .track_changes(&mut self.changes, |open| open.raise(totals, payments, stamp));
+            let raised = reservation.track_changes(&mut self.changes, |open| {
+                open.raise(totals, payments, decision_clock)
+            });
             if raised.is_ok() {
-                reservation.renew(lease, payments.pinned, stamp);
+                reservation.renew(lease, payments.pinned, decision_clock);
             }
             raised
         };
 
-        let receipt = state.map(|state| reservation.receipt(state, stamp.now()));
-        self.insert(taken);
+        let receipt = state.map(|state| reservation.receipt(state, decision_clock.now()));
+        self.insert(removed);
         receipt
     }
 
@@ -404,21 +418,22 @@ impl Reservations {
         id: ReservationId,
         used: Option<&[Amount]>,
         payments: &mut Payments<'_>,
-        stamp: &mut Stamp<F>,
+        decision_clock: &mut DecisionClock<F>,
     ) -> Result<Receipt, Refusal> {
-        let Some(mut taken) = self.remove(id) else { return Ok(unknown(id)) };
-        let reservation = Arc::make_mut(&mut taken);
+        let Some(mut removed) = self.remove(id) else { return Ok(unknown_receipt(id)) };
+        let reservation = Arc::make_mut(&mut removed);
 
         reservation.lock_customers(payments);
         let mut paid = Vec::new();
         match used {
             Some(used) => {
-                let settle =
-                    |reservation: &mut Reservation| reservation.settle(used, payments, stamp);
+                let settle = |reservation: &mut Reservation| {
+                    reservation.settle(used, payments, decision_clock)
+                };
                 match reservation.track_changes(&mut self.changes, settle) {
                     Ok(links) => paid = links,
                     Err(refusal) => {
-                        self.insert(taken);
+                        self.insert(removed);
                         return Err(refusal);
                     }
                 }
@@ -427,28 +442,28 @@ impl Reservations {
                 // A limit that counts denied requests counts cancelled ones too.
                 let returns = |part: &ReservedPart| part.charge.on != ChargeOn::Always;
                 reservation.track_changes(&mut self.changes, |reservation| {
-                    reservation.give_back(returns, payments, stamp)
+                    reservation.refund_parts(returns, payments, decision_clock)
                 });
                 for hold in &reservation.holds {
-                    hold.close(0, payments, stamp.now());
+                    hold.close(0, payments, decision_clock.now());
                 }
                 for reserved in &mut reservation.amounts {
                     reserved.amount = 0;
                 }
             }
         }
-        reservation.release_permit(payments.pinned, stamp);
+        reservation.release_permit(payments.pinned, decision_clock);
 
         // An expired reservation was counted when it expired.
         if reservation.has_expired {
-            let receipt = reservation.receipt(ReservationState::Expired, stamp.now());
+            let receipt = reservation.receipt(ReservationState::Expired, decision_clock.now());
             return Ok(Receipt { paid, ..receipt });
         }
         match used {
             Some(_) => self.counts.settled += 1,
             None => self.counts.cancelled += 1,
         }
-        Ok(Receipt { paid, ..reservation.receipt(ReservationState::Closed, stamp.now()) })
+        Ok(Receipt { paid, ..reservation.receipt(ReservationState::Closed, decision_clock.now()) })
     }
 
     /// Whether `expire` has work to do.
@@ -461,37 +476,38 @@ impl Reservations {
     pub(crate) fn expire<F: FnMut() -> Now>(
         &mut self,
         payments: &mut Payments<'_>,
-        stamp: &mut Stamp<F>,
+        decision_clock: &mut DecisionClock<F>,
     ) {
         self.changes.clear();
         for _ in 0..EXPIRIES_MAX {
-            let first = self.by_time.first().filter(|(due_at, _)| *due_at <= stamp.now().time);
+            let first =
+                self.by_time.first().filter(|(due_at, _)| *due_at <= decision_clock.now().time);
             let Some(mut due) = first.map(|(_, id)| *id).and_then(|id| self.remove(id)) else {
                 return;
             };
             due.lock_customers(payments);
             if due.has_expired {
                 // The time for a late settlement is over too, so the reservation stays removed.
-                if payments.books.holds.have_begun() {
-                    due.end_unsettled(payments, stamp.now());
+                if payments.ledger.holds.is_enabled() {
+                    due.end_unsettled(payments, decision_clock.now());
                 }
                 continue;
             }
 
             let expired = Arc::make_mut(&mut due);
-            let returns = |part: &ReservedPart| part.terms.unsettled == Unsettled::Returned;
+            let returns = |part: &ReservedPart| part.terms.unsettled == UnsettledAction::Returned;
             expired.track_changes(&mut self.changes, |expired| {
-                expired.give_back(returns, payments, stamp)
+                expired.refund_parts(returns, payments, decision_clock)
             });
             for hold in &expired.holds {
-                if hold.terms.unsettled == Unsettled::Returned {
+                if hold.terms.unsettled == UnsettledAction::Returned {
                     hold.resize(0, payments);
                 }
             }
-            expired.release_permit(payments.pinned, stamp);
+            expired.release_permit(payments.pinned, decision_clock);
 
             expired.has_expired = true;
-            expired.due_at = expired.due_at.after(LATE_MAX);
+            expired.due_at = expired.due_at.after(LATE_SETTLEMENT_MAX);
             self.counts.expired += 1;
             self.insert(due);
         }
@@ -499,16 +515,16 @@ impl Reservations {
 
     /// Notes that an operator has set these counters. What they hold now is not what was reserved,
     /// so none of it can be refunded.
-    pub fn note_set(&mut self, charges: &[Charge]) {
+    pub fn record_counters_set(&mut self, charges: &[Charge]) {
         for charge in charges {
-            self.all.note_set(charge.key);
+            self.all.record_counter_set(charge.key);
         }
     }
 
     /// Notes that an operator has set the clock. Fixed and calendar windows have moved, so earlier
     /// charges in them can no longer be refunded.
-    pub fn note_clock_set(&mut self) {
-        self.all.note_clock_set();
+    pub fn record_clock_set(&mut self) {
+        self.all.record_clock_set();
     }
 
     /// The units that open reservations were charged on a counter.
@@ -517,8 +533,8 @@ impl Reservations {
     }
 
     /// All reservations, if any of them was charged on a balance. See `legacy.rs`.
-    pub fn drawing_on_grants(&self) -> Option<SavedReservations> {
-        (self.all.sums.with_payments > 0).then(|| self.saved())
+    pub fn snapshot_if_drawing_on_grants(&self) -> Option<SavedReservations> {
+        (self.all.sums.with_payments > 0).then(|| self.snapshot())
     }
 
     /// The reservation with this id, open or expired.
@@ -551,12 +567,12 @@ impl Reservations {
     }
 
     /// The number of reservations, open or expired.
-    pub fn kept(&self) -> u64 {
-        self.all.sums.kept
+    pub fn retained_count(&self) -> u64 {
+        self.all.sums.retained
     }
 
     /// All reservations, for a snapshot. It copies none of them.
-    pub fn saved(&self) -> SavedReservations {
+    pub fn snapshot(&self) -> SavedReservations {
         self.all.clone()
     }
 
@@ -583,7 +599,7 @@ impl Reservations {
     }
 
     fn remove(&mut self, id: ReservationId) -> Option<Arc<Reservation>> {
-        let old = self.all.take(id)?;
+        let old = self.all.remove(id)?;
         let was_indexed = self.by_time.remove(&(old.due_at, id));
         debug_assert!(was_indexed, "each reservation is indexed by the time when it is due");
         Some(old)
@@ -591,22 +607,22 @@ impl Reservations {
 }
 
 /// An uncharged part for each charge of a new reservation.
-fn new_parts(charges: &[Charge], terms: &[Terms]) -> impl Iterator<Item = ReservedPart> {
+fn new_parts(charges: &[Charge], terms: &[ReservationTerms]) -> impl Iterator<Item = ReservedPart> {
     charges.iter().zip(terms).map(|(charge, terms)| ReservedPart::new(charge, terms.clone()))
 }
 
 /// Keeps an estimate of 0 from passing where nothing could pay its settlement. A payment needs a
 /// free unit, and so does a blocked limit if the policy has `asked` for one. Neither is charged it.
-fn ask_for_one_unit(charges: &mut [Charge], asked: &[Charge], parts: &[&mut ReservedPart]) {
-    for ((charge, asked), part) in charges.iter_mut().zip(asked).zip(parts) {
-        let is_blocked = matches!(charge.quota, Quota::Blocked(_)) && asked.cost > 0;
-        if part.terms.each > 0 && (charge.is_payment() || is_blocked) {
+fn require_one_unit(charges: &mut [Charge], requested: &[Charge], parts: &[&mut ReservedPart]) {
+    for ((charge, requested), part) in charges.iter_mut().zip(requested).zip(parts) {
+        let is_blocked = matches!(charge.quota, Quota::Blocked(_)) && requested.cost > 0;
+        if part.terms.unit_cost > 0 && (charge.is_payment() || is_blocked) {
             charge.cost = charge.cost.max(1);
         }
     }
 }
 
-fn unknown(id: ReservationId) -> Receipt {
+fn unknown_receipt(id: ReservationId) -> Receipt {
     let state = ReservationState::Unknown;
     Receipt { id, state, granted: Vec::new(), expires_after: Nanos::ZERO, paid: Vec::new() }
 }

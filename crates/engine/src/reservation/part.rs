@@ -8,15 +8,15 @@
 use alloc::vec::Vec;
 
 use crate::billing::credits::{Draw, OPEN_GRANTS_MAX};
-use crate::charge::{Charge, ChargeOn, Effect, PastCharge, Sharing};
+use crate::charge::{Charge, ChargeOn, CostSharing, Effect, PastCharge};
 use crate::decision::{Reading, Refusal};
 use crate::kinds::{CounterStorage, Fill};
 use crate::quota::Quota;
-use crate::table::{Pinned, Stamp};
+use crate::table::{DecisionClock, Pinned};
 use crate::time::{Now, Timestamp};
 
 use super::amount::Amount;
-use super::step::Terms;
+use super::step::ReservationTerms;
 
 /// A part remembers this many of its latest charges. Earlier ones cannot be refunded.
 pub(super) const REFUNDABLE_MAX: usize = 8;
@@ -30,7 +30,7 @@ pub(super) const DRAWS_MAX: usize = 2 * OPEN_GRANTS_MAX;
 pub(super) struct ReservedPart {
     /// The counter and its quota. The cost is what the reservation has been charged so far.
     pub(super) charge: Charge,
-    pub(super) terms: Terms,
+    pub(super) terms: ReservationTerms,
     /// The charges from which units may come back, the oldest first.
     pub(super) refundable: Vec<PastCharge>,
     /// On a balance, the grants that have paid. See `legacy.rs`.
@@ -39,7 +39,7 @@ pub(super) struct ReservedPart {
 
 impl ReservedPart {
     /// A part that has not been charged yet.
-    pub(super) fn new(charge: &Charge, terms: Terms) -> Self {
+    pub(super) fn new(charge: &Charge, terms: ReservationTerms) -> Self {
         Self {
             charge: Charge { cost: 0, ..*charge },
             terms,
@@ -58,14 +58,14 @@ impl ReservedPart {
     /// split chain of one link.
     pub(super) fn leave_chain(&mut self) {
         self.charge = if self.charge.is_payment() {
-            self.charge.sharing(Sharing::Split)
+            self.charge.with_sharing(CostSharing::Split)
         } else {
             self.charge.without_chain()
         };
     }
 
     /// Remembers the grants that have paid for the part, unless it has cost nothing.
-    pub(super) fn keep_draws(&mut self, mut draws: Vec<Draw>) {
+    pub(super) fn store_draws(&mut self, mut draws: Vec<Draw>) {
         draws.truncate(if self.charge.cost == 0 { 0 } else { DRAWS_MAX });
         self.draws = draws;
     }
@@ -77,7 +77,7 @@ impl ReservedPart {
         if self.is_split() {
             return true;
         }
-        reading.pays()
+        reading.is_payer()
             && self.charge.on != ChargeOn::Report
             && !matches!(self.charge.quota, Quota::Concurrent(_) | Quota::Unlimited(_))
     }
@@ -98,7 +98,8 @@ impl ReservedPart {
     }
 
     fn amount_within(&self, available: u64) -> u64 {
-        let amount_max = available.saturating_add(self.charge.cost).checked_div(self.terms.each);
+        let amount_max =
+            available.saturating_add(self.charge.cost).checked_div(self.terms.unit_cost);
         amount_max.filter(|_| self.charge.effect == Effect::Enforce).unwrap_or(u64::MAX)
     }
 
@@ -110,14 +111,14 @@ impl ReservedPart {
 
     /// Records a charge of an allowed check. A cap has no counter, so nothing is recorded for it,
     /// and each step compares the whole total with the cap.
-    pub(super) fn note(&mut self, units: u64, reading: &Reading, at: Timestamp) {
+    pub(super) fn record_charge(&mut self, units: u64, reading: &Reading, at: Timestamp) {
         if self.charge.is_payment() {
-            if reading.pays() {
+            if reading.is_payer() {
                 self.charge.cost += reading.cost.min(units);
             }
             return;
         }
-        if units == 0 || !reading.pays() || reading.quota.storage() == CounterStorage::None {
+        if units == 0 || !reading.is_payer() || reading.quota.storage() == CounterStorage::None {
             return;
         }
         self.charge.cost += units;
@@ -129,7 +130,7 @@ impl ReservedPart {
         };
         let new = PastCharge { units, at, window };
         match self.refundable.last_mut() {
-            Some(last) if end_together(&reading.quota, last, &new) => last.units += units,
+            Some(last) if expire_together(&reading.quota, last, &new) => last.units += units,
             _ => {
                 if self.refundable.len() == REFUNDABLE_MAX {
                     self.refundable.remove(0);
@@ -149,10 +150,10 @@ impl ReservedPart {
         &mut self,
         units: u64,
         pinned: &Pinned<'_>,
-        stamp: &mut Stamp<F>,
+        decision_clock: &mut DecisionClock<F>,
     ) -> Result<(), Refusal> {
         if units > self.charge.cost {
-            pinned.overrun(&self.charge, units - self.charge.cost, stamp)?;
+            pinned.overrun(&self.charge, units - self.charge.cost, decision_clock)?;
         }
 
         // A stream uses its units in the order of the charges, so refunds begin with the latest.
@@ -160,7 +161,7 @@ impl ReservedPart {
         for past in self.refundable.iter_mut().rev() {
             let units = unused.min(past.units);
             if units > 0 {
-                pinned.refund(&self.charge, units, *past, stamp);
+                pinned.refund(&self.charge, units, *past, decision_clock);
             }
             past.units -= units;
             unused -= units;
@@ -172,7 +173,7 @@ impl ReservedPart {
 }
 
 /// Whether two charges stop counting at the same time.
-fn end_together(quota: &Quota, one: &PastCharge, other: &PastCharge) -> bool {
+fn expire_together(quota: &Quota, one: &PastCharge, other: &PastCharge) -> bool {
     match quota {
         Quota::Bucket(_) => one.at == other.at,
         Quota::Sliding(sliding) => sliding.sub_window(one.at) == sliding.sub_window(other.at),

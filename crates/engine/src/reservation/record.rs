@@ -8,22 +8,22 @@ use alloc::vec::Vec;
 
 use crate::billing::holds::CustomerId;
 use crate::billing::payment::{Payments, customer_of, split_chains};
-use crate::billing::totals::{Span, seconds_of};
+use crate::billing::totals::{Span, to_epoch_secs};
 use crate::charge::{Charge, ChargeOn, LimitId};
 use crate::decision::{Reading, Refusal, Verdict};
 use crate::key::Key;
 use crate::permit::PermitId;
 use crate::quota::{Quota, UNITS_MAX};
-use crate::table::{Pinned, Stamp};
+use crate::table::{DecisionClock, Pinned};
 use crate::time::{Nanos, Now, Timestamp};
 
-use super::LIFE_MAX;
+use super::LIFETIME_MAX;
 use super::amount::Amount;
 use super::fit::{charge, fitted_charges};
 use super::hold::Hold;
 use super::legacy::{self, ChargedChain};
 use super::part::ReservedPart;
-use super::step::{PaidLink, Receipt, ReservationId, ReservationState, Unsettled};
+use super::step::{PaidLink, Receipt, ReservationId, ReservationState, UnsettledAction};
 
 /// Units that are set aside by an estimate, until the caller *settles* the real cost. It is open
 /// until its lease runs out, and expired after that.
@@ -40,7 +40,7 @@ pub struct Reservation {
     pub(super) parts: Vec<ReservedPart>,
     pub(super) holds: Vec<Hold>,
     /// How many notes of `SavedReservations` it has learned of. Snapshots do not have this.
-    pub(super) notes_seen: u64,
+    pub(super) applied_set_serial: u64,
 }
 
 impl Reservation {
@@ -77,7 +77,7 @@ impl Reservation {
     }
 
     /// Drops the parts that later steps do not need. `readings` are those of its allowed check.
-    pub(super) fn keep_needed_parts(&mut self, readings: &mut [Reading]) {
+    pub(super) fn retain_needed_parts(&mut self, readings: &mut [Reading]) {
         let mut readings = readings.iter_mut();
         self.parts.retain_mut(|part| {
             let Some(reading) = readings.next() else { return false };
@@ -102,11 +102,11 @@ impl Reservation {
         let parts: Vec<ReservedPart> = self.parts.extract_if(.., |part| part.is_split()).collect();
         let links: Vec<Charge> =
             parts.iter().map(|part| Charge { cost: 0, ..part.charge }).collect();
-        for positions in split_chains(&links) {
-            let ReservedPart { charge, terms, .. } = parts[positions.first()].clone();
+        for position_set in split_chains(&links) {
+            let ReservedPart { charge, terms, .. } = parts[position_set.first()].clone();
             let found = customers.iter().find(|(key, _)| *key == charge.key);
             let &(_, customer) = found.expect("each link has a customer");
-            let links = positions.pick(&links);
+            let links = position_set.select(&links);
             self.holds.push(Hold::open(customer, links, terms, &self.amounts, payments, now));
         }
         self.holds.shrink_to_fit();
@@ -176,17 +176,17 @@ impl Reservation {
     /// Raises the amounts to those that are `wanted` in all, and charges the difference.
     pub(super) fn raise<F: FnMut() -> Now>(
         &mut self,
-        wanted: &[Amount],
+        requested: &[Amount],
         payments: &mut Payments<'_>,
-        stamp: &mut Stamp<F>,
+        decision_clock: &mut DecisionClock<F>,
     ) -> Result<ReservationState, Refusal> {
-        let mut amounts = self.amounts_with(wanted)?;
+        let mut amounts = self.amounts_with(requested)?;
         for (new, old) in amounts.iter_mut().zip(&self.amounts) {
             new.amount = new.amount.max(old.amount);
             new.at_least = new.at_least.max(old.amount);
         }
 
-        let now = stamp.now();
+        let now = decision_clock.now();
         if !legacy::fit(&self.parts, &mut amounts, payments, now)
             || !self.fit_holds(&mut amounts, payments, now)
         {
@@ -198,22 +198,24 @@ impl Reservation {
         };
         let mut parts: Vec<&mut ReservedPart> = self.parts.iter_mut().filter(grows).collect();
         // An outdated charge could reduce a bucket's debt, or open a window again.
-        if parts.iter().any(|part| payments.pinned.is_outdated(&part.charge, stamp)) {
+        if parts.iter().any(|part| payments.pinned.is_outdated(&part.charge, decision_clock)) {
             return Ok(ReservationState::Denied);
         }
 
         let readings = &mut Vec::new();
-        let mut charges = fitted_charges(&parts, &mut amounts, payments, stamp, readings)?;
+        let mut charges = fitted_charges(&parts, &mut amounts, payments, decision_clock, readings)?;
         // This is no new request, so a denial is not charged.
         for charge in &mut charges {
             charge.on = ChargeOn::Allow;
         }
-        if charge(&mut parts, &charges, payments, stamp, readings)?.verdict == Verdict::Deny {
+        if charge(&mut parts, &charges, payments, decision_clock, readings)?.verdict
+            == Verdict::Deny
+        {
             return Ok(ReservationState::Denied);
         }
 
         self.amounts = amounts;
-        legacy::settle(&mut self.parts, &self.amounts, payments, stamp.now());
+        legacy::settle(&mut self.parts, &self.amounts, payments, decision_clock.now());
         for hold in &self.holds {
             hold.resize(hold.terms.units(&self.amounts), payments);
         }
@@ -225,7 +227,7 @@ impl Reservation {
         &mut self,
         used: &[Amount],
         payments: &mut Payments<'_>,
-        stamp: &mut Stamp<F>,
+        decision_clock: &mut DecisionClock<F>,
     ) -> Result<Vec<PaidLink>, Refusal> {
         let mut amounts = self.amounts_with(used)?;
         let held = self.holds.iter_mut().map(|hold| &mut hold.terms);
@@ -235,13 +237,13 @@ impl Reservation {
         }
 
         for part in self.parts.iter_mut().filter(|part| !part.is_split()) {
-            part.settle(part.units(&amounts), payments.pinned, stamp)?;
+            part.settle(part.units(&amounts), payments.pinned, decision_clock)?;
         }
         self.amounts = amounts;
-        let now = stamp.now();
+        let now = decision_clock.now();
         legacy::settle(&mut self.parts, &self.amounts, payments, now);
-        if payments.books.notes_uncounted_settlements() {
-            self.note_uncounted(payments, now);
+        if payments.ledger.records_uncounted_settlements() {
+            self.record_uncounted(payments, now);
         }
 
         let mut paid = Vec::new();
@@ -254,25 +256,25 @@ impl Reservation {
     /// Lowers new amounts to what the holds can grow to, as far as the client allows it. Returns
     /// whether they fit then.
     fn fit_holds(&self, amounts: &mut [Amount], payments: &Payments<'_>, now: Now) -> bool {
-        let maxima: Vec<u64> =
+        let max_units: Vec<u64> =
             self.holds.iter().map(|hold| hold.units_max(&self.amounts, payments, now)).collect();
-        for (hold, units_max) in self.holds.iter().zip(&maxima) {
-            hold.terms.fit(amounts, units_max / hold.terms.each.max(1));
+        for (hold, units_max) in self.holds.iter().zip(&max_units) {
+            hold.terms.fit(amounts, units_max / hold.terms.unit_cost.max(1));
         }
         self.holds
             .iter()
-            .zip(maxima)
+            .zip(max_units)
             .all(|(hold, units_max)| hold.terms.units(amounts) <= units_max)
     }
 
     /// Leaves a [gap](crate::billing::totals::Gap) for each limit with a quota of 0 on which units
     /// were settled.
-    fn note_uncounted(&self, payments: &Payments<'_>, now: Now) {
-        let to = seconds_of(now.calendar());
+    fn record_uncounted(&self, payments: &Payments<'_>, now: Now) {
+        let to = to_epoch_secs(now.calendar());
         let from = to.saturating_sub(now.time.since(self.began_at).as_secs_ceil() as u32);
         for ReservedPart { charge, .. } in &self.parts {
             if matches!(charge.quota, Quota::Blocked(_)) && charge.cost > 0 {
-                payments.totals.note_uncounted(charge, Span { from, to }, now);
+                payments.totals.record_uncounted(charge, Span { from, to }, now);
             }
         }
     }
@@ -280,15 +282,15 @@ impl Reservation {
     /// Ends it once no settlement can come. What is kept of its estimate stands as its cost.
     pub(super) fn end_unsettled(&self, payments: &mut Payments<'_>, now: Now) {
         for part in &self.parts {
-            payments.totals.note_estimate(&part.charge);
+            payments.totals.record_estimate(&part.charge);
         }
         for hold in &self.holds {
             let units = match hold.terms.unsettled {
-                Unsettled::Kept => hold.terms.units(&self.amounts),
-                Unsettled::Returned => 0,
+                UnsettledAction::Kept => hold.terms.units(&self.amounts),
+                UnsettledAction::Returned => 0,
             };
             for link in hold.close(units, payments, now) {
-                payments.totals.note_estimate(&link);
+                payments.totals.record_estimate(&link);
             }
         }
     }
@@ -298,41 +300,41 @@ impl Reservation {
         &mut self,
         lease: Option<Nanos>,
         pinned: &Pinned<'_>,
-        stamp: &mut Stamp<F>,
+        decision_clock: &mut DecisionClock<F>,
     ) {
         let lease = lease.unwrap_or(self.lease);
         if let Some(permit) = self.permit {
             // This cannot be refused: each lease of a reservation is valid for a permit too.
-            let _ = pinned.renew(permit, Some(lease), stamp);
+            let _ = pinned.renew(permit, Some(lease), decision_clock);
         }
-        self.due_at = stamp.now().time.after(lease).min(self.began_at.after(LIFE_MAX));
+        self.due_at = decision_clock.now().time.after(lease).min(self.began_at.after(LIFETIME_MAX));
     }
 
     /// Refunds all units of the parts that `returns` chooses.
-    pub(super) fn give_back<F: FnMut() -> Now>(
+    pub(super) fn refund_parts<F: FnMut() -> Now>(
         &mut self,
         returns: impl Fn(&ReservedPart) -> bool,
         payments: &mut Payments<'_>,
-        stamp: &mut Stamp<F>,
+        decision_clock: &mut DecisionClock<F>,
     ) {
-        for chain in ChargedChain::all(&self.parts) {
+        for chain in ChargedChain::from_parts(&self.parts) {
             if returns(chain.first(&self.parts)) {
-                chain.settle(&mut self.parts, 0, payments, stamp.now());
+                chain.settle(&mut self.parts, 0, payments, decision_clock.now());
             }
         }
         for part in self.parts.iter_mut().filter(|part| returns(part) && !part.is_split()) {
             // Settling at 0 only refunds, and the table never refuses a refund.
-            let _ = part.settle(0, payments.pinned, stamp);
+            let _ = part.settle(0, payments.pinned, decision_clock);
         }
     }
 
     pub(super) fn release_permit<F: FnMut() -> Now>(
         &mut self,
         pinned: &Pinned<'_>,
-        stamp: &mut Stamp<F>,
+        decision_clock: &mut DecisionClock<F>,
     ) {
         if let Some(permit) = self.permit.take() {
-            pinned.release(permit, stamp);
+            pinned.release(permit, decision_clock);
         }
     }
 

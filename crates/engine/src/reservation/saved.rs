@@ -22,7 +22,7 @@ use crate::time::Timestamp;
 
 use super::record::Reservation;
 use super::step::ReservationId;
-use super::{LATE_MAX, encoding};
+use super::{LATE_SETTLEMENT_MAX, encoding};
 
 /// How many pages a map has at most. A page is copied in some microseconds.
 const PAGES: u16 = 4096;
@@ -56,9 +56,9 @@ pub struct SavedReservations {
     /// For each number of a limit, how many parts and links have it.
     uses_of_limits: Vec<u32>,
     /// How often an operator has set a counter or the clock.
-    notes: u64,
+    set_serial: u64,
     /// The number of the last note about the clock.
-    clock_note: u64,
+    clock_set_serial: u64,
     pub(super) sums: Sums,
 }
 
@@ -71,13 +71,13 @@ struct ReservedCounter {
     /// The units of the open reservations.
     reserved: u128,
     /// The number of the last note that an operator has set this counter.
-    note: u64,
+    set_serial: u64,
 }
 
 /// Sums over all reservations.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Sums {
-    pub(super) kept: u64,
+    pub(super) retained: u64,
     pub(super) open: u64,
     pub(super) with_payments: u64,
     pub(super) records: usize,
@@ -88,11 +88,11 @@ pub(super) struct Sums {
 impl SavedReservations {
     /// Adds a reservation. A damaged snapshot may have an id twice: then the later one stays.
     pub fn push(&mut self, mut new: Arc<Reservation>) {
-        self.take(new.id);
-        Arc::make_mut(&mut new).notes_seen = self.notes;
+        self.remove(new.id);
+        Arc::make_mut(&mut new).applied_set_serial = self.set_serial;
 
         for (position, &Charge { key, cost, limit, .. }) in new.charges().enumerate() {
-            *self.uses_of(limit) += 1;
+            *self.use_count_mut(limit) += 1;
             let page = Arc::make_mut(self.counters.entry(page_of_key(key)).or_default());
             let counter = page.entry(key).or_default();
             counter.uses += 1;
@@ -102,7 +102,7 @@ impl SavedReservations {
             }
         }
 
-        self.sums.kept += 1;
+        self.sums.retained += 1;
         self.sums.with_payments += u64::from(new.has_payments());
         if !new.has_expired {
             self.sums.open += 1;
@@ -116,10 +116,10 @@ impl SavedReservations {
 
     /// All reservations, in the order of their ids.
     pub fn iter(&self) -> impl Iterator<Item = Cow<'_, Reservation>> {
-        self.unnoted().map(|reservation| {
+        self.iter_raw().map(|reservation| {
             let mut reservation = Cow::Borrowed(reservation);
-            if reservation.notes_seen < self.notes {
-                self.apply_notes(reservation.to_mut());
+            if reservation.applied_set_serial < self.set_serial {
+                self.drop_stale_refunds(reservation.to_mut());
             }
             reservation
         })
@@ -128,21 +128,21 @@ impl SavedReservations {
     /// The totals that reservations can still change or create, each with the cluster time at which
     /// its reservation is gone unless it is prolonged.
     pub fn reserved_totals(&self) -> impl Iterator<Item = (ReservedTotal, Timestamp)> {
-        self.unnoted().flat_map(|reservation| {
-            let gone_at = if reservation.has_expired {
+        self.iter_raw().flat_map(|reservation| {
+            let removed_at = if reservation.has_expired {
                 reservation.due_at
             } else {
-                reservation.due_at.after(LATE_MAX)
+                reservation.due_at.after(LATE_SETTLEMENT_MAX)
             };
             let charged = reservation.parts.iter().filter_map(|part| {
                 Some(ReservedTotal {
                     key: part.charge.key,
-                    window: Window::first(&part.charge)?,
+                    window: Window::resolved_for(&part.charge)?,
                     series: None,
                 })
             });
             let held = reservation.holds.iter().flat_map(|hold| {
-                let window = hold.links.iter().find_map(Window::first);
+                let window = hold.links.iter().find_map(Window::resolved_for);
                 hold.links.iter().filter_map(move |&Charge { key, .. }| {
                     Some(ReservedTotal {
                         key,
@@ -151,7 +151,7 @@ impl SavedReservations {
                     })
                 })
             });
-            charged.chain(held).map(move |total| (total, gone_at))
+            charged.chain(held).map(move |total| (total, removed_at))
         })
     }
 
@@ -160,7 +160,7 @@ impl SavedReservations {
     pub fn reserved_by_grant(&self) -> BTreeMap<(Key, u32), u64> {
         let mut reserved = BTreeMap::new();
         for part in self
-            .unnoted()
+            .iter_raw()
             .filter(|reservation| !reservation.has_expired)
             .flat_map(|reservation| &reservation.parts)
         {
@@ -173,7 +173,7 @@ impl SavedReservations {
     }
 
     /// All reservations, without the latest notes applied. What they can refund may be outdated.
-    pub(super) fn unnoted(&self) -> impl Iterator<Item = &Reservation> {
+    pub(super) fn iter_raw(&self) -> impl Iterator<Item = &Reservation> {
         self.by_id.values().flat_map(|page| page.values()).map(|reservation| &**reservation)
     }
 
@@ -183,16 +183,16 @@ impl SavedReservations {
     }
 
     /// Removes a reservation, and tells it what operators have set meanwhile.
-    pub(super) fn take(&mut self, id: ReservationId) -> Option<Arc<Reservation>> {
+    pub(super) fn remove(&mut self, id: ReservationId) -> Option<Arc<Reservation>> {
         // Look first, so that an unknown id does not copy a shared page.
         self.find(id)?;
-        let mut old = remove(&mut self.by_id, page_of_id(id), &id)?;
-        if old.notes_seen < self.notes {
-            self.apply_notes(Arc::make_mut(&mut old));
+        let mut old = remove_from_pages(&mut self.by_id, page_of_id(id), &id)?;
+        if old.applied_set_serial < self.set_serial {
+            self.drop_stale_refunds(Arc::make_mut(&mut old));
         }
 
         for (position, &Charge { key, cost, limit, .. }) in old.charges().enumerate() {
-            *self.uses_of(limit) -= 1;
+            *self.use_count_mut(limit) -= 1;
             let Some(counter) = self.counter_mut(key) else { continue };
             counter.uses -= 1;
             counter.holds -= u32::from(position >= old.parts.len());
@@ -201,11 +201,11 @@ impl SavedReservations {
             }
             if counter.uses == 0 {
                 debug_assert_eq!(counter.reserved, 0, "only parts reserve units");
-                remove(&mut self.counters, page_of_key(key), &key);
+                remove_from_pages(&mut self.counters, page_of_key(key), &key);
             }
         }
 
-        self.sums.kept -= 1;
+        self.sums.retained -= 1;
         self.sums.with_payments -= u64::from(old.has_payments());
         if !old.has_expired {
             self.sums.open -= 1;
@@ -216,17 +216,17 @@ impl SavedReservations {
         Some(old)
     }
 
-    pub(super) fn note_set(&mut self, key: Key) {
-        let note = self.notes + 1;
+    pub(super) fn record_counter_set(&mut self, key: Key) {
+        let serial = self.set_serial + 1;
         if let Some(counter) = self.counter_mut(key) {
-            counter.note = note;
-            self.notes = note;
+            counter.set_serial = serial;
+            self.set_serial = serial;
         }
     }
 
-    pub(super) fn note_clock_set(&mut self) {
-        self.notes += 1;
-        self.clock_note = self.notes;
+    pub(super) fn record_clock_set(&mut self) {
+        self.set_serial += 1;
+        self.clock_set_serial = self.set_serial;
     }
 
     pub(super) fn reserved(&self, key: Key) -> u64 {
@@ -242,14 +242,14 @@ impl SavedReservations {
     }
 
     /// Drops the charges that cannot be refunded since an operator has set a counter or the clock.
-    fn apply_notes(&self, reservation: &mut Reservation) {
+    fn drop_stale_refunds(&self, reservation: &mut Reservation) {
         for part in &mut reservation.parts {
             if self
                 .counter(part.charge.key)
-                .is_some_and(|counter| counter.note > reservation.notes_seen)
+                .is_some_and(|counter| counter.set_serial > reservation.applied_set_serial)
             {
                 part.refundable.clear();
-            } else if self.clock_note > reservation.notes_seen {
+            } else if self.clock_set_serial > reservation.applied_set_serial {
                 part.refundable.retain(|past| past.window.is_none());
             }
         }
@@ -260,7 +260,7 @@ impl SavedReservations {
         uses.filter(|(_, uses)| **uses > 0).map(|(number, _)| LimitId(number))
     }
 
-    fn uses_of(&mut self, limit: LimitId) -> &mut u32 {
+    fn use_count_mut(&mut self, limit: LimitId) -> &mut u32 {
         let index = usize::from(limit.0);
         if index >= self.uses_of_limits.len() {
             self.uses_of_limits.resize(index + 1, 0);
@@ -286,7 +286,11 @@ fn page_of_key(key: Key) -> u16 {
     key.short() as u16 % PAGES
 }
 
-fn remove<K: Ord + Clone, V: Clone>(pages: &mut Pages<K, V>, number: u16, key: &K) -> Option<V> {
+fn remove_from_pages<K: Ord + Clone, V: Clone>(
+    pages: &mut Pages<K, V>,
+    number: u16,
+    key: &K,
+) -> Option<V> {
     let page = Arc::make_mut(pages.get_mut(&number)?);
     let old = page.remove(key);
     if page.is_empty() {
@@ -297,7 +301,7 @@ fn remove<K: Ord + Clone, V: Clone>(pages: &mut Pages<K, V>, number: u16, key: &
 
 /// Nodes of other versions compare this hash with theirs.
 fn hash_of(reservation: &Reservation) -> u64 {
-    encoding::halves(reservation.id.0)[0].wrapping_mul(reservation.due_at.as_nanos() | 1)
+    encoding::id_to_words(reservation.id.0)[0].wrapping_mul(reservation.due_at.as_nanos() | 1)
 }
 
 fn bytes_of(Reservation { amounts, parts, holds, .. }: &Reservation) -> usize {

@@ -38,7 +38,7 @@ impl fmt::Display for ReservationId {
 
 /// What a limit does with the units of a reservation that expires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Unsettled {
+pub enum UnsettledAction {
     /// They stay charged, because the client may have used them.
     Kept,
     /// They come back, as if the client had cancelled.
@@ -47,21 +47,21 @@ pub enum Unsettled {
 
 /// How one limit takes part in a reservation.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Terms {
+pub struct ReservationTerms {
     /// The limit's meter, as an index in the reservation's amounts.
     pub meter: u8,
     /// The units that the limit charges for each unit of the meter.
-    pub each: u64,
+    pub unit_cost: u64,
     /// What happens at the expiry.
-    pub unsettled: Unsettled,
+    pub unsettled: UnsettledAction,
     /// If the meter is a sum, its parts. The meter itself is one of them.
     pub weights: Weights,
 }
 
-impl Terms {
+impl ReservationTerms {
     /// The terms for a meter that is not a sum.
-    pub fn plain(meter: u8, each: u64, unsettled: Unsettled) -> Self {
-        Self { meter, each, unsettled, weights: Weights::default() }
+    pub fn plain(meter: u8, unit_cost: u64, unsettled: UnsettledAction) -> Self {
+        Self { meter, unit_cost, unsettled, weights: Weights::default() }
     }
 
     /// Keeps a sum and its parts from being counted twice. If a settlement has `named` only the
@@ -71,7 +71,8 @@ impl Terms {
         let names_sum = is_named(self.meter, amounts, named);
 
         // A fee for each request comes on top of both.
-        let requests = amounts.iter().position(|known| known.meter == Meter::named(b"requests"));
+        let requests =
+            amounts.iter().position(|known| known.meter == Meter::from_name(b"requests"));
         let is_part =
             |part: &WeightedPart| part.meter != self.meter && Some(part.meter.into()) != requests;
         let names_part = self
@@ -96,14 +97,16 @@ impl Terms {
     pub(super) fn fit(&self, amounts: &mut [Amount], amount_max: u64) {
         if !self.weights.is_empty() {
             self.weights.fit(amounts, amount_max);
-        } else if let Some(wanted) = amounts.get_mut(usize::from(self.meter)) {
-            wanted.amount = wanted.amount.min(amount_max.max(wanted.at_least));
+        } else if let Some(requested) = amounts.get_mut(usize::from(self.meter)) {
+            requested.amount = requested.amount.min(amount_max.max(requested.at_least));
         }
     }
 
     /// What the limit charges for these amounts.
     pub(super) fn units(&self, amounts: &[Amount]) -> u64 {
-        self.amount(amounts, |wanted| wanted.amount).saturating_mul(self.each).min(UNITS_MAX)
+        self.amount(amounts, |requested| requested.amount)
+            .saturating_mul(self.unit_cost)
+            .min(UNITS_MAX)
     }
 
     /// The amount of the limit's meter. `pick` chooses the number that counts in each amount.
@@ -129,7 +132,7 @@ pub enum Step {
         /// The estimate, for every meter that later steps may name.
         amounts: Vec<Amount>,
         /// The terms for each charge of the command. The cost comes from them, not from the charge.
-        terms: Vec<Terms>,
+        terms: Vec<ReservationTerms>,
         /// Time until the expiry. `None` is [`LEASE_DEFAULT`](super::LEASE_DEFAULT).
         lease: Option<Nanos>,
     },

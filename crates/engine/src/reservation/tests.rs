@@ -8,11 +8,11 @@ use alloc::vec;
 use proptest::prelude::*;
 use proptest::test_runner::{Config, TestCaseResult, TestRunner};
 
+use crate::batch::{Command, CommandBatch, CommandDetails, Operands, Outcomes};
 use crate::charge::{Amend, LimitId};
-use crate::group::{Command, Details, Group, Operands, Outcomes};
 use crate::kinds::{Boundaries, Period};
 use crate::quota::{Align, Quota};
-use crate::state::{Capture, Contents, State};
+use crate::state::{Capture, State, StateContents};
 use crate::table::SweepCursor;
 use crate::test_effort::tiered;
 use crate::time::{SECOND, UtcTime};
@@ -65,18 +65,18 @@ struct Node {
     state: State,
     session: u64,
     charges: [Charge; 2],
-    unsettled: Unsettled,
+    unsettled: UnsettledAction,
     second: u64,
 }
 
 impl Node {
-    fn new(quota: Quota, unsettled: Unsettled) -> Self {
+    fn new(quota: Quota, unsettled: UnsettledAction) -> Self {
         let charge = |key, quota| Charge::new(Key::from_words([key; 2]), quota, 0, LimitId(1));
         let charges = [charge(1 << 60, quota), charge(1 << 62, Quota::level(1 << 40).unwrap())];
         let (state, open) =
-            (State::new(100, &SEED), (Command::Open { owner: 0 }, Operands::default()));
-        let opened = state.apply_at(open.0, open.1, Now::default(), &mut Details::default());
-        let Outcome::Opened(session) = opened else { panic!("{opened:?}") };
+            (State::new(100, &SEED), (Command::OpenSession { owner: 0 }, Operands::default()));
+        let opened = state.apply_at(open.0, open.1, Now::default(), &mut CommandDetails::default());
+        let Outcome::SessionOpened(session) = opened else { panic!("{opened:?}") };
         Self { state, session, charges, unsettled, second: 0 }
     }
 
@@ -87,15 +87,21 @@ impl Node {
 
     fn wait(&mut self, seconds: u64) {
         self.second += seconds;
-        self.state.expire(&mut Stamp::at(self.now()));
+        self.state.expire(&mut DecisionClock::at(self.now()));
     }
 
-    fn perform(&mut self, command: Command, charges: &[Charge], step: Option<Step>) -> Outcomes {
-        let mut group = Group { commands: vec![command], ..Group::default() };
-        group.charges.extend(charges);
-        group.steps.extend(step);
+    fn apply(&mut self, command: Command, charges: &[Charge], step: Option<Step>) -> Outcomes {
+        let mut batch = CommandBatch { commands: vec![command], ..CommandBatch::default() };
+        batch.charges.extend(charges);
+        batch.steps.extend(step);
         let (now, mut outcomes) = (self.now(), Outcomes::default());
-        self.state.apply_group(&group, now, |_| None, Some(&mut outcomes), &mut Details::default());
+        self.state.apply_batch(
+            &batch,
+            now,
+            |_| None,
+            Some(&mut outcomes),
+            &mut CommandDetails::default(),
+        );
         outcomes
     }
 
@@ -108,11 +114,11 @@ impl Node {
         let read = Step::read(&mut || words.next(), charges.len());
         assert_eq!((read.as_ref(), words.next()), (Some(step), None));
         let command = Command::Reservation { charges: charges.len() as u16, id };
-        self.perform(command, charges, read).receipt(0).cloned()
+        self.apply(command, charges, read).receipt(0).cloned()
     }
 
     fn reserve(&mut self, sequence: u64, amount: u64, at_least: u64) -> Option<Receipt> {
-        let terms = [1, 3].map(|each| Terms::plain(0, each, self.unsettled)).into();
+        let terms = [1, 3].map(|each| ReservationTerms::plain(0, each, self.unsettled)).into();
         let amounts = vec![Amount { meter: TOKENS, amount, at_least }];
         let id = RequestId::Numbered { session: self.session, sequence };
         self.step(&Step::Reserve { amounts, terms, lease: Some(LEASE) }, Some(id))
@@ -124,12 +130,12 @@ impl Node {
 
     fn allows(&mut self, charges: &[Charge]) -> bool {
         let check = Command::Check { charges: charges.len() as u16, id: None };
-        let outcome = self.perform(check, charges, None).list[0];
+        let outcome = self.apply(check, charges, None).list[0];
         matches!(outcome, Outcome::Decided(Decision { verdict: Verdict::Allow, .. }))
     }
 
     fn amend(&mut self, amend: Amend) {
-        self.perform(Command::Amend { charges: 1, amend, id: None }, &[self.charges[0]], None);
+        self.apply(Command::Amend { charges: 1, amend, id: None }, &[self.charges[0]], None);
     }
 
     fn reading(&self, limit: usize) -> Reading {
@@ -137,7 +143,7 @@ impl Node {
         self.state
             .table()
             .pin()
-            .peek(&self.charges, &mut Stamp::at(self.now()), &mut readings)
+            .peek(&self.charges, &mut DecisionClock::at(self.now()), &mut readings)
             .unwrap();
         readings[limit]
     }
@@ -147,9 +153,9 @@ impl Node {
         let mut words = Vec::<u64>::new();
         self.state
             .reservations()
-            .saved()
+            .snapshot()
             .iter()
-            .for_each(|it| it.write(&mut |more| words.extend(more)));
+            .for_each(|saved_reservation| saved_reservation.write(&mut |more| words.extend(more)));
         let mut words = words.into_iter();
         let read = core::iter::from_fn(|| Reservation::read(&mut || words.next()).map(Arc::new));
         let (Capture { counters, mut saved }, ()) = self.state.capture(|| ()).unwrap();
@@ -157,7 +163,7 @@ impl Node {
         saved.reservations = SavedReservations::default();
         read.for_each(|read| saved.reservations.push(read));
         let table = self.state.table_for_clock(self.now(), self.now().utc).unwrap();
-        self.state.restore(Contents { table, saved });
+        self.state.restore(StateContents { table, saved });
     }
 }
 
@@ -177,7 +183,7 @@ enum Event {
     Wait(u64),
 }
 
-type History = (Quota, Unsettled, Vec<Event>);
+type History = (Quota, UnsettledAction, Vec<Event>);
 
 fn histories() -> impl Strategy<Value = History> {
     let (which, units) = (|| 0..3_usize, || 0..90_u64);
@@ -192,7 +198,7 @@ fn histories() -> impl Strategy<Value = History> {
         1 => Just(Event::Reset),
         7 => (1..14_u64).prop_map(Event::Wait),
     ];
-    let unsettled = prop::sample::select(vec![Unsettled::Kept, Unsettled::Returned]);
+    let unsettled = prop::sample::select(vec![UnsettledAction::Kept, UnsettledAction::Returned]);
     (prop::sample::select(quotas().to_vec()), unsettled, prop::collection::vec(event, 1..40))
 }
 
@@ -212,7 +218,7 @@ struct Call {
     id: ReservationId,
     admissions: Vec<usize>,
     /// What the call costs as of now.
-    owes: u64,
+    due: u64,
     /// `None` once it has expired.
     expires_at: Option<u64>,
     is_closed: bool,
@@ -226,7 +232,7 @@ impl Call {
     /// Sets what the call has really used. Units beyond its admissions are debt, and do not count
     /// as admitted.
     fn uses(&mut self, mut units: u64, admitted: &mut [(u64, u64)]) {
-        self.owes = units;
+        self.due = units;
         for index in &self.admissions {
             admitted[*index].1 = admitted[*index].1.min(units);
             units -= admitted[*index].1;
@@ -235,8 +241,8 @@ impl Call {
 
     fn is_granted(&mut self, total: u64, second: u64, admitted: &mut Vec<(u64, u64)>) {
         self.admissions.push(admitted.len());
-        admitted.push((second, total - self.owes));
-        (self.owes, self.expires_at) = (total, Some(second + LEASE.as_secs_ceil()));
+        admitted.push((second, total - self.due));
+        (self.due, self.expires_at) = (total, Some(second + LEASE.as_secs_ceil()));
     }
 }
 
@@ -246,41 +252,46 @@ impl Model {
         let (second, left) = (node.second, node.reading(0).remaining());
         let count = calls.len();
         match event {
-            Event::Reserve(amount, least) => match node.reserve(count as u64 + 1, amount, least) {
-                Some(receipt) => {
-                    prop_assert_eq!(receipt.amount(TOKENS), amount.min(left));
-                    prop_assert!(left >= least.min(amount));
-                    let (id, admissions) = (receipt.id, Vec::new());
-                    calls.push(Call {
-                        id,
-                        admissions,
-                        owes: 0,
-                        expires_at: None,
-                        is_closed: false,
-                    });
-                    calls[count].is_granted(amount.min(left), second, admitted);
+            Event::Reserve(amount, min_amount) => {
+                match node.reserve(count as u64 + 1, amount, min_amount) {
+                    Some(receipt) => {
+                        prop_assert_eq!(receipt.amount(TOKENS), amount.min(left));
+                        prop_assert!(left >= min_amount.min(amount));
+                        let (id, admissions) = (receipt.id, Vec::new());
+                        calls.push(Call {
+                            id,
+                            admissions,
+                            due: 0,
+                            expires_at: None,
+                            is_closed: false,
+                        });
+                        calls[count].is_granted(amount.min(left), second, admitted);
+                    }
+                    None => prop_assert!(left < min_amount.min(amount).max(1)),
                 }
-                None => prop_assert!(left < least.min(amount).max(1)),
-            },
-            Event::Repeat(of) if of < count => {
-                let (call, again) =
-                    (&calls[count - 1 - of], node.reserve((count - of) as u64, 5, 5));
-                let again = again.map(|receipt| (receipt.id, receipt.amount(TOKENS)));
-                prop_assert_eq!(again, call.is_open().then_some((call.id, call.owes)));
             }
-            Event::Prolong(of, amount, at_least) if of < count => {
-                let call = &mut calls[count - 1 - of];
+            Event::Repeat(calls_back) if calls_back < count => {
+                let (call, again) = (
+                    &calls[count - 1 - calls_back],
+                    node.reserve((count - calls_back) as u64, 5, 5),
+                );
+                let again = again.map(|receipt| (receipt.id, receipt.amount(TOKENS)));
+                prop_assert_eq!(again, call.is_open().then_some((call.id, call.due)));
+            }
+            Event::Prolong(calls_back, amount, at_least) if calls_back < count => {
+                let call = &mut calls[count - 1 - calls_back];
                 let totals = vec![Amount { meter: TOKENS, amount, at_least }];
                 let receipt = node.step(&Step::Prolong { id: call.id, totals, lease: None }, None);
                 if call.is_open() {
-                    let most = amount.clamp(call.owes, call.owes + left);
-                    let total = if most >= at_least.min(amount) { most } else { call.owes };
+                    let max_amount = amount.clamp(call.due, call.due + left);
+                    let total =
+                        if max_amount >= at_least.min(amount) { max_amount } else { call.due };
                     prop_assert_eq!(receipt.unwrap().amount(TOKENS), total);
                     call.is_granted(total, second, admitted);
                 }
             }
-            Event::Settle(of, _) | Event::Cancel(of) if of < count => {
-                let call = &mut calls[count - 1 - of];
+            Event::Settle(calls_back, _) | Event::Cancel(calls_back) if calls_back < count => {
+                let call = &mut calls[count - 1 - calls_back];
                 let (used, receipt) = match event {
                     Event::Settle(_, used) => (used, node.settle(call.id, used)),
                     _ => (0, node.step(&Step::Cancel(call.id), None)),
@@ -296,8 +307,8 @@ impl Model {
                 checks.push(admitted.len());
                 admitted.push((second, left));
             }
-            Event::Refund(of, units) if of < checks.len() => {
-                let (at, charged) = &mut admitted[checks[checks.len() - 1 - of]];
+            Event::Refund(calls_back, units) if calls_back < checks.len() => {
+                let (at, charged) = &mut admitted[checks[checks.len() - 1 - calls_back]];
                 let (units, charged_at) =
                     (units.min(*charged), Timestamp::from_nanos(*at * SECOND));
                 node.amend(Amend::refund(units, charged_at));
@@ -313,7 +324,7 @@ impl Model {
                 node.wait(seconds);
                 for call in calls.iter_mut().filter(|call| call.is_open()) {
                     let expires = call.expires_at.take_if(|at| *at <= node.second).is_some();
-                    if expires && node.unsettled == Unsettled::Returned {
+                    if expires && node.unsettled == UnsettledAction::Returned {
                         call.uses(0, admitted);
                     }
                 }
@@ -342,9 +353,9 @@ fn units_are_conserved((quota, unsettled, events): History) -> TestCaseResult {
     let (mut node, mut model) = (Node::new(quota, unsettled), Model::default());
     for event in events.into_iter().chain([Event::Wait(1000)]) {
         model.play(&mut node, event)?;
-        let owed = |call: &Call| 3 * call.owes;
-        prop_assert_eq!(node.reading(1).fill.used(), Some(model.calls.iter().map(owed).sum()));
-        let open: u64 = model.calls.iter().filter(|call| call.is_open()).map(owed).sum();
+        let due = |call: &Call| 3 * call.due;
+        prop_assert_eq!(node.reading(1).fill.used(), Some(model.calls.iter().map(due).sum()));
+        let open: u64 = model.calls.iter().filter(|call| call.is_open()).map(due).sum();
         prop_assert_eq!(node.state.reservations().reserved(node.charges[1].key), open);
     }
     let reservations = node.state.reservations();
@@ -365,10 +376,10 @@ fn sweeps_and_restarts_change_nothing((quota, unsettled, events): History) -> Te
     Ok(())
 }
 
-fn holds(law: fn(History) -> TestCaseResult) {
+fn holds(property: fn(History) -> TestCaseResult) {
     let cases = tiered(60, 2000, 100_000);
     let config = Config { cases, failure_persistence: None, ..Config::default() };
-    TestRunner::new(config).run(&histories(), law).unwrap();
+    TestRunner::new(config).run(&histories(), property).unwrap();
 }
 
 #[test]
@@ -390,7 +401,7 @@ fn no_history_depends_on_sweeps_and_restarts() {
 fn what_still_counts_is_refunded_whole_and_an_overrun_is_charged_whole() {
     for quota in quotas().into_iter().chain(Quota::fixed(UNITS, WINDOW, Align::First)) {
         let mut nodes = [60, 25].map(|estimate| {
-            let mut node = Node::new(quota, Unsettled::Kept);
+            let mut node = Node::new(quota, UnsettledAction::Kept);
             node.wait(1);
             let id = node.reserve(1, estimate, estimate).unwrap().id;
             node.wait(2);
@@ -405,14 +416,14 @@ fn what_still_counts_is_refunded_whole_and_an_overrun_is_charged_whole() {
         assert_eq!(node.reading(0), before);
         let id = node.reserve(2, 1, 1).unwrap().id;
         node.settle(id, 1000 * UNITS);
-        node.amend(Amend::GiveBack(1000 * UNITS));
+        node.amend(Amend::Subtract(1000 * UNITS));
         assert_eq!(node.reading(0).remaining(), before.remaining());
     }
 }
 
 #[test]
 fn a_bucket_with_a_new_quota_refunds_nothing_and_grants_no_more() {
-    let mut node = Node::new(quotas()[0], Unsettled::Kept);
+    let mut node = Node::new(quotas()[0], UnsettledAction::Kept);
     let id = node.reserve(1, 50, 50).unwrap().id;
     node.charges[0].quota = Quota::bucket(10, WINDOW, UNITS).unwrap();
     assert!(node.allows(&[Charge { cost: 40, ..node.charges[0] }]));
@@ -426,7 +437,7 @@ fn a_bucket_with_a_new_quota_refunds_nothing_and_grants_no_more() {
 /// The reservation's window then lies in the future. To charge it would wipe today's usage.
 #[test]
 fn a_reservation_from_before_the_clock_was_set_back_leaves_the_calendar_alone() {
-    let mut node = Node::new(quotas()[4], Unsettled::Kept);
+    let mut node = Node::new(quotas()[4], UnsettledAction::Kept);
     let today = node.charges[0];
     let [opens_at, ends_at, next_ends_at] = [60, 61, 62].map(|days| MIDNIGHT + days * 86_400);
     let future = Boundaries { opens_at, ends_at, next_ends_at };
@@ -445,34 +456,36 @@ fn a_reservation_from_before_the_clock_was_set_back_leaves_the_calendar_alone() 
 #[test]
 fn debt_is_charged_whatever_the_verdict_and_denies_until_it_is_paid() {
     for (quota, limits) in quotas().into_iter().flat_map(|quota| [(quota, 1), (quota, 2)]) {
-        let mut node = Node::new(quota, Unsettled::Kept);
+        let mut node = Node::new(quota, UnsettledAction::Kept);
         let [limit, other] = node.charges;
-        let of = |cost| [Charge { cost, on: ChargeOn::PastUse, ..limit }, other];
-        let verdicts = [0, 99, 0, 301, 0, 50].map(|cost| node.allows(&of(cost)[..limits]));
+        let charges_for = |cost| [Charge { cost, on: ChargeOn::Retroactive, ..limit }, other];
+        let verdicts = [0, 99, 0, 301, 0, 50].map(|cost| node.allows(&charges_for(cost)[..limits]));
         assert_eq!(verdicts, [true, true, true, true, false, false]);
-        node.amend(Amend::GiveBack(350));
-        assert!(!node.allows(&of(0)[..limits]));
-        node.amend(Amend::GiveBack(1));
-        assert!(node.allows(&of(0)[..limits]));
+        node.amend(Amend::Subtract(350));
+        assert!(!node.allows(&charges_for(0)[..limits]));
+        node.amend(Amend::Subtract(1));
+        assert!(node.allows(&charges_for(0)[..limits]));
     }
 }
 
 /// `reset` and setting the clock changed each reservation while all checks waited.
 #[test]
 fn an_operator_changes_no_reservation_until_it_is_used_or_saved() {
-    let notes: [fn(&mut Node); 2] = [
+    let actions: [fn(&mut Node); 2] = [
         |node| node.amend(Amend::Set(50)),
         |node| {
             node.state.set_clock(node.state.table_for_clock(node.now(), node.now().utc).unwrap())
         },
     ];
-    for (note, restarts) in notes.into_iter().flat_map(|note| [(note, false), (note, true)]) {
-        let mut node = Node::new(quotas()[3], Unsettled::Kept);
+    for (action, restarts) in
+        actions.into_iter().flat_map(|action| [(action, false), (action, true)])
+    {
+        let mut node = Node::new(quotas()[3], UnsettledAction::Kept);
         let ids: Vec<_> = (1..=50).map(|number| node.reserve(number, 1, 1).unwrap().id).collect();
-        let before = node.state.reservations().saved();
-        note(&mut node);
-        let after = node.state.reservations().saved();
-        assert!(before.unnoted().zip(after.unnoted()).all(|(old, new)| core::ptr::eq(old, new)));
+        let before = node.state.reservations().snapshot();
+        action(&mut node);
+        let after = node.state.reservations().snapshot();
+        assert!(before.iter_raw().zip(after.iter_raw()).all(|(old, new)| core::ptr::eq(old, new)));
         let later = node.reserve(51, 9, 9).unwrap().id;
         if restarts {
             node.sweep_and_restart();
@@ -489,7 +502,7 @@ fn an_operator_changes_no_reservation_until_it_is_used_or_saved() {
 /// Nodes of other versions walk all reservations for the hash, and must find the same.
 #[test]
 fn the_hash_is_that_of_a_walk() {
-    let mut node = Node::new(quotas()[5], Unsettled::Kept);
+    let mut node = Node::new(quotas()[5], UnsettledAction::Kept);
     for number in 1..=30 {
         let id = node.reserve(number, 1, 1).unwrap().id;
         node.wait(1);
@@ -501,12 +514,12 @@ fn the_hash_is_that_of_a_walk() {
     }
     let reservations = node.state.reservations();
     let word = |(due_at, id): &(Timestamp, ReservationId)| {
-        encoding::halves(id.0)[0].wrapping_mul(due_at.as_nanos() | 1)
+        encoding::id_to_words(id.0)[0].wrapping_mul(due_at.as_nanos() | 1)
     };
     assert_eq!(
         reservations.hash(),
         reservations.by_time.iter().map(word).fold(0, u64::wrapping_add)
     );
-    assert_eq!(reservations.kept(), 20);
-    assert!(reservations.saved().iter().is_sorted_by_key(|found| found.id));
+    assert_eq!(reservations.retained_count(), 20);
+    assert!(reservations.snapshot().iter().is_sorted_by_key(|found| found.id));
 }

@@ -25,12 +25,12 @@ impl Weight {
 
     /// Adds up amounts at their weights, and rounds up once. It saturates.
     pub fn sum(parts: impl Iterator<Item = (Self, u64)>) -> u64 {
-        let products = parts.map(|(weight, amount)| weight.times(amount));
+        let products = parts.map(|(weight, amount)| weight.scale(amount));
         let billionths = products.fold(0, u128::saturating_add);
         u64::try_from(billionths.div_ceil(u128::from(Self::ONE.0))).unwrap_or(u64::MAX)
     }
 
-    fn times(self, amount: u64) -> u128 {
+    fn scale(self, amount: u64) -> u128 {
         u128::from(self.0) * u128::from(amount)
     }
 }
@@ -85,21 +85,21 @@ impl Weights {
     /// For example, 100 units at the weight 1 and 100 at the weight 2 must fit 160, and each needs
     /// at least 10. They become 100 and 30.
     pub(super) fn fit(&self, amounts: &mut [Amount], sum_max: u64) {
-        let least = |wanted: &Amount| wanted.at_least.min(wanted.amount);
-        let mut spare_billionths = Weight::ONE.times(sum_max);
+        let min_amount = |requested: &Amount| requested.at_least.min(requested.amount);
+        let mut spare_billionths = Weight::ONE.scale(sum_max);
         for part in self.parts() {
-            let needed = amounts.get(usize::from(part.meter)).map_or(0, least);
-            spare_billionths = spare_billionths.saturating_sub(part.weight.times(needed));
+            let needed = amounts.get(usize::from(part.meter)).map_or(0, min_amount);
+            spare_billionths = spare_billionths.saturating_sub(part.weight.scale(needed));
         }
 
         for part in self.parts() {
-            let Some(wanted) = amounts.get_mut(usize::from(part.meter)) else { continue };
-            let needed = least(wanted);
+            let Some(requested) = amounts.get_mut(usize::from(part.meter)) else { continue };
+            let needed = min_amount(requested);
             let affordable =
                 u64::try_from(spare_billionths / u128::from(part.weight.0)).unwrap_or(u64::MAX);
-            let extra = affordable.min(wanted.amount - needed);
-            wanted.amount = needed + extra;
-            spare_billionths -= part.weight.times(extra);
+            let extra = affordable.min(requested.amount - needed);
+            requested.amount = needed + extra;
+            spare_billionths -= part.weight.scale(extra);
         }
     }
 }

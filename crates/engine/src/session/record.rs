@@ -8,8 +8,8 @@ use alloc::vec::Vec;
 use crate::chain::Payers;
 use crate::time::Timestamp;
 
-use super::order::EvictionRank;
-use super::{Done, GivenPermit, NEVER, NO_OWNER, PERMIT_BYTES, PERMITS_MAX, WINDOW};
+use super::eviction::EvictionRank;
+use super::{CompletedRequest, IssuedPermit, NEVER, NO_OWNER, PERMIT_BYTES, PERMITS_MAX, WINDOW};
 
 /// The most bytes of a session without permits, in trees that are half empty.
 const SESSION_BYTES: u64 = 640;
@@ -19,14 +19,14 @@ pub(super) struct SessionRecord {
     pub(super) owner: u64,
     pub(super) highest: u64,
     /// One bit for each number that was done, at the number modulo [`WINDOW`].
-    pub(super) done: [u64; (WINDOW / 64) as usize],
+    pub(super) completed: [u64; (WINDOW / 64) as usize],
     pub(super) used_at: Timestamp,
-    pub(super) permits: BTreeMap<u64, GivenPermit>,
+    pub(super) permits: BTreeMap<u64, IssuedPermit>,
     /// See [`SavedSession::payers`](super::SavedSession::payers).
     pub(super) payers: Vec<Payers>,
-    /// See [`SavedSession::charged_past_uses`](super::SavedSession::charged_past_uses).
-    pub(super) charged_past_uses: Option<Box<[u64; (WINDOW / 64) as usize]>>,
-    /// The rank under which [`EvictionOrder`](super::order::EvictionOrder) lists the session. It
+    /// See [`SavedSession::retroactive_charged`](super::SavedSession::retroactive_charged).
+    pub(super) retroactive_charged: Option<Box<[u64; (WINDOW / 64) as usize]>>,
+    /// The rank under which [`EvictionOrder`](super::eviction::EvictionOrder) lists the session. It
     /// may be outdated.
     pub(super) rank: EvictionRank,
 }
@@ -37,15 +37,15 @@ impl SessionRecord {
         // half-empty nodes, so five more than the first permit cover that space.
         let permits = if self.permits.is_empty() { 0 } else { self.permits.len() as u64 + 5 };
         let lists =
-            size_of_val(&*self.payers) + self.charged_past_uses.as_deref().map_or(0, size_of_val);
+            size_of_val(&*self.payers) + self.retroactive_charged.as_deref().map_or(0, size_of_val);
         SESSION_BYTES + permits * PERMIT_BYTES + lists as u64
     }
 
     fn forget(&mut self, number: u64) {
-        let (word, bit) = done_bit(number);
-        self.done[word] &= !(1 << bit);
-        if let Some(charged_past_uses) = &mut self.charged_past_uses {
-            charged_past_uses[word] &= !(1 << bit);
+        let (word, bit) = completed_bit(number);
+        self.completed[word] &= !(1 << bit);
+        if let Some(retroactive_charged) = &mut self.retroactive_charged {
+            retroactive_charged[word] &= !(1 << bit);
         }
     }
 
@@ -56,8 +56,8 @@ impl SessionRecord {
         }
 
         if number - self.highest >= WINDOW {
-            self.done = [0; _];
-            self.charged_past_uses = None;
+            self.completed = [0; _];
+            self.retroactive_charged = None;
         } else {
             for number in self.highest + 1..=number {
                 self.forget(number);
@@ -76,40 +76,40 @@ impl SessionRecord {
         self.highest.saturating_add(1).saturating_sub(WINDOW).max(1)
     }
 
-    pub(super) fn done(&self, number: u64) -> Option<Done> {
-        self.is_done(number).then(|| Done {
+    pub(super) fn completed_request(&self, number: u64) -> Option<CompletedRequest> {
+        self.is_completed(number).then(|| CompletedRequest {
             permit: self.permits.get(&number).copied(),
             payers: self.payers.get((number % WINDOW) as usize).copied().unwrap_or_default(),
-            ..Done::default()
+            ..CompletedRequest::default()
         })
     }
 
-    fn is_done(&self, number: u64) -> bool {
-        let (word, bit) = done_bit(number);
-        number <= self.highest && self.done[word] >> bit & 1 == 1
+    fn is_completed(&self, number: u64) -> bool {
+        let (word, bit) = completed_bit(number);
+        number <= self.highest && self.completed[word] >> bit & 1 == 1
     }
 
-    pub(super) fn note_charged_past_use(&mut self, number: u64) {
+    pub(super) fn record_retroactive_charge(&mut self, number: u64) {
         self.advance_window(number);
-        let (word, bit) = done_bit(number);
-        self.charged_past_uses.get_or_insert_default()[word] |= 1 << bit;
+        let (word, bit) = completed_bit(number);
+        self.retroactive_charged.get_or_insert_default()[word] |= 1 << bit;
     }
 
-    pub(super) fn has_charged_past_use(&self, number: u64) -> bool {
-        let (word, bit) = done_bit(number);
+    pub(super) fn has_retroactive_charge(&self, number: u64) -> bool {
+        let (word, bit) = completed_bit(number);
         number <= self.highest
-            && self.charged_past_uses.as_ref().is_some_and(|paid| paid[word] >> bit & 1 == 1)
+            && self.retroactive_charged.as_ref().is_some_and(|paid| paid[word] >> bit & 1 == 1)
     }
 
     /// Marks a number that is in the window, or above it, as done.
-    pub(super) fn mark_done(&mut self, number: u64, permit: Option<GivenPermit>) {
+    pub(super) fn mark_completed(&mut self, number: u64, permit: Option<IssuedPermit>) {
         self.advance_window(number);
-        let (word, bit) = done_bit(number);
-        self.done[word] |= 1 << bit;
+        let (word, bit) = completed_bit(number);
+        self.completed[word] |= 1 << bit;
 
         if let Some(mut permit) = permit {
-            if self.owner == NO_OWNER && permit.ends_at > self.used_at {
-                permit.ends_at = NEVER;
+            if self.owner == NO_OWNER && permit.expires_at > self.used_at {
+                permit.expires_at = NEVER;
             }
             self.permits.insert(number, permit);
             if self.permits.len() > PERMITS_MAX {
@@ -120,7 +120,7 @@ impl SessionRecord {
 }
 
 /// The word and the bit of [`SessionRecord::done`] that stand for a sequence number.
-const fn done_bit(number: u64) -> (usize, u64) {
+const fn completed_bit(number: u64) -> (usize, u64) {
     let position = number % WINDOW;
     ((position / 64) as usize, position % 64)
 }

@@ -19,7 +19,7 @@ proptest! {
     )) {
         let mut sessions = Sessions::new(&Seed::new([1; 16]));
         let session = sessions.open(7, at(1));
-        let (mut done, mut highest) = (BTreeSet::new(), 0);
+        let (mut request, mut highest) = (BTreeSet::new(), 0);
         for sequence in numbers {
             let id = RequestId::Numbered { session, sequence };
             let known = sessions.find(id, at(2));
@@ -28,9 +28,9 @@ proptest! {
                 prop_assert_eq!(known, Err(SessionError::Stale { lowest }));
                 continue;
             }
-            let done = (!done.insert(sequence)).then_some(Done::default());
-            prop_assert_eq!(known, Ok(done));
-            sessions.mark_done(id, None);
+            let request = (!request.insert(sequence)).then_some(CompletedRequest::default());
+            prop_assert_eq!(known, Ok(request));
+            sessions.mark_completed(id, None);
             highest = highest.max(sequence);
         }
     }
@@ -41,23 +41,24 @@ fn the_latest_permits_are_remembered() {
     let mut sessions = Sessions::new(&Seed::new([1; 16]));
     let session = sessions.open(7, at(1));
     let id = |sequence| RequestId::Numbered { session, sequence };
-    let permit = |sequence: u64| GivenPermit {
+    let permit = |sequence: u64| IssuedPermit {
         id: PermitId(u128::from(sequence).to_le_bytes()),
-        ends_at: at(sequence),
-        answers: 1,
+        expires_at: at(sequence),
+        references: 1,
     };
-    let given = PERMITS_MAX as u64 + 1;
-    for sequence in 1..=given {
+    let issued_count = PERMITS_MAX as u64 + 1;
+    for sequence in 1..=issued_count {
         assert_eq!(sessions.find(id(sequence), at(1)), Ok(None));
-        sessions.mark_done(id(sequence), Some(permit(sequence)));
+        sessions.mark_completed(id(sequence), Some(permit(sequence)));
     }
-    assert_eq!(sessions.find(id(1), at(1)), Ok(Some(Done::default())));
-    for sequence in 2..=given {
-        let done = Done { permit: Some(permit(sequence)), ..Done::default() };
-        assert_eq!(sessions.find(id(sequence), at(1)), Ok(Some(done)));
+    assert_eq!(sessions.find(id(1), at(1)), Ok(Some(CompletedRequest::default())));
+    for sequence in 2..=issued_count {
+        let completed =
+            CompletedRequest { permit: Some(permit(sequence)), ..CompletedRequest::default() };
+        assert_eq!(sessions.find(id(sequence), at(1)), Ok(Some(completed)));
     }
-    sessions.mark_done(id(given + WINDOW), None);
-    let (_, saved) = sessions.saved();
+    sessions.mark_completed(id(issued_count + WINDOW), None);
+    let (_, saved) = sessions.snapshot();
     assert_eq!(saved[0].permits, []);
 }
 
@@ -70,8 +71,8 @@ fn idle_sessions_are_removed_first() {
     assert_eq!(sessions.find(used, at(500)), Ok(None));
     sessions.open(7, at(602));
     assert_eq!(sessions.find(used, at(602)), Ok(None));
-    let gone = RequestId::Numbered { session: *names.last().unwrap(), sequence: 1 };
-    assert_eq!(sessions.find(gone, at(602)), Err(SessionError::Unknown));
+    let evicted = RequestId::Numbered { session: *names.last().unwrap(), sequence: 1 };
+    assert_eq!(sessions.find(evicted, at(602)), Err(SessionError::Unknown));
 }
 
 proptest! {
@@ -91,11 +92,11 @@ proptest! {
                 let id = RequestId::Numbered { session: sessions.open(owner, at(second)), sequence: 1 };
                 prop_assert_eq!(sessions.find(id, at(second)), Ok(None));
                 if is_used {
-                    sessions.mark_done(id, None);
+                    sessions.mark_completed(id, None);
                 }
                 opened.entry(owner).or_default().push(id);
             }
-            prop_assert!(sessions.saved().1.len() <= SESSIONS_MAX);
+            prop_assert!(sessions.snapshot().1.len() <= SESSIONS_MAX);
         }
         let fair_part = SESSIONS_MAX / opened.len();
         for ids in opened.values().filter(|ids| ids.len() < fair_part) {
@@ -105,22 +106,23 @@ proptest! {
 }
 
 /// The sessions that stay when one is opened at `now`, by a look at all of them.
-fn those_that_stay(mut sessions: Vec<SavedSession>, now: Timestamp) -> Vec<SavedSession> {
-    sessions.retain(|session| now.since(session.used_at) <= IDLE);
+fn remaining_sessions(mut sessions: Vec<SavedSession>, now: Timestamp) -> Vec<SavedSession> {
+    sessions.retain(|session| now.since(session.used_at) <= IDLE_TIMEOUT);
     if sessions.len() < FEW {
         return sessions;
     }
-    let rank = |session: &SavedSession| (session.highest > 0, session.used_at, session.name);
+    let rank = |session: &SavedSession| (session.highest > 0, session.used_at, session.id);
     let mut by_owner: BTreeMap<u64, Vec<_>> = BTreeMap::new();
     for session in &sessions {
         by_owner.entry(session.owner).or_default().push(rank(session));
     }
-    let most =
-        by_owner.into_values().max_by_key(|of| (of.len(), Reverse(of.iter().min().copied())));
-    let mut gone = most.unwrap();
-    gone.sort_unstable();
-    gone.truncate(gone.len().div_ceil(8));
-    sessions.retain(|session| !gone.contains(&rank(session)));
+    let largest = by_owner
+        .into_values()
+        .max_by_key(|owned| (owned.len(), Reverse(owned.iter().min().copied())));
+    let mut evicted = largest.unwrap();
+    evicted.sort_unstable();
+    evicted.truncate(evicted.len().div_ceil(8));
+    sessions.retain(|session| !evicted.contains(&rank(session)));
     sessions
 }
 
@@ -139,12 +141,12 @@ proptest! {
             match step {
                 0 => now = now.after(Nanos::from_secs(seconds)),
                 1 | 2 => {
-                    let (_, before) = sessions.saved();
+                    let (_, before) = sessions.snapshot();
                     let is_full = before.len() == FEW;
-                    let stay = if is_full { those_that_stay(before, now) } else { before };
+                    let stay = if is_full { remaining_sessions(before, now) } else { before };
                     let name = sessions.open(number, now);
-                    let (_, mut after) = sessions.saved();
-                    after.retain(|session| session.name != name);
+                    let (_, mut after) = sessions.snapshot();
+                    after.retain(|session| session.id != name);
                     prop_assert_eq!(after, stay);
                     names.push(name);
                 }
@@ -154,7 +156,7 @@ proptest! {
                     };
                     let id = RequestId::Numbered { session, sequence: 1 + seconds };
                     if sessions.find(id, now) == Ok(None) && step == 3 {
-                        sessions.mark_done(id, None);
+                        sessions.mark_completed(id, None);
                     }
                 }
             }
@@ -169,7 +171,7 @@ fn a_new_session_takes_no_look_at_all_others() {
     let mut sessions = Sessions::new(&Seed::new([1; 16]));
     let owners = 5 * SESSIONS_MAX as u64;
     (0..owners).for_each(|owner| _ = sessions.open(owner, at(1 + owner / 1000)));
-    let (_, saved) = sessions.saved();
+    let (_, saved) = sessions.snapshot();
     assert_eq!(saved.len(), SESSIONS_MAX);
     assert!(saved.iter().all(|session| session.owner >= owners - SESSIONS_MAX as u64));
 }
@@ -178,7 +180,7 @@ fn a_new_session_takes_no_look_at_all_others() {
 fn sessions_that_remember_no_request_go_first() {
     let mut sessions = Sessions::new(&Seed::new([1; 16]));
     let used = RequestId::Numbered { session: sessions.open(7, at(1)), sequence: 1 };
-    sessions.mark_done(used, None);
+    sessions.mark_completed(used, None);
     (0..2 * SESSIONS_MAX).for_each(|_| _ = sessions.open(7, at(2)));
-    assert_eq!(sessions.find(used, at(2)), Ok(Some(Done::default())));
+    assert_eq!(sessions.find(used, at(2)), Ok(Some(CompletedRequest::default())));
 }

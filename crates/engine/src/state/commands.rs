@@ -24,98 +24,107 @@
 use alloc::vec::Vec;
 use core::num::NonZeroU32;
 
-use crate::allowance::Allowance;
-use crate::billing::adjustment::Adjusted;
+use crate::batch::CommandDetails;
+use crate::billing::adjustment::LimitAdjustment;
 use crate::billing::payment::{Payments, has_payment};
-use crate::billing::totals::seconds_of;
-use crate::billing::totals_store::signed;
+use crate::billing::totals::to_epoch_secs;
+use crate::billing::totals_store::saturating_signed;
 use crate::billing::{AmendContext, are_balances};
 use crate::charge::{Amend, Charge};
-use crate::command::{Outcome, allowed_before};
-use crate::decision::{Decision, Reading, Refusal, Verdict, binding};
-use crate::group::Details;
+use crate::command::{Outcome, replayed_decision};
+use crate::decision::{Decision, Reading, Refusal, Verdict, binding_index};
+use crate::growth_budget::GrowthBudget;
 use crate::kinds::CounterStorage;
 use crate::metered::{MeteredGuard, lock};
 use crate::permit::{Permit, PermitId};
 use crate::quota::Quota;
 use crate::reservation::Step;
-use crate::session::{Done, GivenPermit, IdStats, RequestId, SessionError, Sessions, TextId};
-use crate::table::{Pinned, Stamp};
+use crate::session::{
+    CompletedRequest, IdempotencyKey, IdempotencyStats, IssuedPermit, RequestId, SessionError,
+    Sessions,
+};
+use crate::table::{DecisionClock, Pinned};
 use crate::time::{Nanos, Now, Timestamp};
 
-use super::{State, denied_past_use};
+use super::{State, denied_retroactive};
 
 impl State {
     /// The sessions, which the hash leaves out.
     #[cfg(any(test, feature = "testing"))]
     pub fn saved_sessions(&self) -> (u64, Vec<crate::session::SavedSession>) {
-        lock(&self.sessions).saved()
+        lock(&self.sessions).snapshot()
     }
 
     /// Whether the request with this id was done. That counts as a use of its session.
-    pub fn is_done(&self, id: RequestId, now: Timestamp) -> bool {
-        lock(&self.sessions).find(id, now).is_ok_and(|done| done.is_some())
+    pub fn is_completed(&self, id: RequestId, now: Timestamp) -> bool {
+        lock(&self.sessions).find(id, now).is_ok_and(|completed| completed.is_some())
     }
 
     /// What is remembered of the request with this id, if it was done. It changes nothing.
-    pub fn done(&self, id: RequestId) -> Option<Done> {
+    pub fn completed_request(&self, id: RequestId) -> Option<CompletedRequest> {
         lock(&self.sessions).peek(id)
     }
 
     /// Whether another request has used this id. It changes nothing.
-    pub fn is_reused(&self, id: TextId) -> bool {
-        lock(&self.sessions).text_ids.peek(id).is_err()
+    pub fn is_reused(&self, id: IdempotencyKey) -> bool {
+        lock(&self.sessions).idempotency_keys.peek(id).is_err()
     }
 
     /// Stats of the request ids that callers have chosen.
-    pub fn id_stats(&self, now: Timestamp) -> IdStats {
-        lock(&self.sessions).text_ids.stats(now)
+    pub fn idempotency_stats(&self, now: Timestamp) -> IdempotencyStats {
+        lock(&self.sessions).idempotency_keys.stats(now)
     }
 
     /// Locks the sessions for a request with an id, and returns what they remember of it.
-    pub(super) fn begin_once(
+    pub(super) fn begin_idempotent(
         &self,
         id: RequestId,
         now: Now,
-        allowance: &Allowance,
-    ) -> Result<(MeteredGuard<'_, Sessions>, Option<Done>), SessionError> {
+        growth_budget: &GrowthBudget,
+    ) -> Result<(MeteredGuard<'_, Sessions>, Option<CompletedRequest>), SessionError> {
         let mut sessions = lock(&self.sessions);
-        let done = sessions.find(id, now.time)?;
-        if done.is_none()
-            && let RequestId::Text(id) = id
+        let completed = sessions.find(id, now.time)?;
+        if completed.is_none()
+            && let RequestId::Key(id) = id
         {
-            sessions.text_ids.free_capacity(id, seconds_of(now.calendar()), allowance)?;
+            sessions.idempotency_keys.ensure_capacity(
+                id,
+                to_epoch_secs(now.calendar()),
+                growth_budget,
+            )?;
         }
-        Ok((sessions, done))
+        Ok((sessions, completed))
     }
 
     /// Decides a check with an id. The totals count it only if it was not done before.
-    pub(super) fn check_once<F: FnMut() -> Now>(
+    pub(super) fn check_idempotent<F: FnMut() -> Now>(
         &self,
         charges: &[Charge],
         id: RequestId,
         pinned: &Pinned<'_>,
-        stamp: &mut Stamp<F>,
-        details: &mut Details,
+        decision_clock: &mut DecisionClock<F>,
+        details: &mut CommandDetails,
     ) -> Result<Outcome, SessionError> {
-        let Details { readings, allowance, .. } = details;
-        let (mut sessions, done) = self.begin_once(id, stamp.now(), allowance)?;
-        let charges = &denied_past_use::unpaid(charges, id, &sessions);
-        let payments = &mut self.billing.payments(pinned, allowance);
+        let CommandDetails { readings, growth_budget, .. } = details;
+        let (mut sessions, completed) =
+            self.begin_idempotent(id, decision_clock.now(), growth_budget)?;
+        let charges = &denied_retroactive::unpaid_charges(charges, id, &sessions);
+        let payments = &mut self.billing.payments(pinned, growth_budget);
         if has_payment(charges) {
             payments.lock_payers(charges);
-            stamp.renew();
+            decision_clock.refresh();
         }
-        let outcome = check(payments, &mut sessions, charges, id, done, stamp, readings);
+        let outcome =
+            check(payments, &mut sessions, charges, id, completed, decision_clock, readings);
         match &outcome {
-            Outcome::Repeated(_) => sessions.note_repeat(id),
-            Outcome::Decided(decision) if done.is_none() => {
-                let remembers_past_use = matches!(id, RequestId::Text(_))
-                    || self.billing.remembers_past_use_in_sessions();
+            Outcome::Replayed(_) => sessions.record_replay(id),
+            Outcome::Decided(decision) if completed.is_none() => {
+                let remembers_past_use = matches!(id, RequestId::Key(_))
+                    || self.billing.records_retroactive_in_sessions();
                 if decision.verdict == Verdict::Deny && remembers_past_use {
-                    denied_past_use::note_denial(charges, id, &mut sessions);
+                    denied_retroactive::record_denial(charges, id, &mut sessions);
                 }
-                self.billing.record_check(charges, readings, decision, allowance);
+                self.billing.record_check(charges, readings, decision, growth_budget);
             }
             _ => {}
         }
@@ -127,7 +136,9 @@ impl State {
     pub(super) fn needs_capacity(&self, id: RequestId, pinned: &Pinned<'_>, now: Now) -> bool {
         match lock(&self.sessions).find(id, now.time) {
             Ok(None) => true,
-            Ok(Some(done)) => done.permit.is_some_and(|given| !pinned.has_permit(given.id, now)),
+            Ok(Some(completed)) => {
+                completed.permit.is_some_and(|issued| !pinned.has_permit(issued.id, now))
+            }
             // `apply` answers an unusable id with `BadId`, which takes no memory.
             Err(_) => false,
         }
@@ -136,42 +147,44 @@ impl State {
 
 impl State {
     /// Performs an amendment, unless the request with its id was done.
-    pub(super) fn amend_once<F: FnMut() -> Now>(
+    pub(super) fn amend_idempotent<F: FnMut() -> Now>(
         &self,
         charges: &[Charge],
         amend: Amend,
         id: Option<RequestId>,
         pinned: &Pinned<'_>,
-        stamp: &mut Stamp<F>,
-        details: &mut Details,
+        decision_clock: &mut DecisionClock<F>,
+        details: &mut CommandDetails,
     ) -> Result<Outcome, SessionError> {
-        details.adjusted.clear();
-        let Some(id) = id else { return Ok(self.amend(charges, amend, pinned, stamp, details)) };
+        details.adjustments.clear();
+        let Some(id) = id else {
+            return Ok(self.amend(charges, amend, pinned, decision_clock, details));
+        };
 
-        let now = stamp.now();
-        let (mut sessions, done) = self.begin_once(id, now, &details.allowance)?;
-        if done.is_some() {
-            sessions.note_repeat(id);
-            if let RequestId::Text(id) = id {
-                details.adjusted.extend_from_slice(sessions.text_ids.adjusted(id));
+        let now = decision_clock.now();
+        let (mut sessions, completed) = self.begin_idempotent(id, now, &details.growth_budget)?;
+        if completed.is_some() {
+            sessions.record_replay(id);
+            if let RequestId::Key(id) = id {
+                details.adjustments.extend_from_slice(sessions.idempotency_keys.adjustments(id));
             }
-            return Ok(Outcome::Repeated(allowed_before(now, None, &[])));
+            return Ok(Outcome::Replayed(replayed_decision(now, None, &[])));
         }
 
         // An id that may have been forgotten cannot show that a late charge is no repeat.
-        if let RequestId::Text(id) = id
+        if let RequestId::Key(id) = id
             && let Amend::Late(admitted) = amend
-            && sessions.text_ids.may_have_forgotten(id, now.calendar() - admitted.calendar)
+            && sessions.idempotency_keys.may_have_forgotten(id, now.calendar() - admitted.calendar)
         {
             return Err(SessionError::Forgotten);
         }
 
-        let charges = &denied_past_use::unpaid(charges, id, &sessions);
-        let outcome = self.amend(charges, amend, pinned, stamp, details);
+        let charges = &denied_retroactive::unpaid_charges(charges, id, &sessions);
+        let outcome = self.amend(charges, amend, pinned, decision_clock, details);
         if let Outcome::Amended(_) = outcome {
-            sessions.mark_done(id, None);
-            if let RequestId::Text(id) = id {
-                sessions.text_ids.note_amended(id, charges, &details.adjusted);
+            sessions.mark_completed(id, None);
+            if let RequestId::Key(id) = id {
+                sessions.idempotency_keys.record_amendment(id, charges, &details.adjustments);
             }
         }
         Ok(outcome)
@@ -184,19 +197,19 @@ impl State {
         charges: &[Charge],
         amend: Amend,
         pinned: &Pinned<'_>,
-        stamp: &mut Stamp<F>,
-        details: &mut Details,
+        decision_clock: &mut DecisionClock<F>,
+        details: &mut CommandDetails,
     ) -> Outcome {
-        let Details { readings, adjusted, allowance, .. } = details;
-        let context = &mut AmendContext { pinned, allowance, readings, adjusted };
+        let CommandDetails { readings, adjustments, growth_budget, .. } = details;
+        let context = &mut AmendContext { pinned, growth_budget, readings, adjusted: adjustments };
         let amended = match amend {
             Amend::Late(admitted) if self.billing.follows_chains_in_late_charges() => {
-                self.billing.charge_late(charges, admitted, stamp.now(), context)
+                self.billing.charge_late(charges, admitted, decision_clock.now(), context)
             }
             Amend::Set(_) if are_balances(charges) => Err(Refusal::BalanceCannotBeSet),
             _ if has_payment(charges) && !matches!(amend, Amend::Set(_)) => {
-                let now = stamp.renew();
-                let skipped = || self.skipped_for(amend, now);
+                let now = decision_clock.refresh();
+                let skipped = || self.wall_step_since_charge(amend, now);
                 self.billing.amend_payments(
                     charges,
                     amend,
@@ -204,52 +217,59 @@ impl State {
                     context,
                     skipped,
                     |plain, context| {
-                        self.change_counters(plain, amend, &mut Stamp::at(now), context)
+                        self.amend_counters(plain, amend, &mut DecisionClock::at(now), context)
                     },
                 )
             }
-            _ => self.change_counters(charges, amend, stamp, context),
+            _ => self.amend_counters(charges, amend, decision_clock, context),
         };
         amended.map_or_else(Outcome::Refused, Outcome::Amended)
     }
 
     /// Amends counters in the table, and books the change in their totals. Returns how many
     /// counters it has amended.
-    fn change_counters<F: FnMut() -> Now>(
+    fn amend_counters<F: FnMut() -> Now>(
         &self,
         charges: &[Charge],
         amend: Amend,
-        stamp: &mut Stamp<F>,
+        decision_clock: &mut DecisionClock<F>,
         context: &mut AmendContext<'_>,
     ) -> Result<usize, Refusal> {
-        let AmendContext { pinned, allowance, readings, adjusted } = context;
+        let AmendContext { pinned, growth_budget, readings, adjusted: limit_adjustment } = context;
 
         // No reservation may be refunded between the two steps of a set.
         let locked_for_set = matches!(amend, Amend::Set(_)).then(|| lock(&self.reservations));
-        let skipped = &|now| self.skipped_for(amend, now);
+        let skipped = &|now| self.wall_step_since_charge(amend, now);
         let mut before = Vec::new();
-        let (counters, now) =
-            pinned.amend_after_skips(charges, amend, skipped, stamp, readings, &mut before)?;
+        let (counters, now) = pinned.amend_with_wall_step(
+            charges,
+            amend,
+            skipped,
+            decision_clock,
+            readings,
+            &mut before,
+        )?;
         if let Some(mut reservations) = locked_for_set {
-            reservations.note_set(charges);
+            reservations.record_counters_set(charges);
         }
 
         // Only the charges whose counters have units have readings.
         let mut changes = before.iter().zip(readings.iter());
         for charge in charges {
-            let total =
-                self.billing.record_amendment(charge, amend, || skipped(now), now, allowance);
+            let posting =
+                self.billing.record_amendment(charge, amend, || skipped(now), now, growth_budget);
 
             let has_units =
                 matches!(charge.quota.storage(), CounterStorage::Numbers | CounterStorage::Ring);
             let counter = if has_units { changes.next() } else { None };
-            if amend.is_adjustment() && (counter.is_some() || total.is_some()) {
-                adjusted.push(Adjusted {
+            if amend.is_adjustment() && (counter.is_some() || posting.is_some()) {
+                limit_adjustment.push(LimitAdjustment {
                     key: charge.key.short(),
-                    quota: counter
-                        .map_or(0, |(before, after)| signed(after.used()) - signed(before.used())),
+                    used_delta: counter.map_or(0, |(before, after)| {
+                        saturating_signed(after.used()) - saturating_signed(before.used())
+                    }),
                     remaining: counter.map_or(0, |(_, after)| after.remaining()),
-                    total,
+                    posting,
                 });
             }
         }
@@ -257,9 +277,9 @@ impl State {
     }
 
     /// How far wall time has skipped since the charge of a refund.
-    fn skipped_for(&self, amend: Amend, now: Now) -> Nanos {
+    fn wall_step_since_charge(&self, amend: Amend, now: Now) -> Nanos {
         let Amend::Refund { charged_at, .. } = amend else { return Nanos::ZERO };
-        self.skips().since(charged_at, now)
+        self.wall_time_steps().since(charged_at, now)
     }
 
     /// Performs [`Command::Revoke`](crate::command::Command::Revoke).
@@ -267,37 +287,50 @@ impl State {
     pub(super) fn revoke(
         &self,
         charges: &[Charge],
-        id: TextId,
+        id: IdempotencyKey,
         is_repeat: bool,
         pinned: &Pinned<'_>,
         now: Now,
-        details: &mut Details,
+        details: &mut CommandDetails,
     ) -> Outcome {
         let mut sessions = lock(&self.sessions);
-        let done = match sessions.text_ids.revoke(id, is_repeat) {
-            Ok(Some(done)) => done,
+        let completed = match sessions.idempotency_keys.revoke(id, is_repeat) {
+            Ok(Some(completed)) => completed,
             Ok(None) => return Outcome::Amended(0),
             Err(error) => return Outcome::BadId(error),
         };
 
-        let stamp = &mut Stamp::at(now);
-        if let Some(given) = done.permit {
-            pinned.release(given.id, stamp);
+        let decision_clock = &mut DecisionClock::at(now);
+        if let Some(issued) = completed.permit {
+            pinned.release(issued.id, decision_clock);
         }
-        let reservation = lock(&self.reservations).id_of(RequestId::Text(id), done.at);
+        let reservation =
+            lock(&self.reservations).id_for_request(RequestId::Key(id), completed.completed_at);
         // The outcome is ignored, because the request need not have made a reservation.
-        self.take_step(&Step::Cancel(reservation), &[], None, pinned, stamp, details);
+        self.apply_reservation_step(
+            &Step::Cancel(reservation),
+            &[],
+            None,
+            pinned,
+            decision_clock,
+            details,
+        );
         details.receipt = None;
 
-        for paid in &self.billing.refunds_for_revocation(charges, done.payers) {
-            let charged_on = NonZeroU32::new(done.on);
-            let refund = Amend::Refund { units: paid[0].cost, charged_at: done.at, charged_on };
-            if let refused @ Outcome::Refused(_) = self.amend(paid, refund, pinned, stamp, details)
+        for paid in &self.billing.refunds_for_revocation(charges, completed.payers) {
+            let charged_second = NonZeroU32::new(completed.completed_second);
+            let refund = Amend::Refund {
+                units: paid[0].cost,
+                charged_at: completed.completed_at,
+                charged_second,
+            };
+            if let refused @ Outcome::Refused(_) =
+                self.amend(paid, refund, pinned, decision_clock, details)
             {
                 return refused;
             }
         }
-        details.adjusted.clear();
+        details.adjustments.clear();
         Outcome::Amended(charges.len())
     }
 }
@@ -318,16 +351,16 @@ fn check<F: FnMut() -> Now>(
     sessions: &mut Sessions,
     charges: &[Charge],
     id: RequestId,
-    done: Option<Done>,
-    stamp: &mut Stamp<F>,
+    completed: Option<CompletedRequest>,
+    decision_clock: &mut DecisionClock<F>,
     readings: &mut Vec<Reading>,
 ) -> Outcome {
-    let Some(Done { permit: given, payers, .. }) = done else {
-        return match payments.check(charges, stamp, readings) {
+    let Some(CompletedRequest { permit: issued, payers, .. }) = completed else {
+        return match payments.check(charges, decision_clock, readings) {
             Ok(decision) => {
                 if decision.verdict == Verdict::Allow {
                     mark_allowed(sessions, id, &decision);
-                    sessions.note_payers(id, charges, readings);
+                    sessions.record_payers(id, charges, readings);
                 }
                 Outcome::Decided(decision)
             }
@@ -336,11 +369,12 @@ fn check<F: FnMut() -> Now>(
     };
 
     let pinned = payments.pinned;
-    let renewed = given.and_then(|given| Some((given, renew_whole(pinned, given.id, stamp)?)));
+    let renewed = issued
+        .and_then(|issued| Some((issued, renew_if_intact(pinned, issued.id, decision_clock)?)));
     // If the permit is gone, another thread may have removed it at a later time than this one
     // knows.
-    let now = if renewed.is_some() { stamp.now() } else { stamp.renew() };
-    if let Err(refusal) = payments.peek(charges, &mut Stamp::at(now), readings) {
+    let now = if renewed.is_some() { decision_clock.now() } else { decision_clock.refresh() };
+    if let Err(refusal) = payments.peek(charges, &mut DecisionClock::at(now), readings) {
         return Outcome::Refused(refusal);
     }
 
@@ -350,22 +384,22 @@ fn check<F: FnMut() -> Now>(
     }
     payers.apply_to(charges, readings);
 
-    if let Some((given, permit)) = renewed {
-        let answers = given.answers.saturating_add(1);
-        let given = GivenPermit { answers, ..GivenPermit::new(permit, now.time) };
-        sessions.mark_done(id, Some(given));
-        return Outcome::Repeated(allowed_before(now, Some(permit), readings));
+    if let Some((issued, permit)) = renewed {
+        let references = issued.references.saturating_add(1);
+        let issued = IssuedPermit { references, ..IssuedPermit::new(permit, now.time) };
+        sessions.mark_completed(id, Some(issued));
+        return Outcome::Replayed(replayed_decision(now, Some(permit), readings));
     }
 
     // A permit that is gone before its end was released by the client.
-    if given.is_some_and(|given| given.ends_at > now.time) {
-        return Outcome::Repeated(allowed_before(now, None, readings));
+    if issued.is_some_and(|issued| issued.expires_at > now.time) {
+        return Outcome::Replayed(replayed_decision(now, None, readings));
     }
 
     match decide_permit_again(pinned, charges, now, readings) {
         Ok(decision) if decision.verdict == Verdict::Allow => {
             mark_allowed(sessions, id, &decision);
-            Outcome::Repeated(allowed_before(now, decision.permit, readings))
+            Outcome::Replayed(replayed_decision(now, decision.permit, readings))
         }
         Ok(denial) => Outcome::Decided(denial),
         Err(refusal) => Outcome::Refused(refusal),
@@ -373,23 +407,23 @@ fn check<F: FnMut() -> Now>(
 }
 
 fn mark_allowed(sessions: &mut Sessions, id: RequestId, decision: &Decision) {
-    let given = decision.permit.map(|permit| GivenPermit::new(permit, decision.now.time));
-    sessions.mark_done(id, given);
+    let issued = decision.permit.map(|permit| IssuedPermit::new(permit, decision.now.time));
+    sessions.mark_completed(id, issued);
 }
 
 /// Renews a permit for as long as it was first given. If the lease of one of its limits has ended,
 /// the permit has ended: then this releases the others, and returns `None`.
-fn renew_whole<F: FnMut() -> Now>(
+fn renew_if_intact<F: FnMut() -> Now>(
     pinned: &Pinned<'_>,
     id: PermitId,
-    stamp: &mut Stamp<F>,
+    decision_clock: &mut DecisionClock<F>,
 ) -> Option<Permit> {
     // Without a lease from the caller there is none that could be out of range.
-    let expires_after = pinned.renew(id, None, stamp).ok().flatten()?;
-    if pinned.has_all_stakes(id) {
+    let expires_after = pinned.renew(id, None, decision_clock).ok().flatten()?;
+    if pinned.has_all_entries(id) {
         return Some(Permit { id, expires_after });
     }
-    pinned.release(id, stamp);
+    pinned.release(id, decision_clock);
     None
 }
 
@@ -408,40 +442,45 @@ fn decide_permit_again(
     let limits: Vec<Charge> =
         charges.iter().filter(|charge| is_concurrent(charge)).copied().collect();
     let mut decided = Vec::new();
-    let decision = pinned.check(&limits, &mut Stamp::at(now), &mut decided)?;
+    let decision = pinned.check(&limits, &mut DecisionClock::at(now), &mut decided)?;
 
     let concurrent = charges.iter().zip(&mut *readings).filter(|(charge, _)| is_concurrent(charge));
     for ((_, reading), decided) in concurrent.zip(decided) {
         *reading = decided;
     }
-    Ok(Decision { binding: binding(decision.verdict, readings), ..decision })
+    Ok(Decision { binding: binding_index(decision.verdict, readings), ..decision })
 }
 
 /// Releases a permit whose connection has closed, unless another connection has it too. Returns how
 /// many units were released.
-pub(super) fn untie<F: FnMut() -> Now>(
+pub(super) fn release_on_close<F: FnMut() -> Now>(
     pinned: &Pinned<'_>,
     sessions: &mut Sessions,
     permit: PermitId,
     id: RequestId,
-    stamp: &mut Stamp<F>,
+    decision_clock: &mut DecisionClock<F>,
 ) -> u64 {
     // If the id is no longer usable, no other connection is known to have the permit: release it.
-    let done = sessions.find(id, stamp.now().time).ok().flatten();
-    let given = done.and_then(|done| done.permit).filter(|given| given.id == permit);
-    if let Some(given) = given
-        && given.answers > 1
+    let completed = sessions.find(id, decision_clock.now().time).ok().flatten();
+    let issued =
+        completed.and_then(|completed| completed.permit).filter(|issued| issued.id == permit);
+    if let Some(issued) = issued
+        && issued.references > 1
     {
-        sessions.mark_done(id, Some(GivenPermit { answers: given.answers - 1, ..given }));
+        sessions
+            .mark_completed(id, Some(IssuedPermit { references: issued.references - 1, ..issued }));
         return 0;
     }
 
-    let units = pinned.release(permit, stamp);
-    if let Some(given) = given
+    let units = pinned.release(permit, decision_clock);
+    if let Some(issued) = issued
         && units > 0
     {
         // If the client sends the check again, it needs a new permit.
-        sessions.mark_done(id, Some(GivenPermit { ends_at: stamp.now().time, ..given }));
+        sessions.mark_completed(
+            id,
+            Some(IssuedPermit { expires_at: decision_clock.now().time, ..issued }),
+        );
     }
     units
 }

@@ -10,7 +10,7 @@
 //! | 70 % | [`TIGHT_PERCENT`] | commands without admitting them one by one |
 //! | 80 % | [`NEW_PERCENT`] | new counters, new Redis keys, the totals of new customers |
 //! | 90 % | [`KNOWN_PERCENT`] | growth of counters and Redis values; request ids |
-//! | 92 % | `MODEST_PERCENT` | counters with few permits; reservations on existing counters |
+//! | 92 % | `SMALL_GROWTH_PERCENT` | counters with few permits; reservations on existing counters |
 //! | 96 % | `RESERVED_PERCENT` | counters and sessions within their reserves |
 //! | 100 % | | totals, grants and operators' changes (`headroom/money.rs`) |
 //!
@@ -28,31 +28,31 @@
 //!
 //! [totals]: crate::billing::totals::Total
 
+mod billing;
 mod legacy;
-mod money;
 
 use alloc::vec::Vec;
 use core::array::from_fn;
 use core::ops::AddAssign;
 
-use crate::allowance::{Allowance, TotalsHeadroom};
+use crate::batch::Operands;
 use crate::charge::{Amend, Charge, LimitId};
 use crate::command::Command;
 use crate::decision::{Refusal, Verdict};
-use crate::group::Operands;
+use crate::growth_budget::{GrowthBudget, TotalsHeadroom};
 use crate::kinds::CounterStorage;
 use crate::metered::lock;
 use crate::reservation::{Reservations, Step};
 use crate::session::{PERMIT_BYTES, RequestId};
 use crate::store::Store;
 use crate::sync::{AtomicU64, Ordering};
-use crate::table::{Footprint, Pinned, Stamp, Table};
+use crate::table::{DecisionClock, Footprint, Pinned, Table};
 use crate::time::Now;
 
 use super::State;
 use super::reserves::{Reserve, Reserves};
 
-pub use money::{CustomerSize, OperatorRecord};
+pub use billing::{CustomerSize, OperatorRecord};
 
 /// How often a byte outside the table counts: once for itself, once for a snapshot's copy.
 const HEAP_COPIES: u64 = 2;
@@ -71,10 +71,10 @@ pub const KNOWN_PERCENT: u64 = 90;
 
 /// Up to this percentage, a counter with few permits gets another, and known customers get
 /// reservations. So counters that take thousands of permits leave them some headroom.
-const MODEST_PERCENT: u64 = 92;
+const SMALL_GROWTH_PERCENT: u64 = 92;
 
 /// Up to this percentage, less the claim of money, counters and sessions get their reserves.
-const RESERVED_PERCENT: u64 = MODEST_PERCENT + RESERVES_ON_TOP_PERCENT;
+const RESERVED_PERCENT: u64 = SMALL_GROWTH_PERCENT + RESERVES_ONLY_PERCENT;
 
 /// By how much the free pieces of pools may exceed that percentage.
 const LAST_BLOCKS_BYTES: u64 = 128 << 10;
@@ -84,7 +84,7 @@ const RESERVES_PERCENT: u64 = NEW_PERCENT / 2;
 
 /// The percentage that only the reserves of limits can take, so they need not be kept back as far
 /// as they fit into it. The factor counts the two reserves of [`STORE_RESERVE_PERCENT`].
-const RESERVES_ON_TOP_PERCENT: u64 = 100 - MODEST_PERCENT - 2 * STORE_RESERVE_PERCENT;
+const RESERVES_ONLY_PERCENT: u64 = 100 - SMALL_GROWTH_PERCENT - 2 * STORE_RESERVE_PERCENT;
 
 /// The reserve of reservations with sessions, and that of the keys of Redis clients.
 const STORE_RESERVE_PERCENT: u64 = 2;
@@ -98,35 +98,35 @@ const REPLICA_SNAPSHOT_DIVISOR: u64 = 2;
 
 /// The maximum, and what counts against it from outside the state. All operations are relaxed: each
 /// number is read by itself.
-pub struct Budget {
+pub struct StateBudget {
     max: AtomicU64,
     /// The maximum that this replica alone could have. It is zero on a single node.
     replica_max: AtomicU64,
     /// For each pool of the table, the most bytes that any other replica has allocated.
     allocated_elsewhere: [AtomicU64; Footprint::POOLS],
     /// The bytes of identities and overrides.
-    records: AtomicU64,
+    record_bytes: AtomicU64,
     reserves: Reserves,
     /// What the APIs have not taken of their reserves for totals.
     unused_totals_reserves: AtomicU64,
-    /// The bytes of the [claim of money](money). It includes `unused_totals_reserves`.
-    claim: AtomicU64,
+    /// The bytes of the [claim of money](billing). It includes `unused_totals_reserves`.
+    billing_reserve: AtomicU64,
     /// While all totals have fewer bytes than this, every strict limit has memory for more.
-    ample_totals: AtomicU64,
+    ample_totals_threshold: AtomicU64,
 }
 
-impl Budget {
+impl StateBudget {
     /// A budget without a maximum.
     pub(super) fn new() -> Self {
         Self {
             max: AtomicU64::new(u64::MAX),
             replica_max: AtomicU64::new(0),
             allocated_elsewhere: Default::default(),
-            records: AtomicU64::new(0),
+            record_bytes: AtomicU64::new(0),
             reserves: Reserves::default(),
             unused_totals_reserves: AtomicU64::new(0),
-            claim: AtomicU64::new(0),
-            ample_totals: AtomicU64::new(u64::MAX),
+            billing_reserve: AtomicU64::new(0),
+            ample_totals_threshold: AtomicU64::new(u64::MAX),
         }
     }
 
@@ -145,7 +145,7 @@ impl Budget {
     }
 
     /// Makes the table count twice. `own_max` is the maximum that this replica alone could have.
-    pub fn count_as_replica(&self, own_max: u64) {
+    pub fn set_replica_max(&self, own_max: u64) {
         self.replica_max.store(own_max, Ordering::Relaxed);
     }
 
@@ -155,8 +155,8 @@ impl Budget {
     }
 
     /// Notes the bytes of identities and overrides.
-    pub fn set_records(&self, bytes: u64) {
-        self.records.store(bytes, Ordering::Relaxed);
+    pub fn set_record_bytes(&self, bytes: u64) {
+        self.record_bytes.store(bytes, Ordering::Relaxed);
     }
 
     /// How many before-images of `table` a snapshot may keep at a time.
@@ -169,21 +169,21 @@ impl Budget {
 
 /// Memory that is taken, or about to be.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Demand {
+pub struct MemoryDemand {
     /// The bytes in the table's pools.
     pub pooled: Footprint,
     /// The bytes anywhere else.
     pub heap: u64,
 }
 
-impl Demand {
+impl MemoryDemand {
     /// A demand for bytes outside the table only.
-    pub fn of_heap(heap: u64) -> Self {
+    pub fn from_heap(heap: u64) -> Self {
         Self { heap, ..Self::default() }
     }
 }
 
-impl AddAssign for Demand {
+impl AddAssign for MemoryDemand {
     fn add_assign(&mut self, other: Self) {
         self.pooled = self.pooled + other.pooled;
         self.heap += other.heap;
@@ -196,9 +196,9 @@ pub struct Headroom<'s> {
     max: u64,
     table_copies: u64,
     /// What the state uses, together with what was admitted.
-    needed: Demand,
+    needed: MemoryDemand,
     /// The part of `needed` that the state does not have yet.
-    added: Demand,
+    added: MemoryDemand,
     /// What the pools have allocated with their free pieces, here or on the replica that has
     /// allocated the most.
     allocated: Footprint,
@@ -218,7 +218,7 @@ struct Shortfall {
 
 impl State {
     /// The maximum of memory, and the reserves within it.
-    pub fn budget(&self) -> &Budget {
+    pub fn budget(&self) -> &StateBudget {
         &self.budget
     }
 
@@ -231,37 +231,37 @@ impl State {
         {
             pool.store(bytes, Ordering::Relaxed);
         }
-        self.settle_reserves();
+        self.rebalance_reserves();
     }
 
     /// Keeps memory for these reserves, as far as the maximum allows.
     pub fn set_reserves(&self, reserves: Vec<Reserve>) {
         self.budget.reserves.replace(reserves);
-        self.settle_reserves();
+        self.rebalance_reserves();
     }
 
     /// Divides the memory among the reserves again, and counts how much of them is unused.
-    fn settle_reserves(&self) {
+    fn rebalance_reserves(&self) {
         let budget = &self.budget;
-        budget.reserves.divide(budget.max() / 100 * RESERVES_PERCENT / budget.table_copies());
-        budget.reserves.count_unused(&self.table());
-        self.settle_claim();
+        budget.reserves.allocate(budget.max() / 100 * RESERVES_PERCENT / budget.table_copies());
+        budget.reserves.update_unused(&self.table());
+        self.update_billing_reserve();
     }
 
     /// Counts what must stay free for money. Call it when the
-    /// [kept limits](crate::billing::totals::KeptLimit) have changed.
-    pub fn settle_claim(&self) {
+    /// [kept limits](crate::billing::totals::RetainedLimit) have changed.
+    pub fn update_billing_reserve(&self) {
         let budget = &self.budget;
         self.billing.compute_claim(budget.max(), |claim| {
             budget.unused_totals_reserves.store(claim.unused_reserves, Ordering::Relaxed);
-            budget.claim.store(claim.bytes, Ordering::Relaxed);
-            budget.ample_totals.store(claim.ample_totals, Ordering::Relaxed);
+            budget.billing_reserve.store(claim.bytes, Ordering::Relaxed);
+            budget.ample_totals_threshold.store(claim.ample_totals, Ordering::Relaxed);
         });
     }
 
     /// Looks how much memory is used, without a lock. Also sets [`Table::is_tight`].
     pub fn headroom(&self, table: &Table) -> Headroom<'_> {
-        let Budget { allocated_elsewhere, records, .. } = &self.budget;
+        let StateBudget { allocated_elsewhere, record_bytes, .. } = &self.budget;
         let stores = self.sessions.bytes() + self.reservations.bytes() + self.store.bytes();
         let elsewhere = Footprint::from_words(from_fn(|pool| {
             allocated_elsewhere[pool].load(Ordering::Relaxed)
@@ -271,17 +271,17 @@ impl State {
             state: self,
             max: self.budget.max(),
             table_copies: self.budget.table_copies(),
-            added: Demand::default(),
-            needed: Demand {
+            added: MemoryDemand::default(),
+            needed: MemoryDemand {
                 pooled: table.needed(),
-                heap: stores + self.billing.bytes() + records.load(Ordering::Relaxed),
+                heap: stores + self.billing.bytes() + record_bytes.load(Ordering::Relaxed),
             },
             allocated: table.allocated().max(elsewhere),
             from_reserves: Vec::new(),
             is_for_account: false,
         };
 
-        table.set_tight(!headroom.has_plenty(Demand::default()));
+        table.set_tight(!headroom.is_ample_with(MemoryDemand::default()));
         headroom
     }
 }
@@ -294,7 +294,7 @@ impl<'s> Headroom<'s> {
 
     /// The bytes that count against the maximum.
     pub fn used(&self) -> u64 {
-        self.used_with(Demand::default())
+        self.used_with(MemoryDemand::default())
     }
 
     /// Like [`Headroom::used`], but without the free pieces of pools, which only counters of their
@@ -304,33 +304,34 @@ impl<'s> Headroom<'s> {
     }
 
     /// The bytes that make up `percent` percent of the maximum.
-    pub fn percent(&self, percent: u64) -> u64 {
+    pub fn percent_of_max(&self, percent: u64) -> u64 {
         self.max / 100 * percent
     }
 
-    /// Like [`Headroom::percent`], less what is kept back for reserves or for money.
+    /// Like [`Headroom::percent_of_max`], less what is kept back for reserves or for money.
     pub fn unreserved(&self, percent: u64) -> u64 {
         let unused = self.table_copies * self.state.budget.reserves.unused();
-        let kept_back = unused.saturating_sub(self.percent(RESERVES_ON_TOP_PERCENT));
+        let kept_back = unused.saturating_sub(self.percent_of_max(RESERVES_ONLY_PERCENT));
         let for_totals =
             HEAP_COPIES * self.state.budget.unused_totals_reserves.load(Ordering::Relaxed);
-        self.percent(percent).saturating_sub(kept_back.saturating_add(for_totals).max(self.claim()))
+        self.percent_of_max(percent)
+            .saturating_sub(kept_back.saturating_add(for_totals).max(self.billing_reserve()))
     }
 
     /// The use up to which counters and sessions get their reserves.
-    fn for_reserves(&self) -> u64 {
-        self.percent(RESERVED_PERCENT).saturating_sub(self.claim())
+    fn reserves_threshold(&self) -> u64 {
+        self.percent_of_max(RESERVED_PERCENT).saturating_sub(self.billing_reserve())
     }
 
     /// Whether memory is not tight even with `more`.
-    pub fn has_plenty(&self, more: Demand) -> bool {
+    pub fn is_ample_with(&self, more: MemoryDemand) -> bool {
         self.used_with(more) <= self.unreserved(TIGHT_PERCENT) && self.has_ample_totals(more)
     }
 
     /// The memory for totals and request ids.
-    pub fn allowance(&self) -> Allowance {
+    pub fn growth_budget(&self) -> GrowthBudget {
         if self.state.billing.has_old_rules() {
-            return self.allowance_as_format_5();
+            return self.growth_budget_as_format_5();
         }
 
         let used = self.used();
@@ -341,20 +342,25 @@ impl<'s> Headroom<'s> {
         } else {
             self.headroom_when_full()
         };
-        Allowance { totals, max: self.max, is_for_account: false, may_be_for_account: false }
+        GrowthBudget {
+            totals,
+            max_bytes: self.max,
+            is_for_account: false,
+            may_be_for_account: false,
+        }
     }
 
     /// What remains for totals once not even known customers may grow.
     fn headroom_when_full(&self) -> TotalsHeadroom {
-        if self.state.billing.gives_last_memory_to_money() && self.free_for_totals() > 0 {
-            TotalsHeadroom::OnlyMoney
+        if self.state.billing.prioritizes_billing_memory() && self.free_for_totals() > 0 {
+            TotalsHeadroom::BillingOnly
         } else {
             TotalsHeadroom::None
         }
     }
 
     /// Counts memory that is about to be taken.
-    pub fn add(&mut self, more: Demand) {
+    pub fn add(&mut self, more: MemoryDemand) {
         self.needed += more;
         self.added += more;
     }
@@ -364,7 +370,7 @@ impl<'s> Headroom<'s> {
     pub fn store_bytes_max(&self) -> u64 {
         let store_bytes = self.state.store.bytes();
         let other_bytes = self.used().saturating_sub(HEAP_COPIES * store_bytes);
-        let reserve = self.percent(STORE_RESERVE_PERCENT);
+        let reserve = self.percent_of_max(STORE_RESERVE_PERCENT);
         let up_to = |percent| {
             self.unreserved(percent).saturating_sub(other_bytes).max(reserve) / HEAP_COPIES
         };
@@ -385,7 +391,7 @@ impl<'s> Headroom<'s> {
         Operands { charges, step, .. }: Operands<'_>,
         pinned: &Pinned<'_>,
         now: Now,
-    ) -> Result<Demand, Refusal> {
+    ) -> Result<MemoryDemand, Refusal> {
         // The units that each counter gets, if that is not the cost of its charge.
         let units = match (command, step) {
             (
@@ -397,26 +403,26 @@ impl<'s> Headroom<'s> {
             (_, Some(Step::Reserve { amounts, .. })) => {
                 Some(amounts.iter().map(|meter| meter.amount).fold(1, u64::max))
             }
-            _ => return Ok(Demand::default()),
+            _ => return Ok(MemoryDemand::default()),
         };
-        let heap = Demand::of_heap(self.heap_bytes(command, charges, step));
+        let heap = MemoryDemand::from_heap(self.heap_bytes(command, charges, step));
 
         let mut demand = heap;
         let mut has_new_counter = false;
         let mut shortfall: Option<Shortfall> = None;
         let plain = self.state.plain_charges(charges, pinned, now);
-        for (index, charge) in pinned.needing_capacity(&plain, now) {
+        for (index, charge) in pinned.charges_needing_capacity(&plain, now) {
             demand += self.admit_total(command, &charges[index], charges, now)?;
-            let addition = pinned.demand(charge, units.unwrap_or(charge.cost), now);
-            let is_new_counter = addition.is_new_counter;
-            let counter = Demand { pooled: addition.bytes, heap: 0 };
+            let table_growth = pinned.growth_for(charge, units.unwrap_or(charge.cost), now);
+            let is_new_counter = table_growth.is_new_counter;
+            let counter = MemoryDemand { pooled: table_growth.bytes, heap: 0 };
             let fits_unreserved = if is_new_counter {
-                self.takes_billed_counter(counter, &charges[index], charges)
-                    || self.takes_counter(counter, pinned.table())
+                self.admits_billed_counter(counter, &charges[index], charges)
+                    || self.admits_counter(counter, pinned.table())
             } else {
-                self.lets_grow(counter, charge, pinned, now)
+                self.admits_growth(counter, charge, pinned, now)
             };
-            let fits = fits_unreserved || self.take_from_reserve(counter, charge, pinned.table());
+            let fits = fits_unreserved || self.try_use_reserve(counter, charge, pinned.table());
             if !fits && shortfall.is_none_or(|earlier| !earlier.is_new_counter) {
                 shortfall = Some(Shortfall { limit: Some(charge.limit), is_new_counter });
             }
@@ -427,8 +433,8 @@ impl<'s> Headroom<'s> {
 
         // This threshold is only for the bytes outside the table; the counters were judged above. A
         // command with a new counter gets the lower one, which leaves memory to known keys.
-        let percent = if has_new_counter { KNOWN_PERCENT } else { MODEST_PERCENT };
-        if shortfall.is_none() && !self.takes_heap(heap, percent) {
+        let percent = if has_new_counter { KNOWN_PERCENT } else { SMALL_GROWTH_PERCENT };
+        if shortfall.is_none() && !self.admits_heap(heap, percent) {
             shortfall = Some(Shortfall { limit: None, is_new_counter: false });
         }
         let Some(Shortfall { limit, is_new_counter }) = shortfall else {
@@ -443,7 +449,7 @@ impl<'s> Headroom<'s> {
         let denial_charges_nothing = || !charges.iter().any(Charge::counts_denials);
         let prefers_denial = !is_new_counter || (is_reservation && denial_charges_nothing());
         if prefers_denial && self.is_denied(command, charges, step, pinned, now) {
-            return Ok(Demand::default());
+            return Ok(MemoryDemand::default());
         }
         // A `keys_max` of 0 says that memory is lacking, and no cap on counters was reached.
         Err(Refusal::TableFull { limit, keys_max: 0 })
@@ -471,15 +477,15 @@ impl<'s> Headroom<'s> {
     /// Whether sessions and reservations may take `more`. They get memory up to `percent` of the
     /// maximum, or for longer while they are within their reserve.
     #[inline]
-    fn takes_heap(&self, more: Demand, percent: u64) -> bool {
+    fn admits_heap(&self, more: MemoryDemand, percent: u64) -> bool {
         let stores = self.state.sessions.bytes() + self.state.reservations.bytes();
-        let is_within_reserve = HEAP_COPIES * stores < self.percent(STORE_RESERVE_PERCENT);
+        let is_within_reserve = HEAP_COPIES * stores < self.percent_of_max(STORE_RESERVE_PERCENT);
         let bytes_max =
-            if is_within_reserve { self.for_reserves() } else { self.unreserved(percent) };
+            if is_within_reserve { self.reserves_threshold() } else { self.unreserved(percent) };
         self.fits(more, bytes_max)
     }
 
-    fn used_with(&self, more: Demand) -> u64 {
+    fn used_with(&self, more: MemoryDemand) -> u64 {
         self.bytes_of(self.needed.pooled + more.pooled, self.needed.heap + more.heap)
     }
 
@@ -491,36 +497,43 @@ impl<'s> Headroom<'s> {
     }
 
     /// Whether `more` stays within `bytes_max`, or only takes free pieces.
-    fn fits(&self, more: Demand, bytes_max: u64) -> bool {
+    fn fits(&self, more: MemoryDemand, bytes_max: u64) -> bool {
         let used = self.used_with(more);
         used <= bytes_max || used == self.used()
     }
 
     /// Whether a new counter fits beside the reserves.
-    fn takes_counter(&self, counter: Demand, table: &Table) -> bool {
-        self.state.budget.reserves.count_unused(table);
+    fn admits_counter(&self, counter: MemoryDemand, table: &Table) -> bool {
+        self.state.budget.reserves.update_unused(table);
         self.fits(counter, self.unreserved(NEW_PERCENT))
     }
 
     /// Whether the charge's counter may take `more` beside the reserves.
-    fn lets_grow(&self, more: Demand, charge: &Charge, pinned: &Pinned<'_>, now: Now) -> bool {
+    fn admits_growth(
+        &self,
+        more: MemoryDemand,
+        charge: &Charge,
+        pinned: &Pinned<'_>,
+        now: Now,
+    ) -> bool {
         if self.fits(more, self.unreserved(KNOWN_PERCENT)) {
             return true;
         }
-        self.fits(more, self.unreserved(MODEST_PERCENT)) && pinned.has_few_permits(charge, now)
+        self.fits(more, self.unreserved(SMALL_GROWTH_PERCENT))
+            && pinned.has_few_permits(charge, now)
     }
 
-    /// Whether counters that need these bytes stay within [`Self::for_reserves`]. The rest of a
+    /// Whether counters that need these bytes stay within [`Self::reserves_threshold`]. The rest of a
     /// pool's last block may lie beyond that, because it is taken whether they use it or not.
     fn fits_reserves(&self, pooled: Footprint) -> bool {
         let needed = self.table_copies * pooled.total() + HEAP_COPIES * self.needed.heap;
-        let with_blocks = self.for_reserves().saturating_add(LAST_BLOCKS_BYTES);
-        let used_max = with_blocks.min(self.max.saturating_sub(self.claim()));
-        needed <= self.for_reserves() && self.bytes_of(pooled, self.needed.heap) <= used_max
+        let with_blocks = self.reserves_threshold().saturating_add(LAST_BLOCKS_BYTES);
+        let used_max = with_blocks.min(self.max.saturating_sub(self.billing_reserve()));
+        needed <= self.reserves_threshold() && self.bytes_of(pooled, self.needed.heap) <= used_max
     }
 
     /// Whether the charge's limit stays within its reserve with one more counter, and counts that.
-    fn take_from_reserve(&mut self, more: Demand, charge: &Charge, table: &Table) -> bool {
+    fn try_use_reserve(&mut self, more: MemoryDemand, charge: &Charge, table: &Table) -> bool {
         let Charge { limit, quota, .. } = *charge;
         let index = self.from_reserves.iter().position(|(other, _)| *other == limit);
         let keys = table.keys_of(limit) + index.map_or(0, |index| self.from_reserves[index].1) + 1;
@@ -552,17 +565,18 @@ impl<'s> Headroom<'s> {
         pinned: &Pinned<'_>,
         now: Now,
     ) -> bool {
-        let mut least = step.cloned();
-        if let Some(Step::Reserve { amounts, .. }) = &mut least {
+        let mut smallest_step = step.cloned();
+        if let Some(Step::Reserve { amounts, .. }) = &mut smallest_step {
             for meter in amounts.iter_mut() {
                 meter.amount = meter.at_least.min(meter.amount);
             }
         }
-        let wanted =
-            least.map(|step| lock(&self.state.reservations).wanted(&step, charges, pinned, now));
+        let requested_charges = smallest_step
+            .map(|step| lock(&self.state.reservations).max_charges(&step, charges, pinned, now));
 
-        let charges = &self.state.plain_charges(wanted.as_deref().unwrap_or(charges), pinned, now);
-        let peeked = pinned.peek(charges, &mut Stamp::at(now), &mut Vec::new());
+        let charges =
+            &self.state.plain_charges(requested_charges.as_deref().unwrap_or(charges), pinned, now);
+        let peeked = pinned.peek(charges, &mut DecisionClock::at(now), &mut Vec::new());
         !matches!(command, Command::Amend { .. })
             && peeked.is_ok_and(|decision| decision.verdict == Verdict::Deny)
     }

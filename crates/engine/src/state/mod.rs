@@ -3,7 +3,7 @@
 //! A single node, Raft, the simulation, `log inspect` and the tests in policies all use the same
 //! four methods: [`State::apply`], [`State::capture`], [`State::restore`] and [`State::hash`]. A
 //! check may go straight to the table only if it has no id and no
-//! [payment](crate::billing::payment), and [`State::has_margins`] is false.
+//! [payment](crate::billing::payment), and [`State::has_outstanding_shares`] is false.
 //!
 //! A command locks only the parts that it needs, in the order of the fields of [`State`]. No other
 //! lock is taken meanwhile but the clock's, so callers may hold theirs. The exception to that order
@@ -12,15 +12,15 @@
 //! See also [totals] and [shares].
 //!
 //! [totals]: crate::billing::totals::Total
-//! [shares]: crate::memory::Share
+//! [shares]: crate::shares::Share
 
 mod commands;
-mod denied_past_use;
+mod denied_retroactive;
 pub mod headroom;
 pub mod reserves;
-mod shareholders;
-mod skips;
+mod share_holders;
 mod snapshot;
+mod wall_time_steps;
 
 #[cfg(test)]
 mod tests;
@@ -31,7 +31,7 @@ use alloc::collections::BTreeSet;
 use alloc::sync::Arc;
 use core::ops::{Deref, DerefMut};
 
-use super::allowance::Allowance;
+use super::batch::{CommandBatch, CommandDetails, GROWTH_BUDGET_INDEXES, Operands, Outcomes};
 use super::billing::Billing;
 use super::billing::credits::Credits;
 use super::billing::finality::Finality;
@@ -41,23 +41,23 @@ use super::billing::totals_store::Totals;
 use super::charge::{Charge, LimitId};
 use super::command::{Command, Outcome};
 use super::decision::{Decision, Refusal, Verdict};
-use super::group::{ALLOWANCE_INDEXES, Details, Group, Operands, Outcomes};
+use super::growth_budget::GrowthBudget;
 use super::key::{Key, Seed};
-use super::memory::{Shareholder, ShareholderCommand, Waits};
-use super::metered::{Measured, Metered, lock};
-use super::numbering::{Edition, Numbering};
+use super::metered::{MemorySize, Metered, lock};
+use super::numbering::{LimitIdEpoch, LimitNumbering};
 use super::reservation::{Reservations, Step};
 use super::session::{RequestId, Sessions};
-use super::store::effects::Record;
+use super::shares::{BatchWaits, QuotaShareHolder, ShareHolderCommand};
+use super::store::effects::EffectsRecord;
 use super::store::{Call, Store};
 use super::sync::{ArcSwap, Mutex, SwapGuard};
-use super::table::{Lookahead, Pinned, Stamp, SweepCursor, Table};
+use super::table::{DecisionClock, Lookahead, Pinned, SweepCursor, Table};
 use super::time::{Nanos, Now, Timestamp};
-use headroom::Budget;
-use shareholders::Shareholders;
+use headroom::StateBudget;
+use share_holders::ShareHolders;
 
-pub use skips::{Skip, Skips};
-pub use snapshot::{Capture, Contents, PendingHash, Saved};
+pub use snapshot::{Capture, PendingHash, SavedParts, StateContents};
+pub use wall_time_steps::{WallTimeStep, WallTimeSteps};
 
 /// How many slots of the table one sweep looks at.
 const SWEEP_SLOTS: usize = 8192;
@@ -81,25 +81,30 @@ pub struct State {
     seed: Seed,
     /// It is replaced only by a restore, and when the clock is set.
     table: ArcSwap<Table>,
-    budget: Budget,
-    shareholders: Shareholders,
+    budget: StateBudget,
+    share_holders: ShareHolders,
     // Boxed, so that the locks share no cache line with what checks read.
     sessions: Box<Metered<Sessions>>,
     reservations: Box<Metered<Reservations>>,
     billing: Billing,
     store: Box<Metered<Store>>,
-    skips: Box<Mutex<Skips>>,
+    wall_time_steps: Box<Mutex<WallTimeSteps>>,
 }
 
 /// The allowance that a leader has stated for a group. The log has no field for it, so it travels
-/// as a refusal at one of the [`ALLOWANCE_INDEXES`], which no command has.
-fn stated_allowance(refused: &impl Fn(usize) -> Option<Refusal>) -> Allowance {
-    for (index, totals) in ALLOWANCE_INDEXES {
-        if let Some(Refusal::TableFull { keys_max: max, .. }) = refused(index) {
-            return Allowance { totals, max, is_for_account: false, may_be_for_account: false };
+/// as a refusal at one of the [`GROWTH_BUDGET_INDEXES`], which no command has.
+fn decode_growth_budget(refused: &impl Fn(usize) -> Option<Refusal>) -> GrowthBudget {
+    for (index, totals) in GROWTH_BUDGET_INDEXES {
+        if let Some(Refusal::TableFull { keys_max: max_bytes, .. }) = refused(index) {
+            return GrowthBudget {
+                totals,
+                max_bytes,
+                is_for_account: false,
+                may_be_for_account: false,
+            };
         }
     }
-    Allowance::default()
+    GrowthBudget::default()
 }
 
 impl State {
@@ -108,13 +113,13 @@ impl State {
         Self {
             seed: *seed,
             table: ArcSwap::from_pointee(Table::new(keys_max, seed)),
-            budget: Budget::new(),
-            shareholders: Shareholders::new(),
+            budget: StateBudget::new(),
+            share_holders: ShareHolders::new(),
             sessions: Box::new(Metered::new(Sessions::new(seed))),
             reservations: Box::new(Metered::new(Reservations::new(seed))),
             billing: Billing::new(seed),
             store: Box::new(Metered::new(Store::new(seed))),
-            skips: Box::default(),
+            wall_time_steps: Box::default(),
         }
     }
 
@@ -155,121 +160,139 @@ impl State {
         command: Command,
         operands: Operands<'_>,
         pinned: &Pinned<'_>,
-        stamp: &mut Stamp<F>,
-        details: &mut Details,
+        decision_clock: &mut DecisionClock<F>,
+        details: &mut CommandDetails,
     ) -> Outcome {
-        if self.shareholders.is_concerned(&command, operands.charges) {
-            return self.apply_beside_shareholders(
+        if self.share_holders.affects(&command, operands.charges) {
+            return self.apply_with_shares(
                 command,
                 operands,
                 pinned,
-                &mut || stamp.renew(),
+                &mut || decision_clock.refresh(),
                 details,
             );
         }
 
-        self.apply_directly(command, operands, pinned, stamp, details)
+        self.apply_unguarded(command, operands, pinned, decision_clock, details)
     }
 
     /// Applies a command without regard to what nodes answer from memory.
-    fn apply_directly<F: FnMut() -> Now>(
+    fn apply_unguarded<F: FnMut() -> Now>(
         &self,
         command: Command,
-        Operands { charges, step, calls }: Operands<'_>,
+        Operands { charges, step, payload }: Operands<'_>,
         pinned: &Pinned<'_>,
-        stamp: &mut Stamp<F>,
-        details: &mut Details,
+        decision_clock: &mut DecisionClock<F>,
+        details: &mut CommandDetails,
     ) -> Outcome {
-        let Details { readings, receipt, allowance, .. } = details;
+        let CommandDetails { readings, receipt, growth_budget, .. } = details;
         readings.clear();
         *receipt = None;
 
         match command {
             Command::Check { id: None, .. } if has_payment(charges) => self
                 .billing
-                .check_payments(charges, pinned, stamp, readings, allowance)
+                .check_payments(charges, pinned, decision_clock, readings, growth_budget)
                 .map_or_else(Outcome::Refused, Outcome::Decided),
             Command::Check { id: None, .. } => {
-                let checked = pinned.check(charges, stamp, readings);
+                let checked = pinned.check(charges, decision_clock, readings);
                 if let Ok(decision) = &checked {
-                    self.billing.record_check(charges, readings, decision, allowance);
+                    self.billing.record_check(charges, readings, decision, growth_budget);
                 }
                 checked.map_or_else(Outcome::Refused, Outcome::Decided)
             }
-            Command::Check { id: Some(id), .. } => {
-                self.check_once(charges, id, pinned, stamp, details).unwrap_or_else(Outcome::BadId)
-            }
-            Command::Amend { amend, id, .. } => self
-                .amend_once(charges, amend, id, pinned, stamp, details)
+            Command::Check { id: Some(id), .. } => self
+                .check_idempotent(charges, id, pinned, decision_clock, details)
                 .unwrap_or_else(Outcome::BadId),
-            Command::Revoke { id, is_repeat, .. } => {
-                self.revoke(charges, id, is_repeat, pinned, stamp.now(), details)
+            Command::Amend { amend, id, .. } => self
+                .amend_idempotent(charges, amend, id, pinned, decision_clock, details)
+                .unwrap_or_else(Outcome::BadId),
+            Command::Revoke { id, is_replay, .. } => {
+                self.revoke(charges, id, is_replay, pinned, decision_clock.now(), details)
             }
-            Command::Reservation { id, .. } => {
-                self.take_step(step.expect("it has a step"), charges, id, pinned, stamp, details)
-            }
-            Command::Release(permit) => Outcome::Released(pinned.release(permit, stamp)),
-            Command::Untie { permit, id } => Outcome::Released(commands::untie(
-                pinned,
-                &mut lock(&self.sessions),
-                permit,
+            Command::Reservation { id, .. } => self.apply_reservation_step(
+                step.expect("it has a step"),
+                charges,
                 id,
-                stamp,
-            )),
-            Command::Renew(permit, lease) => {
-                pinned.renew(permit, lease, stamp).map_or_else(Outcome::BadLease, Outcome::Renewed)
+                pinned,
+                decision_clock,
+                details,
+            ),
+            Command::Release(permit) => Outcome::Released(pinned.release(permit, decision_clock)),
+            Command::ReleaseOnClose { permit, id } => {
+                Outcome::Released(commands::release_on_close(
+                    pinned,
+                    &mut lock(&self.sessions),
+                    permit,
+                    id,
+                    decision_clock,
+                ))
             }
+            Command::Renew(permit, lease) => pinned
+                .renew(permit, lease, decision_clock)
+                .map_or_else(Outcome::BadLease, Outcome::Renewed),
             Command::Call { .. } | Command::Evaluate { .. } | Command::Effects { .. } => {
-                self.apply_to_store(command, calls, stamp.now(), details)
+                self.apply_to_store(command, payload, decision_clock.now(), details)
             }
-            Command::Shareholder { shareholder, number, step, .. } => {
-                let command = ShareholderCommand { shareholder, number, step };
-                self.counting_shareholder(shareholder, charges, stamp.now(), allowance, || {
-                    self.shareholders.perform(command, charges, pinned, stamp.now())
-                })
+            Command::ShareHolder { holder, sequence, step, .. } => {
+                let command = ShareHolderCommand { holder, sequence, step };
+                self.with_share_holder_billing(
+                    holder,
+                    charges,
+                    decision_clock.now(),
+                    growth_budget,
+                    || self.share_holders.apply(command, charges, pinned, decision_clock.now()),
+                )
             }
-            Command::Notes { .. } => {
-                self.billing.take_notes(calls, stamp.now(), allowance);
+            Command::TotalsEvents { .. } => {
+                self.billing.apply_events(payload, decision_clock.now(), growth_budget);
                 Outcome::Accepted
             }
-            Command::Open { owner } => {
-                Outcome::Opened(lock(&self.sessions).open(owner, stamp.now().time))
+            Command::OpenSession { owner } => {
+                Outcome::SessionOpened(lock(&self.sessions).open(owner, decision_clock.now().time))
             }
         }
     }
 
     /// Makes, prolongs, settles or cancels a reservation, and books the changes in the totals.
-    fn take_step<F: FnMut() -> Now>(
+    fn apply_reservation_step<F: FnMut() -> Now>(
         &self,
         step: &Step,
         charges: &[Charge],
         id: Option<RequestId>,
         pinned: &Pinned<'_>,
-        stamp: &mut Stamp<F>,
-        details: &mut Details,
+        decision_clock: &mut DecisionClock<F>,
+        details: &mut CommandDetails,
     ) -> Outcome {
-        let Details { readings, allowance, .. } = details;
+        let CommandDetails { readings, growth_budget, .. } = details;
         let mut sessions = match id {
-            Some(id @ RequestId::Text(_)) => match self.begin_once(id, stamp.now(), allowance) {
-                Ok((sessions, _)) => Some(sessions),
-                Err(error) => return Outcome::BadId(error),
-            },
+            Some(id @ RequestId::Key(_)) => {
+                match self.begin_idempotent(id, decision_clock.now(), growth_budget) {
+                    Ok((sessions, _)) => Some(sessions),
+                    Err(error) => return Outcome::BadId(error),
+                }
+            }
             Some(RequestId::Numbered { .. }) => Some(lock(&self.sessions)),
             None => None,
         };
         let once = id.zip(sessions.as_deref_mut());
 
         let mut reservations = lock(&self.reservations);
-        let payments = &mut self.billing.payments(pinned, allowance);
-        let charges = &self.billing.in_current_windows(charges, stamp.now());
+        let payments = &mut self.billing.payments(pinned, growth_budget);
+        let charges = &self.billing.in_current_windows(charges, decision_clock.now());
         let (outcome, receipt) =
-            reservations.perform(step, charges, once, payments, stamp, readings);
+            reservations.apply(step, charges, once, payments, decision_clock, readings);
 
         let verdict = match outcome {
             Outcome::Decided(Decision { verdict, .. }) => verdict,
             _ => Verdict::Allow,
         };
-        self.billing.settle(reservations.take_changes(), verdict, stamp.now(), allowance);
+        self.billing.settle(
+            reservations.drain_changes(),
+            verdict,
+            decision_clock.now(),
+            growth_budget,
+        );
         details.receipt = receipt;
         outcome
     }
@@ -280,22 +303,23 @@ impl State {
         command: Command,
         bytes: &[u8],
         now: Now,
-        details: &mut Details,
+        details: &mut CommandDetails,
     ) -> Outcome {
         let mut store = lock(&self.store);
         let last_applied = store.serials().applied;
-        match (command, Record::decode(bytes)) {
+        match (command, EffectsRecord::decode(bytes)) {
             // Calls are of data format 3, and are ignored once a record of effects was applied.
             (Command::Call { bytes_max, .. }, _) if last_applied == 0 => {
-                details.called =
-                    Call::all(bytes).map(|call| store.perform(&call, now, bytes_max)).collect();
+                details.call_outcomes = Call::decode_all(bytes)
+                    .map(|call| store.apply_call(&call, now, bytes_max))
+                    .collect();
             }
             (Command::Effects { .. }, Some(record)) if store.apply(&record, now.time) => {
-                record.answer.clone_into(&mut details.answer);
+                record.reply.clone_into(&mut details.reply);
             }
             _ => return Outcome::Ignored,
         }
-        Outcome::Called(store.last_clear())
+        Outcome::StoreApplied(store.last_clear())
     }
 
     /// Applies a single command at a given time.
@@ -304,52 +328,58 @@ impl State {
         command: Command,
         operands: Operands<'_>,
         now: Now,
-        details: &mut Details,
+        details: &mut CommandDetails,
     ) -> Outcome {
-        self.apply(command, operands, &self.table().pin(), &mut Stamp::at(now), details)
+        self.apply(command, operands, &self.table().pin(), &mut DecisionClock::at(now), details)
     }
 
     /// Applies all commands of a group at one time. `refused` returns why the leader has refused a
     /// command, given by its index. The outcomes go to `outcomes`, if the caller wants them.
-    pub fn apply_group(
+    pub fn apply_batch(
         &self,
-        group: &Group,
+        batch: &CommandBatch,
         now: Now,
         refused: impl Fn(usize) -> Option<Refusal>,
         mut outcomes: Option<&mut Outcomes>,
-        details: &mut Details,
+        details: &mut CommandDetails,
     ) {
         let table = self.table();
-        let stamp = &mut Stamp::at(now);
+        let decision_clock = &mut DecisionClock::at(now);
         let pinned = table.pin();
 
         if let Some(outcomes) = &mut outcomes {
             outcomes.now = now;
-            outcomes.reserve(group);
+            outcomes.reserve(batch);
         }
-        details.waits = Waits::default();
-        details.allowance = stated_allowance(&refused);
+        details.waits = BatchWaits::default();
+        details.growth_budget = decode_growth_budget(&refused);
 
         let mut ahead = Lookahead::default();
         let mut charges_end = 0;
-        for (index, (command, operands)) in group.iter().enumerate() {
+        for (index, (command, operands)) in batch.iter().enumerate() {
             charges_end += operands.charges.len();
-            pinned.look_ahead(&group.charges, charges_end, &mut ahead, now);
+            pinned.look_ahead(&batch.charges, charges_end, &mut ahead, now);
 
             if let Some(refusal) = refused(index)
                 && command.id().is_none_or(|id| self.needs_capacity(id, &pinned, now))
             {
-                self.note_refusal(command, operands.charges, refusal, now, &details.allowance);
-                details.allowance.is_for_account = false;
+                self.record_refusal(
+                    command,
+                    operands.charges,
+                    refusal,
+                    now,
+                    &details.growth_budget,
+                );
+                details.growth_budget.is_for_account = false;
                 if let Some(outcomes) = &mut outcomes {
                     outcomes.push(Outcome::Refused(refusal), &[]);
                 }
                 continue;
             }
 
-            let outcome = self.apply(command, operands, &pinned, stamp, details);
+            let outcome = self.apply(command, operands, &pinned, decision_clock, details);
             // A note sets this flag, and it applies only to the command after the notes.
-            details.allowance.is_for_account &= matches!(command, Command::Notes { .. });
+            details.growth_budget.is_for_account &= matches!(command, Command::TotalsEvents { .. });
             if let Some(outcomes) = &mut outcomes {
                 outcomes.push_applied(outcome, details);
             }
@@ -360,7 +390,7 @@ impl State {
     pub fn size(&self) -> u64 {
         let stored: u64 = lock(&self.store).size().keys.iter().sum();
         let balances = self.billing.balance_count();
-        self.table().keys() + stored + balances + lock(&self.reservations).kept()
+        self.table().keys() + stored + balances + lock(&self.reservations).retained_count()
     }
 }
 
@@ -369,27 +399,28 @@ impl State {
 // [`State::expire`] changes later decisions, so all replicas call it at the same entry of the log.
 // [`State::sweep`] only frees memory, so each node calls it when it likes.
 impl State {
-    /// Ends [write-offs](crate::memory), request ids, reservations and totals that are due. It may
+    /// Ends [write-offs](crate::shares), request ids, reservations and totals that are due. It may
     /// leave some for the next call, and returns whether [grants](crate::billing::credits::Grant)
     /// are among those: their notices should not wait.
-    pub fn expire<F: FnMut() -> Now>(&self, stamp: &mut Stamp<F>) -> bool {
-        self.table().reach(stamp.now());
-        self.shareholders.expire(stamp.now());
+    pub fn expire<F: FnMut() -> Now>(&self, decision_clock: &mut DecisionClock<F>) -> bool {
+        self.table().advance_to(decision_clock.now());
+        self.share_holders.expire(decision_clock.now());
         if self.sessions.bytes() > 0 {
-            lock(&self.sessions).text_ids.expire(stamp.now().time);
+            lock(&self.sessions).idempotency_keys.expire(decision_clock.now().time);
         }
 
         let mut reservations = lock(&self.reservations);
-        if reservations.is_due(stamp.now().time) {
+        if reservations.is_due(decision_clock.now().time) {
             let table = self.table();
             let pinned = table.pin();
-            reservations.expire(&mut self.billing.payments(&pinned, &Allowance::NONE), stamp);
-            self.billing.settle_expired(reservations.take_changes(), stamp.now());
+            reservations
+                .expire(&mut self.billing.payments(&pinned, &GrowthBudget::NONE), decision_clock);
+            self.billing.settle_expired(reservations.drain_changes(), decision_clock.now());
         }
-        self.billing.maintain_totals(stamp.now(), &|key| reservations.is_held(key));
+        self.billing.maintain_totals(decision_clock.now(), &|key| reservations.is_held(key));
         drop(reservations);
 
-        self.billing.maintain_credits(stamp.now())
+        self.billing.maintain_credits(decision_clock.now())
     }
 
     /// Frees some counters and keys that equal [fresh](crate::kinds#fresh-counters) ones, which
@@ -428,35 +459,35 @@ impl State {
 // Skips of wall time (`skips.rs`).
 impl State {
     /// Locks the skips of wall time, to read them.
-    pub fn skips(&self) -> impl Deref<Target = Skips> {
-        lock(&self.skips)
+    pub fn wall_time_steps(&self) -> impl Deref<Target = WallTimeSteps> {
+        lock(&self.wall_time_steps)
     }
 
     /// Notes the time, to learn when wall time skips. A cluster calls this after each entry, and a
     /// single node several times a second.
-    pub fn note_time(&self, now: Now) {
-        let registry = self.registry();
-        lock(&self.skips).note(now, registry.longest_lease());
-        self.billing.follow_shareholders(registry.shareholders(), now);
+    pub fn observe_time(&self, now: Now) {
+        let registry = self.share_registry();
+        lock(&self.wall_time_steps).observe(now, registry.longest_lease());
+        self.billing.sync_share_holders(registry.holders(), now);
     }
 
     /// Adds a skip without moving a clock.
     #[cfg(test)]
-    pub(crate) fn push_skip(&self, skip: Skip) {
-        lock(&self.skips).push(skip);
+    pub(crate) fn push_skip(&self, wall_time_step: WallTimeStep) {
+        lock(&self.wall_time_steps).push(wall_time_step);
     }
 
     /// Lets refunds ignore skips until the time is noted, as all nodes do while one has older
     /// rules.
-    pub fn forget_skips(&self) {
-        *lock(&self.skips) = Skips::default();
+    pub fn reset_wall_time_steps(&self) {
+        *lock(&self.wall_time_steps) = WallTimeSteps::default();
     }
 
     /// Marks that all nodes keep skips from `at` on, by a skip of no length if there is none yet.
-    pub fn begin_skips(&self, at: Timestamp) {
-        let mut skips = lock(&self.skips);
-        if skips.all().is_empty() {
-            skips.push(Skip { at, span: Nanos::ZERO });
+    pub fn enable_wall_time_steps(&self, at: Timestamp) {
+        let mut steps = lock(&self.wall_time_steps);
+        if steps.all().is_empty() {
+            steps.push(WallTimeStep { at, size: Nanos::ZERO });
         }
     }
 }
@@ -466,18 +497,18 @@ impl State {
     /// The limits that reservations or shareholders may still charge. They must keep their numbers.
     pub fn limits_in_use(&self) -> BTreeSet<LimitId> {
         let mut limits: BTreeSet<LimitId> = self.reservations().limits().collect();
-        let registry = self.registry();
+        let registry = self.share_registry();
         limits.extend(
-            registry.shareholders().iter().flat_map(Shareholder::shares).map(|share| share.limit),
+            registry.holders().iter().flat_map(QuotaShareHolder::shares).map(|share| share.limit),
         );
         limits
     }
 
-    /// Drops the [write-offs](crate::memory) of the limits that have lost their numbers after an
+    /// Drops the [write-offs](crate::shares) of the limits that have lost their numbers after an
     /// edition. All nodes of a cluster must do that at the same entry.
-    pub fn drop_write_offs(&self, numbering: &Numbering, since: Edition) {
-        self.shareholders
-            .change(|registry| registry.renumber(|limit| numbering.current(limit, since)));
+    pub fn drop_write_offs(&self, numbering: &LimitNumbering, since: LimitIdEpoch) {
+        self.share_holders
+            .update(|registry| registry.renumber(|limit| numbering.current_id(limit, since)));
     }
 }
 
@@ -497,14 +528,14 @@ impl State {
     /// Whether reservations make [holds](crate::billing::holds). In a cluster they begin once all
     /// members know them, together with all else that data format 7 stores.
     #[inline]
-    pub fn have_holds_begun(&self) -> bool {
-        self.billing.have_holds_begun()
+    pub fn are_holds_enabled(&self) -> bool {
+        self.billing.are_holds_enabled()
     }
 
-    /// Sets [`State::have_holds_begun`]. All nodes of a cluster must do that at the same entry.
-    pub fn set_holds_begun(&self, have_begun: bool) {
+    /// Sets [`State::are_holds_enabled`]. All nodes of a cluster must do that at the same entry.
+    pub fn set_holds_enabled(&self, have_begun: bool) {
         self.table().set_hashes_limits(!have_begun);
-        self.billing.set_holds_begun(have_begun);
+        self.billing.set_holds_enabled(have_begun);
     }
 
     /// What open holds would take from a link that a new request could otherwise have.
@@ -520,7 +551,7 @@ impl State {
     /// Looks which totals are final. `now` only serves to say when others will be.
     pub fn finality(&self, now: Now) -> Finality {
         let head = self.billing.totals().head();
-        let reservations = self.reservations().saved();
+        let reservations = self.reservations().snapshot();
         Finality::new(head, reservations.reserved_totals(), now)
     }
 
@@ -536,33 +567,33 @@ impl State {
 
     /// Notes that a command was refused. Its request may still pass, and no total has its units.
     #[cold]
-    pub fn note_refusal(
+    pub fn record_refusal(
         &self,
         command: Command,
         charges: &[Charge],
         refusal: Refusal,
         now: Now,
-        allowance: &Allowance,
+        growth_budget: &GrowthBudget,
     ) {
         let is_amendment = matches!(command, Command::Amend { .. });
-        self.billing.note_refusal(charges, refusal, is_amendment, now, allowance);
+        self.billing.record_refusal(charges, refusal, is_amendment, now, growth_budget);
     }
 }
 
-impl Measured for Sessions {
-    fn measure(&self) -> u64 {
+impl MemorySize for Sessions {
+    fn memory_size(&self) -> u64 {
         self.bytes()
     }
 }
 
-impl Measured for Reservations {
-    fn measure(&self) -> u64 {
+impl MemorySize for Reservations {
+    fn memory_size(&self) -> u64 {
         self.bytes()
     }
 }
 
-impl Measured for Store {
-    fn measure(&self) -> u64 {
+impl MemorySize for Store {
+    fn memory_size(&self) -> u64 {
         self.bytes()
     }
 }

@@ -65,7 +65,7 @@ impl Reserves {
 
     /// Divides `bytes` among the reserves. Those with small counters get all that they need, and
     /// the others share the rest equally for each counter.
-    pub(super) fn divide(&self, mut bytes: u64) {
+    pub(super) fn allocate(&self, mut bytes: u64) {
         let reserves = self.by_size.load();
         let mut keys: u128 = reserves.iter().map(|reserve| u128::from(reserve.keys)).sum();
 
@@ -87,18 +87,18 @@ impl Reserves {
         self.find(limit).map_or(0, |reserve| reserve.bytes(key_bytes_max))
     }
 
-    /// What the limits have not taken of their reserves, as of the last [`Reserves::count_unused`].
+    /// What the limits have not taken of their reserves, as of the last [`Reserves::update_unused`].
     pub(super) fn unused(&self) -> u64 {
         self.unused.load(Ordering::Relaxed)
     }
 
     /// Brings [`Reserves::unused`] up to date. This reads the count of every limit.
-    pub(super) fn count_unused(&self, table: &Table) {
+    pub(super) fn update_unused(&self, table: &Table) {
         let key_bytes_max = self.key_bytes_max.load(Ordering::Relaxed);
         let mut unused: u64 = 0;
         for reserve in self.by_size.load().iter() {
-            let taken = table.keys_of(reserve.limit) * reserve.key_bytes;
-            unused = unused.saturating_add(reserve.bytes(key_bytes_max).saturating_sub(taken));
+            let used_bytes = table.keys_of(reserve.limit) * reserve.key_bytes;
+            unused = unused.saturating_add(reserve.bytes(key_bytes_max).saturating_sub(used_bytes));
         }
 
         // Other threads read this cache line for each check while memory is tight.

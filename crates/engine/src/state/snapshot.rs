@@ -17,19 +17,19 @@ use crate::billing::credits::SavedCredits;
 use crate::billing::holds::SavedHolds;
 use crate::billing::totals::SavedTotals;
 use crate::billing::{RestoredBalances, SavedBilling};
-use crate::memory::Registry;
 use crate::metered::lock;
 use crate::reservation::{Reservations, SavedReservations};
-use crate::session::{SavedSession, SavedTextIds, Sessions};
+use crate::session::{SavedIdempotencyKeys, SavedSession, Sessions};
+use crate::shares::ShareRegistry;
 use crate::store::Store;
 use crate::table::{PreparedSnapshot, Snapshot, Table};
 use crate::time::{Now, UtcTime};
 
 use super::State;
-use super::skips::Skips;
+use super::wall_time_steps::WallTimeSteps;
 
 /// What a snapshot has of the state, besides the counters.
-pub struct Saved {
+pub struct SavedParts {
     /// The number of the next permit.
     pub next_permit: u64,
     /// How many sessions were ever opened.
@@ -37,7 +37,7 @@ pub struct Saved {
     /// The sessions that still exist.
     pub sessions: Vec<SavedSession>,
     /// The request ids that callers have chosen.
-    pub text_ids: SavedTextIds,
+    pub idempotency_keys: SavedIdempotencyKeys,
     /// The reservations that are still kept.
     pub reservations: SavedReservations,
     /// The prepaid balances.
@@ -47,9 +47,9 @@ pub struct Saved {
     /// The keys of Redis clients.
     pub store: Store,
     /// The nodes that answer from memory.
-    pub registry: Registry,
+    pub registry: ShareRegistry,
     /// When wall time has skipped.
-    pub skips: Skips,
+    pub wall_time_steps: WallTimeSteps,
     /// What the limits that keep totals were charged.
     pub totals: SavedTotals,
 }
@@ -60,15 +60,15 @@ pub struct Capture {
     /// The counters, which are read while the table goes on.
     pub counters: Snapshot<Arc<Table>>,
     /// Everything but the counters.
-    pub saved: Saved,
+    pub saved: SavedParts,
 }
 
 /// What [`State::restore`] puts in force.
-pub struct Contents {
+pub struct StateContents {
     /// The counters, in a table that no thread uses yet.
     pub table: Table,
     /// Everything but the counters.
-    pub saved: Saved,
+    pub saved: SavedParts,
 }
 
 /// The state of one instant, to be hashed. No snapshot can begin until its counters are read.
@@ -79,7 +79,7 @@ pub struct PendingHash {
     store: Store,
     billing: SavedBilling,
     /// The hash of the parts that always know theirs.
-    others: u64,
+    other_hashes: u64,
 }
 
 impl State {
@@ -91,12 +91,12 @@ impl State {
     pub fn capture<T>(&self, just_before: impl FnOnce() -> T) -> Option<(Capture, T)> {
         let table = self.table.load_full();
         let changes_max = self.budget.before_images_max(&table);
-        let prepared = PreparedSnapshot::take(table)?;
+        let prepared = PreparedSnapshot::try_new(table)?;
         let before = just_before();
 
         // With these locks, a snapshot has both the charge of a request and the record of it, or
         // neither.
-        let registry = self.registry();
+        let registry = self.share_registry();
         let sessions = lock(&self.sessions);
         let reservations = lock(&self.reservations);
         let billing = self.billing.begin_snapshot();
@@ -104,75 +104,75 @@ impl State {
         let counters = prepared.begin(changes_max);
         let next_permit = counters.next_permit();
         let store = lock(&self.store).clone();
-        let text_ids = sessions.text_ids.saved();
-        let (sessions_opened, sessions) = sessions.saved();
-        let reservations = reservations.saved();
+        let idempotency_keys = sessions.idempotency_keys.snapshot();
+        let (sessions_opened, sessions) = sessions.snapshot();
+        let reservations = reservations.snapshot();
         let registry = registry.clone();
-        let skips = self.skips().clone();
+        let wall_time_steps = self.wall_time_steps().clone();
         let SavedBilling { totals, credits, holds } = billing.finish();
 
-        let saved = Saved {
+        let saved = SavedParts {
             next_permit,
             sessions_opened,
             sessions,
-            text_ids,
+            idempotency_keys,
             reservations,
             credits,
             holds,
             store,
             registry,
-            skips,
+            wall_time_steps,
             totals,
         };
         Some((Capture { counters, saved }, before))
     }
 
     /// Empty contents, into which a snapshot is loaded.
-    pub fn empty(&self) -> Contents {
-        let saved = Saved {
+    pub fn empty_contents(&self) -> StateContents {
+        let saved = SavedParts {
             next_permit: 0,
             sessions_opened: 0,
             sessions: Vec::new(),
-            text_ids: SavedTextIds::default(),
+            idempotency_keys: SavedIdempotencyKeys::default(),
             reservations: SavedReservations::default(),
             credits: SavedCredits::default(),
             holds: SavedHolds::default(),
             store: Store::new(&self.seed),
-            registry: Registry::default(),
-            skips: Skips::default(),
+            registry: ShareRegistry::default(),
+            wall_time_steps: WallTimeSteps::default(),
             totals: SavedTotals::default(),
         };
-        Contents { table: Table::new(self.table().usage().keys_max, &self.seed), saved }
+        StateContents { table: Table::new(self.table().usage().keys_max, &self.seed), saved }
     }
 
     /// Replaces the whole state. The table's caps stay.
-    pub fn restore(&self, Contents { table, saved }: Contents) {
-        let Saved {
+    pub fn restore(&self, StateContents { table, saved }: StateContents) {
+        let SavedParts {
             next_permit,
             sessions_opened,
             sessions,
-            text_ids,
+            idempotency_keys,
             reservations,
             credits,
             holds,
             store,
             registry,
-            skips,
+            wall_time_steps,
             totals,
         } = saved;
 
-        *lock(&self.skips) = skips;
+        *lock(&self.wall_time_steps) = wall_time_steps;
         self.billing.restore_totals(totals);
-        table.number_permits_from(next_permit);
-        self.shareholders.change(|current| {
+        table.set_next_permit(next_permit);
+        self.share_holders.update(|current| {
             self.replace_table(table);
             *current = registry;
         });
 
         let mut restored = Sessions::new(&self.seed);
         restored.restore(sessions_opened, sessions);
-        restored.text_ids = text_ids.into();
-        let reservations = Reservations::restored(&self.seed, reservations);
+        restored.idempotency_keys = idempotency_keys.into();
+        let reservations = Reservations::from_saved(&self.seed, reservations);
         let balances = RestoredBalances::new(&self.seed, credits, holds);
 
         // The old contents are freed at the end, without the locks.
@@ -185,14 +185,14 @@ impl State {
     /// The slow part of setting the clock: a copy of the table for the wall time `to`. Returns
     /// `None` while a snapshot is written.
     pub fn table_for_clock(&self, now: Now, to: UtcTime) -> Option<Table> {
-        self.table.load_full().with_clock_set(now, to, self.empty().table)
+        self.table.load_full().with_clock_set(now, to, self.empty_contents().table)
     }
 
     /// Goes on with the table of [`State::table_for_clock`]. No command may be applied in between.
     pub fn set_clock(&self, table: Table) {
-        lock(&self.skips).note_clock_set();
-        self.shareholders.change(|_| self.replace_table(table));
-        lock(&self.reservations).note_clock_set();
+        lock(&self.wall_time_steps).record_clock_set();
+        self.share_holders.update(|_| self.replace_table(table));
+        lock(&self.reservations).record_clock_set();
     }
 
     fn replace_table(&self, table: Table) {
@@ -211,17 +211,17 @@ impl State {
     /// Begins [`State::hash`].
     pub fn begin_hash(&self, now: Now) -> Option<PendingHash> {
         let table = self.table.load_full();
-        table.reach(now);
+        table.advance_to(now);
         let changes_max = self.budget.before_images_max(&table);
         let hashes_limits = table.hashes_limits();
-        let counters = PreparedSnapshot::take(table)?.begin(changes_max);
+        let counters = PreparedSnapshot::try_new(table)?.begin(changes_max);
 
         let store = lock(&self.store).clone();
-        let shareholders = self.registry().hash() ^ self.skips().hash();
-        let ids = lock(&self.sessions).text_ids.hash();
-        let others = shareholders ^ ids ^ lock(&self.reservations).hash();
+        let share_holders_hash = self.share_registry().hash() ^ self.wall_time_steps().hash();
+        let ids = lock(&self.sessions).idempotency_keys.hash();
+        let other_hashes = share_holders_hash ^ ids ^ lock(&self.reservations).hash();
         let billing = self.billing.begin_hash();
-        Some(PendingHash { now, counters, hashes_limits, store, billing, others })
+        Some(PendingHash { now, counters, hashes_limits, store, billing, other_hashes })
     }
 }
 
@@ -233,6 +233,6 @@ impl PendingHash {
         drop(goes_on);
 
         let money = self.billing.hash();
-        Some(counters.wrapping_add(self.store.hash(self.now.time)) ^ self.others ^ money)
+        Some(counters.wrapping_add(self.store.hash(self.now.time)) ^ self.other_hashes ^ money)
     }
 }

@@ -21,9 +21,9 @@ fn set_key(state: &State, name: &[u8]) {
     let (names, numbers, mut calls) = ([name, b""], [7, 1000, 0, 0, 0], Vec::new());
     Call { program: Program::Set, project: 0, names, numbers }.encode(&mut calls);
     let command = Command::Call { bytes: calls.len() as u32, bytes_max: u64::MAX };
-    let operands = Operands { calls: &calls, ..Operands::default() };
-    let outcome = state.apply_at(command, operands, at(0), &mut Details::default());
-    assert!(matches!(outcome, Outcome::Called(_)));
+    let operands = Operands { payload: &calls, ..Operands::default() };
+    let outcome = state.apply_at(command, operands, at(0), &mut CommandDetails::default());
+    assert!(matches!(outcome, Outcome::StoreApplied(_)));
 }
 
 fn has_capacity(state: &State, key: u64, limit: u16) -> bool {
@@ -31,7 +31,10 @@ fn has_capacity(state: &State, key: u64, limit: u16) -> bool {
     let charges = &[Charge::new(key, Quota::level(9).unwrap(), 1, LimitId(limit))];
     let command = Command::Check { charges: 1, id: None };
     let operands = Operands { charges, ..Operands::default() };
-    matches!(state.apply_at(command, operands, at(0), &mut Details::default()), Outcome::Decided(_))
+    matches!(
+        state.apply_at(command, operands, at(0), &mut CommandDetails::default()),
+        Outcome::Decided(_)
+    )
 }
 
 #[test]
@@ -63,7 +66,7 @@ fn a_hash_ignores_later_changes_and_notices_one_unit_among_many_counters() {
     let add = |number: u64| {
         let key = Key::from_words([number.wrapping_mul(0x9E37_79B9_7F4A_7C15); 2]);
         let charges = &[Charge::new(key, Quota::level(999).unwrap(), 1, LimitId(1))];
-        state.table().pin().check(charges, &mut Stamp::at(at(0)), &mut Vec::new()).unwrap();
+        state.table().pin().check(charges, &mut DecisionClock::at(at(0)), &mut Vec::new()).unwrap();
     };
     (0..count).for_each(add);
     let hash = state.hash(at(0)).unwrap();
@@ -86,13 +89,13 @@ fn a_hash_ignores_later_changes_and_notices_one_unit_among_many_counters() {
 }
 
 #[test]
-fn a_mass_expiry_takes_small_steps_and_loses_no_fall() {
-    use crate::billing::credits::{NewGrant, Order};
+fn a_mass_expiry_takes_small_steps_and_loses_no_low_balance_event() {
+    use crate::billing::credits::{CreditChange, NewGrant};
 
     const CUSTOMERS: u64 = 17_000;
     let state = State::new(9, &SEED);
     let series = crate::billing::totals::SeriesId(1);
-    state.credits().watch([(series, 0)].into());
+    state.credits().set_low_thresholds([(series, 0)].into());
     for number in 0..CUSTOMERS {
         let grant = NewGrant {
             debt: 0,
@@ -105,13 +108,13 @@ fn a_mass_expiry_takes_small_steps_and_loses_no_fall() {
             expires_at: Some(9),
             reason: Box::default(),
         };
-        state.credits().perform(&Order::Grant(grant), 1).unwrap();
+        state.credits().apply(&CreditChange::Grant(grant), 1).unwrap();
     }
 
-    let steps = (0..).take_while(|_| state.expire(&mut Stamp::at(at(10_000)))).count();
+    let steps = (0..).take_while(|_| state.expire(&mut DecisionClock::at(at(10_000)))).count();
     assert!(steps as u64 > CUSTOMERS / 100);
-    let falls = state.credits().take_falls();
-    assert_eq!((falls.all.len() as u64, falls.dropped), (CUSTOMERS, 0));
+    let events = state.credits().drain_low_balance_events();
+    assert_eq!((events.events.len() as u64, events.dropped), (CUSTOMERS, 0));
 }
 
 /// Only the counters of the table counted. With few of them and a million keys of Redis clients,
@@ -119,7 +122,7 @@ fn a_mass_expiry_takes_small_steps_and_loses_no_fall() {
 #[test]
 fn the_size_has_all_that_the_hash_reads() {
     let state = State::new(9, &SEED);
-    let mut contents = state.empty();
+    let mut contents = state.empty_contents();
     contents.saved.reservations.push(Reservation::read(&mut || Some(0)).unwrap().into());
     state.restore(contents);
     set_key(&state, b"a");
@@ -143,7 +146,7 @@ fn a_capture_has_no_later_key_and_excludes_another() {
 #[test]
 fn caps_and_reserves_survive_a_restore_and_a_new_clock() {
     let replacements: [fn(&State); 2] = [
-        |state| state.restore(state.empty()),
+        |state| state.restore(state.empty_contents()),
         |state| state.set_clock(state.table_for_clock(at(0), UtcTime::default()).unwrap()),
     ];
     for replace in replacements {
@@ -151,13 +154,13 @@ fn caps_and_reserves_survive_a_restore_and_a_new_clock() {
         state.table().set_limit_cap(LimitId(1), 2);
         state.table().set_reserves(&[(LimitId(3), 4)].into());
         replace(&state);
-        let taken = |limit: u16| {
+        let admitted = |limit: u16| {
             (0..20).filter(|key| has_capacity(&state, u64::from(limit) * 20 + key, limit)).count()
         };
-        assert_eq!([1, 2, 3].map(taken), [2, 14, 4]);
+        assert_eq!([1, 2, 3].map(admitted), [2, 14, 4]);
 
-        state.table().leave_caps_to_caller();
+        state.table().disable_cap_enforcement();
         replace(&state);
-        assert_eq!(taken(1), 20);
+        assert_eq!(admitted(1), 20);
     }
 }

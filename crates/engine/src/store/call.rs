@@ -5,7 +5,7 @@
 use alloc::vec::Vec;
 
 use super::PROJECTS_MAX;
-use super::framing::{put_name, take, take_name};
+use super::framing::{put_name, read_array, read_name};
 
 /// The most bytes of a name in a call.
 pub const CALL_NAME_BYTES_MAX: usize = 1024;
@@ -86,7 +86,7 @@ impl Program {
     ];
 
     /// How many names of keys the program takes.
-    pub const fn keys(self) -> usize {
+    pub const fn key_count(self) -> usize {
         match self {
             Time => 0,
             Throttler | SlidingWindow | SlidingWindowRead => 2,
@@ -95,7 +95,7 @@ impl Program {
     }
 
     /// Whether it changes nothing.
-    pub const fn only_reads(self) -> bool {
+    pub const fn is_read_only(self) -> bool {
         matches!(
             self,
             Get | Exists | TimeToLive | Time | ExpressRead | FastifyRead | MovingWindowRead
@@ -108,7 +108,7 @@ impl Program {
     }
 
     pub(super) const fn adds_keys(self) -> bool {
-        !self.only_reads() && !matches!(self, Delete | Expire | Clear | FastifyRefund)
+        !self.is_read_only() && !matches!(self, Delete | Expire | Clear | FastifyRefund)
     }
 }
 
@@ -149,28 +149,28 @@ impl<'a> Call<'a> {
         for number in &self.numbers[..count] {
             out.extend(number.to_le_bytes());
         }
-        for name in &self.names[..self.program.keys()] {
+        for name in &self.names[..self.program.key_count()] {
             put_name(out, name);
         }
     }
 
     /// Takes a call from the front of `bytes`. `None`: they do not begin with a valid one.
     pub fn decode(bytes: &mut &'a [u8]) -> Option<Self> {
-        let [program, project, count] = take(bytes)?;
+        let [program, project, count] = read_array(bytes)?;
         let program = *Program::ALL.get(usize::from(program))?;
 
         let mut call = Self { program, project, names: [&[]; 2], numbers: [0; 5] };
         for number in call.numbers.get_mut(..usize::from(count))? {
-            *number = i64::from_le_bytes(take(bytes)?);
+            *number = i64::from_le_bytes(read_array(bytes)?);
         }
-        for name in &mut call.names[..program.keys()] {
-            *name = take_name(bytes).filter(|name| name.len() <= CALL_NAME_BYTES_MAX)?;
+        for name in &mut call.names[..program.key_count()] {
+            *name = read_name(bytes).filter(|name| name.len() <= CALL_NAME_BYTES_MAX)?;
         }
         (usize::from(project) < PROJECTS_MAX).then_some(call)
     }
 
     /// The calls in `bytes`, up to the first that is not valid.
-    pub fn all(mut bytes: &'a [u8]) -> impl Iterator<Item = Self> {
+    pub fn decode_all(mut bytes: &'a [u8]) -> impl Iterator<Item = Self> {
         core::iter::from_fn(move || Self::decode(&mut bytes))
     }
 }
@@ -197,7 +197,7 @@ pub struct QuotaUsage {
 
 /// What operators are told about a key. No decision depends on it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Label {
+pub struct KeyLabel {
     /// The project whose script changed it last, or 0. It is less than [`PROJECTS_MAX`].
     pub project: u8,
     /// The quota of its last request, if a known script has passed one.
@@ -254,7 +254,7 @@ pub enum ReplyField {
     /// Redis' nil.
     Null,
     /// The status `OK`.
-    Done,
+    Ok,
     /// The text `true`.
     True,
     /// A number in Redis' integer type.

@@ -46,7 +46,7 @@ impl Clear {
     /// Whether this clear deletes the key. `entry.survived` is the id of the clear that was the
     /// latest when the key was last written or swept, so a key written after this clear stays.
     fn covers(&self, entry: &StoreEntry) -> bool {
-        self.id.is_after(entry.survived)
+        self.id.is_after(entry.last_clear)
             && is_cleared(self.database, &self.prefix, entry.database(), entry.name())
     }
 }
@@ -103,7 +103,7 @@ impl Clears {
     }
 
     /// Notes that the next page was swept.
-    pub(super) fn note_page(&mut self) {
+    pub(super) fn record_page_swept(&mut self) {
         // Every clear begins with `PAGES` pages left. So clears reach 0 oldest first, and the
         // second loop removes each before `pages_left` could underflow.
         for clear in &mut self.unfinished {

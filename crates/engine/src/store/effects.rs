@@ -1,7 +1,7 @@
 //! Effects: what commands and scripts have changed, as bytes. The log carries them, so that no node
 //! but the leader runs a client's code. `docs/internals/formats/cluster.md` describes the layout.
 //!
-//! Effects are true only of the state on which they were evaluated. So each [`Record`] has a serial
+//! Effects are true only of the state on which they were evaluated. So each [`EffectsRecord`] has a serial
 //! number, and names that of the record before it. The store refuses any other order.
 //!
 //! A *splice* replaces a range of a value's [`Items`]. For example, to append to a list of 1,000
@@ -11,9 +11,9 @@ use alloc::vec::Vec;
 use core::ops::Range;
 
 use super::DATABASES;
-use super::entry::{StoreEntry, Value, decode_front};
-use super::framing::{put_bytes, put_name, put_written, take, take_bytes, take_name};
-use super::items::{ITEMS_MAX, Items, Repeated, count_packed, pack, unpack};
+use super::entry::{StoreEntry, Value, decode_header};
+use super::framing::{put_bytes, put_bytes_with, put_name, read_array, read_bytes, read_name};
+use super::items::{ITEMS_MAX, Items, RepeatedItem, count_packed, pack, unpack};
 
 const PUT: u8 = 1;
 const SPLICE: u8 = 2;
@@ -50,9 +50,9 @@ pub(super) enum StoreEffect<'a> {
 
 /// The effects of the commands of one request, and their position in the chain of records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Record<'a> {
+pub struct EffectsRecord<'a> {
     /// The serial number of the record before it, or 0 for the first.
-    pub after: u64,
+    pub previous_serial: u64,
     /// Its own serial number, which is higher. The pages on formats and the messages about
     /// snapshots call it a link.
     pub serial: u64,
@@ -62,28 +62,28 @@ pub struct Record<'a> {
     /// The encoded effects.
     pub effects: &'a [u8],
     /// The reply, for the node that the client has asked. The store does not read it.
-    pub answer: &'a [u8],
+    pub reply: &'a [u8],
 }
 
-impl<'a> Record<'a> {
+impl<'a> EffectsRecord<'a> {
     /// Appends the record's bytes.
     pub fn encode(&self, out: &mut Vec<u8>) {
-        out.reserve(RECORD_HEADER_BYTES + self.effects.len() + self.answer.len());
-        for number in [self.after, self.serial, self.valid_until as u64] {
+        out.reserve(RECORD_HEADER_BYTES + self.effects.len() + self.reply.len());
+        for number in [self.previous_serial, self.serial, self.valid_until as u64] {
             out.extend(number.to_le_bytes());
         }
         put_bytes(out, self.effects);
-        out.extend_from_slice(self.answer);
+        out.extend_from_slice(self.reply);
     }
 
     /// Reads a record, but not the effects in it. `None`: the bytes are too few.
     pub fn decode(mut bytes: &'a [u8]) -> Option<Self> {
-        let mut next = || take(&mut bytes).map(u64::from_le_bytes);
-        let after = next()?;
+        let mut next = || read_array(&mut bytes).map(u64::from_le_bytes);
+        let previous_serial = next()?;
         let serial = next()?;
         let valid_until = next()? as i64;
-        let effects = take_bytes(&mut bytes)?;
-        Some(Self { after, serial, valid_until, effects, answer: bytes })
+        let effects = read_bytes(&mut bytes)?;
+        Some(Self { previous_serial, serial, valid_until, effects, reply: bytes })
     }
 
     /// Whether the record and all its effects are well-formed.
@@ -99,14 +99,14 @@ impl<'a> Record<'a> {
                 return false;
             }
         }
-        self.serial > self.after && self.serial <= SERIAL_MAX
+        self.serial > self.previous_serial && self.serial <= SERIAL_MAX
     }
 }
 
 /// Whether the bytes are a list of well-formed splices, and nothing else.
 fn are_splices(mut bytes: &[u8]) -> bool {
     while !bytes.is_empty() {
-        let Some((range, content)) = take_splice(&mut bytes) else { return false };
+        let Some((range, content)) = read_splice(&mut bytes) else { return false };
         if range.end != BITMAP && !is_packed(content) {
             return false;
         }
@@ -120,24 +120,24 @@ fn is_packed(bytes: &[u8]) -> bool {
 
 impl<'a> StoreEffect<'a> {
     pub(super) fn decode(bytes: &mut &'a [u8]) -> Option<Self> {
-        let [code] = take(bytes)?;
+        let [code] = read_array(bytes)?;
         match code {
             PUT => {
-                let (database, name, value) = decode_front(bytes)?;
-                Some(Self::Put { database, name, value, packed: take_bytes(bytes)? })
+                let (database, name, value) = decode_header(bytes)?;
+                Some(Self::Put { database, name, value, packed: read_bytes(bytes)? })
             }
             SPLICE => {
-                let (database, name, value) = decode_front(bytes)?;
-                Some(Self::Splice { database, name, value, splices: take_bytes(bytes)? })
+                let (database, name, value) = decode_header(bytes)?;
+                Some(Self::Splice { database, name, value, splices: read_bytes(bytes)? })
             }
             DELETE => {
-                let [database] = take(bytes)?;
-                let name = take_name(bytes)?;
+                let [database] = read_array(bytes)?;
+                let name = read_name(bytes)?;
                 (database <= DATABASES).then_some(Self::Delete { database, name })
             }
             CLEAR => {
-                let [database] = take(bytes)?;
-                let prefix = take_name(bytes)?;
+                let [database] = read_array(bytes)?;
+                let prefix = read_name(bytes)?;
                 let is_valid = database <= DATABASES || database == ALL_DATABASES;
                 is_valid.then_some(Self::Clear { database, prefix })
             }
@@ -151,7 +151,7 @@ impl<'a> StoreEffect<'a> {
 pub fn encode_put(out: &mut Vec<u8>, entry: &StoreEntry, splices: Option<&[u8]>) {
     if let Some(splices) = splices {
         out.push(SPLICE);
-        entry.encode_front(out);
+        entry.encode_header(out);
         put_bytes(out, splices);
     } else {
         out.push(PUT);
@@ -175,11 +175,11 @@ pub fn encode_clear(out: &mut Vec<u8>, database: u8, prefix: &[u8]) {
 pub fn encode_splice<'a>(
     out: &mut Vec<u8>,
     range: Range<usize>,
-    items: impl Iterator<Item = Repeated<'a>>,
+    items: impl Iterator<Item = RepeatedItem<'a>>,
 ) {
     out.extend((range.start as u64).to_le_bytes());
     out.extend((range.len() as u64).to_le_bytes());
-    put_written(out, |out| {
+    put_bytes_with(out, |out| {
         for (item, times) in items {
             pack(out, item, times);
         }
@@ -214,16 +214,16 @@ pub fn ranges_backwards(indexes: &[usize]) -> impl Iterator<Item = Range<usize>>
 }
 
 /// Takes one splice: the range of items to replace, and the packed items that replace them.
-fn take_splice<'a>(bytes: &mut &'a [u8]) -> Option<(Range<usize>, &'a [u8])> {
-    let mut next = || take(bytes).map(|number| u64::from_le_bytes(number) as usize);
+fn read_splice<'a>(bytes: &mut &'a [u8]) -> Option<(Range<usize>, &'a [u8])> {
+    let mut next = || read_array(bytes).map(|number| u64::from_le_bytes(number) as usize);
     let start = next()?;
     let count = next()?;
-    Some((start..start.saturating_add(count), take_bytes(bytes)?))
+    Some((start..start.saturating_add(count), read_bytes(bytes)?))
 }
 
 /// Applies encoded splices to `items`, in their order.
 pub(super) fn splice_all(items: &mut Items, mut splices: &[u8]) {
-    while let Some((range, mut packed)) = take_splice(&mut splices)
+    while let Some((range, mut packed)) = read_splice(&mut splices)
         && items.len() <= ITEMS_MAX
     {
         if range.end == BITMAP {

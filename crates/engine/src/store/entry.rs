@@ -12,10 +12,10 @@ use alloc::vec::Vec;
 
 use crate::time::{Nanos, Timestamp};
 
-use super::call::{ClearId, Label};
-use super::framing::{put_name, take, take_bytes, take_name};
+use super::call::{ClearId, KeyLabel};
+use super::framing::{put_name, read_array, read_bytes, read_name};
 use super::items::{Items, RUN_BYTES_MAX, unpack};
-use super::legacy::format_3::{self, OldValue};
+use super::legacy::format_3::{self, LegacyValue};
 use super::{DATABASES, NEVER, PROJECTS_MAX, millis};
 
 /// The bytes that an entry takes besides its head: its slot in a page, and what an allocation adds.
@@ -45,13 +45,13 @@ pub enum ValueKind {
 }
 
 impl ValueKind {
-    /// All kinds. Lower numbers are those of an [`OldValue`].
+    /// All kinds. Lower numbers are those of an [`LegacyValue`].
     pub const ALL: [Self; 7] = {
         use ValueKind::*;
         [String, List, Set, Hash, LargeHash, SortedSet, LargeSortedSet]
     };
 
-    fn of_number(number: u8) -> Option<Self> {
+    fn from_number(number: u8) -> Option<Self> {
         Self::ALL.get(usize::from(number.checked_sub(Self::String as u8)?)).copied()
     }
 }
@@ -66,7 +66,7 @@ pub struct Value {
     /// Its last millisecond of cluster time, or [`NEVER`].
     pub expires_at: i64,
     /// What operators are told.
-    pub label: Label,
+    pub label: KeyLabel,
 }
 
 /// One key of the store. Most take a single allocation.
@@ -78,7 +78,7 @@ pub struct StoreEntry {
     pub(super) order: u32,
     /// The latest clear that has left this key. Only later clears can have deleted it. Snapshots do
     /// not have this.
-    pub(super) survived: ClearId,
+    pub(super) last_clear: ClearId,
 }
 
 const _: () = assert!(size_of::<StoreEntry>() <= 32);
@@ -94,7 +94,7 @@ enum Body {
 #[derive(Clone, Debug)]
 struct LongBody {
     head: Box<[u8]>,
-    rest: Rest,
+    value: OutOfLineValue,
 }
 
 /// The parts of a head that follow its [`FIXED_BYTES`].
@@ -108,9 +108,9 @@ struct HeadParts<'a> {
 
 /// A value that is kept outside the head.
 #[derive(Clone, Debug)]
-enum Rest {
+enum OutOfLineValue {
     Items(Items),
-    Old(OldValue),
+    Legacy(LegacyValue),
 }
 
 impl StoreEntry {
@@ -123,24 +123,29 @@ impl StoreEntry {
             items.pack_all(scratch);
             None
         } else {
-            Some(Rest::Items(items.shared()))
+            Some(OutOfLineValue::Items(items.into_shared()))
         };
-        Self::of_parts(scratch, rest, expires_at)
+        Self::from_parts(scratch, rest, expires_at)
     }
 
     /// A key with a value of data format 3. It has no kind, and is in database 0.
-    pub(super) fn of_old(name: &[u8], value: OldValue, expires_at: i64, label: Label) -> Self {
+    pub(super) fn from_legacy(
+        name: &[u8],
+        value: LegacyValue,
+        expires_at: i64,
+        label: KeyLabel,
+    ) -> Self {
         let mut head = Vec::new();
         begin_head(&mut head, 0, 0, label, name);
-        Self::of_parts(&head, Some(Rest::Old(value)), expires_at)
+        Self::from_parts(&head, Some(OutOfLineValue::Legacy(value)), expires_at)
     }
 
-    fn of_parts(head: &[u8], rest: Option<Rest>, expires_at: i64) -> Self {
-        let body = match rest {
+    fn from_parts(head: &[u8], value: Option<OutOfLineValue>, expires_at: i64) -> Self {
+        let body = match value {
             None => Body::Short(head.into()),
-            Some(rest) => Body::Long(Arc::new(LongBody { head: head.into(), rest })),
+            Some(value) => Body::Long(Arc::new(LongBody { head: head.into(), value })),
         };
-        Self { body, expires_at, order: 0, survived: ClearId::default() }
+        Self { body, expires_at, order: 0, last_clear: ClearId::default() }
     }
 
     fn head(&self) -> &[u8] {
@@ -150,8 +155,8 @@ impl StoreEntry {
         }
     }
 
-    fn rest(&self) -> Option<&Rest> {
-        if let Body::Long(long) = &self.body { Some(&long.rest) } else { None }
+    fn out_of_line(&self) -> Option<&OutOfLineValue> {
+        if let Body::Long(long) = &self.body { Some(&long.value) } else { None }
     }
 
     fn parts(&self) -> HeadParts<'_> {
@@ -178,10 +183,10 @@ impl StoreEntry {
     }
 
     /// What operators are told.
-    pub fn label(&self) -> Label {
+    pub fn label(&self) -> KeyLabel {
         let mut numbers = self.parts().label;
-        let mut next = || take(&mut numbers).map(u64::from_le_bytes);
-        Label { project: self.project(), quota: next(), used: next() }
+        let mut next = || read_array(&mut numbers).map(u64::from_le_bytes);
+        KeyLabel { project: self.project(), quota: next(), used: next() }
     }
 
     /// Its last millisecond of cluster time, or [`NEVER`].
@@ -193,13 +198,13 @@ impl StoreEntry {
     ///
     /// # Errors
     /// It has the form of data format 3, and must be converted.
-    pub fn value(&self) -> Result<Value, &OldValue> {
-        let items = match self.rest() {
-            Some(Rest::Old(old)) => return Err(old),
-            Some(Rest::Items(items)) => items.clone(),
-            None => Items::of_packed(self.parts().packed).unwrap_or_default(),
+    pub fn value(&self) -> Result<Value, &LegacyValue> {
+        let items = match self.out_of_line() {
+            Some(OutOfLineValue::Legacy(old)) => return Err(old),
+            Some(OutOfLineValue::Items(items)) => items.clone(),
+            None => Items::from_packed(self.parts().packed).unwrap_or_default(),
         };
-        let kind = ValueKind::of_number(self.head()[0]).unwrap_or(ValueKind::String);
+        let kind = ValueKind::from_number(self.head()[0]).unwrap_or(ValueKind::String);
 
         // Only a list can have long rows of equal items. Commands would never end on such damage.
         let is_sound = kind == ValueKind::List || items.len() <= items.size();
@@ -208,25 +213,29 @@ impl StoreEntry {
     }
 
     /// Whether it has the form of data format 3.
-    pub fn is_old(&self) -> bool {
-        matches!(self.rest(), Some(Rest::Old(_)))
+    pub fn is_legacy(&self) -> bool {
+        matches!(self.out_of_line(), Some(OutOfLineValue::Legacy(_)))
     }
 
     /// Its old value. Unlike a clone of it, this can be changed without a copy.
-    pub(super) fn into_old(self) -> Option<OldValue> {
+    pub(super) fn into_legacy(self) -> Option<LegacyValue> {
         let Body::Long(long) = self.body else { return None };
-        if let Rest::Old(old) = Arc::unwrap_or_clone(long).rest { Some(old) } else { None }
+        if let OutOfLineValue::Legacy(old) = Arc::unwrap_or_clone(long).value {
+            Some(old)
+        } else {
+            None
+        }
     }
 
     /// Whether its items are a part of its head, so that it is cheap to copy.
     pub fn is_short(&self) -> bool {
-        self.rest().is_none()
+        self.out_of_line().is_none()
     }
 
     /// Its first item, which is all that a string has.
     pub fn text(&self) -> &[u8] {
-        let first = match self.rest() {
-            Some(Rest::Items(items)) => items.get(0),
+        let first = match self.out_of_line() {
+            Some(OutOfLineValue::Items(items)) => items.get(0),
             _ => unpack(&mut self.parts().packed).map(|(item, _)| item),
         };
         first.unwrap_or_default()
@@ -277,10 +286,10 @@ impl StoreEntry {
 
     /// An estimate of the memory that the entry takes.
     pub fn bytes(&self) -> u64 {
-        let beside = match self.rest() {
+        let beside = match self.out_of_line() {
             None => 0,
-            Some(Rest::Items(items)) => ENTRY_BYTES + items.size() + items.size() / 2,
-            Some(Rest::Old(old)) => return old.bytes(self.name()),
+            Some(OutOfLineValue::Items(items)) => ENTRY_BYTES + items.size() + items.size() / 2,
+            Some(OutOfLineValue::Legacy(old)) => return old.bytes(self.name()),
         };
         (ENTRY_BYTES + self.head().len() + beside) as u64
     }
@@ -288,15 +297,15 @@ impl StoreEntry {
     /// Appends the entry's bytes.
     pub fn encode(&self, out: &mut Vec<u8>) {
         let HeadParts { name, packed, .. } = self.parts();
-        let items = match self.rest() {
-            Some(Rest::Old(old)) => {
+        let items = match self.out_of_line() {
+            Some(OutOfLineValue::Legacy(old)) => {
                 return format_3::encode(out, name, old, self.expires_at, self.label());
             }
-            Some(Rest::Items(items)) => Some(items),
+            Some(OutOfLineValue::Items(items)) => Some(items),
             None => None,
         };
 
-        self.encode_front(out);
+        self.encode_header(out);
         out.extend((items.map_or(packed.len(), Items::size) as u32).to_le_bytes());
         out.extend_from_slice(packed);
         if let Some(items) = items {
@@ -305,7 +314,7 @@ impl StoreEntry {
     }
 
     /// Appends all but the items.
-    pub(super) fn encode_front(&self, out: &mut Vec<u8>) {
+    pub(super) fn encode_header(&self, out: &mut Vec<u8>) {
         let HeadParts { label, name, .. } = self.parts();
         out.extend_from_slice(&self.head()[..4]);
         out.extend_from_slice(label);
@@ -317,24 +326,24 @@ impl StoreEntry {
     pub fn decode(bytes: &mut &[u8]) -> Option<Self> {
         if *bytes.first()? < ValueKind::String as u8 {
             let (name, old, expires_at, label) = format_3::decode(bytes)?;
-            return Some(Self::of_old(name, old, expires_at, label));
+            return Some(Self::from_legacy(name, old, expires_at, label));
         }
 
-        let (database, name, value) = decode_front(bytes)?;
-        let items = Items::of_packed(take_bytes(bytes)?)?;
+        let (database, name, value) = decode_header(bytes)?;
+        let items = Items::from_packed(read_bytes(bytes)?)?;
         Some(Self::new(database, name, Value { items, ..value }, &mut Vec::new()))
     }
 }
 
-/// The reverse of [`StoreEntry::encode_front`]: the database, the name, and a value without items.
-pub(super) fn decode_front<'a>(bytes: &mut &'a [u8]) -> Option<(u8, &'a [u8], Value)> {
-    let [kind, project, database, length] = take(bytes)?;
+/// The reverse of [`StoreEntry::encode_header`]: the database, the name, and a value without items.
+pub(super) fn decode_header<'a>(bytes: &mut &'a [u8]) -> Option<(u8, &'a [u8], Value)> {
+    let [kind, project, database, length] = read_array(bytes)?;
     let mut numbers = bytes.split_off(..usize::from(length))?;
-    let mut next = || take(&mut numbers).map(u64::from_le_bytes);
-    let kind = ValueKind::of_number(kind)?;
-    let label = Label { project, quota: next(), used: next() };
-    let name = take_name(bytes)?;
-    let expires_at = i64::from_le_bytes(take(bytes)?);
+    let mut next = || read_array(&mut numbers).map(u64::from_le_bytes);
+    let kind = ValueKind::from_number(kind)?;
+    let label = KeyLabel { project, quota: next(), used: next() };
+    let name = read_name(bytes)?;
+    let expires_at = i64::from_le_bytes(read_array(bytes)?);
 
     let is_valid =
         numbers.is_empty() && usize::from(project) < PROJECTS_MAX && database <= DATABASES;
@@ -347,7 +356,7 @@ fn parse<T: core::str::FromStr>(item: &[u8]) -> Option<T> {
 }
 
 /// Overwrites `head` with all of a head but its items.
-fn begin_head(head: &mut Vec<u8>, kind: u8, database: u8, label: Label, name: &[u8]) {
+fn begin_head(head: &mut Vec<u8>, kind: u8, database: u8, label: KeyLabel, name: &[u8]) {
     // The used units are stored only after a quota.
     let numbers = [label.quota, label.used].into_iter().map_while(|number| number);
 

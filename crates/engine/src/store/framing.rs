@@ -7,7 +7,7 @@ use alloc::vec::Vec;
 const LENGTH_BYTES: usize = size_of::<u32>();
 
 /// Takes `N` bytes from the front of `bytes`.
-pub fn take<const N: usize>(bytes: &mut &[u8]) -> Option<[u8; N]> {
+pub fn read_array<const N: usize>(bytes: &mut &[u8]) -> Option<[u8; N]> {
     bytes.split_off(..N)?.try_into().ok()
 }
 
@@ -19,7 +19,7 @@ pub fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
 }
 
 /// As [`put_bytes`], with the bytes that `write` appends.
-pub fn put_written(out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) {
+pub fn put_bytes_with(out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) {
     out.extend([0; LENGTH_BYTES]);
     let start = out.len();
     write(out);
@@ -29,8 +29,8 @@ pub fn put_written(out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) {
 
 /// The reverse of [`put_bytes`].
 #[inline]
-pub fn take_bytes<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
-    let length = u32::from_le_bytes(take(bytes)?);
+pub fn read_bytes<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
+    let length = u32::from_le_bytes(read_array(bytes)?);
     bytes.split_off(..length as usize)
 }
 
@@ -41,7 +41,7 @@ pub(super) fn put_name(out: &mut Vec<u8>, name: &[u8]) {
     out.extend_from_slice(name);
 }
 
-pub(super) fn take_name<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
-    let length = usize::from(u16::from_le_bytes(take(bytes)?));
+pub(super) fn read_name<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
+    let length = usize::from(u16::from_le_bytes(read_array(bytes)?));
     bytes.split_off(..length)
 }

@@ -11,7 +11,7 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::ops::Range;
 
-use super::framing::take;
+use super::framing::read_array;
 
 /// A run with more bytes is split, unless it has only one item.
 pub(super) const RUN_BYTES_MAX: usize = 512;
@@ -34,7 +34,7 @@ pub const ITEMS_MAX: usize = usize::MAX >> 17;
 
 /// An item, and how many times it comes: once, or more often if it has at most
 /// [`REPEATED_BYTES_MAX`].
-pub type Repeated<'a> = (&'a [u8], usize);
+pub type RepeatedItem<'a> = (&'a [u8], usize);
 
 /// A sequence of byte strings.
 #[derive(Clone, Debug, Default)]
@@ -76,11 +76,11 @@ pub(super) fn pack(out: &mut Vec<u8>, item: &[u8], times: usize) {
 }
 
 /// Takes an item from the front of packed bytes.
-pub(super) fn unpack<'a>(bytes: &mut &'a [u8]) -> Option<Repeated<'a>> {
+pub(super) fn unpack<'a>(bytes: &mut &'a [u8]) -> Option<RepeatedItem<'a>> {
     let (length, times) = match *bytes.split_off_first()? {
-        LONG => (u32::from_le_bytes(take(bytes)?) as usize, 1),
+        LONG => (u32::from_le_bytes(read_array(bytes)?) as usize, 1),
         REPEAT => {
-            let [a, b, c, d, e, f, length] = take(bytes)?;
+            let [a, b, c, d, e, f, length] = read_array(bytes)?;
             let times = u64::from_le_bytes([a, b, c, d, e, f, 0, 0]) as usize;
             if times <= 1 || usize::from(length) > REPEATED_BYTES_MAX {
                 return None;
@@ -121,7 +121,7 @@ fn seek(mut bytes: &[u8], mut index: usize) -> (&[u8], usize) {
 
 /// The offset at which the item at an index begins. If that item is one of several that are packed
 /// with a count, they are split there.
-fn cut(bytes: &mut Vec<u8>, index: usize) -> usize {
+fn split_at_index(bytes: &mut Vec<u8>, index: usize) -> usize {
     let (mut rest, before) = seek(bytes, index);
     let from = bytes.len() - rest.len();
     let Some((item, times)) = unpack(&mut rest).filter(|_| before > 0) else { return from };
@@ -137,7 +137,7 @@ fn cut(bytes: &mut Vec<u8>, index: usize) -> usize {
 
 impl Items {
     /// The sequence of packed items. `None`: they are not valid.
-    pub(super) fn of_packed(mut bytes: &[u8]) -> Option<Self> {
+    pub(super) fn from_packed(mut bytes: &[u8]) -> Option<Self> {
         let count = count_packed(bytes)?;
         if bytes.len() <= RUN_BYTES_MAX {
             return Some(Self { count, size: bytes.len(), node: Node::Run(bytes.to_vec()) });
@@ -156,22 +156,22 @@ impl Items {
                 size = run.len() - bytes.len();
             }
             bytes = &run[size..];
-            level.push(Self { count, size, node: Node::Run(run[..size].to_vec()) }.counted());
+            level.push(Self { count, size, node: Node::Run(run[..size].to_vec()) }.into_child());
         }
 
         while level.len() > CHILDREN_MAX {
             level = level
                 .chunks(CHILDREN_MAX)
-                .map(|children| Self::of_children(children.to_vec()).counted())
+                .map(|children| Self::from_children(children.to_vec()).into_child())
                 .collect();
         }
-        Some(Self::of_children(level))
+        Some(Self::from_children(level))
     }
 
     /// The same sequence, such that a clone copies none of its bytes.
-    pub(super) fn shared(self) -> Self {
+    pub(super) fn into_shared(self) -> Self {
         match self.node {
-            Node::Run(_) => Self::of_children(vec![self.counted()]),
+            Node::Run(_) => Self::from_children(vec![self.into_child()]),
             Node::Branch(_) => self,
         }
     }
@@ -245,7 +245,7 @@ impl Items {
     pub fn splice_repeated<'a>(
         &mut self,
         range: Range<usize>,
-        items: impl IntoIterator<Item = Repeated<'a>>,
+        items: impl IntoIterator<Item = RepeatedItem<'a>>,
     ) {
         let start = range.start.min(self.count);
         self.remove(start..range.end.clamp(start, self.count));
@@ -294,7 +294,8 @@ impl Items {
 
     fn insert(&mut self, index: usize, item: &[u8], times: usize) {
         if let Some(right) = self.insert_below(index, item, times) {
-            *self = Self::of_children(vec![core::mem::take(self).counted(), right.counted()]);
+            *self =
+                Self::from_children(vec![core::mem::take(self).into_child(), right.into_child()]);
         }
     }
 
@@ -306,7 +307,7 @@ impl Items {
         let right = match &mut self.node {
             Node::Run(bytes) => {
                 // Append the item, and then rotate it to its offset.
-                let offset = cut(bytes, index);
+                let offset = split_at_index(bytes, index);
                 let end = bytes.len();
                 if bytes.capacity() <= end + item.len() {
                     bytes.reserve_exact(item.len() + 33);
@@ -319,11 +320,11 @@ impl Items {
                 }
 
                 // A sequence that grows at its end leaves full runs behind.
-                let wanted = if offset == end { self.size - end } else { self.size / 2 };
+                let target_size = if offset == end { self.size - end } else { self.size / 2 };
                 let mut rest = &bytes[..];
                 let mut size = self.size;
                 let mut count = self.count;
-                while size > wanted
+                while size > target_size
                     && let Some((_, times)) = unpack(&mut rest)
                     && !rest.is_empty()
                 {
@@ -351,11 +352,11 @@ impl Items {
                 self.size += child.size + right.as_ref().map_or(0, Self::size);
                 *count = child.count;
 
-                children.insert(position + 1, right?.counted());
+                children.insert(position + 1, right?.into_child());
                 if children.len() <= CHILDREN_MAX {
                     return None;
                 }
-                Self::of_children(children.split_off(children.len() / 2))
+                Self::from_children(children.split_off(children.len() / 2))
             }
         };
 
@@ -373,8 +374,8 @@ impl Items {
         self.count -= range.len();
         match &mut self.node {
             Node::Run(bytes) => {
-                let from = cut(bytes, range.start);
-                let to = cut(bytes, range.end);
+                let from = split_at_index(bytes, range.start);
+                let to = split_at_index(bytes, range.end);
                 bytes.drain(from..to);
                 self.size = bytes.len();
                 if bytes.capacity() > 2 * self.size + 128 {
@@ -430,11 +431,11 @@ impl Items {
     }
 
     /// This node as the child of a branch.
-    fn counted(self) -> (usize, Arc<Self>) {
+    fn into_child(self) -> (usize, Arc<Self>) {
         (self.count, Arc::new(self))
     }
 
-    fn of_children(children: Vec<(usize, Arc<Self>)>) -> Self {
+    fn from_children(children: Vec<(usize, Arc<Self>)>) -> Self {
         let count = children.iter().map(|(count, _)| count).sum();
         let size = children.iter().map(|(_, child)| child.size).sum();
         Self { count, size, node: Node::Branch(children) }
@@ -479,7 +480,7 @@ mod tests {
                     .collect();
                 let before = (items.clone(), model.clone());
                 // A replica that has restarted has a tree of another shape.
-                let (mut replica, mut others) = (Items::of_packed(&packed).unwrap(), Vec::new());
+                let (mut replica, mut others) = (Items::from_packed(&packed).unwrap(), Vec::new());
                 for items in [&mut items, &mut replica] {
                     items.splice_repeated(at..at + removed, new.iter().map(|(item, times)| (&item[..], *times)));
                 }
@@ -492,7 +493,7 @@ mod tests {
                 prop_assert_eq!((items.len(), items.size()), (model.len(), packed.len()));
                 prop_assert_eq!(items.get(at), model.get(at).map(|item| &item[..]));
                 prop_assert!(items.range(at..at + 9).eq(model.iter().skip(at).take(9)));
-                prop_assert!(Items::of_packed(&packed).unwrap().range(0..usize::MAX).eq(&model));
+                prop_assert!(Items::from_packed(&packed).unwrap().range(0..usize::MAX).eq(&model));
                 prop_assert!(before.0.range(0..usize::MAX).eq(&before.1));
             }
         }
@@ -500,7 +501,7 @@ mod tests {
 
     #[test]
     fn counts_that_no_sequence_has_are_refused() {
-        let packed = |items: &[Repeated<'_>]| {
+        let packed = |items: &[RepeatedItem<'_>]| {
             let mut bytes = Vec::new();
             items.iter().for_each(|(item, times)| pack(&mut bytes, item, *times));
             count_packed(&bytes)

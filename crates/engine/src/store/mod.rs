@@ -49,16 +49,16 @@ use super::key::{Key, KeySpace, Seed};
 use super::time::{Now, Timestamp};
 
 pub use call::{
-    CALL_NAME_BYTES_MAX, Call, CallOutcome, ClearId, Label, Program, QuotaUsage, ReplyField,
+    CALL_NAME_BYTES_MAX, Call, CallOutcome, ClearId, KeyLabel, Program, QuotaUsage, ReplyField,
     StoreError, StoreReply, option,
 };
 pub use clears::is_cleared;
 pub use entry::{StoreEntry, Value, ValueKind};
-pub use items::{ITEMS_MAX, Items, REPEATED_BYTES_MAX, Repeated};
+pub use items::{ITEMS_MAX, Items, REPEATED_BYTES_MAX, RepeatedItem};
 
 use clears::{CLEARS_MAX, Clears};
-use effects::{Record, StoreEffect};
-use legacy::format_3::{self, OldEntry, OpenKey};
+use effects::{EffectsRecord, StoreEffect};
+use legacy::format_3::{self, LegacyEntry, OpenKey};
 
 /// The most bytes of a key's name.
 pub const NAME_BYTES_MAX: usize = u16::MAX as usize;
@@ -95,7 +95,7 @@ pub struct Store {
     space: KeySpace,
     /// Empty until the first key comes.
     pages: Vec<StorePage>,
-    sizes: Sizes,
+    sizes: StoreSizes,
     /// The serial number of the last record of effects. While it is 0, a cluster's log may still
     /// have calls.
     serial: u64,
@@ -110,7 +110,7 @@ pub struct Store {
     /// The page after which unfinished clears go on.
     next_cleared: usize,
     /// No entry of any page expires before this millisecond.
-    earliest: i64,
+    earliest_expiry: i64,
     /// What large keys stored before they were changed.
     retired: Vec<StoreEntry>,
 }
@@ -120,7 +120,7 @@ struct StorePage {
     /// Sorted by their `order`.
     entries: Arc<Vec<StoreEntry>>,
     /// No entry expires before this millisecond.
-    earliest: i64,
+    earliest_expiry: i64,
 }
 
 /// The keys of one page, which can be read without the store's lock.
@@ -138,7 +138,7 @@ impl PageKeys {
     }
 }
 
-/// The serial numbers of a store's last [`Record`]s. Each is 0 if there was none.
+/// The serial numbers of a store's last [`EffectsRecord`]s. Each is 0 if there was none.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Serials {
     /// That of the last record that was applied.
@@ -149,20 +149,20 @@ pub struct Serials {
 
 /// How much a store has, with expired keys that were not swept yet.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Size {
+pub struct StoreSize {
     /// About the memory that the keys take.
     pub bytes: u64,
     /// The keys of each project.
     pub keys: [u64; PROJECTS_MAX],
     /// How many of all keys have no expiry.
-    pub lasting: u64,
+    pub persistent_keys: u64,
 }
 
-impl Size {
+impl StoreSize {
     fn add(&mut self, entry: &StoreEntry) {
         self.bytes += entry.bytes();
         if entry.expires_at == NEVER {
-            self.lasting += 1;
+            self.persistent_keys += 1;
         }
         self.keys[usize::from(entry.project())] += 1;
     }
@@ -170,21 +170,21 @@ impl Size {
     fn remove(&mut self, entry: &StoreEntry) {
         self.bytes -= entry.bytes();
         if entry.expires_at == NEVER {
-            self.lasting -= 1;
+            self.persistent_keys -= 1;
         }
         self.keys[usize::from(entry.project())] -= 1;
     }
 }
 
 #[derive(Clone, Default)]
-struct Sizes {
+struct StoreSizes {
     /// All that is in the pages.
-    all: Size,
+    all: StoreSize,
     /// The size of each database, without what a clear of the whole database has deleted.
-    databases: Box<[Size; DATABASES as usize + 1]>,
+    databases: Box<[StoreSize; DATABASES as usize + 1]>,
 }
 
-impl Sizes {
+impl StoreSizes {
     /// Notes that an entry has left its page.
     fn remove(&mut self, entry: &StoreEntry, clears: &mut Clears) {
         self.all.remove(entry);
@@ -209,7 +209,7 @@ impl Location {
     }
 
     /// The locations of all keys that a page can have.
-    pub fn of_page(index: usize) -> RangeInclusive<Self> {
+    pub fn page_range(index: usize) -> RangeInclusive<Self> {
         let first = (index as u64) << Self::PAGE_SHIFT;
         Self(first)..=Self(first | u64::MAX >> PAGES.ilog2())
     }
@@ -226,8 +226,9 @@ impl Location {
             entries[..index].iter().rev().take_while(|entry| entry.order >= self.order()).count();
         index += entries[index..].iter().take_while(|entry| entry.order < self.order()).count();
 
-        let mut alike = entries[index..].iter().take_while(|entry| entry.order == self.order());
-        match alike.position(|entry| entry.name() == name && entry.database() == database) {
+        let mut same_order =
+            entries[index..].iter().take_while(|entry| entry.order == self.order());
+        match same_order.position(|entry| entry.name() == name && entry.database() == database) {
             Some(offset) => Ok(index + offset),
             None => Err(index),
         }
@@ -256,14 +257,14 @@ impl Store {
         Self {
             space: KeySpace::derive(seed, [&b"store"[..]]),
             pages: Vec::new(),
-            sizes: Sizes::default(),
+            sizes: StoreSizes::default(),
             serial: 0,
             refused: 0,
             clears: Clears::default(),
             latest: Timestamp::default(),
             next_swept: 0,
             next_cleared: 0,
-            earliest: 0,
+            earliest_expiry: 0,
             retired: Vec::new(),
         }
     }
@@ -292,9 +293,9 @@ impl Store {
     }
 
     /// Applies a valid record. `false`: it does not follow the last one, or comes too late.
-    pub fn apply(&mut self, record: &Record<'_>, now: Timestamp) -> bool {
+    pub fn apply(&mut self, record: &EffectsRecord<'_>, now: Timestamp) -> bool {
         self.advance(now);
-        if record.after != self.serial || record.valid_until < millis(now) {
+        if record.previous_serial != self.serial || record.valid_until < millis(now) {
             self.refused = record.serial;
             return false;
         }
@@ -312,11 +313,11 @@ impl Store {
     fn apply_effect(&mut self, effect: StoreEffect<'_>, now: Timestamp, scratch: &mut Vec<u8>) {
         match effect {
             StoreEffect::Put { database, name, mut value, packed } => {
-                value.items = Items::of_packed(packed).unwrap_or_default();
+                value.items = Items::from_packed(packed).unwrap_or_default();
                 self.load(StoreEntry::new(database, name, value, scratch));
             }
             StoreEffect::Splice { database, name, mut value, splices } => {
-                let old = self.take(self.location(database, name), database, name);
+                let old = self.remove(self.location(database, name), database, name);
                 if let Some(old) = old.filter(|old| old.is_live(now)) {
                     value.items = old.value().map(|old| old.items).unwrap_or_default();
                 }
@@ -324,7 +325,7 @@ impl Store {
                 self.load(StoreEntry::new(database, name, value, scratch));
             }
             StoreEffect::Delete { database, name } => {
-                self.take(self.location(database, name), database, name);
+                self.remove(self.location(database, name), database, name);
             }
             StoreEffect::Clear { database, prefix } => {
                 self.clear(database, prefix);
@@ -333,7 +334,7 @@ impl Store {
     }
 
     /// Performs a call as in format 3. It adds nothing if the live keys take `bytes_max` already.
-    pub fn perform(&mut self, call: &Call<'_>, now: Now, bytes_max: u64) -> CallOutcome {
+    pub fn apply_call(&mut self, call: &Call<'_>, now: Now, bytes_max: u64) -> CallOutcome {
         self.advance(now.time);
         let now = Now { time: self.latest, ..now };
         if call.program == Program::Clear {
@@ -346,20 +347,20 @@ impl Store {
         }
 
         // The call's keys leave the store while it runs, and are put back afterwards.
-        let count = call.program.keys();
-        let mut labels = [Label::default(); 2];
+        let count = call.program.key_count();
+        let mut labels = [KeyLabel::default(); 2];
         let mut open = [OpenKey::new(None, now.time), OpenKey::new(None, now.time)];
         let mut live_keys = 0;
-        let mut taken_bytes = 0;
+        let mut added_bytes = 0;
         for (index, name) in call.names.into_iter().enumerate().take(count) {
-            let entry = self.take(self.location(0, name), 0, name);
+            let entry = self.remove(self.location(0, name), 0, name);
             let Some(entry) = entry.filter(|entry| entry.is_live(now.time)) else { continue };
             live_keys += 1;
-            taken_bytes += entry.bytes();
+            added_bytes += entry.bytes();
             labels[index] = entry.label();
 
             let expires_at = entry.expires_at;
-            let old = entry.into_old().map(|value| OldEntry { value, expires_at });
+            let old = entry.into_legacy().map(|value| LegacyEntry { value, expires_at });
             open[index] = OpenKey::new(old, now.time);
         }
 
@@ -374,14 +375,14 @@ impl Store {
             u64::MAX
         };
         let mut usage = None;
-        let reply = if self.is_below(capacity.saturating_sub(taken_bytes)) {
+        let reply = if self.is_below(capacity.saturating_sub(added_bytes)) {
             format_3::run(call, &mut open, now, &mut usage)
         } else {
             Err(StoreError::Full { bytes_max })
         };
 
         for ((name, mut label), open) in call.names.into_iter().zip(labels).zip(open).take(count) {
-            if reply.is_ok() && !call.program.only_reads() {
+            if reply.is_ok() && !call.program.is_read_only() {
                 if call.project != 0 {
                     label.project = call.project;
                 }
@@ -389,8 +390,8 @@ impl Store {
                     label.quota = Some(usage.quota as u64);
                 }
             }
-            if let Some(OldEntry { value, expires_at }) = open.entry {
-                self.load(StoreEntry::of_old(name, value, expires_at, label));
+            if let Some(LegacyEntry { value, expires_at }) = open.entry {
+                self.load(StoreEntry::from_legacy(name, value, expires_at, label));
             }
         }
         CallOutcome { reply, usage }
@@ -429,7 +430,7 @@ impl Store {
     pub fn sweep(&mut self, now: Timestamp, pages: usize) {
         for _ in 0..pages.min(self.pages.len()) {
             self.next_swept = (self.next_swept + 1) % PAGES;
-            if self.pages[self.next_swept].earliest < millis(now) {
+            if self.pages[self.next_swept].earliest_expiry < millis(now) {
                 self.sweep_page(self.next_swept, now);
             }
         }
@@ -452,11 +453,11 @@ impl Store {
 
     /// The keys of clients, and their bytes with those of scripts. Keys that were cleared by their
     /// prefix count until they are freed.
-    pub fn size(&self) -> Size {
-        let mut total = Size { bytes: self.size_of(DATABASES).bytes, ..Size::default() };
+    pub fn size(&self) -> StoreSize {
+        let mut total = StoreSize { bytes: self.size_of(DATABASES).bytes, ..StoreSize::default() };
         for database in &self.sizes.databases[..DATABASES.into()] {
             total.bytes += database.bytes;
-            total.lasting += database.lasting;
+            total.persistent_keys += database.persistent_keys;
             for (sum, keys) in total.keys.iter_mut().zip(&database.keys) {
                 *sum += keys;
             }
@@ -465,7 +466,7 @@ impl Store {
     }
 
     /// Like [`Store::size`], for one database.
-    pub fn size_of(&self, database: u8) -> Size {
+    pub fn size_of(&self, database: u8) -> StoreSize {
         self.sizes.databases.get(usize::from(database)).copied().unwrap_or_default()
     }
 
@@ -473,12 +474,12 @@ impl Store {
     /// but keys that have expired or were cleared count until they are freed.
     pub fn bytes(&self) -> u64 {
         let pages = self.sizes.all.keys.iter().sum::<u64>().min(PAGES as u64);
-        // `Size` has what keys usually take. Half as much again covers the emptiest trees and
+        // `StoreSize` has what keys usually take. Half as much again covers the emptiest trees and
         // lists.
         self.sizes.all.bytes + self.sizes.all.bytes / 2 + pages * PAGE_BYTES
     }
 
-    /// A [`Size::bytes`] up to which [`Store::bytes`] stays within `bytes`.
+    /// A [`StoreSize::bytes`] up to which [`Store::bytes`] stays within `bytes`.
     pub fn size_within(bytes: u64) -> u64 {
         // While there are few keys, each may have a page of its own.
         (bytes.saturating_sub(PAGES as u64 * PAGE_BYTES) / 3 * 2).max(bytes / 8)
@@ -519,7 +520,7 @@ impl Store {
             self.clear_next_page();
         }
 
-        if self.sizes.all.bytes >= bytes && self.earliest < millis(self.latest) {
+        if self.sizes.all.bytes >= bytes && self.earliest_expiry < millis(self.latest) {
             for _ in 0..self.pages.len() {
                 self.sweep(self.latest, 1);
                 if self.sizes.all.bytes < bytes {
@@ -527,7 +528,8 @@ impl Store {
                 }
             }
             // With this bound, a flood of new keys does not walk all pages for each refusal.
-            self.earliest = self.pages.iter().map(|page| page.earliest).min().unwrap_or_default();
+            self.earliest_expiry =
+                self.pages.iter().map(|page| page.earliest_expiry).min().unwrap_or_default();
         }
         self.sizes.all.bytes < bytes
     }
@@ -549,11 +551,11 @@ impl Store {
         // A clear that covers the empty name covers its whole database.
         for (number, size) in (0..).zip(self.sizes.databases.iter_mut()) {
             if is_cleared(database, prefix, number, b"") {
-                *size = Size::default();
+                *size = StoreSize::default();
             }
         }
 
-        self.make_pages();
+        self.allocate_pages();
         self.clears.begin(database, prefix, self.latest, PAGES)
     }
 
@@ -562,15 +564,15 @@ impl Store {
         self.next_cleared = (self.next_cleared + 1) % PAGES;
         let keys = self.pages[self.next_cleared].entries.len();
         self.sweep_page(self.next_cleared, Timestamp::default());
-        self.clears.note_page();
+        self.clears.record_page_swept();
         keys
     }
 
     /// Frees the keys of a page that were cleared, or had expired at `now`.
     fn sweep_page(&mut self, page: usize, now: Timestamp) {
         let Self { pages, sizes, clears, .. } = self;
-        let StorePage { entries, earliest } = &mut pages[page];
-        *earliest = NEVER;
+        let StorePage { entries, earliest_expiry } = &mut pages[page];
+        *earliest_expiry = NEVER;
         if entries.is_empty() {
             return;
         }
@@ -579,8 +581,8 @@ impl Store {
         entries.retain_mut(|entry| {
             let is_kept = entry.is_live(now) && !clears.have_deleted(entry);
             if is_kept {
-                *earliest = entry.expires_at.min(*earliest);
-                entry.survived = clears.latest;
+                *earliest_expiry = entry.expires_at.min(*earliest_expiry);
+                entry.last_clear = clears.latest;
             } else {
                 sizes.remove(entry, clears);
             }
@@ -593,7 +595,7 @@ impl Store {
     }
 
     /// Removes a key. Returns it unless it was cleared.
-    pub fn take(&mut self, location: Location, database: u8, name: &[u8]) -> Option<StoreEntry> {
+    pub fn remove(&mut self, location: Location, database: u8, name: &[u8]) -> Option<StoreEntry> {
         let entries = &mut self.pages.get_mut(location.page())?.entries;
         let index = location.search(entries, database, name).ok()?;
         let entry = Arc::make_mut(entries).remove(index);
@@ -605,16 +607,16 @@ impl Store {
 
     /// Like [`Store::load`], for a caller that knows the key's location.
     pub fn put(&mut self, location: Location, mut entry: StoreEntry) {
-        self.make_pages();
+        self.allocate_pages();
         entry.order = location.order();
-        entry.survived = self.clears.latest;
+        entry.last_clear = self.clears.latest;
 
-        self.earliest = self.earliest.min(entry.expires_at);
+        self.earliest_expiry = self.earliest_expiry.min(entry.expires_at);
         self.sizes.all.add(&entry);
         self.sizes.databases[usize::from(entry.database())].add(&entry);
 
         let page = &mut self.pages[location.page()];
-        page.earliest = page.earliest.min(entry.expires_at);
+        page.earliest_expiry = page.earliest_expiry.min(entry.expires_at);
         let entries = Arc::make_mut(&mut page.entries);
         match location.search(entries, entry.database(), entry.name()) {
             Ok(index) => {
@@ -635,9 +637,9 @@ impl Store {
         }
     }
 
-    fn make_pages(&mut self) {
+    fn allocate_pages(&mut self) {
         if self.pages.is_empty() {
-            self.pages.resize(PAGES, StorePage { earliest: NEVER, ..StorePage::default() });
+            self.pages.resize(PAGES, StorePage { earliest_expiry: NEVER, ..StorePage::default() });
         }
     }
 }

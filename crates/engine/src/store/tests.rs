@@ -29,7 +29,7 @@ fn any_call() -> impl Strategy<Value = Call<'static>> {
     let numbers = proptest::array::uniform5(number);
     (select(Program::ALL.to_vec()), 0_u8..3, [select(NAMES), select(NAMES)], numbers).prop_map(
         |(program, project, mut names, numbers)| {
-            names[program.keys()..].fill(b"");
+            names[program.key_count()..].fill(b"");
             Call { program, project, names, numbers }
         },
     )
@@ -56,13 +56,13 @@ proptest! {
             millis += passed;
             let (now, mut bytes) = (at(millis), Vec::new());
             call.encode(&mut bytes);
-            prop_assert_eq!(Call::all(&bytes).collect::<Vec<_>>(), [call]);
+            prop_assert_eq!(Call::decode_all(&bytes).collect::<Vec<_>>(), [call]);
             match event {
                 0 => other.sweep(now.time, PAGES),
                 1 => other = reloaded(&other, now.time),
                 _ => {}
             }
-            prop_assert_eq!(one.perform(&call, now, bytes_max), other.perform(&call, now, bytes_max));
+            prop_assert_eq!(one.apply_call(&call, now, bytes_max), other.apply_call(&call, now, bytes_max));
             // The last call that finds room may add two keys.
             prop_assert!(one.size().bytes < bytes_max + 400);
         }
@@ -75,9 +75,9 @@ proptest! {
     #[test]
     fn a_clone_keeps_its_moment(before in vec(any_call(), 9), after in vec(any_call(), 9)) {
         let mut store = Store::new(&SEED);
-        before.iter().for_each(|call| _ = store.perform(call, at(0), u64::MAX));
+        before.iter().for_each(|call| _ = store.apply_call(call, at(0), u64::MAX));
         let (clone, hash) = (store.clone(), store.hash(at(0).time));
-        after.iter().for_each(|call| _ = store.perform(call, at(1500), u64::MAX));
+        after.iter().for_each(|call| _ = store.apply_call(call, at(1500), u64::MAX));
         prop_assert_eq!(clone.hash(at(0).time), hash);
     }
 
@@ -93,7 +93,7 @@ proptest! {
             let fits = admitted.len() as i64 + cost <= quota;
             admitted.extend((0..cost).filter(|_| fits).map(|_| millis));
             let call = call(Program::MovingWindow, b"k", [quota, 2, cost]);
-            prop_assert_eq!(store.perform(&call, at(millis), u64::MAX).reply == Ok(1.into()), fits);
+            prop_assert_eq!(store.apply_call(&call, at(millis), u64::MAX).reply == Ok(1.into()), fits);
         }
     }
 }
@@ -102,7 +102,7 @@ proptest! {
 fn a_full_store_refuses_new_keys_until_one_expires() {
     let mut store = Store::new(&SEED);
     let mut count = |name: &[u8], millis| {
-        store.perform(&call(Program::FixedWindow, name, [1, 1, 0]), at(millis), 300).reply
+        store.apply_call(&call(Program::FixedWindow, name, [1, 1, 0]), at(millis), 300).reply
     };
     assert_eq!([count(b"a", 0), count(b"b", 500)], [Ok(1.into()); 2]);
     assert_eq!(count(b"c", 1000), Err(StoreError::Full { bytes_max: 300 }));
@@ -116,7 +116,7 @@ fn a_full_store_still_denies_a_moving_window() {
     let mut store = Store::new(&SEED);
     let mut hit = |quota, millis, bytes_max| {
         store
-            .perform(&call(Program::MovingWindow, b"a", [quota, 1, 1]), at(millis), bytes_max)
+            .apply_call(&call(Program::MovingWindow, b"a", [quota, 1, 1]), at(millis), bytes_max)
             .reply
     };
     let [allowed, _, denied] = [0, 500, 600].map(|millis| hit(2, millis, 9000));
@@ -142,12 +142,12 @@ proptest! {
             millis += passed;
             let now = at(millis);
             let call = if event < 2 { call(Program::Clear, prefix, [0; 3]) } else { any };
-            let expected = quick.perform(&call, now, bytes_max);
+            let expected = quick.apply_call(&call, now, bytes_max);
             if call.program == Program::Clear && !slow.pages.is_empty() {
                 slow.latest = now.time;
                 counts.push((slow.begin_clear(0, call.names[0]), expected.reply));
             } else {
-                prop_assert_eq!(slow.perform(&call, now, bytes_max), expected);
+                prop_assert_eq!(slow.apply_call(&call, now, bytes_max), expected);
             }
             match event {
                 2 => slow.sweep(now.time, PAGES / 2),
@@ -173,7 +173,7 @@ fn a_clear_frees_no_key_itself_and_each_later_step_frees_few() {
     for (prefix, deleted) in [(&b""[..], KEYS), (b"\0", KEYS / 256)] {
         let mut store = Store::new(&SEED);
         let mut run = |program, name: &[u8]| {
-            store.perform(&call(program, name, [1, 0, 0]), at(0), u64::MAX).reply
+            store.apply_call(&call(program, name, [1, 0, 0]), at(0), u64::MAX).reply
         };
         (0..KEYS).for_each(|key| _ = run(Program::Add, &key.to_le_bytes()));
         let Ok(StoreReply::Clearing(id)) = run(Program::Clear, prefix) else { panic!() };

@@ -12,7 +12,7 @@
 //! | `taken` | is charged if the check is allowed | 5 | 0 | 0 |
 //! | `owed` | is charged whatever the verdict | 0 | 0 | 5 |
 //!
-//! The fourth, `paid`, is for chains: 5 on the link that [`chain::choose`] picks, 0 on the others.
+//! The fourth, `paid`, is for chains: 5 on the link that [`chain::choose_links`] picks, 0 on the others.
 //!
 //! Charges and readings are in the caller's order, and `charge_index` and `first` count in it.
 //! Counters are in key order, each once, and `index` counts in that.
@@ -46,13 +46,14 @@ use crate::sync::Ordering;
 use crate::time::{Nanos, Now};
 
 use super::charges::{
-    first_reading, needed, reading, taken, total_cost, within_charges, within_window,
+    charged_units, check_charge_count, check_window, first_reading, reading, required_units,
+    total_cost,
 };
-use super::locked::{CounterChange, LockedCounter, PastQuota};
+use super::locked::{CounterChange, LockedCounter, PreviousQuota};
 use super::permits::NewPermit;
 use super::read::ReadPurpose;
 use super::slot::{SlotId, SnapshotTag};
-use super::{Pinned, Stamp};
+use super::{DecisionClock, Pinned};
 
 const _: () = assert!(CHARGES_MAX <= u64::BITS as usize, "a mask has one bit for each charge");
 
@@ -62,7 +63,7 @@ impl Pinned<'_> {
     pub(super) fn read_locked<F: FnMut() -> Now>(
         &self,
         charges: &[Charge],
-        stamp: &mut Stamp<F>,
+        decision_clock: &mut DecisionClock<F>,
         readings: &mut Vec<Reading>,
         purpose: ReadPurpose,
     ) -> Result<(), Refusal> {
@@ -70,17 +71,22 @@ impl Pinned<'_> {
         readings.extend(charges.iter().map(first_reading));
 
         let never_inserts = |_: &Charge, _| false;
-        self.with_all_locked::<CHARGES_MAX, _, _>(charges, stamp, never_inserts, |counters| {
-            if purpose == ReadPurpose::Check {
-                counters.catch_up();
-            }
-            for index in 0..counters.len() {
-                let fill = counters.fill(index);
-                let fits = counters.charge(index).fits(fill, counters.costs[index]);
-                counters.set_readings(readings, index, fill, fits);
-            }
-            Ok(())
-        })
+        self.with_all_locked::<CHARGES_MAX, _, _>(
+            charges,
+            decision_clock,
+            never_inserts,
+            |counters| {
+                if purpose == ReadPurpose::Check {
+                    counters.catch_up();
+                }
+                for index in 0..counters.len() {
+                    let fill = counters.fill(index);
+                    let fits = counters.charge(index).fits(fill, counters.costs[index]);
+                    counters.set_readings(readings, index, fill, fits);
+                }
+                Ok(())
+            },
+        )
     }
 
     /// Changes each charge's counter by `amend`. A counter that occurs several times is changed
@@ -94,28 +100,35 @@ impl Pinned<'_> {
         &self,
         charges: &[Charge],
         amend: Amend,
-        stamp: &mut Stamp<F>,
+        decision_clock: &mut DecisionClock<F>,
         readings: &mut Vec<Reading>,
     ) -> Result<(usize, Now), Refusal> {
-        self.amend_after_skips(charges, amend, &|_| Nanos::ZERO, stamp, readings, &mut Vec::new())
+        self.amend_with_wall_step(
+            charges,
+            amend,
+            &|_| Nanos::ZERO,
+            decision_clock,
+            readings,
+            &mut Vec::new(),
+        )
     }
 
     /// Like [`Pinned::amend`]. For a refund, `skipped` tells how far wall time has skipped between
     /// the original charge and a given time. It is called once the counters are locked, because the
     /// clock is read again then. For an adjustment, `before` gets the readings as they were before
     /// the change.
-    pub(crate) fn amend_after_skips<F: FnMut() -> Now>(
+    pub(crate) fn amend_with_wall_step<F: FnMut() -> Now>(
         &self,
         charges: &[Charge],
         amend: Amend,
         skipped: &dyn Fn(Now) -> Nanos,
-        stamp: &mut Stamp<F>,
+        decision_clock: &mut DecisionClock<F>,
         readings: &mut Vec<Reading>,
         before: &mut Vec<Reading>,
     ) -> Result<(usize, Now), Refusal> {
         readings.clear();
-        self.table.reach(stamp.now());
-        within_charges(charges)?;
+        self.table.advance_to(decision_clock.now());
+        check_charge_count(charges)?;
         if let Amend::Set(used @ 1..) = amend
             && charges.iter().any(|charge| charge.quota.storage() == CounterStorage::Permits)
         {
@@ -129,7 +142,7 @@ impl Pinned<'_> {
 
         self.with_all_locked::<CHARGES_MAX, _, _>(
             &charges,
-            stamp,
+            decision_clock,
             |charge, _| charge.on != ChargeOn::Clear,
             |counters| {
                 counters.catch_up();
@@ -147,7 +160,9 @@ impl Pinned<'_> {
                     let clears = counters.charge(index).on == ChargeOn::Clear;
                     let amend = if clears { Amend::Set(0) } else { amend };
                     let fill = match counters.counters[index] {
-                        Some(_) => counters.change(index, CounterChange::Amend(amend, skipped)),
+                        Some(_) => {
+                            counters.apply_change(index, CounterChange::Amend(amend, skipped))
+                        }
                         None => counters.fill(index),
                     };
                     counters.set_readings(readings, index, fill, fits);
@@ -164,7 +179,7 @@ impl Pinned<'_> {
     pub(super) fn check_locked<const N: usize, F: FnMut() -> Now>(
         &self,
         charges: &[Charge],
-        stamp: &mut Stamp<F>,
+        decision_clock: &mut DecisionClock<F>,
         readings: &mut [Reading],
     ) -> Result<(Option<Permit>, Nanos), Refusal> {
         debug_assert!(charges.len() <= N, "the stack has space for all counters");
@@ -177,13 +192,13 @@ impl Pinned<'_> {
         let mut payers = 0_u64;
         let (permit, delay) = loop {
             let is_charged = |charge: &Charge, cost| match charge.on {
-                ChargeOn::Link(_) if has_choice => is_counter_of_payer(charge, charges, payers),
-                _ => taken(charge, cost) > 0 || owed(charges, charge) > 0,
+                ChargeOn::Chain(_) if has_choice => is_counter_of_payer(charge, charges, payers),
+                _ => charged_units(charge, cost) > 0 || retroactive_units(charges, charge) > 0,
             };
             let decide = |counters: &mut LockedCounters<N>| counters.check(readings, has_choice);
-            match self.with_all_locked::<N, _, _>(charges, stamp, is_charged, decide)? {
-                Checked::Decided { permit, delay } => break (permit, delay),
-                Checked::Absent(links) => payers |= links,
+            match self.with_all_locked::<N, _, _>(charges, decision_clock, is_charged, decide)? {
+                LockedCheckOutcome::Decided { permit, delay } => break (permit, delay),
+                LockedCheckOutcome::Absent(links) => payers |= links,
             }
         };
 
@@ -203,11 +218,11 @@ impl Pinned<'_> {
     fn with_all_locked<const N: usize, F: FnMut() -> Now, R>(
         &self,
         charges: &[Charge],
-        stamp: &mut Stamp<F>,
+        decision_clock: &mut DecisionClock<F>,
         inserts: impl Fn(&Charge, u64) -> bool,
         work: impl FnOnce(&mut LockedCounters<'_, '_, N>) -> Result<R, Refusal>,
     ) -> Result<R, Refusal> {
-        within_charges(charges)?;
+        check_charge_count(charges)?;
 
         let mut order = [0; N];
         let order = first_charges_by_key(charges, &mut order);
@@ -218,7 +233,7 @@ impl Pinned<'_> {
             *cost = if has_duplicates {
                 total_cost(charges, charge)?
             } else {
-                needed(charge, charge.cost)
+                required_units(charge, charge.cost)
             };
         }
 
@@ -229,7 +244,7 @@ impl Pinned<'_> {
             counters[index] = if inserts(charge, costs[index]) {
                 Some(self.lock(charge)?)
             } else {
-                self.lock_existing(SlotId::of(charge))
+                self.lock_existing(SlotId::for_charge(charge))
             };
             Ok(())
         });
@@ -237,13 +252,13 @@ impl Pinned<'_> {
         let result = all_locked.and_then(|()| {
             // Read the clock after the last lock: other threads may have charged these counters
             // while this one waited, and their time must not be later than ours.
-            let now = stamp.renew();
+            let now = decision_clock.refresh();
             // Ask once for all counters, and after the last lock. So the whole check is either
             // before a snapshot or after it (see `before_images`).
             let snapshot = self.active_snapshot();
-            self.table.within_horizon(now)?;
+            self.table.check_horizon(now)?;
             for &first in order {
-                within_window(&charges[first], now)?;
+                check_window(&charges[first], now)?;
             }
 
             work(&mut LockedCounters {
@@ -273,12 +288,12 @@ impl Pinned<'_> {
 fn is_counter_of_payer(charge: &Charge, charges: &[Charge], payers: u64) -> bool {
     charges.iter().enumerate().any(|(charge_index, other)| {
         let pays = payers >> charge_index & 1 == 1;
-        pays && chain::have_one_counter(other, charge)
+        pays && chain::have_same_counter(other, charge)
     })
 }
 
 /// What came of [`LockedCounters::check`].
-enum Checked {
+enum LockedCheckOutcome {
     Decided {
         permit: Option<Permit>,
         delay: Nanos,
@@ -319,8 +334,12 @@ impl<'a, 'g, const N: usize> LockedCounters<'a, 'g, N> {
 
     /// The work of [`Pinned::check_locked`].
     #[inline(always)]
-    fn check(&mut self, readings: &mut [Reading], has_choice: bool) -> Result<Checked, Refusal> {
-        let is_link = |charge: &Charge| has_choice && charge.on.link().is_some();
+    fn check(
+        &mut self,
+        readings: &mut [Reading],
+        has_choice: bool,
+    ) -> Result<LockedCheckOutcome, Refusal> {
+        let is_link = |charge: &Charge| has_choice && charge.on.chain_position().is_some();
         self.catch_up();
         let absent = if has_choice { self.choose_links(readings) } else { 0 };
 
@@ -329,8 +348,8 @@ impl<'a, 'g, const N: usize> LockedCounters<'a, 'g, N> {
         let mut delay = Nanos::ZERO;
         let mut seen = [(Fill::Stateless, false); N];
         // Only the first `stake_count` entries are read. `INLINE` merely fills the array.
-        let mut stake_limits = [LimitId::INLINE; N];
-        let mut stake_count = 0;
+        let mut entry_limits = [LimitId::INLINE; N];
+        let mut entry_count = 0;
         for (index, seen) in seen.iter_mut().enumerate().take(self.len()) {
             let charge = self.charge(index);
             let cost = self.costs[index];
@@ -342,22 +361,22 @@ impl<'a, 'g, const N: usize> LockedCounters<'a, 'g, N> {
             *seen = (fill, fits);
             let read = Reading { cost, fits, ..reading(charge, fill) };
             allow &= read.passes();
-            delay = delay.max(read.turn());
-            if self.gets_stake(index, fits) {
-                stake_limits[stake_count] = charge.limit;
-                stake_count += 1;
+            delay = delay.max(read.delay());
+            if self.gets_permit_entry(index, fits) {
+                entry_limits[entry_count] = charge.limit;
+                entry_count += 1;
             }
         }
         if !allow {
             delay = Nanos::ZERO;
         } else if absent != 0 {
-            return Ok(Checked::Absent(absent));
+            return Ok(LockedCheckOutcome::Absent(absent));
         }
 
         // Reserve capacity for the permit first. If the table is full, nothing has been charged
         // yet.
-        let mut new_permit = if stake_count > 0 && allow {
-            Some(self.pinned.begin_permit(&stake_limits[..stake_count])?)
+        let mut new_permit = if entry_count > 0 && allow {
+            Some(self.pinned.begin_permit(&entry_limits[..entry_count])?)
         } else {
             None
         };
@@ -375,12 +394,12 @@ impl<'a, 'g, const N: usize> LockedCounters<'a, 'g, N> {
 
         if !allow {
             for (charge, reading) in self.charges.iter().zip(readings) {
-                reading.note_denial(charge);
+                reading.record_denial(charge);
             }
         }
 
         let permit = new_permit.map(|new_permit| new_permit.permit(self.pinned));
-        Ok(Checked::Decided { permit, delay })
+        Ok(LockedCheckOutcome::Decided { permit, delay })
     }
 
     /// Applies a decided check to one counter, which was read as `fill`. Returns the new fill.
@@ -399,19 +418,21 @@ impl<'a, 'g, const N: usize> LockedCounters<'a, 'g, N> {
         let cost = self.costs[index];
         let is_admitted = allow && fits;
         match (is_admitted, charge.on) {
-            (_, ChargeOn::PastUse) => match owed(self.charges, charge) {
+            (_, ChargeOn::Retroactive) => match retroactive_units(self.charges, charge) {
                 0 => fill,
-                units => self.change(index, CounterChange::Overrun(units)),
+                units => self.apply_change(index, CounterChange::Overrun(units)),
             },
-            _ if taken(charge, cost) == 0 => fill,
-            (true, ChargeOn::Turn(_)) => {
-                self.change(index, CounterChange::ChargeAfter(cost, delay))
+            _ if charged_units(charge, cost) == 0 => fill,
+            (true, ChargeOn::Delay(_)) => {
+                self.apply_change(index, CounterChange::ChargeAfter(cost, delay))
             }
             (true, _) => match new_permit {
-                Some(new_permit) if self.gets_stake(index, fits) => self.acquire(index, new_permit),
-                _ => self.change(index, CounterChange::Charge(cost)),
+                Some(new_permit) if self.gets_permit_entry(index, fits) => {
+                    self.acquire(index, new_permit)
+                }
+                _ => self.apply_change(index, CounterChange::Charge(cost)),
             },
-            (false, ChargeOn::Always) => self.change(index, CounterChange::Saturate(cost)),
+            (false, ChargeOn::Always) => self.apply_change(index, CounterChange::Saturate(cost)),
             (false, _) => fill,
         }
     }
@@ -420,13 +441,14 @@ impl<'a, 'g, const N: usize> LockedCounters<'a, 'g, N> {
     /// one bit for each charge.
     #[inline(never)]
     fn choose_links(&self, readings: &mut [Reading]) -> u64 {
-        let links = || (0..self.len()).filter(|index| self.charge(*index).on.link().is_some());
+        let links =
+            || (0..self.len()).filter(|index| self.charge(*index).on.chain_position().is_some());
         for index in links() {
             let fill = self.fill(index);
             let fits = self.charge(index).fits(fill, self.costs[index]);
             self.set_readings(readings, index, fill, fits);
         }
-        chain::choose(self.charges, readings);
+        chain::choose_links(self.charges, readings);
 
         let mut absent = 0;
         for index in links() {
@@ -441,7 +463,7 @@ impl<'a, 'g, const N: usize> LockedCounters<'a, 'g, N> {
     fn paid(&self, index: usize, readings: &[Reading]) -> u64 {
         let mut units = 0_u64;
         for (charge, reading) in self.charges.iter().zip(readings) {
-            if reading.pays() && chain::have_one_counter(charge, self.charge(index)) {
+            if reading.is_payer() && chain::have_same_counter(charge, self.charge(index)) {
                 units = units.saturating_add(charge.cost);
             }
         }
@@ -456,9 +478,9 @@ impl<'a, 'g, const N: usize> LockedCounters<'a, 'g, N> {
             return;
         }
 
-        let fill = self.change(index, CounterChange::Charge(units));
+        let fill = self.apply_change(index, CounterChange::Charge(units));
         for (charge, reading) in self.charges.iter().zip(readings) {
-            if chain::have_one_counter(charge, self.charge(index)) {
+            if chain::have_same_counter(charge, self.charge(index)) {
                 reading.fill = fill;
             }
         }
@@ -486,18 +508,18 @@ impl<'a, 'g, const N: usize> LockedCounters<'a, 'g, N> {
         }
     }
 
-    fn change(&mut self, index: usize, change: CounterChange) -> Fill {
+    fn apply_change(&mut self, index: usize, change: CounterChange) -> Fill {
         let charge = self.charge(index);
         let cost = self.costs[index];
         let pinned = self.pinned;
         let now = self.now;
-        pinned.change(self.locked_mut(index), charge, change, cost, now)
+        pinned.apply_change(self.locked_mut(index), charge, change, cost, now)
     }
 
     /// Whether an allowed check gets a permit for this counter.
-    fn gets_stake(&self, index: usize, fits: bool) -> bool {
+    fn gets_permit_entry(&self, index: usize, fits: bool) -> bool {
         let charge = self.charge(index);
-        let is_charged = taken(charge, self.costs[index]) > 0;
+        let is_charged = charged_units(charge, self.costs[index]) > 0;
         charge.quota.storage() == CounterStorage::Permits && is_charged && fits
     }
 
@@ -517,14 +539,14 @@ impl<'a, 'g, const N: usize> LockedCounters<'a, 'g, N> {
     fn set_readings(&self, readings: &mut [Reading], index: usize, fill: Fill, fits: bool) {
         let first = self.charge(index);
         let cost = self.costs[index];
-        let id = SlotId::of(first);
+        let id = SlotId::for_charge(first);
         readings[self.order[index]] = Reading { cost, fits, ..reading(first, fill) };
         if !self.has_duplicates {
             return;
         }
 
         for (charge, entry) in self.charges.iter().zip(readings) {
-            if charge.quota.storage() != CounterStorage::None && SlotId::of(charge) == id {
+            if charge.quota.storage() != CounterStorage::None && SlotId::for_charge(charge) == id {
                 *entry = Reading { cost, fits, ..reading(charge, fill) };
             }
         }
@@ -552,11 +574,12 @@ fn charge_to_amend(charge: &Charge, amend: Amend) -> Option<Charge> {
 
 /// The units that a check charges on the counter of `target` whatever the verdict. Only a limit
 /// that charges past use has any.
-fn owed(charges: &[Charge], target: &Charge) -> u64 {
-    if target.on != ChargeOn::PastUse {
+fn retroactive_units(charges: &[Charge], target: &Charge) -> u64 {
+    if target.on != ChargeOn::Retroactive {
         return 0;
     }
-    let on_counter = charges.iter().filter(|charge| SlotId::of(charge) == SlotId::of(target));
+    let on_counter =
+        charges.iter().filter(|charge| SlotId::for_charge(charge) == SlotId::for_charge(target));
     on_counter.fold(0, |sum, charge| sum.saturating_add(charge.cost))
 }
 
@@ -569,9 +592,10 @@ fn first_charges_by_key<'a>(charges: &[Charge], order: &'a mut [usize]) -> &'a [
             continue;
         }
 
-        let id = SlotId::of(charge);
-        let position = order[..len].partition_point(|&other| SlotId::of(&charges[other]) < id);
-        if position < len && SlotId::of(&charges[order[position]]) == id {
+        let id = SlotId::for_charge(charge);
+        let position =
+            order[..len].partition_point(|&other| SlotId::for_charge(&charges[other]) < id);
+        if position < len && SlotId::for_charge(&charges[order[position]]) == id {
             continue;
         }
 
@@ -581,8 +605,8 @@ fn first_charges_by_key<'a>(charges: &[Charge], order: &'a mut [usize]) -> &'a [
     }
 
     debug_assert!(
-        order[..len]
-            .is_sorted_by(|&left, &right| SlotId::of(&charges[left]) < SlotId::of(&charges[right])),
+        order[..len].is_sorted_by(|&left, &right| SlotId::for_charge(&charges[left])
+            < SlotId::for_charge(&charges[right])),
         "each counter is locked once, in key order"
     );
     &order[..len]
@@ -595,13 +619,18 @@ impl Pinned<'_> {
         charge: &Charge,
         units: u64,
         past: PastCharge,
-        stamp: &mut Stamp<F>,
+        decision_clock: &mut DecisionClock<F>,
     ) {
-        self.table.reach(stamp.now());
+        self.table.advance_to(decision_clock.now());
         if has_units(charge)
-            && let Some(locked) = self.lock_existing(SlotId::of(charge))
+            && let Some(locked) = self.lock_existing(SlotId::for_charge(charge))
         {
-            self.correct(locked, charge, CounterChange::Refund(units, past), stamp.renew());
+            self.correct(
+                locked,
+                charge,
+                CounterChange::Refund(units, past),
+                decision_clock.refresh(),
+            );
         }
     }
 
@@ -613,13 +642,13 @@ impl Pinned<'_> {
         &self,
         charge: &Charge,
         units: u64,
-        stamp: &mut Stamp<F>,
+        decision_clock: &mut DecisionClock<F>,
     ) -> Result<(), Refusal> {
-        self.table.reach(stamp.now());
+        self.table.advance_to(decision_clock.now());
         if has_units(charge) {
             self.help_moves(core::slice::from_ref(charge));
             let locked = self.lock(charge)?;
-            self.correct(locked, charge, CounterChange::Overrun(units), stamp.renew());
+            self.correct(locked, charge, CounterChange::Overrun(units), decision_clock.refresh());
         }
         Ok(())
     }
@@ -627,12 +656,12 @@ impl Pinned<'_> {
     /// Like [`Pinned::overrun`], for a link of a split chain. It makes the counter even beyond the
     /// caps, because without one the link would pay for everything.
     pub fn overrun_beyond_caps(&self, charge: &Charge, units: u64, now: Now) {
-        self.table.reach(now);
+        self.table.advance_to(now);
         if has_units(charge) {
             self.help_moves(core::slice::from_ref(charge));
             let Ok(locked) = self.lock_counting(charge, |shard| {
                 self.table.counts.restore(charge.limit, 1);
-                shard.count_live();
+                shard.increment_live();
                 Ok::<_, Infallible>(())
             });
             self.correct(locked, charge, CounterChange::Overrun(units), now);
@@ -641,16 +670,20 @@ impl Pinned<'_> {
 
     /// Whether a check must not use the charge any more: its calendar windows are not the current
     /// ones, or its bucket is in use by another quota.
-    pub fn is_outdated<F: FnMut() -> Now>(&self, charge: &Charge, stamp: &mut Stamp<F>) -> bool {
-        let now = stamp.now();
+    pub fn is_outdated<F: FnMut() -> Now>(
+        &self,
+        charge: &Charge,
+        decision_clock: &mut DecisionClock<F>,
+    ) -> bool {
+        let now = decision_clock.now();
         let is_bucket = matches!(charge.quota, Quota::Bucket(_));
-        !self.is_valid_at(charge, now) || (is_bucket && self.is_of_other_quota(charge, now))
+        !self.is_valid_at(charge, now) || (is_bucket && self.has_other_quota(charge, now))
     }
 
     /// Whether the charge's bucket is in use by another quota.
-    pub(super) fn is_of_other_quota(&self, charge: &Charge, now: Now) -> bool {
-        let Some(locked) = self.lock_existing(SlotId::of(charge)) else { return false };
-        let is_other = !matches!(self.quota_in_use(&locked, charge, now), PastQuota::Same);
+    pub(super) fn has_other_quota(&self, charge: &Charge, now: Now) -> bool {
+        let Some(locked) = self.lock_existing(SlotId::for_charge(charge)) else { return false };
+        let is_other = !matches!(self.quota_in_use(&locked, charge, now), PreviousQuota::Same);
         self.unlock(&locked, charge.key);
         is_other
     }
@@ -672,17 +705,17 @@ impl Pinned<'_> {
         if self.is_valid_at(charge, now) {
             self.save_before_change(&mut locked, charge.key, self.active_snapshot());
             let quota = match self.quota_in_use(&locked, charge, now) {
-                PastQuota::Same => {
+                PreviousQuota::Same => {
                     self.catch_up(&mut locked, charge, now);
                     Some(charge.quota)
                 }
                 // A bucket that another quota uses gets no refund, but is charged an overrun.
                 _ if !matches!(change, CounterChange::Overrun(_)) => None,
-                PastQuota::Rate(bucket) => Some(Quota::Bucket(bucket)),
-                PastQuota::Other => Some(charge.quota),
+                PreviousQuota::Rate(bucket) => Some(Quota::Bucket(bucket)),
+                PreviousQuota::Other => Some(charge.quota),
             };
             if let Some(quota) = quota {
-                self.change(&mut locked, &Charge { quota, ..*charge }, change, 0, now);
+                self.apply_change(&mut locked, &Charge { quota, ..*charge }, change, 0, now);
             }
         }
         self.unlock(&locked, charge.key);
@@ -690,10 +723,10 @@ impl Pinned<'_> {
 
     /// By which quota the counter is in use. For a refilled bucket that is the charge's, because
     /// some replicas may have swept it already, and all must decide alike.
-    fn quota_in_use(&self, locked: &LockedCounter<'_>, charge: &Charge, now: Now) -> PastQuota {
-        match self.past_quota(locked, charge) {
-            PastQuota::Same => PastQuota::Same,
-            _ if self.fill(locked, &charge.quota, 0, now).is_fresh() => PastQuota::Same,
+    fn quota_in_use(&self, locked: &LockedCounter<'_>, charge: &Charge, now: Now) -> PreviousQuota {
+        match self.previous_quota(locked, charge) {
+            PreviousQuota::Same => PreviousQuota::Same,
+            _ if self.fill(locked, &charge.quota, 0, now).is_fresh() => PreviousQuota::Same,
             past => past,
         }
     }
@@ -703,8 +736,8 @@ impl Pinned<'_> {
     /// it does not know.
     fn is_valid_at(&self, charge: &Charge, now: Now) -> bool {
         let is_unknown_window =
-            matches!(charge.quota, Quota::Calendar(calendar) if !calendar.is_for(now));
-        self.table.within_horizon(now).is_ok() && !is_unknown_window
+            matches!(charge.quota, Quota::Calendar(calendar) if !calendar.is_valid_at(now));
+        self.table.check_horizon(now).is_ok() && !is_unknown_window
     }
 }
 

@@ -35,7 +35,7 @@ pub(super) struct Array {
 }
 
 /// Where the search for a key in one array ended.
-pub(super) enum Located<'a> {
+pub(super) enum ProbeResult<'a> {
     /// At the key's slot. The counter may be live, locked, dead, moving or moved.
     Found(&'a Slot),
     /// At a vacant slot. The key has no slot here, and an insert must use this one.
@@ -78,7 +78,7 @@ impl Array {
     }
 
     /// Sets the next array if there is none yet.
-    pub(super) fn offer_next(&self, next: Array, guard: &Guard) {
+    pub(super) fn try_set_next(&self, next: Array, guard: &Guard) {
         let null = Shared::null();
         let next = Owned::new(next);
         // Several threads may try this at once. Release publishes the winner's array to the acquire
@@ -99,24 +99,24 @@ impl Array {
     }
 
     #[inline]
-    pub(super) fn locate(&self, id: SlotId, shard_bits: u32) -> Located<'_> {
+    pub(super) fn locate(&self, id: SlotId, shard_bits: u32) -> ProbeResult<'_> {
         self.home(id.key, shard_bits).locate(id)
     }
 
     /// Continues a search that began at `home` and has come to `from`, where a segment begins.
     #[cold]
-    fn locate_from(&self, from: usize, home: usize, id: SlotId) -> Located<'_> {
+    fn locate_from(&self, from: usize, home: usize, id: SlotId) -> ProbeResult<'_> {
         // Search to the end of the array, then wrap around.
         for (mut from, to) in [(from, self.slots.len()), (0, home)] {
             while from < to {
                 let slots = self.slots.within_segment(from, to);
-                if let Some(located) = slots.iter().find_map(|slot| examine(slot, id)) {
-                    return located;
+                if let Some(probe_result) = slots.iter().find_map(|slot| probe_slot(slot, id)) {
+                    return probe_result;
                 }
                 from += slots.len();
             }
         }
-        Located::Full
+        ProbeResult::Full
     }
 }
 
@@ -135,10 +135,10 @@ const LINES_PREFETCHED: usize = 4;
 
 impl<'a> Home<'a> {
     #[inline(always)]
-    pub(super) fn locate(self, id: SlotId) -> Located<'a> {
+    pub(super) fn locate(self, id: SlotId) -> ProbeResult<'a> {
         for slot in self.near {
-            if let Some(located) = examine(slot, id) {
-                return located;
+            if let Some(probe_result) = probe_slot(slot, id) {
+                return probe_result;
             }
         }
         self.array.locate_from(self.index + self.near.len(), self.index, id)
@@ -148,15 +148,19 @@ impl<'a> Home<'a> {
     /// insert into the vacant slot: only [`super::shard::Search`] makes sure that the key is in no
     /// other array.
     #[inline(always)]
-    pub(super) fn locate_unless_growing(self, id: SlotId, guard: &Guard) -> Option<Located<'a>> {
-        let located = match self.locate(id) {
-            Located::Sealed | Located::Full => return None,
-            located => located,
+    pub(super) fn locate_unless_growing(
+        self,
+        id: SlotId,
+        guard: &Guard,
+    ) -> Option<ProbeResult<'a>> {
+        let probe_result = match self.locate(id) {
+            ProbeResult::Sealed | ProbeResult::Full => return None,
+            probe_result => probe_result,
         };
 
         // Look for a next array after the search. If there is none now, there was none during the
         // search, and the key could not be anywhere else.
-        self.array.next(guard).is_none().then_some(located)
+        self.array.next(guard).is_none().then_some(probe_result)
     }
 
     /// Begins to load the slots that a search will read.
@@ -171,17 +175,17 @@ impl<'a> Home<'a> {
 
 /// Says where the search for a key ends if it ends at this slot.
 #[inline]
-fn examine(slot: &Slot, id: SlotId) -> Option<Located<'_>> {
+fn probe_slot(slot: &Slot, id: SlotId) -> Option<ProbeResult<'_>> {
     let meta = slot.meta();
     if meta == Meta::VACANT {
-        return Some(Located::Vacant(slot));
+        return Some(ProbeResult::Vacant(slot));
     }
     if meta == Meta::SEALED {
-        return Some(Located::Sealed);
+        return Some(ProbeResult::Sealed);
     }
 
-    let is_match = meta.may_be_of(id) && slot_has_key(slot, id.key);
-    is_match.then_some(Located::Found(slot))
+    let is_match = meta.may_match(id) && slot_has_key(slot, id.key);
+    is_match.then_some(ProbeResult::Found(slot))
 }
 
 /// Whether a claimed slot belongs to this key.
@@ -199,9 +203,9 @@ fn wait_for_key(slot: &Slot, key: Key) -> bool {
     let mut backoff = SpinWait::new();
     loop {
         match slot.word().state() {
-            WordState::Unpublished if backoff.is_long() => {
+            WordState::Unpublished if backoff.is_exhausted() => {
                 // Either this swap succeeds or the insert's own. The loop then reads which.
-                slot.swap(Word::UNPUBLISHED, Word::CANCELLED);
+                slot.compare_and_swap(Word::UNPUBLISHED, Word::CANCELLED);
             }
             WordState::Unpublished => backoff.wait(),
             WordState::Cancelled => return false,

@@ -39,10 +39,10 @@ use crate::sync::{AtomicU64, Ordering};
 
 use super::Table;
 use super::cells::CellPool;
+use super::permit_entries::{NO_RECORD, PermitEntries, RecordId};
 use super::pool::{Piece, Pool};
 use super::rings::Rings;
 use super::slot::{Meta, Payload, SlotKind, SnapshotTag};
-use super::stakes::{NO_RECORD, RecordId, Stakes};
 
 /// A shard's before-images for the snapshot that has yet to read this shard. The low half of the
 /// word is the number of the newest image plus one, or zero. The bits above are the snapshot's tag.
@@ -80,7 +80,7 @@ impl BeforeImageList {
     }
 
     /// Empties the list, which stays open. Returns the newest image, as [`BeforeImageList::close`].
-    pub(super) fn take(&self) -> RecordId {
+    pub(super) fn drain(&self) -> RecordId {
         // Checks read this cache line, so write to it only if there is an image.
         if self.0.load(Ordering::Relaxed) as RecordId == NO_RECORD {
             return NO_RECORD;
@@ -156,7 +156,7 @@ pub(super) struct SnapshotState {
     // behind, which new counters would take, so that each snapshot needed more memory.
     pub(super) cells: Box<CellPool>,
     pub(super) rings: Box<Rings>,
-    pub(super) stakes: Box<Stakes>,
+    pub(super) permit_entries: Box<PermitEntries>,
     /// The tag of the active snapshot, or zero.
     active: AtomicU64,
     /// How many before-images the active snapshot has, including those that were already read.
@@ -175,7 +175,7 @@ impl SnapshotState {
             images: Box::new(Pool::new()),
             cells: Box::new(CellPool::new()),
             rings: Box::new(Rings::new()),
-            stakes: Box::new(Stakes::new()),
+            permit_entries: Box::new(PermitEntries::new()),
             active: AtomicU64::new(0),
             changes: AtomicU64::new(0),
             changes_max: AtomicU64::new(0),
@@ -212,7 +212,7 @@ impl SnapshotState {
     }
 
     /// Notes that this many images were read and freed, so that as many new ones may be saved.
-    pub(super) fn note_read(&self, images: u64) {
+    pub(super) fn record_read(&self, images: u64) {
         // Only the snapshot's thread writes this.
         let changes_max = self.changes_max.load(Ordering::Relaxed);
         self.changes_max.store(changes_max.saturating_add(images), Ordering::Relaxed);
@@ -224,7 +224,7 @@ impl SnapshotState {
     }
 
     pub(super) fn bytes(&self) -> u64 {
-        self.images.bytes() + self.cells.bytes() + self.rings.bytes() + self.stakes.bytes()
+        self.images.bytes() + self.cells.bytes() + self.rings.bytes() + self.permit_entries.bytes()
     }
 }
 
@@ -248,7 +248,7 @@ impl Table {
         }
 
         let payload = self.copy_payload(image.meta, image.payload);
-        let record_id = self.snapshots.images.take() + 1;
+        let record_id = self.snapshots.images.alloc() + 1;
         let words = &self.snapshots.images.piece(record_id - 1).0;
         // Relaxed: the release in `push` publishes these words.
         words[KEY_HIGH].store(image.key.high, Ordering::Relaxed);
@@ -282,22 +282,24 @@ impl Table {
         if let Some(cell) = image.payload.cell()
             && let Some(ring) = image.payload.ring_id()
         {
-            match image.meta.contents() {
-                SlotKind::Stake => self.snapshots.stakes.put_back(cell),
-                SlotKind::Counter(kind) if kind.has_ring() => self.snapshots.rings.put_back(ring),
-                SlotKind::Counter(_) => self.snapshots.cells.put_back(cell),
+            match image.meta.slot_kind() {
+                SlotKind::PermitEntry => self.snapshots.permit_entries.free(cell),
+                SlotKind::Counter(kind) if kind.has_ring() => self.snapshots.rings.free(ring),
+                SlotKind::Counter(_) => self.snapshots.cells.free(cell),
             }
         }
-        self.snapshots.images.put_back(record_id - 1);
+        self.snapshots.images.free(record_id - 1);
     }
 
     /// Copies what the payload refers to outside the slot. The counter is locked, so it does not
     /// change meanwhile.
     fn copy_payload(&self, meta: Meta, payload: Payload) -> Payload {
         let Some(cell) = payload.cell() else { return payload };
-        let SnapshotState { cells, rings, stakes, .. } = &self.snapshots;
-        match meta.contents() {
-            SlotKind::Stake => Payload::wide(stakes.take(&self.stakes.stake(cell))),
+        let SnapshotState { cells, rings, permit_entries, .. } = &self.snapshots;
+        match meta.slot_kind() {
+            SlotKind::PermitEntry => {
+                Payload::wide(permit_entries.alloc(&self.permit_entries.get(cell)))
+            }
             SlotKind::Counter(kind)
                 if kind.has_ring()
                     && let Some(ring) = payload.ring_id() =>
@@ -305,7 +307,7 @@ impl Table {
                 Payload::ring(rings.copy(&self.rings, ring))
             }
             SlotKind::Counter(_) => {
-                let copy = cells.take();
+                let copy = cells.alloc();
                 cells.write(copy, self.cells.read(cell));
                 Payload::wide(copy)
             }

@@ -35,22 +35,22 @@ impl CellPool {
     }
 
     /// Takes a cell. Write it before you read it.
-    pub(super) fn take(&self) -> u32 {
-        self.0.take()
+    pub(super) fn alloc(&self) -> u32 {
+        self.0.alloc()
     }
 
     /// Puts a cell back. The caller has locked its slot, and the slot no longer refers to the cell.
-    pub(super) fn put_back(&self, cell: u32) {
-        self.0.put_back(cell);
+    pub(super) fn free(&self, cell: u32) {
+        self.0.free(cell);
     }
 
     /// This cell, or a copy that replaces it if the pool shrinks. The caller has locked its slot.
-    pub(super) fn move_down(&self, cell: u32) -> u32 {
+    pub(super) fn relocate(&self, cell: u32) -> u32 {
         let copy = |lower| {
             self.write(lower, self.read(cell));
             true
         };
-        self.0.move_down(cell, copy).unwrap_or(cell)
+        self.0.relocate(cell, copy).unwrap_or(cell)
     }
 
     pub(super) fn shrinkable(&self) -> &dyn Shrinkable {

@@ -51,7 +51,7 @@
 //!
 //! [wide]: crate::kinds#narrow-and-wide
 //! [chains]: crate::chain
-//! [turns]: crate::turn
+//! [turns]: crate::delay
 //! [fresh counters]: crate::kinds#fresh-counters
 //! [narrow]: crate::kinds#narrow-and-wide
 //! [the way that waits]: crate::table::all_locked
@@ -59,43 +59,44 @@
 use alloc::vec::Vec;
 
 use crate::charge::{CHARGES_MAX, Charge, ChargeOn, Effect};
-use crate::decision::{Decision, Reading, Refusal, Verdict, binding};
+use crate::decision::{Decision, Reading, Refusal, Verdict, binding_index};
+use crate::delay::MaxDelay;
 use crate::kinds::{CounterStorage, Fill, NarrowCharge};
 use crate::quota::{Align, Quota};
 use crate::sync::SpinWait;
 use crate::time::Now;
-use crate::turn::MaxDelay;
 
-use super::array::Located;
+use super::array::ProbeResult;
 use super::charges::{
-    decision, first_reading, needed, reading, taken, within_charges, within_window,
+    charged_units, check_charge_count, check_window, decision, first_reading, reading,
+    required_units,
 };
-use super::locked::{CounterChange, LockedCounter, PastQuota};
+use super::locked::{CounterChange, LockedCounter, PreviousQuota};
 use super::read::ReadPurpose;
 use super::shard::{KeySlot, Search, Shard};
 use super::slot::{Payload, Slot, SlotId, SnapshotTag, Word, WordState};
 use super::stack_vec::StackVec;
-use super::{Pinned, Stamp};
+use super::{DecisionClock, Pinned};
 
 /// Most checks have no more charges than this.
-const CHARGES_USUAL: usize = 4;
+const CHARGES_TYPICAL: usize = 4;
 
 /// The most narrow counters that a check may have here, and the most wide ones. Real APIs put fewer
 /// limits on one request.
 const COUNTERS_MAX: usize = 8;
 
 /// A placeholder for a reading that is yet to be written.
-const BLANK: Reading = Reading {
-    quota: Charge::BLANK.quota,
+const PLACEHOLDER: Reading = Reading {
+    quota: Charge::PLACEHOLDER.quota,
     fill: Fill::Stateless,
     cost: 0,
     fits: true,
     is_drained: false,
-    effect: Charge::BLANK.effect,
-    max_delay: Charge::BLANK.on.max_delay(),
+    effect: Charge::PLACEHOLDER.effect,
+    max_delay: Charge::PLACEHOLDER.on.max_delay(),
 };
 
-/// What came of [`Pinned::check_one_swapping`].
+/// What came of [`Pinned::check_one_cas`].
 enum SwapOutcome {
     Decided(Reading),
     /// The quota or the counter needs the wide form, or the counter must be locked to be changed.
@@ -121,15 +122,15 @@ impl Pinned<'_> {
     pub fn check_one<F: FnMut() -> Now>(
         &self,
         charge: &Charge,
-        stamp: &mut Stamp<F>,
+        decision_clock: &mut DecisionClock<F>,
     ) -> Result<Reading, Refusal> {
-        if let Some(reading) = self.try_one_bucket(charge, stamp.now()) {
+        if let Some(reading) = self.try_one_bucket(charge, decision_clock.now()) {
             return Ok(reading);
         }
-        if let Some(reading) = self.try_one_other(charge, stamp.now()) {
+        if let Some(reading) = self.try_one_other(charge, decision_clock.now()) {
             return Ok(reading);
         }
-        self.check_one_slow(self.table.shard(charge.key), charge, stamp)
+        self.check_one_slow(self.table.shard(charge.key), charge, decision_clock)
     }
 
     /// The first way of [`Pinned::check_one`]: charges a narrow bucket that exists, by one swap.
@@ -152,7 +153,7 @@ impl Pinned<'_> {
         }
 
         // The error is dropped, because `check_one_slow` moves the horizon.
-        self.table.within_horizon(now).ok()?;
+        self.table.check_horizon(now).ok()?;
         let shard = self.table.shard(charge.key);
         let (slot, from) = self.existing_narrow(shard, charge)?;
         let NarrowCharge { value, fill, fits } =
@@ -161,7 +162,7 @@ impl Pinned<'_> {
         // The swap succeeds only if the word still is what the decision was made from. If another
         // thread charged, locked or moved the counter meanwhile, the slow way starts over.
         let is_decided = if fits {
-            slot.swap(Word::live(from), Word::live(Payload::narrow(value)))
+            slot.compare_and_swap(Word::live(from), Word::live(Payload::narrow(value)))
         } else {
             // A denial needs no swap. But another thread may have converted the bucket since the
             // word was read.
@@ -174,12 +175,12 @@ impl Pinned<'_> {
     /// are rarer, so the function is not inlined.
     #[inline(never)]
     pub fn try_one_other(&self, charge: &Charge, now: Now) -> Option<Reading> {
-        if charge.on.is_afterwards() {
+        if charge.on.is_charged_after_serving() {
             return None;
         }
 
         // The error is dropped, because `check_one_slow` tests both conditions again.
-        self.table.within_horizon(now).and(within_window(charge, now)).ok()?;
+        self.table.check_horizon(now).and(check_window(charge, now)).ok()?;
         let shard = self.table.shard(charge.key);
         if charge.quota.is_wide() {
             return self.try_one_wide(shard, charge, now);
@@ -204,7 +205,9 @@ impl Pinned<'_> {
 
         // A check that is denied or costs nothing writes nothing.
         let is_charged = fits && charge.cost > 0;
-        if is_charged && !slot.swap(Word::live(from), Word::live(Payload::narrow(value))) {
+        if is_charged
+            && !slot.compare_and_swap(Word::live(from), Word::live(Payload::narrow(value)))
+        {
             return None;
         }
         Some(Reading { fits, ..reading(charge, fill) })
@@ -215,7 +218,11 @@ impl Pinned<'_> {
     /// changed, and no snapshot needs to save it first.
     #[inline(always)]
     fn existing_narrow(&self, shard: &Shard, charge: &Charge) -> Option<(&Slot, Payload)> {
-        let slot = shard.find_unless_growing(SlotId::of(charge), self.table.layout, &self.guard)?;
+        let slot = shard.find_unless_growing(
+            SlotId::for_charge(charge),
+            self.table.layout,
+            &self.guard,
+        )?;
         // The word is read before `meta`. Its acquire pairs with the release of the last unlock, so
         // `meta` is at least as new as the word.
         let payload = slot.word().narrow_live()?;
@@ -237,27 +244,27 @@ impl Pinned<'_> {
         &self,
         shard: &Shard,
         charge: &Charge,
-        stamp: &mut Stamp<F>,
+        decision_clock: &mut DecisionClock<F>,
     ) -> Result<Reading, Refusal> {
         debug_assert!(charge.quota.storage() != CounterStorage::Permits, "a permit would be lost");
-        self.table.reach(stamp.now());
+        self.table.advance_to(decision_clock.now());
 
         // A limit that is charged afterwards only has to be read.
-        if charge.on.is_afterwards()
+        if charge.on.is_charged_after_serving()
             && !charge.counts_denials()
-            && let Some(fill) = self.fill_unlocked(charge, stamp.now())?
+            && let Some(fill) = self.fill_unlocked(charge, decision_clock.now())?
         {
-            let cost = needed(charge, charge.cost);
+            let cost = required_units(charge, charge.cost);
             let fits = charge.quota.fits(fill, cost);
             return Ok(Reading { cost, fits, ..reading(charge, fill) });
         }
 
         match charge.quota.storage() {
             CounterStorage::None => return Ok(first_reading(charge)),
-            CounterStorage::Numbers if !charge.on.is_afterwards() => {
+            CounterStorage::Numbers if !charge.on.is_charged_after_serving() => {
                 shard.help_move(self.table.layout, &self.guard);
                 if let SwapOutcome::Decided(reading) =
-                    self.check_one_swapping(shard, charge, stamp)?
+                    self.check_one_cas(shard, charge, decision_clock)?
                 {
                     return Ok(reading);
                 }
@@ -266,7 +273,7 @@ impl Pinned<'_> {
         }
 
         let mut readings = [first_reading(charge)];
-        self.check_locked::<1, _>(core::slice::from_ref(charge), stamp, &mut readings)?;
+        self.check_locked::<1, _>(core::slice::from_ref(charge), decision_clock, &mut readings)?;
         let [read] = readings;
         Ok(read)
     }
@@ -281,29 +288,33 @@ impl Pinned<'_> {
     pub fn check<F: FnMut() -> Now>(
         &self,
         charges: &[Charge],
-        stamp: &mut Stamp<F>,
+        decision_clock: &mut DecisionClock<F>,
         readings: &mut Vec<Reading>,
     ) -> Result<Decision, Refusal> {
         if let [charge] = charges
             && charge.quota.storage() != CounterStorage::Permits
-            && !matches!(charge.on, ChargeOn::Turn(_))
+            && !matches!(charge.on, ChargeOn::Delay(_))
         {
-            return self.check_single(charge, stamp, readings);
+            return self.check_single(charge, decision_clock, readings);
         }
 
-        self.table.reach(stamp.now());
-        if let Err(refusal) = within_charges(charges) {
+        self.table.advance_to(decision_clock.now());
+        if let Err(refusal) = check_charge_count(charges) {
             readings.clear();
             return Err(refusal);
         }
 
         if !charges.is_empty()
-            && let Some(verdict) = self.try_several(charges, stamp.now(), readings)
+            && let Some(verdict) = self.try_multi(charges, decision_clock.now(), readings)
         {
-            return Ok(Decision::plain(verdict, binding(verdict, readings), stamp.now()));
+            return Ok(Decision::plain(
+                verdict,
+                binding_index(verdict, readings),
+                decision_clock.now(),
+            ));
         }
 
-        self.check_several_slow(charges, stamp, readings)
+        self.check_multi_slow(charges, decision_clock, readings)
     }
 
     /// [`Pinned::check_one`], with the results of [`Pinned::check`].
@@ -311,30 +322,31 @@ impl Pinned<'_> {
     fn check_single<F: FnMut() -> Now>(
         &self,
         charge: &Charge,
-        stamp: &mut Stamp<F>,
+        decision_clock: &mut DecisionClock<F>,
         readings: &mut Vec<Reading>,
     ) -> Result<Decision, Refusal> {
         readings.clear();
-        readings.push(self.check_one(charge, stamp)?);
-        Ok(decision(readings, stamp.now()))
+        readings.push(self.check_one(charge, decision_clock)?);
+        Ok(decision(readings, decision_clock.now()))
     }
 
-    /// Decides a check for which [`Pinned::try_several`] has no answer.
+    /// Decides a check for which [`Pinned::try_multi`] has no answer.
     #[inline(never)]
-    fn check_several_slow<F: FnMut() -> Now>(
+    fn check_multi_slow<F: FnMut() -> Now>(
         &self,
         charges: &[Charge],
-        stamp: &mut Stamp<F>,
+        decision_clock: &mut DecisionClock<F>,
         readings: &mut Vec<Reading>,
     ) -> Result<Decision, Refusal> {
         readings.clear();
 
         // One limit that denies is enough to deny the check. So most denials need no lock and
         // change nothing, unless some limit is charged for denied requests too.
-        let is_denied = charges.iter().any(|charge| self.surely_denies(charge, stamp.now()))
-            && !charges.iter().any(Charge::counts_denials);
+        let is_denied =
+            charges.iter().any(|charge| self.definitely_denies(charge, decision_clock.now()))
+                && !charges.iter().any(Charge::counts_denials);
         if charges.is_empty() || is_denied {
-            let decision = self.read_all(charges, stamp, readings, ReadPurpose::Check)?;
+            let decision = self.read_all(charges, decision_clock, readings, ReadPurpose::Check)?;
             if decision.verdict == Verdict::Deny || charges.is_empty() {
                 return Ok(decision);
             }
@@ -345,24 +357,27 @@ impl Pinned<'_> {
         readings.extend(charges.iter().map(first_reading));
         // Reserves stack space for as many counters as there may be. Most checks have few.
         let (permit, delay) = match charges.len() {
-            0..=CHARGES_USUAL => self.check_locked::<CHARGES_USUAL, _>(charges, stamp, readings)?,
-            _ => self.check_locked::<CHARGES_MAX, _>(charges, stamp, readings)?,
+            0..=CHARGES_TYPICAL => {
+                self.check_locked::<CHARGES_TYPICAL, _>(charges, decision_clock, readings)?
+            }
+            _ => self.check_locked::<CHARGES_MAX, _>(charges, decision_clock, readings)?,
         };
-        Ok(Decision { permit, delay, ..decision(readings, stamp.now()) })
+        Ok(Decision { permit, delay, ..decision(readings, decision_clock.now()) })
     }
 
     /// Whether a limit denies the request, judged from a narrow counter that exists and is not
     /// locked. `false` means "perhaps not".
     #[inline]
-    fn surely_denies(&self, charge: &Charge, now: Now) -> bool {
-        let decides_alone = charge.effect == Effect::Enforce && charge.on.link().is_none();
+    fn definitely_denies(&self, charge: &Charge, now: Now) -> bool {
+        let decides_alone =
+            charge.effect == Effect::Enforce && charge.on.chain_position().is_none();
         if !decides_alone || charge.quota.storage() != CounterStorage::Numbers {
             return false;
         }
 
         let shard = self.table.shard(charge.key);
         let Some(slot) =
-            shard.find_unless_growing(SlotId::of(charge), self.table.layout, &self.guard)
+            shard.find_unless_growing(SlotId::for_charge(charge), self.table.layout, &self.guard)
         else {
             return false;
         };
@@ -372,7 +387,7 @@ impl Pinned<'_> {
         }
 
         let fill = charge.quota.fill_narrow(payload.value(), now);
-        !charge.fits(fill, needed(charge, charge.cost))
+        !charge.fits(fill, required_units(charge, charge.cost))
     }
 
     /// Helps each shard of these charges to grow, one step each. The caller must hold no lock: a
@@ -388,14 +403,14 @@ impl Pinned<'_> {
     /// Decides a check of one narrow counter. Inserts the counter if it is new, follows it if it
     /// moves, and waits while it is locked. Repeats the swap until no other thread changes the
     /// counter first.
-    fn check_one_swapping<F: FnMut() -> Now>(
+    fn check_one_cas<F: FnMut() -> Now>(
         &self,
         shard: &Shard,
         charge: &Charge,
-        stamp: &mut Stamp<F>,
+        decision_clock: &mut DecisionClock<F>,
     ) -> Result<SwapOutcome, Refusal> {
         let Charge { ref quota, cost, .. } = *charge;
-        let mut search = shard.search(SlotId::of(charge), self.table.layout, &self.guard);
+        let mut search = shard.search(SlotId::for_charge(charge), self.table.layout, &self.guard);
         let mut backoff = SpinWait::new();
 
         loop {
@@ -416,7 +431,7 @@ impl Pinned<'_> {
                 // time than ours.
                 Some(WordState::Locked) => {
                     backoff.wait();
-                    stamp.renew();
+                    decision_clock.refresh();
                     continue;
                 }
                 // A search ends only at slots that have a key, and a key never leaves its slot.
@@ -427,8 +442,8 @@ impl Pinned<'_> {
                 return Ok(SwapOutcome::NeedsLock);
             }
 
-            let now = stamp.now();
-            self.table.within_horizon(now).and(within_window(charge, now))?;
+            let now = decision_clock.now();
+            self.table.check_horizon(now).and(check_window(charge, now))?;
             let fill = quota.fill_narrow(payload.value(), now);
             let fits = quota.fits(fill, cost);
             let charged = fill_after_check(charge, fill, fits);
@@ -492,10 +507,10 @@ impl Pinned<'_> {
                     return Ok(WriteOutcome::NeedsLock);
                 }
                 self.table.count_new_counter(shard, charge.limit)?;
-                slot.swap(Word::DEAD, to)
+                slot.compare_and_swap(Word::DEAD, to)
             }
             Some(live) => {
-                let is_swapped = slot.swap(live, to);
+                let is_swapped = slot.compare_and_swap(live, to);
                 return Ok(if is_swapped { WriteOutcome::Written } else { WriteOutcome::Raced });
             }
             None => {
@@ -556,14 +571,15 @@ type WideCounters<'g> = StackVec<(WideCounter<'g>, usize), COUNTERS_MAX>;
 impl Pinned<'_> {
     /// Decides a check of several charges and gives each its reading, in order. `None`: no answer.
     /// Then nothing has changed, and the contents of `readings` mean nothing.
-    fn try_several(
+    fn try_multi(
         &self,
         charges: &[Charge],
         now: Now,
         readings: &mut Vec<Reading>,
     ) -> Option<Verdict> {
         let needs_locks = |charge: &Charge| {
-            charge.quota.storage() == CounterStorage::Permits || charge.on.link().is_some()
+            charge.quota.storage() == CounterStorage::Permits
+                || charge.on.chain_position().is_some()
         };
         if charges.iter().any(needs_locks) {
             return None;
@@ -599,7 +615,7 @@ impl Pinned<'_> {
 
         // The readings are written in place: one that is put together elsewhere is copied twice.
         if readings.len() != charges.len() {
-            readings.resize(charges.len(), BLANK);
+            readings.resize(charges.len(), PLACEHOLDER);
         }
         for (index, (charge, read)) in charges.iter().zip(readings.iter_mut()).enumerate() {
             read.quota = charge.quota;
@@ -624,7 +640,7 @@ impl Pinned<'_> {
 
         let writes = writes.as_slice();
         if !allow {
-            return self.deny_several(charges, writes, now, readings);
+            return self.deny_multi(charges, writes, now, readings);
         }
         // Two charges on one counter must be added up, which this way does not do. If the counter
         // exists, its second lock fails. If it does not exist, nothing would notice.
@@ -648,19 +664,19 @@ impl Pinned<'_> {
         locked: &mut WideCounters<'g>,
     ) -> Option<Presence> {
         // The way that waits returns this error to the caller.
-        within_window(charge, now).ok()?;
-        let is_charged_even_if_denied = charge.on == ChargeOn::PastUse && charge.cost > 0;
+        check_window(charge, now).ok()?;
+        let is_charged_even_if_denied = charge.on == ChargeOn::Retroactive && charge.cost > 0;
         if is_charged_even_if_denied {
             return None;
         }
 
-        let cost = taken(charge, charge.cost);
-        read.cost = needed(charge, charge.cost);
+        let cost = charged_units(charge, charge.cost);
+        read.cost = required_units(charge, charge.cost);
         let presence = match self.slot_and_word(charge)? {
             Some((slot, word)) if let Some(from) = word.narrow_live() => {
                 let NarrowCharge { value, fill, fits } =
                     charge.quota.charge_narrow(from.value(), cost, now)?;
-                if !fits && charge.on.may_charge_without_room() {
+                if !fits && charge.on.may_charge_over_limit() {
                     return None;
                 }
                 // A bucket whose quota has changed must be converted under its lock.
@@ -692,7 +708,7 @@ impl Pinned<'_> {
 
         // A check takes nothing from a limit that is charged by reports. If the units that it needs
         // are not left, the way that waits finds out when they will be.
-        if charge.on.is_afterwards() && !charge.quota.fits(read.fill, read.cost) {
+        if charge.on.is_charged_after_serving() && !charge.quota.fits(read.fill, read.cost) {
             return None;
         }
         Some(presence)
@@ -705,7 +721,8 @@ impl Pinned<'_> {
         for (position, write) in writes.iter().enumerate() {
             // Acquire and release: the lock sees all that the last owner wrote, and the next owner
             // sees ours.
-            let is_locked = write.slot.swap(Word::live(write.from), Word::locked(write.from));
+            let is_locked =
+                write.slot.compare_and_swap(Word::live(write.from), Word::locked(write.from));
             // The quota is looked at again: another thread may have changed it and left the word as
             // it was. Under the lock it cannot change any more.
             if !is_locked || self.table.has_stale_quota(write.slot.meta(), &charges[write.index]) {
@@ -734,8 +751,8 @@ impl Pinned<'_> {
     #[inline(always)]
     fn slot_and_word(&self, charge: &Charge) -> Option<Option<(&Slot, Word)>> {
         let home = self.table.shard(charge.key).home(charge.key, self.table.layout, &self.guard);
-        Some(match home.locate_unless_growing(SlotId::of(charge), &self.guard)? {
-            Located::Found(slot) => Some((slot, slot.word())),
+        Some(match home.locate_unless_growing(SlotId::for_charge(charge), &self.guard)? {
+            ProbeResult::Found(slot) => Some((slot, slot.word())),
             _ => None,
         })
     }
@@ -744,7 +761,7 @@ impl Pinned<'_> {
     /// check must be decided again under locks, because a limit is charged for denied requests too,
     /// or because two charges on one counter must be added up.
     #[inline(never)]
-    fn deny_several(
+    fn deny_multi(
         &self,
         charges: &[Charge],
         writes: &[PlannedWrite<'_>],
@@ -770,8 +787,11 @@ fn has_duplicate_key(charges: &[Charge]) -> bool {
         if !has_counter(charge) {
             continue;
         }
-        let id = SlotId::of(charge);
-        if charges[..index].iter().any(|other| has_counter(other) && SlotId::of(other) == id) {
+        let id = SlotId::for_charge(charge);
+        if charges[..index]
+            .iter()
+            .any(|other| has_counter(other) && SlotId::for_charge(other) == id)
+        {
             return true;
         }
     }
@@ -808,7 +828,11 @@ impl Pinned<'_> {
     /// Decides a check of one wide counter. `None`: no answer, and nothing was charged.
     #[inline(always)]
     fn try_one_wide(&self, shard: &Shard, charge: &Charge, now: Now) -> Option<Reading> {
-        let slot = shard.find_unless_growing(SlotId::of(charge), self.table.layout, &self.guard)?;
+        let slot = shard.find_unless_growing(
+            SlotId::for_charge(charge),
+            self.table.layout,
+            &self.guard,
+        )?;
         let wide = self.try_lock_wide(slot, charge, now)?;
 
         // Ask under the lock (see `before_images`). The way that waits saves the counter first.
@@ -832,15 +856,15 @@ impl Pinned<'_> {
         now: Now,
     ) -> Option<WideCounter<'g>> {
         let payload = slot.word().wide_live()?;
-        // Acquire and release, see `Slot::swap`: this thread now sees what the last owner wrote to
+        // Acquire and release, see `Slot::compare_and_swap`: this thread now sees what the last owner wrote to
         // the counter's wide form.
-        if !slot.swap(Word::live(payload), Word::locked(payload)) {
+        if !slot.compare_and_swap(Word::live(payload), Word::locked(payload)) {
             return None;
         }
 
         let fits = self.fits_wide(&LockedCounter::new(slot, payload), charge, now);
         let wide = WideCounter { slot, payload, fits: fits == Some(true) };
-        if !wide.fits && (fits.is_none() || charge.on.may_charge_without_room()) {
+        if !wide.fits && (fits.is_none() || charge.on.may_charge_over_limit()) {
             wide.unlock();
             return None;
         }
@@ -852,23 +876,23 @@ impl Pinned<'_> {
     #[inline(always)]
     fn fits_wide(&self, locked: &LockedCounter<'_>, charge: &Charge, now: Now) -> Option<bool> {
         let quota = &charge.quota;
-        let cost = needed(charge, charge.cost);
+        let cost = required_units(charge, charge.cost);
         if let Quota::Sliding(sliding) = quota {
-            return self.table.rings.at(locked.payload.ring_id()?).fits(sliding, cost, now);
+            return self.table.rings.get(locked.payload.ring_id()?).fits(sliding, cost, now);
         }
 
         let fill = self.fill(locked, quota, cost, now);
-        let needs_slow_way = match (quota, fill) {
+        let needs_slow_path = match (quota, fill) {
             (Quota::Fixed(fixed), Fill::Window { opened, .. }) => {
                 fixed.align() == Align::First && opened > now.time.as_nanos()
             }
             (Quota::Bucket(_), _) => {
                 self.table.has_stale_quota(locked.slot.meta(), charge)
-                    || !matches!(self.past_quota(locked, charge), PastQuota::Same)
+                    || !matches!(self.previous_quota(locked, charge), PreviousQuota::Same)
             }
             _ => false,
         };
-        (!needs_slow_way).then(|| quota.fits(fill, cost))
+        (!needs_slow_path).then(|| quota.fits(fill, cost))
     }
 
     /// Makes the charge if `is_charged`, and ends the lock. Returns the fill of the counter then.
@@ -881,8 +905,8 @@ impl Pinned<'_> {
         now: Now,
     ) -> Fill {
         let mut locked = LockedCounter::new(wide.slot, wide.payload);
-        let cost = needed(charge, charge.cost);
-        if !is_charged || taken(charge, cost) == 0 {
+        let cost = required_units(charge, charge.cost);
+        if !is_charged || charged_units(charge, cost) == 0 {
             let fill = self.fill(&locked, &charge.quota, cost, now);
             wide.unlock();
             return fill;
@@ -891,13 +915,13 @@ impl Pinned<'_> {
         let rings = &self.table.rings;
         if let Quota::Sliding(sliding) = &charge.quota
             && let Some(id) = wide.payload.ring_id()
-            && let Some(fill) = rings.at(id).try_charge(sliding, cost, now)
+            && let Some(fill) = rings.get(id).try_charge(sliding, cost, now)
         {
             wide.unlock();
             return fill;
         }
 
-        let fill = self.change(&mut locked, charge, CounterChange::Charge(cost), cost, now);
+        let fill = self.apply_change(&mut locked, charge, CounterChange::Charge(cost), cost, now);
         self.unlock(&locked, charge.key);
         fill
     }

@@ -33,9 +33,9 @@ pub(super) struct KeyCounts {
     /// See [`Table::is_tight`](super::Table::is_tight).
     pub(super) is_tight: AtomicBool,
     /// How many counters have permits.
-    pub(super) heaps: AtomicU64,
+    pub(super) permit_counters: AtomicU64,
     /// For how many permits each such counter is charged memory in advance. See `Footprint`.
-    pub(super) permits_ahead: AtomicU64,
+    pub(super) precharged_permits: AtomicU64,
 }
 
 struct Count {
@@ -84,12 +84,12 @@ impl KeyCounts {
             low_caps: AtomicU64::new(0),
             is_enforced_elsewhere: AtomicBool::new(false),
             is_tight: AtomicBool::new(false),
-            heaps: AtomicU64::new(0),
-            permits_ahead: AtomicU64::new(1),
+            permit_counters: AtomicU64::new(0),
+            precharged_permits: AtomicU64::new(1),
         }
     }
 
-    pub(super) fn leave_caps_to_caller(&self) {
+    pub(super) fn disable_cap_enforcement(&self) {
         self.is_enforced_elsewhere.store(true, Ordering::Relaxed);
     }
 
@@ -98,20 +98,20 @@ impl KeyCounts {
             to.store(from.load(Ordering::Relaxed), Ordering::Relaxed);
         };
         for (limit, count) in (0..).zip(&other.limits) {
-            self.cap(LimitId(limit), count.keys_max());
+            self.set_limit_cap(LimitId(limit), count.keys_max());
         }
         for (to, from) in self.reserves.iter().zip(&other.reserves) {
             copy(to, from);
         }
         copy(&self.reserves_end, &other.reserves_end);
-        copy(&self.permits_ahead, &other.permits_ahead);
+        copy(&self.precharged_permits, &other.precharged_permits);
         if other.is_enforced_elsewhere.load(Ordering::Relaxed) {
-            self.leave_caps_to_caller();
+            self.disable_cap_enforcement();
         }
     }
 
     /// Refuses `more` new counters of a limit if they exceed a cap.
-    pub(super) fn capacity_for(&self, limit: LimitId, more: u64) -> Result<(), Refusal> {
+    pub(super) fn check_capacity(&self, limit: LimitId, more: u64) -> Result<(), Refusal> {
         let overflows = |count: &Count| count.keys().saturating_add(more) > count.keys_max();
         let count = self.limit(limit);
         if overflows(count) {
@@ -126,7 +126,7 @@ impl KeyCounts {
         if overflows(&self.total) {
             return Err(Refusal::TableFull { limit: None, keys_max: self.total.keys_max() });
         }
-        self.protect_reserves(limit, more)
+        self.check_reserves(limit, more)
     }
 
     /// Whether a limit stays within its reserve with `more` counters.
@@ -141,7 +141,7 @@ impl KeyCounts {
     /// Refuses `more` counters beyond a limit's reserve if they would take that of another limit.
     /// This reads the count of every limit, but only a table that is four fifths full comes here.
     #[cold]
-    fn protect_reserves(&self, limit: LimitId, more: u64) -> Result<(), Refusal> {
+    fn check_reserves(&self, limit: LimitId, more: u64) -> Result<(), Refusal> {
         let keys = self.total.keys().saturating_add(more);
         let end = self.reserves_end.load(Ordering::Relaxed) as usize;
         if end == 0 || keys <= self.ample_cap() || self.is_in_reserve(limit, more) {
@@ -168,7 +168,7 @@ impl KeyCounts {
     }
 
     /// Whether `more` new counters, on any limits, stay far below every cap.
-    pub(super) fn surely_has_capacity(&self, more: u64) -> bool {
+    pub(super) fn has_ample_capacity(&self, more: u64) -> bool {
         self.low_caps.load(Ordering::Relaxed) == 0
             && self.total.keys().saturating_add(more) < self.ample_cap()
     }
@@ -179,7 +179,7 @@ impl KeyCounts {
         self.total.keys_max() / 5 * 4
     }
 
-    pub(super) fn cap(&self, limit: LimitId, keys_max: u64) {
+    pub(super) fn set_limit_cap(&self, limit: LimitId, keys_max: u64) {
         // Only one thread at a time changes caps.
         let before = self.limit(limit).keys_max.swap(keys_max, Ordering::Relaxed);
         let was_low = before < self.ample_cap();
@@ -222,7 +222,7 @@ impl KeyCounts {
         }
 
         // The new counter is counted already, so ask for none more.
-        if is_nearly_full && let Err(refusal) = self.protect_reserves(limit, 0) {
+        if is_nearly_full && let Err(refusal) = self.check_reserves(limit, 0) {
             self.remove(limit);
             return Err(refusal);
         }
@@ -250,12 +250,12 @@ impl KeyCounts {
 /// The lengths of windows, numbered in the order in which they first occur. So a slot can say in 16
 /// bits when its counter ends. The list only grows. When it is full, counters with a new length are
 /// wide, and store the length themselves.
-pub(super) struct Windows {
+pub(super) struct WindowLengths {
     /// In nanoseconds. Zero marks an unused entry.
     lengths: [AtomicU64; Self::MAX],
 }
 
-impl Windows {
+impl WindowLengths {
     /// The most lengths.
     pub(super) const MAX: usize = if cfg!(table_model) { 2 } else { 512 };
 

@@ -21,7 +21,7 @@ use crate::sync::{Ordering, SpinWait};
 use super::ShardLayout;
 use super::array::Array;
 use super::probe;
-use super::segment::nearest_whole;
+use super::segment::round_to_segments;
 use super::shard::{KeySlot, Shard};
 use super::slot::{Meta, Payload, Slot, Word, WordState};
 
@@ -45,9 +45,9 @@ impl Shard {
         if array.next(guard).is_none() {
             let live = self.live.load(Ordering::Relaxed);
             // Rounding down makes it at most a sixteenth smaller, which is still far from full.
-            let slots = nearest_whole(probe::slots_after_move(live, self.slots_at_first));
+            let slots = round_to_segments(probe::slots_after_move(live, self.initial_slots));
             let number = array.number.wrapping_add(1);
-            array.offer_next(Array::new(number, slots, &self.pool), guard);
+            array.try_set_next(Array::new(number, slots, &self.pool), guard);
         }
     }
 
@@ -116,17 +116,17 @@ impl Shard {
                 // Freeze the value. From here on no charge succeeds on this slot, and the copy
                 // cannot become stale.
                 WordState::Live(payload) => {
-                    slot.swap(word, Word::moving(payload));
+                    slot.compare_and_swap(word, Word::moving(payload));
                     continue;
                 }
                 // Cancel the insert. Its thread starts over and finds the next array.
                 WordState::Unpublished => {
-                    slot.swap(word, Word::CANCELLED);
+                    slot.compare_and_swap(word, Word::CANCELLED);
                     continue;
                 }
             };
 
-            if slot.swap(word, retired) {
+            if slot.compare_and_swap(word, retired) {
                 return self.retire(array, guard);
             }
         }

@@ -19,8 +19,12 @@ impl Table {
     /// The hash of the counters that are not fresh at `now`. The caller must not have entered the
     /// table. Returns `None` if a snapshot is in progress.
     pub fn hash(&self, now: Now) -> Option<u64> {
-        self.reach(now);
-        PreparedSnapshot::take(self)?.begin(u64::MAX).hash(now, self.hashes_limits(), &mut || true)
+        self.advance_to(now);
+        PreparedSnapshot::try_new(self)?.begin(u64::MAX).hash(
+            now,
+            self.hashes_limits(),
+            &mut || true,
+        )
     }
 }
 
@@ -43,14 +47,14 @@ impl<T: Deref<Target = Table>> Snapshot<T> {
         // is read may come twice.
         let mut sum = 0_u64;
         let mut seen_in_shard = BTreeSet::new();
-        let mut seen_stakes = BTreeSet::new();
+        let mut seen_entries = BTreeSet::new();
         let windows = self.windows();
         while goes_on() {
             let shard = self.shard();
             let progress = self.walk(SLOTS_PER_STEP, |_, counter| {
                 let is_new = match counter.state {
-                    CounterState::PermitStake(stake) => {
-                        seen_stakes.insert((stake.serial, stake.number))
+                    CounterState::PermitEntry(permit_entry) => {
+                        seen_entries.insert((permit_entry.serial, permit_entry.number))
                     }
                     _ => seen_in_shard.insert(counter.key.short() ^ counter.kind as u64),
                 };
@@ -76,7 +80,7 @@ impl Counter<'_> {
     /// tables: it only shows whether replicas differ.
     fn hash(&self, now: Now) -> u64 {
         let mut mixer = Mixer::new();
-        let [high, low] = self.key.words();
+        let [high, low] = self.key.to_words();
         mixer.add(high).add(low).add(self.kind as u64).add(self.limit.0.into());
         match self.state {
             CounterState::Narrow(value) => {
@@ -91,11 +95,14 @@ impl Counter<'_> {
                 let live = ring.live(now);
                 mixer.add(live.weighted).add(live.total);
             }
-            CounterState::PermitStake(stake) => {
-                mixer.add(stake.serial).add(stake.units).add(stake.expires_at.as_nanos());
+            CounterState::PermitEntry(permit_entry) => {
+                mixer
+                    .add(permit_entry.serial)
+                    .add(permit_entry.units)
+                    .add(permit_entry.expires_at.as_nanos());
             }
         }
-        mixer.end()
+        mixer.finish()
     }
 }
 
@@ -113,7 +120,7 @@ impl Mixer {
         self
     }
 
-    fn end(&self) -> u64 {
+    fn finish(&self) -> u64 {
         let mixed = (self.0 ^ self.0 >> 30).wrapping_mul(0x94D0_49BB_1331_11EB);
         (mixed ^ mixed >> 31) | 1
     }

@@ -1,5 +1,5 @@
 //! The [permits](crate::permit::Permit) that use one counter of a concurrency limit. They form a
-//! heap, with the one that expires first at the top. [`stakes`](super::stakes) has its records.
+//! heap, with the one that expires first at the top. [`permit_entries`](super::permit_entries) has its records.
 //!
 //! For example, a permit of 2 units expires in 10 seconds, and one of 3 units in 30. Then 5 units
 //! are in use, and the first is at the top. After 10 seconds, [`Heap::fill`] reads 3.
@@ -7,7 +7,7 @@
 use crate::kinds::{Cell, Fill};
 use crate::time::{Now, Timestamp};
 
-use super::stakes::{NO_RECORD, RecordId};
+use super::permit_entries::{NO_RECORD, RecordId};
 use super::{Pinned, Table};
 
 /// The permits of one counter.
@@ -30,7 +30,7 @@ impl Heap {
 
     /// Adds a stake that is not in a heap yet.
     pub(super) fn add(&mut self, table: &Table, record_id: RecordId, units: u64) {
-        self.top = table.stakes.push(self.top, record_id);
+        self.top = table.permit_entries.push(self.top, record_id);
         self.used += units;
     }
 
@@ -41,7 +41,7 @@ impl Heap {
     /// How many units are in use at `now`, and when the first stake expires. Does not change the
     /// heap, so expired stakes may still be in it.
     pub(super) fn fill(self, pinned: &Pinned<'_>, now: Now) -> Fill {
-        let stakes = &pinned.table.stakes;
+        let entries = &pinned.table.permit_entries;
         let mut used = self.used;
         let mut earliest = None;
         // The top is kept out of `pending`, so that nothing is allocated unless a stake has
@@ -56,14 +56,14 @@ impl Heap {
             if record_id == NO_RECORD {
                 continue;
             }
-            let expires_at = stakes.expires_at(record_id);
+            let expires_at = entries.expires_at(record_id);
             if expires_at > now.time {
                 earliest = Some(
                     earliest.map_or(expires_at, |earliest: Timestamp| earliest.min(expires_at)),
                 );
             } else {
-                used -= stakes.stake(record_id).units;
-                pending.extend([stakes.left(record_id), stakes.right(record_id)]);
+                used -= entries.get(record_id).units;
+                pending.extend([entries.left(record_id), entries.right(record_id)]);
             }
         }
 

@@ -16,18 +16,18 @@ use alloc::vec::Vec;
 use crate::charge::LimitId;
 use crate::key::Key;
 use crate::kinds::{Cell, Generation, Period, Ring, VALUE_BITS};
-use crate::permit::Serial;
+use crate::permit::PermitSerial;
 use crate::quota::{Align, Kind, UNITS_MAX, WINDOW_MAX, WINDOW_MIN};
 use crate::sync::Ordering;
 use crate::time::Nanos;
 
 use super::locked::LockedCounter;
+use super::permit_entries::PermitEntry;
 use super::segment::SEGMENT_SLOTS;
 use super::shard::{KeySlot, Shard};
 use super::slot::{Meta, Payload, SlotKind, Word};
-use super::snapshot::{Counter, CounterState, PermitStake};
-use super::stakes::Stake;
-use super::{LIMITS_MAX, Pinned, Table, Windows, probe};
+use super::snapshot::{Counter, CounterState, SavedPermitEntry};
+use super::{LIMITS_MAX, Pinned, Table, WindowLengths, probe};
 
 /// The loader pins the table again after this many loads, so that memory can be freed.
 const LOADS_PER_PIN: u32 = 1024;
@@ -71,9 +71,9 @@ impl Table {
         let per_shard = (per_shard + 4 * per_shard.isqrt()).min(u32::MAX.into()) as u32;
 
         for shard in &mut self.shards {
-            if probe::slots_to_load(per_shard, shard.slots_at_first) > shard.slots_at_first {
+            if probe::slots_to_load(per_shard, shard.initial_slots) > shard.initial_slots {
                 let pool = alloc::sync::Arc::clone(&shard.pool);
-                *shard = Shard::for_keys(per_shard, shard.slots_at_first, &pool);
+                *shard = Shard::for_keys(per_shard, shard.initial_slots, &pool);
             }
         }
     }
@@ -91,7 +91,7 @@ impl<'t> Loader<'t> {
         limits: &'t [LimitId],
         windows: &[Nanos],
     ) -> Result<Self, InvalidCounter> {
-        if windows.len() > Windows::MAX {
+        if windows.len() > WindowLengths::MAX {
             return Err(InvalidCounter("more lengths of windows than a table can have"));
         }
 
@@ -100,7 +100,7 @@ impl<'t> Loader<'t> {
             if !(WINDOW_MIN..=WINDOW_MAX).contains(&length) && length != YEAR {
                 return Err(InvalidCounter("a window whose length is out of range"));
             }
-            numbered.push((length, table.windows.number(length)));
+            numbered.push((length, table.window_lengths.number(length)));
         }
 
         Ok(Self {
@@ -132,27 +132,29 @@ impl<'t> Loader<'t> {
         let table = self.pinned.table;
 
         match counter.state {
-            CounterState::PermitStake(stake) => self.load_stake(counter.key, meta, limit, stake),
+            CounterState::PermitEntry(permit_entry) => {
+                self.load_permit_entry(counter.key, meta, limit, permit_entry)
+            }
             CounterState::Narrow(value) => {
                 validate_narrow(counter.kind, value, window)?;
                 Ok(self.insert(counter.key, meta, limit, Payload::narrow(value)))
             }
             CounterState::Cell(words) => {
                 validate_cell(counter.kind, words)?;
-                let cell = table.cells.take();
+                let cell = table.cells.alloc();
                 table.cells.write(cell, words);
                 let is_new = self.insert(counter.key, meta, limit, Payload::wide(cell));
                 if !is_new {
-                    table.cells.put_back(cell);
+                    table.cells.free(cell);
                 }
                 Ok(is_new)
             }
             CounterState::Ring(ring) => {
                 validate_ring(counter.kind, ring)?;
-                let id = table.rings.take_copy(ring);
+                let id = table.rings.alloc_copy(ring);
                 let is_new = self.insert(counter.key, meta, limit, Payload::ring(id));
                 if !is_new {
-                    table.rings.put_back(id);
+                    table.rings.free(id);
                 }
                 Ok(is_new)
             }
@@ -224,21 +226,22 @@ impl<'t> Loader<'t> {
 
     /// Adds the uncounted counters to their shard's count.
     fn count_live(&mut self) {
-        self.pinned.table.shards[self.shard].count_more_live(self.uncounted);
+        self.pinned.table.shards[self.shard].add_live(self.uncounted);
         self.uncounted = 0;
     }
 
     /// Loads a stake: takes a record and a slot for it, and adds it to its counter's heap.
-    fn load_stake(
+    fn load_permit_entry(
         &mut self,
         counter: Key,
         meta: Meta,
         limit: LimitId,
-        stake: PermitStake,
+        permit_entry: SavedPermitEntry,
     ) -> Result<bool, InvalidCounter> {
-        let PermitStake { serial, number, units, expires_at, lease } = stake;
-        let serial = Serial::from_word(serial);
-        if meta.contents() != SlotKind::Counter(Kind::Concurrent) || number >= serial.stakes() {
+        let SavedPermitEntry { serial, number, units, expires_at, lease } = permit_entry;
+        let serial = PermitSerial::from_word(serial);
+        if meta.slot_kind() != SlotKind::Counter(Kind::Concurrent) || number >= serial.entry_count()
+        {
             return Err(InvalidCounter("a share that its permit does not have"));
         }
         if !(1..=UNITS_MAX).contains(&units) || !(WINDOW_MIN..=WINDOW_MAX).contains(&lease) {
@@ -247,13 +250,19 @@ impl<'t> Loader<'t> {
 
         let table = self.pinned.table;
         let key = table.permits.key(serial, number);
-        if self.pinned.find_stake(key).is_some() {
+        if self.pinned.find_entry(key).is_some() {
             return Ok(false);
         }
-        let record_id =
-            table.stakes.take(&Stake { counter, serial, number, units, expires_at, lease });
-        if !self.insert(key, Meta::stake(key, limit), limit, Payload::wide(record_id)) {
-            table.stakes.put_back(record_id);
+        let record_id = table.permit_entries.alloc(&PermitEntry {
+            counter,
+            serial,
+            number,
+            units,
+            expires_at,
+            lease,
+        });
+        if !self.insert(key, Meta::permit_entry(key, limit), limit, Payload::wide(record_id)) {
+            table.permit_entries.free(record_id);
             return Ok(false);
         }
 
@@ -279,7 +288,7 @@ impl Drop for Loader<'_> {
         self.count_live();
         // A node that runs alone goes on while a snapshot begins. So the snapshot may have a permit
         // that was numbered just after it noted the next number.
-        self.pinned.table.number_permits_from(self.next_permit);
+        self.pinned.table.set_next_permit(self.next_permit);
         for (limit, loaded) in self.loaded.iter().enumerate().filter(|(_, loaded)| **loaded > 0) {
             self.pinned.table.counts.restore(LimitId(limit as u16), *loaded);
         }
@@ -317,7 +326,7 @@ fn validate_narrow(kind: Kind, value: u64, window: Option<Nanos>) -> Result<(), 
 }
 
 /// The length that counters of calendar years have. It is above [`WINDOW_MAX`].
-const YEAR: Nanos = Period::Year.longest();
+const YEAR: Nanos = Period::Year.max_length();
 
 /// Refuses a cell whose words its kind cannot have. `Quota::wide` writes them.
 fn validate_cell(kind: Kind, words: Cell) -> Result<(), InvalidCounter> {

@@ -99,7 +99,7 @@ impl Pinned<'_> {
     ) -> Result<LockedCounter<'_>, E> {
         let shard = self.table.shard(charge.key);
         let mut search: Search<'_> =
-            shard.search(SlotId::of(charge), self.table.layout, &self.guard);
+            shard.search(SlotId::for_charge(charge), self.table.layout, &self.guard);
         let mut backoff = SpinWait::new();
 
         loop {
@@ -118,7 +118,7 @@ impl Pinned<'_> {
                 KeySlot::Found(slot) => match slot.word().state() {
                     WordState::Dead => {
                         count_new(shard)?;
-                        if slot.swap(Word::DEAD, Word::locked(Payload::FRESH)) {
+                        if slot.compare_and_swap(Word::DEAD, Word::locked(Payload::FRESH)) {
                             slot.set_limit(charge.limit);
                             return Ok(LockedCounter::new(slot, Payload::FRESH));
                         }
@@ -193,7 +193,7 @@ impl Pinned<'_> {
         let meta = locked.slot.meta();
         // The counter has been saved already. Permits are saved stake by stake, when each stake
         // changes.
-        if meta.tag() == snapshot || meta.contents() == SlotKind::Counter(Kind::Concurrent) {
+        if meta.tag() == snapshot || meta.slot_kind() == SlotKind::Counter(Kind::Concurrent) {
             return;
         }
 
@@ -233,7 +233,7 @@ impl Pinned<'_> {
         cost: u64,
         now: Now,
     ) -> Fill {
-        let converted = self.converted(locked, charge, now);
+        let converted = self.converted_fill(locked, charge, now);
         converted.unwrap_or_else(|| self.fill(locked, &charge.quota, cost, now))
     }
 
@@ -248,7 +248,7 @@ impl Pinned<'_> {
         match quota.storage() {
             CounterStorage::Numbers => self.read_numbers(locked.payload, quota, now),
             CounterStorage::Ring => match locked.payload.ring_id() {
-                Some(id) => self.table.rings.at(id).fill(quota.limit(), cost, now),
+                Some(id) => self.table.rings.get(id).fill(quota.limit(), cost, now),
                 None => Fill::EMPTY_SLIDING,
             },
             CounterStorage::Permits => self.heap(locked).fill(self, now),
@@ -258,7 +258,7 @@ impl Pinned<'_> {
 
     /// Changes a locked counter, which must be caught up. Permits are given by [`Pinned::acquire`]
     /// instead. Returns the fill of the counter afterwards, for a check of `cost`.
-    pub(super) fn change(
+    pub(super) fn apply_change(
         &self,
         locked: &mut LockedCounter<'_>,
         charge: &Charge,
@@ -275,7 +275,7 @@ impl Pinned<'_> {
                 if let Some(cell) = locked.payload.cell()
                     && fill.is_fresh()
                 {
-                    self.table.cells.put_back(cell);
+                    self.table.cells.free(cell);
                     locked.payload = Payload::FRESH;
                 }
 
@@ -292,7 +292,7 @@ impl Pinned<'_> {
                     // Waiting requests got their turns with these units counted, so the units must
                     // stay.
                     CounterChange::Refund(..)
-                        if matches!(charge.on, ChargeOn::Turn(_)) && !quota.fits(fill, 0) =>
+                        if matches!(charge.on, ChargeOn::Delay(_)) && !quota.fits(fill, 0) =>
                     {
                         fill
                     }
@@ -336,7 +336,7 @@ impl Pinned<'_> {
         if fill.is_fresh() {
             locked.payload = Payload::FRESH;
             if let Some(cell) = cell {
-                cells.put_back(cell);
+                cells.free(cell);
             }
         } else if let Some(cell) = cell {
             cells.write(cell, quota.wide(fill, now));
@@ -345,7 +345,7 @@ impl Pinned<'_> {
         {
             locked.payload = Payload::narrow(value);
         } else {
-            let cell = cells.take();
+            let cell = cells.alloc();
             cells.write(cell, quota.wide(fill, now));
             locked.payload = Payload::wide(cell);
         }
@@ -368,10 +368,10 @@ impl Pinned<'_> {
         let existing = locked.payload.ring_id();
         let units = sliding.units();
         if let Some(id) = existing {
-            rings.at(id).advance(sliding, now);
+            rings.get(id).advance(sliding, now);
         }
 
-        let total = existing.map_or(0, |id| rings.at(id).total());
+        let total = existing.map_or(0, |id| rings.get(id).total());
         let headroom = |ceiling: u64| ceiling.saturating_sub(total);
         let deepest = units.saturating_mul(DEBT_FACTOR);
         let (added, removed) = match change {
@@ -380,12 +380,12 @@ impl Pinned<'_> {
             CounterChange::Amend(Amend::Add(units), _) => (units.min(headroom(deepest)), 0),
             CounterChange::Amend(Amend::AddCost, _) => (cost.min(headroom(deepest)), 0),
             CounterChange::Amend(Amend::Late(_), _) => (0, 0),
-            CounterChange::Amend(Amend::GiveBack(units), _) => (0, units),
+            CounterChange::Amend(Amend::Subtract(units), _) => (0, units),
             CounterChange::Overrun(units) => (units.min(headroom(USED_MAX)), 0),
             CounterChange::Refund(units, PastCharge { at: charged_at, .. })
             | CounterChange::Amend(Amend::Refund { units, charged_at, .. }, _) => {
                 if let Some(id) = existing {
-                    rings.at(id).refund(sliding, units, charged_at, now);
+                    rings.get(id).refund(sliding, units, charged_at, now);
                 }
                 (0, 0)
             }
@@ -397,29 +397,29 @@ impl Pinned<'_> {
 
         if added > 0 {
             let id = existing.unwrap_or_else(|| {
-                let id = rings.take_for(sliding);
-                rings.at(id).advance(sliding, now);
+                let id = rings.alloc_for(sliding);
+                rings.get(id).advance(sliding, now);
                 id
             });
-            let id = rings.with_headroom(id, added);
-            let ring = rings.at(id);
+            let id = rings.widen_for(id, added);
+            let ring = rings.get(id);
             ring.charge(added);
 
             // What is charged during a block does not prolong it.
             let begins_block = ring.total() >= units && (total < units || !ring.is_blocked());
             if sliding.block() != Nanos::ZERO && begins_block {
-                ring.block(sliding.block(), now);
+                ring.start_block(sliding.block(), now);
             }
             locked.payload = Payload::ring(id);
         }
 
         if let Some(id) = locked.payload.ring_id() {
             if removed > 0 {
-                rings.at(id).give_back(removed);
+                rings.get(id).subtract(removed);
             }
-            if rings.at(id).total() == 0 {
+            if rings.get(id).total() == 0 {
                 locked.payload = Payload::FRESH;
-                rings.put_back(id);
+                rings.free(id);
             }
         }
     }
@@ -444,13 +444,13 @@ impl Pinned<'_> {
         match (locked.payload.cell(), heap.is_empty()) {
             (Some(cell), false) => cells.write(cell, heap.to_words()),
             (Some(cell), true) => {
-                self.table.count_heaps(-1);
+                self.table.adjust_permit_counters(-1);
                 locked.payload = Payload::FRESH;
-                cells.put_back(cell);
+                cells.free(cell);
             }
             (None, false) => {
-                self.table.count_heaps(1);
-                let cell = cells.take();
+                self.table.adjust_permit_counters(1);
+                let cell = cells.alloc();
                 cells.write(cell, heap.to_words());
                 locked.payload = Payload::wide(cell);
             }
@@ -464,9 +464,10 @@ fn try_lock<'g>(search: &mut Search<'g>, slot: &'g Slot) -> Option<LockedCounter
     let word = slot.word();
     match word.state() {
         WordState::Live(payload) => {
-            // Acquire and release, see `Slot::swap`: this thread now sees what the last owner wrote
+            // Acquire and release, see `Slot::compare_and_swap`: this thread now sees what the last owner wrote
             // to the counter's wide form.
-            slot.swap(word, Word::locked(payload)).then_some(LockedCounter::new(slot, payload))
+            slot.compare_and_swap(word, Word::locked(payload))
+                .then_some(LockedCounter::new(slot, payload))
         }
         WordState::Moving(_) | WordState::Moved => {
             search.follow(slot);
@@ -480,14 +481,14 @@ impl Table {
     /// Counts a counter that is about to be inserted.
     pub(super) fn count_new_counter(&self, shard: &Shard, limit: LimitId) -> Result<(), Refusal> {
         self.counts.add(limit)?;
-        shard.count_live();
+        shard.increment_live();
         Ok(())
     }
 
     /// Takes back `count_new_counter` for a counter that was removed, or not inserted after all.
     pub(super) fn uncount(&self, shard: &Shard, limit: LimitId) {
         self.counts.remove(limit);
-        shard.uncount_live();
+        shard.decrement_live();
     }
 
     /// The metadata of a new slot with a narrow counter. `None`: the length of its window has no
@@ -498,8 +499,10 @@ impl Table {
                 let generation = self.generation(bucket, charge.limit);
                 return Some(Meta::bucket(charge.key, charge.limit, generation));
             }
-            Quota::Fixed(fixed) => self.windows.number(fixed.window())?,
-            Quota::Calendar(calendar) => self.windows.number(calendar.period().longest())?,
+            Quota::Fixed(fixed) => self.window_lengths.number(fixed.window())?,
+            Quota::Calendar(calendar) => {
+                self.window_lengths.number(calendar.period().max_length())?
+            }
             _ => Meta::NO_WINDOW,
         };
         Some(Meta::counter(charge.key, charge.quota.kind(), charge.limit, window))
@@ -515,7 +518,7 @@ impl Table {
 }
 
 /// By which quota a bucket was last charged, compared with that of a charge.
-pub(super) enum PastQuota {
+pub(super) enum PreviousQuota {
     /// The backlog means the same by both quotas.
     Same,
     /// The past quota had the rate of this bucket.
@@ -546,7 +549,7 @@ impl Table {
     /// Upgrades buckets that were stored in format 3: if a bucket's generation is the hash of one
     /// of these quotas, it becomes that quota's rate. So the bucket keeps its units even if the
     /// quota changes before its next check. Replicas must not call this.
-    pub fn recognize_buckets(&self, quotas: &[(LimitId, Bucket)], now: Now) {
+    pub fn upgrade_buckets(&self, quotas: &[(LimitId, Bucket)], now: Now) {
         if quotas.is_empty() || self.has_loaded_rates() {
             return;
         }
@@ -561,10 +564,10 @@ impl Table {
         self.for_each_slot(|pinned, slot| {
             let meta = slot.meta();
             if slot.word().has_key()
-                && meta.contents() == SlotKind::Counter(Kind::Bucket)
+                && meta.slot_kind() == SlotKind::Counter(Kind::Bucket)
                 && let Some(bucket) = known.get(&(meta.limit(), meta.generation().0))
                 && let charge = Charge::new(slot.key(), Quota::Bucket(*bucket), 0, meta.limit())
-                && let Some(mut locked) = pinned.lock_existing(SlotId::of(&charge))
+                && let Some(mut locked) = pinned.lock_existing(SlotId::for_charge(&charge))
             {
                 pinned.convert(&mut locked, &charge, now);
                 pinned.unlock(&locked, charge.key);
@@ -580,7 +583,7 @@ impl Table {
     }
 
     /// Whether a charge's bucket must be locked and brought up to date before it is read. A wide
-    /// bucket may need that even if this returns `false`: see [`Pinned::past_quota`].
+    /// bucket may need that even if this returns `false`: see [`Pinned::previous_quota`].
     #[inline]
     pub(super) fn has_stale_quota(&self, meta: Meta, charge: &Charge) -> bool {
         match &charge.quota {
@@ -601,36 +604,45 @@ impl Table {
 
 impl Pinned<'_> {
     /// By which quota a locked counter was last charged.
-    pub(super) fn past_quota(&self, locked: &LockedCounter<'_>, charge: &Charge) -> PastQuota {
-        let Quota::Bucket(bucket) = &charge.quota else { return PastQuota::Same };
+    pub(super) fn previous_quota(
+        &self,
+        locked: &LockedCounter<'_>,
+        charge: &Charge,
+    ) -> PreviousQuota {
+        let Quota::Bucket(bucket) = &charge.quota else { return PreviousQuota::Same };
         let stored = locked.slot.meta().generation();
         let current = self.table.generation(bucket, charge.limit);
         // A fresh bucket has no past, and one with the hash of this quota was charged by it.
         if locked.payload.is_fresh() || stored == bucket.generation(false) {
-            return PastQuota::Same;
+            return PreviousQuota::Same;
         }
 
         let cell = locked.payload.cell().map(|cell| self.table.cells.read(cell));
-        if stored == current && bucket.has_ticks_of(cell) {
-            return PastQuota::Same;
+        if stored == current && bucket.has_same_ticks(cell) {
+            return PreviousQuota::Same;
         }
 
-        let past = Bucket::of_counter(stored, cell).filter(|_| current.is_rate());
-        past.map_or(PastQuota::Other, PastQuota::Rate)
+        let past = Bucket::from_counter(stored, cell).filter(|_| current.is_rate());
+        past.map_or(PreviousQuota::Other, PreviousQuota::Rate)
     }
 
     /// The fill of a locked bucket after its conversion. `None`: it needs none.
-    fn converted(&self, locked: &LockedCounter<'_>, charge: &Charge, now: Now) -> Option<Fill> {
+    fn converted_fill(
+        &self,
+        locked: &LockedCounter<'_>,
+        charge: &Charge,
+        now: Now,
+    ) -> Option<Fill> {
         let Quota::Bucket(bucket) = &charge.quota else { return None };
         let backlog_by = |quota| match self.fill(locked, &Quota::Bucket(quota), 0, now) {
             Fill::Bucket { backlog } => backlog,
             _ => unreachable!("a bucket has a backlog"),
         };
 
-        let backlog = match self.past_quota(locked, charge) {
-            PastQuota::Same => return None,
-            PastQuota::Rate(past) => bucket.keeping_units(&past, backlog_by(past)),
-            PastQuota::Other => bucket.keeping_time(backlog_by(*bucket)),
+        let backlog = match self.previous_quota(locked, charge) {
+            PreviousQuota::Same => return None,
+            PreviousQuota::Rate(past) => bucket.convert_keeping_units(&past, backlog_by(past)),
+            PreviousQuota::Other => bucket.convert_keeping_time(backlog_by(*bucket)),
         };
         Some(Fill::Bucket { backlog })
     }
@@ -639,7 +651,7 @@ impl Pinned<'_> {
     pub(super) fn convert(&self, locked: &mut LockedCounter<'_>, charge: &Charge, now: Now) {
         let Quota::Bucket(bucket) = &charge.quota else { return };
         let generation = self.table.generation(bucket, charge.limit);
-        let converted = self.converted(locked, charge, now);
+        let converted = self.converted_fill(locked, charge, now);
         if converted.is_some() || locked.slot.meta().generation() != generation {
             let stored = self.fill(locked, &charge.quota, 0, now);
             // If the generation is a rate, a cell must get the new ticks even if its backlog stays.
@@ -656,6 +668,6 @@ impl Pinned<'_> {
     pub fn would_convert(&self, charge: &Charge, now: Now) -> bool {
         matches!(charge.quota, Quota::Bucket(_))
             && self.fill_unlocked(charge, now) == Ok(None)
-            && self.is_of_other_quota(charge, now)
+            && self.has_other_quota(charge, now)
     }
 }

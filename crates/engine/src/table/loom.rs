@@ -7,9 +7,9 @@
 //!     cargo test --release -p tollkeeper-engine --lib table::loom -- --nocapture
 //! ```
 //!
-//! By default the large models are cut short. `TOLLKEEPER_TEST_DOSE=full` runs them to their end.
+//! By default the large models are cut short. `TOLLKEEPER_TEST_EFFORT=full` runs them to their end.
 
-mod memory;
+mod shares;
 
 use alloc::collections::BTreeMap;
 use alloc::sync::Arc;
@@ -26,7 +26,7 @@ use crate::quota::{Align, Quota};
 use crate::test_effort::test_effort;
 use crate::time::{Nanos, Now, SECOND, Timestamp, UtcTime};
 
-use super::{CounterState, Snapshot, Stamp, SweepCursor, Table, WalkProgress};
+use super::{CounterState, DecisionClock, Snapshot, SweepCursor, Table, WalkProgress};
 
 const SEED: Seed = Seed::new([3; 16]);
 
@@ -55,7 +55,7 @@ fn explore(name: &str, model: impl Fn() + Sync + Send + 'static) {
 }
 
 /// Runs a model that returns an error if its law is broken.
-fn check_law(name: &str, model: impl Fn() -> Result<(), String> + Sync + Send + 'static) {
+fn check_property(name: &str, model: impl Fn() -> Result<(), String> + Sync + Send + 'static) {
     explore(name, move || model().unwrap());
 }
 
@@ -81,12 +81,12 @@ fn charge(number: u64, quota: Quota) -> Charge {
 }
 
 fn passes(table: &Table, charge: Charge, nanos: u64) -> bool {
-    table.pin().check_one(&charge, &mut Stamp::new(|| moment(nanos))).unwrap().fits
+    table.pin().check_one(&charge, &mut DecisionClock::new(|| moment(nanos))).unwrap().fits
 }
 
 fn remaining(table: &Table, charge: Charge, nanos: u64) -> u64 {
     let mut readings = Vec::new();
-    table.pin().peek(&[charge], &mut Stamp::new(|| moment(nanos)), &mut readings).unwrap();
+    table.pin().peek(&[charge], &mut DecisionClock::new(|| moment(nanos)), &mut readings).unwrap();
     readings[0].remaining()
 }
 
@@ -239,7 +239,7 @@ fn lock_and_charge() {
     });
     let read = || moment(clock.fetch_add(1, Ordering::SeqCst));
     let mut readings = Vec::new();
-    let mut stamp = Stamp::new(read);
+    let mut stamp = DecisionClock::new(read);
     let decision = table.pin().check(&both, &mut stamp, &mut readings).unwrap();
     let here = decision.verdict == Verdict::Allow;
     let there = thread.join().unwrap();
@@ -260,7 +260,7 @@ fn several_and_charge() -> Result<(), String> {
     assert!(both.iter().all(|one| passes(&table, *one, 1)));
     let other = Arc::clone(&table);
     let thread = thread::spawn(move || passes(&other, charge(1, bucket(2)), 1));
-    let mut stamp = Stamp::new(|| moment(1));
+    let mut stamp = DecisionClock::new(|| moment(1));
     let decision = table.pin().check(&both, &mut stamp, &mut Vec::new()).unwrap();
     let here = decision.verdict == Verdict::Allow;
     let there = thread.join().unwrap();
@@ -273,17 +273,17 @@ fn several_and_charge() -> Result<(), String> {
 
 #[test]
 fn a_check_of_several_and_a_charge_never_admit_too_much() {
-    check_law("several/charge", several_and_charge);
+    check_property("several/charge", several_and_charge);
 }
 
 #[test]
 fn two_checks_of_several_in_opposite_order_finish() {
-    check_law("several/several", || {
+    check_property("several/several", || {
         let table = table(8);
         let both = [charge(1, bucket(2)), charge(2, bucket(2))];
         assert!(both.iter().all(|one| passes(&table, *one, 1)));
         let check = |table: &Table, charges: [Charge; 2]| {
-            let mut stamp = Stamp::new(|| moment(1));
+            let mut stamp = DecisionClock::new(|| moment(1));
             table.pin().check(&charges, &mut stamp, &mut Vec::new()).unwrap().verdict
         };
         let other = Arc::clone(&table);
@@ -303,7 +303,7 @@ fn two_checks_of_several_in_opposite_order_finish() {
 /// has refilled in between, that takes back the other thread's charge.
 #[test]
 fn a_denied_check_takes_no_other_charge_back() {
-    check_law("denied/charge", denied_and_charge);
+    check_property("denied/charge", denied_and_charge);
 }
 
 fn denied_and_charge() -> Result<(), String> {
@@ -319,7 +319,7 @@ fn denied_and_charge() -> Result<(), String> {
         (nanos, passes(&other, charge(1, fast), nanos))
     });
     let mut readings = Vec::new();
-    let mut stamp = Stamp::new(|| moment(tick(&clock)));
+    let mut stamp = DecisionClock::new(|| moment(tick(&clock)));
     let both = [charge(1, fast), empty];
     let decision = table.pin().check(&both, &mut stamp, &mut readings).unwrap();
     assert_eq!(decision.verdict, Verdict::Deny);
@@ -352,7 +352,7 @@ fn two_locking_checks_in_opposite_order_finish() {
         let check = |table: &Table, numbers: [u64; 2]| {
             let charges = numbers.map(|number| charge(number, bucket(1)));
             let mut readings = Vec::new();
-            let mut stamp = Stamp::new(|| moment(1));
+            let mut stamp = DecisionClock::new(|| moment(1));
             table.pin().check(&charges, &mut stamp, &mut readings).unwrap().verdict
         };
         let other = Arc::clone(&table);
@@ -371,8 +371,9 @@ fn permits(units: u64) -> Quota {
 /// Asks for a permit. `read` is the clock, which is read once the counter is locked.
 fn acquire(table: &Table, units: u64, read: impl FnMut() -> Now) -> Option<PermitId> {
     let mut readings = Vec::new();
-    let asked = [charge(1, permits(units))];
-    let decision = table.pin().check(&asked, &mut Stamp::new(read), &mut readings).unwrap();
+    let requested = [charge(1, permits(units))];
+    let decision =
+        table.pin().check(&requested, &mut DecisionClock::new(read), &mut readings).unwrap();
     decision.permit.map(|permit| permit.id)
 }
 
@@ -400,8 +401,9 @@ fn release_and_release() -> Result<(), String> {
     let permit = acquire(&table, 8, || moment(1)).unwrap();
     assert!(acquire(&table, 8, || moment(1)).is_some());
     let other = Arc::clone(&table);
-    let thread = thread::spawn(move || other.pin().release(permit, &mut Stamp::new(|| moment(2))));
-    let here = table.pin().release(permit, &mut Stamp::new(|| moment(2)));
+    let thread =
+        thread::spawn(move || other.pin().release(permit, &mut DecisionClock::new(|| moment(2))));
+    let here = table.pin().release(permit, &mut DecisionClock::new(|| moment(2)));
     let (there, held) = (thread.join().unwrap(), units_held(&table, 2));
     if here + there == 1 && held == 1 {
         return Ok(());
@@ -411,7 +413,7 @@ fn release_and_release() -> Result<(), String> {
 
 #[test]
 fn two_releases_give_a_permit_back_once() {
-    check_law("release/release", release_and_release);
+    check_property("release/release", release_and_release);
 }
 
 /// The permit has expired when another thread asks for one. Whether the release comes before or
@@ -424,7 +426,7 @@ fn a_release_of_a_expired_permit_frees_no_other() {
         let expired = 1 + SECOND;
         let other = Arc::clone(&table);
         let thread = thread::spawn(move || acquire(&other, 1, || moment(expired)));
-        let released = table.pin().release(permit, &mut Stamp::new(|| moment(expired)));
+        let released = table.pin().release(permit, &mut DecisionClock::new(|| moment(expired)));
         assert_eq!(released, 0, "it had expired");
         assert!(thread.join().unwrap().is_some());
         assert_eq!(units_held(&table, expired), 1);
@@ -460,7 +462,7 @@ fn a_renewed_permit_is_not_given_to_another() {
         let tick = |clock: &loom::sync::atomic::AtomicU64| clock.fetch_add(1, Ordering::SeqCst);
         let (other, other_clock) = (Arc::clone(&table), Arc::clone(&clock));
         let thread = thread::spawn(move || acquire(&other, 1, || moment(tick(&other_clock))));
-        let mut stamp = Stamp::new(|| moment(tick(&clock)));
+        let mut stamp = DecisionClock::new(|| moment(tick(&clock)));
         let renewed = table.pin().renew(permit, None, &mut stamp).unwrap().is_some();
         let acquired = thread.join().unwrap().is_some();
         assert!(!(renewed && acquired), "one unit is held twice");
@@ -542,7 +544,7 @@ fn a_snapshot_splits_no_check() {
         assert!(passes(&table, both[0], 1) && passes(&table, both[1], 1));
         let other = Arc::clone(&table);
         let thread = thread::spawn(move || {
-            let mut stamp = Stamp::new(|| moment(1));
+            let mut stamp = DecisionClock::new(|| moment(1));
             other.pin().check(&both, &mut stamp, &mut Vec::new()).unwrap();
         });
         let mut snapshot = Snapshot::begin(Arc::clone(&table), 8).unwrap();

@@ -86,21 +86,21 @@ use crate::time::{Nanos, Now, Timestamp};
 use super::array::Array;
 use super::before_images::IMAGE_BYTES;
 use super::locked::LockedCounter;
+use super::permit_entries::{PermitEntries, RecordId};
 use super::pool::Shrinkable;
 use super::prefetch::prefetch;
 use super::rings::CountWidth;
 use super::segment::{SEGMENT_SLOTS, SlotSegment};
 use super::shard::Shard;
 use super::slot::{Meta, Payload, Slot, SlotId, SlotKind, Word, WordState};
-use super::snapshot::{have_all_left, when_all_left};
-use super::stakes::{RecordId, Stakes};
+use super::snapshot::{has_quiesced, quiescence_flag};
 use super::{Pinned, Table, probe};
 
 /// How many slots have their rings prefetched together.
 const STEP_SLOTS: usize = 64;
 
 /// The sweep moves the horizon when it is nearer than this.
-const NEAR: Nanos = Nanos::from_secs(3 * 365 * 86_400);
+const ADVANCE_THRESHOLD: Nanos = Nanos::from_secs(3 * 365 * 86_400);
 
 /// The walk leaves buckets that were in use this long ago. No other thread's time is so far behind.
 const LAG: Nanos = Nanos::from_secs(86_400);
@@ -119,7 +119,7 @@ const CELL_BYTES: u64 = size_of::<Cell>() as u64;
 
 /// A counter with permits is charged in advance for `min(largest concurrency limit, this)` permits.
 /// So the keys of a flood cannot take the permits of known customers by coming again.
-const PERMITS_AHEAD_MAX: u64 = 32;
+const PRECHARGED_PERMITS_MAX: u64 = 32;
 
 const WIDTHS: [CountWidth; 3] = [CountWidth::Small, CountWidth::Medium, CountWidth::Large];
 
@@ -139,7 +139,7 @@ impl Table {
     /// `now` must not be later than the time of any check that is still being decided. So it must
     /// lie further in the past than a batch of checks can take.
     pub fn sweep(&self, cursor: &mut SweepCursor, now: Now, slots_max: usize) -> usize {
-        self.keep_horizon_far(now);
+        self.extend_horizon_if_near(now);
         let pinned = self.pin();
         let guard = &pinned.guard;
         let shard = &self.shards[cursor.shard % self.shards.len()];
@@ -190,17 +190,17 @@ impl Table {
         let live = if self.is_tight() { live - live / 5 * 2 } else { live };
         // No array is smaller than a segment. To move it again and again would keep its first
         // counters ahead of the sweep for ever.
-        let at_first = shard.slots_at_first.max(SEGMENT_SLOTS as u32 / 2);
-        probe::is_sparse(live, array.len(), at_first) || array.slots().should_move()
+        let at_first = shard.initial_slots.max(SEGMENT_SLOTS as u32 / 2);
+        probe::is_sparse(live, array.len(), at_first) || array.slots().should_relocate()
     }
 
     /// Begins to load the slot's ring, if it has one.
     #[inline]
     fn prefetch_ring(&self, slot: &Slot) {
         if let Some(id) = slot.word().wide_live().and_then(Payload::ring_id)
-            && slot.meta().contents() == SlotKind::Counter(Kind::Sliding)
+            && slot.meta().slot_kind() == SlotKind::Counter(Kind::Sliding)
         {
-            for word in self.rings.at(id).words_to_sweep() {
+            for word in self.rings.get(id).words_to_sweep() {
                 prefetch(word);
             }
         }
@@ -212,9 +212,9 @@ impl Table {
         let WordState::Live(payload) = word.state() else { return };
         let meta = slot.meta();
         // The sweep removes a permit's stake when it sweeps the stake's counter.
-        let SlotKind::Counter(kind) = meta.contents() else {
+        let SlotKind::Counter(kind) = meta.slot_kind() else {
             if let Some(record_id) = payload.cell() {
-                pinned.move_stake_down(slot, record_id);
+                pinned.relocate_permit_entry(slot, record_id);
             }
             return;
         };
@@ -230,26 +230,28 @@ impl Table {
         if !payload.is_wide() {
             // If another thread charges the counter in between, the swap fails and the counter
             // stays.
-            if self.narrow_is_fresh(kind, meta, payload, now) && slot.swap(word, Word::DEAD) {
+            if self.narrow_is_fresh(kind, meta, payload, now)
+                && slot.compare_and_swap(word, Word::DEAD)
+            {
                 self.uncount(shard, meta.limit());
             }
             return;
         }
 
-        if !slot.swap(word, Word::locked(payload)) {
+        if !slot.compare_and_swap(word, Word::locked(payload)) {
             return;
         }
         let mut locked = LockedCounter::new(slot, payload);
         // `sweep_wide` saves permits for this snapshot before it removes them.
         locked.snapshot = pinned.active_snapshot();
         pinned.sweep_wide(&mut locked, kind, now);
-        pinned.move_wide_down(&mut locked, kind);
+        pinned.relocate_wide(&mut locked, kind);
         pinned.unlock(&locked, slot.key());
     }
 
     /// Whether a narrow counter is fresh at `now`, judged by its word and the length of its window.
     fn narrow_is_fresh(&self, kind: Kind, meta: Meta, payload: Payload, now: Now) -> bool {
-        let window = || self.windows.length(meta.window());
+        let window = || self.window_lengths.length(meta.window());
         match kind {
             Kind::Bucket => self.is_refilled_at(payload, now.time),
             Kind::Fixed => Fixed::narrow_is_fresh(payload.value(), window(), now),
@@ -272,10 +274,10 @@ impl Pinned<'_> {
             }
         } else if kind == Kind::Sliding {
             if let Some(id) = locked.payload.ring_id()
-                && table.rings.at(id).is_fresh(now)
+                && table.rings.get(id).is_fresh(now)
             {
                 locked.payload = Payload::FRESH;
-                table.rings.put_back(id);
+                table.rings.free(id);
             }
         } else if let Some(cell) = locked.payload.cell() {
             let words = table.cells.read(cell);
@@ -287,7 +289,7 @@ impl Pinned<'_> {
             };
             if is_fresh {
                 locked.payload = Payload::FRESH;
-                table.cells.put_back(cell);
+                table.cells.free(cell);
             }
         }
     }
@@ -304,7 +306,7 @@ impl Table {
         // Poison is ignored: the flag is set only after blocks were closed, so it is valid even
         // after a panic.
         let mut all_left = self.closing.lock().unwrap_or_else(PoisonError::into_inner);
-        if all_left.take_if(|flag| have_all_left(flag)).is_some() {
+        if all_left.take_if(|flag| has_quiesced(flag)).is_some() {
             for pool in self.pools() {
                 // Safety: the flag was made after the blocks were closed, and none was closed
                 // since. The mutex keeps other threads out of this function.
@@ -327,7 +329,7 @@ impl Table {
                 has_closed |= pool.close_empty();
             }
             if has_closed {
-                *all_left = Some(when_all_left());
+                *all_left = Some(quiescence_flag());
             }
         }
     }
@@ -341,31 +343,31 @@ impl Table {
     fn pools(&self) -> [&dyn Shrinkable; 6] {
         let [small, medium, large] = self.rings.shrinkable();
         let slots = &*self.shards[0].pool;
-        [slots, self.cells.shrinkable(), self.stakes.shrinkable(), small, medium, large]
+        [slots, self.cells.shrinkable(), self.permit_entries.shrinkable(), small, medium, large]
     }
 }
 
 impl Pinned<'_> {
     /// Moves the ring or cell of a locked counter out of a block that its pool gives up.
-    fn move_wide_down(&self, locked: &mut LockedCounter<'_>, kind: Kind) {
+    fn relocate_wide(&self, locked: &mut LockedCounter<'_>, kind: Kind) {
         if kind.has_ring()
             && let Some(ring) = locked.payload.ring_id()
         {
-            locked.payload = Payload::ring(self.table.rings.move_down(ring));
+            locked.payload = Payload::ring(self.table.rings.relocate(ring));
         } else if let Some(cell) = locked.payload.cell() {
-            locked.payload = Payload::wide(self.table.cells.move_down(cell));
+            locked.payload = Payload::wide(self.table.cells.relocate(cell));
         }
     }
 
     /// Moves the record of a stake out of a block that its pool gives up. The caller has just read
     /// `record_id` from `slot`, and holds no lock.
-    fn move_stake_down(&self, slot: &Slot, record_id: RecordId) {
-        let stakes = &self.table.stakes;
-        if !stakes.should_move(record_id) {
+    fn relocate_permit_entry(&self, slot: &Slot, record_id: RecordId) {
+        let entries = &self.table.permit_entries;
+        if !entries.should_relocate(record_id) {
             return;
         }
 
-        let counter = stakes.counter(record_id);
+        let counter = entries.counter(record_id);
         let id = SlotId::counter(counter, Kind::Concurrent);
         let Some(mut locked) = self.lock_existing(id) else { return };
 
@@ -373,8 +375,8 @@ impl Pinned<'_> {
         // been this stake's all the time, and the lock is that of its counter.
         let word = |record_id| Word::live(Payload::wide(record_id));
         let mut heap = self.heap(&locked);
-        if let Some(top) =
-            stakes.move_down(heap.top, record_id, |to| slot.swap(word(record_id), word(to)))
+        if let Some(top) = entries
+            .relocate(heap.top, record_id, |to| slot.compare_and_swap(word(record_id), word(to)))
         {
             heap.top = top;
             self.write_heap(&mut locked, heap);
@@ -406,7 +408,7 @@ impl Horizon {
 impl Table {
     /// Refuses a time at which buckets cannot be read yet.
     #[inline]
-    pub(super) fn within_horizon(&self, now: Now) -> Result<(), Refusal> {
+    pub(super) fn check_horizon(&self, now: Now) -> Result<(), Refusal> {
         if now.time < self.horizon.get() { Ok(()) } else { Err(Refusal::HorizonPassed) }
     }
 
@@ -414,26 +416,26 @@ impl Table {
     /// the whole table, so the caller must hold no counter's lock. Every later change of a counter
     /// must have a time `t > now - LAG`, where `LAG` is one day.
     #[inline]
-    pub fn reach(&self, now: Now) {
-        if self.within_horizon(now).is_err() {
+    pub fn advance_to(&self, now: Now) {
+        if self.check_horizon(now).is_err() {
             self.move_horizon(now.time, Nanos::ZERO);
         }
     }
 
     /// Moves the horizon if it is near.
-    fn keep_horizon_far(&self, now: Now) {
-        if now.time.after(NEAR) >= self.horizon.get() {
-            self.move_horizon(now.time, NEAR);
+    fn extend_horizon_if_near(&self, now: Now) {
+        if now.time.after(ADVANCE_THRESHOLD) >= self.horizon.get() {
+            self.move_horizon(now.time, ADVANCE_THRESHOLD);
         }
     }
 
     /// Tells a table that was just loaded at which time its counters were saved. The caller
     /// guarantees that all loaded buckets could be read at `time`. So the horizon may advance to
     /// `time` without a walk.
-    pub fn loaded_at(&mut self, time: Timestamp) {
+    pub fn set_loaded_at(&mut self, time: Timestamp) {
         let horizon = time.max(self.horizon.get());
         self.horizon.nanos.store(horizon.as_nanos(), Ordering::Relaxed);
-        self.keep_horizon_far(Now { time, ..Now::default() });
+        self.extend_horizon_if_near(Now { time, ..Now::default() });
     }
 
     /// Whether a narrow bucket of this table is refilled at `time`, however long ago that is. Ask
@@ -473,12 +475,12 @@ impl Pinned<'_> {
             return false;
         }
         let Some(payload) = word.narrow_live() else { return true };
-        let is_bucket = slot.meta().contents() == SlotKind::Counter(Kind::Bucket);
+        let is_bucket = slot.meta().slot_kind() == SlotKind::Counter(Kind::Bucket);
         if !is_bucket || !self.table.is_refilled_at(payload, time) {
             return true;
         }
 
-        if !slot.swap(word, Word::locked(payload)) {
+        if !slot.compare_and_swap(word, Word::locked(payload)) {
             return false;
         }
         let mut locked = LockedCounter::new(slot, payload);
@@ -494,7 +496,7 @@ impl Pinned<'_> {
 pub struct Footprint {
     slots: u64,
     cells: u64,
-    stakes: u64,
+    permit_entries: u64,
     /// In the order of [`WIDTHS`].
     rings: [u64; WIDTHS.len()],
 }
@@ -503,14 +505,19 @@ impl Footprint {
     /// How many pools a table has.
     pub const POOLS: usize = 6;
 
-    const SLOT: Self = Self { slots: SLOT_BYTES, cells: 0, stakes: 0, rings: [0; WIDTHS.len()] };
+    const SLOT: Self =
+        Self { slots: SLOT_BYTES, cells: 0, permit_entries: 0, rings: [0; WIDTHS.len()] };
     const COUNTER: Self = Self { cells: CELL_BYTES, ..Self::SLOT };
 
-    const fn stakes(count: u64) -> Self {
-        Self { slots: count * SLOT_BYTES, stakes: count * Stakes::RECORD_BYTES, ..Self::SLOT }
+    const fn for_permit_entries(count: u64) -> Self {
+        Self {
+            slots: count * SLOT_BYTES,
+            permit_entries: count * PermitEntries::RECORD_BYTES,
+            ..Self::SLOT
+        }
     }
 
-    fn ring(width: CountWidth) -> Self {
+    fn for_ring(width: CountWidth) -> Self {
         let mut footprint = Self::default();
         footprint.rings[width as usize] = width.bytes();
         footprint
@@ -520,14 +527,14 @@ impl Footprint {
     #[inline]
     pub fn to_words(self) -> [u64; Self::POOLS] {
         let [small, medium, large] = self.rings;
-        [self.slots, self.cells, self.stakes, small, medium, large]
+        [self.slots, self.cells, self.permit_entries, small, medium, large]
     }
 
     /// The inverse of [`Footprint::to_words`].
     #[inline]
     pub fn from_words(words: [u64; Self::POOLS]) -> Self {
-        let [slots, cells, stakes, rings @ ..] = words;
-        Self { slots, cells, stakes, rings }
+        let [slots, cells, permit_entries, rings @ ..] = words;
+        Self { slots, cells, permit_entries, rings }
     }
 
     /// The most bytes for each key that the table counts for a limit with a quota of `units`. A
@@ -535,10 +542,12 @@ impl Footprint {
     pub fn key_bytes(kind: Kind, units: u64) -> u64 {
         match kind {
             Kind::Sliding => {
-                SLOT_BYTES + CountWidth::holding(units.saturating_mul(DEBT_FACTOR)).bytes()
+                SLOT_BYTES + CountWidth::for_max_count(units.saturating_mul(DEBT_FACTOR)).bytes()
             }
             Kind::Concurrent => {
-                (Self::COUNTER + Self::stakes(units.clamp(1, PERMITS_AHEAD_MAX))).total() / 2
+                (Self::COUNTER + Self::for_permit_entries(units.clamp(1, PRECHARGED_PERMITS_MAX)))
+                    .total()
+                    / 2
             }
             _ => Self::COUNTER.total(),
         }
@@ -555,7 +564,7 @@ impl Footprint {
         Self {
             slots: self.slots.max(other.slots),
             cells: self.cells.max(other.cells),
-            stakes: self.stakes.max(other.stakes),
+            permit_entries: self.permit_entries.max(other.permit_entries),
             rings: from_fn(|width| self.rings[width].max(other.rings[width])),
         }
     }
@@ -568,7 +577,7 @@ impl Add for Footprint {
         Self {
             slots: self.slots + other.slots,
             cells: self.cells + other.cells,
-            stakes: self.stakes + other.stakes,
+            permit_entries: self.permit_entries + other.permit_entries,
             rings: from_fn(|width| self.rings[width] + other.rings[width]),
         }
     }
@@ -578,48 +587,48 @@ impl Table {
     /// The bytes that the current counters may need. This is the same on all replicas with these
     /// counters.
     pub fn needed(&self) -> Footprint {
-        self.needed_now() + Footprint::stakes(self.unused_permits_ahead())
+        self.needed_now() + Footprint::for_permit_entries(self.unused_precharged_permits())
     }
 
     /// Like [`Table::needed`], without the permits that are charged in advance.
     pub(crate) fn needed_now(&self) -> Footprint {
         let keys = self.counts.keys();
-        let stakes = self.stakes.in_use();
+        let permit_entries = self.permit_entries.in_use();
         let pools = self.rings.pools();
         let rings: u64 = pools.iter().map(|pool| pool.rings).sum();
-        let cells = keys.saturating_sub(stakes + rings);
+        let cells = keys.saturating_sub(permit_entries + rings);
 
         Footprint {
             slots: keys * SLOT_BYTES,
             cells: cells * CELL_BYTES,
-            stakes: stakes * Stakes::RECORD_BYTES,
+            permit_entries: permit_entries * PermitEntries::RECORD_BYTES,
             rings: from_fn(|width| pools[width].rings * WIDTHS[width].bytes()),
         }
     }
 
     /// How many permits are charged in advance and not given yet.
-    fn unused_permits_ahead(&self) -> u64 {
-        let heaps = self.counts.heaps.load(Ordering::Relaxed);
-        (heaps * self.permits_ahead()).saturating_sub(self.stakes.in_use())
+    fn unused_precharged_permits(&self) -> u64 {
+        let permit_counters = self.counts.permit_counters.load(Ordering::Relaxed);
+        (permit_counters * self.precharged_permits()).saturating_sub(self.permit_entries.in_use())
     }
 
-    fn permits_ahead(&self) -> u64 {
-        self.counts.permits_ahead.load(Ordering::Relaxed)
+    fn precharged_permits(&self) -> u64 {
+        self.counts.precharged_permits.load(Ordering::Relaxed)
     }
 
     /// Notes that a counter has got its first permit (1), or lost its last one (-1). The loom
     /// models leave that out.
-    pub(super) fn count_heaps(&self, delta: i64) {
+    pub(super) fn adjust_permit_counters(&self, delta: i64) {
         if !cfg!(table_model) {
-            self.counts.heaps.fetch_add(delta as u64, Ordering::Relaxed);
+            self.counts.permit_counters.fetch_add(delta as u64, Ordering::Relaxed);
         }
     }
 
-    /// Notes that a limit with a quota of `units` gives a permit. See [`PERMITS_AHEAD_MAX`].
-    pub(super) fn expect_permits(&self, units: u64) {
-        let ahead = units.min(PERMITS_AHEAD_MAX);
-        if !cfg!(table_model) && ahead > self.permits_ahead() {
-            self.counts.permits_ahead.fetch_max(ahead, Ordering::Relaxed);
+    /// Notes that a limit with a quota of `units` gives a permit. See [`PRECHARGED_PERMITS_MAX`].
+    pub(super) fn precharge_permits(&self, units: u64) {
+        let ahead = units.min(PRECHARGED_PERMITS_MAX);
+        if !cfg!(table_model) && ahead > self.precharged_permits() {
+            self.counts.precharged_permits.fetch_max(ahead, Ordering::Relaxed);
         }
     }
 
@@ -628,7 +637,12 @@ impl Table {
         let rings = self.rings.pools().map(|pool| pool.bytes);
         let empty = self.shards.len() as u64 * FIRST_ARRAY_BYTES;
         let slots = self.shards[0].pool.bytes().saturating_sub(empty);
-        Footprint { slots, cells: self.cells.bytes(), stakes: self.stakes.bytes(), rings }
+        Footprint {
+            slots,
+            cells: self.cells.bytes(),
+            permit_entries: self.permit_entries.bytes(),
+            rings,
+        }
     }
 
     /// Waits until the arrays that the table has outgrown are free. All tables share one collector,
@@ -661,7 +675,7 @@ impl Table {
     /// The most bytes that the before-image of any current counter takes.
     pub(crate) fn before_image_bytes(&self) -> u64 {
         let widest = self.rings.pools().iter().rposition(|pool| pool.rings > 0);
-        IMAGE_BYTES + widest.map_or(Stakes::RECORD_BYTES, |width| WIDTHS[width].bytes())
+        IMAGE_BYTES + widest.map_or(PermitEntries::RECORD_BYTES, |width| WIDTHS[width].bytes())
     }
 
     /// Whether memory was so short when it was last measured that each new counter needs admission.
@@ -680,63 +694,64 @@ impl Table {
 
 /// What a charge adds to the table.
 #[derive(Default)]
-pub(crate) struct Addition {
+pub(crate) struct TableGrowth {
     pub(crate) bytes: Footprint,
     pub(crate) is_new_counter: bool,
 }
 
 impl Pinned<'_> {
     /// What it takes to add `units` to the charge's counter.
-    pub(crate) fn demand(&self, charge: &Charge, units: u64, now: Now) -> Addition {
+    pub(crate) fn growth_for(&self, charge: &Charge, units: u64, now: Now) -> TableGrowth {
         let storage = charge.quota.storage();
         if storage == CounterStorage::None || units == 0 {
-            return Addition::default();
+            return TableGrowth::default();
         }
 
         let is_new = !self.has_counter(charge);
         let deepest = charge.quota.limit().saturating_mul(DEBT_FACTOR);
         let bytes = match (storage, is_new) {
             (CounterStorage::Ring, true) => {
-                Footprint::SLOT + Footprint::ring(CountWidth::holding(deepest))
+                Footprint::SLOT + Footprint::for_ring(CountWidth::for_max_count(deepest))
             }
             (CounterStorage::Ring, false) => {
                 let wider = self.wider_ring(charge, units.min(deepest), now);
-                wider.map_or_else(Footprint::default, Footprint::ring)
+                wider.map_or_else(Footprint::default, Footprint::for_ring)
             }
             (CounterStorage::Permits, true) => {
-                let ahead = charge.quota.limit().min(PERMITS_AHEAD_MAX);
-                Footprint::COUNTER + Footprint::stakes(ahead.max(self.table.permits_ahead()))
+                let ahead = charge.quota.limit().min(PRECHARGED_PERMITS_MAX);
+                Footprint::COUNTER
+                    + Footprint::for_permit_entries(ahead.max(self.table.precharged_permits()))
             }
-            (CounterStorage::Permits, false) if self.table.unused_permits_ahead() == 0 => {
-                Footprint::stakes(1)
+            (CounterStorage::Permits, false) if self.table.unused_precharged_permits() == 0 => {
+                Footprint::for_permit_entries(1)
             }
             (_, true) => Footprint::COUNTER,
             (_, false) => Footprint::default(),
         };
-        Addition { bytes, is_new_counter: is_new }
+        TableGrowth { bytes, is_new_counter: is_new }
     }
 
     /// Whether the charge's counter has fewer permits than were charged for it in advance.
     pub(crate) fn has_few_permits(&self, charge: &Charge, now: Now) -> bool {
         let used = || self.read(charge, now).ok()?.used();
         charge.quota.storage() == CounterStorage::Permits
-            && used().is_some_and(|used| used < self.table.permits_ahead())
+            && used().is_some_and(|used| used < self.table.precharged_permits())
     }
 
     /// The width of the ring that would replace the counter's ring, if that cannot hold `units`
     /// more.
     fn wider_ring(&self, charge: &Charge, units: u64, now: Now) -> Option<CountWidth> {
-        let widest = CountWidth::holding(charge.quota.limit().saturating_mul(DEBT_FACTOR));
+        let widest = CountWidth::for_max_count(charge.quota.limit().saturating_mul(DEBT_FACTOR));
         if widest == CountWidth::Small {
             return None;
         }
-        let width = self.payload(charge.key, SlotId::of(charge))?.ring_id()?.class;
+        let width = self.payload(charge.key, SlotId::for_charge(charge))?.ring_id()?.width;
         if width >= widest {
             return None;
         }
 
         let used = self.read(charge, now).ok()?.used()?;
-        let needed = CountWidth::holding(used.saturating_add(units));
+        let needed = CountWidth::for_max_count(used.saturating_add(units));
         (needed > width).then_some(needed)
     }
 }

@@ -62,13 +62,14 @@ mod cells;
 mod charges;
 mod check;
 mod count;
-mod disown;
+mod detach;
 mod grow;
 mod hash;
 mod heap;
 mod load;
 mod locked;
 mod maintenance;
+mod permit_entries;
 mod permits;
 mod pool;
 mod prefetch;
@@ -81,7 +82,6 @@ mod shard;
 mod slot;
 mod snapshot;
 mod stack_vec;
-mod stakes;
 
 #[cfg(all(test, table_model))]
 mod loom;
@@ -102,12 +102,12 @@ use super::time::Now;
 
 use before_images::SnapshotState;
 use cells::CellPool;
-use count::{KeyCounts, Windows};
+use count::{KeyCounts, WindowLengths};
 use maintenance::Horizon;
+use permit_entries::PermitEntries;
 use rings::Rings;
 use segment::Segments;
 use shard::Shard;
-use stakes::Stakes;
 
 pub use load::InvalidCounter;
 pub use load::Loader;
@@ -115,7 +115,7 @@ pub use maintenance::{Footprint, SweepCursor};
 pub(crate) use prefetch::prefetch;
 pub use read::Lookahead;
 pub use snapshot::{
-    Counter, CounterState, FoundIn, PermitStake, PreparedSnapshot, Snapshot, TooManyChanges,
+    Counter, CounterState, FoundIn, PreparedSnapshot, SavedPermitEntry, Snapshot, TooManyChanges,
     WalkProgress,
 };
 
@@ -134,10 +134,10 @@ pub struct Table {
     shards: Box<[Shard]>,
     cells: CellPool,
     rings: Rings,
-    stakes: Stakes,
+    permit_entries: PermitEntries,
     layout: ShardLayout,
     counts: KeyCounts,
-    windows: Windows,
+    window_lengths: WindowLengths,
     permits: PermitSpaces,
     snapshots: SnapshotState,
     /// The number of the next permit.
@@ -177,20 +177,20 @@ pub struct TableUsage {
 
 /// The time of a decision, and a function that reads the clock again. A check that had to wait for
 /// another thread is decided at the time after the wait.
-pub struct Stamp<F> {
+pub struct DecisionClock<F> {
     now: Now,
     read: F,
 }
 
-impl Stamp<()> {
+impl DecisionClock<()> {
     /// A stamp whose clock stands still. All of them have one type, so that the functions of the
     /// table are compiled once for them, and not for each caller.
-    pub fn at(now: Now) -> Stamp<impl FnMut() -> Now> {
-        Stamp::new(move || now)
+    pub fn at(now: Now) -> DecisionClock<impl FnMut() -> Now> {
+        DecisionClock::new(move || now)
     }
 }
 
-impl<F: FnMut() -> Now> Stamp<F> {
+impl<F: FnMut() -> Now> DecisionClock<F> {
     /// Reads the clock once.
     pub fn new(mut read: F) -> Self {
         Self { now: read(), read }
@@ -203,7 +203,7 @@ impl<F: FnMut() -> Now> Stamp<F> {
     }
 
     /// Reads the clock again. Neither of the two times goes back.
-    pub fn renew(&mut self) -> Now {
+    pub fn refresh(&mut self) -> Now {
         let read = (self.read)();
         self.now = self.now.advanced_to(read);
         self.now
@@ -231,17 +231,17 @@ impl Table {
     fn with_shape(keys_max: u64, seed: &Seed, shards: usize, slots_min: u32) -> Self {
         debug_assert!(shards.is_power_of_two());
         let pool = Arc::new(Segments::new());
-        let new_shard = |index| Shard::new(probe::slots_at_first(index, shards, slots_min), &pool);
+        let new_shard = |index| Shard::new(probe::initial_slots(index, shards, slots_min), &pool);
 
         Self {
             shards: (0..shards).map(new_shard).collect(),
 
             cells: CellPool::new(),
             rings: Rings::new(),
-            stakes: Stakes::new(),
+            permit_entries: PermitEntries::new(),
             layout: ShardLayout { shard_bits: shards.ilog2() },
             counts: KeyCounts::new(keys_max),
-            windows: Windows::new(),
+            window_lengths: WindowLengths::new(),
             permits: PermitSpaces::derive(seed),
             snapshots: SnapshotState::new(),
             next_permit: AtomicU64::new(1),
@@ -255,19 +255,19 @@ impl Table {
 
     /// Numbers the next permit `number`, and later ones from there on. Numbers never go back, so no
     /// id is given twice. Replicas that number permits alike give the same ids.
-    pub fn number_permits_from(&self, number: u64) {
+    pub fn set_next_permit(&self, number: u64) {
         self.next_permit.fetch_max(number, Ordering::Relaxed);
     }
 
     /// Leaves out the next `count` numbers of permits.
     pub fn skip_permits(&self, count: u64) {
-        self.number_permits_from(self.next_permit.load(Ordering::Relaxed).saturating_add(count));
+        self.set_next_permit(self.next_permit.load(Ordering::Relaxed).saturating_add(count));
     }
 
     /// Allows at most `keys_max` counters of `limit`. Without this only the table's own cap
     /// applies.
     pub fn set_limit_cap(&self, limit: LimitId, keys_max: u64) {
-        self.counts.cap(limit, keys_max);
+        self.counts.set_limit_cap(limit, keys_max);
     }
 
     /// Reserves capacity for the given number of counters of each limit. No other limit can take
@@ -278,10 +278,10 @@ impl Table {
     }
 
     /// Stops refusing new counters. The caller must respect the caps instead, by
-    /// [`Table::capacity_for`]. Replicas need this: their counts differ, and their decisions must
+    /// [`Table::check_capacity`]. Replicas need this: their counts differ, and their decisions must
     /// not.
-    pub fn leave_caps_to_caller(&self) {
-        self.counts.leave_caps_to_caller();
+    pub fn disable_cap_enforcement(&self) {
+        self.counts.disable_cap_enforcement();
     }
 
     /// Copies the settings of another table: the caps and reserves of the limits, whether the
@@ -296,14 +296,14 @@ impl Table {
     ///
     /// # Errors
     /// The cap that they would exceed.
-    pub fn capacity_for(&self, limit: LimitId, more: u64) -> Result<(), Refusal> {
-        self.counts.capacity_for(limit, more)
+    pub fn check_capacity(&self, limit: LimitId, more: u64) -> Result<(), Refusal> {
+        self.counts.check_capacity(limit, more)
     }
 
     /// Whether `more` new counters fit for certain, on any limits. This only reads two numbers. If
-    /// it says `false`, ask [`Table::capacity_for`].
-    pub fn surely_has_capacity(&self, more: u64) -> bool {
-        self.counts.surely_has_capacity(more)
+    /// it says `false`, ask [`Table::check_capacity`].
+    pub fn has_ample_capacity(&self, more: u64) -> bool {
+        self.counts.has_ample_capacity(more)
     }
 
     /// Enters the table for a batch of checks.
@@ -331,8 +331,10 @@ impl Table {
     pub fn usage(&self) -> TableUsage {
         let guard = epoch::pin();
         let slots = self.shards.iter().map(|shard| shard.slots(&guard)).sum();
-        let pool_bytes =
-            self.cells.bytes() + self.rings.bytes() + self.stakes.bytes() + self.snapshots.bytes();
+        let pool_bytes = self.cells.bytes()
+            + self.rings.bytes()
+            + self.permit_entries.bytes()
+            + self.snapshots.bytes();
         let bytes = slots * size_of::<slot::Slot>() as u64 + pool_bytes;
 
         TableUsage { keys: self.counts.keys(), keys_max: self.counts.keys_max(), slots, bytes }

@@ -29,7 +29,7 @@ const SIZES: u32 = if cfg!(table_model) { 8 } else { 21 };
 
 const BLOCKS: usize = (SIZES * STEPS) as usize;
 
-/// In [`Block::taken`]: the block is about to be unmapped.
+/// In [`Block::allocated`]: the block is about to be unmapped.
 const CLOSED: u32 = u32::MAX;
 
 /// The most free pieces that return to their blocks in one step.
@@ -67,7 +67,7 @@ pub(super) struct Pool<T: Piece> {
     first_open: AtomicU32,
     /// The pieces from this number on are in blocks that the pool gives up. Relaxed: no piece is
     /// harmed if it moves without need, or stays.
-    kept: AtomicU32,
+    shrink_from: AtomicU32,
     /// The sum of [`Block::used`].
     used: AtomicU32,
     /// How many pieces are in use. The models do not count them: nothing in a check reads this.
@@ -87,7 +87,7 @@ struct Block {
     /// How many pieces are neither on the block's list nor new, or [`CLOSED`]. A thread counts a
     /// piece before it takes it and uncounts it after its return. So at zero, no thread has or gets
     /// a piece.
-    taken: AtomicU32,
+    allocated: AtomicU32,
 }
 
 /// What `shrink` needs of a pool, whatever it holds. Only one thread at a time may change a pool
@@ -116,12 +116,12 @@ impl<T: Piece> Pool<T> {
 
     pub(super) fn new() -> Self {
         let zero = || AtomicU32::new(0);
-        let empty = |_| Block { free: AtomicU64::new(0), used: zero(), taken: zero() };
+        let empty = |_| Block { free: AtomicU64::new(0), used: zero(), allocated: zero() };
         Self {
             blocks: core::array::from_fn(|_| AtomicPtr::new(ptr::null_mut())),
             states: (0..BLOCKS).map(empty).collect(),
             first_open: zero(),
-            kept: AtomicU32::new(Self::PIECES_MAX),
+            shrink_from: AtomicU32::new(Self::PIECES_MAX),
             used: zero(),
             in_use: zero(),
             free: AtomicU64::new(0),
@@ -130,47 +130,47 @@ impl<T: Piece> Pool<T> {
 
     /// Takes a piece: a new one, all zero, or a used one after [`Piece::clear`]. The caller must be
     /// in the table, because this may read a piece that another thread has just taken.
-    pub(super) fn take(&self) -> u32 {
+    pub(super) fn alloc(&self) -> u32 {
         self.count_in_use(1);
-        self.pop(&self.free).unwrap_or_else(|| self.take_from_block())
+        self.pop(&self.free).unwrap_or_else(|| self.alloc_from_block())
     }
 
     /// Puts a piece back. No thread uses it any more.
-    pub(super) fn put_back(&self, piece: u32) {
+    pub(super) fn free(&self, piece: u32) {
         self.count_in_use(-1);
         self.push(&self.free, piece);
     }
 
     /// Takes a piece of the first block that has one. It reads no other block, so the caller need
     /// not be in the table.
-    pub(super) fn take_low(&self) -> u32 {
+    pub(super) fn alloc_low(&self) -> u32 {
         self.count_in_use(1);
-        self.take_from_block()
+        self.alloc_from_block()
     }
 
-    /// Puts a piece back into its block, where [`Pool::take_low`] finds it.
-    pub(super) fn put_into_block(&self, piece: u32) {
+    /// Puts a piece back into its block, where [`Pool::alloc_low`] finds it.
+    pub(super) fn free_to_block(&self, piece: u32) {
         self.count_in_use(-1);
         self.return_to_block(piece);
     }
 
     /// Whether a piece is in a block that the pool gives up.
     #[inline]
-    pub(super) fn should_move(&self, piece: u32) -> bool {
-        piece >= self.kept.load(Ordering::Relaxed)
+    pub(super) fn should_relocate(&self, piece: u32) -> bool {
+        piece >= self.shrink_from.load(Ordering::Relaxed)
     }
 
     /// If a piece should move, calls `replace` with a piece that has a lower number. If `replace`
     /// returns `true`, puts the old piece back and returns the new one.
     #[inline]
-    pub(super) fn move_down(&self, piece: u32, replace: impl FnOnce(u32) -> bool) -> Option<u32> {
-        if !self.should_move(piece) {
+    pub(super) fn relocate(&self, piece: u32, replace: impl FnOnce(u32) -> bool) -> Option<u32> {
+        if !self.should_relocate(piece) {
             return None;
         }
 
-        let lower = self.take_low();
+        let lower = self.alloc_low();
         let has_moved = lower < piece && replace(lower);
-        self.put_into_block(if has_moved { piece } else { lower });
+        self.free_to_block(if has_moved { piece } else { lower });
         has_moved.then_some(lower)
     }
 
@@ -182,10 +182,10 @@ impl<T: Piece> Pool<T> {
     }
 
     #[inline(never)]
-    fn take_from_block(&self) -> u32 {
+    fn alloc_from_block(&self) -> u32 {
         let first = self.first_open.load(Ordering::Relaxed);
         let block = (first as usize..BLOCKS)
-            .find(|block| Self::count_up(&self.states[*block].taken, *block).is_some())
+            .find(|block| Self::try_increment(&self.states[*block].allocated, *block).is_some())
             .expect("memory ends long before the numbers of its pieces do");
         if block as u32 != first {
             let relaxed = Ordering::Relaxed;
@@ -202,7 +202,7 @@ impl<T: Piece> Pool<T> {
             if let Some(piece) = self.pop(&state.free) {
                 return piece;
             }
-            if let Some(index) = Self::count_up(&state.used, block) {
+            if let Some(index) = Self::try_increment(&state.used, block) {
                 self.used.fetch_add(1, Ordering::Relaxed);
                 self.ensure_block(block);
                 return first_piece::<T>(block) + index;
@@ -214,7 +214,7 @@ impl<T: Piece> Pool<T> {
     /// Adds one to a count of a block's pieces, and returns the old count. `None`: the count has
     /// reached the size of the block, or the block is closed.
     #[inline]
-    fn count_up(count: &AtomicU32, block: usize) -> Option<u32> {
+    fn try_increment(count: &AtomicU32, block: usize) -> Option<u32> {
         let next = |count| (count < block_pieces::<T>(block) as u32).then(|| count + 1);
         // Acquire pairs with the releases in `return_to_block` and `unmap_closed`: the block is
         // seen as they have left it.
@@ -226,8 +226,11 @@ impl<T: Piece> Pool<T> {
         self.push(&self.states[block].free, piece);
         // Release pairs with the acquires in `count_up` and `close_empty`: all use of the
         // piece comes before them.
-        let taken = self.states[block].taken.fetch_sub(1, Ordering::Release);
-        debug_assert!(taken != 0 && taken != CLOSED, "the block has counted this piece as taken");
+        let allocated = self.states[block].allocated.fetch_sub(1, Ordering::Release);
+        debug_assert!(
+            allocated != 0 && allocated != CLOSED,
+            "the block has counted this piece as taken"
+        );
         self.first_open.fetch_min(block as u32, Ordering::Relaxed);
     }
 
@@ -240,7 +243,7 @@ impl<T: Piece> Pool<T> {
             // Another thread may take this piece right now and write to this word. Then the list
             // has changed, and the swap below fails.
             let link = self.piece(piece).link().load(Ordering::Relaxed) & u64::from(u32::MAX);
-            if swap_head(list, head, next_change(head) | link) {
+            if swap_head(list, head, next_version(head) | link) {
                 self.piece(piece).clear();
                 return Some(piece);
             }
@@ -253,7 +256,7 @@ impl<T: Piece> Pool<T> {
             let head = list.load(Ordering::Relaxed);
             // Relaxed: the release of the swap below publishes the link.
             self.piece(piece).link().store(head & u64::from(u32::MAX), Ordering::Relaxed);
-            if swap_head(list, head, next_change(head) | u64::from(piece + 1)) {
+            if swap_head(list, head, next_version(head) | u64::from(piece + 1)) {
                 return;
             }
         }
@@ -292,7 +295,7 @@ impl<T: Piece> Pool<T> {
             return;
         }
 
-        let first = memory::allocate::<T>(block_pieces::<T>(block));
+        let first = memory::allocate_block::<T>(block_pieces::<T>(block));
         let slot = &self.blocks[block];
         let null = ptr::null_mut();
         // Several threads may allocate the block at once. Release publishes the winner's memory to
@@ -300,20 +303,20 @@ impl<T: Piece> Pool<T> {
         if slot.compare_exchange(null, first, Ordering::AcqRel, Ordering::Acquire).is_err() {
             // Safety: this thread allocated it above, and the failed exchange shows that no other
             // thread has seen it.
-            unsafe { memory::free(first, block_pieces::<T>(block)) };
+            unsafe { memory::free_block(first, block_pieces::<T>(block)) };
         }
     }
 }
 
 impl<T: Piece> Shrinkable for Pool<T> {
     fn choose_blocks(&self, spare_bytes: u64) {
-        let wanted = self.in_use() + self.in_use() / 8 + spare_bytes / size_of::<T>() as u64;
-        let last_piece = wanted.clamp(1, Self::PIECES_MAX.into()) as u32 - 1;
+        let target_pieces = self.in_use() + self.in_use() / 8 + spare_bytes / size_of::<T>() as u64;
+        let last_piece = target_pieces.clamp(1, Self::PIECES_MAX.into()) as u32 - 1;
         let (last_block, _) = locate::<T>(last_piece);
         let kept = first_piece::<T>(last_block + 1);
         // Checks read this cache line, so write to it only if the value changes.
-        if kept != self.kept.load(Ordering::Relaxed) {
-            self.kept.store(kept, Ordering::Relaxed);
+        if kept != self.shrink_from.load(Ordering::Relaxed) {
+            self.shrink_from.store(kept, Ordering::Relaxed);
         }
 
         if self.is_shrinking() {
@@ -327,22 +330,22 @@ impl<T: Piece> Shrinkable for Pool<T> {
     }
 
     fn is_shrinking(&self) -> bool {
-        self.used.load(Ordering::Relaxed) > self.kept.load(Ordering::Relaxed)
+        self.used.load(Ordering::Relaxed) > self.shrink_from.load(Ordering::Relaxed)
     }
 
     fn close_empty(&self) -> bool {
-        let (first_given_up, _) = locate::<T>(self.kept.load(Ordering::Relaxed));
+        let (first_released, _) = locate::<T>(self.shrink_from.load(Ordering::Relaxed));
 
         let mut has_closed = false;
-        for state in self.states[first_given_up..].iter().rev() {
+        for state in self.states[first_released..].iter().rev() {
             let is_mapped = state.used.load(Ordering::Relaxed) > 0;
             if !is_mapped {
                 continue;
             }
             // Acquire pairs with the release in `return_to_block`.
-            let closing =
-                state.taken.compare_exchange(0, CLOSED, Ordering::Acquire, Ordering::Relaxed);
-            if closing.is_err() {
+            let close_result =
+                state.allocated.compare_exchange(0, CLOSED, Ordering::Acquire, Ordering::Relaxed);
+            if close_result.is_err() {
                 break;
             }
             has_closed = true;
@@ -352,7 +355,7 @@ impl<T: Piece> Shrinkable for Pool<T> {
 
     unsafe fn unmap_closed(&self) {
         for (block, state) in self.states.iter().enumerate() {
-            if state.taken.load(Ordering::Relaxed) != CLOSED {
+            if state.allocated.load(Ordering::Relaxed) != CLOSED {
                 continue;
             }
 
@@ -361,13 +364,13 @@ impl<T: Piece> Shrinkable for Pool<T> {
             // closed, all its pieces had returned, so no live slot and no list but its own had
             // their numbers. No thread has got one since. Whoever knew one from before has left the
             // table.
-            unsafe { memory::free(first, block_pieces::<T>(block)) };
+            unsafe { memory::free_block(first, block_pieces::<T>(block)) };
 
             state.free.store(0, Ordering::Relaxed);
             let used = state.used.swap(0, Ordering::Relaxed);
             self.used.fetch_sub(used, Ordering::Relaxed);
             // Release pairs with the acquire in `count_up`: the block is seen as a new one.
-            state.taken.store(0, Ordering::Release);
+            state.allocated.store(0, Ordering::Release);
             self.first_open.fetch_min(block as u32, Ordering::Relaxed);
         }
     }
@@ -380,7 +383,7 @@ impl<T: Piece> Drop for Pool<T> {
             if !first.is_null() {
                 // Safety: `ensure_block` allocated it, and `&mut self` proves that nobody has a
                 // reference into it.
-                unsafe { memory::free(first, block_pieces::<T>(block)) };
+                unsafe { memory::free_block(first, block_pieces::<T>(block)) };
             }
         }
     }
@@ -411,7 +414,7 @@ fn swap_head(list: &AtomicU64, from: u64, to: u64) -> bool {
 }
 
 /// The high half of the free list's next value.
-const fn next_change(head: u64) -> u64 {
+const fn next_version(head: u64) -> u64 {
     ((head >> 32).wrapping_add(1)) << 32
 }
 
@@ -441,7 +444,7 @@ mod memory {
         (layout, layout.size().next_multiple_of(PAGES))
     }
 
-    pub(super) fn allocate<T: Piece>(pieces: usize) -> *mut T {
+    pub(super) fn allocate_block<T: Piece>(pieces: usize) -> *mut T {
         let (layout, length) = layout::<T>(pieces);
         // A large block begins at a large page. So map spare bytes to align it, and unmap them at
         // once.
@@ -470,9 +473,9 @@ mod memory {
     }
 
     /// # Safety
-    /// `first` must come from [`allocate`] with the same number of pieces, and must not be used
+    /// `first` must come from [`allocate_block`] with the same number of pieces, and must not be used
     /// again.
-    pub(super) unsafe fn free<T: Piece>(first: *mut T, pieces: usize) {
+    pub(super) unsafe fn free_block<T: Piece>(first: *mut T, pieces: usize) {
         let (_, length) = layout::<T>(pieces);
         // Safety: `allocate` has left exactly these bytes mapped. If the call fails, they only stay
         // mapped.
@@ -493,7 +496,7 @@ mod memory {
     }
 
     /// # Safety
-    /// `first` must come from [`allocate`] with the same number of pieces, and must not be used
+    /// `first` must come from [`allocate_block`] with the same number of pieces, and must not be used
     /// again.
     pub(super) unsafe fn free<T: Piece>(first: *mut T, pieces: usize) {
         // Safety: the caller promises what `Box::from_raw` needs.
@@ -540,29 +543,29 @@ mod tests {
     #[test]
     fn a_large_block_begins_at_a_large_page_and_is_whole() {
         let pieces = 3 << 17;
-        let first = memory::allocate::<Word>(pieces);
+        let first = memory::allocate_block::<Word>(pieces);
         assert_eq!(first.addr() % (2 << 20), 0);
         // Safety: the block has so many pieces, and is not used after it is freed.
         unsafe {
             assert_eq!((*first.add(pieces - 1)).0.swap(7, Ordering::Relaxed), 0);
-            memory::free(first, pieces);
+            memory::free_block(first, pieces);
         }
     }
 
     #[test]
     fn a_piece_given_back_is_taken_first_and_is_clear() {
         let pool = Pool::<Word>::new();
-        let taken: Vec<_> = (0..1000).map(|_| pool.take()).collect();
-        for &piece in &taken {
+        let allocated: Vec<_> = (0..1000).map(|_| pool.alloc()).collect();
+        for &piece in &allocated {
             assert_eq!(pool.piece(piece).0.swap(u64::from(piece) + 1, Ordering::Relaxed), 0);
         }
-        pool.put_back(taken[70]);
-        pool.put_back(taken[5]);
+        pool.free(allocated[70]);
+        pool.free(allocated[5]);
         assert_eq!((pool.in_use(), pool.bytes()), (998, 8000));
-        for expected in [taken[5], taken[70], 1000] {
-            assert_eq!(pool.take(), expected);
+        for expected in [allocated[5], allocated[70], 1000] {
+            assert_eq!(pool.alloc(), expected);
             assert_eq!(pool.piece(expected).0.load(Ordering::Relaxed), 0);
         }
-        assert_eq!(pool.piece(taken[999]).0.load(Ordering::Relaxed), 1000);
+        assert_eq!(pool.piece(allocated[999]).0.load(Ordering::Relaxed), 1000);
     }
 }

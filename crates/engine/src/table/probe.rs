@@ -74,8 +74,8 @@ pub(super) const fn shard(hash_high: u64, shard_bits: u32) -> usize {
 /// that shards grow one after the other and not all at once.
 ///
 /// Small shards do grow together, because their sizes are rounded up to whole segments: 409 and 511
-/// both become 512. From eight segments on, [`nearest_whole`](super::segment::nearest_whole) rounds
+/// both become 512. From eight segments on, [`round_to_segments`](super::segment::round_to_segments) rounds
 /// both up and down.
-pub(super) const fn slots_at_first(index: usize, shards: usize, slots_min: u32) -> u32 {
+pub(super) const fn initial_slots(index: usize, shards: usize, slots_min: u32) -> u32 {
     slots_min + (slots_min as usize * index / (shards * 4)) as u32
 }

@@ -28,11 +28,11 @@ use crate::quota::Quota;
 use crate::sync::AtomicU64;
 use crate::time::{Nanos, Now};
 
-use super::charges::{decision, reading, total_cost, within_charges, within_window};
+use super::charges::{check_charge_count, check_window, decision, reading, total_cost};
 use super::prefetch::prefetch;
 use super::slot::{Payload, SlotId, WordState};
 use super::stack_vec::StackVec;
-use super::{Pinned, Stamp};
+use super::{DecisionClock, Pinned};
 
 /// How many charges are prefetched together.
 const STEP: usize = 8;
@@ -56,23 +56,23 @@ impl Pinned<'_> {
     pub fn peek<F: FnMut() -> Now>(
         &self,
         charges: &[Charge],
-        stamp: &mut Stamp<F>,
+        decision_clock: &mut DecisionClock<F>,
         readings: &mut Vec<Reading>,
     ) -> Result<Decision, Refusal> {
-        self.read_all(charges, stamp, readings, ReadPurpose::Peek)
+        self.read_all(charges, decision_clock, readings, ReadPurpose::Peek)
     }
 
     /// The charges of a check that may need capacity now, each with its index. This leaves out only
     /// the links of a chain that would not pay. If the peek fails, the payers are unknown, so no
     /// charge is left out.
-    pub fn needing_capacity<'c>(
+    pub fn charges_needing_capacity<'c>(
         &self,
         charges: &'c [Charge],
         now: Now,
     ) -> impl Iterator<Item = (usize, &'c Charge)> + use<'c> {
         let mut readings = Vec::new();
         if chain::has_choice(charges)
-            && self.peek(charges, &mut Stamp::at(now), &mut readings).is_err()
+            && self.peek(charges, &mut DecisionClock::at(now), &mut readings).is_err()
         {
             readings.clear();
         }
@@ -88,23 +88,23 @@ impl Pinned<'_> {
     pub(super) fn read_all<F: FnMut() -> Now>(
         &self,
         charges: &[Charge],
-        stamp: &mut Stamp<F>,
+        decision_clock: &mut DecisionClock<F>,
         readings: &mut Vec<Reading>,
         purpose: ReadPurpose,
     ) -> Result<Decision, Refusal> {
-        self.table.within_horizon(stamp.now())?;
-        within_charges(charges)?;
+        self.table.check_horizon(decision_clock.now())?;
+        check_charge_count(charges)?;
 
-        if !self.read_unlocked(charges, stamp.now(), readings)? {
-            self.read_locked(charges, stamp, readings, purpose)?;
+        if !self.read_unlocked(charges, decision_clock.now(), readings)? {
+            self.read_locked(charges, decision_clock, readings, purpose)?;
         }
         if chain::has_choice(charges) {
-            chain::choose(charges, readings);
+            chain::choose_links(charges, readings);
         }
 
-        let decision = decision(readings, stamp.now());
+        let decision = decision(readings, decision_clock.now());
         let delay = if decision.verdict == Verdict::Allow {
-            readings.iter().map(Reading::turn).max().unwrap_or_default()
+            readings.iter().map(Reading::delay).max().unwrap_or_default()
         } else {
             Nanos::ZERO
         };
@@ -134,11 +134,11 @@ impl Pinned<'_> {
     /// See [`Refusal`].
     #[inline]
     pub fn read(&self, charge: &Charge, now: Now) -> Result<Fill, Refusal> {
-        self.table.within_horizon(now)?;
+        self.table.check_horizon(now)?;
         if let Some(fill) = self.fill_unlocked(charge, now)? {
             return Ok(fill);
         }
-        let Some(locked) = self.lock_existing(SlotId::of(charge)) else {
+        let Some(locked) = self.lock_existing(SlotId::for_charge(charge)) else {
             return Ok(charge.quota.fill_narrow(0, now));
         };
         let fill = self.fill_after_catch_up(&locked, charge, charge.cost, now);
@@ -152,10 +152,10 @@ impl Pinned<'_> {
         if charge.quota.storage() == CounterStorage::None {
             return Ok(Some(Fill::Stateless));
         }
-        within_window(charge, now)?;
+        check_window(charge, now)?;
 
         let shard = self.table.shard(charge.key);
-        let id = SlotId::of(charge);
+        let id = SlotId::for_charge(charge);
         let mut search = shard.search(id, self.table.layout, &self.guard);
         while let Some(slot) = search.find() {
             let word = slot.word();
@@ -184,7 +184,7 @@ impl Pinned<'_> {
     /// Whether the table counts a counter for this charge. It may be fresh, and not swept yet.
     pub fn has_counter(&self, charge: &Charge) -> bool {
         let shard = self.table.shard(charge.key);
-        let mut search = shard.search(SlotId::of(charge), self.table.layout, &self.guard);
+        let mut search = shard.search(SlotId::for_charge(charge), self.table.layout, &self.guard);
         while let Some(slot) = search.find() {
             match slot.word().state() {
                 WordState::Moved => search.follow(slot),
@@ -277,12 +277,13 @@ impl Pinned<'_> {
     fn wide_words(&self, charge: &Charge, now: Now) -> Option<[&AtomicU64; 3]> {
         let table = self.table;
         let shard = table.shard(charge.key);
-        let slot = shard.find_unless_growing(SlotId::of(charge), table.layout, &self.guard)?;
+        let slot =
+            shard.find_unless_growing(SlotId::for_charge(charge), table.layout, &self.guard)?;
         let payload = slot.word().wide_live()?;
 
         Some(match &charge.quota {
             Quota::Sliding(sliding) => {
-                table.rings.at(payload.ring_id()?).words_to_charge(sliding, now)
+                table.rings.get(payload.ring_id()?).words_to_charge(sliding, now)
             }
             _ => [table.cells.first_word(payload.cell()?); 3],
         })

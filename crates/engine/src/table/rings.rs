@@ -10,7 +10,7 @@
 //!
 //! [debt]: crate::kinds#debt
 
-use crate::kinds::{DEBT_FACTOR, Packed, Ring, Sliding};
+use crate::kinds::{DEBT_FACTOR, PackedRing, Ring, Sliding};
 use crate::sync::{AtomicU64, Ordering};
 
 use super::pool::{Piece, Pool, Shrinkable};
@@ -38,11 +38,11 @@ impl CountWidth {
 
     /// Bytes of a ring.
     pub(super) const fn bytes(self) -> u64 {
-        8 * Packed::words(self.bits()) as u64
+        8 * PackedRing::word_count(self.bits()) as u64
     }
 
     /// The narrowest class for counts up to `count_max`.
-    pub(super) const fn holding(count_max: u64) -> Self {
+    pub(super) const fn for_max_count(count_max: u64) -> Self {
         if count_max < 1 << 16 {
             Self::Small
         } else if count_max < 1 << 32 {
@@ -65,17 +65,17 @@ impl CountWidth {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct RingId {
     pub(super) number: u32,
-    pub(super) class: CountWidth,
+    pub(super) width: CountWidth,
 }
 
 impl RingId {
     /// The ring with this number and class, as a payload stores them.
     pub(super) const fn new(number: u32, class: u8) -> Self {
-        Self { number, class: CountWidth::from_number(class) }
+        Self { number, width: CountWidth::from_number(class) }
     }
 
-    pub(super) const fn class(self) -> u8 {
-        self.class as u8
+    pub(super) const fn width(self) -> u8 {
+        self.width as u8
     }
 }
 
@@ -109,9 +109,9 @@ pub(super) struct PoolUsage {
 
 /// The rings of a table.
 pub(super) struct Rings {
-    small: Pool<Words<{ Packed::words(CountWidth::Small.bits()) }>>,
-    medium: Pool<Words<{ Packed::words(CountWidth::Medium.bits()) }>>,
-    large: Pool<Words<{ Packed::words(CountWidth::Large.bits()) }>>,
+    small: Pool<Words<{ PackedRing::word_count(CountWidth::Small.bits()) }>>,
+    medium: Pool<Words<{ PackedRing::word_count(CountWidth::Medium.bits()) }>>,
+    large: Pool<Words<{ PackedRing::word_count(CountWidth::Large.bits()) }>>,
 }
 
 impl Rings {
@@ -121,7 +121,7 @@ impl Rings {
 
     #[inline(always)]
     fn words(&self, id: RingId) -> &[AtomicU64] {
-        match id.class {
+        match id.width {
             CountWidth::Small => &self.small.piece(id.number).0,
             CountWidth::Medium => &self.medium.piece(id.number).0,
             CountWidth::Large => &self.large.piece(id.number).0,
@@ -130,55 +130,55 @@ impl Rings {
 
     /// The ring's counts. The caller has locked its slot, and unlocking publishes the changes.
     #[inline(always)]
-    pub(super) fn at(&self, id: RingId) -> Packed<'_> {
-        Packed::new(self.words(id), id.class.bits())
+    pub(super) fn get(&self, id: RingId) -> PackedRing<'_> {
+        PackedRing::new(self.words(id), id.width.bits())
     }
 
     /// A fresh ring for this limit. Debt may reach twice the limit, all of it in one sub-window.
-    pub(super) fn take_for(&self, sliding: &Sliding) -> RingId {
-        let id = self.take(CountWidth::holding(sliding.units().saturating_mul(DEBT_FACTOR)));
-        self.at(id).clear(sliding);
+    pub(super) fn alloc_for(&self, sliding: &Sliding) -> RingId {
+        let id = self.alloc(CountWidth::for_max_count(sliding.units().saturating_mul(DEBT_FACTOR)));
+        self.get(id).clear(sliding);
         id
     }
 
     /// A ring whose counts can hold `more` further units: this one, or a wider one that replaces
     /// it.
-    pub(super) fn with_headroom(&self, id: RingId, more: u64) -> RingId {
-        let needed = CountWidth::holding(self.at(id).total().saturating_add(more));
-        if needed <= id.class {
+    pub(super) fn widen_for(&self, id: RingId, more: u64) -> RingId {
+        let needed = CountWidth::for_max_count(self.get(id).total().saturating_add(more));
+        if needed <= id.width {
             return id;
         }
 
-        let wider = self.take(needed);
-        self.at(wider).write(&self.at(id).read());
-        self.put_back(id);
+        let wider = self.alloc(needed);
+        self.get(wider).write(&self.get(id).read());
+        self.free(id);
         wider
     }
 
     /// A new ring with these counts.
-    pub(super) fn take_copy(&self, ring: &Ring) -> RingId {
-        let id = self.take(CountWidth::holding(ring.total));
-        self.at(id).write(ring);
+    pub(super) fn alloc_copy(&self, ring: &Ring) -> RingId {
+        let id = self.alloc(CountWidth::for_max_count(ring.total));
+        self.get(id).write(ring);
         id
     }
 
     /// A copy of a ring of `rings`. The caller has locked the slot of the original.
     pub(super) fn copy(&self, rings: &Self, id: RingId) -> RingId {
-        let copy = self.take(id.class);
+        let copy = self.alloc(id.width);
         self.overwrite(copy, rings.words(id));
         copy
     }
 
     /// This ring, or a copy that replaces it if its pool shrinks. The caller has locked its slot.
-    pub(super) fn move_down(&self, id: RingId) -> RingId {
+    pub(super) fn relocate(&self, id: RingId) -> RingId {
         let copy = |number| {
             self.overwrite(RingId { number, ..id }, self.words(id));
             true
         };
-        let lower = match id.class {
-            CountWidth::Small => self.small.move_down(id.number, copy),
-            CountWidth::Medium => self.medium.move_down(id.number, copy),
-            CountWidth::Large => self.large.move_down(id.number, copy),
+        let lower = match id.width {
+            CountWidth::Small => self.small.relocate(id.number, copy),
+            CountWidth::Medium => self.medium.relocate(id.number, copy),
+            CountWidth::Large => self.large.relocate(id.number, copy),
         };
         RingId { number: lower.unwrap_or(id.number), ..id }
     }
@@ -193,21 +193,21 @@ impl Rings {
         }
     }
 
-    fn take(&self, class: CountWidth) -> RingId {
-        let number = match class {
-            CountWidth::Small => self.small.take(),
-            CountWidth::Medium => self.medium.take(),
-            CountWidth::Large => self.large.take(),
+    fn alloc(&self, width: CountWidth) -> RingId {
+        let number = match width {
+            CountWidth::Small => self.small.alloc(),
+            CountWidth::Medium => self.medium.alloc(),
+            CountWidth::Large => self.large.alloc(),
         };
-        RingId { number, class }
+        RingId { number, width }
     }
 
     /// Puts a ring back. The caller has locked its slot, and the slot no longer refers to the ring.
-    pub(super) fn put_back(&self, id: RingId) {
-        match id.class {
-            CountWidth::Small => self.small.put_back(id.number),
-            CountWidth::Medium => self.medium.put_back(id.number),
-            CountWidth::Large => self.large.put_back(id.number),
+    pub(super) fn free(&self, id: RingId) {
+        match id.width {
+            CountWidth::Small => self.small.free(id.number),
+            CountWidth::Medium => self.medium.free(id.number),
+            CountWidth::Large => self.large.free(id.number),
         }
     }
 

@@ -22,7 +22,7 @@ pub(super) const SEGMENT_SLOTS: usize = if cfg!(any(test, table_model)) { 4 } el
 ///
 /// For example, 4,200 becomes 4,096, and 4,400 becomes 4,608. But 600 stays, and [`Slots::vacant`]
 /// rounds it up to 1,024.
-pub(super) const fn nearest_whole(slots: u32) -> u32 {
+pub(super) const fn round_to_segments(slots: u32) -> u32 {
     const SMALL_ARRAY_SLOTS: u32 = 8 * SEGMENT_SLOTS as u32;
     const HALF_SEGMENT: u32 = SEGMENT_SLOTS as u32 / 2;
     if slots < SMALL_ARRAY_SLOTS {
@@ -72,7 +72,7 @@ impl Slots {
     /// At least `slots` vacant slots, rounded up to whole segments.
     pub(super) fn vacant(slots: u32, pool: &Arc<Segments>) -> Self {
         let segment_count = (slots as usize).div_ceil(SEGMENT_SLOTS).max(1);
-        let numbers: Box<[u32]> = (0..segment_count).map(|_| pool.take_low()).collect();
+        let numbers: Box<[u32]> = (0..segment_count).map(|_| pool.alloc_low()).collect();
         let segments = numbers.iter().map(|number| NonNull::from(pool.piece(*number))).collect();
         Self { segments, numbers, pool: Arc::clone(pool) }
     }
@@ -100,8 +100,8 @@ impl Slots {
     }
 
     /// Whether a segment is in a block that the pool gives up.
-    pub(super) fn should_move(&self) -> bool {
-        self.numbers.iter().any(|number| self.pool.should_move(*number))
+    pub(super) fn should_relocate(&self) -> bool {
+        self.numbers.iter().any(|number| self.pool.should_relocate(*number))
     }
 
     /// The slots of a part of the array.
@@ -113,7 +113,7 @@ impl Slots {
 impl Drop for Slots {
     fn drop(&mut self) {
         for number in &self.numbers {
-            self.pool.put_into_block(*number);
+            self.pool.free_to_block(*number);
         }
     }
 }

@@ -30,7 +30,7 @@ impl Table {
     pub fn with_clock_set(&self, now: Now, to: UtcTime, mut empty: Self) -> Option<Self> {
         let to = Now::new(now.time, to);
         empty.reserve(self.usage().keys);
-        empty.number_permits_from(self.next_permit.load(Ordering::Relaxed));
+        empty.set_next_permit(self.next_permit.load(Ordering::Relaxed));
         let limits: Vec<LimitId> = (0..LIMITS_MAX as u16).map(LimitId).collect();
 
         // The loader is made late, because it enters the table. If it did so before the walk began,
@@ -38,23 +38,23 @@ impl Table {
         let mut loader = None;
         self.for_each_in_use(now, &mut |counter, window| {
             let state = match (counter.state, counter.kind) {
-                (Narrow(value), Kind::Fixed) => Narrow(Fixed::narrow_moved_back(value, window, to)),
-                (Narrow(value), Kind::Calendar) => Narrow(Calendar::narrow_moved_back(value, to)),
-                (Cell(cell), Kind::Fixed) => Cell(Fixed::wide_moved_back(cell, to)),
-                (Cell(cell), Kind::Calendar) => Cell(Calendar::wide_moved_back(cell, to)),
+                (Narrow(value), Kind::Fixed) => Narrow(Fixed::rewind_narrow(value, window, to)),
+                (Narrow(value), Kind::Calendar) => Narrow(Calendar::rewind_narrow(value, to)),
+                (Cell(cell), Kind::Fixed) => Cell(Fixed::rewind_wide(cell, to)),
+                (Cell(cell), Kind::Calendar) => Cell(Calendar::rewind_wide(cell, to)),
                 (state, _) => state,
             };
 
             // The loader refuses only counters that no table has, such as an unused window of 1970.
-            if let Ok(loader) =
-                loader.get_or_insert_with(|| Loader::new(&empty, &limits, &self.windows.lengths()))
+            if let Ok(loader) = loader
+                .get_or_insert_with(|| Loader::new(&empty, &limits, &self.window_lengths.lengths()))
             {
                 let _ = loader.load(&Counter { state, ..*counter });
             }
         })?;
 
         drop(loader);
-        empty.loaded_at(now.time);
+        empty.set_loaded_at(now.time);
         Some(empty)
     }
 }
@@ -69,7 +69,7 @@ mod tests {
     use crate::key::{KeySpace, Seed};
     use crate::kinds::{Boundaries, Period};
     use crate::quota::{Align, Quota};
-    use crate::table::{Stamp, SweepCursor};
+    use crate::table::{DecisionClock, SweepCursor};
     use crate::time::{Nanos, SECOND, Timestamp};
 
     const DAY: u32 = 86_400;
@@ -93,7 +93,9 @@ mod tests {
     impl Limit {
         fn any() -> impl Strategy<Value = Self> {
             let periods = Period::ALL.into_iter().zip([1, 7, 31, 92, 366]);
-            let mut windows: Vec<_> = periods.map(|(of, days)| (Some(of), days * DAY)).collect();
+            let mut windows: Vec<_> = periods
+                .map(|(calendar_period, days)| (Some(calendar_period), days * DAY))
+                .collect();
             windows.extend([(None, 5), (None, DAY)]);
             // Narrow and wide counters.
             (prop::sample::select(windows), prop::sample::select(&[10, 1 << 50][..]))
@@ -113,7 +115,8 @@ mod tests {
             };
             let key = KeySpace::derive(&Seed::new([1; 16]), [&b"a"[..]]).key_of_one(b"k");
             let charges = [Charge::new(key, quota.unwrap(), units, LimitId(1))];
-            let decision = table.pin().check(&charges, &mut Stamp::at(at(second)), &mut Vec::new());
+            let decision =
+                table.pin().check(&charges, &mut DecisionClock::at(at(second)), &mut Vec::new());
             decision.unwrap().verdict == Verdict::Allow
         }
     }

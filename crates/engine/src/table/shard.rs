@@ -9,7 +9,7 @@ use crate::sync::epoch::{self, Atomic, Guard, Owned, Shared};
 use crate::sync::{AtomicU32, Ordering};
 
 use super::ShardLayout;
-use super::array::{Array, Home, Located};
+use super::array::{Array, Home, ProbeResult};
 use super::before_images::BeforeImageList;
 use super::probe;
 use super::segment::Segments;
@@ -28,7 +28,7 @@ pub(super) struct Shard {
     /// Where the memory of slots comes from. All shards share it.
     pub(super) pool: Arc<Segments>,
     /// The size of the shard's first array. Later sizes are derived from it.
-    pub(super) slots_at_first: u32,
+    pub(super) initial_slots: u32,
 }
 
 /// Where the search for a key ended.
@@ -54,13 +54,13 @@ impl Shard {
         Self::with_sizes(slots, slots, pool)
     }
 
-    fn with_sizes(slots: u32, slots_at_first: u32, pool: &Arc<Segments>) -> Self {
+    fn with_sizes(slots: u32, initial_slots: u32, pool: &Arc<Segments>) -> Self {
         Self {
             current: Atomic::new(Array::new(0, slots, pool)),
             live: AtomicU32::new(0),
             before_images: BeforeImageList::new(),
             pool: Arc::clone(pool),
-            slots_at_first,
+            initial_slots,
         }
     }
 
@@ -105,7 +105,7 @@ impl Shard {
         guard: &'g Guard,
     ) -> Option<&'g Slot> {
         match self.home(id.key, layout, guard).locate_unless_growing(id, guard)? {
-            Located::Found(slot) => Some(slot),
+            ProbeResult::Found(slot) => Some(slot),
             _ => None,
         }
     }
@@ -126,15 +126,15 @@ impl Shard {
 
     /// Counts a new counter. Relaxed, like all uses of `live`: the number only decides the size of
     /// the next array.
-    pub(super) fn count_live(&self) {
+    pub(super) fn increment_live(&self) {
         self.live.fetch_add(1, Ordering::Relaxed);
     }
 
-    pub(super) fn count_more_live(&self, counters: u32) {
+    pub(super) fn add_live(&self, counters: u32) {
         self.live.fetch_add(counters, Ordering::Relaxed);
     }
 
-    pub(super) fn uncount_live(&self) {
+    pub(super) fn decrement_live(&self) {
         self.live.fetch_sub(1, Ordering::Relaxed);
     }
 
@@ -181,8 +181,8 @@ impl<'g> Search<'g> {
     pub(super) fn locate(&mut self) -> KeySlot<'g> {
         loop {
             match self.array.locate(self.id, self.layout.shard_bits) {
-                Located::Found(slot) => return KeySlot::Found(slot),
-                Located::Vacant(slot) => {
+                ProbeResult::Found(slot) => return KeySlot::Found(slot),
+                ProbeResult::Vacant(slot) => {
                     let Some(next) = self.array.next(self.guard) else {
                         return KeySlot::Vacant(slot);
                     };
@@ -195,10 +195,10 @@ impl<'g> Search<'g> {
                         self.array = next;
                     }
                 }
-                Located::Sealed => self.advance(),
+                ProbeResult::Sealed => self.advance(),
                 // Every slot is taken, so the array needs a next one now. The inserts may not have
                 // counted that yet.
-                Located::Full => {
+                ProbeResult::Full => {
                     self.shard.begin_move(self.array, self.guard);
                     self.advance();
                 }
@@ -209,7 +209,7 @@ impl<'g> Search<'g> {
     /// Finds the key's slot for a reader, which changes nothing.
     pub(super) fn find(&mut self) -> Option<&'g Slot> {
         loop {
-            if let Located::Found(slot) = self.array.locate(self.id, self.layout.shard_bits) {
+            if let ProbeResult::Found(slot) = self.array.locate(self.id, self.layout.shard_bits) {
                 return Some(slot);
             }
             // The key is not in this array. It may have gone to the next one, if there is one.
@@ -233,7 +233,7 @@ impl<'g> Search<'g> {
     /// Gives the vacant slot to this key, with the given word. `false`: another thread was faster,
     /// or has cancelled this insert.
     pub(super) fn insert(&self, slot: &Slot, meta: Meta, word: Word) -> bool {
-        debug_assert!(meta.may_be_of(self.id), "the slot must be for the key of this search");
+        debug_assert!(meta.may_match(self.id), "the slot must be for the key of this search");
         if !slot.claim(meta) {
             return false;
         }

@@ -71,7 +71,7 @@ impl Payload {
 
     /// The counter in this ring.
     pub(super) const fn ring(id: RingId) -> Self {
-        Self(WIDE | (id.class() as u64) << 32 | id.number as u64)
+        Self(WIDE | (id.width() as u64) << 32 | id.number as u64)
     }
 
     #[inline]
@@ -190,13 +190,13 @@ pub(super) enum SlotKind {
     Counter(Kind),
     /// A stake of a permit. Its key derives from the permit's id, its payload is the record's
     /// number.
-    Stake,
+    PermitEntry,
 }
 
-/// The number of [`SlotKind::Stake`], after those of the kinds.
-const STAKE: u64 = 8;
+/// The number of [`SlotKind::PermitEntry`], after those of the kinds.
+const PERMIT_ENTRY: u64 = 8;
 
-const _: () = assert!((Kind::Cap as u64) < STAKE && STAKE <= CONTENTS);
+const _: () = assert!((Kind::Cap as u64) < PERMIT_ENTRY && PERMIT_ENTRY <= CONTENTS);
 
 /// What a slot belongs to: a key, and what the slot stores. A key that is used for two kinds of
 /// limits has two slots. So no slot is ever read as another kind than it was written, whatever keys
@@ -205,24 +205,24 @@ const _: () = assert!((Kind::Cap as u64) < STAKE && STAKE <= CONTENTS);
 pub(super) struct SlotId {
     pub(super) key: Key,
     /// The fingerprint and the contents, in the same bits as in [`Meta`].
-    mark: u64,
+    meta_bits: u64,
 }
 
 impl SlotId {
     /// The counter that this charge is on.
     #[inline(always)]
-    pub(super) const fn of(charge: &Charge) -> Self {
+    pub(super) const fn for_charge(charge: &Charge) -> Self {
         Self::counter(charge.key, charge.quota.kind())
     }
 
     #[inline]
     pub(super) const fn counter(key: Key, kind: Kind) -> Self {
-        Self { key, mark: fingerprint(key) | kind as u64 }
+        Self { key, meta_bits: fingerprint(key) | kind as u64 }
     }
 
     /// A stake of a permit.
-    pub(super) const fn stake(key: Key) -> Self {
-        Self { key, mark: fingerprint(key) | STAKE }
+    pub(super) const fn permit_entry(key: Key) -> Self {
+        Self { key, meta_bits: fingerprint(key) | PERMIT_ENTRY }
     }
 }
 
@@ -291,26 +291,26 @@ impl Meta {
     }
 
     /// A stake of a permit.
-    pub(super) const fn stake(key: Key, limit: LimitId) -> Self {
-        Self::new(key, limit, 0, STAKE)
+    pub(super) const fn permit_entry(key: Key, limit: LimitId) -> Self {
+        Self::new(key, limit, 0, PERMIT_ENTRY)
     }
 
     /// Whether the slot may belong to `id`. If so, compare the keys too.
     #[inline]
-    pub(super) const fn may_be_of(self, id: SlotId) -> bool {
-        self.0 & (FINGERPRINT | CONTENTS) == id.mark
+    pub(super) const fn may_match(self, id: SlotId) -> bool {
+        self.0 & (FINGERPRINT | CONTENTS) == id.meta_bits
     }
 
     /// What the slot belongs to, if it has this key.
     pub(super) const fn slot_id(self, key: Key) -> SlotId {
-        SlotId { key, mark: self.0 & (FINGERPRINT | CONTENTS) }
+        SlotId { key, meta_bits: self.0 & (FINGERPRINT | CONTENTS) }
     }
 
     pub(super) const fn limit(self) -> LimitId {
         LimitId((self.0 >> LIMIT_SHIFT) as u16)
     }
 
-    /// The number of the window's length in the table's [`super::count::Windows`]. Not for buckets.
+    /// The number of the window's length in the table's [`super::count::WindowLengths`]. Not for buckets.
     pub(super) const fn window(self) -> u16 {
         (self.0 >> 16) as u16
     }
@@ -350,13 +350,13 @@ impl Meta {
 
     /// Whether the sweeper could tell when a narrow counter in this slot is fresh.
     pub(super) const fn can_be_narrow(self) -> bool {
-        match self.contents() {
+        match self.slot_kind() {
             SlotKind::Counter(Kind::Fixed | Kind::Calendar) => self.window() != Self::NO_WINDOW,
             _ => true,
         }
     }
 
-    pub(super) const fn contents(self) -> SlotKind {
+    pub(super) const fn slot_kind(self) -> SlotKind {
         SlotKind::Counter(match self.0 & CONTENTS {
             1 => Kind::Bucket,
             2 => Kind::Sliding,
@@ -364,7 +364,7 @@ impl Meta {
             4 => Kind::Calendar,
             5 => Kind::Concurrent,
             6 => Kind::Level,
-            _ => return SlotKind::Stake,
+            _ => return SlotKind::PermitEntry,
         })
     }
 }
@@ -399,7 +399,7 @@ impl Slot {
     pub(super) fn clear(&self) {
         for word in [&self.state, &self.meta, &self.key_high, &self.key_low] {
             // Relaxed: the array that takes the slot is published by a release, see
-            // `Array::offer_next`.
+            // `Array::try_set_next`.
             word.store(0, Ordering::Relaxed);
         }
     }
@@ -426,20 +426,20 @@ impl Slot {
 
     /// Records with which limit the counter is counted from now on. The caller has locked the slot.
     pub(super) fn set_limit(&self, limit: LimitId) {
-        self.change_meta(|meta| meta.with_limit(limit));
+        self.update_meta(|meta| meta.with_limit(limit));
     }
 
     /// Records by which quota a bucket is charged from now on. The caller has locked the slot.
     pub(super) fn set_generation(&self, generation: Generation) {
-        self.change_meta(|meta| meta.with_generation(generation));
+        self.update_meta(|meta| meta.with_generation(generation));
     }
 
     /// Records for which snapshot the counter has been saved. The caller has locked the slot.
     pub(super) fn set_tag(&self, tag: SnapshotTag) {
-        self.change_meta(|meta| meta.with_tag(tag));
+        self.update_meta(|meta| meta.with_tag(tag));
     }
 
-    fn change_meta(&self, change: impl FnOnce(Meta) -> Meta) {
+    fn update_meta(&self, change: impl FnOnce(Meta) -> Meta) {
         debug_assert!(matches!(self.word().state(), WordState::Locked), "the slot must be locked");
 
         // Only the lock's owner writes `meta`. Release pairs with the acquire in `meta`: a thread
@@ -481,12 +481,12 @@ impl Slot {
         // Relaxed: the release of the swap below publishes the key.
         self.key_high.store(key.high, Ordering::Relaxed);
         self.key_low.store(key.low, Ordering::Relaxed);
-        self.swap(Word::UNPUBLISHED, word)
+        self.compare_and_swap(Word::UNPUBLISHED, word)
     }
 
     /// Replaces the state word if it still is `from`.
     #[inline]
-    pub(super) fn swap(&self, from: Word, to: Word) -> bool {
+    pub(super) fn compare_and_swap(&self, from: Word, to: Word) -> bool {
         // Release publishes what this thread wrote before (the key, the wide form) to the acquire
         // in `word`. Acquire lets a thread that takes a lock see what the last owner wrote to the
         // wide form.

@@ -34,9 +34,9 @@ use crate::time::{Nanos, Now, Timestamp};
 
 use super::array::Array;
 use super::before_images::BeforeImage;
+use super::permit_entries::{NO_RECORD, PermitEntries, RecordId};
 use super::shard::Shard;
 use super::slot::{Meta, Payload, Slot, SlotId, SlotKind, SnapshotTag, Word, WordState};
-use super::stakes::{NO_RECORD, RecordId, Stakes};
 use super::{Pinned, Table};
 
 /// One counter, or one stake of a permit, as it was when the snapshot began.
@@ -65,12 +65,12 @@ pub enum CounterState<'a> {
     /// The sub-windows of a sliding window.
     Ring(&'a Ring),
     /// A stake of a permit.
-    PermitStake(PermitStake),
+    PermitEntry(SavedPermitEntry),
 }
 
 /// A stake of a permit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct PermitStake {
+pub struct SavedPermitEntry {
     /// The permit's number, and how many stakes it has.
     pub serial: u64,
     /// The stake's number within the permit.
@@ -92,8 +92,8 @@ impl Table {
         now: Now,
         visit: &mut dyn FnMut(&Counter<'_>, Nanos),
     ) -> Option<()> {
-        self.reach(now);
-        let mut snapshot = PreparedSnapshot::take(self)?.begin(u64::MAX);
+        self.advance_to(now);
+        let mut snapshot = PreparedSnapshot::try_new(self)?.begin(u64::MAX);
         let mut backoff = SpinWait::new();
         while !snapshot.can_walk() {
             backoff.wait();
@@ -116,7 +116,7 @@ const SLOTS_PER_STEP: usize = 65_536;
 
 impl Counter<'_> {
     pub(super) fn is_fresh(&self, window: Nanos, now: Now) -> bool {
-        use CounterState::{Cell, Narrow, PermitStake, Ring};
+        use CounterState::{Cell, Narrow, PermitEntry, Ring};
         match (self.state, self.kind) {
             (Narrow(value), Kind::Bucket) => Bucket::narrow_is_fresh(value, now),
             (Narrow(value), Kind::Fixed) => Fixed::narrow_is_fresh(value, window, now),
@@ -127,7 +127,7 @@ impl Counter<'_> {
             (Cell(cell), Kind::Calendar) => Calendar::wide_is_fresh(cell, now),
             (Cell(_), _) => false,
             (Ring(ring), _) => ring.live(now).total == 0,
-            (PermitStake(stake), _) => stake.expires_at <= now.time,
+            (PermitEntry(permit_entry), _) => permit_entry.expires_at <= now.time,
         }
     }
 }
@@ -165,14 +165,14 @@ pub struct Snapshot<T: Deref<Target = Table>> {
     changes_max: u64,
     next_permit: u64,
     /// 1 once every thread that may not know of the snapshot has left the table.
-    all_left: Arc<AtomicU64>,
+    quiesced: Arc<AtomicU64>,
     /// The index of the shard that is being read.
     shard: usize,
     /// The number of the array to read next. `None`: the first of the shard's chain.
     array: Option<u32>,
     /// The first slot of that array that is still to be read.
     slot: usize,
-    is_over: bool,
+    is_finished: bool,
 }
 
 /// The right to take the next snapshot of a table. Only one caller at a time has it.
@@ -190,7 +190,7 @@ impl<T: Deref<Target = Table>> PreparedSnapshot<T> {
     ///
     /// After fifteen snapshots in a row that were given up, this reads all slots to remove old
     /// tags.
-    pub(crate) fn take(table: T) -> Option<Self> {
+    pub(crate) fn try_new(table: T) -> Option<Self> {
         let snapshots = &table.snapshots;
         // Acquire pairs with the release that ends a snapshot: its shards' lists are seen closed.
         if snapshots.busy.swap(1, Ordering::AcqRel) == 1 {
@@ -228,18 +228,18 @@ impl<T: Deref<Target = Table> + Clone> PreparedSnapshot<T> {
 
         let next_permit = table.next_permit.load(Ordering::Relaxed);
         snapshots.set_active(tag);
-        let all_left = when_all_left();
+        let quiesced = quiescence_flag();
 
         Snapshot {
             table,
             tag,
             changes_max,
             next_permit,
-            all_left,
+            quiesced,
             shard: 0,
             array: None,
             slot: 0,
-            is_over: false,
+            is_finished: false,
         }
     }
 }
@@ -258,7 +258,7 @@ impl<T: Deref<Target = Table> + Clone> Snapshot<T> {
     /// Begins a snapshot like [`PreparedSnapshot::begin`], prepared on the spot. `None`: another
     /// one is in progress.
     pub(crate) fn begin(table: T, changes_max: u64) -> Option<Self> {
-        PreparedSnapshot::take(table).map(|ready| ready.begin(changes_max))
+        PreparedSnapshot::try_new(table).map(|ready| ready.begin(changes_max))
     }
 }
 
@@ -266,12 +266,12 @@ impl<T: Deref<Target = Table>> Snapshot<T> {
     /// Whether every thread that may not know of the snapshot has left the table. Only then may
     /// [`Snapshot::walk`] begin. Ask again after a pause until it is so.
     pub fn can_walk(&self) -> bool {
-        have_all_left(&self.all_left)
+        has_quiesced(&self.quiesced)
     }
 
     /// The lengths of windows, by number. Ask once [`Snapshot::can_walk`] says `true`.
     pub fn windows(&self) -> Vec<Nanos> {
-        self.table.windows.lengths()
+        self.table.window_lengths.lengths()
     }
 
     /// The number that the next permit had when the snapshot began.
@@ -299,7 +299,7 @@ impl<T: Deref<Target = Table>> Snapshot<T> {
         slots_max: usize,
         mut emit: impl FnMut(FoundIn, &Counter<'_>),
     ) -> Result<WalkProgress, TooManyChanges> {
-        debug_assert!(self.all_left.load(Ordering::Relaxed) == 1, "`can_walk` comes first");
+        debug_assert!(self.quiesced.load(Ordering::Relaxed) == 1, "`can_walk` comes first");
         let Some(shard) = self.table.shards.get(self.shard) else {
             return Ok(WalkProgress::Complete);
         };
@@ -335,7 +335,7 @@ impl<T: Deref<Target = Table>> Snapshot<T> {
             self.slot = 0;
         }
         for shard in &self.table.shards[self.shard..] {
-            walk.visit_before_images(shard.before_images.take(), &mut emit);
+            walk.visit_before_images(shard.before_images.drain(), &mut emit);
         }
         drop(pinned);
 
@@ -356,7 +356,7 @@ impl<T: Deref<Target = Table>> Snapshot<T> {
 
     /// Ends the snapshot for all shards, and gives back the images that were not read.
     fn end(&mut self) {
-        self.is_over = true;
+        self.is_finished = true;
         // First make it inactive. A thread that still found it active then fails to save an image,
         // which does no harm.
         self.table.snapshots.set_active(SnapshotTag::NONE);
@@ -373,7 +373,7 @@ impl<T: Deref<Target = Table>> Snapshot<T> {
 
 impl<T: Deref<Target = Table>> Drop for Snapshot<T> {
     fn drop(&mut self) {
-        if !self.is_over {
+        if !self.is_finished {
             self.end();
             self.table.snapshots.busy.store(0, Ordering::Release);
         }
@@ -386,7 +386,7 @@ fn free_tag(tags_in_use: u64) -> Option<SnapshotTag> {
 }
 
 /// Returns a flag that becomes 1 once every thread that is in the table now has left it.
-pub(super) fn when_all_left() -> Arc<AtomicU64> {
+pub(super) fn quiescence_flag() -> Arc<AtomicU64> {
     let all_left = Arc::new(AtomicU64::new(0));
     let signal = Arc::clone(&all_left);
     let guard = epoch::pin();
@@ -396,8 +396,8 @@ pub(super) fn when_all_left() -> Arc<AtomicU64> {
     all_left
 }
 
-/// Reads a flag that [`when_all_left`] has returned.
-pub(super) fn have_all_left(all_left: &AtomicU64) -> bool {
+/// Reads a flag that [`quiescence_flag`] has returned.
+pub(super) fn has_quiesced(all_left: &AtomicU64) -> bool {
     if all_left.load(Ordering::Acquire) == 0 {
         // The epochs only advance when threads enter and leave.
         epoch::pin().flush();
@@ -410,9 +410,9 @@ impl Table {
     fn clear_tags(&self) {
         // A thread that still knows the last snapshot could set its tag again. Wait until it has
         // left.
-        let all_left = when_all_left();
+        let all_left = quiescence_flag();
         let mut backoff = SpinWait::new();
-        while !have_all_left(&all_left) {
+        while !has_quiesced(&all_left) {
             backoff.wait();
         }
 
@@ -505,14 +505,14 @@ impl<'a> Walk<'a, '_> {
                 // The counter is gone, but its slot has an old tag, which must not be taken for a
                 // later snapshot's.
                 WordState::Dead if has_old_tag => {
-                    if slot.swap(word, Word::locked(Payload::FRESH)) {
+                    if slot.compare_and_swap(word, Word::locked(Payload::FRESH)) {
                         slot.set_tag(SnapshotTag::NONE);
                         slot.unlock(Word::DEAD);
                     }
                 }
-                WordState::Live(payload) => match meta.contents() {
-                    SlotKind::Stake => {
-                        if self.visit_stake(slot, payload, emit) {
+                WordState::Live(payload) => match meta.slot_kind() {
+                    SlotKind::PermitEntry => {
+                        if self.visit_permit_entry(slot, payload, emit) {
                             return;
                         }
                     }
@@ -528,7 +528,7 @@ impl<'a> Walk<'a, '_> {
                             return emit(FoundIn::Slot, &counter(slot.key(), kind, meta, state));
                         }
                         // It takes the lock to read the wide form, or to remove a tag.
-                        if slot.swap(word, Word::locked(payload)) {
+                        if slot.compare_and_swap(word, Word::locked(payload)) {
                             return self.visit_locked(slot, payload, kind, emit);
                         }
                     }
@@ -562,7 +562,7 @@ impl<'a> Walk<'a, '_> {
     }
 
     /// Reports a stake. `false`: it has gone meanwhile, look at the slot again.
-    fn visit_stake(
+    fn visit_permit_entry(
         &self,
         slot: &Slot,
         payload: Payload,
@@ -570,21 +570,21 @@ impl<'a> Walk<'a, '_> {
     ) -> bool {
         let Some(record_id) = payload.cell() else { return true };
         let pinned = self.pinned;
-        let stakes = &self.pinned.table.stakes;
-        let counter = stakes.counter(record_id);
+        let entries = &self.pinned.table.permit_entries;
+        let counter = entries.counter(record_id);
         let id = SlotId::counter(counter, Kind::Concurrent);
         let Some(locked) = pinned.lock_existing(id) else { return false };
 
         // As when a permit is released: what was read before the lock may be outdated.
         let is_there = !pinned.heap(&locked).is_empty()
-            && stakes.counter(record_id) == counter
-            && pinned.find_stake(slot.key()) == Some(record_id);
+            && entries.counter(record_id) == counter
+            && pinned.find_entry(slot.key()) == Some(record_id);
         if is_there {
-            let tag = stakes.tag(record_id);
+            let tag = entries.tag(record_id);
             if tag != self.tag || tag == SnapshotTag::NONE {
                 let limit = slot.meta().limit();
-                emit(FoundIn::Slot, &stake(stakes, record_id, limit));
-                stakes.set_tag(record_id, SnapshotTag::NONE);
+                emit(FoundIn::Slot, &permit_entry(entries, record_id, limit));
+                entries.set_tag(record_id, SnapshotTag::NONE);
             }
         }
 
@@ -601,12 +601,12 @@ impl<'a> Walk<'a, '_> {
         let table = self.pinned.table;
         while record_id != NO_RECORD {
             let (BeforeImage { key, meta, payload }, next) = table.before_image(record_id);
-            match meta.contents() {
-                SlotKind::Stake => {
+            match meta.slot_kind() {
+                SlotKind::PermitEntry => {
                     if let Some(copy) = payload.cell() {
                         emit(
                             FoundIn::BeforeImage,
-                            &stake(&table.snapshots.stakes, copy, meta.limit()),
+                            &permit_entry(&table.snapshots.permit_entries, copy, meta.limit()),
                         );
                     }
                 }
@@ -616,7 +616,7 @@ impl<'a> Walk<'a, '_> {
             }
 
             table.free_before_image(record_id);
-            table.snapshots.note_read(1);
+            table.snapshots.record_read(1);
             record_id = next;
         }
     }
@@ -641,7 +641,7 @@ impl Table {
         let state = if kind.has_ring()
             && let Some(ring) = payload.ring_id()
         {
-            CounterState::Ring(&rings.at(ring).read())
+            CounterState::Ring(&rings.get(ring).read())
         } else if let Some(cell) = payload.cell() {
             CounterState::Cell(cells.read(cell))
         } else {
@@ -661,15 +661,15 @@ fn counter(key: Key, kind: Kind, meta: Meta, state: CounterState<'_>) -> Counter
 }
 
 /// A stake as it is reported.
-fn stake(stakes: &Stakes, record_id: RecordId, limit: LimitId) -> Counter<'static> {
-    let stake = stakes.stake(record_id);
-    let state = CounterState::PermitStake(PermitStake {
-        serial: stake.serial.word(),
-        number: stake.number,
-        units: stake.units,
-        expires_at: stake.expires_at,
-        lease: stake.lease,
+fn permit_entry(entries: &PermitEntries, record_id: RecordId, limit: LimitId) -> Counter<'static> {
+    let entry = entries.get(record_id);
+    let state = CounterState::PermitEntry(SavedPermitEntry {
+        serial: entry.serial.word(),
+        number: entry.number,
+        units: entry.units,
+        expires_at: entry.expires_at,
+        lease: entry.lease,
     });
     let detail = Meta::NO_WINDOW.into();
-    Counter { key: stake.counter, kind: Kind::Concurrent, limit, detail, state }
+    Counter { key: entry.counter, kind: Kind::Concurrent, limit, detail, state }
 }

@@ -3,8 +3,8 @@
 
 mod conversions;
 pub mod fuzz;
-mod laws;
 mod model;
+mod properties;
 #[cfg(test)]
 mod replicas;
 #[cfg(test)]
@@ -15,16 +15,16 @@ use alloc::vec;
 use alloc::vec::Vec;
 use core::sync::atomic::{AtomicU64, Ordering};
 
-use crate::charge::{CHARGES_MAX, Charge, ChargeOn, LimitId, Link};
+use crate::charge::{CHARGES_MAX, ChainPosition, Charge, ChargeOn, LimitId};
 use crate::decision::{Refusal, Verdict};
 use crate::quota::{Align, Quota};
 use crate::test_effort::tiered;
 use crate::time::{Nanos, Now, SECOND};
 
-use super::{Stamp, SweepCursor, Table};
+use super::{DecisionClock, SweepCursor, Table};
 
-use laws::{SEED, key};
 use model::moment;
+use properties::{SEED, key};
 
 fn sweep_all(table: &Table, now: Now) {
     let mut cursor = SweepCursor::default();
@@ -46,7 +46,7 @@ fn a_cap_refuses_new_keys_and_keeps_the_old() {
         let charge = Charge { limit, ..bucket_charge(number, quota) };
         table
             .pin()
-            .check_one(&charge, &mut Stamp::new(|| moment(nanos)))
+            .check_one(&charge, &mut DecisionClock::new(|| moment(nanos)))
             .map(|reading| reading.fits)
     };
     assert_eq!(check(1, LimitId(2), 1), Ok(true));
@@ -75,7 +75,7 @@ fn a_denied_check_of_several_leaves_no_trace() {
     let (mut readings, now) = (Vec::new(), moment(1));
     let mut check = |numbers: &[u64]| {
         let charges: Vec<_> = numbers.iter().map(|&number| bucket_charge(number, quota)).collect();
-        let decision = table.pin().check(&charges, &mut Stamp::new(|| now), &mut readings);
+        let decision = table.pin().check(&charges, &mut DecisionClock::new(|| now), &mut readings);
         decision.map(|decision| (decision.verdict, decision.binding))
     };
     assert_eq!(check(&[1]), Ok((Verdict::Allow, Some(0))));
@@ -88,14 +88,14 @@ fn a_denied_check_of_several_leaves_no_trace() {
 /// Regression: once the table was full, a login was refused if failed logins had a limit of their
 /// own, although only reports charge that limit.
 #[test]
-fn a_limit_that_a_check_does_not_charge_needs_no_room() {
+fn a_limit_that_a_check_does_not_charge_needs_no_capacity() {
     let table = Table::with_shape(1, &SEED, 1, 4);
     let (second, minute) = (Nanos::from_secs(1), Nanos::from_secs(60));
     let bucket = bucket_charge(1, Quota::bucket(1, second, 5).unwrap());
     let failures = bucket_charge(2, Quota::lockout(5, minute, minute).unwrap());
     let (mut readings, now) = (Vec::new(), moment(1));
     let mut check = |charges: &[Charge]| {
-        let decision = table.pin().check(charges, &mut Stamp::new(|| now), &mut readings);
+        let decision = table.pin().check(charges, &mut DecisionClock::new(|| now), &mut readings);
         decision.map(|decision| decision.verdict)
     };
     assert_eq!(check(&[bucket]), Ok(Verdict::Allow));
@@ -115,14 +115,14 @@ fn a_key_twice_in_a_check_is_charged_for_both() {
     let twice = [2, 2].map(|cost| Charge { cost, ..bucket_charge(1, quota) });
     let (mut readings, now) = (Vec::new(), moment(1));
     let mut check = |charges: &[Charge]| {
-        let decision = table.pin().check(charges, &mut Stamp::new(|| now), &mut readings);
+        let decision = table.pin().check(charges, &mut DecisionClock::new(|| now), &mut readings);
         decision.map(|decision| (decision.verdict, readings[0].remaining()))
     };
     assert_eq!(check(&twice), Ok((Verdict::Allow, 1)));
     assert_eq!(check(&twice), Ok((Verdict::Deny, 1)));
     let other = Quota::fixed(6, Nanos::from_secs(60), Align::Clock).unwrap();
     let unlike = [twice[0], Charge { quota: other, ..twice[1] }];
-    assert_eq!(check(&unlike), Err(Refusal::UnlikeQuotas));
+    assert_eq!(check(&unlike), Err(Refusal::ConflictingQuotas));
     // The same holds for a counter that does not exist and is charged nothing. A replica may have
     // swept the counter, and the answers must not depend on that.
     let nothing = |units| {
@@ -130,7 +130,7 @@ fn a_key_twice_in_a_check_is_charged_for_both() {
         Charge { cost: 0, ..bucket_charge(7, quota) }
     };
     let one = Charge { cost: 1, ..twice[0] };
-    assert_eq!(check(&[nothing(5), nothing(6), one]), Err(Refusal::UnlikeQuotas));
+    assert_eq!(check(&[nothing(5), nothing(6), one]), Err(Refusal::ConflictingQuotas));
     assert_eq!(check(&[one]), Ok((Verdict::Allow, 0)));
     let many = vec![twice[0]; CHARGES_MAX + 1];
     assert_eq!(check(&many), Err(Refusal::TooManyCharges { found: CHARGES_MAX + 1 }));
@@ -145,7 +145,7 @@ fn a_peek_changes_nothing() {
     let tables = [(); 2].map(|()| Table::with_shape(10, &SEED, 1, 4));
     let mut readings = Vec::new();
     let mut check = |table: &Table, charge: Charge, now: Now| {
-        let decision = table.pin().check(&[charge], &mut Stamp::new(|| now), &mut readings);
+        let decision = table.pin().check(&[charge], &mut DecisionClock::new(|| now), &mut readings);
         (decision.unwrap().verdict, readings[0].remaining())
     };
     let late = moment(14 * SECOND);
@@ -158,7 +158,7 @@ fn a_peek_changes_nothing() {
     }
     let peek = |charge| {
         let mut readings = Vec::new();
-        tables[0].pin().peek(&[charge], &mut Stamp::new(|| late), &mut readings).unwrap();
+        tables[0].pin().peek(&[charge], &mut DecisionClock::new(|| late), &mut readings).unwrap();
         readings[0].remaining()
     };
     // Three of four permits have expired. Ten units are more than the other quota has.
@@ -179,7 +179,7 @@ fn growth_and_shrinking_keep_every_counter() {
     for _ in 0..2 {
         for number in 0..200_000 {
             let charge = bucket_charge(number, quota);
-            assert!(table.pin().check_one(&charge, &mut Stamp::new(|| now)).unwrap().fits);
+            assert!(table.pin().check_one(&charge, &mut DecisionClock::new(|| now)).unwrap().fits);
         }
     }
     let grown = table.usage();
@@ -187,13 +187,13 @@ fn growth_and_shrinking_keep_every_counter() {
     let mut readings = Vec::new();
     for number in 0..200_000 {
         let charge = bucket_charge(number, quota);
-        table.pin().peek(&[charge], &mut Stamp::new(|| now), &mut readings).unwrap();
+        table.pin().peek(&[charge], &mut DecisionClock::new(|| now), &mut readings).unwrap();
         assert_eq!(readings[0].remaining(), 8);
     }
     // Two hours later all buckets are full again, except the one that is charged now.
     let later = now.after(Nanos::from_secs(2 * 3600));
     let charge = Charge { cost: 10, ..bucket_charge(7, quota) };
-    assert!(table.pin().check_one(&charge, &mut Stamp::new(|| later)).unwrap().fits);
+    assert!(table.pin().check_one(&charge, &mut DecisionClock::new(|| later)).unwrap().fits);
     let mut cursor = SweepCursor::default();
     for _ in 0..100_000 {
         table.sweep(&mut cursor, later, 256);
@@ -201,7 +201,7 @@ fn growth_and_shrinking_keep_every_counter() {
     let shrunk = table.usage();
     assert_eq!(shrunk.keys, 1);
     assert!(shrunk.slots < grown.slots / 2, "{} of {}", shrunk.slots, grown.slots);
-    table.pin().peek(&[charge], &mut Stamp::new(|| later), &mut readings).unwrap();
+    table.pin().peek(&[charge], &mut DecisionClock::new(|| later), &mut readings).unwrap();
     assert_eq!(readings[0].remaining(), 0);
 }
 
@@ -239,8 +239,9 @@ fn eight_threads_on_one_counter_admit_what_one_would() {
         let table = Table::new(100, &SEED);
         let quota = Quota::bucket(units, Nanos::from_secs(1), burst).unwrap();
         let charge = bucket_charge(1, quota);
-        let (passed, end) =
-            storm(|now| table.pin().check_one(&charge, &mut Stamp::new(|| now)).unwrap().fits);
+        let (passed, end) = storm(|now| {
+            table.pin().check_one(&charge, &mut DecisionClock::new(|| now)).unwrap().fits
+        });
         // Demand always exceeds supply, so the bucket is never full and loses none of its rate.
         let earned = u128::from(end.time.as_nanos()) * u128::from(units) / u128::from(SECOND);
         // The first check came at the first tick and found the bucket full.
@@ -262,14 +263,15 @@ fn eight_threads_on_three_shared_limits_admit_what_one_would() {
     ];
     let check = |now| {
         let mut readings = Vec::new();
-        let mut stamp = Stamp::new(|| now);
-        table.pin().check(&charges, &mut stamp, &mut readings).unwrap().verdict == Verdict::Allow
+        let mut decision_clock = DecisionClock::new(|| now);
+        table.pin().check(&charges, &mut decision_clock, &mut readings).unwrap().verdict
+            == Verdict::Allow
     };
     let (passed, end) = storm(check);
     // One second at 50,000 a second, and 300 at once, is more than the 40,000 of the third limit.
     assert_eq!(passed, 40_000);
     let mut readings = Vec::new();
-    table.pin().peek(&charges, &mut Stamp::new(|| end), &mut readings).unwrap();
+    table.pin().peek(&charges, &mut DecisionClock::new(|| end), &mut readings).unwrap();
     assert_eq!(readings[1].remaining(), 1_000_000 - passed);
     assert_eq!(readings[2].remaining(), 0);
 }
@@ -284,10 +286,11 @@ fn a_wide_counter_of_a_later_time_makes_the_check_read_the_clock() {
         let both = [charge, bucket_charge(2, Quota::cap(1).unwrap())];
         for charges in [&both[..1], &both] {
             let table = Table::with_shape(10, &SEED, 1, 4);
-            table.pin().check_one(&charge, &mut Stamp::at(moment(100 * SECOND))).unwrap();
+            table.pin().check_one(&charge, &mut DecisionClock::at(moment(100 * SECOND))).unwrap();
             let mut seconds = [10, 101].into_iter();
-            let stamp = &mut Stamp::new(|| moment(seconds.next().unwrap() * SECOND));
-            let decision = table.pin().check(charges, stamp, &mut Vec::new()).unwrap();
+            let decision_clock =
+                &mut DecisionClock::new(|| moment(seconds.next().unwrap() * SECOND));
+            let decision = table.pin().check(charges, decision_clock, &mut Vec::new()).unwrap();
             assert_eq!((decision.verdict, decision.now), (Verdict::Allow, moment(101 * SECOND)));
         }
     }
@@ -297,19 +300,20 @@ fn a_wide_counter_of_a_later_time_makes_the_check_read_the_clock() {
 fn threads_get_exactly_plan_and_credits() {
     let table = Table::new(99, &SEED);
     let link = |rank: u8, units| Charge {
-        on: ChargeOn::Link(Link { chain: 0, rank, sharing: Default::default() }),
+        on: ChargeOn::Chain(ChainPosition { chain: 0, rank, sharing: Default::default() }),
         ..bucket_charge(rank.into(), Quota::level(units).unwrap())
     };
     let charges = [link(0, 700), link(1, 500)];
     let payer = |_| {
         let mut readings = Vec::new();
-        let decision = table.pin().check(&charges, &mut Stamp::at(moment(1)), &mut readings);
+        let decision =
+            table.pin().check(&charges, &mut DecisionClock::at(moment(1)), &mut readings);
         let is_allowed = decision.unwrap().verdict == Verdict::Allow;
-        readings.iter().position(|reading| is_allowed && reading.pays())
+        readings.iter().position(|reading| is_allowed && reading.is_payer())
     };
-    let ask = || (0..500).filter_map(payer).collect::<Vec<_>>();
+    let send_checks = || (0..500).filter_map(payer).collect::<Vec<_>>();
     let paid = std::thread::scope(|scope| {
-        [(); 4].map(|()| scope.spawn(ask)).map(|thread| thread.join().unwrap())
+        [(); 4].map(|()| scope.spawn(send_checks)).map(|thread| thread.join().unwrap())
     });
     assert!(paid.iter().all(|ranks| ranks.is_sorted()));
     let count = |rank| paid.iter().flatten().filter(|paid| **paid == rank).count();

@@ -29,58 +29,58 @@ use tollkeeper_platform::clock::SystemClock;
 use tollkeeper_platform::tls::Stream;
 use tollkeeper_protocol::limits::IN_FLIGHT_MAX;
 use tollkeeper_protocol::status::Code;
-use tollkeeper_service::{PendingSave, Round, UnservedCause};
+use tollkeeper_service::{PendingSave, RequestPipeline, UnservedCause};
 
 use crate::Client;
-use crate::departure::report_if_left;
+use crate::buffer_memory::{BufferMemoryGuard, NO_MEMORY, WAITING_BYTES_PER_BYTE};
+use crate::disconnect::report_if_disconnected;
 use crate::listener::Placement;
-use crate::loan::{Loan, NO_MEMORY, WAITING_BYTES_PER_BYTE};
 
-use super::deadline::{Deadline, WaitsFor};
-use super::open_session::OpenSession;
-use super::session::{Progress, ReplyQueue};
+use super::deadline::{Deadline, WaitState};
+use super::session::{ParseProgress, ReplyQueue};
+use super::session_guard::SessionGuard;
 use super::worker_state::WorkerState;
 
 /// The most capacity that a connection keeps for the start of a frame. A buffer that grew larger is
 /// freed, so that an idle connection costs little whatever it once sent.
-const UNREAD_BYTES_KEPT: usize = 4096;
+const UNREAD_RETAINED_BYTES_MAX: usize = 4096;
 
 /// The most reads of one connection that wait for the cluster.
-const WAITING_MAX: usize = 32;
+const PENDING_READS_MAX: usize = 32;
 
 /// Only after a wait for the cluster of at least this long does the connection look for checks that
 /// were answered after their deadlines.
 const LONG_WAIT: Nanos = Nanos::from_millis(5);
 
 /// All that a connection knows while it owes no reply. It takes that along to another worker.
-pub(super) struct Remembered {
-    session: OpenSession,
+pub(super) struct ConnectionState {
+    session: SessionGuard,
     deadline: Deadline,
     /// The start of a frame.
     unread: Vec<u8>,
 }
 
-impl Remembered {
+impl ConnectionState {
     /// What a new connection begins with.
     pub(super) fn new(client: Client, state: &mut WorkerState) -> Self {
         let service = Arc::clone(&state.workspace.decider.service);
         let now = state.clock.now().time;
-        let session = OpenSession::new(client, service);
+        let session = SessionGuard::new(client, service);
         Self { session, deadline: Deadline::new(now), unread: Vec::new() }
     }
 }
 
 /// Why a worker is done with a connection.
-enum End {
+enum ConnectionExit {
     Closed,
-    Moves,
+    Migrate,
 }
 
 /// A connection on one worker.
 pub(super) struct Connection {
     stream: Stream,
     placement: Placement,
-    session: OpenSession,
+    session: SessionGuard,
     deadline: Rc<Deadline>,
     state: Rc<RefCell<WorkerState>>,
     /// Bytes that were read and not parsed: the start of a frame, or whole frames that wait for the
@@ -99,45 +99,45 @@ pub(super) struct Connection {
     /// Reads that wait for the cluster, the oldest first. Unless the last one may be overtaken, the
     /// connection reads nothing more, so its requests are performed in the order in which they were
     /// sent.
-    waiting: Vec<WaitingRead>,
+    pending_reads: Vec<PendingRead>,
     /// The disk write that must succeed before `unsent` is sent.
     pending_save: Option<PendingSave>,
     /// Delays `unsent` after the client has shown a token, so that guessing tokens is slow.
-    pause: Option<Pin<Box<Sleep>>>,
+    auth_delay: Option<Pin<Box<Sleep>>>,
     /// Whether the connection closes once `unsent` is sent.
-    closes: bool,
+    should_close: bool,
     /// Whether it has sent replies, and not waited since. The thread's workspace still has their
     /// queue.
     has_just_replied: bool,
     /// The memory that waits for the client: the start of a frame, and unsent replies.
-    buffer_loan: Loan,
+    buffer_memory: BufferMemoryGuard,
     /// The memory that waits for the server: whole frames that are not answered.
-    request_loan: Loan,
+    request_memory: BufferMemoryGuard,
 }
 
 /// The frames of one read, while the cluster decides them.
-struct WaitingRead {
+struct PendingRead {
     queue: ReplyQueue,
-    round: Round,
-    progress: Progress,
-    order: Order,
+    pipeline: RequestPipeline,
+    progress: ParseProgress,
+    ordering: ReadOrdering,
     /// The raw time at which the wait began. Cluster time would hide the wait, because it goes back
     /// to the stamp of the entry.
-    since: u64,
+    started_at: u64,
 }
 
-impl WaitingRead {
+impl PendingRead {
     /// Whether the log has decided the read. If it is submitted, the task is woken once it has.
     #[inline]
     fn poll_decided(&mut self, context: &mut Context<'_>) -> bool {
-        self.order != Order::Deferred
-            && self.round.poll_log(&mut self.queue.requests, context).is_ready()
+        self.ordering != ReadOrdering::Deferred
+            && self.pipeline.poll_log(&mut self.queue.requests, context).is_ready()
     }
 }
 
 /// How a read is ordered among the others.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Order {
+enum ReadOrdering {
     /// Later reads go on beside it.
     Concurrent,
     /// Later reads wait for it.
@@ -149,18 +149,19 @@ enum Order {
 impl Connection {
     /// Serves the connection until either side closes it. Returns it if it is to go to another
     /// worker.
-    pub(super) async fn run(mut self) -> Option<(Stream, Remembered)> {
+    pub(super) async fn run(mut self) -> Option<(Stream, ConnectionState)> {
         let ended = poll_fn(|context| self.poll(context)).await;
-        if let Ok(End::Moves) = ended {
+        if let Ok(ConnectionExit::Migrate) = ended {
             let Self { stream, session, deadline, unread, .. } = self;
             let deadline = Rc::unwrap_or_clone(deadline);
-            return Some((stream, Remembered { session, deadline, unread }));
+            return Some((stream, ConnectionState { session, deadline, unread }));
         }
 
         // A socket error ends the connection like a close: no client is left to tell.
         if self.may_have_lost_decision() {
             self.session.release_permits();
-            report_if_left(&mut self.stream, ended.map(drop), self.session.reporter()).await;
+            report_if_disconnected(&mut self.stream, ended.map(drop), self.session.reporter())
+                .await;
         }
         None
     }
@@ -171,25 +172,25 @@ impl Connection {
 
     /// Whether the connection goes to another worker, if it owes no reply.
     #[inline]
-    fn should_move(&self) -> bool {
-        self.placement.should_move() && !self.has_unread_frames && self.session.may_move()
+    fn should_migrate(&self) -> bool {
+        self.placement.should_migrate() && !self.has_unread_frames && self.session.can_migrate()
     }
 
     /// Whether the connection has ended while checks waited, or right after their replies.
     fn may_have_lost_decision(&self) -> bool {
-        self.waiting.iter().any(|read| read.round.awaits_decision())
+        self.pending_reads.iter().any(|read| read.pipeline.awaits_decision())
             || self.has_just_replied && self.state.borrow().workspace.queue.has_checks()
     }
 
     pub(super) fn new(
         stream: Stream,
         placement: Placement,
-        Remembered { session, deadline, unread }: Remembered,
+        ConnectionState { session, deadline, unread }: ConnectionState,
         state: Rc<RefCell<WorkerState>>,
     ) -> Self {
         Self {
-            buffer_loan: session.loan(),
-            request_loan: session.loan(),
+            buffer_memory: session.memory_guard(),
+            request_memory: session.memory_guard(),
             stream,
             placement,
             session,
@@ -201,34 +202,35 @@ impl Connection {
             is_busy: false,
             unsent: Vec::new(),
             sent: 0,
-            waiting: Vec::new(),
+            pending_reads: Vec::new(),
             pending_save: None,
-            pause: None,
-            closes: false,
+            auth_delay: None,
+            should_close: false,
             has_just_replied: false,
         }
     }
 
-    fn poll(&mut self, context: &mut Context<'_>) -> Poll<io::Result<End>> {
+    fn poll(&mut self, context: &mut Context<'_>) -> Poll<io::Result<ConnectionExit>> {
         let polled = self.poll_steps(context);
         if polled.is_pending() {
             self.has_just_replied = false;
             self.deadline.set_waker(context);
-            self.count_memory()?;
+            self.account_memory()?;
         }
         polled
     }
 
     /// Fails if the connection has no memory for the start of a long frame, or for replies that the
     /// client does not read.
-    fn count_memory(&mut self) -> io::Result<()> {
-        let has_whole_frames = self.has_unread_frames || !self.waiting.is_empty();
+    fn account_memory(&mut self) -> io::Result<()> {
+        let has_whole_frames = self.has_unread_frames || !self.pending_reads.is_empty();
         let whole_bytes = if has_whole_frames { self.unread.capacity() } else { 0 };
-        let waiting_bytes: usize = self.waiting.iter().map(|read| read.progress.consumed).sum();
-        self.request_loan.resize(whole_bytes + waiting_bytes * WAITING_BYTES_PER_BYTE);
+        let waiting_bytes: usize =
+            self.pending_reads.iter().map(|read| read.progress.consumed).sum();
+        self.request_memory.resize(whole_bytes + waiting_bytes * WAITING_BYTES_PER_BYTE);
 
         let begun_bytes = if has_whole_frames { 0 } else { self.unread.len() };
-        if self.buffer_loan.try_resize_if_long(begun_bytes + self.unsent.capacity()) {
+        if self.buffer_memory.try_resize_if_long(begun_bytes + self.unsent.capacity()) {
             return Ok(());
         }
 
@@ -240,15 +242,15 @@ impl Connection {
         Err(io::ErrorKind::OutOfMemory.into())
     }
 
-    fn poll_steps(&mut self, context: &mut Context<'_>) -> Poll<io::Result<End>> {
+    fn poll_steps(&mut self, context: &mut Context<'_>) -> Poll<io::Result<ConnectionExit>> {
         loop {
             if self.deadline.take_expired() {
                 self.expire()?;
             }
 
-            if let Some(pause) = &mut self.pause {
-                ready!(pause.as_mut().poll(context));
-                self.pause = None;
+            if let Some(auth_delay) = &mut self.auth_delay {
+                ready!(auth_delay.as_mut().poll(context));
+                self.auth_delay = None;
             }
             if let Some(pending_save) = &mut self.pending_save {
                 let written = ready!(Pin::new(pending_save).poll(context));
@@ -258,7 +260,7 @@ impl Connection {
                     // here. So none of them is sent.
                     self.unsent.clear();
                     self.session.close(Code::DiskFull, &not_saved.to_string(), &mut self.unsent);
-                    self.closes = true;
+                    self.should_close = true;
                 }
             }
 
@@ -266,17 +268,19 @@ impl Connection {
                 ready!(self.poll_unsent(context))?;
             }
 
-            if !self.waiting.is_empty() {
-                if self.poll_waiting(context)?.is_ready() {
+            if !self.pending_reads.is_empty() {
+                if self.poll_pending_reads(context)?.is_ready() {
                     continue;
                 }
-                if self.closes || !self.may_read_on() {
+                if self.should_close || !self.can_read_more() {
                     return Poll::Pending;
                 }
-            } else if self.closes {
-                return Pin::new(&mut self.stream).poll_shutdown(context).map_ok(|()| End::Closed);
-            } else if self.should_move() {
-                return Poll::Ready(Ok(End::Moves));
+            } else if self.should_close {
+                return Pin::new(&mut self.stream)
+                    .poll_shutdown(context)
+                    .map_ok(|()| ConnectionExit::Closed);
+            } else if self.should_migrate() {
+                return Poll::Ready(Ok(ConnectionExit::Migrate));
             }
 
             ready!(self.poll_read(context))?;
@@ -291,26 +295,26 @@ impl Connection {
     /// Tells the client which deadline has passed, and closes. If the client does not read, this
     /// fails, so that the connection ends at once.
     fn expire(&mut self) -> io::Result<()> {
-        if self.closes {
+        if self.should_close {
             // The client does not read its last reply.
             return Err(io::ErrorKind::TimedOut.into());
         }
 
         self.state.borrow().workspace.decider.cells.connections_dropped.add(1);
-        let reason = match self.deadline.waits_for.get() {
-            WaitsFor::Hello => "HELLO did not arrive in time",
-            WaitsFor::Frame => "no frame arrived for too long",
-            WaitsFor::RestOfFrame => "the rest of a frame did not arrive in time",
-            WaitsFor::ClientToRead => return Err(io::ErrorKind::TimedOut.into()),
+        let reason = match self.deadline.wait_state.get() {
+            WaitState::Hello => "HELLO did not arrive in time",
+            WaitState::Frame => "no frame arrived for too long",
+            WaitState::RestOfFrame => "the rest of a frame did not arrive in time",
+            WaitState::ClientToRead => return Err(io::ErrorKind::TimedOut.into()),
             // The client has had its GOAWAY.
-            WaitsFor::ClientToLeave => {
-                self.closes = true;
+            WaitState::ClientToLeave => {
+                self.should_close = true;
                 return Ok(());
             }
         };
 
         self.session.close(Code::TimedOut, reason, &mut self.unsent);
-        self.closes = true;
+        self.should_close = true;
         Ok(())
     }
 
@@ -323,7 +327,7 @@ impl Connection {
             };
             self.sent += sent;
             let now = self.state.borrow_mut().clock.now().time;
-            self.deadline.restart(WaitsFor::ClientToRead, now);
+            self.deadline.restart(WaitState::ClientToRead, now);
         }
         if Pin::new(&mut self.stream).poll_flush(context)?.is_pending() {
             return self.wait_for_reader();
@@ -334,11 +338,11 @@ impl Connection {
         self.sent = 0;
 
         // The client has read everything, so it may be idle again.
-        if self.deadline.waits_for.get() == WaitsFor::ClientToRead && !self.closes {
+        if self.deadline.wait_state.get() == WaitState::ClientToRead && !self.should_close {
             let next = match (self.session.is_open(), self.unread.is_empty()) {
-                (false, _) => WaitsFor::Hello,
-                (true, true) => WaitsFor::Frame,
-                (true, false) => WaitsFor::RestOfFrame,
+                (false, _) => WaitState::Hello,
+                (true, true) => WaitState::Frame,
+                (true, false) => WaitState::RestOfFrame,
             };
             let now = self.state.borrow_mut().clock.now().time;
             self.deadline.restart(next, now);
@@ -348,7 +352,7 @@ impl Connection {
 
     fn wait_for_reader(&self) -> Poll<io::Result<()>> {
         let now = self.state.borrow_mut().clock.now().time;
-        self.deadline.wait_for(WaitsFor::ClientToRead, now);
+        self.deadline.wait_for(WaitState::ClientToRead, now);
         Poll::Pending
     }
 
@@ -365,19 +369,19 @@ impl Connection {
         state.input[..unread_bytes].copy_from_slice(&self.unread);
         let mut arrived = unread_bytes;
         if !self.has_unread_frames {
-            let headroom = self.buffer_loan.read_max(state.input.len() - unread_bytes);
+            let headroom = self.buffer_memory.read_max(state.input.len() - unread_bytes);
             let mut buffer = ReadBuf::new(&mut state.input[unread_bytes..][..headroom]);
             ready!(Pin::new(&mut self.stream).poll_read(context, &mut buffer))?;
             arrived += buffer.filled().len();
             if arrived == unread_bytes {
                 self.is_busy = false;
-                self.closes = true;
+                self.should_close = true;
                 return Poll::Ready(Ok(()));
             }
         }
 
-        let mut stamp = state.clock.stamp();
-        let began_at = stamp.now().time;
+        let mut decision_clock = state.clock.decision_clock();
+        let began_at = decision_clock.now().time;
         let workspace = &mut state.workspace;
         let input = &state.input[..arrived];
         let has_filled_buffer = arrived == state.input.len();
@@ -387,40 +391,59 @@ impl Connection {
         workspace.arrived_at = Some(self.arrived_at);
 
         if workspace.decider.service.is_in_cluster() {
-            let (mut round, progress) = self.session.parse_frames(workspace, &mut stamp, input);
-            self.keep_unread(&input[progress.consumed..]);
+            let (mut pipeline, progress) =
+                self.session.parse_frames(workspace, &mut decision_clock, input);
+            self.store_unread(&input[progress.consumed..]);
             let service = &workspace.decider.service;
             let requests = &mut workspace.queue.requests;
-            let order = self.order_of(requests.may_overtake(service.state()), &progress);
-            if order == Order::Deferred || round.submit(service, requests, &mut stamp) {
+            let ordering = self.ordering_for(requests.may_reorder(service.state()), &progress);
+            if ordering == ReadOrdering::Deferred
+                || pipeline.submit(service, requests, &mut decision_clock)
+            {
                 self.is_busy = false;
-                if order == Order::Concurrent {
-                    self.session.write_early_replies(
+                if ordering == ReadOrdering::Concurrent {
+                    self.session.write_share_replies(
                         workspace,
-                        &mut round,
-                        &mut stamp,
+                        &mut pipeline,
+                        &mut decision_clock,
                         &mut state.out,
                     );
                     self.finish_read(&progress, has_filled_buffer, began_at);
                 }
-                self.waiting.reserve_exact(1);
+                self.pending_reads.reserve_exact(1);
                 let queue = workspace.take_queue();
-                let since = SystemClock::raw();
-                self.waiting.push(WaitingRead { queue, round, progress, order, since });
+                let started_at = SystemClock::raw();
+                self.pending_reads.push(PendingRead {
+                    queue,
+                    pipeline,
+                    progress,
+                    ordering,
+                    started_at,
+                });
                 return Poll::Ready(self.send(&state.out));
             }
 
-            self.session.write_replies(workspace, &round, &progress, &mut stamp, &mut state.out);
-            self.finish_read(&progress, has_filled_buffer, stamp.now().time);
+            self.session.write_replies(
+                workspace,
+                &pipeline,
+                &progress,
+                &mut decision_clock,
+                &mut state.out,
+            );
+            self.finish_read(&progress, has_filled_buffer, decision_clock.now().time);
             return Poll::Ready(self.send(&state.out));
         }
 
-        let progress = self.session.handle_bytes(workspace, &mut stamp, input, &mut state.out);
-        drop(stamp);
+        let progress =
+            self.session.handle_bytes(workspace, &mut decision_clock, input, &mut state.out);
+        drop(decision_clock);
         let ended_at = state.clock.now().time;
-        workspace.decider.cells.duration(ended_at.since(began_at).get(), progress.frames as u64);
+        workspace
+            .decider
+            .cells
+            .record_duration(ended_at.since(began_at).get(), progress.frames as u64);
 
-        self.keep_unread(&input[progress.consumed..]);
+        self.store_unread(&input[progress.consumed..]);
         self.finish_read(&progress, has_filled_buffer, ended_at);
 
         self.pending_save = self.session.take_pending_save();
@@ -434,77 +457,83 @@ impl Connection {
     /// Tells the client that this node stops, and begins to wait for the client to leave.
     #[inline(always)]
     fn send_goaway(&mut self, state: &mut WorkerState) -> io::Result<()> {
-        self.session.leave(state.grace_millis(), &mut state.out);
+        self.session.begin_drain(state.grace_millis(), &mut state.out);
         let now = state.clock.now().time;
-        self.deadline.restart(WaitsFor::ClientToLeave, now);
+        self.deadline.restart(WaitState::ClientToLeave, now);
         self.send(&state.out)
     }
 
     /// How a read is ordered among those that wait. `may_overtake` is what its requests allow.
     #[inline(always)]
-    fn order_of(&self, may_overtake: bool, progress: &Progress) -> Order {
+    fn ordering_for(&self, may_overtake: bool, progress: &ParseProgress) -> ReadOrdering {
         if may_overtake
-            && !progress.closes
-            && !self.session.has_pause()
+            && !progress.should_close
+            && !self.session.has_auth_delay()
             && !self.deadline.is_lingering()
         {
-            Order::Concurrent
-        } else if self.waiting.is_empty() {
-            Order::Blocking
+            ReadOrdering::Concurrent
+        } else if self.pending_reads.is_empty() {
+            ReadOrdering::Blocking
         } else {
-            Order::Deferred
+            ReadOrdering::Deferred
         }
     }
 
     /// Whether the next read may go on beside those that wait.
-    fn may_read_on(&self) -> bool {
-        let frames = self.waiting.iter().map(|read| read.progress.frames.max(1));
-        self.waiting.last().is_some_and(|last| last.order == Order::Concurrent)
-            && self.waiting.len() < WAITING_MAX
+    fn can_read_more(&self) -> bool {
+        let frames = self.pending_reads.iter().map(|read| read.progress.frames.max(1));
+        self.pending_reads.last().is_some_and(|last| last.ordering == ReadOrdering::Concurrent)
+            && self.pending_reads.len() < PENDING_READS_MAX
             && frames.sum::<usize>() < IN_FLIGHT_MAX
             // GOAWAY comes after the replies, because the connection closes soon after it.
             && !self.state.borrow().workspace.decider.service.is_draining()
     }
 
     /// Waits for the cluster's decisions of one read, and sends the replies.
-    fn poll_waiting(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+    fn poll_pending_reads(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let state = Rc::clone(&self.state);
         let state = &mut *state.borrow_mut();
-        if let [only] = &mut self.waiting[..]
-            && only.order == Order::Deferred
+        if let [only] = &mut self.pending_reads[..]
+            && only.ordering == ReadOrdering::Deferred
         {
-            only.order = Order::Blocking;
+            only.ordering = ReadOrdering::Blocking;
             let service = &state.workspace.decider.service;
-            only.round.submit(service, &mut only.queue.requests, &mut state.clock.stamp());
+            only.pipeline.submit(
+                service,
+                &mut only.queue.requests,
+                &mut state.clock.decision_clock(),
+            );
         }
 
-        let Some(decided) = self.waiting.iter_mut().position(|read| read.poll_decided(context))
+        let Some(decided) =
+            self.pending_reads.iter_mut().position(|read| read.poll_decided(context))
         else {
             return Poll::Pending;
         };
-        let WaitingRead { queue, round, progress, order, since } = self.waiting.remove(decided);
-        if self.waiting.is_empty() {
-            self.waiting = Vec::new();
+        let PendingRead { queue, pipeline, progress, ordering, started_at } =
+            self.pending_reads.remove(decided);
+        if self.pending_reads.is_empty() {
+            self.pending_reads = Vec::new();
         }
 
         state.out.clear();
-        state.workspace.put_back_queue(queue);
-        let mut stamp = state.clock.stamp();
+        state.workspace.restore_queue(queue);
+        let mut decision_clock = state.clock.decision_clock();
         self.session.write_replies(
             &mut state.workspace,
-            &round,
+            &pipeline,
             &progress,
-            &mut stamp,
+            &mut decision_clock,
             &mut state.out,
         );
-        if order != Order::Concurrent {
-            self.finish_read(&progress, false, stamp.now().time);
+        if ordering != ReadOrdering::Concurrent {
+            self.finish_read(&progress, false, decision_clock.now().time);
         }
         let sent = self.send(&state.out);
 
-        let waited = Nanos::new(SystemClock::raw().saturating_sub(since));
+        let waited = Nanos::new(SystemClock::raw().saturating_sub(started_at));
         if waited >= LONG_WAIT {
-            self.report_overdue(&state.workspace.queue, round.began_at.after(waited));
+            self.report_overdue(&state.workspace.queue, pipeline.began_at.after(waited));
         }
         Poll::Ready(sent)
     }
@@ -513,14 +542,14 @@ impl Connection {
     fn report_overdue(&mut self, queue: &ReplyQueue, answered_at: Timestamp) {
         for _ in 0..queue.overdue_checks(answered_at) {
             let detail = "the cluster has answered a check after its deadline";
-            self.session.reporter().report(UnservedCause::GivenUp, &detail);
+            self.session.reporter().report(UnservedCause::CallerGone, &detail);
             // It must not count again if its client has left.
             self.has_just_replied = false;
         }
     }
 
-    fn keep_unread(&mut self, rest: &[u8]) {
-        if self.unread.capacity() > UNREAD_BYTES_KEPT {
+    fn store_unread(&mut self, rest: &[u8]) {
+        if self.unread.capacity() > UNREAD_RETAINED_BYTES_MAX {
             self.unread = Vec::new();
         }
         self.unread.clear();
@@ -528,27 +557,32 @@ impl Connection {
     }
 
     /// Sets the next deadline, once the frames of a read are answered.
-    fn finish_read(&mut self, progress: &Progress, has_filled_buffer: bool, ended_at: Timestamp) {
-        self.has_unread_frames = progress.more;
-        self.is_busy = progress.more || has_filled_buffer;
-        self.closes |= progress.closes;
+    fn finish_read(
+        &mut self,
+        progress: &ParseProgress,
+        has_filled_buffer: bool,
+        ended_at: Timestamp,
+    ) {
+        self.has_unread_frames = progress.has_more;
+        self.is_busy = progress.has_more || has_filled_buffer;
+        self.should_close |= progress.should_close;
 
         if !self.deadline.is_lingering() {
             match (self.session.is_open(), self.unread.is_empty()) {
-                (false, _) => self.deadline.wait_for(WaitsFor::Hello, ended_at),
-                (true, true) => self.deadline.restart(WaitsFor::Frame, ended_at),
+                (false, _) => self.deadline.wait_for(WaitState::Hello, ended_at),
+                (true, true) => self.deadline.restart(WaitState::Frame, ended_at),
                 // The time for a frame starts with its first byte, and starts again when other
                 // frames were parsed or still wait here.
-                (true, false) if progress.consumed > 0 || progress.more => {
-                    self.deadline.restart(WaitsFor::RestOfFrame, ended_at);
+                (true, false) if progress.consumed > 0 || progress.has_more => {
+                    self.deadline.restart(WaitState::RestOfFrame, ended_at);
                 }
-                (true, false) => self.deadline.wait_for(WaitsFor::RestOfFrame, ended_at),
+                (true, false) => self.deadline.wait_for(WaitState::RestOfFrame, ended_at),
             }
         }
 
-        if let Some(pause) = self.session.take_pause() {
-            self.deadline.restart(WaitsFor::ClientToRead, ended_at);
-            self.pause = Some(Box::pin(sleep(pause)));
+        if let Some(pause) = self.session.take_auth_delay() {
+            self.deadline.restart(WaitState::ClientToRead, ended_at);
+            self.auth_delay = Some(Box::pin(sleep(pause)));
         }
     }
 
@@ -557,7 +591,7 @@ impl Connection {
         if out.is_empty() {
             return Ok(());
         }
-        if self.pause.is_some() {
+        if self.auth_delay.is_some() {
             self.unsent.extend_from_slice(out);
             return Ok(());
         }
@@ -581,7 +615,7 @@ mod tests {
 
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::{TcpListener, TcpStream};
-    use tollkeeper_policy::Rights;
+    use tollkeeper_policy::Permissions;
     use tollkeeper_protocol::Envelope;
     use tollkeeper_protocol::request::{Hello, Request};
     use tollkeeper_service::fuzz::{Kind, service};
@@ -592,7 +626,7 @@ mod tests {
     const LONG: usize = 16 << 20;
 
     /// Lets the server do what it can now.
-    async fn turn(connection: &mut Connection) {
+    async fn poll_once(connection: &mut Connection) {
         let poll = |context: &mut Context<'_>| {
             assert!(connection.poll(context).is_pending());
             Poll::Ready(())
@@ -610,8 +644,9 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         let stream = tollkeeper_platform::tls::Plain(listener.accept().await.unwrap().0);
-        let remembered = Remembered::new(Client::trusted(Rights::ALL), &mut state.borrow_mut());
-        let mut connection = Connection::new(stream, Placement::default(), remembered, state);
+        let connection_state =
+            ConnectionState::new(Client::trusted(Permissions::ALL), &mut state.borrow_mut());
+        let mut connection = Connection::new(stream, Placement::default(), connection_state, state);
         let deadline = Rc::clone(&connection.deadline);
         let (version_min, version_max) = (1, 1);
         let (credential_scheme, credential) = (0, &b""[..]);
@@ -621,20 +656,20 @@ mod tests {
         Request::Hello(hello).encode(Envelope::Call(1), &mut request).unwrap();
         client.write_all(&request).await.unwrap();
         while !connection.session.is_open() {
-            turn(&mut connection).await;
+            poll_once(&mut connection).await;
         }
         assert!(client.read(&mut buffer).await.unwrap() > 0);
 
         // As if the next request had this reply.
         connection.unsent = vec![0; LONG];
-        turn(&mut connection).await;
-        assert_eq!(deadline.waits_for.get(), WaitsFor::ClientToRead);
+        poll_once(&mut connection).await;
+        assert_eq!(deadline.wait_state.get(), WaitState::ClientToRead);
         let mut read = 0;
         while read < LONG {
-            turn(&mut connection).await;
+            poll_once(&mut connection).await;
             read += client.try_read(&mut buffer).unwrap_or(0);
         }
-        turn(&mut connection).await;
-        assert_eq!(deadline.waits_for.get(), WaitsFor::Frame);
+        poll_once(&mut connection).await;
+        assert_eq!(deadline.wait_state.get(), WaitState::Frame);
     }
 }

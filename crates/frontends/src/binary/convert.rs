@@ -1,19 +1,20 @@
 //! Translates between the values of the engine and the policy, and those of the protocol. This is
 //! the only file where a problem of the service becomes a code of the protocol.
 
+use tollkeeper_engine::batch::SubmitError;
 use tollkeeper_engine::charge::{Amend, Charge, Effect, LimitId};
 use tollkeeper_engine::decision::{Decision, Reading, Refusal, Retry, Verdict};
-use tollkeeper_engine::group::Undecided;
 use tollkeeper_engine::kinds::NextUnit;
 use tollkeeper_engine::permit::Permit;
 use tollkeeper_engine::quota::{Align, Kind, Quota, QuotaError};
 use tollkeeper_engine::reservation::{
-    Amount, LIFE_MAX, Meter, ReservationId, ReservationState, Step,
+    Amount, LIFETIME_MAX, Meter, ReservationId, ReservationState, Step,
 };
 use tollkeeper_engine::session::{RequestId, SessionError};
 use tollkeeper_engine::time::{Nanos, Timestamp};
 use tollkeeper_policy::{
-    AttributeSlot, Handle, Limit, Mode, Need, ResolveError, Rights, SlotUse, WhenUnavailable,
+    AttributeSlot, Handle, Limit, Mode, Permissions, Requirement, ResolveError, SlotUse,
+    WhenUnavailable,
 };
 use tollkeeper_protocol::request::{InlineLimit, InlineQuota};
 use tollkeeper_protocol::reservation::{self as wire, FollowUp};
@@ -22,7 +23,7 @@ use tollkeeper_protocol::response::{
 };
 use tollkeeper_protocol::status::{self, Code};
 use tollkeeper_protocol::{Capabilities, EncodeError, Envelope, Op};
-use tollkeeper_service::{InlineSpaces, LogPosition, Problem};
+use tollkeeper_service::{CheckError, InlineSpaces, LogPosition};
 
 // Whatever the policy allows fits into the protocol's frames.
 const _: () = {
@@ -41,22 +42,24 @@ const _: () = {
     assert!(quota::UNITS_MAX == limits::UNITS_MAX && quota::UNITS_MAX == limits::COST_MAX);
     assert!(quota::WINDOW_MIN.get() == limits::WINDOW_NANOS_MIN);
     assert!(quota::WINDOW_MAX.get() == limits::WINDOW_NANOS_MAX);
-    assert!(LIFE_MAX.get() == limits::RESERVATION_NANOS_MAX);
+    assert!(LIFETIME_MAX.get() == limits::RESERVATION_NANOS_MAX);
 };
 
 // Rights have the protocol's bits.
 const _: () = {
-    assert!(Rights::CHECK.bits() as u32 == Capabilities::CHECK.0);
-    assert!(Rights::PEEK.bits() as u32 == Capabilities::PEEK.0);
-    assert!(Rights::INLINE.bits() as u32 == Capabilities::INLINE.0);
-    assert!(Rights::PERMITS.bits() as u32 == Capabilities::PERMITS.0);
-    assert!(Rights::ADJUST.bits() as u32 == Capabilities::ADJUST.0);
-    assert!(Rights::ADMIN.bits() as u32 == Capabilities::ADMIN.0);
+    assert!(Permissions::CHECK.bits() as u32 == Capabilities::CHECK.0);
+    assert!(Permissions::PEEK.bits() as u32 == Capabilities::PEEK.0);
+    assert!(Permissions::INLINE.bits() as u32 == Capabilities::INLINE.0);
+    assert!(Permissions::PERMITS.bits() as u32 == Capabilities::PERMITS.0);
+    assert!(Permissions::ADJUST.bits() as u32 == Capabilities::ADJUST.0);
+    assert!(Permissions::ADMIN.bits() as u32 == Capabilities::ADMIN.0);
 };
 
 /// Rights as the protocol has them. It has no scripts and no grants.
-pub(super) fn capabilities(rights: Rights) -> Capabilities {
-    Capabilities(rights.without(Rights::SCRIPTS).without(Rights::CREDITS).bits().into())
+pub(super) fn capabilities(permissions: Permissions) -> Capabilities {
+    Capabilities(
+        permissions.difference(Permissions::SCRIPTS).difference(Permissions::CREDITS).bits().into(),
+    )
 }
 
 #[inline]
@@ -88,14 +91,14 @@ pub(super) fn amend(signed: i64, charged_at: Option<u64>) -> Amend {
     match charged_at.map(Timestamp::from_nanos) {
         _ if signed >= 0 => Amend::Add(units),
         Some(charged_at) => Amend::refund(units, charged_at),
-        None => Amend::GiveBack(units),
+        None => Amend::Subtract(units),
     }
 }
 
 /// The engine's form of PROLONG, SETTLE and CANCEL.
-pub(super) fn step(follow_up: &FollowUp<'_>) -> Step {
+pub(super) fn reservation_step(follow_up: &FollowUp<'_>) -> Step {
     let id = ReservationId(follow_up.reservation.0);
-    let exactly = |meter: &str, amount| Amount::exactly(Meter::named(meter.as_bytes()), amount);
+    let exactly = |meter: &str, amount| Amount::exactly(Meter::from_name(meter.as_bytes()), amount);
     match follow_up.step {
         wire::Step::Prolong { lease_nanos, totals } => {
             let totals = totals.iter().map(|total| Amount {
@@ -130,44 +133,52 @@ pub(super) fn provenance(policy_version: u64, at: LogPosition) -> Provenance {
     Provenance { policy_version, log_index: index, position, cluster_nanos: now.time.as_nanos() }
 }
 
-/// The code for a request that got no decision. [`Problem::code`] gives the same code by name.
-pub(super) fn problem_code(problem: &Problem) -> Code {
-    match problem {
-        Problem::Resolve(ResolveError::BadAttribute { .. }) => Code::BadAttribute,
-        Problem::Resolve(ResolveError::CostTooLarge { .. }) => Code::BadCost,
-        Problem::Resolve(ResolveError::TooManyLimits { .. }) => Code::TooManyItems,
-        Problem::Resolve(ResolveError::UnknownPayer { .. }) | Problem::LimitOff => Code::BadLimit,
-        Problem::OtherApi => Code::Forbidden,
-        Problem::Refused(Refusal::TableFull { .. } | Refusal::TooManyReservations) => {
+/// The code for a request that got no decision. [`CheckError::code`] gives the same code by name.
+pub(super) fn error_code(error: &CheckError) -> Code {
+    match error {
+        CheckError::Resolve(ResolveError::BadAttribute { .. }) => Code::BadAttribute,
+        CheckError::Resolve(ResolveError::CostTooLarge { .. }) => Code::BadCost,
+        CheckError::Resolve(ResolveError::TooManyLimits { .. }) => Code::TooManyItems,
+        CheckError::Resolve(ResolveError::UnknownPayer { .. }) | CheckError::LimitOff => {
+            Code::BadLimit
+        }
+        CheckError::OtherApi => Code::Forbidden,
+        CheckError::Refused(Refusal::TableFull { .. } | Refusal::TooManyReservations) => {
             Code::TableFull
         }
-        Problem::Refused(Refusal::TooManyCharges { .. }) => Code::TooManyItems,
-        Problem::Refused(Refusal::UnlikeQuotas | Refusal::BadLease { .. }) => Code::BadLimit,
-        Problem::Refused(
+        CheckError::Refused(Refusal::TooManyCharges { .. }) => Code::TooManyItems,
+        CheckError::Refused(Refusal::ConflictingQuotas | Refusal::BadLease { .. }) => {
+            Code::BadLimit
+        }
+        CheckError::Refused(
             Refusal::PermitsCannotBeSet { .. }
             | Refusal::BalanceCannotBeSet
             | Refusal::NoGrant
             | Refusal::UnknownMeter,
         ) => Code::BadCost,
-        Problem::Refused(Refusal::ReservationEnded) => Code::ReservationEnded,
-        Problem::Undecided(Undecided::OlderNode) => Code::UnsupportedOp,
-        Problem::Refused(Refusal::HorizonPassed | Refusal::WindowPassed) => Code::Internal,
-        Problem::Undecided(Undecided::NoQuorum) | Problem::DeniedInEmergency => Code::NoQuorum,
-        Problem::Undecided(Undecided::Unknown) => Code::UnknownOutcome,
-        // Not STALE_HANDLE: the policy changed, but perhaps not the layout of this handle.
-        Problem::Undecided(Undecided::Stale | Undecided::Overloaded | Undecided::Slow) => {
-            Code::Overloaded
+        CheckError::Refused(Refusal::ReservationEnded) => Code::ReservationEnded,
+        CheckError::Undecided(SubmitError::UnsupportedByMember) => Code::UnsupportedOp,
+        CheckError::Refused(Refusal::HorizonPassed | Refusal::WindowPassed) => Code::Internal,
+        CheckError::Undecided(SubmitError::NoQuorum) | CheckError::DeniedByOutageOverride => {
+            Code::NoQuorum
         }
-        Problem::Undecided(Undecided::Late) => Code::DeadlineExceeded,
-        Problem::Undecided(Undecided::Stopping) | Problem::StoppedWhileParked => Code::ShuttingDown,
-        Problem::StaleHandle(_) => Code::StaleHandle,
-        Problem::BadId(SessionError::Unknown) => Code::UnknownSession,
-        Problem::BadId(
+        CheckError::Undecided(SubmitError::UnknownOutcome) => Code::UnknownOutcome,
+        // Not STALE_HANDLE: the policy changed, but perhaps not the layout of this handle.
+        CheckError::Undecided(
+            SubmitError::StalePolicy | SubmitError::Overloaded | SubmitError::SlowLog,
+        ) => Code::Overloaded,
+        CheckError::Undecided(SubmitError::DeadlineExceeded) => Code::DeadlineExceeded,
+        CheckError::Undecided(SubmitError::Stopping) | CheckError::StoppedWhileParked => {
+            Code::ShuttingDown
+        }
+        CheckError::StaleHandle(_) => Code::StaleHandle,
+        CheckError::BadId(SessionError::Unknown) => Code::UnknownSession,
+        CheckError::BadId(
             SessionError::Stale { .. } | SessionError::Reused | SessionError::Forgotten,
         ) => Code::StaleSequence,
-        Problem::BadId(SessionError::NoCapacity) => Code::TableFull,
-        Problem::TooManyChanges(_) => Code::Overloaded,
-        Problem::NotSaved(_) => Code::DiskFull,
+        CheckError::BadId(SessionError::NoCapacity) => Code::TableFull,
+        CheckError::TooManyChanges(_) => Code::Overloaded,
+        CheckError::NotSaved(_) => Code::DiskFull,
     }
 }
 
@@ -280,7 +291,7 @@ fn slot(slot: &AttributeSlot) -> Slot<'_> {
         SlotUse::Select => status::SlotUse::Select,
         SlotUse::Text => status::SlotUse::Text,
     };
-    Slot { usage, required: slot.need == Need::Required, name: &slot.name }
+    Slot { usage, required: slot.requirement == Requirement::Required, name: &slot.name }
 }
 
 fn limit_info(limit: &Limit) -> LimitInfo<'_> {
@@ -309,7 +320,7 @@ pub(super) fn with_prepared<R>(
     let limits: Vec<_> = handle.limits().iter().map(limit_info).collect();
     let headers: Vec<&str> = handle.header_names().collect();
     let static_headers: Vec<_> = handle
-        .outage
+        .unavailable_reply
         .denial_headers
         .iter()
         .map(|(name, value)| StaticHeader { name, value: value.as_bytes() })
@@ -317,9 +328,9 @@ pub(super) fn with_prepared<R>(
 
     encode(&PrepareAnswer {
         handle: handle.number(),
-        when_unavailable: when_unavailable(handle.outage.answer),
+        when_unavailable: when_unavailable(handle.unavailable_reply.when_unavailable),
         counts_reports: handle.counts_reports(),
-        denied_status: handle.outage.denial_status,
+        denied_status: handle.unavailable_reply.denial_status,
         layout: handle.layout(),
         policy_version,
         api: handle.api(),
@@ -349,16 +360,16 @@ pub(super) fn request_id(id: tollkeeper_protocol::RequestId) -> RequestId {
 }
 
 /// The rights that an operation needs. A client that was accepted needs none for the others.
-pub(super) fn rights(op: Op) -> Rights {
+pub(super) fn required_permissions(op: Op) -> Permissions {
     match op {
-        Op::CHECK | Op::REPORT | Op::SESSION | Op::USAGE => Rights::CHECK,
-        Op::RESERVE | Op::PROLONG | Op::SETTLE | Op::CANCEL => Rights::CHECK,
-        Op::PEEK => Rights::PEEK,
-        Op::CHECK_INLINE => Rights::CHECK.union(Rights::INLINE),
-        Op::PEEK_INLINE => Rights::PEEK.union(Rights::INLINE),
-        Op::SET | Op::ADJUST => Rights::ADJUST,
-        Op::SET_INLINE | Op::ADJUST_INLINE => Rights::ADJUST.union(Rights::INLINE),
-        Op::RELEASE | Op::RENEW => Rights::PERMITS,
-        _ => Rights::NONE,
+        Op::CHECK | Op::REPORT | Op::SESSION | Op::USAGE => Permissions::CHECK,
+        Op::RESERVE | Op::PROLONG | Op::SETTLE | Op::CANCEL => Permissions::CHECK,
+        Op::PEEK => Permissions::PEEK,
+        Op::CHECK_INLINE => Permissions::CHECK.union(Permissions::INLINE),
+        Op::PEEK_INLINE => Permissions::PEEK.union(Permissions::INLINE),
+        Op::SET | Op::ADJUST => Permissions::ADJUST,
+        Op::SET_INLINE | Op::ADJUST_INLINE => Permissions::ADJUST.union(Permissions::INLINE),
+        Op::RELEASE | Op::RENEW => Permissions::PERMITS,
+        _ => Permissions::NONE,
     }
 }

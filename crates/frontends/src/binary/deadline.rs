@@ -18,13 +18,13 @@ const LINGER: Duration = Duration::from_millis(100);
 #[derive(Clone)]
 pub(super) struct Deadline {
     expires_at: Cell<Timestamp>,
-    pub(super) waits_for: Cell<WaitsFor>,
+    pub(super) wait_state: Cell<WaitState>,
     has_expired: Cell<bool>,
     waker: RefCell<Option<Waker>>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum WaitsFor {
+pub(super) enum WaitState {
     /// The client's HELLO.
     Hello,
     /// The first byte of the next frame.
@@ -41,37 +41,37 @@ impl Deadline {
     pub(super) fn new(now: Timestamp) -> Self {
         let deadline = Self {
             expires_at: Cell::new(now),
-            waits_for: Cell::new(WaitsFor::Hello),
+            wait_state: Cell::new(WaitState::Hello),
             has_expired: Cell::new(false),
             waker: RefCell::new(None),
         };
-        deadline.restart(WaitsFor::Hello, now);
+        deadline.restart(WaitState::Hello, now);
         deadline
     }
 
     /// Starts to wait for something, with all the time that it may take.
-    pub(super) fn restart(&self, waits_for: WaitsFor, now: Timestamp) {
-        let millis = match waits_for {
-            WaitsFor::Hello => HANDSHAKE_MILLIS_MAX,
-            WaitsFor::Frame => IDLE_MILLIS_MAX,
-            WaitsFor::RestOfFrame => FRAME_MILLIS_MAX,
-            WaitsFor::ClientToRead => STALL_MILLIS_MAX,
-            WaitsFor::ClientToLeave => LINGER.as_millis() as u64,
+    pub(super) fn restart(&self, wait_state: WaitState, now: Timestamp) {
+        let millis = match wait_state {
+            WaitState::Hello => HANDSHAKE_MILLIS_MAX,
+            WaitState::Frame => IDLE_MILLIS_MAX,
+            WaitState::RestOfFrame => FRAME_MILLIS_MAX,
+            WaitState::ClientToRead => STALL_MILLIS_MAX,
+            WaitState::ClientToLeave => LINGER.as_millis() as u64,
         };
-        self.waits_for.set(waits_for);
+        self.wait_state.set(wait_state);
         self.expires_at.set(now.after(Nanos::from_millis(millis)));
     }
 
     /// Goes on waiting for something. The deadline changes only if the connection waited for
     /// something else before.
-    pub(super) fn wait_for(&self, waits_for: WaitsFor, now: Timestamp) {
-        if self.waits_for.get() != waits_for {
-            self.restart(waits_for, now);
+    pub(super) fn wait_for(&self, wait_state: WaitState, now: Timestamp) {
+        if self.wait_state.get() != wait_state {
+            self.restart(wait_state, now);
         }
     }
 
     /// The time until the deadline.
-    pub(super) fn left(&self, now: Timestamp) -> Duration {
+    pub(super) fn remaining(&self, now: Timestamp) -> Duration {
         Duration::from_nanos(self.expires_at.get().since(now).get())
     }
 
@@ -99,7 +99,7 @@ impl Deadline {
     /// Whether the client has had its GOAWAY, and only has to leave.
     #[inline]
     pub(super) fn is_lingering(&self) -> bool {
-        self.waits_for.get() == WaitsFor::ClientToLeave
+        self.wait_state.get() == WaitState::ClientToLeave
     }
 
     pub(super) fn set_waker(&self, context: &Context<'_>) {

@@ -12,7 +12,7 @@ mod session;
 
 mod convert;
 
-mod open_session;
+mod session_guard;
 
 mod connection;
 
@@ -32,7 +32,7 @@ use tollkeeper_protocol::status::Code;
 use tollkeeper_service::Service;
 
 use super::endpoints::Endpoints;
-use super::listener::{ConnectionRefusal, Frontend, Listener, refuse_unless_token_may_follow};
+use super::listener::{ConnectionRefusal, Frontend, Listener, token_aware_refusal};
 use super::port_access::PortAccess;
 
 #[cfg(any(test, fuzzing))]
@@ -40,7 +40,7 @@ pub(crate) mod fuzz_codec;
 
 #[cfg(any(test, fuzzing))]
 pub(crate) use session::tests::fuzz;
-pub use session::{Progress, ReplyQueue, Session, Workspace};
+pub use session::{ParseProgress, ReplyQueue, Session, Workspace};
 
 /// Starts `count` threads for `endpoints`. On shutdown clients have `grace` to leave.
 ///
@@ -57,8 +57,8 @@ pub fn open(
         protocol: Protocol::Binary,
         connections: Arc::clone(service.connections(Protocol::Binary)),
         alpn_names: &[],
-        refuse: refuse_unless_token_may_follow(&port_access, service, refuse),
-        serve: Arc::new({
+        encode_refusal: token_aware_refusal(&port_access, service, encode_refusal),
+        make_handler: Arc::new({
             let service = Arc::clone(service);
             move |stopped| worker::serve(Arc::clone(&service), grace, stopped)
         }),
@@ -66,12 +66,12 @@ pub fn open(
     Listener::open(frontend, endpoints, port_access, count, grace)
 }
 
-fn refuse(why: ConnectionRefusal) -> Vec<u8> {
-    let code = match why {
+fn encode_refusal(reason: ConnectionRefusal) -> Vec<u8> {
+    let code = match reason {
         ConnectionRefusal::Full => Code::Overloaded,
         ConnectionRefusal::NeedsTls | ConnectionRefusal::NeedsCertificate => Code::Unauthenticated,
     };
     let mut message = Vec::new();
-    session::refuse(code, why.message(), &mut message);
+    session::write_refusal(code, reason.message(), &mut message);
     message
 }

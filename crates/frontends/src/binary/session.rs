@@ -1,5 +1,5 @@
 //! One connection without its socket: bytes in, requests to the service, bytes out. The session
-//! does no I/O and reads no clock; the caller passes the time in as a [`Stamp`].
+//! does no I/O and reads no clock; the caller passes the time in as a [`DecisionClock`].
 //!
 //! ```text
 //! bytes ── parse ──> ReplyQueue ── the service decides ── reply ──> bytes
@@ -28,12 +28,12 @@ mod error;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tollkeeper_engine::group::{COMMANDS_MAX, Command};
+use tollkeeper_engine::batch::{COMMANDS_MAX, Command};
 use tollkeeper_engine::permit::PermitId;
 use tollkeeper_engine::session::RequestId;
-use tollkeeper_engine::table::{Pinned, Stamp};
+use tollkeeper_engine::table::{DecisionClock, Pinned};
 use tollkeeper_engine::time::{Nanos, Now, Timestamp};
-use tollkeeper_policy::Rendered;
+use tollkeeper_policy::RenderedReply;
 use tollkeeper_protocol::limits::{
     BATCH_ITEMS_MAX, FRAME_BYTES_MAX, HANDSHAKE_FRAME_BYTES_MAX, IN_FLIGHT_MAX,
     WRITE_BUFFER_BYTES_MAX,
@@ -42,15 +42,15 @@ use tollkeeper_protocol::response::{ErrorAnswer, LimitNumbers};
 use tollkeeper_protocol::status::Code;
 use tollkeeper_protocol::{Envelope, next_frame};
 use tollkeeper_service::{
-    Core, Decider, LoadedPolicy, PendingSave, Round, ServiceView, UnservedCause,
+    Core, Decider, LoadedPolicy, PendingSave, RequestPipeline, ServiceView, UnservedCause,
 };
 
 use crate::Client;
-use crate::loan::Loan;
-use crate::reporter::Reporter;
+use crate::buffer_memory::BufferMemoryGuard;
+use crate::reporter::UnservedReporter;
 
 use error::encode_error;
-use plain::{ParsedChecks, UsableHandle};
+use plain::{AuthorizedHandle, ParsedChecks};
 
 pub use queue::ReplyQueue;
 
@@ -61,7 +61,7 @@ const LONG_REPLIES_MAX: usize = 16;
 
 /// A group for the cluster takes another frame only while it has fewer requests than this. The next
 /// frame may be a batch with the most items allowed, and all of them must fit.
-const GROUP_MAX: usize = COMMANDS_MAX - BATCH_ITEMS_MAX;
+const BATCH_REQUESTS_MAX: usize = COMMANDS_MAX - BATCH_ITEMS_MAX;
 
 /// The last reply to a client that broke the protocol too often.
 const TOO_MANY_ERRORS: &str = "the connection had too many protocol errors";
@@ -69,18 +69,18 @@ const TOO_MANY_ERRORS: &str = "the connection had too many protocol errors";
 /// The state of one connection.
 pub struct Session {
     client: Client,
-    stage: Stage,
+    state: SessionState,
     protocol_errors: usize,
     /// Permits that are released when the connection closes.
-    tied: Vec<TiedPermit>,
+    tied_permits: Vec<TiedPermit>,
     /// The disk write that the replies must wait for, because one of them says that a counter was
     /// set. Writes reach the disk in order, so the last one is enough.
     pending_save: Option<PendingSave>,
     /// How long the client must wait for the answer to its token. Until then, nothing more is
     /// parsed.
-    pause: Option<Duration>,
+    auth_delay: Option<Duration>,
     /// If the client has said that it retries: how long it waits for requests without a deadline.
-    retries_after: Option<Nanos>,
+    retry_timeout: Option<Nanos>,
     /// Whether answers with numbers get the subject block.
     wants_subjects: bool,
 }
@@ -94,20 +94,20 @@ struct TiedPermit {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Stage {
+enum SessionState {
     /// The client has not sent HELLO.
     AwaitingHello,
     /// Requests are answered.
     Open,
     /// The server has sent GOAWAY, and refuses requests.
-    Leaving,
+    Draining,
     /// The server reads nothing more.
     Closed,
 }
 
 /// How far a session got with the bytes that it was given.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Progress {
+pub struct ParseProgress {
     /// Bytes of the frames that were parsed. The caller drops them.
     pub consumed: usize,
     /// Frames that were parsed.
@@ -115,9 +115,9 @@ pub struct Progress {
     /// How many of these frames get a reply.
     pub replies: usize,
     /// Whether to close the connection once the replies are sent.
-    pub closes: bool,
+    pub should_close: bool,
     /// Whether more whole frames may be left, because the replies so far must be sent first.
-    pub more: bool,
+    pub has_more: bool,
 }
 
 /// What a session needs to do its work. The sessions of one thread take turns with it.
@@ -131,7 +131,7 @@ pub struct Workspace {
     pub arrived_at: Option<Timestamp>,
     /// Empty queues, for use while others wait for the cluster.
     spare_queues: Vec<ReplyQueue>,
-    rendered: Rendered,
+    rendered: RenderedReply,
     numbers: Vec<LimitNumbers>,
 }
 
@@ -142,7 +142,7 @@ impl Workspace {
     /// A workspace with empty buffers.
     pub fn new(decider: Decider) -> Self {
         let queue = ReplyQueue::default();
-        let rendered = Rendered::default();
+        let rendered = RenderedReply::default();
         let spare_queues = Vec::new();
         let numbers = Vec::new();
         Self { decider, queue, arrived_at: None, spare_queues, rendered, numbers }
@@ -155,21 +155,21 @@ impl Workspace {
     }
 
     /// Makes a queue that has waited the current one again.
-    pub fn put_back_queue(&mut self, queue: ReplyQueue) {
+    pub fn restore_queue(&mut self, queue: ReplyQueue) {
         let spare = core::mem::replace(&mut self.queue, queue);
-        if spare.requests.is_worth_keeping() && self.spare_queues.len() < SPARE_QUEUES_MAX {
+        if spare.requests.is_reusable() && self.spare_queues.len() < SPARE_QUEUES_MAX {
             self.spare_queues.push(spare);
         }
     }
 }
 
 /// The workspace with the policy, the table and the time of one call, but without the queue.
-struct Context<'w, F> {
+struct SessionContext<'w, F> {
     decider: &'w mut Decider,
     view: ServiceView<'w>,
-    stamp: &'w mut Stamp<F>,
+    clock: &'w mut DecisionClock<F>,
     arrived_at: Option<Timestamp>,
-    rendered: &'w mut Rendered,
+    rendered: &'w mut RenderedReply,
     numbers: &'w mut Vec<LimitNumbers>,
     /// Whether every check is stored as a request, and none is a
     /// [`DirectCheck`](tollkeeper_service::DirectCheck). That is so in a cluster, and while
@@ -178,22 +178,22 @@ struct Context<'w, F> {
     /// The bytes of the read. Empty once a cluster has decided its requests.
     input: &'w [u8],
     /// The handle of the last [`plain`] check.
-    last_handle: Option<UsableHandle<'w>>,
+    last_handle: Option<AuthorizedHandle<'w>>,
 }
 
-impl<'w, F> Context<'w, F> {
+impl<'w, F> SessionContext<'w, F> {
     /// For the replies to requests that a cluster has decided.
-    fn of_replies(
+    fn for_replies(
         decider: &'w mut Decider,
         view: ServiceView<'w>,
-        stamp: &'w mut Stamp<F>,
-        rendered: &'w mut Rendered,
+        clock: &'w mut DecisionClock<F>,
+        rendered: &'w mut RenderedReply,
         numbers: &'w mut Vec<LimitNumbers>,
     ) -> Self {
         Self {
             decider,
             view,
-            stamp,
+            clock,
             arrived_at: None,
             rendered,
             numbers,
@@ -205,7 +205,7 @@ impl<'w, F> Context<'w, F> {
 }
 
 /// Appends the error for a client that is turned away.
-pub(super) fn refuse(code: Code, message: &str, out: &mut Vec<u8>) {
+pub(super) fn write_refusal(code: Code, message: &str, out: &mut Vec<u8>) {
     encode_error(&ErrorAnswer::new(code, message).closing(), Envelope::Call(0), out);
 }
 
@@ -214,29 +214,29 @@ impl Session {
     pub fn new(client: Client) -> Self {
         Self {
             client,
-            stage: Stage::AwaitingHello,
+            state: SessionState::AwaitingHello,
             protocol_errors: 0,
-            tied: Vec::new(),
+            tied_permits: Vec::new(),
             pending_save: None,
-            pause: None,
-            retries_after: None,
+            auth_delay: None,
+            retry_timeout: None,
             wants_subjects: false,
         }
     }
 
-    /// A [`Loan`] for a new buffer of the client's connection.
-    pub(super) fn loan(&self) -> Loan {
-        Loan::new(&self.client.reporter)
+    /// A [`BufferMemoryGuard`] for a new buffer of the client's connection.
+    pub(super) fn memory_guard(&self) -> BufferMemoryGuard {
+        BufferMemoryGuard::new(&self.client.reporter)
     }
 
     /// Reports that the client gets no decision.
-    pub(super) fn reporter(&self) -> &Reporter {
+    pub(super) fn reporter(&self) -> &UnservedReporter {
         &self.client.reporter
     }
 
     /// Whether the client's HELLO was accepted.
     pub fn is_open(&self) -> bool {
-        matches!(self.stage, Stage::Open | Stage::Leaving)
+        matches!(self.state, SessionState::Open | SessionState::Draining)
     }
 
     /// The longest frame that the client may send next.
@@ -250,18 +250,23 @@ impl Session {
     pub fn handle_bytes<F: FnMut() -> Now>(
         &mut self,
         workspace: &mut Workspace,
-        stamp: &mut Stamp<F>,
+        decision_clock: &mut DecisionClock<F>,
         input: &[u8],
         out: &mut Vec<u8>,
-    ) -> Progress {
+    ) -> ParseProgress {
         let service = Arc::clone(&workspace.decider.service);
         let loaded = service.loaded();
         let table = service.state().table();
         let pinned = table.pin();
-        let (queue, mut context) =
-            workspace.split(&loaded, &pinned, stamp, input, service.state().has_margins());
+        let (queue, mut context) = workspace.split(
+            &loaded,
+            &pinned,
+            decision_clock,
+            input,
+            service.state().has_outstanding_shares(),
+        );
 
-        let mut progress = Progress::default();
+        let mut progress = ParseProgress::default();
         loop {
             queue.clear();
             let rest = &input[progress.consumed..];
@@ -275,9 +280,13 @@ impl Session {
             progress.replies += parsed.replies;
 
             let is_full = progress.replies >= IN_FLIGHT_MAX || out.len() >= WRITE_BUFFER_BYTES_MAX;
-            if !parsed.more || is_full || self.pause.is_some() {
-                context.count(progress.frames, parsed.closes);
-                return Progress { more: parsed.more, closes: parsed.closes, ..progress };
+            if !parsed.has_more || is_full || self.auth_delay.is_some() {
+                context.record_metrics(progress.frames, parsed.should_close);
+                return ParseProgress {
+                    has_more: parsed.has_more,
+                    should_close: parsed.should_close,
+                    ..progress
+                };
             }
         }
     }
@@ -288,48 +297,56 @@ impl Session {
     pub fn parse_frames<F: FnMut() -> Now>(
         &mut self,
         workspace: &mut Workspace,
-        stamp: &mut Stamp<F>,
+        decision_clock: &mut DecisionClock<F>,
         input: &[u8],
-    ) -> (Round, Progress) {
-        let round = Round::new(&workspace.decider.service, stamp.now().time);
+    ) -> (RequestPipeline, ParseProgress) {
+        let pipeline = RequestPipeline::new(&workspace.decider.service, decision_clock.now().time);
         let table = workspace.decider.service.state().table();
         let pinned = table.pin();
-        let (queue, mut context) = workspace.split(&round.loaded, &pinned, stamp, input, true);
+        let (queue, mut context) =
+            workspace.split(&pipeline.loaded, &pinned, decision_clock, input, true);
 
         queue.clear();
-        let progress = self.parse(queue, &mut context, input, IN_FLIGHT_MAX, GROUP_MAX);
-        context.count(progress.frames, progress.closes);
-        (round, progress)
+        let progress = self.parse(queue, &mut context, input, IN_FLIGHT_MAX, BATCH_REQUESTS_MAX);
+        context.record_metrics(progress.frames, progress.should_close);
+        (pipeline, progress)
     }
 
     /// Writes the replies of the workspace's queue, once the cluster has decided its requests.
     pub fn write_replies<F: FnMut() -> Now>(
         &mut self,
         workspace: &mut Workspace,
-        round: &Round,
-        progress: &Progress,
-        stamp: &mut Stamp<F>,
+        pipeline: &RequestPipeline,
+        progress: &ParseProgress,
+        decision_clock: &mut DecisionClock<F>,
         out: &mut Vec<u8>,
     ) {
         let Workspace { decider, queue, rendered, numbers, .. } = workspace;
-        round.finish(decider, stamp, progress.frames, |decider, view, stamp| {
-            let mut context = Context::of_replies(decider, view, stamp, rendered, numbers);
-            self.reply(queue, &mut context, out);
-        });
+        pipeline.finish(
+            decider,
+            decision_clock,
+            progress.frames,
+            |decider, view, decision_clock| {
+                let mut context =
+                    SessionContext::for_replies(decider, view, decision_clock, rendered, numbers);
+                self.reply(queue, &mut context, out);
+            },
+        );
     }
 
     /// Writes the replies that come from memory, while the rest of the workspace's queue waits.
-    pub fn write_early_replies<F: FnMut() -> Now>(
+    pub fn write_share_replies<F: FnMut() -> Now>(
         &mut self,
         workspace: &mut Workspace,
-        round: &mut Round,
-        stamp: &mut Stamp<F>,
+        pipeline: &mut RequestPipeline,
+        decision_clock: &mut DecisionClock<F>,
         out: &mut Vec<u8>,
     ) {
         let Workspace { decider, queue, rendered, numbers, .. } = workspace;
-        round.finish_early(decider, |requests, decider, view| {
-            let mut context = Context::of_replies(decider, view, stamp, rendered, numbers);
-            self.reply_early(queue, requests, &mut context, out);
+        pipeline.finish_early(decider, |requests, decider, view| {
+            let mut context =
+                SessionContext::for_replies(decider, view, decision_clock, rendered, numbers);
+            self.reply_from_shares(queue, requests, &mut context, out);
         });
     }
 
@@ -338,26 +355,26 @@ impl Session {
     fn parse<F: FnMut() -> Now>(
         &mut self,
         queue: &mut ReplyQueue,
-        context: &mut Context<'_, F>,
+        context: &mut SessionContext<'_, F>,
         input: &[u8],
         replies_max: usize,
         long_max: usize,
-    ) -> Progress {
-        let mut progress = Progress::default();
+    ) -> ParseProgress {
+        let mut progress = ParseProgress::default();
         self.client.access(&context.view.loaded.principals);
-        while self.stage != Stage::Closed {
+        while self.state != SessionState::Closed {
             let is_full = progress.replies >= replies_max || queue.long_replies() >= long_max;
-            if is_full || self.pause.is_some() {
-                progress.more = true;
+            if is_full || self.auth_delay.is_some() {
+                progress.has_more = true;
                 break;
             }
 
-            if self.stage == Stage::Open {
+            if self.state == SessionState::Open {
                 let mut frames_max = replies_max - progress.replies;
                 if context.stores_requests {
                     frames_max = frames_max.min(long_max - queue.long_replies());
                 }
-                let access = self.client.last_access();
+                let access = self.client.cached_access();
                 let rest = &input[progress.consumed..];
                 let ParsedChecks { frames, bytes } =
                     context.parse_plain_checks(access, queue, rest, frames_max);
@@ -380,27 +397,27 @@ impl Session {
                 Err(error) => {
                     let error = error.to_decode_error();
                     let message = error.to_string();
-                    self.report_unreadable(input, &message);
-                    self.stage = Stage::Closed;
+                    self.report_malformed(input, &message);
+                    self.state = SessionState::Closed;
                     let reply = ErrorAnswer::from_decode(&error, &message).closing();
                     queue.push_encoded(|encoded| encode_error(&reply, Envelope::Call(0), encoded));
                 }
             }
         }
 
-        progress.closes = self.stage == Stage::Closed;
+        progress.should_close = self.state == SessionState::Closed;
         progress
     }
 
     /// Reports a client whose bytes are not a frame.
     #[cold]
-    fn report_unreadable(&self, input: &[u8], why: &str) {
+    fn report_malformed(&self, input: &[u8], reason: &str) {
         let reporter = &self.client.reporter;
-        if self.stage == Stage::AwaitingHello {
-            reporter.check_greeting(input);
+        if self.state == SessionState::AwaitingHello {
+            reporter.check_protocol(input);
             reporter.report(UnservedCause::WrongProtocol, &"a client does not begin with HELLO");
         } else {
-            reporter.report(UnservedCause::BadRequest, &why);
+            reporter.report(UnservedCause::BadRequest, &reason);
         }
     }
 
@@ -411,39 +428,40 @@ impl Session {
     }
 
     /// Whether time must pass before the replies are sent.
-    pub fn has_pause(&self) -> bool {
-        self.pause.is_some()
+    pub fn has_auth_delay(&self) -> bool {
+        self.auth_delay.is_some()
     }
 
     /// Takes the time that must pass before the replies are sent, if the client has shown a token.
-    pub fn take_pause(&mut self) -> Option<Duration> {
-        self.pause.take()
+    pub fn take_auth_delay(&mut self) -> Option<Duration> {
+        self.auth_delay.take()
     }
 
     /// Releases the permits that are tied to the connection. The caller has closed it.
-    pub fn end<F: FnMut() -> Now>(&mut self, core: &Core, stamp: &mut Stamp<F>) {
+    pub fn end<F: FnMut() -> Now>(&mut self, core: &Core, decision_clock: &mut DecisionClock<F>) {
         if !self.has_tied_permits() {
             return;
         }
-        let tied = self.tied.drain(..);
-        let commands = tied.map(|TiedPermit { permit, id }| Command::after_close(permit, id));
-        core.perform_without_reply(commands.collect(), stamp);
+        let tied_permits = self.tied_permits.drain(..);
+        let commands =
+            tied_permits.map(|TiedPermit { permit, id }| Command::release_on_close(permit, id));
+        core.execute_without_reply(commands.collect(), decision_clock);
     }
 
     pub(super) fn has_tied_permits(&self) -> bool {
-        !self.tied.is_empty()
+        !self.tied_permits.is_empty()
     }
 
     /// Whether the connection may go to another worker.
-    pub(super) fn may_move(&self) -> bool {
-        self.stage == Stage::Open && self.client.may_move()
+    pub(super) fn can_migrate(&self) -> bool {
+        self.state == SessionState::Open && self.client.can_migrate()
     }
 
     /// Closes the connection with an error that belongs to no request.
     pub fn close(&mut self, code: Code, message: &str, out: &mut Vec<u8>) {
-        if self.stage != Stage::Closed {
-            self.stage = Stage::Closed;
-            refuse(code, message, out);
+        if self.state != SessionState::Closed {
+            self.state = SessionState::Closed;
+            write_refusal(code, message, out);
         }
     }
 }
@@ -455,20 +473,20 @@ impl Workspace {
         &'w mut self,
         loaded: &'w LoadedPolicy,
         pinned: &'w Pinned<'w>,
-        stamp: &'w mut Stamp<F>,
+        decision_clock: &'w mut DecisionClock<F>,
         input: &'w [u8],
         stores_requests: bool,
-    ) -> (&'w mut ReplyQueue, Context<'w, F>) {
+    ) -> (&'w mut ReplyQueue, SessionContext<'w, F>) {
         let Self { decider, queue, arrived_at, rendered, numbers, .. } = self;
         let view = ServiceView { loaded, pinned };
         let arrived_at = *arrived_at;
-        let base = Context::of_replies(decider, view, stamp, rendered, numbers);
-        (queue, Context { arrived_at, stores_requests, input, ..base })
+        let base = SessionContext::for_replies(decider, view, decision_clock, rendered, numbers);
+        (queue, SessionContext { arrived_at, stores_requests, input, ..base })
     }
 }
 
-impl<F> Context<'_, F> {
-    fn count(&self, frames: usize, closes: bool) {
+impl<F> SessionContext<'_, F> {
+    fn record_metrics(&self, frames: usize, closes: bool) {
         let cells = &self.decider.cells;
         cells.requests.add(frames as u64);
         cells.connections_dropped.add(u64::from(closes));

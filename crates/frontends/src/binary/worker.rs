@@ -11,18 +11,20 @@ use tollkeeper_engine::time::Timestamp;
 use tollkeeper_platform::tls::Stream;
 use tollkeeper_service::Service;
 
-use crate::listener::{AcceptedConnection, ConnectionFuture, ConnectionHandler, Move, Placement};
+use crate::listener::{
+    AcceptedConnection, ConnectionFuture, ConnectionHandler, Migration, Placement,
+};
 
-use super::connection::{Connection, Remembered};
+use super::connection::{Connection, ConnectionState};
 use super::deadline::Deadline;
 use super::worker_state::WorkerState;
 
 /// How often deadlines are checked while one is near. A connection closes at most this long after
 /// its deadline.
-const CHECK_EVERY: Duration = Duration::from_millis(100);
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How often they are checked otherwise. Only a node that stops sets a shorter deadline than this.
-const CALM_CHECK_EVERY: Duration = Duration::from_secs(1);
+const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Prepares a thread, and returns the handler for its connections.
 pub(super) fn serve(
@@ -47,8 +49,8 @@ struct Handler {
 
 impl ConnectionHandler for Handler {
     fn serve(&self, accepted: AcceptedConnection) -> ConnectionFuture {
-        let remembered = Remembered::new(accepted.client, &mut self.state.borrow_mut());
-        self.resume(accepted.stream, accepted.placement, remembered)
+        let connection_state = ConnectionState::new(accepted.client, &mut self.state.borrow_mut());
+        self.resume(accepted.stream, accepted.placement, connection_state)
     }
 }
 
@@ -57,16 +59,17 @@ impl Handler {
         &self,
         stream: Stream,
         placement: Placement,
-        remembered: Remembered,
+        connection_state: ConnectionState,
     ) -> ConnectionFuture {
-        let connection = Connection::new(stream, placement, remembered, Rc::clone(&self.state));
+        let connection =
+            Connection::new(stream, placement, connection_state, Rc::clone(&self.state));
         self.deadlines.borrow_mut().push(connection.deadline());
         self.opened.notify_one();
 
         Box::pin(async move {
-            let (stream, remembered) = connection.run().await?;
-            Some(Move::new(stream, |next: &Self, stream, placement| {
-                next.resume(stream, placement, remembered)
+            let (stream, connection_state) = connection.run().await?;
+            Some(Migration::new(stream, |next: &Self, stream, placement| {
+                next.resume(stream, placement, connection_state)
             }))
         })
     }
@@ -80,7 +83,7 @@ async fn check_deadlines(
     opened: Rc<Notify>,
     mut stopped: watch::Receiver<bool>,
 ) {
-    let mut ticks = interval(CHECK_EVERY);
+    let mut ticks = interval(CHECK_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut is_stopping = false;
 
@@ -92,7 +95,7 @@ async fn check_deadlines(
                 let now = state.borrow_mut().clock.now().time;
                 let is_near = wake_expired(&mut deadlines.borrow_mut(), now);
                 if !is_near && !is_stopping {
-                    ticks.reset_after(CALM_CHECK_EVERY);
+                    ticks.reset_after(IDLE_CHECK_INTERVAL);
                 }
             }
             _ = stopped.wait_for(|stop| *stop), if !is_stopping => {
@@ -114,7 +117,7 @@ fn wake_expired(deadlines: &mut Vec<Weak<Deadline>>, now: Timestamp) -> bool {
     let mut is_near = false;
     for deadline in deadlines.iter().filter_map(Weak::upgrade) {
         deadline.check(now);
-        is_near |= deadline.left(now) < CALM_CHECK_EVERY;
+        is_near |= deadline.remaining(now) < IDLE_CHECK_INTERVAL;
     }
     is_near
 }

@@ -15,8 +15,8 @@ use std::task::{Context, Poll, ready};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
+use crate::detected_protocol::HTTP2_PREFACE;
 use crate::frame_scanner::HEADER_BYTES;
-use crate::spoken::HTTP2_PREFACE;
 
 /// The type of the frame that begins a call, and its flags for fields before the headers.
 const HEADERS: u8 = 1;
@@ -38,23 +38,23 @@ struct CodeLength {
     /// The highest code of this length.
     last: u16,
     /// The code of a character that a host name may have, if there is one of this length.
-    harmless: Option<u16>,
+    replacement: Option<u16>,
 }
 
 /// HPACK's Huffman codes of up to 13 bits, which cover all of visible ASCII but ``<\^`{}``.
 const CODES: [CodeLength; 8] = [
-    CodeLength { bits: 5, last: 0x09, harmless: Some(0x00) }, // 0
-    CodeLength { bits: 6, last: 0x2D, harmless: Some(0x16) }, // -
-    CodeLength { bits: 7, last: 0x7B, harmless: Some(0x5D) }, // B
-    CodeLength { bits: 8, last: 0xFD, harmless: Some(0xFC) }, // X
-    CodeLength { bits: 10, last: 0x3FC, harmless: Some(0x3F8) }, // !
-    CodeLength { bits: 11, last: 0x7FC, harmless: Some(0x7FB) }, // +
-    CodeLength { bits: 12, last: 0xFFB, harmless: None },     // Only # and > have 12 bits.
-    CodeLength { bits: 13, last: 0x1FFD, harmless: Some(0x1FF9) }, // $
+    CodeLength { bits: 5, last: 0x09, replacement: Some(0x00) }, // 0
+    CodeLength { bits: 6, last: 0x2D, replacement: Some(0x16) }, // -
+    CodeLength { bits: 7, last: 0x7B, replacement: Some(0x5D) }, // B
+    CodeLength { bits: 8, last: 0xFD, replacement: Some(0xFC) }, // X
+    CodeLength { bits: 10, last: 0x3FC, replacement: Some(0x3F8) }, // !
+    CodeLength { bits: 11, last: 0x7FC, replacement: Some(0x7FB) }, // +
+    CodeLength { bits: 12, last: 0xFFB, replacement: None },     // Only # and > have 12 bits.
+    CodeLength { bits: 13, last: 0x1FFD, replacement: Some(0x1FF9) }, // $
 ];
 
 /// A connection in which every `:authority` is valid.
-pub(super) struct AnyAuthority<T> {
+pub(super) struct AuthorityRewriter<T> {
     inner: T,
     /// Bytes to pass on before the next frame begins.
     skip: usize,
@@ -62,25 +62,25 @@ pub(super) struct AnyAuthority<T> {
     /// whole, so this has at most one such frame and one read. Nearly always it is empty.
     buffered: Vec<u8>,
     /// How many of them may be passed on.
-    finished: usize,
+    ready_bytes: usize,
 }
 
-impl<T> AnyAuthority<T> {
+impl<T> AuthorityRewriter<T> {
     /// Wraps a new connection.
     pub(super) fn new(inner: T) -> Self {
-        Self { inner, skip: HTTP2_PREFACE.len(), buffered: Vec::new(), finished: 0 }
+        Self { inner, skip: HTTP2_PREFACE.len(), buffered: Vec::new(), ready_bytes: 0 }
     }
 }
 
-impl<T: AsyncRead + Unpin> AsyncRead for AnyAuthority<T> {
+impl<T: AsyncRead + Unpin> AsyncRead for AuthorityRewriter<T> {
     fn poll_read(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let Self { inner, skip, buffered, finished } = self.get_mut();
+        let Self { inner, skip, buffered, ready_bytes } = self.get_mut();
         let before = buffer.filled().len();
-        while *finished == 0 {
+        while *ready_bytes == 0 {
             ready!(Pin::new(&mut *inner).poll_read(context, buffer))?;
             let arrived = &mut buffer.filled_mut()[before..];
             if arrived.is_empty() {
@@ -97,19 +97,19 @@ impl<T: AsyncRead + Unpin> AsyncRead for AnyAuthority<T> {
             } else {
                 buffered.extend_from_slice(arrived);
                 buffer.set_filled(before);
-                *finished = overwrite_frames(buffered, skip);
+                *ready_bytes = overwrite_frames(buffered, skip);
             }
         }
 
-        let passed = buffer.remaining().min(*finished);
+        let passed = buffer.remaining().min(*ready_bytes);
         buffer.put_slice(&buffered[..passed]);
         buffered.drain(..passed);
-        *finished -= passed;
+        *ready_bytes -= passed;
         Poll::Ready(Ok(()))
     }
 }
 
-impl<T: AsyncWrite + Unpin> AsyncWrite for AnyAuthority<T> {
+impl<T: AsyncWrite + Unpin> AsyncWrite for AuthorityRewriter<T> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -182,32 +182,32 @@ fn overwrite_block(mut block: &mut [u8]) -> Option<()> {
             // A header that stays out of the table.
             _ => (4, true),
         };
-        let index = take_integer(&mut block, index_bits)?;
+        let index = read_integer(&mut block, index_bits)?;
         if !has_value {
             continue;
         }
 
         let is_authority = match index {
-            0 => take_string(&mut block)?.0 == b":authority",
+            0 => read_string(&mut block)?.0 == b":authority",
             index => index == AUTHORITY_INDEX,
         };
-        match (is_authority, take_string(&mut block)?) {
+        match (is_authority, read_string(&mut block)?) {
             (false, _) => continue,
-            (true, (value, Coding::Plain)) => value.fill(b'x'),
-            (true, (value, Coding::Huffman)) => overwrite_codes(value),
+            (true, (value, StringEncoding::Plain)) => value.fill(b'x'),
+            (true, (value, StringEncoding::Huffman)) => overwrite_codes(value),
         }
         return Some(());
     }
 }
 
 /// How a string is written.
-enum Coding {
+enum StringEncoding {
     Plain,
     Huffman,
 }
 
 /// Takes an integer that begins in the low `bits` of the first byte. RFC 7541, 5.1.
-fn take_integer(block: &mut &mut [u8], bits: u32) -> Option<usize> {
+fn read_integer(block: &mut &mut [u8], bits: u32) -> Option<usize> {
     let all_ones = (1 << bits) - 1;
     let mut value = usize::from(*block.split_off_first_mut()?) & all_ones;
     if value < all_ones {
@@ -225,9 +225,10 @@ fn take_integer(block: &mut &mut [u8], bits: u32) -> Option<usize> {
 }
 
 /// Takes a string. RFC 7541, 5.2.
-fn take_string<'b>(block: &mut &'b mut [u8]) -> Option<(&'b mut [u8], Coding)> {
-    let coding = if *block.first()? < 0x80 { Coding::Plain } else { Coding::Huffman };
-    let length = take_integer(block, 7)?;
+fn read_string<'b>(block: &mut &'b mut [u8]) -> Option<(&'b mut [u8], StringEncoding)> {
+    let coding =
+        if *block.first()? < 0x80 { StringEncoding::Plain } else { StringEncoding::Huffman };
+    let length = read_integer(block, 7)?;
     Some((block.split_off_mut(..length)?, coding))
 }
 
@@ -242,12 +243,12 @@ fn overwrite_codes(value: &mut [u8]) {
         let found = CODES.iter().find(|CodeLength { bits, last, .. }| {
             code(*bits).is_some_and(|prefix| prefix <= *last)
         });
-        let Some(&CodeLength { bits, harmless: Some(harmless), .. }) = found else { return };
+        let Some(&CodeLength { bits, replacement: Some(replacement), .. }) = found else { return };
 
         for shift in (0..bits).rev() {
             let mask = 0x80 >> (at % 8);
             value[at / 8] &= !mask;
-            value[at / 8] |= if harmless >> shift & 1 == 1 { mask } else { 0 };
+            value[at / 8] |= if replacement >> shift & 1 == 1 { mask } else { 0 };
             at += 1;
         }
     }
@@ -294,7 +295,7 @@ mod tests {
             near.write_all(&bytes).await.unwrap();
             std::future::pending::<()>().await;
         });
-        AnyAuthority::new(tokio::io::join(far, tokio::io::sink()))
+        AuthorityRewriter::new(tokio::io::join(far, tokio::io::sink()))
     }
 
     proptest! {

@@ -25,26 +25,27 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tollkeeper_engine::time::Timestamp;
 use tollkeeper_platform::tls::Stream;
-use tollkeeper_policy::Rights;
+use tollkeeper_policy::Permissions;
 use tollkeeper_service::{SharedDecider, UnservedCause};
 
 use crate::Client;
 use crate::access::Access;
-use crate::client::{self, WRONG_TOKEN, bearer_token, lifetime_over};
+use crate::buffer_memory::BufferMemoryGuard;
+use crate::client::{self, INVALID_TOKEN, bearer_token, lifetime_elapsed};
 use crate::frame_scanner::FrameScanner;
-use crate::listener::{AcceptedConnection, ConnectionHandler, staying};
-use crate::loan::Loan;
+use crate::listener::{AcceptedConnection, ConnectionHandler, non_migrating};
 use crate::socket::Socket;
-use crate::wakes::{OwnWaker, when_woken};
+use crate::wakes::{FlagWaker, poll_when_woken};
 
-use super::authority::AnyAuthority;
+use super::authority::AuthorityRewriter;
 use super::grpc::{self, CallError, Code, PREFIX_BYTES};
 use super::resets::AcquiredPermits;
 use super::session::{self, CallReply};
-use super::stream::{grpc_response, read_body_in_time, send, trailers};
+use super::stream::{grpc_response, read_body_with_timeout, send, trailers};
 use super::{
-    BUFFERED_BYTES_MAX, CALLS_MAX, CLOSE_TIME_MAX, GREETING_TIME_MAX, HEAD_BYTES_MAX,
-    MESSAGE_BYTES_MAX, PING_EVERY, PING_TIME_MAX, STALL_TIME_MAX, STREAMS_MAX, WATCHES_MAX, health,
+    BUFFERED_BYTES_MAX, CALLS_MAX, CLOSE_TIME_MAX, HEADER_BYTES_MAX, MESSAGE_BYTES_MAX,
+    PING_INTERVAL, PING_TIME_MAX, PREFACE_TIME_MAX, STALL_TIME_MAX, STREAMS_MAX, WATCHES_MAX,
+    health,
 };
 
 const GRPC_TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
@@ -56,9 +57,9 @@ static NEXT_ID: AtomicU64 = AtomicU64::new(1);
 /// or take a tenth.
 pub(super) fn serve(decider: Arc<SharedDecider>, lifetime: Duration) -> Box<dyn ConnectionHandler> {
     let hasher = RandomState::new();
-    staying(move |accepted| {
+    non_migrating(move |accepted| {
         let id = NEXT_ID.fetch_add(1, Ordering::Relaxed);
-        let lifetime = spread(lifetime, hasher.hash_one(id));
+        let lifetime = with_jitter(lifetime, hasher.hash_one(id));
         let decider = Arc::clone(&decider);
         Box::pin(async move {
             run(accepted, decider, lifetime).await;
@@ -69,7 +70,7 @@ pub(super) fn serve(decider: Arc<SharedDecider>, lifetime: Duration) -> Box<dyn 
 
 /// Makes a lifetime up to a tenth longer or shorter, so that clients that connected together do not
 /// all reconnect together.
-fn spread(lifetime: Duration, random: u64) -> Duration {
+fn with_jitter(lifetime: Duration, random: u64) -> Duration {
     let range = lifetime / 5;
     let part = (random >> 32) as u32;
     let nanos = (range.as_nanos() * u128::from(part)) >> 32;
@@ -101,11 +102,11 @@ impl ConnectionState {
     fn report_error(&self, path: &str, CallError { code, message }: &CallError) {
         let cause = match code {
             Code::Unimplemented => {
-                let detail = format_args!("`{}` is not supported: {message}", grpc::shown(path));
+                let detail = format_args!("`{}` is not supported: {message}", grpc::excerpt(path));
                 return self.report(UnservedCause::NotFound, &detail);
             }
             Code::InvalidArgument => UnservedCause::BadRequest,
-            Code::DeadlineExceeded => UnservedCause::GivenUp,
+            Code::DeadlineExceeded => UnservedCause::CallerGone,
             Code::PermissionDenied | Code::Unauthenticated => UnservedCause::NotAllowed,
             // The service counts what it could not decide. The others are about health.
             Code::Unavailable | Code::NotFound | Code::ResourceExhausted => return,
@@ -115,9 +116,9 @@ impl ConnectionState {
 
     /// Reports a call whose client did not wait for the reply.
     #[cold]
-    fn report_given_up(&self, path: &str) {
+    fn report_cancelled(&self, path: &str) {
         if path != health::CHECK {
-            self.report(UnservedCause::GivenUp, &"a client has reset a call before its reply");
+            self.report(UnservedCause::CallerGone, &"a client has reset a call before its reply");
         }
     }
 }
@@ -135,8 +136,8 @@ async fn run(accepted: AcceptedConnection, decider: Arc<SharedDecider>, lifetime
         closing: watch::Sender::new(false),
     });
 
-    let io = AnyAuthority::new(watch_resets(stream, &state));
-    let Ok(Ok(mut connection)) = timeout(GREETING_TIME_MAX, http2_settings().handshake(io)).await
+    let io = AuthorityRewriter::new(watch_resets(stream, &state));
+    let Ok(Ok(mut connection)) = timeout(PREFACE_TIME_MAX, http2_settings().handshake(io)).await
     else {
         return state.decider.count_dropped();
     };
@@ -154,7 +155,7 @@ fn http2_settings() -> Builder {
     let mut builder = Builder::new();
     builder
         .max_concurrent_streams(STREAMS_MAX)
-        .max_header_list_size(HEAD_BYTES_MAX)
+        .max_header_list_size(HEADER_BYTES_MAX)
         // One byte more, so that a longer message is seen as such and does not stall.
         .initial_window_size((MESSAGE_BYTES_MAX + PREFIX_BYTES + 1) as u32)
         .initial_connection_window_size(BUFFERED_BYTES_MAX)
@@ -167,7 +168,7 @@ fn http2_settings() -> Builder {
 /// has ended already.
 async fn accept_calls<S>(
     state: &Rc<ConnectionState>,
-    connection: &mut Connection<AnyAuthority<Socket<S>>, Bytes>,
+    connection: &mut Connection<AuthorityRewriter<Socket<S>>, Bytes>,
     lifetime: Duration,
     stopped: impl Future<Output = ()>,
 ) -> bool
@@ -175,10 +176,10 @@ where
     S: FnMut(&[u8]) + Unpin,
 {
     let pings = connection.ping_pong();
-    let is_alive = when_woken(async {
+    let is_alive = poll_when_woken(async {
         tokio::select! {
-            () = unanswered_ping(pings) => false,
-            () = lifetime_over(&state.client, lifetime) => true,
+            () = ping_timeout(pings) => false,
+            () = lifetime_elapsed(&state.client, lifetime) => true,
             () = stopped => true,
         }
     });
@@ -205,21 +206,21 @@ where
 /// ready. So calls that arrived together are started together, and their replies share one write.
 async fn start_calls<S>(
     state: &Rc<ConnectionState>,
-    connection: &mut Connection<AnyAuthority<Socket<S>>, Bytes>,
+    connection: &mut Connection<AuthorityRewriter<Socket<S>>, Bytes>,
 ) -> Result<(), h2::Error>
 where
     S: FnMut(&[u8]) + Unpin,
 {
-    let waker = OwnWaker::new().await;
+    let waker = FlagWaker::new().await;
     let mut arrived = Vec::new();
     poll_fn(|_| {
-        while let Some(mut context) = waker.take_due() {
+        while let Some(mut context) = waker.take_woken() {
             let end = match connection.poll_accept(&mut context) {
                 Poll::Ready(Some(Ok((request, responder)))) => {
                     let is_last = responder.stream_id().as_u32() >= state.last_stream.get();
                     arrived.push((request, responder));
                     if !is_last && arrived.len() < STREAMS_MAX as usize {
-                        waker.set_due();
+                        waker.mark_woken();
                         continue;
                     }
                     None
@@ -230,8 +231,8 @@ where
                 Poll::Pending => None,
             };
 
-            waker.set_due();
-            let arrived_at = state.decider.arrival();
+            waker.mark_woken();
+            let arrived_at = state.decider.arrival_time();
             for (request, responder) in arrived.drain(..) {
                 start_call(state, request, arrived_at, responder);
             }
@@ -245,10 +246,10 @@ where
 }
 
 /// Sends PINGs, and completes when the client does not answer one.
-async fn unanswered_ping(pings: Option<PingPong>) {
+async fn ping_timeout(pings: Option<PingPong>) {
     let Some(mut pings) = pings else { return std::future::pending().await };
     loop {
-        sleep(PING_EVERY).await;
+        sleep(PING_INTERVAL).await;
         if !matches!(timeout(PING_TIME_MAX, pings.ping(Ping::opaque())).await, Ok(Ok(_))) {
             return;
         }
@@ -271,7 +272,7 @@ fn start_call(
     state.calls.set(calls + 1);
     let state = Rc::clone(state);
     let mut call = Box::pin(async move {
-        call(&state, request, arrived_at, responder).await;
+        run_call(&state, request, arrived_at, responder).await;
         state.calls.set(state.calls.get() - 1);
     });
     // The task polls it again, with a waker that works.
@@ -282,7 +283,7 @@ fn start_call(
 
 /// Answers a call. It runs to its end even if the client has given it up, because a permit that it
 /// gets must be released.
-async fn call(
+async fn run_call(
     state: &Rc<ConnectionState>,
     request: Request<RecvStream>,
     arrived_at: Timestamp,
@@ -307,11 +308,11 @@ async fn call(
 
     if head.uri.path() == health::WATCH {
         // Boxed, so that the future of an ordinary call does not need memory for it.
-        return Box::pin(watch(state, body, responder)).await;
+        return Box::pin(watch_health(state, body, responder)).await;
     }
 
-    let Some(answer) = answer(state, &head, arrived_at, body).await else {
-        return state.report_given_up(head.uri.path());
+    let Some(answer) = handle_call(state, &head, arrived_at, body).await else {
+        return state.report_cancelled(head.uri.path());
     };
     state.decider.count_requests(1, answer.is_err().into());
     if let Err(error) = &answer {
@@ -321,7 +322,7 @@ async fn call(
     let is_prompt_decision = answer.as_ref().is_ok_and(|reply| !reply.was_parked);
     let permit = answer.as_ref().ok().and_then(|reply| reply.permit);
     let is_awaited = match permit {
-        Some(permit) => state.permits.borrow_mut().note_reply(stream, permit),
+        Some(permit) => state.permits.borrow_mut().record_reply(stream, permit),
         None => true,
     };
     if is_awaited && send(&mut responder, head.headers, answer).is_ok() {
@@ -329,17 +330,17 @@ async fn call(
     }
 
     if is_prompt_decision {
-        state.report_given_up(head.uri.path());
+        state.report_cancelled(head.uri.path());
     }
     if let Some(permit) = permit {
-        let _ = state.permits.borrow_mut().reset(stream);
+        let _ = state.permits.borrow_mut().record_reset(stream);
         session::release(&state.decider, permit).await;
     }
 }
 
 /// Reads the body of a call and answers it. Returns `None` if the client has given the call up. The
 /// body may come after the call's own timeout: it may give a permit back, which is never too late.
-async fn answer(
+async fn handle_call(
     state: &Rc<ConnectionState>,
     head: &request::Parts,
     arrived_at: Timestamp,
@@ -349,7 +350,7 @@ async fn answer(
     let access = match path {
         // Anybody may ask for this node's health.
         health::CHECK => Arc::default(),
-        _ => match identify(state, &head.headers).await {
+        _ => match authenticate(state, &head.headers).await {
             Ok(access) => access,
             Err(error) => return Some(Err(error)),
         },
@@ -362,11 +363,11 @@ async fn answer(
     };
     let late_at = timeout.map(|timeout| arrived_at.after(timeout));
 
-    let mut loan = Loan::new(&state.client.borrow().reporter);
-    match read_body_in_time(body, &mut loan).await {
+    let mut memory = BufferMemoryGuard::new(&state.client.borrow().reporter);
+    match read_body_with_timeout(body, &mut memory).await {
         Ok(body) => {
             let from = state.client.borrow().address.ip();
-            Some(session::answer(&state.decider, &access, from, path, &body, late_at).await)
+            Some(session::dispatch(&state.decider, &access, from, path, &body, late_at).await)
         }
         // A proxy lets a request pass if its call fails, and its client chooses how long values
         // are.
@@ -380,25 +381,32 @@ async fn answer(
 }
 
 /// Finds out who sends a call.
-async fn identify(
+async fn authenticate(
     state: &Rc<ConnectionState>,
     headers: &HeaderMap,
 ) -> Result<Arc<Access>, CallError> {
     let token = headers.get(AUTHORIZATION).and_then(|value| bearer_token(value.as_bytes()));
     let principals = state.decider.principals();
-    let pause = |client, token| state.decider.token_pause(client, token);
-    let access = client::identify(&state.client, token, &principals, pause).await;
-    let access = access.ok_or_else(|| CallError::new(Code::Unauthenticated, WRONG_TOKEN))?;
+    let pause = |client, token| state.decider.auth_delay(client, token);
+    let access = client::authenticate(&state.client, token, &principals, pause).await;
+    let access = access.ok_or_else(|| CallError::new(Code::Unauthenticated, INVALID_TOKEN))?;
     if !access.is_known() {
-        return Err(CallError::new(Code::Unauthenticated, access.lacks(Rights::NONE).to_string()));
+        return Err(CallError::new(
+            Code::Unauthenticated,
+            access.permission_error(Permissions::NONE).to_string(),
+        ));
     }
     Ok(access)
 }
 
 /// Answers a call that watches this node's health, for as long as it lasts.
-async fn watch(state: &Rc<ConnectionState>, body: RecvStream, mut responder: SendResponse<Bytes>) {
-    let mut loan = Loan::new(&state.client.borrow().reporter);
-    let service = match read_body_in_time(body, &mut loan).await {
+async fn watch_health(
+    state: &Rc<ConnectionState>,
+    body: RecvStream,
+    mut responder: SendResponse<Bytes>,
+) {
+    let mut memory = BufferMemoryGuard::new(&state.client.borrow().reporter);
+    let service = match read_body_with_timeout(body, &mut memory).await {
         Ok(body) => health::parse(&body),
         Err(Some(error)) => Err(error),
         Err(None) => return,
@@ -435,12 +443,12 @@ fn watch_resets(
     stream: Stream,
     state: &Rc<ConnectionState>,
 ) -> Socket<impl FnMut(&[u8]) + Unpin + use<>> {
-    let mut scanner = FrameScanner::of_client();
+    let mut scanner = FrameScanner::for_client();
     let state = Rc::clone(state);
     let reporter = state.client.borrow().reporter.clone();
     Socket::new(stream, reporter, STALL_TIME_MAX, move |bytes| {
         scanner.scan(bytes, |stream, _| {
-            let Some(permit) = state.permits.borrow_mut().reset(stream) else { return };
+            let Some(permit) = state.permits.borrow_mut().record_reset(stream) else { return };
             let state = Rc::clone(&state);
             tokio::task::spawn_local(async move {
                 session::release(&state.decider, permit).await;
@@ -460,7 +468,7 @@ mod tests {
         #[test]
         fn lifetimes_differ_by_a_tenth_at_most(millis in 1_u64..10_000_000, random: u64) {
             let lifetime = Duration::from_millis(millis);
-            let found = spread(lifetime, random);
+            let found = with_jitter(lifetime, random);
             prop_assert!(lifetime * 9 / 10 <= found && found <= lifetime * 11 / 10, "{found:?}");
         }
     }
@@ -468,7 +476,7 @@ mod tests {
     #[test]
     fn lifetimes_use_the_whole_range() {
         let lifetime = Duration::from_secs(1800);
-        assert_eq!(spread(lifetime, 0), lifetime * 9 / 10);
-        assert!(spread(lifetime, u64::MAX) > lifetime * 109 / 100);
+        assert_eq!(with_jitter(lifetime, 0), lifetime * 9 / 10);
+        assert!(with_jitter(lifetime, u64::MAX) > lifetime * 109 / 100);
     }
 }

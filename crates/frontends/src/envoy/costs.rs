@@ -12,16 +12,16 @@ use tollkeeper_engine::decision::Reading;
 use tollkeeper_engine::quota::Quota;
 use tollkeeper_policy::{Handle, Limit};
 use tollkeeper_service::observe::activity::GatewayCheck;
-use tollkeeper_service::{Batch, PartOutcome, Service};
+use tollkeeper_service::{PartOutcome, RequestBatch, Service};
 
 use super::parse;
 use super::proto::{RateLimitDescriptor, RateLimitRequest};
 use super::reply::OutcomeIndex;
 
 /// Notes the checks of a decided call. `outcomes` has one entry for each descriptor.
-pub(super) fn note(
+pub(super) fn record_checks(
     service: &Service,
-    batch: &Batch,
+    batch: &RequestBatch,
     handle: &Handle,
     message: &RateLimitRequest,
     outcomes: &[OutcomeIndex],
@@ -31,13 +31,13 @@ pub(super) fn note(
         let PartOutcome::Decided { readings, limits, .. } = batch.part(check, part) else {
             continue;
         };
-        let cost = parse::stated_cost(message, descriptor).unwrap_or(1);
+        let cost = parse::requested_cost(message, descriptor).unwrap_or(1);
 
         for (reading, index) in readings.iter().zip(limits) {
             let Some(limit) = handle.limits().get(usize::from(*index)) else { continue };
             if may_drop_costs(limit, reading) {
                 let check = GatewayCheck { limit: limit.id, cost, passed: reading.passes() };
-                service.activity().note_gateway_check(check, || subject_hash(descriptor));
+                service.activity().record_gateway_check(check, || subject_hash(descriptor));
             }
         }
     }
@@ -49,7 +49,7 @@ pub(super) fn note(
 fn may_drop_costs(limit: &Limit, reading: &Reading) -> bool {
     let adds_up =
         !matches!(reading.quota, Quota::Cap(_) | Quota::Blocked(_) | Quota::Concurrent(_));
-    adds_up && !limit.charging.is_past_use() && !limit.charging.counts_reports()
+    adds_up && !limit.charging.is_retroactive() && !limit.charging.counts_reports()
 }
 
 /// Identifies who is limited, so that the service can pair the calls before and after a response: a

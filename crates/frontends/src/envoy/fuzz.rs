@@ -5,14 +5,14 @@ use std::net::Ipv4Addr;
 use bytes::Bytes;
 use prost::Message;
 use tollkeeper_platform::metrics::cells::Protocol;
-use tollkeeper_policy::Rights;
+use tollkeeper_policy::Permissions;
 use tollkeeper_service::SharedDecider;
-use tollkeeper_service::fuzz::{Kind, service, wait};
+use tollkeeper_service::fuzz::{Kind, block_on, service};
 
 use crate::access::Access;
 
 use super::proto::RateLimitResponse;
-use super::session::{SHOULD_RATE_LIMIT, answer};
+use super::session::{SHOULD_RATE_LIMIT, dispatch};
 use super::{grpc, health, kuadrant};
 
 /// The most calls of one input.
@@ -29,7 +29,7 @@ pub(crate) fn envoy(input: &[u8]) {
         0x08 => health::CHECK.to_owned(),
         _ => SHOULD_RATE_LIMIT.to_owned(),
     };
-    let access = Access::of_everybody(Rights::ALL);
+    let access = Access::anonymous(Permissions::ALL);
     for _ in 0..CALLS_MAX {
         let Some((length, after)) = rest.split_first_chunk() else { return };
         let length = usize::from(u16::from_le_bytes(*length)).min(after.len());
@@ -42,7 +42,7 @@ pub(crate) fn envoy(input: &[u8]) {
         }
         body.extend_from_slice(message);
         let from = Ipv4Addr::LOCALHOST.into();
-        match wait(answer(&decider, &access, from, path, &Bytes::from(body), None)) {
+        match block_on(dispatch(&decider, &access, from, path, &Bytes::from(body), None)) {
             Ok(reply) => {
                 let message = grpc::unframe(&reply.body).expect("a reply has a frame");
                 if path == SHOULD_RATE_LIMIT {

@@ -2,7 +2,7 @@
 
 use tollkeeper_engine::time::{Nanos, SECOND};
 
-use super::{FOUND_CHARS_MAX, MESSAGE_BYTES_MAX, MESSAGE_TEXT_BYTES_MAX};
+use super::{EXCERPT_CHARS_MAX, MESSAGE_BYTES_MAX, MESSAGE_TEXT_BYTES_MAX};
 
 /// The bytes before a message: one that says whether it is compressed, and four for its length.
 pub(super) const PREFIX_BYTES: usize = 5;
@@ -46,7 +46,7 @@ impl CallError {
     }
 
     /// The call's deadline has passed.
-    pub(super) fn too_late() -> Self {
+    pub(super) fn deadline_exceeded() -> Self {
         Self::new(Code::DeadlineExceeded, "the call's deadline passed before it was decided")
     }
 
@@ -69,14 +69,14 @@ impl CallError {
 
 /// Parses the header `grpc-timeout`: one to eight digits and a unit.
 pub(super) fn parse_timeout(header: &[u8]) -> Result<Nanos, CallError> {
-    timeout_of(header).ok_or_else(|| {
-        let found = shown(&String::from_utf8_lossy(header));
+    try_parse_timeout(header).ok_or_else(|| {
+        let found = excerpt(&String::from_utf8_lossy(header));
         let allowed = "1 to 8 digits and one of H, M, S, m, u, n";
         CallError::invalid(format!("`grpc-timeout` must be {allowed}, but is `{found}`"))
     })
 }
 
-fn timeout_of(header: &[u8]) -> Option<Nanos> {
+fn try_parse_timeout(header: &[u8]) -> Option<Nanos> {
     let (unit, digits) = header.split_last()?;
     let unit_nanos = match unit {
         b'H' => 3600 * SECOND,
@@ -124,8 +124,8 @@ pub(super) fn unframe(body: &[u8]) -> Result<&[u8], CallError> {
 }
 
 /// What the caller sent, cut to a length that fits into an error.
-pub(super) fn shown(found: &str) -> String {
-    match found.char_indices().nth(FOUND_CHARS_MAX) {
+pub(super) fn excerpt(found: &str) -> String {
+    match found.char_indices().nth(EXCERPT_CHARS_MAX) {
         None => found.to_owned(),
         Some((end, _)) => format!("{}… ({} bytes)", &found[..end], found.len()),
     }

@@ -10,7 +10,7 @@ use tokio::sync::watch::Receiver;
 use tokio::time::sleep;
 use tollkeeper_service::SharedDecider;
 
-use super::WATCH_EVERY;
+use super::WATCH_INTERVAL;
 use super::grpc::{CallError, Code, decode, frame, unframe};
 use super::proto::{Health, HealthCheckRequest, HealthCheckResponse};
 
@@ -63,7 +63,7 @@ pub(super) async fn watch(
         }
 
         tokio::select! {
-            () = sleep(WATCH_EVERY) => {}
+            () = sleep(WATCH_INTERVAL) => {}
             reset = poll_fn(|context| stream.poll_reset(context)) => {
                 return Err(h2::Error::from(reset.unwrap_or(Reason::CANCEL)));
             }

@@ -11,11 +11,11 @@ use bytes::Bytes;
 use tollkeeper_engine::charge::Amend;
 use tollkeeper_engine::quota::UNITS_MAX;
 use tollkeeper_engine::reservation::{
-    Amount, LIFE_MAX, Meter, ReservationId, ReservationState, Step,
+    Amount, LIFETIME_MAX, Meter, ReservationId, ReservationState, Step,
 };
 use tollkeeper_engine::time::{Nanos, Timestamp};
-use tollkeeper_policy::{Handle, REQUESTS, RequestPart, Rights};
-use tollkeeper_service::{Author, Batch, Intent, ItemOutcome, Problem, SharedDecider};
+use tollkeeper_policy::{Handle, Permissions, REQUESTS, RequestPart};
+use tollkeeper_service::{Author, CheckError, Intent, ItemOutcome, RequestBatch, SharedDecider};
 
 use crate::access::Access;
 
@@ -37,8 +37,8 @@ pub(super) const METHODS: [&str; 4] = ["CheckRateLimit", "Report", "Reserve", "C
 pub(super) struct KuadrantCall<'a> {
     pub(super) decider: &'a Arc<SharedDecider>,
     pub(super) access: &'a Access,
-    pub(super) from: IpAddr,
-    pub(super) late_at: Option<Timestamp>,
+    pub(super) client_ip: IpAddr,
+    pub(super) deadline: Option<Timestamp>,
 }
 
 /// What the messages of all methods have in common: a request and its cost.
@@ -51,7 +51,7 @@ struct RequestWithCost<'a> {
 
 impl KuadrantCall<'_> {
     /// Answers a call of one of the [`METHODS`] with a framed message.
-    pub(super) async fn answer(&self, method: &str, body: &Bytes) -> Result<Vec<u8>, CallError> {
+    pub(super) async fn dispatch(&self, method: &str, body: &Bytes) -> Result<Vec<u8>, CallError> {
         let message = body.slice_ref(unframe(body)?);
         Ok(match method {
             "CheckRateLimit" => {
@@ -73,7 +73,7 @@ impl KuadrantCall<'_> {
     }
 
     async fn peek(&self, request: RequestWithCost<'_>) -> Result<RateLimitResponse, CallError> {
-        let decided = self.decide(request, Rights::PEEK, |batch, handle, part| {
+        let decided = self.decide(request, Permissions::PEEK, |batch, handle, part| {
             batch.check(handle, &part.request, Intent::Peek)
         });
         let (batch, index) = decided.await?;
@@ -81,8 +81,11 @@ impl KuadrantCall<'_> {
     }
 
     async fn report(&self, request: RequestWithCost<'_>) -> Result<RateLimitResponse, CallError> {
-        let decided = self.decide(request, Rights::ADJUST, |batch, handle, part| {
-            batch.set_author(Author { who: Arc::clone(&self.access.name), from: self.from });
+        let decided = self.decide(request, Permissions::ADJUST, |batch, handle, part| {
+            batch.set_author(Author {
+                principal: Arc::clone(&self.access.name),
+                address: self.client_ip,
+            });
             batch.amend(handle, part, None, Amend::Add(request.amount), None)
         });
         let (batch, index) = decided.await?;
@@ -95,12 +98,12 @@ impl KuadrantCall<'_> {
         let request = RequestWithCost { domain, descriptors, amount: (*amount).max(1) };
         // A lease that is out of range is clamped, because an error would let the request pass.
         let secs = ttl.map(|ttl| u64::try_from(ttl.seconds).unwrap_or(0));
-        let lease = secs.map(|secs| Nanos::from_secs(secs.clamp(1, LIFE_MAX.as_secs_ceil())));
+        let lease = secs.map(|secs| Nanos::from_secs(secs.clamp(1, LIFETIME_MAX.as_secs_ceil())));
 
-        let decided = self.decide(request, Rights::CHECK, |batch, handle, part| {
+        let decided = self.decide(request, Permissions::CHECK, |batch, handle, part| {
             let index = batch.reserve(handle, &part.request, &[], lease, None);
-            if let Some(late_at) = self.late_at {
-                batch.item_mut(index).set_deadline(late_at);
+            if let Some(deadline) = self.deadline {
+                batch.item_mut(index).set_deadline(deadline);
             }
             index
         });
@@ -132,21 +135,20 @@ impl KuadrantCall<'_> {
         id: ReservationId,
         request: RequestWithCost<'_>,
     ) -> Result<ReservationState, CallError> {
-        let meter = Meter::named(REQUESTS.as_bytes());
+        let meter = Meter::from_name(REQUESTS.as_bytes());
         let step = Step::Settle { id, amounts: vec![Amount::exactly(meter, request.amount)] };
-        let decided =
-            self.decide(request, Rights::CHECK, |batch, _, _| self.access.follow_up(batch, step));
+        let decided = self.decide(request, Permissions::CHECK, |batch, _, _| {
+            self.access.update_reservation(batch, step)
+        });
         let (batch, index) = decided.await?;
 
         match batch.item(index).outcome() {
             ItemOutcome::Reservation(receipt) => Ok(receipt.state),
-            ItemOutcome::Failed(problem @ Problem::OtherApi) => {
-                Err(CallError::new(Code::PermissionDenied, problem.to_string()))
+            ItemOutcome::Failed(error @ CheckError::OtherApi) => {
+                Err(CallError::new(Code::PermissionDenied, error.to_string()))
             }
-            ItemOutcome::Failed(problem) => {
-                Err(CallError::new(Code::Unavailable, problem.to_string()))
-            }
-            _ => Err(reply::undecided()),
+            ItemOutcome::Failed(error) => Err(CallError::new(Code::Unavailable, error.to_string())),
+            _ => Err(reply::outcome_mismatch()),
         }
     }
 
@@ -154,12 +156,12 @@ impl KuadrantCall<'_> {
     async fn decide(
         &self,
         request: RequestWithCost<'_>,
-        right: Rights,
-        add: impl FnOnce(&mut Batch, &Handle, &RequestPart<'_>) -> usize,
-    ) -> Result<(Batch, usize), CallError> {
-        let mut batch = Batch::new(self.decider);
+        right: Permissions,
+        add: impl FnOnce(&mut RequestBatch, &Handle, &RequestPart<'_>) -> usize,
+    ) -> Result<(RequestBatch, usize), CallError> {
+        let mut batch = RequestBatch::new(self.decider);
         let loaded = Arc::clone(batch.loaded());
-        let handle = parse::handle(request.domain, &loaded.policy)?;
+        let handle = parse::lookup_handle(request.domain, &loaded.policy)?;
         let allowed = self.access.check(right, handle);
         allowed.map_err(|error| CallError::new(Code::PermissionDenied, error.to_string()))?;
 
@@ -169,8 +171,8 @@ impl KuadrantCall<'_> {
                 .map_err(|error| CallError::invalid(format!("descriptors[0]: {error}")))?;
 
         let index = add(&mut batch, handle, &descriptor.part(&descriptor.values()));
-        if let Some(late_at) = self.late_at.filter(|_| batch.item(index).has_fallback()) {
-            batch.answer_before(late_at);
+        if let Some(deadline) = self.deadline.filter(|_| batch.item(index).has_fallback()) {
+            batch.respond_before(deadline);
         }
         batch.decide().await;
         Ok((batch, index))
@@ -178,10 +180,10 @@ impl KuadrantCall<'_> {
 }
 
 fn response(
-    batch: &Batch,
+    batch: &RequestBatch,
     request: RequestWithCost<'_>,
     outcome: OutcomeIndex,
 ) -> Result<RateLimitResponse, CallError> {
-    let handle = parse::handle(request.domain, &batch.loaded().policy)?;
-    Ok(reply::write(batch, handle, &[outcome], &mut None)?.0)
+    let handle = parse::lookup_handle(request.domain, &batch.loaded().policy)?;
+    Ok(reply::build_response(batch, handle, &[outcome], &mut None)?.0)
 }

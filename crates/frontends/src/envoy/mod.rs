@@ -29,8 +29,8 @@
 //! The frontend uses an HTTP/2 library and no gRPC server. It needs the number of each stream and
 //! its reset to release permits, and a gRPC server hides both.
 
-mod carried;
 mod connection;
+mod extract;
 
 mod stream;
 
@@ -85,7 +85,7 @@ pub const DESCRIPTORS_MAX: usize = 1024;
 pub const ENTRIES_MAX: usize = 64;
 
 /// The most bytes of a call's headers.
-pub const HEAD_BYTES_MAX: u32 = 16 * 1024;
+pub const HEADER_BYTES_MAX: u32 = 16 * 1024;
 
 /// The most bytes of a connection's bodies that are received and not yet complete.
 pub const BUFFERED_BYTES_MAX: u32 = 4 * 1024 * 1024;
@@ -100,16 +100,16 @@ pub const CALLS_MAX: usize = 2 * STREAMS_MAX as usize;
 pub const WATCHES_MAX: usize = 16;
 
 /// How often such a call checks for a change.
-pub const WATCH_EVERY: Duration = Duration::from_millis(250);
+pub const WATCH_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The most bytes of an error's message.
 pub const MESSAGE_TEXT_BYTES_MAX: usize = 1024;
 
 /// The most characters of a wrong value that an error repeats.
-const FOUND_CHARS_MAX: usize = 64;
+const EXCERPT_CHARS_MAX: usize = 64;
 
 /// How long the first bytes of a connection may take.
-pub const GREETING_TIME_MAX: Duration = Duration::from_secs(10);
+pub const PREFACE_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// How long the body of a call may take.
 pub const BODY_TIME_MAX: Duration = Duration::from_secs(5);
@@ -119,13 +119,13 @@ pub const STALL_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// How long a connection lives, give or take a tenth. A proxy would keep its connections for ever,
 /// and so never use a node that was added later.
-pub const CONNECTION_TIME: Duration = Duration::from_secs(30 * 60);
+pub const CONNECTION_LIFETIME: Duration = Duration::from_secs(30 * 60);
 
 /// How long the calls in progress have to finish when their connection ends.
 pub const CLOSE_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// How often the server sends a PING to find out whether the client is still there.
-pub const PING_EVERY: Duration = Duration::from_secs(30);
+pub const PING_INTERVAL: Duration = Duration::from_secs(30);
 /// How long the client has to answer a PING.
 pub const PING_TIME_MAX: Duration = Duration::from_secs(10);
 
@@ -153,23 +153,24 @@ pub fn open(
 ) -> io::Result<Listener> {
     let connections = Arc::clone(service.connections(Protocol::Envoy));
     let service = Arc::clone(service);
-    let serve =
-        move |_| connection::serve(SharedDecider::new(Protocol::Envoy, &service), CONNECTION_TIME);
+    let serve = move |_| {
+        connection::serve(SharedDecider::new(Protocol::Envoy, &service), CONNECTION_LIFETIME)
+    };
     let frontend = Frontend {
         protocol: Protocol::Envoy,
         connections,
         alpn_names: &["h2"],
-        refuse: Arc::new(refuse),
-        serve: Arc::new(serve),
+        encode_refusal: Arc::new(encode_refusal),
+        make_handler: Arc::new(serve),
     };
     Listener::open(frontend, endpoints, port_access, count, grace)
 }
 
 /// Empty settings, and then GOAWAY with the reason as a number and as text.
-fn refuse(why: ConnectionRefusal) -> Option<Vec<u8>> {
-    let (code, text) = match why {
+fn encode_refusal(reason: ConnectionRefusal) -> Option<Vec<u8>> {
+    let (code, text) = match reason {
         ConnectionRefusal::Full => (ENHANCE_YOUR_CALM, ""),
-        ConnectionRefusal::NeedsTls => (INADEQUATE_SECURITY, why.message()),
+        ConnectionRefusal::NeedsTls => (INADEQUATE_SECURITY, reason.message()),
         // Anybody may ask for this node's health.
         ConnectionRefusal::NeedsCertificate => return None,
     };

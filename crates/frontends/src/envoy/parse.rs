@@ -15,7 +15,7 @@
 //!
 //! In an API with plain keys, all entries are attributes.
 //!
-//! Proxies let a request pass if its call fails. So a [`Flaw`] in one descriptor does not fail the
+//! Proxies let a request pass if its call fails. So a [`DescriptorError`] in one descriptor does not fail the
 //! call: what is wrong is left out, and the rest is decided.
 
 use std::borrow::Cow;
@@ -27,13 +27,13 @@ use tollkeeper_engine::permit::PermitId;
 use tollkeeper_engine::quota::UNITS_MAX;
 use tollkeeper_engine::time::Now;
 use tollkeeper_policy::envoy_names::{
-    DESCRIPTOR, PlainNames, api_name, attribute_name, is_old_attribute_name, plain_descriptor,
+    DESCRIPTOR, PlainNames, api_name, attribute_name, is_legacy_attribute_name, plain_descriptor,
 };
 use tollkeeper_policy::{Context, Handle, Policy, REQUESTS, Request, RequestPart};
-use tollkeeper_service::{LoadedPolicy, SharedDecider, StatedRate};
+use tollkeeper_service::{LoadedPolicy, RequestRate, SharedDecider};
 
-use super::carried;
-use super::grpc::{CallError, shown};
+use super::extract;
+use super::grpc::{CallError, excerpt};
 use super::proto::{RateLimitDescriptor, RateLimitOverride, RateLimitRequest, UNITS};
 use super::{DESCRIPTORS_MAX, ENTRIES_MAX};
 
@@ -51,23 +51,23 @@ pub(super) struct ParsedCall<'a> {
     pub(super) handle: &'a Handle,
     /// One for each descriptor, up to the last that counts. `None` if it is left out.
     pub(super) descriptors: Vec<Option<Descriptor<'a>>>,
-    /// Describes the first problem that did not fail the call, such as a [`Flaw`] or a missing
+    /// Describes the first problem that did not fail the call, such as a [`DescriptorError`] or a missing
     /// right. The reply has it in its metadata, as `error`.
     pub(super) warning: Option<String>,
 }
 
 impl ParsedCall<'_> {
     /// Whether the call may bring costs that were already spent. Such a call looks like a check.
-    pub(super) fn may_charge_afterwards(&self) -> bool {
+    pub(super) fn may_charge_retroactively(&self) -> bool {
         let mut costs = self.descriptors.iter().flatten().flat_map(|descriptor| &descriptor.costs);
         costs.any(|cost| *cost > 0)
-            && self.handle.limits().iter().any(|limit| limit.charging.is_past_use())
+            && self.handle.limits().iter().any(|limit| limit.charging.is_retroactive())
     }
 }
 
 /// What is wrong with a descriptor. Its text follows `descriptors[N]: `.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Flaw {
+pub(super) enum DescriptorError {
     #[error("is missing")]
     Missing,
     #[error("must have only attributes in a call of this method")]
@@ -97,7 +97,7 @@ pub(super) enum Flaw {
 pub(super) struct Descriptor<'a> {
     pub(super) action: DescriptorAction,
     /// The rate that it states in place of the policy's.
-    pub(super) rate: Option<StatedRate>,
+    pub(super) rate: Option<RequestRate>,
     values: Vec<Option<Cow<'a, [u8]>>>,
     costs: Vec<u64>,
     /// The limits that it names, by their index in the handle. `None` means all that apply.
@@ -134,7 +134,7 @@ impl Descriptor<'_> {
         let missing = self.values.iter().take(ROUTE_SLOTS).filter(|value| value.is_none()).count();
         match missing {
             0 => return,
-            1 => match handle.limits_for_half_route(&self.part(&self.values()), context) {
+            1 => match handle.limits_for_partial_route(&self.part(&self.values()), context) {
                 Some(limits) => self.limits = Some(limits),
                 None => return,
             },
@@ -151,12 +151,12 @@ impl Descriptor<'_> {
 }
 
 /// Parses a call. It is an error only if none of its descriptors can be used.
-pub(super) fn call<'a>(
+pub(super) fn parse_call<'a>(
     message: &'a RateLimitRequest,
     policy: &'a Policy,
     context: &Context<'_>,
 ) -> Result<ParsedCall<'a>, CallError> {
-    let handle = handle(&message.domain, policy)?;
+    let handle = lookup_handle(&message.domain, policy)?;
     let found = message.descriptors.len();
     let counted = if handle.envoy.counts_only_first_descriptor() { found.min(1) } else { found };
     let mut warning = (!(1..=DESCRIPTORS_MAX).contains(&counted))
@@ -165,10 +165,10 @@ pub(super) fn call<'a>(
     let read = &message.descriptors[..counted.min(DESCRIPTORS_MAX)];
     let mut descriptors = Vec::with_capacity(read.len());
     for (index, descriptor) in read.iter().enumerate() {
-        let hits = stated_cost(message, descriptor);
-        let mut flaw = None;
-        descriptors.push(parse_descriptor(descriptor, hits, handle, context, &mut flaw));
-        warning = warning.or_else(|| flaw.map(|flaw| format!("descriptors[{index}]: {flaw}")));
+        let hits = requested_cost(message, descriptor);
+        let mut error = None;
+        descriptors.push(parse_descriptor(descriptor, hits, handle, context, &mut error));
+        warning = warning.or_else(|| error.map(|error| format!("descriptors[{index}]: {error}")));
     }
 
     match warning {
@@ -180,7 +180,7 @@ pub(super) fn call<'a>(
 }
 
 /// The cost that a call states for one of its descriptors.
-pub(super) fn stated_cost(
+pub(super) fn requested_cost(
     message: &RateLimitRequest,
     descriptor: &RateLimitDescriptor,
 ) -> Option<u64> {
@@ -201,11 +201,11 @@ pub(super) fn context<'a>(decider: &SharedDecider, loaded: &'a LoadedPolicy) -> 
 }
 
 /// The API of a domain.
-pub(super) fn handle<'a>(domain: &str, policy: &'a Policy) -> Result<&'a Handle, CallError> {
-    let handle = policy.handle_of(domain, None);
-    handle.or_else(|| policy.handle_of(&api_name(domain), None)).ok_or_else(|| {
+pub(super) fn lookup_handle<'a>(domain: &str, policy: &'a Policy) -> Result<&'a Handle, CallError> {
+    let handle = policy.find_handle(domain, None);
+    handle.or_else(|| policy.find_handle(&api_name(domain), None)).ok_or_else(|| {
         let known: Vec<&str> = policy.apis().collect();
-        let found = shown(domain);
+        let found = excerpt(domain);
         let known = known.join(", ");
         CallError::invalid(format!("`domain` is `{found}`, but must be one of {known}"))
     })
@@ -217,27 +217,27 @@ pub(super) fn first_descriptor<'a>(
     hits: u64,
     handle: &Handle,
     context: &Context<'_>,
-) -> Result<Descriptor<'a>, Flaw> {
-    let first = descriptors.first().ok_or(Flaw::Missing)?;
+) -> Result<Descriptor<'a>, DescriptorError> {
+    let first = descriptors.first().ok_or(DescriptorError::Missing)?;
     let has_special = !handle.envoy.has_plain_keys()
         && first.entries.iter().any(|entry| is_special(&String::from_utf8_lossy(&entry.key)));
     if has_special || first.limit.is_some() || first.is_negative_hits {
-        return Err(Flaw::NotOnlyAttributes);
+        return Err(DescriptorError::NotOnlyAttributes);
     }
 
-    let mut flaw = None;
-    let descriptor = parse_descriptor(first, Some(hits), handle, context, &mut flaw);
-    match flaw {
-        Some(flaw) => Err(flaw),
-        None => descriptor.ok_or(Flaw::Missing),
+    let mut error = None;
+    let descriptor = parse_descriptor(first, Some(hits), handle, context, &mut error);
+    match error {
+        Some(error) => Err(error),
+        None => descriptor.ok_or(DescriptorError::Missing),
     }
 }
 
-fn stated_rate(limit: RateLimitOverride) -> Result<StatedRate, Flaw> {
+fn parse_rate(limit: RateLimitOverride) -> Result<RequestRate, DescriptorError> {
     let Some((secs, _)) = UNITS.iter().find(|(_, unit)| *unit as i32 == limit.unit) else {
-        return Err(Flaw::Unit { found: limit.unit });
+        return Err(DescriptorError::Unit { found: limit.unit });
     };
-    Ok(StatedRate { units: limit.requests_per_unit, window_secs: *secs as u32 })
+    Ok(RequestRate { units: limit.requests_per_unit, window_secs: *secs as u32 })
 }
 
 /// Parses what can be used of a descriptor, and notes its first flaw. `None` if nothing can.
@@ -246,13 +246,13 @@ fn parse_descriptor<'a>(
     hits: Option<u64>,
     handle: &Handle,
     context: &Context<'_>,
-    flaw: &mut Option<Flaw>,
+    error: &mut Option<DescriptorError>,
 ) -> Option<Descriptor<'a>> {
     let found = descriptor.entries.len();
     // With plain keys, a descriptor without entries is one that matches nothing.
     let is_empty = found == 0 && !handle.envoy.has_plain_keys();
     if is_empty || found > ENTRIES_MAX {
-        *flaw = Some(Flaw::EntryCount { found });
+        *error = Some(DescriptorError::EntryCount { found });
     }
     if is_empty {
         return None;
@@ -271,27 +271,27 @@ fn parse_descriptor<'a>(
     }
     let special = SpecialEntries(special);
 
-    let limits = special.limits(handle, flaw);
+    let limits = special.limits(handle, error);
     if limits.as_ref().is_some_and(Vec::is_empty) {
         return None;
     }
-    let rate = descriptor.limit.and_then(|limit| ok_or_note(stated_rate(limit), flaw));
+    let rate = descriptor.limit.and_then(|limit| ok_or_record(parse_rate(limit), error));
 
     // No quota is larger, so a check with this cost is denied like one with more.
     let hits = hits.map(|hits| hits.min(UNITS_MAX));
     let units = hits.unwrap_or(1);
-    let permit = ok_or_note(special.permit(), flaw)?;
+    let permit = ok_or_record(special.permit(), error)?;
     let settles = special.value(SETTLE).is_some();
     let action = match (permit, settles, descriptor.is_negative_hits) {
         (Some(permit), ..) => DescriptorAction::Release(permit),
         _ if special.value(REPORT).is_some() => DescriptorAction::Amend(Amend::AddCost),
-        (None, _, true) => DescriptorAction::Amend(Amend::GiveBack(units)),
+        (None, _, true) => DescriptorAction::Amend(Amend::Subtract(units)),
         (None, true, false) => DescriptorAction::Amend(Amend::Add(units)),
         (None, false, false) => DescriptorAction::Check,
     };
     let costs = match action {
         DescriptorAction::Check | DescriptorAction::Amend(Amend::AddCost) => {
-            special.costs(handle, limits.as_deref(), hits, flaw)
+            special.costs(handle, limits.as_deref(), hits, error)
         }
         DescriptorAction::Amend(_) | DescriptorAction::Release(_) => Vec::new(),
     };
@@ -301,7 +301,7 @@ fn parse_descriptor<'a>(
         false => values(&attributes, handle),
     };
     if handle.slots().declares_attributes() {
-        values = carried::values(values, &attributes, handle);
+        values = extract::extract_values(values, &attributes, handle);
     }
 
     let mut descriptor = Descriptor { action, rate, values, costs, limits };
@@ -310,8 +310,11 @@ fn parse_descriptor<'a>(
 }
 
 /// Returns the value of `result`. An error is noted in `flaw`, unless that has an earlier one.
-fn ok_or_note<T>(result: Result<T, Flaw>, flaw: &mut Option<Flaw>) -> Option<T> {
-    result.map_err(|found| _ = flaw.get_or_insert(found)).ok()
+fn ok_or_record<T>(
+    result: Result<T, DescriptorError>,
+    error: &mut Option<DescriptorError>,
+) -> Option<T> {
+    result.map_err(|found| _ = error.get_or_insert(found)).ok()
 }
 
 /// The value for each slot of the handle, from the entries that are attributes.
@@ -329,7 +332,7 @@ fn values<'a>(entries: &[Entry<'a>], handle: &Handle) -> Vec<Option<Cow<'a, [u8]
 
     for (slot, value) in handle.slots().iter().zip(&mut values).filter(|(_, value)| value.is_none())
     {
-        *value = match entries.iter().find(|(key, _)| is_old_attribute_name(&slot.name, key)) {
+        *value = match entries.iter().find(|(key, _)| is_legacy_attribute_name(&slot.name, key)) {
             Some((_, found)) => Some(Cow::Borrowed(*found)),
             None => (&*slot.name == DESCRIPTOR)
                 .then(|| keys().collect::<Vec<_>>().join(",").into_bytes().into()),
@@ -341,7 +344,7 @@ fn values<'a>(entries: &[Entry<'a>], handle: &Handle) -> Vec<Option<Cow<'a, [u8]
 /// The same for an API with plain keys.
 fn plain_values<'a>(entries: &[Entry<'a>], handle: &Handle) -> Vec<Option<Cow<'a, [u8]>>> {
     let keys: Vec<&str> = entries.iter().map(|(key, _)| &**key).collect();
-    let names = PlainNames::of(&keys);
+    let names = PlainNames::from_keys(&keys);
     let value = |attribute: &str| match attribute {
         DESCRIPTOR => Some(plain_descriptor(keys.iter().copied()).into_bytes().into()),
         _ => names.position_of(attribute).map(|index| Cow::Borrowed(entries[index].1)),
@@ -360,28 +363,28 @@ impl SpecialEntries<'_> {
         self.0.iter().find(|(known, _)| *known == key).map(|(_, value)| *value)
     }
 
-    fn permit(&self) -> Result<Option<PermitId>, Flaw> {
+    fn permit(&self) -> Result<Option<PermitId>, DescriptorError> {
         let Some(value) = self.value(PERMIT) else { return Ok(None) };
         hex::parse(value).map(PermitId).map(Some).ok_or_else(|| {
-            let found = shown(&String::from_utf8_lossy(value));
-            Flaw::PermitId { found }
+            let found = excerpt(&String::from_utf8_lossy(value));
+            DescriptorError::PermitId { found }
         })
     }
 
     /// The indexes of the named limits, with all their windows. `None` if no limit is named.
-    fn limits(&self, handle: &Handle, flaw: &mut Option<Flaw>) -> Option<Vec<u16>> {
+    fn limits(&self, handle: &Handle, error: &mut Option<DescriptorError>) -> Option<Vec<u16>> {
         let mut all: Option<Vec<u16>> = None;
         for (_, value) in self.0.iter().filter(|(key, _)| *key == LIMIT) {
             let name = String::from_utf8_lossy(value);
             let all = all.get_or_insert_default();
             let before = all.len();
             all.extend(handle.limits().named(&name));
-            if all.len() == before && flaw.is_none() {
+            if all.len() == before && error.is_none() {
                 let known: Vec<String> =
                     handle.limits().iter().map(|limit| limit.qualified_name()).collect();
-                let found = shown(&name);
+                let found = excerpt(&name);
                 let known = known.join(", ");
-                *flaw = Some(Flaw::UnknownLimit { found, known });
+                *error = Some(DescriptorError::UnknownLimit { found, known });
             }
         }
 
@@ -399,7 +402,7 @@ impl SpecialEntries<'_> {
         handle: &Handle,
         limits: Option<&[u16]>,
         hits: Option<u64>,
-        flaw: &mut Option<Flaw>,
+        error: &mut Option<DescriptorError>,
     ) -> Vec<u64> {
         let amounts = self.0.iter().filter_map(|(key, value)| Some((cost_meter(key)?, *value)));
         let amounts: Vec<(&str, &[u8])> = amounts.collect();
@@ -423,14 +426,14 @@ impl SpecialEntries<'_> {
                 Some(meter) => costs[meter] = hits,
                 None => {
                     let known = meters.join(", ");
-                    flaw.get_or_insert(Flaw::HitsWithoutMeter { hits, known });
+                    error.get_or_insert(DescriptorError::HitsWithoutMeter { hits, known });
                 }
             },
             (None, None) => {}
         }
 
         for (meter, value) in amounts {
-            if let Some((index, amount)) = ok_or_note(cost(handle, meter, value), flaw) {
+            if let Some((index, amount)) = ok_or_record(cost(handle, meter, value), error) {
                 costs[index] = amount;
             }
         }
@@ -439,19 +442,19 @@ impl SpecialEntries<'_> {
 }
 
 /// The index of a meter, and the amount in an entry for it.
-fn cost(handle: &Handle, meter: &str, value: &[u8]) -> Result<(usize, u64), Flaw> {
+fn cost(handle: &Handle, meter: &str, value: &[u8]) -> Result<(usize, u64), DescriptorError> {
     let Some(index) = handle.meter(meter) else {
-        let found = shown(meter);
+        let found = excerpt(meter);
         let known = handle.meters().join(", ");
-        return Err(Flaw::UnknownMeter { found, known });
+        return Err(DescriptorError::UnknownMeter { found, known });
     };
     let text = String::from_utf8_lossy(value);
     match text.parse::<u64>() {
         Ok(amount) => Ok((index, amount.min(UNITS_MAX))),
         Err(error) if *error.kind() == IntErrorKind::PosOverflow => Ok((index, UNITS_MAX)),
         Err(_) => {
-            let found = shown(&text);
-            Err(Flaw::Cost { meter: meter.to_owned(), found })
+            let found = excerpt(&text);
+            Err(DescriptorError::Cost { meter: meter.to_owned(), found })
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Turns the [`Descriptor`]s of a call into items of a [`Batch`]. No I/O.
+//! Turns the [`Descriptor`]s of a call into items of a [`RequestBatch`]. No I/O.
 //!
 //! Each adjustment and each release becomes an item of its own. The other descriptors become the
 //! [parts](RequestPart) of one check, or of several if they have more than [`CHARGES_MAX`] charges.
@@ -8,8 +8,8 @@ use std::collections::BTreeSet;
 
 use tollkeeper_engine::charge::{Amend, CHARGES_MAX};
 use tollkeeper_engine::time::Timestamp;
-use tollkeeper_policy::{Context, Handle, RequestPart, Rights};
-use tollkeeper_service::{Batch, Intent, StatedRate};
+use tollkeeper_policy::{Context, Handle, Permissions, RequestPart};
+use tollkeeper_service::{Intent, RequestBatch, RequestRate};
 
 use crate::access::Access;
 
@@ -22,58 +22,68 @@ use super::reply::OutcomeIndex;
 ///
 /// # Errors
 /// If the caller lacks a right for every descriptor.
-pub(super) fn authorize(call: &mut ParsedCall<'_>, access: &Access) -> Result<Rights, CallError> {
-    if let Err(error) = access.check(rights_for_all(call), call.handle) {
+pub(super) fn authorize(
+    call: &mut ParsedCall<'_>,
+    access: &Access,
+) -> Result<Permissions, CallError> {
+    if let Err(error) = access.check(call_permissions(call), call.handle) {
         let message = error.to_string();
-        let is_permitted = |descriptor: &Descriptor<'_>| access.may(rights_for(descriptor));
-        if !access.may_use(call.handle) || !call.descriptors.iter().flatten().any(is_permitted) {
+        let is_permitted =
+            |descriptor: &Descriptor<'_>| access.has_permission(descriptor_permissions(descriptor));
+        if !access.allows_api(call.handle) || !call.descriptors.iter().flatten().any(is_permitted) {
             return Err(CallError::new(Code::PermissionDenied, message));
         }
 
         call.warning.get_or_insert(message);
         for descriptor in &mut call.descriptors {
             // The policy's rate applies to a caller that may not state its own.
-            if let Some(descriptor) = descriptor.as_mut().filter(|_| !access.may(Rights::INLINE)) {
+            if let Some(descriptor) =
+                descriptor.as_mut().filter(|_| !access.has_permission(Permissions::INLINE))
+            {
                 descriptor.rate = None;
             }
             descriptor.take_if(|descriptor| !is_permitted(descriptor));
         }
     }
-    Ok(rights_for_all(call))
+    Ok(call_permissions(call))
 }
 
-fn rights_for_all(call: &ParsedCall<'_>) -> Rights {
-    call.descriptors.iter().flatten().map(rights_for).fold(Rights::NONE, Rights::union)
+fn call_permissions(call: &ParsedCall<'_>) -> Permissions {
+    call.descriptors
+        .iter()
+        .flatten()
+        .map(descriptor_permissions)
+        .fold(Permissions::NONE, Permissions::union)
 }
 
-fn rights_for(descriptor: &Descriptor<'_>) -> Rights {
+fn descriptor_permissions(descriptor: &Descriptor<'_>) -> Permissions {
     let action = match descriptor.action {
-        DescriptorAction::Check | DescriptorAction::Amend(Amend::AddCost) => Rights::CHECK,
-        DescriptorAction::Amend(_) => Rights::ADJUST,
-        DescriptorAction::Release(_) => Rights::PERMITS,
+        DescriptorAction::Check | DescriptorAction::Amend(Amend::AddCost) => Permissions::CHECK,
+        DescriptorAction::Amend(_) => Permissions::ADJUST,
+        DescriptorAction::Release(_) => Permissions::PERMITS,
     };
-    action.union(descriptor.rate.map_or(Rights::NONE, |_| Rights::INLINE))
+    action.union(descriptor.rate.map_or(Permissions::NONE, |_| Permissions::INLINE))
 }
 
 /// A descriptor that is not left out.
-struct Planned<'a> {
+struct PlannedDescriptor<'a> {
     /// Its index in the call.
     position: usize,
     action: DescriptorAction,
-    rate: Option<StatedRate>,
+    rate: Option<RequestRate>,
     part: RequestPart<'a>,
-    matched: Matched<'a>,
+    matched: MatchedNames<'a>,
 }
 
-/// The limits or the rule that a descriptor matches, as [`Handle::names_for`] lists them.
+/// The limits or the rule that a descriptor matches, as [`Handle::matching_names`] lists them.
 ///
 /// It stays empty if the plan cannot depend on it, because looking them up takes time.
 #[derive(Default)]
-struct Matched<'a> {
+struct MatchedNames<'a> {
     names: Vec<&'a str>,
 }
 
-impl Matched<'_> {
+impl MatchedNames<'_> {
     /// The most charges that the descriptor adds to a check. A limit is listed once for each of its
     /// windows, and each window is one charge.
     fn charges_max(&self) -> usize {
@@ -89,7 +99,7 @@ impl Matched<'_> {
 /// Adds a call to a batch, and returns where the outcome of each descriptor will be. A check is not
 /// performed once `late_at` has passed.
 pub(super) fn add(
-    batch: &mut Batch,
+    batch: &mut RequestBatch,
     call: &ParsedCall<'_>,
     access: &Access,
     context: &Context<'_>,
@@ -110,11 +120,11 @@ pub(super) fn add(
         let part = descriptor.part(values);
         let is_release = matches!(descriptor.action, DescriptorAction::Release(_));
         let matched = if needs_matches && !is_release {
-            Matched { names: handle.names_for(&part, context) }
+            MatchedNames { names: handle.matching_names(&part, context) }
         } else {
-            Matched::default()
+            MatchedNames::default()
         };
-        Planned {
+        PlannedDescriptor {
             position: *position,
             action: descriptor.action,
             rate: descriptor.rate,
@@ -122,12 +132,12 @@ pub(super) fn add(
             matched,
         }
     });
-    let mut planned: Vec<Planned<'_>> = planned.collect();
+    let mut planned: Vec<PlannedDescriptor<'_>> = planned.collect();
     if handle.envoy.has_replacements() {
-        leave_out_replaced(&mut planned, handle);
+        remove_replaced(&mut planned, handle);
     }
 
-    let mut outcomes = vec![OutcomeIndex::LeftOut; count];
+    let mut outcomes = vec![OutcomeIndex::Skipped; count];
     // Adjustments and releases come before the check in the batch, so the check sees their effect.
     // Only the descriptors to check stay in `planned`.
     planned.retain(|descriptor| {
@@ -147,7 +157,7 @@ pub(super) fn add(
 
     // Only checks have a deadline. Adjustments and releases are performed however late they are,
     // because the proxy would not send them again. So are costs that were already spent.
-    let late_at = late_at.filter(|_| !call.may_charge_afterwards());
+    let late_at = late_at.filter(|_| !call.may_charge_retroactively());
     add_checks(batch, handle, &planned, late_at, &mut outcomes);
     outcomes
 }
@@ -160,16 +170,16 @@ fn may_need_split(handle: &Handle, descriptors: usize) -> bool {
 /// Adds the descriptors as parts of as few checks as they fit into.
 #[inline(always)]
 fn add_checks(
-    batch: &mut Batch,
+    batch: &mut RequestBatch,
     handle: &Handle,
-    planned: &[Planned<'_>],
+    planned: &[PlannedDescriptor<'_>],
     late_at: Option<Timestamp>,
     outcomes: &mut [OutcomeIndex],
 ) {
     let mut rest = planned;
     while !rest.is_empty() {
         let together;
-        (together, rest) = rest.split_at(fit_into_one_check(rest));
+        (together, rest) = rest.split_at(check_prefix_len(rest));
         let parts = match together {
             [only] => Cow::Borrowed(core::slice::from_ref(&only.part)),
             _ => together.iter().map(|planned| planned.part).collect(),
@@ -193,7 +203,7 @@ fn add_checks(
 ///
 /// A descriptor that is left out still replaces others. One that states its own rate neither
 /// replaces nor is replaced.
-fn leave_out_replaced(planned: &mut Vec<Planned<'_>>, handle: &Handle) {
+fn remove_replaced(planned: &mut Vec<PlannedDescriptor<'_>>, handle: &Handle) {
     let by_policy = planned.iter().filter(|descriptor| descriptor.rate.is_none());
     let matched: BTreeSet<&str> =
         by_policy.flat_map(|planned| planned.matched.names.iter().copied()).collect();
@@ -205,7 +215,7 @@ fn leave_out_replaced(planned: &mut Vec<Planned<'_>>, handle: &Handle) {
 }
 
 /// How many of the first descriptors the engine can decide together. At least one.
-fn fit_into_one_check(planned: &[Planned<'_>]) -> usize {
+fn check_prefix_len(planned: &[PlannedDescriptor<'_>]) -> usize {
     let mut charges = 0;
     let fitting = planned.iter().take_while(|descriptor| {
         charges += descriptor.matched.charges_max();

@@ -157,7 +157,7 @@ pub(super) struct TextStruct(Vec<u8>);
 
 impl TextStruct {
     /// Room for the usual fields, so that one allocation is enough.
-    const USUAL_BYTES: usize = 192;
+    const TYPICAL_BYTES: usize = 192;
 
     /// Protobuf's wire type of a field that begins with its length.
     const DELIMITED: u8 = 2;
@@ -173,7 +173,7 @@ impl TextStruct {
     pub(super) fn put(&mut self, name: &str, text: &str) {
         let delimited = |length: usize| 1 + length_delimiter_len(length) + length;
         let value = delimited(text.len());
-        self.0.reserve(if self.0.is_empty() { Self::USUAL_BYTES } else { 0 });
+        self.0.reserve(if self.0.is_empty() { Self::TYPICAL_BYTES } else { 0 });
 
         self.begin(Self::FIELDS, delimited(name.len()) + delimited(value));
         self.begin(Self::KEY, name.len());

@@ -1,14 +1,14 @@
 //! Outcomes to the message that a call gets: a status for each descriptor, and the policy's
 //! headers, body and metadata. No I/O.
 
-use tollkeeper_engine::decision::{Decision, Reading, Retry, Verdict, binding};
-use tollkeeper_engine::group::Undecided;
+use tollkeeper_engine::batch::SubmitError;
+use tollkeeper_engine::decision::{Decision, Reading, Retry, Verdict, binding_index};
 use tollkeeper_engine::kinds::UNLIMITED;
 use tollkeeper_engine::permit::PermitId;
 use tollkeeper_engine::quota::Quota;
 use tollkeeper_engine::time::{Nanos, SECOND};
-use tollkeeper_policy::{Handle, Rendered, RuleEffect, window_secs};
-use tollkeeper_service::{Batch, ItemOutcome, PartOutcome, Problem};
+use tollkeeper_policy::{Handle, RenderedReply, RuleEffect, window_secs};
+use tollkeeper_service::{CheckError, ItemOutcome, PartOutcome, RequestBatch};
 
 use super::grpc::{self, CallError};
 use super::proto::{
@@ -24,22 +24,22 @@ pub(super) enum OutcomeIndex {
     /// The request with this index. It adjusts a counter or releases a permit.
     Request(usize),
     /// Nothing was done for the descriptor.
-    LeftOut,
+    Skipped,
 }
 
 /// Makes the message for a call, and returns it with the permit that is in it.
 ///
 /// An adjustment that fails beside a check does not fail the call. It becomes the call's
 /// [`warning`](super::parse::ParsedCall::warning), unless there is one already.
-pub(super) fn write(
-    batch: &Batch,
+pub(super) fn build_response(
+    batch: &RequestBatch,
     handle: &Handle,
     outcomes: &[OutcomeIndex],
     warning: &mut Option<String>,
 ) -> Result<(RateLimitResponse, Option<PermitId>), CallError> {
     let mut response =
         RateLimitResponse { overall_code: ResponseCode::Ok as i32, ..RateLimitResponse::default() };
-    let check = answering_check(batch, outcomes);
+    let check = deciding_check(batch, outcomes);
     response.statuses.reserve_exact(outcomes.len());
     for outcome in outcomes {
         response.statuses.push(match *outcome {
@@ -51,14 +51,14 @@ pub(super) fn write(
                     ok()
                 }
                 ItemOutcome::Failed(problem) => {
-                    return Err(callers_error(problem, handle).unwrap_or_else(|| {
-                        let message = problem.describe(handle, how_to_send);
+                    return Err(caller_error(problem, handle).unwrap_or_else(|| {
+                        let message = problem.describe(handle, missing_attribute_hint);
                         CallError::new(grpc::Code::Unavailable, message)
                     }));
                 }
-                _ => return Err(undecided()),
+                _ => return Err(outcome_mismatch()),
             },
-            OutcomeIndex::LeftOut => ok(),
+            OutcomeIndex::Skipped => ok(),
         });
     }
 
@@ -68,31 +68,33 @@ pub(super) fn write(
     if let Some(index) = check {
         let (verdict, decision, problem) = match batch.item(index).outcome() {
             ItemOutcome::Decided { decision, .. } => {
-                (decision.verdict, Some(decision), batch.item(index).local_allow())
+                (decision.verdict, Some(decision), batch.item(index).fallback_allow_cause())
             }
-            ItemOutcome::FailedOpen(Problem::Undecided(Undecided::Late))
-            | ItemOutcome::Failed(Problem::Undecided(Undecided::Late)) => {
-                return Err(CallError::too_late());
+            ItemOutcome::FailedOpen(CheckError::Undecided(SubmitError::DeadlineExceeded))
+            | ItemOutcome::Failed(CheckError::Undecided(SubmitError::DeadlineExceeded)) => {
+                return Err(CallError::deadline_exceeded());
             }
             ItemOutcome::FailedOpen(problem) => (Verdict::Allow, None, Some(problem)),
             // Also if the caller is at fault, as with a cost that is too large. After an error
             // the request would pass.
             ItemOutcome::Failed(problem) => (Verdict::Deny, None, Some(problem)),
-            _ => return Err(undecided()),
+            _ => return Err(outcome_mismatch()),
         };
         if verdict == Verdict::Deny {
             response.overall_code = ResponseCode::OverLimit as i32;
         }
 
-        let mut rendered = Rendered::default();
-        batch.render(index, &mut rendered).ok_or_else(undecided)?;
+        let mut rendered = RenderedReply::default();
+        batch.render(index, &mut rendered).ok_or_else(outcome_mismatch)?;
         response.response_headers_to_add = headers(handle, &rendered);
         response.raw_body = rendered.body().unwrap_or_default().as_bytes().to_vec();
 
         permit = decision.and_then(|decision| decision.permit).map(|permit| permit.id);
         texts = Some(metadata(batch, index, handle, verdict, decision, &rendered));
         error = problem.map(|problem| describe(problem, handle));
-        error = error.map(|text| if decision.is_some() { Problem::as_local(&text) } else { text });
+        error = error.map(|text| {
+            if decision.is_some() { CheckError::to_fallback_message(&text) } else { text }
+        });
     }
 
     if let Some(error) = error.as_ref().or(warning.as_ref()) {
@@ -104,7 +106,7 @@ pub(super) fn write(
 
 /// The check that gives a call its answer. A call with very many limits has several checks. Then it
 /// is the first that denies, or else the first that has a permit.
-fn answering_check(batch: &Batch, outcomes: &[OutcomeIndex]) -> Option<usize> {
+fn deciding_check(batch: &RequestBatch, outcomes: &[OutcomeIndex]) -> Option<usize> {
     let mut checks = outcomes.iter().filter_map(|outcome| match *outcome {
         OutcomeIndex::Part { check, part: 0 } => Some(check),
         _ => None,
@@ -131,8 +133,8 @@ enum Precedence {
     Allowed,
 }
 
-fn describe(problem: Problem, handle: &Handle) -> String {
-    format!("{} {}", problem.code(), problem.describe(handle, how_to_send))
+fn describe(error: CheckError, handle: &Handle) -> String {
+    format!("{} {}", error.code(), error.describe(handle, missing_attribute_hint))
 }
 
 /// The denial of a call whose message is too long to be read.
@@ -149,23 +151,25 @@ pub(super) fn too_long(error: &CallError) -> RateLimitResponse {
 }
 
 /// The error for an outcome that does not belong to the request. This should not happen.
-pub(super) fn undecided() -> CallError {
+pub(super) fn outcome_mismatch() -> CallError {
     CallError::new(grpc::Code::Unavailable, "the call was not decided")
 }
 
 /// The error for a problem that the caller must fix. `None` if the policy says how to answer.
-fn callers_error(problem: Problem, handle: &Handle) -> Option<CallError> {
-    if let Problem::OtherApi = problem {
-        return Some(CallError::new(grpc::Code::PermissionDenied, problem.to_string()));
+fn caller_error(error: CheckError, handle: &Handle) -> Option<CallError> {
+    if let CheckError::OtherApi = error {
+        return Some(CallError::new(grpc::Code::PermissionDenied, error.to_string()));
     }
-    problem.is_caller_error().then(|| CallError::invalid(problem.describe(handle, how_to_send)))
+    error
+        .is_caller_error()
+        .then(|| CallError::invalid(error.describe(handle, missing_attribute_hint)))
 }
 
-fn how_to_send(attribute: &str) -> String {
+fn missing_attribute_hint(attribute: &str) -> String {
     format!("send an entry `{attribute}` in the descriptor")
 }
 
-fn headers(handle: &Handle, rendered: &Rendered) -> Vec<HeaderValue> {
+fn headers(handle: &Handle, rendered: &RenderedReply) -> Vec<HeaderValue> {
     let content_type = rendered.content_type().map(|content_type| ("Content-Type", content_type));
     handle
         .headers(rendered)
@@ -181,12 +185,12 @@ fn headers(handle: &Handle, rendered: &Rendered) -> Vec<HeaderValue> {
 /// The metadata, which the proxy may log, or send back when the request is done. Only a request
 /// that was allowed has `admitted`, `report` and `permit`.
 fn metadata(
-    batch: &Batch,
+    batch: &RequestBatch,
     index: usize,
     handle: &Handle,
     verdict: Verdict,
     decision: Option<&Decision>,
-    rendered: &Rendered,
+    rendered: &RenderedReply,
 ) -> TextStruct {
     let mut texts = TextStruct::default();
     texts.put("decision", if verdict == Verdict::Allow { "allow" } else { "deny" });
@@ -218,7 +222,7 @@ fn metadata(
 }
 
 fn binding_limit(
-    batch: &Batch,
+    batch: &RequestBatch,
     index: usize,
     handle: &Handle,
     decision: &Decision,
@@ -238,7 +242,12 @@ fn over_limit() -> DescriptorStatus {
     DescriptorStatus { code: ResponseCode::OverLimit as i32, ..DescriptorStatus::default() }
 }
 
-fn part_status(batch: &Batch, index: usize, part: usize, handle: &Handle) -> DescriptorStatus {
+fn part_status(
+    batch: &RequestBatch,
+    index: usize,
+    part: usize,
+    handle: &Handle,
+) -> DescriptorStatus {
     match batch.part(index, part) {
         PartOutcome::Decided { rule: Some(RuleEffect::Deny), .. } => over_limit(),
         PartOutcome::Decided { rule: Some(RuleEffect::Bypass), .. } => {
@@ -256,9 +265,9 @@ fn part_status(batch: &Batch, index: usize, part: usize, handle: &Handle) -> Des
 
 /// Which of one descriptor's readings binds the whole check, if any does. In a split chain, only
 /// the decision knows that.
-fn binding_among(own: &[Reading], check: ItemOutcome<'_>) -> Option<usize> {
+fn binding_among(descriptor_readings: &[Reading], check: ItemOutcome<'_>) -> Option<usize> {
     let ItemOutcome::Decided { decision, readings, .. } = check else { return None };
-    own.element_offset(readings.get(decision.binding?)?)
+    descriptor_readings.element_offset(readings.get(decision.binding?)?)
 }
 
 /// The status of a descriptor. It shows the limit that binds, which may be `known`.
@@ -271,7 +280,7 @@ fn status(
     let passes = readings.iter().all(Reading::passes);
     let verdict = if passes { Verdict::Allow } else { Verdict::Deny };
     // A limit in shadow mode never binds. If there are no others, the first is shown.
-    let index = known.or_else(|| binding(verdict, readings)).unwrap_or(0);
+    let index = known.or_else(|| binding_index(verdict, readings)).unwrap_or(0);
     let Some(reading) = readings.get(index) else { return ok() };
     let Some(limit) = limits.get(index) else {
         return ok();
@@ -297,13 +306,13 @@ fn status(
         Retry::OnOthers(span) => span,
         Retry::Never => None,
     };
-    status.duration_until_reset = span.map(whole_seconds);
+    status.duration_until_reset = span.map(ceil_seconds);
     status
 }
 
 /// Rounds up to whole seconds. Envoy cuts fractions off, so the client would come too early and be
 /// denied again.
-fn whole_seconds(span: Nanos) -> Duration {
+fn ceil_seconds(span: Nanos) -> Duration {
     Duration { seconds: i64::try_from(span.as_secs_ceil()).unwrap_or(i64::MAX) }
 }
 
@@ -315,12 +324,14 @@ fn to_u32(units: u64) -> u32 {
 /// The unit of time in which the whole limit returns, or [`Unit::Unknown`] if none fits exactly.
 fn unit(quota: &Quota) -> Unit {
     let secs = window_secs(quota);
-    let unit = UNITS.iter().find(|(unit_secs, _)| Some(*unit_secs) == secs && is_whole(quota));
+    let unit = UNITS
+        .iter()
+        .find(|(unit_secs, _)| Some(*unit_secs) == secs && has_whole_second_period(quota));
     unit.map_or(Unit::Unknown, |(_, unit)| *unit)
 }
 
 /// Whether the time in which the whole limit returns is a whole number of seconds.
-fn is_whole(quota: &Quota) -> bool {
+fn has_whole_second_period(quota: &Quota) -> bool {
     match quota {
         Quota::Bucket(bucket) => {
             // It refills in burst * window / units.
@@ -370,8 +381,8 @@ mod tests {
     #[test]
     fn large_numbers_are_capped_and_times_are_rounded_up() {
         assert_eq!((to_u32(7), to_u32(1 << 40)), (7, u32::MAX));
-        assert_eq!(whole_seconds(Nanos::new(1)).seconds, 1);
-        assert_eq!(whole_seconds(Nanos::from_secs(2)).seconds, 2);
-        assert_eq!(whole_seconds(Nanos::ZERO).seconds, 0);
+        assert_eq!(ceil_seconds(Nanos::new(1)).seconds, 1);
+        assert_eq!(ceil_seconds(Nanos::from_secs(2)).seconds, 2);
+        assert_eq!(ceil_seconds(Nanos::ZERO).seconds, 0);
     }
 }

@@ -33,7 +33,7 @@ impl AcquiredPermits {
     /// Records a reply with a permit before it is sent. Returns false if the client has given the
     /// call up; the caller then releases the permit.
     #[must_use]
-    pub(super) fn note_reply(&mut self, stream: u32, permit: PermitId) -> bool {
+    pub(super) fn record_reply(&mut self, stream: u32, permit: PermitId) -> bool {
         if self.reset.contains(&stream) {
             return false;
         }
@@ -45,7 +45,7 @@ impl AcquiredPermits {
     }
 
     /// Records the reset of a stream. Returns the permit in its reply, which the caller releases.
-    pub(super) fn reset(&mut self, stream: u32) -> Option<PermitId> {
+    pub(super) fn record_reset(&mut self, stream: u32) -> Option<PermitId> {
         // Searches from the end, because a reset arrives within a round trip of the reply.
         if let Some(index) = self.replied.iter().rposition(|sent| sent.stream == stream) {
             return self.replied.remove(index).map(|sent| sent.permit);
@@ -76,11 +76,11 @@ mod tests {
             for (is_reply, stream) in steps {
                 let permit = PermitId([stream as u8; 16]);
                 if is_reply && !replied.contains(&stream) {
-                    prop_assert_eq!(permits.note_reply(stream, permit), !reset.contains(&stream));
+                    prop_assert_eq!(permits.record_reply(stream, permit), !reset.contains(&stream));
                     replied.push(stream);
                 } else if !is_reply && !reset.contains(&stream) {
                     let expected = replied.contains(&stream).then_some(permit);
-                    prop_assert_eq!(permits.reset(stream), expected);
+                    prop_assert_eq!(permits.record_reset(stream), expected);
                     reset.push(stream);
                 }
             }
@@ -91,11 +91,11 @@ mod tests {
     fn the_memory_of_grants_and_resets_is_bounded() {
         let mut permits = AcquiredPermits::default();
         for stream in 0..10_000 {
-            assert!(permits.note_reply(stream, PermitId([0; 16])));
-            let _ = permits.reset(stream + 100_000);
+            assert!(permits.record_reply(stream, PermitId([0; 16])));
+            let _ = permits.record_reset(stream + 100_000);
         }
         assert_eq!((permits.replied.len(), permits.reset.len()), (REPLIES_MAX, RESETS_MAX));
-        assert_eq!(permits.reset(9_999), Some(PermitId([0; 16])));
-        assert_eq!(permits.reset(0), None);
+        assert_eq!(permits.record_reset(9_999), Some(PermitId([0; 16])));
+        assert_eq!(permits.record_reset(0), None);
     }
 }

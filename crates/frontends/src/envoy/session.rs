@@ -6,8 +6,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tollkeeper_engine::permit::PermitId;
 use tollkeeper_engine::time::{Nanos, Timestamp};
-use tollkeeper_policy::Rights;
-use tollkeeper_service::{Author, Batch, ItemOutcome, SharedDecider};
+use tollkeeper_policy::Permissions;
+use tollkeeper_service::{Author, ItemOutcome, RequestBatch, SharedDecider};
 
 use crate::access::Access;
 
@@ -38,21 +38,21 @@ impl From<Vec<u8>> for CallReply {
 }
 
 /// Answers a call from this address. A check is not performed once `late_at` has passed.
-pub(super) async fn answer(
+pub(super) async fn dispatch(
     decider: &Arc<SharedDecider>,
     access: &Access,
-    from: IpAddr,
+    client_ip: IpAddr,
     path: &str,
     body: &Bytes,
-    late_at: Option<Timestamp>,
+    deadline: Option<Timestamp>,
 ) -> Result<CallReply, CallError> {
     if let Some(method) = path.strip_prefix(kuadrant::SERVICE) {
-        let call = KuadrantCall { decider, access, from, late_at };
+        let call = KuadrantCall { decider, access, client_ip, deadline };
         // Boxed, so that other calls do not need this space.
-        return Box::pin(call.answer(method, body)).await.map(CallReply::from);
+        return Box::pin(call.dispatch(method, body)).await.map(CallReply::from);
     }
     match path {
-        SHOULD_RATE_LIMIT => should_rate_limit(decider, access, from, body, late_at).await,
+        SHOULD_RATE_LIMIT => should_rate_limit(decider, access, client_ip, body, deadline).await,
         health::CHECK => health::check(decider, body).map(CallReply::from),
         _ => {
             let check = health::CHECK;
@@ -79,32 +79,35 @@ pub(super) fn deny_too_long(path: &str, error: &CallError) -> Option<Vec<u8>> {
 async fn should_rate_limit(
     decider: &Arc<SharedDecider>,
     access: &Access,
-    from: IpAddr,
+    address: IpAddr,
     body: &Bytes,
     late_at: Option<Timestamp>,
 ) -> Result<CallReply, CallError> {
     let message: RateLimitRequest = decode(body.slice_ref(unframe(body)?))?;
-    let mut batch = Batch::new(decider);
+    let mut batch = RequestBatch::new(decider);
     let loaded = Arc::clone(batch.loaded());
     let context = parse::context(decider, &loaded);
-    let mut call = parse::call(&message, &loaded.policy, &context)?;
-    if plan::authorize(&mut call, access)?.contains(Rights::ADJUST) {
-        batch.set_author(Author { who: Arc::clone(&access.name), from });
+    let mut call = parse::parse_call(&message, &loaded.policy, &context)?;
+    if plan::authorize(&mut call, access)?.contains(Permissions::ADJUST) {
+        batch.set_author(Author { principal: Arc::clone(&access.name), address });
     }
 
     let mut outcomes = plan::add(&mut batch, &call, access, &context, late_at);
-    outcomes.resize(message.descriptors.len(), OutcomeIndex::LeftOut);
+    outcomes.resize(message.descriptors.len(), OutcomeIndex::Skipped);
     if let Some(late_at) = late_at
         && (0..batch.len()).any(|index| batch.item(index).has_fallback())
     {
-        batch.answer_before(late_at);
+        batch.respond_before(late_at);
     }
 
-    let left = || late_at.map_or(Nanos::ZERO, |at| at.since(decider.now()));
+    let left = || late_at.map_or(Nanos::ZERO, |at| at.since(decider.cluster_time()));
     batch.decide_and_park(|| Some(max_delay(left()))).await;
 
-    let (response, permit) = reply::write(&batch, call.handle, &outcomes, &mut call.warning)?;
-    decider.with(|decider| costs::note(&decider.service, &batch, call.handle, &message, &outcomes));
+    let (response, permit) =
+        reply::build_response(&batch, call.handle, &outcomes, &mut call.warning)?;
+    decider.with(|decider| {
+        costs::record_checks(&decider.service, &batch, call.handle, &message, &outcomes)
+    });
     if call.warning.is_some() {
         decider.count_requests(0, 1);
     }
@@ -114,7 +117,7 @@ async fn should_rate_limit(
     Ok(CallReply { body: frame(&response), permit, was_parked })
 }
 
-fn is_delayed(batch: &Batch, index: usize) -> bool {
+fn is_delayed(batch: &RequestBatch, index: usize) -> bool {
     match batch.item(index).outcome() {
         ItemOutcome::Decided { decision, .. } => decision.delay != Nanos::ZERO,
         _ => false,
@@ -129,7 +132,7 @@ fn max_delay(left: Nanos) -> Nanos {
 
 /// Releases a permit whose reply the client did not get.
 pub(super) async fn release(decider: &Arc<SharedDecider>, permit: PermitId) {
-    let mut batch = Batch::new(decider);
+    let mut batch = RequestBatch::new(decider);
     batch.release(permit);
     batch.decide().await;
 }

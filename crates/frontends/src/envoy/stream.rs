@@ -6,8 +6,8 @@ use h2::server::SendResponse;
 use hyper::Response;
 use hyper::header::{CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue};
 
-use crate::loan::{Loan, NO_MEMORY};
-use crate::wakes::within;
+use crate::buffer_memory::{BufferMemoryGuard, NO_MEMORY};
+use crate::wakes::lazy_timeout;
 
 use super::grpc::{self, CallError, Code, PREFIX_BYTES};
 use super::session::CallReply;
@@ -21,13 +21,13 @@ const GRPC_MESSAGE: HeaderName = HeaderName::from_static("grpc-message");
 const CALL_BYTES: usize = 2048;
 
 /// Reads the body of a call. The error is `None` if the client has given the call up.
-pub(super) async fn read_body_in_time(
+pub(super) async fn read_body_with_timeout(
     body: RecvStream,
-    loan: &mut Loan,
+    memory: &mut BufferMemoryGuard,
 ) -> Result<Bytes, Option<CallError>> {
-    match within(BODY_TIME_MAX, read_body(body, loan)).await {
+    match lazy_timeout(BODY_TIME_MAX, read_body(body, memory)).await {
         Ok(Ok(body)) => Ok(body),
-        Ok(Err(BodyError::GivenUp)) => Err(None),
+        Ok(Err(BodyError::Cancelled)) => Err(None),
         Ok(Err(BodyError::NoMemory)) => Err(Some(CallError::new(Code::Unavailable, NO_MEMORY))),
         Ok(Err(BodyError::TooLong(found))) => Err(Some(grpc::too_long(found))),
         Err(_) => {
@@ -40,27 +40,30 @@ pub(super) async fn read_body_in_time(
 /// Why a body could not be read.
 enum BodyError {
     /// The client has given the call up.
-    GivenUp,
+    Cancelled,
     /// There is no memory for it.
     NoMemory,
     /// The message is too long. It has at least this many bytes.
     TooLong(usize),
 }
 
-async fn read_body(mut body: RecvStream, loan: &mut Loan) -> Result<Bytes, BodyError> {
-    if !loan.try_resize(CALL_BYTES) {
+async fn read_body(
+    mut body: RecvStream,
+    memory: &mut BufferMemoryGuard,
+) -> Result<Bytes, BodyError> {
+    if !memory.try_resize(CALL_BYTES) {
         return Err(BodyError::NoMemory);
     }
 
     let mut only_piece = Bytes::new();
     let mut joined = BytesMut::new();
     while let Some(data) = body.data().await {
-        let data = data.map_err(|_| BodyError::GivenUp)?;
+        let data = data.map_err(|_| BodyError::Cancelled)?;
         let length = only_piece.len() + joined.len() + data.len();
         if length > PREFIX_BYTES + MESSAGE_BYTES_MAX {
             return Err(BodyError::TooLong(length - PREFIX_BYTES));
         }
-        if !loan.try_resize(CALL_BYTES + 2 * length) {
+        if !memory.try_resize(CALL_BYTES + 2 * length) {
             return Err(BodyError::NoMemory);
         }
 

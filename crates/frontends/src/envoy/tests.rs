@@ -15,14 +15,14 @@ use bytes::Bytes;
 use proptest::prelude::*;
 use prost::Message;
 use tollkeeper_engine::key::Seed;
-use tollkeeper_engine::table::Stamp;
+use tollkeeper_engine::table::DecisionClock;
 use tollkeeper_engine::test_effort::test_effort;
 use tollkeeper_engine::time::{Now, Timestamp, UtcTime};
-use tollkeeper_import::{self as import, Overrun};
+use tollkeeper_import::{self as import, OverrunMode};
 use tollkeeper_platform::clock::Clock;
 use tollkeeper_platform::metrics::cells::Protocol;
-use tollkeeper_policy::{Context, Policy, Rights, Source};
-use tollkeeper_service::{Batch, ItemOutcome, LoadedPolicy, Service, SharedDecider};
+use tollkeeper_policy::{Context, Permissions, Policy, Source};
+use tollkeeper_service::{ItemOutcome, LoadedPolicy, RequestBatch, Service, SharedDecider};
 
 use super::grpc::{decode, frame, unframe};
 use super::parse::{self, DescriptorAction};
@@ -53,22 +53,22 @@ impl TestClient {
 
     /// Sends a call and returns the reply.
     fn call(&self, message: &RateLimitRequest) -> RateLimitResponse {
-        let mut batch = Batch::new(&self.decider);
+        let mut batch = RequestBatch::new(&self.decider);
         let loaded = Arc::clone(batch.loaded());
         let context = Context::default();
-        let mut call = parse::call(message, &loaded.policy, &context).unwrap();
+        let mut call = parse::parse_call(message, &loaded.policy, &context).unwrap();
         let outcomes =
-            plan::add(&mut batch, &call, &Access::of_everybody(Rights::ALL), &context, None);
+            plan::add(&mut batch, &call, &Access::anonymous(Permissions::ALL), &context, None);
         let now = Now::new(
             Timestamp::from_nanos(self.nanos),
             UtcTime::from_nanos(1_714_752_000_000_000_000 + self.nanos),
         );
-        batch.decide_at(&mut Stamp::new(|| now));
-        reply::write(&batch, call.handle, &outcomes, &mut call.warning).unwrap().0
+        batch.decide_at(&mut DecisionClock::new(|| now));
+        reply::build_response(&batch, call.handle, &outcomes, &mut call.warning).unwrap().0
     }
 
     /// Whether the whole call passed, and then each descriptor.
-    fn ask(&self, domain: &str, descriptors: &[&[(&str, &str)]]) -> Vec<bool> {
+    fn check(&self, domain: &str, descriptors: &[&[(&str, &str)]]) -> Vec<bool> {
         let descriptors = descriptors.iter().map(|entries| descriptor(entries)).collect();
         let message = RateLimitRequest { domain: domain.to_owned(), descriptors, hits_addend: 0 };
         let response = self.call(&message);
@@ -79,7 +79,7 @@ impl TestClient {
 
     /// How many of `times` calls with this descriptor pass.
     fn passes(&self, domain: &str, entries: &[(&str, &str)], times: usize) -> usize {
-        (0..times).filter(|_| self.ask(domain, &[entries])[0]).count()
+        (0..times).filter(|_| self.check(domain, &[entries])[0]).count()
     }
 }
 
@@ -92,7 +92,7 @@ fn descriptor(entries: &[(&str, &str)]) -> RateLimitDescriptor {
 }
 
 fn imported(yaml: &str) -> TestClient {
-    let imported = import::envoy(yaml, Overrun::Deny).unwrap();
+    let imported = import::envoy(yaml, OverrunMode::Deny).unwrap();
     TestClient::new(&imported.policy)
 }
 
@@ -104,7 +104,7 @@ fn a_free_descriptor_does_not_free_others_on_its_counter() {
     );
     let (free, paid): (&[_], &[_]) = (&[("kind", "free")], &[("kind", "paid")]);
     let calls: [&[_]; 4] = [&[free, paid], &[free, paid], &[paid, free], &[free, free]];
-    assert_eq!(calls.map(|call| client.ask("a", call)[0]), [true, false, false, true]);
+    assert_eq!(calls.map(|call| client.check("a", call)[0]), [true, false, false, true]);
 }
 
 /// Once, the entry `limit` was ignored beside `report`. So such a report charged other limits.
@@ -118,14 +118,14 @@ fn a_report_can_name_its_limit() {
     let descriptors =
         vec![descriptor(&[("limit", "login"), ("ip", "192.0.2.1"), ("report", "true")])];
     let message = RateLimitRequest { domain: "a".to_owned(), descriptors, hits_addend: 0 };
-    let mut batch = Batch::new(&client.decider);
+    let mut batch = RequestBatch::new(&client.decider);
     let loaded = Arc::clone(batch.loaded());
-    let call = parse::call(&message, &loaded.policy, &Context::default()).unwrap();
+    let call = parse::parse_call(&message, &loaded.policy, &Context::default()).unwrap();
     let report = call.descriptors[0].as_ref().unwrap();
     let values = report.values();
     let DescriptorAction::Amend(amend) = report.action else { panic!("{report:?}") };
     let index = batch.amend(call.handle, &report.part(&values), None, amend, None);
-    batch.decide_at(&mut Stamp::new(Now::default));
+    batch.decide_at(&mut DecisionClock::new(Now::default));
     let ItemOutcome::Amended(1, [reading]) = batch.item(index).outcome() else {
         panic!("{:?}", batch.item(index).outcome());
     };
@@ -161,9 +161,9 @@ mod reference {
         // Both in one call: the call is denied if one of them is.
         let number = [("to_number", "2062222222")];
         let both: [&[(&str, &str)]; 2] = [&marketing("2062222222"), &number];
-        assert_eq!(client.ask("messaging", &both), [false, false, true]);
+        assert_eq!(client.check("messaging", &both), [false, false, true]);
         let both: [&[(&str, &str)]; 2] = [&marketing("3"), &[("to_number", "3")]];
-        assert_eq!(client.ask("messaging", &both), [true, true, true]);
+        assert_eq!(client.check("messaging", &both), [true, true, true]);
     }
 
     #[test]
@@ -236,13 +236,13 @@ mod reference {
         assert_eq!(client.passes("example7", &two, 20), 10);
         // The second rule replaces the first in a call that has both descriptors.
         let call: [&[(&str, &str)]; 2] = [&one, &two];
-        assert_eq!(client.ask("example7", &call), [false, true, false]);
+        assert_eq!(client.check("example7", &call), [false, true, false]);
         let client = imported(yaml);
         for index in 0..11 {
-            assert_eq!(client.ask("example7", &call)[0], index < 10, "{index}");
+            assert_eq!(client.check("example7", &call)[0], index < 10, "{index}");
         }
         assert_eq!(client.passes("example7", &one, 20), 5);
-        assert_eq!(import::envoy(yaml, Overrun::Deny).unwrap().notes, []);
+        assert_eq!(import::envoy(yaml, OverrunMode::Deny).unwrap().diagnostics, []);
 
         let client = imported(
             "domain: example8\ndescriptors:\n\
@@ -287,32 +287,34 @@ struct Model(BTreeMap<(&'static str, u8), u64>);
 impl Model {
     /// Whether the whole call passes, and then each descriptor.
     fn call(&mut self, call: &[TestDescriptor]) -> Vec<bool> {
-        let mut asked: BTreeMap<(&'static str, u8), u64> = BTreeMap::new();
+        let mut requested: BTreeMap<(&'static str, u8), u64> = BTreeMap::new();
         let charges_of = |&(team, user, hits): &TestDescriptor| {
             let team = team.map(|team| (("teams", team), hits.unwrap_or(1)));
             let user = user.map(|user| (("users", user), hits.unwrap_or(1)));
             [team, user]
         };
         for (counter, hits) in call.iter().flat_map(charges_of).flatten() {
-            *asked.entry(counter).or_default() += hits;
+            *requested.entry(counter).or_default() += hits;
         }
-        let most = |counter: &(&str, u8)| if counter.0 == "teams" { 5 } else { 3 };
+        let quota_of = |counter: &(&str, u8)| if counter.0 == "teams" { 5 } else { 3 };
         let fits = |counter: &(&'static str, u8)| {
             let used = self.0.get(counter).copied().unwrap_or_default();
-            used + asked[counter] <= most(counter)
+            used + requested[counter] <= quota_of(counter)
         };
         // A rule bans team 3. Rules come before limits, so a call with this team is denied whatever
         // its counters say.
-        let banned = |ask: &TestDescriptor| ask.0 == Some(3);
+        let banned = |descriptor: &TestDescriptor| descriptor.0 == Some(3);
         let any_banned = call.iter().any(banned);
-        let passes = |ask: &TestDescriptor| match any_banned {
-            true => !banned(ask),
-            false => charges_of(ask).into_iter().flatten().all(|(counter, _)| fits(&counter)),
+        let passes = |descriptor: &TestDescriptor| match any_banned {
+            true => !banned(descriptor),
+            false => {
+                charges_of(descriptor).into_iter().flatten().all(|(counter, _)| fits(&counter))
+            }
         };
         let each: Vec<bool> = call.iter().map(passes).collect();
         let all = each.iter().all(|passes| *passes);
         if all {
-            for (counter, hits) in asked {
+            for (counter, hits) in requested {
                 *self.0.entry(counter).or_default() += hits;
             }
         }
@@ -415,7 +417,7 @@ proptest! {
             "/grpc.health.v1.Health/Check",
             "/",
         ];
-        let access = Access::of_everybody(Rights::ALL);
+        let access = Access::anonymous(Permissions::ALL);
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
         for message in [random, changed, full_call()] {
             let mut body = vec![0];
@@ -425,7 +427,7 @@ proptest! {
             body.extend_from_slice(&message);
             let body = body.into();
             let (path, from) = (paths[method], Ipv4Addr::LOCALHOST.into());
-            let answer = session::answer(&client.decider, &access, from, path, &body, None);
+            let answer = session::dispatch(&client.decider, &access, from, path, &body, None);
             let answer = runtime.block_on(answer);
             if let Ok(reply) = answer
                 && method == 0

@@ -10,10 +10,10 @@ use http_body_util::{BodyExt, LengthLimitError, Limited};
 use hyper::StatusCode;
 use hyper::body::{Body, Buf, Bytes, Incoming};
 
-use crate::loan::NO_MEMORY;
-use crate::wakes::within;
+use crate::buffer_memory::NO_MEMORY;
+use crate::wakes::lazy_timeout;
 
-use super::headers::{Headers, text_of};
+use super::headers::{Headers, ascii_str};
 use super::json::excerpt;
 use super::response::HttpError;
 
@@ -29,7 +29,7 @@ pub(super) fn expect_json(headers: &Headers) -> Result<(), HttpError> {
         return Ok(());
     }
 
-    let found = found.map(|value| text_of(value).unwrap_or("?"));
+    let found = found.map(|value| ascii_str(value).unwrap_or("?"));
     let media_type = found.and_then(|found| found.split(';').next()).unwrap_or_default().trim();
     if media_type.eq_ignore_ascii_case("application/json") {
         return Ok(());
@@ -66,7 +66,7 @@ pub(super) async fn read_body(
 
     // The outer error is the timeout, and the inner one a failed read. `None` means that
     // `has_memory` has refused.
-    match within(BODY_TIME_MAX, read).await {
+    match lazy_timeout(BODY_TIME_MAX, read).await {
         Ok(Ok(Some(body))) => Ok(body.into()),
         Ok(Ok(None)) => Err(no_memory()),
         Ok(Err(error)) if error.is::<LengthLimitError>() => Err(too_large(bytes_max, "more")),

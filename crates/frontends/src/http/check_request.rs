@@ -1,6 +1,6 @@
 //! A check as JSON, read and matched with the policy. Pure: bytes in, a request or an error out.
 
-pub(super) mod usual_check;
+pub(super) mod fast_parse;
 
 use std::borrow::Cow;
 
@@ -8,7 +8,7 @@ use serde_json::Value;
 use tollkeeper_engine::quota::UNITS_MAX;
 use tollkeeper_policy::{HASH, Handle, Policy, REQUESTS, Request, SlotUse, parse_hash};
 
-use super::json::{Fields, excerpt, wrong_field};
+use super::json::{Fields, excerpt, invalid_field};
 use super::legacy;
 use super::response::HttpError;
 
@@ -64,31 +64,31 @@ impl PreparedCheck<'_> {
 impl<'b> CheckRequest<'b> {
     /// Reads a body that has nothing but a check.
     pub fn parse(body: &'b [u8]) -> Result<Self, HttpError> {
-        usual_check::parse(body).map_or_else(|| Self::from_fields(Fields::parse(body)?), Ok)
+        fast_parse::parse(body).map_or_else(|| Self::from_fields(Fields::parse(body)?), Ok)
     }
 
     /// Reads a check from the fields that the caller has not taken.
     pub fn from_fields(mut fields: Fields) -> Result<Self, HttpError> {
         legacy::rename_costs(&mut fields)?;
-        let mut fields = fields.only(&FIELDS)?;
+        let mut fields = fields.reject_unknown(&FIELDS)?;
         Ok(Self {
-            api: fields.take_needed_text("api")?.into(),
-            target: target(&mut fields)?,
-            attributes: attributes(fields.take("attributes"))?,
-            costs: costs(&mut fields, "cost")?,
+            api: fields.take_required_text("api")?.into(),
+            target: take_target(&mut fields)?,
+            attributes: parse_attributes(fields.take("attributes"))?,
+            costs: take_costs(&mut fields, "cost")?,
         })
     }
 
     /// Reads a query about a subject: an API, attributes, and maybe a method or path.
-    pub fn of_subject(fields: Fields) -> Result<Self, HttpError> {
-        let mut fields = fields.only(&SUBJECT_FIELDS)?;
-        let api = fields.take_needed_text("api")?.into();
+    pub fn from_subject_fields(fields: Fields) -> Result<Self, HttpError> {
+        let mut fields = fields.reject_unknown(&SUBJECT_FIELDS)?;
+        let api = fields.take_required_text("api")?.into();
         let method = fields.take_text("method")?;
         let path = fields.take_text("path")?;
         Ok(Self {
             api,
             target: Target::Subject { method, path },
-            attributes: attributes(fields.take("attributes"))?,
+            attributes: parse_attributes(fields.take("attributes"))?,
             costs: Vec::new(),
         })
     }
@@ -109,7 +109,7 @@ impl<'b> CheckRequest<'b> {
 
     /// Refuses an attribute that no limit of the handle reads. For queries from people, who
     /// mistype; gateways may send all attributes that they have.
-    pub fn refuse_unknown_attributes(&self, handle: &Handle) -> Result<(), HttpError> {
+    pub fn reject_unknown_attributes(&self, handle: &Handle) -> Result<(), HttpError> {
         let slots = || handle.slots().iter().filter(|slot| slot.slot_use != SlotUse::Route);
         let known = |name: &str| slots().any(|slot| *slot.name == *name);
         let Some((name, _)) = self.attributes.iter().find(|(name, _)| !known(name)) else {
@@ -120,7 +120,7 @@ impl<'b> CheckRequest<'b> {
         let help = tollkeeper_policy::did_you_mean(name, names());
         let help = help.map_or(String::new(), |help| format!("; {help}"));
         let name = excerpt(name);
-        let names = list(names());
+        let names = join_names(names());
         let message =
             format!("no limit reads the attribute `{name}`{help} (attributes are {names})");
         Err(HttpError::bad_request("BAD_ATTRIBUTE", message))
@@ -132,9 +132,9 @@ impl<'b> CheckRequest<'b> {
         let handle = self.handle(policy)?;
         let mut values = vec![None; handle.slots().len()];
         for (slot, value) in handle.slots().iter().zip(&mut values) {
-            *value = self.value_of(&slot.name, slot.slot_use)?.map(str::as_bytes);
+            *value = self.slot_value(&slot.name, slot.slot_use)?.map(str::as_bytes);
         }
-        Ok(PreparedCheck { handle, values, costs: self.costs_of(handle)? })
+        Ok(PreparedCheck { handle, values, costs: self.costs_for(handle)? })
     }
 
     /// The handle of its API, or of its class.
@@ -143,24 +143,24 @@ impl<'b> CheckRequest<'b> {
             Target::Route { .. } | Target::Subject { .. } => None,
             Target::Class(class) => Some(&**class),
         };
-        policy.handle_of(&self.api, class).ok_or_else(|| self.no_handle(policy, class))
+        policy.find_handle(&self.api, class).ok_or_else(|| self.unknown_handle_error(policy, class))
     }
 
-    fn no_handle(&self, policy: &Policy, class: Option<&str>) -> HttpError {
+    fn unknown_handle_error(&self, policy: &Policy, class: Option<&str>) -> HttpError {
         let api = excerpt(&self.api);
-        if policy.handle_of(&self.api, None).is_none() {
-            let known = list(policy.apis());
+        if policy.find_handle(&self.api, None).is_none() {
+            let known = join_names(policy.apis());
             let message = format!("the policy has no API `{api}`: choose one of {known}");
             return HttpError::bad_request("UNKNOWN_API", message);
         }
 
         let class = excerpt(class.unwrap_or_default());
-        let known = list(policy.classes(&self.api));
+        let known = join_names(policy.classes(&self.api));
         let message = format!("API `{api}` has no class `{class}`: choose one of {known}");
         HttpError::bad_request("UNKNOWN_CLASS", message)
     }
 
-    fn value_of(&self, name: &str, slot_use: SlotUse) -> Result<Option<&str>, HttpError> {
+    fn slot_value(&self, name: &str, slot_use: SlotUse) -> Result<Option<&str>, HttpError> {
         let attribute = self.attributes.iter().find(|(known, _)| known == name);
         let attribute = attribute.map(|(_, value)| &**value);
         let (method, path) = match &self.target {
@@ -178,7 +178,7 @@ impl<'b> CheckRequest<'b> {
 
     /// A meter that the client does not name costs as much as if it had named none: 1 for
     /// `requests`, 0 for any other.
-    fn costs_of(&self, handle: &Handle) -> Result<Vec<u64>, HttpError> {
+    fn costs_for(&self, handle: &Handle) -> Result<Vec<u64>, HttpError> {
         if self.costs.is_empty() {
             return Ok(Vec::new());
         }
@@ -189,19 +189,19 @@ impl<'b> CheckRequest<'b> {
 
 pub(super) fn unknown_meter(handle: &Handle, name: &str) -> HttpError {
     let name = excerpt(name);
-    let known = list(handle.meters().iter().map(|meter| &**meter));
+    let known = join_names(handle.meters().iter().map(|meter| &**meter));
     let message = format!("no limit reads the meter `{name}`: choose one of {known}");
     HttpError::bad_request("BAD_COST", message)
 }
 
-fn list<'a>(names: impl Iterator<Item = &'a str>) -> String {
+fn join_names<'a>(names: impl Iterator<Item = &'a str>) -> String {
     let names: Vec<&str> = names.collect();
     if names.is_empty() { "none".to_owned() } else { names.join(", ") }
 }
 
-fn target(fields: &mut Fields) -> Result<Target<'static>, HttpError> {
-    let mut take = |name| fields.take_text(name).map(|text| text.map(Cow::Owned));
-    match (take("method")?, take("path")?, take("class")?) {
+fn take_target(fields: &mut Fields) -> Result<Target<'static>, HttpError> {
+    let mut f = |name| fields.take_text(name).map(|text| text.map(Cow::Owned));
+    match (f("method")?, f("path")?, f("class")?) {
         (Some(method), Some(path), None) => Ok(Target::Route { method, path }),
         (None, None, Some(class)) => Ok(Target::Class(class)),
         (method, path, class) => {
@@ -210,7 +210,8 @@ fn target(fields: &mut Fields) -> Result<Target<'static>, HttpError> {
                 ("path", path.is_some()),
                 ("class", class.is_some()),
             ];
-            let found = list(given.into_iter().filter(|(_, given)| *given).map(|(name, _)| name));
+            let found =
+                join_names(given.into_iter().filter(|(_, given)| *given).map(|(name, _)| name));
             let message =
                 format!("a check needs either `method` and `path`, or `class`, but it has {found}");
             Err(HttpError::bad_request("BAD_REQUEST", message))
@@ -218,21 +219,21 @@ fn target(fields: &mut Fields) -> Result<Target<'static>, HttpError> {
     }
 }
 
-fn attributes<'b>(found: Option<Value>) -> Result<Vec<(Text<'b>, Text<'b>)>, HttpError> {
+fn parse_attributes<'b>(found: Option<Value>) -> Result<Vec<(Text<'b>, Text<'b>)>, HttpError> {
     let fields = match found {
         None => return Ok(Vec::new()),
         Some(Value::Object(fields)) => fields,
-        Some(other) => return Err(wrong_field("attributes", &other, "an object of strings")),
+        Some(other) => return Err(invalid_field("attributes", &other, "an object of strings")),
     };
-    fields.into_iter().map(|(name, value)| attribute(name, value)).collect()
+    fields.into_iter().map(|(name, value)| parse_attribute(name, value)).collect()
 }
 
-fn attribute<'b>(name: String, value: Value) -> Result<(Text<'b>, Text<'b>), HttpError> {
+fn parse_attribute<'b>(name: String, value: Value) -> Result<(Text<'b>, Text<'b>), HttpError> {
     match attribute_text(value) {
         Ok(text) => Ok((name.into(), text.into())),
         Err(other) => {
             let allowed = "a string, a boolean, or a number that loses no digit";
-            Err(wrong_field(&format!("attributes.{}", excerpt(&name)), &other, allowed))
+            Err(invalid_field(&format!("attributes.{}", excerpt(&name)), &other, allowed))
         }
     }
 }
@@ -254,26 +255,29 @@ pub fn attribute_text(value: Value) -> Result<String, Value> {
 }
 
 /// Takes a field with a number, or with a number for each meter.
-pub(super) fn costs(fields: &mut Fields, field: &str) -> Result<Vec<(String, u64)>, HttpError> {
+pub(super) fn take_costs(
+    fields: &mut Fields,
+    field: &str,
+) -> Result<Vec<(String, u64)>, HttpError> {
     match fields.take(field) {
         None => Ok(Vec::new()),
         Some(Value::Object(fields)) => fields
             .into_iter()
             .map(|(name, found)| {
-                let cost = units(&format!("{field}.{}", excerpt(&name)), &found)?;
+                let cost = parse_units(&format!("{field}.{}", excerpt(&name)), &found)?;
                 Ok((name, cost))
             })
             .collect(),
-        Some(found) => Ok(vec![(REQUESTS.to_owned(), units(field, &found)?)]),
+        Some(found) => Ok(vec![(REQUESTS.to_owned(), parse_units(field, &found)?)]),
     }
 }
 
-fn units(name: &str, found: &Value) -> Result<u64, HttpError> {
+fn parse_units(name: &str, found: &Value) -> Result<u64, HttpError> {
     match found.as_u64() {
         Some(units) if units <= UNITS_MAX => Ok(units),
         _ => {
             let allowed = format!("a whole number from 0 to {UNITS_MAX}");
-            let error = wrong_field(name, found, &allowed);
+            let error = invalid_field(name, found, &allowed);
             Err(HttpError::bad_request("BAD_COST", error.report.message))
         }
     }

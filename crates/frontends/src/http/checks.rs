@@ -1,7 +1,7 @@
 //! The routes by which clients charge counters: checks, batches of them, reports and adjustments.
 //! The gateways' port has all of them, the operators' port only checks and peeks.
 //!
-//! Each route reads its JSON, adds the requests to a [`Batch`], has that decided, and writes the
+//! Each route reads its JSON, adds the requests to a [`RequestBatch`], has that decided, and writes the
 //! outcomes. A *report* tells how a request has ended, and an *adjustment* corrects a charge. Both
 //! are *amendments*. A [`CheckReport`] is something else: the answer to a check.
 
@@ -9,20 +9,20 @@ use std::sync::Arc;
 
 use hyper::StatusCode;
 use serde_json::{Value, json};
+use tollkeeper_engine::delay::MaxDelay;
 use tollkeeper_engine::quota::UNITS_MAX;
 use tollkeeper_engine::time::UtcTime;
-use tollkeeper_engine::turn::MaxDelay;
-use tollkeeper_policy::{Handle, Limit, RequestPart, Rights, parse_time, version_text};
-use tollkeeper_service::{Batch, Intent, ItemOutcome, REQUEST_ID_BYTES_MAX, SharedDecider};
+use tollkeeper_policy::{Handle, Limit, Permissions, RequestPart, parse_time, version_text};
+use tollkeeper_service::{Intent, ItemOutcome, REQUEST_ID_BYTES_MAX, RequestBatch, SharedDecider};
 
-use crate::effects::{Amended, Effects};
+use crate::effects::{AmendResponse, Effects};
 
-use super::check_request::{CheckRequest, usual_check};
-use super::json::{Fields, excerpt, wrong_field};
+use super::check_request::{CheckRequest, fast_parse};
+use super::json::{Fields, excerpt, invalid_field};
 use super::legacy;
 use super::report::CheckReport;
 use super::request::HttpRequest;
-use super::response::{HttpError, HttpResponse, HttpResult, respond_json, respond_written};
+use super::response::{HttpError, HttpResponse, HttpResult, respond_json, respond_raw_json};
 
 /// The most checks, or permits, of one body.
 pub(super) const ITEMS_MAX: usize = 64;
@@ -31,27 +31,27 @@ pub(super) const ITEMS_MAX: usize = 64;
 const REPORT_HEADER: &str = "x-toll-report";
 
 /// A port that has checks decided.
-pub trait Decides {
+pub trait HasDecider {
     /// The decider of its thread.
     fn decider(&self) -> &Arc<SharedDecider>;
 }
 
 /// Decides a check, and charges it.
-pub async fn check<P: Decides>(port: &P, request: HttpRequest) -> HttpResult {
+pub async fn check<P: HasDecider>(port: &P, request: HttpRequest) -> HttpResult {
     decide(port, &request, Intent::Charge).await
 }
 
 /// Decides a check, and charges nothing.
-pub async fn peek<P: Decides>(port: &P, request: HttpRequest) -> HttpResult {
+pub async fn peek<P: HasDecider>(port: &P, request: HttpRequest) -> HttpResult {
     decide(port, &request, Intent::Peek).await
 }
 
-async fn decide(port: &impl Decides, request: &HttpRequest, intent: Intent) -> HttpResult {
+async fn decide(port: &impl HasDecider, request: &HttpRequest, intent: Intent) -> HttpResult {
     check_ready(port, request)?;
     let (check, options) = parse(&request.body)?;
     let can_wait = options.can_wait;
 
-    let mut batch = Batch::new(port.decider());
+    let mut batch = RequestBatch::new(port.decider());
     let index = add_check(&mut batch, request, &check, &options, intent)?;
     // A limit may delay a request. A caller that can wait is told the delay. For any other, the
     // answer is parked here until the delay is over.
@@ -64,21 +64,21 @@ async fn decide(port: &impl Decides, request: &HttpRequest, intent: Intent) -> H
     let mut report = CheckReport::new(&batch, index)?;
     // An answer that was parked has no delay left.
     report.delay_ms.take_if(|_| !can_wait);
-    let mut response = respond_written(StatusCode::OK, report.to_json());
+    let mut response = respond_raw_json(StatusCode::OK, report.to_json());
     if intent == Intent::Charge {
-        ask_for_report(&mut response, batch.handle(index));
+        add_report_header(&mut response, batch.handle(index));
     }
     Ok(response)
 }
 
 /// Whether the caller would rather ask another node than one that is not ready.
-pub(super) fn wants_ready(request: &HttpRequest) -> bool {
+pub(super) fn requires_ready(request: &HttpRequest) -> bool {
     request.head.uri.query().is_some() && request.parameter("if_ready").is_some()
 }
 
-/// Declines a request that [`wants_ready`], if this node is not. It must come before any charge.
-pub(super) fn check_ready(port: &impl Decides, request: &HttpRequest) -> Result<(), HttpError> {
-    if !wants_ready(request) || port.decider().with(|decider| decider.service.is_ready()) {
+/// Declines a request that [`requires_ready`], if this node is not. It must come before any charge.
+pub(super) fn check_ready(port: &impl HasDecider, request: &HttpRequest) -> Result<(), HttpError> {
+    if !requires_ready(request) || port.decider().with(|decider| decider.service.is_ready()) {
         return Ok(());
     }
     let message = "this node is not ready, and has charged nothing: ask another one";
@@ -87,36 +87,39 @@ pub(super) fn check_ready(port: &impl Decides, request: &HttpRequest) -> Result<
 
 /// What a body says besides the request itself.
 #[derive(Default)]
-struct Options {
+struct CheckOptions {
     /// Whether its caller can wait for its turn.
     can_wait: bool,
-    id: Option<String>,
+    idempotency_key: Option<String>,
 }
 
-impl Options {
-    fn take(fields: &mut Fields) -> Result<Self, HttpError> {
-        Ok(Self { can_wait: take_flag(fields, "can_wait")?, id: take_id(fields)? })
+impl CheckOptions {
+    fn take_from(fields: &mut Fields) -> Result<Self, HttpError> {
+        Ok(Self {
+            can_wait: take_flag(fields, "can_wait")?,
+            idempotency_key: take_idempotency_key(fields)?,
+        })
     }
 }
 
-fn parse(body: &[u8]) -> Result<(CheckRequest<'_>, Options), HttpError> {
-    if let Some(check) = usual_check::parse(body) {
-        return Ok((check, Options::default()));
+fn parse(body: &[u8]) -> Result<(CheckRequest<'_>, CheckOptions), HttpError> {
+    if let Some(check) = fast_parse::parse(body) {
+        return Ok((check, CheckOptions::default()));
     }
     let mut fields = Fields::parse(body)?;
-    let options = Options::take(&mut fields)?;
+    let options = CheckOptions::take_from(&mut fields)?;
     Ok((CheckRequest::from_fields(fields)?, options))
 }
 
 /// Takes the request id. It never comes from a header, because gateways pass on those of their
 /// customers.
-pub(super) fn take_id(fields: &mut Fields) -> Result<Option<String>, HttpError> {
+pub(super) fn take_idempotency_key(fields: &mut Fields) -> Result<Option<String>, HttpError> {
     match fields.take("request_id") {
         None | Some(Value::Null) => Ok(None),
         Some(Value::String(text)) if (1..=REQUEST_ID_BYTES_MAX).contains(&text.len()) => {
             Ok(Some(text))
         }
-        Some(other) => Err(wrong_field(
+        Some(other) => Err(invalid_field(
             "request_id",
             &other,
             &format!("a string of 1 to {REQUEST_ID_BYTES_MAX} bytes"),
@@ -126,19 +129,20 @@ pub(super) fn take_id(fields: &mut Fields) -> Result<Option<String>, HttpError> 
 
 /// Gives the last item of a batch its id, if it has one.
 #[inline]
-pub(super) fn identify(
-    batch: &mut Batch,
+pub(super) fn set_idempotency_key(
+    batch: &mut RequestBatch,
     request: &HttpRequest,
     handle: &Handle,
     id: Option<&str>,
 ) -> Result<(), HttpError> {
     let Some(id) = id else { return Ok(()) };
-    let identified = batch.identify_last(handle, request.access.chosen(id.as_bytes()));
-    identified.map_err(|problem| HttpError::from_problem(problem, handle))
+    let identified =
+        batch.set_last_idempotency_key(handle, request.access.idempotency_key(id.as_bytes()));
+    identified.map_err(|check| HttpError::from_check_error(check, handle))
 }
 
 /// Tells the gateway that some limit of the handle waits for a report.
-pub(super) fn ask_for_report(response: &mut HttpResponse, handle: Option<&Handle>) {
+pub(super) fn add_report_header(response: &mut HttpResponse, handle: Option<&Handle>) {
     if handle.is_some_and(Handle::counts_reports) {
         response.headers.set(REPORT_HEADER, "true");
     }
@@ -146,19 +150,19 @@ pub(super) fn ask_for_report(response: &mut HttpResponse, handle: Option<&Handle
 
 /// Adds a check to a batch, and returns its index there.
 fn add_check(
-    batch: &mut Batch,
+    batch: &mut RequestBatch,
     request: &HttpRequest,
     check: &CheckRequest<'_>,
-    options: &Options,
+    options: &CheckOptions,
     intent: Intent,
 ) -> Result<usize, HttpError> {
     let loaded = Arc::clone(batch.loaded());
     let prepared = check.prepare(&loaded.policy)?;
-    let needed = if intent == Intent::Peek { Rights::PEEK } else { Rights::CHECK };
-    request.may(needed, prepared.handle)?;
+    let needed = if intent == Intent::Peek { Permissions::PEEK } else { Permissions::CHECK };
+    request.authorize(needed, prepared.handle)?;
 
     let index = batch.check(prepared.handle, &prepared.request(), intent);
-    identify(batch, request, prepared.handle, options.id.as_deref())?;
+    set_idempotency_key(batch, request, prepared.handle, options.idempotency_key.as_deref())?;
     if options.can_wait {
         batch.item_mut(index).set_max_delay(MaxDelay::MAX);
     }
@@ -169,27 +173,29 @@ fn take_flag(fields: &mut Fields, name: &str) -> Result<bool, HttpError> {
     match fields.take(name) {
         None => Ok(false),
         Some(Value::Bool(is_set)) => Ok(is_set),
-        Some(other) => Err(wrong_field(name, &other, "true or false")),
+        Some(other) => Err(invalid_field(name, &other, "true or false")),
     }
 }
 
 /// Decides several checks at the same time, each by itself: `{"checks": [{...}, ...]}`. One with
 /// `"peek": true` charges nothing.
-pub(super) async fn batch<P: Decides>(port: &P, request: HttpRequest) -> HttpResult {
+pub(super) async fn batch<P: HasDecider>(port: &P, request: HttpRequest) -> HttpResult {
     if !request.access.is_known() {
-        return Err(HttpError::unauthenticated(request.access.lacks(Rights::NONE).to_string()));
+        return Err(HttpError::unauthenticated(
+            request.access.permission_error(Permissions::NONE).to_string(),
+        ));
     }
-    let checks = match Fields::parse(&request.body)?.only(&["checks"])?.take("checks") {
+    let checks = match Fields::parse(&request.body)?.reject_unknown(&["checks"])?.take("checks") {
         Some(Value::Array(checks)) if (1..=ITEMS_MAX).contains(&checks.len()) => checks,
         Some(Value::Array(checks)) => {
             let found = checks.len();
             let message = format!("a batch must have 1 to {ITEMS_MAX} checks, but has {found}");
             return Err(HttpError::bad_request("TOO_MANY_ITEMS", message));
         }
-        other => return Err(wrong_field("checks", &other.unwrap_or_default(), "an array")),
+        other => return Err(invalid_field("checks", &other.unwrap_or_default(), "an array")),
     };
 
-    let mut batch = Batch::new(port.decider());
+    let mut batch = RequestBatch::new(port.decider());
     let mut added = Vec::with_capacity(checks.len());
     for check in checks {
         added.push(add_item(&mut batch, &request, check));
@@ -207,63 +213,72 @@ pub(super) async fn batch<P: Decides>(port: &P, request: HttpRequest) -> HttpRes
 }
 
 /// Adds one of the `checks` of a body to a batch, and returns its index there.
-fn add_item(batch: &mut Batch, request: &HttpRequest, check: Value) -> Result<usize, HttpError> {
+fn add_item(
+    batch: &mut RequestBatch,
+    request: &HttpRequest,
+    check: Value,
+) -> Result<usize, HttpError> {
     let Value::Object(fields) = check else {
-        return Err(wrong_field("checks", &check, "an array of objects"));
+        return Err(invalid_field("checks", &check, "an array of objects"));
     };
     let mut fields = Fields(fields);
     let intent = if take_flag(&mut fields, "peek")? { Intent::Peek } else { Intent::Charge };
-    let options = Options::take(&mut fields)?;
+    let options = CheckOptions::take_from(&mut fields)?;
     add_check(batch, request, &CheckRequest::from_fields(fields)?, &options, intent)
 }
 
 /// Reports a request that was answered, so that limits can count it now.
-pub(super) async fn report<P: Decides>(port: &P, request: HttpRequest) -> HttpResult {
+pub(super) async fn report<P: HasDecider>(port: &P, request: HttpRequest) -> HttpResult {
     check_ready(port, &request)?;
     let (check, options) = parse(&request.body)?;
-    let mut batch = Batch::new(port.decider());
+    let mut batch = RequestBatch::new(port.decider());
     let loaded = Arc::clone(batch.loaded());
     let prepared = check.prepare(&loaded.policy)?;
-    request.may(Rights::CHECK, prepared.handle)?;
+    request.authorize(Permissions::CHECK, prepared.handle)?;
 
     let item = batch.report(prepared.handle, prepared.request(), None);
-    identify(&mut batch, &request, prepared.handle, options.id.as_deref())?;
+    set_idempotency_key(&mut batch, &request, prepared.handle, options.idempotency_key.as_deref())?;
     amend(batch, prepared.handle, &[item]).await
 }
 
 /// Decides amendments, and answers how many counters they changed.
-pub async fn amend(mut batch: Batch, handle: &Handle, items: &[usize]) -> HttpResult {
+pub async fn amend(mut batch: RequestBatch, handle: &Handle, items: &[usize]) -> HttpResult {
     batch.decide().await;
-    answer_amendments(&batch, handle, items)
+    amendments_response(&batch, handle, items)
 }
 
 /// The answer to amendments that are decided.
-pub(super) fn answer_amendments(batch: &Batch, handle: &Handle, items: &[usize]) -> HttpResult {
+pub(super) fn amendments_response(
+    batch: &RequestBatch,
+    handle: &Handle,
+    items: &[usize],
+) -> HttpResult {
     let mut counters = 0;
     for item in items {
         match batch.item(*item).outcome() {
             ItemOutcome::Amended(count, _) => counters += count,
             ItemOutcome::Released(_) => {}
-            ItemOutcome::Failed(problem) => return Err(HttpError::from_problem(problem, handle)),
+            ItemOutcome::Failed(check) => return Err(HttpError::from_check_error(check, handle)),
             _ => return Err(HttpError::bad_request("INTERNAL", "the counters were not changed")),
         }
     }
 
     let policy_version = version_text(batch.loaded().policy.version());
-    let effects = items.first().map(|item| Effects::of(batch, handle, *item)).unwrap_or_default();
-    Ok(respond_json(&Amended { counters, policy_version, effects }))
+    let effects =
+        items.first().map(|item| Effects::for_request(batch, handle, *item)).unwrap_or_default();
+    Ok(respond_json(&AmendResponse { counters, policy_version, effects }))
 }
 
 /// Changes what was charged, `by` more units or, if the number is negative, by less. This counts
 /// for all limits of the request, or for the one that `limit` names. A link of a split chain stands
 /// for the chain from there on, unless `only` is set.
-pub(super) async fn adjust<P: Decides>(port: &P, request: HttpRequest) -> HttpResult {
+pub(super) async fn adjust<P: HasDecider>(port: &P, request: HttpRequest) -> HttpResult {
     let mut fields = Fields::parse(&request.body)?;
     legacy::rename_units(&mut fields)?;
     let name = fields.take_text("limit")?;
     let is_only_this_link = take_only(&mut fields, name.as_deref())?;
     let by = take_by(&mut fields)?;
-    let id = take_id(&mut fields)?;
+    let id = take_idempotency_key(&mut fields)?;
     let charged_at = take_charged_at(&mut fields)?;
     if fields.0.contains_key("cost") {
         let message = "an adjustment has no field `cost`, but `by`";
@@ -271,10 +286,10 @@ pub(super) async fn adjust<P: Decides>(port: &P, request: HttpRequest) -> HttpRe
     }
     let check = CheckRequest::from_fields(fields)?;
 
-    let mut batch = Batch::new(port.decider());
+    let mut batch = RequestBatch::new(port.decider());
     let loaded = Arc::clone(batch.loaded());
     let prepared = check.prepare(&loaded.policy)?;
-    request.may(Rights::ADJUST, prepared.handle)?;
+    request.authorize(Permissions::ADJUST, prepared.handle)?;
     batch.set_author(request.author());
 
     let handle = prepared.handle;
@@ -288,16 +303,16 @@ pub(super) async fn adjust<P: Decides>(port: &P, request: HttpRequest) -> HttpRe
     }
 
     let part = RequestPart { request: prepared.request(), limits: None };
-    let change = batch.service().retries().adjustment(by, charged_at);
-    let change = change.map_err(|why| {
-        HttpError::bad_request("BAD_REQUEST", format!("field `charged_at`: {why}"))
+    let change = batch.service().idempotency().adjustment(by, charged_at);
+    let change = change.map_err(|reason| {
+        HttpError::bad_request("BAD_REQUEST", format!("field `charged_at`: {reason}"))
     })?;
     let item = batch.amend(handle, &part, limits[0], change, None);
     batch.item_mut(item).set_windows(limits.len() as u8);
     if is_only_this_link {
-        batch.item_mut(item).set_only();
+        batch.item_mut(item).set_single_limit();
     }
-    identify(&mut batch, &request, handle, id.as_deref())?;
+    set_idempotency_key(&mut batch, &request, handle, id.as_deref())?;
     amend(batch, handle, &[item]).await
 }
 
@@ -313,7 +328,7 @@ fn take_by(fields: &mut Fields) -> Result<i64, HttpError> {
     let by = fields.take("by").unwrap_or_default();
     by.as_i64().filter(|units| units.unsigned_abs() <= UNITS_MAX).ok_or_else(|| {
         let allowed = format!("a whole number from -{UNITS_MAX} to {UNITS_MAX}");
-        wrong_field("by", &by, &allowed)
+        invalid_field("by", &by, &allowed)
     })
 }
 
@@ -331,5 +346,7 @@ fn take_charged_at(fields: &mut Fields) -> Result<Option<UtcTime>, HttpError> {
         return Ok(None);
     };
     let time = found.as_str().and_then(parse_time).map(Some);
-    time.ok_or_else(|| wrong_field("charged_at", &found, "a time such as \"2026-11-30T14:00:00Z\""))
+    time.ok_or_else(|| {
+        invalid_field("charged_at", &found, "a time such as \"2026-11-30T14:00:00Z\"")
+    })
 }

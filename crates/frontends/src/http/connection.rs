@@ -10,43 +10,43 @@ use std::time::Duration;
 use serde_json::json;
 use tokio::sync::watch;
 use tokio::time::sleep;
-use tollkeeper_service::{LEFT_EARLY, UnservedCause};
+use tollkeeper_service::{DISCONNECTED_EARLY, UnservedCause};
 
-use crate::client::lifetime_over;
+use crate::client::lifetime_elapsed;
 use crate::connection_slots::{ConnectionSlot, ConnectionSlots};
-use crate::listener::{AcceptedConnection, ConnectionHandler, ConnectionRefusal, staying};
+use crate::listener::{AcceptedConnection, ConnectionHandler, ConnectionRefusal, non_migrating};
 use crate::socket::Socket;
-use crate::wakes::when_woken;
+use crate::wakes::poll_when_woken;
 
-use super::exchange::{AnyPort, Exchange, Failure};
-use super::general_way;
+use super::context::{ConnectionContext, ConnectionError, DynPort};
+use super::fast_path::{FastPath, FastPathExit};
 use super::router::Port;
-use super::short_way::{End, ShortWay};
+use super::slow_path;
 
-pub use super::maxima::Maxima;
+pub use super::port_limits::PortLimits;
 
-/// How long a new connection has to send its first [`GREETING_BYTES`].
-const GREETING_TIME_MAX: Duration = Duration::from_secs(10);
+/// How long a new connection has to send its first [`PREFACE_BYTES`].
+const PREFACE_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// Length of what HTTP/2 begins with. A client that has sent as much has shown its version.
-const GREETING_BYTES: usize = 24;
+const PREFACE_BYTES: usize = 24;
 
-/// How often in [`Maxima::head_time`] a connection looks whether it is idle.
-const IDLE_LOOKS: u32 = 12;
+/// How often in [`PortLimits::head_timeout`] a connection looks whether it is idle.
+const IDLE_CHECKS: u32 = 12;
 
 /// How long a client may go without reading what it is sent.
 const STALL_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// The answer to a client that is turned away before its first request is read.
-pub fn refuse(why: ConnectionRefusal) -> Option<Vec<u8>> {
-    let status = match why {
+pub fn encode_refusal(reason: ConnectionRefusal) -> Option<Vec<u8>> {
+    let status = match reason {
         ConnectionRefusal::Full => "503 Service Unavailable",
         ConnectionRefusal::NeedsTls => "400 Bad Request",
         // Anybody may ask for this node's health. The router refuses the rest.
         ConnectionRefusal::NeedsCertificate => return None,
     };
 
-    let error = json!({ "error": { "code": "REFUSED", "message": why.message() } }).to_string();
+    let error = json!({ "error": { "code": "REFUSED", "message": reason.message() } }).to_string();
     let length = error.len();
     let answer = format!(
         "HTTP/1.1 {status}\r\ncontent-type: application/json\r\ncontent-length: {length}\r\n\
@@ -57,58 +57,58 @@ pub fn refuse(why: ConnectionRefusal) -> Option<Vec<u8>> {
 
 /// Returns what serves the connections of one thread.
 pub fn serve<P: Port>(port: Arc<P>) -> Box<dyn ConnectionHandler> {
-    serve_any(port, &P::MAXIMA)
+    serve_any(port, &P::LIMITS)
 }
 
 /// A future is compiled in each crate that polls it. So this function is not generic, and boxes it.
 pub(super) fn serve_any(
-    port: Arc<dyn AnyPort>,
-    maxima: &'static Maxima,
+    port: Arc<dyn DynPort>,
+    limits: &'static PortLimits,
 ) -> Box<dyn ConnectionHandler> {
     let slots = Rc::new(ConnectionSlots::default());
-    staying(move |accepted| {
+    non_migrating(move |accepted| {
         let port = Arc::clone(&port);
         let slots = Rc::clone(&slots);
         Box::pin(async move {
             let client = accepted.client.address.ip();
             // A slot must be taken before the port runs out of file descriptors.
             let headroom = accepted.client.file_descriptors_max().saturating_sub(1) as usize;
-            let take = |max: usize| slots.take(max.min(headroom), client);
-            let slot = maxima.slots.map_or_else(Rc::default, take);
-            connection(accepted, maxima, port, slot).await;
+            let acquire = |max: usize| slots.acquire(max.min(headroom), client);
+            let slot = limits.slots.map_or_else(Rc::default, acquire);
+            serve_connection(accepted, limits, port, slot).await;
             None
         })
     })
 }
 
-async fn connection(
+async fn serve_connection(
     accepted: AcceptedConnection,
-    maxima: &'static Maxima,
-    port: Arc<dyn AnyPort>,
+    limits: &'static PortLimits,
+    port: Arc<dyn DynPort>,
     slot: Rc<ConnectionSlot>,
 ) {
     let AcceptedConnection { stream, client, mut stopped, .. } = accepted;
     let reporter = client.reporter.clone();
-    let exchange = Rc::new(Exchange::new(port, client, slot));
-    let Exchange { port, client, slot, .. } = &*exchange;
+    let context = Rc::new(ConnectionContext::new(port, client, slot));
+    let ConnectionContext { port, client, slot, .. } = &*context;
 
     let socket = Socket::new(stream, reporter, STALL_TIME_MAX, {
-        let exchange = Rc::clone(&exchange);
-        move |bytes: &[u8]| exchange.received.update(|count| count.saturating_add(bytes.len()))
+        let context = Rc::clone(&context);
+        move |bytes: &[u8]| context.received_bytes.update(|count| count.saturating_add(bytes.len()))
     });
     // A proxy takes a reset for a dead node, and lets its request pass. It must get the 431 or 413.
     let lingers = Arc::new(AtomicBool::new(true));
-    let socket = socket.lingering(maxima.close_time, Arc::clone(&lingers));
-    let mut served = pin!(serve_requests(socket, &exchange, maxima));
+    let socket = socket.with_linger(limits.close_timeout, Arc::clone(&lingers));
+    let mut served = pin!(serve_requests(socket, &context, limits));
 
     let lived = async {
-        lifetime_over(client, maxima.connection_time).await;
-        slot.may_end(maxima.connection_time).await;
+        lifetime_elapsed(client, limits.connection_lifetime).await;
+        slot.wait_until_closable(limits.connection_lifetime).await;
     };
-    let is_dropped = when_woken(async {
+    let is_dropped = poll_when_woken(async {
         tokio::select! {
-            () = silence(&exchange, maxima.head_time) => true,
-            () = slot.taken() => true,
+            () = idle_timeout(&context, limits.head_timeout) => true,
+            () = slot.evicted() => true,
             () = lived => false,
             _ = stopped.wait_for(|stopped| *stopped) => false,
         }
@@ -116,12 +116,12 @@ async fn connection(
     tokio::select! {
         biased;
         is_dropped = is_dropped => if is_dropped {
-            return port.note_dropped();
+            return port.record_dropped();
         },
         served = served.as_mut() => {
-            if let Err(failure) = served {
-                report_failure(failure, &exchange);
-                port.note_dropped();
+            if let Err(error) = served {
+                report_failure(error, &context);
+                port.record_dropped();
             }
             return;
         }
@@ -129,79 +129,79 @@ async fn connection(
 
     // An idle client may not notice for long that the connection ends.
     lingers.store(false, Ordering::Relaxed);
-    exchange.is_closing.set(true);
+    context.is_closing.set(true);
     tokio::select! {
         _ = served => {}
-        () = slot.taken() => port.note_dropped(),
-        () = close_time_over(slot, maxima, &mut stopped) => {}
+        () = slot.evicted() => port.record_dropped(),
+        () = close_timeout(slot, limits, &mut stopped) => {}
     }
 }
 
 async fn serve_requests<S: FnMut(&[u8]) + Unpin + 'static>(
     mut socket: Socket<S>,
-    exchange: &Rc<Exchange>,
-    maxima: &'static Maxima,
-) -> Result<(), Failure> {
-    if maxima.short_way
-        && let End::Closed =
-            ShortWay::new(&mut socket, exchange).serve(maxima.requests_per_turn).await?
+    context: &Rc<ConnectionContext>,
+    limits: &'static PortLimits,
+) -> Result<(), ConnectionError> {
+    if limits.fast_path
+        && let FastPathExit::Closed =
+            FastPath::new(&mut socket, context).serve(limits.requests_per_yield).await?
     {
         return Ok(());
     }
     // Boxed, so that other connections do not need this memory.
-    Box::pin(general_way::serve(socket, exchange, maxima)).await
+    Box::pin(slow_path::serve(socket, context, limits)).await
 }
 
 /// Tells the operator why a connection failed, if its client is the cause.
-fn report_failure(failure: Failure, exchange: &Exchange) {
-    let reporter = &exchange.client.borrow().reporter;
-    match failure {
-        Failure::Unreadable(why) => {
-            let detail = format_args!("a request cannot be read as HTTP: {why}");
+fn report_failure(error: ConnectionError, context: &ConnectionContext) {
+    let reporter = &context.client.borrow().reporter;
+    match error {
+        ConnectionError::Malformed(reason) => {
+            let detail = format_args!("a request cannot be read as HTTP: {reason}");
             reporter.report(UnservedCause::BadRequest, &detail);
         }
         // A request that has begun is counted by its batch, which knows if it is decided.
-        Failure::Left if !exchange.slot.is_working.get() => {
-            reporter.report_request(UnservedCause::GivenUp, &LEFT_EARLY);
+        ConnectionError::Disconnected if !context.slot.is_busy.get() => {
+            reporter.report_request(UnservedCause::CallerGone, &DISCONNECTED_EARLY);
         }
-        Failure::Left | Failure::Other => {}
+        ConnectionError::Disconnected | ConnectionError::Other => {}
     }
 }
 
 /// Completes if the client does not send its greeting in time, or leaves the short way idle for
 /// `idle_time`. hyper has its own timer for that.
-async fn silence(exchange: &Exchange, idle_time: Duration) {
-    sleep(GREETING_TIME_MAX).await;
-    if exchange.received.get() < GREETING_BYTES {
+async fn idle_timeout(context: &ConnectionContext, idle_time: Duration) {
+    sleep(PREFACE_TIME_MAX).await;
+    if context.received_bytes.get() < PREFACE_BYTES {
         return;
     }
 
-    let mut idle_looks = 0;
-    while idle_looks < IDLE_LOOKS {
-        let was_idle = exchange.is_idle.get();
-        let received = exchange.received.get();
-        sleep(idle_time / IDLE_LOOKS).await;
-        let has_stayed_idle = was_idle && exchange.received.get() == received;
-        idle_looks = if has_stayed_idle { idle_looks + 1 } else { 0 };
+    let mut idle_checks = 0;
+    while idle_checks < IDLE_CHECKS {
+        let was_idle = context.is_idle.get();
+        let received_bytes = context.received_bytes.get();
+        sleep(idle_time / IDLE_CHECKS).await;
+        let has_stayed_idle = was_idle && context.received_bytes.get() == received_bytes;
+        idle_checks = if has_stayed_idle { idle_checks + 1 } else { 0 };
     }
 }
 
 /// Completes when a closing connection has had its time for the last request and its answer.
-async fn close_time_over(
+async fn close_timeout(
     slot: &ConnectionSlot,
-    maxima: &Maxima,
+    limits: &PortLimits,
     stopped: &mut watch::Receiver<bool>,
 ) {
     tokio::select! {
-        () = work_done(slot, maxima.close_time) => {}
+        () = wait_until_idle(slot, limits.close_timeout) => {}
         _ = stopped.wait_for(|stopped| *stopped) => {}
     }
-    sleep(maxima.close_time).await;
+    sleep(limits.close_timeout).await;
 }
 
 /// Completes once the server does not work on a request. Checks it every `interval`.
-async fn work_done(slot: &ConnectionSlot, interval: Duration) {
-    while slot.is_working.get() {
+async fn wait_until_idle(slot: &ConnectionSlot, interval: Duration) {
+    while slot.is_busy.get() {
         sleep(interval).await;
     }
 }
@@ -216,32 +216,32 @@ mod tests {
     use tokio::net::{TcpListener, TcpStream};
     use tokio::sync::watch;
     use tollkeeper_policy::Principals;
-    use tollkeeper_service::ShownToken;
+    use tollkeeper_service::TokenValidity;
 
     use super::*;
-    use crate::http::hosts::Hosts;
+    use crate::http::hosts::AllowedHosts;
     use crate::http::request::HttpRequest;
     use crate::http::response::{HttpResult, respond};
     use crate::http::route::HttpRoute;
 
     #[derive(Default)]
     struct TestPort {
-        hosts: Hosts,
+        hosts: AllowedHosts,
         answered: AtomicUsize,
     }
 
     impl Port for TestPort {
         const ROUTES: &'static [HttpRoute<Self>] = &[HttpRoute::get("/", &wait)];
 
-        const MAXIMA: Maxima = Maxima {
+        const LIMITS: PortLimits = PortLimits {
             head_bytes: 16 * 1024,
             headers: 100,
-            head_time: Duration::from_secs(5),
-            connection_time: Duration::from_secs(20),
-            close_time: Duration::from_secs(1),
-            requests_per_turn: 3,
+            head_timeout: Duration::from_secs(5),
+            connection_lifetime: Duration::from_secs(20),
+            close_timeout: Duration::from_secs(1),
+            requests_per_yield: 3,
             http2: false,
-            short_way: true,
+            fast_path: true,
             slots: None,
         };
 
@@ -249,15 +249,15 @@ mod tests {
             Arc::default()
         }
 
-        fn token_pause(&self, _: IpAddr, _: ShownToken) -> Duration {
+        fn auth_delay(&self, _: IpAddr, _: TokenValidity) -> Duration {
             Duration::ZERO
         }
 
-        fn hosts(&self) -> &Hosts {
+        fn hosts(&self) -> &AllowedHosts {
             &self.hosts
         }
 
-        fn count_request(&self, _: &Method, _: bool, _: bool) {
+        fn record_request(&self, _: &Method, _: bool, _: bool) {
             self.answered.fetch_add(1, Ordering::Relaxed);
         }
     }
@@ -292,21 +292,21 @@ mod tests {
 
     /// One client that pipelined `/metrics` held `/livez` up for seconds.
     #[tokio::test]
-    async fn a_pipeline_lets_the_runtime_look_for_other_input_after_each_turn() {
+    async fn a_pipeline_lets_the_runtime_poll_for_other_input_regularly() {
         let port = Arc::<TestPort>::default();
         let watch = async {
-            let (mut seen, mut most) = (0, 0);
+            let (mut seen, mut max_per_poll) = (0, 0);
             while seen < 100 {
                 // This returns only after the runtime has looked for input.
                 tokio::task::yield_now().await;
                 let answered = port.answered.load(Ordering::Relaxed);
-                (seen, most) = (answered, most.max(answered - seen));
+                (seen, max_per_poll) = (answered, max_per_poll.max(answered - seen));
             }
-            most
+            max_per_poll
         };
         let requests = "GET / HTTP/1.1\r\nhost: x\r\n\r\n".repeat(100);
-        let (answered, most) = tokio::join!(answers(&port, &requests), watch);
+        let (answered, max_per_poll) = tokio::join!(answers(&port, &requests), watch);
         assert_eq!(answered, 100);
-        assert!(most <= 2 * TestPort::MAXIMA.requests_per_turn, "{most}");
+        assert!(max_per_poll <= 2 * TestPort::LIMITS.requests_per_yield, "{max_per_poll}");
     }
 }

@@ -5,14 +5,14 @@ use std::time::{Duration, UNIX_EPOCH};
 use tollkeeper_engine::time::UtcTime;
 
 #[derive(Default)]
-pub(super) struct Date {
+pub(super) struct DateCache {
     /// Since 1970.
     second: Option<u64>,
     text: String,
 }
 
-impl Date {
-    pub(super) fn at(&mut self, now: UtcTime) -> &str {
+impl DateCache {
+    pub(super) fn format(&mut self, now: UtcTime) -> &str {
         let second = Duration::from_nanos(now.as_nanos()).as_secs();
         if self.second.replace(second) != Some(second) {
             self.text = httpdate::fmt_http_date(UNIX_EPOCH + Duration::from_secs(second));

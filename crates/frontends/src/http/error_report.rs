@@ -2,11 +2,11 @@
 
 use serde::{Deserialize, Serialize};
 use tollkeeper_policy::Handle;
-use tollkeeper_service::Problem;
+use tollkeeper_service::CheckError;
 
 /// The body of every answer that is an error.
 #[derive(Serialize, Deserialize)]
-pub struct ErrorAnswer {
+pub struct ErrorResponse {
     /// What is wrong.
     pub error: ErrorReport,
 }
@@ -22,14 +22,14 @@ pub struct ErrorReport {
 
 impl ErrorReport {
     /// Why the service did not decide a check of this handle.
-    pub(super) fn new(problem: Problem, handle: &Handle) -> Self {
-        let message = problem.describe(handle, |_| "send it in `attributes`".to_owned());
-        Self { code: problem.code().to_owned(), message }
+    pub(super) fn new(error: CheckError, handle: &Handle) -> Self {
+        let message = error.describe(handle, |_| "send it in `attributes`".to_owned());
+        Self { code: error.code().to_owned(), message }
     }
 
     /// The same for a check that this node has allowed by itself, and so has counted.
-    pub(super) fn local(problem: Problem, handle: &Handle) -> Self {
-        let Self { code, message } = Self::new(problem, handle);
-        Self { code, message: Problem::as_local(&message) }
+    pub(super) fn for_fallback(error: CheckError, handle: &Handle) -> Self {
+        let Self { code, message } = Self::new(error, handle);
+        Self { code, message: CheckError::to_fallback_message(&message) }
     }
 }

@@ -6,8 +6,8 @@ use std::ops::Range;
 use hyper::header::{HeaderMap, HeaderName, HeaderValue};
 
 /// Room for the headers of a usual response.
-const USUAL_BYTES: usize = 256;
-const USUAL_LINES: usize = 8;
+const TYPICAL_BYTES: usize = 256;
+const TYPICAL_LINES: usize = 8;
 
 /// Headers in their order. Names are compared without regard to case.
 #[derive(Debug, Default)]
@@ -25,10 +25,10 @@ struct Line {
 
 impl Headers {
     /// Copies the headers that were parsed from `head`.
-    pub(super) fn parsed(head: &[u8], parsed: &[httparse::Header<'_>]) -> Self {
+    pub(super) fn from_parsed(head: &[u8], parsed: &[httparse::Header<'_>]) -> Self {
         let lines = parsed.iter().map(|header| Line {
-            name: place_in(head, header.name.as_bytes()),
-            value: place_in(head, header.value),
+            name: range_in(head, header.name.as_bytes()),
+            value: range_in(head, header.value),
         });
         Self { text: head.to_vec(), lines: lines.collect() }
     }
@@ -40,32 +40,35 @@ impl Headers {
 
     /// All names and values.
     pub(super) fn iter(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
-        self.lines.iter().map(|line| (self.at(&line.name), self.at(&line.value)))
+        self.lines.iter().map(|line| (self.slice(&line.name), self.slice(&line.value)))
     }
 
     /// The values of all headers with this name.
     #[inline]
-    pub(super) fn all<'h>(&'h self, name: &str) -> impl DoubleEndedIterator<Item = &'h [u8]> {
-        self.all_where(name.len(), |found| is_same_name(found, name.as_bytes()))
+    pub(super) fn get_all<'h>(&'h self, name: &str) -> impl DoubleEndedIterator<Item = &'h [u8]> {
+        self.get_all_matching(name.len(), |found| is_same_name(found, name.as_bytes()))
     }
 
     /// The values of all headers whose names have this length, and pass a test.
     #[inline]
-    pub(super) fn all_where(
+    pub(super) fn get_all_matching(
         &self,
         length: usize,
         is_wanted: impl Fn(&[u8]) -> bool,
     ) -> impl DoubleEndedIterator<Item = &[u8]> {
         let has_length = move |line: &&Line| line.name.end - line.name.start == length;
-        let wanted =
-            self.lines.iter().filter(has_length).filter(move |line| is_wanted(self.at(&line.name)));
-        wanted.map(|line| self.at(&line.value))
+        let matching = self
+            .lines
+            .iter()
+            .filter(has_length)
+            .filter(move |line| is_wanted(self.slice(&line.name)));
+        matching.map(|line| self.slice(&line.value))
     }
 
     /// The value of the first header with this name.
     #[inline]
     pub(super) fn get(&self, name: &str) -> Option<&[u8]> {
-        self.all(name).next()
+        self.get_all(name).next()
     }
 
     /// Adds a header with a valid name. It is left out if its value has a byte that no header can
@@ -90,8 +93,8 @@ impl Headers {
 
     fn push_valid(&mut self, name: &str, value: &[u8]) {
         if self.lines.capacity() == 0 {
-            self.text = Vec::with_capacity(USUAL_BYTES);
-            self.lines = Vec::with_capacity(USUAL_LINES);
+            self.text = Vec::with_capacity(TYPICAL_BYTES);
+            self.lines = Vec::with_capacity(TYPICAL_LINES);
         }
 
         let start = self.text.len();
@@ -102,7 +105,7 @@ impl Headers {
     }
 
     #[inline]
-    fn at(&self, place: &Range<usize>) -> &[u8] {
+    fn slice(&self, place: &Range<usize>) -> &[u8] {
         &self.text[place.clone()]
     }
 
@@ -132,7 +135,7 @@ impl From<&HeaderMap> for Headers {
 
 /// Where a slice of `head` is in it.
 #[inline]
-fn place_in(head: &[u8], slice: &[u8]) -> Range<usize> {
+fn range_in(head: &[u8], slice: &[u8]) -> Range<usize> {
     match slice.first().and_then(|first| head.element_offset(first)) {
         Some(start) => start..start + slice.len(),
         None => 0..0,
@@ -153,6 +156,6 @@ pub(super) fn is_valid_value(value: &[u8]) -> bool {
 
 /// A value as text, if it has only ASCII.
 #[inline]
-pub(super) fn text_of(value: &[u8]) -> Option<&str> {
+pub(super) fn ascii_str(value: &[u8]) -> Option<&str> {
     str::from_utf8(value).ok().filter(|text| text.is_ascii())
 }

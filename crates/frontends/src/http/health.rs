@@ -9,14 +9,13 @@ use super::request::HttpRequest;
 use super::response::{HttpResponse, HttpResult, respond};
 
 /// What one health check found: its name, and how it is, or what is wrong.
-pub type Check<'a> = (&'a str, Result<String, NotReady>);
+pub type HealthCheck<'a> = (&'a str, Result<String, NotReady>);
 
 /// Why a health check fails.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages explain the variants")]
 pub enum NotReady {
-    #[error("{why}")]
-    NotJoined { why: String },
+    #[error("{reason}")]
+    NotJoined { reason: String },
     #[error("{REPLAYING}")]
     Replaying,
     #[error("the ports for clients are not open yet")]
@@ -24,7 +23,7 @@ pub enum NotReady {
     #[error("the node is draining")]
     Draining,
     #[error("node {leader} leads")]
-    Follows { leader: u64 },
+    NotLeader { leader: u64 },
     #[error(transparent)]
     Cluster(ReadinessError),
 }
@@ -47,12 +46,12 @@ pub fn readiness(service: &Service, is_serving: bool, request: &HttpRequest) -> 
 pub fn leadership(service: &Service, is_serving: bool, request: &HttpRequest) -> HttpResponse {
     let mut checks = ready_checks(service, is_serving);
     if let Some(leader) = service.peers().other_leader() {
-        checks.push(("leader", Err(NotReady::Follows { leader })));
+        checks.push(("leader", Err(NotReady::NotLeader { leader })));
     }
     report("leaderz", &checks, request)
 }
 
-fn ready_checks(core: &Core, is_serving: bool) -> Vec<Check<'static>> {
+fn ready_checks(core: &Core, is_serving: bool) -> Vec<HealthCheck<'static>> {
     let policy = Ok(core.policy_origin());
     let serving = match core.is_draining() {
         false if !is_serving => Err(NotReady::PortsClosed),
@@ -67,14 +66,14 @@ fn ready_checks(core: &Core, is_serving: bool) -> Vec<Check<'static>> {
 
 /// Answers 200 if all checks pass, else 503. The body has a line for each check if one fails, or if
 /// `?verbose` asks for them.
-pub fn report(name: &str, checks: &[Check<'_>], request: &HttpRequest) -> HttpResponse {
+pub fn report(name: &str, checks: &[HealthCheck<'_>], request: &HttpRequest) -> HttpResponse {
     let fails = checks.iter().any(|(_, result)| result.is_err());
     let mut text = String::new();
     if fails || request.parameter("verbose").is_some() {
         for (check, result) in checks {
             let _ = match result {
-                Ok(how) => writeln!(text, "[+] {check} ok: {how}"),
-                Err(why) => writeln!(text, "[-] {check} failed: {why}"),
+                Ok(detail) => writeln!(text, "[+] {check} ok: {detail}"),
+                Err(reason) => writeln!(text, "[-] {check} failed: {reason}"),
             };
         }
         let _ = writeln!(text, "{name} check {}", if fails { "failed" } else { "passed" });

@@ -7,7 +7,7 @@ use std::net::Ipv4Addr;
 
 use hyper::Version;
 
-use super::headers::{Headers, text_of};
+use super::headers::{Headers, ascii_str};
 use super::json::excerpt;
 use super::request::Head;
 use super::response::HttpError;
@@ -29,15 +29,15 @@ pub enum HostsError {
         "allowed-hosts must have names without scheme and port, such as toll.example.com, but has \
          `{0}`"
     )]
-    NotAName(String),
+    InvalidName(String),
 }
 
 /// The names by which clients may address a server. Addresses are always allowed, and so are names
 /// that no web page can have: those without a dot, and `PRIVATE` ones.
 #[derive(Clone, Debug, Default)]
-pub struct Hosts(Vec<String>);
+pub struct AllowedHosts(Vec<String>);
 
-impl Hosts {
+impl AllowedHosts {
     /// Reads the names that the operator adds.
     ///
     /// # Errors
@@ -48,18 +48,18 @@ impl Hosts {
         }
         match names.iter().find(|name| !is_host_name(name)) {
             None => Ok(Self(names.to_vec())),
-            Some(wrong) => Err(HostsError::NotAName(wrong.clone())),
+            Some(wrong) => Err(HostsError::InvalidName(wrong.clone())),
         }
     }
 
-    /// Refuses a request that a web page may have sent. `host` is what [`host_of`] returned.
+    /// Refuses a request that a web page may have sent. `host` is what [`request_host`] returned.
     pub(super) fn check(&self, host: Option<&[u8]>, headers: &Headers) -> Result<(), HttpError> {
         // Every browser sends a host.
         let Some(host) = host else { return Ok(()) };
         let host = &*String::from_utf8_lossy(host);
         if !self.is_allowed(host) {
             let found = excerpt(host);
-            let name = excerpt(name_of(host));
+            let name = excerpt(strip_port(host));
             return Err(HttpError::forbidden(format!(
                 "the host `{found}` may be the name of a web page that has sent this request: if it \
                  is a name of this server, start the daemon with --allowed-hosts {name}"
@@ -67,7 +67,7 @@ impl Hosts {
         }
 
         let Some(origin) = headers.get("origin") else { return Ok(()) };
-        let origin = text_of(origin).unwrap_or("?");
+        let origin = ascii_str(origin).unwrap_or("?");
         let page = origin.split_once("://").map_or("", |(_, page)| page);
         if page.eq_ignore_ascii_case(host) || self.is_listed(page) {
             return Ok(());
@@ -80,7 +80,7 @@ impl Hosts {
     }
 
     fn is_allowed(&self, host: &str) -> bool {
-        let name = name_of(host);
+        let name = strip_port(host);
         let is_ipv6 = host.starts_with('[');
         is_ipv6
             || !name.contains('.')
@@ -90,7 +90,7 @@ impl Hosts {
     }
 
     fn is_listed(&self, host: &str) -> bool {
-        self.0.iter().any(|name| name.eq_ignore_ascii_case(name_of(host)))
+        self.0.iter().any(|name| name.eq_ignore_ascii_case(strip_port(host)))
     }
 }
 
@@ -106,8 +106,8 @@ fn has_suffix(name: &str, suffix: &str) -> bool {
 
 /// The host that a request names, perhaps with a port. HTTP/1.1 demands exactly one `Host`: if
 /// there are two, a proxy may have checked one of them, and the server would use the other.
-pub(super) fn host_of(head: &Head) -> Result<Option<&[u8]>, HttpError> {
-    let mut lines = head.headers.all("host");
+pub(super) fn request_host(head: &Head) -> Result<Option<&[u8]>, HttpError> {
+    let mut lines = head.headers.get_all("host");
     let found = match (lines.next(), lines.next()) {
         (None, _) if head.version == Version::HTTP_11 => "none",
         (Some(_), Some(_)) => "several",
@@ -122,7 +122,7 @@ pub(super) fn host_of(head: &Head) -> Result<Option<&[u8]>, HttpError> {
 }
 
 /// A host without its port, and without the trailing dot of a fully qualified name.
-fn name_of(host: &str) -> &str {
+fn strip_port(host: &str) -> &str {
     let name = host.split(':').next().unwrap_or_default();
     name.strip_suffix('.').unwrap_or(name)
 }
@@ -134,19 +134,19 @@ mod tests {
     use super::*;
 
     /// The status for a request with these headers.
-    fn status(hosts: &Hosts, headers: &[(&str, &str)]) -> u16 {
+    fn status(hosts: &AllowedHosts, headers: &[(&str, &str)]) -> u16 {
         let request =
             headers.iter().fold(Request::post("/v1/overrides"), |request, (name, value)| {
                 request.header(*name, *value)
             });
         let head = Box::<Head>::from(request.body(()).unwrap().into_parts().0);
-        let checked = host_of(&head).and_then(|host| hosts.check(host, &head.headers));
+        let checked = request_host(&head).and_then(|host| hosts.check(host, &head.headers));
         checked.map_or_else(|error| error.status.as_u16(), |()| 200)
     }
 
     #[test]
     fn a_host_that_may_be_the_name_of_a_web_page_is_refused() {
-        let hosts = Hosts::parse(&["Toll.example.com".to_owned()]).unwrap();
+        let hosts = AllowedHosts::parse(&["Toll.example.com".to_owned()]).unwrap();
         for host in [
             "127.0.0.1:7442",
             "10.0.0.5",
@@ -178,7 +178,7 @@ mod tests {
 
     #[test]
     fn only_pages_of_the_server_itself_may_send_requests() {
-        let hosts = Hosts::parse(&["toll.example.com".to_owned()]).unwrap();
+        let hosts = AllowedHosts::parse(&["toll.example.com".to_owned()]).unwrap();
         let from = |origin| status(&hosts, &[("host", "127.0.0.1:7442"), ("origin", origin)]);
         assert_eq!(from("http://127.0.0.1:7442"), 200);
         assert_eq!(from("https://toll.example.com"), 200);
@@ -190,7 +190,7 @@ mod tests {
     #[test]
     fn a_setting_must_be_a_name() {
         for wrong in ["", "http://toll.example.com", "toll.example.com:7443", "*.example.com"] {
-            let error = Hosts::parse(&[wrong.to_owned()]).unwrap_err().to_string();
+            let error = AllowedHosts::parse(&[wrong.to_owned()]).unwrap_err().to_string();
             assert!(error.contains(&format!("`{wrong}`")), "{error}");
         }
     }

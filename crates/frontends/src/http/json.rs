@@ -35,7 +35,7 @@ impl Fields {
     }
 
     /// Refuses fields that are not in `allowed`.
-    pub fn only(self, allowed: &[&str]) -> Result<Self, HttpError> {
+    pub fn reject_unknown(self, allowed: &[&str]) -> Result<Self, HttpError> {
         match self.0.keys().find(|name| !allowed.contains(&name.as_str())) {
             None => Ok(self),
             Some(unknown) => {
@@ -57,23 +57,23 @@ impl Fields {
         match self.take(name) {
             None => Ok(None),
             Some(Value::String(text)) => Ok(Some(text)),
-            Some(other) => Err(wrong_field(name, &other, "a string")),
+            Some(other) => Err(invalid_field(name, &other, "a string")),
         }
     }
 
     /// Removes a field that must be there, and be a string.
-    pub fn take_needed_text(&mut self, name: &str) -> Result<String, HttpError> {
-        needed(name, self.take_text(name)?)
+    pub fn take_required_text(&mut self, name: &str) -> Result<String, HttpError> {
+        required(name, self.take_text(name)?)
     }
 }
 
 /// The value of a field that a request must have.
-pub fn needed(name: &str, found: Option<String>) -> Result<String, HttpError> {
+pub fn required(name: &str, found: Option<String>) -> Result<String, HttpError> {
     found.ok_or_else(|| HttpError::bad_request("BAD_REQUEST", format!("field `{name}` is missing")))
 }
 
 /// The error for a field whose value is not allowed.
-pub fn wrong_field(name: &str, found: &Value, allowed: &str) -> HttpError {
+pub fn invalid_field(name: &str, found: &Value, allowed: &str) -> HttpError {
     let found = excerpt(&found.to_string());
     HttpError::bad_request(
         "BAD_REQUEST",
@@ -90,7 +90,7 @@ pub fn excerpt(found: &str) -> String {
 }
 
 /// How many of these `marks` a text of JSON has outside of its strings.
-pub fn count_marks(bytes: &[u8], marks: &[u8]) -> usize {
+pub fn count_delimiters(bytes: &[u8], delimiters: &[u8]) -> usize {
     let mut is_in_string = false;
     let mut is_escaped = false;
     let mut count = 0;
@@ -99,7 +99,7 @@ pub fn count_marks(bytes: &[u8], marks: &[u8]) -> usize {
             _ if is_escaped => is_escaped = false,
             b'\\' => is_escaped = is_in_string,
             b'"' => is_in_string = !is_in_string,
-            _ => count += usize::from(!is_in_string && marks.contains(byte)),
+            _ => count += usize::from(!is_in_string && delimiters.contains(byte)),
         }
     }
     count
@@ -107,15 +107,15 @@ pub fn count_marks(bytes: &[u8], marks: &[u8]) -> usize {
 
 /// Reads one JSON value in which no object has a field twice.
 fn parse(bytes: &[u8]) -> Result<Value, serde_json::Error> {
-    if bytes.len() > VALUES_MAX && count_marks(bytes, b"{[,") > VALUES_MAX {
+    if bytes.len() > VALUES_MAX && count_delimiters(bytes, b"{[,") > VALUES_MAX {
         return Err(Error::custom(format!("it has more than {VALUES_MAX} values")));
     }
-    serde_json::from_slice(bytes).map(|Strict(value)| value)
+    serde_json::from_slice(bytes).map(|StrictValue(value)| value)
 }
 
-struct Strict(Value);
+struct StrictValue(Value);
 
-impl<'de> Deserialize<'de> for Strict {
+impl<'de> Deserialize<'de> for StrictValue {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         deserializer.deserialize_any(StrictVisitor).map(Self)
     }
@@ -156,7 +156,7 @@ impl<'de> Visitor<'de> for StrictVisitor {
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Value, A::Error> {
         let mut array = Vec::new();
-        while let Some(Strict(item)) = items.next_element()? {
+        while let Some(StrictValue(item)) = items.next_element()? {
             array.push(item);
         }
         Ok(array.into())
@@ -165,7 +165,7 @@ impl<'de> Visitor<'de> for StrictVisitor {
     fn visit_map<A: MapAccess<'de>>(self, mut fields: A) -> Result<Value, A::Error> {
         let mut object = Map::new();
         while let Some(name) = fields.next_key::<String>()? {
-            let Strict(value) = fields.next_value()?;
+            let StrictValue(value) = fields.next_value()?;
             if object.contains_key(&name) {
                 return Err(A::Error::custom(format!("field `{name}` appears twice")));
             }

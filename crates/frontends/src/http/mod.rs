@@ -32,17 +32,17 @@ pub mod health;
 
 pub mod connection;
 
-mod maxima;
+mod port_limits;
 
-mod exchange;
+mod context;
 
-mod short_way;
+mod fast_path;
 
-mod usual_request;
+mod fast_codec;
 
 mod date;
 
-mod general_way;
+mod slow_path;
 
 pub mod request;
 
@@ -70,4 +70,4 @@ mod permits;
 
 mod reservations;
 
-pub use hosts::{Hosts, HostsError};
+pub use hosts::{AllowedHosts, HostsError};

@@ -7,19 +7,19 @@
 use serde_json::{Value, json};
 use tollkeeper_engine::hex;
 use tollkeeper_engine::permit::PermitId;
-use tollkeeper_service::{Batch, ItemOutcome};
+use tollkeeper_service::{ItemOutcome, RequestBatch};
 
-use super::checks::{Decides, ITEMS_MAX};
-use super::json::{Fields, wrong_field};
+use super::checks::{HasDecider, ITEMS_MAX};
+use super::json::{Fields, invalid_field};
 use super::request::HttpRequest;
-use super::reservations::{lease, not_changed};
+use super::reservations::{lease, update_error};
 use super::response::{HttpError, HttpResult, respond_json};
 
 /// Releases permits: `{"permit": "…"}` or `{"permits": ["…", …]}`.
-pub(super) async fn release<P: Decides>(port: &P, request: HttpRequest) -> HttpResult {
-    let mut fields = Fields::parse(&request.body)?.only(&["permit", "permits"])?;
+pub(super) async fn release<P: HasDecider>(port: &P, request: HttpRequest) -> HttpResult {
+    let mut fields = Fields::parse(&request.body)?.reject_unknown(&["permit", "permits"])?;
     let permits = match (fields.take("permit"), fields.take("permits")) {
-        (Some(one), None) => vec![one],
+        (Some(single), None) => vec![single],
         (None, Some(Value::Array(several))) if several.len() <= ITEMS_MAX => several,
         (None, Some(Value::Array(several))) => {
             let found = several.len();
@@ -33,23 +33,23 @@ pub(super) async fn release<P: Decides>(port: &P, request: HttpRequest) -> HttpR
     };
     let ids: Vec<PermitId> = permits.iter().map(permit_id).collect::<Result<_, _>>()?;
 
-    let mut batch = Batch::new(port.decider());
+    let mut batch = RequestBatch::new(port.decider());
     let items: Vec<usize> =
         ids.into_iter().map(|id| request.access.release(&mut batch, id)).collect();
     batch.decide().await;
 
     let units = items.into_iter().map(|item| match batch.item(item).outcome() {
         ItemOutcome::Released(units) => Ok(units),
-        other => Err(not_changed(&other)),
+        other => Err(update_error(&other)),
     });
     Ok(respond_json(&json!({ "units": units.sum::<Result<u64, _>>()? })))
 }
 
 /// Starts the lease of a permit again.
-pub(super) async fn renew<P: Decides>(port: &P, request: HttpRequest) -> HttpResult {
-    let mut fields = Fields::parse(&request.body)?.only(&["permit", "lease_ms"])?;
+pub(super) async fn renew<P: HasDecider>(port: &P, request: HttpRequest) -> HttpResult {
+    let mut fields = Fields::parse(&request.body)?.reject_unknown(&["permit", "lease_ms"])?;
     let id = permit_id(&fields.take("permit").unwrap_or_default())?;
-    let mut batch = Batch::new(port.decider());
+    let mut batch = RequestBatch::new(port.decider());
     let item = request.access.renew(&mut batch, id, lease(&mut fields)?);
     batch.decide().await;
     match batch.item(item).outcome() {
@@ -59,11 +59,11 @@ pub(super) async fn renew<P: Decides>(port: &P, request: HttpRequest) -> HttpRes
             "expires_after_ms": left.map_or(0, |left| left.get() / 1_000_000),
         }))),
         ItemOutcome::BadLease(error) => Err(HttpError::bad_request("BAD_LIMIT", error.to_string())),
-        other => Err(not_changed(&other)),
+        other => Err(update_error(&other)),
     }
 }
 
 pub(super) fn permit_id(value: &Value) -> Result<PermitId, HttpError> {
     let id = value.as_str().and_then(|text| hex::parse(text.as_bytes())).map(PermitId);
-    id.ok_or_else(|| wrong_field("permit", value, "32 hexadecimal digits"))
+    id.ok_or_else(|| invalid_field("permit", value, "32 hexadecimal digits"))
 }

@@ -7,12 +7,12 @@ use tollkeeper_engine::charge::Effect;
 use tollkeeper_engine::decision::{Decision, Reading, Retry, Verdict};
 use tollkeeper_engine::kinds::{NextUnit, finite};
 use tollkeeper_engine::time::Nanos;
-use tollkeeper_policy::{Handle, Limit, Mode, Rendered, WhenUnavailable, version_text};
-use tollkeeper_service::{Batch, ItemOutcome};
+use tollkeeper_policy::{Handle, Limit, Mode, RenderedReply, WhenUnavailable, version_text};
+use tollkeeper_service::{ItemOutcome, RequestBatch};
 
 use super::response::HttpError;
 
-pub use super::error_report::{ErrorAnswer, ErrorReport};
+pub use super::error_report::{ErrorReport, ErrorResponse};
 
 /// Room for the JSON of a usual answer, and for each of its limits.
 const REPORT_BYTES: usize = 512;
@@ -173,14 +173,14 @@ impl CheckReport {
     }
 
     /// The answer to the check at `index` of a batch that has been decided.
-    pub(super) fn new(batch: &Batch, index: usize) -> Result<Self, HttpError> {
+    pub(super) fn new(batch: &RequestBatch, index: usize) -> Result<Self, HttpError> {
         let undecided = || HttpError::bad_request("INTERNAL", "the check was not decided");
         let handle = batch.handle(index).ok_or_else(undecided)?;
-        let mut rendered = Rendered::default();
-        if let ItemOutcome::Failed(problem) = batch.item(index).outcome()
-            && problem.is_caller_error()
+        let mut rendered = RenderedReply::default();
+        if let ItemOutcome::Failed(check) = batch.item(index).outcome()
+            && check.is_caller_error()
         {
-            return Err(HttpError::from_problem(problem, handle));
+            return Err(HttpError::from_check_error(check, handle));
         }
 
         batch.render(index, &mut rendered).ok_or_else(undecided)?;
@@ -198,25 +198,25 @@ impl CheckReport {
             policy_version: version_text(batch.loaded().policy.version()),
             error: batch
                 .item(index)
-                .local_allow()
-                .map(|problem| ErrorReport::local(problem, handle)),
-            from_memory: batch.item(index).is_from_memory(),
-            local: batch.item(index).local_problem().is_some(),
+                .fallback_allow_cause()
+                .map(|check| ErrorReport::for_fallback(check, handle)),
+            from_memory: batch.item(index).is_from_share(),
+            local: batch.item(index).fallback_cause().is_some(),
             permit_expires_after_ms: None,
             delay_ms: None,
             paid_by: Vec::new(),
-            repeated: batch.item(index).is_repeated(),
+            repeated: batch.item(index).is_replay(),
         };
 
         match batch.item(index).outcome() {
             ItemOutcome::Decided { decision, readings, limits } => {
                 Ok(report.with_decision(handle, limits, readings, decision))
             }
-            ItemOutcome::FailedOpen(problem) => {
-                Ok(Self { error: Some(ErrorReport::new(problem, handle)), ..report })
+            ItemOutcome::FailedOpen(check) => {
+                Ok(Self { error: Some(ErrorReport::new(check, handle)), ..report })
             }
-            ItemOutcome::Failed(problem) => {
-                let error = Some(ErrorReport::new(problem, handle));
+            ItemOutcome::Failed(check) => {
+                let error = Some(ErrorReport::new(check, handle));
                 Ok(Self { decision: WhenUnavailable::Deny.name(), error, ..report })
             }
             _ => Err(undecided()),
@@ -238,7 +238,8 @@ impl CheckReport {
         let is_charged = decision.verdict == Verdict::Allow && !self.repeated;
         let reports = reports.filter_map(|(index, reading)| {
             let limit = limit_at(index)?;
-            let has_paid = is_charged && limit.chain.is_split && reading.pays() && reading.cost > 0;
+            let has_paid =
+                is_charged && limit.chain.is_split && reading.is_payer() && reading.cost > 0;
             Some(LimitReport {
                 paid: has_paid.then_some(reading.cost),
                 ..LimitReport::new(limit, reading)
@@ -270,7 +271,7 @@ impl CheckReport {
 }
 
 /// When a counter takes the same request again: a word, and the time if there is one.
-pub fn retry_words(reading: &Reading) -> (&'static str, Option<Nanos>) {
+pub fn retry_fields(reading: &Reading) -> (&'static str, Option<Nanos>) {
     match reading.retry() {
         Retry::Now => ("now", None),
         Retry::After(span) => ("after", Some(span)),
@@ -281,7 +282,7 @@ pub fn retry_words(reading: &Reading) -> (&'static str, Option<Nanos>) {
 
 impl LimitReport {
     fn new(limit: &Limit, reading: &Reading) -> Self {
-        let (retry, retry_after) = retry_words(reading);
+        let (retry, retry_after) = retry_fields(reading);
         // An override may have given this key another mode than that of its limit.
         let mode = if reading.effect == Effect::Shadow { Mode::Shadow } else { Mode::Enforce };
         Self {

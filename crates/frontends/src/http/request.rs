@@ -5,8 +5,8 @@ use std::sync::Arc;
 use hyper::body::{Bytes, Incoming};
 use hyper::http::request::Parts;
 use hyper::{Method, Uri, Version};
-use tollkeeper_policy::{Handle, Rights};
-use tollkeeper_service::{Author, Changed, Service};
+use tollkeeper_policy::{Handle, Permissions};
+use tollkeeper_service::{AuditEntry, Author, Service};
 
 use crate::access::Access;
 use crate::endpoints::Peer;
@@ -32,9 +32,9 @@ impl From<Parts> for Box<Head> {
 /// The body of a request.
 pub enum RequestBody {
     /// All of it has arrived.
-    Whole(Bytes),
+    Buffered(Bytes),
     /// hyper reads it when it is asked to.
-    Coming(Incoming),
+    Streaming(Incoming),
 }
 
 /// A request whose body has been read, if its route takes one.
@@ -51,18 +51,18 @@ pub struct HttpRequest {
 
 impl HttpRequest {
     /// Checks that the client may do this with the API of a handle.
-    pub fn may(&self, needed: Rights, handle: &Handle) -> Result<(), HttpError> {
+    pub fn authorize(&self, needed: Permissions, handle: &Handle) -> Result<(), HttpError> {
         self.access.check(needed, handle).map_err(HttpError::from)
     }
 
     /// Who makes the changes that the request asks for.
     pub fn author(&self) -> Author {
-        Author { who: Arc::clone(&self.access.name), from: self.peer.ip() }
+        Author { principal: Arc::clone(&self.access.name), address: self.peer.ip() }
     }
 
     /// Logs a change that the client has made.
-    pub fn log(&self, service: &Service, what: String, before: String, after: String) {
-        service.audit().push(Changed { by: self.author(), what, before, after });
+    pub fn audit(&self, service: &Service, what: String, before: String, after: String) {
+        service.audit().push(AuditEntry { author: self.author(), what, before, after });
     }
 
     /// The decoded value of a query parameter. It is empty if the parameter has only a name.

@@ -10,34 +10,35 @@ use hyper::StatusCode;
 use serde_json::{Map, Value, json};
 use tollkeeper_engine::reservation::{Amount, Meter, Receipt, ReservationId, Step};
 use tollkeeper_engine::time::Nanos;
-use tollkeeper_policy::{Rights, follow_up_amounts};
-use tollkeeper_service::{Batch, ItemOutcome, Problem};
+use tollkeeper_policy::{Permissions, follow_up_amounts};
+use tollkeeper_service::{CheckError, ItemOutcome, RequestBatch};
 
-use super::check_request::{CheckRequest, FIELDS, costs, unknown_meter};
-use super::checks::{Decides, identify, take_id};
-use super::json::{Fields, excerpt, wrong_field};
+use super::check_request::{CheckRequest, FIELDS, take_costs, unknown_meter};
+use super::checks::{HasDecider, set_idempotency_key, take_idempotency_key};
+use super::json::{Fields, excerpt, invalid_field};
 use super::report::CheckReport;
 use super::request::HttpRequest;
 use super::response::{HttpError, HttpResult, respond_json};
 
 /// Decides a check whose costs are estimates. The answer is that of a check, with `reservation`.
-pub(super) async fn reserve<P: Decides>(port: &P, request: HttpRequest) -> HttpResult {
+pub(super) async fn reserve<P: HasDecider>(port: &P, request: HttpRequest) -> HttpResult {
     let known = [&FIELDS[..], &["at_least", "lease_ms", "request_id"]].concat();
-    let mut fields = Fields::parse(&request.body)?.only(&known)?;
-    let least = costs(&mut fields, "at_least")?;
+    let mut fields = Fields::parse(&request.body)?.reject_unknown(&known)?;
+    let minimums = take_costs(&mut fields, "at_least")?;
     let lease = lease(&mut fields)?;
-    let id = take_id(&mut fields)?;
+    let id = take_idempotency_key(&mut fields)?;
     let check = CheckRequest::from_fields(fields)?;
 
-    let mut batch = Batch::new(port.decider());
+    let mut batch = RequestBatch::new(port.decider());
     let loaded = Arc::clone(batch.loaded());
     let prepared = check.prepare(&loaded.policy)?;
     let handle = prepared.handle;
-    request.may(Rights::CHECK, handle)?;
+    request.authorize(Permissions::CHECK, handle)?;
 
-    let at_least = handle.meters().minimums(&least).map_err(|name| unknown_meter(handle, name))?;
+    let at_least =
+        handle.meters().minimums(&minimums).map_err(|name| unknown_meter(handle, name))?;
     let index = batch.reserve(handle, &prepared.request(), &at_least, lease, None);
-    identify(&mut batch, &request, handle, id.as_deref())?;
+    set_idempotency_key(&mut batch, &request, handle, id.as_deref())?;
     batch.decide().await;
 
     let mut report = json!(CheckReport::new(&batch, index)?);
@@ -48,38 +49,39 @@ pub(super) async fn reserve<P: Decides>(port: &P, request: HttpRequest) -> HttpR
 }
 
 /// Renews a reservation, and raises it to the totals in `cost`.
-pub(super) async fn prolong<P: Decides>(port: &P, request: HttpRequest) -> HttpResult {
+pub(super) async fn prolong<P: HasDecider>(port: &P, request: HttpRequest) -> HttpResult {
     let (id, mut fields) = parse(&request, &["reservation", "cost", "at_least", "lease_ms"])?;
-    let named_costs = costs(&mut fields, "cost")?;
-    let totals = amounts(&named_costs, &costs(&mut fields, "at_least")?)?;
+    let named_costs = take_costs(&mut fields, "cost")?;
+    let totals = amounts(&named_costs, &take_costs(&mut fields, "at_least")?)?;
     let step = Step::Prolong { id, totals, lease: lease(&mut fields)? };
-    follow_up(port, &request, step, &named_costs).await
+    update_reservation(port, &request, step, &named_costs).await
 }
 
 /// Replaces the estimate by `cost`.
-pub(super) async fn settle<P: Decides>(port: &P, request: HttpRequest) -> HttpResult {
+pub(super) async fn settle<P: HasDecider>(port: &P, request: HttpRequest) -> HttpResult {
     let (id, mut fields) = parse(&request, &["reservation", "cost"])?;
-    let named_costs = costs(&mut fields, "cost")?;
+    let named_costs = take_costs(&mut fields, "cost")?;
     let step = Step::Settle { id, amounts: amounts(&named_costs, &[])? };
-    follow_up(port, &request, step, &named_costs).await
+    update_reservation(port, &request, step, &named_costs).await
 }
 
 /// Ends a reservation, and gives its units back.
-pub(super) async fn cancel<P: Decides>(port: &P, request: HttpRequest) -> HttpResult {
+pub(super) async fn cancel<P: HasDecider>(port: &P, request: HttpRequest) -> HttpResult {
     let (id, _) = parse(&request, &["reservation"])?;
-    follow_up(port, &request, Step::Cancel(id), &[]).await
+    update_reservation(port, &request, Step::Cancel(id), &[]).await
 }
 
 fn parse(request: &HttpRequest, known: &[&str]) -> Result<(ReservationId, Fields), HttpError> {
-    let mut fields = Fields::parse(&request.body)?.only(known)?;
+    let mut fields = Fields::parse(&request.body)?.reject_unknown(known)?;
     let found = fields.take("reservation").unwrap_or_default();
     let id = found.as_str().and_then(|text| ReservationId::parse(text.as_bytes()));
-    Ok((id.ok_or_else(|| wrong_field("reservation", &found, "32 hexadecimal digits"))?, fields))
+    Ok((id.ok_or_else(|| invalid_field("reservation", &found, "32 hexadecimal digits"))?, fields))
 }
 
 pub(super) fn lease(fields: &mut Fields) -> Result<Option<Nanos>, HttpError> {
     let Some(found) = fields.take("lease_ms") else { return Ok(None) };
-    let millis = found.as_u64().ok_or_else(|| wrong_field("lease_ms", &found, "a whole number"))?;
+    let millis =
+        found.as_u64().ok_or_else(|| invalid_field("lease_ms", &found, "a whole number"))?;
     Ok(Some(Nanos::from_millis(millis)))
 }
 
@@ -90,17 +92,17 @@ fn amounts(costs: &[(String, u64)], at_least: &[(String, u64)]) -> Result<Vec<Am
     })
 }
 
-async fn follow_up(
-    port: &impl Decides,
+async fn update_reservation(
+    port: &impl HasDecider,
     request: &HttpRequest,
     step: Step,
     named_costs: &[(String, u64)],
 ) -> HttpResult {
-    let mut batch = Batch::new(port.decider());
-    let index = request.access.follow_up(&mut batch, step);
+    let mut batch = RequestBatch::new(port.decider());
+    let index = request.access.update_reservation(&mut batch, step);
     batch.decide().await;
     let outcome = batch.item(index).outcome();
-    let ItemOutcome::Reservation(receipt) = outcome else { return Err(not_changed(&outcome)) };
+    let ItemOutcome::Reservation(receipt) = outcome else { return Err(update_error(&outcome)) };
 
     let mut answer = receipt_json(receipt, named_costs.iter().map(|(name, _)| &**name));
     for link in &receipt.paid {
@@ -115,20 +117,21 @@ async fn follow_up(
 }
 
 /// The error for a step of a reservation or permit that was not performed.
-pub(super) fn not_changed(outcome: &ItemOutcome<'_>) -> HttpError {
-    let ItemOutcome::Failed(problem) = outcome else {
+pub(super) fn update_error(outcome: &ItemOutcome<'_>) -> HttpError {
+    let ItemOutcome::Failed(error) = outcome else {
         return HttpError::bad_request("INTERNAL", "nothing was changed");
     };
-    let status = match problem {
-        Problem::OtherApi => StatusCode::FORBIDDEN,
-        _ if problem.is_caller_error() => StatusCode::BAD_REQUEST,
+    let status = match error {
+        CheckError::OtherApi => StatusCode::FORBIDDEN,
+        _ if error.is_caller_error() => StatusCode::BAD_REQUEST,
         _ => StatusCode::SERVICE_UNAVAILABLE,
     };
-    HttpError::new(status, problem.code(), problem.to_string())
+    HttpError::new(status, error.code(), error.to_string())
 }
 
 fn receipt_json<'a>(receipt: &Receipt, meters: impl Iterator<Item = &'a str>) -> Value {
-    let amount = |name: &str| (name.into(), receipt.amount(Meter::named(name.as_bytes())).into());
+    let amount =
+        |name: &str| (name.into(), receipt.amount(Meter::from_name(name.as_bytes())).into());
     json!({
         "id": receipt.id.to_string(),
         "state": receipt.state.name(),

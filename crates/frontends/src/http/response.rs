@@ -6,15 +6,15 @@ use std::borrow::Cow;
 use hyper::StatusCode;
 use hyper::body::Bytes;
 use serde::Serialize;
-use tollkeeper_engine::billing::credits::OrderError;
-use tollkeeper_engine::group::Undecided;
+use tollkeeper_engine::batch::SubmitError;
+use tollkeeper_engine::billing::credits::CreditChangeError;
 use tollkeeper_engine::session::SessionError;
 use tollkeeper_policy::{CustomerError, Handle, printable, printable_lines};
-use tollkeeper_service::{ChangeError, ClusterError, NotSaved, Problem, RowsError};
+use tollkeeper_service::{ChangeError, CheckError, ClusterError, NotSaved, RowsError};
 
 use crate::access::AccessError;
 
-use super::error_report::{ErrorAnswer, ErrorReport};
+use super::error_report::{ErrorReport, ErrorResponse};
 use super::headers::Headers;
 
 /// An answer whose whole body is known.
@@ -34,7 +34,7 @@ impl HttpResponse {
 
     pub(super) fn closes_connection(&self) -> bool {
         let mut options =
-            self.headers.all("connection").flat_map(|line| line.split(|byte| *byte == b','));
+            self.headers.get_all("connection").flat_map(|line| line.split(|byte| *byte == b','));
         options.any(|option| option.trim_ascii().eq_ignore_ascii_case(b"close"))
     }
 }
@@ -61,11 +61,11 @@ pub fn respond_json(value: &impl Serialize) -> HttpResponse {
 
 fn json_with_status(status: StatusCode, value: &impl Serialize) -> HttpResponse {
     // Only text, numbers and lists of them are ever written, and those cannot fail.
-    respond_written(status, serde_json::to_string(value).unwrap_or_default())
+    respond_raw_json(status, serde_json::to_string(value).unwrap_or_default())
 }
 
 /// An answer whose JSON is written already.
-pub(super) fn respond_written(status: StatusCode, mut json: String) -> HttpResponse {
+pub(super) fn respond_raw_json(status: StatusCode, mut json: String) -> HttpResponse {
     // People read it in a terminal, too. The escapes do not change its value.
     if let Cow::Owned(escaped) = printable(&json) {
         json = escaped;
@@ -106,12 +106,12 @@ impl HttpError {
     }
 
     /// The service did not decide a check of this handle, and the client must change it.
-    pub(super) fn from_problem(problem: Problem, handle: &Handle) -> Self {
-        let ErrorReport { code, message } = ErrorReport::new(problem, handle);
-        let status = match problem {
-            Problem::BadId(SessionError::Reused) => StatusCode::CONFLICT,
-            Problem::OtherApi => StatusCode::FORBIDDEN,
-            Problem::Undecided(_) | Problem::BadId(_) | Problem::StaleHandle(_) => {
+    pub(super) fn from_check_error(error: CheckError, handle: &Handle) -> Self {
+        let ErrorReport { code, message } = ErrorReport::new(error, handle);
+        let status = match error {
+            CheckError::BadId(SessionError::Reused) => StatusCode::CONFLICT,
+            CheckError::OtherApi => StatusCode::FORBIDDEN,
+            CheckError::Undecided(_) | CheckError::BadId(_) | CheckError::StaleHandle(_) => {
                 StatusCode::SERVICE_UNAVAILABLE
             }
             _ => StatusCode::BAD_REQUEST,
@@ -128,7 +128,7 @@ impl HttpError {
     pub(super) fn into_response(mut self) -> HttpResponse {
         // The console and other programs show the message as it is.
         self.report.message = printable_lines(&self.report.message);
-        let mut response = json_with_status(self.status, &ErrorAnswer { error: self.report });
+        let mut response = json_with_status(self.status, &ErrorResponse { error: self.report });
         if let Some(allow) = self.allow {
             response.headers.push("allow", allow);
         }
@@ -168,23 +168,23 @@ impl From<RowsError> for HttpError {
 
 impl From<ClusterError> for HttpError {
     fn from(error: ClusterError) -> Self {
-        let alone = "this node belongs to no cluster: start it with `serve --cluster NAME`";
+        let message = "this node belongs to no cluster: start it with `serve --cluster NAME`";
         match error {
-            ClusterError::Alone => Self::new(StatusCode::CONFLICT, "NO_CLUSTER", alone),
-            ClusterError::Refused(why) => Self::new(StatusCode::CONFLICT, "REFUSED", why),
+            ClusterError::Standalone => Self::new(StatusCode::CONFLICT, "NO_CLUSTER", message),
+            ClusterError::Refused(reason) => Self::new(StatusCode::CONFLICT, "REFUSED", reason),
         }
     }
 }
 
-impl From<OrderError> for HttpError {
-    fn from(error: OrderError) -> Self {
+impl From<CreditChangeError> for HttpError {
+    fn from(error: CreditChangeError) -> Self {
         let code = match error {
-            OrderError::OtherCustomer | OrderError::OtherAmount(_) | OrderError::OtherExpiry => {
-                "ID_CONFLICT"
-            }
-            OrderError::TooManyOpen | OrderError::TooManyRemembered | OrderError::TooManyUnits => {
-                "TOO_MANY_ITEMS"
-            }
+            CreditChangeError::CustomerMismatch
+            | CreditChangeError::AmountMismatch(_)
+            | CreditChangeError::ExpiryMismatch => "ID_CONFLICT",
+            CreditChangeError::TooManyOpen
+            | CreditChangeError::TooManyRetained
+            | CreditChangeError::TooManyUnits => "TOO_MANY_ITEMS",
             _ => return Self::bad_request("BAD_REQUEST", error.to_string()),
         };
         Self::new(StatusCode::CONFLICT, code, error.to_string())
@@ -197,9 +197,9 @@ impl From<CustomerError> for HttpError {
     }
 }
 
-impl From<Undecided> for HttpError {
-    fn from(undecided: Undecided) -> Self {
-        let code = Problem::Undecided(undecided).code();
+impl From<SubmitError> for HttpError {
+    fn from(undecided: SubmitError) -> Self {
+        let code = CheckError::Undecided(undecided).code();
         Self::new(StatusCode::SERVICE_UNAVAILABLE, code, undecided.describe())
     }
 }

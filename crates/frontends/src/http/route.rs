@@ -3,7 +3,7 @@
 use std::pin::Pin;
 
 use hyper::StatusCode;
-use tollkeeper_policy::Rights;
+use tollkeeper_policy::Permissions;
 
 use super::json::excerpt;
 use super::request::HttpRequest;
@@ -47,11 +47,11 @@ pub struct HttpRoute<P: 'static> {
     /// `None`: the body is not read. A body that is read must be JSON.
     pub(super) body_bytes_max: Option<usize>,
     /// What the client must be allowed to do.
-    pub(super) needs: Rights,
+    pub(super) permissions: Permissions,
     /// Whether strangers may use it, because it tells at most whether the node is healthy.
     pub(super) is_probe: bool,
     /// Whether to send its answer may take longer than a connection usually lives.
-    pub(super) may_take_long: bool,
+    pub(super) has_long_response: bool,
     pub(super) handler: &'static dyn Handler<P>,
 }
 
@@ -61,11 +61,11 @@ impl<P> HttpRoute<P> {
         Self {
             method: Some("GET"),
             path,
-            prefix: before_parameter(path),
+            prefix: static_prefix(path),
             body_bytes_max: None,
-            needs: Rights::NONE,
+            permissions: Permissions::NONE,
             is_probe: false,
-            may_take_long: false,
+            has_long_response: false,
             handler,
         }
     }
@@ -88,7 +88,7 @@ impl<P> HttpRoute<P> {
 
     /// A route that takes a JSON body and changes the server.
     pub const fn change(path: &'static str, handler: &'static dyn Handler<P>) -> Self {
-        Self::post(path, handler).needs(Rights::ADMIN).with_body_bytes_max(CHANGE_BYTES_MAX)
+        Self::post(path, handler).requires(Permissions::ADMIN).with_body_bytes_max(CHANGE_BYTES_MAX)
     }
 
     /// A route that takes every method and reads no body.
@@ -97,13 +97,13 @@ impl<P> HttpRoute<P> {
     }
 
     /// The same route for clients with these rights.
-    pub const fn needs(self, needs: Rights) -> Self {
-        Self { needs, ..self }
+    pub const fn requires(self, permissions: Permissions) -> Self {
+        Self { permissions, ..self }
     }
 
     /// The same route, with an answer that may take long to send.
-    pub const fn may_take_long(self) -> Self {
-        Self { may_take_long: true, ..self }
+    pub const fn with_long_response(self) -> Self {
+        Self { has_long_response: true, ..self }
     }
 
     /// The same route with another maximum for its body.
@@ -116,7 +116,7 @@ impl<P> HttpRoute<P> {
         self.method.is_none()
     }
 
-    fn has_path(&self, path: &str) -> bool {
+    fn matches_path(&self, path: &str) -> bool {
         path == self.path
             || self.prefix.is_some_and(|prefix| {
                 path.starts_with(prefix) || Some(path) == prefix.strip_suffix('/')
@@ -126,17 +126,19 @@ impl<P> HttpRoute<P> {
     /// Whether the route must not answer web pages. Health checks and metrics may have any host:
     /// probes and Prometheus use the names of services. So may routes for every method: proxies
     /// send them the `Host` and `Origin` of their own clients.
-    pub(super) fn refuses_pages(&self) -> bool {
+    pub(super) fn rejects_browsers(&self) -> bool {
         !self.is_for_proxy() && self.path.starts_with("/v1/")
     }
 
     /// A route for GET also takes HEAD.
-    fn has_method(&self, method: &str) -> bool {
-        self.method.is_none_or(|own| own == method || (own == "GET" && method == "HEAD"))
+    fn matches_method(&self, method: &str) -> bool {
+        self.method.is_none_or(|route_method| {
+            route_method == method || (route_method == "GET" && method == "HEAD")
+        })
     }
 }
 
-const fn before_parameter(path: &str) -> Option<&str> {
+const fn static_prefix(path: &str) -> Option<&str> {
     let mut at = 0;
     while at < path.len() {
         if path.as_bytes()[at] == b'{' {
@@ -156,11 +158,11 @@ pub(super) fn find<'r, P>(
     // A route with exactly this path comes before one with a parameter.
     let is_exact = routes.iter().any(|route| route.path == path);
     for route in routes {
-        let has_path = if is_exact { route.path == path } else { route.has_path(path) };
+        let has_path = if is_exact { route.path == path } else { route.matches_path(path) };
         if !has_path {
             continue;
         }
-        if route.has_method(method) {
+        if route.matches_method(method) {
             return Ok(route);
         }
         allowed.extend(route.method);

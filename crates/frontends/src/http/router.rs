@@ -10,20 +10,20 @@ use std::time::Duration;
 use hyper::body::Bytes;
 use hyper::{Method, StatusCode, Version};
 use tollkeeper_policy::Principals;
-use tollkeeper_service::{ShownToken, UnservedCause};
+use tollkeeper_service::{TokenValidity, UnservedCause};
 
 use crate::Client;
 use crate::access::Access;
-use crate::client::{self, WRONG_TOKEN, bearer_token};
+use crate::buffer_memory::BufferMemoryGuard;
+use crate::client::{self, INVALID_TOKEN, bearer_token};
 use crate::connection_slots::ConnectionSlot;
 use crate::endpoints::Peer;
 use crate::listener::ConnectionRefusal;
-use crate::loan::Loan;
 
 use super::body::{expect_json, no_memory, read_body, too_large};
 use super::headers::Headers;
-use super::hosts::{Hosts, host_of};
-use super::maxima::Maxima;
+use super::hosts::{AllowedHosts, request_host};
+use super::port_limits::PortLimits;
 use super::request::{Head, HttpRequest, RequestBody};
 use super::response::{HttpError, HttpResponse, HttpResult};
 use super::route::{HttpRoute, find};
@@ -31,7 +31,7 @@ use super::route::{HttpRoute, find};
 /// A longer body makes the buffer of its connection grow.
 const LONG_BODY_BYTES: usize = 7 * 1024;
 
-/// Above this length, a [`Head`] needs a [`Loan`]. Every connection has memory for a shorter one.
+/// Above this length, a [`Head`] needs a [`BufferMemoryGuard`]. Every connection has memory for a shorter one.
 const LONG_HEAD_BYTES: usize = 8 * 1024;
 
 /// What a request of HTTP/2 takes besides its text, while it waits.
@@ -47,11 +47,11 @@ pub trait Port: Sized + 'static {
     const ROUTES: &'static [HttpRoute<Self>];
 
     /// What its connections may do.
-    const MAXIMA: Maxima;
+    const LIMITS: PortLimits;
 
     /// The path of the route that answers this path, which an old release may have called
     /// otherwise.
-    fn current_path(path: &str) -> &str {
+    fn canonical_path(path: &str) -> &str {
         path
     }
 
@@ -59,13 +59,13 @@ pub trait Port: Sized + 'static {
     fn principals(&self) -> Arc<Principals>;
 
     /// How long a client must wait for the answer to its token. Also counts wrong tokens.
-    fn token_pause(&self, client: IpAddr, token: ShownToken) -> Duration;
+    fn auth_delay(&self, client: IpAddr, token: TokenValidity) -> Duration;
 
     /// The names by which clients may address the port.
-    fn hosts(&self) -> &Hosts;
+    fn hosts(&self) -> &AllowedHosts;
 
     /// Who has the right `admin`, if other settings than principals say so.
-    fn who_may_change(&self) -> Option<&'static str> {
+    fn admin_hint(&self) -> Option<&'static str> {
         None
     }
 
@@ -75,14 +75,14 @@ pub trait Port: Sized + 'static {
     }
 
     /// Counts a request, and whether it was answered with an error.
-    fn count_request(&self, method: &Method, is_probe: bool, is_error: bool);
+    fn record_request(&self, method: &Method, is_probe: bool, is_error: bool);
 
     /// Counts a connection that was closed because its client broke HTTP or a deadline.
-    fn count_dropped(&self) {}
+    fn record_dropped(&self) {}
 }
 
 /// Answers a request, and counts it.
-pub async fn answer<P: Port>(
+pub async fn handle_request<P: Port>(
     port: &P,
     client: &RefCell<Client>,
     slot: &ConnectionSlot,
@@ -91,11 +91,11 @@ pub async fn answer<P: Port>(
 ) -> HttpResponse {
     let method = head.method.clone();
     let is_grpc = is_grpc(&head);
-    let route = route_of::<P>(&head);
+    let route = find_route::<P>(&head);
     let is_probe = route.as_ref().is_ok_and(|route| route.is_probe);
     let is_for_proxy = route.as_ref().is_ok_and(|route| route.is_for_proxy());
 
-    let answered = handle(port, client, slot, route, head, body).await;
+    let answered = dispatch(port, client, slot, route, head, body).await;
     match &answered {
         Err(error) if is_grpc && error.status == StatusCode::NOT_FOUND => {
             client.borrow().reporter.report(UnservedCause::WrongProtocol, &"a client speaks gRPC");
@@ -104,10 +104,10 @@ pub async fn answer<P: Port>(
         Ok(_) => {}
     }
 
-    slot.is_working.set(slot.stays.get());
-    port.count_request(&method, is_probe, answered.is_err());
+    slot.is_busy.set(slot.has_long_response.get());
+    port.record_request(&method, is_probe, answered.is_err());
     answered.unwrap_or_else(|error| match is_for_proxy {
-        true => without_advice(error).into_response(),
+        true => redact_error(error).into_response(),
         false => error.into_response(),
     })
 }
@@ -123,16 +123,16 @@ fn is_grpc(head: &Head) -> bool {
 
 /// Whether the route of a request takes a body.
 pub(super) fn reads_body<P: Port>(head: &Head) -> bool {
-    route_of::<P>(head).is_ok_and(|route| route.body_bytes_max.is_some())
+    find_route::<P>(head).is_ok_and(|route| route.body_bytes_max.is_some())
 }
 
-fn route_of<P: Port>(head: &Head) -> Result<&'static HttpRoute<P>, HttpError> {
-    find(P::ROUTES, head.method.as_str(), P::current_path(head.uri.path()))
+fn find_route<P: Port>(head: &Head) -> Result<&'static HttpRoute<P>, HttpError> {
+    find(P::ROUTES, head.method.as_str(), P::canonical_path(head.uri.path()))
 }
 
 /// An error as a proxy's client may see it: without flags, rights, addresses or names of APIs. The
 /// log has those.
-fn without_advice(mut error: HttpError) -> HttpError {
+fn redact_error(mut error: HttpError) -> HttpError {
     error.report.message = match error.status {
         StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => {
             "the proxy may not ask the rate limiter"
@@ -163,7 +163,7 @@ fn report(client: &Client, error: &HttpError) {
     client.reporter.report_request(cause, message);
 }
 
-async fn handle<P: Port>(
+async fn dispatch<P: Port>(
     port: &P,
     client: &RefCell<Client>,
     slot: &ConnectionSlot,
@@ -172,49 +172,54 @@ async fn handle<P: Port>(
     body: RequestBody,
 ) -> HttpResult {
     if head.version == Version::HTTP_2 {
-        check_size(&head.headers, &P::MAXIMA)?;
+        check_size(&head.headers, &P::LIMITS)?;
     }
-    let _head_loan = borrow_for_head(&head, client)?;
-    let host = host_of(&head)?;
+    let _head_memory = reserve_head_memory(&head, client)?;
+    let host = request_host(&head)?;
     let route = route?;
 
     let peer = client.borrow().address;
     // No browser can reach a Unix socket, and its clients invent a host.
-    if route.refuses_pages() && peer != Peer::UnixSocket {
+    if route.rejects_browsers() && peer != Peer::UnixSocket {
         port.hosts().check(host, &head.headers)?;
     }
     let access = match route.is_probe {
         true => Arc::default(),
         false => {
             port.check_started()?;
-            identify(port, client, route, &head.headers).await?
+            authenticate(port, client, route, &head.headers).await?
         }
     };
 
     // The socket counts a request of HTTP/1. It cannot tell when those of HTTP/2 end.
     let is_http2 = head.version == Version::HTTP_2;
-    let mut loan = if is_http2 { Loan::new(&client.borrow().reporter) } else { Loan::default() };
+    let mut memory = if is_http2 {
+        BufferMemoryGuard::new(&client.borrow().reporter)
+    } else {
+        BufferMemoryGuard::default()
+    };
     if route.body_bytes_max.is_some() {
         expect_json(&head.headers)?;
     }
     let body = match (route.body_bytes_max, body) {
         (None, _) => Bytes::new(),
-        (Some(bytes_max), RequestBody::Whole(body)) if body.len() > bytes_max => {
+        (Some(bytes_max), RequestBody::Buffered(body)) if body.len() > bytes_max => {
             return Err(too_large(bytes_max, body.len()));
         }
-        (Some(_), RequestBody::Whole(body)) => body,
-        (Some(bytes_max), RequestBody::Coming(body)) => {
-            let head_bytes = if is_http2 { STREAM_BYTES + size_of_head(&head.headers) } else { 0 };
+        (Some(_), RequestBody::Buffered(body)) => body,
+        (Some(bytes_max), RequestBody::Streaming(body)) => {
+            let head_bytes = if is_http2 { STREAM_BYTES + head_size(&head.headers) } else { 0 };
             // Boxed, so that other requests do not need this memory.
-            Box::pin(read_body(body, bytes_max, |bytes| loan.try_resize(head_bytes + 2 * bytes)))
+            Box::pin(read_body(body, bytes_max, |bytes| memory.try_resize(head_bytes + 2 * bytes)))
                 .await?
         }
     };
 
-    slot.is_working.set(true);
-    slot.stays.set(route.may_take_long);
+    slot.is_busy.set(true);
+    slot.has_long_response.set(route.has_long_response);
     // A connection keeps the buffer of a long request, so only its end gives that memory to others.
-    let closes = !is_http2 && body.len() > LONG_BODY_BYTES && client.borrow().reporter.is_short();
+    let closes =
+        !is_http2 && body.len() > LONG_BODY_BYTES && client.borrow().reporter.is_memory_low();
     let mut response = route.handler.call(port, HttpRequest { head, body, peer, access }).await?;
     if closes {
         response.close_connection();
@@ -223,31 +228,34 @@ async fn handle<P: Port>(
 }
 
 /// Counts the memory of a long head, which is a copy of what the connection has read.
-fn borrow_for_head(head: &Head, client: &RefCell<Client>) -> Result<Option<Loan>, HttpError> {
+fn reserve_head_memory(
+    head: &Head,
+    client: &RefCell<Client>,
+) -> Result<Option<BufferMemoryGuard>, HttpError> {
     if head.headers.bytes() <= LONG_HEAD_BYTES {
         return Ok(None);
     }
-    let mut loan = Loan::new(&client.borrow().reporter);
-    if loan.try_resize(head.headers.bytes()) { Ok(Some(loan)) } else { Err(no_memory()) }
+    let mut memory = BufferMemoryGuard::new(&client.borrow().reporter);
+    if memory.try_resize(head.headers.bytes()) { Ok(Some(memory)) } else { Err(no_memory()) }
 }
 
-fn size_of_head(headers: &Headers) -> usize {
+fn head_size(headers: &Headers) -> usize {
     headers.iter().map(|(name, value)| name.len() + value.len()).sum()
 }
 
 /// Limits the bytes of the headers of HTTP/2, as hyper does with those of HTTP/1.
-fn check_size(headers: &Headers, maxima: &Maxima) -> Result<(), HttpError> {
-    let bytes = size_of_head(headers);
-    if bytes <= maxima.head_bytes {
+fn check_size(headers: &Headers, limits: &PortLimits) -> Result<(), HttpError> {
+    let bytes = head_size(headers);
+    if bytes <= limits.head_bytes {
         return Ok(());
     }
-    let max = maxima.head_bytes;
+    let max = limits.head_bytes;
     let message = format!("the headers must have at most {max} bytes, but have {bytes}");
     Err(HttpError::new(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, "TOO_LARGE", message))
 }
 
 /// Finds out who sends a request, and checks that it may use the route.
-async fn identify<P: Port>(
+async fn authenticate<P: Port>(
     port: &P,
     client: &RefCell<Client>,
     route: &HttpRoute<P>,
@@ -259,46 +267,47 @@ async fn identify<P: Port>(
         headers.get("authorization").and_then(bearer_token)
     };
     let principals = port.principals();
-    let pause = |client, token| port.token_pause(client, token);
-    let access = client::identify(client, token, &principals, pause).await;
-    let access = access.ok_or_else(|| HttpError::unauthenticated(WRONG_TOKEN))?;
+    let pause = |client, token| port.auth_delay(client, token);
+    let access = client::authenticate(client, token, &principals, pause).await;
+    let access = access.ok_or_else(|| HttpError::unauthenticated(INVALID_TOKEN))?;
 
     let client = client.borrow();
-    if !client.is_stranger() && access.may(route.needs) {
+    if !client.is_unauthenticated() && access.has_permission(route.permissions) {
         return Ok(access);
     }
-    Err(refusal(port, &client, route, &access, &principals))
+    Err(access_error(port, &client, route, &access, &principals))
 }
 
 /// Tells a client why it may not use a route, and what would let it.
 #[cold]
-fn refusal<P: Port>(
+fn access_error<P: Port>(
     port: &P,
     client: &Client,
     route: &HttpRoute<P>,
     access: &Access,
     principals: &Principals,
 ) -> HttpError {
-    if let Some(who) = port.who_may_change().filter(|_| !client.is_stranger()) {
-        return HttpError::forbidden(who);
+    if let Some(permitted) = port.admin_hint().filter(|_| !client.is_unauthenticated()) {
+        return HttpError::forbidden(permitted);
     }
     if !access.is_anonymous() {
-        return access.lacks(route.needs).into();
+        return access.permission_error(route.permissions).into();
     }
 
     if client.port_has_tokens(principals) {
-        let how = if route.is_for_proxy() { "Tollkeeper-Token:" } else { "Authorization: Bearer" };
+        let header =
+            if route.is_for_proxy() { "Tollkeeper-Token:" } else { "Authorization: Bearer" };
         return HttpError::unauthenticated(format!(
             "this needs the right `{}`: send the token of a principal that has it, or the one in \
-             the daemon's --admin-token-file, as `{how} TOKEN`",
-            route.needs
+             the daemon's --admin-token-file, as `{header} TOKEN`",
+            route.permissions
         ));
     }
-    if client.is_stranger() {
+    if client.is_unauthenticated() {
         return HttpError::unauthenticated(ConnectionRefusal::NeedsCertificate.message());
     }
     if !principals.is_empty() {
-        return access.lacks(route.needs).into();
+        return access.permission_error(route.permissions).into();
     }
     HttpError::forbidden(
         "changes and checks need a token, because the port is open to the network: start the \

@@ -1,129 +1,134 @@
-//! Gives the [`Lane`]s of a port to as few workers as keep up. A worker with little to do sleeps
+//! Gives the [`ConnectionGroup`]s of a port to as few workers as keep up. A worker with little to do sleeps
 //! between its requests, and to wake it costs more than a check. This file reads no clock.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::lanes::Lane;
+use super::connection_group::ConnectionGroup;
 
 /// How often the load is measured.
-pub(super) const STEP: Duration = Duration::from_millis(200);
+pub(super) const INTERVAL: Duration = Duration::from_millis(200);
 
 /// A worker is busy if it works for this part of the time.
-pub(super) const BUSY: f64 = 0.85;
+pub(super) const BUSY_THRESHOLD: f64 = 0.85;
 
 /// A worker gives lanes away after it has been busy for so many steps in a row.
 const BUSY_STEPS: u32 = 2;
 
 /// Two workers are calm if together they work for less than this part of the time. It is far below
-/// [`BUSY`], so that a steady load moves nothing back and forth.
-const CALM: f64 = 0.55;
+/// [`BUSY_THRESHOLD`], so that a steady load moves nothing back and forth.
+const IDLE_THRESHOLD: f64 = 0.55;
 
 /// Lanes gather after two workers have been calm for so many steps in a row.
-const CALM_STEPS: u32 = 10;
+const IDLE_STEPS: u32 = 10;
 
 /// What was measured during one step.
 #[derive(Clone, Debug)]
-pub(super) struct Load {
+pub(super) struct LoadSample {
     /// For each worker, the part of the time in which it has worked.
-    pub(super) worked: Vec<f64>,
+    pub(super) utilization: Vec<f64>,
     /// More workers than this would only take a processor from each other, or from their clients.
     pub(super) workers_max: usize,
 }
 
 /// The lanes of a port, and what it remembers of their load.
 pub(super) struct Balancer {
-    lanes: Vec<Arc<Lane>>,
+    groups: Vec<Arc<ConnectionGroup>>,
     /// For each worker, for how many steps it has been busy.
     busy_steps: Vec<u32>,
-    calm_steps: u32,
+    idle_steps: u32,
 }
 
 impl Balancer {
-    pub(super) fn new(lanes: Vec<Arc<Lane>>) -> Self {
-        Self { busy_steps: vec![0; lanes.len()], calm_steps: 0, lanes }
+    pub(super) fn new(groups: Vec<Arc<ConnectionGroup>>) -> Self {
+        Self { busy_steps: vec![0; groups.len()], idle_steps: 0, groups }
     }
 
-    pub(super) fn lanes(&self) -> &[Arc<Lane>] {
-        &self.lanes
+    pub(super) fn groups(&self) -> &[Arc<ConnectionGroup>] {
+        &self.groups
     }
 
     /// The workers that have a lane.
-    pub(super) fn in_use(&self) -> Vec<usize> {
-        let mut has_lane = vec![false; self.lanes.len()];
-        for lane in &self.lanes {
-            has_lane[lane.worker()] = true;
+    pub(super) fn active_workers(&self) -> Vec<usize> {
+        let mut has_lane = vec![false; self.groups.len()];
+        for connection_group in &self.groups {
+            has_lane[connection_group.worker()] = true;
         }
         (0..has_lane.len()).filter(|worker| has_lane[*worker]).collect()
     }
 
     /// Whether any load could change anything. If not, nobody need measure it.
-    pub(super) fn has_choice(&self) -> bool {
-        let first = self.lanes[0].worker();
-        self.lanes.iter().any(|lane| lane.worker() != first) || self.can_split(first)
+    pub(super) fn can_rebalance(&self) -> bool {
+        let first = self.groups[0].worker();
+        self.groups.iter().any(|connection_group| connection_group.worker() != first)
+            || self.can_split(first)
     }
 
     /// Moves lanes by the load of one more step.
-    pub(super) fn step(&mut self, load: &Load) {
-        for (steps, worked) in self.busy_steps.iter_mut().zip(&load.worked) {
-            *steps = if *worked >= BUSY { steps.saturating_add(1) } else { 0 };
+    pub(super) fn rebalance(&mut self, load: &LoadSample) {
+        for (steps, utilization) in self.busy_steps.iter_mut().zip(&load.utilization) {
+            *steps = if *utilization >= BUSY_THRESHOLD { steps.saturating_add(1) } else { 0 };
         }
 
-        self.gather(load.worked.clone());
-        for worker in self.in_use() {
+        self.consolidate(load.utilization.clone());
+        for worker in self.active_workers() {
             if self.busy_steps[worker] >= BUSY_STEPS && self.can_split(worker) {
                 self.split(worker, load.workers_max);
             }
         }
     }
 
-    fn lanes_of(&self, worker: usize) -> impl Iterator<Item = &Arc<Lane>> {
-        self.lanes.iter().filter(move |lane| lane.worker() == worker)
+    fn worker_groups(&self, worker: usize) -> impl Iterator<Item = &Arc<ConnectionGroup>> {
+        self.groups.iter().filter(move |connection_group| connection_group.worker() == worker)
     }
 
     fn can_split(&self, worker: usize) -> bool {
-        self.lanes_of(worker).filter(|lane| lane.has_connections()).count() > 1
+        self.worker_groups(worker)
+            .filter(|connection_group| connection_group.has_connections())
+            .count()
+            > 1
     }
 
     /// Gives every second lane of a worker to one that has none.
     fn split(&mut self, busy: usize, workers_max: usize) {
-        let in_use = self.in_use();
-        let unused = (0..self.lanes.len()).find(|worker| !in_use.contains(worker));
+        let in_use = self.active_workers();
+        let unused = (0..self.groups.len()).find(|worker| !in_use.contains(worker));
         let Some(unused) = unused.filter(|_| in_use.len() < workers_max) else { return };
 
-        let (occupied, empty): (Vec<_>, Vec<_>) =
-            self.lanes_of(busy).partition(|lane| lane.has_connections());
-        for lane in occupied.iter().chain(&empty).skip(1).step_by(2) {
-            lane.give_to(unused);
+        let (occupied, empty): (Vec<_>, Vec<_>) = self
+            .worker_groups(busy)
+            .partition(|connection_group| connection_group.has_connections());
+        for connection_group in occupied.iter().chain(&empty).skip(1).step_by(2) {
+            connection_group.assign_to(unused);
         }
         // If its half is too much as well, it splits at the next step.
         self.busy_steps[unused] = self.busy_steps[busy];
-        self.calm_steps = 0;
+        self.idle_steps = 0;
     }
 
-    fn gather(&mut self, mut worked: Vec<f64>) {
-        let is_calm = self.calm_pair(&worked).is_some();
-        self.calm_steps = if is_calm { self.calm_steps + 1 } else { 0 };
-        if self.calm_steps < CALM_STEPS {
+    fn consolidate(&mut self, mut worked: Vec<f64>) {
+        let is_calm = self.idle_pair(&worked).is_some();
+        self.idle_steps = if is_calm { self.idle_steps + 1 } else { 0 };
+        if self.idle_steps < IDLE_STEPS {
             return;
         }
 
-        self.calm_steps = 0;
-        while let Some((from, to)) = self.calm_pair(&worked) {
-            for lane in self.lanes_of(from) {
-                lane.give_to(to);
+        self.idle_steps = 0;
+        while let Some((from, to)) = self.idle_pair(&worked) {
+            for connection_group in self.worker_groups(from) {
+                connection_group.assign_to(to);
             }
             worked[to] += worked[from];
         }
     }
 
     /// The worker with the least work and the one with the next least, if they are calm.
-    fn calm_pair(&self, worked: &[f64]) -> Option<(usize, usize)> {
-        let in_use = self.in_use();
+    fn idle_pair(&self, worked: &[f64]) -> Option<(usize, usize)> {
+        let in_use = self.active_workers();
         let by_work = |one: &&usize, other: &&usize| worked[**one].total_cmp(&worked[**other]);
-        let least = *in_use.iter().min_by(by_work)?;
-        let next = *in_use.iter().filter(|worker| **worker != least).min_by(by_work)?;
-        (worked[least] + worked[next] < CALM).then_some((least, next))
+        let idlest = *in_use.iter().min_by(by_work)?;
+        let next = *in_use.iter().filter(|worker| **worker != idlest).min_by(by_work)?;
+        (worked[idlest] + worked[next] < IDLE_THRESHOLD).then_some((idlest, next))
     }
 }
 
@@ -133,26 +138,27 @@ mod tests {
 
     use super::*;
 
-    const STEPS_A_SECOND: u32 = (1000 / STEP.as_millis()) as u32;
+    const STEPS_A_SECOND: u32 = (1000 / INTERVAL.as_millis()) as u32;
 
     /// A port whose connections each ask for a part of one worker's time.
     struct Port {
         balancer: Balancer,
-        connections: Vec<(Arc<Lane>, f64)>,
+        connections: Vec<(Arc<ConnectionGroup>, f64)>,
         workers_max: usize,
     }
 
     impl Port {
         fn new(workers: usize, demands: &[f64]) -> Self {
-            let lanes: Vec<_> = (0..workers).map(|_| Lane::new(0)).collect();
-            let connections = lanes.iter().cloned().cycle().zip(demands.iter().copied()).collect();
-            Self { balancer: Balancer::new(lanes), connections, workers_max: workers }
+            let connection_groups: Vec<_> = (0..workers).map(|_| ConnectionGroup::new(0)).collect();
+            let connections =
+                connection_groups.iter().cloned().cycle().zip(demands.iter().copied()).collect();
+            Self { balancer: Balancer::new(connection_groups), connections, workers_max: workers }
         }
 
         fn demands(&self) -> Vec<f64> {
-            let mut demands = vec![0.0; self.balancer.lanes.len()];
-            for (lane, demand) in &self.connections {
-                demands[lane.worker()] += demand;
+            let mut demands = vec![0.0; self.balancer.groups.len()];
+            for (connection_group, demand) in &self.connections {
+                demands[connection_group.worker()] += demand;
             }
             demands
         }
@@ -160,16 +166,18 @@ mod tests {
         /// Runs with a multiple of the demands, and returns the workers in use.
         fn run(&mut self, steps: u32, factor: f64) -> usize {
             for _ in 0..steps {
-                let worked = self.demands().iter().map(|it| (it * factor).min(1.0)).collect();
-                if self.balancer.has_choice() {
-                    self.balancer.step(&Load { worked, workers_max: self.workers_max });
+                let utilization =
+                    self.demands().iter().map(|demand| (demand * factor).min(1.0)).collect();
+                if self.balancer.can_rebalance() {
+                    self.balancer
+                        .rebalance(&LoadSample { utilization, workers_max: self.workers_max });
                 }
             }
-            self.balancer.in_use().len()
+            self.balancer.active_workers().len()
         }
 
         fn workers(&self) -> Vec<usize> {
-            self.balancer.lanes.iter().map(|lane| lane.worker()).collect()
+            self.balancer.groups.iter().map(|connection_group| connection_group.worker()).collect()
         }
     }
 
@@ -220,7 +228,7 @@ mod tests {
             }
 
             for (worker, demand) in port.demands().into_iter().enumerate() {
-                prop_assert!(demand < BUSY || !port.balancer.can_split(worker));
+                prop_assert!(demand < BUSY_THRESHOLD || !port.balancer.can_split(worker));
             }
             prop_assert_eq!(port.run(2 * STEPS_A_SECOND, 0.0), 1);
         }

@@ -8,10 +8,10 @@ use tollkeeper_platform::tls::Stream;
 
 use crate::client::Client;
 
-use super::lanes::Placement;
+use super::connection_group::Placement;
 
 /// Runs until a connection has ended, or leaves its worker.
-pub(crate) type ConnectionFuture = Pin<Box<dyn Future<Output = Option<Move>>>>;
+pub(crate) type ConnectionFuture = Pin<Box<dyn Future<Output = Option<Migration>>>>;
 
 /// Serves connections. Each worker has one of these, and all of a port have the same type.
 pub trait ConnectionHandler: Any {
@@ -33,20 +33,20 @@ pub struct AcceptedConnection {
 impl AcceptedConnection {
     /// A connection without TLS, whose client may do everything.
     pub(crate) fn trusted(stream: tokio::net::TcpStream, stopped: watch::Receiver<bool>) -> Self {
-        let client = Client::trusted(tollkeeper_policy::Rights::ALL);
+        let client = Client::trusted(tollkeeper_policy::Permissions::ALL);
         Self { stream: Stream::Plain(stream), client, stopped, placement: Placement::default() }
     }
 }
 
 /// A connection on its way to another worker. It owes no reply, so none can be overtaken.
-pub struct Move {
+pub struct Migration {
     pub(super) stream: Stream,
-    resume: Box<Resume>,
+    resume: Box<ResumeFn>,
 }
 
-type Resume = dyn FnOnce(&dyn Any, Stream, Placement) -> ConnectionFuture + Send;
+type ResumeFn = dyn FnOnce(&dyn Any, Stream, Placement) -> ConnectionFuture + Send;
 
-impl Move {
+impl Migration {
     /// `resume` owns all that the connection remembers. It gets the handler of the next worker.
     pub(crate) fn new<H: ConnectionHandler>(
         stream: Stream,
@@ -69,7 +69,7 @@ impl Move {
 }
 
 /// The handler of a frontend whose connections never move.
-pub(crate) fn staying(
+pub(crate) fn non_migrating(
     serve: impl Fn(AcceptedConnection) -> ConnectionFuture + 'static,
 ) -> Box<dyn ConnectionHandler> {
     Box::new(serve)

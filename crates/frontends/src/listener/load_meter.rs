@@ -8,7 +8,7 @@ use tokio::runtime::RuntimeMetrics;
 use tollkeeper_platform::clock::SystemClock;
 use tollkeeper_platform::idle_cores::IdleCores;
 
-use super::balancer::{BUSY, Load};
+use super::balancer::{BUSY_THRESHOLD, LoadSample};
 
 /// Workers take the last processor only if so much of one is idle. Otherwise the gateway or the
 /// rest of the node needs it, and one more worker would make all of them wait.
@@ -26,7 +26,7 @@ pub(super) struct LoadMeter {
 struct MeasuredWorker {
     runtime: RuntimeMetrics,
     /// How long it had worked at the last call.
-    worked_before: Duration,
+    last_busy_duration: Duration,
 }
 
 impl LoadMeter {
@@ -34,7 +34,7 @@ impl LoadMeter {
         Self {
             workers: runtimes
                 .into_iter()
-                .map(|runtime| MeasuredWorker { runtime, worked_before: Duration::ZERO })
+                .map(|runtime| MeasuredWorker { runtime, last_busy_duration: Duration::ZERO })
                 .collect(),
             measured_at: SystemClock::raw(),
             cores: std::thread::available_parallelism().map_or(1, NonZeroUsize::get),
@@ -42,24 +42,24 @@ impl LoadMeter {
         }
     }
 
-    pub(super) fn measure(&mut self) -> Load {
+    pub(super) fn measure(&mut self) -> LoadSample {
         let now = SystemClock::raw();
         let passed = Duration::from_nanos(now.saturating_sub(self.measured_at).max(1));
         self.measured_at = now;
 
-        let mut worked = Vec::new();
-        for MeasuredWorker { runtime, worked_before } in &mut self.workers {
+        let mut utilization = Vec::new();
+        for MeasuredWorker { runtime, last_busy_duration } in &mut self.workers {
             let total = runtime.worker_total_busy_duration(0);
-            worked.push(total.saturating_sub(*worked_before).div_duration_f64(passed));
-            *worked_before = total;
+            utilization.push(total.saturating_sub(*last_busy_duration).div_duration_f64(passed));
+            *last_busy_duration = total;
         }
 
         let mut workers_max = usize::MAX;
-        if worked.iter().all(|worked| *worked < BUSY) {
+        if utilization.iter().all(|utilization| *utilization < BUSY_THRESHOLD) {
             self.idle_cores = IdleCores::default();
         } else if self.idle_cores.measure().is_some_and(|idle| idle < IDLE_CORES_MIN) {
             workers_max = self.cores - 1;
         }
-        Load { worked, workers_max }
+        LoadSample { utilization, workers_max }
     }
 }

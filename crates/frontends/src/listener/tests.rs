@@ -10,9 +10,9 @@ use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tollkeeper_platform::clock::SystemClock;
-use tollkeeper_platform::tls::issue::{self, CertificateOwner, Validity};
+use tollkeeper_platform::tls::issue::{self, CertificateSubject, Validity};
 use tollkeeper_platform::tls::{NodeName, Plain, Stream, Tls, Unix, UnixConnection, peer_name};
-use tollkeeper_policy::{Principals, Rights};
+use tollkeeper_policy::{Permissions, Principals};
 use tollkeeper_service::Service;
 use tollkeeper_service::fuzz::{Kind, service};
 
@@ -40,52 +40,53 @@ struct Port {
     transport: Transport,
     service: Arc<Service>,
     address: SocketAddr,
-    folder: TempDir,
+    directory: TempDir,
     tls: Option<Arc<Tls>>,
 }
 
 /// The certificates of a node, with which it can connect to itself.
-fn certificates(folder: &TempDir) -> Arc<Tls> {
+fn certificates(directory: &TempDir) -> Arc<Tls> {
     let validity = Validity { now: Duration::from_nanos(SystemClock::read().wall), days: 1 };
-    let ca = issue::ca(validity).unwrap();
+    let ca = issue::generate_ca(validity).unwrap();
     let load = |name: String, node| {
         let own =
-            issue::certificate(&CertificateOwner::Server(&[name]), validity, &ca.key).unwrap();
+            issue::generate_certificate(&CertificateSubject::Server(&[name]), validity, &ca.key)
+                .unwrap();
         for (file, text) in
             [("ca.crt", &ca.certificate), ("tls.crt", &own.certificate), ("tls.key", &own.key)]
         {
-            std::fs::write(folder.path().join(file), text).unwrap();
+            std::fs::write(directory.path().join(file), text).unwrap();
         }
-        Tls::load(folder.path(), node).unwrap()
+        Tls::load(directory.path(), node).unwrap()
     };
     let name = peer_name(&load("any".into(), None).credentials().ca[0], "c", 1);
-    Arc::new(load(name, Some(NodeName { cluster: "c".into(), number: 1 })))
+    Arc::new(load(name, Some(NodeName { cluster: "c".into(), node_id: 1 })))
 }
 
 impl Port {
     fn open(protocol: Protocol, transport: Transport, service: Arc<Service>) -> (Self, Listener) {
-        let folder = TempDir::new().unwrap();
+        let directory = TempDir::new().unwrap();
         let mut endpoints = Endpoints::default();
         let address = endpoints.bind("127.0.0.1:0".parse().unwrap()).unwrap();
-        endpoints.attach(SocketFile::open(&folder.path().join("s"), 0o600, None).unwrap());
-        let tls = (transport == Transport::Tls).then(|| certificates(&folder));
-        let access = PortAccess::new(tls.clone(), true, Rights::ALL, Principals::default());
+        endpoints.attach(SocketFile::open(&directory.path().join("s"), 0o600, None).unwrap());
+        let tls = (transport == Transport::Tls).then(|| certificates(&directory));
+        let access = PortAccess::new(tls.clone(), true, Permissions::ALL, Principals::default());
 
         let open = if protocol == Protocol::Resp { open_redis } else { open_binary };
         let count = NonZeroUsize::new(WORKERS).unwrap();
         let listener = open(endpoints, Arc::new(access), count, Duration::from_secs(60), &service);
-        (Self { protocol, transport, service, address, folder, tls }, listener.unwrap())
+        (Self { protocol, transport, service, address, directory, tls }, listener.unwrap())
     }
 
     async fn connect(&self) -> Stream {
         if self.transport == Transport::Unix {
-            let stream = tokio::net::UnixStream::connect(self.folder.path().join("s")).await;
+            let stream = tokio::net::UnixStream::connect(self.directory.path().join("s")).await;
             return Unix(UnixConnection::new(stream.unwrap().into_std().unwrap()).unwrap());
         }
         let stream = TcpStream::connect(self.address).await.unwrap();
         stream.set_nodelay(true).unwrap();
         match &self.tls {
-            Some(tls) => tls.connect_to_node(1, stream).await.unwrap(),
+            Some(tls) => tls.connect_to_peer(1, stream).await.unwrap(),
             None => Plain(stream),
         }
     }
@@ -93,7 +94,7 @@ impl Port {
     /// How many requests each worker has answered.
     fn requests(&self) -> Vec<u64> {
         let counts = RefCell::new(Vec::new());
-        self.service.cells().sum_of(self.protocol, |worker| {
+        self.service.cells().sum_for_protocol(self.protocol, |worker| {
             counts.borrow_mut().push(worker.requests.count());
             &worker.requests
         });
@@ -116,8 +117,8 @@ pub(crate) async fn replies_while_moving(
     requests: &[Vec<u8>],
 ) -> Vec<u8> {
     let (port, mut listener) = Port::open(protocol, transport, service);
-    listener.follows_load = false;
-    let lanes = listener.balancer.lanes().to_vec();
+    listener.is_balanced = false;
+    let connection_groups = listener.balancer.groups().to_vec();
     let mut random = TestRng::deterministic_rng(RngAlgorithm::default());
     let mut replies = Vec::with_capacity(1 << 20);
 
@@ -130,7 +131,9 @@ pub(crate) async fn replies_while_moving(
                 let length = part.len().min(1 + random.next_u32() as usize % 400);
                 stream.write_all(part.split_off(..length).unwrap()).await.unwrap();
                 let worker = random.next_u32() as usize % WORKERS;
-                lanes.iter().for_each(|lane| lane.give_to(worker));
+                connection_groups
+                    .iter()
+                    .for_each(|connection_group| connection_group.assign_to(worker));
             }
             stream.flush().await.unwrap();
             // It goes on once the server has begun with this part, so moves meet requests at every
@@ -198,13 +201,14 @@ async fn a_pool_that_connected_in_quiet_follows_the_load() {
         let (port, mut listener) =
             Port::open(Protocol::Resp, transport, service(Kind::default(), 100));
         let demand = Arc::new(Mutex::new(0.0));
-        let (signal, lanes) = (Arc::clone(&demand), listener.balancer.lanes().to_vec());
+        let (signal, connection_groups) =
+            (Arc::clone(&demand), listener.balancer.groups().to_vec());
         listener.measure_load = Box::new(move || {
-            let mut worked = vec![0.0; WORKERS];
-            for lane in &lanes {
-                worked[lane.worker()] += *signal.lock().unwrap() / WORKERS as f64;
+            let mut utilization = vec![0.0; WORKERS];
+            for connection_group in &connection_groups {
+                utilization[connection_group.worker()] += *signal.lock().unwrap() / WORKERS as f64;
             }
-            Load { worked, workers_max: WORKERS }
+            LoadSample { utilization, workers_max: WORKERS }
         });
 
         let client = async {
@@ -217,11 +221,11 @@ async fn a_pool_that_connected_in_quiet_follows_the_load() {
             {
                 *demand.lock().unwrap() = load;
                 for step in 1..=40 {
-                    tokio::time::advance(STEP + Duration::from_millis(1)).await;
+                    tokio::time::advance(INTERVAL + Duration::from_millis(1)).await;
                     tokio::task::yield_now().await;
                     let found = workers_of(&port, &mut pool).await;
                     let shown = port.service.connections(Protocol::Resp).workers() as usize;
-                    if step * STEP >= Duration::from_secs(seconds) {
+                    if step * INTERVAL >= Duration::from_secs(seconds) {
                         assert_eq!([found, shown], [workers; 2], "{transport:?} {load} {step}");
                     }
                 }

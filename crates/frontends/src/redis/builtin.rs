@@ -6,16 +6,16 @@ use std::sync::Arc;
 use tollkeeper_engine::store::DATABASES;
 use tollkeeper_engine::time::SECOND;
 use tollkeeper_policy::Principals;
-use tollkeeper_redis::commands::{self, Access, Command};
-use tollkeeper_service::{Service, ShownToken, UnservedCause};
+use tollkeeper_redis::commands::{self, Command, KeyAccess};
+use tollkeeper_service::{Service, TokenValidity, UnservedCause};
 
 use super::catalog::{self, CatalogEntry};
 use super::error::{CommandError, QUOTED_ARGUMENTS_MAX};
 use super::info::{info, write_hello};
 use super::parse::Arguments;
 use super::queue::ReplyQueue;
-use super::reply::{self, Version, shown};
-use super::session::{Session, Then};
+use super::reply::{self, Version, excerpt};
+use super::session::{NextAction, Session};
 use super::{topology, transaction};
 
 /// The most bytes of a connection's name.
@@ -67,7 +67,7 @@ impl Session {
         arguments: Arguments<'_>,
         principals: &Arc<Principals>,
         queue: &mut ReplyQueue,
-    ) -> Then {
+    ) -> NextAction {
         let count = arguments.len();
         match name {
             b"PING" if count == 1 => queue.push_encoded(|out| reply::simple(out, "PONG")),
@@ -76,16 +76,16 @@ impl Session {
             }
             b"HELLO" => self.hello(arguments, principals, queue),
             b"AUTH" if count == 2 || count == 3 => self.auth(arguments, principals, queue),
-            b"SELECT" if count == 2 => match database(arguments) {
+            b"SELECT" if count == 2 => match parse_database(arguments) {
                 Ok(database) => {
                     self.database = database;
-                    ok(queue);
+                    push_ok(queue);
                 }
                 Err(message) => queue.push_error(message),
             },
             b"UNWATCH" if count == 1 => {
                 self.transaction.unwatch();
-                ok(queue);
+                push_ok(queue);
             }
             b"WAIT" if count == 3 => queue.push_wait(service, arguments),
             b"CLIENT" if count >= 2 => self.client(arguments, queue),
@@ -106,27 +106,27 @@ impl Session {
             b"CLUSTER" | b"SENTINEL" | b"ROLE" => {
                 topology::run(name, service, arguments, self, queue)
             }
-            b"READONLY" | b"READWRITE" if count == 1 => ok(queue),
+            b"READONLY" | b"READWRITE" if count == 1 => push_ok(queue),
             b"RESET" if count == 1 => {
                 self.reset();
                 queue.push_encoded(|out| reply::simple(out, "RESET"));
             }
             b"QUIT" => {
-                ok(queue);
-                return Then::Close;
+                push_ok(queue);
+                return NextAction::Close;
             }
             b"PING" | b"ECHO" | b"AUTH" | b"SELECT" | b"CLIENT" | b"CONFIG" | b"TIME"
             | b"READONLY" | b"RESET" | b"UNWATCH" | b"WAIT" => {
-                queue.push_refusal(&CommandError::argument_count(arguments))
+                queue.push_command_error(&CommandError::argument_count(arguments))
             }
-            _ => queue.push_refusal(&self.unknown_command(arguments)),
+            _ => queue.push_command_error(&self.unknown_command(arguments)),
         }
-        Then::Continue
+        NextAction::Continue
     }
 
     /// Reports a command that does not exist here, and returns the error for it.
     pub(super) fn unknown_command(&self, arguments: Arguments<'_>) -> CommandError {
-        let name = shown(arguments.get(0));
+        let name = excerpt(arguments.get(0));
         if !is_for_config_channel(arguments) {
             let detail = format_args!("the command `{}` is unknown", name.to_ascii_uppercase());
             self.client.reporter.report(UnservedCause::UnknownCommand, &detail);
@@ -134,8 +134,8 @@ impl Session {
 
         CommandError::Unknown {
             name,
-            arguments: arguments.from(1).take(QUOTED_ARGUMENTS_MAX).map(shown).collect(),
-            family: commands::left_out(arguments.get(0)),
+            arguments: arguments.iter_from(1).take(QUOTED_ARGUMENTS_MAX).map(excerpt).collect(),
+            family: commands::unsupported_family(arguments.get(0)),
         }
     }
 
@@ -148,8 +148,8 @@ impl Session {
         let mut version = self.version;
         if arguments.len() > 1 {
             version = match arguments.get(1) {
-                b"2" => Version::Two,
-                b"3" => Version::Three,
+                b"2" => Version::Resp2,
+                b"3" => Version::Resp3,
                 other if is_number(other) => {
                     return queue.push_error("NOPROTO unsupported protocol version");
                 }
@@ -176,7 +176,7 @@ impl Session {
                 name = Some(arguments.get(at + 1));
                 at += 2;
             } else {
-                let option = shown(option);
+                let option = excerpt(option);
                 return queue.push_error(&format!("ERR Syntax error in HELLO option '{option}'"));
             }
         }
@@ -214,7 +214,7 @@ impl Session {
             _ => (arguments.get(1), arguments.get(2)),
         };
         if self.authenticate(user, token, principals, queue) {
-            ok(queue);
+            push_ok(queue);
         }
     }
 
@@ -227,15 +227,15 @@ impl Session {
         principals: &Arc<Principals>,
         queue: &mut ReplyQueue,
     ) -> bool {
-        if self.client.show_token(token, principals) {
+        if self.client.authenticate_token(token, principals) {
             if user == DEFAULT_USER || user == self.client.access(principals).name.as_bytes() {
-                queue.token = Some(ShownToken::Right);
+                queue.token = Some(TokenValidity::Valid);
                 return true;
             }
-            self.client.forget_token();
+            self.client.clear_token();
         }
 
-        queue.token = Some(ShownToken::Wrong);
+        queue.token = Some(TokenValidity::Invalid);
         self.client.reporter.report(UnservedCause::NotAllowed, &"a client has a wrong password");
         queue.push_error(WRONG_PASSWORD);
         false
@@ -260,7 +260,7 @@ impl Session {
                 queue.push_encoded(|out| reply::integer(out, id));
             }
             (b"SETNAME", 3) => match self.set_name(arguments.get(2)) {
-                Ok(()) => ok(queue),
+                Ok(()) => push_ok(queue),
                 Err(message) => queue.push_error(message),
             },
             (b"GETNAME", 2) if self.name.is_empty() => {
@@ -271,15 +271,15 @@ impl Session {
                 let name = arguments.get(2).to_ascii_lowercase();
                 match &name[..] {
                     // Accepted and forgotten: nothing here depends on the client's library.
-                    b"lib-name" | b"lib-ver" => ok(queue),
-                    _ => queue.push_error(&format!("ERR Unrecognized option '{}'", shown(&name))),
+                    b"lib-name" | b"lib-ver" => push_ok(queue),
+                    _ => queue.push_error(&format!("ERR Unrecognized option '{}'", excerpt(&name))),
                 }
             }
-            (b"NO-EVICT" | b"NO-TOUCH" | b"CAPA", 3) => ok(queue),
+            (b"NO-EVICT" | b"NO-TOUCH" | b"CAPA", 3) => push_ok(queue),
             // This tracks no key before a `CLIENT CACHING`, which is refused.
-            (b"TRACKING", 4) if arguments.get(3).eq_ignore_ascii_case(b"OPTIN") => ok(queue),
+            (b"TRACKING", 4) if arguments.get(3).eq_ignore_ascii_case(b"OPTIN") => push_ok(queue),
             (b"INFO", 2) => {
-                let resp = if version == Version::Three { 3 } else { 2 };
+                let resp = if version == Version::Resp3 { 3 } else { 2 };
                 let name = String::from_utf8_lossy(&self.name);
                 let text = format!("id={} name={name} db={} resp={resp}\n", self.id, self.database);
                 queue.push_encoded(|out| reply::bulk(out, text.as_bytes()));
@@ -288,9 +288,9 @@ impl Session {
                 b"ID" | b"SETNAME" | b"GETNAME" | b"SETINFO" | b"NO-EVICT" | b"NO-TOUCH" | b"INFO",
                 _,
             ) => {
-                queue.push_refusal(&CommandError::subcommand_argument_count(arguments));
+                queue.push_command_error(&CommandError::subcommand_argument_count(arguments));
             }
-            _ => queue.push_refusal(&CommandError::unknown_subcommand(arguments)),
+            _ => queue.push_command_error(&CommandError::unknown_subcommand(arguments)),
         }
     }
 
@@ -298,18 +298,23 @@ impl Session {
         // The first argument of our own commands serves as their key.
         let own_keys =
             |name: &str| if name.contains('.') { commands::ONE_KEY } else { commands::NO_KEY };
-        let own = COMMANDS.into_iter().map(move |name| (name, -1, own_keys(name)));
+        let builtin = COMMANDS.into_iter().map(move |name| (name, -1, own_keys(name)));
         let keys = |name| if name == "watch" { commands::ALL_KEYS } else { commands::NO_KEY };
-        let own = own.chain(transaction::COMMANDS.map(|(name, arity)| (name, arity, keys(name))));
-        let own =
-            own.map(|(name, arity, keys)| CatalogEntry { name, arity, keys, access: Access::None });
+        let builtin =
+            builtin.chain(transaction::COMMANDS.map(|(name, arity)| (name, arity, keys(name))));
+        let builtin = builtin.map(|(name, arity, keys)| CatalogEntry {
+            name,
+            arity,
+            keys,
+            access: KeyAccess::None,
+        });
         let stored = commands::all().map(|&Command { name, arity, keys, access, .. }| {
             CatalogEntry { name, arity, keys, access }
         });
 
-        match catalog::reply(own.chain(stored), arguments) {
+        match catalog::reply(builtin.chain(stored), arguments) {
             Ok(reply) => queue.push_encoded(|out| reply.write(self.version, out)),
-            Err(error) => queue.push_refusal(&error),
+            Err(error) => queue.push_command_error(&error),
         }
     }
 
@@ -320,7 +325,7 @@ impl Session {
         match (&arguments.get(1).to_ascii_uppercase()[..], arguments.len()) {
             (b"GET", 3..) => queue.push_encoded(|out| {
                 reply::map(out, version, arguments.len() - 2);
-                for name in arguments.from(2) {
+                for name in arguments.iter_from(2) {
                     reply::bulk(out, name);
                     let value = match &name.to_ascii_lowercase()[..] {
                         b"databases" => DATABASES.to_string(),
@@ -330,18 +335,20 @@ impl Session {
                     reply::bulk(out, value.as_bytes());
                 }
             }),
-            (b"GET", _) => queue.push_refusal(&CommandError::subcommand_argument_count(arguments)),
-            _ => queue.push_refusal(&CommandError::unknown_subcommand(arguments)),
+            (b"GET", _) => {
+                queue.push_command_error(&CommandError::subcommand_argument_count(arguments))
+            }
+            _ => queue.push_command_error(&CommandError::unknown_subcommand(arguments)),
         }
     }
 }
 
-pub(super) fn ok(queue: &mut ReplyQueue) {
+pub(super) fn push_ok(queue: &mut ReplyQueue) {
     queue.push_encoded(|out| reply::simple(out, "OK"));
 }
 
 /// The database that a `SELECT` names.
-pub(super) fn database(arguments: Arguments<'_>) -> Result<u8, &'static str> {
+pub(super) fn parse_database(arguments: Arguments<'_>) -> Result<u8, &'static str> {
     let number = i32::try_from(commands::integer(arguments.get(1))?);
     let number = number
         .or(Err("ERR value is out of range, value must between -2147483648 and 2147483647"))?;
@@ -359,7 +366,7 @@ fn is_for_config_channel(arguments: Arguments<'_>) -> bool {
         (b"PUBLISH", 3) => 1,
         _ => return false,
     };
-    arguments.from(1).take(channels).all(|channel| channel.ends_with(CONFIG_CHANNEL))
+    arguments.iter_from(1).take(channels).all(|channel| channel.ends_with(CONFIG_CHANNEL))
 }
 
 fn is_number(text: &[u8]) -> bool {

@@ -1,9 +1,9 @@
 //! `COMMAND`, by which clients learn which commands exist and where their keys are.
 //!
-//! Flags follow from a command's [`Access`]. For the commands on numbers they are those of Redis,
+//! Flags follow from a command's [`KeyAccess`]. For the commands on numbers they are those of Redis,
 //! and for others they are coarser.
 
-use tollkeeper_redis::commands::{self, Access, KeyPositions};
+use tollkeeper_redis::commands::{self, KeyAccess, KeyPositions};
 
 use super::error::{CommandError, KeysError};
 use super::parse::Arguments;
@@ -18,7 +18,7 @@ pub(super) struct CatalogEntry {
     pub(super) name: &'static str,
     pub(super) arity: i64,
     pub(super) keys: KeyPositions,
-    pub(super) access: Access,
+    pub(super) access: KeyAccess,
 }
 
 /// The reply to `COMMAND` on a server that has these commands.
@@ -36,7 +36,7 @@ pub(super) fn reply(
         (b"DOCS", _) => Reply::Map(Vec::new()),
         (b"INFO", 2) => Reply::Array(all.map(CatalogEntry::info).collect()),
         (b"INFO", count) if count - 2 <= NAMES_MAX => {
-            let found = arguments.from(2).map(find);
+            let found = arguments.iter_from(2).map(find);
             Reply::Array(found.map(|entry| entry.map_or(Reply::Null, CatalogEntry::info)).collect())
         }
         (b"INFO", _) | (b"GETKEYS" | b"GETKEYSANDFLAGS", 2) => {
@@ -44,8 +44,8 @@ pub(super) fn reply(
         }
         (subcommand @ (b"GETKEYS" | b"GETKEYSANDFLAGS"), _) => {
             let entry = find(arguments.get(2)).ok_or(KeysError::UnknownCommand)?;
-            let words: Vec<_> = arguments.from(2).collect();
-            let keys = entry.keys_among(&words)?.into_iter().map(|key| Reply::Bulk(key.to_vec()));
+            let words: Vec<_> = arguments.iter_from(2).collect();
+            let keys = entry.extract_keys(&words)?.into_iter().map(|key| Reply::Bulk(key.to_vec()));
             Reply::Array(match subcommand {
                 b"GETKEYS" => keys.collect(),
                 _ => keys.map(|key| Reply::Array(vec![key, entry.key_flags()])).collect(),
@@ -70,10 +70,12 @@ impl CatalogEntry {
     fn info(self) -> Reply {
         let is_on_number = self.name.starts_with("incr") || self.name.starts_with("decr");
         let [flags, categories] = match self.access {
-            Access::None => ["", ""],
-            Access::Read | Access::List => ["readonly", "@read"],
-            Access::Count if is_on_number => ["write denyoom fast", "@write @string @fast"],
-            Access::Count | Access::Write | Access::Delete | Access::Clear => ["write", "@write"],
+            KeyAccess::None => ["", ""],
+            KeyAccess::Read | KeyAccess::List => ["readonly", "@read"],
+            KeyAccess::Count if is_on_number => ["write denyoom fast", "@write @string @fast"],
+            KeyAccess::Count | KeyAccess::Write | KeyAccess::Delete | KeyAccess::Clear => {
+                ["write", "@write"]
+            }
         };
         let key_specs = Reply::Set(self.key_spec().into_iter().collect());
 
@@ -104,14 +106,14 @@ impl CatalogEntry {
 
     fn key_flags(self) -> Reply {
         set(match self.access {
-            Access::Read => "RO access",
-            Access::Delete => "RM delete",
+            KeyAccess::Read => "RO access",
+            KeyAccess::Delete => "RM delete",
             _ => "RW access update",
         })
     }
 
     /// The keys among the words of a call, which begin with the command's name.
-    fn keys_among<'a>(self, words: &[&'a [u8]]) -> Result<Vec<&'a [u8]>, KeysError> {
+    fn extract_keys<'a>(self, words: &[&'a [u8]]) -> Result<Vec<&'a [u8]>, KeysError> {
         let KeyPositions { first, last, step } = self.keys;
         let is_script = self.name.starts_with("eval");
         if first == 0 && !is_script {

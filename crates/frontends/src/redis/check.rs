@@ -4,21 +4,21 @@
 use core::ops::RangeInclusive;
 use std::sync::Arc;
 
+use tollkeeper_engine::delay::MaxDelay;
 use tollkeeper_engine::hex;
 use tollkeeper_engine::permit::PermitId;
 use tollkeeper_engine::quota::UNITS_MAX;
 use tollkeeper_engine::time::Nanos;
-use tollkeeper_engine::turn::MaxDelay;
 use tollkeeper_policy::maxima::SLOTS_MAX;
 use tollkeeper_policy::{CARRIERS, Handle, REQUESTS, Request, SlotUse};
-use tollkeeper_service::{Batch, Intent, REQUEST_ID_BYTES_MAX};
+use tollkeeper_service::{Intent, REQUEST_ID_BYTES_MAX, RequestBatch};
 
 use crate::access::Access;
 
 use super::error::{ArgumentError, CommandError};
 use super::parse::Arguments;
 use super::queue::QueuedReply;
-use super::reply::{Version, shown};
+use super::reply::{Version, excerpt};
 
 /// The index of the first name in a command that begins with `API METHOD PATH`.
 pub(super) const FIRST_PAIR: usize = 4;
@@ -35,7 +35,7 @@ const REQUEST_ID: &[u8] = b"@request_id";
 pub(super) fn check(
     arguments: Arguments<'_>,
     access: &Access,
-    batch: &mut Batch,
+    batch: &mut RequestBatch,
     intent: Option<Intent>,
     version: Version,
 ) -> Result<QueuedReply, CommandError> {
@@ -45,7 +45,7 @@ pub(super) fn check(
         None | Some((_, b"0")) => false,
         Some((_, b"1")) => true,
         Some((_, other)) => {
-            return Err(ArgumentError::CanWait { found: shown(other) }.into());
+            return Err(ArgumentError::CanWait { found: excerpt(other) }.into());
         }
     };
 
@@ -81,7 +81,7 @@ pub(super) fn pairs(
         .map(move |at| (arguments.get(at), arguments.get(at + 1)));
     for (index, (name, _)) in all.clone().enumerate() {
         if all.clone().take(index).any(|(earlier, _)| earlier == name) {
-            return Err(ArgumentError::Repeated { name: shown(name) }.into());
+            return Err(ArgumentError::Duplicate { name: excerpt(name) }.into());
         }
     }
     Ok(all)
@@ -92,19 +92,19 @@ pub(super) fn with_request<'a>(
     arguments: Arguments<'a>,
     pairs: impl Iterator<Item = Pair<'a>> + Clone,
     access: &Access,
-    batch: &mut Batch,
-    add: impl FnOnce(&mut Batch, &Handle, Request<'_>) -> Result<QueuedReply, CommandError>,
+    batch: &mut RequestBatch,
+    add: impl FnOnce(&mut RequestBatch, &Handle, Request<'_>) -> Result<QueuedReply, CommandError>,
 ) -> Result<QueuedReply, CommandError> {
     let loaded = Arc::clone(batch.loaded());
     let api = core::str::from_utf8(arguments.get(1)).ok();
-    let handle = api.and_then(|api| loaded.policy.handle_of(api, None)).ok_or_else(|| {
+    let handle = api.and_then(|api| loaded.policy.find_handle(api, None)).ok_or_else(|| {
         let known: Vec<&str> = loaded.policy.apis().collect();
-        let found = shown(arguments.get(1));
+        let found = excerpt(arguments.get(1));
         let known = known.join(", ");
         ArgumentError::UnknownApi { found, known }
     })?;
-    if !access.may_use(handle) {
-        return Err(access.lacks_api(handle).into());
+    if !access.allows_api(handle) {
+        return Err(access.api_error(handle).into());
     }
 
     let mut values = [None; SLOTS_MAX];
@@ -120,7 +120,9 @@ pub(super) fn with_request<'a>(
     let (costs, id) = costs_and_id(handle, pairs)?;
     let reply = add(batch, handle, Request { values, costs: &costs })?;
     if let Some(id) = id {
-        batch.identify_last(handle, access.chosen(id)).map_err(ArgumentError::RequestIdRefused)?;
+        batch
+            .set_last_idempotency_key(handle, access.idempotency_key(id))
+            .map_err(ArgumentError::RequestIdRefused)?;
     }
     Ok(reply)
 }
@@ -134,7 +136,7 @@ fn costs_and_id<'a>(
     let mut id = None;
     let mut costs = Vec::new();
     for (name, value) in pairs {
-        let meter = match meter_in(name, "@cost") {
+        let meter = match parse_meter(name, "@cost") {
             Some(meter) => meter,
             None if CARRIERS.iter().any(|known| known.as_bytes() == name) => continue,
             None if name == REQUEST_ID => {
@@ -145,7 +147,7 @@ fn costs_and_id<'a>(
                 continue;
             }
             None if name.starts_with(b"@") => {
-                return Err(ArgumentError::UnknownCheckOption { found: shown(name) });
+                return Err(ArgumentError::UnknownCheckOption { found: excerpt(name) });
             }
             _ => continue,
         };
@@ -154,13 +156,13 @@ fn costs_and_id<'a>(
             costs = handle.meters().default_costs();
         }
         let index = handle.meter(meter).ok_or_else(|| unknown_meter(handle, meter))?;
-        costs[index] = number("cost", value)?;
+        costs[index] = parse_number("cost", value)?;
     }
     Ok((costs, id))
 }
 
 /// The meter in a name such as `@cost.tokens`. The option alone is for `requests`.
-pub(super) fn meter_in<'a>(name: &'a [u8], option: &str) -> Option<&'a str> {
+pub(super) fn parse_meter<'a>(name: &'a [u8], option: &str) -> Option<&'a str> {
     match name.strip_prefix(option.as_bytes())? {
         [] => Some(REQUESTS),
         [b'.', meter @ ..] => Some(core::str::from_utf8(meter).unwrap_or_default()),
@@ -169,15 +171,15 @@ pub(super) fn meter_in<'a>(name: &'a [u8], option: &str) -> Option<&'a str> {
 }
 
 pub(super) fn unknown_meter(handle: &Handle, meter: &str) -> ArgumentError {
-    let found = shown(meter.as_bytes());
+    let found = excerpt(meter.as_bytes());
     let known = handle.meters().join(", ");
     ArgumentError::UnknownMeter { found, known }
 }
 
-pub(super) fn number(name: &'static str, value: &[u8]) -> Result<u64, ArgumentError> {
+pub(super) fn parse_number(name: &'static str, value: &[u8]) -> Result<u64, ArgumentError> {
     let number = core::str::from_utf8(value).ok().and_then(|text| text.parse().ok());
     number.filter(|number| *number <= UNITS_MAX).ok_or_else(|| {
-        let found = shown(value);
+        let found = excerpt(value);
         ArgumentError::Number { name, found }
     })
 }
@@ -186,9 +188,9 @@ pub(super) fn number(name: &'static str, value: &[u8]) -> Result<u64, ArgumentEr
 pub(super) fn release(
     arguments: Arguments<'_>,
     access: &Access,
-    batch: &mut Batch,
+    batch: &mut RequestBatch,
 ) -> Result<QueuedReply, CommandError> {
-    let permit = permit(arguments, 2..=2)?;
+    let permit = parse_permit(arguments, 2..=2)?;
     Ok(QueuedReply::Number(access.release(batch, permit)))
 }
 
@@ -196,9 +198,9 @@ pub(super) fn release(
 pub(super) fn renew(
     arguments: Arguments<'_>,
     access: &Access,
-    batch: &mut Batch,
+    batch: &mut RequestBatch,
 ) -> Result<QueuedReply, CommandError> {
-    let permit = permit(arguments, 2..=3)?;
+    let permit = parse_permit(arguments, 2..=3)?;
     let lease = match arguments.len() {
         3 => {
             let millis = core::str::from_utf8(arguments.get(2)).ok().and_then(|ms| ms.parse().ok());
@@ -211,7 +213,7 @@ pub(super) fn renew(
 }
 
 /// The permit in the first argument of a command that has `count` arguments, its name included.
-fn permit(
+fn parse_permit(
     arguments: Arguments<'_>,
     count: RangeInclusive<usize>,
 ) -> Result<PermitId, CommandError> {
@@ -219,7 +221,7 @@ fn permit(
         return Err(CommandError::argument_count(arguments));
     }
     hex::parse(arguments.get(1)).map(PermitId).ok_or_else(|| {
-        let found = shown(arguments.get(1));
+        let found = excerpt(arguments.get(1));
         ArgumentError::PermitId { found }.into()
     })
 }

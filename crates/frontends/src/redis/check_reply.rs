@@ -4,10 +4,10 @@ use tollkeeper_engine::decision::{Reading, Retry, Verdict};
 use tollkeeper_engine::kinds::finite;
 use tollkeeper_engine::reservation::Receipt;
 use tollkeeper_engine::time::Nanos;
-use tollkeeper_policy::{Handle, Rendered};
-use tollkeeper_service::{Batch, ItemOutcome, Problem};
+use tollkeeper_policy::{Handle, RenderedReply};
+use tollkeeper_service::{CheckError, ItemOutcome, RequestBatch};
 
-use super::error::{OutcomeError, how_to_send};
+use super::error::{OutcomeError, missing_attribute_hint};
 use super::outcomes::write_receipt;
 use super::reply::{self, Version};
 
@@ -16,10 +16,10 @@ const REPLY_NAMES: usize = 9;
 
 /// Writes the reply to a check, or nothing if it returns an error. `rendered` is memory to use.
 pub(super) fn write<'a>(
-    batch: &'a Batch,
+    batch: &'a RequestBatch,
     index: usize,
     version: Version,
-    rendered: &mut Rendered,
+    rendered: &mut RenderedReply,
     out: &mut Vec<u8>,
 ) -> Result<(), OutcomeError<'a>> {
     let handle = batch.handle(index).ok_or(OutcomeError::Mismatch)?;
@@ -29,11 +29,11 @@ pub(super) fn write<'a>(
                 let limit = handle.limits().get(usize::from(*limits.get(at)?))?;
                 Some((limit, readings.get(at)?))
             });
-            (decision.verdict, binding, decision.permit, batch.item(index).local_allow())
+            (decision.verdict, binding, decision.permit, batch.item(index).fallback_allow_cause())
         }
         ItemOutcome::FailedOpen(problem) => (Verdict::Allow, None, None, Some(problem)),
         ItemOutcome::Failed(problem) if problem.is_caller_error() => {
-            return Err(OutcomeError::Caller { problem, handle });
+            return Err(OutcomeError::Caller { error: problem, handle });
         }
         ItemOutcome::Failed(problem) => (Verdict::Deny, None, None, Some(problem)),
         _ => return Err(OutcomeError::Mismatch),
@@ -67,11 +67,13 @@ pub(super) fn write<'a>(
     out.extend_from_slice(b"$6\r\npermit\r\n");
     write_text(out, version, permit.map(|permit| permit.id.to_string()));
     out.extend_from_slice(b"$5\r\nerror\r\n");
-    let describe =
-        |problem: Problem| format!("{} {}", problem.code(), problem.describe(handle, how_to_send));
-    let is_local = || batch.item(index).local_allow().is_some();
-    let error =
-        problem.map(describe).map(|text| if is_local() { Problem::as_local(&text) } else { text });
+    let describe = |problem: CheckError| {
+        format!("{} {}", problem.code(), problem.describe(handle, missing_attribute_hint))
+    };
+    let is_local = || batch.item(index).fallback_allow_cause().is_some();
+    let error = problem
+        .map(describe)
+        .map(|text| if is_local() { CheckError::to_fallback_message(&text) } else { text });
     write_text(out, version, error);
 
     optional.write(handle, version, out);
@@ -83,12 +85,12 @@ struct OptionalFields<'a> {
     delay_ms: u64,
     payers: Vec<&'a str>,
     receipt: Option<&'a Receipt>,
-    is_repeated: bool,
+    is_replayed: bool,
 }
 
 impl<'a> OptionalFields<'a> {
     #[inline(always)]
-    fn new(batch: &'a Batch, index: usize, handle: &'a Handle) -> Self {
+    fn new(batch: &'a RequestBatch, index: usize, handle: &'a Handle) -> Self {
         let receipt = batch.item(index).receipt();
         let (delay_ms, payers) = match batch.item(index).outcome() {
             ItemOutcome::Decided { decision, readings, limits } => (
@@ -97,14 +99,14 @@ impl<'a> OptionalFields<'a> {
             ),
             _ => (0, Vec::new()),
         };
-        Self { delay_ms, payers, receipt, is_repeated: batch.item(index).is_repeated() }
+        Self { delay_ms, payers, receipt, is_replayed: batch.item(index).is_replay() }
     }
 
     /// How many fields [`Self::write`] writes.
     #[inline(always)]
     fn count(&self) -> usize {
         let are_present =
-            [self.delay_ms > 0, !self.payers.is_empty(), self.receipt.is_some(), self.is_repeated];
+            [self.delay_ms > 0, !self.payers.is_empty(), self.receipt.is_some(), self.is_replayed];
         are_present.map(usize::from).iter().sum()
     }
 
@@ -122,7 +124,7 @@ impl<'a> OptionalFields<'a> {
             reply::bulk(out, b"reservation");
             write_receipt(receipt, handle.meters(), version, out);
         }
-        if self.is_repeated {
+        if self.is_replayed {
             reply::bulk(out, b"repeated");
             reply::integer(out, 1);
         }
@@ -139,7 +141,7 @@ fn retry_after(verdict: Verdict, reading: &Reading) -> Option<Nanos> {
     }
 }
 
-fn write_headers(handle: &Handle, rendered: &Rendered, version: Version, out: &mut Vec<u8>) {
+fn write_headers(handle: &Handle, rendered: &RenderedReply, version: Version, out: &mut Vec<u8>) {
     let content_type = rendered.content_type().map(|value| ("Content-Type", value));
     let headers = || handle.headers(rendered).chain(content_type);
     reply::map(out, version, headers().count());

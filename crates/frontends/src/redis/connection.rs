@@ -14,21 +14,23 @@ use tokio::io::{AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::sync::watch;
 use tokio::time::{Interval, MissedTickBehavior, interval, sleep, timeout};
 use tollkeeper_platform::tls::Stream;
-use tollkeeper_service::{Batch, Service, SharedDecider, UnservedCause};
+use tollkeeper_service::{RequestBatch, Service, SharedDecider, UnservedCause};
 
-use crate::departure::report_if_left;
-use crate::listener::{AcceptedConnection, ConnectionFuture, ConnectionHandler, Move, Placement};
-use crate::loan::{Loan, NO_MEMORY, WAITING_BYTES_PER_BYTE};
-use crate::wakes::OwnWaker;
+use crate::buffer_memory::{BufferMemoryGuard, NO_MEMORY, WAITING_BYTES_PER_BYTE};
+use crate::disconnect::report_if_disconnected;
+use crate::listener::{
+    AcceptedConnection, ConnectionFuture, ConnectionHandler, Migration, Placement,
+};
+use crate::wakes::FlagWaker;
 
-use super::lockstep::{Lockstep, step_aside};
+use super::lockstep::{Lockstep, yield_to_ready};
 use super::parse::RedisCommand;
-use super::queue::{KEPT_BYTES, ReplyQueue};
+use super::queue::{RETAINED_BYTES_MAX, ReplyQueue};
 use super::read_ahead::{ReadAhead, TOO_LONG};
-use super::session::{Progress, Session, Then, next_id};
-use super::wait::{MaybeLost, Wait};
+use super::session::{NextAction, ParseProgress, Session, next_id};
+use super::wait::{Wait, WritesInDoubt};
 use super::{
-    CHECK_EVERY, COMMAND_BYTES_MAX, COMMAND_TIME_MAX, IDLE_TIME_MAX, REPLY_BYTES_MAX,
+    CHECK_INTERVAL, COMMAND_BYTES_MAX, COMMAND_TIME_MAX, IDLE_TIME_MAX, REPLY_BYTES_MAX,
     STALL_TIME_MAX, reply,
 };
 
@@ -43,7 +45,7 @@ const YIELD_AFTER_BYTES: usize = 4096;
 
 /// A connection with more unread bytes has enough to do by itself, and does not go in [`Lockstep`]
 /// with others.
-const SHORT_BYTES_MAX: usize = 1024;
+const LOCKSTEP_BYTES_MAX: usize = 1024;
 
 /// About what commands for the store take while they wait, for each of their bytes. They wait as
 /// they are, so it is less than [`WAITING_BYTES_PER_BYTE`].
@@ -70,12 +72,12 @@ struct Connection {
     queue: ReplyQueue,
     out: Vec<u8>,
     /// Whether the client's first bytes have arrived.
-    is_greeted: bool,
+    has_first_bytes: bool,
     /// Whether the last read asked for a decision, and the connection has not waited for input
     /// since.
     has_just_decided: bool,
     /// The memory of its buffers.
-    loan: Loan,
+    memory: BufferMemoryGuard,
 }
 
 /// What ends the wait of a connection.
@@ -91,42 +93,42 @@ enum Event {
 }
 
 /// The rare events of a connection. They have their own waker, so that a request polls neither.
-struct Alarms<'a, S> {
-    waker: OwnWaker,
+struct ControlEvents<'a, S> {
+    waker: FlagWaker,
     /// `None` once the frontend shuts down.
     stop: Option<Pin<&'a mut S>>,
     ticks: Interval,
 }
 
-impl<S: Future<Output = ()>> Alarms<'_, S> {
+impl<S: Future<Output = ()>> ControlEvents<'_, S> {
     fn poll(&mut self) -> Poll<Event> {
         let Some(stop) = &mut self.stop else { return Poll::Ready(Event::Drained) };
-        let Some(mut context) = self.waker.take_due() else { return Poll::Pending };
+        let Some(mut context) = self.waker.take_woken() else { return Poll::Pending };
         if stop.as_mut().poll(&mut context).is_ready() {
             self.stop = None;
             return Poll::Ready(Event::Stop);
         }
 
         ready!(self.ticks.poll_tick(&mut context));
-        self.waker.set_due();
+        self.waker.mark_woken();
         Poll::Ready(Event::Tick)
     }
 }
 
 /// Why a worker is done with a connection.
-enum End {
+enum ConnectionExit {
     Closed,
-    Moves,
+    Migrate,
 }
 
 /// All that a connection knows while it owes no reply. It takes that along to another worker.
-struct Remembered {
+struct ConnectionState {
     session: Session,
     unread: Vec<u8>,
     read_ahead: ReadAhead,
     queue: ReplyQueue,
-    loan: Loan,
-    is_greeted: bool,
+    memory: BufferMemoryGuard,
+    has_first_bytes: bool,
     stopped: watch::Receiver<bool>,
 }
 
@@ -152,17 +154,17 @@ impl ConnectionHandler for Handler {
     fn serve(&self, accepted: AcceptedConnection) -> ConnectionFuture {
         let AcceptedConnection { stream, client, stopped, placement } = accepted;
         let mut session = Session::new(next_id(), client);
-        session.dialled = stream.local_ip().unwrap_or(session.dialled);
-        let remembered = Remembered {
-            loan: Loan::new(&session.client.reporter),
-            read_ahead: ReadAhead::new(Loan::new(&session.client.reporter)),
+        session.local_ip = stream.local_ip().unwrap_or(session.local_ip);
+        let connection_state = ConnectionState {
+            memory: BufferMemoryGuard::new(&session.client.reporter),
+            read_ahead: ReadAhead::new(BufferMemoryGuard::new(&session.client.reporter)),
             session,
             unread: Vec::new(),
             queue: ReplyQueue::default(),
-            is_greeted: false,
+            has_first_bytes: false,
             stopped,
         };
-        self.resume(stream, placement, remembered)
+        self.resume(stream, placement, connection_state)
     }
 }
 
@@ -171,10 +173,17 @@ impl Handler {
         &self,
         stream: Stream,
         placement: Placement,
-        remembered: Remembered,
+        connection_state: ConnectionState,
     ) -> ConnectionFuture {
-        let Remembered { session, unread, read_ahead, queue, loan, is_greeted, mut stopped } =
-            remembered;
+        let ConnectionState {
+            session,
+            unread,
+            read_ahead,
+            queue,
+            memory,
+            has_first_bytes,
+            mut stopped,
+        } = connection_state;
         let mut connection = Connection {
             stream,
             placement,
@@ -187,16 +196,16 @@ impl Handler {
             read_ahead,
             queue,
             out: Vec::new(),
-            is_greeted,
+            has_first_bytes,
             has_just_decided: false,
-            loan,
+            memory,
         };
 
         Box::pin(async move {
             let stop = async { drop(stopped.wait_for(|stop| *stop).await) };
             let ended = connection.run(stop).await;
-            if let Ok(End::Moves) = ended {
-                return Some(connection.into_move(stopped));
+            if let Ok(ConnectionExit::Migrate) = ended {
+                return Some(connection.into_migration(stopped));
             }
             // A socket error ends the connection like a close: no client is left to tell.
             connection.report_end(ended.map(drop)).await;
@@ -206,12 +215,19 @@ impl Handler {
 }
 
 impl Connection {
-    fn into_move(self, stopped: watch::Receiver<bool>) -> Move {
-        let Self { stream, session, unread, read_ahead, queue, loan, is_greeted, .. } = self;
-        let remembered =
-            Remembered { session, unread, read_ahead, queue, loan, is_greeted, stopped };
-        Move::new(stream, |next: &Handler, stream, placement| {
-            next.resume(stream, placement, remembered)
+    fn into_migration(self, stopped: watch::Receiver<bool>) -> Migration {
+        let Self { stream, session, unread, read_ahead, queue, memory, has_first_bytes, .. } = self;
+        let connection_state = ConnectionState {
+            session,
+            unread,
+            read_ahead,
+            queue,
+            memory,
+            has_first_bytes,
+            stopped,
+        };
+        Migration::new(stream, |next: &Handler, stream, placement| {
+            next.resume(stream, placement, connection_state)
         })
     }
 
@@ -220,15 +236,16 @@ impl Connection {
         if self.read_ahead.is_full(READ_BYTES) {
             reporter.report(UnservedCause::BadRequest, &TOO_LONG);
         } else if self.has_just_decided {
-            report_if_left(&mut self.stream, ended, reporter).await;
+            report_if_disconnected(&mut self.stream, ended, reporter).await;
         }
     }
 
-    async fn run(&mut self, stop: impl Future<Output = ()>) -> io::Result<End> {
+    async fn run(&mut self, stop: impl Future<Output = ()>) -> io::Result<ConnectionExit> {
         let stop = pin!(stop);
-        let mut ticks = interval(CHECK_EVERY);
+        let mut ticks = interval(CHECK_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
-        let mut alarms = Alarms { waker: OwnWaker::new().await, stop: Some(stop), ticks };
+        let mut control_events =
+            ControlEvents { waker: FlagWaker::new().await, stop: Some(stop), ticks };
 
         let mut idle = Duration::ZERO;
         // How long a client has not shown the password that it needs.
@@ -236,34 +253,36 @@ impl Connection {
         loop {
             let event = poll_fn(|context| match self.poll_read(context) {
                 Poll::Ready(read) => Poll::Ready(read.map(Event::Read)),
-                Poll::Pending => alarms.poll().map(Ok),
+                Poll::Pending => control_events.poll().map(Ok),
             });
             match event.await? {
-                Event::Read(0) => return Ok(End::Closed),
+                Event::Read(0) => return Ok(ConnectionExit::Closed),
                 Event::Read(arrived) => {
-                    if self.answer_unread().await? == Then::Close {
-                        return Ok(End::Closed);
+                    if self.process_unread().await? == NextAction::Close {
+                        return Ok(ConnectionExit::Closed);
                     }
                     // The time for a command starts with its first byte.
                     if self.unread.len() <= arrived {
                         idle = Duration::ZERO;
-                        if self.placement.should_move() && self.session.may_move() {
-                            return Ok(End::Moves);
+                        if self.placement.should_migrate() && self.session.may_move() {
+                            return Ok(ConnectionExit::Migrate);
                         }
                     }
                 }
                 Event::Stop => {}
-                Event::Drained => return self.stream.shutdown().await.map(|()| End::Closed),
+                Event::Drained => {
+                    return self.stream.shutdown().await.map(|()| ConnectionExit::Closed);
+                }
                 Event::Tick => {
-                    idle += CHECK_EVERY;
-                    let late = self.password_overdue(&mut without_password);
-                    let Some(message) = self.overdue(idle).or(late) else { continue };
+                    idle += CHECK_INTERVAL;
+                    let late = self.check_auth_timeout(&mut without_password);
+                    let Some(message) = self.idle_timeout_error(idle).or(late) else { continue };
                     self.decider.count_dropped();
                     reply::error(&mut self.out, message);
-                    return self.send().await.map(|()| End::Closed);
+                    return self.send().await.map(|()| ConnectionExit::Closed);
                 }
             }
-            if alarms.stop.is_none() {
+            if control_events.stop.is_none() {
                 // The runtime looks for new input before the next read.
                 tokio::task::yield_now().await;
             }
@@ -272,15 +291,15 @@ impl Connection {
 
     /// Answers all whole commands that were read.
     #[inline(always)]
-    async fn answer_unread(&mut self) -> io::Result<Then> {
-        let goes_in_step = self.unread.len() <= SHORT_BYTES_MAX
-            && self.lockstep.is_worth_trying()
+    async fn process_unread(&mut self) -> io::Result<NextAction> {
+        let goes_in_step = self.unread.len() <= LOCKSTEP_BYTES_MAX
+            && self.lockstep.should_join()
             && self.lockstep.join().await;
 
         loop {
-            let mut batch = Batch::new(&self.decider);
+            let mut batch = RequestBatch::new(&self.decider);
             let mut progress = self.parse(&mut batch);
-            self.note_waiting(&batch, progress);
+            self.account_pending(&batch, progress);
             if !batch.is_empty() {
                 batch.decide().await;
             }
@@ -292,85 +311,86 @@ impl Connection {
                 self.decider.count_requests(self.queue.commands, errors);
                 if let Some(token) = self.queue.token {
                     let client = self.session.client.address.ip();
-                    sleep(self.decider.token_pause(client, token)).await;
+                    sleep(self.decider.auth_delay(client, token)).await;
                 }
                 if let Some(wait) = self.queue.wait.take() {
                     // Boxed, so that other commands do not need this memory.
-                    progress.closes |= Box::pin(self.wait(wait)).await == Then::Close;
+                    progress.should_close |=
+                        Box::pin(self.run_wait(wait)).await == NextAction::Close;
                 }
 
                 self.queue.clear();
-                if goes_in_step && self.out.len() <= KEPT_BYTES {
-                    step_aside().await;
+                if goes_in_step && self.out.len() <= RETAINED_BYTES_MAX {
+                    yield_to_ready().await;
                 }
                 self.send().await?;
             }
 
-            if progress.more {
-                self.loan.resize(self.unread.len());
-            } else if !self.has_memory_for(self.session.transaction.bytes()) {
+            if progress.has_more {
+                self.memory.resize(self.unread.len());
+            } else if !self.try_reserve_memory(self.session.transaction.bytes()) {
                 reply::error(&mut self.out, &format!("OOM {NO_MEMORY}"));
                 self.send().await?;
-                return Ok(Then::Close);
+                return Ok(NextAction::Close);
             }
-            if progress.closes {
+            if progress.should_close {
                 timeout(STALL_TIME_MAX, self.stream.shutdown()).await??;
-                return Ok(Then::Close);
+                return Ok(NextAction::Close);
             }
-            if progress.more || progress.consumed >= YIELD_AFTER_BYTES {
+            if progress.has_more || progress.consumed >= YIELD_AFTER_BYTES {
                 // The other connections of this thread go first.
                 tokio::task::yield_now().await;
             }
-            if !progress.more {
-                return Ok(Then::Continue);
+            if !progress.has_more {
+                return Ok(NextAction::Continue);
             }
         }
     }
 
-    async fn wait(&mut self, wait: Wait) -> Then {
-        match wait.answer(&self.service, self.queue.store.unconfirmed, &mut self.out).await {
-            Ok(()) => Then::Continue,
-            Err(MaybeLost) => {
+    async fn run_wait(&mut self, wait: Wait) -> NextAction {
+        match wait.run(&self.service, self.queue.store.unconfirmed, &mut self.out).await {
+            Ok(()) => NextAction::Continue,
+            Err(WritesInDoubt) => {
                 let detail = "`WAIT` has closed a connection whose early replies may be lost";
                 self.session.client.reporter.report(UnservedCause::FailedCommand, &detail);
-                Then::Close
+                NextAction::Close
             }
         }
     }
 
     /// Counts the memory of the requests that are about to wait for a decision, if there are any.
     #[inline(always)]
-    fn note_waiting(&mut self, batch: &Batch, progress: Progress) {
-        if !batch.is_empty() || !self.queue.store.is_answered() {
+    fn account_pending(&mut self, batch: &RequestBatch, progress: ParseProgress) {
+        if !batch.is_empty() || !self.queue.store.is_complete() {
             let waiting = match batch.is_empty() {
                 true => STORED_BYTES_PER_BYTE * self.queue.store.units.len(),
                 false => progress.consumed * WAITING_BYTES_PER_BYTE,
             };
-            self.loan.resize(self.unread.len() + waiting);
-            self.has_just_decided = !progress.closes;
+            self.memory.resize(self.unread.len() + waiting);
+            self.has_just_decided = !progress.should_close;
         }
     }
 
     /// Adds a tick to the time for which the client has been `without_password`, or resets that
     /// time if the client is known. Returns the error for a client that is too late with its
     /// password.
-    fn password_overdue(&mut self, without_password: &mut Duration) -> Option<&'static str> {
-        *without_password += CHECK_EVERY;
+    fn check_auth_timeout(&mut self, without_password: &mut Duration) -> Option<&'static str> {
+        *without_password += CHECK_INTERVAL;
         if self.session.client.access(&self.decider.principals()).is_known() {
             *without_password = Duration::ZERO;
         }
-        let is_late = *without_password > COMMAND_TIME_MAX + CHECK_EVERY;
+        let is_late = *without_password > COMMAND_TIME_MAX + CHECK_INTERVAL;
         is_late.then_some("NOAUTH no password arrived in time")
     }
 
     /// Writes the replies of the queue, and asks the store for those that must come from there.
     /// Returns how many are errors.
-    async fn write_replies(&mut self, batch: &Batch) -> io::Result<u64> {
+    async fn write_replies(&mut self, batch: &RequestBatch) -> io::Result<u64> {
         loop {
-            if !self.queue.store.is_answered() {
-                let now = || self.decider.moment();
+            if !self.queue.store.is_complete() {
+                let now = || self.decider.now();
                 self.session
-                    .ask_store(&self.service, &self.decider, &mut self.queue.store, now)
+                    .query_store(&self.service, &self.decider, &mut self.queue.store, now)
                     .await;
             }
             if let Some(errors) = self.queue.write(batch, &mut self.out) {
@@ -384,19 +404,19 @@ impl Connection {
     }
 
     /// Whether there is memory for the unread bytes and `more`, which wait for the client.
-    fn has_memory_for(&mut self, more: usize) -> bool {
-        self.loan.try_resize_if_long(self.unread.len() + more)
+    fn try_reserve_memory(&mut self, more: usize) -> bool {
+        self.memory.try_resize_if_long(self.unread.len() + more)
     }
 
     /// The error for the client if it was `idle` for too long.
-    fn overdue(&self, idle: Duration) -> Option<&'static str> {
+    fn idle_timeout_error(&self, idle: Duration) -> Option<&'static str> {
         // The first tick comes at once, so `idle` may be one interval more than the time that
         // passed.
         match self.unread.is_empty() {
-            false if idle > COMMAND_TIME_MAX + CHECK_EVERY => {
+            false if idle > COMMAND_TIME_MAX + CHECK_INTERVAL => {
                 Some("ERR the rest of a command did not arrive in time")
             }
-            true if idle > IDLE_TIME_MAX + CHECK_EVERY => {
+            true if idle > IDLE_TIME_MAX + CHECK_INTERVAL => {
                 Some("ERR no command arrived for too long")
             }
             _ => None,
@@ -406,7 +426,7 @@ impl Connection {
     /// Reads once, adds the bytes to the unread ones, and returns their number.
     fn poll_read(&mut self, context: &mut Context<'_>) -> Poll<io::Result<usize>> {
         let input = &mut self.buffers.borrow_mut().input;
-        let headroom = self.loan.read_max(READ_BYTES.min(INPUT_BYTES - self.unread.len()));
+        let headroom = self.memory.read_max(READ_BYTES.min(INPUT_BYTES - self.unread.len()));
         let mut buffer = ReadBuf::new(&mut input[..headroom]);
         if self.read_ahead.poll_read(&mut self.stream, &mut buffer, context)?.is_pending() {
             self.has_just_decided = false;
@@ -414,9 +434,9 @@ impl Connection {
         }
 
         let arrived = buffer.filled();
-        if !self.is_greeted && !arrived.is_empty() {
-            self.is_greeted = true;
-            self.session.client.reporter.check_greeting(arrived);
+        if !self.has_first_bytes && !arrived.is_empty() {
+            self.has_first_bytes = true;
+            self.session.client.reporter.check_protocol(arrived);
         }
         self.unread.reserve_exact(arrived.len());
         self.unread.extend_from_slice(arrived);
@@ -424,11 +444,11 @@ impl Connection {
     }
 
     /// Parses unread commands into the batch, until the queue of replies is full.
-    fn parse(&mut self, batch: &mut Batch) -> Progress {
+    fn parse(&mut self, batch: &mut RequestBatch) -> ParseProgress {
         let Self { session, service, unread, queue, .. } = self;
         let command = &mut self.buffers.borrow_mut().command;
         let progress = session.parse(service, unread, command, batch, queue);
-        if unread.capacity() > KEPT_BYTES {
+        if unread.capacity() > RETAINED_BYTES_MAX {
             *unread = unread[progress.consumed..].to_vec();
         } else {
             unread.drain(..progress.consumed);
@@ -462,7 +482,8 @@ impl Connection {
         };
 
         while sent < self.out.len() || !self.stream.is_flushed() {
-            if !self.has_memory_for(self.out.capacity() + self.queue.store.answer.capacity()) {
+            if !self.try_reserve_memory(self.out.capacity() + self.queue.store.response.capacity())
+            {
                 return Err(io::ErrorKind::OutOfMemory.into());
             }
             let write = poll_fn(|context| self.poll_write(sent, context));
@@ -474,7 +495,7 @@ impl Connection {
         }
 
         self.out.clear();
-        if self.out.capacity() > KEPT_BYTES {
+        if self.out.capacity() > RETAINED_BYTES_MAX {
             self.out = Vec::new();
         }
         Ok(())

@@ -1,16 +1,16 @@
 //! Why a command fails. Each error's text is the whole error reply. Its first word is Redis' own
 //! where Redis has one for the case, because clients know how to react to it.
 
+use tollkeeper_engine::batch::SubmitError;
 use tollkeeper_engine::decision::Refusal;
-use tollkeeper_engine::group::Undecided;
 use tollkeeper_engine::quota::{QuotaError, UNITS_MAX};
 use tollkeeper_policy::Handle;
-use tollkeeper_service::{Problem, REQUEST_ID_BYTES_MAX};
+use tollkeeper_service::{CheckError, REQUEST_ID_BYTES_MAX};
 
 use crate::access::AccessError;
 
 use super::parse::Arguments;
-use super::reply::shown;
+use super::reply::excerpt;
 use super::{COMMANDS_MAX, KEY_BYTES_MAX, TRANSACTION_BYTES_MAX};
 
 /// Why a command is refused before anything is decided.
@@ -35,25 +35,25 @@ pub(super) enum CommandError {
     Script(#[from] ScriptError),
     #[error(transparent)]
     Keys(#[from] KeysError),
-    #[error("ERR INCREX needs version 0.4.0 on all nodes: {obstacle}")]
-    OlderNode { obstacle: String },
+    #[error("ERR INCREX needs version 0.4.0 on all nodes: {blocker}")]
+    OutdatedNode { blocker: String },
 }
 
 impl CommandError {
     /// The command has too many or too few arguments.
     pub(super) fn argument_count(arguments: Arguments<'_>) -> Self {
-        Self::ArgumentCount { name: shown(arguments.get(0)).to_ascii_lowercase() }
+        Self::ArgumentCount { name: excerpt(arguments.get(0)).to_ascii_lowercase() }
     }
 
     /// The subcommand has too many or too few arguments.
     pub(super) fn subcommand_argument_count(arguments: Arguments<'_>) -> Self {
-        let word = |index| shown(arguments.get(index)).to_ascii_lowercase();
+        let word = |index| excerpt(arguments.get(index)).to_ascii_lowercase();
         Self::ArgumentCount { name: format!("{}|{}", word(0), word(1)) }
     }
 
     pub(super) fn unknown_subcommand(arguments: Arguments<'_>) -> Self {
-        let name = shown(arguments.get(0)).to_ascii_uppercase();
-        Self::UnknownSubcommand { name, sub: shown(arguments.get(1)) }
+        let name = excerpt(arguments.get(0)).to_ascii_uppercase();
+        Self::UnknownSubcommand { name, sub: excerpt(arguments.get(1)) }
     }
 }
 
@@ -72,8 +72,8 @@ fn describe_unknown(name: &str, arguments: &[String], family: Option<&str>) -> S
         text.extend(["'", argument, "' "]);
     }
 
-    let lacks = family.map(|family| format!(", and has no {family}")).unwrap_or_default();
-    text + &format!("(Tollkeeper is a rate limiter{lacks}. COMMAND LIST names its commands.)")
+    let missing = family.map(|family| format!(", and has no {family}")).unwrap_or_default();
+    text + &format!("(Tollkeeper is a rate limiter{missing}. COMMAND LIST names its commands.)")
 }
 
 /// What is wrong with an argument of a `TOLL.*` command.
@@ -82,7 +82,7 @@ pub(super) enum ArgumentError {
     #[error("ERR syntax error: the last name has no value")]
     MissingValue,
     #[error("ERR '{name}' is given twice")]
-    Repeated { name: String },
+    Duplicate { name: String },
     #[error("ERR API is '{found}', but must be one of {known}")]
     UnknownApi { found: String, known: String },
     #[error("ERR meter is '{found}', but must be one of {known}")]
@@ -96,7 +96,7 @@ pub(super) enum ArgumentError {
     #[error("ERR @request_id must have 1 to {REQUEST_ID_BYTES_MAX} bytes")]
     RequestIdLength,
     #[error("ERR {0}")]
-    RequestIdRefused(Problem),
+    RequestIdRefused(CheckError),
     #[error("ERR {name} must be a whole number from 0 to {UNITS_MAX}, but is '{found}'")]
     Number { name: &'static str, found: String },
     #[error("ERR value is not an integer or out of range")]
@@ -121,7 +121,7 @@ pub(super) enum ThrottleError {
     #[error("Cell error: Zero rates are not supported")]
     ZeroRate,
     #[error("ERR key must have at most {KEY_BYTES_MAX} bytes, but has {found}")]
-    LongKey { found: usize },
+    KeyTooLong { found: usize },
     #[error("ERR {name} must be between {min} and {max}, but is {found}")]
     OutOfRange { name: &'static str, min: u64, max: u64, found: i64 },
     #[error("ERR {0}")]
@@ -147,7 +147,7 @@ pub(super) enum TransactionError {
     #[error("ERR {} without MULTI", name.to_ascii_uppercase())]
     NotOpen { name: &'static str },
     #[error("ERR a transaction takes only commands on keys, and scripts: send '{name}' by itself")]
-    NotOnKeys { name: String },
+    NotKeyCommand { name: String },
     #[error("ERR a transaction cannot count the keys of a clear: send it by itself")]
     Clear,
     #[error(
@@ -167,7 +167,7 @@ pub(super) enum ScriptError {
     #[error("NOTBUSY No scripts in execution right now.")]
     NothingToKill,
     #[error("NOPERM SCRIPT FLUSH needs the right `scripts`")]
-    MayNotFlush,
+    FlushForbidden,
     #[error("NOPERM {0}")]
     Refused(ScriptRefusal),
 }
@@ -175,11 +175,11 @@ pub(super) enum ScriptError {
 /// Why a script in Lua may not run. The operator is told too, so the text has no error code.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ScriptRefusal {
-    #[error("the script {} is refused: `--resp-scripts` turns scripts off", shown(hash))]
+    #[error("the script {} is refused: `--resp-scripts` turns scripts off", excerpt(hash))]
     ScriptsOff { hash: [u8; 40] },
-    #[error("the script {} is refused: it is not in `--resp-scripts`", shown(hash))]
+    #[error("the script {} is refused: it is not in `--resp-scripts`", excerpt(hash))]
     NotListed { hash: [u8; 40] },
-    #[error("the script {} is refused: {source}", shown(hash))]
+    #[error("the script {} is refused: {source}", excerpt(hash))]
     Access { hash: [u8; 40], source: AccessError },
 }
 
@@ -187,8 +187,8 @@ pub(super) enum ScriptRefusal {
 #[derive(Debug, thiserror::Error)]
 pub(super) enum OutcomeError<'a> {
     /// The request does not fit the policy. The text says what to send instead.
-    #[error("ERR {}", problem.describe(handle, how_to_send))]
-    Caller { problem: Problem, handle: &'a Handle },
+    #[error("ERR {}", error.describe(handle, missing_attribute_hint))]
+    Caller { error: CheckError, handle: &'a Handle },
     #[error("ERR {0}")]
     Lease(QuotaError),
     /// Like Redis when its memory is full: new keys are refused, and the others go on.
@@ -196,11 +196,11 @@ pub(super) enum OutcomeError<'a> {
     TableFull(Refusal),
     /// Like Redis when its cluster has no majority.
     #[error("CLUSTERDOWN {}", .0.describe())]
-    Undecided(Undecided),
+    Submit(SubmitError),
     #[error("ERR {0}")]
-    Failed(Problem),
-    #[error("NOPERM {}", Problem::OtherApi)]
-    OtherApi,
+    Failed(CheckError),
+    #[error("NOPERM {}", CheckError::OtherApi)]
+    ApiNotAllowed,
     /// The store has answered with this error reply.
     #[error("{}", String::from_utf8_lossy(.0))]
     Store(&'a [u8]),
@@ -209,18 +209,18 @@ pub(super) enum OutcomeError<'a> {
     Mismatch,
 }
 
-impl From<Problem> for OutcomeError<'_> {
-    fn from(problem: Problem) -> Self {
-        match problem {
-            Problem::Refused(refusal @ Refusal::TableFull { .. }) => Self::TableFull(refusal),
-            Problem::Undecided(undecided) => Self::Undecided(undecided),
-            Problem::OtherApi => Self::OtherApi,
-            problem => Self::Failed(problem),
+impl From<CheckError> for OutcomeError<'_> {
+    fn from(error: CheckError) -> Self {
+        match error {
+            CheckError::Refused(refusal @ Refusal::TableFull { .. }) => Self::TableFull(refusal),
+            CheckError::Undecided(undecided) => Self::Submit(undecided),
+            CheckError::OtherApi => Self::ApiNotAllowed,
+            error => Self::Failed(error),
         }
     }
 }
 
 /// Tells a Redis client how to send an attribute that its request lacks.
-pub(super) fn how_to_send(attribute: &str) -> String {
+pub(super) fn missing_attribute_hint(attribute: &str) -> String {
     format!("add `{attribute} VALUE` to the command")
 }

@@ -25,7 +25,7 @@ pub(super) fn info(service: &Service) -> String {
         let size = service.state().store().size_of(database);
         let keys = size.keys.iter().sum::<u64>() + if database == 0 { usage.keys } else { 0 };
         if keys > 0 || database == 0 {
-            let expires = keys - size.lasting;
+            let expires = keys - size.persistent_keys;
             let _ = write!(keyspace, "db{database}:keys={keys},expires={expires},avg_ttl=0\r\n");
         }
     }
@@ -33,8 +33,8 @@ pub(super) fn info(service: &Service) -> String {
     let replicas = topology::replicas(service);
     let is_cluster = u8::from(service.is_in_cluster());
     let used = service.state().store().size().bytes;
-    let commands = service.cells().sum_of(Protocol::Resp, |worker| &worker.requests);
-    let most = service.memory().redis_bytes_max();
+    let commands = service.cells().sum_for_protocol(Protocol::Resp, |worker| &worker.requests);
+    let max_bytes = service.memory().redis_bytes_max();
 
     let received = super::session::count();
     format!(
@@ -42,7 +42,7 @@ pub(super) fn info(service: &Service) -> String {
          tollkeeper_version:{}\r\nredis_mode:standalone\r\nprocess_id:{}\r\n\
          uptime_in_seconds:{uptime}\r\n\r\n\
          # Clients\r\nconnected_clients:{}\r\nmaxclients:{}\r\n\r\n\
-         # Memory\r\nused_memory:{used}\r\nmaxmemory:{most}\r\nmaxmemory_policy:noeviction\r\n\r\n\
+         # Memory\r\nused_memory:{used}\r\nmaxmemory:{max_bytes}\r\nmaxmemory_policy:noeviction\r\n\r\n\
          # Persistence\r\nloading:0\r\n\r\n\
          # Stats\r\ntotal_connections_received:{received}\r\ntotal_commands_processed:{commands}\r\n\
          evicted_keys:0\r\n\r\n\
@@ -70,7 +70,7 @@ pub(super) fn write_hello(out: &mut Vec<u8>, version: Version, id: i64) {
     }
 
     reply::bulk(out, b"proto");
-    reply::integer(out, if version == Version::Three { 3 } else { 2 });
+    reply::integer(out, if version == Version::Resp3 { 3 } else { 2 });
     reply::bulk(out, b"id");
     reply::integer(out, id);
     reply::bulk(out, b"modules");

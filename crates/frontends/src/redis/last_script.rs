@@ -1,6 +1,6 @@
 //! Saves hashing a script that a client sends again and again.
 
-use tollkeeper_redis::lua::hash_of;
+use tollkeeper_redis::lua::sha1_hex;
 
 /// The most bytes of a script that a connection remembers.
 const LAST_BYTES_MAX: usize = 4096;
@@ -23,8 +23,8 @@ impl LastScript {
     pub(super) fn hash(&mut self, text: &[u8]) -> [u8; 40] {
         match &self.0 {
             Some(last) if *last.text == *text => last.hash,
-            _ if text.len() > LAST_BYTES_MAX => hash_of(text),
-            _ => self.0.insert(HashedScript { text: text.into(), hash: hash_of(text) }).hash,
+            _ if text.len() > LAST_BYTES_MAX => sha1_hex(text),
+            _ => self.0.insert(HashedScript { text: text.into(), hash: sha1_hex(text) }).hash,
         }
     }
 }

@@ -10,41 +10,41 @@ use std::future::poll_fn;
 use std::task::Poll;
 
 /// After this many tries in a row that found no other connection, the thread stops trying for
-/// [`PAUSE_READS`] reads.
+/// [`BACKOFF_READS`] reads.
 const MISSES_MAX: u32 = 3;
 
 /// How many reads pass without a try then.
-const PAUSE_READS: u32 = 64;
+const BACKOFF_READS: u32 = 64;
 
 /// What the connections of one thread share to go in step.
 #[derive(Default)]
 pub(super) struct Lockstep {
     /// Changes whenever a connection steps aside after its read, and when it goes on.
-    moves: Cell<u32>,
+    progress: Cell<u32>,
     misses: Cell<u32>,
-    pause_left: Cell<u32>,
+    backoff_remaining: Cell<u32>,
 }
 
 impl Lockstep {
     /// Whether the connection that has just read should call [`Lockstep::join`]. Call it once for
     /// each read, because it also counts down a pause.
     #[inline]
-    pub(super) fn is_worth_trying(&self) -> bool {
-        self.pause_left.replace(self.pause_left.get().saturating_sub(1)) == 0
+    pub(super) fn should_join(&self) -> bool {
+        self.backoff_remaining.replace(self.backoff_remaining.get().saturating_sub(1)) == 0
     }
 
     /// Lets the other ready connections read. Returns whether there were any. The caller should
-    /// then [`step_aside`] before it writes.
+    /// then [`yield_to_ready`] before it writes.
     pub(super) async fn join(&self) -> bool {
-        let own_move = self.moves.get().wrapping_add(1);
-        self.moves.set(own_move);
-        step_aside().await;
-        let has_company = self.moves.get() != own_move;
-        self.moves.update(|moves| moves.wrapping_add(1));
+        let own_move = self.progress.get().wrapping_add(1);
+        self.progress.set(own_move);
+        yield_to_ready().await;
+        let has_company = self.progress.get() != own_move;
+        self.progress.update(|progress| progress.wrapping_add(1));
 
         self.misses.update(|misses| if has_company { 0 } else { misses.saturating_add(1) });
         if self.misses.get() >= MISSES_MAX {
-            self.pause_left.set(PAUSE_READS);
+            self.backoff_remaining.set(BACKOFF_READS);
         }
         has_company
     }
@@ -52,7 +52,7 @@ impl Lockstep {
 
 /// Lets the tasks that are ready run first. Unlike `yield_now`, it does not make the runtime look
 /// for new input, which would be a system call.
-pub(super) async fn step_aside() {
+pub(super) async fn yield_to_ready() {
     let mut has_stepped = false;
     poll_fn(|context| {
         if core::mem::replace(&mut has_stepped, true) {
@@ -71,16 +71,16 @@ mod tests {
     #[tokio::test]
     async fn lone_reads_rarely_try_and_reads_that_come_together_go_in_step() {
         let lockstep = Lockstep::default();
-        let mut tries = 0;
-        for _ in 0..MISSES_MAX + 10 * (PAUSE_READS + 1) + PAUSE_READS {
-            if lockstep.is_worth_trying() {
-                tries += 1;
+        let mut attempts = 0;
+        for _ in 0..MISSES_MAX + 10 * (BACKOFF_READS + 1) + BACKOFF_READS {
+            if lockstep.should_join() {
+                attempts += 1;
                 assert!(!lockstep.join().await);
             }
         }
-        assert_eq!(tries, MISSES_MAX + 10);
+        assert_eq!(attempts, MISSES_MAX + 10);
 
-        let read = async || lockstep.is_worth_trying() && lockstep.join().await;
+        let read = async || lockstep.should_join() && lockstep.join().await;
         for _ in 0..100 {
             assert_eq!(tokio::join!(biased; read(), read(), read()), (true, true, true));
         }

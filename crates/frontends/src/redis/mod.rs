@@ -43,7 +43,7 @@ mod last_script;
 
 mod transaction;
 
-mod stored;
+mod store_commands;
 
 mod topology;
 
@@ -57,7 +57,7 @@ mod info;
 
 mod session;
 
-mod answers;
+mod store_replies;
 
 mod connection;
 
@@ -75,7 +75,7 @@ use tollkeeper_redis::reply;
 use tollkeeper_service::{Service, SharedDecider};
 
 use super::endpoints::Endpoints;
-use super::listener::{ConnectionRefusal, Frontend, Listener, refuse_unless_token_may_follow};
+use super::listener::{ConnectionRefusal, Frontend, Listener, token_aware_refusal};
 use super::port_access::PortAccess;
 
 #[cfg(any(test, fuzzing))]
@@ -112,7 +112,7 @@ pub const REPLY_BYTES_MAX: usize = 64 * 1024;
 
 /// How often a connection checks its deadlines. It closes at most twice this time after one has
 /// passed.
-pub const CHECK_EVERY: Duration = Duration::from_secs(5);
+pub const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// How long the rest of a command may take.
 pub const COMMAND_TIME_MAX: Duration = Duration::from_secs(10);
@@ -138,8 +138,8 @@ pub fn open(
         protocol: Protocol::Resp,
         connections: Arc::clone(service.connections(Protocol::Resp)),
         alpn_names: &[],
-        refuse: refuse_unless_token_may_follow(&port_access, service, refuse),
-        serve: Arc::new({
+        encode_refusal: token_aware_refusal(&port_access, service, encode_refusal),
+        make_handler: Arc::new({
             let service = Arc::clone(service);
             move |_| {
                 let decider = SharedDecider::new(Protocol::Resp, &service);
@@ -150,10 +150,10 @@ pub fn open(
     Listener::open(frontend, endpoints, port_access, count, grace)
 }
 
-fn refuse(why: ConnectionRefusal) -> Vec<u8> {
-    match why {
+fn encode_refusal(reason: ConnectionRefusal) -> Vec<u8> {
+    match reason {
         // In Redis' words.
         ConnectionRefusal::Full => b"-ERR max number of clients reached\r\n".to_vec(),
-        why => format!("-NOAUTH {}\r\n", why.message()).into_bytes(),
+        reason => format!("-NOAUTH {}\r\n", reason.message()).into_bytes(),
     }
 }

@@ -3,13 +3,13 @@
 use tollkeeper_engine::decision::{Reading, Refusal, Retry, Verdict};
 use tollkeeper_engine::reservation::{Meter, Receipt};
 use tollkeeper_engine::time::Nanos;
-use tollkeeper_service::{Batch, ItemOutcome, Problem};
+use tollkeeper_service::{CheckError, ItemOutcome, RequestBatch};
 
 use super::error::OutcomeError;
 use super::reply::{self, Version};
 
 pub(super) fn write_throttle<'a>(
-    batch: &'a Batch,
+    batch: &'a RequestBatch,
     index: usize,
     out: &mut Vec<u8>,
 ) -> Result<(), OutcomeError<'a>> {
@@ -22,13 +22,13 @@ pub(super) fn write_throttle<'a>(
             write_throttle_numbers(out, Verdict::Allow, reading);
             Ok(())
         }
-        ItemOutcome::Failed(problem) => Err(problem.into()),
+        ItemOutcome::Failed(error) => Err(error.into()),
         _ => Err(OutcomeError::Mismatch),
     }
 }
 
 pub(super) fn write_deleted<'a>(
-    batch: &Batch,
+    batch: &RequestBatch,
     first: usize,
     keys: usize,
     stored: &'a [u8],
@@ -45,7 +45,7 @@ pub(super) fn write_deleted<'a>(
         let reset = first + 2 * key + 1;
         // If the table has no capacity for the counter, there was none to reset.
         if let ItemOutcome::Failed(problem) = batch.item(reset).outcome()
-            && !matches!(problem, Problem::Refused(Refusal::TableFull { .. }))
+            && !matches!(problem, CheckError::Refused(Refusal::TableFull { .. }))
         {
             return Err(problem.into());
         }
@@ -63,7 +63,7 @@ pub(super) fn write_deleted<'a>(
 }
 
 pub(super) fn write_number<'a>(
-    batch: &'a Batch,
+    batch: &'a RequestBatch,
     index: usize,
     out: &mut Vec<u8>,
 ) -> Result<(), OutcomeError<'a>> {
@@ -74,9 +74,9 @@ pub(super) fn write_number<'a>(
             expires_after.map(|span| span.get().div_ceil(1_000_000))
         }
         ItemOutcome::BadLease(error) => return Err(OutcomeError::Lease(error)),
-        ItemOutcome::Failed(problem @ Problem::Resolve(_)) => {
+        ItemOutcome::Failed(problem @ CheckError::Resolve(_)) => {
             let handle = batch.handle(index).ok_or(OutcomeError::Mismatch)?;
-            return Err(OutcomeError::Caller { problem, handle });
+            return Err(OutcomeError::Caller { error: problem, handle });
         }
         ItemOutcome::Failed(problem) => return Err(problem.into()),
         _ => return Err(OutcomeError::Mismatch),
@@ -121,7 +121,7 @@ pub(super) fn write_receipt(
     reply::map(out, version, meters.len());
     for meter in meters {
         reply::bulk(out, meter.as_bytes());
-        reply::integer(out, receipt.amount(Meter::named(meter.as_bytes())).cast_signed());
+        reply::integer(out, receipt.amount(Meter::from_name(meter.as_bytes())).cast_signed());
     }
     reply::bulk(out, b"expires_after_ms");
     reply::integer(out, (receipt.expires_after.get() / 1_000_000).cast_signed());

@@ -40,37 +40,37 @@ pub(super) struct RedisCommand {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ProtocolError {
     /// The number of arguments is not a number, or too large.
-    Count,
+    InvalidCount,
     /// The length of an argument is not a number, or too large.
-    Length,
+    InvalidLength,
     /// An argument begins with this byte and not with `$`.
-    Expected(u8),
+    ExpectedBulk(u8),
     /// A line with a length is too long.
-    LongLine,
+    LineTooLong,
     /// There is no `\r\n` after an argument.
-    NoEnd,
+    MissingCrlf,
     /// The command has more than [`COMMAND_BYTES_MAX`].
-    LongCommand,
+    CommandTooLong,
     /// An inline command has a quote that does not close, or closes within a word.
-    Quotes,
+    UnbalancedQuotes,
 }
 
 impl ProtocolError {
     /// The error for the client, in Redis' words where Redis has the same error.
     pub(super) fn message(self) -> String {
         match self {
-            Self::Count => "Protocol error: invalid multibulk length".to_owned(),
-            Self::Length => "Protocol error: invalid bulk length".to_owned(),
-            Self::Expected(found) => {
+            Self::InvalidCount => "Protocol error: invalid multibulk length".to_owned(),
+            Self::InvalidLength => "Protocol error: invalid bulk length".to_owned(),
+            Self::ExpectedBulk(found) => {
                 let found = char::from(if found.is_ascii_graphic() { found } else { b'?' });
                 format!("Protocol error: expected '$', got '{found}'")
             }
-            Self::LongLine => "Protocol error: too big mbulk count string".to_owned(),
-            Self::NoEnd => "Protocol error: expected CRLF after a bulk string".to_owned(),
-            Self::LongCommand => {
+            Self::LineTooLong => "Protocol error: too big mbulk count string".to_owned(),
+            Self::MissingCrlf => "Protocol error: expected CRLF after a bulk string".to_owned(),
+            Self::CommandTooLong => {
                 format!("Protocol error: a command has at most {COMMAND_BYTES_MAX} bytes")
             }
-            Self::Quotes => "Protocol error: unbalanced quotes in request".to_owned(),
+            Self::UnbalancedQuotes => "Protocol error: unbalanced quotes in request".to_owned(),
         }
     }
 }
@@ -86,19 +86,19 @@ impl RedisCommand {
             Some(_) => self.parse_inline(input),
         };
         match parsed {
-            Ok(None) if input.len() >= COMMAND_BYTES_MAX => Err(ProtocolError::LongCommand),
-            Ok(Some(length)) if length > COMMAND_BYTES_MAX => Err(ProtocolError::LongCommand),
+            Ok(None) if input.len() >= COMMAND_BYTES_MAX => Err(ProtocolError::CommandTooLong),
+            Ok(Some(length)) if length > COMMAND_BYTES_MAX => Err(ProtocolError::CommandTooLong),
             parsed => parsed,
         }
     }
 
     fn parse_array(&mut self, input: &[u8]) -> Result<Option<usize>, ProtocolError> {
         self.is_inline = false;
-        let Some((count, mut at)) = length_line(input, 1, ProtocolError::Count)? else {
+        let Some((count, mut at)) = length_line(input, 1, ProtocolError::InvalidCount)? else {
             return Ok(None);
         };
         if count > ARGUMENTS_MAX as i64 {
-            return Err(ProtocolError::Count);
+            return Err(ProtocolError::InvalidCount);
         }
         for _ in 0..count {
             let Some(range) = bulk_string(input, at)? else { return Ok(None) };
@@ -128,7 +128,7 @@ impl RedisCommand {
         }
 
         match at {
-            0 if input.len() >= COMMAND_BYTES_MAX => Err(ProtocolError::LongCommand),
+            0 if input.len() >= COMMAND_BYTES_MAX => Err(ProtocolError::CommandTooLong),
             at => Ok((at > 0).then_some(at)),
         }
     }
@@ -145,7 +145,7 @@ impl RedisCommand {
                 return Ok(Some(end + 1));
             }
             if self.ranges.len() == WORDS_MAX {
-                return Err(ProtocolError::Count);
+                return Err(ProtocolError::InvalidCount);
             }
             let from = self.words.len();
             line = self.parse_word(line)?;
@@ -162,7 +162,9 @@ impl RedisCommand {
                     line = self.parse_quoted(*quote, rest)?;
                     // A word ends where its quote closes.
                     return match line.first() {
-                        Some(next) if !next.is_ascii_whitespace() => Err(ProtocolError::Quotes),
+                        Some(next) if !next.is_ascii_whitespace() => {
+                            Err(ProtocolError::UnbalancedQuotes)
+                        }
                         _ => Ok(line),
                     };
                 }
@@ -182,7 +184,7 @@ impl RedisCommand {
         let digit = |byte: u8| char::from(byte).to_digit(16).map(|digit| digit as u8);
         loop {
             let (byte, rest) = match (quote, line) {
-                (_, []) => return Err(ProtocolError::Quotes),
+                (_, []) => return Err(ProtocolError::UnbalancedQuotes),
                 (_, [byte, rest @ ..]) if *byte == quote => return Ok(rest),
                 (b'"', [b'\\', b'x', high, low, rest @ ..])
                     if high.is_ascii_hexdigit() && low.is_ascii_hexdigit() =>
@@ -222,22 +224,22 @@ fn bulk_string(input: &[u8], at: usize) -> Result<Option<Range<usize>>, Protocol
     match input.get(at) {
         None => return Ok(None),
         Some(b'$') => {}
-        Some(other) => return Err(ProtocolError::Expected(*other)),
+        Some(other) => return Err(ProtocolError::ExpectedBulk(*other)),
     }
-    let Some((length, from)) = length_line(input, at + 1, ProtocolError::Length)? else {
+    let Some((length, from)) = length_line(input, at + 1, ProtocolError::InvalidLength)? else {
         return Ok(None);
     };
     let length = usize::try_from(length).ok().filter(|bytes| *bytes <= COMMAND_BYTES_MAX);
-    let end = from + length.ok_or(ProtocolError::Length)?;
+    let end = from + length.ok_or(ProtocolError::InvalidLength)?;
     match input.get(end..end + CRLF_BYTES) {
         None => Ok(None),
         Some(b"\r\n") => Ok(Some(from..end)),
-        Some(_) => Err(ProtocolError::NoEnd),
+        Some(_) => Err(ProtocolError::MissingCrlf),
     }
 }
 
 /// How a command begins that is too long to be performed whole.
-pub(super) enum LongCommand {
+pub(super) enum OversizedCommand {
     /// Its name has not arrived.
     Unknown,
     /// It deletes so many keys, which begin after so many bytes.
@@ -248,10 +250,10 @@ pub(super) enum LongCommand {
     Other,
 }
 
-impl LongCommand {
-    pub(super) fn at_start_of(input: &[u8]) -> Self {
+impl OversizedCommand {
+    pub(super) fn detect(input: &[u8]) -> Self {
         let Ok(Some((count @ 2..=DELETION_WORDS_MAX, at))) =
-            length_line(input, 1, ProtocolError::Count)
+            length_line(input, 1, ProtocolError::InvalidCount)
         else {
             return Self::Other;
         };
@@ -286,7 +288,10 @@ impl<'a> Arguments<'a> {
     }
 
     /// The arguments from this index on.
-    pub(super) fn from(&self, index: usize) -> impl ExactSizeIterator<Item = &'a [u8]> + use<'a> {
+    pub(super) fn iter_from(
+        &self,
+        index: usize,
+    ) -> impl ExactSizeIterator<Item = &'a [u8]> + use<'a> {
         let bytes = self.bytes;
         let ranges = self.ranges.get(index..).unwrap_or_default();
         ranges.iter().map(move |range| bytes.get(range.clone()).unwrap_or_default())
@@ -303,7 +308,7 @@ fn length_line(
     let rest = &rest[..rest.len().min(LENGTH_BYTES_MAX + CRLF_BYTES)];
     let end = rest.iter().position(|byte| *byte == b'\r');
     if end.unwrap_or(rest.len()) > LENGTH_BYTES_MAX {
-        return Err(ProtocolError::LongLine);
+        return Err(ProtocolError::LineTooLong);
     }
     let Some(end) = end else { return Ok(None) };
 

@@ -1,10 +1,10 @@
 //! The replies to the commands of one read, in their order. Some are known when their command is
-//! parsed; the others are written from the outcomes of the service's [`Batch`], and from the
+//! parsed; the others are written from the outcomes of the service's [`RequestBatch`], and from the
 //! store's answers.
 
-use tollkeeper_policy::Rendered;
-use tollkeeper_redis::request::Note;
-use tollkeeper_service::{Batch, ItemOutcome, Service, ShownToken, StoreRequest};
+use tollkeeper_policy::RenderedReply;
+use tollkeeper_redis::request::ResponsePart;
+use tollkeeper_service::{ItemOutcome, RequestBatch, Service, StoreRequest, TokenValidity};
 
 use super::error::{CommandError, OutcomeError};
 use super::outcomes::{write_deleted, write_number, write_receipt, write_throttle};
@@ -14,7 +14,7 @@ use super::wait::{Wait, write_confirmed};
 use super::{CHECKS_MAX, COMMANDS_MAX, REPLY_BYTES_MAX, check_reply};
 
 /// The most capacity that each buffer of a connection keeps. One that grew larger is freed.
-pub(super) const KEPT_BYTES: usize = 4096;
+pub(super) const RETAINED_BYTES_MAX: usize = 4096;
 
 /// The replies that the client has not got yet.
 #[derive(Default)]
@@ -29,7 +29,7 @@ pub(super) struct ReplyQueue {
     /// The commands for the store.
     pub(super) store: StoreRequest,
     /// Whether the next command depends on what came of the last one.
-    pub(super) ends_here: bool,
+    pub(super) is_sealed: bool,
     /// The last command, if it is a `WAIT` that may have to wait.
     pub(super) wait: Option<Wait>,
     /// How many commands are answered.
@@ -40,9 +40,9 @@ pub(super) struct ReplyQueue {
     /// The reply to the parts of a long `DEL` so far: their sum, or the first error.
     del_total: Vec<u8>,
     /// Memory for the headers and the body of a check.
-    rendered: Rendered,
+    rendered: RenderedReply,
     /// The token in the last command, if it had one. The replies may then have to wait.
-    pub(super) token: Option<ShownToken>,
+    pub(super) token: Option<TokenValidity>,
 }
 
 /// One reply to come, or several encoded ones. Indexes are those of requests in the batch.
@@ -61,7 +61,7 @@ pub(super) enum QueuedReply {
     /// The reply before this is that to one part of a long `DEL`. The client gets one for all.
     EndOfPart { is_last: bool },
     /// The store's next reply.
-    Stored,
+    StoreReply,
     /// A single number: the reply to `TOLL.REPORT`, `TOLL.RELEASE` or `TOLL.RENEW`.
     Number(usize),
 }
@@ -74,12 +74,12 @@ impl ReplyQueue {
         self.commands = 0;
         self.errors = 0;
         self.checks = 0;
-        self.store.clear_answer();
+        self.store.clear_response();
         self.token = None;
         self.replies_written = 0;
         self.encoded_written = 0;
-        self.ends_here = false;
-        if self.encoded.capacity() > KEPT_BYTES {
+        self.is_sealed = false;
+        if self.encoded.capacity() > RETAINED_BYTES_MAX {
             self.encoded = Vec::new();
         }
     }
@@ -88,7 +88,7 @@ impl ReplyQueue {
     pub(super) fn is_full(&self) -> bool {
         self.token.is_some()
             || self.wait.is_some()
-            || self.ends_here
+            || self.is_sealed
             || self.store.units.len() >= REPLY_BYTES_MAX
             || self.checks >= CHECKS_MAX
             || self.commands >= COMMANDS_MAX as u64
@@ -130,17 +130,18 @@ impl ReplyQueue {
 
     /// Adds the error reply for a command that is refused.
     #[cold]
-    pub(super) fn push_refusal(&mut self, error: &CommandError) {
+    pub(super) fn push_command_error(&mut self, error: &CommandError) {
         self.push_error(&error.to_string());
     }
 
     /// Appends replies, once the batch is decided. Returns how many of all are errors, or `None` if
     /// the others need the store's next answer.
-    pub(super) fn write(&mut self, batch: &Batch, out: &mut Vec<u8>) -> Option<u64> {
-        let mut stored = Note::all(&self.store.answer).filter_map(|note| match note {
-            Note::Reply(bytes) => Some(bytes),
-            _ => None,
-        });
+    pub(super) fn write(&mut self, batch: &RequestBatch, out: &mut Vec<u8>) -> Option<u64> {
+        let mut stored =
+            ResponsePart::decode_all(&self.store.response).filter_map(|part| match part {
+                ResponsePart::Reply(bytes) => Some(bytes),
+                _ => None,
+            });
 
         for reply in &self.replies[self.replies_written..] {
             let written = match *reply {
@@ -159,7 +160,7 @@ impl ReplyQueue {
                             write_receipt(receipt, meters, version, out);
                             Ok(())
                         }
-                        ItemOutcome::Failed(problem) => Err(problem.into()),
+                        ItemOutcome::Failed(check) => Err(check.into()),
                         _ => Err(OutcomeError::Mismatch),
                     }
                 }
@@ -170,7 +171,7 @@ impl ReplyQueue {
                     add_to_del_total(&mut self.del_total, is_last, out);
                     Ok(())
                 }
-                QueuedReply::Stored => {
+                QueuedReply::StoreReply => {
                     let bytes = stored.next()?;
                     self.errors += u64::from(bytes.starts_with(b"-"));
                     out.extend_from_slice(bytes);
@@ -196,7 +197,7 @@ fn add_to_del_total(del_total: &mut Vec<u8>, is_last: bool, out: &mut Vec<u8>) {
     let start =
         out.trim_ascii_end().iter().rposition(|byte| *byte == b'\n').map_or(0, |end| end + 1);
     let part = out.split_off(start);
-    match (integer_in(del_total), integer_in(&part)) {
+    match (parse_integer(del_total), parse_integer(&part)) {
         (Some(before), Some(more)) => {
             del_total.clear();
             reply::integer(del_total, before.saturating_add(more));
@@ -210,6 +211,6 @@ fn add_to_del_total(del_total: &mut Vec<u8>, is_last: bool, out: &mut Vec<u8>) {
 }
 
 /// The number in a reply, if that is an integer.
-fn integer_in(reply: &[u8]) -> Option<i64> {
+fn parse_integer(reply: &[u8]) -> Option<i64> {
     str::from_utf8(reply.strip_prefix(b":")?).ok()?.trim_end().parse().ok()
 }

@@ -11,7 +11,7 @@ use std::task::{Context, Poll};
 use tokio::io::{AsyncRead, ReadBuf};
 use tollkeeper_platform::tls::{Stream, Unix};
 
-use crate::loan::Loan;
+use crate::buffer_memory::BufferMemoryGuard;
 
 /// The most bytes that are read ahead.
 const BYTES_MAX: usize = 32 << 20;
@@ -23,12 +23,12 @@ pub(super) const TOO_LONG: &str = "a client has sent a pipeline of over 32 MiB w
 /// Input that was read before its turn.
 pub(super) struct ReadAhead {
     bytes: VecDeque<u8>,
-    loan: Loan,
+    memory: BufferMemoryGuard,
 }
 
 impl ReadAhead {
-    pub(super) fn new(loan: Loan) -> Self {
-        Self { bytes: VecDeque::new(), loan }
+    pub(super) fn new(memory: BufferMemoryGuard) -> Self {
+        Self { bytes: VecDeque::new(), memory }
     }
 
     /// Whether there is no room for one more read of this size.
@@ -52,7 +52,7 @@ impl ReadAhead {
 
             let needed = self.bytes.len() + buffer.filled().len();
             let capacity = needed.next_power_of_two().max(self.bytes.capacity());
-            if !self.loan.try_resize(capacity) {
+            if !self.memory.try_resize(capacity) {
                 return Err(io::ErrorKind::OutOfMemory.into());
             }
             self.bytes.reserve_exact(capacity - self.bytes.len());
@@ -79,7 +79,7 @@ impl ReadAhead {
         self.bytes.drain(..count);
         if self.bytes.is_empty() {
             self.bytes = VecDeque::new();
-            self.loan.resize(0);
+            self.memory.resize(0);
         }
         Poll::Ready(Ok(()))
     }

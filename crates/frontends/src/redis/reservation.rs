@@ -3,52 +3,54 @@
 use tollkeeper_engine::reservation::{ReservationId, Step};
 use tollkeeper_engine::time::Nanos;
 use tollkeeper_policy::follow_up_amounts;
-use tollkeeper_service::Batch;
+use tollkeeper_service::RequestBatch;
 
 use crate::access::Access;
 
-use super::check::{FIRST_PAIR, Pair, meter_in, number, pairs, unknown_meter, with_request};
+use super::check::{
+    FIRST_PAIR, Pair, pairs, parse_meter, parse_number, unknown_meter, with_request,
+};
 use super::error::{ArgumentError, CommandError};
 use super::parse::Arguments;
 use super::queue::QueuedReply;
-use super::reply::{Version, shown};
+use super::reply::{Version, excerpt};
 
 /// Parses `TOLL.RESERVE`: a `TOLL.CHECK` that may have `@at_least.METER` and `@lease`.
 pub(super) fn reserve(
     arguments: Arguments<'_>,
     access: &Access,
-    batch: &mut Batch,
+    batch: &mut RequestBatch,
     version: Version,
 ) -> Result<QueuedReply, CommandError> {
     let mut pairs: Vec<_> = pairs(arguments, FIRST_PAIR)?.collect();
-    let least = take_amounts(&mut pairs, "@at_least")?;
+    let minimums = take_amounts(&mut pairs, "@at_least")?;
     let lease = take_lease(&mut pairs)?;
     with_request(arguments, pairs.iter().copied(), access, batch, |batch, handle, request| {
         let at_least =
-            handle.meters().minimums(&least).map_err(|meter| unknown_meter(handle, meter))?;
+            handle.meters().minimums(&minimums).map_err(|meter| unknown_meter(handle, meter))?;
         Ok(QueuedReply::Check(batch.reserve(handle, &request, &at_least, lease, None), version))
     })
 }
 
 /// Parses `TOLL.PROLONG`, `TOLL.SETTLE` or `TOLL.CANCEL`. `command` is its name in capitals.
-pub(super) fn follow_up(
+pub(super) fn update_reservation(
     command: &[u8],
     arguments: Arguments<'_>,
     access: &Access,
-    batch: &mut Batch,
+    batch: &mut RequestBatch,
     version: Version,
 ) -> Result<QueuedReply, CommandError> {
     let mut pairs: Vec<_> = pairs(arguments, 2)?.collect();
     let id = ReservationId::parse(arguments.get(1)).ok_or_else(|| {
-        let found = shown(arguments.get(1));
+        let found = excerpt(arguments.get(1));
         ArgumentError::ReservationId { found }
     })?;
 
     let named = if command == b"TOLL.CANCEL" { vec![] } else { take_amounts(&mut pairs, "@cost")? };
-    let least =
+    let minimums =
         if command == b"TOLL.PROLONG" { take_amounts(&mut pairs, "@at_least")? } else { vec![] };
     let amounts =
-        follow_up_amounts(&named, &least).map_err(|_| ArgumentError::MinimumWithoutCost)?;
+        follow_up_amounts(&named, &minimums).map_err(|_| ArgumentError::MinimumWithoutCost)?;
 
     let (step, options) = match command {
         b"TOLL.CANCEL" => (Step::Cancel(id), "none"),
@@ -59,24 +61,26 @@ pub(super) fn follow_up(
         }
     };
     if let Some((name, _)) = pairs.first() {
-        return Err(ArgumentError::UnknownReservationOption { found: shown(name), options }.into());
+        return Err(
+            ArgumentError::UnknownReservationOption { found: excerpt(name), options }.into()
+        );
     }
 
     let meters = named.into_iter().map(|(name, _)| name.into()).collect();
-    Ok(QueuedReply::Receipt(access.follow_up(batch, step), meters, version))
+    Ok(QueuedReply::Receipt(access.update_reservation(batch, step), meters, version))
 }
 
 fn take_amounts<'a>(
     pairs: &mut Vec<Pair<'a>>,
     option: &'static str,
 ) -> Result<Vec<(&'a str, u64)>, ArgumentError> {
-    let named = pairs.iter().filter_map(|(name, value)| Some((meter_in(name, option)?, value)));
-    let amounts = named.map(|(meter, value)| Ok((meter, number(option, value)?))).collect();
-    pairs.retain(|(name, _)| meter_in(name, option).is_none());
+    let named = pairs.iter().filter_map(|(name, value)| Some((parse_meter(name, option)?, value)));
+    let amounts = named.map(|(meter, value)| Ok((meter, parse_number(option, value)?))).collect();
+    pairs.retain(|(name, _)| parse_meter(name, option).is_none());
     amounts
 }
 
 fn take_lease(pairs: &mut Vec<Pair<'_>>) -> Result<Option<Nanos>, ArgumentError> {
     let Some(at) = pairs.iter().position(|(name, _)| *name == b"@lease") else { return Ok(None) };
-    Ok(Some(Nanos::from_millis(number("@lease", pairs.remove(at).1)?)))
+    Ok(Some(Nanos::from_millis(parse_number("@lease", pairs.remove(at).1)?)))
 }

@@ -1,15 +1,15 @@
 //! `EVAL`, `EVALSHA` and `SCRIPT`: who may send which script. The node that is asked decides that.
 //!
-//! A [`Known`] script is recognized by its hash, and is passed on without its text. Any other
-//! script must be allowed by the node's settings, and a client needs [`Rights::SCRIPTS`] to send
+//! A [`KnownScript`] script is recognized by its hash, and is passed on without its text. Any other
+//! script must be allowed by the node's settings, and a client needs [`Permissions::SCRIPTS`] to send
 //! its text.
 
 use tollkeeper_engine::store::Program;
-use tollkeeper_policy::Rights;
-use tollkeeper_redis::known::Known;
-use tollkeeper_redis::lua::hash_of;
+use tollkeeper_policy::Permissions;
+use tollkeeper_redis::known::KnownScript;
+use tollkeeper_redis::lua::sha1_hex;
 use tollkeeper_redis::request::put_command;
-use tollkeeper_service::{Batch, Service, UnservedCause};
+use tollkeeper_service::{RequestBatch, Service, UnservedCause};
 
 use super::error::{CommandError, ScriptError, ScriptRefusal, TransactionError};
 use super::parse::Arguments;
@@ -19,21 +19,21 @@ use super::session::Session;
 /// What has become of a command about scripts.
 pub(super) enum ScriptCommand {
     /// It is encoded for the evaluator, and needs these rights.
-    Encoded(Rights),
+    Encoded(Permissions),
     /// It needs no evaluator, and has this reply.
-    Answered(Reply),
+    Replied(Reply),
 }
 
 /// Encodes the command for the evaluator, unless its reply is known at once.
-pub(super) fn put(
+pub(super) fn encode_command(
     session: &mut Session,
     name: &'static str,
     service: &Service,
     arguments: Arguments<'_>,
-    batch: &Batch,
+    batch: &RequestBatch,
 ) -> Result<ScriptCommand, CommandError> {
     if name == "script" {
-        return put_script(session, service, arguments, batch);
+        return encode_script(session, service, arguments, batch);
     }
 
     let given = arguments.get(1);
@@ -46,17 +46,17 @@ pub(super) fn put(
     };
     hash.make_ascii_lowercase();
 
-    let program = Known::of_hash(&hash).map(|known| known.program);
+    let program = KnownScript::from_hash(&hash).map(|known| known.program);
     let needed = match program {
         Some(Program::Clear) if session.transaction.is_open => {
             return Err(TransactionError::Clear.into());
         }
-        Some(Program::Clear) => Rights::ADJUST,
-        Some(program) if program.only_reads() => Rights::PEEK,
-        Some(_) => Rights::CHECK,
+        Some(Program::Clear) => Permissions::ADJUST,
+        Some(program) if program.is_read_only() => Permissions::PEEK,
+        Some(_) => Permissions::CHECK,
         None => {
-            admit(session, service, &hash, text.is_some(), batch)?;
-            if only_reads { Rights::PEEK } else { Rights::CHECK }
+            authorize(session, service, &hash, text.is_some(), batch)?;
+            if only_reads { Permissions::PEEK } else { Permissions::CHECK }
         }
     };
 
@@ -69,36 +69,39 @@ pub(super) fn put(
     let words = [name.as_bytes(), &hash].into_iter();
     let words = words.chain((2..arguments.len()).map(|index| arguments.get(index))).chain(text);
     put_command(&mut session.transaction.commands, words);
-    Ok(ScriptCommand::Encoded(needed.union(Rights::INLINE)))
+    Ok(ScriptCommand::Encoded(needed.union(Permissions::INLINE)))
 }
 
-fn put_script(
+fn encode_script(
     session: &mut Session,
     service: &Service,
     arguments: Arguments<'_>,
-    batch: &Batch,
+    batch: &RequestBatch,
 ) -> Result<ScriptCommand, CommandError> {
     let may_answer_at_once = !session.transaction.is_open;
-    let may_send = session.client.access(&batch.loaded().principals).may(Rights::SCRIPTS);
+    let may_send =
+        session.client.access(&batch.loaded().principals).has_permission(Permissions::SCRIPTS);
     let is_mode = |mode: &[u8]| matches!(&mode.to_ascii_lowercase()[..], b"sync" | b"async");
-    let hash = hash_of(arguments.get(2));
+    let hash = sha1_hex(arguments.get(2));
 
     let mut words = vec![&b"script"[..]];
     match (&arguments.get(1).to_ascii_lowercase()[..], arguments.len()) {
         (b"load", 3) => {
-            match Known::of_hash(&hash) {
+            match KnownScript::from_hash(&hash) {
                 Some(_) if may_answer_at_once => {
-                    return Ok(ScriptCommand::Answered(Reply::Bulk(hash.to_vec())));
+                    return Ok(ScriptCommand::Replied(Reply::Bulk(hash.to_vec())));
                 }
                 Some(_) => {}
-                None => admit(session, service, &hash, true, batch)?,
+                None => authorize(session, service, &hash, true, batch)?,
             }
             words.extend([b"load", &hash[..], arguments.get(2)]);
         }
         (b"exists", count @ 3..) => {
-            if may_answer_at_once && arguments.from(2).all(|hash| Known::of_hash(hash).is_some()) {
+            if may_answer_at_once
+                && arguments.iter_from(2).all(|hash| KnownScript::from_hash(hash).is_some())
+            {
                 let all_exist = Reply::Array(vec![Reply::Integer(1); count - 2]);
-                return Ok(ScriptCommand::Answered(all_exist));
+                return Ok(ScriptCommand::Replied(all_exist));
             }
             words.push(b"exists");
             words.extend((2..count).map(|index| arguments.get(index)));
@@ -107,8 +110,8 @@ fn put_script(
             match may_send {
                 true => words.push(b"flush"),
                 // Such a client has sent no script, and must not remove those of others.
-                false if may_answer_at_once => return Ok(ScriptCommand::Answered(Reply::OK)),
-                false => return Err(ScriptError::MayNotFlush.into()),
+                false if may_answer_at_once => return Ok(ScriptCommand::Replied(Reply::OK)),
+                false => return Err(ScriptError::FlushForbidden.into()),
             }
         }
         (b"flush", _) => return Err(ScriptError::FlushOption.into()),
@@ -120,25 +123,26 @@ fn put_script(
     }
 
     put_command(&mut session.transaction.commands, words);
-    Ok(ScriptCommand::Encoded(Rights::NONE))
+    Ok(ScriptCommand::Encoded(Permissions::NONE))
 }
 
 /// Checks that the script with this hash may run here. If the client has sent its text (`is_sent`),
 /// and not only the hash, it also needs the right to send scripts.
-fn admit(
+fn authorize(
     session: &mut Session,
     service: &Service,
     hash: &[u8; 40],
     is_sent: bool,
-    batch: &Batch,
+    batch: &RequestBatch,
 ) -> Result<(), ScriptError> {
     let access = session.client.access(&batch.loaded().principals);
     let refusal = match service.redis().scripts.get().filter(|allowed| !allowed.allows(hash)) {
-        Some(allowed) if allowed.are_off() => ScriptRefusal::ScriptsOff { hash: *hash },
+        Some(allowed) if allowed.is_disabled() => ScriptRefusal::ScriptsOff { hash: *hash },
         Some(_) => ScriptRefusal::NotListed { hash: *hash },
-        None if is_sent && !access.may(Rights::SCRIPTS) => {
-            ScriptRefusal::Access { hash: *hash, source: access.lacks(Rights::SCRIPTS) }
-        }
+        None if is_sent && !access.has_permission(Permissions::SCRIPTS) => ScriptRefusal::Access {
+            hash: *hash,
+            source: access.permission_error(Permissions::SCRIPTS),
+        },
         None => return Ok(()),
     };
     session.client.reporter.report(UnservedCause::RefusedScript, &refusal);

@@ -7,14 +7,14 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use tollkeeper_engine::charge::Amend;
-use tollkeeper_policy::Rights;
-use tollkeeper_service::{Batch, Intent, Service, UnservedCause};
+use tollkeeper_policy::Permissions;
+use tollkeeper_service::{Intent, RequestBatch, Service, UnservedCause};
 
 use crate::Client;
 
 use super::check;
 use super::error::CommandError;
-use super::parse::{Arguments, LongCommand, ProtocolError, RedisCommand};
+use super::parse::{Arguments, OversizedCommand, ProtocolError, RedisCommand};
 use super::queue::{QueuedReply, ReplyQueue};
 use super::reply::Version;
 use super::reservation;
@@ -40,7 +40,7 @@ pub(super) struct Session {
     pub(super) version: Version,
     pub(super) client: Client,
     /// The address of this node to which the client has connected.
-    pub(super) dialled: IpAddr,
+    pub(super) local_ip: IpAddr,
     /// The name that the client has given to the connection.
     pub(super) name: Vec<u8>,
     pub(super) database: u8,
@@ -49,23 +49,23 @@ pub(super) struct Session {
     last_quota: LastQuota,
     pub(super) transaction: Transaction,
     /// How many keys of a long `DEL` are yet to be parsed.
-    keys_left: u64,
+    del_keys_remaining: u64,
 }
 
 /// How far a session got with the bytes that it was given.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Progress {
+pub(super) struct ParseProgress {
     /// Bytes of the commands that were parsed. The caller drops them.
     pub(super) consumed: usize,
     /// Whether more commands are left, because the replies so far must be sent first.
-    pub(super) more: bool,
+    pub(super) has_more: bool,
     /// Whether to close the connection once the replies are sent.
-    pub(super) closes: bool,
+    pub(super) should_close: bool,
 }
 
 /// What happens to the connection after a command.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Then {
+pub(super) enum NextAction {
     Continue,
     Close,
 }
@@ -76,28 +76,28 @@ impl Session {
         let last_quota = LastQuota::default();
         Self {
             id,
-            version: Version::Two,
+            version: Version::Resp2,
             client,
-            dialled: Ipv4Addr::LOCALHOST.into(),
+            local_ip: Ipv4Addr::LOCALHOST.into(),
             name,
             database: 0,
             next_database: None,
             last_quota,
             transaction: Transaction::default(),
-            keys_left: 0,
+            del_keys_remaining: 0,
         }
     }
 
     /// Whether the connection may go to another worker. Its time for a password would begin again
     /// there.
     pub(super) fn may_move(&self) -> bool {
-        self.client.may_move() && self.client.last_access().is_known()
+        self.client.can_migrate() && self.client.cached_access().is_known()
     }
 
     /// Sets everything back to how it was when the client connected.
     pub(super) fn reset(&mut self) {
-        self.client.forget_token();
-        self.version = Version::Two;
+        self.client.clear_token();
+        self.version = Version::Resp2;
         self.last_quota = LastQuota::default();
         self.name.clear();
         self.database = 0;
@@ -111,21 +111,21 @@ impl Session {
         service: &Service,
         input: &[u8],
         command: &mut RedisCommand,
-        batch: &mut Batch,
+        batch: &mut RequestBatch,
         queue: &mut ReplyQueue,
-    ) -> Progress {
+    ) -> ParseProgress {
         let mut consumed = 0;
         loop {
             // One `DEL` makes many requests, and all of a batch must fit one group of the log.
             if queue.is_full() || batch.len() >= super::COMMANDS_MAX {
-                let more = consumed < input.len();
-                return Progress { consumed, more, closes: false };
+                let has_more = consumed < input.len();
+                return ParseProgress { consumed, has_more, should_close: false };
             }
 
             let rest = &input[consumed..];
-            let is_part = self.keys_left > 0;
+            let is_part = self.del_keys_remaining > 0;
             let parsed = if is_part {
-                command.parse_keys(rest, self.keys_left)
+                command.parse_keys(rest, self.del_keys_remaining)
             } else {
                 command.parse(rest)
             };
@@ -133,26 +133,32 @@ impl Session {
             let is_long = match parsed {
                 Ok(length) => length.is_some() && command.arguments(rest).len() > super::WORDS_MAX,
                 Err(error) => {
-                    !is_part && matches!(error, ProtocolError::Count | ProtocolError::LongCommand)
+                    !is_part
+                        && matches!(
+                            error,
+                            ProtocolError::InvalidCount | ProtocolError::CommandTooLong
+                        )
                 }
             };
             // A transaction is performed whole or not at all, so nothing in it is taken in parts.
             if is_long && !self.transaction.is_open {
-                match LongCommand::at_start_of(rest) {
-                    LongCommand::Unknown => {
-                        return Progress { consumed, more: false, closes: false };
+                match OversizedCommand::detect(rest) {
+                    OversizedCommand::Unknown => {
+                        return ParseProgress { consumed, has_more: false, should_close: false };
                     }
-                    LongCommand::Deletion { keys, bytes } => {
-                        self.keys_left = keys;
+                    OversizedCommand::Deletion { keys, bytes } => {
+                        self.del_keys_remaining = keys;
                         consumed += bytes;
                         continue;
                     }
-                    LongCommand::Other => {}
+                    OversizedCommand::Other => {}
                 }
             }
 
             match parsed {
-                Ok(None) => return Progress { consumed, more: false, closes: false },
+                Ok(None) => {
+                    return ParseProgress { consumed, has_more: false, should_close: false };
+                }
                 Ok(Some(length)) => {
                     let arguments = command.arguments(rest);
                     consumed += length;
@@ -160,19 +166,24 @@ impl Session {
                         continue;
                     }
                     queue.commands += 1;
-                    if self.run(service, arguments, batch, queue) == Then::Close {
-                        return Progress { consumed, more: false, closes: true };
+                    if self.run(service, arguments, batch, queue) == NextAction::Close {
+                        return ParseProgress { consumed, has_more: false, should_close: true };
                     }
                     if is_part {
-                        self.keys_left -= arguments.len() as u64 - 1;
-                        queue.push(QueuedReply::EndOfPart { is_last: self.keys_left == 0 });
+                        self.del_keys_remaining -= arguments.len() as u64 - 1;
+                        queue
+                            .push(QueuedReply::EndOfPart { is_last: self.del_keys_remaining == 0 });
                     }
                 }
                 Err(error) => {
                     queue.commands += 1;
                     self.client.reporter.report(UnservedCause::BadRequest, &error.message());
                     queue.push_error(&format!("ERR {}", error.message()));
-                    return Progress { consumed: input.len(), more: false, closes: true };
+                    return ParseProgress {
+                        consumed: input.len(),
+                        has_more: false,
+                        should_close: true,
+                    };
                 }
             }
         }
@@ -183,29 +194,29 @@ impl Session {
         &mut self,
         service: &Service,
         arguments: Arguments<'_>,
-        batch: &mut Batch,
+        batch: &mut RequestBatch,
         queue: &mut ReplyQueue,
-    ) -> Then {
+    ) -> NextAction {
         let name = arguments.get(0);
         let is_known = self.client.access(&batch.loaded().principals).is_known();
         if is_known && !self.transaction.is_open && name.eq_ignore_ascii_case(b"CL.THROTTLE") {
             match self.throttle(service, arguments, batch) {
                 Ok(index) => queue.push(QueuedReply::Throttle(index)),
-                Err(error) => queue.push_refusal(&error),
+                Err(error) => queue.push_command_error(&error),
             }
-            return Then::Continue;
+            return NextAction::Continue;
         }
 
         // An HTTP request. Perhaps a web page made a browser send it here, so nothing in its body
         // may run as a command.
         if name.eq_ignore_ascii_case(b"POST") || name.eq_ignore_ascii_case(b"HOST:") {
             queue.push_error("ERR this is not an HTTP server");
-            return Then::Close;
+            return NextAction::Close;
         }
 
         let may_be_stored = self.transaction.is_open || name.get("TOLL".len()) != Some(&b'.');
-        if is_known && may_be_stored && self.run_stored(service, arguments, batch, queue) {
-            return Then::Continue;
+        if is_known && may_be_stored && self.run_store_command(service, arguments, batch, queue) {
+            return NextAction::Continue;
         }
 
         let upper = match name.eq_ignore_ascii_case(b"TOLL.CHECK") {
@@ -220,7 +231,7 @@ impl Session {
                 self.client.reporter.report(UnservedCause::NotAllowed, &detail);
             }
             queue.push_error("NOAUTH Authentication required.");
-            return Then::Continue;
+            return NextAction::Continue;
         }
         self.run_named(&upper, service, arguments, batch, queue)
     }
@@ -232,15 +243,17 @@ impl Session {
         name: &[u8],
         service: &Service,
         arguments: Arguments<'_>,
-        batch: &mut Batch,
+        batch: &mut RequestBatch,
         queue: &mut ReplyQueue,
-    ) -> Then {
+    ) -> NextAction {
         let needed = match name {
-            b"TOLL.CHECK" | b"TOLL.REPORT" => Rights::CHECK,
-            b"TOLL.RESERVE" | b"TOLL.PROLONG" | b"TOLL.SETTLE" | b"TOLL.CANCEL" => Rights::CHECK,
-            b"TOLL.PEEK" => Rights::PEEK,
-            b"TOLL.RELEASE" | b"TOLL.RENEW" => Rights::PERMITS,
-            b"DEL" | b"UNLINK" => Rights::ADJUST.union(Rights::INLINE),
+            b"TOLL.CHECK" | b"TOLL.REPORT" => Permissions::CHECK,
+            b"TOLL.RESERVE" | b"TOLL.PROLONG" | b"TOLL.SETTLE" | b"TOLL.CANCEL" => {
+                Permissions::CHECK
+            }
+            b"TOLL.PEEK" => Permissions::PEEK,
+            b"TOLL.RELEASE" | b"TOLL.RENEW" => Permissions::PERMITS,
+            b"DEL" | b"UNLINK" => Permissions::ADJUST.union(Permissions::INLINE),
             _ => {
                 return self.run_builtin(
                     name,
@@ -251,20 +264,20 @@ impl Session {
                 );
             }
         };
-        if needed.contains(Rights::ADJUST) {
+        if needed.contains(Permissions::ADJUST) {
             batch.set_author(self.client.author());
         }
 
         let version = self.version;
         let access = self.client.access(&batch.loaded().principals);
         let added = match name {
-            _ if !access.may(needed) => Err(access.lacks(needed).into()),
+            _ if !access.has_permission(needed) => Err(access.permission_error(needed).into()),
             b"TOLL.CHECK" => check::check(arguments, access, batch, Some(Intent::Charge), version),
             b"TOLL.PEEK" => check::check(arguments, access, batch, Some(Intent::Peek), version),
             b"TOLL.REPORT" => check::check(arguments, access, batch, None, version),
             b"TOLL.RESERVE" => reservation::reserve(arguments, access, batch, version),
             b"TOLL.PROLONG" | b"TOLL.SETTLE" | b"TOLL.CANCEL" => {
-                reservation::follow_up(name, arguments, access, batch, version)
+                reservation::update_reservation(name, arguments, access, batch, version)
             }
             b"TOLL.RELEASE" => check::release(arguments, access, batch),
             b"TOLL.RENEW" => check::renew(arguments, access, batch),
@@ -272,32 +285,32 @@ impl Session {
         };
         match added {
             Ok(reply) => queue.push(reply),
-            Err(error) => queue.push_refusal(&error),
+            Err(error) => queue.push_command_error(&error),
         }
-        Then::Continue
+        NextAction::Continue
     }
 
     fn throttle(
         &mut self,
         service: &Service,
         arguments: Arguments<'_>,
-        batch: &mut Batch,
+        batch: &mut RequestBatch,
     ) -> Result<usize, CommandError> {
         let command = throttle::parse(arguments, &service.inline().bucket, &mut self.last_quota)?;
-        let needed = Rights::INLINE.union(match command {
-            Throttle::Take(_) => Rights::CHECK,
-            Throttle::GiveBack(..) => Rights::ADJUST,
+        let needed = Permissions::INLINE.union(match command {
+            Throttle::Consume(_) => Permissions::CHECK,
+            Throttle::Refund(..) => Permissions::ADJUST,
         });
         let access = self.client.access(&batch.loaded().principals);
-        if !access.may(needed) {
-            return Err(access.lacks(needed).into());
+        if !access.has_permission(needed) {
+            return Err(access.permission_error(needed).into());
         }
 
         Ok(match command {
-            Throttle::Take(charge) => batch.inline(&[charge], Intent::Charge),
-            Throttle::GiveBack(charge, units) => {
+            Throttle::Consume(charge) => batch.inline(&[charge], Intent::Charge),
+            Throttle::Refund(charge, units) => {
                 batch.set_author(self.client.author());
-                batch.amend_inline(charge, Amend::GiveBack(units), None)
+                batch.amend_inline(charge, Amend::Subtract(units), None)
             }
         })
     }

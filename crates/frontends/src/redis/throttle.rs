@@ -7,8 +7,8 @@ use tollkeeper_engine::charge::{Amend, Charge, LimitId};
 use tollkeeper_engine::key::{Key, KeySpace};
 use tollkeeper_engine::quota::{Quota, UNITS_MAX, WINDOW_MAX};
 use tollkeeper_engine::time::{Nanos, SECOND};
-use tollkeeper_redis::request::{Unit, flag, put_command};
-use tollkeeper_service::{Batch, Intent, Service};
+use tollkeeper_redis::request::{AtomicUnit, flag, put_command};
+use tollkeeper_service::{Intent, RequestBatch, Service};
 
 use super::KEY_BYTES_MAX;
 use super::error::{CommandError, ThrottleError};
@@ -19,11 +19,11 @@ use super::queue::{QueuedReply, ReplyQueue};
 const SAFE_DIGITS_MAX: usize = 18;
 
 /// The most bytes of a wrong number that an error repeats.
-const FOUND_BYTES_MAX: usize = 64;
+const EXCERPT_BYTES_MAX: usize = 64;
 
 /// The numbers as the client sent them.
 #[derive(Clone, Copy, PartialEq, Eq)]
-struct Numbers {
+struct ThrottleParams {
     /// The burst less one.
     max_burst: i64,
     /// The units per period.
@@ -36,25 +36,25 @@ struct Numbers {
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Throttle {
     /// Takes the charge's units. With 0 units it only shows the counter.
-    Take(Charge),
+    Consume(Charge),
     /// Gives this many units back, for a negative quantity.
-    GiveBack(Charge, u64),
+    Refund(Charge, u64),
 }
 
 /// The last numbers and their quota. Clients send the same numbers again and again, and making a
 /// quota takes a while.
 #[derive(Default)]
-pub(super) struct LastQuota(Option<(Numbers, Quota)>);
+pub(super) struct LastQuota(Option<(ThrottleParams, Quota)>);
 
 impl LastQuota {
-    fn quota(&mut self, numbers: Numbers) -> Result<Quota, ThrottleError> {
+    fn quota(&mut self, throttle_params: ThrottleParams) -> Result<Quota, ThrottleError> {
         if let Some((last, quota)) = self.0
-            && last == numbers
+            && last == throttle_params
         {
             return Ok(quota);
         }
 
-        let Numbers { max_burst, count, period } = numbers;
+        let ThrottleParams { max_burst, count, period } = throttle_params;
         if count == 0 || period == 0 {
             return Err(ThrottleError::ZeroRate);
         }
@@ -63,7 +63,7 @@ impl LastQuota {
         let seconds = in_range("period", period, 1, WINDOW_MAX.get() / SECOND)?;
         let quota = Quota::bucket(units, Nanos::from_secs(seconds), burst);
         let quota = quota.map_err(ThrottleError::Quota)?;
-        self.0 = Some((numbers, quota));
+        self.0 = Some((throttle_params, quota));
         Ok(quota)
     }
 }
@@ -78,19 +78,19 @@ pub(super) fn parse(
         return Err(ThrottleError::Usage);
     }
     let key = key(arguments.get(1), space)?;
-    let numbers = Numbers {
+    let throttle_params = ThrottleParams {
         max_burst: integer(arguments.get(2))?,
         count: integer(arguments.get(3))?,
         period: integer(arguments.get(4))?,
     };
     let quantity = if arguments.len() == 6 { integer(arguments.get(5))? } else { 1 };
 
-    let quota = last.quota(numbers)?;
+    let quota = last.quota(throttle_params)?;
     let cost = in_range("quantity", quantity.saturating_abs(), 0, UNITS_MAX)?;
     if quantity < 0 {
-        return Ok(Throttle::GiveBack(Charge::new(key, quota, 0, LimitId::INLINE), cost));
+        return Ok(Throttle::Refund(Charge::new(key, quota, 0, LimitId::INLINE), cost));
     }
-    Ok(Throttle::Take(Charge::new(key, quota, cost, LimitId::INLINE)))
+    Ok(Throttle::Consume(Charge::new(key, quota, cost, LimitId::INLINE)))
 }
 
 /// Parses `DEL key ...`. Each key gets two requests: a free check, which shows whether there
@@ -99,7 +99,7 @@ pub(super) fn delete(
     arguments: Arguments<'_>,
     service: &Service,
     database: u8,
-    batch: &mut Batch,
+    batch: &mut RequestBatch,
     queue: &mut ReplyQueue,
 ) -> Result<QueuedReply, CommandError> {
     if arguments.len() < 2 {
@@ -112,7 +112,7 @@ pub(super) fn delete(
     let quota = Quota::bucket(1, WINDOW_MAX, UNITS_MAX).map_err(ThrottleError::Quota)?;
 
     let mut commands = Vec::new();
-    for name in arguments.from(1) {
+    for name in arguments.iter_from(1) {
         put_command(&mut commands, [b"del", name]);
         let charge =
             Charge::new(service.inline().bucket.key_of_one(name), quota, 0, LimitId::INLINE);
@@ -121,7 +121,7 @@ pub(super) fn delete(
         batch.amend_inline(charge, Amend::Set(0), None);
     }
 
-    let unit = Unit { flags: flag::TRANSACTION, database, watched: &[], commands: &commands };
+    let unit = AtomicUnit { flags: flag::TRANSACTION, database, watched: &[], commands: &commands };
     unit.encode(&mut queue.store.units);
     Ok(QueuedReply::Deleted { first, keys: arguments.len() - 1 })
 }
@@ -130,7 +130,7 @@ pub(super) fn delete(
 fn key(name: &[u8], space: &KeySpace) -> Result<Key, ThrottleError> {
     if name.len() > KEY_BYTES_MAX {
         let found = name.len();
-        return Err(ThrottleError::LongKey { found });
+        return Err(ThrottleError::KeyTooLong { found });
     }
     Ok(space.key_of_one(name))
 }
@@ -142,7 +142,7 @@ fn integer(text: &[u8]) -> Result<i64, ThrottleError> {
     }
     let number = core::str::from_utf8(text).ok().and_then(|text| text.parse().ok());
     number.ok_or_else(|| {
-        let text = String::from_utf8_lossy(&text[..text.len().min(FOUND_BYTES_MAX)]);
+        let text = String::from_utf8_lossy(&text[..text.len().min(EXCERPT_BYTES_MAX)]);
         ThrottleError::NotInteger { found: text.into_owned() }
     })
 }

@@ -11,7 +11,7 @@ use crate::endpoints::Peer;
 use super::error::CommandError;
 use super::parse::Arguments;
 use super::queue::ReplyQueue;
-use super::reply::{self, Version, shown};
+use super::reply::{self, Version, excerpt};
 use super::session::Session;
 
 const LAST_SLOT: i64 = 16_383;
@@ -23,35 +23,35 @@ const MASTER_NAMES: [&str; 2] = ["tollkeeper", "mymaster"];
 const ONLY_SOCKET: &str = "ERR this node has no TCP address for Redis clients: connect as to a single \
                            server, or add an address to --resp";
 
-enum Tree {
+enum ReplyValue {
     Text(String),
     Number(i64),
-    List(Vec<Tree>),
-    Map(Vec<(&'static str, Tree)>),
+    List(Vec<ReplyValue>),
+    Map(Vec<(&'static str, ReplyValue)>),
 }
 
-use Tree::{List, Map, Number};
+use ReplyValue::{List, Map, Number};
 
-fn text(value: impl ToString) -> Tree {
-    Tree::Text(value.to_string())
+fn text(value: impl ToString) -> ReplyValue {
+    ReplyValue::Text(value.to_string())
 }
 
-impl Tree {
+impl ReplyValue {
     fn write(&self, version: Version, out: &mut Vec<u8>) {
         match self {
             Self::Text(text) => reply::bulk(out, text.as_bytes()),
             Number(number) => reply::integer(out, *number),
-            List(trees) => {
-                reply::array(out, trees.len());
-                for tree in trees {
-                    tree.write(version, out);
+            List(reply_values) => {
+                reply::array(out, reply_values.len());
+                for reply_value in reply_values {
+                    reply_value.write(version, out);
                 }
             }
             Map(pairs) => {
                 reply::map(out, version, pairs.len());
-                for (name, tree) in pairs {
+                for (name, reply_value) in pairs {
                     reply::bulk(out, name.as_bytes());
-                    tree.write(version, out);
+                    reply_value.write(version, out);
                 }
             }
         }
@@ -67,16 +67,16 @@ pub(super) fn run(
     queue: &mut ReplyQueue,
 ) {
     let mut nodes = service.redis_overview().nodes();
-    let own = service.peers().node();
+    let local_node = service.peers().node();
     for node in nodes.iter_mut().filter(|node| node.host.is_empty()) {
-        node.host = session.dialled.to_string();
+        node.host = session.local_ip.to_string();
     }
 
-    let others = nodes.iter().filter(|node| node.number != own);
-    let asked = shown(arguments.get(2));
+    let others = nodes.iter().filter(|node| node.number != local_node);
+    let requested = excerpt(arguments.get(2));
     let has_only_socket =
-        session.client.address == Peer::UnixSocket && service.redis().own.get().is_none();
-    let tree = match (name, &arguments.get(1).to_ascii_uppercase()[..], &nodes[..]) {
+        session.client.address == Peer::UnixSocket && service.redis().local_node.get().is_none();
+    let reply_value = match (name, &arguments.get(1).to_ascii_uppercase()[..], &nodes[..]) {
         (b"ROLE", ..) => {
             let replicas =
                 others.map(|node| List(vec![text(&node.host), text(node.port), text(0)]));
@@ -86,14 +86,14 @@ pub(super) fn run(
         (.., []) => return queue.push_error("CLUSTERDOWN this node is cut off: ask another one"),
         (b"CLUSTER", b"SLOTS", _) => {
             let slots = [Number(0), Number(LAST_SLOT)].into_iter();
-            List(vec![List(slots.chain(nodes.iter().map(in_slots)).collect())])
+            List(vec![List(slots.chain(nodes.iter().map(slots_entry)).collect())])
         }
         (b"CLUSTER", b"SHARDS", [master, ..]) => List(vec![Map(vec![
             ("slots", List(vec![Number(0), Number(LAST_SLOT)])),
-            ("nodes", List(nodes.iter().map(|node| in_shard(node, master)).collect())),
+            ("nodes", List(nodes.iter().map(|node| shards_entry(node, master)).collect())),
         ])]),
         (b"CLUSTER", b"NODES", [master, ..]) => {
-            text(nodes.iter().map(|node| line(node, master, own)).collect::<String>())
+            text(nodes.iter().map(|node| nodes_line(node, master, local_node)).collect::<String>())
         }
         (b"CLUSTER", b"INFO", _) => text(format!(
             "cluster_state:ok\r\ncluster_slots_assigned:16384\r\ncluster_slots_ok:16384\r\n\
@@ -103,23 +103,28 @@ pub(super) fn run(
              total_cluster_links_buffer_limit_exceeded:0\r\n",
             nodes.len()
         )),
-        (b"CLUSTER" | b"SENTINEL", b"MYID", _) => text(id(own)),
+        (b"CLUSTER" | b"SENTINEL", b"MYID", _) => text(id(local_node)),
         (b"SENTINEL", b"GET-MASTER-ADDR-BY-NAME", [master, ..]) => {
             List(vec![text(&master.host), text(master.port)])
         }
-        (b"SENTINEL", b"MASTER", [master, ..]) => watched(master, &asked, "master", &nodes),
+        (b"SENTINEL", b"MASTER", [master, ..]) => {
+            sentinel_entry(master, &requested, "master", &nodes)
+        }
         (b"SENTINEL", b"MASTERS", [master, ..]) => {
-            List(MASTER_NAMES.map(|name| watched(master, name, "master", &nodes)).into())
+            List(MASTER_NAMES.map(|name| sentinel_entry(master, name, "master", &nodes)).into())
         }
         (b"SENTINEL", b"REPLICAS" | b"SLAVES", [_, replicas @ ..]) => List(
-            replicas.iter().map(|node| watched(node, &id(node.number), "slave", &nodes)).collect(),
+            replicas
+                .iter()
+                .map(|node| sentinel_entry(node, &id(node.number), "slave", &nodes))
+                .collect(),
         ),
-        (b"SENTINEL", b"SENTINELS", _) => {
-            List(others.map(|node| watched(node, &id(node.number), "sentinel", &nodes)).collect())
-        }
-        _ => return queue.push_refusal(&CommandError::unknown_subcommand(arguments)),
+        (b"SENTINEL", b"SENTINELS", _) => List(
+            others.map(|node| sentinel_entry(node, &id(node.number), "sentinel", &nodes)).collect(),
+        ),
+        _ => return queue.push_command_error(&CommandError::unknown_subcommand(arguments)),
     };
-    queue.push_encoded(|out| tree.write(session.version, out));
+    queue.push_encoded(|out| reply_value.write(session.version, out));
 }
 
 /// The lines of `INFO` about the other nodes.
@@ -137,13 +142,13 @@ fn id(node: u64) -> String {
 }
 
 /// A node as `CLUSTER SLOTS` describes it.
-fn in_slots(node: &RedisNode) -> Tree {
+fn slots_entry(node: &RedisNode) -> ReplyValue {
     List(vec![text(&node.host), Number(node.port.into()), text(id(node.number))])
 }
 
 /// A node as `CLUSTER NODES` describes it.
-fn line(node: &RedisNode, master: &RedisNode, own: u64) -> String {
-    let myself = if node.number == own { "myself," } else { "" };
+fn nodes_line(node: &RedisNode, master: &RedisNode, local_node: u64) -> String {
+    let myself = if node.number == local_node { "myself," } else { "" };
     let role = match node.number == master.number {
         true => format!("master - 0 0 1 connected 0-{LAST_SLOT}"),
         false => format!("slave {} 0 0 1 connected", id(master.number)),
@@ -152,7 +157,7 @@ fn line(node: &RedisNode, master: &RedisNode, own: u64) -> String {
 }
 
 /// A node as `CLUSTER SHARDS` describes it.
-fn in_shard(node: &RedisNode, master: &RedisNode) -> Tree {
+fn shards_entry(node: &RedisNode, master: &RedisNode) -> ReplyValue {
     Map(vec![
         ("id", text(id(node.number))),
         ("port", Number(node.port.into())),
@@ -166,7 +171,7 @@ fn in_shard(node: &RedisNode, master: &RedisNode) -> Tree {
 
 /// A node as Sentinel describes it. `all` begins with the master. Nothing here pings or replicates
 /// as Redis does, so those stats are the ones of a healthy node with Redis' default settings.
-fn watched(node: &RedisNode, name: &str, role: &str, all: &[RedisNode]) -> Tree {
+fn sentinel_entry(node: &RedisNode, name: &str, role: &str, all: &[RedisNode]) -> ReplyValue {
     let mut fields = vec![
         ("name", text(name)),
         ("ip", text(&node.host)),

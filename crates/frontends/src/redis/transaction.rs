@@ -1,6 +1,6 @@
 //! What a connection has queued since `MULTI`, and which keys it watches.
 
-use tollkeeper_policy::Rights;
+use tollkeeper_policy::Permissions;
 use tollkeeper_redis::watches::WATCH_BYTES;
 
 use super::WATCHED_MAX;
@@ -17,7 +17,7 @@ pub(super) const COMMANDS: [(&str, i64); 9] = [
 const UNKNOWN_VERSION: [u8; WATCH_BYTES] = [0; WATCH_BYTES];
 
 /// A connection keeps a buffer of up to so many bytes.
-const KEPT_BYTES: usize = 1024;
+const RETAINED_BYTES_MAX: usize = 1024;
 
 /// What a connection has queued and watches.
 #[derive(Default)]
@@ -30,7 +30,7 @@ pub(super) struct Transaction {
     pub(super) commands: Vec<u8>,
     pub(super) count: usize,
     /// What the commands need.
-    pub(super) needed: Rights,
+    pub(super) required_permissions: Permissions,
     /// The database of the last `SELECT` among them.
     pub(super) selected: Option<u8>,
     /// The version of each watched key, in [`WATCH_BYTES`] bytes each.
@@ -51,10 +51,10 @@ impl Transaction {
             self.unwatch();
         }
         self.commands.clear();
-        self.commands.shrink_to(KEPT_BYTES);
+        self.commands.shrink_to(RETAINED_BYTES_MAX);
         self.has_failed = false;
         self.count = 0;
-        self.needed = Rights::NONE;
+        self.required_permissions = Permissions::NONE;
         self.selected = None;
     }
 
@@ -71,7 +71,7 @@ impl Transaction {
     /// Replaces the placeholder of [`Self::begin_watch`] by the versions that `WATCH` has got. If
     /// more than [`WATCHED_MAX`] keys would then be watched, the placeholder stays, so `EXEC`
     /// aborts.
-    pub(super) fn note_watched(&mut self, versions: &[u8]) {
+    pub(super) fn record_watched(&mut self, versions: &[u8]) {
         if self.watched.len() + versions.len() <= (WATCHED_MAX + 1) * WATCH_BYTES {
             self.watched.truncate(self.watched.len().saturating_sub(WATCH_BYTES));
             self.watched.extend_from_slice(versions);

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use tollkeeper_redis::early::Fate;
+use tollkeeper_redis::early::CommitStatus;
 use tollkeeper_redis::{commands, reply};
-use tollkeeper_service::{Service, Unconfirmed};
+use tollkeeper_service::{Service, UnconfirmedReplies};
 
 use super::parse::Arguments;
 
@@ -19,7 +19,7 @@ pub(super) struct Wait {
 }
 
 /// The connection must be closed, because writes that had their replies may be lost.
-pub(super) struct MaybeLost;
+pub(super) struct WritesInDoubt;
 
 impl Wait {
     pub(super) fn parse(arguments: Arguments<'_>) -> Result<Self, &'static str> {
@@ -34,16 +34,16 @@ impl Wait {
     }
 
     /// Waits, and appends the reply.
-    pub(super) async fn answer(
+    pub(super) async fn run(
         self,
         service: &Service,
-        replies: Unconfirmed,
+        replies: UnconfirmedReplies,
         out: &mut Vec<u8>,
-    ) -> Result<(), MaybeLost> {
+    ) -> Result<(), WritesInDoubt> {
         match replies.confirm(service, self.timeout.unwrap_or(TIME_MAX)).await {
-            Some(Fate::Committed) => write_confirmed(service, out),
+            Some(CommitStatus::Committed) => write_confirmed(service, out),
             None if self.timeout.is_some() => reply::integer(out, 0),
-            None | Some(Fate::MaybeLost) => return Err(MaybeLost),
+            None | Some(CommitStatus::InDoubt) => return Err(WritesInDoubt),
         }
         Ok(())
     }

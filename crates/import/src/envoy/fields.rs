@@ -1,6 +1,6 @@
 //! Takes the values out of a table of a rule set, one key after the other.
 
-use crate::Note;
+use crate::Diagnostic;
 use crate::yaml::{YamlNode, YamlValue};
 
 /// A table of the file. Keys that are not taken from it are reported.
@@ -10,16 +10,16 @@ pub(super) struct Fields<'a> {
 }
 
 impl<'a> Fields<'a> {
-    pub(super) fn of(node: &'a YamlNode, what: &str) -> Result<Self, Note> {
+    pub(super) fn from_node(node: &'a YamlNode, label: &str) -> Result<Self, Diagnostic> {
         match &node.value {
             YamlValue::Table(entries) => {
                 Ok(Self { line: node.line, entries: entries.iter().collect() })
             }
-            _ => Err(Note::warning(node.line, format!("{what} is not a table"))),
+            _ => Err(Diagnostic::warning(node.line, format!("{label} is not a table"))),
         }
     }
 
-    pub(super) fn take(&mut self, name: &str) -> Option<&'a YamlNode> {
+    pub(super) fn remove(&mut self, name: &str) -> Option<&'a YamlNode> {
         let position = self
             .entries
             .iter()
@@ -28,25 +28,26 @@ impl<'a> Fields<'a> {
         Some(value)
     }
 
-    pub(super) fn rest(&self) -> impl Iterator<Item = &'a YamlNode> {
+    pub(super) fn remaining_keys(&self) -> impl Iterator<Item = &'a YamlNode> {
         self.entries.iter().map(|(key, _)| key)
     }
 }
 
-pub(super) fn text_of(node: &YamlNode, what: &str) -> Result<String, Note> {
+pub(super) fn read_text(node: &YamlNode, label: &str) -> Result<String, Diagnostic> {
     match &node.value {
         YamlValue::Text(text) => Ok(text.clone()),
-        _ => Err(Note::warning(node.line, format!("`{what}` is not a string"))),
+        _ => Err(Diagnostic::warning(node.line, format!("`{label}` is not a string"))),
     }
 }
 
-pub(super) fn flag(fields: &mut Fields<'_>, name: &str) -> Result<bool, Note> {
-    let Some(node) = fields.take(name) else { return Ok(false) };
-    match text_of(node, name)?.to_ascii_lowercase().as_str() {
+pub(super) fn read_flag(fields: &mut Fields<'_>, name: &str) -> Result<bool, Diagnostic> {
+    let Some(node) = fields.remove(name) else { return Ok(false) };
+    match read_text(node, name)?.to_ascii_lowercase().as_str() {
         "true" => Ok(true),
         "false" => Ok(false),
-        found => {
-            Err(Note::warning(node.line, format!("{name} must be true or false, but is `{found}`")))
-        }
+        found => Err(Diagnostic::warning(
+            node.line,
+            format!("{name} must be true or false, but is `{found}`"),
+        )),
     }
 }

@@ -5,20 +5,24 @@ use std::collections::{BTreeSet, HashSet};
 use tollkeeper_policy::envoy_names::{DESCRIPTOR, api_name, plain_descriptor};
 use tollkeeper_policy::maxima::{LIST_ENTRIES_MAX, POLICY_BYTES_MAX};
 
-use crate::Note;
+use crate::Diagnostic;
 
-use super::Overrun;
+use super::OverrunMode;
 use super::rule::{ImportedRate, Matcher, Rule};
 
 /// A rule with a rate of 0 becomes an entry of `deny`, and any other a limit.
-pub(super) fn write(rules: &[Rule], domain: &str, overrun: Overrun) -> Result<String, Note> {
+pub(super) fn write(
+    rules: &[Rule],
+    domain: &str,
+    overrun: OverrunMode,
+) -> Result<String, Diagnostic> {
     let api = api_name(domain);
     let (charge, meaning) = match overrun {
-        Overrun::Deny => (
+        OverrunMode::Deny => (
             "",
             "A denied request costs nothing. If Envoy sends costs after the response, use `--debt`",
         ),
-        Overrun::PastUse => (
+        OverrunMode::Retroactive => (
             ", charge = \"debt\"",
             "A request passes while a unit is left. Each cost is charged, also into debt",
         ),
@@ -45,7 +49,7 @@ pub(super) fn write(rules: &[Rule], domain: &str, overrun: Overrun) -> Result<St
                 "up to this rule, the policy has more than {POLICY_BYTES_MAX} bytes, and no \
                      policy may; many rules leave out what others beside them match"
             );
-            return Err(Note::warning(rule.line, text));
+            return Err(Diagnostic::warning(rule.line, text));
         }
     }
 
@@ -61,7 +65,7 @@ pub(super) fn write(rules: &[Rule], domain: &str, overrun: Overrun) -> Result<St
 fn denial_line(rule: &Rule, name: &str) -> String {
     let when = condition(rule);
     let unless = exceptions(rule).map_or(String::new(), |list| format!(", unless = {list}"));
-    format!("  {{ when = {when}{unless}, status = 429, code = {} }},\n", quoted(name))
+    format!("  {{ when = {when}{unless}, status = 429, code = {} }},\n", toml_string(name))
 }
 
 fn limit_line(rule: &Rule, name: &str, charge: &str) -> String {
@@ -69,7 +73,7 @@ fn limit_line(rule: &Rule, name: &str, charge: &str) -> String {
     let except = exceptions(rule).map_or(String::new(), |list| format!(", except = {list}"));
 
     let per = rule.attributes().filter(|(_, level)| level.counts_each_value());
-    let per = per.map(|(attribute, _)| quoted(attribute)).collect::<Vec<_>>().join(", ");
+    let per = per.map(|(attribute, _)| toml_string(attribute)).collect::<Vec<_>>().join(", ");
     // In envoyproxy/ratelimit, a descriptor without one of the keys matches nothing.
     let missing = if per.is_empty() { "" } else { ", missing = \"skip\"" };
 
@@ -84,11 +88,12 @@ fn limit_line(rule: &Rule, name: &str, charge: &str) -> String {
 /// The line of `envoy.replaces` for a rule. `names` has the name of each rule in the policy.
 /// Several rules of the file may have one name, and all of them are replaced.
 fn replaces_line(rule: &Rule, name: &str, rules: &[Rule], names: &[String]) -> String {
-    let wanted: BTreeSet<&String> = rule.replaces.iter().map(|replaced| &replaced.name).collect();
+    let replaced_names: BTreeSet<&String> =
+        rule.replaces.iter().map(|replaced| &replaced.name).collect();
     let all = rules.iter().zip(names);
-    let replaced =
-        all.filter(|(other, _)| other.name.as_ref().is_some_and(|name| wanted.contains(name)));
-    let replaced: Vec<String> = replaced.map(|(_, name)| quoted(name)).collect();
+    let replaced = all
+        .filter(|(other, _)| other.name.as_ref().is_some_and(|name| replaced_names.contains(name)));
+    let replaced: Vec<String> = replaced.map(|(_, name)| toml_string(name)).collect();
     if replaced.is_empty() {
         String::new()
     } else {
@@ -98,11 +103,11 @@ fn replaces_line(rule: &Rule, name: &str, rules: &[Rule], names: &[String]) -> S
 
 /// A name for each rule that no other rule has.
 fn unique_names(rules: &[Rule]) -> Vec<String> {
-    let mut taken = HashSet::new();
+    let mut used_names = HashSet::new();
     let mut names = Vec::new();
     for rule in rules {
-        let name = rule.free_name(&taken);
-        taken.insert(name.clone());
+        let name = rule.unique_name(&used_names);
+        used_names.insert(name.clone());
         names.push(name);
     }
     names
@@ -111,10 +116,10 @@ fn unique_names(rules: &[Rule]) -> Vec<String> {
 /// The condition for the descriptors that a rule matches.
 fn condition(rule: &Rule) -> String {
     let keys = plain_descriptor(rule.levels.iter().map(|level| &*level.key));
-    let mut on = format!("{{ {DESCRIPTOR} = {}", quoted(&keys));
+    let mut on = format!("{{ {DESCRIPTOR} = {}", toml_string(&keys));
     for (attribute, level) in rule.attributes() {
         if let Matcher::Value(value) | Matcher::Pattern(value) = level.matcher() {
-            on.push_str(&format!(", {attribute} = {}", quoted(value)));
+            on.push_str(&format!(", {attribute} = {}", toml_string(value)));
         }
     }
     on + " }"
@@ -124,8 +129,8 @@ fn condition(rule: &Rule) -> String {
 fn exceptions(rule: &Rule) -> Option<String> {
     let mut tables = Vec::new();
     for (attribute, level) in rule.attributes() {
-        for except in level.except().chunks(LIST_ENTRIES_MAX) {
-            let values: Vec<String> = except.iter().copied().map(quoted).collect();
+        for except in level.excluded_values().chunks(LIST_ENTRIES_MAX) {
+            let values: Vec<String> = except.iter().copied().map(toml_string).collect();
             tables.push(format!("{{ {attribute} = [{}] }}", values.join(", ")));
         }
     }
@@ -133,7 +138,7 @@ fn exceptions(rule: &Rule) -> Option<String> {
 }
 
 /// Writes a text as a TOML string on one line.
-fn quoted(text: &str) -> String {
+fn toml_string(text: &str) -> String {
     let mut out = String::with_capacity(text.len() + 2);
     out.push('"');
     for c in text.chars() {

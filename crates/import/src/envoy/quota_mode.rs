@@ -6,7 +6,7 @@
 
 use std::collections::HashSet;
 
-use crate::Note;
+use crate::Diagnostic;
 
 use super::rule::{ImportedRate, Level, Rule};
 
@@ -37,7 +37,7 @@ enum Overlap {
 ///
 /// # Errors
 /// If an ordinary call can match two quotas, and should pass while either has units.
-pub(super) fn check(rules: &[Rule]) -> Result<Option<Note>, Note> {
+pub(super) fn check(rules: &[Rule]) -> Result<Option<Diagnostic>, Diagnostic> {
     let quotas: Vec<&Rule> = rules
         .iter()
         .filter(|rule| rule.quota_mode && !matches!(rule.rate, ImportedRate::Unlimited))
@@ -49,14 +49,14 @@ pub(super) fn check(rules: &[Rule]) -> Result<Option<Note>, Note> {
             match overlap(earlier, later) {
                 Overlap::Harmless => {}
                 Overlap::OnFailover => failover_line = failover_line.or(Some(later.line)),
-                Overlap::Possible => return Err(refusal(earlier, later)),
+                Overlap::Possible => return Err(overlap_error(earlier, later)),
             }
         }
     }
 
     Ok(match failover_line {
-        Some(line) => Some(Note::warning(line, SEVERAL_MODELS)),
-        None => quotas.first().map(|rule| Note::remark(rule.line, ONE_GROUP)),
+        Some(line) => Some(Diagnostic::warning(line, SEVERAL_MODELS)),
+        None => quotas.first().map(|rule| Diagnostic::info(rule.line, ONE_GROUP)),
     })
 }
 
@@ -67,7 +67,7 @@ fn overlap(first: &Rule, second: &Rule) -> Overlap {
 
     let pairs = first.levels.iter().zip(&second.levels);
     let shared = pairs.take_while(|(a, b)| a.key == b.key && a.position == b.position).count();
-    let has_group = |levels: &[Level]| levels.iter().any(names_group);
+    let has_group = |levels: &[Level]| levels.iter().any(is_group_key);
     let first_rest = &first.levels[shared..];
     let second_rest = &second.levels[shared..];
     if has_group(&first.levels[..shared]) && !has_group(first_rest) && !has_group(second_rest) {
@@ -76,7 +76,7 @@ fn overlap(first: &Rule, second: &Rule) -> Overlap {
 
     // Rules that branch at two values of one key are for different requests.
     match (first_rest.first(), second_rest.first()) {
-        (Some(a), Some(b)) if a.key == b.key && names_group(a) => Overlap::OnFailover,
+        (Some(a), Some(b)) if a.key == b.key && is_group_key(a) => Overlap::OnFailover,
         (Some(a), Some(b)) if a.key == b.key && !LABEL_KEYS.contains(&a.key.as_str()) => {
             Overlap::Harmless
         }
@@ -84,7 +84,7 @@ fn overlap(first: &Rule, second: &Rule) -> Overlap {
     }
 }
 
-fn names_group(level: &Level) -> bool {
+fn is_group_key(level: &Level) -> bool {
     GROUP_KEYS.contains(&level.key.as_str())
 }
 
@@ -92,11 +92,11 @@ fn replaces(rule: &Rule, other: &Rule) -> bool {
     rule.replaces.iter().any(|replaced| other.name.as_ref() == Some(&replaced.name))
 }
 
-fn refusal(earlier: &Rule, later: &Rule) -> Note {
-    let mut taken = HashSet::new();
-    let first = earlier.free_name(&taken);
-    taken.insert(first.clone());
-    let second = later.free_name(&taken);
+fn overlap_error(earlier: &Rule, later: &Rule) -> Diagnostic {
+    let mut used_names = HashSet::new();
+    let first = earlier.unique_name(&used_names);
+    used_names.insert(first.clone());
+    let second = later.unique_name(&used_names);
 
     let text = format!(
         "`quota_mode` lets a call pass while `{first}` or `{second}` has units, but here each limit \
@@ -105,5 +105,5 @@ fn refusal(earlier: &Rule, later: &Rule) -> Note {
          `otherwise = \"{second}\"` on `{first}`, whose quotas add up \
          (docs/guides/envoy-migration.md#quota-mode)"
     );
-    Note::warning(later.line, text)
+    Diagnostic::warning(later.line, text)
 }

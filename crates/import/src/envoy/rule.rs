@@ -7,7 +7,7 @@ use std::collections::HashSet;
 use std::sync::Arc;
 
 use tollkeeper_policy::envoy_names::attribute_name;
-use tollkeeper_policy::{HIDDEN_BY_LIMITS, NOT_FOR_LIMITS, is_name};
+use tollkeeper_policy::{RESERVED_LIMIT_NAMES, SHADOWED_BY_LIMITS, is_name};
 
 /// The longest name that is made here. A number may be appended.
 const NAME_BYTES: usize = 56;
@@ -17,11 +17,11 @@ const NAME_BYTES: usize = 56;
 pub(super) struct Level {
     pub(super) key: String,
     /// The matchers of all entries in its list that have this key, in their order.
-    pub(super) entries: Arc<[Matcher]>,
+    pub(super) sibling_matchers: Arc<[Matcher]>,
     /// Its position among them.
     pub(super) position: usize,
     /// Whether all values that match a pattern share one counter.
-    pub(super) has_one_counter: bool,
+    pub(super) shares_counter: bool,
 }
 
 /// The values that an entry is for.
@@ -70,32 +70,33 @@ impl ImportedRate {
 
 impl Level {
     pub(super) fn matcher(&self) -> &Matcher {
-        &self.entries[self.position]
+        &self.sibling_matchers[self.position]
     }
 
     /// Whether each value of its key has a counter of its own.
     pub(super) fn counts_each_value(&self) -> bool {
         match self.matcher() {
             Matcher::Any => true,
-            Matcher::Pattern(_) => !self.has_one_counter,
+            Matcher::Pattern(_) => !self.shares_counter,
             Matcher::Value(_) => false,
         }
     }
 
     /// The values and patterns of better entries, if they may match a value that fits this one.
-    pub(super) fn except(&self) -> Vec<&str> {
-        let better = self.entries.iter().enumerate().filter_map(|(at, other)| match other {
-            Matcher::Value(text) => Some(text),
-            Matcher::Pattern(text) if self.matcher() == &Matcher::Any || at < self.position => {
-                Some(text)
-            }
-            Matcher::Pattern(_) | Matcher::Any => None,
-        });
+    pub(super) fn excluded_values(&self) -> Vec<&str> {
+        let better =
+            self.sibling_matchers.iter().enumerate().filter_map(|(at, other)| match other {
+                Matcher::Value(text) => Some(text),
+                Matcher::Pattern(text) if self.matcher() == &Matcher::Any || at < self.position => {
+                    Some(text)
+                }
+                Matcher::Pattern(_) | Matcher::Any => None,
+            });
 
         match self.matcher() {
             Matcher::Any => better.map(String::as_str).collect(),
-            Matcher::Pattern(own) => {
-                let may_match = |text: &&str| may_overlap(own, text);
+            Matcher::Pattern(own_pattern) => {
+                let may_match = |text: &&str| may_overlap(own_pattern, text);
                 better.map(String::as_str).filter(may_match).collect()
             }
             Matcher::Value(_) => Vec::new(),
@@ -110,7 +111,7 @@ impl Rule {
     }
 
     /// The rule's name, or one made of its keys and values. If it is taken, a number is appended.
-    pub(super) fn free_name(&self, taken: &HashSet<String>) -> String {
+    pub(super) fn unique_name(&self, used_names: &HashSet<String>) -> String {
         let text = self.name.clone().unwrap_or_else(|| {
             let words = self.levels.iter().map(|level| match level.matcher() {
                 Matcher::Any => level.key.clone(),
@@ -121,11 +122,11 @@ impl Rule {
 
         let mut name = attribute_name(&text, 0).into_owned();
         name.truncate(NAME_BYTES);
-        if NOT_FOR_LIMITS.contains(&&*name) || HIDDEN_BY_LIMITS.contains(&&*name) {
+        if RESERVED_LIMIT_NAMES.contains(&&*name) || SHADOWED_BY_LIMITS.contains(&&*name) {
             name.push('_');
         }
 
-        let free = |name: &String| !taken.contains(name);
+        let free = |name: &String| !used_names.contains(name);
         let numbered = (2..).map(|number| format!("{name}_{number}"));
         let found = [name.clone()].into_iter().chain(numbered).find(free).unwrap_or(name);
         debug_assert!(is_name(&found));

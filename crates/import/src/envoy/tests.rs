@@ -8,14 +8,14 @@ use tollkeeper_policy::{AttributeSlot, Context, Policy, Request, Scratch, Source
 
 use super::*;
 
-fn envoy(text: &str) -> Result<Imported, Note> {
-    crate::envoy(text, Overrun::Deny)
+fn envoy(text: &str) -> Result<Imported, Diagnostic> {
+    crate::envoy(text, OverrunMode::Deny)
 }
 
-fn notes(text: &str) -> String {
+fn diagnostics(text: &str) -> String {
     let imported = envoy(text).unwrap();
     compiled(&imported.policy);
-    imported.notes.iter().map(|note| format!("{note}\n")).collect()
+    imported.diagnostics.iter().map(|diagnostic| format!("{diagnostic}\n")).collect()
 }
 
 fn compiled(text: &str) {
@@ -32,7 +32,7 @@ fn an_envoy_rule_becomes_a_limit_for_exactly_its_descriptors() {
                 \x20 - key: to_number\n    rate_limit: { unit: day, requests_per_unit: 5 }\n\
                 - key: to_number\n  rate_limit: { unit: Day, requests_per_unit: 100 }\n";
     let imported = envoy(text).unwrap();
-    assert_eq!(imported.notes, []);
+    assert_eq!(imported.diagnostics, []);
     let (_, limits) = imported.policy.split_once("[api.messaging.limit]\n").unwrap();
     assert_eq!(
         limits,
@@ -46,14 +46,14 @@ fn an_envoy_rule_becomes_a_limit_for_exactly_its_descriptors() {
 }
 
 #[test]
-fn the_importer_notes_what_a_policy_cannot_say() {
+fn the_importer_reports_what_a_policy_cannot_say() {
     let text = "domain: a.b\nunit: day\ndescriptors:\n\
                 - key: k\n  detailed_metric: true\n  rate_limit:\n    unit: second\n\
                 \x20   requests_per_unit: 1\n    replaces:\n    - name: x\n    - name: y\n\
                 - key: limit\n  rate_limit: { unit: hour, requests_per_unit: 1 }\n\
                 - key: ip\n  value: 10.0.0.0/8\n  rate_limit: { unlimited: true, name: y }\n\
                 - key: ip\n  value: 10.0.0.5/8\n  rate_limit: { unlimited: true }\n";
-    let found = notes(text);
+    let found = diagnostics(text);
     for expected in [
         "2: `unit` is left out: envoyproxy/ratelimit ignores it at the top",
         "5: `detailed_metric` is left out: metrics are by limit",
@@ -184,7 +184,7 @@ proptest! {
         let rules: String = distinct.iter().enumerate().map(rule).collect();
         let text = envoy(&format!("domain: d\ndescriptors:\n{rules}")).unwrap().policy;
         let policy = compile_text(&text);
-        let handle = policy.handle_of("d", None).unwrap();
+        let handle = policy.find_handle("d", None).unwrap();
         let of_slot = |slot: &AttributeSlot| match &*slot.name {
             "method" => "GET",
             "path" => "/",
@@ -270,8 +270,8 @@ fn quota_mode_is_imported_where_a_call_has_one_group() {
     ] {
         let imported = envoy(&with_quotas(descriptors)).unwrap();
         compiled(&imported.policy);
-        assert_eq!(imported.notes.len(), 1, "{descriptors}");
-        assert!(!imported.notes[0].changes_rule, "{descriptors}");
+        assert_eq!(imported.diagnostics.len(), 1, "{descriptors}");
+        assert!(!imported.diagnostics[0].changes_rule, "{descriptors}");
     }
 }
 
@@ -283,7 +283,7 @@ fn quota_mode_is_refused_where_either_quota_lets_a_call_pass() {
         ("{key: generic_key, QUOTA}, {key: generic_key, value: b, QUOTA}", "generic_key_b"),
     ] {
         let error = envoy(&with_quotas(descriptors)).unwrap_err();
-        assert!(error.text.contains(&format!("`otherwise = \"{fallback}\"`")), "{error}");
+        assert!(error.message.contains(&format!("`otherwise = \"{fallback}\"`")), "{error}");
     }
 }
 
@@ -291,8 +291,8 @@ fn quota_mode_is_refused_where_either_quota_lets_a_call_pass() {
 fn quota_mode_for_several_backends_warns_of_failover() {
     let descriptors = "{key: backend_name, value: a, QUOTA}, {key: backend_name, value: b, QUOTA}";
     let imported = envoy(&with_quotas(descriptors)).unwrap();
-    assert!(imported.notes[0].changes_rule);
-    assert!(imported.notes[0].text.contains("does not fail over"));
+    assert!(imported.diagnostics[0].changes_rule);
+    assert!(imported.diagnostics[0].message.contains("does not fail over"));
 }
 
 #[test]

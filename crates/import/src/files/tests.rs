@@ -16,13 +16,13 @@ descriptors:
 ";
 
 fn import(text: &str) -> Imported {
-    let imported = envoy(text, Overrun::Deny).unwrap_or_else(|error| panic!("{error}\n{text}"));
+    let imported = envoy(text, OverrunMode::Deny).unwrap_or_else(|error| panic!("{error}\n{text}"));
     compile_text(&imported.policy);
     imported
 }
 
 fn refusal(text: &str) -> String {
-    envoy(text, Overrun::Deny).unwrap_err().to_string()
+    envoy(text, OverrunMode::Deny).unwrap_err().to_string()
 }
 
 /// The policy without the notes at its top.
@@ -31,7 +31,12 @@ fn tables(text: &str) -> String {
 }
 
 fn warnings(text: &str) -> Vec<String> {
-    import(text).notes.iter().filter(|note| note.changes_rule).map(Note::to_string).collect()
+    import(text)
+        .diagnostics
+        .iter()
+        .filter(|diagnostic| diagnostic.changes_rule)
+        .map(Diagnostic::to_string)
+        .collect()
 }
 
 fn indented(text: &str, by: usize) -> String {
@@ -191,15 +196,17 @@ fn several_files_give_an_api_for_each_domain() {
     let sources: Vec<_> =
         names.iter().zip(&texts).map(|(name, text)| Source { name, text }).collect();
     let files = EnvoyFiles::new(&sources);
-    let error = files.import(Overrun::Deny, None).unwrap_err();
+    let error = files.import(OverrunMode::Deny, None).unwrap_err();
     assert!(files.describe(&error).starts_with("c.yaml:1: `domain` is missing"));
-    let imported = files.import(Overrun::Deny, Some("edge")).unwrap();
+    let imported = files.import(OverrunMode::Deny, Some("edge")).unwrap();
     assert!(
-        files.describe(&imported.notes[0]).starts_with("b.yaml:8: the domain `app` comes again")
+        files
+            .describe(&imported.diagnostics[0])
+            .starts_with("b.yaml:8: the domain `app` comes again")
     );
     let policy = compile_text(&imported.policy);
     let mut limits: Vec<_> =
-        policy.limits().iter().map(|it| format!("{}.{}", it.api, it.name)).collect();
+        policy.limits().iter().map(|limit| format!("{}.{}", limit.api, limit.name)).collect();
     limits.sort();
     assert_eq!(limits, ["app.team", "app.user", "edge.user", "web.user"]);
 }
@@ -210,7 +217,7 @@ proptest! {
         text in "(domain: |descriptors: |key: |rate_limit: |requests_per_unit: |<<: |&a |\\*a|\\||- |\n|\r|  |a|\\[|\\]|\\{|\\}|,|---){0,30}",
     ) {
         let files = EnvoyFiles::new(&[Source { name: "f", text: &text }]);
-        if let Err(error) = files.import(Overrun::Deny, None) {
+        if let Err(error) = files.import(OverrunMode::Deny, None) {
             prop_assert!(files.describe(&error).starts_with("f:"));
         }
     }
@@ -220,7 +227,7 @@ proptest! {
 fn an_error_near_a_no_break_space_names_it() {
     for text in ["domain:\u{a0}a\ndescriptors: []\n", "domain: a\ndescriptors:\n\u{a0}- key: k\n"] {
         let files = EnvoyFiles::new(&[Source { name: "f", text }]);
-        let error = files.import(Overrun::Deny, None).err().unwrap();
-        assert!(error.text.contains("U+00A0"), "{}", error.text);
+        let error = files.import(OverrunMode::Deny, None).err().unwrap();
+        assert!(error.message.contains("U+00A0"), "{}", error.message);
     }
 }

@@ -2,7 +2,7 @@
 //! cluster.
 //!
 //! [`Consensus`], [`Peers`] and [`ClusterControl`] explain the methods. A change must wait until
-//! all members know its [rules], and a node keeps its [seat](seat_of) when it gets a new number.
+//! all members know its [rules], and a node keeps its [seat](stable_node_id) when it gets a new number.
 //!
 //! [rules]: tollkeeper_cluster::versions
 
@@ -14,26 +14,30 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::oneshot;
 use tollkeeper_cluster::change::Change;
-use tollkeeper_cluster::versions::{BATCH_RULES, BILLING_RULES, HOLDS_RULES, OVERRIDE_RULES};
-use tollkeeper_cluster::{
-    CAUGHT_UP_ENTRIES, CatchUp, ClockRepairError, ClusterNode, Member, MembershipError, NodeId,
-    NotLeader, OwnSnapshot, OwnSnapshotError, SeatError, SharedHome, TooLargeToHash, TransferError,
-    ask_hosts, confirm, seat_of,
+use tollkeeper_cluster::versions::{
+    BILLING_APPLY_VERSION, CHANGE_BATCH_APPLY_VERSION, HOLDS_APPLY_VERSION, OVERRIDE_APPLY_VERSION,
 };
+use tollkeeper_cluster::{
+    CAUGHT_UP_ENTRIES, CatchUpStatus, ClockRepairError, ClusterNode, LocalSnapshot,
+    LocalSnapshotError, Member, MembershipError, NodeId, NotLeader, ReplacementError,
+    SharedStorage, TooLargeToHash, TransferError, confirm, query_hosts, stable_node_id,
+};
+use tollkeeper_engine::batch::{CommandBatch, LogHealth, SubmitError};
 use tollkeeper_engine::charge::Charge;
 use tollkeeper_engine::decision::{Decision, Reading};
-use tollkeeper_engine::group::{Group, LogHealth, Undecided};
-use tollkeeper_engine::memory::Recall;
+use tollkeeper_engine::shares::FlushWait;
 use tollkeeper_engine::table::Pinned;
 use tollkeeper_engine::time::{Nanos, Now, UtcTime};
 use tollkeeper_platform::clock::SystemClock;
 use tollkeeper_platform::logging;
 use tollkeeper_platform::metrics::export::MetricsPage;
 use tollkeeper_policy::{ChangeResult, OperatorChange};
-use tollkeeper_service::observe::activity::{Answer, DiskReport, HISTORY_TIME_MAX, PeerRequest};
+use tollkeeper_service::observe::activity::{
+    DiskReport, HISTORY_TIMEOUT, PeerRequest, PeerResponse,
+};
 use tollkeeper_service::{
-    ChangeReply, ClusterControl, ClusterError, ClusterFuture, ClusterStatus, Consensus, EarlyStore,
-    GroupReply, NewerChange, NodeReason, Peers, Promotion, ReadinessError, RequestSnapshot,
+    BatchReply, ChangeReply, ClusterControl, ClusterError, ClusterFuture, ClusterStatus, Consensus,
+    EarlyStore, GatedChange, NodeReason, Peers, Promotion, ReadinessError, RequestSnapshot,
     Service, SnapshotFailure, SnapshotReport, TakenSnapshot,
 };
 
@@ -41,8 +45,8 @@ use crate::host::ServiceHost;
 use crate::policy_sources::PolicySources;
 
 use super::ClusterThread;
-use super::inviting::{self, InviteError, expect_memory, invite_all};
-use super::policy_change::put_in_force;
+use super::invite::{self, InviteError, ensure_memory, invite_all};
+use super::policy_change::activate;
 use super::status::{alarms, status, write_metrics};
 
 /// Makes the service decide, change and save its state through the cluster.
@@ -50,16 +54,16 @@ pub(super) fn connect(
     service: &Arc<Service>,
     thread: &ClusterThread,
     host: &Arc<ServiceHost>,
-    home: SharedHome,
-    self_replaces: bool,
+    storage: SharedStorage,
+    self_replace: bool,
 ) {
     let node = Arc::clone(&thread.node);
     let runtime = thread.runtime.clone();
-    let snapshots = request_snapshot(Arc::clone(&node), home, runtime.clone());
+    let snapshots = snapshot_requester(Arc::clone(&node), storage, runtime.clone());
     let host = Arc::clone(host);
-    let bridge = ClusterBridge { node, service: Arc::clone(service), host, runtime, self_replaces };
+    let bridge = ClusterBridge { node, service: Arc::clone(service), host, runtime, self_replace };
     service.join(Arc::new(bridge));
-    service.snapshots().save_with(snapshots);
+    service.snapshots().set_request_fn(snapshots);
 }
 
 /// Sends the service's groups to the log, and runs its peer requests and commands for the cluster.
@@ -68,56 +72,56 @@ struct ClusterBridge {
     service: Arc<Service>,
     host: Arc<ServiceHost>,
     runtime: tokio::runtime::Handle,
-    self_replaces: bool,
+    self_replace: bool,
 }
 
 impl Consensus for ClusterBridge {
-    fn perform(
+    fn submit(
         &self,
-        group: &Group,
+        batch: &CommandBatch,
         policy: u64,
         deadline_nanos: Option<u64>,
-        recall: Option<Recall>,
-    ) -> GroupReply {
-        self.node.shareholder.perform(group, policy, deadline_nanos, recall)
+        flush_wait: Option<FlushWait>,
+    ) -> BatchReply {
+        self.node.share_holder.submit(batch, policy, deadline_nanos, flush_wait)
     }
 
-    fn allow(
+    fn try_allow(
         &self,
         charges: &[Charge],
         policy: u64,
         now: Now,
         readings: &mut Vec<Reading>,
     ) -> Option<Decision> {
-        self.node.shareholder.allow(charges, policy, now, readings)
+        self.node.share_holder.try_allow(charges, policy, now, readings)
     }
 
     fn prefetch(&self, charges: &[Charge], pinned: &Pinned<'_>) {
-        self.node.shareholder.prefetch(charges, pinned);
+        self.node.share_holder.prefetch(charges, pinned);
     }
 
-    fn early(&self) -> Option<&dyn EarlyStore> {
-        Some(self.node.early.as_deref()?)
+    fn early_store(&self) -> Option<&dyn EarlyStore> {
+        Some(self.node.early_replies.as_deref()?)
     }
 
-    fn perform_without_reply(&self, group: &Group, policy: u64) {
-        self.node.proposals.perform_unheard(group, policy);
+    fn submit_without_reply(&self, batch: &CommandBatch, policy: u64) {
+        self.node.proposals.submit_without_reply(batch, policy);
     }
 
     fn count_shortcuts(&self, denials: u64) {
-        self.node.vitals.counts.shortcut_denials.fetch_add(denials, Ordering::Relaxed);
+        self.node.stats.counts.shortcut_denials.fetch_add(denials, Ordering::Relaxed);
     }
 
     fn log_health(&self, within: Option<Nanos>) -> LogHealth {
         self.node.proposals.log_health(within)
     }
 
-    fn note_miss(&self, within: Nanos) {
-        self.node.note_miss(within);
+    fn record_deadline_miss(&self, within: Nanos) {
+        self.node.record_deadline_miss(within);
     }
 
-    fn longest_wait(&self) -> Duration {
-        self.node.longest_wait()
+    fn proposal_timeout(&self) -> Duration {
+        self.node.proposal_timeout()
     }
 
     fn wall_clock(&self) -> UtcTime {
@@ -129,11 +133,11 @@ impl Consensus for ClusterBridge {
     }
 
     fn unflushed(&self, charge: &Charge) -> u64 {
-        self.node.shareholder.unflushed(charge)
+        self.node.share_holder.unflushed(charge)
     }
 
-    fn takes_late_charges(&self) -> bool {
-        self.node.takes_late_charges()
+    fn supports_deferred_charges(&self) -> bool {
+        self.node.supports_deferred_charges()
     }
 }
 
@@ -142,8 +146,8 @@ impl Consensus for ClusterBridge {
 enum CommandError {
     #[error("node {0} is a member already, and node ids cannot be used again; choose another")]
     AlreadyMember(NodeId),
-    #[error("node {node} is on seat {seat} already")]
-    SeatTaken { node: NodeId, seat: NodeId },
+    #[error("node {node} is on seat {stable_node_id} already")]
+    StableNodeIdInUse { node: NodeId, stable_node_id: NodeId },
     #[error("node {0} was removed, and node ids cannot be used again; choose another")]
     WasRemoved(NodeId),
     #[error(
@@ -156,13 +160,13 @@ enum CommandError {
     #[error(transparent)]
     Invite(#[from] InviteError),
     #[error(transparent)]
-    Seat(#[from] SeatError),
+    Replacement(#[from] ReplacementError),
     #[error(transparent)]
     Membership(#[from] MembershipError),
     #[error(transparent)]
     Transfer(#[from] TransferError),
     #[error(transparent)]
-    Snapshot(#[from] OwnSnapshotError),
+    Snapshot(#[from] LocalSnapshotError),
     #[error(transparent)]
     Clock(#[from] ClockRepairError),
     #[error(transparent)]
@@ -174,16 +178,16 @@ enum CommandError {
 }
 
 impl ClusterBridge {
-    fn change(&self, change: Bytes) -> ChangeReply {
-        if let Err(older) = self.node.is_known_to_all(&change) {
+    fn submit_change(&self, change: Bytes) -> ChangeReply {
+        if let Err(older) = self.node.check_change_supported(&change) {
             return Box::pin(core::future::ready(Ok(Err(NodeReason::new(older)))));
         }
-        let answer = self.node.proposals.change(change);
+        let answer = self.node.proposals.submit_change(change);
         let node = Arc::clone(&self.node);
         Box::pin(async move {
-            let result = answer.await.unwrap_or(Err(Undecided::Unknown))?;
+            let result = answer.await.unwrap_or(Err(SubmitError::UnknownOutcome))?;
             if result.as_ref().is_ok_and(ChangeResult::has_changed_overrides) {
-                node.shareholder.recall_all().await;
+                node.share_holder.wait_for_all_flushes().await;
             }
             Ok(result.map_err(NodeReason::new))
         })
@@ -204,12 +208,12 @@ impl ClusterBridge {
 }
 
 impl Peers for ClusterBridge {
-    fn presence(&self) -> BTreeMap<u64, bool> {
-        self.node.presence()
+    fn connectivity(&self) -> BTreeMap<u64, bool> {
+        self.node.connectivity()
     }
 
-    fn run_of(&self, node: u64) -> Option<u64> {
-        self.node.run_of(node)
+    fn incarnation_of(&self, node: u64) -> Option<u64> {
+        self.node.incarnation_of(node)
     }
 
     fn is_removed(&self) -> bool {
@@ -228,18 +232,20 @@ impl Peers for ClusterBridge {
         self.node.leader().filter(|leader| *leader != self.node())
     }
 
-    fn older_member(&self) -> Option<u64> {
-        self.node.member_with_rules(|rules| rules.is_some_and(|rules| rules < BATCH_RULES))
+    fn outdated_member(&self) -> Option<u64> {
+        self.node.find_member_by_version(|rules| {
+            rules.is_some_and(|rules| rules < CHANGE_BATCH_APPLY_VERSION)
+        })
     }
 
-    fn obstacle_to(&self, change: NewerChange) -> Option<String> {
+    fn upgrade_blocker(&self, change: GatedChange) -> Option<String> {
         let rules = match change {
-            NewerChange::Batch => BATCH_RULES,
-            NewerChange::Override => OVERRIDE_RULES,
-            NewerChange::Credits | NewerChange::Increx => BILLING_RULES,
-            NewerChange::PartialRevocation => HOLDS_RULES,
+            GatedChange::Batch => CHANGE_BATCH_APPLY_VERSION,
+            GatedChange::Override => OVERRIDE_APPLY_VERSION,
+            GatedChange::Credits | GatedChange::Increx => BILLING_APPLY_VERSION,
+            GatedChange::PartialRevocation => HOLDS_APPLY_VERSION,
         };
-        self.node.all_know(rules).err().map(|older| older.to_string())
+        self.node.require_apply_version(rules).err().map(|older| older.to_string())
     }
 
     fn write_metrics(&self, page: &mut MetricsPage) {
@@ -251,17 +257,17 @@ impl Peers for ClusterBridge {
     }
 
     fn shortcut_denials(&self) -> u64 {
-        self.node.vitals.counts.shortcut_denials.load(Ordering::Relaxed)
+        self.node.stats.counts.shortcut_denials.load(Ordering::Relaxed)
     }
 
     fn commit_p50_nanos(&self) -> Option<u64> {
-        let commits = self.node.vitals.counts.commit_times();
+        let commits = self.node.stats.counts.commit_times();
         (commits.count > 0).then_some(commits.p50_nanos)
     }
 
     fn status(&self) -> ClusterFuture<ClusterStatus> {
         let service = Arc::clone(&self.service);
-        let problem = self.problem();
+        let problem = self.unready_reason();
         self.on_cluster_thread(|node| async move { Ok(status(&node, &service, problem)) })
     }
 
@@ -270,17 +276,17 @@ impl Peers for ClusterBridge {
     }
 
     fn disk(&self) -> Option<DiskReport> {
-        let disk = self.node.disk_use();
+        let disk = self.node.disk_usage();
         Some(DiskReport { log_bytes: disk.log, free_bytes: disk.free })
     }
 
-    fn ask_others(&self, request: PeerRequest) -> ClusterFuture<Vec<(u64, Option<Answer>)>> {
+    fn query_peers(&self, request: PeerRequest) -> ClusterFuture<Vec<(u64, Option<PeerResponse>)>> {
         self.on_cluster_thread(|node| async move {
             let view = node.raft_status();
             let others =
                 view.members.iter().map(|member| member.node).filter(|id| *id != view.node);
-            let within = matches!(request, PeerRequest::History(_)).then_some(HISTORY_TIME_MAX);
-            Ok(ask_hosts(&node.peers, others.collect(), &request, within).await)
+            let within = matches!(request, PeerRequest::History(_)).then_some(HISTORY_TIMEOUT);
+            Ok(query_hosts(&node.peers, others.collect(), &request, within).await)
         })
     }
 
@@ -295,41 +301,44 @@ impl Peers for ClusterBridge {
 
 impl ClusterControl for ClusterBridge {
     fn apply_change(&self, change: &OperatorChange) -> ChangeReply {
-        self.change(Change::encode_operator(change))
+        self.submit_change(Change::encode_operator(change))
     }
 
     fn apply_policy(&self, origin: String, texts: Vec<(String, String)>) -> ChangeReply {
         let node = Arc::clone(&self.node);
         let host = Arc::clone(&self.host);
         let policy = PolicySources { origin, texts };
-        let work = self.runtime.spawn(async move { put_in_force(&node, &host, policy).await });
+        let work = self.runtime.spawn(async move { activate(&node, &host, policy).await });
         Box::pin(async {
-            let result = work.await.unwrap_or(Err(Undecided::Unknown))?;
+            let result = work.await.unwrap_or(Err(SubmitError::UnknownOutcome))?;
             Ok(result.map_err(NodeReason::new))
         })
     }
 
     fn add(&self, node: u64, peer: String) -> ClusterFuture<u64> {
-        let self_replaces = self.self_replaces;
+        let self_replace = self.self_replace;
         let identity = self.host.identity();
         let used = self.host.service.memory().stats().used;
         self.on_cluster_thread(|running| async move {
-            running.must_lead()?;
+            running.ensure_leader()?;
             if running.is_voter(node) {
                 return Err(CommandError::AlreadyMember(node));
             }
 
             let mut members = running.raft_status().members.into_iter();
-            match members.find(|other| other.node != node && seat_of(other.node) == node) {
+            match members.find(|other| other.node != node && stable_node_id(other.node) == node) {
                 Some(other) if !other.is_voter && other.peer == peer => return Ok(other.node),
                 Some(other) => {
-                    return Err(CommandError::SeatTaken { node: other.node, seat: node });
+                    return Err(CommandError::StableNodeIdInUse {
+                        node: other.node,
+                        stable_node_id: node,
+                    });
                 }
                 None => {}
             }
-            if running.was_removed(node) && self_replaces && node == seat_of(node) {
+            if running.was_removed(node) && self_replace && node == stable_node_id(node) {
                 let member = Member { peer, clients: String::new() };
-                return Ok(running.fill_seat(node, member, identity).await?);
+                return Ok(running.replace_empty_node(node, member, identity).await?);
             }
             if running.was_removed(node) {
                 return Err(CommandError::WasRemoved(node));
@@ -341,11 +350,11 @@ impl ClusterControl for ClusterBridge {
                     return Err(CommandError::AlreadyLearner { node, address: member.peer });
                 }
                 None => {
-                    let member = inviting::member(node, &peer)?;
+                    let member = invite::validate_member(node, &peer)?;
                     let joins = async {
                         let invited = [(node, member.clone())].into();
                         invite_all(&running.peers, &invited, identity).await?;
-                        expect_memory(&running.peers, node, used).await?;
+                        ensure_memory(&running.peers, node, used).await?;
                         running.add_learner(node, member.clone()).await.map_err(CommandError::from)
                     };
                     running.while_joining(node, joins).await?;
@@ -359,8 +368,10 @@ impl ClusterControl for ClusterBridge {
     fn promote(&self, node: u64) -> ClusterFuture<Promotion> {
         self.on_cluster_thread(|running| async move {
             Ok(match running.promote(node).await? {
-                CatchUp::Votes => Promotion::Votes,
-                CatchUp::Learns { lag } => Promotion::Learns { lag, lag_max: CAUGHT_UP_ENTRIES },
+                CatchUpStatus::Voter => Promotion::Votes,
+                CatchUpStatus::Learner { lag } => {
+                    Promotion::Learns { lag, lag_max: CAUGHT_UP_ENTRIES }
+                }
             })
         })
     }
@@ -369,11 +380,11 @@ impl ClusterControl for ClusterBridge {
         let service = Arc::clone(&self.service);
         self.on_cluster_thread(|running| async move {
             let has_other_voter = running.raft.voter_ids().any(|voter| voter != node);
-            if has_other_voter && running.must_lead().is_ok() {
-                if !service.absences().cover_removal(node).await {
+            if has_other_voter && running.ensure_leader().is_ok() {
+                if !service.absence_detector().record_removal_gap(node).await {
                     return Err(CommandError::UncoveredRemoval);
                 }
-                if !service.standings().ask_to_leave(node).await {
+                if !service.member_sync().request_leave(node).await {
                     logging::warn!(node, "the node has not settled, so its removal leaves a gap");
                 }
             }
@@ -395,25 +406,25 @@ impl ClusterControl for ClusterBridge {
 
     fn request_hash(&self) -> ClusterFuture<()> {
         self.on_cluster_thread(|running| async move {
-            running.must_lead()?;
+            running.ensure_leader()?;
             Ok(running.request_hash()?)
         })
     }
 }
 
 /// Returns what takes a snapshot of this node.
-fn request_snapshot(
+fn snapshot_requester(
     node: Arc<ClusterNode>,
-    home: SharedHome,
+    storage: SharedStorage,
     runtime: tokio::runtime::Handle,
 ) -> RequestSnapshot {
     Box::new(move || {
         let node = Arc::clone(&node);
-        let home = Arc::clone(&home);
+        let storage = Arc::clone(&storage);
         let (reply, answer) = oneshot::channel();
         runtime.spawn(async move {
             // The caller may have gone.
-            let _ = reply.send(take_snapshot(&node, home).await);
+            let _ = reply.send(take_snapshot(&node, storage).await);
         });
         answer
     })
@@ -421,10 +432,10 @@ fn request_snapshot(
 
 async fn take_snapshot(
     node: &ClusterNode,
-    home: SharedHome,
+    storage: SharedStorage,
 ) -> Result<TakenSnapshot, SnapshotFailure> {
     let began = SystemClock::raw();
-    let OwnSnapshot { number, totals, .. } = node
+    let LocalSnapshot { number, totals: limit_counts, .. } = node
         .snapshot_now()
         .await
         .map_err(|error| SnapshotFailure::NotWritten(NodeReason::new(error)))?;
@@ -432,8 +443,8 @@ async fn take_snapshot(
 
     // Another snapshot may be written now, and keeps the lock.
     let read = tokio::task::spawn_blocking(move || {
-        let home = home.lock().unwrap_or_else(PoisonError::into_inner);
-        (home.path_of(number), home.bytes(number))
+        let storage = storage.lock().unwrap_or_else(PoisonError::into_inner);
+        (storage.snapshot_path(number), storage.read_unverified(number))
     });
     let (file, bytes) =
         read.await.map_err(|error| SnapshotFailure::NotWritten(NodeReason::new(error)))?;
@@ -442,8 +453,8 @@ async fn take_snapshot(
         reason: NodeReason::new(error),
     })?;
 
-    let counters = totals.counters();
-    let length = totals.bytes;
+    let counters = limit_counts.counters();
+    let length = limit_counts.bytes;
     let report = SnapshotReport { file, counters, bytes: length, seconds };
     Ok(TakenSnapshot { report, bytes: Box::new(bytes) })
 }

@@ -16,20 +16,20 @@ use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::Notify;
 
 /// How often the second thread looks at the first. It takes over a write that it finds twice.
-const LOOK_EVERY: Duration = Duration::from_millis(5);
+const CHECK_INTERVAL: Duration = Duration::from_millis(5);
 
 /// An event loop, and the blocking work that its thread does in the loop's pauses.
 pub(super) struct EventLoop<W> {
     runtime: Runtime,
     /// Notified when the loop has nothing to do, and a write waits.
-    is_due: Arc<Notify>,
+    write_due: Arc<Notify>,
     write: W,
     /// Counts the starts and the ends of writes, so it is odd during one.
-    edges: AtomicU64,
+    write_sequence: AtomicU64,
     /// Notified at the end of each write.
-    has_written: Notify,
+    write_finished: Notify,
     /// Whether the second thread waits to be unparked, because there were no writes.
-    is_asleep: AtomicBool,
+    is_standby_parked: AtomicBool,
 }
 
 impl<W: Fn() -> Option<C> + Sync, C: FnOnce()> EventLoop<W> {
@@ -39,8 +39,8 @@ impl<W: Fn() -> Option<C> + Sync, C: FnOnce()> EventLoop<W> {
         has_write: impl Fn() -> bool + Send + Sync + 'static,
         write: W,
     ) -> io::Result<Self> {
-        let is_due = Arc::new(Notify::new());
-        let due = Arc::clone(&is_due);
+        let write_due = Arc::new(Notify::new());
+        let due = Arc::clone(&write_due);
         let before_pause = move || {
             if has_write() {
                 due.notify_one();
@@ -51,11 +51,11 @@ impl<W: Fn() -> Option<C> + Sync, C: FnOnce()> EventLoop<W> {
             Builder::new_current_thread().enable_all().on_thread_park(before_pause).build()?;
         Ok(Self {
             runtime,
-            is_due,
+            write_due,
             write,
-            edges: AtomicU64::new(0),
-            has_written: Notify::new(),
-            is_asleep: AtomicBool::new(false),
+            write_sequence: AtomicU64::new(0),
+            write_finished: Notify::new(),
+            is_standby_parked: AtomicBool::new(false),
         })
     }
 
@@ -72,18 +72,18 @@ impl<W: Fn() -> Option<C> + Sync, C: FnOnce()> EventLoop<W> {
         let has_ended = AtomicBool::new(false);
         let ran = thread::scope(|scope| {
             let standby = thread::Builder::new().name("standby".to_owned());
-            let standby = standby.spawn_scoped(scope, || self.stand_by(&has_ended))?;
+            let standby = standby.spawn_scoped(scope, || self.run_standby(&has_ended))?;
 
             let mut work = pin!(work);
             let mut call_back = None::<C>;
             while self.run_until_write_is_due(work.as_mut(), call_back.take()) {
-                self.edges.fetch_add(1, Ordering::SeqCst);
-                if self.is_asleep.swap(false, Ordering::SeqCst) {
+                self.write_sequence.fetch_add(1, Ordering::SeqCst);
+                if self.is_standby_parked.swap(false, Ordering::SeqCst) {
                     standby.thread().unpark();
                 }
                 call_back = (self.write)();
-                self.edges.fetch_add(1, Ordering::SeqCst);
-                self.has_written.notify_one();
+                self.write_sequence.fetch_add(1, Ordering::SeqCst);
+                self.write_finished.notify_one();
             }
 
             has_ended.store(true, Ordering::SeqCst);
@@ -106,27 +106,27 @@ impl<W: Fn() -> Option<C> + Sync, C: FnOnce()> EventLoop<W> {
             }
             tokio::select! {
                 biased;
-                () = self.is_due.notified() => true,
+                () = self.write_due.notified() => true,
                 () = work => false,
             }
         })
     }
 
-    fn stand_by(&self, has_ended: &AtomicBool) {
-        let edges = || self.edges.load(Ordering::SeqCst);
+    fn run_standby(&self, has_ended: &AtomicBool) {
+        let write_sequence = || self.write_sequence.load(Ordering::SeqCst);
         while !has_ended.load(Ordering::SeqCst) {
-            let seen = edges();
-            thread::sleep(LOOK_EVERY);
+            let seen = write_sequence();
+            thread::sleep(CHECK_INTERVAL);
             let was_writing = seen % 2 == 1;
             if was_writing {
                 // The notification may be that of an earlier write.
-                while edges() == seen {
-                    self.runtime.block_on(self.has_written.notified());
+                while write_sequence() == seen {
+                    self.runtime.block_on(self.write_finished.notified());
                 }
-            } else if edges() == seen {
+            } else if write_sequence() == seen {
                 // The flag before the second look: a write that begins later sees it.
-                self.is_asleep.store(true, Ordering::SeqCst);
-                if edges() == seen {
+                self.is_standby_parked.store(true, Ordering::SeqCst);
+                if write_sequence() == seen {
                     thread::park();
                 }
             }
@@ -147,7 +147,7 @@ mod tests {
         let has_write = Arc::new(AtomicBool::new(false));
         let (began, mut writes) = tokio::sync::mpsc::unbounded_channel();
         let (end, ends) = mpsc::channel();
-        let (ends, asked, left) = (Mutex::new(ends), has_write.clone(), has_write.clone());
+        let (ends, pending_flag, left) = (Mutex::new(ends), has_write.clone(), has_write.clone());
         let called_back = Arc::new(Notify::new());
         let write = || {
             left.swap(false, Ordering::SeqCst).then(|| {
@@ -159,15 +159,16 @@ mod tests {
                 }
             })
         };
-        let event_loop = EventLoop::new(move || asked.load(Ordering::SeqCst), write).unwrap();
+        let event_loop =
+            EventLoop::new(move || pending_flag.load(Ordering::SeqCst), write).unwrap();
         let callbacks = Arc::clone(&called_back);
         let task = event_loop.handle().spawn(async move {
             // The second thread is awake for some writes, and asleep before others.
             for pause in [0, 0, 4, 1, 4] {
-                tokio::time::sleep(LOOK_EVERY * pause).await;
+                tokio::time::sleep(CHECK_INTERVAL * pause).await;
                 has_write.store(true, Ordering::SeqCst);
                 writes.recv().await.unwrap();
-                tokio::time::sleep(LOOK_EVERY).await;
+                tokio::time::sleep(CHECK_INTERVAL).await;
                 end.send(()).unwrap();
                 callbacks.notified().await;
             }

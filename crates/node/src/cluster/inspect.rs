@@ -6,17 +6,17 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use tollkeeper_cluster::{Audit, ProposalId, ReplayInput, ReplayReport, SharedHome, replay};
-use tollkeeper_disk::log::{Position, ReadOnlyLog, Tail, Vote};
+use tollkeeper_cluster::{Audit, ProposalId, ReplayInput, ReplayReport, SharedStorage, replay};
+use tollkeeper_disk::log::{Position, ReadOnlyLog, TailStatus, Vote};
 use tollkeeper_disk::{
     DataDirectory, Directory, DiskError, InstanceIdentity, LimitName, boot_id, finish_upgrade,
     format_id,
 };
+use tollkeeper_engine::batch::{AppliedBatch, Command, CommandBatch, Operands, Outcome};
 use tollkeeper_engine::charge::{Charge, LimitId};
 use tollkeeper_engine::decision::Verdict;
-use tollkeeper_engine::group::{AppliedGroup, Command, Group, Operands, Outcome};
-use tollkeeper_engine::memory::ShareholderStep;
-use tollkeeper_engine::numbering::Edition;
+use tollkeeper_engine::numbering::LimitIdEpoch;
+use tollkeeper_engine::shares::ShareHolderStep;
 use tollkeeper_service::Service;
 
 use crate::StartError;
@@ -25,23 +25,23 @@ use crate::host::{ServiceHost, limit_names};
 
 use super::legacy::format_2::prepare_upgrade;
 use super::node_file::NodeFile;
-use super::{LOG, system};
+use super::{LOG_DIRECTORY, system_error};
 
 /// Called with each command that is replayed.
-pub type EachLine = Box<dyn FnMut(Line) + Send + Sync>;
+pub type CommandCallback = Box<dyn FnMut(ReplayedCommand) + Send + Sync>;
 
 /// What to replay.
 #[derive(Default)]
-pub struct Inspection {
+pub struct InspectOptions {
     /// Index of the last entry to replay. `None`: the last one that is known to be committed.
     pub to: Option<u64>,
     /// Called with each command.
-    pub each: Option<EachLine>,
+    pub on_command: Option<CommandCallback>,
 }
 
 /// A replayed command and its outcome.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Line {
+pub struct ReplayedCommand {
     /// Index of its log entry.
     pub index: u64,
     /// Its position in that entry, from 0. Answers to clients have both numbers.
@@ -57,7 +57,7 @@ pub struct Line {
 
 /// What is in the data directory, and the result of the replay.
 #[derive(Default)]
-pub struct Inspected {
+pub struct InspectReport {
     /// The node's id.
     pub node: u64,
     /// The cluster's name.
@@ -81,13 +81,13 @@ pub struct Inspected {
     /// The last vote of the node.
     pub vote: Option<Vote>,
     /// An incomplete record that the next start will remove.
-    pub cut: Option<IncompleteRecord>,
+    pub torn_tail: Option<IncompleteRecord>,
     /// Whether the end of the log may be missing. The node does not start then.
-    pub may_be_short: bool,
+    pub may_be_truncated: bool,
     /// The state after the replay.
     pub replayed: ReplayReport,
     /// Counts of the replayed commands.
-    pub commands: Commands,
+    pub commands: CommandCounts,
     /// Totals of each limit that applied to a check, or was in a flush.
     pub limits: Vec<LimitTotals>,
     /// Counters in the table after the replay.
@@ -100,11 +100,13 @@ pub struct Inspected {
     pub write_offs: u64,
 }
 
-impl Inspected {
+impl InspectReport {
     /// Whether the state or the replayed commands show that a node has had shares.
-    pub fn has_shareholders(&self) -> bool {
-        let Commands { waited, reports, holding, ignored, .. } = self.commands;
-        !self.holders.is_empty() || [self.write_offs, waited, reports, holding, ignored] != [0; 5]
+    pub fn has_share_holders(&self) -> bool {
+        let CommandCounts { awaited_flush, flushes, share_holder_commands, ignored, .. } =
+            self.commands;
+        !self.holders.is_empty()
+            || [self.write_offs, awaited_flush, flushes, share_holder_commands, ignored] != [0; 5]
     }
 }
 
@@ -115,18 +117,18 @@ pub struct IncompleteRecord {
     /// Where it begins in that file.
     pub offset: u64,
     /// What it is, in words.
-    pub what: String,
+    pub detail: String,
 }
 
 /// Counts of commands by outcome.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Commands {
+pub struct CommandCounts {
     /// Checks that were allowed.
     pub allowed: u64,
     /// Checks that were denied.
     pub denied: u64,
     /// Requests with an id that were done before.
-    pub repeated: u64,
+    pub idempotent_replays: u64,
     /// Commands that the engine or the leader refused, also because of their request id.
     pub refused: u64,
     /// Amendments, and reservations that were prolonged, settled or cancelled.
@@ -136,15 +138,15 @@ pub struct Commands {
     /// Permits that clients tried to renew, including those that had expired.
     pub renewed: u64,
     /// Sessions that were opened.
-    pub opened: u64,
+    pub sessions_opened: u64,
     /// Commands and transactions on the keys of Redis clients.
-    pub called: u64,
+    pub redis_calls: u64,
     /// Commands that did nothing but wait for the shareholders. Their nodes submit them again.
-    pub waited: u64,
+    pub awaited_flush: u64,
     /// Flushes of shareholders that took effect. The output calls them reports.
-    pub reports: u64,
+    pub flushes: u64,
     /// Other commands of shareholders, or about them, that took effect. The output has this name.
-    pub holding: u64,
+    pub share_holder_commands: u64,
     /// Commands of shareholders, or about them, that had no effect: they came twice, or out of
     /// order.
     pub ignored: u64,
@@ -158,20 +160,20 @@ pub struct LimitTotals {
     /// Its kind.
     pub kind: &'static str,
     /// Checks to which it applied.
-    pub asked: u64,
+    pub checks: u64,
     /// How many of these checks were allowed.
     pub allowed: u64,
     /// Units that the allowed checks were charged, and those in `reported`.
     pub units: u64,
     /// Units that shareholders allowed from memory, and flushed. The log does not have their
     /// checks.
-    pub reported: u64,
+    pub flushed_units: u64,
 }
 
 /// The files of a cluster's node that is not running. Its data directory is locked.
 pub(super) struct StoppedNode {
-    pub(super) joined: NodeFile,
-    pub(super) home: SharedHome,
+    pub(super) node_file: NodeFile,
+    pub(super) storage: SharedStorage,
     pub(super) log: ReadOnlyLog,
     /// Locks the log.
     pub(super) lock: Directory,
@@ -179,25 +181,26 @@ pub(super) struct StoppedNode {
 
 impl StoppedNode {
     pub(super) fn open(data: &Path) -> Result<Self, StartError> {
-        let Some(joined) = NodeFile::read(data)? else {
+        let Some(node_file) = NodeFile::read(data)? else {
             let source = std::io::Error::other(format!("{} has no file `node`", data.display()));
             return Err(StartError::System {
-                what: "the data directory of a cluster's node",
+                resource: "the data directory of a cluster's node",
                 source,
             });
         };
 
-        let id = joined.identity.id;
-        let home = SharedHome::new(Mutex::new(DataDirectory::open(data, joined.identity)?));
-        let path = data.join(LOG);
+        let id = node_file.identity.id;
+        let storage =
+            SharedStorage::new(Mutex::new(DataDirectory::open(data, node_file.identity)?));
+        let path = data.join(LOG_DIRECTORY);
         let lock = Directory::open(&path).map_err(|error| DiskError::Io {
-            doing: "open the log's directory",
+            operation: "open the log's directory",
             path: path.display().to_string(),
             source: std::io::Error::other(format!("{error:?}")),
         })?;
-        let boot = boot_id().map_err(system("boot id"))?;
+        let boot = boot_id().map_err(system_error("boot id"))?;
         let log = ReadOnlyLog::read(&lock, &path.display().to_string(), id, boot)?;
-        Ok(Self { joined, home, log, lock })
+        Ok(Self { node_file, storage, log, lock })
     }
 }
 
@@ -213,151 +216,172 @@ pub(super) fn empty_host(identity: InstanceIdentity) -> Result<ServiceHost, Star
 /// # Errors
 /// If it is not the directory of a cluster's node, or another process uses it; if the log or a
 /// snapshot is damaged; or if an entry cannot be applied.
-pub fn inspect(data: &Path, inspection: Inspection) -> Result<Inspected, StartError> {
+pub fn inspect(data: &Path, inspect_options: InspectOptions) -> Result<InspectReport, StartError> {
     finish_upgrade(data)?;
     // A directory of data format 2 is read from a converted copy, which is removed afterwards.
     if let Some((copy, _)) = prepare_upgrade(data)? {
-        return inspect(&copy.folder(), inspection);
+        return inspect(&copy.staging_directory(), inspect_options);
     }
 
-    let Inspection { to, each } = inspection;
-    let StoppedNode { joined, home, log, lock: _lock } = StoppedNode::open(data)?;
-    let NodeFile { identity, node, name, .. } = joined;
-    let mut inspected = Inspected {
+    let InspectOptions { to, on_command } = inspect_options;
+    let StoppedNode { node_file, storage, log, lock: _lock } = StoppedNode::open(data)?;
+    let NodeFile { identity, node, name, .. } = node_file;
+    let mut inspect_report = InspectReport {
         node,
         cluster: name,
         id: format_id(identity.id),
         segments: log.segments(),
         bytes: log.bytes(),
         records: log.records(),
-        first: log.first(),
+        first: log.first_index(),
         last: log.last(),
         purged: log.purged(),
         committed: log.committed(),
         vote: log.vote(),
-        cut: log.cut().map(|cut| IncompleteRecord {
-            file: cut.path.clone(),
-            offset: cut.offset,
-            what: cut.what.clone(),
+        torn_tail: log.torn_tail().map(|torn_tail| IncompleteRecord {
+            file: torn_tail.path.clone(),
+            offset: torn_tail.offset,
+            detail: torn_tail.detail.clone(),
         }),
-        may_be_short: log.tail() == Tail::MaybeLost,
-        ..Inspected::default()
+        may_be_truncated: log.tail_status() == TailStatus::MaybeLost,
+        ..InspectReport::default()
     };
 
     let host = empty_host(identity)?;
     let service = Arc::clone(&host.service);
     let auditor = Arc::new(Auditor {
         service: Arc::clone(&service),
-        found: Mutex::new(Found { each, ..Found::default() }),
+        stats: Mutex::new(ReplayStats { on_command, ..ReplayStats::default() }),
     });
-    let host = Arc::new(host.audited(Arc::clone(&auditor) as Arc<dyn Audit>));
-    let plan = ReplayInput { node, home, log, host, to };
-    inspected.replayed = replay(plan).map_err(system("the log"))?;
+    let host = Arc::new(host.with_audit(Arc::clone(&auditor) as Arc<dyn Audit>));
+    let plan = ReplayInput { node, storage, log, host, to };
+    inspect_report.replayed = replay(plan).map_err(system_error("the log"))?;
 
-    let mut found =
-        core::mem::take(&mut *auditor.found.lock().unwrap_or_else(PoisonError::into_inner));
-    found.follow_policy(&service);
-    found.finish_limits(|_| true);
-    inspected.commands = found.commands;
-    inspected.limits = found.finished;
-    inspected.keys = service.state().table().usage().keys;
-    inspected.keys += service.state().store().live(inspected.replayed.now.time).count() as u64;
-    inspected.policy = service.loaded().policy.version();
-    (inspected.holders, inspected.write_offs) = service.monitor().shareholders_and_write_offs();
-    Ok(inspected)
+    let mut replay_stats =
+        core::mem::take(&mut *auditor.stats.lock().unwrap_or_else(PoisonError::into_inner));
+    replay_stats.sync_policy(&service);
+    replay_stats.retire_limits(|_| true);
+    inspect_report.commands = replay_stats.commands;
+    inspect_report.limits = replay_stats.retired_limits;
+    inspect_report.keys = service.state().table().usage().keys;
+    inspect_report.keys +=
+        service.state().store().live(inspect_report.replayed.now.time).count() as u64;
+    inspect_report.policy = service.loaded().policy.version();
+    (inspect_report.holders, inspect_report.write_offs) =
+        service.monitor().share_holders_and_write_offs();
+    Ok(inspect_report)
 }
 
 /// What the replay has found so far.
 #[derive(Default)]
-struct Found {
-    commands: Commands,
-    limits: BTreeMap<LimitId, Totals>,
+struct ReplayStats {
+    commands: CommandCounts,
+    limits: BTreeMap<LimitId, LimitCounts>,
     /// The limits whose numbers have passed to others.
-    finished: Vec<LimitTotals>,
+    retired_limits: Vec<LimitTotals>,
     names: BTreeMap<LimitId, LimitName>,
     /// The version and the edition of the policy that `names` belong to.
     version: u64,
-    edition: Edition,
-    each: Option<EachLine>,
+    limit_id_epoch: LimitIdEpoch,
+    on_command: Option<CommandCallback>,
 }
 
 #[derive(Clone, Copy, Default)]
-struct Totals {
-    asked: u64,
+struct LimitCounts {
+    checks: u64,
     allowed: u64,
     units: u64,
-    reported: u64,
+    flushed_units: u64,
 }
 
 struct Auditor {
     service: Arc<Service>,
-    found: Mutex<Found>,
+    stats: Mutex<ReplayStats>,
 }
 
 impl Audit for Auditor {
-    fn performed(&self, _: &ProposalId, group: &Group, performed: &AppliedGroup) {
-        let mut found = self.found.lock().unwrap_or_else(PoisonError::into_inner);
-        found.follow_policy(&self.service);
-        let applied = group.iter().zip(&performed.outcomes.list).enumerate();
+    fn on_batch_applied(&self, _: &ProposalId, batch: &CommandBatch, applied_batch: &AppliedBatch) {
+        let mut replay_stats = self.stats.lock().unwrap_or_else(PoisonError::into_inner);
+        replay_stats.sync_policy(&self.service);
+        let applied = batch.iter().zip(&applied_batch.outcomes.list).enumerate();
         for (offset, ((ref command, Operands { charges, .. }), outcome)) in applied {
-            found.note(command, outcome, charges);
-            if let Some(mut each) = found.each.take() {
-                let position = performed.position + offset as u32;
-                each(found.line(performed.index, position, command, outcome, charges));
-                found.each = Some(each);
+            replay_stats.record_command(command, outcome, charges);
+            if let Some(mut on_command) = replay_stats.on_command.take() {
+                let position = applied_batch.position + offset as u32;
+                on_command(replay_stats.describe_command(
+                    applied_batch.index,
+                    position,
+                    command,
+                    outcome,
+                    charges,
+                ));
+                replay_stats.on_command = Some(on_command);
             }
         }
     }
 }
 
-impl Found {
+impl ReplayStats {
     /// Reads the names again if the log has brought a new policy.
-    fn follow_policy(&mut self, service: &Service) {
+    fn sync_policy(&mut self, service: &Service) {
         let policy = &service.loaded().policy;
         if self.version != policy.log_version() {
-            let since = self.edition;
-            self.finish_limits(|limit| policy.numbering().is_reused(limit, since));
-            self.names = names_of(service);
+            let since = self.limit_id_epoch;
+            self.retire_limits(|limit| policy.numbering().is_reused(limit, since));
+            self.names = collect_limit_names(service);
             self.version = policy.log_version();
-            self.edition = policy.numbering().edition;
+            self.limit_id_epoch = policy.numbering().epoch;
         }
     }
 
-    fn finish_limits(&mut self, is_finished: impl Fn(LimitId) -> bool) {
+    fn retire_limits(&mut self, is_finished: impl Fn(LimitId) -> bool) {
         let limits: Vec<_> = self.limits.extract_if(.., |limit, _| is_finished(*limit)).collect();
-        for (limit, Totals { asked, allowed, units, reported }) in limits {
-            let name = self.name(limit);
+        for (limit, LimitCounts { checks, allowed, units, flushed_units }) in limits {
+            let name = self.limit_name(limit);
             let kind = self.names.get(&limit).map_or("", |limit| limit.kind.name());
-            self.finished.push(LimitTotals { name, kind, asked, allowed, units, reported });
+            self.retired_limits.push(LimitTotals {
+                name,
+                kind,
+                checks,
+                allowed,
+                units,
+                flushed_units,
+            });
         }
     }
 
-    fn note(&mut self, command: &Command, outcome: &Outcome, charges: &[Charge]) {
-        let commands = &mut self.commands;
+    fn record_command(&mut self, command: &Command, outcome: &Outcome, charges: &[Charge]) {
+        let command_counts = &mut self.commands;
         let is_allowed = matches!(outcome, Outcome::Decided(decision)
             if decision.verdict == Verdict::Allow);
         let count = match outcome {
-            Outcome::Decided(_) if is_allowed => &mut commands.allowed,
-            Outcome::Decided(_) => &mut commands.denied,
-            Outcome::Repeated(_) => &mut commands.repeated,
-            Outcome::Released(_) => &mut commands.released,
-            Outcome::Renewed(_) => &mut commands.renewed,
-            Outcome::Opened(_) => &mut commands.opened,
-            Outcome::Called(_) => &mut commands.called,
-            Outcome::Refused(_) | Outcome::BadLease(_) | Outcome::BadId(_) => &mut commands.refused,
-            Outcome::Accepted if is_flush(command) => &mut commands.reports,
-            Outcome::Ignored => &mut commands.ignored,
-            Outcome::Waiting(_) if !is_of_shareholder(command) => &mut commands.waited,
-            Outcome::Accepted | Outcome::Waiting(_) => &mut commands.holding,
-            _ => &mut commands.amended,
+            Outcome::Decided(_) if is_allowed => &mut command_counts.allowed,
+            Outcome::Decided(_) => &mut command_counts.denied,
+            Outcome::Replayed(_) => &mut command_counts.idempotent_replays,
+            Outcome::Released(_) => &mut command_counts.released,
+            Outcome::Renewed(_) => &mut command_counts.renewed,
+            Outcome::SessionOpened(_) => &mut command_counts.sessions_opened,
+            Outcome::StoreApplied(_) => &mut command_counts.redis_calls,
+            Outcome::Refused(_) | Outcome::BadLease(_) | Outcome::BadId(_) => {
+                &mut command_counts.refused
+            }
+            Outcome::Accepted if is_flush(command) => &mut command_counts.flushes,
+            Outcome::Ignored => &mut command_counts.ignored,
+            Outcome::AwaitingFlush(_) if !is_share_holder_command(command) => {
+                &mut command_counts.awaited_flush
+            }
+            Outcome::Accepted | Outcome::AwaitingFlush(_) => {
+                &mut command_counts.share_holder_commands
+            }
+            _ => &mut command_counts.amended,
         };
         *count += 1;
 
         if is_flush(command) && *outcome == Outcome::Accepted {
             for charge in charges {
-                let totals = self.limits.entry(charge.limit).or_default();
-                totals.units = totals.units.saturating_add(charge.cost);
-                totals.reported = totals.reported.saturating_add(charge.cost);
+                let limit_counts = self.limits.entry(charge.limit).or_default();
+                limit_counts.units = limit_counts.units.saturating_add(charge.cost);
+                limit_counts.flushed_units = limit_counts.flushed_units.saturating_add(charge.cost);
             }
         }
 
@@ -365,38 +389,38 @@ impl Found {
             return;
         }
         for charge in charges {
-            let totals = self.limits.entry(charge.limit).or_default();
-            totals.asked += 1;
-            totals.allowed += u64::from(is_allowed);
-            totals.units += if is_allowed { charge.cost } else { 0 };
+            let limit_counts = self.limits.entry(charge.limit).or_default();
+            limit_counts.checks += 1;
+            limit_counts.allowed += u64::from(is_allowed);
+            limit_counts.units += if is_allowed { charge.cost } else { 0 };
         }
     }
 
-    fn line(
+    fn describe_command(
         &self,
         index: u64,
         position: u32,
         command: &Command,
         outcome: &Outcome,
         charges: &[Charge],
-    ) -> Line {
+    ) -> ReplayedCommand {
         let costs = costs(command, charges).into_iter();
-        let charges = costs.map(|(limit, cost)| (self.name(limit), cost)).collect();
+        let charges = costs.map(|(limit, cost)| (self.limit_name(limit), cost)).collect();
         let outcome = outcome_name(command, outcome);
-        Line { index, position, command: command.name(), outcome, charges }
+        ReplayedCommand { index, position, command: command.name(), outcome, charges }
     }
 
-    fn name(&self, limit: LimitId) -> String {
-        self.names.get(&limit).map_or_else(|| unnamed(limit), qualified_name)
+    fn limit_name(&self, limit: LimitId) -> String {
+        self.names.get(&limit).map_or_else(|| placeholder_name(limit), qualified_name)
     }
 }
 
-fn is_of_shareholder(command: &Command) -> bool {
-    matches!(command, Command::Shareholder { .. })
+fn is_share_holder_command(command: &Command) -> bool {
+    matches!(command, Command::ShareHolder { .. })
 }
 
 fn is_flush(command: &Command) -> bool {
-    matches!(command, Command::Shareholder { step: ShareholderStep::Flush { .. }, .. })
+    matches!(command, Command::ShareHolder { step: ShareHolderStep::Flush { .. }, .. })
 }
 
 fn outcome_name(command: &Command, outcome: &Outcome) -> &'static str {
@@ -405,10 +429,10 @@ fn outcome_name(command: &Command, outcome: &Outcome) -> &'static str {
             Verdict::Allow => "allow",
             Verdict::Deny => "deny",
         },
-        Outcome::Repeated(_) => "repeated",
+        Outcome::Replayed(_) => "repeated",
         Outcome::Refused(_) | Outcome::BadLease(_) | Outcome::BadId(_) => "refused",
         // A recall has this outcome too, but has done its work.
-        Outcome::Waiting(_) if !is_of_shareholder(command) => "waited",
+        Outcome::AwaitingFlush(_) if !is_share_holder_command(command) => "waited",
         Outcome::Ignored => "ignored",
         _ => "done",
     }
@@ -429,8 +453,8 @@ fn costs(command: &Command, charges: &[Charge]) -> Vec<(LimitId, u64)> {
 }
 
 /// All limits that ever had a number.
-fn names_of(service: &Service) -> BTreeMap<LimitId, LimitName> {
-    limit_names(&service.policies().numbers()).into_iter().map(|limit| (limit.id, limit)).collect()
+fn collect_limit_names(service: &Service) -> BTreeMap<LimitId, LimitName> {
+    limit_names(&service.policies().ids()).into_iter().map(|limit| (limit.id, limit)).collect()
 }
 
 fn qualified_name(limit: &LimitName) -> String {
@@ -439,7 +463,7 @@ fn qualified_name(limit: &LimitName) -> String {
     format!("{api}.{name}{dot}{window}")
 }
 
-fn unnamed(limit: LimitId) -> String {
+fn placeholder_name(limit: LimitId) -> String {
     match limit {
         LimitId::INLINE => "inline".to_owned(),
         LimitId(number) => format!("limit {number}"),
@@ -450,8 +474,8 @@ fn unnamed(limit: LimitId) -> String {
 mod tests {
     use tollkeeper_engine::decision::Decision;
     use tollkeeper_engine::key::Key;
-    use tollkeeper_engine::memory::{Recall, ShareholderId};
     use tollkeeper_engine::quota::{Align, Quota};
+    use tollkeeper_engine::shares::{FlushWait, ShareHolderId};
     use tollkeeper_engine::time::{Nanos, Now};
 
     use super::*;
@@ -461,15 +485,15 @@ mod tests {
         Charge::new(Key::from_words([0, cost]), quota, cost, LimitId(limit))
     }
 
-    fn of_shareholder(step: ShareholderStep) -> Command {
-        Command::Shareholder { charges: 0, shareholder: ShareholderId(7), number: 3, step }
+    fn share_holder_command(step: ShareHolderStep) -> Command {
+        Command::ShareHolder { charges: 0, holder: ShareHolderId(7), sequence: 3, step }
     }
 
     #[test]
     fn reports_count_once_and_a_check_that_waited_is_no_decision() {
         let check = Command::Check { charges: 1, id: None };
-        let report = of_shareholder(ShareholderStep::Flush { seen: 0 });
-        let waiting = Outcome::Waiting(Recall { closing: 1, wait_max: Nanos::ZERO });
+        let report = share_holder_command(ShareHolderStep::Flush { confirmed_suspension: 0 });
+        let waiting = Outcome::AwaitingFlush(FlushWait { suspension: 1, wait_max: Nanos::ZERO });
         let allow = Decision::plain(Verdict::Allow, None, Now::default());
         let (one, three) = ([charge(1, 2)], [charge(1, 5), charge(2, 4), charge(1, 6)]);
         let log: [(Command, Outcome, &[Charge], &str); 7] = [
@@ -477,20 +501,39 @@ mod tests {
             (report, Outcome::Ignored, &three, "ignored"),
             (check, waiting, &one, "waited"),
             (check, Outcome::Decided(allow), &one, "allow"),
-            (of_shareholder(ShareholderStep::Recall), waiting, &[], "done"),
-            (of_shareholder(ShareholderStep::Silent), Outcome::Accepted, &[], "done"),
-            (of_shareholder(ShareholderStep::Silent), Outcome::Ignored, &[], "ignored"),
+            (share_holder_command(ShareHolderStep::RequestFlush), waiting, &[], "done"),
+            (share_holder_command(ShareHolderStep::WriteOffSilent), Outcome::Accepted, &[], "done"),
+            (
+                share_holder_command(ShareHolderStep::WriteOffSilent),
+                Outcome::Ignored,
+                &[],
+                "ignored",
+            ),
         ];
-        let mut found = Found::default();
+        let mut replay_stats = ReplayStats::default();
         for (command, outcome, charges, name) in log {
-            found.note(&command, &outcome, charges);
+            replay_stats.record_command(&command, &outcome, charges);
             assert_eq!(outcome_name(&command, &outcome), name);
         }
-        let none = Commands::default();
-        let counts = Commands { allowed: 1, waited: 1, reports: 1, holding: 2, ignored: 2, ..none };
-        assert_eq!(found.commands, counts);
-        let totals = found.limits.values().map(|of| [of.asked, of.allowed, of.units, of.reported]);
-        assert_eq!(totals.collect::<Vec<_>>(), [[1, 1, 13, 11], [0, 0, 4, 4]]);
+        let none = CommandCounts::default();
+        let counts = CommandCounts {
+            allowed: 1,
+            awaited_flush: 1,
+            flushes: 1,
+            share_holder_commands: 2,
+            ignored: 2,
+            ..none
+        };
+        assert_eq!(replay_stats.commands, counts);
+        let limit_counts = replay_stats.limits.values().map(|limit_totals| {
+            [
+                limit_totals.checks,
+                limit_totals.allowed,
+                limit_totals.units,
+                limit_totals.flushed_units,
+            ]
+        });
+        assert_eq!(limit_counts.collect::<Vec<_>>(), [[1, 1, 13, 11], [0, 0, 4, 4]]);
         assert_eq!(costs(&report, &three), [(LimitId(1), 11), (LimitId(2), 4)]);
     }
 }

@@ -10,27 +10,27 @@ use std::time::Duration;
 use tokio::sync::{Notify, oneshot};
 use tollkeeper_admin::{self as admin, JoiningPort};
 use tollkeeper_cluster::peer::Net;
-use tollkeeper_cluster::{Invitation, Newcomer, SystemClocks, Waiting};
+use tollkeeper_cluster::{Invitation, JoinConfig, SystemClocks, WaitingNode};
 use tollkeeper_disk::{InstanceIdentity, has_instance, lock};
 use tollkeeper_frontends::Listener;
 use tollkeeper_platform::clock;
 use tollkeeper_platform::logging;
-use tollkeeper_policy::{ANONYMOUS, Principal, Principals, Rights};
+use tollkeeper_policy::{ANONYMOUS, Permissions, Principal, Principals};
 
 use crate::config::ClusterConfig;
-use crate::ports::{hosts, open_port, open_socket};
+use crate::ports::{allowed_hosts, open_port, open_socket};
 use crate::setup::Setup;
 use crate::signals::ShutdownSignals;
 use crate::{StartError, random_bytes};
 
-use super::founding::Founder;
-use super::inviting::JOIN_RETRY;
+use super::bootstrap::Bootstrapper;
+use super::invite::JOIN_RETRY_INTERVAL;
 use super::node_file::NodeFile;
-use super::retirement::set_aside_folder;
-use super::{expect_unused, random_number, system, timing};
+use super::retirement::quarantine_directory;
+use super::{ensure_empty, random_number, system_error, timing};
 
 /// Time for the last answers to reach the operator and the peers before the ports close.
-const LAST_ANSWER_TIME: Duration = Duration::from_millis(100);
+const FINAL_RESPONSE_GRACE: Duration = Duration::from_millis(100);
 
 /// Waits until the node has its file `node`, and returns that. Returns `None` if a signal came
 /// first.
@@ -41,22 +41,24 @@ pub(super) async fn join(
     shutdown: &mut ShutdownSignals,
 ) -> Result<Option<NodeFile>, StartError> {
     let first_ticket = random_number()?;
-    let newcomer = Newcomer {
-        seat: cluster.node_id,
+    let join_config = JoinConfig {
+        stable_node_id: cluster.node_id,
         name: cluster.name.clone(),
-        first_ticket: cluster.self_replaces.then_some(first_ticket),
+        first_ticket: cluster.self_replace.then_some(first_ticket),
         clocks: Arc::new(SystemClocks),
     };
     let net: Arc<dyn Net> = Arc::new(setup.peer_network(cluster));
-    let waiting = newcomer.wait(Arc::clone(&net), timing(cluster)).map_err(system("cluster"))?;
-    let Waiting { peers, state, mut invited } = waiting;
+    let waiting = join_config
+        .into_waiting(Arc::clone(&net), timing(cluster))
+        .map_err(system_error("cluster"))?;
+    let WaitingNode { peers, state, invitation: mut invited } = waiting;
 
     let address = cluster.peer_listen;
     let listener = net.listen(&address.to_string()).await;
     let listener =
         listener.map_err(|source| StartError::Listen { frontend: "peers", address, source })?;
     let created = Arc::new(Notify::new());
-    let founder = Founder {
+    let bootstrapper = Bootstrapper {
         cluster: cluster.clone(),
         data: data.to_owned(),
         peers: peers.clone(),
@@ -64,10 +66,10 @@ pub(super) async fn join(
         identity: new_identity()?,
         created: Arc::clone(&created),
     };
-    try_sockets(setup)?;
-    let admin = open_admin(setup, founder)?;
+    check_sockets(setup)?;
+    let admin = open_admin(setup, bootstrapper)?;
 
-    let served = tokio::spawn(Waiting::serve(peers, listener));
+    let served = tokio::spawn(WaitingNode::serve(peers, listener));
     let (stop, stopped) = oneshot::channel::<()>();
     let admin = tokio::spawn(admin.serve(async move {
         let _ = stopped.await;
@@ -77,7 +79,7 @@ pub(super) async fn join(
     let invitation = tokio::select! {
         Ok(invitation) = &mut invited => Some(invitation),
         () = created.notified() => None,
-        () = restored(data) => None,
+        () = wait_for_restore(data) => None,
         () = shutdown.next() => None,
     };
     state.close();
@@ -85,44 +87,48 @@ pub(super) async fn join(
     if let Some(Invitation { node, identity }) = invitation.or_else(|| invited.try_recv().ok()) {
         let name = cluster.name.clone();
         let file = NodeFile { identity, node, name, members: BTreeMap::new() };
-        file.write(data).map_err(system("data directory"))?;
+        file.write(data).map_err(system_error("data directory"))?;
     }
 
-    tokio::time::sleep(LAST_ANSWER_TIME).await;
+    tokio::time::sleep(FINAL_RESPONSE_GRACE).await;
     let _ = stop.send(());
     let _ = admin.await;
     served.abort();
     let _ = served.await;
 
-    if shutdown.has_come() {
+    if shutdown.was_received() {
         return Ok(None);
     }
     match NodeFile::read_for(data, cluster)? {
-        None => expect_unused(data, cluster).map(|()| None),
+        None => ensure_empty(data, cluster).map(|()| None),
         joined => Ok(joined),
     }
 }
 
 /// Waits until `tollkeeper restore` has filled the directory.
-async fn restored(data: &Path) {
+async fn wait_for_restore(data: &Path) {
     while !has_instance(data) || lock(data).is_err() {
-        tokio::time::sleep(JOIN_RETRY).await;
+        tokio::time::sleep(JOIN_RETRY_INTERVAL).await;
     }
 }
 
 fn new_identity() -> Result<InstanceIdentity, StartError> {
-    Ok(InstanceIdentity { id: random_bytes()?, seed: random_bytes()?, made_at: clock::wall_now() })
+    Ok(InstanceIdentity {
+        id: random_bytes()?,
+        seed: random_bytes()?,
+        created_at: clock::wall_now(),
+    })
 }
 
-fn open_admin(setup: &Setup<'_>, founder: Founder) -> Result<Listener, StartError> {
+fn open_admin(setup: &Setup<'_>, bootstrapper: Bootstrapper) -> Result<Listener, StartError> {
     let config = setup.config;
-    let init_by = founder.cluster.init_by.clone().filter(|_| !config.is_open("admin"));
+    let init_by = bootstrapper.cluster.init_by.clone().filter(|_| !config.is_trusted("admin"));
     let port = JoiningPort {
-        node: founder.cluster.node_id,
-        problem: Arc::clone(&founder.state.problem),
+        stable_node_id: bootstrapper.cluster.node_id,
+        problem: Arc::clone(&bootstrapper.state.problem),
         principals: Arc::new(init_by.as_deref().map(principals_for).unwrap_or_default()),
-        hosts: hosts(config)?,
-        initialize: founder.into_command(),
+        hosts: allowed_hosts(config)?,
+        initialize: bootstrapper.into_command(),
     };
     let port_access = setup.port_access("admin")?;
     let open = |endpoints| admin::open_joining(endpoints, port_access, port);
@@ -131,7 +137,7 @@ fn open_admin(setup: &Setup<'_>, founder: Founder) -> Result<Listener, StartErro
 
 /// The ports for clients open only once the node has joined. A socket that cannot be opened must
 /// not wait until then to end it.
-fn try_sockets(setup: &Setup<'_>) -> Result<(), StartError> {
+fn check_sockets(setup: &Setup<'_>) -> Result<(), StartError> {
     for path in setup.config.ports().filter_map(|port| port.address.socket) {
         open_socket(setup.config, &path)?;
     }
@@ -140,23 +146,25 @@ fn try_sockets(setup: &Setup<'_>) -> Result<(), StartError> {
 
 /// The certificate that `--init-by` names may do all. Other certificates may only look.
 fn principals_for(init_by: &str) -> Principals {
-    let principal = |name: &str, rights| Principal {
+    let principal = |name: &str, permissions| Principal {
         name: name.into(),
         token: None,
-        rights,
+        permissions,
         apis: Box::default(),
     };
-    [principal(init_by, Rights::ALL), principal(ANONYMOUS, Rights::PEEK)].into_iter().collect()
+    [principal(init_by, Permissions::ALL), principal(ANONYMOUS, Permissions::PEEK)]
+        .into_iter()
+        .collect()
 }
 
 /// Says what the node waits for. It cannot know whether it is new, or has lost its data.
 fn log_waiting(setup: &Setup<'_>, cluster: &ClusterConfig, data: &Path) {
     let config = setup.config;
-    let what_next = match (set_aside_folder(data), cluster.self_replaces) {
-        (Some(folder), _) => format!(
+    let what_next = match (quarantine_directory(data), cluster.self_replace) {
+        (Some(directory), _) => format!(
             "its damaged files are in {}, and a leader with --self-replace gives it a new number. If \
              it was the only node, restore a backup",
-            folder.display()
+            directory.display()
         ),
         (None, true) => "if it has lost its data as a member, it comes back by itself. If it was \
                          removed or never added, run `tollkeeper cluster add` at the leader. Only \
@@ -174,7 +182,7 @@ fn log_waiting(setup: &Setup<'_>, cluster: &ClusterConfig, data: &Path) {
         "waiting to join a cluster: {what_next}"
     );
 
-    let takes_certificates = !config.is_open("admin") && config.settings.tls.is_some();
+    let takes_certificates = !config.is_trusted("admin") && config.settings.tls.is_some();
     if takes_certificates && cluster.init_by.is_none() && config.settings.admin_token_file.is_none()
     {
         logging::warn!(

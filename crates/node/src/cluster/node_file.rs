@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 
-use tollkeeper_cluster::{Member, NodeId, seat_of};
-use tollkeeper_disk::{InstanceIdentity, NODE, how_to_replace};
+use tollkeeper_cluster::{Member, NodeId, stable_node_id};
+use tollkeeper_disk::{InstanceIdentity, NODE_FILE, replacement_remedy};
 
 use crate::StartError;
 use crate::config::ClusterConfig;
@@ -23,11 +23,11 @@ pub(super) struct NodeFile {
 impl NodeFile {
     /// Reads the file. Returns `None` if there is none, because the node has not joined a cluster.
     pub(super) fn read(data: &Path) -> Result<Option<Self>, StartError> {
-        Self::read_at(&data.join(NODE))
+        Self::read_at(&data.join(NODE_FILE))
     }
 
     /// Whether the file at this path is such a file, under whatever name.
-    pub(super) fn is_at(path: &Path) -> bool {
+    pub(super) fn is_node_file(path: &Path) -> bool {
         path.is_file() && matches!(Self::read_at(path), Ok(Some(_)))
     }
 
@@ -35,7 +35,7 @@ impl NodeFile {
         let text = match std::fs::read_to_string(path) {
             Ok(text) => text,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            Err(source) => return Err(StartError::System { what: "the file `node`", source }),
+            Err(source) => return Err(StartError::System { resource: "the file `node`", source }),
         };
 
         let mut lines = text.lines();
@@ -44,7 +44,8 @@ impl NodeFile {
         let name = next();
         let bytes = next();
 
-        let damaged = |why| wrong(path, format!("{why}; {}", how_to_replace("OLD")));
+        let damaged =
+            |reason| invalid_file_error(path, format!("{reason}; {}", replacement_remedy("OLD")));
         let node = node
             .parse()
             .map_err(|_| damaged(format!("the first line must be a node id, but is {node:?}")))?;
@@ -64,15 +65,15 @@ impl NodeFile {
         cluster: &ClusterConfig,
     ) -> Result<Option<Self>, StartError> {
         let Some(joined) = Self::read(data)? else { return Ok(None) };
-        if seat_of(joined.node) != cluster.node_id || joined.name != cluster.name {
+        if stable_node_id(joined.node) != cluster.node_id || joined.name != cluster.name {
             let node = joined.node;
             let name = joined.name;
-            let why = format!(
+            let reason = format!(
                 "the directory belongs to node {node} of cluster {name:?}, but this is node {} of \
                  {:?}",
                 cluster.node_id, cluster.name
             );
-            return Err(wrong(&data.join(NODE), why));
+            return Err(invalid_file_error(&data.join(NODE_FILE), reason));
         }
         Ok(Some(joined))
     }
@@ -80,7 +81,7 @@ impl NodeFile {
     pub(super) fn write(&self, data: &Path) -> io::Result<()> {
         use std::fmt::Write as _;
         use std::os::unix::fs::DirBuilderExt;
-        let identity = tollkeeper_engine::hex::text(&self.identity.encode());
+        let identity = tollkeeper_engine::hex::encode(&self.identity.encode());
         let mut text = format!("{}\n{}\n{identity}\n", self.node, self.name);
         for (node, member) in &self.members {
             let _ = writeln!(text, "{node} {}", member.peer);
@@ -88,9 +89,9 @@ impl NodeFile {
 
         // The directory has the cluster's secret seed, so only its owner may read it.
         std::fs::DirBuilder::new().recursive(true).mode(0o700).create(data)?;
-        let path = data.join(NODE);
+        let path = data.join(NODE_FILE);
         crate::small_file::replace(&path, text.as_bytes())?;
-        crate::small_file::sync_name(&path)
+        crate::small_file::sync_parent(&path)
     }
 }
 
@@ -102,7 +103,7 @@ fn parse_member(line: &str) -> Option<(NodeId, Member)> {
 }
 
 /// An error about the file `node`.
-fn wrong(path: &Path, why: String) -> StartError {
-    let source = io::Error::other(format!("{}: {why}", path.display()));
-    StartError::System { what: "data directory", source }
+fn invalid_file_error(path: &Path, reason: String) -> StartError {
+    let source = io::Error::other(format!("{}: {reason}", path.display()));
+    StartError::System { resource: "data directory", source }
 }

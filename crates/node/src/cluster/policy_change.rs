@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tollkeeper_cluster::change::PolicyStep;
-use tollkeeper_cluster::versions::rules_of_language;
-use tollkeeper_cluster::{ChangeRefusal, ClusterNode, Host, OlderMember};
-use tollkeeper_engine::group::Undecided;
+use tollkeeper_cluster::versions::apply_version_for_language;
+use tollkeeper_cluster::{ChangeRefusal, ClusterNode, Host, OutdatedMember};
+use tollkeeper_engine::batch::SubmitError;
 use tollkeeper_engine::key::Seed;
 use tollkeeper_platform::clock::SystemClock;
 use tollkeeper_platform::logging;
@@ -24,7 +24,7 @@ use crate::policy_sources::{PolicySources, PolicyTooLong};
 const LOG_TARGET: &str = "tollkeeper::node::cluster";
 
 /// How often a leader checks whether the log contains a policy yet.
-const PROPOSE_EVERY: Duration = Duration::from_millis(100);
+const PROPOSE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Reads the policy for a new cluster. It is used if this node is the first leader.
 pub(super) fn first_policy(path: Option<&Path>) -> Result<PolicySources, StartError> {
@@ -46,7 +46,7 @@ pub(super) enum PolicyRefusal {
     #[error(transparent)]
     Invalid(LoadErrors),
     #[error(transparent)]
-    OlderMember(OlderMember),
+    OutdatedMember(OutdatedMember),
     /// The nodes refused the change when they applied the log.
     #[error(transparent)]
     NotApplied(ChangeRefusal),
@@ -58,45 +58,48 @@ pub(super) enum PolicyRefusal {
 /// it first, and proposes nothing if it has errors, or does not fit the smallest member. Then it
 /// announces the policy, and all nodes compile it while they go on. This one does so again, and so
 /// knows how long the others take.
-pub(super) async fn put_in_force(
+pub(super) async fn activate(
     node: &ClusterNode,
     host: &ServiceHost,
     policy: PolicySources,
-) -> Result<Result<ChangeResult, PolicyRefusal>, Undecided> {
-    let stopped = |_| Undecided::Stopping;
+) -> Result<Result<ChangeResult, PolicyRefusal>, SubmitError> {
+    let stopped = |_| SubmitError::Stopping;
     let service = Arc::clone(&host.service);
-    let compiled = tokio::task::spawn_blocking(move || changes_for(&service, &policy));
-    let PolicyChanges { announcement, enforcement } = match compiled.await.map_err(stopped)? {
+    let compiled = tokio::task::spawn_blocking(move || build_changes(&service, &policy));
+    let PolicyChanges { announcement, activation } = match compiled.await.map_err(stopped)? {
         Ok(changes) => changes,
         Err(refusal) => return Ok(Err(refusal)),
     };
-    if let Err(older) = node.is_known_to_all(&announcement) {
-        return Ok(Err(PolicyRefusal::OlderMember(older)));
+    if let Err(older) = node.check_change_supported(&announcement) {
+        return Ok(Err(PolicyRefusal::OutdatedMember(older)));
     }
     if let Err(refusal) = propose(node, announcement).await? {
         return Ok(Err(PolicyRefusal::NotApplied(refusal)));
     }
 
-    if let Some(compile) = host.prepare(&enforcement) {
+    if let Some(compile) = host.prepare(&activation) {
         let began = SystemClock::read().raw;
         tokio::task::spawn_blocking(compile).await.map_err(stopped)?;
         // Leaves time to nodes that are half as fast.
         tokio::time::sleep(Duration::from_nanos(SystemClock::read().raw - began)).await;
     }
-    let result = propose(node, enforcement).await?;
+    let result = propose(node, activation).await?;
     // So that no node answers from memory by the old policy once the operator hears of the new one.
-    node.shareholder.recall_all().await;
+    node.share_holder.wait_for_all_flushes().await;
     Ok(result.map_err(PolicyRefusal::NotApplied))
 }
 
 /// The two entries by which the log brings a policy.
 struct PolicyChanges {
     announcement: Bytes,
-    enforcement: Bytes,
+    activation: Bytes,
 }
 
 /// Compiles a policy. Returns its announcement, and the change that puts it in force.
-fn changes_for(service: &Service, policy: &PolicySources) -> Result<PolicyChanges, PolicyRefusal> {
+fn build_changes(
+    service: &Service,
+    policy: &PolicySources,
+) -> Result<PolicyChanges, PolicyRefusal> {
     policy.check_length().map_err(PolicyRefusal::TooLong)?;
     let compiled =
         service.memory().compile_policy(&policy.texts).map_err(PolicyRefusal::Invalid)?;
@@ -104,15 +107,15 @@ fn changes_for(service: &Service, policy: &PolicySources) -> Result<PolicyChange
     let encode = |step| policy.to_change(step, compiled.language()).map_err(PolicyRefusal::TooLong);
     Ok(PolicyChanges {
         announcement: encode(PolicyStep::Announce)?,
-        enforcement: encode(PolicyStep::Enforce)?,
+        activation: encode(PolicyStep::Activate)?,
     })
 }
 
 async fn propose(
     node: &ClusterNode,
     change: Bytes,
-) -> Result<Result<ChangeResult, ChangeRefusal>, Undecided> {
-    node.proposals.change(change).await.unwrap_or(Err(Undecided::Unknown))
+) -> Result<Result<ChangeResult, ChangeRefusal>, SubmitError> {
+    node.proposals.submit_change(change).await.unwrap_or(Err(SubmitError::UnknownOutcome))
 }
 
 /// Writes the first policy to the log, if this node leads and the log has none.
@@ -134,14 +137,14 @@ pub(super) async fn propose_first_policy(
                 let compile = move || sources.compile(&seed).map_or(1, |policy| policy.language());
                 language = tokio::task::spawn_blocking(compile).await.unwrap_or(1);
             }
-            let known = || node.all_know(rules_of_language(language));
+            let known = || node.require_apply_version(apply_version_for_language(language));
             if let Err(older) = known() {
                 let why = older.to_string();
                 if logged_reason.as_ref() != Some(&why) {
                     logging::warn!(target: LOG_TARGET, why, "the first policy waits for another node");
                 }
                 logged_reason = Some(why);
-            } else if let Ok(Err(refusal)) = put_in_force(&node, &host, policy.clone()).await
+            } else if let Ok(Err(refusal)) = activate(&node, &host, policy.clone()).await
                 && known().is_ok()
             {
                 logging::error!(
@@ -152,6 +155,6 @@ pub(super) async fn propose_first_policy(
                 return;
             }
         }
-        tokio::time::sleep(PROPOSE_EVERY).await;
+        tokio::time::sleep(PROPOSE_INTERVAL).await;
     }
 }

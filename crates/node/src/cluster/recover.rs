@@ -12,39 +12,39 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use tollkeeper_cluster::{
-    Host, ListedMember, LoadedSnapshot, ReplayInput, SnapshotPoint, capture, replay, seat_of,
+    Host, ListedMember, LoadedSnapshot, ReplayInput, SnapshotPoint, capture, replay, stable_node_id,
 };
 use tollkeeper_disk::{
-    self as disk, ChangeRecord, ChangeStamp, DataDirectory, InstanceIdentity, SnapshotHeader,
-    UNFINISHED_FOLDER, VerifiedSnapshot, format_id, has_instance, has_log, lock, lock_empty,
-    map_file, move_in, move_own_files, remove_unfinished,
+    self as disk, ChangeMeta, ChangeRecord, DataDirectory, InstanceIdentity, STAGING_DIRECTORY,
+    SnapshotHeader, VerifiedSnapshot, format_id, has_instance, has_log, install_staged, lock,
+    lock_empty, map_file, move_node_files, remove_staging,
 };
 use tollkeeper_engine::key::Seed;
-use tollkeeper_engine::time::{Lead, Now, UtcTime};
+use tollkeeper_engine::time::{Now, UtcTime, WindowOffset};
 use tollkeeper_platform::clock;
 use tollkeeper_policy::{Identities, OverrideRecords, format_time};
 use tollkeeper_service::Service;
 
 use crate::host::ServiceHost;
-use crate::restore::unused_number;
+use crate::restore::unused_serial;
 use crate::{StartError, random_bytes};
 
 use super::inspect::{StoppedNode, empty_host};
 use super::legacy::format_2::{upgrade, upgrade_section};
 use super::node_file::NodeFile;
-use super::system;
+use super::system_error;
 
 /// The folder to which `cluster recover` moves the files of the old cluster.
-const OLD_FOLDER: &str = "before-recovery";
+const BACKUP_DIRECTORY: &str = "before-recovery";
 
 /// The folder with the policy files of a node that runs alone. In a cluster the log has the policy.
-const POLICY_FOLDER: &str = "policy";
+const POLICY_DIRECTORY: &str = "policy";
 
 /// Who continues with the state of another instance.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Successor {
+pub enum RestoreTarget {
     /// A node that runs alone.
-    Alone,
+    Standalone,
     /// The first node of a new cluster.
     Cluster {
         /// The cluster's name.
@@ -84,23 +84,23 @@ struct LoadedState {
 pub fn restore_backup(
     backup: &Path,
     data: &Path,
-    successor: &Successor,
+    restore_target: &RestoreTarget,
 ) -> Result<NewInstance, StartError> {
     let verified = verify_backup(backup)?;
-    let has_policy = !verified.cluster().is_empty();
-    if !has_policy && *successor != Successor::Alone {
-        let why = "this snapshot of data format 2 has no policy; restore it without `--cluster`, \
+    let has_policy = !verified.cluster_section().is_empty();
+    if !has_policy && *restore_target != RestoreTarget::Standalone {
+        let reason = "this snapshot of data format 2 has no policy; restore it without `--cluster`, \
                    serve it with your policy, and restore a `tollkeeper backup` of that server";
-        return Err(refusal(backup, why));
+        return Err(backup_error(backup, reason));
     }
 
     let _lock = lock_empty(data)?;
     let new = if has_policy {
-        prepare(data, successor, &load_backup(backup, &verified)?)?
+        prepare(data, restore_target, &load_backup(backup, &verified)?)?
     } else {
         prepare_without_policy(data, &verified)?
     };
-    move_in(data).map_err(system("data directory"))?;
+    install_staged(data).map_err(system_error("data directory"))?;
     Ok(new)
 }
 
@@ -108,10 +108,12 @@ pub fn restore_backup(
 ///
 /// # Errors
 /// It is damaged, or is a snapshot of data format 2, which has no such records.
-pub fn records_of_backup(backup: &Path) -> Result<(Seed, Identities, OverrideRecords), StartError> {
+pub fn read_backup_records(
+    backup: &Path,
+) -> Result<(Seed, Identities, OverrideRecords), StartError> {
     let verified = verify_backup(backup)?;
-    if verified.cluster().is_empty() {
-        return Err(refusal(
+    if verified.cluster_section().is_empty() {
+        return Err(backup_error(
             backup,
             "this snapshot of data format 2 has no identities and overrides",
         ));
@@ -120,23 +122,24 @@ pub fn records_of_backup(backup: &Path) -> Result<(Seed, Identities, OverrideRec
     Ok((*loaded.policy.seed(), loaded.identities.clone(), loaded.overrides().records().clone()))
 }
 
-fn refusal(backup: &Path, why: impl Display) -> StartError {
-    StartError::Refused(format!("{}: {why}", backup.display()))
+fn backup_error(backup: &Path, reason: impl Display) -> StartError {
+    StartError::Refused(format!("{}: {reason}", backup.display()))
 }
 
 fn verify_backup(backup: &Path) -> Result<VerifiedSnapshot, StartError> {
-    let bytes = map_file(backup).map_err(|error| refusal(backup, error))?;
-    VerifiedSnapshot::verify(bytes).map_err(|damage| refusal(backup, format!("damaged: {damage}")))
+    let bytes = map_file(backup).map_err(|error| backup_error(backup, error))?;
+    VerifiedSnapshot::verify(bytes)
+        .map_err(|damage| backup_error(backup, format!("damaged: {damage}")))
 }
 
 /// Loads a backup that has a policy.
 fn load_backup(backup: &Path, verified: &VerifiedSnapshot) -> Result<LoadedState, StartError> {
     let SnapshotHeader { instance: id, seed, wall, .. } = verified.outline().header;
-    let host = empty_host(InstanceIdentity { id, seed, made_at: wall })?;
+    let host = empty_host(InstanceIdentity { id, seed, created_at: wall })?;
 
     let now = load_snapshot(verified, &host).and_then(|loaded| loaded.restore(&host));
     Ok(LoadedState {
-        now: now.map_err(|error| refusal(backup, error))?,
+        now: now.map_err(|error| backup_error(backup, error))?,
         host: Arc::new(host),
         wall,
     })
@@ -149,7 +152,7 @@ fn load_snapshot(verified: &VerifiedSnapshot, host: &ServiceHost) -> io::Result<
     }
 
     let header = verified.outline().header;
-    let section = upgrade_section(verified.cluster(), header.seed)?;
+    let section = upgrade_section(verified.cluster_section(), header.seed)?;
     let mut bytes = Vec::new();
     verified.write_upgraded(&header, &section, &mut bytes)?;
     let upgraded = VerifiedSnapshot::verify(bytes.into());
@@ -165,21 +168,23 @@ fn prepare_without_policy(
 ) -> Result<NewInstance, StartError> {
     let old = snapshot.outline().header;
     let today = clock::wall_now();
-    let identity = InstanceIdentity { id: random_bytes()?, seed: old.seed, made_at: today };
-    let mut home = DataDirectory::open(&data.join(UNFINISHED_FOLDER), identity)?;
+    let identity = InstanceIdentity { id: random_bytes()?, seed: old.seed, created_at: today };
+    let mut data_directory = DataDirectory::open(&data.join(STAGING_DIRECTORY), identity)?;
 
     let header = SnapshotHeader {
         instance: identity.id,
-        number: home.next_number(),
-        next_permit: unused_number(old.next_permit, today),
-        sessions_opened: unused_number(old.sessions_opened, today),
+        number: data_directory.next_number(),
+        next_permit: unused_serial(old.next_permit, today),
+        sessions_opened: unused_serial(old.sessions_opened, today),
         applied: Default::default(),
         ..old
     };
 
-    let copied = home.copy(snapshot, &header);
-    copied.map_err(|error| io::Error::other(error.to_string())).map_err(system("snapshot"))?;
-    let counters = snapshot.outline().totals.counters();
+    let copied = data_directory.import_snapshot(snapshot, &header);
+    copied
+        .map_err(|error| io::Error::other(error.to_string()))
+        .map_err(system_error("snapshot"))?;
+    let counters = snapshot.outline().counts.counters();
     Ok(NewInstance { id: format_id(identity.id), counters, state_at: old.utc, policy: None })
 }
 
@@ -191,11 +196,11 @@ fn prepare_without_policy(
 /// what the node lacks, and which nodes must be named.
 pub fn recover(data: &Path, lost: &[u64], before: Option<u64>) -> Result<NewInstance, StartError> {
     finish_recovery(data)?;
-    expect_no_earlier_recovery(data)?;
+    ensure_no_earlier_recovery(data)?;
     upgrade(data, None)?;
 
-    let StoppedNode { joined, home, log, lock: _lock } = StoppedNode::open(data)?;
-    let NodeFile { identity, node, name, .. } = joined;
+    let StoppedNode { node_file, storage, log, lock: _lock } = StoppedNode::open(data)?;
+    let NodeFile { identity, node, name, .. } = node_file;
     let host = Arc::new(empty_host(identity)?);
 
     // The node does not know whether the last entries were committed. It replays them too, because
@@ -204,26 +209,26 @@ pub fn recover(data: &Path, lost: &[u64], before: Option<u64>) -> Result<NewInst
     let input = ReplayInput {
         node,
         // A clone, because the original keeps the directory locked until the end.
-        home: Arc::clone(&home),
+        storage: Arc::clone(&storage),
         log,
         host: Arc::clone(&host) as Arc<dyn Host>,
         to,
     };
-    let replayed = replay(input).map_err(system("the log"))?;
+    let replayed = replay(input).map_err(system_error("the log"))?;
     if let Some(entry) = before.filter(|entry| replayed.to >= Some(*entry)) {
-        let why = format!(
+        let reason = format!(
             "a snapshot of node {node} has entry {entry}; recover another node, or restore a backup"
         );
-        return Err(StartError::Refused(why));
+        return Err(StartError::Refused(reason));
     }
 
-    let (own, others): (Vec<_>, Vec<_>) =
+    let (local, others): (Vec<_>, Vec<_>) =
         replayed.members.into_iter().partition(|member| member.node == node);
-    let Some(ListedMember { peer, .. }) = own.into_iter().next() else {
-        let why = format!("node {node} is not a member of its cluster; recover another node");
-        return Err(StartError::Refused(why));
+    let Some(ListedMember { peer, .. }) = local.into_iter().next() else {
+        let reason = format!("node {node} is not a member of its cluster; recover another node");
+        return Err(StartError::Refused(reason));
     };
-    let is_lost = |member| lost.contains(&member) || lost.contains(&seat_of(member));
+    let is_lost = |member| lost.contains(&member) || lost.contains(&stable_node_id(member));
     if !others.iter().all(|other| is_lost(other.node)) {
         let names = others.iter().map(|other| format!("node {} at {}", other.node, other.peer));
         let numbers = others.iter().map(|other| other.node.to_string());
@@ -239,24 +244,24 @@ pub fn recover(data: &Path, lost: &[u64], before: Option<u64>) -> Result<NewInst
         )));
     }
 
-    let successor = Successor::Cluster { name, node, peer };
+    let restore_target = RestoreTarget::Cluster { name, node, peer };
     let now = replayed.now;
     let wall = replayed.now.utc;
-    let new = prepare(data, &successor, &LoadedState { host, now, wall })?;
-    swap_files(data).map_err(system("data directory"))?;
+    let new = prepare(data, &restore_target, &LoadedState { host, now, wall })?;
+    swap_files(data).map_err(system_error("data directory"))?;
     Ok(new)
 }
 
-fn expect_no_earlier_recovery(data: &Path) -> Result<(), StartError> {
-    let old = data.join(OLD_FOLDER);
+fn ensure_no_earlier_recovery(data: &Path) -> Result<(), StartError> {
+    let old = data.join(BACKUP_DIRECTORY);
     // A recovered node gets its log when it starts.
     if has_instance(&old) && has_instance(data) && !has_log(data) {
-        let why = format!("{} is recovered already: start the node", data.display());
-        return Err(StartError::Refused(why));
+        let reason = format!("{} is recovered already: start the node", data.display());
+        return Err(StartError::Refused(reason));
     }
-    if has_instance(&old) || old.join(disk::NODE).exists() {
-        let why = format!("{} is left from an earlier recovery; move it away", old.display());
-        return Err(StartError::Refused(why));
+    if has_instance(&old) || old.join(disk::NODE_FILE).exists() {
+        let reason = format!("{} is left from an earlier recovery; move it away", old.display());
+        return Err(StartError::Refused(reason));
     }
     Ok(())
 }
@@ -264,8 +269,9 @@ fn expect_no_earlier_recovery(data: &Path) -> Result<(), StartError> {
 /// Finishes a recovery that was interrupted while it moved files, if there is one.
 pub(crate) fn finish_recovery(data: &Path) -> Result<(), StartError> {
     let is_interrupted = || {
-        let folders = [OLD_FOLDER, UNFINISHED_FOLDER];
-        !has_instance(data) && folders.iter().all(|folder| has_instance(&data.join(folder)))
+        let directories = [BACKUP_DIRECTORY, STAGING_DIRECTORY];
+        !has_instance(data)
+            && directories.iter().all(|directory| has_instance(&data.join(directory)))
     };
     if !is_interrupted() {
         return Ok(());
@@ -273,7 +279,7 @@ pub(crate) fn finish_recovery(data: &Path) -> Result<(), StartError> {
     let _lock = lock(data)?;
     // The command may have been at work until this process got the lock.
     if is_interrupted() {
-        swap_files(data).map_err(system("data directory"))?;
+        swap_files(data).map_err(system_error("data directory"))?;
     }
     Ok(())
 }
@@ -281,103 +287,103 @@ pub(crate) fn finish_recovery(data: &Path) -> Result<(), StartError> {
 /// Moves the old files out and the new ones in. This can be repeated after a crash, because `node`
 /// is the last of the old files to go.
 fn swap_files(data: &Path) -> io::Result<()> {
-    let old = data.join(OLD_FOLDER);
-    if !old.join(disk::NODE).exists() {
-        move_own_files(data, &old)?;
+    let old = data.join(BACKUP_DIRECTORY);
+    if !old.join(disk::NODE_FILE).exists() {
+        move_node_files(data, &old)?;
     }
-    if data.join(disk::OLD_FOLDER).exists() {
-        std::fs::rename(data.join(disk::OLD_FOLDER), old.join(disk::OLD_FOLDER))?;
+    if data.join(disk::BACKUP_DIRECTORY).exists() {
+        std::fs::rename(data.join(disk::BACKUP_DIRECTORY), old.join(disk::BACKUP_DIRECTORY))?;
     }
-    move_in(data)
+    install_staged(data)
 }
 
-/// Writes the data directory of a new instance to [`UNFINISHED_FOLDER`].
+/// Writes the data directory of a new instance to [`STAGING_DIRECTORY`].
 fn prepare(
     data: &Path,
-    successor: &Successor,
+    restore_target: &RestoreTarget,
     state: &LoadedState,
 ) -> Result<NewInstance, StartError> {
     let LoadedState { host, now, wall } = state;
-    let folder = data.join(UNFINISHED_FOLDER);
-    remove_unfinished(data).map_err(system("the folder `unfinished`"))?;
+    let directory = data.join(STAGING_DIRECTORY);
+    remove_staging(data).map_err(system_error("the folder `unfinished`"))?;
     let today = clock::wall_now();
     let seed = host.identity().seed;
-    let identity = InstanceIdentity { id: random_bytes()?, seed, made_at: today };
-    let mut home = DataDirectory::open(&folder, identity)?;
+    let identity = InstanceIdentity { id: random_bytes()?, seed, created_at: today };
+    let mut data_directory = DataDirectory::open(&directory, identity)?;
 
-    // The old cluster's windows may have been ahead of its machines' clocks: a `Lead`. The new
+    // The old cluster's windows may have been ahead of its machines' clocks: a `WindowOffset`. The new
     // instance has no lead, so it must choose a time between the two. It takes the one nearest to
     // this machine's clock.
     let old = *now;
     let now = Now::new(now.time, today.clamp(now.utc, now.aligned()));
-    if old.lead != Lead::NONE
+    if old.window_offset != WindowOffset::NONE
         && let Some(table) = host.state().table_for_clock(old, now.utc)
     {
         host.state().set_clock(table);
     }
-    host.state().totals().end_old_rules();
-    host.state().write_off_shareholders(now);
-    host.state().totals().note_restore(today);
+    host.state().totals().disable_legacy_rules();
+    host.state().write_off_share_holders(now);
+    host.state().totals().record_restore(today);
 
-    let mut point = SnapshotPoint::alone(now, *wall, 0);
-    if let Successor::Cluster { node, peer, .. } = successor {
-        point = point.beginning_cluster(*node, peer.clone()).map_err(system("members"))?;
+    let mut point = SnapshotPoint::standalone(now, *wall, 0);
+    if let RestoreTarget::Cluster { node, peer, .. } = restore_target {
+        point = point.for_new_cluster(*node, peer.clone()).map_err(system_error("members"))?;
     }
-    let mut snapshot = capture(&**host, || (point, ())).map_err(system("snapshot"))?;
+    let mut snapshot = capture(&**host, || (point, ())).map_err(system_error("snapshot"))?;
     let saved = &mut snapshot.state.saved;
-    saved.next_permit = unused_number(saved.next_permit, today);
-    saved.sessions_opened = unused_number(saved.sessions_opened, today);
+    saved.next_permit = unused_serial(saved.next_permit, today);
+    saved.sessions_opened = unused_serial(saved.sessions_opened, today);
 
-    let written = home.write(snapshot, &mut || {});
+    let written = data_directory.write(snapshot, &mut || {});
     let written = written.map_err(|error| io::Error::other(error.to_string()));
-    let counters = written.map_err(system("snapshot"))?.totals.counters();
+    let counters = written.map_err(system_error("snapshot"))?.counts.counters();
 
     let mut policy = None;
-    match successor {
-        Successor::Alone => {
-            let stamp = ChangeStamp { number: 0, time: now.time, wall: *wall };
-            write_for_single_node(&host.service, &home, &folder, stamp)?;
-            policy = Some(data.join(POLICY_FOLDER));
+    match restore_target {
+        RestoreTarget::Standalone => {
+            let stamp = ChangeMeta { number: 0, time: now.time, wall: *wall };
+            write_standalone_files(&host.service, &data_directory, &directory, stamp)?;
+            policy = Some(data.join(POLICY_DIRECTORY));
         }
-        Successor::Cluster { name, node, .. } => {
+        RestoreTarget::Cluster { name, node, .. } => {
             let node = *node;
             let name = name.clone();
             let joined = NodeFile { identity, node, name, members: Default::default() };
-            joined.write(&folder).map_err(system("data directory"))?;
+            joined.write(&directory).map_err(system_error("data directory"))?;
         }
     }
     Ok(NewInstance { id: format_id(identity.id), counters, state_at: now.utc, policy })
 }
 
 /// Writes what a single node keeps outside its snapshots: operator changes, and the policy.
-fn write_for_single_node(
+fn write_standalone_files(
     service: &Service,
-    home: &DataDirectory,
-    folder: &Path,
-    stamp: ChangeStamp,
+    data_directory: &DataDirectory,
+    directory: &Path,
+    stamp: ChangeMeta,
 ) -> Result<(), StartError> {
-    let ChangeStamp { number, time, wall } = stamp;
-    let records = service.records().in_force();
+    let ChangeMeta { number, time, wall } = stamp;
+    let records = service.records().current();
     let changes = records.changes();
     let changes = changes.map(|change| ChangeRecord { number, time, wall, change });
-    let saved = home.change_file().rewrite(stamp, changes);
-    saved.map_err(system("operator changes"))?;
+    let saved = data_directory.change_file().rewrite(stamp, changes);
+    saved.map_err(system_error("operator changes"))?;
 
-    write_policy(&folder.join(POLICY_FOLDER), service.loaded().policy.sources())
-        .map_err(system("policy"))
+    write_policy(&directory.join(POLICY_DIRECTORY), service.loaded().policy.sources())
+        .map_err(system_error("policy"))
 }
 
 /// Writes the files of a policy. Their names may be paths of another machine.
-fn write_policy(folder: &Path, sources: &[(String, String)]) -> io::Result<()> {
-    std::fs::create_dir(folder)?;
+fn write_policy(directory: &Path, sources: &[(String, String)]) -> io::Result<()> {
+    std::fs::create_dir(directory)?;
     for (number, (name, text)) in (1..).zip(sources) {
         let stem = Path::new(name).file_stem().unwrap_or("policy".as_ref()).to_string_lossy();
-        let mut path = folder.join(format!("{stem}.toml"));
+        let mut path = directory.join(format!("{stem}.toml"));
         if path.exists() {
-            path = folder.join(format!("{stem}-{number}.toml"));
+            path = directory.join(format!("{stem}-{number}.toml"));
         }
         std::fs::write(&path, text)?;
         std::fs::File::open(path)?.sync_all()?;
     }
-    std::fs::File::open(folder)?.sync_all()
+    std::fs::File::open(directory)?.sync_all()
 }

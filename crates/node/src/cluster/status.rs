@@ -9,8 +9,8 @@
 //! [memory]: tollkeeper_engine::memory
 //! [recalls]: tollkeeper_engine::memory::Recall
 //! [early replies]: tollkeeper_cluster::EarlyReplies
-//! [lateness]: tollkeeper_cluster::Lateness
-//! [lead]: tollkeeper_engine::time::Lead
+//! [lateness]: tollkeeper_cluster::LateLogReport
+//! [lead]: tollkeeper_engine::time::WindowOffset
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -25,32 +25,33 @@ const NANOS_PER_MICRO: u64 = 1000;
 /// Writes the cluster metrics.
 pub(super) fn write_metrics(page: &mut MetricsPage, node: &ClusterNode, service: &Service) {
     let raft = node.raft_status();
-    let counts = &node.vitals.counts;
+    let counts = &node.stats.counts;
     let own = node.status();
-    page.single(&catalog::CLUSTER_LEADS, raft.leader == Some(raft.node));
-    page.single(&catalog::CLUSTER_TERM, raft.term);
-    page.single(&catalog::CLUSTER_APPLIED, own.applied);
-    page.single(&catalog::CLUSTER_CONTACT, service.peers().problem().is_none());
-    page.single(&catalog::CLUSTER_DIVERGED, counts.diverged.load(Ordering::Relaxed));
-    page.single(&catalog::CLUSTER_CLOCK_HANDOVERS, load(&counts.clock_handovers));
+    page.write_single(&catalog::CLUSTER_IS_LEADER, raft.leader == Some(raft.node));
+    page.write_single(&catalog::CLUSTER_TERM, raft.term);
+    page.write_single(&catalog::CLUSTER_APPLIED, own.applied);
+    page.write_single(&catalog::CLUSTER_CONTACT, service.peers().unready_reason().is_none());
+    page.write_single(&catalog::CLUSTER_DIVERGED, counts.diverged.load(Ordering::Relaxed));
+    page.write_single(&catalog::CLUSTER_CLOCK_LEADER_TRANSFERS, load(&counts.clock_handovers));
 
-    let early = node.early.as_ref().map(|early| early.counts()).unwrap_or_default();
-    page.single(&catalog::CLUSTER_ENTRIES, load(&counts.entries));
-    page.single(&catalog::CLUSTER_GROUPS, load(&counts.groups));
-    page.single(&catalog::CLUSTER_ENTRY_BYTES, load(&counts.bytes));
-    page.single(&catalog::CLUSTER_COMMANDS, load(&counts.commands));
-    page.single(&catalog::CLUSTER_FORWARDED, load(&counts.forwarded));
-    page.single(&catalog::CLUSTER_RESUBMITTED, load(&counts.resubmitted));
-    page.single(&catalog::CLUSTER_SHORTCUTS, load(&counts.shortcut_denials));
-    page.single(&catalog::CLUSTER_EARLY_REPLIES, early.replies);
-    page.single(&catalog::CLUSTER_EARLY_REPLIES_LOST, early.lost);
+    let early_replies =
+        node.early_replies.as_ref().map(|early_replies| early_replies.counts()).unwrap_or_default();
+    page.write_single(&catalog::CLUSTER_ENTRIES, load(&counts.entries));
+    page.write_single(&catalog::CLUSTER_BATCHES, load(&counts.batches));
+    page.write_single(&catalog::CLUSTER_ENTRY_BYTES, load(&counts.bytes));
+    page.write_single(&catalog::CLUSTER_COMMANDS, load(&counts.commands));
+    page.write_single(&catalog::CLUSTER_FORWARDED, load(&counts.forwarded));
+    page.write_single(&catalog::CLUSTER_RESUBMITTED, load(&counts.resubmitted));
+    page.write_single(&catalog::CLUSTER_SHORTCUTS, load(&counts.shortcut_denials));
+    page.write_single(&catalog::CLUSTER_EARLY_REPLIES, early_replies.replies);
+    page.write_single(&catalog::CLUSTER_EARLY_REPLIES_LOST, early_replies.lost);
 
-    let (shareholders, write_offs) = service.monitor().shareholders_and_write_offs();
-    page.single(&catalog::CLUSTER_SHAREHOLDERS, shareholders.len() as u64);
-    page.single(&catalog::CLUSTER_FROM_MEMORY, node.shareholder.is_answering());
-    page.single(&catalog::CLUSTER_WRITE_OFFS, write_offs);
-    page.single(&catalog::CLUSTER_RECALLS, load(&node.shareholder.recalls));
-    page.single(&catalog::CLUSTER_WAITING, node.proposals.waiting() as u64);
+    let (share_holders, write_offs) = service.monitor().share_holders_and_write_offs();
+    page.write_single(&catalog::CLUSTER_SHARE_HOLDERS, share_holders.len() as u64);
+    page.write_single(&catalog::CLUSTER_FROM_SHARE, node.share_holder.is_active());
+    page.write_single(&catalog::CLUSTER_WRITE_OFFS, write_offs);
+    page.write_single(&catalog::CLUSTER_FLUSH_WAITS, load(&node.share_holder.flush_waits));
+    page.write_single(&catalog::CLUSTER_WAITING, node.proposals.waiting() as u64);
 
     let commits = counts.commit_times();
     let quantiles = [
@@ -58,33 +59,36 @@ pub(super) fn write_metrics(page: &mut MetricsPage, node: &ClusterNode, service:
         (["0.99"], seconds(commits.p99_nanos)),
         (["0.999"], seconds(commits.p999_nanos)),
     ];
-    page.each(&catalog::CLUSTER_COMMIT, quantiles);
-    page.single(&catalog::CLUSTER_COMMITS, commits.count);
+    page.write_rows(&catalog::CLUSTER_COMMIT, quantiles);
+    page.write_single(&catalog::CLUSTER_COMMITS, commits.count);
 
     let peers = node.peer_statuses();
     let peers = || peers.iter().map(|(id, status)| ([id.to_string()], status));
     let lags = peers().map(|(id, status)| (id, own.applied.saturating_sub(status.applied)));
-    page.each(&catalog::CLUSTER_LAG, lags);
+    page.write_rows(&catalog::CLUSTER_LAG, lags);
     let offsets = peers().map(|(id, status)| (id, status.seconds_ahead_of(&own)));
-    page.each(&catalog::CLUSTER_OFFSET, offsets);
+    page.write_rows(&catalog::CLUSTER_CLOCK_OFFSET, offsets);
 
-    let lateness = node.lateness().unwrap_or_default();
-    page.single(&catalog::CLUSTER_SNAPSHOT, raft.snapshot.unwrap_or_default());
-    page.single(&catalog::CLUSTER_LOG, node.disk_use().log);
-    page.single(&catalog::CLUSTER_LEAD, node.clock_lead_seconds().unwrap_or_default());
-    page.single(&catalog::CLUSTER_LATE_LOG, lateness.log_takes.as_secs_f64());
-    page.single(&catalog::CLUSTER_CALLER_WAIT, lateness.callers_wait.as_secs_f64());
+    let late_log_report = node.late_log().unwrap_or_default();
+    page.write_single(&catalog::CLUSTER_SNAPSHOT, raft.snapshot.unwrap_or_default());
+    page.write_single(&catalog::CLUSTER_LOG, node.disk_usage().log);
+    page.write_single(
+        &catalog::CLUSTER_WINDOW_OFFSET,
+        node.window_offset_seconds().unwrap_or_default(),
+    );
+    page.write_single(&catalog::CLUSTER_LATE_LOG, late_log_report.log_latency.as_secs_f64());
+    page.write_single(&catalog::CLUSTER_CALLER_WAIT, late_log_report.caller_timeout.as_secs_f64());
     let alarms = alarms(node, service).map(|(name, text)| ([name], text.is_some()));
-    page.each(&catalog::CLUSTER_ALARM, alarms);
+    page.write_rows(&catalog::CLUSTER_ALARM, alarms);
 }
 
 /// The name of each alarm, and its text if it is raised. The cluster raises all but the one for
-/// [emergencies](Service::emergencies).
+/// [emergencies](Service::outage_overrides).
 pub(super) fn alarms(
     node: &ClusterNode,
     service: &Service,
 ) -> impl Iterator<Item = (&'static str, Option<String>)> {
-    node.alarms().into_iter().chain([("emergency", service.emergencies().describe())])
+    node.alarms().into_iter().chain([("emergency", service.outage_overrides().describe())])
 }
 
 /// The status of the cluster, as this node sees it. `problem` says why the node is not ready.
@@ -93,14 +97,14 @@ pub(super) fn status(
     service: &Service,
     problem: Option<String>,
 ) -> ClusterStatus {
-    let own = node.status();
+    let local_status = node.status();
     let others = node.peer_statuses();
     let raft = node.raft_status();
-    let (shareholders, write_offs) = service.monitor().shareholders_and_write_offs();
+    let (share_holders, write_offs) = service.monitor().share_holders_and_write_offs();
 
     let mut nodes = Vec::new();
     for ListedMember { node: id, peer, is_voter } in &raft.members {
-        let status = if *id == raft.node { Some(own) } else { others.get(id).copied() };
+        let status = if *id == raft.node { Some(local_status) } else { others.get(id).copied() };
         let hashed = status.filter(|status| status.hashed_at > 0);
         nodes.push(MemberStatus {
             node: *id,
@@ -108,21 +112,21 @@ pub(super) fn status(
             role: if *is_voter { "voter" } else { "learner" }.to_owned(),
             reachable: status.is_some(),
             applied: status.map(|status| status.applied),
-            lag: status.map(|status| own.applied.saturating_sub(status.applied)),
+            lag: status.map(|status| local_status.applied.saturating_sub(status.applied)),
             state_hash: hashed.map(|status| format!("{:016x}", status.hash)),
             state_hash_at: hashed.map(|status| status.hashed_at),
-            clock_offset_ms: status.map(|status| status.seconds_ahead_of(&own) * 1e3),
+            clock_offset_ms: status.map(|status| status.seconds_ahead_of(&local_status) * 1e3),
             keys: status.map(|status| status.keys),
-            holds_shares: shareholders.contains(id),
+            holds_shares: share_holders.contains(id),
             replies_early: status.map(|status| status.replies_early),
         });
     }
 
-    let counts = &node.vitals.counts;
+    let counts = &node.stats.counts;
     let commits = counts.commit_times();
 
     let now = service.now();
-    let disk = node.disk_use();
+    let disk = node.disk_usage();
 
     ClusterStatus {
         node: raft.node,
@@ -133,11 +137,11 @@ pub(super) fn status(
             .filter_map(|(name, text)| Some((name.into(), text?)))
             .collect(),
         term: raft.term,
-        applied: own.applied,
+        applied: local_status.applied,
         cluster_time_ns: now.time.as_nanos(),
         wall_time: format_time(now.utc),
         calendar_time: format_time(now.calendar()),
-        clock_lead_seconds: node.clock_lead_seconds(),
+        clock_lead_seconds: node.window_offset_seconds(),
         log_bytes: disk.log,
         log_bytes_max: disk.log_max,
         disk_free_bytes: disk.free,
@@ -147,11 +151,11 @@ pub(super) fn status(
         diverged: counts.diverged.load(Ordering::Relaxed),
         nodes,
         // The released JSON calls shareholders holders.
-        holders: shareholders,
+        holders: share_holders,
         write_offs,
         counts: ClusterCounts {
             entries: load(&counts.entries),
-            groups: load(&counts.groups),
+            groups: load(&counts.batches),
             commands: load(&counts.commands),
             entry_bytes: load(&counts.bytes),
             forwarded: load(&counts.forwarded),

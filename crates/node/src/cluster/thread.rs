@@ -6,21 +6,21 @@ use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use tokio::sync::watch;
-use tollkeeper_cluster::{ClusterNode, Flaw, Host, Member, NodeId, NodeParts};
-use tollkeeper_disk::{DiskError, how_to_replace};
+use tollkeeper_cluster::{ClusterNode, Host, Member, MemberFault, NodeId, NodeParts};
+use tollkeeper_disk::{DiskError, replacement_remedy};
 use tollkeeper_platform::logging;
 
 use crate::{EXIT_RAFT_ENDED, EXIT_REPLACE, StartError};
 
 use super::event_loop::EventLoop;
-use super::system;
+use super::system_error;
 
 /// How long a stopping leader waits for another node to take over. It does not grow with the
 /// election timeout, because the process must exit in time.
 const TRANSFER_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// How long a stopping node waits for the log to take its last report.
-const LAST_REPORT_TIME_MAX: Duration = Duration::from_millis(2500);
+const FINAL_FLUSH_TIME_MAX: Duration = Duration::from_millis(2500);
 
 /// How long Raft may take to stop. Nothing is lost if it takes longer: the log is always complete.
 const STOP_TIME_MAX: Duration = Duration::from_millis(300);
@@ -49,12 +49,12 @@ impl ClusterThread {
         parts: NodeParts,
         members: BTreeMap<NodeId, Member>,
     ) -> Result<Self, StartError> {
-        let asked = Arc::clone(&parts.log);
+        let polled_log = Arc::clone(&parts.log);
         let written = Arc::clone(&parts.log);
         let event_loop =
-            EventLoop::new(move || asked.is_left_to_caller(), move || written.write_here());
-        let event_loop = event_loop.map_err(system("event loop"))?;
-        parts.log.let_caller_write();
+            EventLoop::new(move || polled_log.has_inline_batch(), move || written.write_inline());
+        let event_loop = event_loop.map_err(system_error("event loop"))?;
+        parts.log.enable_inline_writes();
 
         let handle = event_loop.handle();
         let host = Arc::clone(&parts.host);
@@ -69,18 +69,18 @@ impl ClusterThread {
                 let _ = failed.send(Err(error));
             }
         });
-        thread.map_err(system("thread of the cluster"))?;
+        thread.map_err(system_error("thread of the cluster"))?;
 
         let node = start.recv().map_err(|_| io::Error::other("the thread has panicked")).flatten();
         let node = node.map_err(|error| match error.downcast::<DiskError>() {
             Ok(error) => StartError::Data(error),
-            Err(error) => system("node of the cluster")(error),
+            Err(error) => system_error("node of the cluster")(error),
         })?;
         Ok(Self { node, runtime: handle, host, stop, ended })
     }
 
     /// Waits until the node knows the policy of its cluster.
-    pub(crate) async fn has_policy(&self) {
+    pub(crate) async fn wait_for_policy(&self) {
         while self.host.policy_version() == 0 {
             tokio::time::sleep(POLICY_INTERVAL).await;
         }
@@ -103,16 +103,16 @@ impl ClusterThread {
     }
 
     async fn stop_early_replies(&self) {
-        if let Some(early) = self.node.early.clone() {
-            let _ = self.runtime.spawn(async move { early.stop().await }).await;
+        if let Some(early_replies) = self.node.early_replies.clone() {
+            let _ = self.runtime.spawn(async move { early_replies.stop().await }).await;
         }
     }
 
     /// Reports what this node has answered from memory, and gives up its shares.
-    async fn give_up_shares(&self) {
+    async fn release_shares(&self) {
         let node = Arc::clone(&self.node);
-        let given_up = self.runtime.spawn(async move { node.give_up_shares().await });
-        if tokio::time::timeout(LAST_REPORT_TIME_MAX, given_up).await.is_err() {
+        let result = self.runtime.spawn(async move { node.release_shares().await });
+        if tokio::time::timeout(FINAL_FLUSH_TIME_MAX, result).await.is_err() {
             logging::warn!("no majority took the last flush in time: shares may be written off");
         }
     }
@@ -122,7 +122,7 @@ impl ClusterThread {
     pub(crate) async fn leave(&self) {
         let node = Arc::clone(&self.node);
         let leave = async {
-            tokio::join!(self.stop_early_replies(), self.give_up_shares());
+            tokio::join!(self.stop_early_replies(), self.release_shares());
             self.transfer_leadership().await;
             if node.bytes_to_replay() >= REPLAY_BYTES_MIN {
                 let snapshot = async move { node.snapshot_at(node.status().applied).await };
@@ -166,34 +166,34 @@ async fn run_node(
 
     tokio::select! {
         _ = stopped.wait_for(|stop| *stop) => node.stop().await,
-        why = node.ended() => exit_ended(node.proposals.node(), &why),
-        (by, flaw) = node.flawed() => exit_flawed(node.proposals.node(), by, &flaw),
+        why = node.wait_stopped() => exit_on_raft_failure(node.proposals.node(), &why),
+        (by, member_fault) = node.wait_for_fault() => exit_on_member_fault(node.proposals.node(), by, &member_fault),
     }
 }
 
 /// Ends the process: without Raft the node cannot decide anything. The exit code tells a
 /// supervisor.
-fn exit_ended(node: NodeId, why: &str) -> ! {
+fn exit_on_raft_failure(node: NodeId, why: &str) -> ! {
     logging::error!(
         why,
         "Raft has ended with an error; this node stops, and the others go on: start it again. If \
          that happens again, {}",
-        how_to_replace(node)
+        replacement_remedy(node)
     );
     std::process::exit(EXIT_RAFT_ENDED.into());
 }
 
 /// Ends the process, because the peer `by` knows that this is not the node that it was.
-fn exit_flawed(node: NodeId, by: NodeId, flaw: &Flaw) -> ! {
-    match flaw {
-        Flaw::Cloned(_) => logging::error!(
+fn exit_on_member_fault(node: NodeId, by: NodeId, fault: &MemberFault) -> ! {
+    match fault {
+        MemberFault::Duplicate(_) => logging::error!(
             "this process is a clone: node {by} reaches another one with the number {node}. It stops: \
              delete its data directory"
         ),
-        Flaw::Empty | Flaw::Older => logging::error!(
+        MemberFault::Empty | MemberFault::Regressed => logging::error!(
             "node {by} knows that node {node} had more of the log, so this data directory is an older \
              copy, and the node stops. If node {node} runs elsewhere, delete this clone. Otherwise {}",
-            how_to_replace(node)
+            replacement_remedy(node)
         ),
     }
     std::process::exit(EXIT_REPLACE.into());

@@ -19,7 +19,6 @@ pub struct PortAddress {
 
 /// Operator: an address cannot be used. The parser of flags or of the file names the setting.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum AddressError {
     #[error("invalid socket address `{0}`: write IP:PORT, such as 127.0.0.1:7440 or [::1]:7440")]
     Tcp(String),
@@ -55,10 +54,10 @@ impl FromStr for PortAddress {
     fn from_str(text: &str) -> Result<Self, AddressError> {
         let mut address = Self { tcp: None, socket: None };
         for part in text.split(',').map(str::trim) {
-            let is_second_of_its_kind = if means_socket(part) {
-                address.socket.replace(socket_path(part)?).is_some()
+            let is_second_of_its_kind = if looks_like_socket(part) {
+                address.socket.replace(parse_socket_path(part)?).is_some()
             } else {
-                address.tcp.replace(tcp_address(part)?).is_some()
+                address.tcp.replace(parse_tcp_address(part)?).is_some()
             };
             if is_second_of_its_kind {
                 return Err(AddressError::TooMany(part.to_owned()));
@@ -88,27 +87,27 @@ impl fmt::Display for PortAddress {
 ///
 /// # Errors
 /// It is anything but `IP:PORT`.
-pub fn tcp_address(text: &str) -> Result<SocketAddr, AddressError> {
-    if text.split(',').map(str::trim).any(means_socket) {
+pub fn parse_tcp_address(text: &str) -> Result<SocketAddr, AddressError> {
+    if text.split(',').map(str::trim).any(looks_like_socket) {
         return Err(AddressError::OnlyTcp);
     }
     text.parse().map_err(|_| AddressError::Tcp(text.to_owned()))
 }
 
-/// [`tcp_address`] for the config file.
-pub(super) fn only_tcp<'de, D: Deserializer<'de>>(
+/// [`parse_tcp_address`] for the config file.
+pub(super) fn deserialize_tcp_address<'de, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Option<SocketAddr>, D::Error> {
-    tcp_address(&String::deserialize(deserializer)?).map(Some).map_err(de::Error::custom)
+    parse_tcp_address(&String::deserialize(deserializer)?).map(Some).map_err(de::Error::custom)
 }
 
 /// Whether the operator means a Unix socket, even if its form is wrong.
-fn means_socket(text: &str) -> bool {
+fn looks_like_socket(text: &str) -> bool {
     let is_path = text.starts_with(['/', '.', '~', '@']) || text.ends_with(".sock");
     is_path || text.starts_with("unix:")
 }
 
-fn socket_path(text: &str) -> Result<PathBuf, AddressError> {
+fn parse_socket_path(text: &str) -> Result<PathBuf, AddressError> {
     if text.starts_with('/') {
         return Err(AddressError::BarePath(text.to_owned()));
     }

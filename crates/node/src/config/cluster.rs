@@ -24,38 +24,38 @@ pub struct ClusterConfig {
     /// When a node acknowledges a log entry.
     pub fsync: Fsync,
     /// Whether the log is never purged.
-    pub keeps_log: bool,
+    pub retains_log: bool,
     /// The maximum size of the log. `None`: it depends on the size of the disk.
     pub log_bytes_max: Option<u64>,
     /// The shortest election timeout. The node's other waits for its peers follow from it.
     pub election_timeout: Duration,
     /// When the share of a silent node counts as spent.
-    pub write_off: WriteOff,
+    pub write_off: WriteOffMode,
     /// Whether the leader answers Redis clients before the log has committed their writes.
-    pub replies_early: bool,
+    pub early_replies: bool,
     /// Whether a node that has lost its data comes back by itself.
-    pub self_replaces: bool,
+    pub self_replace: bool,
     /// The name of the certificate that may create a cluster on the node while it is empty.
     pub init_by: Option<String>,
 }
 
 /// When the share that a silent node may have admitted from memory counts as spent.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum WriteOff {
+pub enum WriteOffMode {
     /// Once the node has been silent for some time.
     #[default]
-    AfterSilence,
+    AfterTimeout,
     /// Only when the node starts again or is removed.
     OnRestart,
 }
 
-impl WriteOff {
+impl WriteOffMode {
     fn parse(text: Option<&str>) -> Result<Self, ConfigError> {
         match text {
-            None | Some("after-silence") => Ok(Self::AfterSilence),
+            None | Some("after-silence") => Ok(Self::AfterTimeout),
             Some("on-restart") => Ok(Self::OnRestart),
             Some(found) => {
-                Err(ConfigError::value("write-off", "after-silence or on-restart", found))
+                Err(ConfigError::invalid_value("write-off", "after-silence or on-restart", found))
             }
         }
     }
@@ -85,7 +85,11 @@ impl PeerTls {
                 return Err(ConfigError::PeerTlsWithoutTls);
             }
             Some(found) => {
-                return Err(ConfigError::value("peer-tls", "off, accept or require", found));
+                return Err(ConfigError::invalid_value(
+                    "peer-tls",
+                    "off, accept or require",
+                    found,
+                ));
             }
         };
 
@@ -111,11 +115,11 @@ pub enum Fsync {
 impl ClusterConfig {
     /// Returns `None` for a single node, which has neither `cluster` nor `node-id`.
     pub(super) fn resolve(settings: &Settings) -> Result<Option<Self>, ConfigError> {
-        let replies_early = match settings.redis_reply.as_deref() {
+        let early_replies = match settings.redis_reply.as_deref() {
             None | Some("committed") => false,
             Some("early") => true,
             Some(found) => {
-                return Err(ConfigError::value("redis-reply", "committed or early", found));
+                return Err(ConfigError::invalid_value("redis-reply", "committed or early", found));
             }
         };
 
@@ -141,18 +145,18 @@ impl ClusterConfig {
         };
         let peer_tls = PeerTls::resolve(settings, peer_listen)?;
 
-        let keeps_log = settings.keep_log;
+        let retains_log = settings.keep_log;
         let log_bytes_max =
             settings.log_max_bytes.as_deref().map(parse::log_bytes_max).transpose()?;
-        if keeps_log && log_bytes_max.is_some() {
-            return Err(ConfigError::KeptLogWithMaximum);
+        if retains_log && log_bytes_max.is_some() {
+            return Err(ConfigError::RetainedLogWithMaximum);
         }
 
         let election_timeout = settings
             .election_timeout
             .as_deref()
             .map_or(Ok(ELECTION_TIMEOUT), parse::election_timeout)?;
-        let write_off = WriteOff::parse(settings.write_off.as_deref())?;
+        let write_off = WriteOffMode::parse(settings.write_off.as_deref())?;
 
         Ok(Some(Self {
             name,
@@ -160,12 +164,12 @@ impl ClusterConfig {
             peer_listen,
             peer_tls,
             fsync,
-            keeps_log,
+            retains_log,
             log_bytes_max,
             election_timeout,
             write_off,
-            replies_early,
-            self_replaces: settings.self_replace,
+            early_replies,
+            self_replace: settings.self_replace,
             init_by: settings.init_by.clone().map(parse::init_by).transpose()?,
         }))
     }

@@ -12,7 +12,6 @@ use super::defaults::{CLUSTER_NAME_BYTES_MAX, LOG_BYTES_MAX_LOWEST, PORT_NAMES};
 
 /// Operator: a setting is not valid. The message says which, and what is allowed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum ConfigError {
     /// `message` is the parser's, and shows the line of the file.
     #[error("{name}: {}", message.trim_end())]
@@ -61,11 +60,11 @@ pub enum ConfigError {
     #[error("`cluster` needs `node-id`, the id of this node")]
     ClusterWithoutNodeId,
     #[error("`keep-log` keeps the whole log, so it cannot be used with `log-max-bytes`")]
-    KeptLogWithMaximum,
+    RetainedLogWithMaximum,
     #[error("`cluster` needs `data`, a directory for the node's log")]
     ClusterWithoutData,
     #[error("`--for-tests` needs loopback addresses, and no `data`")]
-    UnfitForTests,
+    UnsafeForTestMode,
     #[error(
         "`peer-tls` must be accept or require, because others can connect to `peer-listen` {0}"
     )]
@@ -74,7 +73,7 @@ pub enum ConfigError {
     #[error(
         "`{setting}` is {address}, where others can connect, so it needs certificates. {}\n\n\
          If you trust everybody in that network, start with `--insecure {}` instead",
-        how_to_make_certificates(member.as_ref()),
+        certificate_hint(member.as_ref()),
         ports.join(",")
     )]
     ExposedClientPort {
@@ -87,13 +86,13 @@ pub enum ConfigError {
         "`peer-listen` is {address}, where others can connect, so it needs certificates. {}\n\n\
          If the cluster runs already, restart one node after the other with `--peer-tls accept` \
          too, and then once more without it",
-        how_to_make_certificates(Some(member))
+        certificate_hint(Some(member))
     )]
     ExposedPeerPort { address: SocketAddr, member: (String, u64) },
 }
 
 impl ConfigError {
-    pub(super) fn value(setting: &'static str, allowed: &'static str, found: &str) -> Self {
+    pub(super) fn invalid_value(setting: &'static str, allowed: &'static str, found: &str) -> Self {
         Self::Value { setting, allowed, found: found.to_owned() }
     }
 }
@@ -102,7 +101,7 @@ fn duration_text(duration: Duration) -> String {
     format_duration(Nanos::new(duration.as_nanos() as u64))
 }
 
-fn how_to_make_certificates(member: Option<&(String, u64)>) -> String {
+fn certificate_hint(member: Option<&(String, u64)>) -> String {
     let (node, directory) = match member {
         None => ("HOST".to_owned(), "node".to_owned()),
         Some((cluster, node_id)) => {

@@ -11,18 +11,18 @@ mod legacy;
 mod macros;
 mod network;
 mod parse;
-mod parts;
+mod sections;
 mod settings;
 mod size;
 
 use std::time::Duration;
 
-use tollkeeper_engine::session::IdLifetimes;
+use tollkeeper_engine::session::IdempotencyTtls;
 
 use defaults::CONNECTIONS_MAX_HIGHEST;
 
-pub use address::{AddressError, PortAddress, tcp_address};
-pub use cluster::{ClusterConfig, Fsync, PeerTls, WriteOff};
+pub use address::{AddressError, PortAddress, parse_tcp_address};
+pub use cluster::{ClusterConfig, Fsync, PeerTls, WriteOffMode};
 pub use defaults::{
     ADMIN, CLUSTER_NAME_BYTES_MAX, CONNECTIONS_MAX, DRAIN_GRACE, ELECTION_TIMEOUT,
     ELECTION_TIMEOUT_MAX, KEYS_MAX, KEYS_MAX_HIGHEST, LISTEN, LOG_BYTES_MAX, LOG_BYTES_MAX_LOWEST,
@@ -33,8 +33,8 @@ pub use error::ConfigError;
 pub use legacy::IGNORED_KEYS;
 pub use network::ClientPort;
 pub use parse::host_and_port;
-pub use parts::{CapacityConfig, HistoryConfig, HttpConfig, RedisConfig, SocketConfig};
-pub use settings::{RawSettings, Settings, Which};
+pub use sections::{CapacityConfig, HistoryConfig, HttpConfig, RedisConfig, SocketConfig};
+pub use settings::{RawSettings, Settings, StartSnapshot};
 
 /// The settings of a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -53,9 +53,9 @@ pub struct Config {
     pub capacity: CapacityConfig,
     /// How long checks on the HTTP and Redis ports wait for the cluster. `None`: for as long as it
     /// may answer.
-    pub answer_within: Option<Duration>,
+    pub decision_timeout: Option<Duration>,
     /// How long request ids are remembered.
-    pub id_lifetimes: IdLifetimes,
+    pub idempotency_ttls: IdempotencyTtls,
     /// How often a snapshot is written.
     pub snapshot_interval: Duration,
     /// How long clients have to finish and disconnect at shutdown.
@@ -63,7 +63,7 @@ pub struct Config {
     /// Settings for the cluster. `None`: the node runs alone.
     pub cluster: Option<ClusterConfig>,
     /// Whether clients may reset the node and move its clock.
-    pub is_for_tests: bool,
+    pub is_test_mode: bool,
 }
 
 impl Config {
@@ -76,7 +76,7 @@ impl Config {
         let settings = Settings::merge(flags, file);
 
         // The order of these steps determines which of several errors is reported.
-        let id_lifetimes = parse::id_lifetimes(&settings)?;
+        let idempotency_ttls = parse::idempotency_ttls(&settings)?;
         let cluster = ClusterConfig::resolve(&settings)?;
 
         parse::in_range("max-keys", settings.max_keys, 1, KEYS_MAX_HIGHEST)?;
@@ -104,9 +104,9 @@ impl Config {
         let config = Self {
             resp: RedisConfig { advertise, bytes_max, scripts },
             http: HttpConfig {
-                parking_max: parse::wait("http-hold", settings.http_hold.as_deref())?,
+                parking_max: parse::timeout("http-hold", settings.http_hold.as_deref())?,
             },
-            answer_within: parse::wait("answer-within", settings.answer_within.as_deref())?,
+            decision_timeout: parse::timeout("answer-within", settings.answer_within.as_deref())?,
             sockets: SocketConfig { mode: parse::socket_mode(settings.socket_mode.as_deref())? },
             history,
             capacity: CapacityConfig {
@@ -116,11 +116,11 @@ impl Config {
                 has_default_workers: settings.workers.is_none(),
                 connections_max: settings.max_connections,
             },
-            id_lifetimes,
+            idempotency_ttls,
             snapshot_interval,
             drain_grace: DRAIN_GRACE,
             cluster,
-            is_for_tests: false,
+            is_test_mode: false,
             settings,
         };
 
@@ -133,11 +133,11 @@ impl Config {
     ///
     /// # Errors
     /// It could be one that serves real clients.
-    pub fn for_tests(self) -> Result<Self, ConfigError> {
+    pub fn into_test_mode(self) -> Result<Self, ConfigError> {
         if self.settings.data.is_some() || self.ports().any(|port| !port.address.is_local()) {
-            return Err(ConfigError::UnfitForTests);
+            return Err(ConfigError::UnsafeForTestMode);
         }
-        Ok(Self { is_for_tests: true, ..self })
+        Ok(Self { is_test_mode: true, ..self })
     }
 }
 
@@ -186,9 +186,9 @@ mod tests {
             assert!(error.contains(part), "{part} is not in {error}");
         }
         let secure = config("http = \"10.0.0.1:80\"\ntls = \"d\"").unwrap();
-        assert!(!secure.is_open("http") && secure.is_open("binary"));
+        assert!(!secure.is_trusted("http") && secure.is_trusted("binary"));
         let trusted = config("http = \"10.0.0.1:80\"\ninsecure = [\"http\"]").unwrap();
-        assert!(trusted.is_open("http"));
+        assert!(trusted.is_trusted("http"));
         let error = config("insecure = [\"peers\"]").unwrap_err();
         assert!(error.contains("binary, admin") && error.contains("`peers`"), "{error}");
     }
@@ -235,9 +235,9 @@ mod tests {
             let cluster = config.map_err(|error| error.to_string())?.cluster.unwrap();
             Ok::<_, String>((cluster.election_timeout.as_millis(), cluster.write_off))
         };
-        assert_eq!(timing(""), Ok((150, WriteOff::AfterSilence)));
+        assert_eq!(timing(""), Ok((150, WriteOffMode::AfterTimeout)));
         let both = "election_timeout = \"30s\"\nwrite_off = \"on-restart\"";
-        assert_eq!(timing(both), Ok((30_000, WriteOff::OnRestart)));
+        assert_eq!(timing(both), Ok((30_000, WriteOffMode::OnRestart)));
         for wrong in ["149ms", "31s"] {
             let allowed = "`election-timeout` must be a duration from 150ms to 30s";
             let found = timing(&format!("election_timeout = \"{wrong}\""));
@@ -273,7 +273,7 @@ mod tests {
             let flags =
                 RawSettings { resp_scripts: flag.map(Into::into), ..RawSettings::default() };
             let config = Config::resolve(flags, RawSettings::parse("f.toml", file).unwrap());
-            config.map(|it| b"ab".map(|digit| it.resp.scripts.allows(&[digit; 40])))
+            config.map(|valid| b"ab".map(|digit| valid.resp.scripts.allows(&[digit; 40])))
         };
         let listed = format!("resp_scripts = '{}'", "a".repeat(40));
         assert_eq!(allowed(None, "").unwrap(), [true, true]);

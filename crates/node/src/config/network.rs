@@ -57,14 +57,14 @@ impl Config {
     }
 
     /// Whether clients of a port need neither TLS nor a certificate.
-    pub fn is_open(&self, name: &str) -> bool {
+    pub fn is_trusted(&self, name: &str) -> bool {
         let is_local = |port: ClientPort| port.name == name && port.address.is_local();
         self.settings.insecure.iter().any(|insecure| insecure == name) || self.ports().any(is_local)
     }
 
     /// Whether the settings name a token or password for a port, so that its clients need no
     /// certificate.
-    pub fn takes_secrets(&self, name: &str) -> bool {
+    pub fn accepts_secrets(&self, name: &str) -> bool {
         self.settings.admin_token_file.is_some()
             || (name == "resp" && self.settings.resp_password_file.is_some())
     }
@@ -98,7 +98,7 @@ impl Config {
         }
 
         let exposed: Vec<ClientPort> =
-            self.ports().filter(|port| !self.is_open(port.name)).collect();
+            self.ports().filter(|port| !self.is_trusted(port.name)).collect();
         if let Some(first) = exposed.first()
             && let Some(address) = first.address.tcp
         {

@@ -7,10 +7,10 @@ use std::num::NonZeroUsize;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use tollkeeper_engine::session::IdLifetimes;
+use tollkeeper_engine::session::IdempotencyTtls;
 use tollkeeper_engine::time::Nanos;
 use tollkeeper_policy::{
-    ANONYMOUS, AllowedScripts, Principal, Rights, parse_amount, parse_duration,
+    ANONYMOUS, AllowedScripts, Permissions, Principal, parse_amount, parse_duration,
 };
 
 use super::defaults::{
@@ -35,9 +35,15 @@ pub(super) fn init_by(name: String) -> Result<String, ConfigError> {
     // between dots is checked by itself, as the name of a principal that is made only for this
     // check.
     for label in name.split('.') {
-        let principal =
-            Principal { name: label.into(), token: None, rights: Rights::ALL, apis: [].into() };
-        principal.check().map_err(|cause| ConfigError::InitByName { name: name.clone(), cause })?;
+        let principal = Principal {
+            name: label.into(),
+            token: None,
+            permissions: Permissions::ALL,
+            apis: [].into(),
+        };
+        principal
+            .validate()
+            .map_err(|cause| ConfigError::InitByName { name: name.clone(), cause })?;
     }
     if name == ANONYMOUS {
         return Err(ConfigError::InitByAnonymous(name));
@@ -46,7 +52,7 @@ pub(super) fn init_by(name: String) -> Result<String, ConfigError> {
 }
 
 /// Parses a setting that says how long an answer may wait.
-pub(super) fn wait(
+pub(super) fn timeout(
     name: &'static str,
     text: Option<&str>,
 ) -> Result<Option<Duration>, ConfigError> {
@@ -55,21 +61,17 @@ pub(super) fn wait(
 }
 
 /// Parses the settings that say how long request ids are remembered.
-pub(super) fn id_lifetimes(settings: &Settings) -> Result<IdLifetimes, ConfigError> {
+pub(super) fn idempotency_ttls(settings: &Settings) -> Result<IdempotencyTtls, ConfigError> {
     let requests = settings.request_id_ttl.as_ref();
     let adjustments = settings.adjustment_id_ttl.as_ref();
-    let default = IdLifetimes::default();
-    Ok(IdLifetimes {
-        requests: lifetime("request-id-ttl", requests, default.requests)?,
-        adjustments: lifetime("adjustment-id-ttl", adjustments, default.adjustments)?,
+    let default = IdempotencyTtls::default();
+    Ok(IdempotencyTtls {
+        requests: ttl("request-id-ttl", requests, default.requests)?,
+        adjustments: ttl("adjustment-id-ttl", adjustments, default.adjustments)?,
     })
 }
 
-fn lifetime(
-    name: &'static str,
-    text: Option<&String>,
-    default: Nanos,
-) -> Result<Nanos, ConfigError> {
+fn ttl(name: &'static str, text: Option<&String>, default: Nanos) -> Result<Nanos, ConfigError> {
     let Some(text) = text else { return Ok(default) };
     let allowed = Duration::from_secs(1)..=Duration::from_secs(90 * 86_400);
     duration(name, "a duration", text, allowed).map(|found| Nanos::from_secs(found.as_secs()))
@@ -135,7 +137,7 @@ pub(super) fn socket_mode(text: Option<&str>) -> Result<u32, ConfigError> {
     let Some(text) = text else { return Ok(SOCKET_MODE) };
     match u32::from_str_radix(text, 8) {
         Ok(mode @ 0o600..=0o777) => Ok(mode),
-        _ => Err(ConfigError::value(
+        _ => Err(ConfigError::invalid_value(
             "socket-mode",
             "octal digits from 600 to 777, such as 660",
             text,
@@ -144,12 +146,13 @@ pub(super) fn socket_mode(text: Option<&str>) -> Result<u32, ConfigError> {
 }
 
 pub(super) fn resp_advertise(text: &str) -> Result<(String, u16), ConfigError> {
-    host_and_port(text).ok_or_else(|| ConfigError::value("resp-advertise", "HOST:PORT", text))
+    host_and_port(text)
+        .ok_or_else(|| ConfigError::invalid_value("resp-advertise", "HOST:PORT", text))
 }
 
 pub(super) fn resp_bytes_max(text: &str) -> Result<u64, ConfigError> {
     parse_amount("resp_bytes", text)
-        .map_err(|_| ConfigError::value("resp-max-bytes", "a size such as 500MB", text))
+        .map_err(|_| ConfigError::invalid_value("resp-max-bytes", "a size such as 500MB", text))
 }
 
 pub(super) fn workers(count: Option<usize>) -> Result<NonZeroUsize, ConfigError> {
@@ -167,9 +170,9 @@ pub(super) fn history_days(days: u64) -> Result<u32, ConfigError> {
 pub(super) fn history_bytes_max(text: Option<&str>) -> Result<u64, ConfigError> {
     let Some(text) = text else { return Ok(HISTORY_BYTES_MAX) };
     let bytes = parse_amount("history_bytes", text).ok();
-    bytes
-        .filter(|bytes| *bytes >= HISTORY_BYTES_MAX_LOWEST)
-        .ok_or_else(|| ConfigError::value("history-max-bytes", "a size of at least 8MB", text))
+    bytes.filter(|bytes| *bytes >= HISTORY_BYTES_MAX_LOWEST).ok_or_else(|| {
+        ConfigError::invalid_value("history-max-bytes", "a size of at least 8MB", text)
+    })
 }
 
 pub(super) fn resp_scripts(text: &str) -> Result<AllowedScripts, ConfigError> {
@@ -177,6 +180,7 @@ pub(super) fn resp_scripts(text: &str) -> Result<AllowedScripts, ConfigError> {
 }
 
 pub(super) fn memory_max(text: &str) -> Result<u64, ConfigError> {
-    size::parse(text)
-        .ok_or_else(|| ConfigError::value("max-memory", "a size such as 512MB or 2GiB", text))
+    size::parse(text).ok_or_else(|| {
+        ConfigError::invalid_value("max-memory", "a size such as 512MB or 2GiB", text)
+    })
 }

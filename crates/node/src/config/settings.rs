@@ -28,7 +28,7 @@ use clap::ValueEnum;
 use serde::Deserialize;
 use toml::de::{DeTable, Deserializer};
 
-use super::address::{PortAddress, only_tcp, tcp_address};
+use super::address::{PortAddress, deserialize_tcp_address, parse_tcp_address};
 use super::defaults::{ADMIN, CONNECTIONS_MAX, HISTORY_DAYS, KEYS_MAX, LISTEN, PEER_LISTEN};
 use super::error::ConfigError;
 use super::legacy::IGNORED_KEYS;
@@ -54,8 +54,8 @@ settings! {
 
     /// Listen here for operators: the console, metrics, health checks and the JSON admin API
     /// [default: 127.0.0.1:7442]
-    #[arg(long, value_name = "ADDR", env = "TOLLKEEPER_ADMIN", value_parser = tcp_address)]
-    #[serde(deserialize_with = "only_tcp")]
+    #[arg(long, value_name = "ADDR", env = "TOLLKEEPER_ADMIN", value_parser = parse_tcp_address)]
+    #[serde(deserialize_with = "deserialize_tcp_address")]
     pub admin: Option<SocketAddr> = ADMIN,
 
     /// Listen here for Redis clients (limiters, CL.THROTTLE, TOLL.CHECK) [default: off]
@@ -189,7 +189,7 @@ settings! {
     /// Snapshot from which a single node starts. A cluster node refuses `previous`
     #[arg(long, value_name = "WHICH", value_enum, default_value = "latest")]
     #[serde(skip)]
-    pub(super) restore: Option<Which>,
+    pub(super) restore: Option<StartSnapshot>,
 
     /// Let clients reset this server and move its clock, for the tests of an application. It needs
     /// loopback addresses, and no --data
@@ -229,8 +229,8 @@ settings! {
 
     /// Listen here for the other nodes. They use the address given to `cluster init` or `cluster add`
     /// [default: 127.0.0.1:7441]
-    #[arg(long, value_name = "ADDR", env = "TOLLKEEPER_PEER_LISTEN", value_parser = tcp_address, help_heading = "Cluster")]
-    #[serde(deserialize_with = "only_tcp")]
+    #[arg(long, value_name = "ADDR", env = "TOLLKEEPER_PEER_LISTEN", value_parser = parse_tcp_address, help_heading = "Cluster")]
+    #[serde(deserialize_with = "deserialize_tcp_address")]
     pub(super) peer_listen: Option<SocketAddr> = PEER_LISTEN,
 
     /// Whether nodes speak TLS with each other: off, accept or require. `accept` also takes nodes
@@ -301,7 +301,7 @@ settings! {
 
 /// The snapshot to start from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum Which {
+pub enum StartSnapshot {
     /// The latest one
     Latest,
     /// The one before it; the latest is set aside

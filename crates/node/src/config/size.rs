@@ -26,13 +26,13 @@ pub(super) fn text_or_number<'de, D: Deserializer<'de>>(
 ) -> Result<Option<String>, D::Error> {
     #[derive(Deserialize)]
     #[serde(untagged, expecting = "expected a text in quotes, or a whole number")]
-    enum Written {
+    enum RawSize {
         Text(String),
         Number(u64),
     }
-    Ok(Some(match Written::deserialize(from)? {
-        Written::Text(text) => text,
-        Written::Number(number) => number.to_string(),
+    Ok(Some(match RawSize::deserialize(from)? {
+        RawSize::Text(text) => text,
+        RawSize::Number(number) => number.to_string(),
     }))
 }
 

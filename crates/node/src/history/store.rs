@@ -19,14 +19,14 @@ use rusqlite::config::DbConfig;
 use rusqlite::types::Type;
 use rusqlite::{Connection, ErrorCode, OptionalExtension, Row, params};
 use tollkeeper_service::observe::denial_spans::{
-    DenialSpan, DenialSpanId, DenialSpanPage, Denier, HOUR, HourSum, NamedCause, PAUSE_MAX,
-    PendingDenialSpan, Selection, Sums, Whom,
+    CustomerFilter, DenialSpan, DenialSpanId, DenialSpanPage, DenierKind, HOUR, HourSum,
+    HourTotals, NamedCause, PAUSE_MAX, PendingDenialSpan, SpanFilter,
 };
 
 #[cfg(test)]
 mod tests;
 
-const TABLES: &str = "
+const SCHEMA: &str = "
     PRAGMA auto_vacuum = FULL;
     PRAGMA secure_delete = ON;
     PRAGMA temp_store = MEMORY;
@@ -69,7 +69,7 @@ pub(super) enum StoreError {
     Database(#[from] rusqlite::Error),
     /// Operator: the folder cannot be used.
     #[error(transparent)]
-    Folder(#[from] std::io::Error),
+    Directory(#[from] std::io::Error),
 }
 
 impl StoreError {
@@ -87,16 +87,16 @@ impl StoreError {
 
 /// How much the store keeps.
 #[derive(Clone, Copy)]
-pub(super) struct Bounds {
+pub(super) struct HistoryRetention {
     pub(super) days: u32,
     pub(super) bytes: u64,
 }
 
-pub(super) struct Store {
+pub(super) struct HistoryStore {
     database: Connection,
-    bounds: Bounds,
+    retention: HistoryRetention,
     /// The hour in which old denial spans were last removed.
-    tidied_in: u32,
+    last_pruned_hour: u32,
 }
 
 /// The bytes of one API's denial spans in one hour, by the kind of their subjects.
@@ -106,25 +106,25 @@ struct UsedBytes {
     frequent: u64,
 }
 
-fn stored(count: u64) -> i64 {
+fn to_sql_count(count: u64) -> i64 {
     i64::try_from(count).unwrap_or(i64::MAX)
 }
 
-fn count_in(row: &Row<'_>, column: usize) -> rusqlite::Result<u64> {
+fn read_count(row: &Row<'_>, column: usize) -> rusqlite::Result<u64> {
     row.get::<_, i64>(column).map(i64::unsigned_abs)
 }
 
-fn denier_in(row: &Row<'_>, column: usize) -> rusqlite::Result<Denier> {
-    let known = Denier::ALL.get(usize::from(row.get::<_, u8>(column)?)).copied();
+fn read_denier(row: &Row<'_>, column: usize) -> rusqlite::Result<DenierKind> {
+    let known = DenierKind::ALL.get(usize::from(row.get::<_, u8>(column)?)).copied();
     known.ok_or_else(|| {
         rusqlite::Error::InvalidColumnType(column, "denier".to_owned(), Type::Integer)
     })
 }
 
-fn id_in(row: &Row<'_>) -> rusqlite::Result<DenialSpanId> {
+fn read_id(row: &Row<'_>) -> rusqlite::Result<DenialSpanId> {
     let hour = row.get(0)?;
     let subject = row.get(1)?;
-    let denier = denier_in(row, 2)?;
+    let denier = read_denier(row, 2)?;
     Ok(DenialSpanId {
         hour,
         subject,
@@ -135,38 +135,42 @@ fn id_in(row: &Row<'_>) -> rusqlite::Result<DenialSpanId> {
     })
 }
 
-fn name_in<'r>(row: &'r Row<'_>, column: usize) -> rusqlite::Result<&'r [u8]> {
+fn read_name<'r>(row: &'r Row<'_>, column: usize) -> rusqlite::Result<&'r [u8]> {
     Ok(row.get_ref(column)?.as_blob()?)
 }
 
-impl Store {
+impl HistoryStore {
     /// Opens the store, or makes an empty one that begins at the second `now`.
-    pub(super) fn open(path: &Path, bounds: Bounds, now: u32) -> Result<Self, StoreError> {
+    pub(super) fn open(
+        path: &Path,
+        retention: HistoryRetention,
+        now: u32,
+    ) -> Result<Self, StoreError> {
         let database = Connection::open(path)?;
         // Otherwise SQLite plans a statement again for each of its values, which costs ten times as
         // much.
         database.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_QPSG, true)?;
-        database.execute_batch(TABLES)?;
+        database.execute_batch(SCHEMA)?;
         database.execute("INSERT OR IGNORE INTO store VALUES (0, ?)", [now])?;
-        Ok(Self { database, bounds, tidied_in: 0 })
+        Ok(Self { database, retention, last_pruned_hour: 0 })
     }
 
     /// Adds denial spans and sums, and removes what is too old at the second `now`, or too much.
     pub(super) fn write(
         &mut self,
         denial_spans: &[PendingDenialSpan],
-        sums: &BTreeMap<(u32, NamedCause), Sums>,
+        hour_totals: &BTreeMap<(u32, NamedCause), HourTotals>,
         now: u32,
     ) -> Result<(), StoreError> {
-        if core::mem::replace(&mut self.tidied_in, now / HOUR) != now / HOUR {
-            self.forget_before((now / HOUR).saturating_sub(self.bounds.days * 24))?;
+        if core::mem::replace(&mut self.last_pruned_hour, now / HOUR) != now / HOUR {
+            self.prune_before((now / HOUR).saturating_sub(self.retention.days * 24))?;
         }
-        if sums.is_empty() {
+        if hour_totals.is_empty() {
             return Ok(());
         }
 
         let transaction = self.database.unchecked_transaction()?;
-        let mut sums = sums.clone();
+        let mut hour_totals = hour_totals.clone();
         let mut used_bytes = BTreeMap::new();
         for pending in denial_spans {
             let PendingDenialSpan { api, denial_span: DenialSpan { id, count, .. }, .. } = pending;
@@ -176,16 +180,17 @@ impl Store {
             };
             if !self.add(pending, used)? {
                 let cause =
-                    NamedCause { api: api.clone(), denier: id.denier, by: id.by.as_str().into() };
-                sums.entry((id.hour, cause)).or_default().dropped += count;
+                    NamedCause { api: api.clone(), kind: id.denier, name: id.by.as_str().into() };
+                hour_totals.entry((id.hour, cause)).or_default().dropped += count;
             }
         }
 
         for ((hour, api), UsedBytes { rare, frequent }) in used_bytes {
-            let values = params![hour, api, stored(rare), stored(frequent)];
+            let values = params![hour, api, to_sql_count(rare), to_sql_count(frequent)];
             transaction.execute("REPLACE INTO shares VALUES (?, ?, ?, ?)", values)?;
         }
-        for ((hour, NamedCause { api, denier, by }), Sums { denials, dropped }) in sums {
+        for ((hour, NamedCause { api, kind, name }), HourTotals { denials, dropped }) in hour_totals
+        {
             let mut add = transaction.prepare_cached(
                 "INSERT INTO hours VALUES (?1, ?2, ?3, ?4, ?5, ?6)
                  ON CONFLICT DO UPDATE SET denials = denials + ?5, dropped = dropped + ?6",
@@ -193,17 +198,17 @@ impl Store {
             add.execute(params![
                 hour,
                 &*api,
-                denier as u8,
-                &*by,
-                stored(denials),
-                stored(dropped)
+                kind as u8,
+                &*name,
+                to_sql_count(denials),
+                to_sql_count(dropped)
             ])?;
         }
         transaction.commit()?;
 
-        let file_bytes_max = self.bounds.bytes / 100 * FILE_PERCENT;
+        let file_bytes_max = self.retention.bytes / 100 * FILE_PERCENT;
         while self.bytes()? > file_bytes_max {
-            if !self.drop_some_spans()? {
+            if !self.evict_spans()? {
                 break;
             }
         }
@@ -214,7 +219,7 @@ impl Store {
     fn used_bytes(&self, hour: u32, api: &str) -> rusqlite::Result<UsedBytes> {
         let select = "SELECT rare, frequent FROM shares WHERE hour = ? AND api = ?";
         let found = self.database.query_row(select, params![hour, api], |row| {
-            Ok(UsedBytes { rare: count_in(row, 0)?, frequent: count_in(row, 1)? })
+            Ok(UsedBytes { rare: read_count(row, 0)?, frequent: read_count(row, 1)? })
         });
         Ok(found.optional()?.unwrap_or_default())
     }
@@ -227,7 +232,7 @@ impl Store {
             is_frequent,
         } = pending;
         let used = if *is_frequent { &mut used.frequent } else { &mut used.rare };
-        let has_capacity = *used < self.bounds.bytes / HOURLY_DIVISOR;
+        let has_capacity = *used < self.retention.bytes / HOURLY_DIVISOR;
         // Without room, a span could still extend a stored one. But in a flood, it would take too
         // long to look that up for each rare subject.
         let is_worth_a_lookup = has_capacity || *is_frequent;
@@ -236,7 +241,7 @@ impl Store {
         }
 
         let denier = id.denier as u8;
-        let count = stored(*count);
+        let count = to_sql_count(*count);
         let values = params![
             &**api,
             id.hour,
@@ -275,11 +280,11 @@ impl Store {
 
     fn bytes(&self) -> rusqlite::Result<u64> {
         let select = "SELECT page_count * page_size FROM pragma_page_count, pragma_page_size";
-        self.database.query_row(select, [], |row| count_in(row, 0))
+        self.database.query_row(select, [], |row| read_count(row, 0))
     }
 
     /// Drops some denial spans. Returns false if there are none.
-    fn drop_some_spans(&self) -> rusqlite::Result<bool> {
+    fn evict_spans(&self) -> rusqlite::Result<bool> {
         let select = "SELECT hour, api FROM shares WHERE rare > 0 ORDER BY rare DESC, hour LIMIT 1";
         let fullest = self
             .database
@@ -287,7 +292,7 @@ impl Store {
         let Some((hour, api)) = fullest.optional()? else {
             let oldest: Option<u32> =
                 self.database.query_row("SELECT min(hour) FROM hours", [], |row| row.get(0))?;
-            oldest.map(|oldest| self.forget_before(oldest.saturating_add(1))).transpose()?;
+            oldest.map(|oldest| self.prune_before(oldest.saturating_add(1))).transpose()?;
             return Ok(oldest.is_some());
         };
 
@@ -306,7 +311,7 @@ impl Store {
     }
 
     /// Removes all that is older than this hour, an hour at a time so that the journal stays small.
-    fn forget_before(&self, hour: u32) -> rusqlite::Result<()> {
+    fn prune_before(&self, hour: u32) -> rusqlite::Result<()> {
         let mut select = self.database.prepare("SELECT hour, api FROM shares WHERE hour < ?")?;
         let old = select
             .query_map([hour], |row| Ok((row.get::<_, u32>(0)?, row.get::<_, String>(1)?)))?;
@@ -323,8 +328,19 @@ impl Store {
     }
 
     /// A page of denial spans.
-    pub(super) fn denial_spans(&self, selection: &Selection) -> Result<DenialSpanPage, StoreError> {
-        let Selection { api, whom, is_shadow: only_shadow, from, to, start, most } = selection;
+    pub(super) fn denial_spans(
+        &self,
+        span_filter: &SpanFilter,
+    ) -> Result<DenialSpanPage, StoreError> {
+        let SpanFilter {
+            api,
+            whom: filter,
+            is_shadow: only_shadow,
+            from,
+            to,
+            start,
+            most: max_spans,
+        } = span_filter;
         // The last denial span of an hour can reach a few seconds into the next.
         let first_hour = from.saturating_sub(PAUSE_MAX) / HOUR;
         let last_hour = to.saturating_sub(1) / HOUR;
@@ -356,27 +372,27 @@ impl Store {
             }
             let is_page_full = read == READ_MAX
                 || bytes > PAGE_BYTES_MAX
-                || page.denial_spans.len() >= *most as usize;
+                || page.denial_spans.len() >= *max_spans as usize;
             if is_page_full {
-                page.next = Some(id_in(row)?);
+                page.next = Some(read_id(row)?);
                 break;
             }
             read += 1;
 
             let subject = row.get::<_, i64>(1)? as u64;
-            let name = name_in(row, 8)?;
-            if whom.as_ref().is_some_and(|whom| !whom.has(subject, name)) {
+            let name = read_name(row, 8)?;
+            if filter.as_ref().is_some_and(|filter| !filter.matches(subject, name)) {
                 continue;
             }
-            let id = id_in(row)?;
+            let id = read_id(row)?;
             let last = row.get(6)?;
             let is_in_range = last >= *from && id.first < *to;
-            if is_in_range && (id.denier == Denier::Shadow || !only_shadow) {
+            if is_in_range && (id.denier == DenierKind::Shadow || !only_shadow) {
                 bytes += DENIAL_SPAN_BYTES + id.by.len() + name.len();
                 page.denial_spans.push(DenialSpan {
                     id,
                     last,
-                    count: count_in(row, 7)?,
+                    count: read_count(row, 7)?,
                     name: name.to_vec(),
                 });
             }
@@ -387,7 +403,7 @@ impl Store {
         (page.dropped, page.since) = self.database.query_row(
             sums,
             params![from / HOUR, last_hour, api, only_shadow],
-            |row| Ok((count_in(row, 0)?, row.get(1)?)),
+            |row| Ok((read_count(row, 0)?, row.get(1)?)),
         )?;
         Ok(page)
     }
@@ -401,30 +417,30 @@ impl Store {
         let sums = select.query_map([from, step.max(1), SUMS_MAX], |row| {
             let hour = row.get(0)?;
             let api = row.get(1)?;
-            let denier = denier_in(row, 2)?;
-            Ok(HourSum { hour, api, denier, by: row.get(3)?, denials: count_in(row, 4)? })
+            let denier = read_denier(row, 2)?;
+            Ok(HourSum { hour, api, denier, by: row.get(3)?, denials: read_count(row, 4)? })
         })?;
         Ok(sums.collect::<Result<_, _>>()?)
     }
 
     /// Removes the denial spans of a customer, and overwrites their bytes. Returns how many there
     /// were.
-    pub(super) fn erase(&self, api: &str, whom: &Whom) -> Result<u64, StoreError> {
+    pub(super) fn erase(&self, api: &str, filter: &CustomerFilter) -> Result<u64, StoreError> {
         let mut select =
             self.database.prepare("SELECT hour, subject, name FROM episodes WHERE api = ?")?;
         let mut rows = select.query([api])?;
-        let mut theirs = Vec::new();
+        let mut matching = Vec::new();
         while let Some(row) = rows.next()? {
             let subject: i64 = row.get(1)?;
-            if whom.has(subject as u64, name_in(row, 2)?) {
-                theirs.push((row.get::<_, u32>(0)?, subject));
+            if filter.matches(subject as u64, read_name(row, 2)?) {
+                matching.push((row.get::<_, u32>(0)?, subject));
             }
         }
         drop(rows);
 
         let transaction = self.database.unchecked_transaction()?;
         let mut erased = 0;
-        for (hour, subject) in theirs {
+        for (hour, subject) in matching {
             let delete = "DELETE FROM episodes WHERE api = ? AND hour = ? AND subject = ?";
             erased += transaction.execute(delete, params![api, hour, subject])? as u64;
         }

@@ -1,14 +1,14 @@
 //! The bytes in which a snapshot has the policy, its numbers, and what operators have changed.
 
 use bytes::{Buf, BufMut};
-use tollkeeper_disk::{Format, decode_change, put_framed};
+use tollkeeper_disk::{Format, decode_change, put_framed_change};
 use tollkeeper_engine::charge::LimitId;
-use tollkeeper_engine::numbering::Edition;
+use tollkeeper_engine::numbering::LimitIdEpoch;
 use tollkeeper_engine::quota::Kind;
 use tollkeeper_policy::maxima::LIMITS_MAX;
-use tollkeeper_policy::{LimitNumber, NumberedName, Numbers, OperatorChange};
+use tollkeeper_policy::{IdAssignment, IdRegistry, LimitIdRecord, OperatorChange};
 
-use crate::policy_sources::{PolicySources, put_text, take_text};
+use crate::policy_sources::{PolicySources, put_text, read_text};
 
 use super::error::HostError;
 
@@ -16,18 +16,18 @@ use super::error::HostError;
 pub(crate) const NO_POLICY: u8 = 0;
 const HAS_POLICY: u8 = 1;
 
-// The first byte of each `NumberedName`.
+// The first byte of each `IdAssignment`.
 const LIMIT: u8 = 1;
 const API: u8 = 2;
 const CLASS_HANDLE: u8 = 3;
 const API_HANDLE: u8 = 4;
-const EDITION: u8 = 5;
-const LIMIT_WITH_EDITIONS: u8 = 6;
+const EPOCH: u8 = 5;
+const LIMIT_WITH_EPOCHS: u8 = 6;
 
 /// The bytes of [`tollkeeper_cluster::Host::save_records`] as values.
 pub(crate) struct SavedState<'a> {
     pub(crate) sources: PolicySources,
-    pub(crate) numbers: Numbers,
+    pub(crate) ids: IdRegistry,
     pub(crate) changes: SavedChanges<'a>,
 }
 
@@ -38,11 +38,11 @@ impl Iterator for SavedChanges<'_> {
     type Item = Result<OperatorChange, HostError>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        if self.0.len() == Format::LATEST.mark().len()
-            && let Some(format) = Format::marked_in(self.0)
+        if self.0.len() == Format::LATEST.trailer().len()
+            && let Some(format) = Format::parse_trailer(self.0)
         {
             self.0 = &[];
-            return (format > Format::LATEST.number()).then_some(Err(HostError::LaterFormat));
+            return (format > Format::LATEST.number()).then_some(Err(HostError::UnsupportedFormat));
         }
 
         let length = self.0.try_get_u32_le().ok()? as usize;
@@ -60,54 +60,54 @@ impl<'a> SavedState<'a> {
             return Ok(None);
         }
         let sources = PolicySources::decode(&mut bytes).ok_or(HostError::IncompleteSavedPolicy)?;
-        let numbers = take_numbers(&mut bytes).ok_or(HostError::IncompleteSavedPolicy)?;
-        Ok(Some(Self { sources, numbers, changes: SavedChanges(bytes) }))
+        let ids = read_ids(&mut bytes).ok_or(HostError::IncompleteSavedPolicy)?;
+        Ok(Some(Self { sources, ids, changes: SavedChanges(bytes) }))
     }
 }
 
 /// Encodes what [`SavedState::decode`] reads.
 pub(crate) fn encode_saved_state(
     sources: &PolicySources,
-    numbers: &Numbers,
+    id_registry: &IdRegistry,
     changes: impl Iterator<Item = OperatorChange>,
 ) -> Vec<u8> {
     let mut out = vec![HAS_POLICY];
     sources.encode(&mut out);
-    put_numbers(&mut out, numbers);
+    put_ids(&mut out, id_registry);
     for change in changes {
-        put_framed(&mut out, &change);
+        put_framed_change(&mut out, &change);
     }
     out
 }
 
-fn put_numbers(out: &mut Vec<u8>, numbers: &Numbers) {
-    let all = numbers.all();
+fn put_ids(out: &mut Vec<u8>, id_registry: &IdRegistry) {
+    let all = id_registry.assignments();
     out.put_u32_le(all.len() as u32);
     for numbered in all {
         match numbered {
-            NumberedName::Edition(edition) => {
-                out.put_u8(EDITION);
-                out.put_u32_le(edition.0);
+            IdAssignment::Epoch(limit_id_epoch) => {
+                out.put_u8(EPOCH);
+                out.put_u32_le(limit_id_epoch.0);
             }
-            NumberedName::Limit(names, number) => {
-                let has_editions = number != LimitNumber::new(number.id, number.kind);
-                out.put_u8(if has_editions { LIMIT_WITH_EDITIONS } else { LIMIT });
+            IdAssignment::Limit(names, number) => {
+                let has_epochs = number != LimitIdRecord::new(number.id, number.kind);
+                out.put_u8(if has_epochs { LIMIT_WITH_EPOCHS } else { LIMIT });
                 for name in &names {
                     put_text(out, name);
                 }
                 out.put_u8(number.kind as u8);
                 out.put_u32_le(number.id.0.into());
-                if has_editions {
+                if has_epochs {
                     out.put_u32_le(number.reused_in.0);
-                    out.put_u32_le(number.seen_in.0);
+                    out.put_u32_le(number.last_seen_in.0);
                 }
             }
-            NumberedName::Api(name, number) => {
+            IdAssignment::Api(name, number) => {
                 out.put_u8(API);
                 put_text(out, &name);
                 out.put_u32_le(number.into());
             }
-            NumberedName::Handle(api, class, number) => {
+            IdAssignment::Handle(api, class, number) => {
                 out.put_u8(if class.is_some() { CLASS_HANDLE } else { API_HANDLE });
                 put_text(out, &api);
                 put_text(out, class.as_deref().unwrap_or_default());
@@ -118,39 +118,39 @@ fn put_numbers(out: &mut Vec<u8>, numbers: &Numbers) {
 }
 
 /// A number from 1 to `max`.
-fn take_number(bytes: &mut &[u8], max: usize) -> Option<u32> {
+fn read_id(bytes: &mut &[u8], max: usize) -> Option<u32> {
     let number = bytes.try_get_u32_le().ok()?;
     (1..=max).contains(&(number as usize)).then_some(number)
 }
 
-fn take_numbers(bytes: &mut &[u8]) -> Option<Numbers> {
+fn read_ids(bytes: &mut &[u8]) -> Option<IdRegistry> {
     let count = bytes.try_get_u32_le().ok()?;
     let mut all = Vec::new();
     for _ in 0..count {
-        let name = |bytes: &mut &[u8]| take_text(bytes).map(String::into_boxed_str);
+        let name = |bytes: &mut &[u8]| read_text(bytes).map(String::into_boxed_str);
         let numbered = match bytes.try_get_u8().ok()? {
-            tag @ (LIMIT | LIMIT_WITH_EDITIONS) => {
+            tag @ (LIMIT | LIMIT_WITH_EPOCHS) => {
                 let names = [name(bytes)?, name(bytes)?, name(bytes)?];
-                let kind = Kind::of_code(bytes.try_get_u8().ok()?)?;
-                let id = LimitId(take_number(bytes, LIMITS_MAX)?.try_into().ok()?);
-                let mut number = LimitNumber::new(id, kind);
-                if tag == LIMIT_WITH_EDITIONS {
-                    number.reused_in = Edition(bytes.try_get_u32_le().ok()?);
-                    number.seen_in = Edition(bytes.try_get_u32_le().ok()?);
+                let kind = Kind::from_code(bytes.try_get_u8().ok()?)?;
+                let id = LimitId(read_id(bytes, LIMITS_MAX)?.try_into().ok()?);
+                let mut number = LimitIdRecord::new(id, kind);
+                if tag == LIMIT_WITH_EPOCHS {
+                    number.reused_in = LimitIdEpoch(bytes.try_get_u32_le().ok()?);
+                    number.last_seen_in = LimitIdEpoch(bytes.try_get_u32_le().ok()?);
                 }
-                NumberedName::Limit(names, number)
+                IdAssignment::Limit(names, number)
             }
-            API => NumberedName::Api(name(bytes)?, bytes.try_get_u32_le().ok()?.try_into().ok()?),
+            API => IdAssignment::Api(name(bytes)?, bytes.try_get_u32_le().ok()?.try_into().ok()?),
             tag @ (CLASS_HANDLE | API_HANDLE) => {
                 let api = name(bytes)?;
                 let class = name(bytes)?;
                 let class = (tag == CLASS_HANDLE).then_some(class);
-                NumberedName::Handle(api, class, take_number(bytes, usize::MAX)?)
+                IdAssignment::Handle(api, class, read_id(bytes, usize::MAX)?)
             }
-            EDITION => NumberedName::Edition(Edition(bytes.try_get_u32_le().ok()?)),
+            EPOCH => IdAssignment::Epoch(LimitIdEpoch(bytes.try_get_u32_le().ok()?)),
             _ => return None,
         };
         all.push(numbered);
     }
-    Some(Numbers::of(all))
+    Some(IdRegistry::from_assignments(all))
 }

@@ -20,10 +20,10 @@ use super::outbox::{ATTEMPTS_MAX, Message, SLOW_NANOS};
 const LOG_TARGET: &str = "tollkeeper::node::webhook";
 
 /// How long the receiver may take.
-const ANSWER_TIME_MAX: Duration = Duration::from_secs(5);
+const RESPONSE_TIME_MAX: Duration = Duration::from_secs(5);
 
 // Attempts that hang never take all slots.
-const _: () = assert!(ANSWER_TIME_MAX.as_nanos() < (ATTEMPTS_MAX as u64 * SLOW_NANOS) as u128);
+const _: () = assert!(RESPONSE_TIME_MAX.as_nanos() < (ATTEMPTS_MAX as u64 * SLOW_NANOS) as u128);
 
 /// The fewest bytes of the secret, as in the specification.
 const SECRET_BYTES_MIN: usize = 24;
@@ -75,8 +75,8 @@ impl Webhook {
         let path = secret_file.ok_or(WebhookSettingsError::NoSecret)?;
         let secret = text_file::read(path)
             .map_err(|source| WebhookSettingsError::ReadSecret { path: path.to_owned(), source })?;
-        let key =
-            key_of(&secret).ok_or_else(|| WebhookSettingsError::InvalidSecret(path.to_owned()))?;
+        let key = parse_secret(&secret)
+            .ok_or_else(|| WebhookSettingsError::InvalidSecret(path.to_owned()))?;
 
         let trusted = rustls_native_certs::load_native_certs().certs;
         if trusted.is_empty() && url.scheme_str() == Some("https") {
@@ -92,7 +92,7 @@ impl Webhook {
             .root_certs(roots)
             .unversioned_rustls_crypto_provider(tollkeeper_platform::tls::provider());
         let config = ureq::Agent::config_builder()
-            .timeout_global(Some(ANSWER_TIME_MAX))
+            .timeout_global(Some(RESPONSE_TIME_MAX))
             .max_redirects(0)
             .http_status_as_error(false)
             .user_agent(concat!("tollkeeper/", env!("CARGO_PKG_VERSION")))
@@ -102,7 +102,7 @@ impl Webhook {
 
     pub(super) fn send(&self, message: &Message) -> Result<(), DeliveryError> {
         let id = &format!("{:032x}", message.id);
-        let text = &*message.text;
+        let body = &*message.body;
         let second = clock::wall_now().as_nanos() / SECOND;
         let request = self
             .agent
@@ -110,9 +110,9 @@ impl Webhook {
             .header("content-type", "application/json")
             .header("webhook-id", id)
             .header("webhook-timestamp", second)
-            .header("webhook-signature", signature(&self.key, id, second, text));
+            .header("webhook-signature", signature(&self.key, id, second, body));
 
-        match request.send(text).map(|answer| answer.status()) {
+        match request.send(body).map(|answer| answer.status()) {
             Ok(status) if status.is_success() => Ok(()),
             Ok(status) => Err(DeliveryError::Status(status)),
             Err(error) => Err(DeliveryError::Unreachable(error)),
@@ -120,7 +120,7 @@ impl Webhook {
     }
 }
 
-fn key_of(secret: &str) -> Option<hmac::Key> {
+fn parse_secret(secret: &str) -> Option<hmac::Key> {
     // `openssl rand -base64` breaks a long secret into lines.
     let secret: String = secret.split_whitespace().collect();
     let bytes = BASE64_STANDARD.decode(secret.trim_start_matches("whsec_")).ok()?;

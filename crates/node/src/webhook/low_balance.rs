@@ -1,30 +1,30 @@
 //! The notice that a prepaid balance has fallen to the `low` of its limit.
 
 use serde_json::{Map, Value, json};
-use tollkeeper_engine::billing::credits::Fall;
-use tollkeeper_engine::billing::totals::time_of;
+use tollkeeper_engine::billing::credits::LowBalanceEvent;
+use tollkeeper_engine::billing::totals::from_epoch_secs;
 use tollkeeper_policy::{format_time, name_attributes};
 use tollkeeper_service::Service;
 
 /// What the receiver gets. `None`: the balance was given up.
-pub(super) fn body(service: &Service, fall: &Fall) -> Option<Value> {
+pub(super) fn body(service: &Service, event: &LowBalanceEvent) -> Option<Value> {
     let loaded = service.loaded();
     let prepaid =
-        loaded.policy.prepaid_limits().find(|prepaid| prepaid.limit.series() == fall.series)?;
-    let name = name_attributes(&service.state().credits().balance(fall.key)?.name);
+        loaded.policy.prepaid_limits().find(|prepaid| prepaid.limit.series() == event.series)?;
+    let name = name_attributes(&service.state().credits().balance(event.key)?.name);
     let attributes: Map<String, Value> =
         name.into_iter().map(|(name, value)| (name, value.into())).collect();
     Some(json!({
-        "id": format!("{:032x}", service.low_balances().notice_id(fall)),
+        "id": format!("{:032x}", service.low_balances().event_id(event)),
         "type": "credits.low",
-        "timestamp": format_time(time_of(fall.at)),
+        "timestamp": format_time(from_epoch_secs(event.at)),
         "data": {
             "api": prepaid.api.api(),
             "limit": prepaid.limit.name,
             "attributes": attributes,
-            "hash": format!("{:016x}", fall.series.subject_hash(fall.key)),
-            "low": prepaid.limit.alerts.low,
-            "balance": fall.balance,
+            "hash": format!("{:016x}", event.series.subject_hash(event.key)),
+            "low": prepaid.limit.alerts.low_balance_threshold,
+            "balance": event.balance,
         },
     }))
 }

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use tollkeeper_engine::time::{SECOND, UtcTime};
 
 /// The most notices in the outbox.
-pub(super) const NOTICES_MAX: usize = 4096;
+pub(super) const EVENTS_MAX: usize = 4096;
 
 /// The most attempts at a time. It is more than can become slow before the first one times out.
 pub(crate) const ATTEMPTS_MAX: usize = 56;
@@ -31,59 +31,59 @@ const BACKLOG_NANOS: u64 = SECOND / 4;
 
 /// The pause of a notice in seconds, by the number of its failures. The last one also applies to
 /// more.
-const PAUSES: [u64; 8] = [0, 1, 2, 4, 8, 16, 32, 60];
+const BACKOFF_SECS: [u64; 8] = [0, 1, 2, 4, 8, 16, 32, 60];
 
 /// A notice, ready to be sent.
 #[derive(Clone, Debug)]
 pub(super) struct Message {
     pub(super) id: u128,
-    pub(super) made_at: UtcTime,
+    pub(super) created_at: UtcTime,
     /// The body of the request.
-    pub(super) text: Arc<str>,
+    pub(super) body: Arc<str>,
 }
 
 /// A message that waits for its next attempt.
-struct Queued {
+struct QueuedMessage {
     due_at: u64,
     message: Message,
 }
 
 struct Attempt {
-    number: u64,
+    id: u64,
     message: Message,
     /// How often the message has failed before.
     failures: usize,
-    began_at: u64,
+    started_at: u64,
 }
 
 #[derive(Default)]
 pub(super) struct Outbox {
     /// A queue for each number of failures, so `waiting[0]` has the untried messages. In each
     /// queue, the one that is due first comes first.
-    waiting: [VecDeque<Queued>; PAUSES.len()],
+    queues: [VecDeque<QueuedMessage>; BACKOFF_SECS.len()],
     attempts: Vec<Attempt>,
     /// The number of the last attempt.
-    number: u64,
+    last_attempt_id: u64,
     /// No retry begins before this time.
     retry_at: u64,
 }
 
 impl Outbox {
     pub(super) fn len(&self) -> usize {
-        self.attempts.len() + self.waiting.iter().map(VecDeque::len).sum::<usize>()
+        self.attempts.len() + self.queues.iter().map(VecDeque::len).sum::<usize>()
     }
 
     /// How many messages may be added that could as well wait elsewhere, as low balances can in the
     /// service. They displace no message, and fill at most half of the outbox with untried ones.
-    pub(super) fn room_for_backlog(&self) -> usize {
-        let untried = self.waiting[0].len();
-        (NOTICES_MAX / 2).saturating_sub(untried).min(NOTICES_MAX.saturating_sub(self.len()))
+    pub(super) fn backlog_capacity(&self) -> usize {
+        let untried = self.queues[0].len();
+        (EVENTS_MAX / 2).saturating_sub(untried).min(EVENTS_MAX.saturating_sub(self.len()))
     }
 
     /// All messages, also those that are being sent.
     pub(super) fn messages(&self) -> impl Iterator<Item = &Message> {
-        let waiting = self.waiting.iter().rev().flatten().map(|queued| &queued.message);
-        self.attempts.iter().map(|attempt| &attempt.message).chain(waiting)
+        let queues = self.queues.iter().rev().flatten().map(|queued| &queued.message);
+        self.attempts.iter().map(|attempt| &attempt.message).chain(queues)
     }
 
     pub(super) fn is_sending(&self) -> bool {
@@ -92,7 +92,7 @@ impl Outbox {
 
     /// Whether any of the messages has failed.
     pub(super) fn has_failures(&self) -> bool {
-        self.waiting[1..].iter().any(|queue| !queue.is_empty()) || self.retries() > 0
+        self.queues[1..].iter().any(|queue| !queue.is_empty()) || self.retries() > 0
     }
 
     fn retries(&self) -> usize {
@@ -100,45 +100,45 @@ impl Outbox {
     }
 
     /// Adds a message. If the outbox is full, returns the one that it has displaced.
-    pub(super) fn add(&mut self, message: Message, now: u64) -> Option<Message> {
-        self.waiting[0].push_back(Queued { due_at: now, message });
-        if self.len() <= NOTICES_MAX {
+    pub(super) fn enqueue(&mut self, message: Message, now: u64) -> Option<Message> {
+        self.queues[0].push_back(QueuedMessage { due_at: now, message });
+        if self.len() <= EVENTS_MAX {
             return None;
         }
-        self.waiting.iter_mut().rev().find_map(VecDeque::pop_front).map(|queued| queued.message)
+        self.queues.iter_mut().rev().find_map(VecDeque::pop_front).map(|queued| queued.message)
     }
 
-    /// Begins the next attempt, if one is due. The caller must pass its number to [`Outbox::end`].
-    pub(super) fn begin(&mut self, now: u64) -> Option<(u64, Message)> {
-        let is_busy = self.attempts.last().is_some_and(|last| now < last.began_at + SLOW_NANOS);
+    /// Begins the next attempt, if one is due. The caller must pass its number to [`Outbox::finish_attempt`].
+    pub(super) fn begin_attempt(&mut self, now: u64) -> Option<(u64, Message)> {
+        let is_busy = self.attempts.last().is_some_and(|last| now < last.started_at + SLOW_NANOS);
         if is_busy || self.attempts.len() >= ATTEMPTS_MAX {
             return None;
         }
 
         let may_retry = now >= self.retry_at && self.retries() < RETRIES_MAX;
-        let mut queues = self.waiting.iter_mut().enumerate();
+        let mut queues = self.queues.iter_mut().enumerate();
         let (failures, queue) = queues.find(|(failures, queue)| {
             (*failures == 0 || may_retry)
                 && queue.front().is_some_and(|queued| queued.due_at <= now)
         })?;
         let is_backlog = queue.front().is_some_and(|queued| queued.due_at + BACKLOG_NANOS < now);
         let newest = queue.partition_point(|queued| queued.due_at <= now) - 1;
-        let Queued { message, .. } = queue.remove(if is_backlog { newest } else { 0 })?;
+        let QueuedMessage { message, .. } = queue.remove(if is_backlog { newest } else { 0 })?;
 
-        self.number += 1;
-        let number = self.number;
-        self.attempts.push(Attempt { number, message: message.clone(), failures, began_at: now });
-        Some((number, message))
+        self.last_attempt_id += 1;
+        let id = self.last_attempt_id;
+        self.attempts.push(Attempt { id, message: message.clone(), failures, started_at: now });
+        Some((id, message))
     }
 
     /// Ends an attempt. Its message is tried again if `stays` says so, and is returned otherwise.
-    pub(super) fn end(
+    pub(super) fn finish_attempt(
         &mut self,
         number: u64,
         now: u64,
         stays: impl FnOnce(&Message) -> bool,
     ) -> Option<Message> {
-        let index = self.attempts.iter().position(|attempt| attempt.number == number)?;
+        let index = self.attempts.iter().position(|attempt| attempt.id == number)?;
         let Attempt { message, failures, .. } = self.attempts.remove(index);
         if !stays(&message) {
             return Some(message);
@@ -147,9 +147,9 @@ impl Outbox {
         if failures > 0 {
             self.retry_at = now + SLOW_NANOS;
         }
-        let failures = (failures + 1).min(PAUSES.len() - 1);
-        self.waiting[failures]
-            .push_back(Queued { due_at: now + PAUSES[failures] * SECOND, message });
+        let failures = (failures + 1).min(BACKOFF_SECS.len() - 1);
+        self.queues[failures]
+            .push_back(QueuedMessage { due_at: now + BACKOFF_SECS[failures] * SECOND, message });
         None
     }
 }
@@ -178,23 +178,26 @@ mod tests {
 
     impl World {
         fn add(&mut self, id: u128) -> Option<u128> {
-            let message = Message { id, made_at: UtcTime::default(), text: "".into() };
-            self.outbox.add(message, self.now).map(|displaced| displaced.id)
+            let message = Message { id, created_at: UtcTime::default(), body: "".into() };
+            self.outbox.enqueue(message, self.now).map(|evicted| evicted.id)
         }
 
         /// Runs for this many milliseconds, or until `GOOD` is delivered. Returns whether it was.
         fn run(&mut self, millis: u64) -> bool {
             (0..millis).any(|_| {
-                if let Some((number, Message { id, .. })) = self.outbox.begin(self.now) {
+                if let Some((number, Message { id, .. })) = self.outbox.begin_attempt(self.now) {
                     let takes = if id == GOOD { MS } else { self.failure_nanos };
                     self.running.push((self.now + takes, number));
                     self.sent.push((self.now / MS, id));
                 }
                 self.now += MS;
-                assert!(self.running.len() < ATTEMPTS_MAX && self.outbox.len() <= NOTICES_MAX);
+                assert!(self.running.len() < ATTEMPTS_MAX && self.outbox.len() <= EVENTS_MAX);
                 let ended = self.running.extract_if(.., |(ends_at, _)| *ends_at <= self.now);
                 let stays = |message: &Message| message.id != GOOD || self.is_down;
-                ended.filter_map(|(_, number)| self.outbox.end(number, self.now, stays)).count() > 0
+                ended
+                    .filter_map(|(_, number)| self.outbox.finish_attempt(number, self.now, stays))
+                    .count()
+                    > 0
             })
         }
     }
@@ -205,8 +208,8 @@ mod tests {
         for failure_nanos in [MS, 90 * MS, SECOND, 5 * SECOND] {
             for (bad, wait) in [(5, 0), (5, 20_000), (300, 0), (5000, 0), (5000, 7000)] {
                 let mut world = World { failure_nanos, ..World::default() };
-                let displaced = (0..bad).filter_map(|id| world.add(id)).count();
-                assert_eq!(displaced, (bad as usize).saturating_sub(NOTICES_MAX));
+                let evicted = (0..bad).filter_map(|id| world.add(id)).count();
+                assert_eq!(evicted, (bad as usize).saturating_sub(EVENTS_MAX));
                 world.run(wait);
                 assert_ne!(world.add(GOOD), Some(GOOD));
                 assert!(world.run(400), "{bad} that take {failure_nanos} ns, {wait} ms before");
@@ -225,13 +228,13 @@ mod tests {
     }
 
     #[test]
-    fn a_full_outbox_of_rejected_notices_makes_room_and_spares_the_receiver() {
+    fn a_full_outbox_of_rejected_events_evicts_and_spares_the_receiver() {
         let mut world = World { failure_nanos: MS, is_down: true, ..World::default() };
-        (0..NOTICES_MAX as u128).for_each(|id| _ = world.add(id));
+        (0..EVENTS_MAX as u128).for_each(|id| _ = world.add(id));
         world.run(10_000);
-        assert!(world.sent.len() < NOTICES_MAX + 100);
-        let displaced = world.add(GOOD).unwrap();
-        assert!(world.sent.iter().filter(|(_, id)| *id == displaced).count() > 1);
+        assert!(world.sent.len() < EVENTS_MAX + 100);
+        let evicted = world.add(GOOD).unwrap();
+        assert!(world.sent.iter().filter(|(_, id)| *id == evicted).count() > 1);
         // A notice that fails once does not queue up behind them either.
         world.run(10);
         world.is_down = false;

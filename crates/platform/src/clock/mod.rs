@@ -7,11 +7,11 @@
 //! leader stamps both into each log entry, and each node follows the stamps. `majority.rs` says how
 //! the stamps follow the machines' clocks.
 
-mod alone;
 mod majority;
 mod os;
 mod pause_detector;
-mod stamp;
+mod standalone;
+mod time_base;
 mod watchdog;
 
 pub mod ticks;
@@ -20,39 +20,39 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use tollkeeper_engine::table::Stamp;
+use tollkeeper_engine::table::DecisionClock;
 use tollkeeper_engine::time::{Nanos, Now, SECOND, Timestamp, UtcTime};
 
-pub use alone::{ClockStep, WALL_NANOS_MAX};
-use alone::{MachineClock, at_wall};
-pub use majority::{ClockReport, Correction, LEAD_NANOS_MIN, MajorityClock};
+pub use majority::{ClockCorrection, ClockReport, MajorityClock, WINDOW_OFFSET_NANOS_MIN};
 pub use os::SystemClock;
 use pause_detector::PauseDetector;
-pub use stamp::{ClockReading, Stamper, TimeBase};
-pub use watchdog::Watchdog;
+pub use standalone::{ClockStep, WALL_NANOS_MAX};
+use standalone::{MachineClock, with_wall_time};
+pub use time_base::{ClockReading, TimeBase, Timestamper};
+pub use watchdog::DriftWatchdog;
 
 /// The clock of a node. If the node runs alone, it follows the operating system's clocks. In a
 /// cluster it follows the leader's stamps.
 pub struct Clock {
     base: Mutex<TimeBase>,
     /// Counts changes of `base`. Readers take its lock only after a change.
-    changes: AtomicU64,
+    base_version: AtomicU64,
     /// The time of the last log entry, if this node is in a cluster.
     last_entry: Mutex<Option<Now>>,
-    last_jump: Mutex<Option<Jump>>,
+    last_jump: Mutex<Option<ClockJump>>,
     machine: Mutex<MachineClock>,
-    pauses: PauseDetector,
+    pause_detector: PauseDetector,
     /// Whether tests may move it. Then it ignores the machine's wall clock.
-    is_for_tests: AtomicBool,
+    is_test_controlled: AtomicBool,
 }
 
 /// A moment at which the time did not run on evenly.
 #[derive(Clone, Copy)]
-struct Jump {
+struct ClockJump {
     /// The time just before it.
     before: Now,
     /// The cluster time just after it.
-    landed_at: Timestamp,
+    after: Timestamp,
 }
 
 /// One thread's copy of a [`Clock`]. Reading it takes a lock only after the clock was slewed or
@@ -60,7 +60,7 @@ struct Jump {
 pub struct LocalClock {
     clock: Arc<Clock>,
     base: TimeBase,
-    seen: u64,
+    base_version: u64,
 }
 
 impl Clock {
@@ -71,32 +71,33 @@ impl Clock {
 
     /// A clock whose cluster time is `time` now.
     pub fn start_at(time: Timestamp) -> Arc<Self> {
-        Self::resume(Now::new(time, UtcTime::default()), SystemClock::read_together())
+        Self::resume(Now::new(time, UtcTime::default()), SystemClock::read_consistent())
     }
 
     /// A clock that goes on from `saved`, as of a reading of the system's clocks. If its wall time
     /// is earlier than the saved one, windows stay ahead of it.
     pub fn resume(saved: Now, ClockReading { raw, wall }: ClockReading) -> Arc<Self> {
-        let base = Mutex::new(TimeBase::at(at_wall(saved, UtcTime::from_nanos(wall)), raw));
+        let base =
+            Mutex::new(TimeBase::from_now(with_wall_time(saved, UtcTime::from_nanos(wall)), raw));
         Arc::new(Self {
             base,
-            changes: Default::default(),
+            base_version: Default::default(),
             last_entry: Default::default(),
             last_jump: Default::default(),
             machine: Default::default(),
-            pauses: Default::default(),
-            is_for_tests: Default::default(),
+            pause_detector: Default::default(),
+            is_test_controlled: Default::default(),
         })
     }
 
     /// Leaves the time to tests from now on.
-    pub fn leave_to_tests(&self) {
-        self.is_for_tests.store(true, Ordering::Relaxed);
+    pub fn enable_test_control(&self) {
+        self.is_test_controlled.store(true, Ordering::Relaxed);
     }
 
     /// Whether tests may move the time.
-    pub fn is_for_tests(&self) -> bool {
-        self.is_for_tests.load(Ordering::Relaxed)
+    pub fn is_test_controlled(&self) -> bool {
+        self.is_test_controlled.load(Ordering::Relaxed)
     }
 
     /// Skips some time, as if it had passed. Returns the new time.
@@ -106,43 +107,43 @@ impl Clock {
         let before = base.now(raw);
         let now = before.after(span);
 
-        *lock(&self.last_jump) = Some(Jump { before, landed_at: now.time });
-        *base = TimeBase::at(now, raw);
-        self.changes.fetch_add(1, Ordering::Release);
+        *lock(&self.last_jump) = Some(ClockJump { before, after: now.time });
+        *base = TimeBase::from_now(now, raw);
+        self.base_version.fetch_add(1, Ordering::Release);
         now
     }
 
     /// Follows a step of the system's wall clock, or a suspend, and returns it. A node that runs
     /// alone must call this about once a second.
-    pub fn follow_system(&self) -> Option<ClockStep> {
+    pub fn sync_to_system(&self) -> Option<ClockStep> {
         let mut machine = lock(&self.machine);
-        let suspended = SystemClock::suspended();
+        let suspended = SystemClock::suspended_nanos();
         let mut base = lock(&self.base);
-        let reading = SystemClock::read_together();
+        let reading = SystemClock::read_consistent();
         let before = base.now(reading.raw);
-        let (now, step) = machine.note(before, reading, suspended)?;
+        let (now, step) = machine.record_reading(before, reading, suspended)?;
 
-        *lock(&self.last_jump) = Some(Jump { before, landed_at: now.time });
-        *base = TimeBase::at(now, reading.raw);
-        self.changes.fetch_add(1, Ordering::Release);
+        *lock(&self.last_jump) = Some(ClockJump { before, after: now.time });
+        *base = TimeBase::from_now(now, reading.raw);
+        self.base_version.fetch_add(1, Ordering::Release);
         Some(step)
     }
 
     /// Sets wall time and windows to the system's wall clock, although they go back. The caller
     /// must then move the windows of all counters.
-    pub fn set_back(&self) {
+    pub fn reset_to_system(&self) {
         let mut base = lock(&self.base);
-        let reading = SystemClock::read_together();
+        let reading = SystemClock::read_consistent();
 
         *lock(&self.last_jump) = None;
         *base = TimeBase::start(base.now(reading.raw).time, reading);
-        self.changes.fetch_add(1, Ordering::Release);
+        self.base_version.fetch_add(1, Ordering::Release);
     }
 
     /// Slews wall time towards the operating system's wall clock. Must be called about once a
     /// second. Returns how far the system's clock is ahead of this one, in nanoseconds.
     pub fn slew(&self) -> i64 {
-        if self.is_for_tests() {
+        if self.is_test_controlled() {
             return 0;
         }
 
@@ -150,20 +151,20 @@ impl Clock {
         if self.last_entry().is_some() {
             // In a cluster the leader slews wall time. This only measures the offset.
             let mut copy = *base;
-            return copy.slew(SystemClock::read_together());
+            return copy.slew(SystemClock::read_consistent());
         }
 
-        let ahead = base.slew(SystemClock::read_together());
-        self.changes.fetch_add(1, Ordering::Release);
+        let ahead = base.slew(SystemClock::read_consistent());
+        self.base_version.fetch_add(1, Ordering::Release);
         ahead
     }
 
     /// Sets the clock to the stamp of a log entry that this node applies now. From there it runs
     /// on. The clock may go back a little, because it must not be ahead of the leader's clock.
-    pub fn follow(&self, now: Now) {
+    pub fn sync_to_entry(&self, now: Now) {
         *lock(&self.last_entry) = Some(now);
-        *lock(&self.base) = TimeBase::at(now, SystemClock::raw());
-        self.changes.fetch_add(1, Ordering::Release);
+        *lock(&self.base) = TimeBase::from_now(now, SystemClock::raw());
+        self.base_version.fetch_add(1, Ordering::Release);
     }
 
     fn last_entry(&self) -> Option<Now> {
@@ -184,30 +185,29 @@ impl Clock {
 
         let now = self.now();
         // Just after a jump, checks may still be using the time from before it.
-        let Now { time, utc, mut lead } = match *lock(&self.last_jump) {
-            Some(Jump { before, landed_at }) if now.time.since(landed_at).get() < lag_nanos => {
-                before
-            }
+        let Now { time, utc, mut window_offset } = match *lock(&self.last_jump) {
+            Some(ClockJump { before, after }) if now.time.since(after).get() < lag_nanos => before,
             _ => now,
         };
 
-        lead.calendar_at = lead.calendar_at.saturating_sub(lag_nanos.div_ceil(SECOND) as u32);
+        window_offset.calendar_paused_at =
+            window_offset.calendar_paused_at.saturating_sub(lag_nanos.div_ceil(SECOND) as u32);
         Now {
             time: Timestamp::from_nanos(time.as_nanos().saturating_sub(lag_nanos)),
             utc: UtcTime::from_nanos(utc.as_nanos().saturating_sub(lag_nanos)),
-            lead,
+            window_offset,
         }
     }
 
     /// Notes that the process runs. Returns how long until it must be called again.
     pub fn tick(&self) -> Duration {
-        Duration::from_nanos(self.pauses.tick(SystemClock::raw()))
+        Duration::from_nanos(self.pause_detector.tick(SystemClock::raw()))
     }
 
     /// The earliest time at which bytes that were read at `read_at` may have arrived. That is
     /// `read_at`, unless the process was paused just before.
-    pub fn arrival(&self, read_at: Timestamp) -> Timestamp {
-        let waited = self.pauses.waited_nanos(SystemClock::raw());
+    pub fn earliest_arrival(&self, read_at: Timestamp) -> Timestamp {
+        let waited = self.pause_detector.waited_nanos(SystemClock::raw());
         Timestamp::from_nanos(read_at.as_nanos().saturating_sub(waited))
     }
 
@@ -217,14 +217,14 @@ impl Clock {
     }
 
     /// A stamp by this clock.
-    pub fn stamp(&self) -> Stamp<impl FnMut() -> Now> {
-        Stamp::new(|| self.now())
+    pub fn decision_clock(&self) -> DecisionClock<impl FnMut() -> Now> {
+        DecisionClock::new(|| self.now())
     }
 
     /// A copy for one thread.
     pub fn local(self: &Arc<Self>) -> LocalClock {
         let base = *lock(&self.base);
-        LocalClock { clock: Arc::clone(self), base, seen: u64::MAX }
+        LocalClock { clock: Arc::clone(self), base, base_version: u64::MAX }
     }
 }
 
@@ -232,18 +232,18 @@ impl LocalClock {
     /// The time now.
     #[inline]
     pub fn now(&mut self) -> Now {
-        let changes = self.clock.changes.load(Ordering::Acquire);
-        if changes != self.seen {
+        let base_version = self.clock.base_version.load(Ordering::Acquire);
+        if base_version != self.base_version {
             self.base = *lock(&self.clock.base);
-            self.seen = changes;
+            self.base_version = base_version;
         }
         self.base.now(SystemClock::raw())
     }
 
     /// A stamp by this clock. Use this and not a closure of your own: the table's code is compiled
     /// once for each type of stamp.
-    pub fn stamp(&mut self) -> Stamp<impl FnMut() -> Now> {
-        Stamp::new(|| self.now())
+    pub fn decision_clock(&mut self) -> DecisionClock<impl FnMut() -> Now> {
+        DecisionClock::new(|| self.now())
     }
 }
 
@@ -268,7 +268,7 @@ mod tests {
         assert!(clock.sweep_time(1).time < clock.now().time);
         assert_eq!(clock.sweep_time(u64::MAX).time.as_nanos(), 0);
         let now = Now::new(Timestamp::from_nanos(77), UtcTime::from_nanos(99));
-        clock.follow(now);
+        clock.sync_to_entry(now);
         while clock.now().time <= now.time {}
         assert_eq!((clock.sweep_time(0), clock.sweep_time(u64::MAX)), (now, now));
     }

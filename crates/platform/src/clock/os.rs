@@ -2,19 +2,19 @@
 
 use core::cell::Cell;
 
-use self::system::{AWAKE, ClockId, RAW, SINCE_BOOT, THREAD, WALL, seconds_and_nanos};
-use super::stamp::ClockReading;
+use self::system::{AWAKE, BOOTTIME, ClockId, RAW, THREAD_CPU, WALL, seconds_and_nanos};
+use super::time_base::ClockReading;
 
 #[cfg(not(target_os = "macos"))]
 mod system {
     pub(super) use rustix::time::ClockId;
 
     pub(super) const RAW: ClockId = ClockId::MonotonicRaw;
-    pub(super) const SINCE_BOOT: ClockId = ClockId::Boottime;
-    /// Runs at the rate of `SINCE_BOOT`, but stands still while the machine is suspended.
+    pub(super) const BOOTTIME: ClockId = ClockId::Boottime;
+    /// Runs at the rate of `BOOTTIME`, but stands still while the machine is suspended.
     pub(super) const AWAKE: ClockId = ClockId::Monotonic;
     pub(super) const WALL: ClockId = ClockId::Realtime;
-    pub(super) const THREAD: ClockId = ClockId::ThreadCPUTime;
+    pub(super) const THREAD_CPU: ClockId = ClockId::ThreadCPUTime;
 
     #[inline]
     pub(super) fn seconds_and_nanos(clock: ClockId) -> (i64, i64) {
@@ -29,10 +29,10 @@ mod system {
     pub(super) use nix::time::ClockId;
 
     pub(super) const RAW: ClockId = ClockId::from_raw(nix::libc::CLOCK_UPTIME_RAW);
-    pub(super) const SINCE_BOOT: ClockId = ClockId::from_raw(nix::libc::CLOCK_MONOTONIC_RAW);
+    pub(super) const BOOTTIME: ClockId = ClockId::from_raw(nix::libc::CLOCK_MONOTONIC_RAW);
     pub(super) const AWAKE: ClockId = RAW;
     pub(super) const WALL: ClockId = ClockId::CLOCK_REALTIME;
-    pub(super) const THREAD: ClockId = ClockId::CLOCK_THREAD_CPUTIME_ID;
+    pub(super) const THREAD_CPU: ClockId = ClockId::CLOCK_THREAD_CPUTIME_ID;
 
     #[inline]
     pub(super) fn seconds_and_nanos(clock: ClockId) -> (i64, i64) {
@@ -44,7 +44,7 @@ mod system {
 /// A reading that takes longer was interrupted, and is taken again.
 const READING_NANOS_MAX: u64 = 10_000;
 /// The last try counts, however long it takes.
-const READING_TRIES_MAX: usize = 4;
+const READING_ATTEMPTS_MAX: usize = 4;
 
 thread_local!(static SIMULATED_RAW: Cell<Option<u64>> = const { Cell::new(None) });
 
@@ -61,8 +61,8 @@ impl SystemClock {
 
     /// For how many nanoseconds this thread has run on a processor. Unlike [`Self::raw`], this
     /// takes a system call.
-    pub fn worked() -> u64 {
-        nanos(THREAD)
+    pub fn thread_cpu_nanos() -> u64 {
+        nanos(THREAD_CPU)
     }
 
     /// Makes [`Self::raw`] stand still at this reading on this thread, for the simulation.
@@ -73,11 +73,11 @@ impl SystemClock {
     /// CLOCK_BOOTTIME, in nanoseconds. It goes on while the machine is suspended.
     #[inline]
     pub fn since_boot() -> u64 {
-        nanos(SINCE_BOOT)
+        nanos(BOOTTIME)
     }
 
     /// How long the machine has been suspended since it booted, in nanoseconds.
-    pub fn suspended() -> u64 {
+    pub fn suspended_nanos() -> u64 {
         Self::since_boot().saturating_sub(nanos(AWAKE))
     }
 
@@ -88,14 +88,14 @@ impl SystemClock {
 
     /// Like [`Self::read`], but tries again if the process was paused between the two clocks. The
     /// wall clock would then seem to be ahead by that long.
-    pub fn read_together() -> ClockReading {
-        read_together(nanos)
+    pub fn read_consistent() -> ClockReading {
+        read_consistent(nanos)
     }
 }
 
-fn read_together(mut nanos: impl FnMut(ClockId) -> u64) -> ClockReading {
+fn read_consistent(mut nanos: impl FnMut(ClockId) -> u64) -> ClockReading {
     let mut raw = nanos(RAW);
-    for _ in 1..READING_TRIES_MAX {
+    for _ in 1..READING_ATTEMPTS_MAX {
         let wall = nanos(WALL);
         let after = nanos(RAW);
         if after.saturating_sub(raw) <= READING_NANOS_MAX {
@@ -123,7 +123,7 @@ mod tests {
         // Each bit says whether the process is paused before one look at a clock.
         for pauses in (0..256_u32).filter(|pauses| pauses.count_ones() < 4) {
             let (mut left, mut now) = (pauses, 0);
-            let reading = read_together(|clock| {
+            let reading = read_consistent(|clock| {
                 now += u64::from(left & 1) * (READING_NANOS_MAX + 1);
                 left >>= 1;
                 now + if clock == WALL { BOOTED } else { 0 }

@@ -8,16 +8,16 @@ use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// How often the process has a heartbeat.
-const BEAT_NANOS: u64 = 20_000_000;
+const HEARTBEAT_NANOS: u64 = 20_000_000;
 
 /// It counts as paused if there was none for this long.
-const SILENCE_NANOS: u64 = 60_000_000;
+const PAUSE_THRESHOLD_NANOS: u64 = 60_000_000;
 
-/// Once no request with a deadline has come for [`REST_AFTER_NANOS`], each heartbeat vouches for
+/// Once no request with a deadline has come for [`IDLE_AFTER_NANOS`], each heartbeat vouches for
 /// this much of the future. That part of a pause may go unnoticed, but no request looks older for
 /// it.
-const REST_NANOS: u64 = 80_000_000;
-const REST_AFTER_NANOS: u64 = 3_000_000_000;
+const IDLE_EXTENSION_NANOS: u64 = 80_000_000;
+const IDLE_AFTER_NANOS: u64 = 3_000_000_000;
 
 /// For this long after a pause, the process may still read requests that arrived during it.
 const CATCH_UP_NANOS: u64 = 100_000_000;
@@ -25,59 +25,59 @@ const CATCH_UP_NANOS: u64 = 100_000_000;
 /// When the process was last seen running, in raw nanoseconds. Zero means never.
 #[derive(Debug, Default)]
 pub(super) struct PauseDetector {
-    last: AtomicU64,
+    last_heartbeat: AtomicU64,
     /// The last heartbeat before a request with a deadline, or else the first one.
-    needed_at: AtomicU64,
+    last_needed_at: AtomicU64,
     /// The start and the end of the last pause.
-    stopped: AtomicU64,
-    resumed: AtomicU64,
+    paused_at: AtomicU64,
+    resumed_at: AtomicU64,
     /// Until this time the process reads what has waited since `stopped`.
-    caught_up: AtomicU64,
+    caught_up_at: AtomicU64,
 }
 
 impl PauseDetector {
     /// Records a heartbeat, and returns the nanoseconds until the next. Only one thread may call
     /// this.
     pub(super) fn tick(&self, raw: u64) -> u64 {
-        let last = self.last.load(Ordering::Relaxed);
-        if last == 0 {
-            self.needed_at.store(raw, Ordering::Relaxed);
-        } else if raw.saturating_sub(last) > SILENCE_NANOS {
-            if !self.interrupts_catching_up(last..raw) {
-                self.stopped.store(last, Ordering::Relaxed);
+        let last_heartbeat = self.last_heartbeat.load(Ordering::Relaxed);
+        if last_heartbeat == 0 {
+            self.last_needed_at.store(raw, Ordering::Relaxed);
+        } else if raw.saturating_sub(last_heartbeat) > PAUSE_THRESHOLD_NANOS {
+            if !self.overlaps_catch_up(last_heartbeat..raw) {
+                self.paused_at.store(last_heartbeat, Ordering::Relaxed);
                 // This store and the next pair with their loads: whoever sees the end of a pause
                 // sees its start.
-                self.resumed.store(raw, Ordering::Release);
+                self.resumed_at.store(raw, Ordering::Release);
             }
-            self.caught_up.store(raw + CATCH_UP_NANOS, Ordering::Release);
+            self.caught_up_at.store(raw + CATCH_UP_NANOS, Ordering::Release);
         }
 
-        let rests = raw > self.needed_at.load(Ordering::Relaxed) + REST_AFTER_NANOS;
-        let rest = if rests { REST_NANOS } else { 0 };
+        let rests = raw > self.last_needed_at.load(Ordering::Relaxed) + IDLE_AFTER_NANOS;
+        let rest = if rests { IDLE_EXTENSION_NANOS } else { 0 };
         // Pairs with the load in `waited_nanos`: whoever sees this tick sees the pause before it.
-        self.last.store(raw + rest, Ordering::Release);
-        rest + BEAT_NANOS
+        self.last_heartbeat.store(raw + rest, Ordering::Release);
+        rest + HEARTBEAT_NANOS
     }
 
     /// How long bytes that are read at `raw` may have waited because the process was paused.
     pub(super) fn waited_nanos(&self, raw: u64) -> u64 {
-        let last = self.last.load(Ordering::Acquire);
-        let since_last = raw.saturating_sub(last);
-        if last == 0 {
+        let last_heartbeat = self.last_heartbeat.load(Ordering::Acquire);
+        let since_last = raw.saturating_sub(last_heartbeat);
+        if last_heartbeat == 0 {
             return 0;
         }
         // Looking first keeps the threads from writing for each request.
-        if self.needed_at.load(Ordering::Relaxed) < last {
-            self.needed_at.store(last, Ordering::Relaxed);
+        if self.last_needed_at.load(Ordering::Relaxed) < last_heartbeat {
+            self.last_needed_at.store(last_heartbeat, Ordering::Relaxed);
         }
 
         // After a pause, this thread may run before the heartbeat thread does.
-        let is_silent = since_last > SILENCE_NANOS;
-        if is_silent && !self.interrupts_catching_up(last..raw) {
+        let is_silent = since_last > PAUSE_THRESHOLD_NANOS;
+        if is_silent && !self.overlaps_catch_up(last_heartbeat..raw) {
             return since_last;
         }
-        if is_silent || raw < self.caught_up.load(Ordering::Acquire) {
-            return raw.saturating_sub(self.stopped.load(Ordering::Relaxed));
+        if is_silent || raw < self.caught_up_at.load(Ordering::Acquire) {
+            return raw.saturating_sub(self.paused_at.load(Ordering::Relaxed));
         }
         0
     }
@@ -85,13 +85,13 @@ impl PauseDetector {
     /// Whether requests from the last pause may still be waiting after this new one. Then both
     /// count as one pause, of at most twice the length of the first. Without that bound, a process
     /// that pauses all the time would find every request too late.
-    fn interrupts_catching_up(&self, pause: Range<u64>) -> bool {
-        let stopped = self.stopped.load(Ordering::Acquire);
-        let resumed = self.resumed.load(Ordering::Acquire);
-        let caught_up = self.caught_up.load(Ordering::Acquire);
+    fn overlaps_catch_up(&self, pause: Range<u64>) -> bool {
+        let paused_at = self.paused_at.load(Ordering::Acquire);
+        let resumed_at = self.resumed_at.load(Ordering::Acquire);
+        let caught_up_at = self.caught_up_at.load(Ordering::Acquire);
 
-        pause.start < caught_up
-            && pause.end.saturating_sub(resumed) < resumed.saturating_sub(stopped)
+        pause.start < caught_up_at
+            && pause.end.saturating_sub(resumed_at) < resumed_at.saturating_sub(paused_at)
     }
 }
 

@@ -9,7 +9,7 @@ use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at};
 static ORIGIN: LazyLock<Instant> = LazyLock::new(Instant::now);
 
 /// Ticks at once, and then at the multiples of `period`. Ticks that were missed become one.
-pub fn every(period: Duration) -> Interval {
+pub fn aligned_interval(period: Duration) -> Interval {
     let mut ticks = interval_at(*ORIGIN, period);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
     ticks

@@ -10,8 +10,6 @@
 //! Labels never contain keys. They contain only names from the policy and the build, so their
 //! number is limited.
 
-#![expect(missing_docs, reason = "the help text documents each metric")]
-
 use super::export::{Metric, counter, gauge, histogram};
 
 /// All inline limits share this name, both as their API and as their limit. Clients define these
@@ -33,7 +31,7 @@ pub const UNMATCHED: Metric<1> = counter(
     "Checks that passed because no limit applies to them. Also counted as decision=\"allow\". If \
      this grows, the policy may lack a route or a limit.",
 );
-pub const FROM_MEMORY: Metric<1> = counter(
+pub const FROM_SHARE: Metric<1> = counter(
     "tollkeeper_checks_from_memory_total",
     ["api"],
     "Checks that a node of a cluster allowed from memory, without waiting for the log. Also counted \
@@ -86,7 +84,7 @@ pub const RULE_SKIPS: Metric<3> = counter(
     "Checks that a rule could not match because they lacked an attribute. Under heavy traffic, this \
      is an estimate.",
 );
-pub const MISSING: Metric<2> = counter(
+pub const MISSING_ATTRIBUTES: Metric<2> = counter(
     "tollkeeper_missing_attributes_total",
     ["api", "attribute"],
     "Checks and reports that were refused because a limit needs this attribute, and it was missing or \
@@ -108,38 +106,38 @@ pub const REFUSED_KEYS: Metric<2> = counter(
 
 // The metrics of the answers that a node gives by itself.
 
-pub const LOCAL_ANSWERS: Metric<1> = counter(
+pub const FALLBACK_DECISIONS: Metric<1> = counter(
     "tollkeeper_local_answers_total",
     ["decision"],
     "Checks that this node has decided by itself, because no exact decision was possible in time. \
      While this grows, a limit may admit more than its quota.",
 );
-pub const LOCAL_CHARGED: Metric<0> = counter(
+pub const FALLBACK_CHARGED: Metric<0> = counter(
     "tollkeeper_local_units_charged_total",
     [],
     "Units that local answers have admitted, and that the log has charged.",
 );
-pub const LOCAL_UNCHARGED: Metric<1> = counter(
+pub const FALLBACK_UNCHARGED: Metric<1> = counter(
     "tollkeeper_local_units_uncharged_total",
     ["reason"],
     "Units that local answers have admitted, and that the log will never charge, by reason.",
 );
-pub const LOCAL_OPEN: Metric<0> = gauge(
+pub const FALLBACK_PENDING: Metric<0> = gauge(
     "tollkeeper_local_units_open",
     [],
     "Units that local answers have admitted, and that still wait for the log.",
 );
-pub const LOCAL_UNREFUNDED: Metric<0> = counter(
+pub const FALLBACK_UNREFUNDED: Metric<0> = counter(
     "tollkeeper_local_units_unrefunded_total",
     [],
     "Units of requests that this node has denied, which the log has charged and may not have refunded.",
 );
-pub const PRIVATE_COUNTERS: Metric<0> = gauge(
+pub const FALLBACK_COUNTERS: Metric<0> = gauge(
     "tollkeeper_private_counters",
     [],
     "Counters in which this node remembers what its local answers have admitted.",
 );
-pub const PRIVATE_DROPPED: Metric<0> = counter(
+pub const FALLBACK_EVICTED: Metric<0> = counter(
     "tollkeeper_private_counters_dropped_total",
     [],
     "Private counters that were dropped for lack of room while their units still counted. Each \
@@ -183,24 +181,24 @@ pub const HISTORY_FAILING: Metric<1> = gauge(
     ["store"],
     "1 while there is no memory for the totals of new customers, or while denials cannot be written.",
 );
-pub const TOTALS_FILL: Metric<1> = gauge(
+pub const TOTALS_UTILIZATION: Metric<1> = gauge(
     "tollkeeper_totals_fill_ratio",
     ["api"],
     "How full an API's room for totals is. From 1 on, only known customers get any.",
 );
-pub const REQUEST_IDS: Metric<0> = gauge(
+pub const IDEMPOTENCY_KEYS: Metric<0> = gauge(
     "tollkeeper_request_ids",
     [],
     "Request ids that callers have chosen, and that are remembered.",
 );
-pub const REQUEST_IDS_BYTES: Metric<0> =
+pub const IDEMPOTENCY_KEYS_BYTES: Metric<0> =
     gauge("tollkeeper_request_ids_bytes", [], "Memory that those ids use, in bytes.");
-pub const REQUEST_IDS_DISPLACED: Metric<0> = counter(
+pub const IDEMPOTENCY_KEYS_EVICTED: Metric<0> = counter(
     "tollkeeper_request_ids_displaced_total",
     [],
     "Request ids that were forgotten early, for lack of memory.",
 );
-pub const REQUEST_IDS_LASTED: Metric<0> = gauge(
+pub const IDEMPOTENCY_KEYS_EVICTED_AFTER: Metric<0> = gauge(
     "tollkeeper_request_ids_lasted_seconds",
     [],
     "How long the last of those had lasted. 0 if none went early in the last minute.",
@@ -238,7 +236,7 @@ pub const REQUEST_ERRORS: Metric<1> = counter(
     "Requests answered with an error, by protocol. A denial is not an error. If this grows, \
      clients send invalid requests, or the server cannot decide.",
 );
-pub const WRONG_TOKENS: Metric<1> = counter(
+pub const AUTH_FAILURES: Metric<1> = counter(
     "tollkeeper_authentication_failures_total",
     ["protocol"],
     "Wrong tokens and passwords, by protocol. If this grows, a client has an old token, or somebody \
@@ -285,7 +283,7 @@ pub const CONNECTIONS_DROPPED: Metric<0> = counter(
     "Connections that the server closed because the client broke the protocol or missed a \
      deadline. If this grows, look for a broken client or an attack.",
 );
-pub const NOTICES: Metric<1> = counter(
+pub const WEBHOOK_EVENTS: Metric<1> = counter(
     "tollkeeper_notices_total",
     ["outcome"],
     "Attempts to send a notice to the webhook, by outcome. One that failed is tried again. One that was \
@@ -296,7 +294,7 @@ pub const RESERVATIONS_OPEN: Metric<0> = gauge(
     [],
     "Reservations that wait to be settled. In a cluster, every node has all of them.",
 );
-pub const RESERVATIONS_FILL: Metric<0> = gauge(
+pub const RESERVATIONS_UTILIZATION: Metric<0> = gauge(
     "tollkeeper_reservations_fill_ratio",
     [],
     "How much of the room for reservations is used. At 1, when_unavailable answers new ones.",
@@ -361,7 +359,7 @@ pub const START_TIME: Metric<0> = gauge(
 
 // The metrics of a cluster, as one node sees it.
 
-pub const CLUSTER_LEADS: Metric<0> = gauge(
+pub const CLUSTER_IS_LEADER: Metric<0> = gauge(
     "tollkeeper_cluster_leader",
     [],
     "1 if this node leads the cluster, else 0. The sum over all nodes should be 1, except for a \
@@ -391,7 +389,7 @@ pub const CLUSTER_DIVERGED: Metric<0> = gauge(
     "1 if this node and another one had different counters at the same log entry. Must be 0. The \
      log says which node: replace the one that differs from the majority, and report the bug.",
 );
-pub const CLUSTER_CLOCK_HANDOVERS: Metric<0> = counter(
+pub const CLUSTER_CLOCK_LEADER_TRANSFERS: Metric<0> = counter(
     "tollkeeper_cluster_clock_handovers_total",
     [],
     "How often this node gave up the lead because most nodes found its clock too fast. Must not \
@@ -402,7 +400,7 @@ pub const CLUSTER_ENTRIES: Metric<0> = counter(
     [],
     "Log entries that this node has proposed as the leader.",
 );
-pub const CLUSTER_GROUPS: Metric<0> = counter(
+pub const CLUSTER_BATCHES: Metric<0> = counter(
     "tollkeeper_cluster_groups_total",
     [],
     "Groups of requests in the log entries that this node has proposed. The checks of several \
@@ -445,12 +443,12 @@ pub const CLUSTER_EARLY_REPLIES_LOST: Metric<0> = counter(
     [],
     "Early replies whose effects may be lost. A leader that is killed cannot count them.",
 );
-pub const CLUSTER_SHAREHOLDERS: Metric<0> = gauge(
+pub const CLUSTER_SHARE_HOLDERS: Metric<0> = gauge(
     "tollkeeper_cluster_holders",
     [],
     "Nodes that hold shares, so that they may answer from memory. 0 if no limit has answer = \"memory\".",
 );
-pub const CLUSTER_FROM_MEMORY: Metric<0> = gauge(
+pub const CLUSTER_FROM_SHARE: Metric<0> = gauge(
     "tollkeeper_cluster_answers_from_memory",
     [],
     "1 if this node answers from memory now. At 0, all its checks use the log.",
@@ -461,7 +459,7 @@ pub const CLUSTER_WRITE_OFFS: Metric<0> = counter(
     "Holders that were gone without a last flush, so that their shares counted as spent. Every \
      node counts all of them, since the cluster began. The log says which node it was.",
 );
-pub const CLUSTER_RECALLS: Metric<0> = counter(
+pub const CLUSTER_FLUSH_WAITS: Metric<0> = counter(
     "tollkeeper_cluster_recalls_total",
     [],
     "How often this node has waited for the flushes of the holders: for requests near a limit, and \
@@ -490,7 +488,7 @@ pub const CLUSTER_LAG: Metric<1> = gauge(
     "How many log entries another node is behind this one. If it keeps growing, that node is too \
      slow or cannot be reached.",
 );
-pub const CLUSTER_OFFSET: Metric<1> = gauge(
+pub const CLUSTER_CLOCK_OFFSET: Metric<1> = gauge(
     "tollkeeper_cluster_peer_clock_offset_seconds",
     ["peer"],
     "Seconds by which the wall clock of another node is ahead of this node's. If it is over a \
@@ -506,7 +504,7 @@ pub const CLUSTER_LOG: Metric<0> = gauge(
     [],
     "Size of the files of this node's log. It stays below --log-max-bytes.",
 );
-pub const CLUSTER_LEAD: Metric<0> = gauge(
+pub const CLUSTER_WINDOW_OFFSET: Metric<0> = gauge(
     "tollkeeper_cluster_clock_lead_seconds",
     [],
     "Seconds by which the cluster's windows are ahead of the clocks of most machines. Above 60, \
@@ -553,7 +551,7 @@ pub const SNAPSHOT_BYTES: Metric<0> = gauge(
     [],
     "Size of the last snapshot, in bytes. The data directory needs room for three.",
 );
-pub const SNAPSHOT_BEFORE_IMAGES: Metric<0> = gauge(
+pub const SNAPSHOT_PRE_IMAGES: Metric<0> = gauge(
     "tollkeeper_snapshot_overlay_slots",
     [],
     "Counters that changed before the last snapshot had reached them, so that their old values \

@@ -58,29 +58,29 @@ impl Cell {
 /// A count of requests, some of which its thread examines as samples.
 #[derive(Default)]
 pub struct SampledCell {
-    all: Cell,
+    total: Cell,
     /// The count at the last sample.
-    sampled: Cell,
+    last_sample_count: Cell,
     /// The count at which the next sample is due. Another thread may lower it. Relaxed: if that is
     /// lost, a sample comes later.
-    due: AtomicU64,
+    next_sample_count: AtomicU64,
 }
 
 impl SampledCell {
     /// Counts a request, and returns whether a sample is due.
     #[inline(always)]
-    pub fn add_one(&self) -> bool {
-        let count = self.all.count().wrapping_add(1);
-        self.all.0.store(count, Ordering::Relaxed);
-        count >= self.due.load(Ordering::Relaxed)
+    pub fn increment(&self) -> bool {
+        let count = self.total.count().wrapping_add(1);
+        self.total.0.store(count, Ordering::Relaxed);
+        count >= self.next_sample_count.load(Ordering::Relaxed)
     }
 
     /// Returns how many requests this sample stands for. The next is due after `distance` more.
-    pub fn take_sample(&self, distance: u64) -> u64 {
-        let count = self.all.count();
-        let weight = count.wrapping_sub(self.sampled.count());
-        self.sampled.add(weight);
-        self.due.store(count.saturating_add(distance), Ordering::Relaxed);
+    pub fn record_sample(&self, distance: u64) -> u64 {
+        let count = self.total.count();
+        let weight = count.wrapping_sub(self.last_sample_count.count());
+        self.last_sample_count.add(weight);
+        self.next_sample_count.store(count.saturating_add(distance), Ordering::Relaxed);
         weight
     }
 }
@@ -102,7 +102,7 @@ pub enum OutcomeLabel {
 }
 
 impl OutcomeLabel {
-    /// All outcomes, in the order of their cells in [`Worker`].
+    /// All outcomes, in the order of their cells in [`WorkerCells`].
     pub const ALL: [Self; 5] =
         [Self::Allow, Self::Deny, Self::Unmatched, Self::Unavailable, Self::Error];
 
@@ -165,10 +165,10 @@ pub struct LimitCells {
 }
 
 /// The counts of one worker thread.
-pub struct Worker {
+pub struct WorkerCells {
     protocol: Protocol,
     checks: Box<[[SampledCell; OutcomeLabel::ALL.len()]]>,
-    from_memory: Box<[Cell]>,
+    from_share: Box<[Cell]>,
     limits: Box<[LimitCells]>,
     rules: Box<[Cell]>,
     limit_skips: Box<[Cell]>,
@@ -187,10 +187,10 @@ pub struct Worker {
     /// Connections that were closed because they broke the protocol or missed a deadline.
     pub connections_dropped: Cell,
     /// Wrong tokens and passwords.
-    pub wrong_tokens: Cell,
+    pub auth_failures: Cell,
 }
 
-impl Worker {
+impl WorkerCells {
     /// The protocol of this thread's requests.
     pub fn protocol(&self) -> Protocol {
         self.protocol
@@ -200,7 +200,7 @@ impl Worker {
         Self {
             protocol,
             checks: (0..APIS_MAX).map(|_| Default::default()).collect(),
-            from_memory: (0..APIS_MAX).map(|_| Cell::default()).collect(),
+            from_share: (0..APIS_MAX).map(|_| Cell::default()).collect(),
             limits: (0..LIMITS_MAX).map(|_| LimitCells::default()).collect(),
             rules: (0..RULES_MAX).map(|_| Cell::default()).collect(),
             limit_skips: (0..LIMITS_MAX).map(|_| Cell::default()).collect(),
@@ -212,14 +212,14 @@ impl Worker {
             probes: Cell::default(),
             errors: Cell::default(),
             connections_dropped: Cell::default(),
-            wrong_tokens: Cell::default(),
+            auth_failures: Cell::default(),
         }
     }
 
     /// Counts one check of an API, and returns whether a sample is due.
     #[inline]
-    pub fn check(&self, api: usize, outcome: OutcomeLabel) -> bool {
-        self.checks(api, outcome).add_one()
+    pub fn record_check(&self, api: usize, outcome: OutcomeLabel) -> bool {
+        self.checks(api, outcome).increment()
     }
 
     /// The checks of an API with this outcome.
@@ -230,13 +230,13 @@ impl Worker {
 
     /// How many of an API's allowed checks were answered from memory.
     #[inline]
-    pub fn memory_answers(&self, api: usize) -> &Cell {
-        &self.from_memory[api.min(APIS_MAX - 1)]
+    pub fn share_decisions(&self, api: usize) -> &Cell {
+        &self.from_share[api.min(APIS_MAX - 1)]
     }
 
     /// The number of reports for an API, whether a limit has counted them or not.
     pub fn reports(&self, api: usize) -> &Cell {
-        &self.sampled_reports(api).all
+        &self.sampled_reports(api).total
     }
 
     /// The same, for the thread that counts them.
@@ -269,7 +269,7 @@ impl Worker {
     /// Adds the durations of `requests` that were answered together after `nanos`. Each counts with
     /// the whole time, because that is how long its client waited.
     #[inline]
-    pub fn duration(&self, nanos: u64, requests: u64) {
+    pub fn record_duration(&self, nanos: u64, requests: u64) {
         let bucket = DURATION_BOUNDS.partition_point(|&bound| bound < nanos);
         self.durations[bucket].add(requests);
         self.duration_sum.add(nanos.saturating_mul(requests));
@@ -294,15 +294,15 @@ pub struct SnapshotCells {
     pub bytes: AtomicU64,
     /// Counters that changed before the last snapshot had reached them, so that their old values
     /// were kept in memory.
-    pub before_images: AtomicU64,
+    pub pre_images: AtomicU64,
 }
 
 /// The counts of all threads.
 #[derive(Default)]
 pub struct Cells {
-    workers: Mutex<Vec<Arc<Worker>>>,
+    workers: Mutex<Vec<Arc<WorkerCells>>>,
     /// What was counted under a number before it passed to another name.
-    earlier: OnceLock<Worker>,
+    reset_baseline: OnceLock<WorkerCells>,
     /// Counts of snapshots.
     pub snapshots: SnapshotCells,
 }
@@ -314,33 +314,34 @@ impl Cells {
     }
 
     /// Creates the counts of one more worker thread, whose requests all use `protocol`.
-    pub fn worker(&self, protocol: Protocol) -> Arc<Worker> {
-        let worker = Arc::new(Worker::new(protocol));
+    pub fn register_worker(&self, protocol: Protocol) -> Arc<WorkerCells> {
+        let worker = Arc::new(WorkerCells::new(protocol));
         self.lock_workers().push(Arc::clone(&worker));
         worker
     }
 
     /// The total of a count over all threads.
-    pub fn sum(&self, cell: impl Fn(&Worker) -> &Cell) -> u64 {
-        let earlier = self.earlier.get().map_or(0, |earlier| cell(earlier).count());
-        self.sum_where(|_| true, cell).saturating_sub(earlier)
+    pub fn sum(&self, cell: impl Fn(&WorkerCells) -> &Cell) -> u64 {
+        let reset_baseline =
+            self.reset_baseline.get().map_or(0, |reset_baseline| cell(reset_baseline).count());
+        self.sum_where(|_| true, cell).saturating_sub(reset_baseline)
     }
 
     /// Lets a total begin at zero again. Only one thread at a time may restart totals.
-    pub fn restart(&self, cell: impl Fn(&Worker) -> &Cell) {
+    pub fn reset(&self, cell: impl Fn(&WorkerCells) -> &Cell) {
         if let count @ 1.. = self.sum(&cell) {
-            cell(self.earlier.get_or_init(|| Worker::new(Protocol::Admin))).add(count);
+            cell(self.reset_baseline.get_or_init(|| WorkerCells::new(Protocol::Admin))).add(count);
         }
     }
 
     /// Restarts all totals of a limit.
-    pub fn restart_limit(&self, limit: u16) {
-        self.restart(|worker| &worker.limit(limit).allow);
-        self.restart(|worker| &worker.limit(limit).denied_elsewhere);
-        self.restart(|worker| &worker.limit(limit).deny);
-        self.restart(|worker| &worker.limit(limit).shadow_deny);
-        self.restart(|worker| &worker.limit(limit).units);
-        self.restart(|worker| worker.limit_skips(limit));
+    pub fn reset_limit(&self, limit: u16) {
+        self.reset(|worker| &worker.limit(limit).allow);
+        self.reset(|worker| &worker.limit(limit).denied_elsewhere);
+        self.reset(|worker| &worker.limit(limit).deny);
+        self.reset(|worker| &worker.limit(limit).shadow_deny);
+        self.reset(|worker| &worker.limit(limit).units);
+        self.reset(|worker| worker.limit_skips(limit));
     }
 
     /// The number of checks that a limit has decided, with any outcome.
@@ -352,64 +353,74 @@ impl Cells {
     }
 
     /// Makes the next request of an API a sample, in each of its cells.
-    pub fn ask_for_samples(&self, api: usize) {
+    pub fn request_samples(&self, api: usize) {
         for worker in self.lock_workers().iter() {
             let checks = worker.checks[api.min(APIS_MAX - 1)].iter();
             for cell in checks.chain([worker.sampled_reports(api)]) {
-                cell.due.store(0, Ordering::Relaxed);
+                cell.next_sample_count.store(0, Ordering::Relaxed);
             }
         }
     }
 
     /// Restarts all totals of an API, unless it shares them.
-    pub fn restart_api(&self, api: usize) {
+    pub fn reset_api(&self, api: usize) {
         if api < APIS_MAX - 1 {
             for outcome in OutcomeLabel::ALL {
-                self.restart(|worker| &worker.checks(api, outcome).all);
+                self.reset(|worker| &worker.checks(api, outcome).total);
             }
-            self.restart(|worker| worker.memory_answers(api));
-            self.restart(|worker| worker.reports(api));
+            self.reset(|worker| worker.share_decisions(api));
+            self.reset(|worker| worker.reports(api));
         }
     }
 
     /// The total of a count over the threads of one protocol.
-    pub fn sum_of(&self, protocol: Protocol, cell: impl Fn(&Worker) -> &Cell) -> u64 {
+    pub fn sum_for_protocol(
+        &self,
+        protocol: Protocol,
+        cell: impl Fn(&WorkerCells) -> &Cell,
+    ) -> u64 {
         self.sum_where(|worker| worker.protocol == protocol, cell)
     }
 
-    fn lock_workers(&self) -> MutexGuard<'_, Vec<Arc<Worker>>> {
+    fn lock_workers(&self) -> MutexGuard<'_, Vec<Arc<WorkerCells>>> {
         self.workers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn sum_where(&self, which: impl Fn(&Worker) -> bool, cell: impl Fn(&Worker) -> &Cell) -> u64 {
+    fn sum_where(
+        &self,
+        predicate: impl Fn(&WorkerCells) -> bool,
+        cell: impl Fn(&WorkerCells) -> &Cell,
+    ) -> u64 {
         let workers = self.lock_workers();
-        let chosen = workers.iter().filter(|worker| which(worker));
+        let chosen = workers.iter().filter(|worker| predicate(worker));
         chosen.map(|worker| cell(worker).count()).fold(0, u64::wrapping_add)
     }
 
     /// The number of checks of an API with this outcome.
     pub fn checks(&self, api: usize, outcome: OutcomeLabel) -> u64 {
-        self.sum(|worker| &worker.checks(api, outcome).all)
+        self.sum(|worker| &worker.checks(api, outcome).total)
     }
 
     /// The number of checks with this outcome, including those of APIs that the policy no longer
     /// has.
-    pub fn checks_of_all(&self, outcome: OutcomeLabel) -> u64 {
+    pub fn total_checks(&self, outcome: OutcomeLabel) -> u64 {
         let workers = self.lock_workers();
         let cells = workers.iter().flat_map(|worker| worker.checks.iter());
-        cells.map(|cells| cells[outcome as usize].all.count()).fold(0, u64::wrapping_add)
+        cells.map(|cells| cells[outcome as usize].total.count()).fold(0, u64::wrapping_add)
     }
 
     /// The number of answers from memory, including those of APIs that the policy no longer has.
-    pub fn memory_answers_of_all(&self) -> u64 {
+    pub fn total_share_decisions(&self) -> u64 {
         let workers = self.lock_workers();
-        let cells = workers.iter().flat_map(|worker| worker.from_memory.iter());
+        let cells = workers.iter().flat_map(|worker| worker.from_share.iter());
         cells.map(Cell::count).fold(0, u64::wrapping_add)
     }
 
     /// How many requests of a protocol fall into each bucket of the histogram.
     pub fn durations(&self, protocol: Protocol) -> [u64; DURATION_BOUNDS.len() + 1] {
-        core::array::from_fn(|bucket| self.sum_of(protocol, |worker| &worker.durations[bucket]))
+        core::array::from_fn(|bucket| {
+            self.sum_for_protocol(protocol, |worker| &worker.durations[bucket])
+        })
     }
 }
 
@@ -420,39 +431,40 @@ mod tests {
     #[test]
     fn totals_include_all_threads() {
         let cells = Cells::new();
-        let (one, two) = (cells.worker(Protocol::Binary), cells.worker(Protocol::Admin));
-        one.check(3, OutcomeLabel::Deny);
-        two.check(3, OutcomeLabel::Deny);
+        let (one, two) =
+            (cells.register_worker(Protocol::Binary), cells.register_worker(Protocol::Admin));
+        one.record_check(3, OutcomeLabel::Deny);
+        two.record_check(3, OutcomeLabel::Deny);
         two.limit(7).units.add(5);
-        one.memory_answers(3).add(4);
-        two.memory_answers(APIS_MAX).add(2);
-        assert_eq!(cells.sum(|worker| worker.memory_answers(3)), 4);
-        assert_eq!(cells.memory_answers_of_all(), 6);
+        one.share_decisions(3).add(4);
+        two.share_decisions(APIS_MAX).add(2);
+        assert_eq!(cells.sum(|worker| worker.share_decisions(3)), 4);
+        assert_eq!(cells.total_share_decisions(), 6);
         assert_eq!(cells.checks(3, OutcomeLabel::Deny), 2);
         assert_eq!(cells.checks(3, OutcomeLabel::Allow), 0);
         assert_eq!(cells.sum(|worker| &worker.limit(7).units), 5);
-        assert_eq!(cells.sum_of(Protocol::Admin, |worker| &worker.limit(7).units), 5);
-        assert_eq!(cells.sum_of(Protocol::Binary, |worker| &worker.limit(7).units), 0);
+        assert_eq!(cells.sum_for_protocol(Protocol::Admin, |worker| &worker.limit(7).units), 5);
+        assert_eq!(cells.sum_for_protocol(Protocol::Binary, |worker| &worker.limit(7).units), 0);
     }
 
     #[test]
     fn samples_stand_for_all_checks_before_them() {
         let cells = Cells::new();
-        let worker = cells.worker(Protocol::Binary);
+        let worker = cells.register_worker(Protocol::Binary);
         let cell = worker.checks(3, OutcomeLabel::Allow);
-        let weight = || cell.add_one().then(|| cell.take_sample(3));
+        let weight = || cell.increment().then(|| cell.record_sample(3));
         assert_eq!([(); 5].map(|()| weight()), [Some(1), None, None, Some(3), None]);
-        cells.ask_for_samples(3);
+        cells.request_samples(3);
         assert_eq!(weight(), Some(2));
     }
 
     #[test]
     fn a_duration_counts_in_the_bucket_that_holds_it() {
         let cells = Cells::new();
-        let worker = cells.worker(Protocol::Binary);
-        worker.duration(1_000, 2);
-        worker.duration(1_001, 1);
-        worker.duration(u64::MAX, 1);
+        let worker = cells.register_worker(Protocol::Binary);
+        worker.record_duration(1_000, 2);
+        worker.record_duration(1_001, 1);
+        worker.record_duration(u64::MAX, 1);
         let durations = cells.durations(Protocol::Binary);
         assert_eq!((durations[0], durations[1], durations[16]), (2, 1, 1));
     }

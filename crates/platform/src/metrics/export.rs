@@ -67,20 +67,20 @@ pub struct MetricsPage {
 
 impl MetricsPage {
     /// Writes a metric without labels.
-    pub fn single(&mut self, metric: &Metric<0>, value: impl SampleValue) {
-        self.each(metric, [([""; 0], value)]);
+    pub fn write_single(&mut self, metric: &Metric<0>, value: impl SampleValue) {
+        self.write_rows(metric, [([""; 0], value)]);
     }
 
     /// Writes a metric with one line for each row. A row has the label values, in the order of
     /// their declaration, and the value. Without rows, only the description and type are written.
-    pub fn each<const N: usize>(
+    pub fn write_rows<const N: usize>(
         &mut self,
         metric: &Metric<N>,
         rows: impl IntoIterator<Item = ([impl AsRef<str>; N], impl SampleValue)>,
     ) {
-        self.begin(metric);
+        self.write_header(metric);
         for (labels, value) in rows {
-            self.line(metric.name, None, &label_set(metric, &labels), value);
+            self.write_sample(metric.name, None, &label_set(metric, &labels), value);
         }
     }
 
@@ -88,12 +88,12 @@ impl MetricsPage {
     /// we add them up here.
     ///
     /// The value of a row is its bucket counts and the sum of its durations in nanoseconds.
-    pub fn histogram<'l, const N: usize>(
+    pub fn write_histogram<'l, const N: usize>(
         &mut self,
         metric: &Metric<N>,
         rows: impl IntoIterator<Item = ([&'l str; N], ([u64; DURATION_BOUNDS.len() + 1], u64))>,
     ) {
-        self.begin(metric);
+        self.write_header(metric);
         for (labels, (counts, sum_nanos)) in rows {
             let labels = label_set(metric, &labels);
             let text = &mut self.text;
@@ -107,8 +107,8 @@ impl MetricsPage {
                 write_metric_line(text, metric.name, Some("bucket"), &labels, le, cumulative, None);
             }
 
-            self.line(metric.name, Some("sum"), &labels, seconds(sum_nanos));
-            self.line(metric.name, Some("count"), &labels, cumulative);
+            self.write_sample(metric.name, Some("sum"), &labels, seconds(sum_nanos));
+            self.write_sample(metric.name, Some("count"), &labels, cumulative);
         }
     }
 
@@ -118,12 +118,12 @@ impl MetricsPage {
     }
 
     /// Starts a metric, with its description and type.
-    fn begin<const N: usize>(&mut self, metric: &Metric<N>) {
+    fn write_header<const N: usize>(&mut self, metric: &Metric<N>) {
         write_help_line(&mut self.text, metric.name, None, None, metric.help);
         write_type_line(&mut self.text, metric.name, None, None, metric.kind);
     }
 
-    fn line(
+    fn write_sample(
         &mut self,
         name: &str,
         suffix: Option<&'static str>,
@@ -185,16 +185,16 @@ mod tests {
     #[test]
     fn lines_say_what_was_counted() {
         let mut page = MetricsPage::default();
-        page.each(&catalog::CHECKS, [(["a", "allow"], 5), (["a", "error"], 0)]);
-        page.each(&catalog::UNMATCHED, [(["a"], 2)]);
-        page.each(&catalog::DECISIONS, [(["a", "x.minute", "deny"], 7)]);
-        page.each(&catalog::RULES, [(["a", "deny", "#1"], 4)]);
-        page.each(&catalog::MISSING, [(["a", "team"], 3)]);
-        page.each(&catalog::KEYS, [(["a", "x.minute"], 0)]);
-        page.each(&catalog::BUILD_INFO, [(["1.2.3", "plain"], 1)]);
-        page.single(&catalog::SNAPSHOT_AGE, 2.5);
-        page.each(&catalog::POLICY_INFO, [(["", "odd \"name\"\n\\x"], 1)]);
-        page.histogram(&catalog::DURATION, []);
+        page.write_rows(&catalog::CHECKS, [(["a", "allow"], 5), (["a", "error"], 0)]);
+        page.write_rows(&catalog::UNMATCHED, [(["a"], 2)]);
+        page.write_rows(&catalog::DECISIONS, [(["a", "x.minute", "deny"], 7)]);
+        page.write_rows(&catalog::RULES, [(["a", "deny", "#1"], 4)]);
+        page.write_rows(&catalog::MISSING_ATTRIBUTES, [(["a", "team"], 3)]);
+        page.write_rows(&catalog::KEYS, [(["a", "x.minute"], 0)]);
+        page.write_rows(&catalog::BUILD_INFO, [(["1.2.3", "plain"], 1)]);
+        page.write_single(&catalog::SNAPSHOT_AGE, 2.5);
+        page.write_rows(&catalog::POLICY_INFO, [(["", "odd \"name\"\n\\x"], 1)]);
+        page.write_histogram(&catalog::DURATION, []);
         let page = page.into_text();
         for line in [
             "tollkeeper_checks_total{api=\"a\",decision=\"allow\"} 5",
@@ -216,11 +216,11 @@ mod tests {
     #[test]
     fn a_cluster_has_holders_and_write_offs() {
         let mut page = MetricsPage::default();
-        page.each(&catalog::FROM_MEMORY, [(["a"], 3)]);
-        page.single(&catalog::CLUSTER_SHAREHOLDERS, 2);
-        page.single(&catalog::CLUSTER_FROM_MEMORY, true);
-        page.single(&catalog::CLUSTER_WRITE_OFFS, 4);
-        page.single(&catalog::CLUSTER_RECALLS, 9);
+        page.write_rows(&catalog::FROM_SHARE, [(["a"], 3)]);
+        page.write_single(&catalog::CLUSTER_SHARE_HOLDERS, 2);
+        page.write_single(&catalog::CLUSTER_FROM_SHARE, true);
+        page.write_single(&catalog::CLUSTER_WRITE_OFFS, 4);
+        page.write_single(&catalog::CLUSTER_FLUSH_WAITS, 9);
         let page = page.into_text();
         for line in [
             "tollkeeper_checks_from_memory_total{api=\"a\"} 3",
@@ -239,7 +239,7 @@ mod tests {
         let mut counts = [0; DURATION_BOUNDS.len() + 1];
         (counts[0], counts[2], counts[16]) = (3, 2, 1);
         let mut page = MetricsPage::default();
-        page.histogram(&catalog::DURATION, [(["admin"], (counts, 2_500_000_000))]);
+        page.write_histogram(&catalog::DURATION, [(["admin"], (counts, 2_500_000_000))]);
         let page = page.into_text();
         let name = "tollkeeper_decision_duration_seconds";
         let buckets: Vec<(&str, u64)> = page

@@ -8,7 +8,7 @@ const TICKS_PER_SECOND: f64 = 100.0;
 
 /// Figures about this process.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub struct Process {
+pub struct ProcessStats {
     /// Resident memory, in bytes.
     pub resident_bytes: u64,
     /// CPU time used, in user and kernel mode.
@@ -21,32 +21,32 @@ pub struct Process {
     pub start_time_seconds: f64,
 }
 
-impl Process {
+impl ProcessStats {
     /// Reads the figures.
-    pub fn observe() -> Self {
+    pub fn collect() -> Self {
         let text = |path| fs::read_to_string(path).unwrap_or_default();
-        let times = times(&text("/proc/self/stat")).unwrap_or_default();
-        let boot_seconds = boot_seconds(&text("/proc/stat")).unwrap_or_default();
+        let times = parse_times(&text("/proc/self/stat")).unwrap_or_default();
+        let boot_seconds = parse_boot_seconds(&text("/proc/stat")).unwrap_or_default();
         Self {
-            resident_bytes: resident_bytes(&text("/proc/self/status")).unwrap_or_default(),
+            resident_bytes: parse_resident_bytes(&text("/proc/self/status")).unwrap_or_default(),
             cpu_seconds: times.cpu_seconds,
             // Reading the directory opens a descriptor, which is in the list too.
             open_fds: fs::read_dir("/proc/self/fd")
                 .map_or(0, |fds| (fds.count() as u64).saturating_sub(1)),
-            max_fds: max_fds(&text("/proc/self/limits")).unwrap_or_default(),
+            max_fds: parse_max_fds(&text("/proc/self/limits")).unwrap_or_default(),
             start_time_seconds: boot_seconds + times.start_seconds_after_boot,
         }
     }
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-struct Times {
+struct ProcessTimes {
     cpu_seconds: f64,
     start_seconds_after_boot: f64,
 }
 
 /// Parses `/proc/self/stat`. See proc_pid_stat(5), which numbers the fields from 1.
-fn times(stat: &str) -> Option<Times> {
+fn parse_times(stat: &str) -> Option<ProcessTimes> {
     // The second field is a name in parentheses, which may itself contain spaces and parentheses.
     let (_, fields) = stat.rsplit_once(')')?;
     let fields: Vec<&str> = fields.split_ascii_whitespace().collect();
@@ -54,27 +54,27 @@ fn times(stat: &str) -> Option<Times> {
     let user = ticks(14)?;
     let system = ticks(15)?;
     let start = ticks(22)?;
-    Some(Times {
+    Some(ProcessTimes {
         cpu_seconds: (user + system) as f64 / TICKS_PER_SECOND,
         start_seconds_after_boot: start as f64 / TICKS_PER_SECOND,
     })
 }
 
 /// Parses `/proc/stat`.
-fn boot_seconds(stat: &str) -> Option<f64> {
+fn parse_boot_seconds(stat: &str) -> Option<f64> {
     let line = stat.lines().find_map(|line| line.strip_prefix("btime "))?;
     line.trim().parse::<u64>().ok().map(|seconds| seconds as f64)
 }
 
 /// Parses `/proc/self/status`.
-fn resident_bytes(status: &str) -> Option<u64> {
+fn parse_resident_bytes(status: &str) -> Option<u64> {
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
     let kibibytes: u64 = line.trim().strip_suffix("kB")?.trim().parse().ok()?;
     Some(kibibytes * 1024)
 }
 
 /// Parses `/proc/self/limits`. Returns the soft limit.
-fn max_fds(limits: &str) -> Option<u64> {
+fn parse_max_fds(limits: &str) -> Option<u64> {
     let line = limits.lines().find_map(|line| line.strip_prefix("Max open files"))?;
     match line.split_ascii_whitespace().next()? {
         "unlimited" => Some(u64::MAX),
@@ -89,26 +89,26 @@ mod tests {
     #[test]
     fn files_of_the_kernel_are_parsed() {
         let stat = "12 (a) b (c) S 1 12 12 0 -1 4194560 1 0 0 0 150 50 0 0 20 0 4 0 900 1 2 3";
-        let expected = Times { cpu_seconds: 2.0, start_seconds_after_boot: 9.0 };
-        assert_eq!(times(stat), Some(expected));
-        assert_eq!(boot_seconds("cpu 1 2\nbtime 1700000000\nx 1\n"), Some(1_700_000_000.0));
-        assert_eq!(resident_bytes("VmHWM:\t9 kB\nVmRSS:\t    12 kB\n"), Some(12_288));
+        let expected = ProcessTimes { cpu_seconds: 2.0, start_seconds_after_boot: 9.0 };
+        assert_eq!(parse_times(stat), Some(expected));
+        assert_eq!(parse_boot_seconds("cpu 1 2\nbtime 1700000000\nx 1\n"), Some(1_700_000_000.0));
+        assert_eq!(parse_resident_bytes("VmHWM:\t9 kB\nVmRSS:\t    12 kB\n"), Some(12_288));
         let limits = "Limit  Soft Limit  Hard Limit  Units\nMax open files   1024  4096  files\n";
-        assert_eq!(max_fds(limits), Some(1024));
+        assert_eq!(parse_max_fds(limits), Some(1024));
     }
 
     #[test]
     fn incomplete_files_cause_no_panic() {
-        assert_eq!(times("12 (a) S 1"), None);
-        assert_eq!(times(""), None);
-        assert_eq!(boot_seconds("btime"), None);
-        assert_eq!(resident_bytes("VmRSS: 1 MB"), None);
-        assert_eq!(max_fds("Max open files"), None);
+        assert_eq!(parse_times("12 (a) S 1"), None);
+        assert_eq!(parse_times(""), None);
+        assert_eq!(parse_boot_seconds("btime"), None);
+        assert_eq!(parse_resident_bytes("VmRSS: 1 MB"), None);
+        assert_eq!(parse_max_fds("Max open files"), None);
     }
 
     #[test]
     fn this_process_is_observed() {
-        let process = Process::observe();
+        let process = ProcessStats::collect();
         assert!(process.resident_bytes > 100_000);
         assert!(process.open_fds >= 3 && process.max_fds >= process.open_fds);
         assert!(process.start_time_seconds > 1.5e9);

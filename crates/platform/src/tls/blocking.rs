@@ -11,7 +11,7 @@ use tokio_rustls::rustls::{ClientConfig, ClientConnection, RootCertStore, Stream
 ///
 /// # Errors
 /// The provider lacks the usual versions of TLS.
-pub fn trusting_the_system() -> io::Result<Arc<ClientConfig>> {
+pub fn config_with_system_roots() -> io::Result<Arc<ClientConfig>> {
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
     let builder = ClientConfig::builder_with_provider(super::provider());

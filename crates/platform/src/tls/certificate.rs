@@ -15,7 +15,7 @@ pub struct NodeName {
     /// The cluster's name.
     pub cluster: String,
     /// The node's number.
-    pub number: u64,
+    pub node_id: u64,
 }
 
 /// The DNS name in the certificate of a cluster's node, by which the other nodes know it.
@@ -25,11 +25,11 @@ pub struct NodeName {
 /// server does not send.
 pub fn peer_name(ca: &[u8], cluster: &str, node: u64) -> String {
     let bytes = [ca, cluster.as_bytes(), &node.to_le_bytes()].concat();
-    hex::text(&digest(&bytes)[..16]) + ".tollkeeper.internal"
+    hex::encode(&sha256(&bytes)[..16]) + ".tollkeeper.internal"
 }
 
 /// Whether a certificate is for this DNS name.
-pub fn is_for(certificate: &CertificateDer<'_>, name: &str) -> bool {
+pub fn is_valid_for(certificate: &CertificateDer<'_>, name: &str) -> bool {
     name_matcher(certificate)(name)
 }
 
@@ -50,8 +50,9 @@ pub(super) fn expires_at(certificate: &CertificateDer<'_>) -> Option<Duration> {
     // rustls has no accessor for the date, but its error for an expired certificate has it. So we
     // verify the certificate at a time far in the future.
     let too_late = UnixTime::since_unix_epoch(Duration::MAX);
-    let nobody = RootCertStore::empty();
-    let refused = verify_server_cert_signed_by_trust_anchor(&parsed, &nobody, &[], too_late, &[]);
+    let empty_roots = RootCertStore::empty();
+    let refused =
+        verify_server_cert_signed_by_trust_anchor(&parsed, &empty_roots, &[], too_late, &[]);
     match refused {
         Err(Error::InvalidCertificate(CertificateError::ExpiredContext { not_after, .. })) => {
             Some(Duration::from_secs(not_after.as_secs()))
@@ -61,7 +62,7 @@ pub(super) fn expires_at(certificate: &CertificateDer<'_>) -> Option<Duration> {
 }
 
 /// The SHA-256 hash of some bytes.
-pub fn digest(bytes: &[u8]) -> [u8; 32] {
+pub fn sha256(bytes: &[u8]) -> [u8; 32] {
     let suite = TLS13_CHACHA20_POLY1305_SHA256.tls13().expect("a suite of TLS 1.3");
     let hash = suite.common.hash_provider.hash(bytes);
     core::array::from_fn(|at| hash.as_ref()[at])

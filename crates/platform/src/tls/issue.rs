@@ -12,12 +12,12 @@ use tokio_rustls::rustls::pki_types::ServerName;
 use tollkeeper_engine::hex;
 
 /// A certificate is valid from this long ago, because clocks differ.
-const BACKDATED: Duration = Duration::from_secs(3600);
+const BACKDATE: Duration = Duration::from_secs(3600);
 
 const DAY: Duration = Duration::from_secs(86_400);
 
 /// A certificate and its key, as PEM.
-pub struct Issued {
+pub struct IssuedCertificate {
     /// The certificate.
     pub certificate: String,
     /// Its private key.
@@ -25,7 +25,7 @@ pub struct Issued {
 }
 
 /// Who gets a certificate.
-pub enum CertificateOwner<'a> {
+pub enum CertificateSubject<'a> {
     /// A server. Clients reach it by these DNS names and IP addresses.
     Server(&'a [String]),
     /// A client, and its name.
@@ -42,7 +42,7 @@ pub struct Validity {
 }
 
 /// Whether a certificate can be for this name: a DNS name or an IP address.
-pub fn is_host(text: &str) -> bool {
+pub fn is_valid_host(text: &str) -> bool {
     ServerName::try_from(text).is_ok()
 }
 
@@ -50,32 +50,32 @@ pub fn is_host(text: &str) -> bool {
 ///
 /// # Errors
 /// The system cannot provide random numbers.
-pub fn ca(validity: Validity) -> Result<Issued, Error> {
+pub fn generate_ca(validity: Validity) -> Result<IssuedCertificate, Error> {
     let key = new_key()?;
     let certificate = ca_params(&key, validity)?.self_signed(&key)?;
-    Ok(Issued { certificate: certificate.pem(), key: key.serialize_pem() })
+    Ok(IssuedCertificate { certificate: certificate.pem(), key: key.serialize_pem() })
 }
 
-/// Makes a certificate, signed with the key of a CA that [`ca`] has made.
+/// Makes a certificate, signed with the key of a CA that [`generate_ca`] has made.
 ///
 /// # Errors
 /// The CA's key is not valid, or a name has characters that a certificate cannot contain.
-pub fn certificate(
-    subject: &CertificateOwner<'_>,
+pub fn generate_certificate(
+    subject: &CertificateSubject<'_>,
     validity: Validity,
     ca_key: &str,
-) -> Result<Issued, Error> {
+) -> Result<IssuedCertificate, Error> {
     let ca_key = KeyPair::from_pem(ca_key)?;
     let issuer = Issuer::new(ca_params(&ca_key, validity)?, ca_key);
 
     let (name, names, usages) = match subject {
         // Nodes are also clients: of each other, and with the commands on their machines.
-        CertificateOwner::Server(names) => (
+        CertificateSubject::Server(names) => (
             "Tollkeeper server",
             names.to_vec(),
             vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth],
         ),
-        CertificateOwner::Client(name) => {
+        CertificateSubject::Client(name) => {
             (*name, vec![(*name).to_owned()], vec![ExtendedKeyUsagePurpose::ClientAuth])
         }
     };
@@ -87,7 +87,7 @@ pub fn certificate(
 
     let key = new_key()?;
     let certificate = params.signed_by(&key, &issuer)?;
-    Ok(Issued { certificate: certificate.pem(), key: key.serialize_pem() })
+    Ok(IssuedCertificate { certificate: certificate.pem(), key: key.serialize_pem() })
 }
 
 /// With other curves, ring takes much longer to sign, and a server signs in each handshake.
@@ -99,7 +99,7 @@ fn new_key() -> Result<KeyPair, Error> {
 /// comes from the CA's key, and says nothing about its owner.
 fn ca_params(key: &KeyPair, validity: Validity) -> Result<CertificateParams, Error> {
     let id = CertificateParams::default().key_identifier(key);
-    let name = format!("Tollkeeper CA {}", hex::text(&id[..4]));
+    let name = format!("Tollkeeper CA {}", hex::encode(&id[..4]));
     let mut params = params(&name, Vec::new(), validity)?;
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
@@ -109,7 +109,7 @@ fn ca_params(key: &KeyPair, validity: Validity) -> Result<CertificateParams, Err
 fn params(name: &str, names: Vec<String>, validity: Validity) -> Result<CertificateParams, Error> {
     let mut params = CertificateParams::new(names)?;
     let now = date_time_ymd(1970, 1, 1) + validity.now;
-    params.not_before = now - BACKDATED;
+    params.not_before = now - BACKDATE;
     params.not_after = now + DAY * validity.days;
     params.distinguished_name = rcgen::DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, name);

@@ -6,7 +6,7 @@
 
 pub mod blocking;
 mod certificate;
-mod loaded;
+mod configs;
 mod stream;
 mod unix;
 
@@ -22,9 +22,9 @@ use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::Error;
 
 use certificate::expires_at;
-use loaded::Loaded;
+use configs::TlsConfigs;
 
-pub use certificate::{NodeName, digest, is_for, name_matcher, peer_name};
+pub use certificate::{NodeName, is_valid_for, name_matcher, peer_name, sha256};
 pub use stream::{Encrypted, Plain, Stream, Unix};
 pub use tokio_rustls::rustls::pki_types::CertificateDer;
 pub use tollkeeper_protocol::client::tls::{
@@ -33,10 +33,10 @@ pub use tollkeeper_protocol::client::tls::{
 pub use unix::UnixConnection;
 
 /// How long to wait for the rest of a client's first bytes. They nearly always come together.
-const PEEK_PAUSE: Duration = Duration::from_millis(10);
+const PEEK_INTERVAL: Duration = Duration::from_millis(10);
 
 /// How long before a certificate expires the node begins to warn.
-pub const EXPIRY_NOTICE: Duration = Duration::from_secs(30 * 86_400);
+pub const EXPIRY_WARNING_PERIOD: Duration = Duration::from_secs(30 * 86_400);
 
 /// The certificates of this node. All listeners share them, and use new ones from the next
 /// connection on.
@@ -45,7 +45,7 @@ pub struct Tls {
     directory: PathBuf,
     /// In a cluster with TLS: this node's name, which its certificate must have.
     node: Option<NodeName>,
-    current: RwLock<Arc<Loaded>>,
+    current: RwLock<Arc<TlsConfigs>>,
 }
 
 impl Tls {
@@ -56,8 +56,8 @@ impl Tls {
     /// What is wrong with which file.
     pub fn load(directory: &Path, node: Option<NodeName>) -> io::Result<Self> {
         let credentials = Arc::new(Credentials::read(directory)?);
-        let loaded = Loaded::new(directory, node.as_ref(), credentials)?;
-        let current = RwLock::new(Arc::new(loaded));
+        let tls_configs = TlsConfigs::new(directory, node.as_ref(), credentials)?;
+        let current = RwLock::new(Arc::new(tls_configs));
         Ok(Self { directory: directory.into(), node, current })
     }
 
@@ -76,27 +76,28 @@ impl Tls {
     /// # Errors
     /// The certificates cannot be used. The old ones stay.
     pub fn replace(&self, credentials: Arc<Credentials>) -> io::Result<()> {
-        if credentials.ca.is_empty() && self.knows_clients() {
-            let why = format!("{CA} is missing, so clients could not show who they are");
-            return Err(io::Error::other(why));
+        if credentials.ca.is_empty() && self.has_client_ca() {
+            let reason = format!("{CA} is missing, so clients could not show who they are");
+            return Err(io::Error::other(reason));
         }
-        let loaded = Arc::new(Loaded::new(&self.directory, self.node.as_ref(), credentials)?);
-        *self.current.write().unwrap_or_else(PoisonError::into_inner) = loaded;
+        let tls_configs =
+            Arc::new(TlsConfigs::new(&self.directory, self.node.as_ref(), credentials)?);
+        *self.current.write().unwrap_or_else(PoisonError::into_inner) = tls_configs;
         Ok(())
     }
 
     /// The files with certificates, and when the first certificate in each expires, since 1970.
     pub fn expirations(&self) -> Vec<(&'static str, Duration)> {
         let credentials = self.credentials();
-        let own = credentials.own.as_ref().map_or(&[][..], |(chain, _)| &chain[..]);
+        let own_chain = credentials.own.as_ref().map_or(&[][..], |(chain, _)| &chain[..]);
         let first = |file, certificates: &[CertificateDer<'_>]| {
             Some((file, certificates.iter().filter_map(expires_at).min()?))
         };
-        [first(CERTIFICATE, own), first(CA, &credentials.ca)].into_iter().flatten().collect()
+        [first(CERTIFICATE, own_chain), first(CA, &credentials.ca)].into_iter().flatten().collect()
     }
 
     /// Whether there is a CA, so that clients can show who they are.
-    pub fn knows_clients(&self) -> bool {
+    pub fn has_client_ca(&self) -> bool {
         !self.current().credentials.ca.is_empty()
     }
 
@@ -109,7 +110,7 @@ impl Tls {
         let mut config = self.current().server.clone();
         config.alpn_protocols = protocols.iter().map(|name| name.as_bytes().to_vec()).collect();
         let accepted = TlsAcceptor::from(Arc::new(config)).accept(stream).await;
-        let stream = accepted.map_err(|error| explain_offer(error, protocols))?;
+        let stream = accepted.map_err(|error| explain_handshake_error(error, protocols))?;
         Ok(Encrypted(Box::new(stream.into())))
     }
 
@@ -117,7 +118,7 @@ impl Tls {
     ///
     /// # Errors
     /// Those of the connection and of TLS.
-    pub async fn accept_node(&self, stream: TcpStream) -> io::Result<Stream> {
+    pub async fn accept_peer(&self, stream: TcpStream) -> io::Result<Stream> {
         let config = Arc::clone(&self.current().peer_server);
         let stream = TlsAcceptor::from(config).accept(stream).await?;
         Ok(Encrypted(Box::new(stream.into())))
@@ -127,9 +128,9 @@ impl Tls {
     ///
     /// # Errors
     /// Why it failed, in plain words.
-    pub async fn connect_to_node(&self, node: u64, stream: TcpStream) -> io::Result<Stream> {
+    pub async fn connect_to_peer(&self, node: u64, stream: TcpStream) -> io::Result<Stream> {
         let client = self.current().client.clone();
-        let Some((client, name)) = client.zip(self.name_of_node(node)) else {
+        let Some((client, name)) = client.zip(self.node_dns_name(node)) else {
             return Err(io::Error::other("this server is not a node of a cluster with TLS"));
         };
         let stream = connect(client, &name, stream).await?;
@@ -137,29 +138,29 @@ impl Tls {
     }
 
     /// Whether this is the certificate of `node`.
-    pub fn is_of_node(&self, certificate: &CertificateDer<'_>, node: u64) -> bool {
-        self.name_of_node(node).is_some_and(|name| is_for(certificate, &name))
+    pub fn is_node_certificate(&self, certificate: &CertificateDer<'_>, node: u64) -> bool {
+        self.node_dns_name(node).is_some_and(|name| is_valid_for(certificate, &name))
     }
 
-    fn name_of_node(&self, node: u64) -> Option<String> {
+    fn node_dns_name(&self, node: u64) -> Option<String> {
         let credentials = self.credentials();
         Some(peer_name(credentials.ca.first()?, &self.node.as_ref()?.cluster, node))
     }
 
-    fn current(&self) -> Arc<Loaded> {
+    fn current(&self) -> Arc<TlsConfigs> {
         Arc::clone(&self.current.read().unwrap_or_else(PoisonError::into_inner))
     }
 }
 
 /// Says in plain words why we cannot take what a client has offered. Leaves other errors as they
 /// are.
-fn explain_offer(error: io::Error, protocols: &[&str]) -> io::Error {
+fn explain_handshake_error(error: io::Error, protocols: &[&str]) -> io::Error {
     io::Error::other(match error.get_ref().and_then(|cause| cause.downcast_ref::<Error>()) {
         Some(Error::NoApplicationProtocol) => {
             format!("its ALPN must offer {}, but does not", protocols.join(" or "))
         }
-        Some(Error::PeerIncompatible(why)) => {
-            format!("it must offer TLS 1.3, or 1.2 with ECDHE and AES-GCM or ChaCha20 ({why:?})")
+        Some(Error::PeerIncompatible(reason)) => {
+            format!("it must offer TLS 1.3, or 1.2 with ECDHE and AES-GCM or ChaCha20 ({reason:?})")
         }
         _ => return error,
     })
@@ -179,7 +180,7 @@ pub async fn begins_with_tls(stream: &TcpStream) -> io::Result<bool> {
         match first[..arrived] {
             [] => return Err(io::ErrorKind::UnexpectedEof.into()),
             [0x16, 0x03, 1..=4] => return Ok(true),
-            [0x16] | [0x16, 0x03] => tokio::time::sleep(PEEK_PAUSE).await,
+            [0x16] | [0x16, 0x03] => tokio::time::sleep(PEEK_INTERVAL).await,
             _ => return Ok(false),
         }
     }
@@ -191,7 +192,7 @@ mod tests {
     use tokio::net::TcpListener;
     use tokio_rustls::rustls::pki_types::pem::PemObject;
 
-    use super::issue::{CertificateOwner, Validity};
+    use super::issue::{CertificateSubject, Validity};
     use super::*;
 
     #[test]
@@ -200,9 +201,10 @@ mod tests {
         // Certificates write years from 2050 on in another way.
         for days in [1, 825, 36_500] {
             let validity = Validity { now, days };
-            let ca = issue::ca(validity).unwrap();
+            let ca = issue::generate_ca(validity).unwrap();
             let ada =
-                issue::certificate(&CertificateOwner::Client("ada"), validity, &ca.key).unwrap();
+                issue::generate_certificate(&CertificateSubject::Client("ada"), validity, &ca.key)
+                    .unwrap();
             for pem in [ca.certificate, ada.certificate] {
                 let certificate = CertificateDer::from_pem_slice(pem.as_bytes()).unwrap();
                 let day = Duration::from_secs(86_400);

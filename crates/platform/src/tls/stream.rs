@@ -62,7 +62,7 @@ impl Stream {
     ///
     /// # Errors
     /// The runtime no longer watches the socket.
-    pub async fn failed(&self) -> io::Result<()> {
+    pub async fn wait_for_error(&self) -> io::Result<()> {
         match self {
             Plain(stream) => stream.ready(Interest::ERROR).await.map(drop),
             Encrypted(stream) => stream.get_ref().0.ready(Interest::ERROR).await.map(drop),
@@ -75,7 +75,7 @@ impl Stream {
     ///
     /// # Errors
     /// Those of the operating system. The stream still works then, through its old runtime.
-    pub fn change_runtime(&mut self) -> io::Result<()> {
+    pub fn move_to_current_runtime(&mut self) -> io::Result<()> {
         let socket = match self {
             Plain(stream) => stream,
             Encrypted(stream) => stream.get_mut().0,
@@ -99,7 +99,7 @@ impl Stream {
     }
 
     /// The certificate of our CA that the other end has shown, if any.
-    pub fn certificate(&self) -> Option<&CertificateDer<'static>> {
+    pub fn peer_certificate(&self) -> Option<&CertificateDer<'static>> {
         match self {
             Plain(_) | Unix(_) => None,
             Encrypted(stream) => stream.get_ref().1.peer_certificates()?.first(),

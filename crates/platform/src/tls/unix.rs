@@ -21,7 +21,7 @@ const READ_BYTES_MAX: usize = 64 << 10;
 pub struct UnixConnection {
     /// `None` if the runtime could not begin to watch for room. All calls then fail.
     socket: Option<AsyncFd<UnixStream>>,
-    watches_room: bool,
+    has_write_interest: bool,
 }
 
 impl UnixConnection {
@@ -30,8 +30,8 @@ impl UnixConnection {
     /// # Errors
     /// The runtime cannot watch it.
     pub fn new(socket: UnixStream) -> io::Result<Self> {
-        let socket = watch(socket, Interest::READABLE)?;
-        Ok(Self { socket: Some(socket), watches_room: false })
+        let socket = register(socket, Interest::READABLE)?;
+        Ok(Self { socket: Some(socket), has_write_interest: false })
     }
 
     pub(super) fn socket(&self) -> io::Result<&AsyncFd<UnixStream>> {
@@ -43,9 +43,9 @@ impl UnixConnection {
         context: &mut Context<'_>,
         write: impl Fn(&UnixStream) -> io::Result<usize>,
     ) -> Poll<io::Result<usize>> {
-        if !self.watches_room {
+        if !self.has_write_interest {
             match write(self.socket()?.get_ref()) {
-                Err(error) if error.kind() == ErrorKind::WouldBlock => self.watch_room()?,
+                Err(error) if error.kind() == ErrorKind::WouldBlock => self.add_write_interest()?,
                 written => return Poll::Ready(written),
             }
             // The runtime has forgotten a read that was waiting, so the task must poll it again.
@@ -61,16 +61,16 @@ impl UnixConnection {
     }
 
     #[cold]
-    fn watch_room(&mut self) -> io::Result<()> {
+    fn add_write_interest(&mut self) -> io::Result<()> {
         let socket = self.socket.take().ok_or(ErrorKind::NotConnected)?.into_inner();
-        self.socket = Some(watch(socket, Interest::READABLE | Interest::WRITABLE)?);
-        self.watches_room = true;
+        self.socket = Some(register(socket, Interest::READABLE | Interest::WRITABLE)?);
+        self.has_write_interest = true;
         Ok(())
     }
 }
 
 #[allow(unsafe_code)]
-fn watch(socket: UnixStream, interest: Interest) -> io::Result<AsyncFd<UnixStream>> {
+fn register(socket: UnixStream, interest: Interest) -> io::Result<AsyncFd<UnixStream>> {
     // Safety: a `UnixStream` owns its one descriptor, and nothing replaces it in the `AsyncFd`.
     Ok(unsafe { AsyncFd::register_with_interest(socket, interest) }?)
 }
@@ -83,13 +83,13 @@ impl AsyncRead for UnixConnection {
     ) -> Poll<io::Result<()>> {
         loop {
             let mut ready = ready!(self.socket()?.poll_read_ready(context))?;
-            let wanted = buffer.remaining().min(READ_BYTES_MAX);
-            let space = buffer.initialize_unfilled_to(wanted);
+            let read_bytes = buffer.remaining().min(READ_BYTES_MAX);
+            let space = buffer.initialize_unfilled_to(read_bytes);
             let Ok(read) = ready.try_io(|socket| socket.get_ref().read(space)) else { continue };
             let read = read?;
 
             // A short read has emptied the socket. That saves the call that would say so.
-            if (1..wanted).contains(&read) {
+            if (1..read_bytes).contains(&read) {
                 ready.clear_ready();
             }
             buffer.advance(read);
@@ -136,7 +136,7 @@ mod tests {
 
     /// The long message fills the socket while a read of the same task waits.
     #[tokio::test]
-    async fn an_echo_is_whole_and_only_a_full_socket_is_watched_for_room() {
+    async fn an_echo_is_whole_and_only_a_full_socket_is_watched_for_writability() {
         for (bytes, fills_socket) in [(1, false), (4000, false), (8 << 20, true)] {
             let (near, far) = tokio::net::UnixStream::pair().unwrap();
             let near = UnixConnection::new(near.into_std().unwrap()).unwrap();
@@ -154,7 +154,7 @@ mod tests {
             };
             tokio::try_join!(reader.read_to_end(&mut echo), write).unwrap();
             assert!(echo == sent, "{bytes}");
-            assert_eq!(reader.unsplit(writer).watches_room, fills_socket);
+            assert_eq!(reader.unsplit(writer).has_write_interest, fills_socket);
         }
     }
 }

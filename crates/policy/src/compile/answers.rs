@@ -1,6 +1,6 @@
 //! Tests the key `answer`: which limits get a share, and what is said of the others.
 
-use crate::testing::{Numbers, Policy, SEED, Source, compile_text};
+use crate::testing::{IdRegistry, Policy, SEED, Source, compile_text};
 use crate::{AnswerFrom, Context, Request, Scratch, diff};
 
 const MEMORY: &str = "answer = 'memory'";
@@ -19,7 +19,9 @@ fn errors(api: &str, limits: &str) -> Vec<String> {
     let errors = Policy::compile(&[source], &SEED).unwrap_err();
     errors
         .iter()
-        .map(|of| format!("{}; {}", of.message, of.help.as_deref().unwrap_or("")))
+        .map(|diagnostic| {
+            format!("{}; {}", diagnostic.message, diagnostic.help.as_deref().unwrap_or(""))
+        })
         .collect()
 }
 
@@ -54,7 +56,7 @@ fn a_share_is_a_part_of_the_smallest_quota_that_has_one() {
 fn a_limit_without_a_share_is_an_error_or_stays_on_the_log() {
     let kinds = "only `bucket`, `sliding`, `fixed` and `calendar` can";
     let charge = "only limits with `charge = \"allowed\"` can";
-    for (limit, name, why, help) in [
+    for (limit, name, reason, help) in [
         ("concurrent = 99, lease = '1min'", "l", "it is of the kind `concurrent`", kinds),
         ("level = 999", "l", "it is of the kind `level`", kinds),
         ("bucket = '99/s', charge = 'always'", "l", "it has `charge = \"always\"`", charge),
@@ -91,25 +93,29 @@ fn a_limit_without_a_share_is_an_error_or_stays_on_the_log() {
             "raise the rate, or lower the burst",
         ),
     ] {
-        let expected = format!("limit `{name}` cannot answer from memory: {why}; {help}");
+        let expected = format!("limit `{name}` cannot answer from memory: {reason}; {help}");
         assert_eq!(errors("", &format!("l = {{ {limit}, {MEMORY} }}")), [expected]);
         let policy = policy(MEMORY, &format!("l = {{ {limit} }}"));
-        let (_, left) = policy.api_limits().find(|(_, of)| of.qualified_name() == name).unwrap();
-        assert_eq!((left.share, left.left_on_log().unwrap().why.as_str()), (None, why));
+        let (_, left) =
+            policy.api_limits().find(|(_, info)| info.qualified_name() == name).unwrap();
+        assert_eq!(
+            (left.share, left.unmet_share_request().unwrap().reason.as_str()),
+            (None, reason)
+        );
         assert_eq!(policy.warnings().len(), usize::from(limit.contains("401")), "{limit}");
     }
 }
 
 #[test]
 fn a_limit_without_a_counter_needs_no_share() {
-    for (limit, what) in [("cap = 99", "a cap"), ("bucket = 'unlimited'", "an unlimited quota")] {
+    for (limit, label) in [("cap = 99", "a cap"), ("bucket = 'unlimited'", "an unlimited quota")] {
         let expected = format!(
-            "limit `l` cannot answer from memory: {what} keeps no counter, and needs nothing; \
+            "limit `l` cannot answer from memory: {label} keeps no counter, and needs nothing; \
              remove `answer`: the other limits can answer from memory without it"
         );
         assert_eq!(errors("", &format!("l = {{ {limit}, {MEMORY} }}")), [expected]);
         let policy = policy(MEMORY, &format!("l = {{ {limit} }}"));
-        assert!(policy.api_limits().all(|(_, limit)| limit.left_on_log().is_none()));
+        assert!(policy.api_limits().all(|(_, limit)| limit.unmet_share_request().is_none()));
     }
 }
 
@@ -164,20 +170,20 @@ fn only_the_key_needs_a_newer_language() {
 
 #[test]
 fn shares_have_the_final_numbers_of_their_limits() {
-    let mut numbers = Numbers::default();
-    numbers.assign(&mut policy("", "y.bucket = '1/s'\nz.bucket = '1/s'")).unwrap();
+    let mut id_registry = IdRegistry::default();
+    id_registry.assign(&mut policy("", "y.bucket = '1/s'\nz.bucket = '1/s'")).unwrap();
     let mut new = policy(
         "answer = 'memory'\nclass.fast = ['/f']\nclass.slow = ['/s']",
         "b = { on = 'fast', bucket = '32/s' }\nc = { on = 'slow', bucket = '1/s' }\n\
          z = { on = 'fast', bucket = '64/s' }",
     );
-    numbers.assign(&mut new).unwrap();
+    id_registry.assign(&mut new).unwrap();
     let shares: Vec<_> = new.shares().iter().map(|share| (share.limit.0, share.units)).collect();
     assert_eq!(shares, [(2, 4), (3, 2)]);
     for limit in new.handles().iter().flat_map(|handle| handle.limits()) {
         assert!(limit.share.is_none_or(|share| share.limit == limit.id));
     }
-    let has_shares = |class| new.handle_of("a", class).unwrap().limits.has_shares();
+    let has_shares = |class| new.find_handle("a", class).unwrap().limits.has_shares();
     assert_eq!([None, Some("fast"), Some("slow")].map(has_shares), [true, true, false]);
 }
 
@@ -235,13 +241,13 @@ fn explain_says_how_a_cluster_would_answer() {
         jobs = { on = '/jobs', concurrent = 9, lease = '1min' }
         size = { cap = 9 }",
     );
-    let handle = policy.handle_of("a", None).unwrap();
+    let handle = policy.find_handle("a", None).unwrap();
     let answer = |path: &str, tier: &str, cost: u64, nodes: u64| {
         let values = ["GET", path, tier].map(|value| Some(value.as_bytes()));
         let request = Request { values: &values, costs: &[cost] };
         let explained = handle.explain(&request, &Context::default(), &mut Scratch::default());
         let answer = handle.limits.explain_answer(&explained.unwrap(), nodes);
-        (answer.from, answer.why)
+        (answer.from, answer.reason)
     };
     let memory = "from memory, while each counter is far from its limit and the check has no \
                   request id; a node's share is 4 of `rate.minute`";
@@ -251,14 +257,14 @@ fn explain_says_how_a_cluster_would_answer() {
     assert_eq!(answer("/", "pro", 1, 17), (Some(AnswerFrom::Log), crowded.to_owned()));
     let small = "this tier's quota of `rate.minute`, 10/min, is too small for a share of 4, which \
                  needs 16 times as much";
-    for (path, tier, cost, why) in [
+    for (path, tier, cost, reason) in [
         ("/", "pro", 5, "the cost of 5 exceeds the share of `rate.minute`, which is 4"),
         ("/", "free", 1, small),
         ("/exact", "pro", 1, "limit `exact` has no share: it has `answer = \"log\"`"),
         ("/jobs", "pro", 1, "limit `jobs` has no share: it is of the kind `concurrent`"),
     ] {
-        let why = format!("through the log, because {why}");
-        assert_eq!(answer(path, tier, cost, 3), (Some(AnswerFrom::Log), why));
+        let reason = format!("through the log, because {reason}");
+        assert_eq!(answer(path, tier, cost, 3), (Some(AnswerFrom::Log), reason));
     }
     for (path, tier) in [("/health", "pro"), ("/size", "pro"), ("/", "no such tier")] {
         assert_eq!(answer(path, tier, 1, 3).0, None, "{path}");

@@ -31,61 +31,63 @@ use crate::maxima::REGEX_AUTOMATON_BYTES_MAX;
 use crate::runtime::address::{IP, IpNetwork};
 use crate::runtime::bit_set::BitSet;
 use crate::runtime::bytes::lossy_text;
-use crate::runtime::identities::{ACCOUNT, AccountAttribute, IdentityHasher, of_account};
+use crate::runtime::identities::{ACCOUNT, AccountAttribute, IdentityHasher, account_record_name};
 use crate::runtime::matcher::{Clause, Condition, Matcher, Pattern};
 use crate::runtime::regex::{Case, Regex, RegexError};
 use crate::runtime::router::RouteSetId;
 use crate::runtime::rules::RuleScope;
-use crate::runtime::slots::{AttributeSlot, Need, SlotUse};
+use crate::runtime::slots::{AttributeSlot, Requirement, SlotUse};
 use crate::text::attribute::{AttributeText, ENDPOINT, Origin, VERIFIED};
 use crate::text::code::ErrorCode;
 use crate::text::comparison::{Comparison, ComparisonForm};
 use crate::text::document::{LimitText, MatchText};
-use crate::text::error::{did_you_mean, similar_or_all};
+use crate::text::error::{did_you_mean, suggest_or_list};
+use crate::text::keywords::DescriptorKeys;
 use crate::text::route::Route;
 use crate::text::tree::Text;
-use crate::text::words::DescriptorKeys;
 use crate::text::{lookalikes, matching};
 
 use super::budget::REGEX_STEPS;
-use super::limits::{OF_ATTRIBUTE, has_table_by};
+use super::limits::{ATTRIBUTE_PREFIX, has_table_by};
 use super::{Compiler, TIER};
 
 impl<'a> Compiler<'a> {
-    pub(super) fn declared(&self, name: &str) -> Option<&'a AttributeText> {
+    pub(super) fn declaration(&self, name: &str) -> Option<&'a AttributeText> {
         self.text.attributes.iter().find(|known| known.name.value == name)
     }
 
     /// Whether the normal form of an attribute's values has lost their case.
     pub(super) fn case_of(&self, name: &str) -> Case {
-        match self.declared(name) {
+        match self.declaration(name) {
             Some(known) if known.ignores_case || known.origin == Some(Origin::Host) => {
-                Case::Ignored
+                Case::Insensitive
             }
-            _ => Case::Kept,
+            _ => Case::Sensitive,
         }
     }
 
     /// The slots of a handle whose attributes are compared with ranges.
-    pub(super) fn ranged_slots(&self, slots: &[AttributeSlot]) -> Box<[u16]> {
-        let ranged = (0..).zip(slots).filter(|(_, slot)| self.ranged.contains(&*slot.name));
-        ranged.map(|(index, _)| index).collect()
+    pub(super) fn range_slots(&self, slots: &[AttributeSlot]) -> Box<[u16]> {
+        let range_attributes =
+            (0..).zip(slots).filter(|(_, slot)| self.range_attributes.contains(&*slot.name));
+        range_attributes.map(|(index, _)| index).collect()
     }
 
     fn is_claim(&self, name: &str) -> bool {
-        self.declared(name).is_some_and(|known| matches!(known.origin, Some(Origin::Claim(_))))
+        self.declaration(name).is_some_and(|known| matches!(known.origin, Some(Origin::Claim(_))))
     }
 
     /// A value of a condition, or a key of a table, in the normal form of its attribute.
-    pub(super) fn normal_text(&mut self, attribute: &str, text: &Text) -> String {
-        let Some(declared) = self.declared(attribute) else { return text.value.clone() };
+    pub(super) fn normalize_text(&mut self, attribute: &str, text: &Text) -> String {
+        let Some(declared) = self.declaration(attribute) else { return text.value.clone() };
         if declared.origin != Some(Origin::Host) {
-            return lossy_text(&declared.normal(text.value.as_bytes()));
+            return lossy_text(&declared.normalized(text.value.as_bytes()));
         }
 
         let host = text.value.trim_end_matches('.').to_ascii_lowercase();
         let sample = host.replace('*', "x");
-        let is_host = declared.is_normal(sample.as_bytes()) || IpNetwork::parse(&host).is_some();
+        let is_host =
+            declared.is_normalized(sample.as_bytes()) || IpNetwork::parse(&host).is_some();
 
         if !is_host {
             let message = format!("`{}` is not a host in normal form", text.value);
@@ -137,9 +139,10 @@ impl<'a> Compiler<'a> {
     /// Reports tiers whose names are not in the normal form of the attribute `tier`.
     fn check_tier_names(&mut self) {
         let text = self.text;
-        let Some(declared) = self.declared(TIER) else { return };
+        let Some(declared) = self.declaration(TIER) else { return };
 
-        for tier in text.tiers.iter().filter(|tier| !declared.is_normal(tier.name.value.as_bytes()))
+        for tier in
+            text.tiers.iter().filter(|tier| !declared.is_normalized(tier.name.value.as_bytes()))
         {
             let message = format!("no request has the tier `{}`", tier.name.value);
             let help = "the attribute `tier` ignores case, so write the tier in lower case";
@@ -152,7 +155,7 @@ impl<'a> Compiler<'a> {
     pub(super) fn check_account_attributes(&mut self) {
         let text = self.text;
         for AttributeText { name, default, .. } in
-            text.attributes.iter().filter(|known| known.is_of_account)
+            text.attributes.iter().filter(|known| known.is_account_attribute)
         {
             let is_identity = text.identities.iter().any(|known| known.value == name.value);
             if text.identities.is_empty() || is_identity {
@@ -194,18 +197,21 @@ impl<'a> Compiler<'a> {
     }
 
     /// Whether the attribute with this index in the API is recorded for accounts.
-    pub(super) fn is_of_account(&self, index: u16) -> bool {
+    pub(super) fn is_account_attribute(&self, index: u16) -> bool {
         let name = self.attributes.get(usize::from(index));
-        name.and_then(|name| self.declared(name)).is_some_and(|known| known.is_of_account)
+        name.and_then(|name| self.declaration(name)).is_some_and(|known| known.is_account_attribute)
     }
 
     /// The attributes of accounts among the slots of a handle.
     pub(super) fn account_attributes(&self, slots: &[AttributeSlot]) -> Box<[AccountAttribute]> {
         let found = (0..).zip(slots).filter_map(|(slot, AttributeSlot { name, .. })| {
-            let declared = self.declared(name).filter(|known| known.is_of_account)?;
-            let hasher = IdentityHasher::new(self.seed, &self.text.name.value, &of_account(name));
-            let default =
-                declared.default.as_ref().map(|text| declared.normal(text.value.as_bytes()).into());
+            let declared = self.declaration(name).filter(|known| known.is_account_attribute)?;
+            let hasher =
+                IdentityHasher::new(self.seed, &self.text.name.value, &account_record_name(name));
+            let default = declared
+                .default
+                .as_ref()
+                .map(|text| declared.normalized(text.value.as_bytes()).into());
             Some(AccountAttribute { slot, hasher, default })
         });
         found.collect()
@@ -220,7 +226,7 @@ impl<'a> Compiler<'a> {
         &self,
         slots: &mut Vec<AttributeSlot>,
     ) -> Box<[Option<AttributeText>]> {
-        let declared = slots.iter().map(|slot| self.declared(&slot.name).cloned());
+        let declared = slots.iter().map(|slot| self.declaration(&slot.name).cloned());
         let declared: Box<[_]> = declared.collect();
 
         let origins = declared.iter().flatten().filter_map(|attribute| attribute.origin.as_ref());
@@ -228,11 +234,16 @@ impl<'a> Compiler<'a> {
             if slots.iter().all(|slot| *slot.name != *carrier) {
                 let name = carrier.into();
                 let slot_use = SlotUse::Select;
-                slots.push(AttributeSlot { name, slot_use, need: Need::Optional, number: 0 });
+                slots.push(AttributeSlot {
+                    name,
+                    slot_use,
+                    requirement: Requirement::Optional,
+                    metric_id: 0,
+                });
             }
         }
 
-        let has_ranges = !self.ranged_slots(slots).is_empty();
+        let has_ranges = !self.range_slots(slots).is_empty();
         if has_ranges || declared.iter().any(Option::is_some) { declared } else { Box::default() }
     }
 }
@@ -271,17 +282,20 @@ impl<'a> Compiler<'a> {
     fn read_condition(&mut self, all: &[(Text, Vec<Comparison>)]) -> Condition {
         let mut clauses = Vec::new();
         for (key, comparisons) in all {
-            let patterns: Arc<[Pattern]> =
-                comparisons.iter().filter_map(|one| self.read_pattern(&key.value, one)).collect();
-            let values: Vec<&Text> = comparisons.iter().map(|one| &one.text).collect();
+            let patterns: Arc<[Pattern]> = comparisons
+                .iter()
+                .filter_map(|pattern_text| self.read_pattern(&key.value, pattern_text))
+                .collect();
+            let values: Vec<&Text> =
+                comparisons.iter().map(|pattern_text| &pattern_text.text).collect();
             self.tests_absence |= values.is_empty();
 
             clauses.push(match key.value.as_str() {
                 TIER if values.is_empty() => {
                     self.intern_attribute(TIER);
-                    Clause::LacksTier
+                    Clause::TierAbsent
                 }
-                name if values.is_empty() => Clause::Lacks(self.intern_attribute(name)),
+                name if values.is_empty() => Clause::Absent(self.intern_attribute(name)),
                 "class" => {
                     let classes: Vec<RouteSetId> =
                         values.iter().filter_map(|name| self.class_named(name)).collect();
@@ -290,7 +304,7 @@ impl<'a> Compiler<'a> {
                 "route" => {
                     let routes: Vec<_> = values
                         .iter()
-                        .filter_map(|text| matching::route(text, self.errors))
+                        .filter_map(|text| matching::read_route(text, self.errors))
                         .collect();
                     let steps = &mut self.budget.steps;
                     let set = self.routes.add_list(&routes, steps, self.errors);
@@ -323,13 +337,13 @@ impl<'a> Compiler<'a> {
         let names_head = values.iter().any(|value| value.value == "HEAD")
             || patterns.iter().any(Pattern::is_regex_for_head);
         if names_head {
-            self.routes.note_head_method();
+            self.routes.record_head_method();
         }
 
         // What fits `GET` fits `HEAD`, too.
         let mut methods = patterns.to_vec();
         if methods.iter().any(|method| method.matches(b"GET")) {
-            methods.push(Pattern::plain("HEAD"));
+            methods.push(Pattern::from_text("HEAD"));
         }
         Clause::Method(methods.into())
     }
@@ -337,14 +351,14 @@ impl<'a> Compiler<'a> {
     fn read_pattern(&mut self, key: &str, comparison: &Comparison) -> Option<Pattern> {
         Some(match &comparison.form {
             ComparisonForm::Text => {
-                let normal = self.normal_text(key, &comparison.text);
+                let normal = self.normalize_text(key, &comparison.text);
                 match self.text.envoy.keys {
                     DescriptorKeys::Special => Pattern::parse(&normal),
-                    DescriptorKeys::Plain => Pattern::plain(&normal),
+                    DescriptorKeys::Plain => Pattern::from_text(&normal),
                 }
             }
             ComparisonForm::Range(range) => {
-                self.ranged.insert(key.to_owned());
+                self.range_attributes.insert(key.to_owned());
                 Pattern::Range(*range)
             }
             ComparisonForm::Regex(source) => {
@@ -354,7 +368,7 @@ impl<'a> Compiler<'a> {
     }
 
     fn read_regex(&mut self, key: &str, source: &Text) -> Option<Regex> {
-        if self.budget.is_spent() {
+        if self.budget.is_exhausted() {
             return None;
         }
         lookalikes::check_regex(key, source, self.errors);
@@ -366,7 +380,7 @@ impl<'a> Compiler<'a> {
             Err(RegexError::TooLarge) => REGEX_AUTOMATON_BYTES_MAX,
         };
         let help = || "use fewer or simpler regular expressions".to_owned();
-        self.budget.take(REGEX_STEPS + bytes, source.span, help);
+        self.budget.try_consume(REGEX_STEPS + bytes, source.span, help);
 
         match &compiled {
             Ok(regex) if regex.matches_all() => {
@@ -401,7 +415,7 @@ impl<'a> Compiler<'a> {
     fn limit_named(&mut self, name: &Text) -> Option<u16> {
         let known = &self.limit_texts;
         match known.binary_search_by(|limit| limit.name.value.cmp(&name.value)) {
-            Ok(index) if !self.names_other_limits[index] => return Some(index as u16),
+            Ok(index) if !self.references_other_limits[index] => return Some(index as u16),
             Ok(_) => {
                 let message =
                     format!("limit `{}` is itself for the requests of other limits", name.value);
@@ -412,7 +426,7 @@ impl<'a> Compiler<'a> {
             Err(_) if self.text.incomplete || self.errors.is_full() => {}
             Err(_) => {
                 let names = known.iter().map(|limit| limit.name.value.as_str());
-                let help = similar_or_all(&name.value, "limits are", names);
+                let help = suggest_or_list(&name.value, "limits are", names);
                 let message = format!("unknown limit `{}`", name.value);
                 self.errors.push_with_help(ErrorCode::UnknownLimit, name.span, message, help);
             }
@@ -480,13 +494,14 @@ impl Compiler<'_> {
                 let scales = limit.scale.as_ref().is_some_and(|scale| scale.by.value == name);
                 scales || (is_header && chooses_quota(name, limit))
             });
-            let what = match limit {
+            let label = match limit {
                 Some(limit) => format!("quota of limit `{}`", limit.name.value),
                 None if is_header && [TIER, ACCOUNT].contains(&name) => name.to_owned(),
                 None => continue,
             };
 
-            let message = format!("customers send {origin}, so they could choose their own {what}");
+            let message =
+                format!("customers send {origin}, so they could choose their own {label}");
             let help = if is_header {
                 format!("have the gateway set or remove it, and then add `{VERIFIED} = true`")
             } else {
@@ -501,7 +516,7 @@ impl Compiler<'_> {
 fn chooses_quota(attribute: &str, limit: &LimitText) -> bool {
     let mut calendar = limit.tz.iter().chain(&limit.anchor);
     has_table_by(&limit.quotas, attribute)
-        || calendar.any(|text| text.value.strip_prefix(OF_ATTRIBUTE) == Some(attribute))
+        || calendar.any(|text| text.value.strip_prefix(ATTRIBUTE_PREFIX) == Some(attribute))
 }
 
 impl Compiler<'_> {

@@ -31,23 +31,23 @@ use crate::runtime::values::Values;
 use crate::text::attribute::Origin;
 use crate::text::code::ErrorCode;
 use crate::text::document::{LimitText, REQUESTS};
-use crate::text::error::similar_or_all;
-use crate::text::words::Mode;
+use crate::text::error::suggest_or_list;
+use crate::text::keywords::Mode;
 
 use super::Compiler;
 use super::budget::ENTRY_STEPS;
 
 /// Where `otherwise` puts a limit.
 #[derive(Clone, Copy, Default)]
-pub(super) struct ChainPosition {
+pub(super) struct ChainMembership {
     /// The number of the limit that it names in `otherwise`.
     pub(super) otherwise: Option<u16>,
     /// Whether another limit names it.
     pub(super) is_fallback: bool,
 }
 
-impl ChainPosition {
-    pub(super) fn is_link(self) -> bool {
+impl ChainMembership {
+    pub(super) fn is_in_chain(self) -> bool {
         self.otherwise.is_some() || self.is_fallback
     }
 }
@@ -56,7 +56,7 @@ impl Compiler<'_> {
     /// Finds the role of each limit.
     pub(super) fn read_chains(&mut self) {
         let texts = self.limit_texts.clone();
-        self.roles = vec![ChainPosition::default(); texts.len()];
+        self.roles = vec![ChainMembership::default(); texts.len()];
 
         for (number, text) in texts.iter().enumerate() {
             let Some(name) = &text.otherwise else { continue };
@@ -64,13 +64,13 @@ impl Compiler<'_> {
                 Ok(next) => {
                     self.roles[number].otherwise = Some(next as u16);
                     self.roles[next].is_fallback = true;
-                    self.check_alike(text, texts[next]);
+                    self.check_links_agree(text, texts[next]);
                 }
                 // The limit may be one that could not be read.
                 Err(_) if self.text.incomplete || self.errors.is_full() => {}
                 Err(_) => {
                     let names = texts.iter().map(|other| other.name.value.as_str());
-                    let help = similar_or_all(&name.value, "limits are", names);
+                    let help = suggest_or_list(&name.value, "limits are", names);
                     let message = format!("unknown limit `{}`", name.value);
                     self.errors.push_with_help(ErrorCode::UnknownLimit, name.span, message, help);
                 }
@@ -78,9 +78,9 @@ impl Compiler<'_> {
         }
 
         for (number, text) in texts.iter().enumerate() {
-            if self.roles[number].is_link() {
+            if self.roles[number].is_in_chain() {
                 self.check_link(text);
-                self.check_length(number as u16, &texts);
+                self.check_chain_length(number as u16, &texts);
             }
         }
     }
@@ -91,7 +91,7 @@ impl Compiler<'_> {
         core::iter::successors(next(&number), next).take(LINKS_MAX.into()).collect()
     }
 
-    fn check_length(&mut self, number: u16, texts: &[&LimitText]) {
+    fn check_chain_length(&mut self, number: u16, texts: &[&LimitText]) {
         let later = self.fallbacks(number);
         let text = texts[usize::from(number)];
         let Some(name) = text.otherwise.as_ref().filter(|_| later.len() >= LINKS_MAX.into()) else {
@@ -103,24 +103,24 @@ impl Compiler<'_> {
         let shown_max = circle_at.map_or(usize::MAX, |position| position + 2);
         let links = [number].into_iter().chain(later).take(shown_max);
         let names: Vec<&str> = links.map(|link| &*texts[usize::from(link)].name.value).collect();
-        let (code, what) = match circle_at {
+        let (code, description) = match circle_at {
             Some(_) => (ErrorCode::Misplaced, "`otherwise` leads in a circle".to_owned()),
             None => (ErrorCode::Maximum, format!("a chain may have at most {LINKS_MAX} limits")),
         };
-        self.errors.push(code, name.span, format!("{what}: {}", names.join(", then ")));
+        self.errors.push(code, name.span, format!("{description}: {}", names.join(", then ")));
     }
 
     /// Reports settings that a link cannot have.
     fn check_link(&mut self, text: &LimitText) {
-        let Some(why) = why_not_a_link(text) else { return };
+        let Some(reason) = unchainable_reason(text) else { return };
 
-        let message = format!("limit `{}` cannot be part of a chain: {why}", text.name.value);
+        let message = format!("limit `{}` cannot be part of a chain: {reason}", text.name.value);
         let help = "give that to a limit of its own beside the chain; a request must pass both";
         self.errors.push_with_help(ErrorCode::Misplaced, text.name.span, message, help);
     }
 
     /// Reports settings in which two links must agree.
-    fn check_alike(&mut self, text: &LimitText, next: &LimitText) {
+    fn check_links_agree(&mut self, text: &LimitText, next: &LimitText) {
         let meters =
             [text, next].map(|link| link.meter.as_ref().map_or(REQUESTS, |name| &name.value));
         let outages = [text, next].map(|link| link.when_unavailable.unwrap_or_default().name());
@@ -157,10 +157,10 @@ impl Compiler<'_> {
                 let Some(shared) = links.iter().find(|link| others.contains(link)) else {
                     continue;
                 };
-                if self.budget.is_spent() || self.errors.is_full() {
+                if self.budget.is_exhausted() || self.errors.is_full() {
                     return;
                 }
-                if self.are_apart(first_link, other) {
+                if self.are_disjoint(first_link, other) {
                     continue;
                 }
 
@@ -179,39 +179,40 @@ impl Compiler<'_> {
     }
 
     /// Whether it is certain that no request is for both limits.
-    fn are_apart(&mut self, one: &Limit, other: &Limit) -> bool {
-        let ones = cases(one.scope.on.as_ref());
-        let others = cases(other.scope.on.as_ref());
+    fn are_disjoint(&mut self, one: &Limit, other: &Limit) -> bool {
+        let ones = match_cases(one.scope.on.as_ref());
+        let others = match_cases(other.scope.on.as_ref());
         self.budget.steps += (ones.len() * others.len()) as u64;
 
         ones.iter().all(|own| {
             others.iter().all(|case| {
-                own.iter().any(|clause| case.iter().any(|with| self.contradict(clause, with)))
-                    || self.leaves_out(&other.scope.except, own, one.number)
-                    || self.leaves_out(&one.scope.except, case, other.number)
+                own.iter()
+                    .any(|clause| case.iter().any(|with| self.are_contradictory(clause, with)))
+                    || self.excludes_case(&other.scope.except, own, one.number)
+                    || self.excludes_case(&one.scope.except, case, other.number)
             })
         })
     }
 
     /// Whether no request meets both clauses.
-    fn contradict(&mut self, one: &Clause, other: &Clause) -> bool {
+    fn are_contradictory(&mut self, one: &Clause, other: &Clause) -> bool {
         match (one, other) {
             (Clause::Routes(ones), Clause::Routes(others)) => ones.ids().all(|set| {
                 !others.intersects(&self.routes.overlapping(set, &mut self.budget.steps))
             }),
-            (Clause::Tier(ones), Clause::Tier(others)) => !ones.intersects(others.bits()),
-            (Clause::Method(ones), Clause::Method(others)) => differ(ones, others),
+            (Clause::Tier(ones), Clause::Tier(others)) => !ones.intersects(others.words()),
+            (Clause::Method(ones), Clause::Method(others)) => patterns_are_disjoint(ones, others),
             (Clause::Attribute(slot, ones), Clause::Attribute(other, others)) => {
-                slot == other && differ(ones, others)
+                slot == other && patterns_are_disjoint(ones, others)
             }
-            (Clause::Lacks(slot), Clause::Attribute(other, _))
-            | (Clause::Attribute(other, _), Clause::Lacks(slot)) => slot == other,
+            (Clause::Absent(slot), Clause::Attribute(other, _))
+            | (Clause::Attribute(other, _), Clause::Absent(slot)) => slot == other,
             _ => false,
         }
     }
 
-    /// Whether `except` has all requests of one of the [`cases`] of the limit with this number.
-    fn leaves_out(&mut self, except: &Matcher, case: &[Clause], number: u16) -> bool {
+    /// Whether `except` has all requests of one of the [`match_cases`] of the limit with this number.
+    fn excludes_case(&mut self, except: &Matcher, case: &[Clause], number: u16) -> bool {
         for clause in case {
             if let Clause::Routes(sets) = clause
                 && self.routes.are_within(sets, &except.sets, &mut self.budget.steps)
@@ -221,15 +222,16 @@ impl Compiler<'_> {
         }
 
         let follows = |clause: &Clause| {
-            case.contains(clause) || matches!(clause, Clause::Limits(limits) if limits.has(number))
+            case.contains(clause)
+                || matches!(clause, Clause::Limits(limits) if limits.contains(number))
         };
         except.conditions.iter().any(|condition| condition.clauses.iter().all(follows))
     }
 }
 
 /// What keeps a limit from being part of a chain.
-fn why_not_a_link(text: &LimitText) -> Option<&'static str> {
-    let is_booked_later = text.payment.is_split && text.charge.is_afterwards();
+fn unchainable_reason(text: &LimitText) -> Option<&'static str> {
+    let is_booked_later = text.payment.is_split && text.charge.is_charged_after_serving();
 
     Some(match text.kind {
         Kind::Concurrent => "it is of the kind `concurrent`",
@@ -245,12 +247,12 @@ fn why_not_a_link(text: &LimitText) -> Option<&'static str> {
 }
 
 /// Whether no value matches a pattern of each list.
-fn differ(ones: &[Pattern], others: &[Pattern]) -> bool {
-    ones.iter().all(|one| others.iter().all(|other| one.excludes(other)))
+fn patterns_are_disjoint(ones: &[Pattern], others: &[Pattern]) -> bool {
+    ones.iter().all(|one| others.iter().all(|other| one.is_disjoint(other)))
 }
 
 /// The ways in which a request can fit `on`. Each has clauses that must all match.
-fn cases(on: Option<&Matcher>) -> Vec<Vec<Clause>> {
+fn match_cases(on: Option<&Matcher>) -> Vec<Vec<Clause>> {
     let Some(on) = on else { return vec![Vec::new()] };
     let by_route = (!on.sets.is_empty()).then(|| vec![Clause::Routes(on.sets.clone())]);
     on.conditions.iter().map(|condition| condition.clauses.to_vec()).chain(by_route).collect()
@@ -264,7 +266,7 @@ impl Compiler<'_> {
         let mut words = vec![text.key_name(), meter];
 
         for part in &text.per {
-            words.push(match self.declared(&part.value) {
+            words.push(match self.declaration(&part.value) {
                 Some(declared) if declared.origin == Some(Origin::Host) => "host",
                 Some(declared) if declared.ignores_case => "lowercase",
                 _ if self.is_address(&part.value) => "address",
@@ -279,22 +281,22 @@ impl Compiler<'_> {
     /// The summands of a limit's meter: none unless it is a sum, and `None` after an error. Their
     /// field `meter` stays 0 until a handle numbers its meters.
     pub(super) fn read_summands(&mut self, text: &LimitText) -> Option<Vec<Summand>> {
-        let Some(sum) = text.meter.as_ref().filter(|_| !text.parts.is_empty()) else {
+        let Some(sum) = text.meter.as_ref().filter(|_| !text.summands.is_empty()) else {
             return Some(Vec::new());
         };
 
-        let what = format!("meter `{}`", sum.value);
-        let count: usize = text.parts.iter().map(|summand| summand.weights.leaves().len()).sum();
-        let help = || format!("{what} has {count} weights, and each of its limits has a copy");
-        if !self.budget.take(count * ENTRY_STEPS, text.name.span, help) {
+        let label = format!("meter `{}`", sum.value);
+        let count: usize = text.summands.iter().map(|summand| summand.weights.leaves().len()).sum();
+        let help = || format!("{label} has {count} weights, and each of its limits has a copy");
+        if !self.budget.try_consume(count * ENTRY_STEPS, text.name.span, help) {
             return None;
         }
 
         // A request may also give an amount of the sum itself, which counts unchanged.
-        let weights = Values::Same(Weight::ONE);
+        let weights = Values::Constant(Weight::ONE);
         let mut summands = vec![Summand { name: sum.value.as_str().into(), meter: 0, weights }];
-        for part in &*text.parts {
-            let weights = self.read_tree(&part.weights, &what)?.values(&mut |weight| *weight);
+        for part in &*text.summands {
+            let weights = self.read_tree(&part.weights, &label)?.flatten(&mut |weight| *weight);
             summands.push(Summand { name: part.meter.value.as_str().into(), meter: 0, weights });
         }
         Some(summands)

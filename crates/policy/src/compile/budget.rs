@@ -39,39 +39,44 @@ pub(super) struct Budget {
     pub(super) steps: u64,
     /// The steps of the search for unreachable limits. They are counted separately, because earlier
     /// versions do not take them, and all nodes must refuse the same policies.
-    pub(super) reach_steps: u64,
+    pub(super) reachability_steps: u64,
     /// The location in the text that exceeded the maximum, and help on how to need fewer steps.
-    excess: Option<(Span, String)>,
+    exceeded_at: Option<(Span, String)>,
     /// The memory that the policy may take, if that allows fewer steps than any policy may have.
     bytes_max: Option<u64>,
 }
 
 impl Budget {
     /// A budget for a policy that may take so much memory.
-    pub(super) fn within(bytes_max: u64) -> Self {
+    pub(super) fn with_bytes_max(bytes_max: u64) -> Self {
         let bytes_max = Some(bytes_max).filter(|bytes| bytes / STEP_BYTES < STEPS_MAX);
         Self { bytes_max, ..Self::default() }
     }
 
     /// Whether the policy needs too many steps, so that the compiler must stop.
-    pub(super) fn is_spent(&self) -> bool {
+    pub(super) fn is_exhausted(&self) -> bool {
         self.steps > self.bytes_max.map_or(STEPS_MAX, |bytes| bytes / STEP_BYTES)
     }
 
     /// Counts steps before they are taken. Returns `false` if they are too many. `help` says how to
     /// need fewer.
-    pub(super) fn take(&mut self, steps: usize, span: Span, help: impl Fn() -> String) -> bool {
-        let was_spent = self.is_spent();
+    pub(super) fn try_consume(
+        &mut self,
+        steps: usize,
+        span: Span,
+        help: impl Fn() -> String,
+    ) -> bool {
+        let was_spent = self.is_exhausted();
         self.steps = self.steps.saturating_add(steps as u64);
-        if self.is_spent() && !was_spent {
-            self.excess = Some((span, help()));
+        if self.is_exhausted() && !was_spent {
+            self.exceeded_at = Some((span, help()));
         }
-        !self.is_spent()
+        !self.is_exhausted()
     }
 
     /// Reports that compiling stopped at the API with this name and location.
-    pub(super) fn report(self, api: &str, span: Span, errors: &mut Errors) {
-        let (span, help) = self.excess.unwrap_or_else(|| {
+    pub(super) fn report_exhausted(self, api: &str, span: Span, errors: &mut Errors) {
+        let (span, help) = self.exceeded_at.unwrap_or_else(|| {
             let help = format!(
                 "comparing the routes of API `{api}` takes most of them, because many have `:name` \
                  where others have text; list fewer such routes"

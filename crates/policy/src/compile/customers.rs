@@ -6,39 +6,39 @@
 //!
 //! | the attribute | if |
 //! | --- | --- |
-//! | one of `subject.account`, the bearer token, or one of [`CUSTOMERS`] or [`CREDENTIALS`] | always |
-//! | one of [`LIKELY_CREDENTIALS`] | always, but it is a guess if `subject.account` lists only others |
-//! | one of [`GROUPS`] | the API has no other customers than groups, and each key with a credential or a group has it |
+//! | one of `subject.account`, the bearer token, or one of [`CUSTOMER_WORDS`] or [`CREDENTIAL_WORDS`] | always |
+//! | one of [`LIKELY_CREDENTIAL_WORDS`] | always, but it is a guess if `subject.account` lists only others |
+//! | one of [`GROUP_WORDS`] | the API has no other customers than groups, and each key with a credential or a group has it |
 //! | any other | the API has none of the above, and the key has all attributes that it counts by |
 //!
 //! Many customers share a host, a network and an attribute of accounts, whatever these are called.
-//! They also share one of [`SHARED`], unless `subject.account` lists it.
+//! They also share one of [`SHARED_WORDS`], unless `subject.account` lists it.
 
 use std::collections::BTreeSet;
 
 use crate::runtime::address::IPV4_BITS;
-use crate::runtime::entries::ENTRY;
+use crate::runtime::entries::ENTRY_SUFFIX;
 use crate::runtime::key::KeyPart;
 use crate::text::attribute::{AttributeText, Origin};
 use crate::text::document::{ApiText, LimitText};
 use crate::text::tree::Text;
 
 /// Usual words for a customer.
-const CUSTOMERS: [&str; 9] =
+const CUSTOMER_WORDS: [&str; 9] =
     ["account", "caller", "clientid", "customer", "email", "member", "sub", "user", "username"];
 
 /// Usual words for a secret that only one customer has.
-const CREDENTIALS: [&str; 5] = ["accesstoken", "apikey", "session", "sid", "xapikey"];
+const CREDENTIAL_WORDS: [&str; 5] = ["accesstoken", "apikey", "session", "sid", "xapikey"];
 
 /// Usual words for such a secret, and also for other things: the key of an object, or a coin.
-const LIKELY_CREDENTIALS: [&str; 2] = ["key", "token"];
+const LIKELY_CREDENTIAL_WORDS: [&str; 2] = ["key", "token"];
 
 /// Usual words for a customer that has several credentials, and also for a pool that customers
 /// share.
-const GROUPS: [&str; 4] = ["org", "organization", "team", "tenant"];
+const GROUP_WORDS: [&str; 4] = ["org", "organization", "team", "tenant"];
 
 /// Usual words for something that many customers have in common.
-const SHARED: [&str; 14] = [
+const SHARED_WORDS: [&str; 14] = [
     "backend",
     "country",
     "datacenter",
@@ -59,40 +59,40 @@ const SHARED: [&str; 14] = [
 const NOT_ATTRIBUTES: [&str; 6] = ["class", "endpoint", "method", "path", "route", "tier"];
 
 /// One customer usually has all IPv6 addresses with so many equal bits.
-const OWN_IPV6_BITS: u8 = 64;
+const CUSTOMER_IPV6_BITS: u8 = 64;
 
 /// The attributes by which an API tells its customers apart.
-pub(super) enum Customers<'a> {
+pub(super) enum CustomerAttributes<'a> {
     /// Each of `names` names a customer. For those in `guessed`, the policy gives reason for doubt.
     Any { names: BTreeSet<&'a str>, guessed: BTreeSet<&'a str> },
     /// Nothing says which of these does, so only all of them together are sure to.
     All(BTreeSet<&'a str>),
 }
 
-impl<'a> Customers<'a> {
-    pub(super) fn of(api: &'a ApiText) -> Self {
+impl<'a> CustomerAttributes<'a> {
+    pub(super) fn for_api(api: &'a ApiText) -> Self {
         let keys: Vec<BTreeSet<&str>> =
             api.limits.iter().map(|limit| attributes_in_key(api, limit)).collect();
         let counted: BTreeSet<&str> = keys.iter().flatten().copied().collect();
         let certain: BTreeSet<&str> =
-            counted.iter().copied().filter(|name| is_caller(api, name)).collect();
+            counted.iter().copied().filter(|name| identifies_caller(api, name)).collect();
         let likely: BTreeSet<&str> = counted
             .iter()
             .copied()
-            .filter(|name| is_called(api, name, &LIKELY_CREDENTIALS))
+            .filter(|name| has_name_in(api, name, &LIKELY_CREDENTIAL_WORDS))
             .collect();
         let callers = &certain | &likely;
         let groups: BTreeSet<&str> =
-            counted.iter().copied().filter(|name| is_called(api, name, &GROUPS)).collect();
+            counted.iter().copied().filter(|name| has_name_in(api, name, &GROUP_WORDS)).collect();
 
         if callers.is_empty() && groups.is_empty() && api.identities.is_empty() {
-            let unknown = counted.into_iter().filter(|name| !is_called(api, name, &SHARED));
+            let unknown = counted.into_iter().filter(|name| !has_name_in(api, name, &SHARED_WORDS));
             return Self::All(unknown.collect());
         }
 
         let guessed = if api.identities.is_empty() { BTreeSet::new() } else { &likely - &certain };
         let has_other_customers = !api.identities.is_empty()
-            || callers.iter().any(|name| is_called(api, name, &CUSTOMERS));
+            || callers.iter().any(|name| has_name_in(api, name, &CUSTOMER_WORDS));
         if has_other_customers {
             return Self::Any { names: callers, guessed };
         }
@@ -116,7 +116,7 @@ impl<'a> Customers<'a> {
     }
 
     /// The positions of the parts that name a customer. `per` is the compiled key of `limit`.
-    pub(super) fn parts(&self, limit: &LimitText, per: &[KeyPart]) -> Box<[usize]> {
+    pub(super) fn customer_parts(&self, limit: &LimitText, per: &[KeyPart]) -> Box<[usize]> {
         let (Self::Any { names, .. } | Self::All(names)) = self;
         let mut positions = Vec::new();
         let mut found = BTreeSet::new();
@@ -143,13 +143,13 @@ fn attributes_in_key<'a>(api: &ApiText, limit: &'a LimitText) -> BTreeSet<&'a st
 fn is_shared(api: &ApiText, name: &str) -> bool {
     let Some(declared) = declaration(api, name) else { return false };
     let is_host = declared.origin == Some(Origin::Host);
-    declared.is_of_account || (is_host && !is_only_identity(api, name))
+    declared.is_account_attribute || (is_host && !is_only_identity(api, name))
 }
 
 /// The attribute whose value is in an entry of `per`: `ip` for `ip/64`.
 fn attribute_of(part: &Text) -> Option<&str> {
     let name = match part.value.split_once('/') {
-        Some((_, ENTRY)) => return None,
+        Some((_, ENTRY_SUFFIX)) => return None,
         Some((name, _bits)) => name,
         None => part.value.as_str(),
     };
@@ -157,10 +157,10 @@ fn attribute_of(part: &Text) -> Option<&str> {
 }
 
 fn is_network(part: &KeyPart) -> bool {
-    matches!(part, KeyPart::Address { bits, .. } if bits.v4 < IPV4_BITS || bits.v6 < OWN_IPV6_BITS)
+    matches!(part, KeyPart::Address { bits, .. } if bits.v4 < IPV4_BITS || bits.v6 < CUSTOMER_IPV6_BITS)
 }
 
-fn is_caller(api: &ApiText, name: &str) -> bool {
+fn identifies_caller(api: &ApiText, name: &str) -> bool {
     // Beside another identity, requests from one address may belong to several accounts.
     if name == "ip" {
         return is_only_identity(api, name);
@@ -169,8 +169,8 @@ fn is_caller(api: &ApiText, name: &str) -> bool {
     let origin = declaration(api, name).and_then(|declared| declared.origin.as_ref());
     api.identities.iter().any(|identity| identity.value == name)
         || origin == Some(&Origin::Bearer)
-        || is_called(api, name, &CUSTOMERS)
-        || is_called(api, name, &CREDENTIALS)
+        || has_name_in(api, name, &CUSTOMER_WORDS)
+        || has_name_in(api, name, &CREDENTIAL_WORDS)
 }
 
 fn is_only_identity(api: &ApiText, name: &str) -> bool {
@@ -179,7 +179,7 @@ fn is_only_identity(api: &ApiText, name: &str) -> bool {
 
 /// Whether an attribute, or its parameter, cookie or claim, is called by one of these words. Case,
 /// separators and `id` at the end make no difference.
-fn is_called(api: &ApiText, name: &str, words: &[&str]) -> bool {
+fn has_name_in(api: &ApiText, name: &str, words: &[&str]) -> bool {
     let source = match declaration(api, name).and_then(|declared| declared.origin.as_ref()) {
         Some(Origin::Query(source) | Origin::Cookie(source) | Origin::Claim(source)) => &**source,
         _ => name,

@@ -20,7 +20,7 @@ use crate::runtime::accounts::{AccountSlots, IdentitySlot};
 use crate::runtime::address::IP;
 use crate::runtime::bit_set::BitSet;
 use crate::runtime::envoy::EnvoySettings;
-use crate::runtime::handle::{Handle, OutageReply};
+use crate::runtime::handle::{Handle, UnavailableReply};
 use crate::runtime::identities::{ACCOUNT, IdentityHasher};
 use crate::runtime::key::KeyPart;
 use crate::runtime::limit::Limit;
@@ -37,12 +37,12 @@ use crate::runtime::routing::Routing;
 use crate::runtime::rules::{RuleScope, Rules};
 use crate::runtime::scope::Scope;
 use crate::runtime::single_limit::SingleLimit;
-use crate::runtime::slots::{AttributeSlot, Need, SlotUse, Slots};
+use crate::runtime::slots::{AttributeSlot, Requirement, SlotUse, Slots};
 use crate::runtime::tiers::Tiers;
 use crate::text::attribute::ENDPOINT;
 use crate::text::document::REQUESTS;
-use crate::text::keys::report_if_too_many;
-use crate::text::words::WhenUnavailable;
+use crate::text::keywords::WhenUnavailable;
+use crate::text::table_reader::report_if_too_many;
 
 use super::budget::{CHARGE_STEPS, ENTRY_STEPS, LIMIT_STEPS, NODE_STEPS};
 use super::{ApiLimit, Compiler, TIER};
@@ -59,20 +59,20 @@ pub(super) struct RouteNeeds {
 
 impl RouteNeeds {
     /// What a limit needs.
-    pub(super) fn of_limit(limit: &Limit) -> Self {
-        let matchers = Self::of_matchers(limit.matchers());
+    pub(super) fn for_limit(limit: &Limit) -> Self {
+        let matchers = Self::for_matchers(limit.matchers());
         let tables = limit.capacity.quotas.sets().chain(limit.pricing.costs.sets());
         let key = limit.keys.parts.iter().flat_map(|part| part.sets());
         let weights: usize =
-            limit.pricing.summands.iter().map(|summand| 1 + summand.weights.tables()).sum();
+            limit.pricing.summands.iter().map(|summand| 1 + summand.weights.table_count()).sum();
 
         Self {
             sets: BitSet::new(matchers.sets.ids().chain(tables).chain(key)),
             reads_path: matchers.reads_path
                 || limit.keys.parts.iter().any(|part| part.reads_path()),
             entries: matchers.entries
-                + limit.capacity.quotas.tables()
-                + limit.pricing.costs.tables()
+                + limit.capacity.quotas.table_count()
+                + limit.pricing.costs.table_count()
                 + weights,
         }
     }
@@ -82,11 +82,11 @@ impl RouteNeeds {
         self.sets.is_empty() && !self.reads_path
     }
 
-    fn of_matchers<'m>(matchers: impl Iterator<Item = &'m Matcher> + Clone) -> Self {
+    fn for_matchers<'m>(matchers: impl Iterator<Item = &'m Matcher> + Clone) -> Self {
         Self {
             sets: BitSet::new(matchers.clone().flat_map(Matcher::all_sets)),
             reads_path: matchers.clone().any(Matcher::reads_path),
-            entries: matchers.map(Matcher::entries).sum(),
+            entries: matchers.map(Matcher::entry_count).sum(),
         }
     }
 }
@@ -101,11 +101,11 @@ struct Class {
 }
 
 /// What all handles of an API have in common.
-struct CommonToHandles {
+struct SharedHandleParts {
     router: Arc<Router>,
     reply: Arc<ReplyTemplates>,
     /// Attributes that replies or the log show.
-    shown: Vec<u16>,
+    shown_attributes: Vec<u16>,
     rules: RouteNeeds,
 }
 
@@ -120,7 +120,7 @@ struct KnownRoutes {
 impl Compiler<'_> {
     /// Builds the handle of the API, and then those of its classes. The caller gives them their
     /// numbers. There are none if that takes too many steps.
-    pub(super) fn handles(&mut self, reply: ReplyTemplates) -> Vec<Handle> {
+    pub(super) fn build_handles(&mut self, reply: ReplyTemplates) -> Vec<Handle> {
         let steps = &mut self.budget.steps;
         let classes: Vec<Class> = (0..self.classes.len() as RouteSetId)
             .map(|class| Class {
@@ -138,8 +138,8 @@ impl Compiler<'_> {
 
         let rules = self.rule_scopes.iter();
         let rules = rules.flat_map(RuleScope::matchers);
-        let rules = RouteNeeds::of_matchers(rules);
-        if !self.take_steps_for(&limits, &rules) {
+        let rules = RouteNeeds::for_matchers(rules);
+        if !self.try_consume_handle_steps(&limits, &rules) {
             return Vec::new();
         }
 
@@ -147,28 +147,28 @@ impl Compiler<'_> {
             let index = self.attributes.iter().position(|known| *known == name.value)?;
             Some(index as u16)
         });
-        let mut shown: Vec<u16> = reply.attributes().chain(logged).collect();
-        shown.cold_sort();
-        shown.dedup();
+        let mut shown_attributes: Vec<u16> = reply.attributes().chain(logged).collect();
+        shown_attributes.cold_sort();
+        shown_attributes.dedup();
 
         let router = Arc::new(core::mem::take(&mut self.routes).into_router());
-        let common = CommonToHandles { router, reply: Arc::new(reply), shown, rules };
+        let common = SharedHandleParts { router, reply: Arc::new(reply), shown_attributes, rules };
 
         let mut handles = Vec::new();
         let classes = core::iter::once(None).chain(classes.iter().map(Some));
         for (class, limits) in classes.zip(limits) {
-            handles.push(self.handle(class, &limits, &common, all.len()));
+            handles.push(self.build_handle(class, &limits, &common, all.len()));
         }
         handles
     }
 
     /// Counts the steps for building handles with these limits, the API's own first. Returns
     /// `false` if they are too many.
-    fn take_steps_for(&mut self, limits: &[Vec<&ApiLimit>], rules: &RouteNeeds) -> bool {
+    fn try_consume_handle_steps(&mut self, limits: &[Vec<&ApiLimit>], rules: &RouteNeeds) -> bool {
         let name = &self.text.name.value;
         let span = self.text.name.span;
-        let nodes = self.routes.router().nodes();
-        let routes_fit = self.budget.take(nodes * NODE_STEPS, span, || {
+        let nodes = self.routes.router().node_count();
+        let routes_fit = self.budget.try_consume(nodes * NODE_STEPS, span, || {
             format!(
                 "the routes of API `{name}` have {nodes} segments, where equal beginnings count \
                  once; end routes with `*` where the rest makes no difference"
@@ -185,7 +185,7 @@ impl Compiler<'_> {
                 + CHARGE_STEPS * charges
                 + ENTRY_STEPS * (entries + rules.entries)
         });
-        self.budget.take(steps.sum(), span, || {
+        self.budget.try_consume(steps.sum(), span, || {
             let copies: usize = limits.iter().skip(1).map(Vec::len).sum();
             format!(
                 "each class has a copy of all rules, and of each limit that may apply to it: \
@@ -197,26 +197,26 @@ impl Compiler<'_> {
     }
 
     /// Builds the handle of a class, or of the API itself, with these of the API's limits.
-    fn handle(
+    fn build_handle(
         &mut self,
         class: Option<&Class>,
         limits: &[&ApiLimit],
-        common: &CommonToHandles,
+        common: &SharedHandleParts,
         limits_of_api: usize,
     ) -> Handle {
         let text = self.text;
-        let CommonToHandles { router, reply, .. } = common;
+        let SharedHandleParts { router, reply, .. } = common;
         let known = known_routes(class, limits, &common.rules);
         let needs_router = !known.is_complete;
-        let (mut slots, attribute_slots) = self.slots(needs_router, limits, common);
+        let (mut slots, attribute_slots) = self.build_slots(needs_router, limits, common);
         let declared = self.add_carrier_slots(&mut slots);
-        let ranged_slots = self.ranged_slots(&slots);
+        let ranged_slots = self.range_slots(&slots);
         let meters = meters(limits);
-        self.check_maxima(limits, &known, &slots, &meters);
+        self.check_handle_size(limits, &known, &slots, &meters);
 
         let slot_of = |index: u16| attribute_slots.get(usize::from(index)).copied().flatten();
         let attribute = |name: &str| self.slot_named(name, &attribute_slots);
-        let copies = limits_of_handle(limits, limits_of_api, &meters, &known, slot_of);
+        let copies = copy_limits_for_handle(limits, limits_of_api, &meters, &known, slot_of);
         let account = self.account_slots(&slots, &attribute_slots);
         let is_selected_by = |slot: &u16| self.selects_by(*slot, &copies, slot_of);
         let address_slot = attribute(IP).filter(|slot| self.is_address(IP) && is_selected_by(slot));
@@ -229,7 +229,7 @@ impl Compiler<'_> {
             class: class.map(|class| self.classes[usize::from(class.set)].into()),
             meters: Meters { list: meters.into() },
             routing: Routing {
-                index: RouteIndex::new(&copies, known.sets.bits()),
+                index: RouteIndex::new(&copies, known.sets.words()),
                 router: needs_router.then(|| router.clone()),
                 known_sets: known.sets,
                 has_endpoint_keys: copies
@@ -251,7 +251,7 @@ impl Compiler<'_> {
             slots: Slots {
                 list: slots.into(),
                 declared,
-                ranged: ranged_slots,
+                range_slots: ranged_slots,
                 address: address_slot,
                 logged: text
                     .log_attributes
@@ -265,17 +265,17 @@ impl Compiler<'_> {
             limits: Limits::new(copies, limit_indexes(limits, limits_of_api)),
             single_limit: None,
             reply: reply.clone(),
-            outage: outage_reply(limits, reply),
+            unavailable_reply: unavailable_reply(limits, reply),
             envoy: EnvoySettings { text: text.envoy.clone() },
         };
 
         handle.single_limit = single_limit(&handle);
-        handle.layout = layout(&handle);
+        handle.layout = layout_hash(&handle);
         handle
     }
 
     /// Reports if a handle needs more attributes, meters or charges than a check can have.
-    fn check_maxima(
+    fn check_handle_size(
         &mut self,
         limits: &[&ApiLimit],
         known: &KnownRoutes,
@@ -284,9 +284,9 @@ impl Compiler<'_> {
     ) {
         // Only limits that apply to every request. How many others apply depends on the request.
         let always_matches =
-            |on: &Matcher| known.is_complete && on.sets.intersects(known.sets.bits());
-        let at_once = deciding(limits)
-            .filter(|limit| limit.capacity.quotas.same().is_some())
+            |on: &Matcher| known.is_complete && on.sets.intersects(known.sets.words());
+        let at_once = deciding_limits(limits)
+            .filter(|limit| limit.capacity.quotas.as_constant().is_some())
             .filter(|limit| limit.scope.on.as_ref().is_none_or(always_matches))
             .count();
 
@@ -309,9 +309,9 @@ impl Compiler<'_> {
         let mut scopes = self.rule_scopes.clone();
         for scope in &mut scopes {
             if let Some(when) = &mut scope.when {
-                when.move_slots(slot_of);
+                when.remap_slots(slot_of);
             }
-            scope.unless.move_slots(slot_of);
+            scope.unless.remap_slots(slot_of);
         }
         scopes.into()
     }
@@ -361,18 +361,23 @@ impl Compiler<'_> {
     }
 
     /// The slots of a handle with these limits, and for each attribute of the API its slot.
-    fn slots(
+    fn build_slots(
         &self,
         needs_router: bool,
         limits: &[&ApiLimit],
-        CommonToHandles { reply, shown, .. }: &CommonToHandles,
+        SharedHandleParts { reply, shown_attributes, .. }: &SharedHandleParts,
     ) -> (Vec<AttributeSlot>, Vec<Option<u16>>) {
         let mut slots = Vec::new();
         if needs_router {
             for name in ["method", "path"] {
                 let slot_use = SlotUse::Route;
-                let need = Need::Required;
-                slots.push(AttributeSlot { name: name.into(), slot_use, need, number: 0 });
+                let requirement = Requirement::Required;
+                slots.push(AttributeSlot {
+                    name: name.into(),
+                    slot_use,
+                    requirement,
+                    metric_id: 0,
+                });
             }
         }
 
@@ -393,8 +398,8 @@ impl Compiler<'_> {
         let identities = &self.text.identities;
         let is_identity = |name: &str| identities.iter().any(|known| known.value == name);
         let account = self.attributes.iter().position(|name| name == ACCOUNT);
-        let read = || keys.iter().chain(&selects).chain(shown);
-        let reads_records = read().any(|index| self.is_of_account(*index));
+        let read = || keys.iter().chain(&selects).chain(shown_attributes);
+        let reads_records = read().any(|index| self.is_account_attribute(*index));
         let needs_account =
             reads_records || read().any(|index| Some(usize::from(*index)) == account);
 
@@ -408,30 +413,39 @@ impl Compiler<'_> {
                 SlotUse::Key
             } else if selects.contains(&index) || finds_customer {
                 SlotUse::Select
-            } else if shown.contains(&index) {
+            } else if shown_attributes.contains(&index) {
                 SlotUse::Text
             } else {
                 continue;
             };
 
-            let need = self.need(index, name, limits);
+            let requirement = self.requirement(index, name, limits);
             attribute_slots[usize::from(index)] = Some(slots.len() as u16);
-            slots.push(AttributeSlot { name: name.as_str().into(), slot_use, need, number: 0 });
+            slots.push(AttributeSlot {
+                name: name.as_str().into(),
+                slot_use,
+                requirement,
+                metric_id: 0,
+            });
         }
         (slots, attribute_slots)
     }
 
     /// Whether a request on these limits must bring an attribute of the API.
-    fn need(&self, index: u16, name: &str, limits: &[&ApiLimit]) -> Need {
+    fn requirement(&self, index: u16, name: &str, limits: &[&ApiLimit]) -> Requirement {
         let has_default = name == TIER && self.tiers.default.is_some();
-        let mut strict = limits.iter().filter(|compiled| compiled.needs_its_attributes());
+        let mut strict = limits.iter().filter(|compiled| compiled.requires_attributes());
         if has_default || !strict.any(|compiled| needs_attribute(&compiled.limit, index, name)) {
-            return Need::Optional;
+            return Requirement::Optional;
         }
 
         let follows_identity =
             !self.text.identities.is_empty() && (name == ACCOUNT || name == TIER);
-        if follows_identity || self.is_of_account(index) { Need::Recorded } else { Need::Required }
+        if follows_identity || self.is_account_attribute(index) {
+            Requirement::Recorded
+        } else {
+            Requirement::Required
+        }
     }
 }
 
@@ -450,8 +464,8 @@ fn limits_of_class<'a>(all: &'a [ApiLimit], class: &Class) -> Vec<&'a ApiLimit> 
     let named = all.iter().filter(|compiled| may_apply(compiled, class, &[]));
     let named = BitSet::new(named.map(|compiled| compiled.limit.number));
 
-    let applying = all.iter().filter(|compiled| may_apply(compiled, class, named.bits()));
-    without_unreached(applying.collect())
+    let applying = all.iter().filter(|compiled| may_apply(compiled, class, named.words()));
+    drop_unreachable_fallbacks(applying.collect())
 }
 
 /// Whether a limit may apply to requests of a class. `named` has the numbers of those limits that
@@ -472,11 +486,13 @@ fn may_apply(compiled: &ApiLimit, class: &Class, named: &[u64]) -> bool {
 
 /// Leaves out the fallbacks that none of these limits names in `otherwise`. Of a chain a, b, c
 /// without a, the first pass removes b, and the second removes c.
-fn without_unreached(mut limits: Vec<&ApiLimit>) -> Vec<&ApiLimit> {
+fn drop_unreachable_fallbacks(mut limits: Vec<&ApiLimit>) -> Vec<&ApiLimit> {
     for _ in 1..LINKS_MAX {
         let named =
             BitSet::new(limits.iter().filter_map(|compiled| compiled.limit.chain.otherwise));
-        limits.retain(|ApiLimit { limit, .. }| !limit.chain.is_fallback || named.has(limit.number));
+        limits.retain(|ApiLimit { limit, .. }| {
+            !limit.chain.is_fallback || named.contains(limit.number)
+        });
     }
     limits
 }
@@ -497,18 +513,18 @@ fn known_routes(class: Option<&Class>, limits: &[&ApiLimit], rules: &RouteNeeds)
     for (word, (containing, overlapping)) in
         class.containing.iter().zip(&class.overlapping).enumerate()
     {
-        let named = needs.clone().filter_map(|needs| needs.sets.bits().get(word));
+        let named = needs.clone().filter_map(|needs| needs.sets.words().get(word));
         let named = named.fold(0, |all, bits| all | bits);
         let with_part_of_class = overlapping & !containing;
 
         is_complete &= named & with_part_of_class == 0;
         sets.push(named & containing);
     }
-    KnownRoutes { sets: BitSet::of_words(sets), is_complete }
+    KnownRoutes { sets: BitSet::from_words(sets), is_complete }
 }
 
 /// Copies limits of the API for a handle, with its slots, its meters and its key groups.
-fn limits_of_handle(
+fn copy_limits_for_handle(
     limits: &[&ApiLimit],
     limits_of_api: usize,
     meters: &[Box<str>],
@@ -547,14 +563,14 @@ fn limit_indexes(limits: &[&ApiLimit], limits_of_api: usize) -> Box<[Option<u16>
     indexes.into()
 }
 
-fn deciding<'a>(limits: &[&'a ApiLimit]) -> impl Iterator<Item = &'a Limit> {
+fn deciding_limits<'a>(limits: &[&'a ApiLimit]) -> impl Iterator<Item = &'a Limit> {
     limits.iter().filter(|compiled| compiled.decides()).map(|compiled| &compiled.limit)
 }
 
-fn outage_reply(limits: &[&ApiLimit], reply: &ReplyTemplates) -> OutageReply {
-    let strictest = deciding(limits).map(|limit| limit.when_unavailable).max();
-    OutageReply {
-        answer: strictest.unwrap_or(WhenUnavailable::Allow),
+fn unavailable_reply(limits: &[&ApiLimit], reply: &ReplyTemplates) -> UnavailableReply {
+    let strictest = deciding_limits(limits).map(|limit| limit.when_unavailable).max();
+    UnavailableReply {
+        when_unavailable: strictest.unwrap_or(WhenUnavailable::Allow),
         denial_status: denial_status(limits),
         denial_headers: denial_headers(reply),
     }
@@ -562,7 +578,7 @@ fn outage_reply(limits: &[&ApiLimit], reply: &ReplyTemplates) -> OutageReply {
 
 /// The status of a denial without a decision: the one that all limits agree on, or else 429.
 fn denial_status(limits: &[&ApiLimit]) -> u16 {
-    let mut statuses = deciding(limits).map(|limit| limit.status);
+    let mut statuses = deciding_limits(limits).map(|limit| limit.status);
     // Without a decision there is no body that says what is wrong, so 200 would mislead.
     let status = statuses.next().filter(|first| *first != STATUS_OK);
     let status = status.filter(|first| statuses.all(|other| other == *first));
@@ -582,19 +598,19 @@ fn single_limit(handle: &Handle) -> Option<SingleLimit> {
     let is_plain = handle.class.is_some()
         && handle.routing.router.is_none()
         && handle.rules.scopes.is_empty()
-        && !handle.limits.has_notices()
+        && !handle.limits.has_notifications()
         && handle.slots.declared.is_empty()
         && !handle.limits.has_chains();
     if !is_plain {
         return None;
     }
-    SingleLimit::of(&handle.limits)
+    SingleLimit::from_limits(&handle.limits)
         .filter(|single| handle.account.as_ref().is_none_or(|slots| slots.account != single.slot))
-        .filter(|single| handle.slots.logged.is_empty() || is_named_by(handle, single.slot))
+        .filter(|single| handle.slots.logged.is_empty() || identifies_customer(handle, single.slot))
 }
 
 /// Whether one value is enough to name a customer. A check on a single limit keeps no other.
-fn is_named_by(handle: &Handle, slot: u16) -> bool {
+fn identifies_customer(handle: &Handle, slot: u16) -> bool {
     // An offender is listed with its tier, and totals take their names from a whole request.
     *handle.slots.logged == [slot]
         && handle.account.is_none()
@@ -627,20 +643,20 @@ fn needs_tier(limit: &Limit) -> bool {
 fn with_slots(limit: &Limit, slot_of: impl Fn(u16) -> Option<u16> + Copy) -> Limit {
     let mut moved = limit.clone();
     for part in &mut moved.keys.parts {
-        part.move_slot(slot_of);
+        part.remap_slot(slot_of);
     }
 
-    moved.capacity.quotas.move_slots(slot_of);
+    moved.capacity.quotas.remap_slots(slot_of);
     if let Some(scale) = &mut moved.capacity.scale {
         scale.slot = slot_of(scale.slot).unwrap_or(NO_SLOT);
     }
 
-    moved.pricing.costs.move_slots(slot_of);
+    moved.pricing.costs.remap_slots(slot_of);
     for summand in &mut moved.pricing.summands {
-        summand.weights.move_slots(slot_of);
+        summand.weights.remap_slots(slot_of);
     }
-    if let Some(blocks) = &mut moved.chain.blocks {
-        blocks.move_slots(slot_of);
+    if let Some(is_blocked) = &mut moved.chain.is_blocked {
+        is_blocked.remap_slots(slot_of);
     }
 
     let matchers = moved
@@ -650,21 +666,22 @@ fn with_slots(limit: &Limit, slot_of: impl Fn(u16) -> Option<u16> + Copy) -> Lim
         .chain([&mut moved.scope.except])
         .chain(&mut moved.charging.reports);
     for matcher in matchers.chain(&mut moved.charging.clears) {
-        matcher.move_slots(slot_of);
+        matcher.remap_slots(slot_of);
     }
     moved.capacity.tier_slot = slot_of(limit.capacity.tier_slot).unwrap_or_default();
     if let Some(calendar) = &mut moved.capacity.calendar {
-        calendar.move_slots(slot_of);
+        calendar.remap_slots(slot_of);
     }
     moved
 }
 
 /// Removes conditions that are known to match all requests of the handle, or none.
 fn drop_known_conditions(limit: &mut Limit, known: &BitSet) {
-    if limit.scope.on.as_ref().is_some_and(|on| on.sets.intersects(known.bits())) {
+    if limit.scope.on.as_ref().is_some_and(|on| on.sets.intersects(known.words())) {
         limit.scope.on = None;
     }
-    if !limit.scope.except.sets.intersects(known.bits()) && limit.scope.except.conditions.is_empty()
+    if !limit.scope.except.sets.intersects(known.words())
+        && limit.scope.except.conditions.is_empty()
     {
         limit.scope.except = Matcher::default();
     }
@@ -682,40 +699,40 @@ fn meters(limits: &[&ApiLimit]) -> Vec<Box<str>> {
 }
 
 /// Computes [`Handle::layout`].
-fn layout(handle: &Handle) -> u64 {
+fn layout_hash(handle: &Handle) -> u64 {
     let mut hash = Fingerprint::new();
-    hash.part(handle.api.as_bytes()).part(handle.class.as_deref().unwrap_or("").as_bytes());
-    hash.part(&[u8::from(handle.class.is_some()), u8::from(handle.counts_reports())]);
+    hash.update(handle.api.as_bytes()).update(handle.class.as_deref().unwrap_or("").as_bytes());
+    hash.update(&[u8::from(handle.class.is_some()), u8::from(handle.counts_reports())]);
 
-    hash.part(&(handle.slots.len() as u64).to_le_bytes());
+    hash.update(&(handle.slots.len() as u64).to_le_bytes());
     for slot in &handle.slots {
-        hash.part(slot.name.as_bytes()).part(slot.slot_use.name().as_bytes());
-        hash.part(&[u8::from(slot.need == Need::Required)]);
+        hash.update(slot.name.as_bytes()).update(slot.slot_use.name().as_bytes());
+        hash.update(&[u8::from(slot.requirement == Requirement::Required)]);
     }
 
     // A waiting request has had its values read by these declarations, so they are part of the
     // layout too.
     for attribute in handle.slots.declared.iter().flatten() {
-        hash.part(attribute.to_string().as_bytes());
+        hash.update(attribute.to_string().as_bytes());
     }
 
-    hash.part(&(handle.meters.len() as u64).to_le_bytes());
+    hash.update(&(handle.meters.len() as u64).to_le_bytes());
     for meter in &handle.meters {
-        hash.part(meter.as_bytes());
+        hash.update(meter.as_bytes());
     }
 
-    hash.part(&(handle.limits.len() as u64).to_le_bytes());
+    hash.update(&(handle.limits.len() as u64).to_le_bytes());
     for limit in &handle.limits {
         let kind: Kind = limit.kind();
-        hash.part(limit.name.as_bytes()).part(limit.window.as_bytes());
-        hash.part(kind.name().as_bytes()).part(limit.mode.name().as_bytes());
+        hash.update(limit.name.as_bytes()).update(limit.window.as_bytes());
+        hash.update(kind.name().as_bytes()).update(limit.mode.name().as_bytes());
     }
 
     for rule in &*handle.rules {
-        hash.part(rule.code.as_bytes()).part(&rule.status.to_le_bytes());
+        hash.update(rule.code.as_bytes()).update(&rule.status.to_le_bytes());
     }
     for name in handle.reply.header_names() {
-        hash.part(name.as_bytes());
+        hash.update(name.as_bytes());
     }
     hash.finish()
 }

@@ -22,9 +22,9 @@ use tollkeeper_engine::charge::{ChargeOn, LimitId};
 use tollkeeper_engine::cold_sort::ColdSort;
 use tollkeeper_engine::key::LimitSpace;
 use tollkeeper_engine::kinds::{Period, UNLIMITED};
-use tollkeeper_engine::memory::Share;
 use tollkeeper_engine::quota::{Align, Kind, Quota};
-use tollkeeper_engine::reservation::Unsettled;
+use tollkeeper_engine::reservation::UnsettledAction;
+use tollkeeper_engine::shares::Share;
 use tollkeeper_engine::time::Nanos;
 
 use crate::compiled::{LimitInfo, Policy};
@@ -32,20 +32,20 @@ use crate::datetime::{Anchor, Zone};
 use crate::fingerprint::Fingerprint;
 use crate::maxima::LIMITS_MAX;
 use crate::runtime::address::KeyBits;
-use crate::runtime::answer::NoShare;
 use crate::runtime::bit_set::BitSet;
 use crate::runtime::calendar::{CalendarWindow, Setting};
 use crate::runtime::capacity::Capacity;
-use crate::runtime::entries::{ENTRY, Entries};
-use crate::runtime::identities::{TRANSITION, identity_index_number};
+use crate::runtime::entries::{ENTRY_SUFFIX, Entries};
+use crate::runtime::identities::{TRANSITION_PREFIX, identity_index_number};
 use crate::runtime::key::{KeyPart, NamedSets};
 use crate::runtime::key_scheme::KeyScheme;
 use crate::runtime::limit::{Alerts, ChainRole, Charging, Limit, Retention};
 use crate::runtime::matcher::{Condition, Matcher};
 use crate::runtime::name::shown_parts;
+use crate::runtime::no_share::NoShareReason;
 use crate::runtime::pricing::Pricing;
 use crate::runtime::router::RouteSetId;
-use crate::runtime::scale::{Scale, multiplied};
+use crate::runtime::scale::{Scale, scale_quota};
 use crate::runtime::scope::Scope;
 use crate::runtime::sum::Summand;
 use crate::runtime::values::Values;
@@ -54,18 +54,18 @@ use crate::text::code::ErrorCode;
 use crate::text::comparison::Comparison;
 use crate::text::document::{LimitText, MatchText, REQUESTS};
 use crate::text::error::{Span, TextProblem, did_you_mean};
-use crate::text::keys::is_name;
+use crate::text::keywords::AnswerFrom;
 use crate::text::quota::{QuotaText, WindowKind, period_name};
 use crate::text::route::Route;
+use crate::text::table_reader::is_name;
 use crate::text::tree::Text;
-use crate::text::value_tree::{OTHERS, Selector, ValueTree};
-use crate::text::words::AnswerFrom;
+use crate::text::value_tree::{DEFAULT_KEY, Selector, ValueTree};
 
-use super::billing::ChainPosition;
+use super::billing::ChainMembership;
 use super::budget::{ENTRY_STEPS, KEY_STEPS};
-use super::customers::Customers;
+use super::customers::CustomerAttributes;
 use super::handles::RouteNeeds;
-use super::routes::WrittenSet;
+use super::routes::RouteSetMention;
 use super::values::ResolvedTree;
 use super::{ApiLimit, Compiler, TIER};
 
@@ -73,10 +73,10 @@ use super::{ApiLimit, Compiler, TIER};
 const ZONE_DEFAULT: &str = "UTC";
 
 /// Begins a setting that the request brings: `attr.NAME`.
-pub(super) const OF_ATTRIBUTE: &str = "attr.";
+pub(super) const ATTRIBUTE_PREFIX: &str = "attr.";
 
 /// What is compiled once for all windows of a limit. [`Limit`] explains the fields.
-struct CommonToWindows<'a> {
+struct SharedWindowParts<'a> {
     text: &'a LimitText,
     number: u16,
     on: Option<Matcher>,
@@ -86,7 +86,7 @@ struct CommonToWindows<'a> {
     summands: Vec<Summand>,
     per: Box<[KeyPart]>,
     key_group: u16,
-    role: ChainPosition,
+    role: ChainMembership,
     blocks: Option<Values<bool>>,
     costs: Values<u64>,
     scale: Option<Scale>,
@@ -97,7 +97,7 @@ struct CommonToWindows<'a> {
     anchor: Option<Box<str>>,
 }
 
-impl CommonToWindows<'_> {
+impl SharedWindowParts<'_> {
     /// The share of a window, if the limit's settings let nodes answer from memory.
     fn share(&self, id: LimitId, window: &LimitWindow) -> Option<Share> {
         let may_share = self.answer == AnswerFrom::Memory
@@ -106,8 +106,8 @@ impl CommonToWindows<'_> {
             && self.clears.is_none()
             && self.scale.is_none()
             && !self.text.is_payment()
-            && !self.role.is_link();
-        if may_share { Share::of(id, window.quotas.all().iter().flatten()) } else { None }
+            && !self.role.is_in_chain();
+        if may_share { Share::for_limit(id, window.quotas.all().iter().flatten()) } else { None }
     }
 
     fn pricing(&self) -> Pricing {
@@ -123,8 +123,8 @@ impl CommonToWindows<'_> {
     fn charging(&self) -> Charging {
         let text = self.text;
         let unsettled = match text.kind {
-            Kind::Level => Unsettled::Returned,
-            _ => text.unsettled.unwrap_or(Unsettled::Kept),
+            Kind::Level => UnsettledAction::Returned,
+            _ => text.unsettled.unwrap_or(UnsettledAction::Kept),
         };
 
         Charging {
@@ -144,7 +144,7 @@ impl Compiler<'_> {
     pub(super) fn read_limit(
         &mut self,
         number: usize,
-        customers: &Customers<'_>,
+        attributes: &CustomerAttributes<'_>,
         policy: &mut Policy,
     ) {
         let text = self.limit_texts[number];
@@ -153,11 +153,11 @@ impl Compiler<'_> {
         let except = self.read_matches(&text.except);
         let reports = text.reports.as_ref().map(|reports| self.read_matches(reports));
         let clears = text.clears.as_ref().map(|clears| self.read_matches(clears));
-        self.check_reach(text, on.as_ref(), &except);
+        self.check_reachable(text, on.as_ref(), &except);
 
-        let what = format!("limit `{name}`");
-        let quotas = self.read_tree(&text.quotas, &what);
-        let costs = self.read_tree(&text.costs, &format!("the cost of {what}"));
+        let label = format!("limit `{name}`");
+        let quotas = self.read_tree(&text.quotas, &label);
+        let costs = self.read_tree(&text.costs, &format!("the cost of {label}"));
         let Some(quotas) = quotas else { return };
         let Some(costs) = costs else { return };
         let Some(summands) = self.read_summands(text) else { return };
@@ -170,14 +170,14 @@ impl Compiler<'_> {
         self.check_units(text, role, &quotas, &costs);
         let tier_slot = self.intern_tier(text);
         let scale = self.read_scale(text);
-        let quotas = quotas.depending_on(scale);
+        let quotas = quotas.with_scale_dependency(scale);
 
-        let Some(windows) = self.windows(text, &quotas) else { return };
+        let Some(windows) = self.read_windows(text, &quotas) else { return };
         let periods: Vec<Period> =
             windows.iter().filter_map(|window| period_of(window.kind)).collect();
-        let anchor = self.anchor(text, &periods);
+        let anchor = self.read_anchor(text, &periods);
 
-        let common = CommonToWindows {
+        let common = SharedWindowParts {
             text,
             number: number as u16,
             on,
@@ -188,15 +188,15 @@ impl Compiler<'_> {
             per,
             key_group: key_group as u16,
             role,
-            blocks: role.otherwise.map(|_| quotas.values(&mut |leaf| *leaf == QuotaText::Blocked)),
-            costs: costs.values(&mut |cost| *cost),
+            blocks: role.otherwise.map(|_| quotas.flatten(&mut |leaf| *leaf == QuotaText::Blocked)),
+            costs: costs.flatten(&mut |cost| *cost),
             scale,
             tier_slot,
             answer: text.answer.map(|(answer, _)| answer).or(self.text.answer).unwrap_or_default(),
             periods,
             anchor,
         };
-        self.add_windows(&common, windows, customers, policy);
+        self.add_windows(&common, windows, attributes, policy);
     }
 
     /// If the limit has a table by tier, adds `tier` to the attributes of the API and returns its
@@ -210,9 +210,9 @@ impl Compiler<'_> {
     /// Adds each window to the policy and to the API, as a limit of its own.
     fn add_windows(
         &mut self,
-        common: &CommonToWindows<'_>,
+        common: &SharedWindowParts<'_>,
         windows: Vec<LimitWindow>,
-        customers: &Customers<'_>,
+        attributes: &CustomerAttributes<'_>,
         policy: &mut Policy,
     ) {
         let text = common.text;
@@ -235,10 +235,10 @@ impl Compiler<'_> {
                 keys_max: text.keys_max,
             });
 
-            let limit = self.window_limit(common, window, id, customers);
+            let limit = self.window_limit(common, window, id, attributes);
             let meter = text.meter.as_ref().map_or(REQUESTS, |meter| &meter.value).to_owned();
             let index = self.limits.len();
-            let needs = RouteNeeds::of_limit(&limit);
+            let needs = RouteNeeds::for_limit(&limit);
             self.limits.push(ApiLimit { limit, index, meter, needs });
         }
         self.check_answer(text, first_window);
@@ -246,15 +246,15 @@ impl Compiler<'_> {
 
     fn window_limit(
         &mut self,
-        common: &CommonToWindows<'_>,
+        common: &SharedWindowParts<'_>,
         window: LimitWindow,
         id: LimitId,
-        customers: &Customers<'_>,
+        attributes: &CustomerAttributes<'_>,
     ) -> Limit {
         let text = common.text;
-        let calendar = self.calendar(text, window.kind, common.anchor.as_deref());
+        let calendar = self.read_calendar(text, window.kind, common.anchor.as_deref());
         let quota = window.quotas.all().iter().flatten().next().copied();
-        let quota = common.scale.map_or(quota, |scale| multiplied(quota?, scale.default.max(1)));
+        let quota = common.scale.map_or(quota, |scale| scale_quota(quota?, scale.default.max(1)));
         let identity = match text.kind {
             Kind::Prepaid => self.balance_identity(text),
             _ => window_identity(text, window.kind, &common.periods),
@@ -276,7 +276,7 @@ impl Compiler<'_> {
                 except: common.except.clone(),
                 skip_missing: text.skip_missing,
             },
-            keys: self.key_scheme(common, &identity, customers),
+            keys: self.key_scheme(common, &identity, attributes),
             capacity: Capacity {
                 quotas: window.quotas,
                 scale: common.scale,
@@ -292,12 +292,12 @@ impl Compiler<'_> {
                 is_split: text.payment.is_split,
                 otherwise: common.role.otherwise,
                 is_fallback: common.role.is_fallback,
-                blocks: common.blocks.clone(),
+                is_blocked: common.blocks.clone(),
             },
             alerts: Alerts {
                 warn: text.warn,
                 notify: text.notify.as_slice().into(),
-                low: text.payment.low,
+                low_balance_threshold: text.payment.low,
             },
             retention: Retention {
                 keep: text.keep.or(unlisted_keep),
@@ -308,22 +308,22 @@ impl Compiler<'_> {
 
     fn key_scheme(
         &self,
-        common: &CommonToWindows<'_>,
+        common: &SharedWindowParts<'_>,
         identity: &str,
-        customers: &Customers<'_>,
+        attributes: &CustomerAttributes<'_>,
     ) -> KeyScheme {
         let text = common.text;
         let names: Vec<&str> = text.per.iter().map(|name| name.value.as_str()).collect();
 
         KeyScheme {
             parts: common.per.clone(),
-            fingerprint: Fingerprint::new().part(names.join(" ").as_bytes()).finish(),
+            fingerprint: Fingerprint::new().update(names.join(" ").as_bytes()).finish(),
             names: names.into_iter().map(Box::from).collect(),
             group: common.key_group,
             space: self.key_space(text, identity),
-            shown: shown_parts(&common.per, |position| self.text.logs(&text.per[position])),
-            customer_parts: customers.parts(text, &common.per),
-            is_customer_guessed: customers.is_guess(text),
+            shown_parts: shown_parts(&common.per, |position| self.text.logs(&text.per[position])),
+            customer_parts: attributes.customer_parts(text, &common.per),
+            is_customer_guessed: attributes.is_guess(text),
         }
     }
 
@@ -340,22 +340,22 @@ impl Compiler<'_> {
     fn check_answer(&mut self, text: &LimitText, first_window: usize) {
         let Some((AnswerFrom::Memory, span)) = text.answer else { return };
         let mut windows = self.limits[first_window..].iter().map(|compiled| &compiled.limit);
-        let Some((limit, NoShare { why, help })) =
-            windows.find_map(|window| Some((window, window.no_share()?)))
+        let Some((limit, NoShareReason { reason, help })) =
+            windows.find_map(|window| Some((window, window.no_share_reason()?)))
         else {
             return;
         };
 
         let message =
-            format!("limit `{}` cannot answer from memory: {why}", limit.qualified_name());
+            format!("limit `{}` cannot answer from memory: {reason}", limit.qualified_name());
         self.errors.push_with_help(ErrorCode::Misplaced, span, message, help);
     }
 
     /// Reports a limit that no request can reach.
-    fn check_reach(&mut self, text: &LimitText, on: Option<&Matcher>, except: &Matcher) {
+    fn check_reachable(&mut self, text: &LimitText, on: Option<&Matcher>, except: &Matcher) {
         let Some(on) = on.filter(|on| !on.is_empty() && !except.sets.is_empty()) else { return };
         let routes = &self.routes;
-        let steps = &mut self.budget.reach_steps;
+        let steps = &mut self.budget.reachability_steps;
         let mut leaves_out = |sets: &BitSet| routes.are_within(sets, &except.sets, steps);
         let mut is_left_out =
             |all: &Condition| all.sets().any(|sets| !sets.is_empty() && leaves_out(sets));
@@ -367,7 +367,7 @@ impl Compiler<'_> {
         let span = text.name.span;
         let message = format!("no request can reach limit `{}`", text.name.value);
         let help = "`except` leaves out everything in `on`";
-        let is_class = |set| usize::from(set) < self.classes.len() && except.sets.has(set);
+        let is_class = |set| usize::from(set) < self.classes.len() && except.sets.contains(set);
         if on.conditions.is_empty() && on.sets.ids().all(is_class) {
             self.errors.push_with_help(code, span, message, help);
         } else {
@@ -381,18 +381,18 @@ impl Compiler<'_> {
     fn check_units(
         &mut self,
         text: &LimitText,
-        role: ChainPosition,
+        role: ChainMembership,
         quotas: &ResolvedTree<QuotaText>,
         costs: &ResolvedTree<u64>,
     ) {
         let is_empty = |leaf: &QuotaText| matches!(leaf, QuotaText::Blocked | QuotaText::Zero);
-        if !role.is_link() && text.quotas.leaves().into_iter().all(is_empty) {
+        if !role.is_in_chain() && text.quotas.leaves().into_iter().all(is_empty) {
             let help = "to forbid requests, write a rule: `deny = [{ when = … }]`";
             let message = "a limit of 0 units for everybody";
             self.errors.push_with_help(ErrorCode::Quota, text.quota_span, message, help);
         }
 
-        if role.is_link() || text.is_payment() || text.charge.is_afterwards() {
+        if role.is_in_chain() || text.is_payment() || text.charge.is_charged_after_serving() {
             return;
         }
         let largest_cost = costs.leaves().into_iter().copied().max().unwrap_or(1);
@@ -421,7 +421,7 @@ pub(super) struct LimitWindow {
 
 impl Compiler<'_> {
     /// Splits the quotas by window. `None` if that would exceed the budget.
-    fn windows(
+    fn read_windows(
         &mut self,
         text: &LimitText,
         quotas: &ResolvedTree<QuotaText>,
@@ -437,18 +437,18 @@ impl Compiler<'_> {
                 kinds.len()
             )
         };
-        if !self.budget.take(kinds.len() * values * ENTRY_STEPS, text.name.span, help) {
+        if !self.budget.try_consume(kinds.len() * values * ENTRY_STEPS, text.name.span, help) {
             return None;
         }
         Some(limit_windows(text, quotas, kinds))
     }
 
     /// The limit's anchor, if it is valid for one of the windows.
-    pub(super) fn anchor(&mut self, text: &LimitText, periods: &[Period]) -> Option<Box<str>> {
+    pub(super) fn read_anchor(&mut self, text: &LimitText, periods: &[Period]) -> Option<Box<str>> {
         let anchor = text.anchor.as_ref()?;
         let value = anchor.value.as_str();
 
-        if let Some(name) = value.strip_prefix(OF_ATTRIBUTE) {
+        if let Some(name) = value.strip_prefix(ATTRIBUTE_PREFIX) {
             // One date suits months, quarters and years.
             let has_short_period =
                 periods.iter().any(|period| matches!(period, Period::Day | Period::Week));
@@ -494,7 +494,7 @@ impl Compiler<'_> {
     }
 
     /// How a window follows the calendar. `None` if it does not, or after an error.
-    pub(super) fn calendar(
+    pub(super) fn read_calendar(
         &mut self,
         text: &LimitText,
         kind: WindowKind,
@@ -502,26 +502,26 @@ impl Compiler<'_> {
     ) -> Option<CalendarWindow> {
         let period = period_of(kind)?;
         let zone_name = text.tz.as_ref().map_or(ZONE_DEFAULT, |tz| &tz.value);
-        let zone = self.zone(text, zone_name)?;
+        let zone = self.read_zone(text, zone_name)?;
 
         let fixed = anchor.and_then(|anchor| Anchor::parse(period, anchor));
-        let anchor_at = match anchor.and_then(|anchor| anchor.strip_prefix(OF_ATTRIBUTE)) {
+        let anchor_at = match anchor.and_then(|anchor| anchor.strip_prefix(ATTRIBUTE_PREFIX)) {
             Some(name) => Setting::Slot(self.intern_attribute(name)),
-            None => Setting::Fixed(fixed.unwrap_or(Anchor::default_of(period))),
+            None => Setting::Fixed(fixed.unwrap_or(Anchor::default_for(period))),
         };
 
         let mut spec = Fingerprint::new();
-        spec.part(&[period as u8]).part(zone_name.as_bytes());
-        spec.part(format!("{anchor_at:?}").as_bytes());
+        spec.update(&[period as u8]).update(zone_name.as_bytes());
+        spec.update(format!("{anchor_at:?}").as_bytes());
 
         let anchor_name = match &anchor_at {
-            Setting::Fixed(fixed) => fixed.spelling(period),
+            Setting::Fixed(fixed) => fixed.canonical_text(period),
             Setting::Slot(_) => anchor.unwrap_or_default().to_owned(),
         };
         let identity_index_name =
-            format!("{TRANSITION}{} {zone_name} {anchor_name}", period_name(period));
+            format!("{TRANSITION_PREFIX}{} {zone_name} {anchor_name}", period_name(period));
         Some(CalendarWindow {
-            spec: spec.finish(),
+            spec_hash: spec.finish(),
             period,
             zone,
             anchor: anchor_at,
@@ -531,17 +531,17 @@ impl Compiler<'_> {
     }
 
     /// The time zone with this name, or the attribute that has it.
-    fn zone(&mut self, text: &LimitText, name: &str) -> Option<Setting<Zone>> {
+    fn read_zone(&mut self, text: &LimitText, name: &str) -> Option<Setting<Zone>> {
         const ABBREVIATION_BYTES_MAX: usize = 4;
         const HELP: &str = "zones are called as in \"America/New_York\" and \"UTC\"; \"attr.NAME\" \
                             takes it from the request";
 
-        if let Some(attribute) = name.strip_prefix(OF_ATTRIBUTE)
+        if let Some(attribute) = name.strip_prefix(ATTRIBUTE_PREFIX)
             && is_name(attribute)
         {
             return Some(Setting::Slot(self.intern_attribute(attribute)));
         }
-        if let Some(zone) = Zone::named(name) {
+        if let Some(zone) = Zone::from_name(name) {
             return Some(Setting::Fixed(zone));
         }
 
@@ -559,7 +559,7 @@ impl Compiler<'_> {
 
 fn period_of(kind: WindowKind) -> Option<Period> {
     let WindowKind::Period(number) = kind else { return None };
-    Period::of_number(number.into())
+    Period::from_number(number.into())
 }
 
 /// All windows that any value of a limit names, the shortest first, with their names.
@@ -584,7 +584,7 @@ fn limit_windows(
 ) -> Vec<LimitWindow> {
     let mut windows = Vec::new();
     for (kind, name) in kinds {
-        let quotas = quotas.values(&mut |leaf| quota_in_window(text, leaf, kind));
+        let quotas = quotas.flatten(&mut |leaf| quota_in_window(text, leaf, kind));
         windows.push(LimitWindow { kind, name, quotas });
     }
     windows
@@ -637,13 +637,14 @@ fn anchor_identity(text: &str, period: Period, periods: &[Period]) -> String {
     let is_time_or_date = periods.iter().any(|period| {
         matches!(Anchor::parse(*period, text), Some(Anchor::Minute(..) | Anchor::Date(..)))
     });
-    let stays_as_written = text.starts_with(OF_ATTRIBUTE) || !(period.is_long() || is_time_or_date);
+    let stays_as_written =
+        text.starts_with(ATTRIBUTE_PREFIX) || !(period.is_long() || is_time_or_date);
     if stays_as_written {
         return text.to_owned();
     }
 
     if let Some(anchor) = Anchor::parse(period, text) {
-        return anchor.spelling(period);
+        return anchor.canonical_text(period);
     }
     if period.is_long() {
         return String::new();
@@ -652,8 +653,9 @@ fn anchor_identity(text: &str, period: Period, periods: &[Period]) -> String {
     // The anchor is for another window. In a limit with days and months, `may 28` must give the day
     // the same identity as `28` does. But `may 13` must not give it that of `13`, which would also
     // make days begin at 13:00.
-    let mut spellings =
-        periods.iter().filter_map(|other| Some(Anchor::parse(*other, text)?.spelling(*other)));
+    let mut spellings = periods
+        .iter()
+        .filter_map(|other| Some(Anchor::parse(*other, text)?.canonical_text(*other)));
     let number = spellings
         .find(|number| number.parse::<u8>().is_ok() && Anchor::parse(period, number).is_none());
     number.unwrap_or_default()
@@ -669,20 +671,20 @@ impl Compiler<'_> {
         let mut parts = Vec::new();
         for part in &text.per {
             parts.extend(match part.value.split_once('/') {
-                Some((name, ENTRY)) => self.entry(part, name, text, quotas, costs),
-                Some((name, bits)) => self.network(part, name, bits),
-                None => self.part(part, text),
+                Some((name, ENTRY_SUFFIX)) => self.read_entry_part(part, name, text, quotas, costs),
+                Some((name, bits)) => self.read_network_part(part, name, bits),
+                None => self.read_key_part(part, text),
             });
         }
         parts.into()
     }
 
     /// Compiles an address with its first bits, such as `ip/64`.
-    fn network(&mut self, part: &Text, name: &str, bits: &str) -> Option<KeyPart> {
+    fn read_network_part(&mut self, part: &Text, name: &str, bits: &str) -> Option<KeyPart> {
         if bits == "32" {
             let message = format!("`{name}/32` counts all IPv6 addresses of a provider as one");
             let help = format!("write `{name}/64`, or `{name}/32/32` if you mean that");
-            self.errors.tolerate(ErrorCode::AddressKey, part.span, message, help);
+            self.errors.warn_since_language_4(ErrorCode::AddressKey, part.span, message, help);
         }
 
         let bits = key_bits(name, bits).map_err(|problem| {
@@ -692,18 +694,18 @@ impl Compiler<'_> {
     }
 
     /// Compiles an entry of `per` that has no `/`.
-    fn part(&mut self, part: &Text, text: &LimitText) -> Option<KeyPart> {
+    fn read_key_part(&mut self, part: &Text, text: &LimitText) -> Option<KeyPart> {
         let name = part.value.as_str();
 
         if let Some(segment) = name.strip_prefix(':') {
-            return self.segment(part, segment, text);
+            return self.read_segment_part(part, segment, text);
         }
 
         Some(match name {
             "method" => KeyPart::Method,
             "path" => KeyPart::Path,
             ENDPOINT => {
-                if self.declared(ENDPOINT).is_none() {
+                if self.declaration(ENDPOINT).is_none() {
                     let message = "`/search` and `/Search` get a counter each, though many servers \
                                    take them for one route";
                     let help = "add `attribute.endpoint.ignore_case = true` to the API, or `false` \
@@ -738,7 +740,7 @@ impl Compiler<'_> {
     }
 
     /// Compiles `NAME/entry` in `per`, by the tables of the quota, or else by those of the cost.
-    fn entry(
+    fn read_entry_part(
         &mut self,
         part: &Text,
         name: &str,
@@ -747,7 +749,7 @@ impl Compiler<'_> {
         costs: &ResolvedTree<u64>,
     ) -> Option<KeyPart> {
         let slot = self.intern_attribute(name);
-        let others = OTHERS.as_bytes().into();
+        let others = DEFAULT_KEY.as_bytes().into();
         let names = if has_table_by(&text.quotas, name) {
             quotas.entry_names(slot, &others)
         } else if has_table_by(&text.costs, name) {
@@ -763,7 +765,7 @@ impl Compiler<'_> {
             return None;
         };
 
-        Some(KeyPart::Entry(Box::new(Entries { slot, names: names.values(&mut Clone::clone) })))
+        Some(KeyPart::Entry(Box::new(Entries { slot, names: names.flatten(&mut Clone::clone) })))
     }
 
     /// The classes or routes that get a counter each, the narrowest first.
@@ -804,19 +806,24 @@ impl Compiler<'_> {
                 sets.len()
             )
         };
-        if !self.budget.take(sets.len() * KEY_STEPS, text.name.span, help) {
+        if !self.budget.try_consume(sets.len() * KEY_STEPS, text.name.span, help) {
             return None;
         }
 
         let sets: Vec<_> = sets
             .iter()
-            .map(|(set, name)| WrittenSet { set: *set, span, name: name.clone() })
+            .map(|(set, name)| RouteSetMention { set: *set, span, name: name.clone() })
             .collect();
         Some(self.routes.narrowest_first(&sets, &mut self.budget.steps, self.errors))
     }
 
     /// Compiles a segment of the path, such as `:id`.
-    fn segment(&mut self, part: &Text, segment: &str, text: &LimitText) -> Option<KeyPart> {
+    fn read_segment_part(
+        &mut self,
+        part: &Text,
+        segment: &str,
+        text: &LimitText,
+    ) -> Option<KeyPart> {
         let sets = self.routes_of(text);
         let mut segments = Vec::new();
         for (set, name) in &sets {
@@ -850,7 +857,7 @@ impl Compiler<'_> {
             match entry {
                 MatchText::Class(name) => names.push(&name.value),
                 MatchText::Route(_) => {}
-                MatchText::All(all) => names.extend(values_of(all, "class")),
+                MatchText::All(all) => names.extend(condition_values(all, "class")),
             }
         }
         for branch in text.quotas.branches() {
@@ -880,19 +887,20 @@ impl Compiler<'_> {
             match entry {
                 MatchText::Class(_) => {}
                 MatchText::Route(route) => routes.push(route.route.clone()),
-                MatchText::All(all) => routes
-                    .extend(values_of(all, "route").filter_map(|route| Route::parse(route).ok())),
+                MatchText::All(all) => routes.extend(
+                    condition_values(all, "route").filter_map(|route| Route::parse(route).ok()),
+                ),
             }
         }
 
         for branch in text.quotas.branches() {
             if branch.by == Selector::Route {
-                let keys = branch.entries.iter().filter(|(key, _)| key.value != OTHERS);
+                let keys = branch.entries.iter().filter(|(key, _)| key.value != DEFAULT_KEY);
                 routes.extend(keys.filter_map(|(key, _)| Route::parse(&key.value).ok()));
             }
         }
 
-        if names_class(text) || routes.is_empty() {
+        if references_class(text) || routes.is_empty() {
             for (class, _) in self.classes_of(text) {
                 routes.extend(self.routes.routes_of(class).iter().cloned());
             }
@@ -901,7 +909,7 @@ impl Compiler<'_> {
         let mut known = HashSet::new();
         let mut found: Vec<(RouteSetId, String)> = Vec::new();
         for route in routes {
-            let set = self.routes.single(&route, text.name.span, self.errors);
+            let set = self.routes.intern_route(&route, text.name.span, self.errors);
             if known.insert(set) {
                 found.push((set, route.text().to_owned()));
             }
@@ -911,11 +919,11 @@ impl Compiler<'_> {
 }
 
 /// Whether a limit names a class, in `on` or in a table of its quotas.
-fn names_class(text: &LimitText) -> bool {
+fn references_class(text: &LimitText) -> bool {
     let in_condition = text.on.iter().flatten().any(|entry| match entry {
         MatchText::Class(_) => true,
         MatchText::Route(_) => false,
-        MatchText::All(all) => values_of(all, "class").next().is_some(),
+        MatchText::All(all) => condition_values(all, "class").next().is_some(),
     });
     in_condition || text.quotas.branches().iter().any(|table| table.by == Selector::Class)
 }
@@ -945,11 +953,15 @@ fn key_bits(name: &str, text: &str) -> Result<KeyBits, TextProblem> {
 
 pub(super) fn has_table_by<T>(tree: &ValueTree<T>, attribute: &str) -> bool {
     tree.branches().iter().any(|table| {
-        matches!(table.by, Selector::Attribute | Selector::Range) && table.at.value == attribute
+        matches!(table.by, Selector::Attribute | Selector::Range)
+            && table.selector_key.value == attribute
     })
 }
 
-fn values_of<'t>(all: &'t [(Text, Vec<Comparison>)], key: &str) -> impl Iterator<Item = &'t str> {
+fn condition_values<'t>(
+    all: &'t [(Text, Vec<Comparison>)],
+    key: &str,
+) -> impl Iterator<Item = &'t str> {
     let of_key = all.iter().filter(move |(known, _)| known.value == key).collect::<Vec<_>>();
     of_key.into_iter().flat_map(|(_, values)| values.iter().map(|value| value.text.value.as_str()))
 }

@@ -42,18 +42,18 @@ use crate::runtime::limit::Limit;
 use crate::runtime::reply::ReplyTemplates;
 use crate::runtime::rules::{Rule, RuleScope};
 use crate::runtime::tiers::Tier;
-use crate::script::compile::Lines;
+use crate::test_runner::compile::LineIndex;
 use crate::text::code::ErrorCode;
 use crate::text::document::{ApiText, Document, LimitText, MatchText, TestText};
 use crate::text::error::{Errors, LoadErrors, Span};
-use crate::text::keys::report_if_too_many;
-use crate::text::limit::HIDDEN_BY_LIMITS;
-use crate::text::words::{Mode, RuleEffect, WhenUnavailable};
-use crate::{script, text};
+use crate::text::keywords::{Mode, RuleEffect, WhenUnavailable};
+use crate::text::limit::SHADOWED_BY_LIMITS;
+use crate::text::table_reader::report_if_too_many;
+use crate::{test_runner, text};
 
-use billing::ChainPosition;
+use billing::ChainMembership;
 use budget::Budget;
-use customers::Customers;
+use customers::CustomerAttributes;
 use handles::RouteNeeds;
 use routes::RouteSets;
 
@@ -94,8 +94,8 @@ impl Policy {
         };
 
         if has_allowed_length(sources, &mut errors) {
-            let Document { mut apis, tests } = read(sources, &mut errors);
-            policy.add_apis(&mut apis, seed, Budget::within(bytes_max), &mut errors);
+            let Document { mut apis, tests } = parse_sources(sources, &mut errors);
+            policy.add_apis(&mut apis, seed, Budget::with_bytes_max(bytes_max), &mut errors);
             if errors.len() == 0 {
                 policy.add_tests(&tests, sources, &mut errors);
             }
@@ -124,8 +124,8 @@ impl Policy {
 
         for api in &*apis {
             Compiler::new(api, seed, &mut budget, errors).compile(self);
-            if budget.is_spent() {
-                budget.report(&api.name.value, api.name.span, errors);
+            if budget.is_exhausted() {
+                budget.report_exhausted(&api.name.value, api.name.span, errors);
                 break;
             }
         }
@@ -134,15 +134,15 @@ impl Policy {
         // far it covers the compiled tables. Readers have noted in `errors` the syntax that older
         // versions refuse, and some settings show only in the parsed text.
         let needed_by_syntax = errors.language_min;
-        let needed_by_texts = apis.iter().map(of_text).fold(needed_by_syntax, u8::max);
+        let needed_by_texts = apis.iter().map(required_language).fold(needed_by_syntax, u8::max);
         self.language = self.language.max(needed_by_texts);
         self.index_handles();
     }
 
     fn add_tests(&mut self, tests: &[TestText], sources: &[Source<'_>], errors: &mut Errors) {
-        let lines: Vec<Lines<'_>> = sources.iter().map(Lines::of).collect();
+        let line_index: Vec<LineIndex<'_>> = sources.iter().map(LineIndex::from_source).collect();
         for test in tests {
-            let test = script::compile::compile(test, self, &lines, errors);
+            let test = test_runner::compile::compile(test, self, &line_index, errors);
             self.tests.extend(test);
             if errors.is_full() {
                 break;
@@ -162,7 +162,7 @@ impl Policy {
     pub fn version_of<'a>(texts: impl IntoIterator<Item = &'a str>) -> u64 {
         let mut fingerprint = Fingerprint::new();
         for text in texts {
-            fingerprint.part(text.as_bytes());
+            fingerprint.update(text.as_bytes());
         }
         fingerprint.finish()
     }
@@ -173,7 +173,7 @@ fn has_allowed_length(sources: &[Source<'_>], errors: &mut Errors) -> bool {
     !report_if_too_many("bytes of policy", bytes, POLICY_BYTES_MAX, Span::new(0, 0..0), errors)
 }
 
-fn read(sources: &[Source<'_>], errors: &mut Errors) -> Document {
+fn parse_sources(sources: &[Source<'_>], errors: &mut Errors) -> Document {
     let mut all = Document::default();
     for (index, source) in sources.iter().enumerate() {
         let document = text::parse(index, source.text, errors);
@@ -199,9 +199,9 @@ struct Compiler<'a> {
     /// The limits of the text, sorted by name.
     limit_texts: Vec<&'a LimitText>,
     /// For each of these, whether its conditions name other limits.
-    names_other_limits: Vec<bool>,
+    references_other_limits: Vec<bool>,
     /// The role of each of these in chains.
-    roles: Vec<ChainPosition>,
+    roles: Vec<ChainMembership>,
     limits: Vec<ApiLimit>,
     /// Names of all attributes that the API uses. Until handles are built, an attribute is an
     /// index into this list.
@@ -209,7 +209,7 @@ struct Compiler<'a> {
     /// Whether a condition asks that an attribute is absent.
     tests_absence: bool,
     /// The names of the attributes that are compared with ranges.
-    ranged: BTreeSet<String>,
+    range_attributes: BTreeSet<String>,
 }
 
 #[derive(Default)]
@@ -238,7 +238,7 @@ impl ApiLimit {
     }
 
     /// Whether it denies requests that lack one of its attributes.
-    fn needs_its_attributes(&self) -> bool {
+    fn requires_attributes(&self) -> bool {
         self.decides() && !self.limit.scope.skip_missing && !self.limit.chain.is_fallback
     }
 }
@@ -246,8 +246,8 @@ impl ApiLimit {
 /// The attribute that names the customer's tier.
 const TIER: &str = "tier";
 
-/// The index in metrics that a rule has until [`RuleNumbers`](crate::RuleNumbers) assigns one.
-const UNNUMBERED: u16 = 0;
+/// The index in metrics that a rule has until [`RuleMetricIds`](crate::RuleMetricIds) assigns one.
+const UNASSIGNED_METRIC_ID: u16 = 0;
 
 impl<'a> Compiler<'a> {
     fn new(
@@ -267,12 +267,12 @@ impl<'a> Compiler<'a> {
             rules: Arc::new([]),
             rule_scopes: Vec::new(),
             limit_texts: Vec::new(),
-            names_other_limits: Vec::new(),
+            references_other_limits: Vec::new(),
             roles: Vec::new(),
             limits: Vec::new(),
             attributes: Vec::new(),
             tests_absence: false,
-            ranged: BTreeSet::new(),
+            range_attributes: BTreeSet::new(),
         }
     }
 
@@ -307,9 +307,9 @@ impl<'a> Compiler<'a> {
         self.check_account_attributes();
         self.check_trust();
 
-        policy.language = policy.language.max(self.language_needed(&reply));
-        for mut handle in self.handles(reply) {
-            // Handles count from 1. `Numbers::assign` may renumber them, so that each keeps the
+        policy.language = policy.language.max(self.required_language(&reply));
+        for mut handle in self.build_handles(reply) {
+            // Handles count from 1. `IdRegistry::assign` may renumber them, so that each keeps the
             // number that it had under the previous policy.
             handle.number = policy.handles.len() as u32 + 1;
             policy.handles.push(handle);
@@ -351,7 +351,8 @@ impl<'a> Compiler<'a> {
     fn sort_limits(&mut self) {
         self.limit_texts = self.text.limits.iter().collect();
         self.limit_texts.cold_sort_by(|a, b| a.name.value.cmp(&b.name.value));
-        self.names_other_limits = self.limit_texts.iter().copied().map(names_limits).collect();
+        self.references_other_limits =
+            self.limit_texts.iter().copied().map(references_limits).collect();
     }
 
     fn read_rules(&mut self) {
@@ -365,7 +366,7 @@ impl<'a> Compiler<'a> {
             let when = self.read_matches(&rule.when);
             let unless = self.read_matches(&rule.unless);
             if rule.denies && rule.unless.is_empty() {
-                self.note_denied_tiers(&rule.when);
+                self.record_denied_tiers(&rule.when);
             }
             let when = Some(when).filter(|_| !rule.when.is_empty());
             self.rule_scopes.push(RuleScope { when, unless });
@@ -381,14 +382,14 @@ impl<'a> Compiler<'a> {
                 status: rule.status,
                 code: rule.code.as_ref().map_or("", |code| &code.value).into(),
                 position: *count_with_effect,
-                number: UNNUMBERED,
+                metric_id: UNASSIGNED_METRIC_ID,
             });
         }
         self.rules = rules.into();
     }
 
     /// Notes the tiers to which a rule denies the whole API. Tables of values may leave them out.
-    fn note_denied_tiers(&mut self, when: &[MatchText]) {
+    fn record_denied_tiers(&mut self, when: &[MatchText]) {
         for entry in when {
             let MatchText::All(all) = entry else { continue };
             let [(key, tiers)] = all.as_slice() else { continue };
@@ -409,10 +410,10 @@ impl<'a> Compiler<'a> {
     /// Compiles all limits. Returns `false` if there are too many to go on.
     fn read_limits(&mut self, policy: &mut Policy) -> bool {
         let text = self.text;
-        let customers = Customers::of(text);
+        let attributes = CustomerAttributes::for_api(text);
         for number in 0..self.limit_texts.len() {
-            self.read_limit(number, &customers, policy);
-            if self.budget.is_spent() || self.errors.is_full() {
+            self.read_limit(number, &attributes, policy);
+            if self.budget.is_exhausted() || self.errors.is_full() {
                 return false;
             }
         }
@@ -448,7 +449,7 @@ impl<'a> Compiler<'a> {
 }
 
 /// Whether a condition of a limit names other limits.
-fn names_limits(limit: &LimitText) -> bool {
+fn references_limits(limit: &LimitText) -> bool {
     let mut entries = limit.on.iter().flatten().chain(&limit.except);
     entries.any(|entry| match entry {
         MatchText::All(all) => all.iter().any(|(key, _)| key.value == "limit"),
@@ -458,7 +459,7 @@ fn names_limits(limit: &LimitText) -> bool {
 
 impl Compiler<'_> {
     /// The version that the compiled limits, routes and replies need.
-    fn language_needed(&self, reply: &ReplyTemplates) -> u8 {
+    fn required_language(&self, reply: &ReplyTemplates) -> u8 {
         let limits = &self.text.limits;
         let notifies = limits.iter().any(|limit| !limit.notify.is_empty());
 
@@ -482,20 +483,20 @@ impl Compiler<'_> {
         has_free_requests
             || has_entry_keys
             || delays
-            || self.routes.router().names_head
+            || self.routes.router().distinguishes_head
             || self.tests_absence
     }
 }
 
 /// The version that the keys and names in an API's text need.
-fn of_text(api: &ApiText) -> u8 {
+fn required_language(api: &ApiText) -> u8 {
     if api.limits.iter().any(needs_language_8) {
         8
     } else if api.limits.iter().any(needs_language_7) {
         7
     } else if needs_language_6(api) {
         6
-    } else if api.names_answer() || !api.attributes.is_empty() {
+    } else if api.has_answer_key() || !api.attributes.is_empty() {
         5
     } else if needs_language_4(api) {
         4
@@ -505,14 +506,14 @@ fn of_text(api: &ApiText) -> u8 {
 }
 
 fn needs_language_3(limit: &LimitText) -> bool {
-    limit.unsettled.is_some() || limit.charge == ChargeOn::PastUse
+    limit.unsettled.is_some() || limit.charge == ChargeOn::Retroactive
 }
 
 /// Whether an API has `envoy`, or a name that is reserved up to version 3 of the language.
 fn needs_language_4(api: &ApiText) -> bool {
     api.envoy.span.is_some()
         || text::api::is_reserved(&api.name.value)
-        || api.limits.iter().any(|limit| HIDDEN_BY_LIMITS.contains(&&*limit.name.value))
+        || api.limits.iter().any(|limit| SHADOWED_BY_LIMITS.contains(&&*limit.name.value))
 }
 
 fn needs_language_6(api: &ApiText) -> bool {
@@ -529,9 +530,9 @@ fn needs_language_6(api: &ApiText) -> bool {
 
 fn needs_language_7(limit: &LimitText) -> bool {
     limit.final_after.is_some()
-        || !limit.parts.is_empty()
+        || !limit.summands.is_empty()
         || limit.is_payment()
-        || limit.payment.names_split
+        || limit.payment.has_split_key
 }
 
 fn needs_language_8(limit: &LimitText) -> bool {
@@ -542,7 +543,7 @@ fn needs_language_8(limit: &LimitText) -> bool {
 mod tests;
 
 #[cfg(test)]
-mod meaning;
+mod semantics;
 
 #[cfg(test)]
 mod answers;

@@ -8,11 +8,11 @@ use tollkeeper_engine::time::UtcTime;
 
 use crate::compiled::Policy;
 use crate::runtime::handle::Handle;
-use crate::runtime::limit::{Limit, without_window};
-use crate::runtime::overrides::{Override, Target};
+use crate::runtime::limit::{Limit, strip_window};
+use crate::runtime::overrides::{Override, OverrideTarget};
 use crate::text::error::did_you_mean;
+use crate::text::keywords::Mode;
 use crate::text::quota::QuotaText;
-use crate::text::words::Mode;
 
 pub use error::OverrideError;
 use keys::{HashedKey, hashed_keys};
@@ -53,21 +53,21 @@ impl crate::Overrides {
 }
 
 impl OverrideText<'_> {
-    /// Compiles the override into one [`Target`] for each window and key.
-    pub(crate) fn targets(&self, policy: &Policy) -> Result<Vec<Target>, OverrideError> {
-        let Some(handle) = policy.handle_of(self.api, None) else {
+    /// Compiles the override into one [`OverrideTarget`] for each window and key.
+    pub(crate) fn targets(&self, policy: &Policy) -> Result<Vec<OverrideTarget>, OverrideError> {
+        let Some(handle) = policy.find_handle(self.api, None) else {
             let help = did_you_mean(self.api, policy.apis()).unwrap_or_default();
             return Err(OverrideError::UnknownApi { api: self.api.to_owned(), help });
         };
         if self.limit == ALL_LIMITS {
-            return self.targets_in_all(policy, handle);
+            return self.targets_for_all_limits(policy, handle);
         }
 
         let limits: Vec<&Limit> =
             handle.limits.iter().filter(|limit| limit.is_named(self.limit)).collect();
         let Some(first) = limits.first() else {
             let names = handle.limits.iter().map(|limit| &*limit.name);
-            let help = did_you_mean(without_window(self.limit), names).unwrap_or_default();
+            let help = did_you_mean(strip_window(self.limit), names).unwrap_or_default();
             return Err(OverrideError::UnknownLimit {
                 api: self.api.to_owned(),
                 limit: self.limit.to_owned(),
@@ -88,11 +88,11 @@ impl OverrideText<'_> {
             }
             let blocks = quota.is_some() && self.quota.map(str::trim) == Some("block");
             let value =
-                Override { quota, mode: self.mode, until: self.until, blocks, is_on_top: false };
+                Override { quota, mode: self.mode, until: self.until, blocks, is_stacked: false };
 
-            let for_all_keys = Target { limit: limit.id, key: None, network: None, value };
+            let for_all_keys = OverrideTarget { limit: limit.id, key: None, network: None, value };
             for &HashedKey { hash, network } in &keys {
-                targets.push(Target {
+                targets.push(OverrideTarget {
                     key: Some(limit.keys.space.key(hash)),
                     network,
                     ..for_all_keys
@@ -107,11 +107,11 @@ impl OverrideText<'_> {
 
     /// The targets of an override of every limit of an API. It must be for all keys and without
     /// numbers, since limits differ in both.
-    fn targets_in_all(
+    fn targets_for_all_limits(
         &self,
         policy: &Policy,
         handle: &Handle,
-    ) -> Result<Vec<Target>, OverrideError> {
+    ) -> Result<Vec<OverrideTarget>, OverrideError> {
         if self.key.is_some()
             || self.quota.is_some_and(|quota| !QUOTAS_FOR_ALL_LIMITS.contains(&quota))
         {

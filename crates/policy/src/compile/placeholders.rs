@@ -4,9 +4,9 @@ use tollkeeper_engine::quota::Kind;
 
 use crate::maxima::ATTRIBUTES_MAX;
 use crate::runtime::template::{Placeholder, Quantity, ShownLimit};
-use crate::text::error::{TextProblem, did_you_mean, similar_or_all};
-use crate::text::field::{Field, Form};
-use crate::text::keys::is_name;
+use crate::text::error::{TextProblem, did_you_mean, suggest_or_list};
+use crate::text::field::{Field, TimeFormat};
+use crate::text::table_reader::is_name;
 
 /// A limit of the API, as templates name it.
 pub(crate) struct NamedLimit<'a> {
@@ -17,7 +17,7 @@ pub(crate) struct NamedLimit<'a> {
 }
 
 /// The names that placeholders may use.
-pub(crate) struct Names<'a> {
+pub(crate) struct PlaceholderScope<'a> {
     pub(crate) limits: &'a [NamedLimit<'a>],
     /// The roles in `from`. Their indexes are those in
     /// [`ReplyTemplates::sources`](crate::runtime::reply::ReplyTemplates::sources).
@@ -35,7 +35,7 @@ pub(crate) struct Names<'a> {
     pub(crate) has_chains: bool,
 }
 
-impl Names<'_> {
+impl PlaceholderScope<'_> {
     /// Whether a limit has this name.
     pub(crate) fn has_limit(&self, name: &str) -> bool {
         self.limits.iter().any(|limit| limit.name == name)
@@ -43,36 +43,43 @@ impl Names<'_> {
 }
 
 /// What the words of a placeholder stand for.
-pub(super) fn resolve(inner: &str, names: &mut Names<'_>) -> Result<Placeholder, TextProblem> {
-    if let Some(form) = inner.strip_prefix("retry_after_").and_then(Form::named) {
-        return Ok(Placeholder::RetryAfter(form));
+pub(super) fn resolve(
+    inner: &str,
+    scope: &mut PlaceholderScope<'_>,
+) -> Result<Placeholder, TextProblem> {
+    if let Some(time_format) = inner.strip_prefix("retry_after_").and_then(TimeFormat::from_name) {
+        return Ok(Placeholder::RetryAfter(time_format));
     }
 
     let parts: Vec<&str> = inner.split('.').collect();
     match parts.as_slice() {
-        ["retry_after"] => Ok(Placeholder::RetryAfter(Form::Seconds)),
-        ["binding", field] => Ok(Placeholder::Limit(ShownLimit::Binding, quantity(field)?)),
-        ["from", field] if !names.has_limit("from") => {
-            Ok(Placeholder::Limit(shown_from(None, names)?, quantity(field)?))
+        ["retry_after"] => Ok(Placeholder::RetryAfter(TimeFormat::Seconds)),
+        ["binding", field] => Ok(Placeholder::Limit(ShownLimit::Binding, resolve_quantity(field)?)),
+        ["from", field] if !scope.has_limit("from") => {
+            Ok(Placeholder::Limit(resolve_from(None, scope)?, resolve_quantity(field)?))
         }
-        ["from", role, field] if !names.has_limit("from") => {
-            Ok(Placeholder::Limit(shown_from(Some(role), names)?, quantity(field)?))
+        ["from", role, field] if !scope.has_limit("from") => {
+            Ok(Placeholder::Limit(resolve_from(Some(role), scope)?, resolve_quantity(field)?))
         }
-        ["payer", ..] if !names.has_limit("payer") && names.has_chains => match parts[1..] {
+        ["payer", ..] if !scope.has_limit("payer") && scope.has_chains => match parts[1..] {
             [] => Ok(Placeholder::Limit(ShownLimit::Payer, Quantity::Name)),
-            _ => Ok(Placeholder::Limit(ShownLimit::Payer, quantity(&parts[1..].join("."))?)),
+            _ => {
+                Ok(Placeholder::Limit(ShownLimit::Payer, resolve_quantity(&parts[1..].join("."))?))
+            }
         },
-        ["attr", name] => attribute(name, names),
-        ["tier", ..] if !names.has_tiers => {
+        ["attr", name] => resolve_attribute(name, scope),
+        ["tier", ..] if !scope.has_tiers => {
             let help = "name them: `tiers = [\"free\", …]`".to_owned();
             Err(TextProblem::new("the API has no tiers".to_owned()).with_help(help))
         }
         ["tier"] => Ok(Placeholder::Tier),
         ["tier", "name"] => Ok(Placeholder::TierName),
-        ["text", name] => text_named(name, names),
-        [limit, window, field] => field_of(limit_named(limit, Some(window), names)?, field, names),
-        [limit, field] => field_of(limit_named(limit, None, names)?, field, names),
-        [field] if Field::named(field).is_some() => {
+        ["text", name] => resolve_text(name, scope),
+        [limit, window, field] => {
+            resolve_limit_field(resolve_limit(limit, Some(window), scope)?, field, scope)
+        }
+        [limit, field] => resolve_limit_field(resolve_limit(limit, None, scope)?, field, scope),
+        [field] if Field::from_name(field).is_some() => {
             let help = format!("say of which limit: `{{LIMIT.{field}}}` or `{{binding.{field}}}`");
             Err(TextProblem::new(format!("unknown placeholder `{{{inner}}}`")).with_help(help))
         }
@@ -87,13 +94,13 @@ pub(super) fn resolve(inner: &str, names: &mut Names<'_>) -> Result<Placeholder,
     }
 }
 
-fn text_named(name: &str, names: &Names<'_>) -> Result<Placeholder, TextProblem> {
-    if let Some(index) = names.texts.iter().position(|known| known == name) {
+fn resolve_text(name: &str, scope: &PlaceholderScope<'_>) -> Result<Placeholder, TextProblem> {
+    if let Some(index) = scope.texts.iter().position(|known| known == name) {
         return Ok(Placeholder::Text(index as u16));
     }
 
-    let similar = did_you_mean(name, names.texts.iter().map(String::as_str));
-    let help = similar.unwrap_or_else(|| match names.texts {
+    let similar = did_you_mean(name, scope.texts.iter().map(String::as_str));
+    let help = similar.unwrap_or_else(|| match scope.texts {
         [] => "texts are written as `text.NAME = …`, and show no others".to_owned(),
         texts => format!("texts are {}", texts.join(", ")),
     });
@@ -102,39 +109,49 @@ fn text_named(name: &str, names: &Names<'_>) -> Result<Placeholder, TextProblem>
 
 /// What `binding` and `from` have. The policy does not say which limit they are, so they also have
 /// a name.
-fn quantity(name: &str) -> Result<Quantity, TextProblem> {
+fn resolve_quantity(name: &str) -> Result<Quantity, TextProblem> {
     match name {
         "name" => Ok(Quantity::Name),
         "window" => Ok(Quantity::Window),
-        _ => named_field(name, ["name", "window"]).map(Quantity::Field),
+        _ => resolve_field(name, ["name", "window"]).map(Quantity::Field),
     }
 }
 
 /// A field of the limit with this index.
-fn field_of(limit: u16, name: &str, names: &Names<'_>) -> Result<Placeholder, TextProblem> {
-    let field = named_field(name, [])?;
+fn resolve_limit_field(
+    limit: u16,
+    name: &str,
+    scope: &PlaceholderScope<'_>,
+) -> Result<Placeholder, TextProblem> {
+    let field = resolve_field(name, [])?;
     if let Field::Rate(_) = field
-        && let Some(named) = names.limits.get(usize::from(limit))
-        && let Some(why) = field.missing_in(named.kind)
+        && let Some(named) = scope.limits.get(usize::from(limit))
+        && let Some(reason) = field.unsupported_reason(named.kind)
     {
         return Err(TextProblem::new(format!("limit `{}` has no `{name}`", named.name))
-            .with_help(why.to_owned()));
+            .with_help(reason.to_owned()));
     }
     Ok(Placeholder::Limit(ShownLimit::Limit(limit), Quantity::Field(field)))
 }
 
 /// Why a placeholder never has a value. The release of format 2 loaded these, so they are not
 /// errors.
-pub(super) fn why_empty(placeholder: Placeholder, names: &Names<'_>) -> Option<&'static str> {
+pub(super) fn empty_reason(
+    placeholder: Placeholder,
+    scope: &PlaceholderScope<'_>,
+) -> Option<&'static str> {
     let Placeholder::Limit(ShownLimit::Limit(limit), Quantity::Field(field)) = placeholder else {
         return None;
     };
-    field.missing_in(names.limits.get(usize::from(limit))?.kind)
+    field.unsupported_reason(scope.limits.get(usize::from(limit))?.kind)
 }
 
 /// The limit that `from` picks, or the one for this role.
-fn shown_from(role: Option<&str>, names: &Names<'_>) -> Result<ShownLimit, TextProblem> {
-    if let Some(index) = names.roles.iter().position(|known| *known == role) {
+fn resolve_from(
+    role: Option<&str>,
+    scope: &PlaceholderScope<'_>,
+) -> Result<ShownLimit, TextProblem> {
+    if let Some(index) = scope.roles.iter().position(|known| *known == role) {
         return Ok(ShownLimit::From(index as u16));
     }
 
@@ -142,7 +159,7 @@ fn shown_from(role: Option<&str>, names: &Names<'_>) -> Result<ShownLimit, TextP
         Some(role) => format!("from.{role}"),
         None => "from".to_owned(),
     };
-    let known: Vec<String> = names.roles.iter().map(written).collect();
+    let known: Vec<String> = scope.roles.iter().map(written).collect();
     let help = match known.as_slice() {
         [] => "set `headers.from`, or write `binding` for the binding limit".to_owned(),
         known => format!("there is {}", known.join(", ")),
@@ -150,15 +167,21 @@ fn shown_from(role: Option<&str>, names: &Names<'_>) -> Result<ShownLimit, TextP
     Err(TextProblem::new(format!("there is no `{}`", written(&role))).with_help(help))
 }
 
-fn named_field<const N: usize>(name: &str, more: [&'static str; N]) -> Result<Field, TextProblem> {
-    Field::named(name).ok_or_else(|| {
+fn resolve_field<const N: usize>(
+    name: &str,
+    more: [&'static str; N],
+) -> Result<Field, TextProblem> {
+    Field::from_name(name).ok_or_else(|| {
         let known = Field::NAMES.into_iter().chain(more);
-        let help = similar_or_all(name, "fields are", known);
+        let help = suggest_or_list(name, "fields are", known);
         TextProblem::new(format!("unknown field `{name}`")).with_help(help)
     })
 }
 
-fn attribute(name: &str, names: &mut Names<'_>) -> Result<Placeholder, TextProblem> {
+fn resolve_attribute(
+    name: &str,
+    scope: &mut PlaceholderScope<'_>,
+) -> Result<Placeholder, TextProblem> {
     if !is_name(name) {
         return Err(TextProblem::new(format!("`{name}` is not a valid attribute name")));
     }
@@ -166,41 +189,45 @@ fn attribute(name: &str, names: &mut Names<'_>) -> Result<Placeholder, TextProbl
         return Err(TextProblem::new(format!("`{name}` is not shown in replies")));
     }
 
-    let known = names.attributes.iter().position(|known| known == name);
-    if known.is_none() && names.attributes.len() >= ATTRIBUTES_MAX {
+    let known = scope.attributes.iter().position(|known| known == name);
+    if known.is_none() && scope.attributes.len() >= ATTRIBUTES_MAX {
         return Err(TextProblem::new(format!("more than {ATTRIBUTES_MAX} attributes")));
     }
     let index = known.unwrap_or_else(|| {
-        names.attributes.push(name.to_owned());
-        names.attributes.len() - 1
+        scope.attributes.push(name.to_owned());
+        scope.attributes.len() - 1
     });
     Ok(Placeholder::Attribute(index as u16))
 }
 
 /// The limit that a name in a template or in `from` means: `LIMIT`, `LIMIT.WINDOW`, or `WINDOW` if
 /// only one limit has such a window.
-pub(crate) fn limit_named(
+pub(crate) fn resolve_limit(
     name: &str,
     window: Option<&str>,
-    names: &Names<'_>,
+    scope: &PlaceholderScope<'_>,
 ) -> Result<u16, TextProblem> {
-    match find_limit(name, window, names) {
-        Err(_) if names.incomplete => Ok(0),
+    match find_limit(name, window, scope) {
+        Err(_) if scope.incomplete => Ok(0),
         found => found,
     }
 }
 
-fn find_limit(name: &str, window: Option<&str>, names: &Names<'_>) -> Result<u16, TextProblem> {
+fn find_limit(
+    name: &str,
+    window: Option<&str>,
+    scope: &PlaceholderScope<'_>,
+) -> Result<u16, TextProblem> {
     let of_name: Vec<usize> =
-        (0..names.limits.len()).filter(|index| names.limits[*index].name == name).collect();
+        (0..scope.limits.len()).filter(|index| scope.limits[*index].name == name).collect();
     if let Some(window) = window {
-        let found = of_name.iter().find(|index| names.limits[**index].window == window);
+        let found = of_name.iter().find(|index| scope.limits[**index].window == window);
         return match found {
             Some(index) => Ok(*index as u16),
-            None if of_name.is_empty() => Err(unknown_limit(name, names)),
+            None if of_name.is_empty() => Err(unknown_limit(name, scope)),
             None => {
                 let windows: Vec<&str> =
-                    of_name.iter().map(|index| names.limits[*index].window).collect();
+                    of_name.iter().map(|index| scope.limits[*index].window).collect();
                 let help = if windows == [""] {
                     format!("`{name}` has no windows")
                 } else {
@@ -215,13 +242,13 @@ fn find_limit(name: &str, window: Option<&str>, names: &Names<'_>) -> Result<u16
     match of_name.as_slice() {
         [index] => Ok(*index as u16),
         [first, ..] => {
-            let window = names.limits[*first].window;
+            let window = scope.limits[*first].window;
             let help = format!("say which, as in `{name}.{window}`");
             Err(TextProblem::new(format!("limit `{name}` has several windows")).with_help(help))
         }
         [] => {
             let mut of_window =
-                (0..names.limits.len()).filter(|index| names.limits[*index].window == name);
+                (0..scope.limits.len()).filter(|index| scope.limits[*index].window == name);
             match (of_window.next(), of_window.next()) {
                 (Some(index), None) => Ok(index as u16),
                 (Some(_), Some(_)) => {
@@ -229,14 +256,14 @@ fn find_limit(name: &str, window: Option<&str>, names: &Names<'_>) -> Result<u16
                     Err(TextProblem::new(message)
                         .with_help(format!("say which, as in `LIMIT.{name}`")))
                 }
-                (None, _) => Err(unknown_limit(name, names)),
+                (None, _) => Err(unknown_limit(name, scope)),
             }
         }
     }
 }
 
-fn unknown_limit(name: &str, names: &Names<'_>) -> TextProblem {
-    let limits = names.limits.iter().map(|limit| limit.name);
+fn unknown_limit(name: &str, scope: &PlaceholderScope<'_>) -> TextProblem {
+    let limits = scope.limits.iter().map(|limit| limit.name);
     let known = limits.clone().chain(["binding", "from", "attr", "retry_after"]);
     let help = did_you_mean(name, known).or_else(|| {
         let mut limits: Vec<&str> = limits.collect();

@@ -13,15 +13,15 @@ use crate::runtime::template::{
 };
 use crate::text::code::ErrorCode;
 use crate::text::document::{FromText, HeaderText, HeadersText, REQUESTS, TextsByDenial};
-use crate::text::error::{Errors, did_you_mean, similar_or_all};
-use crate::text::field::Form;
-use crate::text::keys::report_if_too_many;
-use crate::text::presets::{Piece, PresetSource};
+use crate::text::error::{Errors, did_you_mean, suggest_or_list};
+use crate::text::field::TimeFormat;
+use crate::text::keywords::{BodyType, Pick, RuleEffect};
+use crate::text::presets::{PresetPart, PresetSource};
+use crate::text::table_reader::report_if_too_many;
 use crate::text::tree::Text;
-use crate::text::value_tree::OTHERS;
-use crate::text::words::{BodyType, Pick, RuleEffect};
+use crate::text::value_tree::DEFAULT_KEY;
 
-use super::placeholders::{NamedLimit, Names, limit_named};
+use super::placeholders::{NamedLimit, PlaceholderScope, resolve_limit};
 use super::{ApiLimit, Compiler, TIER};
 
 /// Headers that every denial has, unless the policy says otherwise.
@@ -42,7 +42,7 @@ impl Compiler<'_> {
 
         let texts = text_names.len();
         let denying = limits.len() + codes.len();
-        let has_steps = self.budget.take(texts * denying, text.name.span, || {
+        let has_steps = self.budget.try_consume(texts * denying, text.name.span, || {
             format!(
                 "each text knows its words for each limit and rule: API `{}` has {texts} texts, and \
                  {denying} limits and rules; leave texts out that no reply shows",
@@ -50,14 +50,14 @@ impl Compiler<'_> {
             )
         });
 
-        let mut names = Names {
+        let mut scope = PlaceholderScope {
             limits: &limits,
             roles: &roles,
             attributes: &mut self.attributes,
             incomplete: text.incomplete,
             texts: &[],
             has_tiers: !self.tiers.list.is_empty(),
-            has_chains: self.roles.iter().any(|role| role.is_link())
+            has_chains: self.roles.iter().any(|role| role.is_in_chain())
                 || self.text.limits.iter().any(|limit| limit.is_payment()),
         };
         let errors = &mut *self.errors;
@@ -66,15 +66,17 @@ impl Compiler<'_> {
             .texts
             .iter()
             .take_while(|_| has_steps)
-            .map(|(_, keyed)| denial_templates(keyed, &codes, &mut names, errors, Template::text))
+            .map(|(_, keyed)| {
+                denial_templates(keyed, &codes, &mut scope, errors, Template::compile_text)
+            })
             .collect();
-        names.texts = &text_names;
+        scope.texts = &text_names;
 
         let from = text.headers.from.iter();
         let mut sources: Vec<LimitCandidates> =
-            from.map(|from| source(from, &names, errors)).collect();
-        let mut headers = preset_headers(&text.headers, &names, &mut sources);
-        add_own_headers(&text.headers, &mut headers, &mut names, errors);
+            from.map(|from| limit_candidates(from, &scope, errors)).collect();
+        let mut headers = preset_headers(&text.headers, &scope, &mut sources);
+        add_custom_headers(&text.headers, &mut headers, &mut scope, errors);
         add_denial_headers(&mut headers);
 
         let constant = headers.iter().filter_map(ReplyHeader::constant_on_denial).count();
@@ -88,10 +90,10 @@ impl Compiler<'_> {
         report_if_too_many("headers", headers.len(), HEADERS_MAX, text.name.span, errors);
 
         let read = match text.body_type {
-            BodyType::Json => Template::json,
-            BodyType::Text => Template::plain,
+            BodyType::Json => Template::compile_json_body,
+            BodyType::Text => Template::compile_plain_body,
         };
-        let bodies = denial_templates(&text.body, &codes, &mut names, errors, read);
+        let bodies = denial_templates(&text.body, &codes, &mut scope, errors, read);
         let body_type = text.body_type;
         let content_type = headers.iter().position(ReplyHeader::is_content_type);
         let reply = ReplyTemplates { headers, sources, texts, bodies, body_type, content_type };
@@ -125,7 +127,7 @@ impl Compiler<'_> {
         let text = self.text;
         for (index, from) in text.headers.from.iter().enumerate() {
             let source = ShownLimit::From(index as u16);
-            let shows = |shown| matches!(shown, Placeholder::Limit(limit, _) if limit == source);
+            let shows = |placeholder| matches!(placeholder, Placeholder::Limit(limit, _) if limit == source);
             if reply.placeholders().any(shows) {
                 continue;
             }
@@ -203,13 +205,15 @@ impl Compiler<'_> {
     fn check_waits(&mut self, texts: &TextsByDenial, templates: &DenialTemplates) {
         for (index, ((_, text), template)) in texts.iter().zip(&templates.templates).enumerate() {
             // A number outside quotes becomes `null`, which is correct.
-            let has_gap = template.placeholders().any(|(shown, placement)| {
-                matches!(shown, Placeholder::RetryAfter(_)) && placement != Placement::JsonBare
+            let has_gap = template.placeholders().any(|(placeholder, placement)| {
+                matches!(placeholder, Placeholder::RetryAfter(_))
+                    && placement != Placement::JsonBare
             });
 
-            if has_gap && let Some((why, help)) = self.denial_without_wait(templates, index as u16)
+            if has_gap
+                && let Some((reason, help)) = self.denial_without_wait(templates, index as u16)
             {
-                let message = format!("`{{retry_after}}` is empty here if {why}");
+                let message = format!("`{{retry_after}}` is empty here if {reason}");
                 self.errors.warn(ErrorCode::Template, text.span, message, help);
             }
         }
@@ -254,18 +258,18 @@ impl Compiler<'_> {
 fn header_value(
     text: &HeaderText,
     headers: &[ReplyHeader],
-    names: &mut Names<'_>,
+    scope: &mut PlaceholderScope<'_>,
     errors: &mut Errors,
 ) -> HeaderSetting {
     if let Some(value) = &text.value {
-        return Template::header(value, names, errors)
+        return Template::compile_header(value, scope, errors)
             .map_or(HeaderSetting::Omit, HeaderSetting::Send);
     }
 
     let name = text.name.value.as_str();
     let known = || headers.iter().map(|header| &*header.name).chain(DENIAL_HEADERS);
     if !known().any(|known| known.eq_ignore_ascii_case(name)) {
-        let help = similar_or_all(name, "`false` leaves out one of", known());
+        let help = suggest_or_list(name, "`false` leaves out one of", known());
         let message = format!("no reply has the header `{name}`");
         errors.push_with_help(ErrorCode::UnknownName, text.name.span, message, help);
     }
@@ -285,32 +289,32 @@ fn named_limits(limits: &[ApiLimit]) -> Vec<NamedLimit<'_>> {
 }
 
 /// Adds the headers that the policy spells out. They take precedence over those of the preset.
-fn add_own_headers(
+fn add_custom_headers(
     text: &HeadersText,
     headers: &mut Vec<ReplyHeader>,
-    names: &mut Names<'_>,
+    scope: &mut PlaceholderScope<'_>,
     errors: &mut Errors,
 ) {
     for header in &text.always {
-        let value = header_value(header, headers, names, errors);
-        header_named(headers, &header.name.value).always = Some(value);
+        let value = header_value(header, headers, scope, errors);
+        find_or_add_header(headers, &header.name.value).always = Some(value);
     }
     for header in &text.warned {
-        let value = header_value(header, headers, names, errors);
-        header_named(headers, &header.name.value).warned = Some(value);
+        let value = header_value(header, headers, scope, errors);
+        find_or_add_header(headers, &header.name.value).warned = Some(value);
     }
     for header in &text.denied {
-        let value = header_value(header, headers, names, errors);
-        header_named(headers, &header.name.value).denied = Some(value);
+        let value = header_value(header, headers, scope, errors);
+        find_or_add_header(headers, &header.name.value).denied = Some(value);
     }
 }
 
 /// Adds [`DENIAL_HEADERS`], unless the policy says something else about them.
 fn add_denial_headers(headers: &mut Vec<ReplyHeader>) {
-    let retry_after = Template::header_value(Placeholder::RetryAfter(Form::Seconds));
+    let retry_after = Template::header_value(Placeholder::RetryAfter(TimeFormat::Seconds));
     let no_store = Template::header_text("no-store");
     for (name, template) in DENIAL_HEADERS.into_iter().zip([retry_after, no_store]) {
-        let header = header_named(headers, name);
+        let header = find_or_add_header(headers, name);
         if header.always.is_none() {
             header.denied.get_or_insert(HeaderSetting::Send(template));
         }
@@ -318,17 +322,21 @@ fn add_denial_headers(headers: &mut Vec<ReplyHeader>) {
 }
 
 /// The limits of `from`, or of one of its roles.
-fn source(from: &FromText, names: &Names<'_>, errors: &mut Errors) -> LimitCandidates {
+fn limit_candidates(
+    from: &FromText,
+    scope: &PlaceholderScope<'_>,
+    errors: &mut Errors,
+) -> LimitCandidates {
     let mut limits = Vec::new();
     for text in &from.limits {
-        let windows = names.limits.iter().enumerate().filter(|(_, limit)| {
+        let windows = scope.limits.iter().enumerate().filter(|(_, limit)| {
             // If one of several is picked, all windows of a limit may take part.
             from.pick == Pick::Binding && limit.name == text.value
         });
         let before = limits.len();
         limits.extend(windows.map(|(index, _)| ShownLimit::Limit(index as u16)));
         if limits.len() == before {
-            limits.extend(shown_limit(text, names, errors));
+            limits.extend(shown_limit(text, scope, errors));
         }
     }
 
@@ -342,10 +350,10 @@ fn source(from: &FromText, names: &Names<'_>, errors: &mut Errors) -> LimitCandi
 /// The headers of a preset. Limits that it picks by their windows are added to `sources`.
 fn preset_headers(
     text: &HeadersText,
-    names: &Names<'_>,
+    scope: &PlaceholderScope<'_>,
     sources: &mut Vec<LimitCandidates>,
 ) -> Vec<ReplyHeader> {
-    let of_role = |role: Option<&str>| names.roles.iter().position(|known| *known == role);
+    let of_role = |role: Option<&str>| scope.roles.iter().position(|known| *known == role);
     let from = of_role(None).map_or(Vec::new(), |index| sources[index].limits.clone());
 
     let mut headers = Vec::new();
@@ -359,9 +367,9 @@ fn preset_headers(
                 Some(index) => ShownLimit::From(index as u16),
                 None => continue,
             },
-            PresetSource::Window(window) => match limits_with_window(window, &from, names) {
+            PresetSource::Window(window) => match limits_with_window(window, &from, scope) {
                 limits if limits.is_empty() => continue,
-                limits => ShownLimit::From(index_of(sources, limits)),
+                limits => ShownLimit::From(intern_candidates(sources, limits)),
             },
         };
 
@@ -373,36 +381,40 @@ fn preset_headers(
 }
 
 /// The limits in `from` that have this window. If `from` leaves the choice open, all that have it.
-fn limits_with_window(window: &str, from: &[ShownLimit], names: &Names<'_>) -> Vec<ShownLimit> {
+fn limits_with_window(
+    window: &str,
+    from: &[ShownLimit],
+    scope: &PlaceholderScope<'_>,
+) -> Vec<ShownLimit> {
     let may_be_any = from.is_empty() || from.contains(&ShownLimit::Binding);
     let mut limits = if may_be_any {
-        (0..names.limits.len() as u16).map(ShownLimit::Limit).collect()
+        (0..scope.limits.len() as u16).map(ShownLimit::Limit).collect()
     } else {
         from.to_vec()
     };
 
     limits.retain(|shown| {
         let ShownLimit::Limit(index) = shown else { return false };
-        names.limits.get(usize::from(*index)).is_some_and(|limit| limit.window == window)
+        scope.limits.get(usize::from(*index)).is_some_and(|limit| limit.window == window)
     });
     limits
 }
 
 /// Compiles one piece of a preset's header.
-fn preset_part(piece: &Piece, shown: ShownLimit, text: &HeadersText) -> TemplatePart {
-    let quantity = match *piece {
-        Piece::Text(literal) => return TemplatePart::Literal(literal.to_owned()),
-        Piece::Policies(form) => return TemplatePart::in_header(Placeholder::Policies(form)),
-        Piece::Field(field) => Quantity::Field(field),
-        Piece::Integer(field) => Quantity::Integer(field),
-        Piece::Reset(field) => Quantity::Field(text.reset.unwrap_or(field)),
-        Piece::Name => Quantity::Name,
-        Piece::Item(keys) => Quantity::Item(keys),
+fn preset_part(preset_part: &PresetPart, shown: ShownLimit, text: &HeadersText) -> TemplatePart {
+    let quantity = match *preset_part {
+        PresetPart::Text(literal) => return TemplatePart::Literal(literal.to_owned()),
+        PresetPart::Policies(form) => return TemplatePart::in_header(Placeholder::Policies(form)),
+        PresetPart::Field(field) => Quantity::Field(field),
+        PresetPart::Integer(field) => Quantity::Integer(field),
+        PresetPart::Reset(field) => Quantity::Field(text.reset.unwrap_or(field)),
+        PresetPart::Name => Quantity::Name,
+        PresetPart::Item(keys) => Quantity::Item(keys),
     };
     TemplatePart::in_header(Placeholder::Limit(shown, quantity))
 }
 
-fn index_of(sources: &mut Vec<LimitCandidates>, limits: Vec<ShownLimit>) -> u16 {
+fn intern_candidates(sources: &mut Vec<LimitCandidates>, limits: Vec<ShownLimit>) -> u16 {
     let source = LimitCandidates { pick: Pick::First, limits };
     let known = sources.iter().position(|known| *known == source);
     known.unwrap_or_else(|| {
@@ -419,9 +431,9 @@ fn index_of(sources: &mut Vec<LimitCandidates>, limits: Vec<ShownLimit>) -> u16 
 fn denial_templates(
     text: &TextsByDenial,
     codes: &[&str],
-    names: &mut Names<'_>,
+    scope: &mut PlaceholderScope<'_>,
     errors: &mut Errors,
-    read: impl Fn(&Text, &mut Names<'_>, &mut Errors) -> Option<Template>,
+    read: impl Fn(&Text, &mut PlaceholderScope<'_>, &mut Errors) -> Option<Template>,
 ) -> DenialTemplates {
     let mut templates = Vec::new();
     let mut keys = DenialKeys::default();
@@ -430,23 +442,23 @@ fn denial_templates(
             break;
         }
         if let Some(key) = key {
-            check_key(key, codes, names, errors);
+            check_key(key, codes, scope, errors);
         }
-        if let Some(template) = read(value, names, errors) {
-            keys.written.push(key.as_ref().map_or(OTHERS, |key| &key.value));
+        if let Some(template) = read(value, scope, errors) {
+            keys.keys.push(key.as_ref().map_or(DEFAULT_KEY, |key| &key.value));
             templates.push(template);
         }
     }
 
     // If a limit is called `never`, the key is that limit's.
-    if !names.has_limit(NEVER) {
+    if !scope.has_limit(NEVER) {
         keys.never = keys.find(NEVER);
     }
-    keys.other = keys.find(OTHERS);
+    keys.default = keys.find(DEFAULT_KEY);
 
     DenialTemplates {
-        by_limit: names.limits.iter().map(|limit| keys.for_limit(limit)).collect(),
-        never_by_limit: names.limits.iter().map(|limit| keys.for_never(limit)).collect(),
+        by_limit: scope.limits.iter().map(|limit| keys.for_limit(limit)).collect(),
+        never_by_limit: scope.limits.iter().map(|limit| keys.for_never(limit)).collect(),
         by_rule: codes.iter().map(|code| keys.for_rule(code)).collect(),
         templates,
     }
@@ -456,27 +468,27 @@ fn denial_templates(
 #[derive(Default)]
 struct DenialKeys<'a> {
     /// The key of each template.
-    written: Vec<&'a str>,
+    keys: Vec<&'a str>,
     /// The template for requests that would never pass.
     never: Option<u16>,
     /// The template for all that has none of its own.
-    other: Option<u16>,
+    default: Option<u16>,
 }
 
 impl DenialKeys<'_> {
     fn find(&self, key: &str) -> Option<u16> {
-        self.written.iter().position(|known| *known == key).map(|index| index as u16)
+        self.keys.iter().position(|known| *known == key).map(|index| index as u16)
     }
 
     fn for_limit(&self, NamedLimit { name, window, kind }: &NamedLimit<'_>) -> Option<u16> {
-        let own = if window.is_empty() {
+        let specific = if window.is_empty() {
             self.find(name)
         } else {
             [&format!("{name}.{window}"), *name, *window].into_iter().find_map(|key| self.find(key))
         };
 
         let never = if *kind == Kind::Cap { self.never } else { None };
-        own.or(never).or(self.other)
+        specific.or(never).or(self.default)
     }
 
     fn for_never(&self, limit: &NamedLimit<'_>) -> Option<u16> {
@@ -485,15 +497,15 @@ impl DenialKeys<'_> {
     }
 
     fn for_rule(&self, code: &str) -> Option<u16> {
-        let own = if code.is_empty() { None } else { self.find(code) };
-        own.or(self.never).or(self.other)
+        let specific = if code.is_empty() { None } else { self.find(code) };
+        specific.or(self.never).or(self.default)
     }
 }
 
-fn check_key(key: &Text, codes: &[&str], names: &Names<'_>, errors: &mut Errors) {
+fn check_key(key: &Text, codes: &[&str], scope: &PlaceholderScope<'_>, errors: &mut Errors) {
     let name = key.value.as_str();
-    let limits = || names.limits.iter();
-    let known = [OTHERS, NEVER].contains(&name)
+    let limits = || scope.limits.iter();
+    let known = [DEFAULT_KEY, NEVER].contains(&name)
         || codes.contains(&name)
         || match name.split_once('.') {
             Some((limit, window)) => {
@@ -501,7 +513,7 @@ fn check_key(key: &Text, codes: &[&str], names: &Names<'_>, errors: &mut Errors)
             }
             None => limits().any(|known| known.name == name || known.window == name),
         };
-    if known || names.incomplete {
+    if known || scope.incomplete {
         return;
     }
 
@@ -525,7 +537,7 @@ fn check_key(key: &Text, codes: &[&str], names: &Names<'_>, errors: &mut Errors)
 }
 
 /// The header with this name. It is added if it is new.
-fn header_named<'h>(headers: &'h mut Vec<ReplyHeader>, name: &str) -> &'h mut ReplyHeader {
+fn find_or_add_header<'h>(headers: &'h mut Vec<ReplyHeader>, name: &str) -> &'h mut ReplyHeader {
     let known = headers.iter().position(|header| header.name.eq_ignore_ascii_case(name));
     let index = known.unwrap_or_else(|| {
         headers.push(ReplyHeader::new(name));
@@ -535,7 +547,11 @@ fn header_named<'h>(headers: &'h mut Vec<ReplyHeader>, name: &str) -> &'h mut Re
 }
 
 /// Reads an entry of `from`: `binding`, `LIMIT` or `LIMIT.WINDOW`.
-fn shown_limit(text: &Text, names: &Names<'_>, errors: &mut Errors) -> Option<ShownLimit> {
+fn shown_limit(
+    text: &Text,
+    scope: &PlaceholderScope<'_>,
+    errors: &mut Errors,
+) -> Option<ShownLimit> {
     if text.value == "binding" {
         return Some(ShownLimit::Binding);
     }
@@ -544,7 +560,7 @@ fn shown_limit(text: &Text, names: &Names<'_>, errors: &mut Errors) -> Option<Sh
         Some((limit, window)) => (limit, Some(window)),
         None => (text.value.as_str(), None),
     };
-    match limit_named(limit, window, names) {
+    match resolve_limit(limit, window, scope) {
         Ok(limit) => Some(ShownLimit::Limit(limit)),
         Err(problem) => {
             errors.push_problem(ErrorCode::UnknownLimit, text.span, problem);

@@ -23,7 +23,7 @@ pub(super) struct RouteSets {
     /// Finds the sets of a request, and of a route.
     router: Router,
     /// The sets that have only one route, by its text.
-    singles: HashMap<String, RouteSetId>,
+    single_route_sets: HashMap<String, RouteSetId>,
     /// Routes in all sets. An empty set counts as one.
     count: usize,
     /// Whether [`Self::narrowest_first`] had to order two routes by their paths alone. Such a
@@ -32,7 +32,7 @@ pub(super) struct RouteSets {
 }
 
 /// One mention of a route set in a table or a key, with its place and name for error messages.
-pub(super) struct WrittenSet {
+pub(super) struct RouteSetMention {
     pub(super) set: RouteSetId,
     pub(super) span: Span,
     pub(super) name: String,
@@ -49,7 +49,7 @@ enum Narrower {
 }
 
 impl Narrower {
-    fn by(
+    fn compare(
         first: RouteSetId,
         second: RouteSetId,
         mut is_within: impl FnMut(RouteSetId, RouteSetId) -> bool,
@@ -74,8 +74,8 @@ impl RouteSets {
     }
 
     /// Notes that a condition names `HEAD`.
-    pub(super) fn note_head_method(&mut self) {
-        self.router.names_head = true;
+    pub(super) fn record_head_method(&mut self) {
+        self.router.distinguishes_head = true;
     }
 
     pub(super) fn into_router(self) -> Router {
@@ -96,7 +96,7 @@ impl RouteSets {
     ) -> RouteSetId {
         let list: Vec<&RouteText> = list.into_iter().collect();
         let span = list.first().map(|route| route.text.span);
-        if !self.count_routes(list.len(), span, errors) {
+        if !self.try_count_routes(list.len(), span, errors) {
             return 0;
         }
 
@@ -105,9 +105,14 @@ impl RouteSets {
         let mut overlapping = vec![0; usize::from(set / 64) + 1];
         for (index, second) in list.iter().enumerate() {
             overlapping.fill(0);
-            self.router.related(&second.route, Relation::Overlaps, spent_steps, &mut overlapping);
+            self.router.mark_related(
+                &second.route,
+                Relation::Overlaps,
+                spent_steps,
+                &mut overlapping,
+            );
             if has_bit(set, &overlapping) {
-                if self.router.names_head {
+                if self.router.distinguishes_head {
                     *spent_steps += index as u64;
                 }
                 for first in &list[..index] {
@@ -121,30 +126,35 @@ impl RouteSets {
         }
 
         if let [only] = list.as_slice() {
-            self.singles.entry(only.route.text().to_owned()).or_insert(set);
+            self.single_route_sets.entry(only.route.text().to_owned()).or_insert(set);
         }
         self.sets.push(list.iter().map(|route| route.route.clone()).collect());
         set
     }
 
     /// The set of this one route. It is added if it is new.
-    pub(super) fn single(&mut self, route: &Route, span: Span, errors: &mut Errors) -> RouteSetId {
-        if let Some(set) = self.singles.get(route.text()) {
+    pub(super) fn intern_route(
+        &mut self,
+        route: &Route,
+        span: Span,
+        errors: &mut Errors,
+    ) -> RouteSetId {
+        if let Some(set) = self.single_route_sets.get(route.text()) {
             return *set;
         }
-        if !self.count_routes(1, Some(span), errors) {
+        if !self.try_count_routes(1, Some(span), errors) {
             return 0;
         }
 
         let set = self.sets.len() as RouteSetId;
         self.router.add(set, route);
-        self.singles.insert(route.text().to_owned(), set);
+        self.single_route_sets.insert(route.text().to_owned(), set);
         self.sets.push(vec![route.clone()]);
         set
     }
 
     /// Counts the routes of a new set. Returns `false` if there are too many.
-    fn count_routes(&mut self, routes: usize, span: Option<Span>, errors: &mut Errors) -> bool {
+    fn try_count_routes(&mut self, routes: usize, span: Option<Span>, errors: &mut Errors) -> bool {
         let was_full = self.is_full();
         self.count += routes.max(1);
 
@@ -162,7 +172,7 @@ impl RouteSets {
     pub(super) fn overlapping(&self, set: RouteSetId, spent_steps: &mut u64) -> Vec<u64> {
         let mut found = vec![0; self.router.words()];
         for route in self.routes_of(set) {
-            self.router.related(route, Relation::Overlaps, spent_steps, &mut found);
+            self.router.mark_related(route, Relation::Overlaps, spent_steps, &mut found);
         }
         found
     }
@@ -172,7 +182,7 @@ impl RouteSets {
         let mut all = vec![u64::MAX; self.router.words()];
         for route in self.routes_of(set) {
             let mut found = vec![0; all.len()];
-            self.router.related(route, Relation::Covers, spent_steps, &mut found);
+            self.router.mark_related(route, Relation::Covers, spent_steps, &mut found);
             for (all, found) in all.iter_mut().zip(found) {
                 *all &= found;
             }
@@ -185,7 +195,7 @@ impl RouteSets {
         let mut found = vec![0; self.router.words()];
         sets.ids().flat_map(|set| self.routes_of(set)).all(|route| {
             found.fill(0);
-            self.router.related(route, Relation::Covers, spent_steps, &mut found);
+            self.router.mark_related(route, Relation::Covers, spent_steps, &mut found);
             others.intersects(&found)
         })
     }
@@ -197,7 +207,7 @@ impl RouteSets {
     /// `/a/:x` and `/:y/b`. For the request `/a/b`, it would be unclear which counts.
     pub(super) fn narrowest_first(
         &mut self,
-        sets: &[WrittenSet],
+        sets: &[RouteSetMention],
         spent_steps: &mut u64,
         errors: &mut Errors,
     ) -> Vec<usize> {
@@ -215,7 +225,7 @@ impl RouteSets {
     /// the indexes of the narrower sets, which must come before it.
     fn compare_pairs(
         &mut self,
-        sets: &[WrittenSet],
+        sets: &[RouteSetMention],
         spent_steps: &mut u64,
         errors: &mut Errors,
     ) -> Vec<Vec<u16>> {
@@ -249,7 +259,12 @@ impl RouteSets {
     }
 
     /// Reports two sets that overlap, although neither is narrower.
-    fn report_overlap(&self, earlier: &WrittenSet, later: &WrittenSet, errors: &mut Errors) {
+    fn report_overlap(
+        &self,
+        earlier: &RouteSetMention,
+        later: &RouteSetMention,
+        errors: &mut Errors,
+    ) {
         let message = format!("`{}` and `{}` overlap", earlier.name, later.name);
         let request = self.common_request(later.set, earlier.set).unwrap_or_default();
         let help = format!(
@@ -273,7 +288,7 @@ impl RouteSets {
         containing_cache: &mut HashMap<RouteSetId, Vec<u64>>,
         spent_steps: &mut u64,
     ) -> Narrower {
-        let by_requests = Narrower::by(first, second, |inner, outer| {
+        let by_requests = Narrower::compare(first, second, |inner, outer| {
             let cached = containing_cache.entry(inner);
             has_bit(outer, cached.or_insert_with(|| self.containing(inner, spent_steps)))
         });
@@ -289,7 +304,8 @@ impl RouteSets {
             };
         }
 
-        let by_path = Narrower::by(first, second, |inner, outer| self.is_path_within(inner, outer));
+        let by_path =
+            Narrower::compare(first, second, |inner, outer| self.is_path_within(inner, outer));
         self.are_ordered_by_path |= by_path != Narrower::Neither;
         by_path
     }
@@ -332,7 +348,7 @@ fn push_after_narrower(
     order.push(index);
 }
 
-fn report_same_requests(earlier: &WrittenSet, later: &WrittenSet, errors: &mut Errors) {
+fn report_same_requests(earlier: &RouteSetMention, later: &RouteSetMention, errors: &mut Errors) {
     let message = format!("`{}` and `{}` are the same requests", later.name, earlier.name);
     errors.push(ErrorCode::Overlap, later.span, message);
 }
@@ -400,7 +416,7 @@ mod tests {
             let (mut all, mut errors) = (RouteSets::default(), Errors::default());
             let span = Span::new(0, 0..0);
             let single = |route: &Route| {
-                WrittenSet { set: all.single(route, span, &mut errors), span, name: String::new() }
+                RouteSetMention { set: all.intern_route(route, span, &mut errors), span, name: String::new() }
             };
             let sets: Vec<_> = routes.iter().map(single).collect();
             let order = all.narrowest_first(&sets, &mut 0, &mut errors);

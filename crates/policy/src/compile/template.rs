@@ -13,7 +13,7 @@ use crate::text::error::{Errors, Span};
 use crate::text::tree::Text;
 use crate::text::warnings;
 
-use super::placeholders::{Names, resolve, why_empty};
+use super::placeholders::{PlaceholderScope, empty_reason, resolve};
 
 /// Length of the longest value that is not an attribute: a time, or a name.
 const VALUE_PART_BYTES_MAX: usize = NAME_BYTES_MAX;
@@ -23,17 +23,25 @@ const ESCAPE_BYTES_MAX: usize = 6;
 
 impl Template {
     /// Reads a text that headers and bodies may show. Its value is cut to [`TEXT_BYTES_MAX`] bytes.
-    pub(crate) fn text(text: &Text, names: &mut Names<'_>, errors: &mut Errors) -> Option<Self> {
+    pub(crate) fn compile_text(
+        text: &Text,
+        scope: &mut PlaceholderScope<'_>,
+        errors: &mut Errors,
+    ) -> Option<Self> {
         let before = errors.len();
-        if too_long("a text of", text.value.len(), TEXT_BYTES_MAX, text, errors) {
+        if report_if_too_long("a text of", text.value.len(), TEXT_BYTES_MAX, text, errors) {
             return None;
         }
-        let template = Self::read(text, |_| Placement::Header, names, errors);
+        let template = Self::read(text, |_| Placement::Header, scope, errors);
         (errors.len() == before).then_some(template)
     }
 
     /// Reads the value of a header.
-    pub(crate) fn header(text: &Text, names: &mut Names<'_>, errors: &mut Errors) -> Option<Self> {
+    pub(crate) fn compile_header(
+        text: &Text,
+        scope: &mut PlaceholderScope<'_>,
+        errors: &mut Errors,
+    ) -> Option<Self> {
         let before = errors.len();
         if let Some(at) = text.value.find(|c: char| !(' '..='~').contains(&c)) {
             let length = text.value[at..].chars().next().map_or(0, char::len_utf8);
@@ -44,33 +52,47 @@ impl Template {
             );
         }
 
-        if too_long("a header value of", text.value.len(), HEADER_VALUE_BYTES_MAX, text, errors) {
+        if report_if_too_long(
+            "a header value of",
+            text.value.len(),
+            HEADER_VALUE_BYTES_MAX,
+            text,
+            errors,
+        ) {
             return None;
         }
 
-        let template = Self::read(text, |_| Placement::Header, names, errors);
+        let template = Self::read(text, |_| Placement::Header, scope, errors);
         (errors.len() == before).then_some(template)
     }
 
     /// Reads a body that is plain text.
-    pub(crate) fn plain(text: &Text, names: &mut Names<'_>, errors: &mut Errors) -> Option<Self> {
+    pub(crate) fn compile_plain_body(
+        text: &Text,
+        scope: &mut PlaceholderScope<'_>,
+        errors: &mut Errors,
+    ) -> Option<Self> {
         let before = errors.len();
-        let template = Self::read(text, |_| Placement::Header, names, errors);
+        let template = Self::read(text, |_| Placement::Header, scope, errors);
         template.check_size(text, errors);
         (errors.len() == before).then_some(template)
     }
 
     /// Reads a body. It must be JSON whatever values its placeholders have.
-    pub(crate) fn json(text: &Text, names: &mut Names<'_>, errors: &mut Errors) -> Option<Self> {
+    pub(crate) fn compile_json_body(
+        text: &Text,
+        scope: &mut PlaceholderScope<'_>,
+        errors: &mut Errors,
+    ) -> Option<Self> {
         let before = errors.len();
-        if too_long("a body of", text.value.len(), BODY_BYTES_MAX, text, errors) {
+        if report_if_too_long("a body of", text.value.len(), BODY_BYTES_MAX, text, errors) {
             return None;
         }
 
-        let within = within_strings(&text.value);
+        let within = in_string_mask(&text.value);
         let placement =
             |at: usize| if within[at] { Placement::JsonString } else { Placement::JsonBare };
-        let template = Self::read(text, placement, names, errors);
+        let template = Self::read(text, placement, scope, errors);
         if errors.len() == before {
             check_json(text, &within, errors);
         }
@@ -83,7 +105,7 @@ impl Template {
     fn read(
         text: &Text,
         placement: impl Fn(usize) -> Placement,
-        names: &mut Names<'_>,
+        scope: &mut PlaceholderScope<'_>,
         errors: &mut Errors,
     ) -> Self {
         warnings::check_template(text, errors);
@@ -118,7 +140,7 @@ impl Template {
                 inner,
                 placement,
                 text.span_of(found.range),
-                names,
+                scope,
                 errors,
             ));
         }
@@ -130,7 +152,7 @@ impl Template {
 
     fn check_size(&self, text: &Text, errors: &mut Errors) {
         let bytes = self.parts.iter().map(bytes_max).sum();
-        too_long("a body of up to", bytes, BODY_BYTES_MAX, text, errors);
+        report_if_too_long("a body of up to", bytes, BODY_BYTES_MAX, text, errors);
     }
 }
 
@@ -139,10 +161,10 @@ fn read_placeholder(
     inner: &str,
     placement: Placement,
     span: Span,
-    names: &mut Names<'_>,
+    scope: &mut PlaceholderScope<'_>,
     errors: &mut Errors,
 ) -> Option<TemplatePart> {
-    let placeholder = match resolve(inner, names) {
+    let placeholder = match resolve(inner, scope) {
         Ok(placeholder) => placeholder,
         Err(problem) => {
             errors.push_problem(ErrorCode::Template, span, problem);
@@ -155,8 +177,13 @@ fn read_placeholder(
         let help = format!("write \"{{{inner}}}\"");
         errors.push_with_help(ErrorCode::UnquotedText, span, message, help);
     }
-    if let Some(why) = why_empty(placeholder, names) {
-        errors.tolerate(ErrorCode::Template, span, format!("`{{{inner}}}` is always empty"), why);
+    if let Some(reason) = empty_reason(placeholder, scope) {
+        errors.warn_since_language_4(
+            ErrorCode::Template,
+            span,
+            format!("`{{{inner}}}` is always empty"),
+            reason,
+        );
     }
 
     Some(TemplatePart::Value { placeholder, placement })
@@ -175,9 +202,15 @@ fn bytes_max(part: &TemplatePart) -> usize {
 }
 
 /// Reports a length that is above its maximum, and returns whether it is.
-fn too_long(what: &str, bytes: usize, max: usize, text: &Text, errors: &mut Errors) -> bool {
+fn report_if_too_long(
+    label: &str,
+    bytes: usize,
+    max: usize,
+    text: &Text,
+    errors: &mut Errors,
+) -> bool {
     if bytes > max {
-        let message = format!("{what} {bytes} bytes, but at most {max} are allowed");
+        let message = format!("{label} {bytes} bytes, but at most {max} are allowed");
         errors.push(ErrorCode::Maximum, text.span, message);
     }
     bytes > max
@@ -198,7 +231,7 @@ fn placeholders(text: &str) -> impl Iterator<Item = PlaceholderText<'_>> {
             |at: usize| bytes[at] == b'{' && bytes.get(at + 1).is_some_and(u8::is_ascii_alphabetic);
         let start = (from..bytes.len()).find(|at| opens(*at))?;
 
-        let length = bytes[start + 1..].iter().take_while(|byte| is_of_name(byte)).count();
+        let length = bytes[start + 1..].iter().take_while(|byte| is_name_byte(byte)).count();
         let end = start + 1 + length;
 
         if bytes.get(end) == Some(&b'}') {
@@ -217,7 +250,7 @@ fn placeholders(text: &str) -> impl Iterator<Item = PlaceholderText<'_>> {
 fn foreign_placeholders(text: &str) -> impl Iterator<Item = (Range<usize>, &str)> {
     text.match_indices("{{").filter_map(|(start, _)| {
         let inner = text[start + 2..].trim_start_matches(' ');
-        let length = inner.bytes().take_while(is_of_name).count();
+        let length = inner.bytes().take_while(is_name_byte).count();
         let (name, after) = inner.split_at(length);
         let after = after.trim_start_matches(' ').strip_prefix("}}")?;
         let is_name = name.starts_with(|c: char| c.is_ascii_alphabetic());
@@ -225,12 +258,12 @@ fn foreign_placeholders(text: &str) -> impl Iterator<Item = (Range<usize>, &str)
     })
 }
 
-fn is_of_name(byte: &u8) -> bool {
+fn is_name_byte(byte: &u8) -> bool {
     byte.is_ascii_alphanumeric() || b"_.-".contains(byte)
 }
 
 /// For each byte of a JSON text whether it is in a string.
-fn within_strings(text: &str) -> Vec<bool> {
+fn in_string_mask(text: &str) -> Vec<bool> {
     let mut within = false;
     let mut escaped = false;
 
@@ -248,7 +281,7 @@ fn within_strings(text: &str) -> Vec<bool> {
 }
 
 /// Whether nothing but JSON's punctuation and spaces touches this range of a text.
-fn stands_alone(text: &[u8], range: &Range<usize>) -> bool {
+fn is_standalone(text: &[u8], range: &Range<usize>) -> bool {
     let neighbours = [text[..range.start].last(), text.get(range.end)];
     neighbours.into_iter().flatten().all(|byte| b" \t\r\n:,[]{}".contains(byte))
 }
@@ -258,7 +291,7 @@ fn check_json(text: &Text, within: &[bool], errors: &mut Errors) {
     let mut filled = text.value.clone().into_bytes();
     for found in placeholders(&text.value) {
         let is_quoted = within[found.range.start];
-        if !is_quoted && !stands_alone(text.value.as_bytes(), &found.range) {
+        if !is_quoted && !is_standalone(text.value.as_bytes(), &found.range) {
             let message = "outside quotes a placeholder is a whole value";
             errors.push(ErrorCode::Template, text.span_of(found.range), message);
             return;
@@ -324,7 +357,7 @@ mod tests {
 
     fn read_json(value: &str) -> Result<Template, Vec<String>> {
         let mut errors = Errors::default();
-        let mut names = Names {
+        let mut scope = PlaceholderScope {
             limits: &LIMITS,
             roles: &[Some("requests"), Some("tokens")],
             attributes: &mut Vec::new(),
@@ -333,13 +366,13 @@ mod tests {
             has_tiers: false,
             has_chains: false,
         };
-        let template = Template::json(&text(value), &mut names, &mut errors);
+        let template = Template::compile_json_body(&text(value), &mut scope, &mut errors);
         template.ok_or_else(|| problems(errors))
     }
 
     fn read_header(value: &str) -> Result<Template, Vec<String>> {
         let mut errors = Errors::default();
-        let mut names = Names {
+        let mut scope = PlaceholderScope {
             limits: &LIMITS,
             roles: &[Some("requests"), Some("tokens")],
             attributes: &mut Vec::new(),
@@ -348,7 +381,7 @@ mod tests {
             has_tiers: false,
             has_chains: false,
         };
-        let template = Template::header(&text(value), &mut names, &mut errors);
+        let template = Template::compile_header(&text(value), &mut scope, &mut errors);
         template.ok_or_else(|| problems(errors))
     }
 

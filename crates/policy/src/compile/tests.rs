@@ -10,8 +10,8 @@ use crate::runtime::charge::Context;
 use crate::runtime::handle::Handle;
 use crate::runtime::request::Request;
 use crate::runtime::scratch::Scratch;
-use crate::runtime::slots::{Need, SlotUse};
-use crate::script::report::render_report;
+use crate::runtime::slots::{Requirement, SlotUse};
+use crate::test_runner::report::render_report;
 use crate::testing::{BUILT_IN, EXAMPLES, SEED, compile_text, errors_of};
 
 /// The errors of a policy with these lines under `[api.a]` and `[api.a.limit]`.
@@ -26,7 +26,7 @@ fn the_built_in_example_compiles_to_what_it_says() {
     let classes: Vec<_> = policy.classes("media").collect();
     let expected = ["files_post", "images_post", "read", "videos_post"];
     assert_eq!(classes, [&expected[..], &["webhook_endpoints_post"]].concat());
-    let api = policy.handle_of("media", None).unwrap();
+    let api = policy.find_handle("media", None).unwrap();
     let slots: Vec<_> = api.slots().iter().map(|slot| (&*slot.name, slot.slot_use)).collect();
     assert_eq!(
         slots,
@@ -37,14 +37,17 @@ fn the_built_in_example_compiles_to_what_it_says() {
             ("request_id", SlotUse::Text),
         ]
     );
-    assert_eq!([api.slots()[2].need, api.slots()[3].need], [Need::Required, Need::Optional]);
+    assert_eq!(
+        [api.slots()[2].requirement, api.slots()[3].requirement],
+        [Requirement::Required, Requirement::Optional]
+    );
     let headers: Vec<_> = api.header_names().collect();
     let preset = ["X-RateLimit-Limit", "X-RateLimit-Remaining", "X-RateLimit-Reset"];
     assert_eq!(headers, [&preset[..], &["Retry-After", "Cache-Control"]].concat());
     let constant = [(Box::from("Cache-Control"), Box::from("no-store"))];
-    assert_eq!(*api.outage.denial_headers, constant);
-    assert_eq!(api.outage.denial_status, 429);
-    let class = policy.handle_of("media", Some("images_post")).unwrap();
+    assert_eq!(*api.unavailable_reply.denial_headers, constant);
+    assert_eq!(api.unavailable_reply.denial_status, 429);
+    let class = policy.find_handle("media", Some("images_post")).unwrap();
     let slots: Vec<_> = class.slots().iter().map(|slot| &*slot.name).collect();
     assert_eq!(slots, ["team", "request_id"]);
     let limits: Vec<_> = class.limits().iter().map(|limit| &*limit.name).collect();
@@ -62,7 +65,7 @@ fn the_built_in_example_compiles_to_what_it_says() {
 #[test]
 fn a_class_keeps_its_shortcut_if_only_its_key_is_logged() {
     let has_shortcut = |text: &str| {
-        compile_text(text).handle_of("media", Some("read")).unwrap().single_limit().is_some()
+        compile_text(text).find_handle("media", Some("read")).unwrap().single_limit().is_some()
     };
     let logging = |attributes: &str| {
         format!(
@@ -91,7 +94,7 @@ fn layouts_differ_if_positions_change_their_meaning() {
         &BUILT_IN.text.replace("attr.request_id", "attr.rid").replace("request_id=req", "rid=req"),
     );
     let reported = BUILT_IN.text.replace("burst 120\"", "burst 120\", charge = \"reported\"");
-    let layout = |policy: &Policy| policy.handle_of("media", None).unwrap().layout();
+    let layout = |policy: &Policy| policy.find_handle("media", None).unwrap().layout();
     assert_ne!(layout(&policy), layout(&compile_text(&reported)), "callers must know of reports");
     assert_eq!(layout(&policy), layout(&numbers));
     assert_ne!(layout(&policy), layout(&names));
@@ -488,7 +491,7 @@ fn without_a_decision_no_denial_has_status_200() {
     let policy = compile_text(
         "schema = 1\n[api.a]\ndenied.body = '{}'\n[api.a.limit]\nl = { bucket = '1/s', status = 200 }\n",
     );
-    assert_eq!(policy.handle_of("a", None).unwrap().outage.denial_status, 429);
+    assert_eq!(policy.find_handle("a", None).unwrap().unavailable_reply.denial_status, 429);
 }
 
 #[test]
@@ -573,7 +576,7 @@ error[unknown-key]: unknown key `buckte`
 }
 
 fn charges(policy: &Policy, class: Option<&str>, values: &[Option<&[u8]>]) -> Vec<Charge> {
-    let handle = policy.handle_of("a", class).unwrap();
+    let handle = policy.find_handle("a", class).unwrap();
     let (mut charges, mut limits) = (Vec::new(), Vec::new());
     let request = Request { values, costs: &[] };
     let context = Context::at(UtcTime::from_nanos(0));
@@ -699,9 +702,9 @@ fn a_total_is_charged_by_the_classes_that_it_counts() {
          x = { on = 'x', fixed = '5/day' }\ny = { on = 'y', fixed = '5/day' }\n\
          z = { on = '/z', fixed = '5/day' }\n",
     );
-    let of = |class| charges(&policy, Some(class), &[Some(&b"u"[..])]).len();
-    let slots = |class| policy.handle_of("a", Some(class)).unwrap().slots().len();
-    assert_eq!((of("x"), slots("x"), of("y"), slots("y")), (2, 1, 1, 0));
+    let charge_count = |class| charges(&policy, Some(class), &[Some(&b"u"[..])]).len();
+    let slots = |class| policy.find_handle("a", Some(class)).unwrap().slots().len();
+    assert_eq!((charge_count("x"), slots("x"), charge_count("y"), slots("y")), (2, 1, 1, 0));
 }
 
 #[test]
@@ -729,7 +732,7 @@ fn classes_share_one_tree_of_routes() {
          [api.a.limit]\nl = { on = ['GET /:any/x'], bucket = '1/s' }\n",
     );
     let routers: Vec<_> =
-        policy.handles().iter().filter_map(|of| of.routing.router.as_ref()).collect();
+        policy.handles().iter().filter_map(|handle| handle.routing.router.as_ref()).collect();
     assert_eq!(routers.len(), 3);
     assert!(routers.iter().all(|router| Arc::ptr_eq(router, routers[0])));
 }
@@ -797,7 +800,7 @@ fn a_policy_that_takes_too_many_steps_is_refused_with_the_reason() {
             "has 1000 classes, and 500000 such limits",
         ),
         (
-            (0..4).map(|at| routes(at, list(1000, &|it| format!("'/{at}/{it}'")))).collect(),
+            (0..4).map(|at| routes(at, list(1000, &|index| format!("'/{at}/{index}'")))).collect(),
             limits(510, "per = ['route'], bucket = '5/s'"),
             "tells 4000 classes or routes apart",
         ),
@@ -805,13 +808,13 @@ fn a_policy_that_takes_too_many_steps_is_refused_with_the_reason() {
             String::new(),
             format!(
                 "[api.a.limit]\nl.fixed.attr.x = {{ {}'*' = '1/1s' }}\nm.fixed.attr.x = {{ {0}'*' = '1/1s' }}\n",
-                list(1000, &|it| format!("v{it} = '{0}/{0}s'", it + 1)),
+                list(1000, &|index| format!("v{index} = '{0}/{0}s'", index + 1)),
             ),
             "has 1000 windows, and each has 1001 values",
         ),
         (
-            routes(0, list(1000, &|it| format!("'/{it}{}'", "/a".repeat(50))))
-                + &routes(1, list(1000, &|it| format!("'{}/b{it}'", "/:a".repeat(50)))),
+            routes(0, list(1000, &|index| format!("'/{index}{}'", "/a".repeat(50))))
+                + &routes(1, list(1000, &|index| format!("'{}/b{index}'", "/:a".repeat(50)))),
             limits(1, "bucket = '5/s'"),
             "many have `:name` where others have text",
         ),

@@ -19,23 +19,23 @@ use tollkeeper_engine::cold_sort::ColdSort;
 use tollkeeper_engine::quota::{Kind, UNITS_MAX};
 
 use crate::maxima::VALUES_MAX;
-use crate::range::{NumberRange, whole_number};
+use crate::range::{NumberRange, parse_unsigned};
 use crate::runtime::address::IpNetwork;
 use crate::runtime::router::RouteSetId;
-use crate::runtime::scale::{Scale, multiplied};
-use crate::runtime::values::{Choice, Next, TableEntry, Values};
+use crate::runtime::scale::{Scale, scale_quota};
+use crate::runtime::values::{Choice, NextNode, TableEntry, Values};
 use crate::text::attribute::BUILT_IN;
 use crate::text::code::ErrorCode;
 use crate::text::document::LimitText;
 use crate::text::error::{Span, TextProblem};
+use crate::text::keywords::DescriptorKeys;
 use crate::text::quota::QuotaText;
 use crate::text::scale::ScaleText;
 use crate::text::tree::Text;
-use crate::text::value_tree::{OTHERS, Selector, ValueTable, ValueTree};
-use crate::text::words::DescriptorKeys;
-use crate::text::{attribute_value, keys, lookalikes};
+use crate::text::value_tree::{DEFAULT_KEY, Selector, ValueTable, ValueTree};
+use crate::text::{attribute_value, lookalikes, table_reader};
 
-use super::routes::WrittenSet;
+use super::routes::RouteSetMention;
 use super::{Compiler, TIER};
 
 /// A tree of values in which names are numbers.
@@ -43,17 +43,17 @@ pub(super) enum ResolvedTree<T> {
     Leaf(T),
     Tier {
         entries: Vec<(u16, ResolvedTree<T>)>,
-        other: Option<Box<ResolvedTree<T>>>,
+        default: Option<Box<ResolvedTree<T>>>,
     },
     Routes {
         entries: Vec<(RouteSetId, ResolvedTree<T>)>,
-        other: Option<Box<ResolvedTree<T>>>,
+        default: Option<Box<ResolvedTree<T>>>,
     },
     Attribute {
         attribute: u16,
         keys: KeyForm,
         entries: Vec<(Vec<u8>, ResolvedTree<T>)>,
-        other: Option<Box<ResolvedTree<T>>>,
+        default: Option<Box<ResolvedTree<T>>>,
     },
 }
 
@@ -78,23 +78,23 @@ impl<'a> Compiler<'a> {
     pub(super) fn read_tree<T: Clone>(
         &mut self,
         tree: &ValueTree<T>,
-        what: &str,
+        label: &str,
     ) -> Option<ResolvedTree<T>> {
         let leaves = tree.leaves().len();
         if leaves > VALUES_MAX
             && let Some(table) = tree.branches().first()
         {
             let message = format!("{leaves} values, but at most {VALUES_MAX} are allowed");
-            self.errors.push(ErrorCode::Maximum, table.at.span, message);
+            self.errors.push(ErrorCode::Maximum, table.selector_key.span, message);
             return None;
         }
-        self.read_subtree(tree, what, &OuterTables::default())
+        self.read_subtree(tree, label, &OuterTables::default())
     }
 
     fn read_subtree<T: Clone>(
         &mut self,
         tree: &ValueTree<T>,
-        what: &str,
+        label: &str,
         outer: &OuterTables,
     ) -> Option<ResolvedTree<T>> {
         let table = match tree {
@@ -102,33 +102,33 @@ impl<'a> Compiler<'a> {
             ValueTree::Table(table) => table,
         };
         match table.by {
-            Selector::Tier => self.read_by_tier(table, what, outer),
-            Selector::Class | Selector::Route => self.read_by_route(table, what, outer),
-            Selector::Attribute | Selector::Range => self.read_by_attribute(table, what, outer),
+            Selector::Tier => self.read_by_tier(table, label, outer),
+            Selector::Class | Selector::Route => self.read_by_route(table, label, outer),
+            Selector::Attribute | Selector::Range => self.read_by_attribute(table, label, outer),
         }
     }
 
     /// Reads the entry `"*"` of a table.
-    fn read_other_entry<T: Clone>(
+    fn read_default_entry<T: Clone>(
         &mut self,
         table: &ValueTable<T>,
-        what: &str,
+        label: &str,
         outer: &OuterTables,
     ) -> Option<Box<ResolvedTree<T>>> {
-        let (_, tree) = table.entries.iter().find(|(key, _)| key.value == OTHERS)?;
-        self.read_subtree(tree, what, outer).map(Box::new)
+        let (_, tree) = table.entries.iter().find(|(key, _)| key.value == DEFAULT_KEY)?;
+        self.read_subtree(tree, label, outer).map(Box::new)
     }
 
     fn read_by_tier<T: Clone>(
         &mut self,
         table: &ValueTable<T>,
-        what: &str,
+        label: &str,
         outer: &OuterTables,
     ) -> Option<ResolvedTree<T>> {
         if outer.tier {
             self.errors.push(
                 ErrorCode::Tables,
-                table.at.span,
+                table.selector_key.span,
                 "values by tier within values by tier",
             );
             return None;
@@ -136,24 +136,24 @@ impl<'a> Compiler<'a> {
 
         let outer = OuterTables { tier: true, ..outer.clone() };
         self.intern_attribute(TIER);
-        let other = self.read_other_entry(table, what, &outer);
+        let default = self.read_default_entry(table, label, &outer);
         let mut entries = Vec::new();
-        for (key, tree) in table.entries.iter().filter(|(key, _)| key.value != OTHERS) {
+        for (key, tree) in table.entries.iter().filter(|(key, _)| key.value != DEFAULT_KEY) {
             let tier = self.tier_named(key);
-            let value = self.read_subtree(tree, what, &outer);
+            let value = self.read_subtree(tree, label, &outer);
             entries.extend(tier.zip(value));
         }
 
         // An entry with an error may be the one that seems to be missing.
         let has_read_all = entries.len() == table.entries.len();
-        if other.is_none() && has_read_all {
-            self.check_tier_gaps(&entries, table.at.span, what);
+        if default.is_none() && has_read_all {
+            self.check_tier_gaps(&entries, table.selector_key.span, label);
         }
-        Some(ResolvedTree::Tier { entries, other })
+        Some(ResolvedTree::Tier { entries, default })
     }
 
     /// Reports each tier that has no entry in a table, unless a rule denies it the API.
-    fn check_tier_gaps<T>(&mut self, entries: &[(u16, T)], span: Span, what: &str) {
+    fn check_tier_gaps<T>(&mut self, entries: &[(u16, T)], span: Span, label: &str) {
         for (index, tier) in self.tiers.list.iter().enumerate() {
             let has_entry = entries.iter().any(|(known, _)| *known == index as u16);
             if has_entry || self.tiers.is_denied[index] {
@@ -161,7 +161,7 @@ impl<'a> Compiler<'a> {
             }
 
             let gap = &tier.name;
-            let message = format!("tier `{gap}` has no value in {what}");
+            let message = format!("tier `{gap}` has no value in {label}");
             let help = format!(
                 "give it one, for instance \"unlimited\", or a value for `\"*\"`; or deny it \
                  the API: `deny = [{{ when = {{ tier = \"{gap}\" }} }}]`"
@@ -173,19 +173,19 @@ impl<'a> Compiler<'a> {
     fn read_by_route<T: Clone>(
         &mut self,
         table: &ValueTable<T>,
-        what: &str,
+        label: &str,
         outer: &OuterTables,
     ) -> Option<ResolvedTree<T>> {
-        let other = self.read_other_entry(table, what, outer);
+        let default = self.read_default_entry(table, label, outer);
         let mut sets = Vec::new();
         let mut values = Vec::new();
-        for (key, tree) in table.entries.iter().filter(|(key, _)| key.value != OTHERS) {
+        for (key, tree) in table.entries.iter().filter(|(key, _)| key.value != DEFAULT_KEY) {
             let set = self.set_named(table.by, key);
-            let value = self.read_subtree(tree, what, outer);
+            let value = self.read_subtree(tree, label, outer);
             if let Some(set) = set
                 && let Some(value) = value
             {
-                sets.push(WrittenSet { set, span: key.span, name: key.value.clone() });
+                sets.push(RouteSetMention { set, span: key.span, name: key.value.clone() });
                 values.push(Some((set, value)));
             }
         }
@@ -195,58 +195,61 @@ impl<'a> Compiler<'a> {
         }
         let order = self.routes.narrowest_first(&sets, &mut self.budget.steps, self.errors);
         let entries = order.into_iter().filter_map(|index| values[index].take()).collect();
-        Some(ResolvedTree::Routes { entries, other })
+        Some(ResolvedTree::Routes { entries, default })
     }
 
     fn set_named(&mut self, by: Selector, key: &Text) -> Option<RouteSetId> {
         if by == Selector::Class {
             return self.class_named(key);
         }
-        let route = crate::text::matching::route(key, self.errors)?;
-        Some(self.routes.single(&route.route, key.span, self.errors))
+        let route = crate::text::matching::read_route(key, self.errors)?;
+        Some(self.routes.intern_route(&route.route, key.span, self.errors))
     }
 
     fn read_by_attribute<T: Clone>(
         &mut self,
         table: &ValueTable<T>,
-        what: &str,
+        label: &str,
         outer: &OuterTables,
     ) -> Option<ResolvedTree<T>> {
-        let attribute = self.intern_attribute(&table.at.value);
-        if matches!(table.at.value.as_str(), TIER | "method" | "path" | "route" | "class") {
-            let name = &table.at.value;
+        let attribute = self.intern_attribute(&table.selector_key.value);
+        if matches!(table.selector_key.value.as_str(), TIER | "method" | "path" | "route" | "class")
+        {
+            let name = &table.selector_key.value;
             let message = format!("values by the attribute `{name}`");
             let help = match name.as_str() {
                 "method" | "path" => "write `.route`".to_owned(),
                 name => format!("write `.{name}`"),
             };
-            self.errors.push_with_help(ErrorCode::Tables, table.at.span, message, help);
+            self.errors.push_with_help(ErrorCode::Tables, table.selector_key.span, message, help);
             return None;
         }
 
         if outer.attributes.contains(&attribute) {
-            let message = format!("values by `{0}` within values by `{0}`", table.at.value);
-            self.errors.push(ErrorCode::Tables, table.at.span, message);
+            let message =
+                format!("values by `{0}` within values by `{0}`", table.selector_key.value);
+            self.errors.push(ErrorCode::Tables, table.selector_key.span, message);
             return None;
         }
 
         let mut outer = outer.clone();
         outer.attributes.push(attribute);
-        let other = self.read_other_entry(table, what, &outer);
-        if !table.entries.iter().any(|(key, _)| key.value == OTHERS) {
-            let message = format!("values by the attribute `{}` lack `\"*\"`", table.at.value);
+        let default = self.read_default_entry(table, label, &outer);
+        if !table.entries.iter().any(|(key, _)| key.value == DEFAULT_KEY) {
+            let message =
+                format!("values by the attribute `{}` lack `\"*\"`", table.selector_key.value);
             let help = "requests may say anything: `\"*\" = …` is for all other values, and none";
-            self.errors.push_with_help(ErrorCode::Missing, table.at.span, message, help);
+            self.errors.push_with_help(ErrorCode::Missing, table.selector_key.span, message, help);
         }
 
         let mut entries = Vec::new();
         let mut keys = BTreeSet::new();
-        for (key, tree) in table.entries.iter().filter(|(key, _)| key.value != OTHERS) {
+        for (key, tree) in table.entries.iter().filter(|(key, _)| key.value != DEFAULT_KEY) {
             if table.by == Selector::Attribute {
-                self.check_attribute_key(&table.at.value, key);
+                self.check_attribute_key(&table.selector_key.value, key);
             }
-            let value = self.read_subtree(tree, what, &outer);
-            let normal = self.normal_text(&table.at.value, key);
+            let value = self.read_subtree(tree, label, &outer);
+            let normal = self.normalize_text(&table.selector_key.value, key);
             if !keys.insert(normal.clone()) {
                 let message = format!("the table has `{normal}` twice, in different spellings");
                 self.errors.push(ErrorCode::Duplicate, key.span, message);
@@ -258,30 +261,30 @@ impl<'a> Compiler<'a> {
         let keys = if table.by == Selector::Range {
             self.read_ranges(table);
             KeyForm::Range
-        } else if self.is_address(&table.at.value) {
+        } else if self.is_address(&table.selector_key.value) {
             KeyForm::Address
         } else {
             KeyForm::Text
         };
-        Some(ResolvedTree::Attribute { attribute, keys, entries, other })
+        Some(ResolvedTree::Attribute { attribute, keys, entries, default })
     }
 
     /// Notes a table by ranges. Reports keys that are neither a range nor a word, and overlaps.
     fn read_ranges<T>(&mut self, table: &ValueTable<T>) {
         const HELP: &str =
             "write `\"1..100\"`, `\"101..\"` or `\"7\"`; both ends belong to a range";
-        self.ranged.insert(table.at.value.clone());
+        self.range_attributes.insert(table.selector_key.value.clone());
 
         let errors_before = self.errors.len();
         let mut ranges = Vec::new();
-        for (key, _) in table.entries.iter().filter(|(key, _)| key.value != OTHERS) {
+        for (key, _) in table.entries.iter().filter(|(key, _)| key.value != DEFAULT_KEY) {
             let text = key.value.as_str();
-            let is_negative = text.as_bytes().strip_prefix(b"-").and_then(whole_number).is_some();
+            let is_negative = text.as_bytes().strip_prefix(b"-").and_then(parse_unsigned).is_some();
             if let Some(range) = NumberRange::parse(text) {
                 ranges.push((range, key));
-            } else if !is_negative && !keys::is_name(text) {
-                let meant = lookalikes::meant_range(text);
-                let help = meant
+            } else if !is_negative && !table_reader::is_name(text) {
+                let intended = lookalikes::intended_range(text);
+                let help = intended
                     .map_or(HELP.to_owned(), |range| format!("write `\"{}\"`", range.as_key()));
                 let message = format!("`{text}` is not a range");
                 self.errors.push_with_help(ErrorCode::NoMatch, key.span, message, help);
@@ -290,7 +293,7 @@ impl<'a> Compiler<'a> {
         if ranges.is_empty() && self.errors.len() == errors_before {
             self.errors.push_with_help(
                 ErrorCode::Missing,
-                table.at.span,
+                table.selector_key.span,
                 "the table has no range",
                 HELP,
             );
@@ -336,17 +339,17 @@ impl<'a> Compiler<'a> {
 impl<T> ResolvedTree<T> {
     /// All values.
     pub(super) fn leaves(&self) -> Vec<&T> {
-        let (below, other): (Vec<&Self>, _) = match self {
+        let (below, default): (Vec<&Self>, _) = match self {
             Self::Leaf(value) => return vec![value],
-            Self::Tier { entries, other } | Self::Routes { entries, other } => {
-                (entries.iter().map(|(_, tree)| tree).collect(), other)
+            Self::Tier { entries, default } | Self::Routes { entries, default } => {
+                (entries.iter().map(|(_, tree)| tree).collect(), default)
             }
-            Self::Attribute { entries, other, .. } => {
-                (entries.iter().map(|(_, tree)| tree).collect(), other)
+            Self::Attribute { entries, default, .. } => {
+                (entries.iter().map(|(_, tree)| tree).collect(), default)
             }
         };
 
-        below.into_iter().chain(other.as_deref()).flat_map(Self::leaves).collect()
+        below.into_iter().chain(default.as_deref()).flat_map(Self::leaves).collect()
     }
 
     /// The same tables, but each value is replaced by the key that leads to it in a table by the
@@ -354,20 +357,20 @@ impl<T> ResolvedTree<T> {
     /// under no such key becomes `name`.
     pub(super) fn entry_names(&self, by: u16, name: &Arc<[u8]>) -> ResolvedTree<Arc<[u8]>> {
         let below = |tree: &Self| tree.entry_names(by, name);
-        let rest = |other: &Option<Box<Self>>| other.as_deref().map(below).map(Box::new);
+        let rest = |default: &Option<Box<Self>>| default.as_deref().map(below).map(Box::new);
         let each = |entries: &[(u16, Self)]| {
             entries.iter().map(|(key, tree)| (*key, below(tree))).collect()
         };
 
         match self {
             Self::Leaf(_) => ResolvedTree::Leaf(name.clone()),
-            Self::Tier { entries, other } => {
-                ResolvedTree::Tier { entries: each(entries), other: rest(other) }
+            Self::Tier { entries, default } => {
+                ResolvedTree::Tier { entries: each(entries), default: rest(default) }
             }
-            Self::Routes { entries, other } => {
-                ResolvedTree::Routes { entries: each(entries), other: rest(other) }
+            Self::Routes { entries, default } => {
+                ResolvedTree::Routes { entries: each(entries), default: rest(default) }
             }
-            &Self::Attribute { attribute, keys, ref entries, ref other } => {
+            &Self::Attribute { attribute, keys, ref entries, ref default } => {
                 let entries = entries.iter().map(|(key, tree)| {
                     if attribute == by {
                         (key.clone(), tree.entry_names(by, &key.as_slice().into()))
@@ -379,40 +382,40 @@ impl<T> ResolvedTree<T> {
                     attribute,
                     keys,
                     entries: entries.collect(),
-                    other: rest(other),
+                    default: rest(default),
                 }
             }
         }
     }
 
     /// Flattens the tree. `convert` converts each value.
-    pub(super) fn values<U>(&self, convert: &mut impl FnMut(&T) -> U) -> Values<U> {
+    pub(super) fn flatten<U>(&self, convert: &mut impl FnMut(&T) -> U) -> Values<U> {
         if let Self::Leaf(value) = self {
-            return Values::Same(convert(value));
+            return Values::Constant(convert(value));
         }
 
-        let mut flat = Flat { choices: Vec::new(), values: Vec::new() };
-        let root = flat.add(self, convert);
-        Values::Chosen {
+        let mut values_builder = ValuesBuilder { choices: Vec::new(), values: Vec::new() };
+        let root = values_builder.add(self, convert);
+        Values::Conditional {
             root,
-            choices: flat.choices.into_iter().flatten().collect(),
-            values: flat.values.into(),
+            choices: values_builder.choices.into_iter().flatten().collect(),
+            values: values_builder.values.into(),
         }
     }
 }
 
-/// The lists of a [`Values::Chosen`] while they grow.
-struct Flat<U> {
+/// The lists of a [`Values::Conditional`] while they grow.
+struct ValuesBuilder<U> {
     /// `None` keeps the place of a choice while those below it are added.
     choices: Vec<Option<Choice>>,
     values: Vec<U>,
 }
 
-impl<U> Flat<U> {
-    fn add<T>(&mut self, tree: &ResolvedTree<T>, convert: &mut impl FnMut(&T) -> U) -> Next {
+impl<U> ValuesBuilder<U> {
+    fn add<T>(&mut self, tree: &ResolvedTree<T>, convert: &mut impl FnMut(&T) -> U) -> NextNode {
         if let ResolvedTree::Leaf(value) = tree {
             self.values.push(convert(value));
-            return Next::Value((self.values.len() - 1) as u16);
+            return NextNode::Value((self.values.len() - 1) as u16);
         }
 
         // A choice has a lower index than those that it leads to, so a lookup cannot loop.
@@ -420,26 +423,26 @@ impl<U> Flat<U> {
         self.choices.push(None);
 
         let choice = match tree {
-            ResolvedTree::Leaf(_) => return Next::Nothing,
-            ResolvedTree::Tier { entries: subtrees, other: rest } => {
+            ResolvedTree::Leaf(_) => return NextNode::NoValue,
+            ResolvedTree::Tier { entries: subtrees, default: rest } => {
                 let tiers =
                     subtrees.iter().map(|(tier, _)| usize::from(*tier) + 1).max().unwrap_or(0);
                 let rest = rest.as_ref().map(|tree| self.add(tree, convert));
                 // A tier without a value here is denied by a rule before any limit is looked at.
-                let mut of_tiers = vec![rest.unwrap_or(Next::Nothing); tiers];
+                let mut of_tiers = vec![rest.unwrap_or(NextNode::NoValue); tiers];
                 for (tier, tree) in subtrees {
                     of_tiers[usize::from(*tier)] = self.add(tree, convert);
                 }
-                Choice::Tier { entries: of_tiers.into(), other: rest }
+                Choice::Tier { entries: of_tiers.into(), default: rest }
             }
-            ResolvedTree::Routes { entries: subtrees, other: rest } => {
+            ResolvedTree::Routes { entries: subtrees, default: rest } => {
                 let rest = rest.as_ref().map(|tree| self.add(tree, convert));
                 let sets =
                     subtrees.iter().map(|(set, tree)| (*set, self.add(tree, convert))).collect();
-                Choice::Routes { entries: sets, other: rest.unwrap_or(Next::Nothing) }
+                Choice::Routes { entries: sets, default: rest.unwrap_or(NextNode::NoValue) }
             }
-            ResolvedTree::Attribute { attribute, keys, entries: subtrees, other: rest } => {
-                let other = rest.as_ref().map_or(Next::Nothing, |tree| self.add(tree, convert));
+            ResolvedTree::Attribute { attribute, keys, entries: subtrees, default: rest } => {
+                let other = rest.as_ref().map_or(NextNode::NoValue, |tree| self.add(tree, convert));
                 let mut entries = Vec::new();
                 for (key, tree) in subtrees {
                     entries.push((key.as_slice(), self.add(tree, convert)));
@@ -449,12 +452,17 @@ impl<U> Flat<U> {
         };
 
         self.choices[index] = Some(choice);
-        Next::Choice(index as u16)
+        NextNode::Choice(index as u16)
     }
 }
 
 /// Sorts the entries of a table into whole values, beginnings and ranges.
-fn choice_by_attribute(slot: u16, keys: KeyForm, entries: &[(&[u8], Next)], other: Next) -> Choice {
+fn choice_by_attribute(
+    slot: u16,
+    keys: KeyForm,
+    entries: &[(&[u8], NextNode)],
+    default: NextNode,
+) -> Choice {
     let mut exact: Vec<TableEntry> = Vec::new();
     let mut begins: Vec<TableEntry> = Vec::new();
     let mut ranges = Vec::new();
@@ -477,8 +485,8 @@ fn choice_by_attribute(slot: u16, keys: KeyForm, entries: &[(&[u8], Next)], othe
         is_address: keys == KeyForm::Address,
         ranges: ranges.into(),
         entries: exact.into(),
-        begins: begins.into(),
-        other,
+        prefixes: begins.into(),
+        default,
     }
 }
 
@@ -499,15 +507,16 @@ impl Compiler<'_> {
 
         let is_too_large = text.quotas.leaves().into_iter().any(|leaf| {
             let QuotaText::Windows(windows) = leaf else { return false };
-            windows.iter().any(|window| multiplied(window.quota, max).is_none())
+            windows.iter().any(|window| scale_quota(window.quota, max).is_none())
         });
         if is_too_large {
             let message = format!("{max} times the quota is more than {UNITS_MAX} units");
             self.errors.push_with_help(ErrorCode::Range, by.span, message, "lower `max`");
         }
 
-        let is_recorded = self.declared(&by.value).is_some_and(|known| known.is_of_account);
-        if text.otherwise.is_some() && text.charge.is_afterwards() && !is_recorded {
+        let is_recorded =
+            self.declaration(&by.value).is_some_and(|known| known.is_account_attribute);
+        if text.otherwise.is_some() && text.charge.is_charged_after_serving() && !is_recorded {
             let message = format!(
                 "a report without `{}` gets the default quota, so the next link would pay too early",
                 by.value
@@ -524,9 +533,9 @@ impl<T> ResolvedTree<T> {
     /// Wraps the quotas in a table by the attribute of their scale, whose only entry is `*`. This
     /// changes no quota. But code that asks which attributes a quota depends on now finds this one,
     /// and no shortcut takes the quota for a constant.
-    pub(super) fn depending_on(self, scale: Option<Scale>) -> Self {
+    pub(super) fn with_scale_dependency(self, scale: Option<Scale>) -> Self {
         let Some(Scale { slot: attribute, .. }) = scale else { return self };
-        let other = Some(Box::new(self));
-        Self::Attribute { attribute, keys: KeyForm::Text, entries: Vec::new(), other }
+        let default = Some(Box::new(self));
+        Self::Attribute { attribute, keys: KeyForm::Text, entries: Vec::new(), default }
     }
 }

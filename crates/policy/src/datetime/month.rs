@@ -18,7 +18,7 @@ impl Month {
         }
 
         let month = Self(datetime::parse_time(&format!("{text}-15"))?);
-        month.in_zone(&Zone::named("UTC")?).map(|_| month)
+        month.in_zone(&Zone::from_name("UTC")?).map(|_| month)
     }
 
     pub(crate) fn in_zone(self, zone: &Zone) -> Option<Window> {
@@ -30,6 +30,6 @@ impl Month {
     /// from UTC-10 to UTC+13:45 has its last second in this one if it has it in that of its own
     /// zone.
     pub fn in_any_zone(self) -> Option<Window> {
-        self.in_zone(&Zone::named("Etc/GMT+10")?)
+        self.in_zone(&Zone::from_name("Etc/GMT+10")?)
     }
 }

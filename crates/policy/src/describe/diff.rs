@@ -19,7 +19,7 @@ use crate::text::attribute::Origin;
 use self::settings::{PHRASE_CHARS_MAX, difference, excerpt};
 use super::entry::{PageEntry, PageSection, classes_in};
 use super::page::Page;
-use super::show::{columns, phrase, short_classes};
+use super::show::{describe_setting, format_columns, short_classes};
 
 /// One difference between two policies.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -27,11 +27,11 @@ pub struct Change {
     /// Name of the API.
     pub api: String,
     /// What changes: `limit`, `deny`, `header` and so on.
-    pub what: &'static str,
+    pub section: &'static str,
     /// Its name. Empty if there is only one.
     pub name: String,
     /// Whether it is new, gone or different.
-    pub sort: ChangeSort,
+    pub kind: ChangeKind,
     /// The settings that differ, or all if it is new or gone.
     pub details: Vec<String>,
     /// What happens to the counters of a limit. `None` if there are none.
@@ -40,7 +40,7 @@ pub struct Change {
 
 /// Whether something is new, gone or different.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ChangeSort {
+pub enum ChangeKind {
     /// Only the new policy has it.
     Added,
     /// Only the old policy has it.
@@ -55,43 +55,45 @@ pub enum CounterEffect {
     /// They go on.
     Kept,
     /// They start anew.
-    New(Kind),
+    Reset(Kind),
     /// Those of these windows start anew, and those of keys that [`Change::details`] names. The
     /// others go on.
-    Partly(Vec<String>),
+    PartlyReset(Vec<String>),
     /// They vanish.
-    Gone,
+    Removed,
 }
 
 impl fmt::Display for CounterEffect {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Kept => f.write_str("usage is kept"),
-            Self::New(Kind::Concurrent) => {
+            Self::Reset(Kind::Concurrent) => {
                 f.write_str("starts at 0: requests that run now are not counted")
             }
-            Self::New(Kind::Level) => f.write_str("starts at 0: what is in use now is not counted"),
-            Self::New(Kind::Prepaid) => f.write_str("every balance starts empty"),
-            Self::New(_) => f.write_str("everybody starts with a full quota"),
-            Self::Partly(windows) if windows.is_empty() => f.write_str("other usage is kept"),
-            Self::Partly(windows) => {
+            Self::Reset(Kind::Level) => {
+                f.write_str("starts at 0: what is in use now is not counted")
+            }
+            Self::Reset(Kind::Prepaid) => f.write_str("every balance starts empty"),
+            Self::Reset(_) => f.write_str("everybody starts with a full quota"),
+            Self::PartlyReset(windows) if windows.is_empty() => f.write_str("other usage is kept"),
+            Self::PartlyReset(windows) => {
                 let windows = windows.join(", ");
                 write!(f, "usage is kept, but everybody starts with a full quota for {windows}")
             }
-            Self::Gone => f.write_str("its counters vanish"),
+            Self::Removed => f.write_str("its counters vanish"),
         }
     }
 }
 
 impl Change {
     fn title(&self) -> String {
-        let Self { what, name, sort, .. } = self;
-        let sign = match sort {
-            ChangeSort::Added => '+',
-            ChangeSort::Removed => '-',
-            ChangeSort::Changed => '~',
+        let Self { section, name, kind, .. } = self;
+        let sign = match kind {
+            ChangeKind::Added => '+',
+            ChangeKind::Removed => '-',
+            ChangeKind::Changed => '~',
         };
-        format!("{sign} {what} {name}").trim_end().to_owned()
+        format!("{sign} {section} {name}").trim_end().to_owned()
     }
 
     fn text(&self) -> String {
@@ -112,7 +114,7 @@ pub fn render_changes(changes: &[Change]) -> String {
     let mut texts = Vec::new();
     for of_api in changes.chunk_by(|a, b| a.api == b.api) {
         let rows: Vec<_> = of_api.iter().map(|change| (change.title(), change.text())).collect();
-        texts.push(format!("{}\n{}", of_api[0].api, columns(&rows)));
+        texts.push(format!("{}\n{}", of_api[0].api, format_columns(&rows)));
     }
     texts.join("\n")
 }
@@ -127,7 +129,7 @@ pub fn diff(old: &Policy, new: &Policy) -> Vec<Change> {
 
     let mut changes = Vec::new();
     for api in apis {
-        let handles = old.handle_of(api, None).zip(new.handle_of(api, None));
+        let handles = old.find_handle(api, None).zip(new.find_handle(api, None));
         compare(api, handles, entries(&old_pages, api), entries(&new_pages, api), &mut changes);
     }
 
@@ -171,8 +173,8 @@ fn compare(
         let Some(index) = unpaired.get_mut(&pairing_key(entry)).and_then(VecDeque::pop_front)
         else {
             let counter_effect = counter_effect(&[], &entry.windows);
-            let details = phrases(entry, &classes);
-            changes.push(change(api, entry, ChangeSort::Added, details, counter_effect));
+            let details = describe_settings(entry, &classes);
+            changes.push(new_change(api, entry, ChangeKind::Added, details, counter_effect));
             continue;
         };
         let before = &old[index];
@@ -190,25 +192,25 @@ fn compare(
     if !old_rule_positions.is_sorted() {
         changes.push(Change {
             api: api.to_owned(),
-            what: "rules",
+            section: "rules",
             name: String::new(),
-            sort: ChangeSort::Changed,
+            kind: ChangeKind::Changed,
             details: vec!["tried in another order".to_owned()],
             counters: None,
         });
     }
 
     let classes = short_classes(old);
-    let mut gone: Vec<usize> = unpaired.into_values().flatten().collect();
-    gone.cold_sort();
-    for entry in gone.into_iter().map(|index| &old[index]) {
+    let mut removed: Vec<usize> = unpaired.into_values().flatten().collect();
+    removed.cold_sort();
+    for entry in removed.into_iter().map(|index| &old[index]) {
         let counter_effect = counter_effect(&entry.windows, &[]);
-        let details = phrases(entry, &classes);
-        changes.push(change(api, entry, ChangeSort::Removed, details, counter_effect));
+        let details = describe_settings(entry, &classes);
+        changes.push(new_change(api, entry, ChangeKind::Removed, details, counter_effect));
     }
 
     if !class_changes.is_empty() {
-        note_users_of_classes(new, &class_changes, changes);
+        add_class_users(new, &class_changes, changes);
     }
 }
 
@@ -226,26 +228,27 @@ fn compare_entry(
     if let Some((old_handle, new_handle)) = handles
         && let [old, ..] = &*before.windows
         && let [new, ..] = &*entry.windows
-        && matches!(counter_effect, Some(CounterEffect::Kept | CounterEffect::Partly(_)))
+        && matches!(counter_effect, Some(CounterEffect::Kept | CounterEffect::PartlyReset(_)))
     {
         let mut keys = changed_keys(old_handle, new_handle, old, new);
         keys.extend(changed_defaults(old_handle, new_handle, new));
         if !keys.is_empty() && counter_effect == Some(CounterEffect::Kept) {
-            counter_effect = Some(CounterEffect::Partly(Vec::new()));
+            counter_effect = Some(CounterEffect::PartlyReset(Vec::new()));
         }
         details.extend(keys);
     }
 
-    if details.is_empty() && counter_effect == Some(CounterEffect::New(Kind::Prepaid)) {
+    if details.is_empty() && counter_effect == Some(CounterEffect::Reset(Kind::Prepaid)) {
         details.push("an attribute in `per` is read in another way".to_owned());
     }
-    details.extend(moved_totals(&before.windows, &entry.windows));
+    details.extend(moved_totals_warning(&before.windows, &entry.windows));
 
-    (!details.is_empty()).then(|| change(api, entry, ChangeSort::Changed, details, counter_effect))
+    (!details.is_empty())
+        .then(|| new_change(api, entry, ChangeKind::Changed, details, counter_effect))
 }
 
 /// Adds to each change of a class who uses that class. `class_changes` are indexes in `changes`.
-fn note_users_of_classes(new: &[PageEntry<'_>], class_changes: &[usize], changes: &mut [Change]) {
+fn add_class_users(new: &[PageEntry<'_>], class_changes: &[usize], changes: &mut [Change]) {
     let users = users_of_classes(new);
     for &index in class_changes {
         let change = &mut changes[index];
@@ -257,22 +260,24 @@ fn note_users_of_classes(new: &[PageEntry<'_>], class_changes: &[usize], changes
     }
 }
 
-fn change(
+fn new_change(
     api: &str,
     entry: &PageEntry<'_>,
-    sort: ChangeSort,
+    kind: ChangeKind,
     details: Vec<String>,
     counters: Option<CounterEffect>,
 ) -> Change {
     let api = api.to_owned();
-    let what = entry.section.name();
-    Change { api, what, name: entry.name.clone(), sort, details, counters }
+    let section = entry.section.name();
+    Change { api, section, name: entry.name.clone(), kind, details, counters }
 }
 
 /// The settings of an entry that the other policy does not have.
-fn phrases(entry: &PageEntry<'_>, classes: &HashMap<&str, String>) -> Vec<String> {
+fn describe_settings(entry: &PageEntry<'_>, classes: &HashMap<&str, String>) -> Vec<String> {
     let settings = entry.settings.iter().filter(|setting| !setting.is_default);
-    settings.map(|setting| excerpt(&phrase(setting, classes), 0, PHRASE_CHARS_MAX)).collect()
+    settings
+        .map(|setting| excerpt(&describe_setting(setting, classes), 0, PHRASE_CHARS_MAX))
+        .collect()
 }
 
 /// The limits and rules that are for each class.
@@ -297,15 +302,15 @@ fn users_of_classes<'a>(entries: &'a [PageEntry<'_>]) -> HashMap<&'a str, Vec<St
 /// What happens to the counters of a limit that had the windows `old`, and has the windows `new`.
 fn counter_effect(old: &[&Limit], new: &[&Limit]) -> Option<CounterEffect> {
     let mut fresh = new.to_vec();
-    fresh.retain(|new| !old.iter().any(|old| new.has_counters_of(old)));
+    fresh.retain(|new| !old.iter().any(|old| new.inherits_counters_from(old)));
 
     match new.first() {
-        None => (!old.is_empty()).then_some(CounterEffect::Gone),
+        None => (!old.is_empty()).then_some(CounterEffect::Removed),
         Some(_) if fresh.is_empty() => Some(CounterEffect::Kept),
-        Some(limit) if fresh.len() == new.len() => Some(CounterEffect::New(limit.kind())),
+        Some(limit) if fresh.len() == new.len() => Some(CounterEffect::Reset(limit.kind())),
         Some(_) => {
             let windows = fresh.iter().map(|limit| limit.window.to_string());
-            Some(CounterEffect::Partly(windows.collect()))
+            Some(CounterEffect::PartlyReset(windows.collect()))
         }
     }
 }
@@ -319,20 +324,20 @@ fn changed_keys(before: &Handle, after: &Handle, old: &Limit, new: &Limit) -> Ve
     let mut found = Vec::new();
     for ((old, new), name) in old.keys.parts.iter().zip(&new.keys.parts).zip(new.keys.names()) {
         let name = name.split_once('/').map_or(&**name, |(attribute, _)| attribute);
-        let form = counted_spelling(after, name);
+        let form = key_normalization(after, name);
         let is_attribute = matches!(new, KeyPart::Slot(_) | KeyPart::Entry(_));
-        if is_attribute && counted_spelling(before, name) != form {
+        if is_attribute && key_normalization(before, name) != form {
             found.push(format!("{name} now counts {form}, so some spellings get another counter"));
         }
 
         let old = names(old);
         let new = names(new);
-        for (what, entries, other) in [("start anew", &new, &old), ("vanish", &old, &new)] {
+        for (effect, entries, other) in [("start anew", &new, &old), ("vanish", &old, &new)] {
             let only: Vec<String> =
                 entries.difference(other).map(|entry| lossy_text(entry)).collect();
             if !only.is_empty() {
                 let only = excerpt(&only.join("|"), 0, PHRASE_CHARS_MAX);
-                found.push(format!("the counters of {name}={only} {what}"));
+                found.push(format!("the counters of {name}={only} {effect}"));
             }
         }
     }
@@ -340,7 +345,7 @@ fn changed_keys(before: &Handle, after: &Handle, old: &Limit, new: &Limit) -> Ve
 }
 
 /// In which spelling the value of an attribute goes into keys.
-fn counted_spelling(handle: &Handle, attribute: &str) -> &'static str {
+fn key_normalization(handle: &Handle, attribute: &str) -> &'static str {
     match handle.slots.declaration(attribute) {
         Some(declared) if declared.origin == Some(Origin::Host) => "as a host",
         Some(declared) if declared.ignores_case => "in lower case",
@@ -350,17 +355,20 @@ fn counted_spelling(handle: &Handle, attribute: &str) -> &'static str {
 
 /// Warns of each attribute that is a limit's anchor or zone, and has another default.
 fn changed_defaults(before: &Handle, after: &Handle, limit: &Limit) -> Vec<String> {
-    fn default<'h>(handle: &'h Handle, name: &str) -> Option<&'h str> {
+    fn attribute_default<'h>(handle: &'h Handle, name: &str) -> Option<&'h str> {
         Some(&handle.slots.declaration(name)?.default.as_ref()?.value)
     }
     let Some(calendar) = &limit.capacity.calendar else { return Vec::new() };
     let overlap =
-        if limit.retention.listed_keep().is_some() { ", and totals that overlap" } else { "" };
+        if limit.retention.configured_keep().is_some() { ", and totals that overlap" } else { "" };
 
     let mut found = Vec::new();
     for (_, slot) in (0..).zip(after.slots()).filter(|(index, _)| calendar.reads(*index)) {
         let name = &slot.name;
-        if default(before, name).zip(default(after, name)).is_some_and(|(old, new)| old != new) {
+        if attribute_default(before, name)
+            .zip(attribute_default(after, name))
+            .is_some_and(|(old, new)| old != new)
+        {
             found.push(format!(
                 "warning: the windows of accounts without their own {name} move at once, so they \
                  may get a second quota{overlap}"
@@ -371,14 +379,15 @@ fn changed_defaults(before: &Handle, after: &Handle, limit: &Limit) -> Vec<Strin
 }
 
 /// Warns if a limit with totals gets another anchor or zone.
-fn moved_totals(old: &[&Limit], new: &[&Limit]) -> Option<String> {
+fn moved_totals_warning(old: &[&Limit], new: &[&Limit]) -> Option<String> {
     let warning = "warning: its windows move at once, so new totals overlap the running ones";
-    let mut with_totals =
-        new.iter().filter(|limit| !limit.is_prepaid() && limit.retention.listed_keep().is_some());
+    let mut with_totals = new
+        .iter()
+        .filter(|limit| !limit.is_prepaid() && limit.retention.configured_keep().is_some());
     let has_moved = with_totals.any(|new| {
         let old = old
             .iter()
-            .find(|old| old.window == new.window && old.retention.listed_keep().is_some());
+            .find(|old| old.window == new.window && old.retention.configured_keep().is_some());
         old.is_some_and(|old| old.capacity.window_identity != new.capacity.window_identity)
     });
     has_moved.then(|| warning.to_owned())
@@ -398,9 +407,9 @@ mod tests {
 
     #[test]
     fn a_diff_says_what_changes_for_callers() {
-        let limits = |of: &str| {
+        let limits = |policy_text: &str| {
             format!(
-                "tiers = ['x', 'y']\nclass.c = ['GET *']\nclass.d = ['/d']\nlimit.l = {{ {of} }}"
+                "tiers = ['x', 'y']\nclass.c = ['GET *']\nclass.d = ['/d']\nlimit.l = {{ {policy_text} }}"
             )
         };
         for (old, new, expected) in [

@@ -74,7 +74,7 @@ impl Row {
     }
 
     /// `5/min`, `5/min for free`, or the item of a list.
-    pub(super) fn phrase(&self) -> String {
+    pub(super) fn describe(&self) -> String {
         match (&*self.case, &*self.value) {
             (case, "") => case.to_owned(),
             ("", value) => value.to_owned(),
@@ -99,13 +99,13 @@ impl PageSetting {
     }
 
     /// `5/min for free, 9/min for pro`.
-    pub(super) fn values(&self) -> String {
-        self.rows.iter().map(Row::phrase).collect::<Vec<_>>().join(", ")
+    pub(super) fn format_values(&self) -> String {
+        self.rows.iter().map(Row::describe).collect::<Vec<_>>().join(", ")
     }
 
     /// `fixed 5/min for free, 9/min for pro`.
-    pub(super) fn phrase(&self) -> String {
-        format!("{} {}", self.name, self.values()).trim().to_owned()
+    pub(super) fn describe(&self) -> String {
+        format!("{} {}", self.name, self.format_values()).trim().to_owned()
     }
 }
 
@@ -124,7 +124,7 @@ pub(super) fn values(texts: &[Text]) -> Vec<String> {
 }
 
 /// A list in which the order matters.
-pub(super) fn joined(texts: &[Text], default: &str) -> String {
+pub(super) fn join_ordered(texts: &[Text], default: &str) -> String {
     if texts.is_empty() { default.to_owned() } else { values(texts).join(", ") }
 }
 
@@ -134,13 +134,13 @@ pub(super) fn value_or_none(text: Option<&Text>) -> &str {
 
 /// What each entry of `on`, `except`, `when` or `unless` matches: a route, a class, or a condition
 /// such as `auth=api_key and tier=free|pro`.
-pub(super) fn matches(entries: &[MatchText]) -> Vec<String> {
+pub(super) fn describe_matches(entries: &[MatchText]) -> Vec<String> {
     entries.iter().map(match_text).collect()
 }
 
 fn match_text(entry: &MatchText) -> String {
     match entry {
-        MatchText::Class(name) => class_named(&name.value),
+        MatchText::Class(name) => class_label(&name.value),
         MatchText::Route(route) => route.route.text().to_owned(),
         MatchText::All(all) => {
             let mut clauses: Vec<String> =
@@ -153,27 +153,28 @@ fn match_text(entry: &MatchText) -> String {
 
 /// One key of a condition with its values: `tier=free|pro`.
 fn clause_text(key: &Text, alternatives: &[Comparison]) -> String {
-    let mut alternatives: Vec<_> = alternatives.iter().map(|one| one.text.value.clone()).collect();
+    let mut alternatives: Vec<_> =
+        alternatives.iter().map(|alternative| alternative.text.value.clone()).collect();
     alternatives.cold_sort();
 
     match key.value.as_str() {
         name if alternatives.is_empty() => format!("no {name}"),
         "route" => alternatives.join("|"),
-        "class" => alternatives.iter().map(|name| class_named(name)).collect::<Vec<_>>().join("|"),
+        "class" => alternatives.iter().map(|name| class_label(name)).collect::<Vec<_>>().join("|"),
         name => format!("{name}={}", alternatives.join("|")),
     }
 }
 
 /// Comes before the name of each class.
-pub(super) const CLASS: &str = "class ";
+pub(super) const CLASS_PREFIX: &str = "class ";
 
-pub(super) fn class_named(name: &str) -> String {
-    format!("{CLASS}{name}")
+pub(super) fn class_label(name: &str) -> String {
+    format!("{CLASS_PREFIX}{name}")
 }
 
 /// The classes that a text of the page names.
 pub(super) fn classes_in(text: &str) -> impl Iterator<Item = &str> {
-    text.split(CLASS).skip(1).map(|rest| {
+    text.split(CLASS_PREFIX).skip(1).map(|rest| {
         let is_end = |c: char| !(c.is_ascii_alphanumeric() || matches!(c, '_' | '-'));
         &rest[..rest.find(is_end).unwrap_or(rest.len())]
     })

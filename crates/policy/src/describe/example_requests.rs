@@ -8,7 +8,7 @@ use crate::compiled_test::{StepAction, TestStep};
 use crate::runtime::handle::Handle;
 use crate::runtime::identities::ACCOUNT;
 use crate::runtime::router::ExampleRoute;
-use crate::runtime::slots::{AttributeSlot, Need, SlotUse};
+use crate::runtime::slots::{AttributeSlot, Requirement, SlotUse};
 use crate::text::document::REQUESTS;
 
 /// The most examples that come from tests, and the most that come from routes.
@@ -40,26 +40,28 @@ pub struct ExampleCustomer<'a> {
 #[derive(Clone, Debug)]
 enum ExampleValue {
     /// It tells the customers apart.
-    OfCustomer,
+    PerCustomer,
     Fixed(String),
 }
 
 impl Policy {
     /// Requests that may fit the policy: first those of its tests, and then one for each route.
     pub fn example_requests(&self) -> Vec<ExampleRequest> {
-        let tests =
-            self.tests().iter().filter_map(|test| Some((self.handle_of(test.api(), None)?, test)));
+        let tests = self
+            .tests()
+            .iter()
+            .filter_map(|test| Some((self.find_handle(test.api(), None)?, test)));
         let of_tests = tests.flat_map(|(api, test)| {
             let sends =
                 test.steps.iter().filter(|step| matches!(step.action, StepAction::Send { .. }));
-            sends.map(move |step| ExampleRequest::of_step(api, step))
+            sends.map(move |step| ExampleRequest::from_step(api, step))
         });
 
-        let apis = self.apis().filter_map(|api| self.handle_of(api, None));
+        let apis = self.apis().filter_map(|api| self.find_handle(api, None));
         let of_routes = apis.flat_map(|api| {
             let routes = api.routing.router.iter().flat_map(|router| router.example_routes());
             let routes = routes.chain([ExampleRoute::default()]);
-            routes.map(move |route| ExampleRequest::of_route(api, route))
+            routes.map(move |route| ExampleRequest::from_route(api, route))
         });
 
         of_tests.take(EXAMPLES_MAX).chain(of_routes.take(EXAMPLES_MAX)).collect()
@@ -70,17 +72,17 @@ impl ExampleRequest {
     /// The attributes with which a customer sends it.
     pub fn attributes<'a>(&'a self, customer: ExampleCustomer<'a>) -> BTreeMap<&'a str, &'a str> {
         let pairs = self.attributes.iter().map(|(name, value)| match value {
-            ExampleValue::OfCustomer => (name.as_str(), customer.value_of(name)),
+            ExampleValue::PerCustomer => (name.as_str(), customer.value_of(name)),
             ExampleValue::Fixed(value) => (name.as_str(), value.as_str()),
         });
         pairs.collect()
     }
 
-    fn of_route(api: &Handle, route: ExampleRoute) -> Self {
+    fn from_route(api: &Handle, route: ExampleRoute) -> Self {
         let attributes = api
             .slots()
             .iter()
-            .filter_map(|slot| Some((slot.name.to_string(), made_up_value(api, slot)?)));
+            .filter_map(|slot| Some((slot.name.to_string(), synthetic_value(api, slot)?)));
         let meters = api.meters().iter().filter(|meter| ***meter != *REQUESTS);
 
         Self {
@@ -93,7 +95,7 @@ impl ExampleRequest {
     }
 
     /// The request of a test, but from another customer.
-    fn of_step(api: &Handle, step: &TestStep) -> Self {
+    fn from_step(api: &Handle, step: &TestStep) -> Self {
         let mut route = ExampleRoute::default();
         let mut attributes = Vec::new();
         for (slot, value) in api.slots().iter().zip(&step.values) {
@@ -104,7 +106,9 @@ impl ExampleRequest {
                 "method" => route.method = value,
                 "path" => route.path = value,
                 _ if slot.is_carrier() => {}
-                _ if names_customer(api, slot) => attributes.push((name, ExampleValue::OfCustomer)),
+                _ if identifies_customer(api, slot) => {
+                    attributes.push((name, ExampleValue::PerCustomer))
+                }
                 _ => attributes.push((name, ExampleValue::Fixed(value))),
             }
         }
@@ -130,7 +134,7 @@ impl<'a> ExampleCustomer<'a> {
 
 /// Whether an attribute only says whose counter it is. One that also chooses a quota, such as
 /// `model`, must keep its value.
-fn names_customer(api: &Handle, slot: &AttributeSlot) -> bool {
+fn identifies_customer(api: &Handle, slot: &AttributeSlot) -> bool {
     let name = &*slot.name;
     let mut choosers = api.limits().iter().flat_map(|limit| api.slots().quota_attributes(limit));
     let chooses_quota = name == "tier" || choosers.any(|chooser| chooser == name);
@@ -139,7 +143,7 @@ fn names_customer(api: &Handle, slot: &AttributeSlot) -> bool {
 }
 
 /// A value for an attribute that no test names. `None` leaves the attribute out.
-fn made_up_value(api: &Handle, slot: &AttributeSlot) -> Option<ExampleValue> {
+fn synthetic_value(api: &Handle, slot: &AttributeSlot) -> Option<ExampleValue> {
     let first_identity = api.identities().next();
     match &*slot.name {
         "method" | "path" => None,
@@ -148,10 +152,10 @@ fn made_up_value(api: &Handle, slot: &AttributeSlot) -> Option<ExampleValue> {
         ACCOUNT | "tier" if first_identity.is_some() => None,
         "tier" => api.tiers().next().map(|tier| ExampleValue::Fixed(tier.to_owned())),
         name if first_identity == Some(name) || slot.slot_use == SlotUse::Key => {
-            Some(ExampleValue::OfCustomer)
+            Some(ExampleValue::PerCustomer)
         }
         // It may have to be a number, such as a count of seats.
-        _ if slot.need != Need::Optional => Some(ExampleValue::Fixed("1".to_owned())),
+        _ if slot.requirement != Requirement::Optional => Some(ExampleValue::Fixed("1".to_owned())),
         _ => None,
     }
 }

@@ -5,43 +5,43 @@ use crate::runtime::limit::Limit;
 use crate::runtime::reply::{HeaderSetting, ReplyHeader};
 use crate::runtime::template::{Placeholder, Quantity, ShownLimit, TemplatePart};
 use crate::text::document::TextsByDenial;
-use crate::text::field::Form;
+use crate::text::field::TimeFormat;
+use crate::text::keywords::Pick;
 use crate::text::presets::PolicyForm;
 use crate::text::tree::Text;
-use crate::text::words::Pick;
 
 use super::entry::{NONE, PageEntry, PageSection, PageSetting};
 
 /// Writes compiled templates in policy syntax.
-pub(super) struct Templates<'a> {
+pub(super) struct TemplateFormatter<'a> {
     pub(super) handle: &'a Handle,
     pub(super) texts: &'a [(Text, TextsByDenial)],
 }
 
-impl Templates<'_> {
-    pub(super) fn header<'a>(
+impl TemplateFormatter<'_> {
+    pub(super) fn header_entry<'a>(
         &self,
         ReplyHeader { name, always, warned, denied }: &ReplyHeader,
     ) -> PageEntry<'a> {
         let settings = vec![
-            PageSetting::new("always", self.value(always.as_ref()), NONE),
-            PageSetting::new("warned", self.value(warned.as_ref()), NONE),
-            PageSetting::new("denied", self.value(denied.as_ref()), NONE),
+            PageSetting::new("always", self.format_setting(always.as_ref()), NONE),
+            PageSetting::new("warned", self.format_setting(warned.as_ref()), NONE),
+            PageSetting::new("denied", self.format_setting(denied.as_ref()), NONE),
         ];
         PageEntry::new(PageSection::Header, &**name, settings)
     }
 
-    fn value(&self, setting: Option<&HeaderSetting>) -> String {
+    fn format_setting(&self, setting: Option<&HeaderSetting>) -> String {
         match setting {
             None => NONE.to_owned(),
             Some(HeaderSetting::Omit) => "left out".to_owned(),
             Some(HeaderSetting::Send(template)) => {
-                template.parts.iter().map(|part| self.part(part)).collect()
+                template.parts.iter().map(|part| self.format_part(part)).collect()
             }
         }
     }
 
-    fn part(&self, part: &TemplatePart) -> String {
+    fn format_part(&self, part: &TemplatePart) -> String {
         let placeholder = match part {
             TemplatePart::Literal(text) => return text.clone(),
             TemplatePart::Value { placeholder, placement: _ } => placeholder,
@@ -49,7 +49,7 @@ impl Templates<'_> {
 
         let text = match *placeholder {
             Placeholder::Limit(shown, quantity) => {
-                let limit = self.shown(shown);
+                let limit = self.format_shown_limit(shown);
                 match quantity {
                     Quantity::Name => format!("{limit}.name"),
                     Quantity::Window => format!("{limit}.window"),
@@ -62,16 +62,16 @@ impl Templates<'_> {
                     }
                 }
             }
-            Placeholder::RetryAfter(Form::Seconds) => "retry_after".to_owned(),
-            Placeholder::RetryAfter(form) => format!("retry_after_{}", form.name()),
+            Placeholder::RetryAfter(TimeFormat::Seconds) => "retry_after".to_owned(),
+            Placeholder::RetryAfter(time_format) => format!("retry_after_{}", time_format.name()),
             Placeholder::Attribute(index) => {
                 let slot =
                     self.handle.slots.by_attribute.get(usize::from(index)).copied().flatten();
                 let slot = slot.and_then(|slot| self.handle.slots().get(usize::from(slot)));
                 format!("attr.{}", slot.map_or("?", |slot| &*slot.name))
             }
-            Placeholder::Policies(form) => {
-                return match form {
+            Placeholder::Policies(time_format) => {
+                return match time_format {
                     PolicyForm::Named => "\"LIMIT\";q=UNITS;w=SECONDS, …",
                     PolicyForm::Plain => "UNITS;w=SECONDS, …",
                     PolicyForm::Envoy => "UNITS;w=SECONDS;name=\"LIMIT\", …",
@@ -88,7 +88,7 @@ impl Templates<'_> {
         format!("{{{text}}}")
     }
 
-    fn shown(&self, shown: ShownLimit) -> String {
+    fn format_shown_limit(&self, shown: ShownLimit) -> String {
         let source = match shown {
             ShownLimit::Binding => return "binding".to_owned(),
             ShownLimit::Payer => return "payer".to_owned(),
@@ -100,7 +100,8 @@ impl Templates<'_> {
         };
         let Some(source) = source else { return "?".to_owned() };
 
-        let names: Vec<String> = source.limits.iter().map(|shown| self.shown(*shown)).collect();
+        let names: Vec<String> =
+            source.limits.iter().map(|shown| self.format_shown_limit(*shown)).collect();
         match (names.as_slice(), source.pick) {
             ([name], _) => name.clone(),
             (names, Pick::First) => format!("({})", names.join(" or ")),

@@ -5,21 +5,22 @@
 
 use tollkeeper_engine::charge::ChargeOn;
 use tollkeeper_engine::quota::{Align, Kind};
-use tollkeeper_engine::reservation::{Unsettled, Weight};
+use tollkeeper_engine::reservation::{UnsettledAction, Weight};
 use tollkeeper_engine::time::Nanos;
 
 use crate::maxima::VALUE_BYTES_MAX;
 use crate::runtime::handle::Handle;
 use crate::runtime::limit::Limit;
 use crate::text::amount::{Measure, format_duration};
-use crate::text::document::{LimitText, MatchText, PartText, REQUESTS};
+use crate::text::document::{LimitText, MatchText, REQUESTS, SummandText};
+use crate::text::keywords::{AnswerFrom, Mode, WhenUnavailable};
 use crate::text::quota::{QuotaContext, QuotaText, format_quota};
 use crate::text::tree::Text;
-use crate::text::value_tree::{OTHERS, Selector, ValueTree};
-use crate::text::words::{AnswerFrom, Mode, WhenUnavailable};
+use crate::text::value_tree::{DEFAULT_KEY, Selector, ValueTree};
 
 use super::entry::{
-    NONE, PageEntry, PageSection, PageSetting, Row, class_named, joined, matches, value_or_none,
+    NONE, PageEntry, PageSection, PageSetting, Row, class_label, describe_matches, join_ordered,
+    value_or_none,
 };
 
 #[expect(clippy::too_many_lines, reason = "one table, which must name every setting of a limit")]
@@ -37,7 +38,7 @@ pub(super) fn limit_entry<'a>(text: &'a LimitText, handle: &'a Handle) -> PageEn
         tz,
         anchor,
         meter,
-        parts,
+        summands,
         costs,
         mode,
         charge,
@@ -71,11 +72,12 @@ pub(super) fn limit_entry<'a>(text: &'a LimitText, handle: &'a Handle) -> PageEn
         Align::Clock => "clock",
         Align::First => "first",
     };
-    let returns = *unsettled == Some(Unsettled::Returned) && *kind != Kind::Level;
+    let returns = *unsettled == Some(UnsettledAction::Returned) && *kind != Kind::Level;
     let answers = answer_setting(answer.map(|(answer, _)| answer), &windows);
-    let share =
-        |window: &Limit| window.share.map_or(NONE.to_owned(), |share| measure.write(share.units));
-    let is_head_apart = handle.routing.normal_method(b"HEAD") == b"HEAD"
+    let share = |window: &Limit| {
+        window.share.map_or(NONE.to_owned(), |share| measure.format_amount(share.units))
+    };
+    let is_head_apart = handle.routing.normalize_method(b"HEAD") == b"HEAD"
         && per.iter().any(|part| matches!(&*part.value, "method" | "endpoint"));
 
     let settings = vec![
@@ -86,21 +88,25 @@ pub(super) fn limit_entry<'a>(text: &'a LimitText, handle: &'a Handle) -> PageEn
             NONE,
         ),
         PageSetting::new("meter", meter.as_ref().map_or(REQUESTS, |meter| &meter.value), REQUESTS),
-        weights(parts),
+        weights(summands),
         match per.as_slice() {
             // A cap looks at one request alone.
             [] if *kind == Kind::Cap => PageSetting::new("per", "request", "request"),
             [] => PageSetting::new("", "all callers together", ""),
-            per => PageSetting::new("per", joined(per, ""), ""),
+            per => PageSetting::new("per", join_ordered(per, ""), ""),
         },
         PageSetting::new("HEAD", if is_head_apart { "apart from GET" } else { "as GET" }, "as GET"),
         PageSetting::new("otherwise", value_or_none(otherwise.as_ref()), NONE),
-        PageSetting::new("split", payment.split_at.is_some().to_string(), "false"),
+        PageSetting::new("split", payment.split_span.is_some().to_string(), "false"),
         PageSetting::new("was", value_or_none(payment.was.as_ref()), NONE),
         PageSetting::new("low", payment.low.map_or(NONE.to_owned(), |low| low.to_string()), NONE),
         PageSetting::list("pays only for", limits_falling_back_to(name, handle), NONE),
-        PageSetting::list("on", on.as_deref().map_or(Vec::new(), matches), "every request"),
-        PageSetting::list("except", matches(except), NONE),
+        PageSetting::list(
+            "on",
+            on.as_deref().map_or(Vec::new(), describe_matches),
+            "every request",
+        ),
+        PageSetting::list("except", describe_matches(except), NONE),
         PageSetting { name: "cost", rows: costs, is_default: costs_one },
         PageSetting::new("align", align, "clock"),
         PageSetting::new("tz", tz.as_ref().map_or("UTC", |tz| &tz.value), "UTC"),
@@ -110,7 +116,7 @@ pub(super) fn limit_entry<'a>(text: &'a LimitText, handle: &'a Handle) -> PageEn
         PageSetting::new("delay", duration(*delay), NONE),
         PageSetting::new("retry_after", duration(*retry_after), NONE),
         PageSetting::new("charge", charge_text(*charge, reports.as_deref()), "allowed"),
-        PageSetting::list("clear", clears.as_deref().map_or(Vec::new(), matches), NONE),
+        PageSetting::list("clear", clears.as_deref().map_or(Vec::new(), describe_matches), NONE),
         PageSetting::new("unsettled", if returns { "returned" } else { "kept" }, "kept"),
         PageSetting::new("status", status.to_string(), "429"),
         PageSetting::new("warn", warn.map_or(NONE.to_owned(), |warn| format!("{warn}%")), NONE),
@@ -149,7 +155,7 @@ fn answer_setting(written: Option<AnswerFrom>, windows: &[&Limit]) -> PageSettin
     // `log` is the default. It is still shown if the limit itself names it, or if a window stays on
     // the log although its API answers from memory.
     setting.is_default &=
-        written.is_none() && windows.iter().all(|window| window.left_on_log().is_none());
+        written.is_none() && windows.iter().all(|window| window.unmet_share_request().is_none());
     setting
 }
 
@@ -166,7 +172,9 @@ fn quota_setting(
 fn quota_text(quota: &QuotaText, measure: Measure, windows: &[&Limit]) -> String {
     match quota {
         QuotaText::Unlimited => "unlimited".to_owned(),
-        QuotaText::Zero if windows.iter().any(|window| window.chain.is_link()) => "0".to_owned(),
+        QuotaText::Zero if windows.iter().any(|window| window.chain.is_in_chain()) => {
+            "0".to_owned()
+        }
         QuotaText::Blocked | QuotaText::Zero => "block".to_owned(),
         QuotaText::Windows(windows) => {
             let windows = windows.iter().map(|window| format_quota(&window.quota, measure));
@@ -177,20 +185,20 @@ fn quota_text(quota: &QuotaText, measure: Measure, windows: &[&Limit]) -> String
 
 fn charge_text(charge: ChargeOn, reports: Option<&[MatchText]>) -> String {
     match (charge, reports) {
-        (ChargeOn::Allow | ChargeOn::Turn(_) | ChargeOn::Clear | ChargeOn::Link(_), _) => {
+        (ChargeOn::Allow | ChargeOn::Delay(_) | ChargeOn::Clear | ChargeOn::Chain(_), _) => {
             "allowed".to_owned()
         }
         (ChargeOn::Always, _) => "always".to_owned(),
-        (ChargeOn::PastUse, _) => "debt".to_owned(),
+        (ChargeOn::Retroactive, _) => "debt".to_owned(),
         (ChargeOn::Report, None) => "reported".to_owned(),
         (ChargeOn::Report, Some(reports)) => {
-            format!("reported if {}", matches(reports).join(" or "))
+            format!("reported if {}", describe_matches(reports).join(" or "))
         }
     }
 }
 
 /// The weights of a meter that is a sum.
-fn weights(parts: &[PartText]) -> PageSetting {
+fn weights(parts: &[SummandText]) -> PageSetting {
     if parts.is_empty() {
         return PageSetting::new("weights", NONE, NONE);
     }
@@ -249,13 +257,15 @@ fn rows<T>(tree: &ValueTree<T>, write: &impl Fn(&T) -> String) -> Vec<Row> {
         // No request has a longer value.
         let name: String = key.value.chars().take(VALUE_BYTES_MAX).collect();
         let case = match (table.by, name.as_str()) {
-            (Selector::Tier, OTHERS) => "other tiers".to_owned(),
-            (Selector::Attribute | Selector::Range, OTHERS) => format!("other {}", table.at.value),
-            (Selector::Class | Selector::Route, OTHERS) => "other requests".to_owned(),
+            (Selector::Tier, DEFAULT_KEY) => "other tiers".to_owned(),
+            (Selector::Attribute | Selector::Range, DEFAULT_KEY) => {
+                format!("other {}", table.selector_key.value)
+            }
+            (Selector::Class | Selector::Route, DEFAULT_KEY) => "other requests".to_owned(),
             (Selector::Tier | Selector::Route, _) => name,
-            (Selector::Class, _) => class_named(&name),
-            (Selector::Range, _) => format!("{} in {name}", table.at.value),
-            (Selector::Attribute, _) => format!("{}={name}", table.at.value),
+            (Selector::Class, _) => class_label(&name),
+            (Selector::Range, _) => format!("{} in {name}", table.selector_key.value),
+            (Selector::Attribute, _) => format!("{}={name}", table.selector_key.value),
         };
 
         all.extend(rows(tree, write).into_iter().map(|row| match &*row.case {

@@ -7,14 +7,15 @@
 use crate::compiled::Policy;
 use crate::runtime::handle::Handle;
 use crate::text::document::{ApiText, ClassText, EnvoyText, RuleText, TextsByDenial, TierText};
+use crate::text::keywords::{AnswerFrom, BodyType, CountedDescriptors, DescriptorKeys};
 use crate::text::tree::Text;
-use crate::text::value_tree::OTHERS;
-use crate::text::words::{AnswerFrom, BodyType, CountedDescriptors, DescriptorKeys};
+use crate::text::value_tree::DEFAULT_KEY;
 
 use super::entry::{
-    NONE, PageEntry, PageSection, PageSetting, Row, joined, matches, value_or_none, values,
+    NONE, PageEntry, PageSection, PageSetting, Row, describe_matches, join_ordered, value_or_none,
+    values,
 };
-use super::header_entry::Templates;
+use super::header_entry::TemplateFormatter;
 use super::limit_entry::limit_entry;
 
 /// One API.
@@ -27,7 +28,7 @@ impl<'a> Page<'a> {
     /// The pages of all APIs, sorted by name.
     pub(super) fn all(policy: &'a Policy) -> Vec<Self> {
         let page =
-            |text: &'a ApiText| Some(Self::new(text, policy.handle_of(&text.name.value, None)?));
+            |text: &'a ApiText| Some(Self::new(text, policy.find_handle(&text.name.value, None)?));
         policy.texts.iter().filter_map(page).collect()
     }
 
@@ -61,9 +62,9 @@ impl<'a> Page<'a> {
             replaced.iter().map(move |other| format!("{} over {}", name.value, other.value))
         });
         let settings = vec![
-            PageSetting::list("tiers", tiers.iter().map(tier).collect(), NONE),
+            PageSetting::list("tiers", tiers.iter().map(tier_text).collect(), NONE),
             PageSetting::new("tier_default", value_or_none(tier_default.as_ref()), NONE),
-            PageSetting::new("subject.account", joined(identities, NONE), NONE),
+            PageSetting::new("subject.account", join_ordered(identities, NONE), NONE),
             PageSetting::list(
                 "attribute",
                 attributes.iter().map(ToString::to_string).collect(),
@@ -83,43 +84,47 @@ impl<'a> Page<'a> {
 
         let mut entries = vec![PageEntry::new(PageSection::Api, "", settings)];
         entries.extend(limits.iter().map(|text| limit_entry(text, handle)));
-        entries.extend(rules.iter().map(rule));
-        entries.extend(classes.iter().map(class));
+        entries.extend(rules.iter().map(rule_entry));
+        entries.extend(classes.iter().map(class_entry));
 
-        let templates = Templates { handle, texts };
-        entries.extend(handle.reply.headers.iter().map(|header| templates.header(header)));
+        let formatter = TemplateFormatter { handle, texts };
+        entries.extend(handle.reply.headers.iter().map(|header| formatter.header_entry(header)));
         for (name, texts) in texts {
-            entries.push(PageEntry::new(PageSection::Text, &name.value, vec![by_denial(texts)]));
+            entries.push(PageEntry::new(
+                PageSection::Text,
+                &name.value,
+                vec![denial_setting(texts)],
+            ));
         }
         if !body.is_empty() {
-            entries.push(PageEntry::new(PageSection::Body, "", vec![by_denial(body)]));
+            entries.push(PageEntry::new(PageSection::Body, "", vec![denial_setting(body)]));
         }
         Self { api: &name.value, entries }
     }
 }
 
-fn tier(TierText { name, display }: &TierText) -> String {
+fn tier_text(TierText { name, display }: &TierText) -> String {
     match display {
         Some(display) => format!("{} ({display})", name.value),
         None => name.value.clone(),
     }
 }
 
-fn class<'a>(ClassText { name, routes }: &ClassText) -> PageEntry<'a> {
+fn class_entry<'a>(ClassText { name, routes }: &ClassText) -> PageEntry<'a> {
     let routes = routes.iter().map(|route| route.route.text().to_owned()).collect();
     PageEntry::new(PageSection::Class, &name.value, vec![PageSetting::list("", routes, NONE)])
 }
 
-fn rule<'a>(RuleText { denies, when, unless, status, code }: &RuleText) -> PageEntry<'a> {
+fn rule_entry<'a>(RuleText { denies, when, unless, status, code }: &RuleText) -> PageEntry<'a> {
     let section = if *denies { PageSection::Deny } else { PageSection::Bypass };
-    let mut when = PageSetting::list("when", matches(when), "always");
-    let mut unless = PageSetting::list("unless", matches(unless), NONE);
+    let mut when = PageSetting::list("when", describe_matches(when), "always");
+    let mut unless = PageSetting::list("unless", describe_matches(unless), NONE);
 
     let name = match code {
         Some(code) => code.value.clone(),
         None => {
             let conditions = [&when, &unless].into_iter().filter(|setting| !setting.is_default);
-            let name = conditions.map(PageSetting::phrase).collect::<Vec<_>>().join(" ");
+            let name = conditions.map(PageSetting::describe).collect::<Vec<_>>().join(" ");
             // The name already says the conditions, so `policy show` must not repeat them.
             when.is_default = true;
             unless.is_default = true;
@@ -132,10 +137,10 @@ fn rule<'a>(RuleText { denies, when, unless, status, code }: &RuleText) -> PageE
 }
 
 /// One row for each cause of a denial that has a text.
-fn by_denial(texts: &TextsByDenial) -> PageSetting {
+fn denial_setting(texts: &TextsByDenial) -> PageSetting {
     let row = |(key, text): &(Option<Text>, Text)| {
         let key = key.as_ref().map_or("", |key| &key.value);
-        Row::new(if key == OTHERS { "" } else { key }, &*text.value)
+        Row::new(if key == DEFAULT_KEY { "" } else { key }, &*text.value)
     };
     PageSetting { name: "", rows: texts.iter().map(row).collect(), is_default: false }
 }

@@ -6,9 +6,9 @@ use std::collections::{HashMap, HashSet};
 
 use crate::compiled::{LimitInfo, Policy};
 use crate::runtime::handle::Handle;
-use crate::text::words::Mode;
+use crate::text::keywords::Mode;
 
-use super::entry::{CLASS, PageEntry, PageSection, PageSetting, Row, classes_in};
+use super::entry::{CLASS_PREFIX, PageEntry, PageSection, PageSetting, Row, classes_in};
 use super::page::Page;
 
 /// A line for people has at most this many characters, unless a word is longer.
@@ -47,7 +47,7 @@ impl Policy {
         let settings = texts.flat_map(|text| super::limit_entry::limit_entry(text, api).settings);
         let written = settings.filter(|setting| !setting.is_default);
         written
-            .map(|setting| (setting.name, setting.rows.iter().map(Row::phrase).collect()))
+            .map(|setting| (setting.name, setting.rows.iter().map(Row::describe).collect()))
             .collect()
     }
 
@@ -59,15 +59,20 @@ impl Policy {
         let off = in_mode(Mode::Off);
         let tests = self.tests().iter().filter(|test| test.api() == handle.api()).count();
 
-        write!(out, "{}: {}", handle.api(), count(self.classes(handle.api()).count(), "class"))?;
-        write!(out, ", {}", count(enforced + shadow + off, "limit"))?;
+        write!(
+            out,
+            "{}: {}",
+            handle.api(),
+            pluralize(self.classes(handle.api()).count(), "class")
+        )?;
+        write!(out, ", {}", pluralize(enforced + shadow + off, "limit"))?;
         match (shadow, off) {
             (0, 0) => {}
             (0, off) => write!(out, " ({off} off)")?,
             (shadow, 0) => write!(out, " ({shadow} shadow)")?,
             (shadow, off) => write!(out, " ({shadow} shadow, {off} off)")?,
         }
-        writeln!(out, ", {}", count(tests, "test"))
+        writeln!(out, ", {}", pluralize(tests, "test"))
     }
 }
 
@@ -79,7 +84,7 @@ fn count_names<'a>(limits: impl Iterator<Item = &'a LimitInfo>) -> usize {
 }
 
 /// `1 class`, `2 classes`.
-fn count(number: usize, thing: &str) -> String {
+fn pluralize(number: usize, thing: &str) -> String {
     let plural = match (number, thing.ends_with('s')) {
         (1, _) => "",
         (_, true) => "es",
@@ -92,12 +97,14 @@ fn write_page(page: &Page<'_>) -> String {
     let short_classes = short_classes(&page.entries);
     let limits: Rows = page
         .entries_in(PageSection::Limit)
-        .map(|entry| (entry.name.clone(), limit(entry, &short_classes)))
+        .map(|entry| (entry.name.clone(), describe_limit(entry, &short_classes)))
         .collect();
     let rules = rule_rows(page, &short_classes);
     let classes = class_rows(page, limits.iter().chain(&rules));
-    let texts =
-        page.entries_in(PageSection::Text).flat_map(|text| by_denial(text, &text.name)).collect();
+    let texts = page
+        .entries_in(PageSection::Text)
+        .flat_map(|text| rows_by_denial(text, &text.name))
+        .collect();
 
     let sections: [(&str, Rows); 8] = [
         ("", api_rows(page)),
@@ -116,7 +123,7 @@ fn write_page(page: &Page<'_>) -> String {
             // Writing to a `String` cannot fail.
             let _ = writeln!(out, "\n{title}");
         }
-        out.push_str(&columns(&rows));
+        out.push_str(&format_columns(&rows));
     }
     out
 }
@@ -126,7 +133,7 @@ fn api_rows(page: &Page<'_>) -> Rows {
     page.entries_in(PageSection::Api)
         .flat_map(|api| &api.settings)
         .filter(|setting| !setting.is_default)
-        .map(|setting| (setting.name.to_owned(), setting.values()))
+        .map(|setting| (setting.name.to_owned(), setting.format_values()))
         .collect()
 }
 
@@ -135,7 +142,8 @@ fn rule_rows(page: &Page<'_>, short_classes: &HashMap<&str, String>) -> Rows {
     let mut rows = Rows::new();
     for rule in page.entries_in(PageSection::Deny).chain(page.entries_in(PageSection::Bypass)) {
         let settings = rule.settings.iter().filter(|setting| !setting.is_default);
-        let phrases: Vec<String> = settings.map(|setting| phrase(setting, short_classes)).collect();
+        let phrases: Vec<String> =
+            settings.map(|setting| describe_setting(setting, short_classes)).collect();
         rows.push((format!("{} {}", rule.section.name(), rule.name), phrases.join(" · ")));
     }
     rows
@@ -153,7 +161,7 @@ fn class_rows<'r>(page: &Page<'_>, other_rows: impl Iterator<Item = &'r (String,
 }
 
 fn routes_of(class: &PageEntry<'_>) -> String {
-    class.settings.iter().map(PageSetting::values).collect()
+    class.settings.iter().map(PageSetting::format_values).collect()
 }
 
 /// The headers that have a value in this setting: `always`, `warned` or `denied`.
@@ -164,7 +172,7 @@ fn header_rows(page: &Page<'_>, setting_name: &str) -> Rows {
         if let Some(setting) = setting
             && !setting.is_default
         {
-            rows.push((header.name.clone(), setting.values()));
+            rows.push((header.name.clone(), setting.format_values()));
         }
     }
     rows
@@ -176,7 +184,7 @@ fn denial_rows(page: &Page<'_>) -> Rows {
         vec![("status".to_owned(), "429, if the limit or rule names no other".to_owned())];
     rows.extend(header_rows(page, "denied"));
 
-    rows.extend(page.entries_in(PageSection::Body).flat_map(|body| by_denial(body, "body")));
+    rows.extend(page.entries_in(PageSection::Body).flat_map(|body| rows_by_denial(body, "body")));
     if page.entries_in(PageSection::Body).next().is_none() {
         rows.push(("body".to_owned(), "none".to_owned()));
     }
@@ -184,7 +192,7 @@ fn denial_rows(page: &Page<'_>) -> Rows {
 }
 
 /// The rows of a body or text, which may differ by the limit or rule that denies.
-fn by_denial(entry: &PageEntry<'_>, name: &str) -> Rows {
+fn rows_by_denial(entry: &PageEntry<'_>, name: &str) -> Rows {
     let rows = entry.settings.iter().flat_map(|setting| &setting.rows);
     let is_one = rows.clone().count() == 1;
     rows.map(|Row { case, value }| match case.as_str() {
@@ -197,19 +205,19 @@ fn by_denial(entry: &PageEntry<'_>, name: &str) -> Rows {
 
 /// A limit in words: `bucket 60/min burst 120 · per team · on POST /v1/images`. If it has several
 /// quotas, they are in a table below.
-fn limit(limit: &PageEntry<'_>, short_classes: &HashMap<&str, String>) -> String {
+fn describe_limit(limit: &PageEntry<'_>, short_classes: &HashMap<&str, String>) -> String {
     let Some((quota, others)) = limit.settings.split_first() else { return String::new() };
     let is_table = quota.rows.iter().any(|row| !row.case.is_empty());
-    let quota_text = if is_table { quota.name.to_owned() } else { quota.phrase() };
+    let quota_text = if is_table { quota.name.to_owned() } else { quota.describe() };
     let others = others.iter().filter(|setting| !setting.is_default);
-    let others = others.map(|setting| phrase(setting, short_classes));
+    let others = others.map(|setting| describe_setting(setting, short_classes));
     let text = core::iter::once(quota_text).chain(others).collect::<Vec<_>>().join(" · ");
     if !is_table {
         return text;
     }
 
     let rows: Rows = quota.rows.iter().map(|row| (row.case.clone(), row.value.clone())).collect();
-    format!("{text}\n{}", columns(&rows))
+    format!("{text}\n{}", format_columns(&rows))
 }
 
 /// The routes of classes that are short enough to stand for the class's name.
@@ -222,12 +230,15 @@ pub(super) fn short_classes<'p>(entries: &'p [PageEntry<'_>]) -> HashMap<&'p str
 }
 
 /// A setting in words, with the routes of short classes instead of their names.
-pub(super) fn phrase(setting: &PageSetting, short_classes: &HashMap<&str, String>) -> String {
+pub(super) fn describe_setting(
+    setting: &PageSetting,
+    short_classes: &HashMap<&str, String>,
+) -> String {
     let routes = |row: &Row| {
-        let class = row.case.strip_prefix(CLASS).filter(|_| row.value.is_empty())?;
+        let class = row.case.strip_prefix(CLASS_PREFIX).filter(|_| row.value.is_empty())?;
         short_classes.get(class).cloned()
     };
-    let rows = setting.rows.iter().map(|row| routes(row).unwrap_or_else(|| row.phrase()));
+    let rows = setting.rows.iter().map(|row| routes(row).unwrap_or_else(|| row.describe()));
     format!("{} {}", setting.name, rows.collect::<Vec<_>>().join(", ")).trim().to_owned()
 }
 
@@ -235,7 +246,7 @@ pub(super) fn phrase(setting: &PageSetting, short_classes: &HashMap<&str, String
 type Rows = Vec<(String, String)>;
 
 /// Writes texts beside their names. What does not fit on a line continues below.
-pub(super) fn columns(rows: &[(String, String)]) -> String {
+pub(super) fn format_columns(rows: &[(String, String)]) -> String {
     let chars = |name: &str| name.chars().count();
     let widths = rows.iter().map(|(name, _)| chars(name)).filter(|width| *width <= NAME_CHARS_MAX);
     let width = widths.max().unwrap_or_default();

@@ -25,46 +25,47 @@ pub struct WindowChange {
 impl WindowChange {
     /// The window that a change affects most: one whose counters start anew, then one that is new
     /// or gone, then one with other numbers. `None` if the change is not that of a limit.
-    pub fn of(change: &Change, old: &Policy, new: &Policy) -> Option<Self> {
-        if change.what != PageSection::Limit.name() {
+    pub fn from_change(change: &Change, old: &Policy, new: &Policy) -> Option<Self> {
+        if change.section != PageSection::Limit.name() {
             return None;
         }
 
         let before = windows(old, change);
         let after = windows(new, change);
-        let is_gone = |old: &&&Limit| after.iter().all(|new| new.window != old.window);
-        let gone = before.iter().filter(is_gone).map(|limit| Self::without_usage(limit, None));
-        let all = after.iter().map(|limit| Self::new(&before, limit)).chain(gone);
+        let is_removed = |old: &&&Limit| after.iter().all(|new| new.window != old.window);
+        let removed =
+            before.iter().filter(is_removed).map(|limit| Self::without_usage(limit, None));
+        let all = after.iter().map(|limit| Self::new(&before, limit)).chain(removed);
 
-        let most = all.min_by_key(|window| {
+        let most_severe = all.min_by_key(|window| {
             (window.why.is_none(), window.survives, window.changed.is_empty())
         });
-        Some(most.unwrap_or_default())
+        Some(most_severe.unwrap_or_default())
     }
 
     fn new(before: &[&Limit], new: &Limit) -> Self {
-        match before.iter().find(|old| new.has_counters_of(old)) {
+        match before.iter().find(|old| new.inherits_counters_from(old)) {
             Some(old) => Self {
                 survives: true,
-                changed: changed(old, new),
+                changed: changed_settings(old, new),
                 ..Self::without_usage(new, None)
             },
-            None => Self::without_usage(new, why(before, new)),
+            None => Self::without_usage(new, reset_reason(before, new)),
         }
     }
 
-    fn without_usage(limit: &Limit, why: Option<String>) -> Self {
-        Self { window: limit.window.to_string(), why, ..Self::default() }
+    fn without_usage(limit: &Limit, reason: Option<String>) -> Self {
+        Self { window: limit.window.to_string(), why: reason, ..Self::default() }
     }
 }
 
 fn windows<'p>(policy: &'p Policy, change: &Change) -> Vec<&'p Limit> {
-    let limits = policy.handle_of(&change.api, None).into_iter().flat_map(|api| api.limits());
+    let limits = policy.find_handle(&change.api, None).into_iter().flat_map(|api| api.limits());
     limits.filter(|limit| *limit.name == change.name).collect()
 }
 
 /// Why a window has other counters. `None` if it is new.
-fn why(before: &[&Limit], new: &Limit) -> Option<String> {
+fn reset_reason(before: &[&Limit], new: &Limit) -> Option<String> {
     let old = before.first()?;
     if old.kind() != new.kind() {
         return Some(format!("the kind was {}, and is {}", old.kind().name(), new.kind().name()));
@@ -84,10 +85,10 @@ fn why(before: &[&Limit], new: &Limit) -> Option<String> {
     ))
 }
 
-fn changed(old: &Limit, new: &Limit) -> Vec<String> {
+fn changed_settings(old: &Limit, new: &Limit) -> Vec<String> {
     let mut found = Vec::new();
-    let was = numbers(old);
-    let is = numbers(new);
+    let was = format_units(old);
+    let is = format_units(new);
     if was != is {
         found.push(format!("{was} becomes {is}"));
     } else if old.capacity.quotas.all() != new.capacity.quotas.all() {
@@ -104,7 +105,7 @@ fn changed(old: &Limit, new: &Limit) -> Vec<String> {
 }
 
 /// The units of a window, for each entry of its tables.
-fn numbers(limit: &Limit) -> String {
+fn format_units(limit: &Limit) -> String {
     let number = |quota: &Quota| match quota.limit() {
         UNLIMITED => "unlimited".to_owned(),
         units => units.to_string(),

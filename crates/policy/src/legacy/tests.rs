@@ -53,13 +53,13 @@ fn the_text_of_a_limit_called_never_is_only_for_that_limit() {
 
 #[test]
 fn placeholders_show_a_limit_called_from_and_not_the_limit_of_the_preset() {
-    for (rates, shown) in [("5/min", "from"), ("5/min, 9/day", "from.minute")] {
+    for (rates, limit_name) in [("5/min", "from"), ("5/min, 9/day", "from.minute")] {
         passes(&format!(
             "schema = 1
             [api.a]
             limit.from = {{ fixed = '{rates}' }}
             limit.other = {{ fixed = '70/min' }}
-            headers = {{ preset = 'x-ratelimit', from = 'other', always.X-From = '{{{shown}.limit}}' }}
+            headers = {{ preset = 'x-ratelimit', from = 'other', always.X-From = '{{{limit_name}.limit}}' }}
             [[test]]
             api = 'a'
             steps = [{{ send = 'GET /', headers = {{ X-From = '5', X-RateLimit-Limit = '70' }} }}]"

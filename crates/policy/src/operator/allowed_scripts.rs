@@ -10,7 +10,7 @@ type Hash = [u8; 40];
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AllowedScripts {
     /// Sorted. `None`: all scripts are allowed.
-    listed: Option<Box<[Hash]>>,
+    allowlist: Option<Box<[Hash]>>,
 }
 
 impl AllowedScripts {
@@ -22,24 +22,26 @@ impl AllowedScripts {
         let mut listed = match text.trim() {
             "all" => return Ok(Self::default()),
             "none" => Vec::new(),
-            list => list.split(',').map(|part| hash(part.trim())).collect::<Result<_, _>>()?,
+            list => {
+                list.split(',').map(|part| parse_hash(part.trim())).collect::<Result<_, _>>()?
+            }
         };
         listed.cold_sort();
-        Ok(Self { listed: Some(listed.into()) })
+        Ok(Self { allowlist: Some(listed.into()) })
     }
 
     /// Whether the script with this hash is allowed. Its digits must be in lower case.
     pub fn allows(&self, hash: &[u8; 40]) -> bool {
-        self.listed.as_ref().is_none_or(|listed| listed.binary_search(hash).is_ok())
+        self.allowlist.as_ref().is_none_or(|allowlist| allowlist.binary_search(hash).is_ok())
     }
 
     /// Whether no script is allowed.
-    pub fn are_off(&self) -> bool {
-        self.listed.as_ref().is_some_and(|listed| listed.is_empty())
+    pub fn is_disabled(&self) -> bool {
+        self.allowlist.as_ref().is_some_and(|allowlist| allowlist.is_empty())
     }
 }
 
-fn hash(text: &str) -> Result<Hash, &str> {
+fn parse_hash(text: &str) -> Result<Hash, &str> {
     let digits = Hash::try_from(text.as_bytes()).ok();
     let digits = digits.filter(|digits| digits.iter().all(u8::is_ascii_hexdigit)).ok_or(text)?;
     Ok(digits.map(|digit| digit.to_ascii_lowercase()))
@@ -53,7 +55,7 @@ mod tests {
     fn all_none_or_the_listed_scripts_are_allowed() {
         let allowed = |text: &str| {
             let scripts = AllowedScripts::parse(text).unwrap();
-            (b"01af".map(|digit| scripts.allows(&[digit; 40])), scripts.are_off())
+            (b"01af".map(|digit| scripts.allows(&[digit; 40])), scripts.is_disabled())
         };
         assert_eq!(allowed("all"), ([true; 4], false));
         assert_eq!(allowed(" none\n"), ([false; 4], true));

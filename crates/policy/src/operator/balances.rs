@@ -1,7 +1,7 @@
 //! Prepaid limits as operators see them: which limits have balances, and how a customer is named.
 //!
 //! To grant credits, an operator names a customer by attributes, such as `account=acme`.
-//! [`PrepaidLimit::customer`] turns these into the key that requests of that customer charge.
+//! [`PrepaidLimit::resolve_customer`] turns these into the key that requests of that customer charge.
 
 use alloc::collections::BTreeMap;
 
@@ -13,12 +13,12 @@ use crate::compiled::Policy;
 use crate::runtime::bytes::lossy_text;
 use crate::runtime::handle::Handle;
 use crate::runtime::identities::{ACCOUNT, Identities};
-use crate::runtime::key::is_called;
+use crate::runtime::key::matches_name;
 use crate::runtime::limit::Limit;
 use crate::runtime::name::append;
 use crate::runtime::request::Request;
 use crate::runtime::subject::HASH;
-use crate::text::words::Mode;
+use crate::text::keywords::Mode;
 
 /// A prepaid limit of a policy.
 #[derive(Clone, Copy)]
@@ -35,10 +35,10 @@ pub struct PrepaidLimit<'p> {
 pub enum CustomerError {
     /// They do not fit the limit's `per`.
     #[error("{0}")]
-    Unfit(OverrideError),
+    Mismatch(OverrideError),
     /// They fit several balances.
     #[error("this is not one customer: give one value for each of {0}")]
-    Several(String),
+    Ambiguous(String),
     /// This attribute has no value.
     #[error("`{0}` is empty")]
     Empty(String),
@@ -63,16 +63,18 @@ impl Policy {
     }
 
     /// The level at which balances are low, for each limit that names one.
-    pub fn low_levels(&self) -> BTreeMap<SeriesId, u64> {
+    pub fn low_balance_thresholds(&self) -> BTreeMap<SeriesId, u64> {
         self.prepaid_limits()
-            .filter_map(|prepaid| Some((prepaid.limit.series(), prepaid.limit.alerts.low?)))
+            .filter_map(|prepaid| {
+                Some((prepaid.limit.series(), prepaid.limit.alerts.low_balance_threshold?))
+            })
             .collect()
     }
 }
 
 impl PrepaidLimit<'_> {
     /// `API.LIMIT`.
-    pub fn title(&self) -> String {
+    pub fn qualified_name(&self) -> String {
         format!("{}.{}", self.api.api(), self.limit.name)
     }
 
@@ -81,7 +83,7 @@ impl PrepaidLimit<'_> {
     ///
     /// # Errors
     /// See [`CustomerError`].
-    pub fn customer(
+    pub fn resolve_customer(
         &self,
         mut attributes: Vec<(String, String)>,
         identities: &Identities,
@@ -93,16 +95,16 @@ impl PrepaidLimit<'_> {
         // If the limit counts by account and the operator gave an identity such as `api_key`, that
         // pair is replaced by the account that is recorded for it.
         let lacks_account =
-            self.is_per(ACCOUNT) && attributes.iter().all(|(name, _)| name != ACCOUNT);
+            self.is_in_key(ACCOUNT) && attributes.iter().all(|(name, _)| name != ACCOUNT);
         let identity =
-            attributes.iter_mut().find(|(name, _)| self.is_identity(name) && !self.is_per(name));
+            attributes.iter_mut().find(|(name, _)| self.is_identity(name) && !self.is_in_key(name));
         if let Some((name, value)) = identity.filter(|_| lacks_account) {
             let account = self.account_of(name, value, identities);
             *value = account.ok_or_else(|| CustomerError::NotRecorded(name.clone()))?;
             *name = ACCOUNT.to_owned();
         }
 
-        let attributes = self.policy.usual_key(self.api.api(), &self.limit.name, &attributes);
+        let attributes = self.policy.canonical_key(self.api.api(), &self.limit.name, &attributes);
         Ok((self.key_of(&attributes)?, self.name_of(&attributes)))
     }
 
@@ -125,7 +127,7 @@ impl PrepaidLimit<'_> {
             mode: Some(Mode::Off),
             until: None,
         };
-        let targets = text.targets(self.policy).map_err(CustomerError::Unfit)?;
+        let targets = text.targets(self.policy).map_err(CustomerError::Mismatch)?;
 
         let mut keys = targets
             .iter()
@@ -133,7 +135,7 @@ impl PrepaidLimit<'_> {
             .filter_map(|target| target.key);
         match (keys.next(), keys.next()) {
             (Some(key), None) => Ok(key),
-            _ => Err(CustomerError::Several(self.limit.keys.names().join(", "))),
+            _ => Err(CustomerError::Ambiguous(self.limit.keys.names().join(", "))),
         }
     }
 
@@ -143,9 +145,9 @@ impl PrepaidLimit<'_> {
         let mut name = Vec::new();
         for (position, per) in (0..u16::BITS).zip(self.limit.keys.names()) {
             let attribute = per.split('/').next().unwrap_or_default();
-            let may_be_logged = (self.limit.keys.shown >> position) & 1 == 1;
+            let may_be_logged = (self.limit.keys.shown_parts >> position) & 1 == 1;
             let is_shown = may_be_logged && !self.is_identity(attribute);
-            let given = attributes.iter().find(|(given, _)| is_called(per, given));
+            let given = attributes.iter().find(|(given, _)| matches_name(per, given));
             if let Some((_, value)) = given.filter(|_| is_shown || attribute == ACCOUNT) {
                 append(&mut name, 0, attribute, value.as_bytes());
             }
@@ -154,7 +156,7 @@ impl PrepaidLimit<'_> {
     }
 
     fn account_of(&self, attribute: &str, value: &str, identities: &Identities) -> Option<String> {
-        let value = self.policy.normal_text(self.api.api(), attribute, value);
+        let value = self.policy.normalize_text(self.api.api(), attribute, value);
         let mut values = vec![None; self.api.slots().len()];
         values[self.api.slot(attribute)?] = Some(value.as_bytes());
         let request = Request { values: &values, costs: &[] };
@@ -162,8 +164,8 @@ impl PrepaidLimit<'_> {
         account.map(lossy_text)
     }
 
-    fn is_per(&self, attribute: &str) -> bool {
-        self.limit.keys.names().iter().any(|part| is_called(part, attribute))
+    fn is_in_key(&self, attribute: &str) -> bool {
+        self.limit.keys.names().iter().any(|part| matches_name(part, attribute))
     }
 
     fn is_identity(&self, attribute: &str) -> bool {

@@ -1,7 +1,7 @@
 //! Changes that operators make while a policy is in force: overrides, identities, and counters set
 //! to a value. They are saved, and a cluster replicates them.
 
-use tollkeeper_engine::billing::credits::{Order, OrderError, Ordered};
+use tollkeeper_engine::billing::credits::{CreditChange, CreditChangeError, CreditChangeOutcome};
 use tollkeeper_engine::charge::{Charge, LimitId};
 use tollkeeper_engine::key::Key;
 use tollkeeper_engine::kinds::CounterStorage;
@@ -11,10 +11,10 @@ use tollkeeper_engine::time::Now;
 
 use crate::compiled::{LimitInfo, Policy};
 use crate::maxima::FORMAT_3_OVERRIDES_MAX;
-use crate::runtime::identities::{Account, Identities, Identity, is_about_accounts};
+use crate::runtime::identities::{Account, Identities, Identity, is_account_record};
 
 use super::override_records::{OverrideRecord, OverrideRecords, layer_id, override_id};
-use super::principals::{Principal, Principals, Rights};
+use super::principals::{Permissions, Principal, Principals};
 
 /// A change that an operator made.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -30,7 +30,7 @@ pub enum OperatorChange {
         /// The key, sorted by name. `None` is every key.
         key: Option<Vec<(String, String)>>,
         /// Who removed it, as the operator says.
-        who: String,
+        author: String,
         /// See [`OverrideRecord::layer`].
         layer: u8,
     },
@@ -54,19 +54,19 @@ pub enum OperatorChange {
     /// Changes of overrides, identities and accounts, all or none. It needs format 4.
     Batch(Vec<Self>),
     /// Prepaid credits were granted, revoked or given up. It needs format 6.
-    Credits(CreditOrders),
+    Credits(CreditChanges),
 }
 
 /// Orders for prepaid credits. Each has its own outcome.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct CreditOrders {
+pub struct CreditChanges {
     /// The second of the calendar in which they were made. A cluster uses that of their entry.
     pub at: u32,
-    /// At most [`CreditOrders::MAX`].
-    pub orders: Vec<Order>,
+    /// At most [`CreditChanges::MAX`].
+    pub changes: Vec<CreditChange>,
 }
 
-impl CreditOrders {
+impl CreditChanges {
     /// The most orders of one change.
     pub const MAX: usize = 1024;
 }
@@ -104,23 +104,23 @@ pub fn batches(
 
 impl OperatorChange {
     /// Whether it has an order for credits that 0.4.0 cannot read.
-    pub fn has_orders_of_format_7(&self) -> bool {
+    pub fn has_format_7_credit_changes(&self) -> bool {
         let Self::Credits(credits) = self else { return false };
-        credits.orders.iter().any(Order::needs_format_7)
+        credits.changes.iter().any(CreditChange::needs_format_7)
     }
 
     /// An estimate of the size and work of a change that concerns so many counters, by which
     /// [`batches`] are cut. It exceeds the bytes of the change: an identity weighs 160 plus its
     /// texts. A change of anything but an override or an identity weighs as much as a whole batch.
     pub fn weight(&self, counters: usize) -> usize {
-        let own = match self {
+        let base = match self {
             Self::SetOverride(record) => OVERRIDE_WEIGHT + record.text_bytes(),
-            Self::RemoveOverride { api, limit, key, who, .. } => {
+            Self::RemoveOverride { api, limit, key, author, .. } => {
                 let key = key
                     .iter()
                     .flatten()
                     .map(|(name, value)| ATTRIBUTE_WEIGHT + name.len() + value.len());
-                OVERRIDE_WEIGHT + api.len() + limit.len() + who.len() + key.sum::<usize>()
+                OVERRIDE_WEIGHT + api.len() + limit.len() + author.len() + key.sum::<usize>()
             }
             Self::PutIdentity(Identity { api, attribute, account, .. }) => {
                 ENTRY_WEIGHT + api.len() + attribute.len() + account.account.len()
@@ -130,17 +130,17 @@ impl OperatorChange {
             }
             _ => BATCH_WEIGHT_MAX,
         };
-        own + ENTRY_WEIGHT * counters
+        base + ENTRY_WEIGHT * counters
     }
 
     /// Whether it sets or removes the tier or another attribute of an account.
-    pub fn is_of_account(&self) -> bool {
+    pub fn is_account_change(&self) -> bool {
         let (Self::PutIdentity(Identity { attribute, .. })
         | Self::RemoveIdentity { attribute, .. }) = self
         else {
             return false;
         };
-        is_about_accounts(attribute)
+        is_account_record(attribute)
     }
 
     /// The changes of a batch, or else this one.
@@ -149,8 +149,8 @@ impl OperatorChange {
     }
 
     /// Whether it stores a principal with the bit of this right.
-    pub fn gives(&self, right: Rights) -> bool {
-        matches!(self, Self::PutPrincipal(principal) if principal.rights.written().contains(right))
+    pub fn grants_permission(&self, right: Permissions) -> bool {
+        matches!(self, Self::PutPrincipal(principal) if principal.permissions.without_implied().contains(right))
     }
 
     /// Whether it sets an override or a counter for a calendar quarter or year.
@@ -165,7 +165,7 @@ impl OperatorChange {
     }
 
     /// Whether it sets or removes an override that is on top.
-    pub fn has_layer(&self) -> bool {
+    pub fn is_stacked_override(&self) -> bool {
         self.parts().iter().any(|part| {
             matches!(
                 part,
@@ -258,7 +258,7 @@ pub enum ChangeResult {
     /// The policy with this version is in force.
     Policy(u64),
     /// The outcome of each order for credits.
-    Credits(Vec<Result<Ordered, OrderError>>),
+    Credits(Vec<Result<CreditChangeOutcome, CreditChangeError>>),
 }
 
 impl ChangeResult {
@@ -302,7 +302,7 @@ pub struct SetCounter {
 impl SetCounter {
     /// The counter of a charge, with the names that `policy` gives to its limit. `None` for a
     /// charge without a counter.
-    pub fn of(charge: &Charge, policy: &Policy) -> Option<Self> {
+    pub fn from_charge(charge: &Charge, policy: &Policy) -> Option<Self> {
         if charge.quota.storage() == CounterStorage::None {
             return None;
         }
@@ -320,7 +320,7 @@ impl SetCounter {
 
     /// A charge that finds the counter under `policy`. If the policy does not have the limit any
     /// more, the counter is kept with those of limits that callers bring, as in snapshots.
-    pub fn charge(&self, policy: &Policy) -> Charge {
+    pub fn to_charge(&self, policy: &Policy) -> Charge {
         let is_same = |limit: &&LimitInfo| {
             (limit.kind, &*limit.api, &*limit.name, &*limit.window)
                 == (self.quota.kind(), &*self.api, &*self.limit, &*self.window)

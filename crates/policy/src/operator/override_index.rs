@@ -13,7 +13,8 @@ use crate::runtime::overrides::{Override, Overrides};
 use crate::runtime::trie::Trie;
 
 use super::override_records::{
-    OverrideId, OverrideRecord, OverrideRecords, StoredOverride, layer_id, order_key, override_id,
+    OverrideId, OverrideRecord, OverrideRecords, StoredOverride, layer_id, override_id,
+    sequence_key,
 };
 
 /// Overrides, compiled for a policy. Each method must get that same policy.
@@ -22,29 +23,31 @@ pub struct OverrideIndex {
     records: OverrideRecords,
     compiled: Overrides,
     /// The overrides that do not fit the policy, in the order in which they were set.
-    unfit: Trie<OverrideId>,
+    incompatible: Trie<OverrideId>,
     /// The overrides that spell an address unusually, such as `2001:DB8::1` for `2001:db8::1`. Data
     /// of format 3 can have them. Each is found by the id that the usual spelling would give it.
-    respelled: Trie<OverrideId>,
+    noncanonical: Trie<OverrideId>,
 }
 
 impl OverrideIndex {
     /// Compiles all records. Those that do not fit the policy stay, but are not in force.
     pub fn new(records: &OverrideRecords, policy: &Policy) -> Self {
         let mut index = Self::default();
-        index.follow(records, policy);
+        index.sync_to(records, policy);
         index
     }
 
     /// Replaces the records by a later version. Only what differs is compiled.
-    pub fn follow(&mut self, records: &OverrideRecords, policy: &Policy) {
+    pub fn sync_to(&mut self, records: &OverrideRecords, policy: &Policy) {
         let before = core::mem::replace(&mut self.records, records.clone());
-        before.each_not_in(records, |stored| _ = self.retract(&stored, policy));
-        records.each_not_in(&before, |new| _ = self.enact(new.order, &new.record, policy));
+        before.for_each_difference(records, |stored| _ = self.deactivate(&stored, policy));
+        records.for_each_difference(&before, |new| {
+            _ = self.activate(new.sequence, &new.record, policy)
+        });
     }
 
     /// Sets an override, in place of the one for the same limit and key. If two others name the
-    /// same counter, the later one counts. Returns [`OverrideRecord::counters`].
+    /// same counter, the later one counts. Returns [`OverrideRecord::counter_count`].
     ///
     /// # Errors
     /// Why it does not fit the policy. It is recorded all the same.
@@ -55,59 +58,61 @@ impl OverrideIndex {
     ) -> Result<usize, OverrideError> {
         let (order, before) = self.records.put(record);
         if let Some(before) = before {
-            self.retract(&before, policy);
+            self.deactivate(&before, policy);
         }
-        self.enact(order, record, policy)
+        self.activate(order, record, policy)
     }
 
     /// Removes an override. Returns the number of its counters, or `None` if there was none.
     pub fn remove(&mut self, id: OverrideId, policy: &Policy) -> Option<usize> {
         let removed = self.records.remove(id)?;
-        Some(self.retract(&removed, policy))
+        Some(self.deactivate(&removed, policy))
     }
 
     /// Puts a recorded override in force. Returns the number of its counters.
-    fn enact(
+    fn activate(
         &mut self,
         order: u64,
         record: &OverrideRecord,
         policy: &Policy,
     ) -> Result<usize, OverrideError> {
-        if let Some(usual) = usual_id(record, policy) {
-            let all = [self.respelled.get(usual).unwrap_or_default(), &[record.id()]].concat();
-            self.respelled.insert(usual, &all);
+        if let Some(usual) = canonical_id(record, policy) {
+            let all = [self.noncanonical.get(usual).unwrap_or_default(), &[record.id()]].concat();
+            self.noncanonical.insert(usual, &all);
         }
 
         let targets = record.targets(policy);
-        let targets =
-            targets.inspect_err(|_| self.unfit.insert(order_key(order), &[record.id()]))?;
+        let targets = targets
+            .inspect_err(|_| self.incompatible.insert(sequence_key(order), &[record.id()]))?;
         for target in &targets {
-            let value = Override { is_on_top: record.layer > 0, ..target.value };
+            let value = Override { is_stacked: record.layer > 0, ..target.value };
             self.compiled.set(target, order, Some(value));
         }
         Ok(targets.len())
     }
 
-    /// Undoes [`Self::enact`].
-    fn retract(
+    /// Undoes [`Self::activate`].
+    fn deactivate(
         &mut self,
-        StoredOverride { order, record }: &StoredOverride,
+        StoredOverride { sequence, record }: &StoredOverride,
         policy: &Policy,
     ) -> usize {
-        if let Some(usual) = usual_id(record, policy) {
-            let mut others = self.respelled.get(usual).unwrap_or_default().to_vec();
+        if let Some(usual) = canonical_id(record, policy) {
+            let mut others = self.noncanonical.get(usual).unwrap_or_default().to_vec();
             others.retain(|id| *id != record.id());
             if others.is_empty() {
-                self.respelled.remove(usual)
+                self.noncanonical.remove(usual)
             } else {
-                self.respelled.insert(usual, &others)
+                self.noncanonical.insert(usual, &others)
             }
         }
 
-        let targets = record.targets(policy).inspect_err(|_| self.unfit.remove(order_key(*order)));
+        let targets = record
+            .targets(policy)
+            .inspect_err(|_| self.incompatible.remove(sequence_key(*sequence)));
         let targets = targets.unwrap_or_default();
         for target in &targets {
-            self.compiled.set(target, *order, None);
+            self.compiled.set(target, *sequence, None);
         }
         targets.len()
     }
@@ -125,40 +130,45 @@ impl OverrideIndex {
 
     /// Why an override is not in force: it does not fit the policy, or a later one has its key in
     /// another spelling.
-    pub fn problem(&self, stored: &StoredOverride, policy: &Policy) -> Option<String> {
-        if self.unfit.get(order_key(stored.order)).is_some() {
-            return stored.record.counters(policy).err().map(|error| error.to_string());
+    pub fn inactive_reason(&self, stored: &StoredOverride, policy: &Policy) -> Option<String> {
+        if self.incompatible.get(sequence_key(stored.sequence)).is_some() {
+            return stored.record.counter_count(policy).err().map(|error| error.to_string());
         }
 
-        let usual = usual_id(&stored.record, policy).unwrap_or_else(|| stored.record.id());
-        let has_other_spellings = self.respelled.get(usual).is_some();
+        let usual = canonical_id(&stored.record, policy).unwrap_or_else(|| stored.record.id());
+        let has_other_spellings = self.noncanonical.get(usual).is_some();
         if !has_other_spellings {
             return None;
         }
 
         // The later one may be for fewer windows.
-        let later = self.respelled(usual).chain(self.records.get(usual)).find(|candidate| {
-            candidate.order > stored.order
-                && windows(candidate, policy).is_superset(&windows(stored, policy))
-        })?;
-        Some(format!("the later override for {} has the same key", later.record.whom()))
+        let later =
+            self.noncanonical_aliases(usual).chain(self.records.get(usual)).find(|candidate| {
+                candidate.sequence > stored.sequence
+                    && windows(candidate, policy).is_superset(&windows(stored, policy))
+            })?;
+        Some(format!("the later override for {} has the same key", later.record.describe_key()))
     }
 
     /// How many overrides do not fit the policy, and which.
-    pub fn unfit(&self) -> (usize, impl Iterator<Item = StoredOverride>) {
-        let unfit = self.unfit.starting_at(0).filter_map(|(_, id)| self.records.get(*id.first()?));
-        (self.unfit.len(), unfit)
+    pub fn incompatible(&self) -> (usize, impl Iterator<Item = StoredOverride>) {
+        let incompatible =
+            self.incompatible.iter_from(0).filter_map(|(_, id)| self.records.get(*id.first()?));
+        (self.incompatible.len(), incompatible)
     }
 
     /// The overrides that mean the same as the one with this id, but spell an address otherwise.
-    pub fn respelled(&self, usual: OverrideId) -> impl Iterator<Item = StoredOverride> {
-        self.respelled.get(usual).into_iter().flatten().filter_map(|id| self.records.get(*id))
+    pub fn noncanonical_aliases(&self, usual: OverrideId) -> impl Iterator<Item = StoredOverride> {
+        self.noncanonical.get(usual).into_iter().flatten().filter_map(|id| self.records.get(*id))
     }
 
     /// The most memory that they take. The result is the same for equal records under the same
     /// policy.
     pub fn bytes(&self) -> u64 {
-        self.records.bytes() + self.compiled.bytes() + self.unfit.bytes() + self.respelled.bytes()
+        self.records.bytes()
+            + self.compiled.bytes()
+            + self.incompatible.bytes()
+            + self.noncanonical.bytes()
     }
 
     /// The most that an override with so many counters adds to [`OverrideIndex::bytes`].
@@ -174,9 +184,9 @@ fn windows(stored: &StoredOverride, policy: &Policy) -> BTreeSet<u16> {
 
 /// The id that an override would have with its addresses in their usual spelling, if that is
 /// another.
-fn usual_id(record: &OverrideRecord, policy: &Policy) -> Option<OverrideId> {
+fn canonical_id(record: &OverrideRecord, policy: &Policy) -> Option<OverrideId> {
     let OverrideRecord { api, limit, key, .. } = record;
-    let usual = policy.usual_key(api, limit, key.as_deref()?);
+    let usual = policy.canonical_key(api, limit, key.as_deref()?);
     (key.as_ref() != Some(&usual))
         .then(|| layer_id(override_id(api, limit, Some(&usual)), record.layer))
 }
@@ -199,7 +209,7 @@ mod tests {
             ("Eve", both),
             ("eve", both),
         ] {
-            let (mode, until, set_at, who, reason) = Default::default();
+            let (mode, until, set_at, author, reason) = Default::default();
             let (api, limit, quota) = ("a".into(), "l".into(), Some(quota.into()));
             let key = Some(vec![("u".into(), user.into())]);
             records.put(&OverrideRecord {
@@ -210,7 +220,7 @@ mod tests {
                 mode,
                 until,
                 set_at,
-                who,
+                author,
                 reason,
                 layer: 0,
             });
@@ -220,7 +230,11 @@ mod tests {
             let policy = compile_text(&format!("schema = 1\n[api.a]\n{limit}\n{more}"));
             let index = OverrideIndex::new(&records, &policy);
             let line = |stored| {
-                Some(format!("{1}: {0}", index.problem(&stored, &policy)?, stored.record.whom()))
+                Some(format!(
+                    "{1}: {0}",
+                    index.inactive_reason(&stored, &policy)?,
+                    stored.record.describe_key()
+                ))
             };
             records.oldest_first().filter_map(line).collect()
         };

@@ -9,10 +9,10 @@ use tollkeeper_engine::time::UtcTime;
 use crate::compile::overrides::{OverrideError, OverrideText};
 use crate::compiled::Policy;
 use crate::maxima::LAYERS_MAX;
-use crate::runtime::overrides::Target;
+use crate::runtime::overrides::OverrideTarget;
 use crate::runtime::trie::Trie;
+use crate::text::keywords::Mode;
 use crate::text::quota::periods_in;
-use crate::text::words::Mode;
 
 /// An override as an operator set it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -32,7 +32,7 @@ pub struct OverrideRecord {
     /// When it was set.
     pub set_at: UtcTime,
     /// Who set it, as the operator says.
-    pub who: String,
+    pub author: String,
     /// Why it was set.
     pub reason: String,
     /// 0 for an ordinary override, or a number up to [`LAYERS_MAX`] for one that is set on top of
@@ -49,25 +49,25 @@ pub fn override_id(api: &str, limit: &str, key: Option<&[(String, String)]>) -> 
     let parts = [api, limit, if key.is_some() { "" } else { "*" }].into_iter().chain(pairs);
     // The seed need not be secret: only operators add overrides, and lists show their keys anyway.
     let [high, low] =
-        KeySpace::derive(&Seed::new([0; 16]), []).key(parts.map(str::as_bytes)).words();
+        KeySpace::derive(&Seed::new([0; 16]), []).key(parts.map(str::as_bytes)).to_words();
     u128::from(high) << 64 | u128::from(low)
 }
 
 /// The id of an override in a layer, from the id of the one in layer 0.
 pub fn layer_id(id: OverrideId, layer: u8) -> OverrideId {
     /// Spreads the number of a layer over all bits: 2¹²⁸ divided by the golden ratio.
-    const SPREAD: u128 = 0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835;
-    id ^ u128::from(layer).wrapping_mul(SPREAD)
+    const LAYER_MULTIPLIER: u128 = 0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835;
+    id ^ u128::from(layer).wrapping_mul(LAYER_MULTIPLIER)
 }
 
 /// Ends each text of an encoded record. UTF-8 never has this byte.
-const END: u8 = 0xFF;
+const TEXT_TERMINATOR: u8 = 0xFF;
 
 /// Stands for the mode in an encoded record that sets none.
 const NO_MODE: u8 = u8::MAX;
 
 /// Bytes of an encoded record before its texts: three numbers, the mode, three flags and the layer.
-const HEAD_BYTES: usize = 3 * size_of::<u64>() + 5;
+const HEADER_BYTES: usize = 3 * size_of::<u64>() + 5;
 
 impl OverrideRecord {
     /// See [`OverrideId`].
@@ -95,11 +95,11 @@ impl OverrideRecord {
     ///
     /// # Errors
     /// The override does not fit the policy.
-    pub fn counters(&self, policy: &Policy) -> Result<usize, OverrideError> {
+    pub fn counter_count(&self, policy: &Policy) -> Result<usize, OverrideError> {
         self.targets(policy).map(|targets| targets.len())
     }
 
-    pub(super) fn targets(&self, policy: &Policy) -> Result<Vec<Target>, OverrideError> {
+    pub(super) fn targets(&self, policy: &Policy) -> Result<Vec<OverrideTarget>, OverrideError> {
         let key: Option<Vec<(&str, &[u8])>> = self
             .key
             .as_ref()
@@ -116,12 +116,12 @@ impl OverrideRecord {
     }
 
     /// Whether it has ended by itself.
-    pub fn has_ended(&self, now: UtcTime) -> bool {
+    pub fn is_expired(&self, now: UtcTime) -> bool {
         self.until.is_some_and(|until| until <= now)
     }
 
     /// The key in words, for people.
-    pub fn whom(&self) -> String {
+    pub fn describe_key(&self) -> String {
         let Some(key) = &self.key else { return "*".to_owned() };
         let parts: Vec<String> =
             key.iter().map(|(name, value)| format!("{name}={value}")).collect();
@@ -135,7 +135,10 @@ impl OverrideRecord {
 
     fn texts(&self) -> impl Iterator<Item = &String> {
         let key = self.key.iter().flatten().flat_map(|(name, value)| [name, value]);
-        [&self.api, &self.limit, &self.who, &self.reason].into_iter().chain(&self.quota).chain(key)
+        [&self.api, &self.limit, &self.author, &self.reason]
+            .into_iter()
+            .chain(&self.quota)
+            .chain(key)
     }
 }
 
@@ -144,7 +147,7 @@ impl OverrideRecord {
 pub struct StoredOverride {
     /// An override that was set later has a higher number. Nodes agree on the order, but not on the
     /// numbers.
-    pub order: u64,
+    pub sequence: u64,
     /// The override.
     pub record: OverrideRecord,
 }
@@ -152,7 +155,7 @@ pub struct StoredOverride {
 impl StoredOverride {
     fn encode(order: u64, record: &OverrideRecord) -> Vec<u8> {
         let OverrideRecord { key, quota, mode, until, set_at, .. } = record;
-        let mut out = Vec::with_capacity(HEAD_BYTES + record.text_bytes());
+        let mut out = Vec::with_capacity(HEADER_BYTES + record.text_bytes());
         let numbers = [order, set_at.as_nanos(), until.unwrap_or_default().as_nanos()];
         out.extend_from_slice(numbers.map(u64::to_ne_bytes).as_flattened());
         out.push(mode.map_or(NO_MODE, |mode| mode as u8));
@@ -161,13 +164,13 @@ impl StoredOverride {
 
         for text in record.texts() {
             out.extend_from_slice(text.as_bytes());
-            out.push(END);
+            out.push(TEXT_TERMINATOR);
         }
         out
     }
 
     fn decode(bytes: &[u8]) -> Option<Self> {
-        let (head, texts) = bytes.split_at_checked(HEAD_BYTES)?;
+        let (head, texts) = bytes.split_at_checked(HEADER_BYTES)?;
         let (&[order, set_at, until], &[mode, has_key, has_quota, has_until, layer]) =
             head.as_chunks()
         else {
@@ -175,11 +178,12 @@ impl StoredOverride {
         };
 
         let time = |bytes| UtcTime::from_nanos(u64::from_ne_bytes(bytes));
-        let mut texts = texts.strip_suffix(&[END])?.split(|byte| *byte == END);
+        let mut texts =
+            texts.strip_suffix(&[TEXT_TERMINATOR])?.split(|byte| *byte == TEXT_TERMINATOR);
         let mut text = || String::from_utf8(texts.next()?.to_vec()).ok();
         let api = text()?;
         let limit = text()?;
-        let who = text()?;
+        let author = text()?;
         let reason = text()?;
         let quota = if has_quota == 1 { text() } else { None };
         let key = (has_key == 1).then(|| core::iter::from_fn(|| text().zip(text())).collect());
@@ -189,8 +193,8 @@ impl StoredOverride {
         let set_at = time(set_at);
 
         let record =
-            OverrideRecord { api, limit, key, quota, mode, until, set_at, who, reason, layer };
-        Some(Self { order: u64::from_ne_bytes(order), record })
+            OverrideRecord { api, limit, key, quota, mode, until, set_at, author, reason, layer };
+        Some(Self { sequence: u64::from_ne_bytes(order), record })
     }
 }
 
@@ -200,40 +204,40 @@ pub struct OverrideRecords {
     /// The encoded records.
     by_id: Trie<u8>,
     /// Their ids, in the order in which they were set.
-    by_order: Trie<OverrideId>,
+    by_sequence: Trie<OverrideId>,
     /// The ids of those that end by themselves, the earliest end first.
-    by_end: Trie<OverrideId>,
-    last_order: u64,
+    by_expiry: Trie<OverrideId>,
+    last_sequence: u64,
 }
 
 /// Many overrides end at the same time, which takes long paths of branches in the index of ends.
 /// Each override is counted with this many bytes of them.
-const END_PATH_BYTES: u64 = 128;
+const EXPIRY_PATH_BYTES: u64 = 128;
 
 /// The key of an order in a [`Trie`], which branches on the highest bits first. No node sets 2⁴⁸
 /// overrides, so the number can be shifted up to these bits.
-pub(super) fn order_key(order: u64) -> u128 {
-    const ORDER_BITS: u32 = 48;
-    u128::from(order) << (u128::BITS - ORDER_BITS)
+pub(super) fn sequence_key(order: u64) -> u128 {
+    const SEQUENCE_BITS: u32 = 48;
+    u128::from(order) << (u128::BITS - SEQUENCE_BITS)
 }
 
 /// The time is in the upper half, and the order in the lower.
-fn end_key(until: UtcTime, order: u64) -> u128 {
-    u128::from(until.as_nanos()) << 64 | order_key(order) >> 64
+fn expiry_key(until: UtcTime, order: u64) -> u128 {
+    u128::from(until.as_nanos()) << 64 | sequence_key(order) >> 64
 }
 
 impl OverrideRecords {
     /// Records an override as the latest. Returns its number, and the one that it replaces.
     pub fn put(&mut self, record: &OverrideRecord) -> (u64, Option<StoredOverride>) {
         let id = record.id();
-        let order = self.last_order + 1;
+        let order = self.last_sequence + 1;
         let before = self.remove(id);
 
-        self.last_order = order;
+        self.last_sequence = order;
         self.by_id.insert(id, &StoredOverride::encode(order, record));
-        self.by_order.insert(order_key(order), &[id]);
+        self.by_sequence.insert(sequence_key(order), &[id]);
         if let Some(until) = record.until {
-            self.by_end.insert(end_key(until, order), &[id]);
+            self.by_expiry.insert(expiry_key(until, order), &[id]);
         }
         (order, before)
     }
@@ -242,9 +246,9 @@ impl OverrideRecords {
     pub fn remove(&mut self, id: OverrideId) -> Option<StoredOverride> {
         let stored = self.get(id)?;
         self.by_id.remove(id);
-        self.by_order.remove(order_key(stored.order));
+        self.by_sequence.remove(sequence_key(stored.sequence));
         if let Some(until) = stored.record.until {
-            self.by_end.remove(end_key(until, stored.order));
+            self.by_expiry.remove(expiry_key(until, stored.sequence));
         }
         Some(stored)
     }
@@ -265,39 +269,36 @@ impl OverrideRecords {
     }
 
     /// How many have not ended.
-    pub fn count_at(&self, now: UtcTime) -> usize {
-        self.count() - self.ended(now).count()
+    pub fn active_count(&self, now: UtcTime) -> usize {
+        self.count() - self.expired(now).count()
     }
 
     /// The overrides in the order of their ids, from this id on.
-    pub fn starting_at(
-        &self,
-        id: OverrideId,
-    ) -> impl Iterator<Item = (OverrideId, StoredOverride)> {
-        let entries = self.by_id.starting_at(id);
+    pub fn iter_from(&self, id: OverrideId) -> impl Iterator<Item = (OverrideId, StoredOverride)> {
+        let entries = self.by_id.iter_from(id);
         entries.filter_map(|(id, bytes)| Some((id, StoredOverride::decode(bytes)?)))
     }
 
     /// All overrides, the latest last.
     pub fn oldest_first(&self) -> impl Iterator<Item = StoredOverride> {
-        self.by_order.starting_at(0).filter_map(|(_, id)| self.get(*id.first()?))
+        self.by_sequence.iter_from(0).filter_map(|(_, id)| self.get(*id.first()?))
     }
 
     /// All overrides, the latest first.
     pub fn newest_first(&self) -> impl Iterator<Item = StoredOverride> {
-        self.by_order.descending().filter_map(|(_, id)| self.get(*id.first()?))
+        self.by_sequence.iter_rev().filter_map(|(_, id)| self.get(*id.first()?))
     }
 
     /// The overrides that have ended.
-    pub fn ended(&self, now: UtcTime) -> impl Iterator<Item = OverrideId> {
-        let ends = self.by_end.starting_at(0);
+    pub fn expired(&self, now: UtcTime) -> impl Iterator<Item = OverrideId> {
+        let ends = self.by_expiry.iter_from(0);
         let ended = ends.take_while(move |(key, _)| (key >> 64) as u64 <= now.as_nanos());
         ended.filter_map(|(_, id)| id.first().copied())
     }
 
     /// Calls `each` with the overrides that `other` does not have as they are here.
-    pub(super) fn each_not_in(&self, other: &Self, mut each: impl FnMut(StoredOverride)) {
-        self.by_id.each_not_in(&other.by_id, |_, bytes| {
+    pub(super) fn for_each_difference(&self, other: &Self, mut each: impl FnMut(StoredOverride)) {
+        self.by_id.for_each_difference(&other.by_id, |_, bytes| {
             if let Some(stored) = StoredOverride::decode(bytes) {
                 each(stored);
             }
@@ -306,14 +307,14 @@ impl OverrideRecords {
 
     /// The most memory that they take. The result is the same for equal records.
     pub(super) fn bytes(&self) -> u64 {
-        let paths = END_PATH_BYTES * self.by_end.len() as u64;
-        self.by_id.bytes() + self.by_order.bytes() + self.by_end.bytes() + paths
+        let paths = EXPIRY_PATH_BYTES * self.by_expiry.len() as u64;
+        self.by_id.bytes() + self.by_sequence.bytes() + self.by_expiry.bytes() + paths
     }
 
     /// What an override adds to [`OverrideRecords::bytes`].
     pub(super) fn bytes_of(record: &OverrideRecord) -> u64 {
         let index = Trie::<OverrideId>::bytes_of(1);
-        let end = record.until.map_or(0, |_| index + END_PATH_BYTES);
-        Trie::<u8>::bytes_of(HEAD_BYTES + record.text_bytes()) + index + end
+        let end = record.until.map_or(0, |_| index + EXPIRY_PATH_BYTES);
+        Trie::<u8>::bytes_of(HEADER_BYTES + record.text_bytes()) + index + end
     }
 }

@@ -4,9 +4,9 @@ use tollkeeper_engine::charge::LimitId;
 
 use crate::compiled::Policy;
 use crate::runtime::key::KeyPart;
-use crate::runtime::key::is_called;
+use crate::runtime::key::matches_name;
 use crate::runtime::limit::Limit;
-use crate::text::words::Mode;
+use crate::text::keywords::Mode;
 
 use super::override_records::{OverrideRecord, StoredOverride};
 
@@ -15,7 +15,7 @@ impl OverrideRecord {
     /// key.
     pub fn warning(&self, policy: &Policy, earlier: &[StoredOverride]) -> Option<String> {
         let warnings = [
-            self.star_warning(policy),
+            self.wildcard_warning(policy),
             self.billing_warning(policy),
             self.chain_warning(policy, earlier),
         ];
@@ -24,7 +24,7 @@ impl OverrideRecord {
 
     /// Warns of a lower quota for a link whose next links cost the customer money.
     fn chain_warning(&self, policy: &Policy, earlier: &[StoredOverride]) -> Option<String> {
-        let api = policy.handle_of(&self.api, None)?;
+        let api = policy.find_handle(&self.api, None)?;
         for (index, limit) in (0..).zip(api.limits()) {
             let Some((_, next)) = api.limits.fallback_of(limit).next() else { continue };
             let leads_to_bill = api
@@ -65,7 +65,7 @@ impl OverrideRecord {
             Mode::Shadow => "in shadow mode, requests beyond the quota",
             Mode::Enforce => return None,
         };
-        let api = policy.handle_of(&self.api, None)?;
+        let api = policy.find_handle(&self.api, None)?;
 
         // A later link that is off lets nothing pass: its chain ends before it.
         let limits = || (0..).zip(api.limits());
@@ -74,7 +74,8 @@ impl OverrideRecord {
         });
         let named: Vec<u16> = named.map(|(index, _)| index).collect();
 
-        let mut with_totals = limits().filter(|(_, limit)| limit.retention.listed_keep().is_some());
+        let mut with_totals =
+            limits().filter(|(_, limit)| limit.retention.configured_keep().is_some());
         let (_, limit) = with_totals
             .clone()
             .find(|(index, _)| named.contains(index))
@@ -88,7 +89,7 @@ impl OverrideRecord {
     }
 
     /// Warns of a `*` in a value that requests bring.
-    fn star_warning(&self, policy: &Policy) -> Option<String> {
+    fn wildcard_warning(&self, policy: &Policy) -> Option<String> {
         let mut starred = self.key.iter().flatten().filter(|(_, value)| value.contains('*'));
         let (name, _) = starred.find(|(name, _)| self.comes_from_requests(name, policy))?;
         Some(format!(
@@ -100,11 +101,11 @@ impl OverrideRecord {
     /// Whether requests bring the value of this attribute of the key. Otherwise the policy lists
     /// it.
     fn comes_from_requests(&self, name: &str, policy: &Policy) -> bool {
-        let limits = policy.handle_of(&self.api, None).into_iter().flat_map(|api| api.limits());
+        let limits = policy.find_handle(&self.api, None).into_iter().flat_map(|api| api.limits());
         let limits = limits.filter(|limit| limit.is_named(&self.limit));
         let mut parts = limits.flat_map(|limit| limit.keys.parts.iter().zip(limit.keys.names()));
         parts.any(|(part, per)| {
-            is_called(per, name) && !matches!(part, KeyPart::Entry(_) | KeyPart::Set(_))
+            matches_name(per, name) && !matches!(part, KeyPart::Entry(_) | KeyPart::Set(_))
         })
     }
 }

@@ -24,9 +24,9 @@ pub type TokenHash = [u8; 32];
 /// rights. So they are not written beside `admin`, as bits or as names. That keeps `all` readable
 /// for nodes and commands that know only six rights.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Rights(u8);
+pub struct Permissions(u8);
 
-impl Rights {
+impl Permissions {
     /// Nothing.
     pub const NONE: Self = Self(0);
     /// Check requests, which charges counters.
@@ -48,7 +48,7 @@ impl Rights {
     /// Everything.
     pub const ALL: Self = Self(0xFF);
 
-    const IN_ADMIN: Self = Self::SCRIPTS.union(Self::CREDITS);
+    const IMPLIED_BY_ADMIN: Self = Self::SCRIPTS.union(Self::CREDITS);
 
     const NAMES: [(&'static str, Self); 8] = [
         ("check", Self::CHECK),
@@ -63,22 +63,22 @@ impl Rights {
 
     /// The bits that are written.
     pub const fn bits(self) -> u8 {
-        self.written().0
+        self.without_implied().0
     }
 
     /// These rights except those that others of them include.
-    pub const fn written(self) -> Self {
-        if self.contains(Self::ADMIN) { self.without(Self::IN_ADMIN) } else { self }
+    pub const fn without_implied(self) -> Self {
+        if self.contains(Self::ADMIN) { self.difference(Self::IMPLIED_BY_ADMIN) } else { self }
     }
 
     /// These rights and those that they include.
-    const fn completed(self) -> Self {
-        if self.contains(Self::ADMIN) { self.union(Self::IN_ADMIN) } else { self }
+    const fn with_implied(self) -> Self {
+        if self.contains(Self::ADMIN) { self.union(Self::IMPLIED_BY_ADMIN) } else { self }
     }
 
     /// The rights with these bits. `None`: a bit has no meaning.
     pub fn from_bits(bits: u8) -> Option<Self> {
-        Some(Self(bits).completed()).filter(|rights| Self::ALL.contains(*rights))
+        Some(Self(bits).with_implied()).filter(|permissions| Self::ALL.contains(*permissions))
     }
 
     /// Whether it includes all rights in `needed`.
@@ -93,7 +93,7 @@ impl Rights {
     }
 
     /// These rights except some.
-    pub const fn without(self, some: Self) -> Self {
+    pub const fn difference(self, some: Self) -> Self {
         Self(self.0 & !some.0)
     }
 
@@ -102,14 +102,14 @@ impl Rights {
     /// # Errors
     /// A name is unknown. The text lists the known ones.
     pub fn parse(text: &str) -> Result<Self, PrincipalError> {
-        let mut rights = Self::NONE;
+        let mut permissions = Self::NONE;
         for name in text.split(',').map(str::trim) {
             let Some((_, right)) = Self::by_name().find(|(known, _)| *known == name) else {
-                return Err(PrincipalError::UnknownRight(name.to_owned()));
+                return Err(PrincipalError::UnknownPermission(name.to_owned()));
             };
-            rights = rights.union(right).completed();
+            permissions = permissions.union(right).with_implied();
         }
-        Ok(rights)
+        Ok(permissions)
     }
 
     /// Every name that [`Self::parse`] accepts, with its rights.
@@ -122,9 +122,9 @@ impl Rights {
     }
 }
 
-impl fmt::Display for Rights {
+impl fmt::Display for Permissions {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let names = Self::NAMES.iter().filter(|(_, right)| self.written().contains(*right));
+        let names = Self::NAMES.iter().filter(|(_, right)| self.without_implied().contains(*right));
         f.write_str(&names.map(|(name, _)| *name).collect::<Vec<_>>().join(","))
     }
 }
@@ -137,7 +137,7 @@ pub struct Principal {
     /// The hash of its token, if it has one.
     pub token: Option<TokenHash>,
     /// What it may do.
-    pub rights: Rights,
+    pub permissions: Permissions,
     /// The APIs that it may use. If the list is empty, it may use all.
     pub apis: Box<[Box<str>]>,
 }
@@ -147,7 +147,7 @@ impl Principal {
     ///
     /// # Errors
     /// The name is not allowed, or there are too many APIs.
-    pub fn check(&self) -> Result<(), PrincipalError> {
+    pub fn validate(&self) -> Result<(), PrincipalError> {
         let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
         if !(1..=NAME_BYTES_MAX).contains(&self.name.len()) || !self.name.bytes().all(is_allowed) {
             return Err(PrincipalError::InvalidName);
@@ -162,8 +162,8 @@ impl Principal {
 
     /// Whether it has a list of APIs together with `admin`, which no list can confine. Earlier
     /// releases have stored such principals.
-    pub fn escapes_its_apis(&self) -> bool {
-        !self.apis.is_empty() && self.rights.contains(Rights::ADMIN)
+    pub fn is_admin_with_api_list(&self) -> bool {
+        !self.apis.is_empty() && self.permissions.contains(Permissions::ADMIN)
     }
 }
 
@@ -171,8 +171,8 @@ impl Principal {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PrincipalError {
     /// No right has this name.
-    #[error("a right must be one of {known}, but is `{0}`", known = Rights::list_of_names())]
-    UnknownRight(String),
+    #[error("a right must be one of {known}, but is `{0}`", known = Permissions::list_of_names())]
+    UnknownPermission(String),
     /// The name would not fit into a certificate.
     #[error(
         "the name of a principal must have 1 to {NAME_BYTES_MAX} letters, digits, `-`, `_` or `.`"
@@ -184,12 +184,12 @@ pub enum PrincipalError {
          may use all"
     )]
     TooManyApis(usize),
-    /// A new principal [escapes its APIs](Principal::escapes_its_apis).
+    /// A new principal [escapes its APIs](Principal::is_admin_with_api_list).
     #[error(
         "the right `admin`, which `all` includes, cannot be confined to an API; the rights that can \
          are check, peek, permits, adjust and credits"
     )]
-    ConfinedAdmin,
+    AdminWithApiList,
     /// A token of this many bytes could be guessed.
     #[error("a token must have at least {TOKEN_BYTES_MIN} bytes, but has {0}")]
     TokenTooShort(usize),
@@ -220,7 +220,7 @@ impl Principals {
 
     /// Whether one of them may change the others.
     pub fn have_admin(&self) -> bool {
-        self.0.iter().any(|principal| principal.rights.contains(Rights::ADMIN))
+        self.0.iter().any(|principal| principal.permissions.contains(Permissions::ADMIN))
     }
 
     fn position(&self, name: &str) -> Result<usize, usize> {
@@ -228,15 +228,15 @@ impl Principals {
     }
 
     /// The principal with this name.
-    pub fn named(&self, name: &str) -> Option<&Principal> {
+    pub fn find_by_name(&self, name: &str) -> Option<&Principal> {
         self.position(name).ok().map(|position| &self.0[position])
     }
 
     /// The principal with this token. The time that it takes does not depend on the token.
-    pub fn with_token(&self, token: &TokenHash) -> Option<&Principal> {
+    pub fn find_by_token(&self, token: &TokenHash) -> Option<&Principal> {
         let mut found = None;
         for principal in &self.0 {
-            if principal.token.is_some_and(|known| are_equal(&known, token)) {
+            if principal.token.is_some_and(|known| constant_time_eq(&known, token)) {
                 found = Some(principal);
             }
         }
@@ -271,7 +271,7 @@ impl FromIterator<Principal> for Principals {
 }
 
 /// Compares in constant time.
-fn are_equal(a: &TokenHash, b: &TokenHash) -> bool {
+fn constant_time_eq(a: &TokenHash, b: &TokenHash) -> bool {
     a.iter().zip(b).fold(0, |all, (a, b)| core::hint::black_box(all | (a ^ b))) == 0
 }
 
@@ -297,37 +297,48 @@ mod tests {
 
     fn principal(name: &str, token: u8) -> Principal {
         let token = Some([token; 32]);
-        Principal { name: name.into(), token, rights: Rights::CHECK, apis: Box::default() }
+        Principal {
+            name: name.into(),
+            token,
+            permissions: Permissions::CHECK,
+            apis: Box::default(),
+        }
     }
 
     #[test]
     fn rights_are_read_as_they_are_written() {
         for bits in 0..=u8::MAX {
-            let Some(rights) = Rights::from_bits(bits) else { continue };
-            if rights != Rights::NONE {
-                assert_eq!(Rights::parse(&rights.to_string()), Ok(rights));
+            let Some(permissions) = Permissions::from_bits(bits) else { continue };
+            if permissions != Permissions::NONE {
+                assert_eq!(Permissions::parse(&permissions.to_string()), Ok(permissions));
             }
         }
-        assert_eq!(Rights::from_bits(0x80), Some(Rights::CREDITS));
-        assert_eq!(Rights::parse("all"), Ok(Rights::ALL));
+        assert_eq!(Permissions::from_bits(0x80), Some(Permissions::CREDITS));
+        assert_eq!(Permissions::parse("all"), Ok(Permissions::ALL));
         assert!(
-            Rights::parse("check,write").unwrap_err().to_string().contains("check, peek, inline")
+            Permissions::parse("check,write")
+                .unwrap_err()
+                .to_string()
+                .contains("check, peek, inline")
         );
     }
 
     #[test]
     fn admin_includes_scripts_and_is_written_as_before() {
         let before = "check,peek,inline,permits,adjust,admin";
-        assert_eq!((Rights::ALL.bits(), &*Rights::ALL.to_string()), (0x3F, before));
-        assert_eq!(Rights::parse(before), Ok(Rights::ALL));
-        assert_eq!(Rights::parse("scripts,admin"), Rights::parse("admin"));
+        assert_eq!((Permissions::ALL.bits(), &*Permissions::ALL.to_string()), (0x3F, before));
+        assert_eq!(Permissions::parse(before), Ok(Permissions::ALL));
+        assert_eq!(Permissions::parse("scripts,admin"), Permissions::parse("admin"));
         for bits in 0..0x40 {
-            let rights = Rights::from_bits(bits).unwrap();
-            assert_eq!(rights.bits(), bits);
-            assert_eq!(rights.contains(Rights::SCRIPTS), rights.contains(Rights::ADMIN));
+            let permissions = Permissions::from_bits(bits).unwrap();
+            assert_eq!(permissions.bits(), bits);
+            assert_eq!(
+                permissions.contains(Permissions::SCRIPTS),
+                permissions.contains(Permissions::ADMIN)
+            );
         }
-        let rights = Rights::parse("scripts,inline,check").unwrap();
-        assert_eq!((rights.bits(), &*rights.to_string()), (0x45, "check,inline,scripts"));
+        let permissions = Permissions::parse("scripts,inline,check").unwrap();
+        assert_eq!((permissions.bits(), &*permissions.to_string()), (0x45, "check,inline,scripts"));
     }
 
     #[test]
@@ -338,14 +349,14 @@ mod tests {
         }
         let names: Vec<&str> = all.iter().map(|principal| &*principal.name).collect();
         assert_eq!(names, ["a", "b", "c"]);
-        assert_eq!(all.with_token(&[2; 32]), all.named("b"));
+        assert_eq!(all.find_by_token(&[2; 32]), all.find_by_name("b"));
         let mut almost = [2; 32];
         almost[31] = 3;
-        assert_eq!(all.with_token(&almost), None);
+        assert_eq!(all.find_by_token(&almost), None);
         assert_eq!(all.put(principal("b", 4)), Some(principal("b", 2)));
-        assert_eq!(all.with_token(&[2; 32]), None);
+        assert_eq!(all.find_by_token(&[2; 32]), None);
         assert_eq!(all.remove("b"), Some(principal("b", 4)));
-        assert_eq!(all.named("b"), None);
+        assert_eq!(all.find_by_name("b"), None);
     }
 
     #[test]

@@ -27,10 +27,10 @@ use std::sync::Arc;
 
 use tollkeeper_engine::charge::LimitId;
 
-use crate::text::words::WhenUnavailable;
+use crate::text::keywords::WhenUnavailable;
 
 use super::attributes::request::NO_SLOT;
-use super::limit::{Limit, UnfitValue};
+use super::limit::{Limit, UnusableValue};
 use super::matching::rules::Rules;
 use super::templates::reply::ReplyTemplates;
 
@@ -68,16 +68,16 @@ pub struct Handle {
     pub(crate) single_limit: Option<SingleLimit>,
     pub(crate) reply: Arc<ReplyTemplates>,
     /// The reply to a request that cannot be decided.
-    pub outage: OutageReply,
+    pub unavailable_reply: UnavailableReply,
     /// How to read the calls of Envoy's rate limit service.
     pub envoy: EnvoySettings,
 }
 
 /// What a handle answers without a decision.
 #[derive(Clone)]
-pub struct OutageReply {
+pub struct UnavailableReply {
     /// Whether to allow or deny.
-    pub answer: WhenUnavailable,
+    pub when_unavailable: WhenUnavailable,
     /// HTTP status of a denial that is not due to one limit.
     pub denial_status: u16,
     /// Names and values of the headers of such a denial, which are those with constant values.
@@ -110,7 +110,7 @@ impl Handle {
 
     /// Where tables have the handle with this number. No two handles of a policy share a place.
     #[inline]
-    pub fn place_of(number: u32) -> usize {
+    pub fn table_index(number: u32) -> usize {
         number.wrapping_sub(1) as usize % crate::maxima::HANDLE_NUMBERS_MAX
     }
 
@@ -171,7 +171,7 @@ impl Handle {
     }
 
     /// Names of a reply's headers, in the order of
-    /// [`Rendered::headers`](crate::Rendered::headers).
+    /// [`RenderedReply::headers`](crate::RenderedReply::headers).
     pub fn header_names(&self) -> impl ExactSizeIterator<Item = &str> {
         self.reply.header_names()
     }
@@ -197,7 +197,7 @@ impl Handle {
     }
 
     /// Whether the attribute in a slot is one of those.
-    pub(crate) fn is_of_account(&self, slot: u16) -> bool {
+    pub(crate) fn is_account_attribute(&self, slot: u16) -> bool {
         self.account.iter().flat_map(|slots| &slots.attributes).any(|known| known.slot == slot)
     }
 
@@ -205,7 +205,7 @@ impl Handle {
     ///
     /// # Errors
     /// Some limit could not use it.
-    pub fn check_value(&self, attribute: &str, value: &str) -> Result<(), UnfitValue> {
+    pub fn check_value(&self, attribute: &str, value: &str) -> Result<(), UnusableValue> {
         let Some(slot) = self.slot(attribute) else { return Ok(()) };
         self.limits.iter().try_for_each(|limit| limit.check_value(slot as u16, value))
     }

@@ -29,18 +29,18 @@ pub(crate) mod charge;
 
 pub(crate) mod scratch;
 
-pub(crate) mod answer;
+pub(crate) mod no_share;
 
 use tollkeeper_engine::charge::{ChargeOn, Effect, LimitId};
-use tollkeeper_engine::memory::Share;
 use tollkeeper_engine::quota::{Kind, Quota};
-use tollkeeper_engine::reservation::Unsettled;
+use tollkeeper_engine::reservation::UnsettledAction;
+use tollkeeper_engine::shares::Share;
 use tollkeeper_engine::time::Nanos;
 
 use crate::datetime::{Anchor, Zone};
 use crate::range::is_malformed_number;
+use crate::text::keywords::{AnswerFrom, Mode, WhenUnavailable};
 use crate::text::quota::format_quota;
-use crate::text::words::{AnswerFrom, Mode, WhenUnavailable};
 
 use super::matching::matcher::Matcher;
 use super::matching::scope::Scope;
@@ -104,10 +104,10 @@ pub struct Charging {
     /// The reports that empty the counter.
     pub(crate) clears: Option<Matcher>,
     /// What becomes of a reservation that expires.
-    pub(crate) unsettled: Unsettled,
+    pub(crate) unsettled: UnsettledAction,
     /// How long a denied request is told to wait, for kinds where time alone frees nothing.
     pub(crate) retry_after: Option<Nanos>,
-    /// How long a request may wait for its [turn](tollkeeper_engine::turn) at a bucket.
+    /// How long a request may wait for its [turn](tollkeeper_engine::delay) at a bucket.
     pub delay: Option<Nanos>,
 }
 
@@ -122,7 +122,7 @@ pub struct ChainRole {
     /// Whether another limit names it in `otherwise`. It then applies only in that role.
     pub is_fallback: bool,
     /// With `otherwise`: for each request, whether its quota is the word `block`.
-    pub(crate) blocks: Option<Values<bool>>,
+    pub(crate) is_blocked: Option<Values<bool>>,
 }
 
 /// When a limit tells people that its units run out.
@@ -133,14 +133,14 @@ pub struct Alerts {
     /// At these percentages of the quota, a notice is sent. Ascending.
     pub notify: Box<[u8]>,
     /// When a balance falls to so many units, a notice is sent.
-    pub low: Option<u64>,
+    pub low_balance_threshold: Option<u64>,
 }
 
 /// How long a limit keeps [totals](tollkeeper_engine::billing::totals).
 #[derive(Clone)]
 pub struct Retention {
     /// For how long its totals are kept after their windows have ended. See also
-    /// [`Retention::listed_keep`].
+    /// [`Retention::configured_keep`].
     pub keep: Option<Nanos>,
     /// How long after its window's end such a total is final, if the policy says so.
     pub final_after: Option<Nanos>,
@@ -148,15 +148,15 @@ pub struct Retention {
 
 /// A value that a limit cannot use.
 #[derive(Debug, thiserror::Error)]
-#[error("limit `{limit}` needs {needed}, but the value is `{value}`")]
-pub struct UnfitValue {
+#[error("limit `{limit}` needs {expected}, but the value is `{value}`")]
+pub struct UnusableValue {
     value: String,
     limit: Box<str>,
-    needed: &'static str,
+    expected: &'static str,
 }
 
 /// The name of the limit in `plan` or `plan.day`.
-pub(crate) fn without_window(text: &str) -> &str {
+pub(crate) fn strip_window(text: &str) -> &str {
     text.split_once('.').map_or(text, |(name, _)| name)
 }
 
@@ -167,7 +167,7 @@ impl Limit {
     }
 
     /// Whether it goes on with the counters of a limit that had its name in an earlier policy.
-    pub(crate) fn has_counters_of(&self, old: &Self) -> bool {
+    pub(crate) fn inherits_counters_from(&self, old: &Self) -> bool {
         old.kind() == self.kind()
             && old.capacity.window_identity == self.capacity.window_identity
             && old.keys.names == self.keys.names
@@ -175,27 +175,31 @@ impl Limit {
 
     /// Whether its units are money: it keeps totals for an invoice, or is a prepaid balance.
     pub fn is_billed(&self) -> bool {
-        self.retention.listed_keep().is_some() || self.kind() == Kind::Prepaid
+        self.retention.configured_keep().is_some() || self.kind() == Kind::Prepaid
     }
 
     /// Checks a value that operators give to the attribute in a slot.
-    pub(crate) fn check_value(&self, slot: u16, value: &str) -> Result<(), UnfitValue> {
+    pub(crate) fn check_value(&self, slot: u16, value: &str) -> Result<(), UnusableValue> {
         if self.capacity.is_scaled_by(slot) && is_malformed_number(value.as_bytes()) {
-            let needed = "a whole number";
-            return Err(UnfitValue { value: value.to_owned(), limit: self.name.clone(), needed });
+            let expected = "a whole number";
+            return Err(UnusableValue {
+                value: value.to_owned(),
+                limit: self.name.clone(),
+                expected,
+            });
         }
 
         let Some(CalendarWindow { zone, anchor, period, .. }) = &self.capacity.calendar else {
             return Ok(());
         };
-        let needed = if zone.slot() == Some(slot) && Zone::named(value).is_none() {
+        let expected = if zone.slot() == Some(slot) && Zone::from_name(value).is_none() {
             "a time zone, such as Europe/Berlin"
         } else if anchor.slot() == Some(slot) && Anchor::parse(*period, value).is_none() {
             "an anchor, such as 15 for a month that begins on the 15th"
         } else {
             return Ok(());
         };
-        Err(UnfitValue { value: value.to_owned(), limit: self.name.clone(), needed })
+        Err(UnusableValue { value: value.to_owned(), limit: self.name.clone(), expected })
     }
 
     /// Its name, with that of the window if it has one: `plan.day`.
@@ -229,7 +233,7 @@ impl Limit {
     /// Writes a quota of this limit for people: `60/min burst 120`, `25GB`.
     pub fn format_quota(&self, quota: &Quota) -> String {
         match quota {
-            Quota::Blocked(_) if self.chain.is_link() && !self.is_prepaid() => "0".to_owned(),
+            Quota::Blocked(_) if self.chain.is_in_chain() && !self.is_prepaid() => "0".to_owned(),
             _ => format_quota(quota, self.capacity.quota_context.measure),
         }
     }
@@ -255,7 +259,7 @@ impl Limit {
 
 impl ChainRole {
     /// Whether it is part of a chain. A balance alone is a chain of one link.
-    pub fn is_link(&self) -> bool {
+    pub fn is_in_chain(&self) -> bool {
         self.otherwise.is_some() || self.is_fallback || self.is_split
     }
 }
@@ -263,8 +267,8 @@ impl ChainRole {
 impl Charging {
     /// Whether a cost is past use, and so is charged even if it does not fit. The released word
     /// for this in policies is `charge = "debt"`.
-    pub fn is_past_use(&self) -> bool {
-        self.on == ChargeOn::PastUse
+    pub fn is_retroactive(&self) -> bool {
+        self.on == ChargeOn::Retroactive
     }
 
     /// Whether only reports charge it. In a *report*, a caller says how a request has ended after

@@ -47,8 +47,8 @@ pub(crate) use handle::{
 };
 pub(crate) use inspect::subject;
 pub(crate) use limit::{
-    answer, calendar, capacity, charge, entries, key, key_scheme, name, overrides, pricing, scale,
-    scratch, sum,
+    calendar, capacity, charge, entries, key, key_scheme, name, no_share, overrides, pricing,
+    scale, scratch, sum,
 };
 pub(crate) use matching::{matcher, regex, router, rules, scope, values};
 pub(crate) use templates::{reply, template};

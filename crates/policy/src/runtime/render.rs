@@ -3,11 +3,11 @@
 use core::fmt::{self, Write};
 
 use tollkeeper_engine::charge::Effect;
-use tollkeeper_engine::decision::{Decision, Reading, Retry, Verdict, binding};
+use tollkeeper_engine::decision::{Decision, Reading, Retry, Verdict, binding_index};
 use tollkeeper_engine::time::{Nanos, Now};
 
 use crate::maxima::{TEXT_BYTES_MAX, VALUE_BYTES_MAX};
-use crate::text::words::{BodyType, Pick, WhenUnavailable};
+use crate::text::keywords::{BodyType, Pick, WhenUnavailable};
 
 use super::attributes::identities::Identities;
 use super::attributes::request::Request;
@@ -28,16 +28,16 @@ const STATUS_BAD_REQUEST: u16 = 400;
 pub(crate) const STATUS_TOO_MANY_REQUESTS: u16 = 429;
 
 // With this much room, the usual headers and the usual body take one allocation each.
-const USUAL_HEADERS_BYTES: usize = 128;
+const TYPICAL_HEADERS_BYTES: usize = 128;
 
-const USUAL_BODY_BYTES: usize = 256;
+const TYPICAL_BODY_BYTES: usize = 256;
 
 /// The HTTP reply to one check. Its buffers are reused.
 #[derive(Clone, Debug, Default)]
-pub struct Rendered {
+pub struct RenderedReply {
     status: u16,
     /// The values of all headers, one after the other.
-    text: String,
+    header_values: String,
     headers: Vec<WrittenHeader>,
     body: String,
     /// `None` if there is no body.
@@ -46,7 +46,7 @@ pub struct Rendered {
 
 #[derive(Clone, Copy, Debug)]
 struct WrittenHeader {
-    /// The end of its value in [`Rendered::text`].
+    /// The end of its value in [`RenderedReply::header_values`].
     end: usize,
     is_present: bool,
 }
@@ -60,7 +60,7 @@ enum ContentType {
     Header(usize),
 }
 
-impl Rendered {
+impl RenderedReply {
     /// HTTP status.
     pub fn status(&self) -> u16 {
         self.status
@@ -70,15 +70,15 @@ impl Rendered {
     #[inline]
     pub fn headers(&self) -> impl ExactSizeIterator<Item = Option<&str>> {
         let headers = self.headers.iter().enumerate();
-        headers.map(|(index, header)| header.is_present.then(|| self.written(index)))
+        headers.map(|(index, header)| header.is_present.then(|| self.raw_header(index)))
     }
 
-    /// Content type of the body, if there is one. [`Rendered::headers`] then has none.
+    /// Content type of the body, if there is one. [`RenderedReply::headers`] then has none.
     #[inline]
     pub fn content_type(&self) -> Option<&str> {
         Some(match self.content_type? {
             ContentType::Default(body_type) => body_type.content_type(),
-            ContentType::Header(index) => self.written(index),
+            ContentType::Header(index) => self.raw_header(index),
         })
     }
 
@@ -92,9 +92,9 @@ impl Rendered {
 
     /// What was written for a header, whether it is present or not.
     #[inline]
-    fn written(&self, index: usize) -> &str {
+    fn raw_header(&self, index: usize) -> &str {
         let start = index.checked_sub(1).map_or(0, |before| self.headers[before].end);
-        &self.text[start..self.headers[index].end]
+        &self.header_values[start..self.headers[index].end]
     }
 
     fn omit_header(&mut self, index: usize) {
@@ -103,14 +103,14 @@ impl Rendered {
 
     /// Makes a header the type of the body, unless it has no value. Returns the escapes that values
     /// then need, beyond those of `body_type`.
-    fn take_content_type(&mut self, index: usize, body_type: BodyType) -> Option<Escape> {
+    fn use_as_content_type(&mut self, index: usize, body_type: BodyType) -> Option<Escape> {
         self.omit_header(index);
-        if self.written(index).trim_ascii().is_empty() {
+        if self.raw_header(index).trim_ascii().is_empty() {
             return None;
         }
 
         self.content_type = Some(ContentType::Header(index));
-        Escape::needed(body_type, self.written(index))
+        Escape::for_content_type(body_type, self.raw_header(index))
     }
 
     /// The body, if there is one.
@@ -118,9 +118,9 @@ impl Rendered {
         self.content_type.map(|_| self.body.as_str())
     }
 
-    fn begin(&mut self, status: u16) {
+    fn reset(&mut self, status: u16) {
         self.status = status;
-        self.text.clear();
+        self.header_values.clear();
         self.headers.clear();
         self.body.clear();
         self.content_type = None;
@@ -128,11 +128,11 @@ impl Rendered {
 
     fn push_header(&mut self, write: impl FnOnce(&mut String) -> bool) {
         if self.headers.is_empty() {
-            self.text.reserve(USUAL_HEADERS_BYTES);
+            self.header_values.reserve(TYPICAL_HEADERS_BYTES);
         }
 
-        let is_present = write(&mut self.text);
-        self.headers.push(WrittenHeader { end: self.text.len(), is_present });
+        let is_present = write(&mut self.header_values);
+        self.headers.push(WrittenHeader { end: self.header_values.len(), is_present });
     }
 }
 
@@ -149,7 +149,7 @@ impl Handle {
     /// The names and values of the headers that a reply has, without its content type.
     pub fn headers<'a>(
         &'a self,
-        rendered: &'a Rendered,
+        rendered: &'a RenderedReply,
     ) -> impl Iterator<Item = (&'a str, &'a str)> {
         self.header_names().zip(rendered.headers()).filter_map(|(name, value)| Some((name, value?)))
     }
@@ -164,10 +164,10 @@ impl Handle {
         Requester { request, identities }: Requester<'_>,
         decision: &Decision,
         readings: &[Reading],
-        out: &mut Rendered,
+        out: &mut RenderedReply,
     ) {
         if resolved.rule.is_some() {
-            return self.render_ruled(resolved, request, identities, out);
+            return self.render_rule_reply(resolved, request, identities, out);
         }
 
         let tier = resolved.tier.or_else(|| self.tiers.tier_of(request));
@@ -184,20 +184,20 @@ impl Handle {
 
         let status = match decision.verdict {
             Verdict::Allow => STATUS_OK,
-            Verdict::Deny => {
-                reply.binding_limit().map_or(self.outage.denial_status, |limit| limit.status)
-            }
+            Verdict::Deny => reply
+                .binding_limit()
+                .map_or(self.unavailable_reply.denial_status, |limit| limit.status),
         };
         self.write(&reply, status, out);
     }
 
     /// Writes the reply to a request that a rule answered.
-    fn render_ruled(
+    fn render_rule_reply(
         &self,
         resolved: &Resolved,
         request: &Request<'_>,
         identities: &Identities,
-        out: &mut Rendered,
+        out: &mut RenderedReply,
     ) {
         let rule = resolved.rule.filter(|rule| usize::from(*rule) < self.rules.len());
         let Some(decision) = self.rules.decision(resolved, Now::default()) else { return };
@@ -221,14 +221,16 @@ impl Handle {
         self.write(&reply, status, out);
     }
 
-    fn write(&self, reply: &ReplyValues<'_>, status: u16, out: &mut Rendered) {
+    fn write(&self, reply: &ReplyValues<'_>, status: u16, out: &mut RenderedReply) {
         let verdict = reply.decision.verdict;
         let warns = reply.warns();
 
-        out.begin(status);
+        out.reset(status);
         for header in &self.reply.headers {
             out.push_header(|text| {
-                header.on(verdict, warns).is_some_and(|value| value.write_header(reply, text))
+                header
+                    .template_for(verdict, warns)
+                    .is_some_and(|value| value.write_header(reply, text))
             });
         }
 
@@ -238,9 +240,9 @@ impl Handle {
             let body_type = self.reply.body_type;
             out.content_type = Some(ContentType::Default(body_type));
             let escape =
-                self.reply.content_type.and_then(|at| out.take_content_type(at, body_type));
+                self.reply.content_type.and_then(|at| out.use_as_content_type(at, body_type));
 
-            out.body.reserve(USUAL_BODY_BYTES);
+            out.body.reserve(TYPICAL_BODY_BYTES);
             match (escape, body_type) {
                 (Some(escape), _) => escape.write_body(body, reply, &mut out.body),
                 (None, BodyType::Json) => body.write_json(reply, &mut out.body),
@@ -252,11 +254,11 @@ impl Handle {
     /// Writes the reply to a request that does not fit the policy, such as one without an attribute
     /// that a limit needs. The status is 400. With 429 the client would try again later, which does
     /// not help.
-    pub fn render_misfit(
+    pub fn render_bad_request(
         &self,
         request: &Request<'_>,
         identities: &Identities,
-        out: &mut Rendered,
+        out: &mut RenderedReply,
     ) {
         let decision = &Decision::plain(Verdict::Deny, None, Now::default());
         let context = Context { identities: Some(identities), ..Context::default() };
@@ -282,9 +284,9 @@ impl Handle {
 
     /// Writes the reply to a request that could not be decided. A denial has only the headers with
     /// constant values, and no body: there are no quantities to show.
-    pub fn render_unavailable(&self, when_unavailable: WhenUnavailable, out: &mut Rendered) {
+    pub fn render_unavailable(&self, when_unavailable: WhenUnavailable, out: &mut RenderedReply) {
         let denied = when_unavailable == WhenUnavailable::Deny;
-        out.begin(if denied { self.outage.denial_status } else { STATUS_OK });
+        out.reset(if denied { self.unavailable_reply.denial_status } else { STATUS_OK });
 
         for header in &self.reply.headers {
             let value = if denied { header.constant_on_denial() } else { None };
@@ -320,7 +322,7 @@ impl<'a> ReplyValues<'a> {
     }
 
     /// Each limit that applies, with its reading.
-    fn applying(&self) -> impl Iterator<Item = (&'a Limit, &'a Reading)> + Clone {
+    fn applied_limits(&self) -> impl Iterator<Item = (&'a Limit, &'a Reading)> + Clone {
         let limits = self.limits.iter();
         let limits = limits.filter_map(|index| self.handle.limits.get(usize::from(*index)));
         limits.zip(self.readings)
@@ -333,18 +335,18 @@ impl<'a> ReplyValues<'a> {
         Some((self.handle.limits.get(usize::from(index))?, self.readings.get(position)?))
     }
 
-    fn shown(&self, which: ShownLimit) -> Option<(&'a Limit, &'a Reading)> {
-        match which {
+    fn shown_limit(&self, selector: ShownLimit) -> Option<(&'a Limit, &'a Reading)> {
+        match selector {
             ShownLimit::Binding => Some((self.binding_limit()?, self.binding_reading()?)),
             ShownLimit::Payer if self.decision.verdict == Verdict::Deny => None,
-            ShownLimit::Payer => binding_one(self.payers()).or_else(|| self.payers().next()),
+            ShownLimit::Payer => find_binding(self.payers()).or_else(|| self.payers().next()),
             ShownLimit::Limit(limit) => self.limit(limit),
             ShownLimit::From(source) => {
                 let source = self.handle.reply.sources.get(usize::from(source))?;
-                let mut limits = source.limits.iter().filter_map(|limit| self.shown(*limit));
+                let mut limits = source.limits.iter().filter_map(|limit| self.shown_limit(*limit));
                 match source.pick {
                     Pick::First => limits.next(),
-                    Pick::Binding => binding_one(limits.clone())
+                    Pick::Binding => find_binding(limits.clone())
                         .or_else(|| limits.find(|(_, reading)| reading.is_on_standby())),
                 }
             }
@@ -353,7 +355,7 @@ impl<'a> ReplyValues<'a> {
 
     /// The last link that has paid in each chain.
     fn payers(&self) -> impl Iterator<Item = (&'a Limit, &'a Reading)> + Clone {
-        self.applying().enumerate().filter_map(|(position, (limit, reading))| {
+        self.applied_limits().enumerate().filter_map(|(position, (limit, reading))| {
             let is_last = !self.handle.limits.has_later_payer(position, self.limits, self.readings);
             (is_last && limit.has_paid_as_link(reading)).then_some((limit, reading))
         })
@@ -361,7 +363,7 @@ impl<'a> ReplyValues<'a> {
 
     /// Whether a limit that applies has reached the percentage of its quota at which it warns.
     fn warns(&self) -> bool {
-        self.applying().any(|(limit, reading)| {
+        self.applied_limits().any(|(limit, reading)| {
             let Some(percent) = limit.alerts.warn else { return false };
             if reading.effect == Effect::Shadow {
                 return false;
@@ -436,10 +438,10 @@ impl PlaceholderValues for ReplyValues<'_> {
     fn write(&self, placeholder: Placeholder, out: &mut impl Write) -> Result<bool, fmt::Error> {
         let now = self.decision.now;
         match placeholder {
-            Placeholder::Limit(which, quantity) => {
-                let Some((limit, reading)) = self.shown(which) else {
+            Placeholder::Limit(selector, quantity) => {
+                let Some((limit, reading)) = self.shown_limit(selector) else {
                     // A rule has a name, but no quantities.
-                    let has_name = (which, quantity) == (ShownLimit::Binding, Quantity::Name);
+                    let has_name = (selector, quantity) == (ShownLimit::Binding, Quantity::Name);
                     let rule = self.rule.filter(|_| has_name);
                     let rule = rule.and_then(|rule| self.handle.rules.get(usize::from(rule)));
                     return write_name(rule.map_or("", |rule| &rule.code), out);
@@ -452,10 +454,10 @@ impl PlaceholderValues for ReplyValues<'_> {
                     Quantity::Item(keys) => structured::write_item(keys, limit, reading, out),
                 }
             }
-            Placeholder::RetryAfter(form) => {
+            Placeholder::RetryAfter(time_format) => {
                 let Some(span) = self.retry_after() else { return Ok(false) };
                 // Nobody is told to wait for no time at all.
-                form.write(span.max(Nanos::new(1)), now, out)?;
+                time_format.write(span.max(Nanos::new(1)), now, out)?;
                 Ok(true)
             }
             Placeholder::Attribute(index) => {
@@ -472,19 +474,21 @@ impl PlaceholderValues for ReplyValues<'_> {
                 out.write_str(&written[..written.floor_char_boundary(TEXT_BYTES_MAX)])?;
                 Ok(true)
             }
-            Placeholder::Policies(form) => structured::write_policies(form, self.applying(), out),
+            Placeholder::Policies(time_format) => {
+                structured::write_policies(time_format, self.applied_limits(), out)
+            }
         }
     }
 }
 
 /// The one of these limits that would be the binding one if there were no others.
-fn binding_one<'r>(
+fn find_binding<'r>(
     limits: impl Iterator<Item = (&'r Limit, &'r Reading)> + Clone,
 ) -> Option<(&'r Limit, &'r Reading)> {
     let limits = limits.filter(|(_, reading)| reading.effect == Effect::Enforce);
     let passes = limits.clone().all(|(_, reading)| reading.fits && !reading.is_drained);
     let verdict = if passes { Verdict::Allow } else { Verdict::Deny };
-    limits.reduce(|best, other| match binding(verdict, &[*best.1, *other.1]) {
+    limits.reduce(|best, other| match binding_index(verdict, &[*best.1, *other.1]) {
         Some(1) => other,
         _ => best,
     })
@@ -510,7 +514,7 @@ fn write_name(name: &str, out: &mut impl Write) -> Result<bool, fmt::Error> {
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
-    use tollkeeper_engine::table::{Stamp, Table};
+    use tollkeeper_engine::table::{DecisionClock, Table};
 
     use super::*;
     use crate::runtime::limit::charge::Context;
@@ -537,9 +541,9 @@ always.From = '{from.name}.{from.remaining}'
             requests in prop::collection::vec(prop::array::uniform4(0..6_u64), 1..20),
         ) {
             let policy = compile_text(POLICY);
-            let handle = policy.handle_of("x", None).unwrap();
+            let handle = policy.find_handle("x", None).unwrap();
             let table = Table::new(64, &SEED);
-            let (now, mut rendered) = (Now::default(), Rendered::default());
+            let (now, mut rendered) = (Now::default(), RenderedReply::default());
             for costs in requests {
                 let values = [Some(&b"GET"[..]), Some(b"/")];
                 let request = Request { values: &values, costs: &costs };
@@ -547,8 +551,8 @@ always.From = '{from.name}.{from.remaining}'
                 let (context, scratch) = (Context::at(now.utc), &mut Scratch::default());
                 let resolved =
                     handle.resolve(&request, &context, scratch, &mut charges, &mut limits).unwrap();
-                let mut stamp = Stamp::new(|| now);
-                let decision = table.pin().check(&charges, &mut stamp, &mut readings).unwrap();
+                let mut decision_clock = DecisionClock::new(|| now);
+                let decision = table.pin().check(&charges, &mut decision_clock, &mut readings).unwrap();
                 handle.render(&resolved, &limits, Requester { request: &request, identities: &Identities::default() }, &decision, &readings, &mut rendered);
                 let shown: Vec<Option<&str>> = rendered.headers().take(2).collect();
                 prop_assert!(shown[0].is_some());

@@ -630,9 +630,9 @@ fn rows() -> Vec<(&'static str, Vec<&'static str>)> {
     let rows = cookbook.lines().skip_while(|line| !line.starts_with("| ---")).skip(1);
     rows.take_while(|line| line.starts_with('|'))
         .map(|row| {
-            let (says, write) = row.trim_matches('|').split_once('|').unwrap();
+            let (description, write) = row.trim_matches('|').split_once('|').unwrap();
             let spans = write.split('`').skip(1).step_by(2);
-            (says.trim(), spans.filter(|span| !WORDS.contains(span)).collect())
+            (description.trim(), spans.filter(|span| !WORDS.contains(span)).collect())
         })
         .collect()
 }
@@ -642,12 +642,12 @@ impl Promise {
     fn kept(&self, spans: &[String]) -> Result<(), String> {
         let mut text = format!("schema = 1\n{}\n", self.policy);
         for (place, span) in spans.iter().enumerate() {
-            let mark = format!("{{{place}}}");
+            let marker = format!("{{{place}}}");
             if span.is_empty() {
                 // The comma goes with it, so that the rest is valid TOML.
-                text = text.replace(&format!("{mark}, "), "").replace(&format!(", {mark}"), "");
+                text = text.replace(&format!("{marker}, "), "").replace(&format!(", {marker}"), "");
             }
-            text = text.replace(&mark, span);
+            text = text.replace(&marker, span);
         }
         text.push_str(&format!("[[test]]\napi = 'a'\n{}\nsteps = [{}]\n", self.test, self.steps));
         let policy = Policy::compile(&[Source { name: "row", text: &text }], &Seed::new([7; 16]));
@@ -670,7 +670,7 @@ fn every_row_of_the_cookbook_keeps_its_promise_by_its_own_numbers() {
     let (mut numbers_changed, rows) = (0, rows());
     for promise in &PROMISES {
         let row = promise.row;
-        let spans = rows.iter().find(|(says, _)| *says == row);
+        let spans = rows.iter().find(|(description, _)| *description == row);
         let (_, spans) = spans.unwrap_or_else(|| panic!("there is no row {row:?}"));
         let spans: Vec<String> = spans.iter().map(|span| (*span).to_owned()).collect();
         promise.kept(&spans).unwrap_or_else(|why| panic!("{row}: {why}"));
@@ -700,18 +700,18 @@ fn every_row_of_the_cookbook_keeps_its_promise_by_its_own_numbers() {
 /// Every row has a promise, or says why not, and all of its code is used.
 #[test]
 fn every_row_of_the_cookbook_is_tested_or_says_why_not() {
-    for (says, spans) in rows() {
-        let mut promises = PROMISES.iter().filter(|promise| promise.row == says).peekable();
-        let reason = NOTHING_TO_RUN.iter().find(|(row, _)| *row == says);
-        assert_eq!(promises.peek().is_none(), reason.is_some(), "{says}");
+    for (description, spans) in rows() {
+        let mut promises = PROMISES.iter().filter(|promise| promise.row == description).peekable();
+        let reason = NOTHING_TO_RUN.iter().find(|(row, _)| *row == description);
+        assert_eq!(promises.peek().is_none(), reason.is_some(), "{description}");
         let promises: Vec<&Promise> = promises.collect();
         for (at, span) in spans.iter().enumerate() {
             let used = promises.iter().any(|promise| promise.has(at));
-            assert!(used || reason.is_some(), "{says}: {span} is not run");
+            assert!(used || reason.is_some(), "{description}: {span} is not run");
         }
     }
     for (row, _) in NOTHING_TO_RUN {
-        assert!(rows().iter().any(|(says, _)| *says == row), "{row}");
+        assert!(rows().iter().any(|(description, _)| *description == row), "{row}");
     }
 }
 
@@ -734,11 +734,12 @@ fn every_example_in_the_reference_works() {
     assert_eq!((report.failed(), report.passed()), (0, 126), "{}", crate::render_report(&report));
     run(weights);
     // Each of these limits may have one kind only, but any cost.
-    let of = |kinds: &[&str]| -> String {
+    let examples_of = |kinds: &[&str]| -> String {
         let is = |line: &&str| kinds.iter().any(|kind| line.starts_with(kind));
         tables.lines().filter(is).map(|line| format!("{line}\n")).collect()
     };
-    let (fixed, cap, bucket) = (of(&["fixed"]), of(&["cap"]), of(&["bucket", "cost"]));
+    let (fixed, cap, bucket) =
+        (examples_of(&["fixed"]), examples_of(&["cap"]), examples_of(&["bucket", "cost"]));
     run(&format!(
         "schema = 1\n[api.a]\ntiers = ['basic', 'premium']\n\
          class.image = ['/image']\nclass.text = ['/text']\n\

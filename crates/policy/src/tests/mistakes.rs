@@ -209,13 +209,13 @@ fn every_mistake_is_refused_with_its_line_and_what_to_write_instead() {
         ("schema = 1\n[api.shop.limit]\norders = ", LIMITS),
     ] {
         let (mut text, mut found) = (String::new(), String::new());
-        let mut lines = mistakes.lines().peekable();
-        while let Some(line) = lines.next() {
+        let mut line_index = mistakes.lines().peekable();
+        while let Some(line) = line_index.next() {
             if line.starts_with("! ") {
                 continue;
             }
             text.push_str(&format!("{line}\n"));
-            if lines.peek().is_some_and(|next| next.starts_with("! ")) {
+            if line_index.peek().is_some_and(|next| next.starts_with("! ")) {
                 found.push_str(&format!("{text}{}", errors_of(&format!("{before}{text}"))));
                 text.clear();
                 count += 1;
@@ -231,7 +231,7 @@ fn every_mistake_is_refused_with_its_line_and_what_to_write_instead() {
 fn helps_for(setting: &str) -> Vec<String> {
     let text = format!("schema = 1\n[api.a.limit.l]\nfixed = '5/min'\n{setting}\n");
     let policy = compile_text(&text);
-    policy.warnings().iter().map(|it| it.help.as_deref().unwrap().to_owned()).collect()
+    policy.warnings().iter().map(|warning| warning.help.as_deref().unwrap().to_owned()).collect()
 }
 
 /// Regression: these limits loaded without a word, and never denied anything or sent a wrong
@@ -289,7 +289,7 @@ fn delays_that_get_in_the_way_of_other_limits_cause_a_warning() {
             "schema = 1\n[api.a.limit]\n\
              a = {{ on = '/a/*', per = ['u'], bucket = '10/s', delay = '2s' }}\nb = {{ {other} }}"
         ));
-        let found: Vec<&str> = policy.warnings().iter().map(|it| &*it.message).collect();
+        let found: Vec<&str> = policy.warnings().iter().map(|warning| &*warning.message).collect();
         assert_eq!(found, expected.as_slice(), "{other}");
     }
 }

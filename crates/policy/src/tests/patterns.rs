@@ -38,7 +38,7 @@ struct Charged {
 /// The charges of a request for `path`, with the attribute `n` if there is a value.
 fn charges(api: &str, path: &str, value: Option<&str>) -> Result<Vec<Charged>, String> {
     let policy = compile_text(&text_of(api));
-    let handle = policy.handle_of("a", None).unwrap();
+    let handle = policy.find_handle("a", None).unwrap();
     let values = handle.slots().iter().map(|slot| match &*slot.name {
         "method" => Some("GET"),
         "path" => Some(path),

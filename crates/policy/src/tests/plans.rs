@@ -1,7 +1,7 @@
 //! Runs the recipes in `docs/guides/plans.md`, and the rules that it states about chains and accounts.
 
+use tollkeeper_engine::batch::{Command, CommandDetails, Operands, Outcome};
 use tollkeeper_engine::decision::Verdict;
-use tollkeeper_engine::group::{Command, Details, Operands, Outcome};
 use tollkeeper_engine::state::State;
 use tollkeeper_engine::test_effort::tiered;
 use tollkeeper_engine::time::{Now, Timestamp, UtcTime};
@@ -60,8 +60,8 @@ struct Shop {
 impl Shop {
     fn new(text: &str) -> Self {
         let (policy, state) = (compile_text(text), State::new(1000, &SEED));
-        if let Some(handle) = policy.handle_of("shop", None) {
-            handle.keep_payment_totals(&state, Now::default().utc);
+        if let Some(handle) = policy.find_handle("shop", None) {
+            handle.configure_payment_totals(&state, Now::default().utc);
         }
         Self { policy, state, overrides: OverrideIndex::default(), now: Now::default() }
     }
@@ -90,8 +90,8 @@ impl Shop {
     }
 
     /// Who pays for a request: a link, `-` for none, or `deny`.
-    fn ask(&self, attributes: &str) -> String {
-        let handle = self.policy.handle_of("shop", None).unwrap();
+    fn check(&self, attributes: &str) -> String {
+        let handle = self.policy.find_handle("shop", None).unwrap();
         let mut values = vec![None; handle.slots().len()];
         for pair in ["method=GET", "path=/"].into_iter().chain(attributes.split(' ')) {
             let (name, value) = pair.split_once('=').unwrap();
@@ -107,12 +107,17 @@ impl Shop {
         for found in explained {
             let resolved =
                 limits.iter().position(|limit| *limit == found.limit).map(|place| charges[place]);
-            let explained =
-                if let Applicability::Charged(charge) = found.part { Some(charge) } else { None };
+            let explained = if let Applicability::Charged(charge) = found.applicability {
+                Some(charge)
+            } else {
+                None
+            };
             assert_eq!(format!("{explained:?}"), format!("{resolved:?}"));
         }
-        let (command, details) =
-            (Command::Check { charges: charges.len() as u16, id: None }, &mut Details::default());
+        let (command, details) = (
+            Command::Check { charges: charges.len() as u16, id: None },
+            &mut CommandDetails::default(),
+        );
         let operands = Operands { charges: &charges, ..Operands::default() };
         let Outcome::Decided(decision) = self.state.apply_at(command, operands, self.now, details)
         else {
@@ -127,8 +132,8 @@ impl Shop {
             .to_owned()
     }
 
-    fn ask_times(&self, attributes: &str, times: usize) -> String {
-        (0..times).map(|_| self.ask(attributes)).collect::<Vec<_>>().join(" ")
+    fn check_times(&self, attributes: &str, times: usize) -> String {
+        (0..times).map(|_| self.check(attributes)).collect::<Vec<_>>().join(" ")
     }
 }
 
@@ -156,7 +161,7 @@ fn a_chain_goes_on_or_ends_as_the_table_says() {
         let mut shop = Shop::with_limits(CHAIN);
         overridden.into_iter().for_each(|(limit, what)| _ = shop.set(limit, "user=u", what, 0));
         assert_eq!(
-            shop.ask_times(&format!("user=u {attributes}"), 4),
+            shop.check_times(&format!("user=u {attributes}"), 4),
             expected,
             "{overridden:?} {attributes}"
         );
@@ -170,7 +175,7 @@ fn a_class_has_a_fallback_only_with_a_limit_that_leads_to_it() {
          plan = { on = 'x', per = ['u'], fixed = '1/day', otherwise = 'more' }\n\
          more = { per = ['u'], fixed = '1/day', otherwise = 'most' }\nmost = { per = ['u'], fixed = '1/day' }",
     );
-    let limits = |class| policy.handle_of("a", Some(class)).unwrap().limits().len();
+    let limits = |class| policy.find_handle("a", Some(class)).unwrap().limits().len();
     assert_eq!((limits("x"), limits("y")), (3, 0));
     let shown = policy.show();
     assert!(shown.contains("otherwise more") && shown.contains("pays only for plan"), "{shown}");
@@ -187,7 +192,7 @@ fn chains_that_could_not_be_exact_are_refused() {
             .err()
             .map(|errors| errors.to_string())
     };
-    for (link, complaint) in [
+    for (link, expected_error) in [
         ("concurrent = 1, lease = '1s'", "`concurrent`"),
         ("cap = 5", "`cap`"),
         ("bucket = '9/s', delay = '1s'", "`delay`"),
@@ -202,18 +207,18 @@ fn chains_that_could_not_be_exact_are_refused() {
             format!("a = {{ Q, otherwise = 'b' }}; b = {{ {link} }}"),
             format!("a = {{ {link}, otherwise = 'b' }}; b = {{ Q }}"),
         ] {
-            assert!(errors(&limits).unwrap().contains(complaint), "{limits}");
+            assert!(errors(&limits).unwrap().contains(expected_error), "{limits}");
         }
     }
     let link = |name, next| format!("{name} = {{ Q, otherwise = '{next}' }};");
-    for (limits, complaint) in [
+    for (limits, expected_error) in [
         (link("a", "bb"), "unknown limit `bb`"),
         (link("a", "a"), "circle: a, then a"),
         (link("a", "b") + &link("b", "c") + &link("c", "a"), "circle: a, then b, then c, then a"),
         (link("a", "b") + &link("b", "c") + &link("c", "d") + "d = { Q }", "at most 3 limits"),
         (link("a", "b") + &link("b", "d") + &link("c", "d") + "d = { Q }", "both fall back on `d`"),
     ] {
-        assert!(errors(&limits).unwrap().contains(complaint), "{limits}");
+        assert!(errors(&limits).unwrap().contains(expected_error), "{limits}");
     }
     for (one, other, are_apart) in [
         ("on = '/a'", "on = '/b'", true),
@@ -252,7 +257,7 @@ fn loss_of_last(text: &str, rates: &[f64], duration: f64) -> f64 {
                 left > 0.0
             })
             .count();
-        let answer = shop.ask(&format!("tenant={tenant}"));
+        let answer = shop.check(&format!("tenant={tenant}"));
         answers.extend((tenant == rates.len() - 1).then_some(answer == "deny"));
     }
     100.0 * answers.iter().filter(|is_denied| **is_denied).count() as f64 / answers.len() as f64
@@ -312,7 +317,7 @@ fn the_narrowest_network_counts_for_each_of_its_addresses() {
             ("a00::1", 1),
         ] {
             assert_eq!(
-                shop.ask_times(&format!("ip={address} tier=free"), 6).matches('-').count(),
+                shop.check_times(&format!("ip={address} tier=free"), 6).matches('-').count(),
                 units,
                 "{per} {address}"
             );
@@ -330,6 +335,6 @@ fn a_mode_on_top_keeps_the_quota_below_and_a_quota_on_top_is_enforced() {
         let mut shop = Shop::with_limits("l = { per = ['user'], fixed = '1/day' }");
         shop.set("l", "user=u", below, 0);
         shop.set("l", "user=u", top, 1);
-        assert_eq!(shop.ask_times("user=u", 3), expected);
+        assert_eq!(shop.check_times("user=u", 3), expected);
     }
 }

@@ -19,14 +19,14 @@ const QUOTA_WORDS: [&str; 2] = ["per", "burst"];
 /// A unit of time.
 pub(super) struct TimeUnit {
     /// Its spellings.
-    pub(super) written: &'static [&'static str],
+    pub(super) spellings: &'static [&'static str],
     pub(super) nanos: u64,
     /// The name of a window that long.
     pub(super) window: &'static str,
 }
 
-const fn unit(written: &'static [&'static str], nanos: u64, window: &'static str) -> TimeUnit {
-    TimeUnit { written, nanos, window }
+const fn unit(spellings: &'static [&'static str], nanos: u64, window: &'static str) -> TimeUnit {
+    TimeUnit { spellings, nanos, window }
 }
 
 /// Units of time from the shortest. `m` is missing, since it could be `min` or `month`.
@@ -108,7 +108,7 @@ pub enum Measure {
 
 impl Measure {
     /// What the meter with this name measures.
-    pub(crate) fn of(meter: &str) -> Self {
+    pub(crate) fn for_meter(meter: &str) -> Self {
         let ends = [("_bytes", Self::Bytes), ("_seconds", Self::Seconds), ("_ms", Self::Millis)];
         let measure = ends.into_iter().find(|(end, _)| meter.ends_with(end));
         measure.map_or(Self::Count, |(_, measure)| measure)
@@ -130,9 +130,9 @@ impl Measure {
     }
 
     /// Writes an amount in the largest unit that divides it exactly: 5,400 seconds are `90min`.
-    pub(crate) fn write(self, amount: u64) -> String {
+    pub(crate) fn format_amount(self, amount: u64) -> String {
         let sizes = SIZES.iter().map(|(written, _)| *written);
-        let times = TIME_UNITS.iter().map(|unit| unit.written[0]);
+        let times = TIME_UNITS.iter().map(|unit| unit.spellings[0]);
         let units = sizes.chain(times).filter_map(|unit| Some((unit, self.factor(unit)?)));
 
         let exact = units.filter(|(_, factor)| amount.is_multiple_of(*factor));
@@ -143,7 +143,7 @@ impl Measure {
     }
 
     /// What is wrong with a unit that the meter does not have, and what to write instead.
-    fn wrong_unit(self, number: u64, unit: &str) -> (String, String) {
+    fn wrong_unit_error(self, number: u64, unit: &str) -> (String, String) {
         let mut sizes = SIZES.iter().map(|(written, _)| *written);
         let size = sizes.find(|size| size.eq_ignore_ascii_case(unit));
         let multiplier = match unit {
@@ -180,12 +180,12 @@ impl Measure {
 
 /// The index in [`TIME_UNITS`] of the unit with this spelling.
 fn time_unit(word: &str) -> Option<usize> {
-    TIME_UNITS.iter().position(|unit| unit.written.contains(&word))
+    TIME_UNITS.iter().position(|unit| unit.spellings.contains(&word))
 }
 
 /// Reads a text that is one amount in the units of `measure`, such as `10MB`.
 pub(crate) fn parse_amount_in(text: &str, measure: Measure) -> Result<u64, ValueTextError> {
-    let amount = Tokenizer::new(text).all(|reader| reader.amount(measure));
+    let amount = Tokenizer::new(text).parse_all(|reader| reader.amount(measure));
     amount.map_err(|error| error.or_help("an amount is one number, as in \"10MB\""))
 }
 
@@ -194,7 +194,7 @@ pub(crate) fn parse_amount_in(text: &str, measure: Measure) -> Result<u64, Value
 /// # Errors
 /// The text is malformed, or the meter does not have its unit.
 pub fn parse_amount(meter: &str, text: &str) -> Result<u64, ValueTextError> {
-    parse_amount_in(text, Measure::of(meter))
+    parse_amount_in(text, Measure::for_meter(meter))
 }
 
 /// Reads a duration: `1500ms`, `10s`, `2 hours`.
@@ -202,7 +202,7 @@ pub fn parse_amount(meter: &str, text: &str) -> Result<u64, ValueTextError> {
 /// # Errors
 /// The text is not one whole number with one unit of time.
 pub fn parse_duration(text: &str) -> Result<Nanos, ValueTextError> {
-    let duration = Tokenizer::new(text).all(|reader| {
+    let duration = Tokenizer::new(text).parse_all(|reader| {
         let count = reader.number()?;
         let unit = reader.time_unit()?;
         Ok(Nanos::new(count.saturating_mul(TIME_UNITS[unit].nanos)))
@@ -214,7 +214,7 @@ pub fn parse_duration(text: &str) -> Result<Nanos, ValueTextError> {
 /// Writes a duration in policy syntax, in the longest unit that divides it exactly: `90s`, `2min`.
 pub fn format_duration(duration: Nanos) -> String {
     let (count, unit) = in_longest_unit(duration);
-    format!("{count}{}", TIME_UNITS[unit].written[0])
+    format!("{count}{}", TIME_UNITS[unit].spellings[0])
 }
 
 /// A duration as a count of the longest unit that divides it exactly, and the index of that unit in
@@ -229,7 +229,7 @@ pub(super) fn in_longest_unit(duration: Nanos) -> (u64, usize) {
 /// A tokenizer. It splits a text into numbers, words, and single other characters.
 pub(super) struct Tokenizer<'t> {
     text: &'t str,
-    at: usize,
+    position: usize,
 }
 
 /// A token and its position. It is empty at the end of the text.
@@ -255,22 +255,22 @@ impl Token<'_> {
 
 impl<'t> Tokenizer<'t> {
     pub(super) fn new(text: &'t str) -> Self {
-        Self { text, at: 0 }
+        Self { text, position: 0 }
     }
 
     /// The end of the last token that was taken.
-    pub(super) fn at(&self) -> usize {
-        self.at
+    pub(super) fn position(&self) -> usize {
+        self.position
     }
 
     /// What was taken from this position on.
     pub(super) fn text_from(&self, start: usize) -> &'t str {
-        &self.text[start..self.at]
+        &self.text[start..self.position]
     }
 
     /// The next token. It is not taken.
     pub(super) fn peek(&self) -> Token<'t> {
-        let rest = self.text[self.at..].trim_start();
+        let rest = self.text[self.position..].trim_start();
         let length = match rest.chars().next() {
             None => 0,
             Some('0'..='9') => number_length(rest),
@@ -284,12 +284,12 @@ impl<'t> Tokenizer<'t> {
 
     fn next(&mut self) -> Token<'t> {
         let token = self.peek();
-        self.at = token.range().end;
+        self.position = token.range().end;
         token
     }
 
     /// Takes the next token if it is one of these.
-    pub(super) fn takes(&mut self, pieces: &[&str]) -> bool {
+    pub(super) fn eat(&mut self, pieces: &[&str]) -> bool {
         let is_there = pieces.contains(&self.peek().text);
         if is_there {
             self.next();
@@ -298,7 +298,7 @@ impl<'t> Tokenizer<'t> {
     }
 
     /// Reads the whole text. It is an error if something is left.
-    pub(super) fn all<T>(
+    pub(super) fn parse_all<T>(
         mut self,
         read: impl FnOnce(&mut Self) -> Result<T, ValueTextError>,
     ) -> Result<T, ValueTextError> {
@@ -321,7 +321,7 @@ impl<'t> Tokenizer<'t> {
         }
 
         // Decimals, and digits that are grouped in another way: `1.5`, `10.000`, `10 000`.
-        let after = self.text[self.at..].strip_prefix(['.', '\'', ' ']);
+        let after = self.text[self.position..].strip_prefix(['.', '\'', ' ']);
         if let Some(more) = after.filter(|more| more.starts_with(|c: char| c.is_ascii_digit())) {
             let digits = number_length(more);
             return Err(self.not_a_number(token.at, token.text.len() + 1 + digits).with_help(
@@ -358,18 +358,18 @@ impl<'t> Tokenizer<'t> {
 
         self.next();
         let Some(factor) = measure.factor(unit.text) else {
-            let (message, help) = measure.wrong_unit(number, unit.text);
+            let (message, help) = measure.wrong_unit_error(number, unit.text);
             return Err(ValueTextError::new(unit.range(), message).with_help(help));
         };
         let units = number.checked_mul(factor).filter(|units| *units <= UNITS_MAX);
-        units.ok_or_else(|| above_maximum(start..self.at, self.text_from(start)))
+        units.ok_or_else(|| above_maximum(start..self.position, self.text_from(start)))
     }
 
     /// Reads a unit of time. Returns its index in [`TIME_UNITS`].
     pub(super) fn time_unit(&mut self) -> Result<usize, ValueTextError> {
         let token = self.peek();
         if !token.is_word() {
-            let end = self.at..self.at;
+            let end = self.position..self.position;
             return Err(
                 ValueTextError::new(end, "a unit of time is missing").with_help(TIME_UNIT_HELP)
             );
@@ -439,7 +439,11 @@ mod tests {
             ("stored_bytes", "25 GB", 25_000_000_000),
             ("media_seconds", "10 minutes", 600),
         ] {
-            assert_eq!(parse_amount_in(text, Measure::of(meter)), Ok(units), "{meter} {text}");
+            assert_eq!(
+                parse_amount_in(text, Measure::for_meter(meter)),
+                Ok(units),
+                "{meter} {text}"
+            );
         }
         for (meter, text, message, help) in [
             ("files", "20MB", "`MB` is not a unit of this meter", "the name of a meter says"),
@@ -463,7 +467,7 @@ mod tests {
                 "take a longer window or a smaller unit",
             ),
         ] {
-            let error = parse_amount_in(text, Measure::of(meter)).unwrap_err();
+            let error = parse_amount_in(text, Measure::for_meter(meter)).unwrap_err();
             assert_eq!(error.message, message);
             assert!(error.help.unwrap_or_default().starts_with(help));
         }

@@ -6,8 +6,9 @@ use crate::maxima::{ACCOUNT_VALUE_BYTES_MAX, SLOTS_MAX};
 
 use super::code::ErrorCode;
 use super::error::Errors;
-use super::keys::{
-    Hints, Keys, check_name, entries_or, expected, report_if_too_many, table_or, text,
+use super::table_reader::{
+    Hints, TableReader, check_name, read_entries_with_help, read_table_with_help, read_text,
+    report_expected, report_if_too_many,
 };
 use super::tree::{Text, TomlEntry, TomlNode, TomlValue};
 
@@ -32,7 +33,7 @@ const RECORD_FIELDS: [&str; 7] =
 pub(crate) const VERIFIED: &str = "verified_by_gateway";
 
 /// The visible characters that no name of a header has, and the `*` that looks like a pattern.
-const NOT_IN_HEADERS: &str = " \"(),/:;<=>?@[\\]{}*";
+const INVALID_HEADER_CHARS: &str = " \"(),/:;<=>?@[\\]{}*";
 
 const ATTRIBUTE_HELP: &str = "write `{ header = \"X-Team\" }`, `{ query = \"api_key\" }`, \
     `{ cookie = \"sid\" }`, `{ host = true }`, `{ bearer = true }`, `{ claim = \"sub\" }`, \
@@ -47,7 +48,7 @@ const HINTS: Hints = Hints {
         ("lowercase lower trim fold case normalize", "write `ignore_case = true`"),
         ("headers http_header", "write `header = \"X-Team\"`"),
     ],
-    others: None,
+    fallback: None,
 };
 
 /// One entry of `attribute`.
@@ -61,7 +62,7 @@ pub(crate) struct AttributeText {
     /// Whether case and outer spaces make no difference.
     pub(crate) ignores_case: bool,
     /// Whether operators record it for each account.
-    pub(crate) is_of_account: bool,
+    pub(crate) is_account_attribute: bool,
     /// Its value for accounts that have none.
     pub(crate) default: Option<Text>,
     /// Whether it has a key that is new in version 6 of the language, whatever its value is.
@@ -119,7 +120,7 @@ impl fmt::Display for AttributeText {
         if let Some(origin) = &self.origin {
             write!(f, " from {origin}")?;
         }
-        if self.is_of_account {
+        if self.is_account_attribute {
             f.write_str(" of the account")?;
         }
         if let Some(default) = &self.default {
@@ -129,36 +130,38 @@ impl fmt::Display for AttributeText {
     }
 }
 
-pub(super) fn attributes(node: &TomlNode, errors: &mut Errors) -> Vec<AttributeText> {
+pub(super) fn read_attributes(node: &TomlNode, errors: &mut Errors) -> Vec<AttributeText> {
     let help = "each attribute has a name, as in `attribute.key = { query = \"api_key\" }`";
-    let entries = entries_or(node, help, errors);
+    let entries = read_entries_with_help(node, help, errors);
     report_if_too_many("attributes", entries.len(), SLOTS_MAX, node.span, errors);
     if matches!(&node.value, TomlValue::Table(table) if table.entries.is_empty()) {
         errors.push_with_help(ErrorCode::Empty, node.span, "`attribute` is empty", help);
     }
-    entries.iter().take(SLOTS_MAX).filter_map(|entry| attribute(entry, errors)).collect()
+    entries.iter().take(SLOTS_MAX).filter_map(|entry| read_attribute(entry, errors)).collect()
 }
 
-fn attribute(entry: &TomlEntry, errors: &mut Errors) -> Option<AttributeText> {
+fn read_attribute(entry: &TomlEntry, errors: &mut Errors) -> Option<AttributeText> {
     let name = &entry.key;
     let errors_before = errors.len();
     check_name("attribute", name, errors);
     check_not_built_in(entry, errors);
 
-    let table = table_or(&entry.node, ATTRIBUTE_HELP, errors)?;
-    let mut keys = Keys::with_hints(table, HINTS);
-    let mut origins = origins(&mut keys, name, errors);
-    let is_verified = is_set(&mut keys, VERIFIED, errors);
-    let ignores_case = is_set(&mut keys, "ignore_case", errors);
-    let is_of_account = is_set(&mut keys, "account", errors);
-    let default = keys.take("default").and_then(|entry| default(entry, is_of_account, errors));
-    keys.finish(errors);
+    let table = read_table_with_help(&entry.node, ATTRIBUTE_HELP, errors)?;
+    let mut table_reader = TableReader::with_hints(table, HINTS);
+    let mut origins = read_origins(&mut table_reader, name, errors);
+    let is_verified = read_flag(&mut table_reader, VERIFIED, errors);
+    let ignores_case = read_flag(&mut table_reader, "ignore_case", errors);
+    let is_account_attribute = read_flag(&mut table_reader, "account", errors);
+    let default = table_reader
+        .lookup("default")
+        .and_then(|entry| read_default(entry, is_account_attribute, errors));
+    table_reader.finish(errors);
 
-    if is_of_account {
-        check_of_account(name, origins.first().filter(|_| !is_verified), errors);
+    if is_account_attribute {
+        check_account_attribute(name, origins.first().filter(|_| !is_verified), errors);
     }
-    if is_of_account && is_verified {
-        errors.need_language(8);
+    if is_account_attribute && is_verified {
+        errors.require_language(8);
     }
     if errors.len() == errors_before {
         if table.entries.is_empty() {
@@ -174,21 +177,26 @@ fn attribute(entry: &TomlEntry, errors: &mut Errors) -> Option<AttributeText> {
         origin: origins.pop(),
         is_verified,
         ignores_case,
-        is_of_account,
+        is_account_attribute,
         default,
         needs_language_6: table.entries.iter().any(is_newer),
     })
 }
 
 /// Reads all keys that say where an attribute comes from. A valid attribute has at most one.
-fn origins(keys: &mut Keys<'_>, name: &Text, errors: &mut Errors) -> Vec<Origin> {
+fn read_origins(
+    table_reader: &mut TableReader<'_>,
+    name: &Text,
+    errors: &mut Errors,
+) -> Vec<Origin> {
     let mut origins = Vec::new();
-    origins.extend(source_name(keys, "query", "&=#;", errors).map(Origin::Query));
-    origins.extend(source_name(keys, "cookie", "=;,\" \t", errors).map(Origin::Cookie));
-    origins.extend(source_name(keys, "claim", "", errors).map(Origin::Claim));
-    origins.extend(header(keys, name, errors));
-    origins.extend(is_set(keys, "host", errors).then_some(Origin::Host));
-    origins.extend(is_set(keys, "bearer", errors).then_some(Origin::Bearer));
+    origins.extend(read_source_name(table_reader, "query", "&=#;", errors).map(Origin::Query));
+    origins
+        .extend(read_source_name(table_reader, "cookie", "=;,\" \t", errors).map(Origin::Cookie));
+    origins.extend(read_source_name(table_reader, "claim", "", errors).map(Origin::Claim));
+    origins.extend(read_header(table_reader, name, errors));
+    origins.extend(read_flag(table_reader, "host", errors).then_some(Origin::Host));
+    origins.extend(read_flag(table_reader, "bearer", errors).then_some(Origin::Bearer));
     origins
 }
 
@@ -226,7 +234,7 @@ fn check_not_built_in(entry: &TomlEntry, errors: &mut Errors) {
     let is_only_case = matches!(&entry.node.value, TomlValue::Table(table)
         if table.entries.iter().all(|entry| entry.key.value == "ignore_case"));
     let help = match &*name.value {
-        ENDPOINT if is_only_case => return errors.need_language(8),
+        ENDPOINT if is_only_case => return errors.require_language(8),
         "ip" => "customers could forge it; the server takes it from the proxies in --http-trusted",
         name if BUILT_IN.contains(&name) => "choose another name",
         _ => return,
@@ -236,9 +244,14 @@ fn check_not_built_in(entry: &TomlEntry, errors: &mut Errors) {
 }
 
 /// Reads `header`. Some headers have a source of their own, which reads them as servers do.
-fn header(keys: &mut Keys<'_>, attribute: &Text, errors: &mut Errors) -> Option<Origin> {
-    let name = source_name(keys, "header", NOT_IN_HEADERS, errors)?.to_ascii_lowercase();
-    errors.need_language(8);
+fn read_header(
+    table_reader: &mut TableReader<'_>,
+    attribute: &Text,
+    errors: &mut Errors,
+) -> Option<Origin> {
+    let name = read_source_name(table_reader, "header", INVALID_HEADER_CHARS, errors)?
+        .to_ascii_lowercase();
+    errors.require_language(8);
 
     let span = attribute.span;
     match &*name {
@@ -266,19 +279,19 @@ fn header(keys: &mut Keys<'_>, attribute: &Text, errors: &mut Errors) -> Option<
     Some(Origin::Header(name.into()))
 }
 
-fn default(entry: &TomlEntry, is_of_account: bool, errors: &mut Errors) -> Option<Text> {
+fn read_default(entry: &TomlEntry, is_of_account: bool, errors: &mut Errors) -> Option<Text> {
     if !is_of_account {
         errors.push(ErrorCode::Misplaced, entry.key.span, "`default` is only for `account = true`");
     }
     let value = match entry.node.value {
-        TomlValue::Integer(Some(number)) => Text::made(number.to_string(), entry.node.span),
-        _ => text(&entry.node, errors)?.clone(),
+        TomlValue::Integer(Some(number)) => Text::synthetic(number.to_string(), entry.node.span),
+        _ => read_text(&entry.node, errors)?.clone(),
     };
     report_if_too_many("bytes", value.value.len(), ACCOUNT_VALUE_BYTES_MAX, value.span, errors);
     Some(value)
 }
 
-fn check_of_account(name: &Text, origin: Option<&Origin>, errors: &mut Errors) {
+fn check_account_attribute(name: &Text, origin: Option<&Origin>, errors: &mut Errors) {
     if let Some(origin) = origin {
         let message = format!("`{}` comes from the account and from {origin}", name.value);
         let help = "customers could choose their own value; give each an attribute of its own";
@@ -292,13 +305,13 @@ fn check_of_account(name: &Text, origin: Option<&Origin>, errors: &mut Errors) {
 }
 
 /// Reads the name of a parameter, a cookie, a header or a claim. It must have none of `separators`.
-fn source_name(
-    keys: &mut Keys<'_>,
+fn read_source_name(
+    table_reader: &mut TableReader<'_>,
     key: &'static str,
     separators: &str,
     errors: &mut Errors,
 ) -> Option<Box<str>> {
-    let name = text(&keys.take(key)?.node, errors)?;
+    let name = read_text(&table_reader.lookup(key)?.node, errors)?;
     report_if_too_many("bytes", name.value.len(), SOURCE_NAME_BYTES_MAX, name.span, errors);
 
     let is_odd = |char: char| char.is_control() || separators.contains(char);
@@ -320,11 +333,11 @@ fn source_name(
     Some(name.value.as_str().into())
 }
 
-fn is_set(keys: &mut Keys<'_>, key: &'static str, errors: &mut Errors) -> bool {
-    let Some(entry) = keys.take(key) else { return false };
+fn read_flag(table_reader: &mut TableReader<'_>, key: &'static str, errors: &mut Errors) -> bool {
+    let Some(entry) = table_reader.lookup(key) else { return false };
     if let TomlValue::Boolean(is_set) = entry.node.value {
         return is_set;
     }
-    expected(&entry.node, "`true` or `false`", errors);
+    report_expected(&entry.node, "`true` or `false`", errors);
     false
 }

@@ -5,14 +5,14 @@ use core::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use super::code::ErrorCode;
 use super::error::{Errors, TextProblem};
-use super::route::{check_ends, check_method, check_path};
+use super::route::{check_method, check_path, check_trimmed};
 use super::tree::Text;
 
 /// Reports a value that the attribute never has.
-pub(crate) fn report(attribute: &str, value: &Text, errors: &mut Errors) {
+pub(crate) fn report_if_invalid(attribute: &str, value: &Text, errors: &mut Errors) {
     if let Err(problem) = check(attribute, &value.value) {
         errors.push_problem(ErrorCode::NoMatch, value.span, problem);
-    } else if attribute == "ip" && is_unusual_glob(&value.value) {
+    } else if attribute == "ip" && is_noncanonical_glob(&value.value) {
         let message = format!("`{}` misses these addresses in their usual spelling", value.value);
         let help = "write a network, such as `2001:db8::/32` or `10.0.0.0/8`";
         errors.warn(ErrorCode::NoMatch, value.span, message, help);
@@ -21,7 +21,7 @@ pub(crate) fn report(attribute: &str, value: &Text, errors: &mut Errors) {
 
 /// Whether a value with `*` has what no address has in its usual spelling: a capital, a bracket, a
 /// zone, a leading zero, or IPv4 within IPv6.
-fn is_unusual_glob(value: &str) -> bool {
+fn is_noncanonical_glob(value: &str) -> bool {
     let is_padded = |group: &str| matches!(group.as_bytes(), [b'0', next, ..] if *next != b'*');
     let has_odd_char =
         value.contains(|char: char| char.is_ascii_uppercase() || "[]%".contains(char));
@@ -32,7 +32,7 @@ fn is_unusual_glob(value: &str) -> bool {
 
 /// Refuses a value that the attribute never has. `*` in it stands for any text.
 pub(crate) fn check(attribute: &str, value: &str) -> Result<(), TextProblem> {
-    check_ends(value)?;
+    check_trimmed(value)?;
     let literal = || TextProblem::new(format!("`{value}` is compared as it is written"));
     if value.starts_with('^') {
         return Err(literal()
@@ -73,7 +73,7 @@ fn check_address(attribute: &str, value: &str) -> Result<(), TextProblem> {
 
     let is_ip = attribute == "ip";
     match value.split_once('/') {
-        Some((address, length)) if is_ip || is_like_network(address, length) => {
+        Some((address, length)) if is_ip || looks_like_network(address, length) => {
             check_network(address, length, problem)
         }
         _ if is_ip => Err(problem.with_help(
@@ -84,7 +84,7 @@ fn check_address(attribute: &str, value: &str) -> Result<(), TextProblem> {
 }
 
 /// Whether `address/length` is clearly meant as a network, even if it is not a valid one.
-fn is_like_network(address: &str, length: &str) -> bool {
+fn looks_like_network(address: &str, length: &str) -> bool {
     let is_address = match address.matches(':').count() {
         0 => address.contains('.') && address.bytes().all(|b| b.is_ascii_digit() || b == b'.'),
         1 => false,
@@ -103,10 +103,12 @@ fn check_network(address: &str, length: &str, problem: TextProblem) -> Result<()
             .with_help("IPv4 addresses within IPv6 count as IPv4: write the IPv4 network"));
     }
 
-    match meant_network(address, length) {
+    match intended_network(address, length) {
         Some((network, bits)) if parsed == Some(network) && length.parse() == Ok(bits) => Ok(()),
         Some((network, bits)) => Err(match parsed.filter(|address| *address != network) {
-            Some(one) => problem.with_help(format!("write `{network}/{bits}`, or `{one}` alone")),
+            Some(single) => {
+                problem.with_help(format!("write `{network}/{bits}`, or `{single}` alone"))
+            }
             None => problem.with_help(format!("write `{network}/{bits}`")),
         }),
         None => Err(problem.with_help(
@@ -117,7 +119,7 @@ fn check_network(address: &str, length: &str, problem: TextProblem) -> Result<()
 
 /// The network that is meant by `10.0.0/24`, `10.0.0.0/255.0.0.0` or `10.0.0.5/24`, and its prefix
 /// length.
-fn meant_network(address: &str, length: &str) -> Option<(IpAddr, u32)> {
+fn intended_network(address: &str, length: &str) -> Option<(IpAddr, u32)> {
     let bits = length.parse().ok().or_else(|| prefix_length_of(length))?;
     let missing_octets = 3_usize.saturating_sub(address.matches('.').count());
     let completed = format!("{address}{}", ".0".repeat(missing_octets));

@@ -7,7 +7,7 @@ use crate::range::NumberRange;
 
 use super::code::ErrorCode;
 use super::error::Errors;
-use super::keys::{Hints, Keys, integer, report_if_too_many, text};
+use super::table_reader::{Hints, TableReader, read_integer, read_text, report_if_too_many};
 use super::tree::{Text, TomlNode, TomlTable, TomlValue};
 
 const HELP: &str = "write a text, `{ regex = 'a|b' }`, or a range such as `{ min = 1, max = 100 }`";
@@ -20,7 +20,7 @@ const HINTS: Hints = Hints {
         ("prefix suffix contains exact", "write a text, in which `*` stands for any text"),
         ("not", "`except` and `unless` say what to leave out"),
     ],
-    others: Some(HELP),
+    fallback: Some(HELP),
 };
 
 /// One value of a condition.
@@ -40,20 +40,27 @@ pub(crate) enum ComparisonForm {
 
 impl Comparison {
     /// Its text, unless it is a range or an expression.
-    pub(crate) fn plain(&self) -> Option<&Text> {
+    pub(crate) fn as_text(&self) -> Option<&Text> {
         matches!(self.form, ComparisonForm::Text).then_some(&self.text)
     }
 }
 
 /// Reads one value for the key of a condition.
-pub(super) fn comparison(key: &str, node: &TomlNode, errors: &mut Errors) -> Option<Comparison> {
+pub(super) fn read_comparison(
+    key: &str,
+    node: &TomlNode,
+    errors: &mut Errors,
+) -> Option<Comparison> {
     let TomlValue::Table(table) = &node.value else {
-        return Some(Comparison { text: text(node, errors)?.clone(), form: ComparisonForm::Text });
+        return Some(Comparison {
+            text: read_text(node, errors)?.clone(),
+            form: ComparisonForm::Text,
+        });
     };
-    errors.need_language(8);
+    errors.require_language(8);
 
-    let found = of_table(node, table, errors)?;
-    let (what, help) = match (&found.form, key) {
+    let found = read_table_comparison(node, table, errors)?;
+    let (description, help) = match (&found.form, key) {
         (ComparisonForm::Range(_), "method" | "path" | "ip" | "route") => {
             ("a range", "it is no number")
         }
@@ -61,19 +68,27 @@ pub(super) fn comparison(key: &str, node: &TomlNode, errors: &mut Errors) -> Opt
         (_, "class" | "tier" | "limit") => ("a range or an expression", "write a list of names"),
         _ => return Some(found),
     };
-    let message = format!("`{key}` cannot be compared with {what}");
+    let message = format!("`{key}` cannot be compared with {description}");
     errors.push_with_help(ErrorCode::NoMatch, node.span, message, help);
     None
 }
 
-fn of_table(node: &TomlNode, table: &TomlTable, errors: &mut Errors) -> Option<Comparison> {
+fn read_table_comparison(
+    node: &TomlNode,
+    table: &TomlTable,
+    errors: &mut Errors,
+) -> Option<Comparison> {
     let errors_before = errors.len();
-    let mut keys = Keys::with_hints(table, HINTS);
-    let regex = keys.take("regex").and_then(|entry| text(&entry.node, errors));
-    let min = keys.take("min").and_then(|entry| integer(&entry.node, 0, UNITS_MAX, errors));
-    let least = min.unwrap_or(0);
-    let max = keys.take("max").and_then(|entry| integer(&entry.node, least, UNITS_MAX, errors));
-    keys.finish(errors);
+    let mut table_reader = TableReader::with_hints(table, HINTS);
+    let regex = table_reader.lookup("regex").and_then(|entry| read_text(&entry.node, errors));
+    let min = table_reader
+        .lookup("min")
+        .and_then(|entry| read_integer(&entry.node, 0, UNITS_MAX, errors));
+    let min_value = min.unwrap_or(0);
+    let max = table_reader
+        .lookup("max")
+        .and_then(|entry| read_integer(&entry.node, min_value, UNITS_MAX, errors));
+    table_reader.finish(errors);
 
     if let Some(regex) = regex {
         report_if_too_many("bytes", regex.value.len(), REGEX_BYTES_MAX, regex.span, errors);
@@ -88,7 +103,7 @@ fn of_table(node: &TomlNode, table: &TomlTable, errors: &mut Errors) -> Option<C
             (format!("{{ regex = '{}' }}", regex.value), ComparisonForm::Regex(regex.clone()))
         }
         (None, Some(_)) => {
-            let range = NumberRange { min: least, max: max.unwrap_or(u64::MAX) };
+            let range = NumberRange { min: min_value, max: max.unwrap_or(u64::MAX) };
             (range.to_string(), ComparisonForm::Range(range))
         }
         _ => {
@@ -97,5 +112,5 @@ fn of_table(node: &TomlNode, table: &TomlTable, errors: &mut Errors) -> Option<C
             return None;
         }
     };
-    Some(Comparison { text: Text::made(written, node.span), form })
+    Some(Comparison { text: Text::synthetic(written, node.span), form })
 }

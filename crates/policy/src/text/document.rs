@@ -5,22 +5,22 @@ use std::sync::Arc;
 
 use tollkeeper_engine::charge::ChargeOn;
 use tollkeeper_engine::quota::Kind;
-use tollkeeper_engine::reservation::{Unsettled, Weight};
+use tollkeeper_engine::reservation::{UnsettledAction, Weight};
 use tollkeeper_engine::time::{Nanos, UtcTime};
 
 use super::attribute::AttributeText;
 use super::comparison::Comparison;
 use super::error::Span;
 use super::field::Field;
+use super::keywords::{
+    AnswerFrom, BodyType, CountedDescriptors, DescriptorKeys, Mode, Pick, WhenUnavailable,
+};
 use super::presets::Preset;
 use super::quota::{QuotaContext, QuotaText};
 use super::route::Route;
 use super::scale::ScaleText;
 use super::tree::{Text, TomlNode};
 use super::value_tree::ValueTree;
-use super::words::{
-    AnswerFrom, BodyType, CountedDescriptors, DescriptorKeys, Mode, Pick, WhenUnavailable,
-};
 
 /// The meter that a limit charges if the policy names none. A check that names no amount brings 1
 /// of it.
@@ -69,7 +69,7 @@ impl ApiText {
     }
 
     /// Whether the API or one of its limits has the key `answer`.
-    pub(crate) fn names_answer(&self) -> bool {
+    pub(crate) fn has_answer_key(&self) -> bool {
         self.answer.is_some() || self.limits.iter().any(|limit| limit.answer.is_some())
     }
 }
@@ -143,7 +143,7 @@ pub(crate) struct LimitText {
     pub(crate) anchor: Option<Text>,
     pub(crate) meter: Option<Text>,
     /// If the meter is a weighted sum, its parts, sorted by name.
-    pub(crate) parts: Arc<[PartText]>,
+    pub(crate) summands: Arc<[SummandText]>,
     pub(crate) costs: ValueTree<u64>,
     pub(crate) mode: Mode,
     pub(crate) charge: ChargeOn,
@@ -152,7 +152,7 @@ pub(crate) struct LimitText {
     /// The reports that empty the counter.
     pub(crate) clears: Option<Vec<MatchText>>,
     /// `None` if the limit does not say.
-    pub(crate) unsettled: Option<Unsettled>,
+    pub(crate) unsettled: Option<UnsettledAction>,
     pub(crate) retry_after: Option<Nanos>,
     pub(crate) delay: Option<Nanos>,
     pub(crate) status: u16,
@@ -181,9 +181,9 @@ impl LimitText {
     }
 
     /// Whether it has the same `per` as the other.
-    pub(super) fn has_per_of(&self, other: &Self) -> bool {
-        let own = self.per.iter().map(|part| &part.value);
-        own.eq(other.per.iter().map(|part| &part.value))
+    pub(super) fn has_same_per(&self, other: &Self) -> bool {
+        let parts = self.per.iter().map(|part| &part.value);
+        parts.eq(other.per.iter().map(|part| &part.value))
     }
 
     /// Whether it is split or prepaid.
@@ -196,9 +196,9 @@ impl LimitText {
 #[derive(Debug, Default)]
 pub(crate) struct PaymentText {
     /// Whether it has the key `split`, whatever its value is.
-    pub(crate) names_split: bool,
+    pub(crate) has_split_key: bool,
     /// Where it says `split = true`.
-    pub(crate) split_at: Option<Span>,
+    pub(crate) split_span: Option<Span>,
     /// Whether it is a link of a split chain, or a balance alone.
     pub(crate) is_split: bool,
     pub(crate) low: Option<u64>,
@@ -207,7 +207,7 @@ pub(crate) struct PaymentText {
 
 /// One entry of `meter.NAME`.
 #[derive(Debug)]
-pub(crate) struct PartText {
+pub(crate) struct SummandText {
     pub(crate) meter: Text,
     pub(crate) weights: ValueTree<Weight>,
 }
@@ -290,7 +290,7 @@ pub(crate) type AmountsText = Vec<(Option<Text>, TomlNode)>;
 /// What a step says about a reservation.
 #[derive(Debug)]
 pub(crate) struct ReservationText {
-    pub(crate) verb: Verb,
+    pub(crate) op: ReservationOp,
     /// The reservation's name in the test.
     pub(crate) name: Text,
     pub(crate) at_least: AmountsText,
@@ -299,7 +299,7 @@ pub(crate) struct ReservationText {
 
 /// What a step does with a reservation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Verb {
+pub(crate) enum ReservationOp {
     Reserve,
     Prolong,
     Settle,
@@ -314,7 +314,7 @@ pub(crate) enum ActionText {
     /// Reports a request that was answered.
     Report { report: Text, costs: AmountsText },
     /// Prolongs, settles or cancels a reservation. `said` is the step in a few words.
-    FollowUp { said: String, costs: AmountsText },
+    FollowUp { description: String, costs: AmountsText },
     /// Releases the permit with this name.
     Release(Text),
     /// Changes the counter that the request has in this limit.

@@ -16,7 +16,7 @@ use crate::maxima::{ERRORS_MAX, NAME_BYTES_MAX};
 const LINE_BYTES_MAX: usize = 4096;
 
 /// The most edits between a word and one that is suggested for it.
-const EDITS_MAX: usize = 3;
+const EDIT_DISTANCE_MAX: usize = 3;
 
 const BOM: &str = "\u{feff}";
 
@@ -199,19 +199,19 @@ impl Errors {
     }
 
     /// Notes something that is an error before this version of the language.
-    pub(crate) fn need_language(&mut self, version: u8) {
+    pub(crate) fn require_language(&mut self, version: u8) {
         self.language_min = self.language_min.max(version);
     }
 
     /// Warns of something that is an error up to version 3 of the language.
-    pub(crate) fn tolerate(
+    pub(crate) fn warn_since_language_4(
         &mut self,
         code: ErrorCode,
         span: Span,
         message: impl Into<String>,
         help: impl Into<String>,
     ) {
-        self.need_language(4);
+        self.require_language(4);
         self.warn(code, span, message, help);
     }
 
@@ -297,10 +297,10 @@ pub fn did_you_mean<'a>(
     }
 
     // One edit for every three characters.
-    let edits_max = (found.chars().count() / 3).clamp(1, EDITS_MAX);
+    let edits_max = (found.chars().count() / 3).clamp(1, EDIT_DISTANCE_MAX);
     candidates
         .into_iter()
-        .map(|candidate| (distance(found, candidate), candidate))
+        .map(|candidate| (edit_distance(found, candidate), candidate))
         .filter(|(distance, _)| *distance <= edits_max)
         .min()
         .map(|(_, candidate)| format!("did you mean `{candidate}`?"))
@@ -308,7 +308,7 @@ pub fn did_you_mean<'a>(
 
 /// Asks for the most similar of the candidates. If none is similar, it lists them all after
 /// `intro`.
-pub(crate) fn similar_or_all<'a>(
+pub(crate) fn suggest_or_list<'a>(
     found: &str,
     intro: &str,
     candidates: impl IntoIterator<Item = &'a str>,
@@ -319,9 +319,9 @@ pub(crate) fn similar_or_all<'a>(
 }
 
 /// How many edits lead from one word to the other: insert, remove, replace, or swap two neighbours.
-fn distance(a: &str, b: &str) -> usize {
+fn edit_distance(a: &str, b: &str) -> usize {
     let [a, b] = [a, b].map(|word| word.chars().flat_map(char::to_lowercase).collect::<String>());
-    let is_far = a.chars().count().abs_diff(b.chars().count()) > EDITS_MAX;
+    let is_far = a.chars().count().abs_diff(b.chars().count()) > EDIT_DISTANCE_MAX;
     if is_far { usize::MAX } else { strsim::osa_distance(&a, &b) }
 }
 

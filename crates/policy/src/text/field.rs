@@ -18,14 +18,14 @@ pub(crate) enum Field {
     /// Units that flow back into a bucket in this time.
     Rate(Nanos),
     /// When the whole quota is back. No value if time brings nothing back.
-    Reset(Form),
+    Reset(TimeFormat),
     /// When one more unit is back. No value if all are there, or if time brings none back.
-    Next(Form),
+    Next(TimeFormat),
 }
 
 /// How a time is written. It is rounded up, so that nobody comes too early.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Form {
+pub(crate) enum TimeFormat {
     /// Seconds from now.
     Seconds,
     /// Milliseconds from now.
@@ -46,16 +46,16 @@ pub(crate) enum Form {
     HttpDate,
 }
 
-const FORMS: [(&str, Form); 9] = [
-    ("s", Form::Seconds),
-    ("ms", Form::Millis),
-    ("decimal", Form::Decimal),
-    ("epoch", Form::Epoch),
-    ("epoch_ms", Form::EpochMillis),
-    ("epoch_decimal", Form::EpochDecimal),
-    ("rfc3339", Form::Rfc3339),
-    ("go", Form::Go),
-    ("http_date", Form::HttpDate),
+const TIME_FORMATS: [(&str, TimeFormat); 9] = [
+    ("s", TimeFormat::Seconds),
+    ("ms", TimeFormat::Millis),
+    ("decimal", TimeFormat::Decimal),
+    ("epoch", TimeFormat::Epoch),
+    ("epoch_ms", TimeFormat::EpochMillis),
+    ("epoch_decimal", TimeFormat::EpochDecimal),
+    ("rfc3339", TimeFormat::Rfc3339),
+    ("go", TimeFormat::Go),
+    ("http_date", TimeFormat::HttpDate),
 ];
 
 /// The times for which a rate may be shown.
@@ -66,13 +66,19 @@ const RATES: [(&str, Nanos); 4] = [
     ("day", Nanos::from_secs(86_400)),
 ];
 
-impl Form {
-    pub(crate) fn named(name: &str) -> Option<Self> {
-        FORMS.iter().find(|(written, _)| *written == name).map(|(_, form)| *form)
+impl TimeFormat {
+    pub(crate) fn from_name(name: &str) -> Option<Self> {
+        TIME_FORMATS
+            .iter()
+            .find(|(written, _)| *written == name)
+            .map(|(_, time_format)| *time_format)
     }
 
     pub(crate) fn name(self) -> &'static str {
-        FORMS.iter().find(|(_, form)| *form == self).map_or("", |(written, _)| written)
+        TIME_FORMATS
+            .iter()
+            .find(|(_, time_format)| *time_format == self)
+            .map_or("", |(written, _)| written)
     }
 
     /// Whether the value is a number, which JSON has without quotes.
@@ -112,7 +118,7 @@ impl Field {
         "next_http_date",
     ];
 
-    pub(crate) fn named(name: &str) -> Option<Self> {
+    pub(crate) fn from_name(name: &str) -> Option<Self> {
         match name {
             "limit" => return Some(Self::Limit),
             "remaining" => return Some(Self::Remaining),
@@ -121,11 +127,11 @@ impl Field {
             _ => {}
         }
 
-        let (what, form) = name.split_once('_')?;
-        match what {
+        let (prefix, form) = name.split_once('_')?;
+        match prefix {
             // Policies may write `full` for `reset`: the time when the quota is refilled.
-            "reset" | "full" => Form::named(form).map(Self::Reset),
-            "next" => Form::named(form).map(Self::Next),
+            "reset" | "full" => TimeFormat::from_name(form).map(Self::Reset),
+            "next" => TimeFormat::from_name(form).map(Self::Next),
             "rate" => {
                 RATES.iter().find(|(unit, _)| *unit == form).map(|(_, time)| Self::Rate(*time))
             }
@@ -134,19 +140,19 @@ impl Field {
     }
 
     pub(crate) fn name(self) -> &'static str {
-        Self::NAMES.into_iter().find(|name| Self::named(name) == Some(self)).unwrap_or_default()
+        Self::NAMES.into_iter().find(|name| Self::from_name(name) == Some(self)).unwrap_or_default()
     }
 
     /// Whether the value is a number, which JSON has without quotes.
     pub(crate) fn is_number(self) -> bool {
         match self {
-            Self::Reset(form) | Self::Next(form) => form.is_number(),
+            Self::Reset(time_format) | Self::Next(time_format) => time_format.is_number(),
             _ => true,
         }
     }
 
     /// Why limits of this kind never have the quantity. `None` if they have it.
-    pub(crate) fn missing_in(self, kind: Kind) -> Option<&'static str> {
+    pub(crate) fn unsupported_reason(self, kind: Kind) -> Option<&'static str> {
         match (self, kind) {
             (Self::Rate(_), Kind::Bucket) => None,
             (Self::Rate(_), _) => Some("only a `bucket` refills at a rate"),
@@ -167,10 +173,10 @@ mod tests {
     #[test]
     fn every_name_is_a_field() {
         for name in Field::NAMES {
-            assert_eq!(Field::named(name).map(Field::name), Some(name));
+            assert_eq!(Field::from_name(name).map(Field::name), Some(name));
         }
         for name in ["", "reset", "reset_min", "rate", "rate_ms", "limit_s", "nextepoch"] {
-            assert!(Field::named(name).is_none(), "{name}");
+            assert!(Field::from_name(name).is_none(), "{name}");
         }
     }
 }

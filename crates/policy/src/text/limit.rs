@@ -2,10 +2,10 @@
 
 use tollkeeper_engine::charge::ChargeOn;
 use tollkeeper_engine::cold_sort::ColdSort;
+use tollkeeper_engine::delay::MaxDelay;
 use tollkeeper_engine::quota::{Align, Kind, UNITS_MAX, WINDOW_MAX, WINDOW_MIN, check_lease};
-use tollkeeper_engine::reservation::Unsettled;
+use tollkeeper_engine::reservation::UnsettledAction;
 use tollkeeper_engine::time::Nanos;
-use tollkeeper_engine::turn::MaxDelay;
 
 use crate::maxima::{KEY_ATTRIBUTES_MAX, NESTED_TABLES_MAX};
 
@@ -13,26 +13,27 @@ use super::amount::Measure;
 use super::code::ErrorCode;
 use super::document::{LimitText, MatchText};
 use super::error::{Errors, Span};
-use super::keys::{
-    Keys, check_name, choice, expected_with_help, integer, push_value_error, read_duration,
-    report_if_too_many, status, table_or, text, texts,
-};
+use super::keywords::{AnswerFrom, DescriptorKeys, Mode, WhenUnavailable};
 use super::limit_hints::LIMIT_HINTS;
-use super::matching::matches;
+use super::matching::read_matches;
 use super::prepaid;
 use super::quota::{self, QuotaContext, QuotaText};
 use super::scale;
+use super::table_reader::{
+    TableReader, check_name, push_value_error, read_choice, read_duration, read_integer,
+    read_status, read_table_with_help, read_text, read_texts, report_expected_with_help,
+    report_if_too_many,
+};
 use super::tables::read_value_tree;
 use super::tree::{Text, TomlEntry, TomlNode, TomlTable, TomlValue};
 use super::value_tree::ValueTree;
 use super::warnings;
-use super::words::{AnswerFrom, DescriptorKeys, Mode, WhenUnavailable};
 
 /// Words that have another meaning in templates and tests.
-pub const NOT_FOR_LIMITS: [&str; 5] = ["binding", "attr", "text", "tier", "retry_after"];
+pub const RESERVED_LIMIT_NAMES: [&str; 5] = ["binding", "attr", "text", "tier", "retry_after"];
 
 /// Words that lose their meaning in the templates and texts of an API if a limit is called so.
-pub const HIDDEN_BY_LIMITS: [&str; 2] = ["from", "never"];
+pub const SHADOWED_BY_LIMITS: [&str; 2] = ["from", "never"];
 
 /// Every kind with its key.
 const KINDS: [(Kind, &str); 8] = [
@@ -58,37 +59,39 @@ const FINAL_AFTER_MAX: Nanos = Nanos::from_secs(7 * DAY_SECS);
 /// The HTTP status of a limit that names none.
 const TOO_MANY_REQUESTS: u16 = 429;
 
-pub(super) fn limit(
+pub(super) fn read_limit(
     entry: &TomlEntry,
     form: DescriptorKeys,
     errors: &mut Errors,
 ) -> Option<LimitText> {
     let name = &entry.key;
     check_name("limit", name, errors);
-    if NOT_FOR_LIMITS.contains(&name.value.as_str()) {
+    if RESERVED_LIMIT_NAMES.contains(&name.value.as_str()) {
         let message = format!("`{}` cannot be the name of a limit: templates use it", name.value);
         errors.push(ErrorCode::ReservedName, name.span, message);
     }
 
     let help = "a limit is a table with a name, as in `orders = { fixed = \"60/min\" }`";
-    let table = table_or(&entry.node, help, errors)?;
-    let mut keys = Keys::with_hints(table, LIMIT_HINTS);
-    let counting = counting(&mut keys, form, errors);
-    let charging = charging(&mut keys, form, errors);
-    let output = output(&mut keys, errors);
-    let serving = serving(&mut keys, errors);
-    let kind = kind(name, &mut keys, errors);
-    let timing = timing(&mut keys, errors);
-    let payment = prepaid::settings(&mut keys, kind.map(|(kind, _)| kind), errors);
-    let scale = keys.take("scale").and_then(|entry| scale::scale(&entry.node, errors));
-    keys.finish(errors);
+    let table = read_table_with_help(&entry.node, help, errors)?;
+    let mut table_reader = TableReader::with_hints(table, LIMIT_HINTS);
+    let counting = read_counting(&mut table_reader, form, errors);
+    let charging = read_charging(&mut table_reader, form, errors);
+    let output = read_output(&mut table_reader, errors);
+    let serving = read_serving(&mut table_reader, errors);
+    let kind = read_kind(name, &mut table_reader, errors);
+    let timing = read_timing(&mut table_reader, errors);
+    let payment =
+        prepaid::read_payment_settings(&mut table_reader, kind.map(|(kind, _)| kind), errors);
+    let scale =
+        table_reader.lookup("scale").and_then(|entry| scale::read_scale(&entry.node, errors));
+    table_reader.finish(errors);
 
     let (kind, quota_entry) = kind?;
     check_time_keys(table, kind, charging.charge, errors);
     check_counter_keys(table, kind, &counting.per, &charging, errors);
     check_lease_key(table, kind, quota_entry, timing.lease, errors);
     let quota_context = quota_context(kind, counting.meter.as_ref(), &timing);
-    let quotas = quotas(table, quota_entry, &quota_context, errors)?;
+    let quotas = read_quotas(table, quota_entry, &quota_context, errors)?;
 
     Some(LimitText {
         name: name.clone(),
@@ -103,7 +106,7 @@ pub(super) fn limit(
         tz: timing.tz,
         anchor: timing.anchor,
         meter: counting.meter,
-        parts: Vec::new().into(),
+        summands: Vec::new().into(),
         costs: counting.costs.unwrap_or(ValueTree::Leaf(1)),
         mode: charging.mode.unwrap_or(Mode::Enforce),
         charge: charging.charge,
@@ -127,7 +130,7 @@ pub(super) fn limit(
 }
 
 /// Settings for which requests a limit counts, by which key and at what cost.
-struct Counting {
+struct CountingSettings {
     on: Option<Vec<MatchText>>,
     except: Vec<MatchText>,
     per: Vec<Text>,
@@ -135,54 +138,70 @@ struct Counting {
     costs: Option<ValueTree<u64>>,
 }
 
-fn counting(keys: &mut Keys<'_>, form: DescriptorKeys, errors: &mut Errors) -> Counting {
-    let on = keys.take("on").map(|entry| matches(&entry.node, form, errors));
+fn read_counting(
+    table_reader: &mut TableReader<'_>,
+    form: DescriptorKeys,
+    errors: &mut Errors,
+) -> CountingSettings {
+    let on = table_reader.lookup("on").map(|entry| read_matches(&entry.node, form, errors));
     if form == DescriptorKeys::Special {
         warnings::check_on(on.as_deref().unwrap_or_default(), errors);
     }
-    let except =
-        keys.take("except").map_or_else(Vec::new, |entry| matches(&entry.node, form, errors));
+    let except = table_reader
+        .lookup("except")
+        .map_or_else(Vec::new, |entry| read_matches(&entry.node, form, errors));
 
-    let per = keys.take("per").map_or_else(Vec::new, |entry| per(&entry.node, errors));
-    let meter = keys.take("meter").and_then(|entry| text(&entry.node, errors)).cloned();
+    let per =
+        table_reader.lookup("per").map_or_else(Vec::new, |entry| read_per(&entry.node, errors));
+    let meter =
+        table_reader.lookup("meter").and_then(|entry| read_text(&entry.node, errors)).cloned();
     if let Some(meter) = &meter {
         check_name("meter", meter, errors);
         warnings::check_meter(meter, errors);
     }
 
-    let costs = keys.take("cost").and_then(|entry| {
-        let mut leaf = |node: &TomlNode, errors: &mut Errors| integer(node, 0, UNITS_MAX, errors);
+    let costs = table_reader.lookup("cost").and_then(|entry| {
+        let mut leaf =
+            |node: &TomlNode, errors: &mut Errors| read_integer(node, 0, UNITS_MAX, errors);
         read_value_tree(&entry.node, NESTED_TABLES_MAX, &mut leaf, errors)
     });
-    Counting { on, except, per, meter, costs }
+    CountingSettings { on, except, per, meter, costs }
 }
 
 /// Settings for whether a limit is enforced, and when it takes and returns units.
-struct Charging {
+struct ChargingSettings {
     mode: Option<Mode>,
     charge: ChargeOn,
     reports: Option<Vec<MatchText>>,
     clears: Option<Vec<MatchText>>,
-    unsettled: Option<Unsettled>,
+    unsettled: Option<UnsettledAction>,
 }
 
-fn charging(keys: &mut Keys<'_>, form: DescriptorKeys, errors: &mut Errors) -> Charging {
-    let mode = keys.take("mode").and_then(|entry| {
+fn read_charging(
+    table_reader: &mut TableReader<'_>,
+    form: DescriptorKeys,
+    errors: &mut Errors,
+) -> ChargingSettings {
+    let mode = table_reader.lookup("mode").and_then(|entry| {
         let known = [("enforce", Mode::Enforce), ("shadow", Mode::Shadow), ("off", Mode::Off)];
-        choice(&entry.node, &known, errors)
+        read_choice(&entry.node, &known, errors)
     });
-    let (charge, reports) = keys
-        .take("charge")
-        .map_or_else(Default::default, |entry| charge(&entry.node, form, errors));
-    let clears = keys.take("clear").map(|entry| matches(&entry.node, form, errors));
-    let unsettled = keys.take("unsettled").and_then(|entry| {
-        choice(&entry.node, &[("kept", Unsettled::Kept), ("returned", Unsettled::Returned)], errors)
+    let (charge, reports) = table_reader
+        .lookup("charge")
+        .map_or_else(Default::default, |entry| read_charge(&entry.node, form, errors));
+    let clears = table_reader.lookup("clear").map(|entry| read_matches(&entry.node, form, errors));
+    let unsettled = table_reader.lookup("unsettled").and_then(|entry| {
+        read_choice(
+            &entry.node,
+            &[("kept", UnsettledAction::Kept), ("returned", UnsettledAction::Returned)],
+            errors,
+        )
     });
-    Charging { mode, charge, reports, clears, unsettled }
+    ChargingSettings { mode, charge, reports, clears, unsettled }
 }
 
 /// Settings for what callers and operators get to see of a limit.
-struct Output {
+struct OutputSettings {
     status: Option<u16>,
     warn: Option<u8>,
     notify: Vec<u8>,
@@ -190,18 +209,21 @@ struct Output {
     final_after: Option<Nanos>,
 }
 
-fn output(keys: &mut Keys<'_>, errors: &mut Errors) -> Output {
-    let status = keys.take("status").and_then(|entry| status(&entry.node, errors));
-    let warn = keys.take("warn").and_then(|entry| percent(&entry.node, errors));
-    let notify = keys.take("notify").map_or_else(Vec::new, |entry| notify(&entry.node, errors));
-    let keep = keys.take("keep").and_then(|entry| keep(&entry.node, errors));
-    let final_after =
-        keys.take("final_after").and_then(|entry| final_after(&entry.node, keep, errors));
-    Output { status, warn, notify, keep, final_after }
+fn read_output(table_reader: &mut TableReader<'_>, errors: &mut Errors) -> OutputSettings {
+    let status = table_reader.lookup("status").and_then(|entry| read_status(&entry.node, errors));
+    let warn = table_reader.lookup("warn").and_then(|entry| read_percent(&entry.node, errors));
+    let notify = table_reader
+        .lookup("notify")
+        .map_or_else(Vec::new, |entry| read_notify(&entry.node, errors));
+    let keep = table_reader.lookup("keep").and_then(|entry| read_keep(&entry.node, errors));
+    let final_after = table_reader
+        .lookup("final_after")
+        .and_then(|entry| read_final_after(&entry.node, keep, errors));
+    OutputSettings { status, warn, notify, keep, final_after }
 }
 
 /// Settings for where a limit answers from, and what happens if it cannot serve a request.
-struct Serving {
+struct ServingSettings {
     keys_max: Option<u64>,
     when_unavailable: Option<WhenUnavailable>,
     skip_missing: Option<bool>,
@@ -209,26 +231,29 @@ struct Serving {
     otherwise: Option<Text>,
 }
 
-fn serving(keys: &mut Keys<'_>, errors: &mut Errors) -> Serving {
-    let keys_max =
-        keys.take("max_keys").and_then(|entry| integer(&entry.node, 1, UNITS_MAX, errors));
-    let when_unavailable = keys.take("when_unavailable").and_then(|entry| {
+fn read_serving(table_reader: &mut TableReader<'_>, errors: &mut Errors) -> ServingSettings {
+    let keys_max = table_reader
+        .lookup("max_keys")
+        .and_then(|entry| read_integer(&entry.node, 1, UNITS_MAX, errors));
+    let when_unavailable = table_reader.lookup("when_unavailable").and_then(|entry| {
         let known = [WhenUnavailable::Local, WhenUnavailable::Allow, WhenUnavailable::Deny];
         let known = known.map(|word| (word.name(), word));
-        choice(&entry.node, &known, errors)
+        read_choice(&entry.node, &known, errors)
     });
-    let skip_missing = keys.take("missing").and_then(|entry| {
+    let skip_missing = table_reader.lookup("missing").and_then(|entry| {
         let known = [("deny", false), ("skip", true)];
-        choice(&entry.node, &known, errors)
+        read_choice(&entry.node, &known, errors)
     });
-    let answer =
-        keys.take("answer").and_then(|entry| Some((answer(&entry.node, errors)?, entry.node.span)));
-    let otherwise = keys.take("otherwise").and_then(|entry| text(&entry.node, errors)).cloned();
-    Serving { keys_max, when_unavailable, skip_missing, answer, otherwise }
+    let answer = table_reader
+        .lookup("answer")
+        .and_then(|entry| Some((read_answer(&entry.node, errors)?, entry.node.span)));
+    let otherwise =
+        table_reader.lookup("otherwise").and_then(|entry| read_text(&entry.node, errors)).cloned();
+    ServingSettings { keys_max, when_unavailable, skip_missing, answer, otherwise }
 }
 
 /// Settings for when windows begin, and how long blocks, leases and waits last.
-struct Timing {
+struct TimingSettings {
     align: Option<Align>,
     tz: Option<Text>,
     anchor: Option<Text>,
@@ -238,22 +263,23 @@ struct Timing {
     delay: Option<Nanos>,
 }
 
-fn timing(keys: &mut Keys<'_>, errors: &mut Errors) -> Timing {
-    let align = keys.take("align").and_then(|entry| {
+fn read_timing(table_reader: &mut TableReader<'_>, errors: &mut Errors) -> TimingSettings {
+    let align = table_reader.lookup("align").and_then(|entry| {
         let known = [("clock", Align::Clock), ("first", Align::First)];
-        choice(&entry.node, &known, errors)
+        read_choice(&entry.node, &known, errors)
     });
-    let tz = keys.take("tz").and_then(|entry| text(&entry.node, errors)).cloned();
-    let anchor = keys.take("anchor").and_then(|entry| anchor(&entry.node, errors));
-    let block = keys.take("block").and_then(|entry| block(&entry.node, errors));
-    let lease = keys.take("lease").and_then(|entry| read_duration(&entry.node, errors));
-    let retry_after = keys.take("retry_after").and_then(|entry| read_duration(&entry.node, errors));
-    let delay = keys.take("delay").and_then(|entry| delay(&entry.node, errors));
-    Timing { align, tz, anchor, block, lease, retry_after, delay }
+    let tz = table_reader.lookup("tz").and_then(|entry| read_text(&entry.node, errors)).cloned();
+    let anchor = table_reader.lookup("anchor").and_then(|entry| read_anchor(&entry.node, errors));
+    let block = table_reader.lookup("block").and_then(|entry| read_block(&entry.node, errors));
+    let lease = table_reader.lookup("lease").and_then(|entry| read_duration(&entry.node, errors));
+    let retry_after =
+        table_reader.lookup("retry_after").and_then(|entry| read_duration(&entry.node, errors));
+    let delay = table_reader.lookup("delay").and_then(|entry| read_delay(&entry.node, errors));
+    TimingSettings { align, tz, anchor, block, lease, retry_after, delay }
 }
 
 /// Reports a key that the table has although it does not fit.
-fn check_key_fits(table: &TomlTable, key: &str, fits: bool, message: &str, errors: &mut Errors) {
+fn check_key_allowed(table: &TomlTable, key: &str, fits: bool, message: &str, errors: &mut Errors) {
     if !fits && let Some(entry) = table.find(key) {
         errors.push(ErrorCode::Misplaced, entry.key.span, message);
     }
@@ -261,7 +287,7 @@ fn check_key_fits(table: &TomlTable, key: &str, fits: bool, message: &str, error
 
 /// Reports the settings about time that such a limit cannot have.
 fn check_time_keys(table: &TomlTable, kind: Kind, charge: ChargeOn, errors: &mut Errors) {
-    let mut only_for = |key, fits, message| check_key_fits(table, key, fits, message, errors);
+    let mut only_for = |key, fits, message| check_key_allowed(table, key, fits, message, errors);
 
     let message = match kind {
         Kind::Bucket => "a bucket has no windows to align",
@@ -309,11 +335,11 @@ fn check_counter_keys(
     table: &TomlTable,
     kind: Kind,
     per: &[Text],
-    charging: &Charging,
+    charging: &ChargingSettings,
     errors: &mut Errors,
 ) {
-    let Charging { charge, unsettled, .. } = *charging;
-    let mut only_for = |key, fits, message| check_key_fits(table, key, fits, message, errors);
+    let ChargingSettings { charge, unsettled, .. } = *charging;
+    let mut only_for = |key, fits, message| check_key_allowed(table, key, fits, message, errors);
 
     only_for(
         "per",
@@ -339,7 +365,7 @@ fn check_counter_keys(
     );
     only_for(
         "unsettled",
-        kind != Kind::Level || unsettled != Some(Unsettled::Kept),
+        kind != Kind::Level || unsettled != Some(UnsettledAction::Kept),
         "a level cannot keep what nobody settles: an upload that died would hold it for ever",
     );
 }
@@ -363,13 +389,13 @@ fn check_lease_key(
         && let Some(entry) = lease_entry
         && let Err(error) = check_lease(lease)
     {
-        errors.push(ErrorCode::Range, entry.node.span, quota::describe(error));
+        errors.push(ErrorCode::Range, entry.node.span, quota::describe_error(error));
     }
 }
 
-fn quota_context(kind: Kind, meter: Option<&Text>, timing: &Timing) -> QuotaContext {
-    let Timing { align, lease, block, .. } = *timing;
-    let measure = meter.map_or(Measure::Count, |meter| Measure::of(&meter.value));
+fn quota_context(kind: Kind, meter: Option<&Text>, timing: &TimingSettings) -> QuotaContext {
+    let TimingSettings { align, lease, block, .. } = *timing;
+    let measure = meter.map_or(Measure::Count, |meter| Measure::for_meter(&meter.value));
     QuotaContext {
         kind,
         measure,
@@ -382,13 +408,13 @@ fn quota_context(kind: Kind, meter: Option<&Text>, timing: &Timing) -> QuotaCont
 }
 
 /// Reads the quotas of a limit, and reports those that do not go with its settings.
-fn quotas(
+fn read_quotas(
     table: &TomlTable,
     quota_entry: &TomlEntry,
     context: &QuotaContext,
     errors: &mut Errors,
 ) -> Option<ValueTree<QuotaText>> {
-    let mut leaf = |node: &TomlNode, errors: &mut Errors| quota(node, context, errors);
+    let mut leaf = |node: &TomlNode, errors: &mut Errors| read_quota(node, context, errors);
     let quotas = match context.kind {
         Kind::Prepaid => prepaid::read(&quota_entry.node, errors)?,
         _ => read_value_tree(&quota_entry.node, NESTED_TABLES_MAX, &mut leaf, errors)?,
@@ -408,30 +434,30 @@ fn quotas(
 }
 
 /// Reads `answer`, of a limit or of an API.
-pub(super) fn answer(node: &TomlNode, errors: &mut Errors) -> Option<AnswerFrom> {
-    choice(node, &AnswerFrom::ALL.map(|answer| (answer.name(), answer)), errors)
+pub(super) fn read_answer(node: &TomlNode, errors: &mut Errors) -> Option<AnswerFrom> {
+    read_choice(node, &AnswerFrom::ALL.map(|answer| (answer.name(), answer)), errors)
 }
 
 /// Reads `charge`: which requests the limit is charged for and, if those are reported ones, which
 /// of them.
-fn charge(
+fn read_charge(
     node: &TomlNode,
     form: DescriptorKeys,
     errors: &mut Errors,
 ) -> (ChargeOn, Option<Vec<MatchText>>) {
     if let TomlValue::Table(_) = node.value {
-        return (ChargeOn::Report, Some(matches(node, form, errors)));
+        return (ChargeOn::Report, Some(read_matches(node, form, errors)));
     }
     let known = [
         ("allowed", ChargeOn::Allow),
         ("always", ChargeOn::Always),
         ("reported", ChargeOn::Report),
-        ("debt", ChargeOn::PastUse),
+        ("debt", ChargeOn::Retroactive),
     ];
-    (choice(node, &known, errors).unwrap_or_default(), None)
+    (read_choice(node, &known, errors).unwrap_or_default(), None)
 }
 
-fn block(node: &TomlNode, errors: &mut Errors) -> Option<Nanos> {
+fn read_block(node: &TomlNode, errors: &mut Errors) -> Option<Nanos> {
     let block = read_duration(node, errors)?;
     let is_allowed = (WINDOW_MIN..=WINDOW_MAX).contains(&block);
     if !is_allowed {
@@ -441,9 +467,9 @@ fn block(node: &TomlNode, errors: &mut Errors) -> Option<Nanos> {
     is_allowed.then_some(block)
 }
 
-fn delay(node: &TomlNode, errors: &mut Errors) -> Option<Nanos> {
+fn read_delay(node: &TomlNode, errors: &mut Errors) -> Option<Nanos> {
     let delay = read_duration(node, errors)?;
-    let is_allowed = delay != Nanos::ZERO && MaxDelay::of(delay).span() == delay;
+    let is_allowed = delay != Nanos::ZERO && MaxDelay::new(delay).duration() == delay;
     if !is_allowed {
         let message = "a delay must be a whole number of milliseconds, between 1ms and 10min";
         errors.push(ErrorCode::Range, node.span, message);
@@ -452,15 +478,17 @@ fn delay(node: &TomlNode, errors: &mut Errors) -> Option<Nanos> {
 }
 
 /// The kind of a limit, and the entry with its quota. A limit has exactly one.
-fn kind<'t>(
+fn read_kind<'t>(
     name: &Text,
-    keys: &mut Keys<'t>,
+    table_reader: &mut TableReader<'t>,
     errors: &mut Errors,
 ) -> Option<(Kind, &'t TomlEntry)> {
-    let found: Vec<(Kind, &TomlEntry)> =
-        KINDS.iter().filter_map(|(kind, key)| keys.take(key).map(|entry| (*kind, entry))).collect();
+    let found: Vec<(Kind, &TomlEntry)> = KINDS
+        .iter()
+        .filter_map(|(kind, key)| table_reader.lookup(key).map(|entry| (*kind, entry)))
+        .collect();
     match found.as_slice() {
-        [one] => Some(*one),
+        [single] => Some(*single),
         [] => {
             let message = format!("limit `{}` has no kind", name.value);
             let help = "add one, as in `bucket = \"60/min burst 120\"` or `fixed = \"5/min\"`";
@@ -477,14 +505,18 @@ fn kind<'t>(
 }
 
 /// Reads one quota: a text, or a number for kinds without windows.
-fn quota(node: &TomlNode, quota_context: &QuotaContext, errors: &mut Errors) -> Option<QuotaText> {
+fn read_quota(
+    node: &TomlNode,
+    quota_context: &QuotaContext,
+    errors: &mut Errors,
+) -> Option<QuotaText> {
     let is_amount = matches!(quota_context.kind, Kind::Concurrent | Kind::Level | Kind::Cap);
     if is_amount && let TomlValue::Integer(_) = node.value {
-        let units = integer(node, 0, UNITS_MAX, errors)?;
-        return match quota_context.of_number(units) {
+        let units = read_integer(node, 0, UNITS_MAX, errors)?;
+        return match quota_context.quota_from_units(units) {
             Ok(quota) => Some(quota),
             Err(error) => {
-                errors.push(ErrorCode::Range, node.span, quota::describe(error));
+                errors.push(ErrorCode::Range, node.span, quota::describe_error(error));
                 None
             }
         };
@@ -494,12 +526,12 @@ fn quota(node: &TomlNode, quota_context: &QuotaContext, errors: &mut Errors) -> 
         TomlValue::Text(text) => text,
         TomlValue::Integer(Some(number)) if !is_amount => {
             let help = format!("a rate has a window, as in \"{number}/min\"");
-            expected_with_help(node, "a rate", help, errors);
+            report_expected_with_help(node, "a rate", help, errors);
             return None;
         }
         _ => {
-            let what = if is_amount { "an integer, or a string with a unit" } else { "a rate" };
-            expected_with_help(node, what, quota_context.help(), errors);
+            let label = if is_amount { "an integer, or a string with a unit" } else { "a rate" };
+            report_expected_with_help(node, label, quota_context.help(), errors);
             return None;
         }
     };
@@ -531,16 +563,16 @@ fn check_unlimited(
 }
 
 /// Reads an anchor: a day of the month or an hour as a number, a weekday or `attr.NAME` as text.
-fn anchor(node: &TomlNode, errors: &mut Errors) -> Option<Text> {
+fn read_anchor(node: &TomlNode, errors: &mut Errors) -> Option<Text> {
     if let TomlValue::Integer(_) = node.value {
-        let number = integer(node, 0, 31, errors)?;
-        return Some(Text::made(number.to_string(), node.span));
+        let number = read_integer(node, 0, 31, errors)?;
+        return Some(Text::synthetic(number.to_string(), node.span));
     }
-    text(node, errors).cloned()
+    read_text(node, errors).cloned()
 }
 
 /// Reads `final_after`.
-fn final_after(node: &TomlNode, keep: Option<Nanos>, errors: &mut Errors) -> Option<Nanos> {
+fn read_final_after(node: &TomlNode, keep: Option<Nanos>, errors: &mut Errors) -> Option<Nanos> {
     let after = read_duration(node, errors)?;
     let message = if !(FINAL_AFTER_MIN..=FINAL_AFTER_MAX).contains(&after) {
         "`final_after` must be from 1 minute to 7 days"
@@ -554,12 +586,12 @@ fn final_after(node: &TomlNode, keep: Option<Nanos>, errors: &mut Errors) -> Opt
 }
 
 /// Reads `keep`.
-fn keep(node: &TomlNode, errors: &mut Errors) -> Option<Nanos> {
-    let least = Nanos::from_secs(KEEP_DAYS_MIN * DAY_SECS);
-    let most = Nanos::from_secs(KEEP_DAYS_MAX * DAY_SECS);
+fn read_keep(node: &TomlNode, errors: &mut Errors) -> Option<Nanos> {
+    let min_retention = Nanos::from_secs(KEEP_DAYS_MIN * DAY_SECS);
+    let max_retention = Nanos::from_secs(KEEP_DAYS_MAX * DAY_SECS);
 
     let keep = read_duration(node, errors)?;
-    if !(least..=most).contains(&keep) {
+    if !(min_retention..=max_retention).contains(&keep) {
         let message = format!("`keep` must be from {KEEP_DAYS_MIN} to {KEEP_DAYS_MAX} days");
         errors.push_with_help(ErrorCode::Range, node.span, message, "write it as in \"400day\"");
         return None;
@@ -568,12 +600,14 @@ fn keep(node: &TomlNode, errors: &mut Errors) -> Option<Nanos> {
 }
 
 /// Reads `notify`: one percentage of the quota or several, as `80` or `"80%"`.
-fn notify(node: &TomlNode, errors: &mut Errors) -> Vec<u8> {
+fn read_notify(node: &TomlNode, errors: &mut Errors) -> Vec<u8> {
     let mut percentages = Vec::new();
     for node in node.as_list() {
         percentages.extend(match node.value {
-            TomlValue::Integer(_) => integer(node, 1, 100, errors).map(|percent| percent as u8),
-            _ => percent(node, errors),
+            TomlValue::Integer(_) => {
+                read_integer(node, 1, 100, errors).map(|percent| percent as u8)
+            }
+            _ => read_percent(node, errors),
         });
     }
 
@@ -583,7 +617,7 @@ fn notify(node: &TomlNode, errors: &mut Errors) -> Vec<u8> {
 }
 
 /// Reads a percentage of the quota: `80%`.
-fn percent(node: &TomlNode, errors: &mut Errors) -> Option<u8> {
+fn read_percent(node: &TomlNode, errors: &mut Errors) -> Option<u8> {
     let (number, found) = match &node.value {
         TomlValue::Text(text) => (text.value.strip_suffix('%'), format!("`{}`", text.value)),
         other => (None, other.kind().to_owned()),
@@ -598,9 +632,9 @@ fn percent(node: &TomlNode, errors: &mut Errors) -> Option<u8> {
     percent
 }
 
-fn per(node: &TomlNode, errors: &mut Errors) -> Vec<Text> {
+fn read_per(node: &TomlNode, errors: &mut Errors) -> Vec<Text> {
     let mut names: Vec<Text> = Vec::new();
-    let list = texts(node, errors);
+    let list = read_texts(node, errors);
     report_if_too_many("attributes", list.len(), KEY_ATTRIBUTES_MAX, node.span, errors);
     for text in list.into_iter().take(KEY_ATTRIBUTES_MAX) {
         let name = text.value.as_str();
@@ -611,7 +645,7 @@ fn per(node: &TomlNode, errors: &mut Errors) -> Vec<Text> {
 
         let plain = name.strip_prefix(':').unwrap_or(name);
         let plain = plain.split_once('/').map_or(plain, |(name, _)| name);
-        check_name("attribute", &text.part_named(plain), errors);
+        check_name("attribute", &text.with_value(plain), errors);
         names.push(text.clone());
     }
     names

@@ -1,7 +1,7 @@
 //! What to write instead of keys that a limit does not have.
 
-use super::keys::Hints;
 use super::scale;
+use super::table_reader::Hints;
 
 /// Keys that people know from other rate limiters. Each entry has such keys with spaces between
 /// them, and the help that the error for any of them gets.
@@ -39,5 +39,5 @@ pub(super) const LIMIT_HINTS: Hints = Hints {
         ("status_code http_status code", "write `status = 429`"),
         ("message body error response", "write `[api.NAME.denied]`, and there `body = …`"),
     ],
-    others: None,
+    fallback: None,
 };

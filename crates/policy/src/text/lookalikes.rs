@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::range::{NumberRange, whole_number};
+use crate::range::{NumberRange, parse_unsigned};
 use crate::segment::is_parameter_name;
 
 use super::code::ErrorCode;
@@ -26,7 +26,7 @@ const PARAMETER_WORDS: [&str; 6] = ["id", "version", "format", "name", "slug", "
 const ID_BYTES_MIN: usize = 8;
 
 /// What the author of a text has probably meant.
-enum Meant {
+enum IntendedPattern {
     Range(NumberRange),
     List(Vec<String>),
     Glob(String),
@@ -45,25 +45,27 @@ pub(super) fn check_value(key: &str, value: &Text, siblings: &BTreeSet<&str>, er
         return;
     }
 
-    let help = match meant(key, &value.value) {
+    let help = match guess_intent(key, &value.value) {
         None => return,
-        Some(Meant::Range(range)) => format!("write `{key} = {range}`"),
-        Some(Meant::List(values)) => format!("write a list: `{key} = {values:?}`"),
-        Some(Meant::Glob(glob)) => format!(
+        Some(IntendedPattern::Range(range)) => format!("write `{key} = {range}`"),
+        Some(IntendedPattern::List(values)) => format!("write a list: `{key} = {values:?}`"),
+        Some(IntendedPattern::Glob(glob)) => format!(
             "`*` alone stands for any text: `{key} = {glob:?}`; an expression is written as \
              `{key} = {{ regex = '…' }}`"
         ),
-        Some(Meant::Regex(regex)) => format!("write `{key} = {{ regex = '{regex}' }}`"),
-        Some(Meant::Variable) => "a policy has no variables: write the value itself".to_owned(),
+        Some(IntendedPattern::Regex(regex)) => format!("write `{key} = {{ regex = '{regex}' }}`"),
+        Some(IntendedPattern::Variable) => {
+            "a policy has no variables: write the value itself".to_owned()
+        }
     };
     warn(value, help, errors);
 }
 
 /// Warns of a key of a table by an attribute.
 pub(crate) fn check_key(attribute: &str, key: &Text, errors: &mut Errors) {
-    let help = match meant(attribute, &key.value) {
+    let help = match guess_intent(attribute, &key.value) {
         None => return,
-        Some(Meant::Range(range)) => {
+        Some(IntendedPattern::Range(range)) => {
             format!("write `.range.{attribute} = {{ \"{}\" = …, \"*\" = … }}`", range.as_key())
         }
         Some(_) => {
@@ -122,17 +124,17 @@ fn warn(text: &Text, help: String, errors: &mut Errors) {
 
 /// Warns of optional parts and of parameters in a path, and returns whether it has. `lead` is what
 /// stands before a route in its place.
-fn check_segments(path: &Text, lead: &str, errors: &mut Errors) -> bool {
+fn check_segments(path: &Text, prefix: &str, errors: &mut Errors) -> bool {
     let text = path.value.as_str();
     let group =
         text.split_once('(').and_then(|(before, rest)| Some((before, rest.split_once(')')?)));
     let help = match group {
         Some((before, (inner, after))) if is_optional_part(inner) => {
             let whole = with_parameters(&format!("{before}{inner}{after}"));
-            format!("list both routes: `{lead}[\"{before}{after}\", \"{whole}\"]`")
+            format!("list both routes: `{prefix}[\"{before}{after}\", \"{whole}\"]`")
         }
         _ if with_parameters(text) != text => {
-            format!("write `{lead}\"{}\"`", with_parameters(text))
+            format!("write `{prefix}\"{}\"`", with_parameters(text))
         }
         _ => return false,
     };
@@ -150,7 +152,7 @@ fn with_parameters(path: &str) -> String {
     let segments = path.split('/').map(|segment| match segment {
         "+" | "(.+)" => ":name".to_owned(),
         "..." => "*".to_owned(),
-        _ if segment.strip_prefix('$').is_some_and(|rest| number(rest).is_some()) => {
+        _ if segment.strip_prefix('$').is_some_and(|rest| parse_number(rest).is_some()) => {
             ":name".to_owned()
         }
         _ if has_inner_parameter(segment) => with_braces(segment),
@@ -174,7 +176,7 @@ fn has_inner_parameter(segment: &str) -> bool {
 
 /// The patterns that one with `{a,b}`, `[12]`, `{/optional}`, `:optional?` or `:id(.:format)`
 /// stands for. No policy that loads has any of these.
-pub(super) fn spelled_out(pattern: &str) -> Option<Vec<String>> {
+pub(super) fn expand_pattern(pattern: &str) -> Option<Vec<String>> {
     if let Some(whole) = pattern.strip_suffix('?') {
         let (before, _) = whole.rsplit_once("/:")?;
         return Some(vec![before.to_owned(), whole.to_owned()]);
@@ -193,7 +195,7 @@ pub(super) fn spelled_out(pattern: &str) -> Option<Vec<String>> {
         ("{", _) if inner.contains(',') && !inner.contains(':') => {
             inner.split(',').map(str::to_owned).collect()
         }
-        ("[", _) if whole_number(inner.as_bytes()).is_some() => {
+        ("[", _) if parse_unsigned(inner.as_bytes()).is_some() => {
             inner.chars().map(String::from).collect()
         }
         _ => return None,
@@ -205,7 +207,7 @@ pub(super) fn spelled_out(pattern: &str) -> Option<Vec<String>> {
 pub(super) fn as_regex(pattern: &str) -> String {
     let bare = pattern.trim_start_matches(['~', '^']).trim_end_matches('$');
     let segments = bare.split('/').map(|segment| match segment.strip_prefix(':').map(split_name) {
-        Some((_, own)) if own.starts_with('(') => own.to_owned(),
+        Some((_, regex)) if regex.starts_with('(') => regex.to_owned(),
         Some((_, text)) => format!("[^/]+{text}"),
         None if segment == "*" => ".*".to_owned(),
         None => segment.to_owned(),
@@ -228,34 +230,34 @@ fn split_name(text: &str) -> (&str, &str) {
     text.split_at(end.unwrap_or(text.len()))
 }
 
-fn meant(key: &str, text: &str) -> Option<Meant> {
+fn guess_intent(key: &str, text: &str) -> Option<IntendedPattern> {
     if text.starts_with("${") || text.starts_with("{{") {
-        return Some(Meant::Variable);
+        return Some(IntendedPattern::Variable);
     }
-    meant_range(text)
-        .map(Meant::Range)
-        .or_else(|| meant_regex(key, text).map(Meant::Regex))
-        .or_else(|| meant_glob(key, text).map(Meant::Glob))
-        .or_else(|| meant_list(key, text).map(Meant::List))
+    intended_range(text)
+        .map(IntendedPattern::Range)
+        .or_else(|| intended_regex(key, text).map(IntendedPattern::Regex))
+        .or_else(|| intended_glob(key, text).map(IntendedPattern::Glob))
+        .or_else(|| intended_list(key, text).map(IntendedPattern::List))
 }
 
 /// The range that `>500`, `<=9`, `500+`, `1-100`, `1..100` or `5xx` stands for.
-pub(crate) fn meant_range(text: &str) -> Option<NumberRange> {
+pub(crate) fn intended_range(text: &str) -> Option<NumberRange> {
     let text = text.replace(' ', "").replace("..=", "..").replace("...", "..");
     let (min, max) = if let Some(rest) = text.strip_prefix(">=").or_else(|| text.strip_suffix('+'))
     {
-        (number(rest)?, u64::MAX)
+        (parse_number(rest)?, u64::MAX)
     } else if let Some(rest) = text.strip_prefix('>') {
-        (number(rest)?.checked_add(1)?, u64::MAX)
+        (parse_number(rest)?.checked_add(1)?, u64::MAX)
     } else if let Some(rest) = text.strip_prefix("<=") {
-        (0, number(rest)?)
+        (0, parse_number(rest)?)
     } else if let Some(rest) = text.strip_prefix('<') {
-        (0, number(rest)?.checked_sub(1)?)
+        (0, parse_number(rest)?.checked_sub(1)?)
     } else if let Some(hundreds) = text.to_ascii_lowercase().strip_suffix("xx") {
-        let min = number(hundreds).filter(|hundreds| *hundreds < 10)? * 100;
+        let min = parse_number(hundreds).filter(|hundreds| *hundreds < 10)? * 100;
         (min, min + 99)
     } else if let Some((min, max)) = text.split_once('-') {
-        (number(min)?, if max.is_empty() { u64::MAX } else { number(max)? })
+        (parse_number(min)?, if max.is_empty() { u64::MAX } else { parse_number(max)? })
     } else {
         return NumberRange::parse(&text).filter(|_| text.contains(".."));
     };
@@ -263,11 +265,11 @@ pub(crate) fn meant_range(text: &str) -> Option<NumberRange> {
 }
 
 /// With a leading zero, it is rather a part of a date or an id.
-fn number(text: &str) -> Option<u64> {
-    whole_number(text.as_bytes()).filter(|_| text == "0" || !text.starts_with('0'))
+fn parse_number(text: &str) -> Option<u64> {
+    parse_unsigned(text.as_bytes()).filter(|_| text == "0" || !text.starts_with('0'))
 }
 
-fn meant_regex(key: &str, text: &str) -> Option<String> {
+fn intended_regex(key: &str, text: &str) -> Option<String> {
     for (prefix, flags) in REGEX_PREFIXES {
         if let Some(rest) = text.strip_prefix(prefix) {
             return Some(format!("{flags}{}", rest.trim_start()));
@@ -281,7 +283,7 @@ fn meant_regex(key: &str, text: &str) -> Option<String> {
     let has_regex_part = REGEX_PARTS.iter().any(|part| text.contains(part));
     let has_group = text.contains('(') && (text.contains('|') || text.contains(".*"));
     let has_alternatives = text.contains('|') && text.contains(".*");
-    if is_anchored || has_regex_part || has_group || has_alternatives || has_class(text) {
+    if is_anchored || has_regex_part || has_group || has_alternatives || has_char_class(text) {
         return Some(format!("^(?:{})$", text.trim_end_matches('$')));
     }
 
@@ -291,11 +293,11 @@ fn meant_regex(key: &str, text: &str) -> Option<String> {
 }
 
 /// Whether a text has something like `[0-9]` or `[Bb]`, and not only a word such as `[bot]`.
-fn has_class(text: &str) -> bool {
+fn has_char_class(text: &str) -> bool {
     let mut classes = text.split('[').skip(1).filter_map(|rest| rest.split_once(']'));
     classes.any(|(inner, _)| {
         matches!(inner.as_bytes(), [_, _] | [_, b'-', _, ..])
-            || whole_number(inner.as_bytes()) > Some(9)
+            || parse_unsigned(inner.as_bytes()) > Some(9)
     })
 }
 
@@ -310,7 +312,7 @@ fn between_slashes(text: &str) -> Option<String> {
 }
 
 /// Our form of a text with `.*`, `/**/*`, `contains "a"`, or the `%` of SQL.
-fn meant_glob(key: &str, text: &str) -> Option<String> {
+fn intended_glob(key: &str, text: &str) -> Option<String> {
     if text.ends_with('%') && text.contains(char::is_alphabetic) {
         return Some(text.replace('%', "*"));
     }
@@ -327,12 +329,12 @@ fn meant_glob(key: &str, text: &str) -> Option<String> {
     let is_dotted_name = key.contains("host") || key.contains("domain") || key == "ip";
     let is_version = key != "path" && before.ends_with(|char: char| char.is_ascii_digit());
     let has_plain_star = text.matches('*').count() > text.matches(".*").count();
-    let is_dot_meant = has_plain_star || (!before.is_empty() && (is_dotted_name || is_version));
-    (!is_dot_meant).then(|| text.replace(".*", "*"))
+    let is_dot_intended = has_plain_star || (!before.is_empty() && (is_dotted_name || is_version));
+    (!is_dot_intended).then(|| text.replace(".*", "*"))
 }
 
 /// The values that `a|b`, `a,b`, `a or b` or `x{a,b}` lists.
-fn meant_list(key: &str, text: &str) -> Option<Vec<String>> {
+fn intended_list(key: &str, text: &str) -> Option<Vec<String>> {
     let braces =
         text.split_once('{').and_then(|(before, rest)| Some((before, rest.split_once('}')?)));
     let (before, (list, after)) = braces.unwrap_or(("", (text.trim_matches(['[', ']']), "")));

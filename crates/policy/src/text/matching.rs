@@ -8,13 +8,15 @@ use std::collections::BTreeSet;
 use crate::maxima::LIST_ENTRIES_MAX;
 
 use super::code::ErrorCode;
-use super::comparison::{Comparison, comparison};
+use super::comparison::{Comparison, read_comparison};
 use super::document::{MatchText, RouteText};
 use super::error::Errors;
-use super::keys::{check_name, expected_with_help, list_help, report_if_too_many, text, unknown};
+use super::keywords::DescriptorKeys;
 use super::route::Route;
+use super::table_reader::{
+    check_name, list_help, read_text, report_expected_with_help, report_if_too_many, report_unknown,
+};
 use super::tree::{Text, TomlEntry, TomlNode, TomlTable, TomlValue};
-use super::words::DescriptorKeys;
 use super::{attribute_value, lookalikes, warnings};
 
 /// Words in conditions that people write for `class`, `route` and so on. No attribute may be called
@@ -23,7 +25,7 @@ pub(crate) const NOT_ATTRIBUTES: [&str; 6] =
     ["classes", "routes", "tiers", "methods", "paths", "limits"];
 
 /// Reads `on`, `except`, `when` or `unless`: one match, or a list of them.
-pub(super) fn matches(
+pub(super) fn read_matches(
     node: &TomlNode,
     envoy_keys: DescriptorKeys,
     errors: &mut Errors,
@@ -37,12 +39,12 @@ pub(super) fn matches(
     let mut found = Vec::new();
     for node in nodes.iter().take(LIST_ENTRIES_MAX) {
         if let TomlValue::Table(table) = &node.value {
-            found.push(condition(node, table, envoy_keys, errors));
+            found.push(read_condition(node, table, envoy_keys, errors));
             continue;
         }
-        let Some(text) = text(node, errors) else { continue };
-        if Route::is_meant(&text.value) {
-            found.extend(route(text, errors).map(MatchText::Route));
+        let Some(text) = read_text(node, errors) else { continue };
+        if Route::looks_like_route(&text.value) {
+            found.extend(read_route(text, errors).map(MatchText::Route));
         } else {
             found.push(MatchText::Class(text.clone()));
         }
@@ -62,7 +64,7 @@ fn check_lookalikes(matches: &[MatchText], errors: &mut Errors) {
             MatchText::Route(route) => values.push(("route", &route.text)),
             MatchText::All(all) => {
                 for (key, alternatives) in all {
-                    let texts = alternatives.iter().filter_map(Comparison::plain);
+                    let texts = alternatives.iter().filter_map(Comparison::as_text);
                     values.extend(texts.map(|text| (key.value.as_str(), text)));
                 }
             }
@@ -81,7 +83,7 @@ fn check_lookalikes(matches: &[MatchText], errors: &mut Errors) {
 }
 
 /// Reads a route, and warns of what is probably a mistake in it.
-pub(crate) fn route(text: &Text, errors: &mut Errors) -> Option<RouteText> {
+pub(crate) fn read_route(text: &Text, errors: &mut Errors) -> Option<RouteText> {
     let is_route = |part: &str| Route::parse(part.trim()).is_ok();
     if text.value.contains(',') && text.value.split(',').all(is_route) {
         let help = list_help(&text.value);
@@ -93,7 +95,7 @@ pub(crate) fn route(text: &Text, errors: &mut Errors) -> Option<RouteText> {
     match Route::parse(&text.value) {
         Ok(route) => {
             if text.value.contains('{') {
-                errors.need_language(8);
+                errors.require_language(8);
             }
             lookalikes::check_route(text, errors);
             Some(RouteText { text: text.clone(), route })
@@ -106,7 +108,7 @@ pub(crate) fn route(text: &Text, errors: &mut Errors) -> Option<RouteText> {
 }
 
 /// Reads a table such as `{ tier = "free", method = "POST" }`.
-fn condition(
+fn read_condition(
     node: &TomlNode,
     table: &TomlTable,
     envoy_keys: DescriptorKeys,
@@ -122,7 +124,7 @@ fn condition(
         check_name("attribute", &entry.key, errors);
         if NOT_ATTRIBUTES.contains(&entry.key.value.as_str()) {
             let known = ["class", "route", "tier", "method", "path", "limit"];
-            unknown("key", &entry.key, &known, errors);
+            report_unknown("key", &entry.key, &known, errors);
         }
 
         if let TomlValue::Boolean(has) = entry.node.value {
@@ -130,20 +132,21 @@ fn condition(
             all.push((entry.key.clone(), Vec::new()));
             continue;
         }
-        all.push((entry.key.clone(), alternatives(entry, envoy_keys, errors)));
+        all.push((entry.key.clone(), read_alternatives(entry, envoy_keys, errors)));
     }
     MatchText::All(all)
 }
 
 /// Reads the values that one key of a condition may have.
-fn alternatives(
+fn read_alternatives(
     entry: &TomlEntry,
     envoy_keys: DescriptorKeys,
     errors: &mut Errors,
 ) -> Vec<Comparison> {
     let name = entry.key.value.as_str();
     let nodes = entry.node.as_list();
-    let values: Vec<_> = nodes.iter().filter_map(|node| comparison(name, node, errors)).collect();
+    let values: Vec<_> =
+        nodes.iter().filter_map(|node| read_comparison(name, node, errors)).collect();
     if nodes.is_empty() {
         let message = "a condition without a value matches nothing";
         errors.push(ErrorCode::Missing, entry.key.span, message);
@@ -153,8 +156,8 @@ fn alternatives(
     // A plain key may have any name, and any text as its value.
     if envoy_keys == DescriptorKeys::Special {
         if !matches!(name, "class" | "route" | "tier") {
-            for value in values.iter().filter_map(Comparison::plain) {
-                attribute_value::report(name, value, errors);
+            for value in values.iter().filter_map(Comparison::as_text) {
+                attribute_value::report_if_invalid(name, value, errors);
             }
         }
         warnings::check_condition(&entry.key, &values, errors);
@@ -171,7 +174,7 @@ fn check_absence(entry: &TomlEntry, has: bool, envoy_keys: DescriptorKeys, error
         errors.push_with_help(ErrorCode::NoMatch, entry.node.span, message, help);
     } else if has {
         let help = "`\"*\"` fits any value, `\"true\"` that text, and `false` requests without it";
-        expected_with_help(&entry.node, "a string or `false`", help, errors);
+        report_expected_with_help(&entry.node, "a string or `false`", help, errors);
     } else if envoy_keys == DescriptorKeys::Special {
         warnings::check_condition(&entry.key, &[], errors);
     }

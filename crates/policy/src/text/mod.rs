@@ -11,7 +11,7 @@ pub(crate) mod document;
 mod envoy;
 pub(crate) mod error;
 pub(crate) mod field;
-pub(crate) mod keys;
+pub(crate) mod keywords;
 pub(crate) mod limit;
 mod limit_hints;
 pub(crate) mod lookalikes;
@@ -23,30 +23,30 @@ pub(crate) mod quota;
 mod reply;
 pub(crate) mod route;
 pub(crate) mod scale;
-mod script;
 mod split;
 mod sum;
+pub(crate) mod table_reader;
 mod tables;
+mod test_case;
 pub(crate) mod tree;
 pub(crate) mod value_tree;
 pub(crate) mod warnings;
-pub(crate) mod words;
 
 use code::ErrorCode;
 use document::Document;
 use error::{Errors, Span};
-use keys::{Hints, Keys, entries, integer};
+use table_reader::{Hints, TableReader, read_entries, read_integer};
 use tree::TomlValue;
 
 /// Reads the text of one source. `source` is its index, by which errors say where they are.
 pub(crate) fn parse(source: usize, text: &str, errors: &mut Errors) -> Document {
     let mut document = Document::default();
     let Some(root) = tree::read(source, text, errors) else { return document };
-    let others = Some("settings belong to an API, as in `[api.shop.limit]`");
-    let mut keys = Keys::with_hints(&root, Hints { words: &[], others });
+    let fallback = Some("settings belong to an API, as in `[api.shop.limit]`");
+    let mut table_reader = TableReader::with_hints(&root, Hints { words: &[], fallback });
 
     let top = Span::new(source, 0..0);
-    match keys.take("schema") {
+    match table_reader.lookup("schema") {
         None => errors.push_with_help(
             ErrorCode::Schema,
             top,
@@ -54,20 +54,22 @@ pub(crate) fn parse(source: usize, text: &str, errors: &mut Errors) -> Document 
             "begin the policy with `schema = 1`",
         ),
         Some(entry) => {
-            integer(&entry.node, 1, 1, errors);
+            read_integer(&entry.node, 1, 1, errors);
         }
     }
 
-    if let Some(entry) = keys.take("api") {
-        for entry in entries(&entry.node, errors) {
-            document.apis.extend(api::api(entry, errors));
+    if let Some(entry) = table_reader.lookup("api") {
+        for entry in read_entries(&entry.node, errors) {
+            document.apis.extend(api::read_api(entry, errors));
         }
     }
 
-    if let Some(entry) = keys.take("test") {
+    if let Some(entry) = table_reader.lookup("test") {
         match &entry.node.value {
             TomlValue::List(list) => {
-                document.tests.extend(list.iter().filter_map(|node| script::test(node, errors)));
+                document
+                    .tests
+                    .extend(list.iter().filter_map(|node| test_case::read_test(node, errors)));
             }
             other => {
                 let message = format!("expected a list of tests, but found {}", other.kind());
@@ -77,6 +79,6 @@ pub(crate) fn parse(source: usize, text: &str, errors: &mut Errors) -> Document 
         }
     }
 
-    keys.finish(errors);
+    table_reader.finish(errors);
     document
 }

@@ -7,29 +7,33 @@ use tollkeeper_engine::quota::{Kind, Quota, UNITS_MAX};
 use super::code::ErrorCode;
 use super::document::{LimitText, PaymentText};
 use super::error::Errors;
-use super::keys::{Keys, check_name, expected_with_help, integer, text};
+use super::keywords::Mode;
 use super::quota::{QuotaText, Window, WindowKind};
+use super::table_reader::{
+    TableReader, check_name, read_integer, read_text, report_expected_with_help,
+};
 use super::tree::{Text, TomlNode, TomlValue};
 use super::value_tree::ValueTree;
-use super::words::Mode;
 
 /// Reads `split`, `low` and `was`. `kind` is `None` if the limit's kind has an error.
-pub(super) fn settings(
-    keys: &mut Keys<'_>,
+pub(super) fn read_payment_settings(
+    table_reader: &mut TableReader<'_>,
     kind: Option<Kind>,
     errors: &mut Errors,
 ) -> PaymentText {
     let mut payment = PaymentText::default();
-    if let Some(entry) = keys.take("split") {
-        payment.names_split = true;
+    if let Some(entry) = table_reader.lookup("split") {
+        payment.has_split_key = true;
         match entry.node.value {
-            TomlValue::Boolean(splits) => payment.split_at = splits.then_some(entry.key.span),
-            _ => expected_with_help(&entry.node, "a boolean", "write `split = true`", errors),
+            TomlValue::Boolean(splits) => payment.split_span = splits.then_some(entry.key.span),
+            _ => {
+                report_expected_with_help(&entry.node, "a boolean", "write `split = true`", errors)
+            }
         }
     }
 
-    let low = keys.take("low");
-    let was = keys.take("was");
+    let low = table_reader.lookup("low");
+    let was = table_reader.lookup("was");
     if kind.is_some_and(|kind| kind != Kind::Prepaid) {
         for entry in low.into_iter().chain(was) {
             let message = format!("`{}` is only for `prepaid`", entry.key.value);
@@ -39,8 +43,8 @@ pub(super) fn settings(
         return payment;
     }
 
-    payment.low = low.and_then(|entry| integer(&entry.node, 0, UNITS_MAX, errors));
-    payment.was = was.and_then(|entry| text(&entry.node, errors)).cloned();
+    payment.low = low.and_then(|entry| read_integer(&entry.node, 0, UNITS_MAX, errors));
+    payment.was = was.and_then(|entry| read_text(&entry.node, errors)).cloned();
     if let Some(name) = &payment.was {
         check_name("limit", name, errors);
     }
@@ -100,7 +104,8 @@ fn is_attribute(part: &Text) -> bool {
 
 fn check_settings(limit: &LimitText, errors: &mut Errors) {
     const LOW: &str = "it has no quota to take a percentage of; `low = 100` sends a notice";
-    let has_other_charge = limit.charge != ChargeOn::Allow && !limit.charge.is_afterwards();
+    let has_other_charge =
+        limit.charge != ChargeOn::Allow && !limit.charge.is_charged_after_serving();
     let refused = [
         (limit.mode == Mode::Shadow, "be in shadow mode", "try it with `grant` in a policy test"),
         (has_other_charge, "have this `charge`", "a denied request must cost no credits"),
@@ -109,9 +114,9 @@ fn check_settings(limit: &LimitText, errors: &mut Errors) {
         (limit.clears.is_some(), "have `clear`", "only `tollkeeper credits grant` fills it"),
         (limit.keys_max.is_some(), "have `max_keys`", "remove it: only grants make balances"),
     ];
-    for (is_refused, what, help) in refused {
+    for (is_refused, description, help) in refused {
         if is_refused {
-            let message = format!("prepaid limit `{}` cannot {what}", limit.name.value);
+            let message = format!("prepaid limit `{}` cannot {description}", limit.name.value);
             errors.push_with_help(ErrorCode::Misplaced, limit.name.span, message, help);
         }
     }

@@ -1,6 +1,6 @@
 //! Presets: sets of headers that other rate limiters and APIs send.
 
-use super::field::{Field, Form};
+use super::field::{Field, TimeFormat};
 
 /// A set of headers.
 #[derive(Clone, Copy, Debug)]
@@ -16,7 +16,7 @@ pub(crate) struct Preset {
 pub(crate) struct PresetHeader {
     pub(crate) name: &'static str,
     pub(crate) source: PresetSource,
-    pub(crate) value: &'static [Piece],
+    pub(crate) value: &'static [PresetPart],
 }
 
 /// The limits that a header may show. It shows the first of them that applies.
@@ -33,7 +33,7 @@ pub(crate) enum PresetSource {
 
 /// A piece of a header's value.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Piece {
+pub(crate) enum PresetPart {
     Text(&'static str),
     Field(Field),
     /// The quota or what remains, as an integer of a structured field.
@@ -48,7 +48,7 @@ pub(crate) enum Piece {
     Policies(PolicyForm),
 }
 
-/// The parameters of a [`Piece::Item`].
+/// The parameters of a [`PresetPart::Item`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ItemKeys {
     /// For the units that remain.
@@ -57,7 +57,7 @@ pub(crate) struct ItemKeys {
     pub(crate) seconds: u8,
 }
 
-/// How [`Piece::Policies`] writes each limit.
+/// How [`PresetPart::Policies`] writes each limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PolicyForm {
     /// `"name";q=100;w=60`.
@@ -84,27 +84,31 @@ pub(crate) const NAMES: [&str; 12] = [
     "none",
 ];
 
-const LIMIT: Piece = Piece::Field(Field::Limit);
-const REMAINING: Piece = Piece::Field(Field::Remaining);
-const LIMIT_INTEGER: Piece = Piece::Integer(Field::Limit);
-const REMAINING_INTEGER: Piece = Piece::Integer(Field::Remaining);
-const SECONDS: Field = Field::Reset(Form::Seconds);
-const EPOCH: Field = Field::Reset(Form::Epoch);
-const GO: Field = Field::Reset(Form::Go);
-const RFC3339: Field = Field::Reset(Form::Rfc3339);
+const LIMIT: PresetPart = PresetPart::Field(Field::Limit);
+const REMAINING: PresetPart = PresetPart::Field(Field::Remaining);
+const LIMIT_INTEGER: PresetPart = PresetPart::Integer(Field::Limit);
+const REMAINING_INTEGER: PresetPart = PresetPart::Integer(Field::Remaining);
+const SECONDS: Field = Field::Reset(TimeFormat::Seconds);
+const EPOCH: Field = Field::Reset(TimeFormat::Epoch);
+const GO: Field = Field::Reset(TimeFormat::Go);
+const RFC3339: Field = Field::Reset(TimeFormat::Rfc3339);
 
-const fn header(name: &'static str, value: &'static [Piece]) -> PresetHeader {
+const fn header(name: &'static str, value: &'static [PresetPart]) -> PresetHeader {
     PresetHeader { name, source: PresetSource::From, value }
 }
 
-const fn of_role(name: &'static str, role: &'static str, value: &'static [Piece]) -> PresetHeader {
+const fn role_header(
+    name: &'static str,
+    role: &'static str,
+    value: &'static [PresetPart],
+) -> PresetHeader {
     PresetHeader { name, source: PresetSource::Role(role), value }
 }
 
-const fn of_window(
+const fn window_header(
     name: &'static str,
     window: &'static str,
-    value: &'static [Piece],
+    value: &'static [PresetPart],
 ) -> PresetHeader {
     PresetHeader { name, source: PresetSource::Window(window), value }
 }
@@ -117,39 +121,39 @@ const PRESETS: [Preset; 12] = [
         headers: &[
             header("X-RateLimit-Limit", &[LIMIT]),
             header("X-RateLimit-Remaining", &[REMAINING]),
-            header("X-RateLimit-Reset", &[Piece::Reset(EPOCH)]),
+            header("X-RateLimit-Reset", &[PresetPart::Reset(EPOCH)]),
         ],
     },
     Preset {
         name: "ietf-12",
         roles: &[],
         headers: &[
-            header("RateLimit-Policy", &[Piece::Policies(PolicyForm::Named)]),
-            header("RateLimit", &[Piece::Item(ItemKeys { units: b'a', seconds: b'w' })]),
+            header("RateLimit-Policy", &[PresetPart::Policies(PolicyForm::Named)]),
+            header("RateLimit", &[PresetPart::Item(ItemKeys { units: b'a', seconds: b'w' })]),
         ],
     },
     Preset {
         name: "ietf-10",
         roles: &[],
         headers: &[
-            header("RateLimit-Policy", &[Piece::Policies(PolicyForm::Named)]),
-            header("RateLimit", &[Piece::Item(ItemKeys { units: b'r', seconds: b't' })]),
+            header("RateLimit-Policy", &[PresetPart::Policies(PolicyForm::Named)]),
+            header("RateLimit", &[PresetPart::Item(ItemKeys { units: b'r', seconds: b't' })]),
         ],
     },
     Preset {
         name: "ietf-07",
         roles: &[],
         headers: &[
-            header("RateLimit-Policy", &[Piece::Policies(PolicyForm::Plain)]),
+            header("RateLimit-Policy", &[PresetPart::Policies(PolicyForm::Plain)]),
             header(
                 "RateLimit",
                 &[
-                    Piece::Text("limit="),
+                    PresetPart::Text("limit="),
                     LIMIT_INTEGER,
-                    Piece::Text(", remaining="),
+                    PresetPart::Text(", remaining="),
                     REMAINING_INTEGER,
-                    Piece::Text(", reset="),
-                    Piece::Reset(SECONDS),
+                    PresetPart::Text(", reset="),
+                    PresetPart::Reset(SECONDS),
                 ],
             ),
         ],
@@ -160,8 +164,8 @@ const PRESETS: [Preset; 12] = [
         headers: &[
             header("RateLimit-Limit", &[LIMIT_INTEGER]),
             header("RateLimit-Remaining", &[REMAINING_INTEGER]),
-            header("RateLimit-Reset", &[Piece::Reset(SECONDS)]),
-            header("RateLimit-Policy", &[Piece::Policies(PolicyForm::Plain)]),
+            header("RateLimit-Reset", &[PresetPart::Reset(SECONDS)]),
+            header("RateLimit-Policy", &[PresetPart::Policies(PolicyForm::Plain)]),
         ],
     },
     Preset {
@@ -170,10 +174,10 @@ const PRESETS: [Preset; 12] = [
         headers: &[
             header(
                 "X-RateLimit-Limit",
-                &[LIMIT_INTEGER, Piece::Text(", "), Piece::Policies(PolicyForm::Envoy)],
+                &[LIMIT_INTEGER, PresetPart::Text(", "), PresetPart::Policies(PolicyForm::Envoy)],
             ),
             header("X-RateLimit-Remaining", &[REMAINING_INTEGER]),
-            header("X-RateLimit-Reset", &[Piece::Reset(SECONDS)]),
+            header("X-RateLimit-Reset", &[PresetPart::Reset(SECONDS)]),
         ],
     },
     Preset {
@@ -182,9 +186,9 @@ const PRESETS: [Preset; 12] = [
         headers: &[
             header("x-ratelimit-limit", &[LIMIT]),
             header("x-ratelimit-remaining", &[REMAINING]),
-            header("x-ratelimit-used", &[Piece::Field(Field::Used)]),
-            header("x-ratelimit-reset", &[Piece::Reset(EPOCH)]),
-            header("x-ratelimit-resource", &[Piece::Name]),
+            header("x-ratelimit-used", &[PresetPart::Field(Field::Used)]),
+            header("x-ratelimit-reset", &[PresetPart::Reset(EPOCH)]),
+            header("x-ratelimit-resource", &[PresetPart::Name]),
         ],
     },
     Preset {
@@ -193,44 +197,56 @@ const PRESETS: [Preset; 12] = [
         headers: &[
             header("x-rate-limit-limit", &[LIMIT]),
             header("x-rate-limit-remaining", &[REMAINING]),
-            header("x-rate-limit-reset", &[Piece::Reset(EPOCH)]),
+            header("x-rate-limit-reset", &[PresetPart::Reset(EPOCH)]),
         ],
     },
     Preset {
         name: "openai",
         roles: &["requests", "tokens"],
         headers: &[
-            of_role("x-ratelimit-limit-requests", "requests", &[LIMIT]),
-            of_role("x-ratelimit-limit-tokens", "tokens", &[LIMIT]),
-            of_role("x-ratelimit-remaining-requests", "requests", &[REMAINING]),
-            of_role("x-ratelimit-remaining-tokens", "tokens", &[REMAINING]),
-            of_role("x-ratelimit-reset-requests", "requests", &[Piece::Reset(GO)]),
-            of_role("x-ratelimit-reset-tokens", "tokens", &[Piece::Reset(GO)]),
+            role_header("x-ratelimit-limit-requests", "requests", &[LIMIT]),
+            role_header("x-ratelimit-limit-tokens", "tokens", &[LIMIT]),
+            role_header("x-ratelimit-remaining-requests", "requests", &[REMAINING]),
+            role_header("x-ratelimit-remaining-tokens", "tokens", &[REMAINING]),
+            role_header("x-ratelimit-reset-requests", "requests", &[PresetPart::Reset(GO)]),
+            role_header("x-ratelimit-reset-tokens", "tokens", &[PresetPart::Reset(GO)]),
         ],
     },
     Preset {
         name: "anthropic",
         roles: &["requests", "tokens", "input_tokens", "output_tokens"],
         headers: &[
-            of_role("anthropic-ratelimit-requests-limit", "requests", &[LIMIT]),
-            of_role("anthropic-ratelimit-requests-remaining", "requests", &[REMAINING]),
-            of_role("anthropic-ratelimit-requests-reset", "requests", &[Piece::Reset(RFC3339)]),
-            of_role("anthropic-ratelimit-tokens-limit", "tokens", &[LIMIT]),
-            of_role("anthropic-ratelimit-tokens-remaining", "tokens", &[REMAINING]),
-            of_role("anthropic-ratelimit-tokens-reset", "tokens", &[Piece::Reset(RFC3339)]),
-            of_role("anthropic-ratelimit-input-tokens-limit", "input_tokens", &[LIMIT]),
-            of_role("anthropic-ratelimit-input-tokens-remaining", "input_tokens", &[REMAINING]),
-            of_role(
+            role_header("anthropic-ratelimit-requests-limit", "requests", &[LIMIT]),
+            role_header("anthropic-ratelimit-requests-remaining", "requests", &[REMAINING]),
+            role_header(
+                "anthropic-ratelimit-requests-reset",
+                "requests",
+                &[PresetPart::Reset(RFC3339)],
+            ),
+            role_header("anthropic-ratelimit-tokens-limit", "tokens", &[LIMIT]),
+            role_header("anthropic-ratelimit-tokens-remaining", "tokens", &[REMAINING]),
+            role_header(
+                "anthropic-ratelimit-tokens-reset",
+                "tokens",
+                &[PresetPart::Reset(RFC3339)],
+            ),
+            role_header("anthropic-ratelimit-input-tokens-limit", "input_tokens", &[LIMIT]),
+            role_header("anthropic-ratelimit-input-tokens-remaining", "input_tokens", &[REMAINING]),
+            role_header(
                 "anthropic-ratelimit-input-tokens-reset",
                 "input_tokens",
-                &[Piece::Reset(RFC3339)],
+                &[PresetPart::Reset(RFC3339)],
             ),
-            of_role("anthropic-ratelimit-output-tokens-limit", "output_tokens", &[LIMIT]),
-            of_role("anthropic-ratelimit-output-tokens-remaining", "output_tokens", &[REMAINING]),
-            of_role(
+            role_header("anthropic-ratelimit-output-tokens-limit", "output_tokens", &[LIMIT]),
+            role_header(
+                "anthropic-ratelimit-output-tokens-remaining",
+                "output_tokens",
+                &[REMAINING],
+            ),
+            role_header(
                 "anthropic-ratelimit-output-tokens-reset",
                 "output_tokens",
-                &[Piece::Reset(RFC3339)],
+                &[PresetPart::Reset(RFC3339)],
             ),
         ],
     },
@@ -238,35 +254,35 @@ const PRESETS: [Preset; 12] = [
         name: "kong",
         roles: &[],
         headers: &[
-            of_window("X-RateLimit-Limit-Second", "second", &[LIMIT]),
-            of_window("X-RateLimit-Remaining-Second", "second", &[REMAINING]),
-            of_window("X-RateLimit-Limit-Minute", "minute", &[LIMIT]),
-            of_window("X-RateLimit-Remaining-Minute", "minute", &[REMAINING]),
-            of_window("X-RateLimit-Limit-Hour", "hour", &[LIMIT]),
-            of_window("X-RateLimit-Remaining-Hour", "hour", &[REMAINING]),
-            of_window("X-RateLimit-Limit-Day", "day", &[LIMIT]),
-            of_window("X-RateLimit-Remaining-Day", "day", &[REMAINING]),
-            of_window("X-RateLimit-Limit-Month", "month", &[LIMIT]),
-            of_window("X-RateLimit-Remaining-Month", "month", &[REMAINING]),
-            of_window("X-RateLimit-Limit-Year", "year", &[LIMIT]),
-            of_window("X-RateLimit-Remaining-Year", "year", &[REMAINING]),
+            window_header("X-RateLimit-Limit-Second", "second", &[LIMIT]),
+            window_header("X-RateLimit-Remaining-Second", "second", &[REMAINING]),
+            window_header("X-RateLimit-Limit-Minute", "minute", &[LIMIT]),
+            window_header("X-RateLimit-Remaining-Minute", "minute", &[REMAINING]),
+            window_header("X-RateLimit-Limit-Hour", "hour", &[LIMIT]),
+            window_header("X-RateLimit-Remaining-Hour", "hour", &[REMAINING]),
+            window_header("X-RateLimit-Limit-Day", "day", &[LIMIT]),
+            window_header("X-RateLimit-Remaining-Day", "day", &[REMAINING]),
+            window_header("X-RateLimit-Limit-Month", "month", &[LIMIT]),
+            window_header("X-RateLimit-Remaining-Month", "month", &[REMAINING]),
+            window_header("X-RateLimit-Limit-Year", "year", &[LIMIT]),
+            window_header("X-RateLimit-Remaining-Year", "year", &[REMAINING]),
             header("RateLimit-Limit", &[LIMIT_INTEGER]),
             header("RateLimit-Remaining", &[REMAINING_INTEGER]),
-            header("RateLimit-Reset", &[Piece::Reset(SECONDS)]),
+            header("RateLimit-Reset", &[PresetPart::Reset(SECONDS)]),
         ],
     },
 ];
 
 /// The preset with this name.
-pub(crate) fn preset(name: &str) -> Option<Preset> {
+pub(crate) fn find_preset(name: &str) -> Option<Preset> {
     PRESETS.iter().find(|preset| preset.name == name).copied()
 }
 
 impl Preset {
     /// Whether one of its headers can show another quantity, named by `reset`.
     pub(crate) fn shows_reset(&self) -> bool {
-        let mut pieces = self.headers.iter().flat_map(|header| header.value);
-        pieces.any(|piece| matches!(piece, Piece::Reset(_)))
+        let mut preset_parts = self.headers.iter().flat_map(|header| header.value);
+        preset_parts.any(|preset_part| matches!(preset_part, PresetPart::Reset(_)))
     }
 }
 
@@ -277,7 +293,7 @@ mod tests {
     #[test]
     fn every_preset_has_a_name_and_uses_its_roles() {
         for name in NAMES {
-            let preset = preset(name).unwrap();
+            let preset = find_preset(name).unwrap();
             assert_eq!(preset.name, name);
             for role in preset.roles {
                 assert!(preset.headers.iter().any(|h| h.source == PresetSource::Role(role)));

@@ -22,7 +22,7 @@ pub fn printable(text: &str) -> Cow<'_, str> {
     }
 
     let mut out = String::with_capacity(text.len());
-    for (c, is_hidden) in marked(text) {
+    for (c, is_hidden) in classify_chars(text) {
         if is_hidden {
             for unit in c.encode_utf16(&mut [0; 2]) {
                 // Writing to a `String` cannot fail.
@@ -44,7 +44,7 @@ pub fn printable_lines(text: &str) -> String {
 /// A value in quotes, for the log. Its escapes are those of Rust, such as `\n` and `\u{1b}`.
 pub fn printable_quoted(text: &str) -> String {
     let mut out = String::from('"');
-    for (c, is_hidden) in marked(text) {
+    for (c, is_hidden) in classify_chars(text) {
         if is_hidden || c == '"' || c == '\\' {
             out.extend(c.escape_default())
         } else {
@@ -57,7 +57,7 @@ pub fn printable_quoted(text: &str) -> String {
 /// The same for TOML that has such characters only in comments and in strings with `"`.
 pub fn printable_toml(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
-    for (c, is_hidden) in marked(text) {
+    for (c, is_hidden) in classify_chars(text) {
         let _ = if is_hidden && c != '\n' {
             write!(out, "\\U{:08X}", u32::from(c))
         } else {
@@ -68,28 +68,28 @@ pub fn printable_toml(text: &str) -> String {
 }
 
 /// Each character, and whether it needs an escape.
-fn marked(text: &str) -> impl Iterator<Item = (char, bool)> {
+fn classify_chars(text: &str) -> impl Iterator<Item = (char, bool)> {
     let mut before = ' ';
     let mut flag_end = 0;
     text.char_indices().map(move |(at, c)| {
         if before == FLAG {
             flag_end = at + flag_tags_bytes(&text[at..]);
         }
-        let is_hidden = at >= flag_end && is_hidden(before, c);
+        let is_hidden = at >= flag_end && needs_escape(before, c);
         before = if is_hidden { ' ' } else { c };
         (c, is_hidden)
     })
 }
 
 /// Whether a character needs an escape if it follows `before`.
-fn is_hidden(before: char, c: char) -> bool {
+fn needs_escape(before: char, c: char) -> bool {
     match c {
         // Arabic, the scripts of India, and emoji. Latin, Greek and Cyrillic need no joiner.
         _ if is_joiner(c) => before < '\u{590}' || is_joiner(before),
         // An emoji of a key begins with its digit.
         '\u{fe0f}' if matches!(before, '0'..='9' | '#' | '*') => false,
-        _ if is_selector(c) => {
-            before.is_ascii() || (is_selector(before) && c != '\u{180e}') || before == c
+        _ if is_variation_selector(c) => {
+            before.is_ascii() || (is_variation_selector(before) && c != '\u{180e}') || before == c
         }
         // Thai, Lao, Burmese and Khmer part their words with a space of no width.
         '\u{200b}' => {
@@ -113,7 +113,7 @@ fn is_joiner(c: char) -> bool {
 }
 
 /// Whether a character selects a variant of the one before it.
-fn is_selector(c: char) -> bool {
+fn is_variation_selector(c: char) -> bool {
     matches!(c, '\u{180b}'..='\u{180f}' | '\u{fe00}'..='\u{fe0f}' | '\u{e0100}'..='\u{e01ef}')
 }
 

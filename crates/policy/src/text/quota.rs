@@ -44,14 +44,14 @@ impl Rate {
         let unit = &TIME_UNITS[self.unit];
         match self.count {
             1 => unit.window.to_owned(),
-            count => format!("{count}{}", unit.written[0]),
+            count => format!("{count}{}", unit.spellings[0]),
         }
     }
 }
 
 impl fmt::Display for Rate {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let unit = TIME_UNITS[self.unit].written[0];
+        let unit = TIME_UNITS[self.unit].spellings[0];
         match self.units {
             UNLIMITED => f.write_str("unlimited")?,
             units => write!(f, "{units}")?,
@@ -117,16 +117,16 @@ impl QuotaContext {
         }
 
         let read = match self.kind {
-            Kind::Bucket => self.bucket(text),
-            Kind::Sliding | Kind::Fixed => self.rates(text),
-            Kind::Calendar => self.periods(text),
+            Kind::Bucket => self.read_bucket(text),
+            Kind::Sliding | Kind::Fixed => self.read_rates(text),
+            Kind::Calendar => self.read_periods(text),
             Kind::Prepaid => {
                 Err(ValueTextError::new(0..text.len(), "a prepaid limit has no quota"))
             }
             Kind::Concurrent | Kind::Level | Kind::Cap => {
-                let units = Tokenizer::new(text).all(|reader| reader.amount(self.measure));
+                let units = Tokenizer::new(text).parse_all(|reader| reader.amount(self.measure));
                 units.and_then(|units| {
-                    self.of_number(units).map_err(|error| out_of_range(0..text.len(), error))
+                    self.quota_from_units(units).map_err(|error| out_of_range(0..text.len(), error))
                 })
             }
         };
@@ -147,7 +147,7 @@ impl QuotaContext {
     }
 
     /// Makes a quota of an amount that is written as a number.
-    pub(crate) fn of_number(&self, units: u64) -> Result<QuotaText, QuotaError> {
+    pub(crate) fn quota_from_units(&self, units: u64) -> Result<QuotaText, QuotaError> {
         let quota = match self.kind {
             _ if units == 0 => return Ok(QuotaText::Zero),
             Kind::Level => Quota::level(units)?,
@@ -175,10 +175,10 @@ impl QuotaContext {
 
     /// Reads `RATE [burst N]`. Without a burst, the bucket has room for as many units as the rate
     /// has.
-    fn bucket(&self, text: &str) -> Result<QuotaText, ValueTextError> {
-        let (rate, burst) = Tokenizer::new(text).all(|reader| {
+    fn read_bucket(&self, text: &str) -> Result<QuotaText, ValueTextError> {
+        let (rate, burst) = Tokenizer::new(text).parse_all(|reader| {
             let rate = Rate::read(reader, self.measure)?;
-            let has_burst = reader.takes(&["burst"]);
+            let has_burst = reader.eat(&["burst"]);
             let burst = if has_burst { reader.amount(self.measure)? } else { rate.units };
             let next = reader.peek();
             if next.text == "," {
@@ -204,13 +204,13 @@ impl QuotaContext {
     }
 
     /// Reads `RATE, RATE`, and sorts them from the shortest window.
-    fn rates(&self, text: &str) -> Result<QuotaText, ValueTextError> {
-        let rates = list(text, |reader| Rate::read(reader, self.measure))?;
+    fn read_rates(&self, text: &str) -> Result<QuotaText, ValueTextError> {
+        let rates = read_list(text, |reader| Rate::read(reader, self.measure))?;
         if rates.iter().all(|(rate, _)| rate.units == 0) {
             return Ok(QuotaText::Zero);
         }
 
-        let rates = in_order(rates, |rate| rate.window().get(), |rate| rate.units)?;
+        let rates = sort_windows(rates, |rate| rate.window().get(), |rate| rate.units)?;
         let windows = rates.into_iter().map(|(rate, at)| {
             let kind = WindowKind::Length(rate.window());
             let quota = match (self.kind, rate.units) {
@@ -225,13 +225,13 @@ impl QuotaContext {
     }
 
     /// Reads `N/month, N/day`, and sorts them from the shortest window.
-    fn periods(&self, text: &str) -> Result<QuotaText, ValueTextError> {
-        let rates = list(text, |reader| CalendarRate::read(reader, self.measure))?;
+    fn read_periods(&self, text: &str) -> Result<QuotaText, ValueTextError> {
+        let rates = read_list(text, |reader| CalendarRate::read(reader, self.measure))?;
         if rates.iter().all(|(rate, _)| rate.units == 0) {
             return Ok(QuotaText::Zero);
         }
 
-        let rates = in_order(rates, |rate| rate.period as u64, |rate| rate.units)?;
+        let rates = sort_windows(rates, |rate| rate.period as u64, |rate| rate.units)?;
         let windows = rates.into_iter().map(|(rate, at)| {
             let quota = calendar_quota(rate.units, rate.period);
             let quota = quota.map_err(|error| out_of_range(at, error))?;
@@ -249,7 +249,7 @@ pub fn format_quota(quota: &Quota, measure: Measure) -> String {
 
     match quota {
         Quota::Bucket(bucket) => {
-            let (units, window) = written_rate(bucket);
+            let (units, window) = display_rate(bucket);
             match bucket.burst() {
                 burst if burst == units => rate(units, window),
                 burst => format!("{} burst {}", rate(units, window), amount(burst)),
@@ -271,19 +271,19 @@ pub fn format_quota(quota: &Quota, measure: Measure) -> String {
 fn format_units(units: u64, measure: Measure) -> String {
     match units {
         UNLIMITED => "unlimited".to_owned(),
-        units => measure.write(units),
+        units => measure.format_amount(units),
     }
 }
 
 fn format_rate(units: u64, window: Nanos, measure: Measure) -> String {
     let (count, unit) = in_longest_unit(window);
     let count = if count == 1 { String::new() } else { count.to_string() };
-    format!("{}/{count}{}", format_units(units, measure), TIME_UNITS[unit].written[0])
+    format!("{}/{count}{}", format_units(units, measure), TIME_UNITS[unit].spellings[0])
 }
 
 /// The rate of a bucket as it was probably written. `1/s`, `60/min` and `3600/hour` are the same,
 /// and people choose the one that is closest to the burst.
-fn written_rate(bucket: &Bucket) -> (u64, Nanos) {
+fn display_rate(bucket: &Bucket) -> (u64, Nanos) {
     let (units, window) = bucket.rate();
     let rates =
         TIME_UNITS.iter().filter_map(|unit| rate_per(unit, bucket)).chain([(units, window)]);
@@ -304,15 +304,15 @@ fn rate_per(unit: &TimeUnit, bucket: &Bucket) -> Option<(u64, Nanos)> {
 }
 
 /// Says which number of a quota is out of range. Durations are written as in a policy.
-pub(super) fn describe(error: QuotaError) -> String {
-    let QuotaError { number, found, min, max } = error;
-    let Some(name) = number.strip_suffix("_ns") else { return error.to_string() };
+pub(super) fn describe_error(error: QuotaError) -> String {
+    let QuotaError { field, found, min, max } = error;
+    let Some(name) = field.strip_suffix("_ns") else { return error.to_string() };
     let [min, max, found] = [min, max, found].map(|nanos| format_duration(Nanos::new(nanos)));
     format!("`{name}` must be between {min} and {max}, but is {found}")
 }
 
 fn out_of_range(at: Range<usize>, error: QuotaError) -> ValueTextError {
-    ValueTextError::new(at, describe(error))
+    ValueTextError::new(at, describe_error(error))
 }
 
 /// A calendar quota without boundaries. Those depend on the time, and are set for each request.
@@ -329,8 +329,8 @@ pub(crate) fn period_name(period: Period) -> &'static str {
 pub(crate) fn periods_in(text: &str) -> Vec<Period> {
     let mut measures =
         [Measure::Count, Measure::Bytes, Measure::Seconds, Measure::Millis].into_iter();
-    let rates =
-        measures.find_map(|measure| list(text, |reader| CalendarRate::read(reader, measure)).ok());
+    let rates = measures
+        .find_map(|measure| read_list(text, |reader| CalendarRate::read(reader, measure)).ok());
     rates.into_iter().flatten().map(|(rate, _)| rate.period).collect()
 }
 
@@ -351,22 +351,22 @@ impl fmt::Display for CalendarRate {
 }
 
 /// Reads what is between commas. Each result comes with its location in the text.
-fn list<T>(
+fn read_list<T>(
     text: &str,
     read: impl Fn(&mut Tokenizer<'_>) -> Result<T, ValueTextError>,
 ) -> Result<Vec<(T, Range<usize>)>, ValueTextError> {
-    Tokenizer::new(text).all(|reader| {
+    Tokenizer::new(text).parse_all(|reader| {
         let mut found = Vec::new();
         loop {
             let start = reader.peek().at;
             let value = read(reader)?;
-            found.push((value, start..reader.at()));
+            found.push((value, start..reader.position()));
             let next = reader.peek();
             if next.text == "burst" {
                 let error = ValueTextError::new(next.range(), "only a bucket has a burst");
                 return Err(error.with_help("write `bucket = \"60/min burst 120\"`"));
             }
-            if !reader.takes(&[","]) {
+            if !reader.eat(&[","]) {
                 return Ok(found);
             }
         }
@@ -374,7 +374,7 @@ fn list<T>(
 }
 
 /// Sorts windows by length. No two may be equally long, and none may allow less than a shorter one.
-fn in_order<T: fmt::Display>(
+fn sort_windows<T: fmt::Display>(
     mut rates: Vec<(T, Range<usize>)>,
     length: impl Fn(&T) -> u64,
     units: impl Fn(&T) -> u64,
@@ -400,7 +400,7 @@ fn in_order<T: fmt::Display>(
 impl Rate {
     /// Reads `60/min`, `60 per minute` or `10/5min`.
     fn read(reader: &mut Tokenizer<'_>, measure: Measure) -> Result<Self, ValueTextError> {
-        let units = units_of_rate(reader, measure)?;
+        let units = read_rate_units(reader, measure)?;
         let count = if reader.peek().is_number() { reader.number()? } else { 1 };
         Ok(Self { units, count, unit: reader.time_unit()? })
     }
@@ -409,10 +409,10 @@ impl Rate {
 impl CalendarRate {
     /// Reads `500/month`.
     fn read(reader: &mut Tokenizer<'_>, measure: Measure) -> Result<Self, ValueTextError> {
-        let units = units_of_rate(reader, measure)?;
+        let units = read_rate_units(reader, measure)?;
         let word = reader.peek();
         for (name, period) in PERIODS {
-            if reader.takes(&[name, &format!("{name}s")]) {
+            if reader.eat(&[name, &format!("{name}s")]) {
                 return Ok(Self { units, period });
             }
         }
@@ -430,14 +430,14 @@ impl CalendarRate {
 }
 
 /// Reads the units of a rate, and the `/` or `per` after them.
-fn units_of_rate(reader: &mut Tokenizer<'_>, measure: Measure) -> Result<u64, ValueTextError> {
+fn read_rate_units(reader: &mut Tokenizer<'_>, measure: Measure) -> Result<u64, ValueTextError> {
     let start = reader.peek().at;
-    let units = if reader.takes(&["unlimited"]) { UNLIMITED } else { reader.amount(measure)? };
-    if reader.takes(&["/", "per"]) {
+    let units = if reader.eat(&["unlimited"]) { UNLIMITED } else { reader.amount(measure)? };
+    if reader.eat(&["/", "per"]) {
         return Ok(units);
     }
     let message = format!("`{}` is not a rate", reader.text_from(start));
-    Err(ValueTextError::new(start..reader.at(), message))
+    Err(ValueTextError::new(start..reader.position(), message))
 }
 
 #[cfg(test)]

@@ -10,49 +10,53 @@ use super::code::ErrorCode;
 use super::document::{FromText, HeaderText, HeadersText, TextsByDenial};
 use super::error::Errors;
 use super::field::Field;
-use super::keys::{Hints, Keys, entries, report_if_too_many, table_or, text, texts, unknown};
+use super::keywords::Pick;
 use super::presets::{self, Preset};
+use super::table_reader::{
+    Hints, TableReader, read_entries, read_table_with_help, read_text, read_texts,
+    report_if_too_many, report_unknown,
+};
 use super::tree::{Text, TomlEntry, TomlNode, TomlValue};
-use super::words::Pick;
 
 /// In `from`: the binding one of these limits.
 const BINDING: &str = "binding";
 
 const NO_LIMIT: &str = "an empty list names no limit";
 
-pub(super) fn headers(node: &TomlNode, errors: &mut Errors) -> HeadersText {
+pub(super) fn read_headers(node: &TomlNode, errors: &mut Errors) -> HeadersText {
     let mut headers = HeadersText::default();
     let help = "write `headers.preset = \"x-ratelimit\"`";
-    let Some(table) = table_or(node, help, errors) else { return headers };
-    let others =
+    let Some(table) = read_table_with_help(node, help, errors) else { return headers };
+    let fallback =
         Some("a header of your own is `always.NAME`, or `denied.NAME` if only denials have it");
-    let mut keys = Keys::with_hints(table, Hints { words: &[], others });
+    let mut table_reader = TableReader::with_hints(table, Hints { words: &[], fallback });
 
     let mut is_unknown_preset = false;
-    let preset_text = keys.take("preset").and_then(|entry| text(&entry.node, errors));
+    let preset_text =
+        table_reader.lookup("preset").and_then(|entry| read_text(&entry.node, errors));
     if let Some(text) = preset_text {
-        headers.preset = presets::preset(&text.value);
+        headers.preset = presets::find_preset(&text.value);
         if headers.preset.is_none() {
             is_unknown_preset = true;
-            unknown("preset", text, &presets::NAMES, errors);
+            report_unknown("preset", text, &presets::NAMES, errors);
         }
     }
 
-    let reset = keys.take("reset");
+    let reset = table_reader.lookup("reset");
     let shows_reset = headers.preset.is_some_and(|preset| preset.shows_reset());
     if let Some(entry) = reset.filter(|_| !shows_reset && !is_unknown_preset) {
         let message = "`reset` needs a preset that shows it";
         errors.push(ErrorCode::Misplaced, entry.key.span, message);
     }
 
-    if let Some(entry) = keys.take("from") {
+    if let Some(entry) = table_reader.lookup("from") {
         headers.from = match &entry.node.value {
             TomlValue::Table(roles) if roles.find(BINDING).is_none() => roles
                 .entries
                 .iter()
-                .map(|role| from(Some(role.key.clone()), &role.node, errors))
+                .map(|role| read_from(Some(role.key.clone()), &role.node, errors))
                 .collect(),
-            _ => vec![from(None, &entry.node, errors)],
+            _ => vec![read_from(None, &entry.node, errors)],
         };
     }
     // Without a preset, templates may name any role.
@@ -60,17 +64,17 @@ pub(super) fn headers(node: &TomlNode, errors: &mut Errors) -> HeadersText {
         check_roles(preset, preset_text, &headers.from, errors);
     }
 
-    if let Some(text) = reset.and_then(|entry| text(&entry.node, errors)) {
-        headers.reset = Field::named(&text.value);
+    if let Some(text) = reset.and_then(|entry| read_text(&entry.node, errors)) {
+        headers.reset = Field::from_name(&text.value);
         if headers.reset.is_none() {
-            unknown("field", text, &Field::NAMES, errors);
+            report_unknown("field", text, &Field::NAMES, errors);
         }
     }
 
-    headers.always = single_headers(keys.take("always"), errors);
-    headers.warned = single_headers(keys.take("warned"), errors);
-    headers.denied = single_headers(keys.take("denied"), errors);
-    keys.finish(errors);
+    headers.always = read_custom_headers(table_reader.lookup("always"), errors);
+    headers.warned = read_custom_headers(table_reader.lookup("warned"), errors);
+    headers.denied = read_custom_headers(table_reader.lookup("denied"), errors);
+    table_reader.finish(errors);
     headers
 }
 
@@ -109,37 +113,43 @@ fn check_roles(
 }
 
 /// Reads `from` or one of its roles: a limit, a list, or `{ binding = … }`.
-fn from(role: Option<Text>, node: &TomlNode, errors: &mut Errors) -> FromText {
+fn read_from(role: Option<Text>, node: &TomlNode, errors: &mut Errors) -> FromText {
     // The release of format 2 loaded an empty list. Without a role, it means the binding limit.
     if matches!(&node.value, TomlValue::List(list) if list.is_empty()) {
-        errors.tolerate(ErrorCode::Empty, node.span, NO_LIMIT, "name a limit, or leave this out");
-        let binding = role.is_none().then(|| Text::made(BINDING.to_owned(), node.span));
+        errors.warn_since_language_4(
+            ErrorCode::Empty,
+            node.span,
+            NO_LIMIT,
+            "name a limit, or leave this out",
+        );
+        let binding = role.is_none().then(|| Text::synthetic(BINDING.to_owned(), node.span));
         return FromText { role, pick: Pick::First, limits: binding.into_iter().collect() };
     }
 
     let TomlValue::Table(table) = &node.value else {
-        return FromText { role, pick: Pick::First, limits: names(node, errors) };
+        return FromText { role, pick: Pick::First, limits: read_names(node, errors) };
     };
 
-    let mut keys = Keys::new(table);
-    let limits = keys.take(BINDING).map_or_else(Vec::new, |entry| names(&entry.node, errors));
-    keys.finish(errors);
+    let mut table_reader = TableReader::new(table);
+    let limits =
+        table_reader.lookup(BINDING).map_or_else(Vec::new, |entry| read_names(&entry.node, errors));
+    table_reader.finish(errors);
     FromText { role, pick: Pick::Binding, limits }
 }
 
-fn names(node: &TomlNode, errors: &mut Errors) -> Vec<Text> {
+fn read_names(node: &TomlNode, errors: &mut Errors) -> Vec<Text> {
     if matches!(&node.value, TomlValue::List(list) if list.is_empty()) {
         errors.push(ErrorCode::Empty, node.span, NO_LIMIT);
     }
-    let list = texts(node, errors);
+    let list = read_texts(node, errors);
     report_if_too_many("entries", list.len(), LIST_ENTRIES_MAX, node.span, errors);
     list.into_iter().take(LIST_ENTRIES_MAX).cloned().collect()
 }
 
 /// Reads a text, or a table of texts by what denied.
-pub(super) fn keyed(node: &TomlNode, errors: &mut Errors) -> TextsByDenial {
+pub(super) fn read_texts_by_denial(node: &TomlNode, errors: &mut Errors) -> TextsByDenial {
     let TomlValue::Table(table) = &node.value else {
-        return text(node, errors).map(|text| (None, text.clone())).into_iter().collect();
+        return read_text(node, errors).map(|text| (None, text.clone())).into_iter().collect();
     };
     report_if_too_many("entries", table.entries.len(), LIST_ENTRIES_MAX, node.span, errors);
 
@@ -149,22 +159,22 @@ pub(super) fn keyed(node: &TomlNode, errors: &mut Errors) -> TextsByDenial {
         if let TomlValue::Table(windows) = &entry.node.value {
             for window in windows.entries.iter().take(LIST_ENTRIES_MAX) {
                 let key = format!("{}.{}", entry.key.value, window.key.value);
-                let value = text(&window.node, errors).cloned();
-                found.extend(value.map(|text| (Some(Text::made(key, window.key.span)), text)));
+                let value = read_text(&window.node, errors).cloned();
+                found.extend(value.map(|text| (Some(Text::synthetic(key, window.key.span)), text)));
             }
             continue;
         }
-        let value = text(&entry.node, errors).cloned();
+        let value = read_text(&entry.node, errors).cloned();
         found.extend(value.map(|text| (Some(entry.key.clone()), text)));
     }
     found
 }
 
 /// Reads `always`, `warned` or `denied`: headers that the policy writes itself.
-fn single_headers(entry: Option<&TomlEntry>, errors: &mut Errors) -> Vec<HeaderText> {
+fn read_custom_headers(entry: Option<&TomlEntry>, errors: &mut Errors) -> Vec<HeaderText> {
     let Some(entry) = entry else { return Vec::new() };
     let mut headers: Vec<HeaderText> = Vec::new();
-    let list = entries(&entry.node, errors);
+    let list = read_entries(&entry.node, errors);
     report_if_too_many("headers", list.len(), HEADERS_MAX, entry.key.span, errors);
 
     for entry in list.iter().take(HEADERS_MAX) {
@@ -180,7 +190,7 @@ fn single_headers(entry: Option<&TomlEntry>, errors: &mut Errors) -> Vec<HeaderT
 
         let value = match &entry.node.value {
             TomlValue::Boolean(false) => None,
-            _ => match text(&entry.node, errors) {
+            _ => match read_text(&entry.node, errors) {
                 Some(value) => Some(value.clone()),
                 None => continue,
             },

@@ -5,7 +5,7 @@ use crate::path::{METHODS, normalize};
 use crate::segment::{Parameter, SegmentTemplate, is_parameter_name};
 
 use super::error::{TextProblem, did_you_mean};
-use super::lookalikes::{as_regex, spelled_out, with_braces};
+use super::lookalikes::{as_regex, expand_pattern, with_braces};
 
 /// How other routers begin a parameter.
 const OPENING_BRACKETS: [char; 3] = ['{', '<', '['];
@@ -19,7 +19,7 @@ pub(crate) struct Route {
     pub(crate) method: Option<String>,
     pub(crate) segments: Vec<PathSegment>,
     /// Whether the pattern ends in `*`, so that more segments may follow, or none.
-    pub(crate) rest: bool,
+    pub(crate) ends_in_wildcard: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -41,8 +41,8 @@ impl PathSegment {
             }
             let is_beside_text = name.contains(['.', ':']) && !name.contains('(');
             let help = match with_braces(segment) {
-                meant if is_beside_text && SegmentTemplate::parse(&meant).is_some() => {
-                    format!("beside text, a parameter has braces: `{meant}`")
+                intended if is_beside_text && SegmentTemplate::parse(&intended).is_some() => {
+                    format!("beside text, a parameter has braces: `{intended}`")
                 }
                 _ => "a segment that varies is written as `:id`".to_owned(),
             };
@@ -82,9 +82,9 @@ impl PathSegment {
     fn covers(&self, other: &Self) -> bool {
         match (self, other) {
             (Self::Any(_), _) => true,
-            (Self::Literal(mine), Self::Literal(theirs)) => mine == theirs,
-            (Self::Template(mine, _), Self::Literal(theirs)) => mine.matches(theirs),
-            (Self::Template(mine, _), Self::Template(theirs, _)) => mine.covers(theirs),
+            (Self::Literal(left), Self::Literal(right)) => left == right,
+            (Self::Template(left, _), Self::Literal(right)) => left.matches(right),
+            (Self::Template(left, _), Self::Template(right, _)) => left.covers(right),
             _ => false,
         }
     }
@@ -94,7 +94,7 @@ impl PathSegment {
         match (self, other) {
             (Self::Literal(text), _) => other.covers(self).then(|| text.clone()),
             (_, Self::Literal(text)) => self.covers(other).then(|| text.clone()),
-            (Self::Template(mine, _), Self::Template(theirs, _)) => mine.overlap(theirs),
+            (Self::Template(left, _), Self::Template(right, _)) => left.overlap(right),
             (Self::Template(only, _), _) | (_, Self::Template(only, _)) => Some(only.example()),
             (Self::Any(_), Self::Any(_)) => Some(b"x".to_vec()),
         }
@@ -103,13 +103,13 @@ impl PathSegment {
 
 impl Route {
     /// Whether a text is meant as a route, and not as the name of a class.
-    pub(crate) fn is_meant(text: &str) -> bool {
+    pub(crate) fn looks_like_route(text: &str) -> bool {
         text.contains([' ', '/', '*'])
     }
 
     /// Reads a route.
     pub(crate) fn parse(text: &str) -> Result<Self, TextProblem> {
-        check_ends(text)?;
+        check_trimmed(text)?;
         let (method, pattern) = match text.split_once(' ') {
             Some((method, pattern)) => (Some(method), pattern.trim_start()),
             None => (None, text),
@@ -122,14 +122,14 @@ impl Route {
         check_pattern(pattern)?;
 
         let mut segments = Vec::new();
-        let mut rest = false;
+        let mut ends_in_wildcard = false;
         for segment in pattern.split('/').filter(|segment| !segment.is_empty()) {
-            if rest {
+            if ends_in_wildcard {
                 return Err(TextProblem::new("`*` may only stand at the end of a pattern")
                     .with_help("a single segment that varies is written as `:name`"));
             }
             if segment == "*" {
-                rest = true;
+                ends_in_wildcard = true;
             } else {
                 segments.push(PathSegment::parse(segment, pattern)?);
             }
@@ -143,7 +143,7 @@ impl Route {
 
         let text =
             method.map_or_else(|| pattern.to_owned(), |method| format!("{method} {pattern}"));
-        Ok(Self { text, method: method.map(str::to_owned), segments, rest })
+        Ok(Self { text, method: method.map(str::to_owned), segments, ends_in_wildcard })
     }
 
     /// The route as it is written.
@@ -186,14 +186,17 @@ impl Route {
 
     /// Whether the pattern of this route matches every path that the other's matches.
     pub(crate) fn covers_path(&self, other: &Self) -> bool {
-        if other.rest && !self.rest {
+        if other.ends_in_wildcard && !self.ends_in_wildcard {
             return false;
         }
-        let mine = &self.segments;
-        let theirs = &other.segments;
-        let length_fits =
-            if self.rest { mine.len() <= theirs.len() } else { mine.len() == theirs.len() };
-        length_fits && mine.iter().zip(theirs).all(|(mine, theirs)| mine.covers(theirs))
+        let left = &self.segments;
+        let right = &other.segments;
+        let length_fits = if self.ends_in_wildcard {
+            left.len() <= right.len()
+        } else {
+            left.len() == right.len()
+        };
+        length_fits && left.iter().zip(right).all(|(left, right)| left.covers(right))
     }
 
     /// A request that both routes match, if there is one.
@@ -204,10 +207,11 @@ impl Route {
             (false, false) => return None,
         };
 
-        let mine = &self.segments;
-        let theirs = &other.segments;
-        let reaches = |route: &Self, length: usize| route.rest || route.segments.len() == length;
-        let length = mine.len().max(theirs.len());
+        let left = &self.segments;
+        let right = &other.segments;
+        let reaches =
+            |route: &Self, length: usize| route.ends_in_wildcard || route.segments.len() == length;
+        let length = left.len().max(right.len());
         if !reaches(self, length) || !reaches(other, length) {
             return None;
         }
@@ -216,7 +220,7 @@ impl Route {
         for index in 0..length {
             let any = PathSegment::Any(String::new());
             let segment =
-                mine.get(index).unwrap_or(&any).overlap(theirs.get(index).unwrap_or(&any))?;
+                left.get(index).unwrap_or(&any).overlap(right.get(index).unwrap_or(&any))?;
             request.push('/');
             request.push_str(&String::from_utf8_lossy(&segment));
         }
@@ -229,7 +233,7 @@ impl Route {
 
 /// Refuses the pattern of a route if no request has such a path.
 fn check_pattern(pattern: &str) -> Result<(), TextProblem> {
-    check_not_foreign(pattern)?;
+    check_no_foreign_syntax(pattern)?;
 
     if pattern != "*" && !pattern.starts_with('/') {
         let after_host = pattern.split_once("://").and_then(|(_, rest)| rest.split_once('/'));
@@ -240,21 +244,21 @@ fn check_pattern(pattern: &str) -> Result<(), TextProblem> {
         return Err(TextProblem::new(format!("`{pattern}` is not a path pattern")).with_help(help));
     }
 
-    if let Some(meant) = with_colons(pattern).filter(|_| !has_only_own_brackets(pattern)) {
+    if let Some(intended) = with_colons(pattern).filter(|_| !has_only_parameter_brackets(pattern)) {
         return Err(TextProblem::new(format!("`{pattern}` matches no request"))
-            .with_help(format!("a segment that varies is written as `:name`: `{meant}`")));
+            .with_help(format!("a segment that varies is written as `:name`: `{intended}`")));
     }
-    check_normal(pattern)
+    check_normalized(pattern)
 }
 
 /// Refuses spaces around a text. Requests have none there.
-pub(super) fn check_ends(text: &str) -> Result<(), TextProblem> {
-    let meant = text.trim();
-    if meant == text {
+pub(super) fn check_trimmed(text: &str) -> Result<(), TextProblem> {
+    let intended = text.trim();
+    if intended == text {
         return Ok(());
     }
     Err(TextProblem::new(format!("`{text}` begins or ends with a space"))
-        .with_help(format!("write `{meant}`")))
+        .with_help(format!("write `{intended}`")))
 }
 
 /// Refuses a method that no request has.
@@ -290,7 +294,7 @@ pub(super) fn check_method(method: &str) -> Result<(), TextProblem> {
 
 /// Refuses a text that whole paths are compared with, if no path is like it. `*` is any text in it.
 pub(super) fn check_path(text: &str) -> Result<(), TextProblem> {
-    check_not_foreign(text)?;
+    check_no_foreign_syntax(text)?;
     let route = with_colons(text).or_else(|| text.contains("/:").then(|| text.to_owned()));
     if let Some(route) = route {
         return Err(TextProblem::new(format!(
@@ -298,11 +302,11 @@ pub(super) fn check_path(text: &str) -> Result<(), TextProblem> {
         ))
         .with_help(format!("write `route = \"{route}\"`")));
     }
-    check_normal(text)
+    check_normalized(text)
 }
 
 /// Refuses a pattern that is not in normal form.
-fn check_normal(pattern: &str) -> Result<(), TextProblem> {
+fn check_normalized(pattern: &str) -> Result<(), TextProblem> {
     // A `*` at the beginning may stand for the first slash.
     let added = if pattern.starts_with('*') { "/" } else { "" };
     let whole = format!("{added}{pattern}");
@@ -332,15 +336,15 @@ fn check_normal(pattern: &str) -> Result<(), TextProblem> {
 }
 
 /// Whether all brackets in a pattern are those of parameters such as `{id}`.
-fn has_only_own_brackets(pattern: &str) -> bool {
+fn has_only_parameter_brackets(pattern: &str) -> bool {
     let mut with_braces = pattern.split('/').filter(|segment| segment.contains(['{', '}']));
     !pattern.contains(['<', '['])
         && with_braces.all(|segment| SegmentTemplate::parse(segment).is_some())
 }
 
 /// Refuses the alternatives of other routers, and what only a regular expression would have.
-fn check_not_foreign(pattern: &str) -> Result<(), TextProblem> {
-    if let Some(forms) = spelled_out(pattern) {
+fn check_no_foreign_syntax(pattern: &str) -> Result<(), TextProblem> {
+    if let Some(forms) = expand_pattern(pattern) {
         return Err(TextProblem::new(format!("`{pattern}` matches no request"))
             .with_help(format!("list each form: {forms:?}")));
     }

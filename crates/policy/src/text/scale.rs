@@ -6,7 +6,9 @@ use tollkeeper_engine::quota::UNITS_MAX;
 
 use super::code::ErrorCode;
 use super::error::Errors;
-use super::keys::{Hints, Keys, check_name, integer, table_or, text};
+use super::table_reader::{
+    Hints, TableReader, check_name, read_integer, read_table_with_help, read_text,
+};
 use super::tree::{Text, TomlNode};
 
 /// How a quota comes from an attribute.
@@ -18,10 +20,10 @@ const HINTS: Hints = Hints {
         ("attr attribute from", "write `by = \"seats\"`"),
         ("ceiling cap", "write `max = 500`"),
     ],
-    others: None,
+    fallback: None,
 };
 
-/// A [`Scale`](crate::runtime::scale::Scale) as it is written.
+/// A [`Scale`](crate::runtime::read_scale::Scale) as it is written.
 #[derive(Debug)]
 pub(crate) struct ScaleText {
     /// The name of the attribute.
@@ -36,20 +38,21 @@ impl fmt::Display for ScaleText {
     }
 }
 
-pub(super) fn scale(node: &TomlNode, errors: &mut Errors) -> Option<ScaleText> {
-    errors.need_language(8);
-    let mut keys = Keys::with_hints(table_or(node, HELP, errors)?, HINTS);
-    let entries = ["by", "default", "max"].map(|key| keys.take(key));
-    keys.finish(errors);
+pub(super) fn read_scale(node: &TomlNode, errors: &mut Errors) -> Option<ScaleText> {
+    errors.require_language(8);
+    let mut table_reader =
+        TableReader::with_hints(read_table_with_help(node, HELP, errors)?, HINTS);
+    let entries = ["by", "default", "max"].map(|key| table_reader.lookup(key));
+    table_reader.finish(errors);
     let [Some(by), Some(default), Some(max)] = entries else {
         let message = "`scale` needs `by`, `default` and `max`";
         errors.push_with_help(ErrorCode::Missing, node.span, message, HELP);
         return None;
     };
 
-    let by = text(&by.node, errors)?.clone();
+    let by = read_text(&by.node, errors)?.clone();
     check_name("attribute", &by, errors);
-    let max = integer(&max.node, 1, UNITS_MAX, errors)?;
-    let default = integer(&default.node, 0, max, errors)?;
+    let max = read_integer(&max.node, 1, UNITS_MAX, errors)?;
+    let default = read_integer(&default.node, 0, max, errors)?;
     Some(ScaleText { by, default, max })
 }

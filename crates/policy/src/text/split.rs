@@ -7,7 +7,7 @@ use tollkeeper_engine::chain::LINKS_MAX;
 use tollkeeper_engine::charge::ChargeOn;
 use tollkeeper_engine::kinds::Period;
 use tollkeeper_engine::quota::{Kind, Quota};
-use tollkeeper_engine::reservation::Unsettled;
+use tollkeeper_engine::reservation::UnsettledAction;
 
 use super::code::ErrorCode;
 use super::document::{LimitText, MatchText};
@@ -23,7 +23,7 @@ struct ChainTerms {
     window: ChainWindow,
     /// When the chain is charged. Its first link alone says which reports count.
     charge: ChargeOn,
-    unsettled: Unsettled,
+    unsettled: UnsettledAction,
 }
 
 #[derive(Clone, PartialEq)]
@@ -38,7 +38,7 @@ impl ChainWindow {
     const MONTH_IN_UTC: Self = Self { period: Period::Month, zone: None, anchor: None };
 
     /// `None` unless the limit is a `calendar` with exactly one window.
-    fn of_limit(limit: &LimitText) -> Option<Self> {
+    fn from_limit(limit: &LimitText) -> Option<Self> {
         let mut periods = Vec::new();
         for leaf in limit.quotas.leaves() {
             let QuotaText::Windows(windows) = leaf else { continue };
@@ -57,7 +57,7 @@ impl ChainWindow {
 }
 
 /// Finds the split chains of an API. A balance that is in no chain is one of a single link.
-pub(super) fn join_links(limits: &mut [LimitText], errors: &mut Errors) {
+pub(super) fn link_split_chains(limits: &mut [LimitText], errors: &mut Errors) {
     let mut terms_by_link: BTreeMap<usize, Option<ChainTerms>> = BTreeMap::new();
     for chain in chains(limits) {
         let links: Vec<&LimitText> = chain.iter().map(|index| &limits[*index]).collect();
@@ -101,7 +101,7 @@ fn chains(limits: &[LimitText]) -> Vec<Vec<usize>> {
 
 fn check_split_key(links: &[&LimitText], errors: &mut Errors) {
     for (rank, link) in links.iter().enumerate() {
-        let Some(span) = link.payment.split_at else { continue };
+        let Some(span) = link.payment.split_span else { continue };
         if rank > 0 {
             let message = "`split` is only for the first link of a chain";
             let help = format!("move it to limit `{}`", links[0].name.value);
@@ -117,18 +117,22 @@ fn check_split_key(links: &[&LimitText], errors: &mut Errors) {
 fn terms_of(links: &[&LimitText], errors: &mut Errors) -> Option<ChainTerms> {
     let first_link = links[0];
     let splits = match first_link.otherwise {
-        Some(_) => first_link.payment.split_at.is_some(),
+        Some(_) => first_link.payment.split_span.is_some(),
         None => first_link.kind == Kind::Prepaid,
     };
     if !splits {
         return None;
     }
 
-    let window = links.iter().copied().find_map(ChainWindow::of_limit);
+    let window = links.iter().copied().find_map(ChainWindow::from_limit);
     let terms = ChainTerms {
         window: window.unwrap_or(ChainWindow::MONTH_IN_UTC),
-        charge: if first_link.charge.is_afterwards() { first_link.charge } else { ChargeOn::Allow },
-        unsettled: links.iter().find_map(|link| link.unsettled).unwrap_or(Unsettled::Kept),
+        charge: if first_link.charge.is_charged_after_serving() {
+            first_link.charge
+        } else {
+            ChargeOn::Allow
+        },
+        unsettled: links.iter().find_map(|link| link.unsettled).unwrap_or(UnsettledAction::Kept),
     };
     for link in links {
         check_link(link, first_link, &terms, errors);
@@ -137,23 +141,24 @@ fn terms_of(links: &[&LimitText], errors: &mut Errors) -> Option<ChainTerms> {
 }
 
 fn check_link(link: &LimitText, first_link: &LimitText, terms: &ChainTerms, errors: &mut Errors) {
-    const SAME: &str = "write the same in all links, so that their units are interchangeable";
-    let window = ChainWindow::of_limit(link);
+    const SAME_SETTINGS_HELP: &str =
+        "write the same in all links, so that their units are interchangeable";
+    let window = ChainWindow::from_limit(link);
     let is_calendar = link.kind == Kind::Calendar;
 
-    let (why, help) = if !is_calendar && link.kind != Kind::Prepaid {
+    let (reason, help) = if !is_calendar && link.kind != Kind::Prepaid {
         ("it is neither `calendar` nor `prepaid`", "change its kind, or remove `split`")
     } else if is_calendar && window.is_none() {
         ("it does not have exactly one window", "give it one period, and some quota above 0")
     } else if window.is_some_and(|window| window != terms.window) {
-        ("it has another window, `tz` or `anchor`", SAME)
-    } else if !link.has_per_of(first_link) {
-        ("it has another `per`", SAME)
+        ("it has another window, `tz` or `anchor`", SAME_SETTINGS_HELP)
+    } else if !link.has_same_per(first_link) {
+        ("it has another `per`", SAME_SETTINGS_HELP)
     } else if !are_same_costs(&link.costs, &first_link.costs) {
-        ("it has another `cost`", SAME)
+        ("it has another `cost`", SAME_SETTINGS_HELP)
     } else if link.unsettled.is_some_and(|unsettled| unsettled != terms.unsettled) {
         ("it has another `unsettled`", "write it once: it holds for the whole chain")
-    } else if link.charge == ChargeOn::PastUse && terms.charge != ChargeOn::PastUse {
+    } else if link.charge == ChargeOn::Retroactive && terms.charge != ChargeOn::Retroactive {
         ("it makes debt, and the first link does not", "move `charge` to the first link")
     } else if link.charge == ChargeOn::Report && !has_same_reports(link, first_link) {
         ("it counts other reports than the first link", "write `charge` once, on the first link")
@@ -163,7 +168,7 @@ fn check_link(link: &LimitText, first_link: &LimitText, terms: &ChainTerms, erro
         return;
     };
     let message = format!(
-        "limit `{}` cannot be in the split chain of `{}`: {why}",
+        "limit `{}` cannot be in the split chain of `{}`: {reason}",
         link.name.value, first_link.name.value
     );
     errors.push_with_help(ErrorCode::Misplaced, link.name.span, message, help);
@@ -176,10 +181,10 @@ fn has_same_reports(link: &LimitText, first_link: &LimitText) -> bool {
     }
     match (&link.reports, &first_link.reports) {
         (None, None) => first_link.charge == ChargeOn::Report,
-        (Some(own), Some(first)) => {
-            own.len() == first.len()
-                && own.iter().zip(first).all(|(own, first)| {
-                    table_of(own).is_some_and(|table| Some(table) == table_of(first))
+        (Some(link_reports), Some(first)) => {
+            link_reports.len() == first.len()
+                && link_reports.iter().zip(first).all(|(link_reports, first)| {
+                    table_of(link_reports).is_some_and(|table| Some(table) == table_of(first))
                 })
         }
         _ => false,
@@ -204,7 +209,7 @@ fn are_same_costs(one: &ValueTree<u64>, other: &ValueTree<u64>) -> bool {
             let others: BTreeMap<&str, &ValueTree<u64>> =
                 other.entries.iter().map(|(key, costs)| (key.value.as_str(), costs)).collect();
             one.by == other.by
-                && one.at.value == other.at.value
+                && one.selector_key.value == other.selector_key.value
                 && one.entries.len() == others.len()
                 && one.entries.iter().all(|(key, costs)| {
                     others.get(key.value.as_str()).is_some_and(|found| are_same_costs(costs, found))
@@ -223,7 +228,7 @@ fn inherit(link: &mut LimitText, terms: ChainTerms) {
     if link.kind == Kind::Prepaid {
         let span = link.name.span;
         link.quotas = prepaid::quotas(terms.window.period);
-        link.tz = terms.window.zone.map(|zone| Text::made(zone, span));
-        link.anchor = terms.window.anchor.map(|anchor| Text::made(anchor, span));
+        link.tz = terms.window.zone.map(|zone| Text::synthetic(zone, span));
+        link.anchor = terms.window.anchor.map(|anchor| Text::synthetic(anchor, span));
     }
 }

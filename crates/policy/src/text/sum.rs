@@ -8,12 +8,14 @@ use tollkeeper_engine::reservation::Weight;
 use crate::maxima::{METERS_MAX, NESTED_TABLES_MAX};
 
 use super::code::ErrorCode;
-use super::document::{ApiText, PartText, REQUESTS};
+use super::document::{ApiText, REQUESTS, SummandText};
 use super::error::Errors;
-use super::keys::{check_name, entries_or, expected, report_if_too_many, table_or};
+use super::table_reader::{
+    check_name, read_entries_with_help, read_table_with_help, report_expected, report_if_too_many,
+};
 use super::tables::read_value_tree;
 use super::tree::{TomlEntry, TomlNode, TomlValue};
-use super::value_tree::{OTHERS, Selector, ValueTable, ValueTree};
+use super::value_tree::{DEFAULT_KEY, Selector, ValueTable, ValueTree};
 
 const HELP: &str = "a sum has a name and weights, as in `meter.price = { input = 1, output = 6 }`";
 
@@ -30,7 +32,7 @@ enum WeightError {
 
 /// Reads the sums of an API, and gives their parts to the limits that charge them.
 pub(super) fn read_sums(node: &TomlNode, api: &mut ApiText, errors: &mut Errors) {
-    let sums = entries_or(node, HELP, errors);
+    let sums = read_entries_with_help(node, HELP, errors);
     if report_if_too_many("meters", sums.len(), METERS_MAX, node.span, errors) {
         return;
     }
@@ -42,12 +44,12 @@ pub(super) fn read_sums(node: &TomlNode, api: &mut ApiText, errors: &mut Errors)
             errors.push(ErrorCode::ReservedName, sum.key.span, "`requests` cannot be a sum");
             continue;
         }
-        let Some(parts) = read_parts(sum, sums, errors) else { continue };
+        let Some(parts) = read_summands(sum, sums, errors) else { continue };
 
         let mut is_charged = false;
         for limit in &mut api.limits {
             if limit.meter.as_ref().is_some_and(|meter| meter.value == *name) {
-                limit.parts = Arc::clone(&parts);
+                limit.summands = Arc::clone(&parts);
                 is_charged = true;
             }
         }
@@ -59,8 +61,12 @@ pub(super) fn read_sums(node: &TomlNode, api: &mut ApiText, errors: &mut Errors)
     }
 }
 
-fn read_parts(sum: &TomlEntry, sums: &[TomlEntry], errors: &mut Errors) -> Option<Arc<[PartText]>> {
-    let entries = &table_or(&sum.node, HELP, errors)?.entries;
+fn read_summands(
+    sum: &TomlEntry,
+    sums: &[TomlEntry],
+    errors: &mut Errors,
+) -> Option<Arc<[SummandText]>> {
+    let entries = &read_table_with_help(&sum.node, HELP, errors)?.entries;
     if entries.is_empty() {
         errors.push_with_help(ErrorCode::Empty, sum.key.span, "a sum without parts", HELP);
     }
@@ -79,7 +85,7 @@ fn read_parts(sum: &TomlEntry, sums: &[TomlEntry], errors: &mut Errors) -> Optio
         let weights = read_value_tree(&entry.node, NESTED_TABLES_MAX, &mut read_weight, errors);
         let Some(weights) = weights else { continue };
         if weights.branches().into_iter().all(|table| check_table(table, errors)) {
-            parts.push(PartText { meter: entry.key.clone(), weights });
+            parts.push(SummandText { meter: entry.key.clone(), weights });
         }
     }
     parts.cold_sort_by(|a, b| a.meter.value.cmp(&b.meter.value));
@@ -91,15 +97,15 @@ fn check_table(table: &ValueTable<Weight>, errors: &mut Errors) -> bool {
     if matches!(table.by, Selector::Class | Selector::Route) {
         let message = "weights must be by `.tier`, `.attr.NAME` or `.range.NAME`";
         let help = "the limit's `cost` can multiply the sum by class or route";
-        errors.push_with_help(ErrorCode::Tables, table.at.span, message, help);
+        errors.push_with_help(ErrorCode::Tables, table.selector_key.span, message, help);
         return false;
     }
 
-    let others = table.entries.iter().find(|(key, _)| key.value == OTHERS);
+    let others = table.entries.iter().find(|(key, _)| key.value == DEFAULT_KEY);
     if matches!(others, None | Some((_, ValueTree::Leaf(Weight(0))))) {
-        let message = format!("weights by `{}` need a `\"*\"` above 0", table.at.value);
+        let message = format!("weights by `{}` need a `\"*\"` above 0", table.selector_key.value);
         let help = "it is the price for requests with an unknown value, or with none";
-        errors.push_with_help(ErrorCode::Missing, table.at.span, message, help);
+        errors.push_with_help(ErrorCode::Missing, table.selector_key.span, message, help);
         return false;
     }
     true
@@ -111,7 +117,7 @@ fn read_weight(node: &TomlNode, errors: &mut Errors) -> Option<Weight> {
         TomlValue::Integer(Some(number)) => (parse_weight(&number.to_string()), number.to_string()),
         TomlValue::Integer(None) => (Err(WeightError::Range), "too large".to_owned()),
         _ => {
-            expected(node, "a number", errors);
+            report_expected(node, "a number", errors);
             return None;
         }
     };

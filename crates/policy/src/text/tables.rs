@@ -4,9 +4,9 @@ use crate::maxima::{LIST_ENTRIES_MAX, NESTED_TABLES_MAX};
 
 use super::code::ErrorCode;
 use super::error::{Errors, did_you_mean};
-use super::keys::{check_name, entries, report_if_too_many};
 use super::limit_hints::LIMIT_HINTS;
 use super::route::Route;
+use super::table_reader::{check_name, read_entries, report_if_too_many};
 use super::tree::{Text, TomlEntry, TomlNode, TomlTable, TomlValue};
 use super::value_tree::{Selector, ValueTable, ValueTree};
 
@@ -26,12 +26,16 @@ pub(super) fn read_value_tree<T>(
         return None;
     }
 
-    let (by, at, list) = selector(node, table, errors)?;
+    let (by, selector_key, list) = read_selector(node, table, errors)?;
     if list.is_empty() {
-        errors.push(ErrorCode::Empty, at.span, format!("the table by {} is empty", at.value));
+        errors.push(
+            ErrorCode::Empty,
+            selector_key.span,
+            format!("the table by {} is empty", selector_key.value),
+        );
         return None;
     }
-    report_if_too_many("entries", list.len(), LIST_ENTRIES_MAX, at.span, errors);
+    report_if_too_many("entries", list.len(), LIST_ENTRIES_MAX, selector_key.span, errors);
 
     let mut found = Vec::new();
     for entry in list.iter().take(LIST_ENTRIES_MAX) {
@@ -42,17 +46,21 @@ pub(super) fn read_value_tree<T>(
 
     // If an entry had errors, the whole table is dropped. Otherwise a second error would say that
     // the entry is missing.
-    (found.len() == list.len()).then_some(ValueTree::Table(ValueTable { by, at, entries: found }))
+    (found.len() == list.len()).then_some(ValueTree::Table(ValueTable {
+        by,
+        selector_key,
+        entries: found,
+    }))
 }
 
 /// What tables of values may be by.
 const SELECTORS: [&str; 5] = ["tier", "class", "route", "attr", "range"];
 
-fn unknown_selector(key: &Text, errors: &mut Errors) {
+fn report_unknown_selector(key: &Text, errors: &mut Errors) {
     let name = &key.value;
     let hint = || LIMIT_HINTS.help(name).map(str::to_owned);
     let help = did_you_mean(name, SELECTORS).or_else(hint).unwrap_or_else(|| {
-        let example = if Route::is_meant(name) {
+        let example = if Route::looks_like_route(name) {
             format!("route.\"{name}\"")
         } else {
             format!("tier.{name}")
@@ -63,7 +71,7 @@ fn unknown_selector(key: &Text, errors: &mut Errors) {
 }
 
 /// By what a table of values chooses, the key that says so, and the table's entries.
-fn selector<'t>(
+fn read_selector<'t>(
     node: &TomlNode,
     table: &'t TomlTable,
     errors: &mut Errors,
@@ -75,7 +83,7 @@ fn selector<'t>(
         "class" => Selector::Class,
         "route" => Selector::Route,
         word @ ("attr" | "range") => {
-            let [attribute] = entries(&entry.node, errors) else {
+            let [attribute] = read_entries(&entry.node, errors) else {
                 let help = "as in `.attr.region = { eu = …, \"*\" = … }`";
                 let message = format!("`{word}` names one attribute");
                 errors.push_with_help(ErrorCode::Tables, entry.key.span, message, help);
@@ -83,19 +91,19 @@ fn selector<'t>(
             };
 
             check_name("attribute", &attribute.key, errors);
-            let list = entries(&attribute.node, errors);
+            let list = read_entries(&attribute.node, errors);
             if word == "range" {
-                errors.need_language(8);
+                errors.require_language(8);
                 return Some((Selector::Range, attribute.key.clone(), list));
             }
             return Some((Selector::Attribute, attribute.key.clone(), list));
         }
         _ => {
-            unknown_selector(&entry.key, errors);
+            report_unknown_selector(&entry.key, errors);
             return None;
         }
     };
-    Some((by, entry.key.clone(), entries(&entry.node, errors)))
+    Some((by, entry.key.clone(), read_entries(&entry.node, errors)))
 }
 
 /// The entry of a table that must have exactly one: its selector.
@@ -115,7 +123,7 @@ fn only_entry<'t>(
                 .into_iter()
                 .find(|entry| !SELECTORS.contains(&entry.key.value.as_str()));
             match unknown {
-                Some(entry) => unknown_selector(&entry.key, errors),
+                Some(entry) => report_unknown_selector(&entry.key, errors),
                 None => {
                     let a = &first.key.value;
                     let b = &second.key.value;

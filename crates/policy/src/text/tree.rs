@@ -65,19 +65,19 @@ pub(crate) struct Text {
 
 impl Text {
     /// A string that is not written like this in the source.
-    pub(crate) fn made(value: String, span: Span) -> Self {
+    pub(crate) fn synthetic(value: String, span: Span) -> Self {
         Self { value, span, verbatim_at: None, crlf_at: Vec::new() }
     }
 
     /// A part of the string, at the same location.
-    pub(crate) fn part_named(&self, part: &str) -> Self {
+    pub(crate) fn with_value(&self, part: &str) -> Self {
         Self { value: part.to_owned(), ..self.clone() }
     }
 
     /// The location of a part of the string. If the string has escapes, it is the location of the
     /// whole.
     pub(crate) fn span_of(&self, part: core::ops::Range<usize>) -> Span {
-        let offset = |at: usize| with_crs(at, &self.crlf_at) as u32;
+        let offset = |at: usize| position_with_crs(at, &self.crlf_at) as u32;
         match self.verbatim_at {
             Some(at) => Span {
                 source: self.span.source,
@@ -115,17 +115,17 @@ pub(crate) fn read(source: usize, text: &str, errors: &mut Errors) -> Option<Tom
     if problems.is_empty() && is_too_deep(table.get_ref()) {
         let message = format!("tables and lists are nested more than {DEPTH_MAX} deep");
         errors.push(ErrorCode::Nesting, Span::new(source, 0..0), message);
-        take_apart(table.into_inner());
+        drop_iteratively(table.into_inner());
         return None;
     }
 
     if problems.is_empty() {
-        let table = Reader { source, text }.table(table.get_ref());
+        let table = TomlConverter { source, text }.table(table.get_ref());
         check_inline_tables(text, &table, errors);
         return Some(table);
     }
 
-    take_apart(table.into_inner());
+    drop_iteratively(table.into_inner());
     report_syntax(source, text, problems, errors);
     None
 }
@@ -142,7 +142,7 @@ fn report_syntax(
     let lf = text.replace("\r\n", "\n");
     if !crlf_at.is_empty() {
         let (table, with_lf) = DeTable::parse_recoverable(&lf);
-        take_apart(table.into_inner());
+        drop_iteratively(table.into_inner());
         if with_lf.is_empty() { crlf_at.clear() } else { problems = with_lf }
     }
 
@@ -150,7 +150,8 @@ fn report_syntax(
     let mut reported_to = None;
     for problem in problems {
         let range = problem.span().unwrap_or(0..0);
-        let range = with_crs(range.start, &crlf_at)..with_crs(range.end, &crlf_at);
+        let range =
+            position_with_crs(range.start, &crlf_at)..position_with_crs(range.end, &crlf_at);
         // After the first problem of a line, the parser misunderstands the rest of it.
         if reported_to.is_some_and(|end| range.start <= end) {
             continue;
@@ -192,7 +193,7 @@ fn is_too_deep(table: &DeTable<'_>) -> bool {
 }
 
 /// Drops a table piece by piece. If it is deep, dropping it at once would exhaust the stack.
-fn take_apart(table: DeTable<'_>) {
+fn drop_iteratively(table: DeTable<'_>) {
     let mut open = vec![DeValue::Table(table)];
     while let Some(value) = open.pop() {
         match value {
@@ -292,12 +293,12 @@ fn values_within(table: &TomlTable) -> Vec<Span> {
 }
 
 /// Converts the parser's values of one source into ours.
-struct Reader<'a> {
+struct TomlConverter<'a> {
     source: usize,
     text: &'a str,
 }
 
-impl Reader<'_> {
+impl TomlConverter<'_> {
     fn table(&self, table: &DeTable<'_>) -> TomlTable {
         let mut entries: Vec<TomlEntry> = table
             .iter()
@@ -348,7 +349,7 @@ impl Reader<'_> {
 
         let verbatim = inner == value;
         let crlf_at = crlf_positions(inner);
-        let without_crs = if crlf_at.is_empty() { None } else { with_lf(raw) };
+        let without_crs = if crlf_at.is_empty() { None } else { normalize_newlines(raw) };
         Text {
             value: without_crs.unwrap_or_else(|| value.to_owned()),
             crlf_at,
@@ -364,12 +365,12 @@ fn crlf_positions(text: &str) -> Vec<u32> {
 }
 
 /// Turns a position in such a text into the position with the CRs.
-fn with_crs(at: usize, crlf_at: &[u32]) -> usize {
+fn position_with_crs(at: usize, crlf_at: &[u32]) -> usize {
     at + crlf_at.partition_point(|lf| *lf < at as u32)
 }
 
 /// The value of a string as if its file had LF at the end of each line. An escaped `\r` stays.
-fn with_lf(raw: &str) -> Option<String> {
+fn normalize_newlines(raw: &str) -> Option<String> {
     let raw = raw.replace("\r\n", "\n");
     DeValue::parse(&raw).ok()?.get_ref().as_str().map(str::to_owned)
 }

@@ -17,7 +17,7 @@ pub(crate) enum ValueTree<T> {
 pub(crate) struct ValueTable<T> {
     pub(crate) by: Selector,
     /// The key that says what the table chooses by.
-    pub(crate) at: Text,
+    pub(crate) selector_key: Text,
     /// The entries. There is at least one.
     pub(crate) entries: Vec<(Text, ValueTree<T>)>,
 }
@@ -28,14 +28,14 @@ pub(crate) enum Selector {
     Tier,
     Class,
     Route,
-    /// The attribute with the name in [`ValueTable::at`].
+    /// The attribute with the name in [`ValueTable::selector_key`].
     Attribute,
     /// The same, by ranges of numbers.
     Range,
 }
 
 /// The key of the entry for everything that has no entry of its own.
-pub(crate) const OTHERS: &str = "*";
+pub(crate) const DEFAULT_KEY: &str = "*";
 
 impl<T> ValueTree<T> {
     /// All values, in the order of the text.

@@ -10,10 +10,10 @@ use super::code::ErrorCode;
 use super::comparison::{Comparison, ComparisonForm};
 use super::document::{ApiText, LimitText, MatchText};
 use super::error::{Errors, did_you_mean};
-use super::lookalikes::meant_range;
+use super::keywords::Mode;
+use super::lookalikes::intended_range;
 use super::quota::QuotaText;
 use super::tree::Text;
-use super::words::Mode;
 
 /// Warns of a misspelled key of a condition, and of a range of statuses such as `4xx`.
 pub(super) fn check_condition(key: &Text, values: &[Comparison], errors: &mut Errors) {
@@ -29,10 +29,11 @@ pub(super) fn check_condition(key: &Text, values: &[Comparison], errors: &mut Er
     if name != "status" {
         return;
     }
-    for value in values.iter().filter_map(Comparison::plain).filter(|value| is_range(&value.value))
+    for value in
+        values.iter().filter_map(Comparison::as_text).filter(|value| is_range(&value.value))
     {
         let message = format!("`{}` is compared as it is written", value.value);
-        let help = match meant_range(&value.value) {
+        let help = match intended_range(&value.value) {
             Some(range) => format!("write `status = {range}`"),
             None => "write a list, in which `*` stands for any text: [\"401\", \"5*\"]".to_owned(),
         };
@@ -46,7 +47,8 @@ pub(super) fn check_on(on: &[MatchText], errors: &mut Errors) {
     for entry in on {
         let MatchText::All(all) = entry else { continue };
         for (key, values) in all {
-            if key.value == "status" && values.iter().any(|value| names_status(value, &['4', '5']))
+            if key.value == "status"
+                && values.iter().any(|value| matches_status_class(value, &['4', '5']))
             {
                 let message = "a check does not know the status of the answer";
                 let help = "to count only failures, write `charge = { status = \"401\" }`";
@@ -57,7 +59,7 @@ pub(super) fn check_on(on: &[MatchText], errors: &mut Errors) {
 }
 
 /// Whether a value is for statuses that begin with one of these digits.
-fn names_status(value: &Comparison, digits: &[char]) -> bool {
+fn matches_status_class(value: &Comparison, digits: &[char]) -> bool {
     match &value.form {
         ComparisonForm::Text => value.text.value.starts_with(digits),
         ComparisonForm::Range(range) => range.min.to_string().starts_with(digits),
@@ -125,7 +127,7 @@ fn check_other_delays(limit: &LimitText, earlier: &[LimitText], errors: &mut Err
     let mut delaying =
         earlier.iter().filter(|other| other.delay.is_some() && may_both_apply(limit, other));
 
-    if let Some(other) = delaying.clone().find(|other| !other.has_per_of(limit)) {
+    if let Some(other) = delaying.clone().find(|other| !other.has_same_per(limit)) {
         let message = format!(
             "a request that waits at this limit or at `{}` holds up the queues of both",
             other.name.value
@@ -162,7 +164,7 @@ fn check_leases(limit: &LimitText, delay: Nanos, limits: &[LimitText], errors: &
 fn may_both_apply(one: &LimitText, other: &LimitText) -> bool {
     let Some(one) = &one.on else { return true };
     let Some(other) = &other.on else { return true };
-    one.iter().any(|one| other.iter().any(|other| may_meet(one, other)))
+    one.iter().any(|one| other.iter().any(|other| may_overlap(one, other)))
 }
 
 /// Warns of a lockout that learns of failures only from reports. Attempts that come together all
@@ -182,7 +184,7 @@ pub(super) fn check_lockouts(limits: &[LimitText], errors: &mut Errors) {
 }
 
 /// Warns of a limit with `keep` whose totals would not say whose they are.
-pub(super) fn check_kept_names(api: &ApiText, errors: &mut Errors) {
+pub(super) fn check_totals_are_named(api: &ApiText, errors: &mut Errors) {
     for limit in api.limits.iter().filter(|limit| limit.keep.is_some()) {
         for part in limit.per.iter().filter(|part| !is_always_named(part) && !api.logs(part)) {
             let attribute = part.value.split('/').next().unwrap_or_default();
@@ -210,14 +212,14 @@ fn is_always_named(part: &Text) -> bool {
 /// Whether reports charge a limit that has a block, or that counts statuses from 400 to 499.
 fn is_reported_lockout(limit: &LimitText) -> bool {
     let has_block = limit.quota_context.block != Nanos::ZERO;
-    let counts_failures = limit.reports.iter().flatten().any(names_client_error);
+    let counts_failures = limit.reports.iter().flatten().any(matches_client_error);
     limit.charge == ChargeOn::Report && limit.mode != Mode::Off && (has_block || counts_failures)
 }
 
-fn names_client_error(entry: &MatchText) -> bool {
+fn matches_client_error(entry: &MatchText) -> bool {
     let MatchText::All(all) = entry else { return false };
     all.iter().any(|(key, values)| {
-        key.value == "status" && values.iter().any(|status| names_status(status, &['4']))
+        key.value == "status" && values.iter().any(|status| matches_status_class(status, &['4']))
     })
 }
 
@@ -228,8 +230,10 @@ fn admits_one_at_a_time(guard: &LimitText, lockout: &LimitText) -> bool {
         && guard.meter.is_none()
         && guard.scale.is_none()
         && guard.quotas.leaves().into_iter().all(is_at_most_one);
-    let has_no_finer_key =
-        guard.per.iter().all(|part| lockout.per.iter().any(|own| own.value == part.value));
+    let has_no_finer_key = guard
+        .per
+        .iter()
+        .all(|part| lockout.per.iter().any(|lockout_part| lockout_part.value == part.value));
 
     has_one_permit
         && has_no_finer_key
@@ -257,20 +261,22 @@ fn covers(wider: &MatchText, narrower: &MatchText) -> bool {
             wider.route.covers(&narrower.route)
         }
         (MatchText::Class(wider), MatchText::Class(narrower)) => wider.value == narrower.value,
-        (MatchText::All(wider), MatchText::All(narrower)) => words(wider) == words(narrower),
+        (MatchText::All(wider), MatchText::All(narrower)) => {
+            condition_words(wider) == condition_words(narrower)
+        }
         _ => false,
     }
 }
 
 /// Each key of a condition, followed by its values.
-fn words(all: &[(Text, Vec<Comparison>)]) -> Vec<Vec<String>> {
+fn condition_words(all: &[(Text, Vec<Comparison>)]) -> Vec<Vec<String>> {
     let texts = all
         .iter()
         .map(|(key, values)| core::iter::once(key).chain(values.iter().map(|value| &value.text)));
     texts.map(|texts| texts.map(|text| text.value.clone()).collect()).collect()
 }
 
-fn may_meet(one: &MatchText, other: &MatchText) -> bool {
+fn may_overlap(one: &MatchText, other: &MatchText) -> bool {
     match (one, other) {
         (MatchText::Route(one), MatchText::Route(other)) => {
             one.route.overlap(&other.route).is_some()

@@ -3,7 +3,7 @@
 use core::ops::{Deref, Range};
 use std::borrow::Cow;
 
-use super::Words;
+use super::Args;
 use super::long_double::LongDouble;
 
 pub(super) const SYNTAX: &str = "ERR syntax error";
@@ -23,7 +23,7 @@ pub(super) struct Keyword {
 }
 
 impl Keyword {
-    pub(super) fn of(word: &[u8]) -> Self {
+    pub(super) fn new(word: &[u8]) -> Self {
         let mut text = [0; KEYWORD_BYTES_MAX];
         let length = if word.len() <= text.len() { word.len() } else { 0 };
         for (to, byte) in text.iter_mut().zip(word) {
@@ -72,13 +72,13 @@ fn magnitude(digits: &[u8]) -> Option<u64> {
 }
 
 /// Reads an integer that is not negative.
-pub(super) fn natural(text: &[u8]) -> Option<usize> {
+pub(super) fn non_negative(text: &[u8]) -> Option<usize> {
     integer(text).ok()?.try_into().ok()
 }
 
 /// Reads how many elements to pop, if a command says so after its key.
-pub(super) fn pop_count(words: Words) -> Result<Option<usize>, &'static str> {
-    let count = |word| natural(word).ok_or("ERR value is out of range, must be positive");
+pub(super) fn pop_count(words: Args) -> Result<Option<usize>, &'static str> {
+    let count = |word| non_negative(word).ok_or("ERR value is out of range, must be positive");
     words.get(2).copied().map(count).transpose()
 }
 
@@ -100,7 +100,7 @@ pub(super) fn double(text: &[u8]) -> Result<f64, &'static str> {
     }
 
     // Zero and infinity must be what the text says, and not come from rounding.
-    let is_exact = LongDouble::parse(text).is_some_and(|exact| !exact.is_ordinary());
+    let is_exact = LongDouble::parse(text).is_some_and(|exact| !exact.is_finite_nonzero());
     if is_exact { Ok(number) } else { Err(NO_FLOAT) }
 }
 
@@ -118,7 +118,7 @@ impl Ranks {
 
     /// The indexes that these ranks select among `count` elements. Of 5 elements, the ranks 1 and
     /// -2 select `1..4`.
-    pub(super) fn among(self, count: usize) -> Range<usize> {
+    pub(super) fn to_range(self, count: usize) -> Range<usize> {
         let count = count as i64;
         let from_front = |rank| if rank < 0 { rank + count } else { rank };
 
@@ -130,14 +130,14 @@ impl Ranks {
 
 /// How a command gives an expiry.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum TimeForm {
+pub(super) enum ExpiryFormat {
     Seconds,
     Millis,
     UnixSeconds,
     UnixMillis,
 }
 
-impl TimeForm {
+impl ExpiryFormat {
     /// The Unix time in milliseconds that a number means. `None`: it overflows.
     pub(super) fn unix_millis(self, number: i64, now: i64) -> Option<i64> {
         match self {
@@ -149,14 +149,14 @@ impl TimeForm {
     }
 }
 
-pub(super) fn wrong_number(words: Words) -> Cow<'static, str> {
-    format!("ERR wrong number of arguments for '{}' command", name(words)).into()
+pub(super) fn arity_error(words: Args) -> Cow<'static, str> {
+    format!("ERR wrong number of arguments for '{}' command", command_name(words)).into()
 }
 
-pub(super) fn invalid_expiry(words: Words) -> Cow<'static, str> {
-    format!("ERR invalid expire time in '{}' command", name(words)).into()
+pub(super) fn invalid_expiry(words: Args) -> Cow<'static, str> {
+    format!("ERR invalid expire time in '{}' command", command_name(words)).into()
 }
 
-fn name(words: Words) -> String {
+fn command_name(words: Args) -> String {
     String::from_utf8_lossy(words[0]).to_ascii_lowercase()
 }

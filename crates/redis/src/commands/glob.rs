@@ -1,8 +1,8 @@
 //! The patterns of `KEYS` and `SCAN`: `*`, `?`, `[a-c]`, `[^a]`, and `\` before any of these.
 
-use crate::draft::Draft;
+use crate::staged_writes::StagedWrites;
 
-use super::values::{Checked, spend};
+use super::values::{RedisResult, spend};
 
 /// A pattern, with the work of matching it. That is at most its length times that of the text.
 pub(super) struct Glob<'a> {
@@ -18,15 +18,15 @@ struct Star<'p, 't> {
 }
 
 impl<'a> Glob<'a> {
-    pub(super) fn new(pattern: &'a [u8], draft: &Draft) -> Self {
-        Self { pattern, steps: 0, steps_max: draft.budget.left() as usize }
+    pub(super) fn new(pattern: &'a [u8], staged: &StagedWrites) -> Self {
+        Self { pattern, steps: 0, steps_max: staged.budget.remaining() as usize }
     }
 
     /// Charges the budget for the matching so far. Call this before using the results: once the
     /// steps are used up, [`Self::matches`] gives up and returns false, and only this call fails.
-    pub(super) fn spend_steps(&mut self, draft: &mut Draft) -> Checked {
-        spend(draft, core::mem::take(&mut self.steps))?;
-        self.steps_max = draft.budget.left() as usize;
+    pub(super) fn spend_steps(&mut self, staged: &mut StagedWrites) -> RedisResult {
+        spend(staged, core::mem::take(&mut self.steps))?;
+        self.steps_max = staged.budget.remaining() as usize;
         Ok(())
     }
 
@@ -76,16 +76,16 @@ fn match_one(pattern: &[u8], byte: u8) -> (bool, &[u8]) {
         [b'?', rest @ ..] => return (true, rest),
         [b'[', b'^', class @ ..] => (true, class),
         [b'[', class @ ..] => (false, class),
-        [b'\\', one, rest @ ..] | [one, rest @ ..] => return (*one == byte, rest),
+        [b'\\', literal, rest @ ..] | [literal, rest @ ..] => return (*literal == byte, rest),
     };
 
     let mut is_found = false;
     loop {
         let (low, high, rest) = match class {
-            [b'\\', one, rest @ ..] => (one, one, rest),
+            [b'\\', literal, rest @ ..] => (literal, literal, rest),
             [b']', rest @ ..] | rest @ [] => return (is_found != is_negated, rest),
             [low, b'-', high, rest @ ..] => (low, high, rest),
-            [one, rest @ ..] => (one, one, rest),
+            [literal, rest @ ..] => (literal, literal, rest),
         };
         // Redis compares C's signed characters.
         let [low, high, byte] = [*low, *high, byte].map(u8::cast_signed);

@@ -10,25 +10,26 @@ use std::borrow::Cow;
 
 use tollkeeper_engine::store::ValueKind;
 
-use crate::draft::{Draft, KeyId};
 use crate::number_text::Decimal;
 use crate::reply::Reply;
+use crate::staged_writes::{KeyId, StagedWrites};
 
-use super::arguments::{Keyword, NO_FLOAT, SYNTAX, TimeForm, integer};
+use super::arguments::{ExpiryFormat, Keyword, NO_FLOAT, SYNTAX, integer};
 use super::long_double::LongDouble;
 use super::strings::{Expiry, update};
-use super::values::{Checked, open, spend};
-use super::{Access, Command, ONE_KEY, Replied, Words, at_least, row};
+use super::values::{RedisResult, open, spend};
+use super::{Args, Command, CommandResult, KeyAccess, ONE_KEY, at_least, row};
 
 /// The name of the command.
 pub const INCREX: &str = "increx";
 
-pub(super) const COMMANDS: &[Command] = &[row(INCREX, at_least(2), ONE_KEY, Access::Count, increx)];
+pub(super) const COMMANDS: &[Command] =
+    &[row(INCREX, at_least(2), ONE_KEY, KeyAccess::Count, increx)];
 
 const CROSSED_BOUNDS: &str = "ERR LBOUND can't be greater than UBOUND";
 
 /// A result, or an error of Redis that names a part of the command.
-type Parsed<T> = Result<T, Cow<'static, str>>;
+type ParseResult<T> = Result<T, Cow<'static, str>>;
 
 /// What is added. Its type is also that of the bounds and of the reply.
 #[derive(Clone, Copy)]
@@ -50,20 +51,20 @@ struct Options<'a> {
 }
 
 impl<'a> Options<'a> {
-    fn parse(draft: &mut Draft, words: Words<'a>) -> Parsed<Self> {
+    fn parse(staged: &mut StagedWrites, words: Args<'a>) -> ParseResult<Self> {
         let mut options = Self::default();
         let mut words = words.iter().copied();
         while let Some(word) = words.next() {
             let mut value = || words.next().ok_or(SYNTAX);
             let persists = matches!(options.expiry, Some(Expiry::Remove));
 
-            match &*Keyword::of(word) {
+            match &*Keyword::new(word) {
                 b"byint" if options.increment.is_none() => {
                     options.increment =
                         Some(Increment::Integer(named_integer("Increment", value()?)?));
                 }
                 b"byfloat" if options.increment.is_none() => {
-                    let increment = named_float(draft, "Increment", value()?)?;
+                    let increment = named_float(staged, "Increment", value()?)?;
                     if increment.is_infinite() {
                         return Err("ERR BYFLOAT increment cannot be Infinity".into());
                     }
@@ -74,10 +75,14 @@ impl<'a> Options<'a> {
                 b"saturate" if !options.saturates => options.saturates = true,
                 b"enx" if !options.keeps_expiry && !persists => options.keeps_expiry = true,
                 b"persist" if !options.keeps_expiry => options.set_expiry_once(Expiry::Remove)?,
-                b"ex" => options.set_expiry_once(Expiry::Set(TimeForm::Seconds, value()?))?,
-                b"px" => options.set_expiry_once(Expiry::Set(TimeForm::Millis, value()?))?,
-                b"exat" => options.set_expiry_once(Expiry::Set(TimeForm::UnixSeconds, value()?))?,
-                b"pxat" => options.set_expiry_once(Expiry::Set(TimeForm::UnixMillis, value()?))?,
+                b"ex" => options.set_expiry_once(Expiry::Set(ExpiryFormat::Seconds, value()?))?,
+                b"px" => options.set_expiry_once(Expiry::Set(ExpiryFormat::Millis, value()?))?,
+                b"exat" => {
+                    options.set_expiry_once(Expiry::Set(ExpiryFormat::UnixSeconds, value()?))?
+                }
+                b"pxat" => {
+                    options.set_expiry_once(Expiry::Set(ExpiryFormat::UnixMillis, value()?))?
+                }
                 _ => return Err(SYNTAX.into()),
             }
         }
@@ -85,80 +90,90 @@ impl<'a> Options<'a> {
     }
 
     /// Unlike in `SET`, not even the same option may come twice.
-    fn set_expiry_once(&mut self, expiry: Expiry<'a>) -> Checked {
+    fn set_expiry_once(&mut self, expiry: Expiry<'a>) -> RedisResult {
         self.expiry.replace(expiry).map_or(Ok(()), |_| Err(SYNTAX))
     }
 
     /// The Unix time of the expiry in milliseconds, if they give one.
-    fn expires_at(&self, draft: &Draft, words: Words) -> Parsed<Option<i64>> {
+    fn expires_at(&self, staged: &StagedWrites, words: Args) -> ParseResult<Option<i64>> {
         match self.expiry {
-            Some(expiry) => expiry.expires_at(draft, words),
+            Some(expiry) => expiry.expires_at(staged, words),
             None if self.keeps_expiry => Err("ERR ENX flag requires an expiration".into()),
             None => Ok(None),
         }
     }
 
     /// Stores the new number and its expiry. A time that has come deletes the key.
-    fn store(&self, draft: &mut Draft, key: KeyId, text: &[u8], expires_at: Option<i64>) {
+    fn store(&self, staged: &mut StagedWrites, key: KeyId, text: &[u8], expires_at: Option<i64>) {
         let keeps_old_expiry =
-            self.expiry.is_none() || (self.keeps_expiry && draft.expires_at(key).is_some());
+            self.expiry.is_none() || (self.keeps_expiry && staged.expires_at(key).is_some());
         if keeps_old_expiry {
-            update(draft, key, text);
-        } else if expires_at.is_some_and(|at| at <= draft.millis()) {
+            update(staged, key, text);
+        } else if expires_at.is_some_and(|at| at <= staged.millis()) {
             // A missing key is not created first, which would abort those who watch it.
-            draft.put(key, None);
+            staged.put(key, None);
         } else {
-            update(draft, key, text);
-            draft.set_expiry(key, expires_at);
+            update(staged, key, text);
+            staged.set_expiry(key, expires_at);
         }
     }
 }
 
 /// `INCREX key [option...]`.
-fn increx(draft: &mut Draft, words: Words) -> Replied {
-    let options = Options::parse(draft, &words[2..])?;
+fn increx(staged: &mut StagedWrites, words: Args) -> CommandResult {
+    let options = Options::parse(staged, &words[2..])?;
     match options.increment.unwrap_or(Increment::Integer(1)) {
-        Increment::Integer(increment) => add_integer(draft, words, &options, increment),
-        Increment::Float(increment) => add_float(draft, words, &options, increment),
+        Increment::Integer(increment) => add_integer(staged, words, &options, increment),
+        Increment::Float(increment) => add_float(staged, words, &options, increment),
     }
 }
 
-fn add_integer(draft: &mut Draft, words: Words, options: &Options, increment: i64) -> Replied {
+fn add_integer(
+    staged: &mut StagedWrites,
+    words: Args,
+    options: &Options,
+    increment: i64,
+) -> CommandResult {
     let lower = options.lower.map_or(Ok(i64::MIN), |text| named_integer("LBOUND", text))?;
     let upper = options.upper.map_or(Ok(i64::MAX), |text| named_integer("UBOUND", text))?;
     if lower > upper {
         return Err(CROSSED_BOUNDS.into());
     }
-    let expires_at = options.expires_at(draft, words)?;
+    let expires_at = options.expires_at(staged, words)?;
 
-    let key = open(draft, words[1], ValueKind::String)?;
-    let old = draft.items(key).get(0).map_or(Ok(0), integer)?;
+    let key = open(staged, words[1], ValueKind::String)?;
+    let old = staged.items(key).get(0).map_or(Ok(0), integer)?;
     let new = old.saturating_add(increment).clamp(lower, upper);
     if old.checked_add(increment) != Some(new) && !options.saturates {
         return Ok(Reply::Integers([old, 0]));
     }
 
     let applied = new.checked_sub(old).ok_or("ERR applied increment would overflow")?;
-    options.store(draft, key, &Decimal::of(new), expires_at);
+    options.store(staged, key, &Decimal::new(new), expires_at);
     Ok(Reply::Integers([new, applied]))
 }
 
-fn add_float(draft: &mut Draft, words: Words, options: &Options, increment: LongDouble) -> Replied {
+fn add_float(
+    staged: &mut StagedWrites,
+    words: Args,
+    options: &Options,
+    increment: LongDouble,
+) -> CommandResult {
     let largest = LongDouble::MAX;
-    let lower = options.lower.map_or(Ok(-largest), |text| named_float(draft, "LBOUND", text))?;
-    let upper = options.upper.map_or(Ok(largest), |text| named_float(draft, "UBOUND", text))?;
+    let lower = options.lower.map_or(Ok(-largest), |text| named_float(staged, "LBOUND", text))?;
+    let upper = options.upper.map_or(Ok(largest), |text| named_float(staged, "UBOUND", text))?;
     if lower.exceeds(upper) {
         return Err(CROSSED_BOUNDS.into());
     }
-    let expires_at = options.expires_at(draft, words)?;
+    let expires_at = options.expires_at(staged, words)?;
 
-    let key = open(draft, words[1], ValueKind::String)?;
-    let old = stored_float(draft, key)?;
+    let key = open(staged, words[1], ValueKind::String)?;
+    let old = stored_float(staged, key)?;
     let sum = old.plus(increment);
     let exceeded_bound =
         if sum.exceeds(upper) { Some(upper) } else { lower.exceeds(sum).then_some(lower) };
     if (exceeded_bound.is_some() || sum.is_infinite()) && !options.saturates {
-        return Ok(float_reply([old.to_text(draft)?, "0".to_owned()]));
+        return Ok(float_reply([old.to_text(staged)?, "0".to_owned()]));
     }
 
     let new = exceeded_bound.unwrap_or(sum);
@@ -166,15 +181,15 @@ fn add_float(draft: &mut Draft, words: Words, options: &Options, increment: Long
     if new.is_infinite() || applied.is_infinite() {
         return Err("ERR applied increment would be Infinity".into());
     }
-    let new = new.to_text(draft)?;
-    let applied = applied.to_text(draft)?;
-    options.store(draft, key, new.as_bytes(), expires_at);
+    let new = new.to_text(staged)?;
+    let applied = applied.to_text(staged)?;
+    options.store(staged, key, new.as_bytes(), expires_at);
     Ok(float_reply([new, applied]))
 }
 
-fn stored_float(draft: &mut Draft, key: KeyId) -> Checked<LongDouble> {
-    spend(draft, draft.items(key).get(0).map_or(0, LongDouble::parse_steps))?;
-    match draft.items(key).get(0).map_or(Some(LongDouble::ZERO), LongDouble::parse) {
+fn stored_float(staged: &mut StagedWrites, key: KeyId) -> RedisResult<LongDouble> {
+    spend(staged, staged.items(key).get(0).map_or(0, LongDouble::parse_steps))?;
+    match staged.items(key).get(0).map_or(Some(LongDouble::ZERO), LongDouble::parse) {
         None => Err(NO_FLOAT),
         Some(number) if number.is_infinite() => Err("ERR value cannot be Infinity"),
         Some(number) => Ok(number),
@@ -185,11 +200,11 @@ fn float_reply(texts: [String; 2]) -> Reply {
     Reply::Array(texts.map(Reply::LongDouble).into())
 }
 
-fn named_integer(name: &str, text: &[u8]) -> Parsed<i64> {
+fn named_integer(name: &str, text: &[u8]) -> ParseResult<i64> {
     integer(text).map_err(|_| format!("ERR {name} is not an integer or out of range").into())
 }
 
-fn named_float(draft: &mut Draft, name: &str, text: &[u8]) -> Parsed<LongDouble> {
-    spend(draft, LongDouble::parse_steps(text))?;
+fn named_float(staged: &mut StagedWrites, name: &str, text: &[u8]) -> ParseResult<LongDouble> {
+    spend(staged, LongDouble::parse_steps(text))?;
     LongDouble::parse(text).ok_or_else(|| format!("ERR {name} is not a valid float").into())
 }

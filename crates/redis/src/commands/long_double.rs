@@ -6,9 +6,9 @@
 use core::fmt::Write as _;
 use core::ops::Neg;
 
-use crate::draft::Draft;
+use crate::staged_writes::StagedWrites;
 
-use super::values::{Checked, spend};
+use super::values::{RedisResult, spend};
 
 /// Redis reads no longer text.
 const TEXT_BYTES_MAX: usize = 5119;
@@ -55,11 +55,12 @@ impl LongDouble {
             return Some(Self { is_negative, mantissa: 1 << 63, exponent: EXPONENT_MAX + 1 });
         }
 
-        let (text, radix, power_marks) = match text.strip_prefix("0x").or(text.strip_prefix("0X")) {
-            Some(text) => (text, 16, ['p', 'P']),
-            None => (text, 10, ['e', 'E']),
-        };
-        let (digits, power) = text.split_once(power_marks).unwrap_or((text, "0"));
+        let (text, radix, exponent_markers) =
+            match text.strip_prefix("0x").or(text.strip_prefix("0X")) {
+                Some(text) => (text, 16, ['p', 'P']),
+                None => (text, 10, ['e', 'E']),
+            };
+        let (digits, power) = text.split_once(exponent_markers).unwrap_or((text, "0"));
         let (whole, fraction) = digits.split_once('.').unwrap_or((digits, ""));
         let (bits, scale) = parse_digits(whole, fraction, radix)?;
         let power = parse_power(power).filter(|_| whole.len() + fraction.len() > 0)?;
@@ -73,10 +74,10 @@ impl LongDouble {
         };
         let mut number = Self::rounded(is_negative, bits, exponent);
         if number.exponent.max(exponent) < LOWEST_BIT {
-            let bits = shift_to_nearest(bits, exponent.abs_diff(LOWEST_BIT));
+            let bits = shift_round_to_nearest(bits, exponent.abs_diff(LOWEST_BIT));
             number = Self::rounded(is_negative, bits, LOWEST_BIT);
         }
-        number.is_ordinary().then_some(number)
+        number.is_finite_nonzero().then_some(number)
     }
 
     /// At most the steps of reading a text as a number of any kind.
@@ -93,7 +94,7 @@ impl LongDouble {
         }
 
         let zeros = bits.leading_zeros();
-        let mantissa = shift_to_nearest(bits << zeros, 64);
+        let mantissa = shift_round_to_nearest(bits << zeros, 64);
         let carry = (mantissa >> 64) as i32;
         let exponent = exponent + 64 - zeros as i32 + carry;
         Self { is_negative, mantissa: (mantissa >> carry) as u64, exponent }
@@ -104,7 +105,7 @@ impl LongDouble {
     }
 
     /// Whether it is neither 0 nor infinite.
-    pub(super) fn is_ordinary(self) -> bool {
+    pub(super) fn is_finite_nonzero(self) -> bool {
         self.mantissa != 0 && !self.is_infinite()
     }
 
@@ -115,17 +116,17 @@ impl LongDouble {
     }
 
     /// The text of a sum, as Redis stores it.
-    pub(super) fn add_as_text(self, other: Self, draft: &mut Draft) -> Checked<String> {
+    pub(super) fn add_as_text(self, other: Self, staged: &mut StagedWrites) -> RedisResult<String> {
         let sum = self.plus(other);
         if [self, other, sum].into_iter().any(Self::is_infinite) {
             return Err("ERR increment would produce NaN or Infinity");
         }
-        sum.to_text(draft)
+        sum.to_text(staged)
     }
 
     /// The text of a finite number, as Redis stores it.
-    pub(super) fn to_text(self, draft: &mut Draft) -> Checked<String> {
-        spend(draft, 60 + (self.exponent.max(0) as usize / 32).pow(2))?;
+    pub(super) fn to_text(self, staged: &mut StagedWrites) -> RedisResult<String> {
+        spend(staged, 60 + (self.exponent.max(0) as usize / 32).pow(2))?;
         Ok(self.text())
     }
 
@@ -142,7 +143,7 @@ impl LongDouble {
 
         let large_bits = u128::from(large.mantissa) << 63;
         let small_bits = u128::from(small.mantissa) << 63;
-        let small_bits = shift_to_odd(small_bits, large.exponent.abs_diff(small.exponent));
+        let small_bits = shift_round_to_odd(small_bits, large.exponent.abs_diff(small.exponent));
 
         let have_same_sign = large.is_negative == small.is_negative;
         let bits = if have_same_sign { large_bits + small_bits } else { large_bits - small_bits };
@@ -152,7 +153,7 @@ impl LongDouble {
     /// What `%.17Lf` writes, without the zeros at the end.
     fn text(self) -> String {
         let right = self.exponent.min(0).unsigned_abs();
-        let scaled = shift_to_nearest(u128::from(self.mantissa) * LIMB_BASE, right);
+        let scaled = shift_round_to_nearest(u128::from(self.mantissa) * LIMB_BASE, right);
         // The first limb is the fraction.
         let mut limbs = vec![
             scaled % LIMB_BASE,
@@ -189,8 +190,8 @@ fn parse_digits(whole: &str, fraction: &str, radix: u32) -> Option<(u128, i32)> 
     let mut scale = -(fraction.len() as i32);
     for digit in whole.chars().chain(fraction.chars()) {
         let digit = u128::from(digit.to_digit(radix)?);
-        let has_room = bits.leading_zeros() >= 8;
-        if has_room {
+        let has_capacity = bits.leading_zeros() >= 8;
+        if has_capacity {
             bits = bits * u128::from(radix) + digit;
         } else {
             // Wherever bits are lost, the lowest one is set. So no such number is taken for a tie.
@@ -224,7 +225,7 @@ fn times_power_of_ten(mut bits: u128, power: i32) -> Option<(u128, i32)> {
         bits <<= zeros;
         exponent -= zeros as i32;
         if power > 0 {
-            bits = shift_to_odd(bits, FACTOR_BITS) * factor;
+            bits = shift_round_to_odd(bits, FACTOR_BITS) * factor;
             exponent += FACTOR_BITS as i32;
         } else {
             bits = (bits / factor) | u128::from(!bits.is_multiple_of(factor));
@@ -252,13 +253,13 @@ fn shift_limbs_left(limbs: &mut Vec<u128>, mut left: i32) {
 }
 
 /// Shifts to the right, and sets the lowest bit if any is lost.
-fn shift_to_odd(bits: u128, by: u32) -> u128 {
+fn shift_round_to_odd(bits: u128, by: u32) -> u128 {
     let shifted = bits.unbounded_shr(by);
     shifted | u128::from(shifted.unbounded_shl(by) != bits)
 }
 
 /// Shifts to the right, and rounds to the nearest number. A tie goes to the even one.
-fn shift_to_nearest(bits: u128, by: u32) -> u128 {
+fn shift_round_to_nearest(bits: u128, by: u32) -> u128 {
     let shifted = bits.unbounded_shr(by);
     let half = 1_u128.unbounded_shl(by.wrapping_sub(1));
     let lost = bits - shifted.unbounded_shl(by);
@@ -282,7 +283,8 @@ mod tests {
             ("-0x1.8p1", "+1.", "-2"),
             ("18446744073709551615", "2", "18446744073709551616"),
         ] {
-            let [one, other] = [one, other].map(|of| LongDouble::parse(of.as_bytes()).unwrap());
+            let [one, other] =
+                [one, other].map(|digits| LongDouble::parse(digits.as_bytes()).unwrap());
             assert_eq!(one.plus(other).text(), sum);
         }
         for text in ["", ".", "-", "1e", "e1", " 1", "1 ", "nan", "0x", "--1", "1e4933", "1e-4960"]

@@ -51,8 +51,8 @@ mod tests;
 
 use std::borrow::Cow;
 
-use super::draft::Draft;
 use super::reply::Reply;
+use super::staged_writes::StagedWrites;
 
 pub use arguments::integer;
 pub use increx::INCREX;
@@ -72,7 +72,7 @@ const GROUPS: [&[Command]; 9] = [
 /// The slots of [`BY_NAME`]. Most are empty.
 const SLOTS: usize = 512;
 
-/// A hash table of all commands, built at compile time. A command is in the slot that [`slot_of`]
+/// A hash table of all commands, built at compile time. A command is in the slot that [`hash_slot`]
 /// gives for its name or, if that was taken, in the next free one.
 static BY_NAME: [Option<&Command>; SLOTS] = {
     let mut slots = [None; SLOTS];
@@ -80,7 +80,7 @@ static BY_NAME: [Option<&Command>; SLOTS] = {
     while group < GROUPS.len() {
         let mut rest = GROUPS[group];
         while let [command, others @ ..] = rest {
-            let mut slot = slot_of(command.name.as_bytes());
+            let mut slot = hash_slot(command.name.as_bytes());
             while slots[slot].is_some() {
                 slot = (slot + 1) % SLOTS;
             }
@@ -93,7 +93,7 @@ static BY_NAME: [Option<&Command>; SLOTS] = {
 };
 
 /// The families of commands that a limiter does without.
-const LEFT_OUT: [(&str, &str); 6] = [
+const UNSUPPORTED_FAMILIES: [(&str, &str); 6] = [
     (
         "publish and subscribe",
         "publish spublish pubsub subscribe psubscribe ssubscribe unsubscribe punsubscribe \
@@ -136,7 +136,7 @@ const KEYS_WITH_VALUES: KeyPositions = KeyPositions { first: 1, last: -1, step: 
 
 /// What a command does with keys. The rights that it needs follow from this.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Access {
+pub enum KeyAccess {
     /// It uses no key, as `PING` and `TIME`.
     None,
     /// It reads the keys that it names.
@@ -154,10 +154,10 @@ pub enum Access {
 }
 
 /// A command's reply, or the text of its error.
-pub type Replied = Result<Reply, Cow<'static, str>>;
+pub type CommandResult = Result<Reply, Cow<'static, str>>;
 
 /// The words of a command: its name at 0, and usually its key at 1.
-type Words<'a> = &'a [&'a [u8]];
+type Args<'a> = &'a [&'a [u8]];
 
 /// One command.
 pub struct Command {
@@ -168,14 +168,14 @@ pub struct Command {
     /// Which of its words are keys.
     pub keys: KeyPositions,
     /// What it does with them.
-    pub access: Access,
-    /// Performs it. The words begin with its name, and it [takes](Command::takes) their number.
-    pub run: fn(&mut Draft<'_>, &[&[u8]]) -> Replied,
+    pub access: KeyAccess,
+    /// Performs it. The words begin with its name, and it [takes](Command::accepts_arity) their number.
+    pub run: fn(&mut StagedWrites<'_>, &[&[u8]]) -> CommandResult,
 }
 
 impl Command {
     /// Whether it may have so many words.
-    pub fn takes(&self, words: usize) -> bool {
+    pub fn accepts_arity(&self, words: usize) -> bool {
         let words = words as i64;
         if self.arity < 0 { words >= -self.arity } else { words == self.arity }
     }
@@ -191,8 +191,8 @@ const fn row(
     name: &'static str,
     arity: i64,
     keys: KeyPositions,
-    access: Access,
-    run: fn(&mut Draft<'_>, &[&[u8]]) -> Replied,
+    access: KeyAccess,
+    run: fn(&mut StagedWrites<'_>, &[&[u8]]) -> CommandResult,
 ) -> Command {
     Command { name, arity, keys, access, run }
 }
@@ -204,13 +204,13 @@ pub fn all() -> impl Iterator<Item = &'static Command> + Clone {
 
 /// The command with a name, in any case.
 pub fn find(name: &[u8]) -> Option<&'static Command> {
-    let first = slot_of(name);
+    let first = hash_slot(name);
     let mut near = (first..first + SLOTS).map_while(|slot| BY_NAME[slot % SLOTS]);
     near.find(|command| name.eq_ignore_ascii_case(command.name.as_bytes()))
 }
 
 /// Hashes the length of a name and six of its letters, whatever their case.
-const fn slot_of(name: &[u8]) -> usize {
+const fn hash_slot(name: &[u8]) -> usize {
     const LOWER_CASE_BITS: u64 = 0x2020_2020_2020;
     const GOLDEN_RATIO: u64 = 0x9e37_79b9_7f4a_7c15;
 
@@ -226,18 +226,18 @@ const fn slot_of(name: &[u8]) -> usize {
 ///
 /// # Errors
 /// There is no such command, or it has failed.
-pub fn call(draft: &mut Draft<'_>, words: &[&[u8]]) -> Replied {
+pub fn call(staged: &mut StagedWrites<'_>, words: &[&[u8]]) -> CommandResult {
     let command = words.first().and_then(|name| find(name)).ok_or("ERR unknown command")?;
-    if command.takes(words.len()) {
-        (command.run)(draft, words)
+    if command.accepts_arity(words.len()) {
+        (command.run)(staged, words)
     } else {
-        Err(arguments::wrong_number(words))
+        Err(arguments::arity_error(words))
     }
 }
 
 /// If Redis has a command that a limiter does without, the name of its family, such as "streams".
-pub fn left_out(name: &[u8]) -> Option<&'static str> {
+pub fn unsupported_family(name: &[u8]) -> Option<&'static str> {
     let has =
         |names: &str| names.split(' ').any(|known| name.eq_ignore_ascii_case(known.as_bytes()));
-    LEFT_OUT.into_iter().find(|(_, names)| has(names)).map(|(family, _)| family)
+    UNSUPPORTED_FAMILIES.into_iter().find(|(_, names)| has(names)).map(|(family, _)| family)
 }

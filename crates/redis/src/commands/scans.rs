@@ -5,29 +5,31 @@
 
 use tollkeeper_engine::store::{PAGES, ValueKind};
 
-use crate::draft::{BYTES_PER_STEP, Draft};
-use crate::number_text::{Decimal, REDIS_DIGITS, general};
+use crate::number_text::{Decimal, REDIS_DIGITS, format_general};
 use crate::reply::Reply;
+use crate::staged_writes::{BYTES_PER_STEP, StagedWrites};
 
-use super::Access::{List, Read};
+use super::KeyAccess::{List, Read};
 use super::arguments::{Keyword, SYNTAX, integer};
 use super::glob::Glob;
-use super::sorted_sets::{SortedSet, member_of, score_of};
+use super::sorted_sets::{SortedSet, item_member, item_score};
 use super::values::{
-    Checked, ELEMENT_BYTES, ReplySize, bulk, check_budget, number, open, spend, type_name,
+    ELEMENT_BYTES, RedisResult, ReplySize, bulk, check_budget, number, open, spend, type_name,
 };
-use super::{Command, NO_KEY, ONE_KEY, Replied, Words, at_least, row};
+use super::{Args, Command, CommandResult, NO_KEY, ONE_KEY, at_least, row};
 
 pub(super) const COMMANDS: &[Command] = &[
     row("dbsize", 1, NO_KEY, Read, dbsize),
     row("keys", 2, NO_KEY, List, keys),
     row("scan", at_least(2), NO_KEY, List, scan),
-    row("hscan", at_least(3), ONE_KEY, Read, |draft, words| {
-        scan_key(draft, words, ValueKind::Hash)
+    row("hscan", at_least(3), ONE_KEY, Read, |staged, words| {
+        scan_key(staged, words, ValueKind::Hash)
     }),
-    row("sscan", at_least(3), ONE_KEY, Read, |draft, words| scan_key(draft, words, ValueKind::Set)),
-    row("zscan", at_least(3), ONE_KEY, Read, |draft, words| {
-        scan_key(draft, words, ValueKind::SortedSet)
+    row("sscan", at_least(3), ONE_KEY, Read, |staged, words| {
+        scan_key(staged, words, ValueKind::Set)
+    }),
+    row("zscan", at_least(3), ONE_KEY, Read, |staged, words| {
+        scan_key(staged, words, ValueKind::SortedSet)
     }),
 ];
 
@@ -58,11 +60,11 @@ struct Options<'a> {
 }
 
 impl<'a> Options<'a> {
-    fn parse(words: Words<'a>, allowed: &[&[u8]]) -> Checked<Self> {
+    fn parse(words: Args<'a>, allowed: &[&[u8]]) -> RedisResult<Self> {
         let mut options = Self { pattern: b"*", count: DEFAULT_COUNT, type_name: None };
         for option in words.chunks(2) {
             let &[name, value] = option else { return Err(SYNTAX) };
-            match &*Keyword::of(name) {
+            match &*Keyword::new(name) {
                 name if !allowed.contains(&name) => return Err(SYNTAX),
                 b"match" => options.pattern = value,
                 b"type" => options.type_name = Some(value),
@@ -77,7 +79,7 @@ impl<'a> Options<'a> {
 }
 
 /// Reads a cursor as C's `strtoul` does.
-fn cursor(word: &[u8]) -> Checked<u64> {
+fn cursor(word: &[u8]) -> RedisResult<u64> {
     let size = |digits| core::str::from_utf8(digits).ok()?.parse::<u64>().ok();
     let cursor = match word {
         [] => Some(0),
@@ -88,90 +90,93 @@ fn cursor(word: &[u8]) -> Checked<u64> {
 }
 
 fn with_cursor(cursor: u64, elements: Vec<Reply>) -> Reply {
-    Reply::Array(vec![bulk(&Decimal::of(cursor as i64)), Reply::Array(elements)])
+    Reply::Array(vec![bulk(&Decimal::new(cursor as i64)), Reply::Array(elements)])
 }
 
 /// `DBSIZE`.
-fn dbsize(draft: &mut Draft, _: Words) -> Replied {
+fn dbsize(staged: &mut StagedWrites, _: Args) -> CommandResult {
     let mut count = 0_usize;
     for page in 0..PAGES {
-        draft.names_in(page, |_| count += 1);
-        check_budget(draft)?;
+        staged.for_each_name(page, |_| count += 1);
+        check_budget(staged)?;
     }
     Ok(number(count))
 }
 
 /// The names that match a pattern, from one page after the other.
-struct Names<'a> {
+struct NameCollector<'a> {
     glob: Glob<'a>,
     size: ReplySize,
     found: Vec<Reply>,
     /// How many names it has read, with those that do not match.
-    read: usize,
+    scanned: usize,
 }
 
-impl<'a> Names<'a> {
-    fn new(pattern: &'a [u8], draft: &Draft) -> Self {
+impl<'a> NameCollector<'a> {
+    fn new(pattern: &'a [u8], staged: &StagedWrites) -> Self {
         Self {
-            glob: Glob::new(pattern, draft),
+            glob: Glob::new(pattern, staged),
             size: ReplySize::default(),
             found: Vec::new(),
-            read: 0,
+            scanned: 0,
         }
     }
 
-    fn read_page(&mut self, draft: &mut Draft, page: usize) -> Checked {
+    fn read_page(&mut self, staged: &mut StagedWrites, page: usize) -> RedisResult {
         let before = self.found.len();
         let mut bytes = 0;
-        draft.names_in(page, |name| {
-            self.read += 1;
+        staged.for_each_name(page, |name| {
+            self.scanned += 1;
             if self.glob.matches(name) {
                 bytes += name.len();
                 self.found.push(bulk(name));
             }
         });
 
-        self.glob.spend_steps(draft)?;
-        self.size.add(draft, self.found.len() - before, bytes)
+        self.glob.spend_steps(staged)?;
+        self.size.add(staged, self.found.len() - before, bytes)
     }
 }
 
 /// `KEYS pattern`.
-fn keys(draft: &mut Draft, words: Words) -> Replied {
-    let mut names = Names::new(words[1], draft);
+fn keys(staged: &mut StagedWrites, words: Args) -> CommandResult {
+    let mut name_collector = NameCollector::new(words[1], staged);
     for page in 0..PAGES {
-        names.read_page(draft, page)?;
+        name_collector.read_page(staged, page)?;
     }
-    Ok(Reply::Array(names.found))
+    Ok(Reply::Array(name_collector.found))
 }
 
 /// `SCAN cursor [MATCH pattern] [COUNT n] [TYPE type]`.
-fn scan(draft: &mut Draft, words: Words) -> Replied {
+fn scan(staged: &mut StagedWrites, words: Args) -> CommandResult {
     let mut page = cursor(words[1])?.min(PAGES as u64) as usize;
     let options = Options::parse(&words[2..], &[b"match", b"count", b"type"])?;
     let count = options.count.min(options.type_name.map_or(COUNT_MAX, |_| TYPED_COUNT_MAX));
-    let steps_max = draft.budget.spent() + SCAN_STEPS + STEPS_PER_NAME * count as u64;
+    let steps_max = staged.budget.spent() + SCAN_STEPS + STEPS_PER_NAME * count as u64;
 
-    let mut names = Names::new(options.pattern, draft);
-    while page < PAGES && names.read < count && names.size.bytes() < REPLY_BYTES {
-        names.read_page(draft, page)?;
+    let mut name_collector = NameCollector::new(options.pattern, staged);
+    while page < PAGES
+        && name_collector.scanned < count
+        && name_collector.size.bytes() < REPLY_BYTES
+    {
+        name_collector.read_page(staged, page)?;
         page += 1;
-        if draft.budget.spent() >= steps_max {
+        if staged.budget.spent() >= steps_max {
             break;
         }
     }
 
     if let Some(wanted) = options.type_name {
-        names.found.retain(|name| {
+        name_collector.found.retain(|name| {
             let key = match name {
-                Reply::Bulk(name) if check_budget(draft).is_ok() => draft.open(name),
+                Reply::Bulk(name) if check_budget(staged).is_ok() => staged.open(name),
                 _ => return false,
             };
-            type_name(draft.kind(key)).eq_ignore_ascii_case(wanted)
+            type_name(staged.kind(key)).eq_ignore_ascii_case(wanted)
         });
     }
     // After the last page the cursor is 0, which tells the client that the scan is complete.
-    Ok(with_cursor((page % PAGES) as u64, names.found))
+    Ok(with_cursor((page % PAGES) as u64, name_collector.found))
 }
 
 /// The position of an element in a scan: its FNV-1a hash, mixed. All nodes must agree on it.
@@ -188,52 +193,52 @@ fn position(element: &[u8]) -> u64 {
 }
 
 /// `HSCAN key cursor [MATCH pattern] [COUNT n]`, `SSCAN` and `ZSCAN`.
-fn scan_key(draft: &mut Draft, words: Words, kind: ValueKind) -> Replied {
+fn scan_key(staged: &mut StagedWrites, words: Args, kind: ValueKind) -> CommandResult {
     const END: u64 = 1 << u32::BITS;
 
     let start = cursor(words[2])? % END;
-    let key = open(draft, words[1], kind)?;
-    if draft.kind(key).is_none() {
+    let key = open(staged, words[1], kind)?;
+    if staged.kind(key).is_none() {
         return Ok(with_cursor(0, Vec::new()));
     }
 
     let pattern = Options::parse(&words[3..], &[b"match", b"count"])?.pattern;
-    let items = draft.items(key).clone();
+    let items = staged.items(key).clone();
     // For a hash or a set this counts all items. It leaves out the second half of a large sorted
     // set.
-    let count = SortedSet { key }.len(draft);
-    spend(draft, count + 8 * items.size() / BYTES_PER_STEP)?;
+    let count = SortedSet { key }.len(staged);
+    spend(staged, count + 8 * items.size() / BYTES_PER_STEP)?;
 
     // Each reply covers an equal span of the positions.
     let replies = (items.size() + count * ELEMENT_BYTES) / REPLY_BYTES + 1;
     let end = END.min(start + END.div_ceil(replies as u64));
 
-    let mut glob = Glob::new(pattern, draft);
+    let mut glob = Glob::new(pattern, staged);
     let mut size = ReplySize::default();
     let mut found = Vec::new();
     let mut items = items.range(0..count);
     while let Some(item) = items.next() {
-        let name = if kind == ValueKind::SortedSet { member_of(item) } else { item };
+        let name = if kind == ValueKind::SortedSet { item_member(item) } else { item };
         let value = (kind == ValueKind::Hash).then(|| items.next().unwrap_or_default());
         if (start..end).contains(&position(name)) && glob.matches(name) {
-            size.add(draft, 2, item.len() + value.map_or(0, <[u8]>::len))?;
+            size.add(staged, 2, item.len() + value.map_or(0, <[u8]>::len))?;
             found.push(bulk(name));
             found.extend(value.map(bulk));
             if kind == ValueKind::SortedSet {
-                found.push(score_text(score_of(item)));
+                found.push(score_text(item_score(item)));
             }
         }
     }
 
-    glob.spend_steps(draft)?;
+    glob.spend_steps(staged)?;
     Ok(with_cursor(end % END, found))
 }
 
 /// `ZSCAN` has scores as text, and writes integers up to 2^62 with all their digits.
 fn score_text(score: f64) -> Reply {
     if score.fract() == 0.0 && score.abs() <= (1_u64 << 62) as f64 {
-        bulk(&Decimal::of(score as i64))
+        bulk(&Decimal::new(score as i64))
     } else {
-        Reply::Bulk(general(score, REDIS_DIGITS).into_bytes())
+        Reply::Bulk(format_general(score, REDIS_DIGITS).into_bytes())
     }
 }

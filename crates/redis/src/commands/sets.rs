@@ -2,15 +2,15 @@
 
 use tollkeeper_engine::store::{Items, ValueKind};
 
-use crate::draft::{BYTES_PER_STEP, Draft, KeyId};
 use crate::reply::Reply;
+use crate::staged_writes::{BYTES_PER_STEP, KeyId, StagedWrites};
 
-use super::Access::{Count, Read, Write};
+use super::KeyAccess::{Count, Read, Write};
 use super::arguments::integer;
 use super::values::{
-    Checked, ReplySize, bulk, copy_range, insert, number, open, replace, search_steps, spend,
+    RedisResult, ReplySize, bulk, copy_range, insert, number, open, replace, search_steps, spend,
 };
-use super::{ALL_KEYS, Command, ONE_KEY, Replied, TWO_KEYS, Words, at_least, row};
+use super::{ALL_KEYS, Args, Command, CommandResult, ONE_KEY, TWO_KEYS, at_least, row};
 
 use Operation::{Difference, Intersection, Union};
 
@@ -22,14 +22,24 @@ pub(super) const COMMANDS: &[Command] = &[
     row("sadd", at_least(3), ONE_KEY, Count, sadd),
     row("srem", at_least(3), ONE_KEY, Write, srem),
     row("smove", 4, TWO_KEYS, Write, smove),
-    row("sunion", at_least(2), ALL_KEYS, Read, |draft, words| show(draft, words, Union)),
-    row("sinter", at_least(2), ALL_KEYS, Read, |draft, words| show(draft, words, Intersection)),
-    row("sdiff", at_least(2), ALL_KEYS, Read, |draft, words| show(draft, words, Difference)),
-    row("sunionstore", at_least(3), ALL_KEYS, Write, |draft, words| store(draft, words, Union)),
-    row("sinterstore", at_least(3), ALL_KEYS, Write, |draft, words| {
-        store(draft, words, Intersection)
+    row("sunion", at_least(2), ALL_KEYS, Read, |staged, words| {
+        combine_and_reply(staged, words, Union)
     }),
-    row("sdiffstore", at_least(3), ALL_KEYS, Write, |draft, words| store(draft, words, Difference)),
+    row("sinter", at_least(2), ALL_KEYS, Read, |staged, words| {
+        combine_and_reply(staged, words, Intersection)
+    }),
+    row("sdiff", at_least(2), ALL_KEYS, Read, |staged, words| {
+        combine_and_reply(staged, words, Difference)
+    }),
+    row("sunionstore", at_least(3), ALL_KEYS, Write, |staged, words| {
+        combine_and_store(staged, words, Union)
+    }),
+    row("sinterstore", at_least(3), ALL_KEYS, Write, |staged, words| {
+        combine_and_store(staged, words, Intersection)
+    }),
+    row("sdiffstore", at_least(3), ALL_KEYS, Write, |staged, words| {
+        combine_and_store(staged, words, Difference)
+    }),
 ];
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -58,111 +68,111 @@ fn search(items: &Items, member: &[u8]) -> Result<usize, usize> {
 }
 
 /// Like [`search`] in a key, and counts the steps.
-fn find(draft: &mut Draft, key: KeyId, member: &[u8]) -> Checked<Result<usize, usize>> {
-    spend(draft, 2 + search_steps(draft.items(key).len(), member))?;
-    Ok(search(draft.items(key), member))
+fn find(staged: &mut StagedWrites, key: KeyId, member: &[u8]) -> RedisResult<Result<usize, usize>> {
+    spend(staged, 2 + search_steps(staged.items(key).len(), member))?;
+    Ok(search(staged.items(key), member))
 }
 
 /// Returns whether the member is new.
-fn add(draft: &mut Draft, key: KeyId, member: &[u8]) -> Checked<bool> {
-    let Err(at) = find(draft, key, member)? else { return Ok(false) };
-    insert(draft, key, ValueKind::Set, at, &[member]);
+fn add(staged: &mut StagedWrites, key: KeyId, member: &[u8]) -> RedisResult<bool> {
+    let Err(at) = find(staged, key, member)? else { return Ok(false) };
+    insert(staged, key, ValueKind::Set, at, &[member]);
     Ok(true)
 }
 
 /// Returns whether it was a member.
-fn remove(draft: &mut Draft, key: KeyId, member: &[u8]) -> Checked<bool> {
-    let Ok(at) = find(draft, key, member)? else { return Ok(false) };
-    draft.splice(key, at..at + 1, &[]);
+fn remove(staged: &mut StagedWrites, key: KeyId, member: &[u8]) -> RedisResult<bool> {
+    let Ok(at) = find(staged, key, member)? else { return Ok(false) };
+    staged.splice(key, at..at + 1, &[]);
     Ok(true)
 }
 
 /// `SCARD key`.
-fn scard(draft: &mut Draft, words: Words) -> Replied {
-    let key = open(draft, words[1], ValueKind::Set)?;
-    Ok(number(draft.items(key).len()))
+fn scard(staged: &mut StagedWrites, words: Args) -> CommandResult {
+    let key = open(staged, words[1], ValueKind::Set)?;
+    Ok(number(staged.items(key).len()))
 }
 
 /// `SISMEMBER key member`.
-fn sismember(draft: &mut Draft, words: Words) -> Replied {
-    let key = open(draft, words[1], ValueKind::Set)?;
-    Ok(number(find(draft, key, words[2])?.is_ok()))
+fn sismember(staged: &mut StagedWrites, words: Args) -> CommandResult {
+    let key = open(staged, words[1], ValueKind::Set)?;
+    Ok(number(find(staged, key, words[2])?.is_ok()))
 }
 
 /// `SMISMEMBER key member...`.
-fn smismember(draft: &mut Draft, words: Words) -> Replied {
-    let key = open(draft, words[1], ValueKind::Set)?;
+fn smismember(staged: &mut StagedWrites, words: Args) -> CommandResult {
+    let key = open(staged, words[1], ValueKind::Set)?;
     let mut found = Vec::new();
     for member in &words[2..] {
-        found.push(number(find(draft, key, member)?.is_ok()));
+        found.push(number(find(staged, key, member)?.is_ok()));
     }
     Ok(Reply::Array(found))
 }
 
 /// `SMEMBERS key`.
-fn smembers(draft: &mut Draft, words: Words) -> Replied {
-    let key = open(draft, words[1], ValueKind::Set)?;
-    Ok(Reply::Set(copy_range(draft, key, 0..draft.items(key).len())?))
+fn smembers(staged: &mut StagedWrites, words: Args) -> CommandResult {
+    let key = open(staged, words[1], ValueKind::Set)?;
+    Ok(Reply::Set(copy_range(staged, key, 0..staged.items(key).len())?))
 }
 
 /// `SADD key member...`.
-fn sadd(draft: &mut Draft, words: Words) -> Replied {
-    let key = open(draft, words[1], ValueKind::Set)?;
+fn sadd(staged: &mut StagedWrites, words: Args) -> CommandResult {
+    let key = open(staged, words[1], ValueKind::Set)?;
     let mut added = 0;
     for member in &words[2..] {
-        added += usize::from(add(draft, key, member)?);
+        added += usize::from(add(staged, key, member)?);
     }
     Ok(number(added))
 }
 
 /// `SREM key member...`.
-fn srem(draft: &mut Draft, words: Words) -> Replied {
-    let key = open(draft, words[1], ValueKind::Set)?;
+fn srem(staged: &mut StagedWrites, words: Args) -> CommandResult {
+    let key = open(staged, words[1], ValueKind::Set)?;
     let mut removed = 0;
     for member in &words[2..] {
-        removed += usize::from(remove(draft, key, member)?);
+        removed += usize::from(remove(staged, key, member)?);
     }
     Ok(number(removed))
 }
 
 /// `SMOVE source target member`.
-fn smove(draft: &mut Draft, words: Words) -> Replied {
-    let source = open(draft, words[1], ValueKind::Set)?;
-    if draft.kind(source).is_none() {
+fn smove(staged: &mut StagedWrites, words: Args) -> CommandResult {
+    let source = open(staged, words[1], ValueKind::Set)?;
+    if staged.kind(source).is_none() {
         return Ok(number(false));
     }
 
-    let target = open(draft, words[2], ValueKind::Set)?;
-    let is_member = find(draft, source, words[3])?.is_ok();
+    let target = open(staged, words[2], ValueKind::Set)?;
+    let is_member = find(staged, source, words[3])?.is_ok();
     if is_member && source != target {
-        remove(draft, source, words[3])?;
-        add(draft, target, words[3])?;
+        remove(staged, source, words[3])?;
+        add(staged, target, words[3])?;
     }
     Ok(number(is_member))
 }
 
 /// The sets with these names. Each has the same items as its key, and shares their memory.
-fn operands(draft: &mut Draft, names: Words) -> Checked<Vec<Items>> {
+fn operands(staged: &mut StagedWrites, names: Args) -> RedisResult<Vec<Items>> {
     let mut size = ReplySize::default();
     let mut sets = Vec::new();
     for name in names {
-        let key = open(draft, name, ValueKind::Set)?;
-        size.add(draft, draft.items(key).len(), draft.items(key).size())?;
-        sets.push(draft.items(key).clone());
+        let key = open(staged, name, ValueKind::Set)?;
+        size.add(staged, staged.items(key).len(), staged.items(key).size())?;
+        sets.push(staged.items(key).clone());
     }
     Ok(sets)
 }
 
 /// The members of the result, in their order.
 fn combine<'a>(
-    draft: &mut Draft,
+    staged: &mut StagedWrites,
     sets: &'a [Items],
     operation: Operation,
-) -> Checked<Vec<&'a [u8]>> {
+) -> RedisResult<Vec<&'a [u8]>> {
     let members = |set: &'a Items| set.range(0..set.len());
     if operation == Union {
         let steps = |set: &Items| 2 * set.len() + set.size() / BYTES_PER_STEP;
-        spend(draft, sets.iter().map(steps).sum::<usize>() * (1 + sets.len().ilog2() as usize))?;
+        spend(staged, sets.iter().map(steps).sum::<usize>() * (1 + sets.len().ilog2() as usize))?;
 
         let mut all: Vec<_> = sets.iter().flat_map(members).collect();
         // This sort merges runs that are sorted already.
@@ -173,23 +183,31 @@ fn combine<'a>(
 
     let mut remaining: Vec<_> = sets.iter().take(1).flat_map(members).collect();
     for set in sets.iter().skip(1) {
-        spend(draft, remaining.iter().map(|member| 2 + search_steps(set.len(), member)).sum())?;
+        spend(staged, remaining.iter().map(|member| 2 + search_steps(set.len(), member)).sum())?;
         remaining.retain(|member| search(set, member).is_ok() == (operation == Intersection));
     }
     Ok(remaining)
 }
 
 /// `SUNION key...`, `SINTER` and `SDIFF`.
-fn show(draft: &mut Draft, words: Words, operation: Operation) -> Replied {
-    let sets = operands(draft, &words[1..])?;
-    Ok(Reply::Set(combine(draft, &sets, operation)?.into_iter().map(bulk).collect()))
+fn combine_and_reply(
+    staged: &mut StagedWrites,
+    words: Args,
+    operation: Operation,
+) -> CommandResult {
+    let sets = operands(staged, &words[1..])?;
+    Ok(Reply::Set(combine(staged, &sets, operation)?.into_iter().map(bulk).collect()))
 }
 
 /// `SUNIONSTORE target key...`, `SINTERSTORE` and `SDIFFSTORE`.
-fn store(draft: &mut Draft, words: Words, operation: Operation) -> Replied {
-    let sets = operands(draft, &words[2..])?;
-    let members = combine(draft, &sets, operation)?;
-    let key = draft.open(words[1]);
-    replace(draft, key, ValueKind::Set, &members);
+fn combine_and_store(
+    staged: &mut StagedWrites,
+    words: Args,
+    operation: Operation,
+) -> CommandResult {
+    let sets = operands(staged, &words[2..])?;
+    let members = combine(staged, &sets, operation)?;
+    let key = staged.open(words[1]);
+    replace(staged, key, ValueKind::Set, &members);
     Ok(number(members.len()))
 }

@@ -4,17 +4,19 @@ use std::borrow::Cow;
 
 use tollkeeper_engine::store::{Value, ValueKind, millis};
 
-use crate::draft::{Draft, KeyId};
 use crate::number_text::Decimal;
 use crate::reply::Reply;
+use crate::staged_writes::{KeyId, StagedWrites};
 
-use super::Access::{Count, Read, Write};
+use super::KeyAccess::{Count, Read, Write};
 use super::arguments::{
-    Keyword, NO_FLOAT, Ranks, SYNTAX, TimeForm, integer, invalid_expiry, wrong_number,
+    ExpiryFormat, Keyword, NO_FLOAT, Ranks, SYNTAX, arity_error, integer, invalid_expiry,
 };
 use super::long_double::LongDouble;
-use super::values::{Checked, ReplySize, bulk, check_budget, copy, number, open, replace, spend};
-use super::{ALL_KEYS, Command, KEYS_WITH_VALUES, ONE_KEY, Replied, Words, at_least, row};
+use super::values::{
+    RedisResult, ReplySize, bulk, check_budget, copy, number, open, replace, spend,
+};
+use super::{ALL_KEYS, Args, Command, CommandResult, KEYS_WITH_VALUES, ONE_KEY, at_least, row};
 
 pub(super) const COMMANDS: &[Command] = &[
     row("get", 2, ONE_KEY, Read, get),
@@ -27,15 +29,15 @@ pub(super) const COMMANDS: &[Command] = &[
     row("getset", 3, ONE_KEY, Write, getset),
     row("set", at_least(3), ONE_KEY, Write, set),
     row("setnx", 3, ONE_KEY, Write, msetnx),
-    row("setex", 4, ONE_KEY, Write, |draft, words| setex(draft, words, TimeForm::Seconds)),
-    row("psetex", 4, ONE_KEY, Write, |draft, words| setex(draft, words, TimeForm::Millis)),
+    row("setex", 4, ONE_KEY, Write, |staged, words| setex(staged, words, ExpiryFormat::Seconds)),
+    row("psetex", 4, ONE_KEY, Write, |staged, words| setex(staged, words, ExpiryFormat::Millis)),
     row("mset", at_least(3), KEYS_WITH_VALUES, Write, mset),
     row("msetnx", at_least(3), KEYS_WITH_VALUES, Write, msetnx),
     row("append", 3, ONE_KEY, Write, append),
     row("setrange", 4, ONE_KEY, Write, setrange),
-    row("incr", 2, ONE_KEY, Count, |draft, words| add(draft, words[1], 1)),
-    row("decr", 2, ONE_KEY, Count, |draft, words| add(draft, words[1], -1)),
-    row("incrby", 3, ONE_KEY, Count, |draft, words| add(draft, words[1], integer(words[2])?)),
+    row("incr", 2, ONE_KEY, Count, |staged, words| add(staged, words[1], 1)),
+    row("decr", 2, ONE_KEY, Count, |staged, words| add(staged, words[1], -1)),
+    row("incrby", 3, ONE_KEY, Count, |staged, words| add(staged, words[1], integer(words[2])?)),
     row("decrby", 3, ONE_KEY, Count, decrby),
     row("incrbyfloat", 3, ONE_KEY, Count, incrbyfloat),
 ];
@@ -49,22 +51,22 @@ const REDIS_BYTES_MAX: usize = 512 << 20;
 #[derive(Clone, Copy, Default)]
 pub(super) enum Expiry<'a> {
     #[default]
-    Unnamed,
+    Unspecified,
     Keep,
     Remove,
-    Set(TimeForm, &'a [u8]),
+    Set(ExpiryFormat, &'a [u8]),
 }
 
 impl Expiry<'_> {
     /// Its Unix time in milliseconds, if it has one.
     pub(super) fn expires_at(
         self,
-        draft: &Draft,
-        words: Words,
+        staged: &StagedWrites,
+        words: Args,
     ) -> Result<Option<i64>, Cow<'static, str>> {
         let Self::Set(form, time) = self else { return Ok(None) };
         let time = Some(integer(time)?).filter(|time| *time > 0);
-        let at = time.and_then(|time| form.unix_millis(time, draft.millis()));
+        let at = time.and_then(|time| form.unix_millis(time, staged.millis()));
         at.map(Some).ok_or_else(|| invalid_expiry(words))
     }
 }
@@ -83,30 +85,30 @@ enum Condition {
 struct Options<'a> {
     condition: Option<Condition>,
     /// `GET`.
-    replies_old: bool,
+    returns_old: bool,
     expiry: Expiry<'a>,
 }
 
 impl<'a> Options<'a> {
-    fn parse(words: Words<'a>) -> Checked<Self> {
+    fn parse(words: Args<'a>) -> RedisResult<Self> {
         let mut options = Self::default();
         let mut words = words.iter();
         while let Some(word) = words.next() {
             let mut time = |form| words.next().map(|time| Expiry::Set(form, time)).ok_or(SYNTAX);
-            match &*Keyword::of(word) {
+            match &*Keyword::new(word) {
                 b"nx" if options.condition != Some(Condition::Exists) => {
                     options.condition = Some(Condition::Missing)
                 }
                 b"xx" if options.condition != Some(Condition::Missing) => {
                     options.condition = Some(Condition::Exists)
                 }
-                b"get" => options.replies_old = true,
-                b"keepttl" => options.name_expiry(Expiry::Keep)?,
-                b"persist" => options.name_expiry(Expiry::Remove)?,
-                b"ex" => options.name_expiry(time(TimeForm::Seconds)?)?,
-                b"px" => options.name_expiry(time(TimeForm::Millis)?)?,
-                b"exat" => options.name_expiry(time(TimeForm::UnixSeconds)?)?,
-                b"pxat" => options.name_expiry(time(TimeForm::UnixMillis)?)?,
+                b"get" => options.returns_old = true,
+                b"keepttl" => options.set_expiry(Expiry::Keep)?,
+                b"persist" => options.set_expiry(Expiry::Remove)?,
+                b"ex" => options.set_expiry(time(ExpiryFormat::Seconds)?)?,
+                b"px" => options.set_expiry(time(ExpiryFormat::Millis)?)?,
+                b"exat" => options.set_expiry(time(ExpiryFormat::UnixSeconds)?)?,
+                b"pxat" => options.set_expiry(time(ExpiryFormat::UnixMillis)?)?,
                 _ => return Err(SYNTAX),
             }
         }
@@ -114,9 +116,9 @@ impl<'a> Options<'a> {
     }
 
     /// An option may be repeated, but no other one for the expiry may follow it.
-    fn name_expiry(&mut self, expiry: Expiry<'a>) -> Checked {
+    fn set_expiry(&mut self, expiry: Expiry<'a>) -> RedisResult {
         match (core::mem::replace(&mut self.expiry, expiry), expiry) {
-            (Expiry::Unnamed, _) | (Expiry::Keep, Expiry::Keep) => Ok(()),
+            (Expiry::Unspecified, _) | (Expiry::Keep, Expiry::Keep) => Ok(()),
             (Expiry::Remove, Expiry::Remove) => Ok(()),
             (Expiry::Set(one, _), Expiry::Set(other, _)) if one == other => Ok(()),
             _ => Err(SYNTAX),
@@ -124,221 +126,226 @@ impl<'a> Options<'a> {
     }
 }
 
-fn text<'a>(draft: &'a Draft, key: KeyId) -> &'a [u8] {
-    draft.items(key).get(0).unwrap_or_default()
+fn text<'a>(staged: &'a StagedWrites, key: KeyId) -> &'a [u8] {
+    staged.items(key).get(0).unwrap_or_default()
 }
 
 /// Sets the text of a string or of a missing key, and keeps the expiry.
-pub(super) fn update(draft: &mut Draft, key: KeyId, text: &[u8]) {
-    match draft.kind(key) {
-        Some(ValueKind::String) => draft.splice(key, 0..usize::MAX, &[text]),
-        _ => replace(draft, key, ValueKind::String, &[text]),
+pub(super) fn update(staged: &mut StagedWrites, key: KeyId, text: &[u8]) {
+    match staged.kind(key) {
+        Some(ValueKind::String) => staged.splice(key, 0..usize::MAX, &[text]),
+        _ => replace(staged, key, ValueKind::String, &[text]),
     }
 }
 
 /// `GET key`.
-fn get(draft: &mut Draft, words: Words) -> Replied {
-    let key = open(draft, words[1], ValueKind::String)?;
-    Ok(copy(draft, key, 0)?)
+fn get(staged: &mut StagedWrites, words: Args) -> CommandResult {
+    let key = open(staged, words[1], ValueKind::String)?;
+    Ok(copy(staged, key, 0)?)
 }
 
 /// `MGET key...`.
-fn mget(draft: &mut Draft, words: Words) -> Replied {
+fn mget(staged: &mut StagedWrites, words: Args) -> CommandResult {
     let mut size = ReplySize::default();
     let mut texts = Vec::with_capacity(words.len() - 1);
     for name in &words[1..] {
-        texts.push(match open(draft, name, ValueKind::String) {
-            Ok(key) => size.copy(draft, key, 0)?,
-            Err(_) => size.add_elements(draft, 1).map(|()| Reply::Null)?,
+        texts.push(match open(staged, name, ValueKind::String) {
+            Ok(key) => size.copy(staged, key, 0)?,
+            Err(_) => size.add_elements(staged, 1).map(|()| Reply::Null)?,
         });
     }
     Ok(Reply::Array(texts))
 }
 
 /// `STRLEN key`.
-fn strlen(draft: &mut Draft, words: Words) -> Replied {
-    let key = open(draft, words[1], ValueKind::String)?;
-    Ok(number(text(draft, key).len()))
+fn strlen(staged: &mut StagedWrites, words: Args) -> CommandResult {
+    let key = open(staged, words[1], ValueKind::String)?;
+    Ok(number(text(staged, key).len()))
 }
 
 /// `GETRANGE key first last`.
-fn getrange(draft: &mut Draft, words: Words) -> Replied {
+fn getrange(staged: &mut StagedWrites, words: Args) -> CommandResult {
     let Ranks { first, last } = Ranks::parse(words[2], words[3])?;
-    let key = open(draft, words[1], ValueKind::String)?;
-    let length = text(draft, key).len();
+    let key = open(staged, words[1], ValueKind::String)?;
+    let length = text(staged, key).len();
 
     // Unlike in a list, an end before the first byte means the first byte.
     let range = if first < 0 && first > last {
         0..0
     } else {
-        Ranks { first, last: last.max(-(length as i64)) }.among(length)
+        Ranks { first, last: last.max(-(length as i64)) }.to_range(length)
     };
-    ReplySize::default().add(draft, 1, range.len())?;
-    Ok(bulk(&text(draft, key)[range]))
+    ReplySize::default().add(staged, 1, range.len())?;
+    Ok(bulk(&text(staged, key)[range]))
 }
 
 /// `GETEX key [expiry]`.
-fn getex(draft: &mut Draft, words: Words) -> Replied {
+fn getex(staged: &mut StagedWrites, words: Args) -> CommandResult {
     let options = Options::parse(&words[2..])?;
     let has_option_of_set = options.condition.is_some()
-        || options.replies_old
+        || options.returns_old
         || matches!(options.expiry, Expiry::Keep);
     if has_option_of_set {
         return Err(SYNTAX.into());
     }
 
-    let key = open(draft, words[1], ValueKind::String)?;
-    if draft.kind(key).is_none() {
+    let key = open(staged, words[1], ValueKind::String)?;
+    if staged.kind(key).is_none() {
         return Ok(Reply::Null);
     }
 
-    let at = options.expiry.expires_at(draft, words)?;
-    let reply = copy(draft, key, 0)?;
+    let at = options.expiry.expires_at(staged, words)?;
+    let reply = copy(staged, key, 0)?;
     let removes_expiry =
-        matches!(options.expiry, Expiry::Remove) && draft.expires_at(key).is_some();
+        matches!(options.expiry, Expiry::Remove) && staged.expires_at(key).is_some();
     if at.is_some() || removes_expiry {
-        draft.set_expiry(key, at);
+        staged.set_expiry(key, at);
     }
     Ok(reply)
 }
 
 /// `GETDEL key`.
-fn getdel(draft: &mut Draft, words: Words) -> Replied {
-    let key = open(draft, words[1], ValueKind::String)?;
-    let reply = copy(draft, key, 0)?;
-    draft.put(key, None);
+fn getdel(staged: &mut StagedWrites, words: Args) -> CommandResult {
+    let key = open(staged, words[1], ValueKind::String)?;
+    let reply = copy(staged, key, 0)?;
+    staged.put(key, None);
     Ok(reply)
 }
 
 /// `GETSET key text`.
-fn getset(draft: &mut Draft, words: Words) -> Replied {
-    set_with(draft, words, words[2], &Options { replies_old: true, ..Options::default() })
+fn getset(staged: &mut StagedWrites, words: Args) -> CommandResult {
+    set_with(staged, words, words[2], &Options { returns_old: true, ..Options::default() })
 }
 
 /// `SET key text [option...]`.
-fn set(draft: &mut Draft, words: Words) -> Replied {
+fn set(staged: &mut StagedWrites, words: Args) -> CommandResult {
     match Options::parse(&words[3..])? {
         Options { expiry: Expiry::Remove, .. } => Err(SYNTAX.into()),
-        options => set_with(draft, words, words[2], &options),
+        options => set_with(staged, words, words[2], &options),
     }
 }
 
 /// `SETEX key time text` and `PSETEX`.
-fn setex(draft: &mut Draft, words: Words, form: TimeForm) -> Replied {
+fn setex(staged: &mut StagedWrites, words: Args, form: ExpiryFormat) -> CommandResult {
     let options = Options { expiry: Expiry::Set(form, words[2]), ..Options::default() };
-    set_with(draft, words, words[3], &options)
+    set_with(staged, words, words[3], &options)
 }
 
-fn set_with(draft: &mut Draft, words: Words, text: &[u8], options: &Options) -> Replied {
-    let at = options.expiry.expires_at(draft, words)?;
-    let (key, old) = if options.replies_old {
-        let key = open(draft, words[1], ValueKind::String)?;
-        (key, Some(copy(draft, key, 0)?))
+fn set_with(
+    staged: &mut StagedWrites,
+    words: Args,
+    text: &[u8],
+    options: &Options,
+) -> CommandResult {
+    let at = options.expiry.expires_at(staged, words)?;
+    let (key, old) = if options.returns_old {
+        let key = open(staged, words[1], ValueKind::String)?;
+        (key, Some(copy(staged, key, 0)?))
     } else {
-        (draft.open(words[1]), None)
+        (staged.open(words[1]), None)
     };
     let may_write = match options.condition {
         None => true,
-        Some(Condition::Exists) => draft.kind(key).is_some(),
-        Some(Condition::Missing) => draft.kind(key).is_none(),
+        Some(Condition::Exists) => staged.kind(key).is_some(),
+        Some(Condition::Missing) => staged.kind(key).is_none(),
     };
     if !may_write {
         return Ok(old.unwrap_or(Reply::Null));
     }
 
     let keeps_expiry = matches!(options.expiry, Expiry::Keep);
-    let at = if keeps_expiry { draft.expires_at(key) } else { at };
-    replace(draft, key, ValueKind::String, &[text]);
-    if at == Some(draft.millis()) {
+    let at = if keeps_expiry { staged.expires_at(key) } else { at };
+    replace(staged, key, ValueKind::String, &[text]);
+    if at == Some(staged.millis()) {
         // `EXPIRE` would delete it, but after `SET` it lives through this millisecond.
-        let expires_at = millis(draft.now.time);
-        draft.put(key, draft.value(key).map(|value| Value { expires_at, ..value.clone() }));
+        let expires_at = millis(staged.now.time);
+        staged.put(key, staged.value(key).map(|value| Value { expires_at, ..value.clone() }));
     } else if at.is_some() {
-        draft.set_expiry(key, at);
+        staged.set_expiry(key, at);
     }
     Ok(old.unwrap_or(Reply::OK))
 }
 
 /// `MSET key text [key text...]`.
-fn mset(draft: &mut Draft, words: Words) -> Replied {
-    let (pairs, []) = words[1..].as_chunks() else { return Err(wrong_number(words)) };
+fn mset(staged: &mut StagedWrites, words: Args) -> CommandResult {
+    let (pairs, []) = words[1..].as_chunks() else { return Err(arity_error(words)) };
     for &[name, text] in pairs {
-        let key = draft.open(name);
-        replace(draft, key, ValueKind::String, &[text]);
-        check_budget(draft)?;
+        let key = staged.open(name);
+        replace(staged, key, ValueKind::String, &[text]);
+        check_budget(staged)?;
     }
     Ok(Reply::OK)
 }
 
 /// `MSETNX key text [key text...]` and `SETNX`.
-fn msetnx(draft: &mut Draft, words: Words) -> Replied {
-    let (pairs, []) = words[1..].as_chunks() else { return Err(wrong_number(words)) };
+fn msetnx(staged: &mut StagedWrites, words: Args) -> CommandResult {
+    let (pairs, []) = words[1..].as_chunks() else { return Err(arity_error(words)) };
     for &[name, _] in pairs {
-        let key = draft.open(name);
-        check_budget(draft)?;
-        if draft.kind(key).is_some() {
+        let key = staged.open(name);
+        check_budget(staged)?;
+        if staged.kind(key).is_some() {
             return Ok(number(false));
         }
     }
-    mset(draft, words)?;
+    mset(staged, words)?;
     Ok(number(true))
 }
 
 /// `APPEND key text`.
-fn append(draft: &mut Draft, words: Words) -> Replied {
-    let key = open(draft, words[1], ValueKind::String)?;
-    overwrite(draft, key, text(draft, key).len(), words[2])
+fn append(staged: &mut StagedWrites, words: Args) -> CommandResult {
+    let key = open(staged, words[1], ValueKind::String)?;
+    overwrite(staged, key, text(staged, key).len(), words[2])
 }
 
 /// `SETRANGE key offset text`.
-fn setrange(draft: &mut Draft, words: Words) -> Replied {
+fn setrange(staged: &mut StagedWrites, words: Args) -> CommandResult {
     let start = usize::try_from(integer(words[2])?).or(Err("ERR offset is out of range"))?;
-    let key = open(draft, words[1], ValueKind::String)?;
+    let key = open(staged, words[1], ValueKind::String)?;
     match words[3] {
-        [] => Ok(number(text(draft, key).len())),
-        part => overwrite(draft, key, start, part),
+        [] => Ok(number(text(staged, key).len())),
+        part => overwrite(staged, key, start, part),
     }
 }
 
 /// Writes `part` into a string from `start` on. Zeros fill any gap before it.
-fn overwrite(draft: &mut Draft, key: KeyId, start: usize, part: &[u8]) -> Replied {
+fn overwrite(staged: &mut StagedWrites, key: KeyId, start: usize, part: &[u8]) -> CommandResult {
     let end = start.saturating_add(part.len());
     if end > REDIS_BYTES_MAX {
         return Err("ERR string exceeds maximum allowed size (proto-max-bulk-len)".into());
     }
 
-    let length = end.max(text(draft, key).len());
-    ReplySize::default().add(draft, 1, length)?;
+    let length = end.max(text(staged, key).len());
+    ReplySize::default().add(staged, 1, length)?;
 
     let mut new = Vec::with_capacity(length);
-    new.extend_from_slice(text(draft, key));
+    new.extend_from_slice(text(staged, key));
     new.resize(length, 0);
     new[start..end].copy_from_slice(part);
-    update(draft, key, &new);
+    update(staged, key, &new);
     Ok(number(length))
 }
 
 /// `DECRBY key decrement`.
-fn decrby(draft: &mut Draft, words: Words) -> Replied {
-    add(draft, words[1], integer(words[2])?.checked_neg().ok_or("ERR decrement would overflow")?)
+fn decrby(staged: &mut StagedWrites, words: Args) -> CommandResult {
+    add(staged, words[1], integer(words[2])?.checked_neg().ok_or("ERR decrement would overflow")?)
 }
 
-fn add(draft: &mut Draft, name: &[u8], increment: i64) -> Replied {
-    let key = open(draft, name, ValueKind::String)?;
-    let old = draft.items(key).get(0).map_or(Ok(0), integer)?;
+fn add(staged: &mut StagedWrites, name: &[u8], increment: i64) -> CommandResult {
+    let key = open(staged, name, ValueKind::String)?;
+    let old = staged.items(key).get(0).map_or(Ok(0), integer)?;
     let sum = old.checked_add(increment).ok_or(OVERFLOW)?;
-    update(draft, key, &Decimal::of(sum));
+    update(staged, key, &Decimal::new(sum));
     Ok(Reply::Integer(sum))
 }
 
 /// `INCRBYFLOAT key increment`.
-fn incrbyfloat(draft: &mut Draft, words: Words) -> Replied {
-    let key = open(draft, words[1], ValueKind::String)?;
-    spend(draft, LongDouble::parse_steps(text(draft, key)) + LongDouble::parse_steps(words[2]))?;
-    let old = draft.items(key).get(0).map_or(Some(LongDouble::ZERO), LongDouble::parse);
+fn incrbyfloat(staged: &mut StagedWrites, words: Args) -> CommandResult {
+    let key = open(staged, words[1], ValueKind::String)?;
+    spend(staged, LongDouble::parse_steps(text(staged, key)) + LongDouble::parse_steps(words[2]))?;
+    let old = staged.items(key).get(0).map_or(Some(LongDouble::ZERO), LongDouble::parse);
     let (old, increment) = old.zip(LongDouble::parse(words[2])).ok_or(NO_FLOAT)?;
 
-    let sum = old.add_as_text(increment, draft)?;
-    update(draft, key, sum.as_bytes());
+    let sum = old.add_as_text(increment, staged)?;
+    update(staged, key, sum.as_bytes());
     Ok(Reply::Bulk(sum.into_bytes()))
 }

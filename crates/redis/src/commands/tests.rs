@@ -7,8 +7,8 @@ use tollkeeper_engine::state::State;
 use tollkeeper_engine::store::{PAGES, ValueKind};
 use tollkeeper_engine::time::{Nanos, Now};
 
-use crate::budget::{Budget, Exceeded};
-use crate::draft::with_draft;
+use crate::budget::{ExceededResource, WorkBudget};
+use crate::staged_writes::with_staged_writes;
 
 use super::values::{bulk, number};
 use super::*;
@@ -29,16 +29,18 @@ impl Bench {
         (self.random >> 33) as usize % end
     }
 
-    fn draft<T>(&self, run: impl FnOnce(&mut Draft) -> T) -> T {
-        with_draft(&self.state, Now::default().after(Nanos::new(1 << 40)), |draft| {
-            draft.budget = Budget::of_steps(crate::budget::STEPS_MAX);
-            run(draft)
+    fn with_staged<T>(&self, run: impl FnOnce(&mut StagedWrites) -> T) -> T {
+        with_staged_writes(&self.state, Now::default().after(Nanos::new(1 << 40)), |staged| {
+            staged.budget = WorkBudget::with_steps(crate::budget::STEPS_MAX);
+            run(staged)
         })
     }
 
     /// The reply to a line of words, and its steps.
     fn measure(&self, line: &str) -> (Reply, u64) {
-        self.draft(|draft| (run(draft, line).unwrap_or_else(Reply::Error), draft.budget.spent()))
+        self.with_staged(|staged| {
+            (run(staged, line).unwrap_or_else(Reply::Error), staged.budget.spent())
+        })
     }
 
     fn run(&self, line: &str) -> Reply {
@@ -51,9 +53,9 @@ impl Bench {
     }
 
     fn kind(&self, name: &str) -> Option<ValueKind> {
-        self.draft(|draft| {
-            let key = draft.open(name.as_bytes());
-            draft.kind(key)
+        self.with_staged(|staged| {
+            let key = staged.open(name.as_bytes());
+            staged.kind(key)
         })
     }
 
@@ -70,8 +72,8 @@ impl Bench {
     }
 }
 
-fn run(draft: &mut Draft, line: &str) -> Replied {
-    call(draft, &line.split(' ').map(str::as_bytes).collect::<Vec<_>>())
+fn run(staged: &mut StagedWrites, line: &str) -> CommandResult {
+    call(staged, &line.split(' ').map(str::as_bytes).collect::<Vec<_>>())
 }
 
 fn text(text: &impl ToString) -> Reply {
@@ -93,21 +95,21 @@ fn each_command_is_found_in_any_case_and_no_other() {
     for command in all() {
         for name in [command.name.to_owned(), command.name.to_uppercase()] {
             assert!(core::ptr::eq(find(name.as_bytes()).unwrap(), command), "{name}");
-            assert_eq!(left_out(name.as_bytes()), None);
+            assert_eq!(unsupported_family(name.as_bytes()), None);
         }
     }
     assert!(["", "g", "gett", "g\u{5}t", "xadd"].iter().all(|of| find(of.as_bytes()).is_none()));
-    assert_eq!(left_out(b"XADD"), Some("streams"));
-    assert_eq!(left_out(b"sunsubscribe"), Some("publish and subscribe"));
-    assert_eq!(left_out(b""), None);
+    assert_eq!(unsupported_family(b"XADD"), Some("streams"));
+    assert_eq!(unsupported_family(b"sunsubscribe"), Some("publish and subscribe"));
+    assert_eq!(unsupported_family(b""), None);
 }
 
 #[test]
 fn a_hash_changes_as_a_map_does_and_a_small_one_keeps_its_order() {
     let (mut bench, mut model, mut is_large) = (Bench::new(), Vec::<(String, usize)>::new(), false);
-    for turn in 0..3000 {
+    for iteration in 0..3000 {
         let (field, value) = (format!("f{}", bench.below(250)), bench.below(100));
-        let at = model.iter().position(|(of, _)| *of == field);
+        let at = model.iter().position(|(name, _)| *name == field);
         let old = at.map(|at| model[at].1);
         bench.check(&format!("hget h {field}"), old.as_ref().map_or(Reply::Null, text));
         let (line, reply, new) = match bench.below(4) {
@@ -126,7 +128,7 @@ fn a_hash_changes_as_a_map_does_and_a_small_one_keeps_its_order() {
         if is_large {
             model.sort();
         }
-        if turn % 20 == 0 {
+        if iteration % 20 == 0 {
             let all = model.iter().flat_map(|(field, value)| [text(field), text(value)]);
             bench.check("hgetall h", Reply::Map(all.collect()));
         }
@@ -137,16 +139,17 @@ fn a_hash_changes_as_a_map_does_and_a_small_one_keeps_its_order() {
 #[test]
 fn a_sorted_set_changes_as_a_sorted_vector_does() {
     let (mut bench, mut model, mut kinds) = (Bench::new(), Vec::<(i64, String)>::new(), Vec::new());
-    let pairs = |of: &[(i64, String)]| {
+    let pairs = |members: &[(i64, String)]| {
         let pair = |(score, member): &(i64, String)| [text(member), Reply::Double(*score as f64)];
-        Reply::Pairs(of.iter().flat_map(pair).collect())
+        Reply::Pairs(members.iter().flat_map(pair).collect())
     };
     for _ in 0..6000 {
         let (member, score) = (format!("m{}", bench.below(400)), bench.below(200) as i64 - 100);
-        let at = model.iter().position(|(_, of)| *of == member);
+        let at = model.iter().position(|(_, members)| *members == member);
         bench.check(&format!("zrank z {member}"), at.map_or(Reply::Null, number));
         let top = score + if bench.below(8) == 0 { 150 } else { 2 };
-        let [start, end] = [score, top].map(|of| model.partition_point(|(score, _)| *score <= of));
+        let [start, end] =
+            [score, top].map(|members| model.partition_point(|(score, _)| *score <= members));
         match bench.below(400) {
             0 => bench.check("zpopmin z 999", pairs(&core::mem::take(&mut model))),
             1..8 => {
@@ -174,7 +177,7 @@ fn a_sorted_set_changes_as_a_sorted_vector_does() {
     }
     bench.check("zrange z 0 -1 withscores", pairs(&model));
     for kind in [ValueKind::SortedSet, ValueKind::LargeSortedSet] {
-        assert!(kinds.iter().filter(|of| **of == Some(kind)).count() > 1000, "{kind:?}");
+        assert!(kinds.iter().filter(|members| **members == Some(kind)).count() > 1000, "{kind:?}");
     }
 }
 
@@ -221,7 +224,9 @@ fn a_list_changes_as_a_vector_does() {
 fn sets_change_as_sets_do_and_show_integers_first() {
     let (mut bench, mut models) = (Bench::new(), [(); 2].map(|()| BTreeSet::new()));
     let shown = |member: &(bool, i64)| format!("{}{}", if member.0 { "x" } else { "" }, member.1);
-    let set = |of: Vec<&_>| Reply::Set(of.into_iter().map(|of| text(&shown(of))).collect());
+    let set = |members: Vec<&_>| {
+        Reply::Set(members.into_iter().map(|members| text(&shown(members))).collect())
+    };
     for _ in 0..1500 {
         let (key, value) = (bench.below(2), bench.below(300) as i64);
         let member = if value < 10 { (true, value) } else { (false, value - 150) };
@@ -251,7 +256,8 @@ fn damaged_items_cause_no_panic_and_a_failed_command_changes_nothing() {
                  nx xx get ex px incr withscores limit rev byscore left after count * ";
     let words: Vec<_> = words.split(' ').collect();
     let (mut bench, mut outcomes) = (Bench::new(), BTreeMap::new());
-    let dump = |draft: &mut Draft, keys: [_; 2]| format!("{:?}", keys.map(|of| draft.value(of)));
+    let dump =
+        |staged: &mut StagedWrites, keys: [_; 2]| format!("{:?}", keys.map(|of| staged.value(of)));
     for command in all().cycle().take(24_000) {
         let mut line = vec![command.name, "a"];
         let length = command.arity.unsigned_abs() as usize + bench.below(2) * bench.below(3);
@@ -262,20 +268,21 @@ fn damaged_items_cause_no_panic_and_a_failed_command_changes_nothing() {
             items.truncate(bench.below(6));
             (ValueKind::ALL[bench.below(ValueKind::ALL.len())], items)
         });
-        bench.draft(|draft| {
+        bench.with_staged(|staged| {
             for (name, (kind, items)) in [b"a", b"b"].into_iter().zip(&values) {
-                let (key, items) = (draft.open(name), items.iter().map(String::as_bytes));
-                values::replace(draft, key, *kind, &items.collect::<Vec<_>>());
+                let (key, items) = (staged.open(name), items.iter().map(String::as_bytes));
+                values::replace(staged, key, *kind, &items.collect::<Vec<_>>());
             }
-            let keys = [b"a", b"b"].map(|name| draft.open(name));
-            let before = dump(draft, keys);
-            draft.budget = Budget::of_steps(2000);
-            let is_done = run(draft, &line.join(" ")).is_ok();
-            let only_reads = matches!(command.access, Access::Read | Access::List | Access::None);
-            if (only_reads || !is_done) && draft.budget.exceeded().is_none() {
-                assert_eq!(dump(draft, keys), before, "{line:?}");
+            let keys = [b"a", b"b"].map(|name| staged.open(name));
+            let before = dump(staged, keys);
+            staged.budget = WorkBudget::with_steps(2000);
+            let is_ok = run(staged, &line.join(" ")).is_ok();
+            let only_reads =
+                matches!(command.access, KeyAccess::Read | KeyAccess::List | KeyAccess::None);
+            if (only_reads || !is_ok) && staged.budget.exceeded().is_none() {
+                assert_eq!(dump(staged, keys), before, "{line:?}");
             }
-            *outcomes.entry(is_done).or_insert(0) += 1;
+            *outcomes.entry(is_ok).or_insert(0) += 1;
         });
     }
     assert!(outcomes.values().all(|count| *count > 4000), "{outcomes:?}");
@@ -307,9 +314,9 @@ fn a_command_on_one_element_of_a_large_key_takes_few_steps() {
 fn the_log_gets_a_bit_for_each_member_when_scattered_ones_are_removed() {
     let (bench, mut changes) = (Bench::new(), Vec::new());
     bench.fill("zadd z", 4000, |at| format!("{} {at:04}", at % 2));
-    bench.draft(|draft| {
-        assert_eq!(run(draft, "zremrangebyscore z 0 0"), Ok(Reply::Integer(2000)));
-        draft.finish(&mut changes)
+    bench.with_staged(|staged| {
+        assert_eq!(run(staged, "zremrangebyscore z 0 0"), Ok(Reply::Integer(2000)));
+        staged.finish(&mut changes)
     });
     assert_eq!(changes[0].splices.as_ref().map(Vec::len), Some(4000 / 8 + 2 * 20));
 }
@@ -364,7 +371,8 @@ fn a_reply_or_a_value_that_is_too_large_exceeds_the_budget() {
     bench.run("sadd s a");
     let many = format!("mget{}", " k".repeat(17));
     for line in [&many, "setrange k 500000000 x", "srandmember s -9223372036854775807"] {
-        let found = bench.draft(|draft| (run(draft, line).is_err(), draft.budget.exceeded()));
-        assert_eq!(found, (true, Some(Exceeded::Memory)), "{line}");
+        let found =
+            bench.with_staged(|staged| (run(staged, line).is_err(), staged.budget.exceeded()));
+        assert_eq!(found, (true, Some(ExceededResource::Memory)), "{line}");
     }
 }

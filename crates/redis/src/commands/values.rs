@@ -8,9 +8,9 @@ use core::ops::Range;
 
 use tollkeeper_engine::store::ValueKind;
 
-use crate::budget::Exceeded;
-use crate::draft::{BYTES_PER_STEP, Draft, KeyId};
+use crate::budget::ExceededResource;
 use crate::reply::Reply;
+use crate::staged_writes::{BYTES_PER_STEP, KeyId, StagedWrites};
 
 /// A hash or a sorted set with more elements is large.
 pub(super) const SMALL_MAX: usize = 128;
@@ -34,7 +34,7 @@ const WRONG_TYPE: &str = "WRONGTYPE Operation against a key holding the wrong ki
 const OVER_BUDGET: &str = "ERR the command has exceeded its budget";
 
 /// A result, or Redis' error.
-pub(super) type Checked<T = ()> = Result<T, &'static str>;
+pub(super) type RedisResult<T = ()> = Result<T, &'static str>;
 
 /// The type of a kind, as `TYPE` names it.
 pub(super) fn type_name(kind: Option<ValueKind>) -> &'static [u8] {
@@ -50,10 +50,10 @@ pub(super) fn type_name(kind: Option<ValueKind>) -> &'static [u8] {
 
 /// Opens a key for a command on values of this `kind`. The key may be missing, or have the large
 /// form of the kind. Any other kind is the error `WRONGTYPE`.
-pub(super) fn open(draft: &mut Draft, name: &[u8], kind: ValueKind) -> Checked<KeyId> {
-    let key = draft.open(name);
-    check_budget(draft)?;
-    match (draft.kind(key).unwrap_or(kind), kind) {
+pub(super) fn open(staged: &mut StagedWrites, name: &[u8], kind: ValueKind) -> RedisResult<KeyId> {
+    let key = staged.open(name);
+    check_budget(staged)?;
+    match (staged.kind(key).unwrap_or(kind), kind) {
         (ValueKind::LargeHash, ValueKind::Hash)
         | (ValueKind::LargeSortedSet, ValueKind::SortedSet) => Ok(key),
         (found, _) if found == kind => Ok(key),
@@ -62,30 +62,36 @@ pub(super) fn open(draft: &mut Draft, name: &[u8], kind: ValueKind) -> Checked<K
 }
 
 /// Inserts items, and creates the key if it is missing.
-pub(super) fn insert(draft: &mut Draft, key: KeyId, kind: ValueKind, at: usize, items: &[&[u8]]) {
-    if draft.kind(key).is_none() {
-        draft.create(key, kind);
+pub(super) fn insert(
+    staged: &mut StagedWrites,
+    key: KeyId,
+    kind: ValueKind,
+    at: usize,
+    items: &[&[u8]],
+) {
+    if staged.kind(key).is_none() {
+        staged.create(key, kind);
     }
-    draft.splice(key, at..at, items);
+    staged.splice(key, at..at, items);
 }
 
 /// Replaces a key of any type. Without items it is deleted.
-pub(super) fn replace(draft: &mut Draft, key: KeyId, kind: ValueKind, items: &[&[u8]]) {
+pub(super) fn replace(staged: &mut StagedWrites, key: KeyId, kind: ValueKind, items: &[&[u8]]) {
     if items.is_empty() {
-        return draft.put(key, None);
+        return staged.put(key, None);
     }
-    draft.create(key, kind);
-    draft.splice(key, 0..0, items);
+    staged.create(key, kind);
+    staged.splice(key, 0..0, items);
 }
 
 /// Counts steps, and fails once the budget is exceeded.
-pub(super) fn spend(draft: &mut Draft, steps: usize) -> Checked {
-    draft.spend(steps).then_some(()).ok_or(OVER_BUDGET)
+pub(super) fn spend(staged: &mut StagedWrites, steps: usize) -> RedisResult {
+    staged.spend(steps).then_some(()).ok_or(OVER_BUDGET)
 }
 
 /// Fails if the work so far has exceeded the budget.
-pub(super) fn check_budget(draft: &mut Draft) -> Checked {
-    spend(draft, 0)
+pub(super) fn check_budget(staged: &mut StagedWrites) -> RedisResult {
+    spend(staged, 0)
 }
 
 /// The steps of a binary search for a word among so many items.
@@ -94,8 +100,8 @@ pub(super) fn search_steps(count: usize, word: &[u8]) -> usize {
 }
 
 /// The steps of comparing a word with so many items. Only those of its length are read.
-pub(super) fn scan_steps(draft: &Draft, key: KeyId, count: usize, word: &[u8]) -> usize {
-    count + draft.items(key).size().min(count.saturating_mul(word.len())) / BYTES_PER_STEP
+pub(super) fn scan_steps(staged: &StagedWrites, key: KeyId, count: usize, word: &[u8]) -> usize {
+    count + staged.items(key).size().min(count.saturating_mul(word.len())) / BYTES_PER_STEP
 }
 
 /// Counts the elements and bytes of one reply, before they are copied.
@@ -107,23 +113,32 @@ pub(super) struct ReplySize {
 impl ReplySize {
     /// Counts elements whose contents have `bytes` in all. Fails if the reply then exceeds the
     /// memory or the steps of the budget.
-    pub(super) fn add(&mut self, draft: &mut Draft, elements: usize, bytes: usize) -> Checked {
+    pub(super) fn add(
+        &mut self,
+        staged: &mut StagedWrites,
+        elements: usize,
+        bytes: usize,
+    ) -> RedisResult {
         self.bytes = elements.saturating_mul(ELEMENT_BYTES).saturating_add(self.bytes + bytes);
-        if self.bytes > draft.budget.bytes_max() {
-            draft.budget.exceed(Exceeded::Memory);
+        if self.bytes > staged.budget.bytes_max() {
+            staged.budget.mark_exceeded(ExceededResource::Memory);
             return Err(OVER_BUDGET);
         }
-        spend(draft, elements * ELEMENT_STEPS + bytes / BYTES_PER_STEP)
+        spend(staged, elements * ELEMENT_STEPS + bytes / BYTES_PER_STEP)
     }
 
     /// Counts elements, without the bytes of their contents.
-    pub(super) fn add_elements(&mut self, draft: &mut Draft, elements: usize) -> Checked {
-        self.add(draft, elements, 0)
+    pub(super) fn add_elements(
+        &mut self,
+        staged: &mut StagedWrites,
+        elements: usize,
+    ) -> RedisResult {
+        self.add(staged, elements, 0)
     }
 
     /// Counts the contents of elements that were counted before.
-    pub(super) fn add_bytes(&mut self, draft: &mut Draft, bytes: usize) -> Checked {
-        self.add(draft, 0, bytes)
+    pub(super) fn add_bytes(&mut self, staged: &mut StagedWrites, bytes: usize) -> RedisResult {
+        self.add(staged, 0, bytes)
     }
 
     pub(super) fn bytes(&self) -> usize {
@@ -133,35 +148,40 @@ impl ReplySize {
     /// Counts the items in a range.
     pub(super) fn add_range(
         &mut self,
-        draft: &mut Draft,
+        staged: &mut StagedWrites,
         key: KeyId,
         range: Range<usize>,
-    ) -> Checked {
-        self.add_elements(draft, range.len())?;
-        let bytes = draft.items(key).range(range).map(<[u8]>::len).sum();
-        self.add_bytes(draft, bytes)
+    ) -> RedisResult {
+        self.add_elements(staged, range.len())?;
+        let bytes = staged.items(key).range(range).map(<[u8]>::len).sum();
+        self.add_bytes(staged, bytes)
     }
 
     /// Counts and copies one item. A missing one is null.
-    pub(super) fn copy(&mut self, draft: &mut Draft, key: KeyId, at: usize) -> Checked<Reply> {
-        self.add(draft, 1, draft.items(key).get(at).map_or(0, <[u8]>::len))?;
-        Ok(draft.items(key).get(at).map_or(Reply::Null, bulk))
+    pub(super) fn copy(
+        &mut self,
+        staged: &mut StagedWrites,
+        key: KeyId,
+        at: usize,
+    ) -> RedisResult<Reply> {
+        self.add(staged, 1, staged.items(key).get(at).map_or(0, <[u8]>::len))?;
+        Ok(staged.items(key).get(at).map_or(Reply::Null, bulk))
     }
 }
 
 /// One item as a reply. A missing one is null.
-pub(super) fn copy(draft: &mut Draft, key: KeyId, at: usize) -> Checked<Reply> {
-    ReplySize::default().copy(draft, key, at)
+pub(super) fn copy(staged: &mut StagedWrites, key: KeyId, at: usize) -> RedisResult<Reply> {
+    ReplySize::default().copy(staged, key, at)
 }
 
 /// The items in a range as the elements of a reply.
 pub(super) fn copy_range(
-    draft: &mut Draft,
+    staged: &mut StagedWrites,
     key: KeyId,
     range: Range<usize>,
-) -> Checked<Vec<Reply>> {
-    ReplySize::default().add_range(draft, key, range.clone())?;
-    Ok(draft.items(key).range(range).map(bulk).collect())
+) -> RedisResult<Vec<Reply>> {
+    ReplySize::default().add_range(staged, key, range.clone())?;
+    Ok(staged.items(key).range(range).map(bulk).collect())
 }
 
 pub(super) fn bulk(bytes: &[u8]) -> Reply {

@@ -9,7 +9,7 @@ use tollkeeper_engine::key::Seed;
 use tollkeeper_engine::store::{PAGES, Store, StoreEntry};
 use tollkeeper_engine::time::{Nanos, UtcTime};
 
-use crate::request::{Note, flag, put_command};
+use crate::request::{ResponsePart, flag, put_command};
 
 use super::*;
 
@@ -26,20 +26,20 @@ fn unit(line: &str, watched: &[u8]) -> Vec<u8> {
     for command in line.split(';') {
         match command.strip_prefix("lua ") {
             Some(text) => {
-                let hash = crate::lua::hash_of(text.as_bytes());
+                let hash = crate::lua::sha1_hex(text.as_bytes());
                 put_command(&mut commands, [b"eval", &hash[..], b"0", text.as_bytes()]);
             }
             None => put_command(&mut commands, command.split(' ').map(str::as_bytes)),
         }
     }
     let flags = flag::MAY_CLEAR | if line.contains(';') { flag::TRANSACTION } else { 0 };
-    Unit { flags, database: 0, watched, commands: &commands }.encode(&mut out);
+    AtomicUnit { flags, database: 0, watched, commands: &commands }.encode(&mut out);
     out
 }
 
 fn replies(answer: &[u8]) -> String {
-    let reply = |note| if let Note::Reply(bytes) = note { bytes } else { b"" };
-    Note::all(answer).map(|note| String::from_utf8_lossy(reply(note))).collect()
+    let reply = |part| if let ResponsePart::Reply(bytes) = part { bytes } else { b"" };
+    ResponsePart::decode_all(answer).map(|part| String::from_utf8_lossy(reply(part))).collect()
 }
 
 /// The store as a node has it after a restart.
@@ -62,44 +62,59 @@ struct Node {
 
 impl Node {
     fn new(evaluator: Evaluator) -> Self {
-        let evaluator = evaluator.with_sizes(Sizes::SMALL);
+        let evaluator = evaluator.with_thresholds(Thresholds::SMALL);
         Self { state: State::new(10, &SEED), evaluator, bytes_max: u64::MAX }
     }
 
-    fn evaluate(&mut self, request: &[u8], now: Now, effort: Effort) -> Option<Vec<u8>> {
+    fn evaluate(
+        &mut self,
+        request: &[u8],
+        now: Now,
+        evaluation_mode: EvaluationMode,
+    ) -> Option<Vec<u8>> {
         let mut out = Vec::new();
         self.evaluator.evaluate(
             &self.state,
             request,
             &|| self.bytes_max,
             &|| now,
-            effort,
+            evaluation_mode,
             &mut out,
         )?;
         Some(out)
     }
 
-    fn ask(&mut self, line: &str, millis: u64) -> String {
-        replies(&self.evaluate(&unit(line, b""), at(millis), Effort::Slow).unwrap())
+    fn request(&mut self, line: &str, millis: u64) -> String {
+        replies(&self.evaluate(&unit(line, b""), at(millis), EvaluationMode::Slow).unwrap())
     }
 }
 
 /// For the fuzzer: any bytes are no valid record, or one that a store applies. Commands can work on
 /// what it leaves, and that survives a restart. As a request, the bytes give a valid record.
 pub(crate) fn effects(input: &[u8]) {
-    let mut node = Node::new(Evaluator::leading(1));
-    let record = Record { after: 0, serial: 1, valid_until: NEVER, effects: input, answer: b"" };
-    let record = if record.is_valid() { record } else { Record { effects: b"", ..record } };
+    let mut node = Node::new(Evaluator::for_leader(1));
+    let record = EffectsRecord {
+        previous_serial: 0,
+        serial: 1,
+        valid_until: NEVER,
+        effects: input,
+        reply: b"",
+    };
+    let record = if record.is_valid() { record } else { EffectsRecord { effects: b"", ..record } };
     assert!(node.state.store_mut().apply(&record, at(0).time));
     let store = node.state.store().clone();
     assert_eq!(reloaded(&store, at(0).time).hash(at(0).time), store.hash(at(0).time));
-    let _ = (Record::decode(input).map(|of| of.is_valid()), Note::all(input).count());
+    let _ = (
+        EffectsRecord::decode(input).map(|decoded| decoded.is_valid()),
+        ResponsePart::decode_all(input).count(),
+    );
     let uses = "get k;incr k;append k x;hgetall k;hincrby k a 1;hdel k a;zrange k 0 9 withscores;\
                 zadd k 1 a;zscore k b;zpopmin k;zremrangebyscore k 0 5;lrange k 0 9;lpop k;rpush k a;\
                 sadd k 1;srem k a;rename k l;ttl l";
     for request in [&unit(uses, b"")[..], input] {
-        let Some(bytes) = node.evaluate(request, at(1), Effort::Quick) else { continue };
-        let record = Record::decode(&bytes).filter(Record::is_valid).expect("a valid record");
+        let Some(bytes) = node.evaluate(request, at(1), EvaluationMode::Fast) else { continue };
+        let record =
+            EffectsRecord::decode(&bytes).filter(EffectsRecord::is_valid).expect("a valid record");
         assert!(node.state.store_mut().apply(&record, at(1).time));
     }
 }
@@ -140,14 +155,14 @@ proptest! {
     fn what_a_log_accepts_is_what_a_single_node_would_have_done(
         steps in vec((any_line(), 0_u64..6, 0..20), 20..70),
     ) {
-        let (mut leader, mut model) = (Node::new(Evaluator::leading(1)), Node::new(Evaluator::alone()));
+        let (mut leader, mut model) = (Node::new(Evaluator::for_leader(1)), Node::new(Evaluator::standalone()));
         let (mut follower, mut log, mut millis) = (Store::new(&SEED), VecDeque::new(), 0);
         let mut accepted = 0;
         let calm = (0..6).map(|_| ("incr c".to_owned(), 0, 19));
         for (line, passed, event) in steps.into_iter().chain(calm) {
             millis += passed;
             let now = at(millis);
-            let record = leader.evaluate(&unit(&line, b""), now, Effort::Slow).unwrap();
+            let record = leader.evaluate(&unit(&line, b""), now, EvaluationMode::Slow).unwrap();
             log.push_back((line, millis, record));
             match event {
                 0 => drop(log.pop_front()),
@@ -157,11 +172,11 @@ proptest! {
                 _ => {}
             }
             for (line, then, bytes) in log.drain(..if event < 12 { 0 } else { log.len() }) {
-                let record = Record::decode(&bytes).filter(Record::is_valid).unwrap();
+                let record = EffectsRecord::decode(&bytes).filter(EffectsRecord::is_valid).unwrap();
                 let is_applied = leader.state.store_mut().apply(&record, now.time);
                 prop_assert_eq!(follower.apply(&record, now.time), is_applied);
-                if is_applied && !record.answer.is_empty() {
-                    prop_assert_eq!(replies(record.answer), model.ask(&line, then), "{}", line);
+                if is_applied && !record.reply.is_empty() {
+                    prop_assert_eq!(replies(record.reply), model.request(&line, then), "{}", line);
                     accepted += 1;
                 }
             }
@@ -174,52 +189,56 @@ proptest! {
 
 #[test]
 fn a_change_of_a_long_value_is_short_in_the_log() {
-    let mut leader = Node::new(Evaluator::leading(1));
+    let mut leader = Node::new(Evaluator::for_leader(1));
     let fill = "lua for i = 1, 3000 do redis.call('zadd', 'k', i, 'member' .. i) end";
     let sizes = ["get k", fill, "zadd k 7 new;zremrangebyscore k 100 900"].map(|line| {
-        let bytes = leader.evaluate(&unit(line, b""), at(0), Effort::Slow).unwrap();
-        assert!(leader.state.store_mut().apply(&Record::decode(&bytes).unwrap(), at(0).time));
+        let bytes = leader.evaluate(&unit(line, b""), at(0), EvaluationMode::Slow).unwrap();
+        assert!(
+            leader.state.store_mut().apply(&EffectsRecord::decode(&bytes).unwrap(), at(0).time)
+        );
         bytes.len()
     });
     assert!(sizes[1] > 100_000 && sizes[2] < 12_000, "{sizes:?}");
-    let bytes = leader.evaluate(&unit("zadd k 5 other", b""), at(0), Effort::Quick).unwrap();
+    let bytes = leader.evaluate(&unit("zadd k 5 other", b""), at(0), EvaluationMode::Fast).unwrap();
     assert!(bytes.len() < 200, "{}", bytes.len());
 }
 
 #[test]
 fn a_unit_that_is_too_much_changes_nothing() {
-    let mut node = Node::new(Evaluator::alone());
+    let mut node = Node::new(Evaluator::standalone());
     let long = "lua redis.call('incr', 'k') for i = 1, 100000 do end";
     let request = [unit("incr k", b""), unit(long, b"")].concat();
-    assert_eq!(replies(&node.evaluate(&request, at(0), Effort::Quick).unwrap()), ":1\r\n");
-    assert_eq!(node.evaluate(&unit(long, b""), at(0), Effort::Quick), None);
+    assert_eq!(replies(&node.evaluate(&request, at(0), EvaluationMode::Fast).unwrap()), ":1\r\n");
+    assert_eq!(node.evaluate(&unit(long, b""), at(0), EvaluationMode::Fast), None);
     for (rest, why) in [
         ("while true do pcall(string.rep, 'x', 1e9) end", "over budget"),
         ("local s = string.rep('x', 3e6) return {s, s, s}", "nothing was changed"),
     ] {
-        let reply = node.ask(&format!("incr k;lua redis.call('flushall') {rest}"), 0);
+        let reply = node.request(&format!("incr k;lua redis.call('flushall') {rest}"), 0);
         assert!(reply.starts_with("-ERR over budget") && reply.contains(why), "{reply}");
     }
-    assert_eq!([node.ask(long, 0), node.ask("get k", 0)], ["$-1\r\n", "$1\r\n2\r\n"]);
+    assert_eq!([node.request(long, 0), node.request("get k", 0)], ["$-1\r\n", "$1\r\n2\r\n"]);
 }
 
 #[test]
 fn a_full_store_refuses_new_keys_and_goes_on_with_the_old_ones() {
-    let mut node = Node { bytes_max: 4000, ..Node::new(Evaluator::alone()) };
-    let stored =
-        (0..).take_while(|key| node.ask(&format!("set {key} 9 px 100"), 0) == "+OK\r\n").count();
+    let mut node = Node { bytes_max: 4000, ..Node::new(Evaluator::standalone()) };
+    let stored = (0..)
+        .take_while(|key| node.request(&format!("set {key} 9 px 100"), 0) == "+OK\r\n")
+        .count();
     assert!((35..50).contains(&stored), "{stored}");
-    assert!(node.ask("incr new", 1).starts_with("-OOM "));
-    assert!(node.ask("lua return redis.call('incr', 'new')", 1).starts_with("-OOM "));
-    assert_eq!(node.ask("lua return redis.call('incr', '0')", 1), ":10\r\n");
-    let appended = (0..).take_while(|_| node.ask("append 1 12345678", 1).starts_with(':')).count();
+    assert!(node.request("incr new", 1).starts_with("-OOM "));
+    assert!(node.request("lua return redis.call('incr', 'new')", 1).starts_with("-OOM "));
+    assert_eq!(node.request("lua return redis.call('incr', '0')", 1), ":10\r\n");
+    let appended =
+        (0..).take_while(|_| node.request("append 1 12345678", 1).starts_with(':')).count();
     assert!((1..100).contains(&appended), "{appended}");
-    assert_eq!([node.ask("incr 0", 1), node.ask("incr new", 101)], [":11\r\n", ":1\r\n"]);
+    assert_eq!([node.request("incr 0", 1), node.request("incr new", 101)], [":11\r\n", ":1\r\n"]);
 }
 
 #[test]
 fn exec_runs_only_if_it_is_proven_that_no_watched_key_has_changed() {
-    for (between, millis, runs) in [
+    for (between, millis, incarnations) in [
         ("get k", 0, true),
         ("incr other", 50, true),
         ("del missing", 0, true),
@@ -230,36 +249,46 @@ fn exec_runs_only_if_it_is_proven_that_no_watched_key_has_changed() {
         ("get k", 51, false),
         ("watch a b c d e f g h i j l m n o p q r s t", 0, false),
     ] {
-        let mut node = Node::new(Evaluator::alone());
-        node.ask("set k 1 px 50", 0);
-        let answer = node.evaluate(&unit("watch k missing", b""), at(0), Effort::Quick).unwrap();
-        let Some(Note::Watched(watched)) = Note::all(&answer).next() else { panic!() };
-        node.ask(between, 0);
+        let mut node = Node::new(Evaluator::standalone());
+        node.request("set k 1 px 50", 0);
+        let answer =
+            node.evaluate(&unit("watch k missing", b""), at(0), EvaluationMode::Fast).unwrap();
+        let Some(ResponsePart::Watched(watched)) = ResponsePart::decode_all(&answer).next() else {
+            panic!()
+        };
+        node.request(between, 0);
         let exec = unit("ping;incr z", watched);
-        let reply = replies(&node.evaluate(&exec, at(millis), Effort::Quick).unwrap());
-        assert_eq!(reply, if runs { "*2\r\n+PONG\r\n:1\r\n" } else { "*-1\r\n" }, "{between}");
-        let mut other = Node::new(Evaluator::alone());
+        let reply = replies(&node.evaluate(&exec, at(millis), EvaluationMode::Fast).unwrap());
+        assert_eq!(
+            reply,
+            if incarnations { "*2\r\n+PONG\r\n:1\r\n" } else { "*-1\r\n" },
+            "{between}"
+        );
+        let mut other = Node::new(Evaluator::standalone());
         other.evaluator.watches = Watches::new(2);
-        other.ask("watch k missing", 0);
-        assert_eq!(replies(&other.evaluate(&exec, at(0), Effort::Quick).unwrap()), "*-1\r\n");
+        other.request("watch k missing", 0);
+        assert_eq!(
+            replies(&other.evaluate(&exec, at(0), EvaluationMode::Fast).unwrap()),
+            "*-1\r\n"
+        );
     }
 }
 
 #[test]
 fn a_script_is_kept_while_it_is_used() {
     const DAY: u64 = 86_400_000;
-    let mut node = Node::new(Evaluator::alone());
+    let mut node = Node::new(Evaluator::standalone());
     let by_hash = "evalsha e0e1f9fabfc9d4800c877a703b823ac0578ff8db 0";
-    let mut ask = |line, day: u64| node.ask(line, day * DAY + day)[..3].to_owned();
+    let mut send = |line, day: u64| node.request(line, day * DAY + day)[..3].to_owned();
     let found =
         [(by_hash, 0), ("lua return 1", 0), (by_hash, 1), ("lua return 1", 1), ("flushall", 1)];
-    assert_eq!(found.map(|(line, day)| ask(line, day)), ["-NO", ":1\r", "-NO", ":1\r", "+OK"]);
-    assert_eq!([1, 80, 160, 251].map(|day| ask(by_hash, day)), [":1\r", ":1\r", ":1\r", "-NO"]);
+    assert_eq!(found.map(|(line, day)| send(line, day)), ["-NO", ":1\r", "-NO", ":1\r", "+OK"]);
+    assert_eq!([1, 80, 160, 251].map(|day| send(by_hash, day)), [":1\r", ":1\r", ":1\r", "-NO"]);
 }
 
 #[test]
 fn a_leader_refuses_what_does_not_fit_an_entry() {
-    let mut leader = Node::new(Evaluator::leading(1));
+    let mut leader = Node::new(Evaluator::for_leader(1));
     let lines = [
         "get k",
         "lua redis.call('set', 'k', string.rep('x', 1.5e6))",
@@ -268,10 +297,10 @@ fn a_leader_refuses_what_does_not_fit_an_entry() {
         "exists l",
     ];
     let found = lines.map(|line| {
-        let bytes = leader.evaluate(&unit(line, b""), at(0), Effort::Slow).unwrap();
-        let record = Record::decode(&bytes).unwrap();
+        let bytes = leader.evaluate(&unit(line, b""), at(0), EvaluationMode::Slow).unwrap();
+        let record = EffectsRecord::decode(&bytes).unwrap();
         assert!(leader.state.store_mut().apply(&record, at(0).time));
-        replies(record.answer).split(':').next().unwrap().to_owned()
+        replies(record.reply).split(':').next().unwrap().to_owned()
     });
     assert_eq!(found, ["", "$-1\r\n", "-ERR over budget", "-ERR over budget", ""]);
     assert_eq!(leader.state.store().size().keys.iter().sum::<u64>(), 1);
@@ -281,24 +310,31 @@ fn a_leader_refuses_what_does_not_fit_an_entry() {
 /// time counted them once.
 #[test]
 fn each_call_of_time_gets_another_microsecond() {
-    let mut node = Node::new(Evaluator::alone());
+    let mut node = Node::new(Evaluator::standalone());
     let add = "lua local function t() return table.concat(redis.call('time')) end \
                return redis.call('sadd', 'k', t(), t())";
     let request = [unit(add, b""), unit(&[add; 2].join(";"), b""), unit(add, b"")].concat();
     let (nanos, mut answer) = (core::cell::Cell::new(0), Vec::new());
     let now = || at(0).after(Nanos::new(nanos.replace(nanos.get() + 1)));
-    node.evaluator.evaluate(&node.state, &request, &|| u64::MAX, &now, Effort::Quick, &mut answer);
+    node.evaluator.evaluate(
+        &node.state,
+        &request,
+        &|| u64::MAX,
+        &now,
+        EvaluationMode::Fast,
+        &mut answer,
+    );
     assert_eq!(replies(&answer), ":2\r\n*2\r\n:2\r\n:2\r\n:2\r\n");
 }
 
 /// Scripts took all the room of a small store, and no key could be added for a day.
 #[test]
 fn scripts_leave_capacity_for_keys() {
-    let mut node = Node { bytes_max: 1_000_000, ..Node::new(Evaluator::alone()) };
+    let mut node = Node { bytes_max: 1_000_000, ..Node::new(Evaluator::standalone()) };
     for number in 0..60 {
-        let reply = node.ask(&format!("lua return {number} --{}", "x".repeat(20_000)), 0);
+        let reply = node.request(&format!("lua return {number} --{}", "x".repeat(20_000)), 0);
         assert_eq!(reply, format!(":{number}\r\n"));
     }
-    assert_eq!(node.ask("incr k", 0), ":1\r\n");
+    assert_eq!(node.request("incr k", 0), ":1\r\n");
     assert!((40_000..125_000).contains(&node.state.store().size().bytes));
 }

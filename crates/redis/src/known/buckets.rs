@@ -1,30 +1,30 @@
-//! The [known](super::Known) scripts for the token buckets of Traefik and of Spring Cloud Gateway.
+//! The [known](super::KnownScript) scripts for the token buckets of Traefik and of Spring Cloud Gateway.
 
 use tollkeeper_engine::store::{Call, QuotaUsage, StoreError, ValueKind};
 
 use crate::commands;
-use crate::draft::{Draft, KeyId, legacy};
+use crate::limiter_layout::{self, SECOND};
 use crate::reply::Reply;
-use crate::stored::{self, SECOND};
+use crate::staged_writes::{KeyId, StagedWrites, legacy};
 
-use super::keys::{ErrorReply, Keys, NOT_A_NUMBER, number, text};
-use super::results::{Decided, decimal, integers};
+use super::keys::{ErrorReply, KeyCommands, NOT_A_NUMBER, number, text};
+use super::results::{ScriptResult, decimal, integers};
 
 /// The largest rate, burst or cost of a bucket. Products of such numbers stay finite.
 const FLOAT_MAX: f64 = 1e19;
 
 /// A request may borrow its token. Traefik then delays it until the token has come.
-pub(super) fn traefik(keys: &mut Keys<'_, '_>, call: &Call<'_>) -> Decided {
+pub(super) fn traefik(key_commands: &mut KeyCommands<'_, '_>, call: &Call<'_>) -> ScriptResult {
     let [rate, burst, delay_max, ttl, _] = call.numbers;
-    let now = keys.draft.micros() as f64;
+    let now = key_commands.staged.micros() as f64;
     let rate = float(rate)?;
     let burst = float(burst)?;
     let delay_max = float(delay_max)?;
 
-    let key = keys.draft.open(call.names[0]);
-    let is_large = keys.draft.kind(key) == Some(ValueKind::LargeHash);
-    let fields =
-        keys.items_as(key, if is_large { ValueKind::LargeHash } else { ValueKind::Hash })?;
+    let key = key_commands.staged.open(call.names[0]);
+    let is_large = key_commands.staged.kind(key) == Some(ValueKind::LargeHash);
+    let fields = key_commands
+        .items_as(key, if is_large { ValueKind::LargeHash } else { ValueKind::Hash })?;
     // The Lua goes by the order of the fields, and not by their names. The items are `last`, its
     // value, `tokens` and its value.
     let field = |at| fields.get(at).and_then(number).ok_or(NOT_A_NUMBER);
@@ -41,21 +41,25 @@ pub(super) fn traefik(keys: &mut Keys<'_, '_>, call: &Call<'_>) -> Decided {
     // The fifth item would be the name of a third field.
     let has_usual_fields = || !is_large && fields.range(0..5).step_by(2).eq([new[0], new[2]]);
     if fields.is_empty() || has_usual_fields() {
-        keys.write(key, ValueKind::Hash, 0..4, &new);
+        key_commands.write(key, ValueKind::Hash, 0..4, &new);
     } else {
         let words = [&[&b"hset"[..], call.names[0]][..], &new].concat();
-        commands::call(keys.draft, &words).map_err(|error| ErrorReply(Reply::Error(error)))?;
+        commands::call(key_commands.staged, &words)
+            .map_err(|error| ErrorReply(Reply::Error(error)))?;
     }
-    keys.pexpire(key, ttl.saturating_mul(1000));
+    key_commands.pexpire(key, ttl.saturating_mul(1000));
 
     let reply = Reply::Array(vec![Reply::Bulk(b"true".to_vec()), decimal(delay), decimal(tokens)]);
-    Ok((reply, Some(QuotaUsage { is_denied, ..label_bucket(keys.draft, key, tokens, burst) })))
+    Ok((
+        reply,
+        Some(QuotaUsage { is_denied, ..label_bucket(key_commands.staged, key, tokens, burst) }),
+    ))
 }
 
 /// Tokens come once in each whole second.
-pub(super) fn spring(keys: &mut Keys<'_, '_>, call: &Call<'_>) -> Decided {
+pub(super) fn spring(key_commands: &mut KeyCommands<'_, '_>, call: &Call<'_>) -> ScriptResult {
     let [rate, burst, cost, ..] = call.numbers;
-    let now = (keys.draft.micros() / SECOND) as f64;
+    let now = (key_commands.staged.micros() / SECOND) as f64;
     let rate = float(rate)?;
     let burst = float(burst)?;
     let cost = float(cost)?;
@@ -63,18 +67,22 @@ pub(super) fn spring(keys: &mut Keys<'_, '_>, call: &Call<'_>) -> Decided {
         return Err(StoreError::OutOfRange.into());
     }
 
-    let key = keys.draft.open(call.names[0]);
+    let key = key_commands.staged.open(call.names[0]);
     let timestamp = match call.names[1] {
-        b"" => keys.draft.open(&stored::timestamp_key_of(call.names[0])),
-        name => keys.draft.open(name),
+        b"" => key_commands.staged.open(&limiter_layout::timestamp_key(call.names[0])),
+        name => key_commands.staged.open(name),
     };
     // The [conversion](legacy) of an old key knows the name of the second key only if it is the
     // usual one.
-    let old_second =
-        || legacy::second_of(&keys.draft.peek(keys.draft.database, call.names[0])?, keys.draft.now);
-    let tokens = keys.get_number(key)?.unwrap_or(burst);
+    let old_second = || {
+        legacy::last_request_second(
+            &key_commands.staged.peek(key_commands.staged.database, call.names[0])?,
+            key_commands.staged.now,
+        )
+    };
+    let tokens = key_commands.get_number(key)?.unwrap_or(burst);
     let last_time =
-        keys.get_number(timestamp)?.or_else(|| Some(old_second()? as f64)).unwrap_or(0.0);
+        key_commands.get_number(timestamp)?.or_else(|| Some(old_second()? as f64)).unwrap_or(0.0);
 
     let found = (tokens + (now - last_time).max(0.0) * rate).min(burst);
     let is_denied = found < cost;
@@ -82,13 +90,16 @@ pub(super) fn spring(keys: &mut Keys<'_, '_>, call: &Call<'_>) -> Decided {
 
     let ttl = ((burst / rate * 2.0) as i64).saturating_mul(1000);
     if ttl > 0 {
-        keys.psetex(key, &text(tokens), ttl)?;
-        keys.psetex(timestamp, &text(now), ttl)?;
-        keys.draft.set_label(timestamp, Some(burst as u64), Some(0));
+        key_commands.psetex(key, &text(tokens), ttl)?;
+        key_commands.psetex(timestamp, &text(now), ttl)?;
+        key_commands.staged.set_label(timestamp, Some(burst as u64), Some(0));
     }
 
     let reply = integers([(!is_denied).into(), tokens as i64]);
-    Ok((reply, Some(QuotaUsage { is_denied, ..label_bucket(keys.draft, key, tokens, burst) })))
+    Ok((
+        reply,
+        Some(QuotaUsage { is_denied, ..label_bucket(key_commands.staged, key, tokens, burst) }),
+    ))
 }
 
 /// The rate, burst or cost whose bits a call carries.
@@ -98,7 +109,11 @@ fn float(bits: i64) -> Result<f64, StoreError> {
 }
 
 /// Tells operators what a bucket has used.
-fn label_bucket(draft: &mut Draft<'_>, key: KeyId, tokens: f64, burst: f64) -> QuotaUsage {
-    draft.set_label(key, Some(burst as u64), Some(stored::used_of(burst as u64, tokens)));
+fn label_bucket(staged: &mut StagedWrites<'_>, key: KeyId, tokens: f64, burst: f64) -> QuotaUsage {
+    staged.set_label(
+        key,
+        Some(burst as u64),
+        Some(limiter_layout::used_units(burst as u64, tokens)),
+    );
     QuotaUsage { used: (burst - tokens) as i64, quota: burst as i64, is_denied: false }
 }

@@ -1,4 +1,4 @@
-//! The commands that [known](super::Known) scripts call, on keys that are open already. Times are
+//! The commands that [known](super::KnownScript) scripts call, on keys that are open already. Times are
 //! milliseconds.
 
 use core::ops::Range;
@@ -6,16 +6,16 @@ use core::ops::Range;
 use tollkeeper_engine::store::{Items, StoreError, ValueKind};
 
 use crate::commands::integer;
-use crate::draft::{Draft, KeyId};
-use crate::number_text::{Decimal, REDIS_DIGITS, general};
+use crate::number_text::{Decimal, REDIS_DIGITS, format_general};
 use crate::reply::{Reply, TTL_NO_EXPIRY, TTL_NO_KEY};
+use crate::staged_writes::{KeyId, StagedWrites};
 
 /// Why a script ends early. As in Redis, what it has done before stays.
 pub(super) struct ErrorReply(pub(super) Reply);
 
 impl From<StoreError> for ErrorReply {
     fn from(error: StoreError) -> Self {
-        Self(super::reply_of(Err(error)))
+        Self(super::reply_from_result(Err(error)))
     }
 }
 
@@ -35,20 +35,20 @@ pub(super) fn number(text: &[u8]) -> Option<f64> {
 
 /// The text that a command gets for a number of Lua.
 pub(super) fn text(number: f64) -> String {
-    general(number, REDIS_DIGITS)
+    format_general(number, REDIS_DIGITS)
 }
 
 /// A draft with Redis' commands.
-pub(super) struct Keys<'a, 'b> {
-    pub(super) draft: &'a mut Draft<'b>,
+pub(super) struct KeyCommands<'a, 'b> {
+    pub(super) staged: &'a mut StagedWrites<'b>,
 }
 
-impl Keys<'_, '_> {
+impl KeyCommands<'_, '_> {
     /// The items of a key that is missing or has this kind.
     pub(super) fn items_as(&self, key: KeyId, kind: ValueKind) -> Result<&Items, ErrorReply> {
-        match self.draft.kind(key) {
+        match self.staged.kind(key) {
             Some(found) if found != kind => Err(StoreError::WrongType.into()),
-            _ => Ok(self.draft.items(key)),
+            _ => Ok(self.staged.items(key)),
         }
     }
 
@@ -64,16 +64,16 @@ impl Keys<'_, '_> {
 
     /// `PTTL`.
     pub(super) fn pttl(&self, key: KeyId) -> i64 {
-        match self.draft.expires_at(key) {
-            Some(at) => at.saturating_sub(self.draft.millis()),
-            None if self.draft.kind(key).is_some() => TTL_NO_EXPIRY,
+        match self.staged.expires_at(key) {
+            Some(at) => at.saturating_sub(self.staged.millis()),
+            None if self.staged.kind(key).is_some() => TTL_NO_EXPIRY,
             None => TTL_NO_KEY,
         }
     }
 
     /// `PEXPIRE`. Returns `ttl`, because most scripts put it into their reply.
     pub(super) fn pexpire(&mut self, key: KeyId, ttl: i64) -> i64 {
-        self.draft.set_expiry(key, Some(self.draft.millis().saturating_add(ttl)));
+        self.staged.set_expiry(key, Some(self.staged.millis().saturating_add(ttl)));
         ttl
     }
 
@@ -82,8 +82,8 @@ impl Keys<'_, '_> {
         if ttl <= 0 {
             return Err(StoreError::OutOfRange.into());
         }
-        self.draft.create(key, ValueKind::String);
-        self.draft.splice(key, 0..0, &[value.as_bytes()]);
+        self.staged.create(key, ValueKind::String);
+        self.staged.splice(key, 0..0, &[value.as_bytes()]);
         self.pexpire(key, ttl);
         Ok(())
     }
@@ -92,7 +92,7 @@ impl Keys<'_, '_> {
     pub(super) fn incrby(&mut self, key: KeyId, units: i64) -> Result<i64, ErrorReply> {
         let before = self.get(key)?.map_or(Ok(0), integer)?;
         let sum = before.checked_add(units).ok_or(StoreError::Overflow)?;
-        self.write(key, ValueKind::String, 0..1, &[&Decimal::of(sum)]);
+        self.write(key, ValueKind::String, 0..1, &[&Decimal::new(sum)]);
         Ok(sum)
     }
 
@@ -104,9 +104,9 @@ impl Keys<'_, '_> {
         range: Range<usize>,
         items: &[&[u8]],
     ) {
-        if self.draft.kind(key).is_none() {
-            self.draft.create(key, kind);
+        if self.staged.kind(key).is_none() {
+            self.staged.create(key, kind);
         }
-        self.draft.splice(key, range, items);
+        self.staged.splice(key, range, items);
     }
 }

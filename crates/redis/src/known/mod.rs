@@ -23,63 +23,63 @@ use tollkeeper_engine::store::{
     Call, Program, QuotaUsage, ReplyField, StoreEntry, StoreError, StoreReply,
 };
 
+use super::limiter_layout;
+use super::limiters::RedisLimiter;
 use super::lua::Inputs;
-use super::number_text::{LUA_DIGITS, general};
-use super::projects::RedisLimiter;
-use super::reply::{Reply, shown};
-use super::request::Note;
-use super::stored;
+use super::number_text::{LUA_DIGITS, format_general};
+use super::reply::{Reply, excerpt};
+use super::request::ResponsePart;
 
 pub(super) use native::run;
 
-use Argument::{Fixed, Float, Is, Micros, Quota, QuotaIfAny, Whole};
+use ArgumentSource::{Equals, Fixed, Float, Integer, Micros, OptionalQuota, Quota};
 
 /// Where one of a call's `numbers` comes from. Indexes are those of Lua's `ARGV`, from 1.
 #[derive(Clone, Copy)]
-enum Argument {
-    Whole(usize),
+enum ArgumentSource {
+    Integer(usize),
     /// A number that is only compared with counts. It may have a fraction, or be infinite.
     Quota(usize),
     /// A quota that the script itself does not read. -1 if it is missing or not a number.
-    QuotaIfAny(usize),
+    OptionalQuota(usize),
     Float(usize),
     /// Seconds with a fraction, as microseconds.
     Micros(usize),
     /// 1 if the argument is this text, or else 0.
-    Is(usize, &'static str),
+    Equals(usize, &'static str),
     Fixed(i64),
 }
 
 /// The program for a name in `scripts.txt`, and the sources of its numbers. No program that decides
 /// gets the client's time.
 #[rustfmt::skip]
-fn program(name: &str) -> Option<(Program, &'static [Argument])> {
+fn program(name: &str) -> Option<(Program, &'static [ArgumentSource])> {
     Some(match name {
-        "express" => (Program::Express, &[Whole(1)]),
-        "express-4.2.3" => (Program::Express, &[Whole(2), Is(1, "1")]),
-        "express-4.2.1" => (Program::ExpressEarly, &[Whole(2), Is(1, "1")]),
-        "express-3" => (Program::ExpressEarly, &[Whole(2), Is(1, "1"), Fixed(1)]),
+        "express" => (Program::Express, &[Integer(1)]),
+        "express-4.2.3" => (Program::Express, &[Integer(2), Equals(1, "1")]),
+        "express-4.2.1" => (Program::ExpressEarly, &[Integer(2), Equals(1, "1")]),
+        "express-3" => (Program::ExpressEarly, &[Integer(2), Equals(1, "1"), Fixed(1)]),
         "express-read" => (Program::ExpressRead, &[]),
-        "flexible" => (Program::Flexible, &[Whole(1), Whole(2), QuotaIfAny(3)]),
-        "fastify" => (Program::Fastify, &[Whole(1), Quota(2), Is(3, "true"), Is(4, "true")]),
-        "fastify-10.2" => (Program::FastifyEarly, &[Whole(1), Quota(2), Is(3, "true"), Is(4, "true")]),
-        "fastify-10" => (Program::FastifyEarly, &[Whole(1), Quota(2), Is(3, "true")]),
-        "fastify-8" => (Program::FastifyBan, &[Whole(1), Quota(2), Is(4, "true"), Fixed(0), Quota(3)]),
+        "flexible" => (Program::Flexible, &[Integer(1), Integer(2), OptionalQuota(3)]),
+        "fastify" => (Program::Fastify, &[Integer(1), Quota(2), Equals(3, "true"), Equals(4, "true")]),
+        "fastify-10.2" => (Program::FastifyEarly, &[Integer(1), Quota(2), Equals(3, "true"), Equals(4, "true")]),
+        "fastify-10" => (Program::FastifyEarly, &[Integer(1), Quota(2), Equals(3, "true")]),
+        "fastify-8" => (Program::FastifyBan, &[Integer(1), Quota(2), Equals(4, "true"), Fixed(0), Quota(3)]),
         "fastify-read" => (Program::FastifyRead, &[]),
-        "fastify-refund" => (Program::FastifyRefund, &[Whole(1)]),
-        "throttler" => (Program::Throttler, &[Whole(2), Quota(3), Whole(4)]),
-        "throttler-0.3" => (Program::ExpressEarly, &[Whole(1), Fixed(0), Fixed(1)]),
-        "fixed" => (Program::FixedWindow, &[Whole(1), Whole(2)]),
-        "fixed-2.1" => (Program::FixedWindow, &[Whole(1), Fixed(1)]),
-        "moving" => (Program::MovingWindow, &[Whole(2), Whole(3), Whole(4)]),
-        "moving-2.1" => (Program::MovingWindow, &[Whole(2), Whole(3), Fixed(1)]),
-        "moving-read" => (Program::MovingWindowRead, &[Micros(1), Whole(2)]),
-        "moving-read-3.10" => (Program::MovingWindowRead, &[Micros(1), Whole(2), Fixed(1)]),
-        "moving-read-2.1" => (Program::MovingWindowRead, &[Micros(1), Whole(2), Fixed(2)]),
-        "sliding" => (Program::SlidingWindow, &[Quota(1), Whole(2), Whole(3)]),
-        "sliding-read" => (Program::SlidingWindowRead, &[Whole(1)]),
+        "fastify-refund" => (Program::FastifyRefund, &[Integer(1)]),
+        "throttler" => (Program::Throttler, &[Integer(2), Quota(3), Integer(4)]),
+        "throttler-0.3" => (Program::ExpressEarly, &[Integer(1), Fixed(0), Fixed(1)]),
+        "fixed" => (Program::FixedWindow, &[Integer(1), Integer(2)]),
+        "fixed-2.1" => (Program::FixedWindow, &[Integer(1), Fixed(1)]),
+        "moving" => (Program::MovingWindow, &[Integer(2), Integer(3), Integer(4)]),
+        "moving-2.1" => (Program::MovingWindow, &[Integer(2), Integer(3), Fixed(1)]),
+        "moving-read" => (Program::MovingWindowRead, &[Micros(1), Integer(2)]),
+        "moving-read-3.10" => (Program::MovingWindowRead, &[Micros(1), Integer(2), Fixed(1)]),
+        "moving-read-2.1" => (Program::MovingWindowRead, &[Micros(1), Integer(2), Fixed(2)]),
+        "sliding" => (Program::SlidingWindow, &[Quota(1), Integer(2), Integer(3)]),
+        "sliding-read" => (Program::SlidingWindowRead, &[Integer(1)]),
         "clear" => (Program::Clear, &[]),
-        "traefik" => (Program::Traefik, &[Float(1), Float(2), Float(5), Whole(3)]),
+        "traefik" => (Program::Traefik, &[Float(1), Float(2), Float(5), Integer(3)]),
         "spring" => (Program::Spring, &[Float(1), Float(2), Float(4)]),
         _ => return None,
     })
@@ -87,12 +87,12 @@ fn program(name: &str) -> Option<(Program, &'static [Argument])> {
 
 /// A script of a well-known limiter. It is recognised by its hash, and a [`Program`] does its work
 /// without Lua.
-pub struct Known {
+pub struct KnownScript {
     hash: &'static str,
-    project: RedisLimiter,
+    limiter: RedisLimiter,
     /// What it does.
     pub program: Program,
-    sources: &'static [Argument],
+    sources: &'static [ArgumentSource],
 }
 
 pub(super) const READ_ONLY: &str = "ERR Write commands are not allowed from read-only scripts.";
@@ -107,34 +107,34 @@ pub(super) enum CallError {
     #[error("ERR pattern must be PREFIX*, but is '{0}'")]
     NotAPrefix(String),
     #[error("ERR ARGV[{index}] must be {allowed}, but is '{found}'")]
-    WrongArgument { index: usize, allowed: &'static str, found: String },
+    InvalidArgument { index: usize, allowed: &'static str, found: String },
 }
 
 const TABLE: &str = include_str!("scripts.txt");
 
-static KNOWN: LazyLock<BTreeMap<&[u8], Known>> = LazyLock::new(|| {
+static KNOWN: LazyLock<BTreeMap<&[u8], KnownScript>> = LazyLock::new(|| {
     TABLE
         .lines()
-        .filter_map(Known::of_line)
+        .filter_map(KnownScript::from_line)
         .map(|script| (script.hash.as_bytes(), script))
         .collect()
 });
 
-impl Known {
-    fn of_line(line: &'static str) -> Option<Self> {
+impl KnownScript {
+    fn from_line(line: &'static str) -> Option<Self> {
         let mut words = line.split_whitespace();
         let hash = words.next()?;
         let (program, sources) = program(words.next()?)?;
-        Some(Self { hash, project: RedisLimiter::of_package(words.next()?)?, program, sources })
+        Some(Self { hash, limiter: RedisLimiter::for_package(words.next()?)?, program, sources })
     }
 
     /// The script with a hash in lower case.
-    pub fn of_hash(hash: &[u8]) -> Option<&'static Self> {
+    pub fn from_hash(hash: &[u8]) -> Option<&'static Self> {
         KNOWN.get(hash)
     }
 
-    pub(super) fn project(&self) -> u8 {
-        self.project.number()
+    pub(super) fn limiter(&self) -> u8 {
+        self.limiter.number()
     }
 
     /// The call for the script's `KEYS` and `ARGV`.
@@ -142,10 +142,10 @@ impl Known {
         &self,
         Inputs { keys, arguments }: Inputs<'_, 'a>,
     ) -> Result<Call<'a>, CallError> {
-        let Self { project, program, sources, .. } = *self;
+        let Self { limiter, program, sources, .. } = *self;
         let mut call =
-            Call { program, project: project.number(), names: [b""; 2], numbers: [0; 5] };
-        let needed = program.keys();
+            Call { program, project: limiter.number(), names: [b""; 2], numbers: [0; 5] };
+        let needed = program.key_count();
         if keys.len() < needed || (needed == 2 && keys[0] == keys[1]) {
             return Err(CallError::TooFewKeys { needed });
         }
@@ -169,80 +169,85 @@ fn prefix(pattern: &[u8]) -> Result<&[u8], CallError> {
     let prefix = pattern
         .strip_suffix(b"*")
         .filter(|prefix| !prefix.iter().any(|byte| b"*?[\\".contains(byte)));
-    prefix.ok_or_else(|| CallError::NotAPrefix(shown(pattern)))
+    prefix.ok_or_else(|| CallError::NotAPrefix(excerpt(pattern)))
 }
 
-impl Argument {
+impl ArgumentSource {
     fn read<'a>(self, argument: impl Fn(usize) -> &'a [u8]) -> Result<i64, CallError> {
-        let wrong = |index, allowed| CallError::WrongArgument {
+        let wrong = |index, allowed| CallError::InvalidArgument {
             index,
             allowed,
-            found: shown(argument(index)),
+            found: excerpt(argument(index)),
         };
         let parsed = |index| core::str::from_utf8(argument(index)).ok()?.parse::<f64>().ok();
         let float =
             |at| parsed(at).filter(|number| !number.is_nan()).ok_or_else(|| wrong(at, "a number"));
 
         Ok(match self {
-            Whole(index) => match parsed(index) {
+            Integer(index) => match parsed(index) {
                 Some(number) if number == number as i64 as f64 => number as i64,
                 _ => return Err(wrong(index, "an integer")),
             },
             Quota(index) => float(index)?.floor() as i64,
-            QuotaIfAny(index) => parsed(index).map_or(-1, |quota| quota as i64),
+            OptionalQuota(index) => parsed(index).map_or(-1, |quota| quota as i64),
             Float(index) => float(index)?.to_bits() as i64,
             Micros(index) => (float(index)? * 1e6).round() as i64,
-            Is(index, text) => (argument(index) == text.as_bytes()).into(),
+            Equals(index, text) => (argument(index) == text.as_bytes()).into(),
             Fixed(number) => number,
         })
     }
 }
 
 /// Tells operators about a call: whether it was done, and its key's usage.
-pub(super) fn note(call: &Call<'_>, is_done: bool, usage: Option<QuotaUsage>, out: &mut Vec<u8>) {
+pub(super) fn record_call(
+    call: &Call<'_>,
+    is_ok: bool,
+    usage: Option<QuotaUsage>,
+    out: &mut Vec<u8>,
+) {
     // The second key of a sliding window is that of the current window.
     let name = if call.program == Program::SlidingWindow { call.names[1] } else { call.names[0] };
     let is_notable = |usage: &QuotaUsage| usage.is_denied || usage.used > usage.quota / 2;
-    match usage.filter(|usage| is_done && is_notable(usage)) {
-        Some(usage) => Note::Used(call.project, usage, name).encode(out),
+    match usage.filter(|usage| is_ok && is_notable(usage)) {
+        Some(usage) => ResponsePart::Usage(call.project, usage, name).encode(out),
         None if call.program.counts_request() => {
-            Note::Counted { project: call.project, is_done }.encode(out)
+            ResponsePart::Counted { limiter: call.project, is_ok }.encode(out)
         }
         None => {}
     }
 }
 
 /// Whether a key has the time of one of Spring's buckets. Reports show only the key of its tokens.
-pub fn is_only_a_time(entry: &StoreEntry) -> bool {
-    entry.label().used == Some(0) && stored::tokens_key_of(entry.name()).is_some()
+pub fn is_timestamp_key(entry: &StoreEntry) -> bool {
+    entry.label().used == Some(0) && limiter_layout::tokens_key(entry.name()).is_some()
 }
 
 /// What the client is told about the result of a program.
-pub fn reply_of(result: Result<StoreReply, StoreError>) -> Reply {
+pub fn reply_from_result(result: Result<StoreReply, StoreError>) -> Reply {
     match result {
-        Ok(StoreReply::One(one)) => reply_of_field(one),
+        Ok(StoreReply::One(one)) => reply_from_field(one),
         Ok(StoreReply::List(all)) => {
-            Reply::Array(all.into_iter().flatten().map(reply_of_field).collect())
+            Reply::Array(all.into_iter().flatten().map(reply_from_field).collect())
         }
         Ok(StoreReply::Clearing(_)) => {
             Reply::Error("ERR the keys are deleted, but their number is not known any more".into())
         }
-        Err(error) => Reply::Error(message(error).into()),
+        Err(error) => Reply::Error(error_message(error).into()),
     }
 }
 
-fn reply_of_field(field: ReplyField) -> Reply {
+fn reply_from_field(field: ReplyField) -> Reply {
     match field {
         ReplyField::Null => Reply::Null,
-        ReplyField::Done => Reply::OK,
+        ReplyField::Ok => Reply::OK,
         ReplyField::True => Reply::Bulk(b"true".to_vec()),
         ReplyField::Integer(number) => Reply::Integer(number),
         ReplyField::Digits(number) => Reply::Bulk(number.to_string().into_bytes()),
-        ReplyField::Decimal(number) => Reply::Bulk(general(number, LUA_DIGITS).into_bytes()),
+        ReplyField::Decimal(number) => Reply::Bulk(format_general(number, LUA_DIGITS).into_bytes()),
     }
 }
 
-pub(super) fn message(error: StoreError) -> String {
+pub(super) fn error_message(error: StoreError) -> String {
     match error {
         StoreError::WrongType => {
             "WRONGTYPE Operation against a key holding the wrong kind of value".into()

@@ -1,4 +1,4 @@
-//! What each [known](super::Known) script does, on the keys and values that its Lua uses. So a
+//! What each [known](super::KnownScript) script does, on the keys and values that its Lua uses. So a
 //! script that has changed a little goes on with the same counters.
 //!
 //! Where the Lua uses its caller's time, these functions use ours. A stored time may come from any
@@ -6,22 +6,22 @@
 
 use tollkeeper_engine::store::{Call, Program, QuotaUsage};
 
-use crate::draft::{Draft, KeyId};
 use crate::reply::{Reply, TTL_NO_EXPIRY};
+use crate::staged_writes::{KeyId, StagedWrites};
 
 use super::buckets::{spring, traefik};
 use super::counters::{fastify, refund, throttler};
-use super::keys::{ErrorReply, Keys, number};
-use super::results::{Decided, allowed_or_not, counted, integers};
+use super::keys::{ErrorReply, KeyCommands, number};
+use super::results::{ScriptResult, integers, quota_usage, verdict_reply};
 use super::windows::{moving_window, read_moving_window, slide, sliding_window, window_millis};
 
 /// Runs the call of a known script, unless it clears keys. The draft has the call's project
 /// already. Returns the reply, and the usage if the script has a quota.
-pub(crate) fn run(call: &Call<'_>, draft: &mut Draft<'_>) -> (Reply, Option<QuotaUsage>) {
+pub(crate) fn run(call: &Call<'_>, staged: &mut StagedWrites<'_>) -> (Reply, Option<QuotaUsage>) {
     let decided = match call.program {
-        Program::Traefik => traefik(&mut Keys { draft }, call),
-        Program::Spring => spring(&mut Keys { draft }, call),
-        _ => count_and_label(&mut Keys { draft }, call),
+        Program::Traefik => traefik(&mut KeyCommands { staged }, call),
+        Program::Spring => spring(&mut KeyCommands { staged }, call),
+        _ => count_and_label(&mut KeyCommands { staged }, call),
     };
     match decided {
         Ok((reply, usage)) => (reply, usage.filter(|usage| usage.quota >= 0)),
@@ -30,68 +30,79 @@ pub(crate) fn run(call: &Call<'_>, draft: &mut Draft<'_>) -> (Reply, Option<Quot
 }
 
 /// Runs a script that counts, and tells operators the quota of its keys.
-fn count_and_label(keys: &mut Keys<'_, '_>, call: &Call<'_>) -> Decided {
-    let key = keys.draft.open(call.names[0]);
-    let other = if call.program.keys() == 2 { keys.draft.open(call.names[1]) } else { key };
-    let (reply, usage) = count(keys, key, other, call)?;
+fn count_and_label(key_commands: &mut KeyCommands<'_, '_>, call: &Call<'_>) -> ScriptResult {
+    let key = key_commands.staged.open(call.names[0]);
+    let other =
+        if call.program.key_count() == 2 { key_commands.staged.open(call.names[1]) } else { key };
+    let (reply, usage) = count(key_commands, key, other, call)?;
 
     if let Some(quota) = usage.and_then(|usage| u64::try_from(usage.quota).ok()) {
-        keys.draft.set_label(key, Some(quota), None);
-        keys.draft.set_label(other, Some(quota), None);
+        key_commands.staged.set_label(key, Some(quota), None);
+        key_commands.staged.set_label(other, Some(quota), None);
     }
     Ok((reply, usage))
 }
 
 /// The scripts whose values say what is used.
-fn count(keys: &mut Keys<'_, '_>, key: KeyId, other: KeyId, call: &Call<'_>) -> Decided {
+fn count(
+    key_commands: &mut KeyCommands<'_, '_>,
+    key: KeyId,
+    other: KeyId,
+    call: &Call<'_>,
+) -> ScriptResult {
     let reply = match (call.program, call.numbers) {
-        (Program::Express, [window, ..]) if keys.pttl(key) <= 0 => {
-            keys.psetex(key, "1", window)?;
+        (Program::Express, [window, ..]) if key_commands.pttl(key) <= 0 => {
+            key_commands.psetex(key, "1", window)?;
             integers([1, window])
         }
         (Program::Express | Program::ExpressEarly, [window, renews, ttl_min, ..]) => {
-            let count = keys.incrby(key, 1)?;
-            let ttl = keys.pttl(key);
+            let count = key_commands.incrby(key, 1)?;
+            let ttl = key_commands.pttl(key);
             let is_renewed = ttl < ttl_min || renews != 0;
-            integers([count, if is_renewed { keys.pexpire(key, window) } else { ttl }])
+            integers([count, if is_renewed { key_commands.pexpire(key, window) } else { ttl }])
         }
-        (Program::ExpressRead, _) => Reply::Array(value_and_ttl(keys, key)?.into()),
+        (Program::ExpressRead, _) => Reply::Array(value_and_ttl(key_commands, key)?.into()),
         (Program::Flexible, [cost, seconds, quota, ..]) => {
             let window = window_millis(seconds)?;
-            let count = keys.incrby(key, cost)?;
-            let ttl = keys.pttl(key);
-            let ttl = if ttl == TTL_NO_EXPIRY { keys.pexpire(key, window) } else { ttl };
-            return Ok((integers([count, ttl]), Some(counted(count, quota))));
+            let count = key_commands.incrby(key, cost)?;
+            let ttl = key_commands.pttl(key);
+            let ttl = if ttl == TTL_NO_EXPIRY { key_commands.pexpire(key, window) } else { ttl };
+            return Ok((integers([count, ttl]), Some(quota_usage(count, quota))));
         }
         (Program::Fastify | Program::FastifyEarly | Program::FastifyBan, _) => {
-            return fastify(keys, key, call);
+            return fastify(key_commands, key, call);
         }
-        (Program::FastifyRead, _) => match keys.get(key)?.map_or(Some(0.0), number) {
-            Some(count) => integers([count as i64, keys.pttl(key).max(0)]),
+        (Program::FastifyRead, _) => match key_commands.get(key)?.map_or(Some(0.0), number) {
+            Some(count) => integers([count as i64, key_commands.pttl(key).max(0)]),
             None => integers([]),
         },
-        (Program::FastifyRefund, [window, ..]) => refund(keys, key, window)?,
-        (Program::Throttler, numbers) => return throttler(keys, key, other, numbers),
+        (Program::FastifyRefund, [window, ..]) => refund(key_commands, key, window)?,
+        (Program::Throttler, numbers) => return throttler(key_commands, key, other, numbers),
         (Program::FixedWindow, [seconds, cost, ..]) => {
-            let count = keys.incrby(key, cost)?;
+            let count = key_commands.incrby(key, cost)?;
             if count == cost {
-                keys.pexpire(key, seconds.saturating_mul(1000));
+                key_commands.pexpire(key, seconds.saturating_mul(1000));
             }
             Reply::Integer(count)
         }
         (Program::MovingWindow | Program::SlidingWindow, [quota, _, cost, ..]) if cost > quota => {
-            return allowed_or_not(counted(cost, quota));
+            return verdict_reply(quota_usage(cost, quota));
         }
-        (Program::MovingWindow, numbers) => return moving_window(keys, key, numbers),
-        (Program::MovingWindowRead, _) => read_moving_window(keys, key, call)?,
-        (Program::SlidingWindow, numbers) => return sliding_window(keys, key, other, numbers),
+        (Program::MovingWindow, numbers) => return moving_window(key_commands, key, numbers),
+        (Program::MovingWindowRead, _) => read_moving_window(key_commands, key, call)?,
+        (Program::SlidingWindow, numbers) => {
+            return sliding_window(key_commands, key, other, numbers);
+        }
         (Program::SlidingWindowRead, [seconds, ..]) => {
             // A key of another type must fail before anything changes.
-            keys.get(key)?;
-            keys.get(other)?;
-            slide(keys, key, other, window_millis(seconds)?)?;
+            key_commands.get(key)?;
+            key_commands.get(other)?;
+            slide(key_commands, key, other, window_millis(seconds)?)?;
             Reply::Array(
-                value_and_ttl(keys, key)?.into_iter().chain(value_and_ttl(keys, other)?).collect(),
+                value_and_ttl(key_commands, key)?
+                    .into_iter()
+                    .chain(value_and_ttl(key_commands, other)?)
+                    .collect(),
             )
         }
         _ => return Err("ERR this is not a known script".into()),
@@ -100,7 +111,7 @@ fn count(keys: &mut Keys<'_, '_>, key: KeyId, other: KeyId, call: &Call<'_>) -> 
 }
 
 /// `GET` and `PTTL`.
-fn value_and_ttl(keys: &Keys<'_, '_>, key: KeyId) -> Result<[Reply; 2], ErrorReply> {
-    let value = keys.get(key)?.map_or(Reply::Null, |value| Reply::Bulk(value.to_vec()));
-    Ok([value, Reply::Integer(keys.pttl(key))])
+fn value_and_ttl(key_commands: &KeyCommands<'_, '_>, key: KeyId) -> Result<[Reply; 2], ErrorReply> {
+    let value = key_commands.get(key)?.map_or(Reply::Null, |value| Reply::Bulk(value.to_vec()));
+    Ok([value, Reply::Integer(key_commands.pttl(key))])
 }

@@ -1,14 +1,14 @@
-//! The replies and usages that [known](super::Known) scripts return.
+//! The replies and usages that [known](super::KnownScript) scripts return.
 
 use tollkeeper_engine::store::QuotaUsage;
 
-use crate::number_text::{LUA_DIGITS, general};
+use crate::number_text::{LUA_DIGITS, format_general};
 use crate::reply::Reply;
 
 use super::keys::ErrorReply;
 
 /// The reply, and the usage if the script has a quota.
-pub(super) type Decided = Result<(Reply, Option<QuotaUsage>), ErrorReply>;
+pub(super) type ScriptResult = Result<(Reply, Option<QuotaUsage>), ErrorReply>;
 
 pub(super) fn integers<const N: usize>(numbers: [i64; N]) -> Reply {
     Reply::Array(numbers.map(Reply::Integer).into())
@@ -21,13 +21,13 @@ pub(super) fn boolean(value: bool) -> Reply {
 
 /// The reply that Redis makes of Lua's `tostring`.
 pub(super) fn decimal(number: f64) -> Reply {
-    Reply::Bulk(general(number, LUA_DIGITS).into_bytes())
+    Reply::Bulk(format_general(number, LUA_DIGITS).into_bytes())
 }
 
-pub(super) fn counted(used: i64, quota: i64) -> QuotaUsage {
+pub(super) fn quota_usage(used: i64, quota: i64) -> QuotaUsage {
     QuotaUsage { used, quota, is_denied: used > quota }
 }
 
-pub(super) fn allowed_or_not(usage: QuotaUsage) -> Decided {
+pub(super) fn verdict_reply(usage: QuotaUsage) -> ScriptResult {
     Ok((boolean(!usage.is_denied), Some(usage)))
 }

@@ -8,8 +8,8 @@ use tollkeeper_engine::state::State;
 use tollkeeper_engine::store::{QuotaUsage, ValueKind};
 use tollkeeper_engine::time::{Nanos, Now, Timestamp, UtcTime};
 
-use crate::budget::Budget;
-use crate::draft::{Draft, with_draft};
+use crate::budget::WorkBudget;
+use crate::staged_writes::{StagedWrites, with_staged_writes};
 
 use super::*;
 
@@ -32,28 +32,28 @@ impl Node {
     }
 
     fn old(&self, line: &str) -> (Reply, Option<QuotaUsage>) {
-        let outcome = self.state.store_mut().perform(&call_of(line), self.now, u64::MAX);
-        (reply_of(outcome.reply), outcome.usage)
+        let outcome = self.state.store_mut().apply_call(&call_of(line), self.now, u64::MAX);
+        (reply_from_result(outcome.reply), outcome.usage)
     }
 
     fn native(&self, line: &str) -> (Reply, Option<QuotaUsage>) {
-        self.draft(|draft| {
+        self.with_staged(|staged| {
             let call = call_of(line);
-            draft.project = call.project;
-            run(&call, draft)
+            staged.limiter = call.project;
+            run(&call, staged)
         })
     }
 
-    fn draft<T>(&self, run: impl FnOnce(&mut Draft<'_>) -> T) -> T {
-        with_draft(&self.state, self.now, |draft| {
-            let result = run(draft);
-            assert_eq!(draft.budget.exceeded(), None);
+    fn with_staged<T>(&self, run: impl FnOnce(&mut StagedWrites<'_>) -> T) -> T {
+        with_staged_writes(&self.state, self.now, |staged| {
+            let result = run(staged);
+            assert_eq!(staged.budget.exceeded(), None);
             result
         })
     }
 
     /// The reply in RESP2, with blanks for line breaks.
-    fn ask(&self, line: &str) -> String {
+    fn request(&self, line: &str) -> String {
         let mut out = Vec::new();
         self.native(line).0.write(Default::default(), &mut out);
         String::from_utf8(out).unwrap().replace("\r\n", " ").trim_end().to_owned()
@@ -61,25 +61,25 @@ impl Node {
 
     /// Stores a key as an unknown script would, for a minute.
     fn put(&self, name: &str, kind: ValueKind, items: &str) {
-        self.draft(|draft| {
-            let key = draft.open(name.as_bytes());
-            draft.project = RedisLimiter::SCRIPTS.number();
-            draft.create(key, kind);
-            draft.splice(key, 0..0, &items.split(' ').map(str::as_bytes).collect::<Vec<_>>());
-            draft.set_expiry(key, Some(draft.millis() + 60_000));
+        self.with_staged(|staged| {
+            let key = staged.open(name.as_bytes());
+            staged.limiter = RedisLimiter::SCRIPTS.number();
+            staged.create(key, kind);
+            staged.splice(key, 0..0, &items.split(' ').map(str::as_bytes).collect::<Vec<_>>());
+            staged.set_expiry(key, Some(staged.millis() + 60_000));
         });
     }
 
     fn items(&self, name: &str) -> String {
-        self.draft(|draft| {
-            let key = draft.open(name.as_bytes());
-            String::from_utf8(draft.items(key).range(0..99).collect::<Vec<_>>().join(&b' '))
+        self.with_staged(|staged| {
+            let key = staged.open(name.as_bytes());
+            String::from_utf8(staged.items(key).range(0..99).collect::<Vec<_>>().join(&b' '))
                 .unwrap()
         })
     }
 
     /// What `usage` shows of a key: its project, its quota, and what it has used.
-    fn shown(&self, name: &str) -> Option<(u8, Option<u64>, u64)> {
+    fn usage(&self, name: &str) -> Option<(u8, Option<u64>, u64)> {
         let store = self.state.store();
         let entry = store.get(store.location(0, name.as_bytes()), 0, name.as_bytes())?;
         let shown = (entry.project(), entry.quota(), entry.used(self.now.time));
@@ -93,7 +93,7 @@ fn call_of(line: &str) -> Call<'_> {
     let row = TABLE.lines().find(|row| row.split_whitespace().nth(1) == Some(name)).unwrap();
     let [keys, arguments]: [Vec<_>; 2] = <[&str; 2]>::from(rest.split_once(',').unwrap())
         .map(|words| words.split_whitespace().map(str::as_bytes).collect());
-    Known::of_hash(&row.as_bytes()[..40])
+    KnownScript::from_hash(&row.as_bytes()[..40])
         .unwrap()
         .call(Inputs { keys: &keys, arguments: &arguments })
         .unwrap()
@@ -145,7 +145,7 @@ proptest! {
             let line = words.collect::<Vec<_>>().join(" ");
             let found = if step < converted_at { new.old(&line) } else { new.native(&line) };
             prop_assert_eq!(found, old.old(&line), "step {}: {}", step, line);
-            let [old, new] = [old, new].map(|node| node.shown("k").filter(|of| of.2 > 0));
+            let [old, new] = [old, new].map(|node| node.usage("k").filter(|of| of.2 > 0));
             prop_assert_eq!(new, old, "step {}: {}", step, line);
         }
     }
@@ -163,7 +163,7 @@ proptest! {
                 node.put(name, kind, &items[..if kind == ValueKind::String { 1 } else { 4 }].join(" "));
             }
             let line = line.replace(['W', 'S', 'Q', 'T'], number).replace('C', "1");
-            prop_assert!(!node.ask(&line).is_empty());
+            prop_assert!(!node.request(&line).is_empty());
         }
     }
 }
@@ -171,7 +171,10 @@ proptest! {
 #[test]
 fn each_script_in_the_table_has_a_program() {
     for line in TABLE.lines().filter(|line| !line.starts_with('#')) {
-        assert!(Known::of_line(line).is_some_and(|script| script.hash.len() == 40), "{line}");
+        assert!(
+            KnownScript::from_line(line).is_some_and(|script| script.hash.len() == 40),
+            "{line}"
+        );
     }
 }
 
@@ -198,26 +201,26 @@ fn old_values_become_what_the_lua_would_have_stored() {
     // One second has begun on the cluster's clock, although two have on the wall.
     assert_eq!(node.items("{a}.timestamp"), "1800000001");
     assert_eq!(node.items("{a}.tokens"), "5");
-    assert_eq!(node.shown("{a}.timestamp"), Some((7, Some(9), 0)));
-    assert_eq!(node.ask("spring {a}.tokens {a}.timestamp , 1 9 0 1"), "*2 :1 :5");
+    assert_eq!(node.usage("{a}.timestamp"), Some((7, Some(9), 0)));
+    assert_eq!(node.request("spring {a}.tokens {a}.timestamp , 1 9 0 1"), "*2 :1 :5");
 }
 
 #[test]
 fn known_scripts_go_on_with_what_others_have_stored() {
     let node = Node::new(0);
     node.put("text", ValueKind::String, "2.5");
-    assert_eq!(node.ask("express-read text ,"), "*2 $3 2.5 :60000");
-    assert_eq!(node.ask("fastify-refund text , 1000"), "*2 :1 :60000");
-    assert_eq!(node.ask("fixed text , 60 1"), "-ERR value is not an integer or out of range");
-    assert_eq!(node.ask("throttler hits text , name 1000 5 1000"), "*4 :1 :1000 :1 :60000");
-    assert!(node.ask("moving text , 0 5 60 1").starts_with("-WRONGTYPE"));
+    assert_eq!(node.request("express-read text ,"), "*2 $3 2.5 :60000");
+    assert_eq!(node.request("fastify-refund text , 1000"), "*2 :1 :60000");
+    assert_eq!(node.request("fixed text , 60 1"), "-ERR value is not an integer or out of range");
+    assert_eq!(node.request("throttler hits text , name 1000 5 1000"), "*4 :1 :1000 :1 :60000");
+    assert!(node.request("moving text , 0 5 60 1").starts_with("-WRONGTYPE"));
     // Their clocks are an hour ahead.
     node.put("bucket", ValueKind::Hash, "last 1800003600000000 tokens 1.5");
-    assert_eq!(node.ask("traefik bucket , 1 5 60 0 0"), "*3 $4 true $1 0 $3 0.5");
+    assert_eq!(node.request("traefik bucket , 1 5 60 0 0"), "*3 $4 true $1 0 $3 0.5");
     assert_eq!(node.items("bucket"), "last 1800000000000000 tokens 0.5");
     node.put("window", ValueKind::List, "1800003600 1800003590.5 1800003500");
-    assert_eq!(node.ask("moving-read window , 1800003540 3"), "*2 $12 1800003590.5 :2");
-    assert_eq!(node.ask("moving window , 0 3 60 1"), "$-1");
+    assert_eq!(node.request("moving-read window , 1800003540 3"), "*2 $12 1800003590.5 :2");
+    assert_eq!(node.request("moving window , 0 3 60 1"), "$-1");
 }
 
 #[test]
@@ -228,14 +231,14 @@ fn a_window_of_a_billion_units_is_small_and_quick() {
         node.wait(1000);
         let (reply, _) = match step {
             ..50 => node.old(line),
-            _ => node.draft(|draft| {
-                (draft.project, draft.budget) = (call_of(line).project, Budget::quick());
-                run(&call_of(line), draft)
+            _ => node.with_staged(|staged| {
+                (staged.limiter, staged.budget) = (call_of(line).project, WorkBudget::fast());
+                run(&call_of(line), staged)
             }),
         };
         assert_eq!(reply == Reply::Integer(1), step % 601 < 100, "{step}");
     }
-    assert_eq!(node.ask("moving-read k , 400 1000000000"), "*2 $3 602 :1000000000");
+    assert_eq!(node.request("moving-read k , 400 1000000000"), "*2 $3 602 :1000000000");
     assert!(node.state.store().size().bytes < 5000);
 }
 

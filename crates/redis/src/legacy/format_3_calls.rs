@@ -7,40 +7,41 @@ use std::borrow::Cow;
 use tollkeeper_engine::store::{CALL_NAME_BYTES_MAX, Call, CallOutcome, Program, option};
 
 use crate::commands::{self, integer};
-use crate::known::{self, Known};
-use crate::projects::RedisLimiter;
-use crate::reply::{Reply, shown};
-use crate::request::{Note, Trouble, Unit, flag};
-use crate::scripts::Evaluation;
+use crate::known::{self, KnownScript};
+use crate::limiters::RedisLimiter;
+use crate::reply::{Reply, excerpt};
+use crate::request::{AtomicUnit, ProblemKind, ResponsePart, flag};
+use crate::scripts::EvalRequest;
 use crate::unit;
 
 const SYNTAX: &str = "ERR syntax error";
 
-const OLDER: &str = "ERR a node runs a version that cannot do this; upgrade all nodes first";
+const OUTDATED_NODE_ERROR: &str =
+    "ERR a node runs a version that cannot do this; upgrade all nodes first";
 
 /// The longest time to live. Redis refuses one that overflows when it adds the time since 1970.
 const TTL_MILLIS_MAX: i64 = i64::MAX - (1 << 42);
 
 /// Why a command has no calls.
-enum Refusal {
+enum TranslateError {
     /// Operator: a node of format 3 cannot perform it.
-    Unknown,
+    Unsupported,
     /// Caller: it is wrong. This is the text of the error reply.
-    Wrong(Cow<'static, str>),
+    Invalid(Cow<'static, str>),
 }
 
-impl<T: Into<Cow<'static, str>>> From<T> for Refusal {
+impl<T: Into<Cow<'static, str>>> From<T> for TranslateError {
     fn from(text: T) -> Self {
-        Self::Wrong(text.into())
+        Self::Invalid(text.into())
     }
 }
 
 /// How a command's reply follows from the replies of its calls.
-enum Shape {
+enum ReplyShape {
     /// One call, and its reply.
     One,
     /// One call, and the reply `OK`.
-    Done,
+    Ok,
     /// One call that clears keys, and their count.
     Count,
     /// So many calls, and how many of them have replied 1.
@@ -51,12 +52,12 @@ enum Shape {
     Fixed(Reply),
 }
 
-impl Shape {
+impl ReplyShape {
     /// The reply of a command. `next` gives those of its calls in turn.
     fn reply(self, mut next: impl FnMut() -> Reply) -> Reply {
         match self {
             Self::One | Self::Count => next(),
-            Self::Done => {
+            Self::Ok => {
                 next();
                 Reply::OK
             }
@@ -80,9 +81,9 @@ pub struct Format3Calls<'a> {
 }
 
 struct TranslatedUnit<'a> {
-    unit: Unit<'a>,
+    unit: AtomicUnit<'a>,
     /// One for each of its commands, or `None` if an older node cannot perform the unit.
-    shapes: Option<Vec<Shape>>,
+    shapes: Option<Vec<ReplyShape>>,
 }
 
 impl<'a> Format3Calls<'a> {
@@ -90,7 +91,7 @@ impl<'a> Format3Calls<'a> {
     pub fn new(request: &'a [u8]) -> Self {
         let mut bytes = Vec::new();
         let mut units = Vec::new();
-        for unit in Unit::all(request) {
+        for unit in AtomicUnit::decode_all(request) {
             let from = bytes.len();
             let shapes = translate_unit(&unit, &mut bytes);
             let shapes = shapes.filter(|_| unit.database == 0 && unit.watched.is_empty());
@@ -98,7 +99,8 @@ impl<'a> Format3Calls<'a> {
                 bytes.truncate(from);
             }
 
-            let clears_keys = matches!(shapes.as_deref(), Some([Shape::Done | Shape::Count]));
+            let clears_keys =
+                matches!(shapes.as_deref(), Some([ReplyShape::Ok | ReplyShape::Count]));
             units.push(TranslatedUnit { unit, shapes });
             if clears_keys {
                 break;
@@ -108,90 +110,100 @@ impl<'a> Format3Calls<'a> {
     }
 
     /// Appends the answer, given what came of the calls.
-    pub fn answer(self, called: &[CallOutcome], notes: &mut Vec<u8>) {
-        let mut called = Call::all(&self.bytes).zip(called);
+    pub fn write_response(self, called: &[CallOutcome], response: &mut Vec<u8>) {
+        let mut called = Call::decode_all(&self.bytes).zip(called);
         for TranslatedUnit { unit, shapes } in self.units {
             let Some(shapes) = shapes else {
-                unit::fail(&unit, OLDER, Trouble::FailedCommand, None, notes);
+                unit::fail(&unit, OUTDATED_NODE_ERROR, ProblemKind::FailedCommand, None, response);
                 continue;
             };
 
-            let is_count = matches!(shapes[..], [Shape::Count]) && !unit.is(flag::TRANSACTION);
-            let mut next = || reply_of_call(called.next(), notes);
+            let is_count =
+                matches!(shapes[..], [ReplyShape::Count]) && !unit.has_flag(flag::TRANSACTION);
+            let mut next = || reply_for_call(called.next(), response);
             let mut replies = shapes.into_iter().map(|shape| shape.reply(&mut next));
-            let reply = if unit.is(flag::TRANSACTION) {
+            let reply = if unit.has_flag(flag::TRANSACTION) {
                 Reply::Array(replies.collect())
             } else {
                 replies.next().unwrap_or(Reply::Null)
             };
 
             if is_count {
-                Note::ClearCount.encode(notes);
+                ResponsePart::ClearCount.encode(response);
             } else {
-                Note::encode_reply(notes, |out| reply.write(unit.version(), out));
+                ResponsePart::encode_reply(response, |out| reply.write(unit.version(), out));
             }
         }
     }
 }
 
 /// The reply of a call, if it has an outcome. Also notes what operators should know.
-fn reply_of_call(called: Option<(Call<'_>, &CallOutcome)>, notes: &mut Vec<u8>) -> Reply {
+fn reply_for_call(called: Option<(Call<'_>, &CallOutcome)>, response: &mut Vec<u8>) -> Reply {
     let Some((call, CallOutcome { reply, usage })) = called else {
-        return Reply::Error(OLDER.into());
+        return Reply::Error(OUTDATED_NODE_ERROR.into());
     };
 
-    known::note(&call, reply.is_ok(), *usage, notes);
+    known::record_call(&call, reply.is_ok(), *usage, response);
     if matches!(call.program, Program::Delete | Program::Clear) && *reply != Ok(0.into()) {
         let is_clear = call.program == Program::Clear;
-        Note::Deleted { is_clear, is_sure: true }.encode(notes);
+        ResponsePart::Deleted { is_clear, is_certain: true }.encode(response);
     }
-    known::reply_of(*reply)
+    known::reply_from_result(*reply)
 }
 
 /// Appends the calls for all commands of a unit. `None`: an older node cannot perform one of them.
-fn translate_unit(unit: &Unit<'_>, calls: &mut Vec<u8>) -> Option<Vec<Shape>> {
+fn translate_unit(unit: &AtomicUnit<'_>, calls: &mut Vec<u8>) -> Option<Vec<ReplyShape>> {
     let mut shapes = Vec::new();
     for words in unit.commands() {
         let from = calls.len();
         match translate(&words, calls) {
             Ok(shape) => shapes.push(shape),
-            Err(Refusal::Unknown) => return None,
-            Err(Refusal::Wrong(message)) => {
+            Err(TranslateError::Unsupported) => return None,
+            Err(TranslateError::Invalid(message)) => {
                 calls.truncate(from);
-                shapes.push(Shape::Fixed(Reply::Error(message)));
+                shapes.push(ReplyShape::Fixed(Reply::Error(message)));
             }
         }
     }
     Some(shapes)
 }
 
-fn push_call(calls: &mut Vec<u8>, call: Call<'_>) -> Result<(), Refusal> {
+fn push_call(calls: &mut Vec<u8>, call: Call<'_>) -> Result<(), TranslateError> {
     if call.names.iter().any(|name| name.len() > CALL_NAME_BYTES_MAX) {
-        return Err(Refusal::Unknown);
+        return Err(TranslateError::Unsupported);
     }
     call.encode(calls);
     Ok(())
 }
 
 /// Appends the calls for a command.
-fn translate(words: &[&[u8]], calls: &mut Vec<u8>) -> Result<Shape, Refusal> {
-    if let Some(evaluation) = Evaluation::of(words).transpose()? {
-        let known = Known::of_hash(evaluation.hash).ok_or(Refusal::Unknown)?;
-        let call =
-            evaluation.call(known).map_err(|error| Refusal::Wrong(error.to_string().into()))?;
+fn translate(words: &[&[u8]], calls: &mut Vec<u8>) -> Result<ReplyShape, TranslateError> {
+    if let Some(eval_request) = EvalRequest::parse(words).transpose()? {
+        let known = KnownScript::from_hash(eval_request.hash).ok_or(TranslateError::Unsupported)?;
+        let call = eval_request
+            .call(known)
+            .map_err(|error| TranslateError::Invalid(error.to_string().into()))?;
         push_call(calls, call)?;
-        return Ok(if call.program == Program::Clear { Shape::Count } else { Shape::One });
+        return Ok(if call.program == Program::Clear {
+            ReplyShape::Count
+        } else {
+            ReplyShape::One
+        });
     }
-    if let Some(reply) = about_scripts(words) {
-        return Ok(Shape::Fixed(reply));
+    if let Some(reply) = script_command_reply(words) {
+        return Ok(ReplyShape::Fixed(reply));
     }
 
-    let command = commands::find(words[0]).filter(|command| command.takes(words.len()));
-    translate_plain(command.ok_or(Refusal::Unknown)?.name, words, calls)
+    let command = commands::find(words[0]).filter(|command| command.accepts_arity(words.len()));
+    translate_plain(command.ok_or(TranslateError::Unsupported)?.name, words, calls)
 }
 
 /// Appends the calls for a command on keys, which has this name.
-fn translate_plain(name: &str, words: &[&[u8]], calls: &mut Vec<u8>) -> Result<Shape, Refusal> {
+fn translate_plain(
+    name: &str,
+    words: &[&[u8]],
+    calls: &mut Vec<u8>,
+) -> Result<ReplyShape, TranslateError> {
     let mut push = |program, name, [one, two, three]: [i64; 3]| {
         push_call(
             calls,
@@ -217,7 +229,7 @@ fn translate_plain(name: &str, words: &[&[u8]], calls: &mut Vec<u8>) -> Result<S
         "set" => (Program::Set, set(words)?),
         "setex" | "psetex" => {
             let ttl = millis(name, number(2)?, unit_millis, 1)?;
-            (Program::Set, [number(3).or(Err(Refusal::Unknown))?, ttl, 0])
+            (Program::Set, [number(3).or(Err(TranslateError::Unsupported))?, ttl, 0])
         }
         "expire" | "pexpire" => {
             let options = expire_options(words)?;
@@ -231,15 +243,15 @@ fn translate_plain(name: &str, words: &[&[u8]], calls: &mut Vec<u8>) -> Result<S
                 return Err(SYNTAX.into());
             }
             push(Program::Clear, b"", [0; 3])?;
-            return Ok(Shape::Done);
+            return Ok(ReplyShape::Ok);
         }
         _ => {
             let keys = words.len() - 1;
             let (program, shape) = match name {
-                "mget" => (Program::Get, Shape::List(keys)),
-                "exists" => (Program::Exists, Shape::Sum(keys)),
-                "del" | "unlink" => (Program::Delete, Shape::Sum(keys)),
-                _ => return Err(Refusal::Unknown),
+                "mget" => (Program::Get, ReplyShape::List(keys)),
+                "exists" => (Program::Exists, ReplyShape::Sum(keys)),
+                "del" | "unlink" => (Program::Delete, ReplyShape::Sum(keys)),
+                _ => return Err(TranslateError::Unsupported),
             };
             for key in &words[1..] {
                 push(program, key, [0; 3])?;
@@ -248,15 +260,18 @@ fn translate_plain(name: &str, words: &[&[u8]], calls: &mut Vec<u8>) -> Result<S
         }
     };
     push(program, words.get(1).copied().unwrap_or_default(), numbers)?;
-    Ok(Shape::One)
+    Ok(ReplyShape::One)
 }
 
 /// The reply to `SCRIPT`, as far as the known scripts give one.
-fn about_scripts(words: &[&[u8]]) -> Option<Reply> {
+fn script_command_reply(words: &[&[u8]]) -> Option<Reply> {
     match *words {
-        [b"script", b"load", hash, _] => Known::of_hash(hash).map(|_| Reply::Bulk(hash.to_vec())),
+        [b"script", b"load", hash, _] => {
+            KnownScript::from_hash(hash).map(|_| Reply::Bulk(hash.to_vec()))
+        }
         [b"script", b"exists", ref hashes @ ..] => {
-            let is_known = |hash: &[u8]| Known::of_hash(&hash.to_ascii_lowercase()).is_some();
+            let is_known =
+                |hash: &[u8]| KnownScript::from_hash(&hash.to_ascii_lowercase()).is_some();
             let all = hashes.iter().map(|hash| Reply::Integer(is_known(hash).into()));
             Some(Reply::Array(all.collect()))
         }
@@ -265,13 +280,13 @@ fn about_scripts(words: &[&[u8]]) -> Option<Reply> {
     }
 }
 
-fn millis(command: &str, ttl: i64, unit_millis: i64, min: i64) -> Result<i64, Refusal> {
+fn millis(command: &str, ttl: i64, unit_millis: i64, min: i64) -> Result<i64, TranslateError> {
     let millis =
         ttl.checked_mul(unit_millis).filter(|millis| (min..=TTL_MILLIS_MAX).contains(millis));
     millis.ok_or_else(|| format!("ERR invalid expire time in '{command}' command").into())
 }
 
-fn set(arguments: &[&[u8]]) -> Result<[i64; 3], Refusal> {
+fn set(arguments: &[&[u8]]) -> Result<[i64; 3], TranslateError> {
     let mut words = arguments[3..].iter().copied();
     let mut options = 0;
     let mut ttl = None;
@@ -285,17 +300,17 @@ fn set(arguments: &[&[u8]]) -> Result<[i64; 3], Refusal> {
             b"KEEPTTL" if ttl.is_none() => options |= option::KEEPTTL,
             b"EX" if may_expire(1000) => ttl = Some((words.next().ok_or(SYNTAX)?, 1000)),
             b"PX" if may_expire(1) => ttl = Some((words.next().ok_or(SYNTAX)?, 1)),
-            b"GET" | b"EXAT" | b"PXAT" => return Err(Refusal::Unknown),
+            b"GET" | b"EXAT" | b"PXAT" => return Err(TranslateError::Unsupported),
             _ => return Err(SYNTAX.into()),
         }
     }
 
     let ttl =
         ttl.map_or(Ok(0), |(text, unit_millis)| millis("set", integer(text)?, unit_millis, 1))?;
-    Ok([integer(arguments[2]).or(Err(Refusal::Unknown))?, ttl, options])
+    Ok([integer(arguments[2]).or(Err(TranslateError::Unsupported))?, ttl, options])
 }
 
-fn expire_options(arguments: &[&[u8]]) -> Result<i64, Refusal> {
+fn expire_options(arguments: &[&[u8]]) -> Result<i64, TranslateError> {
     let mut options = 0;
     for word in arguments[3..].iter().copied() {
         options |= match &word.to_ascii_uppercase()[..] {
@@ -303,7 +318,7 @@ fn expire_options(arguments: &[&[u8]]) -> Result<i64, Refusal> {
             b"XX" => option::XX,
             b"GT" => option::GT,
             b"LT" => option::LT,
-            _ => return Err(format!("ERR Unsupported option {}", shown(word)).into()),
+            _ => return Err(format!("ERR Unsupported option {}", excerpt(word)).into()),
         };
     }
 

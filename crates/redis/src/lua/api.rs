@@ -5,14 +5,14 @@
 use std::borrow::Cow;
 
 use crate::commands::INCREX;
-use crate::number_text::{REDIS_DIGITS, general};
+use crate::number_text::{REDIS_DIGITS, format_general};
 use crate::reply::{Reply, Version};
 
-use super::arguments::{Returned, STEPS_PER_NUMBER, quoted};
+use super::arguments::{FunctionResult, STEPS_PER_NUMBER, quoted};
 use super::library::Library;
-use super::machine::{Failure, Lua, Outcome, Slot, Value};
-use super::settings::Settings;
-use super::{hash_of, replies};
+use super::machine::{FunctionOutcome, Lua, LuaError, Slot, Value};
+use super::settings::ScriptSettings;
+use super::{replies, sha1_hex};
 
 /// The steps of the [budget](crate::budget) for passing on a command and its reply. The command
 /// counts its own work.
@@ -22,20 +22,22 @@ const STEPS_PER_COMMAND: usize = 20;
 const KEY_SLOT: Slot = 2;
 
 pub(super) const REDIS: Library = Library {
-    unchanged: "",
+    inherited: "",
     functions: &[
-        ("call", |lua| if command(lua)? { Ok(Outcome::Values(1)) } else { Err(Failure::Thrown) }),
-        ("pcall", |lua| command(lua).map(|_| Outcome::Values(1))),
+        ("call", |lua| {
+            if run_command(lua)? { Ok(FunctionOutcome::Values(1)) } else { Err(LuaError::Thrown) }
+        }),
+        ("pcall", |lua| run_command(lua).map(|_| FunctionOutcome::Values(1))),
         ("error_reply", error_reply),
         ("status_reply", status_reply),
         ("sha1hex", sha1hex),
         ("log", log),
         ("setresp", setresp),
         ("set_repl", set_repl),
-        ("replicate_commands", |lua| lua.give(Value::Bool(true))),
+        ("replicate_commands", |lua| lua.return_value(Value::Bool(true))),
         // What these do in Redis while no debugger is attached.
-        ("breakpoint", |lua| lua.give(Value::Bool(false))),
-        ("debug", |_| Ok(Outcome::Values(0))),
+        ("breakpoint", |lua| lua.return_value(Value::Bool(false))),
+        ("debug", |_| Ok(FunctionOutcome::Values(0))),
     ],
     constants: &[
         ("LOG_DEBUG", Value::Number(0.0)),
@@ -53,9 +55,9 @@ pub(super) const REDIS: Library = Library {
 };
 
 /// Performs a command, pushes its reply, and returns whether that is no error.
-fn command(lua: &mut Lua<'_>) -> Result<bool, Failure> {
-    let mut words: Vec<Cow<[u8]>> = Vec::with_capacity(lua.arguments() as usize);
-    for at in 1..=lua.arguments() {
+fn run_command(lua: &mut Lua<'_>) -> Result<bool, LuaError> {
+    let mut words: Vec<Cow<[u8]>> = Vec::with_capacity(lua.argument_count() as usize);
+    for at in 1..=lua.argument_count() {
         words.push(match lua.argument(at) {
             Value::Text(text) => Cow::Borrowed(text),
             Value::Number(number) => {
@@ -63,8 +65,11 @@ fn command(lua: &mut Lua<'_>) -> Result<bool, Failure> {
                 // The key is written as for other commands, so that they all find it.
                 let is_for_increx =
                     at > KEY_SLOT && words[0].eq_ignore_ascii_case(INCREX.as_bytes());
-                let text =
-                    if is_for_increx { shortest(number) } else { general(number, REDIS_DIGITS) };
+                let text = if is_for_increx {
+                    format_shortest(number)
+                } else {
+                    format_general(number, REDIS_DIGITS)
+                };
                 Cow::Owned(text.into_bytes())
             }
             _ => {
@@ -82,17 +87,17 @@ fn command(lua: &mut Lua<'_>) -> Result<bool, Failure> {
 
     let words: Vec<&[u8]> = words.iter().map(|word| &**word).collect();
     // The command may store all of them.
-    lua.count_outside(words.iter().map(|word| word.len()).sum())?;
+    lua.charge_external(words.iter().map(|word| word.len()).sum())?;
     lua.spend(STEPS_PER_COMMAND + words.len())?;
 
-    let reply = lua.with_world(|world| world.call(&words))?;
+    let reply = lua.with_host(|script_host| script_host.call(&words))?;
     replies::push(lua, &reply)?;
     Ok(!matches!(reply, Reply::Error(_)))
 }
 
 /// A number as Redis 8 passes it to a command. With the 17 digits of Redis 7.0, three steps of 0.1
 /// would exceed a bound of 0.3.
-fn shortest(number: f64) -> String {
+fn format_shortest(number: f64) -> String {
     const EXACT_MAX: f64 = (1_u64 << 62) as f64;
     if number.fract() == 0.0 && number.abs() <= EXACT_MAX {
         return (number as i64).to_string();
@@ -103,18 +108,18 @@ fn shortest(number: f64) -> String {
 }
 
 /// Raises an error in the form that a command's error has.
-fn throw(lua: &mut Lua<'_>, text: &str) -> Returned {
+fn throw(lua: &mut Lua<'_>, text: &str) -> FunctionResult {
     replies::push_error(lua, text)?;
-    Err(Failure::Thrown)
+    Err(LuaError::Thrown)
 }
 
-fn wrong_arguments(lua: &mut Lua<'_>) -> Returned {
+fn wrong_arguments(lua: &mut Lua<'_>) -> FunctionResult {
     replies::push_error(lua, "ERR wrong number or type of arguments")?;
-    Ok(Outcome::Values(1))
+    Ok(FunctionOutcome::Values(1))
 }
 
-fn error_reply(lua: &mut Lua<'_>) -> Returned {
-    if lua.arguments() != 1 {
+fn error_reply(lua: &mut Lua<'_>) -> FunctionResult {
+    if lua.argument_count() != 1 {
         return wrong_arguments(lua);
     }
     let Value::Text(text) = lua.argument(1) else {
@@ -122,53 +127,55 @@ fn error_reply(lua: &mut Lua<'_>) -> Returned {
     };
     let text = quoted(text.strip_prefix(b"-").unwrap_or(text));
     replies::push_error(lua, &text)?;
-    Ok(Outcome::Values(1))
+    Ok(FunctionOutcome::Values(1))
 }
 
-fn status_reply(lua: &mut Lua<'_>) -> Returned {
-    if lua.arguments() != 1 || !matches!(lua.argument(1), Value::Text(_)) {
+fn status_reply(lua: &mut Lua<'_>) -> FunctionResult {
+    if lua.argument_count() != 1 || !matches!(lua.argument(1), Value::Text(_)) {
         return wrong_arguments(lua);
     }
     let table = lua.push(Value::Table)?;
-    lua.put_copy(table, "ok", 1)?;
-    Ok(Outcome::Values(1))
+    lua.set_field_from_slot(table, "ok", 1)?;
+    Ok(FunctionOutcome::Values(1))
 }
 
-fn sha1hex(lua: &mut Lua<'_>) -> Returned {
-    let text = match (lua.arguments(), lua.argument(1)) {
+fn sha1hex(lua: &mut Lua<'_>) -> FunctionResult {
+    let text = match (lua.argument_count(), lua.argument(1)) {
         (1, Value::Text(_) | Value::Number(_)) => lua.text(1)?,
         (1, _) => b"",
         _ => return throw(lua, "ERR wrong number of arguments"),
     };
     lua.spend(50 + text.len() / 2)?;
-    lua.give(Value::Text(&hash_of(text)))
+    lua.return_value(Value::Text(&sha1_hex(text)))
 }
 
 /// Writes nothing, since clients must not be able to fill the log.
-fn log(lua: &mut Lua<'_>) -> Returned {
+fn log(lua: &mut Lua<'_>) -> FunctionResult {
     match lua.to_number(1).map(|level| level as i32) {
-        _ if lua.arguments() < 2 => throw(lua, "ERR redis.log() requires two arguments or more."),
+        _ if lua.argument_count() < 2 => {
+            throw(lua, "ERR redis.log() requires two arguments or more.")
+        }
         None => throw(lua, "ERR First argument must be a number (log level)."),
-        Some(0..=3) => Ok(Outcome::Values(0)),
+        Some(0..=3) => Ok(FunctionOutcome::Values(0)),
         Some(_) => throw(lua, "ERR Invalid debug level."),
     }
 }
 
-fn setresp(lua: &mut Lua<'_>) -> Returned {
-    let version = match (lua.arguments(), lua.to_integer(1)) {
-        (1, 2) => Version::Two,
-        (1, 3) => Version::Three,
+fn setresp(lua: &mut Lua<'_>) -> FunctionResult {
+    let version = match (lua.argument_count(), lua.to_integer(1)) {
+        (1, 2) => Version::Resp2,
+        (1, 3) => Version::Resp3,
         (1, _) => return throw(lua, "ERR RESP version must be 2 or 3."),
         _ => return throw(lua, "ERR redis.setresp() requires one argument."),
     };
-    lua.set_settings(Settings { version, ..lua.settings() });
-    Ok(Outcome::Values(0))
+    lua.set_settings(ScriptSettings { version, ..lua.settings() });
+    Ok(FunctionOutcome::Values(0))
 }
 
 /// Changes nothing, since every write is replicated.
-fn set_repl(lua: &mut Lua<'_>) -> Returned {
-    match (lua.arguments(), lua.to_integer(1)) {
-        (1, 0..=3) => Ok(Outcome::Values(0)),
+fn set_repl(lua: &mut Lua<'_>) -> FunctionResult {
+    match (lua.argument_count(), lua.to_integer(1)) {
+        (1, 0..=3) => Ok(FunctionOutcome::Values(0)),
         (1, _) => throw(
             lua,
             "ERR Invalid replication flags. Use REPL_AOF, REPL_REPLICA, REPL_ALL or REPL_NONE.",

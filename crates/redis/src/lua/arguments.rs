@@ -1,10 +1,10 @@
 //! What all libraries need: arguments with Lua's conversions and errors, fields, and buffers.
 
-use super::machine::{Failure, Lua, Outcome, Slot, Value};
+use super::machine::{FunctionOutcome, Lua, LuaError, Slot, Value};
 use super::meter::BYTES_PER_STEP;
 
 /// The result of a function that scripts can call.
-pub(super) type Returned = Result<Outcome, Failure>;
+pub(super) type FunctionResult = Result<FunctionOutcome, LuaError>;
 
 /// To write a number that may have a fraction.
 pub(super) const STEPS_PER_NUMBER: usize = 30;
@@ -14,7 +14,7 @@ const QUOTED_BYTES_MAX: usize = 64 << 10;
 
 impl Value<'_> {
     /// The name of the type.
-    pub(super) fn kind(self) -> &'static str {
+    pub(super) fn type_name(self) -> &'static str {
         match self {
             Self::Absent => "no value",
             Self::Nil => "nil",
@@ -31,17 +31,17 @@ impl Value<'_> {
         matches!(self, Self::Absent | Self::Nil)
     }
 
-    pub(super) fn is_true(self) -> bool {
+    pub(super) fn is_truthy(self) -> bool {
         !self.is_nil() && self != Self::Bool(false)
     }
 }
 
 impl<'a> Lua<'a> {
     /// How many keys a table has, and the largest. That is infinite if some key is not an index.
-    pub(super) fn count_keys(&mut self, table: Slot) -> Result<(u64, f64), Failure> {
+    pub(super) fn count_keys(&mut self, table: Slot) -> Result<(u64, f64), LuaError> {
         let mut count = 0;
         let mut last = 0.0_f64;
-        self.each(table, |lua, key| {
+        self.for_each_entry(table, |lua, key| {
             count += 1;
             last = match lua.get(key) {
                 Value::Number(index) if index >= 1.0 && index.fract() == 0.0 => last.max(index),
@@ -53,12 +53,12 @@ impl<'a> Lua<'a> {
     }
 
     /// The error for an argument of another type.
-    pub(super) fn expected(&self, at: Slot, kind: &str) -> Failure {
-        Failure::Argument(at, format!("{kind} expected, got {}", self.argument(at).kind()))
+    pub(super) fn type_error(&self, at: Slot, kind: &str) -> LuaError {
+        LuaError::Argument(at, format!("{kind} expected, got {}", self.argument(at).type_name()))
     }
 
     /// An argument that must be a string or a number.
-    pub(super) fn text(&self, at: Slot) -> Result<&'a [u8], Failure> {
+    pub(super) fn text(&self, at: Slot) -> Result<&'a [u8], LuaError> {
         match self.argument(at) {
             Value::Text(text) => Ok(text),
             Value::Number(_) => {
@@ -66,12 +66,12 @@ impl<'a> Lua<'a> {
                 self.convert_to_text(at);
                 self.text(at)
             }
-            _ => Err(self.expected(at, "string")),
+            _ => Err(self.type_error(at, "string")),
         }
     }
 
     /// An argument that must be a number, or a string with one.
-    pub(super) fn number(&self, at: Slot) -> Result<f64, Failure> {
+    pub(super) fn number(&self, at: Slot) -> Result<f64, LuaError> {
         let number = match self.argument(at) {
             Value::Number(number) => Some(number),
             Value::Text(text) => {
@@ -80,70 +80,75 @@ impl<'a> Lua<'a> {
             }
             _ => None,
         };
-        number.ok_or_else(|| self.expected(at, "number"))
+        number.ok_or_else(|| self.type_error(at, "number"))
     }
 
     /// The same without its fraction.
-    pub(super) fn integer(&self, at: Slot) -> Result<i64, Failure> {
+    pub(super) fn integer(&self, at: Slot) -> Result<i64, LuaError> {
         self.number(at)?;
         Ok(self.to_integer(at))
     }
 
     /// The same if it may be left out.
-    pub(super) fn integer_or(&self, at: Slot, default: i64) -> Result<i64, Failure> {
+    pub(super) fn integer_or(&self, at: Slot, default: i64) -> Result<i64, LuaError> {
         if self.argument(at).is_nil() { Ok(default) } else { self.integer(at) }
     }
 
     /// Returns one value.
-    pub(super) fn give(&self, value: Value<'_>) -> Returned {
-        self.push(value).map(|_| Outcome::Values(1))
+    pub(super) fn return_value(&self, value: Value<'_>) -> FunctionResult {
+        self.push(value).map(|_| FunctionOutcome::Values(1))
     }
 
     /// Returns all that the function has pushed.
-    pub(super) fn give_pushed(&self) -> Returned {
-        Ok(Outcome::Values(self.top() - self.arguments()))
+    pub(super) fn return_pushed(&self) -> FunctionResult {
+        Ok(FunctionOutcome::Values(self.top() - self.argument_count()))
     }
 
     /// Pushes a field of a table.
-    pub(super) fn push_field(&mut self, table: Slot, name: &str) -> Result<Slot, Failure> {
+    pub(super) fn push_field(&mut self, table: Slot, name: &str) -> Result<Slot, LuaError> {
         self.push(Value::Text(name.as_bytes()))?;
-        self.look_up(table)
+        self.get_raw(table)
     }
 
     /// Sets a field of a table.
-    pub(super) fn put(&mut self, table: Slot, name: &str, value: Value<'_>) -> Result<(), Failure> {
+    pub(super) fn set_field(
+        &mut self,
+        table: Slot,
+        name: &str,
+        value: Value<'_>,
+    ) -> Result<(), LuaError> {
         self.push(Value::Text(name.as_bytes()))?;
         self.push(value)?;
         self.set(table)
     }
 
     /// Sets a field of a table to what a slot has.
-    pub(super) fn put_copy(
+    pub(super) fn set_field_from_slot(
         &mut self,
         table: Slot,
         name: &str,
         source: Slot,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), LuaError> {
         self.push(Value::Text(name.as_bytes()))?;
         self.push_copy(source)?;
         self.set(table)
     }
 
     /// Checks that a buffer of this size fits the budget, and counts the steps to fill it.
-    pub(super) fn afford(&self, bytes: usize) -> Result<(), Failure> {
-        self.meter().admits(bytes);
+    pub(super) fn charge_buffer(&self, bytes: usize) -> Result<(), LuaError> {
+        self.meter().has_capacity(bytes);
         self.spend(1 + bytes / BYTES_PER_STEP)
     }
 
     /// Counts bytes that stay outside the interpreter until the script ends.
-    pub(super) fn count_outside(&self, bytes: usize) -> Result<(), Failure> {
-        self.meter().count_outside(bytes);
+    pub(super) fn charge_external(&self, bytes: usize) -> Result<(), LuaError> {
+        self.meter().charge_external(bytes);
         self.spend(1 + bytes / BYTES_PER_STEP)
     }
 
     /// Adds to a buffer, within the budget. A buffer may have twice the capacity that it uses.
-    pub(super) fn append(&self, out: &mut Vec<u8>, bytes: &[u8]) -> Result<(), Failure> {
-        self.meter().admits(2 * (out.len() + bytes.len()));
+    pub(super) fn append(&self, out: &mut Vec<u8>, bytes: &[u8]) -> Result<(), LuaError> {
+        self.meter().has_capacity(2 * (out.len() + bytes.len()));
         self.spend(1 + bytes.len() / BYTES_PER_STEP)?;
         out.extend_from_slice(bytes);
         Ok(())
@@ -151,13 +156,13 @@ impl<'a> Lua<'a> {
 }
 
 /// An error with the caller's line.
-pub(super) fn fail<T>(message: &str) -> Result<T, Failure> {
-    Err(Failure::Message(message.to_owned()))
+pub(super) fn fail<T>(message: &str) -> Result<T, LuaError> {
+    Err(LuaError::Message(message.to_owned()))
 }
 
 /// An error about an argument.
-pub(super) fn refuse<T>(at: Slot, message: &str) -> Result<T, Failure> {
-    Err(Failure::Argument(at, message.to_owned()))
+pub(super) fn argument_error<T>(at: Slot, message: &str) -> Result<T, LuaError> {
+    Err(LuaError::Argument(at, message.to_owned()))
 }
 
 /// What C sees of a string.

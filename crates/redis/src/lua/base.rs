@@ -3,13 +3,13 @@
 
 use std::hash::{BuildHasher, RandomState};
 
-use crate::number_text::{LUA_DIGITS, general};
+use crate::number_text::{LUA_DIGITS, format_general};
 
-use super::arguments::{Returned, STEPS_PER_NUMBER, fail, refuse};
+use super::arguments::{FunctionResult, STEPS_PER_NUMBER, argument_error, fail};
 use super::library::Library;
-use super::machine::{Failure, Lua, Outcome, Value};
+use super::machine::{FunctionOutcome, Lua, LuaError, Value};
 use super::registry;
-use super::settings::Settings;
+use super::settings::ScriptSettings;
 use super::views::{self, READ_ONLY};
 
 /// The most values on the stack of a function of Lua's library.
@@ -25,14 +25,14 @@ const RAND48_MASK: u64 = (1 << 48) - 1;
 const RAND48_SEED_LOW_BITS: u64 = 0x330E;
 
 pub(super) const BASE: Library = Library {
-    unchanged: "_VERSION assert error getmetatable ipairs rawequal select type",
+    inherited: "_VERSION assert error getmetatable ipairs rawequal select type",
     functions: &[
-        ("next", reads_table),
+        ("next", guard_table_read),
         ("pairs", pairs),
         ("pcall", pcall),
-        ("rawget", reads_table),
-        ("rawset", writes_table),
-        ("setmetatable", writes_table),
+        ("rawget", guard_table_read),
+        ("rawset", guard_table_write),
+        ("setmetatable", guard_table_write),
         ("tonumber", tonumber),
         ("tostring", tostring),
         ("unpack", unpack),
@@ -42,7 +42,7 @@ pub(super) const BASE: Library = Library {
 };
 
 pub(super) const TABLE: Library = Library {
-    unchanged: "foreach foreachi getn setn",
+    inherited: "foreach foreachi getn setn",
     functions: &[
         ("concat", concat),
         ("insert", insert),
@@ -54,78 +54,82 @@ pub(super) const TABLE: Library = Library {
 };
 
 pub(super) const MATH: Library = Library {
-    unchanged: "abs acos asin atan atan2 ceil cos cosh deg exp floor fmod frexp huge ldexp log \
+    inherited: "abs acos asin atan atan2 ceil cos cosh deg exp floor fmod frexp huge ldexp log \
                 log10 max min mod modf pi pow rad sin sinh sqrt tan tanh",
     functions: &[("random", random), ("randomseed", randomseed)],
     constants: &[],
 };
 
 /// Guards a function that works through a string byte by byte.
-pub(super) fn reads_text(lua: &mut Lua<'_>) -> Returned {
+pub(super) fn guard_string_read(lua: &mut Lua<'_>) -> FunctionResult {
     if let Value::Text(text) = lua.argument(1) {
         lua.spend(5 + text.len() / 2)?;
     }
-    Ok(Outcome::Original)
+    Ok(FunctionOutcome::Delegate)
 }
 
 /// Limiters mostly read plain decimals. Rust gives the same number for those, and much sooner.
-fn tonumber(lua: &mut Lua<'_>) -> Returned {
-    if lua.arguments() == 1
+fn tonumber(lua: &mut Lua<'_>) -> FunctionResult {
+    if lua.argument_count() == 1
         && let Value::Text(text) = lua.argument(1)
         && text.len() <= DECIMAL_BYTES_MAX
         && text.iter().all(|byte| matches!(byte, b'0'..=b'9' | b'.' | b'-'))
         && let Some(number) = str::from_utf8(text).ok().and_then(|text| text.parse().ok())
     {
-        return lua.give(Value::Number(number));
+        return lua.return_value(Value::Number(number));
     }
-    reads_text(lua)
+    guard_string_read(lua)
 }
 
-fn tostring(lua: &mut Lua<'_>) -> Returned {
+fn tostring(lua: &mut Lua<'_>) -> FunctionResult {
     lua.spend(STEPS_PER_NUMBER)?;
     match lua.argument(1) {
         Value::Number(number) if number.is_finite() => {
-            lua.give(Value::Text(general(number, LUA_DIGITS).as_bytes()))
+            lua.return_value(Value::Text(format_general(number, LUA_DIGITS).as_bytes()))
         }
-        _ => Ok(Outcome::Original),
+        _ => Ok(FunctionOutcome::Delegate),
     }
 }
 
 /// Guards a function that reads a table: for a view, it gets the real table.
-fn reads_table(lua: &mut Lua<'_>) -> Returned {
-    Ok(if views::push_real_table(lua)? { Outcome::OriginalWith(1) } else { Outcome::Original })
+fn guard_table_read(lua: &mut Lua<'_>) -> FunctionResult {
+    Ok(if views::push_real_table(lua)? {
+        FunctionOutcome::DelegateWith(1)
+    } else {
+        FunctionOutcome::Delegate
+    })
 }
 
 /// Guards a function that changes a table, which must not be a view.
-fn writes_table(lua: &mut Lua<'_>) -> Returned {
+fn guard_table_write(lua: &mut Lua<'_>) -> FunctionResult {
     if views::push_real_table(lua)? {
         return Err(lua.throw_text(READ_ONLY.as_bytes()));
     }
-    Ok(Outcome::Original)
+    Ok(FunctionOutcome::Delegate)
 }
 
-fn pairs(lua: &mut Lua<'_>) -> Returned {
+fn pairs(lua: &mut Lua<'_>) -> FunctionResult {
     if lua.argument(1) != Value::Table {
-        return Err(lua.expected(1, "table"));
+        return Err(lua.type_error(1, "table"));
     }
 
     let is_view = views::push_real_table(lua)?;
     lua.push_registered(if is_view { registry::NEXT_OF_VIEW } else { registry::NEXT })?;
     lua.push_copy(1)?;
     lua.push(Value::Nil)?;
-    Ok(Outcome::Values(3))
+    Ok(FunctionOutcome::Values(3))
 }
 
 /// Lua's own overflows with a wide range (CVE-2025-46817).
-fn unpack(lua: &mut Lua<'_>) -> Returned {
+fn unpack(lua: &mut Lua<'_>) -> FunctionResult {
     if lua.argument(1) != Value::Table {
-        return Err(lua.expected(1, "table"));
+        return Err(lua.type_error(1, "table"));
     }
 
     let first = lua.integer_or(2, 1)? as i32;
     let last = lua.integer_or(3, lua.length(1) as i64)? as i32;
     let values = (i64::from(last) - i64::from(first) + 1).max(0);
-    if values + i64::from(lua.arguments()) > SLOTS_MAX {
+    if values + i64::from(lua.argument_count()) > SLOTS_MAX {
         return fail("too many results to unpack");
     }
 
@@ -133,23 +137,23 @@ fn unpack(lua: &mut Lua<'_>) -> Returned {
     for index in first..=last {
         lua.push_element(1, index)?;
     }
-    lua.give_pushed()
+    lua.return_pushed()
 }
 
 /// As in Redis, the error of a command comes as its text.
-fn pcall(lua: &mut Lua<'_>) -> Returned {
-    if lua.arguments() == 0 {
-        return refuse(1, "value expected");
+fn pcall(lua: &mut Lua<'_>) -> FunctionResult {
+    if lua.argument_count() == 0 {
+        return argument_error(1, "value expected");
     }
 
-    lua.spend(lua.arguments() as usize)?;
+    lua.spend(lua.argument_count() as usize)?;
     lua.push(Value::Bool(true))?;
-    for at in 1..=lua.arguments() {
+    for at in 1..=lua.argument_count() {
         lua.push_copy(at)?;
     }
-    match lua.try_call(lua.arguments() - 1) {
-        Ok(()) => return lua.give_pushed(),
-        Err(Failure::Thrown) => {}
+    match lua.try_call(lua.argument_count() - 1) {
+        Ok(()) => return lua.return_pushed(),
+        Err(LuaError::Thrown) => {}
         Err(failure) => return Err(failure),
     }
 
@@ -162,20 +166,20 @@ fn pcall(lua: &mut Lua<'_>) -> Returned {
     }
     lua.push(Value::Bool(false))?;
     lua.push_copy(error)?;
-    Ok(Outcome::Values(2))
+    Ok(FunctionOutcome::Values(2))
 }
 
 /// The handler runs after the stack is unwound, as an ordinary function within the budget.
-fn xpcall(lua: &mut Lua<'_>) -> Returned {
-    if lua.arguments() < 2 {
-        return refuse(2, "value expected");
+fn xpcall(lua: &mut Lua<'_>) -> FunctionResult {
+    if lua.argument_count() < 2 {
+        return argument_error(2, "value expected");
     }
 
     lua.push(Value::Bool(true))?;
     lua.push_copy(1)?;
     match lua.try_call(0) {
-        Ok(()) => return lua.give_pushed(),
-        Err(Failure::Thrown) => {}
+        Ok(()) => return lua.return_pushed(),
+        Err(LuaError::Thrown) => {}
         Err(failure) => return Err(failure),
     }
 
@@ -187,18 +191,18 @@ fn xpcall(lua: &mut Lua<'_>) -> Returned {
         Ok(()) => {
             // Keeps the first result of the handler, or nil if it has none.
             lua.push(Value::Nil)?;
-            lua.drop_from(result + 1);
+            lua.truncate_from(result + 1);
         }
-        Err(Failure::Thrown) => {
-            lua.drop_from(result);
+        Err(LuaError::Thrown) => {
+            lua.truncate_from(result);
             lua.push(Value::Text(b"error in error handling"))?;
         }
         Err(failure) => return Err(failure),
     }
-    Ok(Outcome::Values(2))
+    Ok(FunctionOutcome::Values(2))
 }
 
-fn concat(lua: &mut Lua<'_>) -> Returned {
+fn concat(lua: &mut Lua<'_>) -> FunctionResult {
     if lua.argument(1) == Value::Table {
         let first = lua.integer_or(3, 1)? as i32;
         let last = lua.integer_or(4, lua.length(1) as i64)? as i32;
@@ -209,71 +213,71 @@ fn concat(lua: &mut Lua<'_>) -> Returned {
                 Value::Number(_) => Some(2 * STEPS_PER_NUMBER),
                 _ => None,
             };
-            lua.drop_from(element);
+            lua.truncate_from(element);
             let Some(steps) = steps else { break };
             lua.spend(steps)?;
         }
     }
-    Ok(Outcome::Original)
+    Ok(FunctionOutcome::Delegate)
 }
 
-fn insert(lua: &mut Lua<'_>) -> Returned {
-    writes_table(lua)?;
-    if lua.arguments() == 3 { shifts(lua) } else { Ok(Outcome::Original) }
+fn insert(lua: &mut Lua<'_>) -> FunctionResult {
+    guard_table_write(lua)?;
+    if lua.argument_count() == 3 { guard_shift(lua) } else { Ok(FunctionOutcome::Delegate) }
 }
 
-fn remove(lua: &mut Lua<'_>) -> Returned {
-    if lua.argument(2).is_nil() { Ok(Outcome::Original) } else { shifts(lua) }
+fn remove(lua: &mut Lua<'_>) -> FunctionResult {
+    if lua.argument(2).is_nil() { Ok(FunctionOutcome::Delegate) } else { guard_shift(lua) }
 }
 
-fn maxn(lua: &mut Lua<'_>) -> Returned {
+fn maxn(lua: &mut Lua<'_>) -> FunctionResult {
     lua.spend(2 * lua.length(1))?;
-    Ok(Outcome::Original)
+    Ok(FunctionOutcome::Delegate)
 }
 
 /// Guards a function that moves all elements after a position. That may be far below 1.
-fn shifts(lua: &mut Lua<'_>) -> Returned {
+fn guard_shift(lua: &mut Lua<'_>) -> FunctionResult {
     if lua.argument(1) == Value::Table {
         let position = i64::from(lua.integer(2)? as i32);
         lua.spend((lua.length(1) as i64 - position).max(0) as usize * 2)?;
     }
-    Ok(Outcome::Original)
+    Ok(FunctionOutcome::Delegate)
 }
 
 /// Each comparison becomes a call, since calls are counted.
-fn sort(lua: &mut Lua<'_>) -> Returned {
+fn sort(lua: &mut Lua<'_>) -> FunctionResult {
     if lua.argument(1) != Value::Table || !lua.argument(2).is_nil() {
-        return Ok(Outcome::Original);
+        return Ok(FunctionOutcome::Delegate);
     }
     lua.push(Value::Nil)?;
     lua.push_less()?;
-    Ok(Outcome::OriginalWith(2))
+    Ok(FunctionOutcome::DelegateWith(2))
 }
 
 /// POSIX's `lrand48`, which Redis uses. A script that sets no seed gets other numbers each time.
-fn random(lua: &mut Lua<'_>) -> Returned {
+fn random(lua: &mut Lua<'_>) -> FunctionResult {
     let state = lua.settings().random.unwrap_or_else(|| RandomState::new().hash_one(()));
     let state = state.wrapping_mul(RAND48_FACTOR).wrapping_add(RAND48_ADDEND) & RAND48_MASK;
-    lua.set_settings(Settings { random: Some(state), ..lua.settings() });
+    lua.set_settings(ScriptSettings { random: Some(state), ..lua.settings() });
     let fraction = f64::from((state >> 17) as i32 % i32::MAX) / f64::from(i32::MAX);
 
-    let (least, most) = match lua.arguments() {
-        0 => return lua.give(Value::Number(fraction)),
+    let (low, high) = match lua.argument_count() {
+        0 => return lua.return_value(Value::Number(fraction)),
         1 => (1, lua.integer(1)? as i32),
         2 => (lua.integer(1)? as i32, lua.integer(2)? as i32),
         _ => return fail("wrong number of arguments"),
     };
-    if least > most {
-        return refuse(lua.arguments(), "interval is empty");
+    if low > high {
+        return argument_error(lua.argument_count(), "interval is empty");
     }
 
-    let least = f64::from(least);
-    let most = f64::from(most);
-    lua.give(Value::Number((fraction * (most - least + 1.0)).floor() + least))
+    let low = f64::from(low);
+    let high = f64::from(high);
+    lua.return_value(Value::Number((fraction * (high - low + 1.0)).floor() + low))
 }
 
-fn randomseed(lua: &mut Lua<'_>) -> Returned {
+fn randomseed(lua: &mut Lua<'_>) -> FunctionResult {
     let state = u64::from(lua.integer(1)? as u32) << 16 | RAND48_SEED_LOW_BITS;
-    lua.set_settings(Settings { random: Some(state), ..lua.settings() });
-    Ok(Outcome::Values(0))
+    lua.set_settings(ScriptSettings { random: Some(state), ..lua.settings() });
+    Ok(FunctionOutcome::Values(0))
 }

@@ -1,15 +1,15 @@
 //! The library `bit`: operations on signed integers of 32 bits.
 
-use super::arguments::Returned;
+use super::arguments::FunctionResult;
 use super::library::Library;
-use super::machine::{Failure, Lua, Slot, Value};
+use super::machine::{Lua, LuaError, Slot, Value};
 
 pub(super) const BIT: Library = Library {
-    unchanged: "",
+    inherited: "",
     functions: &[
-        ("tobit", |lua| give(lua, bits(lua, 1)?)),
-        ("bnot", |lua| give(lua, !bits(lua, 1)?)),
-        ("bswap", |lua| give(lua, bits(lua, 1)?.swap_bytes())),
+        ("tobit", |lua| return_bits(lua, bits(lua, 1)?)),
+        ("bnot", |lua| return_bits(lua, !bits(lua, 1)?)),
+        ("bswap", |lua| return_bits(lua, bits(lua, 1)?.swap_bytes())),
         ("band", |lua| fold(lua, |left, right| left & right)),
         ("bor", |lua| fold(lua, |left, right| left | right)),
         ("bxor", |lua| fold(lua, |left, right| left ^ right)),
@@ -24,7 +24,7 @@ pub(super) const BIT: Library = Library {
 };
 
 /// Rounds an argument to the nearest integer, and returns the low 32 bits: -1 gives `0xffff_ffff`.
-fn bits(lua: &Lua<'_>, at: Slot) -> Result<u32, Failure> {
+fn bits(lua: &Lua<'_>, at: Slot) -> Result<u32, LuaError> {
     // Doubles of this size are exactly 1 apart. So adding it rounds a number, and leaves the
     // integer in the low bits of the sum.
     const ROUNDER: f64 = (3_u64 << 51) as f64;
@@ -32,29 +32,29 @@ fn bits(lua: &Lua<'_>, at: Slot) -> Result<u32, Failure> {
     Ok((lua.number(at)? + ROUNDER).to_bits() as u32)
 }
 
-fn give(lua: &Lua<'_>, bits: u32) -> Returned {
-    lua.give(Value::Number((bits as i32).into()))
+fn return_bits(lua: &Lua<'_>, bits: u32) -> FunctionResult {
+    lua.return_value(Value::Number((bits as i32).into()))
 }
 
-fn fold(lua: &Lua<'_>, combine: fn(u32, u32) -> u32) -> Returned {
-    lua.spend(lua.arguments() as usize)?;
+fn fold(lua: &Lua<'_>, combine: fn(u32, u32) -> u32) -> FunctionResult {
+    lua.spend(lua.argument_count() as usize)?;
 
     let mut all = bits(lua, 1)?;
-    for at in (2..=lua.arguments()).rev() {
+    for at in (2..=lua.argument_count()).rev() {
         all = combine(all, bits(lua, at)?);
     }
-    give(lua, all)
+    return_bits(lua, all)
 }
 
-fn shift(lua: &Lua<'_>, shift: fn(u32, u32) -> u32) -> Returned {
-    give(lua, shift(bits(lua, 1)?, bits(lua, 2)? % u32::BITS))
+fn shift(lua: &Lua<'_>, shift: fn(u32, u32) -> u32) -> FunctionResult {
+    return_bits(lua, shift(bits(lua, 1)?, bits(lua, 2)? % u32::BITS))
 }
 
 /// `bit.tohex(number, digits)`. Negative `digits` ask for capitals: 255 and -4 give `00FF`.
-fn tohex(lua: &mut Lua<'_>) -> Returned {
+fn tohex(lua: &mut Lua<'_>) -> FunctionResult {
     let number = bits(lua, 1)?;
-    let digits = if lua.arguments() < 2 { 8 } else { bits(lua, 2)? as i32 };
+    let digits = if lua.argument_count() < 2 { 8 } else { bits(lua, 2)? as i32 };
     let text = if digits < 0 { format!("{number:08X}") } else { format!("{number:08x}") };
     let skipped = text.len().saturating_sub(digits.unsigned_abs() as usize);
-    lua.give(Value::Text(&text.as_bytes()[skipped..]))
+    lua.return_value(Value::Text(&text.as_bytes()[skipped..]))
 }

@@ -1,9 +1,9 @@
 //! The rules of the fuzz target `lua`. The first byte of the input chooses one.
 
-use crate::budget::Budget;
+use crate::budget::WorkBudget;
 use crate::reply::Reply;
 
-use super::{CompileError, Inputs, Script, World, hash_of, run};
+use super::{CompileError, Inputs, Script, ScriptHost, run, sha1_hex};
 
 /// The steps of one input.
 const STEPS: u64 = 200_000;
@@ -53,14 +53,14 @@ const UNCHANGED: &str = "local count = 0
       and cjson.encode(1 / 3) == '0.33333333333333' and redis.call('x') == 'x'";
 
 /// A world whose commands reply with their last word.
-struct Echo(Budget);
+struct Echo(WorkBudget);
 
-impl World for Echo {
+impl ScriptHost for Echo {
     fn call(&mut self, words: &[&[u8]]) -> Reply {
         Reply::Bulk(words.last().copied().unwrap_or_default().to_vec())
     }
 
-    fn budget(&mut self) -> &mut Budget {
+    fn budget(&mut self) -> &mut WorkBudget {
         &mut self.0
     }
 
@@ -73,17 +73,17 @@ pub(crate) fn lua(input: &[u8]) {
     let arguments = [input, parts.next().unwrap_or_default(), parts.next().unwrap_or_default()];
 
     let rule = RULES.get(usize::from(*choice) % (RULES.len() + 1)).copied().unwrap_or_else(|| {
-        reply_of(input, &arguments);
+        run_script(input, &arguments);
         UNCHANGED
     });
-    let result = reply_of(rule.as_bytes(), &arguments);
+    let result = run_script(rule.as_bytes(), &arguments);
     assert!(matches!(result, None | Some(Ok(Reply::Integer(1..)))), "{result:?}");
 }
 
 /// Runs a script. `None`: it has exceeded its budget.
-fn reply_of(text: &[u8], arguments: &[&[u8]]) -> Option<Result<Reply, CompileError>> {
-    let script = Script { hash: &hash_of(text), text };
-    let mut world = Echo(Budget::of_steps(STEPS));
+fn run_script(text: &[u8], arguments: &[&[u8]]) -> Option<Result<Reply, CompileError>> {
+    let script = Script { hash: &sha1_hex(text), text };
+    let mut world = Echo(WorkBudget::with_steps(STEPS));
     let result = run(script, Inputs { keys: &[], arguments }, &mut world);
     world.0.exceeded().is_none().then_some(result)
 }

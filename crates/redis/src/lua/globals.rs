@@ -1,8 +1,8 @@
 //! All that a script can reach. What is not listed here does not exist for it.
 
-use super::arguments::{Returned, fail, quoted};
+use super::arguments::{FunctionResult, fail, quoted};
 use super::library::{Library, push_library};
-use super::machine::{Failure, Lua, Slot, Value};
+use super::machine::{Lua, LuaError, Slot, Value};
 use super::registry::{GLOBALS, NEXT, NEXT_OF_VIEW, REAL_TABLES};
 use super::views::{push_view, put_function};
 use super::{Inputs, api, base, bit, json, msgpack, strings, structs};
@@ -19,7 +19,7 @@ const LIBRARIES: [(&str, &Library); 8] = [
 ];
 
 /// Gives a new interpreter its globals.
-pub(super) fn install(lua: &mut Lua<'_>) -> Result<(), Failure> {
+pub(super) fn install(lua: &mut Lua<'_>) -> Result<(), LuaError> {
     lua.push(Value::Table)?;
     lua.register(REAL_TABLES)?;
     let originals = lua.push_libraries()?;
@@ -33,26 +33,26 @@ pub(super) fn install(lua: &mut Lua<'_>) -> Result<(), Failure> {
         let original = lua.push_field(originals, name)?;
         let real = push_library(lua, library, original)?;
         let view = push_view(lua, real)?;
-        lua.put_copy(globals, name, view)?;
+        lua.set_field_from_slot(globals, name, view)?;
         match name {
-            "redis" => lua.put_copy(globals, "server", view)?,
-            "string" => set_methods_of_strings(lua, view)?,
+            "redis" => lua.set_field_from_slot(globals, "server", view)?,
+            "string" => set_string_metatable(lua, view)?,
             _ => {}
         }
-        lua.drop_from(original);
+        lua.truncate_from(original);
     }
 
     let metatable = lua.push(Value::Table)?;
     put_function(lua, metatable, "__index", undefined)?;
     lua.set_metatable(globals)?;
     let view = push_view(lua, globals)?;
-    lua.put_copy(globals, "_G", view)?;
+    lua.set_field_from_slot(globals, "_G", view)?;
     lua.set_globals()?;
     lua.register(GLOBALS)
 }
 
 /// Sets `KEYS` and `ARGV`.
-pub(super) fn set_inputs(lua: &mut Lua<'_>, inputs: Inputs<'_, '_>) -> Result<(), Failure> {
+pub(super) fn set_inputs(lua: &mut Lua<'_>, inputs: Inputs<'_, '_>) -> Result<(), LuaError> {
     let globals = lua.push_registered(GLOBALS)?;
     for (name, words) in [(b"KEYS", inputs.keys), (b"ARGV", inputs.arguments)] {
         lua.push(Value::Text(name))?;
@@ -63,24 +63,24 @@ pub(super) fn set_inputs(lua: &mut Lua<'_>, inputs: Inputs<'_, '_>) -> Result<()
         }
         lua.set(globals)?;
     }
-    lua.drop_from(globals);
+    lua.truncate_from(globals);
     Ok(())
 }
 
 /// Replaces the metatable of strings, which leads to Lua's own functions.
-fn set_methods_of_strings(lua: &mut Lua<'_>, methods: Slot) -> Result<(), Failure> {
+fn set_string_metatable(lua: &mut Lua<'_>, methods: Slot) -> Result<(), LuaError> {
     let text = lua.push(Value::Text(b""))?;
     let shown = lua.push(Value::Table)?;
-    lua.put_copy(shown, "__index", methods)?;
+    lua.set_field_from_slot(shown, "__index", methods)?;
     let view = push_view(lua, shown)?;
 
     let metatable = lua.push(Value::Table)?;
-    lua.put_copy(metatable, "__index", methods)?;
-    lua.put_copy(metatable, "__metatable", view)?;
+    lua.set_field_from_slot(metatable, "__index", methods)?;
+    lua.set_field_from_slot(metatable, "__metatable", view)?;
     lua.set_metatable(text)
 }
 
-fn undefined(lua: &mut Lua<'_>) -> Returned {
+fn undefined(lua: &mut Lua<'_>) -> FunctionResult {
     let name = quoted(lua.text(2)?);
     fail(&format!("Script attempted to access nonexistent global variable '{name}'"))
 }

@@ -7,7 +7,7 @@ const IGNORED_FLAGS: [&[u8]; 4] =
     [b"allow-oom", b"allow-stale", b"no-cluster", b"allow-cross-slot-keys"];
 
 /// A script's text, taken apart.
-pub(super) struct Parts<'a> {
+pub(super) struct ParsedScript<'a> {
     /// It has the flag `no-writes`.
     pub(super) is_read_only: bool,
     /// The Lua code. It keeps the line break of a `#!lua` line, so that lines keep their numbers.
@@ -32,9 +32,9 @@ pub enum HeaderError {
 }
 
 /// Reads the first line.
-pub(super) fn split(text: &[u8]) -> Result<Parts<'_>, HeaderError> {
+pub(super) fn split(text: &[u8]) -> Result<ParsedScript<'_>, HeaderError> {
     if !text.starts_with(b"#!") {
-        return Ok(Parts { is_read_only: false, code: text });
+        return Ok(ParsedScript { is_read_only: false, code: text });
     }
 
     let end = text.iter().position(|&byte| byte == b'\n').ok_or(HeaderError::Unterminated)?;
@@ -57,5 +57,5 @@ pub(super) fn split(text: &[u8]) -> Result<Parts<'_>, HeaderError> {
             }
         }
     }
-    Ok(Parts { is_read_only, code })
+    Ok(ParsedScript { is_read_only, code })
 }

@@ -3,13 +3,13 @@
 use std::cell::Cell;
 use std::collections::{HashMap, VecDeque};
 
-use crate::budget::Budget;
+use crate::budget::WorkBudget;
 use crate::reply::Reply;
 
 use super::arguments::quoted;
 use super::header::HeaderError;
-use super::machine::{Failure, Lua, Machine, Value};
-use super::{HASH_DIGITS, Inputs, Script, World, globals, header, registry, replies};
+use super::machine::{Lua, LuaError, Machine, Value};
+use super::{HASH_DIGITS, Inputs, Script, ScriptHost, globals, header, registry, replies};
 
 /// The most compiled scripts of a thread, and their memory. The oldest makes room for a new one.
 const SCRIPTS_MAX: u16 = 512;
@@ -43,9 +43,9 @@ thread_local! {
 
 pub(super) struct Interpreter {
     machine: Machine,
-    scripts: HashMap<[u8; HASH_DIGITS], Compiled>,
+    scripts: HashMap<[u8; HASH_DIGITS], CompiledScript>,
     /// Their hashes, the oldest first.
-    order: VecDeque<[u8; HASH_DIGITS]>,
+    eviction_order: VecDeque<[u8; HASH_DIGITS]>,
     script_bytes: usize,
     /// The index of the next script, below [`SCRIPTS_MAX`].
     next_index: u16,
@@ -55,13 +55,13 @@ pub(super) struct Interpreter {
 
 /// A compiled script.
 #[derive(Clone, Copy)]
-pub(super) struct Compiled {
+pub(super) struct CompiledScript {
     /// The number of its function in the [`registry`].
     registry_number: u16,
     is_read_only: bool,
     bytes: usize,
     /// None of its constants is larger.
-    largest: usize,
+    largest_constant_bytes: usize,
 }
 
 /// Why a script was not compiled. The message is the error reply for the client.
@@ -79,26 +79,26 @@ pub enum CompileError {
 }
 
 /// Lends the thread's interpreter, and cleans up afterwards.
-pub(super) fn with<T>(work: impl FnOnce(&mut Interpreter) -> T) -> T {
+pub(super) fn with_interpreter<T>(work: impl FnOnce(&mut Interpreter) -> T) -> T {
     let mut interpreter = INTERPRETER.take().unwrap_or_else(|| Box::new(Interpreter::new()));
     let before = interpreter.machine.meter().used();
     let result = work(&mut interpreter);
     if interpreter.machine.meter().used() <= before + GROWTH_BYTES_MAX {
-        interpreter.clean();
+        interpreter.reclaim_memory();
         INTERPRETER.set(Some(interpreter));
     }
     result
 }
 
-/// The [`World`] while no script runs.
-struct Idle<'a>(&'a mut Budget);
+/// The [`ScriptHost`] while no script runs.
+struct IdleHost<'a>(&'a mut WorkBudget);
 
-impl World for Idle<'_> {
+impl ScriptHost for IdleHost<'_> {
     fn call(&mut self, _: &[&[u8]]) -> Reply {
         Reply::Null
     }
 
-    fn budget(&mut self) -> &mut Budget {
+    fn budget(&mut self) -> &mut WorkBudget {
         self.0
     }
 
@@ -108,13 +108,14 @@ impl World for Idle<'_> {
 impl Interpreter {
     fn new() -> Self {
         let mut machine = Machine::new();
-        let installed = machine.enter(&mut Idle(&mut Budget::of_steps(u64::MAX)), globals::install);
+        let installed =
+            machine.enter(&mut IdleHost(&mut WorkBudget::with_steps(u64::MAX)), globals::install);
         installed.expect("the globals are always the same, and fit the budget");
         let live_bytes = machine.meter().used();
         Self {
             machine,
             scripts: HashMap::new(),
-            order: VecDeque::new(),
+            eviction_order: VecDeque::new(),
             script_bytes: 0,
             next_index: 0,
             live_bytes,
@@ -125,32 +126,34 @@ impl Interpreter {
     pub(super) fn compile(
         &mut self,
         script: Script<'_>,
-        budget: &mut Budget,
-    ) -> Result<Compiled, CompileError> {
+        budget: &mut WorkBudget,
+    ) -> Result<CompiledScript, CompileError> {
         if let Some(compiled) = self.scripts.get(script.hash) {
             return Ok(*compiled);
         }
 
         let length = script.text.len();
-        budget.extend((length as u64 * NANOS_PER_COMPILED_BYTE).min(EXTRA_NANOS_MAX));
+        budget.extend_time((length as u64 * NANOS_PER_COMPILED_BYTE).min(EXTRA_NANOS_MAX));
         budget
             .spend((STEPS_PER_RUN + length / COMPILED_BYTES_PER_STEP) as u64)
             .map_err(|_| CompileError::OverBudget)?;
-        let header::Parts { is_read_only, code } = header::split(script.text)?;
+        let header::ParsedScript { is_read_only, code } = header::split(script.text)?;
 
-        let Self { machine, scripts, order, script_bytes, next_index, .. } = self;
-        machine.enter(&mut Idle(budget), |lua| {
+        let Self { machine, scripts, eviction_order, script_bytes, next_index, .. } = self;
+        machine.enter(&mut IdleHost(budget), |lua| {
             let registry_number = registry::FIRST_SCRIPT + *next_index;
             let before = lua.meter().used();
-            lua.push_compiled(code).map_err(|failure| match (failure, lua.get(lua.top())) {
-                (Failure::Thrown, Value::Text(text)) => CompileError::Syntax(quoted(text)),
+            lua.push_compiled(code).map_err(|error| match (error, lua.get(lua.top())) {
+                (LuaError::Thrown, Value::Text(text)) => CompileError::Syntax(quoted(text)),
                 _ => CompileError::OverBudget,
             })?;
             let bytes = lua.meter().used().saturating_sub(before).max(length);
 
             // The oldest scripts make room.
-            while (order.len() >= SCRIPTS_MAX.into() || *script_bytes + bytes > COMPILED_BYTES_MAX)
-                && let Some(oldest) = order.pop_front().and_then(|hash| scripts.remove(&hash))
+            while (eviction_order.len() >= SCRIPTS_MAX.into()
+                || *script_bytes + bytes > COMPILED_BYTES_MAX)
+                && let Some(oldest) =
+                    eviction_order.pop_front().and_then(|hash| scripts.remove(&hash))
             {
                 *script_bytes -= oldest.bytes;
                 lua.push(Value::Nil)
@@ -159,10 +162,11 @@ impl Interpreter {
             }
 
             lua.register(registry_number).map_err(|_| CompileError::OverBudget)?;
-            let largest = lua.meter().largest().min(length);
-            let compiled = Compiled { registry_number, is_read_only, bytes, largest };
+            let largest_constant_bytes = lua.meter().largest().min(length);
+            let compiled =
+                CompiledScript { registry_number, is_read_only, bytes, largest_constant_bytes };
             scripts.insert(*script.hash, compiled);
-            order.push_back(*script.hash);
+            eviction_order.push_back(*script.hash);
             *script_bytes += bytes;
             *next_index = (*next_index + 1) % SCRIPTS_MAX;
             Ok(compiled)
@@ -173,30 +177,30 @@ impl Interpreter {
         &mut self,
         script: Script<'_>,
         inputs: Inputs<'_, '_>,
-        world: &mut dyn World,
+        script_host: &mut dyn ScriptHost,
     ) -> Result<Reply, CompileError> {
-        let compiled = self.compile(script, world.budget())?;
+        let compiled = self.compile(script, script_host.budget())?;
         if compiled.is_read_only {
-            world.forbid_writes();
+            script_host.forbid_writes();
         }
 
-        let replied = self.machine.enter(world, |lua| call(lua, script, compiled, inputs));
-        Ok(replied.unwrap_or_else(|failure| match failure {
-            Failure::Message(text) => Reply::Error(format!("ERR {text}").into()),
+        let replied = self.machine.enter(script_host, |lua| call(lua, script, compiled, inputs));
+        Ok(replied.unwrap_or_else(|error| match error {
+            LuaError::Message(text) => Reply::Error(format!("ERR {text}").into()),
             _ => Reply::Error(CompileError::OverBudget.to_string().into()),
         }))
     }
 
-    fn clean(&mut self) {
+    fn reclaim_memory(&mut self) {
         let meter = self.machine.meter();
         let has_large_block = meter.largest() > GARBAGE_BLOCK_BYTES_MAX;
         let has_much_garbage = meter.used() > 2 * self.live_bytes + GARBAGE_BYTES_MAX;
         if has_large_block || has_much_garbage {
-            let budget = &mut Budget::of_steps(u64::MAX);
+            let budget = &mut WorkBudget::with_steps(u64::MAX);
             _ = self
                 .machine
-                .enter(&mut Idle(budget), |lua| globals::set_inputs(lua, Inputs::default()));
-            self.machine.collect();
+                .enter(&mut IdleHost(budget), |lua| globals::set_inputs(lua, Inputs::default()));
+            self.machine.collect_garbage();
             self.live_bytes = self.machine.meter().used();
         }
     }
@@ -212,17 +216,17 @@ impl Interpreter {
 fn call(
     lua: &mut Lua<'_>,
     script: Script<'_>,
-    compiled: Compiled,
+    compiled: CompiledScript,
     inputs: Inputs<'_, '_>,
-) -> Result<Reply, Failure> {
+) -> Result<Reply, LuaError> {
     lua.spend(STEPS_PER_RUN)?;
-    lua.notice(compiled.largest);
+    lua.record_value_size(compiled.largest_constant_bytes);
     globals::set_inputs(lua, inputs)?;
 
     let result = lua.push_registered(compiled.registry_number)?;
     match lua.call(0, 1) {
         Ok(()) => replies::from_value(lua, result),
-        Err(Failure::Thrown) => replies::from_error(lua, result, script.hash),
-        Err(failure) => Err(failure),
+        Err(LuaError::Thrown) => replies::from_error(lua, result, script.hash),
+        Err(error) => Err(error),
     }
 }

@@ -8,10 +8,10 @@ use std::ops::RangeInclusive;
 
 use crate::number_text::LUA_DIGITS;
 
-use super::arguments::{Returned, refuse};
+use super::arguments::{FunctionResult, argument_error};
 use super::library::Library;
-use super::machine::{Failure, Lua, Slot, Value};
-use super::settings::{Settings, Sparse};
+use super::machine::{Lua, LuaError, Slot, Value};
+use super::settings::{ScriptSettings, SparseArrayConfig};
 
 /// Redis allows 1,000 levels. Those could overflow the stack of an unoptimised build.
 const DEPTH_MAX: usize = 200;
@@ -29,7 +29,7 @@ const ESCAPES: [(u8, u8); 8] = [
 ];
 
 pub(super) const CJSON: Library = Library {
-    unchanged: "",
+    inherited: "",
     functions: &[
         ("encode", encode::encode),
         ("decode", decode::decode),
@@ -39,27 +39,30 @@ pub(super) const CJSON: Library = Library {
     constants: &[("null", Value::Null)],
 };
 
-fn encode_number_precision(lua: &mut Lua<'_>) -> Returned {
+fn encode_number_precision(lua: &mut Lua<'_>) -> FunctionResult {
     let json_digits =
         push_setting(lua, 1, lua.settings().json_digits as i32, 1..=LUA_DIGITS as i32)? as usize;
-    lua.set_settings(Settings { json_digits, ..lua.settings() });
-    lua.give_pushed()
+    lua.set_settings(ScriptSettings { json_digits, ..lua.settings() });
+    lua.return_pushed()
 }
 
-fn encode_sparse_array(lua: &mut Lua<'_>) -> Returned {
+fn encode_sparse_array(lua: &mut Lua<'_>) -> FunctionResult {
     let old = lua.settings().sparse;
     let becomes_object = match lua.argument(1) {
         Value::Absent | Value::Nil => old.becomes_object,
         Value::Bool(true) | Value::Text(b"on") => true,
         Value::Bool(false) | Value::Text(b"off") => false,
-        _ => return refuse(1, "invalid option"),
+        _ => return argument_error(1, "invalid option"),
     };
     lua.push(Value::Bool(becomes_object))?;
 
     let ratio = push_setting(lua, 2, old.ratio, 0..=i32::MAX)?;
     let safe = push_setting(lua, 3, old.safe, 0..=i32::MAX)?;
-    lua.set_settings(Settings { sparse: Sparse { becomes_object, ratio, safe }, ..lua.settings() });
-    lua.give_pushed()
+    lua.set_settings(ScriptSettings {
+        sparse: SparseArrayConfig { becomes_object, ratio, safe },
+        ..lua.settings()
+    });
+    lua.return_pushed()
 }
 
 /// Reads the new value of a setting from the argument `at`, or keeps `old` if there is none. Pushes
@@ -69,11 +72,11 @@ fn push_setting(
     at: Slot,
     old: i32,
     allowed: RangeInclusive<i32>,
-) -> Result<i32, Failure> {
+) -> Result<i32, LuaError> {
     let value = lua.integer_or(at, old.into())? as i32;
     if !allowed.contains(&value) {
-        let (least, most) = allowed.into_inner();
-        return refuse(1, &format!("expected integer between {least} and {most}"));
+        let (low, high) = allowed.into_inner();
+        return argument_error(1, &format!("expected integer between {low} and {high}"));
     }
     lua.push(Value::Number(value.into()))?;
     Ok(value)

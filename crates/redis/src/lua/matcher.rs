@@ -14,11 +14,11 @@ const DEPTH_MAX: usize = 200;
 
 /// Why there is no answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Stop {
+pub(super) enum MatchError {
     /// The pattern is wrong. This is Lua's message.
     Invalid(&'static str),
     /// The steps are used up.
-    Budget,
+    OverBudget,
 }
 
 /// What a pair of parentheses has matched.
@@ -33,7 +33,7 @@ pub(super) enum Capture {
 }
 
 /// The offset after a match, if there is one.
-type Matched = Result<Option<usize>, Stop>;
+type MatchResult = Result<Option<usize>, MatchError>;
 
 /// Matches patterns in one text.
 pub(super) struct Matcher<'a> {
@@ -50,26 +50,26 @@ impl<'a> Matcher<'a> {
     }
 
     /// Matches a pattern that begins exactly at an offset.
-    pub(super) fn match_at(&mut self, at: usize, pattern: &[u8]) -> Matched {
+    pub(super) fn match_at(&mut self, at: usize, pattern: &[u8]) -> MatchResult {
         self.captures.clear();
         self.match_rest(at, pattern, 0)
     }
 
     /// Counts the steps of reading so many bytes.
-    fn spend_on_bytes(&self, bytes: usize) -> Result<(), Stop> {
-        if (self.spend)(1 + bytes / 4) { Ok(()) } else { Err(Stop::Budget) }
+    fn spend_on_bytes(&self, bytes: usize) -> Result<(), MatchError> {
+        if (self.spend)(1 + bytes / 4) { Ok(()) } else { Err(MatchError::OverBudget) }
     }
 
     /// Whether the byte at an offset belongs to a class.
-    fn class_matches(&self, at: usize, class: &[u8]) -> Result<bool, Stop> {
+    fn class_matches(&self, at: usize, class: &[u8]) -> Result<bool, MatchError> {
         self.spend_on_bytes(class.len())?;
         Ok(self.text.get(at).is_some_and(|&byte| is_in_class(byte, class)))
     }
 
     /// Matches what is left of a pattern. `depth` is the depth of the recursion.
-    fn match_rest(&mut self, mut at: usize, mut pattern: &[u8], depth: usize) -> Matched {
+    fn match_rest(&mut self, mut at: usize, mut pattern: &[u8], depth: usize) -> MatchResult {
         if depth > DEPTH_MAX {
-            return Err(Stop::Invalid("pattern too complex"));
+            return Err(MatchError::Invalid("pattern too complex"));
         }
 
         loop {
@@ -83,7 +83,7 @@ impl<'a> Matcher<'a> {
                 [b'(', rest @ ..] => return self.open_capture(Capture::Open(at), at, rest, depth),
                 [b')', rest @ ..] => return self.close_capture(at, rest, depth),
                 [b'%', b'b', open, close, rest @ ..] => (self.balanced(at, *open, *close)?, rest),
-                [b'%', b'b', ..] => return Err(Stop::Invalid("unbalanced pattern")),
+                [b'%', b'b', ..] => return Err(MatchError::Invalid("unbalanced pattern")),
                 [b'%', b'f', rest @ ..] => self.frontier(at, rest)?,
                 [b'%', digit @ b'0'..=b'9', rest @ ..] => (self.back_reference(at, *digit)?, rest),
                 _ => match split_class(pattern)? {
@@ -95,9 +95,13 @@ impl<'a> Matcher<'a> {
                         }
                         (Some(at), rest)
                     }
-                    (class, [b'*', rest @ ..]) => return self.longest(at, 0, class, rest, depth),
-                    (class, [b'+', rest @ ..]) => return self.longest(at, 1, class, rest, depth),
-                    (class, [b'-', rest @ ..]) => return self.shortest(at, class, rest, depth),
+                    (class, [b'*', rest @ ..]) => {
+                        return self.match_greedy(at, 0, class, rest, depth);
+                    }
+                    (class, [b'+', rest @ ..]) => {
+                        return self.match_greedy(at, 1, class, rest, depth);
+                    }
+                    (class, [b'-', rest @ ..]) => return self.match_lazy(at, class, rest, depth),
                     (class, rest) => (self.class_matches(at, class)?.then_some(at + 1), rest),
                 },
             };
@@ -109,20 +113,20 @@ impl<'a> Matcher<'a> {
     }
 
     /// `*` and `+`: takes all bytes of a class, and gives them back until the rest matches.
-    fn longest(
+    fn match_greedy(
         &mut self,
         at: usize,
-        least: usize,
+        min_count: usize,
         class: &[u8],
         rest: &[u8],
         depth: usize,
-    ) -> Matched {
+    ) -> MatchResult {
         let mut last = at;
         while self.class_matches(last, class)? {
             last += 1;
         }
 
-        for next in (at + least..=last).rev() {
+        for next in (at + min_count..=last).rev() {
             if let Some(end) = self.match_rest(next, rest, depth + 1)? {
                 return Ok(Some(end));
             }
@@ -131,7 +135,13 @@ impl<'a> Matcher<'a> {
     }
 
     /// `-`: takes bytes of a class one by one until the rest matches.
-    fn shortest(&mut self, mut at: usize, class: &[u8], rest: &[u8], depth: usize) -> Matched {
+    fn match_lazy(
+        &mut self,
+        mut at: usize,
+        class: &[u8],
+        rest: &[u8],
+        depth: usize,
+    ) -> MatchResult {
         loop {
             let end = self.match_rest(at, rest, depth + 1)?;
             if end.is_some() || !self.class_matches(at, class)? {
@@ -142,9 +152,15 @@ impl<'a> Matcher<'a> {
     }
 
     /// `(`: begins a capture, and undoes that if the rest does not match.
-    fn open_capture(&mut self, capture: Capture, at: usize, rest: &[u8], depth: usize) -> Matched {
+    fn open_capture(
+        &mut self,
+        capture: Capture,
+        at: usize,
+        rest: &[u8],
+        depth: usize,
+    ) -> MatchResult {
         if self.captures.len() >= CAPTURES_MAX {
-            return Err(Stop::Invalid("too many captures"));
+            return Err(MatchError::Invalid("too many captures"));
         }
 
         self.captures.push(capture);
@@ -156,11 +172,11 @@ impl<'a> Matcher<'a> {
     }
 
     /// `)`: ends the last open capture, and undoes that if the rest does not match.
-    fn close_capture(&mut self, at: usize, rest: &[u8], depth: usize) -> Matched {
+    fn close_capture(&mut self, at: usize, rest: &[u8], depth: usize) -> MatchResult {
         let last_open = self.captures.iter().enumerate().rev().find_map(|(index, capture)| {
             if let Capture::Open(start) = capture { Some((index, *start)) } else { None }
         });
-        let (index, start) = last_open.ok_or(Stop::Invalid("invalid pattern capture"))?;
+        let (index, start) = last_open.ok_or(MatchError::Invalid("invalid pattern capture"))?;
 
         self.captures[index] = Capture::Text(start, at);
         let end = self.match_rest(at, rest, depth + 1)?;
@@ -172,7 +188,7 @@ impl<'a> Matcher<'a> {
 
     /// `%b()`: matches from an `open` byte to the `close` that balances it, such as all of
     /// `(a(b))`.
-    fn balanced(&self, at: usize, open: u8, close: u8) -> Matched {
+    fn balanced(&self, at: usize, open: u8, close: u8) -> MatchResult {
         if self.text.get(at) != Some(&open) {
             return Ok(None);
         }
@@ -196,9 +212,9 @@ impl<'a> Matcher<'a> {
         &self,
         at: usize,
         pattern: &'p [u8],
-    ) -> Result<(Option<usize>, &'p [u8]), Stop> {
+    ) -> Result<(Option<usize>, &'p [u8]), MatchError> {
         if !pattern.starts_with(b"[") {
-            return Err(Stop::Invalid("missing '[' after '%f' in pattern"));
+            return Err(MatchError::Invalid("missing '[' after '%f' in pattern"));
         }
 
         let (set, rest) = split_class(pattern)?;
@@ -208,22 +224,22 @@ impl<'a> Matcher<'a> {
     }
 
     /// `%1` to `%9`: matches the text of that capture once more.
-    fn back_reference(&self, at: usize, digit: u8) -> Matched {
+    fn back_reference(&self, at: usize, digit: u8) -> MatchResult {
         match self.captures.get(usize::from(digit.wrapping_sub(b'1'))) {
             Some(&Capture::Text(start, end)) => {
                 self.spend_on_bytes((end - start) / 4)?;
                 Ok(self.text[at..].starts_with(&self.text[start..end]).then_some(at + end - start))
             }
             Some(Capture::Position(_)) => Ok(None),
-            _ => Err(Stop::Invalid("invalid capture index")),
+            _ => Err(MatchError::Invalid("invalid capture index")),
         }
     }
 }
 
 /// Splits a pattern after its first class: a byte, an escape or a set.
-fn split_class(pattern: &[u8]) -> Result<(&[u8], &[u8]), Stop> {
+fn split_class(pattern: &[u8]) -> Result<(&[u8], &[u8]), MatchError> {
     let length = match pattern {
-        [b'%'] => return Err(Stop::Invalid("malformed pattern (ends with '%')")),
+        [b'%'] => return Err(MatchError::Invalid("malformed pattern (ends with '%')")),
         [b'%', ..] => 2,
         [b'[', rest @ ..] => {
             // The first byte of a set may be `]`.
@@ -231,7 +247,7 @@ fn split_class(pattern: &[u8]) -> Result<(&[u8], &[u8]), Stop> {
             let mut at = first;
             loop {
                 match pattern.get(at) {
-                    None => return Err(Stop::Invalid("malformed pattern (missing ']')")),
+                    None => return Err(MatchError::Invalid("malformed pattern (missing ']')")),
                     Some(b']') if at > first => break at + 1,
                     Some(b'%') => at += 2,
                     Some(_) => at += 1,
@@ -246,7 +262,7 @@ fn split_class(pattern: &[u8]) -> Result<(&[u8], &[u8]), Stop> {
 fn is_in_class(byte: u8, class: &[u8]) -> bool {
     match class {
         [b'.'] => true,
-        [b'%', letter] => is_named(byte, *letter),
+        [b'%', letter] => is_in_named_class(byte, *letter),
         [b'[', b'^', set @ .., b']'] => !is_in_set(byte, set),
         [b'[', set @ .., b']'] => is_in_set(byte, set),
         _ => class == [byte],
@@ -257,8 +273,8 @@ fn is_in_set(byte: u8, mut set: &[u8]) -> bool {
     loop {
         let (is_in, rest) = match set {
             [] => return false,
-            [b'%', letter, rest @ ..] => (is_named(byte, *letter), rest),
-            [least, b'-', most, rest @ ..] => ((*least..=*most).contains(&byte), rest),
+            [b'%', letter, rest @ ..] => (is_in_named_class(byte, *letter), rest),
+            [low, b'-', high, rest @ ..] => ((*low..=*high).contains(&byte), rest),
             [only, rest @ ..] => (*only == byte, rest),
         };
         if is_in {
@@ -269,7 +285,7 @@ fn is_in_set(byte: u8, mut set: &[u8]) -> bool {
 }
 
 /// Whether a byte belongs to a class such as `%d`. A capital letter names the opposite.
-fn is_named(byte: u8, letter: u8) -> bool {
+fn is_in_named_class(byte: u8, letter: u8) -> bool {
     let is_in = match letter.to_ascii_lowercase() {
         b'a' => byte.is_ascii_alphabetic(),
         b'c' => byte.is_ascii_control(),

@@ -48,7 +48,7 @@ pub(crate) mod fuzz;
 #[cfg(test)]
 mod tests;
 
-use super::budget::Budget;
+use super::budget::WorkBudget;
 use super::reply::Reply;
 
 pub use header::HeaderError;
@@ -76,20 +76,20 @@ pub struct Inputs<'list, 'word> {
 }
 
 /// What a script can reach.
-pub trait World {
+pub trait ScriptHost {
     /// Performs a command for `redis.call`. It counts its own steps. An error is a
     /// [`Reply::Error`].
     fn call(&mut self, words: &[&[u8]]) -> Reply;
 
     /// The budget of the script.
-    fn budget(&mut self) -> &mut Budget;
+    fn budget(&mut self) -> &mut WorkBudget;
 
     /// Refuses later commands that write, because the script has the flag `no-writes`.
     fn forbid_writes(&mut self);
 }
 
 /// The SHA-1 of some bytes in lower-case hex.
-pub fn hash_of(text: &[u8]) -> [u8; HASH_DIGITS] {
+pub fn sha1_hex(text: &[u8]) -> [u8; HASH_DIGITS] {
     let hash = ring::digest::digest(&ring::digest::SHA1_FOR_LEGACY_USE_ONLY, text);
     let digit = |nibble: u8| b"0123456789abcdef"[usize::from(nibble)];
 
@@ -105,8 +105,8 @@ pub fn hash_of(text: &[u8]) -> [u8; HASH_DIGITS] {
 ///
 /// # Errors
 /// See [`CompileError`].
-pub fn compile(script: Script<'_>, budget: &mut Budget) -> Result<(), CompileError> {
-    interpreter::with(|interpreter| interpreter.compile(script, budget).map(drop))
+pub fn compile(script: Script<'_>, budget: &mut WorkBudget) -> Result<(), CompileError> {
+    interpreter::with_interpreter(|interpreter| interpreter.compile(script, budget).map(drop))
 }
 
 /// Runs a script. The result means nothing if the budget is exceeded.
@@ -116,7 +116,7 @@ pub fn compile(script: Script<'_>, budget: &mut Budget) -> Result<(), CompileErr
 pub fn run(
     script: Script<'_>,
     inputs: Inputs<'_, '_>,
-    world: &mut dyn World,
+    script_host: &mut dyn ScriptHost,
 ) -> Result<Reply, CompileError> {
-    interpreter::with(|interpreter| interpreter.run(script, inputs, world))
+    interpreter::with_interpreter(|interpreter| interpreter.run(script, inputs, script_host))
 }

@@ -3,9 +3,9 @@
 //! Each value begins with a tag. The tags have their names from the format's specification. A `FIX`
 //! tag carries a small number in its low bits.
 
-use super::arguments::{Returned, fail, refuse, truncated};
+use super::arguments::{FunctionResult, argument_error, fail, truncated};
 use super::library::Library;
-use super::machine::{Failure, Lua, Slot, Value};
+use super::machine::{Lua, LuaError, Slot, Value};
 
 /// As in Redis, a table that lies deeper is packed as nil.
 const PACKED_DEPTH_MAX: usize = 16;
@@ -43,70 +43,70 @@ const MAP_32: u8 = 0xdf;
 const NEGATIVE_FIXINT: u8 = 0xe0;
 
 pub(super) const CMSGPACK: Library =
-    Library { unchanged: "", functions: &[("pack", pack), ("unpack", unpack)], constants: &[] };
+    Library { inherited: "", functions: &[("pack", pack), ("unpack", unpack)], constants: &[] };
 
-fn pack(lua: &mut Lua<'_>) -> Returned {
-    if lua.arguments() == 0 {
-        return refuse(0, "MessagePack pack needs input.");
+fn pack(lua: &mut Lua<'_>) -> FunctionResult {
+    if lua.argument_count() == 0 {
+        return argument_error(0, "MessagePack pack needs input.");
     }
     let mut out = Vec::new();
-    for at in 1..=lua.arguments() {
+    for at in 1..=lua.argument_count() {
         write(lua, at, 0, &mut out)?;
     }
-    lua.give(Value::Text(&out))
+    lua.return_value(Value::Text(&out))
 }
 
-fn write(lua: &mut Lua<'_>, at: Slot, depth: usize, out: &mut Vec<u8>) -> Result<(), Failure> {
+fn write(lua: &mut Lua<'_>, at: Slot, depth: usize, out: &mut Vec<u8>) -> Result<(), LuaError> {
     let head = match lua.get(at) {
         Value::Table if depth < PACKED_DEPTH_MAX => return write_table(lua, at, depth + 1, out),
         Value::Text(text) => {
-            write_head(lua, text_head(text.len() as u64), out)?;
+            write_header(lua, string_header(text.len() as u64), out)?;
             return lua.append(out, text);
         }
         Value::Number(number) if truncated(number) as f64 == number => {
-            integer_head(truncated(number))
+            integer_header(truncated(number))
         }
         Value::Number(number) if f64::from(number as f32) == number => {
-            Head { tag: FLOAT_32, number: (number as f32).to_bits().into(), bytes: 4 }
+            Header { tag: FLOAT_32, number: (number as f32).to_bits().into(), bytes: 4 }
         }
-        Value::Number(number) => Head { tag: FLOAT_64, number: number.to_bits(), bytes: 8 },
-        Value::Bool(value) => Head::only(if value { TRUE } else { FALSE }),
-        _ => Head::only(NIL),
+        Value::Number(number) => Header { tag: FLOAT_64, number: number.to_bits(), bytes: 8 },
+        Value::Bool(value) => Header::tag_only(if value { TRUE } else { FALSE }),
+        _ => Header::tag_only(NIL),
     };
-    write_head(lua, head, out)
+    write_header(lua, head, out)
 }
 
 /// How a packed value begins: with a tag, and a number in so many bytes. A text of 300 bytes begins
 /// with [`STR_16`] and the number 300 in 2 bytes.
 #[derive(Clone, Copy)]
-struct Head {
+struct Header {
     tag: u8,
     number: u64,
     bytes: usize,
 }
 
-impl Head {
-    fn only(tag: u8) -> Self {
+impl Header {
+    fn tag_only(tag: u8) -> Self {
         Self { tag, number: 0, bytes: 0 }
     }
 }
 
-fn write_head(lua: &Lua<'_>, head: Head, out: &mut Vec<u8>) -> Result<(), Failure> {
+fn write_header(lua: &Lua<'_>, head: Header, out: &mut Vec<u8>) -> Result<(), LuaError> {
     out.push(head.tag);
     lua.spend(PACK_STEPS)?;
     lua.append(out, &head.number.to_be_bytes()[size_of::<u64>() - head.bytes..])
 }
 
-fn text_head(length: u64) -> Head {
+fn string_header(length: u64) -> Header {
     match length {
-        0..32 => Head::only(FIXSTR | length as u8),
-        32..0x100 => Head { tag: STR_8, number: length, bytes: 1 },
-        0x100..0x1_0000 => Head { tag: STR_16, number: length, bytes: 2 },
-        _ => Head { tag: STR_32, number: length, bytes: 4 },
+        0..32 => Header::tag_only(FIXSTR | length as u8),
+        32..0x100 => Header { tag: STR_8, number: length, bytes: 1 },
+        0x100..0x1_0000 => Header { tag: STR_16, number: length, bytes: 2 },
+        _ => Header { tag: STR_32, number: length, bytes: 4 },
     }
 }
 
-fn integer_head(number: i64) -> Head {
+fn integer_header(number: i64) -> Header {
     let (tag, bytes) = match number {
         -32..0x80 => (number as u8, 0),
         0x80..0x100 => (UINT_8, 1),
@@ -118,7 +118,7 @@ fn integer_head(number: i64) -> Head {
         -0x8000_0000..-0x8000 => (INT_32, 4),
         _ => (INT_64, 8),
     };
-    Head { tag, number: number as u64, bytes }
+    Header { tag, number: number as u64, bytes }
 }
 
 /// A table is an array if its keys are 1 to n.
@@ -127,20 +127,20 @@ fn write_table(
     table: Slot,
     depth: usize,
     out: &mut Vec<u8>,
-) -> Result<(), Failure> {
+) -> Result<(), LuaError> {
     let (count, largest_key) = lua.count_keys(table)?;
     let is_array = largest_key == count as f64;
     let head = match count {
-        0..16 => Head::only(count as u8 | if is_array { FIXARRAY } else { FIXMAP }),
+        0..16 => Header::tag_only(count as u8 | if is_array { FIXARRAY } else { FIXMAP }),
         16..0x1_0000 => {
-            Head { tag: if is_array { ARRAY_16 } else { MAP_16 }, number: count, bytes: 2 }
+            Header { tag: if is_array { ARRAY_16 } else { MAP_16 }, number: count, bytes: 2 }
         }
-        _ => Head { tag: if is_array { ARRAY_32 } else { MAP_32 }, number: count, bytes: 4 },
+        _ => Header { tag: if is_array { ARRAY_32 } else { MAP_32 }, number: count, bytes: 4 },
     };
-    write_head(lua, head, out)?;
+    write_header(lua, head, out)?;
 
     if !is_array {
-        return lua.each(table, |lua, key| {
+        return lua.for_each_entry(table, |lua, key| {
             write(lua, key, depth, out)?;
             write(lua, key + 1, depth, out)
         });
@@ -148,44 +148,44 @@ fn write_table(
     for index in 1..=count as i32 {
         let element = lua.push_element(table, index)?;
         write(lua, element, depth, out)?;
-        lua.drop_from(element);
+        lua.truncate_from(element);
     }
     Ok(())
 }
 
-fn unpack(lua: &mut Lua<'_>) -> Returned {
+fn unpack(lua: &mut Lua<'_>) -> FunctionResult {
     let mut input = lua.text(1)?;
     while !input.is_empty() {
         read(lua, &mut input, 0)?;
     }
-    lua.give_pushed()
+    lua.return_pushed()
 }
 
-fn take<'a>(input: &mut &'a [u8], bytes: u64) -> Result<&'a [u8], Failure> {
+fn read_bytes<'a>(input: &mut &'a [u8], bytes: u64) -> Result<&'a [u8], LuaError> {
     input.split_off(..bytes as usize).map_or_else(|| fail("Missing bytes in input."), Ok)
 }
 
-fn take_number(input: &mut &[u8], bytes: u64) -> Result<u64, Failure> {
-    Ok(take(input, bytes)?.iter().fold(0, |number, &byte| number << 8 | u64::from(byte)))
+fn read_number(input: &mut &[u8], bytes: u64) -> Result<u64, LuaError> {
+    Ok(read_bytes(input, bytes)?.iter().fold(0, |number, &byte| number << 8 | u64::from(byte)))
 }
 
 /// Pushes the next value.
-fn read(lua: &mut Lua<'_>, input: &mut &[u8], depth: usize) -> Result<(), Failure> {
+fn read(lua: &mut Lua<'_>, input: &mut &[u8], depth: usize) -> Result<(), LuaError> {
     lua.spend(UNPACK_STEPS)?;
     if depth > UNPACKED_DEPTH_MAX {
         return fail("Too many nested data structures in input.");
     }
 
-    let tag = take_number(input, 1)? as u8;
+    let tag = read_number(input, 1)? as u8;
     // The bits of a number, or the length of a text or of a table.
     let number = match tag {
         FIXMAP..FIXARRAY => (tag - FIXMAP).into(),
         FIXARRAY..FIXSTR => (tag - FIXARRAY).into(),
         FIXSTR..NIL => (tag - FIXSTR).into(),
-        UINT_8 | INT_8 | STR_8 => take_number(input, 1)?,
-        UINT_16 | INT_16 | STR_16 | ARRAY_16 | MAP_16 => take_number(input, 2)?,
-        UINT_32 | INT_32 | FLOAT_32 | STR_32 | ARRAY_32 | MAP_32 => take_number(input, 4)?,
-        UINT_64 | INT_64 | FLOAT_64 => take_number(input, 8)?,
+        UINT_8 | INT_8 | STR_8 => read_number(input, 1)?,
+        UINT_16 | INT_16 | STR_16 | ARRAY_16 | MAP_16 => read_number(input, 2)?,
+        UINT_32 | INT_32 | FLOAT_32 | STR_32 | ARRAY_32 | MAP_32 => read_number(input, 4)?,
+        UINT_64 | INT_64 | FLOAT_64 => read_number(input, 8)?,
         _ => 0,
     };
 
@@ -199,7 +199,7 @@ fn read(lua: &mut Lua<'_>, input: &mut &[u8], depth: usize) -> Result<(), Failur
         INT_16 => Value::Number((number as i16).into()),
         INT_32 => Value::Number((number as i32).into()),
         INT_64 | UINT_8..=UINT_64 => Value::Number(number as i64 as f64),
-        FIXSTR..NIL | STR_8..=STR_32 => Value::Text(take(input, number)?),
+        FIXSTR..NIL | STR_8..=STR_32 => Value::Text(read_bytes(input, number)?),
         FIXMAP..FIXSTR | ARRAY_16..=MAP_32 => {
             let table = lua.push(Value::Table)?;
             let is_map = matches!(tag, FIXMAP..FIXARRAY | MAP_16 | MAP_32);

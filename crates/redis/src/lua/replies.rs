@@ -4,21 +4,21 @@
 //! script returns becomes a reply: `{1, 2.9, nil, 4}` becomes the array 1, 2, because numbers are
 //! truncated and an array ends at the first nil.
 
-use crate::number_text::{LUA_DIGITS, REDIS_DIGITS, general};
+use crate::number_text::{LUA_DIGITS, REDIS_DIGITS, format_general};
 use crate::reply::{Reply, Version};
 
 use super::HASH_DIGITS;
 use super::arguments::{before_nul, quoted, truncated};
-use super::machine::{Failure, Lua, Slot, Value};
+use super::machine::{Lua, LuaError, Slot, Value};
 
 /// A table that lies deeper in a script's result becomes an error. So does one that contains
 /// itself.
 const DEPTH_MAX: usize = 32;
 
 /// Pushes the reply of a command.
-pub(super) fn push(lua: &mut Lua<'_>, reply: &Reply) -> Result<(), Failure> {
+pub(super) fn push(lua: &mut Lua<'_>, reply: &Reply) -> Result<(), LuaError> {
     lua.spend(2)?;
-    let is_resp3 = lua.settings().version == Version::Three;
+    let is_resp3 = lua.settings().version == Version::Resp3;
 
     let pushed = match reply {
         Reply::Null | Reply::NullArray if is_resp3 => lua.push(Value::Nil),
@@ -28,12 +28,14 @@ pub(super) fn push(lua: &mut Lua<'_>, reply: &Reply) -> Result<(), Failure> {
         Reply::Status(text) => push_wrapped(lua, "ok", Value::Text(text)),
         Reply::Error(text) => {
             let table = push_error(lua, text)?;
-            return lua.put(table, "ignore_error_stats_update", Value::Bool(true));
+            return lua.set_field(table, "ignore_error_stats_update", Value::Bool(true));
         }
         Reply::Bool(value) if is_resp3 => lua.push(Value::Bool(*value)),
         Reply::Bool(value) => lua.push(Value::Number(u8::from(*value).into())),
         Reply::Double(number) if is_resp3 => push_wrapped(lua, "double", Value::Number(*number)),
-        Reply::Double(number) => lua.push(Value::Text(general(*number, REDIS_DIGITS).as_bytes())),
+        Reply::Double(number) => {
+            lua.push(Value::Text(format_general(*number, REDIS_DIGITS).as_bytes()))
+        }
         Reply::LongDouble(text) if is_resp3 => {
             let number = text.parse().unwrap_or(f64::NAN);
             push_wrapped(lua, "double", Value::Number(number))
@@ -65,23 +67,23 @@ pub(super) fn push(lua: &mut Lua<'_>, reply: &Reply) -> Result<(), Failure> {
 }
 
 /// Pushes a table with the field `err`. A text of one word gets the code `ERR`.
-pub(super) fn push_error(lua: &mut Lua<'_>, text: &str) -> Result<Slot, Failure> {
+pub(super) fn push_error(lua: &mut Lua<'_>, text: &str) -> Result<Slot, LuaError> {
     let (code, message) = text.split_once(' ').unwrap_or(("ERR", text));
     let text = format!("{code} {}", message.trim_matches(['\r', '\n']));
     push_wrapped(lua, "err", Value::Text(text.as_bytes()))
 }
 
-fn push_wrapped(lua: &mut Lua<'_>, name: &str, value: Value<'_>) -> Result<Slot, Failure> {
+fn push_wrapped(lua: &mut Lua<'_>, name: &str, value: Value<'_>) -> Result<Slot, LuaError> {
     let table = lua.push(Value::Table)?;
-    lua.put(table, name, value)?;
+    lua.set_field(table, name, value)?;
     Ok(table)
 }
 
 fn push_list<T>(
     lua: &mut Lua<'_>,
     list: impl ExactSizeIterator<Item = T>,
-    push: impl Fn(&mut Lua<'_>, T) -> Result<(), Failure>,
-) -> Result<(), Failure> {
+    push: impl Fn(&mut Lua<'_>, T) -> Result<(), LuaError>,
+) -> Result<(), LuaError> {
     let table = lua.push_array(list.len())?;
     for (index, element) in (1..).zip(list) {
         push(lua, element)?;
@@ -94,7 +96,7 @@ fn push_entries<'r>(
     lua: &mut Lua<'_>,
     name: &str,
     entries: impl Iterator<Item = (&'r Reply, &'r Reply)>,
-) -> Result<(), Failure> {
+) -> Result<(), LuaError> {
     let outer = lua.push(Value::Table)?;
     lua.push(Value::Text(name.as_bytes()))?;
     let inner = lua.push(Value::Table)?;
@@ -107,17 +109,17 @@ fn push_entries<'r>(
 }
 
 /// The reply for what a script returns.
-pub(super) fn from_value(lua: &mut Lua<'_>, at: Slot) -> Result<Reply, Failure> {
+pub(super) fn from_value(lua: &mut Lua<'_>, at: Slot) -> Result<Reply, LuaError> {
     convert(lua, at, 0)
 }
 
-fn convert(lua: &mut Lua<'_>, at: Slot, depth: usize) -> Result<Reply, Failure> {
+fn convert(lua: &mut Lua<'_>, at: Slot, depth: usize) -> Result<Reply, LuaError> {
     // A list may have twice the capacity that it uses.
-    lua.count_outside(2 * size_of::<Reply>())?;
+    lua.charge_external(2 * size_of::<Reply>())?;
     Ok(match lua.get(at) {
         Value::Text(text) => Reply::Bulk(copy(lua, text)?),
         Value::Number(number) => Reply::Integer(truncated(number)),
-        Value::Bool(value) if lua.settings().version == Version::Three => Reply::Bool(value),
+        Value::Bool(value) if lua.settings().version == Version::Resp3 => Reply::Bool(value),
         Value::Bool(true) => Reply::Integer(1),
         Value::Table if depth >= DEPTH_MAX => Reply::Error("ERR reached lua stack limit".into()),
         Value::Table => {
@@ -126,23 +128,23 @@ fn convert(lua: &mut Lua<'_>, at: Slot, depth: usize) -> Result<Reply, Failure> 
                 Some(reply) => reply,
                 None => from_elements(lua, at, depth + 1)?,
             };
-            lua.drop_from(free);
+            lua.truncate_from(free);
             reply
         }
         _ => Reply::Null,
     })
 }
 
-fn copy(lua: &Lua<'_>, text: &[u8]) -> Result<Vec<u8>, Failure> {
-    lua.count_outside(text.len())?;
+fn copy(lua: &Lua<'_>, text: &[u8]) -> Result<Vec<u8>, LuaError> {
+    lua.charge_external(text.len())?;
     Ok(text.to_vec())
 }
 
 /// The reply for a table with a field that names a type of reply.
-fn from_fields(lua: &mut Lua<'_>, table: Slot, depth: usize) -> Result<Option<Reply>, Failure> {
+fn from_fields(lua: &mut Lua<'_>, table: Slot, depth: usize) -> Result<Option<Reply>, LuaError> {
     // Most tables are short arrays. To walk one is quicker than to look for all the names.
     let mut has_names = false;
-    lua.each(table, |lua, key| {
+    lua.for_each_entry(table, |lua, key| {
         has_names |= matches!(lua.get(key), Value::Text(_));
         Ok(())
     })?;
@@ -155,7 +157,7 @@ fn from_fields(lua: &mut Lua<'_>, table: Slot, depth: usize) -> Result<Option<Re
         let reply = match (name, lua.get(field)) {
             ("err", Value::Text(text)) => {
                 let text = quoted(text);
-                lua.count_outside(2 * text.len())?;
+                lua.charge_external(2 * text.len())?;
                 Reply::Error(text.trim_end_matches(['\r', '\n']).to_owned().into())
             }
             ("ok", Value::Text(text)) => Reply::Status(copy(lua, before_nul(text))?.into()),
@@ -172,7 +174,7 @@ fn from_fields(lua: &mut Lua<'_>, table: Slot, depth: usize) -> Result<Option<Re
             }
             ("map" | "set", Value::Table) => {
                 let mut list = Vec::new();
-                lua.each(field, |lua, key| {
+                lua.for_each_entry(field, |lua, key| {
                     list.push(convert(lua, key, depth)?);
                     if name == "map" {
                         list.push(convert(lua, key + 1, depth)?);
@@ -189,7 +191,7 @@ fn from_fields(lua: &mut Lua<'_>, table: Slot, depth: usize) -> Result<Option<Re
 }
 
 /// The elements before the first nil.
-fn from_elements(lua: &mut Lua<'_>, table: Slot, depth: usize) -> Result<Reply, Failure> {
+fn from_elements(lua: &mut Lua<'_>, table: Slot, depth: usize) -> Result<Reply, LuaError> {
     let mut list = Vec::new();
     loop {
         let element = lua.push_element(table, list.len() as i32 + 1)?;
@@ -197,7 +199,7 @@ fn from_elements(lua: &mut Lua<'_>, table: Slot, depth: usize) -> Result<Reply, 
             return Ok(Reply::Array(list));
         }
         list.push(convert(lua, element, depth)?);
-        lua.drop_from(element);
+        lua.truncate_from(element);
     }
 }
 
@@ -206,21 +208,21 @@ pub(super) fn from_error(
     lua: &mut Lua<'_>,
     at: Slot,
     hash: &[u8; HASH_DIGITS],
-) -> Result<Reply, Failure> {
+) -> Result<Reply, LuaError> {
     let is_table = lua.get(at) == Value::Table;
     let at = if is_table { lua.push_field(at, "err")? } else { at };
     let mut text = match lua.get(at) {
         Value::Text(text) => quoted(text),
-        Value::Number(number) => general(number, LUA_DIGITS),
+        Value::Number(number) => format_general(number, LUA_DIGITS),
         _ if is_table => "ERR unknown error".to_owned(),
         Value::Bool(value) => value.to_string(),
-        other => other.kind().to_owned(),
+        other => other.type_name().to_owned(),
     };
 
     if !is_table {
         text.insert_str(0, "ERR ");
     }
-    if let Some(line) = lua.line_of_error() {
+    if let Some(line) = lua.error_line() {
         text += &format!(" script: {}, on @user_script:{line}.", quoted(hash));
     }
     Ok(Reply::Error(text.into()))

@@ -1,21 +1,21 @@
 //! Lua's string library. The functions with patterns are ours, and so is `rep`.
 //!
 //! Ours count their work in the steps of the script's [budget](crate::budget). A function that
-//! *guards* one of Lua's only counts the steps, and leaves the work to [`Outcome::Original`].
+//! *guards* one of Lua's only counts the steps, and leaves the work to [`FunctionOutcome::Delegate`].
 
 use std::ops::Range;
 
-use crate::number_text::{LUA_DIGITS, general};
+use crate::number_text::{LUA_DIGITS, format_general};
 
-use super::arguments::{Returned, STEPS_PER_NUMBER, before_nul, fail, refuse};
-use super::base::reads_text;
+use super::arguments::{FunctionResult, STEPS_PER_NUMBER, argument_error, before_nul, fail};
+use super::base::guard_string_read;
 use super::library::Library;
-use super::machine::{Failure, Lua, Outcome, Slot, Value};
-use super::matcher::{Capture, Matcher, Stop};
+use super::machine::{FunctionOutcome, Lua, LuaError, Slot, Value};
+use super::matcher::{Capture, MatchError, Matcher};
 use super::meter::BYTES_PER_STEP;
 
 pub(super) const STRING: Library = Library {
-    unchanged: "char len sub",
+    inherited: "char len sub",
     functions: &[
         ("byte", byte),
         ("find", find),
@@ -23,38 +23,38 @@ pub(super) const STRING: Library = Library {
         ("gfind", gmatch),
         ("gmatch", gmatch),
         ("gsub", gsub),
-        ("lower", reads_text),
+        ("lower", guard_string_read),
         ("match", first_match),
         ("rep", rep),
-        ("reverse", reads_text),
-        ("upper", reads_text),
+        ("reverse", guard_string_read),
+        ("upper", guard_string_read),
     ],
     constants: &[],
 };
 
 // The elements of the table that an iterator of `gmatch` owns.
-const OWN_TEXT: i32 = 1;
-const OWN_PATTERN: i32 = 2;
-const OWN_OFFSET: i32 = 3;
+const STATE_TEXT: i32 = 1;
+const STATE_PATTERN: i32 = 2;
+const STATE_OFFSET: i32 = 3;
 
 /// The argument of `gsub` that says what replaces a match.
 const REPLACEMENT: Slot = 3;
 
 /// A match in a text.
-struct Found<'a> {
+struct Match<'a> {
     text: &'a [u8],
     range: Range<usize>,
     captures: Vec<Capture>,
 }
 
-impl<'a> Found<'a> {
+impl<'a> Match<'a> {
     /// Finds the first match that begins at one of these offsets.
     fn search(
         lua: &Lua<'_>,
         text: &'a [u8],
         pattern: &[u8],
         starts: Range<usize>,
-    ) -> Result<Option<Self>, Failure> {
+    ) -> Result<Option<Self>, LuaError> {
         let spend = |steps| lua.spend(steps).is_ok();
         let mut matcher = Matcher::new(text, &spend);
         for start in starts {
@@ -63,8 +63,8 @@ impl<'a> Found<'a> {
                 Ok(Some(end)) => {
                     return Ok(Some(Self { text, range: start..end, captures: matcher.captures }));
                 }
-                Err(Stop::Invalid(message)) => return fail(message),
-                Err(Stop::Budget) => return Err(Failure::Budget),
+                Err(MatchError::Invalid(message)) => return fail(message),
+                Err(MatchError::OverBudget) => return Err(LuaError::OverBudget),
             }
         }
         Ok(None)
@@ -76,7 +76,7 @@ impl<'a> Found<'a> {
     }
 
     /// A capture. If there are none, the first is the whole match.
-    fn capture(&self, index: usize) -> Result<Value<'a>, Failure> {
+    fn capture(&self, index: usize) -> Result<Value<'a>, LuaError> {
         match self.captures.get(index) {
             Some(&Capture::Text(start, end)) => Ok(Value::Text(&self.text[start..end])),
             Some(&Capture::Position(at)) => Ok(Value::Number(at as f64 + 1.0)),
@@ -87,12 +87,12 @@ impl<'a> Found<'a> {
     }
 
     /// Pushes all captures, or the whole match if there are none. Returns the number of values.
-    fn push_captures_or_match(&self, lua: &Lua<'_>) -> Result<Slot, Failure> {
+    fn push_captures_or_match(&self, lua: &Lua<'_>) -> Result<Slot, LuaError> {
         self.push_captures(lua, self.captures.len().max(1))
     }
 
     /// Pushes the first `count` captures, and returns their number.
-    fn push_captures(&self, lua: &Lua<'_>, count: usize) -> Result<Slot, Failure> {
+    fn push_captures(&self, lua: &Lua<'_>, count: usize) -> Result<Slot, LuaError> {
         for index in 0..count {
             lua.push(self.capture(index)?)?;
         }
@@ -101,24 +101,24 @@ impl<'a> Found<'a> {
 }
 
 /// The second argument. Lua's patterns end at a zero byte.
-fn pattern<'a>(lua: &Lua<'a>) -> Result<&'a [u8], Failure> {
+fn pattern<'a>(lua: &Lua<'a>) -> Result<&'a [u8], LuaError> {
     let pattern = lua.text(2)?;
     lua.spend(pattern.len() / 4)?;
     Ok(before_nul(pattern))
 }
 
 /// Searches from an offset, or only there if the pattern begins with `^`.
-fn search<'a>(lua: &Lua<'a>, pattern: &[u8], from: usize) -> Result<Option<Found<'a>>, Failure> {
+fn search<'a>(lua: &Lua<'a>, pattern: &[u8], from: usize) -> Result<Option<Match<'a>>, LuaError> {
     let text = lua.text(1)?;
     match pattern.strip_prefix(b"^") {
-        Some(pattern) => Found::search(lua, text, pattern, from..from + 1),
-        None => Found::search(lua, text, pattern, from..text.len() + 1),
+        Some(pattern) => Match::search(lua, text, pattern, from..from + 1),
+        None => Match::search(lua, text, pattern, from..text.len() + 1),
     }
 }
 
 /// The offset at which a search begins. The third argument counts from 1, or from the end if it is
 /// negative: in a text of 5 bytes, both 4 and -2 mean the offset 3.
-fn start(lua: &Lua<'_>, text: &[u8]) -> Result<usize, Failure> {
+fn start(lua: &Lua<'_>, text: &[u8]) -> Result<usize, LuaError> {
     let position = lua.integer_or(3, 1)?;
     let length = text.len() as i64;
     let offset = if position < 0 { position + length } else { position - 1 };
@@ -126,24 +126,24 @@ fn start(lua: &Lua<'_>, text: &[u8]) -> Result<usize, Failure> {
 }
 
 /// `string.find(text, pattern, start, is_plain)`.
-fn find(lua: &mut Lua<'_>) -> Returned {
+fn find(lua: &mut Lua<'_>) -> FunctionResult {
     let text = lua.text(1)?;
     let pattern = pattern(lua)?;
     let from = start(lua, text)?;
 
     let is_plain =
-        lua.argument(4).is_true() || !pattern.iter().any(|byte| b"^$*+?.([%-".contains(byte));
+        lua.argument(4).is_truthy() || !pattern.iter().any(|byte| b"^$*+?.([%-".contains(byte));
     let found = if is_plain {
         find_plain(lua, text, lua.text(2)?, from)?
     } else {
         search(lua, pattern, from)?
     };
 
-    let Some(found) = found else { return lua.give(Value::Nil) };
+    let Some(found) = found else { return lua.return_value(Value::Nil) };
     lua.push(Value::Number(found.range.start as f64 + 1.0))?;
     lua.push(Value::Number(found.range.end as f64))?;
     found.push_captures(lua, found.captures.len())?;
-    lua.give_pushed()
+    lua.return_pushed()
 }
 
 fn find_plain<'a>(
@@ -151,7 +151,7 @@ fn find_plain<'a>(
     text: &'a [u8],
     part: &[u8],
     from: usize,
-) -> Result<Option<Found<'a>>, Failure> {
+) -> Result<Option<Match<'a>>, LuaError> {
     for at in from..(text.len() + 1).saturating_sub(part.len()) {
         if at % BYTES_PER_STEP == 0 {
             lua.spend(2)?;
@@ -159,7 +159,7 @@ fn find_plain<'a>(
         if part.first().is_none_or(|&first| first == text[at]) {
             lua.spend(1 + part.len() / BYTES_PER_STEP)?;
             if text[at..].starts_with(part) {
-                return Ok(Some(Found { text, range: at..at + part.len(), captures: Vec::new() }));
+                return Ok(Some(Match { text, range: at..at + part.len(), captures: Vec::new() }));
             }
         }
     }
@@ -167,55 +167,55 @@ fn find_plain<'a>(
 }
 
 /// `string.match(text, pattern, start)`.
-fn first_match(lua: &mut Lua<'_>) -> Returned {
+fn first_match(lua: &mut Lua<'_>) -> FunctionResult {
     let text = lua.text(1)?;
     let pattern = pattern(lua)?;
     match search(lua, pattern, start(lua, text)?)? {
-        Some(found) => found.push_captures_or_match(lua).map(Outcome::Values),
-        None => lua.give(Value::Nil),
+        Some(found) => found.push_captures_or_match(lua).map(FunctionOutcome::Values),
+        None => lua.return_value(Value::Nil),
     }
 }
 
 /// `string.gmatch(text, pattern)`. It returns [`next_match`] as an iterator, which owns a table
 /// with the text, the pattern and the next offset.
-fn gmatch(lua: &mut Lua<'_>) -> Returned {
+fn gmatch(lua: &mut Lua<'_>) -> FunctionResult {
     let _ = lua.text(1)?;
     let pattern = pattern(lua)?;
 
-    let own = lua.push_array(3)?;
+    let upvalues = lua.push_array(3)?;
     lua.push_copy(1)?;
     lua.push(Value::Text(pattern))?;
     lua.push(Value::Number(0.0))?;
-    for index in [OWN_OFFSET, OWN_PATTERN, OWN_TEXT] {
-        lua.set_element(own, index)?;
+    for index in [STATE_OFFSET, STATE_PATTERN, STATE_TEXT] {
+        lua.set_element(upvalues, index)?;
     }
-    lua.make_function(next_match)?;
-    Ok(Outcome::Values(1))
+    lua.make_closure(next_match)?;
+    Ok(FunctionOutcome::Values(1))
 }
 
-fn next_match(lua: &mut Lua<'_>) -> Returned {
-    let own = lua.push_own()?;
-    let field = |index| lua.push_element(own, index).map(|slot| lua.get(slot));
-    let text = field(OWN_TEXT)?;
-    let pattern = field(OWN_PATTERN)?;
-    let from = field(OWN_OFFSET)?;
-    let Value::Text(text) = text else { return Ok(Outcome::Values(0)) };
-    let Value::Text(pattern) = pattern else { return Ok(Outcome::Values(0)) };
+fn next_match(lua: &mut Lua<'_>) -> FunctionResult {
+    let upvalues = lua.push_upvalue()?;
+    let field = |index| lua.push_element(upvalues, index).map(|slot| lua.get(slot));
+    let text = field(STATE_TEXT)?;
+    let pattern = field(STATE_PATTERN)?;
+    let from = field(STATE_OFFSET)?;
+    let Value::Text(text) = text else { return Ok(FunctionOutcome::Values(0)) };
+    let Value::Text(pattern) = pattern else { return Ok(FunctionOutcome::Values(0)) };
     let Value::Number(from) = from else {
-        return Ok(Outcome::Values(0));
+        return Ok(FunctionOutcome::Values(0));
     };
 
-    let Some(found) = Found::search(lua, text, pattern, from as usize..text.len() + 1)? else {
-        return Ok(Outcome::Values(0));
+    let Some(found) = Match::search(lua, text, pattern, from as usize..text.len() + 1)? else {
+        return Ok(FunctionOutcome::Values(0));
     };
     let values = found.push_captures_or_match(lua)?;
     lua.push(Value::Number(found.next_start() as f64))?;
-    lua.set_element(own, OWN_OFFSET)?;
-    Ok(Outcome::Values(values))
+    lua.set_element(upvalues, STATE_OFFSET)?;
+    Ok(FunctionOutcome::Values(values))
 }
 
 /// `string.gsub(text, pattern, replacement, count_max)`.
-fn gsub(lua: &mut Lua<'_>) -> Returned {
+fn gsub(lua: &mut Lua<'_>) -> FunctionResult {
     let text = lua.text(1)?;
     let pattern = pattern(lua)?;
     let mut count_max = lua.integer_or(4, text.len() as i64 + 1)? as i32;
@@ -223,7 +223,7 @@ fn gsub(lua: &mut Lua<'_>) -> Returned {
         lua.argument(REPLACEMENT),
         Value::Number(_) | Value::Text(_) | Value::Table | Value::Function
     ) {
-        return refuse(REPLACEMENT, "string/function/table expected");
+        return argument_error(REPLACEMENT, "string/function/table expected");
     }
     if pattern.starts_with(b"^") {
         count_max = count_max.min(1);
@@ -241,7 +241,7 @@ fn gsub(lua: &mut Lua<'_>) -> Returned {
         lua.append(&mut out, &text[copied..found.range.start])?;
         if matches!(lua.argument(REPLACEMENT), Value::Table | Value::Function) {
             // The script runs again, and may begin another buffer while this one waits.
-            lua.count_outside(out.capacity() - counted_bytes)?;
+            lua.charge_external(out.capacity() - counted_bytes)?;
             counted_bytes = out.capacity();
             replace_by_script(lua, &found, &mut out)?;
         } else {
@@ -253,14 +253,18 @@ fn gsub(lua: &mut Lua<'_>) -> Returned {
         count += 1;
     }
 
-    lua.meter().release_outside(counted_bytes);
+    lua.meter().release_external(counted_bytes);
     lua.append(&mut out, &text[copied..])?;
     lua.push(Value::Text(&out))?;
     lua.push(Value::Number(count.into()))?;
-    Ok(Outcome::Values(2))
+    Ok(FunctionOutcome::Values(2))
 }
 
-fn replace_by_template(lua: &Lua<'_>, found: &Found<'_>, out: &mut Vec<u8>) -> Result<(), Failure> {
+fn replace_by_template(
+    lua: &Lua<'_>,
+    found: &Match<'_>,
+    out: &mut Vec<u8>,
+) -> Result<(), LuaError> {
     let mut template = lua.text(REPLACEMENT)?;
     lua.spend(template.len() / 4)?;
     while let Some(at) = template.iter().position(|&byte| byte == b'%') {
@@ -277,9 +281,9 @@ fn replace_by_template(lua: &Lua<'_>, found: &Found<'_>, out: &mut Vec<u8>) -> R
 
 fn replace_by_script(
     lua: &mut Lua<'_>,
-    found: &Found<'_>,
+    found: &Match<'_>,
     out: &mut Vec<u8>,
-) -> Result<(), Failure> {
+) -> Result<(), LuaError> {
     let result = lua.top() + 1;
     if lua.argument(REPLACEMENT) == Value::Table {
         lua.push_index()?;
@@ -293,35 +297,35 @@ fn replace_by_script(
     }
 
     match lua.get(result) {
-        value if value.is_true() => append_value(lua, out, value)?,
+        value if value.is_truthy() => append_value(lua, out, value)?,
         _ => lua.append(out, &found.text[found.range.clone()])?,
     }
-    lua.drop_from(result);
+    lua.truncate_from(result);
     Ok(())
 }
 
-fn append_value(lua: &Lua<'_>, out: &mut Vec<u8>, value: Value<'_>) -> Result<(), Failure> {
+fn append_value(lua: &Lua<'_>, out: &mut Vec<u8>, value: Value<'_>) -> Result<(), LuaError> {
     match value {
         Value::Text(text) => lua.append(out, text),
         Value::Number(number) => {
             lua.spend(STEPS_PER_NUMBER)?;
-            lua.append(out, general(number, LUA_DIGITS).as_bytes())
+            lua.append(out, format_general(number, LUA_DIGITS).as_bytes())
         }
-        _ => fail(&format!("invalid replacement value (a {})", value.kind())),
+        _ => fail(&format!("invalid replacement value (a {})", value.type_name())),
     }
 }
 
 /// `string.rep(text, times)`. It replaces Lua's own function, which would loop up to two thousand
 /// million times for an empty string, without counting a step.
-fn rep(lua: &mut Lua<'_>) -> Returned {
+fn rep(lua: &mut Lua<'_>) -> FunctionResult {
     let text = lua.text(1)?;
     let times = (lua.integer(2)? as i32).max(0) as usize;
-    lua.afford(text.len().saturating_mul(times).saturating_mul(2))?;
-    lua.give(Value::Text(&text.repeat(if text.is_empty() { 0 } else { times })))
+    lua.charge_buffer(text.len().saturating_mul(times).saturating_mul(2))?;
+    lua.return_value(Value::Text(&text.repeat(if text.is_empty() { 0 } else { times })))
 }
 
 /// Guards `string.byte(text, first, last)`.
-fn byte(lua: &mut Lua<'_>) -> Returned {
+fn byte(lua: &mut Lua<'_>) -> FunctionResult {
     if let Value::Text(text) = lua.argument(1)
         && !lua.argument(3).is_nil()
     {
@@ -331,12 +335,12 @@ fn byte(lua: &mut Lua<'_>) -> Returned {
             if (first < 0) == (last < 0) { last.abs_diff(first) as usize } else { usize::MAX };
         lua.spend(range.min(text.len()))?;
     }
-    Ok(Outcome::Original)
+    Ok(FunctionOutcome::Delegate)
 }
 
 /// Guards `string.format`.
-fn format(lua: &mut Lua<'_>) -> Returned {
-    for at in 1..=lua.arguments() {
+fn format(lua: &mut Lua<'_>) -> FunctionResult {
+    for at in 1..=lua.argument_count() {
         lua.spend(match lua.argument(at) {
             Value::Text(text) => 10 + text.len() / 4,
             // `%f` writes all digits of a large number.
@@ -344,5 +348,5 @@ fn format(lua: &mut Lua<'_>) -> Returned {
             _ => STEPS_PER_NUMBER,
         })?;
     }
-    Ok(Outcome::Original)
+    Ok(FunctionOutcome::Delegate)
 }

@@ -3,15 +3,15 @@
 //! A format has a letter for each field. In `struct.pack(">HB", 258, 3)`, `>` chooses big-endian
 //! order, `H` is an unsigned integer of two bytes and `B` of one. The result is the bytes 1, 2, 3.
 
-use super::arguments::{Returned, before_nul, fail, refuse, truncated};
+use super::arguments::{FunctionResult, argument_error, before_nul, fail, truncated};
 use super::library::Library;
-use super::machine::{Failure, Lua, Value};
+use super::machine::{Lua, LuaError, Value};
 
 /// The most bytes of an integer.
 const INTEGER_BYTES_MAX: usize = 32;
 
 pub(super) const STRUCT: Library = Library {
-    unchanged: "",
+    inherited: "",
     functions: &[("pack", pack), ("unpack", unpack), ("size", size)],
     constants: &[],
 };
@@ -40,37 +40,37 @@ struct Field {
     kind: Kind,
     size: usize,
     /// The bytes before it that align it.
-    gap: usize,
+    padding: usize,
 }
 
 impl<'a> Format<'a> {
-    fn of(lua: &Lua<'a>) -> Result<Self, Failure> {
+    fn from_args(lua: &Lua<'a>) -> Result<Self, LuaError> {
         let text = lua.text(1)?;
         lua.spend(3 * text.len())?;
         Ok(Self { rest: before_nul(text), is_big_endian: false, alignment: 1 })
     }
 
     /// The next field, if the last one ends at this offset.
-    fn next(&mut self, offset: usize) -> Result<Option<Field>, Failure> {
+    fn next_field(&mut self, offset: usize) -> Result<Option<Field>, LuaError> {
         while let Some(&letter) = self.rest.split_off_first() {
             let integer = if letter.is_ascii_lowercase() { Kind::Signed } else { Kind::Unsigned };
             let (kind, size) = match letter {
                 b'b' | b'B' => (integer, 1),
                 b'h' | b'H' => (integer, 2),
                 b'l' | b'L' | b'T' => (integer, 8),
-                b'i' | b'I' => match self.take_number_or(4)? {
+                b'i' | b'I' => match self.read_number_or(4)? {
                     size @ ..=INTEGER_BYTES_MAX => (integer, size),
                     size => {
-                        let most = INTEGER_BYTES_MAX;
+                        let max_bytes = INTEGER_BYTES_MAX;
                         return fail(&format!(
-                            "integral size {size} is larger than limit of {most}"
+                            "integral size {size} is larger than limit of {max_bytes}"
                         ));
                     }
                 },
                 b'f' => (Kind::Float, 4),
                 b'd' => (Kind::Float, 8),
                 b'x' => (Kind::Padding, 1),
-                b'c' => (Kind::Fixed, self.take_number_or(1)?),
+                b'c' => (Kind::Fixed, self.read_number_or(1)?),
                 b's' => (Kind::Terminated, 0),
                 _ => {
                     self.set_option(letter)?;
@@ -81,27 +81,32 @@ impl<'a> Format<'a> {
             // A field is aligned to its size, but to no more than the format's alignment. After
             // `!4`, a double that would begin at offset 5 gets a gap of 3.
             let mask = if kind == Kind::Fixed { 0 } else { size.clamp(1, self.alignment) - 1 };
-            let gap = (mask + 1 - (offset & mask)) & mask;
-            return Ok(Some(Field { kind, size, gap }));
+            let padding = (mask + 1 - (offset & mask)) & mask;
+            return Ok(Some(Field { kind, size, padding }));
         }
         Ok(None)
     }
 
-    fn set_option(&mut self, letter: u8) -> Result<(), Failure> {
+    fn set_option(&mut self, letter: u8) -> Result<(), LuaError> {
         match letter {
             b' ' => {}
             b'<' | b'>' => self.is_big_endian = letter == b'>',
-            b'!' => match self.take_number_or(8)? {
+            b'!' => match self.read_number_or(8)? {
                 alignment if alignment.is_power_of_two() => self.alignment = alignment,
                 other => return fail(&format!("alignment {other} is not a power of 2")),
             },
-            _ => return refuse(1, &format!("invalid format option '{}'", char::from(letter))),
+            _ => {
+                return argument_error(
+                    1,
+                    &format!("invalid format option '{}'", char::from(letter)),
+                );
+            }
         }
         Ok(())
     }
 
     /// Reads the digits after a letter, if there are any.
-    fn take_number_or(&mut self, default: usize) -> Result<usize, Failure> {
+    fn read_number_or(&mut self, default: usize) -> Result<usize, LuaError> {
         let digits = self.rest.iter().take_while(|byte| byte.is_ascii_digit()).count();
         let next = |sum: i32, digit: &u8| sum.checked_mul(10)?.checked_add((digit - b'0').into());
         match self.rest.split_off(..digits).unwrap_or_default().iter().try_fold(0, next) {
@@ -120,21 +125,21 @@ impl<'a> Format<'a> {
 }
 
 /// `struct.pack(format, value...)`.
-fn pack(lua: &mut Lua<'_>) -> Returned {
-    let mut format = Format::of(lua)?;
+fn pack(lua: &mut Lua<'_>) -> FunctionResult {
+    let mut format = Format::from_args(lua)?;
     let mut out = Vec::new();
     let mut at = 1;
-    while let Some(Field { kind, size, gap }) = format.next(out.len())? {
+    while let Some(Field { kind, size, padding }) = format.next_field(out.len())? {
         let mut bytes = [0; INTEGER_BYTES_MAX];
-        lua.append(&mut out, &bytes[..gap])?;
+        lua.append(&mut out, &bytes[..padding])?;
         if kind != Kind::Padding {
             at += 1;
         }
         // Redis calls the first missing value nil.
-        if kind != Kind::Padding && at > lua.arguments() {
-            let wanted =
+        if kind != Kind::Padding && at > lua.argument_count() {
+            let expected =
                 if matches!(kind, Kind::Fixed | Kind::Terminated) { "string" } else { "number" };
-            return refuse(at, &format!("{wanted} expected, got nil"));
+            return argument_error(at, &format!("{expected} expected, got nil"));
         }
 
         let bits = match kind {
@@ -142,7 +147,7 @@ fn pack(lua: &mut Lua<'_>) -> Returned {
                 let text = lua.text(at)?;
                 let length = if size == 0 { text.len() } else { size };
                 let Some(text) = text.get(..length) else {
-                    return refuse(at + 1, "string too short");
+                    return argument_error(at + 1, "string too short");
                 };
                 lua.append(&mut out, text)?;
                 if kind == Kind::Terminated {
@@ -164,31 +169,31 @@ fn pack(lua: &mut Lua<'_>) -> Returned {
         format.reorder(&mut bytes[..size]);
         lua.append(&mut out, &bytes[..size])?;
     }
-    lua.give(Value::Text(&out))
+    lua.return_value(Value::Text(&out))
 }
 
 /// `struct.unpack(format, data, start)`. It returns the values, and the position after them.
-fn unpack(lua: &mut Lua<'_>) -> Returned {
-    let mut format = Format::of(lua)?;
+fn unpack(lua: &mut Lua<'_>) -> FunctionResult {
+    let mut format = Format::from_args(lua)?;
     let data = lua.text(2)?;
     let Some(mut offset) = (lua.integer_or(3, 1)? as usize).checked_sub(1) else {
-        return refuse(3, "offset must be 1 or greater");
+        return argument_error(3, "offset must be 1 or greater");
     };
 
-    while let Some(Field { kind, mut size, gap }) = format.next(offset)? {
-        offset = offset.saturating_add(gap);
+    while let Some(Field { kind, mut size, padding }) = format.next_field(offset)? {
+        offset = offset.saturating_add(padding);
         if kind == Kind::Fixed && size == 0 {
             let last = lua.top();
-            let Some(number) = lua.to_number(last).filter(|_| last > lua.arguments()) else {
+            let Some(number) = lua.to_number(last).filter(|_| last > lua.argument_count()) else {
                 return fail("format 'c0' needs a previous size");
             };
             size = truncated(number) as usize;
-            lua.drop_from(last);
+            lua.truncate_from(last);
         }
 
         let Some((bytes, rest)) = data.get(offset..).and_then(|rest| rest.split_at_checked(size))
         else {
-            return refuse(2, "data string too short");
+            return argument_error(2, "data string too short");
         };
         match kind {
             Kind::Padding => {}
@@ -208,7 +213,7 @@ fn unpack(lua: &mut Lua<'_>) -> Returned {
     }
 
     lua.push(Value::Number(offset as f64 + 1.0))?;
-    lua.give_pushed()
+    lua.return_pushed()
 }
 
 fn unpack_number(format: &Format<'_>, kind: Kind, bytes: &[u8]) -> f64 {
@@ -227,15 +232,15 @@ fn unpack_number(format: &Format<'_>, kind: Kind, bytes: &[u8]) -> f64 {
 }
 
 /// `struct.size(format)`.
-fn size(lua: &mut Lua<'_>) -> Returned {
-    let mut format = Format::of(lua)?;
+fn size(lua: &mut Lua<'_>) -> FunctionResult {
+    let mut format = Format::from_args(lua)?;
     let mut total = 0;
-    while let Some(Field { kind, size, gap }) = format.next(total)? {
+    while let Some(Field { kind, size, padding }) = format.next_field(total)? {
         match (kind, size) {
-            (Kind::Terminated, _) => return refuse(1, "option 's' has no fixed size"),
-            (Kind::Fixed, 0) => return refuse(1, "option 'c0' has no fixed size"),
-            _ => total += gap + size,
+            (Kind::Terminated, _) => return argument_error(1, "option 's' has no fixed size"),
+            (Kind::Fixed, 0) => return argument_error(1, "option 'c0' has no fixed size"),
+            _ => total += padding + size,
         }
     }
-    lua.give(Value::Number(total as f64))
+    lua.return_value(Value::Number(total as f64))
 }

@@ -1,7 +1,7 @@
 //! Scripts in a world without a store. The expected replies are those of redis-server 7.0.15.
 
-use super::{Inputs, Script, World, compile, hash_of, interpreter, run};
-use crate::budget::{Budget, Exceeded};
+use super::{Inputs, Script, ScriptHost, compile, interpreter, run, sha1_hex};
+use crate::budget::{ExceededResource, WorkBudget};
 use crate::reply::{Reply, Version};
 
 /// A script, and after `=>` its reply in RESP2, with blanks for line ends. `@N` stands for Redis'
@@ -16,11 +16,11 @@ const TOKEN_BUCKET: &str = "
     return {math.floor(tokens), tostring(tokens)}";
 
 struct Fake {
-    budget: Budget,
+    budget: WorkBudget,
     is_read_only: bool,
 }
 
-impl World for Fake {
+impl ScriptHost for Fake {
     fn call(&mut self, words: &[&[u8]]) -> Reply {
         let bulk = |text: &str| Reply::Bulk(text.into());
         match words[0] {
@@ -37,7 +37,7 @@ impl World for Fake {
         }
     }
 
-    fn budget(&mut self) -> &mut Budget {
+    fn budget(&mut self) -> &mut WorkBudget {
         &mut self.budget
     }
 
@@ -46,30 +46,30 @@ impl World for Fake {
     }
 }
 
-fn run_as(script: Script<'_>, budget: Budget) -> (String, Fake) {
+fn run_as(script: Script<'_>, budget: WorkBudget) -> (String, Fake) {
     let mut world = Fake { budget, is_read_only: false };
     let result = run(script, Inputs { keys: &[b"k"], arguments: &[b"a", b"2"] }, &mut world);
     let mut out = Vec::new();
     result
         .unwrap_or_else(|error| Reply::Error(error.to_string().into()))
-        .write(Version::Two, &mut out);
+        .write(Version::Resp2, &mut out);
     let location = format!("script: {}, on @user_script:", script.hash.escape_ascii());
     let text = out.escape_ascii().to_string().replace("\\r\\n", " ").replace(&location, "@");
     (text.replace("\\'", "'").replace("\\\"", "\"").trim_end().to_owned(), world)
 }
 
-fn run_with(text: &str, budget: Budget) -> (String, Fake) {
-    run_as(Script { hash: &hash_of(text.as_bytes()), text: text.as_bytes() }, budget)
+fn run_with(text: &str, budget: WorkBudget) -> (String, Fake) {
+    run_as(Script { hash: &sha1_hex(text.as_bytes()), text: text.as_bytes() }, budget)
 }
 
 fn reply(text: &str) -> String {
-    let (reply, world) = run_with(text, Budget::of_steps(5_000_000));
+    let (reply, world) = run_with(text, WorkBudget::with_steps(5_000_000));
     assert_eq!(world.budget.exceeded(), None, "{text}");
     reply
 }
 
 fn bytes() -> usize {
-    interpreter::with(|interpreter| interpreter.bytes())
+    interpreter::with_interpreter(|interpreter| interpreter.bytes())
 }
 
 #[test]
@@ -96,7 +96,7 @@ fn replies_of_commands_have_the_form_of_the_chosen_protocol() {
 #[test]
 fn a_flag_forbids_writes_at_each_run() {
     for (text, is_read_only) in [("#!lua flags=no-writes\n", true), ("#!lua\n", false)].repeat(2) {
-        assert_eq!(run_with(text, Budget::quick()).1.is_read_only, is_read_only);
+        assert_eq!(run_with(text, WorkBudget::fast()).1.is_read_only, is_read_only);
     }
 }
 
@@ -152,7 +152,7 @@ fn random_numbers_differ_between_scripts_even_after_a_seed() {
 
 #[test]
 fn endless_scripts_end_and_cannot_catch_that() {
-    use Exceeded::{Memory, Steps};
+    use ExceededResource::{Memory, Steps};
     let endless = [
         (Steps, "while true do end"),
         (Steps, "local function f() return f() end f()"),
@@ -185,10 +185,10 @@ fn endless_scripts_end_and_cannot_catch_that() {
     ];
     for (part, text) in endless {
         for text in [text.to_owned(), format!("pcall(function() {text} end) redis.call('x')")] {
-            let budget = run_with(&text, Budget::of_steps(200_000)).1.budget;
+            let budget = run_with(&text, WorkBudget::with_steps(200_000)).1.budget;
             assert_eq!(budget.exceeded(), Some(part), "{text}");
-            assert!(run_with(&text, Budget::quick()).1.budget.exceeded().is_some(), "{text}");
-            let (reply, world) = run_with(TOKEN_BUCKET, Budget::quick());
+            assert!(run_with(&text, WorkBudget::fast()).1.budget.exceeded().is_some(), "{text}");
+            let (reply, world) = run_with(TOKEN_BUCKET, WorkBudget::fast());
             assert_eq!((&*reply, world.budget.exceeded()), ("*2 :12 $5 12.75", None), "{text}");
         }
     }
@@ -210,8 +210,8 @@ fn memory_is_limited_wherever_it_lies_and_is_given_back() {
     ];
     for text in hungry {
         let text = format!("local big = ('x'):rep(1e5) {text}");
-        let budget = run_with(&text, Budget::of_steps(u64::MAX)).1.budget;
-        assert_eq!(budget.exceeded(), Some(Exceeded::Memory), "{text}");
+        let budget = run_with(&text, WorkBudget::with_steps(u64::MAX)).1.budget;
+        assert_eq!(budget.exceeded(), Some(ExceededResource::Memory), "{text}");
         assert!(bytes() < 400_000, "{text}: {}", bytes());
     }
     assert_eq!(
@@ -249,10 +249,10 @@ fn deep_nesting_is_an_error() {
 fn a_long_script_fits_the_quick_budget_and_is_compiled_once() {
     let text = "-- A line of a long script.\nif KEYS[9] then return {1, 'x'} end\n".repeat(180)
         + TOKEN_BUCKET;
-    let hash = &hash_of(text.as_bytes());
-    let (first, world) = run_as(Script { hash, text: text.as_bytes() }, Budget::quick());
+    let hash = &sha1_hex(text.as_bytes());
+    let (first, world) = run_as(Script { hash, text: text.as_bytes() }, WorkBudget::fast());
     assert_eq!((&*first, world.budget.exceeded()), ("*2 :12 $5 12.75", None));
-    let (second, world) = run_as(Script { hash, text: b"" }, Budget::quick());
+    let (second, world) = run_as(Script { hash, text: b"" }, WorkBudget::fast());
     assert_eq!(second, first);
     assert!(world.budget.spent() < 2_000, "{}", world.budget.spent());
 }
@@ -261,8 +261,8 @@ fn a_long_script_fits_the_quick_budget_and_is_compiled_once() {
 fn a_script_that_was_not_compiled_whole_is_not_kept() {
     let text = (0..9_000).map(|number| format!("x = {number} ")).collect::<String>();
     let text = format!("local x {text} return x");
-    let script = Script { hash: &hash_of(text.as_bytes()), text: text.as_bytes() };
-    let mut budget = Budget::quick();
+    let script = Script { hash: &sha1_hex(text.as_bytes()), text: text.as_bytes() };
+    let mut budget = WorkBudget::fast();
     assert!(compile(script, &mut budget).is_err() && budget.exceeded().is_some());
     assert_eq!(reply(&text), ":8999");
 }
@@ -280,8 +280,9 @@ fn neither_scripts_nor_garbage_pile_up() {
 
 #[test]
 fn the_clock_is_read_more_often_beside_large_values() {
-    let meter = super::meter::Meter::default();
+    let meter = super::meter::MemoryMeter::default();
     meter.begin(256 << 10);
-    let intervals = [100, 1_000, 8 << 10, 4 << 10, 200 << 10].map(|bytes| meter.notice(bytes));
+    let intervals =
+        [100, 1_000, 8 << 10, 4 << 10, 200 << 10].map(|bytes| meter.record_value_size(bytes));
     assert_eq!(intervals, [None, None, Some(16), None, Some(1)]);
 }

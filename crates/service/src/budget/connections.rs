@@ -19,7 +19,7 @@ const TLS_BYTES: u64 = 32 << 10;
 
 /// Buffers above this size only get three quarters of what there is to borrow. So a flood of long
 /// requests leaves memory for many short ones.
-const SHORT_BYTES_MAX: u64 = 16 << 10;
+const SMALL_BUFFER_BYTES_MAX: u64 = 16 << 10;
 
 /// The memory of the connections of one or several ports. All operations are relaxed: each number
 /// is read by itself.
@@ -53,7 +53,7 @@ pub struct Connections {
     /// Where their memory is counted, and the bytes of each. Unset: there is no budget.
     memory: OnceLock<(Arc<ConnectionMemory>, u64)>,
     /// Notified when a connection closes.
-    ended: Notify,
+    closed: Notify,
     /// The frontend's callers that got no decision.
     pub unserved: Unserved,
 }
@@ -69,13 +69,18 @@ impl Connections {
             max: AtomicU64::new(max),
             workers: AtomicU64::new(0),
             memory: OnceLock::new(),
-            ended: Notify::new(),
+            closed: Notify::new(),
             unserved: Unserved::default(),
         })
     }
 
     /// Counts the memory of the connections in `pool`. Call it before the port opens.
-    pub(super) fn share(&self, pool: &Arc<ConnectionMemory>, protocol: Protocol, has_tls: bool) {
+    pub(super) fn set_memory_pool(
+        &self,
+        pool: &Arc<ConnectionMemory>,
+        protocol: Protocol,
+        has_tls: bool,
+    ) {
         let kibibytes = match protocol {
             Protocol::Binary => 12,
             Protocol::Resp => 16,
@@ -88,7 +93,7 @@ impl Connections {
     }
 
     /// Counts a new connection. Returns `None` if there are too many, or there is no memory for it.
-    pub fn admit(self: &Arc<Self>) -> Option<ConnectionGuard> {
+    pub fn try_acquire(self: &Arc<Self>) -> Option<ConnectionGuard> {
         let before = self.open.fetch_add(1, Ordering::Relaxed);
         let has_memory = match self.memory.get() {
             Some((pool, bytes_each)) => {
@@ -99,13 +104,13 @@ impl Connections {
 
         let exceeds_budget = !has_memory && before >= CONNECTIONS_MIN;
         if before >= self.max() || exceeds_budget {
-            self.uncount();
+            self.release();
             return None;
         }
         Some(ConnectionGuard(Arc::clone(self)))
     }
 
-    fn uncount(&self) {
+    fn release(&self) {
         self.open.fetch_sub(1, Ordering::Relaxed);
         if let Some((pool, bytes_each)) = self.memory.get() {
             pool.open.fetch_sub(*bytes_each, Ordering::Relaxed);
@@ -115,18 +120,21 @@ impl Connections {
     /// Changes what a connection has borrowed, `from` one number of bytes `to` another. Returns
     /// whether it may keep that, for a buffer of `buffer` bytes. It always may if it is the only
     /// one that borrows. The change is counted even if the result is false.
-    pub fn borrow(&self, from: u64, to: u64, buffer: u64) -> bool {
+    pub fn try_resize_buffer(&self, from: u64, to: u64, buffer: u64) -> bool {
         let Some((pool, _)) = self.memory.get() else { return true };
         let borrowed_by_others =
             pool.borrowed.fetch_add(to.wrapping_sub(from), Ordering::Relaxed) - from;
-        let max =
-            if buffer > SHORT_BYTES_MAX { pool.borrowed_max / 4 * 3 } else { pool.borrowed_max };
+        let max = if buffer > SMALL_BUFFER_BYTES_MAX {
+            pool.borrowed_max / 4 * 3
+        } else {
+            pool.borrowed_max
+        };
         to <= from || borrowed_by_others == 0 || borrowed_by_others + to <= max
     }
 
     /// Whether half of what there is to borrow is gone.
     #[inline]
-    pub fn is_short(&self) -> bool {
+    pub fn is_memory_low(&self) -> bool {
         let Some((pool, _)) = self.memory.get() else { return false };
         pool.borrowed.load(Ordering::Relaxed) > pool.borrowed_max / 2
     }
@@ -139,10 +147,10 @@ impl Connections {
     }
 
     /// Waits until another connection may open. Only the task that accepts connections may call it.
-    pub async fn has_capacity(&self) {
+    pub async fn wait_for_capacity(&self) {
         while self.open() >= self.max() {
             // If a connection closes just before this line, the notification is stored.
-            self.ended.notified().await;
+            self.closed.notified().await;
         }
     }
 
@@ -174,7 +182,7 @@ impl Connections {
 
 impl Drop for ConnectionGuard {
     fn drop(&mut self) {
-        self.0.uncount();
-        self.0.ended.notify_one();
+        self.0.release();
+        self.0.closed.notify_one();
     }
 }

@@ -5,7 +5,7 @@ use tollkeeper_engine::state::headroom::CustomerSize;
 use tollkeeper_engine::table::Footprint;
 use tollkeeper_policy::Policy;
 
-use super::{Plan, STATE_BYTES_MIN, Topology};
+use super::{MemoryPlan, STATE_BYTES_MIN, Topology};
 
 /// The threads of frontends that the figure allows for.
 const THREADS: u64 = 32;
@@ -28,7 +28,8 @@ pub fn memory_for_customers(policy: &Policy, customers: u32) -> Option<u64> {
 
     let mut total = 0;
     for topology in [Topology::SingleNode, Topology::Cluster] {
-        while let missing @ 1.. = state.saturating_sub(Plan::divide(total, THREADS, topology).state)
+        while let missing @ 1.. =
+            state.saturating_sub(MemoryPlan::new(total, THREADS, topology).state)
         {
             total += missing.next_multiple_of(1_000_000);
         }
@@ -44,7 +45,7 @@ fn customer_size(policy: &Policy) -> CustomerSize {
     {
         size.heap += api.identities().count() as u64 * IDENTITY_BYTES;
         for limit in api.limits() {
-            size.heap += limit.kept_size().map_or(0, |kept| kept.bytes);
+            size.heap += limit.retained_size().map_or(0, |kept| kept.bytes);
             if limit.is_prepaid() {
                 size.heap +=
                     Balance::BYTES + TEXT_BYTES + GRANTS * (Balance::GRANT_BYTES + TEXT_BYTES);

@@ -20,7 +20,7 @@ fn node() -> Node {
 
 fn node_with(state: u64) -> Node {
     let node = Node::new(POLICY, 60_000, false);
-    let plan = Plan { state, ..Plan::divide(64 * MB, 1, Topology::SingleNode) };
+    let plan = MemoryPlan { state, ..MemoryPlan::new(64 * MB, 1, Topology::SingleNode) };
     node.service.set_budget(plan, "a test".to_owned(), false);
     node
 }
@@ -39,12 +39,12 @@ proptest! {
     #[test]
     fn the_parts_of_a_plan_fit_its_budget(more in 0..1_u64 << 40, threads in 1..1025_u64, is_cluster: bool) {
         let topology = if is_cluster { Topology::Cluster } else { Topology::SingleNode };
-        let plan = Plan::divide(Plan::least(threads, topology).total + more, threads, topology);
+        let plan = MemoryPlan::new(MemoryPlan::minimum(threads, topology).total + more, threads, topology);
         let snapshot = if is_cluster { 0 } else { plan.state / SNAPSHOT_DIVISOR };
         let parts = plan.fixed + plan.connections + 2 * plan.buffers + plan.state + snapshot;
         prop_assert!(parts <= plan.total + 1 && plan.state >= STATE_BYTES_MIN - 3, "{plan:?}");
-        prop_assert_eq!(plan.private, (plan.total / 128).min(64 << 20));
-        prop_assert!(plan.fixed >= PROGRAM_BYTES + plan.private + plan.log_cache, "{plan:?}");
+        prop_assert_eq!(plan.fallback_counters, (plan.total / 128).min(64 << 20));
+        prop_assert!(plan.fixed >= PROGRAM_BYTES + plan.fallback_counters + plan.log_cache, "{plan:?}");
     }
 }
 
@@ -56,8 +56,8 @@ fn a_flood_is_refused_at_the_budget_and_known_customers_are_counted() {
     assert_eq!(node.service.memory().alarm(), None);
     // The reserves may take 40 % of the two megabytes, and the others' parts leave 54 %. A ring has
     // 184 bytes, and a slot 64. The only shard needs more while it grows.
-    let taken = flood(&node, "a", "");
-    assert!((1_080_000 / 300..1_080_000 / 248).contains(&taken), "{taken}");
+    let admitted = flood(&node, "a", "");
+    assert!((1_080_000 / 300..1_080_000 / 248).contains(&admitted), "{admitted}");
     let ada = [(); 3].map(|()| node.check("a", &[("k", "ada")]));
     assert_eq!(ada, ["allow", "allow", "deny"]);
     assert!(node.service.memory().alarm().unwrap().starts_with("memory is nearly full"));
@@ -65,7 +65,7 @@ fn a_flood_is_refused_at_the_budget_and_known_customers_are_counted() {
     // Another API has a quarter of the reserves, at 96 bytes for a counter, and not the 3,000
     // counters that `--max-keys` gives it.
     assert_eq!(flood(&node, "b", ""), 200_000 / 96);
-    let short = node.service.capacity().short_reserves().unwrap();
+    let short = node.service.capacity().reserve_shortfall_warning().unwrap();
     assert!(short.contains("`c.permits` is sure of only 95 counters instead of 3000"), "{short}");
     assert!(
         node.service.capacity().full_limits()[1].1.contains("too small for its reserve of 3000")
@@ -85,9 +85,9 @@ fn an_api_has_its_whole_reserve_when_memory_is_full() {
     let policy = "[api.a.limit]\nl = { per = ['k'], sliding = '3/day', when_unavailable = 'deny' }
         [api.b.limit]\nl = { per = ['k'], sliding = '99999/day', when_unavailable = 'deny' }";
     let node = Node::new(policy, 15_000, false);
-    let plan = Plan { state: 2_300_000, ..Plan::divide(64 * MB, 1, Topology::SingleNode) };
+    let plan = MemoryPlan { state: 2_300_000, ..MemoryPlan::new(64 * MB, 1, Topology::SingleNode) };
     node.service.set_budget(plan, "a test".to_owned(), false);
-    assert_eq!(node.service.capacity().short_reserves(), None);
+    assert_eq!(node.service.capacity().reserve_shortfall_warning(), None);
     assert!(flood(&node, "a", "") < 6000);
     assert_eq!(flood(&node, "b", ""), 1000);
 }
@@ -118,24 +118,25 @@ fn permits_of_a_known_customer_get_memory_for_longer_but_not_for_ever() {
 fn the_smallest_member_and_memory_that_nothing_counts_lower_the_maximum() {
     let Node { service, .. } = node();
     service.state.set_reserves(Vec::new());
-    service.memory().remember_members(&[(2, 3 * MB), (3, MB / 2)].into());
+    service.memory().restore_member_budgets(&[(2, 3 * MB), (3, MB / 2)].into());
     let stats = service.memory().stats();
     assert_eq!((stats.max, stats.smallest_node), (400_000, Some(3)));
-    let fixed = service.budget.own.get().unwrap().plan.fixed + stats.idle;
-    service.memory().note_resident(fixed + 3 * MB / 4);
+    let fixed = service.budget.local.get().unwrap().plan.fixed + stats.idle;
+    service.memory().record_resident(fixed + 3 * MB / 4);
     assert_eq!(
-        (service.memory().stats().max, service.memory().own_budget().max),
+        (service.memory().stats().max, service.memory().local_budget().max),
         (200_000, MB / 4)
     );
-    service.memory().note_resident(fixed);
+    service.memory().record_resident(fixed);
     assert_eq!(service.memory().stats().max, 400_000);
 }
 
 #[test]
 fn connections_keep_to_their_part_and_leave_each_port_some() {
     let Node { service, .. } = node();
-    let open =
-        |protocol| std::iter::from_fn(|| service.connections(protocol).admit()).collect::<Vec<_>>();
+    let open = |protocol| {
+        std::iter::from_fn(|| service.connections(protocol).try_acquire()).collect::<Vec<_>>()
+    };
     Protocol::ALL.into_iter().for_each(|protocol| service.connections(protocol).set_max(10_000));
     let http = open(Protocol::Http);
     assert_eq!((http.len() as u64, open(Protocol::Binary).len()), (8 * MB / (32 << 10), 32));
@@ -143,6 +144,12 @@ fn connections_keep_to_their_part_and_leave_each_port_some() {
     assert_eq!(open(Protocol::Binary).len() as u64, 8 * MB / (12 << 10));
     // There are 2.67 MB to borrow, and long buffers get 2 MB of them.
     let port = service.connections(Protocol::Http);
-    assert!(port.borrow(0, 3 * MB, 3 * MB) && port.borrow(3 * MB, 2 * MB, 2 * MB));
-    assert!(port.is_short() && port.borrow(0, 1000, 1000) && !port.borrow(0, 20_000, 20_000));
+    assert!(
+        port.try_resize_buffer(0, 3 * MB, 3 * MB) && port.try_resize_buffer(3 * MB, 2 * MB, 2 * MB)
+    );
+    assert!(
+        port.is_memory_low()
+            && port.try_resize_buffer(0, 1000, 1000)
+            && !port.try_resize_buffer(0, 20_000, 20_000)
+    );
 }

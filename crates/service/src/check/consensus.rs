@@ -21,33 +21,33 @@ use std::time::Duration;
 use tokio::runtime;
 use tokio::sync::oneshot;
 use tokio::time::sleep;
+use tollkeeper_engine::batch::{
+    AppliedBatch, COMMANDS_MAX, Command, CommandBatch, LogHealth, Outcome, SubmitError,
+};
 use tollkeeper_engine::billing::payment::unsplit_shadowed;
-use tollkeeper_engine::billing::totals::{NOTES_BYTES_MAX, seconds_of};
+use tollkeeper_engine::billing::totals::{EVENTS_BYTES_MAX, to_epoch_secs};
 use tollkeeper_engine::billing::totals_store::Totals;
 use tollkeeper_engine::decision::{Decision, Reading, Refusal};
-use tollkeeper_engine::group::{
-    AppliedGroup, COMMANDS_MAX, Command, Group, LogHealth, Outcome, Undecided,
-};
-use tollkeeper_engine::memory::Recall;
 use tollkeeper_engine::quota::Quota;
 use tollkeeper_engine::session::RequestId;
+use tollkeeper_engine::shares::FlushWait;
 use tollkeeper_engine::state::State;
-use tollkeeper_engine::table::Stamp;
+use tollkeeper_engine::table::DecisionClock;
 use tollkeeper_engine::time::{Nanos, Now};
 
-use crate::{Core, GroupReply, LoadedPolicy, Service};
+use crate::{BatchReply, Core, LoadedPolicy, Service};
 
 use super::billing::mode_gaps::encode_skipped_gaps;
-use super::billing::names::{introduce, lacks_name};
-use super::corrections::Overtaken;
-use super::problem::Problem;
-use super::relay::Relayed;
-use super::request::policy_change::{may_change, reject_submitted, resolve_again};
+use super::billing::names::{attach_names, lacks_name};
+use super::decision_path::{DecisionPath, PathSelector};
+use super::error::CheckError;
+use super::reconciliation::InFlightFallbacks;
+use super::relay::RelayPoller;
+use super::request::policy_change::{can_switch_policy, reject_submitted, resolve_again};
 use super::request::{ItemStage, Operation, Owner, RefusedItem, Requests, ServiceView};
-use super::way::{Chooser, Way};
 
 /// How many times the same requests are submitted if the policy keeps changing.
-const TRIES_MAX: u32 = 3;
+const ATTEMPTS_MAX: u32 = 3;
 
 /// The longest timer. Every wait for the log ends earlier.
 const TIMER_MAX: Duration = Duration::from_secs(3600);
@@ -60,16 +60,16 @@ pub(super) struct PendingRequests {
     service: Arc<Service>,
     loaded: Arc<LoadedPolicy>,
     pub(super) requests: Requests,
-    reply: GroupReply,
-    relayed: Relayed,
-    tries: u32,
+    reply: BatchReply,
+    relay: RelayPoller,
+    attempts: u32,
     /// When the requests were first submitted.
-    asked: Now,
+    submitted_at: Now,
     /// The node's uptime at which they are answered without the log, because a caller is about to
     /// give up.
-    answer_at: Option<Duration>,
+    fallback_at: Option<Duration>,
     /// Whether the timer of the requests says when they are answered without the log.
-    is_timed: bool,
+    is_timer_set: bool,
 }
 
 impl PendingRequests {
@@ -80,20 +80,20 @@ impl PendingRequests {
         service: &Arc<Service>,
         loaded: &Arc<LoadedPolicy>,
         requests: &mut Requests,
-        stamp: &mut Stamp<F>,
+        decision_clock: &mut DecisionClock<F>,
     ) -> Option<Box<Self>> {
         let log = service.log()?;
         // A quarter of the caller's time is left for a late timer, and for the way back.
         let within = requests
             .submission
-            .gives_up_at
-            .map(|at| Nanos::new(at.since(stamp.now().time).get() / 4 * 3));
+            .caller_deadline
+            .map(|at| Nanos::new(at.since(decision_clock.now().time).get() / 4 * 3));
         requests.submission.log_wait_max = within;
         let log_health = log.log_health(within);
-        let reply = submit(service, loaded, requests, stamp, log_health)?;
+        let reply = submit(service, loaded, requests, decision_clock, log_health)?;
 
-        let answer_at = within.map(|within| {
-            let wait = if log_health == LogHealth::Well { within.get() } else { 0 };
+        let fallback_at = within.map(|within| {
+            let wait = if log_health == LogHealth::Healthy { within.get() } else { 0 };
             uptime(service) + Duration::from_nanos(wait).min(TIMER_MAX)
         });
 
@@ -102,11 +102,11 @@ impl PendingRequests {
             loaded: Arc::clone(loaded),
             requests: core::mem::take(requests),
             reply,
-            relayed: Relayed::default(),
-            tries: 1,
-            asked: stamp.now(),
-            answer_at,
-            is_timed: false,
+            relay: RelayPoller::default(),
+            attempts: 1,
+            submitted_at: decision_clock.now(),
+            fallback_at,
+            is_timer_set: false,
         });
         pending.set_timer(None);
         Some(pending)
@@ -114,14 +114,15 @@ impl PendingRequests {
 
     /// Sets the timer for the group that was just submitted. The log sets no time limit for a group
     /// that is followed to its outcome, so this timer must.
-    fn set_timer(&mut self, recall: Option<Recall>) {
-        let log = self.service.log().filter(|_| self.requests.submission.group.is_followed);
-        let recall_wait = Duration::from_nanos(recall.map_or(0, |recall| recall.wait_max.get()));
-        let longest = log.map(|log| recall_wait + log.longest_wait());
-        let left = self.answer_at.map(|at| at.saturating_sub(uptime(&self.service)));
+    fn set_timer(&mut self, flush_wait: Option<FlushWait>) {
+        let log = self.service.log().filter(|_| self.requests.submission.batch.wants_late_outcomes);
+        let flush_timeout =
+            Duration::from_nanos(flush_wait.map_or(0, |flush_wait| flush_wait.wait_max.get()));
+        let longest = log.map(|log| flush_timeout + log.proposal_timeout());
+        let left = self.fallback_at.map(|at| at.saturating_sub(uptime(&self.service)));
         let wait = longest.into_iter().chain(left).min();
 
-        self.is_timed = wait.is_some();
+        self.is_timer_set = wait.is_some();
         match (&mut self.requests.submission.timer, wait) {
             (_, None) => {}
             (Some(timer), Some(wait)) => timer.as_mut().reset(sleep(wait).deadline()),
@@ -130,40 +131,43 @@ impl PendingRequests {
     }
 
     fn is_due(&mut self, context: &mut Context<'_>) -> bool {
-        let timer = self.requests.submission.timer.as_mut().filter(|_| self.is_timed);
+        let timer = self.requests.submission.timer.as_mut().filter(|_| self.is_timer_set);
         timer.is_some_and(|timer| timer.as_mut().poll(context).is_ready())
     }
 
     /// Answers the submitted items as if their outcome would never come, and leaves it to a task.
     #[cold]
-    fn overtake_log(&mut self) {
+    fn fall_back_early(&mut self) {
         let Self { service, loaded, requests, .. } = self;
         let table = service.state.table();
-        let problem = Problem::Undecided(Undecided::Unknown);
+        let error = CheckError::Undecided(SubmitError::UnknownOutcome);
         let view = ServiceView { loaded, pinned: &table.pin() };
-        let mut overtaken = Vec::new();
+        let mut in_flight = Vec::new();
         let now = service.now();
 
         for index in 0..requests.len() {
             let ItemStage::Submitted(number) = requests.items[index].stage else { continue };
-            requests.items[index].stage = ItemStage::Rejected(problem);
+            requests.items[index].stage = ItemStage::Rejected(error);
             // The client will retry with the same id, and so learns this try's outcome.
             if requests.item(index).id().is_some() && !requests.item(index).is_last_attempt() {
                 continue;
             }
-            let (_, answered) =
-                service.local_answers().answer_inexactly(requests, index, view, problem, now);
-            if !matches!(requests.items[index].operation, Operation::FollowUp)
-                && let Some(answered) = answered
+            let (_, request) =
+                service.local_fallback().handle_unavailable(requests, index, view, error, now);
+            if !matches!(requests.items[index].operation, Operation::UpdateReservation)
+                && let Some(request) = request
             {
-                overtaken.push((number, answered));
+                in_flight.push((number, request));
             }
         }
 
-        let overtaken =
-            Overtaken::new(Arc::clone(service), overtaken, seconds_of(self.asked.calendar()));
+        let in_flight = InFlightFallbacks::new(
+            Arc::clone(service),
+            in_flight,
+            to_epoch_secs(self.submitted_at.calendar()),
+        );
         let reply = core::mem::replace(&mut self.reply, oneshot::channel().1);
-        tokio::spawn(overtaken.follow(reply));
+        tokio::spawn(in_flight.track(reply));
     }
 }
 
@@ -174,55 +178,56 @@ impl Future for PendingRequests {
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         let this = &mut *self;
         loop {
-            let Poll::Ready(performed) = this.relayed.poll(&mut this.reply, context) else {
+            let Poll::Ready(result) = this.relay.poll(&mut this.reply, context) else {
                 if !this.is_due(context) {
                     return Poll::Pending;
                 }
-                this.overtake_log();
+                this.fall_back_early();
                 break;
             };
 
             // The sender is dropped without a reply when the node stops.
-            let performed = performed.unwrap_or(Err(Undecided::Unknown));
-            if matches!(performed, Err(Undecided::Unknown))
-                && this.requests.submission.group.is_followed
+            let result = result.unwrap_or(Err(SubmitError::UnknownOutcome));
+            if matches!(result, Err(SubmitError::UnknownOutcome))
+                && this.requests.submission.batch.wants_late_outcomes
             {
                 this.reply = oneshot::channel().1;
-                this.overtake_log();
+                this.fall_back_early();
                 break;
             }
 
-            let is_stale = matches!(performed, Err(Undecided::Stale));
-            let mut stamp = this.service.clock.stamp();
+            let is_stale = matches!(result, Err(SubmitError::StalePolicy));
+            let mut decision_clock = this.service.clock.decision_clock();
             let newer =
-                (is_stale && this.tries < TRIES_MAX).then(|| this.service.policy.load_full());
-            if let Some(loaded) = newer.filter(|new| may_change(&this.requests, &this.loaded, new))
+                (is_stale && this.attempts < ATTEMPTS_MAX).then(|| this.service.policy.load_full());
+            if let Some(loaded) =
+                newer.filter(|new| can_switch_policy(&this.requests, &this.loaded, new))
             {
-                this.tries += 1;
+                this.attempts += 1;
                 let table = this.service.state.table();
                 let view = ServiceView { loaded: &loaded, pinned: &table.pin() };
-                resolve_again(&mut this.requests, &this.loaded, view, stamp.now());
+                resolve_again(&mut this.requests, &this.loaded, view, decision_clock.now());
                 this.loaded = loaded;
             } else {
-                record_group(&this.service, &this.loaded, &mut this.requests, performed);
+                record_batch(&this.service, &this.loaded, &mut this.requests, result);
                 if !this.requests.submission.has_more {
                     break;
                 }
             }
 
-            let recall = this.requests.submission.recall;
+            let flush_wait = this.requests.submission.flush_wait;
             match submit(
                 &this.service,
                 &this.loaded,
                 &mut this.requests,
-                &mut stamp,
-                LogHealth::Well,
+                &mut decision_clock,
+                LogHealth::Healthy,
             ) {
                 Some(reply) => this.reply = reply,
                 None => break,
             }
-            drop(stamp);
-            this.set_timer(recall);
+            drop(decision_clock);
+            this.set_timer(flush_wait);
         }
         Poll::Ready((core::mem::take(&mut this.requests), Arc::clone(&this.loaded)))
     }
@@ -230,22 +235,22 @@ impl Future for PendingRequests {
 
 /// Records what came of the last group, and prepares the items that need another one.
 #[inline(always)]
-fn record_group(
+fn record_batch(
     service: &Service,
     loaded: &LoadedPolicy,
     requests: &mut Requests,
-    performed: Result<AppliedGroup, Undecided>,
+    result: Result<AppliedBatch, SubmitError>,
 ) {
-    let is_stale = matches!(performed, Err(Undecided::Stale));
-    if is_stale && requests.submission.has_memory_answers {
+    let is_stale = matches!(result, Err(SubmitError::StalePolicy));
+    if is_stale && requests.submission.has_share_decisions {
         reject_submitted(requests, loaded);
     }
 
     let first_outcome = requests.outcomes.list.len();
-    requests.record_performed(performed);
+    requests.record_applied(result);
     let new_outcomes = &requests.outcomes.list[first_outcome..];
     if new_outcomes.iter().any(lacks_capacity) {
-        go_on_without_capacity(service, loaded, requests, first_outcome);
+        retry_without_full_limits(service, loaded, requests, first_outcome);
     }
 }
 
@@ -260,7 +265,7 @@ fn lacks_capacity(outcome: &Outcome) -> bool {
 /// Prepares a second try for the items that found no capacity, among the outcomes from this index
 /// on.
 #[cold]
-fn go_on_without_capacity(
+fn retry_without_full_limits(
     service: &Service,
     loaded: &LoadedPolicy,
     requests: &mut Requests,
@@ -270,11 +275,12 @@ fn go_on_without_capacity(
     let now = service.now();
     let view = ServiceView { loaded, pinned: &table.pin() };
     for index in 0..requests.len() {
-        if let ItemStage::Performed(outcome) = requests.items[index].stage
+        if let ItemStage::Applied(outcome) = requests.items[index].stage
             && outcome >= first_outcome
             && let Outcome::Refused(Refusal::TableFull { limit, .. }) =
                 requests.outcomes.list[outcome]
-            && RefusedItem::new(requests, index).go_on_without_capacity(limit, view, now, service)
+            && RefusedItem::new(requests, index)
+                .retry_without_full_limits(limit, view, now, service)
         {
             requests.submission.has_more = true;
         }
@@ -287,12 +293,12 @@ impl Drop for PendingRequests {
         let mut awaited = Vec::new();
         for (index, item) in self.requests.items.iter().enumerate() {
             let Command::Check { id, .. } = self.requests.item(index).command() else { continue };
-            if id.is_some() && !item.is_tied {
+            if id.is_some() && !item.is_tied_to_connection {
                 // The check keeps its permit: the client can send it again, and gets the same one.
                 continue;
             }
-            if let ItemStage::Performed(outcome) = item.stage {
-                releases.extend(release_of(&self.requests.outcomes.list[outcome], id));
+            if let ItemStage::Applied(outcome) = item.stage {
+                releases.extend(release_command(&self.requests.outcomes.list[outcome], id));
             }
             let charges = &self.requests.charges[item.charges.clone()];
             if let ItemStage::Submitted(number) = item.stage
@@ -311,15 +317,15 @@ impl Drop for PendingRequests {
         let service = Arc::clone(&self.service);
         let reply = core::mem::replace(&mut self.reply, oneshot::channel().1);
         runtime.spawn(async move {
-            if let Ok(Ok(performed)) = reply.await {
+            if let Ok(Ok(applied)) = reply.await {
                 for (number, id) in awaited {
-                    if let Some(outcome) = performed.outcomes.list.get(number) {
-                        releases.extend(release_of(outcome, id));
+                    if let Some(outcome) = applied.outcomes.list.get(number) {
+                        releases.extend(release_command(outcome, id));
                     }
                 }
             }
             if !releases.is_empty() {
-                service.perform_without_reply(releases, &mut service.clock.stamp());
+                service.execute_without_reply(releases, &mut service.clock.decision_clock());
             }
         });
     }
@@ -327,9 +333,9 @@ impl Drop for PendingRequests {
 
 /// The command that releases the permit of an outcome, if it has one.
 #[inline]
-fn release_of(outcome: &Outcome, id: Option<RequestId>) -> Option<Command> {
-    let (Outcome::Decided(decision) | Outcome::Repeated(decision)) = outcome else { return None };
-    decision.permit.map(|permit| Command::after_close(permit.id, id))
+fn release_command(outcome: &Outcome, id: Option<RequestId>) -> Option<Command> {
+    let (Outcome::Decided(decision) | Outcome::Replayed(decision)) = outcome else { return None };
+    decision.permit.map(|permit| Command::release_on_close(permit.id, id))
 }
 
 /// Submits the items that need the log, as one group. Returns `None` if there are none.
@@ -343,18 +349,19 @@ fn submit<F: FnMut() -> Now>(
     service: &Service,
     loaded: &LoadedPolicy,
     requests: &mut Requests,
-    stamp: &mut Stamp<F>,
+    decision_clock: &mut DecisionClock<F>,
     log_health: LogHealth,
-) -> Option<GroupReply> {
+) -> Option<BatchReply> {
     let consensus = service.log()?;
     let version = loaded.policy.log_version();
     let table = service.state.table();
     let pinned = table.pin();
-    let mut chooser = Chooser::new(consensus, &service.state, &pinned, version, log_health);
-    chooser.refuses_billable = service.check.leave.refuses_billable();
+    let mut path_selector =
+        PathSelector::new(consensus, &service.state, &pinned, version, log_health);
+    path_selector.refuses_billable = service.check.leave_state.refuses_billable();
 
-    let mut group = core::mem::take(&mut requests.submission.group);
-    group.clear();
+    let mut batch = core::mem::take(&mut requests.submission.batch);
+    batch.clear();
     let mut readings = core::mem::take(&mut requests.submission.readings);
     let mut denied = 0;
     let mut deadline = None;
@@ -366,58 +373,69 @@ fn submit<F: FnMut() -> Now>(
         if !matches!(requests.items[index].stage, ItemStage::New) {
             continue;
         }
-        chooser.brings_name = lacks_name(requests.item(index), loaded, totals);
+        path_selector.needs_name = lacks_name(requests.item(index), loaded, totals);
         let brings_gaps = !requests.item(index).skipped_limits().is_empty();
-        let has_notes = chooser.brings_name || brings_gaps || !names.is_empty();
-        if has_notes && is_too_full_for_names(&group, &names) {
+        let has_events = path_selector.needs_name || brings_gaps || !names.is_empty();
+        if has_events && is_too_full_for_names(&batch, &names) {
             requests.submission.has_more = true;
             break;
         }
 
         let view = ServiceView { loaded, pinned: &pinned };
-        let way = match requests.item(index).owner(&service.state, view) {
-            Owner::Client => chooser.choose(requests, index, stamp, &mut readings),
-            Owner::OtherApi => Err(Problem::OtherApi),
+        let path = match requests.item(index).owner(&service.state, view) {
+            Owner::Client => path_selector.select(requests, index, decision_clock, &mut readings),
+            Owner::OtherApi => Err(CheckError::OtherApi),
             Owner::Unknown => {
-                requests.push_probe(index, &mut group);
+                requests.push_probe(index, &mut batch);
                 break;
             }
         };
 
-        requests.items[index].stage = match way {
-            Ok(Way::OwnTable) => continue,
-            Ok(Way::Memory(allow)) => record_share_decision(requests, index, allow, &readings),
-            Ok(Way::TableDenial(decision)) => {
+        requests.items[index].stage = match path {
+            Ok(DecisionPath::LocalTable) => continue,
+            Ok(DecisionPath::Share(allow)) => {
+                record_share_decision(requests, index, allow, &readings)
+            }
+            Ok(DecisionPath::DenialShortcut(decision)) => {
                 denied += 1;
                 record_decision(requests, decision, &readings)
             }
-            Ok(Way::WithoutLog(cause)) => ItemStage::Rejected(Problem::Undecided(cause)),
-            Ok(Way::Log(command)) => {
-                requests.note_before(index, &pinned, stamp);
+            Ok(DecisionPath::Unavailable(cause)) => {
+                ItemStage::Rejected(CheckError::Undecided(cause))
+            }
+            Ok(DecisionPath::Log(command)) => {
+                requests.record_before_state(index, &pinned, decision_clock);
                 deadline = requests.items[index].deadline.into_iter().chain(deadline).min();
                 let item = requests.item(index);
-                if chooser.brings_name {
-                    introduce(item, loaded, totals, stamp.now(), &mut group, &mut names);
+                if path_selector.needs_name {
+                    attach_names(
+                        item,
+                        loaded,
+                        totals,
+                        decision_clock.now(),
+                        &mut batch,
+                        &mut names,
+                    );
                 }
                 if brings_gaps {
-                    encode_skipped_gaps(item, loaded, totals, stamp.now(), &mut names);
+                    encode_skipped_gaps(item, loaded, totals, decision_clock.now(), &mut names);
                 }
-                push_item(&service.state, requests, index, command, &mut group)
+                push_item(&service.state, requests, index, command, &mut batch)
             }
-            Err(problem) => ItemStage::Rejected(problem),
+            Err(error) => ItemStage::Rejected(error),
         };
     }
 
-    group.push_notes(&names);
-    group.is_followed = changes_totals(&group, totals);
+    batch.push_events(&names);
+    batch.wants_late_outcomes = changes_totals(&batch, totals);
     if denied > 0 {
         consensus.count_shortcuts(denied);
     }
-    let left = deadline.map(|deadline| deadline.since(stamp.now().time).get());
-    let recall = requests.submission.recall.take();
+    let left = deadline.map(|deadline| deadline.since(decision_clock.now().time).get());
+    let flush_wait = requests.submission.flush_wait.take();
     let reply =
-        (!group.commands.is_empty()).then(|| consensus.perform(&group, version, left, recall));
-    requests.submission.group = group;
+        (!batch.commands.is_empty()).then(|| consensus.submit(&batch, version, left, flush_wait));
+    requests.submission.batch = batch;
     requests.submission.readings = readings;
     reply
 }
@@ -429,22 +447,22 @@ fn push_item(
     requests: &mut Requests,
     index: usize,
     command: Command,
-    group: &mut Group,
+    batch: &mut CommandBatch,
 ) -> ItemStage {
     // An amendment denies nothing, and unsplit it would change each link by its whole amount.
-    if !state.have_holds_begun() && !matches!(command, Command::Amend { .. }) {
+    if !state.are_holds_enabled() && !matches!(command, Command::Amend { .. }) {
         let charges = requests.items[index].charges.clone();
         unsplit_shadowed(&mut requests.charges[charges]);
     }
-    group.push(command, requests.item(index).operands());
-    ItemStage::Submitted(group.commands.len() - 1)
+    batch.push(command, requests.item(index).operands());
+    ItemStage::Submitted(batch.commands.len() - 1)
 }
 
 /// Whether a group could not take another item together with its notes. That needs up to three
 /// commands: the note of an account, the item's own, and the names that end the group.
 #[inline(always)]
-fn is_too_full_for_names(group: &Group, names: &[u8]) -> bool {
-    names.len() >= NOTES_BYTES_MAX || group.commands.len() + 3 > COMMANDS_MAX
+fn is_too_full_for_names(batch: &CommandBatch, names: &[u8]) -> bool {
+    names.len() >= EVENTS_BYTES_MAX || batch.commands.len() + 3 > COMMANDS_MAX
 }
 
 /// Like [`record_decision`], for an item that this node has allowed from its quota share.
@@ -455,8 +473,8 @@ fn record_share_decision(
     decision: Decision,
     readings: &[Reading],
 ) -> ItemStage {
-    requests.items[index].is_from_memory = true;
-    requests.submission.has_memory_answers = true;
+    requests.items[index].is_from_share = true;
+    requests.submission.has_share_decisions = true;
     record_decision(requests, decision, readings)
 }
 
@@ -464,11 +482,11 @@ fn record_share_decision(
 #[inline(always)]
 fn record_decision(requests: &mut Requests, decision: Decision, readings: &[Reading]) -> ItemStage {
     requests.outcomes.push(Outcome::Decided(decision), readings);
-    ItemStage::Performed(requests.outcomes.list.len() - 1)
+    ItemStage::Applied(requests.outcomes.list.len() - 1)
 }
 
 #[inline(always)]
-fn changes_totals(group: &Group, totals: &Totals) -> bool {
+fn changes_totals(batch: &CommandBatch, totals: &Totals) -> bool {
     totals.is_in_use()
-        && group.charges.iter().any(|charge| totals.series_of(charge.limit).is_some())
+        && batch.charges.iter().any(|charge| totals.series_of(charge.limit).is_some())
 }

@@ -1,22 +1,24 @@
 //! Counts what was decided in the metrics, and passes offenders, denials and changes of counters to
 //! [`observe`](crate::observe). It changes no outcome.
 
+use tollkeeper_engine::batch;
 use tollkeeper_engine::charge::{Amend, Charge, ChargeOn, Effect, LimitId};
 use tollkeeper_engine::decision::{Decision, Reading, Verdict};
-use tollkeeper_engine::group;
 use tollkeeper_engine::key::Key;
 use tollkeeper_engine::kinds::CounterStorage;
 use tollkeeper_engine::time::Now;
 use tollkeeper_platform::metrics::cells;
-use tollkeeper_policy::{AttributeSlot, Handle, Lack, Limit, Request, ResolveError, Subject};
+use tollkeeper_policy::{
+    AttributeSlot, Handle, Limit, Request, ResolveError, Subject, UnusableAttribute,
+};
 
-use crate::observe::activity::Recorder;
+use crate::observe::activity::OffenderRecorder;
 use crate::observe::denial_log::{Cause, DueDenial};
-use crate::{LoadedPolicy, Problem};
+use crate::{CheckError, LoadedPolicy};
 
-use super::billing::booked_notices::{booked_reading, notify_of_settlement};
+use super::billing::booked_thresholds::{booked_reading, notify_on_settlement};
 use super::decide::Decider;
-use super::request::{Charged, Item, ItemView, Operation, WithRequest, describe_change};
+use super::request::{AppliedCharges, Item, ItemView, Operation, WithRequest, describe_change};
 
 /// Leads to the request that a charge was made from.
 #[derive(Clone, Copy)]
@@ -27,7 +29,7 @@ struct ChargeSource<'a> {
 }
 
 /// A charge that does not fit.
-pub(super) struct Denied<'a> {
+pub(super) struct DeniedCharge<'a> {
     pub(super) handle: &'a Handle,
     pub(super) limit: &'a Limit,
     pub(super) key: Key,
@@ -39,23 +41,25 @@ pub(super) struct Denied<'a> {
 impl Decider {
     /// Counts and logs a check or a report that lacks an attribute of a limit. Returns whether that
     /// is the problem.
-    pub(super) fn count_lack(
+    pub(super) fn count_unusable_attribute(
         &mut self,
         item: ItemView<'_>,
         handle: &Handle,
-        problem: &Problem,
+        error: &CheckError,
         now: Now,
         loaded: &LoadedPolicy,
     ) -> bool {
-        let Problem::Resolve(ResolveError::BadAttribute { limit, slot, found }) = *problem else {
+        let CheckError::Resolve(ResolveError::BadAttribute { limit, slot, problem: found }) =
+            *error
+        else {
             return false;
         };
-        if let Some(AttributeSlot { number, .. }) = handle.slots().get(usize::from(slot)) {
-            self.service.denials().attributes.note(*number, found, now.time);
-            self.cells.rule(*number).add(1);
-            let cause = Cause::Attribute(*number);
+        if let Some(AttributeSlot { metric_id, .. }) = handle.slots().get(usize::from(slot)) {
+            self.service.denials().attributes.record(*metric_id, found, now.time);
+            self.cells.rule(*metric_id).add(1);
+            let cause = Cause::Attribute(*metric_id);
             let due = DueDenial { cause, index: limit, missing: Some(slot) };
-            self.log_lack(item, handle, due, now, loaded);
+            self.log_unusable_attribute(item, handle, due, now, loaded);
         }
         true
     }
@@ -65,69 +69,75 @@ impl Decider {
         let stored = item.stored();
         let readings = item.requests.outcomes.readings(outcome);
         let charges = &item.requests.charges[stored.charges.clone()];
-        let with_request = &|position, take: &mut dyn FnMut(&Request<'_>)| {
-            item.with_request(Some(position), take);
+        let with_request = &|position, visit: &mut dyn FnMut(&Request<'_>)| {
+            item.with_request(Some(position), visit);
         };
 
         match (&stored.operation, item.requests.outcomes.list[outcome]) {
-            (Operation::CheckOne { limit, .. }, group::Outcome::Decided(decision)) => {
+            (Operation::CheckOne { limit, .. }, batch::Outcome::Decided(decision)) => {
                 let Some(handle) = item.handle(loaded) else { return };
                 if charges.len() != 1 || readings.len() != 1 {
                     return;
                 }
-                let with_request = &|_, take: &mut dyn FnMut(&Request<'_>)| {
-                    item.with_all_parts(handle, &mut |part| take(&part.request));
+                let with_request = &|_, visit: &mut dyn FnMut(&Request<'_>)| {
+                    item.with_all_parts(handle, &mut |part| visit(&part.request));
                 };
-                self.count_check(item, handle, label_of(stored, decision.verdict), loaded);
-                if stored.is_from_memory {
-                    self.cells.memory_answers(handle.api_number()).add(1);
+                self.count_check(item, handle, item_label(stored, decision.verdict), loaded);
+                if stored.is_from_share {
+                    self.cells.share_decisions(handle.api_number()).add(1);
                 }
 
-                let charged = Charged { handle, charges, readings, with_request };
-                self.count_charges(charged, &[*limit], &decision, loaded);
+                let applied_charges = AppliedCharges { handle, charges, readings, with_request };
+                self.count_charges(applied_charges, &[*limit], &decision, loaded);
             }
             (
                 Operation::Check { resolved: Some(resolved), intent, .. },
-                group::Outcome::Decided(decision),
+                batch::Outcome::Decided(decision),
             ) if intent.charges() => {
                 let Some(handle) = item.handle(loaded) else { return };
                 let label = match decision.verdict {
                     Verdict::Allow if resolved.unmatched => cells::OutcomeLabel::Unmatched,
-                    verdict => label_of(stored, verdict),
+                    verdict => item_label(stored, verdict),
                 };
                 self.count_check(item, handle, label, loaded);
-                if stored.is_from_memory {
-                    self.cells.memory_answers(handle.api_number()).add(1);
+                if stored.is_from_share {
+                    self.cells.share_decisions(handle.api_number()).add(1);
                 }
                 if let Some(rule) = resolved.rule {
                     self.count_rule(item, handle, rule, &decision, loaded);
                 }
 
-                let charged = Charged { handle, charges, readings, with_request };
+                let applied_charges = AppliedCharges { handle, charges, readings, with_request };
                 let limits = &item.requests.limits[resolved.limits()];
-                self.count_charges(charged, limits, &decision, loaded);
+                self.count_charges(applied_charges, limits, &decision, loaded);
 
-                if let Some(lack) = resolved.lacks {
-                    self.count_shadowed_lack(item, handle, lack, decision.now, loaded);
+                if let Some(unusable) = resolved.unusable_attribute {
+                    self.count_shadow_unusable_attribute(
+                        item,
+                        handle,
+                        unusable,
+                        decision.now,
+                        loaded,
+                    );
                 }
             }
-            (Operation::Check { .. }, group::Outcome::Repeated(_)) => {
+            (Operation::Check { .. }, batch::Outcome::Replayed(_)) => {
                 if let Some(handle) = item.handle(loaded) {
                     self.count_check(item, handle, cells::OutcomeLabel::Allow, loaded);
                 }
             }
-            (Operation::Amend { amend: Amend::AddCost, .. }, group::Outcome::Amended(_)) => {
+            (Operation::Amend { amend: Amend::AddCost, .. }, batch::Outcome::Amended(_)) => {
                 self.count_report(item, readings, loaded);
             }
-            (Operation::FollowUp, _)
+            (Operation::UpdateReservation, _)
                 if let Some(receipt) = item.requests.outcomes.receipt(outcome) =>
             {
-                notify_of_settlement(&self.service, self.service.notices(), receipt, loaded);
+                notify_on_settlement(&self.service, self.service.webhook_events(), receipt, loaded);
             }
-            (_, group::Outcome::Amended(_)) => {
+            (_, batch::Outcome::Amended(_)) => {
                 self.log_change(item, Some(outcome), loaded);
             }
-            (Operation::CheckInline(intent), group::Outcome::Decided(decision))
+            (Operation::CheckInline(intent), batch::Outcome::Decided(decision))
                 if intent.charges() =>
             {
                 self.count_inline(charges, readings, &decision);
@@ -138,51 +148,57 @@ impl Decider {
 
     /// Counts and logs a check that lacks an attribute of a limit in shadow mode.
     #[inline]
-    fn count_shadowed_lack(
+    fn count_shadow_unusable_attribute(
         &mut self,
         item: ItemView<'_>,
         handle: &Handle,
-        lack: Lack,
+        unusable: UnusableAttribute,
         now: Now,
         loaded: &LoadedPolicy,
     ) {
-        let Some(limit) = handle.limits().get(usize::from(lack.limit)) else { return };
+        let Some(limit) = handle.limits().get(usize::from(unusable.limit)) else { return };
         self.cells.limit(limit.id.0).shadow_deny.add(1);
 
         let cause = Cause::Shadow(limit.id);
-        let due = DueDenial { cause, index: Some(lack.limit), missing: Some(lack.slot) };
-        self.log_lack(item, handle, due, now, loaded);
+        let due = DueDenial { cause, index: Some(unusable.limit), missing: Some(unusable.slot) };
+        self.log_unusable_attribute(item, handle, due, now, loaded);
     }
 
     /// Counts a report, and notes its offenders.
     #[inline]
     fn count_report(&mut self, item: ItemView<'_>, readings: &[Reading], loaded: &LoadedPolicy) {
         let charges = item.operands().charges;
-        let with_request = &|position, take: &mut dyn FnMut(&Request<'_>)| {
-            item.with_request(Some(position), take);
+        let with_request = &|position, visit: &mut dyn FnMut(&Request<'_>)| {
+            item.with_request(Some(position), visit);
         };
         for charge in charges {
             // The first link of a chain stands for all of them.
-            if charge.on.link().is_none_or(|link| link.rank == 0) {
+            if charge.on.chain_position().is_none_or(|chain_position| chain_position.rank == 0) {
                 self.cells.limit(charge.limit.0).units.add(charge.cost);
             }
             // A local answer resets the private counter itself, and so does a cluster's log.
             if charge.on == ChargeOn::Clear
-                && item.stored().local.is_none()
+                && item.stored().fallback_cause.is_none()
                 && !self.service.is_in_cluster()
             {
-                self.service.local_answers().reset_private(core::slice::from_ref(charge));
+                self.service.local_fallback().reset_counters(core::slice::from_ref(charge));
             }
         }
 
         let Some(handle) = item.handle(loaded) else { return };
-        if self.cells.sampled_reports(handle.api_number()).add_one() {
+        if self.cells.sampled_reports(handle.api_number()).increment() {
             self.sample_item(item, None, loaded);
         }
 
         let now = item.log_position().map_or_else(|| self.service.now(), |at| at.now);
         if let Some(skipped) = item.skipped_limits().first() {
-            self.count_lack(item, handle, &Problem::Resolve(skipped.error()), now, loaded);
+            self.count_unusable_attribute(
+                item,
+                handle,
+                &CheckError::Resolve(skipped.error()),
+                now,
+                loaded,
+            );
         }
 
         // The engine's report has readings only for counters, and a local one for all charges.
@@ -195,7 +211,7 @@ impl Decider {
             // A report is never denied.
             let reading = Reading { fits: true, ..*reading };
             let source = ChargeSource { with_request, position };
-            self.note_subject(handle, charge, &reading, source, loaded, now);
+            self.record_subject(handle, charge, &reading, source, loaded, now);
         }
     }
 
@@ -211,7 +227,7 @@ impl Decider {
 
         cells.deny.add(1);
         let denials = self.service.denials();
-        if denials.is_due(Cause::Limit(LimitId::INLINE), decision.now.time)
+        if denials.should_log(Cause::Limit(LimitId::INLINE), decision.now.time)
             && let Some(reading) = decision.binding.and_then(|charge| readings.get(charge))
         {
             denials.log_inline_denial(reading);
@@ -220,7 +236,7 @@ impl Decider {
 
     /// Notes the counter of one charge if it is an offender, and queues its notices.
     #[inline(never)]
-    fn note_subject(
+    fn record_subject(
         &mut self,
         handle: &Handle,
         charge: &Charge,
@@ -237,14 +253,20 @@ impl Decider {
             subject
         };
 
-        if Recorder::is_notable(reading) && !reading.is_on_standby() {
-            self.offenders.note(charge, reading, &subject);
+        if OffenderRecorder::is_notable(reading) && !reading.is_on_standby() {
+            self.offenders.record(charge, reading, &subject);
         }
-        if handle.limits().has_notices()
+        if handle.limits().has_notifications()
             && let Some(limit) = handle.limit(charge.limit)
         {
             let booked = booked_reading(&self.service.state, limit, charge, reading, now);
-            self.service.notices().note(&limit.alerts.notify, charge, &booked, now, &subject);
+            self.service.webhook_events().check_thresholds(
+                &limit.alerts.notify,
+                charge,
+                &booked,
+                now,
+                &subject,
+            );
         }
     }
 
@@ -256,7 +278,7 @@ impl Decider {
         outcome: Option<usize>,
         loaded: &LoadedPolicy,
     ) {
-        if let Some(author) = item.author_of() {
+        if let Some(author) = item.author() {
             let describe = || describe_change(item, loaded, outcome);
             self.service.audit().push_counters(author, describe);
         }
@@ -270,19 +292,19 @@ impl Decider {
     #[inline(always)]
     pub(super) fn count_charges(
         &mut self,
-        charged: Charged<'_>,
+        applied_charges: AppliedCharges<'_>,
         limits: &[u16],
         decision: &Decision,
         loaded: &LoadedPolicy,
     ) {
-        let Charged { handle, charges, readings, with_request } = charged;
+        let AppliedCharges { handle, charges, readings, with_request } = applied_charges;
         let Decision { verdict, binding, now, .. } = *decision;
         for (position, (charge, reading)) in charges.iter().zip(readings).enumerate() {
-            if Recorder::is_notable(reading) || handle.limits().has_notices() {
+            if OffenderRecorder::is_notable(reading) || handle.limits().has_notifications() {
                 // A copy, so that only this branch needs the reading in memory.
                 let reading = *reading;
                 let source = ChargeSource { with_request, position };
-                self.note_subject(handle, charge, &reading, source, loaded, now);
+                self.record_subject(handle, charge, &reading, source, loaded, now);
             }
 
             let cells = self.cells.limit(charge.limit.0);
@@ -290,7 +312,7 @@ impl Decider {
                 (_, Effect::Standby) => continue,
                 (true, _) if verdict == Verdict::Allow => {
                     cells.allow.add(1);
-                    cells.units.add(charge.part(reading));
+                    cells.units.add(charge.paid_units(reading));
                     continue;
                 }
                 (true, _) => {
@@ -314,16 +336,17 @@ impl Decider {
                 }
             };
 
-            if !self.note_denied_again(cause, charge.key, loaded, now)
+            if !self.record_repeat_denial(cause, charge.key, loaded, now)
                 && let Some(limit) =
                     limits.get(position).and_then(|index| handle.limits().get(usize::from(*index)))
             {
-                let denied = Denied { handle, limit, key: charge.key, with_request, position };
-                self.note_denied(cause, &denied, loaded, now);
+                let denied =
+                    DeniedCharge { handle, limit, key: charge.key, with_request, position };
+                self.record_denial(cause, &denied, loaded, now);
             }
 
             let denials = self.service.denials();
-            if denials.is_due(cause, now.time) {
+            if denials.should_log(cause, now.time) {
                 let due = DueDenial { cause, index: limits.get(position).copied(), missing: None };
                 with_request(position, &mut |request| {
                     denials.log_denial(handle, due, loaded, request);
@@ -334,7 +357,7 @@ impl Decider {
 
     /// Logs a request that lacks an attribute of a limit, at most once a second for each cause.
     #[cold]
-    fn log_lack(
+    fn log_unusable_attribute(
         &mut self,
         item: ItemView<'_>,
         handle: &Handle,
@@ -343,12 +366,18 @@ impl Decider {
         loaded: &LoadedPolicy,
     ) {
         if item.is_check() {
-            self.note_keyless(due.cause, handle, &|take| item.with_lacking(take), loaded, now);
+            self.record_keyless_denial(
+                due.cause,
+                handle,
+                &|visit| item.with_unusable_request(visit),
+                loaded,
+                now,
+            );
         }
 
         let denials = self.service.denials();
-        if denials.is_due(due.cause, now.time) {
-            item.with_lacking(|request| {
+        if denials.should_log(due.cause, now.time) {
+            item.with_unusable_request(|request| {
                 denials.log_denial(handle, due, loaded, request);
             });
         }
@@ -365,24 +394,24 @@ impl Decider {
         loaded: &LoadedPolicy,
     ) {
         let Some(rule) = handle.rules().get(usize::from(rule_index)) else { return };
-        self.cells.rule(rule.number).add(1);
+        self.cells.rule(rule.metric_id).add(1);
         if decision.verdict == Verdict::Allow {
             return;
         }
 
-        let cause = Cause::Rule(rule.number);
-        self.note_keyless(
+        let cause = Cause::Rule(rule.metric_id);
+        self.record_keyless_denial(
             cause,
             handle,
-            &|take| item.with_ruled(rule_index, take),
+            &|visit| item.with_rule_request(rule_index, visit),
             loaded,
             decision.now,
         );
 
         let denials = self.service.denials();
-        if denials.is_due(cause, decision.now.time) {
+        if denials.should_log(cause, decision.now.time) {
             let due = DueDenial { cause, index: Some(rule_index), missing: None };
-            item.with_ruled(rule_index, |request| {
+            item.with_rule_request(rule_index, |request| {
                 denials.log_denial(handle, due, loaded, request);
             });
         }
@@ -391,16 +420,16 @@ impl Decider {
 
 /// How the metrics count an item that was decided. A local allow is no exact decision.
 #[inline]
-fn label_of(item: &Item, verdict: Verdict) -> cells::OutcomeLabel {
+fn item_label(item: &Item, verdict: Verdict) -> cells::OutcomeLabel {
     match verdict {
-        Verdict::Allow if item.local.is_some() => cells::OutcomeLabel::Unavailable,
-        _ => label(verdict),
+        Verdict::Allow if item.fallback_cause.is_some() => cells::OutcomeLabel::Unavailable,
+        _ => verdict_label(verdict),
     }
 }
 
 /// How the metrics count a check that some limit or rule has decided.
 #[inline]
-pub(super) fn label(verdict: Verdict) -> cells::OutcomeLabel {
+pub(super) fn verdict_label(verdict: Verdict) -> cells::OutcomeLabel {
     match verdict {
         Verdict::Allow => cells::OutcomeLabel::Allow,
         Verdict::Deny => cells::OutcomeLabel::Deny,

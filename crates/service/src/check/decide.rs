@@ -10,44 +10,44 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tollkeeper_engine::allowance::Allowance;
+use tollkeeper_engine::batch::{self, CommandDetails, SubmitError};
 use tollkeeper_engine::charge::Amend;
 use tollkeeper_engine::decision::Refusal;
-use tollkeeper_engine::group::{self, Details, Undecided};
-use tollkeeper_engine::table::Stamp;
+use tollkeeper_engine::growth_budget::GrowthBudget;
+use tollkeeper_engine::table::DecisionClock;
 use tollkeeper_engine::time::Now;
-use tollkeeper_platform::metrics::cells::{self, Protocol, Worker};
+use tollkeeper_platform::metrics::cells::{self, Protocol, WorkerCells};
 use tollkeeper_policy::{OperatorChange, Scratch, SetCounter, SetCounters};
 
-use crate::observe::activity::Recorder;
+use crate::observe::activity::OffenderRecorder;
 use crate::observe::denial_spans::DenialRecorder;
-use crate::{Problem, Service, ShownToken};
+use crate::{CheckError, Service, TokenValidity};
 
-use super::billing::mode_gaps::note_unbilled;
-use super::billing::names::{is_account_in_need, is_for_account, lacks_name};
+use super::billing::mode_gaps::record_unbilled_gaps;
+use super::billing::names::{is_for_account, lacks_name, needs_account_priority};
 use super::billing::totals::complete_totals;
-use super::gate::Gate;
-use super::local::Fallback;
+use super::decision_path::uses_local_table;
+use super::local_fallback::Fallback;
+use super::memory_gate::MemoryGate;
 use super::request::{Intent, ItemStage, Operation, Owner, RefusedItem, Requests, ServiceView};
-use super::way::takes_own_table;
 
 /// Resolves and decides requests for one thread, with buffers and counts of its own.
 pub struct Decider {
     /// The service that all frontends share.
     pub service: Arc<Service>,
     /// This thread's counts.
-    pub cells: Arc<Worker>,
-    pub(super) offenders: Recorder,
+    pub cells: Arc<WorkerCells>,
+    pub(super) offenders: OffenderRecorder,
     pub(super) denial_spans: DenialRecorder,
     pub(super) scratch: Scratch,
-    details: Details,
-    pub(super) gate: Gate,
+    details: CommandDetails,
+    pub(super) memory_gate: MemoryGate,
 }
 
 impl Decider {
     /// A decider for one thread of the frontend that speaks `protocol`.
     pub fn new(protocol: Protocol, service: Arc<Service>) -> Self {
-        let cells = service.cells().worker(protocol);
+        let cells = service.cells().register_worker(protocol);
         let offenders = service.activity().recorder();
         let denial_spans = service.denial_spans().recorder();
         Self {
@@ -56,8 +56,8 @@ impl Decider {
             offenders,
             denial_spans,
             scratch: Scratch::default(),
-            details: Details::default(),
-            gate: Gate::default(),
+            details: CommandDetails::default(),
+            memory_gate: MemoryGate::default(),
         }
     }
 
@@ -70,7 +70,7 @@ impl Decider {
         requests: &mut Requests,
         index: usize,
         view: ServiceView<'_>,
-    ) -> Result<(), Problem> {
+    ) -> Result<(), CheckError> {
         let service = &self.service;
         requests.resolve(index, view, &mut self.scratch, || service.now())?;
         self.prefetch(requests, index, view);
@@ -86,7 +86,7 @@ impl Decider {
         for charge in charges {
             view.pinned.prefetch(charge.key);
         }
-        if self.service.state.has_margin(charges)
+        if self.service.state.has_outstanding_shares_for(charges)
             && let Some(log) = self.service.log()
         {
             log.prefetch(charges, view.pinned);
@@ -104,14 +104,14 @@ impl Decider {
     /// How long a client must wait for the answer to its token. Also counts wrong tokens, and logs
     /// them at most once a second.
     #[cold]
-    pub fn token_pause(&self, client: IpAddr, token: ShownToken) -> Duration {
+    pub fn auth_delay(&self, client: IpAddr, token: TokenValidity) -> Duration {
         let service = &self.service;
         let now = self.service.now().time;
-        if token == ShownToken::Wrong {
-            self.cells.wrong_tokens.add(1);
+        if token == TokenValidity::Invalid {
+            self.cells.auth_failures.add(1);
             service.denials().log_wrong_token(self.cells.protocol(), client, now);
         }
-        Duration::from_nanos(service.check.wrong_tokens.pause(client, token, now).get())
+        Duration::from_nanos(service.check.auth_throttle.delay(client, token, now).get())
     }
 
     /// Decides an item, unless the cluster's log has decided it, and counts the outcome. Does
@@ -121,41 +121,43 @@ impl Decider {
         requests: &mut Requests,
         index: usize,
         view: ServiceView<'_>,
-        stamp: &mut Stamp<F>,
+        decision_clock: &mut DecisionClock<F>,
     ) {
         let Some(item) = requests.items.get(index) else { return };
-        let performed = match item.stage {
+        let applied = match item.stage {
             ItemStage::Counted(_) | ItemStage::FailedOpen(_) | ItemStage::Failed(_) => return,
-            ItemStage::Rejected(problem) => Err(problem),
-            ItemStage::Performed(outcome) => Ok(outcome),
+            ItemStage::Rejected(error) => Err(error),
+            ItemStage::Applied(outcome) => Ok(outcome),
             // A caller that waits for the log hears of every submitted item. This one did not wait.
-            ItemStage::Submitted(_) => Err(Problem::Undecided(Undecided::Unknown)),
+            ItemStage::Submitted(_) => Err(CheckError::Undecided(SubmitError::UnknownOutcome)),
             // Reads the clock again: the process may have stood still since the check arrived.
             ItemStage::New
-                if item.deadline.is_some_and(|deadline| stamp.renew().time >= deadline) =>
+                if item
+                    .deadline
+                    .is_some_and(|deadline| decision_clock.refresh().time >= deadline) =>
             {
-                Err(Problem::Undecided(Undecided::Late))
+                Err(CheckError::Undecided(SubmitError::DeadlineExceeded))
             }
             // The item was to follow a group that the log has not decided in time.
-            ItemStage::New if !takes_own_table(self.service.log(), item) => {
-                Err(Problem::Undecided(Undecided::Slow))
+            ItemStage::New if !uses_local_table(self.service.log(), item) => {
+                Err(CheckError::Undecided(SubmitError::SlowLog))
             }
-            ItemStage::New => self.perform(requests, index, view, stamp),
+            ItemStage::New => self.apply(requests, index, view, decision_clock),
         };
-        let performed = performed.and_then(|outcome| match requests.outcomes.list[outcome] {
-            group::Outcome::Refused(refusal) => Err(Problem::Refused(refusal)),
+        let applied = applied.and_then(|outcome| match requests.outcomes.list[outcome] {
+            batch::Outcome::Refused(refusal) => Err(CheckError::Refused(refusal)),
             _ => Ok(outcome),
         });
 
-        match performed {
+        match applied {
             Ok(outcome) => {
                 requests.items[index].stage = ItemStage::Counted(outcome);
-                requests.show_free(view.loaded, index, outcome);
-                if requests.has_private(index) {
-                    self.service.local_answers().finish_without_capacity(
+                requests.add_free_readings(view.loaded, index, outcome);
+                if requests.has_fallback_charges(index) {
+                    self.service.local_fallback().finish_without_capacity(
                         requests,
                         index,
-                        stamp.now(),
+                        decision_clock.now(),
                     );
                 }
                 self.count(requests.item(index), outcome, view.loaded);
@@ -164,33 +166,35 @@ impl Decider {
                     complete_totals(&self.service, &mut self.scratch, item, outcome, view.loaded);
                 }
             }
-            Err(problem) => {
-                if self.without_decision(requests, index, view, problem, stamp.now()) {
-                    self.decide(requests, index, view, stamp);
+            Err(error) => {
+                if self.handle_undecided(requests, index, view, error, decision_clock.now()) {
+                    self.decide(requests, index, view, decision_clock);
                 }
             }
         }
     }
 
     /// Performs an item on this node's table. Returns the index of its outcome.
-    fn perform<F: FnMut() -> Now>(
+    fn apply<F: FnMut() -> Now>(
         &mut self,
         requests: &mut Requests,
         index: usize,
         view: ServiceView<'_>,
-        stamp: &mut Stamp<F>,
-    ) -> Result<usize, Problem> {
+        decision_clock: &mut DecisionClock<F>,
+    ) -> Result<usize, CheckError> {
         if requests.item(index).owner(&self.service.state, view) == Owner::OtherApi {
-            return Err(Problem::OtherApi);
+            return Err(CheckError::OtherApi);
         }
-        requests.note_before(index, view.pinned, stamp);
+        requests.record_before_state(index, view.pinned, decision_clock);
         let outcome = match requests.items[index].operation {
             Operation::Check { resolved: Some(ref resolved), .. } if resolved.rule.is_some() => {
                 self.details.readings.clear();
                 let handle = requests.item(index).handle(view.loaded);
-                let ruled =
-                    handle.and_then(|handle| handle.rules().decision(resolved, stamp.now()));
-                group::Outcome::Decided(ruled.ok_or(Problem::Undecided(Undecided::Stale))?)
+                let ruled = handle
+                    .and_then(|handle| handle.rules().decision(resolved, decision_clock.now()));
+                batch::Outcome::Decided(
+                    ruled.ok_or(CheckError::Undecided(SubmitError::StalePolicy))?,
+                )
             }
             Operation::Check { intent: Intent::Peek, .. }
             | Operation::CheckInline(Intent::Peek) => {
@@ -198,34 +202,41 @@ impl Decider {
                 let peeked = self.service.state.peek(
                     charges,
                     view.pinned,
-                    stamp,
+                    decision_clock,
                     &mut self.details.readings,
                 );
-                group::Outcome::Decided(peeked.map_err(Problem::Refused)?)
+                batch::Outcome::Decided(peeked.map_err(CheckError::Refused)?)
             }
             Operation::Amend { amend: Amend::Set(used), .. }
             | Operation::AmendInline(Amend::Set(used), _) => {
-                self.set_counters(requests, index, view, stamp, used)?
+                self.set_counters(requests, index, view, decision_clock, used)?
             }
             _ => {
                 let command = requests.item(index).command();
                 let operands = requests.item(index).operands();
                 let state = &self.service.state;
-                self.gate.admit(state, command, operands, view.pinned, stamp.now(), || {
-                    lacks_name(requests.item(index), view.loaded, state.totals())
-                        && is_for_account(requests.item(index), view.loaded)
-                })?;
+                self.memory_gate.admit(
+                    state,
+                    command,
+                    operands,
+                    view.pinned,
+                    decision_clock.now(),
+                    || {
+                        lacks_name(requests.item(index), view.loaded, state.totals())
+                            && is_for_account(requests.item(index), view.loaded)
+                    },
+                )?;
 
-                self.details.allowance = self.gate.allowance;
-                if is_account_in_need(
+                self.details.growth_budget = self.memory_gate.growth_budget;
+                if needs_account_priority(
                     requests.item(index),
                     view.loaded,
                     state.totals(),
-                    &self.gate.allowance,
+                    &self.memory_gate.growth_budget,
                 ) {
-                    self.details.allowance.is_for_account = true;
+                    self.details.growth_budget.is_for_account = true;
                 }
-                state.apply(command, operands, view.pinned, stamp, &mut self.details)
+                state.apply(command, operands, view.pinned, decision_clock, &mut self.details)
             }
         };
 
@@ -242,33 +253,45 @@ impl Decider {
         requests: &mut Requests,
         index: usize,
         view: ServiceView<'_>,
-        stamp: &mut Stamp<F>,
+        decision_clock: &mut DecisionClock<F>,
         used: u64,
-    ) -> Result<group::Outcome, Problem> {
+    ) -> Result<batch::Outcome, CheckError> {
         let state = &self.service.state;
         let change_queue = self.service.change_queue();
         let id = requests.item(index).id();
         let lock = match change_queue.lock_to_set_counters() {
             // A repeated request saves nothing, so it needs no capacity in the queue.
-            Err(_) if id.is_some_and(|id| state.is_done(id, stamp.now().time)) => None,
-            lock => lock.map_err(Problem::TooManyChanges)?,
+            Err(_) if id.is_some_and(|id| state.is_completed(id, decision_clock.now().time)) => {
+                None
+            }
+            lock => lock.map_err(CheckError::TooManyChanges)?,
         };
 
         let command = requests.item(index).command();
         let operands = requests.item(index).operands();
-        self.service.local_answers().reset_private(operands.charges);
-        self.gate.admit(state, command, operands, view.pinned, stamp.now(), || false)?;
-        let outcome = state.apply(command, operands, view.pinned, stamp, &mut self.details);
+        self.service.local_fallback().reset_counters(operands.charges);
+        self.memory_gate.admit(
+            state,
+            command,
+            operands,
+            view.pinned,
+            decision_clock.now(),
+            || false,
+        )?;
+        let outcome =
+            state.apply(command, operands, view.pinned, decision_clock, &mut self.details);
 
         if let Some(mut lock) = lock
-            && matches!(outcome, group::Outcome::Amended(_))
+            && matches!(outcome, batch::Outcome::Amended(_))
         {
             let policy = &view.loaded.policy;
-            let counters =
-                operands.charges.iter().filter_map(|charge| SetCounter::of(charge, policy));
+            let counters = operands
+                .charges
+                .iter()
+                .filter_map(|charge| SetCounter::from_charge(charge, policy));
             let counters: Vec<SetCounter> = counters.collect();
             if !counters.is_empty() {
-                let set = SetCounters { now: stamp.now(), used, id, counters };
+                let set = SetCounters { now: decision_clock.now(), used, id, counters };
                 requests.changes.pending_save = Some(lock.push(OperatorChange::SetCounters(set)));
             }
         }
@@ -279,12 +302,12 @@ impl Decider {
     /// must be decided once more: it has a local answer now, or goes on without a limit that is
     /// full.
     #[cold]
-    fn without_decision(
+    fn handle_undecided(
         &mut self,
         requests: &mut Requests,
         index: usize,
         view: ServiceView<'_>,
-        problem: Problem,
+        error: CheckError,
         now: Now,
     ) -> bool {
         let service = &*self.service;
@@ -292,61 +315,73 @@ impl Decider {
 
         // In a cluster, applying the log has noted the refusal, and `PendingRequests` has tried the
         // item without the full limit.
-        if let Problem::Refused(refusal @ Refusal::TableFull { limit, .. }) = problem
+        if let CheckError::Refused(refusal @ Refusal::TableFull { limit, .. }) = error
             && !service.is_in_cluster()
         {
             let is_for_account = is_for_account(requests.item(index), loaded);
-            let allowance = Allowance { is_for_account, ..self.gate.allowance };
+            let growth_budget = GrowthBudget { is_for_account, ..self.memory_gate.growth_budget };
             let charges = requests.item(index).operands().charges;
-            service.state.note_refusal(
+            service.state.record_refusal(
                 requests.item(index).command(),
                 charges,
                 refusal,
                 now,
-                &allowance,
+                &growth_budget,
             );
-            if RefusedItem::new(requests, index).go_on_without_capacity(limit, view, now, service) {
+            if RefusedItem::new(requests, index)
+                .retry_without_full_limits(limit, view, now, service)
+            {
                 return true;
             }
         }
 
-        requests.items[index].stage = ItemStage::Rejected(problem);
-        let (fallback, answered) =
-            service.local_answers().answer_inexactly(requests, index, view, problem, now);
-        if let Some(answered) = answered {
-            service.arrears().settle(answered, problem, now);
+        requests.items[index].stage = ItemStage::Rejected(error);
+        let (fallback, request) =
+            service.local_fallback().handle_unavailable(requests, index, view, error, now);
+        if let Some(request) = request {
+            service.deferred_writes().reconcile_unsubmitted(request, error, now);
         }
 
         let stage = match fallback {
             Fallback::Local => return true,
-            Fallback::Pass => {
-                note_unbilled(service.arrears(), requests.item(index), loaded, &mut self.scratch);
-                ItemStage::FailedOpen(problem)
+            Fallback::FailOpen => {
+                record_unbilled_gaps(
+                    service.deferred_writes(),
+                    requests.item(index),
+                    loaded,
+                    &mut self.scratch,
+                );
+                ItemStage::FailedOpen(error)
             }
-            Fallback::Fail(problem) => ItemStage::Failed(problem),
+            Fallback::Fail(error) => ItemStage::Failed(error),
         };
         requests.items[index].stage = stage;
 
-        if requests.has_private(index) {
-            service.local_answers().finish_without_capacity(requests, index, now);
+        if requests.has_fallback_charges(index) {
+            service.local_fallback().finish_without_capacity(requests, index, now);
         }
-        if matches!(problem, Problem::Undecided(Undecided::Unknown)) {
+        if matches!(error, CheckError::Undecided(SubmitError::UnknownOutcome)) {
             self.log_change(requests.item(index), None, loaded);
         }
 
         let Some(handle) = requests.item(index).handle(loaded) else { return false };
         match requests.items[index].operation {
             Operation::Amend { amend: Amend::AddCost, .. } => {
-                self.count_lack(requests.item(index), handle, &problem, now, loaded);
+                self.count_unusable_attribute(requests.item(index), handle, &error, now, loaded);
             }
             Operation::Check { .. } | Operation::CheckOne { .. }
                 if requests.item(index).is_charged() =>
             {
-                let lacks_attribute =
-                    self.count_lack(requests.item(index), handle, &problem, now, loaded);
+                let lacks_attribute = self.count_unusable_attribute(
+                    requests.item(index),
+                    handle,
+                    &error,
+                    now,
+                    loaded,
+                );
                 let outcome = if lacks_attribute {
                     cells::OutcomeLabel::Deny
-                } else if problem.is_caller_error() {
+                } else if error.is_caller_error() {
                     cells::OutcomeLabel::Error
                 } else {
                     cells::OutcomeLabel::Unavailable

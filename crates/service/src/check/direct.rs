@@ -10,17 +10,17 @@
 use core::slice::from_ref;
 
 use tollkeeper_engine::charge::Charge;
-use tollkeeper_engine::decision::{Decision, Reading, Retry, Verdict, binding};
+use tollkeeper_engine::decision::{Decision, Reading, Retry, Verdict, binding_index};
 use tollkeeper_engine::key::Key;
 use tollkeeper_engine::permit::Permit;
-use tollkeeper_engine::table::{Lookahead, Stamp};
+use tollkeeper_engine::table::{DecisionClock, Lookahead};
 use tollkeeper_engine::time::Now;
 use tollkeeper_policy::{Context, Handle, Request, SingleLimit};
 
 use super::billing::totals::add_direct_to_totals;
-use super::counting::label;
+use super::counting::verdict_label;
 use super::decide::Decider;
-use super::request::{Charged, ServiceView, WithRequest};
+use super::request::{AppliedCharges, ServiceView, WithRequest};
 
 /// The direct checks of one read. They must be decided in the order in which they were added.
 #[derive(Default)]
@@ -28,7 +28,7 @@ pub struct DirectChecks {
     charges: Vec<Charge>,
     /// For each charge, the index of its limit in the handle.
     limits: Vec<u16>,
-    ahead: Lookahead,
+    lookahead: Lookahead,
     /// The readings of the check that was decided last.
     readings: Vec<Reading>,
 }
@@ -36,8 +36,8 @@ pub struct DirectChecks {
 /// Where the charges of one check are in [`DirectChecks`].
 #[derive(Clone, Copy, Debug)]
 pub struct DirectCheck {
-    from: u32,
-    to: u32,
+    start: u32,
+    end: u32,
 }
 
 /// A direct check with the request that it was made from.
@@ -71,20 +71,20 @@ impl DirectChecks {
     pub fn clear(&mut self) {
         self.charges.clear();
         self.limits.clear();
-        self.ahead = Lookahead::default();
+        self.lookahead = Lookahead::default();
     }
 
     /// Adds a check of a handle that has a [`Handle::single_limit`].
     #[inline(always)]
-    pub fn add_one(&mut self, one: &SingleLimit, key: Key) -> DirectCheck {
-        let from = self.charges.len() as u32;
-        let charge = self.charges.push_mut(Charge::BLANK);
-        charge.quota = one.quota;
+    pub fn add_one(&mut self, single: &SingleLimit, key: Key) -> DirectCheck {
+        let start = self.charges.len() as u32;
+        let charge = self.charges.push_mut(Charge::PLACEHOLDER);
+        charge.quota = single.quota;
         charge.key = key;
-        charge.cost = one.cost;
-        charge.limit = one.limit;
-        self.limits.push(one.limit_index);
-        DirectCheck { from, to: from + 1 }
+        charge.cost = single.cost;
+        charge.limit = single.limit;
+        self.limits.push(single.limit_index);
+        DirectCheck { start, end: start + 1 }
     }
 
     /// Runs `append`, and makes a check of the charges that it appends. If it fails or appends
@@ -96,7 +96,7 @@ impl DirectChecks {
     ) -> Option<DirectCheck> {
         let from = self.charges.len();
         if append(&mut self.charges, &mut self.limits).is_some() && self.charges.len() > from {
-            return Some(DirectCheck { from: from as u32, to: self.charges.len() as u32 });
+            return Some(DirectCheck { start: from as u32, end: self.charges.len() as u32 });
         }
         self.charges.truncate(from);
         self.limits.truncate(from);
@@ -105,7 +105,7 @@ impl DirectChecks {
 }
 
 impl Decider {
-    /// Adds a request to `checks` if [`Handle::resolve_plain`] can resolve it.
+    /// Adds a request to `checks` if [`Handle::resolve_fast`] can resolve it.
     #[inline(always)]
     pub fn resolve_plain<'v>(
         &mut self,
@@ -119,9 +119,7 @@ impl Decider {
         let scratch = &mut self.scratch;
         checks.add(
             #[inline(always)]
-            |charges, limits| {
-                handle.resolve_plain(value, costs, calendar, scratch, charges, limits)
-            },
+            |charges, limits| handle.resolve_fast(value, costs, calendar, scratch, charges, limits),
         )
     }
 
@@ -140,7 +138,9 @@ impl Decider {
         checks.add(|charges, limits| {
             let resolved = handle.resolve(request, context, &mut self.scratch, charges, limits);
             resolved
-                .is_ok_and(|resolved| resolved.lacks.is_none() && !resolved.is_unbilled)
+                .is_ok_and(|resolved| {
+                    resolved.unusable_attribute.is_none() && !resolved.is_unbilled
+                })
                 .then_some(())
         })
     }
@@ -156,81 +156,98 @@ impl Decider {
         checks: &mut DirectChecks,
         request: DirectRequest<'_>,
         view: ServiceView<'_>,
-        stamp: &mut Stamp<F>,
-        take: impl FnOnce(DirectOutcome),
+        decision_clock: &mut DecisionClock<F>,
+        f: impl FnOnce(DirectOutcome),
     ) -> Option<()> {
         let DirectRequest { check, handle, with_request } = request;
-        let DirectChecks { charges, limits, ahead, readings } = checks;
-        let range = check.from as usize..check.to as usize;
-        let now = stamp.now();
+        let DirectChecks { charges, limits, lookahead, readings } = checks;
+        let range = check.start as usize..check.end as usize;
+        let now = decision_clock.now();
 
-        view.pinned.look_ahead(charges, range.end, ahead, now);
+        view.pinned.look_ahead(charges, range.end, lookahead, now);
         let charges = charges.get(range.clone())?;
         let limits = limits.get(range)?;
-        if !self.gate.has_plenty_for(&self.service.state, charges.len(), view.pinned) {
+        if !self.memory_gate.has_ample_memory(&self.service.state, charges.len(), view.pinned) {
             return None;
         }
 
         if let [charge] = charges {
             if let Some(reading) = view.pinned.try_one_bucket(charge, now) {
-                let charged = Charged { handle, charges, readings: &[reading], with_request };
-                take(self.finish_direct(charged, limits, &decision_of(&reading, now), view));
+                let applied_charges =
+                    AppliedCharges { handle, charges, readings: &[reading], with_request };
+                f(self.finish_direct(
+                    applied_charges,
+                    limits,
+                    &decision_from_reading(&reading, now),
+                    view,
+                ));
                 return Some(());
             }
             if let Some(reading) = &view.pinned.try_one_other(charge, now) {
-                let charged =
-                    Charged { handle, charges, readings: from_ref(reading), with_request };
+                let applied_charges =
+                    AppliedCharges { handle, charges, readings: from_ref(reading), with_request };
                 if handle.limits().has_totals() {
                     add_direct_to_totals(
                         &self.service,
-                        &self.gate,
-                        charged,
+                        &self.memory_gate,
+                        applied_charges,
                         limits,
-                        &decision_of(reading, now),
+                        &decision_from_reading(reading, now),
                         view.loaded,
                     );
                 }
-                take(self.finish_direct(charged, limits, &decision_of(reading, now), view));
+                f(self.finish_direct(
+                    applied_charges,
+                    limits,
+                    &decision_from_reading(reading, now),
+                    view,
+                ));
                 return Some(());
             }
         }
 
-        let decision = view.pinned.check(charges, stamp, readings).ok()?;
-        let charged = Charged { handle, charges, readings, with_request };
+        let decision = view.pinned.check(charges, decision_clock, readings).ok()?;
+        let applied_charges = AppliedCharges { handle, charges, readings, with_request };
         if handle.limits().has_totals() {
             add_direct_to_totals(
                 &self.service,
-                &self.gate,
-                charged,
+                &self.memory_gate,
+                applied_charges,
                 limits,
                 &decision,
                 view.loaded,
             );
         }
-        take(self.finish_direct(charged, limits, &decision, view));
+        f(self.finish_direct(applied_charges, limits, &decision, view));
         Some(())
     }
 
     #[inline(always)]
     fn finish_direct(
         &mut self,
-        charged: Charged<'_>,
+        applied_charges: AppliedCharges<'_>,
         limits: &[u16],
         decision: &Decision,
         view: ServiceView<'_>,
     ) -> DirectOutcome {
         let Decision { verdict, binding, permit, now, .. } = *decision;
-        if self.cells.check(charged.handle.api_number(), label(verdict)) {
-            self.sample_direct(charged.handle, charged.with_request, label(verdict), view.loaded);
+        if self.cells.record_check(applied_charges.handle.api_number(), verdict_label(verdict)) {
+            self.sample_direct(
+                applied_charges.handle,
+                applied_charges.with_request,
+                verdict_label(verdict),
+                view.loaded,
+            );
         }
-        self.count_charges(charged, limits, decision, view.loaded);
+        self.count_charges(applied_charges, limits, decision, view.loaded);
 
-        let retry = match (verdict, binding.and_then(|binding| charged.readings.get(binding))) {
-            (Verdict::Allow, _) => Retry::Now,
-            // A copy, so that only this branch needs the reading in memory.
-            (Verdict::Deny, Some(reading)) => { *reading }.retry(),
-            (Verdict::Deny, None) => Retry::Never,
-        };
+        let retry =
+            match (verdict, binding.and_then(|binding| applied_charges.readings.get(binding))) {
+                (Verdict::Allow, _) => Retry::Now,
+                // A copy, so that only this branch needs the reading in memory.
+                (Verdict::Deny, Some(reading)) => { *reading }.retry(),
+                (Verdict::Deny, None) => Retry::Never,
+            };
         let binding = binding.and_then(|binding| limits.get(binding).copied());
         DirectOutcome { verdict, binding, retry, permit, now }
     }
@@ -238,7 +255,7 @@ impl Decider {
 
 /// The decision of a check that has only this reading, and no permit.
 #[inline(always)]
-fn decision_of(reading: &Reading, now: Now) -> Decision {
+fn decision_from_reading(reading: &Reading, now: Now) -> Decision {
     let verdict = if reading.passes() { Verdict::Allow } else { Verdict::Deny };
-    Decision::plain(verdict, binding(verdict, from_ref(reading)), now)
+    Decision::plain(verdict, binding_index(verdict, from_ref(reading)), now)
 }

@@ -1,8 +1,8 @@
-//! The data that local answers and arrears both use: the engine's [`Local`] under its lock, and the
+//! The data that local answers and arrears both use: the engine's [`LocalFallback`] under its lock, and the
 //! means to wake those who act on it.
 //!
-//! A node gives [local answers](super::LocalAnswers) when no exact decision comes in time. What it
-//! must tell the log afterwards are its [arrears](super::Arrears).
+//! A node gives [local answers](super::FallbackDecider) when no exact decision comes in time. What it
+//! must tell the log afterwards are its [arrears](super::DeferredWrites).
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
 use tokio::sync::Notify;
 use tollkeeper_engine::charge::Charge;
-use tollkeeper_engine::local::Local;
+use tollkeeper_engine::local::LocalFallback;
 use tollkeeper_engine::time::{Nanos, Now, Timestamp};
 
 use crate::{Core, lock};
@@ -23,48 +23,48 @@ const RESETS_MAX: usize = 256;
 
 /// What the service keeps for local answers.
 pub(super) struct LocalState {
-    local: Mutex<Local>,
+    local: Mutex<LocalFallback>,
     /// Raft's thread leaves resets here, because a thread with the lock may have lost its
     /// processor.
-    pub(super) reset: SyncSender<Charge>,
-    resets: Mutex<Receiver<Charge>>,
+    pub(super) reset_sender: SyncSender<Charge>,
+    reset_receiver: Mutex<Receiver<Charge>>,
     /// The latest time that a single node has used for private counters. Relaxed: the lock orders
     /// its uses.
     pub(super) latest_nanos: AtomicU64,
     /// Wakes the task that sends corrections.
-    pub(super) wake: Arc<Notify>,
+    pub(super) wake_flusher: Arc<Notify>,
     /// Wakes whoever notes arrears on the disk.
-    pub(super) in_arrears: Notify,
+    pub(super) writes_deferred: Notify,
     /// A runtime that outlasts those of the frontends.
-    pub(super) lasting: OnceLock<tokio::runtime::Handle>,
+    pub(super) background_runtime: OnceLock<tokio::runtime::Handle>,
     /// The tasks that go on waiting for outcomes on the `lasting` runtime.
-    pub(super) moved_waits: Mutex<tokio::task::JoinSet<()>>,
+    pub(super) background_tasks: Mutex<tokio::task::JoinSet<()>>,
     /// How long checks on the HTTP and Redis ports wait for the log.
-    pub(super) answer_within: OnceLock<Nanos>,
+    pub(super) decision_timeout: OnceLock<Nanos>,
 }
 
 impl LocalState {
     pub(super) fn new() -> Self {
-        let local = Mutex::new(Local::new(BYTES_MAX));
-        let (reset, resets) = sync_channel(RESETS_MAX);
+        let local = Mutex::new(LocalFallback::new(BYTES_MAX));
+        let (reset_sender, resets) = sync_channel(RESETS_MAX);
         Self {
             local,
-            reset,
-            resets: Mutex::new(resets),
+            reset_sender,
+            reset_receiver: Mutex::new(resets),
             latest_nanos: AtomicU64::new(0),
-            wake: Arc::default(),
-            in_arrears: Notify::new(),
-            lasting: OnceLock::new(),
-            moved_waits: Mutex::default(),
-            answer_within: OnceLock::new(),
+            wake_flusher: Arc::default(),
+            writes_deferred: Notify::new(),
+            background_runtime: OnceLock::new(),
+            background_tasks: Mutex::default(),
+            decision_timeout: OnceLock::new(),
         }
     }
 
     /// The time of private counters, which neither jumps nor goes back. Cluster time jumps when a
     /// member catches up, so a member takes its uptime. On a single node only the stamps of threads
     /// differ a little.
-    pub(super) fn own_time(&self, core: &Core, now: Now) -> Now {
-        let nanos = if core.has_jumping_time() {
+    pub(super) fn fallback_time(&self, core: &Core, now: Now) -> Now {
+        let nanos = if core.can_time_jump() {
             core.uptime().get()
         } else {
             let nanos = now.time.as_nanos();
@@ -74,15 +74,15 @@ impl LocalState {
     }
 
     /// Says that the node may owe the log something new.
-    pub(super) fn announce_arrears(&self) {
-        self.wake.notify_one();
-        self.in_arrears.notify_one();
+    pub(super) fn notify_deferred_writes(&self) {
+        self.wake_flusher.notify_one();
+        self.writes_deferred.notify_one();
     }
 
     /// Takes the lock, and first performs the resets that Raft's thread has left in `reset`.
-    pub(super) fn lock(&self) -> MutexGuard<'_, Local> {
+    pub(super) fn lock(&self) -> MutexGuard<'_, LocalFallback> {
         let mut local = lock(&self.local);
-        for charge in lock(&self.resets).try_iter().take(RESETS_MAX) {
+        for charge in lock(&self.reset_receiver).try_iter().take(RESETS_MAX) {
             local.reset(&[charge]);
         }
         local

@@ -9,12 +9,12 @@
 //!    how many units.
 //! 3. **Decide**. `way.rs` chooses how each request is answered: by this node's table, from memory,
 //!    or through the cluster's log. Requests for the log are sent as one group (`consensus.rs`),
-//!    and a [`Round`](super::Round) waits until this node has performed it (`round.rs`). A
+//!    and a [`RequestPipeline`](super::RequestPipeline) waits until this node has performed it (`round.rs`). A
 //!    [`Decider`](super::Decider) performs the rest (`decide.rs`), and counts all outcomes
 //!    (`counting.rs`). If no exact decision comes in time, the node decides by itself (`local.rs`),
 //!    and tells the log afterwards (`corrections.rs` and `arrears.rs`).
 //! 4. **Answer** (`request/outcome.rs`). The frontend reads each
-//!    [`ItemOutcome`](super::ItemOutcome), or the [`Problem`](super::Problem) that prevented a
+//!    [`ItemOutcome`](super::ItemOutcome), or the [`CheckError`](super::CheckError) that prevented a
 //!    decision, and writes it in its protocol.
 //!
 //! The binary frontend does these steps itself. All others use a [`Batch`](super::Batch)
@@ -28,7 +28,7 @@
 
 pub(super) mod request;
 
-mod way;
+mod decision_path;
 
 pub(super) mod decide;
 
@@ -36,33 +36,33 @@ mod counting;
 
 pub(super) mod direct;
 
-mod local;
+mod local_fallback;
 
 mod local_state;
 
-mod answered;
+mod unreconciled;
 
-mod corrections;
+mod reconciliation;
 
-mod arrears;
+mod deferred_writes;
 
-pub(super) mod retries;
+pub(super) mod idempotency;
 
 mod consensus;
 
 pub(super) mod relay;
 
-pub(super) mod round;
+pub(super) mod pipeline;
 
-pub(super) mod batch;
+pub(super) mod request_batch;
 
 mod parking;
 
 mod parking_slots;
 
-pub(super) mod problem;
+pub(super) mod error;
 
-mod gate;
+mod memory_gate;
 
 mod billing;
 
@@ -76,56 +76,56 @@ pub(super) mod redis_requests;
 
 pub(super) mod early_replies;
 
-pub(super) mod wrong_tokens;
+pub(super) mod auth_throttle;
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, OnceLock};
 
 use tollkeeper_engine::key::{KeySpace, Seed};
-use tollkeeper_engine::session::IdLifetimes;
+use tollkeeper_engine::session::IdempotencyTtls;
 use tollkeeper_engine::time::Nanos;
 
 use super::Service;
 
+use auth_throttle::AuthThrottle;
 use local_state::LocalState;
 use parking_slots::ParkingSlots;
-use wrong_tokens::WrongTokens;
 
-pub use arrears::{Arrears, keep_correcting};
-pub use billing::absences::Absences;
-pub use billing::standing::Standings;
-pub use local::LocalAnswers;
-pub use retries::Retries;
+pub use billing::absence_detector::AbsenceDetector;
+pub use billing::member_sync::MemberSync;
+pub use deferred_writes::{DeferredWrites, run_flusher};
+pub use idempotency::Idempotency;
+pub use local_fallback::FallbackDecider;
 
 /// What the service keeps for checks, besides the state.
-pub(super) struct CheckPart {
+pub(super) struct CheckContext {
     inline: InlineSpaces,
-    wrong_tokens: WrongTokens,
+    auth_throttle: AuthThrottle,
     local: LocalState,
     /// The answers that wait for the turn of their request.
     parked: Mutex<ParkingSlots>,
     /// The longest that the HTTP port parks an answer.
     http_park_max: OnceLock<Nanos>,
     /// Hashes the request ids that callers choose.
-    id_space: KeySpace,
-    id_lifetimes: OnceLock<IdLifetimes>,
+    idempotency_key_space: KeySpace,
+    idempotency_ttls: OnceLock<IdempotencyTtls>,
     /// The members that this node missed at its last look.
-    missed: Mutex<BTreeMap<u64, billing::absences::Missed>>,
-    leave: billing::standing::Leave,
+    missing_members: Mutex<BTreeMap<u64, billing::absence_detector::MissingMember>>,
+    leave_state: billing::member_sync::LeaveState,
 }
 
-impl CheckPart {
+impl CheckContext {
     pub(super) fn new(seed: &Seed) -> Self {
         Self {
             inline: InlineSpaces::derive(seed),
-            wrong_tokens: WrongTokens::new(),
+            auth_throttle: AuthThrottle::new(),
             local: LocalState::new(),
             parked: Mutex::default(),
             http_park_max: OnceLock::new(),
-            id_space: KeySpace::derive(seed, [&b"request id"[..]]),
-            id_lifetimes: OnceLock::new(),
-            missed: Mutex::default(),
-            leave: billing::standing::Leave::default(),
+            idempotency_key_space: KeySpace::derive(seed, [&b"request id"[..]]),
+            idempotency_ttls: OnceLock::new(),
+            missing_members: Mutex::default(),
+            leave_state: billing::member_sync::LeaveState::default(),
         }
     }
 }
@@ -144,42 +144,46 @@ impl Service {
 
     /// Request ids, and the times of refunds.
     #[inline]
-    pub fn retries(&self) -> Retries<'_> {
-        Retries {
+    pub fn idempotency(&self) -> Idempotency<'_> {
+        Idempotency {
             core: &self.core,
-            id_space: &self.check.id_space,
-            id_lifetimes: &self.check.id_lifetimes,
+            key_space: &self.check.idempotency_key_space,
+            ttls: &self.check.idempotency_ttls,
         }
     }
 
     /// What this node answers by itself.
-    pub fn local_answers(&self) -> LocalAnswers<'_> {
-        LocalAnswers {
+    pub fn local_fallback(&self) -> FallbackDecider<'_> {
+        FallbackDecider {
             core: &self.core,
             local: &self.check.local,
-            leave: &self.check.leave,
-            emergencies: self.emergencies(),
+            leave_state: &self.check.leave_state,
+            outage_overrides: self.outage_overrides(),
         }
     }
 
     /// What this node owes the log.
     #[inline]
-    pub fn arrears(&self) -> Arrears<'_> {
-        Arrears { core: &self.core, local: &self.check.local }
+    pub fn deferred_writes(&self) -> DeferredWrites<'_> {
+        DeferredWrites { core: &self.core, local: &self.check.local }
     }
 
     /// Whether the nodes serve, have stopped or leave.
-    pub fn standings(&self) -> Standings<'_> {
-        Standings { core: &self.core, arrears: self.arrears(), leave: &self.check.leave }
+    pub fn member_sync(&self) -> MemberSync<'_> {
+        MemberSync {
+            core: &self.core,
+            deferred_writes: self.deferred_writes(),
+            leave_state: &self.check.leave_state,
+        }
     }
 
     /// The members that are away.
-    pub fn absences(&self) -> Absences<'_> {
-        Absences {
+    pub fn absence_detector(&self) -> AbsenceDetector<'_> {
+        AbsenceDetector {
             core: &self.core,
-            arrears: self.arrears(),
-            standings: self.standings(),
-            missed: &self.check.missed,
+            deferred_writes: self.deferred_writes(),
+            member_sync: self.member_sync(),
+            missing: &self.check.missing_members,
         }
     }
 }

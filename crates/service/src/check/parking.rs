@@ -6,7 +6,7 @@
 //!
 //! Each parked answer takes one of a limited number of *slots* (`parking_slots.rs`).
 //!
-//! [turn]: tollkeeper_engine::turn
+//! [turn]: tollkeeper_engine::delay
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -23,11 +23,11 @@ use tollkeeper_policy::Scratch;
 use crate::observe::denial_log::AdviceTopic;
 use crate::{Service, lock};
 
-use super::arrears::Arrears;
-use super::batch::Batch;
+use super::deferred_writes::DeferredWrites;
+use super::error::CheckError;
 use super::parking_slots::Waiter;
-use super::problem::Problem;
 use super::request::{ItemOutcome, ItemStage, ServiceView};
+use super::request_batch::RequestBatch;
 
 /// The most answers that a node parks. Envoy fails calls beyond 1,024 open ones.
 const PARKED_MAX: u64 = 512;
@@ -39,18 +39,18 @@ const CONNECTIONS_PER_PARKED: u64 = 4;
 const DRAIN_POLL_INTERVAL: Nanos = Nanos::from_millis(500);
 
 /// The slot of one parked answer, until it is sent or its caller has left.
-struct Parked {
+struct ParkingGuard {
     service: Arc<Service>,
     waiter: Waiter,
 }
 
-impl Drop for Parked {
+impl Drop for ParkingGuard {
     fn drop(&mut self) {
-        lock(&self.service.check.parked).give_back(&self.waiter);
+        lock(&self.service.check.parked).release(&self.waiter);
     }
 }
 
-impl Batch {
+impl RequestBatch {
     /// Decides all items, and returns once the turn of each has come, after `longest` at the
     /// latest. `None` means as long as the HTTP port may park an answer.
     pub async fn decide_and_park(&mut self, longest: impl FnOnce() -> Option<Nanos>) {
@@ -63,7 +63,7 @@ impl Batch {
     }
 
     /// Takes a slot for the answer, if its API and its keys may have another.
-    fn take_slot(&mut self, service: &Arc<Service>) -> Option<Parked> {
+    fn try_acquire_slot(&mut self, service: &Arc<Service>) -> Option<ParkingGuard> {
         let loaded = Arc::clone(self.loaded());
         let table = service.state.table();
         let view = ServiceView { loaded: &loaded, pinned: &table.pin() };
@@ -92,27 +92,27 @@ impl Batch {
         let slots_max =
             PARKED_MAX.min(service.connections(Protocol::Http).max() / CONNECTIONS_PER_PARKED);
         let mut slots = lock(&service.check.parked);
-        slots.follow(&loaded.policy);
-        if !slots.take(&waiter, slots_max) {
+        slots.set_policy(&loaded.policy);
+        if !slots.try_acquire(&waiter, slots_max) {
             return None;
         }
-        Some(Parked { service: Arc::clone(service), waiter })
+        Some(ParkingGuard { service: Arc::clone(service), waiter })
     }
 
     /// Denies all checks that were allowed with a delay, and returns their permits.
-    fn fail_delayed(&mut self, arrears: Arrears<'_>) -> Vec<PermitId> {
+    fn fail_delayed(&mut self, deferred_writes: DeferredWrites<'_>) -> Vec<PermitId> {
         let mut permits = Vec::new();
         for index in 0..self.len() {
             if let ItemOutcome::Decided { decision, .. } = self.item(index).outcome()
                 && decision.delay != Nanos::ZERO
             {
                 permits.extend(decision.permit.map(|permit| permit.id));
-                arrears.unbill(
+                deferred_writes.unbill(
                     self.item(index),
-                    self.loaded().policy.numbering().edition,
+                    self.loaded().policy.numbering().epoch,
                     decision.now,
                 );
-                self.items[index].stage = ItemStage::Failed(Problem::StoppedWhileParked);
+                self.items[index].stage = ItemStage::Failed(CheckError::StoppedWhileParked);
             }
         }
         permits
@@ -122,7 +122,7 @@ impl Batch {
         let service = self.service();
         let longest = longest.or(service.check.http_park_max.get().copied()).unwrap_or_default();
         let may_park = longest != Nanos::ZERO && !service.is_draining();
-        let slot = if may_park { self.take_slot(&service) } else { None };
+        let slot = if may_park { self.try_acquire_slot(&service) } else { None };
         let lacks_slot = may_park && slot.is_none();
         if slot.is_some() {
             for index in 0..self.len() {
@@ -142,19 +142,23 @@ impl Batch {
             if let Some(limit) = limit.filter(|_| decision.verdict == Verdict::Deny)
                 && limit.charging.delay.is_some_and(|delay| delay > longest || lacks_slot)
             {
-                let obstacle = if lacks_slot { Obstacle::NoSlot } else { Obstacle::GatewayTimeout };
-                let advice = || parking_advice(&limit.name, obstacle);
+                let parking_failure = if lacks_slot {
+                    ParkingFailure::NoSlot
+                } else {
+                    ParkingFailure::GatewayTimeout
+                };
+                let advice = || parking_advice(&limit.name, parking_failure);
                 service.denials().advise(AdviceTopic::Parking, decision.now.time, advice);
             }
         }
 
-        let turn_at = service.now().time.after(delay);
+        let delayed_until = service.now().time.after(delay);
         while delay != Nanos::ZERO {
             if service.is_draining() && delay > DRAIN_POLL_INTERVAL {
                 // The node would be gone before the turn, and the gateway might let the request
                 // pass.
                 let mut releases = self.sibling();
-                for permit in self.fail_delayed(service.arrears()) {
+                for permit in self.fail_delayed(service.deferred_writes()) {
                     releases.release(permit);
                 }
                 releases.decide().await;
@@ -163,7 +167,7 @@ impl Batch {
             sleep(Duration::from_nanos(delay.min(DRAIN_POLL_INTERVAL).get())).await;
             // A cluster's time can stand still or step back, so `left` makes `delay` shrink anyway.
             let left = delay.get().saturating_sub(DRAIN_POLL_INTERVAL.get());
-            delay = turn_at.since(service.now().time).min(Nanos::new(left));
+            delay = delayed_until.since(service.now().time).min(Nanos::new(left));
         }
         drop(slot);
     }
@@ -171,17 +175,19 @@ impl Batch {
 
 /// Why an answer could not be parked for as long as its limit allows.
 #[derive(Clone, Copy)]
-enum Obstacle {
+enum ParkingFailure {
     NoSlot,
     GatewayTimeout,
 }
 
 /// Tells operators why a limit with a `delay` has denied a request. Users know parking as holding,
 /// from the flag `--http-hold`.
-fn parking_advice(limit: &str, obstacle: Obstacle) -> String {
-    let reason = match obstacle {
-        Obstacle::NoSlot => "the node holds as many answers as it may for this key or its API",
-        Obstacle::GatewayTimeout => {
+fn parking_advice(limit: &str, parking_failure: ParkingFailure) -> String {
+    let reason = match parking_failure {
+        ParkingFailure::NoSlot => {
+            "the node holds as many answers as it may for this key or its API"
+        }
+        ParkingFailure::GatewayTimeout => {
             "the gateway is not known to wait that long: raise --http-hold, or Envoy's timeout"
         }
     };

@@ -25,8 +25,8 @@ pub(super) struct Waiter {
 /// The slots that are taken. An API or a key without a slot has no entry.
 #[derive(Default)]
 pub(super) struct ParkingSlots {
-    of_api: BTreeMap<usize, u64>,
-    of_key: BTreeMap<Key, u64>,
+    per_api: BTreeMap<usize, u64>,
+    per_key: BTreeMap<Key, u64>,
     /// The version of the last policy, and how many of its APIs have a `delay`.
     version: u64,
     apis: u64,
@@ -34,7 +34,7 @@ pub(super) struct ParkingSlots {
 
 impl ParkingSlots {
     /// Shares the slots among the APIs of this policy from now on.
-    pub(super) fn follow(&mut self, policy: &Policy) {
+    pub(super) fn set_policy(&mut self, policy: &Policy) {
         if self.version != policy.version() {
             let delaying = policy.handles().iter().filter(|handle| handle.limits().has_delays());
             let apis: BTreeSet<usize> = delaying.map(Handle::api_number).collect();
@@ -44,44 +44,44 @@ impl ParkingSlots {
     }
 
     /// Takes one of `slots_max` slots. Returns whether the waiter may have it.
-    pub(super) fn take(&mut self, waiter: &Waiter, slots_max: u64) -> bool {
-        let headroom = self.headroom_of(waiter.api, slots_max);
-        let has_capacity = |key| self.of_key.get(key).is_none_or(|taken| *taken < headroom);
+    pub(super) fn try_acquire(&mut self, waiter: &Waiter, slots_max: u64) -> bool {
+        let headroom = self.api_headroom(waiter.api, slots_max);
+        let has_capacity = |key| self.per_key.get(key).is_none_or(|used| *used < headroom);
         if headroom == 0 || !waiter.keys.iter().all(has_capacity) {
             return false;
         }
 
-        *self.of_api.entry(waiter.api).or_default() += 1;
+        *self.per_api.entry(waiter.api).or_default() += 1;
         for key in &waiter.keys {
-            *self.of_key.entry(*key).or_default() += 1;
+            *self.per_key.entry(*key).or_default() += 1;
         }
         true
     }
 
-    /// Gives back the slot that [`ParkingSlots::take`] gave to this waiter.
-    pub(super) fn give_back(&mut self, waiter: &Waiter) {
-        count_down(&mut self.of_api, &waiter.api);
+    /// Gives back the slot that [`ParkingSlots::try_acquire`] gave to this waiter.
+    pub(super) fn release(&mut self, waiter: &Waiter) {
+        decrement(&mut self.per_api, &waiter.api);
         for key in &waiter.keys {
-            count_down(&mut self.of_key, key);
+            decrement(&mut self.per_key, key);
         }
     }
 
     /// How many more slots an API may take.
-    fn headroom_of(&self, api: usize, slots_max: u64) -> u64 {
+    fn api_headroom(&self, api: usize, slots_max: u64) -> u64 {
         // Half of the slots are reserves, divided equally among the APIs that have a `delay`.
         let reserve = slots_max / 2 / self.apis.max(1);
-        let others = self.of_api.iter().filter(|(other, _)| **other != api);
-        let used_reserves: u64 = others.map(|(_, taken)| reserve.min(*taken)).sum();
+        let others = self.per_api.iter().filter(|(other, _)| **other != api);
+        let used_reserves: u64 = others.map(|(_, used)| reserve.min(*used)).sum();
         let unused_reserves = (self.apis.saturating_sub(1) * reserve).saturating_sub(used_reserves);
-        let free = slots_max.saturating_sub(self.of_api.values().sum::<u64>() + unused_reserves);
+        let free = slots_max.saturating_sub(self.per_api.values().sum::<u64>() + unused_reserves);
 
         // With more APIs than reserved slots, an API gets half at most, as a key does.
-        let taken = self.of_api.get(&api).copied().unwrap_or_default();
-        if reserve == 0 && self.apis > 1 { free.saturating_sub(taken) } else { free }
+        let used = self.per_api.get(&api).copied().unwrap_or_default();
+        if reserve == 0 && self.apis > 1 { free.saturating_sub(used) } else { free }
     }
 }
 
-fn count_down<K: Ord>(counts: &mut BTreeMap<K, u64>, key: &K) {
+fn decrement<K: Ord>(counts: &mut BTreeMap<K, u64>, key: &K) {
     debug_assert!(counts.contains_key(key), "only a slot that was taken is given back");
     match counts.get_mut(key) {
         Some(count) if *count > 1 => *count -= 1,
@@ -102,14 +102,16 @@ mod tests {
     #[test]
     fn a_key_gets_half_of_what_the_others_have_left() {
         let mut slots = ParkingSlots { apis: 2, ..ParkingSlots::default() };
-        let mut flood = |api, key| (0..600).filter(|_| slots.take(&waiter(api, key), 512)).count();
+        let mut flood =
+            |api, key| (0..600).filter(|_| slots.try_acquire(&waiter(api, key), 512)).count();
         assert_eq!([flood(0, 1), flood(0, 2), flood(1, 1)], [192, 96, 112]);
     }
 
     #[test]
     fn without_reserves_an_api_gets_half() {
         let mut slots = ParkingSlots { apis: 300, ..ParkingSlots::default() };
-        let mut flood = |api| (0..600).filter(|key| slots.take(&waiter(api, *key), 512)).count();
+        let mut flood =
+            |api| (0..600).filter(|key| slots.try_acquire(&waiter(api, *key), 512)).count();
         assert_eq!([flood(0), flood(1)], [256, 128]);
     }
 
@@ -128,17 +130,17 @@ mod tests {
                     let new = waiter(api % apis, number % (keys * keys + 1));
                     let of_api = parked.iter().filter(|other| other.api == new.api).count();
                     let of_key = parked.iter().filter(|other| other.keys == new.keys).count();
-                    if slots.take(&new, most as u64) {
+                    if slots.try_acquire(&new, most as u64) {
                         prop_assert!(parked.len() < most && 2 * of_key < most);
                         parked.push(new);
                     } else {
                         prop_assert!(of_api + of_key >= most / 2 / apis);
                     }
                 }
-                parked.drain(..leaving.min(parked.len())).for_each(|gone| slots.give_back(&gone));
+                parked.drain(..leaving.min(parked.len())).for_each(|gone| slots.release(&gone));
             }
-            parked.iter().for_each(|gone| slots.give_back(gone));
-            prop_assert!(slots.of_api.is_empty() && slots.of_key.is_empty());
+            parked.iter().for_each(|gone| slots.release(gone));
+            prop_assert!(slots.per_api.is_empty() && slots.per_key.is_empty());
         }
     }
 }

@@ -14,104 +14,104 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 use tokio::time::sleep;
-use tollkeeper_engine::group::{ANY_POLICY, Command, Group, Outcome, Outcomes, Undecided};
+use tollkeeper_engine::batch::{ANY_POLICY, Command, CommandBatch, Outcome, Outcomes, SubmitError};
 use tollkeeper_engine::store::{ClearId, StoreReply};
 use tollkeeper_engine::time::Now;
-use tollkeeper_redis::early::{Due, Fate};
-use tollkeeper_redis::evaluator::Effort;
+use tollkeeper_redis::early::{CommitStatus, ReplyTiming};
+use tollkeeper_redis::evaluator::EvaluationMode;
 use tollkeeper_redis::legacy::format_3_calls::Format3Calls;
-use tollkeeper_redis::request::{Note, Unit};
-use tollkeeper_redis::{known, slow, unit};
+use tollkeeper_redis::request::{AtomicUnit, ResponsePart};
+use tollkeeper_redis::{known, slow_thread, unit};
 
 use crate::{Consensus, Service, lock};
 
-use super::early_replies::{Unconfirmed, confirm};
-use super::relay::Relayed;
+use super::early_replies::{UnconfirmedReplies, confirm};
+use super::relay::RelayPoller;
 
 /// How many times in a row a cluster may ignore a request. It does so if the effects before it were
 /// lost, or if long scripts keep the leader busy.
-const TRIES_MAX: u32 = 6;
+const ATTEMPTS_MAX: u32 = 6;
 
 /// The pause between two steps of freeing cleared keys. Without it, a thread that waits for the
 /// store might not get it.
 const STEP_PAUSE: Duration = Duration::from_millis(1);
 
 /// The most bytes that each buffer of a request keeps for the next one.
-const KEPT_BYTES: usize = 2048;
+const RETAINED_BYTES_MAX: usize = 2048;
 
 /// The commands of one read that use the store, and what came of them.
 #[derive(Default)]
 pub struct StoreRequest {
-    /// The encoded [units](Unit).
+    /// The encoded [units](AtomicUnit).
     pub units: Vec<u8>,
-    /// The [notes](Note) about them.
-    pub answer: Vec<u8>,
+    /// The [notes](ResponsePart) about them.
+    pub response: Vec<u8>,
     /// The early replies that its connection has had.
-    pub unconfirmed: Unconfirmed,
+    pub unconfirmed: UnconfirmedReplies,
     /// Where the units begin that have no reply yet.
-    answered: usize,
+    replied_offset: usize,
 }
 
 impl StoreRequest {
     /// Whether each unit has its reply.
-    pub fn is_answered(&self) -> bool {
-        self.answered >= self.units.len()
+    pub fn is_complete(&self) -> bool {
+        self.replied_offset >= self.units.len()
     }
 
     /// Forgets the units that are answered, if all are, and the answer.
-    pub fn clear_answer(&mut self) {
-        if self.is_answered() {
+    pub fn clear_response(&mut self) {
+        if self.is_complete() {
             self.units.clear();
-            self.units.shrink_to(KEPT_BYTES);
-            self.answered = 0;
+            self.units.shrink_to(RETAINED_BYTES_MAX);
+            self.replied_offset = 0;
         }
-        self.answer.clear();
-        self.answer.shrink_to(KEPT_BYTES);
+        self.response.clear();
+        self.response.shrink_to(RETAINED_BYTES_MAX);
     }
 
-    fn rest(&self) -> &[u8] {
-        &self.units[self.answered..]
+    fn remaining(&self) -> &[u8] {
+        &self.units[self.replied_offset..]
     }
 
     /// Answers at least one more unit of a request. The caller must have cleared the last answer.
-    pub async fn ask(&mut self, service: &Arc<Service>, now: &dyn Fn() -> Now) {
-        let asked = match service.log() {
-            Some(consensus) => self.ask_cluster(service, consensus).await,
-            None => self.ask_evaluator(service, now).await,
+    pub async fn execute(&mut self, service: &Arc<Service>, now: &dyn Fn() -> Now) {
+        let result = match service.log() {
+            Some(consensus) => self.execute_in_cluster(service, consensus).await,
+            None => self.execute_standalone(service, now).await,
         };
 
-        let Self { units, answer, answered, .. } = self;
-        let mut rest = &units[*answered..];
-        let clear = match asked {
+        let Self { units, response, replied_offset, .. } = self;
+        let mut rest = &units[*replied_offset..];
+        let clear = match result {
             Ok(clear) => clear,
             Err(cause) => {
                 // Like Redis when its cluster has no majority. Clients know how to react to that.
                 let message = format!("CLUSTERDOWN {}", cause.describe());
-                let may_be_done = cause == Undecided::Unknown;
-                for unit in Unit::all(rest) {
-                    unit::refuse(&unit, &message, may_be_done, answer);
+                let may_be_applied = cause == SubmitError::UnknownOutcome;
+                for unit in AtomicUnit::decode_all(rest) {
+                    unit::refuse(&unit, &message, may_be_applied, response);
                 }
-                *answered = units.len();
+                *replied_offset = units.len();
                 return;
             }
         };
 
         let mut awaited = None;
-        for note in Note::all(answer) {
-            match note {
-                Note::Reply(_) => _ = Unit::decode(&mut rest),
-                Note::ClearCount => {
-                    _ = Unit::decode(&mut rest);
+        for part in ResponsePart::decode_all(response) {
+            match part {
+                ResponsePart::Reply(_) => _ = AtomicUnit::decode(&mut rest),
+                ResponsePart::ClearCount => {
+                    _ = AtomicUnit::decode(&mut rest);
                     awaited = Some(clear);
                 }
                 // One client must not pile up clears.
-                Note::Deleted { is_clear: true, .. } | Note::Flushed => {
+                ResponsePart::Deleted { is_clear: true, .. } | ResponsePart::ScriptsFlushed => {
                     awaited = Some(clear.previous())
                 }
                 _ => {}
             }
         }
-        *answered = units.len() - rest.len();
+        *replied_offset = units.len() - rest.len();
 
         let Some(awaited) = awaited else { return };
         let deleted = loop {
@@ -122,41 +122,42 @@ impl StoreRequest {
             service.state.free_cleared();
         };
         if awaited == clear {
-            let reply =
-                known::reply_of(Ok(deleted.map_or(StoreReply::Clearing(clear), Into::into)));
-            Note::encode_reply(answer, |out| reply.write(Default::default(), out));
+            let reply = known::reply_from_result(Ok(
+                deleted.map_or(StoreReply::Clearing(clear), Into::into)
+            ));
+            ResponsePart::encode_reply(response, |out| reply.write(Default::default(), out));
         }
     }
 
     /// Evaluates a request on a single node: at once if that is quick, and else on another thread.
     /// Returns the store's last clear.
-    async fn ask_evaluator(
+    async fn execute_standalone(
         &mut self,
         service: &Arc<Service>,
         now: &dyn Fn() -> Now,
-    ) -> Result<ClearId, Undecided> {
-        let turn = match service.redis.turn.try_read() {
-            Ok(turn) => turn,
-            Err(_) => service.redis.turn.read().await,
+    ) -> Result<ClearId, SubmitError> {
+        let guard = match service.redis.evaluator_lock.try_read() {
+            Ok(guard) => guard,
+            Err(_) => service.redis.evaluator_lock.read().await,
         };
-        if let Some(clear) = self.evaluate(service, now, Effort::Quick) {
+        if let Some(clear) = self.evaluate(service, now, EvaluationMode::Fast) {
             return Ok(clear);
         }
-        drop(turn);
+        drop(guard);
 
-        let turn = Arc::clone(&service.redis.turn).write_owned().await;
-        let mut moved = Self { units: self.rest().to_vec(), ..Self::default() };
-        let (sender, done) = oneshot::channel();
+        let guard = Arc::clone(&service.redis.evaluator_lock).write_owned().await;
+        let mut moved = Self { units: self.remaining().to_vec(), ..Self::default() };
+        let (sender, receiver) = oneshot::channel();
         let service = Arc::clone(service);
-        slow::start(move || {
-            let clear = moved.evaluate(&service, &|| service.now(), Effort::Slow);
-            drop(turn);
+        slow_thread::spawn(move || {
+            let clear = moved.evaluate(&service, &|| service.now(), EvaluationMode::Slow);
+            drop(guard);
             // Sending fails only if the caller no longer waits.
-            let _ = sender.send(clear.map(|clear| (clear, moved.answer)));
+            let _ = sender.send(clear.map(|clear| (clear, moved.response)));
         });
 
-        let (clear, answer) = done.await.ok().flatten().ok_or(Undecided::Unknown)?;
-        self.answer = answer;
+        let (clear, answer) = receiver.await.ok().flatten().ok_or(SubmitError::UnknownOutcome)?;
+        self.response = answer;
         Ok(clear)
     }
 
@@ -164,95 +165,103 @@ impl StoreRequest {
         &mut self,
         service: &Service,
         now: &dyn Fn() -> Now,
-        effort: Effort,
+        evaluation_mode: EvaluationMode,
     ) -> Option<ClearId> {
-        let units = &self.units[self.answered..];
+        let units = &self.units[self.replied_offset..];
         let bytes_max = &|| service.memory().redis_bytes_max();
         let mut evaluator = lock(&service.redis.evaluator);
-        evaluator.evaluate(&service.state, units, bytes_max, now, effort, &mut self.answer)?;
+        evaluator.evaluate(
+            &service.state,
+            units,
+            bytes_max,
+            now,
+            evaluation_mode,
+            &mut self.response,
+        )?;
         Some(service.state.store().last_clear())
     }
 
-    async fn ask_cluster(
+    async fn execute_in_cluster(
         &mut self,
         service: &Service,
         consensus: &dyn Consensus,
-    ) -> Result<ClearId, Undecided> {
-        if let Some(store) = consensus.early() {
-            let units = &self.units[self.answered..];
-            match store.evaluate(units, &|| service.memory().redis_bytes_max(), &mut self.answer) {
-                Some(Due::Now(ticket)) => self.unconfirmed.add(ticket, store),
-                Some(Due::AfterCommit(ticket)) => {
-                    if confirm(store, ticket, consensus.longest_wait()).await
-                        != Some(Fate::Committed)
+    ) -> Result<ClearId, SubmitError> {
+        if let Some(store) = consensus.early_store() {
+            let units = &self.units[self.replied_offset..];
+            match store.evaluate(units, &|| service.memory().redis_bytes_max(), &mut self.response)
+            {
+                Some(ReplyTiming::Now(ticket)) => self.unconfirmed.add(ticket, store),
+                Some(ReplyTiming::AfterCommit(ticket)) => {
+                    if confirm(store, ticket, consensus.proposal_timeout()).await
+                        != Some(CommitStatus::Committed)
                     {
-                        self.answer.clear();
-                        return Err(Undecided::Unknown);
+                        self.response.clear();
+                        return Err(SubmitError::UnknownOutcome);
                     }
                 }
-                None => self.answer.clear(),
+                None => self.response.clear(),
             }
-            if !self.answer.is_empty() {
+            if !self.response.is_empty() {
                 return Ok(service.state.store().last_clear());
             }
         }
-        self.ask_log(service, consensus).await
+        self.execute_via_log(service, consensus).await
     }
 
-    async fn ask_log(
+    async fn execute_via_log(
         &mut self,
         service: &Service,
         consensus: &dyn Consensus,
-    ) -> Result<ClearId, Undecided> {
-        let rest = &self.units[self.answered..];
+    ) -> Result<ClearId, SubmitError> {
+        let rest = &self.units[self.replied_offset..];
         let bytes_max = service.memory().redis_bytes_max();
         let mut has_older_node =
-            !service.state.table().keeps_units() && consensus.older_member().is_some();
-        for _ in 0..TRIES_MAX {
-            let performed = if has_older_node && service.state.store().serials().applied == 0 {
+            !service.state.table().keeps_units() && consensus.outdated_member().is_some();
+        for _ in 0..ATTEMPTS_MAX {
+            let applied = if has_older_node && service.state.store().serials().applied == 0 {
                 let calls = Format3Calls::new(rest);
                 let command = Command::Call { bytes: calls.bytes.len() as u32, bytes_max };
                 let policy = service.policy.load().policy.log_version();
-                let performed = perform(consensus, command, calls.bytes.clone(), policy).await;
-                performed.map(|(clear, Outcomes { called, mut answer, .. })| {
-                    calls.answer(&called, &mut answer);
-                    (clear, answer)
+                let applied = submit(consensus, command, calls.bytes.clone(), policy).await;
+                applied.map(|(clear, Outcomes { call_outcomes, mut reply, .. })| {
+                    calls.write_response(&call_outcomes, &mut reply);
+                    (clear, reply)
                 })
             } else {
                 let command = Command::Evaluate { bytes: rest.len() as u32, bytes_max };
-                let performed = perform(consensus, command, rest.to_vec(), ANY_POLICY).await;
-                performed.map(|(clear, outcomes)| (clear, outcomes.answer))
+                let applied = submit(consensus, command, rest.to_vec(), ANY_POLICY).await;
+                applied.map(|(clear, outcomes)| (clear, outcomes.reply))
             };
 
-            match performed {
-                Ok((clear, answer)) if !answer.is_empty() => {
-                    self.answer = answer;
+            match applied {
+                Ok((clear, reply)) if !reply.is_empty() => {
+                    self.response = reply;
                     return Ok(clear);
                 }
-                Err(Undecided::OlderNode) if !has_older_node => has_older_node = true,
-                Ok(_) | Err(Undecided::Stale) => {}
+                Err(SubmitError::UnsupportedByMember) if !has_older_node => has_older_node = true,
+                Ok(_) | Err(SubmitError::StalePolicy) => {}
                 Err(cause) => return Err(cause),
             }
         }
-        Err(Undecided::Overloaded)
+        Err(SubmitError::Overloaded)
     }
 }
 
 /// Sends one command for the store through the log. Also returns the store's last clear.
-async fn perform(
+async fn submit(
     consensus: &dyn Consensus,
     command: Command,
     bytes: Vec<u8>,
     policy: u64,
-) -> Result<(ClearId, Outcomes), Undecided> {
-    let mut reply = consensus.perform(&Group::for_store(command, bytes), policy, None, None);
-    let mut relayed = Relayed::default();
-    let reply = poll_fn(|context| relayed.poll(&mut reply, context));
+) -> Result<(ClearId, Outcomes), SubmitError> {
+    let mut reply = consensus.submit(&CommandBatch::for_store(command, bytes), policy, None, None);
+    let mut relay_poller = RelayPoller::default();
+    let reply = poll_fn(|context| relay_poller.poll(&mut reply, context));
 
     // The sender is dropped without a reply when the node stops.
-    let outcomes = reply.await.unwrap_or(Err(Undecided::Unknown))?.outcomes;
+    let outcomes = reply.await.unwrap_or(Err(SubmitError::UnknownOutcome))?.outcomes;
     match outcomes.list[..] {
-        [Outcome::Called(clear)] => Ok((clear, outcomes)),
-        _ => Err(Undecided::Stale),
+        [Outcome::StoreApplied(clear)] => Ok((clear, outcomes)),
+        _ => Err(SubmitError::StalePolicy),
     }
 }

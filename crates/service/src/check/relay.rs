@@ -13,10 +13,10 @@ use tokio::sync::Notify;
 
 use crate::lock;
 
-thread_local!(static RELAY: OnceCell<Arc<Relay>> = const { OnceCell::new() });
+thread_local!(static RELAY: OnceCell<Arc<WakeRelay>> = const { OnceCell::new() });
 
 #[derive(Default)]
-struct Relay {
+struct WakeRelay {
     /// The tasks to wake: at most one for each request of this thread that waits for the log.
     due: Mutex<Vec<Arc<RelayWaker>>>,
     has_due: Notify,
@@ -24,7 +24,7 @@ struct Relay {
 
 /// Wakes a task through the relay of its thread.
 struct RelayWaker {
-    relay: Arc<Relay>,
+    relay: Arc<WakeRelay>,
     task: Waker,
 }
 
@@ -43,13 +43,13 @@ impl Wake for RelayWaker {
 
 /// Is the relay of this thread. It must run for as long as the thread serves requests. A thread
 /// without a relay has its tasks woken one by one.
-pub async fn relay_wakes() {
+pub async fn run_wake_relay() {
     let relay = RELAY.with(|relay| Arc::clone(relay.get_or_init(Arc::default)));
-    let mut taken = Vec::new();
+    let mut due_wakers = Vec::new();
     loop {
         relay.has_due.notified().await;
-        core::mem::swap(&mut taken, &mut lock(&relay.due));
-        for waker in taken.drain(..) {
+        core::mem::swap(&mut due_wakers, &mut lock(&relay.due));
+        for waker in due_wakers.drain(..) {
             waker.task.wake_by_ref();
         }
     }
@@ -58,9 +58,9 @@ pub async fn relay_wakes() {
 /// Polls replies of the log, so that they wake their task through the relay. It keeps the waker of
 /// the last poll, and has none before the first poll or on a thread without a relay.
 #[derive(Default)]
-pub(super) struct Relayed(Option<Arc<RelayWaker>>);
+pub(super) struct RelayPoller(Option<Arc<RelayWaker>>);
 
-impl Relayed {
+impl RelayPoller {
     pub(super) fn poll<F: Future + Unpin>(
         &mut self,
         reply: &mut F,
@@ -100,14 +100,14 @@ mod tests {
         let wakes = || [&of_relay, &of_tasks].map(|wakes| wakes.0.swap(0, Ordering::SeqCst));
         let wakers = [&of_relay, &of_tasks].map(|wakes| Waker::from(Arc::clone(wakes)));
         let [mut in_relay, mut in_task] = wakers.each_ref().map(Context::from_waker);
-        let mut relay = pin!(relay_wakes());
+        let mut relay = pin!(run_wake_relay());
         assert!(relay.as_mut().poll(&mut in_relay).is_pending());
 
         for answers in [1, 50, 2] {
             let mut replies = Vec::new();
             for answer in 0..answers {
                 let (sender, mut reply) = oneshot::channel();
-                assert!(Relayed::default().poll(&mut reply, &mut in_task).is_pending());
+                assert!(RelayPoller::default().poll(&mut reply, &mut in_task).is_pending());
                 sender.send(answer).unwrap();
                 replies.push(reply);
             }
@@ -116,7 +116,10 @@ mod tests {
             assert!(relay.as_mut().poll(&mut in_relay).is_pending());
             assert_eq!(wakes(), [0, answers]);
             for (answer, reply) in replies.iter_mut().enumerate() {
-                assert_eq!(Relayed::default().poll(reply, &mut in_task), Poll::Ready(Ok(answer)));
+                assert_eq!(
+                    RelayPoller::default().poll(reply, &mut in_task),
+                    Poll::Ready(Ok(answer))
+                );
             }
         }
     }

@@ -34,44 +34,44 @@ mod change;
 
 mod fingerprint;
 
-mod confinement;
+mod api_restrictions;
 
-mod stated_rate;
+mod request_rate;
 
 use core::ops::Range;
 use core::pin::Pin;
 use std::sync::Arc;
 
 use tokio::time::Sleep;
+use tollkeeper_engine::batch::{self, Command, CommandBatch, Operands, Outcomes};
 use tollkeeper_engine::charge::{Amend, Charge};
 use tollkeeper_engine::decision::{Reading, Refusal};
-use tollkeeper_engine::group::{self, Command, Group, Operands, Outcomes};
+use tollkeeper_engine::delay::MaxDelay;
 use tollkeeper_engine::key::Key;
 use tollkeeper_engine::kinds::CounterStorage;
-use tollkeeper_engine::memory::Recall;
 use tollkeeper_engine::permit::PermitId;
 use tollkeeper_engine::reservation::{METERS_MAX, Step};
 use tollkeeper_engine::session::RequestId;
+use tollkeeper_engine::shares::FlushWait;
 use tollkeeper_engine::state::State;
-use tollkeeper_engine::table::{Pinned, Stamp};
+use tollkeeper_engine::table::{DecisionClock, Pinned};
 use tollkeeper_engine::time::{Nanos, Now, Timestamp};
-use tollkeeper_engine::turn::MaxDelay;
 use tollkeeper_policy::{Handle, Request, RequestPart, Resolved, SingleLimit};
 
 use crate::operator::change_queue::PendingSave;
-use crate::{Author, Problem};
+use crate::{Author, CheckError};
 
-use confinement::{ConfinedItem, Confinement};
+use api_restrictions::{ApiRestrictions, RestrictedItem};
 use inputs::{Inputs, StoredPart, ValueRange};
-use no_capacity::PrivateCharges;
+use no_capacity::FallbackCharges;
 
+pub(super) use api_restrictions::Owner;
 pub(super) use change::describe_change;
-pub(super) use confinement::Owner;
 pub(super) use fingerprint::fingerprint;
 pub(super) use no_capacity::RefusedItem;
 pub use outcome::{ItemOutcome, LogPosition, PartOutcome};
+pub use request_rate::RequestRate;
 pub use resolve::ServiceView;
-pub use stated_rate::StatedRate;
 
 /// Whether a check is charged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -140,28 +140,28 @@ pub struct Requests {
     /// it, then used for all.
     calendar_time: Option<Now>,
     /// What private counters have admitted for limits that were full.
-    private: Vec<PrivateCharges>,
-    confinement: Confinement,
+    fallback_charges: Vec<FallbackCharges>,
+    api_restrictions: ApiRestrictions,
 }
 
 /// How far the items are on their way through the cluster's log.
 #[derive(Default)]
 pub(super) struct Submission {
     /// The groups that the cluster's log has performed.
-    logged: Vec<LoggedGroup>,
+    applied: Vec<AppliedBatchRange>,
     /// The commands that go to the cluster's log next.
-    pub(super) group: Group,
+    pub(super) batch: CommandBatch,
     /// Whether some items of `group` must go with the next one: it came too late and they have
     /// time, one of their limits was full, or they wait for shareholders.
     pub(super) has_more: bool,
     /// Whether some item was allowed from memory.
-    pub(super) has_memory_answers: bool,
+    pub(super) has_share_decisions: bool,
     /// What the next group waits for.
-    pub(super) recall: Option<Recall>,
+    pub(super) flush_wait: Option<FlushWait>,
     /// Memory for the readings of a check that is decided without the log.
     pub(super) readings: Vec<Reading>,
     /// When the first caller gives up that wants an answer before then, with or without the log.
-    pub(super) gives_up_at: Option<Timestamp>,
+    pub(super) caller_deadline: Option<Timestamp>,
     /// How long that caller could wait for the log, when the items were submitted.
     pub(super) log_wait_max: Option<Nanos>,
     /// Ends the wait for the log. It is kept, because moving a timer costs less than making one.
@@ -180,11 +180,11 @@ pub(super) struct CounterChanges {
 }
 
 /// A group that the cluster's log has performed.
-struct LoggedGroup {
+struct AppliedBatchRange {
     /// Its outcomes in [`Requests::outcomes`].
     outcomes: Range<usize>,
     /// Where its first command is.
-    begin: LogPosition,
+    start: LogPosition,
 }
 
 /// Reads one *item* of [`Requests`]: one thing that a client asks for, such as a check.
@@ -211,20 +211,20 @@ pub(super) struct Item {
     /// How long the client can wait for the request's turn.
     max_delay: MaxDelay,
     /// Whether its permit is released when the client's connection closes.
-    pub(super) is_tied: bool,
+    pub(super) is_tied_to_connection: bool,
     /// Whether it may be answered from memory although it has an id.
-    pub(super) may_forget_id: bool,
+    pub(super) is_id_optional: bool,
     /// Whether it was answered from memory.
-    pub(super) is_from_memory: bool,
+    pub(super) is_from_share: bool,
     pub(super) attempt: Attempt,
     /// Why this node has decided it by itself, if it has.
-    pub(super) local: Option<Problem>,
+    pub(super) fallback_cause: Option<CheckError>,
     /// Whether `corrections.rs` sees to it that the log agrees with its answer.
     pub(super) is_reconciled: bool,
     /// How often it was performed again unchanged, see `no_capacity.rs`.
-    repeats: u8,
+    capacity_retries: u8,
     /// How often it has waited for shareholders, the nodes that may answer from memory.
-    waits: u8,
+    share_waits: u8,
     /// Its index in [`Requests::steps`], if it is about a reservation. A check with a step
     /// reserves.
     pub(super) step: Option<u32>,
@@ -247,14 +247,14 @@ pub(super) enum Operation {
         part: usize,
         limit: Option<u16>,
         windows: u8,
-        is_alone: bool,
+        is_single_limit: bool,
         amend: Amend,
         id: Option<RequestId>,
     },
     /// Amend the counter of a limit that the caller brought along.
     AmendInline(Amend, Option<RequestId>),
     /// Prolong, settle or cancel a reservation.
-    FollowUp,
+    UpdateReservation,
     /// Give a permit back.
     Release(PermitId),
     /// Renew a permit: from now on it lasts for this lease, or for as long as it was given.
@@ -276,22 +276,22 @@ pub(super) enum ItemStage {
     /// It waits for a decision.
     New,
     /// It cannot be decided. The metrics do not have it yet.
-    Rejected(Problem),
+    Rejected(CheckError),
     /// It was sent to the cluster's log, as the command with this index in the group.
     Submitted(usize),
     /// It was performed. The metrics do not have it yet. This is the index of its outcome.
-    Performed(usize),
+    Applied(usize),
     /// It was performed and counted in the metrics. This is the index of its outcome.
     Counted(usize),
     /// It could not be decided, and its limits say that it passes then.
-    FailedOpen(Problem),
+    FailedOpen(CheckError),
     /// It could not be decided, or does not fit the policy.
-    Failed(Problem),
+    Failed(CheckError),
 }
 
 /// The charges of a check or a report that was performed.
 #[derive(Clone, Copy)]
-pub(super) struct Charged<'a> {
+pub(super) struct AppliedCharges<'a> {
     pub(super) handle: &'a Handle,
     pub(super) charges: &'a [Charge],
     pub(super) readings: &'a [Reading],
@@ -306,21 +306,21 @@ impl Requests {
         self.charges.clear();
         self.limits.clear();
         self.outcomes.clear();
-        self.submission.logged.clear();
-        self.submission.has_memory_answers = false;
+        self.submission.applied.clear();
+        self.submission.has_share_decisions = false;
         self.steps.clear();
         self.changes.before.clear();
-        self.private.clear();
-        self.confinement.clear();
-        self.submission.gives_up_at = None;
+        self.fallback_charges.clear();
+        self.api_restrictions.clear();
+        self.submission.caller_deadline = None;
         self.calendar_time = None;
         self.changes.pending_save = None;
         self.changes.author = None;
-        self.submission.recall = None;
+        self.submission.flush_wait = None;
     }
 
     /// Whether the buffers are small enough to be kept for the next read.
-    pub fn is_worth_keeping(&self) -> bool {
+    pub fn is_reusable(&self) -> bool {
         let bytes = self.inputs.text.capacity()
             + self.inputs.decoded.capacity()
             + self.items.capacity() * size_of::<Item>()
@@ -332,7 +332,7 @@ impl Requests {
     /// Whether the cluster's log has performed some of the items, or this node has allowed some
     /// from memory.
     pub(super) fn has_charged(&self) -> bool {
-        !self.submission.logged.is_empty() || self.submission.has_memory_answers
+        !self.submission.applied.is_empty() || self.submission.has_share_decisions
     }
 
     /// The number of items.
@@ -358,22 +358,22 @@ impl Requests {
     }
 
     /// Asks that all items are answered well before this time, without the log if that is late.
-    pub fn answer_before(&mut self, deadline: Timestamp) {
-        self.submission.gives_up_at =
-            Some(self.submission.gives_up_at.map_or(deadline, |known| known.min(deadline)));
+    pub fn respond_before(&mut self, deadline: Timestamp) {
+        self.submission.caller_deadline =
+            Some(self.submission.caller_deadline.map_or(deadline, |known| known.min(deadline)));
     }
 
     /// Whether the items may be decided before earlier ones of their connection, and after later
     /// ones. That is so for checks that may be answered from memory, and for those that charge
     /// nothing.
-    pub fn may_overtake(&self, state: &State) -> bool {
-        state.has_margins()
+    pub fn may_reorder(&self, state: &State) -> bool {
+        state.has_outstanding_shares()
             && !self.is_empty()
-            && (0..self.len()).all(|index| is_free_of_order(self.item(index), state))
+            && (0..self.len()).all(|index| is_order_independent(self.item(index), state))
     }
 
     /// Removes the item with this index, which must be the last one.
-    pub fn withdraw(&mut self, index: usize) {
+    pub fn remove_last(&mut self, index: usize) {
         self.items.truncate(index);
     }
 
@@ -394,14 +394,14 @@ impl Requests {
     pub fn check_one(
         &mut self,
         handle: &Handle,
-        one: &SingleLimit,
+        single: &SingleLimit,
         key: Key,
         value: &[u8],
     ) -> usize {
         let value = self.inputs.store_value(value);
         let operation =
-            Operation::CheckOne { handle: handle.number(), limit: one.limit_index, value };
-        self.push_charges(operation, &[Charge::new(key, one.quota, one.cost, one.limit)])
+            Operation::CheckOne { handle: handle.number(), limit: single.limit_index, value };
+        self.push_charges(operation, &[Charge::new(key, single.quota, single.cost, single.limit)])
     }
 
     /// Adds one check of several requests of a handle: all of them are charged, or none.
@@ -436,7 +436,7 @@ impl Requests {
     ) -> usize {
         let part = self.inputs.store(handle, &part.request, part.limits);
         self.inputs.parts[part].is_report = amend == Amend::AddCost;
-        self.push(Operation::Amend { part, limit, windows: 1, is_alone: false, amend, id })
+        self.push(Operation::Amend { part, limit, windows: 1, is_single_limit: false, amend, id })
     }
 
     /// Adds the report of an answered request.
@@ -485,14 +485,14 @@ impl Requests {
             stage: ItemStage::New,
             deadline: None,
             max_delay: MaxDelay::NONE,
-            is_tied: false,
-            may_forget_id: false,
-            is_from_memory: false,
+            is_tied_to_connection: false,
+            is_id_optional: false,
+            is_from_share: false,
             attempt: Attempt::Unmarked,
-            local: None,
+            fallback_cause: None,
             is_reconciled: false,
-            repeats: 0,
-            waits: 0,
+            capacity_retries: 0,
+            share_waits: 0,
             step: None,
         });
         self.items.len() - 1
@@ -515,14 +515,14 @@ impl Requests {
     }
 
     /// Prolongs, settles or cancels a reservation.
-    pub fn follow_up(&mut self, step: Step) -> usize {
-        let index = self.push(Operation::FollowUp);
+    pub fn update_reservation(&mut self, step: Step) -> usize {
+        let index = self.push(Operation::UpdateReservation);
         if let Step::Prolong { totals: amounts, .. } | Step::Settle { amounts, .. } = &step
             && amounts.len() > METERS_MAX
         {
             // No reservation has this many meters, and no node could read the step from the log.
-            let problem = Problem::Refused(Refusal::UnknownMeter);
-            self.items[index].stage = ItemStage::Rejected(problem);
+            let error = CheckError::Refused(Refusal::UnknownMeter);
+            self.items[index].stage = ItemStage::Rejected(error);
         }
         self.with_step(index, step)
     }
@@ -534,35 +534,35 @@ impl Requests {
     }
 
     /// Lets the last item change a reservation or permit only if that belongs to one of these APIs.
-    pub fn confine_last(&mut self, apis: &Arc<[Box<str>]>) {
+    pub fn restrict_last(&mut self, apis: &Arc<[Box<str>]>) {
         if let Some(index) = self.items.len().checked_sub(1) {
-            self.confinement.items.push(ConfinedItem { index, apis: Arc::clone(apis) });
+            self.api_restrictions.items.push(RestrictedItem { index, apis: Arc::clone(apis) });
         }
     }
 
     /// Ends a group with a probe in place of an item. If the probe fails, so does the item.
-    pub(crate) fn push_probe(&mut self, index: usize, group: &mut Group) {
-        self.items[index].stage = ItemStage::Submitted(group.commands.len());
+    pub(crate) fn push_probe(&mut self, index: usize, batch: &mut CommandBatch) {
+        self.items[index].stage = ItemStage::Submitted(batch.commands.len());
         // An id of zeros names a permit that counts in no limit, so releasing it changes nothing.
-        group.push(Command::Release(PermitId([0; 16])), Operands::default());
-        self.confinement.probing = Some(index);
+        batch.push(Command::Release(PermitId([0; 16])), Operands::default());
+        self.api_restrictions.probing = Some(index);
         self.submission.has_more = true;
     }
 
     /// Lets an item go with the next group, if its probe was performed.
     #[inline]
     fn end_probe(&mut self) {
-        if let Some(index) = self.confinement.probing.take()
-            && let ItemStage::Performed(_) = self.items[index].stage
+        if let Some(index) = self.api_restrictions.probing.take()
+            && let ItemStage::Applied(_) = self.items[index].stage
         {
             self.items[index].stage = ItemStage::New;
-            self.confinement.has_probed = true;
+            self.api_restrictions.has_probed = true;
         }
     }
 
     /// Forgets a probe whose group was stale.
     fn cancel_probe(&mut self) {
-        self.confinement.probing = None;
+        self.api_restrictions.probing = None;
     }
 
     /// Sets who sends these requests. Without an author, the audit log omits their changes.
@@ -572,31 +572,31 @@ impl Requests {
 
     /// Reads the counters that an item is about to change, if the audit log needs them. In a
     /// cluster, they come from this node's table, which may lag.
-    pub(crate) fn note_before<F: FnMut() -> Now>(
+    pub(crate) fn record_before_state<F: FnMut() -> Now>(
         &mut self,
         index: usize,
         pinned: &Pinned<'_>,
-        stamp: &mut Stamp<F>,
+        decision_clock: &mut DecisionClock<F>,
     ) {
-        if self.item(index).author_of().is_none() {
+        if self.item(index).author().is_none() {
             return;
         }
 
         let mut readings = Vec::new();
         let charges = self.items[index].charges.clone();
-        if let Ok(decision) = pinned.peek(&self.charges[charges], stamp, &mut readings) {
+        if let Ok(decision) = pinned.peek(&self.charges[charges], decision_clock, &mut readings) {
             self.changes.before.push((index, self.outcomes.list.len()));
-            self.outcomes.push(group::Outcome::Decided(decision), &readings);
+            self.outcomes.push(batch::Outcome::Decided(decision), &readings);
         }
     }
 }
 
-/// See [`Requests::may_overtake`].
+/// See [`Requests::may_reorder`].
 #[inline]
-fn is_free_of_order(item: ItemView<'_>, state: &State) -> bool {
+fn is_order_independent(item: ItemView<'_>, state: &State) -> bool {
     let suits_memory = |charge: &Charge| {
         charge.quota.storage() == CounterStorage::None
-            || state.has_margin(core::slice::from_ref(charge))
+            || state.has_outstanding_shares_for(core::slice::from_ref(charge))
     };
     matches!(item.command(), Command::Check { .. })
         && item.is_charged()

@@ -1,11 +1,11 @@
-//! Hands the few checks and reports that are examined to `observe/activity/liveness.rs`.
+//! Hands the few checks and reports that are examined to `observe/activity/policy_coverage.rs`.
 //!
 //! That file finds limits and rules that never apply, such as a limit per `user` when no request
 //! brings a user. To *examine* a request is to compare it with each limit and rule of its API. A
 //! *report* is the call by which a client tells the cost of a request afterwards.
 
 use tollkeeper_platform::metrics::cells::OutcomeLabel;
-use tollkeeper_policy::{Handle, Occasion, RequestPart};
+use tollkeeper_policy::{Handle, RequestPart, SampleKind};
 
 use crate::LoadedPolicy;
 use crate::observe::activity::DueSample;
@@ -26,7 +26,7 @@ impl Decider {
         outcome: OutcomeLabel,
         loaded: &LoadedPolicy,
     ) {
-        if self.cells.check(handle.api_number(), outcome) {
+        if self.cells.record_check(handle.api_number(), outcome) {
             self.sample_item(item, Some(outcome), loaded);
         }
     }
@@ -41,7 +41,7 @@ impl Decider {
         loaded: &LoadedPolicy,
     ) {
         let Some(handle) = item.handle(loaded) else { return };
-        self.sample(handle, &|take| item.with_all_parts(handle, take), outcome, loaded);
+        self.sample(handle, &|visit| item.with_all_parts(handle, visit), outcome, loaded);
     }
 
     /// Examines a direct check.
@@ -54,8 +54,8 @@ impl Decider {
         outcome: OutcomeLabel,
         loaded: &LoadedPolicy,
     ) {
-        let with_parts: WithParts<'_> = &|take| {
-            with_request(0, &mut |request| take(&RequestPart { request: *request, limits: None }));
+        let with_parts: WithParts<'_> = &|visit| {
+            with_request(0, &mut |request| visit(&RequestPart { request: *request, limits: None }));
         };
         self.sample(handle, with_parts, Some(outcome), loaded);
     }
@@ -68,17 +68,19 @@ impl Decider {
         loaded: &LoadedPolicy,
     ) {
         let Self { service, cells: worker, scratch, .. } = self;
-        let (occasion, cell) = match outcome {
-            Some(outcome) => (Occasion::Check, worker.checks(handle.api_number(), outcome)),
-            None => (Occasion::Report, worker.sampled_reports(handle.api_number())),
+        let (sample_kind, cell) = match outcome {
+            Some(outcome) => (SampleKind::Check, worker.checks(handle.api_number(), outcome)),
+            None => (SampleKind::Report, worker.sampled_reports(handle.api_number())),
         };
 
-        let due = DueSample { policy: &loaded.policy, handle, occasion, worker, cell };
-        service.sampler().take_sample(&due, &mut |evidence| {
+        let due = DueSample { policy: &loaded.policy, handle, sample_kind, worker, cell };
+        service.sampler().sample(&due, &mut |policy_coverage| {
             // Only overrides need the time here.
             let now = loaded.has_overrides().then(|| service.now());
             let context = loaded.context(now.unwrap_or_default());
-            with_parts(&mut |part| evidence.examine(handle, part, occasion, &context, scratch));
+            with_parts(&mut |part| {
+                policy_coverage.observe(handle, part, sample_kind, &context, scratch)
+            });
         });
     }
 }

@@ -14,7 +14,7 @@ use tollkeeper_platform::metrics::cells::Protocol;
 use tollkeeper_policy::{Policy, Request, RequestPart, Source};
 
 use crate::tests::{Log, reload};
-use crate::{Batch, Intent, ItemOutcome, LoadedPolicy, Service, SharedDecider};
+use crate::{Intent, ItemOutcome, LoadedPolicy, RequestBatch, Service, SharedDecider};
 
 /// A single node, or a cluster's node. The log must live as long as the service.
 pub(crate) struct Node {
@@ -35,12 +35,12 @@ impl Node {
         Self { log: is_cluster.then(|| Log::decides_for(&service)), decider, service }
     }
 
-    fn batch(&self) -> Batch {
-        Batch::new(&self.decider)
+    fn batch(&self) -> RequestBatch {
+        RequestBatch::new(&self.decider)
     }
 
     /// Decides these requests together. A request with a `status` is a report.
-    fn ask(&self, requests: &[(&str, Attributes<'_>, u64)]) -> Vec<&'static str> {
+    fn decide(&self, requests: &[(&str, Attributes<'_>, u64)]) -> Vec<&'static str> {
         let mut batch = self.batch();
         requests.iter().for_each(|(api, attributes, cost)| add(&mut batch, api, attributes, *cost));
         tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(batch.decide());
@@ -48,13 +48,13 @@ impl Node {
     }
 
     pub(crate) fn check(&self, api: &str, attributes: Attributes<'_>) -> &'static str {
-        self.ask(&[(api, attributes, 1)])[0]
+        self.decide(&[(api, attributes, 1)])[0]
     }
 }
 
-fn add(batch: &mut Batch, api: &str, attributes: Attributes<'_>, cost: u64) {
+fn add(batch: &mut RequestBatch, api: &str, attributes: Attributes<'_>, cost: u64) {
     let loaded = Arc::clone(batch.loaded());
-    let handle = loaded.policy.handle_of(api, None).unwrap();
+    let handle = loaded.policy.find_handle(api, None).unwrap();
     let mut values = vec![None; handle.slots().len()];
     for (name, value) in [("method", "GET"), ("path", "/")].iter().chain(attributes) {
         handle.slot(name).into_iter().for_each(|slot| values[slot] = Some(value.as_bytes()));
@@ -68,13 +68,13 @@ fn add(batch: &mut Batch, api: &str, attributes: Attributes<'_>, cost: u64) {
     };
 }
 
-fn answer(batch: &Batch, index: usize) -> &'static str {
+fn answer(batch: &RequestBatch, index: usize) -> &'static str {
     match batch.item(index).outcome() {
         ItemOutcome::Decided { decision, .. } if decision.verdict == Verdict::Allow => "allow",
         ItemOutcome::Decided { .. } => "deny",
         ItemOutcome::Amended(..) => "counted",
         ItemOutcome::FailedOpen(_) => "open",
-        ItemOutcome::Failed(problem) => problem.code(),
+        ItemOutcome::Failed(error) => error.code(),
         other => panic!("{other:?}"),
     }
 }
@@ -167,7 +167,7 @@ fn a_full_limit_is_counted_and_raises_an_alarm() {
         // A limit in shadow mode denies nothing. A cost above a quota never passes.
         let new = from("10.0.0.2");
         let answers =
-            node.ask(&[("a", &new, 10), ("a", &new, 11), ("a", &new, 51), ("a", &new, 1)]);
+            node.decide(&[("a", &new, 10), ("a", &new, 11), ("a", &new, 51), ("a", &new, 1)]);
         assert_eq!(answers, ["allow", "deny", "deny", "allow"]);
         let alarms = node.service.capacity().full_limits();
         assert!(alarms[0].1.starts_with("the limit `a.ip` is full with 1 counters"), "{alarms:?}");
@@ -191,7 +191,7 @@ fn a_full_limit_does_not_switch_off_the_reports_of_another() {
 
 /// The first request is charged by the first group. The second needs another group, which is stale.
 #[tokio::test]
-async fn a_new_policy_between_two_groups_charges_each_request_once() {
+async fn a_new_policy_between_two_batches_charges_each_request_once() {
     let policy =
         "[api.a.limit]\nip = { per = ['ip'], level = 9, max_keys = 1 }\nall = { level = 3 }";
     for (more, is_together, second, last) in [
@@ -217,7 +217,7 @@ async fn a_new_policy_between_two_groups_charges_each_request_once() {
         };
         tokio::join!(biased; batch.decide(), change);
         assert_eq!(answer(&batch, usize::from(is_together)), second, "{more}");
-        let is_local = batch.item(usize::from(is_together)).local_allow().is_some();
+        let is_local = batch.item(usize::from(is_together)).fallback_allow_cause().is_some();
         assert_eq!(is_local, is_together && more.starts_with("another"), "{more}");
         let mut batch = node.batch();
         (0..2).for_each(|_| add(&mut batch, "a", &[("ip", "10.0.0.1")], 1));

@@ -14,10 +14,10 @@ use tokio::sync::Notify;
 use crate::lock;
 
 /// The most changes that wait in the queue to be written.
-const WAITING_MAX: usize = 4096;
+const QUEUED_MAX: usize = 4096;
 
 /// The most lines about counters that each principal gets between two calls of
-/// [`AuditLog::take_unlisted`].
+/// [`AuditLog::drain_suppressed`].
 const COUNTER_LINES_MAX: u32 = 100;
 
 /// A longer text is cut.
@@ -27,16 +27,16 @@ const TEXT_BYTES_MAX: usize = 1024;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Author {
     /// Name of the principal.
-    pub who: Arc<str>,
+    pub principal: Arc<str>,
     /// The address of its client.
-    pub from: IpAddr,
+    pub address: IpAddr,
 }
 
 /// A change that somebody has made.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Changed {
+pub struct AuditEntry {
     /// Who made it.
-    pub by: Author,
+    pub author: Author,
     /// What was changed.
     pub what: String,
     /// What it was before.
@@ -58,38 +58,38 @@ pub(crate) struct ChangeText {
 pub struct AuditLog {
     state: Mutex<AuditState>,
     /// Notified when there is something to write.
-    pub filled: Notify,
+    pub not_empty: Notify,
     /// Notified when another policy is in force.
     pub policy_replaced: Notify,
 }
 
 #[derive(Default)]
 struct AuditState {
-    waiting: Vec<Changed>,
+    waiting: Vec<AuditEntry>,
     /// The counts of each principal, by its name. The map stays small, as principals are few.
-    principals: HashMap<Arc<str>, Lines>,
+    principals: HashMap<Arc<str>, LineCounts>,
 }
 
 /// How many of a principal's changes got a line, and how many did not.
-struct Lines {
-    from: IpAddr,
-    listed: u32,
-    unlisted: u64,
+struct LineCounts {
+    address: IpAddr,
+    logged: u32,
+    suppressed: u64,
 }
 
 impl AuditState {
-    fn lines_of(&mut self, by: &Author) -> &mut Lines {
-        let new = Lines { from: by.from, listed: 0, unlisted: 0 };
-        let lines = self.principals.entry(Arc::clone(&by.who)).or_insert(new);
-        lines.from = by.from;
-        lines
+    fn line_counts(&mut self, by: &Author) -> &mut LineCounts {
+        let new = LineCounts { address: by.address, logged: 0, suppressed: 0 };
+        let line_counts = self.principals.entry(Arc::clone(&by.principal)).or_insert(new);
+        line_counts.address = by.address;
+        line_counts
     }
 }
 
 impl AuditLog {
     /// Queues a change for a line of its own, or only counts it if the queue is full.
-    pub fn push(&self, mut changed: Changed) {
-        for text in [&mut changed.what, &mut changed.before, &mut changed.after] {
+    pub fn push(&self, mut audit_entry: AuditEntry) {
+        for text in [&mut audit_entry.what, &mut audit_entry.before, &mut audit_entry.after] {
             if text.len() > TEXT_BYTES_MAX {
                 text.truncate(text.floor_char_boundary(TEXT_BYTES_MAX));
                 text.push('…');
@@ -97,13 +97,13 @@ impl AuditLog {
         }
 
         let mut state = lock(&self.state);
-        if state.waiting.len() < WAITING_MAX {
-            state.waiting.push(changed);
+        if state.waiting.len() < QUEUED_MAX {
+            state.waiting.push(audit_entry);
         } else {
-            state.lines_of(&changed.by).unlisted += 1;
+            state.line_counts(&audit_entry.author).suppressed += 1;
         }
         drop(state);
-        self.filled.notify_one();
+        self.not_empty.notify_one();
     }
 
     /// Logs a change of counters. `describe` says what was changed, and how it was before and
@@ -111,30 +111,34 @@ impl AuditLog {
     pub(crate) fn push_counters(&self, by: &Author, describe: impl FnOnce() -> ChangeText) {
         let mut state = lock(&self.state);
         // The other half of the queue is kept for other kinds of changes.
-        let has_capacity = state.waiting.len() < WAITING_MAX / 2;
-        let lines = state.lines_of(by);
-        if lines.listed >= COUNTER_LINES_MAX || !has_capacity {
-            lines.unlisted += 1;
+        let has_capacity = state.waiting.len() < QUEUED_MAX / 2;
+        let line_counts = state.line_counts(by);
+        if line_counts.logged >= COUNTER_LINES_MAX || !has_capacity {
+            line_counts.suppressed += 1;
             return;
         }
-        lines.listed += 1;
+        line_counts.logged += 1;
         drop(state);
 
         let ChangeText { what, before, after } = describe();
-        self.push(Changed { by: by.clone(), what, before, after });
+        self.push(AuditEntry { author: by.clone(), what, before, after });
     }
 
     /// The changes since the last call.
-    pub fn take(&self) -> Vec<Changed> {
+    pub fn drain(&self) -> Vec<AuditEntry> {
         core::mem::take(&mut lock(&self.state).waiting)
     }
 
     /// Who has made changes without a line of their own since the last call, and how many. Must be
     /// called once a minute.
-    pub fn take_unlisted(&self) -> Vec<(Author, u64)> {
+    pub fn drain_suppressed(&self) -> Vec<(Author, u64)> {
         let principals = core::mem::take(&mut lock(&self.state).principals).into_iter();
-        let unlisted = principals.filter(|(_, lines)| lines.unlisted > 0);
-        unlisted.map(|(who, lines)| (Author { who, from: lines.from }, lines.unlisted)).collect()
+        let suppressed = principals.filter(|(_, line_counts)| line_counts.suppressed > 0);
+        suppressed
+            .map(|(principal, line_counts)| {
+                (Author { principal, address: line_counts.address }, line_counts.suppressed)
+            })
+            .collect()
     }
 }
 
@@ -146,8 +150,8 @@ mod tests {
 
     use super::*;
 
-    fn by(who: &str) -> Author {
-        Author { who: who.into(), from: Ipv4Addr::LOCALHOST.into() }
+    fn by(principal: &str) -> Author {
+        Author { principal: principal.into(), address: Ipv4Addr::LOCALHOST.into() }
     }
 
     proptest! {
@@ -169,15 +173,15 @@ mod tests {
                         log.push_counters(&by(who), text);
                     } else {
                         let ChangeText { what, before, after } = text();
-                        log.push(Changed { by: by(who), what, before, after });
+                        log.push(AuditEntry { author: by(who), what, before, after });
                     }
                 }
-                let lines = if writes { log.take() } else { Vec::new() };
-                lines.iter().for_each(|line| missing[place(&line.by.who)] -= 1);
+                let lines = if writes { log.drain() } else { Vec::new() };
+                lines.iter().for_each(|line| missing[place(&line.author.principal)] -= 1);
             }
-            log.take().iter().for_each(|line| missing[place(&line.by.who)] -= 1);
-            for (by, unlisted) in log.take_unlisted() {
-                missing[place(&by.who)] -= unlisted;
+            log.drain().iter().for_each(|line| missing[place(&line.author.principal)] -= 1);
+            for (by, unlisted) in log.drain_suppressed() {
+                missing[place(&by.principal)] -= unlisted;
             }
             prop_assert_eq!(missing, [0, 0]);
         }
@@ -193,10 +197,10 @@ mod tests {
             log.push_counters(&by("gateway"), text);
         }
         log.push_counters(&by("eve"), text);
-        let lines = log.take();
-        let of_eve = lines.iter().filter(|line| *line.by.who == *"eve").count();
+        let lines = log.drain();
+        let of_eve = lines.iter().filter(|line| *line.author.principal == *"eve").count();
         assert_eq!((lines.len(), of_eve), (101, 1));
         assert!(lines.iter().all(|line| line.what.len() <= TEXT_BYTES_MAX + '…'.len_utf8()));
-        assert_eq!(log.take_unlisted(), [(by("gateway"), 4900)]);
+        assert_eq!(log.drain_suppressed(), [(by("gateway"), 4900)]);
     }
 }

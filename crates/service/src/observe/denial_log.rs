@@ -19,14 +19,14 @@ use tollkeeper_policy::{Context, Handle, Request, ValueProblem};
 use crate::lock;
 
 /// The most events that may wait. Further ones are dropped.
-const WAITING_MAX: usize = 8192;
+const QUEUED_MAX: usize = 8192;
 
 /// Values of attributes are cut to this length in the log.
 const VALUE_BYTES_MAX: usize = 128;
 
 /// How many topics of advice come before those of attributes.
 const FIXED_TOPICS: u16 = 6;
-/// The time in [`LastLogged`] before the first line.
+/// The time in [`LogThrottles`] before the first line.
 const NEVER: u64 = 0;
 
 /// An event to be logged.
@@ -119,11 +119,11 @@ pub struct DueDenial {
 pub struct DenialLog {
     events: mpsc::Sender<LogEvent>,
     receiver: Mutex<Option<mpsc::Receiver<LogEvent>>>,
-    limits: LastLogged,
-    shadows: LastLogged,
-    rules: LastLogged,
-    wrong_tokens: LastLogged,
-    advice: LastLogged,
+    limits: LogThrottles,
+    shadows: LogThrottles,
+    rules: LogThrottles,
+    wrong_tokens: LogThrottles,
+    advice: LogThrottles,
     /// Tells missing attributes from invalid ones.
     pub attributes: AttributeDenials,
 }
@@ -131,34 +131,34 @@ pub struct DenialLog {
 /// For each attribute, by its number in the metrics, what was wrong when it made a check fail.
 /// All accesses are relaxed, because each number is read by itself.
 pub struct AttributeDenials {
-    missing: LastLogged,
-    invalid: LastLogged,
+    missing: LogThrottles,
+    invalid: LogThrottles,
     invalid_counts: Box<[AtomicU64]>,
 }
 
 impl AttributeDenials {
     /// Records that an attribute has made a check fail. `is_due` is called only to store the time.
-    pub(crate) fn note(&self, attribute: u16, problem: ValueProblem, now: Timestamp) {
+    pub(crate) fn record(&self, attribute: u16, problem: ValueProblem, now: Timestamp) {
         if problem == ValueProblem::Missing {
-            self.missing.is_due(attribute, now);
+            self.missing.try_acquire(attribute, now);
         } else if let Some(count) = self.invalid_counts.get(usize::from(attribute)) {
             count.fetch_add(1, Ordering::Relaxed);
-            self.invalid.is_due(attribute, now);
+            self.invalid.try_acquire(attribute, now);
         }
     }
 
     /// When an attribute was last missing, to the second.
     pub fn missing_at(&self, attribute: u16) -> Option<Timestamp> {
-        self.missing.at(attribute)
+        self.missing.last_logged_at(attribute)
     }
 
     /// When an attribute last had a value that could not be used, to the second.
     pub fn invalid_at(&self, attribute: u16) -> Option<Timestamp> {
-        self.invalid.at(attribute)
+        self.invalid.last_logged_at(attribute)
     }
 
     /// How often an attribute had a value that could not be used.
-    pub fn invalid(&self, attribute: u16) -> u64 {
+    pub fn invalid_count(&self, attribute: u16) -> u64 {
         self.invalid_counts
             .get(usize::from(attribute))
             .map_or(0, |count| count.load(Ordering::Relaxed))
@@ -166,28 +166,28 @@ impl AttributeDenials {
 }
 
 /// For each limit or each rule, the time of its last logged denial in nanoseconds, or [`NEVER`].
-struct LastLogged(Box<[AtomicU64]>);
+struct LogThrottles(Box<[AtomicU64]>);
 
-impl LastLogged {
+impl LogThrottles {
     fn new(count: usize) -> Self {
         Self((0..count).map(|_| AtomicU64::new(0)).collect())
     }
 
-    fn at(&self, number: u16) -> Option<Timestamp> {
+    fn last_logged_at(&self, number: u16) -> Option<Timestamp> {
         // Relaxed: the time is read by itself.
         let logged_at = self.0.get(usize::from(number))?.load(Ordering::Relaxed);
         (logged_at != NEVER).then(|| Timestamp::from_nanos(logged_at))
     }
 
     #[inline]
-    fn is_due(&self, number: u16, now: Timestamp) -> bool {
-        self.is_due_every(SECOND, number, now)
+    fn try_acquire(&self, number: u16, now: Timestamp) -> bool {
+        self.try_acquire_every(SECOND, number, now)
     }
 
     /// Whether `nanos` have passed since the last line. If so, `now` becomes the time of the last
     /// line.
     #[inline]
-    fn is_due_every(&self, nanos: u64, number: u16, now: Timestamp) -> bool {
+    fn try_acquire_every(&self, nanos: u64, number: u16, now: Timestamp) -> bool {
         let Some(logged_at) = self.0.get(usize::from(number)) else { return false };
         // Relaxed: only one thread wins the exchange, and logs. No other memory depends on it.
         let last = logged_at.load(Ordering::Relaxed);
@@ -202,42 +202,42 @@ impl LastLogged {
 
 impl DenialLog {
     pub(crate) fn new() -> Self {
-        let (events, receiver) = mpsc::channel(WAITING_MAX);
+        let (events, receiver) = mpsc::channel(QUEUED_MAX);
         Self {
             events,
             receiver: Mutex::new(Some(receiver)),
-            limits: LastLogged::new(LIMITS_MAX),
-            shadows: LastLogged::new(LIMITS_MAX),
-            rules: LastLogged::new(RULES_MAX),
-            wrong_tokens: LastLogged::new(1),
-            advice: LastLogged::new(usize::from(FIXED_TOPICS) + RULES_MAX),
+            limits: LogThrottles::new(LIMITS_MAX),
+            shadows: LogThrottles::new(LIMITS_MAX),
+            rules: LogThrottles::new(RULES_MAX),
+            wrong_tokens: LogThrottles::new(1),
+            advice: LogThrottles::new(usize::from(FIXED_TOPICS) + RULES_MAX),
             attributes: AttributeDenials {
-                missing: LastLogged::new(RULES_MAX),
-                invalid: LastLogged::new(RULES_MAX),
+                missing: LogThrottles::new(RULES_MAX),
+                invalid: LogThrottles::new(RULES_MAX),
                 invalid_counts: (0..RULES_MAX).map(|_| AtomicU64::new(0)).collect(),
             },
         }
     }
 
     /// The receiver of all events. Only the first call returns it.
-    pub fn take(&self) -> Option<mpsc::Receiver<LogEvent>> {
+    pub fn take_receiver(&self) -> Option<mpsc::Receiver<LogEvent>> {
         lock(&self.receiver).take()
     }
 
     /// Whether a denial should be logged now. Returns true to one thread once a second for each
     /// cause. That thread must then log it.
     #[inline]
-    pub fn is_due(&self, cause: Cause, now: Timestamp) -> bool {
+    pub fn should_log(&self, cause: Cause, now: Timestamp) -> bool {
         match cause {
-            Cause::Limit(limit) => self.limits.is_due(limit.0, now),
-            Cause::Shadow(limit) => self.shadows.is_due(limit.0, now),
-            Cause::Rule(number) | Cause::Attribute(number) => self.rules.is_due(number, now),
+            Cause::Limit(limit) => self.limits.try_acquire(limit.0, now),
+            Cause::Shadow(limit) => self.shadows.try_acquire(limit.0, now),
+            Cause::Rule(number) | Cause::Attribute(number) => self.rules.try_acquire(number, now),
         }
     }
 
     /// When a request was last logged that lacks the attribute with this number.
     pub fn last_missing(&self, attribute: u16) -> Option<Timestamp> {
-        self.rules.at(attribute)
+        self.rules.last_logged_at(attribute)
     }
 
     /// Logs a denial of a request of `handle`.
@@ -283,7 +283,7 @@ impl DenialLog {
 
     /// Logs that a client has shown a wrong token, at most once a second.
     pub(crate) fn log_wrong_token(&self, protocol: Protocol, client: IpAddr, now: Timestamp) {
-        if self.wrong_tokens.is_due(0, now) {
+        if self.wrong_tokens.try_acquire(0, now) {
             self.push(LogEvent::WrongToken(protocol, client));
         }
     }
@@ -299,7 +299,7 @@ impl DenialLog {
             AdviceTopic::Permits => 5,
             AdviceTopic::Attribute(number) => number.saturating_add(FIXED_TOPICS),
         };
-        if self.advice.is_due_every(60 * SECOND, number, now) {
+        if self.advice.try_acquire_every(60 * SECOND, number, now) {
             self.push(LogEvent::Advice(text()));
         }
     }
@@ -318,8 +318,9 @@ mod tests {
     #[test]
     fn a_denial_is_due_once_a_second_for_each_cause() {
         let denials = DenialLog::new();
-        let is_due =
-            |cause, millis: u64| denials.is_due(cause, Timestamp::from_nanos(millis * 1_000_000));
+        let is_due = |cause, millis: u64| {
+            denials.should_log(cause, Timestamp::from_nanos(millis * 1_000_000))
+        };
         let due = |limit, millis| is_due(Cause::Limit(LimitId(limit)), millis);
         assert!(due(1, 0) && !due(1, 1) && !due(1, 999));
         assert!(due(2, 500));

@@ -79,17 +79,17 @@ impl<T> Mailboxes<T> {
         &self,
         may_stay: impl Fn(&T) -> bool,
         fresh: impl Fn() -> Box<T>,
-        mut take: impl FnMut(&T),
+        mut visit: impl FnMut(&T),
     ) {
         for mailbox in lock(&self.0).iter() {
             let stays = lock(mailbox).next.as_deref().is_some_and(&may_stay);
             let fresh = (!stays).then(&fresh);
-            let taken = {
+            let drained = {
                 let Mailbox { next, late } = &mut *lock(mailbox);
                 [late.take(), fresh.and_then(|fresh| next.replace(fresh))]
             };
-            for tally in taken.iter().flatten() {
-                take(tally);
+            for tally in drained.iter().flatten() {
+                visit(tally);
             }
         }
     }

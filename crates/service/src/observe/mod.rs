@@ -27,7 +27,7 @@ pub(super) mod unserved;
 
 pub(super) mod audit;
 
-pub(super) mod notices;
+pub(super) mod webhook_events;
 
 mod redis;
 
@@ -38,25 +38,25 @@ use tollkeeper_platform::metrics::cells::Cells;
 
 use super::Service;
 
-use activity::{Activity, Monitor, Sampler, Surveys};
+use activity::{Activity, ClusterQuery, Monitor, Sampler};
 use audit::AuditLog;
 use denial_log::DenialLog;
 use denial_spans::DenialSpans;
-use notices::Notices;
+use webhook_events::WebhookEvents;
 
 pub use redis::RedisOverview;
 
 /// What the service keeps to tell people.
-pub(super) struct ObservePart {
+pub(super) struct ObserveContext {
     cells: Arc<Cells>,
     activity: Activity,
     denials: DenialLog,
     denial_spans: DenialSpans,
     audit: AuditLog,
-    notices: Notices,
+    webhook_events: WebhookEvents,
 }
 
-impl ObservePart {
+impl ObserveContext {
     pub(super) fn new(seed: &Seed) -> Self {
         Self {
             cells: Cells::new(),
@@ -64,7 +64,7 @@ impl ObservePart {
             denials: DenialLog::new(),
             denial_spans: DenialSpans::new(seed),
             audit: AuditLog::default(),
-            notices: Notices::new(seed),
+            webhook_events: WebhookEvents::new(seed),
         }
     }
 }
@@ -93,8 +93,8 @@ impl Service {
 
     /// Notices that wait to be delivered.
     #[inline]
-    pub fn notices(&self) -> &Notices {
-        &self.observe.notices
+    pub fn webhook_events(&self) -> &WebhookEvents {
+        &self.observe.webhook_events
     }
 
     /// What this node has seen of its traffic.
@@ -109,13 +109,17 @@ impl Service {
     }
 
     /// What all nodes together have seen.
-    pub fn surveys(&self) -> Surveys<'_> {
-        Surveys { core: &self.core, monitor: self.monitor(), denial_spans: self.denial_spans() }
+    pub fn cluster_query(&self) -> ClusterQuery<'_> {
+        ClusterQuery {
+            core: &self.core,
+            monitor: self.monitor(),
+            denial_spans: self.denial_spans(),
+        }
     }
 
     /// Which limits and rules never apply.
     pub fn sampler(&self) -> Sampler<'_> {
-        Sampler { core: &self.core, liveness: &self.activity().liveness, cells: self.cells() }
+        Sampler { core: &self.core, coverage: &self.activity().coverage, cells: self.cells() }
     }
 
     /// The nodes and keys of Redis clients.

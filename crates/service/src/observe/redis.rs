@@ -7,7 +7,7 @@ use tollkeeper_redis::known;
 
 use crate::{Core, RedisNode, RedisState, lock};
 
-use super::activity::{Answer, PeerRequest};
+use super::activity::{PeerRequest, PeerResponse};
 
 /// Lists the nodes and the keys of Redis clients.
 #[derive(Clone, Copy)]
@@ -18,13 +18,14 @@ pub struct RedisOverview<'a> {
 
 impl RedisOverview<'_> {
     /// Asks the other nodes where Redis clients reach them.
-    pub async fn find_nodes(self) {
-        let answers =
-            self.core.peers().ask_others(PeerRequest::RedisNode).await.unwrap_or_default();
-        let found = answers.into_iter().filter_map(|(number, answer)| match answer? {
-            Answer::RedisNode(node) => Some(RedisNode { number, ..node? }),
-            _ => None,
-        });
+    pub async fn discover_nodes(self) {
+        let peer_responses =
+            self.core.peers().query_peers(PeerRequest::RedisNode).await.unwrap_or_default();
+        let found =
+            peer_responses.into_iter().filter_map(|(number, peer_response)| match peer_response? {
+                PeerResponse::RedisNode(node) => Some(RedisNode { number, ..node? }),
+                _ => None,
+            });
         *lock(&self.redis.others) = found.collect();
     }
 
@@ -34,7 +35,7 @@ impl RedisOverview<'_> {
         let mut nodes = lock(&self.redis.others).clone();
         let peers = self.core.peers();
         if !nodes.is_empty() || peers.is_in_contact() {
-            nodes.extend(self.redis.own.get().cloned());
+            nodes.extend(self.redis.local_node.get().cloned());
         }
 
         let leader = peers.other_leader();
@@ -56,7 +57,7 @@ impl RedisOverview<'_> {
         for page in (0..PAGES).map_while(|index| self.core.state.store().page(index)) {
             for entry in page.live(now).filter(|entry| entry.database() < DATABASES) {
                 let key = keys.key(entry.name());
-                if !is_selected(key, entry) || known::is_only_a_time(entry) {
+                if !is_selected(key, entry) || known::is_timestamp_key(entry) {
                     continue;
                 }
 

@@ -14,7 +14,7 @@ use tollkeeper_platform::metrics::cells::Protocol;
 use crate::lock;
 
 /// The log has one line for a case in this many seconds.
-const LOG_EVERY_SECONDS: u32 = 10;
+const LOG_INTERVAL_SECONDS: u32 = 10;
 
 /// The console shows a case for this many seconds.
 const RECENT_SECONDS: u32 = 60;
@@ -26,7 +26,7 @@ const DETAIL_CHARS_MAX: usize = 160;
 const DETAILS_MAX: usize = 16;
 
 /// The detail for a caller that has closed its connection, or reset its stream, too early.
-pub const LEFT_EARLY: &str = "a client has left before its answer";
+pub const DISCONNECTED_EARLY: &str = "a client has left before its answer";
 
 /// Why a caller got no decision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -52,7 +52,7 @@ pub enum UnservedCause {
     /// Its request is not valid.
     BadRequest,
     /// It gave up before the decision.
-    GivenUp,
+    CallerGone,
     /// Its Lua script is not allowed, does not compile, or has exceeded its budget.
     RefusedScript,
     /// Its command of Redis, or its script, ended with an error.
@@ -75,7 +75,7 @@ impl UnservedCause {
         Self::NotFound,
         Self::NotAllowed,
         Self::BadRequest,
-        Self::GivenUp,
+        Self::CallerGone,
         Self::RefusedScript,
         Self::FailedCommand,
         Self::UnknownCommand,
@@ -94,7 +94,7 @@ impl UnservedCause {
             Self::NotFound => "not_found",
             Self::NotAllowed => "not_allowed",
             Self::BadRequest => "bad_request",
-            Self::GivenUp => "given_up",
+            Self::CallerGone => "given_up",
             Self::RefusedScript => "refused_script",
             Self::FailedCommand => "failed_command",
             Self::UnknownCommand => "unknown_command",
@@ -144,11 +144,11 @@ impl UnservedCause {
                 "give the client a certificate or a token, and its principal the right"
             }
             (Self::BadRequest, _) => "correct what the client sends",
-            (Self::GivenUp, Protocol::Http | Protocol::Resp) => {
+            (Self::CallerGone, Protocol::Http | Protocol::Resp) => {
                 "if this is frequent, raise the gateway's `timeout`, or set \
                  `--answer-within` below it"
             }
-            (Self::GivenUp, _) => "if this is frequent, raise the gateway's `timeout`",
+            (Self::CallerGone, _) => "if this is frequent, raise the gateway's `timeout`",
             (Self::UnknownCommand, _) => {
                 "a limiter that needs this command may let all requests pass, so check that it \
                  still denies; docs/reference/redis-commands.md lists the commands"
@@ -174,22 +174,22 @@ struct Tally {
     /// Whether a caller was described since the last line of the log. Later ones are only counted,
     /// so a flood takes no lock. It stays false for a cause with a line per detail.
     is_described: AtomicBool,
-    cases: Mutex<Cases>,
+    groups: Mutex<ErrorGroups>,
 }
 
 #[derive(Default)]
-struct Cases {
+struct ErrorGroups {
     /// The details that are reported by themselves, each with its count.
-    by_detail: Vec<(Case, u64)>,
+    by_detail: Vec<(ErrorGroup, u64)>,
     /// All other callers.
-    rest: Case,
+    other: ErrorGroup,
     /// How many callers were counted in `by_detail`, also in cases that are forgotten.
     counted_by_detail: u64,
 }
 
 /// Callers that share a line in the log and a note in the console.
 #[derive(Default)]
-struct Case {
+struct ErrorGroup {
     client: Option<IpAddr>,
     detail: String,
     /// The count at the last line of the log.
@@ -210,14 +210,14 @@ pub struct UnservedLine {
     /// One of them, if its address is known.
     pub client: Option<IpAddr>,
     /// What happened to it, and what helps.
-    pub sentence: String,
+    pub message: String,
 }
 
 impl Unserved {
     /// Counts a caller. `detail` says what happened, and may contain what the caller has sent. For
     /// commands and scripts, callers with the same detail are counted together.
     #[cold]
-    pub fn note(&self, cause: UnservedCause, client: Option<IpAddr>, detail: &dyn Display) {
+    pub fn record(&self, cause: UnservedCause, client: Option<IpAddr>, detail: &dyn Display) {
         let tally = &self.0[cause as usize];
         // The flag only saves work: the lock orders everything else.
         if tally.is_described.load(Ordering::Relaxed) {
@@ -229,15 +229,15 @@ impl Unserved {
         let detail: String =
             detail.to_string().chars().take(DETAIL_CHARS_MAX).map(visible).collect();
 
-        let mut cases = lock(&tally.cases);
-        let case = if cause.has_line_per_detail() {
-            cases.count_by_detail(&detail)
+        let mut error_groups = lock(&tally.groups);
+        let error_group = if cause.has_line_per_detail() {
+            error_groups.count_by_detail(&detail)
         } else {
-            &mut cases.rest
+            &mut error_groups.other
         };
-        case.client = client;
-        case.detail = detail;
-        case.recent_seconds = RECENT_SECONDS;
+        error_group.client = client;
+        error_group.detail = detail;
+        error_group.recent_seconds = RECENT_SECONDS;
         tally.is_described.store(!cause.has_line_per_detail(), Ordering::Relaxed);
         tally.count.fetch_add(1, Ordering::Relaxed);
     }
@@ -252,14 +252,14 @@ impl Unserved {
     pub fn tick(&self, protocol: Protocol) -> Vec<UnservedLine> {
         let mut lines = Vec::new();
         for (cause, tally) in UnservedCause::ALL.into_iter().zip(&self.0) {
-            let mut cases = lock(&tally.cases);
-            for (case, count) in cases.with_counts(self.count(cause)) {
-                let Some(count) = case.tick(count) else { continue };
+            let mut error_groups = lock(&tally.groups);
+            for (error_group, count) in error_groups.with_counts(self.count(cause)) {
+                let Some(count) = error_group.tick(count) else { continue };
                 tally.is_described.store(false, Ordering::Relaxed);
-                let sentence = sentence(protocol, cause, &case.detail);
-                lines.push(UnservedLine { cause, count, client: case.client, sentence });
+                let message = format_message(protocol, cause, &error_group.detail);
+                lines.push(UnservedLine { cause, count, client: error_group.client, message });
             }
-            cases.by_detail.retain(|(case, _)| case.recent_seconds > 0);
+            error_groups.by_detail.retain(|(error_group, _)| error_group.recent_seconds > 0);
         }
         lines
     }
@@ -268,43 +268,45 @@ impl Unserved {
     pub fn recent(&self, protocol: Protocol) -> Vec<UnservedLine> {
         let mut lines = Vec::new();
         for (cause, tally) in UnservedCause::ALL.into_iter().zip(&self.0) {
-            let mut cases = lock(&tally.cases);
-            let cases = cases.with_counts(self.count(cause));
-            for (case, count) in cases.filter(|(case, _)| case.recent_seconds > 0) {
-                let sentence = sentence(protocol, cause, &case.detail);
-                lines.push(UnservedLine { cause, count, client: case.client, sentence });
+            let mut error_groups = lock(&tally.groups);
+            let error_groups = error_groups.with_counts(self.count(cause));
+            for (error_group, count) in
+                error_groups.filter(|(error_group, _)| error_group.recent_seconds > 0)
+            {
+                let message = format_message(protocol, cause, &error_group.detail);
+                lines.push(UnservedLine { cause, count, client: error_group.client, message });
             }
         }
         lines
     }
 }
 
-impl Cases {
+impl ErrorGroups {
     /// Counts a caller in the case with this detail, unless there are too many. Returns its case.
-    fn count_by_detail(&mut self, detail: &str) -> &mut Case {
-        let index = self.by_detail.iter().position(|(case, _)| case.detail == detail);
+    fn count_by_detail(&mut self, detail: &str) -> &mut ErrorGroup {
+        let index = self.by_detail.iter().position(|(error_group, _)| error_group.detail == detail);
         let index = index.unwrap_or(self.by_detail.len());
         if index == DETAILS_MAX {
-            return &mut self.rest;
+            return &mut self.other;
         }
 
         if index == self.by_detail.len() {
             self.by_detail.push(Default::default());
         }
-        let (case, count) = &mut self.by_detail[index];
+        let (error_group, count) = &mut self.by_detail[index];
         *count += 1;
         self.counted_by_detail += 1;
-        case
+        error_group
     }
 
     /// Each case with its count. `total` is that of the cause, read under the lock.
-    fn with_counts(&mut self, total: u64) -> impl Iterator<Item = (&mut Case, u64)> {
-        let by_detail = self.by_detail.iter_mut().map(|(case, count)| (case, *count));
-        by_detail.chain([(&mut self.rest, total - self.counted_by_detail)])
+    fn with_counts(&mut self, total: u64) -> impl Iterator<Item = (&mut ErrorGroup, u64)> {
+        let by_detail = self.by_detail.iter_mut().map(|(error_group, count)| (error_group, *count));
+        by_detail.chain([(&mut self.other, total - self.counted_by_detail)])
     }
 }
 
-impl Case {
+impl ErrorGroup {
     /// Lets a second pass. If a line is due, returns how many callers it is about.
     fn tick(&mut self, count: u64) -> Option<u64> {
         self.quiet_seconds = self.quiet_seconds.saturating_sub(1);
@@ -312,14 +314,14 @@ impl Case {
         if count == self.logged || self.quiet_seconds > 0 {
             return None;
         }
-        self.quiet_seconds = LOG_EVERY_SECONDS;
+        self.quiet_seconds = LOG_INTERVAL_SECONDS;
         self.recent_seconds = RECENT_SECONDS;
         Some(count - std::mem::replace(&mut self.logged, count))
     }
 }
 
-fn sentence(protocol: Protocol, cause: UnservedCause, detail: &str) -> String {
-    let (flag, lacking) = match protocol {
+fn format_message(protocol: Protocol, cause: UnservedCause, detail: &str) -> String {
+    let (flag, missing) = match protocol {
         Protocol::Binary => ("--listen", "decision"),
         Protocol::Admin => ("--admin", "answer"),
         Protocol::Resp => ("--resp", "decision"),
@@ -327,7 +329,7 @@ fn sentence(protocol: Protocol, cause: UnservedCause, detail: &str) -> String {
         Protocol::Envoy => ("--rls", "decision"),
     };
     let detail = detail.trim_end_matches('.');
-    format!("callers of `{flag}` get no {lacking}: {detail}; {}", cause.help(protocol))
+    format!("callers of `{flag}` get no {missing}: {detail}; {}", cause.help(protocol))
 }
 
 #[cfg(test)]
@@ -339,7 +341,7 @@ mod tests {
         let (unserved, mut lines) = (Unserved::default(), Vec::new());
         for second in 0..200 {
             for _ in 0..if second < 25 { 100 } else { 0 } {
-                unserved.note(UnservedCause::NotFound, None, &second);
+                unserved.record(UnservedCause::NotFound, None, &second);
             }
             lines.extend(unserved.tick(Protocol::Envoy).iter().map(|line| (second, line.count)));
             assert_eq!(unserved.recent(Protocol::Envoy).len(), usize::from(second < 90));
@@ -351,11 +353,11 @@ mod tests {
     fn a_frequent_command_hides_no_other() {
         let (unserved, cause, mut lines) =
             (Unserved::default(), UnservedCause::UnknownCommand, Vec::new());
-        let brief = |line: &UnservedLine| (line.sentence.contains("RARE"), line.count);
+        let brief = |line: &UnservedLine| (line.message.contains("RARE"), line.count);
         for second in 0..100 {
-            (0..100).for_each(|_| unserved.note(cause, None, &"FREQUENT"));
+            (0..100).for_each(|_| unserved.record(cause, None, &"FREQUENT"));
             if second == 3 {
-                unserved.note(cause, None, &"RARE");
+                unserved.record(cause, None, &"RARE");
             }
             lines.extend(unserved.tick(Protocol::Resp).iter().map(|line| (second, brief(line))));
             let mut expected = vec![(false, 100 * (second + 1))];
@@ -370,11 +372,11 @@ mod tests {
     fn details_beyond_the_maximum_share_a_line_and_all_are_counted() {
         let (unserved, cause) = (Unserved::default(), UnservedCause::RefusedScript);
         for round in 1..=2 {
-            (0..1000).for_each(|script| unserved.note(cause, None, &(round * 1000 + script)));
+            (0..1000).for_each(|script| unserved.record(cause, None, &(round * 1000 + script)));
             let lines = unserved.tick(Protocol::Resp);
             let expected = [1; DETAILS_MAX].into_iter().chain([1000 - DETAILS_MAX as u64]);
             assert!(lines.iter().map(|line| line.count).eq(expected));
-            assert!(lines[0].sentence.contains(&format!(": {round}000;")));
+            assert!(lines[0].message.contains(&format!(": {round}000;")));
             assert!((0..RECENT_SECONDS).all(|_| unserved.tick(Protocol::Resp).is_empty()));
             assert_eq!(
                 (unserved.recent(Protocol::Resp).len(), unserved.count(cause)),
@@ -387,14 +389,14 @@ mod tests {
     fn each_cause_has_its_own_count_and_a_short_printable_sentence() {
         for cause in UnservedCause::ALL {
             let unserved = Unserved::default();
-            unserved.note(cause, None, &"a\n\u{202e}\u{1b}".repeat(1000));
+            unserved.record(cause, None, &"a\n\u{202e}\u{1b}".repeat(1000));
             for protocol in Protocol::ALL {
-                let [UnservedLine { cause: found, sentence, .. }] = &unserved.recent(protocol)[..]
+                let [UnservedLine { cause: found, message, .. }] = &unserved.recent(protocol)[..]
                 else {
                     panic!("{cause:?}");
                 };
                 assert_eq!((*found, unserved.count(cause)), (cause, 1));
-                assert!(sentence.len() < 400 && sentence.bytes().all(|b| (32..127).contains(&b)));
+                assert!(message.len() < 400 && message.bytes().all(|b| (32..127).contains(&b)));
             }
         }
     }

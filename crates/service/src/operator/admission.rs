@@ -19,25 +19,27 @@ impl Submitter<'_> {
     /// If `growth` would exceed a maximum, or the memory for records.
     pub fn admit_records(self, growth: Growth) -> Result<(), ChangeError> {
         let loaded = self.core.policy.load();
-        for (what, count, more, max) in [
+        for (record_kind, count, additional, max) in [
             ("identities", loaded.identities.count(), growth.identities, IDENTITIES_MAX),
             (
                 "tiers and attributes of accounts",
-                loaded.identities.accounts(),
+                loaded.identities.account_record_count(),
                 growth.accounts,
                 IDENTITIES_MAX,
             ),
             ("overrides", loaded.overrides().records().count(), growth.overrides, OVERRIDES_MAX),
         ] {
-            if more > max.saturating_sub(count) as u64 {
-                return Err(CapacityError::Records { what, count, more, max }.into());
+            if additional > max.saturating_sub(count) as u64 {
+                return Err(
+                    CapacityError::Records { what: record_kind, count, additional, max }.into()
+                );
             }
         }
 
         let kind =
             if growth.overrides > 0 { OperatorRecord::Override } else { OperatorRecord::Identity };
         self.memory
-            .has_room_for_records(kind, growth.bytes)
+            .check_record_capacity(kind, growth.bytes)
             .map_err(CapacityError::RecordMemory)?;
         Ok(())
     }

@@ -8,10 +8,10 @@ use tollkeeper_policy::{
 use crate::observe::audit::ChangeText;
 use crate::{Core, LoadedPolicy};
 
-use super::order_text::describe_orders;
+use super::credit_text::describe_credit_changes;
 
 /// Words the result of a change that the cluster has not answered, and that may be in force or not.
-pub fn perhaps(after: &str) -> String {
+pub fn in_doubt_text(after: &str) -> String {
     format!("perhaps {after}, because the cluster did not answer")
 }
 
@@ -38,7 +38,7 @@ pub(super) fn label(change: &OperatorChange) -> [&str; 5] {
             let tier = put.account.tier.as_deref().unwrap_or("none");
             ["accounts of ", &put.api, " set to tier ", tier, ""]
         }
-        OperatorChange::RemoveIdentity { api, .. } if change.is_of_account() => {
+        OperatorChange::RemoveIdentity { api, .. } if change.is_account_change() => {
             ["accounts of ", api, " left without a tier", "", ""]
         }
         OperatorChange::PutIdentity(Identity { api, attribute, .. }) => {
@@ -77,9 +77,9 @@ pub(super) fn describe(core: &Core, change: &OperatorChange) -> ChangeText {
                 override_text(record),
             )
         }
-        OperatorChange::RemoveOverride { api, limit, key, who, layer } => (
+        OperatorChange::RemoveOverride { api, limit, key, author, layer } => (
             override_before(core, &loaded, api, limit, key.as_deref(), *layer),
-            format!("none, by {}", printable_quoted(who)),
+            format!("none, by {}", printable_quoted(author)),
         ),
         OperatorChange::PutIdentity(put) if is_transition(&put.attribute) => {
             let what = format!("last used calendar window of an account of {}", put.api);
@@ -89,17 +89,17 @@ pub(super) fn describe(core: &Core, change: &OperatorChange) -> ChangeText {
             (identity_before(&loaded, api, attribute, value), account_text(attribute, account))
         }
         OperatorChange::RemoveIdentity { api, attribute, value } => {
-            (identity_before(&loaded, api, attribute, value), none())
+            (identity_before(&loaded, api, attribute, value), none_text())
         }
         OperatorChange::PutPrincipal(put) => {
             (principal_before(&loaded, &put.name), principal_text(put))
         }
-        OperatorChange::RemovePrincipal(name) => (principal_before(&loaded, name), none()),
+        OperatorChange::RemovePrincipal(name) => (principal_before(&loaded, name), none_text()),
         OperatorChange::Batch(changes) => {
             (Target::named("records"), format!("{} changed", changes.len()))
         }
         OperatorChange::Credits(orders) => {
-            (Target::named("credits"), describe_orders(core, orders))
+            (Target::named("credits"), describe_credit_changes(core, orders))
         }
         OperatorChange::SetCounters(set) => {
             (Target::named("counters"), format!("{} used", set.used))
@@ -118,24 +118,24 @@ fn override_before(
     layer: u8,
 ) -> Target {
     let stored = loaded.overrides().records().get(layer_id(override_id(api, limit, key), layer));
-    let running = stored.filter(|set| !set.record.has_ended(core.now().utc));
-    let before = running.map_or_else(none, |set| override_text(&set.record));
+    let running = stored.filter(|set| !set.record.is_expired(core.now().utc));
+    let before = running.map_or_else(none_text, |set| override_text(&set.record));
 
-    let whom = whom(&loaded.policy, api, key);
+    let customer = key_text(&loaded.policy, api, key);
     let on_top = if layer > 0 { " on top" } else { "" };
-    Target { what: format!("override{on_top} of {api}.{limit} for {whom}"), before }
+    Target { what: format!("override{on_top} of {api}.{limit} for {customer}"), before }
 }
 
 /// The name of a principal, and its present state.
 fn principal_before(loaded: &LoadedPolicy, name: &str) -> Target {
-    let before = loaded.principals.named(name).map_or_else(none, principal_text);
+    let before = loaded.principals.find_by_name(name).map_or_else(none_text, principal_text);
     Target { what: format!("principal {name}"), before }
 }
 
 /// The name of an identity or of an account's record, and its present state.
 fn identity_before(loaded: &LoadedPolicy, api: &str, attribute: &str, hash: &[u8]) -> Target {
     let before = loaded.identities.get(api, attribute, hash);
-    let before = before.map_or_else(none, |before| account_text(attribute, &before.into()));
+    let before = before.map_or_else(none_text, |before| account_text(attribute, &before.into()));
 
     let what = if attribute == ACCOUNT {
         format!("tier of an account of {api}")
@@ -147,13 +147,13 @@ fn identity_before(loaded: &LoadedPolicy, api: &str, attribute: &str, hash: &[u8
     Target { what, before }
 }
 
-fn none() -> String {
+fn none_text() -> String {
     "none".to_owned()
 }
 
 /// The key of an override. Values that identify accounts, cookies, parameters and tokens are
 /// hashed, because they may be secrets.
-fn whom(policy: &Policy, api: &str, key: Option<&[(String, String)]>) -> String {
+fn key_text(policy: &Policy, api: &str, key: Option<&[(String, String)]>) -> String {
     let Some(key) = key else { return "*".to_owned() };
 
     let mut parts = Vec::new();
@@ -169,7 +169,7 @@ fn whom(policy: &Policy, api: &str, key: Option<&[(String, String)]>) -> String 
 }
 
 fn is_secret(policy: &Policy, api: &str, attribute: &str) -> bool {
-    let Some(handle) = policy.handle_of(api, None) else { return false };
+    let Some(handle) = policy.find_handle(api, None) else { return false };
     let origin = handle.slot(attribute).and_then(|slot| handle.slots().origin(slot));
     matches!(
         origin,
@@ -178,12 +178,12 @@ fn is_secret(policy: &Policy, api: &str, attribute: &str) -> bool {
 }
 
 fn override_text(record: &OverrideRecord) -> String {
-    let OverrideRecord { quota, mode, who, reason, .. } = record;
+    let OverrideRecord { quota, mode, author, reason, .. } = record;
     let mode = mode.map_or("unchanged", |mode| mode.name());
     let quota = quota.as_deref().unwrap_or("unchanged");
-    let who = printable_quoted(who);
+    let author = printable_quoted(author);
     let reason = printable_quoted(reason);
-    format!("mode {mode}, quota {quota}, by {who}, reason {reason}")
+    format!("mode {mode}, quota {quota}, by {author}, reason {reason}")
 }
 
 fn account_text(attribute: &str, account: &Account) -> String {
@@ -193,8 +193,8 @@ fn account_text(attribute: &str, account: &Account) -> String {
 }
 
 fn principal_text(principal: &Principal) -> String {
-    let Principal { token, rights, apis, .. } = principal;
+    let Principal { token, permissions, apis, .. } = principal;
     let apis = if apis.is_empty() { "all".to_owned() } else { apis.join(",") };
     let token = if token.is_some() { "a token" } else { "no token" };
-    format!("may {rights}, apis {apis}, {token}")
+    format!("may {permissions}, apis {apis}, {token}")
 }

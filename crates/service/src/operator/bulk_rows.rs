@@ -2,16 +2,16 @@
 
 use std::sync::Arc;
 
-use tollkeeper_engine::group::Undecided;
+use tollkeeper_engine::batch::SubmitError;
 use tollkeeper_policy::{OperatorChange, batches};
 
 use crate::observe::audit::Author;
-use crate::{Core, LoadedPolicy, NewerChange, Service};
+use crate::{Core, GatedChange, LoadedPolicy, Service};
 
 use super::change_queue::PendingSave;
 use super::records::InvalidChange;
-use super::rows::{Keep, ROWS_MAX, Row, RowPlan, RowsReport};
-use super::submit::{AuditLines, RowsError, Submitter, Weighed, add_note};
+use super::rows::{PlanMode, ROWS_MAX, Row, RowPlan, RowsReport};
+use super::submit::{AuditLines, RowsError, Submitter, WeightedChanges, add_note};
 use super::transitions::Transitions;
 
 /// Plans many rows on a thread of their own, and submits their changes in small batches.
@@ -29,12 +29,12 @@ impl BulkRows<'_> {
     pub async fn check(self, rows: Vec<Row>) -> Result<RowsReport, RowsError> {
         // An export begins by checking an empty list of rows. That must also work while some nodes
         // are too old for batches, so in that case this node does not catch up with the log first.
-        if !rows.is_empty() || self.service.peers().obstacle_to(NewerChange::Batch).is_none() {
-            self.submitter.catch_up().await?;
+        if !rows.is_empty() || self.service.peers().upgrade_blocker(GatedChange::Batch).is_none() {
+            self.submitter.read_barrier().await?;
         }
         let (report, changes) = self.plan(rows).await?;
         if report.is_valid() {
-            self.submitter.check_for_members(&changes)?;
+            self.submitter.check_members_support(&changes)?;
         }
         Ok(report)
     }
@@ -44,12 +44,12 @@ impl BulkRows<'_> {
     /// # Errors
     /// Some rows may be in force despite an error. It is safe to send them again.
     pub async fn apply(self, by: Author, rows: Vec<Row>) -> Result<RowsReport, RowsError> {
-        self.submitter.catch_up().await?;
+        self.submitter.read_barrier().await?;
         let (report, changes) = self.plan(rows).await?;
         if !report.is_valid() {
             return Ok(report);
         }
-        self.submitter.check_for_members(&changes)?;
+        self.submitter.check_members_support(&changes)?;
         self.submitter.admit_records(report.growth)?;
 
         let mut lines = AuditLines::new(self.submitter, by, changes.len());
@@ -65,7 +65,7 @@ impl BulkRows<'_> {
         Ok(report)
     }
 
-    async fn plan(self, rows: Vec<Row>) -> Result<(RowsReport, Weighed), RowsError> {
+    async fn plan(self, rows: Vec<Row>) -> Result<(RowsReport, WeightedChanges), RowsError> {
         if rows.len() > ROWS_MAX {
             return Err(InvalidChange::TooManyRows(rows.len()).into());
         }
@@ -74,13 +74,13 @@ impl BulkRows<'_> {
         let service = Arc::clone(self.service);
         tokio::task::spawn_blocking(move || plan_rows(&service, &loaded, rows))
             .await
-            .map_err(|_| RowsError::Undecided(Undecided::Stopping))
+            .map_err(|_| RowsError::Undecided(SubmitError::Stopping))
     }
 }
 
 /// What rows do, and their changes in the order in which to make them. This blocks.
-fn plan_rows(core: &Core, loaded: &LoadedPolicy, rows: Vec<Row>) -> (RowsReport, Weighed) {
-    let mut plan = RowPlan::new(loaded, Keep::Differences);
+fn plan_rows(core: &Core, loaded: &LoadedPolicy, rows: Vec<Row>) -> (RowsReport, WeightedChanges) {
+    let mut plan = RowPlan::new(loaded, PlanMode::ChangedOnly);
     let mut reports = Vec::new();
     let mut row_of_change = Vec::new();
     for (index, row) in rows.into_iter().enumerate() {
@@ -91,9 +91,9 @@ fn plan_rows(core: &Core, loaded: &LoadedPolicy, rows: Vec<Row>) -> (RowsReport,
 
     let transitions = Transitions::plan(core, loaded, &plan.changes);
     plan.growth += transitions.growth;
-    for (change, note) in transitions.notes {
+    for (change, warning) in transitions.notes {
         if let Ok(report) = &mut reports[row_of_change[change]] {
-            add_note(&mut report.warning, note);
+            add_note(&mut report.warning, warning);
         }
     }
 
@@ -112,5 +112,5 @@ fn sort_key(change: &OperatorChange) -> (bool, &[u8]) {
         OperatorChange::RemoveIdentity { value, .. } => value,
         _ => &[],
     };
-    (!change.is_of_account(), hash)
+    (!change.is_account_change(), hash)
 }

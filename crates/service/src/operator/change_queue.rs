@@ -17,24 +17,24 @@ use tollkeeper_policy::OperatorChange;
 use crate::lock;
 
 /// The most changes that may wait. Further ones are refused.
-const WAITING_MAX: usize = 65_536;
+const QUEUED_MAX: usize = 65_536;
 
 /// Operator changes that wait to be written to disk.
 #[derive(Default)]
 pub struct ChangeQueue {
     queue: Mutex<Queue>,
-    filled: Condvar,
+    not_empty: Condvar,
     /// Whether there is a thread that writes changes to disk.
     is_saving: AtomicBool,
     /// Whether the last write has failed.
     is_failing: AtomicBool,
     /// Whether the node has started on a full disk, and has not been able to write since.
-    waits_for_disk_space: AtomicBool,
+    is_disk_full: AtomicBool,
     /// Whether setting counters is refused, because too many were set since the last snapshots.
     refuses_counters: AtomicBool,
     /// Every snapshot that a restart may load contains the counters set by changes up to this
     /// number.
-    in_snapshots: AtomicU64,
+    snapshotted_through: AtomicU64,
 }
 
 #[derive(Default)]
@@ -63,13 +63,13 @@ pub enum NoCapacity {
         "operator changes arrive faster than they can be written to disk; this one was not \
          made: try again later"
     )]
-    InQueue,
+    QueueFull,
     /// Operator: the node has started on a full disk.
     #[error(
         "the disk of the data directory has been full since the server started, so the change was \
          not made: make room, and try again"
     )]
-    OnDisk,
+    DiskFull,
 }
 
 /// Resolves once a change is on disk, or once writing it has failed.
@@ -133,20 +133,20 @@ impl ChangeQueue {
     }
 
     /// Refuses all changes until a write succeeds.
-    pub fn wait_for_disk_space(&self) {
+    pub fn set_disk_full(&self) {
         self.is_failing.store(true, Ordering::Relaxed);
-        self.waits_for_disk_space.store(true, Ordering::Relaxed);
+        self.is_disk_full.store(true, Ordering::Relaxed);
     }
 
     /// Whether the node has started on a full disk, and has not been able to write since.
-    pub fn waits_for_disk_space(&self) -> bool {
-        self.waits_for_disk_space.load(Ordering::Relaxed)
+    pub fn is_disk_full(&self) -> bool {
+        self.is_disk_full.load(Ordering::Relaxed)
     }
 
     /// Notes whether the whole file of changes could be written.
-    pub fn note_write(&self, saved: Result<(), NotSaved>) {
+    pub fn record_write(&self, saved: Result<(), NotSaved>) {
         if saved.is_ok() {
-            self.waits_for_disk_space.store(false, Ordering::Relaxed);
+            self.is_disk_full.store(false, Ordering::Relaxed);
         }
         self.is_failing.store(saved.is_err(), Ordering::Relaxed);
     }
@@ -162,17 +162,17 @@ impl ChangeQueue {
         if !self.is_saving.load(Ordering::Acquire) {
             return None;
         }
-        Some(ChangeLock { queue: lock(&self.queue), filled: &self.filled })
+        Some(ChangeLock { queue: lock(&self.queue), filled: &self.not_empty })
     }
 
     /// Tests whether one more change may be made now.
     ///
     /// # Errors
     /// See [`NoCapacity`].
-    pub fn has_capacity(&self) -> Result<(), NoCapacity> {
+    pub fn check_capacity(&self) -> Result<(), NoCapacity> {
         match self.lock() {
-            Some(_) if self.waits_for_disk_space() => Err(NoCapacity::OnDisk),
-            Some(lock) if lock.queue.waiting.len() >= WAITING_MAX => Err(NoCapacity::InQueue),
+            Some(_) if self.is_disk_full() => Err(NoCapacity::DiskFull),
+            Some(lock) if lock.queue.waiting.len() >= QUEUED_MAX => Err(NoCapacity::QueueFull),
             _ => Ok(()),
         }
     }
@@ -189,31 +189,31 @@ impl ChangeQueue {
     /// See [`NoCapacity`].
     pub fn lock_to_set_counters(&self) -> Result<Option<ChangeLock<'_>>, NoCapacity> {
         match self.lock() {
-            Some(_) if self.waits_for_disk_space() => Err(NoCapacity::OnDisk),
-            Some(_) if self.refuses_counters.load(Ordering::Relaxed) => Err(NoCapacity::InQueue),
-            Some(lock) if lock.queue.waiting.len() >= WAITING_MAX => Err(NoCapacity::InQueue),
+            Some(_) if self.is_disk_full() => Err(NoCapacity::DiskFull),
+            Some(_) if self.refuses_counters.load(Ordering::Relaxed) => Err(NoCapacity::QueueFull),
+            Some(lock) if lock.queue.waiting.len() >= QUEUED_MAX => Err(NoCapacity::QueueFull),
             lock => Ok(lock),
         }
     }
 
     /// Takes all changes that wait. If there are none, waits for one, but no longer than `timeout`.
-    pub fn take(&self, timeout: Duration) -> ChangeBatch {
+    pub fn drain_timeout(&self, timeout: Duration) -> ChangeBatch {
         let queue = lock(&self.queue);
         let is_empty = |queue: &mut Queue| queue.waiting.is_empty() && !queue.is_closed;
-        let waited = self.filled.wait_timeout_while(queue, timeout, is_empty);
+        let waited = self.not_empty.wait_timeout_while(queue, timeout, is_empty);
         let (mut queue, _) = waited.unwrap_or_else(PoisonError::into_inner);
-        queue.take()
+        queue.drain()
     }
 
     /// Closes the queue: no more changes will come. Wakes the thread that waits in
-    /// [`ChangeQueue::take`].
+    /// [`ChangeQueue::drain_timeout`].
     pub fn close(&self) {
         lock(&self.queue).is_closed = true;
-        self.filled.notify_all();
+        self.not_empty.notify_all();
     }
 
     /// With `true`, requests to set counters are refused until a call with `false`.
-    pub fn refuse_counters(&self, refuse: bool) {
+    pub fn set_refuses_counters(&self, refuse: bool) {
         self.refuses_counters.store(refuse, Ordering::Relaxed);
     }
 
@@ -224,19 +224,19 @@ impl ChangeQueue {
 
     /// Notes that every snapshot that a restart may load contains the counters set by changes up to
     /// `number`.
-    pub fn note_in_snapshots(&self, number: u64) {
-        self.in_snapshots.fetch_max(number, Ordering::Relaxed);
+    pub fn set_snapshotted_through(&self, number: u64) {
+        self.snapshotted_through.fetch_max(number, Ordering::Relaxed);
     }
 
     /// Every snapshot that a restart may load contains the counters set by changes up to this
     /// number. So the file of changes no longer needs them.
-    pub fn in_snapshots(&self) -> u64 {
-        self.in_snapshots.load(Ordering::Relaxed)
+    pub fn snapshotted_through(&self) -> u64 {
+        self.snapshotted_through.load(Ordering::Relaxed)
     }
 }
 
 impl Queue {
-    fn take(&mut self) -> ChangeBatch {
+    fn drain(&mut self) -> ChangeBatch {
         ChangeBatch {
             changes: core::mem::take(&mut self.waiting),
             replies: core::mem::take(&mut self.replies),
@@ -265,8 +265,8 @@ impl ChangeLock<'_> {
     }
 
     /// Takes all changes that wait.
-    pub fn take(&mut self) -> ChangeBatch {
-        self.queue.take()
+    pub fn drain(&mut self) -> ChangeBatch {
+        self.queue.drain()
     }
 }
 
@@ -285,32 +285,32 @@ mod tests {
         assert!(changes.lock().is_none(), "nothing is saved yet");
         assert_eq!(PendingSave::default().await, Ok(()));
         changes.start_saving(6);
-        changes.has_capacity().unwrap();
+        changes.check_capacity().unwrap();
         let first = changes.push(change(1));
         let second = changes.lock_to_set_counters().unwrap().unwrap().push(change(2));
-        let mut batch = changes.take(Duration::ZERO);
+        let mut batch = changes.drain_timeout(Duration::ZERO);
         assert_eq!(batch.changes, [(7, change(1)), (8, change(2))]);
         assert_eq!((batch.last, batch.is_last), (8, false));
         batch.reply(Ok(()));
         assert_eq!((first.await, second.await), (Ok(()), Ok(())));
         let third = changes.lock().unwrap().push(change(3));
-        drop(changes.take(Duration::ZERO));
+        drop(changes.drain_timeout(Duration::ZERO));
         assert_eq!(third.await, Err(NotSaved), "the batch was dropped without a reply");
         changes.close();
-        assert!(changes.take(Duration::from_secs(60)).is_last);
+        assert!(changes.drain_timeout(Duration::from_secs(60)).is_last);
     }
 
     #[test]
     fn changes_are_refused_while_too_many_wait() {
         let changes = ChangeQueue::default();
         changes.start_saving(0);
-        changes.refuse_counters(true);
-        assert_eq!(changes.lock_to_set_counters().err(), Some(NoCapacity::InQueue));
-        changes.refuse_counters(false);
-        for _ in 0..WAITING_MAX {
+        changes.set_refuses_counters(true);
+        assert_eq!(changes.lock_to_set_counters().err(), Some(NoCapacity::QueueFull));
+        changes.set_refuses_counters(false);
+        for _ in 0..QUEUED_MAX {
             drop(changes.lock_to_set_counters().unwrap().unwrap().push(change(1)));
         }
-        assert_eq!(changes.has_capacity(), Err(NoCapacity::InQueue));
-        assert_eq!(changes.lock_to_set_counters().err(), Some(NoCapacity::InQueue));
+        assert_eq!(changes.check_capacity(), Err(NoCapacity::QueueFull));
+        assert_eq!(changes.lock_to_set_counters().err(), Some(NoCapacity::QueueFull));
     }
 }

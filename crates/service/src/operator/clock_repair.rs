@@ -9,10 +9,10 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use tollkeeper_engine::time::{Nanos, SECOND};
-use tollkeeper_platform::clock::{ClockStep, LEAD_NANOS_MIN, wall_now};
+use tollkeeper_platform::clock::{ClockStep, WINDOW_OFFSET_NANOS_MIN, wall_now};
 use tollkeeper_policy::format_time;
 
-use crate::{Author, Changed, ClusterError, ClusterStatus, Core, Service};
+use crate::{AuditEntry, Author, ClusterError, ClusterStatus, Core, Service};
 
 /// After this time, every batch of checks that has read the old time is done.
 const BATCH_TIME_MAX: Duration = Duration::from_secs(1);
@@ -36,14 +36,14 @@ pub struct WallTime<'a> {
 impl WallTime<'_> {
     /// Makes a single node follow a step of its machine's clock, and returns the step.
     pub fn follow_system_clock(self) -> Option<ClockStep> {
-        if !self.follows_own_machine() {
+        if !self.uses_system_clock() {
             return None;
         }
-        self.core.clock.follow_system()
+        self.core.clock.sync_to_system()
     }
 
-    fn follows_own_machine(self) -> bool {
-        !self.core.is_in_cluster() && !self.core.clock.is_for_tests()
+    fn uses_system_clock(self) -> bool {
+        !self.core.is_in_cluster() && !self.core.clock.is_test_controlled()
     }
 
     /// What is wrong with the time of a node without a cluster, and what to do.
@@ -52,7 +52,7 @@ impl WallTime<'_> {
         let wall = wall_now();
         let ahead_nanos = (now.aligned() - wall).get();
         let behind_nanos = (wall - now.utc).get();
-        if !self.follows_own_machine() || ahead_nanos.max(behind_nanos) <= LEAD_NANOS_MIN {
+        if !self.uses_system_clock() || ahead_nanos.max(behind_nanos) <= WINDOW_OFFSET_NANOS_MIN {
             return None;
         }
 
@@ -75,14 +75,14 @@ impl WallTime<'_> {
     /// seconds.
     ///
     /// Checks go on, but the table is replaced by a copy. What they charge during the copy is lost.
-    fn set_windows_back(self) -> bool {
+    fn rewind_windows(self) -> bool {
         let _repairing = REPAIRING.lock().unwrap_or_else(PoisonError::into_inner);
         if self.core.now().aligned() - wall_now() <= Nanos::from_secs(1) {
             return false;
         }
 
         // The clock first, so that no check opens a window of the old time in the copy.
-        self.core.clock.set_back();
+        self.core.clock.reset_to_system();
         std::thread::sleep(BATCH_TIME_MAX);
 
         loop {
@@ -103,12 +103,12 @@ impl WallTime<'_> {
 /// If the cluster refuses, or a single node cannot save the result.
 pub async fn repair_clock(
     service: &Arc<Service>,
-    by: Author,
+    author: Author,
 ) -> Result<ClusterStatus, ClusterError> {
     let before = format_time(service.now().aligned());
     let audit = move |service: &Service, what: &str| {
         let after = format_time(service.now().aligned());
-        service.audit().push(Changed { by, what: what.to_owned(), before, after });
+        service.audit().push(AuditEntry { author, what: what.to_owned(), before, after });
     };
 
     if let Ok(cluster) = service.cluster_control() {
@@ -120,7 +120,7 @@ pub async fn repair_clock(
     // On a thread of its own, the repair also ends if the client leaves.
     let owned = Arc::clone(service);
     let repair = tokio::task::spawn_blocking(move || {
-        if !owned.wall_time().set_windows_back() {
+        if !owned.wall_time().rewind_windows() {
             return None;
         }
         audit(&owned, "clock of the node");

@@ -5,7 +5,7 @@ use tollkeeper_platform::clock::WALL_NANOS_MAX;
 use tollkeeper_policy::OperatorRecords;
 
 use crate::Core;
-use crate::headroom::keep_totals;
+use crate::headroom::configure_totals;
 
 use super::records::Records;
 
@@ -35,7 +35,7 @@ impl TestControls<'_> {
     /// # Errors
     /// See [`ForTestsError`].
     pub fn advance(self, span: Nanos) -> Result<UtcTime, ForTestsError> {
-        if !self.core.clock.is_for_tests() {
+        if !self.core.clock.is_test_controlled() {
             return Err(ForTestsError::Forbidden);
         }
         if self.core.now().utc.after(span).as_nanos() > WALL_NANOS_MAX {
@@ -44,7 +44,7 @@ impl TestControls<'_> {
 
         let now = self.core.clock.advance(span);
         // Otherwise a peek right after a jump of years would be refused.
-        self.core.state.table().reach(now);
+        self.core.state.table().advance_to(now);
         Ok(now.utc)
     }
 
@@ -56,14 +56,14 @@ impl TestControls<'_> {
     pub fn reset(self) -> Result<UtcTime, ForTestsError> {
         let now = self.advance(Nanos::new(MINUTE - self.core.now().utc.as_nanos() % MINUTE))?;
 
-        let mut empty = self.core.state.empty();
+        let mut empty = self.core.state.empty_contents();
         // Clients may still have permits and sessions. New ones must get other numbers.
         let unused = self.core.now().time.as_nanos();
         empty.saved.next_permit = unused;
         empty.saved.sessions_opened = unused;
         self.core.state.restore(empty);
 
-        keep_totals(&self.core.state, &self.core.loaded().policy, now, |_| false);
+        configure_totals(&self.core.state, &self.core.loaded().policy, now, |_| false);
         self.records.restore(OperatorRecords::default());
         Ok(now)
     }

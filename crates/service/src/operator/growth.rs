@@ -11,13 +11,12 @@ use super::change_queue::NoCapacity;
 
 /// The maximum that a change would exceed. The operator must act on it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum CapacityError {
     #[error(
-        "there may be at most {max} {what}, and there are {count}; remove some to add {more} \
+        "there may be at most {max} {what}, and there are {count}; remove some to add {additional} \
          more"
     )]
-    Records { what: &'static str, count: usize, more: u64, max: usize },
+    Records { what: &'static str, count: usize, additional: u64, max: usize },
     #[error(transparent)]
     RecordMemory(NoMemoryForRecords),
     #[error("there is no memory for more grants, which need {bytes} bytes; raise {setting}")]

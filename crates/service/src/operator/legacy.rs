@@ -8,7 +8,6 @@ use crate::LoadedPolicy;
 
 /// Operator: why nodes of format 3 would not make a change.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum NeedsUpgrade {
     #[error("an account can have a tier of its own only when all nodes are upgraded")]
     AccountTier,
@@ -32,13 +31,13 @@ pub(super) fn check_for_older_nodes(
     change: &OperatorChange,
     others: usize,
 ) -> Result<(), NeedsUpgrade> {
-    if change.is_of_account() {
+    if change.is_account_change() {
         return Err(NeedsUpgrade::AccountTier);
     }
 
     match change {
         OperatorChange::PutIdentity(Identity { api, attribute, value, .. }) => {
-            if loaded.policy.handle_of(api, None).is_some_and(|api| !api.reads_account()) {
+            if loaded.policy.find_handle(api, None).is_some_and(|api| !api.reads_account()) {
                 return Err(NeedsUpgrade::UnusedAccount { api: api.to_string() });
             }
             let is_full = loaded.identities.count() + others >= FORMAT_3_IDENTITIES_MAX;
@@ -49,7 +48,7 @@ pub(super) fn check_for_older_nodes(
         OperatorChange::SetOverride(record) => {
             let records = loaded.overrides().records();
             // Nodes remove ended overrides at different times.
-            let is_full = records.count_at(record.set_at) + others >= FORMAT_3_OVERRIDES_MAX;
+            let is_full = records.active_count(record.set_at) + others >= FORMAT_3_OVERRIDES_MAX;
             if is_full && records.get(record.id()).is_none() {
                 return Err(NeedsUpgrade::TooManyOverrides);
             }

@@ -42,9 +42,9 @@ pub(super) mod change_queue;
 
 pub(super) mod billing;
 
-mod order_text;
+mod credit_text;
 
-pub(super) mod emergency;
+pub(super) mod outage_override;
 
 mod clock_repair;
 
@@ -58,13 +58,13 @@ pub(super) mod legacy;
 
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
-use tollkeeper_policy::{Numbers, OutOfNumbers, RuleNumbers};
+use tollkeeper_policy::{IdAllocationError, IdRegistry, RuleMetricIds};
 
 use super::{
-    ChangeQueue, ChangeReply, Emergencies, LoadedPolicy, Reloads, RequestSnapshot, Service,
+    ChangeQueue, ChangeReply, LoadedPolicy, OutageOverrides, Reloads, RequestSnapshot, Service,
 };
 
-pub use billing::credits::Orders;
+pub use billing::credits::CreditSubmitter;
 pub use billing::erasure::Eraser;
 pub use billing::low_balances::LowBalances;
 pub use bulk_rows::BulkRows;
@@ -77,14 +77,14 @@ pub use submit::Submitter;
 pub use write_offs::WriteOffs;
 
 /// What the service keeps for operators, besides the policy in force.
-pub(super) struct OperatorPart {
+pub(super) struct OperatorContext {
     /// Its lock admits one change at a time. Whoever also locks `change_queue` must lock this
     /// first.
     state: Mutex<ChangeState>,
     change_queue: ChangeQueue,
     reloads: Reloads,
-    emergencies: Emergencies,
-    low_balances: billing::low_balances::FallQueue,
+    outage_overrides: OutageOverrides,
+    low_balances: billing::low_balances::LowBalanceSendQueue,
     /// Set if the node has a data directory.
     snapshots: OnceLock<RequestSnapshot>,
     /// Set on a node that runs alone.
@@ -97,28 +97,28 @@ pub type ApplyPolicy = Box<dyn Fn(String, Vec<(String, String)>) -> ChangeReply 
 
 struct ChangeState {
     /// The numbers of limits, APIs and handles. A name keeps its number across policies.
-    numbers: Numbers,
-    rule_numbers: RuleNumbers,
+    ids: IdRegistry,
+    rule_metric_ids: RuleMetricIds,
 }
 
-impl OperatorPart {
+impl OperatorContext {
     /// Begins with the first policy of a service, and numbers its limits, APIs, handles and rules.
-    pub(super) fn begin(loaded: &mut LoadedPolicy) -> Result<Self, OutOfNumbers> {
-        let mut numbers = Numbers::default();
-        let mut rule_numbers = RuleNumbers::default();
+    pub(super) fn new(loaded: &mut LoadedPolicy) -> Result<Self, IdAllocationError> {
+        let mut ids = IdRegistry::default();
+        let mut rule_metric_ids = RuleMetricIds::default();
         // The policy is not shared yet, so this always succeeds.
         if let Some(policy) = Arc::get_mut(&mut loaded.policy) {
-            numbers.assign(policy)?;
-            rule_numbers.assign(policy);
+            ids.assign(policy)?;
+            rule_metric_ids.assign(policy);
         }
 
-        let state = Mutex::new(ChangeState { numbers, rule_numbers });
+        let state = Mutex::new(ChangeState { ids, rule_metric_ids });
         Ok(Self {
             state,
             reloads: Reloads::default(),
             change_queue: ChangeQueue::default(),
-            emergencies: Emergencies::default(),
-            low_balances: billing::low_balances::FallQueue::default(),
+            outage_overrides: OutageOverrides::default(),
+            low_balances: billing::low_balances::LowBalanceSendQueue::default(),
             snapshots: OnceLock::new(),
             apply_policy: OnceLock::new(),
         })
@@ -141,8 +141,8 @@ impl Service {
     }
 
     /// What an operator wants answered while the cluster has no majority.
-    pub fn emergencies(&self) -> &Emergencies {
-        &self.operator.emergencies
+    pub fn outage_overrides(&self) -> &OutageOverrides {
+        &self.operator.outage_overrides
     }
 
     /// Replaces the policy.
@@ -178,8 +178,8 @@ impl Service {
     }
 
     /// Grants and revokes prepaid credits.
-    pub fn orders(&self) -> Orders<'_> {
-        Orders {
+    pub fn credit_submitter(&self) -> CreditSubmitter<'_> {
+        CreditSubmitter {
             core: &self.core,
             submitter: self.submitter(),
             memory: self.memory(),

@@ -13,18 +13,18 @@ use std::time::Duration;
 use tollkeeper_engine::time::UtcTime;
 use tollkeeper_platform::metrics::cells::Cells;
 use tollkeeper_policy::{
-    Identities, Numbers, OperatorRecords, OutOfNumbers, OverrideIndex, OverrideRecords, Policy,
-    Principals,
+    IdAllocationError, IdRegistry, Identities, OperatorRecords, OverrideIndex, OverrideRecords,
+    Policy, Principals,
 };
 
 use crate::headroom::RefusedKeys;
 use crate::observe::activity::Activity;
 use crate::{
-    AuditLog, ChangeReply, ClusterError, Core, LoadedPolicy, cap_limits, keep_totals, lock,
+    AuditLog, ChangeReply, ClusterError, Core, LoadedPolicy, cap_limits, configure_totals, lock,
 };
 
 use super::billing::orphans::{OrphanedBalances, check_balances};
-use super::{ApplyPolicy, OperatorPart};
+use super::{ApplyPolicy, OperatorContext};
 
 /// A policy with overrides that are compiled for it, ready to be put in force.
 pub struct PreparedPolicy {
@@ -42,9 +42,9 @@ impl PreparedPolicy {
     /// If there are no numbers left for new names.
     pub fn new(
         mut policy: Policy,
-        mut numbers: Numbers,
+        mut numbers: IdRegistry,
         overrides: &OverrideRecords,
-    ) -> Result<Self, OutOfNumbers> {
+    ) -> Result<Self, IdAllocationError> {
         numbers.assign(&mut policy)?;
         Ok(Self { overrides: OverrideIndex::new(overrides, &policy), policy, restored: None })
     }
@@ -54,18 +54,18 @@ impl PreparedPolicy {
     ///
     /// # Errors
     /// As [`PreparedPolicy::new`].
-    pub fn restoring(
+    pub fn from_snapshot(
         policy: Policy,
-        numbers: Numbers,
+        numbers: IdRegistry,
         OperatorRecords { overrides, identities, principals }: OperatorRecords,
-    ) -> Result<Self, OutOfNumbers> {
+    ) -> Result<Self, IdAllocationError> {
         let restored = Some((identities, principals));
         Ok(Self { restored, ..Self::new(policy, numbers, &overrides)? })
     }
 
     /// Takes other numbers. Compiled overrides name limits by number, so they may be compiled
     /// again.
-    fn renumber(&mut self, numbers: &mut Numbers) -> Result<(), OutOfNumbers> {
+    fn renumber(&mut self, numbers: &mut IdRegistry) -> Result<(), IdAllocationError> {
         let prepared_ids: Vec<_> = self.policy.limits().iter().map(|limit| limit.id).collect();
         numbers.assign(&mut self.policy)?;
         if !self.policy.limits().iter().map(|limit| limit.id).eq(prepared_ids) {
@@ -85,7 +85,7 @@ impl PreparedPolicy {
 pub enum ReplaceError {
     /// There are no numbers left for new names.
     #[error(transparent)]
-    Numbers(#[from] OutOfNumbers),
+    Ids(#[from] IdAllocationError),
     /// The policy has no limit for some prepaid balances.
     #[error(transparent)]
     Orphans(#[from] OrphanedBalances),
@@ -112,12 +112,12 @@ impl Reloads {
     }
 
     /// Counts a reload that failed, and remembers why.
-    pub fn note_failure(&self, reason: String, at: UtcTime) {
+    pub fn record_failure(&self, reason: String, at: UtcTime) {
         self.failed.fetch_add(1, Ordering::Relaxed);
         *lock(&self.last) = Some((reason, at));
     }
 
-    fn note_success(&self) {
+    fn record_success(&self) {
         self.succeeded.fetch_add(1, Ordering::Relaxed);
         *lock(&self.last) = None;
     }
@@ -129,7 +129,7 @@ impl Reloads {
 }
 
 /// How often to look whether a replaced policy is still in use.
-const FREE_EVERY: Duration = Duration::from_millis(10);
+const DROP_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Frees a replaced policy with its overrides, on a thread of its own. Otherwise the thread that
 /// uses it last would do so, and let its clients wait.
@@ -142,7 +142,7 @@ fn drop_in_background(loaded: Arc<LoadedPolicy>) {
 
 fn wait_until_unused(loaded: &Arc<LoadedPolicy>) {
     while Arc::strong_count(loaded) > 1 || Arc::strong_count(&loaded.policy) > 1 {
-        std::thread::sleep(FREE_EVERY);
+        std::thread::sleep(DROP_POLL_INTERVAL);
     }
 }
 
@@ -150,7 +150,7 @@ fn wait_until_unused(loaded: &Arc<LoadedPolicy>) {
 #[derive(Clone, Copy)]
 pub struct Policies<'a> {
     pub(super) core: &'a Core,
-    pub(super) operator: &'a OperatorPart,
+    pub(super) operator: &'a OperatorContext,
     pub(super) cells: &'a Cells,
     pub(super) audit: &'a AuditLog,
     pub(super) activity: &'a Activity,
@@ -167,7 +167,7 @@ impl Policies<'_> {
     /// # Errors
     /// See [`ReplaceError`]. The old policy then stays in force.
     pub fn reload(self, policy: Policy, origin: String, now: UtcTime) -> Result<(), ReplaceError> {
-        self.replace(self.prepare(policy, self.numbers())?, origin, now, self.numbers())
+        self.replace(self.prepare(policy, self.ids())?, origin, now, self.ids())
     }
 
     /// The slow part of [`Policies::reload`], which changes no decision.
@@ -177,12 +177,12 @@ impl Policies<'_> {
     pub fn prepare(
         self,
         policy: Policy,
-        mut numbers: Numbers,
-    ) -> Result<PreparedPolicy, OutOfNumbers> {
+        mut numbers: IdRegistry,
+    ) -> Result<PreparedPolicy, IdAllocationError> {
         let overrides = self.core.policy.load().overrides().records().clone();
-        self.make_room(&mut numbers, &policy)?;
+        self.reclaim_ids(&mut numbers, &policy)?;
         let prepared = PreparedPolicy::new(policy, numbers, &overrides)?;
-        self.disown_counters(&prepared.policy);
+        self.detach_counters(&prepared.policy);
         Ok(prepared)
     }
 
@@ -193,11 +193,11 @@ impl Policies<'_> {
     pub fn prepare_again(
         self,
         mut prepared: PreparedPolicy,
-        mut numbers: Numbers,
-    ) -> Result<PreparedPolicy, OutOfNumbers> {
-        self.make_room(&mut numbers, &prepared.policy)?;
+        mut numbers: IdRegistry,
+    ) -> Result<PreparedPolicy, IdAllocationError> {
+        self.reclaim_ids(&mut numbers, &prepared.policy)?;
         prepared.renumber(&mut numbers)?;
-        self.disown_counters(&prepared.policy);
+        self.detach_counters(&prepared.policy);
         Ok(prepared)
     }
 
@@ -212,13 +212,13 @@ impl Policies<'_> {
         mut prepared: PreparedPolicy,
         origin: String,
         now: UtcTime,
-        mut numbers: Numbers,
+        mut numbers: IdRegistry,
     ) -> Result<(), ReplaceError> {
         let mut state = self.operator.lock();
         // A snapshot brings its own balances and numbers.
         if prepared.restored.is_none() {
             check_balances(&self.core.state, &prepared.policy)?;
-            self.make_room(&mut numbers, &prepared.policy)?;
+            self.reclaim_ids(&mut numbers, &prepared.policy)?;
         }
         prepared.renumber(&mut numbers)?;
 
@@ -226,18 +226,18 @@ impl Policies<'_> {
         let PreparedPolicy { mut policy, mut overrides, restored } = prepared;
         let before = self.core.policy.load_full();
         self.forget_old_limits(&policy);
-        for api in numbers.new_apis(&state.numbers) {
-            self.cells.restart_api(api);
+        for api in numbers.new_apis(&state.ids) {
+            self.cells.reset_api(api);
         }
-        for rule in state.rule_numbers.assign(&mut policy) {
-            self.cells.restart(|worker| worker.rule(rule));
-            self.cells.restart(|worker| worker.rule_skips(rule));
+        for rule in state.rule_metric_ids.assign(&mut policy) {
+            self.cells.reset(|worker| worker.rule(rule));
+            self.cells.reset(|worker| worker.rule_skips(rule));
         }
 
         // Tell the state how many counters each limit may have, and at how many units a prepaid
         // balance is low.
         cap_limits(&self.core.state, &policy);
-        self.core.state.credits().watch(policy.low_levels());
+        self.core.state.credits().set_low_thresholds(policy.low_balance_thresholds());
 
         // Start the billing totals that the policy asks for. A limit that the old policy had too
         // may have been charged before its totals begin.
@@ -245,37 +245,37 @@ impl Policies<'_> {
             before.policy.limits().iter().map(|limit| (&limit.api, &limit.name)).collect();
         // Tests may have moved the clock that dates charges away from `now`.
         let kept_from =
-            if self.core.clock.is_for_tests() { self.core.now().calendar() } else { now };
-        keep_totals(&self.core.state, &policy, kept_from, |id| {
+            if self.core.clock.is_test_controlled() { self.core.now().calendar() } else { now };
+        configure_totals(&self.core.state, &policy, kept_from, |id| {
             policy.limit(id).is_some_and(|limit| old_names.contains(&(&limit.api, &limit.name)))
         });
-        state.numbers = numbers;
+        state.ids = numbers;
 
         let mut loaded = LoadedPolicy::new(policy, origin, now);
         if let Some((identities, principals)) = restored {
             loaded.identities = identities;
             loaded.principals = Arc::new(principals);
         } else {
-            overrides.follow(before.overrides().records(), &loaded.policy);
+            overrides.sync_to(before.overrides().records(), &loaded.policy);
             loaded.identities = before.identities.clone();
             loaded.principals = Arc::clone(&before.principals);
         }
         loaded.set_overrides(overrides);
 
         self.core.policy.store(Arc::new(loaded));
-        self.operator.reloads.note_success();
+        self.operator.reloads.record_success();
         drop_in_background(before);
         self.audit.policy_replaced.notify_one();
         Ok(())
     }
 
     /// The numbers of all limits, APIs and handles that are remembered.
-    pub fn numbers(self) -> Numbers {
-        self.operator.lock().numbers.clone()
+    pub fn ids(self) -> IdRegistry {
+        self.operator.lock().ids.clone()
     }
 
     /// Says how a node that runs alone applies a policy. Only the first call counts.
-    pub fn apply_with(self, apply: ApplyPolicy) {
+    pub fn set_apply_fn(self, apply: ApplyPolicy) {
         let _ = self.operator.apply_policy.set(apply);
     }
 

@@ -6,13 +6,12 @@ use tollkeeper_policy::maxima::{
     VALUE_BYTES_MAX,
 };
 use tollkeeper_policy::{
-    Handle, Identity, OverrideRecord, Policy, UnfitValue, account_attribute, did_you_mean,
+    Handle, Identity, OverrideRecord, Policy, UnusableValue, account_attribute, did_you_mean,
     is_transition,
 };
 
 /// Caller: why an identity, the record of an account, or an override is not accepted.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum RecordError {
     #[error("unknown API `{api}`; {help}")]
     UnknownApi { api: String, help: String },
@@ -43,11 +42,11 @@ pub enum RecordError {
     #[error("a value must have 1 to {ACCOUNT_VALUE_BYTES_MAX} bytes, but has {0}")]
     ValueLength(usize),
     #[error(transparent)]
-    UnfitValue(UnfitValue),
+    UnusableValue(UnusableValue),
     #[error("`{field}` may have at most {REASON_BYTES_MAX} bytes, but has {bytes}")]
     LongField { field: &'static str, bytes: usize },
     #[error("`until` must be in the future")]
-    Ended,
+    Expired,
     #[error("an override may have at most {OVERRIDE_BYTES_MAX} bytes, but has {0}")]
     LongOverride(usize),
     #[error("`layer` must be between 0 and {LAYERS_MAX}, but is {0}")]
@@ -64,8 +63,8 @@ fn accounts_clause(attributes: &[String]) -> String {
 }
 
 /// The handle of an API.
-pub(super) fn api_named<'p>(policy: &'p Policy, api: &str) -> Result<&'p Handle, RecordError> {
-    policy.handle_of(api, None).ok_or_else(|| RecordError::UnknownApi {
+pub(super) fn find_api<'p>(policy: &'p Policy, api: &str) -> Result<&'p Handle, RecordError> {
+    policy.find_handle(api, None).ok_or_else(|| RecordError::UnknownApi {
         api: api.to_owned(),
         help: did_you_mean(api, policy.apis()).unwrap_or_default(),
     })
@@ -74,7 +73,7 @@ pub(super) fn api_named<'p>(policy: &'p Policy, api: &str) -> Result<&'p Handle,
 /// Checks an identity, or the record of an account.
 pub(super) fn check_identity(policy: &Policy, identity: &Identity) -> Result<(), RecordError> {
     let Identity { api, attribute, account, .. } = identity;
-    let handle = api_named(policy, api)?;
+    let handle = find_api(policy, api)?;
     if is_transition(attribute) {
         // Such a record says how an account gets from old calendar windows to new ones. It needs no
         // check: only nodes make them, and one that fits no calendar is never read.
@@ -125,18 +124,18 @@ fn check_account_value(handle: &Handle, name: &str, value: &str) -> Result<(), R
     if !(1..=ACCOUNT_VALUE_BYTES_MAX).contains(&value.len()) {
         return Err(RecordError::ValueLength(value.len()));
     }
-    handle.check_value(name, value).map_err(RecordError::UnfitValue)
+    handle.check_value(name, value).map_err(RecordError::UnusableValue)
 }
 
 /// Checks those parts of an override that do not depend on the policy.
 pub(super) fn check_override(record: &OverrideRecord) -> Result<(), RecordError> {
-    for (field, text) in [("reason", &record.reason), ("who", &record.who)] {
+    for (field, text) in [("reason", &record.reason), ("who", &record.author)] {
         if text.len() > REASON_BYTES_MAX {
             return Err(RecordError::LongField { field, bytes: text.len() });
         }
     }
-    if record.has_ended(record.set_at) {
-        return Err(RecordError::Ended);
+    if record.is_expired(record.set_at) {
+        return Err(RecordError::Expired);
     }
     Ok(())
 }

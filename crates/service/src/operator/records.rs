@@ -11,25 +11,25 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tollkeeper_engine::billing::credits::Ordered;
+use tollkeeper_engine::billing::credits::CreditChangeOutcome;
 use tollkeeper_policy::maxima::PRINCIPALS_MAX;
 use tollkeeper_policy::{
-    ACCOUNT, Account, ChangeResult, CreditOrders, Identities, OperatorChange, OperatorRecords,
+    ACCOUNT, Account, ChangeResult, CreditChanges, Identities, OperatorChange, OperatorRecords,
     OverrideError, OverrideIndex, Policy, Principal, PrincipalError, Principals, account_attribute,
     layer_id, override_id,
 };
 
 use crate::{Core, LoadedPolicy, NodeReason};
 
-use super::OperatorPart;
+use super::OperatorContext;
 use super::change_queue::{ChangeBatch, ChangeQueue, NoCapacity, PendingSave};
 use super::growth::CapacityError;
 use super::legacy::{NeedsUpgrade, check_for_older_nodes};
-use super::record_rules::{RecordError, api_named, check_identity, check_override};
+use super::record_rules::{RecordError, check_identity, check_override, find_api};
 use super::rows::{ROWS_MAX, RowError};
 
 /// One step removes ended overrides until they add up to this many counters.
-const ENDED_PER_STEP: usize = 256;
+const EXPIRED_PER_STEP: usize = 256;
 
 /// The most steps of one call, and the pause after each, in which other changes get the lock.
 const STEPS_MAX: usize = 200;
@@ -44,7 +44,7 @@ pub struct OperatorState {
 }
 
 /// The result of a change, and a future that resolves once it is on disk.
-pub(super) type Made = (ChangeResult, PendingSave);
+pub(super) type AppliedChange = (ChangeResult, PendingSave);
 
 /// Why a change was not made.
 #[derive(Debug, thiserror::Error)]
@@ -60,9 +60,8 @@ pub enum ChangeError {
     DiskFull(NoCapacity),
 }
 
-/// Why a change is not valid. An `obstacle` comes from [`crate::Peers::obstacle_to`].
+/// Why a change is not valid. An `obstacle` comes from [`crate::Peers::upgrade_blocker`].
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum InvalidChange {
     #[error(transparent)]
     Row(RowError),
@@ -94,7 +93,7 @@ pub enum InvalidChange {
     #[error("prepaid credits need version 0.4.0 on all nodes: {obstacle}")]
     CreditsNeedUpgrade { obstacle: String },
     #[error("{obstacle}")]
-    OlderMember { obstacle: String },
+    OutdatedMember { obstacle: String },
     #[error(transparent)]
     RefusedByCluster(NodeReason),
 }
@@ -102,8 +101,8 @@ pub enum InvalidChange {
 impl From<NoCapacity> for ChangeError {
     fn from(no_capacity: NoCapacity) -> Self {
         match no_capacity {
-            NoCapacity::InQueue => Self::TooMany(CapacityError::Queue(no_capacity)),
-            NoCapacity::OnDisk => Self::DiskFull(no_capacity),
+            NoCapacity::QueueFull => Self::TooMany(CapacityError::Queue(no_capacity)),
+            NoCapacity::DiskFull => Self::DiskFull(no_capacity),
         }
     }
 }
@@ -113,7 +112,7 @@ impl From<NoCapacity> for ChangeError {
 #[derive(Clone, Copy)]
 pub struct Records<'a> {
     pub(super) core: &'a Core,
-    pub(super) operator: &'a OperatorPart,
+    pub(super) operator: &'a OperatorContext,
     pub(super) change_queue: &'a ChangeQueue,
 }
 
@@ -124,17 +123,17 @@ impl Records<'_> {
     ///
     /// # Errors
     /// If the change is not valid or a maximum is reached. Nothing has changed then.
-    pub fn apply_change(self, change: OperatorChange) -> Result<Made, ChangeError> {
+    pub fn apply_change(self, change: OperatorChange) -> Result<AppliedChange, ChangeError> {
         match change {
             OperatorChange::PutPrincipal(principal) => self.put_principal(principal),
             OperatorChange::RemovePrincipal(name) => self.remove_principal(name),
-            OperatorChange::Credits(orders) => self.apply_orders(orders),
+            OperatorChange::Credits(orders) => self.apply_credit_changes(orders),
             change => self.change_records(change),
         }
     }
 
     /// Makes a change of overrides, identities or accounts, or a batch of them.
-    fn change_records(self, mut change: OperatorChange) -> Result<Made, ChangeError> {
+    fn change_records(self, mut change: OperatorChange) -> Result<AppliedChange, ChangeError> {
         let _state = self.operator.lock();
         let loaded = self.core.policy.load_full();
 
@@ -161,17 +160,17 @@ impl Records<'_> {
             return Ok((result, PendingSave::default()));
         }
 
-        self.change_queue.has_capacity()?;
+        self.change_queue.check_capacity()?;
         if let Some(overrides) = overrides {
             changed.set_overrides(overrides);
         }
-        self.note_new_identities(&result);
+        self.record_new_identities(&result);
         self.core.policy.store(Arc::new(changed));
         Ok((result, self.change_queue.push(change)))
     }
 
     /// Tells the totals in which APIs a change has recorded somebody who was a stranger so far.
-    fn note_new_identities(self, result: &ChangeResult) {
+    fn record_new_identities(self, result: &ChangeResult) {
         let results = match result {
             ChangeResult::Batch(results) => results.as_slice(),
             single => std::slice::from_ref(single),
@@ -184,7 +183,7 @@ impl Records<'_> {
             }
         }
         for api in apis {
-            self.core.state.totals().note_new_identity(api);
+            self.core.state.totals().record_new_identity(api);
         }
     }
 
@@ -202,16 +201,16 @@ impl Records<'_> {
 
     /// Drains the queue of unsaved changes, and returns them with the records in force. The caller
     /// must save everything together, because nobody else gets these changes any more. To read the
-    /// records without this effect, use [`Records::in_force`].
-    pub fn take_for_saving(self) -> OperatorState {
+    /// records without this effect, use [`Records::current`].
+    pub fn drain_for_saving(self) -> OperatorState {
         // The locked state prevents other changes of records in between.
         let _state = self.operator.lock();
-        let unsaved = self.change_queue.lock().map(|mut lock| lock.take()).unwrap_or_default();
-        OperatorState { records: self.in_force(), unsaved }
+        let unsaved = self.change_queue.lock().map(|mut lock| lock.drain()).unwrap_or_default();
+        OperatorState { records: self.current(), unsaved }
     }
 
     /// The records in force. They share their data with the service.
-    pub fn in_force(self) -> OperatorRecords {
+    pub fn current(self) -> OperatorRecords {
         let loaded = self.core.policy.load();
         let overrides = loaded.overrides().records().clone();
         let principals = Principals::clone(&loaded.principals);
@@ -231,7 +230,7 @@ impl Records<'_> {
     /// One step of [`Records::remove_expired_overrides`]. Returns whether any override had ended.
     pub(super) fn remove_some_expired(self) -> bool {
         let now = self.core.now().utc;
-        if self.core.policy.load().overrides().records().ended(now).next().is_none() {
+        if self.core.policy.load().overrides().records().expired(now).next().is_none() {
             return false;
         }
 
@@ -239,10 +238,10 @@ impl Records<'_> {
         let loaded = self.core.policy.load_full();
         let mut overrides = loaded.overrides().clone();
         let mut work = 0;
-        for id in loaded.overrides().records().ended(now) {
+        for id in loaded.overrides().records().expired(now) {
             // An override without counters counts as 1, so that each step stays bounded.
             work += overrides.remove(id, &loaded.policy).unwrap_or_default().max(1);
-            if work >= ENDED_PER_STEP {
+            if work >= EXPIRED_PER_STEP {
                 break;
             }
         }
@@ -254,16 +253,17 @@ impl Records<'_> {
     }
 
     /// Adds a principal, or replaces the one with its name.
-    fn put_principal(self, principal: Principal) -> Result<Made, ChangeError> {
+    fn put_principal(self, principal: Principal) -> Result<AppliedChange, ChangeError> {
         let _state = self.operator.lock();
         let loaded = self.core.policy.load_full();
-        principal.check().map_err(InvalidChange::Principal)?;
+        principal.validate().map_err(InvalidChange::Principal)?;
         for api in &principal.apis {
-            api_named(&loaded.policy, api).map_err(InvalidChange::Record)?;
+            find_api(&loaded.policy, api).map_err(InvalidChange::Record)?;
         }
 
         let mut principals = Principals::clone(&loaded.principals);
-        let token_owner = principal.token.as_ref().and_then(|token| principals.with_token(token));
+        let token_owner =
+            principal.token.as_ref().and_then(|token| principals.find_by_token(token));
         if let Some(other) = token_owner.filter(|other| other.name != principal.name) {
             return Err(InvalidChange::TokenTaken { owner: other.name.clone() }.into());
         }
@@ -277,7 +277,7 @@ impl Records<'_> {
         Ok((ChangeResult::PrincipalPut(before), save))
     }
 
-    fn remove_principal(self, name: Box<str>) -> Result<Made, ChangeError> {
+    fn remove_principal(self, name: Box<str>) -> Result<AppliedChange, ChangeError> {
         let _state = self.operator.lock();
         let mut principals = Principals::clone(&self.core.policy.load().principals);
         let Some(removed) = principals.remove(&name) else {
@@ -299,7 +299,7 @@ impl Records<'_> {
             return Err(InvalidChange::NoAdminLeft.into());
         }
 
-        self.change_queue.has_capacity()?;
+        self.change_queue.check_capacity()?;
         let mut changed = self.core.policy.load().copy();
         changed.principals = Arc::new(principals);
         self.core.policy.store(Arc::new(changed));
@@ -307,32 +307,34 @@ impl Records<'_> {
     }
 
     /// Performs orders on this node.
-    fn apply_orders(self, change: CreditOrders) -> Result<Made, ChangeError> {
-        let CreditOrders { at, mut orders } = change;
+    fn apply_credit_changes(self, change: CreditChanges) -> Result<AppliedChange, ChangeError> {
+        let CreditChanges { at, mut changes } = change;
         let _state = self.operator.lock();
         let loaded = self.core.policy.load_full();
         let prepaid = loaded.policy.prepaid_by_series();
-        if orders.iter().any(|order| !prepaid.contains_key(&order.series())) {
+        if changes.iter().any(|order| !prepaid.contains_key(&order.series())) {
             return Err(InvalidChange::PrepaidLimitRemoved.into());
         }
-        self.change_queue.has_capacity()?;
+        self.change_queue.check_capacity()?;
 
         // Under this lock, a snapshot has either the orders and the number of their change, or
         // neither.
         let queue = self.change_queue.lock();
         let mut credits = self.core.state.credits();
         self.operator.low_balances.collect(&mut credits);
-        let mut outcomes = Vec::with_capacity(orders.len());
-        orders.retain(|order| {
-            let outcome = credits.perform(order, at);
+        let mut outcomes = Vec::with_capacity(changes.len());
+        changes.retain(|order| {
+            let outcome = credits.apply(order, at);
             outcomes.push(outcome);
-            matches!(outcome, Ok(Ordered::Done | Ordered::UnknownId))
+            matches!(outcome, Ok(CreditChangeOutcome::Applied | CreditChangeOutcome::UnknownId))
         });
-        self.operator.low_balances.collect_lasting(&mut credits, &loaded.policy.low_levels());
+        self.operator
+            .low_balances
+            .collect_still_low(&mut credits, &loaded.policy.low_balance_thresholds());
         drop(credits);
 
         // A repeat waits for the disk too, because its first try may not be there yet.
-        let change = OperatorChange::Credits(CreditOrders { at, orders });
+        let change = OperatorChange::Credits(CreditChanges { at, changes });
         let saved = queue.map(|mut queue| queue.push(change)).unwrap_or_default();
         Ok((ChangeResult::Credits(outcomes), saved))
     }

@@ -5,38 +5,38 @@
 //! number 7, and a new limit `upload` gets it, then `upload` must not show the denials of `search`.
 
 use tollkeeper_platform::metrics::cells::APIS_MAX;
-use tollkeeper_policy::maxima::COUNTED_APIS_MAX;
-use tollkeeper_policy::{Numbers, OutOfNumbers, Policy};
+use tollkeeper_policy::maxima::METRIC_APIS_MAX;
+use tollkeeper_policy::{IdAllocationError, IdRegistry, Policy};
 
 use super::policies::Policies;
 
-const _: () = assert!(COUNTED_APIS_MAX == APIS_MAX - 1);
+const _: () = assert!(METRIC_APIS_MAX == APIS_MAX - 1);
 
 impl Policies<'_> {
     /// Makes room in `numbers` for the next policy, unless a member of the cluster would not.
-    pub(super) fn make_room(
+    pub(super) fn reclaim_ids(
         self,
-        numbers: &mut Numbers,
+        id_registry: &mut IdRegistry,
         next: &Policy,
-    ) -> Result<(), OutOfNumbers> {
+    ) -> Result<(), IdAllocationError> {
         // Holds begin once all members know data format 7. Until then, no number is reused.
-        if !self.core.state.have_holds_begun() {
+        if !self.core.state.are_holds_enabled() {
             return Ok(());
         }
-        numbers.make_room(next, &self.core.loaded().policy, &self.core.state.limits_in_use())
+        id_registry.reclaim_ids(next, &self.core.loaded().policy, &self.core.state.limits_in_use())
     }
 
     /// Keeps old counters from counting against the caps of the next policy's limits. This may read
     /// the whole table.
-    pub(super) fn disown_counters(self, next: &Policy) {
-        let since = self.core.loaded().policy.numbering().edition;
-        self.core.state.table().disown(next.numbering().reused(since));
+    pub(super) fn detach_counters(self, next: &Policy) {
+        let since = self.core.loaded().policy.numbering().epoch;
+        self.core.state.table().detach_limits(next.numbering().reused(since));
     }
 
     /// Forgets the write-offs, metrics and offenders of the limits whose numbers the next policy
     /// has taken.
     pub(super) fn forget_old_limits(self, next: &Policy) {
-        let since = self.core.loaded().policy.numbering().edition;
+        let since = self.core.loaded().policy.numbering().epoch;
         let numbering = next.numbering();
         if numbering.reused(since).next().is_none() {
             return;
@@ -46,8 +46,8 @@ impl Policies<'_> {
         self.activity
             .forget_offenders(&|limit| numbering.is_reused(limit, since), self.core.uptime());
         for limit in numbering.reused(since) {
-            self.cells.restart_limit(limit.0);
-            self.refused_keys.restart(limit);
+            self.cells.reset_limit(limit.0);
+            self.refused_keys.reset(limit);
         }
     }
 }

@@ -13,8 +13,8 @@ use std::collections::{HashMap, HashSet};
 use tollkeeper_policy::maxima::{KEY_VALUE_BYTES_MAX, LAYERS_MAX};
 use tollkeeper_policy::{
     ACCOUNT, Account, Identities, Identity, IdentityHashes, OperatorChange, OverrideError,
-    OverrideId, OverrideRecord, Policy, StoredOverride, is_about_accounts, is_placeholder,
-    of_account,
+    OverrideId, OverrideRecord, Policy, StoredOverride, account_record_name, is_account_record,
+    is_placeholder,
 };
 
 use crate::LoadedPolicy;
@@ -31,7 +31,7 @@ pub enum IdentityValue {
     /// The value itself, such as an API key.
     Plain(String),
     /// The value's hash, as lists show it: see
-    /// [`IdentityHasher::id`](tollkeeper_policy::IdentityHasher::id).
+    /// [`IdentityHasher::format_id`](tollkeeper_policy::IdentityHasher::format_id).
     Id(String),
 }
 
@@ -80,9 +80,9 @@ pub enum Row {
         account: String,
     },
     /// Sets an override. Its key need not be sorted.
-    SetOverride(OverrideRecord, Layers),
+    SetOverride(OverrideRecord, LayerSelector),
     /// Removes an override. The record has its limit, its key and its layer, and who removes it.
-    RemoveOverride(OverrideRecord, Layers),
+    RemoveOverride(OverrideRecord, LayerSelector),
 }
 
 impl Row {
@@ -97,7 +97,7 @@ impl Row {
 
 /// Which overrides of a limit and a key a row means.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Layers {
+pub enum LayerSelector {
     /// The override in the layer that the row's record names. Others that are on top stay there.
     Own,
     /// The overrides in all layers.
@@ -114,7 +114,7 @@ pub enum RowEffect {
     /// It changes a record.
     Changed,
     /// The record is already as the row says.
-    Same,
+    Unchanged,
     /// It removes a record.
     Removed,
     /// There is no record to remove.
@@ -127,7 +127,7 @@ impl RowEffect {
         match self {
             Self::New => "new",
             Self::Changed => "changed",
-            Self::Same => "same",
+            Self::Unchanged => "same",
             Self::Removed => "removed",
             Self::Absent => "absent",
         }
@@ -136,7 +136,6 @@ impl RowEffect {
 
 /// Caller: what is wrong with a row.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum RowError {
     #[error("`{attribute}` identifies accounts in no API of the policy")]
     NoApi { attribute: String },
@@ -194,14 +193,14 @@ pub struct HashedIdentity {
     /// The attribute, such as `api_key`.
     pub attribute: Box<str>,
     /// The hash of the value in its usual spelling.
-    pub usual: Box<[u8]>,
+    pub canonical: Box<[u8]>,
     /// The hash of an address as it was spelled, if that differs. Data of format 3 can have it.
     pub as_sent: Option<Box<[u8]>>,
 }
 
 impl IdentityName {
     /// The record of an account.
-    pub fn of_account(api: Option<String>, account: String) -> Self {
+    pub fn for_account(api: Option<String>, account: String) -> Self {
         Self { api, attribute: ACCOUNT.to_owned(), value: IdentityValue::Plain(account) }
     }
 
@@ -212,32 +211,37 @@ impl IdentityName {
     pub fn hashed(self, policy: &Policy) -> Result<HashedIdentity, RowError> {
         let Self { api, attribute, value } = self;
         let api = api.map_or_else(|| only_api(policy, &attribute), Ok)?;
-        let (usual, as_sent) = match value {
+        let (canonical, verbatim) = match value {
             IdentityValue::Id(id) => (
-                policy.identity_hasher(&api, &attribute).hash_in(&id).map_err(RowError::BadId)?,
+                policy.identity_hasher(&api, &attribute).parse_id(&id).map_err(RowError::BadId)?,
                 None,
             ),
             IdentityValue::Plain(value) if (1..=KEY_VALUE_BYTES_MAX).contains(&value.len()) => {
-                let IdentityHashes { usual, as_sent } =
+                let IdentityHashes { canonical, verbatim } =
                     policy.identity_hashes(&api, &attribute, value.as_bytes());
-                let as_sent = (as_sent != usual).then_some(as_sent);
-                (usual, as_sent)
+                let verbatim = (verbatim != canonical).then_some(verbatim);
+                (canonical, verbatim)
             }
             IdentityValue::Plain(value) => {
                 let field = if attribute == ACCOUNT { ACCOUNT } else { "value" };
                 return Err(RowError::ValueLength { field, bytes: value.len() });
             }
         };
-        Ok(HashedIdentity { api: api.into(), attribute: attribute.into(), usual, as_sent })
+        Ok(HashedIdentity {
+            api: api.into(),
+            attribute: attribute.into(),
+            canonical,
+            as_sent: verbatim,
+        })
     }
 }
 
 /// The API of an identity that names none. The attribute must identify accounts in one API only.
 fn only_api(policy: &Policy, attribute: &str) -> Result<String, RowError> {
     let apis = policy.handles().iter().filter(|handle| handle.class().is_none());
-    let is_meant = |known: &str| known == attribute || attribute == ACCOUNT;
+    let predicate = |known: &str| known == attribute || attribute == ACCOUNT;
     let candidates: Vec<&str> = apis
-        .filter(|api| api.identities().chain(api.account_attributes()).any(is_meant))
+        .filter(|api| api.identities().chain(api.account_attributes()).any(predicate))
         .map(|api| api.api())
         .collect();
     match candidates.as_slice() {
@@ -252,9 +256,9 @@ fn only_api(policy: &Policy, attribute: &str) -> Result<String, RowError> {
 
 /// Which changes a plan has.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Keep {
+pub(super) enum PlanMode {
     /// Only those that make a difference.
-    Differences,
+    ChangedOnly,
     /// Also those that make none here. This node may be behind its cluster.
     All,
 }
@@ -262,7 +266,7 @@ pub(super) enum Keep {
 /// The changes that some rows need.
 pub(super) struct RowPlan<'a> {
     loaded: &'a LoadedPolicy,
-    keep: Keep,
+    mode: PlanMode,
     /// Each change with its *weight*, which estimates its bytes and work. Weights bound a batch.
     pub(super) changes: Vec<(OperatorChange, usize)>,
     pub(super) growth: Growth,
@@ -273,20 +277,20 @@ pub(super) struct RowPlan<'a> {
     /// The subjects of the overrides that are set.
     subjects: HashSet<OverrideId>,
     /// The overrides that the changes replace or remove, if the row is the only one.
-    pub(super) displaced: Vec<StoredOverride>,
+    pub(super) replaced: Vec<StoredOverride>,
 }
 
 impl<'a> RowPlan<'a> {
-    pub(super) fn new(loaded: &'a LoadedPolicy, keep: Keep) -> Self {
+    pub(super) fn new(loaded: &'a LoadedPolicy, mode: PlanMode) -> Self {
         Self {
             loaded,
-            keep,
+            mode,
             changes: Vec::new(),
             growth: Growth::default(),
             identities: HashMap::new(),
             overrides: HashSet::new(),
             subjects: HashSet::new(),
-            displaced: Vec::new(),
+            replaced: Vec::new(),
         }
     }
 
@@ -297,7 +301,7 @@ impl<'a> RowPlan<'a> {
     pub(super) fn add(&mut self, row: Row) -> Result<RowReport, RowError> {
         let policy = &*self.loaded.policy;
         match row {
-            Row::PutIdentity { name, .. } if is_about_accounts(&name.attribute) => {
+            Row::PutIdentity { name, .. } if is_account_record(&name.attribute) => {
                 Err(RowError::AccountAsIdentity)
             }
             Row::PutIdentity { name, account, tier, .. }
@@ -306,8 +310,11 @@ impl<'a> RowPlan<'a> {
                 self.put_attribute(&api, name, &account, tier.as_deref())
             }
             Row::RemoveIdentity(name) if let Some(api) = self.api_of_attribute(&name) => {
-                let name =
-                    IdentityName { api: Some(api), attribute: of_account(&name.attribute), ..name };
+                let name = IdentityName {
+                    api: Some(api),
+                    attribute: account_record_name(&name.attribute),
+                    ..name
+                };
                 Ok(self.remove_identity(name.hashed(policy)?))
             }
             Row::PutIdentity { name, account, tier, key_tier } => {
@@ -315,16 +322,18 @@ impl<'a> RowPlan<'a> {
                 self.put_identity(name.hashed(policy)?, account, tier.as_deref())
             }
             Row::PutAccount { api, account, tier } => {
-                let name = IdentityName::of_account(api, account.clone());
+                let name = IdentityName::for_account(api, account.clone());
                 let account = Account { account: account.into(), tier: Some(tier.into()) };
                 self.put_identity(name.hashed(policy)?, account, None)
             }
             Row::RemoveIdentity(name) => Ok(self.remove_identity(name.hashed(policy)?)),
             Row::RemoveAccount { api, account } => {
-                Ok(self.remove_identity(IdentityName::of_account(api, account).hashed(policy)?))
+                Ok(self.remove_identity(IdentityName::for_account(api, account).hashed(policy)?))
             }
-            Row::SetOverride(record, layers) => self.set_override(record, layers),
-            Row::RemoveOverride(named, layers) => self.remove_override(named, layers),
+            Row::SetOverride(record, layer_selector) => self.set_override(record, layer_selector),
+            Row::RemoveOverride(named, layer_selector) => {
+                self.remove_override(named, layer_selector)
+            }
         }
     }
 
@@ -336,13 +345,14 @@ impl<'a> RowPlan<'a> {
     ) -> Option<String> {
         let LoadedPolicy { policy, identities, .. } = self.loaded;
         let api = api.clone().or_else(|| only_api(policy, attribute).ok())?;
-        let handle = policy.handle_of(&api, None);
+        let handle = policy.find_handle(&api, None);
         let is_identity =
             handle.is_some_and(|handle| handle.identities().any(|known| known == attribute));
         let is_declared = handle
             .is_some_and(|handle| handle.account_attributes().any(|known| known == attribute));
         let is_of_accounts = is_declared
-            || (!is_identity && identities.has_identity_index(&api, &of_account(attribute)));
+            || (!is_identity
+                && identities.has_identity_index(&api, &account_record_name(attribute)));
         is_of_accounts.then_some(api)
     }
 
@@ -357,9 +367,9 @@ impl<'a> RowPlan<'a> {
         let IdentityValue::Plain(value) = &name.value else {
             return Err(RowError::HashedAttribute);
         };
-        let Identity { api, attribute, value: usual, account } =
+        let Identity { api, attribute, value: canonical, account } =
             self.loaded.policy.attribute_record(api, account, &name.attribute, value);
-        let hashed = HashedIdentity { api, attribute, usual, as_sent: None };
+        let hashed = HashedIdentity { api, attribute, canonical, as_sent: None };
         match tier {
             None if value.is_empty() => Ok(self.remove_identity(hashed)),
             tier => self.put_identity(hashed, account, tier),
@@ -373,24 +383,24 @@ impl<'a> RowPlan<'a> {
         self.changes.push((change, weight));
     }
 
-    fn id_of(&self, api: &str, attribute: &str, hash: &[u8]) -> String {
-        self.loaded.policy.identity_hasher(api, attribute).id(hash)
+    fn record_id(&self, api: &str, attribute: &str, hash: &[u8]) -> String {
+        self.loaded.policy.identity_hasher(api, attribute).format_id(hash)
     }
 
     fn put_identity(
         &mut self,
-        HashedIdentity { api, attribute, usual, as_sent }: HashedIdentity,
+        HashedIdentity { api, attribute, canonical, as_sent }: HashedIdentity,
         mut account: Account,
         tier: Option<&str>,
     ) -> Result<RowReport, RowError> {
         let policy = &*self.loaded.policy;
-        account.account = policy.normal_text(&api, ACCOUNT, &account.account).into();
+        account.account = policy.normalize_text(&api, ACCOUNT, &account.account).into();
         let tier_record = tier.map(|tier| policy.account_record(&api, &account.account, tier));
-        let mut identity = Identity { api, attribute, value: usual, account };
+        let mut identity = Identity { api, attribute, value: canonical, account };
 
         let stored = |record: &Identity| {
             let stored = self.loaded.identities.get(&record.api, &record.attribute, &record.value);
-            stored.map(Account::from).filter(|_| self.keep == Keep::Differences)
+            stored.map(Account::from).filter(|_| self.mode == PlanMode::ChangedOnly)
         };
         if tier.is_none() && identity.account.tier.is_none() {
             // A row without a tier also leaves the one that an earlier release has stored with the
@@ -407,7 +417,8 @@ impl<'a> RowPlan<'a> {
             }
         }
 
-        let id_of = |record: &Identity| self.id_of(&record.api, &record.attribute, &record.value);
+        let id_of =
+            |record: &Identity| self.record_id(&record.api, &record.attribute, &record.value);
         let id = id_of(&identity);
         let account_id = tier_record.as_ref().map(id_of);
         let warning = is_placeholder(&identity.account.account).then(|| {
@@ -425,11 +436,11 @@ impl<'a> RowPlan<'a> {
             None => false,
         };
         let has_new_tier = match tier_record {
-            Some(record) => self.plan_put(record) != RowEffect::Same,
+            Some(record) => self.plan_put(record) != RowEffect::Unchanged,
             None => false,
         };
 
-        let is_changed = was_respelled || (identity_effect == RowEffect::Same && has_new_tier);
+        let is_changed = was_respelled || (identity_effect == RowEffect::Unchanged && has_new_tier);
         let effect = if is_changed { RowEffect::Changed } else { identity_effect };
         Ok(RowReport { id, account_id, effect, warning })
     }
@@ -440,19 +451,19 @@ impl<'a> RowPlan<'a> {
         let before = identities.get(api, attribute, value).map(Account::from);
         let effect = match &before {
             None => RowEffect::New,
-            Some(before) if before == account => RowEffect::Same,
+            Some(before) if before == account => RowEffect::Unchanged,
             Some(before)
-                if before.account == account.account && self.takes_tier_of_account(&identity) =>
+                if before.account == account.account && self.inherits_account_tier(&identity) =>
             {
-                RowEffect::Same
+                RowEffect::Unchanged
             }
             Some(_) => RowEffect::Changed,
         };
 
         let planned = self.identities.get(value);
-        let differs =
-            planned.map_or(effect != RowEffect::Same, |planned| planned.as_ref() != Some(account));
-        if differs || self.keep == Keep::All {
+        let differs = planned
+            .map_or(effect != RowEffect::Unchanged, |planned| planned.as_ref() != Some(account));
+        if differs || self.mode == PlanMode::All {
             if before.is_none() && planned.is_none() {
                 if identity.is_account() {
                     self.growth.accounts += 1;
@@ -471,26 +482,26 @@ impl<'a> RowPlan<'a> {
 
     /// Whether an identity comes without a tier, and its account has one. A tier that is stored
     /// with the identity does not count then.
-    fn takes_tier_of_account(&self, Identity { api, account, .. }: &Identity) -> bool {
+    fn inherits_account_tier(&self, Identity { api, account, .. }: &Identity) -> bool {
         let accounts = self.loaded.policy.identity_hasher(api, ACCOUNT);
         account.tier.is_none()
             && self.loaded.identities.find(&accounts, account.account.as_bytes()).is_some()
     }
 
     fn remove_identity(&mut self, identity: HashedIdentity) -> RowReport {
-        let HashedIdentity { api, attribute, usual, as_sent } = identity;
-        let id = self.id_of(&api, &attribute, &usual);
+        let HashedIdentity { api, attribute, canonical, as_sent } = identity;
+        let id = self.record_id(&api, &attribute, &canonical);
         let planned = self.changes.len();
 
         let mut effect = RowEffect::Absent;
-        for hash in [usual.clone()].into_iter().chain(as_sent) {
+        for hash in [canonical.clone()].into_iter().chain(as_sent) {
             if self.remove(api.clone(), attribute.clone(), hash) {
                 effect = RowEffect::Removed;
             }
         }
 
-        if self.keep == Keep::All && self.changes.len() == planned {
-            self.push(OperatorChange::RemoveIdentity { api, attribute, value: usual }, 0);
+        if self.mode == PlanMode::All && self.changes.len() == planned {
+            self.push(OperatorChange::RemoveIdentity { api, attribute, value: canonical }, 0);
         }
         RowReport { id, account_id: None, effect, warning: None }
     }

@@ -37,7 +37,6 @@ impl AsRef<[u8]> for TakenSnapshot {
 
 /// Operator: why a request for a snapshot has failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum SnapshotFailure {
     #[error(transparent)]
     NotWritten(NodeReason),
@@ -63,18 +62,18 @@ pub struct Snapshots<'a> {
 impl Snapshots<'_> {
     /// Says how to ask for a snapshot, if the node has a data directory. Only the first call
     /// counts.
-    pub fn save_with(self, request: RequestSnapshot) {
+    pub fn set_request_fn(self, request: RequestSnapshot) {
         let _ = self.request.set(request);
     }
 
     /// Whether the node writes snapshots.
-    pub fn are_saved(self) -> bool {
+    pub fn are_enabled(self) -> bool {
         self.request.get().is_some()
     }
 
     /// Says that a restart forgets money, if it does. With `--for-tests`, the operator wants that.
     pub fn storage_warning(self) -> Option<&'static str> {
-        if self.are_saved() || self.core.is_in_cluster() || self.core.clock.is_for_tests() {
+        if self.are_enabled() || self.core.is_in_cluster() || self.core.clock.is_test_controlled() {
             return None;
         }
         let has_money = self.core.loaded().policy.api_limits().any(|(_, limit)| limit.is_billed());

@@ -12,25 +12,25 @@
 
 use std::collections::BTreeMap;
 
-use tollkeeper_engine::group::Undecided;
+use tollkeeper_engine::batch::SubmitError;
 use tollkeeper_policy::{ChangeResult, OperatorChange, StoredOverride};
 
 use crate::budget::MemoryBudget;
-use crate::observe::audit::{Author, ChangeText, Changed};
-use crate::{AuditLog, Core, LoadedPolicy, NewerChange};
+use crate::observe::audit::{AuditEntry, Author, ChangeText};
+use crate::{AuditLog, Core, GatedChange, LoadedPolicy};
 
-use super::audit_text::{describe, label, perhaps};
+use super::audit_text::{describe, in_doubt_text, label};
 use super::change_queue::{NotSaved, PendingSave};
 use super::legacy::check_for_older_nodes;
-use super::records::{ChangeError, InvalidChange, Made, Records};
-use super::rows::{Keep, Layers, Row, RowPlan};
+use super::records::{AppliedChange, ChangeError, InvalidChange, Records};
+use super::rows::{LayerSelector, PlanMode, Row, RowPlan};
 use super::transitions::Transitions;
 
 /// More changes than this at once share one line of the audit log.
 const LINES_MAX: usize = 20;
 
 /// How many other changes may be on their way to the log, and be applied first.
-const OTHERS_MAX: usize = 2000;
+const IN_FLIGHT_CHANGES_MAX: usize = 2000;
 
 /// Why rows or a change were not carried out, or perhaps only in part.
 #[derive(Debug)]
@@ -38,7 +38,7 @@ pub enum RowsError {
     /// Caller or operator: see the error.
     Refused(ChangeError),
     /// Operator: the cluster did not decide.
-    Undecided(Undecided),
+    Undecided(SubmitError),
     /// Operator: the changes are in force, but not on disk.
     NotSaved(NotSaved),
 }
@@ -57,7 +57,7 @@ impl From<InvalidChange> for RowsError {
 
 /// What came of a single row.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RowMade {
+pub struct AppliedRow {
     /// The result of the row's first change, which is that of the record that it names.
     pub result: ChangeResult,
     /// Why a tier was recorded only with the identity, and not for its account.
@@ -65,11 +65,11 @@ pub struct RowMade {
     /// See [`RowReport::warning`](super::rows::RowReport::warning).
     pub warning: Option<String>,
     /// The overrides that the row has replaced or removed, as this node knew them.
-    pub displaced: Vec<StoredOverride>,
+    pub replaced: Vec<StoredOverride>,
 }
 
 /// Changes, each with its weight.
-pub(super) type Weighed = Vec<(OperatorChange, usize)>;
+pub(super) type WeightedChanges = Vec<(OperatorChange, usize)>;
 
 /// Admits an operator's change, makes it on all nodes, and logs it.
 #[derive(Clone, Copy)]
@@ -83,8 +83,8 @@ pub struct Submitter<'a> {
 impl Submitter<'_> {
     /// Waits until this node has all that its cluster has answered. Otherwise a row that makes a
     /// difference could be skipped.
-    pub(super) async fn catch_up(self) -> Result<(), RowsError> {
-        self.require_of_members(NewerChange::Batch)?;
+    pub(super) async fn read_barrier(self) -> Result<(), RowsError> {
+        self.require_member_support(GatedChange::Batch)?;
         if self.core.cluster_control().is_ok() {
             drop(self.submit(OperatorChange::Batch(Vec::new())).await?);
         }
@@ -95,146 +95,151 @@ impl Submitter<'_> {
     ///
     /// # Errors
     /// See [`RowsError`].
-    pub async fn apply_row(self, by: Author, row: Row) -> Result<RowMade, RowsError> {
-        let row = self.for_members(row).await;
+    pub async fn apply_row(self, by: Author, row: Row) -> Result<AppliedRow, RowsError> {
+        let row = self.adapt_to_members(row).await;
         if row.may_move_windows(&self.core.policy.load().policy) {
             // This node must know all that the account has used.
-            self.catch_up().await?;
+            self.read_barrier().await?;
         }
 
         let loaded = self.core.policy.load_full();
-        let mut plan = RowPlan::new(&loaded, Keep::All);
+        let mut plan = RowPlan::new(&loaded, PlanMode::All);
         let mut warning = plan.add(row).map_err(InvalidChange::Row)?.warning;
 
         // The transitions go into one batch with the row, whose result must be the first.
         let transitions = Transitions::plan(self.core, &loaded, &plan.changes);
         plan.growth += transitions.growth;
         plan.changes.extend(transitions.changes);
-        for (_, note) in transitions.notes {
-            add_note(&mut warning, note);
+        for (_, transition_warning) in transitions.notes {
+            add_note(&mut warning, transition_warning);
         }
 
-        let displaced = core::mem::take(&mut plan.displaced);
-        let (changes, note) = self.changes_of(plan, &loaded)?;
+        let replaced = core::mem::take(&mut plan.replaced);
+        let (changes, transition_warning) = self.compatible_changes(plan, &loaded)?;
         let mut results = Vec::new();
         for change in changes {
-            match self.make_change(by.clone(), change).await? {
+            match self.apply_change(by.clone(), change).await? {
                 ChangeResult::Batch(parts) => results.extend(parts),
                 result => results.push(result),
             }
         }
 
-        let result = results.into_iter().reduce(with_respelled);
-        Ok(RowMade {
+        let result = results.into_iter().reduce(merge_alternate_spelling);
+        Ok(AppliedRow {
             result: result.unwrap_or(ChangeResult::Batch(Vec::new())),
-            note,
+            note: transition_warning,
             warning,
-            displaced,
+            replaced,
         })
     }
 
     /// Prepares a row that sets an override on top. This node must know which layers are taken.
     /// Beside older members it is a plain one, if nothing is below it.
-    async fn for_members(self, row: Row) -> Row {
-        let Row::SetOverride(record, Layers::Top) = row else { return row };
+    async fn adapt_to_members(self, row: Row) -> Row {
+        let Row::SetOverride(record, LayerSelector::Top) = row else { return row };
         // The error is not lost: if the node cannot catch up, the change itself fails too.
-        let _ = self.catch_up().await;
+        let _ = self.read_barrier().await;
         let loaded = self.core.policy.load();
-        let mut plan = RowPlan::new(&loaded, Keep::All);
-        let takes_lowest_layer = self.core.peers().obstacle_to(NewerChange::Override).is_some()
-            && plan.add(Row::SetOverride(record.clone(), Layers::All)).is_ok()
-            && plan.displaced.is_empty();
-        Row::SetOverride(record, if takes_lowest_layer { Layers::All } else { Layers::Top })
+        let mut plan = RowPlan::new(&loaded, PlanMode::All);
+        let takes_lowest_layer = self.core.peers().upgrade_blocker(GatedChange::Override).is_some()
+            && plan.add(Row::SetOverride(record.clone(), LayerSelector::All)).is_ok()
+            && plan.replaced.is_empty();
+        Row::SetOverride(
+            record,
+            if takes_lowest_layer { LayerSelector::All } else { LayerSelector::Top },
+        )
     }
 
     /// Checks that all members know this kind of change.
-    pub(super) fn require_of_members(self, change: NewerChange) -> Result<(), RowsError> {
-        match self.core.peers().obstacle_to(change) {
-            Some(obstacle) => Err(InvalidChange::OlderMember { obstacle }.into()),
+    pub(super) fn require_member_support(self, change: GatedChange) -> Result<(), RowsError> {
+        match self.core.peers().upgrade_blocker(change) {
+            Some(obstacle) => Err(InvalidChange::OutdatedMember { obstacle }.into()),
             None => Ok(()),
         }
     }
 
     /// Refuses overrides that older members would not apply.
-    pub(super) fn check_for_members(self, changes: &Weighed) -> Result<(), RowsError> {
-        let Err(refusal) = self.require_of_members(NewerChange::Override) else { return Ok(()) };
+    pub(super) fn check_members_support(self, changes: &WeightedChanges) -> Result<(), RowsError> {
+        let Err(refusal) = self.require_member_support(GatedChange::Override) else {
+            return Ok(());
+        };
         let policy = &self.core.policy.load().policy;
         let is_newer = |change: &OperatorChange| match change {
             OperatorChange::SetOverride(record) if record.is_for_network(policy) => true,
-            change => change.has_layer(),
+            change => change.is_stacked_override(),
         };
         if changes.iter().any(|(change, _)| is_newer(change)) { Err(refusal) } else { Ok(()) }
     }
 
-    /// The changes of a row in a form that all nodes know, and the [note](RowMade::note).
-    fn changes_of(
+    /// The changes of a row in a form that all nodes know, and the [note](AppliedRow::note).
+    fn compatible_changes(
         self,
         plan: RowPlan<'_>,
         loaded: &LoadedPolicy,
     ) -> Result<(Vec<OperatorChange>, Option<String>), RowsError> {
-        self.check_for_members(&plan.changes)?;
+        self.check_members_support(&plan.changes)?;
         self.admit_records(plan.growth)?;
 
         let mut changes: Vec<_> = plan.changes.into_iter().map(|(change, _)| change).collect();
         let check = |changes: &[OperatorChange], others| {
             changes.iter().try_for_each(|change| check_for_older_nodes(loaded, change, others))
         };
-        if check(&changes, OTHERS_MAX).is_ok() {
+        if check(&changes, IN_FLIGHT_CHANGES_MAX).is_ok() {
             return Ok((changes, None));
         }
-        let Some(obstacle) = self.core.peers().obstacle_to(NewerChange::Batch) else {
+        let Some(obstacle) = self.core.peers().upgrade_blocker(GatedChange::Batch) else {
             return Ok((vec![OperatorChange::Batch(changes)], None));
         };
 
         // Older members know no tiers of accounts, so a new account's tier goes with its identity.
-        let mut note = None;
+        let mut warning = None;
         if let [OperatorChange::PutIdentity(identity), .., OperatorChange::PutIdentity(account)] =
             &mut changes[..]
             && plan.growth.accounts > 0
         {
             identity.account.tier = account.account.tier.take();
             changes.pop();
-            note = Some(format!(
+            warning = Some(format!(
                 "the tier is only for this identity, not for its account: {obstacle}"
             ));
         }
         check(&changes, 0).map_err(|cause| InvalidChange::RowNeedsUpgrade { cause, obstacle })?;
-        Ok((changes, note))
+        Ok((changes, warning))
     }
 
     /// Makes a change, logs it, and waits until it is on disk.
     ///
     /// # Errors
     /// See [`RowsError`].
-    pub async fn make_change(
+    pub async fn apply_change(
         self,
         by: Author,
         change: OperatorChange,
     ) -> Result<ChangeResult, RowsError> {
         let count = change.parts().len();
-        let (made, saved) = AuditLines::new(self, by, count).submit(change).await?;
+        let (applied, saved) = AuditLines::new(self, by, count).submit(change).await?;
         saved.await.map_err(RowsError::NotSaved)?;
-        Ok(made)
+        Ok(applied)
     }
 
-    async fn submit(self, change: OperatorChange) -> Result<Made, RowsError> {
+    async fn submit(self, change: OperatorChange) -> Result<AppliedChange, RowsError> {
         let Ok(cluster) = self.core.cluster_control() else {
             return Ok(self.records.apply_change(change)?);
         };
-        let made = cluster.apply_change(&change).await.map_err(RowsError::Undecided)?;
-        Ok((made.map_err(InvalidChange::RefusedByCluster)?, PendingSave::default()))
+        let applied = cluster.apply_change(&change).await.map_err(RowsError::Undecided)?;
+        Ok((applied.map_err(InvalidChange::RefusedByCluster)?, PendingSave::default()))
     }
 }
 
-pub(super) fn add_note(warning: &mut Option<String>, note: String) {
+pub(super) fn add_note(warning: &mut Option<String>, new_warning: String) {
     *warning = Some(match warning.take() {
-        Some(first) => format!("{first}; {note}"),
-        None => note,
+        Some(first) => format!("{first}; {new_warning}"),
+        None => new_warning,
     });
 }
 
 /// Adds to the result of a change what became of a record with another spelling.
-fn with_respelled(result: ChangeResult, respelled: ChangeResult) -> ChangeResult {
+fn merge_alternate_spelling(result: ChangeResult, respelled: ChangeResult) -> ChangeResult {
     match (result, respelled) {
         (
             ChangeResult::IdentityPut { api, before: None },
@@ -259,7 +264,7 @@ pub(super) struct AuditLines<'a> {
 #[derive(Default)]
 struct Summary {
     before: String,
-    made: BTreeMap<String, usize>,
+    applied: BTreeMap<String, usize>,
     pending: BTreeMap<String, usize>,
 }
 
@@ -268,7 +273,7 @@ impl<'a> AuditLines<'a> {
         let summary = (changes > LINES_MAX).then(|| {
             let loaded = submitter.core.policy.load();
             let identities = loaded.identities.count();
-            let accounts = loaded.identities.accounts();
+            let accounts = loaded.identities.account_record_count();
             let overrides = loaded.overrides().records().count();
             let before =
                 format!("{identities} identities, {accounts} accounts, {overrides} overrides");
@@ -277,7 +282,10 @@ impl<'a> AuditLines<'a> {
         Self { submitter, by, pending: Vec::new(), summary }
     }
 
-    pub(super) async fn submit(&mut self, change: OperatorChange) -> Result<Made, RowsError> {
+    pub(super) async fn submit(
+        &mut self,
+        change: OperatorChange,
+    ) -> Result<AppliedChange, RowsError> {
         let parts = change.parts();
         match &mut self.summary {
             None => {
@@ -285,26 +293,27 @@ impl<'a> AuditLines<'a> {
                     parts.iter().map(|part| describe(self.submitter.core, part)).collect()
             }
             Some(summary) => {
-                for alike in parts.chunk_by(|a, b| label(a) == label(b)) {
-                    *summary.pending.entry(label(&alike[0]).concat()).or_default() += alike.len();
+                for same_label in parts.chunk_by(|a, b| label(a) == label(b)) {
+                    *summary.pending.entry(label(&same_label[0]).concat()).or_default() +=
+                        same_label.len();
                 }
             }
         }
 
-        let made = self.submitter.submit(change).await;
-        match &made {
+        let applied = self.submitter.submit(change).await;
+        match &applied {
             Ok(_) => self.confirm_pending(),
             // The lines stay pending, so `drop` logs that the change was perhaps made.
-            Err(RowsError::Undecided(Undecided::Unknown)) => {}
+            Err(RowsError::Undecided(SubmitError::UnknownOutcome)) => {}
             Err(_) => self.discard_pending(),
         }
-        made
+        applied
     }
 
     fn confirm_pending(&mut self) {
         if let Some(summary) = &mut self.summary {
             for (kind, count) in core::mem::take(&mut summary.pending) {
-                *summary.made.entry(kind).or_default() += count;
+                *summary.applied.entry(kind).or_default() += count;
             }
         }
         for line in core::mem::take(&mut self.pending) {
@@ -337,18 +346,18 @@ impl<'a> AuditLines<'a> {
     }
 
     fn log(&self, ChangeText { what, before, after }: ChangeText) {
-        self.submitter.audit.push(Changed { by: self.by.clone(), what, before, after });
+        self.submitter.audit.push(AuditEntry { author: self.by.clone(), what, before, after });
     }
 }
 
 impl Drop for AuditLines<'_> {
     fn drop(&mut self) {
         for line in core::mem::take(&mut self.pending) {
-            self.log(ChangeText { after: perhaps(&line.after), ..line });
+            self.log(ChangeText { after: in_doubt_text(&line.after), ..line });
         }
 
-        let Some(Summary { before, made, pending }) = self.summary.take() else { return };
-        self.log_summary(&made, &before, str::to_owned);
-        self.log_summary(&pending, &before, perhaps);
+        let Some(Summary { before, applied, pending }) = self.summary.take() else { return };
+        self.log_summary(&applied, &before, str::to_owned);
+        self.log_summary(&pending, &before, in_doubt_text);
     }
 }

@@ -19,8 +19,8 @@ use tollkeeper_engine::charge::{Charge, LimitId};
 use tollkeeper_engine::kinds::Boundaries;
 use tollkeeper_engine::time::{Now, SECOND, UtcTime};
 use tollkeeper_policy::{
-    Account, AttributeChange, Identities, Identity, OperatorChange, RunningWindow, Scratch,
-    account_attribute, format_time, is_about_accounts,
+    Account, AttributeChange, CurrentWindow, Identities, Identity, OperatorChange, Scratch,
+    account_attribute, format_time, is_account_record,
 };
 
 use crate::{Core, LoadedPolicy};
@@ -55,7 +55,7 @@ impl Transitions {
             used_series: OnceCell::new(),
         };
         let context = loaded.context(usage.now);
-        let has_old_rules = core.state.totals().has_old_rules();
+        let has_old_rules = core.state.totals().has_legacy_rules();
 
         let mut planned = Self::default();
         let mut scratch = Scratch::default();
@@ -63,11 +63,14 @@ impl Transitions {
             let Some((api, change)) = attribute_change(change, &loaded.identities) else {
                 continue;
             };
-            let Some(handle) = loaded.policy.handle_of(api, None) else { continue };
+            let Some(handle) = loaded.policy.find_handle(api, None) else { continue };
 
             let mut times = Vec::new();
-            for running in handle.running_windows(change, &context, &mut scratch) {
-                let Some(used_until) = usage.end(&running, api, change.account) else { continue };
+            for running in handle.current_windows(change, &context, &mut scratch) {
+                let Some(used_until) = usage.last_used_window_end(&running, api, change.account)
+                else {
+                    continue;
+                };
                 let limits = running.limits.join(", ");
                 if has_old_rules {
                     times.push(format!(
@@ -75,14 +78,17 @@ impl Transitions {
                          get a second quota, and totals that overlap"
                     ));
                 } else {
-                    planned.record(running.record(used_until), &loaded.identities);
-                    times.push(format!("for {limits} {}", when(running.boundaries(), used_until)));
+                    planned.record(running.transition_record(used_until), &loaded.identities);
+                    times.push(format!(
+                        "for {limits} {}",
+                        effective_time_text(running.boundaries(), used_until)
+                    ));
                 }
             }
             if !times.is_empty() {
                 let times = times.join(", and ");
-                let note = format!("the change of `{}` takes effect {times}", change.attribute);
-                planned.notes.push((index, note));
+                let warning = format!("the change of `{}` takes effect {times}", change.attribute);
+                planned.notes.push((index, warning));
             }
         }
         planned
@@ -107,7 +113,7 @@ impl Transitions {
     }
 }
 
-fn when(running: Boundaries, used_until: u32) -> String {
+fn effective_time_text(running: Boundaries, used_until: u32) -> String {
     if used_until <= running.opens_at {
         return "at once, because nothing was used in the running window".to_owned();
     }
@@ -150,7 +156,12 @@ struct PastUsage<'a> {
 
 impl<'a> PastUsage<'a> {
     /// The end of the last window that an account has used or may have used, in seconds.
-    fn end(&self, running: &RunningWindow, api: &'a str, account: &'a [u8]) -> Option<u32> {
+    fn last_used_window_end(
+        &self,
+        running: &CurrentWindow,
+        api: &'a str,
+        account: &'a [u8],
+    ) -> Option<u32> {
         let window = running.boundaries();
         if running.unreadable.iter().any(|limit| self.has_any_usage(*limit))
             && !self.new_accounts.get_or_init(|| self.find_new_accounts()).contains(&(api, account))
@@ -158,11 +169,11 @@ impl<'a> PastUsage<'a> {
             return Some(window.ends_at);
         }
 
-        let ends = running.counters.iter().filter_map(|charge| self.end_of_key(charge, window));
-        ends.chain(running.earlier_end()).max()
+        let ends = running.counters.iter().filter_map(|charge| self.key_window_end(charge, window));
+        ends.chain(running.previous_end()).max()
     }
 
-    fn end_of_key(&self, charge: &Charge, running: Boundaries) -> Option<u32> {
+    fn key_window_end(&self, charge: &Charge, running: Boundaries) -> Option<u32> {
         let reading = self.core.read_counter(*charge, self.now);
         let is_held = self.core.state.reservations().is_held(charge.key);
         if is_held || reading.is_some_and(|reading| reading.fill.used() > Some(0)) {
@@ -204,10 +215,10 @@ impl<'a> PastUsage<'a> {
 
         // Nothing leads from an account to its identities, so all are read.
         for identity_index in self.identities.identity_indexes() {
-            if accounts.is_empty() || is_about_accounts(&identity_index.attribute) {
+            if accounts.is_empty() || is_account_record(&identity_index.attribute) {
                 continue;
             }
-            for (_, known) in identity_index.starting_at(0) {
+            for (_, known) in identity_index.iter_from(0) {
                 accounts.remove(&(&*identity_index.api, known.account));
             }
         }

@@ -3,11 +3,11 @@
 //!
 //! A *write-off* counts as spent what a lost node may have admitted [from memory] without a flush.
 //!
-//! [from memory]: tollkeeper_engine::memory
+//! [from memory]: tollkeeper_engine::shares
 
+use tollkeeper_engine::batch::{Command, CommandBatch, CommandDetails, SubmitError};
 use tollkeeper_engine::charge::{Charge, LimitId};
-use tollkeeper_engine::group::{Command, Details, Group, Undecided};
-use tollkeeper_engine::memory::{ShareholderId, ShareholderStep};
+use tollkeeper_engine::shares::{ShareHolderId, ShareHolderStep};
 use tollkeeper_engine::time::Now;
 use tollkeeper_policy::did_you_mean;
 
@@ -31,7 +31,7 @@ pub enum ForgiveError {
     },
     /// Operator: the cluster has not decided, or a member is older.
     #[error("{}", .0.describe())]
-    Undecided(Undecided),
+    Undecided(SubmitError),
     /// Operator: a single node could not save the result.
     #[error("they are forgiven, but a restart would undo that: {0}; run `tollkeeper snapshot now`")]
     NotSaved(SnapshotFailure),
@@ -47,11 +47,11 @@ pub struct WriteOffs<'a> {
 impl WriteOffs<'_> {
     /// The units that a counter counts as spent because of write-offs. What a bucket has paid
     /// already cannot be told from its other use.
-    pub fn units_of(self, charge: &Charge, now: Now) -> u64 {
+    pub fn written_off_units(self, charge: &Charge, now: Now) -> u64 {
         self.core
             .state
-            .margins()
-            .owed(charge, &self.core.state.table().pin(), now)
+            .outstanding_shares()
+            .unpaid_write_off_units(charge, &self.core.state.table().pin(), now)
             .unwrap_or_default()
     }
 
@@ -61,32 +61,39 @@ impl WriteOffs<'_> {
     /// # Errors
     /// See [`ForgiveError`].
     pub async fn forgive(self, name: &str) -> Result<usize, ForgiveError> {
-        let (policy_version, windows) = self.windows_of(name)?;
-        let count = windows.iter().map(|limit| self.core.state.registry().write_offs(*limit)).max();
+        let (policy_version, windows) = self.limit_windows(name)?;
+        let count = windows
+            .iter()
+            .map(|limit| self.core.state.share_registry().write_off_count(*limit))
+            .max();
 
         let forgive = |limit: LimitId| {
-            let step = ShareholderStep::Forgive(limit);
-            Command::Shareholder { charges: 0, shareholder: ShareholderId(0), number: 0, step }
+            let step = ShareHolderStep::Forgive(limit);
+            Command::ShareHolder { charges: 0, holder: ShareHolderId(0), sequence: 0, step }
         };
-        let group =
-            Group { commands: windows.into_iter().map(forgive).collect(), ..Group::default() };
+        let batch = CommandBatch {
+            commands: windows.into_iter().map(forgive).collect(),
+            ..CommandBatch::default()
+        };
 
         match self.core.log() {
             // Shares have no bound while a member of the cluster runs an older release.
-            Some(_) if self.core.state.margins().bound().is_none() => {
-                return Err(ForgiveError::Undecided(Undecided::OlderNode));
+            Some(_) if self.core.state.outstanding_shares().bound().is_none() => {
+                return Err(ForgiveError::Undecided(SubmitError::UnsupportedByMember));
             }
             Some(log) => {
-                let performed = log.perform(&group, policy_version, None, None).await;
-                performed.unwrap_or(Err(Undecided::Unknown)).map_err(ForgiveError::Undecided)?;
+                let result = log.submit(&batch, policy_version, None, None).await;
+                result
+                    .unwrap_or(Err(SubmitError::UnknownOutcome))
+                    .map_err(ForgiveError::Undecided)?;
             }
             None => {
-                self.core.state.apply_group(
-                    &group,
+                self.core.state.apply_batch(
+                    &batch,
                     self.core.now(),
                     |_| None,
                     None,
-                    &mut Details::default(),
+                    &mut CommandDetails::default(),
                 );
                 if let Some(saved) = self.snapshots.request()
                     && let Ok(Err(error)) = saved.await
@@ -99,7 +106,7 @@ impl WriteOffs<'_> {
     }
 
     /// The version of the policy in force, and the numbers of all windows of one of its limits.
-    fn windows_of(self, name: &str) -> Result<(u64, Vec<LimitId>), ForgiveError> {
+    fn limit_windows(self, name: &str) -> Result<(u64, Vec<LimitId>), ForgiveError> {
         let policy = &self.core.loaded().policy;
         let names: Vec<String> =
             policy.limits().iter().map(|limit| format!("{}.{}", limit.api, limit.name)).collect();

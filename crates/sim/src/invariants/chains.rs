@@ -3,10 +3,10 @@
 
 use std::collections::BTreeMap;
 
-use tollkeeper_engine::billing::totals::{Window, seconds_of};
+use tollkeeper_engine::batch::{AppliedBatch, CommandBatch, Outcome};
+use tollkeeper_engine::billing::totals::{Window, to_epoch_secs};
 use tollkeeper_engine::charge::Charge;
 use tollkeeper_engine::decision::{Reading, Retry, Verdict};
-use tollkeeper_engine::group::{AppliedGroup, Group, Outcome};
 use tollkeeper_engine::key::Key;
 use tollkeeper_engine::reservation::{ReservationId, Step};
 use tollkeeper_engine::session::RequestId;
@@ -16,28 +16,28 @@ const DAY: u32 = 86_400;
 
 /// What is wrong with a decision.
 #[derive(Debug)]
-pub(in super::super) struct WrongPayer(pub(in super::super) String);
+pub(in super::super) struct ChainViolation(pub(in super::super) String);
 
 #[derive(Default)]
-pub(in super::super) struct Chains {
+pub(in super::super) struct ChainModel {
     /// The place in the log of the last group that was read.
-    read: (u64, u32),
+    last_position: (u64, u32),
     /// The day of each counter, and its units.
     counters: BTreeMap<Key, (u32, u64)>,
     /// Which link has paid for each request.
-    payers: BTreeMap<RequestId, usize>,
+    paying_links: BTreeMap<RequestId, usize>,
     /// The charge of each open reservation, and its day.
     reserved: BTreeMap<ReservationId, (Charge, u32)>,
     /// How often a later link has paid.
     pub(in super::super) fallbacks: u64,
 }
 
-impl Chains {
+impl ChainModel {
     /// The day and the units of a counter, once it has caught up with the time. A level has only
     /// day 0.
     fn counter(&mut self, charge: &Charge, now: Now) -> &mut (u32, u64) {
-        let opens_at =
-            Window::first(charge).map(|window| window.opens_at.max(seconds_of(now.calendar())));
+        let opens_at = Window::resolved_for(charge)
+            .map(|window| window.opens_at.max(to_epoch_secs(now.calendar())));
         let (day, counter) =
             (opens_at.unwrap_or(0) / DAY, self.counters.entry(charge.key).or_default());
         if counter.0 < day {
@@ -47,42 +47,45 @@ impl Chains {
     }
 
     /// Reads a group. Of one that another node has performed before, it checks only who paid.
-    pub(in super::super) fn performed(
+    pub(in super::super) fn on_applied(
         &mut self,
-        group: &Group,
-        performed: &AppliedGroup,
-    ) -> Result<(), WrongPayer> {
-        let (place, outcomes) = ((performed.index, performed.position), &performed.outcomes);
-        let (is_new, now) = (place > self.read, outcomes.now);
-        self.read = self.read.max(place);
-        for (place, (command, operands)) in group.iter().enumerate() {
+        batch: &CommandBatch,
+        applied: &AppliedBatch,
+    ) -> Result<(), ChainViolation> {
+        let (place, outcomes) = ((applied.index, applied.position), &applied.outcomes);
+        let (is_new, now) = (place > self.last_position, outcomes.now);
+        self.last_position = self.last_position.max(place);
+        for (place, (command, operands)) in batch.iter().enumerate() {
             let (charges, readings) = (operands.charges, outcomes.readings(place));
-            let is_chain = charges.first().is_some_and(|charge| charge.on.link().is_some());
+            let is_chain =
+                charges.first().is_some_and(|charge| charge.on.chain_position().is_some());
             let shown = readings.iter().position(|reading| !reading.is_on_standby());
             match (outcomes.list[place], operands.step, command.id().filter(|_| is_chain)) {
                 (Outcome::Decided(decision), _, Some(id)) if is_new => {
                     let payer = self.decide(charges, readings, now)?;
                     if payer != shown.filter(|_| decision.verdict == Verdict::Allow) {
-                        return Err(WrongPayer(format!(
+                        return Err(ChainViolation(format!(
                             "link {payer:?} had to pay, but {readings:?}"
                         )));
                     }
-                    self.payers.extend(payer.map(|payer| (id, payer)));
+                    self.paying_links.extend(payer.map(|payer| (id, payer)));
                     if let (Some(payer), Some(receipt)) = (payer, outcomes.receipt(place)) {
                         let day = self.counter(&charges[payer], now).0;
                         self.reserved.insert(receipt.id, (charges[payer], day));
                     }
                 }
-                (Outcome::Decided(decision) | Outcome::Repeated(decision), _, Some(id))
+                (Outcome::Decided(decision) | Outcome::Replayed(decision), _, Some(id))
                     if decision.verdict == Verdict::Allow
-                        && self.payers.get(&id) != shown.as_ref() =>
+                        && self.paying_links.get(&id) != shown.as_ref() =>
                 {
-                    return Err(WrongPayer(format!("{id:?} names link {shown:?} the second time")));
+                    return Err(ChainViolation(format!(
+                        "{id:?} names link {shown:?} the second time"
+                    )));
                 }
-                (Outcome::FollowedUp, Some(Step::Cancel(id)), _) if is_new => {
+                (Outcome::ReservationUpdated, Some(Step::Cancel(id)), _) if is_new => {
                     self.settle(id, 0, now)
                 }
-                (Outcome::FollowedUp, Some(Step::Settle { id, amounts }), _) if is_new => {
+                (Outcome::ReservationUpdated, Some(Step::Settle { id, amounts }), _) if is_new => {
                     self.settle(id, amounts[0].amount, now);
                 }
                 _ => {}
@@ -97,7 +100,7 @@ impl Chains {
         charges: &[Charge],
         readings: &[Reading],
         now: Now,
-    ) -> Result<Option<usize>, WrongPayer> {
+    ) -> Result<Option<usize>, ChainViolation> {
         let payer = charges
             .iter()
             .position(|charge| self.counter(charge, now).1 + charge.cost <= charge.quota.limit());
@@ -110,11 +113,11 @@ impl Chains {
             let waits = payer.is_none() && !reading.is_on_standby();
             // The wait is in wall time. After the clocks went back, the calendar stands still for
             // most of it.
-            let day_after = |span| seconds_of(now.utc.after(span)) / DAY;
+            let day_after = |span| to_epoch_secs(now.utc.after(span)) / DAY;
             let ends_the_day =
                 matches!(reading.retry(), Retry::After(span) if day_after(span) == day + 1);
             if reading.fill.used() != Some(used) || waits && !ends_the_day {
-                return Err(WrongPayer(format!(
+                return Err(ChainViolation(format!(
                     "day {day} has {used} units, but at {now:?} {reading:?}"
                 )));
             }

@@ -4,32 +4,33 @@
 use tollkeeper_engine::time::Now;
 
 /// How wrong clocks may be, in parts per million.
-const OFF_PPM: u64 = 2000;
+const CLOCK_ERROR_PPM: u64 = 2000;
 
 /// Cluster time does not begin at exactly zero.
 const SLACK_NANOS: u64 = 1_000_000;
 
 pub(in super::super) struct ClusterTime {
     /// The cluster time at which the run begins.
-    pub(in super::super) first: u64,
+    pub(in super::super) initial: u64,
     last: Vec<u64>,
 }
 
 impl ClusterTime {
     pub(in super::super) fn new(nodes: usize) -> Self {
-        Self { first: 0, last: vec![0; nodes] }
+        Self { initial: 0, last: vec![0; nodes] }
     }
 
     /// A node applied an entry with the time `now`, when the true time was `true_nanos`.
-    pub(in super::super) fn at(
+    pub(in super::super) fn on_applied(
         &mut self,
         node: usize,
         now: Now,
         true_nanos: u64,
     ) -> Result<(), String> {
         let time = now.time.as_nanos();
-        let most = self.first + true_nanos + true_nanos / 1_000_000 * OFF_PPM + SLACK_NANOS;
-        if time > most {
+        let max_time =
+            self.initial + true_nanos + true_nanos / 1_000_000 * CLOCK_ERROR_PPM + SLACK_NANOS;
+        if time > max_time {
             return Err(format!("cluster time is {time} ns, but only {true_nanos} ns have passed"));
         }
         if time < self.last[node] {
@@ -40,7 +41,7 @@ impl ClusterTime {
     }
 
     /// The node restarted, and applies its log again.
-    pub(in super::super) fn restarted(&mut self, node: usize) {
+    pub(in super::super) fn on_restart(&mut self, node: usize) {
         self.last[node] = 0;
     }
 }

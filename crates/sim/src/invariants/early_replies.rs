@@ -11,16 +11,16 @@ const LOSS_NANOS_MAX: u64 = 100_200_000;
 #[derive(Clone, Copy, Debug)]
 pub(in super::super) struct Write {
     pub(in super::super) called_at: u64,
-    pub(in super::super) heard: Heard,
+    pub(in super::super) reply: WriteReply,
     /// Whether a `WAIT` has confirmed it.
     pub(in super::super) is_confirmed: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
-pub(in super::super) enum Heard {
-    Nothing,
+pub(in super::super) enum WriteReply {
+    Missing,
     /// An error that says that it was not performed, or a transaction that has aborted.
-    Refusal,
+    Refused,
     /// The length of the list, when, and the term if the node that was asked has led.
     Length {
         length: usize,
@@ -44,17 +44,20 @@ pub(in super::super) fn check(
     // For each term, the greatest length that has held, and the time of the first reply.
     let (mut longest, mut first_reply) = (BTreeMap::new(), BTreeMap::new());
     for (number, write) in writes.iter().enumerate() {
-        match (write.heard, kept.contains(&number)) {
-            (Heard::Nothing, _) | (Heard::Refusal, false) => {}
-            (Heard::Length { length, at, leader }, true)
+        match (write.reply, kept.contains(&number)) {
+            (WriteReply::Missing, _) | (WriteReply::Refused, false) => {}
+            (WriteReply::Length { length, at, leader }, true)
                 if list.get(length - 1) == Some(&number) =>
             {
-                longest.entry(leader).and_modify(|it| *it = length.max(*it)).or_insert(length);
+                longest
+                    .entry(leader)
+                    .and_modify(|max_length| *max_length = length.max(*max_length))
+                    .or_insert(length);
                 first_reply.entry(leader).or_insert(at);
             }
             (_, true) => return Err(format!("the list contradicts a reply: {write:?}")),
             _ if write.is_confirmed => return Err(format!("a confirmed write is lost: {write:?}")),
-            (Heard::Length { length, at, leader: Some(term) }, _) if may_lose(term) => {
+            (WriteReply::Length { length, at, leader: Some(term) }, _) if may_lose(term) => {
                 lost.push((term, length, at, write));
             }
             _ => return Err(format!("a write is lost although no leader has failed: {write:?}")),

@@ -1,24 +1,24 @@
 //! A total without a gap equals what its caller was told. One with gaps differs by at most the
 //! units that were sent during them. The model knows nothing of the log.
 
-use tollkeeper_engine::billing::totals::{Direction, Gap, Span, Window, seconds_of};
+use tollkeeper_engine::billing::totals::{Gap, GapDirection, Span, Window, to_epoch_secs};
 use tollkeeper_engine::time::{Nanos, UtcTime};
 
-use crate::buyers::User;
-use crate::invariants::totals::WrongTotal;
+use crate::invariants::totals::TotalsViolation;
+use crate::ledger_clients::User;
 
 /// What a caller has heard of a request in the end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Told {
-    Yes,
-    No,
+pub(crate) enum FinalResponse {
+    Allowed,
+    Denied,
     /// Its node has died, and it did not ask again.
-    Nothing,
+    Unknown,
 }
 
 /// One request with all its tries.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Entry {
+pub(crate) struct LedgerEntry {
     pub(crate) path: &'static str,
     pub(crate) user: User,
     /// Negative for a refund.
@@ -26,8 +26,8 @@ pub(crate) struct Entry {
     /// The time that a refund names.
     pub(crate) charged_at: Option<UtcTime>,
     pub(crate) sent_at: UtcTime,
-    pub(crate) answered_at: UtcTime,
-    pub(crate) told: Told,
+    pub(crate) replied_at: UtcTime,
+    pub(crate) response: FinalResponse,
     /// Whether its last try was denied after an allow. No node can know which of the two the caller
     /// has heard.
     pub(crate) is_contradicted: bool,
@@ -35,32 +35,36 @@ pub(crate) struct Entry {
 
 /// The totals of one user and path in some days.
 #[derive(Debug)]
-pub(crate) struct Row {
+pub(crate) struct TotalsRow {
     pub(crate) window: Window,
     pub(crate) units: i64,
     pub(crate) gaps: Vec<Gap>,
 }
 
-impl Entry {
+impl LedgerEntry {
     /// When it may count, if the cluster's clock differs from the caller's by up to `skew`.
     fn span(&self, skew: Nanos) -> Span {
         let earliest = UtcTime::from_nanos(self.sent_at.as_nanos() - skew.get());
-        let asked =
-            Span { from: seconds_of(earliest), to: seconds_of(self.answered_at.after(skew)) };
-        match (self.charged_at, self.told) {
-            (Some(charged_at), _) => Span::at(seconds_of(charged_at)),
+        let request_span =
+            Span { from: to_epoch_secs(earliest), to: to_epoch_secs(self.replied_at.after(skew)) };
+        match (self.charged_at, self.response) {
+            (Some(charged_at), _) => Span::at(to_epoch_secs(charged_at)),
             // A leader may get it long after the node has died.
-            (None, Told::Nothing) => Span { to: u32::MAX, ..asked },
-            (None, _) => asked,
+            (None, FinalResponse::Unknown) => Span { to: u32::MAX, ..request_span },
+            (None, _) => request_span,
         }
     }
 }
 
-impl Row {
+impl TotalsRow {
     /// Compares it with the entries of its user and path.
-    pub(crate) fn check(&self, entries: &[Entry], skew: Nanos) -> Result<(), WrongTotal> {
-        let mut least = 0;
-        let mut most = 0;
+    pub(crate) fn check(
+        &self,
+        entries: &[LedgerEntry],
+        skew: Nanos,
+    ) -> Result<(), TotalsViolation> {
+        let mut min_units = 0;
+        let mut max_units = 0;
         for entry in entries {
             let span = entry.span(skew);
             let is_excused_unless = |direction| {
@@ -69,20 +73,22 @@ impl Row {
                         && span.from <= gap.span.to.saturating_add(1)
                 })
             };
-            let may_count = entry.told != Told::No && span.within(self.window).is_some();
-            let must_count = entry.told == Told::Yes && Span::of(self.window).covers(span);
+            let may_count =
+                entry.response != FinalResponse::Denied && span.intersect(self.window).is_some();
+            let must_count = entry.response == FinalResponse::Allowed
+                && Span::from_window(self.window).covers(span);
             let is_open = may_count && !must_count;
             let exact = if must_count { entry.units } else { 0 };
 
-            let may_be_less = is_open || is_excused_unless(Direction::TooHigh);
-            let may_be_more = is_open || is_excused_unless(Direction::TooLow);
-            least += if may_be_less { entry.units.min(0) } else { exact };
-            most += if may_be_more { entry.units.max(0) } else { exact };
+            let may_be_less = is_open || is_excused_unless(GapDirection::TooHigh);
+            let may_be_more = is_open || is_excused_unless(GapDirection::TooLow);
+            min_units += if may_be_less { entry.units.min(0) } else { exact };
+            max_units += if may_be_more { entry.units.max(0) } else { exact };
         }
-        match (least..=most).contains(&self.units) {
+        match (min_units..=max_units).contains(&self.units) {
             true => Ok(()),
-            false => Err(WrongTotal(format!(
-                "the caller was told of {least} to {most} units, but has {self:?}"
+            false => Err(TotalsViolation(format!(
+                "the caller was told of {min_units} to {max_units} units, but has {self:?}"
             ))),
         }
     }

@@ -9,10 +9,14 @@ use super::super::limits::Limit;
 pub(in super::super) fn check(
     limit: Limit,
     used: u64,
-    done: &[FinishedCheck],
+    finished: &[FinishedCheck],
 ) -> Result<(), String> {
     let sum = |known| -> u64 {
-        done.iter().filter(|done| done.known == known).map(|done| done.asked.cost_of(limit)).sum()
+        finished
+            .iter()
+            .filter(|finished| finished.outcome == known)
+            .map(|finished| finished.requested.cost_of(limit))
+            .sum()
     };
     let (charged, unknown) = (sum(KnownOutcome::Charged), sum(KnownOutcome::Unknown));
     if used < charged {
@@ -21,11 +25,11 @@ pub(in super::super) fn check(
         ));
     }
     if used > charged + unknown {
-        let most = charged + unknown;
+        let max_units = charged + unknown;
         return Err(format!(
             "{limit:?}: the counter has {used}, but clients were told of {charged} units and do \
              not know about {unknown}: {} too many",
-            used - most
+            used - max_units
         ));
     }
     Ok(())

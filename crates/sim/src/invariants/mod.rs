@@ -2,18 +2,19 @@
 //! history afterwards.
 
 pub(super) mod all_or_none;
-pub(super) mod calculator;
+pub(super) mod applied_once;
+pub(super) mod billing_model;
+pub(super) mod bills;
 pub(super) mod chains;
 pub(super) mod cluster_time;
+pub(super) mod delays;
 pub(super) mod early_replies;
 pub(super) mod ledger;
-pub(super) mod local_answers;
+pub(super) mod local_fallback;
 pub(super) mod lost_charges;
 pub(super) mod over_admission;
-pub(super) mod performed_once;
 pub(super) mod permits;
 pub(super) mod policy;
-pub(super) mod price_list;
 pub(super) mod recovery;
 pub(super) mod redis_sum;
 pub(super) mod request_ids;
@@ -21,5 +22,4 @@ pub(super) mod reservations;
 pub(super) mod same_state;
 pub(super) mod shares;
 pub(super) mod totals;
-pub(super) mod turns;
 pub(super) mod votes;

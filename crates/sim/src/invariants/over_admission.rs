@@ -5,15 +5,19 @@ use super::super::history::{FinishedCheck, KnownOutcome};
 use super::super::limits::{Bound, Limit};
 
 /// How wrong clocks may be, in parts per million.
-const OFF_PPM: u128 = 2000;
+const CLOCK_ERROR_PPM: u128 = 2000;
 
 /// Checks one limit.
-pub(in super::super) fn check(limit: Limit, done: &[FinishedCheck]) -> Result<(), String> {
+pub(in super::super) fn check(limit: Limit, finished: &[FinishedCheck]) -> Result<(), String> {
     let Some(bound) = limit.bound() else { return Ok(()) };
-    let admitted = done
+    let admitted = finished
         .iter()
-        .filter(|done| done.known == KnownOutcome::Charged && done.asked.cost_of(limit) > 0)
-        .map(|done| (done.called_at, done.replied_at, done.asked.cost_of(limit)))
+        .filter(|finished| {
+            finished.outcome == KnownOutcome::Charged && finished.requested.cost_of(limit) > 0
+        })
+        .map(|finished| {
+            (finished.called_at, finished.replied_at, finished.requested.cost_of(limit))
+        })
         .collect();
     check_intervals(&limit, bound, admitted)
 }
@@ -37,7 +41,7 @@ pub(super) fn check_intervals(
         let mut sum = 0;
         for (to, cost) in &later {
             sum += cost;
-            let most = most(bound, to - from);
+            let most = max_admitted(bound, to - from);
             if most.is_some_and(|most| sum > most) {
                 return Err(format!(
                     "{limit:?}: {sum} were admitted in {:.3} s from {:.3} s on, at most {most:?} \
@@ -52,11 +56,11 @@ pub(super) fn check_intervals(
 }
 
 /// The most that an interval of this length may admit. `None` if the limit says nothing about it.
-fn most(bound: Bound, nanos: u64) -> Option<u64> {
+fn max_admitted(bound: Bound, nanos: u64) -> Option<u64> {
     if bound.is_per_window {
         return (nanos <= bound.window_nanos).then_some(bound.burst);
     }
-    let longest = u128::from(nanos) * (1_000_000 + OFF_PPM) / 1_000_000;
+    let longest = u128::from(nanos) * (1_000_000 + CLOCK_ERROR_PPM) / 1_000_000;
     // Costs are whole units, so a partly returned unit admits nothing.
     let refilled = longest * u128::from(bound.units) / u128::from(bound.window_nanos);
     Some(bound.burst + refilled as u64)

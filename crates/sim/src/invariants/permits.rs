@@ -6,15 +6,15 @@ use tollkeeper_engine::permit::PermitId;
 use super::super::limits::{LEASE, PERMITS};
 
 /// How wrong clocks may be, in parts per million.
-const OFF_PPM: u64 = 2000;
+const CLOCK_ERROR_PPM: u64 = 2000;
 
 /// The permits that clients received.
 #[derive(Default)]
 pub(in super::super) struct Permits {
-    given: Vec<Given>,
+    issued: Vec<HeldPermit>,
 }
 
-struct Given {
+struct HeldPermit {
     id: PermitId,
     units: u64,
     from: u64,
@@ -22,33 +22,39 @@ struct Given {
 }
 
 /// The earliest end of a lease that was given after this call.
-fn lapses(called_at: u64) -> u64 {
-    called_at + LEASE.get() / (1_000_000 + OFF_PPM) * 1_000_000
+fn earliest_expiry(called_at: u64) -> u64 {
+    called_at + LEASE.get() / (1_000_000 + CLOCK_ERROR_PPM) * 1_000_000
 }
 
 impl Permits {
-    pub(in super::super) fn given(&mut self, id: PermitId, units: u64, called: u64, replied: u64) {
-        self.given.push(Given { id, units, from: replied, until: lapses(called) });
+    pub(in super::super) fn on_issued(
+        &mut self,
+        id: PermitId,
+        units: u64,
+        called: u64,
+        replied: u64,
+    ) {
+        self.issued.push(HeldPermit { id, units, from: replied, until: earliest_expiry(called) });
     }
 
     /// Somebody asked to release the permit, with whatever result.
-    pub(in super::super) fn released(&mut self, id: PermitId, at: u64) {
-        for given in self.given.iter_mut().filter(|given| given.id == id) {
-            given.until = given.until.min(at);
+    pub(in super::super) fn on_release(&mut self, id: PermitId, at: u64) {
+        for issued in self.issued.iter_mut().filter(|issued| issued.id == id) {
+            issued.until = issued.until.min(at);
         }
     }
 
     pub(in super::super) fn check(&self) -> Result<(), String> {
         // At equal times, releases come first.
         let mut changes: Vec<(u64, bool, u64)> = Vec::new();
-        for given in self.given.iter().filter(|given| given.from < given.until) {
-            changes.push((given.until, false, given.units));
-            changes.push((given.from, true, given.units));
+        for issued in self.issued.iter().filter(|issued| issued.from < issued.until) {
+            changes.push((issued.until, false, issued.units));
+            changes.push((issued.from, true, issued.units));
         }
         changes.sort_unstable();
         let mut in_use = 0;
-        for (at, is_given, units) in changes {
-            in_use = if is_given { in_use + units } else { in_use - units };
+        for (at, is_issued, units) in changes {
+            in_use = if is_issued { in_use + units } else { in_use - units };
             if in_use > PERMITS {
                 let at = at as f64 / 1e9;
                 return Err(format!(
@@ -56,7 +62,7 @@ impl Permits {
                 ));
             }
         }
-        let mut ids: Vec<[u8; 16]> = self.given.iter().map(|given| given.id.0).collect();
+        let mut ids: Vec<[u8; 16]> = self.issued.iter().map(|issued| issued.id.0).collect();
         ids.sort_unstable();
         match ids.windows(2).find(|pair| pair[0] == pair[1]) {
             Some(pair) => Err(format!("permit {:?} was given twice", PermitId(pair[0]))),

@@ -5,7 +5,7 @@ use tollkeeper_engine::store::Store;
 use tollkeeper_engine::time::Timestamp;
 
 /// The name of the key.
-pub(in super::super) const SUM: &[u8] = b"sum";
+pub(in super::super) const SUM_KEY: &[u8] = b"sum";
 
 /// A request that has added 1, or may have.
 #[derive(Clone, Copy, Debug)]
@@ -21,7 +21,8 @@ pub(in super::super) fn check(
     now: Timestamp,
     all: &[Addition],
 ) -> Result<(), String> {
-    let stored = store.get(store.location(0, SUM), 0, SUM).map_or(0, |entry| entry.used(now));
+    let stored =
+        store.get(store.location(0, SUM_KEY), 0, SUM_KEY).map_or(0, |entry| entry.used(now));
     let mut known: Vec<_> = all.iter().filter(|addition| addition.sum.is_some()).collect();
     known.sort_by_key(|addition| addition.sum);
     let mut called_at = 0;

@@ -8,7 +8,7 @@ use tollkeeper_engine::time::Now;
 
 /// The replicated state, as hashes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in super::super) struct State {
+pub(in super::super) struct StateDigest {
     /// The table's hash; 0 if it could not be hashed because a snapshot was being written.
     pub(in super::super) table: u64,
     pub(in super::super) sessions: u64,
@@ -17,44 +17,44 @@ pub(in super::super) struct State {
 
 #[derive(Default)]
 pub(in super::super) struct SameState {
-    by_stamp: BTreeMap<u64, Observation>,
+    by_timestamp: BTreeMap<u64, Observation>,
     by_index: BTreeMap<u64, Observation>,
 }
 
 /// What the first node had that got there.
 struct Observation {
     node: usize,
-    state: State,
+    state: StateDigest,
     utc: u64,
 }
 
 impl SameState {
     /// A node applied an entry with this time.
-    pub(in super::super) fn at(
+    pub(in super::super) fn check_at_time(
         &mut self,
         node: usize,
         now: Now,
-        state: State,
+        state: StateDigest,
     ) -> Result<(), String> {
         let (stamp, utc) = (now.time.as_nanos(), now.utc.as_nanos());
-        let what = || format!("after the entry of {stamp}");
-        compare(&mut self.by_stamp, stamp, Observation { node, state, utc }, what)
+        let describe = || format!("after the entry of {stamp}");
+        compare(&mut self.by_timestamp, stamp, Observation { node, state, utc }, describe)
     }
 
     /// A node has applied the entries up to this index.
-    pub(in super::super) fn at_index(
+    pub(in super::super) fn check_at_index(
         &mut self,
         node: usize,
         index: u64,
-        state: State,
+        state: StateDigest,
     ) -> Result<(), String> {
-        let what = || format!("after entry {index}");
-        compare(&mut self.by_index, index, Observation { node, state, utc: 0 }, what)
+        let describe = || format!("after entry {index}");
+        compare(&mut self.by_index, index, Observation { node, state, utc: 0 }, describe)
     }
 
     /// How many entries were applied.
-    pub(in super::super) fn entries(&self) -> usize {
-        self.by_stamp.len()
+    pub(in super::super) fn entry_count(&self) -> usize {
+        self.by_timestamp.len()
     }
 }
 
@@ -62,7 +62,7 @@ fn compare(
     all: &mut BTreeMap<u64, Observation>,
     at: u64,
     seen: Observation,
-    what: impl Fn() -> String,
+    describe: impl Fn() -> String,
 ) -> Result<(), String> {
     let Some(known) = all.get_mut(&at) else {
         all.insert(at, seen);
@@ -72,14 +72,16 @@ fn compare(
     if tables.0 == 0 {
         known.state.table = tables.1;
     }
-    let state =
-        State { table: if tables.1 == 0 { known.state.table } else { tables.1 }, ..seen.state };
+    let state = StateDigest {
+        table: if tables.1 == 0 { known.state.table } else { tables.1 },
+        ..seen.state
+    };
     if known.state == state && known.utc == seen.utc {
         return Ok(());
     }
     Err(format!(
         "{} node {} has {:x?} at {}, node {} has {state:x?} at {}",
-        what(),
+        describe(),
         known.node,
         known.state,
         known.utc,

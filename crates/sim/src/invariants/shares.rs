@@ -10,26 +10,26 @@ use std::collections::BTreeMap;
 
 use tollkeeper_engine::charge::{Charge, LimitId};
 use tollkeeper_engine::key::Key;
-use tollkeeper_engine::memory::Shareholder;
 use tollkeeper_engine::quota::Quota;
+use tollkeeper_engine::shares::QuotaShareHolder;
 use tollkeeper_engine::state::State;
 use tollkeeper_engine::time::{Now, SECOND};
 
-use super::super::plans::{BUCKET, FLOODED_KEYS_MAX, OVERRIDE, Plan};
-use super::local_answers::Violation;
+use super::super::share_limits::{BUCKET, FLOODED_KEYS_MAX, OVERRIDE, ShareLimit};
+use super::local_fallback::Violation;
 use super::over_admission;
 
 /// A place in the log.
 #[derive(Clone, Copy, Debug)]
-pub(in super::super) struct Order {
+pub(in super::super) struct AdmissionPosition {
     /// The time of an entry.
     pub(in super::super) at: Now,
     /// The position in that entry. `None`: after it, from memory.
     pub(in super::super) position: Option<u32>,
 }
 
-impl Order {
-    fn rank(self) -> (u64, u32) {
+impl AdmissionPosition {
+    fn sort_key(self) -> (u64, u32) {
         (self.at.time.as_nanos(), self.position.unwrap_or(u32::MAX))
     }
 }
@@ -38,7 +38,7 @@ impl Order {
 #[derive(Clone, Copy, Debug)]
 pub(in super::super) struct Admission {
     pub(in super::super) charge: Charge,
-    pub(in super::super) order: Order,
+    pub(in super::super) position: AdmissionPosition,
     /// The true time of the call and of the reply.
     pub(in super::super) called_at: u64,
     pub(in super::super) replied_at: u64,
@@ -49,60 +49,74 @@ pub(in super::super) struct Admission {
 }
 
 #[derive(Default)]
-pub(in super::super) struct Shares {
+pub(in super::super) struct ShareModel {
     admissions: BTreeMap<Key, Vec<Admission>>,
     /// For each counter the places of its resets, and the true times at which they were first
     /// applied.
     resets: BTreeMap<Key, BTreeMap<(u64, u32), u64>>,
-    /// Denied requests of [`Plan::Calendar`], and the true times of their replies.
+    /// Denied requests of [`ShareLimit::Calendar`], and the true times of their replies.
     denials: Vec<(Charge, u64)>,
-    /// Units of [`Plan::Total`] that may have been charged.
-    unknown: u64,
-    /// Units that counters of [`Plan::Refunded`] had right after their refunds.
-    pub(in super::super) left_by_refunds: u64,
+    /// Units of [`ShareLimit::Total`] that may have been charged.
+    in_doubt_units: u64,
+    /// Units that counters of [`ShareLimit::Refunded`] had right after their refunds.
+    pub(in super::super) used_after_refunds: u64,
 }
 
-impl Shares {
-    pub(in super::super) fn admitted(&mut self, admission: Admission) {
+impl ShareModel {
+    pub(in super::super) fn record_admission(&mut self, admission: Admission) {
         self.admissions.entry(admission.charge.key).or_default().push(admission);
     }
 
-    pub(in super::super) fn denied(&mut self, charge: Charge, replied_at: u64) {
-        self.denials.extend((charge.limit == Plan::Calendar.id()).then_some((charge, replied_at)));
+    pub(in super::super) fn record_denial(&mut self, charge: Charge, replied_at: u64) {
+        self.denials
+            .extend((charge.limit == ShareLimit::Calendar.id()).then_some((charge, replied_at)));
     }
 
-    pub(in super::super) fn unknown(&mut self, charges: &[Charge]) {
-        self.unknown +=
-            charges.iter().filter(|it| it.limit == Plan::Total.id()).map(|it| it.cost).sum::<u64>();
+    pub(in super::super) fn record_in_doubt(&mut self, charges: &[Charge]) {
+        self.in_doubt_units += charges
+            .iter()
+            .filter(|charge| charge.limit == ShareLimit::Total.id())
+            .map(|charge| charge.cost)
+            .sum::<u64>();
     }
 
     /// A node has applied the reset of a counter.
-    pub(in super::super) fn reset(&mut self, key: Key, order: Order, true_nanos: u64) {
-        self.resets.entry(key).or_default().entry(order.rank()).or_insert(true_nanos);
+    pub(in super::super) fn record_reset(
+        &mut self,
+        key: Key,
+        position: AdmissionPosition,
+        true_nanos: u64,
+    ) {
+        self.resets.entry(key).or_default().entry(position.sort_key()).or_insert(true_nanos);
     }
 
-    fn of(&self, plan: Plan) -> impl Iterator<Item = &Admission> {
-        self.admissions.values().flatten().filter(move |it| it.charge.limit == plan.id())
+    fn admissions_for(&self, share_limit: ShareLimit) -> impl Iterator<Item = &Admission> {
+        self.admissions
+            .values()
+            .flatten()
+            .filter(move |admission| admission.charge.limit == share_limit.id())
     }
 
     /// Checks what holds whatever goes wrong.
     pub(in super::super) fn check_bound(&self) -> Result<(), String> {
         for (key, all) in
-            self.admissions.iter().filter(|(_, all)| all[0].charge.limit < Plan::Total.id())
+            self.admissions.iter().filter(|(_, all)| all[0].charge.limit < ShareLimit::Total.id())
         {
             let resets = self.resets.get(key).cloned().unwrap_or_default();
             let mut between_resets: BTreeMap<usize, Vec<&Admission>> = BTreeMap::new();
-            for one in all {
-                let mut later = resets.range(one.order.rank()..);
-                if one.order.position.is_none()
-                    && later.any(|(_, applied_at)| *applied_at < one.called_at)
+            for admission in all {
+                let mut later = resets.range(admission.position.sort_key()..);
+                if admission.position.position.is_none()
+                    && later.any(|(_, applied_at)| *applied_at < admission.called_at)
                 {
-                    return Err(format!("a node did not know of a reset that was done: {one:?}"));
+                    return Err(format!(
+                        "a node did not know of a reset that was done: {admission:?}"
+                    ));
                 }
                 between_resets
-                    .entry(resets.range(..one.order.rank()).count())
+                    .entry(resets.range(..admission.position.sort_key()).count())
                     .or_default()
-                    .push(one);
+                    .push(admission);
             }
             between_resets.values().try_for_each(|some| check_counter(some))?;
         }
@@ -112,7 +126,10 @@ impl Shares {
     /// Checks that keys were admitted from memory only while the table had room. Each of the `lost`
     /// shareholders may have admitted one that the table never got.
     pub(in super::super) fn check_flood(&self, lost: u64) -> Result<(), String> {
-        let flood = self.of(Plan::Flooded).filter(|it| it.order.position.is_none()).count() as u64;
+        let flood = self
+            .admissions_for(ShareLimit::Flooded)
+            .filter(|admission| admission.position.position.is_none())
+            .count() as u64;
         if flood > FLOODED_KEYS_MAX + lost {
             return Err(format!(
                 "{flood} keys were admitted from memory, but {FLOODED_KEYS_MAX} have room"
@@ -129,12 +146,13 @@ impl Shares {
         now: Now,
         was_lost: bool,
     ) -> Result<(), String> {
-        let admitted: u64 = self.of(Plan::Total).map(|it| it.charge.cost).sum();
-        let used = used(state, &Plan::Total.charge((0, 0), 0, 1, now), now);
-        if used > admitted + self.unknown || used < admitted && !was_lost {
-            let unknown = self.unknown;
+        let admitted: u64 =
+            self.admissions_for(ShareLimit::Total).map(|admission| admission.charge.cost).sum();
+        let used = used(state, &ShareLimit::Total.charge((0, 0), 0, 1, now), now);
+        if used > admitted + self.in_doubt_units || used < admitted && !was_lost {
+            let in_doubt_units = self.in_doubt_units;
             return Err(format!(
-                "{admitted} units were admitted and {unknown} may be, but {used} are counted"
+                "{admitted} units were admitted and {in_doubt_units} may be, but {used} are counted"
             ));
         }
         Ok(())
@@ -144,19 +162,24 @@ impl Shares {
     pub(in super::super) fn check_exact(&self, state: &State, now: Now) -> Result<(), String> {
         for (charge, replied_at) in &self.denials {
             let earlier = self.admissions.get(&charge.key).into_iter().flatten();
-            let used: u64 =
-                earlier.filter(|it| it.called_at <= *replied_at).map(|it| it.charge.cost).sum();
+            let used: u64 = earlier
+                .filter(|admission| admission.called_at <= *replied_at)
+                .map(|admission| admission.charge.cost)
+                .sum();
             if used + charge.cost.max(1) <= charge.quota.limit() {
                 return Err(format!(
                     "{charge:?} was denied although only {used} units were admitted"
                 ));
             }
         }
-        let left: u64 = self.of(Plan::GivenBack).map(|it| used(state, &it.charge, now)).sum();
-        if left + self.left_by_refunds > 0 {
+        let left: u64 = self
+            .admissions_for(ShareLimit::Subtracted)
+            .map(|admission| used(state, &admission.charge, now))
+            .sum();
+        if left + self.used_after_refunds > 0 {
             return Err(format!(
                 "{left} units were not given back, and {} not refunded",
-                self.left_by_refunds
+                self.used_after_refunds
             ));
         }
         Ok(())
@@ -164,30 +187,34 @@ impl Shares {
 }
 
 /// A share concerns a quota of this limit that has so many times its units.
-fn parts(limit: LimitId) -> u64 {
-    if limit == Plan::Calendar.id() { 256 } else { 16 }
+fn quota_to_share_ratio(limit: LimitId) -> u64 {
+    if limit == ShareLimit::Calendar.id() { 256 } else { 16 }
 }
 
 /// Checks what crashes have cost a key that has never asked, in a cluster of so many voters.
-pub(in super::super) fn check_losses(
+pub(in super::super) fn check_write_offs(
     state: &State,
     policy: u64,
     voters: u64,
     now: Now,
 ) -> Result<(), Violation> {
-    let (margins, table) = (state.margins(), state.table());
-    for plan in [Plan::Bucket, Plan::Sliding, Plan::Fixed, Plan::Calendar] {
-        let registry = state.registry();
+    let (outstanding, table) = (state.outstanding_shares(), state.table());
+    for share_limit in
+        [ShareLimit::Bucket, ShareLimit::Sliding, ShareLimit::Fixed, ShareLimit::Calendar]
+    {
+        let registry = state.share_registry();
         let in_use = registry
-            .shareholders()
+            .holders()
             .iter()
-            .flat_map(Shareholder::shares)
-            .filter(|share| share.limit == plan.id());
-        let shares = (in_use.count() + registry.write_offs(plan.id())) as u64;
+            .flat_map(QuotaShareHolder::shares)
+            .filter(|share| share.limit == share_limit.id());
+        let shares = (in_use.count() + registry.write_off_count(share_limit.id())) as u64;
         for tier in 0..=OVERRIDE {
-            let charge = plan.charge((u64::MAX, tier), 1, policy, now);
-            let lost = margins.owed(&charge, &table.pin(), now).unwrap();
-            if shares > 2 * voters || lost > 2 * voters * (charge.quota.limit() / parts(plan.id()))
+            let charge = share_limit.charge((u64::MAX, tier), 1, policy, now);
+            let lost = outstanding.unpaid_write_off_units(&charge, &table.pin(), now).unwrap();
+            if shares > 2 * voters
+                || lost
+                    > 2 * voters * (charge.quota.limit() / quota_to_share_ratio(share_limit.id()))
             {
                 return Err(Violation(format!(
                     "{charge:?} lacks {lost} units, and {shares} shares are out"
@@ -204,28 +231,33 @@ fn used(state: &State, charge: &Charge, now: Now) -> u64 {
 
 /// Checks the admissions of one counter between two resets.
 fn check_counter(all: &[&Admission]) -> Result<(), String> {
-    let kept = || all.iter().filter(|it| !it.is_refunded);
+    let kept = || all.iter().filter(|entry| !entry.is_refunded);
     if let Quota::Bucket(_) = all[0].charge.quota {
-        let admitted = kept().map(|it| (it.called_at, it.replied_at, it.charge.cost)).collect();
+        let admitted =
+            kept().map(|entry| (entry.called_at, entry.replied_at, entry.charge.cost)).collect();
         return over_admission::check_intervals(&all[0].charge.key, BUCKET, admitted);
     }
     // An admission had to fit when it was made, even if its units came back later.
     for last in all {
         let counts = |other: &&&Admission| match last.charge.quota {
-            _ if other.order.rank() > last.order.rank() => false,
-            _ if other.share * parts(last.charge.limit) > last.charge.quota.limit()
+            _ if other.position.sort_key() > last.position.sort_key() => false,
+            _ if other.share * quota_to_share_ratio(last.charge.limit)
+                > last.charge.quota.limit()
                 && other.charge.quota.limit() > last.charge.quota.limit() =>
             {
                 false
             }
             Quota::Sliding(sliding) => other.called_at + sliding.window().get() >= last.replied_at,
             Quota::Fixed(fixed) => {
-                let window =
-                    |of: &Admission| of.order.at.aligned().as_nanos() / fixed.window().get();
+                let window = |admission: &Admission| {
+                    admission.position.at.aligned().as_nanos() / fixed.window().get()
+                };
                 window(other) == window(last)
             }
             _ => {
-                let day = |of: &Admission| of.order.at.calendar().as_nanos() / (86_400 * SECOND);
+                let day = |admission: &Admission| {
+                    admission.position.at.calendar().as_nanos() / (86_400 * SECOND)
+                };
                 day(other) == day(last)
             }
         };

@@ -4,11 +4,11 @@
 use std::cell::LazyCell;
 use std::collections::BTreeMap;
 
-use tollkeeper_engine::billing::totals::{Customer, Window, page_of, seconds_of};
+use tollkeeper_engine::batch::{AppliedBatch, Command, CommandBatch, Outcome};
+use tollkeeper_engine::billing::totals::{Customer, Window, page_of, to_epoch_secs};
 use tollkeeper_engine::billing::totals_store::Totals;
 use tollkeeper_engine::charge::{Amend, Charge, LimitId};
 use tollkeeper_engine::decision::{Reading, Verdict};
-use tollkeeper_engine::group::{AppliedGroup, Command, Group, Outcome};
 use tollkeeper_engine::key::Key;
 use tollkeeper_engine::reservation::{ReservationId, Step};
 use tollkeeper_engine::state::State;
@@ -21,77 +21,79 @@ pub(in super::super) type Days = BTreeMap<u32, i64>;
 
 /// What is wrong with a total.
 #[derive(Debug)]
-pub(in super::super) struct WrongTotal(pub(in super::super) String);
+pub(in super::super) struct TotalsViolation(pub(in super::super) String);
 
 #[derive(Default)]
-pub(in super::super) struct Billed {
+pub(in super::super) struct TotalsModel {
     /// The place in the log of the last group that was read.
-    read: (u64, u32),
+    last_position: (u64, u32),
     keys: BTreeMap<Key, Days>,
     /// The day of each entry, for refunds.
     days: BTreeMap<Timestamp, u32>,
     /// The key, the first day and the estimate of each open reservation.
     reserved: BTreeMap<ReservationId, (Key, u32, i64)>,
-    finals: BTreeMap<(Key, u32), (i64, bool)>,
+    final_totals: BTreeMap<(Key, u32), (i64, bool)>,
     /// How many units went to a day before the current one.
-    pub(in super::super) late: u64,
+    pub(in super::super) late_units: u64,
     /// How many requests for `fast` were made, and how many of them are known to be allowed.
-    pub(in super::super) fast_asked: i64,
+    pub(in super::super) fast_requested: i64,
     pub(in super::super) fast_allowed: i64,
 }
 
-fn day_of(time: UtcTime) -> u32 {
-    seconds_of(time) / DAY
+fn day_number(time: UtcTime) -> u32 {
+    to_epoch_secs(time) / DAY
 }
 
 /// The day in which a charge was resolved. A node whose time is ahead may find a later day than the
 /// leader's stamp has, or than its own local answer after a correction. Then that day's quota
 /// counts it.
 fn resolved_day(charge: &Charge) -> u32 {
-    Window::first(charge).unwrap().opens_at / DAY
+    Window::resolved_for(charge).unwrap().opens_at / DAY
 }
 
 /// The totals that a state has of a key.
-pub(in super::super) fn days_of(totals: &Totals, key: Key) -> Days {
+pub(in super::super) fn totals_by_day(totals: &Totals, key: Key) -> Days {
     let page = totals.page(page_of(key)).unwrap_or_default();
     let Some(customer) = page.get(&key) else { return Days::new() };
     let days = customer.totals.iter().map(|total| (total.window.opens_at / DAY, total.units));
-    days.chain([(u32::MAX, customer.waiting)]).filter(|(_, units)| *units != 0).collect()
+    days.chain([(u32::MAX, customer.pending_corrections)])
+        .filter(|(_, units)| *units != 0)
+        .collect()
 }
 
-impl Billed {
+impl TotalsModel {
     fn add(&mut self, key: Key, day: u32, units: i64, now: UtcTime) {
         if units == 0 {
             return;
         }
-        let (days, today) = (self.keys.entry(key).or_default(), day_of(now));
-        self.late += u64::from(day < today);
+        let (days, today) = (self.keys.entry(key).or_default(), day_number(now));
+        self.late_units += u64::from(day < today);
         *days.entry(day).or_default() += units;
     }
 
     /// The same, but the units of a day that is closed go to the current one.
-    fn correct(&mut self, charge: &Charge, day: u32, units: i64, now: UtcTime) {
-        let is_closed = seconds_of(now) >= (day + 1) * DAY + 13 * 3600;
-        let today = day_of(now).max(resolved_day(charge));
+    fn add_correction(&mut self, charge: &Charge, day: u32, units: i64, now: UtcTime) {
+        let is_closed = to_epoch_secs(now) >= (day + 1) * DAY + 13 * 3600;
+        let today = day_number(now).max(resolved_day(charge));
         self.add(charge.key, if is_closed { today } else { day }, units, now);
     }
 
     /// Reads a group, unless another node has performed it before.
-    pub(in super::super) fn performed(
+    pub(in super::super) fn on_applied(
         &mut self,
-        group: &Group,
-        performed: &AppliedGroup,
+        batch: &CommandBatch,
+        applied: &AppliedBatch,
         is_kept: impl Fn(LimitId) -> bool,
         has_total: impl Fn(Key, u32) -> bool,
     ) {
-        let (place, outcomes) = ((performed.index, performed.position), &performed.outcomes);
-        if place <= self.read {
+        let (place, outcomes) = ((applied.index, applied.position), &applied.outcomes);
+        if place <= self.last_position {
             return;
         }
-        let (now, today) = (outcomes.now.calendar(), day_of(outcomes.now.calendar()));
-        self.read = place;
+        let (now, today) = (outcomes.now.calendar(), day_number(outcomes.now.calendar()));
+        self.last_position = place;
         self.days.insert(outcomes.now.time, today);
-        for (place, (command, operands)) in group.iter().enumerate() {
+        for (place, (command, operands)) in batch.iter().enumerate() {
             // `chains.rs` checks that the right link pays.
             let is_on_standby =
                 |at| outcomes.readings(place).get(at).is_some_and(Reading::is_on_standby);
@@ -107,7 +109,7 @@ impl Billed {
                 .map(|(_, charge)| charge);
             if let (Some(step), Some(receipt)) = (operands.step, outcomes.receipt(place)) {
                 let is_new = matches!(outcomes.list[place], Outcome::Decided(_));
-                self.follow(step, receipt.id, kept.next().filter(|_| is_new), now);
+                self.on_reservation_step(step, receipt.id, kept.next().filter(|_| is_new), now);
                 continue;
             }
             for charge in kept {
@@ -116,15 +118,15 @@ impl Billed {
                     (Command::Check { .. }, Outcome::Decided(decision)) => {
                         (today, if decision.verdict == Verdict::Allow { cost } else { 0 })
                     }
-                    (Command::Shareholder { .. }, Outcome::Accepted) => {
+                    (Command::ShareHolder { .. }, Outcome::Accepted) => {
                         (resolved_day(charge), cost)
                     }
                     (Command::Amend { amend, .. }, Outcome::Amended(_)) => match amend {
                         Amend::Add(units) => (today, units as i64),
                         Amend::Late(admitted) => {
-                            (day_of(admitted.calendar).max(resolved_day(charge)), cost)
+                            (day_number(admitted.calendar).max(resolved_day(charge)), cost)
                         }
-                        Amend::Refund { units, charged_on: Some(second), .. } => {
+                        Amend::Refund { units, charged_second: Some(second), .. } => {
                             (second.get() / DAY, -(units as i64))
                         }
                         Amend::Refund { units, charged_at, .. } => {
@@ -137,18 +139,24 @@ impl Billed {
                 // A limit that has lost its `keep` still takes corrections of the totals that it
                 // has.
                 if is_kept(charge.limit) || has_total(charge.key, day * DAY) {
-                    self.correct(charge, day, units, now);
+                    self.add_correction(charge, day, units, now);
                 }
             }
         }
     }
 
     /// Reads a step of a reservation. `charge` is there if the step has made the reservation.
-    fn follow(&mut self, step: &Step, id: ReservationId, charge: Option<&Charge>, now: UtcTime) {
+    fn on_reservation_step(
+        &mut self,
+        step: &Step,
+        id: ReservationId,
+        charge: Option<&Charge>,
+        now: UtcTime,
+    ) {
         let used = match (step, charge) {
             (Step::Reserve { amounts, .. }, Some(charge)) => {
                 let (estimate, today) =
-                    (amounts[0].amount as i64, day_of(now).max(resolved_day(charge)));
+                    (amounts[0].amount as i64, day_number(now).max(resolved_day(charge)));
                 self.reserved.insert(id, (charge.key, today, estimate));
                 // An estimate of nothing opens a total too.
                 self.add(charge.key, today, estimate + 1, now);
@@ -164,11 +172,11 @@ impl Billed {
     }
 
     /// Requires that the final totals of a node are what they were when they were first seen.
-    pub(in super::super) fn check_finals(
+    pub(in super::super) fn check_final_totals(
         &mut self,
         state: &State,
         now: Now,
-    ) -> Result<(), WrongTotal> {
+    ) -> Result<(), TotalsViolation> {
         let finality = LazyCell::new(|| state.finality(now));
         for key in self.keys.keys() {
             let Some(customer) = state.totals().with_customer(*key, Customer::clone) else {
@@ -179,9 +187,9 @@ impl Billed {
                 customer.totals.iter().filter(|total| finality.is_final(series, *key, total.window))
             {
                 let row = (total.units, customer.gaps(total.window, series).is_empty());
-                let first = *self.finals.entry((*key, total.window.opens_at)).or_insert(row);
+                let first = *self.final_totals.entry((*key, total.window.opens_at)).or_insert(row);
                 if first != row && first != (total.units, true) {
-                    return Err(WrongTotal(format!(
+                    return Err(TotalsViolation(format!(
                         "{total:?} was final as {first:?}, and is {row:?}"
                     )));
                 }
@@ -191,27 +199,27 @@ impl Billed {
     }
 
     /// How many totals have become final.
-    pub(in super::super) fn finals(&self) -> u64 {
-        self.finals.len() as u64
+    pub(in super::super) fn final_count(&self) -> u64 {
+        self.final_totals.len() as u64
     }
 
     /// Compares a node that has applied the whole log with the model.
-    pub(in super::super) fn check(&self, totals: &Totals) -> Result<(), WrongTotal> {
+    pub(in super::super) fn check(&self, totals: &Totals) -> Result<(), TotalsViolation> {
         for (key, days) in &self.keys {
-            let (mut charged, kept) = (days.clone(), days_of(totals, *key));
+            let (mut charged, kept) = (days.clone(), totals_by_day(totals, *key));
             charged.retain(|_, units| *units != 0);
             if kept != charged {
-                return Err(WrongTotal(format!(
+                return Err(TotalsViolation(format!(
                     "the log has charged {charged:?}, but the totals are {kept:?}"
                 )));
             }
         }
-        match totals
-            .saved()
-            .customers()
-            .find(|(key, _)| !self.keys.contains_key(key) && !days_of(totals, *key).is_empty())
-        {
-            Some((_, customer)) => Err(WrongTotal(format!("the log has not charged {customer:?}"))),
+        match totals.snapshot().customers().find(|(key, _)| {
+            !self.keys.contains_key(key) && !totals_by_day(totals, *key).is_empty()
+        }) {
+            Some((_, customer)) => {
+                Err(TotalsViolation(format!("the log has not charged {customer:?}")))
+            }
             None => Ok(()),
         }
     }

@@ -7,7 +7,7 @@ pub(in super::super) struct Votes {
     saved: Vec<Option<Vote>>,
 }
 
-fn order(vote: Option<Vote>) -> Option<(u64, u64, bool)> {
+fn sort_key(vote: Option<Vote>) -> Option<(u64, u64, bool)> {
     vote.map(|vote| (vote.term, vote.node, vote.is_committed))
 }
 
@@ -17,21 +17,25 @@ impl Votes {
     }
 
     /// The log told a node that this vote is on disk. Returns whether the vote is new.
-    pub(in super::super) fn saved(&mut self, node: usize, vote: Option<Vote>) -> bool {
-        let is_news = self.saved[node] != vote;
+    pub(in super::super) fn on_saved(&mut self, node: usize, vote: Option<Vote>) -> bool {
+        let is_new = self.saved[node] != vote;
         self.saved[node] = vote;
-        is_news
+        is_new
     }
 
     /// The last vote of a node that is on disk.
-    pub(in super::super) fn of(&self, node: usize) -> Option<Vote> {
+    pub(in super::super) fn last_saved(&self, node: usize) -> Option<Vote> {
         self.saved[node]
     }
 
     /// A node started and found this vote.
-    pub(in super::super) fn found(&self, node: usize, vote: Option<Vote>) -> Result<(), String> {
+    pub(in super::super) fn check_recovered(
+        &self,
+        node: usize,
+        vote: Option<Vote>,
+    ) -> Result<(), String> {
         let saved = self.saved[node];
-        if order(vote) < order(saved) {
+        if sort_key(vote) < sort_key(saved) {
             return Err(format!("node {node} saved the vote {saved:?}, but finds {vote:?}"));
         }
         Ok(())

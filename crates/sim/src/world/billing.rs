@@ -5,65 +5,79 @@ use std::sync::atomic::Ordering;
 use tollkeeper_cluster::Host;
 use tollkeeper_engine::time::SECOND;
 
-use crate::clock::WALL_AT_FIRST;
-use crate::faults::{Fault, Weather, outage_plan};
-use crate::invariants::totals::{WrongTotal, days_of};
-use crate::payers::{Payer, charge_of};
+use crate::clock::INITIAL_WALL_TIME;
+use crate::faults::{Fault, FaultLevel, outage_plan};
+use crate::invariants::totals::{TotalsViolation, totals_by_day};
+use crate::totals_clients::{TotalsClient, resolve_charge};
 
-use super::{FAULTS_FROM, FAULTS_UNTIL, REPORTS_ARRIVE, World};
+use super::{FAULTS_FROM, FAULTS_UNTIL, SHARE_FLUSH_TICKS, World};
 
-const PAYERS: usize = 4;
+const TOTALS_CLIENTS: usize = 4;
 
 impl World {
     /// Adds payers. In the middle of the run it is midnight, or the totals of yesterday become
     /// final.
-    pub(super) fn add_payers(&mut self, seed: u64) {
+    pub(super) fn add_totals_clients(&mut self, seed: u64) {
         let mut oracle = self.oracle.lock().unwrap();
-        (oracle.private_bytes, oracle.has_payers) = (Some(8 << 20), true);
-        self.plan = match seed % 3 {
+        (oracle.fallback_bytes, oracle.has_totals_clients) = (Some(8 << 20), true);
+        self.fault_plan = match seed % 3 {
             0 => outage_plan(&mut self.random, FAULTS_FROM, FAULTS_UNTIL),
-            _ => Weather::Storm.plan(&mut self.random, FAULTS_FROM, FAULTS_UNTIL),
+            _ => FaultLevel::Severe.plan(&mut self.random, FAULTS_FROM, FAULTS_UNTIL),
         };
-        self.plan.retain(|planned| planned.fault != Fault::CrashShareholder);
-        self.payers = (0..PAYERS).map(|number| Payer::new(number, self.random.fork())).collect();
-        let middle = (24 + seed % 2 * 13) * 3600 * SECOND - WALL_AT_FIRST % (86_400 * SECOND);
+        self.fault_plan.retain(|planned| planned.fault != Fault::CrashShareHolder);
+        self.totals_clients = (0..TOTALS_CLIENTS)
+            .map(|number| TotalsClient::new(number, self.random.fork()))
+            .collect();
+        let middle = (24 + seed % 2 * 13) * 3600 * SECOND - INITIAL_WALL_TIME % (86_400 * SECOND);
         let offset = middle - self.random.between(2 * SECOND, 4 * SECOND);
         self.nodes.iter().for_each(|node| node.wall_offset.store(offset as i64, Ordering::Relaxed));
     }
 
     /// Compares the totals with the log and with what payers were told, once all reports have had
     /// time to arrive.
-    pub(super) fn check_totals(&mut self) -> Result<(), WrongTotal> {
-        (0..2 * REPORTS_ARRIVE).for_each(|_| self.step(&mut [], false));
+    pub(super) fn check_totals(&mut self) -> Result<(), TotalsViolation> {
+        (0..2 * SHARE_FLUSH_TICKS).for_each(|_| self.step(&mut [], false));
         let oracle = self.oracle.lock().unwrap();
-        let running = || self.nodes.iter().flat_map(|node| &node.up);
-        let up = running().max_by_key(|up| up.running.proposals.applied().log_id).unwrap();
-        let (state, now) = (up.host.state(), up.running.proposals.applied().now);
+        let running = || self.nodes.iter().flat_map(|node| &node.process);
+        let up = running().max_by_key(|up| up.cluster_node.proposals.applied().log_id).unwrap();
+        let (state, now) = (up.host.state(), up.cluster_node.proposals.applied().now);
         oracle.totals.check(state.totals())?;
-        (self.tally.charged_late, self.tally.finals) = (oracle.totals.late, oracle.totals.finals());
-        self.tally.fallbacks = oracle.chains.fallbacks;
-        self.tally.written_off = state.registry().written_off();
-        let charge = |path, payer: &Payer| charge_of(up.host.service(), path, payer.number, now);
-        let sum = |path, payer: &Payer| {
-            days_of(state.totals(), charge(path, payer).key).values().sum::<i64>()
+        (self.tally.charged_late, self.tally.final_totals) =
+            (oracle.totals.late_units, oracle.totals.final_count());
+        self.tally.chain_fallbacks = oracle.chains.fallbacks;
+        self.tally.written_off = state.share_registry().written_off();
+        let charge = |path, totals_client: &TotalsClient| {
+            resolve_charge(up.host.service(), path, totals_client.number, now)
         };
-        if let Some(payer) = self.payers.iter().find(|payer| sum("/paid", payer) != payer.owed) {
-            let (owed, kept) = (payer.owed, sum("/paid", payer));
-            return Err(WrongTotal(format!("a payer was told of {owed} units, but has {kept}")));
+        let sum = |path, totals_client: &TotalsClient| {
+            totals_by_day(state.totals(), charge(path, totals_client).key).values().sum::<i64>()
+        };
+        if let Some(totals_client) = self
+            .totals_clients
+            .iter()
+            .find(|totals_client| sum("/paid", totals_client) != totals_client.expected_total)
+        {
+            let (expected_total, kept) =
+                (totals_client.expected_total, sum("/paid", totals_client));
+            return Err(TotalsViolation(format!(
+                "a payer was told of {expected_total} units, but has {kept}"
+            )));
         }
-        let series = state.totals().series_of(charge("/fast", &self.payers[0]).limit).unwrap();
-        let is_running = |id| running().any(|up| up.running.shareholder.id() == Some(id));
-        let may_lack = state.totals().head().series[&series].gaps_of_absent().next().is_some()
+        let series =
+            state.totals().series_of(charge("/fast", &self.totals_clients[0]).limit).unwrap();
+        let is_running = |id| running().any(|up| up.cluster_node.share_holder.id() == Some(id));
+        let may_lack = state.totals().head().series[&series].gaps_without_total().next().is_some()
             || state
-                .registry()
-                .shareholders()
+                .share_registry()
+                .holders()
                 .iter()
-                .any(|shareholder| !is_running(shareholder.id));
-        let kept: i64 = self.payers.iter().map(|payer| sum("/fast", payer)).sum();
-        let (asked, allowed) = (oracle.totals.fast_asked, oracle.totals.fast_allowed);
-        if kept > asked || kept < allowed && !may_lack {
-            return Err(WrongTotal(format!(
-                "{allowed} of {asked} were allowed, but totals have {kept}"
+                .any(|share_holder| !is_running(share_holder.id));
+        let kept: i64 =
+            self.totals_clients.iter().map(|totals_client| sum("/fast", totals_client)).sum();
+        let (requested, allowed) = (oracle.totals.fast_requested, oracle.totals.fast_allowed);
+        if kept > requested || kept < allowed && !may_lack {
+            return Err(TotalsViolation(format!(
+                "{allowed} of {requested} were allowed, but totals have {kept}"
             )));
         }
         Ok(())

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
-use tollkeeper_cluster::{CatchUp, ClusterNode};
+use tollkeeper_cluster::{CatchUpStatus, ClusterNode};
 use tollkeeper_service::Service;
 
 use crate::node::member;
@@ -24,33 +24,34 @@ pub(super) enum Departure {
     /// Every node restarts, and then stops in order.
     Stopped,
     /// It answers while all others are down, and loses its disk.
-    LostAlone,
+    DiskLostWhileIsolated,
     /// It is removed while its disk is full.
-    Full,
+    DiskFull,
     /// It stops in order, starts on a full disk, and loses that.
-    FullAfterStop,
+    DiskFullAfterStop,
 }
 
 impl World {
     pub(super) fn add_departures(&mut self, seed: u64) {
         use Departure::*;
 
-        self.add_buyers(seed);
-        self.plan.clear();
-        let departure = [FullAfterStop, Removed, LostAlone, Stopped, Full][seed as usize % 5];
+        self.add_ledger_clients(seed);
+        self.fault_plan.clear();
+        let departure = [DiskFullAfterStop, Removed, DiskLostWhileIsolated, Stopped, DiskFull]
+            [seed as usize % 5];
         self.is_mild = matches!(departure, Removed | Stopped);
         self.departure = Some(departure);
     }
 
     /// Starts the tasks with which the product keeps a node's standing.
-    pub(super) fn keep_standing(&self, node: usize) {
-        let Some(up) = &self.nodes[node].up else { return };
-        let service = Arc::clone(up.host.service());
-        up.spawn(async move { service.standings().sign_on().await });
-        let service = Arc::clone(up.host.service());
-        up.spawn(async move {
+    pub(super) fn spawn_member_sync(&self, node: usize) {
+        let Some(process) = &self.nodes[node].process else { return };
+        let service = Arc::clone(process.host.service());
+        process.spawn(async move { service.member_sync().announce_start().await });
+        let service = Arc::clone(process.host.service());
+        process.spawn(async move {
             loop {
-                service.absences().watch();
+                service.absence_detector().tick();
                 sleep(Duration::from_secs(1)).await;
             }
         });
@@ -67,8 +68,8 @@ impl World {
             self.depart(node, departure);
             self.remove(node);
             self.serve_for(1000);
-            self.switch_off(node);
-            self.add_in_place_of(node);
+            self.power_off(node);
+            self.add_replacement(node);
         }
     }
 
@@ -77,30 +78,30 @@ impl World {
         match departure {
             Departure::Removed => {}
             Departure::Stopped => {
-                self.stop_in_order(node);
+                self.stop_gracefully(node);
                 self.start(node);
                 self.serve_for(1500);
-                self.stop_in_order(node);
+                self.stop_gracefully(node);
                 self.serve_for(2100);
             }
-            Departure::LostAlone => {
+            Departure::DiskLostWhileIsolated => {
                 let ticks = self.random.between(1000, 15_000);
                 for other in (0..self.nodes.len()).filter(|other| *other != node) {
                     self.crash(other, ticks + 1);
                 }
                 self.serve_for(ticks);
-                self.switch_off(node);
+                self.power_off(node);
             }
-            Departure::Full => {
+            Departure::DiskFull => {
                 self.nodes[node].is_full.store(true, Ordering::Relaxed);
                 self.serve_for(3000);
             }
-            Departure::FullAfterStop => {
-                self.stop_in_order(node);
+            Departure::DiskFullAfterStop => {
+                self.stop_gracefully(node);
                 self.nodes[node].is_full.store(true, Ordering::Relaxed);
                 self.start(node);
                 self.serve_for(8000);
-                self.switch_off(node);
+                self.power_off(node);
             }
         }
     }
@@ -109,27 +110,31 @@ impl World {
         (0..ticks).for_each(|_| self.step(&mut [], true));
     }
 
-    fn serve_until<T>(&mut self, what: &str, mut look: impl FnMut(&mut Self) -> Option<T>) -> T {
+    fn serve_until<T>(
+        &mut self,
+        condition: &str,
+        mut probe: impl FnMut(&mut Self) -> Option<T>,
+    ) -> T {
         let until = self.tick + STEP_TICKS_MAX;
         loop {
-            if let Some(found) = look(self) {
+            if let Some(found) = probe(self) {
                 return found;
             }
-            assert!(self.tick < until, "{what} never came");
+            assert!(self.tick < until, "{condition} never came");
             self.serve_for(1);
         }
     }
 
-    fn switch_off(&mut self, node: usize) {
-        if self.nodes[node].up.is_some() {
+    fn power_off(&mut self, node: usize) {
+        if self.nodes[node].process.is_some() {
             self.crash(node, 0);
         }
         self.nodes[node].down_until = u64::MAX;
     }
 
-    fn stop_in_order(&mut self, node: usize) {
-        let up = self.up(node);
-        let running = Arc::clone(&up.running);
+    fn stop_gracefully(&mut self, node: usize) {
+        let up = self.running_node(node);
+        let cluster_node = Arc::clone(&up.cluster_node);
         let service = Arc::clone(up.host.service());
         let has_left = Arc::clone(&up.has_left);
         up.spawn(async move {
@@ -137,56 +142,59 @@ impl World {
             let paid = async {
                 // The time in which the ports answer their last requests.
                 sleep(Duration::from_millis(100)).await;
-                service.arrears().wait_until_paid().await;
-                service.standings().sign_off().await;
+                service.deferred_writes().wait_until_flushed().await;
+                service.member_sync().announce_stop().await;
             };
             let left = async {
-                running.give_up_shares().await;
-                let _ = running.transfer(None).await;
+                cluster_node.release_shares().await;
+                let _ = cluster_node.transfer(None).await;
             };
             let _ = timeout(Duration::from_secs(3), async { tokio::join!(paid, left) }).await;
             has_left.store(true, Ordering::Relaxed);
         });
-        self.serve_until("the stop", |world| world.nodes[node].up.is_none().then_some(()));
-        self.switch_off(node);
+        self.serve_until("the stop", |world| world.nodes[node].process.is_none().then_some(()));
+        self.power_off(node);
     }
 
     /// Repeats a command at the leader until it says that it is done.
-    fn at_leader<F>(&mut self, what: &str, command: impl Fn(Arc<ClusterNode>, Arc<Service>) -> F)
-    where
+    fn retry_at_leader<F>(
+        &mut self,
+        condition: &str,
+        command: impl Fn(Arc<ClusterNode>, Arc<Service>) -> F,
+    ) where
         F: Future<Output = bool> + Send + 'static,
     {
-        self.serve_until(what, |world| {
-            let up = world.up(world.leader()?);
-            let work = command(Arc::clone(&up.running), Arc::clone(up.host.service()));
+        self.serve_until(condition, |world| {
+            let up = world.running_node(world.leader()?);
+            let work = command(Arc::clone(&up.cluster_node), Arc::clone(up.host.service()));
             let (sender, mut receiver) = oneshot::channel();
             up.spawn(async move { _ = sender.send(work.await) });
-            world.serve_until(what, |_| receiver.try_recv().ok()).then_some(())
+            world.serve_until(condition, |_| receiver.try_recv().ok()).then_some(())
         });
     }
 
     fn remove(&mut self, node: usize) {
         let id = self.nodes[node].id;
-        self.at_leader("the removal", |running, service| async move {
+        self.retry_at_leader("the removal", |running, service| async move {
             if running.proposals.node() == id {
                 let _ = running.transfer(None).await;
                 return false;
             }
-            service.standings().ask_to_leave(id).await;
+            service.member_sync().request_leave(id).await;
             running.remove(id).await.is_ok() || running.was_removed(id)
         });
     }
 
-    fn add_in_place_of(&mut self, node: usize) {
+    fn add_replacement(&mut self, node: usize) {
         let id = self.nodes[node].id + 10;
-        self.nodes[node].renew(id);
-        self.oracle.lock().unwrap().votes.saved(node, None);
+        self.nodes[node].wipe(id);
+        self.oracle.lock().unwrap().votes.on_saved(node, None);
         self.start(node);
-        self.at_leader("the learner", |running, _| async move {
+        self.retry_at_leader("the learner", |running, _| async move {
             running.add_learner(id, member(node)).await.is_ok()
         });
-        self.at_leader("the vote", |running, _| async move {
-            running.promote(id).await == Ok(CatchUp::Votes)
+        self.retry_at_leader("the vote", |running, _| async move {
+            running.promote(id).await == Ok(CatchUpStatus::Voter)
         });
         self.serve_for(500);
     }

@@ -3,138 +3,146 @@
 use std::sync::atomic::Ordering;
 
 use tollkeeper_cluster::Host;
-use tollkeeper_engine::billing::totals::{Cause, Window, seconds_of};
+use tollkeeper_engine::billing::totals::{GapCause, Window, to_epoch_secs};
 use tollkeeper_engine::billing::totals_store::Totals;
 use tollkeeper_engine::charge::Charge;
 use tollkeeper_engine::table::Footprint;
 use tollkeeper_engine::time::{Nanos, SECOND, UtcTime};
 
-use crate::buyers::{Buyers, PATHS, USERS, charges_of};
-use crate::clock::WALL_AT_FIRST;
-use crate::faults::{Fault, Planned, Weather, outage_plan};
-use crate::invariants::ledger::{Entry, Row};
-use crate::invariants::totals::WrongTotal;
+use crate::clock::INITIAL_WALL_TIME;
+use crate::faults::{Fault, FaultLevel, PlannedFault, outage_plan};
+use crate::invariants::ledger::{LedgerEntry, TotalsRow};
+use crate::invariants::totals::TotalsViolation;
+use crate::ledger_clients::{LedgerClients, PATHS, USERS, resolve_charges};
 
-use super::{FAULTS_FROM, FAULTS_UNTIL, REPORTS_ARRIVE, World};
+use super::{FAULTS_FROM, FAULTS_UNTIL, SHARE_FLUSH_TICKS, World};
 
 pub(super) const DAY: u32 = 86_400;
 
 /// These leave no gap, unless requests pass uncounted.
-const MILD: [Fault; 5] =
-    [Fault::Restart, Fault::PauseLeader, Fault::Pause, Fault::Reset, Fault::Policy];
+const MILD_FAULTS: [Fault; 5] =
+    [Fault::Restart, Fault::PauseLeader, Fault::Pause, Fault::ResetConnections, Fault::Policy];
 
 /// So many ticks after the last request, all arrears are paid and all lost shareholders are written
 /// off.
-const SETTLED_WITHIN: u64 = 15_000;
+const QUIESCE_TICKS: u64 = 15_000;
 
 impl World {
     /// Adds buyers. In the middle of the run it is midnight.
-    pub(super) fn add_buyers(&mut self, seed: u64) {
+    pub(super) fn add_ledger_clients(&mut self, seed: u64) {
         let mut oracle = self.oracle.lock().unwrap();
-        oracle.private_bytes = Some(8 << 20);
-        oracle.has_buyers = true;
+        oracle.fallback_bytes = Some(8 << 20);
+        oracle.has_ledger_clients = true;
         let random = &mut self.random;
-        self.plan = match seed % 5 {
-            0 => Weather::Storm.plan(random, FAULTS_FROM, FAULTS_UNTIL),
+        self.fault_plan = match seed % 5 {
+            0 => FaultLevel::Severe.plan(random, FAULTS_FROM, FAULTS_UNTIL),
             1 => outage_plan(random, FAULTS_FROM, FAULTS_UNTIL),
-            2 => [Fault::Alone, Fault::Restart, Fault::Restart]
-                .map(|fault| Planned::new(random.between(FAULTS_FROM, 2500), fault))
+            2 => [Fault::IsolateUntilWriteOff, Fault::Restart, Fault::Restart]
+                .map(|fault| PlannedFault::new(random.between(FAULTS_FROM, 2500), fault))
                 .into(),
-            _ => [1000, 2500, 4000].map(|at| Planned::new(at, random.pick(&MILD).unwrap())).into(),
+            _ => [1000, 2500, 4000]
+                .map(|at| PlannedFault::new(at, random.pick(&MILD_FAULTS).unwrap()))
+                .into(),
         };
         // Callers could not say to which day a request belongs if the clocks were wrong.
-        self.plan.retain(|planned| {
-            ![Fault::CrashShareholder, Fault::Step, Fault::StepAll].contains(&planned.fault)
+        self.fault_plan.retain(|planned| {
+            ![Fault::CrashShareHolder, Fault::StepClock, Fault::StepAllClocks]
+                .contains(&planned.fault)
         });
         self.is_mild = seed % 5 >= 3;
-        self.buyers = Some(Buyers::new(random.fork()));
+        self.ledger_clients = Some(LedgerClients::new(random.fork()));
         let day = u64::from(DAY) * SECOND;
-        let offset = day - WALL_AT_FIRST % day - random.between(2 * SECOND, 4 * SECOND);
+        let offset = day - INITIAL_WALL_TIME % day - random.between(2 * SECOND, 4 * SECOND);
         self.nodes.iter().for_each(|node| node.wall_offset.store(offset as i64, Ordering::Relaxed));
     }
 
     /// Adds buyers, for whose counters and totals there is often no memory.
-    pub(super) fn add_buyers_short_of_memory(&mut self, seed: u64) {
-        self.add_buyers(seed);
-        self.buyers.as_mut().unwrap().is_short_of_memory = true;
+    pub(super) fn add_ledger_clients_low_memory(&mut self, seed: u64) {
+        self.add_ledger_clients(seed);
+        self.ledger_clients.as_mut().unwrap().has_memory_pressure = true;
     }
 
     /// Now and then gives each node a maximum of its own: nearly nothing, or plenty.
     pub(super) fn vary_memory(&mut self) {
         if self.tick.is_multiple_of(300) {
-            for up in self.nodes.iter().flat_map(|node| &node.up) {
-                let max = if self.random.in_thousand(700) { 1000 } else { 1 << 30 };
-                up.host.state().set_memory_max(max, Footprint::default());
+            for process in self.nodes.iter().flat_map(|node| &node.process) {
+                let max = if self.random.chance_per_mille(700) { 1000 } else { 1 << 30 };
+                process.host.state().set_memory_max(max, Footprint::default());
             }
         }
     }
 
     /// What the callers' clocks show.
-    pub(crate) fn wall(&self) -> UtcTime {
+    pub(crate) fn wall_time(&self) -> UtcTime {
         let offset = self.nodes[0].wall_offset.load(Ordering::Relaxed);
-        UtcTime::from_nanos((WALL_AT_FIRST + self.nanos()).saturating_add_signed(offset))
+        UtcTime::from_nanos((INITIAL_WALL_TIME + self.nanos()).saturating_add_signed(offset))
     }
 
     /// Whether the ports of a running node are open.
     pub(crate) fn is_serving(&self, node: usize) -> bool {
-        self.up(node).now().is_some() && !self.up(node).host.service().is_draining()
+        self.running_node(node).now().is_some()
+            && !self.running_node(node).host.service().is_draining()
     }
 
     /// Notes how far the time of the leader is from that of the callers.
-    pub(super) fn note_skew(&mut self) {
-        for up in
-            self.nodes.iter().filter(|node| node.paused_until.is_none()).flat_map(|node| &node.up)
+    pub(super) fn record_skew(&mut self) {
+        for up in self
+            .nodes
+            .iter()
+            .filter(|node| node.paused_until.is_none())
+            .flat_map(|node| &node.process)
         {
-            if let Some(now) = up
-                .now()
-                .filter(|_| up.running.raft.is_leader() && up.running.proposals.has_caught_up())
-            {
-                self.skew = self.skew.max(self.wall() - now.utc).max(now.utc - self.wall());
+            if let Some(now) = up.now().filter(|_| {
+                up.cluster_node.raft.is_leader() && up.cluster_node.proposals.has_caught_up()
+            }) {
+                self.skew =
+                    self.skew.max(self.wall_time() - now.utc).max(now.utc - self.wall_time());
             }
         }
     }
 
-    fn is_settled(&self) -> bool {
-        let shareholders: Vec<_> = self
+    fn is_quiescent(&self) -> bool {
+        let share_holders: Vec<_> = self
             .nodes
             .iter()
-            .filter_map(|node| node.up.as_ref()?.running.shareholder.id())
+            .filter_map(|node| node.process.as_ref()?.cluster_node.share_holder.id())
             .collect();
         (0..self.nodes.len()).all(|node| {
             self.is_running(node)
-                && self.enter(node).host.service().arrears().totals_at_risk().is_empty()
+                && self.enter(node).host.service().deferred_writes().totals_at_risk().is_empty()
                 && self
-                    .up(node)
+                    .running_node(node)
                     .host
                     .state()
-                    .registry()
-                    .shareholders()
+                    .share_registry()
+                    .holders()
                     .iter()
-                    .all(|shareholder| shareholders.contains(&shareholder.id))
+                    .all(|share_holder| share_holders.contains(&share_holder.id))
         })
     }
 
     /// Compares the totals of both days with the ledger.
-    pub(super) fn check_ledger(&mut self) -> Result<(), WrongTotal> {
-        let until = self.tick + SETTLED_WITHIN;
-        while !(self.is_settled() && self.buyers.as_ref().unwrap().is_done()) {
+    pub(super) fn check_ledger(&mut self) -> Result<(), TotalsViolation> {
+        let until = self.tick + QUIESCE_TICKS;
+        while !(self.is_quiescent() && self.ledger_clients.as_ref().unwrap().is_done()) {
             if self.tick > until {
-                return Err(WrongTotal("a node still owes the log something".to_owned()));
+                return Err(TotalsViolation("a node still owes the log something".to_owned()));
             }
             (0..100).for_each(|_| self.step(&mut [], false));
         }
-        (0..REPORTS_ARRIVE).for_each(|_| self.step(&mut [], false));
+        (0..SHARE_FLUSH_TICKS).for_each(|_| self.step(&mut [], false));
 
-        let ledger = core::mem::take(&mut self.buyers.as_mut().unwrap().ledger);
+        let ledger = core::mem::take(&mut self.ledger_clients.as_mut().unwrap().ledger);
         for (path, user) in PATHS.into_iter().flat_map(|path| USERS.map(|user| (path, user))) {
-            let entries: Vec<Entry> = ledger
+            let entries: Vec<LedgerEntry> = ledger
                 .iter()
                 .copied()
                 .filter(|entry| (entry.path, entry.user) == (path, user))
                 .collect();
-            let charges = charges_of(self.enter(0).host.service(), path, user);
-            self.check_customer(path, &charges, &entries)
-                .map_err(|WrongTotal(why)| WrongTotal(format!("{user:?} on {path}: {why}")))?;
+            let charges = resolve_charges(self.enter(0).host.service(), path, user);
+            self.check_customer(path, &charges, &entries).map_err(|TotalsViolation(reason)| {
+                TotalsViolation(format!("{user:?} on {path}: {reason}"))
+            })?;
         }
         Ok(())
     }
@@ -143,39 +151,40 @@ impl World {
         &mut self,
         path: &str,
         charges: &[Charge],
-        entries: &[Entry],
-    ) -> Result<(), WrongTotal> {
-        let midnight = seconds_of(self.wall()) / DAY * DAY;
+        entries: &[LedgerEntry],
+    ) -> Result<(), TotalsViolation> {
+        let midnight = to_epoch_secs(self.wall_time()) / DAY * DAY;
         let days =
             [midnight - DAY, midnight].map(|opens_at| Window { opens_at, ends_at: opens_at + DAY });
-        let totals = self.up(0).host.state().totals();
+        let totals = self.running_node(0).host.state().totals();
         if let [_, overage] = charges
             && days
                 .iter()
                 .any(|day| row(totals, &[*overage], &[*day]).units > overage.quota.limit() as i64)
         {
-            return Err(WrongTotal("the overage is beyond its ceiling".to_owned()));
+            return Err(TotalsViolation("the overage is beyond its ceiling".to_owned()));
         }
 
         // A follower's time lags behind its leader's by the way of an entry.
         let skew = Nanos::new(self.skew.get() + SECOND / 4);
         row(totals, charges, &days).check(entries, skew)?;
-        let may_lack_memory = self.buyers.as_ref().unwrap().is_short_of_memory && path != "/deny";
+        let may_lack_memory =
+            self.ledger_clients.as_ref().unwrap().has_memory_pressure && path != "/deny";
         let is_needed = |cause| match cause {
-            Cause::NoCapacity => may_lack_memory,
-            Cause::Uncounted => path == "/allow",
-            Cause::InDoubt => entries.iter().any(|entry| entry.is_contradicted),
+            GapCause::NoCapacity => may_lack_memory,
+            GapCause::Uncounted => path == "/allow",
+            GapCause::InDoubt => entries.iter().any(|entry| entry.is_contradicted),
             _ => false,
         };
         for row in days.map(|day| row(totals, charges, &[day])) {
             row.check(entries, skew)?;
-            if !may_lack_memory && row.gaps.iter().any(|gap| gap.cause == Cause::NoCapacity) {
-                return Err(WrongTotal(format!("a lack of memory has left a gap in {row:?}")));
+            if !may_lack_memory && row.gaps.iter().any(|gap| gap.cause == GapCause::NoCapacity) {
+                return Err(TotalsViolation(format!("a lack of memory has left a gap in {row:?}")));
             }
             if self.is_mild && !row.gaps.iter().all(|gap| is_needed(gap.cause)) {
-                return Err(WrongTotal(format!("mild faults have left a gap in {row:?}")));
+                return Err(TotalsViolation(format!("mild faults have left a gap in {row:?}")));
             }
-            self.tally.finals += 1;
+            self.tally.final_totals += 1;
             self.tally.with_gaps += u64::from(!row.gaps.is_empty());
         }
         Ok(())
@@ -183,10 +192,10 @@ impl World {
 }
 
 /// The sum of the totals that these charges have in these days.
-pub(super) fn row(totals: &Totals, charges: &[Charge], days: &[Window]) -> Row {
+pub(super) fn row(totals: &Totals, charges: &[Charge], days: &[Window]) -> TotalsRow {
     let head = totals.head();
     let window = Window { opens_at: days[0].opens_at, ends_at: days[days.len() - 1].ends_at };
-    let mut row = Row { window, units: 0, gaps: Vec::new() };
+    let mut row = TotalsRow { window, units: 0, gaps: Vec::new() };
     for (charge, day) in
         charges.iter().flat_map(|charge| days.iter().map(move |day| (charge, *day)))
     {
@@ -195,7 +204,7 @@ pub(super) fn row(totals: &Totals, charges: &[Charge], days: &[Window]) -> Row {
         if totals.with_customer(charge.key, |customer| customer.units(day)).flatten().is_none() {
             // An export lists these for the customers who have no row.
             row.gaps.extend(series.record.refused.within(day));
-            row.gaps.extend(series.record.refused_strangers.within(day));
+            row.gaps.extend(series.record.refused_unknown.within(day));
         }
         totals.with_customer(charge.key, |customer| {
             // A refund for a day without a total is carried to the next one.

@@ -16,41 +16,41 @@ use tokio::time::timeout;
 #[derive(Debug, Default)]
 pub(super) struct Drain {
     /// Has a receiver for each running report or release that began after the last move.
-    running: Mutex<watch::Sender<()>>,
+    in_flight: Mutex<watch::Sender<()>>,
     /// Locked for writing while checks must wait.
     gate: RwLock<()>,
     /// Whether `gate` is locked, so that checks need not touch it otherwise. It is set before the
     /// node in use changes, so a check that sees the new node sees this too.
-    is_shut: AtomicBool,
+    is_closed: AtomicBool,
 }
 
 impl Drain {
     /// A report or a release calls this before it chooses its node, and keeps the result until it
     /// has ended.
     pub(super) fn track(&self) -> watch::Receiver<()> {
-        self.running().subscribe()
+        self.lock_in_flight().subscribe()
     }
 
     /// A check calls this after it has chosen its node.
     pub(super) async fn wait(&self) {
-        if self.is_shut.load(Relaxed) {
+        if self.is_closed.load(Relaxed) {
             drop(self.gate.read().await);
         }
     }
 
     /// Calls `switch`, which says whether it has changed the node in use. If so, checks wait until
     /// the earlier reports and releases have ended.
-    pub(super) async fn run(&self, wait_max: Duration, switch: impl FnOnce() -> bool) {
+    pub(super) async fn switch_and_drain(&self, wait_max: Duration, switch: impl FnOnce() -> bool) {
         let _shut = self.gate.write().await;
-        self.is_shut.store(true, Relaxed);
+        self.is_closed.store(true, Relaxed);
         if switch() {
-            let earlier = mem::take(&mut *self.running());
+            let earlier = mem::take(&mut *self.lock_in_flight());
             let _ = timeout(wait_max, earlier.closed()).await;
         }
-        self.is_shut.store(false, Relaxed);
+        self.is_closed.store(false, Relaxed);
     }
 
-    fn running(&self) -> MutexGuard<'_, watch::Sender<()>> {
-        self.running.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock_in_flight(&self) -> MutexGuard<'_, watch::Sender<()>> {
+        self.in_flight.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -12,68 +12,68 @@ use crate::client::address::socket_path;
 use crate::client::{Answer, Client, ClientError};
 
 /// How many answers must come from the log, with none from memory between them.
-const LOG_ANSWERS_MIN: u32 = 16;
+const LOG_DECISIONS_MIN: u32 = 16;
 /// The pause between two checks with NO_FORWARD doubles with each NOT_LEADER.
-const ASK_PAUSE_MILLIS_MIN: u64 = 1_000;
-const ASK_PAUSE_MILLIS_MAX: u64 = 32_000;
-const SEARCH_MAX: Duration = Duration::from_secs(2);
+const PROBE_BACKOFF_MILLIS_MIN: u64 = 1_000;
+const PROBE_BACKOFF_MILLIS_MAX: u64 = 32_000;
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(2);
 /// After a move, checks wait for at most the deadline divided by this.
 const DRAIN_MAX_DIVISOR: u32 = 8;
 const PINGS: usize = 5;
 /// The leader is near if its round trip is at most twice that of the node in use, plus this.
-const NEAR_MARGIN: Duration = Duration::from_millis(2);
+const RTT_MARGIN: Duration = Duration::from_millis(2);
 
 /// Says when to ask the node in use whether it leads. All accesses are `Relaxed`, because a stale
 /// value only shifts one question.
 #[derive(Debug)]
-pub(super) struct Preference {
-    is_on: AtomicBool,
-    log_answers: AtomicU32,
+pub(super) struct LeaderPreference {
+    is_enabled: AtomicBool,
+    log_decisions: AtomicU32,
     started_at: Instant,
     /// This counts from `started_at`.
-    ask_at_millis: AtomicU64,
-    pause_millis: AtomicU64,
+    probe_at_millis: AtomicU64,
+    backoff_millis: AtomicU64,
 }
 
-impl Preference {
+impl LeaderPreference {
     pub(super) fn new(nodes: usize) -> Self {
         Self {
-            is_on: AtomicBool::new(nodes > 1),
-            log_answers: AtomicU32::new(0),
+            is_enabled: AtomicBool::new(nodes > 1),
+            log_decisions: AtomicU32::new(0),
             started_at: Instant::now(),
-            ask_at_millis: AtomicU64::new(0),
-            pause_millis: AtomicU64::new(ASK_PAUSE_MILLIS_MIN),
+            probe_at_millis: AtomicU64::new(0),
+            backoff_millis: AtomicU64::new(PROBE_BACKOFF_MILLIS_MIN),
         }
     }
 
-    pub(super) fn note(&self, answer: &Answer) {
-        let count = self.log_answers.load(Relaxed);
+    pub(super) fn record_answer(&self, answer: &Answer) {
+        let count = self.log_decisions.load(Relaxed);
         if answer.is_from_memory() && count > 0 {
-            self.log_answers.store(0, Relaxed);
-        } else if answer.provenance.log_index != 0 && count < LOG_ANSWERS_MIN {
-            self.log_answers.fetch_add(1, Relaxed);
+            self.log_decisions.store(0, Relaxed);
+        } else if answer.provenance.log_index != 0 && count < LOG_DECISIONS_MIN {
+            self.log_decisions.fetch_add(1, Relaxed);
         }
     }
 
     /// Whether this request gets NO_FORWARD, which finds out whether its node leads. After each
     /// pause, only the first caller gets true.
     pub(super) fn claim_leader_probe(&self, node: &Client) -> bool {
-        if !self.is_on.load(Relaxed) || self.log_answers.load(Relaxed) < LOG_ANSWERS_MIN {
+        if !self.is_enabled.load(Relaxed) || self.log_decisions.load(Relaxed) < LOG_DECISIONS_MIN {
             return false;
         }
 
         let now = self.now_millis();
-        let ask_at = self.ask_at_millis.load(Relaxed);
-        let next = now + ASK_PAUSE_MILLIS_MIN;
-        now >= ask_at
-            && self.ask_at_millis.compare_exchange(ask_at, next, Relaxed, Relaxed).is_ok()
+        let probe_at = self.probe_at_millis.load(Relaxed);
+        let next = now + PROBE_BACKOFF_MILLIS_MIN;
+        now >= probe_at
+            && self.probe_at_millis.compare_exchange(probe_at, next, Relaxed, Relaxed).is_ok()
             && matches!(socket_path(node.addr()), Ok(None))
     }
 
     fn back_off(&self) {
-        let pause = (2 * self.pause_millis.load(Relaxed)).min(ASK_PAUSE_MILLIS_MAX);
-        self.pause_millis.store(pause, Relaxed);
-        self.ask_at_millis.store(self.now_millis() + pause, Relaxed);
+        let pause = (2 * self.backoff_millis.load(Relaxed)).min(PROBE_BACKOFF_MILLIS_MAX);
+        self.backoff_millis.store(pause, Relaxed);
+        self.probe_at_millis.store(self.now_millis() + pause, Relaxed);
     }
 
     fn now_millis(&self) -> u64 {
@@ -86,19 +86,19 @@ impl Cluster {
     /// node as long as it answers.
     #[must_use]
     pub fn ignore_leader(self) -> Self {
-        self.0.preference.is_on.store(false, Relaxed);
+        self.0.leader_preference.is_enabled.store(false, Relaxed);
         self
     }
 
     /// Takes the outcome of a request with NO_FORWARD. After NOT_LEADER it starts the search for
     /// the leader and returns `None`. The caller then sends the request again without the flag.
-    pub(super) fn answer_or_follow(
+    pub(super) fn handle_probe_outcome(
         &self,
         outcome: Result<Answer, ClientError>,
     ) -> Option<Result<Answer, ClientError>> {
         let leader = match &outcome {
             Ok(_) => {
-                self.0.preference.pause_millis.store(ASK_PAUSE_MILLIS_MIN, Relaxed);
+                self.0.leader_preference.backoff_millis.store(PROBE_BACKOFF_MILLIS_MIN, Relaxed);
                 None
             }
             Err(ClientError::Refused(error)) => error.leader,
@@ -106,36 +106,38 @@ impl Cluster {
         };
         let Some(leader) = leader else { return Some(outcome) };
 
-        self.0.preference.back_off();
-        tokio::spawn(self.clone().follow(leader));
+        self.0.leader_preference.back_off();
+        tokio::spawn(self.clone().switch_to_leader(leader));
         None
     }
 
     /// Moves to the leader if it is in the list and near, unless requests fail over meanwhile.
-    async fn follow(self, leader: u64) {
+    async fn switch_to_leader(self, leader: u64) {
         let from = self.0.preferred.load(Relaxed);
-        let Ok(Some(to)) = timeout(SEARCH_MAX, self.find(from, leader)).await else { return };
+        let Ok(Some(to)) = timeout(SEARCH_TIMEOUT, self.find_leader(from, leader)).await else {
+            return;
+        };
         // This pairs with `Acquire` in `tries`.
         let switch = || self.0.preferred.compare_exchange(from, to, Release, Relaxed).is_ok();
-        self.0.drain.run(self.0.deadline / DRAIN_MAX_DIVISOR, switch).await;
+        self.0.drain.switch_and_drain(self.0.deadline / DRAIN_MAX_DIVISOR, switch).await;
     }
 
     /// The leader's index, if it is in the list and near.
-    async fn find(&self, from: usize, leader: u64) -> Option<usize> {
+    async fn find_leader(&self, from: usize, leader: u64) -> Option<usize> {
         let nodes = &self.0.nodes;
-        let to = nodes.iter().position(|node| node.state.node() == Some(leader))?;
+        let to = nodes.iter().position(|node| node.state.node_id() == Some(leader))?;
         // The connection for requests must work too.
         nodes[to].ping().await.ok()?;
-        let (own, other) = tokio::join!(round_trip(&nodes[from]), round_trip(&nodes[to]));
-        (other? <= 2 * own? + NEAR_MARGIN).then_some(to)
+        let (current_rtt, other) = tokio::join!(measure_rtt(&nodes[from]), measure_rtt(&nodes[to]));
+        (other? <= 2 * current_rtt? + RTT_MARGIN).then_some(to)
     }
 }
 
 /// The shortest round trip to a node. This opens a connection of its own, because on a busy one a
 /// PING waits for the log.
-async fn round_trip(node: &Client) -> Option<Duration> {
+async fn measure_rtt(node: &Client) -> Option<Duration> {
     let client = Client::connect(node.addr(), node.state.quiet_options()?).await.ok()?;
-    let mut shortest = SEARCH_MAX;
+    let mut shortest = SEARCH_TIMEOUT;
     for _ in 0..PINGS {
         shortest = shortest.min(client.ping().await.ok()?);
     }

@@ -22,7 +22,7 @@ pin_project! {
 }
 
 impl<B> ResponseBody<B> {
-    pub(super) fn of_service(inner: B) -> Self {
+    pub(super) fn from_service(inner: B) -> Self {
         Self { inner: Some(inner), own: None, permit: None }
     }
 
@@ -30,7 +30,7 @@ impl<B> ResponseBody<B> {
         Self { permit, ..self }
     }
 
-    pub(super) fn of_layer(bytes: Bytes) -> Self {
+    pub(super) fn from_bytes(bytes: Bytes) -> Self {
         Self { inner: None, own: Some(bytes).filter(|bytes| !bytes.is_empty()), permit: None }
     }
 }
@@ -38,7 +38,7 @@ impl<B> ResponseBody<B> {
 /// An empty body. Other layers need it to make responses of their own.
 impl<B> Default for ResponseBody<B> {
     fn default() -> Self {
-        Self::of_layer(Bytes::new())
+        Self::from_bytes(Bytes::new())
     }
 }
 
@@ -67,7 +67,7 @@ impl<B: Body<Data: From<Bytes>>> Body for ResponseBody<B> {
     }
 
     fn size_hint(&self) -> SizeHint {
-        let own = || SizeHint::with_exact(self.own.as_ref().map_or(0, Bytes::len) as u64);
-        self.inner.as_ref().map_or_else(own, Body::size_hint)
+        let own_hint = || SizeHint::with_exact(self.own.as_ref().map_or(0, Bytes::len) as u64);
+        self.inner.as_ref().map_or_else(own_hint, Body::size_hint)
     }
 }

@@ -18,7 +18,7 @@ use http::Response;
 use http::request::Parts;
 
 use super::Decided;
-use super::health::PROBE_PAUSE;
+use super::health::PROBE_INTERVAL;
 use crate::client::{OnUnavailable, Options, SecretFiles};
 use crate::limits::{CREDENTIAL_BYTES_MAX, NAME_BYTES_MAX};
 use crate::status::WhenUnavailable;
@@ -28,8 +28,8 @@ const TIMEOUT_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 
 pub(super) type BoxError = Box<dyn Error + Send + Sync>;
 /// Attributes or costs by name. If a name comes twice, the last one counts.
-pub(super) type Named<T> = Vec<(Cow<'static, str>, T)>;
-type Extract<T> = Box<dyn Fn(&Parts) -> Result<Named<T>, BoxError> + Send + Sync>;
+pub(super) type NamedValues<T> = Vec<(Cow<'static, str>, T)>;
+type Extract<T> = Box<dyn Fn(&Parts) -> Result<NamedValues<T>, BoxError> + Send + Sync>;
 type OnDenied = Box<dyn Fn(&Parts, &Decided) -> Option<Response<Bytes>> + Send + Sync>;
 
 /// The settings of a [`Limiter`](super::Limiter). [`Limiter::builder`](super::Limiter::builder)
@@ -99,7 +99,7 @@ impl Builder {
             prefers_leader: true,
             options: Options {
                 deadline: TIMEOUT_DEFAULT,
-                backoff_max: PROBE_PAUSE,
+                backoff_max: PROBE_INTERVAL,
                 on_unavailable: OnUnavailable::Report,
                 ..Options::default()
             },
@@ -153,8 +153,9 @@ impl Builder {
         E: Into<BoxError>,
     {
         self.attributes = Box::new(move |request| {
-            let own = |(name, value): (K, Option<V>)| Some((name.into(), value?.as_ref().to_vec()));
-            Ok(extract(request).map_err(Into::into)?.into_iter().filter_map(own).collect())
+            let to_owned =
+                |(name, value): (K, Option<V>)| Some((name.into(), value?.as_ref().to_vec()));
+            Ok(extract(request).map_err(Into::into)?.into_iter().filter_map(to_owned).collect())
         });
         self
     }
@@ -181,8 +182,8 @@ impl Builder {
         E: Into<BoxError>,
     {
         self.costs = Box::new(move |request| {
-            let own = |(meter, units): (K, u64)| (meter.into(), units);
-            Ok(extract(request).map_err(Into::into)?.into_iter().map(own).collect())
+            let to_owned = |(meter, units): (K, u64)| (meter.into(), units);
+            Ok(extract(request).map_err(Into::into)?.into_iter().map(to_owned).collect())
         });
         self
     }
@@ -306,7 +307,7 @@ impl fmt::Debug for Builder {
 }
 
 /// Whether `TOLLKEEPER_OFF` lets every request pass.
-pub(super) fn is_switched_off() -> Result<bool, SettingsError> {
+pub(super) fn is_disabled() -> Result<bool, SettingsError> {
     match std::env::var_os("TOLLKEEPER_OFF").unwrap_or_default().to_str() {
         Some("1" | "true") => Ok(true),
         Some("" | "0" | "false") => Ok(false),

@@ -7,18 +7,18 @@ use core::time::Duration;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::sleep;
 
-use crate::client::cluster::may_try_again;
+use crate::client::cluster::is_retryable;
 use crate::client::{ClientError, Cluster};
 use crate::status::Code;
 
 /// Most calls that wait for an answer.
-pub(super) const CALLS_MAX: usize = 10_000;
+pub(super) const IN_FLIGHT_MAX: usize = 10_000;
 /// The pause between two tries at a node while Tollkeeper is down.
-pub(super) const PROBE_PAUSE: Duration = Duration::from_millis(100);
+pub(super) const PROBE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How long a call waits for its answer.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Patience {
+pub(super) enum CallTimeout {
     /// As long as the settings say.
     WholeTimeout,
     /// Possibly less, so its failure says nothing about Tollkeeper.
@@ -29,15 +29,15 @@ pub(super) struct Health {
     /// Why calls fail at once; `None` while Tollkeeper is up.
     down: watch::Sender<Option<ClientError>>,
     /// Calls that got an answer. It orders no other memory, so `Relaxed` is enough.
-    answered: AtomicU64,
-    calls: Semaphore,
+    answered_calls: AtomicU64,
+    in_flight: Semaphore,
 }
 
 impl Health {
     pub(super) fn new() -> Self {
         let down = watch::Sender::new(None);
-        let answered = AtomicU64::new(0);
-        Self { down, answered, calls: Semaphore::new(CALLS_MAX) }
+        let answered_calls = AtomicU64::new(0);
+        Self { down, answered_calls, in_flight: Semaphore::new(IN_FLIGHT_MAX) }
     }
 
     pub(super) fn is_down(&self) -> bool {
@@ -48,51 +48,51 @@ impl Health {
     pub(super) async fn call<T>(
         &self,
         cluster: &Cluster,
-        patience: Patience,
+        wait_mode: CallTimeout,
         call: impl Future<Output = Result<T, ClientError>>,
     ) -> Result<T, ClientError> {
-        if let Some(why) = &*self.down.borrow() {
-            return Err(why.copy());
+        if let Some(reason) = &*self.down.borrow() {
+            return Err(reason.duplicate());
         }
 
-        let _place = self.calls.try_acquire().map_err(|_| ClientError::Busy)?;
-        let answered = self.answered.load(Ordering::Relaxed);
+        let _place = self.in_flight.try_acquire().map_err(|_| ClientError::Busy)?;
+        let answered_calls = self.answered_calls.load(Ordering::Relaxed);
         let outcome = call.await;
 
         match &outcome {
             // A server delays its answers to wrong tokens. If calls waited for those, they would
             // time out, and requests would pass.
-            Err(error) if is_wrong_credential(error) => self.fail(error),
+            Err(error) if is_auth_error(error) => self.mark_down(error),
             // A cluster returns such an error only when the time is up.
-            Err(error) if may_try_again(error) => {
-                let is_silent = self.answered.load(Ordering::Relaxed) == answered;
-                if patience == Patience::WholeTimeout
+            Err(error) if is_retryable(error) => {
+                let is_silent = self.answered_calls.load(Ordering::Relaxed) == answered_calls;
+                if wait_mode == CallTimeout::WholeTimeout
                     && is_silent
-                    && cluster.last_resort().is_none()
+                    && cluster.fallback_candidate().is_none()
                 {
-                    self.fail(error);
+                    self.mark_down(error);
                 }
             }
             Err(ClientError::BadArgument(_)) => {}
-            _ => _ = self.answered.fetch_add(1, Ordering::Relaxed),
+            _ => _ = self.answered_calls.fetch_add(1, Ordering::Relaxed),
         }
         outcome
     }
 
     /// Waits until Tollkeeper is down, and tries a node until this or another one answers.
-    pub(super) async fn recover(&self, cluster: &Cluster, node: usize) {
+    pub(super) async fn probe_until_up(&self, cluster: &Cluster, node: usize) {
         let mut down = self.down.subscribe();
         let _ = down.wait_for(Option::is_some).await;
         let probe = async {
             loop {
                 match cluster.probe(node).await {
-                    Err(error) if is_wrong_credential(&error) => self.fail(&error),
-                    Err(error) if may_try_again(&error) => {}
+                    Err(error) if is_auth_error(&error) => self.mark_down(&error),
+                    Err(error) if is_retryable(&error) => {}
                     _ => break,
                 }
-                sleep(PROBE_PAUSE).await;
+                sleep(PROBE_INTERVAL).await;
             }
-            self.answered.fetch_add(1, Ordering::Relaxed);
+            self.answered_calls.fetch_add(1, Ordering::Relaxed);
             self.down.send_replace(None);
         };
         tokio::select! {
@@ -101,18 +101,18 @@ impl Health {
         }
     }
 
-    fn fail(&self, error: &ClientError) {
+    fn mark_down(&self, error: &ClientError) {
         self.down.send_if_modified(|down| {
-            let is_news = down.is_none() || is_wrong_credential(error);
-            if is_news {
-                *down = Some(error.copy());
+            let is_new_failure = down.is_none() || is_auth_error(error);
+            if is_new_failure {
+                *down = Some(error.duplicate());
             }
-            is_news
+            is_new_failure
         });
     }
 }
 
-fn is_wrong_credential(error: &ClientError) -> bool {
+fn is_auth_error(error: &ClientError) -> bool {
     error.is_untrusted()
         || matches!(error.code(), Some(Code::Unauthenticated | Code::UnsupportedVersion))
 }

@@ -12,8 +12,8 @@ use bytes::Bytes;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-use super::builder::{SettingsError, is_switched_off};
-use super::health::Patience;
+use super::builder::{SettingsError, is_disabled};
+use super::health::CallTimeout;
 use super::state::LimiterState;
 use super::{Builder, HeldPermit};
 use crate::client::{
@@ -47,7 +47,7 @@ impl Builder {
     /// A setting is wrong, or the certificates cannot be used. A server that is down is no error.
     pub fn build(mut self) -> io::Result<Limiter> {
         self.validate().map_err(SettingsError::into_io)?;
-        let is_off = is_switched_off().map_err(SettingsError::into_io)?;
+        let is_off = is_disabled().map_err(SettingsError::into_io)?;
         let files = self.load_secrets()?;
 
         let limiter =
@@ -55,9 +55,9 @@ impl Builder {
         if is_off {
             let api = &limiter.state.settings.api;
             let text = "TOLLKEEPER_OFF is set, so every request passes without a check";
-            limiter.state.write([format!("tollkeeper: `{api}`: {text}")]);
+            limiter.state.write_lines([format!("tollkeeper: `{api}`: {text}")]);
         } else if tokio::runtime::Handle::try_current().is_ok() {
-            limiter.start();
+            limiter.start_tasks();
         }
         Ok(limiter)
     }
@@ -85,7 +85,8 @@ impl Limiter {
     ) -> Result<(Answer, Option<HeldPermit>), ClientError> {
         let charge = DecisionRequest::Check(Intent::Charge);
         let decision_request = if args.id.is_some() { charge } else { DecisionRequest::FirstTry };
-        let GuardedAnswer { answer, permit, .. } = self.ask(args, decision_request).await?;
+        let GuardedAnswer { answer, permit, .. } =
+            self.request_decision(args, decision_request).await?;
         Ok((answer, permit))
     }
 
@@ -94,7 +95,7 @@ impl Limiter {
     /// # Errors
     /// [`ClientError`].
     pub async fn peek(&self, args: CheckArgs) -> Result<Answer, ClientError> {
-        Ok(self.ask(args, DecisionRequest::Check(Intent::Peek)).await?.answer)
+        Ok(self.request_decision(args, DecisionRequest::Check(Intent::Peek)).await?.answer)
     }
 
     /// Like [`Cluster::usage`](crate::client::Cluster::usage).
@@ -102,11 +103,11 @@ impl Limiter {
     /// # Errors
     /// [`ClientError`].
     pub async fn usage(&self, mut args: CheckArgs) -> Result<String, ClientError> {
-        self.start();
+        self.start_tasks();
         args.ignores_unknown_slots = true;
         let state = &self.state;
-        let ask = async { state.cluster().usage(state.prepared().await?, &args).await };
-        state.health.call(state.cluster(), Patience::Hasty, ask).await
+        let request = async { state.cluster().usage(state.prepared_handle().await?, &args).await };
+        state.health.call(state.cluster(), CallTimeout::Hasty, request).await
     }
 
     /// Like [`Cluster::reserve`](crate::client::Cluster::reserve).
@@ -118,29 +119,29 @@ impl Limiter {
         args: CheckArgs,
     ) -> Result<(Answer, Option<Reservation>), ClientError> {
         let GuardedAnswer { answer, reservation, .. } =
-            self.ask(args, DecisionRequest::Reserve).await?;
+            self.request_decision(args, DecisionRequest::Reserve).await?;
         Ok((answer, reservation))
     }
 
     /// Asks in a task. So even if the caller leaves, a silent node is noticed, and the guards give
     /// back what the answer has acquired.
-    async fn ask(
+    async fn request_decision(
         &self,
         args: CheckArgs,
         decision_request: DecisionRequest,
     ) -> Result<GuardedAnswer, ClientError> {
-        self.start();
+        self.start_tasks();
         let task = tokio::spawn(decide_guarded(self.state.clone(), args, decision_request));
         task.await.map_err(|_| ClientError::Closed)?
     }
 
-    fn start(&self) {
+    fn start_tasks(&self) {
         self.tasks.get_or_init(|| {
             let mut tasks = JoinSet::new();
-            tasks.spawn(self.state.clone().follow_policy());
-            tasks.spawn(self.state.clone().write_counts());
+            tasks.spawn(self.state.clone().refresh_handle_loop());
+            tasks.spawn(self.state.clone().flush_warnings_loop());
             for node in 0..self.state.settings.servers.len() {
-                tasks.spawn(self.state.clone().watch(node));
+                tasks.spawn(self.state.clone().probe_loop(node));
             }
             tasks
         });
@@ -166,22 +167,23 @@ async fn decide_guarded(
         _ => Vec::new(),
     };
 
-    let is_hasty = args.deadline.is_some_and(|own| own < state.settings.options.deadline);
-    let patience = if is_hasty { Patience::Hasty } else { Patience::WholeTimeout };
+    let has_short_deadline =
+        args.deadline.is_some_and(|call_deadline| call_deadline < state.settings.options.deadline);
+    let wait_mode = if has_short_deadline { CallTimeout::Hasty } else { CallTimeout::WholeTimeout };
     let decide = state.decide(args, decision_request);
-    let outcome = state.health.call(state.cluster(), patience, decide).await;
+    let outcome = state.health.call(state.cluster(), wait_mode, decide).await;
 
     let has_acquired =
         outcome.as_ref().is_ok_and(|answer| answer.permit.is_some() || answer.receipt.is_some());
-    let are_tries_over = copies.is_closed() && copies.is_empty();
-    if !are_tries_over && !has_acquired {
-        tokio::spawn(give_back(state.clone(), copies));
+    let are_attempts_over = copies.is_closed() && copies.is_empty();
+    if !are_attempts_over && !has_acquired {
+        tokio::spawn(release_abandoned(state.clone(), copies));
     }
-    outcome.map(|answer| guard(state, answer, &named))
+    outcome.map(|answer| guard_answer(state, answer, &named))
 }
 
 /// `named` are the meters of the request.
-fn guard(state: Arc<LimiterState>, answer: Answer, named: &[String]) -> GuardedAnswer {
+fn guard_answer(state: Arc<LimiterState>, answer: Answer, named: &[String]) -> GuardedAnswer {
     let named = named.iter().map(String::as_str);
     let (answer, reservation) = Reservation::guard(answer, state.cluster().clone(), named);
     let permit = answer.permit.map(|permit| HeldPermit::new(state, permit));
@@ -189,10 +191,10 @@ fn guard(state: Arc<LimiterState>, answer: Answer, named: &[String]) -> GuardedA
 }
 
 /// Gives back what tries acquire after their call has ended without it.
-async fn give_back(state: Arc<LimiterState>, mut copies: mpsc::Receiver<Bytes>) {
+async fn release_abandoned(state: Arc<LimiterState>, mut copies: mpsc::Receiver<Bytes>) {
     while let Some(frame) = copies.recv().await {
-        if let Ok(answer) = answer(&frame, None) {
-            drop(guard(state.clone(), answer, &[]));
+        if let Ok(answer) = decode_answer(&frame, None) {
+            drop(guard_answer(state.clone(), answer, &[]));
         }
     }
 }

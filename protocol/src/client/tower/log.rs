@@ -9,7 +9,7 @@ use core::time::Duration;
 use tokio::time::Instant;
 
 /// The time between two lines of one kind.
-const LINE_PAUSE: Duration = Duration::from_secs(10);
+const LINE_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Copy)]
 pub(super) enum Warning {
@@ -26,26 +26,27 @@ pub(super) enum Warning {
 }
 
 /// The kinds that end when a request gets a decision.
-const OUTAGES: [Warning; 3] = [Warning::NoDecision, Warning::FailedOpen, Warning::RefusedSetup];
+const OUTAGE_WARNINGS: [Warning; 3] =
+    [Warning::NoDecision, Warning::FailedOpen, Warning::RefusedSetup];
 
 #[derive(Default)]
-pub(super) struct Log {
-    kinds: [Tally; Warning::Report as usize + 1],
+pub(super) struct WarningThrottle {
+    kinds: [WarningState; Warning::Report as usize + 1],
 }
 
 #[derive(Default)]
-struct Tally {
+struct WarningState {
     written_at: Option<Instant>,
     /// Warnings since the last line, and the text of the latest.
     count: u64,
     text: String,
     /// Whether a line was written since decisions were last said to be back.
-    is_open: bool,
+    is_active: bool,
 }
 
-impl Tally {
-    fn line(&mut self, now: Instant) -> Option<String> {
-        if self.count == 0 || self.written_at.is_some_and(|at| now < at + LINE_PAUSE) {
+impl WarningState {
+    fn take_line(&mut self, now: Instant) -> Option<String> {
+        if self.count == 0 || self.written_at.is_some_and(|at| now < at + LINE_INTERVAL) {
             return None;
         }
 
@@ -56,48 +57,48 @@ impl Tally {
             count => format!("tollkeeper: {text} ({count} times since the last such line)"),
         };
         self.written_at = Some(now);
-        self.is_open = true;
+        self.is_active = true;
         Some(line)
     }
 }
 
-impl Log {
+impl WarningThrottle {
     pub(super) fn warn(&mut self, kind: Warning, text: String, now: Instant) -> Option<String> {
-        let tally = &mut self.kinds[kind as usize];
-        tally.count += 1;
-        tally.text = text;
-        tally.line(now)
+        let warning_state = &mut self.kinds[kind as usize];
+        warning_state.count += 1;
+        warning_state.text = text;
+        warning_state.take_line(now)
     }
 
     /// The lines for warnings that were only counted, if it is time for them.
-    pub(super) fn due(&mut self, now: Instant) -> Vec<String> {
+    pub(super) fn drain_due(&mut self, now: Instant) -> Vec<String> {
         let mut lines = Vec::new();
-        for tally in &mut self.kinds {
+        for warning_state in &mut self.kinds {
             // A late count does not say that the outage goes on.
-            let was_open = tally.is_open;
-            lines.extend(tally.line(now));
-            tally.is_open = was_open;
+            let was_open = warning_state.is_active;
+            lines.extend(warning_state.take_line(now));
+            warning_state.is_active = was_open;
         }
         lines
     }
 
     /// Lets the first request of a new outage have its line, however short ago the last one was.
     pub(super) fn begin_outage(&mut self) {
-        let tally = &mut self.kinds[Warning::NoDecision as usize];
-        tally.written_at.take_if(|_| !tally.is_open);
+        let warning_state = &mut self.kinds[Warning::NoDecision as usize];
+        warning_state.written_at.take_if(|_| !warning_state.is_active);
     }
 
     /// The line that says that decisions are back, if one has said that they were not.
-    pub(super) fn decided(&mut self) -> Option<String> {
-        if !OUTAGES.iter().any(|&kind| self.kinds[kind as usize].is_open) {
+    pub(super) fn end_outage(&mut self) -> Option<String> {
+        if !OUTAGE_WARNINGS.iter().any(|&kind| self.kinds[kind as usize].is_active) {
             return None;
         }
 
         let mut count = 0;
-        for kind in OUTAGES {
-            let tally = &mut self.kinds[kind as usize];
-            count += core::mem::take(&mut tally.count);
-            tally.is_open = false;
+        for kind in OUTAGE_WARNINGS {
+            let warning_state = &mut self.kinds[kind as usize];
+            count += core::mem::take(&mut warning_state.count);
+            warning_state.is_active = false;
         }
         Some(format!("tollkeeper: decisions are back ({count} more requests had none)"))
     }
@@ -109,18 +110,27 @@ mod tests {
 
     #[test]
     fn a_kind_has_one_line_in_ten_seconds_and_no_count_is_lost() {
-        let (mut log, now) = (Log::default(), Instant::now());
-        let mut warn = |kind, text: &str| log.warn(kind, text.into(), now);
+        let (mut warning_throttle, now) = (WarningThrottle::default(), Instant::now());
+        let mut warn = |kind, text: &str| warning_throttle.warn(kind, text.into(), now);
         assert_eq!(warn(Warning::NoDecision, "a\nb").unwrap(), "tollkeeper: a\u{fffd}b");
         assert_eq!([warn(Warning::NoDecision, "c"), warn(Warning::NoDecision, "d")], [None, None]);
         assert_eq!(warn(Warning::Report, "e").unwrap(), "tollkeeper: e");
-        assert!(log.due(now + LINE_PAUSE / 2).is_empty());
-        let now = now + LINE_PAUSE;
-        assert_eq!(log.due(now), ["tollkeeper: d (2 times since the last such line)"]);
-        assert_eq!(log.warn(Warning::NoDecision, "f".into(), now), None);
+        assert!(warning_throttle.drain_due(now + LINE_INTERVAL / 2).is_empty());
+        let now = now + LINE_INTERVAL;
+        assert_eq!(
+            warning_throttle.drain_due(now),
+            ["tollkeeper: d (2 times since the last such line)"]
+        );
+        assert_eq!(warning_throttle.warn(Warning::NoDecision, "f".into(), now), None);
         let back = "tollkeeper: decisions are back (1 more requests had none)";
-        assert_eq!([log.decided(), log.decided()], [Some(back.into()), None]);
-        log.begin_outage();
-        assert_eq!(log.warn(Warning::NoDecision, "g".into(), now).unwrap(), "tollkeeper: g");
+        assert_eq!(
+            [warning_throttle.end_outage(), warning_throttle.end_outage()],
+            [Some(back.into()), None]
+        );
+        warning_throttle.begin_outage();
+        assert_eq!(
+            warning_throttle.warn(Warning::NoDecision, "g".into(), now).unwrap(),
+            "tollkeeper: g"
+        );
     }
 }

@@ -69,7 +69,6 @@
 
 mod body;
 mod builder;
-mod checks;
 mod decided;
 mod health;
 mod limiter;
@@ -79,6 +78,7 @@ mod permit;
 mod report;
 mod request;
 mod service;
+mod setup_checks;
 mod state;
 mod verdict;
 

@@ -6,11 +6,11 @@ use http::header::{AUTHORIZATION, COOKIE, GetAll, HOST};
 use http::request::Parts;
 use http::{HeaderValue, Uri};
 
-use crate::client::args::Fallback;
+use crate::client::args::SlotFallback;
 use crate::limits::LONG_VALUE_BYTES_MAX;
 
 /// Stands for a part that is too long. The server refuses the request only if a limit needs it.
-const UNREADABLE: &str = "(unreadable value)";
+const TOO_LONG_PLACEHOLDER: &str = "(unreadable value)";
 
 /// Shares the bytes of a request's head, because the slots may change during a check.
 #[derive(Debug)]
@@ -22,17 +22,17 @@ pub(super) struct RequestParts {
 }
 
 impl RequestParts {
-    pub(super) fn of(request: &Parts) -> Self {
+    pub(super) fn from_head(request: &Parts) -> Self {
         Self {
             uri: request.uri.clone(),
-            cookie: joined(&request.headers.get_all(COOKIE), b"; "),
-            host: joined(&request.headers.get_all(HOST), b","),
-            authorization: joined(&request.headers.get_all(AUTHORIZATION), b","),
+            cookie: join_header_values(&request.headers.get_all(COOKIE), b"; "),
+            host: join_header_values(&request.headers.get_all(HOST), b","),
+            authorization: join_header_values(&request.headers.get_all(AUTHORIZATION), b","),
         }
     }
 }
 
-impl Fallback for RequestParts {
+impl SlotFallback for RequestParts {
     fn get(&self, slot: &str) -> Option<&[u8]> {
         let part = match slot {
             "@query" => self.uri.query()?.as_bytes(),
@@ -44,16 +44,17 @@ impl Fallback for RequestParts {
             "@authorization" => self.authorization.as_ref()?.as_bytes(),
             _ => return None,
         };
-        let part = if part.len() > LONG_VALUE_BYTES_MAX { UNREADABLE.as_bytes() } else { part };
+        let part =
+            if part.len() > LONG_VALUE_BYTES_MAX { TOO_LONG_PLACEHOLDER.as_bytes() } else { part };
         (!part.is_empty()).then_some(part)
     }
 }
 
-fn joined(values: &GetAll<'_, HeaderValue>, separator: &[u8]) -> Option<HeaderValue> {
+fn join_header_values(values: &GetAll<'_, HeaderValue>, separator: &[u8]) -> Option<HeaderValue> {
     if values.iter().nth(1).is_none() {
         return values.iter().next().cloned();
     }
     let all: Vec<&[u8]> = values.iter().map(HeaderValue::as_bytes).collect();
     let whole = HeaderValue::from_bytes(&all.join(separator));
-    Some(whole.unwrap_or_else(|_| HeaderValue::from_static(UNREADABLE)))
+    Some(whole.unwrap_or_else(|_| HeaderValue::from_static(TOO_LONG_PLACEHOLDER)))
 }

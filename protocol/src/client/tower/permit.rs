@@ -15,10 +15,10 @@ use super::state::LimiterState;
 use crate::permit::{Permit, PermitId};
 
 const RENEWALS_PER_LEASE: u64 = 3;
-const RENEWAL_PAUSE_MIN: Duration = Duration::from_millis(1);
+const RENEWAL_INTERVAL_MIN: Duration = Duration::from_millis(1);
 
 /// Says whether a node has confirmed a RELEASE.
-type Confirmation = Pin<Box<dyn Future<Output = bool> + Send>>;
+type ReleaseAck = Pin<Box<dyn Future<Output = bool> + Send>>;
 
 /// A permit that is renewed after each third of its lease, and released when this is dropped.
 ///
@@ -27,7 +27,7 @@ type Confirmation = Pin<Box<dyn Future<Output = bool> + Send>>;
 pub struct HeldPermit {
     state: Arc<LimiterState>,
     id: PermitId,
-    released: Option<oneshot::Sender<Confirmation>>,
+    released: Option<oneshot::Sender<ReleaseAck>>,
 }
 
 impl HeldPermit {
@@ -56,7 +56,7 @@ impl fmt::Debug for HeldPermit {
 async fn renew_until_released(
     state: Arc<LimiterState>,
     permit: Permit,
-    mut released: oneshot::Receiver<Confirmation>,
+    mut released: oneshot::Receiver<ReleaseAck>,
 ) {
     let confirmation = tokio::select! {
         biased;
@@ -77,7 +77,8 @@ async fn renew(state: &LimiterState, permit: Permit) {
     let mut lease_nanos = permit.expires_nanos;
     let mut sent_at = Instant::now();
     loop {
-        let pause = Duration::from_nanos(lease_nanos / RENEWALS_PER_LEASE).max(RENEWAL_PAUSE_MIN);
+        let pause =
+            Duration::from_nanos(lease_nanos / RENEWALS_PER_LEASE).max(RENEWAL_INTERVAL_MIN);
         sleep_until(sent_at + pause).await;
 
         sent_at = Instant::now();

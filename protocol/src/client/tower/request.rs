@@ -9,53 +9,63 @@ use core::net::{IpAddr, SocketAddr};
 use http::request::Parts;
 
 use super::Builder;
-use super::builder::{BoxError, Named};
+use super::builder::{BoxError, NamedValues};
 use super::parts::RequestParts;
 use crate::client::{CheckArgs, Description};
 use crate::limits::COST_MAX;
 use crate::request::Form;
 
 /// The attributes and costs of a request.
-pub(super) struct Facts {
-    attributes: Named<Vec<u8>>,
-    costs: Named<u64>,
+pub(super) struct CheckInputs {
+    attributes: NamedValues<Vec<u8>>,
+    costs: NamedValues<u64>,
     parts: Arc<RequestParts>,
     /// The address of the connection, unless the application has named another `ip`.
     pub(super) counted_peer: Option<IpAddr>,
 }
 
-impl Facts {
-    pub(super) fn of(request: &Parts, settings: &Builder) -> Result<Self, BoxError> {
+impl CheckInputs {
+    pub(super) fn extract(request: &Parts, settings: &Builder) -> Result<Self, BoxError> {
         let mut attributes = (settings.attributes)(request)?;
-        let peer = address(request).map(|address| address.ip().to_canonical());
+        let peer = peer_address(request).map(|address| address.ip().to_canonical());
         let counted_peer = peer.filter(|_| attributes.iter().all(|(name, _)| name != "ip"));
 
-        let own = [
+        let built_in = [
             ("method", Some(request.method.as_str().to_ascii_uppercase())),
-            ("path", Some(with_same_segments(path(request)))),
+            ("path", Some(escape_segments(path(request)))),
             ("ip", peer.map(|peer| peer.to_string())),
         ];
-        for (name, value) in own {
-            if !attributes.iter().any(|(given, _)| given == name) {
+        for (name, value) in built_in {
+            if !attributes.iter().any(|(existing, _)| existing == name) {
                 attributes.extend(value.map(|value| (name.into(), value.into_bytes())));
             }
         }
 
         let costs = (settings.costs)(request)?;
-        Ok(Self { attributes, costs, parts: Arc::new(RequestParts::of(request)), counted_peer })
+        Ok(Self {
+            attributes,
+            costs,
+            parts: Arc::new(RequestParts::from_head(request)),
+            counted_peer,
+        })
     }
 
     /// Whether both have the same attributes and costs, in any order.
-    pub(super) fn is_like(&self, other: &Self) -> bool {
-        fn same<T: PartialEq>(one: &[T], other: &[T]) -> bool {
+    pub(super) fn is_equivalent(&self, other: &Self) -> bool {
+        fn same_elements<T: PartialEq>(one: &[T], other: &[T]) -> bool {
             one.len() == other.len() && one.iter().all(|entry| other.contains(entry))
         }
-        same(&self.attributes, &other.attributes) && same(&self.costs, &other.costs)
+        same_elements(&self.attributes, &other.attributes)
+            && same_elements(&self.costs, &other.costs)
     }
 
     /// Why these facts cannot be used. The server must not see values that are too long, because
     /// after some of them it closes the connection, which all requests share.
-    pub(super) fn fault(&self, description: &Description, hides_limit: bool) -> Option<String> {
+    pub(super) fn validation_error(
+        &self,
+        description: &Description,
+        hides_limit: bool,
+    ) -> Option<String> {
         for slot in &description.slots {
             let Some((name, value)) = self.attributes.iter().rfind(|(name, _)| *name == slot.name)
             else {
@@ -66,9 +76,9 @@ impl Facts {
             }
 
             let bytes = value.len();
-            let most = slot.bytes_max();
-            if bytes > most {
-                return Some(format!("`{name}` may have {most} bytes, but has {bytes}"));
+            let max_bytes = slot.bytes_max();
+            if bytes > max_bytes {
+                return Some(format!("`{name}` may have {max_bytes} bytes, but has {bytes}"));
             }
         }
 
@@ -78,7 +88,7 @@ impl Facts {
         })
     }
 
-    pub(super) fn args(&self) -> CheckArgs {
+    pub(super) fn to_args(&self) -> CheckArgs {
         let mut args = CheckArgs::new().form(Form::RENDERED).cost("requests", 1);
         args.fallback = Some(self.parts.clone());
 
@@ -94,10 +104,10 @@ impl Facts {
     /// The server resolves the segments `.` and `..`, while a router may take them for parameters.
     /// If the path has such segments, this returns one that the server reads as that router does:
     /// `/users/../posts` becomes `/users/.../posts`.
-    pub(super) fn dots_as_text(&self) -> Option<String> {
+    pub(super) fn escape_dot_segments(&self) -> Option<String> {
         let (_, path) = self.attributes.iter().rfind(|(name, _)| name == "path")?;
         let path = String::from_utf8_lossy(path);
-        let is_dot_segment = |segment: &str| matches!(dots(segment), Some(1 | 2));
+        let is_dot_segment = |segment: &str| matches!(count_dots(segment), Some(1 | 2));
         let segments = path.split('/').map(|each| if is_dot_segment(each) { "..." } else { each });
         path.split('/').any(is_dot_segment).then(|| segments.collect::<Vec<_>>().join("/"))
     }
@@ -111,7 +121,7 @@ fn path(request: &Parts) -> &str {
     request.uri.path()
 }
 
-fn address(request: &Parts) -> Option<SocketAddr> {
+fn peer_address(request: &Parts) -> Option<SocketAddr> {
     #[cfg(feature = "axum")]
     if let Some(info) = request.extensions.get::<axum::extract::ConnectInfo<SocketAddr>>() {
         return Some(info.0);
@@ -120,7 +130,7 @@ fn address(request: &Parts) -> Option<SocketAddr> {
 }
 
 /// How many dots a text has, plain or escaped, if it has nothing else.
-fn dots(mut text: &str) -> Option<usize> {
+fn count_dots(mut text: &str) -> Option<usize> {
     let mut count = 0;
     while !text.is_empty() {
         text = [".", "%2e", "%2E"].iter().find_map(|dot| text.strip_prefix(dot))?;
@@ -130,12 +140,12 @@ fn dots(mut text: &str) -> Option<usize> {
 }
 
 /// Escapes what is text to a router, but would make the server split or remove a segment.
-fn with_same_segments(path: &str) -> String {
+fn escape_segments(path: &str) -> String {
     if !path.contains(['\\', ';']) {
         return path.into();
     }
     let escape = |segment: &str| match segment.split_once(';') {
-        Some((before, _)) if dots(before).is_some() => segment.replacen(';', "%3B", 1),
+        Some((before, _)) if count_dots(before).is_some() => segment.replacen(';', "%3B", 1),
         _ => segment.into(),
     };
     path.replace('\\', "%5C").split('/').map(escape).collect::<Vec<_>>().join("/")

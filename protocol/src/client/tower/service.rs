@@ -14,9 +14,9 @@ use tower_layer::Layer;
 use tower_service::Service;
 
 use super::log::Warning;
-use super::report::{Work, reported};
-use super::request::Facts;
-use super::verdict::{Verdict, plain};
+use super::report::{DetachOnDrop, with_status_report};
+use super::request::CheckInputs;
+use super::verdict::{Verdict, plain_refusal};
 use super::{HeldPermit, Limiter, ResponseBody};
 
 /// A service whose requests a [`Limiter`] decides.
@@ -60,7 +60,7 @@ where
         let state = ready.limiter.state.clone();
         let work = ready.serve(request, hand_over);
         Box::pin(async move {
-            let response = Work::new(state, work).await?;
+            let response = DetachOnDrop::new(state, work).await?;
             Ok(response.map(|body| body.with_permit(permit.try_recv().ok().flatten())))
         })
     }
@@ -77,45 +77,49 @@ impl<S> Limited<S> {
         S: Service<Request<In>, Response = Response<Out>>,
     {
         let Self { mut inner, limiter } = self;
-        if limiter.state.is_off {
-            return Ok(inner.call(request).await?.map(ResponseBody::of_service));
+        if limiter.state.is_disabled {
+            return Ok(inner.call(request).await?.map(ResponseBody::from_service));
         }
 
         let (mut head, body) = request.into_parts();
-        let facts = Facts::of(&head, &limiter.state.settings).map(Arc::new);
-        let place = limiter.state.delayed.try_acquire();
-        let verdict = match &facts {
-            Ok(facts) if limiter.state.is_repeated(&mut head, facts) => {
+        let check_inputs = CheckInputs::extract(&head, &limiter.state.settings).map(Arc::new);
+        let place = limiter.state.delayed_slots.try_acquire();
+        let verdict = match &check_inputs {
+            Ok(check_inputs) if limiter.state.detect_duplicate_check(&mut head, check_inputs) => {
                 drop(place);
                 let response = inner.call(Request::from_parts(head, body)).await?;
-                return Ok(response.map(ResponseBody::of_service));
+                return Ok(response.map(ResponseBody::from_service));
             }
-            Ok(facts) if place.is_ok() => {
-                limiter.judge(&mut head, facts, facts.args().can_wait()).await
+            Ok(check_inputs) if place.is_ok() => {
+                limiter
+                    .check_request(&mut head, check_inputs, check_inputs.to_args().can_wait())
+                    .await
             }
-            Ok(facts) => limiter.judge(&mut head, facts, facts.args()).await,
+            Ok(check_inputs) => {
+                limiter.check_request(&mut head, check_inputs, check_inputs.to_args()).await
+            }
             Err(error) => {
                 let text = format!("the function for attributes or costs failed: {error}");
                 limiter.state.warn(Warning::Function, text);
-                plain(StatusCode::INTERNAL_SERVER_ERROR, HeaderMap::new())
+                plain_refusal(StatusCode::INTERNAL_SERVER_ERROR, HeaderMap::new())
             }
         };
         let (mut headers, permit, delay) = match verdict {
             Verdict::Pass { headers, permit, delay } => (headers, permit, delay),
-            Verdict::Refuse(response) => return Ok(response.map(ResponseBody::of_layer)),
+            Verdict::Refuse(response) => return Ok(response.map(ResponseBody::from_bytes)),
         };
 
         // The channel closes when the caller leaves. Nobody reads this response then.
         if !delay.is_zero() && timeout(delay, hand_over.closed()).await.is_ok() {
-            return Ok(Response::new(ResponseBody::of_layer(Bytes::new())));
+            return Ok(Response::new(ResponseBody::from_bytes(Bytes::new())));
         }
         drop(place);
         drop(hand_over.send(permit));
 
         let response = async move { inner.call(Request::from_parts(head, body)).await };
-        let mut response = match facts {
-            Ok(facts) if limiter.state.counts_reports() => {
-                reported(limiter.state.clone(), facts.args(), response).await?
+        let mut response = match check_inputs {
+            Ok(check_inputs) if limiter.state.counts_reports() => {
+                with_status_report(limiter.state.clone(), check_inputs.to_args(), response).await?
             }
             _ => response.await?,
         };
@@ -123,6 +127,6 @@ impl<S> Limited<S> {
         // A header that the service has set replaces the policy's.
         headers.extend(core::mem::take(response.headers_mut()));
         *response.headers_mut() = headers;
-        Ok(response.map(ResponseBody::of_service))
+        Ok(response.map(ResponseBody::from_service))
     }
 }

@@ -11,8 +11,8 @@ use tokio::sync::{Notify, Semaphore};
 use tokio::time::{Instant, sleep};
 
 use super::Builder;
-use super::health::{Health, PROBE_PAUSE, Patience};
-use super::log::{Log, Warning};
+use super::health::{CallTimeout, Health, PROBE_INTERVAL};
+use super::log::{Warning, WarningThrottle};
 use crate::client::{
     Answer, CheckArgs, ClientError, Cluster, DecisionRequest, Description, Event, Handle, OnEvent,
     SecretFiles,
@@ -30,36 +30,36 @@ pub(super) struct LimiterState {
     pub(super) settings: Builder,
     files: SecretFiles,
     /// Whether the layer lets every request pass.
-    pub(super) is_off: bool,
+    pub(super) is_disabled: bool,
     pub(super) health: Health,
     /// Whether the log has each of these mistakes of the setup, which would recur with each
     /// request.
-    pub(super) has_told_proxy: AtomicBool,
-    pub(super) has_told_twice: AtomicBool,
+    pub(super) has_warned_proxy: AtomicBool,
+    pub(super) has_warned_duplicate: AtomicBool,
     /// A place for each request that goes on without its caller.
-    pub(super) abandoned: Semaphore,
+    pub(super) abandoned_slots: Semaphore,
     /// A place for each request that may be delayed.
-    pub(super) delayed: Semaphore,
+    pub(super) delayed_slots: Semaphore,
     cluster: OnceLock<Cluster>,
     handle: OnceLock<Handle>,
     /// Notified if the handle's description may be out of date.
     outdated: Notify,
-    log: Mutex<Log>,
+    log: Mutex<WarningThrottle>,
 }
 
 impl LimiterState {
-    pub(super) fn new(mut settings: Builder, files: SecretFiles, is_off: bool) -> Arc<Self> {
+    pub(super) fn new(mut settings: Builder, files: SecretFiles, is_disabled: bool) -> Arc<Self> {
         Arc::new_cyclic(|state| {
             settings.options.on_event = Some(log_events(state.clone(), &settings));
             Self {
                 settings,
                 files,
-                is_off,
-                has_told_proxy: AtomicBool::new(false),
-                has_told_twice: AtomicBool::new(false),
+                is_disabled,
+                has_warned_proxy: AtomicBool::new(false),
+                has_warned_duplicate: AtomicBool::new(false),
                 health: Health::new(),
-                abandoned: Semaphore::new(ABANDONED_MAX),
-                delayed: Semaphore::new(DELAYED_MAX),
+                abandoned_slots: Semaphore::new(ABANDONED_MAX),
+                delayed_slots: Semaphore::new(DELAYED_MAX),
                 cluster: OnceLock::new(),
                 handle: OnceLock::new(),
                 outdated: Notify::new(),
@@ -89,7 +89,7 @@ impl LimiterState {
         &self,
         call: impl Future<Output = Result<T, ClientError>>,
     ) -> Result<T, ClientError> {
-        self.health.call(self.cluster(), Patience::WholeTimeout, call).await
+        self.health.call(self.cluster(), CallTimeout::WholeTimeout, call).await
     }
 
     pub(super) async fn report(&self, mut args: CheckArgs) {
@@ -101,27 +101,27 @@ impl LimiterState {
     }
 
     pub(super) fn warn(&self, kind: Warning, text: String) {
-        let line = self.log().warn(kind, text, Instant::now());
-        self.write(line);
+        let line = self.lock_log().warn(kind, text, Instant::now());
+        self.write_lines(line);
     }
 
-    pub(super) fn warn_once(&self, has_told: &AtomicBool, text: &str) {
-        if !has_told.swap(true, Ordering::Relaxed) {
-            self.write([format!("tollkeeper: {text}")]);
+    pub(super) fn warn_once(&self, has_warned: &AtomicBool, text: &str) {
+        if !has_warned.swap(true, Ordering::Relaxed) {
+            self.write_lines([format!("tollkeeper: {text}")]);
         }
     }
 
     /// Notes that a request has got a decision.
-    pub(super) fn note_decision(&self) {
-        let line = self.log().decided();
-        self.write(line);
+    pub(super) fn record_decision(&self) {
+        let line = self.lock_log().end_outage();
+        self.write_lines(line);
     }
 
-    pub(super) fn log(&self) -> MutexGuard<'_, Log> {
+    pub(super) fn lock_log(&self) -> MutexGuard<'_, WarningThrottle> {
         self.log.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn write(&self, lines: impl IntoIterator<Item = String>) {
+    pub(super) fn write_lines(&self, lines: impl IntoIterator<Item = String>) {
         for line in lines {
             (self.settings.log)(&line);
         }
@@ -133,9 +133,9 @@ impl LimiterState {
         decision_request: DecisionRequest,
     ) -> Result<Answer, ClientError> {
         let until = Instant::now() + args.deadline.unwrap_or(self.settings.options.deadline);
-        let handle = self.prepared().await?;
+        let handle = self.prepared_handle().await?;
         let args = args.deadline(until.saturating_duration_since(Instant::now()));
-        let answer = self.cluster().ask(handle, &args, decision_request).await?;
+        let answer = self.cluster().request_decision(handle, &args, decision_request).await?;
 
         // A new policy may keep the layout, and still change `when_unavailable` or the reports.
         if answer.provenance.policy_version != handle.description().policy_version {
@@ -144,7 +144,7 @@ impl LimiterState {
         Ok(answer)
     }
 
-    pub(super) async fn prepared(&self) -> Result<&Handle, ClientError> {
+    pub(super) async fn prepared_handle(&self) -> Result<&Handle, ClientError> {
         match self.handle.get() {
             Some(handle) => Ok(handle),
             None => self.prepare().await,
@@ -160,11 +160,11 @@ impl LimiterState {
     }
 
     /// Prepares the API at the start, and whenever its description may be out of date.
-    pub(super) async fn follow_policy(self: Arc<Self>) {
+    pub(super) async fn refresh_handle_loop(self: Arc<Self>) {
         loop {
             // Only calls decide whether Tollkeeper is down, and they meet any error again.
             if self.prepare().await.is_err_and(|error| error.is_unavailable()) {
-                sleep(PROBE_PAUSE).await;
+                sleep(PROBE_INTERVAL).await;
             } else {
                 self.outdated.notified().await;
             }
@@ -172,18 +172,18 @@ impl LimiterState {
     }
 
     /// Writes the warnings that were only counted, when they are due.
-    pub(super) async fn write_counts(self: Arc<Self>) {
+    pub(super) async fn flush_warnings_loop(self: Arc<Self>) {
         loop {
             sleep(LOG_TICK).await;
-            let lines = self.log().due(Instant::now());
-            self.write(lines);
+            let lines = self.lock_log().drain_due(Instant::now());
+            self.write_lines(lines);
         }
     }
 
     /// Tries one node whenever Tollkeeper is down.
-    pub(super) async fn watch(self: Arc<Self>, node: usize) {
+    pub(super) async fn probe_loop(self: Arc<Self>, node: usize) {
         loop {
-            self.health.recover(self.cluster(), node).await;
+            self.health.probe_until_up(self.cluster(), node).await;
             self.outdated.notify_one();
         }
     }

@@ -11,9 +11,9 @@ use http::header::CONTENT_TYPE;
 use http::request::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode};
 
-use super::health::CALLS_MAX;
+use super::health::IN_FLIGHT_MAX;
 use super::log::Warning;
-use super::request::Facts;
+use super::request::CheckInputs;
 use super::{Decided, HeldPermit, Limiter};
 use crate::client::{Answer, CheckArgs, ClientError};
 use crate::request::Form;
@@ -31,17 +31,24 @@ pub(super) enum Verdict {
 }
 
 impl Limiter {
-    pub(super) async fn judge(&self, head: &mut Parts, facts: &Facts, args: CheckArgs) -> Verdict {
-        let hides_limit = match facts.dots_as_text() {
+    pub(super) async fn check_request(
+        &self,
+        head: &mut Parts,
+        check_inputs: &CheckInputs,
+        args: CheckArgs,
+    ) -> Verdict {
+        let hides_limit = match check_inputs.escape_dot_segments() {
             Some(path) => {
                 // Dots are harmless only if the path, as the router reads it, matches no limit.
-                let peeked = self.peek(facts.args().value("path", path)).await;
+                let peeked = self.peek(check_inputs.to_args().value("path", path)).await;
                 let is_harmless = peeked.is_ok_and(|answer| answer.unmatched);
                 !is_harmless
             }
             None => false,
         };
-        let fault = || self.description().and_then(|known| facts.fault(&known, hides_limit));
+        let fault = || {
+            self.description().and_then(|known| check_inputs.validation_error(&known, hides_limit))
+        };
         if let Some(fault) = fault() {
             return self.bad_request(&fault);
         }
@@ -50,7 +57,7 @@ impl Limiter {
         let frame = Arc::default();
         args.last_answer = Some(Arc::clone(&frame));
         let outcome = self.check(args).await;
-        self.state.look_for_proxy(head, facts);
+        self.state.warn_if_proxied(head, check_inputs);
 
         // The policy may have become known, or another one, during the check.
         if let Some(fault) = fault() {
@@ -58,43 +65,51 @@ impl Limiter {
         }
         let (mut answer, permit) = match outcome {
             Ok(checked) => checked,
-            Err(error) => return self.failed(&error),
+            Err(error) => return self.error_verdict(&error),
         };
 
-        let verdict = self.verdict_of(&mut answer, permit);
+        let verdict = self.answer_verdict(&mut answer, permit);
         let frame = frame.lock().unwrap_or_else(std::sync::PoisonError::into_inner).clone();
         let decided = self.description().map(|known| Decided::new(answer, known, &frame));
-        self.show(head, decided, verdict)
+        self.expose_decision(head, decided, verdict)
     }
 
     /// The verdict after a check that has ended with an error.
-    fn failed(&self, error: &ClientError) -> Verdict {
+    fn error_verdict(&self, error: &ClientError) -> Verdict {
         match (error, error.code()) {
             (ClientError::BadArgument(_), _)
             | (_, Some(Code::BadAttribute | Code::BadCost | Code::TooLarge)) => {
                 self.bad_request(&error.to_string())
             }
-            _ if is_refused_setup(error) => {
+            _ if is_setup_error(error) => {
                 let text = format!("the server refuses the setup, so a request got 500: {error}");
                 self.state.warn(Warning::RefusedSetup, text);
-                plain(StatusCode::INTERNAL_SERVER_ERROR, HeaderMap::new())
+                plain_refusal(StatusCode::INTERNAL_SERVER_ERROR, HeaderMap::new())
             }
-            (ClientError::Busy, _) => self.undecided(&format!("{CALLS_MAX} calls are waiting")),
-            _ => self.undecided(&error.to_string()),
+            (ClientError::Busy, _) => {
+                self.unavailable_verdict(&format!("{IN_FLIGHT_MAX} calls are waiting"))
+            }
+            _ => self.unavailable_verdict(&error.to_string()),
         }
     }
 
     /// Shows a decision to the application, which may answer a denial itself.
-    fn show(&self, head: &mut Parts, decided: Option<Decided>, verdict: Verdict) -> Verdict {
+    fn expose_decision(
+        &self,
+        head: &mut Parts,
+        decided: Option<Decided>,
+        verdict: Verdict,
+    ) -> Verdict {
         match (decided, verdict) {
             (Some(decided), Verdict::Refuse(mut denial)) => {
-                let Some(mut own) = (self.state.settings.on_denied)(head, &decided) else {
+                let Some(mut custom_response) = (self.state.settings.on_denied)(head, &decided)
+                else {
                     return Verdict::Refuse(denial);
                 };
                 denial.headers_mut().remove(CONTENT_TYPE);
-                denial.headers_mut().extend(core::mem::take(own.headers_mut()));
-                *own.headers_mut() = core::mem::take(denial.headers_mut());
-                Verdict::Refuse(own)
+                denial.headers_mut().extend(core::mem::take(custom_response.headers_mut()));
+                *custom_response.headers_mut() = core::mem::take(denial.headers_mut());
+                Verdict::Refuse(custom_response)
             }
             (decided, verdict) => {
                 if let Some(decided) = decided {
@@ -106,7 +121,7 @@ impl Limiter {
     }
 
     /// The verdict by a server's answer. It takes the answer's `rendered`.
-    fn verdict_of(&self, answer: &mut Answer, permit: Option<HeldPermit>) -> Verdict {
+    fn answer_verdict(&self, answer: &mut Answer, permit: Option<HeldPermit>) -> Verdict {
         if answer.failed_open {
             let text = if answer.is_local() {
                 "a node gave a local answer, so a request passed without an exact decision"
@@ -115,7 +130,7 @@ impl Limiter {
             };
             self.state.warn(Warning::FailedOpen, text.into());
         } else if !answer.is_local() {
-            self.state.note_decision();
+            self.state.record_decision();
         }
 
         let is_allowed = answer.is_allowed();
@@ -124,7 +139,7 @@ impl Limiter {
             return if is_allowed {
                 Verdict::Pass { headers: HeaderMap::new(), permit, delay }
             } else {
-                plain(StatusCode::TOO_MANY_REQUESTS, self.static_headers())
+                plain_refusal(StatusCode::TOO_MANY_REQUESTS, self.static_headers())
             };
         };
         if is_allowed {
@@ -136,13 +151,13 @@ impl Limiter {
             rendered.headers.push((CONTENT_TYPE.to_string(), rendered.content_type.into_bytes()));
         }
         let body = rendered.body.unwrap_or_default().into();
-        refusal(status(rendered.status), self.header_map(&rendered.headers), body)
+        refusal(denial_status(rendered.status), self.header_map(&rendered.headers), body)
     }
 
     /// The verdict by `when_unavailable`.
-    fn undecided(&self, reason: &str) -> Verdict {
+    fn unavailable_verdict(&self, reason: &str) -> Verdict {
         let (when_unavailable, status) = match self.description() {
-            Some(known) => (known.when_unavailable, status(known.denied_status)),
+            Some(known) => (known.when_unavailable, denial_status(known.denied_status)),
             None => (self.state.settings.when_unavailable, StatusCode::SERVICE_UNAVAILABLE),
         };
         let (verdict, outcome) = match when_unavailable {
@@ -150,11 +165,11 @@ impl Limiter {
                 Verdict::Pass { headers: HeaderMap::new(), permit: None, delay: Duration::ZERO },
                 "passed",
             ),
-            WhenUnavailable::Deny => (plain(status, self.static_headers()), "was denied"),
+            WhenUnavailable::Deny => (plain_refusal(status, self.static_headers()), "was denied"),
         };
 
         if self.state.health.is_down() {
-            self.state.log().begin_outage();
+            self.state.lock_log().begin_outage();
         }
         self.state
             .warn(Warning::NoDecision, format!("no decision, so a request {outcome}: {reason}"));
@@ -163,7 +178,7 @@ impl Limiter {
 
     fn bad_request(&self, reason: &str) -> Verdict {
         self.state.warn(Warning::BadRequest, format!("a request got 400: {reason}"));
-        plain(StatusCode::BAD_REQUEST, self.static_headers())
+        plain_refusal(StatusCode::BAD_REQUEST, self.static_headers())
     }
 
     fn static_headers(&self) -> HeaderMap {
@@ -186,7 +201,7 @@ impl Limiter {
     }
 }
 
-fn is_refused_setup(error: &ClientError) -> bool {
+fn is_setup_error(error: &ClientError) -> bool {
     use Code::{Forbidden, Unauthenticated, UnknownApi, UnknownClass, UnsupportedVersion};
     error.is_untrusted()
         || matches!(
@@ -196,13 +211,13 @@ fn is_refused_setup(error: &ClientError) -> bool {
 }
 
 /// The status of a denial. One that cannot end a response becomes 429.
-fn status(number: u16) -> StatusCode {
+fn denial_status(number: u16) -> StatusCode {
     let status = StatusCode::from_u16(number).ok().filter(|status| !status.is_informational());
     status.unwrap_or(StatusCode::TOO_MANY_REQUESTS)
 }
 
 /// A refusal whose text says no more than its status.
-pub(super) fn plain(status: StatusCode, mut headers: HeaderMap) -> Verdict {
+pub(super) fn plain_refusal(status: StatusCode, mut headers: HeaderMap) -> Verdict {
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
     refusal(status, headers, status.canonical_reason().unwrap_or("Refused").into())
 }

@@ -128,8 +128,8 @@ fn texts(object: &Value) -> Vec<(String, Option<String>)> {
 
 /// An amount that is no `u64` becomes one that is out of range too.
 fn amounts(object: &Value) -> Vec<(String, u64)> {
-    let given = object.as_object().into_iter().flatten().filter(|(_, units)| !units.is_null());
-    given.map(|(meter, units)| (meter.clone(), units.as_u64().unwrap_or(u64::MAX))).collect()
+    let present = object.as_object().into_iter().flatten().filter(|(_, units)| !units.is_null());
+    present.map(|(meter, units)| (meter.clone(), units.as_u64().unwrap_or(u64::MAX))).collect()
 }
 
 async fn answer(headers: HeaderMap) -> impl IntoResponse {

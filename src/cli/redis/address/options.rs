@@ -1,7 +1,7 @@
 //! The options that clients of Redis take in the query of a URL.
 
 #[derive(Clone, Copy)]
-pub(super) enum Meaning {
+pub(super) enum OptionKind {
     Database,
     /// One more Sentinel, or node of a cluster.
     Host,
@@ -14,23 +14,23 @@ pub(super) enum Meaning {
     /// A certificate or a key, for which the import has `--from-tls`.
     TlsFile,
     /// It cannot change which keys are read.
-    Harmless,
+    Ignored,
 }
 
 /// Names are compared without case and underscores, so `client_name` is also `clientName`.
-const OPTIONS: &[(Meaning, &str)] = &[
-    (Meaning::Database, "db database virtual_host"),
-    (Meaning::Host, "addr"),
-    (Meaning::Master, "master_name sentinel_master_id service_name"),
-    (Meaning::User, "username auth[user]"),
-    (Meaning::Password, "password auth auth[pass]"),
-    (Meaning::SentinelUser, "sentinel_username"),
-    (Meaning::SentinelPassword, "sentinel_password"),
-    (Meaning::Tls, "ssl tls"),
-    (Meaning::TlsFile, "ssl_ca_certs ssl_ca_path ssl_ca_data ssl_certfile ssl_keyfile"),
+const OPTIONS: &[(OptionKind, &str)] = &[
+    (OptionKind::Database, "db database virtual_host"),
+    (OptionKind::Host, "addr"),
+    (OptionKind::Master, "master_name sentinel_master_id service_name"),
+    (OptionKind::User, "username auth[user]"),
+    (OptionKind::Password, "password auth auth[pass]"),
+    (OptionKind::SentinelUser, "sentinel_username"),
+    (OptionKind::SentinelPassword, "sentinel_password"),
+    (OptionKind::Tls, "ssl tls"),
+    (OptionKind::TlsFile, "ssl_ca_certs ssl_ca_path ssl_ca_data ssl_certfile ssl_keyfile"),
     // How a client names itself, and how it reads replies.
     (
-        Meaning::Harmless,
+        OptionKind::Ignored,
         "protocol unstable_resp3 legacy_responses client_name connection_name identity_suffix \
          disable_identity disable_client_info lib_name lib_version library_name library_version \
          decode_responses encoding encoding_errors charset string_numbers \
@@ -38,7 +38,7 @@ const OPTIONS: &[(Meaning, &str)] = &[
     ),
     // Timeouts and retries.
     (
-        Meaning::Harmless,
+        OptionKind::Ignored,
         "timeout socket_timeout socket_connect_timeout connect_timeout command_timeout \
          dial_timeout read_timeout write_timeout read_write_timeout disconnect_timeout \
          context_timeout_enabled failing_timeout_seconds retry_on_timeout retry_on_error \
@@ -47,7 +47,7 @@ const OPTIONS: &[(Meaning, &str)] = &[
     ),
     // Sockets, pools and queues.
     (
-        Meaning::Harmless,
+        OptionKind::Ignored,
         "family no_delay keep_alive socket_keepalive socket_read_size read_buffer_size \
          write_buffer_size max_connections pool_size pool_fifo pool_timeout min_idle_conns \
          max_idle_conns max_active_conns max_concurrent_dials conn_max_idle_time conn_max_lifetime \
@@ -57,17 +57,20 @@ const OPTIONS: &[(Meaning, &str)] = &[
     ),
     // Whether a client reads from replicas. The import reads the masters, which have the same keys.
     (
-        Meaning::Harmless,
+        OptionKind::Ignored,
         "read_only replica_only route_by_latency route_randomly use_disconnected_replicas \
          read_from_replicas",
     ),
     // How strict TLS is. The import always checks the server's certificate.
-    (Meaning::Harmless, "ssl_cert_reqs ssl_check_hostname ssl_min_version skip_verify verify_peer"),
+    (
+        OptionKind::Ignored,
+        "ssl_cert_reqs ssl_check_hostname ssl_min_version skip_verify verify_peer",
+    ),
 ];
 
-pub(super) fn meaning(name: &str) -> Option<Meaning> {
-    let wanted = name.replace('_', "");
-    let is_wanted = |known: &str| known.replace('_', "").eq_ignore_ascii_case(&wanted);
-    let row = OPTIONS.iter().find(|(_, names)| names.split(' ').any(is_wanted));
-    row.map(|(meaning, _)| *meaning)
+pub(super) fn option_kind(name: &str) -> Option<OptionKind> {
+    let normalized = name.replace('_', "");
+    let is_match = |known: &str| known.replace('_', "").eq_ignore_ascii_case(&normalized);
+    let row = OPTIONS.iter().find(|(_, names)| names.split(' ').any(is_match));
+    row.map(|(option_kind, _)| *option_kind)
 }

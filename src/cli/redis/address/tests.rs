@@ -173,11 +173,11 @@ fn a_typing_error_shows_no_password() {
         letters.splice(position..=position, typed.chars());
 
         let url = String::from_iter(letters);
-        let shown = match Address::parse(&url) {
+        let rendered = match Address::parse(&url) {
             Ok(address) => format!("{:?} {:?}", address.endpoints, address.master),
             Err(error) => error.to_string(),
         };
-        prop_assert!(!shown.contains(SECRET), "{} shows {}", url, shown);
+        prop_assert!(!rendered.contains(SECRET), "{} shows {}", url, rendered);
         Ok(())
     });
     outcome.unwrap();
@@ -215,7 +215,7 @@ fn other_forms_mean_the_same_as_a_plain_url() {
 #[test]
 fn what_is_unclear_is_refused() {
     for (text, error) in [
-        ("", AddressError::Length),
+        ("", AddressError::TooLong),
         ("http://cache", AddressError::Scheme("http".to_owned())),
         ("cache:6379,password=a@b", AddressError::ConnectionString),
         ("redis://cache:70000", AddressError::Port),

@@ -8,17 +8,17 @@ const BITS: [u8; 7] = [0, 0x80, 0x40, 0x20, 0x10, 0x08, 0x04];
 pub(super) const LAST_LANGUAGE: u8 = BITS.len() as u8;
 
 /// The bit of a language, if it has one.
-pub(super) fn bit_of(language: u8) -> Option<u8> {
+pub(super) fn language_bit(language: u8) -> Option<u8> {
     BITS.get(usize::from(language.checked_sub(1)?)).copied()
 }
 
 /// The language that a first byte states.
-pub(super) fn language_in(first: u8) -> u8 {
+pub(super) fn decode_language(first: u8) -> u8 {
     let index = BITS.iter().rposition(|bit| first & bit != 0).unwrap_or(0);
     index as u8 + 1
 }
 
 /// What a first byte says besides the language.
-pub(super) fn without_bits(first: u8) -> u8 {
+pub(super) fn strip_language_bits(first: u8) -> u8 {
     BITS.iter().fold(first, |rest, bit| rest & !bit)
 }

@@ -2,20 +2,20 @@
 
 use bytes::{Bytes, BytesMut};
 use proptest::prelude::*;
+use tollkeeper_engine::batch::{Command, CommandBatch};
 use tollkeeper_engine::charge::{Amend, Charge, ChargeOn, Effect, LimitId};
 use tollkeeper_engine::decision::Refusal;
-use tollkeeper_engine::group::{Command, Group};
 use tollkeeper_engine::key::Key;
 use tollkeeper_engine::kinds::{Boundaries, Period};
-use tollkeeper_engine::memory::{ShareholderId, ShareholderStep};
 use tollkeeper_engine::permit::PermitId;
 use tollkeeper_engine::quota::{Align, Quota};
 use tollkeeper_engine::session::RequestId;
+use tollkeeper_engine::shares::{ShareHolderId, ShareHolderStep};
 use tollkeeper_engine::store::Call;
 use tollkeeper_engine::time::{Nanos, Now, Timestamp, UtcTime, WindowTime};
 
-use crate::formats::group::has_other_window;
-use crate::formats::versions::CLOCK_RULES;
+use crate::formats::command_batch::has_other_window;
+use crate::formats::versions::CLOCK_APPLY_VERSION;
 
 use super::*;
 
@@ -51,8 +51,8 @@ fn charge() -> impl Strategy<Value = Charge> {
         ChargeOn::Always,
         ChargeOn::Report,
         ChargeOn::Clear,
-        ChargeOn::PastUse,
-        ChargeOn::Turn(tollkeeper_engine::turn::MaxDelay::of(Nanos::from_secs(599))),
+        ChargeOn::Retroactive,
+        ChargeOn::Delay(tollkeeper_engine::delay::MaxDelay::new(Nanos::from_secs(599))),
     ]);
     (0..3_u64, quota(), 0..5_u64, 0..3_u16, any::<bool>(), on).prop_map(
         |(key, quota, cost, limit, shadow, on)| Charge {
@@ -76,7 +76,7 @@ fn command() -> impl Strategy<Value = (Command, Vec<Charge>)> {
     let charges = || prop::collection::vec(charge(), 0..4);
     let amend = prop_oneof![
         any::<u64>().prop_map(Amend::Add),
-        any::<u64>().prop_map(Amend::GiveBack),
+        any::<u64>().prop_map(Amend::Subtract),
         any::<u64>().prop_map(Amend::Set),
         Just(Amend::AddCost),
         any::<[u64; 2]>().prop_map(|times| {
@@ -93,38 +93,38 @@ fn command() -> impl Strategy<Value = (Command, Vec<Charge>)> {
             (Command::Amend { charges: charges.len() as u16, amend, id }, charges)
         }),
         1 => (any::<[u8; 16]>(), id()).prop_map(|(permit, id)| {
-            (Command::after_close(PermitId(permit), id), Vec::new())
+            (Command::release_on_close(PermitId(permit), id), Vec::new())
         }),
         1 => (any::<[u8; 16]>(), prop::option::of(1..u64::MAX)).prop_map(|(id, lease)| {
             (Command::Renew(PermitId(id), lease.map(Nanos::new)), Vec::new())
         }),
-        1 => any::<u64>().prop_map(|owner| (Command::Open { owner }, Vec::new())),
-        1 => (charges(), any::<[u64; 2]>(), 1..=8_u8, 1..4096_u64).prop_map(|(charges, [id, number], code, word)| {
+        1 => any::<u64>().prop_map(|owner| (Command::OpenSession { owner }, Vec::new())),
+        1 => (charges(), any::<[u64; 2]>(), 1..=8_u8, 1..4096_u64).prop_map(|(charges, [id, sequence], code, word)| {
             let words = [[word, word, 1], [word, 0, 0], [0; 3]];
-            let step = words.into_iter().find_map(|words| ShareholderStep::from_words(code, words));
-            let (shareholder, step) = (ShareholderId(id), step.unwrap());
-            (Command::Shareholder { charges: charges.len() as u16, shareholder, number, step }, charges)
+            let step = words.into_iter().find_map(|words| ShareHolderStep::from_words(code, words));
+            let (holder, step) = (ShareHolderId(id), step.unwrap());
+            (Command::ShareHolder { charges: charges.len() as u16, holder, sequence, step }, charges)
         }),
     ]
 }
 
 /// A group in which some commands are repeated in a row, as for a hot key.
-fn group() -> impl Strategy<Value = Group> {
+fn batch() -> impl Strategy<Value = CommandBatch> {
     prop::collection::vec((command(), 1..4_usize), 0..20).prop_map(|commands| {
-        let mut group = Group::default();
+        let mut batch = CommandBatch::default();
         for ((command, charges), times) in commands {
             for _ in 0..times {
-                group.commands.push(command);
-                group.charges.extend_from_slice(&charges);
+                batch.commands.push(command);
+                batch.charges.extend_from_slice(&charges);
             }
         }
-        group
+        batch
     })
 }
 
-fn encoded(group: &Group) -> Bytes {
+fn encoded(batch: &CommandBatch) -> Bytes {
     let mut out = BytesMut::new();
-    encode_group(group, &mut out);
+    encode_batch(batch, &mut out);
     out.freeze()
 }
 
@@ -132,26 +132,32 @@ fn data() -> impl Strategy<Value = EntryData> {
     let id = (any::<u64>(), any::<u64>(), any::<u64>())
         .prop_map(|(node, incarnation, sequence)| ProposalId { node, incarnation, sequence });
     let refused = prop::collection::vec((any::<u32>(), prop::option::of(any::<u16>())), 0..3);
-    let proposed = (id.clone(), any::<u64>(), refused, group());
-    let proposed = proposed.prop_map(|(id, policy, refused, group)| {
+    let proposed = (id.clone(), any::<u64>(), refused, batch());
+    let proposed = proposed.prop_map(|(id, policy, refused, commands)| {
         let refused = refused.into_iter().map(|(place, limit)| {
             (place, Refusal::TableFull { limit: limit.map(LimitId), keys_max: 9 })
         });
-        ProposedGroup { id, policy, refused: refused.collect(), body: encoded(&group), callers: 1 }
+        ProposedBatch {
+            id,
+            policy,
+            refused: refused.collect(),
+            body: encoded(&commands),
+            callers: 1,
+        }
     });
     let action = prop_oneof![
-        prop::collection::vec(proposed, 0..5).prop_map(Action::Groups),
+        prop::collection::vec(proposed, 0..5).prop_map(Action::Batches),
         Just(Action::Fence),
-        any::<u32>().prop_map(Action::Lead),
+        any::<u32>().prop_map(Action::WindowOffset),
         (0..=TIME_NANOS_MAX).prop_map(|to| Action::SetClock(UtcTime::from_nanos(to))),
         Just(Action::Checksum),
         (id, prop::collection::vec(any::<u8>(), 0..50))
             .prop_map(|(id, change)| Action::Change { id, change: change.into() }),
     ];
-    (0..=TIME_NANOS_MAX, 0..=TIME_NANOS_MAX, 1..=RULES_MAX, action).prop_map(
-        |(time, utc, rules, action)| {
+    (0..=TIME_NANOS_MAX, 0..=TIME_NANOS_MAX, 1..=APPLY_VERSION_MAX, action).prop_map(
+        |(time, utc, apply_version, action)| {
             let (time, utc) = (Timestamp::from_nanos(time), UtcTime::from_nanos(utc));
-            EntryData { now: Now::new(time, utc), rules, action }
+            EntryData { now: Now::new(time, utc), apply_version, action }
         },
     )
 }
@@ -159,12 +165,12 @@ fn data() -> impl Strategy<Value = EntryData> {
 proptest! {
     /// Also if repeated commands were folded into one record.
     #[test]
-    fn a_decoded_group_equals_the_encoded_one(group in group()) {
-        let mut read = Group::default();
-        decode_group(encoded(&group), &mut read).unwrap();
-        prop_assert_eq!(&read.commands, &group.commands);
-        prop_assert_eq!(read.charges.len(), group.charges.len());
-        for (read, wrote) in read.charges.iter().zip(&group.charges) {
+    fn a_decoded_batch_equals_the_encoded_one(command_batch in batch()) {
+        let mut read = CommandBatch::default();
+        decode_batch(encoded(&command_batch), &mut read).unwrap();
+        prop_assert_eq!(&read.commands, &command_batch.commands);
+        prop_assert_eq!(read.charges.len(), command_batch.charges.len());
+        for (read, wrote) in read.charges.iter().zip(&command_batch.charges) {
             let of = |charge: &Charge| {
                 let Charge { key, quota, cost, limit, effect, on } = *charge;
                 (key, quota, cost, limit, effect, on)
@@ -196,15 +202,15 @@ proptest! {
         prop_assert!(EntryData::decode(longer.into()).is_err());
         let mut damaged = whole.to_vec();
         damaged[cut] ^= flip;
-        let mut group = Group::default();
+        let mut command_batch = CommandBatch::default();
         let decoded = EntryData::decode(damaged.into());
-        if let Ok(EntryData { action: Action::Groups(groups), .. }) = decoded {
+        if let Ok(EntryData { action: Action::Batches(groups), .. }) = decoded {
             for proposed in groups {
-                let _ = decode_group(proposed.body, &mut group);
+                let _ = decode_batch(proposed.body, &mut command_batch);
             }
         }
         let _ = EntryData::decode(bytes.clone().into());
-        let _ = decode_group(bytes.into(), &mut group);
+        let _ = decode_batch(bytes.into(), &mut command_batch);
     }
 }
 
@@ -212,14 +218,14 @@ proptest! {
 fn repeated_checks_of_one_key_take_one_record() {
     let quota = Quota::bucket(1, Nanos::from_secs(1), 10).unwrap();
     let charge = Charge::new(Key::from_words([1, 2]), quota, 1, LimitId(3));
-    let of = |times: usize| Group {
+    let repeated = |times: usize| CommandBatch {
         commands: vec![Command::Check { charges: 1, id: None }; times],
         charges: vec![charge; times],
-        ..Group::default()
+        ..CommandBatch::default()
     };
-    assert_eq!(encoded(&of(1)).len(), encoded(&of(4000)).len());
-    let mut read = Group::default();
-    decode_group(encoded(&of(4000)), &mut read).unwrap();
+    assert_eq!(encoded(&repeated(1)).len(), encoded(&repeated(4000)).len());
+    let mut read = CommandBatch::default();
+    decode_batch(encoded(&repeated(4000)), &mut read).unwrap();
     assert_eq!(read.commands.len(), 4000);
 }
 
@@ -228,16 +234,17 @@ fn repeated_checks_of_one_key_take_one_record() {
 fn the_bytes_of_format_1_never_change() {
     let quota = Quota::bucket(5, Nanos::from_secs(1), 10).unwrap();
     let charge = Charge::new(Key::from_words([1, 2]), quota, 3, LimitId(4));
-    let group = Group {
+    let batch = CommandBatch {
         commands: vec![Command::Check { charges: 1, id: None }],
         charges: vec![charge],
-        ..Group::default()
+        ..CommandBatch::default()
     };
     let id = ProposalId { node: 1, incarnation: 2, sequence: 3 };
     let proposed =
-        ProposedGroup { id, policy: 5, refused: Vec::new(), body: encoded(&group), callers: 1 };
+        ProposedBatch { id, policy: 5, refused: Vec::new(), body: encoded(&batch), callers: 1 };
     let now = Now::new(Timestamp::from_nanos(6), UtcTime::from_nanos(7));
-    let bytes = EntryData { now, rules: 1, action: Action::Groups(vec![proposed]) }.encode();
+    let bytes =
+        EntryData { now, apply_version: 1, action: Action::Batches(vec![proposed]) }.encode();
     let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
     let expected = concat!(
         "01010100",
@@ -274,53 +281,56 @@ fn times_out_of_range_are_refused() {
     let decode = |[time, utc, to]: [u64; 3]| {
         let now = Now::new(Timestamp::from_nanos(time), UtcTime::from_nanos(utc));
         let action = Action::SetClock(UtcTime::from_nanos(to));
-        EntryData::decode(EntryData { now, rules: CLOCK_RULES, action }.encode())
+        EntryData::decode(EntryData { now, apply_version: CLOCK_APPLY_VERSION, action }.encode())
     };
     assert!(decode([TIME_NANOS_MAX; 3]).is_ok());
     let late = TIME_NANOS_MAX + 1;
     for times in [[late, 0, 0], [0, late, 0], [0, 0, late]] {
-        assert!(matches!(decode(times), Err(Malformed::Field { found, .. }) if found == late));
+        assert!(
+            matches!(decode(times), Err(Malformed::InvalidField { found, .. }) if found == late)
+        );
     }
 }
 
 #[test]
 fn calls_of_the_store_come_back_and_malformed_ones_are_refused() {
-    let (mut group, mut decoded) = (Group::default(), Group::default());
+    let (mut batch, mut decoded) = (CommandBatch::default(), CommandBatch::default());
     for program in tollkeeper_engine::store::Program::ALL {
-        let before = group.calls.len();
-        Call { program, project: 1, names: [b"a", b"b"], numbers: [7; 5] }.encode(&mut group.calls);
-        group
+        let before = batch.payload.len();
+        Call { program, project: 1, names: [b"a", b"b"], numbers: [7; 5] }
+            .encode(&mut batch.payload);
+        batch
             .commands
-            .push(Command::Call { bytes: (group.calls.len() - before) as u32, bytes_max: 9 });
+            .push(Command::Call { bytes: (batch.payload.len() - before) as u32, bytes_max: 9 });
     }
-    let bytes = |group: &Group| {
+    let bytes = |batch: &CommandBatch| {
         let mut out = BytesMut::new();
-        encode_group(group, &mut out);
+        encode_batch(batch, &mut out);
         out.freeze()
     };
-    decode_group(bytes(&group), &mut decoded).unwrap();
-    assert_eq!((&decoded.commands, &decoded.calls), (&group.commands, &group.calls));
-    group.calls[0] = 200;
+    decode_batch(bytes(&batch), &mut decoded).unwrap();
+    assert_eq!((&decoded.commands, &decoded.payload), (&batch.commands, &batch.payload));
+    batch.payload[0] = 200;
     assert_eq!(
-        decode_group(bytes(&group), &mut decoded),
+        decode_batch(bytes(&batch), &mut decoded),
         Err(malformed("a call of the store", 200_u8))
     );
 }
 
 proptest! {
     #[test]
-    fn checks_of_others_are_found_without_decoding_their_groups(data in data(), is_own: bool) {
-        let groups = if let Action::Groups(groups) = &data.action { Some(groups) } else { None };
+    fn checks_of_others_are_found_without_decoding_their_batches(data in data(), is_own: bool) {
+        let groups = if let Action::Batches(groups) = &data.action { Some(groups) } else { None };
         let first = groups.and_then(|groups| groups.first());
-        let node = first.filter(|_| is_own).map_or(0, |group| group.id.node);
-        let is_plain = |proposed: &ProposedGroup| {
-            let mut group = Group::default();
-            decode_group(proposed.body.clone(), &mut group).unwrap();
+        let node = first.filter(|_| is_own).map_or(0, |command_batch| command_batch.id.node);
+        let is_plain = |proposed: &ProposedBatch| {
+            let mut command_batch = CommandBatch::default();
+            decode_batch(proposed.body.clone(), &mut command_batch).unwrap();
             let is_check = |command: &Command| matches!(command, Command::Check { .. });
-            proposed.id.node != node && group.commands.iter().all(is_check)
+            proposed.id.node != node && command_batch.commands.iter().all(is_check)
         };
         let expected = groups.is_some_and(|groups| groups.iter().all(is_plain));
-        prop_assert_eq!(has_only_checks_of_others(&data.encode(), node), expected);
+        prop_assert_eq!(has_only_remote_checks(&data.encode(), node), expected);
     }
 }
 
@@ -330,17 +340,19 @@ fn a_leader_takes_no_window_before_it_opens() {
     const DAY: u32 = 86_400;
     let at = Boundaries { opens_at: DAY, ends_at: 2 * DAY, next_ends_at: 3 * DAY };
     let quota = Quota::calendar(5, Period::Day, at).unwrap();
-    let group = Group {
+    let batch = CommandBatch {
         commands: vec![Command::Check { charges: 1, id: None }],
         charges: vec![Charge::new(Key::from_words([1, 2]), quota, 1, LimitId(1))],
-        ..Group::default()
+        ..CommandBatch::default()
     };
     let mut body = BytesMut::new();
-    encode_group(&group, &mut body);
+    encode_batch(&batch, &mut body);
 
     let is_stale = [DAY - 1, DAY, 3 * DAY - 1, 3 * DAY].map(|second| {
-        let now =
-            Now::new(Timestamp::default(), tollkeeper_engine::billing::totals::time_of(second));
+        let now = Now::new(
+            Timestamp::default(),
+            tollkeeper_engine::billing::totals::from_epoch_secs(second),
+        );
         has_other_window(&body.clone().freeze(), now)
     });
     assert_eq!(is_stale, [true, false, false, true]);

@@ -11,17 +11,17 @@ use serde::{Deserialize, Serialize};
 
 use crate::types::{EncodedEntry, LeaderId, LogEntry, LogId, TypeConfig, Vote};
 
-use super::error::{WireError, wrong};
+use super::error::{WireError, invalid_body};
 use super::membership::{check_index, decode_membership, put_membership};
 use super::values::{decode, decode_front, encode, expect_end};
-use super::{ANSWER_BYTES_MAX, APPEND_BYTES_MAX, ENTRY_BYTES_MAX, FrameKind, put_frame};
+use super::{APPEND_BYTES_MAX, ENTRY_BYTES_MAX, FrameKind, RESPONSE_BYTES_MAX, put_frame};
 
 /// What error messages call a request.
-const WHAT: &str = "an AppendEntries request";
+const LABEL: &str = "an AppendEntries request";
 
-pub(super) const APPEND_HEAD_BYTES_MAX: usize = 128;
+pub(super) const APPEND_HEADER_BYTES_MAX: usize = 128;
 /// What comes before the data of an entry: term, node, index, kind and length.
-pub(super) const ENTRY_HEAD_BYTES: usize = 8 + 8 + 8 + 1 + 4;
+pub(super) const ENTRY_HEADER_BYTES: usize = 8 + 8 + 8 + 1 + 4;
 
 // The kinds of entries.
 const BLANK: u8 = 0;
@@ -39,7 +39,7 @@ pub struct Sequence {
 }
 
 #[derive(Serialize, Deserialize)]
-struct AppendHead {
+struct AppendHeader {
     sequence: Sequence,
     vote: Vote,
     prev: Option<LogId>,
@@ -71,8 +71,8 @@ pub fn put_append(
     put_frame(out, FrameKind::Append, |out| {
         let start = out.len();
         let Envelope { vote, commit } = *envelope;
-        let head = AppendHead { sequence, vote, prev, commit, count: 0 };
-        encode::<APPEND_HEAD_BYTES_MAX>(WHAT, &head, out)?;
+        let head = AppendHeader { sequence, vote, prev, commit, count: 0 };
+        encode::<APPEND_HEADER_BYTES_MAX>(LABEL, &head, out)?;
         // The count is the last field of the head. It is filled in once it is known.
         let count_at = out.len() - 4;
 
@@ -80,7 +80,7 @@ pub fn put_append(
             let before = out.len();
             put_entry(entry, out)?;
             if out.len() - start > APPEND_BYTES_MAX {
-                let found = out.len() - before - ENTRY_HEAD_BYTES;
+                let found = out.len() - before - ENTRY_HEADER_BYTES;
                 out.truncate(before);
                 if count == 0 {
                     let what = "an entry of the log";
@@ -135,15 +135,15 @@ fn put_entry(entry: &LogEntry, out: &mut BytesMut) -> Result<(), WireError> {
 
 /// Takes what [`put_entry`] wrote from the front of `rest`.
 #[inline(always)]
-fn take_entry(rest: &mut Bytes) -> Result<LogEntry, WireError> {
-    let short = |_| wrong(WHAT, "it ends early");
+fn read_entry(rest: &mut Bytes) -> Result<LogEntry, WireError> {
+    let short = |_| invalid_body(LABEL, "it ends early");
     let term = rest.try_get_u64_le().map_err(short)?;
     let node_id = rest.try_get_u64_le().map_err(short)?;
     let index = rest.try_get_u64_le().map_err(short)?;
     let kind = rest.try_get_u8().map_err(short)?;
     let length = rest.try_get_u32_le().map_err(short)? as usize;
     if length > rest.len() {
-        return Err(wrong(WHAT, "an entry is longer than the rest of it"));
+        return Err(invalid_body(LABEL, "an entry is longer than the rest of it"));
     }
 
     let bytes = rest.split_to(length);
@@ -151,7 +151,7 @@ fn take_entry(rest: &mut Bytes) -> Result<LogEntry, WireError> {
         BLANK if bytes.is_empty() => EntryPayload::Blank,
         NORMAL => EntryPayload::Normal(EncodedEntry(bytes)),
         MEMBERSHIP => EntryPayload::Membership(decode_membership(&bytes)?),
-        _ => return Err(wrong(WHAT, format_args!("an entry has the unknown kind {kind}"))),
+        _ => return Err(invalid_body(LABEL, format_args!("an entry has the unknown kind {kind}"))),
     };
     let log_id = LogId { leader_id: LeaderId { term, node_id }, index };
     Ok(LogEntry { log_id, payload })
@@ -162,23 +162,24 @@ fn take_entry(rest: &mut Bytes) -> Result<LogEntry, WireError> {
 pub(crate) fn read_append(
     body: &Bytes,
 ) -> Result<(Sequence, AppendEntriesRequest<TypeConfig>), WireError> {
-    let (head, taken): (AppendHead, usize) = decode_front::<APPEND_HEAD_BYTES_MAX, _>(WHAT, body)?;
-    let AppendHead { sequence, vote, prev, commit, count } = head;
+    let (head, consumed): (AppendHeader, usize) =
+        decode_front::<APPEND_HEADER_BYTES_MAX, _>(LABEL, body)?;
+    let AppendHeader { sequence, vote, prev, commit, count } = head;
     // In openraft, a vote is `committed` once a majority has granted it, so only a leader's is.
     if !vote.committed {
-        return Err(wrong(WHAT, "it does not come from a leader"));
+        return Err(invalid_body(LABEL, "it does not come from a leader"));
     }
 
-    let mut rest = body.slice(taken..);
+    let mut rest = body.slice(consumed..);
     let count = count as usize;
-    if count > rest.len() / ENTRY_HEAD_BYTES {
-        return Err(wrong(WHAT, format_args!("{count} entries cannot fit into it")));
+    if count > rest.len() / ENTRY_HEADER_BYTES {
+        return Err(invalid_body(LABEL, format_args!("{count} entries cannot fit into it")));
     }
 
     let mut entries = Vec::with_capacity(count);
     let mut last = prev;
     for _ in 0..count {
-        let entry = take_entry(&mut rest)?;
+        let entry = read_entry(&mut rest)?;
         let log_id = entry.log_id;
         let index = log_id.index;
         let is_next = match last {
@@ -188,8 +189,8 @@ pub(crate) fn read_append(
             }
         };
         if !is_next || log_id.leader_id > vote.leader_id {
-            return Err(wrong(
-                WHAT,
+            return Err(invalid_body(
+                LABEL,
                 format_args!("entry {log_id} cannot follow the one before it"),
             ));
         }
@@ -198,19 +199,19 @@ pub(crate) fn read_append(
     }
 
     if prev.is_some_and(|prev| prev.leader_id > vote.leader_id) {
-        return Err(wrong(WHAT, "the entry before it has a later leader"));
+        return Err(invalid_body(LABEL, "the entry before it has a later leader"));
     }
-    expect_end(WHAT, &rest)?;
-    check_index(WHAT, prev)?;
-    check_index(WHAT, last)?;
-    check_index(WHAT, commit)?;
+    expect_end(LABEL, &rest)?;
+    check_index(LABEL, prev)?;
+    check_index(LABEL, last)?;
+    check_index(LABEL, commit)?;
 
     let request = AppendEntriesRequest { vote, prev_log_id: prev, entries, leader_commit: commit };
     Ok((sequence, request))
 }
 
 /// The last entry of a request. If it has no entries, the one before it.
-pub(crate) fn last_of(prev: Option<LogId>, entries: &[LogEntry]) -> Option<LogId> {
+pub(crate) fn last_log_id(prev: Option<LogId>, entries: &[LogEntry]) -> Option<LogId> {
     entries.last().map(|entry| entry.log_id).or(prev)
 }
 
@@ -221,7 +222,7 @@ enum AppendResult {
     HigherVote(Vote),
 }
 
-pub(crate) fn put_append_answer(
+pub(crate) fn put_append_response(
     sequence: Sequence,
     result: &StreamAppendResult<TypeConfig>,
     out: &mut BytesMut,
@@ -232,14 +233,14 @@ pub(crate) fn put_append_answer(
         Err(StreamAppendError::HigherVote(vote)) => AppendResult::HigherVote(vote),
     };
     put_frame(out, FrameKind::AppendAnswer, |out| {
-        encode::<ANSWER_BYTES_MAX>("an answer", &(sequence, result), out)
+        encode::<RESPONSE_BYTES_MAX>("an answer", &(sequence, result), out)
     })
 }
 
-pub(crate) fn read_append_answer(
+pub(crate) fn read_append_response(
     body: &[u8],
 ) -> Result<(Sequence, StreamAppendResult<TypeConfig>), WireError> {
-    let (sequence, result) = decode::<ANSWER_BYTES_MAX, (Sequence, _)>("an answer", body)?;
+    let (sequence, result) = decode::<RESPONSE_BYTES_MAX, (Sequence, _)>("an answer", body)?;
     let result = match result {
         AppendResult::Matched(matched) => Ok(matched),
         AppendResult::Conflict(log_id) => Err(StreamAppendError::Conflict(log_id)),

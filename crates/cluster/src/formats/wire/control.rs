@@ -13,10 +13,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::types::{LogId, NodeId, TypeConfig, Vote};
 
-use super::error::{WireError, wrong};
+use super::error::{WireError, invalid_body};
 use super::membership::check_index;
 use super::values::{decode, encode, put_text};
-use super::{ANSWER_BYTES_MAX, FrameKind, put_frame};
+use super::{FrameKind, RESPONSE_BYTES_MAX, put_frame};
 
 #[derive(Serialize, Deserialize)]
 struct VoteBody {
@@ -35,7 +35,7 @@ pub fn put_vote(
     let VoteRequest { vote, last_log_id, leadership_transfer_from } = *request;
     let body =
         VoteBody { vote, last: last_log_id, is_transfer: leadership_transfer_from.is_some() };
-    put_frame(out, kind, |out| encode::<ANSWER_BYTES_MAX>("a vote", &(number, body), out))
+    put_frame(out, kind, |out| encode::<RESPONSE_BYTES_MAX>("a vote", &(number, body), out))
 }
 
 /// Reads a candidate's request.
@@ -47,9 +47,9 @@ pub(crate) fn read_vote(
     body: &[u8],
     local_vote: Vote,
 ) -> Result<(u64, VoteRequest<TypeConfig>), WireError> {
-    let (number, body) = decode::<ANSWER_BYTES_MAX, (u64, VoteBody)>("a vote", body)?;
+    let (number, body) = decode::<RESPONSE_BYTES_MAX, (u64, VoteBody)>("a vote", body)?;
     if body.vote.committed {
-        return Err(wrong("a vote", "a candidate must ask for it, not a leader"));
+        return Err(invalid_body("a vote", "a candidate must ask for it, not a leader"));
     }
     check_index("a vote", body.last)?;
 
@@ -60,26 +60,28 @@ pub(crate) fn read_vote(
 }
 
 #[derive(Serialize, Deserialize)]
-struct VoteAnswerBody {
+struct VoteResponseBody {
     vote: Vote,
     is_granted: bool,
     last: Option<LogId>,
 }
 
-pub(crate) fn put_vote_answer(
+pub(crate) fn put_vote_response(
     number: u64,
     answer: &VoteResponse<TypeConfig>,
     out: &mut BytesMut,
 ) -> Result<(), WireError> {
     let VoteResponse { vote, vote_granted, last_log_id } = *answer;
-    let body = VoteAnswerBody { vote, is_granted: vote_granted, last: last_log_id };
+    let body = VoteResponseBody { vote, is_granted: vote_granted, last: last_log_id };
     put_frame(out, FrameKind::VoteAnswer, |out| {
-        encode::<ANSWER_BYTES_MAX>("a vote", &(number, body), out)
+        encode::<RESPONSE_BYTES_MAX>("a vote", &(number, body), out)
     })
 }
 
-pub(crate) fn read_vote_answer(body: &[u8]) -> Result<(u64, VoteResponse<TypeConfig>), WireError> {
-    let (number, body) = decode::<ANSWER_BYTES_MAX, (u64, VoteAnswerBody)>("a vote", body)?;
+pub(crate) fn read_vote_response(
+    body: &[u8],
+) -> Result<(u64, VoteResponse<TypeConfig>), WireError> {
+    let (number, body) = decode::<RESPONSE_BYTES_MAX, (u64, VoteResponseBody)>("a vote", body)?;
     check_index("a vote", body.last)?;
     Ok((number, VoteResponse::new(body.vote, body.last, body.is_granted)))
 }
@@ -100,16 +102,16 @@ pub fn put_transfer(
     let last = request.last_log_id().copied();
     let body = TransferBody { from: *request.from_leader(), to: *request.to_node_id(), last };
     put_frame(out, FrameKind::Transfer, |out| {
-        encode::<ANSWER_BYTES_MAX>("a transfer", &(number, body), out)
+        encode::<RESPONSE_BYTES_MAX>("a transfer", &(number, body), out)
     })
 }
 
 pub(crate) fn read_transfer(
     body: &[u8],
 ) -> Result<(u64, TransferLeaderRequest<TypeConfig>), WireError> {
-    let (number, body) = decode::<ANSWER_BYTES_MAX, (u64, TransferBody)>("a transfer", body)?;
+    let (number, body) = decode::<RESPONSE_BYTES_MAX, (u64, TransferBody)>("a transfer", body)?;
     if !body.from.committed {
-        return Err(wrong("a transfer", "it does not come from a leader"));
+        return Err(invalid_body("a transfer", "it does not come from a leader"));
     }
     check_index("a transfer", body.last)?;
     Ok((number, TransferLeaderRequest::new(body.from, body.to, body.last)))
@@ -122,7 +124,7 @@ enum TransferResult {
     LogNotFlushed { expected: Option<LogId>, actual: Option<LogId> },
 }
 
-pub(crate) fn put_transfer_answer(
+pub(crate) fn put_transfer_response(
     number: u64,
     answer: &TransferLeaderResponse<TypeConfig>,
     out: &mut BytesMut,
@@ -137,14 +139,14 @@ pub(crate) fn put_transfer_answer(
         }
     };
     put_frame(out, FrameKind::TransferAnswer, |out| {
-        encode::<ANSWER_BYTES_MAX>("a transfer", &(number, result), out)
+        encode::<RESPONSE_BYTES_MAX>("a transfer", &(number, result), out)
     })
 }
 
-pub(crate) fn read_transfer_answer(
+pub(crate) fn read_transfer_response(
     body: &[u8],
 ) -> Result<(u64, TransferLeaderResponse<TypeConfig>), WireError> {
-    let (number, result) = decode::<ANSWER_BYTES_MAX, (u64, _)>("a transfer", body)?;
+    let (number, result) = decode::<RESPONSE_BYTES_MAX, (u64, _)>("a transfer", body)?;
     let answer = match result {
         TransferResult::Accepted => Ok(()),
         TransferResult::VoteChanged { expected, actual } => {
@@ -157,7 +159,7 @@ pub(crate) fn read_transfer_answer(
     Ok((number, answer))
 }
 
-/// Appends a frame with a number and bytes, for [`FrameKind::Ask`], [`FrameKind::AskAnswer`] and
+/// Appends a frame with a number and bytes, for [`FrameKind::Request`], [`FrameKind::AskAnswer`] and
 /// [`FrameKind::SnapshotChunk`]. For a chunk, the number is its offset.
 pub fn put_numbered(
     kind: FrameKind,
@@ -173,7 +175,7 @@ pub fn put_numbered(
 }
 
 pub(crate) fn read_numbered(mut body: Bytes) -> Result<(u64, Bytes), WireError> {
-    let number = body.try_get_u64_le().map_err(|_| wrong("a frame", "it ends early"))?;
+    let number = body.try_get_u64_le().map_err(|_| invalid_body("a frame", "it ends early"))?;
     Ok((number, body))
 }
 

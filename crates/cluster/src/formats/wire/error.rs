@@ -27,12 +27,12 @@ pub enum WireError {
     #[error("the frame's checksum does not match its bytes")]
     Checksum,
     /// The frame is intact, but its content is invalid.
-    #[error("{what}: {why}")]
+    #[error("{what}: {reason}")]
     Body {
         /// What is invalid.
         what: &'static str,
         /// What is wrong with it, for people.
-        why: String,
+        reason: String,
     },
 }
 
@@ -42,6 +42,6 @@ impl From<WireError> for std::io::Error {
     }
 }
 
-pub(super) fn wrong(what: &'static str, why: impl fmt::Display) -> WireError {
-    WireError::Body { what, why: why.to_string() }
+pub(super) fn invalid_body(what: &'static str, reason: impl fmt::Display) -> WireError {
+    WireError::Body { what, reason: reason.to_string() }
 }

@@ -9,7 +9,7 @@ use bytes::{Buf, BufMut, BytesMut};
 
 use crate::types::NodeId;
 
-use super::error::{WireError, wrong};
+use super::error::{WireError, invalid_body};
 use super::values::{expect_end, put_text, read_text};
 use super::{FrameKind, NAME_BYTES_MAX, put_frame};
 
@@ -109,17 +109,17 @@ pub struct Introduction {
     /// Identifies the sender's process: a random number, new at each start.
     pub incarnation: u64,
     /// The index of the sender's last entry. A node that waits to join sends the highest number.
-    pub has: u64,
+    pub last_index: u64,
     /// An index that the other end has had on disk, and can never have lost.
-    pub knows: u64,
+    pub peer_durable_index: u64,
     /// The incarnation of a second process that uses the node number of the other end, or 0 if the
     /// sender knows of none.
-    pub clone: u64,
+    pub duplicate_incarnation: u64,
 }
 
 /// Why a connection is refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Reason {
+pub enum RefusalReason {
     /// The nodes have no protocol version in common.
     Version = 1,
     /// The cluster ids differ, or the node that connects has none. A refused node is also told this
@@ -137,10 +137,10 @@ pub enum Reason {
     Removed = 8,
 }
 
-impl Reason {
+impl RefusalReason {
     /// The reason that a refused node is told. If a stranger guesses, it must not learn which part
     /// of the guess is right.
-    pub(crate) fn told(self) -> Self {
+    pub(crate) fn redacted(self) -> Self {
         match self {
             Self::Name | Self::WrongNode | Self::Itself => Self::Cluster,
             reason => reason,
@@ -153,7 +153,7 @@ impl Reason {
 #[error("refused: {detail}")]
 pub struct HandshakeRefusal {
     /// The cause, on which the refused node may act.
-    pub reason: Reason,
+    pub reason: RefusalReason,
     /// What was found and what was expected, for people. It stays in the log of the node that
     /// refuses.
     pub detail: String,
@@ -172,7 +172,7 @@ impl HandshakeRefusal {
 
     /// Whether a leader says that the node that connects was removed.
     pub(crate) fn is_confirmed_removal(&self) -> bool {
-        self.reason == Reason::Removed && self.detail.ends_with(CONFIRMED)
+        self.reason == RefusalReason::Removed && self.detail.ends_with(CONFIRMED)
     }
 }
 
@@ -202,12 +202,12 @@ pub fn put_hello(hello: &Hello, out: &mut BytesMut) -> Result<(), WireError> {
 }
 
 pub(crate) fn read_hello(mut body: &[u8]) -> Result<Hello, WireError> {
-    const WHAT: &str = "a hello";
-    let short = |_| wrong(WHAT, "it ends early");
+    const LABEL: &str = "a hello";
+    let short = |_| invalid_body(LABEL, "it ends early");
     let mut magic = [0; 8];
     body.try_copy_to_slice(&mut magic).map_err(short)?;
     if magic != MAGIC {
-        return Err(wrong(WHAT, "it does not begin as the hello of a node does"));
+        return Err(invalid_body(LABEL, "it does not begin as the hello of a node does"));
     }
 
     let version_min = body.try_get_u16_le().map_err(short)?;
@@ -219,16 +219,16 @@ pub(crate) fn read_hello(mut body: &[u8]) -> Result<Hello, WireError> {
 
     let code = body.try_get_u8().map_err(short)?;
     let Some(purpose) = Purpose::from_code(code & !USED_BY_ACCEPTOR) else {
-        return Err(wrong(WHAT, format_args!("the purpose must be 1 to 5, but is {code}")));
+        return Err(invalid_body(LABEL, format_args!("the purpose must be 1 to 5, but is {code}")));
     };
     let used_by = if code & USED_BY_ACCEPTOR == 0 { UsedBy::Dialer } else { UsedBy::Acceptor };
 
     let length = usize::from(body.try_get_u8().map_err(short)?);
     if length > NAME_BYTES_MAX || length != body.len() {
-        return Err(wrong(WHAT, "the name's length is wrong"));
+        return Err(invalid_body(LABEL, "the name's length is wrong"));
     }
     let Ok(name) = core::str::from_utf8(body) else {
-        return Err(wrong(WHAT, "the name is not UTF-8"));
+        return Err(invalid_body(LABEL, "the name is not UTF-8"));
     };
 
     let name = name.to_owned();
@@ -236,18 +236,18 @@ pub(crate) fn read_hello(mut body: &[u8]) -> Result<Hello, WireError> {
 }
 
 /// Asks the node at the other end of a link to open a connection for this purpose.
-pub(crate) fn put_callback(purpose: Purpose, out: &mut BytesMut) -> Result<(), WireError> {
+pub(crate) fn put_dial_back(purpose: Purpose, out: &mut BytesMut) -> Result<(), WireError> {
     put_frame(out, FrameKind::Callback, |out| {
         out.put_u8(purpose as u8);
         Ok(())
     })
 }
 
-pub(crate) fn read_callback(mut body: &[u8]) -> Result<Purpose, WireError> {
-    const WHAT: &str = "a request to connect";
+pub(crate) fn read_dial_back(mut body: &[u8]) -> Result<Purpose, WireError> {
+    const LABEL: &str = "a request to connect";
     let code = body.try_get_u8().unwrap_or(0);
-    expect_end(WHAT, body)?;
-    let unknown = || wrong(WHAT, format_args!("the purpose must be 1 to 5, but is {code}"));
+    expect_end(LABEL, body)?;
+    let unknown = || invalid_body(LABEL, format_args!("the purpose must be 1 to 5, but is {code}"));
     Purpose::from_code(code).ok_or_else(unknown)
 }
 
@@ -261,7 +261,7 @@ pub(crate) fn put_welcome(welcome: &Welcome, out: &mut BytesMut) -> Result<(), W
 }
 
 pub(crate) fn read_welcome(mut body: &[u8]) -> Result<Welcome, WireError> {
-    let short = |_| wrong("a welcome", "it ends early");
+    let short = |_| invalid_body("a welcome", "it ends early");
     let version = body.try_get_u16_le().map_err(short)?;
     let mut cluster = [0; 16];
     body.try_copy_to_slice(&mut cluster).map_err(short)?;
@@ -272,9 +272,10 @@ pub(crate) fn read_welcome(mut body: &[u8]) -> Result<Welcome, WireError> {
 
 /// Appends the frame in which a node says what it has, and what it knows of its peer.
 pub fn put_introduction(introduction: &Introduction, out: &mut BytesMut) -> Result<(), WireError> {
-    let Introduction { incarnation, has, knows, clone } = *introduction;
+    let Introduction { incarnation, last_index, peer_durable_index, duplicate_incarnation } =
+        *introduction;
     put_frame(out, FrameKind::Introduction, |out| {
-        for word in [incarnation, has, knows, clone] {
+        for word in [incarnation, last_index, peer_durable_index, duplicate_incarnation] {
             out.put_u64_le(word);
         }
         Ok(())
@@ -282,8 +283,14 @@ pub fn put_introduction(introduction: &Introduction, out: &mut BytesMut) -> Resu
 }
 
 pub(crate) fn read_introduction(mut body: &[u8]) -> Result<Introduction, WireError> {
-    let mut next = || body.try_get_u64_le().map_err(|_| wrong("an introduction", "it ends early"));
-    Ok(Introduction { incarnation: next()?, has: next()?, knows: next()?, clone: next()? })
+    let mut next =
+        || body.try_get_u64_le().map_err(|_| invalid_body("an introduction", "it ends early"));
+    Ok(Introduction {
+        incarnation: next()?,
+        last_index: next()?,
+        peer_durable_index: next()?,
+        duplicate_incarnation: next()?,
+    })
 }
 
 pub(crate) fn put_refusal(refusal: &HandshakeRefusal, out: &mut BytesMut) -> Result<(), WireError> {
@@ -296,15 +303,15 @@ pub(crate) fn put_refusal(refusal: &HandshakeRefusal, out: &mut BytesMut) -> Res
 
 pub(crate) fn read_refusal(mut body: &[u8]) -> Result<HandshakeRefusal, WireError> {
     let reason = match body.try_get_u8().unwrap_or(0) {
-        1 => Reason::Version,
-        2 => Reason::Cluster,
-        3 => Reason::Name,
-        4 => Reason::WrongNode,
-        5 => Reason::Itself,
-        7 => Reason::Unready,
-        8 => Reason::Removed,
+        1 => RefusalReason::Version,
+        2 => RefusalReason::Cluster,
+        3 => RefusalReason::Name,
+        4 => RefusalReason::WrongNode,
+        5 => RefusalReason::Itself,
+        7 => RefusalReason::Unready,
+        8 => RefusalReason::Removed,
         other => {
-            return Err(wrong(
+            return Err(invalid_body(
                 "a refusal",
                 format_args!("the reason must be 1 to 5, 7 or 8, but is {other}"),
             ));

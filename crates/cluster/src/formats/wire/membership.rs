@@ -9,7 +9,7 @@ use bytes::{Bytes, BytesMut};
 
 use crate::types::{LogId, Member, Membership, NodeId, SnapshotMeta};
 
-use super::error::{WireError, wrong};
+use super::error::{WireError, invalid_body};
 use super::values::{decode, encode};
 use super::{INDEX_MAX, MEMBERSHIP_BYTES_MAX, SNAPSHOT_META_BYTES_MAX};
 
@@ -84,7 +84,7 @@ fn validate(members: &Members) -> Result<Members, WireError> {
     let voters: Vec<BTreeSet<NodeId>> = members.get_joint_config().clone();
     let nodes: BTreeMap<NodeId, Member> =
         members.nodes().map(|(id, member)| (*id, member.clone())).collect();
-    Members::new(voters, nodes).map_err(|error| wrong("a membership", error))
+    Members::new(voters, nodes).map_err(|error| invalid_body("a membership", error))
 }
 
 /// Like [`validate`], but allows the empty membership of a node that has not joined a cluster. No
@@ -99,9 +99,10 @@ pub(super) fn validate_stored(membership: &Membership) -> Result<(), WireError> 
 /// Refuses an index above [`INDEX_MAX`].
 pub(super) fn check_index(what: &'static str, log_id: Option<LogId>) -> Result<(), WireError> {
     match log_id {
-        Some(LogId { index, .. }) if index > INDEX_MAX => {
-            Err(wrong(what, format_args!("an index must be at most {INDEX_MAX}, but is {index}")))
-        }
+        Some(LogId { index, .. }) if index > INDEX_MAX => Err(invalid_body(
+            what,
+            format_args!("an index must be at most {INDEX_MAX}, but is {index}"),
+        )),
         _ => Ok(()),
     }
 }

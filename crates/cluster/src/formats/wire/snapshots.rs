@@ -10,10 +10,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::types::{SnapshotMeta, Vote};
 
-use super::error::{WireError, wrong};
+use super::error::{WireError, invalid_body};
 use super::membership::{check_index, validate_stored};
 use super::values::{decode, encode, expect_end, put_text};
-use super::{ANSWER_BYTES_MAX, FrameKind, put_frame};
+use super::{FrameKind, RESPONSE_BYTES_MAX, put_frame};
 
 /// Announces a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -41,13 +41,13 @@ pub(crate) fn read_snapshot_begin(body: &[u8]) -> Result<SnapshotBegin, WireErro
     validate_stored(membership)?;
     check_index("a snapshot", last)?;
     if !begin.vote.committed {
-        return Err(wrong("a snapshot", "it does not come from a leader"));
+        return Err(invalid_body("a snapshot", "it does not come from a leader"));
     }
     if last.is_some_and(|last| last.leader_id > begin.vote.leader_id) {
-        return Err(wrong("a snapshot", "it is newer than its leader"));
+        return Err(invalid_body("a snapshot", "it is newer than its leader"));
     }
     if membership.log_id().index() > last.index() {
-        return Err(wrong("a snapshot", "its membership is newer than its last entry"));
+        return Err(invalid_body("a snapshot", "its membership is newer than its last entry"));
     }
     Ok(begin)
 }
@@ -62,17 +62,19 @@ pub fn put_snapshot_end(checksum: u32, out: &mut BytesMut) -> Result<(), WireErr
 
 pub(crate) fn read_snapshot_end(mut body: &[u8]) -> Result<u32, WireError> {
     let checksum = body.try_get_u64_le().ok().and_then(|checksum| u32::try_from(checksum).ok());
-    let checksum = checksum.ok_or_else(|| wrong("a snapshot's end", "it ends early"))?;
+    let checksum = checksum.ok_or_else(|| invalid_body("a snapshot's end", "it ends early"))?;
     expect_end("a snapshot's end", body)?;
     Ok(checksum)
 }
 
 pub(crate) fn put_snapshot_done(vote: Vote, out: &mut BytesMut) -> Result<(), WireError> {
-    put_frame(out, FrameKind::SnapshotDone, |out| encode::<ANSWER_BYTES_MAX>("a vote", &vote, out))
+    put_frame(out, FrameKind::SnapshotDone, |out| {
+        encode::<RESPONSE_BYTES_MAX>("a vote", &vote, out)
+    })
 }
 
 pub(crate) fn read_snapshot_done(body: &[u8]) -> Result<Vote, WireError> {
-    decode::<ANSWER_BYTES_MAX, _>("a vote", body)
+    decode::<RESPONSE_BYTES_MAX, _>("a vote", body)
 }
 
 pub(crate) fn put_snapshot_failed(reason: &str, out: &mut BytesMut) -> Result<(), WireError> {

@@ -26,7 +26,7 @@ fn hex(bytes: &[u8]) -> String {
 fn body(put: impl FnOnce(&mut BytesMut) -> Result<(), WireError>) -> Bytes {
     let mut out = BytesMut::new();
     put(&mut out).unwrap();
-    let frame = take_frame(&mut out, ALL).unwrap().unwrap();
+    let frame = read_frame(&mut out, ALL).unwrap().unwrap();
     assert!(out.is_empty());
     frame.body
 }
@@ -129,7 +129,7 @@ proptest! {
         let at = at.index(out.len());
         out[at] ^= 1u8 << bit;
         // If the flipped bit makes the length larger, the frame only looks incomplete.
-        let read = take_frame(&mut out, ALL);
+        let read = read_frame(&mut out, ALL);
         prop_assert!(!matches!(read, Ok(Some(_))), "{:?}", read);
     }
 
@@ -143,12 +143,12 @@ proptest! {
             Err(StreamAppendError::Conflict(at)),
             Err(StreamAppendError::HigherVote(vote)),
         ] {
-            let read = body(|out| put_append_answer(sequence, &result, out));
-            prop_assert_eq!(read_append_answer(&read).unwrap(), (sequence, result));
+            let read = body(|out| put_append_response(sequence, &result, out));
+            prop_assert_eq!(read_append_response(&read).unwrap(), (sequence, result));
         }
         let answer = VoteResponse::new(vote, last, flag);
-        let read = body(|out| put_vote_answer(number, &answer, out));
-        prop_assert_eq!(read_vote_answer(&read).unwrap(), (number, answer));
+        let read = body(|out| put_vote_response(number, &answer, out));
+        prop_assert_eq!(read_vote_response(&read).unwrap(), (number, answer));
 
         let mut request = VoteRequest::new(Vote { committed: false, ..vote }, last);
         let term = vote.leader_id.term;
@@ -168,8 +168,8 @@ proptest! {
             Err(TransferLeaderError::VoteChanged { expected: vote, actual: vote }),
             Err(TransferLeaderError::LogNotFlushed { expected: last, actual: Some(at) }),
         ] {
-            let read = body(|out| put_transfer_answer(number, &answer, out));
-            prop_assert_eq!(read_transfer_answer(&read).unwrap(), (number, answer));
+            let read = body(|out| put_transfer_response(number, &answer, out));
+            prop_assert_eq!(read_transfer_response(&read).unwrap(), (number, answer));
         }
         let read = body(|out| put_snapshot_done(vote, out));
         prop_assert_eq!(read_snapshot_done(&read).unwrap(), vote);
@@ -187,13 +187,13 @@ proptest! {
             let read = body(|out| put_hello(&greeting, out));
             prop_assert_eq!(read_hello(&read).unwrap(), greeting);
         }
-        prop_assert_eq!(read_callback(&body(|out| put_callback(purpose, out))).unwrap(), purpose);
+        prop_assert_eq!(read_dial_back(&body(|out| put_dial_back(purpose, out))).unwrap(), purpose);
         let answer = Welcome { version: 3, cluster, from };
         prop_assert_eq!(read_welcome(&body(|out| put_welcome(&answer, out))).unwrap(), answer);
         // Long text is cut, and control characters are removed.
-        let answer = HandshakeRefusal { reason: Reason::Name, detail: text };
+        let answer = HandshakeRefusal { reason: RefusalReason::Name, detail: text };
         let read = read_refusal(&body(|out| put_refusal(&answer, out))).unwrap();
-        prop_assert_eq!(read.reason, Reason::Name);
+        prop_assert_eq!(read.reason, RefusalReason::Name);
         prop_assert!(read.detail.len() <= TEXT_BYTES_MAX);
         prop_assert!(!read.detail.chars().any(char::is_control));
     }
@@ -218,18 +218,18 @@ proptest! {
     /// Also calls the decoders that otherwise run only after the checksum was found valid.
     #[test]
     fn no_bytes_panic(bytes in vec(any::<u8>(), 0..300)) {
-        let _ = take_frame(&mut BytesMut::from(&bytes[..]), ALL);
+        let _ = read_frame(&mut BytesMut::from(&bytes[..]), ALL);
         let bytes = Bytes::from(bytes);
         let _ = read_append(&bytes);
-        let _ = read_append_answer(&bytes);
+        let _ = read_append_response(&bytes);
         let _ = read_vote(&bytes, vote_of(1, 1, true));
-        let _ = read_vote_answer(&bytes);
+        let _ = read_vote_response(&bytes);
         let _ = read_transfer(&bytes);
-        let _ = read_transfer_answer(&bytes);
+        let _ = read_transfer_response(&bytes);
         let _ = read_hello(&bytes);
         let _ = read_welcome(&bytes);
         let _ = read_refusal(&bytes);
-        let _ = read_callback(&bytes);
+        let _ = read_dial_back(&bytes);
         let _ = read_numbered(bytes.clone());
         let _ = read_snapshot_begin(&bytes);
         let _ = read_snapshot_end(&bytes);
@@ -271,7 +271,7 @@ proptest! {
         while !wire.is_empty() {
             let piece = cuts.next().unwrap().min(wire.len());
             input.extend_from_slice(&wire.split_to(piece));
-            while let Some(frame) = take_frame(&mut input, &[FrameKind::Link]).unwrap() {
+            while let Some(frame) = read_frame(&mut input, &[FrameKind::Link]).unwrap() {
                 read.push(frame.body.to_vec());
             }
         }
@@ -292,7 +292,7 @@ fn an_append_takes_as_many_entries_as_fit() {
     let sequence = Sequence { session: 1, number: 1 };
     let mut out = BytesMut::new();
     assert_eq!(put_append(sequence, &envelope, None, &entries, &mut out), Ok(3));
-    let frame = take_frame(&mut out, &[FrameKind::Append]).unwrap().unwrap();
+    let frame = read_frame(&mut out, &[FrameKind::Append]).unwrap().unwrap();
     assert_eq!(read_append(&frame.body).unwrap().1.entries.len(), 3);
 
     let with = |bytes| LogEntry {
@@ -316,7 +316,7 @@ fn requests_that_raft_could_not_handle_are_refused() {
         let mut out = BytesMut::new();
         let sequence = Sequence { session: 1, number: 1 };
         put_append(sequence, &Envelope { vote, commit: None }, prev, entries, &mut out).unwrap();
-        read_append(&take_frame(&mut out, ALL).unwrap().unwrap().body).is_err()
+        read_append(&read_frame(&mut out, ALL).unwrap().unwrap().body).is_err()
     };
     let leader = vote_of(2, 1, true);
     assert!(!refused(leader, Some(log_id(1, 1, 4)), &[entry(1, 5), entry(2, 6)]));
@@ -346,13 +346,13 @@ fn lengths_beyond_the_maximum_are_refused_at_once() {
         out.put_u32_le(kind.body_bytes_max() as u32 + 1);
         out.put_slice(&[VERSION, kind as u8, 0, 0, 0, 0, 0, 0]);
         assert!(
-            matches!(take_frame(&mut out.clone(), ALL), Err(WireError::Length { .. })),
+            matches!(read_frame(&mut out.clone(), ALL), Err(WireError::Length { .. })),
             "{kind:?}"
         );
-        assert_eq!(take_frame(&mut out, &[]), Err(WireError::Kind(kind as u8)));
+        assert_eq!(read_frame(&mut out, &[]), Err(WireError::Kind(kind as u8)));
     }
     let mut other = BytesMut::from(&[0, 0, 0, 0, VERSION + 1, 4, 0, 0, 0, 0, 0, 0][..]);
-    assert_eq!(take_frame(&mut other, ALL), Err(WireError::Version(VERSION + 1)));
+    assert_eq!(read_frame(&mut other, ALL), Err(WireError::Version(VERSION + 1)));
     // A membership that is too long.
     let huge = Member { peer: "x".repeat(MEMBERSHIP_BYTES_MAX), clients: String::new() };
     let huge = Members::new(vec![BTreeSet::from([1])], BTreeMap::from([(1, huge)])).unwrap();
@@ -400,7 +400,7 @@ fn encoded_bytes_never_change() {
     let transfer = TransferLeaderRequest::new(vote, 3, Some(at));
     let begin = SnapshotBegin { vote, length: 300, meta: meta.clone() };
     let welcome = Welcome { version: 1, cluster: [0xc1; 16], from: 2 };
-    let refusal = HandshakeRefusal { reason: Reason::Cluster, detail: "no".to_owned() };
+    let refusal = HandshakeRefusal { reason: RefusalReason::Cluster, detail: "no".to_owned() };
     let found = [
         hex(&encode_membership(&members).unwrap()),
         hex(&encode_stored_membership(&stored).unwrap()),
@@ -410,13 +410,13 @@ fn encoded_bytes_never_change() {
         frame(&|out| put_refusal(&refusal, out)),
         frame(&|out| put_empty(FrameKind::Ping, out)),
         frame(&|out| put_append(sequence, &envelope, Some(at), &entries, out).map(drop)),
-        frame(&|out| put_append_answer(sequence, &Ok(Some(at)), out)),
-        frame(&|out| put_append_answer(sequence, &Err(StreamAppendError::Conflict(at)), out)),
-        frame(&|out| put_append_answer(sequence, &Err(StreamAppendError::HigherVote(vote)), out)),
+        frame(&|out| put_append_response(sequence, &Ok(Some(at)), out)),
+        frame(&|out| put_append_response(sequence, &Err(StreamAppendError::Conflict(at)), out)),
+        frame(&|out| put_append_response(sequence, &Err(StreamAppendError::HigherVote(vote)), out)),
         frame(&|out| put_vote(FrameKind::Vote, 7, &candidate, out)),
-        frame(&|out| put_vote_answer(7, &granted, out)),
+        frame(&|out| put_vote_response(7, &granted, out)),
         frame(&|out| put_transfer(7, &transfer, out)),
-        frame(&|out| put_transfer_answer(7, &Ok(()), out)),
+        frame(&|out| put_transfer_response(7, &Ok(()), out)),
         frame(&|out| put_numbered(FrameKind::Ask, 7, b"?", out)),
         frame(&|out| put_failure(7, "no", out)),
         frame(&|out| put_snapshot_begin(&begin, out)),
@@ -425,7 +425,7 @@ fn encoded_bytes_never_change() {
         frame(&|out| put_snapshot_done(vote, out)),
         frame(&|out| put_snapshot_failed("no", out)),
         frame(&|out| put_link(b"frame", out)),
-        frame(&|out| put_callback(Purpose::Control, out)),
+        frame(&|out| put_dial_back(Purpose::Control, out)),
         frame(&|out| put_hello(&Hello { used_by: UsedBy::Acceptor, ..greeting.clone() }, out)),
     ];
     let golden: Vec<_> = include_str!("golden.txt").lines().collect();

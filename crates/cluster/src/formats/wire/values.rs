@@ -7,8 +7,8 @@ use bytes::{BufMut, Bytes, BytesMut};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::error::{WireError, wrong};
-use super::{ASK_ANSWER_BYTES_MAX, TEXT_BYTES_MAX};
+use super::error::{WireError, invalid_body};
+use super::{LARGE_RESPONSE_BYTES_MAX, TEXT_BYTES_MAX};
 
 /// Encodes `value` in at most `MAX` bytes.
 pub(super) fn encode<const MAX: usize>(
@@ -17,10 +17,10 @@ pub(super) fn encode<const MAX: usize>(
     out: &mut BytesMut,
 ) -> Result<(), WireError> {
     let config = bincode::config::legacy().with_limit::<MAX>();
-    let mut writer = BoundedWriter { out, left: MAX };
+    let mut writer = BoundedWriter { out, remaining: MAX };
     match bincode::serde::encode_into_std_write(value, &mut writer, config) {
         Ok(_) => Ok(()),
-        Err(error) => Err(wrong(what, error)),
+        Err(error) => Err(invalid_body(what, error)),
     }
 }
 
@@ -30,7 +30,7 @@ pub(super) fn decode_front<const MAX: usize, T: DeserializeOwned>(
     bytes: &[u8],
 ) -> Result<(T, usize), WireError> {
     let config = bincode::config::legacy().with_limit::<MAX>();
-    bincode::serde::decode_from_slice(bytes, config).map_err(|error| wrong(what, error))
+    bincode::serde::decode_from_slice(bytes, config).map_err(|error| invalid_body(what, error))
 }
 
 /// Decodes a value that fills all of `bytes`.
@@ -38,9 +38,9 @@ pub(super) fn decode<const MAX: usize, T: DeserializeOwned>(
     what: &'static str,
     bytes: &[u8],
 ) -> Result<T, WireError> {
-    let (value, taken) = decode_front::<MAX, T>(what, bytes)?;
-    if taken != bytes.len() {
-        return Err(wrong(what, format_args!("{} bytes follow it", bytes.len() - taken)));
+    let (value, consumed) = decode_front::<MAX, T>(what, bytes)?;
+    if consumed != bytes.len() {
+        return Err(invalid_body(what, format_args!("{} bytes follow it", bytes.len() - consumed)));
     }
     Ok(value)
 }
@@ -48,26 +48,26 @@ pub(super) fn decode<const MAX: usize, T: DeserializeOwned>(
 /// Encodes a request between hosts (`host.rs`), or its answer. Returns `None` if it is too long.
 pub fn encode_host_message(value: &impl Serialize) -> Option<Bytes> {
     let mut out = BytesMut::new();
-    encode::<ASK_ANSWER_BYTES_MAX>("a question", value, &mut out).ok().map(|()| out.freeze())
+    encode::<LARGE_RESPONSE_BYTES_MAX>("a question", value, &mut out).ok().map(|()| out.freeze())
 }
 
 /// The reverse of [`encode_host_message`].
 pub fn decode_host_message<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
-    decode::<ASK_ANSWER_BYTES_MAX, T>("a question", bytes).ok()
+    decode::<LARGE_RESPONSE_BYTES_MAX, T>("a question", bytes).ok()
 }
 
 /// bincode limits the length when it decodes, but not when it encodes. This writer does.
 struct BoundedWriter<'a> {
     out: &'a mut BytesMut,
-    left: usize,
+    remaining: usize,
 }
 
 impl std::io::Write for BoundedWriter<'_> {
     fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
-        if bytes.len() > self.left {
+        if bytes.len() > self.remaining {
             return Err(std::io::Error::other("it is too long"));
         }
-        self.left -= bytes.len();
+        self.remaining -= bytes.len();
         self.out.put_slice(bytes);
         Ok(bytes.len())
     }
@@ -82,7 +82,7 @@ pub(super) fn expect_end(what: &'static str, rest: &[u8]) -> Result<(), WireErro
     if rest.is_empty() {
         return Ok(());
     }
-    Err(wrong(what, format_args!("{} bytes follow it", rest.len())))
+    Err(invalid_body(what, format_args!("{} bytes follow it", rest.len())))
 }
 
 /// Appends a text for people. A text that is too long is cut, not refused.

@@ -2,24 +2,24 @@
 //! peer does in each. Pure. `docs/internals/lifecycle.md` has this table, and the later states.
 //!
 //! Nothing here is on disk, so a restart leads back to `Empty`, and a command that fails leaves
-//! nothing behind. A cluster *claims* the node for [`CLAIM_TIME`] after it has invited it or has
+//! nothing behind. A cluster *claims* the node for [`CLAIM_TTL`] after it has invited it or has
 //! asked it as a member. Meanwhile no other cluster gets the node.
 //!
 //! Nodes keep their [seats], the values of `--node-id`, when they get new numbers in Raft. An empty
 //! node hands [tickets] to leaders, and takes a new number only together with its latest ticket.
 //!
-//! [seats]: crate::seat_of
+//! [seats]: crate::stable_node_id
 //! [tickets]: crate::membership::waiting
 
 use std::time::Duration;
 
 use tollkeeper_disk::{InstanceIdentity, format_id};
 
-use crate::types::{NodeId, seat_of};
+use crate::types::{NodeId, stable_node_id};
 
 /// For how long a message of a cluster keeps other clusters away. Members ask each other once a
 /// second.
-pub(super) const CLAIM_TIME: Duration = Duration::from_secs(5);
+pub(super) const CLAIM_TTL: Duration = Duration::from_secs(5);
 
 /// The cluster that a node joins, and its number there.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,11 +45,11 @@ pub(super) enum Message {
     /// `cluster init` or `cluster add` wants the node. The command may still fail.
     Invite(InstanceIdentity),
     /// A peer request that nodes only ask their members.
-    AskMember,
+    MemberRequest,
     /// A leader wants to give the node a new number.
-    AskTicket,
+    TicketRequest,
     /// The leader has committed the new number.
-    Succeed { ticket: u64, invitation: Invitation },
+    Replace { ticket: u64, invitation: Invitation },
 }
 
 /// What a message has led to.
@@ -58,11 +58,11 @@ pub(super) enum Outcome {
     /// The node agrees, and need not do anything yet.
     Accepted,
     /// The node must save this, and start as a member.
-    Joins(Invitation),
+    Join(Invitation),
     /// The only ticket that is valid now.
     Ticket(u64),
     /// The sender takes this node for a member, so the node has lost its data.
-    Lost,
+    DataLost,
     /// The message means nothing in this state.
     Ignored,
 }
@@ -76,7 +76,7 @@ pub enum Refusal {
          that cluster is gone for good, stop all its nodes, and start this node again",
         format_id(*.cluster)
     )]
-    Member {
+    AlreadyMember {
         /// The id of that cluster.
         cluster: [u8; 16],
         /// The peer that has asked last.
@@ -90,7 +90,7 @@ pub enum Refusal {
     },
     /// An operator creates a cluster at it.
     #[error("`cluster init` is running there; run it at only one node")]
-    Founding,
+    Bootstrapping,
     /// It waits no longer.
     #[error("it has just joined another cluster, or it is stopping")]
     Done,
@@ -105,7 +105,7 @@ enum Phase {
         by: Origin,
     },
     /// `cluster init` runs at this node.
-    Founding,
+    Bootstrapping,
     /// It has joined this cluster, or stops without one.
     Done(Option<[u8; 16]>),
 }
@@ -113,7 +113,7 @@ enum Phase {
 /// What a node that waits knows.
 #[derive(Debug)]
 pub(super) struct EmptyNode {
-    seat: NodeId,
+    stable_node_id: NodeId,
     phase: Phase,
     /// The last peer that has taken it for a member. Once there is one, the node is *lost*: it
     /// creates no cluster until it starts again, even if that peer falls silent.
@@ -123,8 +123,8 @@ pub(super) struct EmptyNode {
 }
 
 impl EmptyNode {
-    pub(super) fn new(seat: NodeId, first_ticket: Option<u64>) -> Self {
-        Self { seat, phase: Phase::Empty, claim: None, ticket: first_ticket }
+    pub(super) fn new(stable_node_id: NodeId, first_ticket: Option<u64>) -> Self {
+        Self { stable_node_id, phase: Phase::Empty, claim: None, ticket: first_ticket }
     }
 
     /// Handles a message of a peer.
@@ -133,64 +133,68 @@ impl EmptyNode {
             (Phase::Done(joined), Message::Invite(_)) if joined == Some(from.cluster) => {
                 Ok(Outcome::Accepted)
             }
-            (Phase::Done(_), Message::AskMember) => Ok(Outcome::Ignored),
+            (Phase::Done(_), Message::MemberRequest) => Ok(Outcome::Ignored),
             (Phase::Done(_), _) => Err(Refusal::Done),
 
-            (Phase::Invited { identity, by }, Message::AskMember) if by.cluster == from.cluster => {
-                Ok(self.join(Invitation { node: self.seat, identity }))
+            (Phase::Invited { identity, by }, Message::MemberRequest)
+                if by.cluster == from.cluster =>
+            {
+                Ok(self.join(Invitation { node: self.stable_node_id, identity }))
             }
-            (_, Message::AskMember) => {
+            (_, Message::MemberRequest) => {
                 self.claim = Some(from);
-                Ok(Outcome::Lost)
+                Ok(Outcome::DataLost)
             }
 
-            (Phase::Founding, _) => Err(Refusal::Founding),
+            (Phase::Bootstrapping, _) => Err(Refusal::Bootstrapping),
 
             (_, Message::Invite(identity)) if identity.id == from.cluster => {
-                self.expect_free_for(from)?;
+                self.ensure_available_to(from)?;
                 self.phase = Phase::Invited { identity, by: from };
                 Ok(Outcome::Accepted)
             }
-            (_, Message::AskTicket) => {
-                self.expect_free_for(from)?;
+            (_, Message::TicketRequest) => {
+                self.ensure_available_to(from)?;
                 self.ticket = self.ticket.map(|ticket| ticket.wrapping_add(1));
                 Ok(self.ticket.map_or(Outcome::Ignored, Outcome::Ticket))
             }
-            (_, Message::Succeed { ticket, invitation })
+            (_, Message::Replace { ticket, invitation })
                 if self.ticket == Some(ticket)
-                    && seat_of(invitation.node) == self.seat
+                    && stable_node_id(invitation.node) == self.stable_node_id
                     && invitation.identity.id == from.cluster =>
             {
-                self.expect_free_for(from)?;
+                self.ensure_available_to(from)?;
                 Ok(self.join(invitation))
             }
-            (_, Message::Invite(_) | Message::Succeed { .. }) => Ok(Outcome::Ignored),
+            (_, Message::Invite(_) | Message::Replace { .. }) => Ok(Outcome::Ignored),
         }
     }
 
     /// `cluster init` begins at this node.
-    pub(super) fn begin_founding(&mut self, now: Duration) -> Result<(), Refusal> {
-        self.expect_no_claim()?;
+    pub(super) fn begin_bootstrap(&mut self, now: Duration) -> Result<(), Refusal> {
+        self.ensure_unclaimed()?;
         match self.phase {
-            Phase::Invited { by, .. } if by.has_claim(now) => Err(Refusal::Invited { by: by.node }),
-            Phase::Founding => Err(Refusal::Founding),
+            Phase::Invited { by, .. } if by.is_claim_active(now) => {
+                Err(Refusal::Invited { by: by.node })
+            }
+            Phase::Bootstrapping => Err(Refusal::Bootstrapping),
             Phase::Done(_) => Err(Refusal::Done),
             Phase::Empty | Phase::Invited { .. } => {
-                self.phase = Phase::Founding;
+                self.phase = Phase::Bootstrapping;
                 Ok(())
             }
         }
     }
 
     /// Checks that nothing has ended the `cluster init` that has begun.
-    pub(super) fn expect_founding(&self) -> Result<(), Refusal> {
-        self.expect_no_claim()?;
-        if self.phase == Phase::Founding { Ok(()) } else { Err(Refusal::Done) }
+    pub(super) fn ensure_bootstrapping(&self) -> Result<(), Refusal> {
+        self.ensure_unclaimed()?;
+        if self.phase == Phase::Bootstrapping { Ok(()) } else { Err(Refusal::Done) }
     }
 
     /// `cluster init` has ended, with the id of the new cluster or without one.
-    pub(super) fn end_founding(&mut self, created: Option<[u8; 16]>) {
-        if self.phase == Phase::Founding {
+    pub(super) fn end_bootstrap(&mut self, created: Option<[u8; 16]>) {
+        if self.phase == Phase::Bootstrapping {
             self.phase = if created.is_some() { Phase::Done(created) } else { Phase::Empty };
         }
     }
@@ -203,22 +207,22 @@ impl EmptyNode {
     }
 
     fn join(&mut self, invitation: Invitation) -> Outcome {
-        debug_assert_eq!(seat_of(invitation.node), self.seat);
+        debug_assert_eq!(stable_node_id(invitation.node), self.stable_node_id);
         self.phase = Phase::Done(Some(invitation.identity.id));
-        Outcome::Joins(invitation)
+        Outcome::Join(invitation)
     }
 
-    fn expect_no_claim(&self) -> Result<(), Refusal> {
-        self.claim.map_or(Ok(()), |claim| Err(claim.as_claim()))
+    fn ensure_unclaimed(&self) -> Result<(), Refusal> {
+        self.claim.map_or(Ok(()), |claim| Err(claim.to_refusal()))
     }
 
     /// Checks that no other cluster than the sender's claims this node.
-    fn expect_free_for(&self, from: Origin) -> Result<(), Refusal> {
-        let is_rival =
-            |sender: &Origin| sender.cluster != from.cluster && sender.has_claim(from.at);
-        match (self.claim.filter(is_rival), self.phase) {
-            (Some(claim), _) => Err(claim.as_claim()),
-            (None, Phase::Invited { by, .. }) if is_rival(&by) => {
+    fn ensure_available_to(&self, from: Origin) -> Result<(), Refusal> {
+        let is_duplicate =
+            |sender: &Origin| sender.cluster != from.cluster && sender.is_claim_active(from.at);
+        match (self.claim.filter(is_duplicate), self.phase) {
+            (Some(claim), _) => Err(claim.to_refusal()),
+            (None, Phase::Invited { by, .. }) if is_duplicate(&by) => {
                 Err(Refusal::Invited { by: by.node })
             }
             (None, _) => Ok(()),
@@ -227,12 +231,12 @@ impl EmptyNode {
 }
 
 impl Origin {
-    fn has_claim(self, now: Duration) -> bool {
-        now < self.at + CLAIM_TIME
+    fn is_claim_active(self, now: Duration) -> bool {
+        now < self.at + CLAIM_TTL
     }
 
-    fn as_claim(self) -> Refusal {
-        Refusal::Member { cluster: self.cluster, by: self.node }
+    fn to_refusal(self) -> Refusal {
+        Refusal::AlreadyMember { cluster: self.cluster, by: self.node }
     }
 }
 
@@ -243,12 +247,12 @@ mod tests {
     use tollkeeper_engine::time::UtcTime;
 
     use super::*;
-    use crate::types::SEATS;
+    use crate::types::STABLE_NODE_ID_MODULUS;
 
-    const SEAT: NodeId = 3;
+    const STABLE_NODE_ID: NodeId = 3;
 
     fn identity(cluster: u8) -> InstanceIdentity {
-        InstanceIdentity { id: [cluster; 16], seed: [2; 16], made_at: UtcTime::default() }
+        InstanceIdentity { id: [cluster; 16], seed: [2; 16], created_at: UtcTime::default() }
     }
 
     fn sender(cluster: u8, at: Duration) -> Origin {
@@ -256,22 +260,22 @@ mod tests {
     }
 
     fn succeed(cluster: u8, ticket: u64, node: NodeId) -> Message {
-        Message::Succeed { ticket, invitation: Invitation { node, identity: identity(cluster) } }
+        Message::Replace { ticket, invitation: Invitation { node, identity: identity(cluster) } }
     }
 
     #[test]
     fn only_the_last_ticket_gives_a_number_and_only_once() {
-        let mut node = EmptyNode::new(SEAT, Some(u64::MAX));
+        let mut node = EmptyNode::new(STABLE_NODE_ID, Some(u64::MAX));
         let mut handle = |message| node.handle(sender(1, Duration::ZERO), message);
-        assert_eq!(handle(Message::AskTicket), Ok(Outcome::Ticket(0)));
-        assert_eq!(handle(Message::AskTicket), Ok(Outcome::Ticket(1)));
-        assert_eq!(handle(succeed(1, 0, SEATS + 3)), Ok(Outcome::Ignored));
-        assert_eq!(handle(succeed(1, 1, SEATS + 2)), Ok(Outcome::Ignored));
+        assert_eq!(handle(Message::TicketRequest), Ok(Outcome::Ticket(0)));
+        assert_eq!(handle(Message::TicketRequest), Ok(Outcome::Ticket(1)));
+        assert_eq!(handle(succeed(1, 0, STABLE_NODE_ID_MODULUS + 3)), Ok(Outcome::Ignored));
+        assert_eq!(handle(succeed(1, 1, STABLE_NODE_ID_MODULUS + 2)), Ok(Outcome::Ignored));
 
-        let invitation = Invitation { node: 2 * SEATS + 3, identity: identity(1) };
-        assert_eq!(handle(succeed(1, 1, invitation.node)), Ok(Outcome::Joins(invitation)));
-        assert_eq!(handle(succeed(1, 1, 3 * SEATS + 3)), Err(Refusal::Done));
-        assert_eq!(handle(Message::AskTicket), Err(Refusal::Done));
+        let invitation = Invitation { node: 2 * STABLE_NODE_ID_MODULUS + 3, identity: identity(1) };
+        assert_eq!(handle(succeed(1, 1, invitation.node)), Ok(Outcome::Join(invitation)));
+        assert_eq!(handle(succeed(1, 1, 3 * STABLE_NODE_ID_MODULUS + 3)), Err(Refusal::Done));
+        assert_eq!(handle(Message::TicketRequest), Err(Refusal::Done));
     }
 
     proptest! {
@@ -279,10 +283,10 @@ mod tests {
         fn a_node_joins_once_by_invitation_and_a_lost_one_creates_no_cluster(
             steps in vec((0..7_u8, 1..3_u8, 0..4_u64), 0..30),
         ) {
-            let mut node = EmptyNode::new(SEAT, Some(0));
+            let mut node = EmptyNode::new(STABLE_NODE_ID, Some(0));
             let mut now = Duration::ZERO;
             let mut ticket = 0;
-            let mut is_founding = false;
+            let mut is_bootstrapping = false;
             let mut joins = 0;
             let mut invited_by = None;
             let mut lost_to: Option<Origin> = None;
@@ -291,45 +295,45 @@ mod tests {
                 now += Duration::from_secs(seconds);
                 let message = match step {
                     0 => Message::Invite(identity(cluster)),
-                    1 => Message::AskMember,
-                    2 => Message::AskTicket,
-                    3 => succeed(cluster, ticket, SEATS + SEAT),
+                    1 => Message::MemberRequest,
+                    2 => Message::TicketRequest,
+                    3 => succeed(cluster, ticket, STABLE_NODE_ID_MODULUS + STABLE_NODE_ID),
                     4 => {
-                        is_founding |= node.begin_founding(now).is_ok();
+                        is_bootstrapping |= node.begin_bootstrap(now).is_ok();
                         continue;
                     }
                     _ => {
-                        let creates = step == 5 && node.expect_founding().is_ok();
-                        prop_assert!(!creates || is_founding && lost_to.is_none());
+                        let creates = step == 5 && node.ensure_bootstrapping().is_ok();
+                        prop_assert!(!creates || is_bootstrapping && lost_to.is_none());
                         joins += u32::from(creates);
-                        node.end_founding(creates.then_some([9; 16]));
-                        is_founding = false;
+                        node.end_bootstrap(creates.then_some([9; 16]));
+                        is_bootstrapping = false;
                         continue;
                     }
                 };
 
                 let from = sender(cluster, now);
-                let is_claimed = lost_to.is_some_and(|by| by.cluster != from.cluster && by.has_claim(now));
+                let is_claimed = lost_to.is_some_and(|by| by.cluster != from.cluster && by.is_claim_active(now));
                 match node.handle(from, message) {
                     Ok(Outcome::Accepted) if joins == 0 => {
-                        prop_assert!(!is_claimed && !is_founding);
+                        prop_assert!(!is_claimed && !is_bootstrapping);
                         invited_by = Some(cluster);
                     }
-                    Ok(Outcome::Joins(invitation)) => {
+                    Ok(Outcome::Join(invitation)) => {
                         prop_assert_eq!(invitation.identity, identity(cluster));
-                        prop_assert!(invitation.node != SEAT || invited_by == Some(cluster));
+                        prop_assert!(invitation.node != STABLE_NODE_ID || invited_by == Some(cluster));
                         joins += 1;
                     }
                     Ok(Outcome::Ticket(next)) => ticket = next,
-                    Ok(Outcome::Lost) => lost_to = Some(from),
+                    Ok(Outcome::DataLost) => lost_to = Some(from),
                     _ => {}
                 }
             }
             prop_assert!(joins <= 1);
 
             // Whatever came before, silence frees a node that has not joined.
-            node.end_founding(None);
-            let invited = node.handle(sender(7, now + CLAIM_TIME), Message::Invite(identity(7)));
+            node.end_bootstrap(None);
+            let invited = node.handle(sender(7, now + CLAIM_TTL), Message::Invite(identity(7)));
             prop_assert_eq!(invited == Ok(Outcome::Accepted), joins == 0);
         }
     }

@@ -20,11 +20,11 @@ use openraft::raft::{AppendEntriesRequest, AppendResult, StreamAppendError, Stre
 use openraft::storage::RaftStateMachine;
 use tokio::sync::mpsc;
 
-use crate::formats::entry::has_groups;
+use crate::formats::entry::has_batches;
 use crate::formats::wire::{self, Frame, FrameKind, Sequence, WireError};
-use crate::peer::claims::LocalRaftState;
 use crate::peer::connection::{KeepAlive, PeerConnection};
 use crate::peer::net::BoxFuture;
+use crate::peer::validation::LocalRaftState;
 use crate::timing::tick::Tick;
 use crate::types::{EncodedEntry, LogId, NodeId, SnapshotFile, TypeConfig};
 
@@ -56,7 +56,7 @@ struct Stall {
 
 /// Each append that Raft has yet to answer owns a clone of the server's token. So appends are
 /// waiting exactly if its reference count is above 1.
-pub(super) type Unanswered = Arc<()>;
+pub(super) type InFlightToken = Arc<()>;
 
 const _: () = assert!(APPENDS_BYTES_MAX >= wire::APPEND_BYTES_MAX);
 
@@ -66,12 +66,12 @@ where
 {
     /// Serves the stream of AppendEntries requests. The leader numbers its streams as sessions. A
     /// session ends at its first error, and then the next one begins.
-    pub(super) async fn appends(
+    pub(super) async fn serve_appends(
         &self,
         connection: &mut PeerConnection,
         peer: NodeId,
     ) -> io::Result<()> {
-        connection.expect(&[FrameKind::Append, FrameKind::Ping]);
+        connection.set_expected(&[FrameKind::Append, FrameKind::Ping]);
         let mut local = None;
         let mut keep_alive = KeepAlive::accepted(&self.environment);
         let mut session = AppendSession::default();
@@ -79,12 +79,12 @@ where
 
         loop {
             // The next session begins once the last answer of this one is sent.
-            if session.answers.is_none()
+            if session.responses.is_none()
                 && let Some(first) = next.take()
             {
                 debug_assert!(session.pending.is_empty(), "an ended session owes no answer");
                 session = AppendSession::begin(self.raft()?, first.sequence.session);
-                session.append(first, &self.unanswered)?;
+                session.append(first, &self.in_flight_token)?;
             }
 
             // Reading pauses while a new session waits for the old one, while the session is full,
@@ -94,18 +94,18 @@ where
                 && (session.pending.is_empty()
                     || self.environment.handler.has_capacity_for(session.pending_bytes));
             let answer = async {
-                match session.answers.as_mut() {
-                    Some(answers) => answers.next().await,
+                match session.responses.as_mut() {
+                    Some(responses) => responses.next().await,
                     None => core::future::pending().await,
                 }
             };
             select! {
-                frame = connection.frame_if(reads) => {
+                frame = connection.flush_and_read_if(reads) => {
                     let Some(mut append) = Append::read(&frame?)? else { continue };
-                    self.check(peer, &mut append.request, &mut local).await?;
+                    self.validate_request(peer, &mut append.request, &mut local).await?;
                     self.await_capacity(&append).await?;
                     if append.sequence.session == session.number && session.has_begun {
-                        session.append(append, &self.unanswered)?;
+                        session.append(append, &self.in_flight_token)?;
                     } else {
                         session.input = None;
                         next = Some(append);
@@ -115,26 +115,26 @@ where
                     // Takes all answers that are ready, so that they go out in one write.
                     let mut answer = Some(answer);
                     while let Some(ready) = answer.take() {
-                        session.answer(ready, connection)?;
-                        let answers = session.answers.as_mut();
-                        answer = answers.and_then(|answers| answers.next().now_or_never());
+                        session.send_response(ready, connection)?;
+                        let responses = session.responses.as_mut();
+                        answer = responses.and_then(|responses| responses.next().now_or_never());
                     }
                 }
-                () = keep_alive.due() => {
+                () = keep_alive.wait_tick() => {
                     keep_alive.ping(connection)?;
-                    session.put_parked(connection)?;
+                    session.put_deferred(connection)?;
                 }
             }
         }
     }
 
     /// Serves heartbeats, one at a time.
-    pub(super) async fn heartbeats(
+    pub(super) async fn serve_heartbeats(
         &self,
         connection: &mut PeerConnection,
         peer: NodeId,
     ) -> io::Result<()> {
-        connection.expect(&[FrameKind::Append, FrameKind::Ping]);
+        connection.set_expected(&[FrameKind::Append, FrameKind::Ping]);
         let mut local = None;
         let mut keep_alive = KeepAlive::accepted(&self.environment);
         let mut answering: Option<BoxFuture<'_, io::Result<(Sequence, _)>>> = None;
@@ -150,13 +150,13 @@ where
                 }
             };
             select! {
-                frame = connection.frame_if(is_free) => {
+                frame = connection.flush_and_read_if(is_free) => {
                     let Some(append) = Append::read(&frame?)? else { continue };
                     let Append { sequence, mut request, .. } = append;
                     committed = request.leader_commit.map_or(0, |log_id| log_id.index);
-                    self.check(peer, &mut request, &mut local).await?;
+                    self.validate_request(peer, &mut request, &mut local).await?;
                     answering = Some(Box::pin(async move {
-                        Ok((sequence, self.heartbeat(request, stall).await?))
+                        Ok((sequence, self.handle_heartbeat(request, stall).await?))
                     }));
                 }
                 answer = answer => {
@@ -166,9 +166,9 @@ where
                     if result.is_ok() {
                         self.environment.handler.on_heartbeat(committed);
                     }
-                    connection.put(|out| wire::put_append_answer(sequence, &result, out))?;
+                    connection.put(|out| wire::put_append_response(sequence, &result, out))?;
                 }
-                () = keep_alive.due() => keep_alive.ping(connection)?,
+                () = keep_alive.wait_tick() => keep_alive.ping(connection)?,
             }
         }
     }
@@ -176,7 +176,7 @@ where
     /// Passes a heartbeat to Raft, which answers it whether the disk works or not. A leader would
     /// thus count on a node that can store nothing. So the answer waits once the log has stalled
     /// for long.
-    async fn heartbeat(
+    async fn handle_heartbeat(
         &self,
         request: AppendEntriesRequest<TypeConfig>,
         stall: Stall,
@@ -188,7 +188,7 @@ where
         let progress = raft.watch_log_progress();
         let flushed = || progress.get().and_then(|point| point.last_log_id);
         let is_stalled =
-            || Arc::strong_count(&self.unanswered) > 1 && flushed() == stall.last_flushed;
+            || Arc::strong_count(&self.in_flight_token) > 1 && flushed() == stall.last_flushed;
         if !is_stalled() {
             return Ok((answer, Stall { last_flushed: flushed(), heartbeats: 0 }));
         }
@@ -209,7 +209,7 @@ where
     /// few, and elections need them.
     async fn await_capacity(&self, append: &Append) -> io::Result<()> {
         let has_requests = append.request.entries.iter().any(|entry| match &entry.payload {
-            EntryPayload::Normal(EncodedEntry(data)) => has_groups(data),
+            EntryPayload::Normal(EncodedEntry(data)) => has_batches(data),
             _ => false,
         });
 
@@ -226,7 +226,7 @@ where
 
     /// Checks a request of `peer` before Raft sees it. `local` is from the last request of the
     /// connection.
-    async fn check(
+    async fn validate_request(
         &self,
         peer: NodeId,
         request: &mut AppendEntriesRequest<TypeConfig>,
@@ -254,7 +254,7 @@ where
         for entry in &request.entries {
             if let EntryPayload::Normal(EncodedEntry(data)) = &entry.payload {
                 let checked = self.environment.handler.check_entry(data);
-                checked.map_err(|why| io::Error::new(io::ErrorKind::InvalidData, why))?;
+                checked.map_err(|reason| io::Error::new(io::ErrorKind::InvalidData, reason))?;
             }
         }
         Ok(())
@@ -279,14 +279,14 @@ impl Append {
     }
 }
 
-type Answers = BoxStream<'static, Result<AppendResult<TypeConfig>, Fatal<TypeConfig>>>;
+type ResponseStream = BoxStream<'static, Result<AppendResult<TypeConfig>, Fatal<TypeConfig>>>;
 
 /// A request that Raft has yet to answer.
 struct PendingAppend {
     sequence: Sequence,
     bytes: usize,
     has_entries: bool,
-    _token: Unanswered,
+    _token: InFlightToken,
 }
 
 /// The requests of one session. They are answered in order, up to the first error.
@@ -297,13 +297,13 @@ struct AppendSession {
     /// `None` once no more requests come.
     input: Option<mpsc::Sender<AppendEntriesRequest<TypeConfig>>>,
     /// `None` once no more answers come.
-    answers: Option<Answers>,
+    responses: Option<ResponseStream>,
     pending: VecDeque<PendingAppend>,
     pending_bytes: usize,
     /// The answer to a request that only brought a commit. The leader does not wait for it, so it
     /// goes with the next answer or slow tick. It has the request's sequence number, and the entry
     /// up to which the logs match.
-    parked: Option<(Sequence, Option<LogId>)>,
+    deferred_response: Option<(Sequence, Option<LogId>)>,
 }
 
 impl AppendSession {
@@ -312,11 +312,11 @@ impl AppendSession {
         M: RaftStateMachine<TypeConfig, SnapshotData = SnapshotFile>,
     {
         let (input, mut requests) = mpsc::channel(APPENDS_MAX);
-        let answers: Answers =
+        let responses: ResponseStream =
             Box::pin(raft.stream_append(poll_fn(move |cx| requests.poll_recv(cx))));
         let input = Some(input);
-        let answers = Some(answers);
-        Self { number, has_begun: true, input, answers, ..Self::default() }
+        let responses = Some(responses);
+        Self { number, has_begun: true, input, responses, ..Self::default() }
     }
 
     fn has_capacity(&self) -> bool {
@@ -324,8 +324,8 @@ impl AppendSession {
     }
 
     /// Passes a request to Raft. After an error, it is ignored.
-    fn append(&mut self, append: Append, token: &Unanswered) -> io::Result<()> {
-        let Some(input) = self.input.as_ref().filter(|_| self.answers.is_some()) else {
+    fn append(&mut self, append: Append, token: &InFlightToken) -> io::Result<()> {
+        let Some(input) = self.input.as_ref().filter(|_| self.responses.is_some()) else {
             return Ok(());
         };
 
@@ -351,7 +351,7 @@ impl AppendSession {
     }
 
     /// Sends an answer of Raft to the leader.
-    fn answer(
+    fn send_response(
         &mut self,
         answer: Option<Result<AppendResult<TypeConfig>, Fatal<TypeConfig>>>,
         connection: &mut PeerConnection,
@@ -376,23 +376,23 @@ impl AppendSession {
         if let Ok(matched) = result
             && !has_entries
             && sequence.number > 0
-            && self.parked.is_none()
+            && self.deferred_response.is_none()
         {
-            self.parked = Some((sequence, matched));
+            self.deferred_response = Some((sequence, matched));
             return Ok(());
         }
 
-        self.put_parked(connection)?;
-        connection.put(|out| wire::put_append_answer(sequence, &result, out))?;
+        self.put_deferred(connection)?;
+        connection.put(|out| wire::put_append_response(sequence, &result, out))?;
         if result.is_err() {
             self.end();
         }
         Ok(())
     }
 
-    fn put_parked(&mut self, connection: &mut PeerConnection) -> io::Result<()> {
-        let Some((sequence, matched)) = self.parked.take() else { return Ok(()) };
-        Ok(connection.put(|out| wire::put_append_answer(sequence, &Ok(matched), out))?)
+    fn put_deferred(&mut self, connection: &mut PeerConnection) -> io::Result<()> {
+        let Some((sequence, matched)) = self.deferred_response.take() else { return Ok(()) };
+        Ok(connection.put(|out| wire::put_append_response(sequence, &Ok(matched), out))?)
     }
 
     /// Drops all requests and answers. The number stays, so that later requests of this session are

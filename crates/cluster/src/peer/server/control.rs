@@ -3,7 +3,7 @@
 //! Raft answers votes and transfers, and the `PeerHandler` answers peer requests.
 //!
 //! [calls]: crate::peer::control
-//! [peer requests]: crate::peer::Peers::ask
+//! [peer requests]: crate::peer::Peers::request
 
 use std::io;
 
@@ -14,9 +14,9 @@ use openraft::storage::RaftStateMachine;
 
 use crate::formats::wire::{self, Frame, FrameKind, WireError};
 use crate::peer::Caller;
-use crate::peer::claims::LocalRaftState;
 use crate::peer::connection::{KeepAlive, PeerConnection};
 use crate::peer::net::BoxFuture;
+use crate::peer::validation::LocalRaftState;
 use crate::types::{NodeId, SnapshotFile, TypeConfig};
 
 use super::Server;
@@ -29,12 +29,12 @@ where
     M: RaftStateMachine<TypeConfig, SnapshotData = SnapshotFile>,
 {
     /// Answers calls, in the order in which the answers are ready.
-    pub(super) async fn calls(
+    pub(super) async fn serve_calls(
         &self,
         connection: &mut PeerConnection,
         peer: NodeId,
     ) -> io::Result<()> {
-        connection.expect(&[
+        connection.set_expected(&[
             FrameKind::Vote,
             FrameKind::PreVote,
             FrameKind::Transfer,
@@ -46,41 +46,41 @@ where
 
         loop {
             select! {
-                frame = connection.frame_if(answering.len() < CALLS_MAX) => {
+                frame = connection.flush_and_read_if(answering.len() < CALLS_MAX) => {
                     let frame = frame?;
                     match frame.kind {
                         FrameKind::Ask => {
                             let (number, request) = wire::read_numbered(frame.body)?;
                             let handler = &self.environment.handler;
-                            if let Some(reply) = handler.answer_later(&request) {
-                                let answer = async move { Answer::Reply(number, reply.await) };
-                                answering.push(Box::pin(answer) as BoxFuture<'_, Answer>);
+                            if let Some(reply) = handler.handle_request_async(&request) {
+                                let response = async move { Response::Reply(number, reply.await) };
+                                answering.push(Box::pin(response) as BoxFuture<'_, Response>);
                             } else {
                                 let caller = Caller { cluster: connection.cluster, node: peer };
-                                let reply = handler.answer_peer_request(caller, request);
+                                let reply = handler.handle_request(caller, request);
                                 put_reply(connection, number, &reply)?;
                             }
                         }
                         FrameKind::Ping => {}
                         _ => {
                             let local = self.local_raft_state().await?;
-                            answering.push(self.answer(peer, &local, frame)?);
+                            answering.push(self.dispatch(peer, &local, frame)?);
                         }
                     }
                 }
-                Some(answer) = answering.next() => answer.put(connection)?,
-                () = keep_alive.due() => keep_alive.ping(connection)?,
+                Some(response) = answering.next() => response.put(connection)?,
+                () = keep_alive.wait_tick() => keep_alive.ping(connection)?,
             }
         }
     }
 
     /// Checks a vote or a transfer, and returns the work of passing it to Raft.
-    fn answer(
+    fn dispatch(
         &self,
         peer: NodeId,
         local: &LocalRaftState,
         frame: Frame,
-    ) -> io::Result<BoxFuture<'_, Answer>> {
+    ) -> io::Result<BoxFuture<'_, Response>> {
         let raft = self.raft()?;
         Ok(match frame.kind {
             kind @ (FrameKind::Vote | FrameKind::PreVote) => {
@@ -102,8 +102,8 @@ where
                     } else {
                         raft.pre_vote(request).await
                     };
-                    answer.map_or_else(Answer::failed(number), |response| {
-                        Answer::Vote(number, response)
+                    answer.map_or_else(Response::failed(number), |response| {
+                        Response::Vote(number, response)
                     })
                 })
             }
@@ -112,8 +112,8 @@ where
                 local.check_vote(peer, request.from_leader())?;
                 Box::pin(async move {
                     let answer = raft.handle_transfer_leader(request).await;
-                    answer.map_or_else(Answer::failed(number), |response| {
-                        Answer::Transfer(number, response)
+                    answer.map_or_else(Response::failed(number), |response| {
+                        Response::Transfer(number, response)
                     })
                 })
             }
@@ -132,14 +132,14 @@ fn put_reply(connection: &mut PeerConnection, number: u64, reply: &Bytes) -> io:
 }
 
 /// The answer to a call, with the number of that call.
-enum Answer {
+enum Response {
     Vote(u64, VoteResponse<TypeConfig>),
     Transfer(u64, TransferLeaderResponse<TypeConfig>),
     Reply(u64, Bytes),
     Failure(u64, String),
 }
 
-impl Answer {
+impl Response {
     fn failed<E: core::fmt::Display>(number: u64) -> impl FnOnce(E) -> Self {
         move |error| Self::Failure(number, error.to_string())
     }
@@ -147,10 +147,10 @@ impl Answer {
     fn put(&self, connection: &mut PeerConnection) -> io::Result<()> {
         Ok(match self {
             Self::Vote(number, answer) => {
-                connection.put(|out| wire::put_vote_answer(*number, answer, out))
+                connection.put(|out| wire::put_vote_response(*number, answer, out))
             }
             Self::Transfer(number, answer) => {
-                connection.put(|out| wire::put_transfer_answer(*number, answer, out))
+                connection.put(|out| wire::put_transfer_response(*number, answer, out))
             }
             Self::Reply(number, reply) => return put_reply(connection, *number, reply),
             Self::Failure(number, reason) => {

@@ -13,7 +13,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use crate::formats::wire::{self, Envelope, FrameKind, Hello, Purpose, Sequence, SnapshotBegin};
-use crate::peer::claims::{TERMS_AHEAD_MAX, check_answer};
+use crate::peer::validation::{TERMS_AHEAD_MAX, check_answer};
 use crate::types::{LeaderId, LogEntry, LogId, Membership, SnapshotMeta, Vote};
 
 use super::cluster::write;

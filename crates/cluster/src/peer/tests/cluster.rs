@@ -72,8 +72,8 @@ async fn stop(nodes: Vec<Node>) {
 #[tokio::test]
 async fn three_nodes_elect_and_replicate() {
     let nodes = cluster().await;
-    let lead = leader(&nodes).await;
-    write(&nodes[lead], 0..10_000).await;
+    let leader_id = leader(&nodes).await;
+    write(&nodes[leader_id], 0..10_000).await;
     converge(&nodes.iter().collect::<Vec<_>>(), 10_000).await;
     // Raft may order concurrent writes as it likes. Each must be there exactly once.
     let mut entries = nodes[0].machine.entries();
@@ -81,28 +81,31 @@ async fn three_nodes_elect_and_replicate() {
     assert!(entries.iter().cloned().eq((0..10_000).map(entry)));
     // The leader sent many entries in each request. With one entry in each, it would have sent
     // 20,000 frames to the two followers.
-    let sent = nodes[lead].peers.counts().frames_sent.load(Relaxed);
+    let sent = nodes[leader_id].peers.counts().frames_sent.load(Relaxed);
     assert!(sent < 10_000, "{sent} frames");
-    assert_eq!(nodes.iter().map(|n| n.peers.counts().broken.load(Relaxed)).sum::<u64>(), 0);
+    assert_eq!(
+        nodes.iter().map(|n| n.peers.counts().protocol_errors.load(Relaxed)).sum::<u64>(),
+        0
+    );
     stop(nodes).await;
 }
 
 #[tokio::test]
 async fn cut_connections_lose_nothing() {
     let nodes = cluster().await;
-    let lead = leader(&nodes).await;
-    let dialed = || nodes[lead].peers.counts().dialed.load(Relaxed);
+    let leader_id = leader(&nodes).await;
+    let dialed = || nodes[leader_id].peers.counts().dialed.load(Relaxed);
     let cuts = async {
         for _ in 0..20 {
             tokio::time::sleep(core::time::Duration::from_millis(20)).await;
             let before = dialed();
-            nodes[lead].net.cut();
+            nodes[leader_id].net.cut();
             until("it connects again", || dialed() > before).await;
         }
     };
     let writes = async {
         for round in 0..10 {
-            write(&nodes[lead], round * 500..(round + 1) * 500).await;
+            write(&nodes[leader_id], round * 500..(round + 1) * 500).await;
         }
     };
     tokio::join!(cuts, writes);
@@ -111,20 +114,20 @@ async fn cut_connections_lose_nothing() {
 }
 
 #[tokio::test]
-async fn a_leader_that_falls_silent_is_replaced_and_comes_back() {
+async fn a_leader_that_becomes_unresponsive_is_replaced_and_comes_back() {
     let nodes = cluster().await;
-    let lead = leader(&nodes).await;
+    let leader_id = leader(&nodes).await;
     // Only one node may stand, or a rival could depose the leader that the test writes to.
     nodes.iter().for_each(|node| node.raft.runtime_config().elect(false));
-    write(&nodes[lead], 0..100).await;
+    write(&nodes[leader_id], 0..100).await;
     converge(&nodes.iter().collect::<Vec<_>>(), 100).await;
 
-    let next = (lead + 1) % 3;
-    nodes[lead].net.mute(true);
+    let next = (leader_id + 1) % 3;
+    nodes[leader_id].net.mute(true);
     nodes[next].raft.runtime_config().elect(true);
     until("another leader", || nodes[next].raft.is_leader()).await;
     write(&nodes[next], 100..200).await;
-    nodes[lead].net.mute(false);
+    nodes[leader_id].net.mute(false);
     converge(&nodes.iter().collect::<Vec<_>>(), 200).await;
     stop(nodes).await;
 }
@@ -132,11 +135,11 @@ async fn a_leader_that_falls_silent_is_replaced_and_comes_back() {
 #[tokio::test]
 async fn leadership_is_transferred() {
     let nodes = cluster().await;
-    let lead = leader(&nodes).await;
-    write(&nodes[lead], 0..10).await;
+    let leader_id = leader(&nodes).await;
+    write(&nodes[leader_id], 0..10).await;
     converge(&nodes.iter().collect::<Vec<_>>(), 10).await;
-    let successor = (lead + 1) % 3;
-    nodes[lead].raft.trigger().transfer_leader(nodes[successor].id).await.unwrap();
+    let successor = (leader_id + 1) % 3;
+    nodes[leader_id].raft.trigger().transfer_leader(nodes[successor].id).await.unwrap();
     until("the successor leads", || nodes[successor].raft.is_leader()).await;
     stop(nodes).await;
 }
@@ -145,9 +148,9 @@ async fn leadership_is_transferred() {
 #[tokio::test]
 async fn a_transfer_to_a_dead_node_ends_in_an_election() {
     let mut nodes = cluster().await;
-    let lead = leader(&nodes).await;
-    write(&nodes[lead], 0..10).await;
-    nodes.rotate_left(lead);
+    let leader_id = leader(&nodes).await;
+    write(&nodes[leader_id], 0..10).await;
+    nodes.rotate_left(leader_id);
     let dead = nodes.remove(2);
     let to = dead.id;
     dead.stop().await;
@@ -162,34 +165,34 @@ async fn a_transfer_to_a_dead_node_ends_in_an_election() {
 #[tokio::test]
 async fn an_empty_learner_gets_a_snapshot() {
     let mut nodes = cluster().await;
-    let lead = leader(&nodes).await;
-    write(&nodes[lead], 0..10_000).await;
-    nodes[lead].raft.trigger().snapshot().await.unwrap();
-    until("a snapshot", || nodes[lead].machine.has_snapshot()).await;
+    let leader_id = leader(&nodes).await;
+    write(&nodes[leader_id], 0..10_000).await;
+    nodes[leader_id].raft.trigger().snapshot().await.unwrap();
+    until("a snapshot", || nodes[leader_id].machine.has_snapshot()).await;
     until("a purge", || {
         use openraft::async_runtime::WatchReceiver;
-        nodes[lead].raft.metrics().borrow_watched().purged.is_some()
+        nodes[leader_id].raft.metrics().borrow_watched().purged.is_some()
     })
     .await;
     let learner = Node::start(4, CLUSTER, "test").await;
     // The leader must try again after a failure.
     learner.machine.refuse(true);
-    nodes[lead].raft.add_learner(4, learner.member.clone(), false).await.unwrap();
-    let dialed = || nodes[lead].peers.counts().dialed.load(Relaxed);
+    nodes[leader_id].raft.add_learner(4, learner.member.clone(), false).await.unwrap();
+    let dialed = || nodes[leader_id].peers.counts().dialed.load(Relaxed);
     let before = dialed();
     until("it was refused", || dialed() > before + 3).await;
     assert!(learner.machine.entries().is_empty());
     learner.machine.refuse(false);
     until("it has the snapshot", || learner.machine.has_snapshot()).await;
-    converge(&[&nodes[lead], &learner], 10_000).await;
+    converge(&[&nodes[leader_id], &learner], 10_000).await;
     // The sender counts a snapshot once it has the answer.
-    let sent = || nodes[lead].peers.counts().snapshots_sent.load(Relaxed);
+    let sent = || nodes[leader_id].peers.counts().snapshots_sent.load(Relaxed);
     until("it is answered", || sent() == 1).await;
     assert_eq!(learner.peers.counts().snapshots_received.load(Relaxed), 1);
     let bytes = learner.peers.counts().bytes_received.load(Relaxed);
     assert!(bytes > 5_000_000, "{bytes} bytes");
-    write(&nodes[lead], 10_000..10_100).await;
-    converge(&[&nodes[lead], &learner], 10_100).await;
+    write(&nodes[leader_id], 10_000..10_100).await;
+    converge(&[&nodes[leader_id], &learner], 10_100).await;
     nodes.push(learner);
     stop(nodes).await;
 }

@@ -28,7 +28,7 @@ async fn receive(stream: &mut TcpStream, kind: FrameKind) -> Frame {
     let kinds = [kind, FrameKind::Ping, FrameKind::SnapshotReady, FrameKind::SnapshotWorking];
     let mut input = BytesMut::new();
     loop {
-        match wire::take_frame(&mut input, &kinds).unwrap() {
+        match wire::read_frame(&mut input, &kinds).unwrap() {
             Some(frame) if frame.kind == kind => return frame,
             Some(_) => {}
             None => input.extend([stream.read_u8().await.unwrap()]),
@@ -38,7 +38,7 @@ async fn receive(stream: &mut TcpStream, kind: FrameKind) -> Frame {
 
 async fn answer(stream: &mut TcpStream) -> StreamAppendResult<TypeConfig> {
     let frame = timeout(Duration::from_secs(30), receive(stream, FrameKind::AppendAnswer)).await;
-    wire::read_append_answer(&frame.unwrap().body).unwrap().1
+    wire::read_append_response(&frame.unwrap().body).unwrap().1
 }
 
 /// A node with entries 0 to 5, of which the first is committed.

@@ -10,10 +10,10 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use crate::formats::versions::PROTOCOL_MAX;
-use crate::formats::wire::{self, FrameKind, Hello, Purpose, Reason, UsedBy};
+use crate::formats::wire::{self, FrameKind, Hello, Purpose, RefusalReason, UsedBy};
 use crate::peer::NO_CLUSTER;
 use crate::peer::handshake::check_hello;
-use crate::types::SEATS;
+use crate::types::STABLE_NODE_ID_MODULUS;
 
 use super::node::{CLUSTER, Node, until};
 
@@ -38,7 +38,7 @@ pub(super) async fn connect(node: &Node, hello: &Hello) -> (TcpStream, wire::Fra
     let mut input = BytesMut::new();
     loop {
         if let Some(frame) =
-            wire::take_frame(&mut input, &[FrameKind::Welcome, FrameKind::Refusal]).unwrap()
+            wire::read_frame(&mut input, &[FrameKind::Welcome, FrameKind::Refusal]).unwrap()
         {
             return (stream, frame);
         }
@@ -53,26 +53,37 @@ async fn a_refused_node_learns_nothing() {
     let node = Node::start(1, CLUSTER, "test").await;
     let other = [8; 16];
     let cases = [
-        (Hello { cluster: other, ..hello() }, Reason::Cluster, "0808"),
-        (Hello { cluster: NO_CLUSTER, ..hello() }, Reason::Cluster, "none"),
-        (Hello { name: "prod".to_owned(), ..hello() }, Reason::Name, "\"prod\""),
-        (Hello { name: "prod".to_owned(), version_max: 1, ..hello() }, Reason::Name, "\"prod\""),
-        (Hello { to: 3, ..hello() }, Reason::WrongNode, "wants node 3"),
-        (Hello { from: 1, ..hello() }, Reason::Itself, "node 1"),
+        (Hello { cluster: other, ..hello() }, RefusalReason::Cluster, "0808"),
+        (Hello { cluster: NO_CLUSTER, ..hello() }, RefusalReason::Cluster, "none"),
+        (Hello { name: "prod".to_owned(), ..hello() }, RefusalReason::Name, "\"prod\""),
+        (
+            Hello { name: "prod".to_owned(), version_max: 1, ..hello() },
+            RefusalReason::Name,
+            "\"prod\"",
+        ),
+        (Hello { to: 3, ..hello() }, RefusalReason::WrongNode, "wants node 3"),
+        (Hello { from: 1, ..hello() }, RefusalReason::Itself, "node 1"),
         // Only a node that knows everything else is told this.
-        (Hello { version_min: 70, version_max: 90, ..hello() }, Reason::Version, "70 to 90"),
-        (Hello { version_min: 0, version_max: 0, ..hello() }, Reason::Version, "speaks 2 to"),
+        (Hello { version_min: 70, version_max: 90, ..hello() }, RefusalReason::Version, "70 to 90"),
+        (
+            Hello { version_min: 0, version_max: 0, ..hello() },
+            RefusalReason::Version,
+            "speaks 2 to",
+        ),
     ];
-    for (hello, reason, says) in &cases {
+    for (hello, reason, expected_text) in &cases {
         let logged = check_hello(hello, node.peers.local()).unwrap_err();
         assert_eq!(logged.reason, *reason);
-        assert!(logged.detail.contains(says), "{logged}");
+        assert!(logged.detail.contains(expected_text), "{logged}");
         let (mut stream, frame) = connect(&node, hello).await;
         assert_eq!(frame.kind, FrameKind::Refusal, "{hello:?}");
-        let told = wire::read_refusal(&frame.body).unwrap();
-        let is_version = *reason == Reason::Version;
-        assert_eq!(told.reason, if is_version { Reason::Version } else { Reason::Cluster });
-        assert_eq!(told.detail, "the log of the node that refused says why");
+        let refusal = wire::read_refusal(&frame.body).unwrap();
+        let is_version = *reason == RefusalReason::Version;
+        assert_eq!(
+            refusal.reason,
+            if is_version { RefusalReason::Version } else { RefusalReason::Cluster }
+        );
+        assert_eq!(refusal.detail, "the log of the node that refused says why");
         assert_eq!(stream.read(&mut [0; 8]).await.unwrap(), 0);
     }
     let refused = node.peers.counts().refused.load(Relaxed);
@@ -116,22 +127,28 @@ async fn a_removed_node_is_disconnected_and_refused() {
     let ended = async { while stream.read(&mut [0; 64]).await.unwrap() > 0 {} };
     tokio::time::timeout(Duration::from_secs(2), ended).await.expect("it is disconnected");
     let (_, frame) = connect(&node, &hello()).await;
-    assert_eq!(wire::read_refusal(&frame.body).unwrap().reason, Reason::Removed);
+    assert_eq!(wire::read_refusal(&frame.body).unwrap().reason, RefusalReason::Removed);
     assert_eq!(connect(&node, &Hello { from: 3, ..hello() }).await.1.kind, FrameKind::Welcome);
     node.stop().await;
 }
 
 /// Its certificate names its seat, and so holds for higher numbers too.
 #[tokio::test]
-async fn a_removed_node_cannot_come_back_under_another_number_unless_seats_are_reused() {
+async fn a_removed_node_cannot_come_back_under_another_number_unless_stable_node_ids_are_reused() {
     let node = Node::start(1, CLUSTER, "test").await;
     let local = node.peers.local();
     local.removed.send_modify(|removed| _ = removed.insert(2));
     let refusal = |from| check_hello(&Hello { from, ..hello() }, local).err().map(|why| why.reason);
-    local.members.lock().unwrap().insert(SEATS + 2);
-    assert_eq!([SEATS + 2, 2 * SEATS + 2].map(refusal), [None, Some(Reason::WrongNode)]);
-    local.reuses_seats.store(true, Relaxed);
-    assert_eq!([2, 2 * SEATS + 2].map(refusal), [Some(Reason::Removed), None]);
+    local.members.lock().unwrap().insert(STABLE_NODE_ID_MODULUS + 2);
+    assert_eq!(
+        [STABLE_NODE_ID_MODULUS + 2, 2 * STABLE_NODE_ID_MODULUS + 2].map(refusal),
+        [None, Some(RefusalReason::WrongNode)]
+    );
+    local.reuses_stable_node_ids.store(true, Relaxed);
+    assert_eq!(
+        [2, 2 * STABLE_NODE_ID_MODULUS + 2].map(refusal),
+        [Some(RefusalReason::Removed), None]
+    );
     node.stop().await;
 }
 
@@ -192,13 +209,13 @@ async fn invalid_bytes_end_only_their_own_connection() {
     }
     let (_stream, frame) = connect(&node, &hello()).await;
     assert_eq!(frame.kind, FrameKind::Welcome);
-    assert!(node.peers.counts().broken.load(Relaxed) > 50);
+    assert!(node.peers.counts().protocol_errors.load(Relaxed) > 50);
     assert!(!node.raft.is_leader());
     node.stop().await;
 }
 
 #[tokio::test]
-async fn silent_connections_are_closed_and_block_nobody() {
+async fn idle_connections_are_closed_and_block_nobody() {
     let node = Node::start(1, CLUSTER, "test").await;
     let mut silent = Vec::new();
     for _ in 0..200 {

@@ -147,19 +147,19 @@ async fn a_silent_peer_is_noticed() {
 async fn a_question_has_one_reply_or_an_error() {
     let [one, two] = two().await;
     let question = Bytes::from_static(b"what time is it");
-    let reply = one.peers.ask(2, question.clone()).await.unwrap();
+    let reply = one.peers.request(2, question.clone()).await.unwrap();
     assert_eq!(reply[..question.len()], question[..]);
     assert_eq!(reply[question.len()..], 1u64.to_le_bytes());
-    let asks = (0..200).map(|_| one.peers.ask(2, question.clone()));
+    let requests = (0..200).map(|_| one.peers.request(2, question.clone()));
     let mut replies = 0;
-    for asked in futures_util::future::join_all(asks).await {
-        match asked {
+    for response in futures_util::future::join_all(requests).await {
+        match response {
             Ok(_) => replies += 1,
             Err(error) => assert_eq!(error.kind(), std::io::ErrorKind::WouldBlock),
         }
     }
     assert!(replies >= 64, "{replies} replies");
-    let kind = async |node, question| one.peers.ask(node, question).await.unwrap_err().kind();
+    let kind = async |node, question| one.peers.request(node, question).await.unwrap_err().kind();
     assert_eq!(kind(9, question.clone()).await, std::io::ErrorKind::NotFound);
     let long = Bytes::from(vec![0; 20_000]);
     assert_eq!(kind(2, long).await, std::io::ErrorKind::InvalidInput);

@@ -46,7 +46,7 @@ impl Net for Cuttable {
         Box::pin(async move {
             let (cuts, is_mute) = (Arc::clone(&self.cuts), Arc::clone(&self.is_mute));
             let stream = self.tcp.connect(node, address).await?;
-            Ok(Box::new(CuttableStream { made: cuts.load(Relaxed), cuts, is_mute, stream })
+            Ok(Box::new(CuttableStream { created: cuts.load(Relaxed), cuts, is_mute, stream })
                 as Stream)
         })
     }
@@ -57,7 +57,7 @@ impl Net for Cuttable {
 }
 
 struct CuttableStream {
-    made: u64,
+    created: u64,
     cuts: Arc<AtomicU64>,
     is_mute: Arc<AtomicBool>,
     stream: Stream,
@@ -65,7 +65,7 @@ struct CuttableStream {
 
 impl CuttableStream {
     fn check(&self) -> Poll<io::Result<()>> {
-        if self.cuts.load(Relaxed) != self.made {
+        if self.cuts.load(Relaxed) != self.created {
             return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into()));
         }
         if self.is_mute.load(Relaxed) { Poll::Pending } else { Poll::Ready(Ok(())) }
@@ -131,10 +131,10 @@ impl TestInbox {
     pub(super) fn link(&self, peer: NodeId) -> Option<u64> {
         let events = self.events.lock().unwrap();
         events.iter().rev().find_map(|event| match event {
-            InboxEvent::Up(of, LinkDirection::Out, connection) if *of == peer => {
+            InboxEvent::Up(link_peer, LinkDirection::Out, connection) if *link_peer == peer => {
                 Some(Some(*connection))
             }
-            InboxEvent::Down(of, LinkDirection::Out, _) if *of == peer => Some(None),
+            InboxEvent::Down(link_peer, LinkDirection::Out, _) if *link_peer == peer => Some(None),
             _ => None,
         })?
     }
@@ -154,15 +154,15 @@ impl PeerHandler for TestInbox {
             .then(|| Box::pin(async move { headroom.notified().await }) as BoxFuture<'static, ()>)
     }
 
-    fn on_link_up(&self, peer: NodeId, way: LinkDirection, connection: u64) {
-        self.events.lock().unwrap().push(InboxEvent::Up(peer, way, connection));
+    fn on_link_up(&self, peer: NodeId, direction: LinkDirection, connection: u64) {
+        self.events.lock().unwrap().push(InboxEvent::Up(peer, direction, connection));
     }
 
-    fn on_link_down(&self, peer: NodeId, way: LinkDirection, connection: u64) {
-        self.events.lock().unwrap().push(InboxEvent::Down(peer, way, connection));
+    fn on_link_down(&self, peer: NodeId, direction: LinkDirection, connection: u64) {
+        self.events.lock().unwrap().push(InboxEvent::Down(peer, direction, connection));
     }
 
-    fn answer_peer_request(&self, from: crate::peer::Caller, question: Bytes) -> Bytes {
+    fn handle_request(&self, from: crate::peer::Caller, question: Bytes) -> Bytes {
         let mut reply = question.to_vec();
         reply.extend_from_slice(&from.node.to_le_bytes());
         reply.into()

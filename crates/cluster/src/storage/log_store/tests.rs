@@ -178,7 +178,7 @@ fn long_reads_come_in_parts() {
             assert!(all.into_iter().eq((5..entries).map(entry)));
 
             // Regression: a node that caught up held all entries that it had not applied yet.
-            let mut store = store.clone().deferring_data();
+            let mut store = store.clone().with_deferred_data();
             assert_eq!(store.limited_get_log_entries(3, entries).await.unwrap(), part);
             let all: Vec<_> = store.entries_stream(5..).await.try_collect().await.unwrap();
             assert_eq!(store.try_get_log_entries(5..).await.unwrap(), all);
@@ -186,11 +186,11 @@ fn long_reads_come_in_parts() {
             let mut ahead = std::collections::VecDeque::new();
             for (deferred, following) in all.iter().zip((0..all.len()).rev()) {
                 assert_eq!(deferred.payload, EntryPayload::Normal(EncodedEntry(Bytes::new())));
-                let whole = store.complete(deferred.log_id, following, &mut ahead).await.unwrap();
+                let whole = store.load_data(deferred.log_id, following, &mut ahead).await.unwrap();
                 assert_eq!(whole, entry(deferred.log_id.index));
                 assert!(ahead.len() < part.len());
             }
-            assert!(store.complete(entry(entries).log_id, 0, &mut ahead).await.is_err());
+            assert!(store.load_data(entry(entries).log_id, 0, &mut ahead).await.is_err());
         });
     }
 }

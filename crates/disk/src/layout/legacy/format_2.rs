@@ -17,7 +17,7 @@ fn missing_words(kind: SectionKind) -> &'static [u64] {
 }
 
 /// Bytes of a record in format 2, for the kinds that had shorter ones.
-pub(in crate::layout) fn short_record_bytes(kind: SectionKind) -> Option<usize> {
+pub(in crate::layout) fn legacy_record_bytes(kind: SectionKind) -> Option<usize> {
     let today = match kind {
         SectionKind::Sessions => SESSION_BYTES,
         SectionKind::SessionPermits => SESSION_PERMIT_BYTES,
@@ -28,7 +28,7 @@ pub(in crate::layout) fn short_record_bytes(kind: SectionKind) -> Option<usize> 
 
 /// The payload of a section with records of today's length. `None`: it has them already.
 pub(in crate::layout) fn widen(kind: SectionKind, records: u32, payload: &[u8]) -> Option<Vec<u8>> {
-    let record_bytes = short_record_bytes(kind)
+    let record_bytes = legacy_record_bytes(kind)
         .filter(|record_bytes| record_bytes * records as usize == payload.len())?;
     let mut wide = Vec::new();
     for record in payload.chunks_exact(record_bytes) {

@@ -17,14 +17,14 @@ use crate::billing::totals::{SeriesId, Total, Window};
 use crate::kinds::USED_MAX;
 use crate::quota::UNITS_MAX;
 
-use super::grant::{Breakdown, Grant, REFUNDABLE_FOR, REMEMBERED_FOR};
+use super::grant::{Breakdown, Grant, ID_RETENTION_SECS, REFUNDABLE_SECS};
 use super::index::GrantIndex;
 
 /// A balance remembers what it has paid in this many windows. No reservation is older.
 pub(super) const WINDOWS_MAX: usize = 2;
 
 /// A grant that is used up is forgotten after this many seconds.
-const USED_UP_KEPT_FOR: u32 = REFUNDABLE_FOR + REMEMBERED_FOR;
+const EXHAUSTED_RETENTION_SECS: u32 = REFUNDABLE_SECS + ID_RETENTION_SECS;
 
 /// Units that one grant has paid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -54,9 +54,9 @@ pub struct Balance {
     /// are never refused or erased.
     pub(super) paid: Vec<Total>,
     /// The sum of the grants that are forgotten.
-    pub(super) forgotten: Breakdown,
+    pub(super) pruned: Breakdown,
     /// Expiries up to this second have been looked at.
-    pub(super) tidied_at: u32,
+    pub(super) pruned_at: u32,
     /// Whether a notice has said that the balance is low, and no grant has lifted it since.
     pub(super) is_low: bool,
     /// The earliest second at which a grant may be forgotten for being used up. No charge or
@@ -81,8 +81,8 @@ impl Balance {
             debt: 0,
             draws: Vec::new(),
             paid: Vec::new(),
-            forgotten: Breakdown::default(),
-            tidied_at: 0,
+            pruned: Breakdown::default(),
+            pruned_at: 0,
             is_low: false,
             review_at: None,
             index: GrantIndex::default(),
@@ -100,8 +100,8 @@ impl Balance {
     }
 
     /// The sum of the grants that ended too long ago to be listed.
-    pub fn forgotten(&self) -> Breakdown {
-        self.forgotten
+    pub fn pruned(&self) -> Breakdown {
+        self.pruned
     }
 
     /// Whether it belongs to no customer, and only remembers an id that was revoked before its
@@ -112,16 +112,17 @@ impl Balance {
 
     /// The sum of all that the customer was ever granted.
     pub fn breakdown(&self, now: u32) -> Breakdown {
-        self.grants.iter().fold(self.forgotten + self.breakdown_of_debt(), |sum, grant| {
-            sum + grant.breakdown(now)
-        })
+        self.grants
+            .iter()
+            .fold(self.pruned + self.debt_breakdown(), |sum, grant| sum + grant.breakdown(now))
     }
 
     /// The sum of the grants that are neither expired nor revoked. Answers show it as the quota and
     /// its use.
     #[inline]
     pub fn running(&self, now: u32) -> Breakdown {
-        let left = self.payers(now).map(Grant::unused).fold(0, u64::saturating_add).min(USED_MAX);
+        let left =
+            self.paying_grants(now).map(Grant::unused).fold(0, u64::saturating_add).min(USED_MAX);
         let granted = self.index.granted(now).min(UNITS_MAX).max(left);
         let balance = left.cast_signed() - self.debt.cast_signed();
         Breakdown { granted, used: granted - left + self.debt, balance, ..Breakdown::default() }
@@ -130,16 +131,16 @@ impl Balance {
     /// The grants that can pay for what was asked at `second`, in the order in which they expire,
     /// and among equals the oldest first.
     #[inline]
-    pub(crate) fn payers(&self, second: u32) -> impl Iterator<Item = &Grant> {
+    pub(crate) fn paying_grants(&self, second: u32) -> impl Iterator<Item = &Grant> {
         self.index.payers(second).map(|position| &self.grants[position])
     }
 
     /// The last expiry of a grant up to `second`, or 0.
-    pub(crate) fn lapsed_until(&self, second: u32) -> u32 {
-        self.index.lapsed_until(second)
+    pub(crate) fn last_expiry_until(&self, second: u32) -> u32 {
+        self.index.last_expiry_until(second)
     }
 
-    fn breakdown_of_debt(&self) -> Breakdown {
+    fn debt_breakdown(&self) -> Breakdown {
         Breakdown { used: self.debt, balance: -self.debt.cast_signed(), ..Breakdown::default() }
     }
 
@@ -176,21 +177,21 @@ impl Balance {
         self.reindex();
 
         // Each open grant may add a draw, and a check must not allocate.
-        self.draws.reserve_exact(self.payers(now).count());
+        self.draws.reserve_exact(self.paying_grants(now).count());
         self.spend(debt, now, |_, _| {});
     }
 
-    /// Takes units from the [payers](Balance::payers) of `asked_at`, and passes each to `has_paid`
+    /// Takes units from the [payers](Balance::paying_grants) of `asked_at`, and passes each to `has_paid`
     /// with its part. The rest becomes debt.
     #[inline]
     pub(super) fn spend(
         &mut self,
         mut units: u64,
-        asked_at: u32,
+        requested_at: u32,
         mut has_paid: impl FnMut(&mut Grant, Draw),
     ) {
         while units > 0 {
-            let Some(position) = self.index.payers(asked_at).next() else { break };
+            let Some(position) = self.index.payers(requested_at).next() else { break };
             let grant = &mut self.grants[position];
             debug_assert!(grant.revoked_at.is_none(), "a revoked grant pays nothing");
 
@@ -200,7 +201,7 @@ impl Balance {
             push_draw(&mut self.draws, draw);
             has_paid(grant, draw);
             if grant.unused() == 0 {
-                self.index.remove_first_payer(asked_at);
+                self.index.remove_first_payer(requested_at);
             }
         }
         self.debt = self.debt.saturating_add(units).min(USED_MAX);
@@ -210,7 +211,7 @@ impl Balance {
     /// balance has paid since the end of their window.
     pub(super) fn refund(&mut self, units: u64, paid_later: u64, now: u32) -> u64 {
         // Debt is the last thing that was charged, so it goes before any draw.
-        let mut left = units - self.forgive(units);
+        let mut left = units - self.reduce_debt(units);
         left -= self.undo_draws(left, paid_later, now, |_| true);
 
         // If that was not enough, the skipped draws give the rest.
@@ -220,7 +221,7 @@ impl Balance {
     }
 
     /// Lowers the debt by up to `units`, and returns by how many.
-    pub(super) fn forgive(&mut self, units: u64) -> u64 {
+    pub(super) fn reduce_debt(&mut self, units: u64) -> u64 {
         let forgiven = units.min(self.debt);
         self.debt -= forgiven;
         forgiven
@@ -255,8 +256,8 @@ impl Balance {
                 let returned = left.min(draw.units - skipped);
                 draw.units -= returned;
                 grant.used -= returned;
-                if returned > 0 && grant.unused() > 0 && !grant.is_long_used_up(now) {
-                    grant.used_up_at = None;
+                if returned > 0 && grant.unused() > 0 && !grant.is_past_refund_period(now) {
+                    grant.exhausted_at = None;
                 }
                 left -= returned;
             }
@@ -270,7 +271,7 @@ impl Balance {
     }
 
     /// Adds to what the balance has paid in a window. A refund is negative, and stops at zero.
-    pub(super) fn note_paid(&mut self, window: Window, units: i64) {
+    pub(super) fn record_paid(&mut self, window: Window, units: i64) {
         match self.paid.binary_search_by_key(&window, |paid| paid.window) {
             Ok(index) => {
                 self.paid[index].units = self.paid[index].units.saturating_add(units).max(0)
@@ -289,26 +290,26 @@ impl Balance {
     /// When a grant next expires or is forgotten.
     pub(super) fn due_at(&self) -> Option<u32> {
         let expiries = self.grants.iter().filter_map(|grant| grant.expires_at);
-        let coming = expiries.filter(|expires_at| *expires_at > self.tidied_at);
-        coming.chain(self.grants.iter().filter_map(Grant::forgotten_at)).chain(self.review_at).min()
+        let coming = expiries.filter(|expires_at| *expires_at > self.pruned_at);
+        coming.chain(self.grants.iter().filter_map(Grant::prunable_at)).chain(self.review_at).min()
     }
 
     /// Dates the grants that are used up and have no date for that, and sets `review_at`.
-    pub(super) fn review(&mut self, now: u32) {
+    pub(super) fn mark_exhausted_grants(&mut self, now: u32) {
         for grant in self.grants.iter_mut().filter(|grant| grant.unused() == 0) {
-            grant.used_up_at.get_or_insert(now);
+            grant.exhausted_at.get_or_insert(now);
         }
-        let earliest = self.grants.iter().map(|grant| grant.used_up_at.unwrap_or(now)).min();
-        self.review_at = earliest.and_then(|since| since.checked_add(USED_UP_KEPT_FOR));
+        let earliest = self.grants.iter().map(|grant| grant.exhausted_at.unwrap_or(now)).min();
+        self.review_at = earliest.and_then(|since| since.checked_add(EXHAUSTED_RETENTION_SECS));
     }
 
     /// Call it after any change of the grants but a charge.
     pub(super) fn reindex(&mut self) {
-        self.index = GrantIndex::of(&self.grants);
+        self.index = GrantIndex::new(&self.grants);
     }
 
     /// The balance as it would be if these grants had paid, and `debt` were left.
-    pub(crate) fn after(&self, draws: &[Draw], debt: u64) -> Self {
+    pub(crate) fn with_draws(&self, draws: &[Draw], debt: u64) -> Self {
         let mut after = self.clone();
         for draw in draws {
             if let Ok(index) = self.grants.binary_search_by_key(&draw.grant, |grant| grant.number) {
@@ -322,16 +323,18 @@ impl Balance {
     }
 
     /// Removes and returns the grants that ended long ago.
-    pub(super) fn tidy(&mut self, now: u32) -> Vec<Grant> {
-        self.tidied_at = now;
+    pub(super) fn prune(&mut self, now: u32) -> Vec<Grant> {
+        self.pruned_at = now;
         let is_old = |grant: &mut Grant| {
-            grant.forgotten_at().is_some_and(|at| at <= now)
-                || grant.used_up_at.is_some_and(|at| now.saturating_sub(at) >= USED_UP_KEPT_FOR)
+            grant.prunable_at().is_some_and(|at| at <= now)
+                || grant
+                    .exhausted_at
+                    .is_some_and(|at| now.saturating_sub(at) >= EXHAUSTED_RETENTION_SECS)
         };
         let old: Vec<Grant> = self.grants.extract_if(.., is_old).collect();
 
         for grant in &old {
-            self.forgotten = self.forgotten + grant.breakdown(now);
+            self.pruned = self.pruned + grant.breakdown(now);
         }
         self.draws.retain(|draw| old.binary_search_by_key(&draw.grant, |old| old.number).is_err());
         self.reindex();

@@ -4,10 +4,10 @@ use alloc::boxed::Box;
 use core::ops::Add;
 
 /// An id is remembered for this many seconds after its grant has ended.
-pub const REMEMBERED_FOR: u32 = 400 * 86_400;
+pub const ID_RETENTION_SECS: u32 = 400 * 86_400;
 
 /// A grant ends once it has been used up for this many seconds.
-pub(super) const REFUNDABLE_FOR: u32 = 400 * 86_400;
+pub(super) const REFUNDABLE_SECS: u32 = 400 * 86_400;
 
 /// One lot of prepaid credits, with an id and perhaps an expiry. Times are seconds since the epoch.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -22,7 +22,7 @@ pub struct Grant {
     pub amount: u64,
     /// What it has paid, less refunds.
     pub used: u64,
-    /// The largest number that a [partial revocation](super::Order::RevokePart) has named.
+    /// The largest number that a [partial revocation](super::CreditChange::RevokePart) has named.
     pub refunded: u64,
     /// When the order for the grant was accepted.
     pub granted_at: u32,
@@ -31,7 +31,7 @@ pub struct Grant {
     /// When the grant was revoked. A grant that has expired cannot be revoked any more.
     pub revoked_at: Option<u32>,
     /// Since when it has had nothing left.
-    pub used_up_at: Option<u32>,
+    pub exhausted_at: Option<u32>,
 }
 
 /// What has become of granted units: granted = used + expired + revoked + balance.
@@ -51,24 +51,24 @@ pub struct Breakdown {
 
 /// How much of a grant a revocation takes back.
 #[derive(Clone, Copy)]
-pub(super) enum Extent {
+pub(super) enum RevocationExtent {
     Whole,
     /// See [`Grant::refunded`].
     Part(u64),
 }
 
 impl Grant {
-    pub(super) fn revoke(&mut self, extent: Extent, now: u32) {
+    pub(super) fn revoke(&mut self, extent: RevocationExtent, now: u32) {
         match extent {
-            Extent::Whole => self.revoked_at = Some(now),
-            Extent::Part(refunded) => self.refunded = self.refunded.max(refunded),
+            RevocationExtent::Whole => self.revoked_at = Some(now),
+            RevocationExtent::Part(refunded) => self.refunded = self.refunded.max(refunded),
         }
     }
 
     /// Whether at least so much was revoked before.
-    pub(super) fn is_revoked_to(&self, extent: Extent) -> bool {
+    pub(super) fn is_revoked_to(&self, extent: RevocationExtent) -> bool {
         self.revoked_at.is_some()
-            || matches!(extent, Extent::Part(refunded) if refunded <= self.refunded)
+            || matches!(extent, RevocationExtent::Part(refunded) if refunded <= self.refunded)
     }
 
     /// Whether the grant has expired, is revoked, or was used up long ago. Until then, a refund
@@ -76,11 +76,11 @@ impl Grant {
     pub fn has_ended(&self, now: u32) -> bool {
         self.revoked_at.is_some()
             || self.expires_at.is_some_and(|expires_at| expires_at <= now)
-            || self.is_long_used_up(now)
+            || self.is_past_refund_period(now)
     }
 
-    pub(super) fn is_long_used_up(&self, now: u32) -> bool {
-        self.used_up_at.is_some_and(|since| since.saturating_add(REFUNDABLE_FOR) <= now)
+    pub(super) fn is_past_refund_period(&self, now: u32) -> bool {
+        self.exhausted_at.is_some_and(|since| since.saturating_add(REFUNDABLE_SECS) <= now)
     }
 
     /// Whether it only remembers a revocation that came before its grant.
@@ -89,7 +89,7 @@ impl Grant {
     }
 
     /// Whether it only remembers a partial revocation, so that its grant may still come.
-    pub(super) fn is_awaited(&self) -> bool {
+    pub(super) fn is_placeholder(&self) -> bool {
         self.is_tombstone() && self.revoked_at.is_none()
     }
 
@@ -104,7 +104,7 @@ impl Grant {
     }
 
     /// What it can still pay.
-    pub fn left(&self, now: u32) -> u64 {
+    pub fn remaining(&self, now: u32) -> u64 {
         if self.has_ended(now) { 0 } else { self.unused() }
     }
 
@@ -123,10 +123,13 @@ impl Grant {
 
     /// When the id may be used again after an expiry or a revocation. An order that arrived after
     /// its own expiry may be repeated too, so for it the time counts from its arrival.
-    pub(super) fn forgotten_at(&self) -> Option<u32> {
-        let ends_at =
-            if self.is_awaited() { self.granted_at } else { self.revoked_at.or(self.expires_at)? };
-        Some(ends_at.max(self.granted_at).saturating_add(REMEMBERED_FOR))
+    pub(super) fn prunable_at(&self) -> Option<u32> {
+        let ends_at = if self.is_placeholder() {
+            self.granted_at
+        } else {
+            self.revoked_at.or(self.expires_at)?
+        };
+        Some(ends_at.max(self.granted_at).saturating_add(ID_RETENTION_SECS))
     }
 }
 

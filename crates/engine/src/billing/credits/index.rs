@@ -32,7 +32,7 @@ struct Expiry {
 }
 
 impl GrantIndex {
-    pub(super) fn of(grants: &[Grant]) -> Self {
+    pub(super) fn new(grants: &[Grant]) -> Self {
         let mut payers = Vec::with_capacity(grants.len());
         for (position, grant) in (0..).zip(grants).filter(|(_, grant)| grant.revoked_at.is_none()) {
             payers.push(Payer { expires_at: grant.expires_at.unwrap_or(NEVER), position });
@@ -53,7 +53,7 @@ impl GrantIndex {
 
         payers.retain(|payer| {
             let grant = &grants[payer.position as usize];
-            grant.unused() > 0 && grant.used_up_at.is_none()
+            grant.unused() > 0 && grant.exhausted_at.is_none()
         });
         payers.shrink_to_fit();
         Self { unused: payers, expiries }
@@ -77,7 +77,7 @@ impl GrantIndex {
     }
 
     /// The last expiry up to `second`, or 0.
-    pub(super) fn lapsed_until(&self, second: u32) -> u32 {
+    pub(super) fn last_expiry_until(&self, second: u32) -> u32 {
         self.expiries[..self.past_expiries(second)].last().map_or(0, |expiry| expiry.at)
     }
 

@@ -1,21 +1,25 @@
 //! Balances under the rules of data format 6, where a reservation is charged its estimate. They
-//! apply until [holds have begun](crate::state::State::have_holds_begun), and to the reservations
+//! apply until [holds have begun](crate::state::State::are_holds_enabled), and to the reservations
 //! that are open then.
 
 use crate::quota::UNITS_MAX;
 
 use super::balance::{Balance, Draw};
-use super::order::{GRANTS_MAX, OrderError};
+use super::change::{CreditChangeError, GRANTS_MAX};
 
 /// The most balances that are tidied at one entry of the log.
-pub(super) const TIDIED_MAX: usize = 1024;
+pub(super) const PRUNED_MAX: usize = 1024;
 
 /// Checks the maxima that count used-up [grants](crate::billing::credits::Grant) too.
-pub(super) fn check_capacity(balance: &Balance, amount: u64, now: u32) -> Result<(), OrderError> {
+pub(super) fn check_capacity(
+    balance: &Balance,
+    amount: u64,
+    now: u32,
+) -> Result<(), CreditChangeError> {
     if balance.grants.len() >= GRANTS_MAX {
-        Err(OrderError::TooManyRemembered)
+        Err(CreditChangeError::TooManyRetained)
     } else if balance.running(now).granted > UNITS_MAX - amount {
-        Err(OrderError::TooManyUnits)
+        Err(CreditChangeError::TooManyUnits)
     } else {
         Ok(())
     }
@@ -39,7 +43,7 @@ pub(super) fn refund_estimate(
         left -= lapsed;
     }
 
-    left -= balance.forgive(left);
+    left -= balance.reduce_debt(left);
 
     // The other units were live credits. They must not lapse with an ended grant that has paid for
     // another request.

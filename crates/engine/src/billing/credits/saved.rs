@@ -7,7 +7,7 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 use crate::billing::totals::{SeriesId, page_of};
-use crate::fields::take_key;
+use crate::fields::read_key;
 use crate::key::Key;
 use crate::sip::Sip;
 
@@ -35,11 +35,11 @@ impl SavedCredits {
 
     /// All balances, in the order of their keys.
     pub fn iter(&self) -> impl Iterator<Item = (Key, &Balance)> {
-        self.starting_at(0)
+        self.iter_from_page(0)
     }
 
     /// The balances from the [page](page_of) with this number on, in the order of their keys.
-    pub fn starting_at(&self, number: usize) -> impl Iterator<Item = (Key, &Balance)> {
+    pub fn iter_from_page(&self, number: usize) -> impl Iterator<Item = (Key, &Balance)> {
         let pages = self.pages.range(number..);
         pages.flat_map(|(_, page)| page.sorted()).map(|(key, balance)| (*key, &**balance))
     }
@@ -56,12 +56,12 @@ impl SavedCredits {
 
     /// Reads the [ages](Balance::encode_ages) of a balance that was inserted before.
     pub fn decode_ages(&mut self, bytes: &mut &[u8]) -> Option<()> {
-        self.get_mut(take_key(bytes)?)?.decode_ages(bytes)
+        self.get_mut(read_key(bytes)?)?.decode_ages(bytes)
     }
 
     /// Reads the [revoked parts](Balance::encode_revoked_parts) of such a balance.
     pub fn decode_revoked_parts(&mut self, bytes: &mut &[u8]) -> Option<()> {
-        self.get_mut(take_key(bytes)?)?.decode_revoked_parts(bytes)
+        self.get_mut(read_key(bytes)?)?.decode_revoked_parts(bytes)
     }
 
     fn get_mut(&mut self, key: Key) -> Option<&mut Balance> {

@@ -14,13 +14,13 @@ use alloc::vec::Vec;
 use smallvec::SmallVec;
 
 use crate::billing::totals::SeriesId;
-use crate::fields::take_word;
+use crate::fields::read_u64;
 use crate::key::Key;
 use crate::sip::Sip;
 use crate::sync::{AtomicBool, Mutex, MutexGuard, Ordering, PoisonError};
 
 pub use sum::CustomerHolds;
-pub(crate) use sum::{HoldTerms, LargerQuota, Links};
+pub(crate) use sum::{ChainLinks, HoldTerms, QuotaUpgrade};
 
 /// Customers are spread over this many pages, each with its own lock.
 const PAGES: usize = 1024;
@@ -45,7 +45,7 @@ pub(crate) struct HoldId {
 pub(crate) struct Holds {
     pages: Box<[Mutex<Page>; PAGES]>,
     /// Relaxed: it changes only on the thread that applies the log.
-    have_begun: AtomicBool,
+    is_enabled: AtomicBool,
 }
 
 /// The customers that one command has locked.
@@ -62,7 +62,7 @@ pub struct SavedHolds {
 }
 
 impl CustomerId {
-    pub(crate) fn of(series: SeriesId, key: Key) -> Self {
+    pub(crate) fn new(series: SeriesId, key: Key) -> Self {
         Self(series.subject_hash(key))
     }
 
@@ -80,17 +80,17 @@ impl CustomerId {
 impl Holds {
     pub(crate) fn new() -> Self {
         let pages = Box::new([const { Mutex::new(None) }; PAGES]);
-        Self { pages, have_begun: AtomicBool::new(true) }
+        Self { pages, is_enabled: AtomicBool::new(true) }
     }
 
-    /// See [`State::have_holds_begun`](crate::state::State::have_holds_begun).
+    /// See [`State::are_holds_enabled`](crate::state::State::are_holds_enabled).
     #[inline]
-    pub(crate) fn have_begun(&self) -> bool {
-        self.have_begun.load(Ordering::Relaxed)
+    pub(crate) fn is_enabled(&self) -> bool {
+        self.is_enabled.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn set_begun(&self, have_begun: bool) {
-        self.have_begun.store(have_begun, Ordering::Relaxed);
+    pub(crate) fn set_enabled(&self, have_begun: bool) {
+        self.is_enabled.store(have_begun, Ordering::Relaxed);
     }
 
     /// Locks one customer, until the result is dropped.
@@ -152,7 +152,7 @@ impl<'h> LockedCustomers<'h> {
     }
 
     /// Changes the holds of a locked customer.
-    pub(crate) fn change<T>(
+    pub(crate) fn update<T>(
         &mut self,
         customer: CustomerId,
         change: impl FnOnce(&mut CustomerHolds) -> T,
@@ -176,11 +176,11 @@ impl<'h> LockedCustomers<'h> {
     }
 
     /// Gives a larger quota to the holds that it is for.
-    pub(crate) fn pass_on(&mut self, larger: LargerQuota) {
+    pub(crate) fn propagate_upgrade(&mut self, larger: QuotaUpgrade) {
         for position in 0..self.customers.len() {
             let customer = self.customers[position];
-            if self.get(customer).is_some_and(|holds| holds.would_take(larger)) {
-                self.change(customer, |holds| holds.take_quota(larger));
+            if self.get(customer).is_some_and(|holds| holds.would_upgrade(larger)) {
+                self.update(customer, |holds| holds.apply_upgrade(larger));
             }
         }
     }
@@ -206,7 +206,7 @@ impl SavedHolds {
 
     /// Adds the customer whose record is at the front of `bytes`. `None`: it is not valid.
     pub fn decode(&mut self, bytes: &mut &[u8]) -> Option<()> {
-        let customer = CustomerId(take_word(bytes)?);
+        let customer = CustomerId(read_u64(bytes)?);
         let holds = CustomerHolds::decode(bytes)?;
         let page = self.pages.entry(customer.page()).or_default();
         page.get_or_insert_default().insert(customer, holds);

@@ -2,9 +2,9 @@
 
 use alloc::vec::Vec;
 
-use crate::billing::holds::{CustomerId, Links};
-use crate::billing::totals::{Window, seconds_of};
-use crate::charge::{CHARGES_MAX, Charge, ChargeOn, Effect, Link, Sharing};
+use crate::billing::holds::{ChainLinks, CustomerId};
+use crate::billing::totals::{Window, to_epoch_secs};
+use crate::charge::{CHARGES_MAX, ChainPosition, Charge, ChargeOn, CostSharing, Effect};
 use crate::decision::Reading;
 use crate::time::Now;
 
@@ -12,7 +12,7 @@ const _: () = assert!(CHARGES_MAX <= u64::BITS as usize);
 
 /// Some positions among the charges of a command. As an iterator, it begins with the lowest.
 #[derive(Clone, Copy, Default)]
-pub(crate) struct Positions(u64);
+pub(crate) struct PositionSet(u64);
 
 /// One customer's split chain in one window.
 #[derive(Clone, Copy)]
@@ -28,7 +28,7 @@ pub(crate) struct SplitChain<'c> {
     pub(crate) customer: Option<CustomerId>,
 }
 
-impl Positions {
+impl PositionSet {
     #[inline]
     pub(crate) fn insert(&mut self, position: usize) {
         self.0 |= 1 << position;
@@ -45,12 +45,12 @@ impl Positions {
         self.0.trailing_zeros() as usize
     }
 
-    pub(crate) fn pick(self, charges: &[Charge]) -> Links {
+    pub(crate) fn select(self, charges: &[Charge]) -> ChainLinks {
         self.map(|position| charges[position]).collect()
     }
 }
 
-impl Iterator for Positions {
+impl Iterator for PositionSet {
     type Item = usize;
 
     #[inline]
@@ -67,24 +67,27 @@ impl<'c> SplitChain<'c> {
     }
 
     /// The chain in the window that runs at `now`.
-    pub(crate) fn running(links: &'c [Charge], now: Now) -> Self {
-        let second = seconds_of(now.calendar());
+    pub(crate) fn current(links: &'c [Charge], now: Now) -> Self {
+        let second = to_epoch_secs(now.calendar());
         Self::new(links, links.iter().find_map(|link| Window::at(link, second)))
     }
 
     /// The chain of a reservation that was made at `second`.
-    pub(crate) fn reserved(links: &'c [Charge], second: u32) -> Self {
-        Self { reserved_at: Some(second), ..Self::new(links, links.iter().find_map(Window::first)) }
+    pub(crate) fn for_reservation(links: &'c [Charge], second: u32) -> Self {
+        Self {
+            reserved_at: Some(second),
+            ..Self::new(links, links.iter().find_map(Window::resolved_for))
+        }
     }
 
-    pub(crate) fn is_running(&self, now: Now) -> bool {
-        self.window.is_some_and(|window| seconds_of(now.calendar()) < window.ends_at)
+    pub(crate) fn is_current(&self, now: Now) -> bool {
+        self.window.is_some_and(|window| to_epoch_secs(now.calendar()) < window.ends_at)
     }
 
     /// The second that decides which [grants](crate::billing::credits::Grant) pay. A repair of the
     /// clock may have set `now` back.
-    pub(super) fn asked_at(&self, now: Now) -> u32 {
-        seconds_of(now.calendar()).min(self.reserved_at.unwrap_or(u32::MAX))
+    pub(super) fn requested_at(&self, now: Now) -> u32 {
+        to_epoch_secs(now.calendar()).min(self.reserved_at.unwrap_or(u32::MAX))
     }
 }
 
@@ -97,12 +100,12 @@ pub fn has_payment(charges: &[Charge]) -> bool {
 /// For each split chain, the positions of its links. A command with more than [`CHARGES_MAX`]
 /// charges is refused, so further ones are ignored.
 #[inline]
-pub(crate) fn split_chains(charges: &[Charge]) -> impl Iterator<Item = Positions> {
+pub(crate) fn split_chains(charges: &[Charge]) -> impl Iterator<Item = PositionSet> {
     let charges = &charges[..charges.len().min(CHARGES_MAX)];
-    let mut seen = Positions::default();
+    let mut seen = PositionSet::default();
     charges.iter().enumerate().filter_map(move |(first, first_link)| {
         let chain = first_link.on.split_chain().filter(|_| !seen.contains(first))?;
-        let mut links = Positions::default();
+        let mut links = PositionSet::default();
         for (position, charge) in (first..).zip(&charges[first..]) {
             if charge.on.split_chain() == Some(chain) {
                 links.insert(position);
@@ -114,14 +117,14 @@ pub(crate) fn split_chains(charges: &[Charge]) -> impl Iterator<Item = Positions
 }
 
 /// Lets one link pay the whole cost in each split chain that has a link in shadow mode. Until
-/// [holds have begun](crate::state::State::have_holds_begun), a member of the cluster may run a
+/// [holds have begun](crate::state::State::are_holds_enabled), a member of the cluster may run a
 /// release that would enforce that link.
 pub fn unsplit_shadowed(charges: &mut [Charge]) {
     for position in 0..charges.len() {
         let Charge { on, effect, .. } = charges[position];
         let Some(chain) = on.split_chain().filter(|_| effect == Effect::Shadow) else { continue };
         for link in charges.iter_mut().filter(|link| link.on.split_chain() == Some(chain)) {
-            *link = link.sharing(Sharing::Whole);
+            *link = link.with_sharing(CostSharing::Whole);
         }
     }
 }
@@ -129,7 +132,7 @@ pub fn unsplit_shadowed(charges: &mut [Charge]) {
 /// Divides charges into what can be refunded by itself: whole split chains, and single charges.
 pub fn refund_groups(charges: &[Charge]) -> Vec<Vec<Charge>> {
     let single = charges.iter().filter(|charge| charge.on.split_chain().is_none());
-    let chains = split_chains(charges).map(|positions| positions.pick(charges).into_vec());
+    let chains = split_chains(charges).map(|position_set| position_set.select(charges).into_vec());
     single.map(|charge| vec![*charge]).chain(chains).collect()
 }
 
@@ -138,16 +141,21 @@ pub fn refund_groups(charges: &[Charge]) -> Vec<Vec<Charge>> {
 /// Otherwise a later link would get the refund, for what it has paid of other requests.
 pub fn refund_by_link(refunds: &mut Vec<Charge>, charges: &[Charge], readings: &[Reading]) {
     for refund in refunds.iter_mut() {
-        let ChargeOn::Link(link @ Link { sharing: Sharing::Split, .. }) = refund.on else {
+        let ChargeOn::Chain(chain_position @ ChainPosition { sharing: CostSharing::Split, .. }) =
+            refund.on
+        else {
             continue;
         };
         let Some(position) = charges.iter().position(|charge| charge.on == refund.on) else {
             continue;
         };
-        let paying = readings.get(position).filter(|reading| reading.pays());
-        refund.cost = paying.map_or(0, |reading| refund.part(reading));
+        let paying = readings.get(position).filter(|reading| reading.is_payer());
+        refund.cost = paying.map_or(0, |reading| refund.paid_units(reading));
         // No chain of the check has so high a number.
-        refund.on = ChargeOn::Link(Link { chain: (CHARGES_MAX + position) as u8, ..link });
+        refund.on = ChargeOn::Chain(ChainPosition {
+            chain: (CHARGES_MAX + position) as u8,
+            ..chain_position
+        });
     }
     refunds.retain(|refund| refund.cost > 0 || refund.on.split_chain().is_none());
 }

@@ -1,41 +1,42 @@
 //! Decides a request that has payments, together with its other limits: all or none. Its customers
 //! must be locked.
 //!
-//! [Past use](crate::charge::ChargeOn::PastUse) is booked whatever the verdict.
+//! [Past use](crate::charge::ChargeOn::Retroactive) is booked whatever the verdict.
 
 use alloc::vec::Vec;
 
-use crate::billing::holds::LargerQuota;
-use crate::billing::totals::{Window, seconds_of};
+use crate::billing::holds::QuotaUpgrade;
+use crate::billing::totals::{Window, to_epoch_secs};
 use crate::charge::Charge;
 use crate::decision::{Decision, Reading, Refusal, Verdict};
 use crate::kinds::Fill;
-use crate::table::Stamp;
+use crate::table::DecisionClock;
 use crate::time::Now;
 
 use super::Payments;
+use super::allocation::{AllocationPurpose, CostAllocation};
 use super::chains::{SplitChain, has_payment, split_chains};
-use super::division::{Division, Purpose};
-use super::drained::note_drained_chains;
+use super::drained::mark_drained_chains;
 
 impl Payments<'_> {
     /// Like [`Pinned::peek`](crate::table::Pinned::peek).
     pub(crate) fn peek<F: FnMut() -> Now>(
         &self,
         charges: &[Charge],
-        stamp: &mut Stamp<F>,
+        decision_clock: &mut DecisionClock<F>,
         readings: &mut Vec<Reading>,
     ) -> Result<Decision, Refusal> {
         if !has_payment(charges) {
-            return self.pinned.peek(charges, stamp, readings);
+            return self.pinned.peek(charges, decision_clock, readings);
         }
 
-        let now = stamp.now();
-        let mut division = Division::default();
-        self.divide(charges, Purpose::Peek, now, &mut division)?;
-        let mut decision = self.pinned.peek(&division.plain, &mut Stamp::at(now), readings)?;
-        division.show(charges, readings);
-        division.bind(&mut decision, charges, readings);
+        let now = decision_clock.now();
+        let mut cost_allocation = CostAllocation::default();
+        self.allocate(charges, AllocationPurpose::Peek, now, &mut cost_allocation)?;
+        let mut decision =
+            self.pinned.peek(&cost_allocation.plain, &mut DecisionClock::at(now), readings)?;
+        cost_allocation.expand_readings(charges, readings);
+        cost_allocation.choose_binding(&mut decision, charges, readings);
         Ok(decision)
     }
 
@@ -45,59 +46,59 @@ impl Payments<'_> {
     pub(crate) fn check<F: FnMut() -> Now>(
         &mut self,
         charges: &[Charge],
-        stamp: &mut Stamp<F>,
+        decision_clock: &mut DecisionClock<F>,
         readings: &mut Vec<Reading>,
     ) -> Result<Decision, Refusal> {
         if has_payment(charges) {
             // The clock is read only once, or a window could end between the division and the
             // charge.
-            return self.decide(charges, Purpose::Check, stamp.now(), readings);
+            return self.decide(charges, AllocationPurpose::Check, decision_clock.now(), readings);
         }
-        self.pinned.check(charges, stamp, readings)
+        self.pinned.check(charges, decision_clock, readings)
     }
 
-    /// Decides a request that has a payment, and charges its other limits. For [`Purpose::Hold`] it
+    /// Decides a request that has a payment, and charges its other limits. For [`AllocationPurpose::Hold`] it
     /// leaves the links as they are, and the caller adds the holds.
     pub(crate) fn decide(
         &mut self,
         charges: &[Charge],
-        purpose: Purpose,
+        purpose: AllocationPurpose,
         now: Now,
         readings: &mut Vec<Reading>,
     ) -> Result<Decision, Refusal> {
-        let mut division = Division::default();
-        self.divide(charges, purpose, now, &mut division)?;
-        let has_past_use = charges.iter().any(|charge| charge.on.is_past_use());
-        if has_past_use || purpose == Purpose::Hold {
-            self.admit_later_bookings(charges, purpose, &division, now)?;
+        let mut cost_allocation = CostAllocation::default();
+        self.allocate(charges, purpose, now, &mut cost_allocation)?;
+        let has_past_use = charges.iter().any(|charge| charge.on.is_retroactive());
+        if has_past_use || purpose == AllocationPurpose::Hold {
+            self.admit_later_bookings(charges, purpose, &cost_allocation, now)?;
         }
 
         readings.clear();
-        let mut decision = match *division.plain {
+        let mut decision = match *cost_allocation.plain {
             [] => Decision::plain(Verdict::Allow, None, now),
-            ref plain => self.pinned.check(plain, &mut Stamp::at(now), readings)?,
+            ref plain => self.pinned.check(plain, &mut DecisionClock::at(now), readings)?,
         };
-        division.show(charges, readings);
+        cost_allocation.expand_readings(charges, readings);
 
         let has_holds = self.customers.iter().next().is_some();
-        let is_booked = decision.verdict == Verdict::Allow && purpose == Purpose::Check;
+        let is_booked = decision.verdict == Verdict::Allow && purpose == AllocationPurpose::Check;
         if decision.verdict == Verdict::Allow {
-            show_parts_as_used(charges, &division, readings);
+            count_parts_as_used(charges, &cost_allocation, readings);
         }
         if is_booked {
-            self.book_parts(charges, &division, readings, now);
+            self.book_parts(charges, &cost_allocation, readings, now);
         }
         if has_past_use {
-            self.book_past_uses(charges, decision, readings);
+            self.book_retroactive(charges, decision, readings);
         }
         if has_past_use || (is_booked && has_holds) {
-            self.read_again(charges, now, readings);
+            self.refresh_readings(charges, now, readings);
         }
         if has_past_use && decision.verdict == Verdict::Deny {
-            note_drained_chains(charges, readings);
+            mark_drained_chains(charges, readings);
         }
 
-        division.bind(&mut decision, charges, readings);
+        cost_allocation.choose_binding(&mut decision, charges, readings);
         Ok(decision)
     }
 
@@ -106,15 +107,15 @@ impl Payments<'_> {
     fn admit_later_bookings(
         &self,
         charges: &[Charge],
-        purpose: Purpose,
-        division: &Division,
+        purpose: AllocationPurpose,
+        cost_allocation: &CostAllocation,
         now: Now,
     ) -> Result<(), Refusal> {
-        let passes = division.links.iter().all(|link| link.reading.passes());
-        for positions in split_chains(charges) {
-            let links = positions.pick(charges);
-            if links[0].on.is_past_use() || (purpose == Purpose::Hold && passes) {
-                self.make_counters(&SplitChain::running(&links, now), links[0].cost, now)?;
+        let passes = cost_allocation.links.iter().all(|link| link.reading.passes());
+        for position_set in split_chains(charges) {
+            let links = position_set.select(charges);
+            if links[0].on.is_retroactive() || (purpose == AllocationPurpose::Hold && passes) {
+                self.ensure_counters(&SplitChain::current(&links, now), links[0].cost, now)?;
             }
         }
         Ok(())
@@ -125,37 +126,44 @@ impl Payments<'_> {
     fn book_parts(
         &mut self,
         charges: &[Charge],
-        division: &Division,
+        cost_allocation: &CostAllocation,
         readings: &[Reading],
         now: Now,
     ) {
-        let books = self.books;
-        let second = seconds_of(now.calendar());
-        for link in &division.links {
+        let ledger = self.ledger;
+        let second = to_epoch_secs(now.calendar());
+        for link in &cost_allocation.links {
             let charge = &charges[link.position];
             let reading = &readings[link.position];
-            if !reading.pays() || charge.on.is_past_use() {
+            if !reading.is_payer() || charge.on.is_retroactive() {
                 continue;
             }
 
             let window = Window::at(charge, second);
             if charge.is_prepaid() {
-                books.spend(self.transfer(charge, reading.cost, window, now), second);
+                ledger.spend(self.transfer(charge, reading.cost, window, now), second);
             } else if reading.cost > 0 {
                 let units = reading.limit();
-                let larger = LargerQuota { key: charge.key, window, used: link.booked, units };
-                self.customers.pass_on(larger);
+                let larger = QuotaUpgrade { key: charge.key, window, used: link.booked, units };
+                self.customers.propagate_upgrade(larger);
             }
         }
     }
 
-    fn book_past_uses(&mut self, charges: &[Charge], decision: Decision, readings: &mut [Reading]) {
+    fn book_retroactive(
+        &mut self,
+        charges: &[Charge],
+        decision: Decision,
+        readings: &mut [Reading],
+    ) {
         let now = decision.now;
-        for positions in split_chains(charges).filter(|at| charges[at.first()].on.is_past_use()) {
-            let links = positions.pick(charges);
-            let changes = self.book(&SplitChain::running(&links, now), links[0].cost, now);
-            for (position, change) in positions.zip(changes) {
-                let is_shown = change.units > 0 || readings[position].pays();
+        for position_set in
+            split_chains(charges).filter(|at| charges[at.first()].on.is_retroactive())
+        {
+            let links = position_set.select(charges);
+            let changes = self.book(&SplitChain::current(&links, now), links[0].cost, now);
+            for (position, change) in position_set.zip(changes) {
+                let is_shown = change.units > 0 || readings[position].is_payer();
                 if decision.verdict == Verdict::Allow && is_shown {
                     let cost = change.units.unsigned_abs();
                     let effect = charges[position].effect;
@@ -167,13 +175,13 @@ impl Payments<'_> {
 
     /// Shows the fill of the links now. The request is decided, so a link that cannot be read
     /// keeps its fill.
-    pub(crate) fn read_again(&self, charges: &[Charge], now: Now, readings: &mut [Reading]) {
+    pub(crate) fn refresh_readings(&self, charges: &[Charge], now: Now, readings: &mut [Reading]) {
         let held = self.held(now);
         for (charge, reading) in charges.iter().zip(readings) {
             if charge.is_payment()
                 && let Ok(mut after) = self.read(charge, now)
             {
-                after.count_as_used(held.of(charge.key, now));
+                after.count_as_used(held.for_key(charge.key, now));
                 reading.fill = after.fill;
             }
         }
@@ -182,14 +190,18 @@ impl Payments<'_> {
 
 /// The links were read before the request, but its answer shows what is left after it.
 #[inline]
-fn show_parts_as_used(charges: &[Charge], division: &Division, readings: &mut [Reading]) {
-    for payer in &division.links {
-        if !readings[payer.position].pays() {
+fn count_parts_as_used(
+    charges: &[Charge],
+    cost_allocation: &CostAllocation,
+    readings: &mut [Reading],
+) {
+    for payer in &cost_allocation.links {
+        if !readings[payer.position].is_payer() {
             continue;
         }
 
         let key = charges[payer.position].key;
-        for link in division.links.iter().filter(|link| charges[link.position].key == key) {
+        for link in cost_allocation.links.iter().filter(|link| charges[link.position].key == key) {
             if let Fill::Window { used, .. } | Fill::Level { used } =
                 &mut readings[link.position].fill
             {

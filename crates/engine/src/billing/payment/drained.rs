@@ -7,11 +7,11 @@ use crate::decision::Reading;
 use super::chains::split_chains;
 
 /// Chooses the link of each drained chain that the answer shows, and puts the others on
-/// [standby](super::division). It prefers a plan, whose next window will help, to a balance, which
+/// [standby](super::allocation). It prefers a plan, whose next window will help, to a balance, which
 /// needs a [grant](crate::billing::credits::Grant). The fills of `readings` must have the past use
 /// and the held units.
 #[cold]
-pub(crate) fn note_drained_chains(charges: &[Charge], readings: &mut [Reading]) {
+pub(crate) fn mark_drained_chains(charges: &[Charge], readings: &mut [Reading]) {
     for links in split_chains(charges) {
         let is_drained = links.into_iter().all(|position| {
             let charge = &charges[position];

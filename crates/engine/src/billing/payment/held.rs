@@ -11,8 +11,8 @@ use alloc::vec::Vec;
 use smallvec::SmallVec;
 
 use crate::billing::credits::{Balance, Draw};
-use crate::billing::holds::{CustomerHolds, LargerQuota, Links};
-use crate::billing::totals::{Window, seconds_of};
+use crate::billing::holds::{ChainLinks, CustomerHolds, QuotaUpgrade};
+use crate::billing::totals::{Window, to_epoch_secs};
 use crate::charge::Charge;
 use crate::decision::{Reading, Refusal};
 use crate::key::Key;
@@ -23,22 +23,22 @@ use super::chains::SplitChain;
 
 /// The held units of the locked customers.
 #[derive(Default)]
-pub(crate) struct Held(SmallVec<[HeldUnits; 8]>);
+pub(crate) struct HeldByLink(SmallVec<[HeldUnits; 8]>);
 
 /// The units that the link with this key would take from one source.
 struct HeldUnits {
     key: Key,
-    source: Source,
+    source: UnitSource,
     units: u64,
 }
 
 /// Where a link would take units from.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Source {
+enum UnitSource {
     /// A counter, whose window runs.
     Counter,
     /// A window that has ended.
-    Past(Option<Window>),
+    EndedWindow(Option<Window>),
     Grant {
         number: u32,
         expires_at: Option<u32>,
@@ -57,53 +57,54 @@ pub struct Statement {
     pub held_debt: u64,
 }
 
-impl Source {
-    fn of_calendar(chain: &SplitChain<'_>, now: Now) -> Self {
-        if chain.is_running(now) { Self::Counter } else { Self::Past(chain.window) }
+impl UnitSource {
+    fn for_calendar(chain: &SplitChain<'_>, now: Now) -> Self {
+        if chain.is_current(now) { Self::Counter } else { Self::EndedWindow(chain.window) }
     }
 
     /// Whether a request of this second could have had the units, if they were not held.
     fn counts_at(self, second: u32) -> bool {
         match self {
             Self::Counter | Self::Debt => true,
-            Self::Past(_) => false,
+            Self::EndedWindow(_) => false,
             Self::Grant { expires_at, .. } => expires_at.is_none_or(|at| second < at),
         }
     }
 }
 
-impl Held {
+impl HeldByLink {
     /// The held units of a link that a new request could otherwise have.
     #[inline]
-    pub(crate) fn of(&self, key: Key, now: Now) -> u64 {
-        self.sum(key, |source| source.counts_at(seconds_of(now.calendar())))
+    pub(crate) fn for_key(&self, key: Key, now: Now) -> u64 {
+        self.sum(key, |source| source.counts_at(to_epoch_secs(now.calendar())))
     }
 
     /// The held units of a link that a booking on this chain could otherwise have.
-    fn within(&self, link: &Charge, chain: &SplitChain<'_>, now: Now) -> u64 {
+    fn for_chain(&self, link: &Charge, chain: &SplitChain<'_>, now: Now) -> u64 {
         if link.is_prepaid() {
-            let second = chain.asked_at(now);
-            return self.sum(link.key, |source| source != Source::Debt && source.counts_at(second));
+            let second = chain.requested_at(now);
+            return self
+                .sum(link.key, |source| source != UnitSource::Debt && source.counts_at(second));
         }
-        self.sum(link.key, |source| source == Source::of_calendar(chain, now))
+        self.sum(link.key, |source| source == UnitSource::for_calendar(chain, now))
     }
 
     #[inline]
-    fn sum(&self, key: Key, counts: impl Fn(Source) -> bool) -> u64 {
+    fn sum(&self, key: Key, counts: impl Fn(UnitSource) -> bool) -> u64 {
         let counted = self.0.iter().filter(|held| held.key == key && counts(held.source));
         counted.fold(0, |sum, held| sum.saturating_add(held.units))
     }
 
-    fn add(&mut self, key: Key, source: Source, units: u64) {
+    fn add(&mut self, key: Key, source: UnitSource, units: u64) {
         match self.0.iter_mut().find(|held| held.key == key && held.source == source) {
             Some(held) => held.units = held.units.saturating_add(units),
             None => self.0.push(HeldUnits { key, source, units }),
         }
     }
 
-    fn add_credits(&mut self, key: Key, balance: &Balance, mut units: u64, asked_at: u32) {
-        for grant in balance.payers(asked_at) {
-            let source = Source::Grant { number: grant.number, expires_at: grant.expires_at };
+    fn add_credits(&mut self, key: Key, balance: &Balance, mut units: u64, requested_at: u32) {
+        for grant in balance.paying_grants(requested_at) {
+            let source = UnitSource::Grant { number: grant.number, expires_at: grant.expires_at };
             let part = units.min(grant.unused() - self.sum(key, |known| known == source));
             self.add(key, source, part);
             units -= part;
@@ -111,66 +112,73 @@ impl Held {
                 return;
             }
         }
-        self.add(key, Source::Debt, units);
+        self.add(key, UnitSource::Debt, units);
     }
 }
 
 impl Payments<'_> {
     /// Finds what is held at `now`.
     #[inline]
-    pub(crate) fn held(&self, now: Now) -> Held {
-        let mut held = Held::default();
+    pub(crate) fn held(&self, now: Now) -> HeldByLink {
+        let mut held = HeldByLink::default();
         for holds in self.customers.iter() {
-            self.rehearse(holds, now, &mut held);
+            self.simulate_booking(holds, now, &mut held);
         }
         held
     }
 
     /// Does to `held` what [`Payments::book`] would do to the links.
-    fn rehearse(&self, holds: &CustomerHolds, now: Now, held: &mut Held) {
-        let mut quotas: SmallVec<[LargerQuota; 8]> = SmallVec::new();
+    fn simulate_booking(&self, holds: &CustomerHolds, now: Now, held: &mut HeldByLink) {
+        let mut quotas: SmallVec<[QuotaUpgrade; 8]> = SmallVec::new();
         for sum in holds.sums() {
-            let mut links = Links::from_slice(&sum.terms.links);
+            let mut links = ChainLinks::from_slice(&sum.terms.links);
             for larger in &quotas {
-                larger.give_to(&mut links);
+                larger.apply_to(&mut links);
             }
 
-            let chain = &SplitChain::reserved(&links, sum.terms.reserved_at);
-            let parts =
-                self.parts_within(chain, sum.units(), |link| self.free_on(link, chain, held, now));
+            let chain = &SplitChain::for_reservation(&links, sum.terms.reserved_at);
+            let parts = self.allocate_within(chain, sum.units(), |link| {
+                self.free_units_on(link, chain, held, now)
+            });
             for (link, part) in links.iter().zip(parts).filter(|(_, part)| *part > 0) {
                 if link.is_prepaid() {
-                    self.books.with_balance(link.key, |balance| {
-                        held.add_credits(link.key, balance, part, chain.asked_at(now));
+                    self.ledger.with_balance(link.key, |balance| {
+                        held.add_credits(link.key, balance, part, chain.requested_at(now));
                     });
                     continue;
                 }
 
                 if holds.sums().len() > 1 {
-                    let mut larger = self.quota_of(link, chain, now);
-                    larger.used = larger.used.saturating_add(held.within(link, chain, now));
+                    let mut larger = self.quota_upgrade(link, chain, now);
+                    larger.used = larger.used.saturating_add(held.for_chain(link, chain, now));
                     quotas.push(larger);
                 }
-                held.add(link.key, Source::of_calendar(chain, now), part);
+                held.add(link.key, UnitSource::for_calendar(chain, now), part);
             }
         }
     }
 
     /// The free units of all links together.
-    pub(crate) fn free(&self, chain: &SplitChain<'_>, now: Now) -> u64 {
+    pub(crate) fn free_units(&self, chain: &SplitChain<'_>, now: Now) -> u64 {
         let held = self.held(now);
-        let free = chain.links.iter().map(|link| self.free_on(link, chain, &held, now));
+        let free = chain.links.iter().map(|link| self.free_units_on(link, chain, &held, now));
         free.fold(0, u64::saturating_add)
     }
 
-    fn free_on(&self, link: &Charge, chain: &SplitChain<'_>, held: &Held, now: Now) -> u64 {
-        self.left(link, chain, now).saturating_sub(held.within(link, chain, now))
+    fn free_units_on(
+        &self,
+        link: &Charge,
+        chain: &SplitChain<'_>,
+        held: &HeldByLink,
+        now: Now,
+    ) -> u64 {
+        self.remaining(link, chain, now).saturating_sub(held.for_chain(link, chain, now))
     }
 
     /// Reads one link as callers are shown it: held units count as used.
     pub(crate) fn read_with_holds(&self, link: &Charge, now: Now) -> Result<Reading, Refusal> {
         let mut reading = self.read(link, now)?;
-        reading.count_as_used(self.held(now).of(link.key, now));
+        reading.count_as_used(self.held(now).for_key(link.key, now));
         Ok(reading)
     }
 
@@ -181,14 +189,14 @@ impl Payments<'_> {
         let of_balance = self.held(now).0.into_iter().filter(|held| held.key == key);
         for HeldUnits { source, units, .. } in of_balance {
             match source {
-                Source::Grant { number, .. } => held.push(Draw { grant: number, units }),
+                UnitSource::Grant { number, .. } => held.push(Draw { grant: number, units }),
                 _ => held_debt = units,
             }
         }
 
-        let mut balance = self.books.with_balance(key, Arc::clone)?;
+        let mut balance = self.ledger.with_balance(key, Arc::clone)?;
         if !held.is_empty() || held_debt > 0 {
-            balance = Arc::new(balance.after(&held, held_debt));
+            balance = Arc::new(balance.with_draws(&held, held_debt));
         }
         Some(Statement { balance, held, held_debt })
     }

@@ -17,11 +17,11 @@
 
 mod chains;
 
-mod booking;
+mod book;
 
 mod held;
 
-mod division;
+mod allocation;
 
 mod drained;
 
@@ -33,32 +33,32 @@ mod tests;
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 
-use crate::allowance::Allowance;
-use crate::billing::credits::{Books, Draw};
+use crate::billing::credits::{CreditLedger, Draw};
 use crate::billing::holds::{CustomerId, LockedCustomers};
-use crate::billing::totals::{SeriesId, seconds_of};
+use crate::billing::totals::{SeriesId, to_epoch_secs};
 use crate::billing::totals_store::Totals;
 use crate::charge::Charge;
 use crate::decision::{Reading, Refusal};
+use crate::delay::MaxDelay;
+use crate::growth_budget::GrowthBudget;
 use crate::key::Key;
 use crate::kinds::{Calendar, CounterStorage, Fill};
 use crate::quota::Quota;
 use crate::table::Pinned;
 use crate::time::Now;
-use crate::turn::MaxDelay;
 
-pub(crate) use chains::{Positions, SplitChain, split_chains};
+pub(crate) use allocation::{AllocationPurpose, CostAllocation};
+pub(crate) use chains::{PositionSet, SplitChain, split_chains};
 pub use chains::{has_payment, refund_by_link, refund_groups, unsplit_shadowed};
-pub(crate) use division::{Division, Purpose};
-pub(crate) use drained::note_drained_chains;
+pub(crate) use drained::mark_drained_chains;
 pub use held::Statement;
 
 /// All that the payments of one command read and change.
 pub(crate) struct Payments<'a> {
     pub(crate) pinned: &'a Pinned<'a>,
-    pub(crate) books: &'a Books,
+    pub(crate) ledger: &'a CreditLedger,
     pub(crate) totals: &'a Totals,
-    pub(crate) allowance: Allowance,
+    pub(crate) growth_budget: GrowthBudget,
     /// No link of these customers changes between being read and being charged.
     pub(crate) customers: LockedCustomers<'a>,
     /// For a reservation of `reservation/legacy.rs`, the grants that have paid its estimate, by the
@@ -71,12 +71,12 @@ impl<'a> Payments<'a> {
     #[inline]
     pub(crate) fn new(
         pinned: &'a Pinned<'a>,
-        books: &'a Books,
+        ledger: &'a CreditLedger,
         totals: &'a Totals,
-        allowance: &Allowance,
+        growth_budget: &GrowthBudget,
     ) -> Self {
         let customers = LockedCustomers::default();
-        Self { pinned, books, totals, allowance: *allowance, customers, draws: None }
+        Self { pinned, ledger, totals, growth_budget: *growth_budget, customers, draws: None }
     }
 
     /// Locks the customers of the payments among these charges, in place of any others.
@@ -90,7 +90,7 @@ impl<'a> Payments<'a> {
     /// Locks these customers, in place of any others.
     #[inline]
     pub(crate) fn lock(&mut self, customers: impl Iterator<Item = CustomerId>) {
-        self.customers.lock(&self.books.holds, customers);
+        self.customers.lock(&self.ledger.holds, customers);
     }
 
     /// Reads what is booked on one link. A balance reads as a level whose quota is its running
@@ -100,15 +100,15 @@ impl<'a> Payments<'a> {
         let Charge { key, mut quota, cost, effect, .. } = *charge;
         let fill = match &mut quota {
             Quota::Prepaid(windows) => {
-                let second = seconds_of(now.calendar());
-                let running = self.books.with_balance(key, |balance| balance.running(second));
+                let second = to_epoch_secs(now.calendar());
+                let running = self.ledger.with_balance(key, |balance| balance.running(second));
                 let breakdown = running.unwrap_or_default();
                 *windows = Calendar::new(breakdown.granted, windows.period(), windows.boundaries());
                 Fill::Level { used: breakdown.used }
             }
             other if other.storage() == CounterStorage::None => Fill::Stateless,
             _ => {
-                self.pinned.table().reach(now);
+                self.pinned.table().advance_to(now);
                 self.pinned.read(charge, now)?
             }
         };
@@ -129,5 +129,5 @@ impl<'a> Payments<'a> {
 /// the policy has that link.
 #[inline]
 pub(crate) fn customer_of(link: &Charge, totals: &Totals) -> CustomerId {
-    CustomerId::of(totals.series_of(link.limit).unwrap_or(SeriesId(0)), link.key)
+    CustomerId::new(totals.series_of(link.limit).unwrap_or(SeriesId(0)), link.key)
 }

@@ -1,22 +1,24 @@
 //! A plan, credits and overage. `laws` has generated histories, and this file has examples.
 
-mod laws;
 mod legacy;
 mod legacy_model;
 mod model;
+mod properties;
 mod shop;
 
 use alloc::vec::Vec;
 
-use crate::allowance::Allowance;
-use crate::billing::credits::{OPEN_GRANTS_MAX, Order, OrderError, Ordered, REMEMBERED_FOR};
+use crate::billing::credits::{
+    CreditChange, CreditChangeError, CreditChangeOutcome, ID_RETENTION_SECS, OPEN_GRANTS_MAX,
+};
 use crate::billing::holds::CustomerId;
-use crate::billing::totals::{Note, PAGES, Window};
-use crate::charge::{Amend, LimitId, Sharing};
+use crate::billing::totals::{PAGES, TotalsEvent, Window};
+use crate::charge::{Amend, CostSharing, LimitId};
 use crate::command::{Command, Outcome};
 use crate::decision::{Refusal, Retry};
+use crate::growth_budget::GrowthBudget;
 use crate::quota::{Kind, Quota, UNITS_MAX};
-use crate::reservation::{LATE_MAX, LIFE_MAX, Step};
+use crate::reservation::{LATE_SETTLEMENT_MAX, LIFETIME_MAX, Step};
 use crate::session::RequestId;
 use crate::time::Nanos;
 
@@ -35,12 +37,12 @@ fn a_denial_says_whether_the_next_window_or_a_grant_helps() {
 
 /// Regression: the first link's total made the customer known, so the last one lacked its gap.
 #[test]
-fn a_stranger_who_was_refused_gets_the_gap_on_each_link() {
+fn an_unknown_customer_who_was_refused_gets_the_gap_on_each_link() {
     let mut shop = Shop::new([PLAN, OVERAGE]);
-    shop.details.allowance = Allowance::NONE;
+    shop.details.growth_budget = GrowthBudget::NONE;
     assert!(shop.passes(&shop.links(70)));
 
-    shop.details.allowance = Allowance::default();
+    shop.details.growth_budget = GrowthBudget::default();
     shop.quotas[0] = PLAN + 1;
     assert!(shop.passes(&shop.links(1)) && shop.passes(&shop.links(5)));
     for rank in [0, 2] {
@@ -57,9 +59,9 @@ fn a_refund_lowers_the_total_of_a_balance_that_was_given_up() {
     let mut shop = Shop::new([PLAN, OVERAGE]);
     shop.grant(1, 30, None).unwrap();
     assert_eq!(shop.check(80), Some([60, 20, 0]));
-    shop.state.credits().perform(&Order::GiveUp(CREDITS), shop.second()).unwrap();
+    shop.state.credits().apply(&CreditChange::DeleteBalances(CREDITS), shop.second()).unwrap();
 
-    let refund = Command::Amend { charges: 3, amend: Amend::GiveBack(25), id: None };
+    let refund = Command::Amend { charges: 3, amend: Amend::Subtract(25), id: None };
     shop.apply(refund, &shop.links(0), None);
     assert_eq!(shop.totals()[0], [55, 0, 0]);
 }
@@ -96,7 +98,7 @@ fn nothing_is_paid_if_another_limit_denies() {
     charges.push(crate::charge::Charge {
         quota: Quota::Blocked(Kind::Fixed),
         cost: 1,
-        ..crate::charge::Charge::BLANK
+        ..crate::charge::Charge::PLACEHOLDER
     });
     shop.apply(Command::Check { charges: 4, id: None }, &charges, None);
     assert_eq!(shop.check(140), Some([60, 30, 50]));
@@ -105,7 +107,7 @@ fn nothing_is_paid_if_another_limit_denies() {
 #[test]
 fn a_balance_pays_whole_costs_in_a_chain_that_does_not_split() {
     let mut shop = Shop::new([PLAN, OVERAGE]);
-    shop.sharing = Sharing::Whole;
+    shop.sharing = CostSharing::Whole;
     shop.grant(1, 30, None).unwrap();
     assert_eq!(
         [50, 31, 20].map(|cost| shop.check(cost).unwrap()),
@@ -121,9 +123,9 @@ fn a_balance_pays_whole_costs_in_a_chain_that_does_not_split() {
 
 /// Regression: the plan had no counter, so it paid for everything.
 #[test]
-fn a_debt_is_refused_if_its_link_has_no_room() {
+fn a_debt_is_refused_if_its_link_has_no_capacity() {
     let mut shop = Shop::new([PLAN, OVERAGE]);
-    shop.sharing = Sharing::SplitPastUse;
+    shop.sharing = CostSharing::SplitRetroactive;
     let links = shop.links(5);
     shop.state.table().set_limit_cap(links[0].limit, 0);
     let outcome = shop.apply(Command::Check { charges: 3, id: None }, &links, None);
@@ -139,8 +141,8 @@ fn a_refund_for_yesterday_goes_to_the_grant_that_paid_last_then() {
     shop.check(60).unwrap();
     shop.pass(100);
     shop.check(50).unwrap();
-    let charged_on = core::num::NonZeroU32::new(MIDNIGHT - 60);
-    shop.amend(Amend::Refund { units: 30, charged_at: Default::default(), charged_on });
+    let charged_second = core::num::NonZeroU32::new(MIDNIGHT - 60);
+    shop.amend(Amend::Refund { units: 30, charged_at: Default::default(), charged_second });
     assert_eq!((shop.breakdown().expired, shop.breakdown().balance), (20, 450));
 }
 
@@ -170,45 +172,45 @@ fn a_balance_cannot_be_set() {
 fn an_id_names_one_grant_until_it_is_forgotten() {
     let mut shop = Shop::new([0, 0]);
     shop.grant(1, 30, Some(MIDNIGHT)).unwrap();
-    assert_eq!(shop.grant(1, 31, Some(MIDNIGHT)), Err(OrderError::OtherAmount(30)));
-    assert_eq!(shop.grant(1, 30, None), Err(OrderError::OtherExpiry));
+    assert_eq!(shop.grant(1, 31, Some(MIDNIGHT)), Err(CreditChangeError::AmountMismatch(30)));
+    assert_eq!(shop.grant(1, 30, None), Err(CreditChangeError::ExpiryMismatch));
 
-    shop.pass(REMEMBERED_FOR);
-    assert_eq!(shop.grant(1, 30, Some(MIDNIGHT)), Ok(Ordered::Repeated));
+    shop.pass(ID_RETENTION_SECS);
+    assert_eq!(shop.grant(1, 30, Some(MIDNIGHT)), Ok(CreditChangeOutcome::Replayed));
     shop.pass(DAY);
     assert_eq!(shop.statement(), (Vec::new(), 0));
     assert_eq!(shop.breakdown().expired, 30);
-    assert_eq!(shop.grant(1, 31, None), Ok(Ordered::Done));
+    assert_eq!(shop.grant(1, 31, None), Ok(CreditChangeOutcome::Applied));
 }
 
 #[test]
-fn a_grant_that_is_used_up_makes_room_for_another() {
+fn a_grant_that_is_exhausted_frees_capacity_for_another() {
     let mut shop = Shop::new([0, 0]);
     for number in 0..OPEN_GRANTS_MAX as u32 {
         shop.grant(number, 5, None).unwrap();
     }
-    assert_eq!(shop.grant(100, 5, None), Err(OrderError::TooManyOpen));
-    assert_eq!(shop.grant(7, 5, None), Ok(Ordered::Repeated));
+    assert_eq!(shop.grant(100, 5, None), Err(CreditChangeError::TooManyOpen));
+    assert_eq!(shop.grant(7, 5, None), Ok(CreditChangeOutcome::Replayed));
     shop.check(5).unwrap();
-    assert_eq!(shop.grant(100, 5, None), Ok(Ordered::Done));
+    assert_eq!(shop.grant(100, 5, None), Ok(CreditChangeOutcome::Applied));
 }
 
 #[test]
 fn a_balance_is_low_once_until_a_grant_lifts_it() {
     let mut shop = Shop::new([0, 0]);
-    shop.state.credits().watch([(shop::CREDITS, 10)].into());
+    shop.state.credits().set_low_thresholds([(shop::CREDITS, 10)].into());
     shop.grant(1, 30, None).unwrap();
     shop.check(19);
     shop.check(1);
-    shop.amend(Amend::GiveBack(9));
+    shop.amend(Amend::Subtract(9));
     shop.check(15);
     shop.grant(2, 3, None).unwrap();
     shop.grant(3, 50, Some(MIDNIGHT)).unwrap();
     shop.pass(60);
 
-    let falls = shop.state.credits().take_falls().all;
+    let events = shop.state.credits().drain_low_balance_events().events;
     assert_eq!(
-        falls.iter().map(|fall| (fall.grants, fall.balance)).collect::<Vec<_>>(),
+        events.iter().map(|event| (event.grant_count, event.balance)).collect::<Vec<_>>(),
         [(1, 10), (3, 7)]
     );
 }
@@ -229,8 +231,8 @@ fn a_damaged_balance_is_refused_or_works() {
         shop.load_balances(&damaged);
         shop.report_debt(40);
         let _ = shop.grant(3, 5, None);
-        shop.amend(Amend::GiveBack(70));
-        shop.pass(REMEMBERED_FOR + DAY);
+        shop.amend(Amend::Subtract(70));
+        shop.pass(ID_RETENTION_SECS + DAY);
         let is_whole = crate::billing::credits::Balance::decode(&mut &bytes[..place]).is_some();
         assert_eq!(is_whole, place >= bytes.len() - ages.len());
     }
@@ -243,7 +245,7 @@ fn an_unsettled_estimate_is_booked_once_no_settlement_can_come() {
     let mut shop = Shop::new([PLAN, OVERAGE]);
     shop.reserve(70, 70).unwrap();
     shop.check(5).unwrap();
-    shop.pass((LIFE_MAX.as_secs_ceil() + LATE_MAX.as_secs_ceil()) as u32 - 1);
+    shop.pass((LIFETIME_MAX.as_secs_ceil() + LATE_SETTLEMENT_MAX.as_secs_ceil()) as u32 - 1);
     assert_eq!(shop.totals()[0], [5, 0, 0]);
 
     shop.pass(1);
@@ -255,17 +257,18 @@ fn an_unsettled_estimate_is_booked_once_no_settlement_can_come() {
 }
 
 #[test]
-fn a_settlement_needs_no_room_and_finds_the_name() {
+fn a_settlement_needs_no_capacity_and_finds_the_name() {
     let mut shop = Shop::new([PLAN, OVERAGE]);
     let (id, _) = shop.reserve(0, 0).unwrap();
-    let name = Note::Name { key: key(0), shown: 1, name: b"acme" };
-    shop.state.totals().take_note(name, shop.now, &mut Allowance::default());
+    let name = TotalsEvent::Name { key: key(0), name_mask: 1, name: b"acme" };
+    shop.state.totals().apply_event(name, shop.now, &mut GrowthBudget::default());
     shop.state.table().set_limit_cap(LimitId(3), 0);
-    shop.details.allowance = Allowance::NONE;
+    shop.details.growth_budget = GrowthBudget::NONE;
     shop.pass(4);
     for _ in 0..PAGES {
         // Each step of the clock sweeps some pages.
-        shop.state.expire(&mut crate::table::Stamp::at(shop.now.after(Nanos::from_secs(4))));
+        shop.state
+            .expire(&mut crate::table::DecisionClock::at(shop.now.after(Nanos::from_secs(4))));
         shop.pass(0);
     }
 
@@ -280,7 +283,7 @@ fn a_settlement_needs_no_room_and_finds_the_name() {
 fn a_settlement_is_booked_after_the_policy_has_lost_its_links() {
     let mut shop = Shop::new([PLAN, OVERAGE]);
     let (id, _) = shop.reserve(1, 1).unwrap();
-    shop.state.totals().keep(Vec::new(), shop.second());
+    shop.state.totals().set_retained_limits(Vec::new(), shop.second());
     shop.settle(id, 100);
     assert_eq!(shop.totals()[0], [60, 0, 40]);
 }
@@ -292,7 +295,7 @@ fn a_settlement_leaves_a_gap_if_its_balance_was_given_up() {
     let (id, _) = shop.reserve(9, 9).unwrap();
     shop.state
         .credits()
-        .perform(&crate::billing::credits::Order::GiveUp(shop::CREDITS), 0)
+        .apply(&crate::billing::credits::CreditChange::DeleteBalances(shop::CREDITS), 0)
         .unwrap();
     shop.settle(id, 9);
     let gaps = shop.state.totals().with_customer(key(1), |customer| customer.own_gaps(TODAY).len());
@@ -333,9 +336,9 @@ fn holds_with_equal_terms_stay_one_sum() {
 fn a_reservation_from_before_holds_ends_beside_a_hold() {
     let mut shop = Shop::new([PLAN, OVERAGE]);
     shop.grant(1, 30, None).unwrap();
-    shop.state.set_holds_begun(false);
+    shop.state.set_holds_enabled(false);
     let (charged, _) = shop.reserve(80, 80).unwrap();
-    shop.state.set_holds_begun(true);
+    shop.state.set_holds_enabled(true);
     let (held, units) = shop.reserve(99, 1).unwrap();
     assert_eq!((units, shop.totals()[0]), (60, [60, 20, 0]));
     assert!(!shop.prolong(charged, 81));
@@ -355,16 +358,16 @@ fn refunds_for_two_closed_windows_each_reach_their_last_link() {
         shop.now = shop.now.after(Nanos::from_secs(DAY.into()));
     }
     for (day, rank) in [(0, 2), (1, 2), (0, 0)] {
-        let charged_on = core::num::NonZeroU32::new(MIDNIGHT - 60 + day * DAY);
-        shop.amend(Amend::Refund { units: 20, charged_at: Default::default(), charged_on });
-        let changed: Vec<u64> = shop.details.adjusted.iter().map(|link| link.key).collect();
+        let charged_second = core::num::NonZeroU32::new(MIDNIGHT - 60 + day * DAY);
+        shop.amend(Amend::Refund { units: 20, charged_at: Default::default(), charged_second });
+        let changed: Vec<u64> = shop.details.adjustments.iter().map(|link| link.key).collect();
         assert_eq!(changed, [key(rank).short()]);
     }
 }
 
 /// Regression: the refund came off the overage of earlier requests, and the credits were gone.
 #[test]
-fn a_check_that_is_taken_back_returns_to_the_links_that_paid() {
+fn a_check_that_is_undone_returns_to_the_links_that_paid() {
     let mut shop = Shop::new([PLAN, OVERAGE]);
     shop.check(90).unwrap();
     shop.grant(1, 10, None).unwrap();
@@ -373,7 +376,7 @@ fn a_check_that_is_taken_back_returns_to_the_links_that_paid() {
     let mut refunds = shop.links(15);
     super::refund_by_link(&mut refunds, &shop.links(15), &shop.details.readings);
     for group in super::refund_groups(&refunds) {
-        let amend = Amend::GiveBack(group[0].cost);
+        let amend = Amend::Subtract(group[0].cost);
         shop.apply(Command::Amend { charges: 1, amend, id: None }, &group, None);
     }
     assert_eq!((shop.totals()[0], shop.breakdown().balance), ([60, 0, 30], 10));
@@ -384,8 +387,9 @@ fn a_check_that_is_taken_back_returns_to_the_links_that_paid() {
 fn each_number_of_a_session_pays_its_denied_debt_once() {
     let mut shop = Shop::new([PLAN, 0]);
     shop.check(PLAN).unwrap();
-    shop.sharing = Sharing::SplitPastUse;
-    let Outcome::Opened(session) = shop.apply(Command::Open { owner: 1 }, &[], None) else {
+    shop.sharing = CostSharing::SplitRetroactive;
+    let Outcome::SessionOpened(session) = shop.apply(Command::OpenSession { owner: 1 }, &[], None)
+    else {
         panic!("no session")
     };
     for (sequence, total) in [(1, 65), (1, 65), (3, 70), (1026, 75), (1025, 80), (3, 80)] {
@@ -400,11 +404,11 @@ fn each_number_of_a_session_pays_its_denied_debt_once() {
 fn used_up_grants_stop_no_order_and_are_forgotten_in_the_end() {
     let mut shop = Shop::new([0, 0]);
     for number in 0..3 {
-        assert_eq!(shop.grant(number, UNITS_MAX, None), Ok(Ordered::Done));
+        assert_eq!(shop.grant(number, UNITS_MAX, None), Ok(CreditChangeOutcome::Applied));
         shop.check(UNITS_MAX).unwrap();
     }
-    shop.pass(2 * REMEMBERED_FOR - 1);
-    assert_eq!(shop.grant(2, UNITS_MAX, None), Ok(Ordered::Repeated));
+    shop.pass(2 * ID_RETENTION_SECS - 1);
+    assert_eq!(shop.grant(2, UNITS_MAX, None), Ok(CreditChangeOutcome::Replayed));
     shop.pass(1);
     assert_eq!(shop.statement(), (Vec::new(), 0));
 
@@ -415,7 +419,7 @@ fn used_up_grants_stop_no_order_and_are_forgotten_in_the_end() {
 #[test]
 fn a_hold_counts_in_a_statement_but_sends_no_notice() {
     let mut shop = Shop::new([PLAN, 0]);
-    shop.state.credits().watch([(shop::CREDITS, 10)].into());
+    shop.state.credits().set_low_thresholds([(shop::CREDITS, 10)].into());
     shop.grant(1, 30, None).unwrap();
     let (id, _) = shop.reserve(85, 85).unwrap();
     let statement = shop.state.statement(shop::CREDITS, key(1), shop.now).unwrap();
@@ -425,7 +429,7 @@ fn a_hold_counts_in_a_statement_but_sends_no_notice() {
     );
 
     shop.follow_up(&Step::Cancel(id));
-    assert_eq!(shop.state.credits().take_falls().all, []);
+    assert_eq!(shop.state.credits().drain_low_balance_events().events, []);
 }
 
 #[test]
@@ -433,10 +437,10 @@ fn a_paid_check_waits_neither_for_orders_nor_for_other_customers() {
     let shop = Shop::new([0, 0]);
     shop.grant(1, 30, None).unwrap();
     let orders = shop.state.credits();
-    let books = orders.books();
-    let _other = books.holds.lock_one(CustomerId(u64::MAX));
+    let ledger = orders.ledger();
+    let _other = ledger.holds.lock_one(CustomerId(u64::MAX));
 
-    let operands = crate::group::Operands { charges: &shop.links(7), ..Default::default() };
+    let operands = crate::batch::Operands { charges: &shop.links(7), ..Default::default() };
     let check = Command::Check { charges: 3, id: None };
     shop.state.apply_at(check, operands, shop.now, &mut Default::default());
     assert_eq!(shop.totals()[0], [0, 7, 0]);
@@ -450,7 +454,7 @@ fn a_refund_before_its_late_charge_gives_the_right_bill_or_a_gap() {
         (0..256).map(|n| [0, 2, 4, 6].map(|at| sizes[n >> at & 3]))
     {
         let mut shop = Shop::new([10, 100]);
-        shop.state.totals().follow_members(&[1, 2, 3], 0, shop.now);
+        shop.state.totals().sync_members(&[1, 2, 3], 0, shop.now);
         shop.check(before).unwrap();
         let in_plan = alone.min(10_u64.saturating_sub(before));
         let mut late = vec![shop.links(in_plan)[0].without_chain()];
@@ -458,7 +462,7 @@ fn a_refund_before_its_late_charge_gives_the_right_bill_or_a_gap() {
             late.extend([shop.links(alone - in_plan)[2], shop.links(0)[0]]);
         }
 
-        shop.amend(Amend::GiveBack(alone));
+        shop.amend(Amend::Subtract(alone));
         shop.check(between).unwrap();
         let amend = Amend::Late(shop.now.into());
         shop.apply(Command::Amend { charges: late.len() as u16, amend, id: None }, &late, None);
@@ -482,10 +486,10 @@ fn a_refund_before_its_late_charge_gives_the_right_bill_or_a_gap() {
 fn a_refund_of_the_middle_link_before_a_late_charge_leaves_a_gap() {
     for refunded in [0, 4] {
         let mut shop = Shop::new([10, 100]);
-        shop.state.totals().follow_members(&[1, 2, 3], 0, shop.now);
+        shop.state.totals().sync_members(&[1, 2, 3], 0, shop.now);
         shop.grant(1, 50, None).unwrap();
         shop.check(60).unwrap();
-        shop.amend(Amend::GiveBack(refunded));
+        shop.amend(Amend::Subtract(refunded));
 
         let late = Command::Amend { charges: 2, amend: Amend::Late(shop.now.into()), id: None };
         shop.apply(late, &[shop.links(4)[2], shop.links(0)[0]], None);

@@ -2,7 +2,7 @@
 
 use alloc::collections::BTreeMap;
 
-use crate::billing::totals::{Concerned, Direction, UNLISTED_KEEP};
+use crate::billing::totals::{GapDirection, GapScope, UNLISTED_KEEP};
 
 use super::*;
 
@@ -40,56 +40,58 @@ fn events() -> impl Strategy<Value = Vec<Event>> {
 struct Trial {
     node: Node,
     /// The units that each customer was told of, by window.
-    told: BTreeMap<(u64, Window), i64>,
-    owed: Vec<(Charge, Now)>,
+    reported: BTreeMap<(u64, Window), i64>,
+    deferred: Vec<(Charge, Now)>,
 }
 
 impl Trial {
     fn shortly_before_midnight() -> Self {
         let mut node = Node::at_noon();
         node.pass(DAY / 2 - 500);
-        Self { node, told: BTreeMap::new(), owed: Vec::new() }
+        Self { node, reported: BTreeMap::new(), deferred: Vec::new() }
     }
 
-    fn tell(&mut self, customer: u64, units: i64) {
-        let window = Window::first(&self.node.charge(customer, 0)).unwrap();
-        *self.told.entry((customer, window)).or_default() += units;
+    fn report(&mut self, customer: u64, units: i64) {
+        let window = Window::resolved_for(&self.node.charge(customer, 0)).unwrap();
+        *self.reported.entry((customer, window)).or_default() += units;
     }
 
     fn amend(&self, amend: Amend, charge: Charge) {
         self.node.apply(Command::Amend { charges: 1, amend, id: None }, charge, None);
     }
 
-    fn take(&mut self, event: Event) {
+    fn apply_event(&mut self, event: Event) {
         match event {
             Event::Check(customer, units) => {
                 self.node.check(customer, units);
-                self.tell(customer, units.cast_signed());
+                self.report(customer, units.cast_signed());
             }
             // Only what was billed can be refunded.
             Event::Refund(customer, _) if self.node.days(customer).is_empty() => {}
             Event::Refund(customer, units) => {
-                self.amend(Amend::GiveBack(units), self.node.charge(customer, 0));
-                self.tell(customer, -units.cast_signed());
+                self.amend(Amend::Subtract(units), self.node.charge(customer, 0));
+                self.report(customer, -units.cast_signed());
             }
             Event::Admit(customer, units) => {
-                self.owed.push((self.node.charge(customer, units), self.node.now));
-                self.tell(customer, units.cast_signed());
+                self.deferred.push((self.node.charge(customer, units), self.node.now));
+                self.report(customer, units.cast_signed());
             }
             Event::Pay => {
-                for (charge, admitted) in core::mem::take(&mut self.owed) {
+                for (charge, admitted) in core::mem::take(&mut self.deferred) {
                     self.amend(Amend::Late(admitted.into()), charge);
                 }
             }
             Event::Lose => {
-                for (_, admitted) in core::mem::take(&mut self.owed) {
-                    let span = Span::at(seconds_of(admitted.utc));
-                    let note =
-                        Note::Gap(Concerned::all(LIMIT), Gap { cause: Cause::NodeLost, span });
-                    self.node.state.totals().take_note(
-                        note,
+                for (_, admitted) in core::mem::take(&mut self.deferred) {
+                    let span = Span::at(to_epoch_secs(admitted.utc));
+                    let gap_event = TotalsEvent::Gap(
+                        GapScope::all(LIMIT),
+                        Gap { cause: GapCause::NodeLost, span },
+                    );
+                    self.node.state.totals().apply_event(
+                        gap_event,
                         self.node.now,
-                        &mut Allowance::default(),
+                        &mut GrowthBudget::default(),
                     );
                 }
             }
@@ -102,19 +104,28 @@ impl Trial {
     fn judge(&self) -> Result<(), TestCaseError> {
         let totals = self.node.state.totals();
         let series = &totals.head().series[&SERIES];
-        for (&(customer, window), &told) in &self.told {
+        for (&(customer, window), &reported) in &self.reported {
             let row = |found: &Customer| Some((found.units(window)?, found.gaps(window, series)));
             let Some((billed, gaps)) = totals.with_customer(key(customer), row).flatten() else {
                 // An export names these gaps, and the end of a series.
-                let is_named = series.gaps_of_absent().any(|gap| gap.within(window).is_some())
-                    || series.ended_at.is_some_and(|ended_at| ended_at < window.ends_at);
-                prop_assert!(told == 0 || is_named, "{told} units of {customer} have no row");
+                let is_named =
+                    series.gaps_without_total().any(|gap| gap.intersect(window).is_some())
+                        || series.ended_at.is_some_and(|ended_at| ended_at < window.ends_at);
+                prop_assert!(
+                    reported == 0 || is_named,
+                    "{reported} units of {customer} have no row"
+                );
                 continue;
             };
 
-            let error = if billed < told { Direction::TooLow } else { Direction::TooHigh };
-            let is_covered = [Some(error), Some(Direction::Both)].contains(&Direction::of(&gaps));
-            prop_assert!(billed == told || is_covered, "billed {billed}, told {told}: {gaps:?}");
+            let error =
+                if billed < reported { GapDirection::TooLow } else { GapDirection::TooHigh };
+            let is_covered =
+                [Some(error), Some(GapDirection::Both)].contains(&GapDirection::from_gaps(&gaps));
+            prop_assert!(
+                billed == reported || is_covered,
+                "billed {billed}, told {reported}: {gaps:?}"
+            );
         }
         Ok(())
     }
@@ -122,7 +133,7 @@ impl Trial {
 
 /// Regression: a late charge made a refused stranger known, so its next total lacked the gap.
 #[test]
-fn totals_that_are_opened_out_of_order_keep_the_gaps_of_strangers() {
+fn totals_that_are_opened_out_of_order_keep_the_gaps_of_unknown_customers() {
     use Event::*;
 
     let (tight, ample) = (Memory(TotalsHeadroom::Known), Memory(TotalsHeadroom::Any));
@@ -130,7 +141,7 @@ fn totals_that_are_opened_out_of_order_keep_the_gaps_of_strangers() {
     let late_last = [tight, Check(0, 1), ample, Admit(0, 1), Wait(600), Check(0, 1), Pay];
     for events in [late_first, late_last] {
         let mut trial = Trial::shortly_before_midnight();
-        events.into_iter().for_each(|event| trial.take(event));
+        events.into_iter().for_each(|event| trial.apply_event(event));
         trial.judge().unwrap();
     }
 }
@@ -146,9 +157,11 @@ fn a_window_that_loses_its_keep_may_be_too_high_but_not_one_that_gains_it() {
     let series = &node.state.totals().head().series[&SERIES];
     let directions = [NOON, NOON + DAY].map(|second| {
         let opens_at = second / DAY * DAY;
-        Direction::of(&Vec::from_iter(series.gaps(Window { opens_at, ends_at: opens_at + DAY })))
+        GapDirection::from_gaps(&Vec::from_iter(
+            series.gaps(Window { opens_at, ends_at: opens_at + DAY }),
+        ))
     });
-    assert_eq!(directions, [Some(Direction::Both), Some(Direction::TooLow)]);
+    assert_eq!(directions, [Some(GapDirection::Both), Some(GapDirection::TooLow)]);
 }
 
 /// Regression: its final rows were removed within minutes.
@@ -158,8 +171,8 @@ fn a_payment_that_loses_its_keep_keeps_its_totals() {
     node.check(0, 50);
     node.pass(2 * DAY);
     let series = Series { keep: UNLISTED_KEEP, ..Series::default() };
-    let unlisted = KeptLimit { limit: LIMIT, id: SERIES, series, charged_since: None };
-    node.state.totals().keep(vec![unlisted], node.second());
+    let unlisted = RetainedLimit { limit: LIMIT, id: SERIES, series, charged_since: None };
+    node.state.totals().set_retained_limits(vec![unlisted], node.second());
 
     (0..PAGES).for_each(|_| node.pass(1));
     assert_eq!(node.days(0), [(50, true)]);
@@ -171,13 +184,13 @@ fn a_payment_that_loses_its_keep_keeps_its_totals() {
 fn a_lost_node_marks_the_series_that_its_limit_had_then() {
     let mut trial = Trial::shortly_before_midnight();
     for event in [Event::Check(0, 1), Event::Admit(0, 5), Event::Wait(1000)] {
-        trial.take(event);
+        trial.apply_event(event);
     }
     let series = Series { keep: 3 * DAY, ..Series::default() };
-    let other_keys = KeptLimit { limit: LIMIT, id: SeriesId(78), series, charged_since: None };
-    trial.node.state.totals().keep(vec![other_keys], trial.node.second());
+    let other_keys = RetainedLimit { limit: LIMIT, id: SeriesId(78), series, charged_since: None };
+    trial.node.state.totals().set_retained_limits(vec![other_keys], trial.node.second());
 
-    trial.take(Event::Lose);
+    trial.apply_event(Event::Lose);
     assert_eq!(trial.node.days(0), [(1, false)]);
 }
 
@@ -190,7 +203,7 @@ proptest! {
     fn a_total_differs_from_the_ledger_only_in_the_direction_of_its_gaps(events in events()) {
         let mut trial = Trial::shortly_before_midnight();
         for event in events.into_iter().chain([Event::Pay]) {
-            trial.take(event);
+            trial.apply_event(event);
         }
         trial.judge()?;
     }

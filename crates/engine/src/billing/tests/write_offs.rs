@@ -3,9 +3,9 @@
 
 use alloc::collections::VecDeque;
 
-use crate::billing::totals::time_of;
-use crate::memory::{Lease, Share, ShareholderId, ShareholderStep};
-use crate::state::Contents;
+use crate::billing::totals::from_epoch_secs;
+use crate::shares::{Lease, Share, ShareHolderId, ShareHolderStep};
+use crate::state::StateContents;
 
 use super::*;
 
@@ -24,26 +24,26 @@ struct Holding {
 impl Holding {
     fn begin() -> Self {
         let node = Node::at_noon();
-        let share = Share::of(LIMIT, [&node.charge(0, 0).quota]).unwrap();
+        let share = Share::for_limit(LIMIT, [&node.charge(0, 0).quota]).unwrap();
         let lease_ends_at = node.now.time;
         let mut holding =
             Self { node, number: 0, lease_ends_at, unsent: Vec::new(), sent: VecDeque::new() };
-        holding.step(ShareholderStep::Join { node: 1, lease: Lease(LEASE), may_sleep: false });
-        holding.step(ShareholderStep::Hold(share));
+        holding.step(ShareHolderStep::Join { node: 1, lease: Lease(LEASE), may_idle: false });
+        holding.step(ShareHolderStep::Acquire(share));
         holding.flush();
         holding
     }
 
-    fn step(&mut self, step: ShareholderStep) {
+    fn step(&mut self, step: ShareHolderStep) {
         self.number += 1;
-        let command = Command::Shareholder {
+        let command = Command::ShareHolder {
             charges: 1,
-            shareholder: ShareholderId(1),
-            number: self.number,
+            holder: ShareHolderId(1),
+            sequence: self.number,
             step,
         };
         assert_eq!(self.node.apply(command, self.node.charge(0, 0), None), Outcome::Accepted);
-        self.node.state.note_time(self.node.now);
+        self.node.state.observe_time(self.node.now);
     }
 
     /// Lets time pass, in which the shareholder answers if it may.
@@ -63,7 +63,7 @@ impl Holding {
     fn deliver(&mut self) {
         let (sent_at, _) = self.sent.pop_front().unwrap();
         self.lease_ends_at = sent_at.after(LEASE);
-        self.step(ShareholderStep::Flush { seen: 0 });
+        self.step(ShareHolderStep::Flush { confirmed_suspension: 0 });
     }
 
     fn flush(&mut self) {
@@ -73,10 +73,10 @@ impl Holding {
 
     fn repair_clock(&mut self, days: i32) {
         let Node { state, now, .. } = &mut self.node;
-        let to = time_of(seconds_of(now.utc).saturating_add_signed(days * DAY as i32));
+        let to = from_epoch_secs(to_epoch_secs(now.utc).saturating_add_signed(days * DAY as i32));
         state.set_clock(state.table_for_clock(*now, to).unwrap());
         now.utc = to;
-        state.note_time(*now);
+        state.observe_time(*now);
     }
 
     /// Passes the totals through their bytes, as a restart does.
@@ -85,20 +85,20 @@ impl Holding {
         let head = state.totals().head();
         let mut bytes = Vec::new();
         head.encode_head(&mut bytes);
-        head.encode_additions(&mut bytes);
+        head.encode_extensions(&mut bytes);
 
-        let mut contents: Contents = state.empty();
+        let mut contents: StateContents = state.empty_contents();
         let rest = &mut &bytes[..];
         contents.saved.totals = SavedTotals::decode_head(rest).unwrap();
-        contents.saved.totals.decode_additions(rest).unwrap();
-        contents.saved.registry = state.registry().clone();
+        contents.saved.totals.decode_extensions(rest).unwrap();
+        contents.saved.registry = state.share_registry().clone();
         state.restore(contents);
-        state.note_time(self.node.now);
+        state.observe_time(self.node.now);
         assert_eq!(state.totals().head().hash(), head.hash());
     }
 
     fn write_off(&mut self) -> Vec<Span> {
-        self.step(ShareholderStep::Ended);
+        self.step(ShareHolderStep::WriteOffEnded);
         let head = self.node.state.totals().head();
         assert!(head.unflushed.is_empty());
         head.series[&SERIES].record.gaps.all().iter().map(|gap| gap.span).collect()
@@ -107,7 +107,7 @@ impl Holding {
 
 /// Regression: the gap was dated by the new time, so the old rows lacked units and said `complete`.
 #[test]
-fn a_repair_of_the_clock_does_not_move_the_gap_of_a_silent_shareholder() {
+fn a_repair_of_the_clock_does_not_move_the_gap_of_an_unresponsive_share_holder() {
     let mut holding = Holding::begin();
     for _ in 0..40 {
         holding.serve(250);
@@ -147,7 +147,7 @@ proptest! {
                 1 | 2 if holding.sent.is_empty() => holding.send(),
                 1 | 2 => holding.deliver(),
                 3 => {
-                    holding.node.state.note_time(holding.node.now);
+                    holding.node.state.observe_time(holding.node.now);
                     holding.restart();
                 }
                 _ => {}

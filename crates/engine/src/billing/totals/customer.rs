@@ -12,7 +12,7 @@ use crate::time::{Nanos, Now, Timestamp};
 use super::gap::{Gap, Gaps};
 use super::series::{Series, SeriesId};
 use super::window::Window;
-use super::{seconds_of, time_of};
+use super::{from_epoch_secs, to_epoch_secs};
 
 /// A customer's list grows by this many totals at a time.
 const GROWTH: usize = 4;
@@ -21,7 +21,7 @@ const GROWTH: usize = 4;
 const GAPS_MAX: usize = 16;
 
 // Replicas refuse totals by these sizes, so they must not depend on a compiler.
-const REMARK_BYTES: usize = 40;
+const METADATA_BYTES: usize = 40;
 const GAP_BYTES: usize = 12;
 const ORIGINS_BYTES: usize = 40;
 
@@ -36,7 +36,7 @@ pub struct Total {
 
 /// What a total has besides its units. Few totals need this, so it is stored apart from them.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Remark {
+pub struct TotalMetadata {
     /// The window of the total.
     pub window: Window,
     /// The part of its units that corrects earlier windows.
@@ -44,12 +44,12 @@ pub struct Remark {
     /// The gaps that concern only this customer.
     pub gaps: Gaps<GAPS_MAX>,
     /// Where its units came from and went to.
-    pub origins: Origins,
+    pub origins: UnitOrigins,
 }
 
-/// What data format 7 has added to a [`Remark`].
+/// What data format 7 has added to a [`TotalMetadata`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Origins {
+pub struct UnitOrigins {
     /// The units that were booked for reservations which nobody settled.
     pub estimated: i64,
     /// The corrections of this window that were carried to later ones.
@@ -57,7 +57,7 @@ pub struct Origins {
     /// The part of `carried` whose window is known. 0.4.0 did not record it.
     pub traced: i64,
     /// What refunds have taken off a link's total, in a cluster
-    /// (`billing/totals_store/booking.rs`).
+    /// (`billing/totals_store/posting.rs`).
     pub refunded: i64,
     /// What refunds on its whole chain have taken off the next link, if another follows that.
     pub refunded_next: i64,
@@ -65,7 +65,7 @@ pub struct Origins {
 
 /// Where totals have put some units.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Booking {
+pub struct TotalsPosting {
     /// The window of the total. `None`: the units wait for the customer's next total.
     pub window: Option<Window>,
     /// By how much the total has changed.
@@ -74,17 +74,17 @@ pub struct Booking {
     pub is_carried: bool,
 }
 
-/// One key of a [kept limit](super::KeptLimit), with its totals.
+/// One key of a [kept limit](super::RetainedLimit), with its totals.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Customer {
     /// The limit to which the key belongs.
     pub series: SeriesId,
     /// Which parts of the key `name` has, one bit each. `None`: no request has brought a name yet.
-    pub shown: Option<u16>,
+    pub name_mask: Option<u16>,
     /// Its name, in the encoding of the policy.
     pub name: Box<[u8]>,
     /// Corrections that came while the current window was not known. They wait for the next total.
-    pub waiting: i64,
+    pub pending_corrections: i64,
     /// The cluster time from which charges have gone to its last total.
     pub last_added_at: Timestamp,
     /// The customer's totals, in the order of their windows.
@@ -93,7 +93,7 @@ pub struct Customer {
     /// totals.
     pub generation: u32,
     /// The remarks on some of the totals, in the order of their windows.
-    pub remarks: Box<[Remark]>,
+    pub metadata: Box<[TotalMetadata]>,
 }
 
 impl Customer {
@@ -117,24 +117,27 @@ impl Customer {
     pub(crate) fn new(series: SeriesId, generation: u32) -> Self {
         Self {
             series,
-            shown: None,
+            name_mask: None,
             name: Box::default(),
-            waiting: 0,
+            pending_corrections: 0,
             last_added_at: Timestamp::default(),
             totals: Vec::new(),
             generation,
-            remarks: Box::default(),
+            metadata: Box::default(),
         }
     }
 
     /// An upper bound of the customer's memory. It is the same on all machines.
     pub fn bytes(&self) -> u64 {
         let totals = self.totals.len().next_multiple_of(GROWTH) as u64;
-        let gaps: usize = self.remarks.iter().map(|remark| 2 * remark.gaps.all().len() + 2).sum();
-        let origins = self.remarks.iter().filter(|remark| remark.origins != Origins::default());
-        let remarks =
-            self.remarks.len() * REMARK_BYTES + gaps * GAP_BYTES + origins.count() * ORIGINS_BYTES;
-        Self::BYTES + (self.name.len() + remarks) as u64 + totals * Self::TOTAL_BYTES
+        let gaps: usize =
+            self.metadata.iter().map(|metadata| 2 * metadata.gaps.all().len() + 2).sum();
+        let origins =
+            self.metadata.iter().filter(|metadata| metadata.origins != UnitOrigins::default());
+        let metadata_bytes = self.metadata.len() * METADATA_BYTES
+            + gaps * GAP_BYTES
+            + origins.count() * ORIGINS_BYTES;
+        Self::BYTES + (self.name.len() + metadata_bytes) as u64 + totals * Self::TOTAL_BYTES
     }
 
     /// The units of a window, if it has a total.
@@ -144,27 +147,27 @@ impl Customer {
 
     /// The part of a window's units that corrects earlier windows.
     pub fn carried(&self, window: Window) -> i64 {
-        self.remark(window).map_or(0, |remark| remark.carried)
+        self.metadata(window).map_or(0, |metadata| metadata.carried)
     }
 
     /// How many of a window's units are estimates that nobody settled.
     pub fn estimated(&self, window: Window) -> i64 {
-        self.remark(window).map_or(0, |remark| remark.origins.estimated)
+        self.metadata(window).map_or(0, |metadata| metadata.origins.estimated)
     }
 
-    pub(crate) fn origins(&self, window: Window) -> Origins {
-        self.remark(window).map_or_else(Origins::default, |remark| remark.origins)
+    pub(crate) fn origins(&self, window: Window) -> UnitOrigins {
+        self.metadata(window).map_or_else(UnitOrigins::default, |metadata| metadata.origins)
     }
 
     /// `None` if the window has no total.
-    pub(crate) fn origins_mut(&mut self, window: Window) -> Option<&mut Origins> {
+    pub(crate) fn origins_mut(&mut self, window: Window) -> Option<&mut UnitOrigins> {
         self.units(window)?;
-        Some(&mut self.remark_mut(window).origins)
+        Some(&mut self.metadata_mut(window).origins)
     }
 
     /// What was used in a window, with its corrections wherever they were booked.
     pub(crate) fn paid_in(&self, window: Window) -> Option<i64> {
-        let carried_out = self.remark(window).map_or(0, |remark| remark.origins.carried_out);
+        let carried_out = self.metadata(window).map_or(0, |metadata| metadata.origins.carried_out);
         Some(self.units(window)?.saturating_sub(self.carried(window)).saturating_add(carried_out))
     }
 
@@ -177,7 +180,7 @@ impl Customer {
 
     /// The gaps of a window that concern only this customer.
     pub fn own_gaps(&self, window: Window) -> &[Gap] {
-        self.remark(window).map_or(&[], |remark| remark.gaps.all())
+        self.metadata(window).map_or(&[], |metadata| metadata.gaps.all())
     }
 
     /// All gaps of a window, the earliest first.
@@ -192,22 +195,25 @@ impl Customer {
         self.totals.binary_search_by_key(&window, |total| total.window)
     }
 
-    fn remark(&self, window: Window) -> Option<&Remark> {
-        let index = self.remarks.binary_search_by_key(&window, |remark| remark.window).ok()?;
-        Some(&self.remarks[index])
+    fn metadata(&self, window: Window) -> Option<&TotalMetadata> {
+        let index = self.metadata.binary_search_by_key(&window, |metadata| metadata.window).ok()?;
+        Some(&self.metadata[index])
     }
 
-    fn remark_mut(&mut self, window: Window) -> &mut Remark {
-        let searched = self.remarks.binary_search_by_key(&window, |remark| remark.window);
+    fn metadata_mut(&mut self, window: Window) -> &mut TotalMetadata {
+        let searched = self.metadata.binary_search_by_key(&window, |metadata| metadata.window);
         if let Err(index) = searched {
-            let mut remarks = core::mem::take(&mut self.remarks).into_vec();
-            let origins = Origins::default();
-            remarks.insert(index, Remark { window, carried: 0, gaps: Gaps::default(), origins });
-            self.remarks = remarks.into();
+            let mut entries = core::mem::take(&mut self.metadata).into_vec();
+            let origins = UnitOrigins::default();
+            entries.insert(
+                index,
+                TotalMetadata { window, carried: 0, gaps: Gaps::default(), origins },
+            );
+            self.metadata = entries.into();
         }
 
         let (Ok(index) | Err(index)) = searched;
-        &mut self.remarks[index]
+        &mut self.metadata[index]
     }
 
     /// Inserts a total. If it is the last one, it has the charges from `counts_from` on.
@@ -223,77 +229,81 @@ impl Customer {
     }
 
     /// Gives a window a total, unless it has one.
-    pub(crate) fn open(&mut self, window: Window, now: Now) {
+    pub(crate) fn ensure_total(&mut self, window: Window, now: Now) {
         let Err(index) = self.find(window) else { return };
         // A total that is opened ahead of its window has none of the charges until then.
-        let early = time_of(window.opens_at) - now.calendar();
+        let early = from_epoch_secs(window.opens_at) - now.calendar();
         self.insert(index, Total { window, units: 0 }, now.time.after(early));
 
-        if self.waiting != 0 && now.calendar() < time_of(window.ends_at) {
-            let units = core::mem::take(&mut self.waiting);
-            self.book(Booking { window: Some(window), units, is_carried: true });
+        if self.pending_corrections != 0 && now.calendar() < from_epoch_secs(window.ends_at) {
+            let units = core::mem::take(&mut self.pending_corrections);
+            self.post(TotalsPosting { window: Some(window), units, is_carried: true });
         }
     }
 
     /// Notes that a window is being charged. If the total of a later window was opened early, it
     /// must not seem to have this charge, however long the calendar stands still.
-    pub(crate) fn note_charge(&mut self, window: Window, now: Now) {
+    pub(crate) fn record_charge(&mut self, window: Window, now: Now) {
         let is_last = self.totals.last().is_some_and(|last| last.window == window);
-        if !is_last && window.has(seconds_of(now.calendar())) {
+        if !is_last && window.contains(to_epoch_secs(now.calendar())) {
             self.last_added_at = self.last_added_at.max(now.time.after(Nanos::new(1)));
         }
     }
 
     /// Changes a total, which must exist. Units without a window wait for the next total.
-    pub(crate) fn book(&mut self, Booking { window, units, is_carried }: Booking) {
+    pub(crate) fn post(&mut self, TotalsPosting { window, units, is_carried }: TotalsPosting) {
         let Some((window, index)) =
             window.and_then(|window| Some((window, self.find(window).ok()?)))
         else {
             debug_assert_eq!(window, None);
-            self.waiting = self.waiting.saturating_add(units);
+            self.pending_corrections = self.pending_corrections.saturating_add(units);
             return;
         };
 
         self.totals[index].units = self.totals[index].units.saturating_add(units);
         if is_carried {
-            let remark = self.remark_mut(window);
-            remark.carried = remark.carried.saturating_add(units);
+            let metadata = self.metadata_mut(window);
+            metadata.carried = metadata.carried.saturating_add(units);
         }
     }
 
     /// Notes that these units of a total are an estimate.
-    pub(crate) fn note_estimate(&mut self, window: Window, units: i64) {
+    pub(crate) fn record_estimate(&mut self, window: Window, units: i64) {
         if self.find(window).is_ok() {
-            let origins = &mut self.remark_mut(window).origins;
+            let origins = &mut self.metadata_mut(window).origins;
             origins.estimated = origins.estimated.saturating_add(units);
         }
     }
 
     /// Notes which window a carried booking corrects.
-    pub(crate) fn trace(&mut self, booking: Booking, corrected: Option<Window>) {
-        let Some(window) = booking.window else { return };
-        let origins = &mut self.remark_mut(window).origins;
-        origins.traced = origins.traced.saturating_add(booking.units);
+    pub(crate) fn record_carry_origin(
+        &mut self,
+        posting: TotalsPosting,
+        corrected: Option<Window>,
+    ) {
+        let Some(window) = posting.window else { return };
+        let origins = &mut self.metadata_mut(window).origins;
+        origins.traced = origins.traced.saturating_add(posting.units);
 
         if let Some(corrected) = corrected.filter(|corrected| self.find(*corrected).is_ok()) {
-            let origins = &mut self.remark_mut(corrected).origins;
-            origins.carried_out = origins.carried_out.saturating_add(booking.units);
+            let origins = &mut self.metadata_mut(corrected).origins;
+            origins.carried_out = origins.carried_out.saturating_add(posting.units);
         }
     }
 
     /// Gives a total a gap.
-    pub(crate) fn note_gap(&mut self, window: Window, gap: Gap) {
-        self.remark_mut(window).gaps.insert(Gap { span: gap.span.moved_into(window), ..gap });
+    pub(crate) fn record_gap(&mut self, window: Window, gap: Gap) {
+        self.metadata_mut(window).gaps.insert(Gap { span: gap.span.clamp_to(window), ..gap });
     }
 
     /// The window of the total that has this second.
     pub(crate) fn window_at(&self, second: u32) -> Option<Window> {
-        self.totals.iter().map(|total| total.window).rfind(|window| window.has(second))
+        self.totals.iter().map(|total| total.window).rfind(|window| window.contains(second))
     }
 
     /// The window of a charge. `earliest` is its second, or an earlier one if wall time has
     /// skipped.
-    pub(crate) fn window_of(&self, charged_at: Timestamp, earliest: u32) -> Option<Window> {
+    pub(crate) fn window_of_charge(&self, charged_at: Timestamp, earliest: u32) -> Option<Window> {
         if charged_at >= self.last_added_at {
             self.totals.last().map(|total| total.window)
         } else {
@@ -302,10 +312,10 @@ impl Customer {
     }
 
     /// Removes the totals whose windows ended before this second.
-    pub(crate) fn forget_before(&mut self, second: u32) {
+    pub(crate) fn prune_before(&mut self, second: u32) {
         self.totals.retain(|total| total.window.ends_at >= second);
         self.totals.shrink_to(self.totals.len().next_multiple_of(GROWTH));
-        let remarks = core::mem::take(&mut self.remarks).into_iter();
-        self.remarks = remarks.filter(|remark| remark.window.ends_at >= second).collect();
+        let entries = core::mem::take(&mut self.metadata).into_iter();
+        self.metadata = entries.filter(|metadata| metadata.window.ends_at >= second).collect();
     }
 }

@@ -9,27 +9,27 @@
 //!
 //! [Totals]: crate::billing::totals::Total
 //! [the head]: crate::billing::totals_store
-//! [kept limits]: crate::billing::totals::KeptLimit
+//! [kept limits]: crate::billing::totals::RetainedLimit
 
 use alloc::string::String;
 use alloc::vec::Vec;
 
 use crate::charge::LimitId;
 use crate::fields::{
-    NONE, put_key, put_numbers, put_words, take, take_flag, take_key, take_list, take_number,
-    take_optional, take_word,
+    NONE, put_key, put_u32s, put_u64s, read_array, read_bool, read_key, read_list,
+    read_optional_u32, read_u32, read_u64,
 };
 use crate::key::Key;
-use crate::memory::ShareholderId;
+use crate::shares::ShareHolderId;
 use crate::time::Timestamp;
 
-use super::customer::{Customer, Origins, Remark, Total};
-use super::gap::{Cause, Gap, Gaps, Span};
+use super::customer::{Customer, Total, TotalMetadata, UnitOrigins};
+use super::event::{GapScope, TotalsEvent};
+use super::gap::{Gap, GapCause, Gaps, Span};
 use super::legacy::MARKS_MAX;
-use super::note::{Concerned, Note};
 use super::series::{Series, SeriesId, SeriesRecord};
-use super::standing::{Duty, Standing};
-use super::unflushed::{SPANS_MAX, Unflushed};
+use super::sync_state::{MemberSyncState, ServingState};
+use super::unflushed::{SPANS_MAX, UnflushedSpans};
 use super::window::Window;
 use super::{NAME_BYTES_MAX, PAGES, SavedTotals, page_of};
 
@@ -39,74 +39,76 @@ const TAG_MARK: u8 = 2;
 const TAG_ERASE: u8 = 3;
 const TAG_GAP: u8 = 4;
 const TAG_ACCOUNT: u8 = 5;
-const TAG_AWAY: u8 = 6;
-const TAG_STANDING: u8 = 7;
+const TAG_DISCONNECTED: u8 = 6;
+const TAG_SYNC_STATE: u8 = 7;
 
-impl<'a> Note<'a> {
+impl<'a> TotalsEvent<'a> {
     /// Appends the note: a byte for its kind, and then its fields.
     pub fn encode(&self, out: &mut Vec<u8>) {
         match *self {
-            Self::Name { key, shown, name } => {
+            Self::Name { key, name_mask, name } => {
                 out.push(TAG_NAME);
                 put_key(key, out);
-                out.extend(shown.to_le_bytes());
+                out.extend(name_mask.to_le_bytes());
                 put_bytes(name, out);
             }
             Self::Mark(limit, span) => {
                 out.push(TAG_MARK);
                 out.extend(limit.0.to_le_bytes());
-                put_numbers(&[span.from, span.to], out);
+                put_u32s(&[span.from, span.to], out);
             }
             Self::Erase(key) => {
                 out.push(TAG_ERASE);
                 put_key(key, out);
             }
-            Self::Gap(Concerned { limit, total }, gap) => {
+            Self::Gap(GapScope { limit, total }, gap) => {
                 out.push(TAG_GAP);
                 out.extend(limit.0.to_le_bytes());
                 put_gap(gap, out);
                 out.push(total.is_some().into());
                 if let Some((key, window)) = total {
                     put_key(key, out);
-                    put_numbers(&[window.opens_at, window.ends_at], out);
+                    put_u32s(&[window.opens_at, window.ends_at], out);
                 }
             }
             Self::Account => out.push(TAG_ACCOUNT),
-            Self::Standing(node, standing) => {
-                out.push(TAG_STANDING);
-                standing.encode(node, out);
+            Self::SyncState(node, sync_state) => {
+                out.push(TAG_SYNC_STATE);
+                sync_state.encode(node, out);
             }
-            Self::Away(node, since) => {
-                out.push(TAG_AWAY);
+            Self::Disconnected(node, since) => {
+                out.push(TAG_DISCONNECTED);
                 out.extend(node.to_le_bytes());
-                put_numbers(&[since.unwrap_or(NONE)], out);
+                put_u32s(&[since.unwrap_or(NONE)], out);
             }
         }
     }
 
     /// Reads a note. A name in it borrows from `bytes`.
     pub fn decode(bytes: &mut &'a [u8]) -> Option<Self> {
-        Some(match take(bytes)? {
+        Some(match read_array(bytes)? {
             [TAG_NAME] => Self::Name {
-                key: take_key(bytes)?,
-                shown: u16::from_le_bytes(take(bytes)?),
-                name: take_bytes(bytes)?,
+                key: read_key(bytes)?,
+                name_mask: u16::from_le_bytes(read_array(bytes)?),
+                name: read_bytes(bytes)?,
             },
-            [TAG_MARK] => Self::Mark(LimitId(u16::from_le_bytes(take(bytes)?)), take_span(bytes)?),
-            [TAG_ERASE] => Self::Erase(take_key(bytes)?),
+            [TAG_MARK] => {
+                Self::Mark(LimitId(u16::from_le_bytes(read_array(bytes)?)), read_span(bytes)?)
+            }
+            [TAG_ERASE] => Self::Erase(read_key(bytes)?),
             [TAG_GAP] => {
-                let limit = LimitId(u16::from_le_bytes(take(bytes)?));
-                let gap = take_gap(bytes)?;
-                let total = if take_flag(bytes)? {
-                    Some((take_key(bytes)?, take_window(bytes)?))
+                let limit = LimitId(u16::from_le_bytes(read_array(bytes)?));
+                let gap = read_gap(bytes)?;
+                let total = if read_bool(bytes)? {
+                    Some((read_key(bytes)?, read_window(bytes)?))
                 } else {
                     None
                 };
-                Self::Gap(Concerned { limit, total }, gap)
+                Self::Gap(GapScope { limit, total }, gap)
             }
             [TAG_ACCOUNT] => Self::Account,
-            [TAG_STANDING] => Self::Standing(take_word(bytes)?, Standing::decode(bytes)?),
-            [TAG_AWAY] => Self::Away(take_word(bytes)?, take_optional(bytes)?),
+            [TAG_SYNC_STATE] => Self::SyncState(read_u64(bytes)?, MemberSyncState::decode(bytes)?),
+            [TAG_DISCONNECTED] => Self::Disconnected(read_u64(bytes)?, read_optional_u32(bytes)?),
             _ => return None,
         })
     }
@@ -115,7 +117,7 @@ impl<'a> Note<'a> {
 impl SavedTotals {
     /// Appends the head, which is everything but the pages, without its additions.
     pub fn encode_head(&self, out: &mut Vec<u8>) {
-        put_numbers(&[self.reached, self.next_page, self.series.len() as u32], out);
+        put_u32s(&[self.last_applied_second, self.next_page, self.series.len() as u32], out);
         for (id, series) in &self.series {
             series.encode(*id, out);
         }
@@ -123,16 +125,21 @@ impl SavedTotals {
 
     /// Reads what [`SavedTotals::encode_head`] has written. The result has no customers yet.
     pub fn decode_head(bytes: &mut &[u8]) -> Option<Self> {
-        let reached = take_number(bytes)?;
-        let next_page = take_number(bytes).filter(|page| (*page as usize) < PAGES)?;
-        let series = (0..take_number(bytes)?).map(|_| Series::decode(bytes));
-        Some(Self { series: series.collect::<Option<_>>()?, next_page, reached, ..Self::default() })
+        let last_applied_second = read_u32(bytes)?;
+        let next_page = read_u32(bytes).filter(|page| (*page as usize) < PAGES)?;
+        let series = (0..read_u32(bytes)?).map(|_| Series::decode(bytes));
+        Some(Self {
+            series: series.collect::<Option<_>>()?,
+            next_page,
+            last_applied_second,
+            ..Self::default()
+        })
     }
 
     /// Whether anything but a customer has additions.
-    pub fn has_additions(&self) -> bool {
+    pub fn has_extensions(&self) -> bool {
         self.is_restored
-            || !self.away.is_empty()
+            || !self.disconnected_since.is_empty()
             || !self.unflushed.is_empty()
             || self.series.values().any(|series| series.record != SeriesRecord::default())
     }
@@ -141,94 +148,94 @@ impl SavedTotals {
     pub fn has_gap_of_format_7(&self) -> bool {
         let records = self.series.values().map(|series| &series.record);
         records
-            .flat_map(|record| [&record.gaps, &record.refused_strangers, &record.refused])
+            .flat_map(|record| [&record.gaps, &record.refused_unknown, &record.refused])
             .any(Gaps::need_format_7)
     }
 
     /// Appends the additions of the head.
-    pub fn encode_additions(&self, out: &mut Vec<u8>) {
+    pub fn encode_extensions(&self, out: &mut Vec<u8>) {
         out.push(self.is_restored.into());
-        put_numbers(&[self.away.len() as u32], out);
-        for (node, since) in &self.away {
+        put_u32s(&[self.disconnected_since.len() as u32], out);
+        for (node, since) in &self.disconnected_since {
             out.extend(node.to_le_bytes());
-            put_numbers(&[*since], out);
+            put_u32s(&[*since], out);
         }
 
         for Series { record, .. } in self.series.values() {
-            put_numbers(
+            put_u32s(
                 &[record.final_after.unwrap_or(NONE), record.was_closed_through, record.erasures],
                 out,
             );
             put_gaps(record.gaps.all(), out);
-            put_gaps(record.refused_strangers.all(), out);
+            put_gaps(record.refused_unknown.all(), out);
             put_gaps(record.refused.all(), out);
-            put_numbers(&[record.was_kept_from, record.earlier_meters.len() as u32], out);
+            put_u32s(&[record.was_retained_from, record.earlier_meters.len() as u32], out);
             for (until, meter) in &record.earlier_meters {
-                put_numbers(&[*until], out);
+                put_u32s(&[*until], out);
                 put_bytes(meter.as_bytes(), out);
             }
         }
 
-        put_numbers(&[self.unflushed.len() as u32], out);
-        for (shareholder, unflushed) in &self.unflushed {
-            out.extend(shareholder.0.to_le_bytes());
+        put_u32s(&[self.unflushed.len() as u32], out);
+        for (share_holder, unflushed) in &self.unflushed {
+            out.extend(share_holder.0.to_le_bytes());
             unflushed.encode(out);
         }
     }
 
     /// Reads the additions of the head. The head must be read first, because they follow the order
     /// of its series.
-    pub fn decode_additions(&mut self, bytes: &mut &[u8]) -> Option<()> {
-        self.is_restored = take_flag(bytes)?;
-        let away = take_list(bytes, |bytes| Some((take_word(bytes)?, take_number(bytes)?)))?;
-        self.away.extend(away);
+    pub fn decode_extensions(&mut self, bytes: &mut &[u8]) -> Option<()> {
+        self.is_restored = read_bool(bytes)?;
+        let away = read_list(bytes, |bytes| Some((read_u64(bytes)?, read_u32(bytes)?)))?;
+        self.disconnected_since.extend(away);
 
         for series in self.series.values_mut() {
             series.record = SeriesRecord {
-                final_after: take_optional(bytes)?,
-                was_closed_through: take_number(bytes)?,
-                erasures: take_number(bytes)?,
-                gaps: take_gaps(bytes)?,
-                refused_strangers: take_gaps(bytes)?,
-                refused: take_gaps(bytes)?,
-                was_kept_from: take_number(bytes)?,
-                earlier_meters: take_list(bytes, take_meter)?,
+                final_after: read_optional_u32(bytes)?,
+                was_closed_through: read_u32(bytes)?,
+                erasures: read_u32(bytes)?,
+                gaps: read_gaps(bytes)?,
+                refused_unknown: read_gaps(bytes)?,
+                refused: read_gaps(bytes)?,
+                was_retained_from: read_u32(bytes)?,
+                earlier_meters: read_list(bytes, read_meter)?,
             };
         }
 
-        let shareholders = take_list(bytes, |bytes| {
-            Some((ShareholderId(take_word(bytes)?), Unflushed::decode(bytes)?))
+        let share_holders = read_list(bytes, |bytes| {
+            Some((ShareHolderId(read_u64(bytes)?), UnflushedSpans::decode(bytes)?))
         })?;
-        self.unflushed.extend(shareholders);
+        self.unflushed.extend(share_holders);
         Some(())
     }
 
     /// Reads the standing of one member.
-    pub fn decode_standing(&mut self, bytes: &mut &[u8]) -> Option<()> {
-        self.standings.insert(take_word(bytes)?, Standing::decode(bytes)?);
+    pub fn decode_sync_state(&mut self, bytes: &mut &[u8]) -> Option<()> {
+        self.sync_states.insert(read_u64(bytes)?, MemberSyncState::decode(bytes)?);
         Some(())
     }
 
     /// Reads the additions of a customer that was inserted before.
-    pub fn decode_additions_of_customer(&mut self, bytes: &mut &[u8]) -> Option<()> {
-        let key = take_key(bytes)?;
+    pub fn decode_customer_extensions(&mut self, bytes: &mut &[u8]) -> Option<()> {
+        let key = read_key(bytes)?;
         let customer = self.pages.get_mut(&page_of(key))?.get_mut(&key)?;
-        customer.generation = take_number(bytes)?;
-        customer.remarks = take_list(bytes, take_remark)?.into();
-        customer.remarks.is_sorted_by(|earlier, later| earlier.window < later.window).then_some(())
+        customer.generation = read_u32(bytes)?;
+        customer.metadata = read_list(bytes, read_metadata)?.into();
+        customer.metadata.is_sorted_by(|earlier, later| earlier.window < later.window).then_some(())
     }
 
     /// Reads the origins of a customer whose additions were read before.
-    pub fn decode_origins_of_customer(&mut self, bytes: &mut &[u8]) -> Option<()> {
-        let key = take_key(bytes)?;
+    pub fn decode_customer_origins(&mut self, bytes: &mut &[u8]) -> Option<()> {
+        let key = read_key(bytes)?;
         let customer = self.pages.get_mut(&page_of(key))?.get_mut(&key)?;
-        for remark in &mut customer.remarks {
-            remark.origins = Origins {
-                estimated: take_word(bytes)?.cast_signed(),
-                carried_out: take_word(bytes)?.cast_signed(),
-                traced: take_word(bytes)?.cast_signed(),
-                refunded: take_word(bytes)?.cast_signed(),
-                refunded_next: take_word(bytes)?.cast_signed(),
+        for metadata in &mut customer.metadata {
+            metadata.origins = UnitOrigins {
+                estimated: read_u64(bytes)?.cast_signed(),
+                carried_out: read_u64(bytes)?.cast_signed(),
+                traced: read_u64(bytes)?.cast_signed(),
+                refunded: read_u64(bytes)?.cast_signed(),
+                refunded_next: read_u64(bytes)?.cast_signed(),
             };
         }
         Some(())
@@ -241,20 +248,20 @@ impl Series {
         for text in [&self.api, &self.limit, &self.meter] {
             put_bytes(text.as_bytes(), out);
         }
-        put_numbers(&[self.keep, self.ended_at.unwrap_or(NONE), self.marks.len() as u32], out);
+        put_u32s(&[self.keep, self.ended_at.unwrap_or(NONE), self.marks.len() as u32], out);
         for mark in &self.marks {
-            put_numbers(&[mark.from, mark.to], out);
+            put_u32s(&[mark.from, mark.to], out);
         }
     }
 
     fn decode(bytes: &mut &[u8]) -> Option<(SeriesId, Self)> {
-        let id = SeriesId(u64::from_le_bytes(take(bytes)?));
-        let api = take_string(bytes)?;
-        let limit = take_string(bytes)?;
-        let meter = take_string(bytes)?;
-        let keep = take_number(bytes)?;
-        let ended_at = take_optional(bytes)?;
-        let marks = take_list(bytes, take_span).filter(|marks| marks.len() <= MARKS_MAX)?;
+        let id = SeriesId(u64::from_le_bytes(read_array(bytes)?));
+        let api = read_string(bytes)?;
+        let limit = read_string(bytes)?;
+        let meter = read_string(bytes)?;
+        let keep = read_u32(bytes)?;
+        let ended_at = read_optional_u32(bytes)?;
+        let marks = read_list(bytes, read_span).filter(|marks| marks.len() <= MARKS_MAX)?;
 
         let are_apart = marks.is_sorted_by(|earlier, later| earlier.to < later.from);
         are_apart
@@ -267,59 +274,66 @@ impl Customer {
     pub fn encode(&self, key: Key, out: &mut Vec<u8>) {
         put_key(key, out);
         out.extend(self.series.0.to_le_bytes());
-        out.extend(self.waiting.to_le_bytes());
+        out.extend(self.pending_corrections.to_le_bytes());
         out.extend(self.last_added_at.as_nanos().to_le_bytes());
         put_bytes(&self.name, out);
-        put_numbers(&[self.shown.map_or(NONE, u32::from), self.totals.len() as u32], out);
+        put_u32s(&[self.name_mask.map_or(NONE, u32::from), self.totals.len() as u32], out);
         for Total { window, units } in &self.totals {
-            put_numbers(&[window.opens_at, window.ends_at], out);
+            put_u32s(&[window.opens_at, window.ends_at], out);
             out.extend_from_slice(&units.to_le_bytes());
         }
     }
 
     /// Reads a customer with its key, and accepts it only if its totals are in order.
     pub fn decode(bytes: &mut &[u8]) -> Option<(Key, Self)> {
-        let key = take_key(bytes)?;
-        let series = SeriesId(u64::from_le_bytes(take(bytes)?));
-        let waiting = i64::from_le_bytes(take(bytes)?);
-        let last_added_at = Timestamp::from_nanos(u64::from_le_bytes(take(bytes)?));
-        let name = take_bytes(bytes)?.into();
-        let shown = take_optional(bytes)?.map(u16::try_from).transpose().ok()?;
+        let key = read_key(bytes)?;
+        let series = SeriesId(u64::from_le_bytes(read_array(bytes)?));
+        let pending_corrections = i64::from_le_bytes(read_array(bytes)?);
+        let last_added_at = Timestamp::from_nanos(u64::from_le_bytes(read_array(bytes)?));
+        let name = read_bytes(bytes)?.into();
+        let name_mask = read_optional_u32(bytes)?.map(u16::try_from).transpose().ok()?;
 
-        let count = take_number(bytes)? as usize;
+        let count = read_u32(bytes)? as usize;
         let mut totals = Vec::with_capacity(count.min(bytes.len() / size_of::<Total>()));
         for _ in 0..count {
-            let window = take_window(bytes)?;
-            totals.push(Total { window, units: i64::from_le_bytes(take(bytes)?) });
+            let window = read_window(bytes)?;
+            totals.push(Total { window, units: i64::from_le_bytes(read_array(bytes)?) });
         }
 
         let is_sorted = totals.is_sorted_by(|earlier, later| earlier.window < later.window);
-        let customer = Self { shown, name, waiting, last_added_at, totals, ..Self::new(series, 0) };
+        let customer = Self {
+            name_mask,
+            name,
+            pending_corrections,
+            last_added_at,
+            totals,
+            ..Self::new(series, 0)
+        };
         is_sorted.then_some((key, customer))
     }
 
     /// Whether the customer has anything that data format 5 cannot store.
-    pub fn has_additions(&self) -> bool {
-        self.generation > 0 || !self.remarks.is_empty()
+    pub fn has_extensions(&self) -> bool {
+        self.generation > 0 || !self.metadata.is_empty()
     }
 
     /// Whether the customer has a gap that data format 6 cannot store.
     pub fn has_gap_of_format_7(&self) -> bool {
-        self.remarks.iter().any(|remark| remark.gaps.need_format_7())
+        self.metadata.iter().any(|metadata| metadata.gaps.need_format_7())
     }
 
     /// Whether the customer has origins, which data format 6 cannot store.
     pub fn has_origins(&self) -> bool {
-        self.remarks.iter().any(|remark| remark.origins != Origins::default())
+        self.metadata.iter().any(|metadata| metadata.origins != UnitOrigins::default())
     }
 
     /// Appends the origins of each remark.
     pub fn encode_origins(&self, key: Key, out: &mut Vec<u8>) {
         put_key(key, out);
-        for remark in &self.remarks {
-            let Origins { estimated, carried_out, traced, refunded, refunded_next } =
-                remark.origins;
-            put_words(
+        for metadata in &self.metadata {
+            let UnitOrigins { estimated, carried_out, traced, refunded, refunded_next } =
+                metadata.origins;
+            put_u64s(
                 &[estimated, carried_out, traced, refunded, refunded_next].map(i64::cast_unsigned),
                 out,
             );
@@ -327,80 +341,80 @@ impl Customer {
     }
 
     /// Appends the customer's generation and remarks.
-    pub fn encode_additions(&self, key: Key, out: &mut Vec<u8>) {
+    pub fn encode_extensions(&self, key: Key, out: &mut Vec<u8>) {
         put_key(key, out);
-        put_numbers(&[self.generation, self.remarks.len() as u32], out);
-        for Remark { window, carried, gaps, .. } in &self.remarks {
-            put_numbers(&[window.opens_at, window.ends_at], out);
+        put_u32s(&[self.generation, self.metadata.len() as u32], out);
+        for TotalMetadata { window, carried, gaps, .. } in &self.metadata {
+            put_u32s(&[window.opens_at, window.ends_at], out);
             out.extend(carried.to_le_bytes());
             put_gaps(gaps.all(), out);
         }
     }
 }
 
-impl Standing {
+impl MemberSyncState {
     /// Appends the number of its node, and the standing.
     pub fn encode(&self, node: u64, out: &mut Vec<u8>) {
         out.extend(node.to_le_bytes());
-        put_numbers(&[self.since], out);
-        match self.duty {
-            Duty::Serving => out.push(0),
-            Duty::Leaving => out.push(1),
-            Duty::Left => out.push(2),
-            Duty::Stopped(run) => {
+        put_u32s(&[self.since], out);
+        match self.serving_state {
+            ServingState::Serving => out.push(0),
+            ServingState::Leaving => out.push(1),
+            ServingState::Left => out.push(2),
+            ServingState::Stopped(incarnation) => {
                 out.push(3);
-                out.extend(run.to_le_bytes());
+                out.extend(incarnation.to_le_bytes());
             }
         }
     }
 
     fn decode(bytes: &mut &[u8]) -> Option<Self> {
-        let since = take_number(bytes)?;
-        let duty = match take(bytes)? {
-            [0] => Duty::Serving,
-            [1] => Duty::Leaving,
-            [2] => Duty::Left,
-            [3] => Duty::Stopped(take_word(bytes)?),
+        let since = read_u32(bytes)?;
+        let serving_state = match read_array(bytes)? {
+            [0] => ServingState::Serving,
+            [1] => ServingState::Leaving,
+            [2] => ServingState::Left,
+            [3] => ServingState::Stopped(read_u64(bytes)?),
             _ => return None,
         };
-        Some(Self { since, duty })
+        Some(Self { since, serving_state })
     }
 }
 
-impl Unflushed {
+impl UnflushedSpans {
     fn encode(&self, out: &mut Vec<u8>) {
         out.extend(self.flushed_at.as_nanos().to_le_bytes());
-        put_numbers(&[self.spans.len() as u32], out);
+        put_u32s(&[self.spans.len() as u32], out);
         for (began_at, span) in &self.spans {
             out.extend(began_at.as_nanos().to_le_bytes());
-            put_numbers(&[span.from, span.to], out);
+            put_u32s(&[span.from, span.to], out);
         }
     }
 
     fn decode(bytes: &mut &[u8]) -> Option<Self> {
-        let flushed_at = take_time(bytes)?;
-        let spans = take_list(bytes, |bytes| Some((take_time(bytes)?, take_span(bytes)?)))?;
+        let flushed_at = read_time(bytes)?;
+        let spans = read_list(bytes, |bytes| Some((read_time(bytes)?, read_span(bytes)?)))?;
         (spans.len() <= SPANS_MAX).then_some(Self { flushed_at, spans })
     }
 }
 
-fn take_time(bytes: &mut &[u8]) -> Option<Timestamp> {
-    take_word(bytes).map(Timestamp::from_nanos)
+fn read_time(bytes: &mut &[u8]) -> Option<Timestamp> {
+    read_u64(bytes).map(Timestamp::from_nanos)
 }
 
 fn put_gap(Gap { cause, span }: Gap, out: &mut Vec<u8>) {
     out.push(cause as u8);
-    put_numbers(&[span.from, span.to], out);
+    put_u32s(&[span.from, span.to], out);
 }
 
 /// A gap whose cause has an older form is stored twice in that form. 0.4.0 merges the two, so a
 /// single node can go back with it.
 fn put_gaps(gaps: &[Gap], out: &mut Vec<u8>) {
-    let stored = gaps.iter().flat_map(|&gap| match gap.cause.older() {
+    let stored = gaps.iter().flat_map(|&gap| match gap.cause.legacy_form() {
         Some(cause) => core::iter::repeat_n(Gap { cause, ..gap }, 2),
         None => core::iter::repeat_n(gap, 1),
     });
-    put_numbers(&[stored.clone().count() as u32], out);
+    put_u32s(&[stored.clone().count() as u32], out);
     for gap in stored {
         put_gap(gap, out);
     }
@@ -411,54 +425,54 @@ pub(crate) fn put_bytes(bytes: &[u8], out: &mut Vec<u8>) {
     out.extend_from_slice(bytes);
 }
 
-pub(crate) fn take_window(bytes: &mut &[u8]) -> Option<Window> {
-    Some(Window { opens_at: take_number(bytes)?, ends_at: take_number(bytes)? })
+pub(crate) fn read_window(bytes: &mut &[u8]) -> Option<Window> {
+    Some(Window { opens_at: read_u32(bytes)?, ends_at: read_u32(bytes)? })
 }
 
-fn take_span(bytes: &mut &[u8]) -> Option<Span> {
-    let from = take_number(bytes)?;
-    let to = take_number(bytes)?;
+fn read_span(bytes: &mut &[u8]) -> Option<Span> {
+    let from = read_u32(bytes)?;
+    let to = read_u32(bytes)?;
     (from <= to).then_some(Span { from, to })
 }
 
-fn take_gap(bytes: &mut &[u8]) -> Option<Gap> {
-    let [number] = take(bytes)?;
-    let &(cause, _) = Cause::ALL.get(usize::from(number))?;
-    let span = take_span(bytes)?;
-    (cause != Cause::NoLongerKept).then_some(Gap { cause, span })
+fn read_gap(bytes: &mut &[u8]) -> Option<Gap> {
+    let [number] = read_array(bytes)?;
+    let &(cause, _) = GapCause::ALL.get(usize::from(number))?;
+    let span = read_span(bytes)?;
+    (cause != GapCause::NoLongerKept).then_some(Gap { cause, span })
 }
 
-fn take_gaps<const MAX: usize>(bytes: &mut &[u8]) -> Option<Gaps<MAX>> {
-    let mut stored = take_list(bytes, take_gap)?.into_iter().peekable();
+fn read_gaps<const MAX: usize>(bytes: &mut &[u8]) -> Option<Gaps<MAX>> {
+    let mut stored = read_list(bytes, read_gap)?.into_iter().peekable();
     let mut gaps = Gaps::default();
     while let Some(gap) = stored.next() {
         let repeated = stored.next_if_eq(&gap);
-        let cause = repeated.and_then(|gap| gap.cause.newer()).unwrap_or(gap.cause);
+        let cause = repeated.and_then(|gap| gap.cause.current_form()).unwrap_or(gap.cause);
         gaps.insert(Gap { cause, ..gap });
     }
     Some(gaps)
 }
 
 /// Takes an earlier meter: the second at which it was replaced, and its name.
-fn take_meter(bytes: &mut &[u8]) -> Option<(u32, String)> {
-    Some((take_number(bytes)?, take_string(bytes)?))
+fn read_meter(bytes: &mut &[u8]) -> Option<(u32, String)> {
+    Some((read_u32(bytes)?, read_string(bytes)?))
 }
 
-fn take_string(bytes: &mut &[u8]) -> Option<String> {
-    String::from_utf8(take_bytes(bytes)?.to_vec()).ok()
+fn read_string(bytes: &mut &[u8]) -> Option<String> {
+    String::from_utf8(read_bytes(bytes)?.to_vec()).ok()
 }
 
-fn take_remark(bytes: &mut &[u8]) -> Option<Remark> {
-    Some(Remark {
-        window: take_window(bytes)?,
-        carried: take_word(bytes)?.cast_signed(),
-        origins: Origins::default(),
-        gaps: take_gaps(bytes)?,
+fn read_metadata(bytes: &mut &[u8]) -> Option<TotalMetadata> {
+    Some(TotalMetadata {
+        window: read_window(bytes)?,
+        carried: read_u64(bytes)?.cast_signed(),
+        origins: UnitOrigins::default(),
+        gaps: read_gaps(bytes)?,
     })
 }
 
-pub(crate) fn take_bytes<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
-    let length = usize::from(u16::from_le_bytes(take(bytes)?));
+pub(crate) fn read_bytes<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
+    let length = usize::from(u16::from_le_bytes(read_array(bytes)?));
     bytes.split_off(..length).filter(|_| length <= NAME_BYTES_MAX)
 }
 
@@ -468,15 +482,15 @@ mod tests {
 
     #[test]
     fn any_two_gaps_are_read_as_they_were_written() {
-        let causes = Cause::ALL.map(|(cause, _)| cause);
-        let causes = causes.into_iter().filter(|&cause| cause != Cause::NoLongerKept);
+        let causes = GapCause::ALL.map(|(cause, _)| cause);
+        let causes = causes.into_iter().filter(|&cause| cause != GapCause::NoLongerKept);
         let gaps = causes.flat_map(|cause| [7, 900].map(|at| Gap { cause, span: Span::at(at) }));
         for one in gaps.clone() {
             for other in gaps.clone() {
                 let written = Gaps::<2>::from_iter([one, other]);
                 let mut bytes = Vec::new();
                 put_gaps(written.all(), &mut bytes);
-                assert_eq!(take_gaps(&mut &bytes[..]), Some(written));
+                assert_eq!(read_gaps(&mut &bytes[..]), Some(written));
             }
         }
     }

@@ -7,7 +7,7 @@ use alloc::vec::Vec;
 use super::window::Window;
 
 /// Gaps of one cause are merged if they are at most this many seconds apart.
-const NEIGHBOURS_WITHIN: u32 = 60;
+const MERGE_DISTANCE_SECS: u32 = 60;
 
 /// A span of time, in seconds since the epoch. Both of its ends belong to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -25,28 +25,28 @@ impl Span {
     }
 
     /// All seconds of a window.
-    pub fn of(window: Window) -> Self {
+    pub fn from_window(window: Window) -> Self {
         Self { from: window.opens_at, to: window.ends_at.saturating_sub(1).max(window.opens_at) }
     }
 
     /// The shortest span that has both.
-    pub fn joined(self, other: Self) -> Self {
+    pub fn union(self, other: Self) -> Self {
         Self { from: self.from.min(other.from), to: self.to.max(other.to) }
     }
 
     /// Whether it has all seconds of another.
     pub fn covers(self, other: Self) -> bool {
-        self.joined(other) == self
+        self.union(other) == self
     }
 
     /// Its part in a window, if it has one.
-    pub fn within(self, window: Window) -> Option<Self> {
-        (self.from < window.ends_at && self.to >= window.opens_at).then(|| self.moved_into(window))
+    pub fn intersect(self, window: Window) -> Option<Self> {
+        (self.from < window.ends_at && self.to >= window.opens_at).then(|| self.clamp_to(window))
     }
 
     /// The part of the span in a window, or else the nearest second of the window.
-    pub fn moved_into(self, window: Window) -> Self {
-        let Self { from, to } = Self::of(window);
+    pub fn clamp_to(self, window: Window) -> Self {
+        let Self { from, to } = Self::from_window(window);
         Self { from: self.from.clamp(from, to), to: self.to.clamp(from, to) }
     }
 }
@@ -54,10 +54,10 @@ impl Span {
 /// Why there is a gap. Logs and snapshots have these numbers, and `docs/guides/history.md` explains
 /// each.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Cause {
+pub enum GapCause {
     /// 0.3.0 has marked the window, and has recorded no cause.
     Unknown = 0,
-    /// [`Cause::NoCapacity`] before data format 7. It may also stand for a missed refund.
+    /// [`GapCause::NoCapacity`] before data format 7. It may also stand for a missed refund.
     OldNoCapacity = 1,
     /// A node that answered from memory was written off.
     WriteOff = 2,
@@ -65,13 +65,13 @@ pub enum Cause {
     Restore = 3,
     /// A single node has crashed.
     Crash = 4,
-    /// [`Cause::Off`] before data format 7. It may also stand for a missed refund.
+    /// [`GapCause::Off`] before data format 7. It may also stand for a missed refund.
     OldOff = 5,
-    /// [`Cause::Shadow`] before data format 7. The link may have paid in place of earlier ones.
+    /// [`GapCause::Shadow`] before data format 7. The link may have paid in place of earlier ones.
     OldShadow = 6,
     /// The limit had no `keep`.
     NotKept = 7,
-    /// [`Cause::Uncounted`] before data format 7. The log may have charged a later window.
+    /// [`GapCause::Uncounted`] before data format 7. The log may have charged a later window.
     OldUncounted = 8,
     /// A node could not make the log agree with its answers.
     InDoubt = 9,
@@ -79,9 +79,9 @@ pub enum Cause {
     NodeLost = 10,
     /// The limit counted another meter than the one of the row.
     OtherMeter = 11,
-    /// As [`Cause::InDoubt`], for an allowed request that the log may not have charged.
+    /// As [`GapCause::InDoubt`], for an allowed request that the log may not have charged.
     MaybeUncharged = 12,
-    /// As [`Cause::InDoubt`], for a denied request that the log may have charged.
+    /// As [`GapCause::InDoubt`], for a denied request that the log may have charged.
     MaybeUnrefunded = 13,
     /// There was no memory for a total or its counter.
     NoCapacity = 14,
@@ -91,14 +91,14 @@ pub enum Cause {
     Shadow = 16,
     /// Requests passed that the log will never be charged for.
     Uncounted = 17,
-    /// As [`Cause::NotKept`], in a window that had `keep` before. A refund of those earlier units
+    /// As [`GapCause::NotKept`], in a window that had `keep` before. A refund of those earlier units
     /// may have gone elsewhere. It is derived from that cause, and never stored.
     NoLongerKept = 18,
 }
 
 /// How a total may differ from what callers were told.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Direction {
+pub enum GapDirection {
     /// It may lack units, so a bill can only favour the customer.
     TooLow,
     /// It may have too many units.
@@ -107,9 +107,9 @@ pub enum Direction {
     Both,
 }
 
-impl Direction {
+impl GapDirection {
     /// The direction of a total with these gaps. `None`: there are none.
-    pub fn of(gaps: &[Gap]) -> Option<Self> {
+    pub fn from_gaps(gaps: &[Gap]) -> Option<Self> {
         let directions = gaps.iter().map(|gap| gap.cause.direction());
         directions.reduce(|one, other| if one == other { one } else { Self::Both })
     }
@@ -124,7 +124,7 @@ impl Direction {
     }
 }
 
-impl Cause {
+impl GapCause {
     /// All causes with their words in exports, in the order of their numbers.
     pub const ALL: [(Self, &'static str); 19] = [
         (Self::Unknown, "unknown"),
@@ -149,7 +149,7 @@ impl Cause {
     ];
 
     /// How its gap may have changed a total. Whatever can lose a refund can make one too high.
-    pub const fn direction(self) -> Direction {
+    pub const fn direction(self) -> GapDirection {
         match self {
             Self::NoCapacity
             | Self::WriteOff
@@ -157,8 +157,8 @@ impl Cause {
             | Self::Shadow
             | Self::NotKept
             | Self::Uncounted
-            | Self::MaybeUncharged => Direction::TooLow,
-            Self::MaybeUnrefunded => Direction::TooHigh,
+            | Self::MaybeUncharged => GapDirection::TooLow,
+            Self::MaybeUnrefunded => GapDirection::TooHigh,
             Self::Unknown
             | Self::Restore
             | Self::Crash
@@ -169,7 +169,7 @@ impl Cause {
             | Self::OldOff
             | Self::OldShadow
             | Self::OldUncounted
-            | Self::OtherMeter => Direction::Both,
+            | Self::OtherMeter => GapDirection::Both,
         }
     }
 
@@ -177,12 +177,12 @@ impl Cause {
     pub(crate) fn in_format_6(self) -> Self {
         match self {
             Self::MaybeUncharged | Self::MaybeUnrefunded => Self::InDoubt,
-            _ => self.older().unwrap_or(self),
+            _ => self.legacy_form().unwrap_or(self),
         }
     }
 
     /// Its form before data format 7, which does not promise that a total is only too low.
-    pub(super) const fn older(self) -> Option<Self> {
+    pub(super) const fn legacy_form(self) -> Option<Self> {
         match self {
             Self::NoCapacity => Some(Self::OldNoCapacity),
             Self::Off => Some(Self::OldOff),
@@ -192,9 +192,12 @@ impl Cause {
         }
     }
 
-    /// The cause of which it is the [older](Cause::older) form.
-    pub(super) fn newer(self) -> Option<Self> {
-        Self::ALL.into_iter().map(|(cause, _)| cause).find(|cause| cause.older() == Some(self))
+    /// The cause of which it is the [older](GapCause::legacy_form) form.
+    pub(super) fn current_form(self) -> Option<Self> {
+        Self::ALL
+            .into_iter()
+            .map(|(cause, _)| cause)
+            .find(|cause| cause.legacy_form() == Some(self))
     }
 
     /// Its word in exports.
@@ -208,15 +211,15 @@ impl Cause {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Gap {
     /// Why the total may be wrong.
-    pub cause: Cause,
+    pub cause: GapCause,
     /// The seconds whose units may be wrong.
     pub span: Span,
 }
 
 impl Gap {
     /// Its part in a window, if it has one.
-    pub fn within(self, window: Window) -> Option<Self> {
-        self.span.within(window).map(|span| Self { span, ..self })
+    pub fn intersect(self, window: Window) -> Option<Self> {
+        self.span.intersect(window).map(|span| Self { span, ..self })
     }
 }
 
@@ -233,35 +236,37 @@ impl<const MAX: usize> Gaps<MAX> {
 
     /// Whether one has a cause that data format 6 cannot store.
     pub(super) fn need_format_7(&self) -> bool {
-        self.0.iter().any(|gap| matches!(gap.cause, Cause::MaybeUncharged | Cause::MaybeUnrefunded))
+        self.0
+            .iter()
+            .any(|gap| matches!(gap.cause, GapCause::MaybeUncharged | GapCause::MaybeUnrefunded))
     }
 
     /// The parts of the gaps that lie in a window.
     pub fn within(&self, window: Window) -> impl Iterator<Item = Gap> {
-        self.0.iter().filter_map(move |gap| gap.within(window))
+        self.0.iter().filter_map(move |gap| gap.intersect(window))
     }
 
     /// Adds a gap. If that makes more than `MAX`, the two nearest of one cause become one.
     pub fn insert(&mut self, Gap { cause, span }: Gap) {
         // The new gap absorbs its neighbours of the same cause.
-        let near_from = (cause, span.from.saturating_sub(NEIGHBOURS_WITHIN));
-        let near_to = (cause, span.to.saturating_add(NEIGHBOURS_WITHIN));
+        let near_from = (cause, span.from.saturating_sub(MERGE_DISTANCE_SECS));
+        let near_to = (cause, span.to.saturating_add(MERGE_DISTANCE_SECS));
         let first = self.0.partition_point(|known| (known.cause, known.span.to) < near_from);
         let end = self.0.partition_point(|known| (known.cause, known.span.from) <= near_to);
         let span =
-            self.0.drain(first..end.max(first)).map(|known| known.span).fold(span, Span::joined);
+            self.0.drain(first..end.max(first)).map(|known| known.span).fold(span, Span::union);
         self.0.insert(first, Gap { cause, span });
 
         if self.0.len() > MAX {
-            self.join_nearest();
+            self.merge_nearest();
         }
         debug_assert!(
-            self.0.len() <= MAX.max(Cause::ALL.len()),
+            self.0.len() <= MAX.max(GapCause::ALL.len()),
             "two gaps of one cause could be joined"
         );
     }
 
-    fn join_nearest(&mut self) {
+    fn merge_nearest(&mut self) {
         let pairs = self.0.array_windows().enumerate();
         let nearest = pairs
             .filter(|(_, [earlier, later])| earlier.cause == later.cause)
@@ -273,7 +278,7 @@ impl<const MAX: usize> Gaps<MAX> {
     }
 
     /// Removes the gaps that ended before this second.
-    pub(crate) fn forget_before(&mut self, second: u32) {
+    pub(crate) fn prune_before(&mut self, second: u32) {
         self.0.retain(|gap| gap.span.to >= second);
     }
 }

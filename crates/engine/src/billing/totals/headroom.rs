@@ -15,7 +15,7 @@
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 
-use crate::allowance::{Allowance, TotalsHeadroom};
+use crate::growth_budget::{GrowthBudget, TotalsHeadroom};
 
 use super::{SavedTotals, SeriesId};
 
@@ -26,7 +26,7 @@ const TOTALS_PERCENT: u64 = 50;
 const RESERVES_DIVISOR: u64 = 4;
 
 /// The part of an API's capacity up to which strangers get totals.
-const STRANGERS_PERCENT: u64 = 80;
+const UNKNOWN_CUSTOMERS_PERCENT: u64 = 80;
 /// No API is near its capacity while totals take less than their memory divided by this.
 const AMPLE_DIVISOR: u64 = 3;
 
@@ -38,33 +38,33 @@ pub struct ApiMemory {
     /// What the API can have, whatever the others take.
     pub reserve: u64,
     /// The API's capacity: what the other APIs leave it, and at least its reserve.
-    pub most: u64,
+    pub capacity: u64,
 }
 
 impl ApiMemory {
     /// The memory for the totals of all APIs.
-    pub fn of_all(allowance: &Allowance) -> u64 {
-        allowance.part(TOTALS_PERCENT)
+    pub fn total_capacity(growth_budget: &GrowthBudget) -> u64 {
+        growth_budget.percent_of_max(TOTALS_PERCENT)
     }
 
     /// Strangers get totals while the API uses fewer bytes than this. `memory` is how full the
     /// memory as a whole is.
-    pub fn for_strangers(&self, memory: TotalsHeadroom) -> u64 {
-        let capacity = if memory == TotalsHeadroom::Any { self.most } else { self.reserve };
-        capacity / 100 * STRANGERS_PERCENT
+    pub fn unknown_customer_threshold(&self, memory: TotalsHeadroom) -> u64 {
+        let capacity = if memory == TotalsHeadroom::Any { self.capacity } else { self.reserve };
+        capacity / 100 * UNKNOWN_CUSTOMERS_PERCENT
     }
 
     /// What floods must leave free for the API: its unused reserve, or enough for its totals to
     /// double. Then each customer can get its next total, or a first one on another limit.
-    pub fn claim(&self) -> u64 {
-        let wanted = self.reserve.max(self.used.saturating_mul(2));
-        wanted.min(self.most).saturating_sub(self.used)
+    pub fn billing_reserve(&self) -> u64 {
+        let target_bytes = self.reserve.max(self.used.saturating_mul(2));
+        target_bytes.min(self.capacity).saturating_sub(self.used)
     }
 
     /// Which new totals the API has capacity for.
-    pub fn left(&self, memory: TotalsHeadroom) -> TotalsHeadroom {
-        let for_known = if memory == TotalsHeadroom::None { self.reserve } else { self.most };
-        if self.used < self.for_strangers(memory) {
+    pub fn headroom(&self, memory: TotalsHeadroom) -> TotalsHeadroom {
+        let for_known = if memory == TotalsHeadroom::None { self.reserve } else { self.capacity };
+        if self.used < self.unknown_customer_threshold(memory) {
             TotalsHeadroom::Any
         } else if self.used < for_known {
             TotalsHeadroom::Known
@@ -81,11 +81,11 @@ pub struct ApiSums {
     /// For each series of an API that still keeps totals, the index of that API in `used`.
     api_of: BTreeMap<SeriesId, usize>,
     used: Vec<u64>,
-    of_former_apis: u64,
+    former_api_bytes: u64,
 }
 
 impl ApiSums {
-    fn of(totals: &SavedTotals) -> Self {
+    fn new(totals: &SavedTotals) -> Self {
         let mut indexes = BTreeMap::new();
         for series in totals.series.values().filter(|series| series.ended_at.is_none()) {
             let next = indexes.len();
@@ -103,31 +103,35 @@ impl ApiSums {
     fn add(&mut self, series: SeriesId, difference: i64) {
         let sum = match self.api_of.get(&series) {
             Some(index) => &mut self.used[*index],
-            None => &mut self.of_former_apis,
+            None => &mut self.former_api_bytes,
         };
         *sum = sum.saturating_add_signed(difference);
     }
 
     /// Divides the memory, and returns a function from a series to the memory of its API.
-    fn divide(&self, allowance: &Allowance) -> impl Fn(SeriesId) -> Option<ApiMemory> {
-        let capacity = ApiMemory::of_all(allowance);
+    fn allocate(&self, growth_budget: &GrowthBudget) -> impl Fn(SeriesId) -> Option<ApiMemory> {
+        let capacity = ApiMemory::total_capacity(growth_budget);
         let reserve = capacity / RESERVES_DIVISOR / self.used.len().max(1) as u64;
-        let mut taken = self.of_former_apis;
+        let mut committed = self.former_api_bytes;
         for used in &self.used {
-            taken += reserve.max(*used);
+            committed += reserve.max(*used);
         }
 
         move |series| {
             let used = self.used[*self.api_of.get(&series)?];
-            let of_others = taken - reserve.max(used);
-            Some(ApiMemory { used, reserve, most: capacity.saturating_sub(of_others).max(reserve) })
+            let of_others = committed - reserve.max(used);
+            Some(ApiMemory {
+                used,
+                reserve,
+                capacity: capacity.saturating_sub(of_others).max(reserve),
+            })
         }
     }
 }
 
 impl SavedTotals {
     /// Notes that the customers of a series have grown or shrunk.
-    pub(crate) fn count_bytes(&mut self, id: SeriesId, difference: i64) {
+    pub(crate) fn adjust_bytes(&mut self, id: SeriesId, difference: i64) {
         let Some(series) = self.series.get_mut(&id) else { return };
         let before = series.bytes;
         series.bytes = before.saturating_add_signed(difference);
@@ -137,13 +141,13 @@ impl SavedTotals {
     }
 
     /// The memory of each API that keeps totals, by its name.
-    pub fn memory_by_api(&self, allowance: &Allowance) -> BTreeMap<&str, ApiMemory> {
-        let sums = ApiSums::of(self);
+    pub fn memory_by_api(&self, growth_budget: &GrowthBudget) -> BTreeMap<&str, ApiMemory> {
+        let sums = ApiSums::new(self);
         debug_assert!(
             self.api_sums.as_ref().is_none_or(|running| running.used == sums.used),
             "the running sums follow the series"
         );
-        let memory_of = sums.divide(allowance);
+        let memory_of = sums.allocate(growth_budget);
         self.series
             .iter()
             .filter_map(|(id, series)| Some((&*series.api, memory_of(*id)?)))
@@ -151,20 +155,20 @@ impl SavedTotals {
     }
 
     /// The memory of the API of a series, if that API keeps totals.
-    pub(crate) fn memory_of(
+    pub(crate) fn api_memory(
         &mut self,
         series: SeriesId,
-        allowance: &Allowance,
+        growth_budget: &GrowthBudget,
     ) -> Option<ApiMemory> {
         if self.api_sums.is_none() {
-            self.api_sums = Some(ApiSums::of(self));
+            self.api_sums = Some(ApiSums::new(self));
         }
-        self.api_sums.as_ref()?.divide(allowance)(series)
+        self.api_sums.as_ref()?.allocate(growth_budget)(series)
     }
 }
 
 /// Whether every API is far from its capacity, given the bytes that all totals take.
-pub fn has_capacity_everywhere(bytes: u64, allowance: &Allowance) -> bool {
-    allowance.totals == TotalsHeadroom::Any
-        && bytes < allowance.part(TOTALS_PERCENT) / AMPLE_DIVISOR
+pub fn has_capacity_everywhere(bytes: u64, growth_budget: &GrowthBudget) -> bool {
+    growth_budget.totals == TotalsHeadroom::Any
+        && bytes < growth_budget.percent_of_max(TOTALS_PERCENT) / AMPLE_DIVISOR
 }

@@ -9,16 +9,16 @@
 //!
 //! See also [shareholders].
 //!
-//! [shareholders]: crate::memory::Shareholder
+//! [shareholders]: crate::shares::Shareholder
 
 mod customer;
 pub(crate) mod encoding;
+mod event;
 mod gap;
 mod headroom;
 mod legacy;
-mod note;
 mod series;
-mod standing;
+mod sync_state;
 mod unflushed;
 mod window;
 
@@ -30,17 +30,17 @@ use std::collections::HashMap;
 use crate::charge::{Charge, ChargeOn};
 use crate::decision::{Reading, Verdict};
 use crate::key::Key;
-use crate::memory::ShareholderId;
+use crate::shares::ShareHolderId;
 use crate::sip::Sip;
 use crate::time::{SECOND, UtcTime};
 
-pub use customer::{Booking, Customer, Origins, Remark, Total};
-pub use gap::{Cause, Direction, Gap, Gaps, Span};
+pub use customer::{Customer, Total, TotalMetadata, TotalsPosting, UnitOrigins};
+pub use event::{GapScope, TotalsEvent};
+pub use gap::{Gap, GapCause, GapDirection, Gaps, Span};
 pub use headroom::{ApiMemory, ApiSums, has_capacity_everywhere};
-pub use note::{Concerned, Note};
-pub use series::{KeptLimit, Series, SeriesId, SeriesRecord};
-pub use standing::{Duty, Standing};
-pub use unflushed::Unflushed;
+pub use series::{RetainedLimit, Series, SeriesId, SeriesRecord};
+pub use sync_state::{MemberSyncState, ServingState};
+pub use unflushed::UnflushedSpans;
 pub use window::Window;
 
 /// By default a total is final this many seconds after its window has ended. That is longer than
@@ -55,19 +55,20 @@ pub const UNLISTED_KEEP: u32 = FINAL_AFTER;
 pub const NAME_BYTES_MAX: usize = 6144;
 
 /// A group takes no more notes once they have this many bytes.
-pub const NOTES_BYTES_MAX: usize = 64 << 10;
+pub const EVENTS_BYTES_MAX: usize = 64 << 10;
 
 /// Customers are spread over this many [pages](crate::page).
 pub const PAGES: usize = 1024;
 
 /// The customers whose keys begin alike.
-pub type CustomerPage = crate::page::Page<HashMap<Key, Customer, BuildHasherDefault<LastWord>>>;
+pub type CustomerPage =
+    crate::page::Page<HashMap<Key, Customer, BuildHasherDefault<LastWordHasher>>>;
 
 /// Takes the last word of a key as its hash. Keys are secret hashes already.
 #[derive(Default)]
-pub struct LastWord(u64);
+pub struct LastWordHasher(u64);
 
-impl Hasher for LastWord {
+impl Hasher for LastWordHasher {
     fn write(&mut self, _: &[u8]) {}
 
     #[inline]
@@ -84,17 +85,17 @@ impl Hasher for LastWord {
 /// The page of a key. Pages are in the order of their keys.
 #[inline]
 pub fn page_of(key: Key) -> usize {
-    (key.words()[0] >> (u64::BITS - PAGES.ilog2())) as usize
+    (key.to_words()[0] >> (u64::BITS - PAGES.ilog2())) as usize
 }
 
 /// A time in the unit of calendar windows.
 #[inline]
-pub fn seconds_of(time: UtcTime) -> u32 {
+pub fn to_epoch_secs(time: UtcTime) -> u32 {
     u32::try_from(time.as_nanos() / SECOND).unwrap_or(u32::MAX)
 }
 
 /// The beginning of a second.
-pub fn time_of(second: u32) -> UtcTime {
+pub fn from_epoch_secs(second: u32) -> UtcTime {
     UtcTime::from_nanos(u64::from(second) * SECOND)
 }
 
@@ -102,15 +103,15 @@ pub fn time_of(second: u32) -> UtcTime {
 #[inline]
 pub fn units_of_check(charge: &Charge, reading: &Reading, verdict: Verdict) -> u64 {
     let is_charged = match charge.on {
-        ChargeOn::Allow | ChargeOn::Turn(_) => reading.fits && verdict == Verdict::Allow,
+        ChargeOn::Allow | ChargeOn::Delay(_) => reading.fits && verdict == Verdict::Allow,
         // Its chain has booked it as an overrun.
-        ChargeOn::Link(_) if charge.on.is_past_use() => false,
-        ChargeOn::Link(_) => reading.pays() && verdict == Verdict::Allow,
+        ChargeOn::Chain(_) if charge.on.is_retroactive() => false,
+        ChargeOn::Chain(_) => reading.is_payer() && verdict == Verdict::Allow,
         ChargeOn::Always => reading.fits,
-        ChargeOn::PastUse => true,
+        ChargeOn::Retroactive => true,
         ChargeOn::Report | ChargeOn::Clear => false,
     };
-    if is_charged { charge.part(reading) } else { 0 }
+    if is_charged { charge.paid_units(reading) } else { 0 }
 }
 
 /// Whether the [units of a check](units_of_check) count in a total too. A denied request was not
@@ -118,7 +119,7 @@ pub fn units_of_check(charge: &Charge, reading: &Reading, verdict: Verdict) -> u
 /// request.
 #[inline]
 pub fn is_billed(charge: &Charge, verdict: Verdict) -> bool {
-    verdict == Verdict::Allow || charge.on.is_past_use()
+    verdict == Verdict::Allow || charge.on.is_retroactive()
 }
 
 /// All totals at one instant.
@@ -131,16 +132,16 @@ pub struct SavedTotals {
     /// The page in which old totals are removed next.
     pub next_page: u32,
     /// The time of the last command, in seconds. It says which totals are final.
-    pub reached: u32,
+    pub last_applied_second: u32,
     /// Whether this is an earlier state that has not served yet. Its gap lasts until it does.
     pub is_restored: bool,
     /// Since when each node that was out of contact may owe the log.
-    pub away: BTreeMap<u64, u32>,
+    pub disconnected_since: BTreeMap<u64, u32>,
     /// What is known about the [arrears](crate::local) of each member, from data format 7
     /// on.
-    pub standings: BTreeMap<u64, Standing>,
+    pub sync_states: BTreeMap<u64, MemberSyncState>,
     /// When each shareholder may have admitted units that it has not flushed.
-    pub unflushed: BTreeMap<ShareholderId, Unflushed>,
+    pub unflushed: BTreeMap<ShareHolderId, UnflushedSpans>,
     /// The pages that have customers, by their numbers.
     pub pages: BTreeMap<usize, CustomerPage>,
 }
@@ -172,18 +173,18 @@ impl SavedTotals {
         }
         for (key, customer) in self.pages.values().flat_map(|page| page.iter()) {
             sum = sum.wrapping_add(hash_of(&|out| customer.encode(*key, out)));
-            if customer.has_additions() {
-                sum = sum.wrapping_add(hash_of(&|out| customer.encode_additions(*key, out)));
+            if customer.has_extensions() {
+                sum = sum.wrapping_add(hash_of(&|out| customer.encode_extensions(*key, out)));
             }
             if customer.has_origins() {
                 sum = sum.wrapping_add(hash_of(&|out| customer.encode_origins(*key, out)));
             }
         }
-        for (node, standing) in &self.standings {
-            sum = sum.wrapping_add(hash_of(&|out| standing.encode(*node, out)));
+        for (node, sync_state) in &self.sync_states {
+            sum = sum.wrapping_add(hash_of(&|out| sync_state.encode(*node, out)));
         }
-        if self.has_additions() {
-            sum = sum.wrapping_add(hash_of(&|out| self.encode_additions(out)));
+        if self.has_extensions() {
+            sum = sum.wrapping_add(hash_of(&|out| self.encode_extensions(out)));
         }
         sum
     }
@@ -195,8 +196,8 @@ pub fn sorted(
     is_wanted: impl Fn(Key, &Customer) -> bool,
 ) -> Vec<(Key, &Customer)> {
     let customers = page.iter().map(|(key, customer)| (*key, customer));
-    let mut wanted: Vec<_> =
+    let mut selected: Vec<_> =
         customers.filter(|(key, customer)| is_wanted(*key, customer)).collect();
-    wanted.sort_unstable_by_key(|(key, _)| *key);
-    wanted
+    selected.sort_unstable_by_key(|(key, _)| *key);
+    selected
 }

@@ -16,7 +16,7 @@ use alloc::vec::Vec;
 use crate::charge::LimitId;
 use crate::key::Key;
 
-use super::gap::{Cause, Direction, Gap, Gaps, Span};
+use super::gap::{Gap, GapCause, GapDirection, Gaps, Span};
 use super::window::Window;
 use super::{FINAL_AFTER, UNLISTED_KEEP};
 
@@ -40,7 +40,7 @@ impl SeriesId {
 
 /// A limit of the policy in force that has `keep`, and so has [totals](super::Total).
 #[derive(Clone, Debug)]
-pub struct KeptLimit {
+pub struct RetainedLimit {
     /// The limit's number in the policy.
     pub limit: LimitId,
     /// The series to which its keys belong.
@@ -52,7 +52,7 @@ pub struct KeptLimit {
     pub charged_since: Option<u32>,
 }
 
-/// The totals of one [`KeptLimit`] form a series. This is what is stored about it as a whole.
+/// The totals of one [`RetainedLimit`] form a series. This is what is stored about it as a whole.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Series {
     /// The name of its API.
@@ -82,8 +82,8 @@ pub struct SeriesRecord {
     /// [`Series::closed_through`] when `final_after` last changed. So a longer `final_after` opens
     /// no window again.
     pub was_closed_through: u32,
-    /// [`Series::kept_from`] when `keep` last grew. A longer time brings no total back.
-    pub was_kept_from: u32,
+    /// [`Series::retained_from`] when `keep` last grew. A longer time brings no total back.
+    pub was_retained_from: u32,
     /// The meters that the limit has counted before, each with the second at which it was replaced.
     pub earlier_meters: Vec<(u32, String)>,
     /// How many customers were erased.
@@ -92,7 +92,7 @@ pub struct SeriesRecord {
     pub gaps: Gaps<GAPS_MAX>,
     /// When strangers got no total. Only one who gets a total later in the same window has this
     /// gap.
-    pub refused_strangers: Gaps<GAPS_MAX>,
+    pub refused_unknown: Gaps<GAPS_MAX>,
     /// When other customers got no total. Anyone who gets a total later in the same window has this
     /// gap.
     pub refused: Gaps<GAPS_MAX>,
@@ -118,13 +118,13 @@ impl Series {
     }
 
     /// Whether the totals of a window are still kept.
-    pub fn keeps(&self, window: Window, now: u32) -> bool {
-        window.ends_at >= self.kept_from(now)
+    pub fn retains(&self, window: Window, now: u32) -> bool {
+        window.ends_at >= self.retained_from(now)
     }
 
     /// The earliest end of a window whose totals are still kept.
-    pub fn kept_from(&self, now: u32) -> u32 {
-        let before = Some(self.record.was_kept_from).filter(|before| *before < now);
+    pub fn retained_from(&self, now: u32) -> u32 {
+        let before = Some(self.record.was_retained_from).filter(|before| *before < now);
         now.saturating_sub(self.keep).max(before.unwrap_or(0))
     }
 
@@ -136,40 +136,41 @@ impl Series {
 
     /// The gaps that every customer has in a window.
     pub fn gaps(&self, window: Window) -> impl Iterator<Item = Gap> {
-        let is_marked = self.marks.iter().any(|mark| mark.within(window).is_some());
-        let marked = is_marked.then_some(Gap { cause: Cause::Unknown, span: Span::of(window) });
+        let is_marked = self.marks.iter().any(|mark| mark.intersect(window).is_some());
+        let marked =
+            is_marked.then_some(Gap { cause: GapCause::Unknown, span: Span::from_window(window) });
 
-        let ended = self.ended_at.and_then(|from| Span { from, to: u32::MAX }.within(window));
-        let ended = ended.map(|span| Gap { cause: Cause::NotKept, span });
+        let ended = self.ended_at.and_then(|from| Span { from, to: u32::MAX }.intersect(window));
+        let ended = ended.map(|span| Gap { cause: GapCause::NotKept, span });
 
-        let changed = self.record.earlier_meters.iter().rfind(|(until, _)| window.has(*until));
+        let changed = self.record.earlier_meters.iter().rfind(|(until, _)| window.contains(*until));
         let mixed = changed.map(|&(to, _)| Gap {
-            cause: Cause::OtherMeter,
+            cause: GapCause::OtherMeter,
             span: Span { from: window.opens_at, to },
         });
 
         let all = self.record.gaps.within(window).chain(marked).chain(ended).chain(mixed);
         all.map(move |gap| match gap.cause {
-            Cause::NotKept if gap.span.from > window.opens_at => {
-                Gap { cause: Cause::NoLongerKept, ..gap }
+            GapCause::NotKept if gap.span.from > window.opens_at => {
+                Gap { cause: GapCause::NoLongerKept, ..gap }
             }
             _ => gap,
         })
     }
 
     /// The gaps in which a customer may have used units and have got no total.
-    pub fn gaps_of_absent(&self) -> impl Iterator<Item = Gap> {
-        let SeriesRecord { gaps, refused_strangers, refused, .. } = &self.record;
-        let marked = self.marks.iter().map(|span| Gap { cause: Cause::Unknown, span: *span });
-        let all = [gaps, refused_strangers, refused].into_iter().flat_map(Gaps::all).copied();
-        all.filter(|gap| gap.cause.direction() != Direction::TooHigh).chain(marked)
+    pub fn gaps_without_total(&self) -> impl Iterator<Item = Gap> {
+        let SeriesRecord { gaps, refused_unknown, refused, .. } = &self.record;
+        let marked = self.marks.iter().map(|span| Gap { cause: GapCause::Unknown, span: *span });
+        let all = [gaps, refused_unknown, refused].into_iter().flat_map(Gaps::all).copied();
+        all.filter(|gap| gap.cause.direction() != GapDirection::TooHigh).chain(marked)
     }
 
     /// Records what must stay true of the existing totals once the policy replaces this series by
     /// `next`.
-    pub(crate) fn note_edit(&mut self, next: &Self, now: u32) {
+    pub(crate) fn record_edit(&mut self, next: &Self, now: u32) {
         if next.keep > self.keep {
-            self.record.was_kept_from = self.kept_from(now);
+            self.record.was_retained_from = self.retained_from(now);
         }
         if next.meter != self.meter {
             let meters = &mut self.record.earlier_meters;
@@ -179,7 +180,7 @@ impl Series {
     }
 
     /// Takes over from the same limit of an earlier policy.
-    pub(crate) fn succeed(&mut self, earlier: Self, now: u32) {
+    pub(crate) fn inherit_from(&mut self, earlier: Self, now: u32) {
         let was_closed_through = if self.record.final_after == earlier.record.final_after {
             earlier.record.was_closed_through
         } else {
@@ -192,11 +193,11 @@ impl Series {
     }
 
     /// Removes the gaps that ended before this second.
-    pub(crate) fn forget_before(&mut self, second: u32) {
+    pub(crate) fn prune_before(&mut self, second: u32) {
         self.marks.retain(|mark| mark.to >= second);
         self.record.earlier_meters.retain(|(until, _)| *until >= second);
-        self.record.gaps.forget_before(second);
-        self.record.refused_strangers.forget_before(second);
-        self.record.refused.forget_before(second);
+        self.record.gaps.prune_before(second);
+        self.record.refused_unknown.prune_before(second);
+        self.record.refused.prune_before(second);
     }
 }

@@ -14,37 +14,37 @@ use alloc::vec::Vec;
 use crate::time::{Nanos, Now, Timestamp};
 
 use super::gap::Span;
-use super::seconds_of;
+use super::to_epoch_secs;
 
 /// The most spans of one shareholder. Beyond that, the two oldest become one.
 pub(super) const SPANS_MAX: usize = 64;
 
 /// The times at which one shareholder may have admitted units that it has not flushed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Unflushed {
+pub struct UnflushedSpans {
     pub(super) flushed_at: Timestamp,
     /// In the order of the log, each with the cluster time at which it took over from the one
     /// before.
     pub(super) spans: Vec<(Timestamp, Span)>,
 }
 
-impl Unflushed {
+impl UnflushedSpans {
     /// The times, by the calendar as it was then.
     pub fn spans(&self) -> impl Iterator<Item = Span> {
         self.spans.iter().map(|(_, span)| *span)
     }
 
     /// Notes an entry of the log. A second call for the same entry changes nothing.
-    pub(crate) fn note_entry(&mut self, flushed_at: Timestamp, lease: Nanos, now: Now) {
-        self.note_flush(flushed_at, lease);
+    pub(crate) fn record_entry(&mut self, flushed_at: Timestamp, lease: Nanos, now: Now) {
+        self.record_flush(flushed_at, lease);
 
         let lease_left = flushed_at.after(lease).since(now.time);
         if lease_left == Nanos::ZERO {
             return;
         }
 
-        let from = seconds_of(now.calendar());
-        let to = seconds_of(now.calendar().after(lease_left));
+        let from = to_epoch_secs(now.calendar());
+        let to = to_epoch_secs(now.calendar().after(lease_left));
         match self.spans.last_mut() {
             Some((_, last)) if last.from == from => last.to = last.to.max(to),
             _ => self.spans.push((now.time, Span { from, to })),
@@ -53,13 +53,13 @@ impl Unflushed {
         if self.spans.len() > SPANS_MAX {
             let (_, oldest) = self.spans.remove(0);
             let (_, next) = &mut self.spans[0];
-            *next = next.joined(oldest);
+            *next = next.union(oldest);
         }
     }
 
     /// Forgets the spans that a flush covers. A flush that comes in time has all that was admitted
     /// a lease before it.
-    fn note_flush(&mut self, flushed_at: Timestamp, lease: Nanos) {
+    fn record_flush(&mut self, flushed_at: Timestamp, lease: Nanos) {
         if flushed_at.since(self.flushed_at) >= lease {
             // This flush may have been on its way for long, with other flushes behind it.
             for (began_at, _) in &mut self.spans {

@@ -23,7 +23,7 @@ pub struct Window {
 impl Window {
     /// The window in which a calendar charge was resolved.
     #[inline]
-    pub fn first(charge: &Charge) -> Option<Self> {
+    pub fn resolved_for(charge: &Charge) -> Option<Self> {
         Self::at(charge, 0)
     }
 
@@ -43,14 +43,14 @@ impl Window {
 
     /// The window that has counted a charge which was made at `second`. `None`: the charge does not
     /// know it.
-    pub fn counting(charge: &Charge, second: u32) -> Option<Self> {
+    pub fn charged_at(charge: &Charge, second: u32) -> Option<Self> {
         let window = Self::at(charge, second)?;
         let earliest = window.opens_at.saturating_sub(AHEAD_MAX);
         (earliest..window.ends_at).contains(&second).then_some(window)
     }
 
     /// Whether a second lies in it.
-    pub fn has(self, second: u32) -> bool {
+    pub fn contains(self, second: u32) -> bool {
         (self.opens_at..self.ends_at).contains(&second)
     }
 }

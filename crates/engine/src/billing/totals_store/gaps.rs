@@ -29,59 +29,61 @@
 //! 10:00.
 //!
 //! [totals]: crate::billing::totals::Total
-//! [notes]: crate::billing::totals::Note
+//! [notes]: crate::billing::totals::TotalsEvent
 //! [series]: crate::billing::totals::Series
 //! [customers]: crate::billing::totals::Customer
-//! [flushes]: crate::memory
+//! [flushes]: crate::shares
 
 use alloc::vec::Vec;
 
-use crate::allowance::Allowance;
 use crate::billing::totals::{
-    Cause, Concerned, Direction, Duty, Gap, Note, SavedTotals, Series, SeriesId, Span, Standing,
-    Unflushed, seconds_of,
+    Gap, GapCause, GapDirection, GapScope, MemberSyncState, SavedTotals, Series, SeriesId,
+    ServingState, Span, TotalsEvent, UnflushedSpans, to_epoch_secs,
 };
 use crate::charge::{Amend, Charge};
+use crate::growth_budget::GrowthBudget;
 use crate::key::Key;
-use crate::memory::Shareholder;
+use crate::shares::QuotaShareHolder;
 use crate::time::{Now, UtcTime};
 
-use super::{TotalName, Totals, Units, lock};
+use super::{TotalKey, Totals, TotalsDelta, lock};
 
 /// The most nodes that are remembered as away. No cluster has so many members.
-const AWAY_MAX: usize = 1024;
+const DISCONNECTED_MAX: usize = 1024;
 
 /// A node that can reach the leader hears of its removal within this many seconds.
-const TOLD_WITHIN_SECS: u32 = 5;
+const REMOVAL_NOTIFIED_WITHIN_SECS: u32 = 5;
 
 impl Totals {
     /// Applies the encoded notes of a command, up to the first that is not valid.
-    pub fn take_notes(&self, mut notes: &[u8], now: Now, allowance: &mut Allowance) {
-        while let Some(note) = Note::decode(&mut notes) {
-            self.take_note(note, now, allowance);
+    pub fn apply_events(&self, mut events: &[u8], now: Now, growth_budget: &mut GrowthBudget) {
+        while let Some(event) = TotalsEvent::decode(&mut events) {
+            self.apply_event(event, now, growth_budget);
         }
     }
 
-    /// Applies one note. [`Note::Account`] changes only the allowance, for the next command.
-    pub fn take_note(&self, note: Note<'_>, now: Now, allowance: &mut Allowance) {
-        match note {
-            Note::Name { key, shown, name } => self.set_name(key, shown, name),
-            Note::Mark(limit, span) => {
-                let gap = Gap { cause: Cause::Unknown, span };
-                self.note_gap(Concerned::all(limit), gap, now, allowance);
+    /// Applies one note. [`TotalsEvent::Account`] changes only the allowance, for the next command.
+    pub fn apply_event(&self, event: TotalsEvent<'_>, now: Now, growth_budget: &mut GrowthBudget) {
+        match event {
+            TotalsEvent::Name { key, name_mask, name } => self.set_name(key, name_mask, name),
+            TotalsEvent::Mark(limit, span) => {
+                let gap = Gap { cause: GapCause::Unknown, span };
+                self.record_gap(GapScope::all(limit), gap, now, growth_budget);
             }
-            Note::Erase(key) => self.erase(key),
-            Note::Gap(concerned, gap) => {
-                let allowance = Allowance { may_be_for_account: true, ..*allowance };
-                self.note_gap(concerned, gap, now, &allowance);
+            TotalsEvent::Erase(key) => self.erase(key),
+            TotalsEvent::Gap(scope, gap) => {
+                let growth_budget = GrowthBudget { may_be_for_account: true, ..*growth_budget };
+                self.record_gap(scope, gap, now, &growth_budget);
             }
-            Note::Account => allowance.is_for_account = true,
-            Note::Standing(node, standing) => self.set_standing(node, standing),
-            Note::Away(node, None) => _ = lock(&self.head).away.remove(&node),
-            Note::Away(node, Some(since)) => {
+            TotalsEvent::Account => growth_budget.is_for_account = true,
+            TotalsEvent::SyncState(node, sync_state) => self.set_sync_state(node, sync_state),
+            TotalsEvent::Disconnected(node, None) => {
+                _ = lock(&self.head).disconnected_since.remove(&node)
+            }
+            TotalsEvent::Disconnected(node, Some(since)) => {
                 let mut head = lock(&self.head);
-                if head.away.len() < AWAY_MAX && !head.series.is_empty() {
-                    let earliest = head.away.entry(node).or_insert(since);
+                if head.disconnected_since.len() < DISCONNECTED_MAX && !head.series.is_empty() {
+                    let earliest = head.disconnected_since.entry(node).or_insert(since);
                     *earliest = since.min(*earliest);
                 }
             }
@@ -89,15 +91,15 @@ impl Totals {
     }
 
     /// Names a customer, if it exists. `shown` has a bit for each part of the key in `name`.
-    fn set_name(&self, key: Key, shown: u16, name: &[u8]) {
+    fn set_name(&self, key: Key, name_mask: u16, name: &[u8]) {
         // Each request of a chain brings names for links that have never paid.
         if self.with_customer(key, |_| ()).is_none() {
             return;
         }
 
-        self.change(&mut lock(&self.head), key, |customer| {
+        self.update_customer(&mut lock(&self.head), key, |customer| {
             if let Some(customer) = customer {
-                customer.shown = Some(shown);
+                customer.name_mask = Some(name_mask);
                 customer.name = name.into();
             }
         });
@@ -108,18 +110,18 @@ impl Totals {
     /// name.
     pub(crate) fn copy_name(&self, key: Key, links: &[Charge]) {
         let name_of = |key| {
-            self.with_customer(key, |customer| Some((customer.shown?, customer.name.clone())))?
+            self.with_customer(key, |customer| Some((customer.name_mask?, customer.name.clone())))?
         };
-        if self.with_customer(key, |customer| customer.shown) == Some(None)
-            && let Some((shown, name)) = links.iter().find_map(|link| name_of(link.key))
+        if self.with_customer(key, |customer| customer.name_mask) == Some(None)
+            && let Some((name_mask, name)) = links.iter().find_map(|link| name_of(link.key))
         {
-            self.set_name(key, shown, &name);
+            self.set_name(key, name_mask, &name);
         }
     }
 
     fn erase(&self, key: Key) {
         let mut head = lock(&self.head);
-        if let Some(erased) = self.change(&mut head, key, Option::take)
+        if let Some(erased) = self.update_customer(&mut head, key, Option::take)
             && let Some(series) = head.series.get_mut(&erased.series)
             && self.records_edits_and_erasures()
         {
@@ -128,7 +130,7 @@ impl Totals {
     }
 
     /// Whether a gap for these totals in this span may be recorded.
-    pub fn may_record_gap(&self, Concerned { limit, total }: Concerned, span: Span) -> bool {
+    pub fn may_record_gap(&self, GapScope { limit, total }: GapScope, span: Span) -> bool {
         self.series_of(limit).is_some()
             || total.is_some_and(|(key, window)| self.series_of_total(key, Some(window)).is_some())
             || self.has_series_that_ended_since(span.from)
@@ -136,16 +138,16 @@ impl Totals {
 
     /// Appends the note for a gap in a form that all members can read, unless no total could have
     /// that gap.
-    pub fn encode_gap(&self, concerned: Concerned, gap: Gap, notes: &mut Vec<u8>) {
-        if self.may_record_gap(concerned, gap.span) {
-            self.note_that_all_know(concerned, gap).encode(notes);
+    pub fn encode_gap(&self, scope: GapScope, gap: Gap, events: &mut Vec<u8>) {
+        if self.may_record_gap(scope, gap.span) {
+            self.compatible_gap_event(scope, gap).encode(events);
         }
     }
 
     /// Whether one customer's total has this gap already.
-    pub fn has_gap(&self, concerned: Concerned, gap: Gap) -> bool {
-        let Some((key, window)) = concerned.total else { return false };
-        let gap = self.gap_that_all_know(gap);
+    pub fn has_gap(&self, scope: GapScope, gap: Gap) -> bool {
+        let Some((key, window)) = scope.total else { return false };
+        let gap = self.compatible_gap(gap);
         let covers = |known: &Gap| known.cause == gap.cause && known.span.covers(gap.span);
         self.with_customer(key, |customer| customer.own_gaps(window).iter().any(covers))
             == Some(true)
@@ -153,43 +155,43 @@ impl Totals {
 
     /// Records a gap. A customer who has no total for it gets one without units.
     #[cold]
-    pub fn note_gap(&self, concerned: Concerned, gap: Gap, now: Now, allowance: &Allowance) {
-        let gap = self.gap_that_all_know(gap);
+    pub fn record_gap(&self, scope: GapScope, gap: Gap, now: Now, growth_budget: &GrowthBudget) {
+        let gap = self.compatible_gap(gap);
         let mut head = lock(&self.head);
         if self.marks_whole_limits() {
-            return self.note_gap_as_format_5(&mut head, concerned.limit, gap, now);
+            return self.record_gap_as_format_5(&mut head, scope.limit, gap, now);
         }
 
-        let current_series = self.series_of(concerned.limit);
-        let Some((key, window)) = concerned.total else {
+        let current_series = self.series_of(scope.limit);
+        let Some((key, window)) = scope.total else {
             if let Some(id) = current_series {
-                self.mark_predecessors(&mut head, id, gap);
+                self.record_gap_in_predecessors(&mut head, id, gap);
             }
             match current_series.and_then(|id| head.series.get_mut(&id)) {
                 Some(series) => series.record.gaps.insert(gap),
-                None => self.mark_ended_series(&mut head, None, gap),
+                None => self.record_gap_in_ended_series(&mut head, None, gap),
             }
             return;
         };
 
         let Some(series) = self.series_of_total(key, Some(window)).or(current_series) else {
-            return self.mark_ended_series(&mut head, Some(key), gap);
+            return self.record_gap_in_ended_series(&mut head, Some(key), gap);
         };
-        let name = TotalName { series, key, window };
-        if self.create_total(&mut head, name, gap, now, allowance).is_none() {
+        let name = TotalKey { series, key, window };
+        if self.create_total(&mut head, name, gap, now, growth_budget).is_none() {
             return;
         }
 
-        self.change(&mut head, key, |customer| {
+        self.update_customer(&mut head, key, |customer| {
             if let Some(customer) = customer {
-                customer.note_gap(window, gap);
+                customer.record_gap(window, gap);
             }
         });
     }
 
     /// Notes that these shareholders may answer from memory on the basis of the log entry with the
     /// time `now`, and forgets all other shareholders.
-    pub(crate) fn follow_shareholders(&self, shareholders: &[Shareholder], now: Now) {
+    pub(crate) fn sync_share_holders(&self, share_holders: &[QuotaShareHolder], now: Now) {
         if !self.tracks_unflushed_spans() {
             return;
         }
@@ -197,53 +199,60 @@ impl Totals {
         let mut head = lock(&self.head);
         // A snapshot stores shareholders only if there is a series, so none are tracked without
         // one.
-        let shareholders = if head.series.is_empty() { &[] } else { shareholders };
+        let share_holders = if head.series.is_empty() { &[] } else { share_holders };
 
-        head.unflushed.retain(|id, _| shareholders.iter().any(|shareholder| shareholder.id == *id));
-        for shareholder in shareholders {
-            let unflushed = head.unflushed.entry(shareholder.id).or_default();
-            unflushed.note_entry(shareholder.flushed_at, shareholder.lease.0, now);
+        head.unflushed
+            .retain(|id, _| share_holders.iter().any(|share_holder| share_holder.id == *id));
+        for share_holder in share_holders {
+            let unflushed = head.unflushed.entry(share_holder.id).or_default();
+            unflushed.record_entry(share_holder.flushed_at, share_holder.lease.0, now);
         }
     }
 
     /// Gives the totals of a lost shareholder's limits a gap for what it has not flushed.
-    pub(crate) fn note_write_off(&self, lost: &Shareholder, now: Now, allowance: &Allowance) {
+    pub(crate) fn record_write_off(
+        &self,
+        lost: &QuotaShareHolder,
+        now: Now,
+        growth_budget: &GrowthBudget,
+    ) {
         let unflushed = lock(&self.head).unflushed.remove(&lost.id);
-        let mut spans: Vec<Span> = unflushed.iter().flat_map(Unflushed::spans).collect();
+        let mut spans: Vec<Span> = unflushed.iter().flat_map(UnflushedSpans::spans).collect();
         if spans.is_empty() {
             // Its lease ended under the rules of 0.3.0, or before any limit was kept.
-            spans.push(around_last_flush(lost, now));
+            spans.push(span_around_last_flush(lost, now));
         }
 
         for span in spans {
-            let gap = Gap { cause: Cause::WriteOff, span };
+            let gap = Gap { cause: GapCause::WriteOff, span };
             for share in lost.shares() {
-                self.note_gap(Concerned::all(share.limit), gap, now, allowance);
+                self.record_gap(GapScope::all(share.limit), gap, now, growth_budget);
             }
         }
     }
 
     /// Notes that a single node has crashed, and so lacks all charges from the time of this state
     /// until `now`.
-    pub fn note_crash(&self, now: UtcTime) {
-        note_loss(&mut lock(&self.head), Cause::Crash, seconds_of(now));
+    pub fn record_crash(&self, now: UtcTime) {
+        record_loss(&mut lock(&self.head), GapCause::Crash, to_epoch_secs(now));
     }
 
     /// Notes that this state takes the place of a later one. It lacks all charges from its own time
     /// until `now`, and from then until it serves.
-    pub fn note_restore(&self, now: UtcTime) {
+    pub fn record_restore(&self, now: UtcTime) {
         let mut head = lock(&self.head);
 
         // What a node of the old cluster owed is lost too.
-        let away = core::mem::take(&mut head.away);
-        head.standings.clear();
+        let disconnected_since = core::mem::take(&mut head.disconnected_since);
+        head.sync_states.clear();
         let unflushed = core::mem::take(&mut head.unflushed);
-        let admitted_from = unflushed.values().flat_map(Unflushed::spans).map(|span| span.from);
-        if let Some(since) = away.into_values().chain(admitted_from).min() {
-            note_loss(&mut head, Cause::Restore, since);
+        let admitted_from =
+            unflushed.values().flat_map(UnflushedSpans::spans).map(|span| span.from);
+        if let Some(since) = disconnected_since.into_values().chain(admitted_from).min() {
+            record_loss(&mut head, GapCause::Restore, since);
         }
 
-        note_loss(&mut head, Cause::Restore, seconds_of(now));
+        record_loss(&mut head, GapCause::Restore, to_epoch_secs(now));
         head.is_restored = !head.series.is_empty();
     }
 }
@@ -251,8 +260,8 @@ impl Totals {
 impl Totals {
     /// Notes who the members are at the log entry with the time `now`. They may have changed at any
     /// time since `before`, the second of the previous entry. If that is 0, `now` stands for it.
-    pub fn follow_members(&self, members: &[u64], before: u32, now: Now) {
-        if !self.is_in_use() || !self.tracks_standings() {
+    pub fn sync_members(&self, members: &[u64], before: u32, now: Now) {
+        if !self.is_in_use() || !self.tracks_sync_states() {
             return;
         }
         let mut head = lock(&self.head);
@@ -261,31 +270,35 @@ impl Totals {
             return;
         }
 
-        let now = seconds_of(now.calendar());
-        let of_new_member =
-            Standing { since: if before == 0 { now } else { before }, duty: Duty::Serving };
+        let now = to_epoch_secs(now.calendar());
+        let of_new_member = MemberSyncState {
+            since: if before == 0 { now } else { before },
+            serving_state: ServingState::Serving,
+        };
         for member in members {
-            let standing = head.standings.entry(*member).or_insert(of_new_member);
+            let sync_state = head.sync_states.entry(*member).or_insert(of_new_member);
             // A repair of the clock may have set the time back.
-            standing.since = standing.since.min(now);
+            sync_state.since = sync_state.since.min(now);
         }
-        while let Some(&node) = head.standings.keys().find(|node| !members.contains(node)) {
-            note_removal(&mut head, node, now);
+        while let Some(&node) = head.sync_states.keys().find(|node| !members.contains(node)) {
+            record_removal(&mut head, node, now);
         }
     }
 
-    fn set_standing(&self, node: u64, standing: Standing) {
+    fn set_sync_state(&self, node: u64, sync_state: MemberSyncState) {
         let mut head = lock(&self.head);
-        let Some(known) = head.standings.get_mut(&node) else { return };
+        let Some(known) = head.sync_states.get_mut(&node) else { return };
         // The leader may ask a node to leave just after that node has said that it has left or
         // stopped. The node's own word stands.
-        if standing.duty == Duty::Leaving && known.duty != Duty::Serving {
+        if sync_state.serving_state == ServingState::Leaving
+            && known.serving_state != ServingState::Serving
+        {
             return;
         }
 
-        *known = standing;
-        if standing.duty.is_over() {
-            head.away.remove(&node);
+        *known = sync_state;
+        if sync_state.serving_state.has_stopped_serving() {
+            head.disconnected_since.remove(&node);
         }
     }
 }
@@ -293,17 +306,23 @@ impl Totals {
 impl Totals {
     /// Leaves a gap for a late charge or a refund that has found no total.
     #[cold]
-    pub(super) fn note_missed_correction(&self, key: Key, amend: Amend, missed: Units, now: Now) {
+    pub(super) fn record_missed_correction(
+        &self,
+        key: Key,
+        amend: Amend,
+        missed: TotalsDelta,
+        now: Now,
+    ) {
         let Some(window) = missed.window.filter(|_| missed.units != 0) else { return };
         let (cause, time) = match amend {
-            Amend::Late(admitted) => (Cause::Uncounted, admitted.calendar),
-            _ if self.has_totals(key) => (Cause::InDoubt, now.calendar()),
+            Amend::Late(admitted) => (GapCause::Uncounted, admitted.calendar),
+            _ if self.has_totals(key) => (GapCause::InDoubt, now.calendar()),
             // None of the units that it refunds were billed.
             _ => return,
         };
 
-        let span = Span::at(seconds_of(time)).moved_into(window);
-        self.mark_ended_series(&mut lock(&self.head), Some(key), Gap { cause, span });
+        let span = Span::at(to_epoch_secs(time)).clamp_to(window);
+        self.record_gap_in_ended_series(&mut lock(&self.head), Some(key), Gap { cause, span });
     }
 
     pub(super) fn has_series_that_ended_since(&self, second: u32) -> bool {
@@ -313,7 +332,12 @@ impl Totals {
 
     /// Records the gap of all customers of a limit in the series that it had before, with other
     /// keys.
-    pub(super) fn mark_predecessors(&self, head: &mut SavedTotals, id: SeriesId, gap: Gap) {
+    pub(super) fn record_gap_in_predecessors(
+        &self,
+        head: &mut SavedTotals,
+        id: SeriesId,
+        gap: Gap,
+    ) {
         if !self.records_gaps_of_ended_series() {
             return;
         }
@@ -331,21 +355,26 @@ impl Totals {
 
     /// Records the gap of a limit that is not kept: for the customer with `key`, who lacks the
     /// total, or for all customers if there is no key.
-    pub(super) fn mark_ended_series(&self, head: &mut SavedTotals, key: Option<Key>, gap: Gap) {
+    pub(super) fn record_gap_in_ended_series(
+        &self,
+        head: &mut SavedTotals,
+        key: Option<Key>,
+        gap: Gap,
+    ) {
         if !self.records_gaps_of_ended_series() {
             return;
         }
 
         let own_series = key.and_then(|key| self.with_customer(key, |customer| customer.series));
-        let may_be_too_high = gap.cause.direction() != Direction::TooLow;
+        let may_be_too_high = gap.cause.direction() != GapDirection::TooLow;
         for (id, series) in &mut head.series {
             let was_kept_then = has_ended_since(series, gap.span.from);
-            let is_concerned = match own_series {
+            let is_in_scope = match own_series {
                 // If the limit is kept again, its gap `not_kept` covers only missing units.
-                Some(own) => own == *id && (was_kept_then || may_be_too_high),
+                Some(series_id) => series_id == *id && (was_kept_then || may_be_too_high),
                 None => was_kept_then,
             };
-            if !is_concerned {
+            if !is_in_scope {
                 continue;
             }
             match key {
@@ -357,9 +386,10 @@ impl Totals {
 }
 
 /// Gives all totals a gap between the time of the state and `second`.
-pub(super) fn note_loss(head: &mut SavedTotals, cause: Cause, second: u32) {
-    let reached = if head.reached == 0 { second } else { head.reached };
-    let span = Span::at(reached).joined(Span::at(second));
+pub(super) fn record_loss(head: &mut SavedTotals, cause: GapCause, second: u32) {
+    let last_applied_second =
+        if head.last_applied_second == 0 { second } else { head.last_applied_second };
+    let span = Span::at(last_applied_second).union(Span::at(second));
     for series in head.series.values_mut() {
         series.record.gaps.insert(Gap { cause, span });
     }
@@ -367,29 +397,37 @@ pub(super) fn note_loss(head: &mut SavedTotals, cause: Cause, second: u32) {
 
 /// The span from one lease before a shareholder's last flush to at most one lease after it. This
 /// assumes that the calendar has run evenly since.
-fn around_last_flush(shareholder: &Shareholder, now: Now) -> Span {
-    let lease = shareholder.lease.0;
-    let silent_for = now.time.since(shareholder.flushed_at);
+fn span_around_last_flush(share_holder: &QuotaShareHolder, now: Now) -> Span {
+    let lease = share_holder.lease.0;
+    let silent_for = now.time.since(share_holder.flushed_at);
     let flushed_nanos = now.calendar().as_nanos().saturating_sub(silent_for.get());
     Span {
-        from: seconds_of(UtcTime::from_nanos(flushed_nanos.saturating_sub(lease.get()))),
-        to: seconds_of(UtcTime::from_nanos(flushed_nanos).after(lease.min(silent_for))),
+        from: to_epoch_secs(UtcTime::from_nanos(flushed_nanos.saturating_sub(lease.get()))),
+        to: to_epoch_secs(UtcTime::from_nanos(flushed_nanos).after(lease.min(silent_for))),
     }
 }
 
 /// Forgets a node. If it may still owe the log, each series that was kept during that time gets a
 /// gap.
-fn note_removal(head: &mut SavedTotals, node: u64, now: u32) {
-    let may_owe = head.standings.remove(&node).filter(|standing| !standing.duty.is_over());
-    let away = head.away.remove(&node);
-    let Some(since) = may_owe.map(|standing| standing.since).into_iter().chain(away).min() else {
+fn record_removal(head: &mut SavedTotals, node: u64, now: u32) {
+    let may_have_deferred = head
+        .sync_states
+        .remove(&node)
+        .filter(|sync_state| !sync_state.serving_state.has_stopped_serving());
+    let disconnected_since = head.disconnected_since.remove(&node);
+    let Some(since) = may_have_deferred
+        .map(|sync_state| sync_state.since)
+        .into_iter()
+        .chain(disconnected_since)
+        .min()
+    else {
         return;
     };
 
-    let span = Span { from: since.min(now), to: now.saturating_add(TOLD_WITHIN_SECS) };
+    let span = Span { from: since.min(now), to: now.saturating_add(REMOVAL_NOTIFIED_WITHIN_SECS) };
     for series in head.series.values_mut() {
         if series.ended_at.is_none_or(|ended_at| ended_at >= span.from) {
-            series.record.gaps.insert(Gap { cause: Cause::NodeLost, span });
+            series.record.gaps.insert(Gap { cause: GapCause::NodeLost, span });
         }
     }
 }

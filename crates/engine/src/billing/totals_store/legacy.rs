@@ -6,36 +6,37 @@
 //!
 //! [totals]: crate::billing::totals::Total
 
-use crate::allowance::TotalsHeadroom;
 use crate::billing::totals::{
-    Booking, Concerned, Customer, Gap, Note, SavedTotals, Span, is_billed, seconds_of,
+    Customer, Gap, GapScope, SavedTotals, Span, TotalsEvent, TotalsPosting, is_billed,
+    to_epoch_secs,
 };
 use crate::charge::{Amend, Charge, LimitId};
 use crate::decision::Verdict;
+use crate::growth_budget::TotalsHeadroom;
 use crate::sync::Ordering;
 use crate::time::Now;
 
-use super::{TotalName, Totals, lock};
+use super::{TotalKey, Totals, lock};
 
 impl Totals {
     /// Whether totals are kept as 0.3.0 keeps them, because a member of the cluster may run that.
     #[inline]
-    pub fn has_old_rules(&self) -> bool {
-        self.has_old_rules.load(Ordering::Relaxed)
+    pub fn has_legacy_rules(&self) -> bool {
+        self.has_legacy_rules.load(Ordering::Relaxed)
     }
 
     /// Keeps totals as 0.3.0 does, until the log says that all members are upgraded.
-    pub fn follow_old_rules(&self) {
-        self.has_old_rules.store(true, Ordering::Relaxed);
+    pub fn enable_legacy_rules(&self) {
+        self.has_legacy_rules.store(true, Ordering::Relaxed);
     }
 
     /// Ends the rules of 0.3.0 for good. All nodes of a cluster must do so at the same entry.
-    pub fn end_old_rules(&self) {
-        self.has_old_rules.store(false, Ordering::Relaxed);
+    pub fn disable_legacy_rules(&self) {
+        self.has_legacy_rules.store(false, Ordering::Relaxed);
     }
 
     /// Whether all members know data format 7. It changes together with
-    /// [`State::have_holds_begun`](crate::state::State::have_holds_begun).
+    /// [`State::are_holds_enabled`](crate::state::State::are_holds_enabled).
     #[inline]
     fn has_format_7(&self) -> bool {
         self.has_format_7.load(Ordering::Relaxed)
@@ -47,15 +48,15 @@ impl Totals {
 
     pub(super) fn add_as_format_5(
         &self,
-        name: TotalName,
+        name: TotalKey,
         units: i64,
         at: Now,
         headroom: TotalsHeadroom,
-    ) -> Option<Booking> {
-        let TotalName { series, key, window } = name;
+    ) -> Option<TotalsPosting> {
+        let TotalKey { series, key, window } = name;
         let mut head = lock(&self.head);
         let mut has_capacity = units < 0;
-        let changed = self.change(&mut head, key, |customer| {
+        let changed = self.update_customer(&mut head, key, |customer| {
             if units > 0 && headroom == TotalsHeadroom::Any {
                 customer.get_or_insert_with(|| Customer::new(series, 0));
             }
@@ -66,14 +67,14 @@ impl Totals {
         });
 
         if !has_capacity && let Some(series) = head.series.get_mut(&series) {
-            let now = seconds_of(at.calendar());
-            series.mark_open_windows(Span::at(now).moved_into(window), now);
+            let now = to_epoch_secs(at.calendar());
+            series.mark_open_windows(Span::at(now).clamp_to(window), now);
         }
-        changed.map(|units| Booking { window: Some(window), units, is_carried: false })
+        changed.map(|units| TotalsPosting { window: Some(window), units, is_carried: false })
     }
 
     /// Marks the open windows of the whole limit, because 0.3.0 has no gaps of single customers.
-    pub(super) fn note_gap_as_format_5(
+    pub(super) fn record_gap_as_format_5(
         &self,
         head: &mut SavedTotals,
         limit: LimitId,
@@ -82,12 +83,12 @@ impl Totals {
     ) {
         let current_series = self.series_of(limit);
         if let Some(id) = current_series {
-            self.mark_predecessors(head, id, gap);
+            self.record_gap_in_predecessors(head, id, gap);
         }
 
         match current_series.and_then(|id| head.series.get_mut(&id)) {
-            Some(series) => series.mark_open_windows(gap.span, seconds_of(now.calendar())),
-            None => self.mark_ended_series(head, None, gap),
+            Some(series) => series.mark_open_windows(gap.span, to_epoch_secs(now.calendar())),
+            None => self.record_gap_in_ended_series(head, None, gap),
         }
     }
 }
@@ -98,54 +99,54 @@ impl Totals {
     /// gaps, as in 0.3.0.
     #[inline]
     pub(crate) fn marks_whole_limits(&self) -> bool {
-        self.has_old_rules()
+        self.has_legacy_rules()
     }
 
     /// Whether a series remembers changes of its `keep` and meter, and counts erased customers.
     #[inline]
     pub(super) fn records_edits_and_erasures(&self) -> bool {
-        !self.has_old_rules()
+        !self.has_legacy_rules()
     }
 
     /// Whether each [shareholder](crate::memory::Shareholder) has an
-    /// [`Unflushed`](crate::billing::totals::Unflushed).
+    /// [`UnflushedSpans`](crate::billing::totals::UnflushedSpans).
     #[inline]
     pub(super) fn tracks_unflushed_spans(&self) -> bool {
-        !self.has_old_rules()
+        !self.has_legacy_rules()
     }
 
     /// Whether late charges, refunds and reservations reach the totals of an [ended](super::ended)
     /// series.
     #[inline]
     pub(super) fn corrects_ended_series(&self) -> bool {
-        !self.has_old_rules()
+        !self.has_legacy_rules()
     }
 
     /// Whether a late charge knows its chain. For 0.3.0, each link is a limit by itself.
     #[inline]
     pub(crate) fn follows_chains_in_late_charges(&self) -> bool {
-        !self.has_old_rules()
+        !self.has_legacy_rules()
     }
 
     /// Whether a correction finds its window by its own time. 0.3.0 goes by the windows that its
     /// charge names.
     #[inline]
     pub(crate) fn dates_corrections(&self) -> bool {
-        !self.has_old_rules()
+        !self.has_legacy_rules()
     }
 
     /// Whether the units that a request has taken count in a total. 0.3.0 bills denials too.
     #[inline]
     pub(crate) fn bills(&self, charge: &Charge, verdict: Verdict) -> bool {
-        is_billed(charge, verdict) || self.has_old_rules()
+        is_billed(charge, verdict) || self.has_legacy_rules()
     }
 
     /// The note for a gap, in a form that all members can read.
-    pub(crate) fn note_that_all_know(&self, concerned: Concerned, gap: Gap) -> Note<'static> {
+    pub(crate) fn compatible_gap_event(&self, scope: GapScope, gap: Gap) -> TotalsEvent<'static> {
         if self.marks_whole_limits() {
-            Note::Mark(concerned.limit, gap.span)
+            TotalsEvent::Mark(scope.limit, gap.span)
         } else {
-            Note::Gap(concerned, self.gap_that_all_know(gap))
+            TotalsEvent::Gap(scope, self.compatible_gap(gap))
         }
     }
 }
@@ -160,7 +161,7 @@ impl Totals {
 
     /// Whether each member of a cluster has a [`Standing`](crate::billing::totals::Standing).
     #[inline]
-    pub fn tracks_standings(&self) -> bool {
+    pub fn tracks_sync_states(&self) -> bool {
         self.has_format_7()
     }
 
@@ -173,7 +174,7 @@ impl Totals {
     /// Whether totals get the gaps of refused strangers if they are created out of order, or for
     /// an account that was recorded after the refusal.
     #[inline]
-    pub(super) fn tracks_late_strangers(&self) -> bool {
+    pub(super) fn tracks_late_unknown_customers(&self) -> bool {
         self.has_format_7()
     }
 
@@ -185,7 +186,7 @@ impl Totals {
 
     /// Whether a balance or link that loses its `keep` still keeps its totals for that long.
     #[inline]
-    pub(super) fn preserves_keep_of_payments(&self) -> bool {
+    pub(super) fn preserves_payment_retention(&self) -> bool {
         self.has_format_7()
     }
 
@@ -202,16 +203,16 @@ impl Totals {
     }
 
     /// Whether an amendment changes the totals of a limit that is no longer kept.
-    pub(super) fn corrects_unkept(&self, amend: Amend) -> bool {
+    pub(super) fn corrects_unretained(&self, amend: Amend) -> bool {
         match amend {
             Amend::Late(_) | Amend::Refund { .. } => self.corrects_ended_series(),
-            Amend::GiveBack(_) => self.has_format_7(),
+            Amend::Subtract(_) => self.has_format_7(),
             Amend::Add(_) | Amend::AddCost | Amend::Set(_) => false,
         }
     }
 
     /// The gap with a cause that all members know.
-    pub(crate) fn gap_that_all_know(&self, gap: Gap) -> Gap {
+    pub(crate) fn compatible_gap(&self, gap: Gap) -> Gap {
         if self.has_format_7() { gap } else { Gap { cause: gap.cause.in_format_6(), ..gap } }
     }
 }

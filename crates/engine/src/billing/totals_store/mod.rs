@@ -24,7 +24,7 @@
 //! `when_unavailable = "deny"`.
 //!
 //! A single node or a leader refuses a command if a strict limit has no memory for its
-//! [total](crate::billing::totals::Total) (`admit_total` in `state/headroom/money.rs`). So a
+//! [total](crate::billing::totals::Total) (`admit_total` in `state/headroom/billing.rs`). So a
 //! command that is applied always gets that total, even if the memory has filled up since.
 //!
 //! For example, a new customer comes while the memory for totals is full. Another limit serves the
@@ -33,45 +33,45 @@
 //! [totals]: crate::billing::totals::Total
 //! [Customers]: crate::billing::totals::Customer
 
-mod booking;
 mod gaps;
 mod legacy;
+mod posting;
 
 use alloc::boxed::Box;
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 use core::ops::Deref;
 
-use crate::allowance::{Allowance, TotalsHeadroom};
 use crate::billing::totals::{
-    ApiMemory, Cause, Customer, CustomerPage, Gap, KeptLimit, PAGES, SavedTotals, SeriesId,
-    SeriesRecord, Span, Window, has_capacity_everywhere, page_of, seconds_of,
+    ApiMemory, Customer, CustomerPage, Gap, GapCause, PAGES, RetainedLimit, SavedTotals, SeriesId,
+    SeriesRecord, Span, Window, has_capacity_everywhere, page_of, to_epoch_secs,
 };
 use crate::charge::{Charge, Effect, LimitId};
+use crate::growth_budget::{GrowthBudget, TotalsHeadroom};
 use crate::key::Key;
 use crate::kinds::Period;
 use crate::sync::{AtomicBool, AtomicU64, Mutex, MutexGuard, Ordering, PoisonError};
 use crate::table::LIMITS_MAX;
 use crate::time::{Now, SECOND};
 
-pub(crate) use booking::Units;
-pub(crate) use booking::signed;
+pub(crate) use posting::TotalsDelta;
+pub(crate) use posting::saturating_signed;
 
 /// One page is swept of old totals for each second that passes, but at most this many in one call.
 const SWEPT_PAGES_MAX: u32 = 4;
 /// Stands for the series of a limit that is not kept.
-const NOT_KEPT: u64 = 0;
+const NOT_RETAINED: u64 = 0;
 
 /// The totals of all kept limits. Its atomics are relaxed: each is read by itself.
 pub struct Totals {
-    /// For each limit, the number of its series, or [`NOT_KEPT`].
+    /// For each limit, the number of its series, or [`NOT_RETAINED`].
     series_by_limit: Box<[AtomicU64]>,
     /// For each limit, whether it is strict.
     strict: Box<[AtomicBool]>,
     /// Whether there is any series.
     is_in_use: AtomicBool,
     /// This and `has_format_7` are the switches of [`legacy`], which alone reads them.
-    has_old_rules: AtomicBool,
+    has_legacy_rules: AtomicBool,
     has_format_7: AtomicBool,
     bytes: AtomicU64,
     /// Everything but the customers. Its own field `pages` stays empty.
@@ -81,7 +81,7 @@ pub struct Totals {
 
 /// Names a total, which may not exist yet.
 #[derive(Clone, Copy)]
-struct TotalName {
+struct TotalKey {
     series: SeriesId,
     key: Key,
     window: Window,
@@ -90,10 +90,10 @@ struct TotalName {
 impl Totals {
     pub(crate) fn new() -> Self {
         Self {
-            series_by_limit: (0..LIMITS_MAX).map(|_| AtomicU64::new(NOT_KEPT)).collect(),
+            series_by_limit: (0..LIMITS_MAX).map(|_| AtomicU64::new(NOT_RETAINED)).collect(),
             strict: (0..LIMITS_MAX).map(|_| AtomicBool::new(false)).collect(),
             is_in_use: AtomicBool::new(false),
-            has_old_rules: AtomicBool::new(false),
+            has_legacy_rules: AtomicBool::new(false),
             has_format_7: AtomicBool::new(true),
             bytes: AtomicU64::new(0),
             head: Box::default(),
@@ -116,12 +116,12 @@ impl Totals {
     #[inline]
     pub fn series_of(&self, limit: LimitId) -> Option<SeriesId> {
         let id = self.series_by_limit.get(usize::from(limit.0))?.load(Ordering::Relaxed);
-        (id != NOT_KEPT).then_some(SeriesId(id))
+        (id != NOT_RETAINED).then_some(SeriesId(id))
     }
 
     /// Whether the limit of any of these charges has totals.
     #[cold]
-    pub fn keeps_any(&self, charges: &[Charge]) -> bool {
+    pub fn retains_any(&self, charges: &[Charge]) -> bool {
         charges.iter().any(|charge| self.series_of(charge.limit).is_some())
     }
 
@@ -155,27 +155,27 @@ impl Totals {
 
     /// Looks at a customer, if there is one with this key.
     #[inline]
-    pub fn with_customer<T>(&self, key: Key, look: impl FnOnce(&Customer) -> T) -> Option<T> {
-        self.lock_page(page_of(key)).as_ref()?.get(&key).map(look)
+    pub fn with_customer<T>(&self, key: Key, visit: impl FnOnce(&Customer) -> T) -> Option<T> {
+        self.lock_page(page_of(key)).as_ref()?.get(&key).map(visit)
     }
 
     /// Whether a customer has a name with the parts of its key that have a bit in `shown`. One
     /// without totals may be removed at any time, so its name does not count.
     #[inline]
-    pub fn is_named(&self, key: Key, shown: u16) -> bool {
+    pub fn is_named(&self, key: Key, name_mask: u16) -> bool {
         self.with_customer(key, |customer| {
-            !customer.totals.is_empty() && customer.shown == Some(shown)
+            !customer.totals.is_empty() && customer.name_mask == Some(name_mask)
         })
         .unwrap_or(false)
     }
 
     /// Keeps these limits from `now` on, and no others. All nodes of a cluster must do that at the
     /// same entry.
-    pub fn keep(&self, limits: Vec<KeptLimit>, now: u32) {
+    pub fn set_retained_limits(&self, limits: Vec<RetainedLimit>, now: u32) {
         let mut head = lock(&self.head);
         head.api_sums = None;
-        let mut series_by_limit = vec![NOT_KEPT; LIMITS_MAX];
-        for KeptLimit { limit, id, mut series, charged_since } in limits {
+        let mut series_by_limit = vec![NOT_RETAINED; LIMITS_MAX];
+        for RetainedLimit { limit, id, mut series, charged_since } in limits {
             let earlier = head.series.remove(&id);
             let ended_at = earlier.as_ref().and_then(|earlier| earlier.ended_at);
             // From this second until now, the limit may have been charged without totals.
@@ -183,13 +183,13 @@ impl Totals {
             if let Some(mut earlier) = earlier {
                 // Payments are totalled in any case, so their series go on without `keep`. A
                 // shorter time would remove rows that may not be billed yet.
-                if !series.is_listed() && self.preserves_keep_of_payments() {
+                if !series.is_listed() && self.preserves_payment_retention() {
                     series.keep = earlier.keep;
                 }
                 if self.records_edits_and_erasures() {
-                    earlier.note_edit(&series, now);
+                    earlier.record_edit(&series, now);
                 }
-                series.succeed(earlier, now);
+                series.inherit_from(earlier, now);
             }
 
             match missed_from {
@@ -199,7 +199,7 @@ impl Totals {
                 }
                 Some(from) => {
                     let span = Span { from: from.min(now), to: now };
-                    series.record.gaps.insert(Gap { cause: Cause::NotKept, span });
+                    series.record.gaps.insert(Gap { cause: GapCause::NotKept, span });
                 }
             }
 
@@ -221,7 +221,7 @@ impl Totals {
     }
 
     /// Changes, adds or removes a customer, and counts its memory.
-    fn change<T>(
+    fn update_customer<T>(
         &self,
         head: &mut SavedTotals,
         key: Key,
@@ -235,37 +235,37 @@ impl Totals {
         let result = change(&mut customer);
 
         if let Some(customer) = customer {
-            self.count_bytes(head, customer.series, customer.bytes().cast_signed());
+            self.adjust_bytes(head, customer.series, customer.bytes().cast_signed());
             page.insert(key, customer);
         }
         if let Some((series, bytes)) = before {
-            self.count_bytes(head, series, -bytes.cast_signed());
+            self.adjust_bytes(head, series, -bytes.cast_signed());
         }
         result
     }
 
-    fn count_bytes(&self, head: &mut SavedTotals, series: SeriesId, difference: i64) {
+    fn adjust_bytes(&self, head: &mut SavedTotals, series: SeriesId, difference: i64) {
         self.bytes.fetch_add(difference.cast_unsigned(), Ordering::Relaxed);
-        head.count_bytes(series, difference);
+        head.adjust_bytes(series, difference);
     }
 
     /// Notes the time, and removes some totals that are older than `keep`. `is_held` says whether a
     /// key is a link of an open hold.
     #[inline(never)]
-    pub(crate) fn reach(&self, now: Now, is_held: &dyn Fn(Key) -> bool) {
+    pub(crate) fn advance_to(&self, now: Now, is_held: &dyn Fn(Key) -> bool) {
         let mut head = lock(&self.head);
-        let now = seconds_of(now.calendar());
-        let pages_to_sweep = now.saturating_sub(head.reached).min(SWEPT_PAGES_MAX);
+        let now = to_epoch_secs(now.calendar());
+        let pages_to_sweep = now.saturating_sub(head.last_applied_second).min(SWEPT_PAGES_MAX);
         if core::mem::take(&mut head.is_restored) {
-            gaps::note_loss(&mut head, Cause::Restore, now);
+            gaps::record_loss(&mut head, GapCause::Restore, now);
         }
-        head.reached = now;
+        head.last_applied_second = now;
 
         for _ in 0..pages_to_sweep {
             self.sweep(&mut head, is_held);
             head.next_page = (head.next_page + 1) % PAGES as u32;
             if head.next_page == 0 {
-                forget_old_series(&mut head, now);
+                prune_series(&mut head, now);
             }
         }
     }
@@ -276,7 +276,7 @@ impl Totals {
     fn sweep(&self, head: &mut SavedTotals, is_held: &dyn Fn(Key) -> bool) {
         let is_due = |customer: &Customer| {
             let oldest = customer.totals.first();
-            oldest.is_none_or(|total| total.window.ends_at < oldest_end(head, customer))
+            oldest.is_none_or(|total| total.window.ends_at < oldest_retained_end(head, customer))
         };
         let mut page = self.lock_page(head.next_page as usize);
         // Look before changing, so that a page that a snapshot shares is not copied for nothing.
@@ -288,17 +288,17 @@ impl Totals {
             let is_held = is_held(*key);
             let needed = customer.totals.iter().rev().take(if is_held { 2 } else { 0 });
             let ends = needed.map(|total| total.window.ends_at);
-            customer.forget_before(ends.fold(oldest_end(head, customer), u32::min));
+            customer.prune_before(ends.fold(oldest_retained_end(head, customer), u32::min));
 
             let after = if customer.totals.is_empty() && !is_held { 0 } else { customer.bytes() };
-            self.count_bytes(head, customer.series, -(before - after).cast_signed());
+            self.adjust_bytes(head, customer.series, -(before - after).cast_signed());
             after > 0
         });
         page.shrink_to_fit();
     }
 
     /// All totals, for a snapshot. It copies none of them.
-    pub fn saved(&self) -> SavedTotals {
+    pub fn snapshot(&self) -> SavedTotals {
         let page_count = if self.is_in_use() { PAGES } else { 0 };
         let pages = (0..page_count).filter_map(|number| Some((number, self.page(number)?)));
         SavedTotals { pages: pages.collect(), ..self.head() }
@@ -312,7 +312,7 @@ impl Totals {
             series.bytes = 0;
         }
         for customer in pages.values().flat_map(|page| page.values()) {
-            self.count_bytes(&mut saved, customer.series, customer.bytes().cast_signed());
+            self.adjust_bytes(&mut saved, customer.series, customer.bytes().cast_signed());
         }
 
         for number in 0..PAGES {
@@ -331,12 +331,12 @@ impl Totals {
     fn create_total(
         &self,
         head: &mut SavedTotals,
-        name: TotalName,
+        name: TotalKey,
         missed: Gap,
         now: Now,
-        allowance: &Allowance,
+        growth_budget: &GrowthBudget,
     ) -> Option<()> {
-        let TotalName { series, key, window } = name;
+        let TotalKey { series, key, window } = name;
         let has_total = self.with_customer(key, |customer| customer.units(window).is_some());
         if has_total == Some(true) {
             return Some(());
@@ -345,40 +345,43 @@ impl Totals {
         // A stranger has neither totals nor an account that an operator has recorded.
         let last_total =
             self.with_customer(key, |customer| customer.totals.last().copied()).flatten();
-        let is_stranger = last_total.is_none() && !allowance.is_for_account;
-        let fullest_allowed = if is_stranger { TotalsHeadroom::Any } else { TotalsHeadroom::Known };
-        let has_capacity = self.headroom_of(head, series, allowance) <= fullest_allowed;
+        let is_unknown = last_total.is_none() && !growth_budget.is_for_account;
+        let fullest_allowed = if is_unknown { TotalsHeadroom::Any } else { TotalsHeadroom::Known };
+        let has_capacity = self.headroom_for(head, series, growth_budget) <= fullest_allowed;
         let record = &mut head.series.get_mut(&series)?.record;
         if !has_capacity {
-            let refused = if is_stranger && !allowance.may_be_for_account {
-                &mut record.refused_strangers
+            let refused = if is_unknown && !growth_budget.may_be_for_account {
+                &mut record.refused_unknown
             } else {
                 &mut record.refused
             };
-            let cause =
-                if self.records_causes_of_refusals() { missed.cause } else { Cause::OldNoCapacity };
-            refused.insert(Gap { cause, span: missed.span.moved_into(window) });
+            let cause = if self.records_causes_of_refusals() {
+                missed.cause
+            } else {
+                GapCause::OldNoCapacity
+            };
+            refused.insert(Gap { cause, span: missed.span.clamp_to(window) });
             return None;
         }
 
         // Late charges open totals out of order. Then a customer with totals may have had none when
         // strangers were refused.
-        let mut was_stranger = is_stranger;
-        if self.tracks_late_strangers() {
-            was_stranger |= last_total.is_some_and(|last| window < last.window);
-            if is_stranger && window.ends_at <= seconds_of(now.calendar()) {
+        let mut was_unknown = is_unknown;
+        if self.tracks_late_unknown_customers() {
+            was_unknown |= last_total.is_some_and(|last| window < last.window);
+            if is_unknown && window.ends_at <= to_epoch_secs(now.calendar()) {
                 extend_refusals_to_all(record, window.ends_at);
             }
         }
 
-        let as_stranger = record.refused_strangers.within(window).filter(|_| was_stranger);
-        let gaps: Vec<Gap> = record.refused.within(window).chain(as_stranger).collect();
+        let as_unknown = record.refused_unknown.within(window).filter(|_| was_unknown);
+        let gaps: Vec<Gap> = record.refused.within(window).chain(as_unknown).collect();
         let generation = record.erasures;
-        self.change(head, key, |customer| {
+        self.update_customer(head, key, |customer| {
             let customer = customer.get_or_insert_with(|| Customer::new(series, generation));
-            customer.open(window, now);
+            customer.ensure_total(window, now);
             for gap in gaps {
-                customer.note_gap(window, gap);
+                customer.record_gap(window, gap);
             }
         });
         Some(())
@@ -387,8 +390,8 @@ impl Totals {
     /// Notes that an operator has recorded a new identity or account in an API. Its customer may be
     /// a stranger who was refused, and no longer looks like one. So the refusals so far concern
     /// everybody who gets a total later in their windows.
-    pub fn note_new_identity(&self, api: &str) {
-        if !self.tracks_late_strangers() {
+    pub fn record_new_identity(&self, api: &str) {
+        if !self.tracks_late_unknown_customers() {
             return;
         }
 
@@ -408,11 +411,11 @@ impl Totals {
 
         let mut head = lock(&self.head);
         let Some(series) = head.series.get(&series) else { return };
-        let gaps: Vec<Gap> = series.record.refused_strangers.within(window).collect();
-        self.change(&mut head, key, |customer| {
+        let gaps: Vec<Gap> = series.record.refused_unknown.within(window).collect();
+        self.update_customer(&mut head, key, |customer| {
             if let Some(customer) = customer {
                 for gap in gaps {
-                    customer.note_gap(window, gap);
+                    customer.record_gap(window, gap);
                 }
             }
         });
@@ -420,7 +423,7 @@ impl Totals {
 
     /// Whether the totals of this link prove that its customer was no refused stranger in `window`.
     fn was_known(&self, link: &Charge, window: Window) -> bool {
-        let pays_first = link.on.link().is_some_and(|link| link.rank == 0);
+        let pays_first = link.on.chain_position().is_some_and(|link| link.rank == 0);
         let was_known = self.with_customer(link.key, |customer| {
             let is_first_link_without_gaps = pays_first && customer.own_gaps(window).is_empty();
             customer
@@ -432,19 +435,19 @@ impl Totals {
     }
 
     /// Which new totals still fit into the memory for the API of a series.
-    fn headroom_of(
+    fn headroom_for(
         &self,
         head: &mut SavedTotals,
         series: SeriesId,
-        allowance: &Allowance,
+        growth_budget: &GrowthBudget,
     ) -> TotalsHeadroom {
-        let is_far_from_full = allowance.max == Allowance::NO_MAX;
-        if is_far_from_full || has_capacity_everywhere(self.bytes(), allowance) {
-            return allowance.totals;
+        let is_far_from_full = growth_budget.max_bytes == GrowthBudget::NO_MAX;
+        if is_far_from_full || has_capacity_everywhere(self.bytes(), growth_budget) {
+            return growth_budget.totals;
         }
 
-        let memory = head.memory_of(series, allowance);
-        memory.map_or(TotalsHeadroom::None, |memory| memory.left(allowance.totals))
+        let memory = head.api_memory(series, growth_budget);
+        memory.map_or(TotalsHeadroom::None, |memory| memory.headroom(growth_budget.totals))
     }
 }
 
@@ -473,9 +476,9 @@ impl Totals {
 
     /// The memory for the total of a charge that is being applied. A strict limit was promised its
     /// total, so it has no bound. Any other gets what the leader has `stated`.
-    fn allowance_for(&self, charge: &Charge, stated: &Allowance) -> Allowance {
+    fn growth_budget_for(&self, charge: &Charge, stated: &GrowthBudget) -> GrowthBudget {
         if self.is_strict(charge) {
-            Allowance { is_for_account: stated.is_for_account, ..Allowance::default() }
+            GrowthBudget { is_for_account: stated.is_for_account, ..GrowthBudget::default() }
         } else {
             *stated
         }
@@ -487,32 +490,36 @@ impl Totals {
     }
 
     /// How much memory the totals of a limit's API take, and may take. `None`: it has no totals.
-    pub(crate) fn memory_of(&self, limit: LimitId, allowance: &Allowance) -> Option<ApiMemory> {
-        lock(&self.head).memory_of(self.series_of(limit)?, allowance)
+    pub(crate) fn api_memory(
+        &self,
+        limit: LimitId,
+        growth_budget: &GrowthBudget,
+    ) -> Option<ApiMemory> {
+        lock(&self.head).api_memory(self.series_of(limit)?, growth_budget)
     }
 }
 
 /// Removes the gaps, and the ended series, that are too old to concern a kept total.
-fn forget_old_series(head: &mut SavedTotals, now: u32) {
-    let longest_window = (Period::Year.longest().get() / SECOND) as u32;
+fn prune_series(head: &mut SavedTotals, now: u32) {
+    let longest_window = (Period::Year.max_length().get() / SECOND) as u32;
     head.api_sums = None;
     head.series.retain(|_, series| {
         let oldest = now.saturating_sub(series.keep).saturating_sub(longest_window);
-        series.forget_before(oldest);
+        series.prune_before(oldest);
         series.ended_at.is_none_or(|ended_at| ended_at >= oldest)
     });
 
     // A snapshot stores the nodes that are away only if there is a series.
     if head.series.is_empty() {
-        head.away.clear();
-        head.standings.clear();
+        head.disconnected_since.clear();
+        head.sync_states.clear();
     }
 }
 
 /// The earliest end of a window that a customer's limit still keeps.
-fn oldest_end(head: &SavedTotals, customer: &Customer) -> u32 {
+fn oldest_retained_end(head: &SavedTotals, customer: &Customer) -> u32 {
     let series = head.series.get(&customer.series);
-    series.map_or(u32::MAX, |series| series.kept_from(head.reached))
+    series.map_or(u32::MAX, |series| series.retained_from(head.last_applied_second))
 }
 
 #[inline]
@@ -522,7 +529,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 /// Lets the refusals of strangers from this second on concern all who get a total later.
 fn extend_refusals_to_all(record: &mut SeriesRecord, from: u32) {
-    for gap in record.refused_strangers.within(Window { opens_at: from, ends_at: u32::MAX }) {
+    for gap in record.refused_unknown.within(Window { opens_at: from, ends_at: u32::MAX }) {
         record.refused.insert(gap);
     }
 }

@@ -5,7 +5,7 @@ use alloc::vec::Vec;
 use proptest::prelude::*;
 
 use super::{Weight, WeightedPart, Weights};
-use crate::reservation::{Amount, Meter, Step, Terms, Unsettled};
+use crate::reservation::{Amount, Meter, ReservationTerms, Step, UnsettledAction};
 
 /// A weight as a numerator and a power of ten, an amount, and its minimum.
 type Row = (u64, u32, u64, u64);
@@ -17,9 +17,13 @@ fn rows() -> impl Strategy<Value = Vec<Row>> {
 fn build(rows: &[Row]) -> (Weights, Vec<Amount>) {
     let mut parts = Vec::new();
     let mut amounts = Vec::new();
-    for (meter, &(numerator, decimals, amount, least)) in (0_u8..).zip(rows) {
+    for (meter, &(numerator, decimals, amount, min_amount)) in (0_u8..).zip(rows) {
         parts.push(WeightedPart { meter, weight: Weight(numerator * 10_u64.pow(9 - decimals)) });
-        amounts.push(Amount { meter: Meter(meter.into()), amount, at_least: least.min(amount) });
+        amounts.push(Amount {
+            meter: Meter(meter.into()),
+            amount,
+            at_least: min_amount.min(amount),
+        });
     }
     (Weights::new(parts), amounts)
 }
@@ -62,7 +66,7 @@ proptest! {
     #[test]
     fn weights_are_read_as_they_were_written(rows in rows()) {
         let (weights, amounts) = build(&rows);
-        let terms = Terms { meter: 0, each: 1 << 53, unsettled: Unsettled::Returned, weights };
+        let terms = ReservationTerms { meter: 0, unit_cost: 1 << 53, unsettled: UnsettledAction::Returned, weights };
         let step = Step::Reserve { amounts, terms: Vec::from([terms]), lease: None };
         let mut words: Vec<u64> = Vec::new();
         step.write(&mut |more| words.extend(more));

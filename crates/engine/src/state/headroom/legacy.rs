@@ -1,6 +1,6 @@
 //! The memory for totals while a node runs 0.3.0, where no API has a reserve of its own.
 
-use crate::allowance::{Allowance, TotalsHeadroom};
+use crate::growth_budget::{GrowthBudget, TotalsHeadroom};
 
 use super::{HEAP_COPIES, Headroom, KNOWN_PERCENT, NEW_PERCENT};
 
@@ -11,11 +11,12 @@ const TOTALS_NEW_PERCENT: u64 = 40;
 const TOTALS_KNOWN_PERCENT: u64 = 50;
 
 impl Headroom<'_> {
-    pub(super) fn allowance_as_format_5(&self) -> Allowance {
+    pub(super) fn growth_budget_as_format_5(&self) -> GrowthBudget {
         let totals_bytes = HEAP_COPIES * self.state.billing.totals_bytes();
         let used = self.used();
         let fits = |totals_percent, state_percent| {
-            used < self.unreserved(state_percent) && totals_bytes < self.percent(totals_percent)
+            used < self.unreserved(state_percent)
+                && totals_bytes < self.percent_of_max(totals_percent)
         };
 
         let totals = if fits(TOTALS_NEW_PERCENT, NEW_PERCENT) {
@@ -25,9 +26,9 @@ impl Headroom<'_> {
         } else {
             self.headroom_when_full()
         };
-        Allowance {
+        GrowthBudget {
             totals,
-            max: Allowance::NO_MAX,
+            max_bytes: GrowthBudget::NO_MAX,
             is_for_account: false,
             may_be_for_account: false,
         }

@@ -2,11 +2,11 @@
 
 use proptest::prelude::*;
 
+use crate::batch::CommandDetails;
 use crate::command::Outcome;
-use crate::group::Details;
 use crate::key::{Key, Seed};
 use crate::quota::Quota;
-use crate::reservation::{Amount, Meter, Terms, Unsettled};
+use crate::reservation::{Amount, Meter, ReservationTerms, UnsettledAction};
 use crate::store::{Call, Program};
 use crate::table::SweepCursor;
 use crate::time::Nanos;
@@ -36,11 +36,11 @@ fn sliding(key: u64, units: u64, cost: u64) -> Charge {
 }
 
 /// Admits and applies a command. `None`: it is refused.
-fn perform(state: &State, (command, operands): (Command, Operands<'_>)) -> Option<Outcome> {
+fn apply(state: &State, (command, operands): (Command, Operands<'_>)) -> Option<Outcome> {
     let table = state.table();
     table.await_freed_arrays();
     state.headroom(&table).admit(command, operands, &table.pin(), now()).ok()?;
-    Some(state.apply_at(command, operands, now(), &mut Details::default()))
+    Some(state.apply_at(command, operands, now(), &mut CommandDetails::default()))
 }
 
 fn verdict(outcome: Option<Outcome>) -> Option<Verdict> {
@@ -50,32 +50,32 @@ fn verdict(outcome: Option<Outcome>) -> Option<Verdict> {
 
 fn check(state: &State, charge: Charge) -> Option<Verdict> {
     let operands = Operands { charges: &[charge], ..Operands::default() };
-    verdict(perform(state, (Command::Check { charges: 1, id: None }, operands)))
+    verdict(apply(state, (Command::Check { charges: 1, id: None }, operands)))
 }
 
 fn reserve(state: &State, charge: Charge) -> Option<Verdict> {
-    let terms = Vec::from([Terms::plain(0, 1, Unsettled::Kept)]);
-    let amounts = Vec::from([Amount::exactly(Meter::named(b"units"), charge.cost)]);
+    let terms = Vec::from([ReservationTerms::plain(0, 1, UnsettledAction::Kept)]);
+    let amounts = Vec::from([Amount::exactly(Meter::from_name(b"units"), charge.cost)]);
     let step = Step::Reserve { amounts, terms, lease: None };
     let operands = Operands { charges: &[charge], step: Some(&step), ..Operands::default() };
-    verdict(perform(state, (Command::Reservation { charges: 1, id: None }, operands)))
+    verdict(apply(state, (Command::Reservation { charges: 1, id: None }, operands)))
 }
 
 /// Sets a key of a Redis client, and returns whether there was room.
 fn set(state: &State, key: u64) -> bool {
-    let (name, mut calls, mut details) = (key.to_le_bytes(), Vec::new(), Details::default());
+    let (name, mut calls, mut details) = (key.to_le_bytes(), Vec::new(), CommandDetails::default());
     let (names, numbers) = ([&name[..], b""], [7, 1000, 0, 0, 0]);
     Call { program: Program::Set, project: 0, names, numbers }.encode(&mut calls);
     state.table().await_freed_arrays();
     let bytes_max = state.headroom(&state.table()).store_bytes_max();
-    let operands = Operands { calls: &calls, ..Operands::default() };
+    let operands = Operands { payload: &calls, ..Operands::default() };
     let command = Command::Call { bytes: calls.len() as u32, bytes_max };
     state.apply_at(command, operands, now(), &mut details);
-    details.called[0].reply.is_ok()
+    details.call_outcomes[0].reply.is_ok()
 }
 
-fn flood(mut is_taken: impl FnMut(u64) -> bool) -> usize {
-    (0..50_000).take_while(|key| is_taken(*key)).count()
+fn flood(mut is_admitted: impl FnMut(u64) -> bool) -> usize {
+    (0..50_000).take_while(|key| is_admitted(*key)).count()
 }
 
 proptest! {
@@ -88,7 +88,7 @@ proptest! {
     ) {
         let state = state();
         if is_replica {
-            state.budget().count_as_replica(MAX);
+            state.budget().set_replica_max(MAX);
         }
         let known = sliding(1 << 40, 100, 1);
         for (round, (kind, keys)) in (1..).zip(floods) {
@@ -112,7 +112,7 @@ proptest! {
 
 /// Regression: the rings of a flood stayed with their pool, and no other kind could use the memory.
 #[test]
-fn what_one_kind_has_freed_is_room_for_another() {
+fn what_one_kind_has_freed_is_capacity_for_another() {
     let state = state();
     let rings = flood(|key| check(&state, sliding(key, 9, 1)).is_some());
     let mut cursor = SweepCursor::default();
@@ -158,7 +158,7 @@ proptest! {
     ) {
         let (state, copies) = (state(), 1 + u64::from(is_replica));
         if is_replica {
-            state.budget().count_as_replica(MAX);
+            state.budget().set_replica_max(MAX);
         }
         let limits: Vec<_> = (1..).map(LimitId).zip(limits).collect();
         let reserves = limits.iter().map(|(limit, (quota, keys))| {
@@ -201,27 +201,27 @@ fn a_reserve_can_use_the_block_that_its_pool_has_begun() {
 #[test]
 fn a_replica_counts_what_the_pools_of_another_hold() {
     let state = state();
-    state.budget().count_as_replica(MAX);
+    state.budget().set_replica_max(MAX);
     state.set_memory_max(MAX, Footprint::from_words([0, 0, 0, 0, 0, MAX / 10 * 7]));
     // A tenth is left, and each counter counts twice.
     let level = |key| charge(key, Quota::level(9).unwrap(), 1);
-    let taken = flood(|key| check(&state, level(key)).is_some());
-    assert!((190..=208).contains(&taken), "{taken}");
+    let admitted = flood(|key| check(&state, level(key)).is_some());
+    assert!((190..=208).contains(&admitted), "{admitted}");
 }
 
 #[test]
 fn keys_of_a_flood_that_come_again_do_not_take_the_permits_of_a_known_customer() {
     // All permits of a small limit are charged in advance. Of a large one the first 32 are.
-    for (units, given) in [(5, 5), (1000, 32)] {
+    for (units, issued) in [(5, 5), (1000, 32)] {
         let state = state();
         let permit = |key| charge(key, Quota::concurrent(units, HOUR).unwrap(), 1);
-        let is_given = |key| check(&state, permit(key)) == Some(Verdict::Allow);
-        assert!(is_given(1 << 40));
-        let keys = flood(is_given) as u64;
+        let is_issued = |key| check(&state, permit(key)) == Some(Verdict::Allow);
+        assert!(is_issued(1 << 40));
+        let keys = flood(is_issued) as u64;
         for _ in 0..50 {
-            (0..keys).for_each(|key| _ = is_given(key));
+            (0..keys).for_each(|key| _ = is_issued(key));
         }
-        assert!((1..given).all(|_| is_given(1 << 40)), "{units}");
+        assert!((1..issued).all(|_| is_issued(1 << 40)), "{units}");
     }
 }
 

@@ -24,8 +24,8 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 use crate::store::call::ReplyField::{self, Decimal, Digits, Integer, Null};
-use crate::store::call::{Call, Label, Program, QuotaUsage, StoreError, StoreReply, option};
-use crate::store::framing::{put_name, take, take_name};
+use crate::store::call::{Call, KeyLabel, Program, QuotaUsage, StoreError, StoreReply, option};
+use crate::store::framing::{put_name, read_array, read_name};
 use crate::store::{NEVER, PROJECTS_MAX, micros, millis};
 use crate::time::{Now, Timestamp};
 
@@ -55,7 +55,7 @@ const NEWEST_IN_SECONDS: i64 = 2;
 
 /// A value of data format 3.
 #[derive(Clone, Debug, PartialEq)]
-pub enum OldValue {
+pub enum LegacyValue {
     /// A counter.
     Number(i64),
     /// A token bucket.
@@ -88,7 +88,7 @@ impl Hits {
     }
 }
 
-impl OldValue {
+impl LegacyValue {
     pub(crate) fn used(&self, quota: Option<u64>, now: Timestamp) -> u64 {
         let used = match self {
             Self::Number(number) => *number,
@@ -112,14 +112,14 @@ impl OldValue {
 pub(crate) fn encode(
     out: &mut Vec<u8>,
     name: &[u8],
-    old: &OldValue,
+    old: &LegacyValue,
     expires_at: i64,
-    label: Label,
+    label: KeyLabel,
 ) {
     let (kind, numbers): (u8, &[i64]) = match old {
-        OldValue::Number(number) => (1, &[*number]),
-        OldValue::Bucket { tokens, at } => (2, &[tokens.to_bits() as i64, *at]),
-        OldValue::Hits(hits) => (3, &[hits.window, hits.total, hits.list.len() as i64]),
+        LegacyValue::Number(number) => (1, &[*number]),
+        LegacyValue::Bucket { tokens, at } => (2, &[tokens.to_bits() as i64, *at]),
+        LegacyValue::Hits(hits) => (3, &[hits.window, hits.total, hits.list.len() as i64]),
     };
 
     out.extend([kind, label.project]);
@@ -130,7 +130,7 @@ pub(crate) fn encode(
         out.extend(number.to_le_bytes());
     }
 
-    if let OldValue::Hits(hits) = old {
+    if let LegacyValue::Hits(hits) = old {
         for number in hits.list.iter().flatten() {
             out.extend(number.to_le_bytes());
         }
@@ -138,39 +138,39 @@ pub(crate) fn encode(
 }
 
 /// Takes one key from the front of `bytes`: its name, value, time of expiry and label.
-pub(crate) fn decode<'a>(bytes: &mut &'a [u8]) -> Option<(&'a [u8], OldValue, i64, Label)> {
-    let [kind, project] = take(bytes)?;
-    let name = take_name(bytes)?;
-    let mut next = || take(bytes).map(i64::from_le_bytes);
+pub(crate) fn decode<'a>(bytes: &mut &'a [u8]) -> Option<(&'a [u8], LegacyValue, i64, KeyLabel)> {
+    let [kind, project] = read_array(bytes)?;
+    let name = read_name(bytes)?;
+    let mut next = || read_array(bytes).map(i64::from_le_bytes);
     let expires_at = next()?;
     let quota = u64::try_from(next()?).ok();
 
     let value = match kind {
-        1 => OldValue::Number(next()?),
+        1 => LegacyValue::Number(next()?),
         2 => {
             let tokens =
                 Some(f64::from_bits(next()? as u64)).filter(|tokens| tokens.is_finite())?;
-            OldValue::Bucket { tokens, at: next()? }
+            LegacyValue::Bucket { tokens, at: next()? }
         }
         3 => {
             let mut hits = Hits { window: next()?, total: next()?, list: VecDeque::new() };
             for _ in 0..next()? {
                 hits.list.push_back([next()?, next()?]);
             }
-            OldValue::Hits(Arc::new(hits))
+            LegacyValue::Hits(Arc::new(hits))
         }
         _ => return None,
     };
 
-    let label = Label { project, quota, used: None };
+    let label = KeyLabel { project, quota, used: None };
     (usize::from(project) < PROJECTS_MAX).then_some((name, value, expires_at, label))
 }
 
 /// A value with its expiry.
 #[derive(Clone, Debug, PartialEq)]
-pub struct OldEntry {
+pub struct LegacyEntry {
     /// The counter, bucket or moving window.
-    pub value: OldValue,
+    pub value: LegacyValue,
     /// Its last millisecond of cluster time, or [`NEVER`].
     pub expires_at: i64,
 }
@@ -178,24 +178,24 @@ pub struct OldEntry {
 /// A key during one call. Its methods are Redis' commands, with times in milliseconds.
 pub struct OpenKey {
     /// What the key holds. `None`: it does not exist.
-    pub entry: Option<OldEntry>,
+    pub entry: Option<LegacyEntry>,
     now: i64,
 }
 
 impl OpenKey {
     /// Opens a key. One that has expired is missing.
-    pub fn new(entry: Option<OldEntry>, now: Timestamp) -> Self {
+    pub fn new(entry: Option<LegacyEntry>, now: Timestamp) -> Self {
         Self { entry: entry.filter(|entry| entry.expires_at >= millis(now)), now: millis(now) }
     }
 
-    fn value(&self) -> Option<&OldValue> {
+    fn value(&self) -> Option<&LegacyValue> {
         self.entry.as_ref().map(|entry| &entry.value)
     }
 
     fn number(&self) -> Result<Option<i64>, StoreError> {
         match self.value() {
             None => Ok(None),
-            Some(OldValue::Number(number)) => Ok(Some(*number)),
+            Some(LegacyValue::Number(number)) => Ok(Some(*number)),
             Some(_) => Err(StoreError::WrongType),
         }
     }
@@ -215,9 +215,10 @@ impl OpenKey {
     }
 
     /// Sets the value, and keeps the expiry.
-    fn put(&mut self, value: OldValue) -> &mut OldEntry {
-        let entry =
-            self.entry.get_or_insert(OldEntry { value: OldValue::Number(0), expires_at: NEVER });
+    fn put(&mut self, value: LegacyValue) -> &mut LegacyEntry {
+        let entry = self
+            .entry
+            .get_or_insert(LegacyEntry { value: LegacyValue::Number(0), expires_at: NEVER });
         entry.value = value;
         entry
     }
@@ -225,7 +226,7 @@ impl OpenKey {
     /// `INCRBY`.
     fn add(&mut self, units: i64) -> Result<i64, StoreError> {
         let sum = self.number()?.unwrap_or(0).checked_add(units).ok_or(StoreError::Overflow)?;
-        self.put(OldValue::Number(sum));
+        self.put(LegacyValue::Number(sum));
         Ok(sum)
     }
 
@@ -245,7 +246,7 @@ impl OpenKey {
             return false;
         }
 
-        let entry = self.put(OldValue::Number(number));
+        let entry = self.put(LegacyValue::Number(number));
         if ttl > 0 {
             self.expire(ttl);
         } else if options & option::KEEPTTL == 0 {
@@ -292,21 +293,21 @@ const BACKOFF_MAX: i64 = (1 << 53) - 1;
 /// The largest rate, burst or cost of a bucket. Products of such numbers stay finite.
 const FLOAT_MAX: f64 = 1e19;
 
-type Decided = Result<(StoreReply, QuotaUsage), StoreError>;
+type LimiterResult = Result<(StoreReply, QuotaUsage), StoreError>;
 
 /// Whether a call may make an existing key larger. Only a moving window grows: when it allows a
 /// request, and no old one has left it. So a full store still denies, and still replaces old
 /// requests with new ones. A call that changes the window's length always counts as growing.
 pub(crate) fn grows(call: &Call<'_>, key: &OpenKey, now: Now) -> bool {
-    let Some(OldValue::Hits(hits)) = key.value() else { return false };
+    let Some(LegacyValue::Hits(hits)) = key.value() else { return false };
     if call.program != Program::MovingWindow {
         return false;
     }
 
     let [quota, seconds, cost, ..] = call.numbers;
-    let (gone, used) = hits.current(micros(now.time));
+    let (expired, used) = hits.current(micros(now.time));
     let (_, usage) = decide_cost(used, cost, quota);
-    hits.window != seconds.saturating_mul(SECOND) || gone == 0 && !usage.is_denied
+    hits.window != seconds.saturating_mul(SECOND) || expired == 0 && !usage.is_denied
 }
 
 /// Runs a call on its keys. Sets `usage` if the call has a quota; a negative one stands for none.
@@ -327,7 +328,7 @@ pub fn run(
         (Program::Add, [units, ..]) => key.add(units)?.into(),
         (Program::Get, _) => StoreReply::One(key.text()?),
         (Program::Set, [number, ttl, options, ..]) => {
-            StoreReply::One(if key.set_if(number, ttl, options) { ReplyField::Done } else { Null })
+            StoreReply::One(if key.set_if(number, ttl, options) { ReplyField::Ok } else { Null })
         }
         // `Clear` never gets here: the store does it, because it needs all keys.
         (Program::Delete | Program::Clear, _) => i64::from(key.entry.take().is_some()).into(),
@@ -404,14 +405,14 @@ fn decide_cost(before: i64, cost: i64, quota: i64) -> (StoreReply, QuotaUsage) {
     (StoreReply::One(boolean(!usage.is_denied)), usage)
 }
 
-fn flexible(key: &mut OpenKey, [cost, seconds, quota, ..]: [i64; 5]) -> Decided {
+fn flexible(key: &mut OpenKey, [cost, seconds, quota, ..]: [i64; 5]) -> LimiterResult {
     let window = window(seconds)?;
     let count = key.add(cost)?;
     key.expire_if(window, option::NX);
     Ok((integers([count, key.ttl()]), counter_usage(count, quota)))
 }
 
-fn fastify(key: &mut OpenKey, call: &Call<'_>) -> Decided {
+fn fastify(key: &mut OpenKey, call: &Call<'_>) -> LimiterResult {
     let [window, quota, renews, doubles, ban] = call.numbers;
     let count = key.add(1)?;
     let denials = count.saturating_sub(quota);
@@ -437,7 +438,7 @@ fn throttler(
     hits: &mut OpenKey,
     block: &mut OpenKey,
     [window, quota, block_time, ..]: [i64; 5],
-) -> Decided {
+) -> LimiterResult {
     let mut used = hits.add(1)?;
     let mut ttl = if hits.ttl() <= 0 { hits.expire(window) } else { hits.ttl() };
     if block.number()?.is_none() && used > quota {
@@ -465,14 +466,18 @@ fn fixed_window(key: &mut OpenKey, seconds: i64, cost: i64) -> Result<StoreReply
     Ok(count.into())
 }
 
-fn moving_window(key: &mut OpenKey, [quota, seconds, cost, ..]: [i64; 5], now: i64) -> Decided {
+fn moving_window(
+    key: &mut OpenKey,
+    [quota, seconds, cost, ..]: [i64; 5],
+    now: i64,
+) -> LimiterResult {
     let window = window(seconds)?;
     if key.entry.is_none() && cost > 0 {
-        key.put(OldValue::Hits(Arc::default()));
+        key.put(LegacyValue::Hits(Arc::default()));
     }
     let hits = match key.entry.as_mut().map(|entry| &mut entry.value) {
         None => return Ok(decide_cost(0, cost, quota)),
-        Some(OldValue::Hits(hits)) => Arc::make_mut(hits),
+        Some(LegacyValue::Hits(hits)) => Arc::make_mut(hits),
         Some(_) => return Err(StoreError::WrongType),
     };
 
@@ -503,7 +508,7 @@ fn read_moving_window(
         if form == OLDEST_AS_TEXT { StoreReply::One(Null) } else { StoreReply::list(&[]) };
     let hits = match key.value() {
         None => return Ok(nothing),
-        Some(OldValue::Hits(hits)) => hits,
+        Some(LegacyValue::Hits(hits)) => hits,
         Some(_) => return Err(StoreError::WrongType),
     };
 
@@ -536,7 +541,7 @@ fn sliding_window(
     last: &mut OpenKey,
     this: &mut OpenKey,
     [quota, seconds, cost, ..]: [i64; 5],
-) -> Decided {
+) -> LimiterResult {
     let window = window(seconds)?;
     slide(last, this, window)?;
 
@@ -568,7 +573,7 @@ fn read_sliding_window(
 fn tokens(key: &OpenKey, burst: f64, refill: impl Fn(i64) -> f64) -> Result<f64, StoreError> {
     match key.value() {
         None => Ok(burst),
-        Some(OldValue::Bucket { tokens, at }) => Ok((tokens + refill(*at)).min(burst)),
+        Some(LegacyValue::Bucket { tokens, at }) => Ok((tokens + refill(*at)).min(burst)),
         Some(_) => Err(StoreError::WrongType),
     }
 }
@@ -582,7 +587,7 @@ fn traefik(
     key: &mut OpenKey,
     [rate, burst, delay_max, ttl_secs, _]: [i64; 5],
     now: i64,
-) -> Decided {
+) -> LimiterResult {
     let rate = float(rate)?;
     let burst = float(burst)?;
     let delay_max = float(delay_max)?;
@@ -592,14 +597,14 @@ fn traefik(
     let is_denied = delay > delay_max;
     let tokens = if is_denied { (left + 1.0).min(burst) } else { left };
 
-    key.put(OldValue::Bucket { tokens, at: now });
+    key.put(LegacyValue::Bucket { tokens, at: now });
     key.expire(ttl_secs.saturating_mul(1000));
     let reply = StoreReply::list(&[ReplyField::True, Decimal(delay), Decimal(tokens)]);
     Ok((reply, QuotaUsage { is_denied, ..bucket_usage(tokens, burst) }))
 }
 
 /// Tokens come once in each whole second.
-fn spring(key: &mut OpenKey, [rate, burst, cost, ..]: [i64; 5], now: i64) -> Decided {
+fn spring(key: &mut OpenKey, [rate, burst, cost, ..]: [i64; 5], now: i64) -> LimiterResult {
     let rate = float(rate)?;
     let burst = float(burst)?;
     let cost = float(cost)?;
@@ -613,7 +618,7 @@ fn spring(key: &mut OpenKey, [rate, burst, cost, ..]: [i64; 5], now: i64) -> Dec
 
     let ttl_secs = (burst / rate * 2.0) as i64;
     if ttl_secs > 0 {
-        key.put(OldValue::Bucket { tokens, at: now });
+        key.put(LegacyValue::Bucket { tokens, at: now });
         key.expire(ttl_secs.saturating_mul(1000));
     }
 

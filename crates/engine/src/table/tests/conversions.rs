@@ -10,12 +10,12 @@ use crate::charge::{Amend, Charge, LimitId};
 use crate::decision::{Reading, Verdict};
 use crate::kinds::Bucket;
 use crate::quota::Quota;
-use crate::table::{Stamp, SweepCursor, Table};
+use crate::table::{DecisionClock, SweepCursor, Table};
 use crate::test_effort::test_effort;
 use crate::time::{Nanos, SECOND};
 
-use super::laws::{LawResult, SEED, charge, run};
 use super::model::{YEAR, moment, starts};
+use super::properties::{PropertyResult, SEED, charge, run};
 
 const DAY: u64 = 86_400 * SECOND;
 
@@ -29,62 +29,63 @@ fn per_day(units: u64) -> Quota {
 
 fn check(table: &Table, charges: &[Charge], nanos: u64) -> (Verdict, Reading) {
     let mut readings = Vec::new();
-    let decision = table.pin().check(charges, &mut Stamp::at(moment(nanos)), &mut readings);
+    let decision = table.pin().check(charges, &mut DecisionClock::at(moment(nanos)), &mut readings);
     (decision.unwrap().verdict, readings[0])
 }
 
 /// Charges one bucket by each quota in turn, and returns what is left each time.
-fn left_after<const N: usize>(table: &Table, turns: [(Quota, u64); N]) -> [u64; N] {
-    turns.map(|(quota, cost)| check(table, &[charge(1, quota, cost)], SECOND).1.remaining())
+fn left_after<const N: usize>(table: &Table, steps: [(Quota, u64); N]) -> [u64; N] {
+    steps.map(|(quota, cost)| check(table, &[charge(1, quota, cost)], SECOND).1.remaining())
 }
 
 /// Units, window and burst; the time that passes first; the cost; whether a second limit is
 /// charged, and whether the table is swept.
-type Turn = ((u64, u64, u64), u64, u64, bool, bool);
+type ConversionStep = ((u64, u64, u64), u64, u64, bool, bool);
 
-fn turns() -> impl Strategy<Value = (u64, Vec<Turn>)> {
+fn conversion_steps() -> impl Strategy<Value = (u64, Vec<ConversionStep>)> {
     let units = || prop_oneof![1..=12_u64, 1..=1_000_000_u64];
     let quota = (units(), prop::sample::select(&[SECOND, 60 * SECOND, DAY][..]), units());
     let passes = prop_oneof![Just(0), 0..SECOND, 0..DAY];
-    let turn = (quota, passes, units(), any::<bool>(), any::<bool>());
-    (starts(), prop::collection::vec(turn, 1..20))
+    let step = (quota, passes, units(), any::<bool>(), any::<bool>());
+    (starts(), prop::collection::vec(step, 1..20))
 }
 
 /// The model counts the units used, in parts so small that every rate refills whole ones in a
 /// nanosecond. They come back at the rate of the last check.
-fn units_are_kept((mut nanos, turns): (u64, Vec<Turn>)) -> LawResult {
+fn units_are_kept((mut nanos, steps): (u64, Vec<ConversionStep>)) -> PropertyResult {
     let (table, parts) = (table(), u128::from(DAY));
-    let (mut used, mut most, mut refill) = (0_u128, 0_u128, 0);
-    for ((units, window, burst), passes, cost, has_second, sweeps) in turns {
+    let (mut used, mut max_used, mut refill) = (0_u128, 0_u128, 0);
+    for ((units, window, burst), passes, cost, has_second, sweeps) in steps {
         nanos += passes;
         if sweeps {
             table.sweep(&mut SweepCursor::default(), moment(nanos), usize::MAX);
         }
-        [used, most] = [used, most].map(|it| it.saturating_sub(refill * u128::from(passes)));
+        [used, max_used] =
+            [used, max_used].map(|value| value.saturating_sub(refill * u128::from(passes)));
         refill = u128::from(units * (DAY / window));
         // A conversion rounds up to a tick, which is at most a nanosecond.
-        most += if most > 0 { refill } else { 0 };
+        max_used += if max_used > 0 { refill } else { 0 };
         let quota = Quota::bucket(units, Nanos::new(window), burst).unwrap();
         let mut charges = vec![charge(1, quota, cost)];
         charges.extend(has_second.then(|| charge(2, per_day(1000), 1)));
         let mut peeked = Vec::new();
-        table.reach(moment(nanos));
-        table.pin().peek(&charges, &mut Stamp::at(moment(nanos)), &mut peeked).unwrap();
+        table.advance_to(moment(nanos));
+        table.pin().peek(&charges, &mut DecisionClock::at(moment(nanos)), &mut peeked).unwrap();
         let left = |used: u128| burst.saturating_sub(used.div_ceil(parts) as u64);
         let before = peeked[0].remaining();
-        prop_assert!((left(most)..=left(used)).contains(&before), "{before} are left");
+        prop_assert!((left(max_used)..=left(used)).contains(&before), "{before} are left");
         let (verdict, reading) = check(&table, &charges, nanos);
         prop_assert_eq!(verdict == Verdict::Allow, cost <= before);
-        let taken = if cost <= before { cost } else { 0 };
-        prop_assert_eq!(reading.remaining(), before - taken);
-        [used, most] = [used, most].map(|it| it + u128::from(taken) * parts);
+        let charged = if cost <= before { cost } else { 0 };
+        prop_assert_eq!(reading.remaining(), before - charged);
+        [used, max_used] = [used, max_used].map(|value| value + u128::from(charged) * parts);
     }
     Ok(())
 }
 
 #[test]
 fn a_bucket_keeps_the_units_used() {
-    if let Err(error) = run(test_effort(2_000, 50_000), turns(), units_are_kept) {
+    if let Err(error) = run(test_effort(2_000, 50_000), conversion_steps(), units_are_kept) {
         panic!("{error}");
     }
 }
@@ -92,8 +93,8 @@ fn a_bucket_keeps_the_units_used() {
 #[test]
 fn going_down_and_up_again_gains_nothing() {
     let (free, pro) = (per_day(20), per_day(5000));
-    let turns = [(free, 20), (pro, 0), (pro, 1980), (free, 1), (pro, 0)];
-    assert_eq!(left_after(&table(), turns), [0, 4980, 3000, 0, 3000]);
+    let steps = [(free, 20), (pro, 0), (pro, 1980), (free, 1), (pro, 0)];
+    assert_eq!(left_after(&table(), steps), [0, 4980, 3000, 0, 3000]);
 }
 
 #[test]
@@ -102,8 +103,8 @@ fn quotas_with_one_hash_are_told_apart() {
     let hash = |units| Bucket::new(units, Nanos::new(DAY), units).generation(false).0;
     let pair = (100..).find_map(|units| Some((seen.insert(hash(units), units)?, units)));
     let (small, large) = pair.unwrap();
-    let turns = [(per_day(small), 50), (per_day(large), 0), (per_day(small), 0)];
-    assert_eq!(left_after(&table(), turns), [small - 50, large - 50, small - 50]);
+    let steps = [(per_day(small), 50), (per_day(large), 0), (per_day(small), 0)];
+    assert_eq!(left_after(&table(), steps), [small - 50, large - 50, small - 50]);
 }
 
 /// The last member of a cluster is upgraded between two checks.
@@ -112,10 +113,10 @@ fn a_bucket_of_the_old_rule_follows_the_new_one_after_its_next_check() {
     for units in [20, 21 * 11] {
         let (table, old) = (table(), per_day(units));
         table.set_keeps_units(false);
-        let (debt, stamp) = (charge(1, old, 0), &mut Stamp::at(moment(SECOND)));
-        table.pin().amend(&[debt], Amend::Add(2 * units), stamp, &mut Vec::new()).unwrap();
+        let (debt, decision_clock) = (charge(1, old, 0), &mut DecisionClock::at(moment(SECOND)));
+        table.pin().amend(&[debt], Amend::Add(2 * units), decision_clock, &mut Vec::new()).unwrap();
         table.set_keeps_units(true);
-        assert!(!table.pin().is_outdated(&debt, stamp));
+        assert!(!table.pin().is_outdated(&debt, decision_clock));
         assert_eq!(left_after(&table, [(old, 1), (per_day(5000), 0)]), [0, 5000 - 2 * units]);
     }
 }
@@ -125,8 +126,8 @@ fn an_overrun_of_an_earlier_quota_counts_in_units() {
     for (old, new) in [(20, 5000), (7, 5000), (5000, 777)] {
         let table = table();
         left_after(&table, [(per_day(old), 5), (per_day(new), 5)]);
-        let stamp = &mut Stamp::at(moment(SECOND));
-        table.pin().overrun(&charge(1, per_day(old), 0), 100, stamp).unwrap();
+        let decision_clock = &mut DecisionClock::at(moment(SECOND));
+        table.pin().overrun(&charge(1, per_day(old), 0), 100, decision_clock).unwrap();
         assert_eq!(left_after(&table, [(per_day(new), 0)]), [new - 110]);
     }
 }
@@ -143,7 +144,7 @@ fn edits() -> impl Strategy<Value = Edit> {
 /// An inline bucket, and any under the old rules, is full at the same time as before, but at most
 /// one whole refill by the new quota from now. This cut happens once, at the first check by the new
 /// quota. Checks by an unchanged quota never cut debt.
-pub(super) fn time_is_kept((old, new, used, debt, nanos, is_inline): Edit) -> LawResult {
+pub(super) fn time_is_kept((old, new, used, debt, nanos, is_inline): Edit) -> PropertyResult {
     let table = table();
     table.set_keeps_units(is_inline);
     let charge = |key, (units, burst), cost| Charge {
@@ -160,8 +161,8 @@ pub(super) fn time_is_kept((old, new, used, debt, nanos, is_inline): Edit) -> La
         (u128::from(burst) * 60 * u128::from(SECOND)).div_ceil(u128::from(units)) as u64
     };
     let amend = |amend| {
-        let stamp = &mut Stamp::at(moment(nanos));
-        table.pin().amend(&[charge(1, old, 0)], amend, stamp, &mut Vec::new()).unwrap();
+        let decision_clock = &mut DecisionClock::at(moment(nanos));
+        table.pin().amend(&[charge(1, old, 0)], amend, decision_clock, &mut Vec::new()).unwrap();
     };
     amend(Amend::Set(used));
     amend(Amend::Add(debt));

@@ -1,4 +1,4 @@
-//! Runs the laws of [`super::laws`] on cases that a fuzzer makes.
+//! Runs the laws of [`super::properties`] on cases that a fuzzer makes.
 
 use alloc::vec::Vec;
 
@@ -11,18 +11,18 @@ use crate::quota::{Align, UNITS_MAX, WINDOW_MAX};
 use crate::time::SECOND;
 
 use super::conversions::time_is_kept;
-use super::laws::{
-    LawResult, Step, a_snapshot_equals_the_model, never_above_the_bound, retry_is_exact,
+use super::model::{LAST, QuotaSpec};
+use super::properties::{
+    PropertyResult, Step, a_snapshot_equals_the_model, never_above_the_bound, retry_is_exact,
     table_equals_model,
 };
-use super::model::{LAST, QuotaSpec};
 
 impl Choices<'_> {
     /// A list of at most `most` items, which ends with the input.
-    fn list<T>(&mut self, most: usize, mut of: impl FnMut(&mut Self) -> T) -> Vec<T> {
+    fn list<T>(&mut self, max_len: usize, mut generate: impl FnMut(&mut Self) -> T) -> Vec<T> {
         let mut list = Vec::new();
-        while !self.is_empty() && list.len() < most {
-            list.push(of(self));
+        while !self.is_empty() && list.len() < max_len {
+            list.push(generate(self));
         }
         list
     }
@@ -184,8 +184,8 @@ pub fn engine(input: &[u8]) {
 }
 
 /// Panics if the case breaks the law. A case that the law rejects proves nothing and passes.
-fn assert_holds<C: Clone + core::fmt::Debug>(law: impl Fn(C) -> LawResult, case: C) {
-    if let Err(TestCaseError::Fail(why)) = law(case.clone()) {
+fn assert_holds<C: Clone + core::fmt::Debug>(property: impl Fn(C) -> PropertyResult, case: C) {
+    if let Err(TestCaseError::Fail(why)) = property(case.clone()) {
         panic!("{why}\n{case:?}");
     }
 }

@@ -324,12 +324,12 @@ impl ModelCounter {
     }
 
     /// The counter with `units` more, but at most `most` in all. It never gets fewer.
-    fn with_more(mut self, spec: QuotaSpec, units: u64, most: u128, now: Now) -> Self {
+    fn with_more(mut self, spec: QuotaSpec, units: u64, max_units: u128, now: Now) -> Self {
         match spec {
             QuotaSpec::Bucket { units: rate, window, .. } => {
                 let now = u128::from(now.time.as_nanos()) * u128::from(rate);
                 let more = self.tat + u128::from(units) * u128::from(window);
-                let deepest = now.saturating_add(most.saturating_mul(window.into()));
+                let deepest = now.saturating_add(max_units.saturating_mul(window.into()));
                 self.tat = self.tat.max(more.min(deepest));
                 return self;
             }
@@ -342,7 +342,7 @@ impl ModelCounter {
             _ => {}
         }
         let held = self.units(spec);
-        let headroom = most.saturating_sub(held);
+        let headroom = max_units.saturating_sub(held);
         let more = u64::try_from(headroom.min(units.into())).unwrap();
         match spec {
             QuotaSpec::Sliding { .. } | QuotaSpec::Lockout { .. } => {
@@ -381,7 +381,7 @@ impl ModelCounter {
             (Amend::AddCost, _) => unreachable!("the model is told how many units to add"),
             (Amend::Refund { .. }, _) => unreachable!("the laws of reservations test refunds"),
             (Amend::Late(_), _) => unreachable!("the tests of local answers test late charges"),
-            (Amend::GiveBack(units), _) => self.with_fewer(spec, units, now),
+            (Amend::Subtract(units), _) => self.with_fewer(spec, units, now),
             (Amend::Set(units), QuotaSpec::Level { .. }) => Self { used: units, ..self },
             (Amend::Set(units), QuotaSpec::Bucket { .. }) => {
                 Self::default().at(spec, now).charged(spec, units.min(limit), now)
@@ -408,9 +408,9 @@ impl ModelCounter {
             QuotaSpec::Sliding { .. } | QuotaSpec::Lockout { .. } => {
                 let mut left = units;
                 for (_, charged) in &mut self.charged {
-                    let given = left.min(*charged);
-                    *charged -= given;
-                    left -= given;
+                    let refunded = left.min(*charged);
+                    *charged -= refunded;
+                    left -= refunded;
                 }
             }
             _ => self.used = self.used.saturating_sub(units),

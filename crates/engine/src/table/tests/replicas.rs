@@ -5,20 +5,20 @@ use alloc::vec::Vec;
 
 use proptest::prelude::*;
 
+use crate::batch::{Command, CommandBatch, CommandDetails, Outcome, Outcomes};
 use crate::charge::{Amend, Charge, ChargeOn, Effect};
 use crate::decision::{Reading, Refusal};
-use crate::group::{Command, Details, Group, Outcome, Outcomes};
 use crate::kinds::UNLIMITED;
 use crate::permit::PermitId;
 use crate::quota::{Align, UNITS_MAX};
 use crate::session::RequestId;
-use crate::state::{Contents, State};
+use crate::state::{State, StateContents};
 use crate::table::{SweepCursor, Table};
 use crate::test_effort::tiered;
 use crate::time::{Nanos, Now, SECOND};
 
-use super::laws::{LawResult, SEED, charge, run};
 use super::model::{QuotaSpec, YEAR, moment};
+use super::properties::{PropertyResult, SEED, charge, run};
 
 /// A charge: its key, which of the key's quotas, its cost, what its verdict does, and which
 /// requests it is charged for.
@@ -69,7 +69,7 @@ fn part() -> impl Strategy<Value = Part> {
         6 => Just(ChargeOn::Allow),
         1 => Just(ChargeOn::Always),
         1 => Just(ChargeOn::Report),
-        1 => Just(ChargeOn::Turn(crate::turn::MaxDelay::of(Nanos::from_secs(5)))),
+        1 => Just(ChargeOn::Delay(crate::delay::MaxDelay::new(Nanos::from_secs(5)))),
     ];
     (0..9_u64, 0..3_usize, 0..6_u64, effect, on)
 }
@@ -79,7 +79,7 @@ fn step() -> impl Strategy<Value = Step> {
     let wait = prop_oneof![0..3 * SECOND, 0..30 * SECOND, 0..4 * 86_400 * SECOND, 0..YEAR];
     let amend = prop_oneof![
         (0..5_u64).prop_map(Amend::Add),
-        (0..5_u64).prop_map(Amend::GiveBack),
+        (0..5_u64).prop_map(Amend::Subtract),
         Just(Amend::Set(0)),
         Just(Amend::AddCost),
     ];
@@ -105,15 +105,24 @@ struct Replica(State);
 impl Replica {
     fn new() -> Self {
         let state = State::new(1000, &SEED);
-        state.table().leave_caps_to_caller();
-        state.restore(Contents { table: Table::with_shape(1000, &SEED, 1, 4), ..state.empty() });
+        state.table().disable_cap_enforcement();
+        state.restore(StateContents {
+            table: Table::with_shape(1000, &SEED, 1, 4),
+            ..state.empty_contents()
+        });
         Self(state)
     }
 
-    fn perform(&mut self, group: &Group, now: Now, is_full: bool) -> (Outcome, Vec<Reading>) {
+    fn apply(&mut self, batch: &CommandBatch, now: Now, is_full: bool) -> (Outcome, Vec<Reading>) {
         let refusal = is_full.then_some(Refusal::TableFull { limit: None, keys_max: 1000 });
         let mut outcomes = Outcomes::default();
-        self.0.apply_group(group, now, |_| refusal, Some(&mut outcomes), &mut Details::default());
+        self.0.apply_batch(
+            batch,
+            now,
+            |_| refusal,
+            Some(&mut outcomes),
+            &mut CommandDetails::default(),
+        );
         let outcome = outcomes.list[0];
         // Nobody looks at the readings of a refusal.
         let is_refused = matches!(outcome, Outcome::Refused(_));
@@ -123,11 +132,14 @@ impl Replica {
 }
 
 /// Every answer is equal, and in the end so are the tables and the sessions.
-fn replicas_stay_equal(steps: Vec<Step>) -> LawResult {
+fn replicas_stay_equal(steps: Vec<Step>) -> PropertyResult {
     let mut replicas = [Replica::new(), Replica::new()];
-    let open = Group { commands: Vec::from([Command::Open { owner: 7 }]), ..Group::default() };
-    let [Outcome::Opened(session), _] =
-        replicas.each_mut().map(|replica| replica.perform(&open, moment(1), false).0)
+    let open = CommandBatch {
+        commands: Vec::from([Command::OpenSession { owner: 7 }]),
+        ..CommandBatch::default()
+    };
+    let [Outcome::SessionOpened(session), _] =
+        replicas.each_mut().map(|replica| replica.apply(&open, moment(1), false).0)
     else {
         unreachable!("a session is always opened")
     };
@@ -160,17 +172,18 @@ fn replicas_stay_equal(steps: Vec<Step>) -> LawResult {
             ),
             Step::Release(permit, id) => {
                 let Some(permit) = permits.get(permit) else { continue };
-                (Command::after_close(*permit, id.map(id_of)), Vec::new(), false)
+                (Command::release_on_close(*permit, id.map(id_of)), Vec::new(), false)
             }
             Step::Renew(permit, lease) => {
                 let Some(permit) = permits.get(permit) else { continue };
                 (Command::Renew(*permit, lease.map(Nanos::new)), Vec::new(), false)
             }
         };
-        let group = Group { commands: Vec::from([command]), charges, ..Group::default() };
-        let [one, other] = replicas.each_mut().map(|replica| replica.perform(&group, now, is_full));
-        prop_assert_eq!(&one, &other, "after {:?}", group);
-        if let (Outcome::Decided(decision) | Outcome::Repeated(decision), _) = one {
+        let batch =
+            CommandBatch { commands: Vec::from([command]), charges, ..CommandBatch::default() };
+        let [one, other] = replicas.each_mut().map(|replica| replica.apply(&batch, now, is_full));
+        prop_assert_eq!(&one, &other, "after {:?}", batch);
+        if let (Outcome::Decided(decision) | Outcome::Replayed(decision), _) = one {
             permits.extend(decision.permit.map(|permit| permit.id));
         }
     }

@@ -9,11 +9,11 @@ use crate::charge::Charge;
 use crate::decision::Verdict;
 use crate::permit::PermitId;
 use crate::quota::{Align, Quota};
-use crate::table::{Stamp, SweepCursor, Table};
+use crate::table::{DecisionClock, SweepCursor, Table};
 use crate::time::{Nanos, Now, SECOND};
 
-use super::laws::{SEED, charge};
 use super::model::moment;
+use super::properties::{SEED, charge};
 
 const KINDS: u64 = 6;
 const SHORT: Nanos = Nanos::from_secs(1);
@@ -33,7 +33,8 @@ fn of_kind(kind: u64, number: u64, window: Nanos) -> Charge {
 }
 
 fn allow(table: &Table, charge: Charge, now: Now) -> Option<PermitId> {
-    let decision = table.pin().check(&[charge], &mut Stamp::at(now), &mut Vec::new()).unwrap();
+    let decision =
+        table.pin().check(&[charge], &mut DecisionClock::at(now), &mut Vec::new()).unwrap();
     assert_eq!(decision.verdict, Verdict::Allow);
     decision.permit.map(|permit| permit.id)
 }
@@ -92,9 +93,9 @@ proptest! {
             }
         }
         for permit in lasting.iter().filter_map(|(_, permit)| *permit) {
-            prop_assert_eq!(table.pin().release(permit, &mut Stamp::at(moment(60 * SECOND))), 1);
+            prop_assert_eq!(table.pin().release(permit, &mut DecisionClock::at(moment(60 * SECOND))), 1);
         }
-        prop_assert_eq!(table.stakes.in_use(), 0);
+        prop_assert_eq!(table.permit_entries.in_use(), 0);
     }
 }
 
@@ -111,26 +112,26 @@ fn checks_lose_nothing_while_their_counters_move_and_blocks_are_unmapped() {
         let survivors: Vec<_> = survivors.map(|new| (new, allow(&table, new, now))).collect();
         let (flooded, is_over) = (table.allocated().total(), AtomicBool::new(false));
         let use_all = || {
-            let mut turns = 0;
-            while !is_over.load(Ordering::Relaxed) && turns < 10_000 {
+            let mut iterations = 0;
+            while !is_over.load(Ordering::Relaxed) && iterations < 10_000 {
                 for (survivor, first) in &survivors {
                     if let Some((permit, first)) = allow(&table, *survivor, later).zip(*first) {
                         assert!(table.pin().has_permit(first, later));
-                        assert_eq!(table.pin().release(permit, &mut Stamp::at(later)), 1);
+                        assert_eq!(table.pin().release(permit, &mut DecisionClock::at(later)), 1);
                     }
                 }
-                turns += 1;
+                iterations += 1;
             }
-            turns
+            iterations
         };
-        let turns: u64 = std::thread::scope(|scope| {
+        let iterations: u64 = std::thread::scope(|scope| {
             let threads = [scope.spawn(use_all), scope.spawn(use_all)];
             shrink(&table, later);
             is_over.store(true, Ordering::Relaxed);
             threads.into_iter().map(|thread| thread.join().unwrap()).sum()
         });
         for (survivor, permit) in &survivors {
-            let charges = if permit.is_some() { 1 } else { 1 + turns };
+            let charges = if permit.is_some() { 1 } else { 1 + iterations };
             assert_eq!(used(&table, survivor, later), Some(charges * survivor.cost));
         }
         shrink(&table, later);

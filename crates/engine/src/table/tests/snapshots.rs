@@ -16,14 +16,14 @@ use crate::kinds::Ring;
 use crate::permit::PermitId;
 use crate::quota::{Kind, Quota, UNITS_MAX};
 use crate::table::{
-    Counter, CounterState, FoundIn, InvalidCounter, Loader, PermitStake, Pinned, Snapshot, Stamp,
-    SweepCursor, Table, WalkProgress,
+    Counter, CounterState, DecisionClock, FoundIn, InvalidCounter, Loader, Pinned,
+    SavedPermitEntry, Snapshot, SweepCursor, Table, WalkProgress,
 };
 use crate::test_effort::tiered;
 use crate::time::{Nanos, SECOND};
 
-use super::laws::{LawResult, SEED, key};
 use super::model::moment;
+use super::properties::{PropertyResult, SEED, key};
 
 /// A counter that a snapshot has reported.
 #[derive(Clone, Debug)]
@@ -67,7 +67,7 @@ impl SnapshotRun {
                 CounterState::Ring(_) => CounterState::Narrow(0),
                 CounterState::Narrow(value) => CounterState::Narrow(value),
                 CounterState::Cell(cell) => CounterState::Cell(cell),
-                CounterState::PermitStake(permitted) => CounterState::PermitStake(permitted),
+                CounterState::PermitEntry(permitted) => CounterState::PermitEntry(permitted),
             };
             counters.push(ReportedCounter { found, counter: Counter { state, ..*counter }, ring });
         };
@@ -92,7 +92,7 @@ impl ReportedCounter {
 }
 
 impl TakenSnapshot {
-    pub(super) fn load(&self, table: &Table) -> LawResult {
+    pub(super) fn load(&self, table: &Table) -> PropertyResult {
         let limits = [LimitId::INLINE, LimitId(1)];
         let mut loader = Loader::new(table, &limits, &self.windows).unwrap();
         for found in [FoundIn::Slot, FoundIn::BeforeImage] {
@@ -100,7 +100,7 @@ impl TakenSnapshot {
                 loader.load(&reported.counter()).map_err(|unfit| TestCaseError::fail(unfit.0))?;
             }
         }
-        table.number_permits_from(self.next_permit);
+        table.set_next_permit(self.next_permit);
         Ok(())
     }
 
@@ -131,49 +131,50 @@ fn a_snapshot_splits_no_check_and_keeps_their_order() {
     const PAIRS: u64 = 3000;
     let table = Arc::new(Table::with_shape(1 << 20, &SEED, 4, 8));
     let is_over = AtomicBool::new(false);
-    let done = AtomicU64::new(0);
+    let completed = AtomicU64::new(0);
     let key_of = |thread: u64, pair: u64, side: u64| 1 + (pair * THREADS + thread) * 3 + side;
     std::thread::scope(|scope| {
         for thread in 0..THREADS {
-            let (table, is_over, done) = (&table, &is_over, &done);
+            let (table, is_over, completed) = (&table, &is_over, &completed);
             scope.spawn(move || {
                 let mut readings = Vec::new();
                 let mut number = 0;
                 while !is_over.load(Ordering::Relaxed) {
                     let pair = number % PAIRS;
                     let charges = [0, 1].map(|side| level(key_of(thread, pair, side)));
-                    let mut stamp = Stamp::new(|| moment(SECOND));
-                    let decision = table.pin().check(&charges, &mut stamp, &mut readings).unwrap();
+                    let mut decision_clock = DecisionClock::new(|| moment(SECOND));
+                    let decision =
+                        table.pin().check(&charges, &mut decision_clock, &mut readings).unwrap();
                     assert_eq!(decision.verdict, Verdict::Allow);
                     // Also one level by itself, which takes the way of one swap.
                     let single = level(key_of(thread, pair, 2));
-                    assert!(table.pin().check_one(&single, &mut stamp).unwrap().fits);
+                    assert!(table.pin().check_one(&single, &mut decision_clock).unwrap().fits);
                     number += 1;
-                    done.fetch_add(1, Ordering::Relaxed);
+                    completed.fetch_add(1, Ordering::Relaxed);
                 }
             });
         }
         let mut before = 0;
         for _ in 0..tiered(6, 40, 40) {
-            while done.load(Ordering::Relaxed) < before + 500 {
+            while completed.load(Ordering::Relaxed) < before + 500 {
                 std::thread::yield_now();
             }
-            before = done.load(Ordering::Relaxed);
+            before = completed.load(Ordering::Relaxed);
             let mut snapshot = SnapshotRun::begin(&table);
             while snapshot.walk(64) != WalkProgress::Complete {}
             let values = snapshot.finish().values();
             for thread in 0..THREADS {
-                let of = |pair, side| {
+                let value_of = |pair, side| {
                     values.get(&key(key_of(thread, pair, side))).copied().unwrap_or_default()
                 };
-                let total: u64 = (0..PAIRS).map(|pair| of(pair, 0)).sum();
+                let total: u64 = (0..PAIRS).map(|pair| value_of(pair, 0)).sum();
                 for pair in 0..PAIRS {
                     let expected = total / PAIRS + u64::from(pair < total % PAIRS);
-                    assert_eq!(of(pair, 0), expected, "of {total} pair {pair}");
-                    assert_eq!(of(pair, 1), expected, "the other of {total} pair {pair}");
+                    assert_eq!(value_of(pair, 0), expected, "of {total} pair {pair}");
+                    assert_eq!(value_of(pair, 1), expected, "the other of {total} pair {pair}");
                 }
                 // The single charge comes after the pair's.
-                let singles: u64 = (0..PAIRS).map(|pair| of(pair, 2)).sum();
+                let singles: u64 = (0..PAIRS).map(|pair| value_of(pair, 2)).sum();
                 assert!(singles == total || singles + 1 == total, "{singles} of {total}");
             }
         }
@@ -185,8 +186,8 @@ fn a_snapshot_splits_no_check_and_keeps_their_order() {
 fn reused_tags_are_not_mistaken_for_new_ones() {
     let table = Arc::new(Table::with_shape(1000, &SEED, 1, 4));
     let check = |number| {
-        let mut stamp = Stamp::new(|| moment(SECOND));
-        assert!(table.pin().check_one(&level(number), &mut stamp).unwrap().fits);
+        let mut decision_clock = DecisionClock::new(|| moment(SECOND));
+        assert!(table.pin().check_one(&level(number), &mut decision_clock).unwrap().fits);
     };
     (0..10).for_each(check);
     for round in 0..70 {
@@ -207,8 +208,8 @@ fn reused_tags_are_not_mistaken_for_new_ones() {
 fn one_snapshot_at_a_time_and_too_many_changes_void_it() {
     let table = Arc::new(Table::with_shape(1000, &SEED, 1, 4));
     let check = |number| {
-        let mut stamp = Stamp::new(|| moment(SECOND));
-        assert!(table.pin().check_one(&level(number), &mut stamp).unwrap().fits);
+        let mut decision_clock = DecisionClock::new(|| moment(SECOND));
+        assert!(table.pin().check_one(&level(number), &mut decision_clock).unwrap().fits);
     };
     (0..20).for_each(check);
     let mut snapshot = Snapshot::begin(Arc::clone(&table), 5).unwrap();
@@ -237,7 +238,11 @@ fn a_snapshot_keeps_only_the_changes_of_one_step() {
     let table = Arc::new(Table::with_shape(1000, &SEED, 4, 4));
     let check = |number| {
         assert!(
-            table.pin().check_one(&level(number), &mut Stamp::at(moment(SECOND))).unwrap().fits
+            table
+                .pin()
+                .check_one(&level(number), &mut DecisionClock::at(moment(SECOND)))
+                .unwrap()
+                .fits
         );
     };
     (0..200).for_each(check);
@@ -246,11 +251,11 @@ fn a_snapshot_keeps_only_the_changes_of_one_step() {
         std::thread::yield_now();
     }
     let (mut found, mut changed) = (BTreeSet::new(), 0..200);
-    let mut note = |_, counter: &Counter<'_>| {
+    let mut visit = |_, counter: &Counter<'_>| {
         assert_eq!(counter.state, CounterState::Narrow(1));
         found.insert(counter.key);
     };
-    while snapshot.walk(4, &mut note) == Ok(WalkProgress::Partial) {
+    while snapshot.walk(4, &mut visit) == Ok(WalkProgress::Partial) {
         changed.by_ref().take(5).for_each(check);
     }
     assert_eq!(found.len(), 200);
@@ -293,24 +298,24 @@ fn impossible_counters_are_not_loaded() {
     // A counter's permits never hold more than the highest quota.
     let table = Table::with_shape(1000, &SEED, 1, 4);
     let mut loader = Loader::new(&table, &[], &[]).unwrap();
-    let mut load_stake = |serial: u64| {
+    let mut load_entry = |serial: u64| {
         let (serial, units) = (serial | 1 << 56, UNITS_MAX / 2);
         let (expires_at, lease) = (moment(SECOND).time, Nanos::from_secs(1));
-        let stake = PermitStake { serial, number: 0, units, expires_at, lease };
-        let state = CounterState::PermitStake(stake);
+        let entry = SavedPermitEntry { serial, number: 0, units, expires_at, lease };
+        let state = CounterState::PermitEntry(entry);
         let (kind, limit) = (Kind::Concurrent, LimitId(1));
         loader.load(&Counter { key: key(1), kind, limit, detail: u16::MAX.into(), state })
     };
-    assert_eq!([1, 2].map(&mut load_stake), [Ok(true); 2]);
-    assert!(load_stake(3).is_err());
+    assert_eq!([1, 2].map(&mut load_entry), [Ok(true); 2]);
+    assert!(load_entry(3).is_err());
 }
 
 /// Takes one of 20 permits that end after a minute. Returns its id, and how many are left.
 fn acquire(table: &Table) -> (PermitId, u64) {
     let permits = Quota::concurrent(20, Nanos::from_secs(60)).unwrap();
-    let (mut readings, mut stamp) = (Vec::new(), Stamp::new(|| moment(SECOND)));
+    let (mut readings, mut decision_clock) = (Vec::new(), DecisionClock::new(|| moment(SECOND)));
     let charges = [Charge::new(key(1), permits, 1, LimitId(1))];
-    let decision = table.pin().check(&charges, &mut stamp, &mut readings).unwrap();
+    let decision = table.pin().check(&charges, &mut decision_clock, &mut readings).unwrap();
     (decision.permit.unwrap().id, readings[0].remaining())
 }
 
@@ -320,9 +325,9 @@ fn acquire(table: &Table) -> (PermitId, u64) {
 fn new_permits_have_other_numbers_than_those_of_the_snapshot() {
     let before = Arc::new(Table::with_shape(1000, &SEED, 1, 4));
     let (first, second) = (acquire(&before).0, acquire(&before).0);
-    let taken = TakenSnapshot { next_permit: 1, ..SnapshotRun::begin(&before).finish() };
+    let finished = TakenSnapshot { next_permit: 1, ..SnapshotRun::begin(&before).finish() };
     let table = Table::with_shape(1000, &SEED, 1, 4);
-    taken.load(&table).unwrap();
+    finished.load(&table).unwrap();
     let (third, left) = acquire(&table);
     assert!(third != first && third != second && left == 17);
 }
@@ -333,9 +338,9 @@ fn new_permits_have_other_numbers_than_those_of_the_snapshot() {
 fn a_permit_whose_number_is_in_use_ends_with_its_lease() {
     let table = Table::with_shape(1000, &SEED, 1, 4);
     let (first, _) = acquire(&table);
-    table.number_permits_from((1 << 56) + 1);
+    table.set_next_permit((1 << 56) + 1);
     assert_eq!(acquire(&table), (first, 18));
-    let release = || table.pin().release(first, &mut Stamp::new(|| moment(SECOND)));
+    let release = || table.pin().release(first, &mut DecisionClock::new(|| moment(SECOND)));
     assert_eq!((release(), release()), (1, 0));
     assert_eq!(acquire(&table).1, 18);
     let mut cursor = SweepCursor::default();
@@ -351,7 +356,7 @@ fn sweeping_waits_for_the_snapshot() {
     for number in 0..20 {
         let charge = Charge::new(key(number), quota, 1, LimitId(1));
         let pinned: Pinned<'_> = table.pin();
-        assert!(pinned.check_one(&charge, &mut Stamp::new(|| moment(1))).unwrap().fits);
+        assert!(pinned.check_one(&charge, &mut DecisionClock::new(|| moment(1))).unwrap().fits);
     }
     let snapshot = SnapshotRun::begin(&table);
     let sweep = || {
@@ -372,7 +377,7 @@ fn a_shard_that_grows_while_it_is_loaded_gets_an_array_that_fits() {
     let (old, new) =
         (Arc::new(Table::with_shape(1000, &SEED, 1, 8)), Table::with_shape(1000, &SEED, 1, 8));
     for number in 0..100 {
-        old.pin().check_one(&level(number), &mut Stamp::at(moment(SECOND))).unwrap();
+        old.pin().check_one(&level(number), &mut DecisionClock::at(moment(SECOND))).unwrap();
     }
     SnapshotRun::begin(&old).finish().load(&new).unwrap();
     let pinned = new.pin();

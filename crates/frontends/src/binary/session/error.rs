@@ -1,12 +1,12 @@
 //! Why a request gets an error, and the error as the protocol sends it: code, message, detail.
 
 use tollkeeper_engine::quota::QuotaError;
-use tollkeeper_policy::{self as policy, Rights};
+use tollkeeper_policy::{self as policy, Permissions};
 use tollkeeper_protocol::limits::{MESSAGE_BYTES_MAX, TIED_PERMITS_MAX};
 use tollkeeper_protocol::response::{Detail, ErrorAnswer};
 use tollkeeper_protocol::status::Code;
 use tollkeeper_protocol::{DecodeError, Envelope};
-use tollkeeper_service::{BadChargeTime, LoadedPolicy, Problem};
+use tollkeeper_service::{BadChargeTime, CheckError, LoadedPolicy};
 
 use crate::binary::convert;
 
@@ -19,9 +19,9 @@ pub(super) enum RequestError {
     /// The frame cannot be decoded.
     Decode(DecodeError),
     /// HELLO was sent again.
-    SecondHello,
+    DuplicateHello,
     /// The server has sent GOAWAY.
-    Leaving,
+    Draining,
     /// No handle has this number.
     UnknownHandle(u32),
     /// The policy changed the layout of the handle with this number.
@@ -33,20 +33,20 @@ pub(super) enum RequestError {
     /// A RESERVE has more minimums than the handle has meters.
     TooManyMinimums { found: usize, max: usize },
     /// The service could not decide a request of the handle with this number.
-    Problem(u32, Problem),
+    Check(u32, CheckError),
     /// The engine refuses the numbers of an inline limit. The codec lets through only what the
     /// engine accepts, so this should not happen. It is an error all the same, because a check
     /// without that limit would let too much pass.
     Quota(QuotaError),
     /// The client lacks one of these rights.
-    Forbidden(Rights),
+    Forbidden(Permissions),
     /// The client may not use the API of the handle.
-    OtherApi,
+    ApiNotAllowed,
     /// This node is not the leader, and may not forward the request. The node with this number
     /// leads.
     NotLeader(u64),
     /// The connection has no capacity for another tied permit.
-    TooManyTied,
+    TooManyTiedPermits,
     /// The time in a trailer does not fit its request.
     ChargeTime(BadChargeTime),
     /// An ADJUST has the flag ONLY, but names no limit.
@@ -58,16 +58,16 @@ impl RequestError {
     pub(super) fn code(&self) -> Code {
         match self {
             Self::Decode(error) => error.code,
-            Self::SecondHello | Self::UnknownSlot { .. } => Code::BadFrame,
-            Self::Leaving => Code::ShuttingDown,
+            Self::DuplicateHello | Self::UnknownSlot { .. } => Code::BadFrame,
+            Self::Draining => Code::ShuttingDown,
             Self::UnknownHandle(_) => Code::UnknownHandle,
             Self::StaleHandle(_) => Code::StaleHandle,
             Self::TooManyCosts { .. } | Self::TooManyMinimums { .. } => Code::BadCost,
-            Self::Problem(_, problem) => convert::problem_code(problem),
+            Self::Check(_, problem) => convert::error_code(problem),
             Self::Quota(_) | Self::OnlyWithoutLimit => Code::BadLimit,
-            Self::Forbidden(_) | Self::OtherApi => Code::Forbidden,
+            Self::Forbidden(_) | Self::ApiNotAllowed => Code::Forbidden,
             Self::NotLeader(_) => Code::NotLeader,
-            Self::TooManyTied => Code::Overloaded,
+            Self::TooManyTiedPermits => Code::Overloaded,
             Self::ChargeTime(_) => Code::BadCost,
         }
     }
@@ -82,7 +82,7 @@ impl RequestError {
         encode: impl FnOnce(&ErrorAnswer<'_>),
     ) {
         let mut encode = Some(encode);
-        self.pass_reply(loaded, found, &mut |error| {
+        self.with_reply_dyn(loaded, found, &mut |error| {
             if let Some(encode) = encode.take() {
                 encode(error);
             }
@@ -90,7 +90,7 @@ impl RequestError {
     }
 
     /// Compiled once, and not for each caller of [`RequestError::with_reply`].
-    fn pass_reply(
+    fn with_reply_dyn(
         self,
         loaded: &LoadedPolicy,
         found: Option<&[u8]>,
@@ -99,22 +99,22 @@ impl RequestError {
         let code = self.code();
         match self {
             Self::Decode(error) => {
-                encode(&ErrorAnswer::from_decode(&error, cut(&error.to_string())))
+                encode(&ErrorAnswer::from_decode(&error, truncate_message(&error.to_string())))
             }
-            Self::SecondHello => {
+            Self::DuplicateHello => {
                 encode(&ErrorAnswer::new(code, "HELLO must be sent once, as the first frame"))
             }
             Self::ChargeTime(error) => encode(&ErrorAnswer::new(code, &error.to_string())),
             Self::OnlyWithoutLimit => {
                 encode(&ErrorAnswer::new(code, "ONLY needs a `limit`: name the link to adjust"))
             }
-            Self::Leaving => encode(&ErrorAnswer::new(code, STOPPING)),
-            Self::UnknownHandle(number) => {
-                let message = format!("there is no handle {number}: send PREPARE to get one");
+            Self::Draining => encode(&ErrorAnswer::new(code, STOPPING)),
+            Self::UnknownHandle(field) => {
+                let message = format!("there is no handle {field}: send PREPARE to get one");
                 encode(&ErrorAnswer::new(code, &message))
             }
-            Self::StaleHandle(number) | Self::Problem(_, Problem::StaleHandle(number)) => {
-                pass_stale_handle(loaded, number, encode)
+            Self::StaleHandle(field) | Self::Check(_, CheckError::StaleHandle(field)) => {
+                encode_stale_handle(loaded, field, encode)
             }
             Self::UnknownSlot { presence, slots } => {
                 let message =
@@ -123,24 +123,29 @@ impl RequestError {
                 let detail = Detail::Range { field: "presence", found: presence, min: 0, max };
                 encode(&ErrorAnswer::new(Code::BadFrame, &message).with_detail(detail))
             }
-            Self::TooManyCosts { found, max } => pass_too_many("costs", found, max, encode),
-            Self::TooManyMinimums { found, max } => pass_too_many("minimums", found, max, encode),
-            Self::Problem(number, Problem::Resolve(error)) => {
-                pass_misfit(loaded, number, code, error, found, encode)
+            Self::TooManyCosts { found, max } => encode_too_many("costs", found, max, encode),
+            Self::TooManyMinimums { found, max } => encode_too_many("minimums", found, max, encode),
+            Self::Check(field, CheckError::Resolve(error)) => {
+                encode_resolve_error(loaded, field, code, error, found, encode)
             }
-            Self::Problem(_, problem) => encode(&ErrorAnswer::new(code, cut(&problem.to_string()))),
+            Self::Check(_, problem) => {
+                encode(&ErrorAnswer::new(code, truncate_message(&problem.to_string())))
+            }
             Self::Quota(error) => {
                 let message = error.to_string();
-                let QuotaError { number, found, min, max } = error;
-                let detail = Detail::Range { field: number, found, min, max };
-                encode(&ErrorAnswer::new(Code::BadLimit, cut(&message)).with_detail(detail))
+                let QuotaError { field, found, min, max } = error;
+                let detail = Detail::Range { field, found, min, max };
+                encode(
+                    &ErrorAnswer::new(Code::BadLimit, truncate_message(&message))
+                        .with_detail(detail),
+                )
             }
             Self::Forbidden(needed) => {
                 let message = format!("the principal needs the right `{needed}`");
                 let detail = Detail::Capability(convert::capabilities(needed));
                 encode(&ErrorAnswer::new(code, &message).with_detail(detail))
             }
-            Self::OtherApi => {
+            Self::ApiNotAllowed => {
                 encode(&ErrorAnswer::new(code, "the principal may not use the API of this handle"))
             }
             Self::NotLeader(leader) => {
@@ -148,7 +153,7 @@ impl RequestError {
                 let detail = Detail::Leader { node: leader };
                 encode(&ErrorAnswer::new(Code::NotLeader, &message).with_detail(detail))
             }
-            Self::TooManyTied => {
+            Self::TooManyTiedPermits => {
                 let max = TIED_PERMITS_MAX as u64;
                 let message = format!("the connection already has {max} tied permits, the maximum");
                 let detail = Detail::Range { field: "tied_permits", found: max + 1, min: 0, max };
@@ -159,7 +164,11 @@ impl RequestError {
 }
 
 /// Passes the reply for a stale handle. It has the new layout, which saves the client a PREPARE.
-fn pass_stale_handle(loaded: &LoadedPolicy, number: u32, encode: &mut dyn FnMut(&ErrorAnswer<'_>)) {
+fn encode_stale_handle(
+    loaded: &LoadedPolicy,
+    number: u32,
+    encode: &mut dyn FnMut(&ErrorAnswer<'_>),
+) {
     let message = "the policy changed what this handle needs: see the detail";
     let error = ErrorAnswer::new(Code::StaleHandle, message);
     let Some(handle) = loaded.policy.handle(number) else { return encode(&error) };
@@ -175,17 +184,22 @@ fn pass_stale_handle(loaded: &LoadedPolicy, number: u32, encode: &mut dyn FnMut(
 }
 
 /// Passes the reply to a request that has more of `what` than its handle has meters.
-fn pass_too_many(what: &str, found: usize, max: usize, encode: &mut dyn FnMut(&ErrorAnswer<'_>)) {
-    let field = &format!("count of {what}");
+fn encode_too_many(
+    kind_name: &str,
+    found: usize,
+    max: usize,
+    encode: &mut dyn FnMut(&ErrorAnswer<'_>),
+) {
+    let field = &format!("count of {kind_name}");
     let found = found as u64;
     let max = max as u64;
-    let message = format!("the handle has {max} meters, but there are {found} {what}");
+    let message = format!("the handle has {max} meters, but there are {found} {kind_name}");
     let detail = Detail::Range { field, found, min: 0, max };
     encode(&ErrorAnswer::new(Code::BadCost, &message).with_detail(detail))
 }
 
 /// Passes the reply to a request that does not fit the policy. Its detail names a bad attribute.
-fn pass_misfit(
+fn encode_resolve_error(
     loaded: &LoadedPolicy,
     number: u32,
     code: Code,
@@ -197,7 +211,7 @@ fn pass_misfit(
         return encode(&ErrorAnswer::new(code, "the policy no longer has this handle"));
     };
     let message = error.describe(handle).to_string();
-    let reply = ErrorAnswer::new(code, cut(&message));
+    let reply = ErrorAnswer::new(code, truncate_message(&message));
     let policy::ResolveError::BadAttribute { limit, slot, .. } = error else {
         return encode(&reply);
     };
@@ -216,7 +230,7 @@ fn pass_misfit(
 }
 
 /// Cuts a message to the length that the protocol allows.
-pub(super) fn cut(message: &str) -> &str {
+pub(super) fn truncate_message(message: &str) -> &str {
     &message[..message.floor_char_boundary(MESSAGE_BYTES_MAX)]
 }
 

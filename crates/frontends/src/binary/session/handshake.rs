@@ -8,15 +8,15 @@ use tollkeeper_protocol::request::{Hello, Request};
 use tollkeeper_protocol::response::{Detail, ErrorAnswer, GoAway, HelloAnswer, Maxima};
 use tollkeeper_protocol::status::Code;
 use tollkeeper_protocol::{Envelope, Flags, Frame, Op};
-use tollkeeper_service::{ShownToken, UnservedCause};
+use tollkeeper_service::{TokenValidity, UnservedCause};
 
 use crate::Client;
 use crate::binary::convert;
-use crate::client::WRONG_TOKEN;
+use crate::client::INVALID_TOKEN;
 
 use super::error::{RequestError, STOPPING, encode_error};
 use super::queue::ReplyQueue;
-use super::{Context, Session, Stage};
+use super::{Session, SessionContext, SessionState};
 
 /// The code for the maximum number of connections, in the reply to HELLO.
 const CONNECTIONS_CODE: usize = 7;
@@ -27,23 +27,23 @@ const NEEDS_CREDENTIAL: &str = "the client must show a certificate or a token";
 const SERVER: &str = concat!("tollkeeper/", env!("CARGO_PKG_VERSION"));
 
 /// How long a client that retries is taken to wait, until one of its requests has a deadline.
-const RETRIES_AFTER: Nanos = Nanos::from_millis(500);
+const DEFAULT_RETRY_TIMEOUT: Nanos = Nanos::from_millis(500);
 
 /// The credential scheme of a HELLO that has no credential.
 const NO_CREDENTIAL: u8 = 0;
 
 impl Session {
     /// Asks the client to leave. Requests that arrive from now on are refused.
-    pub fn leave(&mut self, grace_millis: u32, out: &mut Vec<u8>) {
-        match self.stage {
-            Stage::Open => {
-                self.stage = Stage::Leaving;
+    pub fn begin_drain(&mut self, grace_millis: u32, out: &mut Vec<u8>) {
+        match self.state {
+            SessionState::Open => {
+                self.state = SessionState::Draining;
                 let goaway = GoAway { code: Code::ShuttingDown, grace_millis, message: STOPPING };
                 // This message always fits into a frame.
                 let _ = goaway.encode(out);
             }
-            Stage::AwaitingHello => self.close(Code::ShuttingDown, STOPPING, out),
-            Stage::Leaving | Stage::Closed => {}
+            SessionState::AwaitingHello => self.close(Code::ShuttingDown, STOPPING, out),
+            SessionState::Draining | SessionState::Closed => {}
         }
     }
 
@@ -52,15 +52,15 @@ impl Session {
     pub(super) fn parse_frame_when_not_open<F>(
         &mut self,
         queue: &mut ReplyQueue,
-        context: &Context<'_, F>,
+        context: &SessionContext<'_, F>,
         frame: &Frame<'_>,
     ) -> bool {
         let message = frame.message();
         let call = frame.header.call;
-        if self.stage == Stage::Leaving {
+        if self.state == SessionState::Draining {
             let has_reply = message.wants_reply();
             if has_reply {
-                self.reject(queue, call, message.op, RequestError::Leaving, has_reply);
+                self.reject(queue, call, message.op, RequestError::Draining, has_reply);
             }
             return has_reply;
         }
@@ -72,21 +72,21 @@ impl Session {
             }
             Ok(Request::Hello(hello)) => {
                 let address = self.client.address.ip();
-                let greeted = greet(&mut self.client, context, &hello);
+                let greeted = handle_hello(&mut self.client, context, &hello);
                 if hello.credential_scheme == Hello::TOKEN {
                     let token = match &greeted {
-                        Err(error) if error.message == WRONG_TOKEN => ShownToken::Wrong,
-                        _ => ShownToken::Right,
+                        Err(error) if error.message == INVALID_TOKEN => TokenValidity::Invalid,
+                        _ => TokenValidity::Valid,
                     };
-                    let pause = context.decider.token_pause(address, token);
-                    self.pause = Some(pause).filter(|pause| !pause.is_zero());
+                    let auth_delay = context.decider.auth_delay(address, token);
+                    self.auth_delay = Some(auth_delay).filter(|auth_delay| !auth_delay.is_zero());
                 }
 
                 match greeted {
                     Ok(reply) => {
-                        self.stage = Stage::Open;
-                        self.retries_after =
-                            message.flags.contains(Flags::RETRIES).then_some(RETRIES_AFTER);
+                        self.state = SessionState::Open;
+                        self.retry_timeout =
+                            message.flags.contains(Flags::RETRIES).then_some(DEFAULT_RETRY_TIMEOUT);
                         self.wants_subjects = message.flags.contains(Flags::SUBJECTS);
                         // The names in this reply are ours and short, so it always fits.
                         let _ = queue.push_encoded(|out| reply.encode(Envelope::Call(call), out));
@@ -108,16 +108,16 @@ impl Session {
         };
         self.client.reporter.report(cause, &refusal.message);
 
-        self.stage = Stage::Closed;
+        self.state = SessionState::Closed;
         queue.push_encoded(|out| encode_error(&refusal.closing(), Envelope::Call(call), out));
         true
     }
 }
 
 /// The reply to HELLO, or why the client is refused.
-fn greet<'c, F>(
+fn handle_hello<'c, F>(
     client: &'c mut Client,
-    context: &Context<'_, F>,
+    context: &SessionContext<'_, F>,
     hello: &Hello<'_>,
 ) -> Result<HelloAnswer<'c>, ErrorAnswer<'static>> {
     if hello.version_min > VERSION_MAX || hello.version_max < VERSION_MIN {
@@ -130,8 +130,8 @@ fn greet<'c, F>(
     match (hello.credential_scheme, hello.credential) {
         (NO_CREDENTIAL, []) => {}
         (Hello::TOKEN, token) => {
-            if !client.show_token(token, &context.view.loaded.principals) {
-                return refused(WRONG_TOKEN);
+            if !client.authenticate_token(token, &context.view.loaded.principals) {
+                return refused(INVALID_TOKEN);
             }
         }
         _ => return refused("`credential scheme` must be 0, without a credential, or 1: a token"),
@@ -145,7 +145,7 @@ fn greet<'c, F>(
     let service = &context.decider.service;
     Ok(HelloAnswer {
         version: hello.version_max.min(VERSION_MAX),
-        capabilities: convert::capabilities(access.rights()),
+        capabilities: convert::capabilities(access.permissions()),
         features: HelloAnswer::LOCAL_ANSWERS,
         instance: service.id(),
         node: service.peers().node(),

@@ -9,7 +9,7 @@
 use tollkeeper_engine::charge::{Amend, Charge};
 use tollkeeper_engine::permit::PermitId;
 use tollkeeper_engine::time::{Nanos, Now, UtcTime};
-use tollkeeper_policy::{self as policy, Handle, RequestPart, Rights};
+use tollkeeper_policy::{self as policy, Handle, Permissions, RequestPart};
 use tollkeeper_protocol::limits::{METERS_MAX, PROTOCOL_ERRORS_MAX, TIED_PERMITS_MAX};
 use tollkeeper_protocol::request::{self, Form, Release, Renew, Request, decode_item};
 use tollkeeper_protocol::reservation::Reserve;
@@ -22,16 +22,16 @@ use tollkeeper_service::{Attempt, BadChargeTime, Intent, LoadedPolicy, Requests,
 
 use crate::access::Access;
 use crate::binary::convert;
-use crate::own_limits::own_limits;
+use crate::caller_limits::caller_limits;
 
-use super::error::{RequestError, cut, encode_error};
+use super::error::{RequestError, encode_error, truncate_message};
 use super::queue::{QueuedReply, ReplyQueue, ReplySource};
-use super::values::{costs_of, minimums_of, with_values};
-use super::{Context, Session, Stage, TOO_MANY_ERRORS};
+use super::values::{collect_costs, collect_minimums, with_values};
+use super::{Session, SessionContext, SessionState, TOO_MANY_ERRORS};
 
 /// Requests without a deadline wait at least this long, however little time an earlier one had
 /// left.
-const RETRIES_AFTER_MIN: Nanos = Nanos::from_millis(250);
+const RETRY_TIMEOUT_MIN: Nanos = Nanos::from_millis(250);
 
 impl Session {
     /// Parses one frame into the queue. Returns whether it gets a reply.
@@ -39,12 +39,12 @@ impl Session {
     pub(super) fn parse_frame<F: FnMut() -> Now>(
         &mut self,
         queue: &mut ReplyQueue,
-        context: &mut Context<'_, F>,
+        context: &mut SessionContext<'_, F>,
         frame: &Frame<'_>,
     ) -> bool {
         let message = frame.message();
         let call = frame.header.call;
-        if self.stage != Stage::Open {
+        if self.state != SessionState::Open {
             return self.parse_frame_when_not_open(queue, context, frame);
         }
 
@@ -53,7 +53,7 @@ impl Session {
         // when it fails.
         let parsed = match Request::decode(&message) {
             Ok(request) => self.parse_request(queue, context, call, &message, request),
-            Err(_) if message.op == Op::USAGE => self.answer_usage(queue, context, frame),
+            Err(_) if message.op == Op::USAGE => self.handle_usage(queue, context, frame),
             Err(_) if Trailer::is_in(&message) => self.parse_with_trailer(queue, context, frame),
             Err(error) => Err(RequestError::Decode(error)),
         };
@@ -68,7 +68,7 @@ impl Session {
     fn parse_with_trailer<F: FnMut() -> Now>(
         &mut self,
         queue: &mut ReplyQueue,
-        context: &mut Context<'_, F>,
+        context: &mut SessionContext<'_, F>,
         frame: &Frame<'_>,
     ) -> Result<(), RequestError> {
         let mut message = frame.message();
@@ -79,9 +79,9 @@ impl Session {
             Request::Adjust(adjust) => context
                 .decider
                 .service
-                .retries()
+                .idempotency()
                 .adjustment(adjust.units, Some(UtcTime::from_nanos(nanos))),
-            _ => Err(BadChargeTime::NoRefund),
+            _ => Err(BadChargeTime::NotRefund),
         });
         let refund = refund.transpose().map_err(RequestError::ChargeTime)?;
 
@@ -95,12 +95,16 @@ impl Session {
 
         if !request_id.is_empty()
             && let Some(handle) = queue.requests.item(at).handle(context.view.loaded)
-            && let chosen = self.client.last_access().chosen(request_id)
-            && let Err(problem) =
-                context.decider.service.retries().identify(&mut queue.requests, at, handle, chosen)
+            && let chosen = self.client.cached_access().idempotency_key(request_id)
+            && let Err(check) = context.decider.service.idempotency().set_key(
+                &mut queue.requests,
+                at,
+                handle,
+                chosen,
+            )
         {
             queue.replies.pop();
-            return Err(RequestError::Problem(handle.number(), problem));
+            return Err(RequestError::Check(handle.number(), check));
         }
 
         queue.with_trailers.push(at);
@@ -109,23 +113,23 @@ impl Session {
 
     /// Answers USAGE from this node's table.
     #[cold]
-    fn answer_usage<F: FnMut() -> Now>(
+    fn handle_usage<F: FnMut() -> Now>(
         &self,
         queue: &mut ReplyQueue,
-        context: &Context<'_, F>,
+        context: &SessionContext<'_, F>,
         frame: &Frame<'_>,
     ) -> Result<(), RequestError> {
-        let asked = Usage::decode(&frame.message()).map_err(RequestError::Decode)?;
-        let access = self.client.last_access();
+        let request = Usage::decode(&frame.message()).map_err(RequestError::Decode)?;
+        let access = self.client.cached_access();
         let loaded = context.view.loaded;
-        check_rights(access, Op::USAGE)?;
-        let handle = handle_of(loaded, asked.handle, asked.layout)?;
-        if !access.may_use(handle) {
-            return Err(RequestError::OtherApi);
+        check_permissions(access, Op::USAGE)?;
+        let handle = lookup_handle(loaded, request.handle, request.layout)?;
+        if !access.allows_api(handle) {
+            return Err(RequestError::ApiNotAllowed);
         }
 
-        let limits = with_values(handle, &asked.values, |values| {
-            own_limits(&context.decider.service, loaded, handle, values)
+        let limits = with_values(handle, &request.values, |values| {
+            caller_limits(&context.decider.service, loaded, handle, values)
         })?;
 
         let envelope = Envelope::Call(frame.header.call);
@@ -166,13 +170,13 @@ impl Session {
             return self.close_for_errors(queue);
         }
         if closes {
-            self.stage = Stage::Closed;
-            queue.closes = true;
+            self.state = SessionState::Closed;
+            queue.should_close = true;
         }
     }
 
     fn close_for_errors(&mut self, queue: &mut ReplyQueue) {
-        self.stage = Stage::Closed;
+        self.state = SessionState::Closed;
         let error = ErrorAnswer::new(Code::BadFrame, TOO_MANY_ERRORS);
         queue.push_encoded(|out| encode_error(&error.closing(), Envelope::Call(0), out));
     }
@@ -181,7 +185,7 @@ impl Session {
     fn parse_request<F: FnMut() -> Now>(
         &mut self,
         queue: &mut ReplyQueue,
-        context: &mut Context<'_, F>,
+        context: &mut SessionContext<'_, F>,
         call: u64,
         message: &Message<'_>,
         request: Request<'_>,
@@ -189,7 +193,7 @@ impl Session {
         let envelope = Envelope::Call(call);
         match request {
             Request::Ping(ping) => {
-                let now = context.stamp.now();
+                let now = context.clock.now();
                 let reply = PingAnswer {
                     cluster_nanos: now.time.as_nanos(),
                     wall_nanos: now.utc.as_nanos(),
@@ -199,11 +203,11 @@ impl Session {
                 let _ = queue.push_encoded(|out| reply.encode(envelope, out));
             }
             Request::Prepare(prepare) => {
-                let access = self.client.last_access();
+                let access = self.client.cached_access();
                 queue.push_encoded(|out| context.prepare(access, &prepare, envelope, out));
             }
             Request::Batch(batch) => self.parse_batch(queue, context, call, message, batch),
-            Request::Hello(_) => return Err(RequestError::SecondHello),
+            Request::Hello(_) => return Err(RequestError::DuplicateHello),
             request => return self.add_request(queue, context, call, message, &request),
         }
         Ok(())
@@ -214,25 +218,25 @@ impl Session {
     fn parse_batch<F: FnMut() -> Now>(
         &mut self,
         queue: &mut ReplyQueue,
-        context: &mut Context<'_, F>,
-        call: u64,
+        context: &mut SessionContext<'_, F>,
+        call_id: u64,
         message: &Message<'_>,
         batch: request::Batch<'_>,
     ) {
         let items = batch.items.len() as u32;
-        let source = ReplySource::Batch { items, silent: !message.wants_reply() };
-        queue.replies.push(QueuedReply { call, source, op: message.op });
+        let source = ReplySource::Batch { items, no_reply: !message.wants_reply() };
+        queue.replies.push(QueuedReply { call_id, source, op: message.op });
 
         for item in batch.items {
-            if context.parse_plain_check(self.client.last_access(), queue, call, item) {
+            if context.parse_plain_check(self.client.cached_access(), queue, call_id, item) {
                 continue;
             }
             let added = decode_item(&item)
                 .map_err(RequestError::Decode)
-                .and_then(|request| self.add_request(queue, context, call, &item, &request));
+                .and_then(|request| self.add_request(queue, context, call_id, &item, &request));
             if let Err(error) = added {
                 self.protocol_errors += usize::from(error.code().is_protocol_error());
-                queue.push_error(call, item.op, error);
+                queue.push_error(call_id, item.op, error);
             }
         }
 
@@ -245,15 +249,15 @@ impl Session {
     fn add_request<F: FnMut() -> Now>(
         &mut self,
         queue: &mut ReplyQueue,
-        context: &mut Context<'_, F>,
-        call: u64,
+        context: &mut SessionContext<'_, F>,
+        call_id: u64,
         message: &Message<'_>,
         request: &Request<'_>,
     ) -> Result<(), RequestError> {
-        let access = self.client.last_access();
-        check_rights(access, message.op)?;
+        let access = self.client.cached_access();
+        check_permissions(access, message.op)?;
         let requests = &mut queue.requests;
-        if convert::rights(message.op).contains(Rights::ADJUST) {
+        if convert::required_permissions(message.op).contains(Permissions::ADJUST) {
             requests.set_author(self.client.author());
         }
 
@@ -287,10 +291,10 @@ impl Session {
 
         // A request that does not fit the policy has its outcome now, and will get no permit.
         tied &= context.decider.resolve(requests, at, context.view).is_ok();
-        let is_last_try = message.flags.contains(Flags::LAST_TRY);
-        if deadline_nanos.is_some() || is_last_try || self.retries_after.is_some() {
-            let attempt = match self.retries_after {
-                _ if is_last_try => Attempt::Last,
+        let is_last_attempt = message.flags.contains(Flags::LAST_TRY);
+        if deadline_nanos.is_some() || is_last_attempt || self.retry_timeout.is_some() {
+            let attempt = match self.retry_timeout {
+                _ if is_last_attempt => Attempt::Last,
                 Some(_) if message.wants_reply() => Attempt::NotLast,
                 _ => Attempt::Unmarked,
             };
@@ -299,16 +303,17 @@ impl Session {
         }
 
         if tied {
-            if let Err(error) = self.make_room_for_tied(queue.tied, context) {
-                queue.requests.withdraw(at);
+            if let Err(error) = self.ensure_tied_capacity(queue.tied_count, context) {
+                queue.requests.remove_last(at);
                 return Err(error);
             }
-            queue.tied += 1;
-            queue.requests.item_mut(at).tie();
+            queue.tied_count += 1;
+            queue.requests.item_mut(at).tie_to_connection();
         }
 
-        let source = ReplySource::Request { at: at as u32, form, silent: !message.wants_reply() };
-        queue.replies.push(QueuedReply { call, source, op: message.op });
+        let source =
+            ReplySource::Request { index: at as u32, form, no_reply: !message.wants_reply() };
+        queue.replies.push(QueuedReply { call_id, source, op: message.op });
         Ok(())
     }
 
@@ -322,41 +327,42 @@ impl Session {
         requests: &mut Requests,
         at: usize,
         within: Option<Nanos>,
-        context: &mut Context<'_, F>,
+        context: &mut SessionContext<'_, F>,
     ) {
-        let read_at = context.arrived_at.unwrap_or(context.stamp.now().time);
+        let read_at = context.arrived_at.unwrap_or(context.clock.now().time);
         let Some(within) = within else {
-            if let Some(wait) = self.retries_after {
-                requests.answer_before(read_at.after(wait));
+            if let Some(wait) = self.retry_timeout {
+                requests.respond_before(read_at.after(wait));
             }
             return;
         };
 
-        let deadline = context.decider.service.clock().arrival(read_at).after(within);
+        let deadline = context.decider.service.clock().earliest_arrival(read_at).after(within);
         requests.item_mut(at).set_deadline(deadline);
-        if self.retries_after.is_some() || requests.item(at).attempt() == Attempt::Last {
-            requests.answer_before(deadline);
-            self.retries_after = self.retries_after.map(|_| within.max(RETRIES_AFTER_MIN));
+        if self.retry_timeout.is_some() || requests.item(at).attempt() == Attempt::Last {
+            requests.respond_before(deadline);
+            self.retry_timeout = self.retry_timeout.map(|_| within.max(RETRY_TIMEOUT_MIN));
         }
     }
 
     /// Checks that the connection has capacity for one more tied permit, beside the `queued` ones
     /// that this read may bring. If it has none, permits that have expired are dropped first.
-    fn make_room_for_tied<F: FnMut() -> Now>(
+    fn ensure_tied_capacity<F: FnMut() -> Now>(
         &mut self,
         queued: usize,
-        context: &Context<'_, F>,
+        context: &SessionContext<'_, F>,
     ) -> Result<(), RequestError> {
-        if self.tied.len() + queued >= TIED_PERMITS_MAX {
-            let now = context.stamp.now();
-            self.tied.retain(|tied| context.view.pinned.has_permit(tied.permit, now));
+        if self.tied_permits.len() + queued >= TIED_PERMITS_MAX {
+            let now = context.clock.now();
+            self.tied_permits
+                .retain(|tied_permits| context.view.pinned.has_permit(tied_permits.permit, now));
         }
-        let has_capacity = self.tied.len() + queued < TIED_PERMITS_MAX;
-        if has_capacity { Ok(()) } else { Err(RequestError::TooManyTied) }
+        let has_capacity = self.tied_permits.len() + queued < TIED_PERMITS_MAX;
+        if has_capacity { Ok(()) } else { Err(RequestError::TooManyTiedPermits) }
     }
 }
 
-impl<F: FnMut() -> Now> Context<'_, F> {
+impl<F: FnMut() -> Now> SessionContext<'_, F> {
     /// Adds a CHECK or a PEEK, and returns its index.
     #[inline(always)]
     fn add_check(
@@ -369,14 +375,14 @@ impl<F: FnMut() -> Now> Context<'_, F> {
         self.check_forwarding(check.no_forward)?;
         let handle = self.allowed_handle(access, check.handle, check.layout)?;
         let mut costs = [0; METERS_MAX];
-        let costs = costs_of(check.costs, handle, &mut costs)?;
+        let costs = collect_costs(check.costs, handle, &mut costs)?;
         let intent = intent(check.intent, check.id);
         let at = with_values(handle, &check.values, |values| {
             requests.check(handle, &policy::Request { values, costs }, intent)
         })?;
 
         if message.flags.contains(Flags::MAY_FORGET_ID) {
-            requests.item_mut(at).may_forget_id();
+            requests.item_mut(at).set_id_optional();
         }
         if message.flags.contains(Flags::CAN_WAIT) {
             // The client waits, so only the policy bounds the delay.
@@ -397,8 +403,8 @@ impl<F: FnMut() -> Now> Context<'_, F> {
         self.check_forwarding(check.no_forward)?;
         let handle = self.allowed_handle(access, check.handle, check.layout)?;
         let mut costs = [0; METERS_MAX];
-        let costs = costs_of(check.costs, handle, &mut costs)?;
-        let at_least = minimums_of(at_least, handle)?;
+        let costs = collect_costs(check.costs, handle, &mut costs)?;
+        let at_least = collect_minimums(at_least, handle)?;
 
         let lease = lease_nanos.map(Nanos::new);
         let id = check.id.map(convert::request_id);
@@ -439,14 +445,14 @@ impl<F: FnMut() -> Now> Context<'_, F> {
                     requests.amend(handle, &part_without_costs(values), adjust.limit, amend, id)
                 })?;
                 if is_only_this_link {
-                    requests.item_mut(at).set_only();
+                    requests.item_mut(at).set_single_limit();
                 }
                 at
             }
             Request::Report(report) => {
                 let handle = self.allowed_handle(access, report.handle, report.layout)?;
                 let mut costs = [0; METERS_MAX];
-                let costs = costs_of(report.costs, handle, &mut costs)?;
+                let costs = collect_costs(report.costs, handle, &mut costs)?;
                 let id = report.id.map(convert::request_id);
                 with_values(handle, &report.values, |values| {
                     requests.report(handle, policy::Request { values, costs }, id)
@@ -469,7 +475,7 @@ impl<F: FnMut() -> Now> Context<'_, F> {
                 access.renew(requests, PermitId(permit.0), lease_nanos.map(Nanos::new))
             }
             Request::FollowUp(ref follow_up) => {
-                access.follow_up(requests, convert::step(follow_up))
+                access.update_reservation(requests, convert::reservation_step(follow_up))
             }
             _ => return Err(RequestError::Decode(message.unsupported_op())),
         })
@@ -483,8 +489,8 @@ impl<F: FnMut() -> Now> Context<'_, F> {
         number: u32,
         layout: u64,
     ) -> Result<&Handle, RequestError> {
-        let handle = handle_of(self.view.loaded, number, layout)?;
-        if access.may_use(handle) { Ok(handle) } else { Err(RequestError::OtherApi) }
+        let handle = lookup_handle(self.view.loaded, number, layout)?;
+        if access.allows_api(handle) { Ok(handle) } else { Err(RequestError::ApiNotAllowed) }
     }
 
     /// Fails if the request must not be forwarded and another node leads.
@@ -508,24 +514,32 @@ impl<F: FnMut() -> Now> Context<'_, F> {
     ) {
         let request::Prepare { api, class } = *prepare;
         let policy = &self.view.loaded.policy;
-        let Some(handle) = policy.handle_of(api, class) else {
+        let Some(handle) = policy.find_handle(api, class) else {
             self.decider.cells.errors.add(1);
-            let (code, message) = if policy.handle_of(api, None).is_none() {
+            let (code, message) = if policy.find_handle(api, None).is_none() {
                 (Code::UnknownApi, format!("the policy has no API `{api}`"))
             } else {
                 let class = class.unwrap_or_default();
                 (Code::UnknownClass, format!("API `{api}` has no class `{class}`"))
             };
-            return encode_error(&ErrorAnswer::new(code, cut(&message)), envelope, out);
+            return encode_error(
+                &ErrorAnswer::new(code, truncate_message(&message)),
+                envelope,
+                out,
+            );
         };
 
-        if !access.is_known() || !access.may_use(handle) {
+        if !access.is_known() || !access.allows_api(handle) {
             self.decider.cells.errors.add(1);
             let message = match access.is_known() {
-                true => access.lacks_api(handle).to_string(),
-                false => access.lacks(Rights::NONE).to_string(),
+                true => access.api_error(handle).to_string(),
+                false => access.permission_error(Permissions::NONE).to_string(),
             };
-            return encode_error(&ErrorAnswer::new(Code::Forbidden, cut(&message)), envelope, out);
+            return encode_error(
+                &ErrorAnswer::new(Code::Forbidden, truncate_message(&message)),
+                envelope,
+                out,
+            );
         }
 
         if convert::encode_prepare_answer(handle, policy.version(), envelope, out).is_err() {
@@ -541,7 +555,7 @@ fn part_without_costs<'a>(values: &'a [Option<&'a [u8]>]) -> RequestPart<'a> {
 
 /// The handle with this number. It is stale if its layout is not the one that the client knows.
 #[inline]
-fn handle_of(loaded: &LoadedPolicy, number: u32, layout: u64) -> Result<&Handle, RequestError> {
+fn lookup_handle(loaded: &LoadedPolicy, number: u32, layout: u64) -> Result<&Handle, RequestError> {
     let handle = loaded.policy.handle(number).ok_or(RequestError::UnknownHandle(number))?;
     if handle.layout() == layout { Ok(handle) } else { Err(RequestError::StaleHandle(number)) }
 }
@@ -557,7 +571,7 @@ fn intent(intent: request::Intent, id: Option<RequestId>) -> Intent {
 
 /// Fails if the client may not send this operation. Each item of a batch is checked by itself.
 #[inline]
-fn check_rights(access: &Access, op: Op) -> Result<(), RequestError> {
-    let needed = convert::rights(op);
-    if access.may(needed) { Ok(()) } else { Err(RequestError::Forbidden(needed)) }
+fn check_permissions(access: &Access, op: Op) -> Result<(), RequestError> {
+    let needed = convert::required_permissions(op);
+    if access.has_permission(needed) { Ok(()) } else { Err(RequestError::Forbidden(needed)) }
 }

@@ -4,14 +4,14 @@
 //! | plain check | is resolved by | is decided as |
 //! | --- | --- | --- |
 //! | node alone; one limit on one attribute, usual cost | [`SingleLimit`] | a direct check |
-//! | node alone; any other | [`Handle::resolve_plain`] or [`Handle::resolve`] | a direct check |
+//! | node alone; any other | [`Handle::resolve_fast`] or [`Handle::resolve`] | a direct check |
 //! | cluster; one limit on one attribute, usual cost | [`SingleLimit`] | one of the [`Requests`] |
 //!
 //! A [`DirectCheck`] keeps no copy of its values. The few that need them later, for a log line or
 //! because the table is full, are decoded again from the bytes of the read.
 
 use tollkeeper_engine::time::Now;
-use tollkeeper_policy::{self as policy, Handle, Rights, SingleLimit};
+use tollkeeper_policy::{self as policy, Handle, Permissions, SingleLimit};
 use tollkeeper_protocol::codec::Sparse;
 use tollkeeper_protocol::limits::{FRAME_BYTES_MAX, METERS_MAX};
 use tollkeeper_protocol::request::{self, Check, Form};
@@ -24,14 +24,14 @@ use tollkeeper_service::{
 use crate::access::Access;
 use crate::binary::convert;
 
-use super::Context;
+use super::SessionContext;
 use super::plain_check::{PlainCheck, decode};
 use super::queue::{QueuedReply, ReplyQueue, ReplySource};
-use super::values::{costs_of, with_values};
+use super::values::{collect_costs, with_values};
 
 /// A handle that the client may check. Checks of one read mostly have the same.
 #[derive(Clone, Copy)]
-pub(super) struct UsableHandle<'w> {
+pub(super) struct AuthorizedHandle<'w> {
     number: u32,
     layout: u64,
     handle: &'w Handle,
@@ -46,7 +46,7 @@ pub(super) struct ParsedChecks {
     pub(super) bytes: usize,
 }
 
-impl<'w, F: FnMut() -> Now> Context<'w, F> {
+impl<'w, F: FnMut() -> Now> SessionContext<'w, F> {
     /// Parses the plain checks at the start of `input`, at most `frames_max`.
     #[inline(never)]
     pub(super) fn parse_plain_checks(
@@ -75,14 +75,14 @@ impl<'w, F: FnMut() -> Now> Context<'w, F> {
         &mut self,
         access: &Access,
         queue: &mut ReplyQueue,
-        call: u64,
+        call_id: u64,
         message: Message<'_>,
     ) -> bool {
         if message.op != Op::CHECK || message.flags != Flags::default() {
             return false;
         }
         let Some(source) = self.resolve_plain(access, queue, message) else { return false };
-        queue.replies.push(QueuedReply { call, source, op: Op::CHECK });
+        queue.replies.push(QueuedReply { call_id, source, op: Op::CHECK });
         true
     }
 
@@ -99,10 +99,10 @@ impl<'w, F: FnMut() -> Now> Context<'w, F> {
             return self.resolve_with_costs(access, &mut queue.direct, message.body);
         };
 
-        let usable = self.usable(access, number, layout, &values)?;
+        let usable = self.authorized_handle(access, number, layout, &values)?;
         let Some(single_limit) = usable.single_limit else {
             let check = self.resolve_values(&mut queue.direct, usable, values, &[])?;
-            return Some(self.direct(number, check, message.body));
+            return Some(self.direct_source(number, check, message.body));
         };
 
         let value = values.value(usize::from(single_limit.slot))?;
@@ -111,38 +111,47 @@ impl<'w, F: FnMut() -> Now> Context<'w, F> {
             // The request keeps its value: the policy may change while it waits for the cluster.
             let at = queue.requests.check_one(usable.handle, single_limit, key, value);
             self.decider.prefetch(&queue.requests, at, self.view);
-            return Some(ReplySource::Request { at: at as u32, form: Form::TERSE, silent: false });
+            return Some(ReplySource::Request {
+                index: at as u32,
+                form: Form::TERSE,
+                no_reply: false,
+            });
         }
-        Some(self.direct(number, queue.direct.add_one(single_limit, key), message.body))
+        Some(self.direct_source(number, queue.direct.add_one(single_limit, key), message.body))
     }
 
     /// `body` is a part of the bytes of the read.
     #[inline(always)]
-    fn direct(&self, handle: u32, check: DirectCheck, body: &[u8]) -> ReplySource {
-        let body_at = (body.as_ptr().addr() - self.input.as_ptr().addr()) as u32;
-        ReplySource::Direct(PlainCheck { handle, check, body_at, body_bytes: body.len() as u32 })
+    fn direct_source(&self, handle: u32, check: DirectCheck, body: &[u8]) -> ReplySource {
+        let body_offset = (body.as_ptr().addr() - self.input.as_ptr().addr()) as u32;
+        ReplySource::Direct(PlainCheck {
+            handle,
+            check,
+            body_offset,
+            body_bytes: body.len() as u32,
+        })
     }
 
     /// The handle with this number and layout, if the client may check it, and it has a slot for
     /// each of these values.
     #[inline(always)]
-    fn usable(
+    fn authorized_handle(
         &mut self,
         access: &Access,
         number: u32,
         layout: u64,
         values: &Sparse<'_>,
-    ) -> Option<UsableHandle<'w>> {
+    ) -> Option<AuthorizedHandle<'w>> {
         if self.last_handle.is_none_or(|last| (last.number, last.layout) != (number, layout)) {
             let loaded = self.view.loaded;
             let handle = loaded.policy.handle(number).filter(|handle| handle.layout() == layout)?;
-            if !access.may(Rights::CHECK) || !access.may_use(handle) {
+            if !access.has_permission(Permissions::CHECK) || !access.allows_api(handle) {
                 return None;
             }
             let is_overridden = loaded.is_overridden(number);
             let single_limit = handle.single_limit().filter(|_| !is_overridden);
             self.last_handle =
-                Some(UsableHandle { number, layout, handle, is_overridden, single_limit });
+                Some(AuthorizedHandle { number, layout, handle, is_overridden, single_limit });
         }
         self.last_handle.filter(|usable| values.presence() >> usable.handle.slots().len() == 0)
     }
@@ -151,7 +160,7 @@ impl<'w, F: FnMut() -> Now> Context<'w, F> {
     fn resolve_values(
         &mut self,
         checks: &mut DirectChecks,
-        UsableHandle { handle, is_overridden, .. }: UsableHandle<'_>,
+        AuthorizedHandle { handle, is_overridden, .. }: AuthorizedHandle<'_>,
         values: Sparse<'_>,
         costs: &[u64],
     ) -> Option<DirectCheck> {
@@ -162,7 +171,7 @@ impl<'w, F: FnMut() -> Now> Context<'w, F> {
         let value = move |slot| values.value(usize::from(slot));
         if !is_overridden
             && let Some(check) =
-                self.decider.resolve_plain(checks, handle, value, costs, self.stamp.now())
+                self.decider.resolve_plain(checks, handle, value, costs, self.clock.now())
         {
             return Some(check);
         }
@@ -177,7 +186,7 @@ impl<'w, F: FnMut() -> Now> Context<'w, F> {
         values: Sparse<'_>,
         costs: &[u64],
     ) -> Option<DirectCheck> {
-        let context = self.view.loaded.context(self.stamp.now());
+        let context = self.view.loaded.context(self.clock.now());
         let resolve = |values: &[Option<&[u8]>]| {
             let request = policy::Request { values, costs };
             self.decider.resolve_direct(checks, handle, &request, &context)
@@ -196,11 +205,11 @@ impl<'w, F: FnMut() -> Now> Context<'w, F> {
             return None;
         }
         let Check { handle: number, layout, costs: named, values, .. } = decode(body)?;
-        let usable = self.usable(access, number, layout, &values)?;
+        let usable = self.authorized_handle(access, number, layout, &values)?;
         let mut costs = [0; METERS_MAX];
-        let costs = costs_of(named, usable.handle, &mut costs).ok()?;
+        let costs = collect_costs(named, usable.handle, &mut costs).ok()?;
         let check = self.resolve_values(checks, usable, values, costs)?;
-        Some(self.direct(number, check, body))
+        Some(self.direct_source(number, check, body))
     }
 
     /// Decides a direct check, and passes its answer and its permit to `take`. `None`: the table
@@ -210,7 +219,7 @@ impl<'w, F: FnMut() -> Now> Context<'w, F> {
         &mut self,
         checks: &mut DirectChecks,
         plain: &PlainCheck,
-        take: impl FnOnce(Terse, Option<Permit>),
+        f: impl FnOnce(Terse, Option<Permit>),
     ) -> Option<()> {
         let policy = &self.view.loaded.policy;
         let input = self.input;
@@ -218,15 +227,15 @@ impl<'w, F: FnMut() -> Now> Context<'w, F> {
             Some(last) if last.number == plain.handle => last.handle,
             _ => policy.handle(plain.handle)?,
         };
-        let with_request = move |_, take: &mut dyn FnMut(&policy::Request<'_>)| {
-            plain.with_request(input, handle, take);
+        let with_request = move |_, f: &mut dyn FnMut(&policy::Request<'_>)| {
+            plain.with_request(input, handle, f);
         };
 
         self.decider.decide_direct(
             checks,
             DirectRequest { check: plain.check, handle, with_request: &with_request },
             self.view,
-            self.stamp,
+            self.clock,
             #[inline(always)]
             |DirectOutcome { verdict, binding, retry, permit, now }| {
                 let here = LogPosition { index: 0, position: 0, now };
@@ -238,7 +247,7 @@ impl<'w, F: FnMut() -> Now> Context<'w, F> {
                     retry: convert::retry(retry),
                     provenance: convert::provenance(policy.version(), here),
                 };
-                take(terse, permit.map(convert::permit));
+                f(terse, permit.map(convert::permit));
             },
         )
     }

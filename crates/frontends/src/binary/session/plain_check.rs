@@ -6,7 +6,7 @@ use tollkeeper_protocol::request::{Check, Request};
 use tollkeeper_protocol::{Flags, Message, Op};
 use tollkeeper_service::DirectCheck;
 
-use super::values::{costs_of, with_values};
+use super::values::{collect_costs, with_values};
 
 /// A direct check that waits for its decision.
 #[derive(Clone, Copy)]
@@ -14,7 +14,7 @@ pub(super) struct PlainCheck {
     pub(super) handle: u32,
     pub(super) check: DirectCheck,
     /// Where its body begins in the bytes of the read.
-    pub(super) body_at: u32,
+    pub(super) body_offset: u32,
     pub(super) body_bytes: u32,
 }
 
@@ -26,13 +26,13 @@ impl PlainCheck {
         self,
         input: &[u8],
         handle: &Handle,
-        take: impl FnOnce(&policy::Request<'_>) -> R,
+        f: impl FnOnce(&policy::Request<'_>) -> R,
     ) -> Option<R> {
-        let body = input.get(self.body_at as usize..)?.get(..self.body_bytes as usize)?;
+        let body = input.get(self.body_offset as usize..)?.get(..self.body_bytes as usize)?;
         let check = decode(body)?;
         let mut costs = [0; METERS_MAX];
-        let costs = costs_of(check.costs, handle, &mut costs).ok()?;
-        with_values(handle, &check.values, |values| take(&policy::Request { values, costs })).ok()
+        let costs = collect_costs(check.costs, handle, &mut costs).ok()?;
+        with_values(handle, &check.values, |values| f(&policy::Request { values, costs })).ok()
     }
 }
 

@@ -22,15 +22,15 @@ pub struct ReplyQueue {
     /// The indexes of the requests whose answers get trailers.
     pub(super) with_trailers: Vec<usize>,
     /// How many checks may get a permit that is tied to the connection.
-    pub(super) tied: usize,
+    pub(super) tied_count: usize,
     /// Whether the connection closes after the last reply.
-    pub(super) closes: bool,
+    pub(super) should_close: bool,
 }
 
 /// One reply to come. Kept small, because a read brings many.
 pub(super) struct QueuedReply {
     /// The number that the client gave its request. Unused for an item of a batch.
-    pub(super) call: u64,
+    pub(super) call_id: u64,
     pub(super) source: ReplySource,
     pub(super) op: Op,
 }
@@ -40,13 +40,13 @@ pub(super) enum ReplySource {
     /// A check without options on a node that runs alone. To save time, it skips [`Requests`].
     Direct(PlainCheck),
     /// The outcome of the request with this index. A `silent` one gets no reply.
-    Request { at: u32, form: Form, silent: bool },
+    Request { index: u32, form: Form, no_reply: bool },
     /// The error with this index: the request could not be passed to the service.
     Error(u32),
     /// Replies that are encoded already. They end at this byte of the queue's `encoded`.
     Encoded(u32),
     /// The next `items` replies, as the items of one frame.
-    Batch { items: u32, silent: bool },
+    Batch { items: u32, no_reply: bool },
 }
 
 impl ReplyQueue {
@@ -58,8 +58,8 @@ impl ReplyQueue {
         self.errors.clear();
         self.encoded.clear();
         self.with_trailers.clear();
-        self.tied = 0;
-        self.closes = false;
+        self.tied_count = 0;
+        self.should_close = false;
     }
 
     /// Adds a reply that is known at once. Returns what `write` returns.
@@ -67,23 +67,23 @@ impl ReplyQueue {
         let written = write(&mut self.encoded);
         let source = ReplySource::Encoded(self.encoded.len() as u32);
         // The bytes are whole frames already, so `call` and `op` are only placeholders.
-        self.replies.push(QueuedReply { call: 0, source, op: Op::PING });
+        self.replies.push(QueuedReply { call_id: 0, source, op: Op::PING });
         written
     }
 
     /// Adds an error reply.
     #[cold]
-    pub(super) fn push_error(&mut self, call: u64, op: Op, error: RequestError) {
+    pub(super) fn push_error(&mut self, call_id: u64, op: Op, error: RequestError) {
         let source = ReplySource::Error(self.errors.len() as u32);
         self.errors.push(error);
-        self.replies.push(QueuedReply { call, source, op });
+        self.replies.push(QueuedReply { call_id, source, op });
     }
 
     /// Whether the client waits for a decision, and not only for a pong or an acknowledgement.
     pub fn has_checks(&self) -> bool {
         self.replies.iter().any(|reply| match reply.source {
             ReplySource::Direct(_) => true,
-            ReplySource::Request { at, .. } => self.requests.item(at as usize).is_check(),
+            ReplySource::Request { index, .. } => self.requests.item(index as usize).is_check(),
             _ => false,
         })
     }
@@ -92,12 +92,13 @@ impl ReplyQueue {
     #[cold]
     pub fn overdue_checks(&self, now: Timestamp) -> usize {
         let indexes = self.replies.iter().filter_map(|reply| match reply.source {
-            ReplySource::Request { at, .. } => Some(at as usize),
+            ReplySource::Request { index, .. } => Some(index as usize),
             _ => None,
         });
         indexes
-            .filter(|at| {
-                self.requests.item(*at).is_check() && self.requests.item(*at).is_overdue(now)
+            .filter(|index| {
+                self.requests.item(*index).is_check()
+                    && self.requests.item(*index).is_past_deadline(now)
             })
             .count()
     }

@@ -20,7 +20,7 @@ use tollkeeper_protocol::response::{
 use tollkeeper_protocol::status::{Code, Decision as WireDecision, Retry as WireRetry};
 use tollkeeper_protocol::trailer::AnswerTrailer;
 use tollkeeper_protocol::{Envelope, Op, ReservationId};
-use tollkeeper_service::{DirectChecks, ItemOutcome, LogPosition, Problem, Requests};
+use tollkeeper_service::{CheckError, DirectChecks, ItemOutcome, LogPosition, Requests};
 
 use crate::binary::convert;
 use crate::effects::Effects;
@@ -28,7 +28,7 @@ use crate::effects::Effects;
 use super::error::{RequestError, encode_error};
 use super::plain_check::PlainCheck;
 use super::queue::{QueuedReply, ReplyQueue, ReplySource};
-use super::{Context, Session, TiedPermit};
+use super::{Session, SessionContext, TiedPermit};
 
 /// The body of a reply, which is sent as a frame or as an item of a batch.
 enum ReplyBody<'a> {
@@ -84,11 +84,18 @@ impl Session {
     pub(super) fn reply<F: FnMut() -> Now>(
         &mut self,
         queue: &mut ReplyQueue,
-        context: &mut Context<'_, F>,
+        context: &mut SessionContext<'_, F>,
         out: &mut Vec<u8>,
     ) {
         let ReplyQueue {
-            requests, direct, replies, errors, encoded, with_trailers, closes, ..
+            requests,
+            direct,
+            replies,
+            errors,
+            encoded,
+            with_trailers,
+            should_close,
+            ..
         } = queue;
         let mut encoded_from = 0;
         let mut replies = replies.iter();
@@ -97,39 +104,39 @@ impl Session {
                 // The guard decides the check and writes its reply. If the table refuses the check,
                 // it goes on to the last arm.
                 ReplySource::Direct(ref plain)
-                    if context.reply_to_plain(direct, plain, reply.call, out) => {}
+                    if context.reply_to_plain(direct, plain, reply.call_id, out) => {}
                 ReplySource::Encoded(end) => {
                     out.extend_from_slice(&encoded[encoded_from..end as usize]);
                     encoded_from = end as usize;
                 }
-                ReplySource::Batch { items, silent } => {
+                ReplySource::Batch { items, no_reply } => {
                     let begin = out.len();
-                    let mut response = BatchResponse::begin(reply.call, items as usize, out);
+                    let mut response = BatchResponse::begin(reply.call_id, items as usize, out);
                     for item in replies.by_ref().take(items as usize) {
                         self.reply_to_item(requests, direct, errors, context, item, &mut response);
                     }
                     response.finish();
-                    if silent {
+                    if no_reply {
                         out.truncate(begin);
                     }
                 }
                 _ => {
-                    let is_last_before_close = replies.len() == 0 && *closes;
+                    let is_last_before_close = replies.len() == 0 && *should_close;
                     let start = out.len();
                     self.reply_to(requests, errors, context, reply, |body| match body {
                         ReplyBody::Error(error) if is_last_before_close => {
-                            ReplyBody::Error(&error.closing()).encode(reply.op, reply.call, out);
+                            ReplyBody::Error(&error.closing()).encode(reply.op, reply.call_id, out);
                         }
-                        _ => body.encode(reply.op, reply.call, out),
+                        _ => body.encode(reply.op, reply.call_id, out),
                     });
                     if self.wants_subjects {
                         context.append_subject(requests, reply, start, out);
                     }
                     if !with_trailers.is_empty()
-                        && let ReplySource::Request { at, silent: false, .. } = reply.source
-                        && with_trailers.binary_search(&(at as usize)).is_ok()
+                        && let ReplySource::Request { index, no_reply: false, .. } = reply.source
+                        && with_trailers.binary_search(&(index as usize)).is_ok()
                     {
-                        context.append_trailer(requests, at as usize, start, out);
+                        context.append_trailer(requests, index as usize, start, out);
                     }
                 }
             }
@@ -139,11 +146,11 @@ impl Session {
 
     /// Appends the replies that come from memory, and removes them from the queue. A batch has one
     /// reply, so it waits for all its items.
-    pub(super) fn reply_early<F: FnMut() -> Now>(
+    pub(super) fn reply_from_shares<F: FnMut() -> Now>(
         &mut self,
         ReplyQueue { replies, errors, .. }: &mut ReplyQueue,
         requests: &mut Requests,
-        context: &mut Context<'_, F>,
+        context: &mut SessionContext<'_, F>,
         out: &mut Vec<u8>,
     ) {
         let mut items_left = 0;
@@ -151,10 +158,12 @@ impl Session {
             match reply.source {
                 _ if items_left > 0 => items_left -= 1,
                 ReplySource::Batch { items, .. } => items_left = items,
-                ReplySource::Request { at, .. } if requests.item(at as usize).is_from_memory() => {
+                ReplySource::Request { index, .. }
+                    if requests.item(index as usize).is_from_share() =>
+                {
                     let start = out.len();
                     self.reply_to(requests, errors, context, reply, |body| {
-                        body.encode(reply.op, reply.call, out)
+                        body.encode(reply.op, reply.call_id, out)
                     });
                     if self.wants_subjects {
                         context.append_subject(requests, reply, start, out);
@@ -174,7 +183,7 @@ impl Session {
         requests: &mut Requests,
         direct: &mut DirectChecks,
         errors: &[RequestError],
-        context: &mut Context<'_, F>,
+        context: &mut SessionContext<'_, F>,
         item: &QueuedReply,
         response: &mut BatchResponse<'_>,
     ) {
@@ -196,12 +205,12 @@ impl Session {
         &mut self,
         requests: &mut Requests,
         errors: &[RequestError],
-        context: &mut Context<'_, F>,
+        context: &mut SessionContext<'_, F>,
         reply: &QueuedReply,
         write: impl FnOnce(ReplyBody<'_>),
     ) {
-        let (at, form, silent) = match reply.source {
-            ReplySource::Request { at, form, silent } => (at as usize, form, silent),
+        let (at, form, no_reply) = match reply.source {
+            ReplySource::Request { index: at, form, no_reply } => (at as usize, form, no_reply),
             // The table has refused this direct check, so it becomes an ordinary request.
             ReplySource::Direct(plain) => (context.add_plain(requests, plain), Form::TERSE, false),
             ReplySource::Error(index) => {
@@ -210,12 +219,15 @@ impl Session {
             ReplySource::Encoded(_) | ReplySource::Batch { .. } => return,
         };
 
-        context.decider.decide(requests, at, context.view, context.stamp);
+        context.decider.decide(requests, at, context.view, context.clock);
         let provenance = context.provenance(requests.item(at).log_position());
         let body = match requests.item(at).outcome() {
             ItemOutcome::Decided { decision, .. } => {
-                if let Some(permit) = decision.permit.filter(|_| requests.item(at).is_tied()) {
-                    self.tied.push(TiedPermit { permit: permit.id, id: requests.item(at).id() });
+                if let Some(permit) =
+                    decision.permit.filter(|_| requests.item(at).is_tied_to_connection())
+                {
+                    self.tied_permits
+                        .push(TiedPermit { permit: permit.id, id: requests.item(at).id() });
                 }
                 let receipt =
                     if reply.op == Op::RESERVE { requests.item(at).receipt() } else { None };
@@ -223,25 +235,26 @@ impl Session {
             }
             // These are sent as an allow or a denial. After an error reply, the client would choose
             // by itself, following the handle's `when_unavailable`.
-            ItemOutcome::FailedOpen(_) | ItemOutcome::Failed(Problem::DeniedInEmergency) => {
+            ItemOutcome::FailedOpen(_)
+            | ItemOutcome::Failed(CheckError::DeniedByOutageOverride) => {
                 return context.reply_to_undecided_check(requests, at, form, provenance, write);
             }
             ItemOutcome::Failed(problem) => {
-                return context.reply_with_problem(requests, at, problem, silent, write);
+                return context.reply_with_check_error(requests, at, problem, no_reply, write);
             }
             ItemOutcome::BadLease(error) => {
-                return context.reply_with_error(RequestError::Quota(error), None, silent, write);
+                return context.reply_with_error(RequestError::Quota(error), None, no_reply, write);
             }
-            ItemOutcome::Reservation(_) if silent => return,
+            ItemOutcome::Reservation(_) if no_reply => return,
             ItemOutcome::Reservation(receipt) => {
-                return reply_to_follow_up(requests, at, receipt, provenance, write);
+                return reply_to_reservation_update(requests, at, receipt, provenance, write);
             }
             ItemOutcome::Amended(counters, _) => {
                 ReplyBody::Amend(SetAnswer { counters: counters as u32, provenance })
             }
             ItemOutcome::Released(units) => {
                 if let Some(permit) = requests.item(at).permit() {
-                    self.tied.retain(|tied| tied.permit != permit);
+                    self.tied_permits.retain(|tied_permits| tied_permits.permit != permit);
                 }
                 ReplyBody::Release(ReleaseAnswer { units, provenance })
             }
@@ -249,14 +262,14 @@ impl Session {
                 expires_nanos: expires_after.map(Nanos::get),
                 provenance,
             }),
-            ItemOutcome::Opened(session) => {
+            ItemOutcome::SessionOpened(session) => {
                 let window = session::WINDOW as u32;
-                let idle_nanos = session::IDLE.get();
+                let idle_nanos = session::IDLE_TIMEOUT.get();
                 ReplyBody::Session(SessionAnswer { session, window, idle_nanos })
             }
             ItemOutcome::Pending => return,
         };
-        if !silent {
+        if !no_reply {
             write(body);
         }
     }
@@ -264,7 +277,7 @@ impl Session {
 
 /// Replies to a request that prolongs, settles or cancels a reservation.
 #[inline(always)]
-fn reply_to_follow_up(
+fn reply_to_reservation_update(
     requests: &Requests,
     at: usize,
     receipt: &Receipt,
@@ -280,7 +293,7 @@ fn reply_to_follow_up(
     write(ReplyBody::FollowUp(&answer));
 }
 
-impl<F: FnMut() -> Now> Context<'_, F> {
+impl<F: FnMut() -> Now> SessionContext<'_, F> {
     /// Decides a direct check, and appends its reply. Returns false if the table refuses it;
     /// nothing is charged then.
     #[inline(always)]
@@ -308,22 +321,22 @@ impl<F: FnMut() -> Now> Context<'_, F> {
 
     /// Replies to a request that the service could not decide.
     #[inline(always)]
-    fn reply_with_problem(
+    fn reply_with_check_error(
         &self,
         requests: &Requests,
         at: usize,
-        problem: Problem,
+        problem: CheckError,
         silent: bool,
         write: impl FnOnce(ReplyBody<'_>),
     ) {
         let handle = requests.item(at).handle(self.view.loaded).map(policy::Handle::number);
         let bad_value = match problem {
-            Problem::Resolve(ResolveError::BadAttribute { slot, .. }) => {
+            CheckError::Resolve(ResolveError::BadAttribute { slot, .. }) => {
                 requests.item(at).value(slot)
             }
             _ => None,
         };
-        let error = RequestError::Problem(handle.unwrap_or_default(), problem);
+        let error = RequestError::Check(handle.unwrap_or_default(), problem);
         self.reply_with_error(error, bad_value, silent, write);
     }
 
@@ -346,7 +359,7 @@ impl<F: FnMut() -> Now> Context<'_, F> {
 
     /// Where and when a request was decided: by the cluster's log, or by this node just now.
     fn provenance(&self, position: Option<LogPosition>) -> Provenance {
-        let here = || LogPosition { now: self.stamp.now(), ..LogPosition::default() };
+        let here = || LogPosition { now: self.clock.now(), ..LogPosition::default() };
         convert::provenance(self.view.loaded.policy.version(), position.unwrap_or_else(here))
     }
 
@@ -363,9 +376,9 @@ impl<F: FnMut() -> Now> Context<'_, F> {
     ) {
         let readings = requests.item(at).readings();
         let index_of = |reading: usize| requests.item(at).limit_index(reading);
-        let is_local = requests.item(at).local_problem().is_some();
+        let is_local = requests.item(at).fallback_cause().is_some();
         let marked = |position| LogPosition { position, ..LogPosition::default() };
-        let position = match requests.item(at).is_from_memory() {
+        let position = match requests.item(at).is_from_share() {
             true => marked(Provenance::MEMORY_POSITION),
             false if is_local => marked(Provenance::LOCAL_POSITION),
             false => requests.item(at).log_position().unwrap_or_default(),
@@ -401,10 +414,10 @@ impl<F: FnMut() -> Now> Context<'_, F> {
         start: usize,
         out: &mut Vec<u8>,
     ) {
-        if let ReplySource::Request { at, form: Form { numbers: true, .. }, .. } = reply.source
-            && let ItemOutcome::Decided { .. } = requests.item(at as usize).outcome()
+        if let ReplySource::Request { index, form: Form { numbers: true, .. }, .. } = reply.source
+            && let ItemOutcome::Decided { .. } = requests.item(index as usize).outcome()
         {
-            requests.item(at as usize).with_account_and_tier(self.view.loaded, |names| {
+            requests.item(index as usize).with_account_and_tier(self.view.loaded, |names| {
                 let account = names.account.unwrap_or_default();
                 let tier = names.tier.unwrap_or_default();
                 Subject { account, tier }.append(start, out);
@@ -417,7 +430,7 @@ impl<F: FnMut() -> Now> Context<'_, F> {
     fn append_trailer(&self, requests: &Requests, at: usize, start: usize, out: &mut Vec<u8>) {
         if let ItemOutcome::Decided { .. } | ItemOutcome::Amended(..) = requests.item(at).outcome()
             && let Some(handle) = requests.item(at).handle(self.view.loaded)
-            && let Ok(json) = serde_json::to_vec(&Effects::of(requests, handle, at))
+            && let Ok(json) = serde_json::to_vec(&Effects::for_request(requests, handle, at))
         {
             AnswerTrailer { json: &json }.append(start, out);
         }
@@ -442,7 +455,7 @@ impl<F: FnMut() -> Now> Context<'_, F> {
             retry: if failed_open { WireRetry::None } else { WireRetry::OnOthers(None) },
             provenance,
         };
-        self.reply_in_form(requests, at, form, terse.into(), self.stamp.now(), write);
+        self.reply_in_form(requests, at, form, terse.into(), self.clock.now(), write);
     }
 
     /// Adds what the client asked for with `form`: the limits' numbers, the rendered response for a

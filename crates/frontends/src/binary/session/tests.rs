@@ -26,8 +26,8 @@ use tollkeeper_engine::test_effort::tiered;
 use tollkeeper_engine::time::{Nanos, UtcTime};
 use tollkeeper_platform::clock::Clock;
 use tollkeeper_platform::metrics::cells::Protocol;
-use tollkeeper_platform::tls::digest;
-use tollkeeper_policy::{Policy, Principal, Rights, Source};
+use tollkeeper_platform::tls::sha256;
+use tollkeeper_policy::{Permissions, Policy, Principal, Source};
 use tollkeeper_protocol::codec::{List, Sparse};
 use tollkeeper_protocol::limits::{
     ANSWER_BYTES_MAX, HEADER_BYTES, PROTOCOL_ERRORS_MAX, TERSE_BYTES, TIED_PERMITS_MAX,
@@ -40,7 +40,7 @@ use tollkeeper_protocol::response::Detail;
 use tollkeeper_protocol::status::Align;
 use tollkeeper_protocol::{Decision, Flags, PermitId, RequestId, Response, Retry};
 use tollkeeper_service::tests::{Log, moment, reload};
-use tollkeeper_service::{Round, Service, ShownToken};
+use tollkeeper_service::{RequestPipeline, Service, TokenValidity};
 
 use crate::port_access::PortAccess;
 
@@ -90,7 +90,7 @@ struct TestClient {
     out: Vec<u8>,
     frames: usize,
     closed: bool,
-    waiting: Option<(ReplyQueue, (Round, Progress))>,
+    waiting: Option<(ReplyQueue, (RequestPipeline, ParseProgress))>,
 }
 
 impl TestClient {
@@ -98,7 +98,7 @@ impl TestClient {
         Self {
             now: moment(),
             tick: Nanos::ZERO,
-            session: Session::new(Client::trusted(Rights::ALL.without(Rights::ADMIN))),
+            session: Session::new(Client::trusted(Permissions::ALL.difference(Permissions::ADMIN))),
             workspace: Workspace::new(Decider::new(Protocol::Binary, Arc::clone(service))),
             unread: Vec::new(),
             out: Vec::new(),
@@ -111,7 +111,7 @@ impl TestClient {
     /// Lets time pass.
     fn pass(&mut self, nanos: u64) {
         self.now = self.now.after(Nanos::new(nanos));
-        self.workspace.decider.service.clock().follow(self.now);
+        self.workspace.decider.service.clock().sync_to_entry(self.now);
     }
 
     /// The clock of one call of the session.
@@ -126,9 +126,10 @@ impl TestClient {
 
     /// Closes the connection, as its `Drop` does.
     fn close(&mut self) {
-        let stamp = &mut Stamp::new(self.clock());
-        self.session.end(&self.workspace.decider.service, stamp);
-        self.session = Session::new(Client::trusted(Rights::ALL.without(Rights::ADMIN)));
+        let decision_clock = &mut DecisionClock::new(self.clock());
+        self.session.end(&self.workspace.decider.service, decision_clock);
+        self.session =
+            Session::new(Client::trusted(Permissions::ALL.difference(Permissions::ADMIN)));
         self.send(&hello());
     }
 
@@ -144,48 +145,57 @@ impl TestClient {
                     None => return,
                 }
             } else {
-                let stamp = &mut Stamp::new(self.clock());
-                self.session.handle_bytes(&mut self.workspace, stamp, &self.unread, &mut out)
+                let decision_clock = &mut DecisionClock::new(self.clock());
+                self.session.handle_bytes(
+                    &mut self.workspace,
+                    decision_clock,
+                    &self.unread,
+                    &mut out,
+                )
             };
             assert!(progress.replies <= IN_FLIGHT_MAX);
             assert!(out.len() <= OUT_BYTES_MAX, "{} bytes", out.len());
-            assert!(!progress.more || progress.consumed > 0, "no progress");
+            assert!(!progress.has_more || progress.consumed > 0, "no progress");
             self.unread.drain(..progress.consumed);
             self.record(progress, out);
-            more = progress.more && !self.closed;
+            more = progress.has_more && !self.closed;
         }
     }
 
-    fn record(&mut self, progress: Progress, mut out: Vec<u8>) {
+    fn record(&mut self, progress: ParseProgress, mut out: Vec<u8>) {
         self.out.append(&mut out);
         self.frames += progress.replies;
-        self.closed |= progress.closes;
+        self.closed |= progress.should_close;
     }
 
     /// Submits frames to a cluster, and writes the replies if it decides at once.
-    fn submit(&mut self, out: &mut Vec<u8>) -> Option<Progress> {
-        let stamp = &mut Stamp::new(self.clock());
+    fn submit(&mut self, out: &mut Vec<u8>) -> Option<ParseProgress> {
+        let decision_clock = &mut DecisionClock::new(self.clock());
         let (session, workspace) = (&mut self.session, &mut self.workspace);
-        let mut parsed = session.parse_frames(workspace, stamp, &self.unread);
-        if parsed.0.submit(&workspace.decider.service, &mut workspace.queue.requests, stamp) {
+        let mut parsed = session.parse_frames(workspace, decision_clock, &self.unread);
+        if parsed.0.submit(
+            &workspace.decider.service,
+            &mut workspace.queue.requests,
+            decision_clock,
+        ) {
             self.waiting = Some((workspace.take_queue(), parsed));
             return self.poll_wait(out);
         }
-        session.write_replies(workspace, &parsed.0, &parsed.1, stamp, out);
+        session.write_replies(workspace, &parsed.0, &parsed.1, decision_clock, out);
         Some(parsed.1)
     }
 
     /// Writes the replies that wait for the cluster, if it has decided.
-    fn poll_wait(&mut self, out: &mut Vec<u8>) -> Option<Progress> {
+    fn poll_wait(&mut self, out: &mut Vec<u8>) -> Option<ParseProgress> {
         let (mut queue, mut parsed) = self.waiting.take()?;
         let context = &mut Context::from_waker(Waker::noop());
         if parsed.0.poll_log(&mut queue.requests, context).is_pending() {
             self.waiting = Some((queue, parsed));
             return None;
         }
-        self.workspace.put_back_queue(queue);
-        let stamp = &mut Stamp::new(self.clock());
-        self.session.write_replies(&mut self.workspace, &parsed.0, &parsed.1, stamp, out);
+        self.workspace.restore_queue(queue);
+        let decision_clock = &mut DecisionClock::new(self.clock());
+        self.session.write_replies(&mut self.workspace, &parsed.0, &parsed.1, decision_clock, out);
         Some(parsed.1)
     }
 
@@ -308,23 +318,23 @@ fn any_request() -> impl Strategy<Value = TestRequest> {
 }
 
 /// Passes the request to `take`, with the handles of this service.
-fn with_request(service: &Service, request: &TestRequest, take: impl FnOnce(&Request<'_>)) {
+fn with_request(service: &Service, request: &TestRequest, f: impl FnOnce(&Request<'_>)) {
     let loaded = service.loaded();
-    let handle = |api: usize| loaded.policy.handle_of(HANDLES[api].0, HANDLES[api].1).unwrap();
+    let handle = |api: usize| loaded.policy.find_handle(HANDLES[api].0, HANDLES[api].1).unwrap();
     let borrow = |values: &'_ [Option<Vec<u8>>], api: usize| -> Vec<Option<Vec<u8>>> {
         values[..handle(api).slots().len().min(values.len())].to_vec()
     };
     match request {
-        TestRequest::Ping(payload) => take(&Request::Ping(Ping { payload })),
+        TestRequest::Ping(payload) => f(&Request::Ping(Ping { payload })),
         TestRequest::Prepare(known) => {
             let api = if *known { "narrow" } else { "none" };
-            take(&Request::Prepare(Prepare { api, class: None }));
+            f(&Request::Prepare(Prepare { api, class: None }));
         }
         TestRequest::Check(intent, form, api, cost, deadline_nanos, values) => {
             let (handle, values) = (handle(*api), borrow(values, *api));
             let values: Vec<Option<&[u8]>> = values.iter().map(Option::as_deref).collect();
             let costs: Vec<u64> = cost.iter().copied().collect();
-            take(&Request::Check(Check {
+            f(&Request::Check(Check {
                 intent: *intent,
                 form: *form,
                 tied: false,
@@ -340,7 +350,7 @@ fn with_request(service: &Service, request: &TestRequest, take: impl FnOnce(&Req
         TestRequest::Set(api, used, values) => {
             let (handle, values) = (handle(*api), borrow(values, *api));
             let values: Vec<Option<&[u8]>> = values.iter().map(Option::as_deref).collect();
-            take(&Request::Set(Set {
+            f(&Request::Set(Set {
                 handle: handle.number(),
                 layout: handle.layout(),
                 used: *used,
@@ -350,24 +360,24 @@ fn with_request(service: &Service, request: &TestRequest, take: impl FnOnce(&Req
                 values: Sparse::from(&values[..]),
             }));
         }
-        TestRequest::Adjust(api, units, wanted, values) => {
+        TestRequest::Adjust(api, units, wants_reply, values) => {
             let (handle, values) = (handle(*api), borrow(values, *api));
             let values: Vec<Option<&[u8]>> = values.iter().map(Option::as_deref).collect();
-            take(&Request::Adjust(Adjust {
+            f(&Request::Adjust(Adjust {
                 handle: handle.number(),
                 layout: handle.layout(),
                 units: *units,
                 charged_at: (units % 2 == 0).then(|| moment().time.as_nanos()),
                 limit: None,
                 id: None,
-                reply: reply(*wanted),
+                reply: reply(*wants_reply),
                 values: Sparse::from(&values[..]),
             }));
         }
         TestRequest::AdjustInline(units, kind, key) => {
             let key = [*key];
             let limit = InlineLimit { cost: 0, quota: inline_quota(*kind), key: &key };
-            take(&Request::AdjustInline(AdjustInline {
+            f(&Request::AdjustInline(AdjustInline {
                 units: *units,
                 charged_at: (units % 2 == 0).then(|| moment().time.as_nanos()),
                 id: None,
@@ -375,15 +385,15 @@ fn with_request(service: &Service, request: &TestRequest, take: impl FnOnce(&Req
                 limit,
             }));
         }
-        TestRequest::Release(wanted) => {
+        TestRequest::Release(wants_reply) => {
             let permit = PermitId([7; 16]);
-            take(&Request::Release(Release { permit, reply: reply(*wanted) }));
+            f(&Request::Release(Release { permit, reply: reply(*wants_reply) }));
         }
-        TestRequest::Renew(wanted) => {
+        TestRequest::Renew(wants_reply) => {
             let permit = PermitId([7; 16]);
-            take(&Request::Renew(Renew { permit, lease_nanos: None, reply: reply(*wanted) }));
+            f(&Request::Renew(Renew { permit, lease_nanos: None, reply: reply(*wants_reply) }));
         }
-        TestRequest::Session => take(&Request::Session),
+        TestRequest::Session => f(&Request::Session),
         TestRequest::Inline(intent, numbers, limits) => {
             let keys: Vec<[u8; 1]> = limits.iter().map(|(_, _, key)| [*key]).collect();
             let limits: Vec<_> = limits
@@ -395,7 +405,7 @@ fn with_request(service: &Service, request: &TestRequest, take: impl FnOnce(&Req
                     key,
                 })
                 .collect();
-            take(&Request::CheckInline(CheckInline {
+            f(&Request::CheckInline(CheckInline {
                 intent: *intent,
                 form: Form { numbers: *numbers, rendered: false },
                 tied: false,
@@ -422,8 +432,8 @@ fn inline_quota(kind: u8) -> InlineQuota {
     }
 }
 
-fn reply(wanted: bool) -> Reply {
-    if wanted { Reply::Wanted } else { Reply::None }
+fn reply(wants_reply: bool) -> Reply {
+    if wants_reply { Reply::Wanted } else { Reply::None }
 }
 
 /// HELLO, and then a valid frame for each request.
@@ -593,7 +603,7 @@ proptest! {
 
 /// Regression: a batch that wanted no reply got one.
 #[test]
-fn a_batch_that_wants_no_reply_is_performed_and_gets_none() {
+fn a_batch_that_wants_no_reply_is_applied_and_gets_none() {
     let service = service();
     let check = TestRequest::Inline(Intent::Charge, true, vec![(1, 0, 1)]);
     let batch = stream(&service, &[TestRequest::Batch(vec![check.clone()])]);
@@ -645,12 +655,12 @@ fn checks_after_the_error_that_closes_are_not_charged() {
     other.send(&stream(&service, &[check(1)]));
     let (_, hello_bytes) = next_frame(&other.out, ANSWER_BYTES_MAX).unwrap().unwrap();
     let (frame, _) = next_frame(&other.out[hello_bytes..], ANSWER_BYTES_MAX).unwrap().unwrap();
-    let Ok(Response::Check(answer)) = Response::decode(&frame.message()) else {
+    let Ok(Response::Check(response_future)) = Response::decode(&frame.message()) else {
         panic!("not a reply to a check")
     };
-    assert_eq!(answer.terse.decision, Decision::Allow);
-    let numbers = answer.numbers.unwrap();
-    assert_eq!(numbers.limits.iter().next().unwrap().remaining, 4);
+    assert_eq!(response_future.terse.decision, Decision::Allow);
+    let throttle_params = response_future.numbers.unwrap();
+    assert_eq!(throttle_params.limits.iter().next().unwrap().remaining, 4);
 }
 
 /// Sends `request` and passes the first reply to `read`.
@@ -691,11 +701,11 @@ fn check_once(
         limits: List::from(&limits),
     };
     reply_to(client, &Request::CheckInline(check), |response| match response {
-        Response::Check(answer) => {
-            let numbers = answer.numbers.unwrap();
-            let remaining = numbers.limits.iter().next().unwrap().remaining;
-            let allowed = answer.terse.decision == Decision::Allow;
-            (allowed, remaining, answer.permit.map(|permit| permit.id))
+        Response::Check(response_future) => {
+            let throttle_params = response_future.numbers.unwrap();
+            let remaining = throttle_params.limits.iter().next().unwrap().remaining;
+            let allowed = response_future.terse.decision == Decision::Allow;
+            (allowed, remaining, response_future.permit.map(|permit| permit.id))
         }
         other => panic!("{other:?}"),
     })
@@ -783,11 +793,11 @@ fn check_tied(client: &mut TestClient, id: RequestId) -> (bool, Vec<u64>, Option
         limits: List::from(&limits),
     };
     reply_to(client, &Request::CheckInline(check), |response| match response {
-        Response::Check(answer) => {
-            let numbers = answer.numbers.unwrap();
-            let remaining = numbers.limits.iter().map(|limit| limit.remaining).collect();
-            let allowed = answer.terse.decision == Decision::Allow;
-            (allowed, remaining, answer.permit.map(|permit| permit.id))
+        Response::Check(response_future) => {
+            let throttle_params = response_future.numbers.unwrap();
+            let remaining = throttle_params.limits.iter().map(|limit| limit.remaining).collect();
+            let allowed = response_future.terse.decision == Decision::Allow;
+            (allowed, remaining, response_future.permit.map(|permit| permit.id))
         }
         other => panic!("{other:?}"),
     })
@@ -874,7 +884,7 @@ fn an_unknown_session_is_an_error_even_if_the_limits_fail_open() {
     let values: [Option<&[u8]>; 4] = [Some(b"GET"), Some(b"/"), Some(b"t"), Some(b"u")];
     let loaded = service.loaded();
     for (api, class) in HANDLES {
-        let handle = loaded.policy.handle_of(api, class).unwrap();
+        let handle = loaded.policy.find_handle(api, class).unwrap();
         let slots = handle.slots().len().min(values.len());
         let check = Check {
             intent: Intent::Charge,
@@ -896,14 +906,14 @@ fn an_unknown_session_is_an_error_even_if_the_limits_fail_open() {
         let again: Vec<_> = (0..2)
             .map(|_| {
                 reply_to(&mut client, &Request::Check(Check { id, ..check }), |response| {
-                    let Response::Check(answer) = response else { panic!("{response:?}") };
-                    let numbers = answer.numbers.unwrap();
+                    let Response::Check(response_future) = response else { panic!("{response:?}") };
+                    let throttle_params = response_future.numbers.unwrap();
                     let remaining: Vec<u64> =
-                        numbers.limits.iter().map(|limit| limit.remaining).collect();
+                        throttle_params.limits.iter().map(|limit| limit.remaining).collect();
                     (
-                        answer.terse.decision,
+                        response_future.terse.decision,
                         remaining,
-                        answer.rendered.unwrap().body.map(<[u8]>::to_vec),
+                        response_future.rendered.unwrap().body.map(<[u8]>::to_vec),
                     )
                 })
             })
@@ -922,7 +932,7 @@ fn a_check_that_may_forget_its_id_is_charged_once_by_the_log() {
         let mut client = TestClient::new(&service);
         client.send(&hello());
         let (session, loaded) = (open_session(&mut client), service.loaded());
-        let handle = loaded.policy.handle_of("narrow", Some("all")).unwrap();
+        let handle = loaded.policy.find_handle("narrow", Some("all")).unwrap();
         let values = [Some(&b"t"[..])];
         let check = |sequence| Check {
             intent: Intent::Charge,
@@ -937,9 +947,9 @@ fn a_check_that_may_forget_its_id_is_charged_once_by_the_log() {
             values: Sparse::from(&values[..]),
         };
         let remaining = |response: Response<'_>| {
-            let Response::Check(answer) = response else { panic!("{response:?}") };
-            assert!(!answer.terse.provenance.is_from_memory());
-            answer.numbers.unwrap().limits.iter().next().unwrap().remaining
+            let Response::Check(response_future) = response else { panic!("{response:?}") };
+            assert!(!response_future.terse.provenance.is_from_memory());
+            response_future.numbers.unwrap().limits.iter().next().unwrap().remaining
         };
         for (sequence, left) in [(1, 2), (5_000_000_000, 1)] {
             let (mut first, before) = (Vec::new(), client.out.len());
@@ -962,8 +972,12 @@ fn client_with_tied(service: &Arc<Service>, permits: usize) -> TestClient {
     let charge = [Charge::new(key, quota, 1, LimitId::INLINE)];
     let (table, mut readings) = (service.state().table(), Vec::new());
     for _ in 0..permits {
-        let decision = table.pin().check(&charge, &mut Stamp::new(moment), &mut readings).unwrap();
-        client.session.tied.push(TiedPermit { permit: decision.permit.unwrap().id, id: None });
+        let decision =
+            table.pin().check(&charge, &mut DecisionClock::new(moment), &mut readings).unwrap();
+        client
+            .session
+            .tied_permits
+            .push(TiedPermit { permit: decision.permit.unwrap().id, id: None });
     }
     client
 }
@@ -999,7 +1013,9 @@ fn allowed_or_code(out: &[u8]) -> Vec<Result<bool, Code>> {
     let (mut rest, mut answers) = (out, Vec::new());
     while let Some((frame, bytes)) = next_frame(rest, ANSWER_BYTES_MAX).unwrap() {
         answers.push(match Response::decode(&frame.message()).unwrap() {
-            Response::Check(answer) => Ok(answer.terse.decision == Decision::Allow),
+            Response::Check(response_future) => {
+                Ok(response_future.terse.decision == Decision::Allow)
+            }
             Response::Error(error) => Err(error.code),
             other => panic!("{other:?}"),
         });
@@ -1025,8 +1041,8 @@ fn a_refused_request_does_not_take_the_outcome_of_the_next() {
     assert_eq!(log.commands(), 1);
     // The tied permits are released meanwhile. There is room now, but the first was refused before.
     let table = service.state().table();
-    for tied in &client.session.tied {
-        table.pin().release(tied.permit, &mut Stamp::new(moment));
+    for tied_permits in &client.session.tied_permits {
+        table.pin().release(tied_permits.permit, &mut DecisionClock::new(moment));
     }
     log.resume();
     client.finish_wait();
@@ -1060,7 +1076,7 @@ fn a_deadline_applies_to_its_own_request_only() {
     assert_eq!(allowed_or_code(&client.out), [Ok(true), Ok(true), late, Ok(true), Ok(true), late]);
     assert_eq!(log.commands(), 4, "a late check was charged");
     // Regression: each deadline had a group of its own, and waited for the one before.
-    assert_eq!(log.groups(), 1);
+    assert_eq!(log.batches(), 1);
 }
 
 /// Regression: only a deadline of 0 ever passed. A check with 50 ms was charged although the
@@ -1099,8 +1115,8 @@ fn answers_say_what_the_client_can_do() {
     let mut client = TestClient::new(&service);
     client.send(&hello());
     let loaded = service.loaded_arc();
-    let handle = loaded.policy.handle_of("a", Some("all")).unwrap();
-    let mut ask = |team: &'static [u8], tier: &'static [u8], read: &dyn Fn(Response<'_>)| {
+    let handle = loaded.policy.find_handle("a", Some("all")).unwrap();
+    let mut send = |team: &'static [u8], tier: &'static [u8], read: &dyn Fn(Response<'_>)| {
         let mut values = vec![None; handle.slots().len()];
         values[handle.slot("team").unwrap()] = Some(team);
         values[handle.slot("tier").unwrap()] = Some(tier);
@@ -1118,11 +1134,14 @@ fn answers_say_what_the_client_can_do() {
         };
         reply_to(&mut client, &Request::Check(check), read);
     };
-    ask(b"gone", b"free", &|response| {
-        let Response::Check(answer) = response else { panic!("{response:?}") };
-        assert_eq!((answer.terse.decision, answer.terse.retry), (Decision::Deny, Retry::Never));
+    send(b"gone", b"free", &|response| {
+        let Response::Check(response_future) = response else { panic!("{response:?}") };
+        assert_eq!(
+            (response_future.terse.decision, response_future.terse.retry),
+            (Decision::Deny, Retry::Never)
+        );
     });
-    ask(b"t", b"gold", &|response| {
+    send(b"t", b"gold", &|response| {
         let Response::Error(error) = response else { panic!("{response:?}") };
         let detail = Detail::Attribute { limit: "team", attribute: "tier", found: Some(b"gold") };
         assert_eq!((error.code, error.detail), (Code::BadAttribute, detail));
@@ -1162,7 +1181,7 @@ fn a_waiting_check_is_resolved_again_if_the_policy_changes() {
         client.out.clear();
         log.pause();
         let loaded = service.loaded_arc();
-        let handle = loaded.policy.handle_of("a", Some("all")).unwrap();
+        let handle = loaded.policy.find_handle("a", Some("all")).unwrap();
         let values: Vec<Option<&[u8]>> = vec![Some(b"t"); handle.slots().len()];
         let check = Check {
             intent: Intent::Charge,
@@ -1190,7 +1209,7 @@ fn a_waiting_check_is_resolved_again_if_the_policy_changes() {
 #[tokio::test]
 async fn permits_granted_after_the_connection_closed_are_released() {
     let service = service();
-    service.clock().follow(moment());
+    service.clock().sync_to_entry(moment());
     let log = Log::decides_for(&service);
     let mut client = TestClient::new(&service);
     client.send(&hello());
@@ -1200,10 +1219,10 @@ async fn permits_granted_after_the_connection_closed_are_released() {
     inline_check(CONCURRENT, false, 2, &mut input);
     inline_check_within(Some(1 << 40), CONCURRENT, false, 3, &mut input);
     client.send(&input);
-    assert_eq!((log.groups(), log.commands()), (1, 3));
+    assert_eq!((log.batches(), log.commands()), (1, 3));
     drop(client);
     log.resume();
-    while log.groups() < 2 {
+    while log.batches() < 2 {
         tokio::task::yield_now().await;
     }
     assert_eq!(log.commands(), 3 + 3);
@@ -1211,13 +1230,14 @@ async fn permits_granted_after_the_connection_closed_are_released() {
     let key = service.inline().concurrent.key_of_one(b"k");
     let charge = [Charge::new(key, quota, 9, LimitId::INLINE)];
     let (table, now) = (service.state().table(), service.now());
-    let peeked = table.pin().peek(&charge, &mut Stamp::new(|| now), &mut Vec::new()).unwrap();
+    let peeked =
+        table.pin().peek(&charge, &mut DecisionClock::new(|| now), &mut Vec::new()).unwrap();
     assert_eq!(peeked.verdict, Verdict::Allow);
 }
 
 /// Regression: invalid checks took room for tied permits from the valid ones after them.
 #[test]
-fn an_invalid_check_takes_no_room_for_tied_permits() {
+fn an_invalid_check_takes_no_capacity_for_tied_permits() {
     let service = service_for(10_000);
     let mut client = client_with_tied(&service, TIED_PERMITS_MAX - 1);
     let mut input = Vec::new();
@@ -1228,31 +1248,32 @@ fn an_invalid_check_takes_no_room_for_tied_permits() {
     client.send(&input);
     let answers = allowed_or_code(&client.out);
     assert!(matches!(answers[..], [Err(_), Ok(true), Err(Code::Overloaded)]), "{answers:?}");
-    assert_eq!(client.session.tied.len(), TIED_PERMITS_MAX);
+    assert_eq!(client.session.tied_permits.len(), TIED_PERMITS_MAX);
 }
 
 /// While others at a client's address guess tokens, the answer to its own waits. If the requests
 /// behind it were performed meanwhile, whoever guesses could see that sooner than the answer.
 #[test]
-fn nothing_is_performed_before_a_token_is_answered() {
+fn nothing_is_applied_before_a_token_is_answered() {
     const TOKEN: &[u8] = b"0123456789abcdef";
     let principal = Principal {
         name: "gateway".into(),
-        token: Some(digest(TOKEN)),
-        rights: Rights::ALL,
+        token: Some(sha256(TOKEN)),
+        permissions: Permissions::ALL,
         apis: Box::default(),
     };
-    let port_access = PortAccess::new(None, true, Rights::NONE, [principal].into_iter().collect());
+    let port_access =
+        PortAccess::new(None, true, Permissions::NONE, [principal].into_iter().collect());
     let address = crate::endpoints::Peer::Tcp([10, 0, 0, 1].into());
     let mut session = Session::new(Client::new(Arc::new(port_access), address, None));
     let mut workspace = Workspace::new(Decider::new(Protocol::Binary, service()));
-    workspace.decider.token_pause(address.ip(), ShownToken::Wrong);
+    workspace.decider.auth_delay(address.ip(), TokenValidity::Invalid);
     let mut input = hello_with(TOKEN);
     encode(&Request::Ping(Ping { payload: b"" }), 2, &mut input);
-    let (stamp, mut out) = (&mut Stamp::new(moment), Vec::new());
-    let first = session.handle_bytes(&mut workspace, stamp, &input, &mut out);
-    assert!(first.frames == 1 && first.more && session.take_pause().is_some());
+    let (decision_clock, mut out) = (&mut DecisionClock::new(moment), Vec::new());
+    let first = session.handle_bytes(&mut workspace, decision_clock, &input, &mut out);
+    assert!(first.frames == 1 && first.has_more && session.take_auth_delay().is_some());
     let rest = &input[first.consumed..];
-    let second = session.handle_bytes(&mut workspace, stamp, rest, &mut out);
-    assert!(second.frames == 1 && !second.more && session.take_pause().is_none());
+    let second = session.handle_bytes(&mut workspace, decision_clock, rest, &mut out);
+    assert!(second.frames == 1 && !second.has_more && session.take_auth_delay().is_none());
 }

@@ -11,7 +11,7 @@ use tollkeeper_protocol::limits::{METERS_MAX, SLOTS_MAX};
 use super::error::RequestError;
 
 /// The costs of a check or report, one for each meter of the handle. Empty if it names none.
-pub(super) fn costs_of<'c>(
+pub(super) fn collect_costs<'c>(
     named: List<'_, u64>,
     handle: &Handle,
     costs: &'c mut [u64; METERS_MAX],
@@ -32,7 +32,10 @@ pub(super) fn costs_of<'c>(
     Ok(&costs[..max])
 }
 
-pub(super) fn minimums_of(named: List<'_, u64>, handle: &Handle) -> Result<Vec<u64>, RequestError> {
+pub(super) fn collect_minimums(
+    named: List<'_, u64>,
+    handle: &Handle,
+) -> Result<Vec<u64>, RequestError> {
     let found = named.len();
     let max = handle.meters().len();
     if found > max {
@@ -42,14 +45,14 @@ pub(super) fn minimums_of(named: List<'_, u64>, handle: &Handle) -> Result<Vec<u
 }
 
 /// Most handles have no more slots than this.
-const FEW_SLOTS: usize = 4;
+const INLINE_SLOTS: usize = 4;
 
 /// Passes the values to `take`, one for each slot of the handle.
 #[inline(always)]
 pub(super) fn with_values<'a, R>(
     handle: &Handle,
     sparse: &Sparse<'a>,
-    take: impl FnOnce(&[Option<&'a [u8]>]) -> R,
+    f: impl FnOnce(&[Option<&'a [u8]>]) -> R,
 ) -> Result<R, RequestError> {
     let slots = handle.slots().len();
     let presence = sparse.presence();
@@ -59,8 +62,8 @@ pub(super) fn with_values<'a, R>(
 
     // A small array is cheaper to clear than one for the most slots.
     let (mut few, mut all);
-    let values: &mut [_] = if slots <= FEW_SLOTS {
-        few = [None; FEW_SLOTS];
+    let values: &mut [_] = if slots <= INLINE_SLOTS {
+        few = [None; INLINE_SLOTS];
         &mut few[..slots]
     } else {
         all = [None; SLOTS_MAX];
@@ -72,5 +75,5 @@ pub(super) fn with_values<'a, R>(
             *to = Some(value);
         }
     }
-    Ok(take(values))
+    Ok(f(values))
 }

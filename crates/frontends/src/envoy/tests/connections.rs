@@ -164,8 +164,8 @@ fn a_permit_is_released_however_late_the_body_arrives() {
             .header("grpc-timeout", "1u");
         let (response, mut body) =
             client.send.send_request(request.body(()).unwrap(), false).unwrap();
-        let late_at = service.decider.now().after(Nanos::new(10_000_000));
-        while service.decider.now() < late_at {
+        let late_at = service.decider.cluster_time().after(Nanos::new(10_000_000));
+        while service.decider.cluster_time() < late_at {
             yield_now().await;
         }
         body.send_data(Bytes::from(frame(&release)), true).unwrap();
@@ -200,12 +200,12 @@ fn a_permit_is_released_although_the_call_was_given_up() {
         let reset = http2(3, 0, 1, &[0, 0, 0, 8]);
         let all = [b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", &settings[..], &call, &reset].concat();
         let _given_up = open(&service, LONG, &all).await;
-        let mut look = call_of_team("t");
-        look.descriptors[0].hits_addend = Some(UInt64Value { value: 0 });
+        let mut peek = call_of_team("t");
+        peek.descriptors[0].hits_addend = Some(UInt64Value { value: 0 });
         // Asks often, so that the other call is read meanwhile.
         let mut free = 0;
         for _ in 0..100 {
-            let (_, body) = client.call(SHOULD_RATE_LIMIT, "", &look).await;
+            let (_, body) = client.call(SHOULD_RATE_LIMIT, "", &peek).await;
             let answer: RateLimitResponse = decode(unframe(&body).unwrap()).unwrap();
             free = answer.statuses[0].limit_remaining;
         }
@@ -285,12 +285,12 @@ fn give_up_calls() -> (u32, u32) {
                 assert_eq!(client.call(SHOULD_RATE_LIMIT, "", &release).await.0, 0);
             }
         }
-        let mut look = call_of_team("t");
-        look.descriptors[0].hits_addend = Some(UInt64Value { value: 0 });
+        let mut peek = call_of_team("t");
+        peek.descriptors[0].hits_addend = Some(UInt64Value { value: 0 });
         // Asks often, so that the calls in progress finish meanwhile.
         let mut free = 0;
         for _ in 0..100 {
-            let (_, body) = client.call(SHOULD_RATE_LIMIT, "", &look).await;
+            let (_, body) = client.call(SHOULD_RATE_LIMIT, "", &peek).await;
             let answer: RateLimitResponse = decode(unframe(&body).unwrap()).unwrap();
             free = answer.statuses[0].limit_remaining;
         }

@@ -14,15 +14,19 @@ const USERS: &str =
     "limit.users = { per = ['user'], fixed = '1/day', align = 'first', missing = 'skip' }";
 
 impl TestClient {
-    fn send_with(&self, rights: Rights, descriptors: &[RateLimitDescriptor]) -> RateLimitResponse {
+    fn send_with(
+        &self,
+        permissions: Permissions,
+        descriptors: &[RateLimitDescriptor],
+    ) -> RateLimitResponse {
         let (domain, descriptors) = ("a".to_owned(), descriptors.to_vec());
         let call = RateLimitRequest { domain, descriptors, hits_addend: 0 };
-        self.send((session::SHOULD_RATE_LIMIT, rights, None), &call).unwrap()
+        self.send((session::SHOULD_RATE_LIMIT, permissions, None), &call).unwrap()
     }
 
     /// Whether each of three such calls passes.
     fn thrice(&self, descriptors: &[RateLimitDescriptor]) -> [bool; 3] {
-        [(); 3].map(|()| self.send_with(Rights::ALL, descriptors).overall_code == OK)
+        [(); 3].map(|()| self.send_with(Permissions::ALL, descriptors).overall_code == OK)
     }
 }
 
@@ -61,7 +65,7 @@ fn an_odd_descriptor_does_not_switch_off_another() {
     ] {
         for call in [[odd.clone(), user.clone()], [user.clone(), odd.clone()]] {
             let client = api(USERS);
-            let [first, second] = [(); 2].map(|()| client.send_with(Rights::CHECK, &call));
+            let [first, second] = [(); 2].map(|()| client.send_with(Permissions::CHECK, &call));
             assert_eq!(
                 (first.overall_code == OK, second.overall_code == OK),
                 (true, false),
@@ -120,7 +124,7 @@ fn a_call_with_more_limits_than_one_check_takes_is_decided() {
     }
     let client = api(USERS);
     client.thrice(&users(150..151));
-    let answer = client.send_with(Rights::ALL, &users(0..200));
+    let answer = client.send_with(Permissions::ALL, &users(0..200));
     let denied: Vec<usize> = (0..200).filter(|at| answer.statuses[*at].code != OK).collect();
     assert_eq!((answer.overall_code == OK, denied), (false, vec![150]));
 }
@@ -133,7 +137,7 @@ fn an_api_may_count_only_the_first_descriptor() {
     assert_eq!(api(limits).thrice(&call), [false; 3]);
     let client = api(&format!("envoy.descriptors = 'first'\n{limits}"));
     assert_eq!(client.thrice(&call), [true, true, false]);
-    assert_eq!(client.send_with(Rights::ALL, &call).statuses[1].code, OK);
+    assert_eq!(client.send_with(Permissions::ALL, &call).statuses[1].code, OK);
 }
 
 /// Regression: all of these were denied.

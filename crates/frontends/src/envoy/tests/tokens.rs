@@ -1,6 +1,6 @@
 //! Limits on tokens, as Envoy Gateway and Kuadrant ask for them.
 
-use tollkeeper_service::fuzz::wait;
+use tollkeeper_service::fuzz::block_on;
 
 use super::super::grpc::{self, CallError};
 use super::super::kuadrant;
@@ -38,24 +38,26 @@ impl TestClient {
     /// Sends a call on real time.
     pub(super) fn send<R: Message + Default>(
         &self,
-        (path, rights, late_at): (&str, Rights, Option<Timestamp>),
+        (path, permissions, late_at): (&str, Permissions, Option<Timestamp>),
         message: &impl Message,
     ) -> Result<R, CallError> {
-        let (access, from) = (Access::of_everybody(rights), Ipv4Addr::LOCALHOST.into());
+        let (access, from) = (Access::anonymous(permissions), Ipv4Addr::LOCALHOST.into());
         let body = frame(message).into();
-        let reply = wait(session::answer(&self.decider, &access, from, path, &body, late_at))?;
+        let reply =
+            block_on(session::dispatch(&self.decider, &access, from, path, &body, late_at))?;
         decode(unframe(&reply.body)?)
     }
 
     /// The units left after a call, or `None` if it is denied.
     fn left(&self, hits: u64, limit: Option<(u32, Unit)>) -> Option<u32> {
-        let how = (session::SHOULD_RATE_LIMIT, Rights::ALL, None);
+        let how = (session::SHOULD_RATE_LIMIT, Permissions::ALL, None);
         let response: RateLimitResponse = self.send(how, &charge(hits, limit)).unwrap();
         (response.overall_code == OK).then(|| response.statuses[0].limit_remaining)
     }
 
     fn kuadrant<R: Message + Default>(&self, method: &str, message: &impl Message) -> R {
-        self.send((&format!("{}{method}", kuadrant::SERVICE), Rights::ALL, None), message).unwrap()
+        self.send((&format!("{}{method}", kuadrant::SERVICE), Permissions::ALL, None), message)
+            .unwrap()
     }
 }
 
@@ -77,14 +79,14 @@ fn a_descriptor_brings_its_own_numbers_and_the_policy_makes_the_debt() {
 fn own_numbers_and_reports_need_their_rights() {
     let report = format!("{}Report", kuadrant::SERVICE);
     for (path, limit) in [(session::SHOULD_RATE_LIMIT, Some((500, Unit::Hour))), (&report, None)] {
-        let refused = client("").send::<()>((path, Rights::CHECK, None), &charge(1, limit));
+        let refused = client("").send::<()>((path, Permissions::CHECK, None), &charge(1, limit));
         assert_eq!(refused.unwrap_err().code, grpc::Code::PermissionDenied);
     }
 }
 
 #[test]
 fn tokens_that_were_used_are_charged_after_the_deadline() {
-    let late = (session::SHOULD_RATE_LIMIT, Rights::CHECK, Some(Timestamp::from_nanos(0)));
+    let late = (session::SHOULD_RATE_LIMIT, Permissions::CHECK, Some(Timestamp::from_nanos(0)));
     for (settings, left) in [(", charge = 'debt'", 70), ("", 100)] {
         let client = client(settings);
         let _ = client.send::<()>(late, &charge(30, None));
@@ -152,7 +154,7 @@ fn passes_with_tokens_afterwards(client: &TestClient, opening_cost: u64) -> usiz
 }
 
 fn due_warnings(client: &TestClient) -> Vec<String> {
-    client.decider.with(|decider| decider.service.monitor().look_for_api_alarms())
+    client.decider.with(|decider| decider.service.monitor().check_api_alarms())
 }
 
 #[test]

@@ -11,13 +11,13 @@ use std::sync::atomic::Ordering;
 
 use hyper::StatusCode;
 use hyper::body::Bytes;
+use tollkeeper_engine::batch::SubmitError;
 use tollkeeper_engine::decision::{Decision, Verdict};
-use tollkeeper_engine::group::Undecided;
 use tollkeeper_engine::quota::Kind;
-use tollkeeper_policy::{Handle, Identities, Policy, Rendered, Request, Rights, SlotUse};
-use tollkeeper_service::{AdviceTopic, Batch, Intent, ItemOutcome, Problem};
+use tollkeeper_policy::{Handle, Identities, Permissions, Policy, RenderedReply, Request, SlotUse};
+use tollkeeper_service::{AdviceTopic, CheckError, Intent, ItemOutcome, RequestBatch};
 
-use crate::http::checks::{answer_amendments, ask_for_report, check_ready, wants_ready};
+use crate::http::checks::{add_report_header, amendments_response, check_ready, requires_ready};
 use crate::http::headers::Headers;
 use crate::http::json::excerpt;
 use crate::http::permits::permit_id;
@@ -25,8 +25,8 @@ use crate::http::request::HttpRequest;
 use crate::http::response::{HttpError, HttpResponse, HttpResult};
 
 use super::ApiPort;
-use super::forwarded::{Advise, Value};
-use super::nginx::Nginx;
+use super::forwarded::{AdviceSink, Value};
+use super::nginx::NginxConfig;
 
 /// Header with the id of the permit that an allowed request has.
 const PERMIT_HEADER: &str = "x-toll-permit";
@@ -48,7 +48,7 @@ pub(super) struct ForwardedRequest<'p, 'r> {
 
 /// Whether a request is about one route.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Routes {
+pub(super) enum RouteSelection {
     /// The one that its method and path choose.
     One,
     /// All of them, so its method and path are left out.
@@ -57,40 +57,48 @@ pub(super) enum Routes {
 
 pub(super) async fn authorize(port: &ApiPort, request: HttpRequest) -> HttpResult {
     check_ready(port, &request)?;
-    let mut batch = Batch::new(&port.decider);
+    let mut batch = RequestBatch::new(&port.decider);
     let loaded = Arc::clone(batch.loaded());
     let named = parameters(&request);
     let for_nginx = named.strip_suffix("/nginx");
     let api = for_nginx.unwrap_or(named);
     let ForwardedRequest { handle, values, costs, error } =
-        read(port, &request, &loaded.policy, api, None, Routes::One)?;
-    let nginx = for_nginx.map(|_| Nginx::read(&request)).transpose()?;
+        parse_request(port, &request, &loaded.policy, api, None, RouteSelection::One)?;
+    let nginx = for_nginx.map(|_| NginxConfig::from_request(&request)).transpose()?;
     let values: Vec<Option<&[u8]>> = values.iter().map(Option::as_deref).collect();
-    let asked = Request { values: &values, costs: &costs };
+    let policy_request = Request { values: &values, costs: &costs };
     if let Some(error) = error {
         advise(port, AdviceTopic::Header, &|| error.report.message.escape_debug().to_string());
         let message = "a header that describes the request is missing, repeated or not valid";
         let error = HttpError::bad_request(&error.report.code, message);
-        return Ok(refuse(port, handle, &asked, &loaded.identities, error));
+        return Ok(bad_request_response(port, handle, &policy_request, &loaded.identities, error));
     }
 
-    let index = batch.check(handle, &asked, Intent::Charge);
+    let index = batch.check(handle, &policy_request, Intent::Charge);
     batch.decide_and_park(|| None).await;
     let (decision, problem) = match batch.item(index).outcome() {
-        ItemOutcome::Decided { decision, .. } => (Some(*decision), batch.item(index).local_allow()),
-        ItemOutcome::Failed(problem @ Problem::Resolve(error)) => {
-            if let Some(slot) = error.missing(handle).and_then(|name| handle.slot(name)) {
-                let text = || problem.describe(handle, |name| port.forwarded.how_to_send(name));
-                advise(port, AdviceTopic::Attribute(handle.slots()[slot].number), &text);
+        ItemOutcome::Decided { decision, .. } => {
+            (Some(*decision), batch.item(index).fallback_allow_cause())
+        }
+        ItemOutcome::Failed(problem @ CheckError::Resolve(error)) => {
+            if let Some(slot) = error.missing_attribute(handle).and_then(|name| handle.slot(name)) {
+                let text = || problem.describe(handle, |name| port.forwarded.attribute_hint(name));
+                advise(port, AdviceTopic::Attribute(handle.slots()[slot].metric_id), &text);
             }
             let error = HttpError::bad_request(problem.code(), error.describe(handle).to_string());
-            return Ok(refuse(port, handle, &asked, &loaded.identities, error));
+            return Ok(bad_request_response(
+                port,
+                handle,
+                &policy_request,
+                &loaded.identities,
+                error,
+            ));
         }
         ItemOutcome::Failed(problem) | ItemOutcome::FailedOpen(problem) => (None, Some(problem)),
         _ => (None, None),
     };
 
-    let mut rendered = Rendered::default();
+    let mut rendered = RenderedReply::default();
     if batch.render(index, &mut rendered).is_none() {
         let status = StatusCode::INTERNAL_SERVER_ERROR;
         return Err(HttpError::new(status, "INTERNAL", "the request was not decided"));
@@ -108,27 +116,31 @@ pub(super) async fn authorize(port: &ApiPort, request: HttpRequest) -> HttpResul
     if let Some(content_type) = rendered.content_type() {
         response.headers.set("content-type", content_type);
     }
-    append_own_headers(&mut response.headers, decision, problem);
-    ask_for_report(&mut response, Some(handle));
+    append_builtin_headers(&mut response.headers, decision, problem);
+    add_report_header(&mut response, Some(handle));
 
-    let advise: Advise<'_> = &|topic, text| advise(port, topic, text);
+    let advise: AdviceSink<'_> = &|topic, text| advise(port, topic, text);
     match nginx {
         Some(nginx) if response.status == StatusCode::OK => {
             nginx.allow(handle, &rendered, &mut response, advise);
         }
-        Some(_) => response.status = Nginx::denial_status(status, advise),
+        Some(_) => response.status = NginxConfig::denial_status(status, advise),
         None if response.status == StatusCode::OK => {}
         None => advise_on_permits(port, handle, &batch.item(index).outcome()),
     }
     Ok(response)
 }
 
-fn append_own_headers(headers: &mut Headers, decision: Option<Decision>, problem: Option<Problem>) {
+fn append_builtin_headers(
+    headers: &mut Headers,
+    decision: Option<Decision>,
+    error: Option<CheckError>,
+) {
     if let Some(permit) = decision.and_then(|decision| decision.permit) {
         headers.set(PERMIT_HEADER, permit.id.to_string());
     }
-    if let Some(problem) = problem {
-        headers.set(ERROR_HEADER, problem.code());
+    if let Some(error) = error {
+        headers.set(ERROR_HEADER, error.code());
     }
 }
 
@@ -170,13 +182,18 @@ fn status_for_proxy(
             }
         }
         // A proxy that wants a ready node would take this one for sick, and ask the next one.
-        _ if status.is_server_error() && wants_ready(request) => StatusCode::TOO_MANY_REQUESTS,
+        _ if status.is_server_error() && requires_ready(request) => StatusCode::TOO_MANY_REQUESTS,
         _ => status,
     }
 }
 
 /// Adds the policy's headers, whose names its compiler has checked.
-fn append_headers(port: &ApiPort, headers: &mut Headers, handle: &Handle, rendered: &Rendered) {
+fn append_headers(
+    port: &ApiPort,
+    headers: &mut Headers,
+    handle: &Handle,
+    rendered: &RenderedReply,
+) {
     for (name, value) in handle.headers(rendered) {
         if FRAMING.iter().any(|framing| name.eq_ignore_ascii_case(framing)) {
             let text = || {
@@ -193,7 +210,7 @@ fn append_headers(port: &ApiPort, headers: &mut Headers, handle: &Handle, render
 
 /// The answer to a request that does not fit the policy. The proxy passes it on to its client, so
 /// it has the policy's headers, and the error must have no advice for the operator.
-fn refuse(
+fn bad_request_response(
     port: &ApiPort,
     handle: &Handle,
     request: &Request<'_>,
@@ -201,9 +218,9 @@ fn refuse(
     error: HttpError,
 ) -> HttpResponse {
     port.decider.count_requests(0, 1);
-    let mut rendered = Rendered::default();
+    let mut rendered = RenderedReply::default();
     let mut response = error.into_response();
-    handle.render_misfit(request, identities, &mut rendered);
+    handle.render_bad_request(request, identities, &mut rendered);
     for (name, _) in handle.headers(&rendered) {
         response.headers.remove(name);
     }
@@ -212,7 +229,7 @@ fn refuse(
 }
 
 fn advise(port: &ApiPort, topic: AdviceTopic, text: &dyn Fn() -> String) {
-    let now = port.decider.now();
+    let now = port.decider.cluster_time();
     port.decider.with(|decider| decider.service.denials().advise(topic, now, text));
 }
 
@@ -220,11 +237,11 @@ fn advise(port: &ApiPort, topic: AdviceTopic, text: &dyn Fn() -> String) {
 /// that the parameter `permit` names.
 pub(super) async fn report(port: &ApiPort, request: HttpRequest) -> HttpResult {
     check_ready(port, &request)?;
-    let mut batch = Batch::new(&port.decider);
+    let mut batch = RequestBatch::new(&port.decider);
     let loaded = Arc::clone(batch.loaded());
     let (api, status) = api_and_status(parameters(&request))?;
     let ForwardedRequest { handle, values, costs, error } =
-        read(port, &request, &loaded.policy, api, status, Routes::One)?;
+        parse_request(port, &request, &loaded.policy, api, status, RouteSelection::One)?;
     let values: Vec<Option<&[u8]>> = values.iter().map(Option::as_deref).collect();
     if let Some(error) = error {
         return Err(error);
@@ -233,22 +250,24 @@ pub(super) async fn report(port: &ApiPort, request: HttpRequest) -> HttpResult {
     let mut items = vec![batch.report(handle, Request { values: &values, costs: &costs }, None)];
     // It comes after the report, so that the next owner of the permit finds the report counted.
     if let Some(permit) = request.parameter("permit").filter(|permit| !permit.is_empty()) {
-        request.may(Rights::PERMITS, handle)?;
+        request.authorize(Permissions::PERMITS, handle)?;
         port.has_releases.store(true, Ordering::Relaxed);
         let permit = permit_id(&String::from_utf8_lossy(&permit).into())?;
         items.push(request.access.release(&mut batch, permit));
     }
     batch.decide().await;
 
-    let mut answer = answer_amendments(&batch, handle, &items);
+    let mut answer = amendments_response(&batch, handle, &items);
     // After a 503 this proxy asks the next node, which would count the report again.
     if let Err(error) = &mut answer
         && error.status == StatusCode::SERVICE_UNAVAILABLE
-        && wants_ready(&request)
+        && requires_ready(&request)
         && may_be_counted(&batch.item(items[0]).outcome())
     {
         error.status = StatusCode::INTERNAL_SERVER_ERROR;
-        Problem::Undecided(Undecided::Unknown).code().clone_into(&mut error.report.code);
+        CheckError::Undecided(SubmitError::UnknownOutcome)
+            .code()
+            .clone_into(&mut error.report.code);
     }
     answer
 }
@@ -266,7 +285,8 @@ fn api_and_status(parameters: &str) -> Result<(&str, Option<&str>), HttpError> {
 fn may_be_counted(report: &ItemOutcome<'_>) -> bool {
     matches!(
         report,
-        ItemOutcome::Amended(..) | ItemOutcome::Failed(Problem::Undecided(Undecided::Unknown))
+        ItemOutcome::Amended(..)
+            | ItemOutcome::Failed(CheckError::Undecided(SubmitError::UnknownOutcome))
     )
 }
 
@@ -281,13 +301,13 @@ pub(super) fn parameters(request: &HttpRequest) -> &str {
 
 /// Reads a request from the headers of a trusted proxy. `status` replaces the header with that
 /// attribute, which the proxy's client may have sent.
-pub(super) fn read<'p, 'r>(
+pub(super) fn parse_request<'p, 'r>(
     port: &ApiPort,
     request: &'r HttpRequest,
     policy: &'p Policy,
     api: &str,
     status: Option<&'r str>,
-    routes: Routes,
+    route_selection: RouteSelection,
 ) -> Result<ForwardedRequest<'p, 'r>, HttpError> {
     let HttpRequest { head, peer, .. } = request;
     if !port.forwarded.trusts(*peer) {
@@ -300,15 +320,19 @@ pub(super) fn read<'p, 'r>(
     }
 
     let handle = find_api(policy, head.uri.path(), api)?;
-    request.may(Rights::CHECK, handle)?;
+    request.authorize(Permissions::CHECK, handle)?;
 
     let status = status.and_then(|status| Some((handle.slot("status")?, status.as_bytes())));
-    let advise: Advise<'_> = &|topic, text| advise(port, topic, text);
+    let advise: AdviceSink<'_> = &|topic, text| advise(port, topic, text);
     let mut error = None;
     let found = port.forwarded.values(handle, &head.headers, *peer, advise);
     let values = found.enumerate().map(|(slot, value)| match (status, value) {
         (Some((status_slot, status)), _) if status_slot == slot => Some(status.into()),
-        _ if routes == Routes::All && handle.slots()[slot].slot_use == SlotUse::Route => None,
+        _ if route_selection == RouteSelection::All
+            && handle.slots()[slot].slot_use == SlotUse::Route =>
+        {
+            None
+        }
         (_, Ok(value)) => value,
         (_, Err(found)) => {
             error.get_or_insert(found);
@@ -331,7 +355,7 @@ fn find_api<'p>(policy: &'p Policy, path: &str, named: &str) -> Result<&'p Handl
         "" => known.next().filter(|_| known.next().is_none()).unwrap_or(named),
         _ => named,
     };
-    policy.handle_of(api, None).ok_or_else(|| {
+    policy.find_handle(api, None).ok_or_else(|| {
         let known = policy.apis().collect::<Vec<_>>().join(", ");
         let message = match excerpt(api).as_str() {
             "" => format!("ask {}/API, where API is one of {known}", path.trim_end_matches('/')),

@@ -19,7 +19,7 @@ use tollkeeper_service::AdviceTopic;
 use tollkeeper_service::observe::activity::ForwardAuth;
 
 use crate::endpoints::Peer;
-use crate::http::headers::{Headers, text_of};
+use crate::http::headers::{Headers, ascii_str};
 use crate::http::json::excerpt;
 use crate::http::response::HttpError;
 
@@ -37,14 +37,14 @@ const FORWARDED_FOR: &str = "x-forwarded-for";
 const FORWARDED_HOST: &str = "x-forwarded-host";
 
 /// Takes advice for the operator. The text is made only if it is logged.
-pub(super) type Advise<'a> = &'a dyn Fn(AdviceTopic, &dyn Fn() -> String);
+pub(super) type AdviceSink<'a> = &'a dyn Fn(AdviceTopic, &dyn Fn() -> String);
 
 /// The value of an attribute. Most are borrowed from a header.
 pub(super) type Value<'h> = Option<Cow<'h, [u8]>>;
 
 /// Which proxies are trusted, and in which headers they describe a request.
 #[derive(Clone, Debug, Default)]
-pub struct Forwarded {
+pub struct ForwardedConfig {
     trusted: TrustedProxies,
     method: Option<String>,
     uri: Option<String>,
@@ -53,7 +53,7 @@ pub struct Forwarded {
     attributes: Vec<(String, String)>,
     /// `X-Toll-` if each other attribute has a header whose name is this and its own.
     prefix: Option<String>,
-    watched: Arc<ForwardAuth>,
+    diagnostics: Arc<ForwardAuth>,
 }
 
 /// What is wrong with the settings `http-trusted` and `http-headers`.
@@ -75,7 +75,7 @@ pub enum ForwardedError {
     Header(String),
 }
 
-impl Forwarded {
+impl ForwardedConfig {
     /// Reads the settings. `trusted` has addresses and networks. `headers` has entries
     /// `what=Header`, where `what` is `method`, `uri`, `ip`, `cost`, `cost.METER` or the name of an
     /// attribute. It may also have one entry such as `X-Toll-*`, for all other attributes and
@@ -102,11 +102,11 @@ impl Forwarded {
             }
 
             let pair = entry.split_once('=');
-            let pair = pair.and_then(|(what, header)| Some((what.trim(), header_name(header)?)));
-            let Some((what, header)) = pair.filter(|(what, _)| !what.is_empty()) else {
+            let pair = pair.and_then(|(field, header)| Some((field.trim(), header_name(header)?)));
+            let Some((field, header)) = pair.filter(|(field, _)| !field.is_empty()) else {
                 return Err(ForwardedError::Header(entry.clone()));
             };
-            match what {
+            match field {
                 "method" => forwarded.method = Some(header),
                 "uri" => forwarded.uri = Some(header),
                 "ip" => forwarded.ip = Some(header),
@@ -115,13 +115,13 @@ impl Forwarded {
         }
 
         let Self { trusted, attributes, prefix, .. } = forwarded.clone();
-        forwarded.watched = Arc::new(ForwardAuth::new(trusted, attributes, prefix));
+        forwarded.diagnostics = Arc::new(ForwardAuth::new(trusted, attributes, prefix));
         Ok(forwarded)
     }
 
     /// What the service needs to find mistakes in these settings.
-    pub fn watched(&self) -> Arc<ForwardAuth> {
-        Arc::clone(&self.watched)
+    pub fn diagnostics(&self) -> Arc<ForwardAuth> {
+        Arc::clone(&self.diagnostics)
     }
 
     /// On a Unix socket, the permissions of its file say whom the operator trusts.
@@ -135,9 +135,9 @@ impl Forwarded {
         handle: &Handle,
         headers: &'h Headers,
         peer: Peer,
-        advise: Advise<'_>,
+        advise: AdviceSink<'_>,
     ) -> impl Iterator<Item = Result<Value<'h>, HttpError>> {
-        self.watched.note_request(handle);
+        self.diagnostics.record_request(handle);
         handle.slots().iter().enumerate().map(move |(index, slot)| {
             Ok(match (slot.slot_use, &*slot.name) {
                 (SlotUse::Route, "method") => Some(
@@ -148,7 +148,7 @@ impl Forwarded {
                     let same = |a: &[u8], b: &[u8]| is_same_target(handle, a, b);
                     Some(self.method_or_uri("uri", headers, &self.uri, &URI, same)?.into())
                 }
-                (_, "ip") => Some(self.address(headers, peer, advise).into()),
+                (_, "ip") => Some(self.ip_attribute(headers, peer, advise).into()),
                 _ if let Some(Origin::Header(name)) = handle.slots().origin(index) => {
                     declared_header(name, headers).map(Cow::Borrowed)
                 }
@@ -180,7 +180,7 @@ impl Forwarded {
     fn carrier<'h>(&self, name: &str, headers: &'h Headers) -> Value<'h> {
         let (usual, separator) = carrier_header(name)?;
         let named = self.attributes.iter().find(|(known, _)| known == name);
-        let lines = headers.all(named.map_or(usual, |(_, header)| header));
+        let lines = headers.get_all(named.map_or(usual, |(_, header)| header));
         let lines = lines.map(Cow::Borrowed);
         lines.reduce(|mut all, line| {
             all.to_mut().push(separator);
@@ -194,7 +194,7 @@ impl Forwarded {
     /// client may have sent one to evade a limit, so that is an error.
     fn method_or_uri<'h>(
         &self,
-        what: &str,
+        attribute: &str,
         headers: &'h Headers,
         named: &Option<String>,
         usual: &[&str],
@@ -204,12 +204,12 @@ impl Forwarded {
         let names = named.as_ref().map_or(usual, core::slice::from_ref);
         let mut found: Option<(&str, &[u8])> = None;
         for name in names {
-            let Some(value) = single(headers, name)? else { continue };
+            let Some(value) = single_header(headers, name)? else { continue };
             match found {
                 Some((first, known)) if known != value && !means_the_same(known, value) => {
                     let message = format!(
                         "the headers `{first}` and `{name}` differ: have the proxy remove one, or \
-                         start the daemon with --http-headers {what}=HEADER"
+                         start the daemon with --http-headers {attribute}=HEADER"
                     );
                     return Err(HttpError::bad_request("BAD_REQUEST", message));
                 }
@@ -223,18 +223,18 @@ impl Forwarded {
 
         let names = names.join(", ");
         let message =
-            format!("the request's {what} is missing; send it in one of the headers {names}");
+            format!("the request's {attribute} is missing; send it in one of the headers {names}");
         Err(HttpError::bad_request("BAD_REQUEST", message))
     }
 
     /// How a proxy can send an attribute, for people.
-    pub(super) fn how_to_send(&self, attribute: &str) -> String {
+    pub(super) fn attribute_hint(&self, attribute: &str) -> String {
         let named = self.attributes.iter().find(|(known, _)| known == attribute);
         let header = match (named, &self.prefix) {
             (Some((_, header)), _) => capitalized(header),
             (None, Some(prefix)) => capitalized(&with_prefix(prefix, attribute)),
             (None, None) => {
-                let header = header_of(attribute);
+                let header = default_header_for(attribute);
                 return format!(
                     "give `attribute.{attribute}` a `header` in the policy, or start the server with \
                      --http-headers {attribute}={header}, and have the proxy set this header"
@@ -247,13 +247,14 @@ impl Forwarded {
     /// The value of the header that the settings name for an attribute or a cost.
     fn header<'h>(&self, name: &str, headers: &'h Headers) -> Result<Option<&'h [u8]>, HttpError> {
         if let Some((_, header)) = self.attributes.iter().find(|(known, _)| known == name) {
-            return single(headers, header);
+            return single_header(headers, header);
         }
         let Some(prefix) = &self.prefix else { return Ok(None) };
         // To search the names costs less than to build the one that is wanted.
         let length = prefix.len() + name.len();
-        let values = headers.all_where(length, |header| is_with_prefix(header, prefix, name));
-        only(values, || with_prefix(prefix, name).to_ascii_lowercase())
+        let values =
+            headers.get_all_matching(length, |header| matches_prefixed(header, prefix, name));
+        at_most_one(values, || with_prefix(prefix, name).to_ascii_lowercase())
     }
 
     /// The costs of a request, in the order in which the handle expects them. Empty if no header
@@ -271,7 +272,7 @@ impl Forwarded {
             };
 
             let Some(value) = self.header(&name, headers)? else { continue };
-            let cost = text_of(value).and_then(|text| text.trim().parse().ok());
+            let cost = ascii_str(value).and_then(|text| text.trim().parse().ok());
             let Some(cost) = cost.filter(|cost| *cost <= UNITS_MAX) else {
                 let found = excerpt(&String::from_utf8_lossy(value));
                 let allowed = format!("a whole number from 0 to {UNITS_MAX}");
@@ -288,7 +289,7 @@ impl Forwarded {
     }
 
     /// The value of `ip`. If the header is unreadable, the policy says whether that matters.
-    fn address(&self, headers: &Headers, peer: Peer, advise: Advise<'_>) -> Vec<u8> {
+    fn ip_attribute(&self, headers: &Headers, peer: Peer, advise: AdviceSink<'_>) -> Vec<u8> {
         let name = self.ip.as_deref().unwrap_or(FORWARDED_FOR);
         if headers.get(name).is_none() {
             advise(AdviceTopic::NoAddress, &|| {
@@ -301,7 +302,7 @@ impl Forwarded {
             });
         }
 
-        let Some(client) = self.client(headers, peer) else {
+        let Some(client) = self.client_ip(headers, peer) else {
             advise(AdviceTopic::BadAddress, &|| {
                 format!(
                     "the header `{}` has an entry that is not an address: have the proxy {} append \
@@ -317,17 +318,17 @@ impl Forwarded {
 
     /// The client's address, or `None` if it is unreadable. Without the header, the peer is the
     /// client.
-    fn client(&self, headers: &Headers, peer: Peer) -> Option<IpAddr> {
+    fn client_ip(&self, headers: &Headers, peer: Peer) -> Option<IpAddr> {
         let name = self.ip.as_deref().unwrap_or(FORWARDED_FOR);
         let syntax = if name == "forwarded" { HopSyntax::Elements } else { HopSyntax::Addresses };
-        let lines = headers.all(name).rev();
+        let lines = headers.get_all(name).rev();
         let mut hops = lines.flat_map(|line| syntax.hops(line));
         let client = self.trusted.client(peer.ip(), &mut hops)?;
 
         // If another address stands before the client's, the supposed client may be a balancer that
         // nobody has named as trusted. The service watches for that mistake.
         if let Some(Some(origin)) = hops.next() {
-            self.watched.note_relay(client, origin);
+            self.diagnostics.record_relay(client, origin);
         }
         Some(client)
     }
@@ -354,7 +355,8 @@ fn declared_header<'h>(name: &str, headers: &'h Headers) -> Option<&'h [u8]> {
         |other: &[u8]| other.iter().copied().map(unified).eq(name.bytes().map(unified));
 
     let exact = headers.get(name);
-    let is_clear = headers.all_where(name.len(), is_spelling).all(|value| Some(value) == exact);
+    let is_clear =
+        headers.get_all_matching(name.len(), is_spelling).all(|value| Some(value) == exact);
     if is_clear { exact } else { Some(AMBIGUOUS_VALUE) }
 }
 
@@ -369,7 +371,7 @@ fn carrier_header(carrier: &str) -> Option<(&'static str, u8)> {
 }
 
 /// The usual header for an attribute, for people: `X-Toll-Team`.
-pub fn header_of(attribute: &str) -> String {
+pub fn default_header_for(attribute: &str) -> String {
     match attribute {
         _ if CARRIERS.contains(&attribute) => {
             capitalized(carrier_header(attribute).map_or("x-forwarded-uri", |(name, ..)| name))
@@ -386,13 +388,13 @@ fn with_prefix(prefix: &str, name: &str) -> String {
 }
 
 /// Whether a header's name is what [`with_prefix`] gives, in any case.
-fn is_with_prefix(header: &[u8], prefix: &str, name: &str) -> bool {
+fn matches_prefixed(header: &[u8], prefix: &str, name: &str) -> bool {
     let in_header = |byte: u8| match byte {
         b'_' | b'.' => b'-',
         _ => byte.to_ascii_lowercase(),
     };
-    let wanted = prefix.bytes().chain(name.bytes().map(in_header));
-    header.iter().map(u8::to_ascii_lowercase).eq(wanted)
+    let expected = prefix.bytes().chain(name.bytes().map(in_header));
+    header.iter().map(u8::to_ascii_lowercase).eq(expected)
 }
 
 fn capitalized(header: &str) -> String {
@@ -407,21 +409,21 @@ fn capitalized_word(word: &str) -> String {
 /// The value of a header. A header that appears twice is an error, because nobody can know which
 /// one the proxy set.
 #[inline]
-fn single<'h>(headers: &'h Headers, name: &str) -> Result<Option<&'h [u8]>, HttpError> {
-    only(headers.all(name), || name.to_owned())
+fn single_header<'h>(headers: &'h Headers, name: &str) -> Result<Option<&'h [u8]>, HttpError> {
+    at_most_one(headers.get_all(name), || name.to_owned())
 }
 
 #[inline]
-fn only<'h>(
+fn at_most_one<'h>(
     mut values: impl Iterator<Item = &'h [u8]>,
     name: impl FnOnce() -> String,
 ) -> Result<Option<&'h [u8]>, HttpError> {
     let Some(value) = values.next() else { return Ok(None) };
-    if values.next().is_some() { Err(repeated(&name())) } else { Ok(Some(value)) }
+    if values.next().is_some() { Err(duplicate_header_error(&name())) } else { Ok(Some(value)) }
 }
 
 #[cold]
-fn repeated(name: &str) -> HttpError {
+fn duplicate_header_error(name: &str) -> HttpError {
     let message = format!("header `{name}` must appear once, but appears several times");
     HttpError::bad_request("BAD_ATTRIBUTE", message)
 }
@@ -443,8 +445,8 @@ mod tests {
     fn client(trusted: &[&str], addresses: &[&str]) -> Option<String> {
         let trusted: Vec<String> = trusted.iter().map(|text| (*text).to_owned()).collect();
         let lines: Vec<_> = addresses.iter().map(|text| ("x-forwarded-for", *text)).collect();
-        let forwarded = Forwarded::parse(&trusted, &[]).unwrap();
-        let found = forwarded.client(&headers(&lines), Peer::Tcp([10, 0, 0, 1].into()));
+        let forwarded = ForwardedConfig::parse(&trusted, &[]).unwrap();
+        let found = forwarded.client_ip(&headers(&lines), Peer::Tcp([10, 0, 0, 1].into()));
         found.map(|address| address.to_string())
     }
 
@@ -471,8 +473,13 @@ mod tests {
     fn a_client_cannot_name_another_path_than_the_proxy() {
         let uri = |pairs: &[(&str, &str)]| {
             let headers = headers(pairs);
-            let found =
-                Forwarded::default().method_or_uri("uri", &headers, &None, &URI, is_same_path);
+            let found = ForwardedConfig::default().method_or_uri(
+                "uri",
+                &headers,
+                &None,
+                &URI,
+                is_same_path,
+            );
             found.map(<[u8]>::to_vec).map_err(|error| error.report.message)
         };
         let original = ("x-original-uri", "/v1/images?size=1");
@@ -491,7 +498,7 @@ mod tests {
     fn a_client_cannot_name_another_method_than_the_proxy() {
         let both = headers(&[("x-original-method", "POST"), ("x-forwarded-method", "POST?")]);
         assert!(
-            Forwarded::default()
+            ForwardedConfig::default()
                 .method_or_uri("method", &both, &None, &METHOD, |_, _| false)
                 .is_err()
         );
@@ -503,9 +510,9 @@ mod tests {
                     p = { fixed = '9/min', meter = 'query_points' }\n\
                     t = { fixed = '9/min', meter = 'tokens' }\n";
         let policy = Policy::compile(&[Source { name: "p", text }], &Seed::new([7; 16])).unwrap();
-        let handle = policy.handle_of("a", None).unwrap();
+        let handle = policy.find_handle("a", None).unwrap();
         let forwarded =
-            Forwarded::parse(&[], &["cost.tokens=X-Tokens", "X-Toll-*"].map(str::to_owned))
+            ForwardedConfig::parse(&[], &["cost.tokens=X-Tokens", "X-Toll-*"].map(str::to_owned))
                 .unwrap();
         let costs = |pairs: &[(&str, &str)]| {
             let found = forwarded.costs(handle, &headers(pairs));
@@ -519,7 +526,7 @@ mod tests {
         // The settings name another header for tokens.
         assert_eq!(costs(&[("x-toll-cost-tokens", "9")]), Ok(vec![]));
         // Regression: this spelling was accepted, and each request then cost 1.
-        let spelled = Forwarded::parse(&[], &["cost.requests=X-C".to_owned()]).unwrap();
+        let spelled = ForwardedConfig::parse(&[], &["cost.requests=X-C".to_owned()]).unwrap();
         assert_eq!(spelled.costs(handle, &headers(&[("x-c", "7")])).ok(), Some(vec![7, 0, 0]));
         for wrong in ["", "-1", "1.5", "9007199254740993"] {
             let error = costs(&[("x-toll-cost", wrong)]).unwrap_err();
@@ -531,9 +538,9 @@ mod tests {
     fn values(settings: &str, pairs: &[(&str, &str)]) -> Result<Vec<String>, String> {
         let text = "schema = 1\n[api.a.limit]\nr = { per = ['ip', 'team'], bucket = '9/min' }\n";
         let policy = Policy::compile(&[Source { name: "p", text }], &Seed::new([7; 16])).unwrap();
-        let forwarded = Forwarded::parse(&["10.0.0.0/8".to_owned()], &[settings.to_owned()]);
+        let forwarded = ForwardedConfig::parse(&["10.0.0.0/8".to_owned()], &[settings.to_owned()]);
         let peer = Peer::Tcp([10, 0, 0, 1].into());
-        let handle = policy.handle_of("a", None).unwrap();
+        let handle = policy.find_handle("a", None).unwrap();
         let (forwarded, headers) = (forwarded.unwrap(), headers(pairs));
         let found: Result<Vec<_>, _> =
             forwarded.values(handle, &headers, peer, &|_, _| {}).collect();
@@ -565,7 +572,7 @@ mod tests {
     #[test]
     fn a_header_that_appears_twice_is_refused() {
         let twice = headers(&[("x-toll-team", "a"), ("x-toll-team", "b")]);
-        let error = single(&twice, "x-toll-team").unwrap_err();
+        let error = single_header(&twice, "x-toll-team").unwrap_err();
         assert_eq!(
             error.report.message,
             "header `x-toll-team` must appear once, but appears several times"
@@ -574,7 +581,7 @@ mod tests {
 
     #[test]
     fn an_error_names_the_wrong_setting() {
-        let parse = |headers: &str| Forwarded::parse(&[], &[headers.to_owned()]);
+        let parse = |headers: &str| ForwardedConfig::parse(&[], &[headers.to_owned()]);
         assert!(parse("team=X-Team").is_ok() && parse("X-Toll-*").is_ok());
         for wrong in ["team", "=X", "team=", "team=a b", "*", "-*", "X-*-*", "team=X-*"] {
             let error = parse(wrong).unwrap_err();
@@ -621,15 +628,15 @@ mod tests {
             header in "[xy]-[ab_.-]{1,2}",
         ) {
             let told = with_prefix("x-", &name).to_ascii_lowercase();
-            prop_assert!(is_with_prefix(told.as_bytes(), "x-", &name));
-            prop_assert_eq!(is_with_prefix(header.as_bytes(), "x-", &name), header == told);
+            prop_assert!(matches_prefixed(told.as_bytes(), "x-", &name));
+            prop_assert_eq!(matches_prefixed(header.as_bytes(), "x-", &name), header == told);
         }
 
         #[test]
         fn no_header_panics(value in "[ -~]{0,60}") {
-            let forwarded = Forwarded::parse(&["1.0.0.0/8".to_owned()], &[]).unwrap();
+            let forwarded = ForwardedConfig::parse(&["1.0.0.0/8".to_owned()], &[]).unwrap();
             let peer = Peer::Tcp([10, 0, 0, 1].into());
-            let _ = forwarded.client(&headers(&[("x-forwarded-for", &value)]), peer);
+            let _ = forwarded.client_ip(&headers(&[("x-forwarded-for", &value)]), peer);
         }
     }
 }

@@ -7,17 +7,17 @@ use hyper::body::Bytes;
 use hyper::header::{HOST, HeaderMap, HeaderName, HeaderValue};
 use hyper::{Request, StatusCode};
 use tollkeeper_platform::metrics::cells::Protocol;
-use tollkeeper_policy::Rights;
+use tollkeeper_policy::Permissions;
 use tollkeeper_service::SharedDecider;
-use tollkeeper_service::fuzz::{Kind, service, wait};
+use tollkeeper_service::fuzz::{Kind, block_on, service};
 
 use crate::Client;
 use crate::connection_slots::ConnectionSlot;
-use crate::http::hosts::Hosts;
+use crate::http::hosts::AllowedHosts;
 use crate::http::request::RequestBody;
-use crate::http::router::answer;
+use crate::http::router::handle_request;
 
-use super::{ApiPort, Forwarded};
+use super::{ApiPort, ForwardedConfig};
 
 /// Checks that no request panics, and that every path exists. The first byte chooses the service,
 /// and what the rest is: the body for one path, or header lines. Header lines go to forward-auth,
@@ -29,24 +29,25 @@ pub(crate) fn http(input: &[u8]) {
     let trusted = ["10.0.0.0/8".to_owned(), "::1".to_owned()];
     let named = ["team=X-Team".to_owned(), "uri=X-Uri".to_owned()];
     let named = if first & 8 == 0 { &named[..] } else { &[] };
-    let forwarded = Forwarded::parse(&trusted, named).expect("the settings are right");
+    let forwarded = ForwardedConfig::parse(&trusted, named).expect("the settings are right");
     let decider = SharedDecider::new(Protocol::Http, &service);
     let port = ApiPort {
         decider,
         forwarded: Arc::new(forwarded),
-        hosts: Hosts::default(),
+        hosts: AllowedHosts::default(),
         has_releases: Arc::default(),
     };
-    let mut client = Client::trusted(Rights::ALL);
+    let mut client = Client::trusted(Permissions::ALL);
     client.address = crate::endpoints::Peer::Tcp([10, 0, 0, 1].into());
     let client = RefCell::new(client);
-    let ask = |path: &str, headers: HeaderMap, body: Bytes| {
+    let send = |path: &str, headers: HeaderMap, body: Bytes| {
         let mut request =
-            Request::post(path).body(RequestBody::Whole(body)).expect("the path is right");
+            Request::post(path).body(RequestBody::Buffered(body)).expect("the path is right");
         *request.headers_mut() = headers;
         request.headers_mut().entry(HOST).or_insert(HeaderValue::from_static("localhost"));
         let (head, body) = request.into_parts();
-        let response = wait(answer(&port, &client, &ConnectionSlot::default(), head.into(), body));
+        let response =
+            block_on(handle_request(&port, &client, &ConnectionSlot::default(), head.into(), body));
         assert_ne!(response.status, StatusCode::NOT_FOUND, "{path}");
     };
     let paths = ["/v1/check", "/v1/peek", "/v1/batch", "/v1/adjust", "/v1/release", "/v1/report"];
@@ -55,7 +56,7 @@ pub(crate) fn http(input: &[u8]) {
     if let Some(path) = paths.get(usize::from(first & 7)) {
         let json = HeaderValue::from_static("application/json");
         let headers = [(hyper::header::CONTENT_TYPE, json)].into_iter().collect();
-        return ask(path, headers, Bytes::copy_from_slice(rest));
+        return send(path, headers, Bytes::copy_from_slice(rest));
     }
     let mut headers = HeaderMap::new();
     for line in rest.split(|byte| *byte == b'\n') {
@@ -68,7 +69,7 @@ pub(crate) fn http(input: &[u8]) {
         }
     }
     for api in service.loaded().policy.apis() {
-        ask(&format!("/v1/authorize/{api}"), headers.clone(), Bytes::new());
-        ask(&format!("/v1/report/{api}"), headers.clone(), Bytes::new());
+        send(&format!("/v1/authorize/{api}"), headers.clone(), Bytes::new());
+        send(&format!("/v1/report/{api}"), headers.clone(), Bytes::new());
     }
 }

@@ -24,72 +24,75 @@ use std::time::Duration;
 
 use hyper::Method;
 use tollkeeper_platform::metrics::cells::Protocol;
-use tollkeeper_policy::{Principals, Rights};
-use tollkeeper_service::{Service, SharedDecider, ShownToken};
+use tollkeeper_policy::{Permissions, Principals};
+use tollkeeper_service::{Service, SharedDecider, TokenValidity};
 
 use crate::endpoints::Endpoints;
 use crate::listener::{Frontend, Listener};
 use crate::port_access::PortAccess;
 
-use super::checks::{self, Decides};
-use super::connection::{Maxima, refuse, serve};
-use super::hosts::Hosts;
+use super::checks::{self, HasDecider};
+use super::connection::{PortLimits, encode_refusal, serve};
+use super::hosts::AllowedHosts;
 use super::request::HttpRequest;
 use super::response::HttpResult;
 use super::route::HttpRoute;
 use super::router::Port;
 use super::{health, permits, reservations};
 
-pub use forwarded::{Forwarded, ForwardedError, header_of};
+pub use forwarded::{ForwardedConfig, ForwardedError, default_header_for};
 
 /// What the handlers of one thread share.
 struct ApiPort {
     decider: Arc<SharedDecider>,
-    forwarded: Arc<Forwarded>,
-    hosts: Hosts,
+    forwarded: Arc<ForwardedConfig>,
+    hosts: AllowedHosts,
     /// Whether any thread has had a release. Relaxed: it only chooses a line of the log.
     has_releases: Arc<AtomicBool>,
 }
 
 impl Port for ApiPort {
     const ROUTES: &'static [HttpRoute<Self>] = &[
-        HttpRoute::post("/v1/check", &checks::check::<Self>).needs(Rights::CHECK),
-        HttpRoute::post("/v1/peek", &checks::peek::<Self>).needs(Rights::PEEK),
+        HttpRoute::post("/v1/check", &checks::check::<Self>).requires(Permissions::CHECK),
+        HttpRoute::post("/v1/peek", &checks::peek::<Self>).requires(Permissions::PEEK),
         // Each check of a batch needs its own right.
         HttpRoute::post("/v1/batch", &checks::batch::<Self>),
-        HttpRoute::post("/v1/report", &checks::report::<Self>).needs(Rights::CHECK),
-        HttpRoute::any_method("/v1/report/{api}", &forward_auth::report).needs(Rights::CHECK),
+        HttpRoute::post("/v1/report", &checks::report::<Self>).requires(Permissions::CHECK),
+        HttpRoute::any_method("/v1/report/{api}", &forward_auth::report)
+            .requires(Permissions::CHECK),
         HttpRoute::any_method("/v1/report/{api}/{status}", &forward_auth::report)
-            .needs(Rights::CHECK),
-        HttpRoute::post("/v1/reserve", &reservations::reserve::<Self>).needs(Rights::CHECK),
-        HttpRoute::post("/v1/prolong", &reservations::prolong::<Self>).needs(Rights::CHECK),
-        HttpRoute::post("/v1/settle", &reservations::settle::<Self>).needs(Rights::CHECK),
-        HttpRoute::post("/v1/cancel", &reservations::cancel::<Self>).needs(Rights::CHECK),
-        HttpRoute::post("/v1/adjust", &checks::adjust::<Self>).needs(Rights::ADJUST),
-        HttpRoute::post("/v1/release", &release).needs(Rights::PERMITS),
-        HttpRoute::post("/v1/renew", &permits::renew::<Self>).needs(Rights::PERMITS),
-        HttpRoute::any_method("/v1/authorize/{api}", &forward_auth::authorize).needs(Rights::CHECK),
+            .requires(Permissions::CHECK),
+        HttpRoute::post("/v1/reserve", &reservations::reserve::<Self>).requires(Permissions::CHECK),
+        HttpRoute::post("/v1/prolong", &reservations::prolong::<Self>).requires(Permissions::CHECK),
+        HttpRoute::post("/v1/settle", &reservations::settle::<Self>).requires(Permissions::CHECK),
+        HttpRoute::post("/v1/cancel", &reservations::cancel::<Self>).requires(Permissions::CHECK),
+        HttpRoute::post("/v1/adjust", &checks::adjust::<Self>).requires(Permissions::ADJUST),
+        HttpRoute::post("/v1/release", &release).requires(Permissions::PERMITS),
+        HttpRoute::post("/v1/renew", &permits::renew::<Self>).requires(Permissions::PERMITS),
+        HttpRoute::any_method("/v1/authorize/{api}", &forward_auth::authorize)
+            .requires(Permissions::CHECK),
         HttpRoute::any_method("/v1/authorize/{api}/nginx", &forward_auth::authorize)
-            .needs(Rights::CHECK),
-        HttpRoute::any_method("/v1/rate-limit/{api}", &rate_limit::rate_limit).needs(Rights::CHECK),
+            .requires(Permissions::CHECK),
+        HttpRoute::any_method("/v1/rate-limit/{api}", &rate_limit::rate_limit)
+            .requires(Permissions::CHECK),
         HttpRoute::probe("/livez", &health::live::<Self>),
         HttpRoute::probe("/readyz", &ready),
-        HttpRoute::probe("/leaderz", &leads),
+        HttpRoute::probe("/leaderz", &leader),
     ];
 
-    const MAXIMA: Maxima = Maxima {
+    const LIMITS: PortLimits = PortLimits {
         // Room for a few values of the greatest length.
         head_bytes: 256 * 1024,
         // Proxies pass on all headers that they were given: nginx up to 1,000, and its own. Above
         // 100, hyper allocates room for all with each request. The short way does not.
         headers: 1100,
         // Gateways keep idle connections for their next request.
-        head_time: Duration::from_secs(120),
-        connection_time: Duration::from_secs(3600),
-        close_time: Duration::from_secs(2),
-        requests_per_turn: 32,
+        head_timeout: Duration::from_secs(120),
+        connection_lifetime: Duration::from_secs(3600),
+        close_timeout: Duration::from_secs(2),
+        requests_per_yield: 32,
         http2: true,
-        short_way: true,
+        fast_path: true,
         slots: None,
     };
 
@@ -97,27 +100,27 @@ impl Port for ApiPort {
         self.decider.principals()
     }
 
-    fn token_pause(&self, client: IpAddr, token: ShownToken) -> Duration {
-        self.decider.token_pause(client, token)
+    fn auth_delay(&self, client: IpAddr, token: TokenValidity) -> Duration {
+        self.decider.auth_delay(client, token)
     }
 
-    fn hosts(&self) -> &Hosts {
+    fn hosts(&self) -> &AllowedHosts {
         &self.hosts
     }
 
-    fn count_request(&self, _: &Method, is_probe: bool, is_error: bool) {
+    fn record_request(&self, _: &Method, is_probe: bool, is_error: bool) {
         match is_probe {
             true => self.decider.count_probe(is_error),
             false => self.decider.count_requests(1, is_error.into()),
         }
     }
 
-    fn count_dropped(&self) {
+    fn record_dropped(&self) {
         self.decider.count_dropped();
     }
 }
 
-impl Decides for ApiPort {
+impl HasDecider for ApiPort {
     fn decider(&self) -> &Arc<SharedDecider> {
         &self.decider
     }
@@ -133,7 +136,7 @@ async fn ready(port: &ApiPort, request: HttpRequest) -> HttpResult {
     Ok(health::readiness(&service, true, &request))
 }
 
-async fn leads(port: &ApiPort, request: HttpRequest) -> HttpResult {
+async fn leader(port: &ApiPort, request: HttpRequest) -> HttpResult {
     let service = port.decider.with(|decider| Arc::clone(&decider.service));
     Ok(health::leadership(&service, true, &request))
 }
@@ -148,8 +151,8 @@ pub fn open(
     port_access: Arc<PortAccess>,
     threads: NonZeroUsize,
     grace: Duration,
-    forwarded: Forwarded,
-    hosts: Hosts,
+    forwarded: ForwardedConfig,
+    hosts: AllowedHosts,
     service: &Arc<Service>,
 ) -> io::Result<Listener> {
     let forwarded = Arc::new(forwarded);
@@ -169,8 +172,8 @@ pub fn open(
         protocol: Protocol::Http,
         connections,
         alpn_names: &["h2", "http/1.1"],
-        refuse: Arc::new(refuse),
-        serve: Arc::new(serve_thread),
+        encode_refusal: Arc::new(encode_refusal),
+        make_handler: Arc::new(serve_thread),
     };
     Listener::open(frontend, endpoints, port_access, threads, grace)
 }

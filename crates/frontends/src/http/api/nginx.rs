@@ -3,27 +3,27 @@
 //! allow sends it on to a named location.
 
 use hyper::StatusCode;
-use tollkeeper_policy::{Handle, Rendered};
+use tollkeeper_policy::{Handle, RenderedReply};
 use tollkeeper_service::AdviceTopic;
 
 use crate::http::headers::is_valid_value;
 use crate::http::request::HttpRequest;
 use crate::http::response::{HttpError, HttpResponse};
 
-use super::forwarded::Advise;
+use super::forwarded::AdviceSink;
 
 const REDIRECT: &str = "x-accel-redirect";
 
 /// What nginx says about its config.
-pub(super) struct Nginx {
+pub(super) struct NginxConfig {
     /// The named location for requests that pass.
     location: Vec<u8>,
     /// The headers that this location adds to its response, with commas between.
     headers: Vec<u8>,
 }
 
-impl Nginx {
-    pub(super) fn read(request: &HttpRequest) -> Result<Self, HttpError> {
+impl NginxConfig {
+    pub(super) fn from_request(request: &HttpRequest) -> Result<Self, HttpError> {
         let location = request.parameter("then").filter(|name| name.starts_with(b"@"));
         let location = location.filter(|name| is_valid_value(name));
         let message = "the parameter `then` must be a named location, such as `@app`";
@@ -35,9 +35,9 @@ impl Nginx {
     pub(super) fn allow(
         self,
         handle: &Handle,
-        rendered: &Rendered,
+        rendered: &RenderedReply,
         response: &mut HttpResponse,
-        advise: Advise<'_>,
+        advise: AdviceSink<'_>,
     ) {
         if let Some((name, _)) = handle.headers(rendered).find(|(name, _)| !self.adds_header(name))
         {
@@ -59,7 +59,7 @@ impl Nginx {
 
     /// The status of a denial. 502, 503 and 504 become 429, because nginx takes them for a failure
     /// of the node.
-    pub(super) fn denial_status(status: StatusCode, advise: Advise<'_>) -> StatusCode {
+    pub(super) fn denial_status(status: StatusCode, advise: AdviceSink<'_>) -> StatusCode {
         if !(StatusCode::BAD_GATEWAY..=StatusCode::GATEWAY_TIMEOUT).contains(&status) {
             return status;
         }

@@ -16,10 +16,11 @@ use tollkeeper_service::tests::reload;
 use super::*;
 use crate::Client;
 use crate::http::connection::serve_any;
-use crate::http::usual_request::{self, Parsed};
+use crate::http::fast_codec::{self, ParseOutcome};
 use crate::listener::{AcceptedConnection, Placement};
 
-const WAYS: [&Maxima; 2] = [&ApiPort::MAXIMA, &Maxima { short_way: false, ..ApiPort::MAXIMA }];
+const PATHS: [&PortLimits; 2] =
+    [&ApiPort::LIMITS, &PortLimits { fast_path: false, ..ApiPort::LIMITS }];
 
 const POLICY: &str = "schema = 1
 [api.a]
@@ -38,17 +39,17 @@ const USUAL: &str = "GET /v1/authorize/a HTTP/1.1\r\nHost: x\r\nX-Forwarded-Meth
 
 /// Runs a client against a new service, in simulated time.
 fn with_server<R>(
-    maxima: &'static Maxima,
+    limits: &'static PortLimits,
     client: impl AsyncFnOnce(UnixStream, &watch::Sender<bool>) -> R,
 ) -> R {
     SystemClock::simulate_raw(1);
     let service = service(Kind::default(), 100);
     reload(&service, POLICY);
-    let forwarded = Forwarded::parse(&["127.0.0.1".into()], &["X-Toll-*".into()]).unwrap();
+    let forwarded = ForwardedConfig::parse(&["127.0.0.1".into()], &["X-Toll-*".into()]).unwrap();
     let port = ApiPort {
         decider: SharedDecider::new(Protocol::Http, &service),
         forwarded: Arc::new(forwarded),
-        hosts: Hosts::default(),
+        hosts: AllowedHosts::default(),
         has_releases: Arc::default(),
     };
 
@@ -57,9 +58,9 @@ fn with_server<R>(
     runtime.unwrap().block_on(async {
         let (near, far) = UnixStream::pair().unwrap();
         let (stop, stopped) = watch::channel(false);
-        tokio::task::spawn_local(serve_any(Arc::new(port), maxima).serve(AcceptedConnection {
+        tokio::task::spawn_local(serve_any(Arc::new(port), limits).serve(AcceptedConnection {
             stream: Unix(UnixConnection::new(far.into_std().unwrap()).unwrap()),
-            client: Client::trusted(Rights::ALL),
+            client: Client::trusted(Permissions::ALL),
             stopped,
             placement: Placement::default(),
         }));
@@ -75,8 +76,8 @@ async fn pass(millis: u64) {
 }
 
 /// What a client gets for these pieces, without the dates, and whether the server then closes.
-fn answers(maxima: &'static Maxima, pieces: &[&[u8]], pause_millis: u64) -> (String, bool) {
-    with_server(maxima, async |mut stream, _| {
+fn answers(limits: &'static PortLimits, pieces: &[&[u8]], pause_millis: u64) -> (String, bool) {
+    with_server(limits, async |mut stream, _| {
         for piece in pieces {
             let _ = stream.write_all(piece).await;
             pass(pause_millis).await;
@@ -95,7 +96,8 @@ fn answers(maxima: &'static Maxima, pieces: &[&[u8]], pause_millis: u64) -> (Str
 }
 
 fn mostly(usual: &[&str], rare: &[&str]) -> impl Strategy<Value = String> + use<> {
-    let one_of = |texts: &[&str]| select(texts.iter().map(|it| it.to_string()).collect::<Vec<_>>());
+    let one_of =
+        |texts: &[&str]| select(texts.iter().map(|text| text.to_string()).collect::<Vec<_>>());
     prop_oneof![14 => one_of(usual), 1 => one_of(rare)]
 }
 
@@ -154,7 +156,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(tiered(150, 600, 20_000)))]
 
     #[test]
-    fn requests_in_any_pieces_get_the_same_answers_on_both_ways(
+    fn requests_in_any_pieces_get_the_same_answers_on_both_paths(
         requests in prop::collection::vec(request(), 1..7),
         cuts in prop::collection::vec(any::<Index>(), 0..9),
         pause_millis in select(&[2, 2, 2, 60][..]),
@@ -165,7 +167,7 @@ proptest! {
         cuts.sort_unstable();
         let pieces: Vec<_> = cuts.array_windows().map(|[from, to]| &bytes[*from..*to]).collect();
 
-        let [short, general] = WAYS.map(|way| answers(way, &pieces, pause_millis));
+        let [short, general] = PATHS.map(|way| answers(way, &pieces, pause_millis));
         prop_assert!(general.0.starts_with("HTTP/1."));
         prop_assert_eq!(short, general);
     }
@@ -176,29 +178,29 @@ proptest! {
 fn a_pipelined_head_with_too_many_headers_is_refused_at_once() {
     let crowded = USUAL.replace("Host", &format!("{}Host", "h: 1\r\n".repeat(1200)));
     let bytes = format!("{USUAL}{crowded}").into_bytes();
-    for way in WAYS {
+    for path_limits in PATHS {
         for unsent in 0..6 {
             let pieces: [&[u8]; 2] = bytes.split_at(bytes.len() - unsent).into();
-            assert!(answers(way, &pieces, 2).0.contains(" 431 "), "{unsent}");
+            assert!(answers(path_limits, &pieces, 2).0.contains(" 431 "), "{unsent}");
         }
     }
 }
 
 #[test]
 fn a_usual_request_may_be_split_at_each_byte() {
-    assert!(matches!(usual_request::parse(USUAL.as_bytes()), Parsed::Whole { .. }));
+    assert!(matches!(fast_codec::parse(USUAL.as_bytes()), ParseOutcome::Complete { .. }));
     let bytes = USUAL.repeat(3).into_bytes();
-    let whole = answers(WAYS[1], &[&bytes], 2);
+    let whole = answers(PATHS[1], &[&bytes], 2);
     assert_eq!([" 200 ", " 499 "].map(|status| whole.0.matches(status).count()), [2, 1]);
     for at in 1..2 * USUAL.len() {
-        assert_eq!(answers(WAYS[0], &[&bytes[..at], &bytes[at..]], 2), whole, "{at}");
+        assert_eq!(answers(PATHS[0], &[&bytes[..at], &bytes[at..]], 2), whole, "{at}");
     }
 }
 
 #[test]
 fn forward_auth_does_not_wait_for_a_body() {
     let request = USUAL.replace("\r\n\r\n", "\r\nContent-Length: 9\r\n\r\n");
-    with_server(WAYS[0], async |mut stream, _| {
+    with_server(PATHS[0], async |mut stream, _| {
         stream.write_all(request.as_bytes()).await.unwrap();
         pass(5).await;
         let mut start = [0; 12];
@@ -209,8 +211,8 @@ fn forward_auth_does_not_wait_for_a_body() {
 
 #[test]
 fn an_idle_connection_ends_after_its_time_or_when_the_server_stops() {
-    for (way, stops) in [(0, false), (0, true), (1, false), (1, true)] {
-        with_server(WAYS[way], async |mut stream, stop| {
+    for (path_index, stops) in [(0, false), (0, true), (1, false), (1, true)] {
+        with_server(PATHS[path_index], async |mut stream, stop| {
             for _ in 0..3 {
                 stream.write_all(USUAL.as_bytes()).await.unwrap();
                 pass(5).await;

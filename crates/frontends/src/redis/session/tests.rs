@@ -10,14 +10,14 @@ use std::sync::Arc;
 use proptest::collection::vec;
 use proptest::prelude::*;
 use tollkeeper_engine::key::Seed;
-use tollkeeper_engine::table::Stamp;
+use tollkeeper_engine::table::DecisionClock;
 use tollkeeper_engine::test_effort::test_effort;
 use tollkeeper_engine::time::{Now, SECOND, Timestamp, UtcTime};
 use tollkeeper_platform::clock::Clock;
 use tollkeeper_platform::metrics::cells::Protocol;
-use tollkeeper_platform::tls::digest;
+use tollkeeper_platform::tls::sha256;
 use tollkeeper_policy::{Policy, Principal, Source};
-use tollkeeper_service::fuzz::{self, Kind, wait};
+use tollkeeper_service::fuzz::{self, Kind, block_on};
 use tollkeeper_service::{LoadedPolicy, SharedDecider};
 
 use crate::port_access::PortAccess;
@@ -58,19 +58,20 @@ struct TestClient {
 
 impl TestClient {
     fn new(password: Option<&str>) -> Self {
-        Self::of(service(), password)
+        Self::with_service(service(), password)
     }
 
-    fn of(service: Arc<Service>, password: Option<&str>) -> Self {
+    fn with_service(service: Arc<Service>, password: Option<&str>) -> Self {
         let decider = SharedDecider::new(Protocol::Resp, &service);
         let own = password.into_iter().map(|text| Principal {
             name: "default".into(),
-            token: Some(digest(text.as_bytes())),
-            rights: Rights::ALL,
+            token: Some(sha256(text.as_bytes())),
+            permissions: Permissions::ALL,
             apis: Box::default(),
         });
-        let everybody = if password.is_some() { Rights::NONE } else { Rights::ALL };
-        let port_access = PortAccess::new(None, true, everybody, own.collect());
+        let anonymous_permissions =
+            if password.is_some() { Permissions::NONE } else { Permissions::ALL };
+        let port_access = PortAccess::new(None, true, anonymous_permissions, own.collect());
         let session = Session::new(
             1,
             Client::new(
@@ -98,7 +99,7 @@ impl TestClient {
         let mut out = Vec::new();
         let mut more = !self.closed;
         while more {
-            let mut batch = Batch::new(&self.decider);
+            let mut batch = RequestBatch::new(&self.decider);
             let Self { service, unread, command, queue, .. } = self;
             let progress = self.session.parse(service, unread, command, &mut batch, queue);
             assert!(progress.consumed <= unread.len());
@@ -108,14 +109,14 @@ impl TestClient {
                 UtcTime::from_nanos(1_714_752_900_000_000_000 + self.nanos),
             );
             if service.is_in_cluster() {
-                wait(batch.decide());
+                block_on(batch.decide());
             } else {
-                batch.decide_at(&mut Stamp::new(|| now));
+                batch.decide_at(&mut DecisionClock::new(|| now));
             }
             let (commands, before) = (self.queue.commands, out.len());
             let errors = loop {
-                if !self.queue.store.is_answered() {
-                    wait(self.session.ask_store(
+                if !self.queue.store.is_complete() {
+                    block_on(self.session.query_store(
                         &self.service,
                         &self.decider,
                         &mut self.queue.store,
@@ -127,23 +128,23 @@ impl TestClient {
                 }
             };
             // The reply to a long `DEL` comes with its last part.
-            let is_silent = commands == 0 || self.session.keys_left > 0;
+            let is_silent = commands == 0 || self.session.del_keys_remaining > 0;
             assert!(errors <= commands && (out.len() > before || is_silent));
             assert!(commands > 0 || out.len() == before);
             self.queue.clear();
-            self.closed = progress.closes;
-            more = progress.more && !progress.closes;
+            self.closed = progress.should_close;
+            more = progress.has_more && !progress.should_close;
         }
         out
     }
 
-    fn ask(&mut self, line: &str) -> String {
+    fn request(&mut self, line: &str) -> String {
         let reply = self.send(format!("{line}\r\n").as_bytes());
         String::from_utf8(reply).unwrap()
     }
 
     fn integers(&mut self, line: &str) -> Vec<i64> {
-        let reply = self.ask(line);
+        let reply = self.request(line);
         let numbers = reply.split("\r\n").filter_map(|line| line.strip_prefix(':'));
         numbers.map(|number| number.parse().unwrap()).collect()
     }
@@ -290,7 +291,7 @@ fn a_negative_quantity_gives_units_back_and_del_resets_a_key() {
     assert_eq!(client.integers("CL.THROTTLE k 9 1 60 -3"), [0, 10, 9, -1, 60]);
     assert_eq!(client.integers("CL.THROTTLE k 9 1 60 -9"), [0, 10, 10, -1, 0]);
     assert_eq!(client.integers("CL.THROTTLE k 9 1 60 10"), [0, 10, 0, -1, 600]);
-    assert_eq!(client.ask("DEL k nobody"), ":1\r\n");
+    assert_eq!(client.request("DEL k nobody"), ":1\r\n");
     assert_eq!(client.integers("cl.throttle k 9 1 60 0"), [0, 10, 10, -1, 0]);
 }
 
@@ -357,7 +358,7 @@ fn wrong_arguments_get_the_errors_of_redis_and_redis_cell() {
         ("AUTH x", "-ERR AUTH <password> called without any password configured"),
         ("\"PING", "-ERR Protocol error: unbalanced quotes in request\r\n"),
     ] {
-        let found = client.ask(line);
+        let found = client.request(line);
         assert!(found.starts_with(expected), "{line}: {found}");
     }
     assert!(client.closed);
@@ -366,46 +367,46 @@ fn wrong_arguments_get_the_errors_of_redis_and_redis_cell() {
 #[test]
 fn nothing_runs_before_the_password() {
     let mut client = TestClient::new(Some("secret"));
-    assert_eq!(client.ask("PING"), "-NOAUTH Authentication required.\r\n");
-    assert_eq!(client.ask("CL.THROTTLE k 1 1 1"), "-NOAUTH Authentication required.\r\n");
-    assert!(client.ask("HELLO 3").starts_with("-NOAUTH HELLO"));
-    assert!(client.ask("AUTH wrong").starts_with("-WRONGPASS"));
-    assert!(client.ask("AUTH other secret").starts_with("-WRONGPASS"));
-    assert!(client.ask("HELLO 3 AUTH default secret").starts_with("%7\r\n"));
-    assert_eq!(client.ask("PING"), "+PONG\r\n");
-    assert_eq!(client.ask("RESET"), "+RESET\r\n");
-    assert_eq!(client.ask("AUTH secret"), "+OK\r\n");
+    assert_eq!(client.request("PING"), "-NOAUTH Authentication required.\r\n");
+    assert_eq!(client.request("CL.THROTTLE k 1 1 1"), "-NOAUTH Authentication required.\r\n");
+    assert!(client.request("HELLO 3").starts_with("-NOAUTH HELLO"));
+    assert!(client.request("AUTH wrong").starts_with("-WRONGPASS"));
+    assert!(client.request("AUTH other secret").starts_with("-WRONGPASS"));
+    assert!(client.request("HELLO 3 AUTH default secret").starts_with("%7\r\n"));
+    assert_eq!(client.request("PING"), "+PONG\r\n");
+    assert_eq!(client.request("RESET"), "+RESET\r\n");
+    assert_eq!(client.request("AUTH secret"), "+OK\r\n");
 }
 
 #[test]
 fn a_check_replies_with_the_response_to_send() {
     let mut client = TestClient::new(None);
     for _ in 0..120 {
-        let reply = client.ask("TOLL.CHECK media GET /x team t1 unknown x");
+        let reply = client.request("TOLL.CHECK media GET /x team t1 unknown x");
         assert!(reply.starts_with("*18\r\n$8\r\ndecision\r\n$5\r\nallow\r\n"), "{reply}");
     }
-    client.ask("HELLO 3");
-    let reply = client.ask("TOLL.CHECK media GET /x team t1 user u");
+    client.request("HELLO 3");
+    let reply = client.request("TOLL.CHECK media GET /x team t1 user u");
     let expected = "%9\r\n$8\r\ndecision\r\n$4\r\ndeny\r\n$6\r\nstatus\r\n:429\r\n$7\r\nbinding\r\n$4\r\nteam\r\n\
                     $9\r\nremaining\r\n:0\r\n$14\r\nretry_after_ms\r\n:1000\r\n$7\r\nheaders\r\n";
     assert!(reply.starts_with(expected), "{reply}");
     assert!(reply.contains("$4\r\nbody\r\n$17\r\n{\"error\": \"team\"}\r\n"), "{reply}");
     assert!(reply.ends_with("$6\r\npermit\r\n_\r\n$5\r\nerror\r\n_\r\n"), "{reply}");
-    let reply = client.ask("TOLL.CHECK media GET /x team t2 user u @cost 2");
+    let reply = client.request("TOLL.CHECK media GET /x team t2 user u @cost 2");
     let permit = reply.split("$6\r\npermit\r\n$32\r\n").nth(1).unwrap()[..32].to_owned();
-    assert_eq!(client.ask(&format!("TOLL.RENEW {permit} 5000")), ":5000\r\n");
-    assert!(client.ask(&format!("TOLL.RENEW {permit} 0")).starts_with("-ERR "));
-    assert_eq!(client.ask(&format!("TOLL.RELEASE {permit}")), ":2\r\n");
-    assert_eq!(client.ask(&format!("TOLL.RELEASE {permit}")), ":0\r\n");
-    assert_eq!(client.ask(&format!("TOLL.RENEW {permit}")), ":-1\r\n");
-    let missing = client.ask("TOLL.CHECK media GET /x");
+    assert_eq!(client.request(&format!("TOLL.RENEW {permit} 5000")), ":5000\r\n");
+    assert!(client.request(&format!("TOLL.RENEW {permit} 0")).starts_with("-ERR "));
+    assert_eq!(client.request(&format!("TOLL.RELEASE {permit}")), ":2\r\n");
+    assert_eq!(client.request(&format!("TOLL.RELEASE {permit}")), ":0\r\n");
+    assert_eq!(client.request(&format!("TOLL.RENEW {permit}")), ":-1\r\n");
+    let missing = client.request("TOLL.CHECK media GET /x");
     let error = "BAD_ATTRIBUTE attribute `team` is missing; limit `team` needs it: \
                  add `team VALUE` to the command";
     assert!(missing.contains("$4\r\ndeny\r\n$6\r\nstatus\r\n:400\r\n"), "{missing}");
     assert!(missing.contains(error), "{missing}");
     // Once, the error only said that the request does not fit the policy.
     assert_eq!(
-        client.ask("TOLL.REPORT media POST /login status 401"),
+        client.request("TOLL.REPORT media POST /login status 401"),
         "-ERR attribute `user` is missing; limit `logins` needs it: add `user VALUE` to the command\r\n"
     );
 }
@@ -542,15 +543,15 @@ pub(crate) fn redis(input: &[u8]) {
     let password = (first & 7 == 7).then_some("pw");
     let client = |is_clustered| {
         let kind = Kind { is_clustered, is_overridden: first & 8 != 0 };
-        TestClient::of(fuzz::service(kind, 50), password)
+        TestClient::with_service(fuzz::service(kind, 50), password)
     };
     let whole = client(false).send(bytes);
     let mut cut = client(false);
     let pieces: Vec<u8> =
         bytes.chunks(1 + usize::from(first)).flat_map(|piece| cut.send(piece)).collect();
     let text = bytes.to_ascii_uppercase();
-    let tells_time = text.windows(4).any(|word| word == b"TIME" || word == b"INFO");
-    if !tells_time {
+    let returns_time = text.windows(4).any(|word| word == b"TIME" || word == b"INFO");
+    if !returns_time {
         let (whole, pieces) = (String::from_utf8_lossy(&whole), String::from_utf8_lossy(&pieces));
         assert_eq!(whole, pieces, "the replies differ if the stream is cut elsewhere");
     }
@@ -562,13 +563,13 @@ pub(crate) fn redis(input: &[u8]) {
 fn the_replies_to_one_read_are_bounded() {
     let mut client = TestClient::new(None);
     let (decider, service) = (Arc::clone(&client.decider), &client.service);
-    for (command, most) in [
+    for (command, max_commands) in [
         ("PING\r\n", COMMANDS_MAX as u64),
         ("INFO\r\n", 200),
         ("TOLL.CHECK media GET / team t\r\n", CHECKS_MAX as u64),
     ] {
         let input = command.repeat(5000);
-        let (mut batch, mut queue) = (Batch::new(&decider), ReplyQueue::default());
+        let (mut batch, mut queue) = (RequestBatch::new(&decider), ReplyQueue::default());
         let progress = client.session.parse(
             service,
             input.as_bytes(),
@@ -576,7 +577,11 @@ fn the_replies_to_one_read_are_bounded() {
             &mut batch,
             &mut queue,
         );
-        assert!(progress.more && queue.commands <= most, "{command}: {}", queue.commands);
+        assert!(
+            progress.has_more && queue.commands <= max_commands,
+            "{command}: {}",
+            queue.commands
+        );
     }
 }
 

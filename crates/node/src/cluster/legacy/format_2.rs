@@ -11,17 +11,17 @@ use tollkeeper_cluster::entry::Action;
 use tollkeeper_cluster::legacy::format_2;
 use tollkeeper_disk::log::{self, ReadOnlyLog, SEGMENT_BYTES, Settings};
 use tollkeeper_disk::{
-    DataDirectory, OLD_FOLDER, Restore, Upgrade, UpgradedFiles, boot_id, finish_upgrade,
+    BACKUP_DIRECTORY, DataDirectory, RestoreFrom, Upgrade, UpgradedFiles, boot_id, finish_upgrade,
     has_instance, lock,
 };
 use tollkeeper_engine::key::Seed;
 use tollkeeper_platform::logging;
 
 use crate::cluster::node_file::NodeFile;
-use crate::cluster::{LOG, system};
+use crate::cluster::{LOG_DIRECTORY, system_error};
 use crate::config::LOG_BYTES_MAX_LOWEST;
 use crate::host::saved_state::{SavedState, encode_saved_state};
-use crate::host::{LoggedChange, decode_logged};
+use crate::host::{LoggedChange, decode_logged_change};
 use crate::policy_sources::PolicySources;
 use crate::{StartError, load_policy};
 
@@ -31,7 +31,7 @@ const BRACES_LANGUAGE: u8 = 8;
 
 /// How much was converted.
 #[derive(Default)]
-pub(crate) struct Converted {
+pub(crate) struct ConversionCounts {
     files: UpgradedFiles,
     entries: u64,
 }
@@ -39,11 +39,11 @@ pub(crate) struct Converted {
 /// Upgrades the directory if it is of format 2. A single node names its `policy`. If that does not
 /// load, the directory stays as it is, so that the old program can go on.
 pub(crate) fn upgrade(data: &Path, policy: Option<&Path>) -> Result<(), StartError> {
-    let old_files = data.join(OLD_FOLDER).display().to_string();
+    let old_files = data.join(BACKUP_DIRECTORY).display().to_string();
     if finish_upgrade(data)? {
         logging::info!(old_files, "finished the interrupted upgrade of the data directory");
     }
-    let Some((upgrade, Converted { files, entries })) = prepare_upgrade(data)? else {
+    let Some((upgrade, ConversionCounts { files, entries })) = prepare_upgrade(data)? else {
         return Ok(());
     };
 
@@ -67,10 +67,10 @@ pub(crate) fn upgrade_unless_disk_full(
     policy: Option<&Path>,
 ) -> Result<(), StartError> {
     match upgrade(data, policy) {
-        Err(StartError::Data(error)) if error.is_full() && has_instance(data) => {
+        Err(StartError::Data(error)) if error.is_disk_full() && has_instance(data) => {
             logging::warn!(
                 %error,
-                old_files = data.join(OLD_FOLDER).display().to_string(),
+                old_files = data.join(BACKUP_DIRECTORY).display().to_string(),
                 "the data directory is upgraded from format 2 once there is room for a copy of it; \
                  the old files have API keys in plain text, so remove them once you will not go back"
             );
@@ -81,16 +81,18 @@ pub(crate) fn upgrade_unless_disk_full(
 }
 
 /// Writes the new files of a directory of format 2, and changes no old one.
-pub(crate) fn prepare_upgrade(data: &Path) -> Result<Option<(Upgrade, Converted)>, StartError> {
+pub(crate) fn prepare_upgrade(
+    data: &Path,
+) -> Result<Option<(Upgrade, ConversionCounts)>, StartError> {
     let Some(upgrade) = Upgrade::begin(data)? else { return Ok(None) };
     let seed = upgrade.identity().seed;
     let files = upgrade.convert(|section| upgrade_section(section, seed))?;
     let mut entries = 0;
     if let Some(node) = NodeFile::read(data)? {
-        node.write(&upgrade.folder()).map_err(system("data directory"))?;
+        node.write(&upgrade.staging_directory()).map_err(system_error("data directory"))?;
         entries = convert_log(data, &upgrade)?;
     }
-    Ok(Some((upgrade, Converted { files, entries })))
+    Ok(Some((upgrade, ConversionCounts { files, entries })))
 }
 
 /// Converts the cluster's section of a snapshot.
@@ -102,32 +104,34 @@ pub(crate) fn upgrade_section(section: &[u8], seed: [u8; 16]) -> io::Result<Vec<
         let seed = Seed::new(seed);
         let changes: Vec<_> = saved.changes.collect::<Result<_, _>>().map_err(io::Error::other)?;
         let changes = changes.into_iter().map(|change| change.with_hashed_identity(&seed));
-        Ok(encode_saved_state(&saved.sources, &saved.numbers, changes))
+        Ok(encode_saved_state(&saved.sources, &saved.ids, changes))
     })
 }
 
 /// Converts the log, and returns the number of its entries.
 fn convert_log(data: &Path, upgrade: &Upgrade) -> Result<u64, StartError> {
-    let from = data.join(LOG);
-    let to = upgrade.folder().join(LOG);
+    let from = data.join(LOG_DIRECTORY);
+    let to = upgrade.staging_directory().join(LOG_DIRECTORY);
     let identity = upgrade.identity();
     if !from.exists() {
         return Ok(0);
     }
 
     let seed = Seed::new(identity.seed);
-    let boot = boot_id().map_err(system("boot id"))?;
-    let mut policies = Policies::default();
+    let boot = boot_id().map_err(system_error("boot id"))?;
+    let mut check = PolicyReplayCheck::default();
     let mut replay_from = 0;
     if let Some(last) =
-        DataDirectory::open(&upgrade.folder(), identity)?.restore(Restore::Latest)?
+        DataDirectory::open(&upgrade.staging_directory(), identity)?.restore(RestoreFrom::Latest)?
     {
         replay_from = last.outline().header.applied.index + 1;
-        let saved = format_2::host_bytes(last.cluster())
+        let saved = format_2::host_bytes(last.cluster_section())
             .and_then(|bytes| SavedState::decode(bytes).map_err(io::Error::other));
-        if let Some(SavedState { sources, .. }) = saved.map_err(system("the last snapshot"))? {
-            policies.note_policy(&sources, &seed);
-            policies.note_in_force(sources.version());
+        if let Some(SavedState { sources, .. }) =
+            saved.map_err(system_error("the last snapshot"))?
+        {
+            check.record_policy(&sources, &seed);
+            check.record_active(sources.version());
         }
     }
 
@@ -140,12 +144,12 @@ fn convert_log(data: &Path, upgrade: &Upgrade) -> Result<u64, StartError> {
         entries += 1;
         let is_replayed = entry.position.index >= replay_from;
         format_2::upgrade_entry(entry, |action| {
-            convert_action(action, &seed, is_replayed.then_some(&mut policies))
+            convert_action(action, &seed, is_replayed.then_some(&mut check))
         })
     };
     log::copy(&old, || lock(&to), settings, convert)?;
 
-    match policies.needed() {
+    match check.blocking_error() {
         None => Ok(entries),
         Some(errors) => Err(StartError::Refused(format!(
             "{} is not upgraded, because its cluster has used a policy that this version refuses. \
@@ -157,20 +161,18 @@ fn convert_log(data: &Path, upgrade: &Upgrade) -> Result<u64, StartError> {
 }
 
 /// Hashes the API keys in an action. `policies` is there if the next start replays the action.
-fn convert_action(action: &mut Action, seed: &Seed, policies: Option<&mut Policies>) {
-    match (action, policies) {
-        (Action::Groups(groups), Some(policies)) => {
-            for group in groups {
-                policies.note_in_force(group.policy);
+fn convert_action(action: &mut Action, seed: &Seed, check: Option<&mut PolicyReplayCheck>) {
+    match (action, check) {
+        (Action::Batches(batches), Some(check)) => {
+            for batch in batches {
+                check.record_active(batch.policy);
             }
         }
-        (Action::Change { change, .. }, policies) => match (decode_logged(change), policies) {
+        (Action::Change { change, .. }, check) => match (decode_logged_change(change), check) {
             (Ok(LoggedChange::Operator(old)), _) => {
                 *change = Change::encode_operator(&old.with_hashed_identity(seed));
             }
-            (Ok(LoggedChange::Policy(sources)), Some(policies)) => {
-                policies.note_policy(&sources, seed)
-            }
+            (Ok(LoggedChange::Policy(sources)), Some(check)) => check.record_policy(&sources, seed),
             _ => {}
         },
         _ => {}
@@ -181,7 +183,7 @@ fn convert_action(action: &mut Action, seed: &Seed, policies: Option<&mut Polici
 /// under that policy, and so forget their charges. The log also has the policies that the old
 /// program refused; the requests after those name another version.
 #[derive(Default)]
-struct Policies {
+struct PolicyReplayCheck {
     /// The errors of the policies that do not compile, by version.
     errors: BTreeMap<u64, String>,
     /// The last policy, until a request shows which one was in force.
@@ -190,8 +192,8 @@ struct Policies {
     needed: Option<u64>,
 }
 
-impl Policies {
-    fn note_policy(&mut self, sources: &PolicySources, seed: &Seed) {
+impl PolicyReplayCheck {
+    fn record_policy(&mut self, sources: &PolicySources, seed: &Seed) {
         self.last = Some(sources.version());
         let errors = match sources.compile(seed) {
             Err(errors) => errors.to_string(),
@@ -204,12 +206,12 @@ impl Policies {
         self.errors.insert(sources.version(), errors);
     }
 
-    fn note_in_force(&mut self, version: u64) {
+    fn record_active(&mut self, version: u64) {
         self.last = None;
         self.needed = self.needed.or(self.errors.contains_key(&version).then_some(version));
     }
 
-    fn needed(&self) -> Option<&String> {
+    fn blocking_error(&self) -> Option<&String> {
         self.errors.get(&self.needed.or(self.last)?)
     }
 }

@@ -6,13 +6,18 @@ use super::*;
 
 const FIRST: u32 = 500_000 * HOUR;
 
-fn open(bytes: u64) -> Store {
-    Store::open(Path::new(":memory:"), Bounds { days: 14, bytes }, FIRST).unwrap()
+fn open(bytes: u64) -> HistoryStore {
+    HistoryStore::open(Path::new(":memory:"), HistoryRetention { days: 14, bytes }, FIRST).unwrap()
 }
 
 /// Writes a denial of each subject at one second.
-fn deny(store: &mut Store, subjects: impl Iterator<Item = i64>, second: u32, is_frequent: bool) {
-    let cause = NamedCause { api: "shop".into(), denier: Denier::Limit, by: "plan".into() };
+fn deny(
+    store: &mut HistoryStore,
+    subjects: impl Iterator<Item = i64>,
+    second: u32,
+    is_frequent: bool,
+) {
+    let cause = NamedCause { api: "shop".into(), kind: DenierKind::Limit, name: "plan".into() };
     let pending = |subject| {
         let (hour, by) = (second / HOUR, "plan".to_owned());
         let id = DenialSpanId { hour, subject, by, first: second, ..DenialSpanId::default() };
@@ -20,25 +25,34 @@ fn deny(store: &mut Store, subjects: impl Iterator<Item = i64>, second: u32, is_
         PendingDenialSpan { api: "shop".into(), denial_span, is_frequent }
     };
     let denial_spans: Vec<_> = subjects.map(pending).collect();
-    let sums = Sums { denials: denial_spans.len() as u64, dropped: 0 };
-    store.write(&denial_spans, &[((second / HOUR, cause), sums)].into(), second).unwrap();
+    let hour_totals = HourTotals { denials: denial_spans.len() as u64, dropped: 0 };
+    store.write(&denial_spans, &[((second / HOUR, cause), hour_totals)].into(), second).unwrap();
 }
 
 /// All denial spans, and how many denials were dropped.
-fn read(store: &Store, whom: Option<Whom>, most: u32) -> (Vec<DenialSpan>, u64) {
-    let mut selection =
-        Selection { api: "shop".into(), whom, to: u32::MAX, most, ..Selection::default() };
+fn read(
+    store: &HistoryStore,
+    filter: Option<CustomerFilter>,
+    max_spans: u32,
+) -> (Vec<DenialSpan>, u64) {
+    let mut span_filter = SpanFilter {
+        api: "shop".into(),
+        whom: filter,
+        to: u32::MAX,
+        most: max_spans,
+        ..SpanFilter::default()
+    };
     let mut all = Vec::new();
     loop {
-        let page = store.denial_spans(&selection).unwrap();
+        let page = store.denial_spans(&span_filter).unwrap();
         all.extend(page.denial_spans);
         let Some(next) = page.next else { return (all, page.dropped) };
-        selection.start = next;
+        span_filter.start = next;
     }
 }
 
-fn only(subject: u64) -> Whom {
-    Whom { hashes: vec![subject], attributes: Vec::new() }
+fn only(subject: u64) -> CustomerFilter {
+    CustomerFilter { hashes: vec![subject], attributes: Vec::new() }
 }
 
 proptest! {

@@ -6,7 +6,6 @@ use crate::text::amount::ValueTextError;
 
 /// Why an override does not fit a policy.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages explain the fields")]
 pub enum OverrideError {
     /// The policy has no such API.
     #[error("unknown API `{api}`; {help}")]

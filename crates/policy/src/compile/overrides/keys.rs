@@ -13,7 +13,7 @@ use crate::runtime::address::{self, IpNetwork, KEY_BYTES, TEXT_BYTES};
 use crate::runtime::bytes::lossy_text;
 use crate::runtime::entries::Entries;
 use crate::runtime::handle::Handle;
-use crate::runtime::key::{self, KeyPart, NetworkPart, attribute_in, is_called};
+use crate::runtime::key::{self, KeyPart, NetworkPart, attribute_in, matches_name};
 use crate::runtime::limit::Limit;
 use crate::runtime::subject::{HASH, parse_hash};
 
@@ -37,7 +37,7 @@ pub(super) fn hashed_keys(
         return Ok(vec![HashedKey { hash, network: None }]);
     }
 
-    let keys = keys_of(handle, limit, key)?.into_iter();
+    let keys = override_keys(handle, limit, key)?.into_iter();
     Ok(keys.map(|key| HashedKey { hash: key.hash(limit), network: key.network }).collect())
 }
 
@@ -64,29 +64,29 @@ struct GivenNetwork {
     /// Its position in `per`.
     position: usize,
     /// Its position in the override's key.
-    given_at: usize,
+    key_position: usize,
 }
 
 /// The first part of a limit's key for which an override gives a network.
 fn find_network(limit: &Limit, key: &[(&str, &[u8])]) -> Option<GivenNetwork> {
     let mut parts = limit.keys.parts.iter().zip(&limit.keys.names).enumerate();
     parts.find_map(|(position, (part, name))| {
-        let given_at = key.iter().position(|(known, _)| is_called(name, known))?;
-        let network = IpNetwork::parse(str::from_utf8(key[given_at].1).ok()?)?;
+        let key_position = key.iter().position(|(known, _)| matches_name(name, known))?;
+        let network = IpNetwork::parse(str::from_utf8(key[key_position].1).ok()?)?;
         let may_be_address = part.is_address() || matches!(part, KeyPart::Slot(_));
-        may_be_address.then_some(GivenNetwork { network, position, given_at })
+        may_be_address.then_some(GivenNetwork { network, position, key_position })
     })
 }
 
 /// Every key that the override is for. A network stands for its addresses. It stands for its own
 /// text too, which a gateway may send as the value.
-fn keys_of(
+fn override_keys(
     handle: &Handle,
     limit: &Limit,
     key: &[(&str, &[u8])],
 ) -> Result<Vec<KeyValues>, OverrideError> {
-    let Some(GivenNetwork { network, position, given_at }) = find_network(limit, key) else {
-        return keys_as_written(handle, limit, key);
+    let Some(GivenNetwork { network, position, key_position }) = find_network(limit, key) else {
+        return literal_keys(handle, limit, key);
     };
 
     let mut all = Vec::new();
@@ -99,40 +99,40 @@ fn keys_of(
             });
         }
     } else {
-        all = keys_as_written(handle, limit, key)?;
+        all = literal_keys(handle, limit, key)?;
     }
 
     // An address stands in for the network while the other values are found.
     let mut key = key.to_vec();
     let stand_in = network.address.to_string();
-    key[given_at].1 = stand_in.as_bytes();
+    key[key_position].1 = stand_in.as_bytes();
 
     let part = NetworkPart { prefix: Reverse(network.prefix), position: position as u8 };
-    for mut values in values_of(handle, limit, &key)? {
+    for mut values in key_values(handle, limit, &key)? {
         values[position] =
-            address::key_form(network.address, part.bits(), &mut [0; KEY_BYTES]).to_vec();
+            address::encode_key(network.address, part.bits(), &mut [0; KEY_BYTES]).to_vec();
         all.push(KeyValues { values, network: Some(part) });
     }
     Ok(all)
 }
 
-fn keys_as_written(
+fn literal_keys(
     handle: &Handle,
     limit: &Limit,
     key: &[(&str, &[u8])],
 ) -> Result<Vec<KeyValues>, OverrideError> {
-    let all = values_of(handle, limit, key)?.into_iter();
+    let all = key_values(handle, limit, key)?.into_iter();
     Ok(all.map(|values| KeyValues { values, network: None }).collect())
 }
 
 /// The values of every key that has these attributes.
-fn values_of(
+fn key_values(
     handle: &Handle,
     limit: &Limit,
     key: &[(&str, &[u8])],
 ) -> Result<Vec<Vec<Value>>, OverrideError> {
     let names: Vec<&str> = limit.keys.names.iter().map(|name| &**name).collect();
-    let unknown = key.iter().find(|(given, _)| !names.iter().any(|name| is_called(name, given)));
+    let unknown = key.iter().find(|(given, _)| !names.iter().any(|name| matches_name(name, given)));
     if let Some((odd, _)) = unknown {
         return Err(OverrideError::UnknownAttribute {
             limit: limit.name.to_string(),
@@ -144,7 +144,8 @@ fn values_of(
     debug_assert!(names.len() <= KEY_ATTRIBUTES_MAX);
     let mut all: Vec<Vec<Value>> = vec![Vec::new()];
     for (part, name) in limit.keys.parts.iter().zip(names) {
-        let given = key.iter().find(|(known, _)| is_called(name, known)).map(|(_, value)| *value);
+        let given =
+            key.iter().find(|(known, _)| matches_name(name, known)).map(|(_, value)| *value);
         let values = values_of_part(handle, limit, part, name, given)?;
         if all.len() * values.len() > OVERRIDE_COUNTERS_MAX {
             return Err(OverrideError::TooManyCounters {
@@ -180,22 +181,26 @@ fn values_of_part(
             let address = address::parse(value);
             let address = address
                 .ok_or_else(|| OverrideError::NotAnAddress { attribute: name.to_owned() })?;
-            vec![address::key_form(address, *bits, &mut [0; KEY_BYTES]).to_vec()]
+            vec![address::encode_key(address, *bits, &mut [0; KEY_BYTES]).to_vec()]
         }
         (KeyPart::Ip(_), Some(value)) => {
-            vec![address::usual(value, &mut [0; TEXT_BYTES]).to_vec()]
+            vec![address::canonicalize(value, &mut [0; TEXT_BYTES]).to_vec()]
         }
         (KeyPart::Entry(entries), given) => {
-            let normal = given.map(|value| handle.slots.normal_value(attribute, value));
+            let normal = given.map(|value| handle.slots.normalize_value(attribute, value));
             entry_names(entries, name, normal.as_deref())?
         }
         (KeyPart::Endpoint, Some(value)) => vec![endpoint_of(handle, value)],
-        (KeyPart::Method, Some(value)) => vec![handle.routing.normal_method(value).to_vec()],
+        (KeyPart::Method, Some(value)) => vec![handle.routing.normalize_method(value).to_vec()],
         (KeyPart::Path, Some(value)) => vec![normalize(value, &mut Vec::new()).to_vec()],
         (_, Some(value)) => {
-            let normal = handle.slots.normal_value(name, value).into_owned();
+            let normal = handle.slots.normalize_value(name, value).into_owned();
             // Only hosts can lack a normal form.
-            if handle.slots.declaration(name).is_some_and(|declared| !declared.is_normal(&normal)) {
+            if handle
+                .slots
+                .declaration(name)
+                .is_some_and(|declared| !declared.is_normalized(&normal))
+            {
                 return Err(OverrideError::NotAHost {
                     attribute: name.to_owned(),
                     value: lossy_text(value),

@@ -3,7 +3,7 @@
 use tollkeeper_engine::charge::{Charge, Effect};
 use tollkeeper_engine::decision::Retry;
 use tollkeeper_engine::kinds::UNLIMITED;
-use tollkeeper_engine::table::{Stamp, Table};
+use tollkeeper_engine::table::{DecisionClock, Table};
 use tollkeeper_engine::time::{Nanos, Now, SECOND, Timestamp};
 
 use super::*;
@@ -36,7 +36,7 @@ fn charges(
     path: &str,
     attributes: &[(&str, &str)],
 ) -> Vec<(String, Charge)> {
-    let handle = policy.handle_of("a", None).unwrap();
+    let handle = policy.find_handle("a", None).unwrap();
     let mut values = vec![None; handle.slots().len()];
     values[0] = Some(&b"GET"[..]);
     values[1] = Some(path.as_bytes());
@@ -77,17 +77,20 @@ fn an_identity_gives_account_and_tier_unless_the_request_names_them() {
         value
     });
     let context = Context { identities: Some(&identities), ..Context::default() };
-    let of = |attributes: &[(&str, &str)]| charges(&policy, &context, "/z", attributes);
-    let by_key = of(&[("api_key", "k1")]);
+    let charges_for = |attributes: &[(&str, &str)]| charges(&policy, &context, "/z", attributes);
+    let by_key = charges_for(&[("api_key", "k1")]);
     assert_eq!(numbers(&by_key), "plan.minute=10 plan.day=100");
     let same = |a: &[(String, Charge)], b: &[(String, Charge)]| a[0].1.key == b[0].1.key;
-    assert!(same(&by_key, &of(&[("session", "s1")])));
-    assert!(same(&by_key, &of(&[("account", "a1"), ("tier", "pro")])));
-    assert!(!same(&by_key, &of(&[("account", "a2"), ("tier", "pro")])));
+    assert!(same(&by_key, &charges_for(&[("session", "s1")])));
+    assert!(same(&by_key, &charges_for(&[("account", "a1"), ("tier", "pro")])));
+    assert!(!same(&by_key, &charges_for(&[("account", "a2"), ("tier", "pro")])));
     // The tier in the request wins. A recorded tier counts only for the account that it was
     // recorded for.
-    assert_eq!(numbers(&of(&[("session", "s1"), ("tier", "free")])), "plan.minute=5 plan.day=50");
-    assert!(same(&of(&[("session", "s1"), ("account", "a1")]), &by_key));
+    assert_eq!(
+        numbers(&charges_for(&[("session", "s1"), ("tier", "free")])),
+        "plan.minute=5 plan.day=50"
+    );
+    assert!(same(&charges_for(&[("session", "s1"), ("account", "a1")]), &by_key));
     assert_eq!(identities.count(), 2);
     identities.remove("a", "session", &session);
     assert_eq!((identities.get("a", "session", &session), identities.count()), (None, 1));
@@ -114,7 +117,7 @@ fn an_override_replaces_the_quota_of_one_key_until_its_date() {
 fn overrides_may_be_for_one_window_for_all_keys_or_for_part_of_a_key() {
     let policy = policy();
     let mut overrides = Overrides::default();
-    let everybody = OverrideText {
+    let for_all_keys = OverrideText {
         api: "a",
         limit: "plan.day",
         key: None,
@@ -122,28 +125,30 @@ fn overrides_may_be_for_one_window_for_all_keys_or_for_part_of_a_key() {
         mode: None,
         until: None,
     };
-    overrides.add(&policy, &everybody).unwrap();
+    overrides.add(&policy, &for_all_keys).unwrap();
     let jobs = for_key("jobs", &[("account", b"a1")], "7");
     assert_eq!(overrides.add(&policy, &jobs), Ok(2));
     let login = for_key("login", &[("ip", b"::ffff:192.0.2.1")], "1/min burst 2");
     assert_eq!(overrides.add(&policy, &login), Ok(1));
-    let off = OverrideText { limit: "login", quota: None, mode: Some(Mode::Shadow), ..everybody };
+    let off =
+        OverrideText { limit: "login", quota: None, mode: Some(Mode::Shadow), ..for_all_keys };
     overrides.add(&policy, &off).unwrap();
     let context = Context { overrides: Some(&overrides), ..Context::default() };
-    let of = |path: &str, attributes: &[(&str, &str)]| charges(&policy, &context, path, attributes);
+    let charges_for =
+        |path: &str, attributes: &[(&str, &str)]| charges(&policy, &context, path, attributes);
     let free = [("account", "a1"), ("tier", "free")];
     let all = UNLIMITED.to_string();
     let expected = format!("jobs.=7 plan.minute=5 plan.day={all}");
-    assert_eq!(numbers(&of("/x", &free)), expected);
-    assert_eq!(numbers(&of("/y", &free)), expected);
-    let other = of("/y", &[("account", "a2"), ("tier", "free")]);
+    assert_eq!(numbers(&charges_for("/x", &free)), expected);
+    assert_eq!(numbers(&charges_for("/y", &free)), expected);
+    let other = charges_for("/y", &[("account", "a2"), ("tier", "free")]);
     assert_eq!(numbers(&other), format!("jobs.=3 plan.minute=5 plan.day={all}"));
     // The override for this key wins over the one for all keys.
-    let login = of("/login", &[("ip", "192.0.2.1")]);
+    let login = charges_for("/login", &[("ip", "192.0.2.1")]);
     assert_eq!(numbers(&login), "login.=2");
     assert_eq!(login[0].1.quota, Quota::bucket(1, Nanos::from_secs(60), 2).unwrap());
     assert_eq!(login[0].1.effect, Effect::Enforce);
-    assert_eq!(of("/login", &[("ip", "192.0.2.2")])[0].1.effect, Effect::Shadow);
+    assert_eq!(charges_for("/login", &[("ip", "192.0.2.2")])[0].1.effect, Effect::Shadow);
 }
 
 #[test]
@@ -176,8 +181,11 @@ fn overrides_turn_off_all_limits_of_an_api_and_turn_on_one() {
     let on = OverrideText { mode: Some(Mode::Enforce), ..for_key("login", key, "2/min") };
     overrides.add(&policy, &on).unwrap();
     let context = Context { overrides: Some(&overrides), ..Context::default() };
-    let of = |ip| numbers(&charges(&policy, &context, "/login", &[("ip", ip)]));
-    assert_eq!((of("192.0.2.1").as_str(), of("192.0.2.2").as_str()), ("login.=2", ""));
+    let numbers_for = |ip| numbers(&charges(&policy, &context, "/login", &[("ip", ip)]));
+    assert_eq!(
+        (numbers_for("192.0.2.1").as_str(), numbers_for("192.0.2.2").as_str()),
+        ("login.=2", "")
+    );
 }
 
 /// A blocked key is denied for good, whatever the kind of limit. Other keys are not, and the
@@ -195,21 +203,22 @@ fn an_override_blocks_one_key() {
         let text = format!("schema = 1\n[api.a.limit]\nl = {{ per = ['user'], {kind} }}\n");
         let (policy, table) = (compile_text(&text), Table::new(64, &SEED));
         let now = Now::new(Timestamp::from_nanos(SECOND), UtcTime::from_nanos(SECOND));
-        let ask = |overrides: &Overrides, user: &str| {
+        let send = |overrides: &Overrides, user: &str| {
             let context = Context { overrides: Some(overrides), ..Context::at(now.utc) };
             let found = charges(&policy, &context, "/", &[("user", user)]);
             let charges: Vec<Charge> = found.into_iter().map(|(_, charge)| charge).collect();
             let mut readings = Vec::new();
-            let decision = table.pin().check(&charges, &mut Stamp::new(|| now), &mut readings);
+            let decision =
+                table.pin().check(&charges, &mut DecisionClock::new(|| now), &mut readings);
             let binding = readings[decision.unwrap().binding.unwrap()];
             (binding.remaining(), binding.retry())
         };
         let (none, mut overrides) = (Overrides::default(), Overrides::default());
-        assert_eq!(ask(&none, "u"), (8, Retry::Now), "{kind}");
+        assert_eq!(send(&none, "u"), (8, Retry::Now), "{kind}");
         overrides.add(&policy, &for_key("l", &[("user", b"u")], quota)).unwrap();
-        assert_eq!(ask(&overrides, "u"), (0, Retry::Never), "{kind}");
-        assert_eq!(ask(&overrides, "v"), (8, Retry::Now), "{kind}");
-        assert_eq!(ask(&none, "u"), (7, Retry::Now), "{kind}");
+        assert_eq!(send(&overrides, "u"), (0, Retry::Never), "{kind}");
+        assert_eq!(send(&overrides, "v"), (8, Retry::Now), "{kind}");
+        assert_eq!(send(&none, "u"), (7, Retry::Now), "{kind}");
     }
 }
 
@@ -222,8 +231,11 @@ fn an_override_for_an_endpoint_names_any_request_of_it() {
         let key: &[(&str, &[u8])] = &[("endpoint", request.as_bytes())];
         overrides.add(&policy, &for_key("l", key, "3/min")).unwrap();
         let context = Context { overrides: Some(&overrides), ..Context::default() };
-        let of = |path: &str| numbers(&charges(&policy, &context, path, &[]));
-        assert_eq!((of("/things/9"), of("/things")), ("l.=3".into(), "l.=9".into()));
+        let numbers_for = |path: &str| numbers(&charges(&policy, &context, path, &[]));
+        assert_eq!(
+            (numbers_for("/things/9"), numbers_for("/things")),
+            ("l.=3".into(), "l.=9".into())
+        );
     }
 }
 
@@ -237,8 +249,8 @@ fn an_override_of_an_entry_holds_in_the_normal_form_of_its_attribute() {
         let mut overrides = Overrides::default();
         overrides.add(&policy, &for_key("l", &[("m", b"GPT-*")], "3/s")).unwrap();
         let context = Context { overrides: Some(&overrides), ..Context::default() };
-        let of = |model| numbers(&charges(&policy, &context, "/", &[("m", model)]));
-        assert_eq!([of("gpt-4"), of("other")], ["l.=3", "l.=5"]);
+        let numbers_for = |model| numbers(&charges(&policy, &context, "/", &[("m", model)]));
+        assert_eq!([numbers_for("gpt-4"), numbers_for("other")], ["l.=3", "l.=5"]);
     }
 }
 

@@ -14,12 +14,13 @@ const ORPHANED: &str = "warning: this orphans its balances, so a server that has
 /// Warns of balances that no limit takes over, and marks the others as kept.
 pub(super) fn annotate(old: &Policy, new: &Policy, changes: &mut [Change]) {
     for (api, limit) in old.api_limits().filter(|(_, limit)| limit.is_prepaid()) {
-        let handle = new.handle_of(api.api(), None);
-        let heir = handle
-            .and_then(|handle| handle.limits().iter().find(|next| next.has_counters_of(limit)));
+        let handle = new.find_handle(api.api(), None);
+        let heir = handle.and_then(|handle| {
+            handle.limits().iter().find(|next| next.inherits_counters_from(limit))
+        });
 
         for change in changes.iter_mut() {
-            if change.api != api.api() || change.what != PageSection::Limit.name() {
+            if change.api != api.api() || change.section != PageSection::Limit.name() {
                 continue;
             }
             let has_old_name = *change.name == *limit.name;

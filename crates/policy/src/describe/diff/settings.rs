@@ -8,15 +8,15 @@ use crate::describe::entry::{PageSetting, Row};
 pub(super) const PHRASE_CHARS_MAX: usize = 300;
 
 /// Texts up to this length are shown whole if they change.
-const WHOLE_CHARS_MAX: usize = 60;
+const UNABRIDGED_CHARS_MAX: usize = 60;
 
 /// Characters that are shown around the part of a long text that changed.
-const AROUND_CHARS: usize = 15;
+const CONTEXT_CHARS: usize = 15;
 
 /// How a setting differs: `status 429 → 403`. `None` if it does not.
 pub(super) fn difference(old: &PageSetting, new: &PageSetting) -> Option<String> {
     if old.name != new.name {
-        return Some(contrast(&old.phrase(), &new.phrase()));
+        return Some(format_change(&old.describe(), &new.describe()));
     }
 
     let before = by_case(&old.rows);
@@ -29,7 +29,7 @@ pub(super) fn difference(old: &PageSetting, new: &PageSetting) -> Option<String>
     let changes = if has_common_case {
         row_changes(&old.rows, &new.rows).join(", ")
     } else {
-        contrast(&old.values(), &new.values())
+        format_change(&old.format_values(), &new.format_values())
     };
     Some(format!("{} {changes}", new.name).trim_start().to_owned())
 }
@@ -42,17 +42,18 @@ fn row_changes(old: &[Row], new: &[Row]) -> Vec<String> {
     let mut changes = Vec::new();
     for row in new {
         match before.get(&*row.case) {
-            None => changes.push(format!("+ {}", row.phrase())),
+            None => changes.push(format!("+ {}", row.describe())),
             Some(value) if *value == row.value => {}
             Some(value) => {
-                let changed = Row { value: contrast(value, &row.value), case: row.case.clone() };
-                changes.push(changed.phrase());
+                let changed =
+                    Row { value: format_change(value, &row.value), case: row.case.clone() };
+                changes.push(changed.describe());
             }
         }
     }
 
-    let gone = old.iter().filter(|row| !after.contains_key(&*row.case));
-    changes.extend(gone.map(|row| format!("- {}", row.phrase())));
+    let removed = old.iter().filter(|row| !after.contains_key(&*row.case));
+    changes.extend(removed.map(|row| format!("- {}", row.describe())));
     changes
 }
 
@@ -61,11 +62,11 @@ fn by_case(rows: &[Row]) -> HashMap<&str, &str> {
 }
 
 /// `old → new`. Of long texts, it is only the part that differs.
-fn contrast(old: &str, new: &str) -> String {
+fn format_change(old: &str, new: &str) -> String {
     let count = |text: &str| text.chars().count();
     let shortest = count(old).min(count(new));
     let longest = count(old).max(count(new));
-    if longest <= WHOLE_CHARS_MAX {
+    if longest <= UNABRIDGED_CHARS_MAX {
         return format!("{} → {}", excerpt(old, 0, longest), excerpt(new, 0, longest));
     }
 
@@ -74,9 +75,9 @@ fn contrast(old: &str, new: &str) -> String {
     let common_end = old.chars().rev().zip(new.chars().rev()).take_while(same).count();
     let common_end = common_end.min(shortest - common_start);
 
-    let from = common_start.saturating_sub(AROUND_CHARS);
+    let from = common_start.saturating_sub(CONTEXT_CHARS);
     let changed = |text: &str| {
-        let to = count(text) - common_end.saturating_sub(AROUND_CHARS);
+        let to = count(text) - common_end.saturating_sub(CONTEXT_CHARS);
         excerpt(text, from, (to - from).min(PHRASE_CHARS_MAX))
     };
     format!("{} → {}", changed(old), changed(new))
@@ -105,11 +106,11 @@ mod tests {
     #[test]
     fn only_the_changed_part_of_a_long_text_is_shown() {
         let long = "x".repeat(100);
-        assert_eq!(contrast("a\n", "b"), "a\\n → b");
+        assert_eq!(format_change("a\n", "b"), "a\\n → b");
         let (old, new) = (format!("{long}one{long}"), format!("{long}two{long}"));
-        let x = "x".repeat(AROUND_CHARS);
-        assert_eq!(contrast(&old, &new), format!("…{x}one{x}… → …{x}two{x}…"));
-        assert_eq!(contrast(&long, &format!("{long}é")), format!("…{x} → …{x}é"));
-        assert_eq!(contrast(&format!("é{long}"), &long), format!("é{x}… → {x}…"));
+        let x = "x".repeat(CONTEXT_CHARS);
+        assert_eq!(format_change(&old, &new), format!("…{x}one{x}… → …{x}two{x}…"));
+        assert_eq!(format_change(&long, &format!("{long}é")), format!("…{x} → …{x}é"));
+        assert_eq!(format_change(&format!("é{long}"), &long), format!("é{x}… → {x}…"));
     }
 }

@@ -55,14 +55,18 @@ fn is_zone(text: &str) -> bool {
 
 /// The usual spelling of an address (RFC 5952). Any other value stays as it is.
 #[inline]
-pub(crate) fn usual<'a>(value: &'a [u8], out: &'a mut [u8; TEXT_BYTES]) -> &'a [u8] {
+pub(crate) fn canonicalize<'a>(value: &'a [u8], out: &'a mut [u8; TEXT_BYTES]) -> &'a [u8] {
     // Digits and dots are IPv4 in its only plain spelling, or no address.
-    if value.iter().all(|byte| (b'.'..=b'9').contains(byte)) { value } else { respell(value, out) }
+    if value.iter().all(|byte| (b'.'..=b'9').contains(byte)) {
+        value
+    } else {
+        write_canonical(value, out)
+    }
 }
 
 #[inline(never)]
-fn respell<'a>(value: &'a [u8], out: &'a mut [u8; TEXT_BYTES]) -> &'a [u8] {
-    let mut rest = Unwritten(out);
+fn write_canonical<'a>(value: &'a [u8], out: &'a mut [u8; TEXT_BYTES]) -> &'a [u8] {
+    let mut rest = SliceWriter(out);
     if parse(value).is_none_or(|address| write!(rest, "{address}").is_err()) {
         return value;
     }
@@ -71,9 +75,9 @@ fn respell<'a>(value: &'a [u8], out: &'a mut [u8; TEXT_BYTES]) -> &'a [u8] {
 }
 
 /// The rest of a buffer that is being filled with text.
-struct Unwritten<'a>(&'a mut [u8]);
+struct SliceWriter<'a>(&'a mut [u8]);
 
-impl Write for Unwritten<'_> {
+impl Write for SliceWriter<'_> {
     fn write_str(&mut self, text: &str) -> fmt::Result {
         self.0.split_off_mut(..text.len()).ok_or(fmt::Error)?.copy_from_slice(text.as_bytes());
         Ok(())
@@ -98,7 +102,7 @@ pub(crate) struct KeyBits {
 }
 
 /// Writes an address as keys have it: the version of IP, and then the bytes of its network.
-pub(crate) fn key_form(address: IpAddr, bits: KeyBits, out: &mut [u8; KEY_BYTES]) -> &[u8] {
+pub(crate) fn encode_key(address: IpAddr, bits: KeyBits, out: &mut [u8; KEY_BYTES]) -> &[u8] {
     match address {
         IpAddr::V4(v4) => {
             out[0] = 4;
@@ -176,7 +180,7 @@ mod tests {
 
     fn key_of(address: &str, v4: u8, v6: u8) -> Vec<u8> {
         let address = parse(address.as_bytes()).unwrap();
-        key_form(address, KeyBits { v4, v6 }, &mut [0; KEY_BYTES]).to_vec()
+        encode_key(address, KeyBits { v4, v6 }, &mut [0; KEY_BYTES]).to_vec()
     }
 
     fn key(address: &str, v6: u8) -> Vec<u8> {

@@ -1,16 +1,18 @@
 //! An attribute that the policy declares: how its value is found, and put into normal form.
 //!
 //! Take an attribute from the query parameter `user` that ignores case. Both `?user=Ann` and
-//! `?user=Ann&user=ann` give `ann`. But `?user=ann&user=bob` is [`Unclear`], and a marker takes the
+//! `?user=Ann&user=ann` give `ann`. But `?user=ann&user=bob` is [`Indeterminate`], and a marker takes the
 //! place of the value.
 
 use crate::text::attribute::{AttributeText, Origin};
 
-use super::carried::{Found, LIST_SEPARATOR, Seen, Unclear, case, host, pairs, token};
+use super::extract::{
+    Indeterminate, LIST_SEPARATOR, ValueSink, Visibility, case, host, pairs, token,
+};
 
 /// What a request has for one attribute.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Given<'a> {
+pub(crate) struct RawAttribute<'a> {
     /// The value, if the caller names it.
     pub(crate) value: Option<&'a [u8]>,
     /// What the caller sent as [`Origin::carrier`].
@@ -20,11 +22,16 @@ pub(crate) struct Given<'a> {
 }
 
 impl AttributeText {
-    /// Appends the value in normal form, or the [marker](Unclear::marker) of why it is unclear.
+    /// Appends the value in normal form, or the [marker](Indeterminate::marker) of why it is unclear.
     /// Returns whether the request has the attribute.
-    pub(crate) fn write(&self, given: Given<'_>, buffer: &mut Vec<u8>, out: &mut Vec<u8>) -> bool {
+    pub(crate) fn write(
+        &self,
+        raw: RawAttribute<'_>,
+        buffer: &mut Vec<u8>,
+        out: &mut Vec<u8>,
+    ) -> bool {
         let is_claim = matches!(self.origin, Some(Origin::Claim(_)));
-        if let Some(list) = given.value.filter(|value| is_claim && is_list(value)) {
+        if let Some(list) = raw.value.filter(|value| is_claim && is_list(value)) {
             out.extend_from_slice(list);
             return true;
         }
@@ -32,87 +39,91 @@ impl AttributeText {
         let start = out.len();
         let mut earlier_end = None;
         let mut is_seen_by_all = false;
-        let result = self.find(given, buffer, &mut |value, seen| {
+        let result = self.find(raw, buffer, &mut |value, visibility| {
             self.normalize(value, out)?;
-            is_seen_by_all |= seen != Seen::BySome;
+            is_seen_by_all |= visibility != Visibility::SomeServers;
 
             if is_list(&out[earlier_end.unwrap_or(start)..]) {
-                return Err(Unclear::Ambiguous);
+                return Err(Indeterminate::Ambiguous);
             }
             if let Some(end) = earlier_end {
-                merge_with_earlier(out, start, end, seen)?;
+                merge_with_earlier(out, start, end, visibility)?;
             }
             earlier_end = Some(out.len());
             Ok(())
         });
 
-        let unclear = match result {
+        let indeterminate = match result {
             Ok(()) if is_seen_by_all => return true,
             Ok(()) if earlier_end.is_none() => return false,
-            Ok(()) | Err(Unclear::Listed) => Unclear::Ambiguous,
-            Err(unclear) => unclear,
+            Ok(()) | Err(Indeterminate::List) => Indeterminate::Ambiguous,
+            Err(indeterminate) => indeterminate,
         };
         out.truncate(start);
-        out.extend_from_slice(unclear.marker());
+        out.extend_from_slice(indeterminate.marker());
         true
     }
 
     /// A value that somebody names, in normal form. What is not a host, such as the key `API.*` of
     /// a table, is only put into lower case.
-    pub(crate) fn normal(&self, value: &[u8]) -> Vec<u8> {
+    pub(crate) fn normalized(&self, value: &[u8]) -> Vec<u8> {
         let mut out = Vec::new();
         self.normalize(value, &mut out).map_or_else(|_| value.to_ascii_lowercase(), |()| out)
     }
 
     /// Whether a request can have this value.
-    pub(crate) fn is_normal(&self, value: &[u8]) -> bool {
+    pub(crate) fn is_normalized(&self, value: &[u8]) -> bool {
         let mut out = Vec::new();
         self.normalize(value, &mut out).is_ok() && out == value
     }
 
     fn find(
         &self,
-        given: Given<'_>,
+        raw: RawAttribute<'_>,
         buffer: &mut Vec<u8>,
-        found: Found<'_>,
-    ) -> Result<(), Unclear> {
-        if let Some(value) = given.value {
-            return match Unclear::of_marker(value) {
-                Some(unclear) => Err(unclear),
-                None => found(value, Seen::ByAll),
+        found: ValueSink<'_>,
+    ) -> Result<(), Indeterminate> {
+        if let Some(value) = raw.value {
+            return match Indeterminate::from_marker(value) {
+                Some(indeterminate) => Err(indeterminate),
+                None => found(value, Visibility::AllServers),
             };
         }
 
-        let carrier = given.carrier.unwrap_or_default();
+        let carrier = raw.carrier.unwrap_or_default();
         // A gateway sends a marker for what is too long for its protocol.
-        if let Some(unclear) = Unclear::of_marker(carrier) {
-            return Err(unclear);
+        if let Some(indeterminate) = Indeterminate::from_marker(carrier) {
+            return Err(indeterminate);
         }
 
         match &self.origin {
             None | Some(Origin::Header(_)) => Ok(()),
             Some(Origin::Query(name)) => {
-                pairs::in_target(given.target.unwrap_or_default(), name.as_bytes(), buffer, found)?;
-                pairs::in_query(carrier, name.as_bytes(), buffer, found)
+                pairs::find_in_target(
+                    raw.target.unwrap_or_default(),
+                    name.as_bytes(),
+                    buffer,
+                    found,
+                )?;
+                pairs::find_in_query(carrier, name.as_bytes(), buffer, found)
             }
             Some(Origin::Cookie(name)) => {
-                pairs::in_cookies(carrier, name.as_bytes(), buffer, found)
+                pairs::find_in_cookies(carrier, name.as_bytes(), buffer, found)
             }
-            Some(Origin::Claim(name)) => token::claim(carrier, name.as_bytes(), buffer, found),
-            Some(Origin::Bearer) => {
-                token::whole(carrier)?.map_or(Ok(()), |token| found(token, Seen::ByAll))
-            }
+            Some(Origin::Claim(name)) => token::find_claim(carrier, name.as_bytes(), buffer, found),
+            Some(Origin::Bearer) => token::find_bearer(carrier)?
+                .map_or(Ok(()), |token| found(token, Visibility::AllServers)),
             Some(Origin::Host) if carrier.is_empty() => Ok(()),
             // A proxy may append its host to the one that its client has sent.
-            Some(Origin::Host) => {
-                carrier.split(|byte| *byte == b',').try_for_each(|host| found(host, Seen::ByAll))
-            }
+            Some(Origin::Host) => carrier
+                .split(|byte| *byte == b',')
+                .try_for_each(|host| found(host, Visibility::AllServers)),
         }
     }
 
-    fn normalize(&self, value: &[u8], out: &mut Vec<u8>) -> Result<(), Unclear> {
+    fn normalize(&self, value: &[u8], out: &mut Vec<u8>) -> Result<(), Indeterminate> {
         let is_token = self.origin == Some(Origin::Bearer);
-        let value = if is_token { token::without_scheme(value)? } else { value };
+        let value = if is_token { token::strip_scheme(value)? } else { value };
         match self.origin {
             Some(Origin::Host) => return host::normalize(value, out),
             _ if self.ignores_case => case::fold(value, out),
@@ -123,7 +134,7 @@ impl AttributeText {
 }
 
 fn is_list(value: &[u8]) -> bool {
-    Unclear::of_marker(value) == Some(Unclear::Listed)
+    Indeterminate::from_marker(value) == Some(Indeterminate::List)
 }
 
 /// Merges the value after `end` with what was found before, at `start..end`. It must be the same
@@ -132,25 +143,25 @@ fn merge_with_earlier(
     out: &mut Vec<u8>,
     start: usize,
     end: usize,
-    seen: Seen,
-) -> Result<(), Unclear> {
+    visibility: Visibility,
+) -> Result<(), Indeterminate> {
     if out[start..end] == out[end..] {
         out.truncate(end);
         Ok(())
-    } else if seen == Seen::InList {
+    } else if visibility == Visibility::ListEntry {
         extend_list(out, start, end)
     } else {
-        Err(Unclear::Ambiguous)
+        Err(Indeterminate::Ambiguous)
     }
 }
 
 /// Makes one list of the value or list at `start..end`, and the value after it.
-fn extend_list(out: &mut Vec<u8>, start: usize, end: usize) -> Result<(), Unclear> {
-    let marker = Unclear::Listed.marker();
+fn extend_list(out: &mut Vec<u8>, start: usize, end: usize) -> Result<(), Indeterminate> {
+    let marker = Indeterminate::List.marker();
     let is_new = !out[start..end].starts_with(marker);
     let unchecked_from = if is_new { start } else { end };
     if out[unchecked_from..].contains(&LIST_SEPARATOR) {
-        return Err(Unclear::Ambiguous);
+        return Err(Indeterminate::Ambiguous);
     }
 
     out.insert(end, LIST_SEPARATOR);

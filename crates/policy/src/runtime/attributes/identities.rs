@@ -3,7 +3,7 @@
 //!
 //! An account's tier is recorded as an identity of the attribute [`ACCOUNT`], whose value is the
 //! account's name. No policy can give that attribute to other identities. Each other attribute of
-//! an account is recorded in the same way under a name of its own, see [`of_account`]. So to set
+//! an account is recorded in the same way under a name of its own, see [`account_record_name`]. So to set
 //! one never touches another.
 //!
 //! A [transition](crate::runtime::limit::transition) is recorded under the name of its calendar,
@@ -26,29 +26,29 @@ use super::address::{self, TEXT_BYTES};
 pub const ACCOUNT: &str = "account";
 
 /// Begins the names under which attributes of accounts are recorded. No attribute has a colon.
-const OF_ACCOUNT: &str = "account:";
+const ACCOUNT_ATTRIBUTE_PREFIX: &str = "account:";
 
 /// The name under which an attribute of accounts is recorded. The value stands in
 /// [`Account::tier`].
-pub fn of_account(attribute: &str) -> String {
-    format!("{OF_ACCOUNT}{attribute}")
+pub fn account_record_name(attribute: &str) -> String {
+    format!("{ACCOUNT_ATTRIBUTE_PREFIX}{attribute}")
 }
 
 /// The attribute of accounts that is recorded under this name, if it is one.
 pub fn account_attribute(recorded: &str) -> Option<&str> {
-    recorded.strip_prefix(OF_ACCOUNT)
+    recorded.strip_prefix(ACCOUNT_ATTRIBUTE_PREFIX)
 }
 
 /// Begins the names under which transitions are recorded.
-pub(crate) const TRANSITION: &str = "windows:";
+pub(crate) const TRANSITION_PREFIX: &str = "windows:";
 
 /// Whether the records under this name say how accounts get from old calendar windows to new ones.
 pub fn is_transition(recorded: &str) -> bool {
-    recorded.starts_with(TRANSITION)
+    recorded.starts_with(TRANSITION_PREFIX)
 }
 
 /// Whether the records under this name are about accounts, and not about identities.
-pub fn is_about_accounts(recorded: &str) -> bool {
+pub fn is_account_record(recorded: &str) -> bool {
     recorded == ACCOUNT || account_attribute(recorded).is_some() || is_transition(recorded)
 }
 
@@ -130,14 +130,14 @@ pub struct IdentityHasher {
 }
 
 /// The first byte of each hash. `docs/internals/formats/disk.md` describes the rest.
-const HASH_MARK: u8 = 0xFF;
+const HASH_TAG: u8 = 0xFF;
 
 const DIGEST_BYTES: usize = size_of::<u128>();
 
 /// The mark and the digest.
 const HASH_BYTES: usize = 1 + DIGEST_BYTES;
 
-/// The digest and its checksum, see [`IdentityHasher::id`].
+/// The digest and its checksum, see [`IdentityHasher::format_id`].
 const ID_BYTES: usize = DIGEST_BYTES + size_of::<u32>();
 
 impl IdentityHasher {
@@ -148,29 +148,29 @@ impl IdentityHasher {
 
     #[inline]
     fn key(&self, value: &[u8]) -> u128 {
-        let [high, low] = self.space.key_of_one(value).words();
+        let [high, low] = self.space.key_of_one(value).to_words();
         u128::from(high) << 64 | u128::from(low)
     }
 
     pub(crate) fn hash(&self, value: &[u8]) -> [u8; HASH_BYTES] {
-        hash_of(self.key(value))
+        key_to_hash(self.key(value))
     }
 
     /// A whole hash in hexadecimal digits, for exports. Eight more digits tell whether it was made
     /// with this seed, API and attribute: any other hash would be recorded, but never found.
-    pub fn id(&self, hash: &[u8]) -> String {
-        format!("{:032x}{:08x}", key_of(hash).unwrap_or_default(), self.key(hash) as u32)
+    pub fn format_id(&self, hash: &[u8]) -> String {
+        format!("{:032x}{:08x}", hash_to_key(hash).unwrap_or_default(), self.key(hash) as u32)
     }
 
-    /// The hash in a text of [`IdentityHasher::id`].
+    /// The hash in a text of [`IdentityHasher::format_id`].
     ///
     /// # Errors
     /// What is wrong with the text, in words.
-    pub fn hash_in(&self, id: &str) -> Result<Box<[u8]>, &'static str> {
+    pub fn parse_id(&self, id: &str) -> Result<Box<[u8]>, &'static str> {
         let bytes: [u8; ID_BYTES] = hex::parse(id.as_bytes())
             .ok_or("`id` must be 40 hexadecimal digits, as an export has them")?;
         let (digest, checksum) = bytes.split_at(DIGEST_BYTES);
-        let hash = [&[HASH_MARK], digest].concat();
+        let hash = [&[HASH_TAG], digest].concat();
 
         if checksum != (self.key(&hash) as u32).to_be_bytes() {
             return Err(
@@ -184,15 +184,15 @@ impl IdentityHasher {
 
 /// Whether these bytes are a hash. A value is UTF-8, which never has the first byte of a hash.
 pub(crate) fn is_hash(bytes: &[u8]) -> bool {
-    key_of(bytes).is_some()
+    hash_to_key(bytes).is_some()
 }
 
-fn key_of(hash: &[u8]) -> Option<u128> {
-    Some(u128::from_be_bytes(hash.strip_prefix(&[HASH_MARK])?.try_into().ok()?))
+fn hash_to_key(hash: &[u8]) -> Option<u128> {
+    Some(u128::from_be_bytes(hash.strip_prefix(&[HASH_TAG])?.try_into().ok()?))
 }
 
-fn hash_of(key: u128) -> [u8; HASH_BYTES] {
-    let mut hash = [HASH_MARK; HASH_BYTES];
+fn key_to_hash(key: u128) -> [u8; HASH_BYTES] {
+    let mut hash = [HASH_TAG; HASH_BYTES];
     hash[1..].copy_from_slice(&key.to_be_bytes());
     hash
 }
@@ -222,7 +222,7 @@ pub struct Identity {
 impl Identity {
     /// Whether it records the tier or another attribute of an account.
     pub fn is_account(&self) -> bool {
-        is_about_accounts(&self.attribute)
+        is_account_record(&self.attribute)
     }
 }
 
@@ -232,7 +232,7 @@ pub struct Identities {
     /// Sorted by number. None is empty.
     identity_indexes: Vec<IdentityIndex>,
     count: usize,
-    accounts: usize,
+    account_record_count: usize,
     transition_indexes: usize,
     bytes: u64,
 }
@@ -253,7 +253,7 @@ pub struct IdentityIndex {
 const IDENTITY_INDEX_BYTES: u64 = 1024;
 
 pub(crate) fn identity_index_number(api: &str, attribute: &str) -> u64 {
-    Fingerprint::new().part(api.as_bytes()).part(attribute.as_bytes()).finish()
+    Fingerprint::new().update(api.as_bytes()).update(attribute.as_bytes()).finish()
 }
 
 impl IdentityIndex {
@@ -263,27 +263,24 @@ impl IdentityIndex {
     }
 
     /// The hashes and accounts of its identities in the order of the hashes, from this number on.
-    pub fn starting_at(
-        &self,
-        key: u128,
-    ) -> impl Iterator<Item = ([u8; HASH_BYTES], AccountRef<'_>)> {
-        let entries = self.accounts.starting_at(key);
-        entries.filter_map(|(key, bytes)| Some((hash_of(key), AccountRef::decode(bytes)?)))
+    pub fn iter_from(&self, key: u128) -> impl Iterator<Item = ([u8; HASH_BYTES], AccountRef<'_>)> {
+        let entries = self.accounts.iter_from(key);
+        entries.filter_map(|(key, bytes)| Some((key_to_hash(key), AccountRef::decode(bytes)?)))
     }
 }
 
 impl Identities {
     /// Records an identity. One whose value is no hash could never be found, and is dropped.
     pub fn put(&mut self, Identity { api, attribute, value, account }: &Identity) {
-        if let Some(key) = key_of(value) {
-            self.change(api, attribute, |accounts| accounts.insert(key, &account.encode()));
+        if let Some(key) = hash_to_key(value) {
+            self.update_index(api, attribute, |accounts| accounts.insert(key, &account.encode()));
         }
     }
 
     /// Removes the identity with this hash.
     pub fn remove(&mut self, api: &str, attribute: &str, hash: &[u8]) {
-        if let Some(key) = key_of(hash) {
-            self.change(api, attribute, |accounts| accounts.remove(key));
+        if let Some(key) = hash_to_key(hash) {
+            self.update_index(api, attribute, |accounts| accounts.remove(key));
         }
     }
 
@@ -308,10 +305,14 @@ impl Identities {
     }
 
     /// Changes the index of an attribute, and keeps the counts in step with it.
-    fn change(&mut self, api: &str, attribute: &str, change: impl FnOnce(&mut Trie<u8>)) {
+    fn update_index(&mut self, api: &str, attribute: &str, change: impl FnOnce(&mut Trie<u8>)) {
         let position = self.find_or_add_index(api, attribute);
 
-        let count = if is_about_accounts(attribute) { &mut self.accounts } else { &mut self.count };
+        let count = if is_account_record(attribute) {
+            &mut self.account_record_count
+        } else {
+            &mut self.count
+        };
         let accounts = &mut self.identity_indexes[position].accounts;
         let had = accounts.len();
         let had_bytes = accounts.bytes();
@@ -335,7 +336,7 @@ impl Identities {
     pub fn get(&self, api: &str, attribute: &str, hash: &[u8]) -> Option<AccountRef<'_>> {
         let identity_index =
             &self.identity_indexes[self.position(identity_index_number(api, attribute)).ok()?];
-        AccountRef::decode(identity_index.accounts.get(key_of(hash)?)?)
+        AccountRef::decode(identity_index.accounts.get(hash_to_key(hash)?)?)
     }
 
     /// What is recorded for a value.
@@ -379,7 +380,7 @@ impl Identities {
         value: &[u8],
     ) -> Option<AccountRef<'_>> {
         let mut text = [0; TEXT_BYTES];
-        let usual = address::usual(value, &mut text);
+        let usual = address::canonicalize(value, &mut text);
         match self.find(hasher, usual) {
             None if usual != value => self.find(hasher, value),
             found => found,
@@ -407,8 +408,8 @@ impl Identities {
     }
 
     /// How many tiers, other attributes and transitions all accounts have together.
-    pub fn accounts(&self) -> usize {
-        self.accounts
+    pub fn account_record_count(&self) -> usize {
+        self.account_record_count
     }
 
     /// The most memory that they take. The result is the same for equal records.
@@ -444,7 +445,7 @@ impl Identities {
     /// All identities and accounts, in the same order.
     pub fn iter(&self) -> impl Iterator<Item = Identity> {
         self.identity_indexes().into_iter().flat_map(|identity_index| {
-            identity_index.starting_at(0).map(|(hash, account)| {
+            identity_index.iter_from(0).map(|(hash, account)| {
                 let api = (*identity_index.api).into();
                 let attribute = (*identity_index.attribute).into();
                 Identity { api, attribute, value: hash.into(), account: account.into() }

@@ -5,7 +5,7 @@ pub(crate) mod request;
 
 pub(crate) mod resolved;
 
-pub(crate) mod carried;
+pub(crate) mod extract;
 
 pub(crate) mod declared;
 

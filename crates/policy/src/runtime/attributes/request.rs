@@ -65,7 +65,7 @@ pub enum ValueProblem {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct BadSlot {
     pub(crate) slot: u16,
-    pub(crate) found: ValueProblem,
+    pub(crate) problem: ValueProblem,
 }
 
 /// A request as limits see it: its values, and what the handle found out from them.
@@ -89,23 +89,23 @@ pub(crate) struct Facts<'a> {
     /// Name of that tier.
     pub(crate) tier_name: Option<&'a [u8]>,
     /// Whether the request names a tier, known or not.
-    pub(crate) names_tier: bool,
+    pub(crate) specifies_tier: bool,
     /// Slot of the attribute `account`, if the API maps identities to accounts.
     pub(crate) account_slot: Option<u16>,
     /// The account that the request names, or else the one that its identity belongs to.
     pub(crate) account: Option<&'a [u8]>,
     /// The attributes of accounts, if the handle reads some.
-    pub(crate) recorded: Option<Recorded<'a>>,
+    pub(crate) recorded: Option<RecordedAttributes<'a>>,
 }
 
 /// Where the attributes of accounts are found.
 #[derive(Clone, Copy)]
-pub(crate) struct Recorded<'a> {
+pub(crate) struct RecordedAttributes<'a> {
     pub(crate) attributes: &'a [AccountAttribute],
     pub(crate) identities: Option<&'a Identities>,
 }
 
-impl<'a> Recorded<'a> {
+impl<'a> RecordedAttributes<'a> {
     #[inline]
     pub(crate) fn attribute(&self, slot: u16) -> Option<&'a AccountAttribute> {
         self.attributes.iter().find(|attribute| attribute.slot == slot)
@@ -114,8 +114,8 @@ impl<'a> Recorded<'a> {
     #[inline(never)]
     fn value(&self, slot: u16, account: Option<&[u8]>) -> Option<&'a [u8]> {
         let attribute = self.attribute(slot)?;
-        let own = || self.identities?.find(&attribute.hasher, account?)?.tier;
-        own().or(attribute.default.as_deref())
+        let identity_tier = || self.identities?.find(&attribute.hasher, account?)?.tier;
+        identity_tier().or(attribute.default.as_deref())
     }
 }
 
@@ -123,12 +123,12 @@ impl<'a> Recorded<'a> {
 /// not know their type.
 pub(crate) trait LimitLookup {
     /// Whether a limit with one of these numbers is for the request.
-    fn any_is_for(&self, numbers: &BitSet, facts: &Facts<'_>) -> bool;
+    fn any_applies(&self, numbers: &BitSet, facts: &Facts<'_>) -> bool;
 }
 
 impl<'a> Facts<'a> {
     /// The facts of a request of which only the tier is known.
-    pub(crate) fn of_tier(tier: Option<u16>) -> Self {
+    pub(crate) fn for_tier(tier: Option<u16>) -> Self {
         Self {
             request: Request::default(),
             matched: &[],
@@ -138,7 +138,7 @@ impl<'a> Facts<'a> {
             limits: None,
             tier,
             tier_name: None,
-            names_tier: tier.is_some(),
+            specifies_tier: tier.is_some(),
             account_slot: None,
             account: None,
             recorded: None,
@@ -163,8 +163,9 @@ impl<'a> Facts<'a> {
 
     /// Says what is wrong with a request that needs a known tier and has none.
     pub(crate) fn tier_problem(&self, slot: u16) -> BadSlot {
-        let found = if self.names_tier { ValueProblem::Invalid } else { ValueProblem::Missing };
-        BadSlot { slot, found }
+        let problem =
+            if self.specifies_tier { ValueProblem::Invalid } else { ValueProblem::Missing };
+        BadSlot { slot, problem }
     }
 
     /// Whether the request matches any of these route sets.
@@ -174,7 +175,7 @@ impl<'a> Facts<'a> {
     }
 
     /// Whether the customer has one of these tiers.
-    pub(crate) fn has_tier_of(&self, tiers: &BitSet) -> bool {
-        self.tier.is_some_and(|tier| tiers.has(tier))
+    pub(crate) fn has_tier_in(&self, tiers: &BitSet) -> bool {
+        self.tier.is_some_and(|tier| tiers.contains(tier))
     }
 }

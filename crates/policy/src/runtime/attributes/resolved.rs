@@ -22,11 +22,11 @@ pub struct Resolved {
     pub(crate) tier: Option<u16>,
     /// What a limit in shadow mode needs and the request lacks. The limit has no charge then, and
     /// would deny the request if it were enforced.
-    pub lacks: Option<Lack>,
+    pub unusable_attribute: Option<UnusableAttribute>,
     /// Whether it is free for some limit. Then the decision needs
-    /// [`Limits::show_free`](crate::Limits::show_free).
-    pub has_free: bool,
-    /// Whether a limit with `keep` is off for it. [`Handle::unbilled`](crate::Handle::unbilled)
+    /// [`Limits::mark_zero_cost_allowed`](crate::Limits::mark_zero_cost_allowed).
+    pub has_zero_cost: bool,
+    /// Whether a limit with `keep` is off for it. [`Handle::unbilled_totals`](crate::Handle::unbilled_totals)
     /// finds those.
     pub is_unbilled: bool,
     /// Whether the request is a report with [skipped limits](crate::SkippedLimit).
@@ -35,7 +35,7 @@ pub struct Resolved {
 
 /// An attribute that a limit needs, and that is missing or cannot be used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Lack {
+pub struct UnusableAttribute {
     /// Index in [`Handle::limits`](crate::Handle::limits).
     pub limit: u16,
     /// Index in [`Handle::slots`](crate::Handle::slots).
@@ -53,8 +53,8 @@ impl Resolved {
             unmatched: true,
             rule: None,
             tier: None,
-            lacks: None,
-            has_free: false,
+            unusable_attribute: None,
+            has_zero_cost: false,
             is_unbilled: false,
             has_skipped: false,
         }
@@ -90,7 +90,7 @@ pub enum ResolveError {
         /// Index in [`Handle::slots`](crate::Handle::slots).
         slot: u16,
         /// What is wrong.
-        found: ValueProblem,
+        problem: ValueProblem,
     },
     /// Caller: a cost is above [`UNITS_MAX`](tollkeeper_engine::quota::UNITS_MAX).
     CostTooLarge {

@@ -4,12 +4,12 @@
 //! A chain ends before a link that is for other requests, is off, has no value in its tables, or
 //! needs an attribute that the request lacks. Nobody gains by leaving such an attribute out. It
 //! ends after a link that is blocked, and after one for which the request is
-//! [free](crate::runtime::resolving::free). A split chain also ends after a link in shadow mode.
+//! [free](crate::runtime::resolving::zero_cost). A split chain also ends after a link in shadow mode.
 
 use core::ops::Range;
 
 use tollkeeper_engine::chain::LINKS_MAX;
-use tollkeeper_engine::charge::{Charge, ChargeOn, Effect, Link, Sharing};
+use tollkeeper_engine::charge::{ChainPosition, Charge, ChargeOn, CostSharing, Effect};
 use tollkeeper_engine::decision::{Decision, Reading, Verdict};
 use tollkeeper_engine::quota::Quota;
 
@@ -17,9 +17,9 @@ use crate::runtime::attributes::request::{BadSlot, Facts, ValueProblem};
 use crate::runtime::attributes::resolved::ResolveError;
 use crate::runtime::handle::limits::Limits;
 use crate::runtime::limit::Limit;
-use crate::runtime::limit::charge::{ChargeError, Context, OwnCharges, RequestCache};
+use crate::runtime::limit::charge::{ChargeError, Context, RequestCache, RequestCharges};
 
-impl OwnCharges<'_> {
+impl RequestCharges<'_> {
     /// The index in the handle of the limit at a position.
     fn limit(&self, position: usize) -> usize {
         self.limits[self.limits.len() - self.count + position].into()
@@ -31,11 +31,11 @@ impl OwnCharges<'_> {
     }
 
     /// Makes a chain split.
-    fn split(&mut self, chain_number: u8, sharing: Sharing) {
+    fn mark_split(&mut self, chain_number: u8, sharing: CostSharing) {
         let first = self.charges.len() - self.count;
-        let own = &mut self.charges[first..];
-        for charge in own.iter_mut().filter(|charge| is_in_chain(charge, chain_number)) {
-            *charge = charge.sharing(sharing);
+        let chain_charges = &mut self.charges[first..];
+        for charge in chain_charges.iter_mut().filter(|charge| is_in_chain(charge, chain_number)) {
+            *charge = charge.with_sharing(sharing);
         }
     }
 
@@ -50,15 +50,15 @@ impl Limit {
     /// Whether this is a link that has paid for an allowed request. In a split chain, a link in
     /// shadow mode that lacks the units has not.
     pub(in crate::runtime) fn has_paid_as_link(&self, reading: &Reading) -> bool {
-        if !self.chain.is_link() {
+        if !self.chain.is_in_chain() {
             return false;
         }
-        if self.chain.is_split { reading.pays() } else { !reading.is_on_standby() }
+        if self.chain.is_split { reading.is_payer() } else { !reading.is_on_standby() }
     }
 }
 
 fn is_in_chain(charge: &Charge, chain_number: u8) -> bool {
-    charge.on.link().is_some_and(|link| link.chain == chain_number)
+    charge.on.chain_position().is_some_and(|position| position.chain == chain_number)
 }
 
 impl Limit {
@@ -74,10 +74,10 @@ impl Limit {
             return false;
         }
 
-        match self.overridden(facts, context).filter(|found| found.quota.is_some()) {
+        match self.active_override(facts, context).filter(|found| found.quota.is_some()) {
             Some(found) => found.blocks,
             None => {
-                self.chain.blocks.as_ref().is_some_and(|all| all.find(facts) == Ok(Some(&true)))
+                self.chain.is_blocked.as_ref().is_some_and(|all| all.find(facts) == Ok(Some(&true)))
             }
         }
     }
@@ -132,21 +132,22 @@ impl Limits {
         facts: &Facts<'_>,
         context: &Context<'_>,
         cache: &mut RequestCache<'_>,
-        mut own: OwnCharges<'_>,
+        mut request_charges: RequestCharges<'_>,
     ) -> Result<bool, ResolveError> {
-        let first_links_end = own.count;
+        let first_links_end = request_charges.count;
         let mut chain_number = 0_u8;
         let mut from = 0;
         let mut has_free = false;
 
         while from < first_links_end {
             // The windows of one limit stand side by side, and together they are one link.
-            let first_link = &self[own.limit(from)];
-            let end = (from..first_links_end)
-                .find(|position| self[own.limit(*position)].number != first_link.number);
+            let first_link = &self[request_charges.limit(from)];
+            let end = (from..first_links_end).find(|position| {
+                self[request_charges.limit(*position)].number != first_link.number
+            });
             let mut windows = from..end.unwrap_or(first_links_end);
             from = windows.end;
-            if !first_link.chain.is_link() {
+            if !first_link.chain.is_in_chain() {
                 continue;
             }
 
@@ -155,13 +156,16 @@ impl Limits {
                 let mut link = None;
                 let mut ends_chain = false;
                 for position in windows {
-                    let limit = &self[own.limit(position)];
-                    let charge = own.charge(position);
-                    charge.on =
-                        ChargeOn::Link(Link { chain: chain_number, rank, sharing: Sharing::Whole });
+                    let limit = &self[request_charges.limit(position)];
+                    let charge = request_charges.charge(position);
+                    charge.on = ChargeOn::Chain(ChainPosition {
+                        chain: chain_number,
+                        rank,
+                        sharing: CostSharing::Whole,
+                    });
                     link = Some(limit);
 
-                    let is_free = limit.pricing.is_free(charge.effect, charge.cost);
+                    let is_free = limit.pricing.is_zero_cost(charge.effect, charge.cost);
                     ends_chain |= is_free || limit.is_blocked(charge, facts, context);
                     ends_chain |= splits && charge.effect == Effect::Shadow;
                     splits &= !is_free;
@@ -169,11 +173,12 @@ impl Limits {
                 }
 
                 let Some(link) = link.filter(|_| !ends_chain) else { break };
-                windows = self.append_fallback(link, facts, context, cache, &mut own)?;
+                windows =
+                    self.append_fallback(link, facts, context, cache, &mut request_charges)?;
             }
 
             if splits {
-                own.split(chain_number, first_link.sharing());
+                request_charges.mark_split(chain_number, first_link.sharing());
             }
             chain_number = chain_number.saturating_add(1);
         }
@@ -189,27 +194,28 @@ impl Limits {
         facts: &Facts<'_>,
         context: &Context<'_>,
         cache: &mut RequestCache<'_>,
-        own: &mut OwnCharges<'_>,
+        request_charges: &mut RequestCharges<'_>,
     ) -> Result<(), ResolveError> {
-        for first_link in 0..own.count {
-            let cost = own.charge(first_link).cost;
-            let mut next = self[own.limit(first_link)].chain.is_split.then_some(first_link);
+        for first_link in 0..request_charges.count {
+            let cost = request_charges.charge(first_link).cost;
+            let mut next =
+                self[request_charges.limit(first_link)].chain.is_split.then_some(first_link);
 
             for rank in 0..LINKS_MAX {
                 let Some(position) = next else { break };
-                let limit = &self[own.limit(position)];
-                let charge = own.charge(position);
+                let limit = &self[request_charges.limit(position)];
+                let charge = request_charges.charge(position);
                 charge.cost = cost;
-                charge.on = ChargeOn::Link(Link {
+                charge.on = ChargeOn::Chain(ChainPosition {
                     chain: first_link as u8,
                     rank,
-                    sharing: Sharing::SplitPastUse,
+                    sharing: CostSharing::SplitRetroactive,
                 });
 
                 if charge.effect == Effect::Shadow || limit.is_blocked(charge, facts, context) {
                     break;
                 }
-                next = self.append_fallback(limit, facts, context, cache, own)?.next();
+                next = self.append_fallback(limit, facts, context, cache, request_charges)?.next();
             }
         }
         Ok(())
@@ -222,32 +228,32 @@ impl Limits {
         facts: &Facts<'_>,
         context: &Context<'_>,
         cache: &mut RequestCache<'_>,
-        own: &mut OwnCharges<'_>,
+        request_charges: &mut RequestCharges<'_>,
     ) -> Result<Range<usize>, ResolveError> {
-        let from = own.count;
+        let from = request_charges.count;
         for (index, window) in
             self.fallback_of(limit).filter(|(_, next)| next.scope.includes(facts))
         {
-            match window.checked_charge(facts, context, cache) {
+            match window.charge_for_check(facts, context, cache) {
                 Ok(None) => {}
                 Ok(Some(charge)) => {
-                    own.charges.push(charge);
-                    own.limits.push(index);
-                    own.count += 1;
+                    request_charges.charges.push(charge);
+                    request_charges.limits.push(index);
+                    request_charges.count += 1;
                 }
-                Err(ChargeError::Value(BadSlot { found: ValueProblem::Missing, .. })) => {
-                    own.truncate(from);
+                Err(ChargeError::Value(BadSlot { problem: ValueProblem::Missing, .. })) => {
+                    request_charges.truncate(from);
                     break;
                 }
-                Err(ChargeError::Value(BadSlot { slot, found })) => {
-                    return Err(ResolveError::BadAttribute { limit: Some(index), slot, found });
+                Err(ChargeError::Value(BadSlot { slot, problem })) => {
+                    return Err(ResolveError::BadAttribute { limit: Some(index), slot, problem });
                 }
-                Err(ChargeError::Cost(found)) => {
-                    return Err(ResolveError::CostTooLarge { limit: index, found });
+                Err(ChargeError::CostTooLarge(problem)) => {
+                    return Err(ResolveError::CostTooLarge { limit: index, found: problem });
                 }
             }
         }
 
-        Ok(from..own.count)
+        Ok(from..request_charges.count)
     }
 }

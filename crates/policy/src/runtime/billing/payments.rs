@@ -2,7 +2,7 @@
 //! charge split [chains](tollkeeper_engine::chain) and prepaid balances.
 
 use tollkeeper_engine::billing::totals::UNLISTED_KEEP;
-use tollkeeper_engine::charge::Sharing;
+use tollkeeper_engine::charge::CostSharing;
 use tollkeeper_engine::decision::Reading;
 use tollkeeper_engine::quota::Kind;
 use tollkeeper_engine::time::{Nanos, SECOND};
@@ -24,13 +24,13 @@ impl Limit {
     /// How the links of its chain divide a cost. If only
     /// [reports](crate::runtime::limit::Charging::counts_reports) charge the chain, a check counts
     /// as past use of 0 units.
-    pub(in crate::runtime) fn sharing(&self) -> Sharing {
+    pub(in crate::runtime) fn sharing(&self) -> CostSharing {
         if !self.chain.is_split {
-            Sharing::Whole
-        } else if self.charging.on.is_afterwards() {
-            Sharing::SplitPastUse
+            CostSharing::Whole
+        } else if self.charging.on.is_charged_after_serving() {
+            CostSharing::SplitRetroactive
         } else {
-            Sharing::Split
+            CostSharing::Split
         }
     }
 }
@@ -38,7 +38,7 @@ impl Limit {
 impl Retention {
     /// The `keep` that the policy gives it. Payments have totals without one, which nobody is
     /// shown.
-    pub fn listed_keep(&self) -> Option<Nanos> {
+    pub fn configured_keep(&self) -> Option<Nanos> {
         self.keep.filter(|keep| whole_seconds(*keep) != UNLISTED_KEEP)
     }
 }
@@ -46,7 +46,7 @@ impl Retention {
 impl Limits {
     /// The first links of chains that have totals and do not split, although a request may cost
     /// several units.
-    pub fn chains_to_split(&self) -> Vec<&str> {
+    pub fn unsplit_billed_chains(&self) -> Vec<&str> {
         let mut names = Vec::new();
         for (index, first_link) in (0..).zip(self) {
             let begins_whole_chain = first_link.chain.otherwise.is_some()
@@ -58,7 +58,7 @@ impl Limits {
 
             let later = self.iter().filter(|link| self.reaches(&[index], link));
             let has_totals =
-                later.chain([first_link]).any(|link| link.retention.listed_keep().is_some());
+                later.chain([first_link]).any(|link| link.retention.configured_keep().is_some());
             let costs_more = !first_link.pricing.counts_requests
                 || first_link.pricing.costs.all().iter().any(|cost| *cost > 1);
             if has_totals && costs_more {
@@ -76,16 +76,16 @@ impl Limits {
         limits: &[u16],
         readings: &[Reading],
     ) -> bool {
-        let own = limits[position];
-        if !self.get(usize::from(own)).is_some_and(|limit| limit.chain.is_split) {
+        let position_limit = limits[position];
+        if !self.get(usize::from(position_limit)).is_some_and(|limit| limit.chain.is_split) {
             return false;
         }
 
         // Where the same limit comes again, another request of the check begins.
         let later = limits.iter().zip(readings).skip(position + 1);
-        later.take_while(|(index, _)| **index != own).any(|(index, reading)| {
+        later.take_while(|(index, _)| **index != position_limit).any(|(index, reading)| {
             let link = self.get(usize::from(*index));
-            reading.pays() && link.is_some_and(|link| self.reaches(&[own], link))
+            reading.is_payer() && link.is_some_and(|link| self.reaches(&[position_limit], link))
         })
     }
 }

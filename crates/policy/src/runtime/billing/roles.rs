@@ -1,7 +1,7 @@
 //! Says which link of each chain would pay for a customer's next unit, by the customer's counters.
 
 use tollkeeper_engine::chain;
-use tollkeeper_engine::charge::{Charge, ChargeOn, Link, Sharing};
+use tollkeeper_engine::charge::{ChainPosition, Charge, ChargeOn, CostSharing};
 use tollkeeper_engine::decision::Reading;
 
 use crate::runtime::handle::limits::Limits;
@@ -11,7 +11,7 @@ use crate::runtime::limit::Limit;
 /// What a counter would do for the customer's next unit. Several chains may share a link, and it
 /// has the greatest of its roles then.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Role {
+pub enum CounterRole {
     /// It neither pays nor denies, because another link decides or no chain reaches it.
     Standby,
     /// It is in no chain, or it denies for its chain.
@@ -23,17 +23,21 @@ pub enum Role {
 impl Limits {
     /// The role of each of a customer's counters. `readings` has their readings, where those are
     /// known.
-    pub fn roles(&self, uses: &[CounterUsage], readings: &[Option<Reading>]) -> Vec<Role> {
-        let limits = uses.iter().map(|counter| &self[usize::from(counter.limit)]);
-        let counters = Counters { limits: limits.collect(), uses, readings };
+    pub fn roles(&self, usages: &[CounterUsage], readings: &[Option<Reading>]) -> Vec<CounterRole> {
+        let limits = usages.iter().map(|counter| &self[usize::from(counter.limit)]);
+        let counters = CustomerCounters { limits: limits.collect(), usages, readings };
 
         let mut roles = Vec::new();
         for limit in &counters.limits {
-            roles.push(if limit.chain.is_link() { Role::Standby } else { Role::Decides });
+            roles.push(if limit.chain.is_in_chain() {
+                CounterRole::Standby
+            } else {
+                CounterRole::Decides
+            });
         }
 
         for (position, limit) in counters.limits.iter().enumerate() {
-            if limit.chain.is_link() && !limit.chain.is_fallback {
+            if limit.chain.is_in_chain() && !limit.chain.is_fallback {
                 counters.chain_from(position).raise_roles(&mut roles);
             }
         }
@@ -42,43 +46,43 @@ impl Limits {
 }
 
 /// The counters of one customer. Each list has an entry for each counter.
-struct Counters<'a> {
+struct CustomerCounters<'a> {
     limits: Vec<&'a Limit>,
-    uses: &'a [CounterUsage],
+    usages: &'a [CounterUsage],
     readings: &'a [Option<Reading>],
 }
 
 /// One chain as the engine would see it for the next unit.
 #[derive(Default)]
-struct Trial {
-    /// The position in [`Counters`] of each charge and reading.
+struct ChainDryRun {
+    /// The position in [`CustomerCounters`] of each charge and reading.
     positions: Vec<usize>,
     charges: Vec<Charge>,
     readings: Vec<Reading>,
 }
 
-impl Counters<'_> {
+impl CustomerCounters<'_> {
     /// The known counters of the chain that begins at this position.
-    fn chain_from(&self, first_link: usize) -> Trial {
-        let mut trial = Trial::default();
+    fn chain_from(&self, first_link: usize) -> ChainDryRun {
+        let mut chain_dry_run = ChainDryRun::default();
         let mut next = Some(self.limits[first_link].number);
 
         for rank in 0..chain::LINKS_MAX {
             let Some(number) = next.take() else { break };
             // One unit cannot be split.
-            let on = ChargeOn::Link(Link { chain: 0, rank, sharing: Sharing::Whole });
+            let on = ChargeOn::Chain(ChainPosition { chain: 0, rank, sharing: CostSharing::Whole });
 
             let mut is_blocked = false;
-            for (position, counter) in self.uses.iter().enumerate() {
+            for (position, counter) in self.usages.iter().enumerate() {
                 let limit = self.limits[position];
                 if limit.number == number
-                    && is_for_same_route(counter, &self.uses[first_link])
+                    && is_for_same_route(counter, &self.usages[first_link])
                     && let Ok(charge) = counter.charge
                     && let Some(reading) = self.readings[position]
                 {
-                    trial.positions.push(position);
-                    trial.charges.push(Charge { on, cost: 1, ..charge });
-                    trial.readings.push(reading);
+                    chain_dry_run.positions.push(position);
+                    chain_dry_run.charges.push(Charge { on, cost: 1, ..charge });
+                    chain_dry_run.readings.push(reading);
                     is_blocked |= counter.is_blocked;
                     next = limit.chain.otherwise;
                 }
@@ -87,16 +91,19 @@ impl Counters<'_> {
                 break;
             }
         }
-        trial
+        chain_dry_run
     }
 }
 
-impl Trial {
+impl ChainDryRun {
     /// Lets the engine choose a link, and raises the roles of that link's counters.
-    fn raise_roles(mut self, roles: &mut [Role]) {
-        chain::choose(&self.charges, &mut self.readings);
-        let role =
-            if self.readings.iter().all(Reading::passes) { Role::Pays } else { Role::Decides };
+    fn raise_roles(mut self, roles: &mut [CounterRole]) {
+        chain::choose_links(&self.charges, &mut self.readings);
+        let role = if self.readings.iter().all(Reading::passes) {
+            CounterRole::Pays
+        } else {
+            CounterRole::Decides
+        };
 
         for (position, reading) in self.positions.into_iter().zip(&self.readings) {
             if !reading.is_on_standby() {
@@ -108,5 +115,5 @@ impl Trial {
 
 /// A link with a counter for each route has its own for the route of the first link.
 fn is_for_same_route(counter: &CounterUsage, first_link: &CounterUsage) -> bool {
-    counter.place == first_link.place || counter.place.is_none() || first_link.place.is_none()
+    counter.label == first_link.label || counter.label.is_none() || first_link.label.is_none()
 }

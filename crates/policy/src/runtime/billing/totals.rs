@@ -12,10 +12,10 @@
 //! used.
 
 use tollkeeper_engine::billing::totals::{
-    Concerned, Customer, KeptLimit, Series, SeriesId, SeriesRecord, UNLISTED_KEEP, Window,
-    seconds_of,
+    Customer, GapScope, RetainedLimit, Series, SeriesId, SeriesRecord, UNLISTED_KEEP, Window,
+    to_epoch_secs,
 };
-use tollkeeper_engine::charge::{Charge, ChargeOn, LimitId, Link, Sharing};
+use tollkeeper_engine::charge::{ChainPosition, Charge, ChargeOn, CostSharing, LimitId};
 use tollkeeper_engine::key::Key;
 use tollkeeper_engine::kinds::{Boundaries, Period, UNLIMITED};
 use tollkeeper_engine::quota::Quota;
@@ -24,23 +24,23 @@ use tollkeeper_engine::time::{SECOND, UtcTime};
 
 use crate::runtime::attributes::address::TEXT_BYTES;
 use crate::runtime::attributes::identities::{Account, Identity};
-use crate::runtime::attributes::request::{Facts, Recorded, Request, RequestPart};
+use crate::runtime::attributes::request::{Facts, RecordedAttributes, Request, RequestPart};
 use crate::runtime::handle::Handle;
 use crate::runtime::handle::accounts::IdentitySlot;
 use crate::runtime::limit::Limit;
-use crate::runtime::limit::calendar::{CalendarCache, CalendarWindow, NoWindow};
+use crate::runtime::limit::calendar::{CalendarCache, CalendarWindow, WindowError};
 use crate::runtime::limit::charge::Context;
 use crate::runtime::limit::key::{KeyPart, attribute_in};
 use crate::runtime::limit::name::append;
 use crate::runtime::limit::scratch::Scratch;
 use crate::runtime::limit::transition::{ProratedWindow, Transition};
 use crate::runtime::resolving::resolve::SkippedLimit;
-use crate::text::words::Mode;
+use crate::text::keywords::Mode;
 
 use super::payments::whole_seconds;
 
 /// What an attribute and its value usually take in a name.
-const USUAL_PAIR_BYTES: u64 = 32;
+const TYPICAL_PAIR_BYTES: u64 = 32;
 
 const DAY: u64 = 86_400 * SECOND;
 
@@ -59,13 +59,13 @@ impl Limit {
     /// Whether the policy alone, without overrides, lets it pay for a request.
     fn could_pay(&self, facts: &Facts<'_>) -> bool {
         self.mode != Mode::Off
-            && self.is_for(facts)
-            && !self.pricing.is_free_for(facts)
+            && self.applies_to(facts)
+            && !self.pricing.is_zero_cost_for(facts)
             && self.keys.key_for(facts).is_some()
     }
 
     /// What it keeps for each customer in [totals](tollkeeper_engine::billing::totals), if it has `keep`.
-    pub fn kept_size(&self) -> Option<KeptSize> {
+    pub fn retained_size(&self) -> Option<RetainedSize> {
         let days = match self.capacity.calendar.as_ref()?.period {
             Period::Day => 1,
             Period::Week => 7,
@@ -76,8 +76,8 @@ impl Limit {
 
         // One more for the running window, and one for rounding.
         let totals = self.retention.keep?.get() / DAY / days + 2;
-        let name = USUAL_PAIR_BYTES * u64::from(self.keys.shown.count_ones());
-        Some(KeptSize { totals, bytes: Customer::bytes_with(totals) + name })
+        let name = TYPICAL_PAIR_BYTES * u64::from(self.keys.shown_parts.count_ones());
+        Some(RetainedSize { totals, bytes: Customer::bytes_with(totals) + name })
     }
 
     /// What identifies its keys in the totals.
@@ -88,7 +88,7 @@ impl Limit {
 
 /// The most memory that the [totals](tollkeeper_engine::billing::totals) of one customer take.
 #[derive(Clone, Copy, Debug)]
-pub struct KeptSize {
+pub struct RetainedSize {
     /// How many there are.
     pub totals: u64,
     /// Their memory, with a name of usual length.
@@ -108,7 +108,7 @@ pub struct AttributeChange<'a> {
 
 /// The window that an account is in, for all limits with the same period, zone and anchor.
 #[derive(Clone, Debug)]
-pub struct RunningWindow {
+pub struct CurrentWindow {
     /// The qualified names of those limits.
     pub limits: Vec<String>,
     /// Charges that read the account's counters.
@@ -116,29 +116,29 @@ pub struct RunningWindow {
     /// The limits whose keys need more than is recorded for the account.
     pub unreadable: Vec<LimitId>,
     window: ProratedWindow,
-    earlier: Option<Transition>,
+    previous_transition: Option<Transition>,
     /// The record of a transition, without its text.
     blank_record: Identity,
 }
 
-impl RunningWindow {
+impl CurrentWindow {
     /// When it has opened, and when it ends.
     pub fn boundaries(&self) -> Boundaries {
-        self.window.at
+        self.window.boundaries
     }
 
     /// When the last window before an earlier change ends, if there was one.
-    pub fn earlier_end(&self) -> Option<u32> {
-        self.earlier.map(|earlier| earlier.ends_at)
+    pub fn previous_end(&self) -> Option<u32> {
+        self.previous_transition.map(|previous_transition| previous_transition.ends_at)
     }
 
     /// The record of the transition for an account whose last window with usage ends at this
     /// second. It is stored as an [`Identity`], with its text in the place of the tier.
-    pub fn record(&self, used_until: u32) -> Identity {
-        let transition = if used_until > self.window.at.opens_at {
-            Transition::after(self.window)
+    pub fn transition_record(&self, used_until: u32) -> Identity {
+        let transition = if used_until > self.window.boundaries.opens_at {
+            Transition::after_window(self.window)
         } else {
-            Transition::since(used_until)
+            Transition::ended_at(used_until)
         };
         let mut record = self.blank_record.clone();
         record.account.tier = Some(transition.encode().into());
@@ -180,9 +180,11 @@ impl Handle {
             limit.capacity.calendar.as_ref().filter(|_| limit.retention.keep.is_some())?;
         let facts = self.subject_facts(request, context);
 
-        let window = match calendar.at(&facts, context.calendar, &mut scratch.calendars) {
-            Err(NoWindow::Displaced) => {
-                calendar.in_transition(&facts, context.calendar, &mut scratch.calendars)?.at
+        let window = match calendar.window_at(&facts, context.calendar, &mut scratch.calendars) {
+            Err(WindowError::InTransition) => {
+                calendar
+                    .transition_window(&facts, context.calendar, &mut scratch.calendars)?
+                    .boundaries
             }
             found => found.ok()?,
         };
@@ -224,25 +226,25 @@ impl Handle {
 
     /// The totals that a request would have reached if their limits were not off for it.
     #[cold]
-    pub fn unbilled(
+    pub fn unbilled_totals(
         &self,
         part: &RequestPart<'_>,
         context: &Context<'_>,
         scratch: &mut Scratch,
-    ) -> Vec<(&Limit, Concerned)> {
+    ) -> Vec<(&Limit, GapScope)> {
         let Scratch { route, calendars } = scratch;
         let routed = self.facts(&part.request, context, route);
         let facts = routed.unwrap_or_else(|_| self.subject_facts(&part.request, context));
 
         let mut off = Vec::new();
         for (index, limit) in (0..).zip(&self.limits) {
-            let is_asked = match part.limits {
+            let is_requested = match part.limits {
                 Some(named) => named.contains(&index),
-                None => !limit.chain.is_fallback && limit.is_for(&facts),
+                None => !limit.chain.is_fallback && limit.applies_to(&facts),
             };
-            if is_asked
+            if is_requested
                 && limit.may_miss_totals(&facts, context)
-                && !limit.pricing.is_free_for(&facts)
+                && !limit.pricing.is_zero_cost_for(&facts)
             {
                 off.push(index);
             }
@@ -260,7 +262,7 @@ impl Handle {
         skipped: &[SkippedLimit],
         context: &Context<'_>,
         scratch: &mut Scratch,
-    ) -> Vec<(&Limit, Concerned)> {
+    ) -> Vec<(&Limit, GapScope)> {
         let Scratch { route, calendars } = scratch;
         let routed = self.facts(request, context, route);
         let facts = routed.unwrap_or_else(|_| self.subject_facts(request, context));
@@ -276,7 +278,7 @@ impl Handle {
                 self.limits.fallback_of(link).next().map(|(_, next)| next)
             });
             let kept = chain.filter(|link| link.retention.keep.is_some());
-            totals.extend(kept.map(|link| (link, Concerned::all(link.id))));
+            totals.extend(kept.map(|link| (link, GapScope::all(link.id))));
         }
         totals
     }
@@ -288,7 +290,7 @@ impl Handle {
         facts: &Facts<'_>,
         context: &Context<'_>,
         calendars: &mut CalendarCache,
-    ) -> Vec<(&Limit, Concerned)> {
+    ) -> Vec<(&Limit, GapScope)> {
         let mut unbilled = Vec::new();
         for (index, limit) in
             (0..).zip(&self.limits).filter(|(_, limit)| limit.retention.keep.is_some())
@@ -299,11 +301,11 @@ impl Handle {
                 && let Some(key) = limit.keys.key_for(facts)
                 && let Some(calendar) = &limit.capacity.calendar
             {
-                let found = calendar.at(facts, context.calendar, calendars).ok();
+                let found = calendar.window_at(facts, context.calendar, calendars).ok();
                 let total = found.map(|found| {
                     (key, Window { opens_at: found.opens_at, ends_at: found.ends_at })
                 });
-                unbilled.push((limit, Concerned { limit: limit.id, total }));
+                unbilled.push((limit, GapScope { limit: limit.id, total }));
             }
         }
         unbilled
@@ -311,7 +313,7 @@ impl Handle {
 
     /// Makes a state keep the totals that this handle's payments need, and no others. It is for
     /// those who run a policy without a server.
-    pub fn keep_payment_totals(&self, state: &State, now: UtcTime) {
+    pub fn configure_payment_totals(&self, state: &State, now: UtcTime) {
         if !self.limits.has_payments() {
             return;
         }
@@ -327,7 +329,7 @@ impl Handle {
                 record: SeriesRecord { final_after, ..SeriesRecord::default() },
                 ..Series::default()
             };
-            kept.push(KeptLimit {
+            kept.push(RetainedLimit {
                 limit: limit.id,
                 id: limit.series(),
                 series,
@@ -335,7 +337,7 @@ impl Handle {
             });
         }
 
-        state.totals().keep(kept, seconds_of(now));
+        state.totals().set_retained_limits(kept, to_epoch_secs(now));
     }
 
     /// The key that a request's attributes have at a limit, whatever its route is.
@@ -351,19 +353,20 @@ impl Handle {
     /// The link after one of a split chain, with its index, whatever overrides say. A refund must
     /// reach it even if a block has ended the chain since it paid.
     #[cold]
-    pub fn link_after(
+    pub fn next_link(
         &self,
         charge: &Charge,
         request: &Request<'_>,
         context: &Context<'_>,
         scratch: &mut Scratch,
     ) -> Option<(u16, Charge)> {
-        let link = charge.on.link().filter(|link| link.sharing != Sharing::Whole)?;
+        let position =
+            charge.on.chain_position().filter(|position| position.sharing != CostSharing::Whole)?;
         let (index, next) = self.limits.fallback_of(self.limit(charge.limit)?).next()?;
         let key = self.key_by_attributes(next, request, context)?;
         let quota = self.counting_quota(next, request, context, scratch)?;
 
-        let on = ChargeOn::Link(Link { rank: link.rank + 1, ..link });
+        let on = ChargeOn::Chain(ChainPosition { rank: position.rank + 1, ..position });
         Some((index, Charge { key, quota, on, limit: next.id, ..*charge }))
     }
 
@@ -383,10 +386,10 @@ impl Handle {
         let start = name.len();
         let parts = limit.keys.parts.iter().zip(&limit.keys.names);
         for (position, (part, attribute)) in (0..u16::BITS).zip(parts) {
-            let is_shown = limit.keys.shown >> position & 1 == 1;
+            let is_shown = limit.keys.shown_parts >> position & 1 == 1;
             if is_shown && let Ok(value) = part.value(&facts) {
                 let attribute = attribute_in(attribute);
-                append(name, start, attribute, part.spelled(value, &mut [0; TEXT_BYTES]));
+                append(name, start, attribute, part.canonical_value(value, &mut [0; TEXT_BYTES]));
             }
         }
     }
@@ -412,18 +415,20 @@ impl Handle {
     pub fn moves_windows(&self, attribute: &str) -> bool {
         let Some(slot) = self.slot(attribute) else { return false };
         let mut calendars = self.limits.iter().filter_map(|limit| limit.capacity.calendar.as_ref());
-        self.is_of_account(slot as u16) && calendars.any(|calendar| calendar.reads(slot as u16))
+        self.is_account_attribute(slot as u16)
+            && calendars.any(|calendar| calendar.reads(slot as u16))
     }
 
     /// The windows that a change would move. `context` has the records before the change.
-    pub fn running_windows(
+    pub fn current_windows(
         &self,
         change: AttributeChange<'_>,
         context: &Context<'_>,
         scratch: &mut Scratch,
-    ) -> Vec<RunningWindow> {
+    ) -> Vec<CurrentWindow> {
         let Some(slots) = &self.account else { return Vec::new() };
-        let recorded = Recorded { attributes: &slots.attributes, identities: context.identities };
+        let recorded =
+            RecordedAttributes { attributes: &slots.attributes, identities: context.identities };
         let slot = self.slot(change.attribute);
         let Some(attribute) = slot.and_then(|slot| recorded.attribute(slot as u16)) else {
             return Vec::new();
@@ -433,24 +438,24 @@ impl Handle {
             account_slot: Some(slots.account),
             account: Some(change.account),
             recorded: Some(recorded),
-            ..Facts::of_tier(None)
+            ..Facts::for_tier(None)
         };
         let value = change.value.map(str::as_bytes).or(attribute.default.as_deref());
         if facts.value(attribute.slot) == value {
             return Vec::new();
         }
 
-        let mut all: Vec<RunningWindow> = Vec::new();
+        let mut all: Vec<CurrentWindow> = Vec::new();
         for limit in &self.limits {
             let calendar =
                 limit.capacity.calendar.as_ref().filter(|found| found.reads(attribute.slot));
             let Some(calendar) = calendar else { continue };
 
-            let is_same = |known: &RunningWindow| {
+            let is_same = |known: &CurrentWindow| {
                 known.blank_record.attribute == calendar.identity_index_name
             };
             if !all.iter().any(is_same) {
-                all.extend(self.running_window(calendar, &facts, context, &mut scratch.calendars));
+                all.extend(self.current_window(calendar, &facts, context, &mut scratch.calendars));
             }
             if let Some(running) = all.iter_mut().find(|known| is_same(known)) {
                 self.add_limit(running, limit, &facts);
@@ -460,17 +465,17 @@ impl Handle {
     }
 
     /// `None` if the account's records and the defaults do not make a window.
-    fn running_window(
+    fn current_window(
         &self,
         calendar: &CalendarWindow,
         facts: &Facts<'_>,
         context: &Context<'_>,
         cache: &mut CalendarCache,
-    ) -> Option<RunningWindow> {
+    ) -> Option<CurrentWindow> {
         let now = context.calendar;
-        let window = match calendar.at(facts, now, cache) {
-            Ok(at) => ProratedWindow::whole(at),
-            Err(NoWindow::Displaced) => calendar.in_transition(facts, now, cache)?,
+        let window = match calendar.window_at(facts, now, cache) {
+            Ok(at) => ProratedWindow::full(at),
+            Err(WindowError::InTransition) => calendar.transition_window(facts, now, cache)?,
             Err(_) => return None,
         };
 
@@ -484,19 +489,22 @@ impl Handle {
             account: Account { account: "".into(), tier: None },
         };
 
-        Some(RunningWindow {
+        Some(CurrentWindow {
             limits: Vec::new(),
             counters: Vec::new(),
             unreadable: Vec::new(),
             window,
-            earlier: earlier.and_then(|text| Transition::decode(text, seconds_of(now))),
+            previous_transition: earlier
+                .and_then(|text| Transition::decode(text, to_epoch_secs(now))),
             blank_record,
         })
     }
 
-    fn add_limit(&self, running: &mut RunningWindow, limit: &Limit, facts: &Facts<'_>) {
+    fn add_limit(&self, running: &mut CurrentWindow, limit: &Limit, facts: &Facts<'_>) {
         let is_recorded = |part: &KeyPart| match part {
-            KeyPart::Slot(slot) => facts.account_slot == Some(*slot) || self.is_of_account(*slot),
+            KeyPart::Slot(slot) => {
+                facts.account_slot == Some(*slot) || self.is_account_attribute(*slot)
+            }
             _ => false,
         };
 
@@ -505,7 +513,8 @@ impl Handle {
             running.unreadable.push(limit.id);
         } else if let Some(key) = limit.keys.key_for(facts)
             && let Some(calendar) = &limit.capacity.calendar
-            && let Ok(quota) = Quota::calendar(UNLIMITED, calendar.period, running.window.at)
+            && let Ok(quota) =
+                Quota::calendar(UNLIMITED, calendar.period, running.window.boundaries)
         {
             running.counters.push(Charge::new(key, quota, 1, limit.id));
         }

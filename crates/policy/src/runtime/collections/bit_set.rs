@@ -20,7 +20,7 @@ impl BitSet {
     }
 
     /// The set with these bits, from number 0.
-    pub(crate) fn of_words(words: impl IntoIterator<Item = u64>) -> Self {
+    pub(crate) fn from_words(words: impl IntoIterator<Item = u64>) -> Self {
         let mut words: Vec<u64> = words.into_iter().collect();
         // Each request looks at every word, so empty words at the end are dropped.
         while words.pop_if(|last| *last == 0).is_some() {}
@@ -33,7 +33,7 @@ impl BitSet {
     }
 
     /// Whether a number is in the set.
-    pub(crate) fn has(&self, id: u16) -> bool {
+    pub(crate) fn contains(&self, id: u16) -> bool {
         has_bit(id, &self.0)
     }
 
@@ -43,13 +43,13 @@ impl BitSet {
     }
 
     /// The bits, from number 0.
-    pub(crate) fn bits(&self) -> &[u64] {
+    pub(crate) fn words(&self) -> &[u64] {
         &self.0
     }
 
     /// Whether the sets have a number in common.
     pub(crate) fn intersects(&self, matched: &[u64]) -> bool {
-        self.0.iter().zip(matched).any(|(mine, matched)| mine & matched != 0)
+        self.0.iter().zip(matched).any(|(self_word, matched)| self_word & matched != 0)
     }
 }
 

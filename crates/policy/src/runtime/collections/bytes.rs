@@ -12,14 +12,14 @@ pub(crate) fn bytes_equal(a: &[u8], b: &[u8]) -> bool {
     }
 
     // In a value of up to two words, the first and the last word cover all bytes.
-    if let Some(a_ends) = ends::<8>(a)
-        && let Some(b_ends) = ends::<8>(b)
+    if let Some(a_ends) = first_and_last::<8>(a)
+        && let Some(b_ends) = first_and_last::<8>(b)
     {
         let same = a_ends.map(u64::from_ne_bytes) == b_ends.map(u64::from_ne_bytes);
         return same && (a.len() <= 16 || a == b);
     }
 
-    match (ends::<4>(a), ends::<4>(b)) {
+    match (first_and_last::<4>(a), first_and_last::<4>(b)) {
         (Some(ends), Some(b_ends)) => {
             ends.map(u32::from_ne_bytes) == b_ends.map(u32::from_ne_bytes)
         }
@@ -29,7 +29,7 @@ pub(crate) fn bytes_equal(a: &[u8], b: &[u8]) -> bool {
 
 /// The first and the last `N` bytes. They may overlap.
 #[inline]
-fn ends<const N: usize>(text: &[u8]) -> Option<[[u8; N]; 2]> {
+fn first_and_last<const N: usize>(text: &[u8]) -> Option<[[u8; N]; 2]> {
     Some([*text.first_chunk()?, *text.last_chunk()?])
 }
 

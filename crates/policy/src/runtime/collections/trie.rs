@@ -19,7 +19,7 @@ const BITS: u32 = 4;
 const OVERHEAD_BYTES: usize = 32;
 
 /// Bits of a key by which a leaf guesses where it is.
-const GUESS_BITS: u32 = 16;
+const INTERPOLATION_BITS: u32 = 16;
 
 /// A map from keys to slices of `T`.
 #[derive(Clone, Debug)]
@@ -91,7 +91,7 @@ impl<T: Copy> Trie<T> {
             match node {
                 Node::Empty => return None,
                 Node::Branch(branch) => {
-                    node = &branch.children[child(rest)];
+                    node = &branch.children[child_index(rest)];
                     rest <<= BITS;
                 }
                 Node::Leaf(leaf) => {
@@ -113,7 +113,7 @@ impl<T: Copy> Trie<T> {
     }
 
     /// The entries from this key on, in ascending order.
-    pub(crate) fn starting_at(&self, key: u128) -> impl Iterator<Item = (u128, &[T])> {
+    pub(crate) fn iter_from(&self, key: u128) -> impl Iterator<Item = (u128, &[T])> {
         let mut next = self.root.first_from(key, key);
         core::iter::from_fn(move || {
             let (leaf, position) = next?;
@@ -128,7 +128,7 @@ impl<T: Copy> Trie<T> {
     }
 
     /// All entries, in descending order.
-    pub(crate) fn descending(&self) -> impl Iterator<Item = (u128, &[T])> {
+    pub(crate) fn iter_rev(&self) -> impl Iterator<Item = (u128, &[T])> {
         let mut nodes = vec![&self.root];
         let leaves = core::iter::from_fn(move || {
             loop {
@@ -144,11 +144,11 @@ impl<T: Copy> Trie<T> {
 
     /// Calls `each` with the entries that `other` lacks, or has with another value. It skips what
     /// the two share, so it costs in proportion to the changes since one was a clone of the other.
-    pub(crate) fn each_not_in(&self, other: &Self, mut each: impl FnMut(u128, &[T]))
+    pub(crate) fn for_each_difference(&self, other: &Self, mut each: impl FnMut(u128, &[T]))
     where
         T: PartialEq,
     {
-        self.root.each_unshared(&other.root, &mut |key, value| {
+        self.root.for_each_unshared(&other.root, &mut |key, value| {
             if other.get(key) != Some(value) {
                 each(key, value);
             }
@@ -158,21 +158,22 @@ impl<T: Copy> Trie<T> {
 
 /// The child of a branch that has a key. `rest` is the key without the bits of the branches above.
 #[inline]
-fn child(rest: u128) -> usize {
+fn child_index(rest: u128) -> usize {
     (rest >> (u128::BITS - BITS)) as usize
 }
 
 impl<T: Copy> Node<T> {
     /// The node for these sorted entries, below branches that have used so many bits.
-    fn of(entries: &[(u128, &[T])], used: u32) -> Self {
+    fn from_entries(entries: &[(u128, &[T])], used: u32) -> Self {
         match entries.len() {
             0 => Self::Empty,
-            1..=LEAF_MAX => Self::Leaf(Arc::new(Leaf::of(entries))),
+            1..=LEAF_MAX => Self::Leaf(Arc::new(Leaf::from_entries(entries))),
             count => {
                 let mut rest = entries;
                 let children = core::array::from_fn(|index| {
-                    let own = rest.partition_point(|(key, _)| child(key << used) == index);
-                    Self::of(rest.split_off(..own).unwrap_or_default(), used + BITS)
+                    let child_len =
+                        rest.partition_point(|(key, _)| child_index(key << used) == index);
+                    Self::from_entries(rest.split_off(..child_len).unwrap_or_default(), used + BITS)
                 });
                 Self::Branch(Arc::new(Branch { count, children }))
             }
@@ -192,7 +193,7 @@ impl<T: Copy> Node<T> {
         let rest = key.unbounded_shl(used);
         match self {
             Self::Empty => {
-                *self = Self::of(value.map(|value| (key, value)).as_slice(), used);
+                *self = Self::from_entries(value.map(|value| (key, value)).as_slice(), used);
                 None
             }
             Self::Leaf(leaf) => {
@@ -201,24 +202,26 @@ impl<T: Copy> Node<T> {
                 let before = before.map(|(_, value)| value.len());
 
                 let replaced = position..position + usize::from(before.is_some());
-                let changed = leaf.with(replaced, value.map(|value| (key, value)));
+                let changed = leaf.splice(replaced, value.map(|value| (key, value)));
                 *self = match changed.slots.len() {
                     1..=LEAF_MAX => Self::Leaf(Arc::new(changed)),
-                    _ => Self::of(&changed.entries().collect::<Vec<_>>(), used),
+                    _ => Self::from_entries(&changed.entries().collect::<Vec<_>>(), used),
                 };
                 before
             }
             Self::Branch(branch) => {
                 let branch = Arc::make_mut(branch);
-                let child = &mut branch.children[child(rest)];
+                let child = &mut branch.children[child_index(rest)];
                 let before = child.set(used + BITS, key, value);
                 branch.count += usize::from(value.is_some());
                 branch.count -= usize::from(before.is_some());
 
                 if branch.count <= LEAF_MAX {
                     let mut entries = Vec::new();
-                    self.each_unshared(&Self::Empty, &mut |key, value| entries.push((key, value)));
-                    *self = Self::of(&entries, used);
+                    self.for_each_unshared(&Self::Empty, &mut |key, value| {
+                        entries.push((key, value))
+                    });
+                    *self = Self::from_entries(&entries, used);
                 }
                 before
             }
@@ -234,32 +237,32 @@ impl<T: Copy> Node<T> {
                 (position < leaf.slots.len()).then_some((&**leaf, position))
             }
             Self::Branch(branch) => {
-                let (own, later) = branch.children[child(rest)..].split_first()?;
-                let found = own.first_from(key, rest << BITS);
+                let (first_child, later) = branch.children[child_index(rest)..].split_first()?;
+                let found = first_child.first_from(key, rest << BITS);
                 found.or_else(|| later.iter().find_map(|node| node.first_from(0, 0)))
             }
         }
     }
 
     /// Calls `each` with all entries in ascending order, except those in nodes that `other` shares.
-    fn each_unshared<'a>(&'a self, other: &Self, each: &mut impl FnMut(u128, &'a [T])) {
+    fn for_each_unshared<'a>(&'a self, other: &Self, each: &mut impl FnMut(u128, &'a [T])) {
         match (self, other) {
             (Self::Empty, _) => {}
-            (Self::Leaf(own), Self::Leaf(other)) if Arc::ptr_eq(own, other) => {}
-            (Self::Leaf(own), _) => {
-                for (key, value) in own.entries() {
+            (Self::Leaf(leaf), Self::Leaf(other)) if Arc::ptr_eq(leaf, other) => {}
+            (Self::Leaf(leaf), _) => {
+                for (key, value) in leaf.entries() {
                     each(key, value);
                 }
             }
-            (Self::Branch(own), Self::Branch(other)) if Arc::ptr_eq(own, other) => {}
-            (Self::Branch(own), Self::Branch(other)) => {
-                for (own, other) in own.children.iter().zip(&other.children) {
-                    own.each_unshared(other, each);
+            (Self::Branch(leaf), Self::Branch(other)) if Arc::ptr_eq(leaf, other) => {}
+            (Self::Branch(leaf), Self::Branch(other)) => {
+                for (leaf, other) in leaf.children.iter().zip(&other.children) {
+                    leaf.for_each_unshared(other, each);
                 }
             }
-            (Self::Branch(own), _) => {
-                for own in &own.children {
-                    own.each_unshared(&Self::Empty, each);
+            (Self::Branch(leaf), _) => {
+                for leaf in &leaf.children {
+                    leaf.for_each_unshared(&Self::Empty, each);
                 }
             }
         }
@@ -267,7 +270,7 @@ impl<T: Copy> Node<T> {
 }
 
 impl<T: Copy> Leaf<T> {
-    fn of(entries: &[(u128, &[T])]) -> Self {
+    fn from_entries(entries: &[(u128, &[T])]) -> Self {
         let mut items = Vec::with_capacity(entries.iter().map(|(_, value)| value.len()).sum());
         let mut slots = Vec::with_capacity(entries.len());
         for (key, value) in entries {
@@ -279,7 +282,7 @@ impl<T: Copy> Leaf<T> {
     }
 
     /// A copy in which `entry` takes the place of some entries.
-    fn with(&self, replaced: core::ops::Range<usize>, entry: Option<(u128, &[T])>) -> Self {
+    fn splice(&self, replaced: core::ops::Range<usize>, entry: Option<(u128, &[T])>) -> Self {
         let from = self.start(replaced.start);
         let to = self.start(replaced.end);
         let value = entry.map_or(&[][..], |(_, value)| value);
@@ -302,8 +305,8 @@ impl<T: Copy> Leaf<T> {
     fn position(&self, key: u128, rest: u128) -> usize {
         let key_at =
             |position: usize| self.slots.get(position).map(|slot| u128::from_ne_bytes(slot.key));
-        let fraction = (rest >> (u128::BITS - GUESS_BITS)) as usize;
-        let mut position = (fraction * self.slots.len()) >> GUESS_BITS;
+        let fraction = (rest >> (u128::BITS - INTERPOLATION_BITS)) as usize;
+        let mut position = (fraction * self.slots.len()) >> INTERPOLATION_BITS;
 
         while key_at(position.wrapping_sub(1)).is_some_and(|found| found >= key) {
             position -= 1;
@@ -394,14 +397,14 @@ mod tests {
                 }
             }
             let mut changed = Vec::new();
-            trie.each_not_in(&old.0, |key, _| changed.push(key));
+            trie.for_each_difference(&old.0, |key, _| changed.push(key));
             let expected = plain.iter().filter(|(key, value)| old.1.get(key) != Some(value));
             prop_assert!(expected.map(|(key, _)| key).eq(&changed));
             for (trie, plain) in [(trie, plain), old] {
                 let from = |key: u128| plain.range(key..).map(|(key, value)| (*key, &value[..]));
-                prop_assert!(trie.starting_at(0).eq(from(0)));
-                prop_assert!(trie.starting_at(key(150)).eq(from(key(150))));
-                prop_assert!(trie.descending().eq(from(0).rev()));
+                prop_assert!(trie.iter_from(0).eq(from(0)));
+                prop_assert!(trie.iter_from(key(150)).eq(from(key(150))));
+                prop_assert!(trie.iter_rev().eq(from(0).rev()));
                 for key in (0..300).map(key) {
                     prop_assert_eq!(trie.get(key), plain.get(&key).map(Vec::as_slice));
                 }
@@ -416,7 +419,7 @@ mod tests {
         let old = filled(50_000);
         let (mut new, mut copied) = (old.clone(), 0);
         new.insert(spread(50_000), b"one more");
-        new.root.each_unshared(&old.root, &mut |_, _| copied += 1);
+        new.root.for_each_unshared(&old.root, &mut |_, _| copied += 1);
         assert!((1..=LEAF_MAX + 1).contains(&copied), "{copied}");
     }
 

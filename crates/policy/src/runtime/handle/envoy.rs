@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use crate::text::document::EnvoyText;
-use crate::text::words::{CountedDescriptors, DescriptorKeys};
+use crate::text::keywords::{CountedDescriptors, DescriptorKeys};
 
 /// How an API reads the calls of Envoy's rate limit service.
 #[derive(Clone)]

@@ -1,8 +1,8 @@
 //! The limits of one handle, and which features any of them uses. A check skips the others.
 
 use tollkeeper_engine::charge::{Charge, ChargeOn};
+use tollkeeper_engine::delay::MaxDelay;
 use tollkeeper_engine::time::Nanos;
-use tollkeeper_engine::turn::MaxDelay;
 
 use crate::runtime::attributes::request::{Facts, LimitLookup};
 use crate::runtime::collections::bit_set::BitSet;
@@ -14,7 +14,7 @@ use crate::runtime::limit::Limit;
 pub struct Limits {
     pub(crate) list: Box<[Limit]>,
     follows_calendar: bool,
-    has_notices: bool,
+    has_notifications: bool,
     has_totals: bool,
     has_delays: bool,
     has_shares: bool,
@@ -28,11 +28,11 @@ impl Limits {
     pub(crate) fn new(list: Vec<Limit>, by_api_index: Box<[Option<u16>]>) -> Self {
         Self {
             follows_calendar: list.iter().any(|limit| limit.capacity.calendar.is_some()),
-            has_notices: list.iter().any(|limit| !limit.alerts.notify.is_empty()),
+            has_notifications: list.iter().any(|limit| !limit.alerts.notify.is_empty()),
             has_totals: list.iter().any(|limit| limit.retention.keep.is_some()),
             has_delays: list.iter().any(|limit| limit.charging.delay.is_some()),
             has_shares: list.iter().any(|limit| limit.share.is_some()),
-            has_chains: list.iter().any(|limit| limit.chain.is_link()),
+            has_chains: list.iter().any(|limit| limit.chain.is_in_chain()),
             has_payments: list.iter().any(Limit::is_payment),
             list: list.into(),
             by_api_index,
@@ -55,8 +55,8 @@ impl Limits {
 
     /// Whether some limit has `notify`.
     #[inline]
-    pub fn has_notices(&self) -> bool {
-        self.has_notices
+    pub fn has_notifications(&self) -> bool {
+        self.has_notifications
     }
 
     /// Whether some limit has a [share](Limit::share), so that a cluster may answer from memory.
@@ -81,11 +81,11 @@ impl Limits {
     /// Lets the charges of a resolved check wait for their turn, each for its limit's `delay` and
     /// at most for `max_delay`. Without this they deny like any other. `limits` has the index of
     /// each charge's limit.
-    pub fn let_wait(&self, max_delay: Nanos, charges: &mut [Charge], limits: &[u16]) {
+    pub fn apply_delays(&self, max_delay: Nanos, charges: &mut [Charge], limits: &[u16]) {
         for (charge, index) in charges.iter_mut().zip(limits) {
             let Some(limit) = self.get(usize::from(*index)) else { continue };
             if let Some(delay) = limit.charging.delay {
-                charge.on = ChargeOn::Turn(MaxDelay::of(delay.min(max_delay)));
+                charge.on = ChargeOn::Delay(MaxDelay::new(delay.min(max_delay)));
             }
         }
     }
@@ -106,7 +106,7 @@ impl Limits {
 deref_to_slice!(Limits, Limit);
 
 impl LimitLookup for Limits {
-    fn any_is_for(&self, numbers: &BitSet, facts: &Facts<'_>) -> bool {
-        self.iter().any(|limit| numbers.has(limit.number) && limit.is_for(facts))
+    fn any_applies(&self, numbers: &BitSet, facts: &Facts<'_>) -> bool {
+        self.iter().any(|limit| numbers.contains(limit.number) && limit.applies_to(facts))
     }
 }

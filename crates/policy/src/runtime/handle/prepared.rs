@@ -13,7 +13,7 @@ use crate::runtime::attributes::request::Facts;
 use crate::runtime::limit::Limit;
 use crate::runtime::limit::charge::{Context, RequestCache, cost_of};
 use crate::runtime::limit::key::KeyPart;
-use crate::text::words::Mode;
+use crate::text::keywords::Mode;
 
 /// The most charges that a handle prepares. If it would need more, it prepares none.
 const PREPARED_MAX: usize = 1024;
@@ -33,7 +33,7 @@ pub(crate) struct PreparedCharges {
 pub(crate) struct PreparedCharge {
     /// Its cost is that of one unit of the meter.
     pub(in crate::runtime) charge: Charge,
-    pub(in crate::runtime) missing: Missing,
+    pub(in crate::runtime) missing: MissingFields,
     pub(in crate::runtime) mask: KeyMask,
     /// Copies of [`KeyScheme::group`](crate::runtime::limit::key_scheme::KeyScheme::group) and
     /// [`Pricing::meter`](crate::runtime::limit::pricing::Pricing::meter).
@@ -42,7 +42,7 @@ pub(crate) struct PreparedCharge {
     /// The cost of a request that names no amount of the meter.
     pub(in crate::runtime) default_cost: u64,
     /// Whether the charge needs no value but the one in `key_slot`, as the request has it.
-    pub(in crate::runtime) is_plain: bool,
+    pub(in crate::runtime) is_fast_path: bool,
     /// The slot of the only attribute in the key. It means nothing unless `is_plain` is set and the
     /// limit has a counter.
     pub(in crate::runtime) key_slot: u16,
@@ -50,7 +50,7 @@ pub(crate) struct PreparedCharge {
 
 /// What a charge still lacks, besides its cost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::runtime) enum Missing {
+pub(in crate::runtime) enum MissingFields {
     /// Everything: [`Limit::charge`] makes it.
     Everything,
     /// Nothing: the limit has no counter.
@@ -87,7 +87,7 @@ impl PreparedCharges {
 
     /// The charges for a tier, or for none, by the index of the limit. Empty if none are prepared.
     #[inline]
-    pub(crate) fn of_tier(&self, tier: Option<u16>) -> &[PreparedCharge] {
+    pub(crate) fn for_tier(&self, tier: Option<u16>) -> &[PreparedCharge] {
         let end = match tier {
             Some(tier) => (usize::from(tier) + 1) * self.limits,
             None => self.charges.len(),
@@ -98,13 +98,13 @@ impl PreparedCharges {
 
 impl PreparedCharge {
     fn new(limit: &Limit, tier: Option<u16>) -> Self {
-        let facts = Facts::of_tier(tier);
+        let facts = Facts::for_tier(tier);
         let is_known_by_tier = limit.mode != Mode::Off
             && limit.capacity.quotas.depends_only_on_tier()
             && limit.pricing.costs.depends_only_on_tier()
             && !limit.pricing.has_weights()
             && !limit.is_payment()
-            && !limit.pricing.is_free_for(&facts);
+            && !limit.pricing.is_zero_cost_for(&facts);
 
         let quota = limit.capacity.quotas.find(&facts).ok().flatten().copied().flatten();
         let cost = limit.pricing.costs.find(&facts).ok().map(|cost| match limit.charging.on {
@@ -113,11 +113,13 @@ impl PreparedCharge {
         });
 
         let missing = match (&quota, &limit.capacity.calendar) {
-            _ if !is_known_by_tier || cost.is_none() => Missing::Everything,
-            (None, _) => Missing::Everything,
-            (Some(Quota::Cap(_)), _) if limit.keys.parts.is_empty() => Missing::Nothing,
-            (Some(Quota::Calendar(_)), Some(calendar)) => Missing::KeyAndWindow(calendar.spec),
-            (Some(_), _) => Missing::Key,
+            _ if !is_known_by_tier || cost.is_none() => MissingFields::Everything,
+            (None, _) => MissingFields::Everything,
+            (Some(Quota::Cap(_)), _) if limit.keys.parts.is_empty() => MissingFields::Nothing,
+            (Some(Quota::Calendar(_)), Some(calendar)) => {
+                MissingFields::KeyAndWindow(calendar.spec_hash)
+            }
+            (Some(_), _) => MissingFields::Key,
         };
 
         let has_fixed_calendar = limit
@@ -125,9 +127,9 @@ impl PreparedCharge {
             .calendar
             .as_ref()
             .is_none_or(|calendar| calendar.slots().next().is_none());
-        let (is_plain, key_slot) = match (missing, &*limit.keys.parts) {
-            (Missing::Nothing, _) => (true, 0),
-            (Missing::Key | Missing::KeyAndWindow(_), [KeyPart::Slot(slot)]) => {
+        let (is_fast_path, key_slot) = match (missing, &*limit.keys.parts) {
+            (MissingFields::Nothing, _) => (true, 0),
+            (MissingFields::Key | MissingFields::KeyAndWindow(_), [KeyPart::Slot(slot)]) => {
                 (has_fixed_calendar, *slot)
             }
             _ => (false, 0),
@@ -148,7 +150,7 @@ impl PreparedCharge {
             key_group: limit.keys.group,
             meter: limit.pricing.meter,
             default_cost: limit.pricing.default_cost(cost),
-            is_plain,
+            is_fast_path,
             key_slot,
         }
     }
@@ -164,14 +166,14 @@ impl PreparedCharge {
         context: &Context<'_>,
         cache: &mut RequestCache<'_>,
     ) -> bool {
-        if context.overrides.is_some_and(|overrides| overrides.touches(self.charge.limit)) {
+        if context.overrides.is_some_and(|overrides| overrides.has_override(self.charge.limit)) {
             return false;
         }
 
         let key = match self.missing {
-            Missing::Everything => return false,
-            Missing::Nothing => Key::NONE,
-            Missing::Key | Missing::KeyAndWindow(_) => {
+            MissingFields::Everything => return false,
+            MissingFields::Nothing => Key::NONE,
+            MissingFields::Key | MissingFields::KeyAndWindow(_) => {
                 match cache.values_hash(self.key_group, limit, facts) {
                     Some(hash) => self.mask.key(hash),
                     None => return false,
@@ -180,11 +182,12 @@ impl PreparedCharge {
         };
 
         let window = match self.missing {
-            Missing::KeyAndWindow(spec) => match cache.window(spec, limit, facts, context.calendar)
-            {
-                Some(Ok(window)) => Some(window),
-                _ => return false,
-            },
+            MissingFields::KeyAndWindow(spec) => {
+                match cache.window(spec, limit, facts, context.calendar) {
+                    Some(Ok(window)) => Some(window),
+                    _ => return false,
+                }
+            }
             _ => None,
         };
 
@@ -202,7 +205,7 @@ impl PreparedCharge {
         cost: u64,
         window: Option<Boundaries>,
     ) {
-        let charge = charges.push_mut(Charge::BLANK);
+        let charge = charges.push_mut(Charge::PLACEHOLDER);
         *charge = self.charge;
         charge.key = key;
         charge.cost = cost;
@@ -231,7 +234,7 @@ mod tests {
     use crate::runtime::handle::slots::AttributeSlot;
     use crate::runtime::limit::overrides::Overrides;
     use crate::runtime::limit::scratch::Scratch;
-    use crate::testing::{EXAMPLES, Numbers, OverrideText, Source, compile};
+    use crate::testing::{EXAMPLES, IdRegistry, OverrideText, Source, compile};
 
     /// Limits whose charges can be prepared for all tiers, for some, or for none.
     const POLICY: &str = r#"schema = 1
@@ -263,7 +266,9 @@ size   = { meter = "bytes", cap.tier = { free = 10, pro = "unlimited" } }
 
     /// A value for each slot of a handle, mostly one that is allowed.
     fn values<'v>(handle: &'v Handle, picks: &[u8], path: &'v str) -> Vec<Option<&'v [u8]>> {
-        let pick = |of: &[&'v str], by: u8| of.get(usize::from(by) % (of.len() + 1)).copied();
+        let pick = |options: &[&'v str], by: u8| {
+            options.get(usize::from(by) % (options.len() + 1)).copied()
+        };
         let value = |(slot, by): (&AttributeSlot, &u8)| match &*slot.name {
             "method" => pick(&["GET", "POST", "HEAD"], *by),
             "path" => Some(path),
@@ -271,26 +276,26 @@ size   = { meter = "bytes", cap.tier = { free = 10, pro = "unlimited" } }
             "zone" => pick(&["UTC", "America/New_York", "UTC", "Asia/Kolkata", "Mars"], *by),
             _ => pick(&["192.0.2.1", "192.0.2.2", "2001:db8::1", "2001:db8::2", "session"], *by),
         };
-        handle.slots().iter().zip(picks).map(|of| value(of).map(str::as_bytes)).collect()
+        handle.slots().iter().zip(picks).map(|options| value(options).map(str::as_bytes)).collect()
     }
 
     /// An override of a limit of the last policy, for all keys.
-    fn everybody<'t>(limit: &'t str, quota: Option<&'t str>) -> OverrideText<'t> {
+    fn for_all_keys<'t>(limit: &'t str, quota: Option<&'t str>) -> OverrideText<'t> {
         let mode = quota.is_none().then_some(Mode::Enforce);
         OverrideText { api: "a", limit, key: None, quota, mode, until: None }
     }
 
     /// Resolves each request with and without prepared charges, after the limits were renumbered.
     #[test]
-    fn prepared_charges_agree_with_the_general_way() {
-        let own = Source { name: "prepared.toml", text: POLICY };
-        let sources: Vec<Source<'_>> = EXAMPLES.iter().copied().chain([own]).collect();
+    fn prepared_charges_agree_with_the_slow_path() {
+        let source = Source { name: "prepared.toml", text: POLICY };
+        let sources: Vec<Source<'_>> = EXAMPLES.iter().copied().chain([source]).collect();
         let mut policy = compile(&sources);
-        let mut numbers = Numbers::default();
-        numbers.assign(&mut compile(&EXAMPLES[1..])).unwrap();
-        numbers.assign(&mut policy).unwrap();
+        let mut id_registry = IdRegistry::default();
+        id_registry.assign(&mut compile(&EXAMPLES[1..])).unwrap();
+        id_registry.assign(&mut policy).unwrap();
         let mut overrides = Overrides::default();
-        for text in [everybody("dear", Some("8/s")), everybody("shadow", None)] {
+        for text in [for_all_keys("dear", Some("8/s")), for_all_keys("shadow", None)] {
             overrides.add(&policy, &text).unwrap();
         }
         let without =

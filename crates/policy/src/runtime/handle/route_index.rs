@@ -9,17 +9,17 @@ use crate::runtime::matching::router::RouteSetId;
 #[derive(Clone, Debug)]
 pub(crate) struct RouteIndex {
     /// Limits that need no route set to include them.
-    anywhere: Box<[u64]>,
+    any_route: Box<[u64]>,
     /// Limits that also have conditions, which must be checked for each request.
     conditional: Box<[u64]>,
     /// The changes of all route sets, one set after the other.
     changes: Box<[WordChange]>,
     /// For each route set, where its changes begin. One more entry says where the last ones end.
-    begins: Box<[u32]>,
+    offsets: Box<[u32]>,
     /// The first word of limits for the route sets that all requests of the handle are in.
-    of_known: u64,
+    known_word: u64,
     /// Whether all limits are for all requests in these sets.
-    pub(crate) has_all_for_known: bool,
+    pub(crate) all_apply_to_known: bool,
 }
 
 /// What a route set changes in one word of limits.
@@ -36,7 +36,7 @@ impl RouteIndex {
     /// Builds the index for a handle's limits. All its requests are in the route sets `known`.
     pub(crate) fn new(limits: &[Limit], known: &[u64]) -> Self {
         let nothing = vec![0; limits.len().div_ceil(64)].into_boxed_slice();
-        let mut anywhere = nothing.clone();
+        let mut any_route = nothing.clone();
         let mut conditional = nothing;
         let mut of_sets: Vec<Vec<WordChange>> = Vec::new();
 
@@ -47,7 +47,7 @@ impl RouteIndex {
             let bit = 1 << (index % 64);
             let on = limit.scope.on.as_ref().filter(|on| on.conditions.is_empty());
             if on.is_none() {
-                anywhere[word] |= bit;
+                any_route[word] |= bit;
             }
             let on_has_conditions = limit.scope.on.is_some() && on.is_none();
             if on_has_conditions || !limit.scope.except.conditions.is_empty() {
@@ -55,10 +55,10 @@ impl RouteIndex {
             }
 
             for set in on.into_iter().flat_map(|on| on.sets.ids()) {
-                change_of(&mut of_sets, set, word).includes |= bit;
+                find_or_add_change(&mut of_sets, set, word).includes |= bit;
             }
             for set in limit.scope.except.sets.ids() {
-                change_of(&mut of_sets, set, word).excludes |= bit;
+                find_or_add_change(&mut of_sets, set, word).excludes |= bit;
             }
         }
 
@@ -69,20 +69,20 @@ impl RouteIndex {
             begins.push(changes.len() as u32);
         }
         let index = Self {
-            anywhere,
+            any_route,
             conditional,
             changes: changes.into(),
-            begins: begins.into(),
-            of_known: 0,
-            has_all_for_known: false,
+            offsets: begins.into(),
+            known_word: 0,
+            all_apply_to_known: false,
         };
 
-        let of_known = index.word(0, known);
-        let always = (of_known & !index.conditional(0)).count_ones() as usize;
+        let known_word = index.word(0, known);
+        let always = (known_word & !index.conditional(0)).count_ones() as usize;
         Self {
-            of_known,
-            has_all_for_known: always == limits.len()
-                && !limits.iter().any(|limit| limit.chain.is_link()),
+            known_word,
+            all_apply_to_known: always == limits.len()
+                && !limits.iter().any(|limit| limit.chain.is_in_chain()),
             ..index
         }
     }
@@ -98,16 +98,16 @@ impl RouteIndex {
     /// The same for the route sets that [`RouteIndex::new`] was given.
     #[inline]
     pub(crate) fn limits_of_known<'r>(&'r self, known: &'r [u64]) -> ApplicableLimits<'r> {
-        self.limits_from(self.of_known, known)
+        self.limits_from(self.known_word, known)
     }
 
     #[inline]
-    fn limits_from<'r>(&'r self, left: u64, matched: &'r [u64]) -> ApplicableLimits<'r> {
+    fn limits_from<'r>(&'r self, remaining: u64, matched: &'r [u64]) -> ApplicableLimits<'r> {
         ApplicableLimits {
             route_index: self,
             matched,
             word: 0,
-            left,
+            remaining,
             conditional: self.conditional(0),
         }
     }
@@ -120,7 +120,7 @@ impl RouteIndex {
     /// The limits of one word that may apply to the request.
     #[inline]
     fn word(&self, word: usize, matched: &[u64]) -> u64 {
-        let mut left = self.anywhere.get(word).copied().unwrap_or(0);
+        let mut left = self.any_route.get(word).copied().unwrap_or(0);
         let mut excluded = 0;
         for (at, sets) in matched.iter().enumerate() {
             let mut sets = *sets;
@@ -139,7 +139,7 @@ impl RouteIndex {
 
     #[inline]
     fn changes_of(&self, set: usize) -> &[WordChange] {
-        match self.begins.get(set..set + 2) {
+        match self.offsets.get(set..set + 2) {
             Some(&[from, to]) => self.changes.get(from as usize..to as usize).unwrap_or(&[]),
             _ => &[],
         }
@@ -147,7 +147,11 @@ impl RouteIndex {
 }
 
 /// What a route set changes in a word. It is added if it is new. Words must come in order.
-fn change_of(of_sets: &mut Vec<Vec<WordChange>>, set: RouteSetId, word: usize) -> &mut WordChange {
+fn find_or_add_change(
+    of_sets: &mut Vec<Vec<WordChange>>,
+    set: RouteSetId,
+    word: usize,
+) -> &mut WordChange {
     let set = usize::from(set);
     of_sets.resize_with(of_sets.len().max(set + 1), Vec::new);
 
@@ -170,7 +174,7 @@ pub(crate) struct ApplicableLimits<'r> {
     matched: &'r [u64],
     word: usize,
     /// Limits of the current word that are still to come.
-    left: u64,
+    remaining: u64,
     /// Limits of the current word that have conditions.
     conditional: u64,
 }
@@ -180,17 +184,17 @@ impl Iterator for ApplicableLimits<'_> {
 
     #[inline]
     fn next(&mut self) -> Option<Candidate> {
-        while self.left == 0 {
+        while self.remaining == 0 {
             self.word += 1;
-            if self.word >= self.route_index.anywhere.len() {
+            if self.word >= self.route_index.any_route.len() {
                 return None;
             }
-            self.left = self.route_index.word(self.word, self.matched);
+            self.remaining = self.route_index.word(self.word, self.matched);
             self.conditional = self.route_index.conditional(self.word);
         }
 
-        let bit = self.left.trailing_zeros() as usize;
-        self.left &= self.left - 1;
+        let bit = self.remaining.trailing_zeros() as usize;
+        self.remaining &= self.remaining - 1;
         Some(Candidate {
             index: self.word * 64 + bit,
             has_conditions: self.conditional >> bit & 1 == 1,
@@ -245,7 +249,7 @@ mod tests {
             for handle in policy.handles() {
                 let values = vec![Some(user.as_bytes()); handle.slots().len()];
                 let request = Request { values: &values, costs: &[] };
-                let facts = Facts { matched: &matched, ..handle.unrouted(&request) };
+                let facts = Facts { matched: &matched, ..handle.initial_facts(&request) };
                 let fits = |super::Candidate { index, has_conditions }| {
                     let is_for_it = !has_conditions || handle.limits[index].scope.includes(&facts);
                     is_for_it.then_some(index)

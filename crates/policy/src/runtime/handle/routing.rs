@@ -26,15 +26,17 @@ pub struct Routing {
 
 impl Routing {
     /// The method of a request as conditions and keys have it.
-    pub(crate) fn normal_method<'m>(&self, method: &'m [u8]) -> &'m [u8] {
-        self.router.as_ref().map_or(normalize_method(method), |router| router.normal_method(method))
+    pub(crate) fn normalize_method<'m>(&self, method: &'m [u8]) -> &'m [u8] {
+        self.router
+            .as_ref()
+            .map_or(normalize_method(method), |router| router.normalize_method(method))
     }
 
     /// The method and the path in normal form, with `:id` for each segment that looks like an id.
     pub fn endpoint(&self, method: &[u8], path: &[u8]) -> Vec<u8> {
         let mut endpoint = Vec::new();
         write_endpoint(
-            self.normal_method(method),
+            self.normalize_method(method),
             normalize(path, &mut Vec::new()),
             self.endpoint_case,
             &mut endpoint,

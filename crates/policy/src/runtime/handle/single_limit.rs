@@ -8,7 +8,7 @@ use tollkeeper_engine::quota::{Kind, Quota};
 use crate::runtime::attributes::address::{self, TEXT_BYTES};
 use crate::runtime::limit::Limit;
 use crate::runtime::limit::key::KeyPart;
-use crate::text::words::Mode;
+use crate::text::keywords::Mode;
 
 /// The only limit that a check of a class can be charged on. It has one attribute in `per`, so
 /// resolving a check means hashing one value.
@@ -41,11 +41,11 @@ impl SingleLimit {
 
     #[inline(never)]
     fn key_of_address(&self, value: &[u8]) -> Key {
-        self.space.key(self.space.hash_one(address::usual(value, &mut [0; TEXT_BYTES])))
+        self.space.key(self.space.hash_one(address::canonicalize(value, &mut [0; TEXT_BYTES])))
     }
 
     /// The only limit that is charged, if there is exactly one and it is simple enough.
-    pub(crate) fn of(limits: &[Limit]) -> Option<Self> {
+    pub(crate) fn from_limits(limits: &[Limit]) -> Option<Self> {
         let mut charged = limits
             .iter()
             .enumerate()
@@ -64,12 +64,12 @@ impl SingleLimit {
             && limit.scope.except.is_empty();
 
         let [KeyPart::Slot(slot) | KeyPart::Ip(slot)] = *limit.keys.parts else { return None };
-        let quota = limit.capacity.quotas.same().copied().flatten().filter(|_| is_simple)?;
+        let quota = limit.capacity.quotas.as_constant().copied().flatten().filter(|_| is_simple)?;
         if let Quota::Unlimited(_) = quota {
             return None;
         }
 
-        let unit_cost = *limit.pricing.costs.same().filter(|cost| **cost > 0)?;
+        let unit_cost = *limit.pricing.costs.as_constant().filter(|cost| **cost > 0)?;
         Some(Self {
             slot,
             limit_index: index as u16,

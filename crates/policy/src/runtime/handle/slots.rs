@@ -13,7 +13,7 @@ pub struct Slots {
     /// For each slot what `attribute` says about it. Empty if no value can be unclear.
     pub(crate) declared: Box<[Option<AttributeText>]>,
     /// Slots of the attributes that are compared with ranges.
-    pub(crate) ranged: Box<[u16]>,
+    pub(crate) range_slots: Box<[u16]>,
     /// Slot of the attribute `ip`, if a condition or a table reads it.
     pub(crate) address: Option<u16>,
     /// Slots of the attributes that may be logged when a request is denied.
@@ -44,21 +44,22 @@ impl Slots {
 
     /// Where the attribute in a slot comes from, if the policy says so.
     pub fn origin(&self, slot: usize) -> Option<&Origin> {
-        self.declared_in(slot)?.origin.as_ref()
+        self.declaration_at(slot)?.origin.as_ref()
     }
 
-    pub(in crate::runtime) fn declared_in(&self, slot: usize) -> Option<&AttributeText> {
+    pub(in crate::runtime) fn declaration_at(&self, slot: usize) -> Option<&AttributeText> {
         self.declared.get(slot)?.as_ref()
     }
 
     /// What the policy declares for the attribute with this name.
     pub(crate) fn declaration(&self, attribute: &str) -> Option<&AttributeText> {
-        self.declared_in(self.index_of(attribute)?)
+        self.declaration_at(self.index_of(attribute)?)
     }
 
     /// A value of an attribute in the normal form that the policy declares.
-    pub fn normal_value<'v>(&self, attribute: &str, value: &'v [u8]) -> Cow<'v, [u8]> {
-        self.declaration(attribute).map_or(value.into(), |declared| declared.normal(value).into())
+    pub fn normalize_value<'v>(&self, attribute: &str, value: &'v [u8]) -> Cow<'v, [u8]> {
+        self.declaration(attribute)
+            .map_or(value.into(), |declared| declared.normalized(value).into())
     }
 
     /// The attributes that choose among the quotas of a limit.
@@ -69,7 +70,7 @@ impl Slots {
     }
 
     /// Whether a condition of a limit looks at an attribute.
-    pub fn is_condition(&self, limit: &Limit, attribute: &str) -> bool {
+    pub fn is_in_condition(&self, limit: &Limit, attribute: &str) -> bool {
         let mut slots = limit.matchers().flat_map(|matcher| matcher.attributes());
         slots.any(|slot| Some(slot.into()) == self.index_of(attribute))
     }
@@ -85,10 +86,10 @@ pub struct AttributeSlot {
     /// What the attribute is needed for.
     pub slot_use: SlotUse,
     /// Whether requests must have it.
-    pub need: Need,
+    pub requirement: Requirement,
     /// Its index in metrics. Requests that lack it are counted as if a rule denied them: see
-    /// [`RuleNumbers`](crate::RuleNumbers).
-    pub number: u16,
+    /// [`RuleMetricIds`](crate::RuleMetricIds).
+    pub metric_id: u16,
 }
 
 impl AttributeSlot {
@@ -100,7 +101,7 @@ impl AttributeSlot {
 
 /// Whether requests must have an attribute.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Need {
+pub enum Requirement {
     /// A limit needs it, and denies requests without it.
     Required,
     /// A limit needs it, but an operator may have recorded it for an identity of the request.

@@ -5,7 +5,7 @@
 //!
 //! Finds the [rules](crate::runtime::matching::rules::Rule) that deny a customer. An operator names
 //! only some attributes, such as `user=ann`. The customer's requests may have any route and any
-//! other attribute, so they are only [`PartlyKnown`].
+//! other attribute, so they are only [`PartialRequest`].
 //!
 //! # Customers in replays
 //!
@@ -32,15 +32,15 @@ use crate::runtime::handle::Handle;
 use crate::runtime::handle::limits::Limits;
 use crate::runtime::limit::Limit;
 use crate::runtime::limit::capacity::keeps_counter;
-use crate::runtime::limit::charge::{ChargeError, Context, OwnCharges, RequestCache};
+use crate::runtime::limit::charge::{ChargeError, Context, RequestCache, RequestCharges};
 use crate::runtime::limit::key::{KeyPart, attribute_in};
 use crate::runtime::limit::key_scheme::KeyScheme;
 use crate::runtime::limit::name::append;
 use crate::runtime::limit::overrides::Override;
 use crate::runtime::limit::scratch::Scratch;
 use crate::runtime::matching::rules::RuleScope;
-use crate::runtime::resolving::partly_known::{PartlyKnown, Truth, Unknown};
-use crate::text::words::{AnswerFrom, Mode, RuleEffect};
+use crate::runtime::resolving::partial_request::{PartialRequest, Truth, UnknownPart};
+use crate::text::keywords::{AnswerFrom, Mode, RuleEffect};
 
 /// How a request would be resolved.
 #[derive(Clone, Debug)]
@@ -61,7 +61,7 @@ pub struct AnswerExplanation {
     /// How it would be allowed. `None` if the request charges no counter.
     pub from: Option<AnswerFrom>,
     /// The same in words, with the reason: `through the log, because …`.
-    pub why: String,
+    pub reason: String,
 }
 
 /// What one limit would do with a request.
@@ -70,11 +70,11 @@ pub struct LimitExplanation {
     /// Index in [`Handle::limits`].
     pub limit: u16,
     /// Whether it applies, or why it does not.
-    pub part: Applicability,
+    pub applicability: Applicability,
     /// The names in `per`, each with its value.
     pub key: Vec<(String, String)>,
     /// The override for this key.
-    pub overridden: Option<Override>,
+    pub active_override: Option<Override>,
 }
 
 /// Whether a limit applies to a request, or why it does not.
@@ -83,7 +83,7 @@ pub enum Applicability {
     /// It applies, with this charge.
     Charged(Charge),
     /// It is for other requests.
-    OtherRequests,
+    NotMatched,
     /// Its `except` leaves the request out.
     Excepted,
     /// It is off.
@@ -93,25 +93,27 @@ pub enum Applicability {
     /// The request lacks an attribute, and the limit lets such requests pass.
     Skipped(String),
     /// The request lacks an attribute that the limit needs, so it is denied.
-    Lacks(String),
+    MissingAttribute(String),
     /// It pays only in place of other limits, and the request's chains end before it.
-    Unreached,
+    FallbackNotReached,
     /// The cost is above the maximum.
-    TooCostly,
+    CostTooLarge,
 }
 
 impl fmt::Display for Applicability {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Charged(_) => f.write_str("applies"),
-            Self::OtherRequests => f.write_str("is for other requests"),
+            Self::NotMatched => f.write_str("is for other requests"),
             Self::Excepted => f.write_str("`except` leaves the request out"),
             Self::Off => f.write_str("is off"),
             Self::NoValue => f.write_str("its tables have no value for the request"),
-            Self::Skipped(what) => write!(f, "is skipped: {what}"),
-            Self::Lacks(what) => write!(f, "denies: {what}"),
-            Self::Unreached => f.write_str("is a fallback that the request does not reach"),
-            Self::TooCostly => f.write_str("the cost is more than can be charged"),
+            Self::Skipped(description) => write!(f, "is skipped: {description}"),
+            Self::MissingAttribute(description) => write!(f, "denies: {description}"),
+            Self::FallbackNotReached => {
+                f.write_str("is a fallback that the request does not reach")
+            }
+            Self::CostTooLarge => f.write_str("the cost is more than can be charged"),
         }
     }
 }
@@ -120,9 +122,9 @@ impl fmt::Display for Applicability {
 #[derive(Clone, Debug)]
 pub struct DenyingRules {
     /// The first one that denies all of them.
-    pub all: Option<String>,
+    pub denies_all: Option<String>,
     /// If there is none, those that may deny some.
-    pub some: Vec<String>,
+    pub may_deny: Vec<String>,
 }
 
 impl Handle {
@@ -158,8 +160,9 @@ impl Handle {
             if limit.chain.is_fallback || limit.mode == Mode::Off || !limit.scope.includes(&facts) {
                 continue;
             }
-            let charge = limit.checked_charge(&facts, context, &mut cache);
-            if let Err(ChargeError::Value(BadSlot { slot, found: ValueProblem::Missing })) = charge
+            let charge = limit.charge_for_check(&facts, context, &mut cache);
+            if let Err(ChargeError::Value(BadSlot { slot, problem: ValueProblem::Missing })) =
+                charge
             {
                 slots.push(slot);
             }
@@ -175,16 +178,16 @@ impl Handle {
     ) -> Result<Explanation, ResolveError> {
         let Scratch { route, calendars } = scratch;
         let facts = self.facts(request, context, route)?;
-        self.check_unclear(None, &facts, context)?;
+        self.check_indeterminate(None, &facts, context)?;
 
         let mut cache = RequestCache::new(calendars);
         let mut limits = Vec::new();
         for (index, limit) in self.limits.iter().enumerate() {
             limits.push(LimitExplanation {
                 limit: index as u16,
-                part: self.applicability(limit, &facts, context, &mut cache),
+                applicability: self.applicability(limit, &facts, context, &mut cache),
                 key: limit.keys.named_values(&facts),
-                overridden: limit.overridden(&facts, context),
+                active_override: limit.active_override(&facts, context),
             });
         }
 
@@ -209,28 +212,28 @@ impl Handle {
         cache: &mut RequestCache<'_>,
     ) -> Applicability {
         if limit.scope.on.as_ref().is_some_and(|on| !on.matches(facts)) {
-            return Applicability::OtherRequests;
+            return Applicability::NotMatched;
         }
         if limit.scope.except.matches(facts) {
             return Applicability::Excepted;
         }
 
-        match limit.checked_charge(facts, context, cache) {
+        match limit.charge_for_check(facts, context, cache) {
             Ok(Some(charge)) => Applicability::Charged(charge),
             Ok(None) if limit.mode_for(facts, context) == Mode::Off => Applicability::Off,
-            Ok(None) if limit.pricing.is_free_for(facts) => {
+            Ok(None) if limit.pricing.is_zero_cost_for(facts) => {
                 Applicability::Skipped("the request is free".to_owned())
             }
             Ok(None) => Applicability::NoValue,
-            Err(ChargeError::Cost(_)) => Applicability::TooCostly,
-            Err(ChargeError::Value(BadSlot { slot, found })) => {
-                let what = self.describe_problem(slot, found);
-                let is_enforced = limit.mode_despite(found, facts, context) == Mode::Enforce;
-                let only_ends_chain = limit.chain.is_fallback && found == ValueProblem::Missing;
+            Err(ChargeError::CostTooLarge(_)) => Applicability::CostTooLarge,
+            Err(ChargeError::Value(BadSlot { slot, problem })) => {
+                let description = self.describe_problem(slot, problem);
+                let is_enforced = limit.mode_on_problem(problem, facts, context) == Mode::Enforce;
+                let only_ends_chain = limit.chain.is_fallback && problem == ValueProblem::Missing;
                 if is_enforced && !only_ends_chain {
-                    Applicability::Lacks(what)
+                    Applicability::MissingAttribute(description)
                 } else {
-                    Applicability::Skipped(what)
+                    Applicability::Skipped(description)
                 }
             }
         }
@@ -238,33 +241,38 @@ impl Handle {
 
     /// The rules that deny the customer with these attributes.
     pub fn denying_rules(&self, request: &Request<'_>, context: &Context<'_>) -> DenyingRules {
-        self.slots.with_attributes(request, |request| self.rules_denying(request, context))
+        self.slots.with_attributes(request, |request| self.find_denying_rules(request, context))
     }
 
-    fn rules_denying(&self, request: &Request<'_>, context: &Context<'_>) -> DenyingRules {
+    fn find_denying_rules(&self, request: &Request<'_>, context: &Context<'_>) -> DenyingRules {
         let mut scratch = Scratch::default();
         let has_route = request.value(METHOD_SLOT).is_some() && request.value(PATH_SLOT).is_some();
         let routed = self.facts(request, context, &mut scratch.route).ok().filter(|_| has_route);
         let facts = routed.unwrap_or_else(|| self.subject_facts(request, context));
-        let customer = PartlyKnown { handle: self, facts: &facts, unknown: Unknown::Unnamed };
+        let customer =
+            PartialRequest { handle: self, facts: &facts, unknown: UnknownPart::Unspecified };
 
-        let mut some = Vec::new();
+        let mut may_deny = Vec::new();
         for (rule, RuleScope { when, unless }) in self.rules.iter().zip(&self.rules.scopes) {
             match (rule.effect, customer.matches_unless(when.as_ref(), unless)) {
                 (RuleEffect::Deny, Truth::Yes) => {
-                    return DenyingRules { all: Some(rule.title()), some: Vec::new() };
+                    return DenyingRules { denies_all: Some(rule.title()), may_deny: Vec::new() };
                 }
-                (RuleEffect::Deny, Truth::Maybe) => some.push(rule.title()),
+                (RuleEffect::Deny, Truth::Maybe) => may_deny.push(rule.title()),
                 _ => {}
             }
         }
-        DenyingRules { all: None, some }
+        DenyingRules { denies_all: None, may_deny }
     }
 
     /// Whether a request has a value in this slot, usable or not. A recorded tier is one, too.
     pub fn has_value(&self, slot: u16, request: &Request<'_>, context: &Context<'_>) -> bool {
         let facts = self.subject_facts(request, context);
-        if self.tiers.slot == Some(slot) { facts.names_tier } else { facts.value(slot).is_some() }
+        if self.tiers.slot == Some(slot) {
+            facts.specifies_tier
+        } else {
+            facts.value(slot).is_some()
+        }
     }
 
     /// Writes the [name](crate::name_attributes) of the customer at a limit. Without a limit, or if
@@ -286,7 +294,7 @@ impl Handle {
 
         name.clear();
         if let Some(ip) = ip {
-            append(name, 0, IP, address::usual(ip, &mut [0; TEXT_BYTES]));
+            append(name, 0, IP, address::canonicalize(ip, &mut [0; TEXT_BYTES]));
         }
     }
 
@@ -331,8 +339,11 @@ impl Handle {
                 )
             }
             ValueProblem::Invalid if self.is_number(slot) => {
-                let record =
-                    if self.is_of_account(slot) { ", also in the account's record" } else { "" };
+                let record = if self.is_account_attribute(slot) {
+                    ", also in the account's record"
+                } else {
+                    ""
+                };
                 format!("attribute `{name}`{origin} must be a whole number{record}")
             }
             ValueProblem::Invalid => {
@@ -358,7 +369,7 @@ impl Limits {
         let mut charges = Vec::new();
         let mut limits = Vec::new();
         for (found, limit) in explained.iter().zip(self) {
-            if let Applicability::Charged(charge) = found.part
+            if let Applicability::Charged(charge) = found.applicability
                 && !limit.chain.is_fallback
             {
                 charges.push(charge);
@@ -366,8 +377,9 @@ impl Limits {
             }
         }
 
-        let own = OwnCharges { count: charges.len(), charges: &mut charges, limits: &mut limits };
-        let refusing = match self.append_links(facts, context, cache, own) {
+        let request_charges =
+            RequestCharges { count: charges.len(), charges: &mut charges, limits: &mut limits };
+        let refusing = match self.append_links(facts, context, cache, request_charges) {
             Err(ResolveError::BadAttribute { limit, .. }) => limit,
             Err(ResolveError::CostTooLarge { limit, .. }) => Some(limit),
             _ => None,
@@ -375,13 +387,15 @@ impl Limits {
 
         for (found, limit) in explained.iter_mut().zip(self) {
             let would_decide = matches!(
-                found.part,
-                Applicability::Charged(_) | Applicability::Lacks(_) | Applicability::TooCostly
+                found.applicability,
+                Applicability::Charged(_)
+                    | Applicability::MissingAttribute(_)
+                    | Applicability::CostTooLarge
             );
             if let Some(position) = limits.iter().position(|index| *index == found.limit) {
-                found.part = Applicability::Charged(charges[position]);
+                found.applicability = Applicability::Charged(charges[position]);
             } else if would_decide && limit.chain.is_fallback && refusing != Some(found.limit) {
-                found.part = Applicability::Unreached;
+                found.applicability = Applicability::FallbackNotReached;
             }
         }
     }
@@ -393,32 +407,38 @@ impl Limits {
         let mut charges_nothing = explained.rule.is_some();
 
         for (limit, explanation) in self.iter().zip(&explained.limits) {
-            match &explanation.part {
+            match &explanation.applicability {
                 Applicability::Charged(charge) if keeps_counter(&charge.quota) => {
-                    reasons.extend(limit.needs_log(charge, explanation.overridden, nodes));
+                    reasons.extend(limit.log_required_reason(
+                        charge,
+                        explanation.active_override,
+                        nodes,
+                    ));
                     if let Some(share) = limit.share {
-                        let units = limit.capacity.quota_context.measure.write(share.units);
+                        let units = limit.capacity.quota_context.measure.format_amount(share.units);
                         shares.push(format!("{units} of `{}`", limit.qualified_name()));
                     }
                 }
-                Applicability::Lacks(_) | Applicability::TooCostly => charges_nothing = true,
+                Applicability::MissingAttribute(_) | Applicability::CostTooLarge => {
+                    charges_nothing = true
+                }
                 _ => {}
             }
         }
 
-        let (from, why) = if charges_nothing || (shares.is_empty() && reasons.is_empty()) {
+        let (from, reason) = if charges_nothing || (shares.is_empty() && reasons.is_empty()) {
             (None, "`answer` makes no difference, because no counter is charged".to_owned())
         } else if reasons.is_empty() {
-            let why = format!(
+            let reason = format!(
                 "from memory, while each counter is far from its limit and the check has no request \
                  id; a node's share is {}",
                 shares.join(", ")
             );
-            (Some(AnswerFrom::Memory), why)
+            (Some(AnswerFrom::Memory), reason)
         } else {
             (Some(AnswerFrom::Log), format!("through the log, because {}", reasons.join("; ")))
         };
-        AnswerExplanation { from, why }
+        AnswerExplanation { from, reason }
     }
 }
 
@@ -442,7 +462,7 @@ impl KeyScheme {
                 {
                     append(name, 0, attribute, address::network_text(address, *bits).as_bytes());
                 }
-                _ => append(name, 0, attribute, part.spelled(value, &mut [0; TEXT_BYTES])),
+                _ => append(name, 0, attribute, part.canonical_value(value, &mut [0; TEXT_BYTES])),
             }
         }
         !name.is_empty()
@@ -452,13 +472,13 @@ impl KeyScheme {
 impl ResolveError {
     /// The error in words. `handle` must be the one that returned it.
     pub fn describe<'a>(&'a self, handle: &'a Handle) -> impl fmt::Display + 'a {
-        Described { error: self, handle }
+        ResolveErrorDisplay { error: self, handle }
     }
 
     /// The attribute that the request lacks, if that is the problem.
-    pub fn missing<'h>(&self, handle: &'h Handle) -> Option<&'h str> {
+    pub fn missing_attribute<'h>(&self, handle: &'h Handle) -> Option<&'h str> {
         match *self {
-            Self::BadAttribute { slot, found: ValueProblem::Missing, .. } => {
+            Self::BadAttribute { slot, problem: ValueProblem::Missing, .. } => {
                 handle.slots.get(usize::from(slot)).map(|slot| &*slot.name)
             }
             _ => None,
@@ -466,34 +486,34 @@ impl ResolveError {
     }
 }
 
-struct Described<'a> {
+struct ResolveErrorDisplay<'a> {
     error: &'a ResolveError,
     handle: &'a Handle,
 }
 
-impl fmt::Display for Described<'_> {
+impl fmt::Display for ResolveErrorDisplay<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let limit_name = |index: u16| {
             self.handle.limits.get(usize::from(index)).map_or("?", |limit| &*limit.name)
         };
         match *self.error {
-            ResolveError::BadAttribute { limit, slot, found } => {
-                f.write_str(&self.handle.describe_problem(slot, found))?;
+            ResolveError::BadAttribute { limit, slot, problem } => {
+                f.write_str(&self.handle.describe_problem(slot, problem))?;
                 match limit {
                     Some(limit) => write!(f, "; limit `{}` needs it", limit_name(limit)),
-                    None if matches!(found, ValueProblem::Invalid | ValueProblem::Ambiguous) => {
+                    None if matches!(problem, ValueProblem::Invalid | ValueProblem::Ambiguous) => {
                         write!(f, "; a rule needs it")
                     }
                     None => write!(f, "; routing needs it"),
                 }
             }
-            ResolveError::CostTooLarge { limit, found } => write!(
+            ResolveError::CostTooLarge { limit, found: problem } => write!(
                 f,
-                "an amount of {found} costs more than {UNITS_MAX} units of limit `{}`",
+                "an amount of {problem} costs more than {UNITS_MAX} units of limit `{}`",
                 limit_name(limit)
             ),
-            ResolveError::TooManyLimits { found } => {
-                write!(f, "at most {CHARGES_MAX} limits may apply to a request, but {found} do")
+            ResolveError::TooManyLimits { found: problem } => {
+                write!(f, "at most {CHARGES_MAX} limits may apply to a request, but {problem} do")
             }
             ResolveError::UnknownPayer { limit } => write!(
                 f,
@@ -530,7 +550,7 @@ mod tests {
         let value = prop::option::of(prop::sample::select(&VALUES[..]));
         proptest!(|(values in prop::collection::vec(value, 24))| {
             for (api, method, path) in PATHS {
-                let handle = policy.handle_of(api, None).unwrap();
+                let handle = policy.find_handle(api, None).unwrap();
                 let mut found: Vec<Option<&[u8]>> =
                     values.iter().map(|value| value.map(str::as_bytes)).collect();
                 (found[0], found[1]) = (Some(method.as_bytes()), Some(path.as_bytes()));
@@ -543,11 +563,11 @@ mod tests {
                 let resolved =
                     handle.resolve(&request, &context, scratch, &mut charges, &mut limits);
                 let charged: Vec<(u16, Charge)> = explained.limits.iter().filter_map(|limit| {
-                    let Applicability::Charged(charge) = limit.part else { return None };
+                    let Applicability::Charged(charge) = limit.applicability else { return None };
                     Some((limit.limit, charge))
                 }).collect();
                 let lacks = |limit: &LimitExplanation| {
-                    matches!(limit.part, Applicability::Lacks(_) | Applicability::TooCostly)
+                    matches!(limit.applicability, Applicability::MissingAttribute(_) | Applicability::CostTooLarge)
                 };
                 match resolved {
                     Ok(resolved) if resolved.rule.is_some() => {

@@ -6,4 +6,4 @@ pub(crate) mod usage;
 
 pub(crate) mod subject;
 
-pub(crate) mod liveness;
+pub(crate) mod coverage;

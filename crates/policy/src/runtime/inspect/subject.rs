@@ -36,7 +36,7 @@ pub struct Subject {
     pub(super) limit: u16,
     pub(super) tier: Option<u16>,
     pub(super) hash: [u64; 2],
-    /// The quota of its request, as [`Quota::words`](tollkeeper_engine::quota::Quota::words)
+    /// The quota of its request, as [`Quota::to_words`](tollkeeper_engine::quota::Quota::to_words)
     /// encodes it. `None` if the tier alone says which it is, or if an override has set it.
     pub(super) quota: Option<(u8, [u64; 3])>,
     /// For each entry of `per`, a length byte and then the value. The length is 0 if the value is
@@ -47,8 +47,8 @@ pub struct Subject {
 
 impl Subject {
     /// The owner of a Redis client's key. It keeps as much of the name as fits.
-    pub fn of_name(limit: LimitId, key: Key, name: &[u8]) -> Self {
-        let mut subject = Self { limit: limit.0, hash: key.words(), ..Self::default() };
+    pub fn from_name(limit: LimitId, key: Key, name: &[u8]) -> Self {
+        let mut subject = Self { limit: limit.0, hash: key.to_words(), ..Self::default() };
         for (to, byte) in subject.values.as_flattened_mut().iter_mut().zip(name) {
             *to = *byte;
         }
@@ -56,15 +56,16 @@ impl Subject {
     }
 
     /// The owner of a key, by the name that its totals have.
-    pub fn of_customer(limit: &Limit, key: Key, name: &[u8]) -> Self {
+    pub fn from_customer(limit: &Limit, key: Key, name: &[u8]) -> Self {
         let attributes = name_attributes(name);
         let mut subject =
             Self { limit: limit.id.0, hash: limit.keys.subject_words(key), ..Self::default() };
 
         let mut at = 0;
-        for wanted in &limit.keys.names {
-            let wanted = attribute_in(wanted);
-            let found = attributes.iter().find(|(attribute, _)| attribute_in(attribute) == wanted);
+        for key_name in &limit.keys.names {
+            let key_name = attribute_in(key_name);
+            let found =
+                attributes.iter().find(|(attribute, _)| attribute_in(attribute) == key_name);
             at = subject.put_value(at, found.map_or(&[], |(_, value)| value.as_bytes()));
         }
         subject
@@ -82,7 +83,7 @@ impl Subject {
         at + 1 + value.len()
     }
 
-    /// The name that [`Subject::of_name`] has kept, in printable characters.
+    /// The name that [`Subject::from_name`] has kept, in printable characters.
     pub fn name(&self) -> String {
         let name = self.values.as_flattened().split(|byte| *byte == 0).next();
         name.unwrap_or_default().escape_ascii().to_string()
@@ -109,7 +110,7 @@ impl Subject {
     }
 
     /// The same subject for people who may not see the keys of customers.
-    pub fn without_names(self) -> Self {
+    pub fn redacted(self) -> Self {
         Self { values: Default::default(), ..self }
     }
 
@@ -140,7 +141,7 @@ impl Subject {
 
 impl KeyScheme {
     /// Whether the subject has one key at most, and none of `names` leaves a part of it open.
-    pub(super) fn are_determined_by(
+    pub(super) fn is_determined_by(
         &self,
         names: &[Vec<(String, String)>],
         facts: &Facts<'_>,
@@ -149,7 +150,7 @@ impl KeyScheme {
             return false;
         }
 
-        let is_part = |attribute: &str| self.names.iter().any(|own| **own == *attribute);
+        let is_part = |attribute: &str| self.names.iter().any(|key_name| **key_name == *attribute);
         let mut fitting =
             names.iter().filter(|name| name.iter().all(|(attribute, _)| is_part(attribute)));
         fitting.all(|name| name.len() == self.parts.len() && self.key_for(facts).is_some())
@@ -172,7 +173,7 @@ impl KeyScheme {
 
     /// The names in `per` are mixed in, because `user=42` and `team=42` are different subjects.
     pub(super) fn subject_words(&self, key: Key) -> [u64; 2] {
-        let [high, low] = self.space.hash_in(key).words();
+        let [high, low] = self.space.values_hash(key).to_words();
         [high, low ^ self.fingerprint]
     }
 

@@ -33,8 +33,8 @@ use crate::runtime::limit::overrides::Override;
 use crate::runtime::limit::scratch::Scratch;
 use crate::runtime::matching::router::RouteSetId;
 use crate::runtime::matching::scope::Scope;
-use crate::runtime::resolving::partly_known::{PartlyKnown, Truth, Unknown};
-use crate::text::words::Mode;
+use crate::runtime::resolving::partial_request::{PartialRequest, Truth, UnknownPart};
+use crate::text::keywords::Mode;
 
 use super::subject::Subject;
 
@@ -53,13 +53,13 @@ pub struct CounterUsage {
     pub limit: u16,
     /// What tells this counter from the customer's others in the same limit: a route such as `POST
     /// /orders`, a class, or an entry of a table. `None` if the limit has only one.
-    pub place: Option<String>,
+    pub label: Option<String>,
     /// The names in `per`, each with its value, or `?` if that is unknown.
     pub key: Vec<(String, String)>,
     /// The charge that finds the counter, with a cost of 0. Otherwise why there is none.
     pub charge: Result<Charge, UnknownCounter>,
     /// The override for this key.
-    pub overridden: Option<Override>,
+    pub active_override: Option<Override>,
     /// Whether its quota is the word `block`, so that no fallback pays.
     pub is_blocked: bool,
 }
@@ -72,7 +72,7 @@ pub struct Usage {
     /// The account, if the API maps identities to accounts.
     pub account: Option<String>,
     /// Ordered by limit. A limit whose counter could not be found has one entry, too.
-    pub uses: Vec<CounterUsage>,
+    pub counters: Vec<CounterUsage>,
 }
 
 /// What the caller says about the route of the requests.
@@ -103,7 +103,11 @@ impl Handle {
 
     /// Like [`Handle::usage`], but for all routes, and without counters that several customers use.
     /// The method and the path are ignored, but attributes are still read from the query.
-    pub fn own_usage(&self, request: &Request<'_>, context: &Context<'_>) -> Vec<CounterUsage> {
+    pub fn customer_usage(
+        &self,
+        request: &Request<'_>,
+        context: &Context<'_>,
+    ) -> Vec<CounterUsage> {
         let usage = self.slots.with_attributes(request, |request| {
             let mut values = request.values.to_vec();
             for (value, slot) in values.iter_mut().zip(&self.slots) {
@@ -115,10 +119,10 @@ impl Handle {
             self.usage_by_values(&request, context, &mut Scratch::default())
         });
 
-        let mut counters = usage.uses;
+        let mut counters = usage.counters;
         counters.retain(|counter| {
             let keys = &self.limits[usize::from(counter.limit)].keys;
-            counter.charge.is_ok() && keys.names_customer(counter)
+            counter.charge.is_ok() && keys.identifies_customer(counter)
         });
         counters
     }
@@ -135,33 +139,33 @@ impl Handle {
         let mut path = Vec::new();
         let given_route = self.routing.given_route(&request, &mut path);
 
-        let mut uses: Vec<CounterUsage> = Vec::new();
+        let mut counters: Vec<CounterUsage> = Vec::new();
         for (index, limit) in self.limits.iter().enumerate() {
-            let first = uses.len();
-            for values in limit.keys.for_each_entry(request.values) {
+            let first = counters.len();
+            for values in limit.keys.expand_entries(request.values) {
                 let facts = Facts { request: Request { values: &values, ..request }, ..customer };
                 let mut more =
                     self.counters_of(index, limit, &facts, &given_route, context, scratch);
                 if values != request.values {
                     for counter in &mut more {
-                        limit.keys.name_entries(counter);
+                        limit.keys.append_entry_labels(counter);
                     }
                     // An entry that only another tier's table has leads to one of the customer's
                     // own counters, which must not be listed twice.
-                    more.retain(|new| uses[first..].iter().all(|old| old.key != new.key));
+                    more.retain(|new| counters[first..].iter().all(|old| old.key != new.key));
                 }
-                uses.extend(more);
-                if uses.len() >= OVERRIDE_COUNTERS_MAX {
+                counters.extend(more);
+                if counters.len() >= OVERRIDE_COUNTERS_MAX {
                     break;
                 }
             }
-            uses.truncate(OVERRIDE_COUNTERS_MAX);
+            counters.truncate(OVERRIDE_COUNTERS_MAX);
         }
 
         Usage {
             tier: customer.tier_name.map(lossy_text),
             account: customer.account.map(lossy_text),
-            uses,
+            counters,
         }
     }
 
@@ -179,10 +183,10 @@ impl Handle {
         context: &Context<'_>,
         scratch: &mut Scratch,
     ) -> Vec<CounterUsage> {
-        if let Some(BadSlot { slot, found }) = self.unclear_for(limit, customer)
+        if let Some(BadSlot { slot, problem }) = self.indeterminate_slot_for(limit, customer)
             && limit.mode_for(customer, context) != Mode::Off
         {
-            let unknown = UnknownCounter::because(self.describe_problem(slot, found));
+            let unknown = UnknownCounter::from_reason(self.describe_problem(slot, problem));
             return vec![limit.keys.unknown_counter(index, None, customer, unknown)];
         }
 
@@ -207,11 +211,11 @@ impl Handle {
             given_route,
             context,
             scratch,
-            uses: Vec::new(),
+            counters: Vec::new(),
             has_other_routes: false,
         };
         if limit.keys.parts.iter().any(KeyPart::reads_path) {
-            let missing_of_route = limit.keys.missing_of_route(given_route);
+            let missing_of_route = limit.keys.missing_route_parts(given_route);
             if !missing_of_route.is_empty() {
                 let unknown = self.slots.missing_route(limit, customer, missing_of_route);
                 let known = Facts { method: given_route.method, ..*customer };
@@ -221,7 +225,7 @@ impl Handle {
                 search.add_by_method(set_words);
             } else {
                 for facts in &on_given_route {
-                    search.add(facts, limit.keys.place_of(facts.matched));
+                    search.add(facts, limit.keys.route_label(facts.matched));
                 }
                 search.has_other_routes = on_given_route.is_empty();
             }
@@ -229,16 +233,16 @@ impl Handle {
             search.add_by_route_set(&on_given_route, set_words);
         }
 
-        let mut uses = search.uses;
-        if search.has_other_routes && uses.is_empty() {
-            uses.push(limit.keys.unknown_counter(
+        let mut counters = search.counters;
+        if search.has_other_routes && counters.is_empty() {
+            counters.push(limit.keys.unknown_counter(
                 index,
                 None,
                 customer,
-                UnknownCounter::because(OTHER_ROUTES),
+                UnknownCounter::from_reason(OTHER_ROUTES),
             ));
         }
-        uses
+        counters
     }
 
     /// The owner of a counter that a request has charged.
@@ -263,18 +267,18 @@ impl Handle {
                 .overrides
                 .and_then(|all| limit.find_override(all, charge.key, &facts, context.now));
             let is_overridden = overridden.is_some_and(|found| found.quota.is_some());
-            subject.quota = (!is_overridden).then(|| charge.quota.words());
+            subject.quota = (!is_overridden).then(|| charge.quota.to_words());
         }
 
         let mut at = 0;
         for part in &limit.keys.parts {
             let slot = part.slot().filter(|slot| self.slots.logged.contains(slot));
             let value = match part.entries() {
-                Some(entries) if self.slots.shows_entry(limit, entries) => entries.of(&facts),
+                Some(entries) if self.slots.shows_entry(limit, entries) => entries.name_for(&facts),
                 _ => slot.and_then(|slot| facts.value(slot)).unwrap_or_default(),
             };
             let mut text = [0; TEXT_BYTES];
-            at = subject.put_value(at, part.spelled(value, &mut text));
+            at = subject.put_value(at, part.canonical_value(value, &mut text));
         }
         subject
     }
@@ -297,17 +301,18 @@ impl Handle {
     ) -> BTreeMap<SeriesId, Vec<Key>> {
         self.slots.with_attributes(request, |request| {
             let facts = self.subject_facts(request, context);
-            let hash_at =
-                |limit: &Limit| Some(limit.keys.space.hash_in(limit.keys.key_for(&facts)?).words());
+            let hash_at = |limit: &Limit| {
+                Some(limit.keys.space.values_hash(limit.keys.key_for(&facts)?).to_words())
+            };
             let hashes: BTreeSet<_> = self.limits.iter().filter_map(hash_at).collect();
 
             let mut keys = BTreeMap::new();
             for limit in self.limits.iter().filter(|limit| limit.retention.keep.is_some()) {
-                if limit.keys.are_determined_by(names, &facts) {
-                    let own = hashes
+                if limit.keys.is_determined_by(names, &facts) {
+                    let limit_keys = hashes
                         .iter()
                         .map(|hash| limit.keys.space.key(ValuesHash::from_words(*hash)));
-                    keys.insert(limit.series(), own.collect());
+                    keys.insert(limit.series(), limit_keys.collect());
                 }
             }
             keys
@@ -319,7 +324,7 @@ impl Handle {
 
         let mut hashes = BTreeSet::new();
         for limit in self.limits.iter().filter(|limit| limit.keys.needs_only_attributes(&facts)) {
-            for values in limit.keys.for_each_entry(request.values) {
+            for values in limit.keys.expand_entries(request.values) {
                 let facts = Facts { request: Request { values: &values, ..*request }, ..facts };
                 hashes.extend(limit.keys.key_for(&facts).map(|key| limit.keys.subject_hash(key)));
             }
@@ -328,14 +333,14 @@ impl Handle {
     }
 
     /// The tier with which this API has seen a subject.
-    pub fn tier_in(&self, seen: &[Subject]) -> Option<&str> {
-        let mut own = seen.iter().filter(|subject| self.limit(subject.limit()).is_some());
-        own.find_map(|subject| self.tiers().nth(subject.tier?.into()))
+    pub fn observed_tier(&self, seen: &[Subject]) -> Option<&str> {
+        let mut subjects = seen.iter().filter(|subject| self.limit(subject.limit()).is_some());
+        subjects.find_map(|subject| self.tiers().nth(subject.tier?.into()))
     }
 
     /// The values of a request, as far as the lists of offenders know them.
-    pub fn values_in<'a>(&'a self, seen: &'a [Subject]) -> Vec<Option<&'a [u8]>> {
-        let tier = self.tier_in(seen);
+    pub fn observed_values<'a>(&'a self, seen: &'a [Subject]) -> Vec<Option<&'a [u8]>> {
+        let tier = self.observed_tier(seen);
         let seen = seen.iter().filter_map(|subject| Some((subject, self.limit(subject.limit())?)));
         let attributes = seen.flat_map(|(subject, limit)| subject.attributes(limit));
         let mut values = vec![None; self.slots.len()];
@@ -350,7 +355,7 @@ impl Handle {
     /// Like [`Handle::usage`], for a subject that is known by its hash. `seen` has one entry for
     /// each limit that lists the subject as an offender.
     pub fn usage_of(&self, seen: &[Subject], context: &Context<'_>) -> Usage {
-        let values = self.values_in(seen);
+        let values = self.observed_values(seen);
         let seen =
             || seen.iter().filter_map(|subject| Some((subject, self.limit(subject.limit())?)));
 
@@ -359,32 +364,35 @@ impl Handle {
         let facts = self.subject_facts(&request, context);
 
         for (index, limit) in (0..).zip(&self.limits) {
-            let own = seen().find(|(_, other)| other.id == limit.id);
-            let alike =
-                own.or_else(|| seen().find(|(_, other)| other.keys.names == limit.keys.names));
-            let Some((subject, _)) = alike.filter(|_| limit.kind() != Kind::Cap) else { continue };
+            let exact = seen().find(|(_, other)| other.id == limit.id);
+            let similar =
+                exact.or_else(|| seen().find(|(_, other)| other.keys.names == limit.keys.names));
+            let Some((subject, _)) = similar.filter(|_| limit.kind() != Kind::Cap) else {
+                continue;
+            };
 
             let key = subject.key(limit);
-            let overridden = context.overrides.and_then(|all| all.find(limit.id, key, context.now));
-            let charge = match overridden.and_then(|found| found.mode).unwrap_or(limit.mode) {
-                Mode::Off => Err(UnknownCounter::because("off")),
-                _ => limit.charge_of(subject, &facts, context),
+            let active_override =
+                context.overrides.and_then(|all| all.find(limit.id, key, context.now));
+            let charge = match active_override.and_then(|found| found.mode).unwrap_or(limit.mode) {
+                Mode::Off => Err(UnknownCounter::from_reason("off")),
+                _ => limit.charge_for_subject(subject, &facts, context),
             };
 
             let key = subject.named_key(limit);
-            let is_blocked = overridden.is_some_and(|found| found.blocks);
-            usage.uses.retain(|found| found.limit != index);
-            usage.uses.push(CounterUsage {
+            let is_blocked = active_override.is_some_and(|found| found.blocks);
+            usage.counters.retain(|found| found.limit != index);
+            usage.counters.push(CounterUsage {
                 limit: index,
-                place: None,
+                label: None,
                 key,
                 charge,
-                overridden,
+                active_override,
                 is_blocked,
             });
         }
 
-        usage.uses.sort_by_key(|found| found.limit);
+        usage.counters.sort_by_key(|found| found.limit);
         usage
     }
 }
@@ -399,46 +407,48 @@ struct CounterSearch<'a> {
     given_route: &'a GivenRoute<'a>,
     context: &'a Context<'a>,
     scratch: &'a mut Scratch,
-    uses: Vec<CounterUsage>,
+    counters: Vec<CounterUsage>,
     /// Whether counters were left out because they are not for the route that the caller named.
     has_other_routes: bool,
 }
 
 impl CounterSearch<'_> {
     /// Adds the counter of a request with these facts, unless it is listed already.
-    fn add(&mut self, facts: &Facts<'_>, place: Option<String>) {
+    fn add(&mut self, facts: &Facts<'_>, label: Option<String>) {
         let Self { handle, index, limit, customer, context, .. } = *self;
         let mut cache = RequestCache::new(&mut self.scratch.calendars);
         let charge = match limit.charge(facts, context, &mut cache) {
             Ok(Some(charge)) => Ok(charge),
             Ok(None) if limit.mode_for(facts, context) == Mode::Off => {
-                Err(UnknownCounter::because("off"))
+                Err(UnknownCounter::from_reason("off"))
             }
             Ok(None) => return,
-            Err(ChargeError::Value(BadSlot { slot, found })) => Err(UnknownCounter {
-                why: handle.describe_problem(slot, found),
-                needs: handle.slots.missing_attributes(limit, facts, slot, found),
+            Err(ChargeError::Value(BadSlot { slot, problem })) => Err(UnknownCounter {
+                reason: handle.describe_problem(slot, problem),
+                needs: handle.slots.missing_attributes(limit, facts, slot, problem),
             }),
-            Err(ChargeError::Cost(_)) => Err(UnknownCounter::because("the cost is too high")),
+            Err(ChargeError::CostTooLarge(_)) => {
+                Err(UnknownCounter::from_reason("the cost is too high"))
+            }
         };
 
         let key = limit.keys.named_values(facts);
-        match self.uses.iter_mut().find(|known| known.place == place && known.key == key) {
+        match self.counters.iter_mut().find(|known| known.label == label && known.key == key) {
             // The method is unknown, and the quota depends on it.
             Some(known) if quota_of(&known.charge) != quota_of(&charge) => {
                 known.charge = Err(handle.slots.missing_route(limit, customer, vec!["method"]));
             }
             Some(_) => {}
             None => {
-                let overridden = limit.overridden(facts, context);
+                let active_override = limit.active_override(facts, context);
                 let is_blocked =
                     charge.as_ref().is_ok_and(|charge| limit.is_blocked(charge, facts, context));
-                self.uses.push(CounterUsage {
+                self.counters.push(CounterUsage {
                     limit: index as u16,
-                    place,
+                    label,
                     key,
                     charge,
-                    overridden,
+                    active_override,
                     is_blocked,
                 });
             }
@@ -448,14 +458,14 @@ impl CounterSearch<'_> {
     /// Adds the counters of a limit whose key has the method, but not the path.
     fn add_by_method(&mut self, set_words: usize) {
         let Self { handle, index, limit, customer, given_route, .. } = *self;
-        for Place { sets, name: place } in limit.keys.places(set_words) {
+        for RouteScope { sets, name: place } in limit.keys.route_scopes(set_words) {
             let method = given_route.method;
             let facts = Facts { matched: &sets, method, ..*customer };
             if limit.has_one_quota(place.as_deref(), &facts) {
                 self.add(&facts, place);
             } else {
                 let unknown = handle.slots.missing_route(limit, customer, vec!["path"]);
-                self.uses.push(limit.keys.unknown_counter(index, place, &facts, unknown));
+                self.counters.push(limit.keys.unknown_counter(index, place, &facts, unknown));
             }
         }
     }
@@ -464,15 +474,16 @@ impl CounterSearch<'_> {
     /// requests with the route that the caller named.
     fn add_by_route_set(&mut self, on_given_route: &[Facts<'_>], set_words: usize) {
         let Self { handle, index, limit, customer, given_route, .. } = *self;
-        for Place { sets, name: place } in limit.keys.places(set_words) {
+        for RouteScope { sets, name: place } in limit.keys.route_scopes(set_words) {
             let facts = Facts { matched: &sets, ..*customer };
-            let in_scope =
-                on_given_route.iter().filter(|facts| limit.keys.place_of(facts.matched) == place);
-            let before = self.uses.len();
+            let in_scope = on_given_route
+                .iter()
+                .filter(|facts| limit.keys.route_label(facts.matched) == place);
+            let before = self.counters.len();
             for facts in in_scope {
                 self.add(facts, place.clone());
             }
-            if self.uses.len() > before {
+            if self.counters.len() > before {
                 continue;
             }
 
@@ -489,7 +500,7 @@ impl CounterSearch<'_> {
                     vec!["path"]
                 };
                 let unknown = handle.slots.missing_route(limit, customer, missing_of_route);
-                self.uses.push(limit.keys.unknown_counter(index, place, &facts, unknown));
+                self.counters.push(limit.keys.unknown_counter(index, place, &facts, unknown));
             } else {
                 self.has_other_routes = true;
             }
@@ -499,19 +510,19 @@ impl CounterSearch<'_> {
 
 impl KeyScheme {
     /// Whether a counter is one customer's. Everybody who sends an empty value has the same one.
-    fn names_customer(&self, counter: &CounterUsage) -> bool {
+    fn identifies_customer(&self, counter: &CounterUsage) -> bool {
         let mut parts =
             self.customer_parts.iter().filter_map(|position| counter.key.get(*position));
         parts.any(|(_, value)| !value.is_empty())
     }
 
     /// Adds to the place of a counter the entries of tables that tell it from others.
-    fn name_entries(&self, counter: &mut CounterUsage) {
+    fn append_entry_labels(&self, counter: &mut CounterUsage) {
         let parts =
             self.parts.iter().zip(&counter.key).filter(|(part, _)| part.entries().is_some());
         let names = parts.map(|(_, (_, name))| name.clone());
-        let place: Vec<String> = counter.place.take().into_iter().chain(names).collect();
-        counter.place = Some(place.join(" "));
+        let label: Vec<String> = counter.label.take().into_iter().chain(names).collect();
+        counter.label = Some(label.join(" "));
     }
 
     /// The classes or routes that tell the limit's counters apart, with their names.
@@ -524,7 +535,7 @@ impl KeyScheme {
     }
 
     /// The parts of the route that the key needs and the caller has not named.
-    fn missing_of_route(&self, given_route: &GivenRoute<'_>) -> Vec<&'static str> {
+    fn missing_route_parts(&self, given_route: &GivenRoute<'_>) -> Vec<&'static str> {
         let needs_method =
             self.parts.iter().any(|part| matches!(part, KeyPart::Method | KeyPart::Endpoint));
         let needs_path = self
@@ -545,21 +556,21 @@ impl KeyScheme {
     /// The classes or routes that tell the counters apart, each as bits of one route set, and one
     /// entry for requests in none of them. If nothing tells counters apart, there is one entry
     /// without a name.
-    fn places(&self, set_words: usize) -> Vec<Place> {
+    fn route_scopes(&self, set_words: usize) -> Vec<RouteScope> {
         let mut all = Vec::new();
         for (set, name) in self.named_sets() {
             let mut sets = vec![0; set_words];
             set_bit_if_in_range(*set, &mut sets);
-            all.push(Place { sets, name: Some(lossy_text(name)) });
+            all.push(RouteScope { sets, name: Some(lossy_text(name)) });
         }
 
         let place = (!all.is_empty()).then(|| NO_ROUTE.to_owned());
-        all.push(Place { sets: vec![0; set_words], name: place });
+        all.push(RouteScope { sets: vec![0; set_words], name: place });
         all
     }
 
-    /// The name of the [`Place`] that counts a request in these route sets.
-    fn place_of(&self, matched: &[u64]) -> Option<String> {
+    /// The name of the [`RouteScope`] that counts a request in these route sets.
+    fn route_label(&self, matched: &[u64]) -> Option<String> {
         let sets = self.named_sets();
         let first = sets.iter().find(|(set, _)| has_bit(*set, matched));
         let place = first.map_or(NO_ROUTE.to_owned(), |(_, name)| lossy_text(name));
@@ -570,7 +581,7 @@ impl KeyScheme {
     fn unknown_counter(
         &self,
         index: usize,
-        place: Option<String>,
+        label: Option<String>,
         facts: &Facts<'_>,
         unknown: UnknownCounter,
     ) -> CounterUsage {
@@ -582,7 +593,7 @@ impl KeyScheme {
                 | KeyPart::Address { .. }
                 | KeyPart::Tier { .. } => true,
                 KeyPart::Entry(entries) => entries.names.sets().next().is_none(),
-                KeyPart::Set(_) => place.is_some(),
+                KeyPart::Set(_) => label.is_some(),
                 KeyPart::Method => !facts.method.is_empty(),
                 KeyPart::Path | KeyPart::Segment(_) => !facts.path.is_empty(),
                 KeyPart::Endpoint => !facts.endpoint.is_empty(),
@@ -595,19 +606,19 @@ impl KeyScheme {
         CounterUsage {
             is_blocked: false,
             limit: index as u16,
-            place,
+            label,
             key,
             charge: Err(unknown),
-            overridden: None,
+            active_override: None,
         }
     }
 }
 
 /// A class or route that has a counter of its own.
-struct Place {
+struct RouteScope {
     /// Its route set, as bits.
     sets: Vec<u64>,
-    /// See [`CounterUsage::place`].
+    /// See [`CounterUsage::label`].
     name: Option<String>,
 }
 
@@ -625,7 +636,7 @@ impl Limit {
         let own_name = place.map(str::as_bytes);
         let earlier = named.iter().take_while(|(_, name)| Some(&**name) != own_name);
         let earlier = BitSet::new(earlier.map(|(set, _)| *set));
-        let may_be_in = |set| !earlier.has(set);
+        let may_be_in = |set| !earlier.contains(set);
 
         self.capacity.quotas.are_same_for(facts, may_be_in)
             && self.keys.entries().all(|entries| entries.names.are_same_for(facts, may_be_in))
@@ -642,7 +653,7 @@ impl Scope {
         }
 
         let lacks_attribute = on.attributes().any(|slot| facts.value(slot).is_none());
-        let known = PartlyKnown { handle, facts, unknown: Unknown::Unnamed };
+        let known = PartialRequest { handle, facts, unknown: UnknownPart::Unspecified };
         lacks_attribute && known.matches(on) != Truth::No
     }
 
@@ -650,30 +661,30 @@ impl Scope {
     fn may_apply_to(&self, handle: &Handle, facts: &Facts<'_>, set_words: usize) -> bool {
         let all = vec![u64::MAX; set_words];
         let none = vec![0; set_words];
-        let anywhere = Facts { matched: &all, ..*facts };
+        let any_route = Facts { matched: &all, ..*facts };
         let nowhere = Facts { matched: &none, ..*facts };
 
         // The operator may not have named an attribute that the customer's requests have.
         let is_named = |slot| facts.value(slot).is_some();
-        let known = PartlyKnown { handle, facts: &nowhere, unknown: Unknown::Unnamed };
+        let known = PartialRequest { handle, facts: &nowhere, unknown: UnknownPart::Unspecified };
         let is_excepted = self.except.matches(&nowhere)
             && (self.except.attributes().all(is_named)
                 || known.matches(&self.except) == Truth::Yes);
-        self.may_apply(handle, &anywhere) && !is_excepted
+        self.may_apply(handle, &any_route) && !is_excepted
     }
 }
 
 impl Routing {
     /// Finds the route sets, as far as method and path are known.
     fn given_route<'a>(&self, request: &Request<'a>, scratch: &'a mut Vec<u8>) -> GivenRoute<'a> {
-        let method = self.normal_method(request.value(METHOD_SLOT).unwrap_or_default());
+        let method = self.normalize_method(request.value(METHOD_SLOT).unwrap_or_default());
         let path = match request.value(PATH_SLOT) {
             Some(path) => normalize(path, scratch),
             None => &[],
         };
 
         let matched = match &self.router {
-            Some(router) if !path.is_empty() => router.matches_of(method, path),
+            Some(router) if !path.is_empty() => router.matches_per_method(method, path),
             _ => Vec::new(),
         };
 
@@ -687,7 +698,7 @@ impl Routing {
 
 impl Limit {
     /// The charge that finds the counter of a subject. It costs nothing.
-    fn charge_of(
+    fn charge_for_subject(
         &self,
         subject: &Subject,
         facts: &Facts<'_>,
@@ -708,13 +719,13 @@ impl Limit {
         let key = subject.key(self);
         let overridden =
             context.overrides.and_then(|all| all.find(self.id, key, context.now)?.quota);
-        let unknown = || UnknownCounter::because("its quota depends on more than this key");
+        let unknown = || UnknownCounter::from_reason("its quota depends on more than this key");
         let mut quota = overridden.or(seen).ok_or_else(unknown)?;
 
         if let Quota::Calendar(quota) | Quota::Prepaid(quota) = &mut quota
             && let Some(calendar) = &self.capacity.calendar
         {
-            match (calendar.at(facts, context.calendar, cache.calendars), seen) {
+            match (calendar.window_at(facts, context.calendar, cache.calendars), seen) {
                 (Ok(window), _) => quota.move_to(window),
                 (_, Some(Quota::Calendar(seen) | Quota::Prepaid(seen))) => {
                     quota.move_to(seen.boundaries())
@@ -731,9 +742,9 @@ impl Slots {
     /// customers look alike. And a subject does not know its route.
     fn shows_entry(&self, limit: &Limit, entries: &Entries) -> bool {
         let mut slots = limit.keys.parts.iter().filter_map(KeyPart::slot);
-        let tells_customer =
+        let identifies_customer =
             self.logged.contains(&entries.slot) || slots.all(|slot| self.logged.contains(&slot));
-        tells_customer && entries.names.sets().next().is_none()
+        identifies_customer && entries.names.sets().next().is_none()
     }
 }
 

@@ -4,7 +4,7 @@
 //! *regular* window. After an account's anchor or zone has changed, a [`Transition`] may displace
 //! it.
 
-use tollkeeper_engine::billing::totals::seconds_of;
+use tollkeeper_engine::billing::totals::to_epoch_secs;
 use tollkeeper_engine::kinds::{Boundaries, Period};
 use tollkeeper_engine::quota::Quota;
 use tollkeeper_engine::time::{SECOND, UtcTime};
@@ -23,7 +23,7 @@ pub(crate) struct CalendarWindow {
     /// A hash of period, zone and anchor. If the request brings the zone or the anchor, the name of
     /// the attribute is hashed. So limits of one handle with equal hashes have the same window in a
     /// request.
-    pub(crate) spec: u64,
+    pub(crate) spec_hash: u64,
     pub(crate) period: Period,
     pub(crate) zone: Setting<Zone>,
     pub(crate) anchor: Setting<Anchor>,
@@ -58,7 +58,7 @@ impl<T> Setting<T> {
         }
     }
 
-    fn move_slot(&mut self, slot_of: impl Fn(u16) -> Option<u16>) {
+    fn remap_slot(&mut self, slot_of: impl Fn(u16) -> Option<u16>) {
         if let Self::Slot(slot) = self {
             *slot = slot_of(*slot).unwrap_or(NO_SLOT);
         }
@@ -66,10 +66,10 @@ impl<T> Setting<T> {
 
     /// What the request has for it. Empty if the policy fixes it.
     #[inline(always)]
-    fn text_in<'f>(&self, facts: &Facts<'f>) -> Result<&'f [u8], NoWindow> {
+    fn text_in<'f>(&self, facts: &Facts<'f>) -> Result<&'f [u8], WindowError> {
         match *self {
             Self::Fixed(_) => Ok(&[]),
-            Self::Slot(slot) => facts.value(slot).ok_or(NoWindow::Missing(slot)),
+            Self::Slot(slot) => facts.value(slot).ok_or(WindowError::Missing(slot)),
         }
     }
 }
@@ -80,7 +80,7 @@ impl<T> Setting<T> {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct CalendarCache {
     /// Empty before the first use, then [`CACHE_ENTRIES`] long.
-    found: Vec<Option<CachedWindow>>,
+    entries: Vec<Option<CachedWindow>>,
 }
 
 /// Enough for a few zones with all days of a month as anchors.
@@ -88,10 +88,10 @@ const CACHE_ENTRIES: usize = 256;
 
 #[derive(Clone, Debug)]
 struct CachedWindow {
-    spec: u64,
+    spec_hash: u64,
     zone: Vec<u8>,
     anchor: Vec<u8>,
-    at: Boundaries,
+    boundaries: Boundaries,
 }
 
 impl CalendarCache {
@@ -103,24 +103,24 @@ impl CalendarCache {
         }
 
         let mut hash = Fingerprint::new();
-        hash.part(&spec.to_le_bytes()).part(zone).part(anchor);
+        hash.update(&spec.to_le_bytes()).update(zone).update(anchor);
         hash.finish() as usize % CACHE_ENTRIES
     }
 
     /// The window at this index, if it was found for the same values.
     #[inline(always)]
-    fn known(&self, index: usize, spec: u64, zone: &[u8], anchor: &[u8]) -> Option<Boundaries> {
-        let found = self.found.get(index)?.as_ref()?;
-        let same = found.spec == spec && bytes_equal(&found.zone, zone);
-        (same && bytes_equal(&found.anchor, anchor)).then_some(found.at)
+    fn get(&self, index: usize, spec: u64, zone: &[u8], anchor: &[u8]) -> Option<Boundaries> {
+        let entries = self.entries.get(index)?.as_ref()?;
+        let same = entries.spec_hash == spec && bytes_equal(&entries.zone, zone);
+        (same && bytes_equal(&entries.anchor, anchor)).then_some(entries.boundaries)
     }
 
-    fn keep(&mut self, index: usize, found: CachedWindow) {
-        if self.found.is_empty() {
-            self.found.resize_with(CACHE_ENTRIES, || None);
+    fn insert(&mut self, index: usize, found: CachedWindow) {
+        if self.entries.is_empty() {
+            self.entries.resize_with(CACHE_ENTRIES, || None);
         }
 
-        if let Some(known) = self.found.get_mut(index) {
+        if let Some(known) = self.entries.get_mut(index) {
             *known = Some(found);
         }
     }
@@ -128,28 +128,28 @@ impl CalendarCache {
 
 /// Why a request has no regular calendar window.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum NoWindow {
+pub(crate) enum WindowError {
     /// The slot has no value.
     Missing(u16),
     /// The value in the slot is not a time zone, or not an anchor.
     Invalid(u16),
     /// The time is later than the calendar goes.
-    Past,
-    /// Its account has changed its anchor or zone: see [`CalendarWindow::in_transition`].
-    Displaced,
+    OutOfRange,
+    /// Its account has changed its anchor or zone: see [`CalendarWindow::transition_window`].
+    InTransition,
 }
 
 impl CalendarWindow {
     /// The version of the policy language that it needs.
-    pub(crate) fn language(&self) -> u8 {
+    pub(crate) fn required_language(&self) -> u8 {
         let is_new = matches!(self.anchor, Setting::Fixed(Anchor::Minute(..) | Anchor::Date(..)));
         if is_new || self.period.is_long() { 5 } else { 1 }
     }
 
     /// Puts the attributes in their slots of a handle.
-    pub(crate) fn move_slots(&mut self, slot_of: impl Fn(u16) -> Option<u16>) {
-        self.zone.move_slot(&slot_of);
-        self.anchor.move_slot(&slot_of);
+    pub(crate) fn remap_slots(&mut self, slot_of: impl Fn(u16) -> Option<u16>) {
+        self.zone.remap_slot(&slot_of);
+        self.anchor.remap_slot(&slot_of);
     }
 
     /// The slots of the attributes that give its zone and its anchor.
@@ -168,38 +168,44 @@ impl CalendarWindow {
     }
 
     /// The window that is open at `now`.
-    pub(crate) fn at(
+    pub(crate) fn window_at(
         &self,
         facts: &Facts<'_>,
         now: UtcTime,
         cache: &mut CalendarCache,
-    ) -> Result<Boundaries, NoWindow> {
+    ) -> Result<Boundaries, WindowError> {
         let values = self.values(facts)?;
-        let regular = self.regular(self.spec, values, now, cache)?;
+        let regular = self.regular_window(self.spec_hash, values, now, cache)?;
 
         if let Some(text) = values.transition
-            && let Some(transition) = Transition::decode(text, seconds_of(now))
+            && let Some(transition) = Transition::decode(text, to_epoch_secs(now))
             && transition.displaces(regular)
         {
-            return Err(NoWindow::Displaced);
+            return Err(WindowError::InTransition);
         }
         Ok(regular)
     }
 
-    /// The window of an account for which [`Self::at`] says [`NoWindow::Displaced`].
+    /// The window of an account for which [`Self::at`] says [`WindowError::InTransition`].
     #[cold]
-    pub(in crate::runtime) fn in_transition(
+    pub(in crate::runtime) fn transition_window(
         &self,
         facts: &Facts<'_>,
         now: UtcTime,
         cache: &mut CalendarCache,
     ) -> Option<ProratedWindow> {
         let values = self.values(facts).ok()?;
-        let now = seconds_of(now);
+        let now = to_epoch_secs(now);
         Transition::decode(values.transition?, now)?.window_at(now, |second| {
             // With the same hash, it would push the present window out of the cache.
-            let spec = self.spec ^ u64::from(second);
-            self.regular(spec, values, UtcTime::from_nanos(u64::from(second) * SECOND), cache).ok()
+            let spec_hash = self.spec_hash ^ u64::from(second);
+            self.regular_window(
+                spec_hash,
+                values,
+                UtcTime::from_nanos(u64::from(second) * SECOND),
+                cache,
+            )
+            .ok()
         })
     }
 
@@ -207,7 +213,7 @@ impl CalendarWindow {
     pub(in crate::runtime) fn values<'f>(
         &self,
         facts: &Facts<'f>,
-    ) -> Result<CalendarValues<'f>, NoWindow> {
+    ) -> Result<CalendarValues<'f>, WindowError> {
         if let Some(recorded) = &facts.recorded
             && recorded.identities.is_some_and(Identities::has_transitions)
             && let Some(values) = self.recorded_values(facts)
@@ -231,9 +237,9 @@ impl CalendarWindow {
         }
 
         let identities = recorded.identities?;
-        let (own, transition) =
+        let (identity_value, transition) =
             identities.find_with_transition(&attribute.hasher, facts.account?, self.identity_index);
-        let main = own.or(attribute.default.as_deref())?;
+        let main = identity_value.or(attribute.default.as_deref())?;
         Some(match (self.zone.slot(), self.anchor.slot()) {
             (_, None) => CalendarValues { zone: main, anchor: &[], transition },
             (None, _) => CalendarValues { zone: &[], anchor: main, transition },
@@ -245,35 +251,40 @@ impl CalendarWindow {
 
     /// The window that zone and anchor alone give. The cache has it under the hash `spec`.
     #[inline(always)]
-    fn regular(
+    fn regular_window(
         &self,
-        spec: u64,
+        spec_hash: u64,
         CalendarValues { zone, anchor, .. }: CalendarValues<'_>,
         now: UtcTime,
         cache: &mut CalendarCache,
-    ) -> Result<Boundaries, NoWindow> {
-        let index = CalendarCache::index(spec, zone, anchor);
-        if let Some(at) = cache.known(index, spec, zone, anchor) {
+    ) -> Result<Boundaries, WindowError> {
+        let index = CalendarCache::index(spec_hash, zone, anchor);
+        if let Some(boundaries) = cache.get(index, spec_hash, zone, anchor) {
             let begins = |secs: u32| UtcTime::from_nanos(u64::from(secs) * SECOND);
-            if begins(at.opens_at) <= now && now < begins(at.ends_at) {
-                return Ok(at);
+            if begins(boundaries.opens_at) <= now && now < begins(boundaries.ends_at) {
+                return Ok(boundaries);
             }
         }
 
-        let at = self.find(zone, anchor, now)?;
+        let boundaries = self.compute_window(zone, anchor, now)?;
         let zone = zone.to_vec();
         let anchor = anchor.to_vec();
-        cache.keep(index, CachedWindow { spec, zone, anchor, at });
-        Ok(at)
+        cache.insert(index, CachedWindow { spec_hash, zone, anchor, boundaries });
+        Ok(boundaries)
     }
 
     #[cold]
-    fn find(&self, zone: &[u8], anchor: &[u8], now: UtcTime) -> Result<Boundaries, NoWindow> {
+    fn compute_window(
+        &self,
+        zone: &[u8],
+        anchor: &[u8],
+        now: UtcTime,
+    ) -> Result<Boundaries, WindowError> {
         let text = |bytes| core::str::from_utf8(bytes).ok();
         let parsed_zone = match &self.zone {
             Setting::Fixed(zone) => zone.clone(),
             Setting::Slot(slot) => {
-                text(zone).and_then(Zone::named).ok_or(NoWindow::Invalid(*slot))?
+                text(zone).and_then(Zone::from_name).ok_or(WindowError::Invalid(*slot))?
             }
         };
 
@@ -281,12 +292,12 @@ impl CalendarWindow {
             Setting::Fixed(anchor) => *anchor,
             Setting::Slot(slot) => text(anchor)
                 .and_then(|text| Anchor::parse(self.period, text))
-                .ok_or(NoWindow::Invalid(*slot))?,
+                .ok_or(WindowError::Invalid(*slot))?,
         };
 
         let at = datetime::boundaries(&parsed_zone, self.period, parsed_anchor, now)
-            .ok_or(NoWindow::Past)?;
+            .ok_or(WindowError::OutOfRange)?;
         // The engine must be able to take the boundaries, too.
-        Quota::calendar(1, self.period, at).map(|_| at).map_err(|_| NoWindow::Past)
+        Quota::calendar(1, self.period, at).map(|_| at).map_err(|_| WindowError::OutOfRange)
     }
 }

@@ -11,7 +11,7 @@ use crate::runtime::matching::values::Values;
 use crate::text::quota::{QuotaContext, WindowKind};
 
 use super::calendar::{CalendarWindow, Setting};
-use super::scale::{Scale, multiplied};
+use super::scale::{Scale, scale_quota};
 
 /// How many units a limit allows, and in which window.
 #[derive(Clone)]
@@ -41,12 +41,12 @@ impl Capacity {
     /// The largest quota that the policy gives a request.
     pub(crate) fn largest_quota(&self) -> Option<Quota> {
         let largest = *self.quotas.all().iter().flatten().max_by_key(|quota| quota.limit())?;
-        self.scale.map_or(Some(largest), |scale| multiplied(largest, scale.max))
+        self.scale.map_or(Some(largest), |scale| scale_quota(largest, scale.max))
     }
 
     /// The quota of all requests. `None` if it depends on the request.
     pub fn common_quota(&self) -> Option<Quota> {
-        self.quotas.same().copied().flatten()
+        self.quotas.as_constant().copied().flatten()
     }
 
     /// The units of its largest quota that keeps a counter, or zero.
@@ -62,11 +62,11 @@ impl Capacity {
 
     /// Longer than any of its calendar windows.
     pub fn longest_window(&self) -> Option<Nanos> {
-        Some(self.calendar.as_ref()?.period.longest())
+        Some(self.calendar.as_ref()?.period.max_length())
     }
 
     /// Its calendar window at `now`, unless that depends on the request.
-    pub fn window_for_all(&self, now: UtcTime) -> Option<Boundaries> {
+    pub fn common_window(&self, now: UtcTime) -> Option<Boundaries> {
         let calendar = self.calendar.as_ref()?;
         let Setting::Fixed(zone) = &calendar.zone else { return None };
         let Setting::Fixed(anchor) = &calendar.anchor else { return None };

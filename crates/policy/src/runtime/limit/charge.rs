@@ -6,7 +6,7 @@
 //! | way | when it fits | work for each request |
 //! | --- | --- | --- |
 //! | [`SingleLimit`] | the class has only one limit, by one attribute | one hash |
-//! | `Handle::resolve_plain` | all are prepared, each by one attribute | key, window, cost |
+//! | `Handle::resolve_fast` | all are prepared, each by one attribute | key, window, cost |
 //! | [`PreparedCharge`] | quota and cost depend only on the tier | the same, and conditions |
 //! | [`Limit::charge`] | always; it also finds the errors | everything |
 //!
@@ -21,9 +21,9 @@ use tollkeeper_engine::time::UtcTime;
 
 use crate::runtime::attributes::identities::Identities;
 use crate::runtime::attributes::request::{BadSlot, Facts, ValueProblem};
-use crate::text::words::Mode;
+use crate::text::keywords::Mode;
 
-use super::calendar::{CalendarCache, NoWindow};
+use super::calendar::{CalendarCache, WindowError};
 use super::overrides::{Override, Overrides};
 use super::sum::weighted_sum;
 use super::{Limit, key};
@@ -55,9 +55,9 @@ pub(crate) struct RequestCache<'c> {
     /// The last hash of key values, with the
     /// [`KeyScheme::group`](super::key_scheme::KeyScheme::group) that it is for.
     pub(in crate::runtime) values_hash: Option<(u16, ValuesHash)>,
-    /// The last calendar window, with its [`CalendarWindow::spec`].
+    /// The last calendar window, with its [`CalendarWindow::spec_hash`].
     ///
-    /// [`CalendarWindow::spec`]: super::calendar::CalendarWindow::spec
+    /// [`CalendarWindow::spec_hash`]: super::calendar::CalendarWindow::spec_hash
     window: Option<(u64, Boundaries)>,
 }
 
@@ -107,7 +107,7 @@ impl<'c> RequestCache<'c> {
         limit: &Limit,
         facts: &Facts<'_>,
         now: UtcTime,
-    ) -> Option<Result<Boundaries, NoWindow>> {
+    ) -> Option<Result<Boundaries, WindowError>> {
         if let Some((known, window)) = self.window
             && known == spec
         {
@@ -123,15 +123,15 @@ impl<'c> RequestCache<'c> {
         limit: &Limit,
         facts: &Facts<'_>,
         now: UtcTime,
-    ) -> Option<Result<Boundaries, NoWindow>> {
-        let window = limit.capacity.calendar.as_ref()?.at(facts, now, self.calendars);
+    ) -> Option<Result<Boundaries, WindowError>> {
+        let window = limit.capacity.calendar.as_ref()?.window_at(facts, now, self.calendars);
         self.window = window.ok().map(|window| (spec, window));
         Some(window)
     }
 }
 
 /// The charges of one request, which are the last ones in their buffers.
-pub(in crate::runtime) struct OwnCharges<'a> {
+pub(in crate::runtime) struct RequestCharges<'a> {
     pub(in crate::runtime) charges: &'a mut Vec<Charge>,
     /// The index in the handle of each charge's limit.
     pub(in crate::runtime) limits: &'a mut Vec<u16>,
@@ -143,7 +143,7 @@ pub(crate) enum ChargeError {
     /// A value is missing or wrong.
     Value(BadSlot),
     /// This amount of the meter costs more than [`UNITS_MAX`].
-    Cost(u64),
+    CostTooLarge(u64),
 }
 
 /// The cost of an amount of the meter, at `each` units for one. Without an amount it is
@@ -156,7 +156,7 @@ pub(crate) fn cost_of(amount: Option<&u64>, each: u64, default_cost: u64) -> Res
 
 impl Limit {
     /// Whether the limit is for this request, and its tables do not leave the request out.
-    pub(in crate::runtime) fn is_for(&self, facts: &Facts<'_>) -> bool {
+    pub(in crate::runtime) fn applies_to(&self, facts: &Facts<'_>) -> bool {
         self.scope.includes(facts) && matches!(self.capacity.quotas.find(facts), Ok(Some(Some(_))))
     }
 
@@ -168,7 +168,7 @@ impl Limit {
         context: &Context<'_>,
         cache: &mut RequestCache<'_>,
     ) -> Result<Option<Charge>, ChargeError> {
-        let overrides = context.overrides.filter(|overrides| overrides.touches(self.id));
+        let overrides = context.overrides.filter(|overrides| overrides.has_override(self.id));
         let stays_off = self.mode == Mode::Off
             && (overrides.is_none() || self.mode_for(facts, context) == Mode::Off);
         if stays_off {
@@ -189,7 +189,7 @@ impl Limit {
                 Some(hash) => self.keys.space.key(hash),
                 None => {
                     let problem = self.keys.parts.iter().find_map(|part| part.problem(facts));
-                    let unexplained = BadSlot { slot: 0, found: ValueProblem::Missing };
+                    let unexplained = BadSlot { slot: 0, problem: ValueProblem::Missing };
                     return Err(ChargeError::Value(problem.unwrap_or(unexplained)));
                 }
             },
@@ -235,21 +235,21 @@ impl Limit {
     ) -> Result<(), BadSlot> {
         let Some(calendar) = &self.capacity.calendar else { return Ok(()) };
 
-        match cache.window(calendar.spec, self, facts, now) {
+        match cache.window(calendar.spec_hash, self, facts, now) {
             Some(Ok(window)) => quota.move_to(window),
-            Some(Err(NoWindow::Displaced)) => {
-                if let Some(window) = calendar.in_transition(facts, now, cache.calendars) {
+            Some(Err(WindowError::InTransition)) => {
+                if let Some(window) = calendar.transition_window(facts, now, cache.calendars) {
                     window.apply_to(quota);
                 }
             }
-            Some(Err(NoWindow::Missing(slot))) => {
-                return Err(BadSlot { slot, found: ValueProblem::Missing });
+            Some(Err(WindowError::Missing(slot))) => {
+                return Err(BadSlot { slot, problem: ValueProblem::Missing });
             }
-            Some(Err(NoWindow::Invalid(slot))) => {
-                return Err(BadSlot { slot, found: ValueProblem::Invalid });
+            Some(Err(WindowError::Invalid(slot))) => {
+                return Err(BadSlot { slot, problem: ValueProblem::Invalid });
             }
             // The engine refuses a quota whose window was not set, and `when_unavailable` answers.
-            Some(Err(NoWindow::Past)) | None => {}
+            Some(Err(WindowError::OutOfRange)) | None => {}
         }
         Ok(())
     }
@@ -263,15 +263,15 @@ impl Limit {
 
         if self.pricing.has_weights() {
             let amount = weighted_sum(&self.pricing.summands, facts);
-            return cost_of(Some(&amount), each, 0).map_err(ChargeError::Cost);
+            return cost_of(Some(&amount), each, 0).map_err(ChargeError::CostTooLarge);
         }
         let amount = facts.request.costs.get(usize::from(self.pricing.meter));
-        cost_of(amount, each, self.pricing.default_cost(each)).map_err(ChargeError::Cost)
+        cost_of(amount, each, self.pricing.default_cost(each)).map_err(ChargeError::CostTooLarge)
     }
 
     /// The charge for a report of a request that was answered. `None` if the limit does not count
     /// the report. It ignores `on` and `except`, since a caller may name the limit.
-    pub(crate) fn reported_charge(
+    pub(crate) fn charge_for_report(
         &self,
         facts: &Facts<'_>,
         context: &Context<'_>,
@@ -279,7 +279,7 @@ impl Limit {
     ) -> Result<Option<Charge>, ChargeError> {
         if self.charging.clears.as_ref().is_some_and(|clears| clears.matches(facts)) {
             // A free request has passed even if the counter was full, so it must not empty it.
-            let is_free = self.pricing.is_free_for(facts);
+            let is_free = self.pricing.is_zero_cost_for(facts);
             let charge = if is_free { None } else { self.charge(facts, context, cache)? };
             return Ok(charge.map(|charge| Charge { cost: 0, on: ChargeOn::Clear, ..charge }));
         }
@@ -288,7 +288,7 @@ impl Limit {
         let counts = self.charging.on == ChargeOn::Report
             && !self.chain.is_fallback
             && self.charging.reports.as_ref().is_none_or(|reports| reports.matches(facts))
-            && !self.pricing.is_free_for(facts);
+            && !self.pricing.is_zero_cost_for(facts);
         if !counts {
             return Ok(None);
         }
@@ -299,7 +299,11 @@ impl Limit {
 
     /// The override for a request. If a value of its key is missing, only one for all keys counts.
     #[cold]
-    pub(crate) fn overridden(&self, facts: &Facts<'_>, context: &Context<'_>) -> Option<Override> {
+    pub(crate) fn active_override(
+        &self,
+        facts: &Facts<'_>,
+        context: &Context<'_>,
+    ) -> Option<Override> {
         let overrides = context.overrides?;
         match self.keys.key_for(facts) {
             Some(key) => self.find_override(overrides, key, facts, context.now),
@@ -309,7 +313,7 @@ impl Limit {
 
     /// The limit's mode for a request: that of an override, or else the policy's.
     pub(crate) fn mode_for(&self, facts: &Facts<'_>, context: &Context<'_>) -> Mode {
-        self.overridden(facts, context).and_then(|found| found.mode).unwrap_or(self.mode)
+        self.active_override(facts, context).and_then(|found| found.mode).unwrap_or(self.mode)
     }
 
     /// The limit's mode for a key: that of an override, or else the policy's.
@@ -319,7 +323,7 @@ impl Limit {
     }
 
     /// The limit's mode for a request with a problem. If it ignores such requests, that is `Off`.
-    pub(crate) fn mode_despite(
+    pub(crate) fn mode_on_problem(
         &self,
         problem: ValueProblem,
         facts: &Facts<'_>,

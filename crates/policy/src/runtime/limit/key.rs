@@ -72,18 +72,18 @@ impl KeyPart {
             Self::Slot(slot) | Self::Ip(slot) | Self::Address { slot, .. } => {
                 let slot = *slot;
                 match facts.value(slot) {
-                    None => Err(BadSlot { slot, found: ValueProblem::Missing }),
+                    None => Err(BadSlot { slot, problem: ValueProblem::Missing }),
                     Some(UNKNOWN_ADDRESS) if matches!(self, Self::Ip(_)) => {
-                        Err(BadSlot { slot, found: ValueProblem::Invalid })
+                        Err(BadSlot { slot, problem: ValueProblem::Invalid })
                     }
-                    Some(value) => short_enough(slot, value),
+                    Some(value) => check_length(slot, value),
                 }
             }
             Self::Tier { slot } => facts.tier_name.ok_or_else(|| facts.tier_problem(*slot)),
-            Self::Entry(entries) => Ok(entries.of(facts)),
+            Self::Entry(entries) => Ok(entries.name_for(facts)),
             Self::Method => Ok(facts.method),
-            Self::Path => short_enough(PATH_SLOT, facts.path),
-            Self::Endpoint => short_enough(PATH_SLOT, facts.endpoint),
+            Self::Path => check_length(PATH_SLOT, facts.path),
+            Self::Endpoint => check_length(PATH_SLOT, facts.endpoint),
             Self::Set(sets) => {
                 let first = sets.iter().find(|(set, _)| is_in(*set));
                 Ok(first.map_or(NO_ROUTE, |(_, name)| &**name))
@@ -91,7 +91,7 @@ impl KeyPart {
             Self::Segment(sets) => {
                 let first = sets.iter().find(|(set, _)| is_in(*set));
                 let segment = first.and_then(|(_, parameter)| parameter.value(facts.path));
-                short_enough(PATH_SLOT, segment.unwrap_or(NO_ROUTE))
+                check_length(PATH_SLOT, segment.unwrap_or(NO_ROUTE))
             }
         }
     }
@@ -102,8 +102,12 @@ impl KeyPart {
     }
 
     /// A value of this part as people see it: an address has its usual spelling.
-    pub(crate) fn spelled<'a>(&self, value: &'a [u8], out: &'a mut [u8; TEXT_BYTES]) -> &'a [u8] {
-        if self.is_address() { address::usual(value, out) } else { value }
+    pub(crate) fn canonical_value<'a>(
+        &self,
+        value: &'a [u8],
+        out: &'a mut [u8; TEXT_BYTES],
+    ) -> &'a [u8] {
+        if self.is_address() { address::canonicalize(value, out) } else { value }
     }
 
     /// What is wrong with the value in the request, if anything is.
@@ -111,7 +115,7 @@ impl KeyPart {
         match (self.value(facts), self) {
             (Err(bad), _) => Some(bad),
             (Ok(value), Self::Address { slot, .. }) if address::parse(value).is_none() => {
-                Some(BadSlot { slot: *slot, found: ValueProblem::Invalid })
+                Some(BadSlot { slot: *slot, problem: ValueProblem::Invalid })
             }
             _ => None,
         }
@@ -148,10 +152,10 @@ impl KeyPart {
     }
 
     /// Moves its attribute to its slot of a handle.
-    pub(crate) fn move_slot(&mut self, slot_of: impl Fn(u16) -> Option<u16>) {
+    pub(crate) fn remap_slot(&mut self, slot_of: impl Fn(u16) -> Option<u16>) {
         if let Self::Entry(entries) = self {
             entries.slot = slot_of(entries.slot).unwrap_or(NO_SLOT);
-            entries.names.move_slots(&slot_of);
+            entries.names.remap_slots(&slot_of);
         }
         if let Self::Slot(slot)
         | Self::Ip(slot)
@@ -165,10 +169,10 @@ impl KeyPart {
 
 /// A value, unless it is too long for a key.
 #[inline(always)]
-fn short_enough(slot: u16, value: &[u8]) -> Result<&[u8], BadSlot> {
+fn check_length(slot: u16, value: &[u8]) -> Result<&[u8], BadSlot> {
     if value.len() > KEY_VALUE_BYTES_MAX {
-        let found = ValueProblem::TooLong { bytes: value.len(), bytes_max: KEY_VALUE_BYTES_MAX };
-        return Err(BadSlot { slot, found });
+        let problem = ValueProblem::TooLong { bytes: value.len(), bytes_max: KEY_VALUE_BYTES_MAX };
+        return Err(BadSlot { slot, problem });
     }
     Ok(value)
 }
@@ -189,7 +193,7 @@ pub(crate) fn write_endpoint(method: &[u8], path: &[u8], case: Case, out: &mut V
         out.extend_from_slice(if looks_like_id(segment) { b":id" } else { segment });
     }
 
-    if case == Case::Ignored {
+    if case == Case::Insensitive {
         // Escapes stay in upper case, so a path in lower case has the same key in both ways.
         for (index, part) in out[method.len()..].split_mut(|byte| *byte == b'%').enumerate() {
             let escaped = if index == 0 { 0 } else { part.len().min(2) };
@@ -227,13 +231,13 @@ pub(crate) fn hash_parts(
         let value = facts.value(slot).filter(|value| value.len() <= KEY_VALUE_BYTES_MAX)?;
         return Some(space.hash_one(value));
     }
-    hash_several(space, parts, facts, None)
+    hash_parts_general(space, parts, facts, None)
 }
 
 /// Like [`hash_parts`], for any parts. With `network`, one of them counts as the network that its
 /// address is in.
 #[inline(never)]
-pub(super) fn hash_several(
+pub(super) fn hash_parts_general(
     space: &LimitSpace,
     parts: &[KeyPart],
     facts: &Facts<'_>,
@@ -263,14 +267,14 @@ fn hash_with_addresses(
     for (((part, value), bytes), position) in
         parts.iter().zip(&mut values).zip(&mut addresses).zip(0..)
     {
-        let own = if let KeyPart::Address { bits, .. } = part { Some(*bits) } else { None };
+        let part_bits = if let KeyPart::Address { bits, .. } = part { Some(*bits) } else { None };
         let of_network =
             network.filter(|network| network.position == position).map(NetworkPart::bits);
-        if let Some(bits) = of_network.or(own) {
+        if let Some(bits) = of_network.or(part_bits) {
             let bytes = bytes.first_chunk_mut::<KEY_BYTES>()?;
-            *value = address::key_form(address::parse(value)?, bits, bytes);
+            *value = address::encode_key(address::parse(value)?, bits, bytes);
         } else if let KeyPart::Ip(_) = part {
-            *value = address::usual(value, bytes);
+            *value = address::canonicalize(value, bytes);
         }
     }
     Some(hash_values(space, values.get(..parts.len())?))
@@ -288,6 +292,6 @@ pub(crate) fn hash_values(space: &LimitSpace, values: &[&[u8]]) -> ValuesHash {
 }
 
 /// Whether an entry of `per` has this name. For `ip/64` the name `ip` is enough.
-pub(crate) fn is_called(part: &str, name: &str) -> bool {
+pub(crate) fn matches_name(part: &str, name: &str) -> bool {
     part == name || part.split_once('/').is_some_and(|(attribute, _)| attribute == name)
 }

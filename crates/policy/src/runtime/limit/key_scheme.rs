@@ -12,13 +12,13 @@ use crate::runtime::attributes::request::Facts;
 use crate::runtime::collections::bytes::lossy_text;
 
 use super::entries::Entries;
-use super::key::{self, KeyPart, is_called};
+use super::key::{self, KeyPart, matches_name};
 
 /// How a limit makes the keys of its counters.
 #[derive(Clone)]
 pub struct KeyScheme {
     /// The parts of its key that the history names, one bit each.
-    pub shown: u16,
+    pub shown_parts: u16,
     /// What makes the key.
     pub(crate) parts: Box<[KeyPart]>,
     /// The positions in `per` of the parts that name a customer. Empty if customers may share a
@@ -43,7 +43,7 @@ impl KeyScheme {
 
     /// The entries of `per` that name a customer. If there is none, customers are not shown its
     /// counters.
-    pub fn customer(&self) -> impl Iterator<Item = &str> {
+    pub fn customer_names(&self) -> impl Iterator<Item = &str> {
         self.customer_parts.iter().map(|position| &*self.names[*position])
     }
 
@@ -55,7 +55,7 @@ impl KeyScheme {
     /// The values of a request, once for each counter that it may mean. With `model/entry` in `per`
     /// and a table with three entries, a request without `model` gives three copies. Each has the
     /// name of one entry as its model.
-    pub(in crate::runtime) fn for_each_entry<'v>(
+    pub(in crate::runtime) fn expand_entries<'v>(
         &'v self,
         values: &[Option<&'v [u8]>],
     ) -> Vec<Vec<Option<&'v [u8]>>> {
@@ -90,7 +90,7 @@ impl KeyScheme {
         let parts = self.parts.iter().zip(&self.names);
         let shown = parts.map(|(part, name)| {
             let value = part.value(facts).unwrap_or(b"?");
-            (name.to_string(), lossy_text(part.spelled(value, &mut [0; TEXT_BYTES])))
+            (name.to_string(), lossy_text(part.canonical_value(value, &mut [0; TEXT_BYTES])))
         });
         shown.collect()
     }
@@ -101,8 +101,8 @@ impl KeyScheme {
     }
 
     /// The parts that an operator means by a name.
-    pub(crate) fn parts_called(&self, name: &str) -> impl Iterator<Item = &KeyPart> + Clone {
+    pub(crate) fn parts_named(&self, name: &str) -> impl Iterator<Item = &KeyPart> + Clone {
         let parts = self.parts.iter().zip(&self.names);
-        parts.filter(move |(_, entry)| is_called(entry, name)).map(|(part, _)| part)
+        parts.filter(move |(_, entry)| matches_name(entry, name)).map(|(part, _)| part)
     }
 }

@@ -30,10 +30,10 @@ pub(crate) fn append(name: &mut Vec<u8>, start: usize, attribute: &str, value: &
 }
 
 fn pairs(mut name: &[u8]) -> impl Iterator<Item = (&[u8], &[u8])> {
-    core::iter::from_fn(move || Some((take_text(&mut name)?, take_text(&mut name)?)))
+    core::iter::from_fn(move || Some((read_text(&mut name)?, read_text(&mut name)?)))
 }
 
-fn take_text<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
+fn read_text<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
     let length = u16::from_le_bytes(rest.split_off(..LENGTH_BYTES)?.try_into().ok()?);
     rest.split_off(..usize::from(length))
 }
@@ -44,7 +44,7 @@ pub fn name_attributes(name: &[u8]) -> Vec<(String, String)> {
 }
 
 /// Whether a name has all these attributes, with these values. An empty list matches no name.
-pub fn name_has(name: &[u8], wanted: &[(String, String)]) -> bool {
+pub fn name_matches(name: &[u8], wanted: &[(String, String)]) -> bool {
     if wanted.is_empty() {
         return false;
     }

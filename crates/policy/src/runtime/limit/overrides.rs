@@ -13,7 +13,7 @@ use tollkeeper_engine::time::UtcTime;
 use crate::datetime::format_time;
 use crate::runtime::attributes::request::Facts;
 use crate::runtime::collections::trie::Trie;
-use crate::text::words::Mode;
+use crate::text::keywords::Mode;
 
 use super::Limit;
 use super::key::{self, NetworkPart};
@@ -31,11 +31,11 @@ pub struct Override {
     /// Whether the quota is the word `block`, which unlike a quota of 0 ends a chain.
     pub blocks: bool,
     /// Whether it was set on top. Without a quota of its own, it then has that of the one below.
-    pub is_on_top: bool,
+    pub is_stacked: bool,
 }
 
 /// What an override does to one counter, to those of a network, or to all counters of a limit.
-pub(crate) struct Target {
+pub(crate) struct OverrideTarget {
     pub(crate) limit: LimitId,
     /// `None` is every key.
     pub(crate) key: Option<Key>,
@@ -45,23 +45,27 @@ pub(crate) struct Target {
 }
 
 impl Override {
-    fn is_in_force(&self, now: UtcTime) -> bool {
+    fn is_active(&self, now: UtcTime) -> bool {
         self.until.is_none_or(|until| now < until)
     }
 
     /// The override of a limit in words, for people: `600/min burst 1200 until …`.
     pub fn describe(&self, limit: &Limit) -> String {
-        let mut said = Vec::new();
+        let mut description = Vec::new();
         if let Some(quota) = &self.quota {
-            said.push(if self.blocks { "block".to_owned() } else { limit.format_quota(quota) });
+            description.push(if self.blocks {
+                "block".to_owned()
+            } else {
+                limit.format_quota(quota)
+            });
         }
         if let Some(mode) = self.mode {
-            said.push(mode.name().to_owned());
+            description.push(mode.name().to_owned());
         }
         if let Some(until) = self.until {
-            said.push(format!("until {}", format_time(until)));
+            description.push(format!("until {}", format_time(until)));
         }
-        said.join(" ")
+        description.join(" ")
     }
 }
 
@@ -71,9 +75,9 @@ pub struct Overrides {
     /// For each limit, how many entries it has in `all` and `keyed`.
     counts: Vec<u32>,
     /// The overrides for all keys of a limit.
-    all: Trie<Ranked>,
+    all: Trie<RankedOverride>,
     /// The overrides for one key or one network.
-    keyed: Trie<Ranked>,
+    keyed: Trie<RankedOverride>,
     /// For each limit, how many of those entries are for networks of each size, the narrowest
     /// first.
     networks: BTreeMap<(LimitId, NetworkPart), u32>,
@@ -82,7 +86,7 @@ pub struct Overrides {
 /// An override and its rank. Those of one counter are sorted, the highest rank first: it counts,
 /// and the next one takes over when it ends.
 #[derive(Clone, Copy, Debug)]
-struct Ranked {
+struct RankedOverride {
     rank: u64,
     value: Override,
 }
@@ -112,10 +116,10 @@ fn network_bits(network: Option<NetworkPart>) -> u128 {
 /// is on top and sets only a mode, it takes the quota from below: `shadow` on top of `500/min` is
 /// 500 a minute in shadow mode.
 #[inline]
-fn in_force(ranked: Option<&[Ranked]>, now: UtcTime) -> Option<Override> {
-    let running = ranked?.iter().map(|ranked| ranked.value).filter(|value| value.is_in_force(now));
+fn effective_override(ranked: Option<&[RankedOverride]>, now: UtcTime) -> Option<Override> {
+    let running = ranked?.iter().map(|ranked| ranked.value).filter(|value| value.is_active(now));
     running.reduce(|top, below| {
-        let inherits_quota = top.is_on_top && top.quota.is_none();
+        let inherits_quota = top.is_stacked && top.quota.is_none();
         if inherits_quota { Override { mode: top.mode, until: top.until, ..below } } else { top }
     })
 }
@@ -135,7 +139,7 @@ impl Limit {
             return overrides.find(self.id, key, now);
         }
 
-        in_force(overrides.keyed.get(entry_key(self.id, Some(key))), now)
+        effective_override(overrides.keyed.get(entry_key(self.id, Some(key))), now)
             .or_else(|| self.find_network_override(overrides, facts, now))
             .or_else(|| overrides.find_for_all(self.id, now))
     }
@@ -152,28 +156,28 @@ impl Limit {
         let mut of_limit = onward.take_while(|(limit, _)| *limit == self.id);
 
         of_limit.find_map(|(_, network)| {
-            let key = space.key(key::hash_several(space, parts, facts, Some(network))?);
+            let key = space.key(key::hash_parts_general(space, parts, facts, Some(network))?);
             let entry = entry_key(self.id, Some(key)) | network_bits(Some(network));
-            in_force(overrides.keyed.get(entry), now)
+            effective_override(overrides.keyed.get(entry), now)
         })
     }
 }
 
 impl Overrides {
     /// The most memory that the override of one counter takes.
-    pub(crate) const COUNTER_BYTES: u64 = Trie::<Ranked>::bytes_of(1);
+    pub(crate) const COUNTER_BYTES: u64 = Trie::<RankedOverride>::bytes_of(1);
 
     /// The override that is in force for this key at `now`. One for the key itself wins over one
     /// for all keys. A key alone does not tell its network: see [`Limit::find_override`].
     #[inline]
     pub(crate) fn find(&self, limit: LimitId, key: Key, now: UtcTime) -> Option<Override> {
-        let of_key = in_force(self.keyed.get(entry_key(limit, Some(key))), now);
+        let of_key = effective_override(self.keyed.get(entry_key(limit, Some(key))), now);
         of_key.or_else(|| self.find_for_all(limit, now))
     }
 
     /// The override that is in force for all keys at `now`.
     pub fn find_for_all(&self, limit: LimitId, now: UtcTime) -> Option<Override> {
-        in_force(self.all.get(entry_key(limit, None)), now)
+        effective_override(self.all.get(entry_key(limit, None)), now)
     }
 
     /// Whether there are none.
@@ -183,7 +187,7 @@ impl Overrides {
 
     /// Whether the limit has an override. Its quota may then depend on the key.
     #[inline]
-    pub fn touches(&self, limit: LimitId) -> bool {
+    pub fn has_override(&self, limit: LimitId) -> bool {
         self.counts.get(usize::from(limit.0)).is_some_and(|count| *count > 0)
     }
 
@@ -193,17 +197,17 @@ impl Overrides {
     }
 
     /// Sets the override of this rank for a target, or removes it.
-    pub(crate) fn set(&mut self, target: &Target, rank: u64, value: Option<Override>) {
+    pub(crate) fn set(&mut self, target: &OverrideTarget, rank: u64, value: Option<Override>) {
         let entries = if target.key.is_some() { &mut self.keyed } else { &mut self.all };
         let key = entry_key(target.limit, target.key) | network_bits(target.network);
         let limit = usize::from(target.limit.0);
 
         let before = entries.get(key).unwrap_or_default();
-        let mut ranked: Vec<Ranked> =
+        let mut ranked: Vec<RankedOverride> =
             before.iter().filter(|other| other.rank != rank).copied().collect();
         if let Some(value) = value {
             let position = ranked.partition_point(|other| other.rank > rank);
-            ranked.insert(position, Ranked { rank, value });
+            ranked.insert(position, RankedOverride { rank, value });
         }
 
         self.counts.resize(self.counts.len().max(limit + 1), 0);

@@ -55,13 +55,13 @@ impl Pricing {
     }
 
     /// Whether the policy gives the request a `cost` of 0.
-    pub(in crate::runtime) fn is_free_for(&self, facts: &Facts<'_>) -> bool {
+    pub(in crate::runtime) fn is_zero_cost_for(&self, facts: &Facts<'_>) -> bool {
         self.costs.find(facts) == Ok(Some(&0))
     }
 
     /// Whether a charge or a reading of this limit is that of a free request.
     #[inline]
-    pub fn is_free(&self, effect: Effect, cost: u64) -> bool {
+    pub fn is_zero_cost(&self, effect: Effect, cost: u64) -> bool {
         cost == 0 && effect == Effect::Shadow && self.costs.all().contains(&0)
     }
 }

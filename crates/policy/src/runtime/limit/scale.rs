@@ -3,7 +3,7 @@
 use tollkeeper_engine::kinds::UNLIMITED;
 use tollkeeper_engine::quota::{Quota, UNITS_MAX};
 
-use crate::range::whole_number;
+use crate::range::parse_unsigned;
 use crate::runtime::attributes::request::{BadSlot, Facts, ValueProblem};
 
 /// The `scale` of a limit.
@@ -25,17 +25,17 @@ impl Scale {
         quota: Quota,
         facts: &Facts<'_>,
     ) -> Result<Quota, BadSlot> {
-        let invalid = BadSlot { slot: self.slot, found: ValueProblem::Invalid };
+        let invalid = BadSlot { slot: self.slot, problem: ValueProblem::Invalid };
         let factor = match facts.recorded_value(self.slot).or_else(|| facts.value(self.slot)) {
             None | Some([]) => self.default,
-            Some(value) => whole_number(value).ok_or(invalid)?,
+            Some(value) => parse_unsigned(value).ok_or(invalid)?,
         };
-        multiplied(quota, factor.min(self.max)).ok_or(invalid)
+        scale_quota(quota, factor.min(self.max)).ok_or(invalid)
     }
 }
 
 /// A quota with `factor` times the units and the burst. `None` if no quota can have so many.
-pub(crate) fn multiplied(quota: Quota, factor: u64) -> Option<Quota> {
+pub(crate) fn scale_quota(quota: Quota, factor: u64) -> Option<Quota> {
     if quota.limit() == UNLIMITED {
         return Some(quota);
     }

@@ -20,36 +20,38 @@ use tollkeeper_engine::quota::{Quota, UNITS_MAX};
 const WINDOW_SECONDS_MIN: u32 = 20 * 3600;
 
 /// A node may be so many seconds behind the one that has recorded a transition.
-const BEHIND_SECONDS_MAX: u32 = 60;
+const LAG_SECONDS_MAX: u32 = 60;
 
 /// A window that may be shorter or longer than its period.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ProratedWindow {
-    pub(crate) at: Boundaries,
+    pub(crate) boundaries: Boundaries,
     /// The length at which it would have the whole quota.
-    pub(crate) whole_seconds: u32,
+    pub(crate) full_period_seconds: u32,
 }
 
 impl ProratedWindow {
-    pub(crate) fn whole(at: Boundaries) -> Self {
-        Self { at, whole_seconds: at.ends_at - at.opens_at }
+    pub(crate) fn full(boundaries: Boundaries) -> Self {
+        Self { boundaries, full_period_seconds: boundaries.ends_at - boundaries.opens_at }
     }
 
     /// Moves a quota to this window, and gives it its part of the units, rounded up.
     pub(crate) fn apply_to(self, quota: &mut Calendar) {
-        let seconds = self.at.ends_at - self.at.opens_at;
+        let seconds = self.boundaries.ends_at - self.boundaries.opens_at;
         let units = match quota.units() {
             // A balance has no units to prorate.
-            0 => return quota.move_to(self.at),
+            0 => return quota.move_to(self.boundaries),
             UNLIMITED => UNLIMITED,
             units => {
                 let product = u128::from(units) * u128::from(seconds);
-                let part = product.div_ceil(self.whole_seconds.max(1).into());
+                let part = product.div_ceil(self.full_period_seconds.max(1).into());
                 part.min(UNITS_MAX.into()) as u64
             }
         };
 
-        if let Ok(Quota::Calendar(prorated)) = Quota::calendar(units, quota.period(), self.at) {
+        if let Ok(Quota::Calendar(prorated)) =
+            Quota::calendar(units, quota.period(), self.boundaries)
+        {
             *quota = prorated;
         }
     }
@@ -60,25 +62,25 @@ impl ProratedWindow {
 pub(crate) struct Transition {
     pub(crate) opens_at: u32,
     pub(crate) ends_at: u32,
-    /// See [`ProratedWindow::whole_seconds`].
-    pub(crate) whole_seconds: u32,
+    /// See [`ProratedWindow::full_period_seconds`].
+    pub(crate) full_period_seconds: u32,
 }
 
 impl Transition {
     /// A transition that lets a window run to its end.
-    pub(crate) fn after(window: ProratedWindow) -> Self {
-        let Boundaries { opens_at, ends_at, .. } = window.at;
-        Self { opens_at, ends_at, whole_seconds: window.whole_seconds }
+    pub(crate) fn after_window(window: ProratedWindow) -> Self {
+        let Boundaries { opens_at, ends_at, .. } = window.boundaries;
+        Self { opens_at, ends_at, full_period_seconds: window.full_period_seconds }
     }
 
     /// A transition whose last window is over, so that only its end counts.
-    pub(crate) fn since(second: u32) -> Self {
-        Self { opens_at: second, ends_at: second, whole_seconds: 0 }
+    pub(crate) fn ended_at(second: u32) -> Self {
+        Self { opens_at: second, ends_at: second, full_period_seconds: 0 }
     }
 
     /// Its text in a record: eight hexadecimal digits for each field.
     pub(crate) fn encode(self) -> String {
-        format!("{:08x}{:08x}{:08x}", self.opens_at, self.ends_at, self.whole_seconds)
+        format!("{:08x}{:08x}{:08x}", self.opens_at, self.ends_at, self.full_period_seconds)
     }
 
     /// Reads a record. One from the future does not count: the clock was wrong when it was made.
@@ -87,9 +89,9 @@ impl Transition {
         let transition = Self {
             opens_at: from_hex(*opens_at),
             ends_at: from_hex(*ends_at),
-            whole_seconds: from_hex(*whole_seconds),
+            full_period_seconds: from_hex(*whole_seconds),
         };
-        (transition.opens_at <= now.saturating_add(BEHIND_SECONDS_MAX)).then_some(transition)
+        (transition.opens_at <= now.saturating_add(LAG_SECONDS_MAX)).then_some(transition)
     }
 
     /// Whether the account has another window than this regular one.
@@ -105,18 +107,18 @@ impl Transition {
         now: u32,
         mut regular_at: impl FnMut(u32) -> Option<Boundaries>,
     ) -> Option<ProratedWindow> {
-        let Self { opens_at, ends_at, whole_seconds } = self;
+        let Self { opens_at, ends_at, full_period_seconds } = self;
         let mut first = regular_at(ends_at)?;
         if first.ends_at - ends_at < WINDOW_SECONDS_MIN {
             first = regular_at(first.ends_at)?;
         }
 
         if now.max(opens_at) < ends_at {
-            let at = Boundaries { opens_at, ends_at, next_ends_at: first.ends_at };
-            return Some(ProratedWindow { at, whole_seconds });
+            let boundaries = Boundaries { opens_at, ends_at, next_ends_at: first.ends_at };
+            return Some(ProratedWindow { boundaries, full_period_seconds });
         }
-        let at = Boundaries { opens_at: ends_at, ..first };
-        Some(ProratedWindow { at, ..ProratedWindow::whole(first) })
+        let boundaries = Boundaries { opens_at: ends_at, ..first };
+        Some(ProratedWindow { boundaries, ..ProratedWindow::full(first) })
     }
 }
 

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use crate::range::{NumberRange, is_malformed_number};
 use crate::runtime::attributes::address::{self, IpNetwork, TEXT_BYTES};
-use crate::runtime::attributes::carried::each_value;
+use crate::runtime::attributes::extract::each_value;
 use crate::runtime::attributes::request::{Facts, NO_SLOT};
 use crate::runtime::collections::bit_set::BitSet;
 use crate::runtime::collections::bytes::bytes_equal;
@@ -45,9 +45,9 @@ pub(crate) enum Clause {
     /// The same for a claim. If that is a list, one of its values must match.
     Claim(u16, Arc<[Pattern]>),
     /// The request does not have the attribute in this slot.
-    Lacks(u16),
+    Absent(u16),
     /// Neither the request nor its account names a tier.
-    LacksTier,
+    TierAbsent,
     /// One of these limits is for the request. They are named by [`Limit::number`], and have no
     /// such clause themselves.
     ///
@@ -87,12 +87,12 @@ impl Pattern {
     }
 
     /// Reads a value that is only text, in which `*` stands for any text.
-    pub(crate) fn plain(text: &str) -> Self {
+    pub(crate) fn from_text(text: &str) -> Self {
         if text.contains('*') { Self::parse(text) } else { Self::Equal(text.as_bytes().into()) }
     }
 
     /// Whether it is plain to see that no value fits both.
-    pub(crate) fn excludes(&self, other: &Self) -> bool {
+    pub(crate) fn is_disjoint(&self, other: &Self) -> bool {
         match (self, other) {
             (Self::Equal(one), Self::Equal(other)) => one != other,
             (Self::Range(one), Self::Range(other)) => one.max < other.min || other.max < one.min,
@@ -119,10 +119,10 @@ impl Pattern {
     pub(crate) fn matches(&self, value: &[u8]) -> bool {
         match self {
             Self::Equal(known) => bytes_equal(known, value),
-            Self::Glob(pieces) => glob(pieces, value),
+            Self::Glob(pieces) => glob_matches(pieces, value),
             Self::Net(net) => is_within(net, value),
             Self::Range(range) => range.matches(value),
-            Self::Regex(regex) => regex.is_found_in(value),
+            Self::Regex(regex) => regex.is_match(value),
         }
     }
 }
@@ -131,7 +131,7 @@ impl Pattern {
 /// the beginning and the last at the end; each piece between them is taken where it occurs first.
 /// The time is at most proportional to the product of the lengths.
 #[cold]
-fn glob(pieces: &[Box<[u8]>], value: &[u8]) -> bool {
+fn glob_matches(pieces: &[Box<[u8]>], value: &[u8]) -> bool {
     let [first, middle @ .., last] = pieces else {
         return pieces.first().is_some_and(|only| **only == *value);
     };
@@ -172,7 +172,7 @@ impl Condition {
 
 impl Clause {
     /// Whether it fails only because a range meets a [malformed number](is_malformed_number).
-    pub(in crate::runtime) fn lacks_number(&self, facts: &Facts<'_>) -> bool {
+    pub(in crate::runtime) fn has_malformed_number(&self, facts: &Facts<'_>) -> bool {
         let (Self::Attribute(slot, patterns) | Self::Claim(slot, patterns)) = self else {
             return false;
         };
@@ -190,7 +190,7 @@ impl Clause {
 
         match self {
             Self::Routes(sets) => facts.is_in(sets),
-            Self::Tier(tiers) => facts.has_tier_of(tiers),
+            Self::Tier(tiers) => facts.has_tier_in(tiers),
             Self::Method(patterns) => any(patterns, facts.method),
             Self::Path(patterns) => any(patterns, facts.path),
             Self::Attribute(slot, patterns) => {
@@ -198,7 +198,7 @@ impl Clause {
             }
             Self::Address(slot, patterns) => facts.value(*slot).is_some_and(|value| {
                 let mut text = [0; TEXT_BYTES];
-                let usual = address::usual(value, &mut text);
+                let usual = address::canonicalize(value, &mut text);
                 patterns.iter().any(|pattern| {
                     pattern.matches(usual) || (usual != value && pattern.matches(value))
                 })
@@ -206,9 +206,9 @@ impl Clause {
             Self::Claim(slot, patterns) => facts
                 .value(*slot)
                 .is_some_and(|claim| each_value(claim).any(|value| any(patterns, value))),
-            Self::Lacks(slot) => facts.value(*slot).is_none(),
-            Self::LacksTier => !facts.names_tier,
-            Self::Limits(limits) => facts.limits.is_some_and(|all| all.any_is_for(limits, facts)),
+            Self::Absent(slot) => facts.value(*slot).is_none(),
+            Self::TierAbsent => !facts.specifies_tier,
+            Self::Limits(limits) => facts.limits.is_some_and(|all| all.any_applies(limits, facts)),
         }
     }
 }
@@ -238,7 +238,7 @@ impl Matcher {
     }
 
     /// The number of its conditions and their clauses.
-    pub(crate) fn entries(&self) -> usize {
+    pub(crate) fn entry_count(&self) -> usize {
         self.conditions.len() + self.clauses().count()
     }
 
@@ -252,7 +252,7 @@ impl Matcher {
             Clause::Attribute(slot, _)
             | Clause::Address(slot, _)
             | Clause::Claim(slot, _)
-            | Clause::Lacks(slot) => Some(*slot),
+            | Clause::Absent(slot) => Some(*slot),
             _ => None,
         })
     }
@@ -260,7 +260,7 @@ impl Matcher {
     /// Whether it compares the attribute in a slot, and only with numbers such as `200` or `2*`.
     pub(crate) fn expects_number(&self, slot: u16) -> bool {
         let patterns = self.clauses().flat_map(|clause| match clause {
-            Clause::Attribute(own, patterns) if *own == slot => &patterns[..],
+            Clause::Attribute(clause_slot, patterns) if *clause_slot == slot => &patterns[..],
             _ => &[],
         });
 
@@ -270,7 +270,7 @@ impl Matcher {
 
     /// Whether it reads the customer's tier.
     pub(crate) fn reads_tier(&self) -> bool {
-        self.clauses().any(|clause| matches!(clause, Clause::Tier(_) | Clause::LacksTier))
+        self.clauses().any(|clause| matches!(clause, Clause::Tier(_) | Clause::TierAbsent))
     }
 
     /// Whether it compares the method or the path themselves.
@@ -290,12 +290,12 @@ impl Matcher {
     }
 
     /// Moves each attribute to its slot of a handle.
-    pub(crate) fn move_slots(&mut self, slot_of: impl Fn(u16) -> Option<u16>) {
+    pub(crate) fn remap_slots(&mut self, slot_of: impl Fn(u16) -> Option<u16>) {
         for clause in self.conditions.iter_mut().flat_map(|condition| &mut condition.clauses) {
             if let Clause::Attribute(slot, _)
             | Clause::Address(slot, _)
             | Clause::Claim(slot, _)
-            | Clause::Lacks(slot) = clause
+            | Clause::Absent(slot) = clause
             {
                 *slot = slot_of(*slot).unwrap_or(NO_SLOT);
             }

@@ -15,8 +15,8 @@ const NESTING_MAX: u32 = 32;
 /// Whether `A` differs from `a`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Case {
-    Kept,
-    Ignored,
+    Sensitive,
+    Insensitive,
 }
 
 /// A compiled expression.
@@ -52,7 +52,7 @@ impl Regex {
             .unicode(false)
             .utf8(false)
             .dot_matches_new_line(true)
-            .case_insensitive(case == Case::Ignored)
+            .case_insensitive(case == Case::Insensitive)
             .nest_limit(NESTING_MAX)
             .build()
             .parse(source)?;
@@ -83,7 +83,7 @@ impl Regex {
 
     /// Whether it is plain to see that it matches every value, as `bot|` does.
     pub(crate) fn matches_all(&self) -> bool {
-        self.is_found_in(b"") && !self.source.contains(['^', '$', '\\'])
+        self.is_match(b"") && !self.source.contains(['^', '$', '\\'])
     }
 
     /// Whether it names no letter, as `^2\d\d$` does.
@@ -93,7 +93,7 @@ impl Regex {
 
     /// Whether it matches some part of a value.
     #[inline(never)]
-    pub(crate) fn is_found_in(&self, value: &[u8]) -> bool {
+    pub(crate) fn is_match(&self, value: &[u8]) -> bool {
         // A search fails only with settings that `new` does not use.
         matches!(self.automaton.try_search_fwd(&Input::new(value).earliest(true)), Ok(Some(_)))
     }

@@ -19,7 +19,7 @@ const TEMPLATE_STEPS: u64 = 10;
 /// Number of a route set within its API.
 pub(crate) type RouteSetId = u16;
 
-/// How the routes that [`Router::related`] finds relate to the given one.
+/// How the routes that [`Router::mark_related`] finds relate to the given one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Relation {
     /// Some request matches both.
@@ -36,7 +36,7 @@ pub(crate) struct Router {
     /// Words in a bit set that has one bit for each route set.
     words: usize,
     /// Whether a route or a condition of the API names `HEAD`. Otherwise it counts as `GET`.
-    pub(crate) names_head: bool,
+    pub(crate) distinguishes_head: bool,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -50,7 +50,7 @@ struct RouteNode {
     /// Routes that end at this node.
     ends: Vec<RouteEnd>,
     /// Routes that end at this node in `*`, and so match all paths below it.
-    rests: Vec<RouteEnd>,
+    wildcard_ends: Vec<RouteEnd>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -62,7 +62,7 @@ struct RouteEnd {
 
 impl RouteNode {
     /// The next node for a literal segment. Literals are in lower case, and requests in any.
-    fn after(&self, segment: &[u8]) -> Option<u32> {
+    fn literal_child(&self, segment: &[u8]) -> Option<u32> {
         let exact = self.literals.binary_search_by(|(literal, _)| (**literal).cmp(segment));
         let found = match exact {
             Err(_) if segment.iter().any(u8::is_ascii_uppercase) => {
@@ -75,7 +75,7 @@ impl RouteNode {
     }
 
     /// The next node for a segment of a route. If there is none yet, it becomes `fresh`.
-    fn child_or(&mut self, segment: &PathSegment, fresh: u32) -> u32 {
+    fn child_or_insert(&mut self, segment: &PathSegment, fresh: u32) -> u32 {
         match segment {
             PathSegment::Literal(literal) => {
                 match self.literals.binary_search_by(|(known, _)| (**known).cmp(literal)) {
@@ -113,7 +113,12 @@ impl Default for ExampleRoute {
 
 impl Default for Router {
     fn default() -> Self {
-        Self { methods: Vec::new(), nodes: vec![RouteNode::default()], words: 0, names_head: false }
+        Self {
+            methods: Vec::new(),
+            nodes: vec![RouteNode::default()],
+            words: 0,
+            distinguishes_head: false,
+        }
     }
 }
 
@@ -123,7 +128,7 @@ impl Router {
         let mut examples = Vec::new();
         let mut unvisited = vec![(&self.nodes[0], String::new())];
         while let Some((node, path)) = unvisited.pop() {
-            for end in node.ends.iter().chain(&node.rests) {
+            for end in node.ends.iter().chain(&node.wildcard_ends) {
                 let mut example = ExampleRoute::default();
                 if let Some(method) = end.method {
                     example.method =
@@ -151,14 +156,14 @@ impl Router {
     }
 
     /// The number of nodes in the tree.
-    pub(crate) fn nodes(&self) -> usize {
+    pub(crate) fn node_count(&self) -> usize {
         self.nodes.len()
     }
 
     /// The method of a request as conditions and keys have it.
     #[inline]
-    pub(crate) fn normal_method<'m>(&self, method: &'m [u8]) -> &'m [u8] {
-        let is_apart = self.names_head && method.eq_ignore_ascii_case(b"HEAD");
+    pub(crate) fn normalize_method<'m>(&self, method: &'m [u8]) -> &'m [u8] {
+        let is_apart = self.distinguishes_head && method.eq_ignore_ascii_case(b"HEAD");
         if is_apart { b"HEAD" } else { normalize_method(method) }
     }
 
@@ -179,14 +184,14 @@ impl Router {
 
     /// Adds a route of a route set.
     pub(crate) fn add(&mut self, set: RouteSetId, route: &Route) {
-        self.names_head |= route.is_head();
+        self.distinguishes_head |= route.is_head();
         self.words = self.words.max(usize::from(set / 64) + 1);
         let method = route.method.as_ref().map(|method| self.add_method(method.as_bytes()));
 
         let mut node = 0;
         for segment in &route.segments {
             let fresh = self.nodes.len() as u32;
-            let next = self.nodes[node].child_or(segment, fresh);
+            let next = self.nodes[node].child_or_insert(segment, fresh);
             if next == fresh {
                 self.nodes.push(RouteNode::default());
             }
@@ -195,11 +200,11 @@ impl Router {
 
         let end = RouteEnd { method, set };
         let node = &mut self.nodes[node];
-        if route.rest { node.rests.push(end) } else { node.ends.push(end) }
+        if route.ends_in_wildcard { node.wildcard_ends.push(end) } else { node.ends.push(end) }
     }
 
     /// Sets one bit in `matched` for each route set that a request is in. The path must be normal.
-    pub(crate) fn matches(&self, method: &[u8], path: &[u8], matched: &mut Vec<u64>) {
+    pub(crate) fn mark_matches(&self, method: &[u8], path: &[u8], matched: &mut Vec<u64>) {
         matched.clear();
         matched.resize(self.words, 0);
 
@@ -213,14 +218,14 @@ impl Router {
 
     /// The route sets of a request. If `method` is empty, there is one result for each method that
     /// makes a difference.
-    pub(crate) fn matches_of(&self, method: &[u8], path: &[u8]) -> Vec<Vec<u64>> {
+    pub(crate) fn matches_per_method(&self, method: &[u8], path: &[u8]) -> Vec<Vec<u64>> {
         let any = self.methods.iter().map(|method| &**method).chain([&b""[..]]);
         let methods: Vec<&[u8]> = if method.is_empty() { any.collect() } else { vec![method] };
 
         let mut found = Vec::new();
         for method in methods {
             let mut matched = Vec::new();
-            self.matches(method, path, &mut matched);
+            self.mark_matches(method, path, &mut matched);
             if !found.contains(&matched) {
                 found.push(matched);
             }
@@ -229,7 +234,7 @@ impl Router {
     }
 
     /// The route sets of which only the path can say whether a request with this method is in them.
-    pub(crate) fn depending_on_path(&self, method: &[u8]) -> Vec<u64> {
+    pub(crate) fn path_dependent_sets(&self, method: &[u8]) -> Vec<u64> {
         let also = if method == b"HEAD" { b"GET" } else { method };
         let mut some = vec![0; self.words];
         let mut all = vec![0; self.words];
@@ -237,16 +242,16 @@ impl Router {
         for method in [method, also].map(|method| self.index_of(method)) {
             for node in &self.nodes {
                 mark(&node.ends, method, &mut some);
-                mark(&node.rests, method, &mut some);
+                mark(&node.wildcard_ends, method, &mut some);
             }
-            mark(&self.nodes[0].rests, method, &mut all);
+            mark(&self.nodes[0].wildcard_ends, method, &mut all);
         }
         some.iter().zip(all).map(|(some, all)| some & !all).collect()
     }
 
     /// The route sets of which only the method can say whether a request with this path is in them.
-    pub(crate) fn depending_on_method(&self, path: &[u8]) -> Vec<u64> {
-        let each = self.matches_of(b"", path);
+    pub(crate) fn method_dependent_sets(&self, path: &[u8]) -> Vec<u64> {
+        let each = self.matches_per_method(b"", path);
         let differing =
             |word| each.iter().fold(0, |bits, sets| bits | (sets[word] ^ each[0][word]));
         (0..self.words).map(differing).collect()
@@ -255,7 +260,7 @@ impl Router {
     /// Sets one bit in `found` for each route set with a route that relates to this one. `found`
     /// must have [`Router::words`]. Each node on the way adds to `spent_steps`, the work of
     /// compiling the policy so far. Once that exceeds [`STEPS_MAX`], the result is incomplete.
-    pub(crate) fn related(
+    pub(crate) fn mark_related(
         &self,
         route: &Route,
         relation: Relation,
@@ -274,12 +279,12 @@ impl Router {
             _ => None,
         };
 
-        let mut search = Search {
+        let mut search = RouteSearch {
             router: self,
             relation,
             method,
             paired_method,
-            ends_in_wildcard: route.rest,
+            ends_in_wildcard: route.ends_in_wildcard,
             spent_steps,
             found,
         };
@@ -289,7 +294,7 @@ impl Router {
     /// Follows every branch that fits `rest`. It goes at most `ROUTE_SEGMENTS_MAX` deep.
     fn walk(&self, node: u32, rest: Option<&[u8]>, method: Option<u16>, matched: &mut [u64]) {
         let node = &self.nodes[node as usize];
-        mark(&node.rests, method, matched);
+        mark(&node.wildcard_ends, method, matched);
         let Some(rest) = rest else {
             mark(&node.ends, method, matched);
             return;
@@ -302,7 +307,7 @@ impl Router {
         let segment = &rest[..length];
         let tail = rest.get(length + 1..);
 
-        if let Some(next) = node.after(segment) {
+        if let Some(next) = node.literal_child(segment) {
             self.walk(next, tail, method, matched);
         }
         for (template, next) in &node.templates {
@@ -316,7 +321,7 @@ impl Router {
     }
 }
 
-/// The method of the route with which a [`Search`] compares the others.
+/// The method of the route with which a [`RouteSearch`] compares the others.
 #[derive(Clone, Copy)]
 enum GivenMethod {
     /// The route names no method, so it matches all.
@@ -328,7 +333,7 @@ enum GivenMethod {
 }
 
 /// Searches the tree for routes that relate to one route.
-struct Search<'r> {
+struct RouteSearch<'r> {
     router: &'r Router,
     relation: Relation,
     method: GivenMethod,
@@ -340,7 +345,7 @@ struct Search<'r> {
     found: &'r mut [u64],
 }
 
-impl Search<'_> {
+impl RouteSearch<'_> {
     /// Visits a node that fits the segments so far. `segments` are those that follow.
     fn visit(&mut self, node: u32, segments: &[PathSegment]) {
         *self.spent_steps += 1;
@@ -355,7 +360,7 @@ impl Search<'_> {
         // Only a route that ends in `*`, too, covers one that does.
         let reaches_ends = segments.is_empty() && (overlaps || !self.ends_in_wildcard);
         let ends = if reaches_ends { &*node.ends } else { &[] };
-        for end in node.rests.iter().chain(ends) {
+        for end in node.wildcard_ends.iter().chain(ends) {
             let is_related = match self.method {
                 _ if end.method.is_none() || end.method == self.paired_method => true,
                 GivenMethod::Any => overlaps,
@@ -374,13 +379,15 @@ impl Search<'_> {
         };
 
         if let Some(PathSegment::Literal(literal)) = next {
-            if let Some(child) = node.after(literal) {
+            if let Some(child) = node.literal_child(literal) {
                 self.visit(child, after);
             }
         } else if overlaps {
             for (literal, child) in &node.literals {
                 match next {
-                    Some(PathSegment::Template(own, _)) if !own.matches(literal) => {
+                    Some(PathSegment::Template(segment_template, _))
+                        if !segment_template.matches(literal) =>
+                    {
                         *self.spent_steps += 1
                     }
                     _ => self.visit(*child, after),
@@ -392,8 +399,12 @@ impl Search<'_> {
             *self.spent_steps += TEMPLATE_STEPS;
             let is_related = match next {
                 Some(PathSegment::Literal(literal)) => template.matches(literal),
-                Some(PathSegment::Template(own, _)) if overlaps => template.overlap(own).is_some(),
-                Some(PathSegment::Template(own, _)) => template.covers(own),
+                Some(PathSegment::Template(segment_template, _)) if overlaps => {
+                    template.overlap(segment_template).is_some()
+                }
+                Some(PathSegment::Template(segment_template, _)) => {
+                    template.covers(segment_template)
+                }
                 Some(PathSegment::Any(_)) | None => overlaps,
             };
             if is_related {
@@ -436,7 +447,7 @@ mod tests {
         let router = router_of(&parsed);
         let (mut scratch, mut words) = (Vec::new(), Vec::new());
         let path = normalize(path.as_bytes(), &mut scratch);
-        router.matches(method.as_bytes(), path, &mut words);
+        router.mark_matches(method.as_bytes(), path, &mut words);
         (0..routes.len()).filter(|set| words[set / 64] & (1 << (set % 64)) != 0).collect()
     }
 
@@ -461,12 +472,12 @@ mod tests {
     /// The rule for one route, as `docs/reference/policy.md` has it.
     fn naive(route: &Route, method: &str, path: &str) -> bool {
         let also = if method == "HEAD" { "GET" } else { method };
-        if route.method.as_ref().is_some_and(|wanted| wanted != method && wanted != also) {
+        if route.method.as_ref().is_some_and(|expected| expected != method && expected != also) {
             return false;
         }
         let segments: Vec<&str> = path.split('/').filter(|segment| !segment.is_empty()).collect();
         if segments.len() < route.segments.len()
-            || (segments.len() > route.segments.len() && !route.rest)
+            || (segments.len() > route.segments.len() && !route.ends_in_wildcard)
         {
             return false;
         }
@@ -480,9 +491,11 @@ mod tests {
     /// Each `x` in the pattern stands for at least one byte.
     fn fits(pattern: &[u8], text: &[u8]) -> bool {
         match (pattern, text) {
-            ([b'x', rest @ ..], _) => (1..=text.len()).any(|taken| fits(rest, &text[taken..])),
-            ([own, rest @ ..], [byte, text @ ..]) => {
-                own.eq_ignore_ascii_case(byte) && fits(rest, text)
+            ([b'x', rest @ ..], _) => {
+                (1..=text.len()).any(|consumed| fits(rest, &text[consumed..]))
+            }
+            ([pattern_byte, rest @ ..], [byte, text @ ..]) => {
+                pattern_byte.eq_ignore_ascii_case(byte) && fits(rest, text)
             }
             _ => pattern.is_empty() && text.is_empty(),
         }
@@ -536,7 +549,7 @@ mod tests {
             let (router, route) = (router_of(&routes), Route::parse(&route).unwrap());
             let related = |relation| {
                 let mut found = vec![0; router.words()];
-                router.related(&route, relation, &mut 0, &mut found);
+                router.mark_related(&route, relation, &mut 0, &mut found);
                 (0..routes.len()).filter(|set| has_bit(*set as u16, &found)).collect::<Vec<_>>()
             };
             let of_pairs = |holds: &dyn Fn(&Route) -> bool| {

@@ -9,7 +9,7 @@ use crate::runtime::attributes::address;
 use crate::runtime::attributes::request::{Facts, ValueProblem};
 use crate::runtime::attributes::resolved::{ResolveError, Resolved};
 use crate::runtime::collections::deref_to_slice::deref_to_slice;
-use crate::text::words::RuleEffect;
+use crate::text::keywords::RuleEffect;
 
 use super::matcher::Matcher;
 
@@ -54,8 +54,8 @@ impl Rules {
                 RuleEffect::Deny if unless.matches(facts) => {}
                 RuleEffect::Deny if fits => return Ok(Some(index)),
                 RuleEffect::Deny if may_fit => {
-                    let found = ValueProblem::Invalid;
-                    return Err(ResolveError::BadAttribute { limit: None, slot, found });
+                    let problem = ValueProblem::Invalid;
+                    return Err(ResolveError::BadAttribute { limit: None, slot, problem });
                 }
                 RuleEffect::Bypass if fits && !unless.matches_for_some_address(facts) => {
                     return Ok(Some(index));
@@ -93,8 +93,8 @@ impl Rules {
                 _ => None,
             },
             tier: all.tier.or(part.tier),
-            lacks: all.lacks.or(part.lacks),
-            has_free: all.has_free || part.has_free,
+            unusable_attribute: all.unusable_attribute.or(part.unusable_attribute),
+            has_zero_cost: all.has_zero_cost || part.has_zero_cost,
             is_unbilled: all.is_unbilled || part.is_unbilled,
             has_skipped: all.has_skipped || part.has_skipped,
         })
@@ -118,8 +118,8 @@ pub struct Rule {
     pub code: Box<str>,
     /// Its position among the API's rules with the same effect, from 1.
     pub position: u16,
-    /// Its index in metrics: see [`RuleNumbers`](crate::RuleNumbers).
-    pub number: u16,
+    /// Its index in metrics: see [`RuleMetricIds`](crate::RuleMetricIds).
+    pub metric_id: u16,
 }
 
 impl Rule {

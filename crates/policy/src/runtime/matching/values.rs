@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use crate::range::{NumberRange, is_malformed_number, whole_number};
+use crate::range::{NumberRange, is_malformed_number, parse_unsigned};
 use crate::runtime::attributes::address::{self, TEXT_BYTES};
 use crate::runtime::attributes::request::{Facts, NO_SLOT};
 use crate::runtime::collections::bit_set::has_bit;
@@ -17,29 +17,29 @@ use super::router::RouteSetId;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Values<T> {
     /// One value for all requests.
-    Same(T),
+    Constant(T),
     /// Several values. `choices` leads from `root` to the index of one.
-    Chosen { root: Next, choices: Box<[Choice]>, values: Arc<[T]> },
+    Conditional { root: NextNode, choices: Box<[Choice]>, values: Arc<[T]> },
 }
 
 /// The next step towards a value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Next {
+pub(crate) enum NextNode {
     /// The value with this index.
     Value(u16),
     /// The choice with this index.
     Choice(u16),
     /// No value: the limit is not for this request.
-    Nothing,
+    NoValue,
 }
 
 /// One level of tables. Each picks the next step.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Choice {
     /// By the index of the tier.
-    Tier { entries: Arc<[Next]>, other: Option<Next> },
+    Tier { entries: Arc<[NextNode]>, default: Option<NextNode> },
     /// By the first route set that the request is in. Narrower sets come first.
-    Routes { entries: Arc<[(RouteSetId, Next)]>, other: Next },
+    Routes { entries: Arc<[(RouteSetId, NextNode)]>, default: NextNode },
     /// By the value of the attribute in this slot: first by whole values, which are sorted, and
     /// then by how a value begins, the longest beginning first, or by ranges.
     Attribute {
@@ -47,15 +47,15 @@ pub(crate) enum Choice {
         /// Whether the value is an address. Its usual spelling is looked up first.
         is_address: bool,
         entries: Arc<[TableEntry]>,
-        begins: Arc<[TableEntry]>,
+        prefixes: Arc<[TableEntry]>,
         /// The ranges, sorted, each with the index of its key in `entries`.
         ranges: Arc<[(NumberRange, usize)]>,
-        other: Next,
+        default: NextNode,
     },
 }
 
 /// A key of a table by an attribute, and where it leads.
-pub(crate) type TableEntry = (Box<[u8]>, Next);
+pub(crate) type TableEntry = (Box<[u8]>, NextNode);
 
 /// The tables need the customer's tier, but the request has none that is known.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -66,12 +66,12 @@ impl<T> Values<T> {
     #[inline]
     pub(crate) fn find(&self, facts: &Facts<'_>) -> Result<Option<&T>, NoTier> {
         match self {
-            Self::Same(value) => Ok(Some(value)),
-            Self::Chosen { root, choices, values } => {
+            Self::Constant(value) => Ok(Some(value)),
+            Self::Conditional { root, choices, values } => {
                 // Most tables are by tier only.
                 if let Some(tier) = facts.tier
                     && let [Choice::Tier { entries, .. }] = &**choices
-                    && let Some(Next::Value(index)) = entries.get(usize::from(tier))
+                    && let Some(NextNode::Value(index)) = entries.get(usize::from(tier))
                 {
                     return Ok(values.get(usize::from(*index)));
                 }
@@ -92,15 +92,15 @@ impl<T> Values<T> {
     where
         T: PartialEq,
     {
-        let Self::Chosen { root, choices, values } = self else { return true };
+        let Self::Conditional { root, choices, values } = self else { return true };
 
         let mut open = vec![*root];
         let mut first = None;
         while let Some(next) = open.pop() {
             let value = match next {
-                Next::Value(index) => values.get(usize::from(index)),
-                Next::Nothing => None,
-                Next::Choice(index) => match choices.get(usize::from(index)) {
+                NextNode::Value(index) => values.get(usize::from(index)),
+                NextNode::NoValue => None,
+                NextNode::Choice(index) => match choices.get(usize::from(index)) {
                     Some(choice @ Choice::Routes { entries, .. }) => {
                         let is_known = |set: RouteSetId| has_bit(set, facts.matched);
                         let possible = entries.iter().take_while(|(set, _)| !is_known(*set));
@@ -130,22 +130,22 @@ impl<T> Values<T> {
     /// All values.
     pub(crate) fn all(&self) -> &[T] {
         match self {
-            Self::Same(value) => core::slice::from_ref(value),
-            Self::Chosen { values, .. } => values,
+            Self::Constant(value) => core::slice::from_ref(value),
+            Self::Conditional { values, .. } => values,
         }
     }
 
     /// The value, if it is the same for all requests.
-    pub(crate) fn same(&self) -> Option<&T> {
+    pub(crate) fn as_constant(&self) -> Option<&T> {
         match self {
-            Self::Same(value) => Some(value),
-            Self::Chosen { .. } => None,
+            Self::Constant(value) => Some(value),
+            Self::Conditional { .. } => None,
         }
     }
 
     /// Moves each attribute to its slot of a handle.
-    pub(crate) fn move_slots(&mut self, slot_of: impl Fn(u16) -> Option<u16>) {
-        let Self::Chosen { choices, .. } = self else { return };
+    pub(crate) fn remap_slots(&mut self, slot_of: impl Fn(u16) -> Option<u16>) {
+        let Self::Conditional { choices, .. } = self else { return };
         for choice in choices {
             if let Choice::Attribute { slot, .. } = choice {
                 *slot = slot_of(*slot).unwrap_or(NO_SLOT);
@@ -155,8 +155,8 @@ impl<T> Values<T> {
 
     fn choices(&self) -> &[Choice] {
         match self {
-            Self::Same(_) => &[],
-            Self::Chosen { choices, .. } => choices,
+            Self::Constant(_) => &[],
+            Self::Conditional { choices, .. } => choices,
         }
     }
 
@@ -165,16 +165,16 @@ impl<T> Values<T> {
         &self,
         facts: &Facts<'_>,
     ) -> impl Iterator<Item = &Choice> {
-        let choice = move |next: Next| match next {
-            Next::Choice(index) => self.choices().get(usize::from(index)),
-            Next::Value(_) | Next::Nothing => None,
+        let choice = move |next: NextNode| match next {
+            NextNode::Choice(index) => self.choices().get(usize::from(index)),
+            NextNode::Value(_) | NextNode::NoValue => None,
         };
-        let first = if let Self::Chosen { root, .. } = self { choice(*root) } else { None };
+        let first = if let Self::Conditional { root, .. } = self { choice(*root) } else { None };
         core::iter::successors(first, move |last| choice(last.next(facts).ok()?))
     }
 
     /// The number of its tables.
-    pub(crate) fn tables(&self) -> usize {
+    pub(crate) fn table_count(&self) -> usize {
         self.choices().len()
     }
 
@@ -189,14 +189,14 @@ impl<T> Values<T> {
     /// For each table by the attribute in this slot, the key of the entry for a value.
     pub(crate) fn keys_for(&self, attribute: u16, value: &[u8]) -> impl Iterator<Item = Vec<u8>> {
         self.choices().iter().filter_map(move |choice| match choice {
-            Choice::Attribute { slot, entries, begins, ranges, .. } if *slot == attribute => {
+            Choice::Attribute { slot, entries, prefixes, ranges, .. } if *slot == attribute => {
                 if entries.iter().any(|(known, _)| **known == *value) {
                     return Some(value.to_vec());
                 }
                 if let Some((key, _)) = in_ranges(ranges, value).and_then(|at| entries.get(at)) {
                     return Some(key.to_vec());
                 }
-                let begin = begins.iter().find(|(begin, _)| value.starts_with(begin));
+                let begin = prefixes.iter().find(|(begin, _)| value.starts_with(begin));
                 Some([begin.map_or(&[][..], |(begin, _)| begin), b"*"].concat())
             }
             _ => None,
@@ -223,18 +223,18 @@ impl<T> Values<T> {
 
     /// Whether there is no value for a request without a known tier.
     pub(crate) fn needs_tier(&self) -> bool {
-        self.choices().iter().any(|choice| matches!(choice, Choice::Tier { other: None, .. }))
+        self.choices().iter().any(|choice| matches!(choice, Choice::Tier { default: None, .. }))
     }
 }
 
-fn descend(root: Next, choices: &[Choice], facts: &Facts<'_>) -> Result<Option<u16>, NoTier> {
+fn descend(root: NextNode, choices: &[Choice], facts: &Facts<'_>) -> Result<Option<u16>, NoTier> {
     let mut next = root;
     loop {
         let choice = match next {
-            Next::Value(index) => return Ok(Some(index)),
-            Next::Nothing => return Ok(None),
+            NextNode::Value(index) => return Ok(Some(index)),
+            NextNode::NoValue => return Ok(None),
             // A choice leads to later ones only, so this loop ends.
-            Next::Choice(index) => match choices.get(usize::from(index)) {
+            NextNode::Choice(index) => match choices.get(usize::from(index)) {
                 Some(choice) => choice,
                 None => return Ok(None),
             },
@@ -261,7 +261,7 @@ fn find_entry<'t>(
 /// The index of the entry whose range has a value.
 #[inline(never)]
 fn in_ranges(ranges: &[(NumberRange, usize)], value: &[u8]) -> Option<usize> {
-    let number = whole_number(value)?;
+    let number = parse_unsigned(value)?;
     let (range, entry) = ranges.get(ranges.partition_point(|(range, _)| range.max < number))?;
     range.contains(number).then_some(*entry)
 }
@@ -269,7 +269,7 @@ fn in_ranges(ranges: &[(NumberRange, usize)], value: &[u8]) -> Option<usize> {
 impl Choice {
     /// Whether it has ranges, and the request a [malformed number](is_malformed_number) that is
     /// none of its words.
-    pub(in crate::runtime) fn lacks_number(&self, facts: &Facts<'_>) -> bool {
+    pub(in crate::runtime) fn has_malformed_number(&self, facts: &Facts<'_>) -> bool {
         let Self::Attribute { slot, entries, ranges, .. } = self else { return false };
         let value = facts.value(*slot).unwrap_or_default();
         if ranges.is_empty() || !is_malformed_number(value) {
@@ -282,38 +282,39 @@ impl Choice {
 
     /// Whether the table chooses by the attribute in a slot, and only has keys such as `200` or
     /// `2*` besides its default.
-    pub(in crate::runtime) fn expects_number(&self, wanted: u16) -> bool {
-        let Self::Attribute { slot, entries, begins, .. } = self else { return false };
-        let mut keys = entries.iter().chain(begins.iter()).map(|(key, _)| key).peekable();
-        *slot == wanted
+    pub(in crate::runtime) fn expects_number(&self, expected_slot: u16) -> bool {
+        let Self::Attribute { slot, entries, prefixes, .. } = self else { return false };
+        let mut keys = entries.iter().chain(prefixes.iter()).map(|(key, _)| key).peekable();
+        *slot == expected_slot
             && keys.peek().is_some()
             && keys.all(|key| key.iter().all(u8::is_ascii_digit))
     }
 
     /// Picks the next step for a request.
     #[inline(always)]
-    fn next(&self, facts: &Facts<'_>) -> Result<Next, NoTier> {
+    fn next(&self, facts: &Facts<'_>) -> Result<NextNode, NoTier> {
         Ok(match self {
-            Self::Tier { entries, other } => {
+            Self::Tier { entries, default } => {
                 match facts.tier.and_then(|tier| entries.get(usize::from(tier))) {
                     Some(next) => *next,
-                    None => other.ok_or(NoTier)?,
+                    None => default.ok_or(NoTier)?,
                 }
             }
-            Self::Routes { entries, other } => {
+            Self::Routes { entries, default } => {
                 let first = entries.iter().find(|(set, _)| has_bit(*set, facts.matched));
-                first.map_or(*other, |(_, next)| *next)
+                first.map_or(*default, |(_, next)| *next)
             }
-            Self::Attribute { slot, is_address, entries, begins, ranges, other } => {
-                let find = |value: &[u8]| find_entry(entries, begins, ranges, value);
+            Self::Attribute { slot, is_address, entries, prefixes, ranges, default } => {
+                let find = |value: &[u8]| find_entry(entries, prefixes, ranges, value);
                 let found = match facts.value(*slot) {
                     Some(value) if *is_address => {
-                        find(address::usual(value, &mut [0; TEXT_BYTES])).or_else(|| find(value))
+                        find(address::canonicalize(value, &mut [0; TEXT_BYTES]))
+                            .or_else(|| find(value))
                     }
                     Some(value) => find(value),
                     None => None,
                 };
-                found.map_or(*other, |(_, next)| *next)
+                found.map_or(*default, |(_, next)| *next)
             }
         })
     }

@@ -21,11 +21,11 @@
 use crate::path::normalize;
 use crate::range::is_malformed_number;
 use crate::runtime::attributes::address::UNKNOWN_ADDRESS;
-use crate::runtime::attributes::carried::Unclear;
-use crate::runtime::attributes::declared::Given;
+use crate::runtime::attributes::declared::RawAttribute;
+use crate::runtime::attributes::extract::Indeterminate;
 use crate::runtime::attributes::identities::{ACCOUNT, Identities};
 use crate::runtime::attributes::request::{
-    BadSlot, Facts, METHOD_SLOT, PATH_SLOT, Recorded, Request, RequestPart, ValueProblem,
+    BadSlot, Facts, METHOD_SLOT, PATH_SLOT, RecordedAttributes, Request, RequestPart, ValueProblem,
 };
 use crate::runtime::attributes::resolved::ResolveError;
 use crate::runtime::handle::Handle;
@@ -40,9 +40,9 @@ use crate::runtime::matching::matcher::Matcher;
 use crate::runtime::matching::router::Router;
 use crate::runtime::matching::rules::RuleScope;
 use crate::runtime::matching::values::Choice;
-use crate::text::words::{Mode, RuleEffect};
+use crate::text::keywords::{Mode, RuleEffect};
 
-use super::partly_known::{PartlyKnown, Truth, Unknown};
+use super::partial_request::{PartialRequest, Truth, UnknownPart};
 
 /// Whose request it is.
 #[derive(Clone, Copy, Debug)]
@@ -62,18 +62,18 @@ impl Handle {
         context: &Context<'f>,
         buffers: &'f mut RouteBuffers,
     ) -> Result<Facts<'f>, ResolveError> {
-        let mut facts = self.unrouted(request);
+        let mut facts = self.initial_facts(request);
         if let Some(router) = &self.routing.router {
-            self.find_route(router, context, buffers, &mut facts)?;
+            self.resolve_route(router, context, buffers, &mut facts)?;
         }
         if self.tiers.slot.is_some() || self.account.is_some() {
-            self.find_subject(request, context, &mut facts);
+            self.resolve_subject(request, context, &mut facts);
         }
         Ok(facts)
     }
 
     #[inline(never)]
-    fn find_route<'f>(
+    fn resolve_route<'f>(
         &self,
         router: &Router,
         context: &Context<'_>,
@@ -81,10 +81,10 @@ impl Handle {
         facts: &mut Facts<'f>,
     ) -> Result<(), ResolveError> {
         facts.method =
-            router.normal_method(self.route_value(&facts.request, context, METHOD_SLOT)?);
+            router.normalize_method(self.route_value(&facts.request, context, METHOD_SLOT)?);
         facts.path = normalize(self.route_value(&facts.request, context, PATH_SLOT)?, path);
 
-        router.matches(facts.method, facts.path, matched);
+        router.mark_matches(facts.method, facts.path, matched);
         facts.matched = matched;
         if self.routing.has_endpoint_keys {
             write_endpoint(facts.method, facts.path, self.routing.endpoint_case, endpoint);
@@ -99,8 +99,8 @@ impl Handle {
         request: &Request<'f>,
         context: &Context<'f>,
     ) -> Facts<'f> {
-        let mut facts = self.unrouted(request);
-        self.find_subject(request, context, &mut facts);
+        let mut facts = self.initial_facts(request);
+        self.resolve_subject(request, context, &mut facts);
         facts
     }
 
@@ -118,7 +118,7 @@ impl Handle {
 
         let is_account =
             self.account.as_ref().is_some_and(|slots| usize::from(slots.account) == slot);
-        if !is_account && !self.is_of_account(slot as u16) {
+        if !is_account && !self.is_account_attribute(slot as u16) {
             return None;
         }
 
@@ -135,24 +135,24 @@ impl Handle {
         let context = Context { identities: Some(identities), ..Context::default() };
         let facts = self.subject_facts(request, &context);
         let account = facts.account.or_else(|| request.value(self.slot(ACCOUNT)? as u16));
-        let account = account.filter(|name| Unclear::of_marker(name).is_none());
+        let account = account.filter(|name| Indeterminate::from_marker(name).is_none());
 
         AccountAndTier { account, tier: facts.tier_name }
     }
 
     /// The facts of a request before its route and its customer are found.
     #[inline]
-    pub(crate) fn unrouted<'f>(&'f self, request: &Request<'f>) -> Facts<'f> {
+    pub(crate) fn initial_facts<'f>(&'f self, request: &Request<'f>) -> Facts<'f> {
         Facts {
             request: *request,
-            matched: self.routing.known_sets.bits(),
+            matched: self.routing.known_sets.words(),
             method: &[],
             path: &[],
             endpoint: &[],
             limits: Some(&self.limits),
             tier: None,
             tier_name: None,
-            names_tier: false,
+            specifies_tier: false,
             account_slot: None,
             account: None,
             recorded: None,
@@ -161,7 +161,7 @@ impl Handle {
 
     /// Finds the account and the tier. The request names them, or it brings an identity that was
     /// recorded for an account.
-    fn find_subject<'f>(
+    fn resolve_subject<'f>(
         &'f self,
         request: &Request<'f>,
         context: &Context<'f>,
@@ -174,7 +174,7 @@ impl Handle {
             if !slots.attributes.is_empty() {
                 let attributes = &*slots.attributes;
                 let identities = context.identities;
-                facts.recorded = Some(Recorded { attributes, identities });
+                facts.recorded = Some(RecordedAttributes { attributes, identities });
             }
 
             let is_complete = facts.account.is_some() && tier.is_some();
@@ -186,7 +186,7 @@ impl Handle {
             }
         }
 
-        facts.names_tier = tier.is_some();
+        facts.specifies_tier = tier.is_some();
         facts.tier = match tier {
             Some(name) => self.tiers.index_of(name),
             None => self.tiers.default,
@@ -206,8 +206,8 @@ impl Handle {
         match request.value(slot) {
             Some(value) => Ok(value),
             None if self.can_deny(context) => {
-                let found = ValueProblem::Missing;
-                Err(ResolveError::BadAttribute { limit: None, slot, found })
+                let problem = ValueProblem::Missing;
+                Err(ResolveError::BadAttribute { limit: None, slot, problem })
             }
             None => Ok(&[]),
         }
@@ -217,7 +217,7 @@ impl Handle {
     /// it would evade whatever is for its route.
     #[cold]
     fn can_deny(&self, context: &Context<'_>) -> bool {
-        let facts = Facts::of_tier(None);
+        let facts = Facts::for_tier(None);
         self.rules.iter().any(|rule| rule.effect == RuleEffect::Deny)
             || self.limits.iter().any(|limit| limit.mode_for(&facts, context) == Mode::Enforce)
     }
@@ -225,17 +225,17 @@ impl Handle {
     /// Fails if an unclear value could change what a rule or an enforced limit does with the
     /// request. `named` are the limits that the caller picked.
     #[inline(never)]
-    pub(in crate::runtime) fn check_unclear(
+    pub(in crate::runtime) fn check_indeterminate(
         &self,
         named: Option<&[u16]>,
         facts: &Facts<'_>,
         context: &Context<'_>,
     ) -> Result<(), ResolveError> {
-        self.check_unclear_except(named, facts, context, &|_| false)
+        self.check_indeterminate_except(named, facts, context, &|_| false)
     }
 
-    /// Like [`Handle::check_unclear`], but ignores the limits for which `is_ignored` returns true.
-    pub(super) fn check_unclear_except(
+    /// Like [`Handle::check_indeterminate`], but ignores the limits for which `is_ignored` returns true.
+    pub(super) fn check_indeterminate_except(
         &self,
         named: Option<&[u16]>,
         facts: &Facts<'_>,
@@ -243,19 +243,20 @@ impl Handle {
         is_ignored: &dyn Fn(&Limit) -> bool,
     ) -> Result<(), ResolveError> {
         if let Some(slot) = self.slots.malformed_number(facts) {
-            let request = PartlyKnown { handle: self, facts, unknown: Unknown::Values(0) };
-            if let Some(reader) = request.matters_to(named, context, is_ignored) {
-                return Err(reader.refusal(slot, ValueProblem::Invalid));
+            let request = PartialRequest { handle: self, facts, unknown: UnknownPart::Values(0) };
+            if let Some(value_consumer) = request.first_affected(named, context, is_ignored) {
+                return Err(value_consumer.to_error(slot, ValueProblem::Invalid));
             }
         }
 
         // They are unknown together, or the marker of one would settle a condition on both.
         let mut slots = 0;
-        for BadSlot { slot, found } in self.slots.unclear_slots(facts) {
+        for BadSlot { slot, problem } in self.slots.indeterminate_slots(facts) {
             slots |= 1 << slot;
-            let request = PartlyKnown { handle: self, facts, unknown: Unknown::Values(slots) };
-            if let Some(reader) = request.matters_to(named, context, is_ignored) {
-                return Err(reader.refusal(slot, found));
+            let request =
+                PartialRequest { handle: self, facts, unknown: UnknownPart::Values(slots) };
+            if let Some(value_consumer) = request.first_affected(named, context, is_ignored) {
+                return Err(value_consumer.to_error(slot, problem));
             }
         }
         Ok(())
@@ -270,26 +271,27 @@ impl Handle {
         facts: &Facts<'_>,
     ) -> Option<BadSlot> {
         let slot = self.slots.malformed_number(facts)?;
-        let request = PartlyKnown { handle: self, facts, unknown: Unknown::Values(0) };
+        let request = PartialRequest { handle: self, facts, unknown: UnknownPart::Values(0) };
         let applies = if is_named { Truth::Yes } else { request.applies(limit) };
-        let found = ValueProblem::Invalid;
-        request.affects(limit, applies).then_some(BadSlot { slot, found })
+        let problem = ValueProblem::Invalid;
+        request.affects(limit, applies).then_some(BadSlot { slot, problem })
     }
 
     /// Whether the policy reads the attribute in a slot as a number.
     pub(in crate::runtime) fn is_number(&self, slot: u16) -> bool {
-        self.slots.ranged.contains(&slot)
+        self.slots.range_slots.contains(&slot)
             || self.limits.iter().any(|limit| limit.capacity.is_scaled_by(slot))
     }
 
     /// The first unclear value that a limit reads, in its key, its tables or its conditions.
-    pub(in crate::runtime) fn unclear_for(
+    pub(in crate::runtime) fn indeterminate_slot_for(
         &self,
         limit: &Limit,
         facts: &Facts<'_>,
     ) -> Option<BadSlot> {
-        self.slots.unclear_slots(facts).find(|BadSlot { slot, .. }| {
-            let request = PartlyKnown { handle: self, facts, unknown: Unknown::Values(1 << slot) };
+        self.slots.indeterminate_slots(facts).find(|BadSlot { slot, .. }| {
+            let request =
+                PartialRequest { handle: self, facts, unknown: UnknownPart::Values(1 << slot) };
             request.is_read_by(limit)
                 || limit.matchers().any(|matcher| request.is_tested_by(matcher))
         })
@@ -299,7 +301,7 @@ impl Handle {
     /// [`Handle::limits`]. The caller checks them with an empty value for the other.
     ///
     /// `None` if a rule or a limit needs the other, so that the request must be denied.
-    pub fn limits_for_half_route(
+    pub fn limits_for_partial_route(
         &self,
         part: &RequestPart<'_>,
         context: &Context<'_>,
@@ -315,11 +317,11 @@ impl Handle {
         let facts = self.facts(&request, context, &mut buffers).ok()?;
 
         let unknown = if lacks_method {
-            Unknown::Method(router.depending_on_method(facts.path))
+            UnknownPart::Method(router.method_dependent_sets(facts.path))
         } else {
-            Unknown::Path(router.depending_on_path(facts.method))
+            UnknownPart::Path(router.path_dependent_sets(facts.method))
         };
-        let half = PartlyKnown { handle: self, facts: &facts, unknown };
+        let half = PartialRequest { handle: self, facts: &facts, unknown };
 
         let rule_for_empty_value = self.rules.rule_for(&facts).ok()?.map(usize::from);
         for (index, RuleScope { when, unless }) in self.rules.scopes.iter().enumerate() {
@@ -349,7 +351,8 @@ impl Handle {
                 || is_in_key(&half, limit);
             if !needs_other_half {
                 found.push(index);
-            } else if limit.mode_despite(ValueProblem::Missing, &facts, context) == Mode::Enforce {
+            } else if limit.mode_on_problem(ValueProblem::Missing, &facts, context) == Mode::Enforce
+            {
                 return None;
             }
         }
@@ -381,8 +384,8 @@ impl Limits {
                 && !limit.scope.except.matches(facts)
                 && limit.mode_for(facts, context) == Mode::Enforce
             {
-                let found = ValueProblem::Invalid;
-                return Err(ResolveError::BadAttribute { limit: Some(index), slot, found });
+                let problem = ValueProblem::Invalid;
+                return Err(ResolveError::BadAttribute { limit: Some(index), slot, problem });
             }
         }
         Ok(())
@@ -392,22 +395,22 @@ impl Limits {
 impl Slots {
     /// The first slot whose value is clear, but cannot be compared with its ranges.
     fn malformed_number(&self, facts: &Facts<'_>) -> Option<u16> {
-        self.ranged.iter().copied().find(|slot| {
+        self.range_slots.iter().copied().find(|slot| {
             let value = facts.value(*slot).unwrap_or_default();
-            let is_marked =
-                self.declared_in((*slot).into()).is_some() && Unclear::of_marker(value).is_some();
+            let is_marked = self.declaration_at((*slot).into()).is_some()
+                && Indeterminate::from_marker(value).is_some();
             is_malformed_number(value) && !is_marked
         })
     }
 
-    fn unclear_slots(&self, facts: &Facts<'_>) -> impl Iterator<Item = BadSlot> {
+    fn indeterminate_slots(&self, facts: &Facts<'_>) -> impl Iterator<Item = BadSlot> {
         (0..self.len() as u16).filter_map(move |slot| {
-            self.declared_in(slot.into())?;
-            Some(match Unclear::of_marker(facts.request.value(slot)?)? {
-                Unclear::Ambiguous | Unclear::Listed => {
-                    BadSlot { slot, found: ValueProblem::Ambiguous }
+            self.declaration_at(slot.into())?;
+            Some(match Indeterminate::from_marker(facts.request.value(slot)?)? {
+                Indeterminate::Ambiguous | Indeterminate::List => {
+                    BadSlot { slot, problem: ValueProblem::Ambiguous }
                 }
-                Unclear::Unreadable => BadSlot { slot, found: ValueProblem::Invalid },
+                Indeterminate::Malformed => BadSlot { slot, problem: ValueProblem::Invalid },
             })
         })
     }
@@ -422,7 +425,7 @@ impl Slots {
         out: &mut Vec<u8>,
     ) -> bool {
         let value = request.value(slot as u16);
-        let Some(attribute) = self.declared_in(slot) else {
+        let Some(attribute) = self.declaration_at(slot) else {
             let is_attribute = || self.get(slot).is_some_and(|slot| !slot.is_carrier());
             let value = value.filter(|_| is_attribute());
             out.extend_from_slice(value.unwrap_or_default());
@@ -432,17 +435,17 @@ impl Slots {
         let carrier = attribute.origin.as_ref().and_then(|origin| self.index_of(origin.carrier()?));
         let carrier = carrier.and_then(|slot| request.value(slot as u16));
         let target = if self.has_route { request.value(PATH_SLOT) } else { None };
-        attribute.write(Given { value, carrier, target }, buffer, out)
+        attribute.write(RawAttribute { value, carrier, target }, buffer, out)
     }
 
     /// Calls `take` with the request as limits see it. It allocates, so it is not for each check.
     pub fn with_attributes<R>(
         &self,
         request: &Request<'_>,
-        take: impl FnOnce(&Request<'_>) -> R,
+        f: impl FnOnce(&Request<'_>) -> R,
     ) -> R {
         if !self.declares_attributes() {
-            return take(request);
+            return f(request);
         }
 
         let mut buffer = Vec::new();
@@ -454,41 +457,41 @@ impl Slots {
         }
 
         let values: Vec<Option<&[u8]>> = values.iter().map(Option::as_deref).collect();
-        take(&Request { values: &values, costs: request.costs })
+        f(&Request { values: &values, costs: request.costs })
     }
 }
 
 /// What needs an unclear value.
 #[derive(Clone, Copy)]
-enum Reader {
+enum ValueConsumer {
     Rule,
     /// The limit with this index.
     Limit(u16),
 }
 
-impl Reader {
-    fn refusal(self, slot: u16, found: ValueProblem) -> ResolveError {
+impl ValueConsumer {
+    fn to_error(self, slot: u16, problem: ValueProblem) -> ResolveError {
         let limit = match self {
             Self::Rule => None,
             Self::Limit(index) => Some(index),
         };
-        ResolveError::BadAttribute { limit, slot, found }
+        ResolveError::BadAttribute { limit, slot, problem }
     }
 }
 
-impl PartlyKnown<'_> {
+impl PartialRequest<'_> {
     /// The first rule or limit to which the unclear values matter.
-    fn matters_to(
+    fn first_affected(
         &self,
         named: Option<&[u16]>,
         context: &Context<'_>,
         is_ignored: &dyn Fn(&Limit) -> bool,
-    ) -> Option<Reader> {
+    ) -> Option<ValueConsumer> {
         for RuleScope { when, unless } in &self.handle.rules.scopes {
             match self.matches_unless(when.as_ref(), unless) {
                 Truth::Yes => return None,
                 Truth::No => {}
-                Truth::Maybe => return Some(Reader::Rule),
+                Truth::Maybe => return Some(ValueConsumer::Rule),
             }
         }
 
@@ -501,7 +504,7 @@ impl PartlyKnown<'_> {
                 && limit.mode_for(self.facts, context) == Mode::Enforce
                 && !is_ignored(limit)
             {
-                return Some(Reader::Limit(index));
+                return Some(ValueConsumer::Limit(index));
             }
         }
         None
@@ -510,25 +513,25 @@ impl PartlyKnown<'_> {
     /// Whether the unclear values could change what the limit charges.
     fn affects(&self, limit: &Limit, applies: Truth) -> bool {
         let depends_on_them = match applies {
-            Truth::Yes => self.is_read_by(limit) || self.lacks_number(limit),
+            Truth::Yes => self.is_read_by(limit) || self.needs_malformed_number(limit),
             Truth::No => false,
             Truth::Maybe => true,
         };
-        depends_on_them && !self.is_surely_free(limit)
+        depends_on_them && !self.is_certainly_free(limit)
     }
 
     /// Whether the request is free, and no unclear value takes part in choosing its cost.
-    fn is_surely_free(&self, limit: &Limit) -> bool {
-        limit.pricing.is_free_for(self.facts)
+    fn is_certainly_free(&self, limit: &Limit) -> bool {
+        limit.pricing.is_zero_cost_for(self.facts)
             && limit.pricing.costs.choices_for(self.facts).all(|choice| self.is_certain(choice))
     }
 
     /// Whether a table picks its entry without an unclear value.
     fn is_certain(&self, choice: &Choice) -> bool {
         match choice {
-            Choice::Tier { .. } => !self.is_tier_unclear(),
+            Choice::Tier { .. } => !self.is_tier_indeterminate(),
             Choice::Attribute { slot, .. } => {
-                !self.is_unclear(*slot) && !choice.lacks_number(self.facts)
+                !self.is_indeterminate(*slot) && !choice.has_malformed_number(self.facts)
             }
             Choice::Routes { .. } => true,
         }
@@ -536,13 +539,13 @@ impl PartlyKnown<'_> {
 
     /// Whether a malformed number would choose the limit's quota or cost, or say if a report
     /// counts.
-    fn lacks_number(&self, limit: &Limit) -> bool {
+    fn needs_malformed_number(&self, limit: &Limit) -> bool {
         let facts = self.facts;
         let weights =
             limit.pricing.summands.iter().flat_map(|summand| summand.weights.choices_for(facts));
         let tables =
             limit.capacity.quotas.choices_for(facts).chain(limit.pricing.costs.choices_for(facts));
-        tables.chain(weights).any(|table| table.lacks_number(facts))
+        tables.chain(weights).any(|table| table.has_malformed_number(facts))
             || limit.charging.reports.iter().any(|reports| self.matches(reports) == Truth::Maybe)
     }
 
@@ -553,8 +556,8 @@ impl PartlyKnown<'_> {
         let mut slots = of_key.chain(of_calendar).chain(of_tables);
         let reads_tier = limit.capacity.quotas.reads_tier() || limit.pricing.reads_tier();
 
-        slots.any(|slot| self.is_unclear(slot))
-            || (reads_tier && self.is_tier_unclear())
+        slots.any(|slot| self.is_indeterminate(slot))
+            || (reads_tier && self.is_tier_indeterminate())
             || limit
                 .charging
                 .reports
@@ -564,17 +567,17 @@ impl PartlyKnown<'_> {
     }
 
     fn is_tested_by(&self, matcher: &Matcher) -> bool {
-        matcher.attributes().any(|slot| self.is_unclear_to_conditions(slot))
-            || (matcher.reads_tier() && self.is_tier_unclear())
+        matcher.attributes().any(|slot| self.is_indeterminate_in_conditions(slot))
+            || (matcher.reads_tier() && self.is_tier_indeterminate())
     }
 }
 
 /// Whether the key of a limit depends on the missing half.
-fn is_in_key(half: &PartlyKnown<'_>, limit: &Limit) -> bool {
+fn is_in_key(half: &PartialRequest<'_>, limit: &Limit) -> bool {
     limit.keys.parts.iter().any(|part| match part {
         KeyPart::Endpoint => true,
-        KeyPart::Method => matches!(half.unknown, Unknown::Method(_)),
-        KeyPart::Path => matches!(half.unknown, Unknown::Path(_)),
+        KeyPart::Method => matches!(half.unknown, UnknownPart::Method(_)),
+        KeyPart::Path => matches!(half.unknown, UnknownPart::Path(_)),
         part => part.sets().into_iter().any(|set| half.is_set_uncertain(set)),
     })
 }

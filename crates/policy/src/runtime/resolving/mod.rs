@@ -4,6 +4,6 @@ pub(crate) mod resolve;
 
 pub(crate) mod facts;
 
-pub(super) mod partly_known;
+pub(super) mod partial_request;
 
-mod free;
+mod zero_cost;

@@ -38,31 +38,33 @@
 //! What a handle says about the calls of Envoy's rate limit service. A call has several requests,
 //! its descriptors.
 
-use tollkeeper_engine::charge::{CHARGES_MAX, Charge, ChargeOn, Sharing};
+use tollkeeper_engine::charge::{CHARGES_MAX, Charge, ChargeOn, CostSharing};
+use tollkeeper_engine::delay::MaxDelay;
 use tollkeeper_engine::key::{Key, ValuesHash};
 use tollkeeper_engine::kinds::Boundaries;
 use tollkeeper_engine::quota::{Quota, UNITS_MAX};
-use tollkeeper_engine::reservation::{self, Amount, Meter, Step, Terms, WeightedPart, Weights};
+use tollkeeper_engine::reservation::{
+    self, Amount, Meter, ReservationTerms, Step, WeightedPart, Weights,
+};
 use tollkeeper_engine::time::{Nanos, UtcTime};
-use tollkeeper_engine::turn::MaxDelay;
 
 use crate::maxima::{KEY_VALUE_BYTES_MAX, METERS_MAX};
 use crate::runtime::attributes::request::{
     BadSlot, Facts, METHOD_SLOT, PATH_SLOT, Request, RequestPart, ValueProblem,
 };
-use crate::runtime::attributes::resolved::{Lack, ResolveError, Resolved};
+use crate::runtime::attributes::resolved::{ResolveError, Resolved, UnusableAttribute};
 use crate::runtime::handle::Handle;
 use crate::runtime::handle::limits::Limits;
 use crate::runtime::handle::meters::Meters;
-use crate::runtime::handle::prepared::Missing;
+use crate::runtime::handle::prepared::MissingFields;
 use crate::runtime::handle::route_index::Candidate;
 use crate::runtime::limit::Limit;
-use crate::runtime::limit::charge::{ChargeError, Context, OwnCharges, RequestCache, cost_of};
+use crate::runtime::limit::charge::{ChargeError, Context, RequestCache, RequestCharges, cost_of};
 use crate::runtime::limit::scratch::{RouteBuffers, Scratch};
 use crate::text::document::REQUESTS;
-use crate::text::words::Mode;
+use crate::text::keywords::Mode;
 
-use super::partly_known::{PartlyKnown, Truth, Unknown};
+use super::partial_request::{PartialRequest, Truth, UnknownPart};
 
 const _: () = assert!(METERS_MAX <= reservation::METERS_MAX);
 
@@ -83,13 +85,17 @@ pub struct SkippedLimit {
     /// Index in [`Handle::slots`] of the attribute that the limit needs.
     pub slot: u16,
     /// What is wrong with the attribute.
-    pub found: ValueProblem,
+    pub problem: ValueProblem,
 }
 
 impl SkippedLimit {
     /// Returns the error that the report would get if this were its only limit.
     pub fn error(self) -> ResolveError {
-        ResolveError::BadAttribute { limit: Some(self.limit), slot: self.slot, found: self.found }
+        ResolveError::BadAttribute {
+            limit: Some(self.limit),
+            slot: self.slot,
+            problem: self.problem,
+        }
     }
 }
 
@@ -98,7 +104,7 @@ impl SkippedLimit {
 pub struct Price {
     weights: Weights,
     /// The units for each unit of the meter, if the charge does not show them.
-    each: Option<u64>,
+    unit_cost: Option<u64>,
     /// Whether the limit says `block`, and not just a quota of 0.
     is_blocked: bool,
 }
@@ -151,7 +157,7 @@ impl Handle {
         let facts = self.facts(request, context, route)?;
         resolved.tier = facts.tier;
         if self.slots.declares_attributes() {
-            self.check_unclear(None, &facts, context)?;
+            self.check_indeterminate(None, &facts, context)?;
         }
 
         if !self.rules.scopes.is_empty()
@@ -167,7 +173,7 @@ impl Handle {
         }
 
         let mut cache = RequestCache::new(calendars);
-        let row = self.prepared.of_tier(facts.tier);
+        let row = self.prepared.for_tier(facts.tier);
         for Candidate { index, has_conditions } in self.routing.limits_of_route(facts.matched) {
             let Some(limit) = self.limits.get(index) else { break };
             if has_conditions && !limit.scope.includes(&facts) {
@@ -182,26 +188,28 @@ impl Handle {
                 continue;
             }
 
-            match limit.checked_charge(&facts, context, &mut cache) {
+            match limit.charge_for_check(&facts, context, &mut cache) {
                 Ok(Some(charge)) => {
-                    resolved.has_free |= limit.pricing.is_free(charge.effect, charge.cost);
+                    resolved.has_zero_cost |=
+                        limit.pricing.is_zero_cost(charge.effect, charge.cost);
                     charges.push(charge);
                 }
                 Ok(None) => {
                     // Otherwise the limit's tables leave out this request, so the limit does not
                     // match it.
                     resolved.unmatched &=
-                        limit.mode != Mode::Off && !limit.pricing.is_free_for(&facts);
+                        limit.mode != Mode::Off && !limit.pricing.is_zero_cost_for(&facts);
                     resolved.is_unbilled |= limit.may_miss_totals(&facts, context);
                     continue;
                 }
                 Err(ChargeError::Value(bad)) => {
                     resolved.unmatched = false;
-                    let lack = without_value(limit, index as u16, bad, &facts, context)?;
-                    resolved.lacks = resolved.lacks.or(lack);
+                    let unusable =
+                        handle_unusable_value(limit, index as u16, bad, &facts, context)?;
+                    resolved.unusable_attribute = resolved.unusable_attribute.or(unusable);
                     continue;
                 }
-                Err(ChargeError::Cost(found)) => {
+                Err(ChargeError::CostTooLarge(found)) => {
                     return Err(ResolveError::CostTooLarge { limit: index as u16, found });
                 }
             }
@@ -210,8 +218,10 @@ impl Handle {
         }
 
         if self.limits.has_chains() {
-            let own = OwnCharges { count: charges.len() - resolved.charges_at, charges, limits };
-            resolved.has_free |= self.limits.append_links(&facts, context, &mut cache, own)?;
+            let request_charges =
+                RequestCharges { count: charges.len() - resolved.charges_at, charges, limits };
+            resolved.has_zero_cost |=
+                self.limits.append_links(&facts, context, &mut cache, request_charges)?;
         }
         Ok(())
     }
@@ -253,7 +263,7 @@ impl Handle {
         let Scratch { route, calendars } = scratch;
         let facts = self.facts_with_optional_route(request, context, route)?;
         if self.slots.declares_attributes() {
-            self.check_unclear(Some(named), &facts, context)?;
+            self.check_indeterminate(Some(named), &facts, context)?;
         }
 
         let rule = self.rules.rule_for(&facts)?;
@@ -270,23 +280,26 @@ impl Handle {
                 continue;
             }
 
-            match limit.checked_charge(&facts, context, &mut cache) {
+            match limit.charge_for_check(&facts, context, &mut cache) {
                 Ok(Some(charge)) => {
-                    resolved.has_free |= limit.pricing.is_free(charge.effect, charge.cost);
+                    resolved.has_zero_cost |=
+                        limit.pricing.is_zero_cost(charge.effect, charge.cost);
                     charges.push(charge);
                     limits.push(index);
                 }
                 Ok(None) => resolved.is_unbilled |= limit.may_miss_totals(&facts, context),
                 Err(error) => {
-                    let lack = without_charge(limit, index, error, &facts, context)?;
-                    resolved.lacks = resolved.lacks.or(lack);
+                    let unusable = handle_charge_error(limit, index, error, &facts, context)?;
+                    resolved.unusable_attribute = resolved.unusable_attribute.or(unusable);
                 }
             }
         }
 
         if self.limits.has_chains() {
-            let own = OwnCharges { count: charges.len() - charges_at, charges, limits };
-            resolved.has_free |= self.limits.append_links(&facts, context, &mut cache, own)?;
+            let request_charges =
+                RequestCharges { count: charges.len() - charges_at, charges, limits };
+            resolved.has_zero_cost |=
+                self.limits.append_links(&facts, context, &mut cache, request_charges)?;
         }
 
         resolved.count = charges.len() - charges_at;
@@ -315,7 +328,7 @@ impl Handle {
     ///
     /// `None`: the request needs [`Handle::resolve`]. The caller drops what was appended then.
     #[inline(always)]
-    pub fn resolve_plain<'v>(
+    pub fn resolve_fast<'v>(
         &self,
         value: impl Fn(u16) -> Option<&'v [u8]>,
         costs: &[u64],
@@ -324,7 +337,7 @@ impl Handle {
         charges: &mut Vec<Charge>,
         limits: &mut Vec<u16>,
     ) -> Option<()> {
-        let is_plain = self.routing.index.has_all_for_known
+        let is_plain = self.routing.index.all_apply_to_known
             && self.routing.router.is_none()
             && self.rules.scopes.is_empty()
             && self.account.is_none()
@@ -338,15 +351,15 @@ impl Handle {
             Some(slot) => value(slot).map_or(self.tiers.default, |name| self.tiers.index_of(name)),
             None => None,
         };
-        let row = self.prepared.of_tier(tier);
-        if row.is_empty() || !row.iter().all(|prepared| prepared.is_plain) {
+        let row = self.prepared.for_tier(tier);
+        if row.is_empty() || !row.iter().all(|prepared| prepared.is_fast_path) {
             return None;
         }
 
         let mut last_hashed: Option<(u16, ValuesHash)> = None;
         for (index, prepared) in row.iter().enumerate() {
             let key = match (prepared.missing, last_hashed) {
-                (Missing::Nothing, _) => Key::NONE,
+                (MissingFields::Nothing, _) => Key::NONE,
                 (_, Some((slot, hash))) if slot == prepared.key_slot => prepared.mask.key(hash),
                 _ => {
                     let value = value(prepared.key_slot);
@@ -358,7 +371,7 @@ impl Handle {
             };
 
             let window = match prepared.missing {
-                Missing::KeyAndWindow(_) => {
+                MissingFields::KeyAndWindow(_) => {
                     Some(self.limits.fixed_window(index, calendar, scratch)?)
                 }
                 _ => None,
@@ -406,7 +419,7 @@ impl Handle {
         if self.slots.declares_attributes() {
             let is_skipped =
                 |limit: &Limit| self.malformed_number_for(limit, is_named, &facts).is_some();
-            self.check_unclear_except(named, &facts, context, &is_skipped)?;
+            self.check_indeterminate_except(named, &facts, context, &is_skipped)?;
         }
 
         let rule = self.rules.rule_for(&facts)?;
@@ -422,11 +435,13 @@ impl Handle {
         let unnamed = 0..if is_named { 0 } else { self.limits.len() as u16 };
         for index in named.unwrap_or_default().iter().copied().chain(unnamed) {
             let Some(limit) = self.limits.get(usize::from(index)) else { continue };
-            if let Some(BadSlot { slot, found }) = self.reason_to_skip(limit, is_named, &facts) {
-                let skip = SkippedLimit { limit: index, slot, found };
-                match limit.mode_despite(found, &facts, context) {
+            if let Some(BadSlot { slot, problem }) = self.reason_to_skip(limit, is_named, &facts) {
+                let skip = SkippedLimit { limit: index, slot, problem };
+                match limit.mode_on_problem(problem, &facts, context) {
                     Mode::Off => resolved.is_unbilled |= limit.may_miss_totals(&facts, context),
-                    Mode::Enforce if limit.is_for(&facts) && !limit.pricing.is_free_for(&facts) => {
+                    Mode::Enforce
+                        if limit.applies_to(&facts) && !limit.pricing.is_zero_cost_for(&facts) =>
+                    {
                         skipped.push(skip);
                         rejection.get_or_insert(skip.error());
                     }
@@ -437,19 +452,20 @@ impl Handle {
 
             let applies = is_named || limit.scope.includes(&facts);
             match if applies {
-                limit.reported_charge(&facts, context, &mut cache)
+                limit.charge_for_report(&facts, context, &mut cache)
             } else {
                 Ok(None)
             } {
                 Ok(Some(charge)) => {
-                    resolved.has_free |= limit.pricing.is_free(charge.effect, charge.cost);
+                    resolved.has_zero_cost |=
+                        limit.pricing.is_zero_cost(charge.effect, charge.cost);
                     charges.push(charge);
                     limits.push(index);
                 }
                 Ok(None) => resolved.is_unbilled |= limit.may_miss_totals(&facts, context),
                 Err(error) => {
-                    let lack = without_charge(limit, index, error, &facts, context)?;
-                    resolved.lacks = resolved.lacks.or(lack);
+                    let unusable = handle_charge_error(limit, index, error, &facts, context)?;
+                    resolved.unusable_attribute = resolved.unusable_attribute.or(unusable);
                 }
             }
         }
@@ -459,8 +475,8 @@ impl Handle {
             return Err(error);
         }
         if self.limits.has_chains() {
-            let mut own = OwnCharges { count, charges, limits };
-            self.limits.append_reported_links(&facts, context, &mut cache, &mut own)?;
+            let mut request_charges = RequestCharges { count, charges, limits };
+            self.limits.append_reported_links(&facts, context, &mut cache, &mut request_charges)?;
         }
 
         resolved.count = charges.len() - resolved.charges_at;
@@ -503,7 +519,7 @@ impl Handle {
         }
 
         let condition = limit.charging.reports.as_ref();
-        let applies = limit.is_for(facts) && !limit.pricing.is_free_for(facts);
+        let applies = limit.applies_to(facts) && !limit.pricing.is_zero_cost_for(facts);
         if applies && condition.is_none_or(|condition| condition.matches(facts)) {
             return None;
         }
@@ -517,7 +533,7 @@ impl Handle {
         let condition = condition.filter(|_| applies && limit.chain.is_split)?;
         let has_none = condition.attributes().all(|slot| facts.value(slot).is_none());
         let slot = condition.attributes().next().filter(|_| has_none)?;
-        Some(BadSlot { slot, found: ValueProblem::Missing })
+        Some(BadSlot { slot, problem: ValueProblem::Missing })
     }
 
     /// Returns the status if it is missing, or is a word where the limit expects a number.
@@ -529,21 +545,22 @@ impl Handle {
             matchers.any(|matcher| matcher.expects_number(slot))
                 || cost_tables.any(|table| table.expects_number(slot))
         };
-        let found = match facts.value(slot) {
+        let problem = match facts.value(slot) {
             None | Some([]) => ValueProblem::Missing,
             Some(value) if value.iter().all(u8::is_ascii_digit) => return None,
             Some(_) if expects_number() => ValueProblem::Invalid,
             Some(_) => return None,
         };
-        Some(BadSlot { slot, found })
+        Some(BadSlot { slot, problem })
     }
 
     /// Whether the limit could charge the report if the attribute in `slot` had another value. A
     /// report that the limit's `except` matches is free on purpose.
     fn could_charge(&self, limit: &Limit, slot: u16, facts: &Facts<'_>) -> bool {
-        let report = PartlyKnown { handle: self, facts, unknown: Unknown::Values(1 << slot) };
+        let report =
+            PartialRequest { handle: self, facts, unknown: UnknownPart::Values(1 << slot) };
         let mut matchers = limit.charging.reports.iter().chain(&limit.scope.on);
-        let could_cost = !limit.pricing.is_free_for(facts)
+        let could_cost = !limit.pricing.is_zero_cost_for(facts)
             || limit.pricing.attributes().any(|priced| priced == slot);
 
         could_cost
@@ -570,7 +587,7 @@ impl Handle {
         if depends_on_route(limit, charge) {
             let mut scratch = Scratch::default();
             let facts = self.facts(request, context, &mut scratch.route).unwrap_or(facts);
-            price.each =
+            price.unit_cost =
                 Some(limit.pricing.costs.find(&facts).ok().flatten().copied().unwrap_or(1));
             price.is_blocked = limit.is_blocked(charge, &facts, context);
         }
@@ -579,7 +596,7 @@ impl Handle {
 
     /// The code of the rule that answers a request, or else the names of the limits that apply to
     /// it. A limit is named once for each window, so the request has at most that many charges.
-    pub fn names_for(&self, part: &RequestPart<'_>, context: &Context<'_>) -> Vec<&str> {
+    pub fn matching_names(&self, part: &RequestPart<'_>, context: &Context<'_>) -> Vec<&str> {
         let mut buffers = RouteBuffers::default();
         let facts = self.facts(&part.request, context, &mut buffers);
         let facts = facts.unwrap_or_else(|_| self.subject_facts(&part.request, context));
@@ -593,7 +610,7 @@ impl Handle {
         for (index, limit) in (0..).zip(&self.limits) {
             let is_for_request = match part.limits {
                 Some(named) => named.contains(&index),
-                None => limit.is_for(&facts),
+                None => limit.applies_to(&facts),
             };
             if is_for_request && limit.mode_for(&facts, context) != Mode::Off {
                 names.push(&*limit.name);
@@ -605,32 +622,32 @@ impl Handle {
 
 /// Decides about a request that a limit could not make a charge for. An error denies the request.
 #[inline(always)]
-fn without_charge(
+fn handle_charge_error(
     limit: &Limit,
     index: u16,
     error: ChargeError,
     facts: &Facts<'_>,
     context: &Context<'_>,
-) -> Result<Option<Lack>, ResolveError> {
+) -> Result<Option<UnusableAttribute>, ResolveError> {
     match error {
-        ChargeError::Value(bad) => without_value(limit, index, bad, facts, context),
-        ChargeError::Cost(found) => Err(ResolveError::CostTooLarge { limit: index, found }),
+        ChargeError::Value(bad) => handle_unusable_value(limit, index, bad, facts, context),
+        ChargeError::CostTooLarge(found) => Err(ResolveError::CostTooLarge { limit: index, found }),
     }
 }
 
 /// Decides about a request that has no usable value for a limit, which is given with its index. An
 /// error denies the request.
 #[cold]
-fn without_value(
+fn handle_unusable_value(
     limit: &Limit,
     index: u16,
-    BadSlot { slot, found }: BadSlot,
+    BadSlot { slot, problem }: BadSlot,
     facts: &Facts<'_>,
     context: &Context<'_>,
-) -> Result<Option<Lack>, ResolveError> {
-    match limit.mode_despite(found, facts, context) {
-        Mode::Enforce => Err(ResolveError::BadAttribute { limit: Some(index), slot, found }),
-        Mode::Shadow => Ok(Some(Lack { limit: index, slot })),
+) -> Result<Option<UnusableAttribute>, ResolveError> {
+    match limit.mode_on_problem(problem, facts, context) {
+        Mode::Enforce => Err(ResolveError::BadAttribute { limit: Some(index), slot, problem }),
+        Mode::Shadow => Ok(Some(UnusableAttribute { limit: index, slot })),
         Mode::Off => Ok(None),
     }
 }
@@ -645,7 +662,7 @@ impl Limits {
         scratch: &mut Scratch,
     ) -> Option<Boundaries> {
         let calendar = self.get(index)?.capacity.calendar.as_ref()?;
-        calendar.at(&Facts::of_tier(None), now, &mut scratch.calendars).ok()
+        calendar.window_at(&Facts::for_tier(None), now, &mut scratch.calendars).ok()
     }
 }
 
@@ -669,12 +686,12 @@ pub fn follow_up_amounts<'n, N: AsRef<str>>(
 ) -> Result<Vec<Amount>, &'n str> {
     let mut amounts = Vec::with_capacity(costs.len());
     for (name, cost) in costs {
-        amounts.push(Amount::exactly(Meter::named(name.as_ref().as_bytes()), *cost));
+        amounts.push(Amount::exactly(Meter::from_name(name.as_ref().as_bytes()), *cost));
     }
 
-    for (name, least) in at_least {
+    for (name, min_amount) in at_least {
         let position = costs.iter().position(|(known, _)| known.as_ref() == name.as_ref());
-        amounts[position.ok_or(name.as_ref())?].at_least = *least;
+        amounts[position.ok_or(name.as_ref())?].at_least = *min_amount;
     }
     Ok(amounts)
 }
@@ -696,35 +713,36 @@ impl Limits {
         for (position, (charge, limit)) in charges.iter_mut().zip(limits).enumerate() {
             let limit = &self[usize::from(*limit)];
             let needs_price = limit.pricing.has_weights() || depends_on_route(limit, charge);
-            let Price { weights, each, is_blocked } =
+            let Price { weights, unit_cost, is_blocked } =
                 if needs_price { price_at(position, charge) } else { Price::default() };
 
-            let mut limit_terms = Terms {
+            let mut limit_terms = ReservationTerms {
                 weights,
-                ..Terms::plain(limit.pricing.meter as u8, 0, limit.charging.unsettled)
+                ..ReservationTerms::plain(limit.pricing.meter as u8, 0, limit.charging.unsettled)
             };
-            let resolved_amount = limit_terms.amount(amounts, |wanted| wanted.amount.max(1));
-            limit_terms.each = each.unwrap_or(charge.cost / resolved_amount.max(1));
-            let least_amount = limit_terms.amount(amounts, |wanted| wanted.at_least);
-            charge.cost = limit_terms.each.saturating_mul(least_amount).min(UNITS_MAX);
+            let resolved_amount = limit_terms.amount(amounts, |requested| requested.amount.max(1));
+            limit_terms.unit_cost = unit_cost.unwrap_or(charge.cost / resolved_amount.max(1));
+            let min_amount = limit_terms.amount(amounts, |requested| requested.at_least);
+            charge.cost = limit_terms.unit_cost.saturating_mul(min_amount).min(UNITS_MAX);
 
             // Even an estimate of 0 needs a limit that could pay its settlement.
-            let is_empty_link = limit.chain.is_link() && matches!(charge.quota, Quota::Blocked(_));
-            if limit_terms.each > 0 && (charge.is_payment() || is_empty_link || is_blocked) {
+            let is_empty_link =
+                limit.chain.is_in_chain() && matches!(charge.quota, Quota::Blocked(_));
+            if limit_terms.unit_cost > 0 && (charge.is_payment() || is_empty_link || is_blocked) {
                 charge.cost = charge.cost.max(1);
             }
             terms.push(limit_terms);
 
             // An estimate has not been used yet, so it must fit.
-            if charge.on == ChargeOn::PastUse {
+            if charge.on == ChargeOn::Retroactive {
                 charge.on = ChargeOn::Allow;
-            } else if charge.on.is_past_use() {
-                *charge = charge.sharing(Sharing::Split);
+            } else if charge.on.is_retroactive() {
+                *charge = charge.with_sharing(CostSharing::Split);
             }
             // A reservation is never delayed. It still takes a turn, so that its refund does not
             // shorten the queue of the requests that are.
             if limit.charging.delay.is_some() {
-                charge.on = ChargeOn::Turn(MaxDelay::NONE);
+                charge.on = ChargeOn::Delay(MaxDelay::NONE);
             }
         }
     }
@@ -741,8 +759,8 @@ impl Meters {
     ) -> (Step, Vec<u64>) {
         let amounts = self.iter().enumerate().map(|(index, name)| {
             let amount = costs.get(index).copied().unwrap_or((&**name == REQUESTS).into());
-            let at_least = at_least.get(index).map_or(amount, |least| amount.min(*least));
-            Amount { meter: Meter::named(name.as_bytes()), amount, at_least }
+            let at_least = at_least.get(index).map_or(amount, |min_amount| amount.min(*min_amount));
+            Amount { meter: Meter::from_name(name.as_bytes()), amount, at_least }
         });
         let amounts: Vec<Amount> = amounts.collect();
 

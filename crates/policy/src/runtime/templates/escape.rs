@@ -4,10 +4,10 @@
 use core::fmt::{self, Write};
 
 use crate::maxima::TEXT_BYTES_MAX;
-use crate::text::words::BodyType;
+use crate::text::keywords::BodyType;
 
 use super::template::{
-    JsonText, Placeholder, PlaceholderValues, Placement, Template, TemplatePart,
+    JsonStringWriter, Placeholder, PlaceholderValues, Placement, Template, TemplatePart,
 };
 
 /// The types in which no character begins markup, apart from those of JSON. Any other type counts
@@ -27,7 +27,10 @@ pub(in crate::runtime) enum Escape {
 
 impl Escape {
     /// What a body needs if it is sent as `content_type`. `None`: it is written as usual.
-    pub(in crate::runtime) fn needed(body_type: BodyType, content_type: &str) -> Option<Self> {
+    pub(in crate::runtime) fn for_content_type(
+        body_type: BodyType,
+        content_type: &str,
+    ) -> Option<Self> {
         // Of a list of types, browsers take the last.
         let is_single = !content_type.contains(',');
         let name = content_type.split(';').next().unwrap_or_default().trim_ascii();
@@ -55,19 +58,19 @@ impl Escape {
         values: &impl PlaceholderValues,
         out: &mut String,
     ) {
-        Escaped { escape: self, bytes_left: usize::MAX, out }.write_template(body, values);
+        EscapingWriter { escape: self, bytes_left: usize::MAX, out }.write_template(body, values);
     }
 }
 
 /// Writes values with escapes.
-struct Escaped<'a> {
+struct EscapingWriter<'a> {
     escape: Escape,
     /// Values are cut after so many bytes, counted without their escapes.
     bytes_left: usize,
     out: &'a mut String,
 }
 
-impl Escaped<'_> {
+impl EscapingWriter<'_> {
     fn write_template(&mut self, template: &Template, values: &impl PlaceholderValues) {
         for part in &template.parts {
             match part {
@@ -98,11 +101,12 @@ impl Escaped<'_> {
             }
         }
 
-        Escaped { escape: self.escape, bytes_left, out: self.out }.write_template(text, values);
+        EscapingWriter { escape: self.escape, bytes_left, out: self.out }
+            .write_template(text, values);
     }
 }
 
-impl Write for Escaped<'_> {
+impl Write for EscapingWriter<'_> {
     fn write_str(&mut self, text: &str) -> fmt::Result {
         let kept = &text[..text.floor_char_boundary(self.bytes_left)];
         self.bytes_left = self.bytes_left.saturating_sub(text.len());
@@ -113,7 +117,7 @@ impl Write for Escaped<'_> {
                 (Escape::JsonAsMarkup, '&' | '<' | '>' | '"' | '\'') => {
                     write!(self.out, "\\u{:04x}", u32::from(character))?;
                 }
-                _ => JsonText(self.out).write_char(character)?,
+                _ => JsonStringWriter(self.out).write_char(character)?,
             }
         }
         Ok(())

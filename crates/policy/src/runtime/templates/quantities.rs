@@ -11,7 +11,7 @@ use tollkeeper_engine::quota::Quota;
 use tollkeeper_engine::time::{Nanos, Now};
 
 use crate::datetime;
-use crate::text::field::{Field, Form};
+use crate::text::field::{Field, TimeFormat};
 
 const NANOS_PER_MILLI: u64 = 1_000_000;
 
@@ -38,14 +38,14 @@ impl Field {
                 }
                 _ => return Ok(false),
             },
-            Self::Reset(form) => {
+            Self::Reset(time_format) => {
                 match reading.refilled_after().filter(|_| !is_unlimited(reading)) {
-                    Some(after) => form.write(after, now, out)?,
+                    Some(after) => time_format.write(after, now, out)?,
                     None => return Ok(false),
                 }
             }
-            Self::Next(form) => match reading.next_unit() {
-                NextUnit::After(after) => form.write(after, now, out)?,
+            Self::Next(time_format) => match reading.next_unit() {
+                NextUnit::After(after) => time_format.write(after, now, out)?,
                 NextUnit::All | NextUnit::Unknown => return Ok(false),
             },
         }
@@ -71,7 +71,7 @@ fn used(reading: &Reading) -> Option<u64> {
     }
 }
 
-impl Form {
+impl TimeFormat {
     /// Writes the time that is this long after now.
     pub(crate) fn write(self, after: Nanos, now: Now, out: &mut impl Write) -> fmt::Result {
         let at = now.utc.after(after);
@@ -85,14 +85,14 @@ impl Form {
             Self::EpochMillis => write!(out, "{}", millis(at.as_nanos())),
             Self::EpochDecimal => write_thousandths(millis(at.as_nanos()).into(), out),
             Self::Rfc3339 => datetime::write_rfc3339(at.as_secs_ceil(), out),
-            Self::Go => write_go(millis(after.get()), out),
+            Self::Go => write_go_duration(millis(after.get()), out),
             Self::HttpDate => datetime::write_http_date(at.as_secs_ceil(), out),
         }
     }
 }
 
 /// Writes a duration in milliseconds as Go's `Duration.String` does.
-fn write_go(millis: u64, out: &mut impl Write) -> fmt::Result {
+fn write_go_duration(millis: u64, out: &mut impl Write) -> fmt::Result {
     if (1..1000).contains(&millis) {
         return write!(out, "{millis}ms");
     }
@@ -147,7 +147,7 @@ mod tests {
                 ["rate_s", "rate_min", "rate_hour", "rate_day"].into_iter().zip(shown)
             {
                 let mut out = String::new();
-                let field = Field::named(field).unwrap();
+                let field = Field::from_name(field).unwrap();
                 assert!(field.write(&reading, Now::default(), &mut out).unwrap());
                 assert_eq!(out, expected);
             }
@@ -158,7 +158,7 @@ mod tests {
     fn a_date_in_a_header_is_rounded_up() {
         let mut out = String::new();
         let now = Now { utc: UtcTime::from_nanos(1_714_750_100_000_000_001), ..Now::default() };
-        Form::HttpDate.write(Nanos::ZERO, now, &mut out).unwrap();
+        TimeFormat::HttpDate.write(Nanos::ZERO, now, &mut out).unwrap();
         assert_eq!(out, "Fri, 03 May 2024 15:28:21 GMT");
     }
 
@@ -177,7 +177,7 @@ mod tests {
             (90_061_000, "25h1m1s"),
         ] {
             let mut out = String::new();
-            write_go(millis, &mut out).unwrap();
+            write_go_duration(millis, &mut out).unwrap();
             assert_eq!(out, expected);
         }
     }

@@ -2,8 +2,8 @@
 
 use tollkeeper_engine::decision::Verdict;
 
-use crate::text::field::{Field, Form};
-use crate::text::words::{BodyType, Pick};
+use crate::text::field::{Field, TimeFormat};
+use crate::text::keywords::{BodyType, Pick};
 
 use super::template::{Placeholder, Quantity, ShownLimit, Template};
 
@@ -78,7 +78,11 @@ impl ReplyHeader {
         Self { name: name.into(), always: None, warned: None, denied: None }
     }
 
-    pub(in crate::runtime) fn on(&self, verdict: Verdict, warns: bool) -> Option<&Template> {
+    pub(in crate::runtime) fn template_for(
+        &self,
+        verdict: Verdict,
+        warns: bool,
+    ) -> Option<&Template> {
         let denied = self.denied.as_ref().filter(|_| verdict == Verdict::Deny);
         let warned = self.warned.as_ref().filter(|_| warns);
         denied.or(warned).or(self.always.as_ref())?.template()
@@ -87,7 +91,7 @@ impl ReplyHeader {
     /// Its value on a denial without quantities, if it is the same for all requests. Such a
     /// denial lacks the policy's body, and so its type.
     pub(crate) fn constant_on_denial(&self) -> Option<&str> {
-        self.on(Verdict::Deny, false)
+        self.template_for(Verdict::Deny, false)
             .and_then(Template::as_text)
             .filter(|_| !self.is_content_type())
     }
@@ -130,16 +134,18 @@ impl ReplyTemplates {
 
     /// Whether any template shows the customer's tier.
     pub(crate) fn shows_tier(&self) -> bool {
-        self.placeholders().any(|shown| matches!(shown, Placeholder::Tier | Placeholder::TierName))
+        self.placeholders()
+            .any(|placeholder| matches!(placeholder, Placeholder::Tier | Placeholder::TierName))
     }
 }
 
 fn is_http_date(placeholder: Placeholder) -> bool {
     match placeholder {
-        Placeholder::RetryAfter(form)
-        | Placeholder::Limit(_, Quantity::Field(Field::Reset(form) | Field::Next(form))) => {
-            form == Form::HttpDate
-        }
+        Placeholder::RetryAfter(time_format)
+        | Placeholder::Limit(
+            _,
+            Quantity::Field(Field::Reset(time_format) | Field::Next(time_format)),
+        ) => time_format == TimeFormat::HttpDate,
         _ => false,
     }
 }

@@ -22,17 +22,17 @@ const BEFORE_LIST_BYTES_MAX: usize = INTEGER_MAX.ilog10() as usize + 3;
 
 /// A quota as the drafts can say it: whole units in whole seconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Announced {
+struct AdvertisedQuota {
     units: u64,
     window_secs: Option<u64>,
 }
 
-impl Announced {
+impl AdvertisedQuota {
     #[inline]
-    fn of(quota: &Quota) -> Self {
+    fn from_quota(quota: &Quota) -> Self {
         let units = quota.limit();
         let window = match quota {
-            Quota::Bucket(bucket) => bucket.refills_in(),
+            Quota::Bucket(bucket) => bucket.refill_time(),
             Quota::Sliding(sliding) => sliding.window(),
             Quota::Fixed(fixed) => fixed.window(),
             _ => return Self { units, window_secs: window_secs(quota) },
@@ -41,13 +41,13 @@ impl Announced {
         if window.get().is_multiple_of(SECOND) || units == UNLIMITED {
             return Self { units, window_secs: Some(window.get() / SECOND) };
         }
-        Self::stretched(quota, window)
+        Self::from_fractional_window(quota, window)
     }
 
     /// For a quota that returns within `window`, which has a fraction of a second. Rounding the
     /// time alone would lower the rate. So this takes the next whole second at which the units are
     /// whole too. They are then at least the quota, and so never fewer than those that remain.
-    fn stretched(quota: &Quota, window: Nanos) -> Self {
+    fn from_fractional_window(quota: &Quota, window: Nanos) -> Self {
         let (rate_units, rate_span) = match quota {
             Quota::Bucket(bucket) => bucket.rate(),
             _ => (quota.limit(), window),
@@ -69,7 +69,7 @@ impl Announced {
 }
 
 /// The units that remain if `field` names them, or else the quota. Clients find a limit in the list
-/// of policies by its quota, so that is the [`Announced`] one.
+/// of policies by its quota, so that is the [`AdvertisedQuota`] one.
 pub(crate) fn write_units(
     field: Field,
     reading: &Reading,
@@ -78,7 +78,7 @@ pub(crate) fn write_units(
     let units = if field == Field::Remaining {
         reading.remaining()
     } else {
-        Announced::of(&reading.quota).units
+        AdvertisedQuota::from_quota(&reading.quota).units
     };
     if units != UNLIMITED {
         write!(out, "{}", units.min(INTEGER_MAX))?;
@@ -113,10 +113,11 @@ pub(crate) fn write_policies<'a>(
     out: &mut impl Write,
 ) -> Result<bool, fmt::Error> {
     let mut any = false;
-    let mut length = Length(if form == PolicyForm::Envoy { BEFORE_LIST_BYTES_MAX } else { 0 });
+    let mut byte_counter =
+        ByteCounter(if form == PolicyForm::Envoy { BEFORE_LIST_BYTES_MAX } else { 0 });
 
     for (limit, reading) in limits {
-        let Announced { units, window_secs } = Announced::of(&reading.quota);
+        let AdvertisedQuota { units, window_secs } = AdvertisedQuota::from_quota(&reading.quota);
         let is_concurrent =
             matches!(reading.quota, Quota::Concurrent(_)) && form == PolicyForm::Named;
         if units == UNLIMITED || (window_secs.is_none() && !is_concurrent) {
@@ -128,10 +129,10 @@ pub(crate) fn write_policies<'a>(
             quota: units.min(INTEGER_MAX),
             window_secs,
             is_concurrent,
-            follows_another: any,
+            needs_separator: any,
         };
-        item.write(form, &mut length)?;
-        if length.0 > HEADER_VALUE_BYTES_MAX {
+        item.write(form, &mut byte_counter)?;
+        if byte_counter.0 > HEADER_VALUE_BYTES_MAX {
             break;
         }
 
@@ -147,12 +148,12 @@ struct PolicyItem<'a> {
     quota: u64,
     window_secs: Option<u64>,
     is_concurrent: bool,
-    follows_another: bool,
+    needs_separator: bool,
 }
 
 impl PolicyItem<'_> {
     fn write(&self, form: PolicyForm, mut out: &mut dyn Write) -> fmt::Result {
-        if self.follows_another {
+        if self.needs_separator {
             out.write_str(", ")?;
         }
 
@@ -179,9 +180,9 @@ impl PolicyItem<'_> {
 }
 
 /// Counts the bytes that are written.
-struct Length(usize);
+struct ByteCounter(usize);
 
-impl Write for Length {
+impl Write for ByteCounter {
     fn write_str(&mut self, text: &str) -> fmt::Result {
         self.0 += text.len();
         Ok(())
@@ -202,7 +203,7 @@ pub fn window_secs(quota: &Quota) -> Option<u64> {
     const DAY: u64 = 86_400;
 
     match quota {
-        Quota::Bucket(bucket) => Some(bucket.refills_in().as_secs_ceil()),
+        Quota::Bucket(bucket) => Some(bucket.refill_time().as_secs_ceil()),
         Quota::Sliding(sliding) => Some(sliding.window().as_secs_ceil()),
         Quota::Fixed(fixed) => Some(fixed.window().as_secs_ceil()),
         Quota::Calendar(calendar) => Some(match calendar.period() {
@@ -236,7 +237,10 @@ mod tests {
                     let secs =
                         long_enough.find(|secs| (secs * 1000 * units).is_multiple_of(millis));
                     let units = secs.unwrap() * 1000 * units / millis;
-                    assert_eq!(Announced::of(&quota), Announced { units, window_secs: secs });
+                    assert_eq!(
+                        AdvertisedQuota::from_quota(&quota),
+                        AdvertisedQuota { units, window_secs: secs }
+                    );
                 }
             }
         }
@@ -245,7 +249,7 @@ mod tests {
     #[test]
     fn a_rate_whose_exact_numbers_are_too_large_is_rounded_down() {
         let quota = Quota::bucket(2_000_000_000_000_001, Nanos::from_secs(100), 1).unwrap();
-        let expected = Announced { units: 20_000_000_000_000, window_secs: Some(1) };
-        assert_eq!(Announced::of(&quota), expected);
+        let expected = AdvertisedQuota { units: 20_000_000_000_000, window_secs: Some(1) };
+        assert_eq!(AdvertisedQuota::from_quota(&quota), expected);
     }
 }

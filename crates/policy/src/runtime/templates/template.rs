@@ -6,7 +6,7 @@
 use core::fmt::{self, Write};
 
 use crate::maxima::HEADER_VALUE_BYTES_MAX;
-use crate::text::field::{Field, Form};
+use crate::text::field::{Field, TimeFormat};
 use crate::text::presets::{ItemKeys, PolicyForm};
 
 /// What a placeholder stands for.
@@ -15,7 +15,7 @@ pub(crate) enum Placeholder {
     /// Something about a limit.
     Limit(ShownLimit, Quantity),
     /// When the same request would pass. No value if it never would, or if nobody knows.
-    RetryAfter(Form),
+    RetryAfter(TimeFormat),
     /// An attribute of the request, by its index in the API.
     Attribute(u16),
     /// All limits that apply, with quota and window.
@@ -59,7 +59,7 @@ impl Placeholder {
     pub(crate) fn is_number(self) -> bool {
         match self {
             Self::Limit(_, Quantity::Field(field)) => field.is_number(),
-            Self::RetryAfter(form) => form.is_number(),
+            Self::RetryAfter(time_format) => time_format.is_number(),
             _ => false,
         }
     }
@@ -127,7 +127,7 @@ impl Template {
             let written = match part {
                 TemplatePart::Literal(literal) => out.write_str(literal).map(|()| true),
                 TemplatePart::Value { placeholder, .. } => {
-                    values.write(*placeholder, &mut HeaderText(out))
+                    values.write(*placeholder, &mut HeaderWriter(out))
                 }
             };
             if !written.unwrap_or(false) {
@@ -164,7 +164,7 @@ impl Template {
                 }
                 TemplatePart::Value { placeholder, .. } => {
                     // Without a value the string stays empty. Writing to a `String` cannot fail.
-                    let _ = values.write(*placeholder, &mut JsonText(out));
+                    let _ = values.write(*placeholder, &mut JsonStringWriter(out));
                 }
             }
         }
@@ -181,9 +181,9 @@ pub(crate) trait PlaceholderValues {
 }
 
 /// Writes into a header. Every character that is not visible ASCII becomes `?`.
-struct HeaderText<'a>(&'a mut String);
+struct HeaderWriter<'a>(&'a mut String);
 
-impl Write for HeaderText<'_> {
+impl Write for HeaderWriter<'_> {
     fn write_str(&mut self, text: &str) -> fmt::Result {
         let visible = |c: char| if (' '..='~').contains(&c) { c } else { '?' };
         self.0.extend(text.chars().map(visible));
@@ -192,9 +192,9 @@ impl Write for HeaderText<'_> {
 }
 
 /// Writes into a JSON string, with escapes where JSON needs them.
-pub(in crate::runtime) struct JsonText<'a>(pub(in crate::runtime) &'a mut String);
+pub(in crate::runtime) struct JsonStringWriter<'a>(pub(in crate::runtime) &'a mut String);
 
-impl Write for JsonText<'_> {
+impl Write for JsonStringWriter<'_> {
     fn write_str(&mut self, text: &str) -> fmt::Result {
         for c in text.chars() {
             match c {

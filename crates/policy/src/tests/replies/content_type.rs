@@ -1,7 +1,7 @@
 //! The type that a policy gives its bodies, and what becomes of a customer's text in them.
 
 use crate::maxima::TEXT_BYTES_MAX;
-use crate::{Identities, Rendered, Request};
+use crate::{Identities, RenderedReply, Request};
 
 use super::{Caller, policy};
 
@@ -9,7 +9,7 @@ use super::{Caller, policy};
 fn denial(lines: &str, value: &str) -> [String; 2] {
     let policy = policy(&format!("limit.a.fixed = '1/day'\n{lines}"));
     let mut caller = Caller { value, ..Caller::new(&policy) };
-    let reply = caller.ask(2);
+    let reply = caller.check(2);
 
     assert_eq!(caller.header(&reply, "content-type"), None);
     [reply.rendered.content_type(), reply.rendered.body()].map(|text| text.unwrap().to_owned())
@@ -67,13 +67,13 @@ fn a_long_attribute_cuts_no_tag_of_a_text() {
 fn a_denial_without_a_body_has_the_type_but_an_error_does_not() {
     let policy = policy("limit.a.fixed = '1/day'\nheaders.denied.Content-Type = 'text/html'");
     let mut caller = Caller::new(&policy);
-    let reply = caller.ask(2);
+    let reply = caller.check(2);
     assert_eq!(caller.header(&reply, "content-type"), Some("text/html"));
     assert_eq!(reply.rendered.content_type(), None);
 
-    let mut rendered = Rendered::default();
+    let mut rendered = RenderedReply::default();
     let request = Request { values: &[], costs: &[] };
-    caller.handle.render_misfit(&request, &Identities::default(), &mut rendered);
+    caller.handle.render_bad_request(&request, &Identities::default(), &mut rendered);
     assert_eq!(
         caller.handle.headers(&rendered).collect::<Vec<_>>(),
         [("Cache-Control", "no-store")]

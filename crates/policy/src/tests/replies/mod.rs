@@ -3,19 +3,19 @@
 mod content_type;
 mod retry_after;
 
-use tollkeeper_engine::billing::credits::{NewGrant, Order};
-use tollkeeper_engine::billing::totals::seconds_of;
-use tollkeeper_engine::charge::{Charge, Sharing};
+use tollkeeper_engine::batch::{Command, CommandDetails, Operands, Outcome};
+use tollkeeper_engine::billing::credits::{CreditChange, NewGrant};
+use tollkeeper_engine::billing::totals::to_epoch_secs;
+use tollkeeper_engine::charge::{Charge, CostSharing};
 use tollkeeper_engine::decision::{Decision, Reading};
-use tollkeeper_engine::group::{Command, Details, Operands, Outcome};
-use tollkeeper_engine::local::{Counting, Local, LocalTime, Part};
+use tollkeeper_engine::local::{CountMode, LocalCharge, LocalFallback, LocalTime};
 use tollkeeper_engine::state::State;
-use tollkeeper_engine::table::Stamp;
+use tollkeeper_engine::table::DecisionClock;
 use tollkeeper_engine::time::{Nanos, Now, SECOND, Timestamp, UtcTime};
 
 use crate::runtime::charge::Context;
 use crate::testing::{Policy, SEED, compile_text};
-use crate::{Handle, Identities, Rendered, Request, Requester, Scratch};
+use crate::{Handle, Identities, RenderedReply, Request, Requester, Scratch};
 
 /// 2026-12-27T23:58:00Z, so that a day and a week end soon.
 const START: u64 = 1_798_415_880 * SECOND;
@@ -30,7 +30,7 @@ struct Caller<'p> {
     handle: &'p Handle,
     state: State,
     /// If present, all answers are local ones.
-    local: Option<Local>,
+    local: Option<LocalFallback>,
     /// The value of each attribute.
     value: &'p str,
     nanos: u64,
@@ -39,15 +39,15 @@ struct Caller<'p> {
 struct Reply {
     decision: Decision,
     readings: Vec<Reading>,
-    rendered: Rendered,
+    rendered: RenderedReply,
 }
 
 impl<'p> Caller<'p> {
     fn new(policy: &'p Policy) -> Self {
         let state = State::new(64, &SEED);
-        state.set_holds_begun(true);
+        state.set_holds_enabled(true);
         Self {
-            handle: policy.handle_of("x", None).unwrap(),
+            handle: policy.find_handle("x", None).unwrap(),
             state,
             local: None,
             value: "a",
@@ -56,7 +56,7 @@ impl<'p> Caller<'p> {
     }
 
     /// Sends a request that costs as much on each meter.
-    fn ask(&mut self, cost: u64) -> Reply {
+    fn check(&mut self, cost: u64) -> Reply {
         let handle = self.handle;
         let now = Now::new(
             Timestamp::from_nanos(SECOND + self.nanos),
@@ -73,15 +73,15 @@ impl<'p> Caller<'p> {
         let mut charges = Vec::new();
         let mut limits = Vec::new();
         let context = Context::at(now.utc);
-        handle.keep_payment_totals(&self.state, now.utc);
+        handle.configure_payment_totals(&self.state, now.utc);
         let resolved = handle
             .resolve(request, &context, &mut Scratch::default(), &mut charges, &mut limits)
             .unwrap();
-        handle.limits.let_wait(Nanos::from_secs(600), &mut charges, &limits);
+        handle.limits.apply_delays(Nanos::from_secs(600), &mut charges, &limits);
         self.grant_once(&charges, now);
         let (decision, readings) = self.decide(&charges, now);
 
-        let mut rendered = Rendered::default();
+        let mut rendered = RenderedReply::default();
         let requester = Requester { request, identities: &Identities::default() };
         handle.render(&resolved, &limits, requester, &decision, &readings, &mut rendered);
         Reply { decision, readings, rendered }
@@ -90,7 +90,7 @@ impl<'p> Caller<'p> {
     /// Gives each balance six units. A grant that comes again changes nothing.
     fn grant_once(&self, charges: &[Charge], now: Now) {
         for charge in charges.iter().filter(|charge| charge.is_prepaid()) {
-            let order = Order::Grant(NewGrant {
+            let credit_change = CreditChange::Grant(NewGrant {
                 series: self.handle.limit(charge.limit).unwrap().series(),
                 key: charge.key,
                 name: Box::default(),
@@ -101,7 +101,7 @@ impl<'p> Caller<'p> {
                 expires_at: None,
                 reason: Box::default(),
             });
-            self.state.credits().perform(&order, seconds_of(now.utc)).unwrap();
+            self.state.credits().apply(&credit_change, to_epoch_secs(now.utc)).unwrap();
         }
     }
 
@@ -109,7 +109,7 @@ impl<'p> Caller<'p> {
         let Some(local) = &mut self.local else {
             let command = Command::Check { charges: charges.len() as u16, id: None };
             let operands = Operands { charges, ..Operands::default() };
-            let mut details = Details::default();
+            let mut details = CommandDetails::default();
             let outcome = self.state.apply_at(command, operands, now, &mut details);
             let Outcome::Decided(decision) = outcome else { panic!("{outcome:?}") };
             return (decision, details.readings);
@@ -117,24 +117,24 @@ impl<'p> Caller<'p> {
 
         // As in the service, each link is read for the whole cost, and a debt for one unit.
         let wholes = charges.iter().map(|charge| {
-            let cost = if charge.on.is_past_use() { 1 } else { charge.cost };
-            Charge { cost, ..charge.sharing(Sharing::Whole) }
+            let cost = if charge.on.is_retroactive() { 1 } else { charge.cost };
+            Charge { cost, ..charge.with_sharing(CostSharing::Whole) }
         });
         let wholes: Vec<Charge> = wholes.collect();
         let mut readings = Vec::new();
         let table = self.state.table();
-        table.reach(now);
-        self.state.peek(&wholes, &table.pin(), &mut Stamp::at(now), &mut readings).unwrap();
+        table.advance_to(now);
+        self.state.peek(&wholes, &table.pin(), &mut DecisionClock::at(now), &mut readings).unwrap();
 
-        let parts = charges.iter().zip(&readings).map(|(charge, known)| Part {
+        let local_charges = charges.iter().zip(&readings).map(|(charge, known)| LocalCharge {
             charge: *charge,
-            known: *known,
-            is_waived: false,
+            replicated: *known,
+            fails_open: false,
             held: charge.on.split_chain().map(|_| 0),
         });
-        let parts: Vec<Part> = parts.collect();
-        let time = LocalTime { now, is_early: false };
-        let (decision, _) = local.decide(&parts, Counting::Check, time, &mut readings);
+        let local_charges: Vec<LocalCharge> = local_charges.collect();
+        let time = LocalTime { now, is_stale: false };
+        let (decision, _) = local.decide(&local_charges, CountMode::Check, time, &mut readings);
         (decision, readings)
     }
 
@@ -155,7 +155,7 @@ fn all_headers_of_a_draft_agree_on_the_rate_of_a_fast_bucket() {
     ] {
         let policy =
             policy(&format!("headers.preset = '{preset}'\nlimit.a.bucket = '100/s burst 10'"));
-        let reply = Caller::new(&policy).ask(1);
+        let reply = Caller::new(&policy).check(1);
         assert_eq!(reply.rendered.headers().flatten().collect::<Vec<_>>().join(" | "), expected);
     }
 }

@@ -4,7 +4,7 @@ use proptest::prelude::*;
 use proptest::sample::select;
 use proptest::test_runner::RngSeed;
 use tollkeeper_engine::decision::{Retry, Verdict};
-use tollkeeper_engine::local::Local;
+use tollkeeper_engine::local::LocalFallback;
 use tollkeeper_engine::test_effort::tiered;
 use tollkeeper_engine::time::SECOND;
 
@@ -80,10 +80,11 @@ fn step() -> impl Strategy<Value = Step> {
 
 /// A caller who has sent these requests. A try may be charged, so each try needs its own caller.
 fn after<'p>(policy: &'p Policy, steps: &[Step], is_local: bool) -> Caller<'p> {
-    let mut caller = Caller { local: is_local.then(|| Local::new(1 << 20)), ..Caller::new(policy) };
+    let mut caller =
+        Caller { local: is_local.then(|| LocalFallback::new(1 << 20)), ..Caller::new(policy) };
     for step in steps {
         caller.nanos += step.pause;
-        caller.ask(step.cost);
+        caller.check(step.cost);
     }
     caller
 }
@@ -111,7 +112,7 @@ proptest! {
         let mut caller = after(&policy, &[], is_local);
         for (index, step) in steps.iter().enumerate() {
             caller.nanos += step.pause;
-            let reply = caller.ask(step.cost);
+            let reply = caller.check(step.cost);
             let header = caller.header(&reply, "Retry-After");
             let retry = reply.decision.binding.map(|binding| reply.readings[binding].retry());
             let Some(Retry::After(wait)) = retry else {
@@ -130,7 +131,7 @@ proptest! {
             for pause in [wait.get() - 1, wait.get(), seconds * SECOND] {
                 let mut twin = after(&policy, &steps[..=index], is_local);
                 twin.nanos += pause;
-                let passes = twin.ask(step.cost).decision.verdict == Verdict::Allow;
+                let passes = twin.check(step.cost).decision.verdict == Verdict::Allow;
                 prop_assert_eq!(passes, pause >= wait.get(), "step {} of\n{}", index, text);
             }
         }
@@ -146,7 +147,7 @@ fn the_reply_names_the_window_that_the_denial_has_drained() {
     );
     let mut caller = Caller::new(&policy);
     for expected in [None, None, None, Some("minute minute 60"), Some("day day 86400")] {
-        let reply = caller.ask(1);
+        let reply = caller.check(1);
         assert_eq!(caller.header(&reply, "Wait"), expected);
     }
 }
@@ -160,7 +161,7 @@ fn the_advice_for_permits_is_not_shorter_than_the_wait_of_another_limit() {
     let mut caller = Caller::new(&policy);
     for (second, expected) in [(0, None), (10, Some("50")), (58, Some("5"))] {
         caller.nanos = second * SECOND;
-        let reply = caller.ask(1);
+        let reply = caller.check(1);
         assert_eq!(caller.header(&reply, "Retry-After"), expected);
     }
 }
@@ -175,7 +176,7 @@ fn a_split_chain_that_a_denied_debt_has_drained_waits_for_its_window() {
     for is_local in [false, true] {
         let mut caller = after(&policy, &[], is_local);
         for expected in [None, None, Some("1"), Some("120")] {
-            let reply = caller.ask(1);
+            let reply = caller.check(1);
             assert_eq!(caller.header(&reply, "Retry-After"), expected);
         }
     }

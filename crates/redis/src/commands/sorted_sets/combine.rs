@@ -7,19 +7,19 @@ use tollkeeper_engine::store::{Items, ValueKind};
 
 use crate::commands::arguments::{Keyword, SYNTAX, double, integer};
 use crate::commands::long_double::LongDouble;
-use crate::commands::values::{Checked, ReplySize, number, open, search_steps, spend};
-use crate::commands::{Replied, Words};
-use crate::draft::Draft;
+use crate::commands::values::{RedisResult, ReplySize, number, open, search_steps, spend};
+use crate::commands::{Args, CommandResult};
+use crate::staged_writes::StagedWrites;
 
-use super::members::{SortedSet, item, member_of, score_of};
+use super::members::{SortedSet, encode_item, item_member, item_score};
 
 /// Which members of several sets their combination has.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Keep {
+pub(super) enum SetOperation {
     /// Those of any source: the union.
-    Any,
+    Union,
     /// Those that all sources have: the intersection.
-    Common,
+    Intersection,
 }
 
 /// One of the sets that are combined.
@@ -41,8 +41,8 @@ enum Aggregate {
 }
 
 impl Aggregate {
-    fn parse(word: &[u8]) -> Checked<Self> {
-        match &*Keyword::of(word) {
+    fn parse(word: &[u8]) -> RedisResult<Self> {
+        match &*Keyword::new(word) {
             b"sum" => Ok(Self::Sum),
             b"min" => Ok(Self::Min),
             b"max" => Ok(Self::Max),
@@ -66,54 +66,58 @@ struct Tally {
 }
 
 /// `ZUNIONSTORE target count key... [WEIGHTS weight...] [AGGREGATE how]` and `ZINTERSTORE`.
-pub(super) fn combine(draft: &mut Draft, words: Words, keep: Keep) -> Replied {
+pub(super) fn combine(
+    staged: &mut StagedWrites,
+    words: Args,
+    set_operation: SetOperation,
+) -> CommandResult {
     let Ok(count @ 1..) = usize::try_from(integer(words[2])?) else {
-        let name = if keep == Keep::Any { "zunionstore" } else { "zinterstore" };
+        let name = if set_operation == SetOperation::Union { "zunionstore" } else { "zinterstore" };
         return Err(format!("ERR at least 1 input key is needed for '{name}' command").into());
     };
     let (names, options) = words[3..].split_at_checked(count).ok_or(SYNTAX)?;
-    let mut sources = open_sources(draft, names)?;
-    let aggregate = parse_options(draft, options, &mut sources)?;
+    let mut sources = open_sources(staged, names)?;
+    let aggregate = parse_options(staged, options, &mut sources)?;
 
     // The order of a sum decides how it is rounded, and Redis begins with the smallest set.
     sources.sort_by_key(|source| source.members);
-    let mut tallies = tally_members(draft, &sources, aggregate, keep)?;
-    tallies.retain(|_, tally| keep == Keep::Any || tally.sources == count);
+    let mut tallies = tally_members(staged, &sources, aggregate, set_operation)?;
+    tallies.retain(|_, tally| set_operation == SetOperation::Union || tally.sources == count);
 
     let items: Vec<_> =
-        tallies.into_iter().map(|(member, tally)| item(tally.score, member)).collect();
-    SortedSet::store(draft, words[1], items.iter().map(Vec::as_slice).collect())?;
+        tallies.into_iter().map(|(member, tally)| encode_item(tally.score, member)).collect();
+    SortedSet::store(staged, words[1], items.iter().map(Vec::as_slice).collect())?;
     Ok(number(items.len()))
 }
 
-fn open_sources(draft: &mut Draft, names: Words) -> Checked<Vec<Source>> {
+fn open_sources(staged: &mut StagedWrites, names: Args) -> RedisResult<Vec<Source>> {
     let mut sources = Vec::new();
     let mut size = ReplySize::default();
     for name in names {
-        let key = open(draft, name, ValueKind::SortedSet)
-            .or_else(|_| open(draft, name, ValueKind::Set))?;
-        let members = SortedSet { key }.len(draft);
-        size.add_range(draft, key, 0..members)?;
+        let key = open(staged, name, ValueKind::SortedSet)
+            .or_else(|_| open(staged, name, ValueKind::Set))?;
+        let members = SortedSet { key }.len(staged);
+        size.add_range(staged, key, 0..members)?;
 
-        let is_plain = draft.kind(key) == Some(ValueKind::Set);
-        sources.push(Source { items: draft.items(key).clone(), members, is_plain, weight: 1.0 });
+        let is_plain = staged.kind(key) == Some(ValueKind::Set);
+        sources.push(Source { items: staged.items(key).clone(), members, is_plain, weight: 1.0 });
     }
     Ok(sources)
 }
 
 /// Gives the sources their weights, and returns the aggregate.
 fn parse_options(
-    draft: &mut Draft,
-    mut options: Words,
+    staged: &mut StagedWrites,
+    mut options: Args,
     sources: &mut [Source],
-) -> Checked<Aggregate> {
+) -> RedisResult<Aggregate> {
     let mut aggregate = Aggregate::Sum;
     while let Some(option) = options.split_off_first() {
-        match &*Keyword::of(option) {
+        match &*Keyword::new(option) {
             b"weights" => {
                 let weights = options.split_off(..sources.len()).ok_or(SYNTAX)?;
                 for (source, weight) in sources.iter_mut().zip(weights) {
-                    spend(draft, LongDouble::parse_steps(weight))?;
+                    spend(staged, LongDouble::parse_steps(weight))?;
                     source.weight = double(weight).or(Err("ERR weight value is not a float"))?;
                 }
             }
@@ -125,17 +129,17 @@ fn parse_options(
 }
 
 fn tally_members<'a>(
-    draft: &mut Draft,
+    staged: &mut StagedWrites,
     sources: &'a [Source],
     aggregate: Aggregate,
-    keep: Keep,
-) -> Checked<BTreeMap<&'a [u8], Tally>> {
+    set_operation: SetOperation,
+) -> RedisResult<BTreeMap<&'a [u8], Tally>> {
     let mut tallies = BTreeMap::new();
     for source in sources {
         for item in source.items.range(0..source.members) {
-            spend(draft, search_steps(tallies.len(), item) / 2)?;
+            spend(staged, search_steps(tallies.len(), item) / 2)?;
             let (member, score) =
-                if source.is_plain { (item, 1.0) } else { (member_of(item), score_of(item)) };
+                if source.is_plain { (item, 1.0) } else { (item_member(item), item_score(item)) };
             let score = score * source.weight;
 
             match tallies.entry(member) {
@@ -144,7 +148,11 @@ fn tally_members<'a>(
                 }
                 Entry::Occupied(known) => {
                     let tally = known.into_mut();
-                    let score = if keep == Keep::Any { nan_as_zero(score) } else { score };
+                    let score = if set_operation == SetOperation::Union {
+                        nan_as_zero(score)
+                    } else {
+                        score
+                    };
                     tally.score = nan_as_zero(aggregate.apply(tally.score, score));
                     tally.sources += 1;
                 }

@@ -12,11 +12,11 @@ use core::ops::Range;
 use tollkeeper_engine::store::ValueKind;
 
 use crate::commands::values::{
-    Checked, LOOKUP_STEPS, ReplySize, SMALL_MAX, bulk, insert, open, replace, scan_steps,
+    LOOKUP_STEPS, RedisResult, ReplySize, SMALL_MAX, bulk, insert, open, replace, scan_steps,
     search_steps, spend,
 };
-use crate::draft::{BYTES_PER_STEP, Draft, KeyId};
 use crate::reply::Reply;
+use crate::staged_writes::{BYTES_PER_STEP, KeyId, StagedWrites};
 
 const SCORE_BYTES: usize = 8;
 const SIGN: u64 = 1 << 63;
@@ -26,18 +26,18 @@ const SEARCH_STEPS_MIN: usize = 32;
 
 /// The item of a member. The score is encoded so that items sort by their bytes as scores do by
 /// their values. Adding 0.0 turns a negative zero into a positive one.
-pub(super) fn item(score: f64, member: &[u8]) -> Vec<u8> {
+pub(super) fn encode_item(score: f64, member: &[u8]) -> Vec<u8> {
     let bits = (score + 0.0).to_bits();
     let sortable = if bits & SIGN == 0 { bits | SIGN } else { !bits };
     [&sortable.to_be_bytes(), member].concat()
 }
 
-pub(in crate::commands) fn score_of(item: &[u8]) -> f64 {
+pub(in crate::commands) fn item_score(item: &[u8]) -> f64 {
     let bits = item.first_chunk().map_or(SIGN, |bytes| u64::from_be_bytes(*bytes));
     f64::from_bits(if bits & SIGN == 0 { !bits } else { bits ^ SIGN })
 }
 
-pub(in crate::commands) fn member_of(item: &[u8]) -> &[u8] {
+pub(in crate::commands) fn item_member(item: &[u8]) -> &[u8] {
     item.get(SCORE_BYTES..).unwrap_or_default()
 }
 
@@ -48,151 +48,182 @@ pub(in crate::commands) struct SortedSet {
 }
 
 /// What a search for a member has found.
-pub(super) struct Found {
+pub(super) struct MemberLookup {
     /// In a small set its rank. In a large one its index in the second half, or where it belongs.
-    at: usize,
+    index: usize,
     /// `None` if the set does not have the member.
     pub(super) score: Option<f64>,
 }
 
 impl SortedSet {
-    pub(super) fn open(draft: &mut Draft, name: &[u8]) -> Checked<Self> {
-        open(draft, name, ValueKind::SortedSet).map(|key| Self { key })
+    pub(super) fn open(staged: &mut StagedWrites, name: &[u8]) -> RedisResult<Self> {
+        open(staged, name, ValueKind::SortedSet).map(|key| Self { key })
     }
 
-    fn is_large(self, draft: &Draft) -> bool {
-        draft.kind(self.key) == Some(ValueKind::LargeSortedSet)
+    fn is_large(self, staged: &StagedWrites) -> bool {
+        staged.kind(self.key) == Some(ValueKind::LargeSortedSet)
     }
 
     /// The number of members.
-    pub(in crate::commands) fn len(self, draft: &Draft) -> usize {
-        let items = draft.items(self.key).len();
-        if self.is_large(draft) { items / 2 } else { items }
+    pub(in crate::commands) fn len(self, staged: &StagedWrites) -> usize {
+        let items = staged.items(self.key).len();
+        if self.is_large(staged) { items / 2 } else { items }
     }
 
-    pub(super) fn find(self, draft: &mut Draft, member: &[u8]) -> Checked<Found> {
-        let items = draft.items(self.key);
-        let count = self.len(draft);
-        let (at, steps) = if self.is_large(draft) {
-            let at = items.partition_point(count..items.len(), |item| member_of(item) < member);
-            (at, search_steps(count, member))
+    pub(super) fn find(
+        self,
+        staged: &mut StagedWrites,
+        member: &[u8],
+    ) -> RedisResult<MemberLookup> {
+        let items = staged.items(self.key);
+        let count = self.len(staged);
+        let (index, steps) = if self.is_large(staged) {
+            let index =
+                items.partition_point(count..items.len(), |item| item_member(item) < member);
+            (index, search_steps(count, member))
         } else {
-            let at = items.range(0..count).take_while(|item| member_of(item) != member).count();
-            (at, scan_steps(draft, self.key, at, member))
+            let index =
+                items.range(0..count).take_while(|item| item_member(item) != member).count();
+            (index, scan_steps(staged, self.key, index, member))
         };
 
-        let score = items.get(at).filter(|item| member_of(item) == member).map(score_of);
-        spend(draft, LOOKUP_STEPS + steps)?;
-        Ok(Found { at, score })
+        let score = items.get(index).filter(|item| item_member(item) == member).map(item_score);
+        spend(staged, LOOKUP_STEPS + steps)?;
+        Ok(MemberLookup { index, score })
     }
 
     /// Counts the members at the front for whose items `is_before` is true, by binary search.
     /// `word` is what `is_before` compares them with. Only its length is used, to count the steps.
     pub(super) fn count_while(
         self,
-        draft: &mut Draft,
+        staged: &mut StagedWrites,
         word: &[u8],
         is_before: impl FnMut(&[u8]) -> bool,
-    ) -> Checked<usize> {
-        let count = self.len(draft);
-        spend(draft, search_steps(count, word))?;
-        Ok(draft.items(self.key).partition_point(0..count, is_before))
+    ) -> RedisResult<usize> {
+        let count = self.len(staged);
+        spend(staged, search_steps(count, word))?;
+        Ok(staged.items(self.key).partition_point(0..count, is_before))
     }
 
     /// The rank of a member that was found.
-    pub(super) fn rank(self, draft: &mut Draft, found: &Found) -> Checked<usize> {
-        let items = draft.items(self.key);
-        let count = self.len(draft);
-        if !self.is_large(draft) {
-            return Ok(found.at);
+    pub(super) fn rank(
+        self,
+        staged: &mut StagedWrites,
+        member_lookup: &MemberLookup,
+    ) -> RedisResult<usize> {
+        let items = staged.items(self.key);
+        let count = self.len(staged);
+        if !self.is_large(staged) {
+            return Ok(member_lookup.index);
         }
 
-        let wanted = items.get(found.at).unwrap_or_default();
+        let wanted = items.get(member_lookup.index).unwrap_or_default();
         let rank = items.partition_point(0..count, |item| item < wanted);
-        spend(draft, search_steps(count, wanted))?;
+        spend(staged, search_steps(count, wanted))?;
         Ok(rank)
     }
 
     /// Adds a member, or changes its score. `found` is the result of [`Self::find`] for the member,
     /// and `new` is its new item.
-    pub(super) fn set(self, draft: &mut Draft, found: &Found, new: &[u8]) -> Checked {
+    pub(super) fn set(
+        self,
+        staged: &mut StagedWrites,
+        member_lookup: &MemberLookup,
+        new: &[u8],
+    ) -> RedisResult {
         let key = self.key;
-        let at = found.at;
-        let old_rank = found.score.map(|_| self.rank(draft, found)).transpose()?;
-        let rank = self.count_while(draft, new, |item| item < new)?;
+        let index = member_lookup.index;
+        let old_rank = member_lookup.score.map(|_| self.rank(staged, member_lookup)).transpose()?;
+        let rank = self.count_while(staged, new, |item| item < new)?;
 
-        if self.is_large(draft) {
-            draft.splice(key, at..at + usize::from(old_rank.is_some()), &[new]);
+        if self.is_large(staged) {
+            staged.splice(key, index..index + usize::from(old_rank.is_some()), &[new]);
         }
         // `rank` was found with the old item still in place. Right before or behind that item, the
         // member keeps its rank. Further behind, removing the old item lowers the rank by one.
         match old_rank {
-            Some(old) if rank == old || rank == old + 1 => draft.splice(key, old..old + 1, &[new]),
+            Some(old) if rank == old || rank == old + 1 => staged.splice(key, old..old + 1, &[new]),
             Some(old) => {
-                draft.splice(key, old..old + 1, &[]);
-                insert(draft, key, ValueKind::SortedSet, rank - usize::from(rank > old), &[new]);
+                staged.splice(key, old..old + 1, &[]);
+                insert(staged, key, ValueKind::SortedSet, rank - usize::from(rank > old), &[new]);
             }
-            None => insert(draft, key, ValueKind::SortedSet, rank, &[new]),
+            None => insert(staged, key, ValueKind::SortedSet, rank, &[new]),
         }
-        self.make_large_if_needed(draft)
+        self.convert_to_large_if_needed(staged)
     }
 
     /// Replaces a key of any type by the sorted set of these items.
-    pub(super) fn store(draft: &mut Draft, name: &[u8], mut items: Vec<&[u8]>) -> Checked {
-        spend(draft, items.iter().map(|item| search_steps(items.len(), item) / 4).sum())?;
+    pub(super) fn store(
+        staged: &mut StagedWrites,
+        name: &[u8],
+        mut items: Vec<&[u8]>,
+    ) -> RedisResult {
+        spend(staged, items.iter().map(|item| search_steps(items.len(), item) / 4).sum())?;
         items.sort_unstable();
-        let key = draft.open(name);
-        replace(draft, key, ValueKind::SortedSet, &items);
-        Self { key }.make_large_if_needed(draft)
+        let key = staged.open(name);
+        replace(staged, key, ValueKind::SortedSet, &items);
+        Self { key }.convert_to_large_if_needed(staged)
     }
 
     /// Makes it large if it has too many members for a small one.
-    fn make_large_if_needed(self, draft: &mut Draft) -> Checked {
-        let count = draft.items(self.key).len();
-        if count > SMALL_MAX && !self.is_large(draft) {
-            let old = draft.items(self.key).clone();
-            spend(draft, (count + old.size() / BYTES_PER_STEP) * count.ilog2() as usize)?;
+    fn convert_to_large_if_needed(self, staged: &mut StagedWrites) -> RedisResult {
+        let count = staged.items(self.key).len();
+        if count > SMALL_MAX && !self.is_large(staged) {
+            let old = staged.items(self.key).clone();
+            spend(staged, (count + old.size() / BYTES_PER_STEP) * count.ilog2() as usize)?;
             let mut items: Vec<_> = old.range(0..count).collect();
-            items.sort_unstable_by_key(|item| member_of(item));
-            draft.splice(self.key, count..count, &items);
-            draft.set_kind(self.key, ValueKind::LargeSortedSet);
+            items.sort_unstable_by_key(|item| item_member(item));
+            staged.splice(self.key, count..count, &items);
+            staged.set_kind(self.key, ValueKind::LargeSortedSet);
         }
         Ok(())
     }
 
     /// Removes a member that was found.
-    pub(super) fn remove(self, draft: &mut Draft, found: &Found) -> Checked {
-        let rank = self.rank(draft, found)?;
-        if self.is_large(draft) {
-            draft.splice(self.key, found.at..found.at + 1, &[]);
+    pub(super) fn remove(
+        self,
+        staged: &mut StagedWrites,
+        member_lookup: &MemberLookup,
+    ) -> RedisResult {
+        let rank = self.rank(staged, member_lookup)?;
+        if self.is_large(staged) {
+            staged.splice(self.key, member_lookup.index..member_lookup.index + 1, &[]);
         }
-        draft.splice(self.key, rank..rank + 1, &[]);
+        staged.splice(self.key, rank..rank + 1, &[]);
         Ok(())
     }
 
-    pub(super) fn remove_ranks(self, draft: &mut Draft, ranks: Range<usize>) -> Checked {
-        let count = self.len(draft);
+    pub(super) fn remove_ranks(
+        self,
+        staged: &mut StagedWrites,
+        ranks: Range<usize>,
+    ) -> RedisResult {
+        let count = self.len(staged);
         if ranks.is_empty() {
             return Ok(());
         }
         if ranks.len() == count {
-            draft.put(self.key, None);
+            staged.put(self.key, None);
             return Ok(());
         }
 
-        if self.is_large(draft) {
-            let indexes = self.indexes_by_member(draft, ranks.clone())?;
-            draft.remove_all(self.key, &indexes);
+        if self.is_large(staged) {
+            let indexes = self.indexes_by_member(staged, ranks.clone())?;
+            staged.remove_all(self.key, &indexes);
         }
-        draft.splice(self.key, ranks, &[]);
+        staged.splice(self.key, ranks, &[]);
         Ok(())
     }
 
     /// The ascending indexes that the members with some ranks have in the second half. It searches
     /// each of them, or reads the whole half if that is less work.
-    fn indexes_by_member(self, draft: &mut Draft, ranks: Range<usize>) -> Checked<Vec<usize>> {
-        let items = draft.items(self.key);
-        let count = self.len(draft);
+    fn indexes_by_member(
+        self,
+        staged: &mut StagedWrites,
+        ranks: Range<usize>,
+    ) -> RedisResult<Vec<usize>> {
+        let items = staged.items(self.key);
+        let count = self.len(staged);
         let half = count..items.len();
 
         let reading_steps = 2 * count + items.size() / BYTES_PER_STEP;
@@ -200,13 +231,13 @@ impl SortedSet {
         let searching_steps: usize =
             removed.map(|item| search_steps(count, item).max(SEARCH_STEPS_MIN)).sum();
         let is_search_cheaper = searching_steps + SEARCH_STEPS_MIN < reading_steps;
-        spend(draft, searching_steps.min(reading_steps))?;
+        spend(staged, searching_steps.min(reading_steps))?;
 
-        let items = draft.items(self.key);
+        let items = staged.items(self.key);
         if is_search_cheaper {
             let search =
-                |member| items.partition_point(half.clone(), |item| member_of(item) < member);
-            let mut indexes: Vec<_> = items.range(ranks).map(member_of).map(search).collect();
+                |member| items.partition_point(half.clone(), |item| item_member(item) < member);
+            let mut indexes: Vec<_> = items.range(ranks).map(item_member).map(search).collect();
             indexes.sort_unstable();
             return Ok(indexes);
         }
@@ -217,22 +248,22 @@ impl SortedSet {
     }
 
     /// The members with some ranks as the elements of a reply, in the order and form of a listing.
-    pub(super) fn copy(
+    pub(super) fn to_replies(
         self,
-        draft: &mut Draft,
+        staged: &mut StagedWrites,
         ranks: Range<usize>,
-        Listing { is_reversed, has_scores }: Listing,
-    ) -> Checked<Vec<Reply>> {
+        ReplyLayout { is_reversed, has_scores }: ReplyLayout,
+    ) -> RedisResult<Vec<Reply>> {
         let mut size = ReplySize::default();
         let scores = if has_scores { ranks.len() } else { 0 };
-        size.add_elements(draft, scores)?;
-        size.add_range(draft, self.key, ranks.clone())?;
+        size.add_elements(staged, scores)?;
+        size.add_range(staged, self.key, ranks.clone())?;
 
         let mut elements = Vec::with_capacity(ranks.len() + scores);
-        for item in draft.items(self.key).range(ranks) {
-            elements.push(bulk(member_of(item)));
+        for item in staged.items(self.key).range(ranks) {
+            elements.push(bulk(item_member(item)));
             if has_scores {
-                elements.push(Reply::Double(score_of(item)));
+                elements.push(Reply::Double(item_score(item)));
             }
         }
 
@@ -247,7 +278,7 @@ impl SortedSet {
 
 /// How a reply lists members.
 #[derive(Clone, Copy)]
-pub(super) struct Listing {
+pub(super) struct ReplyLayout {
     pub(super) is_reversed: bool,
     pub(super) has_scores: bool,
 }

@@ -9,62 +9,62 @@ mod ranges;
 
 mod combine;
 
-use crate::draft::Draft;
 use crate::reply::Reply;
+use crate::staged_writes::StagedWrites;
 
-use super::Access::{Count, Read, Write};
+use super::KeyAccess::{Count, Read, Write};
 use super::arguments::{Keyword, SYNTAX, double, pop_count};
 use super::long_double::LongDouble;
-use super::values::{Checked, number, spend};
-use super::{Command, ONE_KEY, Replied, Words, at_least, row};
+use super::values::{RedisResult, number, spend};
+use super::{Args, Command, CommandResult, ONE_KEY, at_least, row};
 
-pub(super) use members::{SortedSet, member_of, score_of};
+pub(super) use members::{SortedSet, item_member, item_score};
 
-use combine::{Keep, combine};
-use members::{Listing, item};
-use ranges::By::{Lex, Rank, Score};
+use combine::{SetOperation, combine};
+use members::{ReplyLayout, encode_item};
 use ranges::Order::{self, Ascending, Descending};
+use ranges::RangeBy::{Lex, Rank, Score};
 use ranges::{count, list, remove};
 
 pub(super) const COMMANDS: &[Command] = &[
-    row("zadd", at_least(4), ONE_KEY, Count, |draft, words| zadd(draft, words, Flags::default())),
-    row("zincrby", 4, ONE_KEY, Count, |draft, words| {
-        zadd(draft, words, Flags { increments: true, ..Flags::default() })
+    row("zadd", at_least(4), ONE_KEY, Count, |staged, words| zadd(staged, words, Flags::default())),
+    row("zincrby", 4, ONE_KEY, Count, |staged, words| {
+        zadd(staged, words, Flags { increments: true, ..Flags::default() })
     }),
     row("zrem", at_least(3), ONE_KEY, Write, zrem),
     row("zcard", 2, ONE_KEY, Read, zcard),
     row("zscore", 3, ONE_KEY, Read, zscore),
     row("zmscore", at_least(3), ONE_KEY, Read, zmscore),
-    row("zrank", 3, ONE_KEY, Read, |draft, words| rank(draft, words, Ascending)),
-    row("zrevrank", 3, ONE_KEY, Read, |draft, words| rank(draft, words, Descending)),
-    row("zpopmin", at_least(2), ONE_KEY, Write, |draft, words| pop(draft, words, Ascending)),
-    row("zpopmax", at_least(2), ONE_KEY, Write, |draft, words| pop(draft, words, Descending)),
-    row("zcount", 4, ONE_KEY, Read, |draft, words| count(draft, words, Score)),
-    row("zlexcount", 4, ONE_KEY, Read, |draft, words| count(draft, words, Lex)),
-    row("zrange", at_least(4), ONE_KEY, Read, |draft, words| list(draft, words, None)),
-    row("zrevrange", at_least(4), ONE_KEY, Read, |draft, words| {
-        list(draft, words, Some((Rank, Descending)))
+    row("zrank", 3, ONE_KEY, Read, |staged, words| rank(staged, words, Ascending)),
+    row("zrevrank", 3, ONE_KEY, Read, |staged, words| rank(staged, words, Descending)),
+    row("zpopmin", at_least(2), ONE_KEY, Write, |staged, words| pop(staged, words, Ascending)),
+    row("zpopmax", at_least(2), ONE_KEY, Write, |staged, words| pop(staged, words, Descending)),
+    row("zcount", 4, ONE_KEY, Read, |staged, words| count(staged, words, Score)),
+    row("zlexcount", 4, ONE_KEY, Read, |staged, words| count(staged, words, Lex)),
+    row("zrange", at_least(4), ONE_KEY, Read, |staged, words| list(staged, words, None)),
+    row("zrevrange", at_least(4), ONE_KEY, Read, |staged, words| {
+        list(staged, words, Some((Rank, Descending)))
     }),
-    row("zrangebyscore", at_least(4), ONE_KEY, Read, |draft, words| {
-        list(draft, words, Some((Score, Ascending)))
+    row("zrangebyscore", at_least(4), ONE_KEY, Read, |staged, words| {
+        list(staged, words, Some((Score, Ascending)))
     }),
-    row("zrevrangebyscore", at_least(4), ONE_KEY, Read, |draft, words| {
-        list(draft, words, Some((Score, Descending)))
+    row("zrevrangebyscore", at_least(4), ONE_KEY, Read, |staged, words| {
+        list(staged, words, Some((Score, Descending)))
     }),
-    row("zrangebylex", at_least(4), ONE_KEY, Read, |draft, words| {
-        list(draft, words, Some((Lex, Ascending)))
+    row("zrangebylex", at_least(4), ONE_KEY, Read, |staged, words| {
+        list(staged, words, Some((Lex, Ascending)))
     }),
-    row("zrevrangebylex", at_least(4), ONE_KEY, Read, |draft, words| {
-        list(draft, words, Some((Lex, Descending)))
+    row("zrevrangebylex", at_least(4), ONE_KEY, Read, |staged, words| {
+        list(staged, words, Some((Lex, Descending)))
     }),
-    row("zremrangebyrank", 4, ONE_KEY, Write, |draft, words| remove(draft, words, Rank)),
-    row("zremrangebyscore", 4, ONE_KEY, Write, |draft, words| remove(draft, words, Score)),
-    row("zremrangebylex", 4, ONE_KEY, Write, |draft, words| remove(draft, words, Lex)),
-    row("zunionstore", at_least(4), ONE_KEY, Write, |draft, words| {
-        combine(draft, words, Keep::Any)
+    row("zremrangebyrank", 4, ONE_KEY, Write, |staged, words| remove(staged, words, Rank)),
+    row("zremrangebyscore", 4, ONE_KEY, Write, |staged, words| remove(staged, words, Score)),
+    row("zremrangebylex", 4, ONE_KEY, Write, |staged, words| remove(staged, words, Lex)),
+    row("zunionstore", at_least(4), ONE_KEY, Write, |staged, words| {
+        combine(staged, words, SetOperation::Union)
     }),
-    row("zinterstore", at_least(4), ONE_KEY, Write, |draft, words| {
-        combine(draft, words, Keep::Common)
+    row("zinterstore", at_least(4), ONE_KEY, Write, |staged, words| {
+        combine(staged, words, SetOperation::Intersection)
     }),
 ];
 
@@ -87,9 +87,9 @@ struct Flags {
 
 impl Flags {
     /// Takes the options from the front of the words, and returns the scores and members.
-    fn parse<'a>(&mut self, mut words: Words<'a>) -> Checked<&'a [[&'a [u8]; 2]]> {
+    fn parse<'a>(&mut self, mut words: Args<'a>) -> RedisResult<&'a [[&'a [u8]; 2]]> {
         while let [word, rest @ ..] = words {
-            match &*Keyword::of(word) {
+            match &*Keyword::new(word) {
                 b"nx" => self.only_new = true,
                 b"xx" => self.only_existing = true,
                 b"gt" => self.only_greater = true,
@@ -115,7 +115,7 @@ impl Flags {
     }
 
     /// The score that a member gets. `None`: the options leave it as it is.
-    fn new_score(&self, old: Option<f64>, given: f64) -> Checked<Option<f64>> {
+    fn new_score(&self, old: Option<f64>, given: f64) -> RedisResult<Option<f64>> {
         let Some(old) = old else { return Ok((!self.only_existing).then_some(given)) };
         if self.only_new {
             return Ok(None);
@@ -131,22 +131,22 @@ impl Flags {
 }
 
 /// `ZADD key [option...] score member [score member...]` and `ZINCRBY key increment member`.
-fn zadd(draft: &mut Draft, words: Words, mut flags: Flags) -> Replied {
+fn zadd(staged: &mut StagedWrites, words: Args, mut flags: Flags) -> CommandResult {
     let pairs = flags.parse(&words[2..])?;
     // A wrong score must be found before anything changes.
     for [score, _] in pairs {
-        spend(draft, 2 * LongDouble::parse_steps(score))?;
+        spend(staged, 2 * LongDouble::parse_steps(score))?;
         double(score)?;
     }
 
-    let set = SortedSet::open(draft, words[1])?;
+    let set = SortedSet::open(staged, words[1])?;
     let mut counted = 0;
     let mut new_score = None;
     for [score, member] in pairs {
-        let found = set.find(draft, member)?;
+        let found = set.find(staged, member)?;
         new_score = flags.new_score(found.score, double(score)?)?;
         if let Some(score) = new_score.filter(|_| new_score != found.score) {
-            set.set(draft, &found, &item(score, member))?;
+            set.set(staged, &found, &encode_item(score, member))?;
             counted += usize::from(flags.counts_changes || found.score.is_none());
         }
     }
@@ -158,13 +158,13 @@ fn zadd(draft: &mut Draft, words: Words, mut flags: Flags) -> Replied {
 }
 
 /// `ZREM key member...`.
-fn zrem(draft: &mut Draft, words: Words) -> Replied {
-    let set = SortedSet::open(draft, words[1])?;
+fn zrem(staged: &mut StagedWrites, words: Args) -> CommandResult {
+    let set = SortedSet::open(staged, words[1])?;
     let mut removed = 0_usize;
     for member in &words[2..] {
-        let found = set.find(draft, member)?;
+        let found = set.find(staged, member)?;
         if found.score.is_some() {
-            set.remove(draft, &found)?;
+            set.remove(staged, &found)?;
             removed += 1;
         }
     }
@@ -172,52 +172,52 @@ fn zrem(draft: &mut Draft, words: Words) -> Replied {
 }
 
 /// `ZCARD key`.
-fn zcard(draft: &mut Draft, words: Words) -> Replied {
-    Ok(number(SortedSet::open(draft, words[1])?.len(draft)))
+fn zcard(staged: &mut StagedWrites, words: Args) -> CommandResult {
+    Ok(number(SortedSet::open(staged, words[1])?.len(staged)))
 }
 
-fn score(draft: &mut Draft, set: SortedSet, member: &[u8]) -> Checked<Reply> {
-    Ok(set.find(draft, member)?.score.map_or(Reply::Null, Reply::Double))
+fn score(staged: &mut StagedWrites, set: SortedSet, member: &[u8]) -> RedisResult<Reply> {
+    Ok(set.find(staged, member)?.score.map_or(Reply::Null, Reply::Double))
 }
 
 /// `ZSCORE key member`.
-fn zscore(draft: &mut Draft, words: Words) -> Replied {
-    let set = SortedSet::open(draft, words[1])?;
-    Ok(score(draft, set, words[2])?)
+fn zscore(staged: &mut StagedWrites, words: Args) -> CommandResult {
+    let set = SortedSet::open(staged, words[1])?;
+    Ok(score(staged, set, words[2])?)
 }
 
 /// `ZMSCORE key member...`.
-fn zmscore(draft: &mut Draft, words: Words) -> Replied {
-    let set = SortedSet::open(draft, words[1])?;
+fn zmscore(staged: &mut StagedWrites, words: Args) -> CommandResult {
+    let set = SortedSet::open(staged, words[1])?;
     let mut scores = Vec::new();
     for member in &words[2..] {
-        scores.push(score(draft, set, member)?);
+        scores.push(score(staged, set, member)?);
     }
     Ok(Reply::Array(scores))
 }
 
 /// `ZRANK key member` and `ZREVRANK`.
-fn rank(draft: &mut Draft, words: Words, order: Order) -> Replied {
-    let set = SortedSet::open(draft, words[1])?;
-    let found = set.find(draft, words[2])?;
+fn rank(staged: &mut StagedWrites, words: Args, order: Order) -> CommandResult {
+    let set = SortedSet::open(staged, words[1])?;
+    let found = set.find(staged, words[2])?;
     if found.score.is_none() {
         return Ok(Reply::Null);
     }
-    let rank = set.rank(draft, &found)?;
-    Ok(number(order.ranks_at(0..set.len(draft), rank..rank + 1).start))
+    let rank = set.rank(staged, &found)?;
+    Ok(number(order.ranks_at(0..set.len(staged), rank..rank + 1).start))
 }
 
 /// `ZPOPMIN key [count]` and `ZPOPMAX`.
-fn pop(draft: &mut Draft, words: Words, order: Order) -> Replied {
+fn pop(staged: &mut StagedWrites, words: Args, order: Order) -> CommandResult {
     if words.len() > 3 {
         return Err(SYNTAX.into());
     }
     let count = pop_count(words)?;
-    let set = SortedSet::open(draft, words[1])?;
-    let ranks = order.ranks_at(0..set.len(draft), 0..count.unwrap_or(1));
+    let set = SortedSet::open(staged, words[1])?;
+    let ranks = order.ranks_at(0..set.len(staged), 0..count.unwrap_or(1));
 
-    let listing = Listing { is_reversed: order == Descending, has_scores: true };
-    let popped = set.copy(draft, ranks.clone(), listing)?;
-    set.remove_ranks(draft, ranks)?;
+    let reply_layout = ReplyLayout { is_reversed: order == Descending, has_scores: true };
+    let popped = set.to_replies(staged, ranks.clone(), reply_layout)?;
+    set.remove_ranks(staged, ranks)?;
     Ok(if count.is_some() { Reply::Pairs(popped) } else { Reply::Array(popped) })
 }

@@ -4,19 +4,19 @@ use core::ops::Range;
 
 use crate::commands::arguments::{Keyword, Ranks, SYNTAX, any_double, integer};
 use crate::commands::long_double::LongDouble;
-use crate::commands::values::{Checked, number, spend};
-use crate::commands::{Replied, Words};
-use crate::draft::Draft;
+use crate::commands::values::{RedisResult, number, spend};
+use crate::commands::{Args, CommandResult};
 use crate::reply::Reply;
+use crate::staged_writes::StagedWrites;
 
-use super::members::{Listing, SortedSet, member_of, score_of};
+use super::members::{ReplyLayout, SortedSet, item_member, item_score};
 
 /// The count of a `LIMIT` that takes all members.
 const NO_LIMIT: i64 = -1;
 
 /// What the ends of a range are.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum By {
+pub(super) enum RangeBy {
     Rank,
     Score,
     Lex,
@@ -30,7 +30,7 @@ pub(super) enum Order {
 
 /// A position between two members.
 #[derive(Clone, Copy)]
-enum Cut<'a> {
+enum RangeBound<'a> {
     First,
     Last,
     BelowScore(f64),
@@ -46,9 +46,9 @@ enum End {
     Upper,
 }
 
-impl<'a> Cut<'a> {
+impl<'a> RangeBound<'a> {
     /// Reads one end of a range. After `(`, the bound itself is outside the range.
-    fn parse(word: &'a [u8], by: By, end: End) -> Checked<Self> {
+    fn parse(word: &'a [u8], by: RangeBy, end: End) -> RedisResult<Self> {
         let is_exclusive = word.starts_with(b"(");
         let is_below = match end {
             End::Lower => !is_exclusive,
@@ -56,12 +56,12 @@ impl<'a> Cut<'a> {
         };
 
         match (by, word) {
-            (By::Lex, b"-") => Ok(Self::First),
-            (By::Lex, b"+") => Ok(Self::Last),
-            (By::Lex, [b'[' | b'(', member @ ..]) => {
+            (RangeBy::Lex, b"-") => Ok(Self::First),
+            (RangeBy::Lex, b"+") => Ok(Self::Last),
+            (RangeBy::Lex, [b'[' | b'(', member @ ..]) => {
                 Ok(if is_below { Self::BelowMember(member) } else { Self::AboveMember(member) })
             }
-            (By::Lex, _) => Err("ERR min or max not valid string range item"),
+            (RangeBy::Lex, _) => Err("ERR min or max not valid string range item"),
             (_, [b'(', bound @ ..] | bound) => {
                 let score = parse_score(bound)?;
                 Ok(if is_below { Self::BelowScore(score) } else { Self::AboveScore(score) })
@@ -70,24 +70,28 @@ impl<'a> Cut<'a> {
     }
 
     /// How many members come before it.
-    fn rank(self, draft: &mut Draft, set: SortedSet) -> Checked<usize> {
+    fn rank(self, staged: &mut StagedWrites, set: SortedSet) -> RedisResult<usize> {
         match self {
             Self::First | Self::BelowScore(f64::NEG_INFINITY) => Ok(0),
-            Self::Last | Self::AboveScore(f64::INFINITY) => Ok(set.len(draft)),
-            Self::BelowScore(bound) => set.count_while(draft, b"", |item| score_of(item) < bound),
-            Self::AboveScore(bound) => set.count_while(draft, b"", |item| score_of(item) <= bound),
+            Self::Last | Self::AboveScore(f64::INFINITY) => Ok(set.len(staged)),
+            Self::BelowScore(bound) => {
+                set.count_while(staged, b"", |item| item_score(item) < bound)
+            }
+            Self::AboveScore(bound) => {
+                set.count_while(staged, b"", |item| item_score(item) <= bound)
+            }
             Self::BelowMember(bound) => {
-                set.count_while(draft, bound, |item| member_of(item) < bound)
+                set.count_while(staged, bound, |item| item_member(item) < bound)
             }
             Self::AboveMember(bound) => {
-                set.count_while(draft, bound, |item| member_of(item) <= bound)
+                set.count_while(staged, bound, |item| item_member(item) <= bound)
             }
         }
     }
 }
 
 /// Redis gives the text to `strtod`, which skips blanks, and takes nothing for 0.
-fn parse_score(text: &[u8]) -> Checked<f64> {
+fn parse_score(text: &[u8]) -> RedisResult<f64> {
     if text.is_empty() {
         return Ok(0.0);
     }
@@ -96,29 +100,29 @@ fn parse_score(text: &[u8]) -> Checked<f64> {
 
 /// Opens the set of a command, and finds the ranks of the range that follows the key.
 fn select(
-    draft: &mut Draft,
-    words: Words,
-    by: By,
+    staged: &mut StagedWrites,
+    words: Args,
+    by: RangeBy,
     order: Order,
-) -> Checked<(SortedSet, Range<usize>)> {
-    if by == By::Rank {
+) -> RedisResult<(SortedSet, Range<usize>)> {
+    if by == RangeBy::Rank {
         let ranks = Ranks::parse(words[2], words[3])?;
-        let set = SortedSet::open(draft, words[1])?;
-        let count = set.len(draft);
-        return Ok((set, order.ranks_at(0..count, ranks.among(count))));
+        let set = SortedSet::open(staged, words[1])?;
+        let count = set.len(staged);
+        return Ok((set, order.ranks_at(0..count, ranks.to_range(count))));
     }
 
-    spend(draft, LongDouble::parse_steps(words[2]) + LongDouble::parse_steps(words[3]))?;
+    spend(staged, LongDouble::parse_steps(words[2]) + LongDouble::parse_steps(words[3]))?;
     let (low, high) = match order {
         Order::Ascending => (words[2], words[3]),
         Order::Descending => (words[3], words[2]),
     };
-    let low = Cut::parse(low, by, End::Lower)?;
-    let high = Cut::parse(high, by, End::Upper)?;
+    let low = RangeBound::parse(low, by, End::Lower)?;
+    let high = RangeBound::parse(high, by, End::Upper)?;
 
-    let set = SortedSet::open(draft, words[1])?;
-    let start = low.rank(draft, set)?;
-    Ok((set, start..high.rank(draft, set)?.max(start)))
+    let set = SortedSet::open(staged, words[1])?;
+    let start = low.rank(staged, set)?;
+    Ok((set, start..high.rank(staged, set)?.max(start)))
 }
 
 impl Order {
@@ -135,14 +139,18 @@ impl Order {
 
 /// `ZRANGE key from to [option...]`, for which `form` is `None`: its options `BYSCORE`, `BYLEX` and
 /// `REV` choose. Older commands such as `ZREVRANGEBYSCORE` have a fixed `form`, and refuse these.
-pub(super) fn list(draft: &mut Draft, words: Words, form: Option<(By, Order)>) -> Replied {
+pub(super) fn list(
+    staged: &mut StagedWrites,
+    words: Args,
+    form: Option<(RangeBy, Order)>,
+) -> CommandResult {
     let (mut by, mut order) = form.unzip();
     let mut rest = &words[4..];
     let mut has_scores = false;
     let mut offset = 0;
     let mut limit = NO_LIMIT;
     while let Some(word) = rest.split_off_first() {
-        match (&*Keyword::of(word), rest) {
+        match (&*Keyword::new(word), rest) {
             (b"withscores", _) => has_scores = true,
             (b"limit", [first, second, others @ ..]) => {
                 offset = integer(first)?;
@@ -150,47 +158,47 @@ pub(super) fn list(draft: &mut Draft, words: Words, form: Option<(By, Order)>) -
                 rest = others;
             }
             (b"rev", _) if order.is_none() => order = Some(Order::Descending),
-            (b"byscore", _) if by.is_none() => by = Some(By::Score),
-            (b"bylex", _) if by.is_none() => by = Some(By::Lex),
+            (b"byscore", _) if by.is_none() => by = Some(RangeBy::Score),
+            (b"bylex", _) if by.is_none() => by = Some(RangeBy::Lex),
             _ => return Err(SYNTAX.into()),
         }
     }
 
-    let by = by.unwrap_or(By::Rank);
+    let by = by.unwrap_or(RangeBy::Rank);
     let order = order.unwrap_or(Order::Ascending);
-    if by == By::Rank && limit != NO_LIMIT {
+    if by == RangeBy::Rank && limit != NO_LIMIT {
         return Err(
             "ERR syntax error, LIMIT is only supported in combination with either BYSCORE \
                     or BYLEX"
                 .into(),
         );
     }
-    if by == By::Lex && has_scores {
+    if by == RangeBy::Lex && has_scores {
         return Err("ERR syntax error, WITHSCORES not supported in combination with BYLEX".into());
     }
 
-    let (set, mut ranks) = select(draft, words, by, order)?;
-    if by != By::Rank {
+    let (set, mut ranks) = select(staged, words, by, order)?;
+    if by != RangeBy::Rank {
         // A negative offset skips all members, and a negative limit takes all.
         let offset = usize::try_from(offset).unwrap_or(usize::MAX);
         let limit = usize::try_from(limit).unwrap_or(usize::MAX);
         ranks = order.ranks_at(ranks, offset..offset.saturating_add(limit));
     }
 
-    let listing = Listing { is_reversed: order == Order::Descending, has_scores };
-    let members = set.copy(draft, ranks, listing)?;
+    let reply_layout = ReplyLayout { is_reversed: order == Order::Descending, has_scores };
+    let members = set.to_replies(staged, ranks, reply_layout)?;
     Ok(if has_scores { Reply::Pairs(members) } else { Reply::Array(members) })
 }
 
 /// `ZCOUNT key min max` and `ZLEXCOUNT`.
-pub(super) fn count(draft: &mut Draft, words: Words, by: By) -> Replied {
-    let (_, ranks) = select(draft, words, by, Order::Ascending)?;
+pub(super) fn count(staged: &mut StagedWrites, words: Args, by: RangeBy) -> CommandResult {
+    let (_, ranks) = select(staged, words, by, Order::Ascending)?;
     Ok(number(ranks.len()))
 }
 
 /// `ZREMRANGEBYSCORE key min max`, and the same by rank or by member.
-pub(super) fn remove(draft: &mut Draft, words: Words, by: By) -> Replied {
-    let (set, ranks) = select(draft, words, by, Order::Ascending)?;
-    set.remove_ranks(draft, ranks.clone())?;
+pub(super) fn remove(staged: &mut StagedWrites, words: Args, by: RangeBy) -> CommandResult {
+    let (set, ranks) = select(staged, words, by, Order::Ascending)?;
+    set.remove_ranks(staged, ranks.clone())?;
     Ok(number(ranks.len()))
 }

@@ -3,31 +3,32 @@
 //! [`Reader`] splits the text into tokens, and builds the value on Lua's stack. For `{"a":1}` it
 //! pushes a table, `a` and 1, and then sets that field of the table.
 
-use crate::lua::arguments::{Returned, before_nul, fail, refuse};
-use crate::lua::machine::{Failure, Lua, Outcome, Slot, Value};
+use crate::lua::arguments::{FunctionResult, argument_error, before_nul, fail};
+use crate::lua::machine::{FunctionOutcome, Lua, LuaError, Slot, Value};
 
 use super::{DEPTH_MAX, ESCAPES};
 
 /// The length of `\uXXXX`.
 const UNICODE_ESCAPE_BYTES: usize = 6;
 
-pub(super) fn decode(lua: &mut Lua<'_>) -> Returned {
-    if lua.arguments() != 1 {
-        return refuse(1, "expected 1 argument");
+pub(super) fn decode(lua: &mut Lua<'_>) -> FunctionResult {
+    if lua.argument_count() != 1 {
+        return argument_error(1, "expected 1 argument");
     }
     let text = lua.text(1)?;
     if let [0, _, ..] | [_, 0, ..] = text {
         return fail("JSON parser does not support UTF-16 or UTF-32");
     }
 
-    lua.afford(text.len())?;
+    lua.charge_buffer(text.len())?;
     lua.spend(text.len() / 2)?;
 
-    let mut reader = Reader { text: before_nul(text), at: 0, token_start: 0, string: Vec::new() };
-    let first = reader.next();
+    let mut reader =
+        Reader { text: before_nul(text), offset: 0, token_start: 0, string: Vec::new() };
+    let first = reader.next_token();
     reader.push(lua, first, 1)?;
-    match reader.next() {
-        Token::End => Ok(Outcome::Values(1)),
+    match reader.next_token() {
+        Token::End => Ok(FunctionOutcome::Values(1)),
         other => reader.unexpected("the end", other),
     }
 }
@@ -35,7 +36,7 @@ pub(super) fn decode(lua: &mut Lua<'_>) -> Returned {
 #[derive(Clone, Copy, PartialEq)]
 enum Token {
     /// One of `{}[]:,`.
-    Mark(u8),
+    Punctuation(u8),
     /// Its bytes are in the reader.
     String,
     Number(f64),
@@ -47,7 +48,7 @@ enum Token {
 
 struct Reader<'a> {
     text: &'a [u8],
-    at: usize,
+    offset: usize,
     /// Where the last token begins, or where it is wrong.
     token_start: usize,
     /// The bytes of the last [`Token::String`].
@@ -56,13 +57,15 @@ struct Reader<'a> {
 
 impl Reader<'_> {
     /// Pushes the value that begins with this token.
-    fn push(&mut self, lua: &mut Lua<'_>, token: Token, depth: usize) -> Result<(), Failure> {
-        let Token::Mark(open @ (b'{' | b'[')) = token else { return self.push_scalar(lua, token) };
+    fn push(&mut self, lua: &mut Lua<'_>, token: Token, depth: usize) -> Result<(), LuaError> {
+        let Token::Punctuation(open @ (b'{' | b'[')) = token else {
+            return self.push_scalar(lua, token);
+        };
         let table = self.push_table(lua, depth)?;
         let (close, expected) =
             if open == b'{' { (b'}', "comma or object end") } else { (b']', "comma or array end") };
-        let mut token = self.next();
-        if token == Token::Mark(close) {
+        let mut token = self.next_token();
+        if token == Token::Punctuation(close) {
             return Ok(());
         }
 
@@ -70,20 +73,20 @@ impl Reader<'_> {
             token = self.push_key(lua, token, (open == b'[').then_some(index))?;
             self.push(lua, token, depth + 1)?;
             lua.set(table)?;
-            match self.next() {
-                Token::Mark(b',') => token = self.next(),
-                Token::Mark(mark) if mark == close => break,
+            match self.next_token() {
+                Token::Punctuation(b',') => token = self.next_token(),
+                Token::Punctuation(punctuation) if punctuation == close => break,
                 other => return self.unexpected(expected, other),
             }
         }
         Ok(())
     }
 
-    fn push_table(&self, lua: &Lua<'_>, depth: usize) -> Result<Slot, Failure> {
+    fn push_table(&self, lua: &Lua<'_>, depth: usize) -> Result<Slot, LuaError> {
         if depth > DEPTH_MAX {
-            let at = self.at;
+            let offset = self.offset;
             return fail(&format!(
-                "Found too many nested data structures ({depth}) at character {at}"
+                "Found too many nested data structures ({depth}) at character {offset}"
             ));
         }
         lua.push(Value::Table)
@@ -96,20 +99,20 @@ impl Reader<'_> {
         lua: &Lua<'_>,
         token: Token,
         index: Option<i32>,
-    ) -> Result<Token, Failure> {
+    ) -> Result<Token, LuaError> {
         lua.spend(8)?;
         match (index, token) {
             (Some(index), _) => return lua.push(Value::Number(index.into())).map(|_| token),
             (None, Token::String) => lua.push(Value::Text(&self.string))?,
             (None, _) => return self.unexpected("object key string", token),
         };
-        match self.next() {
-            Token::Mark(b':') => Ok(self.next()),
+        match self.next_token() {
+            Token::Punctuation(b':') => Ok(self.next_token()),
             other => self.unexpected("colon", other),
         }
     }
 
-    fn push_scalar(&self, lua: &Lua<'_>, token: Token) -> Result<(), Failure> {
+    fn push_scalar(&self, lua: &Lua<'_>, token: Token) -> Result<(), LuaError> {
         let value = match token {
             Token::String => Value::Text(&self.string),
             Token::Number(number) => Value::Number(number),
@@ -120,14 +123,14 @@ impl Reader<'_> {
         lua.push(value).map(drop)
     }
 
-    fn unexpected<T>(&self, expected: &str, token: Token) -> Result<T, Failure> {
+    fn unexpected<T>(&self, expected: &str, token: Token) -> Result<T, LuaError> {
         let found = match token {
-            Token::Mark(b'{') => "T_OBJ_BEGIN",
-            Token::Mark(b'}') => "T_OBJ_END",
-            Token::Mark(b'[') => "T_ARR_BEGIN",
-            Token::Mark(b']') => "T_ARR_END",
-            Token::Mark(b':') => "T_COLON",
-            Token::Mark(_) => "T_COMMA",
+            Token::Punctuation(b'{') => "T_OBJ_BEGIN",
+            Token::Punctuation(b'}') => "T_OBJ_END",
+            Token::Punctuation(b'[') => "T_ARR_BEGIN",
+            Token::Punctuation(b']') => "T_ARR_END",
+            Token::Punctuation(b':') => "T_COLON",
+            Token::Punctuation(_) => "T_COMMA",
             Token::String => "T_STRING",
             Token::Number(_) => "T_NUMBER",
             Token::Bool(_) => "T_BOOLEAN",
@@ -141,14 +144,17 @@ impl Reader<'_> {
         ))
     }
 
-    fn next(&mut self) -> Token {
-        self.at += self.text[self.at..].iter().take_while(|byte| b" \t\r\n".contains(byte)).count();
-        self.token_start = self.at;
+    fn next_token(&mut self) -> Token {
+        self.offset +=
+            self.text[self.offset..].iter().take_while(|byte| b" \t\r\n".contains(byte)).count();
+        self.token_start = self.offset;
 
-        let rest = &self.text[self.at..];
+        let rest = &self.text[self.offset..];
         let (token, length) = match rest {
             [] => (Token::End, 0),
-            [mark @ (b'{' | b'}' | b'[' | b']' | b':' | b','), ..] => (Token::Mark(*mark), 1),
+            [punctuation @ (b'{' | b'}' | b'[' | b']' | b':' | b','), ..] => {
+                (Token::Punctuation(*punctuation), 1)
+            }
             [b'"', ..] => return self.read_string(),
             [b't', b'r', b'u', b'e', ..] => (Token::Bool(true), 4),
             [b'f', b'a', b'l', b's', b'e', ..] => (Token::Bool(false), 5),
@@ -160,20 +166,20 @@ impl Reader<'_> {
                 None => (Token::Invalid("invalid token"), 0),
             },
         };
-        self.at += length;
+        self.offset += length;
         token
     }
 
     fn read_string(&mut self) -> Token {
         self.string.clear();
-        self.at += 1;
+        self.offset += 1;
 
         let reason = loop {
-            let rest = &self.text[self.at..];
-            self.at += match rest {
+            let rest = &self.text[self.offset..];
+            self.offset += match rest {
                 [] => break "unexpected end of string",
                 [b'"', ..] => {
-                    self.at += 1;
+                    self.offset += 1;
                     return Token::String;
                 }
                 [b'\\', b'u', ..] => {
@@ -194,7 +200,7 @@ impl Reader<'_> {
             };
         };
 
-        self.token_start = self.at;
+        self.token_start = self.offset;
         Token::Invalid(reason)
     }
 }

@@ -7,10 +7,10 @@ use std::ptr;
 
 use mlua_sys::{self as c, lua_State};
 
-use super::{Failure, Function, Lua, Outcome, STEPS_PER_CALL, Shared, Slot};
+use super::{Function, FunctionOutcome, Lua, LuaError, STEPS_PER_CALL, Shared, Slot};
 
 /// The parser stops after so many bytes, to read the clock.
-const PARSED_BYTES_PER_READING: usize = 128;
+const PARSED_BYTES_PER_CLOCK_CHECK: usize = 128;
 
 /// No type of Lua needs more.
 const ALIGN: usize = 8;
@@ -20,8 +20,8 @@ const FRAMES_MAX: c_int = 7;
 
 /// How [`dispatch`] ends. It owns nothing, and any message is on top of the stack.
 #[derive(Clone, Copy)]
-enum Ending {
-    Done(Outcome),
+enum DispatchOutcome {
+    Done(FunctionOutcome),
     Message,
     Argument(Slot),
     Thrown,
@@ -29,20 +29,20 @@ enum Ending {
 
 /// Runs a [`Function`]. All that it owns is dropped when this returns.
 #[inline(never)]
-fn perform(mut lua: Lua<'_>, function: Function) -> Ending {
-    let (ending, text) = match function(&mut lua) {
-        Ok(outcome) => return Ending::Done(outcome),
-        Err(Failure::Thrown) if lua.top() > 0 => return Ending::Thrown,
-        Err(Failure::Thrown | Failure::Budget) => (Ending::Thrown, String::new()),
-        Err(Failure::Message(text)) => (Ending::Message, text),
-        Err(Failure::Argument(at, text)) => (Ending::Argument(at), text),
+fn invoke(mut lua: Lua<'_>, function: Function) -> DispatchOutcome {
+    let (dispatch_outcome, text) = match function(&mut lua) {
+        Ok(outcome) => return DispatchOutcome::Done(outcome),
+        Err(LuaError::Thrown) if lua.top() > 0 => return DispatchOutcome::Thrown,
+        Err(LuaError::Thrown | LuaError::OverBudget) => (DispatchOutcome::Thrown, String::new()),
+        Err(LuaError::Message(text)) => (DispatchOutcome::Message, text),
+        Err(LuaError::Argument(at, text)) => (DispatchOutcome::Argument(at), text),
     };
     // Safety: the function has returned, so nothing borrows from the stack. An empty one has room.
     unsafe {
         c::lua_settop(lua.state, 0);
         c::lua_pushlstring(lua.state, text.as_ptr().cast(), text.len());
     }
-    ending
+    dispatch_outcome
 }
 
 /// Lua calls this for each [`Function`].
@@ -50,40 +50,44 @@ pub(super) unsafe extern "C-unwind" fn dispatch(state: *mut lua_State) -> c_int 
     // Safety: `make_function` has made the closure, and scripts cannot change its upvalues. Lua
     // has called us within a protected call, and this frame owns nothing, so it may raise errors.
     unsafe {
-        let shared = Shared::of(state);
-        let arguments = c::lua_gettop(state);
+        let shared = Shared::from_state(state);
+        let argument_count = c::lua_gettop(state);
         let function = c::lua_touserdata(state, c::lua_upvalueindex(2));
         let function = mem::transmute::<*mut c_void, Function>(function);
-        let lua = Lua { state, shared, arguments, floor: arguments, is_walking: false };
+        let lua = Lua { state, shared, argument_count, floor: argument_count, is_iterating: false };
 
         shared.may_raise.set(false);
-        let ending = perform(lua, function);
+        let dispatch_outcome = invoke(lua, function);
         shared.may_raise.set(true);
 
         let top = c::lua_gettop(state);
-        match ending {
-            Ending::Done(Outcome::Values(values)) => return values.clamp(0, top),
-            Ending::Done(outcome) => {
-                if let Outcome::OriginalWith(at) = outcome
+        match dispatch_outcome {
+            DispatchOutcome::Done(FunctionOutcome::Values(values)) => return values.clamp(0, top),
+            DispatchOutcome::Done(outcome) => {
+                if let FunctionOutcome::DelegateWith(at) = outcome
                     && (1..top).contains(&at)
                 {
                     c::lua_replace(state, at);
-                    c::lua_settop(state, arguments.max(at));
+                    c::lua_settop(state, argument_count.max(at));
                 }
                 // An original that has upvalues would find ours instead.
-                let own = c::lua_upvalueindex(1);
-                return match c::lua_tocfunction(state, own) {
-                    Some(original) if c::lua_getupvalue(state, own, 1).is_null() => original(state),
+                let upvalue = c::lua_upvalueindex(1);
+                return match c::lua_tocfunction(state, upvalue) {
+                    Some(original) if c::lua_getupvalue(state, upvalue, 1).is_null() => {
+                        original(state)
+                    }
                     _ => 0,
                 };
             }
-            Ending::Message => {
+            DispatchOutcome::Message => {
                 c::luaL_where(state, 1);
                 c::lua_insert(state, 1);
                 c::lua_concat(state, 2);
             }
-            Ending::Argument(at) => return c::luaL_argerror(state, at, c::lua_tostring(state, 1)),
-            Ending::Thrown => {}
+            DispatchOutcome::Argument(at) => {
+                return c::luaL_argerror(state, at, c::lua_tostring(state, 1));
+            }
+            DispatchOutcome::Thrown => {}
         }
         c::lua_error(state)
     }
@@ -93,10 +97,10 @@ pub(super) unsafe extern "C-unwind" fn dispatch(state: *mut lua_State) -> c_int 
 pub(super) unsafe extern "C-unwind" fn hook(state: *mut lua_State, event: *mut c::lua_Debug) {
     // Safety: a hook gets a valid event, has room for 20 values, and may raise an error.
     unsafe {
-        let shared = Shared::of(state);
+        let shared = Shared::from_state(state);
         let is_call = (*event).event == c::LUA_HOOKCALL;
         let interval = shared.meter.interval();
-        shared.count_call(!is_call);
+        shared.record_call(!is_call);
         let is_over = shared.spend(if is_call { STEPS_PER_CALL } else { interval as u64 }).is_err();
         if is_over {
             c::lua_pushnil(state);
@@ -106,15 +110,17 @@ pub(super) unsafe extern "C-unwind" fn hook(state: *mut lua_State, event: *mut c
 }
 
 /// The only handler of errors. Hooks may be off while one runs, so none may come from a script.
-pub(super) unsafe extern "C-unwind" fn note_line(state: *mut lua_State) -> c_int {
+pub(super) unsafe extern "C-unwind" fn record_error_line(state: *mut lua_State) -> c_int {
     // Safety: zeros are a valid `lua_Debug`, and asking for the line pushes nothing.
     unsafe {
-        let shared = Shared::of(state);
+        let shared = Shared::from_state(state);
         let mut frame = mem::zeroed::<c::lua_Debug>();
         for level in 1..=FRAMES_MAX {
-            if shared.line.get().is_none() && c::lua_getstack(state, level, &raw mut frame) != 0 {
+            if shared.error_line.get().is_none()
+                && c::lua_getstack(state, level, &raw mut frame) != 0
+            {
                 c::lua_getinfo(state, c"l".as_ptr(), &raw mut frame);
-                shared.line.set(Some(frame.currentline).filter(|&line| line > 0));
+                shared.error_line.set(Some(frame.currentline).filter(|&error_line| error_line > 0));
             }
         }
     }
@@ -141,7 +147,7 @@ pub(super) unsafe extern "C-unwind" fn index(state: *mut lua_State) -> c_int {
 /// A text that the parser reads.
 pub(super) struct Source<'a> {
     pub(super) shared: &'a Shared,
-    pub(super) has_begun: bool,
+    pub(super) has_started: bool,
     pub(super) rest: &'a [u8],
 }
 
@@ -153,14 +159,14 @@ pub(super) unsafe extern "C-unwind" fn read(
 ) -> *const c_char {
     // Safety: `push_compiled` has passed this pointer.
     let source = unsafe { &mut *source.cast::<Source<'_>>() };
-    source.shared.meter.take_unpaid();
-    source.shared.read_clock();
+    source.shared.meter.take_uncharged_steps();
+    source.shared.check_clock();
 
-    let piece = if !mem::replace(&mut source.has_begun, true) {
+    let piece = if !mem::replace(&mut source.has_started, true) {
         // Lua knows bytecode by its first byte. After a blank, all is text.
         b" "
     } else if source.shared.spend(0).is_ok() {
-        let length = source.rest.len().min(PARSED_BYTES_PER_READING);
+        let length = source.rest.len().min(PARSED_BYTES_PER_CLOCK_CHECK);
         source.rest.split_off(..length).unwrap_or_default()
     } else {
         &[]
@@ -180,7 +186,7 @@ pub(super) unsafe extern "C" fn allocate(
     // Safety: `Machine::new` has given Lua this pointer.
     let shared = unsafe { &*shared.cast::<Shared>() };
     let may_refuse = new > old && shared.may_raise.get();
-    if new > old && !shared.meter.admits(new - old) && may_refuse {
+    if new > old && !shared.meter.has_capacity(new - old) && may_refuse {
         return ptr::null_mut();
     }
 
@@ -201,13 +207,13 @@ pub(super) unsafe extern "C" fn allocate(
             if !may_refuse {
                 alloc::handle_alloc_error(layout(new));
             }
-            shared.meter.admits(usize::MAX);
+            shared.meter.has_capacity(usize::MAX);
             return ptr::null_mut();
         }
         moved
     };
 
     shared.meter.resize(old, new);
-    shared.notice(new);
+    shared.record_value_size(new);
     moved.cast()
 }

@@ -8,8 +8,8 @@
 //! | [`totals`] | completes the totals of a decided request |
 //! | [`names`] | attaches customer names to totals |
 //! | [`mode_gaps`] | records a gap when a request passes a limit without a charge |
-//! | [`booked_notices`] | sends usage notifications for split chains |
-//! | [`standing`], [`absences`] | track which nodes may have usage that is not yet replicated |
+//! | [`booked_thresholds`] | sends usage notifications for split chains |
+//! | [`member_sync`], [`absence_detector`] | track which nodes may have usage that is not yet replicated |
 
 pub(super) mod totals;
 
@@ -17,8 +17,8 @@ pub(super) mod names;
 
 pub(super) mod mode_gaps;
 
-pub(super) mod booked_notices;
+pub(super) mod booked_thresholds;
 
-pub(super) mod standing;
+pub(super) mod member_sync;
 
-pub(super) mod absences;
+pub(super) mod absence_detector;

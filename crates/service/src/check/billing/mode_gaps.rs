@@ -1,7 +1,9 @@
 //! Leaves a [`Gap`] in the totals for a request that passes a limit with `keep` without a charge,
 //! because the limit is off, blocked or in shadow mode, or because a report has skipped the limit.
 
-use tollkeeper_engine::billing::totals::{Cause, Concerned, Gap, Note, Span, seconds_of};
+use tollkeeper_engine::billing::totals::{
+    Gap, GapCause, GapScope, Span, TotalsEvent, to_epoch_secs,
+};
 use tollkeeper_engine::billing::totals_store::Totals;
 use tollkeeper_engine::chain::are_linked;
 use tollkeeper_engine::charge::{Amend, Charge};
@@ -9,7 +11,7 @@ use tollkeeper_engine::time::Now;
 use tollkeeper_policy::{Limit, Scratch};
 
 use crate::LoadedPolicy;
-use crate::check::arrears::Arrears;
+use crate::check::deferred_writes::DeferredWrites;
 use crate::check::request::{ItemView, Operation};
 
 use super::names::Namer;
@@ -19,8 +21,8 @@ use super::names::Namer;
 const GAP_STEP_SECS: u32 = 60;
 
 #[cold]
-pub(in crate::check) fn note_blocked_past_use(
-    arrears: Arrears<'_>,
+pub(in crate::check) fn record_blocked_retroactive_gap(
+    deferred_writes: DeferredWrites<'_>,
     namer: &Namer<'_>,
     position: usize,
     charge: &Charge,
@@ -33,16 +35,16 @@ pub(in crate::check) fn note_blocked_past_use(
     });
 
     if let Some(quota) = counting {
-        let concerned =
-            Concerned::by(&Charge { quota, ..*charge }, seconds_of(namer.now.calendar()));
-        note_gap_of_mode(arrears, namer, position, limit, concerned, Cause::Uncounted);
+        let scope =
+            GapScope::for_charge(&Charge { quota, ..*charge }, to_epoch_secs(namer.now.calendar()));
+        record_mode_gap(deferred_writes, namer, position, limit, scope, GapCause::Uncounted);
     }
 }
 
 /// Gives a gap to the total of the charge at this position, and to those of its chain.
 #[cold]
-pub(in crate::check) fn note_beyond_shadow(
-    arrears: Arrears<'_>,
+pub(in crate::check) fn record_shadow_overrun_gap(
+    deferred_writes: DeferredWrites<'_>,
     namer: &Namer<'_>,
     position: usize,
     charges: &[Charge],
@@ -51,8 +53,8 @@ pub(in crate::check) fn note_beyond_shadow(
         if let Some(limit) =
             namer.handle.limit(charge.limit).filter(|limit| limit.retention.keep.is_some())
         {
-            let concerned = Concerned::by(charge, seconds_of(namer.now.calendar()));
-            note_gap_of_mode(arrears, namer, position, limit, concerned, Cause::Shadow);
+            let scope = GapScope::for_charge(charge, to_epoch_secs(namer.now.calendar()));
+            record_mode_gap(deferred_writes, namer, position, limit, scope, GapCause::Shadow);
         }
     }
 }
@@ -60,8 +62,8 @@ pub(in crate::check) fn note_beyond_shadow(
 /// Gives a gap to the totals that a served item would have reached if their limits were not
 /// off.
 #[inline]
-pub(in crate::check) fn note_unbilled(
-    arrears: Arrears<'_>,
+pub(in crate::check) fn record_unbilled_gaps(
+    deferred_writes: DeferredWrites<'_>,
     item: ItemView<'_>,
     loaded: &LoadedPolicy,
     scratch: &mut Scratch,
@@ -74,19 +76,19 @@ pub(in crate::check) fn note_unbilled(
 
         let namer = Namer {
             handle,
-            with_request: &|_, take| take(&part.request),
+            with_request: &|_, visit| visit(&part.request),
             loaded,
-            now: arrears.core.now(),
+            now: deferred_writes.core.now(),
         };
         // A refund that is left out makes a total too high.
         let cause = match item.stored().operation {
-            Operation::Amend { amend: Amend::GiveBack(_) | Amend::Refund { .. }, .. } => {
-                Cause::InDoubt
+            Operation::Amend { amend: Amend::Subtract(_) | Amend::Refund { .. }, .. } => {
+                GapCause::InDoubt
             }
-            _ => Cause::Off,
+            _ => GapCause::Off,
         };
-        for (limit, concerned) in handle.unbilled(part, &loaded.context(namer.now), scratch) {
-            note_gap_of_mode(arrears, &namer, 0, limit, concerned, cause);
+        for (limit, scope) in handle.unbilled_totals(part, &loaded.context(namer.now), scratch) {
+            record_mode_gap(deferred_writes, &namer, 0, limit, scope, cause);
         }
     });
 }
@@ -99,11 +101,11 @@ pub(in crate::check) fn encode_skipped_gaps(
     loaded: &LoadedPolicy,
     totals: &Totals,
     now: Now,
-    notes: &mut Vec<u8>,
+    events: &mut Vec<u8>,
 ) {
-    emit_skipped_gaps(item, loaded, totals, now, &mut |note| match note {
-        Note::Gap(concerned, gap) => totals.encode_gap(concerned, gap, notes),
-        name => name.encode(notes),
+    emit_skipped_gaps(item, loaded, totals, now, &mut |event| match event {
+        TotalsEvent::Gap(scope, gap) => totals.encode_gap(scope, gap, events),
+        name => name.encode(events),
     });
 }
 
@@ -114,7 +116,7 @@ pub(in crate::check) fn emit_skipped_gaps(
     loaded: &LoadedPolicy,
     totals: &Totals,
     now: Now,
-    emit: &mut dyn FnMut(Note<'_>),
+    emit: &mut dyn FnMut(TotalsEvent<'_>),
 ) {
     let Some(handle) = item.handle(loaded) else { return };
     item.with_request(None, |request| {
@@ -124,21 +126,23 @@ pub(in crate::check) fn emit_skipped_gaps(
         for (limit, total) in
             handle.skipped_totals(request, item.skipped_limits(), &context, scratch)
         {
-            emit_gap(totals, &namer, 0, limit, total, Cause::Uncounted, emit);
+            emit_gap(totals, &namer, 0, limit, total, GapCause::Uncounted, emit);
         }
     });
 }
 
-fn note_gap_of_mode(
-    arrears: Arrears<'_>,
+fn record_mode_gap(
+    deferred_writes: DeferredWrites<'_>,
     namer: &Namer<'_>,
     position: usize,
     limit: &Limit,
-    concerned: Concerned,
-    cause: Cause,
+    scope: GapScope,
+    cause: GapCause,
 ) {
-    let totals = arrears.core.state.totals();
-    emit_gap(totals, namer, position, limit, concerned, cause, &mut |note| arrears.note(note));
+    let totals = deferred_writes.core.state.totals();
+    emit_gap(totals, namer, position, limit, scope, cause, &mut |event| {
+        deferred_writes.enqueue_event(event)
+    });
 }
 
 /// Emits the notes for a gap around the current time, unless the total already has that gap.
@@ -147,20 +151,20 @@ fn emit_gap(
     namer: &Namer<'_>,
     position: usize,
     limit: &Limit,
-    concerned: Concerned,
-    cause: Cause,
-    emit: &mut dyn FnMut(Note<'_>),
+    scope: GapScope,
+    cause: GapCause,
+    emit: &mut dyn FnMut(TotalsEvent<'_>),
 ) {
-    let from = seconds_of(namer.now.calendar()) / GAP_STEP_SECS * GAP_STEP_SECS;
+    let from = to_epoch_secs(namer.now.calendar()) / GAP_STEP_SECS * GAP_STEP_SECS;
     let gap = Gap { cause, span: Span { from, to: from.saturating_add(GAP_STEP_SECS - 1) } };
-    if totals.has_gap(concerned, gap) {
+    if totals.has_gap(scope, gap) {
         return;
     }
 
-    emit(Note::Gap(concerned, gap));
-    if let Some((key, _)) = concerned.total
-        && !totals.is_named(key, limit.keys.shown)
+    emit(TotalsEvent::Gap(scope, gap));
+    if let Some((key, _)) = scope.total
+        && !totals.is_named(key, limit.keys.shown_parts)
     {
-        namer.name(position, key, limit, emit);
+        namer.emit_name(position, key, limit, emit);
     }
 }

@@ -9,12 +9,12 @@
 //! | from memory | is there already, because the first request takes the log |
 //! | locally | follows the late charge |
 
-use tollkeeper_engine::allowance::Allowance;
-use tollkeeper_engine::billing::totals::{Note, has_capacity_everywhere};
+use tollkeeper_engine::batch::CommandBatch;
+use tollkeeper_engine::billing::totals::{TotalsEvent, has_capacity_everywhere};
 use tollkeeper_engine::billing::totals_store::Totals;
 use tollkeeper_engine::charge::Charge;
 use tollkeeper_engine::decision::Reading;
-use tollkeeper_engine::group::Group;
+use tollkeeper_engine::growth_budget::GrowthBudget;
 use tollkeeper_engine::key::Key;
 use tollkeeper_engine::time::Now;
 use tollkeeper_policy::{Handle, Limit, Scratch};
@@ -33,12 +33,12 @@ pub(in crate::check) struct Namer<'a> {
 impl Namer<'_> {
     /// Passes the note that names the charge at this position to `take`.
     #[cold]
-    pub(in crate::check) fn name(
+    pub(in crate::check) fn emit_name(
         &self,
         position: usize,
         key: Key,
         limit: &Limit,
-        take: &mut dyn FnMut(Note<'_>),
+        emit: &mut dyn FnMut(TotalsEvent<'_>),
     ) {
         let mut name = Vec::new();
         let context = self.loaded.context(self.now);
@@ -51,12 +51,12 @@ impl Namer<'_> {
                 &mut name,
             );
         });
-        take(Note::Name { key, shown: limit.keys.shown, name: &name });
+        emit(TotalsEvent::Name { key, name_mask: limit.keys.shown_parts, name: &name });
     }
 }
 
 /// Those charges of an item that may add to a total without a name, with their positions.
-pub(in crate::check) fn unnamed<'a>(
+pub(in crate::check) fn unnamed_charges<'a>(
     item: ItemView<'a>,
     handle: &'a Handle,
     totals: &'a Totals,
@@ -66,11 +66,12 @@ pub(in crate::check) fn unnamed<'a>(
     charges.filter_map(move |(position, charge)| {
         let limit = handle.limit(charge.limit).filter(|limit| limit.retention.keep.is_some())?;
         // A settlement, and the past use of a denied check, may go to a link on standby.
-        let may_pay_later = charge.on.is_past_use() || (charge.is_payment() && !costs_as_charged);
+        let may_pay_later =
+            charge.on.is_retroactive() || (charge.is_payment() && !costs_as_charged);
         let is_on_standby =
             !may_pay_later && item.readings().get(position).is_some_and(Reading::is_on_standby);
         let may_add = (charge.cost > 0 || !costs_as_charged) && !is_on_standby;
-        (may_add && !totals.is_named(charge.key, limit.keys.shown))
+        (may_add && !totals.is_named(charge.key, limit.keys.shown_parts))
             .then_some((position, charge, limit))
     })
 }
@@ -91,28 +92,28 @@ pub(in crate::check) fn lacks_name(
 
     let charges = item.operands().charges;
     let is_plain_check = item.is_check() && item.stored().step.is_none();
-    unnamed(item, handle, totals).any(|(_, charge, limit)| {
-        !(is_plain_check && totals.inherits_name(charge, charges, limit.keys.shown))
+    unnamed_charges(item, handle, totals).any(|(_, charge, limit)| {
+        !(is_plain_check && totals.inherits_name(charge, charges, limit.keys.shown_parts))
     })
 }
 
 /// Prepares a group for an item whose customer is new: says whether that is a recorded account,
 /// and appends its names to those that will end the group.
 #[cold]
-pub(in crate::check) fn introduce(
+pub(in crate::check) fn attach_names(
     item: ItemView<'_>,
     loaded: &LoadedPolicy,
     totals: &Totals,
     now: Now,
-    group: &mut Group,
+    batch: &mut CommandBatch,
     names: &mut Vec<u8>,
 ) {
-    if !totals.has_old_rules() && is_for_account(item, loaded) {
-        let mut note = Vec::new();
-        Note::Account.encode(&mut note);
-        group.push_notes(&note);
+    if !totals.has_legacy_rules() && is_for_account(item, loaded) {
+        let mut event = Vec::new();
+        TotalsEvent::Account.encode(&mut event);
+        batch.push_events(&event);
     }
-    name_totals(item, loaded, totals, now, &mut |note| note.encode(names));
+    emit_missing_names(item, loaded, totals, now, &mut |event| event.encode(names));
 }
 
 /// Whether an item is for an account that an operator has recorded.
@@ -129,31 +130,31 @@ pub(in crate::check) fn is_for_account(item: ItemView<'_>, loaded: &LoadedPolicy
 /// As [`is_for_account`], but only if that matters: the item may need a total that an
 /// unknown customer would not get.
 #[inline]
-pub(in crate::check) fn is_account_in_need(
+pub(in crate::check) fn needs_account_priority(
     item: ItemView<'_>,
     loaded: &LoadedPolicy,
     totals: &Totals,
-    allowance: &Allowance,
+    growth_budget: &GrowthBudget,
 ) -> bool {
     totals.is_in_use()
-        && !has_capacity_everywhere(totals.bytes(), allowance)
+        && !has_capacity_everywhere(totals.bytes(), growth_budget)
         && lacks_name(item, loaded, totals)
         && is_for_account(item, loaded)
 }
 
 /// Passes to `take` a note with the name of each of an item's totals that has none.
 #[cold]
-pub(in crate::check) fn name_totals(
+pub(in crate::check) fn emit_missing_names(
     item: ItemView<'_>,
     loaded: &LoadedPolicy,
     totals: &Totals,
     now: Now,
-    take: &mut dyn FnMut(Note<'_>),
+    emit: &mut dyn FnMut(TotalsEvent<'_>),
 ) {
     let Some(handle) = item.handle(loaded) else { return };
-    let with_request: WithRequest<'_> = &|position, take| item.with_request(Some(position), take);
+    let with_request: WithRequest<'_> = &|position, emit| item.with_request(Some(position), emit);
     let namer = Namer { handle, with_request, loaded, now };
-    for (position, charge, limit) in unnamed(item, handle, totals) {
-        namer.name(position, charge.key, limit, take);
+    for (position, charge, limit) in unnamed_charges(item, handle, totals) {
+        namer.emit_name(position, charge.key, limit, emit);
     }
 }

@@ -1,57 +1,58 @@
 //! Completes the [totals](tollkeeper_engine::billing::totals) of a request that was decided. It counts
 //! [direct checks](crate::check::direct) in them, and finds those that need a name or a gap.
 
-use tollkeeper_engine::allowance::Allowance;
+use tollkeeper_engine::batch::Outcome;
 use tollkeeper_engine::billing::totals::{
-    Note, has_capacity_everywhere, is_billed, seconds_of, units_of_check,
+    TotalsEvent, has_capacity_everywhere, is_billed, to_epoch_secs, units_of_check,
 };
 use tollkeeper_engine::chain::is_all_blocked;
 use tollkeeper_engine::charge::{Charge, Effect};
 use tollkeeper_engine::decision::{Decision, Reading, Verdict};
-use tollkeeper_engine::group::Outcome;
+use tollkeeper_engine::growth_budget::GrowthBudget;
 use tollkeeper_policy::{Limit, Scratch};
 
-use crate::check::gate::Gate;
-use crate::check::request::{Charged, ItemView, WithRequest};
+use crate::check::memory_gate::MemoryGate;
+use crate::check::request::{AppliedCharges, ItemView, WithRequest};
 use crate::{LoadedPolicy, Service};
 
 use super::mode_gaps::{
-    emit_skipped_gaps, note_beyond_shadow, note_blocked_past_use, note_unbilled,
+    emit_skipped_gaps, record_blocked_retroactive_gap, record_shadow_overrun_gap,
+    record_unbilled_gaps,
 };
-use super::names::{Namer, name_totals, unnamed};
+use super::names::{Namer, emit_missing_names, unnamed_charges};
 
 /// Counts a check that was decided straight on the table. `limits` has the index in the handle
 /// of each charge's limit.
 #[inline(always)]
 pub(in crate::check) fn add_direct_to_totals(
     service: &Service,
-    gate: &Gate,
-    charged: Charged<'_>,
+    gate: &MemoryGate,
+    applied_charges: AppliedCharges<'_>,
     limits: &[u16],
     decision: &Decision,
     loaded: &LoadedPolicy,
 ) {
-    let Charged { handle, charges, readings, with_request } = charged;
+    let AppliedCharges { handle, charges, readings, with_request } = applied_charges;
     let totals = service.state.totals();
     let now = decision.now;
-    let second = seconds_of(now.calendar());
+    let second = to_epoch_secs(now.calendar());
 
     for (position, ((charge, reading), index)) in
         charges.iter().zip(readings).zip(limits).enumerate()
     {
         let Some(limit) = handle.limits().get(usize::from(*index)) else { continue };
         let units = units_of_check(charge, reading, decision.verdict);
-        if is_blocked_past_use(charge, charges) {
+        if is_blocked_retroactive(charge, charges) {
             let namer = Namer { handle, with_request, loaded, now };
-            note_blocked_past_use(service.arrears(), &namer, position, charge);
+            record_blocked_retroactive_gap(service.deferred_writes(), &namer, position, charge);
         } else if units == 0 {
-            if is_beyond_shadow(charge, reading) && decision.verdict == Verdict::Allow {
+            if is_shadow_overrun(charge, reading) && decision.verdict == Verdict::Allow {
                 let namer = Namer { handle, with_request, loaded, now };
-                note_beyond_shadow(service.arrears(), &namer, position, charges);
+                record_shadow_overrun_gap(service.deferred_writes(), &namer, position, charges);
             }
         } else if limit.retention.keep.is_some()
             && is_billed(charge, decision.verdict)
-            && !totals.count_again(charge.key, units, second, limit.keys.shown)
+            && !totals.try_add_to_last_total(charge.key, units, second, limit.keys.shown_parts)
         {
             let namer = Namer { handle, with_request, loaded, now };
             add_to_new_total(service, gate, &namer, position, *charge, limit, units);
@@ -63,7 +64,7 @@ pub(in crate::check) fn add_direct_to_totals(
 #[cold]
 fn add_to_new_total(
     service: &Service,
-    gate: &Gate,
+    gate: &MemoryGate,
     namer: &Namer<'_>,
     position: usize,
     charge: Charge,
@@ -72,19 +73,20 @@ fn add_to_new_total(
 ) {
     let Namer { handle, with_request, loaded, now } = *namer;
     let totals = service.state.totals();
-    let mut allowance = gate.allowance;
-    if !has_capacity_everywhere(totals.bytes(), &allowance) {
+    let mut growth_budget = gate.growth_budget;
+    if !has_capacity_everywhere(totals.bytes(), &growth_budget) {
         with_request(position, &mut |request| {
-            allowance.is_for_account = handle.has_recorded_account(request, &loaded.context(now))
+            growth_budget.is_for_account =
+                handle.has_recorded_account(request, &loaded.context(now))
         });
     }
-    totals.count_charge(&charge, units, now, &allowance);
+    totals.post_charge(&charge, units, now, &growth_budget);
 
-    let lacks_name =
-        totals.with_customer(charge.key, |customer| customer.shown != Some(limit.keys.shown));
+    let lacks_name = totals
+        .with_customer(charge.key, |customer| customer.name_mask != Some(limit.keys.shown_parts));
     if lacks_name == Some(true) {
-        namer.name(position, charge.key, limit, &mut |note| {
-            totals.take_note(note, now, &mut allowance)
+        namer.emit_name(position, charge.key, limit, &mut |event| {
+            totals.apply_event(event, now, &mut growth_budget)
         });
     }
 }
@@ -104,10 +106,10 @@ pub(in crate::check) fn complete_totals(
         return;
     }
 
-    if !service.is_in_cluster() && unnamed(item, handle, totals).next().is_some() {
+    if !service.is_in_cluster() && unnamed_charges(item, handle, totals).next().is_some() {
         let now = service.now();
-        name_totals(item, loaded, totals, now, &mut |note| {
-            totals.take_note(note, now, &mut Allowance::default())
+        emit_missing_names(item, loaded, totals, now, &mut |event| {
+            totals.apply_event(event, now, &mut GrowthBudget::default())
         });
     }
 
@@ -116,22 +118,27 @@ pub(in crate::check) fn complete_totals(
             let charges = item.operands().charges;
             let readings = item.requests.outcomes.readings(outcome);
             for (position, (charge, reading)) in charges.iter().zip(readings).enumerate() {
-                if is_beyond_shadow(charge, reading) {
+                if is_shadow_overrun(charge, reading) {
                     let with_request: WithRequest<'_> =
-                        &|position, take| item.with_request(Some(position), take);
+                        &|position, visit| item.with_request(Some(position), visit);
                     let namer = Namer { handle, with_request, loaded, now };
-                    note_beyond_shadow(service.arrears(), &namer, position, charges);
+                    record_shadow_overrun_gap(service.deferred_writes(), &namer, position, charges);
                 }
             }
         }
         Outcome::Decided(Decision { now, .. }) => {
             let with_request: WithRequest<'_> =
-                &|position, take| item.with_request(Some(position), take);
+                &|position, visit| item.with_request(Some(position), visit);
             let charges = item.operands().charges;
             for (position, charge) in charges.iter().enumerate() {
-                if is_blocked_past_use(charge, charges) {
+                if is_blocked_retroactive(charge, charges) {
                     let namer = Namer { handle, with_request, loaded, now };
-                    note_blocked_past_use(service.arrears(), &namer, position, charge);
+                    record_blocked_retroactive_gap(
+                        service.deferred_writes(),
+                        &namer,
+                        position,
+                        charge,
+                    );
                 }
             }
             return;
@@ -140,27 +147,28 @@ pub(in crate::check) fn complete_totals(
         Outcome::Amended(_)
             if !item.skipped_limits().is_empty() && item.log_position().is_none() =>
         {
-            let record = &mut |note: Note<'_>| service.arrears().note(note);
+            let record =
+                &mut |event: TotalsEvent<'_>| service.deferred_writes().enqueue_event(event);
             emit_skipped_gaps(item, loaded, totals, service.now(), record);
         }
         Outcome::Amended(_) => {}
         _ => return,
     }
-    note_unbilled(service.arrears(), item, loaded, scratch);
+    record_unbilled_gaps(service.deferred_writes(), item, loaded, scratch);
 }
 
 /// Whether an allowed check has passed a limit uncharged, because that is in shadow mode.
 #[inline]
-fn is_beyond_shadow(charge: &Charge, reading: &Reading) -> bool {
+fn is_shadow_overrun(charge: &Charge, reading: &Reading) -> bool {
     !reading.fits
         && reading.effect == Effect::Shadow
         && charge.cost > 0
-        && !charge.on.is_afterwards()
+        && !charge.on.is_charged_after_serving()
 }
 
 /// Whether a check brings the cost of an earlier request to a quota that has no window to count it
 /// in.
 #[inline(always)]
-fn is_blocked_past_use(charge: &Charge, charges: &[Charge]) -> bool {
-    is_all_blocked(charge, charges) && charge.on.is_past_use() && charge.cost > 0
+fn is_blocked_retroactive(charge: &Charge, charges: &[Charge]) -> bool {
+    is_all_blocked(charge, charges) && charge.on.is_retroactive() && charge.cost > 0
 }

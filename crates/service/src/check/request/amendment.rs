@@ -12,7 +12,7 @@ use tollkeeper_engine::charge::{Amend, Charge};
 use tollkeeper_engine::quota::Quota;
 use tollkeeper_policy::{Context, Handle, ResolveError, Resolved, Scratch};
 
-use crate::Problem;
+use crate::CheckError;
 
 use super::inputs::Inputs;
 use super::{Operation, Requests};
@@ -34,14 +34,14 @@ impl<'a> Amendment<'a> {
     /// # Errors
     /// It is a refund that would miss the total of its charge.
     #[inline(never)]
-    pub(super) fn narrow(
+    pub(super) fn restrict_to_named_limit(
         &mut self,
         handle: &Handle,
         resolved: Resolved,
         context: &Context<'_>,
         scratch: &mut Scratch,
-    ) -> Result<(), Problem> {
-        let Operation::Amend { amend, limit, windows, is_alone, part, .. } =
+    ) -> Result<(), CheckError> {
+        let Operation::Amend { amend, limit, windows, is_single_limit, part, .. } =
             self.requests.items[self.index].operation
         else {
             return Ok(());
@@ -52,11 +52,11 @@ impl<'a> Amendment<'a> {
             && handle.limits().has_totals()
             && misses_total(amend, named.as_ref(), limits)
         {
-            return Err(Problem::LimitOff);
+            return Err(CheckError::LimitOff);
         }
 
         // For a link of a split chain, only that chain was resolved.
-        let is_for_chain = !is_alone && is_for_split_chain(handle, amend, limit);
+        let is_for_chain = !is_single_limit && is_for_split_chain(handle, amend, limit);
         if let Some(named) = named.filter(|_| !is_for_chain) {
             let first = limits.iter().position(|limit| named.contains(limit)).unwrap_or(0);
             let count = limits[first..].iter().take_while(|limit| named.contains(limit)).count();
@@ -70,7 +70,7 @@ impl<'a> Amendment<'a> {
                     handle.unreached_payer(request, &reached, context, scratch)
                 })
             {
-                return Err(Problem::Resolve(ResolveError::UnknownPayer { limit }));
+                return Err(CheckError::Resolve(ResolveError::UnknownPayer { limit }));
             }
         }
 
@@ -95,7 +95,7 @@ impl<'a> Amendment<'a> {
         while let Some(charge) = self.requests.charges.get(position) {
             let item = self.requests.item(self.index);
             let next = item
-                .with_request(None, |request| handle.link_after(charge, request, context, scratch));
+                .with_request(None, |request| handle.next_link(charge, request, context, scratch));
             if let Some((limit, next)) = next
                 && self.requests.charges[start..].iter().all(|known| known.limit != next.limit)
             {
@@ -133,7 +133,7 @@ impl<'a> Amendment<'a> {
 
     /// Lets an amendment find a fallback by its name, wherever the request's chain ends. The name
     /// of a link of a split chain stands for that chain from there on.
-    pub(super) fn pick_link(&mut self, handle: &Handle, windows: Range<u16>) {
+    pub(super) fn select_chain_limit(&mut self, handle: &Handle, windows: Range<u16>) {
         let Operation::Amend { amend, limit, part, .. } = self.requests.items[self.index].operation
         else {
             return;
@@ -160,7 +160,7 @@ impl<'a> Amendment<'a> {
             && let Some(resolved) = resolved
             && let Some(first) = self.requests.charges[resolved.charges()]
                 .iter()
-                .position(|charge| is_left_out(charge, amend))
+                .position(|charge| is_excluded(charge, amend))
         {
             self.requests.charges.truncate(resolved.charges().start + first);
             if limit.is_none()
@@ -181,14 +181,14 @@ fn is_for_split_chain(handle: &Handle, amend: Amend, named: Option<u16>) -> bool
     amend.is_adjustment() && named.is_some_and(|limit| limit.chain.is_split)
 }
 
-fn is_left_out(charge: &Charge, amend: Amend) -> bool {
-    let is_fallback = charge.on.link().is_some_and(|link| link.rank > 0);
+fn is_excluded(charge: &Charge, amend: Amend) -> bool {
+    let is_fallback = charge.on.chain_position().is_some_and(|position| position.rank > 0);
     let is_divided = amend.is_adjustment() || amend == Amend::AddCost;
     is_fallback && !(is_divided && charge.on.split_chain().is_some())
 }
 
 fn is_refund(amend: Amend) -> bool {
-    matches!(amend, Amend::GiveBack(_) | Amend::Refund { .. })
+    matches!(amend, Amend::Subtract(_) | Amend::Refund { .. })
 }
 
 /// Whether an amendment is a refund that a limit which is off would lose. `active` has the limits
@@ -196,10 +196,10 @@ fn is_refund(amend: Amend) -> bool {
 /// billed, and leaves a gap.
 fn misses_total(amend: Amend, named: Option<&Range<u16>>, active: &[u16]) -> bool {
     match (amend, named) {
-        (Amend::GiveBack(_) | Amend::Refund { .. }, Some(named)) => {
+        (Amend::Subtract(_) | Amend::Refund { .. }, Some(named)) => {
             !active.iter().any(|index| named.contains(index))
         }
-        (Amend::Refund { charged_on, .. }, None) => charged_on.is_some(),
+        (Amend::Refund { charged_second, .. }, None) => charged_second.is_some(),
         _ => false,
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! [items]: crate::ItemView
 
-use tollkeeper_engine::billing::adjustment::Adjusted;
+use tollkeeper_engine::billing::adjustment::LimitAdjustment;
 use tollkeeper_engine::charge::Amend;
 use tollkeeper_engine::decision::Reading;
 use tollkeeper_engine::kinds::CounterStorage;
@@ -20,7 +20,7 @@ const VALUE_BYTES_MAX: usize = 128;
 impl<'a> ItemView<'a> {
     /// What an adjustment has changed on each limit. For a repeat, it is what its first try has
     /// changed.
-    pub fn changes(self, handle: &Handle) -> Option<Vec<(&Limit, Adjusted)>> {
+    pub fn changes(self, handle: &Handle) -> Option<Vec<(&Limit, LimitAdjustment)>> {
         let Operation::Amend { amend, .. } = self.stored().operation else {
             return None;
         };
@@ -28,18 +28,19 @@ impl<'a> ItemView<'a> {
             return None;
         };
         let charges = self.operands().charges;
-        let with_limit = |adjusted: &Adjusted| {
-            let charge = charges.iter().find(|charge| charge.key.short() == adjusted.key)?;
-            Some((handle.limit(charge.limit)?, *adjusted))
+        let with_limit = |limit_adjustment: &LimitAdjustment| {
+            let charge =
+                charges.iter().find(|charge| charge.key.short() == limit_adjustment.key)?;
+            Some((handle.limit(charge.limit)?, *limit_adjustment))
         };
         amend
             .is_adjustment()
-            .then(|| self.requests.outcomes.adjusted(outcome).filter_map(with_limit).collect())
+            .then(|| self.requests.outcomes.adjustments(outcome).filter_map(with_limit).collect())
     }
 
     /// The author of the item that changes counters. `None` for other items, and for a report of a
     /// request's cost.
-    pub(crate) fn author_of(self) -> Option<&'a Author> {
+    pub(crate) fn author(self) -> Option<&'a Author> {
         match self.requests.items.get(self.index)?.operation {
             Operation::Amend { amend: Amend::AddCost, .. } => None,
             Operation::Amend { .. } | Operation::AmendInline(..) => {

@@ -9,7 +9,7 @@ use core::ops::Range;
 use tollkeeper_policy::maxima::SLOTS_MAX;
 use tollkeeper_policy::{Handle, Request, RequestPart, ResolveError, Resolved, SkippedLimit};
 
-use super::StatedRate;
+use super::RequestRate;
 
 /// What the items of one read were asked with.
 #[derive(Default)]
@@ -39,7 +39,7 @@ pub(super) struct StoredPart {
     pub(super) picked: Option<Range<usize>>,
     /// Whether the request was answered already, and is now reported.
     pub(super) is_report: bool,
-    pub(super) rate: Option<StatedRate>,
+    pub(super) rate: Option<RequestRate>,
     pub(super) resolved: Option<Result<Resolved, ResolveError>>,
 }
 
@@ -59,7 +59,7 @@ pub(in crate::check) struct ValueRange {
 }
 
 impl ValueRange {
-    pub(super) fn of(self, text: &[u8]) -> &[u8] {
+    pub(super) fn slice(self, text: &[u8]) -> &[u8] {
         &text[self.start as usize..(self.start + self.bytes) as usize]
     }
 }
@@ -80,17 +80,17 @@ impl Inputs {
     pub(super) fn with_request<R>(
         &self,
         part: &StoredPart,
-        take: impl FnOnce(&Request<'_>) -> R,
+        f: impl FnOnce(&Request<'_>) -> R,
     ) -> R {
         with_values(&self.text, &self.values[part.values.clone()], |values| {
-            take(&Request { values, costs: &self.costs[part.costs.clone()] })
+            f(&Request { values, costs: &self.costs[part.costs.clone()] })
         })
     }
 
     /// As [`Inputs::with_request`], with the limits that the caller has picked.
-    pub(super) fn with_part(&self, part: &StoredPart, take: &mut dyn FnMut(&RequestPart<'_>)) {
+    pub(super) fn with_part(&self, part: &StoredPart, visit: &mut dyn FnMut(&RequestPart<'_>)) {
         let limits = part.picked.clone().map(|range| &self.picked[range]);
-        self.with_request(part, |request| take(&RequestPart { request: *request, limits }));
+        self.with_request(part, |request| visit(&RequestPart { request: *request, limits }));
     }
 
     /// Stores the values of a request. Returns the index of the new part.
@@ -150,27 +150,27 @@ impl Inputs {
 }
 
 /// Most handles have no more slots than this, and get by with a small array.
-const FEW_SLOTS: usize = 4;
+const INLINE_SLOTS: usize = 4;
 
 /// Calls `take` with the values by slot, as the policy expects them.
 #[inline]
 pub(super) fn with_values<R>(
     text: &[u8],
     ranges: &[Option<ValueRange>],
-    take: impl FnOnce(&[Option<&[u8]>]) -> R,
+    f: impl FnOnce(&[Option<&[u8]>]) -> R,
 ) -> R {
-    let value_of = |range: &Option<ValueRange>| range.map(|range| range.of(text));
-    if ranges.len() <= FEW_SLOTS {
-        let mut values = [None; FEW_SLOTS];
+    let value_of = |range: &Option<ValueRange>| range.map(|range| range.slice(text));
+    if ranges.len() <= INLINE_SLOTS {
+        let mut values = [None; INLINE_SLOTS];
         for (value, range) in values.iter_mut().zip(ranges) {
             *value = value_of(range);
         }
-        take(&values[..ranges.len()])
+        f(&values[..ranges.len()])
     } else {
         let mut values = [None; SLOTS_MAX];
         for (value, range) in values.iter_mut().zip(ranges) {
             *value = value_of(range);
         }
-        take(&values[..ranges.len().min(SLOTS_MAX)])
+        f(&values[..ranges.len().min(SLOTS_MAX)])
     }
 }

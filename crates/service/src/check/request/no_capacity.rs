@@ -12,14 +12,14 @@
 //!
 //! [item]: crate::ItemView
 //! [charges]: tollkeeper_engine::charge::Charge
-//! [private counter]: crate::check::LocalAnswers
+//! [private counter]: crate::check::FallbackDecider
 
 use tollkeeper_engine::charge::{Amend, Charge, Effect, LimitId};
 use tollkeeper_engine::decision::{Reading, Verdict};
 use tollkeeper_engine::kinds::CounterStorage;
-use tollkeeper_engine::local::{Admission, Counting, Local};
+use tollkeeper_engine::local::{CountMode, LocalAdmission, LocalFallback};
 use tollkeeper_engine::quota::Quota;
-use tollkeeper_engine::table::Stamp;
+use tollkeeper_engine::table::DecisionClock;
 use tollkeeper_engine::time::{Nanos, Now};
 use tollkeeper_policy::{Handle, WhenUnavailable};
 
@@ -29,11 +29,11 @@ use super::{ItemStage, Operation, Requests, ServiceView};
 
 /// How often an item is performed again unchanged, because all counters that it needs seem to
 /// exist. Another request may have made them just now.
-const REPEATS_MAX: u8 = 2;
+const RETRIES_MAX: u8 = 2;
 
 /// A charge for which the table has no capacity.
 #[derive(Clone, Copy)]
-struct LackingCharge {
+struct UnallocatedCharge {
     /// Its index in [`Requests::charges`].
     charge_index: usize,
     /// Whether its quota would allow its cost.
@@ -42,12 +42,12 @@ struct LackingCharge {
 
 /// Charges of an item that private counters have admitted, because the table has no capacity for
 /// them.
-pub(super) struct PrivateCharges {
+pub(super) struct FallbackCharges {
     pub(super) item: usize,
     /// The reading of each charge, with its position among the item's charges.
     pub(super) readings: Vec<(usize, Reading)>,
     pub(super) delay: Nanos,
-    pub(super) admission: Admission,
+    pub(super) admission: LocalAdmission,
 }
 
 /// An item that the engine has refused for lack of capacity.
@@ -63,9 +63,9 @@ impl<'a> RefusedItem<'a> {
 
     /// Handles the item that was refused because `full_limit` is full, or with `None` the whole
     /// table. Returns true if the item must be performed once more, and false if the refusal
-    /// stands. The repeats end, because each leaves out a charge or uses up one of [`REPEATS_MAX`].
+    /// stands. The repeats end, because each leaves out a charge or uses up one of [`RETRIES_MAX`].
     #[cold]
-    pub(crate) fn go_on_without_capacity(
+    pub(crate) fn retry_without_full_limits(
         &mut self,
         full_limit: Option<LimitId>,
         view: ServiceView<'_>,
@@ -75,54 +75,56 @@ impl<'a> RefusedItem<'a> {
         let range = self.requests.items[self.index].charges.clone();
         let charges = &self.requests.charges[range.clone()];
         let table_charges = service.state.plain_charges(charges, view.pinned, now);
-        let mut lacking = self.lacking_capacity(&table_charges, full_limit, view, now);
-        if lacking.is_empty() {
+        let mut unallocated = self.unallocated_charges(&table_charges, full_limit, view, now);
+        if unallocated.is_empty() {
             let item = &mut self.requests.items[self.index];
-            if item.repeats >= REPEATS_MAX {
+            if item.capacity_retries >= RETRIES_MAX {
                 return false;
             }
-            item.repeats += 1;
+            item.capacity_retries += 1;
             item.stage = ItemStage::New;
             return true;
         }
 
-        for charge in &lacking {
-            service.refused_keys.note(self.requests.charges[charge.charge_index].limit, now.time);
+        for charge in &unallocated {
+            service.refused_keys.record(self.requests.charges[charge.charge_index].limit, now.time);
         }
 
         // Without one link of a payment, another would pay in its place.
-        if lacking.iter().any(|charge| self.requests.charges[charge.charge_index].is_payment()) {
+        if unallocated.iter().any(|charge| self.requests.charges[charge.charge_index].is_payment())
+        {
             return false;
         }
 
         let Some(handle) = self.requests.item(self.index).handle(view.loaded) else { return false };
-        let lacks =
-            |position| lacking.iter().any(|charge| charge.charge_index == range.start + position);
+        let is_unallocated = |position| {
+            unallocated.iter().any(|charge| charge.charge_index == range.start + position)
+        };
         let has_other_limits = view
             .pinned
-            .needing_capacity(&self.requests.charges[range.clone()], now)
-            .any(|(position, charge)| !lacks(position) && !is_unlimited(charge));
+            .charges_needing_capacity(&self.requests.charges[range.clone()], now)
+            .any(|(position, charge)| !is_unallocated(position) && !is_unlimited(charge));
 
         match self.requests.items[self.index].operation {
             Operation::Amend { amend: Amend::AddCost, .. } if has_other_limits => {
                 // The verdict does not matter, because a report is never denied.
-                self.admit_privately(&lacking, view, now, service);
+                self.admit_locally(&unallocated, view, now, service);
                 // From the back, so that the indexes of the remaining charges stay valid.
-                while let Some(LackingCharge { charge_index, .. }) = lacking.pop() {
+                while let Some(UnallocatedCharge { charge_index, .. }) = unallocated.pop() {
                     let charges = &mut self.requests.items[self.index].charges;
                     self.requests.charges[charge_index..charges.end].rotate_left(1);
                     charges.end -= 1;
                 }
             }
             Operation::Check { .. } | Operation::CheckOne { .. } => {
-                if self.refusal_stands(handle, &lacking, has_other_limits) {
+                if self.must_refuse(handle, &unallocated, has_other_limits) {
                     return false;
                 }
-                if self.admit_privately(&lacking, view, now, service) == Verdict::Deny {
+                if self.admit_locally(&unallocated, view, now, service) == Verdict::Deny {
                     return false;
                 }
 
-                for LackingCharge { charge_index, fits } in lacking {
+                for UnallocatedCharge { charge_index, fits } in unallocated {
                     let quota = &mut self.requests.charges[charge_index].quota;
                     // A cost that would not fit even a new counter is still denied.
                     let kind = quota.kind();
@@ -137,18 +139,18 @@ impl<'a> RefusedItem<'a> {
     }
 
     /// Whether a check must not go on without its `lacking` charges.
-    fn refusal_stands(
+    fn must_refuse(
         &self,
         handle: &Handle,
-        lacking: &[LackingCharge],
+        unallocated: &[UnallocatedCharge],
         has_other_limits: bool,
     ) -> bool {
-        if lacking.iter().any(|charge| self.denies_when_full(handle, charge.charge_index)) {
+        if unallocated.iter().any(|charge| self.denies_when_full(handle, charge.charge_index)) {
             return true;
         }
 
         // If no limit is left to decide, the answer must say that it is not exact.
-        let is_undecided = lacking.iter().all(|charge| {
+        let is_undecided = unallocated.iter().all(|charge| {
             charge.fits && self.requests.charges[charge.charge_index].effect == Effect::Enforce
         });
         is_undecided && !has_other_limits
@@ -168,41 +170,42 @@ impl<'a> RefusedItem<'a> {
     }
 
     /// Whether a private counter can decide for this charge, and its limit says `local`.
-    fn counts_privately(&self, charge_index: usize, view: ServiceView<'_>) -> bool {
+    fn uses_fallback_counter(&self, charge_index: usize, view: ServiceView<'_>) -> bool {
         let item = self.requests.item(self.index);
         let charge = &self.requests.charges[charge_index];
-        Local::can_count(&charge.quota)
+        LocalFallback::can_count(&charge.quota)
             && item.when_unavailable(view.loaded, charge) == WhenUnavailable::Local
     }
 
     /// Counts in private counters each `lacking` charge whose limit says `local`. The verdict is
     /// that of these counters alone, so it is `Allow` if none was asked.
-    fn admit_privately(
+    fn admit_locally(
         &mut self,
-        lacking: &[LackingCharge],
+        unallocated: &[UnallocatedCharge],
         view: ServiceView<'_>,
         now: Now,
         service: &Service,
     ) -> Verdict {
-        let mut indexes: Vec<usize> = lacking.iter().map(|charge| charge.charge_index).collect();
-        indexes.retain(|charge_index| self.counts_privately(*charge_index, view));
+        let mut indexes: Vec<usize> =
+            unallocated.iter().map(|charge| charge.charge_index).collect();
+        indexes.retain(|charge_index| self.uses_fallback_counter(*charge_index, view));
 
         let item = &self.requests.items[self.index];
         let is_reservation = item.step.is_some();
         if indexes.is_empty() || is_reservation {
             return Verdict::Allow;
         }
-        if lacking.iter().any(|charge| !charge.fits) {
+        if unallocated.iter().any(|charge| !charge.fits) {
             // The caller deals with a cost that exceeds its quota.
             return Verdict::Allow;
         }
 
         let is_report = matches!(item.operation, Operation::Amend { .. });
-        let counting = if is_report { Counting::Report } else { Counting::Check };
+        let count_mode = if is_report { CountMode::Report } else { CountMode::Check };
         let charges: Vec<Charge> =
             indexes.iter().map(|charge_index| self.requests.charges[*charge_index]).collect();
         let Some(private) =
-            service.local_answers().admit_without_capacity(&charges, counting, view, now)
+            service.local_fallback().admit_without_capacity(&charges, count_mode, view, now)
         else {
             return Verdict::Deny;
         };
@@ -212,7 +215,7 @@ impl<'a> RefusedItem<'a> {
             .map(|charge_index| charge_index - item.charges.start)
             .zip(private.readings)
             .collect();
-        self.requests.private.push(PrivateCharges {
+        self.requests.fallback_charges.push(FallbackCharges {
             item: self.index,
             readings,
             delay: private.decision.delay,
@@ -223,18 +226,18 @@ impl<'a> RefusedItem<'a> {
 
     /// The charges of the item whose counters do not exist. If all exist, it returns the charges
     /// that may still have needed capacity: those on an unused counter, or for a new permit.
-    fn lacking_capacity(
+    fn unallocated_charges(
         &self,
         table_charges: &[Charge],
         full_limit: Option<LimitId>,
         view: ServiceView<'_>,
         now: Now,
-    ) -> Vec<LackingCharge> {
+    ) -> Vec<UnallocatedCharge> {
         let mut absent = Vec::new();
         let mut suspected = Vec::new();
         let mut readings = Vec::new();
         let range = self.requests.items[self.index].charges.clone();
-        for (position, &charge) in view.pinned.needing_capacity(table_charges, now) {
+        for (position, &charge) in view.pinned.charges_needing_capacity(table_charges, now) {
             let charge_index = range.start + position;
             let storage = charge.quota.storage();
             if storage == CounterStorage::None
@@ -243,16 +246,16 @@ impl<'a> RefusedItem<'a> {
                 continue;
             }
 
-            let peeked = view.pinned.peek(&[charge], &mut Stamp::at(now), &mut readings);
+            let peeked = view.pinned.peek(&[charge], &mut DecisionClock::at(now), &mut readings);
             let Some(reading) = peeked.ok().and(readings.first()) else { continue };
             if !view.pinned.has_counter(&charge) {
-                absent.push(LackingCharge { charge_index, fits: reading.fits });
+                absent.push(UnallocatedCharge { charge_index, fits: reading.fits });
             } else if reading.fill.is_fresh() {
                 // The counter is unused, so a cluster's leader may have removed it already.
-                suspected.push(LackingCharge { charge_index, fits: reading.fits });
+                suspected.push(UnallocatedCharge { charge_index, fits: reading.fits });
             } else if storage == CounterStorage::Permits && reading.fits {
                 // Each permit takes capacity too.
-                suspected.push(LackingCharge { charge_index, fits: true });
+                suspected.push(UnallocatedCharge { charge_index, fits: true });
             }
         }
         if absent.is_empty() { suspected } else { absent }

@@ -1,10 +1,10 @@
 //! The options that a frontend sets on an [item](crate::ItemView) after it has added it.
 
 use tollkeeper_engine::charge::Amend;
+use tollkeeper_engine::delay::MaxDelay;
 use tollkeeper_engine::time::{Nanos, Timestamp};
-use tollkeeper_engine::turn::MaxDelay;
 
-use super::{Attempt, ItemMut, Operation, StatedRate};
+use super::{Attempt, ItemMut, Operation, RequestRate};
 
 impl ItemMut<'_> {
     /// Sets the time from which the client no longer waits for the item. The item is not performed
@@ -26,22 +26,22 @@ impl ItemMut<'_> {
     /// item must not be resolved yet. A reservation is never delayed.
     pub fn set_max_delay(self, max_delay: Nanos) {
         if let Some(item) = self.requests.items.get_mut(self.index) {
-            item.max_delay = MaxDelay::of(max_delay);
+            item.max_delay = MaxDelay::new(max_delay);
         }
     }
 
     /// Ties the permit of a check to the client's connection. When the connection closes, the
-    /// frontend performs [`after_close`](tollkeeper_engine::group::Command::after_close) for it.
-    pub fn tie(self) {
+    /// frontend performs [`release_on_close`](tollkeeper_engine::group::Command::release_on_close) for it.
+    pub fn tie_to_connection(self) {
         if let Some(item) = self.requests.items.get_mut(self.index) {
-            item.is_tied = true;
+            item.is_tied_to_connection = true;
         }
     }
 
     /// Lets a check be answered from memory although it has an id. The id is not remembered then.
-    pub fn may_forget_id(self) {
+    pub fn set_id_optional(self) {
         if let Some(item) = self.requests.items.get_mut(self.index) {
-            item.may_forget_id = true;
+            item.is_id_optional = true;
         }
     }
 
@@ -62,15 +62,17 @@ impl ItemMut<'_> {
 
     /// Lets an adjustment concern only the link that it names, and not the rest of its split chain.
     /// The item must not be resolved yet.
-    pub fn set_only(self) {
-        if let Operation::Amend { is_alone, .. } = &mut self.requests.items[self.index].operation {
-            *is_alone = true;
+    pub fn set_single_limit(self) {
+        if let Operation::Amend { is_single_limit, .. } =
+            &mut self.requests.items[self.index].operation
+        {
+            *is_single_limit = true;
         }
     }
 
     /// Sets the rate of one part of a check or an amendment. An amendment has only part 0. The item
     /// must not be resolved yet.
-    pub fn set_rate(self, part: usize, rate: StatedRate) {
+    pub fn set_rate(self, part: usize, rate: RequestRate) {
         let parts = match self.requests.items.get(self.index).map(|item| &item.operation) {
             Some(Operation::Check { parts, .. }) => parts.clone(),
             Some(Operation::Amend { part, .. }) => *part..part + 1,

@@ -3,23 +3,23 @@
 //!
 //! [items]: crate::ItemView
 
+use tollkeeper_engine::batch::{self, AppliedBatch, SubmitError};
 use tollkeeper_engine::charge::Amend;
-use tollkeeper_engine::decision::{Decision, Reading, Verdict, binding};
-use tollkeeper_engine::group::{self, AppliedGroup, Undecided};
-use tollkeeper_engine::local::Admission;
+use tollkeeper_engine::decision::{Decision, Reading, Verdict, binding_index};
+use tollkeeper_engine::local::LocalAdmission;
 use tollkeeper_engine::quota::QuotaError;
 use tollkeeper_engine::reservation::Receipt;
 use tollkeeper_engine::time::{Nanos, Now};
-use tollkeeper_policy::{Rendered, Requester, RuleEffect, WhenUnavailable};
+use tollkeeper_policy::{RenderedReply, Requester, RuleEffect, WhenUnavailable};
 
 use crate::operator::change_queue::NotSaved;
-use crate::{LoadedPolicy, Problem};
+use crate::{CheckError, LoadedPolicy};
 
-use super::{Item, ItemStage, ItemView, LoggedGroup, Operation, Requests};
+use super::{AppliedBatchRange, Item, ItemStage, ItemView, Operation, Requests};
 
 /// How often an item may wait for shareholders. It usually waits once for each of its counters at
 /// most.
-const WAITS_MAX: u8 = 100;
+const SHARE_WAITS_MAX: u8 = 100;
 
 /// The outcome of an item.
 #[derive(Clone, Copy, Debug)]
@@ -34,13 +34,13 @@ pub enum ItemOutcome<'a> {
         limits: &'a [u16],
     },
     /// No decision was possible, and `when_unavailable` lets the request pass.
-    FailedOpen(Problem),
+    FailedOpen(CheckError),
     /// No decision was possible, or the request does not fit the policy. It is denied.
-    Failed(Problem),
+    Failed(CheckError),
     /// This many counters were amended. The readings show them afterwards. If the request was a
     /// repeated one, nothing was amended now, and there are no readings.
     Amended(usize, &'a [Reading]),
-    /// What came of a [`Requests::follow_up`].
+    /// What came of a [`Requests::update_reservation`].
     Reservation(&'a Receipt),
     /// A permit was released. It had this many units.
     Released(u64),
@@ -49,7 +49,7 @@ pub enum ItemOutcome<'a> {
     /// The client asked for a lease outside the allowed range.
     BadLease(QuotaError),
     /// A session with this number was opened.
-    Opened(u64),
+    SessionOpened(u64),
     /// Not decided yet.
     Pending,
 }
@@ -84,32 +84,32 @@ pub struct LogPosition {
 impl<'a> ItemView<'a> {
     /// If this node has decided the item by itself: why there was no exact decision.
     #[inline]
-    pub fn local_problem(self) -> Option<Problem> {
+    pub fn fallback_cause(self) -> Option<CheckError> {
         let item = self.requests.items.get(self.index)?;
-        item.local.filter(|_| matches!(item.stage, ItemStage::Counted(_)))
+        item.fallback_cause.filter(|_| matches!(item.stage, ItemStage::Counted(_)))
     }
 
-    /// As [`ItemView::local_problem`], but only if the node has allowed the item. Frontends mark
+    /// As [`ItemView::fallback_cause`], but only if the node has allowed the item. Frontends mark
     /// that as they mark the item that failed open.
     #[inline]
-    pub fn local_allow(self) -> Option<Problem> {
-        let problem = self.local_problem()?;
+    pub fn fallback_allow_cause(self) -> Option<CheckError> {
+        let error = self.fallback_cause()?;
         let ItemOutcome::Decided { decision, .. } = self.outcome() else { return None };
-        (decision.verdict == Verdict::Allow).then_some(problem)
+        (decision.verdict == Verdict::Allow).then_some(error)
     }
 
     /// Whether a check was allowed from this node's memory, before the cluster's log had it.
-    pub fn is_from_memory(self) -> bool {
-        self.requests.items.get(self.index).is_some_and(|item| item.is_from_memory)
+    pub fn is_from_share(self) -> bool {
+        self.requests.items.get(self.index).is_some_and(|item| item.is_from_share)
     }
 
     /// Whether the item was done before, and so was not charged again.
     #[inline]
-    pub fn is_repeated(self) -> bool {
+    pub fn is_replay(self) -> bool {
         let ItemStage::Counted(outcome) = self.stored().stage else {
             return false;
         };
-        matches!(self.requests.outcomes.list[outcome], group::Outcome::Repeated(_))
+        matches!(self.requests.outcomes.list[outcome], batch::Outcome::Replayed(_))
     }
 
     /// Where the cluster's log decided the item. `None` if the log did not decide it.
@@ -118,10 +118,10 @@ impl<'a> ItemView<'a> {
         let ItemStage::Counted(outcome) = self.requests.items.get(self.index)?.stage else {
             return None;
         };
-        let groups = &self.requests.submission.logged;
-        let logged = groups.iter().find(|logged| logged.outcomes.contains(&outcome))?;
-        let position = logged.begin.position + (outcome - logged.outcomes.start) as u32;
-        Some(LogPosition { position, ..logged.begin })
+        let batches = &self.requests.submission.applied;
+        let logged = batches.iter().find(|logged| logged.outcomes.contains(&outcome))?;
+        let position = logged.start.position + (outcome - logged.outcomes.start) as u32;
+        Some(LogPosition { position, ..logged.start })
     }
 
     /// The outcome of the item.
@@ -137,7 +137,7 @@ impl<'a> ItemView<'a> {
 
         let readings = self.requests.outcomes.readings(outcome);
         match self.requests.outcomes.list.get(outcome) {
-            Some(group::Outcome::Repeated(_))
+            Some(batch::Outcome::Replayed(_))
                 if matches!(
                     item.operation,
                     Operation::Amend { .. } | Operation::AmendInline(..)
@@ -145,30 +145,30 @@ impl<'a> ItemView<'a> {
             {
                 ItemOutcome::Amended(item.charges.len(), readings)
             }
-            Some(group::Outcome::Decided(decision) | group::Outcome::Repeated(decision)) => {
+            Some(batch::Outcome::Decided(decision) | batch::Outcome::Replayed(decision)) => {
                 ItemOutcome::Decided {
                     decision,
                     readings,
-                    limits: self.requests.limits_of(item, readings),
+                    limits: self.requests.item_limits(item, readings),
                 }
             }
-            Some(group::Outcome::Amended(counters)) => ItemOutcome::Amended(*counters, readings),
-            Some(group::Outcome::FollowedUp) => {
+            Some(batch::Outcome::Amended(counters)) => ItemOutcome::Amended(*counters, readings),
+            Some(batch::Outcome::ReservationUpdated) => {
                 self.receipt().map_or(ItemOutcome::Pending, ItemOutcome::Reservation)
             }
-            Some(group::Outcome::Released(units)) => ItemOutcome::Released(*units),
-            Some(group::Outcome::Renewed(lease)) => ItemOutcome::Renewed(*lease),
-            Some(group::Outcome::BadLease(error)) => ItemOutcome::BadLease(*error),
-            Some(group::Outcome::Opened(name)) => ItemOutcome::Opened(*name),
-            Some(group::Outcome::Refused(refusal)) => {
-                ItemOutcome::Failed(Problem::Refused(*refusal))
+            Some(batch::Outcome::Released(units)) => ItemOutcome::Released(*units),
+            Some(batch::Outcome::Renewed(lease)) => ItemOutcome::Renewed(*lease),
+            Some(batch::Outcome::BadLease(error)) => ItemOutcome::BadLease(*error),
+            Some(batch::Outcome::SessionOpened(name)) => ItemOutcome::SessionOpened(*name),
+            Some(batch::Outcome::Refused(refusal)) => {
+                ItemOutcome::Failed(CheckError::Refused(*refusal))
             }
-            Some(group::Outcome::BadId(error)) => ItemOutcome::Failed(Problem::BadId(*error)),
+            Some(batch::Outcome::BadId(error)) => ItemOutcome::Failed(CheckError::BadId(*error)),
             Some(
-                group::Outcome::Called(_)
-                | group::Outcome::Waiting(_)
-                | group::Outcome::Accepted
-                | group::Outcome::Ignored,
+                batch::Outcome::StoreApplied(_)
+                | batch::Outcome::AwaitingFlush(_)
+                | batch::Outcome::Accepted
+                | batch::Outcome::Ignored,
             )
             | None => ItemOutcome::Pending,
         }
@@ -214,7 +214,7 @@ impl<'a> ItemView<'a> {
 
     /// Writes the answer to a check as an HTTP status, headers and body. Returns `None` if the item
     /// is no check of a handle, or is not decided.
-    pub fn render(self, loaded: &LoadedPolicy, out: &mut Rendered) -> Option<()> {
+    pub fn render(self, loaded: &LoadedPolicy, out: &mut RenderedReply) -> Option<()> {
         let handle = self.handle(loaded)?;
         match self.outcome() {
             ItemOutcome::Decided { decision, readings, limits } => {
@@ -225,8 +225,10 @@ impl<'a> ItemView<'a> {
                 });
             }
             ItemOutcome::FailedOpen(_) => handle.render_unavailable(WhenUnavailable::Allow, out),
-            ItemOutcome::Failed(Problem::Resolve(_)) => {
-                self.with_lacking(|request| handle.render_misfit(request, &loaded.identities, out));
+            ItemOutcome::Failed(CheckError::Resolve(_)) => {
+                self.with_unusable_request(|request| {
+                    handle.render_bad_request(request, &loaded.identities, out)
+                });
             }
             ItemOutcome::Failed(_) => handle.render_unavailable(WhenUnavailable::Deny, out),
             _ => return None,
@@ -246,41 +248,42 @@ impl<'a> ItemView<'a> {
 
 impl Requests {
     /// Records the outcomes of the group that was submitted last.
-    pub(crate) fn record_performed(&mut self, performed: Result<AppliedGroup, Undecided>) {
+    pub(crate) fn record_applied(&mut self, result: Result<AppliedBatch, SubmitError>) {
         let from = self.outcomes.list.len();
-        let performed = performed.map(|AppliedGroup { outcomes, index, position }| {
+        let result = result.map(|AppliedBatch { outcomes, index, position }| {
             let range = from..from + outcomes.list.len();
             let now = outcomes.now;
             self.outcomes.append(outcomes);
-            let begin = LogPosition { index, position, now };
-            self.submission.logged.push(LoggedGroup { outcomes: range.clone(), begin });
+            let start = LogPosition { index, position, now };
+            self.submission.applied.push(AppliedBatchRange { outcomes: range.clone(), start });
             range
         });
 
-        let missed_deadline = matches!(performed, Err(Undecided::Late)).then(|| {
+        let missed_deadline = matches!(result, Err(SubmitError::DeadlineExceeded)).then(|| {
             let submitted =
                 self.items.iter().filter(|item| matches!(item.stage, ItemStage::Submitted(_)));
             submitted.filter_map(|item| item.deadline).min()
         });
 
         for item in &mut self.items {
-            let undecided = |cause| ItemStage::Rejected(Problem::Undecided(cause));
-            item.stage = match (item.stage, &performed) {
+            let undecided = |cause| ItemStage::Rejected(CheckError::Undecided(cause));
+            item.stage = match (item.stage, &result) {
                 (ItemStage::Submitted(number), Ok(range)) if range.contains(&(from + number)) => {
                     match self.outcomes.list[from + number] {
-                        group::Outcome::Waiting(_) if item.waits == WAITS_MAX => {
-                            undecided(Undecided::Overloaded)
+                        batch::Outcome::AwaitingFlush(_) if item.share_waits == SHARE_WAITS_MAX => {
+                            undecided(SubmitError::Overloaded)
                         }
-                        group::Outcome::Waiting(recall) => {
+                        batch::Outcome::AwaitingFlush(flush_wait) => {
                             self.submission.has_more = true;
-                            self.submission.recall = Some(recall.and(self.submission.recall));
-                            item.waits += 1;
+                            self.submission.flush_wait =
+                                Some(flush_wait.merge(self.submission.flush_wait));
+                            item.share_waits += 1;
                             ItemStage::New
                         }
-                        _ => ItemStage::Performed(from + number),
+                        _ => ItemStage::Applied(from + number),
                     }
                 }
-                (ItemStage::Submitted(_), Ok(_)) => undecided(Undecided::Unknown),
+                (ItemStage::Submitted(_), Ok(_)) => undecided(SubmitError::UnknownOutcome),
                 // The group was not performed, and this item has more time.
                 (ItemStage::Submitted(_), _)
                     if missed_deadline.is_some_and(|at| at != item.deadline) =>
@@ -297,13 +300,22 @@ impl Requests {
 
     /// Completes the outcome of an item, if it is a check that was free for some limit.
     #[inline]
-    pub(crate) fn show_free(&mut self, loaded: &LoadedPolicy, index: usize, outcome: usize) {
+    pub(crate) fn add_free_readings(
+        &mut self,
+        loaded: &LoadedPolicy,
+        index: usize,
+        outcome: usize,
+    ) {
         if let Operation::Check { resolved: Some(resolved), .. } = &self.items[index].operation
-            && resolved.has_free
+            && resolved.has_zero_cost
             && let Some(handle) = self.item(index).handle(loaded)
-            && let Some((decision, readings)) = self.outcomes.decided_mut(outcome)
+            && let Some((decision, readings)) = self.outcomes.decision_mut(outcome)
         {
-            handle.limits().show_free(&self.limits[resolved.limits()], decision, readings);
+            handle.limits().mark_zero_cost_allowed(
+                &self.limits[resolved.limits()],
+                decision,
+                readings,
+            );
         }
     }
 
@@ -313,12 +325,12 @@ impl Requests {
             if let Operation::Amend { amend: Amend::Set(_), .. }
             | Operation::AmendInline(Amend::Set(_), _) = item.operation
             {
-                item.stage = ItemStage::Failed(Problem::NotSaved(not_saved));
+                item.stage = ItemStage::Failed(CheckError::NotSaved(not_saved));
             }
         }
     }
 
-    fn limits_of<'a>(&'a self, item: &'a Item, readings: &[Reading]) -> &'a [u16] {
+    fn item_limits<'a>(&'a self, item: &'a Item, readings: &[Reading]) -> &'a [u16] {
         match &item.operation {
             Operation::CheckOne { limit, .. } => core::slice::from_ref(limit),
             Operation::Check { resolved: Some(resolved), .. } if !readings.is_empty() => {
@@ -330,33 +342,38 @@ impl Requests {
 
     /// Whether private counters have admitted charges of an item.
     #[inline]
-    pub(crate) fn has_private(&self, index: usize) -> bool {
-        self.private.iter().any(|private| private.item == index)
+    pub(crate) fn has_fallback_charges(&self, index: usize) -> bool {
+        self.fallback_charges.iter().any(|fallback_charges| fallback_charges.item == index)
     }
 
     /// Puts the readings of private counters into an item's outcome, unless that is a denial.
     /// Returns false only for a denial: an outcome without a decision, such as a report's, passes.
-    pub(crate) fn show_private(&mut self, index: usize, outcome: usize) -> bool {
-        let Some((decision, readings)) = self.outcomes.decided_mut(outcome) else { return true };
+    pub(crate) fn merge_fallback_readings(&mut self, index: usize, outcome: usize) -> bool {
+        let Some((decision, readings)) = self.outcomes.decision_mut(outcome) else { return true };
         if decision.verdict == Verdict::Deny {
             return false;
         }
 
-        for private in self.private.iter().filter(|private| private.item == index) {
-            for (position, reading) in &private.readings {
+        for fallback_charges in
+            self.fallback_charges.iter().filter(|fallback_charges| fallback_charges.item == index)
+        {
+            for (position, reading) in &fallback_charges.readings {
                 if let Some(shown) = readings.get_mut(*position) {
                     *shown = *reading;
                 }
             }
-            decision.delay = decision.delay.max(private.delay);
+            decision.delay = decision.delay.max(fallback_charges.delay);
         }
-        decision.binding = binding(Verdict::Allow, readings);
+        decision.binding = binding_index(Verdict::Allow, readings);
         true
     }
 
     /// Takes what private counters have admitted for an item.
-    pub(crate) fn take_private(&mut self, index: usize) -> impl Iterator<Item = Admission> {
-        self.private
+    pub(crate) fn drain_fallback_admissions(
+        &mut self,
+        index: usize,
+    ) -> impl Iterator<Item = LocalAdmission> {
+        self.fallback_charges
             .extract_if(.., move |private| private.item == index)
             .map(|private| private.admission)
     }

@@ -3,13 +3,13 @@
 //! Suppose that a check was resolved under a quota of 100, and a policy with 50 comes into force
 //! before the log performs it. The [item](crate::ItemView) is then resolved again, from its stored
 //! values. Those are stored by position, so this works only if the item's [`Handle`] has kept its
-//! [layout](Handle::layout). Otherwise the client gets [`Problem::StaleHandle`].
+//! [layout](Handle::layout). Otherwise the client gets [`CheckError::StaleHandle`].
 
 use tollkeeper_engine::charge::Charge;
 use tollkeeper_engine::time::Now;
 use tollkeeper_policy::{Handle, Scratch};
 
-use crate::{LoadedPolicy, Problem};
+use crate::{CheckError, LoadedPolicy};
 
 use super::{Item, ItemStage, Operation, Requests, ServiceView};
 
@@ -19,13 +19,17 @@ fn is_final(requests: &Requests, index: usize) -> bool {
     requests.has_charged()
         && matches!(
             requests.items[index].stage,
-            ItemStage::Performed(_) | ItemStage::Counted(_) | ItemStage::Rejected(_)
+            ItemStage::Applied(_) | ItemStage::Counted(_) | ItemStage::Rejected(_)
         )
 }
 
 /// Whether the items can go on under the policy `after`. Final answers name their limits by
 /// position, so their handles must keep their layout.
-pub(crate) fn may_change(requests: &Requests, before: &LoadedPolicy, after: &LoadedPolicy) -> bool {
+pub(crate) fn can_switch_policy(
+    requests: &Requests,
+    before: &LoadedPolicy,
+    after: &LoadedPolicy,
+) -> bool {
     // An item that is counted has had its answer.
     let is_unanswered =
         |index: &usize| !matches!(requests.items[*index].stage, ItemStage::Counted(_));
@@ -46,7 +50,7 @@ pub(crate) fn reject_submitted(requests: &mut Requests, loaded: &LoadedPolicy) {
             && let Some(handle) = requests.item(index).handle(loaded)
         {
             requests.items[index].stage =
-                ItemStage::Rejected(Problem::StaleHandle(handle.number()));
+                ItemStage::Rejected(CheckError::StaleHandle(handle.number()));
         }
     }
 }
@@ -65,7 +69,7 @@ pub(crate) fn resolve_again(
     requests.cancel_probe();
     if !requests.has_charged() {
         requests.outcomes.clear();
-        requests.private.clear();
+        requests.fallback_charges.clear();
         requests.changes.before.clear();
     }
 
@@ -78,12 +82,12 @@ pub(crate) fn resolve_again(
         let handle = requests.item(index).handle(before).map(Handle::number);
         match handle.filter(|number| layout(before, *number) != layout(view.loaded, *number)) {
             Some(number) => {
-                requests.items[index].stage = ItemStage::Rejected(Problem::StaleHandle(number));
+                requests.items[index].stage = ItemStage::Rejected(CheckError::StaleHandle(number));
             }
             // A follow-up does not depend on the policy, so its rejection stands.
             None if matches!(
                 requests.items[index],
-                Item { operation: Operation::FollowUp, stage: ItemStage::Rejected(_), .. }
+                Item { operation: Operation::UpdateReservation, stage: ItemStage::Rejected(_), .. }
             ) => {}
             None if resolve_one_again(requests, index, before, view.loaded) => {}
             None => {
@@ -114,13 +118,13 @@ fn resolve_one_again(
     let new = single_limit_of(loaded).filter(|_| !loaded.is_overridden(*number));
     item.stage = match (single_limit_of(before), new) {
         (Some(old), Some(new)) if old.slot == new.slot => {
-            let key = new.key(value.of(&requests.inputs.text));
+            let key = new.key(value.slice(&requests.inputs.text));
             *limit = new.limit_index;
             requests.charges[item.charges.start] = Charge::new(key, new.quota, new.cost, new.limit);
             ItemStage::New
         }
         // The check now needs values that were not stored.
-        _ => ItemStage::Rejected(Problem::StaleHandle(*number)),
+        _ => ItemStage::Rejected(CheckError::StaleHandle(*number)),
     };
     true
 }

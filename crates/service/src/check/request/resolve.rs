@@ -7,16 +7,16 @@
 use core::ops::Range;
 
 use tollkeeper_engine::chain;
+use tollkeeper_engine::delay::MaxDelay;
 use tollkeeper_engine::table::Pinned;
 use tollkeeper_engine::time::Now;
-use tollkeeper_engine::turn::MaxDelay;
 use tollkeeper_policy::{Context, Handle, Price, Request, ResolveError, Resolved, Scratch};
 
-use crate::{LoadedPolicy, Problem};
+use crate::{CheckError, LoadedPolicy};
 
 use super::amendment::Amendment;
 use super::inputs::{Inputs, with_values};
-use super::stated_rate::agree_on_quotas;
+use super::request_rate::unify_quotas;
 use super::{ItemStage, Operation, Requests};
 
 /// The policy and the table by which a batch of requests is resolved and decided. A change of the
@@ -40,7 +40,7 @@ impl Requests {
         view: ServiceView<'_>,
         scratch: &mut Scratch,
         now: impl FnOnce() -> Now,
-    ) -> Result<(), Problem> {
+    ) -> Result<(), CheckError> {
         let Some(item) = self.items.get(index) else { return Ok(()) };
         let (parts, limit) = match item.operation {
             Operation::Check { ref parts, .. } => (parts.clone(), None),
@@ -54,22 +54,22 @@ impl Requests {
         let handle = number.and_then(|number| view.loaded.policy.handle(number));
         let Some(handle) = handle else {
             // The frontend looked the handle up in this policy, or in one with the same layout.
-            let problem = Problem::StaleHandle(number.unwrap_or_default());
-            self.items[index].stage = ItemStage::Rejected(problem);
-            return Err(problem);
+            let error = CheckError::StaleHandle(number.unwrap_or_default());
+            self.items[index].stage = ItemStage::Rejected(error);
+            return Err(error);
         };
 
         let calendar_time = self.calendar_time_for(handle, view.loaded, now);
         let from = self.charges.len();
         if let Some(limit) = limit.filter(|_| handle.limits().has_chains()) {
-            Amendment::new(self, index).pick_link(handle, limit);
+            Amendment::new(self, index).select_chain_limit(handle, limit);
         }
         let mut resolved =
             self.resolve_parts(handle, parts.clone(), view.loaded, calendar_time, scratch);
         if handle.limits().has_chains() {
             resolved = resolved.and_then(|found| Amendment::new(self, index).drop_fallbacks(found));
         }
-        let resolved = resolved.map_err(Problem::Resolve);
+        let resolved = resolved.map_err(CheckError::Resolve);
 
         let mut item = &mut self.items[index];
         item.charges = from..self.charges.len();
@@ -84,24 +84,28 @@ impl Requests {
             && let Ok(Some(found)) = &resolved
         {
             let limits = &self.limits[found.limits()];
-            handle.limits().let_wait(item.max_delay.span(), &mut self.charges[from..], limits);
+            handle.limits().apply_delays(
+                item.max_delay.duration(),
+                &mut self.charges[from..],
+                limits,
+            );
         }
 
         match (&mut item.operation, resolved) {
             (Operation::Check { resolved, .. }, Ok(found)) => *resolved = found,
             (Operation::Amend { .. }, Ok(Some(found))) => {
                 let context = view.loaded.context(calendar_time);
-                if let Err(problem) =
-                    Amendment::new(self, index).narrow(handle, found, &context, scratch)
+                if let Err(error) = Amendment::new(self, index)
+                    .restrict_to_named_limit(handle, found, &context, scratch)
                 {
-                    self.items[index].stage = ItemStage::Rejected(problem);
-                    return Err(problem);
+                    self.items[index].stage = ItemStage::Rejected(error);
+                    return Err(error);
                 }
             }
             (_, Ok(_)) => {}
-            (_, Err(problem)) => {
-                item.stage = ItemStage::Rejected(problem);
-                return Err(problem);
+            (_, Err(error)) => {
+                item.stage = ItemStage::Rejected(error);
+                return Err(error);
             }
         }
         Ok(())
@@ -187,10 +191,10 @@ impl Requests {
             .join(self.inputs.parts[parts].iter().filter_map(|part| part.resolved?.ok()));
         if let Some(joined) = joined {
             let charges = &mut self.charges[joined.charges()];
-            if joined.has_free {
-                handle.limits().join_free(charges, &self.limits[joined.limits()]);
+            if joined.has_zero_cost {
+                handle.limits().merge_zero_cost(charges, &self.limits[joined.limits()]);
             }
-            agree_on_quotas(charges);
+            unify_quotas(charges);
         }
         Ok(joined)
     }

@@ -2,9 +2,9 @@
 
 use core::ops::Range;
 
+use tollkeeper_engine::batch::{Command, Operands};
 use tollkeeper_engine::billing::totals_store::Totals;
 use tollkeeper_engine::charge::{Amend, Charge};
-use tollkeeper_engine::group::{Command, Operands};
 use tollkeeper_engine::permit::PermitId;
 use tollkeeper_engine::reservation::{Amount, Step};
 use tollkeeper_engine::session::RequestId;
@@ -60,7 +60,7 @@ impl<'a> ItemView<'a> {
         charge: &Charge,
     ) -> WhenUnavailable {
         match self.handle(loaded).and_then(|handle| handle.limit(charge.limit)) {
-            Some(limit) if !limit.pricing.is_free(charge.effect, charge.cost) => {
+            Some(limit) if !limit.pricing.is_zero_cost(charge.effect, charge.cost) => {
                 limit.when_unavailable
             }
             _ => WhenUnavailable::Allow,
@@ -74,13 +74,13 @@ impl<'a> ItemView<'a> {
     }
 
     /// Whether the client of the item no longer waits for its outcome.
-    pub fn is_overdue(self, now: Timestamp) -> bool {
+    pub fn is_past_deadline(self, now: Timestamp) -> bool {
         self.stored().deadline.is_some_and(|deadline| deadline < now)
     }
 
     /// Whether the permit of a check is tied to the client's connection.
-    pub fn is_tied(self) -> bool {
-        self.requests.items.get(self.index).is_some_and(|item| item.is_tied)
+    pub fn is_tied_to_connection(self) -> bool {
+        self.requests.items.get(self.index).is_some_and(|item| item.is_tied_to_connection)
     }
 
     /// The id by which the server recognizes the item if the client sends it again.
@@ -90,7 +90,7 @@ impl<'a> ItemView<'a> {
 
     /// Calls `take` with each part of the item for which a limit with `keep` is off.
     #[inline]
-    pub(crate) fn with_unbilled_parts(self, take: &mut dyn FnMut(&RequestPart<'_>)) {
+    pub(crate) fn with_unbilled_parts(self, visit: &mut dyn FnMut(&RequestPart<'_>)) {
         let parts = match self.stored().operation {
             Operation::Check { ref parts, .. } => parts.clone(),
             Operation::Amend { amend: Amend::Set(_), .. } => return,
@@ -104,7 +104,7 @@ impl<'a> ItemView<'a> {
 
         for part in &self.requests.inputs.parts[parts] {
             if let Some(Ok(Resolved { is_unbilled: true, .. })) = part.resolved {
-                self.requests.inputs.with_part(part, take);
+                self.requests.inputs.with_part(part, visit);
             }
         }
     }
@@ -124,8 +124,8 @@ impl<'a> ItemView<'a> {
     /// Returns the limits that the item has a charge for. The first link represents a chain.
     pub fn charged_limits(self, handle: &Handle) -> impl Iterator<Item = &Limit> {
         let charges = self.operands().charges.iter();
-        let first_links =
-            charges.filter(|charge| charge.on.link().is_none_or(|link| link.rank == 0));
+        let first_links = charges
+            .filter(|charge| charge.on.chain_position().is_none_or(|position| position.rank == 0));
         first_links.filter_map(|charge| handle.limit(charge.limit))
     }
 
@@ -139,7 +139,7 @@ impl<'a> ItemView<'a> {
             Operation::Check { intent, .. } if item.step.is_some() => {
                 Command::Reservation { charges, id: intent.id() }
             }
-            Operation::FollowUp => Command::Reservation { charges, id: None },
+            Operation::UpdateReservation => Command::Reservation { charges, id: None },
             Operation::Check { intent, .. } | Operation::CheckInline(intent) => {
                 Command::Check { charges, id: intent.id() }
             }
@@ -148,7 +148,7 @@ impl<'a> ItemView<'a> {
             }
             Operation::Release(permit) => Command::Release(permit),
             Operation::Renew(permit, lease) => Command::Renew(permit, lease),
-            Operation::OpenSession { owner } => Command::Open { owner },
+            Operation::OpenSession { owner } => Command::OpenSession { owner },
         }
     }
 
@@ -157,7 +157,7 @@ impl<'a> ItemView<'a> {
     pub(crate) fn operands(self) -> Operands<'a> {
         let item = self.stored();
         let step = item.step.map(|step| &self.requests.steps[step as usize]);
-        Operands { charges: &self.requests.charges[item.charges.clone()], step, calls: &[] }
+        Operands { charges: &self.requests.charges[item.charges.clone()], step, payload: &[] }
     }
 
     /// The handle that the item asks, if it asks one.
@@ -171,7 +171,7 @@ impl<'a> ItemView<'a> {
     /// The value that the item has for a slot of its handle.
     pub fn value(self, slot: u16) -> Option<&'a [u8]> {
         let values = &self.requests.inputs.values[self.first_part()?.values.clone()];
-        values.get(usize::from(slot))?.map(|range| range.of(&self.requests.inputs.text))
+        values.get(usize::from(slot))?.map(|range| range.slice(&self.requests.inputs.text))
     }
 
     fn first_part(self) -> Option<&'a StoredPart> {
@@ -212,14 +212,10 @@ impl<'a> ItemView<'a> {
     }
 
     /// Calls `take` with the account and the tier of a check by handle.
-    pub fn with_account_and_tier(
-        self,
-        loaded: &LoadedPolicy,
-        take: impl FnOnce(AccountAndTier<'_>),
-    ) {
+    pub fn with_account_and_tier(self, loaded: &LoadedPolicy, f: impl FnOnce(AccountAndTier<'_>)) {
         let Some(handle) = self.handle(loaded) else { return };
         self.with_request(None, |request| {
-            take(handle.account_and_tier(request, &loaded.identities));
+            f(handle.account_and_tier(request, &loaded.identities));
         });
     }
 
@@ -228,35 +224,36 @@ impl<'a> ItemView<'a> {
     pub(crate) fn with_request<R: Default>(
         self,
         binding: Option<usize>,
-        take: impl FnOnce(&Request<'_>) -> R,
+        f: impl FnOnce(&Request<'_>) -> R,
     ) -> R {
         let binds = |part: &StoredPart, charges: &Range<usize>| {
             binding.is_some_and(|binding| part.has_charge(charges.start + binding))
         };
-        self.with_part(binds, take)
+        self.with_part(binds, f)
     }
 
     /// As [`ItemView::with_request`], but with the part that this rule answered.
-    pub(crate) fn with_ruled(self, rule: u16, take: impl FnOnce(&Request<'_>)) {
+    pub(crate) fn with_rule_request(self, rule: u16, f: impl FnOnce(&Request<'_>)) {
         let is_ruled = |part: &StoredPart, _: &Range<usize>| {
             part.resolved.and_then(Result::ok).is_some_and(|resolved| resolved.rule == Some(rule))
         };
-        self.with_part(is_ruled, take);
+        self.with_part(is_ruled, f);
     }
 
     /// As [`ItemView::with_request`], but with the part that lacks an attribute.
-    pub(crate) fn with_lacking(self, take: impl FnOnce(&Request<'_>)) {
-        let lacks = |part: &StoredPart, _: &Range<usize>| {
-            part.resolved
-                .is_some_and(|resolved| resolved.map_or(true, |resolved| resolved.lacks.is_some()))
+    pub(crate) fn with_unusable_request(self, f: impl FnOnce(&Request<'_>)) {
+        let has_unusable = |part: &StoredPart, _: &Range<usize>| {
+            part.resolved.is_some_and(|resolved| {
+                resolved.map_or(true, |resolved| resolved.unusable_attribute.is_some())
+            })
         };
-        self.with_part(lacks, take);
+        self.with_part(has_unusable, f);
     }
 
     fn with_part<R: Default>(
         self,
-        is_meant: impl Fn(&StoredPart, &Range<usize>) -> bool,
-        take: impl FnOnce(&Request<'_>) -> R,
+        predicate: impl Fn(&StoredPart, &Range<usize>) -> bool,
+        f: impl FnOnce(&Request<'_>) -> R,
     ) -> R {
         let Some(Item { operation, charges, .. }) = self.requests.items.get(self.index) else {
             return R::default();
@@ -267,12 +264,12 @@ impl<'a> ItemView<'a> {
             _ => return R::default(),
         };
 
-        let meant = match parts {
+        let selected = match parts {
             [_] => parts.first(),
-            _ => parts.iter().find(|part| is_meant(part, charges)).or(parts.first()),
+            _ => parts.iter().find(|part| predicate(part, charges)).or(parts.first()),
         };
-        let Some(part) = meant else { return R::default() };
-        self.requests.inputs.with_request(part, take)
+        let Some(part) = selected else { return R::default() };
+        self.requests.inputs.with_request(part, f)
     }
 
     /// The totals that the item asks for, if it prolongs a reservation.
@@ -288,31 +285,32 @@ impl<'a> ItemView<'a> {
     pub(in crate::check) fn with_all_parts(
         self,
         handle: &Handle,
-        take: &mut dyn FnMut(&RequestPart<'_>),
+        visit: &mut dyn FnMut(&RequestPart<'_>),
     ) {
         let parts = match self.stored().operation {
             Operation::Check { ref parts, .. } => parts.clone(),
             Operation::Amend { part, .. } => part..part + 1,
-            Operation::CheckOne { value, .. } if let Some(one) = handle.single_limit() => {
+            Operation::CheckOne { value, .. } if let Some(single) = handle.single_limit() => {
                 let mut values = [None; SLOTS_MAX];
-                values[usize::from(one.slot)] = Some(value.of(&self.requests.inputs.text));
+                values[usize::from(single.slot)] = Some(value.slice(&self.requests.inputs.text));
                 let request = Request { values: &values, costs: &[] };
-                return take(&RequestPart { request, limits: None });
+                return visit(&RequestPart { request, limits: None });
             }
             _ => return,
         };
 
         for part in &self.requests.inputs.parts[parts] {
-            self.requests.inputs.with_part(part, take);
+            self.requests.inputs.with_part(part, visit);
         }
     }
 
     /// Whether the item may change totals, or leave them a gap because a limit is off or skipped.
     #[cold]
-    pub(crate) fn concerns_totals(self, totals: &Totals) -> bool {
+    pub(crate) fn affects_totals(self, totals: &Totals) -> bool {
         let mut passes_unbilled = !self.skipped_limits().is_empty();
         self.with_unbilled_parts(&mut |_| passes_unbilled = true);
         self.is_charged()
-            && (totals.keeps_any(self.operands().charges) || passes_unbilled && totals.is_in_use())
+            && (totals.retains_any(self.operands().charges)
+                || passes_unbilled && totals.is_in_use())
     }
 }

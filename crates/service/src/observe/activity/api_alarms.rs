@@ -20,7 +20,7 @@ const CHECKS_MIN: u64 = 50;
 
 /// The streak must also be this many times as long as the API's usual streak between two matches or
 /// reports. An API may limit only one rare route, and a gateway may report only failures.
-const USUAL_STREAKS_MIN: u64 = 20;
+const TYPICAL_STREAK_FACTOR: u64 = 20;
 
 /// A few matches or reports say little about the usual streak. After only one, the usual streak is
 /// taken to be this many times as long as it was.
@@ -30,13 +30,13 @@ const MARGIN_MAX: u64 = 5;
 const SECONDS_MIN: u64 = 10;
 
 /// Replaces [`SECONDS_MIN`] if the API has had matches or reports before.
-const SECONDS_MIN_AGAIN: u64 = 60;
+const SECONDS_MIN_AFTER_MATCH: u64 = 60;
 
 /// An alarm about checks ends if there are none for this many seconds.
 const IDLE_SECONDS_MAX: u64 = 600;
 
 /// While an alarm lasts, the log repeats it after this many seconds.
-const LOG_EVERY_SECONDS: u64 = 600;
+const LOG_INTERVAL_SECONDS: u64 = 600;
 
 /// Why an API, or one of its limits, does not limit as it should.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -96,9 +96,9 @@ pub(super) struct ApiAlarms {
 #[derive(Default)]
 struct Streak {
     /// How many matches or reports there have been.
-    signs: u64,
+    matches: u64,
     /// The count of checks at the last sign.
-    checks_before: u64,
+    checks_at_last_match: u64,
     /// The count of checks when the counts were last read.
     checks: u64,
     /// The times of the streak's first and last check.
@@ -121,8 +121,8 @@ impl ApiAlarms {
             let dropped = dropped_costs(api, &dropping);
             let findings = service.sampler().findings(&loaded.policy, api);
             let sentences_of = |kind: FindingKind| {
-                let alike = findings.iter().filter(|finding| finding.kind == kind);
-                alike.map(|finding| finding.sentence.clone()).collect()
+                let matching = findings.iter().filter(|finding| finding.kind == kind);
+                matching.map(|finding| finding.message.clone()).collect()
             };
             let found = [
                 (ApiAlarm::Unmatched, Vec::from_iter(unmatched)),
@@ -137,7 +137,8 @@ impl ApiAlarms {
                 let key = (alarm, api.api_number());
                 for sentence in sentences {
                     let logged_at = before.get(&key).and_then(|logged| logged.get(&sentence));
-                    let logged_at = logged_at.filter(|at| now < *at + LOG_EVERY_SECONDS).copied();
+                    let logged_at =
+                        logged_at.filter(|at| now < *at + LOG_INTERVAL_SECONDS).copied();
                     if logged_at.is_none() {
                         due.push(sentence.clone());
                     }
@@ -154,7 +155,7 @@ impl ApiAlarms {
     }
 
     /// The sentences of the alarms that were raised at the last update.
-    pub(super) fn sentences(&self) -> impl Iterator<Item = String> {
+    pub(super) fn messages(&self) -> impl Iterator<Item = String> {
         self.raised.values().flat_map(BTreeMap::keys).cloned()
     }
 
@@ -174,8 +175,12 @@ impl ApiAlarms {
         let streak = self.unmatched.entry(api.api_number()).or_default();
         if is_off {
             // A limit that is off matches nothing, which is not the gateway's fault.
-            *streak =
-                Streak { signs: streak.signs, checks_before: checks, checks, ..Streak::default() };
+            *streak = Streak {
+                matches: streak.matches,
+                checks_at_last_match: checks,
+                checks,
+                ..Streak::default()
+            };
         }
 
         streak.observe(checks, matches.sum(), now).then(|| {
@@ -227,10 +232,10 @@ impl ApiAlarms {
 
 impl Streak {
     /// Notes the counts since the start. Returns whether the streak is reason for an alarm.
-    fn observe(&mut self, checks: u64, signs: u64, now: u64) -> bool {
+    fn observe(&mut self, checks: u64, matches: u64, now: u64) -> bool {
         // A count falls when its number passes to another name.
-        if signs != self.signs || checks < self.checks {
-            *self = Self { signs, checks_before: checks, checks, ..Self::default() };
+        if matches != self.matches || checks < self.checks {
+            *self = Self { matches, checks_at_last_match: checks, checks, ..Self::default() };
         } else if checks != self.checks {
             self.checks = checks;
             self.first_at.get_or_insert(now);
@@ -238,11 +243,11 @@ impl Streak {
         }
 
         // The margin falls from `MARGIN_MAX` to 1 as matches or reports (`signs`) add up.
-        let margin = (MARGIN_MAX / signs.max(1)).max(1);
-        let usual = (self.checks_before / signs.max(1)).saturating_mul(margin);
-        let checks_min = CHECKS_MIN.max(usual.saturating_mul(USUAL_STREAKS_MIN));
-        let seconds_min = if signs == 0 { SECONDS_MIN } else { SECONDS_MIN_AGAIN };
-        checks.saturating_sub(self.checks_before) >= checks_min
+        let margin = (MARGIN_MAX / matches.max(1)).max(1);
+        let usual = (self.checks_at_last_match / matches.max(1)).saturating_mul(margin);
+        let checks_min = CHECKS_MIN.max(usual.saturating_mul(TYPICAL_STREAK_FACTOR));
+        let seconds_min = if matches == 0 { SECONDS_MIN } else { SECONDS_MIN_AFTER_MATCH };
+        checks.saturating_sub(self.checks_at_last_match) >= checks_min
             && self.first_at.is_some_and(|at| now >= at + seconds_min)
             && now < self.last_at + IDLE_SECONDS_MAX
     }
@@ -253,10 +258,10 @@ fn dropped_costs(api: &Handle, dropping: &[LimitId]) -> Vec<String> {
     let mut sentences = Vec::new();
     for limit in api.limits() {
         // A new policy may have brought the remedy.
-        if !dropping.contains(&limit.id) || limit.charging.is_past_use() {
+        if !dropping.contains(&limit.id) || limit.charging.is_retroactive() {
             continue;
         }
-        let target = if limit.chain.is_link() { "its chain `split = true` and" } else { "it" };
+        let target = if limit.chain.is_in_chain() { "its chain `split = true` and" } else { "it" };
         sentences.push(format!(
             "the limit `{}.{}` drops costs that do not fit, and then lets the same subject pass at \
              cost 0 or 1: if the gateway sends tokens after the response, the limit does not hold; \

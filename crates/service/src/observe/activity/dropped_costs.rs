@@ -71,7 +71,7 @@ struct Findings {
     watches: [Option<CostWatch>; WATCHES_MAX],
     /// When each limit last showed the pattern.
     seen_at: BTreeMap<LimitId, u64>,
-    looked_at: u64,
+    checked_at: u64,
 }
 
 struct CostWatch {
@@ -96,17 +96,17 @@ struct Pairs {
 impl DroppedCosts {
     /// Notes a check. `subject` returns a hash of who is limited.
     #[inline]
-    pub(super) fn note(&self, check: GatewayCheck, subject: impl FnOnce() -> u64) {
+    pub(super) fn record(&self, check: GatewayCheck, subject: impl FnOnce() -> u64) {
         let is_watched = self.limits.load(Ordering::Relaxed) & limit_bit(check.limit) != 0;
         if is_watched || check.is_denied_cost() {
-            self.follow(check, subject());
+            self.watch(check, subject());
         }
     }
 
     /// Ends old watches and alarms. Returns the limits that have an alarm.
     pub(super) fn expire_and_list(&self, now: u64) -> Vec<LimitId> {
         let mut findings = lock(&self.findings);
-        findings.looked_at = now;
+        findings.checked_at = now;
 
         let mut limits = 0;
         for (slot, subject) in findings.watches.iter_mut().zip(&self.subjects) {
@@ -124,7 +124,7 @@ impl DroppedCosts {
 
     /// Starts a watch on a subject, or counts the check in its watch.
     #[cold]
-    fn follow(&self, check: GatewayCheck, hash: u64) {
+    fn watch(&self, check: GatewayCheck, hash: u64) {
         // At least 1, because 0 is `NO_SUBJECT`.
         let subject = hash.wrapping_add(u64::from(check.limit.0)).max(1);
         let slot = (subject % WATCHES_MAX as u64) as usize;
@@ -136,7 +136,7 @@ impl DroppedCosts {
 
         // A check never waits for this lock. If the lock is taken, the check is not counted.
         let Ok(mut findings) = self.findings.try_lock() else { return };
-        let now = findings.looked_at;
+        let now = findings.checked_at;
         if starts_watch {
             let watch = CostWatch { limit: check.limit, started_at: now, pairs: Pairs::default() };
             findings.watches[slot] = Some(watch);
@@ -153,7 +153,7 @@ impl DroppedCosts {
         }
 
         watch.pairs.count(check);
-        if check.is_denied_cost() && watch.pairs.show_pattern() {
+        if check.is_denied_cost() && watch.pairs.matches_pattern() {
             findings.seen_at.insert(check.limit, now);
         }
     }
@@ -182,7 +182,7 @@ impl Pairs {
         }
     }
 
-    fn show_pattern(&self) -> bool {
+    fn matches_pattern(&self) -> bool {
         // Each request has one check of each sort, but some fail, still run, or reach other nodes.
         let are_paired = self.cheap_checks.abs_diff(self.costly_checks) <= self.cheap_checks / 4;
         self.free >= FREE_PAIRS_MIN || (self.paid >= PAID_PAIRS_MIN && are_paired)
@@ -205,7 +205,7 @@ mod tests {
     fn after(costs: &[u64], times: usize) -> DroppedCosts {
         let dropped = DroppedCosts::default();
         for cost in costs.repeat(times) {
-            dropped.note(GatewayCheck { limit: LIMIT, cost, passed: cost <= 1 }, || 7);
+            dropped.record(GatewayCheck { limit: LIMIT, cost, passed: cost <= 1 }, || 7);
         }
         dropped
     }
@@ -234,6 +234,6 @@ mod tests {
         assert!(dropped.expire_and_list(600).is_empty());
 
         let check = GatewayCheck { limit: LIMIT, cost: 1, passed: true };
-        dropped.note(check, || panic!("a limit without a watch needs no hash"));
+        dropped.record(check, || panic!("a limit without a watch needs no hash"));
     }
 }

@@ -57,7 +57,7 @@ struct CounterSample {
 }
 
 /// So many units were used in so many nanoseconds.
-struct UseRate {
+struct UsageRate {
     units: u64,
     nanos: u64,
 }
@@ -76,7 +76,7 @@ impl Forecasts {
     ) -> Forecast {
         let Some(remaining) = finite(reading.remaining()) else { return Forecast::Lasts };
         let first =
-            self.remember(key, CounterSample { at: now, remaining, limit: reading.limit() });
+            self.record_sample(key, CounterSample { at: now, remaining, limit: reading.limit() });
 
         if remaining == 0 {
             return Forecast::RunsOutNs(0);
@@ -84,12 +84,12 @@ impl Forecasts {
 
         let is_watched = first.is_some_and(|first| now.since(first.at) >= WATCH_TIME_MIN);
         let lasts_or_unknown = if is_watched { Forecast::Lasts } else { Forecast::Unknown };
-        let growth = first.map(|sample| UseRate {
+        let growth = first.map(|sample| UsageRate {
             units: sample.remaining.saturating_sub(remaining),
             nanos: now.since(sample.at).get(),
         });
         let rate = growth.filter(|rate| rate.units >= CHANGE_MIN).or_else(|| average(reading));
-        let Some(UseRate { units, nanos }) = rate else { return lasts_or_unknown };
+        let Some(UsageRate { units, nanos }) = rate else { return lasts_or_unknown };
 
         let runs_out_after = u128::from(remaining) * u128::from(nanos) / u128::from(units);
         let resets_after = match (reading.fill, reading.quota) {
@@ -106,7 +106,7 @@ impl Forecasts {
     }
 
     /// Records a reading, and returns the earliest one that it can be compared with.
-    fn remember(&mut self, key: Key, sample: CounterSample) -> Option<CounterSample> {
+    fn record_sample(&mut self, key: Key, sample: CounterSample) -> Option<CounterSample> {
         let age = |earlier: &CounterSample| sample.at.since(earlier.at);
         if self.0.len() >= WATCHED_MAX && !self.0.contains_key(&key) {
             // This bounds the memory without an order of eviction. Little is lost: a counter that
@@ -124,7 +124,7 @@ impl Forecasts {
 }
 
 /// The rate since a counter's window opened.
-fn average(reading: &Reading) -> Option<UseRate> {
+fn average(reading: &Reading) -> Option<UsageRate> {
     let Fill::Window { used: used @ CHANGE_MIN.., ends_after, .. } = reading.fill else {
         return None;
     };
@@ -137,5 +137,5 @@ fn average(reading: &Reading) -> Option<UseRate> {
         }
         _ => return None,
     };
-    Some(UseRate { units: used, nanos: length.saturating_sub(ends_after.get()) })
+    Some(UsageRate { units: used, nanos: length.saturating_sub(ends_after.get()) })
 }

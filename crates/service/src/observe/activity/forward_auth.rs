@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use tollkeeper_platform::metrics::cells::APIS_MAX;
 use tollkeeper_policy::{
-    AddressRole, AttributeSlot, Handle, Need, Origin, REQUESTS, SlotUse, TrustedProxies,
+    AddressRole, AttributeSlot, Handle, Origin, REQUESTS, Requirement, SlotUse, TrustedProxies,
     did_you_mean,
 };
 
@@ -25,7 +25,7 @@ pub struct ForwardAuth {
     /// What the headers of all others begin with.
     prefix: Option<String>,
     /// Whether a proxy has asked the API with this number.
-    asked: [AtomicBool; APIS_MAX],
+    queried: [AtomicBool; APIS_MAX],
     /// The upper half of each is the hash of an address. The lower has a bit for each address that
     /// it has forwarded for.
     relays: [AtomicU64; RELAYS_MAX],
@@ -44,22 +44,22 @@ impl ForwardAuth {
         entries: Vec<(String, String)>,
         prefix: Option<String>,
     ) -> Self {
-        let asked = [const { AtomicBool::new(false) }; APIS_MAX];
+        let queried = [const { AtomicBool::new(false) }; APIS_MAX];
         let relays = [const { AtomicU64::new(0) }; RELAYS_MAX];
-        Self { trusted, entries, prefix, asked, relays }
+        Self { trusted, entries, prefix, queried, relays }
     }
 
     /// Notes that a proxy asks an API.
     #[inline]
-    pub fn note_request(&self, api: &Handle) {
-        if !self.is_asked(api) {
-            self.asked[api.api_number().min(APIS_MAX - 1)].store(true, Ordering::Relaxed);
+    pub fn record_request(&self, api: &Handle) {
+        if !self.is_queried(api) {
+            self.queried[api.api_number().min(APIS_MAX - 1)].store(true, Ordering::Relaxed);
         }
     }
 
     /// Notes that the address which counts as the client claims to forward for `origin`.
-    pub fn note_relay(&self, client: IpAddr, origin: IpAddr) {
-        let (place, known) = self.relay(client);
+    pub fn record_relay(&self, client: IpAddr, origin: IpAddr) {
+        let (place, known) = self.relay_slot(client);
         let more = known | (1 << (hash(origin) % u64::from(u32::BITS)));
         if more != known {
             place.store(more, Ordering::Relaxed);
@@ -67,8 +67,8 @@ impl ForwardAuth {
     }
 
     #[inline]
-    pub(super) fn is_asked(&self, api: &Handle) -> bool {
-        self.asked[api.api_number().min(APIS_MAX - 1)].load(Ordering::Relaxed)
+    pub(super) fn is_queried(&self, api: &Handle) -> bool {
+        self.queried[api.api_number().min(APIS_MAX - 1)].load(Ordering::Relaxed)
     }
 
     /// Whether the settings show that the operator expects proxies. On a Unix socket, none are
@@ -81,13 +81,13 @@ impl ForwardAuth {
         if self.trusted.contains(address) {
             return AddressRole::Trusted;
         }
-        let (_, known) = self.relay(address);
+        let (_, known) = self.relay_slot(address);
         let is_relay = (known as u32).count_ones() >= RELAYED_MIN;
         if is_relay { AddressRole::Relay } else { AddressRole::Client }
     }
 
     /// The place of an address among the relays, and what that says about it.
-    fn relay(&self, address: IpAddr) -> (&AtomicU64, u64) {
+    fn relay_slot(&self, address: IpAddr) -> (&AtomicU64, u64) {
         let hash = hash(address);
         let place = &self.relays[hash as usize % RELAYS_MAX];
         let known = place.load(Ordering::Relaxed);
@@ -119,8 +119,8 @@ impl ForwardAuth {
             (None, None, None) => {
                 let mut of_quotas =
                     api.limits().iter().flat_map(|limit| api.slots().quota_attributes(limit));
-                let is_verified =
-                    matches!(name, "tier" | "account") || of_quotas.any(|own| own == name);
+                let is_verified = matches!(name, "tier" | "account")
+                    || of_quotas.any(|attribute| attribute == name);
                 let more = if is_verified { ", verified_by_gateway = true" } else { "" };
                 return format!(
                     "name its header in the policy, as in `attribute.{name} = {{ header = \
@@ -139,15 +139,18 @@ impl ForwardAuth {
 
     /// A warning for each attribute of an API that no header can bring.
     pub(super) fn unreachable_attributes(&self, api: &Handle) -> Vec<String> {
-        let finds_account = api.identities().chain(["account"]).any(|name| self.gets(api, name));
+        let finds_account =
+            api.identities().chain(["account"]).any(|name| self.can_supply(api, name));
 
         let mut warnings = Vec::new();
-        for (slot, AttributeSlot { name, slot_use, need, .. }) in api.slots().iter().enumerate() {
+        for (slot, AttributeSlot { name, slot_use, requirement, .. }) in
+            api.slots().iter().enumerate()
+        {
             let is_spare = finds_account
-                && *need == Need::Optional
+                && *requirement == Requirement::Optional
                 && api.identities().any(|identity| identity == &**name);
             let is_read = matches!(slot_use, SlotUse::Key | SlotUse::Select);
-            if is_read && !is_spare && !api.is_recordable(name) && !self.gets(api, name) {
+            if is_read && !is_spare && !api.is_recordable(name) && !self.can_supply(api, name) {
                 warnings.push(format!(
                     "forward-auth cannot get the attribute `{name}` of `{}`: {}",
                     api.api(),
@@ -158,7 +161,7 @@ impl ForwardAuth {
         warnings
     }
 
-    fn gets(&self, api: &Handle, name: &str) -> bool {
+    fn can_supply(&self, api: &Handle, name: &str) -> bool {
         let Some(slot) = api.slot(name) else { return false };
         name == "ip"
             || api.slots()[slot].is_carrier()
@@ -169,7 +172,7 @@ impl ForwardAuth {
     }
 
     /// A warning for each entry of `http-headers` that has no effect on any of these APIs.
-    pub(super) fn unread_entries(&self, apis: &[&Handle]) -> Vec<String> {
+    pub(super) fn unused_entries(&self, apis: &[&Handle]) -> Vec<String> {
         if self.entries.is_empty() {
             return Vec::new();
         }
@@ -179,7 +182,7 @@ impl ForwardAuth {
         for (name, header) in &self.entries {
             let declared =
                 apis.iter().find_map(|api| Some((api, api.slots().origin(api.slot(name)?)?)));
-            let why = match declared {
+            let reason = match declared {
                 _ if self.header(name) != Some(header) => {
                     format!("an earlier entry names `{name}`")
                 }
@@ -198,7 +201,7 @@ impl ForwardAuth {
                 },
             };
             warnings.push(format!(
-                "the entry `{name}={header}` of `--http-headers` has no effect: {why}"
+                "the entry `{name}={header}` of `--http-headers` has no effect: {reason}"
             ));
         }
         warnings
@@ -231,11 +234,11 @@ fn hash(address: IpAddr) -> u64 {
         IpAddr::V4(address) => address.to_bits().into(),
         IpAddr::V6(address) => (address.to_bits() >> 64) as u64 ^ address.to_bits() as u64,
     };
-    scramble(bits)
+    mix(bits)
 }
 
 /// Spreads similar numbers over 32 bits.
-pub(super) fn scramble(number: u64) -> u64 {
+pub(super) fn mix(number: u64) -> u64 {
     const GOLDEN_RATIO: u64 = 0x9e37_79b9_7f4a_7c15;
     let product = number.wrapping_mul(GOLDEN_RATIO);
     (product ^ (product >> 32)).wrapping_mul(GOLDEN_RATIO) >> 32

@@ -21,7 +21,7 @@
 
 mod traffic;
 
-mod answers;
+mod decisions;
 
 mod offenders;
 
@@ -31,19 +31,19 @@ mod forecast;
 
 mod forward_auth;
 
-mod liveness;
+mod policy_coverage;
 
 mod api_alarms;
 
 mod dropped_costs;
 
-mod local_answers;
+mod local_fallback;
 
-mod trouble;
+mod problems;
 
 mod monitor;
 
-mod surveys;
+mod cluster_query;
 
 #[cfg(test)]
 mod tests;
@@ -56,35 +56,35 @@ use tollkeeper_engine::decision::Reading;
 use tollkeeper_engine::key::Key;
 use tollkeeper_engine::time::{Nanos, SECOND, Timestamp};
 
-use crate::observe::denial_spans::{HistoryAnswer, StoreQuery};
+use crate::observe::denial_spans::{HistoryResponse, StoreQuery};
 use crate::{RedisNode, lock};
 
-pub use answers::{AnswerWay, DurationRange, RecentAnswers};
 pub use api_alarms::ApiAlarm;
+pub use cluster_query::{ClusterQuery, ClusterResult, HISTORY_TIMEOUT};
+pub use decisions::{DecisionPathLabel, DurationRange, RecentDecisions};
 pub use dropped_costs::GatewayCheck;
 pub use forecast::Forecast;
 pub use forward_auth::ForwardAuth;
-pub(crate) use liveness::DueSample;
-pub use liveness::{ApiLiveness, IdleGuard, Sampler};
-pub use local_answers::LOCAL_ANSWERS;
+pub use local_fallback::LOCAL_FALLBACK_MESSAGE;
 pub use monitor::Monitor;
 pub use offenders::Lookback;
-pub(crate) use offenders::Recorder;
+pub(crate) use offenders::OffenderRecorder;
+pub(crate) use policy_coverage::DueSample;
+pub use policy_coverage::{ApiCoverage, Sampler, UnmatchedTarget};
 pub use summary::{Offender, Ranking, TopList};
-pub use surveys::{HISTORY_TIME_MAX, Survey, Surveys};
-pub use traffic::{HISTORY_SECONDS, MemoryUse, Rates};
+pub use traffic::{HISTORY_SECONDS, Rates, ShareUsage};
 
 /// What a node has seen.
 #[derive(Default)]
 pub struct Activity {
     offenders: offenders::Offenders,
     traffic: Mutex<traffic::Traffic>,
-    answers: Mutex<answers::AnswerSamples>,
+    decisions: Mutex<decisions::DecisionSamples>,
     forecasts: Mutex<forecast::Forecasts>,
-    pub(super) liveness: liveness::Liveness,
+    pub(super) coverage: policy_coverage::CoverageTracker,
     api_alarms: Mutex<api_alarms::ApiAlarms>,
     dropped_costs: dropped_costs::DroppedCosts,
-    local_answers: Mutex<local_answers::LocalAnswerWatch>,
+    local_fallback: Mutex<local_fallback::FallbackMonitor>,
 }
 
 /// What one node asks another. Its layout is the wire format, so a change needs a new variant.
@@ -107,14 +107,14 @@ pub enum PeerRequest {
     /// What does its store of denials say? The answer takes a while.
     History(Box<StoreQuery>),
     /// Which limits and rules have not applied there?
-    Liveness,
+    PolicyCoverage,
     /// Which version does it run, how full is it, and how does it answer?
     Details,
 }
 
 /// The answer to a [`PeerRequest`].
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub enum Answer {
+pub enum PeerResponse {
     /// How the node is doing.
     Report(NodeReport),
     /// The offenders that were asked for.
@@ -122,13 +122,13 @@ pub enum Answer {
     /// Where Redis clients reach it, if they do.
     RedisNode(Option<RedisNode>),
     /// How many checks it answers from memory.
-    MemoryUse(MemoryUse),
+    MemoryUse(ShareUsage),
     /// How much memory it has for the state.
     Budget(MemberBudget),
     /// What its store of denials says.
-    History(HistoryAnswer),
+    History(HistoryResponse),
     /// Which limits and rules have not applied there.
-    Liveness(Vec<ApiLiveness>),
+    PolicyCoverage(Vec<ApiCoverage>),
     /// Its version, how full it is, and how it answers.
     Details(NodeDetails),
 }
@@ -139,7 +139,7 @@ pub struct NodeDetails {
     /// Its version, and how full it is.
     pub profile: NodeProfile,
     /// Its answers of the last seconds.
-    pub answers: RecentAnswers,
+    pub answers: RecentDecisions,
     /// The median time from proposing a log entry to applying it. `None` if it has never led.
     pub commit_p50_nanos: Option<u64>,
 }
@@ -186,7 +186,7 @@ pub struct NodeReport {
     /// Its checks in each second, the oldest first.
     pub history: Vec<Rates>,
     /// The load of its limits, by their numbers. Those that deny most come first, then the busiest.
-    pub loads: Vec<(u16, Load)>,
+    pub loads: Vec<(u16, LimitTraffic)>,
     /// What is wrong with it. Each sentence has the number of affected requests, or 0.
     pub trouble: Vec<(String, u64)>,
     /// Its disk, if it is in a cluster.
@@ -204,7 +204,7 @@ pub struct DiskReport {
 
 /// How busy a limit is.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct Load {
+pub struct LimitTraffic {
     /// The checks a second that the limit has decided.
     pub rates: Rates,
     /// The most that a key has used of its quota in the last minute. 0: no key is known to be over
@@ -214,7 +214,7 @@ pub struct Load {
 
 /// Answers from memory in the whole cluster.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct MemoryReport {
+pub struct ShareReport {
     /// Their percentage of the checks that were allowed in ten seconds. `None` if there were none.
     pub percent: Option<f32>,
     /// The shareholders, in ascending order. The field has its released name.
@@ -223,7 +223,7 @@ pub struct MemoryReport {
     pub write_offs: u64,
 }
 
-impl MemoryReport {
+impl ShareReport {
     /// The percentage in words. It is rounded down, so `100%` means all.
     pub fn percent_text(&self) -> String {
         self.percent.map_or("–".to_owned(), |percent| format!("{}%", percent.floor()))
@@ -232,21 +232,21 @@ impl MemoryReport {
 
 impl Activity {
     /// A recorder with which one more thread counts its offenders.
-    pub(crate) fn recorder(&self) -> Recorder {
+    pub(crate) fn recorder(&self) -> OffenderRecorder {
         self.offenders.recorder()
     }
 
     /// Removes the offenders of some limits from all lists.
-    pub(crate) fn forget_offenders(&self, is_gone: &dyn Fn(LimitId) -> bool, uptime: Nanos) {
+    pub(crate) fn forget_offenders(&self, is_removed: &dyn Fn(LimitId) -> bool, uptime: Nanos) {
         self.offenders.collect(uptime.get() / SECOND);
-        self.offenders.forget(is_gone);
+        self.offenders.forget(is_removed);
     }
 
     /// Notes a check for [`ApiAlarm::DroppedCosts`]. `subject` returns a hash of who is limited. It
     /// is called only for limits that have lately denied a cost above 1.
     #[inline]
-    pub fn note_gateway_check(&self, check: GatewayCheck, subject: impl FnOnce() -> u64) {
-        self.dropped_costs.note(check, subject);
+    pub fn record_gateway_check(&self, check: GatewayCheck, subject: impl FnOnce() -> u64) {
+        self.dropped_costs.record(check, subject);
     }
 
     /// Whether the API with this number had an alarm at the last look.
@@ -264,17 +264,17 @@ impl Activity {
 /// The place of a limit in a list. Each field is a negated power of ten, so that higher rates come
 /// first: 2,500 checks a second give -3.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Urgency {
+pub struct SortPriority {
     by_denied: i32,
     by_allowed: i32,
 }
 
-impl Load {
+impl LimitTraffic {
     /// Sorts limits: first those that deny, then those that are busy. Only powers of ten count, so
     /// that the rows of a table rarely change places.
-    pub fn urgency(&self) -> Urgency {
+    pub fn sort_priority(&self) -> SortPriority {
         let [by_denied, by_allowed] =
             [self.rates.denied, self.rates.allowed].map(|rate| -rate.log10().floor() as i32);
-        Urgency { by_denied, by_allowed }
+        SortPriority { by_denied, by_allowed }
     }
 }

@@ -6,20 +6,20 @@ use tollkeeper_engine::charge::LimitId;
 use tollkeeper_engine::cold_sort::ColdSort;
 use tollkeeper_engine::time::SECOND;
 
-use crate::observe::denial_spans::HistoryAnswer;
+use crate::observe::denial_spans::HistoryResponse;
 use crate::{OutcomeCounts, Service, lock};
 
-use super::answers::AnswerSample;
+use super::decisions::DecisionSample;
 use super::{
-    Activity, Answer, ApiLiveness, Load, NodeDetails, NodeProfile, NodeReport, PeerRequest,
-    Ranking, trouble,
+    Activity, ApiCoverage, LimitTraffic, NodeDetails, NodeProfile, NodeReport, PeerRequest,
+    PeerResponse, Ranking, problems,
 };
 
 // An answer to a node of an older release may have 16 KiB. These maxima keep it below.
 const LOADS_MAX: usize = 700;
-const SENTENCES_MAX: usize = 8;
-const SENTENCE_BYTES_MAX: usize = 400;
-const LIVENESS_BYTES_MAX: usize = 15 * 1024;
+const MESSAGES_MAX: usize = 8;
+const MESSAGE_BYTES_MAX: usize = 400;
+const COVERAGE_BYTES_MAX: usize = 15 * 1024;
 
 /// Reports on this node. Any part may be in trouble, so it reads the whole service.
 #[derive(Clone, Copy)]
@@ -38,77 +38,81 @@ impl Monitor<'_> {
             &self.service.policy.load().policy,
             uptime,
         );
-        let sample = AnswerSample::take(self.service);
-        lock(&self.activity.answers).push(sample);
+        let sample = DecisionSample::capture(self.service);
+        lock(&self.activity.decisions).push(sample);
 
         self.activity.offenders.collect(uptime.get() / SECOND);
-        self.service.sampler().renew_samples();
+        self.service.sampler().refill_budgets();
     }
 
     /// Looks for APIs whose limits deny nothing, and returns the warnings that are due in the log.
     /// The node calls it once a second.
-    pub fn look_for_api_alarms(self) -> Vec<String> {
+    pub fn check_api_alarms(self) -> Vec<String> {
         lock(&self.activity.api_alarms).update(self.service, self.service.uptime().get() / SECOND)
     }
 
     /// Looks for local answers. If a line is due in the log, returns the allows and the denials
     /// since the last one. The node calls it once a second.
-    pub fn look_for_local_answers(self) -> Option<OutcomeCounts> {
-        let stats = self.service.local_answers().stats();
+    pub fn check_local_fallback(self) -> Option<OutcomeCounts> {
+        let stats = self.service.local_fallback().stats();
         let now = self.service.uptime().get() / SECOND;
-        lock(&self.activity.local_answers).update(&stats, now)
+        lock(&self.activity.local_fallback).update(&stats, now)
     }
 
     /// Answers a request of another node, or of this node's own console.
-    pub fn answer(self, request: PeerRequest) -> Answer {
+    pub fn handle_request(self, request: PeerRequest) -> PeerResponse {
         let offenders = &self.activity.offenders;
         match request {
-            PeerRequest::RedisNode => Answer::RedisNode(self.service.redis.own.get().cloned()),
-            PeerRequest::MemoryUse => Answer::MemoryUse(lock(&self.activity.traffic).memory_use()),
-            PeerRequest::Budget => Answer::Budget(self.service.memory().own_budget()),
-            PeerRequest::Liveness => Answer::Liveness(self.short_liveness()),
-            PeerRequest::Details => Answer::Details(self.details()),
-            PeerRequest::Report => Answer::Report(self.report()),
-            PeerRequest::Offenders(lookback, ranking, limit) => {
-                Answer::Offenders(offenders.summary(lookback, ranking).top(limit.map(LimitId)))
+            PeerRequest::RedisNode => {
+                PeerResponse::RedisNode(self.service.redis.local_node.get().cloned())
             }
-            PeerRequest::Denials(lookback, hash) => {
-                Answer::Offenders(offenders.summary(lookback, Ranking::Denied).of_subject(hash))
+            PeerRequest::MemoryUse => {
+                PeerResponse::MemoryUse(lock(&self.activity.traffic).share_usage())
             }
-            PeerRequest::Subject(hash) => Answer::Offenders(offenders.find(hash)),
-            PeerRequest::History(_) => {
-                Answer::History(HistoryAnswer::Unavailable("it cannot answer at once".to_owned()))
-            }
+            PeerRequest::Budget => PeerResponse::Budget(self.service.memory().local_budget()),
+            PeerRequest::PolicyCoverage => PeerResponse::PolicyCoverage(self.truncated_coverage()),
+            PeerRequest::Details => PeerResponse::Details(self.details()),
+            PeerRequest::Report => PeerResponse::Report(self.report()),
+            PeerRequest::Offenders(lookback, ranking, limit) => PeerResponse::Offenders(
+                offenders.summary(lookback, ranking).top(limit.map(LimitId)),
+            ),
+            PeerRequest::Denials(lookback, hash) => PeerResponse::Offenders(
+                offenders.summary(lookback, Ranking::Denied).for_subject(hash),
+            ),
+            PeerRequest::Subject(hash) => PeerResponse::Offenders(offenders.find(hash)),
+            PeerRequest::History(_) => PeerResponse::History(HistoryResponse::Unavailable(
+                "it cannot answer at once".to_owned(),
+            )),
         }
     }
 
     fn report(self) -> NodeReport {
-        let mut loads: BTreeMap<u16, Load> = BTreeMap::new();
+        let mut limit_traffics: BTreeMap<u16, LimitTraffic> = BTreeMap::new();
         for (limit, rates) in lock(&self.activity.traffic).loads() {
-            loads.entry(limit.0).or_default().rates = rates;
+            limit_traffics.entry(limit.0).or_default().rates = rates;
         }
         for (limit, percent) in self.activity.offenders.peaks() {
-            let peak = &mut loads.entry(limit.0).or_default().peak_percent;
+            let peak = &mut limit_traffics.entry(limit.0).or_default().peak_percent;
             *peak = percent.max(*peak);
         }
-        let mut loads: Vec<_> = loads.into_iter().collect();
-        loads.cold_sort_by_key(|(_, load)| load.urgency());
+        let mut limit_traffics: Vec<_> = limit_traffics.into_iter().collect();
+        limit_traffics.cold_sort_by_key(|(_, limit_traffic)| limit_traffic.sort_priority());
 
-        let mut trouble = trouble::trouble(self.service);
-        if trouble.len() > SENTENCES_MAX {
-            let more = trouble.drain(SENTENCES_MAX - 1..).len();
-            trouble.push((format!("{more} more problems do not fit here: read the log"), 0));
+        let mut problems = problems::current_problems(self.service);
+        if problems.len() > MESSAGES_MAX {
+            let more = problems.drain(MESSAGES_MAX - 1..).len();
+            problems.push((format!("{more} more problems do not fit here: read the log"), 0));
         }
-        for (sentence, _) in &mut trouble {
-            sentence.truncate(sentence.floor_char_boundary(SENTENCE_BYTES_MAX));
+        for (sentence, _) in &mut problems {
+            sentence.truncate(sentence.floor_char_boundary(MESSAGE_BYTES_MAX));
         }
 
         let history = lock(&self.activity.traffic).history.iter().copied().collect();
         let disk = self.service.peers().disk();
         if disk.is_some() {
-            loads.truncate(LOADS_MAX);
+            limit_traffics.truncate(LOADS_MAX);
         }
-        NodeReport { history, loads, trouble, disk }
+        NodeReport { history, loads: limit_traffics, trouble: problems, disk }
     }
 
     fn details(self) -> NodeDetails {
@@ -123,14 +127,14 @@ impl Monitor<'_> {
         };
 
         let commit_p50_nanos = self.service.peers().commit_p50_nanos();
-        NodeDetails { profile, answers: lock(&self.activity.answers).recent(), commit_p50_nanos }
+        NodeDetails { profile, answers: lock(&self.activity.decisions).recent(), commit_p50_nanos }
     }
 
-    fn short_liveness(self) -> Vec<ApiLiveness> {
-        let mut all = self.service.sampler().liveness();
-        let each_max = LIVENESS_BYTES_MAX / all.len().max(1);
+    fn truncated_coverage(self) -> Vec<ApiCoverage> {
+        let mut all = self.service.sampler().coverage();
+        let each_max = COVERAGE_BYTES_MAX / all.len().max(1);
         for api in &mut all {
-            api.shorten(each_max);
+            api.truncate(each_max);
         }
         all
     }
@@ -138,15 +142,15 @@ impl Monitor<'_> {
     /// The node's problems, except for a refused policy and missing attributes. Its status has
     /// fields of their own for those two.
     pub fn alarms(self) -> Vec<String> {
-        let unserved = trouble::unserved(self.service).map(|(sentence, _)| sentence);
-        trouble::conditions(self.service).into_iter().chain(unserved).collect()
+        let unserved = problems::unserved(self.service).map(|(sentence, _)| sentence);
+        problems::conditions(self.service).into_iter().chain(unserved).collect()
     }
 
     /// The shareholders, in ascending order, and how many shareholders were ever written off.
-    pub fn shareholders_and_write_offs(self) -> (Vec<u64>, u64) {
-        let registry = self.service.state.registry();
+    pub fn share_holders_and_write_offs(self) -> (Vec<u64>, u64) {
+        let registry = self.service.state.share_registry();
         let mut nodes: Vec<u64> =
-            registry.shareholders().iter().map(|shareholder| shareholder.node).collect();
+            registry.holders().iter().map(|share_holder| share_holder.node).collect();
         nodes.cold_sort();
         (nodes, registry.written_off())
     }

@@ -62,9 +62,9 @@ impl Lookback {
 }
 
 /// Counts the offenders of one thread.
-pub(crate) struct Recorder(TallyHandle<Tally>);
+pub(crate) struct OffenderRecorder(TallyHandle<Tally>);
 
-impl Recorder {
+impl OffenderRecorder {
     /// Whether a counter may belong in a list. Most checks only pay for this.
     #[inline(always)]
     pub(crate) fn is_notable(reading: &Reading) -> bool {
@@ -73,7 +73,7 @@ impl Recorder {
 
     /// Notes a counter that [is notable](Self::is_notable).
     #[inline(never)]
-    pub(crate) fn note(
+    pub(crate) fn record(
         &mut self,
         charge: &Charge,
         reading: &Reading,
@@ -86,20 +86,20 @@ impl Recorder {
         }
 
         if reading.fits {
-            nearest.raise(charge.limit, charge.key.short(), reading.percent_used(), subject);
+            nearest.record_usage(charge.limit, charge.key.short(), reading.percent_used(), subject);
         } else {
             denied.count(charge.limit, charge.key.short(), subject);
         }
     }
 
     /// Notes a key of a Redis client.
-    pub(crate) fn note_redis_key(&mut self, subject: &Subject, usage: QuotaUsage) {
+    pub(crate) fn record_redis_key(&mut self, subject: &Subject, usage: QuotaUsage) {
         let Some([denied, nearest]) = self.0.tally() else { return };
         let percent = (usage.used.saturating_mul(100) / usage.quota.max(1)).min(100) as u8;
         if usage.is_denied {
             denied.count(subject.limit(), subject.hash(), &|| *subject);
         } else {
-            nearest.raise(subject.limit(), subject.hash(), percent, &|| *subject);
+            nearest.record_usage(subject.limit(), subject.hash(), percent, &|| *subject);
         }
     }
 
@@ -127,8 +127,8 @@ struct Slice {
 
 impl Offenders {
     /// A recorder for one more thread.
-    pub(crate) fn recorder(&self) -> Recorder {
-        Recorder(self.mailboxes.open(Some(new_tally())))
+    pub(crate) fn recorder(&self) -> OffenderRecorder {
+        OffenderRecorder(self.mailboxes.open(Some(new_tally())))
     }
 
     /// Takes what the threads have counted up to this second of the node's uptime.
@@ -149,10 +149,10 @@ impl Offenders {
     }
 
     /// Removes the offenders of some limits.
-    pub(super) fn forget(&self, is_gone: &dyn Fn(LimitId) -> bool) {
+    pub(super) fn forget(&self, is_removed: &dyn Fn(LimitId) -> bool) {
         for mut slices in self.spans.iter().map(lock) {
             for summary in slices.iter_mut().flat_map(|slice| &mut slice.summaries) {
-                summary.forget(is_gone);
+                summary.forget(is_removed);
             }
         }
     }

@@ -64,7 +64,7 @@ pub struct Offender {
 impl Offender {
     /// The score of [`Ranking::Nearest`]. The key breaks ties: if many keys are at 100 %, a trim
     /// would otherwise drop them all.
-    fn score_of(percent: u8, key: u64) -> u64 {
+    fn usage_score(percent: u8, key: u64) -> u64 {
         u64::from(percent) << 32 | key >> 32
     }
 
@@ -75,12 +75,12 @@ impl Offender {
 
     /// Whether at least a tenth of its score is certain. If a million keys are denied equally
     /// often, the summary has those that came last, and nobody should blame them.
-    pub fn stands_out(&self) -> bool {
+    pub fn is_significant(&self) -> bool {
         self.score.saturating_sub(self.error) >= self.score / 10
     }
 
     /// Adds the denials that the key may have had while it was not listed.
-    fn with_unseen(self, ranking: Ranking, floor: u64) -> Self {
+    fn with_error_bound(self, ranking: Ranking, floor: u64) -> Self {
         let unseen = if ranking == Ranking::Denied { floor } else { 0 };
         Self {
             score: self.score.saturating_add(unseen),
@@ -127,10 +127,10 @@ impl Summary {
     }
 
     /// Removes the offenders of some limits.
-    pub(super) fn forget(&mut self, is_gone: &dyn Fn(LimitId) -> bool) {
-        self.floors.retain(|limit, _| !is_gone(*limit));
+    pub(super) fn forget(&mut self, is_removed: &dyn Fn(LimitId) -> bool) {
+        self.floors.retain(|limit, _| !is_removed(*limit));
         let before = self.offenders.len();
-        self.offenders.retain(|offender| !is_gone(offender.subject.limit()));
+        self.offenders.retain(|offender| !is_removed(offender.subject.limit()));
         if self.offenders.len() < before {
             self.indexes = self.offenders.iter().map(|offender| offender.key).zip(0..).collect();
         }
@@ -159,14 +159,14 @@ impl Summary {
 
     /// Notes how much of its quota a key has used.
     #[inline(never)]
-    pub(super) fn raise(
+    pub(super) fn record_usage(
         &mut self,
         limit: LimitId,
         key: u64,
         percent: u8,
         subject: &dyn Fn() -> Subject,
     ) {
-        let score = Offender::score_of(percent, key);
+        let score = Offender::usage_score(percent, key);
         match self.indexes.get(&key) {
             Some(&index) => self.offenders[index].score = self.offenders[index].score.max(score),
             None if score > self.floor(limit) => self.insert(limit, key, score, subject),
@@ -177,7 +177,7 @@ impl Summary {
     #[inline(never)]
     fn insert(&mut self, limit: LimitId, key: u64, score: u64, subject: &dyn Fn() -> Subject) {
         let offender = Offender { key, score, error: 0, subject: subject() };
-        self.push(offender.with_unseen(self.ranking, self.floor(limit)));
+        self.push(offender.with_error_bound(self.ranking, self.floor(limit)));
         if self.offenders.len() >= 2 * self.ranking.retained_max() {
             self.trim();
         }
@@ -191,17 +191,20 @@ impl Summary {
     /// Adds what another thread, node or span of time has counted. Its subjects count as newer.
     pub(super) fn merge(&mut self, other: &Self) {
         let ranking = self.ranking;
-        for own in self.offenders.iter_mut().filter(|own| !other.indexes.contains_key(&own.key)) {
-            *own = own.with_unseen(ranking, other.floor(own.subject.limit()));
+        for offender in
+            self.offenders.iter_mut().filter(|offender| !other.indexes.contains_key(&offender.key))
+        {
+            *offender = offender.with_error_bound(ranking, other.floor(offender.subject.limit()));
         }
 
         for new in &other.offenders {
             match self.indexes.get(&new.key).map(|index| &mut self.offenders[*index]) {
-                Some(own) => {
-                    let score = ranking.combine(own.score, new.score);
-                    *own = Offender { score, error: own.error.saturating_add(new.error), ..*new };
+                Some(offender) => {
+                    let score = ranking.combine(offender.score, new.score);
+                    *offender =
+                        Offender { score, error: offender.error.saturating_add(new.error), ..*new };
                 }
-                None => self.push(new.with_unseen(ranking, self.floor(new.subject.limit()))),
+                None => self.push(new.with_error_bound(ranking, self.floor(new.subject.limit()))),
             }
         }
 
@@ -271,7 +274,7 @@ impl Summary {
     }
 
     /// The entries of one subject.
-    pub(super) fn of_subject(mut self, hash: u64) -> TopList {
+    pub(super) fn for_subject(mut self, hash: u64) -> TopList {
         self.offenders.retain(|offender| offender.subject.hash() == hash);
         self.top(None)
     }

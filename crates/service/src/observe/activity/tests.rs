@@ -12,7 +12,7 @@ use tollkeeper_engine::time::{Nanos, Now};
 use tollkeeper_platform::metrics::cells::{Cells, OutcomeLabel, Protocol};
 use tollkeeper_policy::{BUILT_IN, Context, Policy, Request, Subject};
 
-use crate::{Notices, RedisState};
+use crate::{RedisState, WebhookEvents};
 
 use super::forecast::Forecasts;
 use super::offenders::Offenders;
@@ -43,7 +43,7 @@ fn charge(limit: u16, key: u64) -> Charge {
 struct Node {
     policy: Policy,
     offenders: Offenders,
-    threads: [Recorder; 2],
+    threads: [OffenderRecorder; 2],
 }
 
 impl Node {
@@ -53,18 +53,18 @@ impl Node {
         Self { policy, threads: [offenders.recorder(), offenders.recorder()], offenders }
     }
 
-    fn note(&mut self, thread: u64, charge: Charge, reading: Reading) {
+    fn record(&mut self, thread: u64, charge: Charge, reading: Reading) {
         let subject =
             || self.policy.handles()[0].subject(&charge, &Request::default(), &Context::default());
-        self.threads[thread as usize % 2].note(&charge, &reading, &subject);
+        self.threads[thread as usize % 2].record(&charge, &reading, &subject);
     }
 
     fn deny(&mut self, thread: u64, limit: u16, key: u64) {
-        self.note(thread, charge(limit, key), Reading { fits: false, ..window(1000, 1) });
+        self.record(thread, charge(limit, key), Reading { fits: false, ..window(1000, 1) });
     }
 
     fn collect(&mut self, second: u64) {
-        self.threads.iter_mut().for_each(Recorder::end_batch);
+        self.threads.iter_mut().for_each(OffenderRecorder::end_batch);
         self.offenders.collect(second);
     }
 
@@ -134,7 +134,7 @@ fn the_top_20_of_ten_million_keys_are_found_in_8_mb() {
     for second in &seconds {
         for (thread, key) in (0..).zip(keys.by_ref().take(denials / seconds.len())) {
             node.deny(thread, 1, key);
-            node.note(thread, charge(1, key << 32), window(501 + key % 500, 1));
+            node.record(thread, charge(1, key << 32), window(501 + key % 500, 1));
             truth.get_mut(key as usize).into_iter().for_each(|count| *count += 1);
         }
         node.collect(*second);
@@ -169,7 +169,7 @@ fn nobody_stands_out_if_all_are_denied_alike() {
     node.collect(0);
     let listed = node.denied(Lookback::Minute, None).offenders.into_iter();
     assert_eq!(
-        listed.filter(Offender::stands_out).map(|offender| offender.key).collect::<Vec<_>>(),
+        listed.filter(Offender::is_significant).map(|offender| offender.key).collect::<Vec<_>>(),
         [7]
     );
 }
@@ -190,7 +190,7 @@ fn each_span_forgets_what_is_older() {
 fn the_nearest_keys_stay_listed_however_many_are_equally_near() {
     let mut node = Node::new();
     for key in 0..10_000 {
-        node.note(key, charge(1, key << 32), window(if key == 77 { 950 } else { 900 }, 1));
+        node.record(key, charge(1, key << 32), window(if key == 77 { 950 } else { 900 }, 1));
     }
     node.collect(0);
     let top = node.offenders.summary(Lookback::Hour, Ranking::Nearest).top(None).offenders;
@@ -200,45 +200,46 @@ fn the_nearest_keys_stay_listed_however_many_are_equally_near() {
 #[test]
 fn the_percentage_from_memory_covers_ten_seconds_and_weighs_nodes_by_their_checks() {
     let (cells, policy) = (Cells::new(), Policy::compile(&[BUILT_IN], &SEED).unwrap());
-    let (worker, mut traffic) = (cells.worker(Protocol::Binary), traffic::Traffic::default());
-    assert_eq!(MemoryUse::percent([traffic.memory_use()].into_iter()), None);
+    let (worker, mut traffic) =
+        (cells.register_worker(Protocol::Binary), traffic::Traffic::default());
+    assert_eq!(ShareUsage::percent([traffic.share_usage()].into_iter()), None);
     for second in 0..30 {
-        (0..4).for_each(|_| _ = worker.check(0, OutcomeLabel::Allow));
-        worker.check(0, OutcomeLabel::Deny);
-        worker.memory_answers(0).add(if second < 20 { 1 } else { 3 });
+        (0..4).for_each(|_| _ = worker.record_check(0, OutcomeLabel::Allow));
+        worker.record_check(0, OutcomeLabel::Deny);
+        worker.share_decisions(0).add(if second < 20 { 1 } else { 3 });
         traffic.observe(&cells, &RedisState::new(), &policy, Nanos::from_secs(second));
     }
-    let own = traffic.memory_use();
-    assert_eq!(own, MemoryUse { allowed: 40, from_memory: 30 });
-    let other = MemoryUse { allowed: 160, from_memory: 0 };
-    assert_eq!(MemoryUse::percent([own, other].into_iter()), Some(15.0));
+    let own = traffic.share_usage();
+    assert_eq!(own, ShareUsage { allowed: 40, from_memory: 30 });
+    let other = ShareUsage { allowed: 160, from_memory: 0 };
+    assert_eq!(ShareUsage::percent([own, other].into_iter()), Some(15.0));
 }
 
 #[test]
 fn a_forecast_follows_the_present_rate_or_else_that_of_the_window() {
     let mut forecasts = Forecasts::default();
-    let mut look = |second: u64, used| {
+    let mut predict = |second: u64, used| {
         forecasts.record_and_predict(
             Key::NONE,
             &window(used, 3600 - second),
             Timestamp::from_nanos(second * SECOND),
         )
     };
-    assert_eq!(look(100, 0), Forecast::Unknown);
-    assert_eq!(look(102, 0), Forecast::Unknown);
-    assert_eq!(look(110, 0), Forecast::Lasts);
+    assert_eq!(predict(100, 0), Forecast::Unknown);
+    assert_eq!(predict(102, 0), Forecast::Unknown);
+    assert_eq!(predict(110, 0), Forecast::Lasts);
     // The average of the window would last, but says nothing about the present.
-    assert_eq!(look(1000, 100), Forecast::Unknown);
-    assert_eq!(look(1010, 200), Forecast::RunsOutNs(80 * SECOND));
-    assert_eq!(look(1500, 500), Forecast::RunsOutNs(1500 * SECOND));
-    assert_eq!(look(1501, 1000), Forecast::RunsOutNs(0));
+    assert_eq!(predict(1000, 100), Forecast::Unknown);
+    assert_eq!(predict(1010, 200), Forecast::RunsOutNs(80 * SECOND));
+    assert_eq!(predict(1500, 500), Forecast::RunsOutNs(1500 * SECOND));
+    assert_eq!(predict(1501, 1000), Forecast::RunsOutNs(0));
 }
 
 #[test]
 fn a_notice_has_one_id_for_each_subject_share_and_window() {
     let ids = || {
-        let notices = Notices::new(&SEED);
-        let queue = notices.subscribe();
+        let webhook_events = WebhookEvents::new(&SEED);
+        let queue = webhook_events.subscribe();
         for (key, opened) in [(1, 1), (2, 1), (1, 2)] {
             for used in 0..=1000 {
                 let reading = Reading {
@@ -246,7 +247,7 @@ fn a_notice_has_one_id_for_each_subject_share_and_window() {
                     fill: Fill::Window { used, opened, ends_after: Nanos::ZERO },
                     ..window(0, 0)
                 };
-                notices.note(
+                webhook_events.check_thresholds(
                     &[80, 100],
                     &charge(1, key),
                     &reading,
@@ -257,10 +258,10 @@ fn a_notice_has_one_id_for_each_subject_share_and_window() {
         }
         let sent: Vec<_> = queue.try_iter().collect();
         assert_eq!(
-            sent.iter().map(|notice| notice.reading.remaining()).collect::<Vec<_>>(),
+            sent.iter().map(|webhook_event| webhook_event.reading.remaining()).collect::<Vec<_>>(),
             [200, 0].repeat(3)
         );
-        sent.iter().map(|notice| notice.id).collect::<std::collections::BTreeSet<_>>()
+        sent.iter().map(|webhook_event| webhook_event.id).collect::<std::collections::BTreeSet<_>>()
     };
     let [at_one_node, at_another] = [ids(), ids()];
     assert_eq!((at_one_node.len(), at_one_node), (6, at_another));
@@ -268,11 +269,11 @@ fn a_notice_has_one_id_for_each_subject_share_and_window() {
 
 #[test]
 fn a_notice_that_finds_the_queue_full_comes_with_the_next_request() {
-    let notices = Notices::new(&SEED);
-    let queue = notices.subscribe();
+    let webhook_events = WebhookEvents::new(&SEED);
+    let queue = webhook_events.subscribe();
     let rounds = [(); 3].map(|()| {
         for key in 0..4500 {
-            notices.note(
+            webhook_events.check_thresholds(
                 &[80],
                 &charge(1, key),
                 &window(900, 1),

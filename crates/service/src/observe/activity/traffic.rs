@@ -35,7 +35,7 @@ impl Rates {
         recent
             .iter()
             .fold(Self::default(), |sum, rates| sum + *rates)
-            .over(recent.len().max(1) as f32)
+            .divided_by(recent.len().max(1) as f32)
     }
 
     /// Checks a second, whatever became of them.
@@ -43,7 +43,7 @@ impl Rates {
         self.allowed + self.denied + self.undecided
     }
 
-    fn over(self, seconds: f32) -> Self {
+    fn divided_by(self, seconds: f32) -> Self {
         let Self { allowed, denied, undecided } = self;
         Self {
             allowed: allowed / seconds,
@@ -60,7 +60,7 @@ impl Rates {
             denied: grown.denied as f32,
             undecided: grown.undecided as f32,
         };
-        checks.over(nanos.max(1) as f32 / 1e9)
+        checks.divided_by(nanos.max(1) as f32 / 1e9)
     }
 }
 
@@ -78,14 +78,14 @@ impl core::ops::Add for Rates {
 
 /// Allowed checks of the last seconds, and how many of them were answered from memory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct MemoryUse {
+pub struct ShareUsage {
     /// All allowed checks.
     pub allowed: u64,
     /// Those that were answered from memory.
     pub from_memory: u64,
 }
 
-impl MemoryUse {
+impl ShareUsage {
     /// The percentage of allowed checks that were answered from memory at these nodes together.
     /// `None` if they allowed none.
     pub fn percent(nodes: impl Iterator<Item = Self>) -> Option<f32> {
@@ -106,7 +106,7 @@ struct TrafficSample {
     /// In nanoseconds.
     uptime: u64,
     all: OutcomeCounts,
-    from_memory: u64,
+    from_shares: u64,
     limits: BTreeMap<LimitId, OutcomeCounts>,
 }
 
@@ -126,7 +126,7 @@ impl Traffic {
         policy: &Policy,
         uptime: Nanos,
     ) {
-        let from_memory = cells.memory_answers_of_all();
+        let from_shares = cells.total_share_decisions();
         let mut all = check_counts(cells);
 
         let mut limits = BTreeMap::new();
@@ -147,17 +147,17 @@ impl Traffic {
                 uptime.saturating_sub(last.uptime),
             ));
         }
-        self.samples.push_back(TrafficSample { uptime, all, from_memory, limits });
+        self.samples.push_back(TrafficSample { uptime, all, from_shares, limits });
         self.history.drain(..self.history.len().saturating_sub(HISTORY_SECONDS));
         self.samples.drain(..self.samples.len().saturating_sub(LOAD_SECONDS + 1));
     }
 
     /// How many of the checks that were allowed lately were answered from memory.
-    pub(super) fn memory_use(&self) -> MemoryUse {
+    pub(super) fn share_usage(&self) -> ShareUsage {
         let ends = self.samples.front().zip(self.samples.back());
-        ends.map_or_else(MemoryUse::default, |(then, now)| MemoryUse {
+        ends.map_or_else(ShareUsage::default, |(then, now)| ShareUsage {
             allowed: now.all.allowed.saturating_sub(then.all.allowed),
-            from_memory: now.from_memory.saturating_sub(then.from_memory),
+            from_memory: now.from_shares.saturating_sub(then.from_shares),
         })
     }
 
@@ -171,7 +171,7 @@ impl Traffic {
         let steps = (self.samples.len() - 1) as f32;
         rates
             .filter(|(_, sum)| sum.total() > 0.0)
-            .map(|(limit, sum)| (limit, sum.over(steps)))
+            .map(|(limit, sum)| (limit, sum.divided_by(steps)))
             .collect()
     }
 
@@ -193,7 +193,7 @@ impl Traffic {
 /// All checks since the start, except those of Redis limiters.
 pub(super) fn check_counts(cells: &Cells) -> OutcomeCounts {
     let inline = limit_counts(cells, LimitId::INLINE);
-    let checks = |outcome| cells.checks_of_all(outcome);
+    let checks = |outcome| cells.total_checks(outcome);
     OutcomeCounts {
         allowed: checks(OutcomeLabel::Allow) + checks(OutcomeLabel::Unmatched) + inline.allowed,
         denied: checks(OutcomeLabel::Deny) + inline.denied,

@@ -2,7 +2,7 @@
 //! without a long pause between them. `docs/guides/history.md` explains it to users.
 //!
 //! Most denials never reach the log, so each node keeps its own. Threads count them in tallies
-//! (`tally.rs`). A thread of `node` collects those into a [`Pending`], writes that to its store,
+//! (`tally.rs`). A thread of `node` collects those into a [`PendingDenials`], writes that to its store,
 //! and answers queries (`query.rs`). No check waits for that thread.
 //!
 //! A *cause* is a limit, a rule or an attribute. The *store* here is the node's SQLite database of
@@ -10,7 +10,7 @@
 //!
 //! [subject]: tollkeeper_policy::Subject
 
-mod bell;
+mod notifier;
 mod query;
 mod tally;
 
@@ -32,27 +32,27 @@ use crate::lock;
 use super::denial_log::Cause;
 use super::mailbox::{Mailboxes, TallyHandle};
 
-use bell::Bell;
+use notifier::Notifier;
 pub use query::{
-    DenialSpan, DenialSpanId, DenialSpanPage, Denier, HOUR, HistoryAnswer, HourSum, PAUSE_MAX,
-    Selection, StoreQuery, Whom,
+    CustomerFilter, DenialSpan, DenialSpanId, DenialSpanPage, DenierKind, HOUR, HistoryResponse,
+    HourSum, PAUSE_MAX, SpanFilter, StoreQuery,
 };
-pub(crate) use tally::Hit;
+pub(crate) use tally::DenialHit;
 use tally::{Sketch, Tally};
 
 /// The most queries that wait for the store.
 const QUERIES_MAX: usize = 32;
 
 /// A query, and where its answer goes.
-pub type Asked = (StoreQuery, oneshot::Sender<HistoryAnswer>);
+pub type PendingQuery = (StoreQuery, oneshot::Sender<HistoryResponse>);
 
 /// What threads share with the store.
 pub struct DenialSpans {
     mailboxes: Mailboxes<Tally>,
     /// Tells which keys are denied often. It is set once the store has started.
     sketch: Arc<OnceLock<Sketch>>,
-    queries: OnceLock<SyncSender<Asked>>,
-    bell: Arc<Bell>,
+    queries: OnceLock<SyncSender<PendingQuery>>,
+    notifier: Arc<Notifier>,
     /// Hashes the names of subjects without a key.
     names: KeySpace,
     failure: Mutex<Option<String>>,
@@ -61,7 +61,7 @@ pub struct DenialSpans {
 /// Counts the denials of one thread.
 pub(crate) struct DenialRecorder {
     tallies: TallyHandle<Tally>,
-    bell: Arc<Bell>,
+    notifier: Arc<Notifier>,
     sketch: Arc<OnceLock<Sketch>>,
     names: KeySpace,
     name: Vec<u8>,
@@ -69,17 +69,17 @@ pub(crate) struct DenialRecorder {
 
 impl DenialRecorder {
     /// Counts a denial of a key that this thread has lately denied. Returns false if the caller
-    /// must call [`Self::note_key`] instead. Returns true also if denials are not counted at all.
+    /// must call [`Self::record_key`] instead. Returns true also if denials are not counted at all.
     #[inline(always)]
-    pub(crate) fn note_again(&mut self, hit: Hit) -> bool {
-        self.tallies.tally().is_none_or(|tally| tally.count_again(hit).is_ok())
+    pub(crate) fn record_repeat(&mut self, hit: DenialHit) -> bool {
+        self.tallies.tally().is_none_or(|tally| tally.count_existing(hit).is_ok())
     }
 
     /// Counts a denial of a key. For the key's first denial, `describe` appends the subject's name
     /// and returns its hash.
-    pub(crate) fn note_key(
+    pub(crate) fn record_key(
         &mut self,
-        hit: Hit,
+        hit: DenialHit,
         describe: &mut dyn FnMut(&mut Vec<u8>) -> Option<u64>,
     ) {
         if let Some(sketch) = self.sketch.get()
@@ -90,14 +90,14 @@ impl DenialRecorder {
     }
 
     /// Counts a denial of a request without a key of its own, whose name `write` appends.
-    pub(crate) fn note_name(&mut self, hit: Hit, write: &mut dyn FnMut(&mut Vec<u8>)) {
+    pub(crate) fn record_name(&mut self, hit: DenialHit, write: &mut dyn FnMut(&mut Vec<u8>)) {
         let Some(sketch) = self.sketch.get() else { return };
         let Some(tally) = self.tallies.tally() else { return };
 
         self.name.clear();
         write(&mut self.name);
         let key = if self.name.is_empty() { 0 } else { self.names.key_of_one(&self.name).short() };
-        tally.count(Hit { key, ..hit }, sketch, &mut |names| {
+        tally.count(DenialHit { key, ..hit }, sketch, &mut |names| {
             names.extend_from_slice(&self.name);
             None
         });
@@ -108,7 +108,7 @@ impl DenialRecorder {
     pub(crate) fn end_batch(&mut self) {
         if self.tallies.is_taken() {
             self.tallies.end_batch();
-            self.bell.ring();
+            self.notifier.notify();
         }
     }
 }
@@ -126,7 +126,7 @@ pub struct PendingDenialSpan {
 
 /// The sums of one API and one cause in one hour, since the last write.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Sums {
+pub struct HourTotals {
     /// Denials in that hour, whether a span has them or not.
     pub denials: u64,
     /// Denials that are in no span, because memory or the store was full, or a write failed.
@@ -139,18 +139,18 @@ pub struct NamedCause {
     /// The name of the API.
     pub api: Arc<str>,
     /// Whether it is a limit, a rule or an attribute.
-    pub denier: Denier,
+    pub kind: DenierKind,
     /// The name of that limit, rule or attribute.
-    pub by: Arc<str>,
+    pub name: Arc<str>,
 }
 
 /// The denials that were collected, and are not written yet.
 #[derive(Default)]
-pub struct Pending {
+pub struct PendingDenials {
     /// By cause, subject, version of the policy and hour.
     denial_spans: HashMap<(Cause, u64, u64, u32), PendingDenialSpan>,
     /// By their hours and causes.
-    sums: HashMap<(u32, Cause), Sums>,
+    sums: HashMap<(u32, Cause), HourTotals>,
     bytes: usize,
     /// The most bytes of its denial spans. Frequent ones may take as much again.
     bytes_max: usize,
@@ -159,7 +159,7 @@ pub struct Pending {
     policy: u64,
 }
 
-impl Pending {
+impl PendingDenials {
     /// Pending spans may take the node's memory divided by this, within the next two bounds.
     const BUDGET_DIVISOR: u64 = 128;
     const BYTES_MIN: u64 = 1 << 20;
@@ -178,22 +178,22 @@ impl Pending {
     }
 
     /// Whether so much has been collected that the store should write it now.
-    pub fn is_urgent(&self) -> bool {
+    pub fn should_flush(&self) -> bool {
         self.bytes > self.bytes_max / 4
     }
 
     /// Takes the denial spans in the store's order, and the sums by their hours and causes.
-    pub fn take(&mut self) -> (Vec<PendingDenialSpan>, BTreeMap<(u32, NamedCause), Sums>) {
+    pub fn drain(&mut self) -> (Vec<PendingDenialSpan>, BTreeMap<(u32, NamedCause), HourTotals>) {
         let mut denial_spans: Vec<_> =
             core::mem::take(&mut self.denial_spans).into_values().collect();
         denial_spans.sort_unstable_by(|one, other| one.denial_span.id.cmp(&other.denial_span.id));
 
-        let mut named: BTreeMap<_, Sums> = BTreeMap::new();
-        for ((hour, cause), sums) in self.sums.drain() {
+        let mut named: BTreeMap<_, HourTotals> = BTreeMap::new();
+        for ((hour, cause), hour_totals) in self.sums.drain() {
             let Some(cause) = self.causes.get(&cause) else { continue };
             let known = named.entry((hour, cause.clone())).or_default();
-            known.denials += sums.denials;
-            known.dropped += sums.dropped;
+            known.denials += hour_totals.denials;
+            known.dropped += hour_totals.dropped;
         }
 
         self.bytes = 0;
@@ -202,44 +202,46 @@ impl Pending {
 
     /// Remembers the names of a policy's limits, rules and attributes. Tallies have only their
     /// numbers.
-    fn learn_causes(&mut self, policy: &Policy) {
+    fn register_causes(&mut self, policy: &Policy) {
         if core::mem::replace(&mut self.policy, policy.log_version()) == policy.log_version() {
             return;
         }
 
         for handle in policy.handles().iter().filter(|handle| handle.class().is_none()) {
             let api: Arc<str> = handle.api().into();
-            let mut learn = |cause, denier, by: &str| {
+            let mut learn = |cause, kind, by: &str| {
                 self.causes
-                    .insert(cause, NamedCause { api: Arc::clone(&api), denier, by: by.into() });
+                    .insert(cause, NamedCause { api: Arc::clone(&api), kind, name: by.into() });
             };
             for limit in handle.limits() {
-                learn(Cause::Limit(limit.id), Denier::Limit, &limit.qualified_name());
-                learn(Cause::Shadow(limit.id), Denier::Shadow, &limit.qualified_name());
+                learn(Cause::Limit(limit.id), DenierKind::Limit, &limit.qualified_name());
+                learn(Cause::Shadow(limit.id), DenierKind::Shadow, &limit.qualified_name());
             }
             for rule in handle.rules() {
-                learn(Cause::Rule(rule.number), Denier::Rule, &rule.title());
+                learn(Cause::Rule(rule.metric_id), DenierKind::Rule, &rule.title());
             }
             for slot in handle.slots() {
-                learn(Cause::Attribute(slot.number), Denier::Attribute, &slot.name);
+                learn(Cause::Attribute(slot.metric_id), DenierKind::Attribute, &slot.name);
             }
         }
     }
 
     fn add(&mut self, tally: &Tally, sketch: &Sketch) {
         for (hit, count) in &tally.dropped {
-            let sums = self.sums.entry((hit.second / HOUR, hit.cause)).or_default();
-            sums.denials += count;
-            sums.dropped += count;
+            let hour_totals = self.sums.entry((hit.second / HOUR, hit.cause)).or_default();
+            hour_totals.denials += count;
+            hour_totals.dropped += count;
         }
 
         for (entry, name) in tally.entries() {
-            let Hit { cause, key, policy, second } = entry.first;
-            let Some(NamedCause { api, denier, by }) = self.causes.get(&cause) else { continue };
+            let DenialHit { cause, key, policy, second } = entry.first;
+            let Some(NamedCause { api, kind, name: by }) = self.causes.get(&cause) else {
+                continue;
+            };
             let hour = second / HOUR;
             let subject = entry.subject.unwrap_or(key);
-            let sums = self.sums.entry((hour, cause)).or_default();
-            sums.denials += entry.count;
+            let hour_totals = self.sums.entry((hour, cause)).or_default();
+            hour_totals.denials += entry.count;
 
             let is_frequent = entry.finish(sketch);
             let bytes_max =
@@ -252,12 +254,12 @@ impl Pending {
                 known.is_frequent |= is_frequent;
             } else if self.bytes < bytes_max {
                 self.bytes += Self::DENIAL_SPAN_BYTES + name.len();
-                let denier = *denier;
+                let kind = *kind;
                 let by = by.to_string();
                 let id = DenialSpanId {
                     hour,
                     subject: subject as i64,
-                    denier,
+                    denier: kind,
                     by,
                     policy: policy as i64,
                     first: second,
@@ -267,7 +269,7 @@ impl Pending {
                 let pending = PendingDenialSpan { api: Arc::clone(api), denial_span, is_frequent };
                 self.denial_spans.insert((cause, subject, policy, hour), pending);
             } else {
-                sums.dropped += entry.count;
+                hour_totals.dropped += entry.count;
             }
         }
     }
@@ -275,11 +277,11 @@ impl Pending {
 
 /// Which tallies [`DenialSpans::collect`] takes from the threads.
 #[derive(Clone, Copy, Debug)]
-pub enum Tallies {
+pub enum CollectMode {
     /// All that have counted something.
     All,
     /// Only those that are filling up.
-    Urgent,
+    NearlyFull,
 }
 
 impl DenialSpans {
@@ -289,7 +291,7 @@ impl DenialSpans {
             mailboxes: Default::default(),
             sketch: Default::default(),
             queries: Default::default(),
-            bell: Default::default(),
+            notifier: Default::default(),
             names,
             failure: Default::default(),
         }
@@ -300,7 +302,7 @@ impl DenialSpans {
         DenialRecorder {
             tallies: self.mailboxes.open(self.sketch.get().map(|_| Tally::new())),
             sketch: Arc::clone(&self.sketch),
-            bell: Arc::clone(&self.bell),
+            notifier: Arc::clone(&self.notifier),
             names: self.names,
             name: Vec::with_capacity(NAME_BYTES_MAX),
         }
@@ -308,14 +310,14 @@ impl DenialSpans {
 
     /// The queries for the store, without counting denials. Only the first call's receiver gets
     /// them.
-    pub fn take_queries(&self) -> Receiver<Asked> {
+    pub fn take_queries(&self) -> Receiver<PendingQuery> {
         let (sender, receiver) = sync_channel(QUERIES_MAX);
         self.queries.get_or_init(|| sender);
         receiver
     }
 
     /// Begins to count denials, and returns the queries for the store.
-    pub fn subscribe(&self) -> Receiver<Asked> {
+    pub fn subscribe(&self) -> Receiver<PendingQuery> {
         self.sketch.get_or_init(Sketch::new);
         // This only gives a first tally to each thread that has none.
         self.mailboxes.collect(|_| true, Tally::new, |_| {});
@@ -324,8 +326,8 @@ impl DenialSpans {
 
     /// Parks the store's thread for at most `time_max`, until there is a denial or a query since
     /// the last call.
-    pub fn rest(&self, time_max: Duration) {
-        self.bell.wait(time_max);
+    pub fn wait_for_work(&self, time_max: Duration) {
+        self.notifier.wait(time_max);
     }
 
     /// Why the store does not work. `None`: it does.
@@ -334,18 +336,18 @@ impl DenialSpans {
     }
 
     /// Sets [`DenialSpans::failure`].
-    pub fn set_failure(&self, why: Option<String>) {
-        *lock(&self.failure) = why;
+    pub fn set_failure(&self, reason: Option<String>) {
+        *lock(&self.failure) = reason;
     }
 
     /// Asks this node's store.
-    pub fn ask(&self, query: StoreQuery) -> impl Future<Output = HistoryAnswer> + Send + use<> {
+    pub fn query(&self, query: StoreQuery) -> impl Future<Output = HistoryResponse> + Send + use<> {
         let (reply, answer) = oneshot::channel();
         let is_on = match self.queries.get() {
             Some(queries) => {
                 // If the queue is full, `reply` is dropped, which ends the wait below.
                 let _ = queries.try_send((query, reply));
-                self.bell.ring();
+                self.notifier.notify();
                 true
             }
             None => false,
@@ -354,24 +356,24 @@ impl DenialSpans {
         async move {
             match answer.await {
                 Ok(answer) => answer,
-                Err(_) if is_on => HistoryAnswer::Unavailable(
+                Err(_) if is_on => HistoryResponse::Unavailable(
                     "its store of denials is busy, or has stopped".to_owned(),
                 ),
-                Err(_) => HistoryAnswer::Off,
+                Err(_) => HistoryResponse::Off,
             }
         }
     }
 
     /// Adds the tallies of threads to `pending`.
-    pub fn collect(&self, policy: &Policy, pending: &mut Pending, which: Tallies) {
+    pub fn collect(&self, policy: &Policy, pending: &mut PendingDenials, tallies: CollectMode) {
         let Some(sketch) = self.sketch.get() else { return };
-        pending.learn_causes(policy);
-        let may_stay = |tally: &Tally| match which {
-            Tallies::All => tally.is_empty(),
-            Tallies::Urgent => !tally.is_urgent(),
+        pending.register_causes(policy);
+        let may_stay = |tally: &Tally| match tallies {
+            CollectMode::All => tally.is_empty(),
+            CollectMode::NearlyFull => !tally.is_nearly_full(),
         };
         self.mailboxes.collect(may_stay, Tally::new, |tally| {
-            sketch.age(tally.sketched());
+            sketch.decay(tally.sketch_count());
             pending.add(tally, sketch);
         });
     }

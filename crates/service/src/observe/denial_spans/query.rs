@@ -3,7 +3,7 @@
 
 use serde::{Deserialize, Serialize};
 use tollkeeper_engine::cold_sort::ColdSort;
-use tollkeeper_policy::name_has;
+use tollkeeper_policy::name_matches;
 
 /// A pause of more than this many seconds between two denials ends a span.
 pub const PAUSE_MAX: u32 = 60;
@@ -13,17 +13,18 @@ pub const HOUR: u32 = 3600;
 
 /// The customer that a query is about.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Whom {
+pub struct CustomerFilter {
     /// The hashes of its keys.
     pub hashes: Vec<u64>,
     /// A subject is also this customer if its name has all attributes of one of these lists.
     pub attributes: Vec<Vec<(String, String)>>,
 }
 
-impl Whom {
+impl CustomerFilter {
     /// Whether a key with this hash and name is the customer's.
-    pub fn has(&self, hash: u64, name: &[u8]) -> bool {
-        self.hashes.contains(&hash) || self.attributes.iter().any(|wanted| name_has(name, wanted))
+    pub fn matches(&self, hash: u64, name: &[u8]) -> bool {
+        self.hashes.contains(&hash)
+            || self.attributes.iter().any(|wanted| name_matches(name, wanted))
     }
 }
 
@@ -32,7 +33,7 @@ impl Whom {
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 #[serde(rename_all = "lowercase")]
-pub enum Denier {
+pub enum DenierKind {
     /// A limit.
     #[default]
     Limit = 0,
@@ -44,7 +45,7 @@ pub enum Denier {
     Attribute = 3,
 }
 
-impl Denier {
+impl DenierKind {
     /// All of them, in the order of their numbers.
     pub const ALL: [Self; 4] = [Self::Limit, Self::Shadow, Self::Rule, Self::Attribute];
 
@@ -62,7 +63,7 @@ pub struct DenialSpanId {
     /// The hash by which people know its subject. It is signed, because SQLite orders it so.
     pub subject: i64,
     /// What has denied.
-    pub denier: Denier,
+    pub denier: DenierKind,
     /// The name of that limit, rule or attribute.
     pub by: String,
     /// The version of the policy, which is signed for the same reason.
@@ -86,9 +87,9 @@ pub struct DenialSpan {
 
 impl DenialSpan {
     /// Adds a later span to this one if it continues it, and returns whether it did.
-    pub fn absorbs(&mut self, later: &Self) -> bool {
-        let continues =
-            self.id.is_like(&later.id) && later.id.first <= self.last.saturating_add(PAUSE_MAX);
+    pub fn try_merge(&mut self, later: &Self) -> bool {
+        let continues = self.id.eq_ignoring_start(&later.id)
+            && later.id.first <= self.last.saturating_add(PAUSE_MAX);
         if continues {
             self.last = self.last.max(later.last);
             self.count = self.count.saturating_add(later.count);
@@ -99,7 +100,7 @@ impl DenialSpan {
 
 impl DenialSpanId {
     /// Whether they differ at most in their first second.
-    pub fn is_like(&self, other: &Self) -> bool {
+    pub fn eq_ignoring_start(&self, other: &Self) -> bool {
         (self.hour, self.subject, self.denier, self.policy)
             == (other.hour, other.subject, other.denier, other.policy)
             && self.by == other.by
@@ -108,11 +109,11 @@ impl DenialSpanId {
 
 /// Which denial spans to list.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct Selection {
+pub struct SpanFilter {
     /// The API.
     pub api: String,
     /// Only those of this customer.
-    pub whom: Option<Whom>,
+    pub whom: Option<CustomerFilter>,
     /// Only those of limits in shadow mode.
     pub is_shadow: bool,
     /// Those that end at this second or later.
@@ -129,11 +130,11 @@ pub struct Selection {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum StoreQuery {
     /// A page of denial spans.
-    DenialSpans(Selection),
+    DenialSpans(SpanFilter),
     /// The sums of all APIs. The numbers are the first hour, and the hours that each sum covers.
     Sums(u32, u32),
     /// Removes the denial spans of a customer of this API.
-    Erase(String, Whom),
+    Erase(String, CustomerFilter),
 }
 
 /// The denials by one cause in some hours.
@@ -144,7 +145,7 @@ pub struct HourSum {
     /// The API.
     pub api: String,
     /// What has denied.
-    pub denier: Denier,
+    pub denier: DenierKind,
     /// The name of that limit, rule or attribute.
     pub by: String,
     /// How many denials there were, with those that no denial span has.
@@ -167,7 +168,7 @@ pub struct DenialSpanPage {
 
 /// The answer to a [`StoreQuery`].
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub enum HistoryAnswer {
+pub enum HistoryResponse {
     /// Answers [`StoreQuery::DenialSpans`].
     DenialSpans(DenialSpanPage),
     /// Answers [`StoreQuery::Sums`].
@@ -183,7 +184,7 @@ pub enum HistoryAnswer {
 impl DenialSpanPage {
     /// Merges the pages of all nodes into one with at most `most` spans. Spans of several nodes
     /// that continue each other become one.
-    pub fn merged(pages: Vec<Self>, most: usize) -> Self {
+    pub fn merged(pages: Vec<Self>, max_spans: usize) -> Self {
         let mut merged = Self::default();
         for page in pages {
             merged.denial_spans.extend(page.denial_spans);
@@ -196,15 +197,15 @@ impl DenialSpanPage {
         if let Some(next) = &mut merged.next {
             // Move all parts of a span to the next page, unless that would leave this one empty.
             let first = merged.denial_spans.first();
-            if first.is_some_and(|first| first.id < *next && !first.id.is_like(next)) {
+            if first.is_some_and(|first| first.id < *next && !first.id.eq_ignoring_start(next)) {
                 next.first = 0;
             }
             merged.denial_spans.retain(|denial_span| denial_span.id < *next);
         }
 
-        merged.denial_spans.dedup_by(|later, earlier| earlier.absorbs(later));
+        merged.denial_spans.dedup_by(|later, earlier| earlier.try_merge(later));
         if let Some(left_out) =
-            merged.denial_spans.drain(most.min(merged.denial_spans.len())..).next()
+            merged.denial_spans.drain(max_spans.min(merged.denial_spans.len())..).next()
         {
             merged.next = Some(left_out.id);
         }

@@ -21,7 +21,7 @@ const SLOTS: usize = 2 * ENTRIES_MAX;
 const RARE_EIGHTHS: usize = 7;
 
 /// A tally is collected early once it has more than its maximum divided by this.
-const URGENT_DIVISOR: usize = 8;
+const NEARLY_FULL_DIVISOR: usize = 8;
 
 /// The most causes for which a tally counts dropped denials. Further ones count for the last.
 const CAUSES_MAX: usize = 16;
@@ -33,7 +33,7 @@ const FREQUENT_DENIALS_MIN: u8 = 20;
 const CELLS: usize = 1 << 21;
 
 /// All cells are halved after this many denials. Keys that came once then leave 4 to 8 in each.
-const HALVED_AFTER: u32 = 2 * CELLS as u32;
+const DECAY_AFTER: u32 = 2 * CELLS as u32;
 
 /// Counts about how often each key was denied. All accesses are relaxed, and a race may lose a
 /// count.
@@ -50,13 +50,13 @@ impl Sketch {
     /// Counts some denials. Returns whether their key is frequent.
     fn add(&self, id: u64, denials: u8) -> bool {
         // Two ranges of the id's bits choose its two cells.
-        let first = self.raise(id >> 16, denials);
-        let second = self.raise(id >> 40, denials);
+        let first = self.increment(id >> 16, denials);
+        let second = self.increment(id >> 40, denials);
         first.min(second) >= FREQUENT_DENIALS_MIN
     }
 
     /// Adds to the cell that `bits` choose, and returns its count.
-    fn raise(&self, bits: u64, denials: u8) -> u8 {
+    fn increment(&self, bits: u64, denials: u8) -> u8 {
         let cell = &self.cells[bits as usize % CELLS];
         let count = cell.load(Ordering::Relaxed).saturating_add(denials);
         cell.store(count, Ordering::Relaxed);
@@ -65,8 +65,8 @@ impl Sketch {
 
     /// Counts `added` more denials, and halves all cells when there were enough, so that old ones
     /// fade.
-    pub(super) fn age(&self, added: u32) {
-        if self.added.fetch_add(added, Ordering::Relaxed).saturating_add(added) >= HALVED_AFTER {
+    pub(super) fn decay(&self, added: u32) {
+        if self.added.fetch_add(added, Ordering::Relaxed).saturating_add(added) >= DECAY_AFTER {
             self.added.store(0, Ordering::Relaxed);
             for cell in &self.cells {
                 cell.store(cell.load(Ordering::Relaxed) / 2, Ordering::Relaxed);
@@ -77,7 +77,7 @@ impl Sketch {
 
 /// One denial.
 #[derive(Clone, Copy)]
-pub(crate) struct Hit {
+pub(crate) struct DenialHit {
     pub(crate) cause: Cause,
     /// A hash that tells its subject from others, and that callers cannot choose.
     pub(crate) key: u64,
@@ -87,7 +87,7 @@ pub(crate) struct Hit {
     pub(crate) second: u32,
 }
 
-impl Hit {
+impl DenialHit {
     /// Equal for the denials that one entry counts.
     #[inline]
     fn id(&self) -> u64 {
@@ -103,7 +103,7 @@ impl Hit {
 /// The denials of one subject by one cause.
 pub(super) struct Entry {
     id: u64,
-    pub(super) first: Hit,
+    pub(super) first: DenialHit,
     pub(super) last: u32,
     pub(super) count: u64,
     /// The hash by which people know the subject. `None`: it has no key, and is known by its name.
@@ -129,7 +129,7 @@ pub(super) struct Tally {
     entries: Vec<Entry>,
     names: Vec<u8>,
     /// For each cause, the first denial that found the tally full, and how many did.
-    pub(super) dropped: Vec<(Hit, u64)>,
+    pub(super) dropped: Vec<(DenialHit, u64)>,
 }
 
 impl Tally {
@@ -147,14 +147,14 @@ impl Tally {
         self.entries.is_empty()
     }
 
-    pub(super) fn is_urgent(&self) -> bool {
-        self.entries.len() > ENTRIES_MAX / URGENT_DIVISOR
-            || self.names.len() > NAMES_BYTES_MAX / URGENT_DIVISOR
+    pub(super) fn is_nearly_full(&self) -> bool {
+        self.entries.len() > ENTRIES_MAX / NEARLY_FULL_DIVISOR
+            || self.names.len() > NAMES_BYTES_MAX / NEARLY_FULL_DIVISOR
     }
 
     /// Counts a denial if it has an entry already. Otherwise the error is a free slot of the index.
     #[inline(always)]
-    pub(super) fn count_again(&mut self, hit: Hit) -> Result<(), usize> {
+    pub(super) fn count_existing(&mut self, hit: DenialHit) -> Result<(), usize> {
         let id = hit.id();
         let mut slot = id as usize % SLOTS;
         while let Some(entry) = self.entries.get_mut(usize::from(self.index[slot]).wrapping_sub(1))
@@ -173,11 +173,11 @@ impl Tally {
     /// [`Entry::subject`].
     pub(super) fn count(
         &mut self,
-        hit: Hit,
+        hit: DenialHit,
         sketch: &Sketch,
         describe: &mut dyn FnMut(&mut Vec<u8>) -> Option<u64>,
     ) {
-        let Err(slot) = self.count_again(hit) else { return };
+        let Err(slot) = self.count_existing(hit) else { return };
 
         let id = hit.id();
         let is_frequent = sketch.add(id, 1);
@@ -220,8 +220,8 @@ impl Tally {
     }
 
     /// How many denials it has added to the sketch.
-    pub(super) fn sketched(&self) -> u32 {
+    pub(super) fn sketch_count(&self) -> u32 {
         let dropped: u64 = self.dropped.iter().map(|(_, count)| count).sum();
-        u32::try_from(dropped + self.entries.len() as u64).unwrap_or(HALVED_AFTER)
+        u32::try_from(dropped + self.entries.len() as u64).unwrap_or(DECAY_AFTER)
     }
 }

@@ -12,7 +12,7 @@ fn a_flood_hides_no_customer_who_is_denied_often_and_every_denial_is_counted() {
     let keys = KeySpace::derive(&Seed::new([3; 16]), [&b"flood"[..]]);
     let mut deny = |number: u64| {
         let key = keys.key_of_one(&number.to_le_bytes()).short();
-        let hit = Hit { cause: Cause::Limit(LimitId(1)), key, policy: 1, second: 9 };
+        let hit = DenialHit { cause: Cause::Limit(LimitId(1)), key, policy: 1, second: 9 };
         tally.count(hit, &sketch, &mut |_| Some(number));
     };
     for number in 1..=400_000 {
@@ -31,7 +31,7 @@ fn a_customer_who_is_denied_in_bursts_is_frequent_after_twenty_denials() {
     let sketch = Sketch::new();
     let burst = |_| {
         let (mut tally, cause) = (Tally::new(), Cause::Limit(LimitId(1)));
-        let hit = Hit { cause, key: 0x1234_5678_9ABC_DEF0, policy: 1, second: 9 };
+        let hit = DenialHit { cause, key: 0x1234_5678_9ABC_DEF0, policy: 1, second: 9 };
         (0..7).for_each(|_| tally.count(hit, &sketch, &mut |_| None));
         tally.entries().all(|(entry, _)| entry.finish(&sketch))
     };

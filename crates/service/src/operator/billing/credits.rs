@@ -7,21 +7,23 @@
 
 use std::time::Duration;
 
-use tollkeeper_engine::billing::credits::{Credits, Order, OrderError, Ordered, SavedCredits};
+use tollkeeper_engine::billing::credits::{
+    CreditChange, CreditChangeError, CreditChangeOutcome, Credits, SavedCredits,
+};
 use tollkeeper_engine::billing::totals::SeriesId;
 use tollkeeper_engine::state::headroom::OperatorRecord;
-use tollkeeper_policy::{ChangeResult, CreditOrders, OperatorChange};
+use tollkeeper_policy::{ChangeResult, CreditChanges, OperatorChange};
 
 use crate::budget::MemoryBudget;
 use crate::observe::audit::Author;
 use crate::operator::change_queue::{ChangeQueue, NoCapacity};
+use crate::operator::credit_text::grant_id;
 use crate::operator::growth::CapacityError;
-use crate::operator::order_text::id_of;
 use crate::operator::records::{ChangeError, InvalidChange};
 use crate::operator::submit::{RowsError, Submitter};
-use crate::{Core, NewerChange};
+use crate::{Core, GatedChange};
 
-/// A change takes no more orders once their [sizes](Order::bytes_max) add up to this. They are
+/// A change takes no more orders once their [sizes](CreditChange::bytes_max) add up to this. They are
 /// smaller on disk.
 const CHANGE_BYTES: u64 = 192 << 10;
 
@@ -31,13 +33,13 @@ const SNAPSHOT_PAUSE: Duration = Duration::from_millis(50);
 const SNAPSHOT_PAUSES_MAX: usize = 6000;
 
 /// The most balances that one order gives up, since checks wait meanwhile.
-const GIVEN_UP_MAX: usize = 250;
+const DELETED_BALANCES_MAX: usize = 250;
 
 /// What orders would do.
 #[derive(Clone, Debug, Default)]
-pub struct Rehearsal {
+pub struct CreditDryRun {
     /// The outcome of each order.
-    pub outcomes: Vec<Result<Ordered, OrderError>>,
+    pub outcomes: Vec<Result<CreditChangeOutcome, CreditChangeError>>,
     /// For each order, whether its id is new.
     pub are_new: Vec<bool>,
     /// For each order, whether it changes what is stored under its id.
@@ -46,45 +48,49 @@ pub struct Rehearsal {
     pub bytes: u64,
 }
 
-/// Rehearses, admits and places [`Order`]s for prepaid credits.
+/// Rehearses, admits and places [`CreditChange`]s for prepaid credits.
 #[derive(Clone, Copy)]
-pub struct Orders<'a> {
+pub struct CreditSubmitter<'a> {
     pub(in crate::operator) core: &'a Core,
     pub(in crate::operator) submitter: Submitter<'a>,
     pub(in crate::operator) memory: MemoryBudget<'a>,
     pub(in crate::operator) change_queue: &'a ChangeQueue,
 }
 
-impl Orders<'_> {
+impl CreditSubmitter<'_> {
     /// Waits until this node has every order and charge that its cluster has answered.
     ///
     /// # Errors
     /// A member does not know credits, or the cluster did not decide.
-    pub async fn catch_up(self) -> Result<(), RowsError> {
-        if let Some(obstacle) = self.core.peers().obstacle_to(NewerChange::Credits) {
+    pub async fn read_barrier(self) -> Result<(), RowsError> {
+        if let Some(obstacle) = self.core.peers().upgrade_blocker(GatedChange::Credits) {
             return Err(InvalidChange::CreditsNeedUpgrade { obstacle }.into());
         }
-        self.submitter.catch_up().await
+        self.submitter.read_barrier().await
     }
 
     /// Tests whether all members can apply these orders.
     ///
     /// # Errors
     /// A member runs a release that cannot read one of them.
-    pub fn check_for_members(self, orders: &[Order]) -> Result<(), RowsError> {
-        if !self.core.state.have_holds_begun() && orders.iter().any(Order::needs_format_7) {
-            self.submitter.require_of_members(NewerChange::PartialRevocation)?;
+    pub fn check_members_support(self, credit_changes: &[CreditChange]) -> Result<(), RowsError> {
+        if !self.core.state.are_holds_enabled()
+            && credit_changes.iter().any(CreditChange::needs_format_7)
+        {
+            self.submitter.require_member_support(GatedChange::PartialRevocation)?;
         }
         Ok(())
     }
 
     /// Says what orders would do, one after the other. Changes nothing.
-    pub fn rehearse(self, orders: &[Order]) -> Rehearsal {
+    pub fn dry_run(self, credit_changes: &[CreditChange]) -> CreditDryRun {
         let mut touched = SavedCredits::default();
-        for order in orders {
+        for credit_change in credit_changes {
             let credits = self.core.state.credits();
-            let owner = credits.find(order.series(), id_of(order)).map(|(key, _)| key);
-            let customer = if let Order::Grant(grant) = order { Some(grant.key) } else { None };
+            let owner =
+                credits.find(credit_change.series(), grant_id(credit_change)).map(|(key, _)| key);
+            let customer =
+                if let CreditChange::Grant(grant) = credit_change { Some(grant.key) } else { None };
             for key in owner.into_iter().chain(customer) {
                 if touched.get(key).is_none()
                     && let Some(balance) = credits.balance(key)
@@ -97,31 +103,37 @@ impl Orders<'_> {
         let now = self.core.credits_time();
         let mut copy = Credits::new(self.core.state.seed(), touched);
         let before = copy.bytes();
-        let mut rehearsal = Rehearsal::default();
-        for order in orders {
-            let known = copy.find(order.series(), id_of(order));
-            let outcome = copy.perform(order, now);
+        let mut dry_run = CreditDryRun::default();
+        for credit_change in credit_changes {
+            let known = copy.find(credit_change.series(), grant_id(credit_change));
+            let outcome = copy.apply(credit_change, now);
             let is_change = match outcome {
-                Ok(Ordered::UnknownId) => copy.find(order.series(), id_of(order)) != known,
-                _ => outcome == Ok(Ordered::Done),
+                Ok(CreditChangeOutcome::UnknownId) => {
+                    copy.find(credit_change.series(), grant_id(credit_change)) != known
+                }
+                _ => outcome == Ok(CreditChangeOutcome::Applied),
             };
 
-            rehearsal.outcomes.push(outcome);
-            rehearsal.are_new.push(known.is_none());
-            rehearsal.are_changes.push(is_change);
+            dry_run.outcomes.push(outcome);
+            dry_run.are_new.push(known.is_none());
+            dry_run.are_changes.push(is_change);
         }
-        Rehearsal { bytes: copy.bytes().saturating_sub(before), ..rehearsal }
+        CreditDryRun { bytes: copy.bytes().saturating_sub(before), ..dry_run }
     }
 
     /// The orders that drop all balances of a limit, each for a change of its own. It reads all
     /// balances.
-    pub fn giving_up(self, series: SeriesId) -> Vec<Order> {
+    pub fn deletion_changes(self, series: SeriesId) -> Vec<CreditChange> {
         let balances = self.core.state.credits().balances();
-        if balances.iter().nth(GIVEN_UP_MAX).is_none() || !self.core.state.have_holds_begun() {
-            return vec![Order::GiveUp(series)];
+        if balances.iter().nth(DELETED_BALANCES_MAX).is_none()
+            || !self.core.state.are_holds_enabled()
+        {
+            return vec![CreditChange::DeleteBalances(series)];
         }
         let keys = balances.keys_of(series);
-        keys.chunks(GIVEN_UP_MAX).map(|keys| Order::GiveUpSome(series, keys.to_vec())).collect()
+        keys.chunks(DELETED_BALANCES_MAX)
+            .map(|keys| CreditChange::DeleteSomeBalances(series, keys.to_vec()))
+            .collect()
     }
 
     /// Tests whether the balances may grow by `bytes`.
@@ -129,7 +141,7 @@ impl Orders<'_> {
     /// # Errors
     /// There is no memory for `bytes` more.
     pub fn admit(self, bytes: u64) -> Result<(), ChangeError> {
-        self.memory.has_room_for_records(OperatorRecord::Grant, bytes).map_err(|_| {
+        self.memory.check_record_capacity(OperatorRecord::Grant, bytes).map_err(|_| {
             let setting = self.memory.stats().setting();
             CapacityError::GrantMemory { bytes, setting }.into()
         })
@@ -139,20 +151,20 @@ impl Orders<'_> {
     ///
     /// # Errors
     /// Some orders may be in force despite an error. It is safe to send them again.
-    pub async fn place(
+    pub async fn submit(
         self,
         by: Author,
-        orders: Vec<Order>,
-    ) -> Result<Vec<Result<Ordered, OrderError>>, RowsError> {
+        changes: Vec<CreditChange>,
+    ) -> Result<Vec<Result<CreditChangeOutcome, CreditChangeError>>, RowsError> {
         let mut outcomes = Vec::new();
-        for orders in changes_of(orders) {
+        for changes in split_into_changes(changes) {
             self.wait_for_snapshots().await?;
             let change =
-                OperatorChange::Credits(CreditOrders { at: self.core.credits_time(), orders });
-            if let ChangeResult::Credits(made) =
-                self.submitter.make_change(by.clone(), change).await?
+                OperatorChange::Credits(CreditChanges { at: self.core.credits_time(), changes });
+            if let ChangeResult::Credits(applied) =
+                self.submitter.apply_change(by.clone(), change).await?
             {
-                outcomes.extend(made);
+                outcomes.extend(applied);
             }
             tokio::task::yield_now().await;
         }
@@ -166,23 +178,26 @@ impl Orders<'_> {
             }
             tokio::time::sleep(SNAPSHOT_PAUSE).await;
         }
-        Err(NoCapacity::InQueue.into())
+        Err(NoCapacity::QueueFull.into())
     }
 }
 
 /// Divides orders into changes. An imported grant stays with its revocation, so that it never pays.
-fn changes_of(orders: Vec<Order>) -> Vec<Vec<Order>> {
+fn split_into_changes(credit_changes: Vec<CreditChange>) -> Vec<Vec<CreditChange>> {
     let mut changes = Vec::new();
-    let mut change: Vec<Order> = Vec::new();
+    let mut change: Vec<CreditChange> = Vec::new();
     let mut bytes = 0;
-    for order in orders {
-        let is_pair = matches!((change.last(), &order), (Some(Order::Grant(_)), Order::Revoke(..)));
+    for credit_change in credit_changes {
+        let is_pair = matches!(
+            (change.last(), &credit_change),
+            (Some(CreditChange::Grant(_)), CreditChange::Revoke(..))
+        );
         if bytes >= CHANGE_BYTES && !is_pair {
             changes.push(core::mem::take(&mut change));
             bytes = 0;
         }
-        bytes += order.bytes_max();
-        change.push(order);
+        bytes += credit_change.bytes_max();
+        change.push(credit_change);
     }
     if !change.is_empty() {
         changes.push(change);

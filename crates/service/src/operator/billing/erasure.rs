@@ -4,11 +4,11 @@
 //!
 //! [totals]: tollkeeper_engine::billing::totals
 
-use tollkeeper_engine::billing::totals::{NOTES_BYTES_MAX, Note, PAGES, page_of};
-use tollkeeper_engine::group::{Command, Details, Group, Undecided};
+use tollkeeper_engine::batch::{Command, CommandBatch, CommandDetails, SubmitError};
+use tollkeeper_engine::billing::totals::{EVENTS_BYTES_MAX, PAGES, TotalsEvent, page_of};
 use tollkeeper_engine::key::Key;
 
-use crate::observe::denial_spans::Whom;
+use crate::observe::denial_spans::CustomerFilter;
 use crate::operator::snapshots::Snapshots;
 use crate::{Core, SnapshotFailure};
 
@@ -17,13 +17,13 @@ use crate::{Core, SnapshotFailure};
 pub enum EraseError {
     /// Operator: the cluster has not decided.
     #[error("{}", .0.describe())]
-    Undecided(Undecided),
+    Undecided(SubmitError),
     /// Caller: the customer has totals that nobody can have billed yet.
     #[error("{0} units are not final yet, so nothing was erased")]
     NotFinal(u64),
     /// Caller: a settlement would make a total that has no name.
     #[error("a reservation can still be settled, so nothing was erased")]
-    Held,
+    HasOpenHolds,
     /// Operator: the totals are gone from memory, but the snapshots still have them.
     #[error("the totals are erased, but a restart would bring them back: {0}")]
     NotSaved(SnapshotFailure),
@@ -56,31 +56,31 @@ impl Eraser<'_> {
     pub async fn erase_totals(
         self,
         api: &str,
-        whom: &Whom,
+        filter: &CustomerFilter,
         only_if_final: bool,
     ) -> Result<ErasedTotals, EraseError> {
         if self.core.state.totals().is_in_use() {
             // A node that lags would miss the customer's latest totals.
-            self.perform_notes(Vec::new()).await?;
+            self.apply_events(Vec::new()).await?;
         }
 
-        let erased = self.find_totals(api, whom).await;
+        let erased = self.find_totals(api, filter).await;
         if only_if_final && erased.open_units > 0 {
             return Err(EraseError::NotFinal(erased.open_units));
         }
         if only_if_final
             && erased.keys.iter().any(|key| self.core.state.reservations().is_held(*key))
         {
-            return Err(EraseError::Held);
+            return Err(EraseError::HasOpenHolds);
         }
 
         // Each note takes one byte for its kind, and a key.
-        for keys in erased.keys.chunks(NOTES_BYTES_MAX / (1 + size_of::<Key>())) {
-            let mut notes = Vec::new();
+        for keys in erased.keys.chunks(EVENTS_BYTES_MAX / (1 + size_of::<Key>())) {
+            let mut events = Vec::new();
             for key in keys {
-                Note::Erase(*key).encode(&mut notes);
+                TotalsEvent::Erase(*key).encode(&mut events);
             }
-            self.perform_notes(notes).await?;
+            self.apply_events(events).await?;
         }
 
         if !erased.keys.is_empty() && !self.core.is_in_cluster() {
@@ -91,7 +91,7 @@ impl Eraser<'_> {
         Ok(erased)
     }
 
-    async fn find_totals(self, api: &str, whom: &Whom) -> ErasedTotals {
+    async fn find_totals(self, api: &str, filter: &CustomerFilter) -> ErasedTotals {
         let finality = self.core.finality();
         let mut erased = ErasedTotals::default();
         let balances = self.core.state.credits().balances();
@@ -102,13 +102,13 @@ impl Eraser<'_> {
             {
                 if let Some(series) = finality.head.series.get(&customer.series)
                     && series.api == api
-                    && whom.has(customer.series.subject_hash(*key), &customer.name)
+                    && filter.matches(customer.series.subject_hash(*key), &customer.name)
                 {
                     let open = customer
                         .totals
                         .iter()
                         .filter(|total| !finality.is_final(series, *key, total.window));
-                    let units = open.map(|total| total.units).chain([customer.waiting]);
+                    let units = open.map(|total| total.units).chain([customer.pending_corrections]);
                     erased.open_units =
                         units.map(i64::unsigned_abs).fold(erased.open_units, u64::saturating_add);
                     erased.totals += customer.totals.len();
@@ -116,10 +116,11 @@ impl Eraser<'_> {
                 }
             }
 
-            let page = balances.starting_at(number).take_while(|(key, _)| page_of(*key) == number);
+            let page =
+                balances.iter_from_page(number).take_while(|(key, _)| page_of(*key) == number);
             for (key, balance) in page {
                 if finality.head.series.get(&balance.series).is_some_and(|series| series.api == api)
-                    && whom.has(balance.series.subject_hash(key), &balance.name)
+                    && filter.matches(balance.series.subject_hash(key), &balance.name)
                 {
                     own_balances += 1;
                     erased.keys.push(key);
@@ -128,24 +129,29 @@ impl Eraser<'_> {
             tokio::task::yield_now().await;
         }
         // Holds begin once all members know data format 7, so this tests for older members.
-        erased.balances = self.core.state.have_holds_begun().then_some(own_balances);
+        erased.balances = self.core.state.are_holds_enabled().then_some(own_balances);
         erased
     }
 
-    async fn perform_notes(self, notes: Vec<u8>) -> Result<(), EraseError> {
-        let group = Group::for_store(Command::Notes { bytes: notes.len() as u32 }, notes);
+    async fn apply_events(self, events: Vec<u8>) -> Result<(), EraseError> {
+        let batch =
+            CommandBatch::for_store(Command::TotalsEvents { bytes: events.len() as u32 }, events);
         let Some(log) = self.core.log() else {
-            self.core.state.apply_group(
-                &group,
+            self.core.state.apply_batch(
+                &batch,
                 self.core.now(),
                 |_| None,
                 None,
-                &mut Details::default(),
+                &mut CommandDetails::default(),
             );
             return Ok(());
         };
-        let performed = log.perform(&group, self.core.loaded().policy.log_version(), None, None);
-        performed.await.unwrap_or(Err(Undecided::Unknown)).map(drop).map_err(EraseError::Undecided)
+        let future = log.submit(&batch, self.core.loaded().policy.log_version(), None, None);
+        future
+            .await
+            .unwrap_or(Err(SubmitError::UnknownOutcome))
+            .map(drop)
+            .map_err(EraseError::Undecided)
     }
 
     async fn save_erasure(self) -> Result<(), EraseError> {

@@ -14,62 +14,63 @@ use tollkeeper_policy::{
 
 use crate::operator::record_rules::{check_override, check_size};
 
-use super::{Keep, Layers, RowEffect, RowError, RowPlan, RowReport};
+use super::{LayerSelector, PlanMode, RowEffect, RowError, RowPlan, RowReport};
 
 impl RowPlan<'_> {
     /// The overrides of the limit and the key of a record that have not ended when it is made, the
     /// latest last.
-    fn layers_of(&self, record: &OverrideRecord) -> Vec<StoredOverride> {
+    fn active_layers(&self, record: &OverrideRecord) -> Vec<StoredOverride> {
         let index = self.loaded.overrides();
         let id = override_id(&record.api, &record.limit, record.key.as_deref());
-        let mut layers: Vec<_> = index.records().layers(id).chain(index.respelled(id)).collect();
-        layers.retain(|stored| !stored.record.has_ended(record.set_at));
-        layers.sort_unstable_by_key(|stored| stored.order);
+        let mut layers: Vec<_> =
+            index.records().layers(id).chain(index.noncanonical_aliases(id)).collect();
+        layers.retain(|stored| !stored.record.is_expired(record.set_at));
+        layers.sort_unstable_by_key(|stored| stored.sequence);
         layers
     }
 
     pub(super) fn set_override(
         &mut self,
         mut record: OverrideRecord,
-        layers: Layers,
+        layer_selector: LayerSelector,
     ) -> Result<RowReport, RowError> {
         let policy = &*self.loaded.policy;
-        record.key = record.key.map(|key| policy.usual_key(&record.api, &record.limit, &key));
-        let others = self.layers_of(&record);
-        if layers == Layers::Top {
+        record.key = record.key.map(|key| policy.canonical_key(&record.api, &record.limit, &key));
+        let others = self.active_layers(&record);
+        if layer_selector == LayerSelector::Top {
             let is_free = |layer: &u8| others.iter().all(|other| other.record.layer != *layer);
             record.layer = (1..=LAYERS_MAX).find(is_free).ok_or(RowError::NoFreeLayer)?;
         }
 
         check_override(&record)?;
         check_size(&record)?;
-        let counters = record.counters(policy)?;
+        let counters = record.counter_count(policy)?;
 
         let id = record.id();
         let warning = record.warning(policy, &others);
-        let who = record.who.clone();
+        let author = record.author.clone();
         let is_lowest = record.layer == 0;
-        if layers == Layers::All {
+        if layer_selector == LayerSelector::All {
             let differs = |other: &&StoredOverride| {
                 other.record.layer > 0 || !is_same(&other.record, &record)
             };
-            self.displaced.extend(others.iter().filter(differs).cloned());
+            self.replaced.extend(others.iter().filter(differs).cloned());
         }
 
         let effect = self.put_override(record, counters);
         for StoredOverride { record, .. } in
             others.into_iter().filter(|other| other.record.layer > 0)
         {
-            match layers {
-                Layers::All => self.push_removal(record, &who),
+            match layer_selector {
+                LayerSelector::All => self.push_removal(record, &author),
                 // The later of two overrides counts, so those on top are set again.
-                Layers::Own
+                LayerSelector::Own
                     if is_lowest
                         && self.overrides.contains(&id)
                         && !self.overrides.contains(&record.id()) =>
                 {
                     // An override that no longer fits the policy cannot be set again.
-                    if let Ok(counters) = record.counters(policy) {
+                    if let Ok(counters) = record.counter_count(policy) {
                         self.push(OperatorChange::SetOverride(record), counters);
                     }
                 }
@@ -84,7 +85,8 @@ impl RowPlan<'_> {
         let index = self.loaded.overrides();
         let id = record.id();
         let before = index.records().get(id).map(|stored| stored.record);
-        let respelled: Vec<_> = index.respelled(id).map(|stored| stored.record).collect();
+        let respelled: Vec<_> =
+            index.noncanonical_aliases(id).map(|stored| stored.record).collect();
 
         // The later of two overrides of one counter wins. So once one of a subject is set, those
         // after it are set again.
@@ -92,27 +94,30 @@ impl RowPlan<'_> {
         let keeps_position = !self.subjects.contains(&subject);
         let effect = match &before {
             _ if !respelled.is_empty() => RowEffect::Changed,
-            Some(before) if keeps_position && is_same(before, &record) => RowEffect::Same,
-            Some(before) if !before.has_ended(record.set_at) => RowEffect::Changed,
+            Some(before) if keeps_position && is_same(before, &record) => RowEffect::Unchanged,
+            Some(before) if !before.is_expired(record.set_at) => RowEffect::Changed,
             _ => RowEffect::New,
         };
 
-        if effect != RowEffect::Same || self.keep == Keep::All || self.overrides.contains(&id) {
+        if effect != RowEffect::Unchanged
+            || self.mode == PlanMode::All
+            || self.overrides.contains(&id)
+        {
             self.subjects.insert(subject);
             let is_first = self.overrides.insert(id);
             if is_first && before.is_none() {
                 self.growth.overrides += 1;
             }
             let bytes_before = before.map_or(0, |before| {
-                OverrideIndex::bytes_of(&before, before.counters(policy).unwrap_or_default())
+                OverrideIndex::bytes_of(&before, before.counter_count(policy).unwrap_or_default())
             });
             self.growth.bytes +=
                 OverrideIndex::bytes_of(&record, counters).saturating_sub(bytes_before);
 
-            let who = record.who.clone();
+            let author = record.author.clone();
             self.push(OperatorChange::SetOverride(record), counters);
             for record in respelled {
-                self.push_removal(record, &who);
+                self.push_removal(record, &author);
             }
         }
         effect
@@ -121,50 +126,50 @@ impl RowPlan<'_> {
     pub(super) fn remove_override(
         &mut self,
         mut named: OverrideRecord,
-        layers: Layers,
+        layer_selector: LayerSelector,
     ) -> Result<RowReport, RowError> {
         let policy = &*self.loaded.policy;
         let index = self.loaded.overrides();
-        named.key = named.key.map(|key| policy.usual_key(&named.api, &named.limit, &key));
+        named.key = named.key.map(|key| policy.canonical_key(&named.api, &named.limit, &key));
         check_size(&named)?;
 
-        let mut on_top = self.layers_of(&named);
+        let mut on_top = self.active_layers(&named);
         on_top.retain(|stored| stored.record.layer > 0);
-        match layers {
-            Layers::Own => on_top.clear(),
-            Layers::All => {}
+        match layer_selector {
+            LayerSelector::Own => on_top.clear(),
+            LayerSelector::All => {}
             // If there is none, this names a free layer, and nothing is removed.
-            Layers::Top => {
+            LayerSelector::Top => {
                 named.layer = on_top.drain(..).next_back().map_or(1, |stored| stored.record.layer)
             }
         }
 
         let id = named.id();
-        let who = named.who.clone();
+        let author = named.author.clone();
         let exact = index.records().get(id);
         let is_planned = exact.is_none() && self.overrides.contains(&id);
-        let removed: Vec<_> = index.respelled(id).chain(exact).chain(on_top).collect();
+        let removed: Vec<_> = index.noncanonical_aliases(id).chain(exact).chain(on_top).collect();
         let effect = if removed.is_empty() { RowEffect::Absent } else { RowEffect::Removed };
-        let is_asked = is_planned || (removed.is_empty() && self.keep == Keep::All);
+        let is_requested = is_planned || (removed.is_empty() && self.mode == PlanMode::All);
 
-        if self.keep == Keep::All {
-            self.displaced.extend(removed.iter().cloned());
+        if self.mode == PlanMode::All {
+            self.replaced.extend(removed.iter().cloned());
         }
         for stored in removed {
-            self.push_removal(stored.record, &who);
+            self.push_removal(stored.record, &author);
         }
-        if is_asked {
-            self.push_removal(named, &who);
+        if is_requested {
+            self.push_removal(named, &author);
         }
         Ok(RowReport { id: format!("{id:032x}"), account_id: None, effect, warning: None })
     }
 
-    fn push_removal(&mut self, record: OverrideRecord, who: &str) {
-        let counters = record.counters(&self.loaded.policy).unwrap_or_default();
+    fn push_removal(&mut self, record: OverrideRecord, author: &str) {
+        let counters = record.counter_count(&self.loaded.policy).unwrap_or_default();
         self.overrides.insert(record.id());
         let OverrideRecord { api, limit, key, layer, .. } = record;
-        let who = who.to_owned();
-        self.push(OperatorChange::RemoveOverride { api, limit, key, who, layer }, counters);
+        let author = author.to_owned();
+        self.push(OperatorChange::RemoveOverride { api, limit, key, author, layer }, counters);
     }
 }
 

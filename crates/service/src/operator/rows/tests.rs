@@ -35,12 +35,12 @@ fn service(seed: u8) -> Arc<Service> {
     let loaded = LoadedPolicy::new(compile(POLICY, seed), String::new(), moment().utc);
     let service = Service::new(100, 1, [1; 16], &Seed::new([seed; 16]), Clock::start(), loaded);
     let service = service.unwrap();
-    service.clock.follow(moment());
+    service.clock.sync_to_entry(moment());
     service
 }
 
 fn by() -> Author {
-    Author { who: "ada".into(), from: Ipv4Addr::LOCALHOST.into() }
+    Author { principal: "ada".into(), address: Ipv4Addr::LOCALHOST.into() }
 }
 
 fn key(value: &str) -> IdentityName {
@@ -52,20 +52,20 @@ fn put(name: IdentityName, account: &str, tier: Option<&str>) -> Row {
 }
 
 fn record(limit: &str, account: &str, quota: &str) -> OverrideRecord {
-    let (mode, until, who, reason) = Default::default();
+    let (mode, until, author, reason) = Default::default();
     let (key, quota) = (Some(vec![("account".into(), account.into())]), Some(quota.into()));
     let (api, limit, set_at) = ("a".into(), limit.into(), moment().utc);
-    OverrideRecord { api, limit, key, quota, mode, until, set_at, who, reason, layer: 0 }
+    OverrideRecord { api, limit, key, quota, mode, until, set_at, author, reason, layer: 0 }
 }
 
 fn set(record: OverrideRecord) -> Row {
-    Row::SetOverride(record, Layers::Own)
+    Row::SetOverride(record, LayerSelector::Own)
 }
 
-fn removal(OverrideRecord { api, limit, key, who, .. }: OverrideRecord) -> Row {
+fn removal(OverrideRecord { api, limit, key, author, .. }: OverrideRecord) -> Row {
     Row::RemoveOverride(
-        OverrideRecord { api, limit, key, who, ..OverrideRecord::default() },
-        Layers::Own,
+        OverrideRecord { api, limit, key, author, ..OverrideRecord::default() },
+        LayerSelector::Own,
     )
 }
 
@@ -83,7 +83,7 @@ async fn apply(service: &Arc<Service>, rows: Vec<Row>) -> Vec<String> {
 /// The quotas that a request with one attribute gets.
 fn quotas(service: &Service, api: &str, name: &str, value: &str) -> Vec<u64> {
     let loaded = service.policy.load();
-    let handle = loaded.policy.handle_of(api, None).unwrap();
+    let handle = loaded.policy.find_handle(api, None).unwrap();
     let mut values = vec![None; handle.slots().len()];
     for (name, value) in [("method", "GET"), ("path", "/"), (name, value)] {
         values[handle.slot(name).unwrap()] = Some(value.as_bytes());
@@ -103,8 +103,8 @@ async fn a_tier_is_for_all_keys_of_an_account_and_older_records_count_until_it_i
     };
     assert_eq!(apply(&service, vec![old("k1", "pro"), old("k2", "free")]).await, ["new", "new"]);
     let minutes = || {
-        let of = [("key", "k1"), ("key", "k2"), ("account", "a1")];
-        of.map(|(name, value)| quotas(&service, "a", name, value)[0])
+        let attributes = [("key", "k1"), ("key", "k2"), ("account", "a1")];
+        attributes.map(|(name, value)| quotas(&service, "a", name, value)[0])
     };
     // Regression: a row without a tier took the key's own away.
     assert_eq!(apply(&service, vec![put(key("k1"), "a1", None)]).await, ["same"]);
@@ -138,12 +138,12 @@ async fn a_record_that_stays_as_it_is_need_not_fit_the_policy() {
     let service = service(7);
     apply(&service, vec![put(key("k1"), "a1", Some("pro"))]).await;
     let (policy, records) =
-        (compile(&POLICY.replace("pro", "gold"), 7), service.records().in_force());
+        (compile(&POLICY.replace("pro", "gold"), 7), service.records().current());
     let prepared =
-        PreparedPolicy::new(policy, service.policies().numbers(), &records.overrides).unwrap();
+        PreparedPolicy::new(policy, service.policies().ids(), &records.overrides).unwrap();
     service
         .policies()
-        .replace(prepared, String::new(), moment().utc, service.policies().numbers())
+        .replace(prepared, String::new(), moment().utc, service.policies().ids())
         .unwrap();
     let rows = ["a1", "a2"].map(|account| put(key("k1"), account, Some("pro")));
     let refusal = "API `a` has no tier `pro`; its tiers are free, gold";
@@ -171,7 +171,7 @@ async fn one_wrong_row_changes_nothing_and_an_id_is_only_for_its_own_cluster() {
     assert_eq!(found[0], "new");
     assert!(found[1].contains("is from another cluster"), "{found:?}");
     assert_eq!(found[2], "API `a` has no tier `gold`; its tiers are free, pro");
-    assert_eq!((other.loaded().record_bytes(), other.audit().take()), (0, vec![]));
+    assert_eq!((other.loaded().record_bytes(), other.audit().drain()), (0, vec![]));
     assert_eq!(apply(&own, vec![by_id]).await, ["new"]);
     assert_eq!(quotas(&own, "a", "key", "k1"), [10, 99]);
 }
@@ -184,13 +184,13 @@ async fn many_rows_share_one_audit_line_and_one_count_of_bytes() {
     let growth = service.bulk_rows().apply(by(), rows.clone()).await.unwrap().growth;
     assert_eq!((growth.identities, growth.accounts), (1500, 1500));
     assert!((growth.bytes..growth.bytes + 4096).contains(&service.loaded().record_bytes()));
-    let lines: Vec<_> = service.audit().take().into_iter().map(|line| line.after).collect();
+    let lines: Vec<_> = service.audit().drain().into_iter().map(|line| line.after).collect();
     assert_eq!(lines, ["1500 accounts of a set to tier pro, 1500 identities a.key put"]);
     assert!(apply(&service, rows).await.iter().all(|effect| effect == "same"));
-    assert_eq!(service.audit().take(), []);
+    assert_eq!(service.audit().drain(), []);
 
     let (mut records, restarted) = (OperatorRecords::default(), self::service(7));
-    service.records().in_force().changes().for_each(|change| records.replay(change));
+    service.records().current().changes().for_each(|change| records.replay(change));
     restarted.records().restore(records);
     assert_eq!(restarted.loaded().record_bytes(), service.loaded().record_bytes());
     assert_eq!(quotas(&restarted, "a", "key", "1499"), [10, 99]);
@@ -219,7 +219,7 @@ async fn more_overrides_than_older_nodes_take_come_in_batches_and_end_in_steps()
     assert_eq!(["77", "a1"].map(|account| quotas(&service, "a", "account", account)[0]), [7, 8]);
 
     let later = Nanos::from_secs(7200);
-    service.clock.follow(Now::new(moment().time.after(later), moment().utc.after(later)));
+    service.clock.sync_to_entry(Now::new(moment().time.after(later), moment().utc.after(later)));
     let count = || service.policy.load().overrides().records().count();
     assert!(service.records().remove_some_expired());
     assert_eq!(count(), FORMAT_3_OVERRIDES_MAX + 1 - 256);
@@ -240,8 +240,8 @@ proptest! {
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
         let prepare = || {
             let policy = compile(&POLICY.replace("[api.a]", "[api.a]\nlimit.a.fixed = '1/s'\nlimit.a.mode = 'off'"), 7);
-            let records = service.records().in_force().overrides;
-            PreparedPolicy::new(policy, service.policies().numbers(), &records).unwrap()
+            let records = service.records().current().overrides;
+            PreparedPolicy::new(policy, service.policies().ids(), &records).unwrap()
         };
         let mut prepared = prepare();
         for (step, (limit, account, units)) in steps.into_iter().enumerate() {
@@ -267,7 +267,7 @@ proptest! {
         prop_assert_eq!(&found(), &expected);
         let bytes = service.loaded().record_bytes();
         let policies = service.policies();
-        policies.replace(prepared, String::new(), moment().utc, policies.numbers()).unwrap();
+        policies.replace(prepared, String::new(), moment().utc, policies.ids()).unwrap();
         prop_assert_eq!((found(), service.loaded().record_bytes()), (expected, bytes));
     }
 }

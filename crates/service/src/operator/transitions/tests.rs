@@ -4,12 +4,12 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use proptest::prelude::*;
-use tollkeeper_engine::billing::totals::{page_of, seconds_of};
+use tollkeeper_engine::billing::totals::{page_of, to_epoch_secs};
 use tollkeeper_engine::charge::Charge;
 use tollkeeper_engine::decision::Verdict;
 use tollkeeper_engine::key::Seed;
 use tollkeeper_engine::quota::Quota;
-use tollkeeper_engine::table::Stamp;
+use tollkeeper_engine::table::DecisionClock;
 use tollkeeper_engine::time::{Now, SECOND, Timestamp, UtcTime};
 use tollkeeper_platform::clock::Clock;
 use tollkeeper_policy::{Policy, Request, Scratch, Source, parse_time};
@@ -56,7 +56,7 @@ fn row(attribute: &str, value: &str) -> Row {
 }
 
 fn by() -> Author {
-    Author { who: "ada".into(), from: Ipv4Addr::LOCALHOST.into() }
+    Author { principal: "ada".into(), address: Ipv4Addr::LOCALHOST.into() }
 }
 
 impl Shop {
@@ -65,13 +65,13 @@ impl Shop {
         let policy = Policy::compile(&[Source { name: "p", text }], &seed).unwrap();
         let loaded = LoadedPolicy::new(policy, String::new(), moment(START).utc);
         let service = Service::new(100, 1, [1; 16], &seed, Clock::start(), loaded).unwrap();
-        service.clock().follow(moment(START));
+        service.clock().sync_to_entry(moment(START));
         Self { service, scratch: Scratch::default() }
     }
 
     fn resolve(&mut self, sent: &[(&str, &str)]) -> Charge {
         let loaded = self.service.loaded();
-        let handle = loaded.policy.handle_of("a", None).unwrap();
+        let handle = loaded.policy.find_handle("a", None).unwrap();
         let mut values = vec![None; handle.slots().len()];
         for (name, value) in
             [("method", "GET"), ("path", "/"), ("account", "acme")].iter().chain(sent)
@@ -92,10 +92,11 @@ impl Shop {
         let charge = Charge { cost, ..self.resolve(sent) };
         let state = self.service.state();
         let now = self.service.now();
-        let decision = state.table().pin().check(&[charge], &mut Stamp::at(now), &mut Vec::new());
+        let decision =
+            state.table().pin().check(&[charge], &mut DecisionClock::at(now), &mut Vec::new());
         let is_allowed = decision.unwrap().verdict == Verdict::Allow;
         if is_allowed {
-            state.totals().count_charge(&charge, cost, now, &Default::default());
+            state.totals().post_charge(&charge, cost, now, &Default::default());
         }
         is_allowed
     }
@@ -129,7 +130,7 @@ impl Model {
         (2027 * 12..).map(|month| {
             let date = |day| parse_time(&format!("{}-{:02}-{day:02}", month / 12, month % 12 + 1));
             let midnight = (1..=self.day.max(1)).rev().find_map(date).unwrap();
-            seconds_of(midnight).saturating_add_signed(-ZONES[self.zone].1 * HOUR as i32)
+            to_epoch_secs(midnight).saturating_add_signed(-ZONES[self.zone].1 * HOUR as i32)
         })
     }
 
@@ -198,7 +199,7 @@ async fn compare_with_model(steps: Vec<Step>) {
                 shop.import(vec![day_row(day), row("zone", ZONES[zone].0)]).await;
             }
         }
-        shop.service.clock().follow(moment(now));
+        shop.service.clock().sync_to_entry(moment(now));
 
         let Quota::Calendar(found) = shop.resolve(&[]).quota else { unreachable!() };
         let at = found.boundaries();
@@ -235,7 +236,7 @@ async fn without_totals_a_recorded_day_waits_and_one_from_the_gateway_does_not()
 #[tokio::test]
 async fn beside_older_nodes_a_change_acts_at_once_and_says_so() {
     let mut shop = Shop::new(POLICY);
-    shop.service.state().totals().follow_old_rules();
+    shop.service.state().totals().enable_legacy_rules();
     assert!(shop.allows(&[], 1000));
     assert!(shop.import(vec![row("day", "15")]).await.contains("not all nodes are upgraded"));
     assert!(!shop.service.loaded().identities.has_transitions());
@@ -248,7 +249,7 @@ async fn counters_that_cannot_be_found_count_as_used_unless_the_account_is_new()
     assert_eq!(shop.import(vec![row("key", "k1"), row("day", "5")]).await, "");
     assert!(shop.allows(&[("model", "m")], 1000));
 
-    let told = shop.import(vec![row("key", "k2"), row("day", "15")]).await;
-    assert!(told.contains("at 2027-04-05T00:00:00Z"), "{told}");
+    let warning_text = shop.import(vec![row("key", "k2"), row("day", "15")]).await;
+    assert!(warning_text.contains("at 2027-04-05T00:00:00Z"), "{warning_text}");
     assert!(!shop.allows(&[("model", "m")], 1));
 }

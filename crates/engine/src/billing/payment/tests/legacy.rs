@@ -18,8 +18,8 @@ enum Event {
     PastUse(u64),
     Refund(u64),
     Reserve {
-        most: u64,
-        least: u64,
+        max: u64,
+        min: u64,
     },
     Prolong(usize, u64),
     Settle(usize, u64),
@@ -34,7 +34,7 @@ enum Event {
 fn request() -> impl Strategy<Value = Event> {
     prop_oneof![
         2 => (0..40_u64).prop_map(Event::Check),
-        4 => (0..70_u64, 0..140_u64).prop_map(|(most, least)| Event::Reserve { most, least: least.min(most) }),
+        4 => (0..70_u64, 0..140_u64).prop_map(|(max, min)| Event::Reserve { max, min: min.min(max) }),
         1 => (0..9_usize, 0..30_u64).prop_map(|(which, more)| Event::Prolong(which, more)),
         3 => (0..9_usize, 0..60_u64).prop_map(|(which, used)| Event::Settle(which, used)),
         1 => (0..9_usize).prop_map(Event::Cancel),
@@ -59,35 +59,35 @@ struct Trial {
     model: Model,
     open: Vec<(ReservationId, Held)>,
     /// The units that callers were told they have used.
-    told: u64,
+    reported: u64,
 }
 
 impl Trial {
     /// `quotas` are those of the plan and the overage. Without both, the balance is alone.
     fn new(quotas: [u64; 2]) -> Self {
         let shop = Shop::new(quotas);
-        shop.state.set_holds_begun(false);
-        Self { model: Model::new(quotas, shop.second()), shop, open: Vec::new(), told: 0 }
+        shop.state.set_holds_enabled(false);
+        Self { model: Model::new(quotas, shop.second()), shop, open: Vec::new(), reported: 0 }
     }
 
-    fn perform(&mut self, event: Event) {
-        let Self { shop, model, open, told } = self;
+    fn apply(&mut self, event: Event) {
+        let Self { shop, model, open, reported } = self;
         match event {
             Event::Check(cost) => {
                 let parts = shop.check(cost);
                 assert_eq!(parts, model.check(cost));
-                *told += parts.map_or(0, |_| cost);
+                *reported += parts.map_or(0, |_| cost);
             }
             Event::PastUse(cost) => assert_eq!(shop.report_debt(cost), model.report_debt(cost)),
             Event::Refund(units) => {
                 let reserved: u64 = open.iter().map(|(_, held)| held.units).sum();
                 let units = units.min(model.paid_today().saturating_sub(reserved));
-                shop.amend(Amend::GiveBack(units));
+                shop.amend(Amend::Subtract(units));
                 model.refund(units);
             }
-            Event::Reserve { most, least } => {
-                let receipt = shop.reserve(most, least);
-                let held = model.reserve(most, least);
+            Event::Reserve { max, min } => {
+                let receipt = shop.reserve(max, min);
+                let held = model.reserve(max, min);
                 assert_eq!(receipt.map(|(_, units)| units), held.as_ref().map(|held| held.units));
                 open.extend(receipt.map(|(id, _)| id).zip(held));
             }
@@ -101,7 +101,7 @@ impl Trial {
                 let (id, held) = open.remove(which % open.len());
                 shop.settle(id, used);
                 model.settle(held, used);
-                *told += used;
+                *reported += used;
             }
             Event::Cancel(which) => {
                 let (id, held) = open.remove(which % open.len());
@@ -143,13 +143,13 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(tiered(200, 1000, 30_000)))]
 
     #[test]
-    fn payments_and_books_equal_the_model_after_each_step(
+    fn payments_and_ledger_equal_the_model_after_each_step(
         quotas in prop::sample::select(&[[PLAN, OVERAGE], [PLAN, 0], [0, OVERAGE], [0, 0]]),
         events in prop::collection::vec(event(), 1..70),
     ) {
         let mut trial = Trial::new(quotas);
         for event in events {
-            trial.perform(event);
+            trial.apply(event);
         }
     }
 
@@ -163,11 +163,11 @@ proptest! {
         let settlements = late.into_iter().map(|(which, used)| Event::Settle(which, used));
         let grants = [Event::Grant(0), Event::Grant(3)];
         for event in grants.into_iter().chain(requests).chain([Event::Pass(pause)]).chain(settlements) {
-            trial.perform(event);
+            trial.apply(event);
         }
 
-        let plan = trial.told.min(PLAN);
-        let credits = (trial.told - plan).min(10 + 31);
-        prop_assert_eq!(trial.shop.totals(), [[plan, credits, trial.told - plan - credits], [0; 3]]);
+        let plan = trial.reported.min(PLAN);
+        let credits = (trial.reported - plan).min(10 + 31);
+        prop_assert_eq!(trial.shop.totals(), [[plan, credits, trial.reported - plan - credits], [0; 3]]);
     }
 }

@@ -2,7 +2,7 @@
 
 use alloc::vec::Vec;
 
-use crate::billing::credits::{Breakdown, Ordered};
+use crate::billing::credits::{Breakdown, CreditChangeOutcome};
 
 use super::shop::MIDNIGHT;
 
@@ -146,9 +146,10 @@ impl Model {
         self.give_back(&mut self.today(), units);
     }
 
-    pub(super) fn reserve(&mut self, most: u64, least: u64) -> Option<Held> {
+    pub(super) fn reserve(&mut self, max_amount: u64, min_amount: u64) -> Option<Held> {
         let mut held = self.today();
-        let units = Some(most.min(self.available(held.day))).filter(|units| *units >= least)?;
+        let units =
+            Some(max_amount.min(self.available(held.day))).filter(|units| *units >= min_amount)?;
         self.charge(&mut held, units);
         Some(held)
     }
@@ -165,12 +166,17 @@ impl Model {
         self.give_back(&mut held, reserved.saturating_sub(used));
     }
 
-    pub(super) fn grant(&mut self, id: u32, amount: u64, expires_at: Option<u32>) -> Ordered {
+    pub(super) fn grant(
+        &mut self,
+        id: u32,
+        amount: u64,
+        expires_at: Option<u32>,
+    ) -> CreditChangeOutcome {
         if self.void.contains(&id) {
-            return Ordered::Void;
+            return CreditChangeOutcome::Void;
         }
         if self.grants.iter().any(|grant| grant.id == id) {
-            return Ordered::Repeated;
+            return CreditChangeOutcome::Replayed;
         }
         self.grants.push(Grant {
             id,
@@ -181,20 +187,20 @@ impl Model {
         for _ in 0..core::mem::take(&mut self.debt) {
             self.spend_credit();
         }
-        Ordered::Done
+        CreditChangeOutcome::Applied
     }
 
-    pub(super) fn revoke(&mut self, id: u32) -> Ordered {
+    pub(super) fn revoke(&mut self, id: u32) -> CreditChangeOutcome {
         match self.grants.iter_mut().find(|grant| grant.id == id) {
             None => {
                 self.void.push(id);
-                Ordered::UnknownId
+                CreditChangeOutcome::UnknownId
             }
-            Some(grant) if grant.is_revoked => Ordered::Repeated,
-            Some(grant) if grant.expires_at <= self.now => Ordered::Expired,
+            Some(grant) if grant.is_revoked => CreditChangeOutcome::Replayed,
+            Some(grant) if grant.expires_at <= self.now => CreditChangeOutcome::Expired,
             Some(grant) => {
                 grant.is_revoked = true;
-                Ordered::Done
+                CreditChangeOutcome::Applied
             }
         }
     }

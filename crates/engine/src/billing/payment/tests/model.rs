@@ -52,7 +52,7 @@ impl Grant {
 }
 
 impl Model {
-    fn room(&self, terms: &Terms, (link, quota): (u8, u64)) -> u64 {
+    fn capacity(&self, terms: &Terms, (link, quota): (u8, u64)) -> u64 {
         match link {
             CREDITS => self.grants.iter().map(|grant| grant.left(terms)).sum(),
             _ => quota.saturating_sub(self.totals[terms.day][usize::from(link)]),
@@ -71,7 +71,7 @@ impl Model {
         while let Some((_, (terms, sum))) = trial.holds.pop_first() {
             trial.book(&terms, sum);
         }
-        terms.links.iter().map(|link| trial.room(terms, *link)).collect()
+        terms.links.iter().map(|link| trial.capacity(terms, *link)).collect()
     }
 
     pub(super) fn passes(&self, terms: &Terms, cost: u64) -> bool {
@@ -87,12 +87,12 @@ impl Model {
         let mut paid = [0; 4];
         for _ in 0..cost {
             let mut links = terms.links.iter().copied();
-            let with_room = links.clone().find(|link| self.room(terms, *link) > 0);
+            let with_capacity = links.clone().find(|link| self.capacity(terms, *link) > 0);
             let debtor = links
                 .rfind(|&(link, quota)| quota > 0 || link == CREDITS && !self.grants.is_empty());
-            self.overdrawn += u64::from(with_room.is_none());
+            self.overdrawn += u64::from(with_capacity.is_none());
 
-            let Some((link, quota)) = with_room.or(debtor) else { break };
+            let Some((link, quota)) = with_capacity.or(debtor) else { break };
             match link {
                 CREDITS => self.spend_credit(terms),
                 _ => self.pass_on_quota(link, terms.day, quota),

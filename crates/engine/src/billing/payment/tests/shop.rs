@@ -4,25 +4,26 @@ use alloc::string::ToString;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
+use crate::batch::{Command, CommandDetails, Operands, Outcome};
 use crate::billing::credits::{
-    Balance, Breakdown, Credits, NewGrant, Order, OrderError, Ordered, SavedCredits,
+    Balance, Breakdown, CreditChange, CreditChangeError, CreditChangeOutcome, Credits, NewGrant,
+    SavedCredits,
 };
 use crate::billing::holds::SavedHolds;
 use crate::billing::totals::{
-    KeptLimit, Series, SeriesId, UNLISTED_KEEP, Window, seconds_of, time_of,
+    RetainedLimit, Series, SeriesId, UNLISTED_KEEP, Window, from_epoch_secs, to_epoch_secs,
 };
-use crate::charge::{Amend, Charge, ChargeOn, Effect, LimitId, Link, Sharing};
+use crate::charge::{Amend, ChainPosition, Charge, ChargeOn, CostSharing, Effect, LimitId};
 use crate::decision::{Retry, Verdict};
-use crate::group::{Command, Details, Operands, Outcome};
 use crate::key::{Key, Seed};
 use crate::kinds::{Boundaries, Period};
 use crate::quota::{Kind, Quota};
 use crate::reservation::{
-    Amount, LIFE_MAX, Meter, Reservation, ReservationId, ReservationState, SavedReservations, Step,
-    Terms, Unsettled,
+    Amount, LIFETIME_MAX, Meter, Reservation, ReservationId, ReservationState, ReservationTerms,
+    SavedReservations, Step, UnsettledAction,
 };
-use crate::state::{Contents, State};
-use crate::table::Stamp;
+use crate::state::{State, StateContents};
+use crate::table::DecisionClock;
 use crate::time::{Nanos, Now, Timestamp};
 
 pub(super) const DAY: u32 = 86_400;
@@ -32,11 +33,11 @@ pub(super) const TOKENS: Meter = Meter(1);
 
 pub(super) struct Shop {
     pub(super) state: State,
-    pub(super) sharing: Sharing,
+    pub(super) sharing: CostSharing,
     pub(super) overage: Effect,
     pub(super) now: Now,
     pub(super) quotas: [u64; 2],
-    pub(super) details: Details,
+    pub(super) details: CommandDetails,
 }
 
 /// As under a policy, a key is the hash of its customer, masked by its limit's series.
@@ -48,31 +49,31 @@ impl Shop {
     pub(super) fn new(quotas: [u64; 2]) -> Self {
         let state = State::new(99, &Seed::new([7; 16]));
         let series = Series { keep: UNLISTED_KEEP, ..Series::default() };
-        let kept = (1..=4).map(|number| KeptLimit {
+        let kept = (1..=4).map(|number| RetainedLimit {
             limit: LimitId(number),
             id: SeriesId(number.into()),
             series: series.clone(),
             charged_since: None,
         });
-        state.totals().keep(kept.collect(), 0);
-        let now = Now::new(Timestamp::from_nanos(1), time_of(MIDNIGHT - 60));
+        state.totals().set_retained_limits(kept.collect(), 0);
+        let now = Now::new(Timestamp::from_nanos(1), from_epoch_secs(MIDNIGHT - 60));
         Self {
             state,
-            sharing: Sharing::Split,
+            sharing: CostSharing::Split,
             overage: Effect::Enforce,
             now,
             quotas,
-            details: Details::default(),
+            details: CommandDetails::default(),
         }
     }
 
     pub(super) fn second(&self) -> u32 {
-        seconds_of(self.now.utc)
+        to_epoch_secs(self.now.utc)
     }
 
     pub(super) fn pass(&mut self, seconds: u32) {
         self.now = self.now.after(Nanos::from_secs(seconds.into()));
-        self.state.expire(&mut Stamp::at(self.now));
+        self.state.expire(&mut DecisionClock::at(self.now));
     }
 
     pub(super) fn links(&self, cost: u64) -> Vec<Charge> {
@@ -85,7 +86,7 @@ impl Shop {
 
         let mut links = Vec::new();
         for (rank, quota) in (0..).zip([plan, Quota::prepaid(Period::Day, day).unwrap(), overage]) {
-            let on = ChargeOn::Link(Link { chain: 0, rank, sharing: self.sharing });
+            let on = ChargeOn::Chain(ChainPosition { chain: 0, rank, sharing: self.sharing });
             links.push(Charge {
                 on,
                 ..Charge::new(key(rank), quota, cost, LimitId(u16::from(rank) + 1))
@@ -110,7 +111,7 @@ impl Shop {
         let peeked = self.state.peek(
             links,
             &self.state.table().pin(),
-            &mut Stamp::at(self.now),
+            &mut DecisionClock::at(self.now),
             &mut Vec::new(),
         );
         let Outcome::Decided(decision) =
@@ -126,7 +127,7 @@ impl Shop {
     pub(super) fn check(&mut self, cost: u64) -> Option<[u64; 3]> {
         self.passes(&self.links(cost)).then_some(())?;
         let readings = &self.details.readings;
-        Some([0, 1, 2].map(|rank| if readings[rank].pays() { readings[rank].cost } else { 0 }))
+        Some([0, 1, 2].map(|rank| if readings[rank].is_payer() { readings[rank].cost } else { 0 }))
     }
 
     pub(super) fn retry(&mut self, cost: u64) -> Retry {
@@ -135,8 +136,11 @@ impl Shop {
     }
 
     pub(super) fn report_debt(&mut self, cost: u64) -> bool {
-        let links: Vec<Charge> =
-            self.links(cost).iter().map(|link| link.sharing(Sharing::SplitPastUse)).collect();
+        let links: Vec<Charge> = self
+            .links(cost)
+            .iter()
+            .map(|link| link.with_sharing(CostSharing::SplitRetroactive))
+            .collect();
         self.passes(&links)
     }
 
@@ -148,8 +152,8 @@ impl Shop {
         let amounts = vec![Amount { meter: TOKENS, amount, at_least }];
         let step = Step::Reserve {
             amounts,
-            terms: vec![Terms::plain(0, 1, Unsettled::Kept); 3],
-            lease: Some(LIFE_MAX),
+            terms: vec![ReservationTerms::plain(0, 1, UnsettledAction::Kept); 3],
+            lease: Some(LIFETIME_MAX),
         };
         self.apply(
             Command::Reservation { charges: 3, id: None },
@@ -178,10 +182,13 @@ impl Shop {
         assert_eq!(state, ReservationState::Closed);
     }
 
-    fn order(&self, order: &Order) -> Result<Ordered, OrderError> {
+    fn order(
+        &self,
+        credit_change: &CreditChange,
+    ) -> Result<CreditChangeOutcome, CreditChangeError> {
         let mut bytes = Vec::new();
-        order.encode(&mut bytes);
-        self.state.credits().perform(&Order::decode(&mut &bytes[..]).unwrap(), self.second())
+        credit_change.encode(&mut bytes);
+        self.state.credits().apply(&CreditChange::decode(&mut &bytes[..]).unwrap(), self.second())
     }
 
     pub(super) fn grant(
@@ -189,9 +196,9 @@ impl Shop {
         id: u32,
         amount: u64,
         expires_at: Option<u32>,
-    ) -> Result<Ordered, OrderError> {
+    ) -> Result<CreditChangeOutcome, CreditChangeError> {
         let id = id.to_string().into();
-        self.order(&Order::Grant(NewGrant {
+        self.order(&CreditChange::Grant(NewGrant {
             series: CREDITS,
             key: key(1),
             name: [].into(),
@@ -204,13 +211,13 @@ impl Shop {
         }))
     }
 
-    pub(super) fn revoke(&self, id: u32) -> Ordered {
-        self.order(&Order::Revoke(CREDITS, id.to_string().into())).unwrap()
+    pub(super) fn revoke(&self, id: u32) -> CreditChangeOutcome {
+        self.order(&CreditChange::Revoke(CREDITS, id.to_string().into())).unwrap()
     }
 
-    pub(super) fn revoke_part(&self, id: u32, refunded: u64) -> Ordered {
+    pub(super) fn revoke_part(&self, id: u32, refunded: u64) -> CreditChangeOutcome {
         let id = id.to_string().into();
-        self.order(&Order::RevokePart { series: CREDITS, id, refunded }).unwrap()
+        self.order(&CreditChange::RevokePart { series: CREDITS, id, refunded }).unwrap()
     }
 
     pub(super) fn encoded_balances(&self) -> Vec<u8> {
@@ -259,7 +266,7 @@ impl Shop {
         }
 
         let table = self.state.table_for_clock(self.now, self.now.utc).unwrap();
-        self.state.restore(Contents { table, saved });
+        self.state.restore(StateContents { table, saved });
         self.load_balances(&self.encoded_balances());
     }
 

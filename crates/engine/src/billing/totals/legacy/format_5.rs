@@ -7,8 +7,8 @@
 //!
 //! [totals]: crate::billing::totals::Total
 
-use crate::allowance::TotalsHeadroom;
-use crate::billing::totals::{Customer, FINAL_AFTER, Series, Span, Total, Window, seconds_of};
+use crate::billing::totals::{Customer, FINAL_AFTER, Series, Span, Total, Window, to_epoch_secs};
+use crate::growth_budget::TotalsHeadroom;
 use crate::time::Now;
 
 /// Marks begin and end at multiples of this many seconds, as the windows of all zones do.
@@ -28,7 +28,7 @@ impl Customer {
         at: Now,
         headroom: TotalsHeadroom,
     ) -> bool {
-        let now = seconds_of(at.calendar());
+        let now = to_epoch_secs(at.calendar());
         let searched = self.totals.binary_search_by_key(&window, |total| total.window);
         let refundable = searched.map_or(0, |index| self.totals[index].units.max(0));
         let units = units.max(-refundable);
@@ -37,8 +37,8 @@ impl Customer {
         }
 
         if now.saturating_sub(window.ends_at) >= FINAL_AFTER {
-            let current = self.totals.iter_mut().rfind(|total| total.window.has(now));
-            let sum = current.map_or(&mut self.waiting, |total| &mut total.units);
+            let current = self.totals.iter_mut().rfind(|total| total.window.contains(now));
+            let sum = current.map_or(&mut self.pending_corrections, |total| &mut total.units);
             *sum = sum.saturating_add(units);
             return true;
         }
@@ -47,7 +47,7 @@ impl Customer {
             Ok(index) => index,
             Err(_) if headroom == TotalsHeadroom::None => return false,
             Err(index) => {
-                let units = core::mem::take(&mut self.waiting);
+                let units = core::mem::take(&mut self.pending_corrections);
                 self.insert(index, Total { window, units }, at.time);
                 index
             }
@@ -71,7 +71,7 @@ impl Series {
 
         let first = self.marks.partition_point(|known| known.to.saturating_add(1) < span.from);
         let end = self.marks.partition_point(|known| known.from.saturating_sub(1) <= span.to);
-        span = self.marks.drain(first..end.max(first)).fold(span, Span::joined);
+        span = self.marks.drain(first..end.max(first)).fold(span, Span::union);
         self.marks.insert(first, span);
 
         if self.marks.len() > MARKS_MAX {

@@ -14,9 +14,9 @@ fn only_a_check_that_can_wait_is_delayed() {
         let mut client = TestClient::new(&service);
         client.send(&hello());
         let (session, loaded) = (open_session(&mut client), service.loaded());
-        let handle = loaded.policy.handle_of("shop", Some("all")).unwrap();
+        let handle = loaded.policy.find_handle("shop", Some("all")).unwrap();
         let values = [Some(&b"t"[..])];
-        let mut ask = |intent, hints: Flags, sequence: Option<u64>| {
+        let mut send = |intent, hints: Flags, sequence: Option<u64>| {
             let check = Check {
                 intent,
                 form: Form::TERSE,
@@ -34,19 +34,21 @@ fn only_a_check_that_can_wait_is_delayed() {
             hints.set_in(&mut bytes);
             client.send(&bytes);
             let (frame, _) = next_frame(&client.out[before..], ANSWER_BYTES_MAX).unwrap().unwrap();
-            let Ok(Response::Check(answer)) = Response::decode(&frame.message()) else { panic!() };
-            (answer.terse.decision, answer.terse.retry)
+            let Ok(Response::Check(response_future)) = Response::decode(&frame.message()) else {
+                panic!()
+            };
+            (response_future.terse.decision, response_future.terse.retry)
         };
         let (waits, plain) = (Flags::CAN_WAIT, Flags::default());
         let after = |decision, seconds| (decision, Retry::After(seconds * SECOND));
-        assert_eq!(ask(Intent::Charge, waits, None), (Decision::Allow, Retry::None));
-        assert_eq!(ask(Intent::Charge, plain, None), after(Decision::Deny, 1));
-        assert_eq!(ask(Intent::Peek, plain, None), after(Decision::Deny, 1));
-        assert_eq!(ask(Intent::Peek, waits, None), after(Decision::Allow, 1));
-        assert_eq!(ask(Intent::Charge, waits, Some(1)), after(Decision::Allow, 1));
+        assert_eq!(send(Intent::Charge, waits, None), (Decision::Allow, Retry::None));
+        assert_eq!(send(Intent::Charge, plain, None), after(Decision::Deny, 1));
+        assert_eq!(send(Intent::Peek, plain, None), after(Decision::Deny, 1));
+        assert_eq!(send(Intent::Peek, waits, None), after(Decision::Allow, 1));
+        assert_eq!(send(Intent::Charge, waits, Some(1)), after(Decision::Allow, 1));
         // A second try takes no further turn, and must still wait.
-        assert_eq!(ask(Intent::Charge, waits, Some(1)), after(Decision::Allow, 1));
-        assert_eq!(ask(Intent::Charge, waits, None), after(Decision::Allow, 2));
-        assert_eq!(ask(Intent::Charge, waits, None), after(Decision::Deny, 1));
+        assert_eq!(send(Intent::Charge, waits, Some(1)), after(Decision::Allow, 1));
+        assert_eq!(send(Intent::Charge, waits, None), after(Decision::Allow, 2));
+        assert_eq!(send(Intent::Charge, waits, None), after(Decision::Deny, 1));
     }
 }

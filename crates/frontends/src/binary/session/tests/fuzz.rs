@@ -32,10 +32,10 @@ pub(crate) fn session(input: &[u8]) {
 
     // First frame by frame, with ids from earlier replies filled in. Other bytes are sent as they
     // are.
-    let (mut alone, mut events) = (client(false), Vec::new());
+    let (mut sequential, mut events) = (client(false), Vec::new());
     if flags & 2 == 0 {
         events.push(Event::Sent(hello()));
-        alone.send(&hello());
+        sequential.send(&hello());
     }
     while !rest.is_empty() {
         let length = rest.first_chunk().map_or(0, |length| u32::from_le_bytes(*length) as usize);
@@ -47,17 +47,17 @@ pub(crate) fn session(input: &[u8]) {
         if is_frame && bytes[4..6] == PASS.0.to_le_bytes() && bytes.len() >= HEADER_BYTES + 8 {
             let nanos = bytes[HEADER_BYTES..].first_chunk().map_or(0, |n| u64::from_le_bytes(*n));
             let nanos = nanos % (400 * 86_400 * 1_000_000_000);
-            alone.pass(nanos);
+            sequential.pass(nanos);
             events.push(Event::Passed(nanos));
             continue;
         }
         if is_frame {
-            fill_in(&alone, &mut bytes, compares_cluster);
+            fill_in(&sequential, &mut bytes, compares_cluster);
         }
-        alone.send(&bytes);
+        sequential.send(&bytes);
         events.push(Event::Sent(bytes));
     }
-    alone.assert_replies();
+    sequential.assert_replies();
 
     let (mut pieces, mut unsent) = (client(false), Vec::new());
     for event in events.iter().chain([&Event::Passed(0)]) {
@@ -72,7 +72,7 @@ pub(crate) fn session(input: &[u8]) {
         }
     }
     pieces.assert_replies();
-    assert_same(&alone, &pieces, "if the stream is cut elsewhere");
+    assert_same(&sequential, &pieces, "if the stream is cut elsewhere");
 
     if compares_cluster {
         let mut clustered = client(true);
@@ -83,7 +83,7 @@ pub(crate) fn session(input: &[u8]) {
             }
         }
         clustered.assert_replies();
-        assert_same(&alone, &clustered, "if a cluster decides");
+        assert_same(&sequential, &clustered, "if a cluster decides");
     }
 }
 
@@ -172,11 +172,11 @@ fn fill_in(client: &TestClient, frame: &mut [u8], compares_cluster: bool) {
 fn last_ids(out: &[u8]) -> ([u8; 16], [u8; 16], u64) {
     let (mut rest, mut permit, mut reservation, mut session) = (out, [0; 16], [0; 16], 0);
     let mut see = |response: &Response<'_>| match response {
-        Response::Check(answer) => {
-            permit = answer.permit.map_or(permit, |permit| permit.id.0);
-            reservation = answer.receipt.map_or(reservation, |receipt| receipt.id.0);
+        Response::Check(response_future) => {
+            permit = response_future.permit.map_or(permit, |permit| permit.id.0);
+            reservation = response_future.receipt.map_or(reservation, |receipt| receipt.id.0);
         }
-        Response::Session(answer) => session = answer.session,
+        Response::Session(response_future) => session = response_future.session,
         _ => {}
     };
     while let Ok(Some((frame, bytes))) = next_frame(rest, ANSWER_BYTES_MAX) {

@@ -20,17 +20,17 @@ async fn a_move_loses_no_request_and_no_tied_permit() {
         for is_clustered in [false, true] {
             let service = service();
             let _log = is_clustered.then(|| Log::decides_for(&service));
-            let ask = async || {
+            let send = async || {
                 let service = Arc::clone(&service);
                 let replies =
                     replies_while_moving(Protocol::Binary, transport, service, &requests).await;
                 let (_, hello_bytes) = next_frame(&replies, ANSWER_BYTES_MAX).unwrap().unwrap();
                 allowed_or_code(&replies[hello_bytes..])
             };
-            assert!(ask().await == expected, "{transport:?} {is_clustered}");
+            assert!(send().await == expected, "{transport:?} {is_clustered}");
 
             // The end of the connection has released the permits.
-            assert_eq!(ask().await.iter().filter(|it| **it == Ok(true)).count(), 9);
+            assert_eq!(send().await.iter().filter(|it| **it == Ok(true)).count(), 9);
         }
     }
 }

@@ -54,7 +54,7 @@ fn picked() -> impl Strategy<Value = Picked> {
         .prop_map(|(handle, values, cost)| Picked { handle, values, cost })
 }
 
-fn with_check(policy: &Policy, picked: &Picked, deadline: Option<u64>, take: impl FnOnce(Check)) {
+fn with_check(policy: &Policy, picked: &Picked, deadline: Option<u64>, f: impl FnOnce(Check)) {
     let handle = picked.handle.get(policy.handles());
     let values = handle.slots().iter().zip(&picked.values).map(|(slot, value)| {
         let choices: &[&str] = match &*slot.name {
@@ -67,7 +67,7 @@ fn with_check(policy: &Policy, picked: &Picked, deadline: Option<u64>, take: imp
     });
     let values: Vec<Option<&[u8]>> = values.collect();
     let costs: Vec<u64> = handle.meters().iter().filter_map(|_| picked.cost).collect();
-    take(Check {
+    f(Check {
         intent: Intent::Charge,
         form: Form::TERSE,
         tied: false,
@@ -87,7 +87,7 @@ type Read = (u64, bool, Vec<Picked>);
 /// The replies, counts and log lines of a node that gets these reads.
 fn run(reads: &[Read], keys_max: u64, deadline: Option<u64>) -> (Vec<u8>, Vec<u64>, Vec<LogEvent>) {
     let service = service_with(POLICY, keys_max);
-    let (loaded, mut log) = (service.loaded_arc(), service.denials().take().unwrap());
+    let (loaded, mut log) = (service.loaded_arc(), service.denials().take_receiver().unwrap());
     let (mut client, mut events) = (TestClient::new(&service), Vec::new());
     client.send(&hello());
     for (seconds, is_batch, checks) in reads {
@@ -110,7 +110,7 @@ fn run(reads: &[Read], keys_max: u64, deadline: Option<u64>) -> (Vec<u8>, Vec<u6
         events.extend(core::iter::from_fn(|| log.try_recv().ok()));
     }
     client.assert_replies();
-    let mut counts = OutcomeLabel::ALL.map(|label| service.cells().checks_of_all(label)).to_vec();
+    let mut counts = OutcomeLabel::ALL.map(|label| service.cells().total_checks(label)).to_vec();
     for limit in loaded.policy.handles().iter().flat_map(|handle| handle.limits()) {
         let cells = client.workspace.decider.cells.limit(limit.id.0);
         counts.extend(

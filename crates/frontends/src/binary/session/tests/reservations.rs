@@ -12,7 +12,7 @@ const TEAM: &[Option<&[u8]>] = &[Some(b"t1")];
 /// A check of 3 requests, which is all that the class's bucket holds. It refills 1 in 20 seconds.
 fn check_of(service: &Service, api: &str, class: &str) -> Check<'static> {
     let loaded = service.loaded();
-    let handle = loaded.policy.handle_of(api, Some(class)).unwrap();
+    let handle = loaded.policy.find_handle(api, Some(class)).unwrap();
     Check {
         intent: Intent::Charge,
         form: Form::NUMBERS,
@@ -42,7 +42,7 @@ fn a_repeated_reserve_gets_the_same_reservation_until_it_ends() {
         let (check, at_least) = (Check { id, ..check }, at_least.into());
         let request = Request::Reserve(Reserve { lease_nanos: None, at_least, check });
         reply_to(client, &request, |response| match response {
-            Response::Check(answer) => Ok(answer.receipt.unwrap().id),
+            Response::Check(response_future) => Ok(response_future.receipt.unwrap().id),
             Response::Error(error) => Err(error.code),
             other => panic!("{other:?}"),
         })
@@ -66,9 +66,9 @@ fn an_adjust_with_the_time_of_its_answer_does_not_return_what_has_refilled() {
             let costs = [cost];
             let request = Request::Check(Check { costs: List::from(&costs), ..check });
             reply_to(client, &request, |response| {
-                let Response::Check(answer) = response else { panic!("{response:?}") };
-                let limit = answer.numbers.unwrap().limits.iter().next().unwrap();
-                (answer.terse.provenance.cluster_nanos, limit.remaining)
+                let Response::Check(response_future) = response else { panic!("{response:?}") };
+                let limit = response_future.numbers.unwrap().limits.iter().next().unwrap();
+                (response_future.terse.provenance.cluster_nanos, limit.remaining)
             })
         };
         let charged_at = has_time.then_some(charge(&mut client, 3).0);
@@ -85,7 +85,7 @@ fn an_adjust_with_the_time_of_its_answer_does_not_return_what_has_refilled() {
 #[test]
 fn each_step_needs_the_right_to_check() {
     for op in [Op::RESERVE, Op::PROLONG, Op::SETTLE, Op::CANCEL] {
-        assert_eq!(crate::binary::convert::rights(op), Rights::CHECK);
+        assert_eq!(crate::binary::convert::required_permissions(op), Permissions::CHECK);
     }
 }
 

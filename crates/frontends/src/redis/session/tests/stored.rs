@@ -1,7 +1,7 @@
 //! Counters, scripts and transactions: the cases that `tests/redis/replies.py` cannot compare with
 //! a real Redis.
 
-use tollkeeper_engine::group;
+use tollkeeper_engine::batch;
 
 use super::*;
 use crate::redis::WORDS_MAX;
@@ -25,9 +25,9 @@ proptest! {
                 ("moving", "1 d NOW 3 5 1"),
             ] {
                 let call = |now: u32| format!("{} {rest}", script(program)).replace("NOW", &now.to_string());
-                let reply = clients[0].ask(&call(1));
+                let reply = clients[0].request(&call(1));
                 prop_assert!(!reply.starts_with('-'), "{}", reply);
-                prop_assert_eq!(reply, clients[1].ask(&call(wrong)));
+                prop_assert_eq!(reply, clients[1].request(&call(wrong)));
             }
         }
     }
@@ -36,10 +36,10 @@ proptest! {
 #[test]
 fn a_time_in_a_reply_is_on_the_clock_of_the_caller() {
     let mut client = TestClient::new(None);
-    client.ask(&format!("{} 1 k 77 5 60 2", script("moving")));
+    client.request(&format!("{} 1 k 77 5 60 2", script("moving")));
     client.nanos += 10 * SECOND;
     // For this caller it is 1060.5, so the request came at 1050.5.
-    let reply = client.ask(&format!("{} 1 k 1000.5 5", script("moving-read")));
+    let reply = client.request(&format!("{} 1 k 1000.5 5", script("moving-read")));
     assert_eq!(reply, "*2\r\n$6\r\n1050.5\r\n:2\r\n");
 }
 
@@ -55,7 +55,7 @@ fn increx_counts_up_to_its_bound_and_keeps_its_first_expiry() {
         ("EVAL \"return redis.call('INCREX', 'f', 'BYFLOAT', 0.1)\" 0", "*2 $3 0.1 $3 0.1 "),
         ("COMMAND GETKEYS INCREX k BYINT 2", "*1 $1 k "),
     ] {
-        assert_eq!(client.ask(line).replace("\r\n", " "), expected, "{line}");
+        assert_eq!(client.request(line).replace("\r\n", " "), expected, "{line}");
     }
 }
 
@@ -75,9 +75,9 @@ fn what_a_rate_limiter_cannot_do_gets_an_error_that_says_so() {
         (&format!("MULTI\n{}EXEC", "INCR k\n".repeat(COMMANDS_MAX + 1)), "split it\r\n-EXECABORT"),
         ("MULTI\nINCR k\nRESET\nEXEC", "-ERR EXEC without MULTI"),
     ] {
-        let reply = client.ask(line);
+        let reply = client.request(line);
         assert!(reply.contains(expected), "{line}: {reply}");
-        assert_eq!(client.ask("EXISTS k"), ":0\r\n", "{line}");
+        assert_eq!(client.request("EXISTS k"), ":0\r\n", "{line}");
     }
 }
 
@@ -87,7 +87,7 @@ fn one_read_may_mix_counters_with_buckets_alone_and_in_a_cluster() {
         let service = fuzz::service(Kind { is_clustered, is_overridden: false }, 50);
         let lines =
             "INCRBY a 5\nCL.THROTTLE b 0 1 3600\nMULTI\nINCR a\nTTL a\nEXEC\nDEL a b c\nINCR a";
-        let numbers = TestClient::of(service, None).integers(lines);
+        let numbers = TestClient::with_service(service, None).integers(lines);
         assert_eq!(numbers, [5, 0, 1, 0, -1, 3600, 6, -1, 2, 1]);
     }
 }
@@ -95,20 +95,20 @@ fn one_read_may_mix_counters_with_buckets_alone_and_in_a_cluster() {
 /// `DEL` makes two requests for each key. A long pipeline made more than one group of the log may
 /// have, so a cluster refused all of them.
 #[test]
-fn a_long_pipeline_of_del_is_split_into_groups_that_fit_the_log() {
+fn a_long_pipeline_of_del_is_split_into_batches_that_fit_the_log() {
     let mut client = TestClient::new(None);
     let input = format!("DEL{}\r\n", " k".repeat(WORDS_MAX - 1)).repeat(5);
-    let mut batch = Batch::new(&client.decider);
+    let mut batch = RequestBatch::new(&client.decider);
     let TestClient { service, session, command, queue, .. } = &mut client;
     let progress = session.parse(service, input.as_bytes(), command, &mut batch, queue);
-    assert!(progress.more && batch.len() <= group::COMMANDS_MAX, "{} requests", batch.len());
+    assert!(progress.has_more && batch.len() <= batch::COMMANDS_MAX, "{} requests", batch.len());
     assert_eq!(TestClient::new(None).integers(input.trim_end()), [0; 5]);
 }
 
 #[test]
 fn select_in_a_transaction_holds_only_if_that_runs() {
     let mut client = TestClient::new(None);
-    let reply = client.ask("WATCH k\nINCR k\nMULTI\nSELECT 1\nEXEC\nINCR k");
+    let reply = client.request("WATCH k\nINCR k\nMULTI\nSELECT 1\nEXEC\nINCR k");
     assert!(reply.ends_with("*-1\r\n:2\r\n"), "{reply}");
     assert_eq!(
         client.integers("MULTI\nSELECT 1\nINCR k\nEXEC\nINCR k\nSELECT 0\nINCR k"),
@@ -122,7 +122,7 @@ fn long_replies_and_long_scripts_keep_their_order_alone_and_in_a_cluster() {
         let service = fuzz::service(Kind { is_clustered, is_overridden: false }, 50);
         let round = "GET big\nINCR k\nPING\nEVAL 'for i = 1, 50000 do end return redis.call(\"incr\", \"k\")' 0\n";
         let lines = format!("SET big {}\n{}", "x".repeat(60_000), round.repeat(3));
-        assert_eq!(TestClient::of(service, None).integers(&lines), [1, 2, 3, 4, 5, 6]);
+        assert_eq!(TestClient::with_service(service, None).integers(&lines), [1, 2, 3, 4, 5, 6]);
     }
 }
 
@@ -132,7 +132,7 @@ fn a_del_of_any_length_gets_one_reply() {
     for (count, width) in [(1024, 4), (1200, 4), (9000, 5), (700, 500)] {
         let mut client = TestClient::new(None);
         let names: Vec<String> = (0..count).map(|number| format!("{number:0width$}")).collect();
-        names.iter().step_by(100).for_each(|name| _ = client.ask(&format!("SET {name} 1")));
+        names.iter().step_by(100).for_each(|name| _ = client.request(&format!("SET {name} 1")));
         let keys: String = names.iter().map(|name| format!("${width}\r\n{name}\r\n")).collect();
         let input = format!("PING\r\n*{}\r\n$6\r\nunlink\r\n{keys}DBSIZE\r\n", count + 1);
         let replies: Vec<u8> =
@@ -145,7 +145,7 @@ fn a_del_of_any_length_gets_one_reply() {
 #[test]
 fn info_counts_the_keys_that_expire() {
     let mut client = TestClient::new(None);
-    client.ask("SET a 1\nSET b 1 EX 60\nSET c 1\nEXPIRE c 9\nSET d 1 EX 9\nPERSIST d");
-    let info = client.ask("INFO");
+    client.request("SET a 1\nSET b 1 EX 60\nSET c 1\nEXPIRE c 9\nSET d 1 EX 9\nPERSIST d");
+    let info = client.request("INFO");
     assert!(info.contains("db0:keys=4,expires=2,"), "{info}");
 }

@@ -33,31 +33,31 @@ fn policy() -> Policy {
 }
 
 /// One line for each row: limit, class or route, key, and then the quota or what is missing.
-fn told(said: &[(&str, &str)]) -> Vec<String> {
+fn usage_rows(attributes: &[(&str, &str)]) -> Vec<String> {
     let policy = policy();
-    let handle = policy.handle_of("shop", None).unwrap();
+    let handle = policy.find_handle("shop", None).unwrap();
     let mut values = vec![None; handle.slots().len()];
-    for (name, value) in said {
+    for (name, value) in attributes {
         values[handle.slot(name).unwrap()] = Some(value.as_bytes());
     }
     let request = Request { values: &values, costs: &[] };
     let usage = handle.usage(&request, &Context::default(), &mut Scratch::default());
-    let row = |of: CounterUsage| {
-        let name = handle.limits()[usize::from(of.limit)].name.to_string();
+    let row = |counter: CounterUsage| {
+        let name = handle.limits()[usize::from(counter.limit)].name.to_string();
         let key: Vec<String> =
-            of.key.iter().map(|(name, value)| format!("{name}={value}")).collect();
-        let what = match of.charge {
+            counter.key.iter().map(|(name, value)| format!("{name}={value}")).collect();
+        let what = match counter.charge {
             Ok(charge) => charge.quota.limit().to_string(),
-            Err(unknown) => format!("{} {:?}", unknown.why, unknown.needs),
+            Err(unknown) => format!("{} {:?}", unknown.reason, unknown.needs),
         };
-        format!("{name} {} {} {what}", of.place.as_deref().unwrap_or("-"), key.join(","))
+        format!("{name} {} {} {what}", counter.label.as_deref().unwrap_or("-"), key.join(","))
     };
-    usage.uses.into_iter().map(row).collect()
+    usage.counters.into_iter().map(row).collect()
 }
 
 #[test]
 fn usage_asks_for_the_path_if_a_counter_depends_on_it() {
-    let subject = told(&[("user", "u")]);
+    let subject = usage_rows(&[("user", "u")]);
     assert_eq!(
         subject,
         [
@@ -76,14 +76,14 @@ fn usage_asks_for_the_path_if_a_counter_depends_on_it() {
             "verb - user=u,method=? depends on method: add method=… [\"method\"]",
         ]
     );
-    let nobody = told(&[]);
+    let anonymous = usage_rows(&[]);
     for row in [
         "plain - user=? attribute `user` is missing [\"user\"]",
         "verb - user=?,method=? depends on method: add method=… user=… [\"method\", \"user\"]",
     ] {
-        assert!(nobody.contains(&row.to_owned()), "{nobody:#?}");
+        assert!(anonymous.contains(&row.to_owned()), "{anonymous:#?}");
     }
-    let at = told(&[("user", "u"), ("method", "HEAD"), ("path", "//orders/7?x=1")]);
+    let at = usage_rows(&[("user", "u"), ("method", "HEAD"), ("path", "//orders/7?x=1")]);
     for row in [
         "any items user=u,class=items 8",
         "each GET * user=u,route=GET * 7",
@@ -97,18 +97,18 @@ fn usage_asks_for_the_path_if_a_counter_depends_on_it() {
     ] {
         assert!(at.contains(&row.to_owned()), "{row} is not in {at:#?}");
     }
-    let verb = told(&[("user", "u"), ("method", "PUT")]);
+    let verb = usage_rows(&[("user", "u"), ("method", "PUT")]);
     assert!(verb.contains(&"verb - user=u,method=PUT 2".to_owned()), "{verb:#?}");
-    let ask = "mix - user=u,method=PUT depends on path: add path=… [\"path\"]";
-    assert!(verb.contains(&ask.to_owned()), "{verb:#?}");
-    let held = told(&[("user", "u"), ("path", "/orders")]);
-    let ask = "held - user=u depends on method: add method=… [\"method\"]";
-    assert!(held.contains(&ask.to_owned()), "{held:#?}");
+    let hint = "mix - user=u,method=PUT depends on path: add path=… [\"path\"]";
+    assert!(verb.contains(&hint.to_owned()), "{verb:#?}");
+    let held = usage_rows(&[("user", "u"), ("path", "/orders")]);
+    let hint = "held - user=u depends on method: add method=… [\"method\"]";
+    assert!(held.contains(&hint.to_owned()), "{held:#?}");
     // The path is enough where the method makes no difference.
-    let lines = told(&[("user", "u"), ("path", "/orders/7/lines")]);
+    let lines = usage_rows(&[("user", "u"), ("path", "/orders/7/lines")]);
     let line = "line POST /orders/:id/lines route=POST /orders/:id/lines,:id=7 4";
     assert!(lines.contains(&line.to_owned()), "{lines:#?}");
-    let health = told(&[("path", "/health")]);
+    let health = usage_rows(&[("path", "/health")]);
     assert!(health.contains(&"spot - path=? is for other methods and paths []".to_owned()));
 }
 
@@ -121,10 +121,11 @@ fn usage_of_a_thousand_routes_is_found_quickly() {
         routes.collect::<Vec<_>>().join(", ")
     );
     let policy = compile(&[Source { name: "p", text: &text }]);
-    let handle = policy.handle_of("a", None).unwrap();
+    let handle = policy.find_handle("a", None).unwrap();
     let request = Request { values: &[None, None, Some(b"u")], costs: &[] };
     let usage = handle.usage(&request, &Context::default(), &mut Scratch::default());
-    let quotas = usage.uses.iter().map(|of| of.charge.as_ref().unwrap().quota.limit());
+    let quotas =
+        usage.counters.iter().map(|counter| counter.charge.as_ref().unwrap().quota.limit());
     assert!(quotas.eq(1..=1000_u64));
 }
 
@@ -154,7 +155,7 @@ fn usage_finds_every_counter_that_a_request_is_charged_on() {
     let value = prop::option::of(prop::sample::select(&VALUES[..]));
     proptest!(|(values in prop::collection::vec(value, 24))| {
         for (api, method, path) in PATHS {
-            let handle = policy.handle_of(api, None).unwrap();
+            let handle = policy.find_handle(api, None).unwrap();
             let mut found: Vec<Option<&[u8]>> =
                 values.iter().map(|value| value.map(str::as_bytes)).collect();
             found.truncate(handle.slots().len());
@@ -163,11 +164,11 @@ fn usage_finds_every_counter_that_a_request_is_charged_on() {
             (found[0], found[1]) = (Some(method.as_bytes()), Some(path.as_bytes()));
             let request = Request { values: &found, costs: &[] };
             let _ = handle.resolve(&request, &context, scratch, &mut charges, &mut limits);
-            let exact = handle.usage(&request, &context, scratch).uses;
+            let exact = handle.usage(&request, &context, scratch).counters;
             let mut of_all = found.clone();
             (of_all[0], of_all[1]) = (None, None);
             let request = Request { values: &of_all, costs: &[] };
-            let all = handle.usage(&request, &context, scratch).uses;
+            let all = handle.usage(&request, &context, scratch).counters;
             for (index, charge) in limits.iter().zip(&charges) {
                 let name = &handle.limits()[usize::from(*index)].name;
                 let has = |of: &&CounterUsage| {

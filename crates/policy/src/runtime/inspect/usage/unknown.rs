@@ -10,14 +10,14 @@ use crate::runtime::limit::key::KeyPart;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UnknownCounter {
     /// The reason, as a text for people.
-    pub why: String,
+    pub reason: String,
     /// What the caller must add to find it: attributes, `method`, `path`.
     pub needs: Vec<String>,
 }
 
 impl UnknownCounter {
-    pub(crate) fn because(why: impl Into<String>) -> Self {
-        Self { why: why.into(), needs: Vec::new() }
+    pub(crate) fn from_reason(reason: impl Into<String>) -> Self {
+        Self { reason: reason.into(), needs: Vec::new() }
     }
 }
 
@@ -36,16 +36,16 @@ impl Slots {
             limit.keys.parts.iter().filter_map(|part| self.missing_attribute(part, customer)),
         );
         let values: Vec<String> = needs.iter().map(|name| format!("{name}=…")).collect();
-        let why =
+        let reason =
             format!("depends on {}: add {}", missing_of_route.join(" and "), values.join(" "));
-        UnknownCounter { why, needs }
+        UnknownCounter { reason, needs }
     }
 
     /// The attribute that a part of a key needs, if the request lacks it.
     fn missing_attribute(&self, part: &KeyPart, facts: &Facts<'_>) -> Option<String> {
         let slot = part.slot()?;
         let is_there = match part {
-            KeyPart::Tier { .. } => facts.tier_name.is_some() || facts.names_tier,
+            KeyPart::Tier { .. } => facts.tier_name.is_some() || facts.specifies_tier,
             _ => facts.value(slot).is_some(),
         };
         let name = self.get(usize::from(slot)).map(|slot| slot.name.to_string());

@@ -25,7 +25,7 @@ fn calls(options: &str) -> String {
 
 fn report(limits: &[&str], attributes: &[(&str, &str)]) -> Outcome {
     let policy = compile_text(&format!("schema = 1\n[api.a.limit]\n{}", limits.join("\n")));
-    let handle = policy.handle_of("a", None).unwrap();
+    let handle = policy.find_handle("a", None).unwrap();
     let mut values = vec![None; handle.slots().len()];
     for (name, value) in [("method", "GET"), ("path", "/")].iter().chain(attributes) {
         values[handle.slot(name).unwrap()] = Some(value.as_bytes());

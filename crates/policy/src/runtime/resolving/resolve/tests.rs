@@ -48,7 +48,7 @@ fn names(handle: &Handle, limits: &[u16]) -> Vec<String> {
 #[test]
 fn limits_match_independently_and_are_sorted_by_name() {
     let policy = compile_text(POLICY);
-    let api = policy.handle_of("a", None).unwrap();
+    let api = policy.find_handle("a", None).unwrap();
     let slots: Vec<&str> = api.slots().iter().map(|slot| &*slot.name).collect();
     assert_eq!(slots, ["method", "path", "user", "ip", "plan", "other"]);
     assert_eq!(api.meters().join(" "), "requests tokens");
@@ -68,15 +68,15 @@ fn limits_match_independently_and_are_sorted_by_name() {
 #[test]
 fn a_class_has_its_own_limits_and_those_for_all_requests() {
     let policy = compile_text(POLICY);
-    let of = |class| {
-        let handle = policy.handle_of("a", Some(class)).unwrap();
+    let numbers_for = |class| {
+        let handle = policy.find_handle("a", Some(class)).unwrap();
         let slots: Vec<&str> = handle.slots().iter().map(|slot| &*slot.name).collect();
         let values = vec![Some(&b"v"[..]); slots.len()];
         (slots.join(" "), names(handle, &resolve(handle, &values, &[]).unwrap().1).join(" "))
     };
-    assert_eq!(of("x"), ("user ip".into(), "b.minute b.day z.".into()));
+    assert_eq!(numbers_for("x"), ("user ip".into(), "b.minute b.day z.".into()));
     // One limit leaves out some of the class, so that this handle routes.
-    let handle = policy.handle_of("a", Some("y")).unwrap();
+    let handle = policy.find_handle("a", Some("y")).unwrap();
     let slots: Vec<&str> = handle.slots().iter().map(|slot| &*slot.name).collect();
     assert_eq!(slots, ["method", "path", "user", "plan"]);
     let at = |path: &'static str| {
@@ -90,24 +90,24 @@ fn a_class_has_its_own_limits_and_those_for_all_requests() {
 #[test]
 fn a_missing_or_wrong_value_is_an_error_unless_the_limit_skips_it() {
     let policy = compile_text(POLICY);
-    let api = policy.handle_of("a", None).unwrap();
+    let api = policy.find_handle("a", None).unwrap();
     let (post, x) = (Some(&b"POST"[..]), Some(&b"/x"[..]));
-    let bad = |limit, slot, found| Err(ResolveError::BadAttribute { limit, slot, found });
-    let found = resolve(api, &[post, x, Some(b"u")], &[]).map(|_| ());
-    assert_eq!(found, bad(Some(0), 3, ValueProblem::Missing));
-    let found = resolve(api, &[post, x, None, Some(b"i")], &[]).map(|_| ());
-    assert_eq!(found, bad(Some(0), 2, ValueProblem::Missing));
-    let error = found.unwrap_err();
+    let bad = |limit, slot, problem| Err(ResolveError::BadAttribute { limit, slot, problem });
+    let problem = resolve(api, &[post, x, Some(b"u")], &[]).map(|_| ());
+    assert_eq!(problem, bad(Some(0), 3, ValueProblem::Missing));
+    let problem = resolve(api, &[post, x, None, Some(b"i")], &[]).map(|_| ());
+    assert_eq!(problem, bad(Some(0), 2, ValueProblem::Missing));
+    let error = problem.unwrap_err();
     let described = error.describe(api).to_string();
     assert_eq!(described, "attribute `user` is missing; limit `b` needs it");
-    assert_eq!(error.missing(api), Some("user"));
+    assert_eq!(error.missing_attribute(api), Some("user"));
     let long = [b'u'; KEY_VALUE_BYTES_MAX + 1];
-    let found = resolve(api, &[post, x, Some(&long), Some(b"i")], &[]).map(|_| ());
+    let problem = resolve(api, &[post, x, Some(&long), Some(b"i")], &[]).map(|_| ());
     let too_long = ValueProblem::TooLong { bytes: 65_537, bytes_max: 65_536 };
-    assert_eq!(found, bad(Some(0), 2, too_long));
-    assert_eq!(found.unwrap_err().missing(api), None);
-    let found = resolve(api, &[post], &[]).map(|_| ());
-    assert_eq!(found, bad(None, 1, ValueProblem::Missing));
+    assert_eq!(problem, bad(Some(0), 2, too_long));
+    assert_eq!(problem.unwrap_err().missing_attribute(api), None);
+    let problem = resolve(api, &[post], &[]).map(|_| ());
+    assert_eq!(problem, bad(None, 1, ValueProblem::Missing));
     // One limit opts out of requests that do not name a plan.
     let y = Some(&b"/y/1"[..]);
     let (_, limits, _) = resolve(api, &[post, y, Some(b"u"), Some(b"i")], &[]).unwrap();
@@ -117,13 +117,13 @@ fn a_missing_or_wrong_value_is_an_error_unless_the_limit_skips_it() {
 /// A limit that denies nothing must not deny for lack of an attribute either. An operator may
 /// have turned it off for all keys, and a request without the attribute has no key.
 #[test]
-fn only_a_limit_in_force_denies_for_lack_of_a_value() {
+fn only_an_active_limit_denies_for_a_missing_value() {
     let policy = compile_text(
         "schema = 1\n[api.a.limit]\n\
              on = { bucket = '9/s', per = ['user'] }\n\
              trial = { bucket = '9/s', per = ['user', 'plan'], mode = 'shadow' }\n",
     );
-    let api = policy.handle_of("a", None).unwrap();
+    let api = policy.find_handle("a", None).unwrap();
     let route = [Some(&b"GET"[..]), Some(&b"/"[..])];
     let outcomes = |overridden: &[(&str, Mode)]| {
         let mut overrides = Overrides::default();
@@ -139,7 +139,7 @@ fn only_a_limit_in_force_denies_for_lack_of_a_value() {
             let (mut charges, mut limits) = (Vec::new(), Vec::new());
             let found = api.resolve(&request, &context, scratch, &mut charges, &mut limits);
             let found = match found {
-                Ok(resolved) => Ok(resolved.lacks),
+                Ok(resolved) => Ok(resolved.unusable_attribute),
                 Err(ResolveError::BadAttribute { limit, .. }) => Err(limit),
                 Err(error) => panic!("{error:?}"),
             };
@@ -147,12 +147,12 @@ fn only_a_limit_in_force_denies_for_lack_of_a_value() {
         })
     };
     // Without a user, without a path, and without a plan.
-    let lack = |limit, slot| Ok(Some(Lack { limit, slot }));
-    assert_eq!(outcomes(&[]), [(Err(Some(0)), 0), (Err(None), 0), (lack(1, 3), 1)]);
+    let unusable = |limit, slot| Ok(Some(UnusableAttribute { limit, slot }));
+    assert_eq!(outcomes(&[]), [(Err(Some(0)), 0), (Err(None), 0), (unusable(1, 3), 1)]);
     let off = outcomes(&[("on", Mode::Off)]);
-    assert_eq!(off, [(lack(1, 2), 0), (lack(1, 2), 0), (lack(1, 3), 0)]);
+    assert_eq!(off, [(unusable(1, 2), 0), (unusable(1, 2), 0), (unusable(1, 3), 0)]);
     let shadow = outcomes(&[("on", Mode::Shadow)]);
-    assert_eq!(shadow, [(lack(0, 2), 0), (lack(0, 2), 0), (lack(1, 3), 1)]);
+    assert_eq!(shadow, [(unusable(0, 2), 0), (unusable(0, 2), 0), (unusable(1, 3), 1)]);
     let enforced = outcomes(&[("trial", Mode::Enforce)]);
     assert_eq!(enforced, [(Err(Some(0)), 0), (Err(None), 0), (Err(Some(1)), 0)]);
 }
@@ -160,7 +160,7 @@ fn only_a_limit_in_force_denies_for_lack_of_a_value() {
 #[test]
 fn costs_are_per_meter_and_multiply() {
     let policy = compile_text(POLICY);
-    let handle = policy.handle_of("a", Some("y")).unwrap();
+    let handle = policy.find_handle("a", Some("y")).unwrap();
     let costs_of = |costs: &[u64]| {
         let values = [Some(&b"GET"[..]), Some(b"/y/1"), Some(b"u"), Some(b"p")];
         let outcome = resolve(handle, &values, costs);
@@ -178,7 +178,7 @@ fn costs_are_per_meter_and_multiply() {
 #[test]
 fn an_error_leaves_the_buffers_unchanged() {
     let policy = compile_text(POLICY);
-    let handle = policy.handle_of("a", Some("x")).unwrap();
+    let handle = policy.find_handle("a", Some("x")).unwrap();
     let (mut charges, mut limits, mut scratch) = (Vec::new(), Vec::new(), Scratch::default());
     let mut add = |values: &[Option<&[u8]>]| {
         let request = Request { values, costs: &[] };
@@ -195,7 +195,7 @@ fn an_error_leaves_the_buffers_unchanged() {
 #[test]
 fn requests_are_unmatched_only_if_no_limit_is_for_them() {
     let policy = compile_text(BUILT_IN.text);
-    let api = policy.handle_of("media", None).unwrap();
+    let api = policy.find_handle("media", None).unwrap();
     let unmatched = |method: &'static [u8], path: &'static [u8]| {
         let (charges, _, unmatched) =
             resolve(api, &[Some(method), Some(path), Some(b"t")], &[]).unwrap();
@@ -218,7 +218,7 @@ proptest! {
     ) {
         let keys = "k = { on = \"/keys/*\", bucket = \"9/s\", per = [\"path\", \"method\"] }\n";
         let policy = compile_text(&format!("{POLICY}{keys}"));
-        let api = policy.handle_of("a", None).unwrap();
+        let api = policy.find_handle("a", None).unwrap();
         let charged = |method: &str, path: &str| {
             let request = [method, path, "u", "i", "p"].map(|value| Some(value.as_bytes()));
             format!("{:?}", resolve(api, &request, &[]).unwrap())
@@ -308,8 +308,8 @@ fn a_class_charges_what_its_api_does() {
             });
             Some(charges.collect::<Vec<_>>())
         };
-        let by_class = of(policy.handle_of(api, Some(class)).unwrap());
-        prop_assert_eq!(by_class, of(policy.handle_of(api, None).unwrap()), "{}", class);
+        let by_class = of(policy.find_handle(api, Some(class)).unwrap());
+        prop_assert_eq!(by_class, of(policy.find_handle(api, None).unwrap()), "{}", class);
     }
     });
 }

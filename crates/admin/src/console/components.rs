@@ -1,0 +1,265 @@
+//! What several pages show.
+
+use maud::{Markup, html};
+use serde_json::{Map, Value, json};
+use tollkeeper_engine::cold_sort::ColdSort;
+use tollkeeper_engine::time::UtcTime;
+use tollkeeper_policy::{
+    HASH, OverrideId, OverrideRecord, Permissions, StoredOverride, format_time,
+};
+use tollkeeper_service::LoadedPolicy;
+use tollkeeper_service::observe::activity::Lookback;
+
+use crate::bodies::{OffenderRow, OverrideReport, OverrideSelector, TopReport};
+use crate::humanize::thousands;
+
+use super::PageRequest;
+use super::amounts::{find_meter, format_quota};
+
+/// The most overrides on a page.
+const OVERRIDES_MAX: usize = 20;
+
+/// A page looks through so many of the newest overrides.
+const OVERRIDES_SEARCHED_MAX: usize = 2000;
+
+/// One of our messages. Text in backticks is shown as code.
+pub fn render_message(text: &str) -> Markup {
+    html! {
+        @for (index, part) in text.split('`').enumerate() {
+            @if index % 2 == 0 { (part) } @else { code { (part) } }
+        }
+    }
+}
+
+/// A time. The browser shows it in its own zone.
+pub(super) fn time(at: UtcTime) -> Markup {
+    html! { time datetime=(format_time(at)) {} }
+}
+
+/// A large number with its name.
+pub fn stat_tile(class: &str, name: &str, value: &str, unit: &str) -> Markup {
+    html! { div .(class) { dt { (name) } dd { (value) " " small { (unit) } } } }
+}
+
+/// The stats of answers from memory, if the policy has them.
+pub(super) fn share_stats(top: &TopReport) -> Markup {
+    html! {
+        @if let Some(memory) = &top.memory {
+            dl #memory .card.figures {
+                (stat_tile("plain", "From memory", &memory.percent_text(), "of allowed"))
+                (stat_tile("plain", "Hold shares", &memory.holders.len().to_string(), &format!("of {} nodes", top.nodes.len())))
+                (stat_tile("plain", "Write-offs", &thousands(memory.write_offs), "so far"))
+            }
+        }
+    }
+}
+
+/// A bar that is filled to `percent`.
+pub(super) fn progress_bar(percent: u64, class: &str) -> Markup {
+    html! {
+        svg .bar.(class) aria-hidden="true" {
+            rect width={ (percent.min(100)) "%" } height="100%" {}
+        }
+    }
+}
+
+/// A bar for the used part of a quota. Its colour says how close the quota is to being used up.
+pub(super) fn gauge(percent: u64) -> Markup {
+    let class = match percent {
+        ..80 => "good",
+        80..100 => "warn",
+        _ => "bad",
+    };
+    progress_bar(percent, class)
+}
+
+/// Marks a limit that is in shadow mode, or off.
+pub(super) fn mode_badge(mode: &str) -> Markup {
+    html! { @if mode != "enforce" { " " span .tag { (mode) } } }
+}
+
+/// `team=red ip=192.0.2.1`.
+pub(super) fn key_text(key: &Map<String, Value>) -> String {
+    let pairs = key.iter().map(|(name, value)| format!("{name}={}", value.as_str().unwrap_or("?")));
+    pairs.collect::<Vec<_>>().join(" ")
+}
+
+/// Reads attributes as people type them. A word without `=` belongs to the value before it.
+pub(super) fn parse_attributes(text: &str) -> Map<String, Value> {
+    let mut pairs: Vec<(&str, String)> = Vec::new();
+    for word in text.split_whitespace() {
+        match (word.split_once('='), pairs.last_mut()) {
+            (Some((name, value)), _) => pairs.push((name, value.to_owned())),
+            (None, Some((_, value))) => value.extend([" ", word]),
+            (None, None) => pairs.push((word, String::new())),
+        }
+    }
+    pairs.into_iter().map(|(name, value)| (name.to_owned(), value.into())).collect()
+}
+
+/// What is wrong right now.
+pub(super) fn problem_list(top: &TopReport) -> Markup {
+    html! {
+        div .stack {
+            @for sentence in &top.trouble { p .notice.bad { (render_message(sentence)) "." } }
+            @if top.trouble.is_empty() {
+                p .notice.good {
+                    strong { "Nothing is wrong." } " Every check gets a decision"
+                    @if top.nodes.len() > 1 { ", and all " (top.nodes.len()) " nodes answer" } "."
+                }
+            }
+        }
+    }
+}
+
+/// One entry in a list of offenders.
+pub(super) fn offender(row: &OffenderRow, score: &str, bar: &Markup) -> Markup {
+    html! {
+        li {
+            a href={ "#subject?api=" (row.api) "&who=" (HASH) "=" (row.hash) } title=(row.title()) {
+                span .name { (row.title()) }
+                span .number { (score) }
+                small { (row.limit_title()) }
+                (bar)
+            }
+        }
+    }
+}
+
+/// The two lists of offenders, each with at most `count`.
+pub(super) fn offenders(page_request: &PageRequest<'_>, top: &TopReport, count: usize) -> Markup {
+    let span = page_request.query.span;
+    let max_score = top.denied.first().map_or(1, |row| row.score.max(1));
+    let has_hashes = top.denied.iter().chain(&top.nearest).any(|row| row.name.is_empty());
+
+    html! {
+        div .heading {
+            h2 { "Offenders" }
+            div .choice role="group" aria-label="Span of time" {
+                @for other in Lookback::ALL {
+                    button name="span" value=(other.name()) aria-pressed=(other == span) {
+                        "Last " (other.name())
+                    }
+                }
+            }
+        }
+        div .halves {
+            section #denied .card {
+                h3 { "Denied most" }
+                ol .ranking {
+                    @for row in top.denied.iter().take(count) {
+                        @let percent = row.score.saturating_mul(100) / max_score;
+                        @let class = if row.shadow { "shadow" } else { "bad" };
+                        (offender(row, &row.denials_text(), &progress_bar(percent, class)))
+                    }
+                }
+                @if top.denied.is_empty() {
+                    p .empty { "No key stands out in the last " (span.name()) "." }
+                }
+            }
+            section #nearest .card {
+                h3 { "Nearest to their quota" }
+                ol .ranking {
+                    @for row in top.nearest.iter().take(count) {
+                        (offender(row, &format!("{}%", row.score), &gauge(row.score)))
+                    }
+                }
+                @if top.nearest.is_empty() {
+                    p .empty { "No other key has passed half of its quota." }
+                }
+            }
+        }
+        p .muted hidden[!has_hashes] {
+            (render_message("A hash stands for a name. You see names if the policy lists their attributes in `log_attrs`, and you have the right `admin`."))
+        }
+    }
+}
+
+/// The overrides that `is_meant` accepts, the newest first. It looks among the newest, and at those
+/// with the `likely` ids.
+pub(super) fn overrides(
+    page_request: &PageRequest<'_>,
+    likely: &[OverrideId],
+    is_selected: &dyn Fn(&OverrideRecord) -> bool,
+) -> Markup {
+    let loaded = page_request.port.service.loaded();
+    let now = page_request.port.service.now().utc;
+    let records = loaded.overrides().records();
+    let likely = likely.iter().flat_map(|id| records.layers(*id));
+
+    let mut all: Vec<_> =
+        records.newest_first().take(OVERRIDES_SEARCHED_MAX).chain(likely).collect();
+    all.retain(|set| {
+        page_request.has_permissions(Permissions::ADMIN)
+            && !set.record.is_expired(now)
+            && is_selected(&set.record)
+    });
+    all.cold_sort_by_key(|set| set.sequence);
+    all.dedup_by_key(|set| set.sequence);
+
+    let may_have_more = all.len() > OVERRIDES_MAX || records.count() > OVERRIDES_SEARCHED_MAX;
+    html! {
+        section .card.overrides hidden[all.is_empty()] {
+            h3 { "Overrides" }
+            @for set in all.iter().rev().take(OVERRIDES_MAX) {
+                (override_form(page_request, &loaded, set))
+            }
+            @if may_have_more {
+                p .muted {
+                    code { "tollkeeper override list" }
+                    " shows all " (thousands(records.active_count(now) as u64)) "."
+                }
+            }
+        }
+    }
+}
+
+/// One override, with the button that removes it.
+fn override_form(
+    page_request: &PageRequest<'_>,
+    loaded: &LoadedPolicy,
+    set: &StoredOverride,
+) -> Markup {
+    let OverrideReport { api, limit, key, quota, mode, who: author, reason, problem, .. } =
+        OverrideReport::new(loaded, set.clone());
+    let layer = set.record.layer;
+    let meter = find_meter(&loaded.policy, &format!("{api}.{limit}"));
+    let quota = quota.map(|written| format_quota(&written, meter));
+    let key_label = key.as_ref().map_or("everybody".to_owned(), key_text);
+    let named = OverrideSelector {
+        layer: Some(layer),
+        ..override_selector(page_request, &api, &limit, key)
+    };
+
+    html! {
+        // With an id, a refresh never turns the focused button into that of another override.
+        form .heading id={ (api) "." (limit) "/" (key_label) @if layer > 0 { "/" (layer) } }
+            data-post="v1/overrides/remove" data-with=(json!(named))
+            data-done="The override is removed." {
+            div {
+                code { (api) "." (limit) } " for " code { (key_label) } ": "
+                strong { @for what in quota.iter().chain(&mode) { (what) " " } }
+                @if let Some(until) = set.record.until { "until " (time(until)) }
+                @if layer > 0 { " " span .tag { "on top" } }
+                p .muted { (reason) @if !author.is_empty() { " · set by " (author) } }
+                @if let Some(problem) = problem {
+                    p .text.bad { "It has no effect: " (render_message(&problem)) }
+                }
+            }
+            button .quiet { "Remove" }
+        }
+    }
+}
+
+/// What a form sends to name an override. Without a key, it is for everybody.
+pub(super) fn override_selector(
+    page_request: &PageRequest<'_>,
+    api: &str,
+    limit: &str,
+    key: Option<Map<String, Value>>,
+) -> OverrideSelector {
+    let [api, limit, author] =
+        [api, limit, &page_request.request.access.name].map(|name| Some(name.to_owned()));
+    let key = Some(key.map_or("*".into(), Value::Object));
+    OverrideSelector { api, limit, key, who: author, on_top: false, layer: None }
+}

@@ -1,0 +1,68 @@
+//! The overview's cards about answers: how fast they are, and which ways they take.
+
+use maud::{Markup, html};
+use tollkeeper_service::observe::activity::DecisionPathLabel;
+
+use crate::bodies::DecisionReport;
+use crate::humanize::{duration, rate};
+
+use super::components::{progress_bar, stat_tile};
+
+pub(super) fn cards(answers: &DecisionReport) -> Markup {
+    let [p50, p99] = answers.percentiles();
+    let all: f32 = answers.ways.iter().map(|row| row.checks).sum();
+    let scope = html! {
+        span .muted { "Last 10 s" @if let Some(caveat) = answers.caveat() { ", " (caveat) } }
+    };
+
+    html! {
+        div .halves {
+            section #speed .card {
+                div .heading { h3 { "Time to answer" } (scope) }
+                dl .figures {
+                    (stat_tile("plain", "Median", &p50, ""))
+                    (stat_tile("plain", "99th percentile", &p99, ""))
+                }
+                @if let Some(nanos) = answers.commit_p50_ns {
+                    p .muted { "A log entry takes " (duration(nanos)) " (the leader's median since its start)." }
+                }
+            }
+            section #ways .card {
+                div .heading { h3 { "Ways to an answer" } (scope) }
+                ol .ranking {
+                    @for row in &answers.ways {
+                        li {
+                            span .way { (row.title()) }
+                            span .number { (rate(row.checks)) " " small { "/s" } }
+                            small { (describe_path(row.way)) }
+                            (progress_bar((row.checks * 100.0 / all).round() as u64, colour(row.way)))
+                        }
+                    }
+                }
+                @if answers.ways.is_empty() { p .empty { "No check was counted." } }
+            }
+        }
+    }
+}
+
+fn describe_path(path: DecisionPathLabel) -> &'static str {
+    match path {
+        DecisionPathLabel::Alone => "It waits for no other node",
+        DecisionPathLabel::Log => "Waits for a majority of nodes",
+        DecisionPathLabel::Memory => "Allowed from a node's share",
+        DecisionPathLabel::TableDenial => "Over the limit, so it needs no log",
+        DecisionPathLabel::Policy => "A rule, or no matching limit",
+        DecisionPathLabel::Redis => "Their own commands and scripts",
+        DecisionPathLabel::RedisEarly => "Sent before the log has them",
+        DecisionPathLabel::Local => "Each node counts by itself",
+        DecisionPathLabel::Undecided => "An error, or when_unavailable",
+    }
+}
+
+fn colour(path: DecisionPathLabel) -> &'static str {
+    match path {
+        DecisionPathLabel::Local | DecisionPathLabel::Undecided => "warn",
+        DecisionPathLabel::TableDenial => "bad",
+        _ => "good",
+    }
+}

@@ -1,0 +1,89 @@
+//! The limits and rules that have applied at no node, and what else may be a mistake.
+
+use maud::{Markup, html};
+use tollkeeper_service::observe::activity::{ClusterResult, UnmatchedTarget};
+
+use crate::humanize::thousands;
+
+use super::PageRequest;
+use super::components::render_message;
+
+/// The most rows on the overview.
+const OVERVIEW_ROWS_MAX: usize = 5;
+
+/// What the visitor may see of it.
+pub(super) struct CoverageWarnings {
+    never_applied: Vec<UnmatchedTarget>,
+    messages: Vec<String>,
+    unresponsive: Vec<u64>,
+}
+
+impl CoverageWarnings {
+    pub(super) async fn collect(page_request: &PageRequest<'_>) -> Self {
+        let service = &page_request.port.service;
+        let ClusterResult { value, unresponsive } = service.cluster_query().coverage().await;
+        let policy = &service.loaded().policy;
+
+        let messages = service.sampler().forward_auth_warnings();
+        let mut warnings = Self { never_applied: Vec::new(), messages, unresponsive };
+        for seen in value {
+            if policy
+                .find_handle(&seen.api, None)
+                .is_some_and(|api| page_request.request.access.allows_api(api))
+            {
+                warnings.never_applied.extend(seen.never_applied);
+                warnings.messages.extend(seen.notes);
+            }
+        }
+        warnings
+    }
+
+    pub(super) fn for_overview(&self) -> Markup {
+        html! {
+            div .stack {
+                @for sentence in &self.messages { p .notice.warn { (render_message(sentence)) "." } }
+            }
+            (self.card(OVERVIEW_ROWS_MAX))
+        }
+    }
+
+    /// Those that a page of limits is about.
+    pub(super) fn for_limits(mut self, page_request: &PageRequest<'_>) -> Markup {
+        let query = &page_request.query;
+        self.never_applied.retain(|UnmatchedTarget { api, kind, name, .. }| match &*query.limit {
+            "" => format!("{api}.{name}").contains(query.filter.trim()),
+            limit => kind == "limit" && limit.split('.').take(2).eq([api.as_str(), name.as_str()]),
+        });
+        self.card(usize::MAX)
+    }
+
+    fn card(&self, rows_max: usize) -> Markup {
+        let more = self.never_applied.len().saturating_sub(rows_max);
+        html! {
+            @if !self.never_applied.is_empty() {
+                section #never-applied .card.stack {
+                    h3 { "Never applied" }
+                    @for idle in self.never_applied.iter().take(rows_max) { (row(idle)) }
+                    p .muted {
+                        "This covers the checks of all nodes under the policy in force."
+                        @for node in &self.unresponsive {
+                            " Node " (node) " does not tell, and is left out."
+                        }
+                        @if more > 0 { " " a href="#limits" { (thousands(more as u64)) " more" } }
+                    }
+                }
+            }
+        }
+    }
+}
+
+fn row(idle: &UnmatchedTarget) -> Markup {
+    html! {
+        div {
+            code { (idle.api) "." (idle.name) }
+            @if idle.kind != "limit" { " " span .tag { (idle.kind) " rule" } }
+            @if idle.skipped > 0 { " " span .tag.warn { (thousands(idle.skipped)) " skipped" } }
+            p .muted { "Likely cause: " (render_message(&idle.cause)) "." }
+        }
+    }
+}

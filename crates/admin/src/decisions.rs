@@ -1,0 +1,69 @@
+//! How fast all nodes answer, and by which ways, in the words of the console and of `top`.
+
+use std::collections::BTreeMap;
+
+use tollkeeper_service::observe::activity::{
+    DecisionPathLabel, DurationRange, NodeDetails, RecentDecisions,
+};
+
+use super::bodies::{DecisionPathRow, DecisionReport, NodeRow};
+use super::humanize::duration;
+
+impl DecisionReport {
+    pub(super) fn new(details: &BTreeMap<u64, NodeDetails>, nodes: &[NodeRow]) -> Self {
+        let mut all = RecentDecisions::default();
+        for node in details.values() {
+            all.merge(&node.answers);
+        }
+
+        let leader = nodes.iter().find(|row| row.state == "leader");
+        let members = nodes.iter().map(|row| row.node);
+        Self {
+            p50: all.percentile(50),
+            p99: all.percentile(99),
+            commit_p50_ns: leader.and_then(|row| details.get(&row.node)?.commit_p50_nanos),
+            ways: all
+                .ways
+                .into_iter()
+                .map(|(path, checks)| DecisionPathRow { way: path, checks })
+                .collect(),
+            without: members.filter(|node| !details.contains_key(node)).collect(),
+        }
+    }
+
+    /// The median and the 99th percentile in words: `≤ 250 µs`.
+    pub fn percentiles(&self) -> [String; 2] {
+        [self.p50, self.p99].map(|range| match range {
+            Some(DurationRange { at_most_ns: Some(nanos), .. }) => format!("≤ {}", duration(nanos)),
+            Some(DurationRange { over_ns, .. }) => format!("> {}", duration(over_ns)),
+            None => "–".to_owned(),
+        })
+    }
+
+    /// Says which nodes the figures lack, if any.
+    pub fn caveat(&self) -> Option<String> {
+        let nodes: Vec<String> = self.without.iter().map(u64::to_string).collect();
+        match &nodes[..] {
+            [] => None,
+            [node] => Some(format!("without node {node}")),
+            _ => Some(format!("without nodes {}", nodes.join(", "))),
+        }
+    }
+}
+
+impl DecisionPathRow {
+    /// The name of the way for people.
+    pub fn title(&self) -> &'static str {
+        match self.way {
+            DecisionPathLabel::Alone => "by this node",
+            DecisionPathLabel::Log => "through the log",
+            DecisionPathLabel::Memory => "from memory",
+            DecisionPathLabel::TableDenial => "denied at once",
+            DecisionPathLabel::Policy => "without a counter",
+            DecisionPathLabel::Redis => "Redis limiters",
+            DecisionPathLabel::RedisEarly => "early Redis replies",
+            DecisionPathLabel::Local => "local answers",
+            DecisionPathLabel::Undecided => "no decision",
+        }
+    }
+}

@@ -1,0 +1,455 @@
+//! The bytes of a [`CommandBatch`] of commands in an entry. Pure.
+//!
+//! A group has a header, its [templates](super::template), and a record for each command or run of
+//! equal checks. A record begins with its *op*, the byte that gives the kind of the command.
+//!
+//! For example, 100 equal checks in a row, each with one charge and no request id, take 70 bytes:
+//! the header (8), one template (32), and one record (4) with the count 100 and its charge (26).
+
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use tollkeeper_engine::batch::{COMMANDS_MAX, Command, CommandBatch, Operands};
+use tollkeeper_engine::billing::totals::{TotalsEvent, to_epoch_secs};
+use tollkeeper_engine::charge::{CHARGES_MAX, Charge};
+use tollkeeper_engine::key::Key;
+use tollkeeper_engine::permit::PermitId;
+use tollkeeper_engine::quota::{Quota, UNITS_MAX};
+use tollkeeper_engine::reservation::Step;
+use tollkeeper_engine::session::{IdempotencyKey, RequestId};
+use tollkeeper_engine::shares::{ShareHolderId, ShareHolderStep};
+use tollkeeper_engine::store::Call;
+use tollkeeper_engine::store::effects::EffectsRecord;
+use tollkeeper_engine::time::{Nanos, Now};
+
+use crate::formats::amendment::{decode_amendment, encode_amendment};
+use crate::formats::malformed::{Malformed, malformed, split_slice};
+use crate::formats::template::{TEMPLATE_BYTES, decode_template, encode_template};
+use crate::formats::versions::version_tag;
+
+/// A group begins with the number of its records (4 bytes), the number of its templates (2), and
+/// the [mark](version_tag) that says which rules a node must know to apply it (2).
+const BODY_HEADER_BYTES: usize = 8;
+const TEMPLATE_COUNT_OFFSET: usize = 4;
+const VERSION_TAG_BYTES: usize = 2;
+
+/// A record begins with its op (1 byte), its number of charges (1), and its *count* (2): how many
+/// equal commands it stands for.
+const RECORD_HEADER_BYTES: usize = 4;
+const COUNT_OFFSET: usize = 2;
+
+/// A charge has its key (16 bytes), its cost (8), and the index of its template (2).
+pub(crate) const CHARGE_BYTES: usize = 26;
+
+/// The id of a request in a session: the session and the sequence number.
+const NUMBERED_ID_BYTES: usize = 16;
+
+/// The fields of a shareholder's command: a code and five words.
+const SHARE_HOLDER_BYTES: usize = 1 + 5 * 8;
+
+pub(crate) const OP_CHECK: u8 = 1;
+pub(crate) const OP_AMEND: u8 = 2;
+pub(crate) const OP_RELEASE: u8 = 3;
+pub(crate) const OP_RENEW: u8 = 4;
+pub(crate) const OP_OPEN_SESSION: u8 = 5;
+const OP_RESERVATION: u8 = 6;
+const OP_SHARE_HOLDER: u8 = 7;
+const OP_TOTALS_EVENTS: u8 = 8;
+const OP_REVOKE: u8 = 9;
+const OP_CALL: u8 = 16;
+const OP_EVALUATE: u8 = 17;
+const OP_EFFECTS: u8 = 18;
+
+/// The bit of an op that says that the id of a session follows.
+pub(crate) const WITH_ID: u8 = 0x80;
+
+/// The bit of an op that says that an id follows which the caller has chosen.
+const WITH_TEXT_ID: u8 = 0x40;
+
+/// Encodes a group of commands.
+///
+/// Two things keep it short. Equal checks in a row become one record with a count, as for a hot
+/// key. And charges that differ only in key and cost refer to one template.
+pub fn encode_batch(batch: &CommandBatch, out: &mut BytesMut) {
+    let mut templates: Vec<[u8; TEMPLATE_BYTES]> = Vec::new();
+    let mut body = Vec::with_capacity(batch.commands.len() * 8 + batch.charges.len() * 32);
+    let mut records = 0_u32;
+    // Where the last check without a request id begins in `body`, and its count.
+    let mut last: Option<(usize, u16)> = None;
+
+    for (command, Operands { charges, step, payload }) in batch.iter() {
+        let begin = body.len();
+        encode_command(&command, charges, &mut templates, &mut body);
+        if let Some(step) = step {
+            step.write(&mut |words| {
+                for word in words {
+                    body.put_u64_le(*word);
+                }
+            });
+        } else if !payload.is_empty() {
+            body.put_slice(payload);
+        }
+
+        // A check that differs from the record before it only in the count raises that count.
+        let is_check_without_id = matches!(command, Command::Check { id: None, .. });
+        match last {
+            Some((from, count))
+                if is_check_without_id
+                    && count < u16::MAX
+                    && eq_ignoring_count(&body[from..begin], &body[begin..]) =>
+            {
+                let count = count + 1;
+                body[from + COUNT_OFFSET..from + RECORD_HEADER_BYTES]
+                    .copy_from_slice(&count.to_le_bytes());
+                body.truncate(begin);
+                last = Some((from, count));
+            }
+            _ => {
+                records += 1;
+                last = is_check_without_id.then_some((begin, 1));
+            }
+        }
+    }
+
+    out.reserve(BODY_HEADER_BYTES + templates.len() * TEMPLATE_BYTES + body.len());
+    out.put_u32_le(records);
+    // A group with more than 65,535 templates is too long to be proposed.
+    out.put_u16_le(templates.len() as u16);
+    out.put_u16_le(version_tag(batch).into());
+    for template in &templates {
+        out.put_slice(template);
+    }
+    out.put_slice(&body);
+}
+
+/// Whether two encoded records have the same bytes, apart from their counts.
+#[inline(always)]
+fn eq_ignoring_count(earlier: &[u8], later: &[u8]) -> bool {
+    earlier[RECORD_HEADER_BYTES..] == later[RECORD_HEADER_BYTES..]
+        && earlier[..COUNT_OFFSET] == later[..COUNT_OFFSET]
+}
+
+/// Appends a record: op, number of charges, count, request id, the fields of the op, the charges.
+fn encode_command(
+    command: &Command,
+    charges: &[Charge],
+    templates: &mut Vec<[u8; TEMPLATE_BYTES]>,
+    out: &mut Vec<u8>,
+) {
+    let (op, id) = match *command {
+        Command::Check { id, .. } => (OP_CHECK, id),
+        Command::Amend { id, .. } => (OP_AMEND, id),
+        Command::Reservation { id, .. } => (OP_RESERVATION, id),
+        Command::Release(_) => (OP_RELEASE, None),
+        Command::ReleaseOnClose { id, .. } => (OP_RELEASE, Some(id)),
+        Command::Renew(..) => (OP_RENEW, None),
+        Command::OpenSession { .. } => (OP_OPEN_SESSION, None),
+        Command::Call { .. } => (OP_CALL, None),
+        Command::Evaluate { .. } => (OP_EVALUATE, None),
+        Command::Effects { .. } => (OP_EFFECTS, None),
+        Command::ShareHolder { .. } => (OP_SHARE_HOLDER, None),
+        Command::TotalsEvents { .. } => (OP_TOTALS_EVENTS, None),
+        Command::Revoke { id, .. } => (OP_REVOKE, Some(RequestId::Key(id))),
+    };
+    match id {
+        // A valid command has at most `CHARGES_MAX` charges. `1, 0` is the count of commands in the
+        // record: 1, as a little-endian `u16`.
+        None => out.extend_from_slice(&[op, charges.len() as u8, 1, 0]),
+        Some(RequestId::Numbered { session, sequence }) => {
+            out.extend_from_slice(&[op | WITH_ID, charges.len() as u8, 1, 0]);
+            out.put_u64_le(session);
+            out.put_u64_le(sequence);
+        }
+        Some(RequestId::Key(id)) => {
+            out.extend_from_slice(&[op | WITH_TEXT_ID, charges.len() as u8, 1, 0]);
+            id.encode(out);
+        }
+    }
+
+    match *command {
+        Command::Amend { amend, .. } => encode_amendment(amend, out),
+        Command::Release(permit) | Command::ReleaseOnClose { permit, .. } => {
+            out.put_slice(&permit.0)
+        }
+        Command::Renew(id, lease) => {
+            out.put_slice(&id.0);
+            out.put_u64_le(lease.map_or(0, Nanos::get));
+        }
+        Command::Effects { bytes } | Command::TotalsEvents { bytes } => out.put_u32_le(bytes),
+        Command::Call { bytes, bytes_max } | Command::Evaluate { bytes, bytes_max } => {
+            out.put_u64_le(bytes_max);
+            out.put_u32_le(bytes);
+        }
+        Command::OpenSession { owner } => out.put_u64_le(owner),
+        Command::ShareHolder { holder, sequence: number, step, .. } => {
+            let (code, [first, second, third]) = step.to_words();
+            out.put_u8(code);
+            for word in [holder.0, number, first, second, third] {
+                out.put_u64_le(word);
+            }
+        }
+        Command::Check { .. } | Command::Reservation { .. } => {}
+        Command::Revoke { is_replay, .. } => out.put_u8(is_replay.into()),
+    }
+
+    for charge in charges {
+        encode_charge(charge, templates, out);
+    }
+}
+
+/// Appends the key, the cost, and the index of the charge's template. Adds the template if it is
+/// new.
+#[inline(always)]
+fn encode_charge(charge: &Charge, templates: &mut Vec<[u8; TEMPLATE_BYTES]>, out: &mut Vec<u8>) {
+    let template = encode_template(charge);
+    let index = templates.iter().rposition(|known| *known == template).unwrap_or_else(|| {
+        templates.push(template);
+        templates.len() - 1
+    });
+
+    let [high, low] = charge.key.to_words();
+    let mut encoded = [0; CHARGE_BYTES];
+    encoded[..24].copy_from_slice([high, low, charge.cost].map(u64::to_le_bytes).as_flattened());
+    encoded[24..].copy_from_slice(&(index as u16).to_le_bytes());
+    out.extend_from_slice(&encoded);
+}
+
+/// Takes the request id that an op announces.
+fn decode_id(op: u8, bytes: &mut &[u8]) -> Result<Option<RequestId>, Malformed> {
+    match op & (WITH_ID | WITH_TEXT_ID) {
+        0 => Ok(None),
+        WITH_ID => {
+            let mut id = split_slice(bytes, NUMBERED_ID_BYTES)?;
+            Ok(Some(RequestId::Numbered { session: id.get_u64_le(), sequence: id.get_u64_le() }))
+        }
+        WITH_TEXT_ID if let Some(id) = IdempotencyKey::decode(bytes) => {
+            Ok(Some(RequestId::Key(id)))
+        }
+        _ => Err(malformed("the op of a command", op)),
+    }
+}
+
+/// The number of templates in an encoded group, or 0 if the group is too short to say.
+#[inline]
+fn template_count(batch: &[u8]) -> usize {
+    batch
+        .get(TEMPLATE_COUNT_OFFSET..TEMPLATE_COUNT_OFFSET + 2)
+        .map_or(0, |mut count| usize::from(count.get_u16_le()))
+}
+
+/// Whether an encoded group comes from a shareholder. The leader refuses none of its commands.
+pub(crate) fn is_from_share_holder(batch: &[u8]) -> bool {
+    batch.get(BODY_HEADER_BYTES + template_count(batch) * TEMPLATE_BYTES) == Some(&OP_SHARE_HOLDER)
+}
+
+/// Whether an encoded group has a calendar window that is not the one at `now`. A node's time may
+/// be ahead of the log's, and a window that opened early would renew the quota of the running one.
+pub(crate) fn has_other_window(batch: &Bytes, now: Now) -> bool {
+    let count = template_count(batch);
+    let after_header = batch.get(BODY_HEADER_BYTES..).unwrap_or_default();
+    let mut templates = after_header.chunks_exact(TEMPLATE_BYTES).take(count);
+    templates.any(|template| match decode_template(template) {
+        Ok(Charge { quota: Quota::Calendar(calendar) | Quota::Prepaid(calendar), .. }) => {
+            !calendar.is_valid_at(now)
+                || calendar.boundaries().opens_at > to_epoch_secs(now.calendar())
+        }
+        _ => false,
+    })
+}
+
+/// Decodes a group into `group`, and reuses its memory.
+///
+/// # Errors
+/// See [`Malformed`].
+pub fn decode_batch(bytes: Bytes, batch: &mut CommandBatch) -> Result<(), Malformed> {
+    let mut bytes = &bytes[..];
+    batch.clear();
+
+    let mut header = split_slice(&mut bytes, BODY_HEADER_BYTES)?;
+    let records = header.get_u32_le();
+    let templates = header.get_u16_le();
+    let tag = header.get_u16_le();
+    let templates: Vec<Charge> = (0..templates)
+        .map(|_| decode_template(split_slice(&mut bytes, TEMPLATE_BYTES)?))
+        .collect::<Result<_, _>>()?;
+
+    for _ in 0..records {
+        match *bytes {
+            // Every node decodes every check, and nearly all are single ones without an id.
+            // `1, 0` is the count 1.
+            [OP_CHECK, charges, 1, 0, ref rest @ ..]
+                if usize::from(charges) <= CHARGES_MAX && batch.commands.len() < COMMANDS_MAX =>
+            {
+                bytes = rest;
+                decode_charges(&mut bytes, charges.into(), &templates, &mut batch.charges)?;
+                batch.commands.push(Command::Check { charges: charges.into(), id: None });
+            }
+            _ => decode_command(&mut bytes, &templates, batch)?,
+        }
+    }
+
+    if tag != u16::from(version_tag(batch)) {
+        return Err(malformed("the mark for newer rules", tag));
+    }
+    if bytes.is_empty() { Ok(()) } else { Err(Malformed::TrailingBytes(bytes.len())) }
+}
+
+/// Decodes one record, and appends its command to `group` as often as the record's count says.
+fn decode_command(
+    bytes: &mut &[u8],
+    templates: &[Charge],
+    batch: &mut CommandBatch,
+) -> Result<(), Malformed> {
+    let mut header = split_slice(bytes, RECORD_HEADER_BYTES)?;
+    let op = header.get_u8();
+    let charges = header.get_u8();
+    let count = header.get_u16_le();
+    let id = decode_id(op, bytes)?;
+    if usize::from(charges) > CHARGES_MAX {
+        return Err(malformed("the number of charges", charges));
+    }
+
+    let charges = u16::from(charges);
+    let command = match op & !(WITH_ID | WITH_TEXT_ID) {
+        OP_CHECK => Command::Check { charges, id },
+        OP_AMEND => Command::Amend { charges, amend: decode_amendment(bytes)?, id },
+        OP_REVOKE if let Some(RequestId::Key(id)) = id => {
+            Command::Revoke { charges, id, is_replay: split_slice(bytes, 1)?.get_u8() != 0 }
+        }
+        OP_RESERVATION if count == 1 => Command::Reservation { charges, id },
+        OP_RELEASE => Command::release_on_close(decode_permit(bytes)?, id),
+        OP_RENEW => {
+            let permit = decode_permit(bytes)?;
+            let lease = split_slice(bytes, 8)?.get_u64_le();
+            Command::Renew(permit, (lease != 0).then(|| Nanos::new(lease)))
+        }
+        OP_SHARE_HOLDER if count == 1 && id.is_none() => {
+            let mut fields = split_slice(bytes, SHARE_HOLDER_BYTES)?;
+            let code = fields.get_u8();
+            let share_holder = fields.get_u64_le();
+            let sequence = fields.get_u64_le();
+            let words = [fields.get_u64_le(), fields.get_u64_le(), fields.get_u64_le()];
+            let step = ShareHolderStep::from_words(code, words);
+            let step = step.ok_or_else(|| malformed("the step of a holder", code))?;
+            Command::ShareHolder { charges, holder: ShareHolderId(share_holder), sequence, step }
+        }
+        op @ OP_CALL..=OP_EFFECTS if count == 1 => {
+            decode_redis_command(op, bytes, &mut batch.payload)?
+        }
+        OP_TOTALS_EVENTS if count == 1 => decode_totals_events(bytes, &mut batch.payload)?,
+        OP_OPEN_SESSION => Command::OpenSession { owner: split_slice(bytes, 8)?.get_u64_le() },
+        other => return Err(malformed("the op of a command", other)),
+    };
+
+    if batch.commands.len() + usize::from(count) > COMMANDS_MAX || count == 0 {
+        return Err(malformed("the count of a command", count));
+    }
+
+    let begin = batch.charges.len();
+    decode_charges(bytes, command.charges(), templates, &mut batch.charges)?;
+    if let Command::Reservation { .. } = command {
+        let step = Step::read(&mut || bytes.try_get_u64_le().ok(), command.charges());
+        let position = batch.commands.len() as u64;
+        batch.steps.push(step.ok_or_else(|| malformed("the step of the command", position))?);
+    }
+
+    let end = batch.charges.len();
+    debug_assert_eq!(end - begin, command.charges(), "a command has all its charges");
+    batch.commands.push(command);
+    for _ in 1..count {
+        batch.commands.push(command);
+        batch.charges.extend_from_within(begin..end);
+    }
+    Ok(())
+}
+
+#[inline(always)]
+fn decode_charges(
+    bytes: &mut &[u8],
+    count: usize,
+    templates: &[Charge],
+    charges: &mut Vec<Charge>,
+) -> Result<(), Malformed> {
+    for mut charge in split_slice(bytes, count * CHARGE_BYTES)?.chunks_exact(CHARGE_BYTES) {
+        let key = Key::from_words([charge.get_u64_le(), charge.get_u64_le()]);
+        let cost = charge.get_u64_le();
+        let index = charge.get_u16_le();
+        if cost > UNITS_MAX {
+            return Err(malformed("a cost", cost));
+        }
+
+        let template = templates.get(usize::from(index));
+        let template = template.ok_or_else(|| malformed("the template of a charge", index))?;
+        charges.push(Charge { key, cost, ..*template });
+    }
+    Ok(())
+}
+
+/// Decodes a command for the store of Redis keys, and appends its data to `group_calls`.
+fn decode_redis_command(
+    op: u8,
+    bytes: &mut &[u8],
+    batch_calls: &mut Vec<u8>,
+) -> Result<Command, Malformed> {
+    debug_assert!((OP_CALL..=OP_EFFECTS).contains(&op), "the op is one of the store");
+
+    let bytes_max = if op == OP_EFFECTS { 0 } else { split_slice(bytes, 8)?.get_u64_le() };
+    let length = split_slice(bytes, 4)?.get_u32_le();
+    let mut calls = split_slice(bytes, length as usize)?;
+    batch_calls.extend_from_slice(calls);
+
+    match op {
+        OP_EVALUATE => Ok(Command::Evaluate { bytes: length, bytes_max }),
+        OP_EFFECTS => {
+            if !EffectsRecord::decode(calls).is_some_and(|record| record.is_valid()) {
+                return Err(malformed("the length of malformed effects", length));
+            }
+            Ok(Command::Effects { bytes: length })
+        }
+        _ => {
+            while let Some(&program) = calls.first() {
+                Call::decode(&mut calls)
+                    .ok_or_else(|| malformed("a call of the store", program))?;
+            }
+            Ok(Command::Call { bytes: length, bytes_max })
+        }
+    }
+}
+
+/// Decodes a command with notes about totals, and appends the notes to `group_calls`.
+fn decode_totals_events(
+    bytes: &mut &[u8],
+    batch_calls: &mut Vec<u8>,
+) -> Result<Command, Malformed> {
+    let length = split_slice(bytes, 4)?.get_u32_le();
+    let mut events = split_slice(bytes, length as usize)?;
+    batch_calls.extend_from_slice(events);
+
+    while let Some(&kind) = events.first() {
+        TotalsEvent::decode(&mut events).ok_or_else(|| malformed("a note about totals", kind))?;
+    }
+    Ok(Command::TotalsEvents { bytes: length })
+}
+
+fn decode_permit(bytes: &mut &[u8]) -> Result<PermitId, Malformed> {
+    let mut id = [0; 16];
+    split_slice(bytes, 16)?.copy_to_slice(&mut id);
+    Ok(PermitId(id))
+}
+
+/// Skips all records of an encoded group. Returns `None` if one is incomplete, is not a check, or
+/// has an id that the caller chose.
+#[inline]
+pub(super) fn skip_checks(mut body: &[u8]) -> Option<()> {
+    let records = body.try_get_u32_le().ok()?;
+    let templates = body.try_get_u16_le().ok()?;
+    body = body.get(VERSION_TAG_BYTES + usize::from(templates) * TEMPLATE_BYTES..)?;
+
+    for _ in 0..records {
+        let &[op, charges] = body.first_chunk()?;
+        if op & !WITH_ID != OP_CHECK {
+            return None;
+        }
+        let id_bytes = if op & WITH_ID == 0 { 0 } else { NUMBERED_ID_BYTES };
+        body = body.get(RECORD_HEADER_BYTES + id_bytes + usize::from(charges) * CHARGE_BYTES..)?;
+    }
+    Some(())
+}

@@ -1,0 +1,130 @@
+//! The balances and holds that payments read and change. No lock here is common to all customers.
+//!
+//! The lock of a customer in [`Holds`] lasts for a whole command. That of a page of balances is
+//! taken after it, for one access.
+
+use alloc::boxed::Box;
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+
+use crate::billing::holds::Holds;
+use crate::billing::totals::{PAGES, Window, page_of};
+use crate::key::Key;
+use crate::sync::{Mutex, MutexGuard, PoisonError};
+
+use super::balance::{Balance, Draw, push_draw};
+use super::legacy;
+use super::low_balance::LowBalanceDetector;
+use super::saved::{BalancePage, SavedCredits};
+
+pub(crate) struct CreditLedger {
+    pub(crate) holds: Holds,
+    pages: Box<[Mutex<Option<BalancePage>>; PAGES]>,
+    pub(super) low_balance: LowBalanceDetector,
+}
+
+/// Units that a balance pays, or gets back.
+pub(crate) struct Transfer<'d> {
+    pub(crate) key: Key,
+    pub(crate) units: u64,
+    pub(crate) window: Option<Window>,
+    pub(crate) now: u32,
+    /// The [grants](crate::billing::credits::Grant) that have paid the estimate of a [`legacy`]
+    /// reservation, if it is for one.
+    pub(crate) draws: Option<&'d mut Vec<Draw>>,
+}
+
+impl CreditLedger {
+    pub(super) fn new() -> Self {
+        let pages = Box::new([const { Mutex::new(None) }; PAGES]);
+        Self { holds: Holds::new(), pages, low_balance: LowBalanceDetector::default() }
+    }
+
+    /// Looks at the balance of a key, if that has had a grant.
+    #[inline]
+    pub(crate) fn with_balance<T>(
+        &self,
+        key: Key,
+        visit: impl FnOnce(&Arc<Balance>) -> T,
+    ) -> Option<T> {
+        self.lock_page(page_of(key)).as_ref()?.get(&key).map(visit)
+    }
+
+    /// Takes units from the grants that had not expired at `asked_at`, and the rest as debt.
+    pub(crate) fn spend(&self, transfer: Transfer<'_>, requested_at: u32) {
+        let Transfer { key, units, window, now, mut draws } = transfer;
+        self.update(key, |balance| {
+            balance.spend(units, requested_at, |grant, draw| {
+                if grant.unused() == 0 && self.retires_exhausted_grants() {
+                    grant.exhausted_at = Some(now);
+                }
+                if let Some(draws) = &mut draws {
+                    push_draw(draws, draw);
+                }
+            });
+            if let Some(window) = window {
+                balance.record_paid(window, units.cast_signed());
+            }
+            self.low_balance.check(key, balance, now);
+        });
+    }
+
+    /// Gives units back as far as the balance has paid any, and returns how many. See
+    /// [`Balance::refund`].
+    pub(crate) fn refund(&self, transfer: Transfer<'_>, paid_later: u64) -> u64 {
+        let Transfer { key, units, window, now, draws } = transfer;
+        let returned = self.update(key, |balance| {
+            let mut returned =
+                draws.map_or(0, |draws| legacy::refund_estimate(balance, units, draws, now));
+            returned += balance.refund(units - returned, paid_later, now);
+            if let Some(window) = window {
+                balance.record_paid(window, -returned.cast_signed());
+            }
+            returned
+        });
+        returned.unwrap_or(0)
+    }
+
+    #[inline]
+    fn update<T>(&self, key: Key, change: impl FnOnce(&mut Balance) -> T) -> Option<T> {
+        let mut page = self.lock_page(page_of(key));
+        let balance = Arc::make_mut(page.as_mut()?.get_mut(&key)?);
+        let result = change(balance);
+        debug_assert!(balance.is_consistent());
+        Some(result)
+    }
+
+    /// Changes, adds or removes the balance of a key.
+    pub(super) fn replace(
+        &self,
+        key: Key,
+        replace: impl FnOnce(Option<Balance>) -> Option<Balance>,
+    ) {
+        let mut page = self.lock_page(page_of(key));
+        let balances = page.get_or_insert_default();
+        if let Some(new) = replace(balances.remove(&key).map(Arc::unwrap_or_clone)) {
+            debug_assert!(new.is_consistent());
+            balances.insert(key, Arc::new(new));
+        } else if balances.is_empty() {
+            *page = None;
+        }
+    }
+
+    pub(super) fn snapshot(&self) -> SavedCredits {
+        let pages = (0..PAGES).filter_map(|number| Some((number, self.lock_page(number).clone()?)));
+        SavedCredits { pages: pages.collect() }
+    }
+
+    pub(super) fn restore(&self, mut saved: SavedCredits) {
+        for number in 0..PAGES {
+            // The binding outlives the guard, so the old page is freed without the lock.
+            let _old =
+                core::mem::replace(&mut *self.lock_page(number), saved.pages.remove(&number));
+        }
+    }
+
+    #[inline]
+    fn lock_page(&self, number: usize) -> MutexGuard<'_, Option<BalancePage>> {
+        self.pages[number].lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

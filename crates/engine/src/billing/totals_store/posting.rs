@@ -1,0 +1,600 @@
+//! What each command adds to the [totals].
+//!
+//! | command | units | window |
+//! | --- | --- | --- |
+//! | check | its cost, if it [is billed](crate::billing::totals::is_billed) | the current one |
+//! | report, adjustment | as it says | the current one |
+//! | late charge, flush of a shareholder | its cost | that of the admission |
+//! | refund | as it says, even below zero | that of the charge |
+//! | step of a reservation | the difference | the reservation's first |
+//! | settlement of a hold | what the link pays | the reservation's first |
+//! | set, clear, write-off | none | |
+//!
+//! A window is *closed* once `final_after` has passed since its end. Units for such a window are
+//! *carried*: they go to the current one. Only a reservation stays with its window, whose total is
+//! not final until the reservation is gone.
+//!
+//! For example, with the default of 13 hours, a refund for Monday lowers Monday's total until 13:00
+//! on Tuesday, and Tuesday's total after that.
+//!
+//! See also [customers], [series] and [the head].
+//!
+//! # Reservations
+//!
+//! What [totals](crate::billing::totals::Total) do for [reservations](crate::reservation), besides
+//! counting their units.
+//!
+//! For example, a new customer reserves 500 tokens, and settles 320 a minute later. A
+//! [hold](crate::billing::holds) bills nothing until then, but whether there is memory for its
+//! totals is decided when it begins.
+//!
+//! # Refunds that arrive before their charge
+//!
+//! Refunds that overtake their charge. A node that decides alone charges its answers afterwards,
+//! and meanwhile another node may refund such a call.
+//!
+//! The sum of a chain's totals is right in either order, but who pays is not. So in a cluster, the
+//! total of a link remembers what was refunded, and a [late charge](crate::charge::Amend::Late)
+//! looks at that.
+//!
+//! For example, a plan is used up, so a node that is cut off bills a call to the overage. Another
+//! node refunds the call first, and takes it off the plan, because the overage has paid nothing
+//! yet. When the late charge arrives, both totals get a [`Gap`].
+//!
+//! [totals]: crate::billing::totals::Total
+//! [customers]: crate::billing::totals::Customer
+//! [series]: crate::billing::totals::Series
+//! [the head]: crate::billing::totals_store
+
+use alloc::borrow::Cow;
+
+use crate::billing::holds::ChainLinks;
+use crate::billing::totals::{
+    Customer, Gap, GapCause, GapScope, SeriesId, Span, TotalsPosting, UnitOrigins, Window, page_of,
+    to_epoch_secs, units_of_check,
+};
+use crate::chain::are_linked;
+use crate::charge::{Amend, ChainPosition, Charge, ChargeOn, CostSharing};
+use crate::decision::{Decision, Reading};
+use crate::growth_budget::{GrowthBudget, TotalsHeadroom};
+use crate::key::Key;
+use crate::kinds::Boundaries;
+use crate::quota::Quota;
+use crate::time::{Nanos, Now, SECOND, Timestamp};
+
+use super::{TotalKey, Totals, lock};
+
+/// Units that a command adds to a total.
+#[derive(Clone, Copy)]
+pub(crate) struct TotalsDelta {
+    /// The window to which they belong, if that is known.
+    pub(crate) window: Option<Window>,
+    /// Negative for a refund.
+    pub(crate) units: i64,
+    /// Whether they belong to a reservation, which can still change the total of a closed window.
+    pub(crate) is_reserved: bool,
+}
+
+/// Converts units to the signed number that a total holds. It saturates.
+pub(crate) fn saturating_signed(units: u64) -> i64 {
+    i64::try_from(units).unwrap_or(i64::MAX)
+}
+
+impl Totals {
+    /// Adds units to a customer's last total, if its window has the second `now` and the customer's
+    /// name has the parts `shown`. Otherwise it changes nothing, and returns false.
+    #[inline(never)]
+    pub fn try_add_to_last_total(&self, key: Key, units: u64, now: u32, name_mask: u16) -> bool {
+        let mut page = self.lock_page(page_of(key));
+        if let Some(customer) = page.as_mut().and_then(|page| page.get_mut(&key))
+            && customer.name_mask == Some(name_mask)
+            && let Some(last) = customer.totals.last_mut().filter(|last| last.window.contains(now))
+        {
+            last.units = last.units.saturating_add_unsigned(units);
+            return true;
+        }
+        false
+    }
+
+    /// Adds the units of a check to the current window.
+    #[inline(always)]
+    pub fn post_charge(&self, charge: &Charge, units: u64, now: Now, growth_budget: &GrowthBudget) {
+        if self.series_of(charge.limit).is_some()
+            && let window @ Some(_) = Window::at(charge, to_epoch_secs(now.calendar()))
+        {
+            let added = TotalsDelta { window, units: saturating_signed(units), is_reserved: false };
+            self.add(charge, added, now, growth_budget);
+        }
+    }
+
+    /// Adds what a decided check has charged to the totals of its
+    /// [kept limits](crate::billing::totals::RetainedLimit).
+    #[inline(never)]
+    pub(crate) fn post_check(
+        &self,
+        charges: &[Charge],
+        readings: &[Reading],
+        decision: &Decision,
+        growth_budget: &GrowthBudget,
+    ) {
+        let Decision { verdict, now, .. } = *decision;
+        for (charge, reading) in charges.iter().zip(readings) {
+            let units = units_of_check(charge, reading, verdict);
+            if units == 0 || !self.bills(charge, verdict) {
+                continue;
+            }
+            if self.is_new_link(charge) {
+                self.post_new_link(charge, charges, units, now, growth_budget);
+            } else {
+                self.post_charge(charge, units, now, growth_budget);
+            }
+        }
+    }
+
+    /// Whether a charge is a later link of a [split chain](crate::billing::payment), and has paid
+    /// nothing for its customer.
+    #[inline]
+    fn is_new_link(&self, charge: &Charge) -> bool {
+        matches!(
+            charge.on,
+            ChargeOn::Chain(ChainPosition { rank: 1.., sharing: CostSharing::Split, .. })
+        ) && self.knows_customers_across_links()
+            && self.with_customer(charge.key, |_| ()).is_none()
+    }
+
+    /// Whether a check need not bring the name for this charge, because another link has it. Most
+    /// customers never reach the later links of their chain.
+    pub fn inherits_name(&self, charge: &Charge, charges: &[Charge], name_mask: u16) -> bool {
+        let mut links = charges.iter().filter(|other| are_linked(other, charge));
+        self.is_new_link(charge) && links.any(|link| self.is_named(link.key, name_mask))
+    }
+
+    /// Counts the first units of a link. Whoever has totals on another link is no stranger.
+    #[cold]
+    fn post_new_link(
+        &self,
+        charge: &Charge,
+        charges: &[Charge],
+        units: u64,
+        now: Now,
+        growth_budget: &GrowthBudget,
+    ) {
+        let links: ChainLinks =
+            charges.iter().filter(|other| are_linked(other, charge)).copied().collect();
+        let is_known =
+            growth_budget.is_for_account || links.iter().any(|link| self.has_totals(link.key));
+        self.post_charge(
+            charge,
+            units,
+            now,
+            &GrowthBudget { is_for_account: is_known, ..*growth_budget },
+        );
+        self.copy_name(charge.key, &links);
+
+        if !growth_budget.is_for_account
+            && let Some(window) = Window::at(charge, to_epoch_secs(now.calendar()))
+        {
+            self.inherit_refusals(charge.key, window, &links);
+        }
+    }
+
+    /// Counts an amendment. `skipped` is how far wall time has skipped since the charge of a
+    /// refund.
+    #[inline(never)]
+    pub(crate) fn post_amendment(
+        &self,
+        charge: &Charge,
+        amend: Amend,
+        skipped: Nanos,
+        at: Now,
+        growth_budget: &GrowthBudget,
+    ) -> Option<TotalsPosting> {
+        let is_kept = self.series_of(charge.limit).is_some();
+        if !is_kept && !self.corrects_unretained(amend) {
+            return None;
+        }
+
+        let added = self.amendment_delta(charge, amend, skipped, at)?;
+        if !is_kept && self.series_of_total(charge.key, added.window).is_none() {
+            self.record_missed_correction(charge.key, amend, added, at);
+            return None;
+        }
+        self.add(charge, added, at, growth_budget)
+    }
+
+    /// What an amendment adds to the totals of a charge. `None`: it sets the counter.
+    pub(crate) fn amendment_delta(
+        &self,
+        charge: &Charge,
+        amend: Amend,
+        skipped: Nanos,
+        at: Now,
+    ) -> Option<TotalsDelta> {
+        let now = to_epoch_secs(at.calendar());
+        let (window, units) = match amend {
+            Amend::Add(units) => (self.window_at(charge, now), saturating_signed(units)),
+            Amend::AddCost => (self.window_at(charge, now), saturating_signed(charge.cost)),
+            Amend::Subtract(units) => (self.window_at(charge, now), -saturating_signed(units)),
+            Amend::Late(admitted) => (
+                self.window_at(charge, to_epoch_secs(admitted.calendar)),
+                saturating_signed(charge.cost),
+            ),
+            Amend::Refund { units, charged_second: Some(second), .. } => {
+                let resolved =
+                    Window::at(charge, second.get()).filter(|window| window.contains(second.get()));
+                let window = resolved.or_else(|| self.stored_window_at(charge.key, second.get()));
+                (window, -saturating_signed(units))
+            }
+            Amend::Refund { units, charged_at, charged_second: None } => (
+                self.window_of_charge(charge.key, charged_at, skipped, at),
+                -saturating_signed(units),
+            ),
+            Amend::Set(_) => return None,
+        };
+        Some(TotalsDelta { window, units, is_reserved: false })
+    }
+
+    /// Returns the charges of a reservation. A charge of a kept limit is moved to the current
+    /// window if its own has ended since it was resolved. All later steps count in the returned
+    /// windows.
+    pub(crate) fn in_current_windows<'c>(
+        &self,
+        charges: &'c [Charge],
+        now: Now,
+    ) -> Cow<'c, [Charge]> {
+        let mut moved = Cow::Borrowed(charges);
+        let second = to_epoch_secs(now.calendar());
+        for (index, charge) in charges.iter().enumerate() {
+            if self.series_of(charge.limit).is_some()
+                && let Some(window) =
+                    Window::at(charge, second).filter(|window| window.contains(second))
+                && Window::resolved_for(charge) != Some(window)
+                && let Quota::Calendar(calendar) | Quota::Prepaid(calendar) =
+                    &mut moved.to_mut()[index].quota
+            {
+                // No reservation is open for so long that the end of the next window matters.
+                let Window { opens_at, ends_at } = window;
+                let next_ends_at = ends_at.saturating_add(ends_at - opens_at);
+                calendar.move_to(Boundaries { opens_at, ends_at, next_ends_at });
+            }
+        }
+        moved
+    }
+
+    /// Counts what steps of reservations have changed.
+    #[inline(never)]
+    pub(crate) fn post_reserved(
+        &self,
+        changes: impl Iterator<Item = (Charge, i64)>,
+        now: Now,
+        growth_budget: &GrowthBudget,
+    ) {
+        let takes_unkept = self.is_in_use() && self.corrects_ended_series();
+        for (charge, units) in changes {
+            if takes_unkept || self.series_of(charge.limit).is_some() {
+                let added =
+                    TotalsDelta { window: Window::resolved_for(&charge), units, is_reserved: true };
+                self.add(&charge, added, now, growth_budget);
+            }
+        }
+    }
+
+    /// Counts the flush of a [shareholder](crate::memory::Shareholder), a node that answers from
+    /// memory. The units go to the windows in which the shareholder resolved the charges.
+    #[inline(never)]
+    pub(crate) fn post_flushed(&self, charges: &[Charge], now: Now, growth_budget: &GrowthBudget) {
+        for charge in charges.iter().filter(|charge| self.series_of(charge.limit).is_some()) {
+            let totals_delta = TotalsDelta {
+                window: Window::resolved_for(charge),
+                units: saturating_signed(charge.cost),
+                is_reserved: false,
+            };
+            self.add(charge, totals_delta, now, growth_budget);
+        }
+    }
+
+    /// What is left of a charge's quota in the window of `second`, according to the total. A closed
+    /// window has nothing left, because its total does not show what was carried out of it.
+    pub(crate) fn remaining_at(&self, charge: &Charge, second: u32, now: Now) -> u64 {
+        let Some(id) = self.series_of(charge.limit) else { return u64::MAX };
+        let now = to_epoch_secs(now.calendar());
+        let closed_through =
+            lock(&self.head).series.get(&id).map(|series| series.closed_through(now));
+        let window =
+            self.window_at(charge, second).filter(|window| Some(window.ends_at) > closed_through);
+        let Some(window) = window else { return 0 };
+
+        let used = self.with_customer(charge.key, |customer| {
+            customer.units(window).unwrap_or(0).saturating_sub(customer.carried(window))
+        });
+        charge.quota.limit().saturating_sub(used.unwrap_or(0).max(0).unsigned_abs())
+    }
+
+    /// What the key of a charge has paid in a window, if it has a total. The refunds that 0.4.0
+    /// has carried to later windows do not say where they came from. So if `window` is closed, they
+    /// all count against it.
+    pub(crate) fn paid_in(&self, charge: &Charge, window: Window, now: Now) -> Option<u64> {
+        let series = self.series_of_total(charge.key, Some(window))?;
+        let closed_through =
+            lock(&self.head).series.get(&series)?.closed_through(to_epoch_secs(now.calendar()));
+
+        self.with_customer(charge.key, |customer| {
+            let mut paid = customer.paid_in(window)?;
+            if window.ends_at <= closed_through {
+                for later in customer.metadata.iter().filter(|metadata| metadata.window > window) {
+                    let untraced = later.carried.saturating_sub(later.origins.traced);
+                    paid = paid.saturating_add(untraced.min(0));
+                }
+            }
+            Some(paid.max(0).unsigned_abs())
+        })?
+    }
+
+    /// The window that counts what was used at `second`.
+    fn window_at(&self, charge: &Charge, second: u32) -> Option<Window> {
+        if !self.dates_corrections() {
+            return Window::at(charge, second);
+        }
+        Window::charged_at(charge, second).or_else(|| self.stored_window_at(charge.key, second))
+    }
+
+    fn stored_window_at(&self, key: Key, second: u32) -> Option<Window> {
+        self.with_customer(key, |customer| customer.window_at(second))?
+    }
+
+    /// The window of a charge that is known by its cluster time.
+    fn window_of_charge(
+        &self,
+        key: Key,
+        charged_at: Timestamp,
+        skipped: Nanos,
+        now: Now,
+    ) -> Option<Window> {
+        let ago = now.time.since(charged_at).get().saturating_add(skipped.get());
+        let earliest = now.calendar().as_nanos().saturating_sub(ago) / SECOND;
+        self.with_customer(key, |customer| customer.window_of_charge(charged_at, earliest as u32))?
+    }
+
+    /// Adds units to the total of a charge, and returns where they went, if anywhere. A charge on
+    /// the customer's last total, while its window runs, takes only the lock of the page.
+    #[inline(always)]
+    pub(crate) fn add(
+        &self,
+        charge: &Charge,
+        added: TotalsDelta,
+        now: Now,
+        growth_budget: &GrowthBudget,
+    ) -> Option<TotalsPosting> {
+        let TotalsDelta { window, units, .. } = added;
+        if units > 0
+            && let mut page = self.lock_page(page_of(charge.key))
+            && let Some(customer) = page.as_mut().and_then(|page| page.get_mut(&charge.key))
+            && let Some(last) = customer.totals.last_mut()
+            && Some(last.window) == window
+            && to_epoch_secs(now.calendar()) < last.window.ends_at
+        {
+            last.units = last.units.saturating_add(units);
+            return Some(TotalsPosting { window, units, is_carried: false });
+        }
+        if units == 0 { None } else { self.add_slow(charge, added, now, growth_budget) }
+    }
+
+    /// Adds units under the lock of the head, so that it can create a total or carry the units.
+    #[inline(never)]
+    fn add_slow(
+        &self,
+        charge: &Charge,
+        added: TotalsDelta,
+        at: Now,
+        growth_budget: &GrowthBudget,
+    ) -> Option<TotalsPosting> {
+        let TotalsDelta { window, units, is_reserved } = added;
+        let key = charge.key;
+        debug_assert_ne!(units, 0, "a booking of nothing must not create a total");
+
+        if self.has_legacy_rules() {
+            let name = TotalKey { series: self.series_of(charge.limit)?, key, window: window? };
+            return self.add_as_format_5(name, units, at, growth_budget.totals);
+        }
+
+        // A limit that has lost its `keep` still takes corrections of the totals that it has. And
+        // what a reservation gives back is gone already if its total was erased.
+        let series = match self.series_of_total(key, window) {
+            None if is_reserved && units < 0 => return None,
+            existing => existing.or(self.series_of(charge.limit))?,
+        };
+
+        let now = to_epoch_secs(at.calendar());
+        let mut head = lock(&self.head);
+        let closed_through =
+            head.series.get(&series).map_or(0, |series| series.closed_through(now));
+        let original_window =
+            window.filter(|window| is_reserved || window.ends_at > closed_through);
+        let window = original_window.or_else(|| self.window_at(charge, now));
+        if let Some(window) = window {
+            let growth_budget = &self.growth_budget_for(charge, growth_budget);
+            // If a refund finds no memory, a total that is created later is too high.
+            let cause = if units < 0 { GapCause::InDoubt } else { GapCause::NoCapacity };
+            let missed = Gap { cause, span: Span::at(now) };
+            self.create_total(
+                &mut head,
+                TotalKey { series, key, window },
+                missed,
+                at,
+                growth_budget,
+            )?;
+        }
+
+        let posting = TotalsPosting { window, units, is_carried: original_window.is_none() };
+        self.update_customer(&mut head, key, |customer| {
+            let customer = customer.as_mut()?;
+            customer.post(posting);
+            if posting.is_carried && self.traces_carried_units() {
+                customer.record_carry_origin(posting, added.window);
+            }
+            if let Some(window) = window {
+                customer.record_charge(window, at);
+            }
+            Some(())
+        })?;
+        Some(posting)
+    }
+
+    pub(crate) fn has_totals(&self, key: Key) -> bool {
+        self.with_customer(key, |customer| customer.totals.is_empty()) == Some(false)
+    }
+
+    /// The series of a total, if that exists.
+    pub(super) fn series_of_total(&self, key: Key, window: Option<Window>) -> Option<SeriesId> {
+        self.with_customer(key, |customer| customer.units(window?).map(|_| customer.series))?
+    }
+}
+
+impl Totals {
+    /// Says whether there is memory for the totals that the settlement of a new hold may need.
+    ///
+    /// The customer's name comes with the reservation, and not with the settlement. So if no link
+    /// knows the customer, this adds a [`Customer`] without totals for the first link. No export
+    /// shows it.
+    pub(crate) fn admit_hold(&self, links: &[Charge], growth_budget: &GrowthBudget) -> bool {
+        let Some(first) = links.first() else { return false };
+        let Some(series) = self.series_of(first.limit) else { return false };
+        let is_known = links.iter().any(|link| self.has_totals(link.key));
+        let is_unknown = !is_known && !growth_budget.is_for_account;
+        // `TotalsHeadroom` sorts from the emptiest memory to the fullest.
+        let fullest_allowed = if is_unknown { TotalsHeadroom::Any } else { TotalsHeadroom::Known };
+
+        // All links belong to one API, and so have the same memory.
+        let mut head = lock(&self.head);
+        let has_capacity = links.iter().any(|link| self.is_strict(link))
+            || self.headroom_for(&mut head, series, growth_budget) <= fullest_allowed;
+        if has_capacity && !is_known {
+            let generation = head.series.get(&series).map_or(0, |series| series.record.erasures);
+            self.update_customer(&mut head, first.key, |customer| {
+                customer.get_or_insert_with(|| Customer::new(series, generation));
+            });
+        }
+        has_capacity
+    }
+
+    /// Creates a total in a [series](crate::billing::totals::Series) that has
+    /// [ended](super::ended).
+    pub(crate) fn create_total_in(
+        &self,
+        series: SeriesId,
+        key: Key,
+        window: Window,
+        now: Now,
+        growth_budget: &GrowthBudget,
+    ) {
+        let name = TotalKey { series, key, window };
+        let missed =
+            Gap { cause: GapCause::NoCapacity, span: Span::at(to_epoch_secs(now.calendar())) };
+        self.create_total(&mut lock(&self.head), name, missed, now, growth_budget);
+    }
+
+    /// Notes that a reservation was never settled, so that the cost of this charge is only an
+    /// estimate. The total has those units already.
+    pub(crate) fn record_estimate(&self, charge: &Charge) {
+        let Some(window) = Window::resolved_for(charge) else { return };
+        if charge.cost > 0 && self.has_totals(charge.key) {
+            self.update_customer(&mut lock(&self.head), charge.key, |customer| {
+                if let Some(customer) = customer {
+                    customer.record_estimate(window, saturating_signed(charge.cost));
+                }
+            });
+        }
+    }
+
+    /// Leaves a gap for units that were settled on a quota of 0, which has no window to count them.
+    pub(crate) fn record_uncounted(&self, charge: &Charge, span: Span, now: Now) {
+        let window = self.with_customer(charge.key, |customer| customer.window_at(span.from));
+        let total = window.flatten().map(|window| (charge.key, window));
+        let gap = Gap { cause: GapCause::Uncounted, span };
+        self.record_gap(GapScope { limit: charge.limit, total }, gap, now, &GrowthBudget::NONE);
+    }
+}
+
+impl Totals {
+    /// Remembers a booking on a link, if it is a refund.
+    pub(crate) fn record_refund(&self, link: &Charge, posting: Option<TotalsPosting>) {
+        self.add_refund_to(link, posting, |origins| &mut origins.refunded);
+    }
+
+    /// Remembers a refund of a middle link in the total of the `first` link. A late charge on the
+    /// last link brings only the first link with it, so it could not look at the middle one.
+    pub(crate) fn record_next_link_refund(&self, first: &Charge, posting: Option<TotalsPosting>) {
+        self.add_refund_to(first, posting, |origins| &mut origins.refunded_next);
+    }
+
+    /// Adds a refund to the field of [`UnitOrigins`] that `sum` picks. A refund is a booking of
+    /// negative units, so a booking of -5 adds 5.
+    fn add_refund_to(
+        &self,
+        link: &Charge,
+        posting: Option<TotalsPosting>,
+        sum: fn(&mut UnitOrigins) -> &mut i64,
+    ) {
+        let Some(TotalsPosting { window: Some(window), units: units @ ..0, is_carried: false }) =
+            posting
+        else {
+            return;
+        };
+
+        // Only a cluster has standings, and only from data format 7 on.
+        let mut head = lock(&self.head);
+        if head.sync_states.is_empty() || link.on.chain_position().is_none() {
+            return;
+        }
+        self.update_customer(&mut head, link.key, |customer| {
+            if let Some(origins) = customer.as_mut().and_then(|known| known.origins_mut(window)) {
+                let sum = sum(origins);
+                *sum = sum.saturating_sub(units);
+            }
+        });
+    }
+
+    /// The refunded units that a counter with `used` units never got back, because it was empty
+    /// then. A late charge leaves them out, or they would push later calls on to the next link.
+    ///
+    /// For example, a refund of 5 finds an empty counter. The total falls to -5, but the counter
+    /// stays at 0. So 5 units are unreturned.
+    pub(crate) fn unapplied_refunds(&self, charge: &Charge, second: u32, used: u64) -> u64 {
+        let Some((paid, origins)) = self.paid_at(charge, second) else { return 0 };
+        saturating_signed(used).saturating_sub(paid).min(origins.refunded).max(0).unsigned_abs()
+    }
+
+    /// Leaves a gap on each chain in which a late charge has gone to a later link, although a
+    /// refund has made room on an earlier one. That refund may have been for this very call.
+    pub(crate) fn record_early_refund_gaps(
+        &self,
+        billed: &[Charge],
+        second: u32,
+        now: Now,
+        growth_budget: &GrowthBudget,
+    ) {
+        let gap = Gap { cause: GapCause::InDoubt, span: Span::at(second) };
+        for first in
+            billed.iter().filter(|link| link.on.chain_position().is_some_and(|link| link.rank == 0))
+        {
+            let Some((paid, origins)) = self.paid_at(first, second) else { continue };
+            let has_capacity =
+                origins.refunded > 0 && paid < saturating_signed(first.quota.limit());
+            if !has_capacity && origins.refunded_next == 0 {
+                continue;
+            }
+
+            for link in billed.iter().filter(|link| are_linked(link, first)) {
+                self.record_gap(GapScope::for_charge(link, second), gap, now, growth_budget);
+            }
+        }
+    }
+
+    /// What a charge's key has paid in the window of `second`, with the origins of that total.
+    fn paid_at(&self, charge: &Charge, second: u32) -> Option<(i64, UnitOrigins)> {
+        let window = Window::charged_at(charge, second)?;
+        self.with_customer(charge.key, |known| {
+            Some((known.paid_in(window)?, known.origins(window)))
+        })?
+    }
+}

@@ -1,0 +1,331 @@
+//! A node's *arrears* are what it owes the log for its local answers: [corrections], and [notes]
+//! about totals.
+//!
+//! It pays them in instalments, each of which is one [`CommandBatch`]. A node that stops stores the groups
+//! that it would have sent. While it runs with arrears, it stores only the [gaps] that its crash
+//! would leave.
+//!
+//! For example, a node has admitted 30 units of a monthly quota while it was cut off. Back in
+//! contact, [`LocalFallback::begin_flush`] makes a late charge of 30. The caller sends that to the log, and gives
+//! the outcome to [`LocalFallback::finish_flush`].
+//!
+//! [corrections]: crate::local::Correction
+//! [notes]: crate::billing::totals::TotalsEvent
+//! [gaps]: crate::billing::totals::Gap
+
+use alloc::collections::BTreeMap;
+use alloc::vec::Vec;
+use core::num::NonZeroU32;
+
+use crate::batch::{CommandBatch, Operands, Outcomes, SubmitError};
+use crate::billing::totals::{Span, Window, to_epoch_secs};
+use crate::billing::totals_store::Totals;
+use crate::charge::{Amend, Charge, LimitId};
+use crate::command::{Command, Outcome};
+use crate::kinds::Boundaries;
+use crate::numbering::LimitIdEpoch;
+use crate::quota::Quota;
+use crate::reservation::Step;
+use crate::time::{Now, SECOND, Timestamp, WindowOffset};
+
+use super::admission::{LocalAdmission, is_first_link};
+use super::corrections::Correction;
+use super::epochs::stored_epoch;
+use super::in_doubt::InDoubtRequest;
+use super::pending_events::TRUSTED_CLOCK_SKEW_MAX;
+use super::stats::UnchargedReason;
+use super::{LocalFallback, Resolution};
+
+/// About the most commands and charges in one group.
+const BATCH_ITEMS_MAX: usize = 1024;
+
+/// Some of a node's arrears, on their way through the log.
+#[derive(Default)]
+pub struct DeferredBatch {
+    /// The commands of the corrections in their order, and then one with notes.
+    pub batch: CommandBatch,
+    corrections: Vec<Correction>,
+    epoch: LimitIdEpoch,
+}
+
+impl DeferredBatch {
+    /// Whether the group has reached its size, so that more arrears are likely to wait.
+    pub fn is_full(&self) -> bool {
+        self.batch.commands.len() + self.batch.charges.len() >= BATCH_ITEMS_MAX
+    }
+}
+
+impl LocalFallback {
+    /// Takes some arrears, to send them to the log. The caller returns them with
+    /// [`LocalFallback::finish_flush`]. Late charges are taken only if `may_charge`.
+    ///
+    /// The log refuses a charge that does not know the window at `now`. `window_of` finds that for
+    /// a limit, unless it depends on the request.
+    pub fn begin_flush(
+        &mut self,
+        totals: &Totals,
+        may_charge: bool,
+        now: Now,
+        window_of: impl Fn(LimitId) -> Option<Boundaries>,
+    ) -> DeferredBatch {
+        let mut deferred_batch = DeferredBatch { epoch: self.epoch, ..DeferredBatch::default() };
+        let window_of = |limit| window_of(limit).filter(|_| totals.dates_corrections());
+        let current_quota = |charge: &Charge| quota_at(charge, now, window_of);
+
+        let second = to_epoch_secs(now.calendar());
+        self.pending_events.check_machine_clock(second);
+        for mut correction in self.corrections.drain_up_to(BATCH_ITEMS_MAX, may_charge) {
+            // Only a wrong clock dates an answer so far ahead. Its window may not have opened yet.
+            if let Correction::Charge(admission, _) = &mut correction
+                && admission.span().to.saturating_sub(second) > TRUSTED_CLOCK_SKEW_MAX
+            {
+                admission.move_to(second);
+            }
+            if matches!(&correction, Correction::Charge(admission, _) if admission.is_in_future_window(second))
+            {
+                // It would open the next window's counter, and so renew the quota of this window.
+                self.enqueue_correction(correction);
+            } else if correction.charges().iter().all(|charge| current_quota(charge).is_some()) {
+                correction.record_gap_if_late(second, &mut self.pending_events);
+                correction.push_to(&mut deferred_batch.batch, totals);
+                self.units_in_flight += correction.deferred_units();
+                deferred_batch.corrections.push(correction);
+            } else {
+                correction.abandon(UnchargedReason::WindowEnded, &mut self.pending_events);
+            }
+        }
+        for charge in &mut deferred_batch.batch.charges {
+            charge.quota = current_quota(charge).unwrap_or(charge.quota);
+        }
+
+        self.push_events(totals, &mut deferred_batch.batch);
+        deferred_batch.batch.wants_late_outcomes = true;
+        self.is_flushing = true;
+        deferred_batch
+    }
+
+    fn push_events(&mut self, totals: &Totals, batch: &mut CommandBatch) {
+        let mut events = Vec::new();
+        self.record_gaps_for_readded_limits(totals);
+        self.pending_events.drain_gaps(totals, &mut events);
+        // Names go last, because a customer can be named only after a charge has created it.
+        if self.corrections.is_empty() && self.requests_in_flight == 0 {
+            self.pending_events.drain_trailing_events(&mut events);
+        }
+        batch.push_events(&events);
+    }
+
+    /// Notes what came of an instalment. `now` has the wall time of its log entry.
+    pub fn finish_flush(
+        &mut self,
+        deferred_batch: DeferredBatch,
+        outcomes: Result<&Outcomes, SubmitError>,
+        now: Now,
+    ) {
+        self.is_flushing = false;
+        for (index, mut correction) in deferred_batch.corrections.into_iter().enumerate() {
+            correction.renumber(&self.numbering, deferred_batch.epoch);
+            let outcome = outcomes.and_then(|outcomes| {
+                outcomes.list.get(index).copied().ok_or(SubmitError::UnknownOutcome)
+            });
+            self.handle_outcome(correction, outcome, now);
+        }
+
+        if outcomes.is_err() {
+            self.enqueue_events_from_epoch(&deferred_batch.batch.payload, deferred_batch.epoch);
+        }
+    }
+
+    /// Acts on the outcome of one correction. It is sent again only if that cannot perform it
+    /// twice.
+    fn handle_outcome(
+        &mut self,
+        correction: Correction,
+        outcome: Result<Outcome, SubmitError>,
+        now: Now,
+    ) {
+        self.units_in_flight = self.units_in_flight.saturating_sub(correction.deferred_units());
+        let reason = match outcome {
+            Err(SubmitError::UnknownOutcome) if !correction.is_idempotent() => {
+                UnchargedReason::UnknownOutcome
+            }
+            Err(_) | Ok(Outcome::AwaitingFlush(_)) => return self.enqueue_correction(correction),
+            Ok(Outcome::BadId(_)) => UnchargedReason::UnknownOutcome,
+            Ok(Outcome::Refused(refusal)) => UnchargedReason::from_refusal(refusal),
+            Ok(_) => {
+                let Some(mut admission) = correction.into_admission() else { return };
+                let at = admission.at;
+                let ended = admission.split_off(|charge| {
+                    charge.quota.window_at(at.into()) != charge.quota.window_at(now.into())
+                });
+                self.pending_events
+                    .stats
+                    .count_uncharged(UnchargedReason::WindowEnded, &ended.charges);
+                return self.reconcile(admission, Resolution::Charged, now);
+            }
+        };
+        correction.abandon(reason, &mut self.pending_events);
+    }
+
+    /// Notes an answer that the machine's clock has moved from the start of `span` to its end, and
+    /// so to another window. The next instalment checks that clock against the cluster's.
+    pub fn record_machine_clock_use(&mut self, charges: &[Charge], span: Span) {
+        self.pending_events.record_machine_clock_use(charges, span);
+    }
+
+    /// Queues encoded notes for the log.
+    pub fn enqueue_events(&mut self, events: &[u8]) {
+        self.enqueue_events_from_epoch(events, self.epoch);
+    }
+
+    /// Whether an answered request or an instalment waits for its outcome.
+    pub fn has_in_flight(&self) -> bool {
+        self.requests_in_flight > 0 || self.is_flushing
+    }
+
+    /// Whether something is under way that a little time may end. In-doubt requests take longer,
+    /// and do not count.
+    pub fn is_reconciling(&self) -> bool {
+        self.has_in_flight() || !self.corrections.is_empty() || self.pending_events.has_gaps()
+    }
+
+    /// For each calendar limit, when its totals would be wrong if this node were lost at the second
+    /// `now`.
+    pub fn spans_at_risk(&mut self, now: u32) -> BTreeMap<LimitId, Span> {
+        if !self.is_reconciling() {
+            self.pending_events.deferred_spans.clear();
+            self.in_doubt.record_deferred_spans(&mut self.pending_events);
+        }
+        if self.requests_in_flight > 0 {
+            // The log may charge an awaited request at any time.
+            for span in self.pending_events.deferred_spans.values_mut() {
+                span.to = span.to.max(now);
+            }
+        }
+        self.pending_events.deferred_spans.clone()
+    }
+
+    /// Takes all arrears, for [`LocalFallback::restore_deferred_writes`] in the next run. Nothing may be awaited or being
+    /// paid.
+    pub fn drain_deferred_writes(&mut self, totals: &Totals) -> Vec<CommandBatch> {
+        self.pending_events.record_unverified_clock_gaps();
+        let may_charge = true;
+        let mut batches = Vec::new();
+        loop {
+            let mut batch = CommandBatch::default();
+            for correction in self.corrections.drain_up_to(BATCH_ITEMS_MAX, may_charge) {
+                // The next run may begin at any time, so assume the longest delay.
+                correction.record_gap_if_late(u32::MAX, &mut self.pending_events);
+                correction.push_to(&mut batch, totals);
+            }
+
+            // An in-doubt request is stored as a refund of 0 units with its id. `resume` can tell
+            // it from the refund of a correction, which never has an id.
+            for _ in 0..BATCH_ITEMS_MAX {
+                let Some(InDoubtRequest { id, charges, at, second }) = self.in_doubt.pop() else {
+                    break;
+                };
+                let amend = Amend::Refund {
+                    units: 0,
+                    charged_at: at,
+                    charged_second: NonZeroU32::new(second),
+                };
+                let command = Command::Amend { charges: charges.len() as u16, amend, id: Some(id) };
+                batch.push(command, Operands { charges: &charges, ..Operands::default() });
+            }
+
+            self.push_events(totals, &mut batch);
+            if batch.commands.is_empty() {
+                return batches;
+            }
+            self.push_epoch(&mut batch);
+            batches.push(batch);
+        }
+    }
+
+    /// Takes over a group that an earlier run has stored.
+    pub fn restore_deferred_writes(&mut self, batch: &CommandBatch) {
+        let epoch = stored_epoch(batch);
+        self.epoch = self.epoch.max(epoch);
+        let mut batch = batch.clone();
+        self.numbering.renumber(&mut batch.charges, epoch);
+
+        self.enqueue_events_from_epoch(&batch.payload, epoch);
+        for (command, Operands { charges, step, .. }) in batch.iter() {
+            if let Command::Amend {
+                amend: Amend::Refund { charged_at, charged_second, .. },
+                id: Some(id),
+                ..
+            } = command
+            {
+                let second = charged_second.map_or(0, NonZeroU32::get);
+                self.track_in_doubt(InDoubtRequest {
+                    id,
+                    charges: charges.to_vec(),
+                    at: charged_at,
+                    second,
+                });
+            } else if let Some(correction) = correction_from_command(command, charges, step) {
+                self.enqueue_correction(correction);
+            }
+        }
+    }
+}
+
+/// The quota of a charge, moved on to the window at `now`. `None`: that window is unknown.
+fn quota_at(
+    charge: &Charge,
+    now: Now,
+    window_of: impl Fn(LimitId) -> Option<Boundaries>,
+) -> Option<Quota> {
+    match charge.quota {
+        Quota::Calendar(mut calendar) if !calendar.is_valid_at(now) => {
+            calendar.move_to(window_of(charge.limit)?);
+            Some(Quota::Calendar(calendar))
+        }
+        quota => Some(quota),
+    }
+}
+
+/// The correction that a command was made from. When its requests came is known only by their
+/// windows.
+fn correction_from_command(
+    command: Command,
+    charges: &[Charge],
+    step: Option<&Step>,
+) -> Option<Correction> {
+    let window = charges
+        .iter()
+        .filter_map(Window::resolved_for)
+        .max()
+        .map_or(Span::at(0), Span::from_window);
+    Some(match (command, step) {
+        (Command::Amend { amend: Amend::Late(at), id, .. }, _) => {
+            let window_offset = WindowOffset {
+                seconds: ((at.aligned - at.calendar).get() / SECOND) as u32,
+                calendar_paused_at: 0,
+            };
+            let paid = charges.iter().filter(|charge| !is_first_link(charge)).copied().collect();
+            let admitted_at = Now { time: Timestamp::default(), utc: at.calendar, window_offset };
+            let mut admission = LocalAdmission::uncounted(paid, charges, admitted_at);
+            admission.record_requested_at(window.from);
+            Correction::Charge(admission, id)
+        }
+        (Command::Amend { amend: Amend::Refund { charged_at, charged_second, .. }, .. }, _) => {
+            let to = charged_second.map_or(window.to, NonZeroU32::get);
+            Correction::Refund {
+                charges: charges.to_vec(),
+                charged_at,
+                span: Span { from: window.from.min(to), to },
+            }
+        }
+        (Command::Revoke { id, is_replay, .. }, _) => {
+            Correction::Revoke { charges: charges.to_vec(), id, span: window, is_replay }
+        }
+        (Command::Release(permit), _) => Correction::Release(permit),
+        (_, Some(Step::Cancel(id))) => {
+            Correction::Cancel { id: *id, charges: Vec::new(), span: window }
+        }
+        _ => return None,
+    })
+}

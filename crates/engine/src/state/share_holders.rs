@@ -1,0 +1,372 @@
+//! Applies commands so that they leave the units that [shareholders] may have allowed already.
+//!
+//! See also [shares] and [write-offs].
+//!
+//! [shareholders]: crate::shares::Shareholder
+//! [shares]: crate::shares::Share
+//! [write-offs]: crate::shares
+
+use alloc::boxed::Box;
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+use core::ops::Deref;
+
+use crate::batch::{CommandDetails, Operands};
+use crate::billing::payment::has_payment;
+use crate::charge::{Amend, Charge, LimitId};
+use crate::command::{Command, Outcome};
+use crate::decision::{Decision, Reading, Refusal, Verdict, binding_index};
+use crate::growth_budget::GrowthBudget;
+use crate::metered::lock;
+use crate::shares::{
+    CostMode, GuardOutcome, OutstandingSharesMap, ShareBound, ShareHolderCommand, ShareHolderId,
+    ShareRegistry, StepOutcome,
+};
+use crate::sync::{ArcSwap, AtomicBool, AtomicU64, Mutex, Ordering};
+use crate::table::{DecisionClock, LIMITS_MAX, Pinned};
+use crate::time::Now;
+
+use super::State;
+
+/// The registry, and what threads read of it without its lock. The flags are relaxed: they change
+/// only on the thread that applies the log, or to false.
+pub(super) struct ShareHolders {
+    registry: Box<Mutex<ShareRegistry>>,
+    outstanding: ArcSwap<OutstandingSharesMap>,
+    /// Whether there is any shareholder or write-off.
+    has_outstanding: AtomicBool,
+    /// One bit for each limit that has a margin or a write-off.
+    limits: Box<[AtomicU64]>,
+}
+
+impl ShareHolders {
+    pub(super) fn new() -> Self {
+        Self {
+            registry: Box::default(),
+            outstanding: ArcSwap::from_pointee(
+                ShareRegistry::default().outstanding_shares(Some(ShareBound::STANDALONE)),
+            ),
+            has_outstanding: AtomicBool::new(false),
+            limits: (0..LIMITS_MAX / 64).map(|_| AtomicU64::new(0)).collect(),
+        }
+    }
+
+    #[inline(always)]
+    fn has_outstanding(&self) -> bool {
+        self.has_outstanding.load(Ordering::Relaxed)
+    }
+
+    #[inline(always)]
+    fn has_outstanding_for(&self, LimitId(limit): LimitId) -> bool {
+        let word = self.limits.get(usize::from(limit / 64));
+        word.is_some_and(|word| word.load(Ordering::Relaxed) >> (limit % 64) & 1 == 1)
+    }
+
+    /// Whether a command may touch a counter with a margin.
+    #[inline(always)]
+    pub(super) fn affects(&self, command: &Command, charges: &[Charge]) -> bool {
+        self.has_outstanding()
+            && match command {
+                Command::Check { .. } | Command::Amend { .. } => {
+                    charges.iter().any(|charge| self.has_outstanding_for(charge.limit))
+                }
+                Command::Reservation { .. } => true,
+                _ => false,
+            }
+    }
+
+    /// Runs `change`, which changes the registry or replaces the table, and then publishes new
+    /// margins. The old margins are retired first, so that no thread uses them with the new table.
+    pub(super) fn update(&self, change: impl FnOnce(&mut ShareRegistry)) {
+        let mut registry = lock(&self.registry);
+        self.outstanding.load().invalidate();
+        change(&mut registry);
+        self.publish(&registry);
+    }
+
+    fn publish(&self, registry: &ShareRegistry) {
+        self.publish_with(registry, self.outstanding.load().bound());
+    }
+
+    /// Publishes the margins and the flags that follow from the registry.
+    fn publish_with(&self, registry: &ShareRegistry, bound: Option<ShareBound>) {
+        let outstanding = registry.outstanding_shares(bound);
+        let mut words = [0_u64; LIMITS_MAX / 64];
+        for LimitId(limit) in outstanding.limits() {
+            words[usize::from(limit / 64)] |= 1 << (limit % 64);
+        }
+
+        self.outstanding.swap(Arc::new(outstanding)).invalidate();
+        for (published, word) in self.limits.iter().zip(words) {
+            published.store(word, Ordering::Relaxed);
+        }
+        let has_outstanding = !registry.holders().is_empty() || words.iter().any(|word| *word != 0);
+        self.has_outstanding.store(has_outstanding, Ordering::Relaxed);
+    }
+
+    #[inline(never)]
+    pub(super) fn apply(
+        &self,
+        command: ShareHolderCommand,
+        charges: &[Charge],
+        pinned: &Pinned<'_>,
+        now: Now,
+    ) -> Outcome {
+        let mut registry = lock(&self.registry);
+        let outcome = registry.apply(command, charges, &self.outstanding.load(), pinned, now);
+        if outcome == StepOutcome::SharesChanged {
+            self.publish(&registry);
+        }
+
+        match outcome {
+            StepOutcome::FlushRequested(flush_wait) => Outcome::AwaitingFlush(flush_wait),
+            StepOutcome::Ignored => Outcome::Ignored,
+            _ => Outcome::Accepted,
+        }
+    }
+
+    #[inline]
+    pub(super) fn expire(&self, now: Now) {
+        if self.has_outstanding()
+            && let mut registry = lock(&self.registry)
+            && registry.prune(now)
+        {
+            self.publish(&registry);
+        }
+    }
+}
+
+impl State {
+    /// Locks the registry of the nodes that answer from memory, to read it.
+    pub fn share_registry(&self) -> impl Deref<Target = ShareRegistry> {
+        lock(&self.share_holders.registry)
+    }
+
+    /// The margins that follow from the registry.
+    pub fn outstanding_shares(&self) -> Arc<OutstandingSharesMap> {
+        self.share_holders.outstanding.load_full()
+    }
+
+    /// Sets the bound on shares. All nodes of a cluster must do that at the same entry.
+    pub fn set_share_bound(&self, bound: Option<ShareBound>) {
+        self.share_holders.publish_with(&self.share_registry(), bound);
+    }
+
+    /// Whether there is any shareholder or write-off.
+    #[inline(always)]
+    pub fn has_outstanding_shares(&self) -> bool {
+        self.share_holders.has_outstanding()
+    }
+
+    /// Whether one of the charges is on a limit that has a shareholder or a write-off.
+    #[inline(always)]
+    pub fn has_outstanding_shares_for(&self, charges: &[Charge]) -> bool {
+        self.has_outstanding_shares()
+            && charges.iter().any(|charge| self.share_holders.has_outstanding_for(charge.limit))
+    }
+
+    /// Writes off all shareholders, because another instance goes on with this state.
+    pub fn write_off_share_holders(&self, now: Now) {
+        self.share_holders.update(|registry| registry.write_off_all(now));
+    }
+
+    /// Runs `perform`, a command of a shareholder, and updates the billing totals: they note a
+    /// write-off, or count `charges` if the command took effect (`Accepted`).
+    pub(super) fn with_share_holder_billing(
+        &self,
+        share_holder: ShareHolderId,
+        charges: &[Charge],
+        now: Now,
+        growth_budget: &GrowthBudget,
+        apply: impl FnOnce() -> Outcome,
+    ) -> Outcome {
+        if !self.billing.are_totals_in_use() {
+            return apply();
+        }
+
+        let registry = self.share_registry();
+        let before = registry.holders().iter().find(|known| known.id == share_holder).cloned();
+        let written_off = registry.written_off();
+        drop(registry);
+
+        let outcome = apply();
+        let is_written_off = self.share_registry().written_off() > written_off;
+
+        if is_written_off && let Some(lost) = before {
+            self.billing.record_write_off(&lost, now, growth_budget);
+        } else if outcome == Outcome::Accepted {
+            self.billing.record_flush(charges, now, growth_budget);
+        }
+        outcome
+    }
+
+    /// Like [`Pinned::peek`], but written-off units count as used.
+    ///
+    /// # Errors
+    /// See [`Refusal`].
+    #[inline]
+    pub fn peek<F: FnMut() -> Now>(
+        &self,
+        charges: &[Charge],
+        pinned: &Pinned<'_>,
+        decision_clock: &mut DecisionClock<F>,
+        readings: &mut Vec<Reading>,
+    ) -> Result<Decision, Refusal> {
+        if has_payment(charges) {
+            return self.peek_payments(charges, pinned, decision_clock.now(), readings);
+        }
+
+        if self.has_outstanding_shares_for(charges)
+            && let outstanding = self.share_holders.outstanding.load()
+            && outstanding.has_write_off(charges)
+        {
+            let decision = outstanding.peek(charges, pinned, decision_clock.now(), readings)?;
+            if decision.verdict == Verdict::Allow {
+                return Ok(decision);
+            }
+
+            // A command may have set the written-off units aside in the counter just now, so that
+            // they counted twice. No command does so while the registry is locked.
+            let _registry = self.share_registry();
+            return outstanding.peek(charges, pinned, decision_clock.now(), readings);
+        }
+        pinned.peek(charges, decision_clock, readings)
+    }
+
+    /// [`State::peek`] for a check with payments.
+    #[inline(never)]
+    fn peek_payments(
+        &self,
+        charges: &[Charge],
+        pinned: &Pinned<'_>,
+        now: Now,
+        readings: &mut Vec<Reading>,
+    ) -> Result<Decision, Refusal> {
+        self.billing.peek_payments(charges, pinned, now, readings, |plain, readings| {
+            self.peek(plain, pinned, &mut DecisionClock::at(now), readings)
+        })
+    }
+
+    /// Applies a command for which [`ShareHolders::affects`] holds. An overloaded cluster
+    /// sends the log many checks that are far from their limits, so those take a short way.
+    #[inline(never)]
+    pub(super) fn apply_with_shares(
+        &self,
+        command: Command,
+        operands: Operands<'_>,
+        pinned: &Pinned<'_>,
+        time: &mut dyn FnMut() -> Now,
+        details: &mut CommandDetails,
+    ) -> Outcome {
+        let charges = operands.charges;
+        if let Command::Check { id: None, .. } = command
+            && let outstanding = self.share_holders.outstanding.load()
+            && !outstanding.has_write_off(charges)
+            && details.waits.push(None, false).is_none()
+            && let now = time()
+            && outstanding.has_headroom_after(charges, pinned, now)
+        {
+            debug_assert!(
+                lock(&self.share_holders.registry)
+                    .guard_charges(
+                        charges,
+                        CostMode::WholeCost,
+                        &outstanding,
+                        pinned,
+                        now,
+                        &mut Vec::new()
+                    )
+                    .is_ok_and(|guard_outcome| guard_outcome.is_unconstrained()),
+                "the short way must agree with the guard"
+            );
+            return self.apply_unguarded(
+                command,
+                operands,
+                pinned,
+                &mut DecisionClock::at(now),
+                details,
+            );
+        }
+
+        self.apply_guarded(command, operands, pinned, time, details)
+            .unwrap_or_else(Outcome::Refused)
+    }
+
+    /// Applies a command under the registry's lock, so that it leaves what shareholders may have
+    /// admitted. The command may have to wait for the shareholders instead.
+    #[inline(never)]
+    fn apply_guarded(
+        &self,
+        command: Command,
+        operands: Operands<'_>,
+        pinned: &Pinned<'_>,
+        time: &mut dyn FnMut() -> Now,
+        details: &mut CommandDetails,
+    ) -> Result<Outcome, Refusal> {
+        let Operands { charges, step, .. } = operands;
+        let mut registry = lock(&self.share_holders.registry);
+        let outstanding = self.share_holders.outstanding.load();
+        let now = time();
+        let decision_clock = &mut DecisionClock::at(now);
+        let mut apply = |details: &mut CommandDetails| {
+            self.apply_unguarded(command, operands, pinned, decision_clock, details)
+        };
+
+        let readings = &mut details.readings;
+        let guard_outcome = if command.id().is_some_and(|id| self.is_completed(id, now.time)) {
+            Ok(GuardOutcome::default())
+        } else if let Command::Amend { amend, .. } = command {
+            registry.guard_amendment(charges, amend, &outstanding, pinned, now)
+        } else if let Some(step) = step {
+            let requested_charges =
+                lock(&self.reservations).max_charges(step, charges, pinned, now);
+            if !self.has_outstanding_shares_for(&requested_charges) {
+                return Ok(apply(details));
+            }
+            registry.guard_charges(
+                &requested_charges,
+                CostMode::UpToCost,
+                &outstanding,
+                pinned,
+                now,
+                readings,
+            )
+        } else {
+            let plain = self.plain_charges(charges, pinned, now);
+            registry.guard_charges(&plain, CostMode::WholeCost, &outstanding, pinned, now, readings)
+        };
+
+        // A command that is refused or waits must leave no details behind.
+        details.readings.clear();
+        details.receipt = None;
+        let guard_outcome = guard_outcome?;
+        let is_amendment = matches!(command, Command::Amend { .. });
+        if let Some(flush_wait) = details.waits.push(guard_outcome.flush_wait, is_amendment) {
+            return Ok(Outcome::AwaitingFlush(flush_wait));
+        }
+
+        if let Command::Amend { amend, .. } = command {
+            let outcome = registry.amend(charges, amend, &outstanding, pinned, now, || {
+                let outcome = apply(details);
+                (outcome, matches!(outcome, Outcome::Amended(_)))
+            })?;
+            if matches!((amend, outcome), (Amend::Refund { .. }, Outcome::Amended(_))) {
+                // The registry may have refunded more, so read the counters again.
+                pinned.amend(
+                    charges,
+                    Amend::Add(0),
+                    &mut DecisionClock::at(now),
+                    &mut details.readings,
+                )?;
+            }
+            return Ok(outcome);
+        }
+
+        let mut outcome = guard_outcome.with_units_withheld(pinned, now, || apply(details))?;
+        if let Outcome::Decided(decision) = &mut outcome {
+            guard_outcome.shorten_waits(charges, &mut details.readings);
+            decision.binding = binding_index(decision.verdict, &details.readings);
+        }
+        Ok(outcome)
+    }
+}

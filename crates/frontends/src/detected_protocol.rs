@@ -1,0 +1,57 @@
+//! Tells by a client's first bytes which protocol it speaks. Pure.
+
+/// The first bytes of every client of HTTP/2.
+pub(super) const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+
+/// A protocol that a client may speak.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum DetectedProtocol {
+    Binary,
+    Tls,
+    Http1,
+    Http2,
+    Redis,
+    Proxy,
+    Unknown,
+}
+
+impl DetectedProtocol {
+    pub(super) fn detect(first: &[u8]) -> Self {
+        let line = first.split(|byte| *byte == b'\n').next().unwrap_or_default().trim_ascii_end();
+        match first {
+            // The magic of HELLO, behind the header of its frame.
+            _ if first.get(16..20) == Some(b"TOLL") && first[2..4] == [0, 0] => Self::Binary,
+            // A handshake record, and the version of TLS.
+            [0x16, 0x03, 1..=4, ..] => Self::Tls,
+            [b'*', b'1'..=b'9', ..] => Self::Redis,
+            _ if first.starts_with(b"PRI * HTTP/2") => Self::Http2,
+            _ if line.ends_with(b" HTTP/1.1") || line.ends_with(b" HTTP/1.0") => Self::Http1,
+            _ if first.starts_with(b"PROXY ") || first.starts_with(b"\r\n\r\n\0\r\nQUIT\n") => {
+                Self::Proxy
+            }
+            _ => Self::Unknown,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_protocol_is_known_by_its_first_bytes() {
+        for (first, detected) in [
+            (&b"*\0\0\0\x01\0\0\0\0\0\0\0\0\0\0\0TOLL"[..], DetectedProtocol::Binary),
+            (b"\x16\x03\x01\x02\0", DetectedProtocol::Tls),
+            (b"GET /a HTTP/1.1\r\nhost: x\r\n", DetectedProtocol::Http1),
+            (HTTP2_PREFACE, DetectedProtocol::Http2),
+            (b"*12\r\n$123456789\r\nTOLL.CHECK", DetectedProtocol::Redis),
+            (b"PROXY TCP4 10.0.0.1 10.0.0.2 1 2\r\n", DetectedProtocol::Proxy),
+            // Inline commands of Redis.
+            (b"GET /a\r\n", DetectedProtocol::Unknown),
+            (b"ECHO 0123456789 TOLL\r\n", DetectedProtocol::Unknown),
+        ] {
+            assert_eq!(DetectedProtocol::detect(first), detected, "{first:?}");
+        }
+    }
+}

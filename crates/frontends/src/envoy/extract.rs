@@ -1,0 +1,44 @@
+//! Attributes that the policy takes from the entries `path`, `@query`, `@cookie`, `@host` and
+//! `@authorization` of a descriptor. No I/O.
+
+use std::borrow::Cow;
+
+use tollkeeper_policy::{Handle, Origin, Request};
+
+/// The slots of an API begin with the method and the path.
+const PATH_SLOT: usize = 1;
+
+type Values<'a> = Vec<Option<Cow<'a, [u8]>>>;
+
+/// Completes the values of a descriptor, one for each slot, from its entries.
+///
+/// Proxies make entries of a client's headers. So an entry with the name of an attribute counts
+/// only if the descriptor lacks the part of the request that the attribute comes from.
+pub(super) fn extract_values<'a>(
+    mut values: Values<'a>,
+    entries: &[(Cow<'a, str>, &'a [u8])],
+    handle: &Handle,
+) -> Values<'a> {
+    for (slot, value) in
+        handle.slots().iter().zip(&mut values).filter(|(slot, _)| slot.is_carrier())
+    {
+        let separator: &[u8] = if &*slot.name == "@query" { b"&" } else { b"," };
+        let found = entries.iter().filter(|(key, _)| **key == *slot.name);
+        let found: Vec<&[u8]> = found.map(|(_, value)| *value).collect();
+        *value = (!found.is_empty()).then(|| found.join(separator).into());
+    }
+
+    let has_query = matches!(values.get(PATH_SLOT), Some(Some(path)) if path.contains(&b'?'));
+    for (slot, value) in values.iter_mut().enumerate() {
+        let Some(origin) = handle.slots().origin(slot) else { continue };
+        let is_sent = entries.iter().any(|(key, _)| origin.carrier() == Some(&**key));
+        if is_sent || (has_query && matches!(origin, Origin::Query(_))) {
+            *value = None;
+        }
+    }
+
+    let values: Vec<Option<&[u8]>> = values.iter().map(Option::as_deref).collect();
+    handle.slots().with_attributes(&Request { values: &values, costs: &[] }, |request| {
+        request.values.iter().map(|value| value.map(|value| value.to_vec().into())).collect()
+    })
+}

@@ -1,0 +1,207 @@
+//! Commands that use the store: their rights, and `MULTI`, `EXEC` and `WATCH`.
+//!
+//! One command, or all between `MULTI` and `EXEC`, become one [`AtomicUnit`]. It is performed atomically,
+//! and all its commands see the same time.
+
+use tollkeeper_policy::Permissions;
+use tollkeeper_redis::commands::{self, KeyAccess};
+use tollkeeper_redis::request::{AtomicUnit, flag, put_command};
+use tollkeeper_service::{Core, GatedChange, RequestBatch, Service, UnservedCause};
+
+use super::builtin::{self, push_ok};
+use super::error::{CommandError, TransactionError};
+use super::parse::Arguments;
+use super::queue::{QueuedReply, ReplyQueue};
+use super::reply::{self, Version, excerpt};
+use super::scripts::{self, ScriptCommand};
+use super::session::Session;
+use super::transaction::{COMMANDS, Transaction};
+use super::{COMMANDS_MAX, TRANSACTION_BYTES_MAX};
+
+fn required_permissions(access: KeyAccess) -> Permissions {
+    Permissions::INLINE.union(match access {
+        KeyAccess::None => Permissions::NONE,
+        KeyAccess::Read => Permissions::PEEK,
+        KeyAccess::Write | KeyAccess::Count => Permissions::CHECK,
+        KeyAccess::Delete | KeyAccess::Clear => Permissions::ADJUST,
+        KeyAccess::List => Permissions::ADMIN,
+    })
+}
+
+impl Session {
+    /// Runs a command if it uses the store, or comes within a transaction. Returns whether it did.
+    pub(super) fn run_store_command(
+        &mut self,
+        service: &Service,
+        arguments: Arguments<'_>,
+        batch: &RequestBatch,
+        queue: &mut ReplyQueue,
+    ) -> bool {
+        let given = arguments.get(0);
+        let count = arguments.len() as i64;
+        let is = |name: &str| given.eq_ignore_ascii_case(name.as_bytes());
+        let is_open = self.transaction.is_open;
+
+        let result = if let Some(&(name, arity)) = COMMANDS.iter().find(|(name, _)| is(name)) {
+            // A negative arity is the least number of words, and a positive one the only number.
+            let fits_arity = if arity > 0 { count == arity } else { count >= -arity };
+            if fits_arity {
+                self.run_transaction_or_script_command(name, service, arguments, batch, queue)
+            } else {
+                Err(CommandError::argument_count(arguments))
+            }
+        } else {
+            match commands::find(given) {
+                // By themselves, these need no decision, and `DEL` also resets keys of
+                // `CL.THROTTLE`.
+                Some(command)
+                    if !is_open
+                        && matches!(command.access, KeyAccess::None | KeyAccess::Delete) =>
+                {
+                    return false;
+                }
+                Some(command) if command.accepts_arity(arguments.len()) => {
+                    self.run_on_keys(command, service, arguments, batch, queue)
+                }
+                Some(_) => Err(CommandError::argument_count(arguments)),
+                None if !is_open || is("quit") || is("reset") => return false,
+                None if builtin::COMMANDS.into_iter().any(is) => {
+                    Err(TransactionError::NotKeyCommand { name: excerpt(given) }.into())
+                }
+                None => Err(self.unknown_command(arguments)),
+            }
+        };
+
+        if let Err(error) = result {
+            self.transaction.has_failed = true;
+            queue.push_command_error(&error);
+        }
+        if !self.transaction.is_open {
+            self.transaction.discard();
+        }
+        true
+    }
+
+    #[inline]
+    fn run_on_keys(
+        &mut self,
+        command: &commands::Command,
+        core: &Core,
+        arguments: Arguments<'_>,
+        batch: &RequestBatch,
+        queue: &mut ReplyQueue,
+    ) -> Result<(), CommandError> {
+        // An older leader takes a command that it does not know for `SCRIPT`, and performs the rest
+        // of its transaction. The totals own the flag that says whether a member may be older.
+        if command.name == commands::INCREX
+            && core.state().totals().has_legacy_rules()
+            && let Some(blocker) = core.peers().upgrade_blocker(GatedChange::Increx)
+        {
+            let error = CommandError::OutdatedNode { blocker };
+            self.client.reporter.report(UnservedCause::FailedCommand, &error);
+            return Err(error);
+        }
+
+        put_command(&mut self.transaction.commands, arguments.iter_from(0));
+        if command.name == "select"
+            && let Ok(database) = builtin::parse_database(arguments)
+        {
+            self.transaction.selected = Some(database);
+        }
+        self.queue_or_submit(required_permissions(command.access), batch, queue)
+    }
+
+    fn run_transaction_or_script_command(
+        &mut self,
+        name: &'static str,
+        service: &Service,
+        arguments: Arguments<'_>,
+        batch: &RequestBatch,
+        queue: &mut ReplyQueue,
+    ) -> Result<(), CommandError> {
+        match (name, self.transaction.is_open) {
+            ("multi", true) => queue.push_error("ERR MULTI calls can not be nested"),
+            ("watch", true) => queue.push_error("ERR WATCH inside MULTI is not allowed"),
+            ("multi", false) => {
+                self.transaction.is_open = true;
+                push_ok(queue);
+            }
+            ("discard", true) => {
+                self.transaction.discard();
+                push_ok(queue);
+            }
+            ("exec" | "discard", false) => {
+                return Err(TransactionError::NotOpen { name }.into());
+            }
+            ("exec", true) => {
+                let submitted = match self.transaction.has_failed {
+                    true => Err(TransactionError::Aborted.into()),
+                    false => self.submit(batch, queue),
+                };
+                self.transaction.discard();
+                submitted?;
+            }
+            ("watch", false) => {
+                let words = [&b"watch"[..]].into_iter().chain(arguments.iter_from(1));
+                put_command(&mut self.transaction.commands, words);
+                self.queue_or_submit(Permissions::INLINE, batch, queue)?;
+                self.transaction.begin_watch();
+                queue.is_sealed = true;
+            }
+            _ => match scripts::encode_command(self, name, service, arguments, batch)? {
+                ScriptCommand::Encoded(needed) => self.queue_or_submit(needed, batch, queue)?,
+                ScriptCommand::Replied(reply) => {
+                    queue.push_encoded(|out| reply.write(self.version, out))
+                }
+            },
+        }
+        Ok(())
+    }
+
+    /// Goes on with the command that was just encoded, and needs these rights.
+    fn queue_or_submit(
+        &mut self,
+        needed: Permissions,
+        batch: &RequestBatch,
+        queue: &mut ReplyQueue,
+    ) -> Result<(), CommandError> {
+        let transaction = &mut self.transaction;
+        transaction.required_permissions = transaction.required_permissions.union(needed);
+        transaction.count += 1;
+        if !transaction.is_open {
+            return self.submit(batch, queue);
+        }
+
+        if transaction.count > COMMANDS_MAX || transaction.commands.len() > TRANSACTION_BYTES_MAX {
+            transaction.commands = Vec::new();
+            return Err(TransactionError::TooLong.into());
+        }
+        queue.push_encoded(|out| reply::simple(out, "QUEUED"));
+        Ok(())
+    }
+
+    fn submit(&mut self, batch: &RequestBatch, queue: &mut ReplyQueue) -> Result<(), CommandError> {
+        let Transaction { is_open, commands, required_permissions, selected, watched, .. } =
+            &self.transaction;
+        let access = self.client.access(&batch.loaded().principals);
+        if !access.has_permission(*required_permissions) {
+            let missing = access.permission_error(*required_permissions);
+            self.client.reporter.report(UnservedCause::NotAllowed, &missing);
+            return Err(missing.into());
+        }
+
+        let bit = |is_set: bool, flag: u8| if is_set { flag } else { 0 };
+        let flags = bit(self.version == Version::Resp3, flag::RESP3)
+            | bit(*is_open, flag::TRANSACTION)
+            | bit(access.has_permission(Permissions::ADJUST), flag::MAY_CLEAR)
+            | bit(access.has_permission(Permissions::ADMIN), flag::MAY_LIST);
+
+        let watched = if *is_open { &watched[..] } else { &[] };
+        AtomicUnit { flags, database: self.database, watched, commands }
+            .encode(&mut queue.store.units);
+        queue.push(QueuedReply::StoreReply);
+        self.next_database = *selected;
+        queue.is_sealed |= selected.is_some();
+        Ok(())
+    }
+}

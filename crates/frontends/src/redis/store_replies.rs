@@ -1,0 +1,68 @@
+//! Gets the store's answers to the commands of one read, and passes on what they tell besides
+//! replies.
+
+use std::sync::Arc;
+
+use tollkeeper_engine::time::Now;
+use tollkeeper_redis::request::{ProblemKind, ResponsePart};
+use tollkeeper_service::{Service, SharedDecider, StoreRequest, UnservedCause};
+
+use super::session::Session;
+
+impl Session {
+    /// Asks the store for the next [`Unit`](tollkeeper_redis::request::Unit)s of a request. Their
+    /// answer replaces the earlier one in `request`.
+    pub(super) async fn query_store(
+        &mut self,
+        service: &Arc<Service>,
+        decider: &SharedDecider,
+        request: &mut StoreRequest,
+        now: impl Fn() -> Now,
+    ) {
+        let began = now();
+        request.clear_response();
+        request.execute(service, &now).await;
+        let took = now().time.since(began.time);
+
+        let mut replies = 0;
+        let mut last = &[][..];
+        decider.with(|decider| {
+            for part in ResponsePart::decode_all(&request.response) {
+                match part {
+                    ResponsePart::Reply(reply) => {
+                        replies += 1;
+                        last = reply;
+                    }
+                    ResponsePart::Watched(versions) => self.transaction.record_watched(versions),
+                    ResponsePart::Problem(problem, text) => {
+                        self.client
+                            .reporter
+                            .report(unserved_cause(problem), &String::from_utf8_lossy(text));
+                    }
+                    part => decider.count_note(part, || self.client.author()),
+                }
+            }
+            decider.end_batch();
+            decider.cells.record_duration(took.get(), replies);
+        });
+
+        if let Some(database) = self.next_database.take_if(|_| request.is_complete())
+            && is_executed_transaction(last)
+        {
+            self.database = database;
+        }
+    }
+}
+
+/// Whether the reply to an `EXEC` is an array with items. One that aborts has none.
+fn is_executed_transaction(reply: &[u8]) -> bool {
+    matches!(reply, [b'*', b'1'..=b'9', ..])
+}
+
+fn unserved_cause(problem: ProblemKind) -> UnservedCause {
+    match problem {
+        ProblemKind::UnknownCommand => UnservedCause::UnknownCommand,
+        ProblemKind::RefusedScript => UnservedCause::RefusedScript,
+        ProblemKind::FailedCommand => UnservedCause::FailedCommand,
+    }
+}

@@ -1,0 +1,83 @@
+//! Sizes and opens this node's log, and refuses one that may have lost its end.
+
+use std::io;
+use std::path::Path;
+
+use tollkeeper_disk::log::{Durability, Log, SEGMENT_BYTES, Settings, TailStatus};
+use tollkeeper_disk::{Directory, DiskSpace, InstanceIdentity, boot_id, replacement_remedy};
+use tollkeeper_platform::logging;
+
+use crate::config::{ClusterConfig, Fsync, LOG_BYTES_MAX, LOG_BYTES_MAX_LOWEST};
+use crate::{EXIT_LOG_FAILED, StartError};
+
+use super::{random_number, system_error};
+
+/// Operators filter the events of this file by this name.
+const LOG_TARGET: &str = "tollkeeper::node::cluster";
+
+/// The budget of the log. By default, it leaves most of a small disk to snapshots.
+pub(super) fn log_bytes_max(data: &Path, cluster: &ClusterConfig) -> u64 {
+    let quarter_of_disk = DiskSpace::for_path(data).map_or(u64::MAX, |disk| disk.total / 4);
+    cluster.log_bytes_max.unwrap_or(quarter_of_disk.clamp(LOG_BYTES_MAX_LOWEST, LOG_BYTES_MAX))
+}
+
+pub(super) fn open_log(
+    path: &Path,
+    identity: InstanceIdentity,
+    cluster: &ClusterConfig,
+    bytes_max: u64,
+    cache_bytes: u64,
+) -> Result<Log, StartError> {
+    let boot = boot_id().map_err(system_error("boot id"))?;
+    let salt = random_number()?;
+    let mut settings = Settings::new(identity.id, path.display().to_string(), boot, salt);
+    settings.recent_bytes = cache_bytes as usize;
+    // The log grows and shrinks by whole segments.
+    settings.segment_bytes = (bytes_max / 16).clamp(LOG_BYTES_MAX_LOWEST / 8, SEGMENT_BYTES);
+    settings.durability = match cluster.fsync {
+        Fsync::Always => Durability::Always,
+        Fsync::Interval(span) => Durability::Interval(span),
+        Fsync::Os => Durability::Os,
+    };
+
+    settings.on_failure = Some(Box::new(|error| {
+        // Nobody knows what is on disk after a failed write, so no answer may rely on it.
+        logging::error!(
+            target: LOG_TARGET,
+            %error,
+            "the log cannot be written; this node stops, and the others go on: check its disk (is \
+             it full?), and start the node again"
+        );
+        std::process::exit(EXIT_LOG_FAILED.into());
+    }));
+
+    let storage = Directory::open(path).map_err(|error| {
+        let source = io::Error::other(format!("cannot open {}: {error:?}", path.display()));
+        StartError::System { resource: "the log's directory", source }
+    })?;
+    let (log, recovery_report) = Log::open(storage, settings)?;
+    if let Some(torn_tail) = &recovery_report.torn_tail {
+        logging::info!(
+            target: LOG_TARGET,
+            path = torn_tail.path,
+            offset = torn_tail.offset,
+            what = torn_tail.detail,
+            "removed an incomplete record at the end of the log: power was lost while it was \
+             written, so it was never acknowledged"
+        );
+    }
+
+    if recovery_report.tail_status == TailStatus::MaybeLost {
+        let node = cluster.node_id;
+        let source = io::Error::other(format!(
+            "power was lost while --fsync was not `always`: node {node} had acknowledged votes and \
+             charges before they were on disk, and the end of its log may be missing. So it must \
+             not take part under its number again; {}. If most nodes report this, charges may be \
+             lost: run `tollkeeper cluster recover` at the one that has most. `tollkeeper log \
+             inspect` shows what a node still has",
+            replacement_remedy(node)
+        ));
+        return Err(StartError::System { resource: "the log", source });
+    }
+    Ok(log)
+}

@@ -1,0 +1,399 @@
+//! Puts evidence into words. No sentence has a count, so it stays the same while its cause lasts.
+
+use crate::runtime::attributes::request::PATH_SLOT;
+use crate::runtime::handle::Handle;
+use crate::text::printable::printable;
+
+use super::collector::{CoverageTarget, PolicyCoverage, ROUTE_SLOTS, TargetStats};
+use super::match_level::{AttributeSet, MatchLevel};
+use super::stats::{AddressRole, CommonPrefix, Excerpt};
+use super::streak::{LOW_TRAFFIC_REQUESTS_MIN, Streak};
+
+/// The most segments of a path that are shown. Later ones are likelier to name a customer.
+const SEGMENTS_MAX: usize = 2;
+
+/// Says how the attribute in a slot should arrive, if the caller knows that better than the policy.
+type Remedy<'a> = &'a dyn Fn(usize) -> Option<String>;
+
+/// A limit that has counted no request, or a rule that has answered none.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NeverApplied {
+    /// `limit`, `deny` or `bypass`.
+    pub kind: &'static str,
+    /// The name of the limit, or the title of the rule.
+    pub name: String,
+    /// The requests that it has skipped for a missing attribute.
+    pub skipped: u64,
+    /// The likely cause.
+    pub cause: String,
+}
+
+/// Something about the requests of an API that its policy does not seem to expect.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Finding {
+    /// How sure it is a mistake, and which.
+    pub kind: FindingKind,
+    /// What was seen, and what to do.
+    pub message: String,
+}
+
+/// What a [`Finding`] is evidence of.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FindingKind {
+    /// An attribute that a limit or a rule needs does not arrive.
+    NoAttribute,
+    /// A proxy counts as the client of all requests.
+    ProxyAsClient,
+    /// It may be a mistake, but right setups show it too.
+    Info,
+}
+
+impl Finding {
+    /// Makes it a note, unless its streak is evidence.
+    fn downgrade_unless_confirmed(self, streak: &Streak, now: u64) -> Self {
+        if streak.is_confirmed(now) {
+            return self;
+        }
+        Self { kind: FindingKind::Info, message: format!("most {}", self.message) }
+    }
+}
+
+impl CoverageTarget {
+    fn kind_and_name(self, api: &Handle) -> (&'static str, String) {
+        match self {
+            Self::Rule(index) => (api.rules[index].effect.name(), api.rules[index].title()),
+            Self::Limit(index) => ("limit", api.limits[index].name.to_string()),
+        }
+    }
+
+    fn describe(self, api: &Handle) -> String {
+        let (kind, name) = self.kind_and_name(api);
+        match self {
+            Self::Rule(_) => format!("the {kind} rule `{name}`"),
+            Self::Limit(_) => format!("the limit `{name}`"),
+        }
+    }
+}
+
+impl PolicyCoverage {
+    /// The limits and rules that have not applied so far, those that came nearest to it first.
+    pub fn never_applied(&self, api: &Handle) -> Vec<NeverApplied> {
+        let reached = self.targets.iter().filter(|seen| seen.best_match != MatchLevel::OtherRoute);
+        let others = self.targets.iter().filter(|seen| seen.best_match == MatchLevel::OtherRoute);
+
+        let mut all = Vec::new();
+        for seen in reached.chain(others) {
+            let Some(coverage_target) = seen.target else { continue };
+            let Some(cause) = self.cause(api, coverage_target, seen.best_match) else { continue };
+            let (kind, name) = coverage_target.kind_and_name(api);
+            all.push(NeverApplied { kind, name, skipped: seen.skipped, cause });
+        }
+        all
+    }
+
+    /// What speaks for a mistake at the time `now`.
+    pub fn findings(&self, api: &Handle, now: u64, remedy: Remedy<'_>) -> Vec<Finding> {
+        let mut findings = Vec::from_iter(self.proxy_as_client_finding(api, now));
+        let has_proxy = !findings.is_empty();
+
+        for (slot, attribute) in self.attributes.iter().enumerate() {
+            if attribute.absence.is_suspect(now) {
+                let found = self.missing_attribute_finding(api, slot, remedy);
+                findings.extend(
+                    found.map(|found| found.downgrade_unless_confirmed(&attribute.absence, now)),
+                );
+            } else if attribute.value_count >= LOW_TRAFFIC_REQUESTS_MIN
+                && !(has_proxy && &*attribute.name == "ip")
+                && let Some(message) = self.describe_suspicious_values(api, slot)
+            {
+                findings.push(Finding { kind: FindingKind::Info, message });
+            }
+        }
+        findings
+    }
+
+    /// Why a guard has never applied, by the nearest fit of any request. `None` if it has.
+    fn cause(
+        &self,
+        api: &Handle,
+        coverage_target: CoverageTarget,
+        nearest: MatchLevel,
+    ) -> Option<String> {
+        let path = self.attributes.get(usize::from(PATH_SLOT));
+        let lacks_routes = path.is_some_and(|path| path.value_count == 0);
+
+        Some(match (nearest, coverage_target) {
+            (MatchLevel::OtherRoute, _) if lacks_routes => {
+                "requests come without a method and a path, and none had its class".to_owned()
+            }
+            (MatchLevel::ConditionForbids(set), _) => {
+                format!("all its requests had `{}`", api.slots[first_slot(set)].name)
+            }
+            (MatchLevel::OtherValue(set), _) if self.attributes[first_slot(set)].is_constant() => {
+                format!(
+                    "`{}` has always had the same value, which does not match",
+                    api.slots[first_slot(set)].name
+                )
+            }
+            (MatchLevel::OtherRoute, _) => {
+                format!("no request had its method and path{}", self.describe_common_route(api))
+            }
+            (
+                MatchLevel::ConditionNeeds(set)
+                | MatchLevel::TableNeeds(set)
+                | MatchLevel::KeyNeeds(set),
+                _,
+            ) => {
+                format!("its requests {}", self.describe_missing(api, first_slot(set)))
+            }
+            (MatchLevel::DeniedForMissing(set), _) => {
+                format!(
+                    "its requests {}, and are denied",
+                    self.describe_missing(api, first_slot(set))
+                )
+            }
+            (MatchLevel::ReportNeeds(set), _) => {
+                format!("its reports {}", self.describe_missing(api, first_slot(set)))
+            }
+            (MatchLevel::OtherValue(set), _) => {
+                format!(
+                    "`{}` arrives, but no value has matched as it is spelled",
+                    api.slots[first_slot(set)].name
+                )
+            }
+            (MatchLevel::Excepted, CoverageTarget::Rule(_)) => {
+                "`unless` has left out all its requests".to_owned()
+            }
+            (MatchLevel::Excepted, _) => "`except` has left out all its requests".to_owned(),
+            (MatchLevel::PreemptedByRule(rule), _) => {
+                format!(
+                    "{} has answered its requests",
+                    CoverageTarget::Rule(rule.into()).describe(api)
+                )
+            }
+            (MatchLevel::NoEntry, _) => "its tables have no entry for its requests".to_owned(),
+            (MatchLevel::Off, _) => "an override has switched it off".to_owned(),
+            (MatchLevel::NoReport, _) => {
+                "it counts only reports, and none has come for it".to_owned()
+            }
+            (MatchLevel::OtherReport, _) => {
+                "reports come, but none has matched its `charge`".to_owned()
+            }
+            (MatchLevel::NoAmount, CoverageTarget::Limit(index))
+                if !api.limits[index].pricing.counts_requests =>
+            {
+                let meter = &api.meters[usize::from(api.limits[index].pricing.meter)];
+                format!("no request had an amount of `{meter}`")
+            }
+            (MatchLevel::NoAmount, _) => "all its requests had the cost 0".to_owned(),
+            (MatchLevel::Applies, _) => return None,
+        })
+    }
+
+    /// What requests have in place of an attribute, as the end of a sentence about them.
+    fn describe_missing(&self, api: &Handle, slot: usize) -> String {
+        let seen = &self.attributes[slot];
+        let name = match &seen.origin {
+            Some(origin) => format!("`{}` ({origin})", seen.name),
+            None => format!("`{}`", seen.name),
+        };
+        match seen.dummy_value.as_ref().map(Excerpt::bytes) {
+            Some([]) => format!("have an empty {name}"),
+            Some(text) => format!("have the text `{}` in place of {name}", display_bytes(text)),
+            None => match self.identity_for(api, slot) {
+                Some(identity) if self.attributes[identity].value_count == 0 => {
+                    self.describe_missing(api, identity)
+                }
+                Some(identity) => {
+                    format!("have no `{}` with a recorded account", api.slots[identity].name)
+                }
+                None => format!("lack {name}"),
+            },
+        }
+    }
+
+    /// For the slot of `account`, that of the identity which arrives most.
+    fn identity_for(&self, api: &Handle, slot: usize) -> Option<usize> {
+        api.slot("account").filter(|account| *account == slot)?;
+        let identities = api.identities().filter_map(|name| api.slot(name));
+        let identities = identities.filter(|identity| *identity != slot);
+        identities.min_by_key(|identity| core::cmp::Reverse(self.attributes[*identity].value_count))
+    }
+
+    /// What the routes of all requests have in common, as the end of a sentence.
+    fn describe_common_route(&self, api: &Handle) -> String {
+        let CommonPrefix {
+            prefix: Some(path),
+            is_partial,
+            value_count: LOW_TRAFFIC_REQUESTS_MIN..,
+        } = self.paths
+        else {
+            return if self.paths.value_count == 0 { ", or its class" } else { "" }.to_owned();
+        };
+
+        let method = self.methods.prefix.filter(|_| !self.methods.is_partial);
+        let method = method.map_or(String::new(), |method| display_bytes(method.bytes()) + " ");
+
+        let endpoint = display_bytes(&api.routing.endpoint(b"GET", path.bytes()));
+        let mut segments: Vec<&str> = endpoint.split('/').skip(1).collect();
+        segments.retain(|segment| !segment.is_empty());
+        if is_partial && !path.bytes().ends_with(b"/") {
+            segments.pop();
+        }
+        if is_partial || segments.len() > SEGMENTS_MAX {
+            segments.truncate(SEGMENTS_MAX);
+            segments.push("*");
+        }
+
+        if method.is_empty() && segments == ["*"] {
+            return String::new();
+        }
+        format!(": all were `{method}/{}`", segments.join("/"))
+    }
+
+    fn find_target(&self, predicate: impl Fn(&TargetStats) -> bool) -> Option<CoverageTarget> {
+        self.targets.iter().find(|seen| predicate(seen))?.target
+    }
+
+    /// The attributes without which a guard does not work. A rule is meant for few requests, so if
+    /// it answers most, all that it reads is suspect.
+    fn needed_by(&self, seen: &TargetStats) -> AttributeSet {
+        match seen.target {
+            Some(CoverageTarget::Rule(_)) if seen.applied > self.checks / 2 => seen.reads.all,
+            _ => seen.reads.needed,
+        }
+    }
+
+    /// Whether the exact counts show that a guard applies, although the samples have missed it.
+    fn is_missed_by_samples(&self, seen: &TargetStats) -> bool {
+        self.is_partial && seen.applied == 0 && seen.best_match == MatchLevel::Applies
+    }
+
+    fn missing_attribute_finding(
+        &self,
+        api: &Handle,
+        slot: usize,
+        remedy: Remedy<'_>,
+    ) -> Option<Finding> {
+        let seen = &self.attributes[slot];
+        let fact = format!("requests to `{}` {}", api.api(), self.describe_missing(api, slot));
+        if slot < ROUTE_SLOTS {
+            let message = format!("{fact}: have the gateway send that of its client's request");
+            return Some(Finding { kind: FindingKind::NoAttribute, message });
+        }
+
+        let bit = 1 << slot;
+        let needing = self.find_target(|coverage_target| {
+            self.needed_by(coverage_target) & bit != 0
+                && !self.is_missed_by_samples(coverage_target)
+        });
+        let coverage_target =
+            needing.or(self.find_target(|coverage_target| coverage_target.reads.all & bit != 0))?;
+
+        // It may be right that no customer has a record, or another tier than the default.
+        let has_default = seen.origin.is_none()
+            && seen.dummy_value.is_none_or(|text| text.bytes().is_empty())
+            && (api.tiers.slot == Some(slot as u16) || api.is_account_attribute(slot as u16));
+        let (kind, verb) = match needing {
+            Some(_) if !has_default => (FindingKind::NoAttribute, "needs"),
+            _ => (FindingKind::Info, "reads"),
+        };
+
+        let identity = self.identity_for(api, slot);
+        let sent = identity.filter(|at| self.attributes[*at].value_count == 0).unwrap_or(slot);
+        let remedy = if api.is_recordable(&api.slots[sent].name) {
+            "record it with `tollkeeper identity put`, or have the gateway send it".to_owned()
+        } else {
+            remedy(sent).unwrap_or_else(|| "have the gateway send its value".to_owned())
+        };
+        let message = format!("{fact}, which {} {verb}: {remedy}", coverage_target.describe(api));
+        Some(Finding { kind, message })
+    }
+
+    fn proxy_as_client_finding(&self, api: &Handle, now: u64) -> Option<Finding> {
+        let [first, .., last] = self.clients.proxies;
+        let (address, role) = first.filter(|_| self.clients.proxied.is_suspect(now))?;
+        let bit = 1 << api.slot("ip")?;
+        let guard = self.find_target(|seen| seen.reads.all & bit != 0)?.describe(api);
+        let api = api.api();
+
+        if role == AddressRole::Trusted && last.is_some() {
+            let message = format!(
+                "requests to `{api}` have clients within --http-trusted, who can choose their \
+                 `ip` for {guard}: name only proxies there"
+            );
+            return Some(Finding { kind: FindingKind::Info, message });
+        }
+
+        let message = match role {
+            AddressRole::Trusted => format!(
+                "requests to `{api}` have the trusted proxy {address} as their client, so {guard} \
+                 cannot tell clients apart: have each proxy and balancer append to \
+                 X-Forwarded-For, and none replace it (docs/guides/forward-auth.md)"
+            ),
+            _ => format!(
+                "requests to `{api}` have {address} as their client, which forwards for several \
+                 others, so {guard} cannot tell those apart: if it is your balancer, add it to \
+                 --http-trusted"
+            ),
+        };
+        Some(
+            Finding { kind: FindingKind::ProxyAsClient, message }
+                .downgrade_unless_confirmed(&self.clients.proxied, now),
+        )
+    }
+
+    /// What is odd about the values of an attribute that arrives.
+    fn describe_suspicious_values(&self, api: &Handle, slot: usize) -> Option<String> {
+        let seen = &self.attributes[slot];
+        let name = &*seen.name;
+        let bit = 1 << slot;
+        let keyed = self.find_target(|coverage_target| coverage_target.reads.keys & bit != 0);
+        let unlisted = self.find_target(|coverage_target| {
+            coverage_target.reads.looked_up & !coverage_target.reads.found & bit != 0
+        });
+
+        let anomaly = match keyed.map(|coverage_target| coverage_target.describe(api)) {
+            Some(coverage_target) if name == "ip" && !self.clients.has_address => {
+                format!(
+                    "an `ip` that is no address, so {coverage_target} counts each such text apart"
+                )
+            }
+            Some(coverage_target)
+                if name == "ip"
+                    && let Some(address) = self.clients.likely_balancer() =>
+            {
+                format!(
+                    "the private `ip` {address}{}: if that is a balancer, {coverage_target} counts its clients \
+                 as one; have the gateway trust it, or for forward-auth add it to --http-trusted, and \
+                     have proxies append to X-Forwarded-For",
+                    if seen.varies { " or one of a few others" } else { "" }
+                )
+            }
+            Some(coverage_target) if name == "ip" && !seen.varies => format!(
+                "the same `ip`, so {coverage_target} counts them as one client: see whether that is a \
+                 balancer's address"
+            ),
+            Some(coverage_target) if !seen.varies => {
+                format!("the same `{name}`, so {coverage_target} cannot tell them apart by it")
+            }
+            Some(coverage_target) if name != "ip" && seen.is_always_unique() => {
+                format!(
+                    "what seems a new `{name}` each: if that is the id of a request, {coverage_target} limits nobody"
+                )
+            }
+            _ => format!("a value of `{name}` that no table of {} lists", unlisted?.describe(api)),
+        };
+        Some(format!("all requests to `{}` had {anomaly}", api.api()))
+    }
+}
+
+/// The slot of the first attribute in a set that is not empty.
+fn first_slot(attributes: AttributeSet) -> usize {
+    attributes.trailing_zeros() as usize
+}
+
+/// A client's bytes as text that may stand between backticks.
+fn display_bytes(bytes: &[u8]) -> String {
+    printable(&String::from_utf8_lossy(bytes)).replace('`', "'")
+}

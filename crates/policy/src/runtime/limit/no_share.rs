@@ -1,0 +1,142 @@
+//! Says in words why a limit, or one of its charges, cannot be answered from memory. It decides
+//! nothing: the engine does.
+
+use tollkeeper_engine::charge::{Charge, ChargeOn};
+use tollkeeper_engine::quota::{Align, Kind, Quota};
+use tollkeeper_engine::shares::Share;
+use tollkeeper_engine::time::Nanos;
+
+use crate::text::keywords::AnswerFrom;
+
+use super::Limit;
+use super::overrides::Override;
+
+/// Why a limit has no share.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NoShareReason {
+    /// The reason, as a clause about the limit: ``it has `block` ``.
+    pub reason: String,
+    /// What it would need.
+    pub help: String,
+}
+
+impl Limit {
+    /// Why it stays on the log although its API has `answer = "memory"`. `None` if it does not ask
+    /// for answers from memory, has them, or keeps no counter.
+    pub fn unmet_share_request(&self) -> Option<NoShareReason> {
+        let wants_share = self.charging.answer == AnswerFrom::Memory
+            && self.capacity.counted_quotas().next().is_some();
+        if wants_share { self.no_share_reason() } else { None }
+    }
+
+    /// Why a charge that keeps a counter always uses the log of a cluster with this many nodes.
+    /// `None` if it may be answered from memory.
+    pub(in crate::runtime) fn log_required_reason(
+        &self,
+        charge: &Charge,
+        overridden: Option<Override>,
+        nodes: u64,
+    ) -> Option<String> {
+        let name = self.qualified_name();
+        let measure = self.capacity.quota_context.measure;
+        let Some(share) = self.share else {
+            let reason = match self.capacity.counted_quotas().next() {
+                Some(_) => self.no_share_reason()?.reason,
+                None => "only its override has a quota".to_owned(),
+            };
+            return Some(format!("limit `{name}` has no share: {reason}"));
+        };
+
+        let units = measure.format_amount(share.units);
+        let is_small = Share::units_max(&charge.quota) < share.units;
+        if is_small || charge.quota.limit() < share.units.saturating_mul(nodes) {
+            let owner = match overridden.and_then(|overridden| overridden.quota) {
+                Some(_) => "the override's",
+                None if self.capacity.quotas.reads_tier() => "this tier's",
+                None => "this request's",
+            };
+            let quota = self.format_quota(&charge.quota);
+            let description = match Share::quota_min(&charge.quota).filter(|_| is_small) {
+                Some(parts) => format!("a share of {units}, which needs {parts} times as much"),
+                None => format!("{nodes} nodes with a share of {units} each"),
+            };
+            return Some(format!(
+                "{owner} quota of `{name}`, {quota}, is too small for {description}"
+            ));
+        }
+
+        (charge.cost > share.units).then(|| {
+            let cost = measure.format_amount(charge.cost);
+            format!("the cost of {cost} exceeds the share of `{name}`, which is {units}")
+        })
+    }
+
+    /// Why it has no share. `None` if it has one.
+    pub(crate) fn no_share_reason(&self) -> Option<NoShareReason> {
+        const NEEDS_NOTHING: &str =
+            "remove `answer`: the other limits can answer from memory without it";
+        const KINDS: &str = "only `bucket`, `sliding`, `fixed` and `calendar` can";
+        const CHARGE: &str = "only limits with `charge = \"allowed\"` can";
+        if self.share.is_some() {
+            return None;
+        }
+
+        let context = &self.capacity.quota_context;
+        let (reason, help) = match (self.kind(), self.charging.on) {
+            (Kind::Cap, _) => ("a cap keeps no counter, and needs nothing", NEEDS_NOTHING),
+            (Kind::Concurrent, _) => ("it is of the kind `concurrent`", KINDS),
+            (Kind::Level, _) => ("it is of the kind `level`", KINDS),
+            (Kind::Prepaid, _) => ("it is a prepaid balance", KINDS),
+            (_, ChargeOn::Always) => ("it has `charge = \"always\"`", CHARGE),
+            (_, ChargeOn::Retroactive) => ("it has `charge = \"debt\"`", CHARGE),
+            (_, ChargeOn::Report) => ("it counts reports", CHARGE),
+            _ if self.chain.is_in_chain() => {
+                ("it is part of a chain", "units that a crash writes off must not become overage")
+            }
+            _ if self.capacity.scale.is_some() => {
+                ("it has `scale`", "a share needs a quota that is known")
+            }
+            _ if self.charging.clears.is_some() => {
+                ("it has `clear`", "only the log can empty a counter")
+            }
+            _ if self.charging.delay.is_some() => {
+                ("it has `delay`", "only the log can give requests their turns in order")
+            }
+            _ if context.block != Nanos::ZERO => {
+                ("it has `block`", "only a sliding window without `block` can")
+            }
+            _ if context.align == Align::First => {
+                ("it has `align = \"first\"`", "only fixed windows with `align = \"clock\"` can")
+            }
+            _ if Share::for_limit(self.id, self.capacity.counted_quotas()).is_some() => {
+                ("it has `answer = \"log\"`", "write `answer = \"memory\"`")
+            }
+            _ => match self.capacity.counted_quotas().max_by_key(|quota| quota.limit()) {
+                Some(largest) => return Some(self.too_small_reason(largest)),
+                None => ("an unlimited quota keeps no counter, and needs nothing", NEEDS_NOTHING),
+            },
+        };
+        Some(NoShareReason { reason: reason.to_owned(), help: help.to_owned() })
+    }
+
+    /// Why the largest quota of a limit has no share, although its kind can have one.
+    fn too_small_reason(&self, largest: &Quota) -> NoShareReason {
+        let quota = self.format_quota(largest);
+        let Some(units_min) = Share::quota_min(largest) else {
+            return NoShareReason {
+                reason: format!("{quota} takes more than 366 days to refill"),
+                help: "raise the rate, or lower the burst".to_owned(),
+            };
+        };
+
+        let label = if self.kind() == Kind::Bucket { "a burst" } else { "a quota" };
+        let reason = if self.capacity.counted_quotas().all(|quota| quota == largest) {
+            format!("{quota} is too small for a share")
+        } else {
+            format!("even its largest quota, {quota}, is too small for a share")
+        };
+
+        let units_min = self.capacity.quota_context.measure.format_amount(units_min);
+        NoShareReason { reason, help: format!("a share needs {label} of at least {units_min}") }
+    }
+}

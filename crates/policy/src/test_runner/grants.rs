@@ -1,0 +1,56 @@
+//! Performs the `grant` steps of one test. Each adds prepaid credits to the balance of a customer,
+//! as `tollkeeper credits grant` does on a server.
+
+use tollkeeper_engine::billing::credits::{CreditChange, CreditChangeError, NewGrant};
+use tollkeeper_engine::billing::totals::to_epoch_secs;
+use tollkeeper_engine::key::Key;
+use tollkeeper_engine::state::State;
+use tollkeeper_engine::time::UtcTime;
+
+use crate::compiled_test::GrantStep;
+use crate::runtime::limit::Limit;
+
+/// Why a step has granted nothing.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum GrantStepError {
+    #[error("the request lacks an attribute in the limit's `per`")]
+    NoCustomer,
+    #[error(transparent)]
+    Refused(#[from] CreditChangeError),
+}
+
+/// Performs grants, and numbers them for their ids.
+pub(super) struct TestGrants<'a> {
+    state: &'a State,
+    start: UtcTime,
+    count: u64,
+}
+
+impl<'a> TestGrants<'a> {
+    pub(super) fn new(state: &'a State, start: UtcTime) -> Self {
+        Self { state, start, count: 0 }
+    }
+
+    pub(super) fn apply(
+        &mut self,
+        step: &GrantStep,
+        limit: &Limit,
+        key: Option<Key>,
+        now: UtcTime,
+    ) -> Result<(), GrantStepError> {
+        self.count += 1;
+        let credit_change = CreditChange::Grant(NewGrant {
+            series: limit.series(),
+            key: key.ok_or(GrantStepError::NoCustomer)?,
+            name: Box::default(),
+            id: self.count.to_string().into(),
+            amount: step.amount,
+            used: 0,
+            debt: 0,
+            expires_at: step.expires.map(|span| to_epoch_secs(self.start.after(span))),
+            reason: Box::default(),
+        });
+        self.state.credits().apply(&credit_change, to_epoch_secs(now))?;
+        Ok(())
+    }
+}

@@ -1,0 +1,64 @@
+//! [`WebhookEvents`] for the links of split [chains](tollkeeper_engine::chain). They count only units
+//! that are charged for good, and not those that a reservation holds. So a reservation of 90 of 100
+//! units sends no notice at 80 %, but its settlement at 85 units does.
+
+use tollkeeper_engine::charge::{Charge, Effect};
+use tollkeeper_engine::decision::Reading;
+use tollkeeper_engine::reservation::{PaidLink, Receipt};
+use tollkeeper_engine::state::State;
+use tollkeeper_engine::time::Now;
+use tollkeeper_policy::{Limit, Subject};
+
+use crate::{Core, LoadedPolicy, WebhookEvents};
+
+/// The reading of an answer, without the held units that it counts as used.
+pub(in crate::check) fn booked_reading(
+    state: &State,
+    limit: &Limit,
+    charge: &Charge,
+    shown: &Reading,
+    now: Now,
+) -> Reading {
+    if !limit.chain.is_split || limit.alerts.notify.is_empty() {
+        return *shown;
+    }
+    let booked = state.table().pin().read(charge, now).ok();
+    let Some(fill) = booked.filter(|fill| fill.used() < shown.fill.used()) else {
+        return *shown;
+    };
+    Reading { fill, fits: true, effect: charge.effect, ..*shown }
+}
+
+/// Queues the notices that a settlement has made due. It brings no attributes, so the customer
+/// has the name that the totals have.
+pub(in crate::check) fn notify_on_settlement(
+    core: &Core,
+    webhook_events: &WebhookEvents,
+    receipt: &Receipt,
+    loaded: &LoadedPolicy,
+) {
+    for &PaidLink { limit: id, key, units, reading, .. } in &receipt.paid {
+        let Some(reading) = reading.filter(|reading| reading.effect == Effect::Enforce) else {
+            continue;
+        };
+        let api =
+            loaded.policy.limit(id).and_then(|info| loaded.policy.find_handle(&info.api, None));
+        let Some(limit) = api.and_then(|api| api.limit(id)) else { continue };
+        if limit.alerts.notify.is_empty() {
+            continue;
+        }
+
+        let charge = Charge::new(key, reading.quota, units, id);
+        let reading = Reading { fits: true, ..reading };
+        webhook_events.check_thresholds(
+            &limit.alerts.notify,
+            &charge,
+            &reading,
+            core.now(),
+            &|| {
+                let name = core.state.totals().with_customer(key, |customer| customer.name.clone());
+                Subject::from_customer(limit, key, &name.unwrap_or_default())
+            },
+        );
+    }
+}

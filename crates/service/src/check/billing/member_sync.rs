@@ -1,0 +1,257 @@
+//! Keeps this node's [`Standing`] in the log true, so that its removal leaves a gap exactly if it
+//! may owe the log something (`arrears.rs`).
+//!
+//! | when | the node says |
+//! | --- | --- |
+//! | at its start, and then regularly | that it serves, and up to when it owes nothing |
+//! | it stops in order, and has paid | that it has stopped |
+//! | the leader has asked it to leave, and it has paid | that it has left |
+//!
+//! These notes are never queued or stored, because they would be out of date later.
+
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::time::Duration;
+
+use tokio::time::{sleep, timeout};
+use tollkeeper_engine::batch::{CommandBatch, LogHealth};
+use tollkeeper_engine::billing::totals::{
+    MemberSyncState, ServingState, TotalsEvent, to_epoch_secs,
+};
+use tollkeeper_engine::time::Nanos;
+
+use crate::check::deferred_writes::{DeferredWrites, is_healthy};
+use crate::{Consensus, Core};
+
+/// A node renews its standing when the log has moved on by this many seconds. So an idle cluster
+/// does it only after the entries that it makes anyway.
+const RENEW_AFTER_SECS: u32 = 10;
+
+/// How long the leader waits for a node to leave. A request may be in doubt for half of that.
+const LEAVE_TIME_MAX: Duration = Duration::from_secs(10);
+
+/// A node that is still a member after it has been leaving for this many ticks serves again.
+const LEAVING_TICKS_MAX: u32 = 30;
+
+/// A request that has waited for less than this was sent after the last tick.
+const RECENT_REQUEST_AGE: Nanos = Nanos::from_millis(500);
+
+/// How often a wait looks whether it is over.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// How far this node is with leaving. Its atomics are relaxed: each is read by itself.
+#[derive(Default)]
+pub(in crate::check) struct LeaveState {
+    /// Whether the node admits nothing on limits with totals. A node that leaves or stops might
+    /// never be able to bill that.
+    refuses_billable: AtomicBool,
+    /// For how many ticks the log has said that this node leaves.
+    leaving_ticks: AtomicU32,
+}
+
+impl LeaveState {
+    #[inline]
+    pub(in crate::check) fn refuses_billable(&self) -> bool {
+        self.refuses_billable.load(Ordering::Relaxed)
+    }
+}
+
+/// Tells the log when a node starts, serves, stops and leaves.
+#[derive(Clone, Copy)]
+pub struct MemberSync<'a> {
+    pub(in crate::check) core: &'a Core,
+    pub(in crate::check) deferred_writes: DeferredWrites<'a>,
+    pub(in crate::check) leave_state: &'a LeaveState,
+}
+
+impl MemberSync<'_> {
+    fn state_of(self, node: u64) -> Option<MemberSyncState> {
+        self.core.state.totals().lock_head().sync_states.get(&node).copied()
+    }
+
+    /// Sends notes to the log once. The next tick shows whether they have arrived.
+    pub(in crate::check) fn send_events(self, log: &dyn Consensus, events: &[TotalsEvent<'_>]) {
+        if !events.is_empty() {
+            log.submit_without_reply(
+                &events_batch(events),
+                self.core.loaded().policy.log_version(),
+            );
+        }
+    }
+
+    /// Returns whether the log has taken the notes.
+    pub(in crate::check) async fn commit_events(
+        self,
+        log: &dyn Consensus,
+        events: &[TotalsEvent<'_>],
+    ) -> bool {
+        let version = self.core.loaded().policy.log_version();
+        matches!(log.submit(&events_batch(events), version, None, None).await, Ok(Ok(_)))
+    }
+
+    async fn commit_state(
+        self,
+        log: &dyn Consensus,
+        node: u64,
+        sync_state: MemberSyncState,
+    ) -> bool {
+        self.commit_events(log, &[TotalsEvent::SyncState(node, sync_state)]).await
+    }
+
+    fn is_flushed(self) -> bool {
+        self.deferred_writes.totals_at_risk().is_empty()
+            && !self.deferred_writes.local.lock().has_events()
+    }
+
+    /// The standing of this node if it serves on.
+    fn renewed_state(self, log: &dyn Consensus, known: MemberSyncState) -> MemberSyncState {
+        let clear_until =
+            to_epoch_secs(self.core.now().calendar()).saturating_sub(undecided_secs(log));
+        let since = if self.deferred_writes.totals_at_risk().is_empty() {
+            clear_until
+        } else {
+            known.since
+        };
+        MemberSyncState { since, serving_state: ServingState::Serving }
+    }
+
+    /// Does what is due for this node's standing. It is called at each tick, once a second.
+    pub(in crate::check) fn tick(self, log: &dyn Consensus) {
+        if log.is_removed() {
+            return self.leave_state.refuses_billable.store(true, Ordering::Relaxed);
+        }
+        let Some(known) = self.state_of(log.node()).filter(|_| !self.core.is_draining()) else {
+            return;
+        };
+
+        let leave_state = self.leave_state;
+        let is_leaving = matches!(known.serving_state, ServingState::Leaving | ServingState::Left);
+        let leaving_ticks = if is_leaving {
+            leave_state.leaving_ticks.load(Ordering::Relaxed).saturating_add(1)
+        } else {
+            0
+        };
+        leave_state.leaving_ticks.store(leaving_ticks, Ordering::Relaxed);
+        leave_state.refuses_billable.store(is_leaving, Ordering::Relaxed);
+        if !is_healthy(log) {
+            return;
+        }
+
+        let renewed = self.renewed_state(log, known);
+        let last_applied_second = self.core.state.totals().lock_head().last_applied_second;
+        let due_at = known.since.saturating_add(undecided_secs(log) + RENEW_AFTER_SECS);
+        let is_old = last_applied_second >= due_at && renewed != known;
+        let has_all_outcomes =
+            leaving_ticks > 1 && log.log_health(Some(RECENT_REQUEST_AGE)) == LogHealth::Healthy;
+        let next = match known.serving_state {
+            ServingState::Stopped(_) => renewed,
+            ServingState::Serving if is_old => renewed,
+            _ if leaving_ticks > LEAVING_TICKS_MAX => renewed,
+            ServingState::Leaving if has_all_outcomes && self.is_flushed() => {
+                MemberSyncState { serving_state: ServingState::Left, ..renewed }
+            }
+            _ => return,
+        };
+        self.send_events(log, &[TotalsEvent::SyncState(log.node(), next)]);
+    }
+
+    /// Tells the log, as soon as that is possible, that this node runs again.
+    pub async fn announce_start(self) {
+        let Some(log) = self.core.log() else { return };
+        while self.state_of(log.node()).is_some() && !is_healthy(log) && !log.is_removed() {
+            sleep(POLL_INTERVAL).await;
+        }
+
+        // The node may not have applied the note of its last stop yet.
+        if let Some(known) = self.state_of(log.node())
+            && matches!(known.serving_state, ServingState::Serving | ServingState::Stopped(_))
+            && !self.core.is_draining()
+        {
+            self.send_events(
+                log,
+                &[TotalsEvent::SyncState(log.node(), self.renewed_state(log, known))],
+            );
+        }
+    }
+
+    /// Has a node that has drained refuse billable requests, waits until it owes nothing, and says
+    /// so in the log. It gives up if most members are gone. The caller must bound the time.
+    pub async fn announce_stop(self) {
+        let Some(log) = self.core.log() else { return };
+        let Some(incarnation) = log.incarnation_of(log.node()) else { return };
+        self.leave_state.refuses_billable.store(true, Ordering::Relaxed);
+
+        while self.state_of(log.node()).is_some() && !log.is_removed() && may_have_quorum(log) {
+            let since = to_epoch_secs(self.core.now().calendar());
+            let stopped =
+                MemberSyncState { since, serving_state: ServingState::Stopped(incarnation) };
+            if is_healthy(log)
+                && self.is_flushed()
+                && self.commit_state(log, log.node(), stopped).await
+            {
+                return;
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Has a node that is about to be removed refuse billable requests and pay its arrears, and
+    /// waits for that. Returns false if the node may still owe something.
+    pub async fn request_leave(self, node: u64) -> bool {
+        let Some(log) = self.core.log() else { return true };
+        let unfinished_sync_state = || {
+            self.state_of(node).filter(|known| {
+                !known.serving_state.has_stopped_serving() || has_restarted(log, node, *known)
+            })
+        };
+
+        let left = async {
+            while let Some(known) = unfinished_sync_state()
+                && log.connectivity().get(&node) == Some(&true)
+            {
+                if known.serving_state == ServingState::Serving {
+                    self.commit_state(
+                        log,
+                        node,
+                        MemberSyncState { serving_state: ServingState::Leaving, ..known },
+                    )
+                    .await;
+                }
+                sleep(POLL_INTERVAL).await;
+            }
+        };
+        let _ = timeout(LEAVE_TIME_MAX, left).await;
+        unfinished_sync_state().is_none()
+    }
+}
+
+/// Whether a node runs again although the log says that it has stopped.
+pub(in crate::check) fn has_restarted(
+    log: &dyn Consensus,
+    node: u64,
+    known: MemberSyncState,
+) -> bool {
+    let ServingState::Stopped(stopped) = known.serving_state else { return false };
+    log.incarnation_of(node).is_some_and(|incarnation| incarnation != stopped)
+}
+
+/// For how many seconds a request may wait for the log, and so still lead to arrears.
+pub(in crate::check) fn undecided_secs(log: &dyn Consensus) -> u32 {
+    log.proposal_timeout().as_secs() as u32 + 1
+}
+
+fn may_have_quorum(log: &dyn Consensus) -> bool {
+    let presence = log.connectivity();
+    let present = presence.values().filter(|is_present| **is_present).count();
+    // Some of the absent ones may have no vote.
+    2 * present >= presence.len()
+}
+
+fn events_batch(events: &[TotalsEvent<'_>]) -> CommandBatch {
+    let mut bytes = Vec::new();
+    for event in events {
+        event.encode(&mut bytes);
+    }
+    let mut batch = CommandBatch::default();
+    batch.push_events(&bytes);
+    batch
+}

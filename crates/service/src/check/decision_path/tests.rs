@@ -1,0 +1,238 @@
+//! Each row of the table of ways, and each condition that sends a request on to the log.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use tollkeeper_engine::batch::{CommandBatch, CommandDetails, Operands};
+use tollkeeper_engine::charge::{ChargeOn, LimitId};
+use tollkeeper_engine::key::{KeySpace, Seed};
+use tollkeeper_engine::quota::Quota;
+use tollkeeper_engine::session::RequestId;
+use tollkeeper_engine::shares::{FlushWait, Lease, Share, ShareHolderId, ShareHolderStep};
+use tollkeeper_engine::time::Nanos;
+
+use super::*;
+use crate::tests::moment;
+use crate::{BatchReply, Peers};
+
+const SEED: Seed = Seed::new([7; 16]);
+const POLICY: u64 = 77;
+const MINUTE: Nanos = Nanos::from_secs(60);
+
+/// The limit of which the node holds a share, and one of which it holds none.
+const SHARED: LimitId = LimitId(1);
+const EXACT: LimitId = LimitId(2);
+
+/// A node of a cluster. Its table has used up the key `spent` of both limits.
+struct Node {
+    state: State,
+    is_in_contact: bool,
+    has_units: bool,
+    log_health: LogHealth,
+    contact_queries: AtomicU64,
+}
+
+impl Peers for Node {
+    fn is_in_contact(&self) -> bool {
+        self.contact_queries.fetch_add(1, Ordering::Relaxed);
+        self.is_in_contact
+    }
+}
+
+impl Consensus for Node {
+    fn try_allow(
+        &self,
+        _: &[Charge],
+        policy: u64,
+        now: Now,
+        _: &mut Vec<Reading>,
+    ) -> Option<Decision> {
+        assert_eq!(policy, POLICY);
+        self.has_units.then(|| Decision::plain(Verdict::Allow, None, now))
+    }
+
+    fn submit(&self, _: &CommandBatch, _: u64, _: Option<u64>, _: Option<FlushWait>) -> BatchReply {
+        unreachable!("a chooser submits nothing")
+    }
+
+    fn submit_without_reply(&self, _: &CommandBatch, _: u64) {
+        unreachable!("a chooser submits nothing")
+    }
+
+    fn count_shortcuts(&self, _: u64) {
+        unreachable!("a chooser counts nothing")
+    }
+}
+
+impl Node {
+    fn new() -> Self {
+        let state = State::new(1000, &SEED);
+        let apply = |command, charges: &[Charge]| {
+            let (table, operands) = (state.table(), Operands { charges, ..Operands::default() });
+            let (decision_clock, details) =
+                (&mut DecisionClock::at(moment()), &mut CommandDetails::default());
+            state.apply(command, operands, &table.pin(), decision_clock, details);
+        };
+        for limit in [SHARED, EXACT] {
+            let all = Charge { cost: 100, ..charge(limit, "spent") };
+            apply(Command::Check { charges: 1, id: None }, &[all]);
+        }
+        let join = ShareHolderStep::Join { node: 1, lease: Lease(MINUTE), may_idle: false };
+        let hold = ShareHolderStep::Acquire(Share {
+            limit: SHARED,
+            units: 1,
+            lifetime: MINUTE,
+            is_paid_late: false,
+        });
+        for (sequence, step) in
+            (1..).zip([join, hold, ShareHolderStep::Flush { confirmed_suspension: 0 }])
+        {
+            apply(
+                Command::ShareHolder { charges: 0, holder: ShareHolderId(1), sequence, step },
+                &[],
+            );
+        }
+        let (log_health, contact_queries) = (LogHealth::Healthy, AtomicU64::new(0));
+        Self { state, is_in_contact: true, has_units: true, log_health, contact_queries }
+    }
+
+    /// The ways of the items that `add` adds to one group.
+    fn paths<R>(&self, add: impl FnOnce(&mut Requests) -> R) -> Vec<&'static str> {
+        let (mut requests, table) = (Requests::default(), self.state.table());
+        add(&mut requests);
+        let (pinned, decision_clock) = (table.pin(), &mut DecisionClock::at(moment()));
+        let mut path_selector =
+            PathSelector::new(self, &self.state, &pinned, POLICY, self.log_health);
+        let path =
+            |index| match path_selector.select(&requests, index, decision_clock, &mut Vec::new()) {
+                Ok(DecisionPath::LocalTable) => "own table",
+                Ok(DecisionPath::Share(_)) => "memory",
+                Ok(DecisionPath::DenialShortcut(_)) => "denial",
+                Ok(DecisionPath::Unavailable(_)) => "without log",
+                Ok(DecisionPath::Log(_)) => "log",
+                Err(error) => error.code(),
+            };
+        (0..requests.len()).map(path).collect()
+    }
+
+    /// The ways of plain checks, one for each charge.
+    fn checks(&self, charges: &[Charge]) -> Vec<&'static str> {
+        self.paths(|requests| charges.iter().for_each(|charge| _ = check(requests, *charge)))
+    }
+}
+
+fn charge(limit: LimitId, subject: &str) -> Charge {
+    let space = KeySpace::derive(&SEED, [&limit.0.to_le_bytes()[..]]);
+    let quota = Quota::bucket(100, MINUTE, 100).unwrap();
+    Charge::new(space.key_of_one(subject.as_bytes()), quota, 1, limit)
+}
+
+fn check(requests: &mut Requests, charge: Charge) -> usize {
+    requests.inline(&[charge], Intent::Charge)
+}
+
+#[test]
+fn a_single_node_performs_everything_on_its_own_table() {
+    let mut requests = Requests::default();
+    check(&mut requests, charge(EXACT, "fresh"));
+    requests.amend_inline(charge(EXACT, "spent"), Amend::Set(0), None);
+    requests.open_session(1);
+    let node = Node::new();
+    for item in &requests.items {
+        assert!(uses_local_table(None, item));
+        assert!(!uses_local_table(Some(&node), item));
+    }
+}
+
+#[test]
+fn a_peek_in_a_cluster_takes_the_own_table_and_holds_up_nothing() {
+    let paths = Node::new().paths(|requests| {
+        requests.inline(&[charge(SHARED, "fresh")], Intent::Peek);
+        check(requests, charge(EXACT, "spent"))
+    });
+    assert_eq!(paths, ["own table", "denial"]);
+}
+
+#[test]
+fn memory_answers_only_for_a_share_that_has_units() {
+    let charges = [charge(SHARED, "fresh"), charge(EXACT, "fresh")];
+    assert_eq!(Node::new().checks(&charges), ["memory", "log"]);
+    let charges = [charge(SHARED, "spent"), charge(SHARED, "fresh")];
+    assert_eq!(Node { has_units: false, ..Node::new() }.checks(&charges), ["denial", "log"]);
+}
+
+#[test]
+fn memory_overtakes_checks_but_no_other_command() {
+    let paths = Node::new().paths(|requests| {
+        check(requests, charge(EXACT, "fresh"));
+        check(requests, charge(SHARED, "fresh"));
+        requests.amend_inline(charge(SHARED, "fresh"), Amend::Set(100), None);
+        check(requests, charge(SHARED, "fresh"))
+    });
+    assert_eq!(paths, ["log", "memory", "log", "log"]);
+}
+
+#[test]
+fn the_table_denies_until_a_request_goes_to_the_log() {
+    let (node, spent) = (Node::new(), charge(EXACT, "spent"));
+    let paths =
+        node.checks(&[spent, charge(SHARED, "fresh"), spent, charge(EXACT, "fresh"), spent]);
+    assert_eq!(paths, ["denial", "memory", "denial", "log", "log"]);
+    assert_eq!(node.contact_queries.into_inner(), 1);
+}
+
+#[test]
+fn the_table_denies_nothing_without_contact() {
+    let node = Node { is_in_contact: false, ..Node::new() };
+    assert_eq!(node.checks(&[charge(EXACT, "spent")]), ["log"]);
+}
+
+#[test]
+fn a_denial_that_changes_its_counter_needs_the_log() {
+    let spent = charge(EXACT, "spent");
+    assert_eq!(Node::new().checks(&[Charge { on: ChargeOn::Always, ..spent }]), ["log"]);
+    let quota = Quota::bucket(50, MINUTE, 50).unwrap();
+    assert_eq!(Node::new().checks(&[Charge { quota, ..spent }]), ["log"]);
+}
+
+#[test]
+fn a_check_with_an_id_needs_the_log_unless_the_id_may_be_forgotten() {
+    let once = Intent::ChargeOnce(RequestId::Numbered { session: 1, sequence: 1 });
+    for (charge, path) in [(charge(SHARED, "fresh"), "memory"), (charge(EXACT, "spent"), "denial")]
+    {
+        assert_eq!(Node::new().paths(|requests| requests.inline(&[charge], once)), ["log"]);
+        let paths = Node::new().paths(|requests| {
+            let index = requests.inline(&[charge], once);
+            requests.item_mut(index).set_id_optional();
+        });
+        assert_eq!(paths, [path]);
+    }
+}
+
+#[test]
+fn a_late_or_large_check_is_rejected_and_holds_up_nothing() {
+    let paths = Node::new().paths(|requests| {
+        let late = check(requests, charge(SHARED, "fresh"));
+        requests.item_mut(late).set_deadline(moment().time);
+        requests.inline(&[charge(EXACT, "fresh"); CHARGES_MAX + 1], Intent::Charge);
+        check(requests, charge(EXACT, "spent"))
+    });
+    assert_eq!(paths, ["DEADLINE_EXCEEDED", "TOO_MANY_ITEMS", "denial"]);
+}
+
+#[test]
+fn a_log_that_is_not_healthy_gets_no_check_whose_client_retries() {
+    for log_health in
+        [LogHealth::Late(SubmitError::SlowLog), LogHealth::Stalled(SubmitError::NoQuorum)]
+    {
+        let paths = Node { log_health, ..Node::new() }.paths(|requests| {
+            for subject in ["spent", "fresh"] {
+                let index = check(requests, charge(EXACT, subject));
+                requests.item_mut(index).set_attempt(Attempt::NotLast);
+            }
+            check(requests, charge(SHARED, "fresh"));
+            // Without a policy, nothing else could answer it.
+            check(requests, charge(EXACT, "fresh"))
+        });
+        assert_eq!(paths, ["denial", "without log", "memory", "log"]);
+    }
+}

@@ -1,0 +1,146 @@
+//! Why a request got no decision: an error code of the protocol, and a text for people.
+
+use tollkeeper_engine::batch::SubmitError;
+use tollkeeper_engine::decision::Refusal;
+use tollkeeper_engine::session::SessionError;
+use tollkeeper_policy::{Handle, ResolveError};
+
+use crate::operator::change_queue::{NoCapacity, NotSaved};
+
+/// Why a request got no decision. Nothing was charged, unless the cluster did not answer in time
+/// ([`Undecided::UnknownOutcome`]). The word before a colon says who must act: the caller, the operator,
+/// or us, the developers.
+#[derive(Clone, Copy, Debug, thiserror::Error)]
+pub enum CheckError {
+    /// Caller: the attributes or costs of the request do not fit the policy.
+    #[error("the request does not fit the policy")]
+    Resolve(ResolveError),
+    /// The engine refused to perform the request.
+    #[error(transparent)]
+    Refused(Refusal),
+    /// The cluster did not decide the request.
+    #[error("{}", .0.describe())]
+    Undecided(SubmitError),
+    /// The cluster has no majority, and an operator wants such requests denied.
+    #[error("the cluster has no majority, and an operator has closed the API")]
+    DeniedByOutageOverride,
+    /// Caller: a refund is meant for the totals of a limit that is off.
+    #[error(
+        "the limit is off for this key, so this call has refunded nothing: send it again once \
+         the limit is on, with the same request id if it has one"
+    )]
+    LimitOff,
+    /// Caller: the id is that of an API which the client may not use.
+    #[error("the reservation or permit belongs to an API that this principal may not use")]
+    OtherApi,
+    /// The node stops while the answer is parked. The request keeps its turn in its buckets.
+    #[error("the node is stopping before the request's turn")]
+    StoppedWhileParked,
+    /// Us: the policy changed while the request waited, and the handle with this number now expects
+    /// other values.
+    #[error("{}", SubmitError::StalePolicy.describe())]
+    StaleHandle(u32),
+    /// Caller: the session of the request id is unknown, or the id is too old.
+    #[error(transparent)]
+    BadId(SessionError),
+    /// Operator: counters are set faster than they can be written to disk, or the disk is full.
+    #[error(transparent)]
+    TooManyChanges(NoCapacity),
+    /// Operator: the counter was set, but could not be written to disk.
+    #[error(transparent)]
+    NotSaved(NotSaved),
+}
+
+impl CheckError {
+    /// The name of its error code in `SPEC.md`.
+    pub fn code(&self) -> &'static str {
+        match self {
+            Self::Resolve(ResolveError::BadAttribute { .. }) => "BAD_ATTRIBUTE",
+            Self::Resolve(ResolveError::CostTooLarge { .. }) => "BAD_COST",
+            Self::Resolve(ResolveError::TooManyLimits { .. }) => "TOO_MANY_ITEMS",
+            Self::Resolve(ResolveError::UnknownPayer { .. }) | Self::LimitOff => "BAD_LIMIT",
+            Self::Refused(Refusal::TableFull { .. } | Refusal::TooManyReservations) => "TABLE_FULL",
+            Self::Refused(Refusal::TooManyCharges { .. }) => "TOO_MANY_ITEMS",
+            Self::Refused(Refusal::ConflictingQuotas | Refusal::BadLease { .. }) => "BAD_LIMIT",
+            Self::Refused(
+                Refusal::PermitsCannotBeSet { .. }
+                | Refusal::BalanceCannotBeSet
+                | Refusal::NoGrant
+                | Refusal::UnknownMeter,
+            ) => "BAD_COST",
+            Self::Refused(Refusal::ReservationEnded) => "RESERVATION_ENDED",
+            Self::Undecided(SubmitError::UnsupportedByMember) => "UNSUPPORTED_OP",
+            Self::Refused(Refusal::HorizonPassed | Refusal::WindowPassed) => "INTERNAL",
+            Self::Undecided(SubmitError::NoQuorum) | Self::DeniedByOutageOverride => "NO_QUORUM",
+            Self::Undecided(SubmitError::UnknownOutcome) => "UNKNOWN_OUTCOME",
+            Self::Undecided(
+                SubmitError::StalePolicy | SubmitError::Overloaded | SubmitError::SlowLog,
+            ) => "OVERLOADED",
+            Self::Undecided(SubmitError::DeadlineExceeded) => "DEADLINE_EXCEEDED",
+            Self::Undecided(SubmitError::Stopping) | Self::StoppedWhileParked => "SHUTTING_DOWN",
+            Self::OtherApi => "FORBIDDEN",
+            Self::StaleHandle(_) => "STALE_HANDLE",
+            Self::BadId(SessionError::Unknown) => "UNKNOWN_SESSION",
+            Self::BadId(SessionError::Stale { .. } | SessionError::Forgotten) => "STALE_SEQUENCE",
+            Self::BadId(SessionError::Reused) => "ID_REUSED",
+            Self::BadId(SessionError::NoCapacity) => "TABLE_FULL",
+            Self::TooManyChanges(_) => "OVERLOADED",
+            Self::NotSaved(_) => "DISK_FULL",
+        }
+    }
+
+    /// Describes the problem of a request for people. `handle` is the one that the request used. If
+    /// an attribute is missing, `how_to_send` says how the frontend's clients send it.
+    pub fn describe(&self, handle: &Handle, how_to_send: impl FnOnce(&str) -> String) -> String {
+        let Self::Resolve(error) = self else { return self.to_string() };
+        let text = error.describe(handle).to_string();
+
+        // If the policy says where an attribute comes from, the text has that already.
+        let has_origin =
+            |name: &&str| handle.slot(name).and_then(|at| handle.slots().origin(at)).is_some();
+        let Some(missing) = error.missing_attribute(handle).filter(|name| !has_origin(name)) else {
+            return text;
+        };
+
+        // The account comes from an identity. A client that could send it would choose its own.
+        if missing == "account"
+            && let Some(identity) = handle.identities().next()
+        {
+            let unsent = if has_origin(&identity) {
+                String::new()
+            } else {
+                format!("; if the request has no `{identity}`, {}", how_to_send(identity))
+            };
+            return format!(
+                "{text}: record it with `tollkeeper identity put`, or answer unknown keys with \
+                 a rule (docs/guides/api-keys.md#unknown-keys){unsent}"
+            );
+        }
+        format!("{text}: {}", how_to_send(missing))
+    }
+
+    /// Corrects the text of a problem for a check that this node has allowed and counted by itself.
+    pub fn to_fallback_message(text: &str) -> String {
+        text.replace("nothing was charged", "this node decided alone")
+    }
+
+    /// Whether the request itself is wrong, as with a cost that is too large. The client must send
+    /// another request, and gets an error instead of a denial.
+    pub fn is_caller_error(&self) -> bool {
+        matches!(
+            self,
+            Self::Resolve(
+                ResolveError::CostTooLarge { .. }
+                    | ResolveError::TooManyLimits { .. }
+                    | ResolveError::UnknownPayer { .. }
+            ) | Self::Refused(
+                Refusal::BadLease { .. }
+                    | Refusal::NoGrant
+                    | Refusal::ReservationEnded
+                    | Refusal::UnknownMeter
+            ) | Self::BadId(SessionError::Reused)
+                | Self::LimitOff
+                | Self::OtherApi
+        )
+    }
+}

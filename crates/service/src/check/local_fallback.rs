@@ -1,0 +1,456 @@
+//! What becomes of a request that gets no exact decision: `when_unavailable` passes it, fails it,
+//! or has this node decide. [`engine::local`](tollkeeper_engine::local) has the arithmetic and the
+//! bound, and `corrections.rs` makes the log agree afterwards. Until then, the units that the node
+//! has admitted are in *private counters*, which no other node knows.
+//!
+//! A decision is *exact* if the table has made it, in a cluster by the rules of the log. A local
+//! answer leaves an [`LocalAdmission`], which is later settled with a [`Resolution`].
+
+use std::sync::atomic::Ordering;
+
+use tollkeeper_engine::batch::{Outcome, SubmitError};
+use tollkeeper_engine::billing::payment::has_payment;
+use tollkeeper_engine::chain::are_linked;
+use tollkeeper_engine::charge::{Amend, Charge, CostSharing};
+use tollkeeper_engine::decision::{Decision, Reading, Verdict};
+use tollkeeper_engine::kinds::Fill;
+use tollkeeper_engine::local::{
+    CountMode, LocalAdmission, LocalCharge, LocalFallback, LocalStats, LocalTime, Resolution,
+    UnchargedReason,
+};
+use tollkeeper_engine::session::{RequestId, SessionError};
+use tollkeeper_engine::table::DecisionClock;
+use tollkeeper_engine::time::{Nanos, Now};
+use tollkeeper_policy::{Handle, WhenUnavailable};
+
+use crate::{Core, LoadedPolicy, OutageOverrides};
+
+use super::billing::member_sync::LeaveState;
+use super::error::CheckError;
+use super::local_state::LocalState;
+use super::request::{Attempt, ItemStage, ItemView, Operation, Requests, ServiceView};
+use super::unreconciled::{UnreconciledRequest, is_charged_by_checks};
+
+/// What answers a request that got no exact decision.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Fallback {
+    /// It passes uncounted.
+    FailOpen,
+    /// This node decides it.
+    Local,
+    /// It is denied, or gets this error.
+    Fail(CheckError),
+}
+
+/// What this node knows about the counters of some charges.
+struct CounterView {
+    /// One for each charge.
+    parts: Vec<LocalCharge>,
+    /// The time for private counters.
+    time: LocalTime,
+    /// When the table was read.
+    read_at: Now,
+}
+
+/// What private counters have decided about charges for which the table has no capacity.
+pub(super) struct FallbackDecision {
+    pub(super) decision: Decision,
+    pub(super) readings: Vec<Reading>,
+    pub(super) admission: LocalAdmission,
+}
+
+/// Answers the requests that get no exact decision.
+#[derive(Clone, Copy)]
+pub struct FallbackDecider<'a> {
+    pub(super) core: &'a Core,
+    pub(super) local: &'a LocalState,
+    pub(super) leave_state: &'a LeaveState,
+    pub(super) outage_overrides: &'a OutageOverrides,
+}
+
+impl FallbackDecider<'_> {
+    /// Sets how long checks on the HTTP and Redis ports wait for the log. Only the first call
+    /// counts.
+    pub fn set_decision_timeout(self, longest: Nanos) {
+        let _ = self.local.decision_timeout.set(longest);
+    }
+
+    /// Gives local answers this much memory, before the ports open.
+    pub fn set_counter_bytes_max(self, bytes_max: u64) {
+        *self.local.lock() = LocalFallback::new(bytes_max);
+        self.local.latest_nanos.store(0, Ordering::Relaxed);
+    }
+
+    /// What this node has answered by itself.
+    pub fn stats(self) -> LocalStats {
+        self.local.lock().stats()
+    }
+
+    /// Forgets the private units of counters that were set or cleared.
+    pub fn reset_counters(self, charges: &[Charge]) {
+        for &charge in charges {
+            if self.local.reset_sender.try_send(charge).is_err() {
+                self.local.lock().reset(&[charge]);
+            }
+        }
+    }
+
+    /// Frees private counters in which nothing counts any more. Call it about once a second.
+    pub fn sweep_counters(self) {
+        self.local.lock().sweep(self.local.fallback_time(self.core, self.core.now()));
+    }
+
+    /// Answers an item that gets no exact decision. After [`Fallback::Local`] it has an outcome.
+    /// The first call for an item also returns what its caller is told, which the log must come to
+    /// agree with.
+    #[cold]
+    pub(super) fn handle_unavailable(
+        self,
+        requests: &mut Requests,
+        index: usize,
+        view: ServiceView<'_>,
+        error: CheckError,
+        now: Now,
+    ) -> (Fallback, Option<UnreconciledRequest>) {
+        let mut fallback = self.choose_fallback(requests.item(index), view.loaded, error);
+        let mut local = None;
+        if let Fallback::Local = fallback {
+            local = self.decide_locally(requests, index, view, error, now);
+            if !matches!(requests.items[index].stage, ItemStage::Applied(_)) {
+                fallback = self.choose_fallback(requests.item(index), view.loaded, error);
+            }
+        }
+
+        let is_caller_error = matches!(fallback, Fallback::Fail(error) if error.is_caller_error());
+        let is_reconciled = core::mem::replace(&mut requests.items[index].is_reconciled, true);
+        if !is_reconciled
+            && matches!(error, CheckError::Undecided(SubmitError::UnknownOutcome | SubmitError::SlowLog))
+            // A client without a session can still get exact answers.
+            && !matches!(requests.items[index].operation, Operation::OpenSession { .. })
+            && let Some(within) = requests.submission.log_wait_max
+            && let Some(log) = self.core.log()
+        {
+            log.record_deadline_miss(within);
+        }
+        if is_caller_error
+            || !requests.item(index).is_charged()
+            || (is_reconciled && local.is_none())
+        {
+            return (fallback, None);
+        }
+
+        let is_denied = requests.item(index).is_check() && requests.item(index).has_fallback();
+        let (verdict, admission) = local.unzip();
+        let sent_verdict = match fallback {
+            Fallback::Local => verdict,
+            Fallback::FailOpen => Some(Verdict::Allow),
+            Fallback::Fail(_) => is_denied.then_some(Verdict::Deny),
+        };
+        let mut request = UnreconciledRequest::new(
+            self.core,
+            requests.item(index),
+            view.loaded,
+            sent_verdict,
+            admission,
+            now,
+        );
+        // A node that leaves sends its callers to the others. If it watched for their earlier
+        // tries, it would never be free of arrears.
+        if matches!(fallback, Fallback::Fail(CheckError::Undecided(SubmitError::Stopping)))
+            && self.leave_state.refuses_billable()
+        {
+            request.is_last_attempt = false;
+        }
+        (fallback, Some(request))
+    }
+
+    /// What answers an item that has this problem.
+    fn choose_fallback(
+        self,
+        item: ItemView<'_>,
+        loaded: &LoadedPolicy,
+        error: CheckError,
+    ) -> Fallback {
+        let stored = item.stored();
+        let is_report = matches!(stored.operation, Operation::Amend { amend: Amend::AddCost, .. });
+        let Some(handle) = item.handle(loaded).filter(|_| item.has_fallback()) else {
+            return Fallback::Fail(error);
+        };
+        if let Some(RequestId::Key(id)) = item.id()
+            && self.core.state.is_reused(id)
+        {
+            return Fallback::Fail(CheckError::BadId(SessionError::Reused));
+        }
+
+        // A node that leaves could never bill what it admits.
+        if (self.leave_state.refuses_billable() || self.core.peers().is_removed())
+            && item.affects_totals(self.core.state.totals())
+        {
+            return Fallback::Fail(error);
+        }
+
+        match error {
+            CheckError::Undecided(SubmitError::NoQuorum | SubmitError::SlowLog)
+                if !is_report && let Some(answer) = self.outage_overrides.get(handle.api()) =>
+            {
+                if answer == WhenUnavailable::Deny {
+                    return Fallback::Fail(CheckError::DeniedByOutageOverride);
+                }
+                return Fallback::FailOpen;
+            }
+            // The client no longer waits, or must send another request.
+            CheckError::Undecided(SubmitError::DeadlineExceeded)
+            | CheckError::Resolve(_)
+            | CheckError::BadId(_)
+            | CheckError::StaleHandle(_) => return Fallback::Fail(error),
+            CheckError::Undecided(_) if stored.attempt == Attempt::NotLast => {
+                return Fallback::Fail(error);
+            }
+            _ if error.is_caller_error() => return Fallback::Fail(error),
+            _ => {}
+        }
+
+        let charges = item.operands().charges;
+        let mut settings = charges.iter().map(|charge| item.when_unavailable(loaded, charge));
+        let may_decide = stored.fallback_cause.is_none();
+        if is_report {
+            // Only the log can divide a payment. The caller gets an error, and can send it again.
+            let counts = may_decide
+                && !has_payment(charges)
+                && settings.any(|setting| setting == WhenUnavailable::Local);
+            return if counts { Fallback::Local } else { Fallback::Fail(error) };
+        }
+
+        // The strictest setting among the item's limits wins.
+        match settings.max() {
+            Some(WhenUnavailable::Deny) => Fallback::Fail(error),
+            _ if charges.iter().any(|charge| is_unpayable(item, handle, charge, loaded)) => {
+                Fallback::Fail(error)
+            }
+            Some(WhenUnavailable::Local) if may_decide => Fallback::Local,
+            _ => Fallback::FailOpen,
+        }
+    }
+
+    /// Decides an item by this node's table and its private counters, and gives it that outcome.
+    /// The caller must settle the admission. `None`: the table cannot be read for it.
+    ///
+    /// An allowed reservation gets no outcome, because it has no receipt. Nor does a report that
+    /// its client will send again.
+    #[cold]
+    fn decide_locally(
+        self,
+        requests: &mut Requests,
+        index: usize,
+        view: ServiceView<'_>,
+        error: CheckError,
+        now: Now,
+    ) -> Option<(Verdict, LocalAdmission)> {
+        requests.items[index].fallback_cause = Some(error);
+        let item = &requests.items[index];
+        let id = requests.item(index).id();
+        let is_report = matches!(item.operation, Operation::Amend { .. });
+        let is_reservation = item.step.is_some();
+        let is_final = requests.item(index).is_last_attempt();
+
+        // The lock comes before the table is read. Units leave a private counter only once the
+        // table has them.
+        let mut local = self.local.lock();
+        let is_repeated = id.is_some_and(|id| {
+            local.has_admitted(id) || self.core.state.completed_request(id).is_some()
+        });
+        let count_mode = if is_repeated || is_reservation || !requests.item(index).is_charged() {
+            CountMode::Peek
+        } else if is_report {
+            CountMode::Report
+        } else {
+            CountMode::Check
+        };
+        let charges = requests.item(index).operands().charges;
+        let CounterView { parts: mut local_charges, time, read_at: now } =
+            self.read_counters(charges, view, now)?;
+        for local_charge in &mut local_charges {
+            let setting = requests.item(index).when_unavailable(view.loaded, &local_charge.charge);
+            local_charge.fails_open = setting != WhenUnavailable::Local;
+        }
+        let mut readings = Vec::new();
+        let (mut decision, mut admission) =
+            local.decide(&local_charges, count_mode, time, &mut readings);
+
+        let repeats_chosen_id =
+            is_repeated && !is_reservation && matches!(id, Some(RequestId::Key(_)));
+        if is_repeated {
+            decision = Decision::replayed(now, &mut readings);
+            if repeats_chosen_id {
+                // Another node may have denied the first try, and be about to refund it.
+                let paying = paying_charges(charges, &readings, is_report);
+                admission = LocalAdmission::uncounted(paying, charges, time.now);
+            }
+        } else if let Some(id) =
+            id.filter(|_| decision.verdict == Verdict::Allow && !is_reservation)
+        {
+            local.record_admitted(id);
+        }
+        let verdict = decision.verdict;
+        if !is_report {
+            local.record_decision(verdict);
+        }
+
+        let outcome = if repeats_chosen_id {
+            Some(Outcome::Replayed(decision))
+        } else if is_report {
+            is_final.then_some(Outcome::Amended(local_charges.len()))
+        } else if is_reservation && verdict == Verdict::Allow {
+            None
+        } else {
+            Some(Outcome::Decided(Decision { now, ..decision }))
+        };
+        if let Some(outcome) = outcome {
+            requests.outcomes.push(outcome, &readings);
+            requests.items[index].stage = ItemStage::Applied(requests.outcomes.list.len() - 1);
+        }
+        Some((verdict, admission))
+    }
+
+    /// Reads this node's table, with what it has admitted from memory and not flushed. Returns
+    /// `None` if the table cannot be read for these charges.
+    fn read_counters(
+        self,
+        charges: &[Charge],
+        view: ServiceView<'_>,
+        now: Now,
+    ) -> Option<CounterView> {
+        // The order of these reads matters. The clock jumps before the node counts as caught up, so
+        // the clock is read later. The table gets units before they count as flushed, so the table
+        // is read later too.
+        let is_stale = self.core.log().is_some_and(|log| !log.has_caught_up());
+        let unflushed = |charge| self.core.log().map_or(0, |log| log.unflushed(charge));
+        let unflushed: Vec<u64> = charges.iter().map(unflushed).collect();
+        let now = if self.core.can_time_jump() { self.core.now() } else { now };
+
+        // No entry moves the table's horizon while the node is alone.
+        view.pinned.table().advance_to(now);
+        let mut readings = Vec::new();
+        let wholes: Vec<Charge> = charges.iter().map(as_unsplit).collect();
+        self.core
+            .state
+            .peek(&wholes, view.pinned, &mut DecisionClock::at(now), &mut readings)
+            .ok()?;
+
+        let local_charges =
+            charges.iter().zip(readings).zip(unflushed).map(|((charge, known), units)| {
+                let mut fill = charge.quota.with_units(known.fill, units, now);
+                // Only the reading of a balance has its units.
+                let charge = Charge { quota: known.quota, ..*charge };
+                let has_holds =
+                    charge.on.split_chain().is_some() && self.core.state.are_holds_enabled();
+                let held = has_holds.then(|| self.core.state.held(&charge, view.pinned, now));
+                if let Fill::Level { used } = &mut fill {
+                    // A balance was read with its holds.
+                    *used = used.saturating_sub(held.unwrap_or(0));
+                }
+                LocalCharge {
+                    charge,
+                    replicated: Reading { fill, ..known },
+                    fails_open: false,
+                    held,
+                }
+            });
+        Some(CounterView {
+            parts: local_charges.collect(),
+            time: LocalTime { now: self.local.fallback_time(self.core, now), is_stale },
+            read_at: now,
+        })
+    }
+
+    /// Decides the charges of an item for which the table has no capacity, while its other limits
+    /// go on. Returns `None`, and counts nothing, if the charges deny the item or cannot be read.
+    pub(super) fn admit_without_capacity(
+        self,
+        charges: &[Charge],
+        count_mode: CountMode,
+        view: ServiceView<'_>,
+        now: Now,
+    ) -> Option<FallbackDecision> {
+        let mut local = self.local.lock();
+        let mut readings = Vec::new();
+        let CounterView { parts: local_charges, time, .. } =
+            self.read_counters(charges, view, now)?;
+        let (peeked, _) = local.decide(&local_charges, CountMode::Peek, time, &mut readings);
+        if peeked.verdict != Verdict::Allow && count_mode != CountMode::Report {
+            return None;
+        }
+
+        let (decision, admission) = local.decide(&local_charges, count_mode, time, &mut readings);
+        Some(FallbackDecision { decision, readings, admission })
+    }
+
+    /// Completes an item that went on without some limits, because those were full.
+    #[cold]
+    pub(super) fn finish_without_capacity(self, requests: &mut Requests, index: usize, now: Now) {
+        let passes = match requests.items[index].stage {
+            ItemStage::Counted(outcome) => requests.merge_fallback_readings(index, outcome),
+            stage => matches!(stage, ItemStage::FailedOpen(_)),
+        };
+
+        let mut local = self.local.lock();
+        let now = self.local.fallback_time(self.core, now);
+        let is_check = !matches!(requests.items[index].operation, Operation::Amend { .. });
+        let is_counted = requests.items[index].fallback_cause.is_some();
+        for (number, admission) in requests.drain_fallback_admissions(index).enumerate() {
+            let resolution = if passes {
+                Resolution::Uncharged(UnchargedReason::NoCapacity)
+            } else {
+                Resolution::Withdrawn
+            };
+            local.reconcile(admission, resolution, now);
+            if passes && is_check && !is_counted && number == 0 {
+                local.record_decision(Verdict::Allow);
+            }
+        }
+    }
+}
+
+/// Whether a charge is a payment that this node cannot count, and so would serve for nothing. That
+/// is so for a reservation, a chain that counts reports, and an item that it has already tried.
+fn is_unpayable(
+    item: ItemView<'_>,
+    handle: &Handle,
+    charge: &Charge,
+    loaded: &LoadedPolicy,
+) -> bool {
+    let is_reservation = item.stored().step.is_some();
+    let is_reported =
+        handle.limit(charge.limit).is_some_and(|limit| limit.charging.counts_reports());
+    let was_attempted = item.stored().fallback_cause.is_some();
+    charge.is_payment()
+        && (is_reservation || is_reported || was_attempted)
+        && item.when_unavailable(loaded, charge) == WhenUnavailable::Local
+}
+
+/// The charges whose counters an allowed check or a report takes units from, each with the units
+/// that it pays. Balances are left out.
+fn paying_charges(charges: &[Charge], readings: &[Reading], is_report: bool) -> Vec<Charge> {
+    let payers = || charges.iter().zip(readings).filter(|(_, reading)| reading.is_payer());
+    let mut paying = Vec::new();
+    for (charge, reading) in payers() {
+        if charge.cost > 0 && !charge.is_prepaid() && (is_report || is_charged_by_checks(charge)) {
+            let is_divided = payers().filter(|(other, _)| are_linked(other, charge)).count() > 1;
+            let cost = if is_divided { charge.paid_units(reading) } else { charge.cost };
+            paying.push(Charge { cost, ..*charge });
+        }
+    }
+    paying
+}
+
+/// The link of a chain, as a node that decides alone reads it: each link is asked for the whole
+/// cost, and for past use only for a unit.
+fn as_unsplit(charge: &Charge) -> Charge {
+    let cost = match charge.on.split_chain() {
+        Some(_) if charge.on.is_retroactive() => 1,
+        // With any unit left it would pay a part, so no later link may pay in its place.
+        Some(_) if charge.is_prepaid() => charge.cost.min(1),
+        _ => charge.cost,
+    };
+    Charge { cost, ..charge.with_sharing(CostSharing::Whole) }
+}

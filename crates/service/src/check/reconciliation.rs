@@ -1,0 +1,221 @@
+//! Reconciles the log with each answer that this node gave without it: at once, or when the
+//! request's outcome comes. `answered.rs` has the rules.
+
+use std::sync::Arc;
+
+use tollkeeper_engine::batch::{CommandBatch, CommandDetails, Outcomes, SubmitError};
+use tollkeeper_engine::billing::payment::refund_by_link;
+use tollkeeper_engine::billing::totals::{
+    Gap, GapCause, GapScope, Span, TotalsEvent, to_epoch_secs,
+};
+use tollkeeper_engine::decision::Refusal;
+use tollkeeper_engine::local::{Correction, Resolution, UnchargedReason};
+use tollkeeper_engine::numbering::LimitIdEpoch;
+use tollkeeper_engine::session::RequestId;
+use tollkeeper_engine::time::Now;
+
+use crate::{BatchReply, Service, lock};
+
+use super::deferred_writes::DeferredWrites;
+use super::error::CheckError;
+use super::request::ItemView;
+use super::unreconciled::{LogOutcome, UnreconciledRequest};
+
+/// Requests that were answered while they are on their way through the log. If this is dropped,
+/// their outcomes count as unknown.
+pub(super) struct InFlightFallbacks {
+    service: Arc<Service>,
+    /// Each request with the index of its command in the group.
+    requests: Vec<(usize, UnreconciledRequest)>,
+}
+
+impl InFlightFallbacks {
+    /// `asked` is the second of calendar time in which the requests were sent to the log.
+    pub(super) fn new(
+        service: Arc<Service>,
+        mut requests: Vec<(usize, UnreconciledRequest)>,
+        submitted_at: u32,
+    ) -> Self {
+        let mut local = service.deferred_writes().lock();
+        for (_, request) in &mut requests {
+            request.span.from = request.span.from.min(submitted_at);
+            request.renumber(local.numbering());
+            local.begin_in_flight(&request.billable, request.span);
+        }
+        drop(local);
+        service.check.local.notify_deferred_writes();
+        Self { service, requests }
+    }
+
+    /// Waits for the outcomes of the requests, and acts on them.
+    pub(super) fn track(self, reply: BatchReply) -> impl Future<Output = ()> {
+        TrackingTask(Some((self, reply))).run()
+    }
+
+    async fn await_outcomes(&mut self, reply: &mut BatchReply) {
+        let result = reply.await.unwrap_or(Err(SubmitError::UnknownOutcome));
+        self.reconcile(result.as_ref().map(|applied| &applied.outcomes).map_err(|cause| *cause));
+    }
+
+    fn reconcile(&mut self, outcomes: Result<&Outcomes, SubmitError>) {
+        let Self { service, requests } = self;
+        let mut local = service.deferred_writes().lock();
+        let now = service.check.local.fallback_time(service, service.now());
+        for (number, request) in requests.drain(..) {
+            request.reconcile(LogOutcome::from_outcomes(outcomes, number), &mut local, now);
+            local.end_in_flight();
+        }
+        service.check.local.notify_deferred_writes();
+    }
+}
+
+impl Drop for InFlightFallbacks {
+    fn drop(&mut self) {
+        if !self.requests.is_empty() {
+            self.reconcile(Err(SubmitError::UnknownOutcome));
+        }
+    }
+}
+
+/// A wait for outcomes on a frontend's thread. That thread ends with its last connection when the
+/// node stops, so the wait then moves to one that lasts.
+struct TrackingTask(Option<(InFlightFallbacks, BatchReply)>);
+
+impl TrackingTask {
+    async fn run(mut self) {
+        if let Some((in_flight, reply)) = &mut self.0 {
+            in_flight.await_outcomes(reply).await;
+        }
+        self.0 = None;
+    }
+}
+
+impl Drop for TrackingTask {
+    fn drop(&mut self) {
+        if let Some((mut in_flight, mut reply)) = self.0.take()
+            && let Some(runtime) = in_flight.service.check.local.background_runtime.get().cloned()
+        {
+            let service = Arc::clone(&in_flight.service);
+            let wait = async move { in_flight.await_outcomes(&mut reply).await };
+            lock(&service.check.local.background_tasks).spawn_on(wait, &runtime);
+        }
+    }
+}
+
+impl DeferredWrites<'_> {
+    /// Names the runtime that waits for outcomes after the frontends have ended. Only the first
+    /// call counts.
+    pub fn set_background_runtime(self, runtime: tokio::runtime::Handle) {
+        let _ = self.local.background_runtime.set(runtime);
+    }
+
+    /// Ends the waits on that runtime. Their outcomes count as unknown.
+    pub async fn abort_tracking(self) {
+        let mut waits = core::mem::take(&mut *lock(&self.local.background_tasks));
+        waits.shutdown().await;
+    }
+
+    /// Acts on the answer to an item that is not on its way through the log.
+    pub(super) fn reconcile_unsubmitted(
+        self,
+        mut request: UnreconciledRequest,
+        error: CheckError,
+        now: Now,
+    ) {
+        let mut local = self.lock();
+        let now = self.local.fallback_time(self.core, now);
+        if let CheckError::Refused(Refusal::TableFull { limit: full, .. }) = error {
+            request.lacks_memory = true;
+            // Whoever has refused the counter has noted its gap.
+            request.billable.retain(|charge| full.is_some_and(|full| full != charge.limit));
+            if let Some(admission) = request.admission.take() {
+                local.reconcile(admission, Resolution::Uncharged(UnchargedReason::NoCapacity), now)
+            }
+        }
+
+        if !self.core.is_in_cluster() {
+            drop(local);
+            return self.reconcile_standalone(request);
+        }
+
+        let is_unknown = matches!(error, CheckError::Undecided(SubmitError::UnknownOutcome));
+        let log_outcome = if is_unknown { LogOutcome::Unknown } else { LogOutcome::NotApplied };
+        request.reconcile(log_outcome, &mut local, now);
+        self.local.notify_deferred_writes();
+    }
+
+    /// A single node charges nothing afterwards, so all that it has served leaves a gap.
+    fn reconcile_standalone(self, mut request: UnreconciledRequest) {
+        request.admission = None;
+        for charge in &request.billable {
+            if let Some(cause) = request.gap_cause(charge, LogOutcome::NotApplied) {
+                let gap = Gap { cause, span: request.span };
+                self.enqueue_event(TotalsEvent::Gap(
+                    GapScope::for_charge(charge, request.span.to),
+                    gap,
+                ));
+            }
+        }
+        self.core.state.totals().apply_events(
+            &request.name_events,
+            self.core.now(),
+            &mut self.core.growth_budget(),
+        );
+    }
+
+    /// Takes a check out of the totals. It was allowed at the time `charged`, and is denied after
+    /// all.
+    pub(super) fn unbill(self, item: ItemView<'_>, limit_id_epoch: LimitIdEpoch, charged: Now) {
+        let loaded = self.core.loaded();
+        let totals = self.core.state.totals();
+        let span = Span::at(to_epoch_secs(charged.calendar()));
+        let is_exact = item.fallback_cause().is_none();
+
+        let mut refunds = Vec::new();
+        for (charge, reading) in item.operands().charges.iter().zip(item.readings()) {
+            if totals
+                .series_of(loaded.policy.numbering().current_id(charge.limit, limit_id_epoch))
+                .is_none()
+                || (!reading.is_payer() && charge.on.split_chain().is_none())
+                || charge.on.is_charged_after_serving()
+            {
+                continue;
+            }
+            if is_exact {
+                refunds.push(*charge);
+            } else {
+                let gap = Gap { cause: GapCause::InDoubt, span };
+                self.enqueue_event(TotalsEvent::Gap(GapScope::for_charge(charge, span.to), gap));
+            }
+        }
+
+        if !item.is_replay() {
+            refund_by_link(&mut refunds, item.operands().charges, item.readings());
+        }
+
+        let corrections = match item.id() {
+            Some(RequestId::Key(id)) if is_exact => {
+                vec![Correction::Revoke { charges: refunds, id, span, is_replay: item.is_replay() }]
+            }
+            _ => Correction::refunds(&refunds, charged.time, span).collect(),
+        };
+        if self.core.is_in_cluster() {
+            for correction in corrections {
+                self.lock().enqueue_correction(correction);
+            }
+            return self.local.notify_deferred_writes();
+        }
+
+        let mut batch = CommandBatch::default();
+        for correction in &corrections {
+            correction.push_to(&mut batch, totals);
+        }
+        self.core.state.apply_batch(
+            &batch,
+            self.core.now(),
+            |_| None,
+            None,
+            &mut CommandDetails::default(),
+        );
+    }
+}

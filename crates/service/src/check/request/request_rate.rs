@@ -1,0 +1,54 @@
+//! A rate that a request states in place of the policy's. The policy still says which limits apply,
+//! by which keys they count, and when they are charged.
+//!
+//! For example, the policy has `fixed = "100/min"`. A request that states 20 units in 60 seconds
+//! uses the same counter, with a quota of 20. One that states 20 units in 10 seconds uses another
+//! counter.
+
+use tollkeeper_engine::charge::{CHARGES_MAX, Charge};
+use tollkeeper_engine::key::Key;
+use tollkeeper_engine::kinds::CounterStorage;
+use tollkeeper_engine::quota::{Kind, Quota};
+use tollkeeper_engine::time::Nanos;
+
+/// A number of units per fixed window.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RequestRate {
+    /// The units. 0 blocks the request.
+    pub units: u32,
+    /// The length of the window.
+    pub window_secs: u32,
+}
+
+impl RequestRate {
+    /// Replaces the quotas of fixed windows. Other kinds and blocked keys stay as they are.
+    #[cold]
+    pub(super) fn apply(self, charges: &mut [Charge]) {
+        let window = Nanos::from_secs(self.window_secs.into());
+        for charge in charges {
+            let Quota::Fixed(fixed) = charge.quota else { continue };
+            let quota = Quota::fixed(self.units.into(), window, fixed.align());
+            charge.quota = quota.unwrap_or(Quota::Blocked(Kind::Fixed));
+            // A counter stays valid if its units change, but not if its window does.
+            if window != fixed.window() {
+                charge.key = Key::from_words(charge.key.to_words().map(|word| word ^ window.get()));
+            }
+        }
+    }
+}
+
+/// Gives all charges on one counter the smallest of their quotas. The parts of a check may differ
+/// in their rates or tiers, and the engine would refuse two quotas for one counter.
+pub(super) fn unify_quotas(charges: &mut [Charge]) {
+    if charges.len() > CHARGES_MAX {
+        return;
+    }
+
+    let has_counter = |charge: &Charge| charge.quota.storage() != CounterStorage::None;
+    for index in 0..charges.len() {
+        let charge = charges[index];
+        let same = charges.iter().filter(|other| other.key == charge.key && has_counter(other));
+        let smallest = same.map(|other| other.quota).min_by_key(Quota::limit);
+        charges[index].quota = smallest.filter(|_| has_counter(&charge)).unwrap_or(charge.quota);
+    }
+}

@@ -1,0 +1,282 @@
+//! The requests of one read, for the async frontends: HTTP, Envoy and Redis.
+//!
+//! They add requests to a [`RequestBatch`], await [`RequestBatch::decide`], and read the outcomes. The binary
+//! frontend polls its connections itself, so it does without a batch, and uses [`Requests`],
+//! [`Decider`] and [`RequestPipeline`] directly.
+
+use std::future::poll_fn;
+use std::net::IpAddr;
+use std::ops::{Deref, DerefMut};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use tollkeeper_engine::table::DecisionClock;
+use tollkeeper_engine::time::{Nanos, Now, Timestamp};
+use tollkeeper_platform::clock::LocalClock;
+use tollkeeper_platform::metrics::cells::Protocol;
+use tollkeeper_policy::{Handle, Principals, RenderedReply};
+
+use crate::{
+    CheckError, DISCONNECTED_EARLY, LoadedPolicy, RawIdempotencyKey, Service, TokenValidity,
+    UnservedCause,
+};
+
+use super::decide::Decider;
+use super::pipeline::RequestPipeline;
+use super::request::{PartOutcome, Requests, ServiceView};
+
+/// The most buffers that a thread keeps for later batches. In a cluster, each of its connections
+/// may have a batch that waits.
+const SPARE_MAX: usize = 64;
+
+/// A decider and a clock that all connections of one thread share. A connection locks them while it
+/// decides, never while it waits.
+pub struct SharedDecider(Mutex<Inner>);
+
+struct Inner {
+    decider: Decider,
+    clock: LocalClock,
+    #[expect(clippy::vec_box, reason = "batches take them, and move several times")]
+    spare: Vec<Box<Requests>>,
+}
+
+impl SharedDecider {
+    /// A decider for one thread of the frontend that speaks `protocol`.
+    pub fn new(protocol: Protocol, service: &Arc<Service>) -> Arc<Self> {
+        let decider = Decider::new(protocol, Arc::clone(service));
+        let clock = service.clock.local();
+        Arc::new(Self(Mutex::new(Inner { decider, clock, spare: Vec::new() })))
+    }
+
+    #[inline]
+    fn lock(&self) -> MutexGuard<'_, Inner> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Calls `ask` with the decider, for callers that need the service or the thread's counts.
+    pub fn with<R>(&self, f: impl FnOnce(&mut Decider) -> R) -> R {
+        f(&mut self.lock().decider)
+    }
+
+    /// The principals that are in force.
+    pub fn principals(&self) -> Arc<Principals> {
+        Arc::clone(&self.lock().decider.service.policy.load().principals)
+    }
+
+    /// How long a client must wait for the answer to its token, see [`Decider::auth_delay`].
+    pub fn auth_delay(&self, client: IpAddr, token: TokenValidity) -> Duration {
+        self.lock().decider.auth_delay(client, token)
+    }
+
+    /// The time by the clock that decides requests.
+    pub fn cluster_time(&self) -> Timestamp {
+        self.lock().clock.now().time
+    }
+
+    /// Cluster time and wall time by that clock.
+    pub fn now(&self) -> Now {
+        self.lock().clock.now()
+    }
+
+    /// When a request arrived that is read now, see
+    /// [`Clock::earliest_arrival`](tollkeeper_platform::clock::Clock::earliest_arrival).
+    pub fn arrival_time(&self) -> Timestamp {
+        let mut inner = self.lock();
+        let now = inner.clock.now().time;
+        inner.decider.service.clock.earliest_arrival(now)
+    }
+
+    /// Counts answered requests, and how many of them were answered with an error.
+    #[inline]
+    pub fn count_requests(&self, requests: u64, errors: u64) {
+        let inner = self.lock();
+        inner.decider.cells.requests.add(requests);
+        inner.decider.cells.errors.add(errors);
+    }
+
+    /// Counts an answered request that cannot change a counter, and so needs no snapshot.
+    pub fn count_probe(&self, is_error: bool) {
+        let inner = self.lock();
+        inner.decider.cells.probes.add(1);
+        inner.decider.cells.errors.add(is_error.into());
+    }
+
+    /// Counts a connection that was closed because it broke the protocol or missed a deadline.
+    pub fn count_dropped(&self) {
+        self.lock().decider.cells.connections_dropped.add(1);
+    }
+}
+
+/// The [`Requests`] of one read, all under the same policy. Their handles must be from
+/// [`RequestBatch::loaded`].
+pub struct RequestBatch {
+    decider: Arc<SharedDecider>,
+    pipeline: RequestPipeline,
+    /// `None` only while the batch is dropped.
+    requests: Option<Box<Requests>>,
+}
+
+impl Deref for RequestBatch {
+    type Target = Requests;
+
+    #[inline]
+    fn deref(&self) -> &Requests {
+        self.requests.as_deref().expect("the batch is not being dropped")
+    }
+}
+
+impl DerefMut for RequestBatch {
+    #[inline]
+    fn deref_mut(&mut self) -> &mut Requests {
+        self.requests.get_or_insert_default()
+    }
+}
+
+impl Drop for RequestBatch {
+    fn drop(&mut self) {
+        let Some(mut requests) = self.requests.take() else { return };
+        let Inner { decider, spare, .. } = &mut *self.decider.lock();
+        // The HTTP library drops a request whose client has left.
+        if self.pipeline.awaits_decision() {
+            let port = decider.service.connections(decider.cells.protocol());
+            port.unserved.record(UnservedCause::CallerGone, None, &DISCONNECTED_EARLY);
+        }
+        if requests.is_reusable() && spare.len() < SPARE_MAX {
+            requests.clear();
+            spare.push(requests);
+        }
+    }
+}
+
+impl RequestBatch {
+    /// An empty batch under the policy in force.
+    pub fn new(decider: &Arc<SharedDecider>) -> Self {
+        let mut inner = decider.lock();
+        let pipeline = RequestPipeline::new(&inner.decider.service, Timestamp::default());
+        let requests = Some(inner.spare.pop().unwrap_or_default());
+        Self { decider: Arc::clone(decider), pipeline, requests }
+    }
+
+    /// The policy that resolves the batch.
+    pub fn loaded(&self) -> &Arc<LoadedPolicy> {
+        &self.pipeline.loaded
+    }
+
+    /// An empty batch on the same thread.
+    pub(super) fn sibling(&self) -> Self {
+        Self::new(&self.decider)
+    }
+
+    /// The service that decides the batch.
+    pub fn service(&self) -> Arc<Service> {
+        Arc::clone(&self.decider.lock().decider.service)
+    }
+
+    /// Gives the last item an id.
+    ///
+    /// # Errors
+    /// See [`Idempotency::set_key`](super::Idempotency::set_key).
+    pub fn set_last_idempotency_key(
+        &mut self,
+        handle: &Handle,
+        chosen: RawIdempotencyKey<'_>,
+    ) -> Result<(), CheckError> {
+        let index = self.len() - 1;
+        self.service().idempotency().set_key(self, index, handle, chosen)
+    }
+
+    /// Decides all items in order, as of the same time.
+    pub async fn decide(&mut self) {
+        let Self { decider: shared, pipeline, requests } = self;
+        let requests = &mut **requests.get_or_insert_default();
+        let waits = {
+            let Inner { decider, clock, .. } = &mut *shared.lock();
+            begin(decider, pipeline, requests, &mut clock.decision_clock())
+        };
+
+        if waits {
+            poll_fn(|context| pipeline.poll_log(requests, context)).await;
+            let Inner { decider, clock, .. } = &mut *shared.lock();
+            finish(decider, pipeline, requests, &mut clock.decision_clock());
+        }
+
+        if let Some(save) = requests.take_pending_save()
+            && let Err(not_saved) = save.await
+        {
+            requests.fail_unsaved_sets(not_saved);
+        }
+    }
+
+    /// Decides all items on a node without a cluster, at the time that the caller gives.
+    #[cfg(any(test, feature = "testing"))]
+    pub fn decide_at<F: FnMut() -> Now>(&mut self, decision_clock: &mut DecisionClock<F>) {
+        let requests = self.requests.get_or_insert_default();
+        begin(&mut self.decider.lock().decider, &mut self.pipeline, requests, decision_clock);
+    }
+
+    /// The outcome of one part of a [`Requests::check_together`].
+    pub fn part(&self, index: usize, part: usize) -> PartOutcome<'_> {
+        self.item(index).part(self.loaded(), part)
+    }
+
+    /// The handle that an item uses, if it uses one.
+    pub fn handle(&self, index: usize) -> Option<&Handle> {
+        self.item(index).handle(self.loaded())
+    }
+
+    /// See [`ItemView::render`](crate::ItemView::render).
+    pub fn render(&self, index: usize, out: &mut RenderedReply) -> Option<()> {
+        self.item(index).render(self.loaded(), out)
+    }
+}
+
+/// Resolves all items, and decides them unless they must wait for the cluster's log. Returns
+/// whether they must.
+fn begin<F: FnMut() -> Now>(
+    decider: &mut Decider,
+    pipeline: &mut RequestPipeline,
+    requests: &mut Requests,
+    decision_clock: &mut DecisionClock<F>,
+) -> bool {
+    pipeline.began_at = decision_clock.now().time;
+    {
+        let table = decider.service.state.table();
+        let view = ServiceView { loaded: &pipeline.loaded, pinned: &table.pin() };
+        for index in 0..requests.len() {
+            // If the request does not fit the policy, the item says so.
+            let _ = decider.resolve(requests, index, view);
+        }
+    }
+
+    if let Some(within) = decider.service.check.local.decision_timeout.get()
+        && matches!(decider.cells.protocol(), Protocol::Http | Protocol::Resp)
+        && (0..requests.len()).any(|index| requests.item(index).has_fallback())
+    {
+        // The answer comes after three quarters of the time until the deadline. So a deadline at
+        // four thirds of `within` brings the answer after `within`.
+        requests.respond_before(pipeline.began_at.after(Nanos::new(within.get() / 3 * 4)));
+    }
+
+    let waits = pipeline.submit(&decider.service, requests, decision_clock);
+    if !waits {
+        finish(decider, pipeline, requests, decision_clock);
+    }
+    waits
+}
+
+fn finish<F: FnMut() -> Now>(
+    decider: &mut Decider,
+    pipeline: &RequestPipeline,
+    requests: &mut Requests,
+    decision_clock: &mut DecisionClock<F>,
+) {
+    pipeline.finish(decider, decision_clock, requests.len(), |decider, view, decision_clock| {
+        for index in 0..requests.len() {
+            decider.decide(requests, index, view, decision_clock);
+        }
+        decider.end_batch();
+    });
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,185 @@
+//! Asks all nodes one question, and combines their answers.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use tollkeeper_engine::charge::LimitId;
+use tollkeeper_policy::{Policy, Subject};
+
+use crate::observe::denial_spans::{DenialSpans, HistoryResponse, StoreQuery};
+use crate::{Core, RedisLimiter};
+
+use super::monitor::Monitor;
+use super::{
+    ApiCoverage, Lookback, NodeDetails, NodeReport, Offender, PeerRequest, PeerResponse, Ranking,
+    ShareReport, ShareUsage, TopList,
+};
+
+/// How long a query waits for the store of denials of a node.
+pub const HISTORY_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// The combined answers of all nodes.
+pub struct ClusterResult<T> {
+    /// What the nodes that answered have found.
+    pub value: T,
+    /// The nodes that have not answered. Their checks are missing.
+    pub unresponsive: Vec<u64>,
+}
+
+/// The questions that operators can put to all nodes at once.
+#[derive(Clone, Copy)]
+pub struct ClusterQuery<'a> {
+    pub(in crate::observe) core: &'a Core,
+    pub(in crate::observe) monitor: Monitor<'a>,
+    pub(in crate::observe) denial_spans: &'a DenialSpans,
+}
+
+impl ClusterQuery<'_> {
+    /// What the store of denials of each node says, by its number. `None`: it has not answered.
+    pub async fn histories(self, query: StoreQuery) -> BTreeMap<u64, Option<HistoryResponse>> {
+        let local_history = self.denial_spans.query(query.clone());
+        let local_history = tokio::time::timeout(HISTORY_TIMEOUT, local_history);
+        let (local_history, others) = tokio::join!(
+            local_history,
+            self.core.peers().query_peers(PeerRequest::History(query.into()))
+        );
+
+        let others =
+            others.unwrap_or_default().into_iter().map(
+                |(node, peer_response)| match peer_response {
+                    Some(PeerResponse::History(peer_response)) => (node, Some(peer_response)),
+                    _ => (node, None),
+                },
+            );
+        others.chain([(self.core.peers().node(), local_history.ok())]).collect()
+    }
+
+    /// The answers of all nodes, by their numbers. A node that runs alone has number 0.
+    async fn query_all(self, request: PeerRequest) -> ClusterResult<BTreeMap<u64, PeerResponse>> {
+        let local_node = self.core.peers().node();
+        let mut cluster_result = ClusterResult {
+            value: BTreeMap::from([(local_node, self.monitor.handle_request(request.clone()))]),
+            unresponsive: Vec::new(),
+        };
+        for (node, peer_response) in
+            self.core.peers().query_peers(request).await.unwrap_or_default()
+        {
+            match peer_response {
+                Some(peer_response) => _ = cluster_result.value.insert(node, peer_response),
+                None => cluster_result.unresponsive.push(node),
+            }
+        }
+        cluster_result
+    }
+
+    /// How each node is doing, by its number.
+    pub async fn reports(self) -> ClusterResult<BTreeMap<u64, NodeReport>> {
+        let ClusterResult { value, unresponsive } = self.query_all(PeerRequest::Report).await;
+        let reports = value.into_iter().filter_map(|(node, peer_response)| match peer_response {
+            PeerResponse::Report(report) => Some((node, report)),
+            _ => None,
+        });
+        ClusterResult { value: reports.collect(), unresponsive }
+    }
+
+    /// The details of each node, by its number. A node of an older release does not answer.
+    pub async fn details(self) -> BTreeMap<u64, NodeDetails> {
+        let peer_responses = self.query_all(PeerRequest::Details).await.value;
+        let details =
+            peer_responses.into_iter().filter_map(|(node, peer_response)| match peer_response {
+                PeerResponse::Details(details) => Some((node, details)),
+                _ => None,
+            });
+        details.collect()
+    }
+
+    /// For each API, what all nodes agree on that have had its checks. A node of an older release
+    /// does not answer.
+    pub async fn coverage(self) -> ClusterResult<Vec<ApiCoverage>> {
+        let ClusterResult { value, unresponsive } =
+            self.query_all(PeerRequest::PolicyCoverage).await;
+        let mut apis: Vec<ApiCoverage> = Vec::new();
+        for peer_response in value.into_values() {
+            let PeerResponse::PolicyCoverage(seen) = peer_response else { continue };
+            for api in seen {
+                match apis.iter_mut().find(|known| known.api == api.api) {
+                    Some(known) => known.intersect(&api),
+                    None => apis.push(api),
+                }
+            }
+        }
+        ClusterResult { value: apis, unresponsive }
+    }
+
+    /// What all nodes together have lately answered from memory. `None` if `policy` lets no node do
+    /// that. A node of an older release does not answer, and is left out.
+    pub async fn share_report(self, policy: &Policy) -> Option<ShareReport> {
+        if !self.core.is_in_cluster() || policy.shares().is_empty() {
+            return None;
+        }
+
+        let (holders, write_offs) = self.monitor.share_holders_and_write_offs();
+        let peer_responses = self.query_all(PeerRequest::MemoryUse).await.value.into_values();
+        let percent =
+            ShareUsage::percent(peer_responses.filter_map(|peer_response| match peer_response {
+                PeerResponse::MemoryUse(counts) => Some(counts),
+                _ => None,
+            }));
+        Some(ShareReport { percent, holders, write_offs })
+    }
+
+    /// The worst offenders of one limit, or of all limits, at all nodes together.
+    pub async fn offenders(
+        self,
+        lookback: Lookback,
+        ranking: Ranking,
+        limit: Option<LimitId>,
+    ) -> ClusterResult<Vec<Offender>> {
+        self.merged_offenders(
+            PeerRequest::Offenders(lookback, ranking, limit.map(|limit| limit.0)),
+            ranking,
+        )
+        .await
+    }
+
+    /// The subject with this hash, once for each limit that lists it at any node.
+    pub async fn find_subject(self, hash: u64) -> ClusterResult<Vec<Subject>> {
+        let ClusterResult { value, unresponsive } =
+            self.merged_offenders(PeerRequest::Subject(hash), Ranking::Nearest).await;
+        ClusterResult {
+            value: value.iter().map(|offender| offender.subject).collect(),
+            unresponsive,
+        }
+    }
+
+    /// How often each limit has denied the subject with this hash, as far as it is listed.
+    pub async fn subject_denials(self, lookback: Lookback, hash: u64) -> Vec<Offender> {
+        self.merged_offenders(PeerRequest::Denials(lookback, hash), Ranking::Denied).await.value
+    }
+
+    /// Asks all nodes for a list of offenders, and merges their lists.
+    async fn merged_offenders(
+        self,
+        request: PeerRequest,
+        ranking: Ranking,
+    ) -> ClusterResult<Vec<Offender>> {
+        let ClusterResult { value, unresponsive } = self.query_all(request).await;
+        let lists = value.into_values().filter_map(|peer_response| match peer_response {
+            PeerResponse::Offenders(list) => Some(list),
+            _ => None,
+        });
+        let mut value = TopList::merge(ranking, &lists.collect::<Vec<_>>()).offenders;
+
+        // A new policy may have removed a limit, or given it other keys.
+        let loaded = self.core.policy.load();
+        let limits: BTreeMap<_, _> =
+            loaded.policy.api_limits().map(|(_, limit)| (limit.id, limit)).collect();
+        value.retain(|Offender { key, subject, .. }| {
+            RedisLimiter::from_limit(subject.limit()).is_some()
+                || limits
+                    .get(&subject.limit())
+                    .is_some_and(|limit| subject.key(limit).short() == *key)
+        });
+        ClusterResult { value, unresponsive }
+    }
+}

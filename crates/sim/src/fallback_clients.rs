@@ -1,0 +1,302 @@
+//! Simulated callers of the product's service, under a real policy whose limits answer locally.
+//! They send requests at their own pace, whether earlier ones were answered or not.
+
+use std::sync::Arc;
+
+use tokio::sync::oneshot;
+use tokio::sync::oneshot::error::TryRecvError;
+use tollkeeper_engine::charge::{Amend, Charge};
+use tollkeeper_engine::decision::Verdict;
+use tollkeeper_engine::session::RequestId;
+use tollkeeper_engine::time::Nanos;
+use tollkeeper_policy::{Handle, Request, RequestPart, Scratch};
+use tollkeeper_service::{Attempt, Intent, ItemOutcome, RequestBatch, Service, SharedDecider};
+
+use super::invariants::local_fallback::{Call, CallResponse, Caller, DecidedBy, Route};
+use super::random::Random;
+use super::world::World;
+
+/// The limits of the callers. `once` has a counter for each request that the log may decide alone.
+pub(super) const POLICY: &str = "
+[api.shop.limit]
+once    = { on = ['/bucket', '/sliding', '/fixed', '/day', '/tiny'], per = ['request'], calendar = '9/day' }
+bucket  = { on = '/bucket', per = ['user'], bucket = '6/s burst 6' }
+sliding = { on = '/sliding', per = ['user'], sliding = '6/s' }
+fixed   = { on = '/fixed', per = ['user'], fixed = '6/s' }
+day     = { on = '/day', per = ['user'], calendar = '30/day' }
+job     = { on = '/day', per = ['user'], concurrent = 1000, lease = '10s' }
+tiny    = { on = '/tiny', per = ['user'], calendar = '3/day' }
+memory  = { on = '/memory', per = ['user'], sliding = '16/s', answer = 'memory' }
+";
+
+/// How often a client of a release sends one request id.
+const LEGACY_ATTEMPTS: u64 = 8;
+
+/// How often a client that retries asks for an exact answer before its last try.
+const EXACT_ATTEMPTS: u64 = 2;
+
+/// How a caller asks.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ClientBehavior {
+    /// Once, without an id, and with a deadline of so many milliseconds.
+    Gateway(u64),
+    /// Once, without an id or a deadline.
+    NoDeadline,
+    /// With an id, again and again until an answer is not marked as failed open.
+    Legacy,
+    /// With an id, first for an exact answer, then for any.
+    Retrying,
+    /// Resets the counter.
+    Operator,
+}
+
+/// A request that has no final answer yet.
+struct PendingRequest {
+    call: Call,
+    behavior: ClientBehavior,
+    attempts: u64,
+    /// The node of the present try, its boot, and the answer.
+    in_flight: Option<(usize, u64, oneshot::Receiver<CallResponse>)>,
+}
+
+pub(super) struct FallbackClients {
+    random: Random,
+    session: Option<u64>,
+    pending_session: Option<oneshot::Receiver<Option<u64>>>,
+    requests: u64,
+    /// The number of the last request id.
+    sequence: u64,
+    /// The node to which most requests go for a while, as a gateway's do.
+    preferred_node: usize,
+    pending: Vec<PendingRequest>,
+}
+
+impl FallbackClients {
+    pub(super) fn new(random: Random) -> Self {
+        let (session, pending_session, pending) = (None, None, Vec::new());
+        Self {
+            random,
+            session,
+            pending_session,
+            requests: 0,
+            sequence: 0,
+            preferred_node: 0,
+            pending,
+        }
+    }
+
+    pub(super) fn is_done(&self) -> bool {
+        self.pending.is_empty()
+    }
+
+    /// Takes answers, and sends tries. Only begins new requests if `asks` is set.
+    pub(super) fn step(&mut self, world: &mut World, may_send: bool) {
+        if world.tick.is_multiple_of(300) && self.random.chance_per_mille(400) {
+            self.preferred_node = world.random_running_node(&mut self.random).unwrap_or_default();
+        }
+        if self.session.is_none() {
+            self.open_session(world);
+        } else if may_send {
+            due_requests(world.tick)
+                .into_iter()
+                .for_each(|(route, user)| self.start_request(route, user));
+        }
+        let mut pending_request = core::mem::take(&mut self.pending);
+        pending_request.retain_mut(|request| self.advance(world, request));
+        self.pending = pending_request;
+    }
+
+    /// A node that has power, does not stand still, and would have opened its ports.
+    fn pick_node(&mut self, world: &World, is_sticky: bool) -> Option<usize> {
+        let node = world.random_running_node(&mut self.random)?;
+        let node = if is_sticky && world.is_running(self.preferred_node) {
+            self.preferred_node
+        } else {
+            node
+        };
+        world.running_node(node).now().map(|_| node)
+    }
+
+    fn open_session(&mut self, world: &World) {
+        match self.pending_session.as_mut().map(oneshot::Receiver::try_recv) {
+            Some(Err(TryRecvError::Empty)) => {}
+            Some(opened) => (self.session, self.pending_session) = (opened.ok().flatten(), None),
+            None => {
+                let Some(node) = self.pick_node(world, false) else { return };
+                let (mut batch, (sender, receiver)) =
+                    (RequestBatch::new(&world.running_node(node).decider), oneshot::channel());
+                world.running_node(node).spawn(async move {
+                    let index = batch.open_session(1);
+                    batch.decide().await;
+                    let opened =
+                        if let ItemOutcome::SessionOpened(name) = batch.item(index).outcome() {
+                            Some(name)
+                        } else {
+                            None
+                        };
+                    let _ = sender.send(opened);
+                });
+                self.pending_session = Some(receiver);
+            }
+        }
+    }
+
+    fn start_request(&mut self, route: Route, user: Caller) {
+        let behaviors = [
+            ClientBehavior::Gateway(20),
+            ClientBehavior::Gateway(250),
+            ClientBehavior::NoDeadline,
+            ClientBehavior::Legacy,
+            ClientBehavior::Retrying,
+        ];
+        let behavior = match user {
+            Caller::Operator => ClientBehavior::Operator,
+            Caller::ResetTarget | Caller::Bursting(_) => behaviors[0],
+            _ => self.random.pick(&behaviors).unwrap(),
+        };
+        let has_id = matches!(behavior, ClientBehavior::Legacy | ClientBehavior::Retrying);
+        (self.requests, self.sequence) = (self.requests + 1, self.sequence + u64::from(has_id));
+        let id = self
+            .session
+            .filter(|_| has_id)
+            .map(|session| RequestId::Numbered { session, sequence: self.sequence });
+        self.pending.push(PendingRequest {
+            call: Call::new(self.requests, route, user, id),
+            behavior,
+            attempts: 0,
+            in_flight: None,
+        });
+    }
+
+    /// Returns whether the request is still open.
+    fn advance(&mut self, world: &mut World, request: &mut PendingRequest) -> bool {
+        if let Some((node, boot, receiver)) = &mut request.in_flight {
+            let answer = match receiver.try_recv() {
+                Err(TryRecvError::Empty) if world.boot(*node) == *boot => return true,
+                answer => answer
+                    .unwrap_or(CallResponse { verdict: None, decided_by: DecidedBy::Undecided }),
+            };
+            let is_final = match (request.behavior, answer.decided_by, answer.verdict) {
+                (
+                    ClientBehavior::Legacy,
+                    DecidedBy::LocalFallback | DecidedBy::Undecided,
+                    None | Some(Verdict::Allow),
+                ) => request.attempts == LEGACY_ATTEMPTS,
+                (ClientBehavior::Retrying, _, None) => request.attempts > EXACT_ATTEMPTS,
+                _ => true,
+            };
+            request.call.is_last_attempt = request.behavior != ClientBehavior::Legacy;
+            world.record_response(&request.call, (*node, *boot), answer, is_final);
+            request.in_flight = None;
+            return !is_final;
+        }
+        let is_sticky =
+            matches!(request.call.user, Caller::Bursting(_)) || self.random.chance_per_mille(700);
+        let Some(node) = self.pick_node(world, is_sticky) else { return request.attempts > 0 };
+        request.attempts += 1;
+        let (attempt, millis) = match request.behavior {
+            ClientBehavior::Gateway(millis) => (Attempt::Unmarked, Some(millis)),
+            ClientBehavior::Retrying if request.attempts > EXACT_ATTEMPTS => {
+                (Attempt::Last, Some(60))
+            }
+            ClientBehavior::Retrying => (Attempt::NotLast, Some(60)),
+            _ => (Attempt::Unmarked, None),
+        };
+        let (up, (sender, receiver)) = (world.enter(node), oneshot::channel());
+        request.call.record_attempt(
+            up.host.service(),
+            world.nanos(),
+            up.cluster_node.proposals.has_caught_up(),
+        );
+        world.oracle.lock().unwrap().local_fallback.on_call(&request.call);
+        let answer = send_attempt(Arc::clone(&up.decider), request.call.clone(), attempt, millis);
+        up.spawn(async move { _ = sender.send(answer.await) });
+        request.in_flight = Some((node, world.boot(node), receiver));
+        true
+    }
+}
+
+/// The requests that begin at a tick.
+fn due_requests(tick: u64) -> Vec<(Route, Caller)> {
+    let mut due = Vec::new();
+    for (offset, route) in (0..).zip([Route::Bucket, Route::Sliding, Route::Fixed, Route::Day]) {
+        let time = tick + 13 * offset;
+        due.extend(time.is_multiple_of(55).then_some((route, Caller::Greedy)));
+        // A third of the quota. No run has time for more than ten requests of the day's.
+        let is_due = time.is_multiple_of(500) && (route != Route::Day || tick <= 5_000);
+        due.extend(is_due.then_some((route, Caller::Modest)));
+    }
+    due.extend(tick.is_multiple_of(70).then_some((Route::Tiny, Caller::ResetTarget)));
+    due.extend(tick.is_multiple_of(900).then_some((Route::Tiny, Caller::Operator)));
+    let is_bursting = tick % 600 < 120 && tick.is_multiple_of(6);
+    due.extend(is_bursting.then_some((Route::Share, Caller::Bursting(tick / 600))));
+    due
+}
+
+/// Calls `take` with the request of a call.
+fn with_request<R>(handle: &Handle, call: &Call, f: impl FnOnce(Request<'_>) -> R) -> R {
+    let user = if call.user == Caller::Operator { Caller::ResetTarget } else { call.user };
+    let path = format!("/{:?}", call.route).to_lowercase();
+    let (user, number) = (format!("{user:?}"), call.number.to_string());
+    let mut values = vec![None; handle.slots().len()];
+    for (name, value) in [("method", "GET"), ("path", &path), ("user", &user), ("request", &number)]
+    {
+        handle.slot(name).into_iter().for_each(|slot| values[slot] = Some(value.as_bytes()));
+    }
+    f(Request { values: &values, costs: &[] })
+}
+
+/// The charges of a call: that of `once`, and that of its route.
+pub(super) fn resolve_charges(service: &Service, call: &Call) -> [Option<Charge>; 2] {
+    let (loaded, mut charges) = (service.loaded(), Vec::new());
+    let (handle, context) =
+        (loaded.policy.find_handle("shop", None).unwrap(), loaded.context(service.now()));
+    with_request(handle, call, |request| {
+        handle
+            .resolve(&request, &context, &mut Scratch::default(), &mut charges, &mut Vec::new())
+            .unwrap()
+    });
+    ["once".to_owned(), format!("{:?}", call.route).to_lowercase()].map(|name| {
+        charges.iter().copied().find(|charge| handle.limit(charge.limit).unwrap().name[..] == name)
+    })
+}
+
+/// Makes one try at a node.
+async fn send_attempt(
+    decider: Arc<SharedDecider>,
+    call: Call,
+    attempt: Attempt,
+    millis: Option<u64>,
+) -> CallResponse {
+    let mut batch = RequestBatch::new(&decider);
+    let loaded = Arc::clone(batch.loaded());
+    let handle = loaded.policy.find_handle("shop", None).unwrap();
+    let index = with_request(handle, &call, |request| match call.user {
+        Caller::Operator => {
+            let limit = handle.limits().named("tiny").next();
+            batch.amend(handle, &RequestPart { request, limits: None }, limit, Amend::Set(0), None)
+        }
+        _ => batch.check(handle, &request, call.id.map_or(Intent::Charge, Intent::ChargeOnce)),
+    });
+    batch.item_mut(index).set_attempt(attempt);
+    if let Some(millis) = millis {
+        let deadline = decider.cluster_time().after(Nanos::from_millis(millis));
+        batch.item_mut(index).set_deadline(deadline);
+        batch.respond_before(deadline);
+    }
+    batch.decide().await;
+    let verdict = match batch.item(index).outcome() {
+        ItemOutcome::Decided { decision, .. } => Some(decision.verdict),
+        ItemOutcome::FailedOpen(_) => Some(Verdict::Allow),
+        _ => None,
+    };
+    let decided_by = match batch.item(index).outcome() {
+        ItemOutcome::Decided { .. } if batch.item(index).fallback_cause().is_some() => {
+            DecidedBy::LocalFallback
+        }
+        ItemOutcome::Decided { .. } if batch.item(index).is_from_share() => DecidedBy::Share,
+        ItemOutcome::Decided { .. } => DecidedBy::Log,
+        _ => DecidedBy::Undecided,
+    };
+    CallResponse { verdict, decided_by }
+}

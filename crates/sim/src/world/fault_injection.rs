@@ -1,0 +1,388 @@
+//! Makes the planned faults happen, and ends them.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use tokio::time::timeout;
+use tollkeeper_cluster::ClusterNode;
+use tollkeeper_disk::faulty;
+
+use crate::clients::policy_change;
+use crate::faults::{Fault, PlannedFault};
+use crate::random::Random;
+
+use super::World;
+
+/// What a busy leader has left of its lease of 300 ms. After a longer pause it may fall silent, so
+/// that the others elect a new one.
+const LEASE_TICKS_LEFT: u64 = 280;
+
+/// A fault that had no effect is triggered again after this many ticks.
+const RETRY_AFTER: u64 = 300;
+
+const YEAR_NANOS: u64 = 365 * 86_400 * 1_000_000_000;
+
+/// How a lasting fault ends.
+pub(super) enum FaultEnd {
+    Network,
+    Partition(usize, usize),
+    /// The connections break, so what a cut has held up is lost.
+    Reset(usize, usize),
+    /// A node is cut off again, until this tick.
+    Flap(usize, u64),
+    DiskHang(usize),
+    DiskFull(usize),
+}
+
+impl World {
+    pub(super) fn end_faults(&mut self) {
+        let tick = self.tick;
+        let ended: Vec<_> = self.fault_ends.extract_if(.., |(at, _)| *at <= tick).collect();
+        for (_, end) in ended {
+            match end {
+                FaultEnd::Network => {
+                    self.network.set_latency(1, 2);
+                    self.network.set_loss(0);
+                }
+                FaultEnd::Partition(from, to) => self.network.repair(from, to),
+                FaultEnd::Reset(from, to) => self.network.reset(from, to),
+                FaultEnd::Flap(some, until) => self.partition(|node| node == some, until),
+                FaultEnd::DiskFull(node) => {
+                    self.nodes[node].is_full.store(false, Ordering::Relaxed)
+                }
+                FaultEnd::DiskHang(node) => {
+                    self.nodes[node].is_log_hung.store(false, Ordering::Relaxed)
+                }
+            }
+        }
+    }
+
+    pub(super) fn inject_faults(&mut self) {
+        for place in 0..self.fault_plan.len() {
+            let PlannedFault { at, fault, has_fired, armed } = self.fault_plan[place];
+            let passed = self.occurrences(fault);
+            if let (Some((_, before)), Some(passed)) = (armed, passed)
+                && passed > before
+            {
+                self.fault_plan[place].has_fired = true;
+                continue;
+            }
+            let is_waiting = armed.is_some_and(|(at, _)| self.tick < at + RETRY_AFTER);
+            if at > self.tick || has_fired || is_waiting || !self.inject(fault) {
+                continue;
+            }
+            self.record_event(&[7, fault as u64], || format!("fault: {fault:?}"));
+            match passed {
+                Some(before) => self.fault_plan[place].armed = Some((self.tick, before)),
+                None => self.fault_plan[place].has_fired = true,
+            }
+        }
+    }
+
+    /// How often a fault of this kind took effect. `None` for faults that always do.
+    fn occurrences(&self, fault: Fault) -> Option<u64> {
+        match fault {
+            Fault::DiskFails | Fault::CrashWriting => Some(self.failed_logs),
+            Fault::SnapshotFails | Fault::CrashSnapshot => Some(self.failed_snapshots),
+            Fault::CrashVoter => Some(self.voters_lost),
+            Fault::Policy => Some(self.oracle.lock().unwrap().policies.switch_count() as u64),
+            _ => None,
+        }
+    }
+
+    /// Makes a fault happen, if it can happen now.
+    pub(super) fn inject(&mut self, fault: Fault) -> bool {
+        let mut random = self.random.fork();
+        let Some(some) = self.random_running_node(&mut random) else { return false };
+        let count = self.nodes.len();
+        let until = self.tick + random.between(100, 900);
+        match fault {
+            Fault::Latency => {
+                let max_latency = random.between(5, 120);
+                self.network.set_latency(1, max_latency);
+                self.fault_ends.push((until, FaultEnd::Network));
+            }
+            Fault::PacketLoss => {
+                self.network.set_loss(random.between(50, 400));
+                self.fault_ends.push((until, FaultEnd::Network));
+            }
+            Fault::Partition => {
+                let side = random.between(1, (1 << count) - 2);
+                let is_in = |node: usize| side >> node & 1 == 1;
+                self.partition(is_in, until);
+            }
+            Fault::IsolateLeader => {
+                let Some(leader) = self.leader() else { return false };
+                self.partition(|node| node == leader, until);
+            }
+            Fault::OneWayPartition => {
+                let to = (some + random.between(1, count as u64 - 1) as usize) % count;
+                self.network.partition(some, to);
+                self.fault_ends.push((until, FaultEnd::Partition(some, to)));
+            }
+            Fault::ResetConnections => {
+                let to = (some + random.between(1, count as u64 - 1) as usize) % count;
+                self.network.reset(some, to);
+            }
+            Fault::Crash => self.crash(some, random.between(20, 800)),
+            Fault::CrashLeader => {
+                let Some(leader) = self.leader() else { return false };
+                self.crash(leader, random.between(5, 800));
+            }
+            Fault::CrashAll => {
+                for node in 0..count {
+                    if self.nodes[node].process.is_some() {
+                        self.crash(node, random.between(1, 300));
+                    }
+                }
+            }
+            Fault::CrashVoter => {
+                let Some(leader) = self.leader() else { return false };
+                self.crash(leader, random.between(20, 400));
+                self.crashes_next_voter = true;
+            }
+            Fault::Pause => self.nodes[some].paused_until = Some(until),
+            Fault::PauseLeader => {
+                let Some(leader) = self.leader() else { return false };
+                self.nodes[leader].paused_until = Some(until);
+            }
+            Fault::StepClock => self.step_wall_clock(some, &mut random),
+            Fault::StepAllClocks => {
+                (0..count).for_each(|node| self.step_wall_clock(node, &mut random))
+            }
+            Fault::DiskFails => {
+                let log_disk = &self.nodes[some].log_disk;
+                let at = log_disk.operations() + random.between(1, 6) as usize;
+                log_disk.set_fault(faulty::Fault::Fail { at });
+            }
+            Fault::CrashWriting => {
+                let log_disk = &self.nodes[some].log_disk;
+                let at = log_disk.operations() + random.between(1, 8) as usize;
+                log_disk.set_fault(faulty::Fault::Crash { at });
+            }
+            Fault::Snapshot => self.snapshot(some),
+            Fault::SnapshotFails | Fault::CrashSnapshot => {
+                let data_disk = &self.nodes[some].data_disk;
+                let at = data_disk.operations() + random.below(6) as usize;
+                data_disk.set_fault(if fault == Fault::SnapshotFails {
+                    faulty::Fault::Fail { at }
+                } else {
+                    faulty::Fault::Crash { at }
+                });
+                self.snapshot(some);
+            }
+            Fault::Policy => {
+                let Some(leader) = self.leader() else { return false };
+                self.policy += 1;
+                let change = policy_change(self.policy);
+                drop(self.running_node(leader).cluster_node.proposals.submit_change(change));
+            }
+            Fault::BlockInbound => {
+                let Some(leader) = self.leader() else { return false };
+                self.network.block_inbound(leader);
+            }
+            Fault::CrashShareHolder => self.crashes_next_share_holder = true,
+            Fault::PauseUntilWriteOff => self.nodes[some].paused_until = Some(until + 2800),
+            Fault::IsolateUntilWriteOff => self.partition(|node| node == some, until + 2800),
+            Fault::BlockReceiveUntilPurged => {
+                for from in (0..count).filter(|from| *from != some) {
+                    self.network.partition(from, some);
+                    self.fault_ends.push((self.tick + 350, FaultEnd::Reset(from, some)));
+                    self.fault_ends.push((self.tick + 1500, FaultEnd::Partition(from, some)));
+                }
+                // A leader purges nothing that it is sending. So the followers do, and one takes
+                // over.
+                self.schedule_on_all(|cluster_node| async move {
+                    if !cluster_node.raft.is_leader() {
+                        let _ = cluster_node.compact().await;
+                        return;
+                    }
+                    tokio::time::sleep(Duration::from_millis(300)).await;
+                    let _ = cluster_node.transfer(None).await;
+                });
+            }
+            Fault::Restart => {
+                let up = self.running_node(some);
+                let (cluster_node, has_left) =
+                    (Arc::clone(&up.cluster_node), Arc::clone(&up.has_left));
+                let service = self.ledger_clients.is_some().then(|| Arc::clone(up.host.service()));
+                // The product hands its leadership over. If that fails, requests lose their
+                // outcomes as in a crash, which is no mild fault.
+                let hands_over = self.is_mild;
+                up.spawn(async move {
+                    if let Some(service) = service {
+                        service.drain();
+                        // The time in which the ports answer their last requests.
+                        tokio::time::sleep(Duration::from_millis(100)).await;
+                        let _ = timeout(
+                            Duration::from_secs(1),
+                            service.deferred_writes().wait_until_flushed(),
+                        )
+                        .await;
+                        // As the product does, it then stops even if the other shareholders do not
+                        // leave.
+                        let _ =
+                            timeout(Duration::from_secs(2), cluster_node.release_shares()).await;
+                        if hands_over {
+                            let _ =
+                                timeout(Duration::from_secs(2), cluster_node.transfer(None)).await;
+                        }
+                    } else {
+                        cluster_node.release_shares().await;
+                    }
+                    has_left.store(true, Ordering::Relaxed);
+                });
+            }
+            Fault::Flap | Fault::DiskHangs | Fault::RestartIsolated => {
+                self.begin_outage(fault, some, &mut random)
+            }
+            Fault::BriefLeaderPause
+            | Fault::TransferLeader
+            | Fault::StopLeader
+            | Fault::LogFull => {
+                let Some(leader) = self.leader() else { return false };
+                self.inject_leader_fault(fault, leader, &mut random);
+            }
+            Fault::DownUntilPurged => {
+                // Meanwhile the others take snapshots and purge their logs.
+                self.crash(some, random.between(900, 1500));
+                self.schedule_on_all(|cluster_node| async move {
+                    _ = cluster_node.trigger_snapshot().await
+                });
+            }
+        }
+        true
+    }
+
+    fn inject_leader_fault(&mut self, fault: Fault, leader: usize, random: &mut Random) {
+        let term = self
+            .running_node(leader)
+            .cluster_node
+            .proposals
+            .applied()
+            .leader()
+            .map(|leader| leader.term);
+        self.expired_lease_term.take_if(|lapsed| Some(*lapsed) == term);
+
+        let up = self.running_node(leader);
+        let (cluster_node, has_left) = (Arc::clone(&up.cluster_node), Arc::clone(&up.has_left));
+        match fault {
+            Fault::BriefLeaderPause => {
+                let ticks = random.between(50, 360);
+                self.nodes[leader].paused_until = Some(self.tick + ticks);
+                self.expired_lease_term = term.filter(|_| ticks > LEASE_TICKS_LEFT);
+            }
+            Fault::TransferLeader => up.spawn(async move { _ = cluster_node.transfer(None).await }),
+            Fault::StopLeader => up.spawn(async move {
+                cluster_node.early_replies.as_ref().unwrap().stop().await;
+                let _ = cluster_node.transfer(None).await;
+                has_left.store(true, Ordering::Relaxed);
+            }),
+            _ => {
+                self.nodes[leader].is_full.store(true, Ordering::Relaxed);
+                self.fault_ends
+                    .push((self.tick + random.between(400, 900), FaultEnd::DiskFull(leader)));
+            }
+        }
+    }
+
+    fn begin_outage(&mut self, fault: Fault, some: usize, random: &mut Random) {
+        let until = self.tick + random.between(400, 2500);
+        match fault {
+            Fault::DiskHangs => {
+                self.nodes[some].is_log_hung.store(true, Ordering::Relaxed);
+                self.fault_ends.push((until, FaultEnd::DiskHang(some)));
+            }
+            Fault::RestartIsolated => {
+                self.crash(some, random.between(20, 800));
+                self.partition(|node| node == some, until + 800);
+            }
+            _ => {
+                let mut from = self.tick + 1;
+                for _ in 0..6 {
+                    let until = from + random.between(100, 700);
+                    self.fault_ends.push((from, FaultEnd::Flap(some, until)));
+                    from = until + random.between(20, 300);
+                }
+            }
+        }
+    }
+
+    /// Lets all running nodes do something in a while.
+    fn schedule_on_all<F>(&self, work: fn(Arc<ClusterNode>) -> F)
+    where
+        F: Future<Output = ()> + Send + 'static,
+    {
+        for process in self.nodes.iter().flat_map(|node| &node.process) {
+            let cluster_node = Arc::clone(&process.cluster_node);
+            process.spawn(async move {
+                tokio::time::sleep(Duration::from_millis(800)).await;
+                work(cluster_node).await;
+            });
+        }
+    }
+
+    fn snapshot(&self, node: usize) {
+        let up = self.running_node(node);
+        let cluster_node = Arc::clone(&up.cluster_node);
+        up.spawn(async move { _ = cluster_node.trigger_snapshot().await });
+    }
+
+    fn partition(&mut self, is_in: impl Fn(usize) -> bool, until: u64) {
+        for from in 0..self.nodes.len() {
+            for to in (0..self.nodes.len()).filter(|to| is_in(from) != is_in(*to)) {
+                self.network.partition(from, to);
+                self.fault_ends.push((until, FaultEnd::Partition(from, to)));
+            }
+        }
+    }
+
+    fn step_wall_clock(&mut self, node: usize, random: &mut Random) {
+        let max_step = [1_000_000_000, 3_600_000_000_000, 10 * YEAR_NANOS];
+        let max_step = random.pick(&max_step).unwrap();
+        let step = random.between(0, 2 * max_step) as i64 - max_step as i64;
+        self.nodes[node].wall_offset.fetch_add(step, Ordering::Relaxed);
+    }
+
+    /// Ends all faults, except that nobody can connect to one of the nodes.
+    pub(super) fn heal(&mut self) {
+        self.healed_at = Some(self.tick);
+        self.record_event(&[8], || "all faults end".to_owned());
+        self.network.heal();
+        self.crashes_next_share_holder = false;
+        self.fault_ends.clear();
+        for node in &mut self.nodes {
+            node.paused_until = None;
+            node.down_until = 0;
+            node.is_full.store(false, Ordering::Relaxed);
+            node.is_log_hung.store(false, Ordering::Relaxed);
+            node.log_disk.set_fault(faulty::Fault::None);
+            node.data_disk.set_fault(faulty::Fault::None);
+        }
+    }
+
+    /// The planned faults that did not happen.
+    pub(super) fn unfired_faults(&self) -> Vec<String> {
+        let traffic = self.network.traffic();
+        let plans = |faults: &[Fault]| {
+            self.fault_plan.iter().any(|planned| faults.contains(&planned.fault))
+        };
+        let never = self.fault_plan.iter().filter(|planned| !planned.has_fired);
+        let mut missing: Vec<String> =
+            never.map(|planned| format!("{:?}", planned.fault)).collect();
+        let mut demand = |is_there: bool, name: &str| {
+            if !is_there {
+                missing.push(name.to_owned());
+            }
+        };
+        let cuts =
+            [Fault::Partition, Fault::IsolateLeader, Fault::OneWayPartition, Fault::BlockInbound];
+        demand(!plans(&[Fault::PacketLoss]) || traffic.lost > 0, "nothing was lost");
+        demand(!plans(&cuts) || traffic.delayed > 0, "no cut held anything up");
+        demand(!plans(&[Fault::ResetConnections]) || traffic.broken > 0, "no connection broke");
+        demand(self.tally.allowed > 0 && self.tally.denied > 0, "nothing was decided");
+        demand(self.writers.is_empty() || self.tally.early_replies > 0, "no reply was early");
+        missing
+    }
+}

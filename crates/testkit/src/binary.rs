@@ -1,0 +1,81 @@
+//! Finds the program under test, and runs its commands.
+
+use std::ffi::OsStr;
+use std::process::{Command, Stdio};
+use std::sync::LazyLock;
+
+use serde_json::Value;
+
+use crate::directory::profile_directory;
+
+/// The program under test. `TOLLKEEPER_TEST_BINARY` names another build of it, such as `--release`.
+pub fn binary() -> &'static str {
+    static PATH: LazyLock<String> = LazyLock::new(|| {
+        let named = std::env::var("TOLLKEEPER_TEST_BINARY");
+        let of_cargo = named.or_else(|_| std::env::var("CARGO_BIN_EXE_tollkeeper"));
+        of_cargo.unwrap_or_else(|_| profile_directory().join("tollkeeper").display().to_string())
+    });
+    &PATH
+}
+
+/// The binary with these arguments, and without the `TOLLKEEPER_*` variables of the environment.
+pub fn command<S: AsRef<OsStr>>(arguments: impl IntoIterator<Item = S>) -> Command {
+    command_for(binary(), arguments)
+}
+
+/// Like [`command`], for another build.
+pub fn command_for<S: AsRef<OsStr>>(
+    binary: &str,
+    arguments: impl IntoIterator<Item = S>,
+) -> Command {
+    let mut command = Command::new(binary);
+    for (name, _) in std::env::vars_os() {
+        if name.to_string_lossy().starts_with("TOLLKEEPER_") {
+            command.env_remove(name);
+        }
+    }
+    command.args(arguments).stdin(Stdio::null());
+    command
+}
+
+/// Runs a command and waits for its end.
+pub fn run(command: &mut Command) -> Output {
+    let output = command.output().unwrap();
+    Output {
+        code: output.status.code().unwrap(),
+        stdout: String::from_utf8(output.stdout).unwrap(),
+        stderr: String::from_utf8(output.stderr).unwrap(),
+    }
+}
+
+/// The output of a command.
+#[derive(Debug)]
+pub struct Output {
+    /// Its exit code.
+    pub code: i32,
+    /// What it has written to standard output.
+    pub stdout: String,
+    /// What it has written to standard error.
+    pub stderr: String,
+}
+
+impl Output {
+    /// Checks that the command has succeeded.
+    #[track_caller]
+    pub fn assert_success(self) -> Self {
+        assert_eq!(self.code, 0, "{self:?}");
+        self
+    }
+
+    /// Parses each line of stdout as JSON.
+    pub fn json(&self) -> Vec<Value> {
+        let parsed = self.stdout.lines().map(serde_json::from_str).collect::<Result<_, _>>();
+        parsed.unwrap_or_else(|error| panic!("{error}: {self:?}"))
+    }
+
+    /// The decision in each line of JSON on stdout.
+    pub fn decisions(&self) -> Vec<String> {
+        let decision = |report: Value| report["decision"].as_str().unwrap().to_owned();
+        self.json().into_iter().map(decision).collect()
+    }
+}

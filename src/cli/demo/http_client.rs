@@ -1,0 +1,49 @@
+//! Calls the demo's nodes over HTTP. Unlike the client of the other commands, this one keeps its
+//! connections, and takes no token or certificate from the environment.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+
+use super::error::CallError;
+
+pub(super) struct HttpClient(ureq::Agent);
+
+impl HttpClient {
+    /// A client that gives up a call after `time_max`.
+    pub(super) fn new(time_max: Duration) -> Self {
+        let config = ureq::Agent::config_builder()
+            .timeout_connect(Some(time_max))
+            .timeout_recv_response(Some(time_max))
+            .timeout_recv_body(Some(time_max))
+            .proxy(None)
+            .http_status_as_error(false);
+        Self(config.build().into())
+    }
+
+    /// Asks a health check such as `/readyz`.
+    pub(super) fn probe(&self, address: SocketAddr, path: &str) -> Result<(), CallError> {
+        read_body(self.0.get(format!("http://{address}{path}")).call()?).map(drop)
+    }
+
+    pub(super) fn post<T: DeserializeOwned>(
+        &self,
+        address: SocketAddr,
+        path: &str,
+        body: &Value,
+    ) -> Result<T, CallError> {
+        let request = self.0.post(format!("http://{address}{path}"));
+        let response = request.content_type("application/json").send(body.to_string())?;
+        Ok(serde_json::from_str(&read_body(response)?)?)
+    }
+}
+
+fn read_body(mut response: ureq::http::Response<ureq::Body>) -> Result<String, CallError> {
+    let body = response.body_mut().read_to_string()?;
+    if !response.status().is_success() {
+        return Err(CallError::Refused { status: response.status().as_u16(), body });
+    }
+    Ok(body)
+}

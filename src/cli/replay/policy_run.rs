@@ -1,0 +1,458 @@
+//! Decides the requests of a log by one policy, as a single server would.
+
+use std::collections::BTreeSet;
+
+use crate::engine::charge::{Charge, Effect};
+use crate::engine::decision::Verdict;
+use crate::engine::delay::MaxDelay;
+use crate::policy::{
+    Handle, Mode, OverrideRecord, Policy, REQUESTS, Request, ResolveError, Resolved, RuleEffect,
+    Scratch, SlotUse, ValueProblem,
+};
+
+use super::ReplayError;
+use super::counters::{Call, Counters};
+use super::customers::Customers;
+use super::incomplete::IncompleteRequests;
+use super::log::{IP, Log, LoggedRequest, METHOD, PATH};
+use super::never_applied::LogCoverage;
+use super::peaks::{ChargeOwner, Peaks, Suggestion};
+use super::range::DenialRange;
+use super::sources::ValueSources;
+use super::tally::{DenialCause, DenialTally, RequestOutcome};
+
+/// The counters of so many customers stay in the processor's cache, and need no prefetching.
+const CACHED_CUSTOMERS_MAX: usize = 2048;
+
+/// One policy that is tried on the log, with its own counters and tally. A replay has one trial,
+/// or two with `--against`.
+pub(super) struct PolicyRun<'p> {
+    policy: &'p Policy,
+    pub(super) handle: &'p Handle,
+    log: &'p Log,
+    pub(super) customers: Customers,
+    sources: ValueSources,
+    /// The limits that are switched off, because they need an attribute that no request has.
+    pub(super) skipped_limits: BTreeSet<&'p str>,
+    counters: Counters,
+    range: Option<DenialRange>,
+    peaks: Option<Peaks>,
+    pub(super) tally: DenialTally,
+    pub(super) incomplete: IncompleteRequests<'p>,
+    pub(super) coverage: LogCoverage<'p>,
+    buffers: Buffers,
+}
+
+/// What is known about the current request. The memory is used again for the next.
+#[derive(Default)]
+struct Buffers {
+    scratch: Scratch,
+    costs: Vec<u64>,
+    /// The charges of the check, and the index of each one's limit.
+    charges: Vec<Charge>,
+    limits: Vec<u16>,
+    /// The same for the report that a gateway sends when the request has ended.
+    report_charges: Vec<Charge>,
+    report_limits: Vec<u16>,
+    /// For each charge, the index of its customer.
+    customers: Vec<u32>,
+    /// The name of the customer who is being looked up.
+    name: Vec<u8>,
+}
+
+impl<'p> PolicyRun<'p> {
+    pub(super) fn new(
+        policy: &'p Policy,
+        handle: &'p Handle,
+        customers: Customers,
+        log: &'p Log,
+    ) -> Self {
+        let (first, last) = log.stats.time_range.unwrap_or_default();
+        Self {
+            policy,
+            handle,
+            log,
+            sources: ValueSources::new(handle, log, &customers.identities),
+            customers,
+            skipped_limits: BTreeSet::new(),
+            counters: Counters::new(first, policy.seed()).with_billing(handle),
+            range: None,
+            peaks: None,
+            tally: DenialTally::new(first, last),
+            incomplete: IncompleteRequests::new(handle, log),
+            coverage: LogCoverage::new(handle),
+            buffers: Buffers::default(),
+        }
+    }
+
+    fn empty_counters(&self) -> Counters {
+        let (first_start, _) = self.log.stats.time_range.unwrap_or_default();
+        Counters::new(first_start, self.policy.seed())
+    }
+
+    /// Also finds out how much times in whole seconds matter.
+    pub(super) fn with_range(self) -> Self {
+        if self.log.stats.with_coarse_time == 0 {
+            return self;
+        }
+
+        let range = DenialRange::new(|| self.empty_counters().with_billing(self.handle));
+        Self { range: Some(range), ..self }
+    }
+
+    /// Also finds the quotas that customers need.
+    pub(super) fn with_peaks(self) -> Self {
+        Self { peaks: Some(Peaks::new(self.empty_counters())), ..self }
+    }
+
+    /// The attributes that limits or rules read, and that no request has.
+    pub(super) fn missing_attributes(&self) -> impl Iterator<Item = &'p str> {
+        let slots = self.handle.slots().iter().zip(&self.sources.is_missing);
+        let slots = slots.filter(|(slot, missing)| **missing && !slot.is_carrier());
+        slots
+            .filter(|(slot, _)| matches!(slot.slot_use, SlotUse::Key | SlotUse::Select))
+            .map(|(slot, _)| &*slot.name)
+    }
+
+    /// The fewest and the most denials that the guesses give, if they differ.
+    pub(super) fn range(&self) -> Option<[u64; 2]> {
+        self.range.as_ref()?.bounds(self.tally.denied)
+    }
+
+    pub(super) fn suggestions(&self) -> Vec<Suggestion> {
+        self.peaks.as_ref().map_or(Vec::new(), |peaks| peaks.suggestions(self.handle))
+    }
+
+    pub(super) fn cause_name(&self, cause: DenialCause) -> String {
+        match cause {
+            DenialCause::Limit(index) => self.handle.limits()[usize::from(index)].qualified_name(),
+            DenialCause::Rule(index) => {
+                format!("rule {}", self.handle.rules()[usize::from(index)].title())
+            }
+            DenialCause::Attribute(slot) => {
+                format!("no valid {}", self.handle.slots()[usize::from(slot)].name)
+            }
+            DenialCause::Invalid => "invalid request".to_owned(),
+        }
+    }
+
+    /// Returns what denies the request.
+    pub(super) fn decide(
+        &mut self,
+        logged: &LoggedRequest<'_>,
+    ) -> Result<Option<DenialCause>, ReplayError> {
+        let values: Vec<_> =
+            self.sources.slots.iter().map(|index| logged.value_or_default(*index)).collect();
+        let mut costs = std::mem::take(&mut self.buffers.costs);
+        costs.clear();
+        for (indexes, meter) in self.sources.meters.iter().zip(self.handle.meters()) {
+            costs.push(logged.sum(indexes).unwrap_or(default_cost(meter)));
+        }
+
+        let request = Request { values: &values, costs: &costs };
+        let denial = self.handle.slots().with_attributes(&request, |answered| {
+            let resolved = self.resolve(answered, logged);
+            if let Some(missing) = self.missing_field(&resolved, answered, logged) {
+                self.incomplete.record(missing);
+            }
+            self.record_coverage(&resolved, answered, logged);
+            self.count(resolved, answered, logged)
+        })?;
+
+        self.buffers.costs = costs;
+        self.tally.finish_request(logged.entry.start, denial);
+        Ok(denial)
+    }
+
+    fn record_coverage(
+        &mut self,
+        resolved: &Result<Resolved, ResolveError>,
+        request: &Request<'_>,
+        logged: &LoggedRequest<'_>,
+    ) {
+        let rule = resolved.ok().and_then(|resolved| resolved.rule);
+        self.coverage.record_request(request, rule, &self.customers.context_at(logged.entry.start));
+        self.coverage.record_charges(&self.buffers.charges, &self.buffers.limits);
+        self.coverage.record_charges(&self.buffers.report_charges, &self.buffers.report_limits);
+    }
+
+    /// The first thing that a limit needs for a request, and that its line lacks.
+    fn missing_field(
+        &mut self,
+        resolved: &Result<Resolved, ResolveError>,
+        request: &Request<'_>,
+        logged: &LoggedRequest<'_>,
+    ) -> Option<&'p str> {
+        let slot = match resolved {
+            Ok(Resolved { rule: Some(_), .. }) => None,
+            Ok(Resolved { unusable_attribute: Some(unusable), .. }) => Some(unusable.slot),
+            Err(ResolveError::BadAttribute { slot, .. }) => Some(*slot),
+            // A limit that skips requests without an attribute leaves no trace in the result.
+            _ if self.incomplete.has_unlogged_attribute(logged) => {
+                let context = self.customers.context_at(logged.entry.start);
+                let missing =
+                    self.handle.missing_slots(request, &context, &mut self.buffers.scratch);
+                missing.into_iter().find(|slot| {
+                    self.incomplete.is_unlogged(logged, self.sources.slots[usize::from(*slot)])
+                })
+            }
+            _ => None,
+        };
+
+        let Buffers { limits, report_limits, .. } = &self.buffers;
+        match slot {
+            Some(slot) => Some(&self.handle.slots()[usize::from(slot)].name),
+            None => {
+                self.incomplete.missing_field(logged, limits.iter().chain(report_limits).copied())
+            }
+        }
+    }
+
+    /// Finds the charges of the check, and those of its report.
+    fn resolve(
+        &mut self,
+        answered: &Request<'_>,
+        logged: &LoggedRequest<'_>,
+    ) -> Result<Resolved, ResolveError> {
+        let handle = self.handle;
+        let start = logged.entry.start;
+        let has_reports = handle.counts_reports();
+        let resolved = if has_reports {
+            self.resolve_before_response(answered, start)?
+        } else {
+            self.resolve_check(answered, start)?
+        };
+
+        let Buffers { scratch, charges, limits, report_charges, report_limits, .. } =
+            &mut self.buffers;
+        handle.limits().apply_delays(MaxDelay::MAX, charges, limits);
+
+        report_charges.clear();
+        report_limits.clear();
+        if has_reports {
+            // A server refuses a report that lacks an attribute, and so counts nothing either.
+            let context = self.customers.context_at(start + logged.duration());
+            let _ = handle.resolve_report(
+                None,
+                answered,
+                &context,
+                scratch,
+                report_charges,
+                report_limits,
+            );
+        }
+        Ok(resolved)
+    }
+
+    /// Resolves the check without the status and the amounts that only the answer tells.
+    fn resolve_before_response(
+        &mut self,
+        answered: &Request<'_>,
+        start: u64,
+    ) -> Result<Resolved, ResolveError> {
+        let mut values = answered.values.to_vec();
+        if let Some(slot) = self.handle.slot("status") {
+            values[slot] = None;
+        }
+
+        let mut costs = answered.costs.to_vec();
+        for &meter in &self.sources.reported_meters {
+            costs[meter] = default_cost(&self.handle.meters()[meter]);
+        }
+
+        self.resolve_check(&Request { values: &values, costs: &costs }, start)
+    }
+
+    /// Finds the charges of the check. A limit that needs an attribute which no request has would
+    /// deny them all, so it is switched off, and the check is resolved again.
+    fn resolve_check(
+        &mut self,
+        request: &Request<'_>,
+        start: u64,
+    ) -> Result<Resolved, ResolveError> {
+        loop {
+            let Buffers { scratch, charges, limits, .. } = &mut self.buffers;
+            charges.clear();
+            limits.clear();
+            let context = self.customers.context_at(start);
+            let resolved = self.handle.resolve(request, &context, scratch, charges, limits);
+
+            let (limit, missing_slot) = match resolved {
+                Ok(Resolved { unusable_attribute: Some(unusable), .. }) => {
+                    (unusable.limit, unusable.slot)
+                }
+                Err(ResolveError::BadAttribute {
+                    limit: Some(limit),
+                    slot,
+                    problem: ValueProblem::Missing,
+                }) => (limit, slot),
+                _ => return resolved,
+            };
+            if !self.sources.is_missing[usize::from(missing_slot)] || !self.skip_limit(limit) {
+                return resolved;
+            }
+        }
+    }
+
+    /// Switches a limit off. Returns false if that was done before.
+    fn skip_limit(&mut self, limit: u16) -> bool {
+        let name = &*self.handle.limits()[usize::from(limit)].name;
+        let off = OverrideRecord {
+            api: self.handle.api().to_owned(),
+            limit: name.to_owned(),
+            mode: Some(Mode::Off),
+            ..OverrideRecord::default()
+        };
+        self.skipped_limits.insert(name) && self.customers.overrides.set(&off, self.policy).is_ok()
+    }
+
+    /// Adds a resolved request to the tally, and returns what denies it.
+    fn count(
+        &mut self,
+        resolved: Result<Resolved, ResolveError>,
+        request: &Request<'_>,
+        logged: &LoggedRequest<'_>,
+    ) -> Result<Option<DenialCause>, ReplayError> {
+        let cause = match resolved {
+            Ok(Resolved { rule: Some(rule), .. }) => {
+                match self.handle.rules()[usize::from(rule)].effect {
+                    RuleEffect::Deny => DenialCause::Rule(rule),
+                    RuleEffect::Bypass => return Ok(None),
+                }
+            }
+            Ok(resolved) if resolved.unmatched => {
+                let method = logged.value_or_default(METHOD).unwrap_or_default();
+                let path = logged.value_or_default(PATH).unwrap_or_default();
+                self.tally.count_uncovered(&self.handle.routing.endpoint(method, path));
+                return Ok(None);
+            }
+            Ok(resolved) => return self.check(&resolved, request, logged),
+            Err(ResolveError::BadAttribute { slot, .. }) => DenialCause::Attribute(slot),
+            Err(_) => DenialCause::Invalid,
+        };
+
+        let context = self.customers.context_at(logged.entry.start);
+        let name = &mut self.buffers.name;
+        self.handle.write_customer(None, request, &context, logged.value(IP), name);
+        let customer = self.tally.record_customer(name)?;
+        self.tally.count(customer, cause, RequestOutcome::Denied, logged.entry.start);
+        Ok(Some(cause))
+    }
+
+    /// Lets the engine decide a request that no rule has answered, and tallies it at each limit.
+    fn check(
+        &mut self,
+        resolved: &Resolved,
+        request: &Request<'_>,
+        logged: &LoggedRequest<'_>,
+    ) -> Result<Option<DenialCause>, ReplayError> {
+        // The counters are loaded from memory while the customers are looked up.
+        if self.tally.customers.len() > CACHED_CUSTOMERS_MAX {
+            self.counters.prefetch(&self.buffers.charges);
+            if let Some(range) = &self.range {
+                range.prefetch(&self.buffers.charges);
+            }
+        }
+        self.find_customers(request, logged)?;
+
+        let Buffers { charges, limits, report_charges, customers, .. } = &self.buffers;
+        let start = logged.entry.start;
+        let call = Call { charges, duration: logged.duration(), report: report_charges };
+        let mut decision = self.counters.check(start, &call)?;
+        let read_results = self.counters.readings();
+        if let Some(range) = &mut self.range {
+            range.check(logged.estimated_starts, &call, decision.verdict)?;
+        }
+        if resolved.has_zero_cost {
+            self.handle.limits().mark_zero_cost_allowed(limits, &mut decision, read_results);
+        }
+
+        if decision.verdict == Verdict::Allow && decision.delay.get() > 0 {
+            self.tally.delayed += 1;
+        }
+
+        let denying = decision.binding.filter(|_| decision.verdict == Verdict::Deny);
+        for (index, read_result) in read_results.iter().enumerate() {
+            let request_outcome = match read_result.effect {
+                _ if denying == Some(index) => RequestOutcome::Denied,
+                Effect::Shadow if !read_result.fits => RequestOutcome::WouldBeDenied,
+                Effect::Standby => continue,
+                _ => RequestOutcome::Counted,
+            };
+            self.tally.count(
+                customers[index],
+                DenialCause::Limit(limits[index]),
+                request_outcome,
+                start,
+            );
+        }
+        let denial =
+            denying.map_or(DenialCause::Invalid, |index| DenialCause::Limit(limits[index]));
+
+        self.count_peaks(resolved, request, logged)?;
+        Ok((decision.verdict == Verdict::Deny).then_some(denial))
+    }
+
+    /// Finds the customer of each charge.
+    fn find_customers(
+        &mut self,
+        request: &Request<'_>,
+        logged: &LoggedRequest<'_>,
+    ) -> Result<(), ReplayError> {
+        let Buffers { limits, customers, name, .. } = &mut self.buffers;
+        let context = self.customers.context_at(logged.entry.start);
+
+        customers.clear();
+        let mut previous = None;
+        for limit in limits.iter().map(|index| &self.handle.limits()[usize::from(*index)]) {
+            let customer = match previous {
+                Some((per, customer)) if per == limit.keys.names() => customer,
+                _ => {
+                    self.handle.write_customer(
+                        Some(limit),
+                        request,
+                        &context,
+                        logged.value(IP),
+                        name,
+                    );
+                    self.tally.record_customer(name)?
+                }
+            };
+            customers.push(customer);
+            previous = Some((limit.keys.names(), customer));
+        }
+        Ok(())
+    }
+
+    fn count_peaks(
+        &mut self,
+        resolved: &Resolved,
+        request: &Request<'_>,
+        logged: &LoggedRequest<'_>,
+    ) -> Result<(), ReplayError> {
+        let Some(peaks) = &mut self.peaks else { return Ok(()) };
+        let Buffers { charges, limits, report_charges, customers, .. } = &self.buffers;
+        let context = self.customers.context_at(logged.entry.start);
+
+        let mut owners = Vec::with_capacity(charges.len());
+        for (index, charge) in charges.iter().enumerate() {
+            let limit = &self.handle.limits()[usize::from(limits[index])];
+            let has_usual_quota = !self.handle.is_overridden(limit, charge.key, request, &context);
+            // All callers share the counter of a limit that is not for each customer.
+            let customer = if limit.keys.is_per_customer() { customers[index] } else { 0 };
+            owners.push(ChargeOwner {
+                limit: limits[index],
+                tier: self.handle.tier_name(resolved),
+                customer: has_usual_quota.then_some(customer),
+            });
+        }
+
+        let call = Call { charges, duration: logged.duration(), report: report_charges };
+        peaks.record(self.handle, logged.entry.start, &call, &owners)
+    }
+}
+
+/// The cost on a meter for which a request names no amount.
+fn default_cost(meter: &str) -> u64 {
+    if meter == REQUESTS { 1 } else { 0 }
+}

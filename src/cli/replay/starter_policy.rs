@@ -1,0 +1,89 @@
+//! Writes a first policy for logs: one bucket for each customer, which would have denied nobody.
+
+use crate::cli::text::pluralize;
+use crate::engine::time::UtcTime;
+use crate::policy::format_time;
+
+use super::feed::replay;
+use super::log::Log;
+use super::peaks::Suggestion;
+use super::policy_run::PolicyRun;
+use super::{ReplayError, advice, warnings};
+
+/// The rates that are tried, in requests a second.
+const RATES: [u64; 10] = [1, 2, 5, 10, 20, 50, 100, 500, 2000, 10_000];
+
+/// The lowest rate is chosen whose burst refills in so many seconds.
+const REFILL_SECONDS_MAX: u64 = 120;
+
+fn policy_header(api: &str) -> String {
+    format!("schema = 1\n\n[api.{api}.limit]\n")
+}
+
+/// A policy with a bucket for each rate.
+pub(super) fn probe_policy(api: Option<&str>, per: &[String]) -> String {
+    let per = serde_json::json!(per);
+    let mut text = policy_header(api.unwrap_or("default"));
+    for rate in RATES {
+        text += &format!(
+            "rate_{rate:05} = {{ per = {per}, bucket = \"{rate}/s\", missing = \"skip\" }}\n"
+        );
+    }
+    text
+}
+
+/// Replays the logs by the policy of [`probe_policy`], and writes the first policy.
+pub(super) fn generate(
+    probe: PolicyRun<'_>,
+    per: &[String],
+    log: &Log,
+) -> Result<String, ReplayError> {
+    let api = probe.handle.api();
+    let stats = &log.stats;
+    let mut policy_runs = [probe.with_peaks()];
+    replay(log, &mut policy_runs, None)?;
+    let suggestions = policy_runs[0].suggestions();
+
+    let mut candidates = RATES.iter().zip(&suggestions);
+    let lowest =
+        candidates.clone().find(|(rate, found)| found.nobody.units <= *rate * REFILL_SECONDS_MAX);
+    let Some((rate, found)) = lowest.or(candidates.next_back()) else {
+        let missing: Vec<String> = policy_runs[0].missing_attributes().map(str::to_owned).collect();
+        let mut lines = advice::config_lines(log, &missing);
+        lines.extend(warnings::hints(&log.files, stats));
+        let advice = advice::indented(&lines);
+        return Err(ReplayError::NoCustomers { attributes: per.join("` and `"), advice });
+    };
+
+    Ok(policy_text(api, per, *rate, found, log))
+}
+
+/// A policy with one bucket of this rate, and comments on what smaller bursts would have done.
+fn policy_text(api: &str, per: &[String], rate: u64, found: &Suggestion, log: &Log) -> String {
+    let stats = &log.stats;
+    let (first, last) = stats.time_range.unwrap_or_default();
+    let first = format_time(UtcTime::from_nanos(first));
+    let last = format_time(UtcTime::from_nanos(last));
+    let mut text = format!(
+        "# From {} of {}, {first} to {last}.\n{}# This would have denied nobody.\n",
+        pluralize(stats.requests, "request"),
+        pluralize(found.customers as u64, "customer"),
+        policy_header(api)
+    );
+
+    let smaller_bursts = [&found.one_in_1000, &found.one_in_100];
+    for choice in smaller_bursts.into_iter().filter(|choice| choice.customers > 0) {
+        text += &format!(
+            "# A burst of {} would have touched {}.\n",
+            choice.units,
+            pluralize(choice.customers as u64, "customer")
+        );
+    }
+
+    let per = serde_json::json!(per);
+    let burst = found.nobody.units;
+    text += &format!(
+        "requests = {{ per = {per}, bucket = \"{rate}/s burst {burst}\", missing = \"skip\" }}\n"
+    );
+    text
+}
