@@ -48,6 +48,7 @@ pub mod page;
 
 pub mod growth_budget;
 
+#[cfg_attr(table_model, allow(dead_code))]
 pub mod billing;
 
 pub mod session;
@@ -76,7 +77,7 @@ pub mod cold_sort;
 #[cfg(any(test, feature = "testing"))]
 pub mod test_effort;
 
-#[cfg(any(test, feature = "testing"))]
+#[cfg(all(any(test, feature = "testing"), not(table_model)))]
 pub mod fuzzing;
 
 mod fields;

@@ -174,27 +174,27 @@ fn run_standalone(
     }
 
     let fresh = InstanceIdentity { id: random_bytes()?, seed: random_bytes()?, created_at: wall };
-    let data_directory =
+    let directory =
         config.settings.data.as_ref().map(|path| DataDirectory::open_even_if_full(path, fresh));
-    let mut data_directory = data_directory.transpose()?;
-    let identity = data_directory.as_ref().map_or(fresh, DataDirectory::identity);
+    let mut directory = directory.transpose()?;
+    let identity = directory.as_ref().map_or(fresh, DataDirectory::identity);
     let seed = Seed::new(identity.seed);
     let mut local_policy = load_policy(config.settings.policy.as_deref(), &seed)?;
-    let instance = data_directory.as_ref().map(DataDirectory::instance_file);
+    let instance = directory.as_ref().map(DataDirectory::instance_file);
     let applied = Arc::new(AppliedPolicy::open(config, instance, &mut local_policy, &seed)?);
     let (policy, origin) = local_policy;
 
-    if let Some(data_directory) = &data_directory {
-        setup.memory.ensure_snapshot_fits(data_directory)?;
+    if let Some(directory) = &directory {
+        setup.memory.ensure_snapshot_fits(directory)?;
     }
     let state = State::new(config.capacity.keys_max, &seed);
-    let restore_outcome = data_directory
+    let restored = directory
         .as_mut()
-        .map(|data_directory| restore::restore(data_directory, restore, &policy, &state, wall));
-    let mut restore_outcome = restore_outcome.transpose()?.unwrap_or_default();
+        .map(|directory| restore::restore(directory, restore, &policy, &state, wall));
+    let mut restored = restored.transpose()?.unwrap_or_default();
     applied.remove_superseded()?;
 
-    let clock = Clock::resume(restore_outcome.now(), started);
+    let clock = Clock::resume(restored.now(), started);
     if config.is_test_mode {
         logging::warn!("this server is for tests: clients may reset it, and move its clock");
         clock.enable_test_control();
@@ -205,16 +205,12 @@ fn run_standalone(
     let service = Service::with_state(state, connections_max, id, clock, loaded)
         .map_err(|error| StartError::Policy(error.to_string()))?;
     setup.memory.enforce(config, &service);
-    service.records().restore(std::mem::take(&mut restore_outcome.records));
+    service.records().restore(std::mem::take(&mut restored.records));
     if let Some(data) = &config.settings.data {
         crash_marker::record_start(data, &service);
     }
     clock_steps::warn_of_window_offset(&service);
-    service
-        .cells()
-        .snapshots
-        .taken_at
-        .store(restore_outcome.taken_at.as_nanos(), Ordering::Relaxed);
+    service.cells().snapshots.taken_at.store(restored.taken_at.as_nanos(), Ordering::Relaxed);
 
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -224,17 +220,9 @@ fn run_standalone(
         let _inside = runtime.enter();
         ShutdownSignals::listen()?
     };
-    let data_directory = data_directory.map(|data_directory| (data_directory, restore_outcome));
+    let directory = directory.map(|directory| (directory, restored));
     applied.register(&service);
-    runtime.block_on(serve(
-        setup,
-        service,
-        data_directory,
-        Some(applied),
-        None,
-        &mut shutdown,
-        ready,
-    ))
+    runtime.block_on(serve(setup, service, directory, Some(applied), None, &mut shutdown, ready))
 }
 
 fn run_in_cluster(

@@ -57,7 +57,7 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
             let age = since_quorum_ack(&self.raft.as_leader().ok()?)?;
             leader_state
                 .quorum_ack
-                .to_boot_time(clock_pair.instant.checked_sub(age)?, clock_pair)?
+                .boot_time_at(clock_pair.instant.checked_sub(age)?, clock_pair)?
         };
 
         let raw = self.clocks.raw();

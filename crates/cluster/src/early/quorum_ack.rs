@@ -26,7 +26,7 @@ pub(crate) struct QuorumAckClock {
 
 impl QuorumAckClock {
     /// The earliest time since boot at which `confirmed_at` may have been. `None`: it is not known.
-    pub(crate) fn to_boot_time(
+    pub(crate) fn boot_time_at(
         &mut self,
         confirmed_at: TickInstant,
         now: ClockPair,
@@ -51,7 +51,7 @@ mod tests {
         let at = |nanos| origin + Duration::from_nanos(nanos);
         let mut quorum_ack_clock = QuorumAckClock::default();
         let mut confirm = |confirmed, awake, suspended: u64| {
-            quorum_ack_clock.to_boot_time(
+            quorum_ack_clock.boot_time_at(
                 at(confirmed),
                 ClockPair { since_boot: awake + suspended, instant: at(awake) },
             )

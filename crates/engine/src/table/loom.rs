@@ -525,7 +525,7 @@ fn read_snapshot(snapshot: &mut Snapshot<Arc<Table>>) -> BTreeMap<u64, u64> {
             let CounterState::Narrow(value) = counter.state else {
                 unreachable!("narrow counters only")
             };
-            let first = *counters.entry(counter.key.words()[0]).or_insert(value);
+            let first = *counters.entry(counter.key.to_words()[0]).or_insert(value);
             assert_eq!(first, value, "a counter that is reported twice has the same value");
         })
         .unwrap()

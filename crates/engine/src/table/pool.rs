@@ -490,7 +490,7 @@ mod memory {
 
     use super::Piece;
 
-    pub(super) fn allocate<T: Piece>(pieces: usize) -> *mut T {
+    pub(super) fn allocate_block<T: Piece>(pieces: usize) -> *mut T {
         let block: Box<[T]> = (0..pieces).map(|_| T::blank()).collect();
         Box::into_raw(block).cast()
     }
@@ -498,7 +498,7 @@ mod memory {
     /// # Safety
     /// `first` must come from [`allocate_block`] with the same number of pieces, and must not be used
     /// again.
-    pub(super) unsafe fn free<T: Piece>(first: *mut T, pieces: usize) {
+    pub(super) unsafe fn free_block<T: Piece>(first: *mut T, pieces: usize) {
         // Safety: the caller promises what `Box::from_raw` needs.
         drop(unsafe { Box::from_raw(ptr::slice_from_raw_parts_mut(first, pieces)) });
     }

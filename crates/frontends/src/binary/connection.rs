@@ -380,8 +380,8 @@ impl Connection {
             }
         }
 
-        let mut decision_clock = state.clock.decision_clock();
-        let began_at = decision_clock.now().time;
+        let mut clock = state.clock.decision_clock();
+        let began_at = clock.now().time;
         let workspace = &mut state.workspace;
         let input = &state.input[..arrived];
         let has_filled_buffer = arrived == state.input.len();
@@ -391,21 +391,19 @@ impl Connection {
         workspace.arrived_at = Some(self.arrived_at);
 
         if workspace.decider.service.is_in_cluster() {
-            let (mut pipeline, progress) =
-                self.session.parse_frames(workspace, &mut decision_clock, input);
+            let (mut pipeline, progress) = self.session.parse_frames(workspace, &mut clock, input);
             self.store_unread(&input[progress.consumed..]);
             let service = &workspace.decider.service;
             let requests = &mut workspace.queue.requests;
             let ordering = self.ordering_for(requests.may_reorder(service.state()), &progress);
-            if ordering == ReadOrdering::Deferred
-                || pipeline.submit(service, requests, &mut decision_clock)
+            if ordering == ReadOrdering::Deferred || pipeline.submit(service, requests, &mut clock)
             {
                 self.is_busy = false;
                 if ordering == ReadOrdering::Concurrent {
                     self.session.write_share_replies(
                         workspace,
                         &mut pipeline,
-                        &mut decision_clock,
+                        &mut clock,
                         &mut state.out,
                     );
                     self.finish_read(&progress, has_filled_buffer, began_at);
@@ -423,20 +421,13 @@ impl Connection {
                 return Poll::Ready(self.send(&state.out));
             }
 
-            self.session.write_replies(
-                workspace,
-                &pipeline,
-                &progress,
-                &mut decision_clock,
-                &mut state.out,
-            );
-            self.finish_read(&progress, has_filled_buffer, decision_clock.now().time);
+            self.session.write_replies(workspace, &pipeline, &progress, &mut clock, &mut state.out);
+            self.finish_read(&progress, has_filled_buffer, clock.now().time);
             return Poll::Ready(self.send(&state.out));
         }
 
-        let progress =
-            self.session.handle_bytes(workspace, &mut decision_clock, input, &mut state.out);
-        drop(decision_clock);
+        let progress = self.session.handle_bytes(workspace, &mut clock, input, &mut state.out);
+        drop(clock);
         let ended_at = state.clock.now().time;
         workspace
             .decider

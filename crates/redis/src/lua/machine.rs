@@ -321,8 +321,8 @@ impl<'a> Lua<'a> {
 
     /// An argument.
     pub(super) fn argument(&self, at: Slot) -> Value<'a> {
-        // Safety: the arguments stay until the function returns.
         if (1..=self.argument_count).contains(&at) {
+            // Safety: the arguments stay until the function returns.
             unsafe { self.read(at) }
         } else {
             Value::Absent

@@ -349,16 +349,15 @@ fn submit<F: FnMut() -> Now>(
     service: &Service,
     loaded: &LoadedPolicy,
     requests: &mut Requests,
-    decision_clock: &mut DecisionClock<F>,
+    clock: &mut DecisionClock<F>,
     log_health: LogHealth,
 ) -> Option<BatchReply> {
     let consensus = service.log()?;
     let version = loaded.policy.log_version();
     let table = service.state.table();
     let pinned = table.pin();
-    let mut path_selector =
-        PathSelector::new(consensus, &service.state, &pinned, version, log_health);
-    path_selector.refuses_billable = service.check.leave_state.refuses_billable();
+    let mut selector = PathSelector::new(consensus, &service.state, &pinned, version, log_health);
+    selector.refuses_billable = service.check.leave_state.refuses_billable();
 
     let mut batch = core::mem::take(&mut requests.submission.batch);
     batch.clear();
@@ -373,9 +372,9 @@ fn submit<F: FnMut() -> Now>(
         if !matches!(requests.items[index].stage, ItemStage::New) {
             continue;
         }
-        path_selector.needs_name = lacks_name(requests.item(index), loaded, totals);
+        selector.needs_name = lacks_name(requests.item(index), loaded, totals);
         let brings_gaps = !requests.item(index).skipped_limits().is_empty();
-        let has_events = path_selector.needs_name || brings_gaps || !names.is_empty();
+        let has_events = selector.needs_name || brings_gaps || !names.is_empty();
         if has_events && is_too_full_for_names(&batch, &names) {
             requests.submission.has_more = true;
             break;
@@ -383,7 +382,7 @@ fn submit<F: FnMut() -> Now>(
 
         let view = ServiceView { loaded, pinned: &pinned };
         let path = match requests.item(index).owner(&service.state, view) {
-            Owner::Client => path_selector.select(requests, index, decision_clock, &mut readings),
+            Owner::Client => selector.select(requests, index, clock, &mut readings),
             Owner::OtherApi => Err(CheckError::OtherApi),
             Owner::Unknown => {
                 requests.push_probe(index, &mut batch);
@@ -404,21 +403,14 @@ fn submit<F: FnMut() -> Now>(
                 ItemStage::Rejected(CheckError::Undecided(cause))
             }
             Ok(DecisionPath::Log(command)) => {
-                requests.record_before_state(index, &pinned, decision_clock);
+                requests.record_before_state(index, &pinned, clock);
                 deadline = requests.items[index].deadline.into_iter().chain(deadline).min();
                 let item = requests.item(index);
-                if path_selector.needs_name {
-                    attach_names(
-                        item,
-                        loaded,
-                        totals,
-                        decision_clock.now(),
-                        &mut batch,
-                        &mut names,
-                    );
+                if selector.needs_name {
+                    attach_names(item, loaded, totals, clock.now(), &mut batch, &mut names);
                 }
                 if brings_gaps {
-                    encode_skipped_gaps(item, loaded, totals, decision_clock.now(), &mut names);
+                    encode_skipped_gaps(item, loaded, totals, clock.now(), &mut names);
                 }
                 push_item(&service.state, requests, index, command, &mut batch)
             }
@@ -431,7 +423,7 @@ fn submit<F: FnMut() -> Now>(
     if denied > 0 {
         consensus.count_shortcuts(denied);
     }
-    let left = deadline.map(|deadline| deadline.since(decision_clock.now().time).get());
+    let left = deadline.map(|deadline| deadline.since(clock.now().time).get());
     let flush_wait = requests.submission.flush_wait.take();
     let reply =
         (!batch.commands.is_empty()).then(|| consensus.submit(&batch, version, left, flush_wait));

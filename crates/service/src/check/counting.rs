@@ -112,13 +112,7 @@ impl Decider {
                 self.count_charges(applied_charges, limits, &decision, loaded);
 
                 if let Some(unusable) = resolved.unusable_attribute {
-                    self.count_shadow_unusable_attribute(
-                        item,
-                        handle,
-                        unusable,
-                        decision.now,
-                        loaded,
-                    );
+                    self.count_shadow_unusable(item, handle, unusable, decision.now, loaded);
                 }
             }
             (Operation::Check { .. }, batch::Outcome::Replayed(_)) => {
@@ -148,7 +142,7 @@ impl Decider {
 
     /// Counts and logs a check that lacks an attribute of a limit in shadow mode.
     #[inline]
-    fn count_shadow_unusable_attribute(
+    fn count_shadow_unusable(
         &mut self,
         item: ItemView<'_>,
         handle: &Handle,

@@ -319,14 +319,14 @@ impl Decider {
             && !service.is_in_cluster()
         {
             let is_for_account = is_for_account(requests.item(index), loaded);
-            let growth_budget = GrowthBudget { is_for_account, ..self.memory_gate.growth_budget };
+            let budget = GrowthBudget { is_for_account, ..self.memory_gate.growth_budget };
             let charges = requests.item(index).operands().charges;
             service.state.record_refusal(
                 requests.item(index).command(),
                 charges,
                 refusal,
                 now,
-                &growth_budget,
+                &budget,
             );
             if RefusedItem::new(requests, index)
                 .retry_without_full_limits(limit, view, now, service)

@@ -6,7 +6,7 @@ use alloc::vec::Vec;
 use loom::thread;
 
 use crate::charge::{Charge, LimitId};
-use crate::memory::{
+use crate::shares::{
     CostMode, Lease, OutstandingSharesMap, PendingCharges, PendingUnits, Share, ShareBound,
     ShareHolderCommand, ShareHolderId, ShareHolderStep, ShareRegistry, ShareTerms, StepOutcome,
 };
@@ -17,7 +17,7 @@ use super::{bucket, charge, check_property, moment, passes, table};
 
 /// Each shareholder has one unit of the only counter.
 const SHARE: Share =
-    Share { limit: LimitId(1), units: 1, lasts: Nanos::from_secs(16), is_paid_late: true };
+    Share { limit: LimitId(1), units: 1, lifetime: Nanos::from_secs(16), is_paid_late: true };
 
 fn units(cost: u64) -> Charge {
     Charge { cost, ..charge(1, bucket(16)) }
@@ -49,13 +49,19 @@ impl Replica {
         }
     }
 
-    fn apply(&mut self, share_holder: u64, number: u64, step: ShareHolderStep, charges: &[Charge]) {
-        let command = ShareHolderCommand { holder: ShareHolderId(share_holder), number, step };
+    fn apply(
+        &mut self,
+        share_holder: u64,
+        sequence: u64,
+        step: ShareHolderStep,
+        charges: &[Charge],
+    ) {
+        let command = ShareHolderCommand { holder: ShareHolderId(share_holder), sequence, step };
         let pinned = self.table.pin();
         if let StepOutcome::SharesChanged =
             self.registry.apply(command, charges, &self.outstanding, &pinned, moment(1))
         {
-            self.outstanding.retire();
+            self.outstanding.invalidate();
             self.outstanding =
                 Arc::new(self.registry.outstanding_shares(Some(ShareBound::STANDALONE)));
         }
@@ -64,16 +70,20 @@ impl Replica {
     fn join(&mut self, node: u64) -> ShareHolder {
         let join =
             ShareHolderStep::Join { node, lease: Lease(Nanos::from_secs(1)), may_idle: false };
-        for (number, step) in (1..).zip([
+        for (sequence, step) in (1..).zip([
             join,
             ShareHolderStep::Acquire(SHARE),
             ShareHolderStep::Flush { confirmed_suspension: 0 },
         ]) {
-            self.apply(node, number, step, &[]);
+            self.apply(node, sequence, step, &[]);
         }
         let (outstanding, shares) = (Arc::clone(&self.outstanding), [SHARE].into());
-        let terms =
-            ShareTerms { applied: moment(1), outstanding, shares, window_end_margin: Nanos::ZERO };
+        let terms = ShareTerms {
+            applied_at: moment(1),
+            outstanding,
+            shares,
+            window_end_margin: Nanos::ZERO,
+        };
         ShareHolder {
             table: Arc::clone(&self.table),
             terms: Arc::new(terms),
@@ -84,7 +94,7 @@ impl Replica {
     /// Applies the first report of the first shareholder after its joining.
     fn apply_report(&mut self, share_holder: &ShareHolder, seen: u64, admitted: &PendingCharges) {
         self.apply(1, 4, ShareHolderStep::Flush { confirmed_suspension: seen }, &admitted.charges);
-        share_holder.pending.free(admitted);
+        share_holder.pending.release(admitted);
     }
 
     /// Whether a check of the log must wait for the shareholders.
@@ -136,7 +146,7 @@ fn a_unit_is_pending_or_in_the_table() {
         let mut replica = Replica::with_units_left(1);
         let share_holder = replica.join(1);
         assert!(share_holder.admits(0));
-        let admitted = share_holder.pending.collect();
+        let admitted = share_holder.pending.drain();
         let other = share_holder.admits_on_other_thread();
         replica.apply_report(&share_holder, 0, &admitted);
         require(!other.join().unwrap(), "the last unit was admitted twice")
@@ -151,7 +161,7 @@ fn a_check_sees_a_suspension_or_is_in_the_report() {
         let other = share_holder.admits_on_other_thread();
         assert!(replica.waits(2));
         let seen = replica.registry.last_suspension();
-        replica.apply_report(&share_holder, seen, &share_holder.pending.collect());
+        replica.apply_report(&share_holder, seen, &share_holder.pending.drain());
         assert!(!replica.waits(2));
         // A check from memory must fail by the mark, so the log's check only looks at the table.
         let fits = super::remaining(&replica.table, units(0), 1) == 2;
@@ -165,7 +175,7 @@ fn a_check_leaves_capacity_for_a_share_holder_that_has_joined() {
         let mut replica = Replica::with_units_left(2);
         let first = replica.join(1);
         assert!(first.admits(0));
-        let admitted = first.pending.collect();
+        let admitted = first.pending.drain();
         let other = first.admits_on_other_thread();
         assert!(replica.join(2).admits(0));
         replica.apply_report(&first, 0, &admitted);

@@ -66,15 +66,15 @@ pub(super) async fn authorize(port: &ApiPort, request: HttpRequest) -> HttpResul
         parse_request(port, &request, &loaded.policy, api, None, RouteSelection::One)?;
     let nginx = for_nginx.map(|_| NginxConfig::from_request(&request)).transpose()?;
     let values: Vec<Option<&[u8]>> = values.iter().map(Option::as_deref).collect();
-    let policy_request = Request { values: &values, costs: &costs };
+    let check = Request { values: &values, costs: &costs };
     if let Some(error) = error {
         advise(port, AdviceTopic::Header, &|| error.report.message.escape_debug().to_string());
         let message = "a header that describes the request is missing, repeated or not valid";
         let error = HttpError::bad_request(&error.report.code, message);
-        return Ok(bad_request_response(port, handle, &policy_request, &loaded.identities, error));
+        return Ok(bad_request_response(port, handle, &check, &loaded.identities, error));
     }
 
-    let index = batch.check(handle, &policy_request, Intent::Charge);
+    let index = batch.check(handle, &check, Intent::Charge);
     batch.decide_and_park(|| None).await;
     let (decision, problem) = match batch.item(index).outcome() {
         ItemOutcome::Decided { decision, .. } => {
@@ -86,13 +86,7 @@ pub(super) async fn authorize(port: &ApiPort, request: HttpRequest) -> HttpResul
                 advise(port, AdviceTopic::Attribute(handle.slots()[slot].metric_id), &text);
             }
             let error = HttpError::bad_request(problem.code(), error.describe(handle).to_string());
-            return Ok(bad_request_response(
-                port,
-                handle,
-                &policy_request,
-                &loaded.identities,
-                error,
-            ));
+            return Ok(bad_request_response(port, handle, &check, &loaded.identities, error));
         }
         ItemOutcome::Failed(problem) | ItemOutcome::FailedOpen(problem) => (None, Some(problem)),
         _ => (None, None),
