@@ -83,7 +83,7 @@ fn requests_that_never_end_lose_their_connections_when_memory_is_short() {
 }
 
 #[test]
-#[ignore = "slow; .ci/run runs it"]
+#[ignore = "slow; .ci/long runs it"]
 fn the_smallest_budget_holds_also_while_its_node_is_down() {
     let _exclusive = lock_exclusive();
     let mut fleet = Fleet::plan("budgets", POLICY, 4).started(3);

@@ -19,7 +19,7 @@ fn bench(fleet: &Fleet, node: usize, seconds: u64) -> u64 {
 /// Regression: the log was trimmed by entries, so all nodes filled their disks and ended together.
 /// `cluster snapshot` freed nothing, and a restart replayed gigabytes.
 #[test]
-#[ignore = "slow; .ci/run runs it"]
+#[ignore = "slow; .ci/long runs it"]
 #[allow(clippy::print_stdout, reason = "its figures are worth reading")]
 fn under_heavy_load_the_log_keeps_to_its_budget() {
     const BUDGET: u64 = 32 << 20;

@@ -206,7 +206,7 @@ fn a_client_that_never_reads_does_not_delay_the_exit() {
 
 /// A leader first waited for another node to take over, and only then for its clients.
 #[test]
-#[ignore = "slow; .ci/run runs it"]
+#[ignore = "slow; .ci/long runs it"]
 fn a_leader_that_nobody_can_replace_exits_in_time() {
     let _exclusive = lock_exclusive();
     let policy = "schema = 1\n[api.media]\nclass.read = ['GET *']\n[api.media.limit]\n\

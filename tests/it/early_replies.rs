@@ -245,7 +245,7 @@ fn a_leader_that_is_cut_off_loses_only_its_last_writes() {
 }
 
 #[test]
-#[ignore = "holds several elections; .ci/run runs it"]
+#[ignore = "holds several elections; .ci/long runs it"]
 fn hung_disks_lose_only_the_last_writes() {
     let _exclusive = lock_exclusive();
     let fleet = &mut plan("early-hung");
@@ -265,7 +265,7 @@ fn hung_disks_lose_only_the_last_writes() {
 }
 
 #[test]
-#[ignore = "fills a log; .ci/run runs it"]
+#[ignore = "fills a log; .ci/long runs it"]
 fn a_leader_with_a_full_log_loses_nothing() {
     let _exclusive = lock_exclusive();
     let fleet = &mut plan("early-full");

@@ -426,7 +426,7 @@ fn a_connection_above_the_maximum_gets_an_error() {
 
 /// These clients send many requests and read no answer. The server must stop reading from them.
 #[test]
-#[ignore = "slow; .ci/run runs it"]
+#[ignore = "slow; .ci/long runs it"]
 fn clients_that_never_read_use_bounded_memory() {
     let _exclusive = lock_exclusive();
     let daemon = serve(&[]);

@@ -840,7 +840,7 @@ fn peeks() -> Vec<u8> {
 const STALLED_BYTES_MAX: u64 = 128 * KIB + 256 * KIB + 256 * KIB + 64 * KIB;
 
 #[test]
-#[ignore = "slow; .ci/run runs it"]
+#[ignore = "slow; .ci/long runs it"]
 fn the_server_stops_reading_from_clients_that_never_read() {
     let _exclusive = lock_exclusive();
     let count = test_effort(24, 1_000);

@@ -90,7 +90,7 @@ fn a_node_answers_while_it_loads_a_large_policy() {
 /// Regression: every node compiled a new policy when it came to its log entry, and decided nothing
 /// meanwhile.
 #[test]
-#[ignore = "slow; .ci/run runs it"]
+#[ignore = "slow; .ci/long runs it"]
 fn a_cluster_answers_while_it_loads_a_large_policy() {
     let _exclusive = lock_exclusive();
     let fleet = Fleet::plan("large-policy-cluster", SHOP, 3).started(3);

@@ -38,7 +38,7 @@ fn used(fleet: &Fleet, node: usize) -> u64 {
 /// Changes go into the log even if it has no room for requests. If a write then fails, the node must
 /// stop with its own exit code.
 #[test]
-#[ignore = "slow; .ci/run runs it"]
+#[ignore = "slow; .ci/long runs it"]
 #[allow(clippy::print_stdout, reason = "its figures are worth reading")]
 fn a_node_with_a_full_disk_stops_and_the_others_continue() {
     /// With this size, three policies fill a segment.

@@ -161,7 +161,7 @@ fn a_replay_decides_as_envoy_did() {
 }
 
 #[test]
-#[ignore = "needs a gateway; .ci/run runs it"]
+#[ignore = "needs a gateway; .ci/long runs it"]
 fn a_replay_decides_as_caddy_did() {
     let line = r#"{"ts":1798358400.5,"request":{"method":"GET","uri":"/"},"resp_headers":{}}"#;
     test_gateway(&CADDY, line, "access.log", |advice| {
@@ -170,7 +170,7 @@ fn a_replay_decides_as_caddy_did() {
 }
 
 #[test]
-#[ignore = "needs a gateway; .ci/run runs it"]
+#[ignore = "needs a gateway; .ci/long runs it"]
 fn a_replay_decides_as_traefik_did() {
     let line = r#"::1 - - [27/Dec/2026:08:59:00 +0000] "GET / HTTP/1.1" 200 5 "-" "-" 1 "all@file" "http://10.0.0.1" 3ms"#;
     test_gateway(&TRAEFIK, line, "access.log", |advice| {
@@ -184,7 +184,7 @@ fn a_replay_decides_as_traefik_did() {
 }
 
 #[test]
-#[ignore = "needs a gateway; .ci/run runs it"]
+#[ignore = "needs a gateway; .ci/long runs it"]
 fn a_replay_decides_as_haproxy_did() {
     let line = r#"::1:5000 [27/Dec/2026:08:58:57.033] gate app/app 0/0/0/1/1 200 5 - - ---- 1/1/0/0/0 0/0 "GET / HTTP/1.1""#;
     test_gateway(&Gateway { environment: &[("TZ", "UTC")], ..HAPROXY }, line, "log", |advice| {
