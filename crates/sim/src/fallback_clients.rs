@@ -229,7 +229,7 @@ fn due_requests(tick: u64) -> Vec<(Route, Caller)> {
     due.extend(tick.is_multiple_of(70).then_some((Route::Tiny, Caller::ResetTarget)));
     due.extend(tick.is_multiple_of(900).then_some((Route::Tiny, Caller::Operator)));
     let is_bursting = tick % 600 < 120 && tick.is_multiple_of(6);
-    due.extend(is_bursting.then_some((Route::Share, Caller::Bursting(tick / 600))));
+    due.extend(is_bursting.then_some((Route::Memory, Caller::Bursting(tick / 600))));
     due
 }
 

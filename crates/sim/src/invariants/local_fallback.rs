@@ -35,7 +35,7 @@ pub(in super::super) enum Route {
     Fixed,
     Day,
     Tiny,
-    Share,
+    Memory,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -146,7 +146,7 @@ impl Route {
         match self {
             Self::Day => 30,
             Self::Tiny => 3,
-            Self::Share => 16,
+            Self::Memory => 16,
             _ => 6,
         }
     }
@@ -345,7 +345,7 @@ impl FallbackModel {
         }
         let is_recent =
             |answered: &CompletedCall| answered.call.called_at + SECOND * 99 / 100 > now;
-        (call.route == Route::Share
+        (call.route == Route::Memory
             && self.admitted_locally(call, incarnation, is_recent) > call.route.quota())
         .then_some("passes beside what was admitted from memory")
     }
@@ -430,7 +430,7 @@ impl FallbackModel {
         let has_dropped = stats.uncharged[UnchargedReason::Dropped as usize] > 0;
         let mut missing = BTreeSet::new();
         for CompletedCall { call, response, is_final, .. } in
-            local().filter(|answered| answered.call.route != Route::Share)
+            local().filter(|answered| answered.call.route != Route::Memory)
         {
             let LogRecord {
                 used: (_, used),
@@ -476,7 +476,7 @@ impl FallbackModel {
         {
             match call.id {
                 Some(id) => _ = with_id.insert(id),
-                None => min_units += if call.route == Route::Share { 1 } else { 2 },
+                None => min_units += if call.route == Route::Memory { 1 } else { 2 },
             }
         }
         let admitted = min_units..=min_units + 2 * with_id.len() as u64;
