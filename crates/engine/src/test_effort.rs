@@ -1,6 +1,8 @@
-//! How many cases, seeds or rounds the randomized tests try. `TOLLKEEPER_TEST_EFFORT` names the tier.
+//! Scales the number of cases, seeds or rounds in randomized tests by the tier in
+//! `TOLLKEEPER_TEST_EFFORT`.
 
-/// Returns `quick` for `cargo test` and `.ci/run`, and `landing` or `full` for parts of `.ci/long`.
+/// Returns the value for the current tier. `cargo test` and `.ci/run` use `quick`, and parts of
+/// `.ci/long` use `landing` or `full`.
 pub fn tiered<T>(quick: T, landing: T, full: T) -> T {
     match std::env::var("TOLLKEEPER_TEST_EFFORT").as_deref() {
         Err(_) => quick,
@@ -12,7 +14,7 @@ pub fn tiered<T>(quick: T, landing: T, full: T) -> T {
     }
 }
 
-/// Like [`tiered`], for a test whose usual effort is quick enough for both of the first tiers.
+/// Returns `full` in the full tier, and `usual` in the others.
 pub fn test_effort<T: Copy>(usual: T, full: T) -> T {
     tiered(usual, usual, full)
 }

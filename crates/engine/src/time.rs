@@ -1,32 +1,31 @@
-//! Times and durations as the engine sees them: plain integers that callers pass in.
+//! The engine's time types. The engine never reads a clock: callers pass in a [`Now`].
 
 use core::fmt;
 use core::ops::Sub;
 
-/// Nanoseconds in a second.
+/// One second in nanoseconds.
 pub const SECOND: u64 = 1_000_000_000;
 
-/// Cluster time: nanoseconds since the instance began. Changes of the wall clock do not affect it.
+/// A point in cluster time, in nanoseconds since the instance was created. Changes to the system
+/// clock do not affect it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Timestamp(u64);
 
 impl Timestamp {
-    /// The time `nanos` after the instance began.
     pub const fn from_nanos(nanos: u64) -> Self {
         Self(nanos)
     }
 
-    /// Nanoseconds since the instance began.
     pub const fn as_nanos(self) -> u64 {
         self.0
     }
 
-    /// The duration from `earlier` to this time. Zero if `earlier` is later.
+    /// Returns the time since `earlier`, or zero if `earlier` is later.
     pub const fn since(self, earlier: Self) -> Nanos {
         Nanos(self.0.saturating_sub(earlier.0))
     }
 
-    /// The time `duration` later, or the latest time there is.
+    /// Adds `duration`, saturating on overflow.
     pub const fn after(self, duration: Nanos) -> Self {
         Self(self.0.saturating_add(duration.0))
     }
@@ -37,36 +36,33 @@ impl Timestamp {
 pub struct Nanos(u64);
 
 impl Nanos {
-    /// Zero nanoseconds.
     pub const ZERO: Self = Self(0);
 
-    /// A duration of `nanos` nanoseconds.
     pub const fn new(nanos: u64) -> Self {
         Self(nanos)
     }
 
-    /// A duration of `seconds` seconds, or the longest there is.
+    /// Converts from seconds, saturating on overflow.
     pub const fn from_secs(seconds: u64) -> Self {
         Self(seconds.saturating_mul(SECOND))
     }
 
-    /// A duration of `millis` milliseconds, or the longest there is.
+    /// Converts from milliseconds, saturating on overflow.
     pub const fn from_millis(millis: u64) -> Self {
         Self(millis.saturating_mul(1_000_000))
     }
 
-    /// The number of nanoseconds.
     pub const fn get(self) -> u64 {
         self.0
     }
 
-    /// The most that wall time advances in this much cluster time, unless it skips. This allows for
-    /// 0.2 %, which is twice the rate at which wall time is slewed.
+    /// Returns the most wall time that can pass in this much cluster time, unless wall time is
+    /// stepped. The margin of 0.2% is twice the slew rate.
     pub const fn max_wall_elapsed(self) -> Self {
         Self(self.0.saturating_add(self.0 / 500))
     }
 
-    /// Whole seconds, rounded up, so that a client that waits for them does not ask too early.
+    /// Rounds up to whole seconds, so that a client that waits this long does not retry too early.
     pub const fn as_secs_ceil(self) -> u64 {
         self.0.div_ceil(SECOND)
     }
@@ -78,27 +74,24 @@ impl fmt::Display for Nanos {
     }
 }
 
-/// A wall time: nanoseconds since 1970-01-01T00:00:00Z, without leap seconds.
+/// A point in wall time, in nanoseconds since the Unix epoch, without leap seconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct UtcTime(u64);
 
 impl UtcTime {
-    /// The time `nanos` after the epoch.
     pub const fn from_nanos(nanos: u64) -> Self {
         Self(nanos)
     }
 
-    /// Nanoseconds since the epoch.
     pub const fn as_nanos(self) -> u64 {
         self.0
     }
 
-    /// The time `duration` later, or the latest time there is.
+    /// Adds `duration`, saturating on overflow.
     pub const fn after(self, duration: Nanos) -> Self {
         Self(self.0.saturating_add(duration.get()))
     }
 
-    /// The first whole second at or after this time, in seconds since the epoch.
     pub const fn as_secs_ceil(self) -> u64 {
         self.0.div_ceil(SECOND)
     }
@@ -107,41 +100,40 @@ impl UtcTime {
 impl Sub for UtcTime {
     type Output = Nanos;
 
-    /// The duration between two times. Zero if they are in the other order.
+    /// Returns the time since `earlier`, or zero if `earlier` is later.
     fn sub(self, earlier: Self) -> Nanos {
         Nanos(self.0.saturating_sub(earlier.0))
     }
 }
 
-/// The time at which a check is decided, on both clocks.
-///
-/// `clock::time_base` makes these from clock readings. The engine only gets them as arguments.
+/// The time of a decision, on both clocks. The platform crate's `clock::time_base` derives it from
+/// clock readings.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Now {
-    /// Cluster time. Buckets refill by it, and windows that a first charge opened end by it.
+    /// Cluster time, which drives bucket refills and windows that start at their first charge.
     pub time: Timestamp,
-    /// Wall time, as people are told it.
+    /// Wall time, as shown to users.
     pub utc: UtcTime,
-    /// How far windows are ahead of `utc`. Usually they are not.
+    /// How far windows run ahead of `utc`. Normally [`WindowOffset::NONE`].
     pub window_offset: WindowOffset,
 }
 
-/// How far windows are ahead of wall time, because the clocks of a cluster's machines were set
-/// back. Windows cannot go back with them: they would give out their quotas again.
+/// How far windows run ahead of wall time, after the system clocks of a cluster were set back.
+///
+/// Windows cannot move backwards with the clocks, or they would grant their quotas again.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct WindowOffset {
-    /// Fixed windows run on, this many seconds ahead.
+    /// Clock-aligned `fixed` windows keep running, this far ahead.
     pub seconds: u32,
-    /// Calendar windows stand still at this second since the epoch, until wall time reaches it.
+    /// `calendar` windows are paused at this Unix time in seconds, until wall time reaches it.
     pub calendar_paused_at: u32,
 }
 
 impl WindowOffset {
-    /// All windows follow wall time.
     pub const NONE: Self = Self { seconds: 0, calendar_paused_at: 0 };
 }
 
-/// A moment, by the two times that say in which window it lies.
+/// The times that select the current windows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WindowTime {
     /// See [`Now::aligned`].
@@ -157,36 +149,37 @@ impl From<Now> for WindowTime {
 }
 
 impl Now {
-    /// A time at which all windows follow wall time.
+    /// Creates a time with no window offset.
     pub const fn new(time: Timestamp, utc: UtcTime) -> Self {
         Self { time, utc, window_offset: WindowOffset::NONE }
     }
 
-    /// The time `duration` later on both clocks.
     pub const fn after(self, duration: Nanos) -> Self {
         Self { time: self.time.after(duration), utc: self.utc.after(duration), ..self }
     }
 
-    /// The time for fixed windows that are aligned to the clock. The leader stamps this one.
+    /// Returns the time for clock-aligned `fixed` windows: wall time plus the window offset. The
+    /// leader's timestamps carry this time.
     #[inline]
     pub const fn aligned(self) -> UtcTime {
         self.utc.after(Nanos::from_secs(self.window_offset.seconds as u64))
     }
 
-    /// The time for calendar windows.
+    /// Returns the time for `calendar` windows, which are paused until wall time catches up.
     #[inline]
     pub fn calendar(self) -> UtcTime {
         self.utc.max(UtcTime(u64::from(self.window_offset.calendar_paused_at) * SECOND))
     }
 
-    /// This time, moved on to a leader's stamp. It never goes back, and keeps its lead.
+    /// Advances to a leader's `stamp`, but never moves a clock backwards. Keeps the window offset.
     #[inline]
     pub fn advanced_to(self, stamp: Self) -> Self {
         let utc = self.utc.after(stamp.aligned() - self.aligned());
         Self { time: self.time.max(stamp.time), utc, ..self }
     }
 
-    /// The same moment, with wall time this many seconds behind the windows. No window goes back.
+    /// Returns the same instant with a new window offset. Wall time shifts so that
+    /// [`Self::aligned`] stays the same, and no window moves backwards.
     pub fn with_window_offset(self, seconds: u32) -> Self {
         let whole_seconds = |at: UtcTime| u32::try_from(at.0 / SECOND).unwrap_or(u32::MAX);
         let seconds = seconds.min(whole_seconds(self.aligned()));

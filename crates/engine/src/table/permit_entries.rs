@@ -1,16 +1,12 @@
-//! The records of permits' [stakes], and for each counter a heap of them with the first to expire
-//! on top.
+//! Storage for permit entries, ordered by expiry.
 //!
-//! The heap is leftist (Crane 1972; Knuth, The Art of Computer Programming 5.2.3) and its records
-//! know their parents. So adding a stake, removing any stake, and removing the first each take at
-//! most a logarithm of the number of stakes. A record belongs to its counter. Only the thread that
-//! has locked the counter touches it, so all reads and writes are relaxed. The exceptions are
-//! [`PermitEntries::counter`] and [`PermitEntries::expires_at`], which other threads read too.
+//! A *permit entry* records the units that one [permit](crate::permit::Permit) holds in one
+//! `concurrent` counter. A counter has to find its expired entries quickly, and remove any entry on
+//! release. Its entries therefore form a leftist min-heap (Crane 1972; Knuth, The Art of Computer
+//! Programming 5.2.3) with parent links, so every operation takes O(log n).
 //!
-//! A record's *right spine* is the path from it along right children, and its *rank* is the number
-//! of records on that path.
-//!
-//! [stakes]: crate::permit::Permit
+//! The lock on a counter's slot protects all records in its heap, so accesses use relaxed ordering.
+//! Only a record's counter key and expiry may be read without the lock.
 
 use crate::key::Key;
 use crate::permit::PermitSerial;
@@ -20,13 +16,13 @@ use crate::time::{Nanos, Timestamp};
 use super::pool::{Piece, Pool, Shrinkable};
 use super::slot::SnapshotTag;
 
-/// The number of a record plus one, or [`NO_RECORD`].
+/// A record's piece number in its pool, plus one, so that 0 can mean [`NO_RECORD`].
 pub(super) type RecordId = u32;
 
-/// Stands for no record: an empty heap or list, or a missing child or parent.
+/// An empty heap or list, or a missing child or parent.
 pub(super) const NO_RECORD: RecordId = 0;
 
-/// The words of one stake.
+/// A permit entry and its heap links, in one cache line.
 struct PermitEntryRecord([AtomicU64; WORDS]);
 
 const WORDS: usize = 8;
@@ -35,11 +31,11 @@ const KEY_LOW: usize = 1;
 const SERIAL: usize = 2;
 const EXPIRES_AT: usize = 3;
 const LEASE: usize = 4;
-/// Units in the low 56 bits, the heap's rank above.
+/// The units, with the node's rank above `UNIT_BITS`.
 const UNITS: usize = 5;
-/// The left child in the low half, the right child in the high half.
+/// The left child in the low half and the right child in the high half.
 const CHILDREN: usize = 6;
-/// The parent in the low half, the number of the stake in the 8 bits above, then the snapshot tag.
+/// The parent in the low half, then one byte each for the entry number and the snapshot tag.
 const PARENT: usize = 7;
 
 const NUMBER_SHIFT: u32 = 32;
@@ -47,7 +43,7 @@ const TAG_SHIFT: u32 = 40;
 
 const UNIT_BITS: u32 = 56;
 
-// Safety: an atomic word of zero is valid, and there is nothing to drop.
+// SAFETY: A record consists only of atomic integers, which are valid as zeros and need no drop.
 unsafe impl Piece for PermitEntryRecord {
     const FIRST_BLOCK: u32 = if cfg!(table_model) { 4 } else { 64 };
 
@@ -60,24 +56,24 @@ unsafe impl Piece for PermitEntryRecord {
         &self.0[KEY_HIGH]
     }
 
-    /// Does nothing: whoever takes a record writes all of it.
+    // `alloc` and `relocate` overwrite the whole record.
     fn clear(&self) {}
 }
 
-/// A [permit](crate::permit::Permit)'s stake in one counter, as its record stores it.
+/// The units that one permit holds in one counter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct PermitEntry {
     pub(super) counter: Key,
     pub(super) serial: PermitSerial,
-    /// Its number within the permit.
+    /// The index of this entry among the permit's entries.
     pub(super) number: u8,
     pub(super) units: u64,
     pub(super) expires_at: Timestamp,
-    /// How long it was given for. A renewal keeps it as long again.
+    /// The original lease, which a renewal uses by default.
     pub(super) lease: Nanos,
 }
 
-/// All stakes of a table.
+/// The records of all heaps. A heap is identified by its root, `top`.
 pub(super) struct PermitEntries(Pool<PermitEntryRecord>);
 
 impl PermitEntries {
@@ -85,15 +81,12 @@ impl PermitEntries {
         Self(Pool::new())
     }
 
-    /// Bytes of one record.
     pub(super) const RECORD_BYTES: u64 = size_of::<PermitEntryRecord>() as u64;
 
-    /// How many records are in use.
     pub(super) fn in_use(&self) -> u64 {
         self.0.in_use()
     }
 
-    /// Bytes of all records.
     pub(super) fn bytes(&self) -> u64 {
         self.0.bytes()
     }
@@ -110,10 +103,10 @@ impl PermitEntries {
         self.word(record_id, word).store(value, Ordering::Relaxed);
     }
 
-    /// Takes a record for a stake. It is in no heap yet.
+    /// Stores `entry` in a new record that is not yet in any heap.
     pub(super) fn alloc(&self, entry: &PermitEntry) -> RecordId {
         let record_id = self.0.alloc() + 1;
-        // This release pairs with the acquire in `expires_at_unlocked`.
+        // Pairs with the fence in `expires_at_unlocked`.
         fence(Ordering::Release);
 
         self.store(record_id, KEY_HIGH, entry.counter.high);
@@ -121,14 +114,14 @@ impl PermitEntries {
         self.store(record_id, SERIAL, entry.serial.word());
         self.store(record_id, EXPIRES_AT, entry.expires_at.as_nanos());
         self.store(record_id, LEASE, entry.lease.get());
-        // A record without children has the rank 1.
+        // A leaf has rank 1.
         self.store(record_id, UNITS, entry.units | 1 << UNIT_BITS);
         self.store(record_id, CHILDREN, 0);
         self.store(record_id, PARENT, u64::from(entry.number) << NUMBER_SHIFT);
         record_id
     }
 
-    /// Puts back a record that is in no heap and that no slot refers to any more.
+    /// Frees a record. No heap or slot may still refer to it.
     pub(super) fn free(&self, record_id: RecordId) {
         self.0.free(record_id - 1);
     }
@@ -137,13 +130,14 @@ impl PermitEntries {
         &self.0
     }
 
-    /// Whether a record is in a block that the pool gives up.
     pub(super) fn should_relocate(&self, record_id: RecordId) -> bool {
         self.0.should_relocate(record_id - 1)
     }
 
-    /// Copies a record that should move. If `publish` accepts the copy, the copy replaces the
-    /// record in its heap. Returns the heap's new top, or `None` if the record has not moved.
+    /// Moves a record to a lower block of the pool and returns the heap's root, or `None` if the
+    /// record did not move.
+    ///
+    /// `publish` must point the entry's slot at the copy. It returns `false` to cancel the move.
     pub(super) fn relocate(
         &self,
         top: RecordId,
@@ -151,7 +145,7 @@ impl PermitEntries {
         publish: impl FnOnce(RecordId) -> bool,
     ) -> Option<RecordId> {
         let copy = |piece| {
-            // This release pairs with the acquire in `expires_at_unlocked`.
+            // Pairs with the fence in `expires_at_unlocked`.
             fence(Ordering::Release);
             for word in 0..WORDS {
                 self.store(piece + 1, word, self.load(record_id, word));
@@ -173,9 +167,10 @@ impl PermitEntries {
         Some(moved(top))
     }
 
-    /// The counter that a stake belongs to. A thread that has not locked this counter may read the
-    /// key of an earlier or a later stake, or half of each. It locks the counter that it has read,
-    /// and then reads again.
+    /// Returns the key of the entry's counter.
+    ///
+    /// Without the counter's lock, the result may be torn or belong to another entry. The caller
+    /// must lock the counter that was returned and read the key again.
     pub(super) fn counter(&self, record_id: RecordId) -> Key {
         Key { high: self.load(record_id, KEY_HIGH), low: self.load(record_id, KEY_LOW) }
     }
@@ -191,22 +186,23 @@ impl PermitEntries {
         }
     }
 
-    /// When a stake expires. A thread that has not locked the stake's counter may read the time of
-    /// another stake.
+    /// Returns the expiry. Without the counter's lock, the result may belong to another entry.
     pub(super) fn expires_at(&self, record_id: RecordId) -> Timestamp {
         Timestamp::from_nanos(self.load(record_id, EXPIRES_AT))
     }
 
-    /// Like [`Self::expires_at`], for a thread that looks the stake up again afterwards. If it has
-    /// read the time of a later stake, it then sees that the earlier one has lost the record. The
-    /// fence pairs with those where a record is taken.
+    /// Reads the expiry without the counter's lock. The record may have been reused, so the caller
+    /// must then check that the entry's slot still points to it.
     pub(super) fn expires_at_unlocked(&self, record_id: RecordId) -> Timestamp {
         let expires_at = self.expires_at(record_id);
+        // Pairs with the fences in `alloc` and `relocate`. If the load saw a reused record, the
+        // caller also sees that the slot has changed.
         fence(Ordering::Acquire);
         expires_at
     }
 
-    /// The snapshot for which this stake was saved, or during which it was given.
+    /// Returns the tag of the snapshot for which the entry was saved, or during which it was
+    /// created.
     pub(super) fn tag(&self, record_id: RecordId) -> SnapshotTag {
         SnapshotTag::new((self.load(record_id, PARENT) >> TAG_SHIFT) as u8)
     }
@@ -216,14 +212,14 @@ impl PermitEntries {
         self.store(record_id, PARENT, u64::from(tag.number()) << TAG_SHIFT | rest);
     }
 
-    /// Adds a record to a heap. Returns the heap's new top.
+    /// Adds a record to the heap and returns the new root.
     pub(super) fn push(&self, top: RecordId, record_id: RecordId) -> RecordId {
         let top = self.merge(top, record_id);
         self.set_parent(top, NO_RECORD);
         top
     }
 
-    /// Removes a record from its heap. Returns the heap's new top.
+    /// Unlinks a record from the heap, without freeing it, and returns the new root.
     pub(super) fn remove(&self, top: RecordId, record_id: RecordId) -> RecordId {
         let parent = self.parent(record_id);
         let below = self.merge(self.left(record_id), self.right(record_id));
@@ -245,7 +241,7 @@ impl PermitEntries {
             self.set_children(parent, self.left(parent), below);
         }
 
-        // If a rank stays the same, nothing changes above it.
+        // Ranks change only up to the first ancestor whose rank stays the same.
         let mut node = parent;
         while node != NO_RECORD && self.rebalance(node) {
             node = self.parent(node);
@@ -253,7 +249,7 @@ impl PermitEntries {
         top
     }
 
-    /// Changes when a stake expires. Returns the heap's new top.
+    /// Changes a record's expiry and returns the new root.
     pub(super) fn set_expiry(
         &self,
         top: RecordId,
@@ -265,14 +261,15 @@ impl PermitEntries {
         self.push(top, record_id)
     }
 
-    /// Merges two heaps along their right spines, each at most a logarithm of its heap's size.
+    /// Merges two heaps along their right spines and returns the root. The caller sets the root's
+    /// parent.
     fn merge(&self, a: RecordId, b: RecordId) -> RecordId {
         if a == NO_RECORD || b == NO_RECORD {
-            // The result is the heap that is not empty, if there is one.
+            // `NO_RECORD` is 0, so this yields the non-empty heap, if any.
             return a | b;
         }
 
-        // Go down, and interleave the two spines by expiry.
+        // Descend, interleaving the two spines by expiry.
         let (top, mut other) = self.earlier_first(a, b);
         let mut node = top;
         while other != NO_RECORD {
@@ -288,7 +285,7 @@ impl PermitEntries {
             other = rest;
         }
 
-        // Go back up, and restore the ranks.
+        // Ascend, restoring the ranks.
         loop {
             self.rebalance(node);
             if node == top {
@@ -302,7 +299,8 @@ impl PermitEntries {
         if self.expires_at(b) < self.expires_at(a) { (b, a) } else { (a, b) }
     }
 
-    /// Puts the child with the greater rank to the left. Returns whether the rank changed.
+    /// Puts the child with the higher rank on the left. Returns whether the node's own rank
+    /// changed.
     fn rebalance(&self, record_id: RecordId) -> bool {
         let left = self.left(record_id);
         let right = self.right(record_id);
@@ -337,7 +335,7 @@ impl PermitEntries {
         self.store(record_id, PARENT, rest << NUMBER_SHIFT | u64::from(parent));
     }
 
-    /// The number of nodes on the right spine. Zero for no node.
+    /// Returns the number of records on the node's *right spine*, the path along right children.
     fn rank(&self, record_id: RecordId) -> u64 {
         if record_id == NO_RECORD { 0 } else { self.load(record_id, UNITS) >> UNIT_BITS }
     }

@@ -1,14 +1,13 @@
-//! Gives, releases and renews permits, and removes those that have expired.
+//! Acquiring, renewing and releasing the permits of `concurrent` limits.
 //!
-//! Each [stake] of a permit is stored in two places: in the heap of its counter, and in a slot of
-//! its own. That slot's key derives from the permit's id, so a thread that has the id finds the
-//! stake. Both places change only while the counter is locked. The stake's own slot is never
-//! locked, so no two threads can wait for each other.
+//! A caller presents only a permit's id, but the permit may hold units in several counters. The
+//! permit has one entry for each counter. Every entry has its own slot in the table, under a key
+//! derived from the permit's id and the entry's number. The slot points to a record, which names
+//! the counter and is part of the counter's heap.
 //!
-//! To release a permit, a thread has only the id. It reads the stake's slot without a lock, learns
-//! from it which counter to lock, locks that, and then looks again.
-//!
-//! [stake]: crate::permit::Permit
+//! An entry's slot and record change only while its counter is locked. The entry's own slot is
+//! never locked, which rules out deadlock. A release therefore reads the slot optimistically, locks
+//! the counter that the record names, and then validates what it read.
 
 use crate::charge::{Charge, LimitId};
 use crate::decision::Refusal;
@@ -27,12 +26,12 @@ use super::shard::KeySlot;
 use super::slot::{Meta, Payload, SlotId, SnapshotTag, Word, WordState};
 use super::{DecisionClock, Pinned};
 
-/// A permit that is being given, stake by stake.
+/// A permit that is being issued, one entry at a time.
 pub(super) struct NewPermit {
     serial: PermitSerial,
-    /// How many stakes were given so far.
+    /// The number of entries created so far.
     issued: u8,
-    /// The shortest lease of those stakes.
+    /// The shortest lease among those entries.
     expires_after: Nanos,
 }
 
@@ -43,8 +42,9 @@ impl NewPermit {
 }
 
 impl<'t> Pinned<'t> {
-    /// Releases a permit with all of its stakes. Returns the units that it still had: 0 if it was
-    /// released before, has expired, or never existed. Releasing it twice does no harm.
+    /// Releases a permit and returns the units freed, summed over its counters.
+    ///
+    /// This is idempotent. It returns 0 if the permit is unknown, expired or already released.
     pub fn release<F: FnMut() -> Now>(
         &self,
         id: PermitId,
@@ -59,12 +59,14 @@ impl<'t> Pinned<'t> {
         units
     }
 
-    /// Renews a permit: it expires `lease` from now. Without `lease`, each stake gets its original
-    /// lease again. Returns the time until the first stake expires, or `None` if the permit has
-    /// nothing any more.
+    /// Makes a permit's unexpired entries expire `lease` from now, or after their original leases
+    /// if `lease` is `None`.
+    ///
+    /// Returns the time until the earliest entry expires, or `None` if no entry is left.
     ///
     /// # Errors
-    /// `lease` is out of range.
+    ///
+    /// Fails if `lease` is out of range.
     pub fn renew<F: FnMut() -> Now>(
         &self,
         id: PermitId,
@@ -88,15 +90,15 @@ impl<'t> Pinned<'t> {
         Ok(earliest.map(|earliest| earliest.since(decision_clock.now().time)))
     }
 
-    /// Whether a permit has anything at `now`. It does not matter whether the sweep has removed
-    /// what has expired.
+    /// Returns whether any entry of the permit is unexpired at `now`. Takes no locks, and does not
+    /// depend on the sweeper's progress.
     pub fn has_permit(&self, id: PermitId, now: Now) -> bool {
         self.entry_keys(id).any(|key| {
             let mut current = self.find_entry(key);
             while let Some(record_id) = current {
-                // This reads without a lock. If the stake still has the record afterwards, the time
-                // was the stake's own. A record only moves to lower numbers, so the loop ends.
                 let expires_at = self.table.permit_entries.expires_at_unlocked(record_id);
+                // The expiry is valid only if the entry still has the same record. Records move
+                // only to lower numbers, so the loop terminates.
                 current = self.find_entry(key);
                 if current == Some(record_id) {
                     return expires_at > now.time;
@@ -106,12 +108,13 @@ impl<'t> Pinned<'t> {
         })
     }
 
-    /// Whether the table still has all stakes of a permit. They may have expired.
+    /// Returns whether all entries of the permit are in the table, expired or not. Also true for an
+    /// invalid id.
     pub fn has_all_entries(&self, id: PermitId) -> bool {
         self.entry_keys(id).all(|key| self.find_entry(key).is_some())
     }
 
-    /// The limits on which the table has stakes of a permit.
+    /// Returns the limits in which the permit has entries.
     pub fn limits_of(&self, id: PermitId) -> impl Iterator<Item = LimitId> {
         self.entry_keys(id).filter_map(|key| {
             let shard = self.table.shard(key);
@@ -121,6 +124,7 @@ impl<'t> Pinned<'t> {
         })
     }
 
+    /// Returns the keys of the permit's entries, or nothing if the id is not authentic.
     fn entry_keys(&self, id: PermitId) -> impl Iterator<Item = Key> {
         let permits = &self.table.permits;
         permits.serial(id).into_iter().flat_map(move |serial| {
@@ -128,7 +132,8 @@ impl<'t> Pinned<'t> {
         })
     }
 
-    /// Locks the counter of each stake that has not expired, one after the other, and calls `each`.
+    /// Calls `each` for every unexpired entry of the permit, with the entry's counter locked. Locks
+    /// one counter at a time.
     fn for_each_entry<F: FnMut() -> Now>(
         &self,
         id: PermitId,
@@ -140,11 +145,9 @@ impl<'t> Pinned<'t> {
             let entry_key = self.table.permits.key(serial, number);
             let mut backoff = SpinWait::new();
             while let Some(record_id) = self.find_entry(entry_key) {
-                // This reads without a lock. Another thread may release this stake now, and the
-                // record may already belong to another stake. The check under the lock decides.
+                // Without the lock, the entry may be released and its record reused at any time. If
+                // the counter turns out to be gone, that has happened, so look the entry up again.
                 let counter = self.table.permit_entries.counter(record_id);
-                // If that counter is gone, this stake has ended, or the record belongs to another
-                // stake. Look again.
                 let id = SlotId::counter(counter, Kind::Concurrent);
                 let Some(mut locked) = self.lock_existing(id) else {
                     backoff.wait();
@@ -155,9 +158,8 @@ impl<'t> Pinned<'t> {
                 locked.snapshot = self.active_snapshot();
                 let mut heap = self.heap(&locked);
 
-                // Now that the counter is locked, no other thread changes its records. If this
-                // record is still one of them, and the stake's slot still refers to it, it is the
-                // right one.
+                // The counter's records cannot change now. Check that this record is one of them,
+                // and that the entry's slot still points to it.
                 let is_ours = !heap.is_empty()
                     && self.table.permit_entries.counter(record_id) == counter
                     && self.find_entry(entry_key) == Some(record_id);
@@ -165,7 +167,7 @@ impl<'t> Pinned<'t> {
                     if self.remove_expired(&locked, &mut heap, now) {
                         self.write_heap(&mut locked, heap);
                     }
-                    // The stake may just have been removed because it had expired.
+                    // `remove_expired` may have removed this entry.
                     if self.find_entry(entry_key) == Some(record_id) {
                         #[cfg(not(table_model))]
                         debug_assert!(
@@ -185,15 +187,13 @@ impl<'t> Pinned<'t> {
         }
     }
 
-    /// The record that a stake's slot refers to.
     pub(super) fn find_entry(&self, key: Key) -> Option<RecordId> {
-        // Whoever changes a stake's slot has finished its move first. So its value is right even
-        // while it moves.
+        // A `Moving` payload is still current, because a writer finishes the move first.
         self.payload(key, SlotId::permit_entry(key))?.cell()
     }
 
-    /// Begins a permit. Reserves capacity for all of its stakes, or for none if they do not all
-    /// fit.
+    /// Reserves one key in each of `limits` for a new permit's entries. On failure, nothing stays
+    /// reserved.
     pub(super) fn begin_permit(&self, limits: &[LimitId]) -> Result<NewPermit, Refusal> {
         for (counted, limit) in limits.iter().enumerate() {
             if let Err(refusal) = self.table.counts.add(*limit) {
@@ -204,12 +204,12 @@ impl<'t> Pinned<'t> {
             }
         }
 
-        // Each stake comes from a charge, and `CHARGES_MAX` fits a `u8`.
+        // There is at most one entry per charge, and `CHARGES_MAX` fits in a `u8`.
         let serial = PermitSerial::new(self.next_serial(), limits.len() as u8);
         Ok(NewPermit { serial, issued: 0, expires_after: Nanos::new(u64::MAX) })
     }
 
-    /// Gives the next stake of a permit. The caller has locked the counter of `charge`.
+    /// Adds an entry to the permit that holds `units` of the locked counter.
     pub(super) fn acquire(
         &self,
         new_permit: &mut NewPermit,
@@ -237,7 +237,7 @@ impl<'t> Pinned<'t> {
 
         let key = self.table.permits.key(serial, number);
         let shard = self.table.shard(key);
-        // A stake that is given during a snapshot is not part of it.
+        // An entry that is created during a snapshot is not part of that snapshot.
         entries.set_tag(record_id, locked.snapshot);
         shard.increment_live();
 
@@ -247,11 +247,11 @@ impl<'t> Pinned<'t> {
         loop {
             match search.locate() {
                 KeySlot::Vacant(slot) if search.insert(slot, meta, word) => break,
-                // Another key's insert has taken the slot. Search on.
+                // Lost a race for the slot, so search again.
                 KeySlot::Vacant(_) => {}
-                // An older permit has the same number, because the numbers have begun again after
-                // 2^56 permits. It keeps the slot. So nobody can release this one, and it ends with
-                // its lease.
+                // Serials wrap around after 2^56 permits, and an older permit has this one. The
+                // older permit keeps the slot, so the new entry cannot be released and can only
+                // expire.
                 KeySlot::Found(_) => {
                     self.table.uncount(shard, charge.limit);
                     break;
@@ -265,8 +265,8 @@ impl<'t> Pinned<'t> {
         new_permit.expires_after = new_permit.expires_after.min(lease);
     }
 
-    /// Removes the permits that have expired at `now`. Returns whether there were any. The caller
-    /// has locked the counter.
+    /// Removes expired entries. Returns `true` if the heap changed, in which case the caller must
+    /// write it back.
     pub(super) fn remove_expired(
         &self,
         locked: &LockedCounter<'_>,
@@ -280,14 +280,12 @@ impl<'t> Pinned<'t> {
         *heap != before
     }
 
-    /// Removes all permits. The caller has locked the counter.
     pub(super) fn release_all(&self, locked: &LockedCounter<'_>, heap: &mut Heap) {
         while !heap.is_empty() {
             self.remove_entry(locked, heap, heap.top);
         }
     }
 
-    /// Removes a stake from its counter's heap and from its own slot.
     fn remove_entry(&self, locked: &LockedCounter<'_>, heap: &mut Heap, record_id: RecordId) {
         let entries = &self.table.permit_entries;
         self.save_entry_before_change(locked, record_id);
@@ -298,8 +296,8 @@ impl<'t> Pinned<'t> {
         entries.free(record_id);
     }
 
-    /// Must be called before a stake changes. Saves the stake for the snapshot that was active when
-    /// the counter was locked, unless that has been done.
+    /// Saves the entry's before-image, if the snapshot that was active when the counter was locked
+    /// still needs one. Must be called before every change to an entry.
     fn save_entry_before_change(&self, locked: &LockedCounter<'_>, record_id: RecordId) {
         let entries = &self.table.permit_entries;
         let snapshot = locked.snapshot;
@@ -316,8 +314,7 @@ impl<'t> Pinned<'t> {
         }
     }
 
-    /// Frees the slot of a stake. The caller has locked the stake's counter, so no other thread
-    /// does the same.
+    /// Marks an entry's slot as dead. The caller must hold the lock on the entry's counter.
     fn free_entry_slot(&self, key: Key) {
         let shard = self.table.shard(key);
         let mut search = shard.search(SlotId::permit_entry(key), self.table.layout, &self.guard);
@@ -326,7 +323,7 @@ impl<'t> Pinned<'t> {
             match word.state() {
                 WordState::Live(_) => {
                     let limit = slot.meta().limit();
-                    // Fails only if another thread begins to move the slot. Then look again.
+                    // This fails only if a resize has started to move the slot.
                     if slot.compare_and_swap(word, Word::DEAD) {
                         self.table.uncount(shard, limit);
                         return;

@@ -1,113 +1,117 @@
-//! Pools: memory for many pieces of one size, such as the segments of slot arrays or the cells of
-//! wide counters.
+//! A pool of fixed-size items, such as array segments or wide counters, that can return memory to
+//! the operating system.
 //!
-//! Because all pieces have one size, any array can use what another gave back, whatever sizes the
-//! arrays have. (When each array was one allocation a quarter larger than the last, a third of the
-//! heap became unusable.) A pool allocates blocks of zeroed memory. The operating system provides a
-//! page when it is first touched, but limits such as `ulimit -d` count the whole block. So a block
-//! adds at most an eighth to a large pool.
+//! A general-purpose allocator suits the table badly. Growing arrays fragment its heap (by a third,
+//! in measurements), a slot has room for only a short reference, and lock-free readers may follow a
+//! reference that has just been freed. A pool instead hands out numbered *pieces* of one size from
+//! zeroed, memory-mapped *blocks*. A freed piece stays readable for as long as the reader stays
+//! [pinned](crate::table::Pinned).
 //!
-//! Checks put pieces on one free list, and take from it first. Each block has a list of its own
-//! too. When a pool shrinks (see `shrink`), free pieces go there, so that it can tell which blocks
-//! are empty, and fill the first ones before the others.
+//! Pages become resident only when touched, but limits such as `ulimit -d` count whole blocks. A
+//! new block therefore adds at most an eighth to a large pool.
 //!
-//! See also [threads in the table].
+//! Checks use one pool-wide free list. Each block also has a free list, which lets a shrinking pool
+//! detect empty blocks and fill the lowest blocks first. Shrinking takes four steps:
 //!
-//! [threads in the table]: crate::table::Pinned
+//! 1. `choose_blocks` decides which blocks to keep. The higher blocks are *surplus*.
+//! 2. The owners of pieces in surplus blocks `relocate` those pieces.
+//! 3. `close_empty` stops allocation from surplus blocks that have become empty.
+//! 4. `unmap_closed` unmaps those blocks, once every thread that was pinned has unpinned.
 
 use alloc::boxed::Box;
 use core::ptr;
 
 use crate::sync::{AtomicPtr, AtomicU32, AtomicU64, Ordering, SpinWait};
 
-/// After `1 << STEP_BITS` blocks of one size, blocks are twice as large.
+/// The block size doubles every `1 << STEP_BITS` blocks.
 const STEP_BITS: u32 = if cfg!(table_model) { 0 } else { 3 };
 const STEPS: u32 = 1 << STEP_BITS;
 
-/// How many sizes of blocks there are. They address more than any machine has.
+/// The number of distinct block sizes, enough for more memory than a machine has.
 const SIZES: u32 = if cfg!(table_model) { 8 } else { 21 };
 
 const BLOCKS: usize = (SIZES * STEPS) as usize;
 
-/// In [`Block::allocated`]: the block is about to be unmapped.
+/// The value of `Block::allocated` for a block that is waiting to be unmapped.
 const CLOSED: u32 = u32::MAX;
 
-/// The most free pieces that return to their blocks in one step.
+/// The maximum number of pieces that one call to `choose_blocks` returns to their blocks.
 const RETURNS_MAX: usize = 16_384;
 
-/// A type that a pool can hold. Threads share pieces by reference, so it must be [`Sync`]. The
-/// compiler would not notice: a pool is `Sync` whatever it holds, because it has only pointers.
+/// An item that can be stored in a [`Pool`].
+///
+/// The `Sync` bound is essential. Threads share pieces by reference, but a pool holds only atomic
+/// pointers, so it would be `Sync` for any type.
 ///
 /// # Safety
-/// All bytes zero must be a valid value, and there must be nothing to drop.
+///
+/// All zeros must be a valid value, and the type must not need to be dropped.
 pub(super) unsafe trait Piece: Sync {
-    /// How many pieces the first block has. A power of two.
+    /// The number of pieces in the smallest block. Must be a power of two.
     const FIRST_BLOCK: u32;
 
-    /// A new piece. Loom's atomics cannot be made of zeroes.
+    /// Creates a new piece. Loom's atomics cannot be created from zeroed memory.
     #[cfg(table_model)]
     fn blank() -> Self;
 
-    /// The word that links free pieces.
+    /// Returns the word that links the piece into a free list while it is free.
     fn link(&self) -> &AtomicU64;
 
-    /// Makes a used piece equal to a new one. May do nothing if every user writes all of a piece
-    /// first.
+    /// Resets a freed piece for reuse. May do nothing if users always overwrite the whole piece.
     fn clear(&self);
 }
 
-/// Hands out *pieces* of memory of one size, which it gets from the system in *blocks*.
-///
-/// A piece is addressed by its number. It belongs to the thread that took it until it is put back.
+/// An allocator of numbered pieces. A piece belongs to whoever allocated it until it is freed.
 pub(super) struct Pool<T: Piece> {
-    /// The first piece of each block, or null while the block is not mapped.
+    /// The first piece of each block, or null if the block is not mapped.
     blocks: [AtomicPtr<T>; BLOCKS],
     states: Box<[Block]>,
-    /// The blocks before this one are most likely full. Relaxed: it only shortens a search.
+    /// The lowest block that is likely to have capacity. This is only a hint, so relaxed ordering
+    /// is enough.
     first_open: AtomicU32,
-    /// The pieces from this number on are in blocks that the pool gives up. Relaxed: no piece is
-    /// harmed if it moves without need, or stays.
+    /// The first piece of the surplus blocks. Relaxed ordering is enough: an unnecessary or missed
+    /// relocation is harmless.
     shrink_from: AtomicU32,
-    /// The sum of [`Block::used`].
+    /// The sum of `Block::used`.
     used: AtomicU32,
-    /// How many pieces are in use. The models do not count them: nothing in a check reads this.
+    /// Pieces that are allocated and not yet freed. No check depends on this, so the loom models do
+    /// not maintain it.
     in_use: AtomicU32,
-    /// The free list. The low half is the number of the first free piece plus one. The high half
-    /// counts the changes: otherwise a head that was taken and put back meanwhile would look
-    /// unchanged (the ABA problem).
+    /// The head of the pool-wide free list: a version in the high half, against ABA, and the piece
+    /// number plus one in the low half.
     free: AtomicU64,
 }
 
-/// Which pieces of a block can be taken.
 struct Block {
-    /// The list of pieces that have returned to the block, encoded like [`Pool::free`].
+    /// The head of this block's free list, in the same format as `Pool::free`.
     free: AtomicU64,
-    /// How many pieces were touched since the block was mapped. All pieces after them are new.
+    /// Pieces handed out at least once since the block was mapped. All later pieces are untouched.
     used: AtomicU32,
-    /// How many pieces are neither on the block's list nor new, or [`CLOSED`]. A thread counts a
-    /// piece before it takes it and uncounts it after its return. So at zero, no thread has or gets
-    /// a piece.
+    /// Pieces that are in use or on the pool-wide free list, or [`CLOSED`].
+    ///
+    /// The count is incremented before a piece is taken and decremented after it is returned. At
+    /// zero, no thread holds a piece or is about to get one.
     allocated: AtomicU32,
 }
 
-/// What `shrink` needs of a pool, whatever it holds. Only one thread at a time may change a pool
-/// through this trait.
+/// The steps of shrinking, independent of the type of piece. Only one thread at a time may perform
+/// them on a pool.
 pub(super) trait Shrinkable {
-    /// Chooses the blocks to give up, and if there are any, returns some free pieces to their
-    /// blocks.
+    /// Keeps enough blocks for the pieces in use, an eighth more, and `spare_bytes`. If that leaves
+    /// surplus blocks, also moves some pieces from the pool-wide free list to their blocks.
     fn choose_blocks(&self, spare_bytes: u64);
 
-    /// Whether some of the chosen blocks are still mapped.
+    /// Returns whether any surplus block is still mapped.
     fn is_shrinking(&self) -> bool;
 
-    /// Closes the chosen blocks that are empty, from the last one down. Returns whether there were
-    /// any.
+    /// Closes surplus blocks that are empty, from the highest down. Returns whether it closed any.
     fn close_empty(&self) -> bool;
 
-    /// Gives the closed blocks back to the system. They are mapped again when they are needed.
+    /// Unmaps the closed blocks. They are mapped again on demand.
     ///
     /// # Safety
-    /// Each thread that was in the table when a block was closed must have left the table since.
+    ///
+    /// Every thread that was pinned when the blocks were closed must have unpinned since.
     unsafe fn unmap_closed(&self);
 }
 
@@ -128,40 +132,41 @@ impl<T: Piece> Pool<T> {
         }
     }
 
-    /// Takes a piece: a new one, all zero, or a used one after [`Piece::clear`]. The caller must be
-    /// in the table, because this may read a piece that another thread has just taken.
+    /// Allocates a piece, which is either all zeros or has been through [`Piece::clear`].
+    ///
+    /// The caller must be pinned, because this may read a piece that another thread has just taken.
     pub(super) fn alloc(&self) -> u32 {
         self.count_in_use(1);
         self.pop(&self.free).unwrap_or_else(|| self.alloc_from_block())
     }
 
-    /// Puts a piece back. No thread uses it any more.
     pub(super) fn free(&self, piece: u32) {
         self.count_in_use(-1);
         self.push(&self.free, piece);
     }
 
-    /// Takes a piece of the first block that has one. It reads no other block, so the caller need
-    /// not be in the table.
+    /// Allocates a piece from the lowest block that has capacity. This reads no other block, so the
+    /// caller need not be pinned.
     pub(super) fn alloc_low(&self) -> u32 {
         self.count_in_use(1);
         self.alloc_from_block()
     }
 
-    /// Puts a piece back into its block, where [`Pool::alloc_low`] finds it.
+    /// Frees a piece directly to its block, where [`Pool::alloc_low`] can find it.
     pub(super) fn free_to_block(&self, piece: u32) {
         self.count_in_use(-1);
         self.return_to_block(piece);
     }
 
-    /// Whether a piece is in a block that the pool gives up.
+    /// Returns whether `piece` is in a surplus block.
     #[inline]
     pub(super) fn should_relocate(&self, piece: u32) -> bool {
         piece >= self.shrink_from.load(Ordering::Relaxed)
     }
 
-    /// If a piece should move, calls `replace` with a piece that has a lower number. If `replace`
-    /// returns `true`, puts the old piece back and returns the new one.
+    /// Moves `piece` to a lower number if its block is surplus, and returns the new number.
+    ///
+    /// `replace` must copy the contents to the given piece. It returns `false` to cancel the move.
     #[inline]
     pub(super) fn relocate(&self, piece: u32, replace: impl FnOnce(u32) -> bool) -> Option<u32> {
         if !self.should_relocate(piece) {
@@ -189,13 +194,11 @@ impl<T: Piece> Pool<T> {
             .expect("memory ends long before the numbers of its pieces do");
         if block as u32 != first {
             let relaxed = Ordering::Relaxed;
-            // If this fails, another thread has changed the hint, and its value stays.
             let _ = self.first_open.compare_exchange(first, block as u32, relaxed, relaxed);
         }
 
-        // One piece of the block is reserved for this thread now. It is on the block's list or
-        // among the new pieces. Other threads may be faster at either, so try both until one
-        // succeeds.
+        // The increment reserved a piece of this block, either on its free list or untouched. Other
+        // threads compete for both, so alternate until one succeeds.
         let state = &self.states[block];
         let mut backoff = SpinWait::new();
         loop {
@@ -211,21 +214,19 @@ impl<T: Piece> Pool<T> {
         }
     }
 
-    /// Adds one to a count of a block's pieces, and returns the old count. `None`: the count has
-    /// reached the size of the block, or the block is closed.
+    /// Increments `count` and returns the previous value, or `None` if the count has reached the
+    /// block's size or is [`CLOSED`].
     #[inline]
     fn try_increment(count: &AtomicU32, block: usize) -> Option<u32> {
         let next = |count| (count < block_pieces::<T>(block) as u32).then(|| count + 1);
-        // Acquire pairs with the releases in `return_to_block` and `unmap_closed`: the block is
-        // seen as they have left it.
+        // Acquire pairs with the releases in `return_to_block` and `unmap_closed`.
         count.fetch_update(Ordering::Acquire, Ordering::Relaxed, next).ok()
     }
 
     fn return_to_block(&self, piece: u32) {
         let (block, _) = locate::<T>(piece);
         self.push(&self.states[block].free, piece);
-        // Release pairs with the acquires in `count_up` and `close_empty`: all use of the
-        // piece comes before them.
+        // Release pairs with the acquires in `try_increment` and `close_empty`.
         let allocated = self.states[block].allocated.fetch_sub(1, Ordering::Release);
         debug_assert!(
             allocated != 0 && allocated != CLOSED,
@@ -237,11 +238,11 @@ impl<T: Piece> Pool<T> {
     #[inline(always)]
     fn pop(&self, list: &AtomicU64) -> Option<u32> {
         loop {
-            // Acquire pairs with the release in `push`: the head's link is seen.
+            // Acquire pairs with `swap_head` in `push`, which publishes the link.
             let head = list.load(Ordering::Acquire);
             let piece = (head as u32).checked_sub(1)?;
-            // Another thread may take this piece right now and write to this word. Then the list
-            // has changed, and the swap below fails.
+            // Another thread may pop this piece and overwrite the link. The head's version has then
+            // changed, so the swap fails.
             let link = self.piece(piece).link().load(Ordering::Relaxed) & u64::from(u32::MAX);
             if swap_head(list, head, next_version(head) | link) {
                 self.piece(piece).clear();
@@ -254,7 +255,7 @@ impl<T: Piece> Pool<T> {
     fn push(&self, list: &AtomicU64, piece: u32) {
         loop {
             let head = list.load(Ordering::Relaxed);
-            // Relaxed: the release of the swap below publishes the link.
+            // The release in `swap_head` publishes the link.
             self.piece(piece).link().store(head & u64::from(u32::MAX), Ordering::Relaxed);
             if swap_head(list, head, next_version(head) | u64::from(piece + 1)) {
                 return;
@@ -262,35 +263,31 @@ impl<T: Piece> Pool<T> {
         }
     }
 
-    /// The piece with this number. The caller has the piece, or has been in the table since a
-    /// moment at which the piece was taken or on the pool's free list.
+    /// Returns a piece. The caller must own the piece, or must have stayed pinned since a time when
+    /// the piece was in use or on the pool-wide free list.
     #[inline(always)]
     pub(super) fn piece(&self, piece: u32) -> &T {
         let (block, index) = locate::<T>(piece);
-        // Acquire pairs with the release in `ensure_block`: the block is seen zeroed.
+        // Acquire pairs with the compare-and-swap in `ensure_block`.
         let first = self.blocks[block].load(Ordering::Acquire);
         debug_assert!(!first.is_null(), "the block of a piece in use is mapped");
-        // Safety: `take` allocated the block before it returned the number. The block has
-        // `block_pieces` pieces. They are zeroed, which is a valid value by the promise of `Piece`.
-        // The block never moves. It is unmapped only after all its pieces have returned to it, and
-        // all threads have left the table since. Other threads may have the same reference, because
-        // a `Piece` is `Sync`.
+        // SAFETY: The block was mapped before the piece's number was handed out, and `index` is
+        // within it. `Piece` guarantees that zeros are valid and that references can be shared. A
+        // block never moves, and is unmapped only after all its pieces have been returned and every
+        // thread has unpinned since.
         unsafe { &*first.add(index) }
     }
 
-    /// Bytes of all pieces that were touched and are still mapped.
     pub(super) fn bytes(&self) -> u64 {
         u64::from(self.used.load(Ordering::Relaxed)) * size_of::<T>() as u64
     }
 
-    /// How many pieces are taken and not put back.
     pub(super) fn in_use(&self) -> u64 {
         self.in_use.load(Ordering::Relaxed).into()
     }
 
-    /// Allocates a block if it does not exist yet.
     fn ensure_block(&self, block: usize) {
-        // Acquire pairs with the release below: the caller may use the block at once.
+        // Acquire pairs with the compare-and-swap below, so the caller can use the block at once.
         if !self.blocks[block].load(Ordering::Acquire).is_null() {
             return;
         }
@@ -298,11 +295,9 @@ impl<T: Piece> Pool<T> {
         let first = memory::allocate_block::<T>(block_pieces::<T>(block));
         let slot = &self.blocks[block];
         let null = ptr::null_mut();
-        // Several threads may allocate the block at once. Release publishes the winner's memory to
-        // the acquire in `piece`.
+        // Threads may race to map the block. Release publishes the winner's mapping to `piece`.
         if slot.compare_exchange(null, first, Ordering::AcqRel, Ordering::Acquire).is_err() {
-            // Safety: this thread allocated it above, and the failed exchange shows that no other
-            // thread has seen it.
+            // SAFETY: Another thread mapped the block first, so this mapping was never shared.
             unsafe { memory::free_block(first, block_pieces::<T>(block)) };
         }
     }
@@ -314,7 +309,7 @@ impl<T: Piece> Shrinkable for Pool<T> {
         let last_piece = target_pieces.clamp(1, Self::PIECES_MAX.into()) as u32 - 1;
         let (last_block, _) = locate::<T>(last_piece);
         let kept = first_piece::<T>(last_block + 1);
-        // Checks read this cache line, so write to it only if the value changes.
+        // Checks read this cache line, so avoid needless writes.
         if kept != self.shrink_from.load(Ordering::Relaxed) {
             self.shrink_from.store(kept, Ordering::Relaxed);
         }
@@ -324,7 +319,8 @@ impl<T: Piece> Shrinkable for Pool<T> {
                 let Some(piece) = self.pop(&self.free) else { break };
                 self.return_to_block(piece);
             }
-            // A search may have passed a block just before a piece returned to it.
+            // The hint may be too high, if a search skipped a block just before a piece was
+            // returned.
             self.first_open.store(0, Ordering::Relaxed);
         }
     }
@@ -360,16 +356,15 @@ impl<T: Piece> Shrinkable for Pool<T> {
             }
 
             let first = self.blocks[block].swap(ptr::null_mut(), Ordering::Relaxed);
-            // Safety: a closed block was used, so `ensure_block` has allocated it. When it was
-            // closed, all its pieces had returned, so no live slot and no list but its own had
-            // their numbers. No thread has got one since. Whoever knew one from before has left the
-            // table.
+            // SAFETY: Only mapped blocks are closed. All pieces had been returned by then, so no
+            // live slot or other free list refers to one, and none has been allocated since. The
+            // caller guarantees that threads with older references have unpinned.
             unsafe { memory::free_block(first, block_pieces::<T>(block)) };
 
             state.free.store(0, Ordering::Relaxed);
             let used = state.used.swap(0, Ordering::Relaxed);
             self.used.fetch_sub(used, Ordering::Relaxed);
-            // Release pairs with the acquire in `count_up`: the block is seen as a new one.
+            // Reopens the block. Release pairs with the acquire in `try_increment`.
             state.allocated.store(0, Ordering::Release);
             self.first_open.fetch_min(block as u32, Ordering::Relaxed);
         }
@@ -381,8 +376,8 @@ impl<T: Piece> Drop for Pool<T> {
         for (block, first) in self.blocks.iter().enumerate() {
             let first = first.load(Ordering::Relaxed);
             if !first.is_null() {
-                // Safety: `ensure_block` allocated it, and `&mut self` proves that nobody has a
-                // reference into it.
+                // SAFETY: The block came from `allocate_block` with this size, and `&mut self`
+                // rules out references into it.
                 unsafe { memory::free_block(first, block_pieces::<T>(block)) };
             }
         }
@@ -393,14 +388,14 @@ const fn block_pieces<T: Piece>(block: usize) -> usize {
     (T::FIRST_BLOCK as usize) << (block >> STEP_BITS)
 }
 
-/// The number of a block's first piece.
 const fn first_piece<T: Piece>(block: usize) -> u32 {
     (STEPS + block as u32 % STEPS) * block_pieces::<T>(block) as u32 - STEPS * T::FIRST_BLOCK
 }
 
-/// The block of a piece and its index there.
+/// Returns a piece's block and its index within that block.
 const fn locate<T: Piece>(piece: u32) -> (usize, usize) {
-    // Like a floating-point number: the exponent is the block's size, the next bits its step.
+    // Decode this like a floating-point number: the exponent gives the block size, and the next
+    // bits select one of the blocks of that size.
     let number = piece + STEPS * T::FIRST_BLOCK;
     let bits = number.ilog2() - STEP_BITS;
     let block = (bits - T::FIRST_BLOCK.ilog2()) * STEPS + (number >> bits) - STEPS;
@@ -408,19 +403,18 @@ const fn locate<T: Piece>(piece: u32) -> (usize, usize) {
 }
 
 fn swap_head(list: &AtomicU64, from: u64, to: u64) -> bool {
-    // Release publishes the link of a piece that is put back, and all earlier use of that piece.
-    // Acquire lets the thread that takes the piece see both.
+    // Release publishes a pushed piece's link and all earlier use of the piece. It pairs with the
+    // acquire of the thread that pops the piece.
     list.compare_exchange(from, to, Ordering::AcqRel, Ordering::Relaxed).is_ok()
 }
 
-/// The high half of the free list's next value.
+/// Returns a list head with the next version and no piece.
 const fn next_version(head: u64) -> u64 {
     ((head >> 32).wrapping_add(1)) << 32
 }
 
-/// Blocks of zeroed memory that begin at a page. They come straight from the kernel, and go back to
-/// it. An allocator may keep what is freed, or clear used memory, which makes a whole block
-/// resident.
+/// Zeroed, page-aligned blocks, mapped directly from the kernel. An allocator might retain freed
+/// memory, or zero a block by writing to it, which would make the whole block resident.
 #[cfg(not(table_model))]
 mod memory {
     use alloc::alloc::handle_alloc_error;
@@ -431,26 +425,26 @@ mod memory {
 
     use super::Piece;
 
-    /// The size of a large page. With small pages, the processor's address caches do not reach the
-    /// slots of random keys: finding the page then takes longer than loading the slot.
+    /// The size of a huge page. With small pages, random keys miss the TLB, and the page walk takes
+    /// longer than loading the slot.
     const LARGE_PAGE: usize = 2 << 20;
 
-    /// A multiple of the size of a small page, on every processor.
+    /// The granularity of mappings, a multiple of all common page sizes.
     const PAGES: usize = 64 << 10;
 
-    /// The layout of a block, and how many bytes are mapped for it.
+    /// Returns a block's layout and the length of its mapping.
     fn layout<T>(pieces: usize) -> (Layout, usize) {
         let layout = Layout::array::<T>(pieces).expect("a block fits the address space");
         (layout, layout.size().next_multiple_of(PAGES))
     }
 
+    /// Maps a zeroed block. Large blocks are aligned for huge pages.
     pub(super) fn allocate_block<T: Piece>(pieces: usize) -> *mut T {
         let (layout, length) = layout::<T>(pieces);
-        // A large block begins at a large page. So map spare bytes to align it, and unmap them at
-        // once.
+        // Map extra bytes so that the block can be aligned, then trim both ends.
         let spare = if length >= LARGE_PAGE { LARGE_PAGE } else { 0 };
         let access = ProtFlags::READ | ProtFlags::WRITE;
-        // Safety: without an address, the kernel chooses memory that nothing else uses.
+        // SAFETY: The kernel chooses the address, so no existing mapping is affected.
         let mapped =
             unsafe { mmap_anonymous(ptr::null_mut(), length + spare, access, MapFlags::PRIVATE) };
         let Ok(mapped) = mapped else { handle_alloc_error(layout) };
@@ -459,9 +453,9 @@ mod memory {
         }
 
         let before = mapped.addr().next_multiple_of(LARGE_PAGE) - mapped.addr();
-        // Safety: `before` is less than `spare`, so the block and both ends are inside the mapping.
-        // Nothing refers to the ends. The advice changes no byte. If a call fails, such as for an
-        // empty end or on a system without large pages, the block is still usable.
+        // SAFETY: `before < spare`, so the block and both ends lie within the new mapping, and
+        // nothing refers to the ends. The advice does not change the contents. The block is usable
+        // even if a call fails, as it does for an empty end or without huge page support.
         unsafe {
             let block = mapped.byte_add(before);
             let _ = munmap(mapped, before);
@@ -473,12 +467,12 @@ mod memory {
     }
 
     /// # Safety
-    /// `first` must come from [`allocate_block`] with the same number of pieces, and must not be used
-    /// again.
+    ///
+    /// `first` must come from `allocate_block(pieces)`, and the block must not be accessed again.
     pub(super) unsafe fn free_block<T: Piece>(first: *mut T, pieces: usize) {
         let (_, length) = layout::<T>(pieces);
-        // Safety: `allocate` has left exactly these bytes mapped. If the call fails, they only stay
-        // mapped.
+        // SAFETY: `allocate_block` left exactly this range mapped, and the caller guarantees that
+        // it is no longer used. A failure only leaks the mapping.
         let _ = unsafe { munmap(first.cast(), length) };
     }
 }
@@ -496,10 +490,11 @@ mod memory {
     }
 
     /// # Safety
-    /// `first` must come from [`allocate_block`] with the same number of pieces, and must not be used
-    /// again.
+    ///
+    /// `first` must be a block of `pieces` pieces from this module, and must not be accessed again.
     pub(super) unsafe fn free_block<T: Piece>(first: *mut T, pieces: usize) {
-        // Safety: the caller promises what `Box::from_raw` needs.
+        // SAFETY: The caller guarantees that this is a boxed slice of that length that is no longer
+        // used.
         drop(unsafe { Box::from_raw(ptr::slice_from_raw_parts_mut(first, pieces)) });
     }
 }

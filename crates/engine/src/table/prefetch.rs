@@ -1,14 +1,14 @@
-//! The processor's prefetch instruction. `read.rs` uses it to load counters ahead of their checks.
+//! A cache prefetch hint.
 
-/// Begins to load the cache line with this address.
+/// Starts loading the cache line at `address`, which need not be valid. Does nothing except on
+/// x86-64.
 #[inline(always)]
 #[cfg_attr(any(not(target_arch = "x86_64"), table_model), allow(unused_variables))]
 pub(crate) fn prefetch<T>(address: *const T) {
     #[cfg(all(target_arch = "x86_64", not(table_model)))]
     {
         use core::arch::x86_64::{_MM_HINT_T0, _mm_prefetch};
-        // Safety: a prefetch is a hint and may name any address. Every x86-64 processor has the
-        // instruction.
+        // SAFETY: A prefetch never faults, whatever the address, and every x86-64 CPU has SSE.
         unsafe { _mm_prefetch::<_MM_HINT_T0>(address.cast()) };
     }
 }

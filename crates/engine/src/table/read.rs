@@ -1,21 +1,15 @@
-//! Reads counters without charging them: for a peek, and for a check that is sure to be denied.
+//! Reading counters without charging them, for a peek or for a check that is certain to be denied.
 //!
-//! [Narrow](crate::kinds#narrow-and-wide) counters are read without a lock. If one counter of a
-//! check needs its lock, all of them are locked and read again.
+//! Narrow counters are read without locks. If any counter of a request needs its lock, all of the
+//! request's counters are locked and read again.
 //!
 //! # Prefetching
 //!
-//! Loads counters into the processor's cache before their checks are decided. With many keys, a
-//! check would otherwise spend most of its time waiting for memory. No decision depends on it.
-//!
-//! To find a slot takes three loads, one after the other, and then the address of its page. The
-//! processor overlaps these waits only for counters that are prefetched in one short loop. So a
-//! batch is prefetched in steps of several counters. Requests that are stored first, as in a
-//! cluster, have no batch yet, and are prefetched one by one.
-//!
-//! See also [narrow and wide counters].
-//!
-//! [narrow and wide counters]: crate::kinds#narrow-and-wide
+//! In a large table, a check would spend most of its time on cache misses: finding a slot takes
+//! three dependent loads and an address translation. The CPU overlaps these misses only if they
+//! occur in one short loop, so a batch is prefetched several counters at a time. Requests that are
+//! queued first, as in a cluster, are not yet in a batch and are prefetched one by one. Prefetching
+//! never affects a decision.
 
 use alloc::vec::Vec;
 
@@ -34,25 +28,28 @@ use super::slot::{Payload, SlotId, WordState};
 use super::stack_vec::StackVec;
 use super::{DecisionClock, Pinned};
 
-/// How many charges are prefetched together.
+/// The number of charges that are prefetched together.
 const STEP: usize = 8;
 
-/// Why counters are read without being charged.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum ReadPurpose {
-    /// A real check that is expected to be denied. It may remove permits that have expired, and
-    /// convert buckets whose quota has changed.
+    /// A check that is expected to be denied. It may remove expired permits, and convert buckets
+    /// whose quota has changed.
     Check,
-    /// A peek, which must change nothing: replicas that answer different peeks must stay equal.
+    /// A peek, which must change nothing, because replicas serve different peeks and must stay
+    /// equal.
     Peek,
 }
 
 impl Pinned<'_> {
-    /// Says what [`Pinned::check`] would decide, and charges nothing. If no counter is locked for
-    /// it, other threads may charge between two readings.
+    /// Returns what [`Pinned::check`] would decide, without charging anything.
+    ///
+    /// If no counter needs its lock, the readings are not atomic: other threads may charge in
+    /// between.
     ///
     /// # Errors
-    /// See [`Refusal`]. A full table is no error here.
+    ///
+    /// See [`Refusal`]. A full table is not an error for a peek.
     pub fn peek<F: FnMut() -> Now>(
         &self,
         charges: &[Charge],
@@ -62,9 +59,10 @@ impl Pinned<'_> {
         self.read_all(charges, decision_clock, readings, ReadPurpose::Peek)
     }
 
-    /// The charges of a check that may need capacity now, each with its index. This leaves out only
-    /// the links of a chain that would not pay. If the peek fails, the payers are unknown, so no
-    /// charge is left out.
+    /// Returns the charges that may need a new key, with their indices.
+    ///
+    /// Omits only those limits of a fallback chain that would not be charged at `now`. If the peek
+    /// that determines this fails, nothing is omitted.
     pub fn charges_needing_capacity<'c>(
         &self,
         charges: &'c [Charge],
@@ -82,9 +80,7 @@ impl Pinned<'_> {
         charges.iter().enumerate().filter(move |(index, _)| !is_on_standby(*index))
     }
 
-    /// Reads all limits as of the same time and decides, without charging.
-    ///
-    /// `purpose` says whether counters may be brought up to date on the way.
+    /// Reads all counters at the same timestamp and returns the decision, without charging.
     pub(super) fn read_all<F: FnMut() -> Now>(
         &self,
         charges: &[Charge],
@@ -111,7 +107,7 @@ impl Pinned<'_> {
         Ok(Decision { delay, ..decision })
     }
 
-    /// Reads all counters without a lock. Returns false if one of them must be locked to be read.
+    /// Fills `readings` without locks. Returns `false` if some counter needs its lock.
     fn read_unlocked(
         &self,
         charges: &[Charge],
@@ -128,9 +124,10 @@ impl Pinned<'_> {
         Ok(true)
     }
 
-    /// The fill of one counter at `now`, for a check of the charge's cost. It changes nothing.
+    /// Returns one counter's fill at `now`, for a check of the charge's cost. Changes nothing.
     ///
     /// # Errors
+    ///
     /// See [`Refusal`].
     #[inline]
     pub fn read(&self, charge: &Charge, now: Now) -> Result<Fill, Refusal> {
@@ -146,8 +143,10 @@ impl Pinned<'_> {
         Ok(fill)
     }
 
-    /// The fill of a counter at `now`. `None`: it must be locked to be read, because it is wide,
-    /// its quota has changed, or another thread has locked it and may charge it at a later time.
+    /// Reads a counter without locking it.
+    ///
+    /// Returns `None` if the lock is needed: the counter is wide, its quota has changed, or another
+    /// thread holds the lock and may charge it at a later timestamp.
     pub(super) fn fill_unlocked(&self, charge: &Charge, now: Now) -> Result<Option<Fill>, Refusal> {
         if charge.quota.storage() == CounterStorage::None {
             return Ok(Some(Fill::Stateless));
@@ -161,10 +160,9 @@ impl Pinned<'_> {
             let word = slot.word();
             match word.state() {
                 WordState::Dead => break,
-                // The counter is in the next array.
                 WordState::Moved => search.follow(slot),
-                // A value on the move is still the current one: nobody charges it before it has
-                // arrived.
+                // A `Moving` payload is still current, because nothing charges it until it has
+                // moved.
                 WordState::Live(payload) | WordState::Moving(payload)
                     if !payload.is_wide() && !self.table.is_stale_word(slot, word, charge) =>
                 {
@@ -177,11 +175,11 @@ impl Pinned<'_> {
             }
         }
 
-        // The key has no counter, so nothing is charged.
+        // A missing counter is fresh.
         Ok(Some(charge.quota.fill_narrow(0, now)))
     }
 
-    /// Whether the table counts a counter for this charge. It may be fresh, and not swept yet.
+    /// Returns whether the charge's counter occupies a key. It may be fresh but not yet swept.
     pub fn has_counter(&self, charge: &Charge) -> bool {
         let shard = self.table.shard(charge.key);
         let mut search = shard.search(SlotId::for_charge(charge), self.table.layout, &self.guard);
@@ -194,8 +192,7 @@ impl Pinned<'_> {
         false
     }
 
-    /// Reads a slot's payload without a lock. `None`: there is no such slot, or another thread has
-    /// locked it.
+    /// Returns a slot's payload, or `None` if the slot is missing, dead or locked.
     pub(super) fn payload(&self, key: Key, id: SlotId) -> Option<Payload> {
         let mut search = self.table.shard(key).search(id, self.table.layout, &self.guard);
         loop {
@@ -209,35 +206,37 @@ impl Pinned<'_> {
     }
 }
 
-/// How far the charges of a batch are prefetched. Their slots come first. A step later, the slots
-/// say where the memory of the wide counters is.
+/// The progress of prefetching through a batch. Slots are prefetched first, and the wide state that
+/// they point to one step later.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Lookahead {
-    /// The charges before this one can be decided.
+    /// Charges before this index are fully prefetched.
     ready: usize,
-    /// The first charge whose slot is not prefetched.
+    /// The first charge whose slot has not been prefetched.
     next: usize,
-    /// Whether the last step had wide counters.
+    /// Whether the most recent step had a charge with wide state.
     has_wide: bool,
 }
 
 impl Pinned<'_> {
-    /// Begins to load the cache lines that most likely hold the key's counter.
+    /// Prefetches the slots at which a search for `key` starts.
     #[inline(always)]
     pub fn prefetch(&self, key: Key) {
         self.table.shard(key).home(key, self.table.layout, &self.guard).prefetch();
     }
 
-    /// Prefetches the counters of a batch that is decided in order. Call it before each check,
-    /// whose charges end at index `end` of `batch`.
+    /// Prefetches the counters of a batch that is decided in order. Call it before each check, with
+    /// `end` as the index in `batch` at which that check's charges end.
     #[inline(always)]
     pub fn look_ahead(&self, batch: &[Charge], end: usize, ahead: &mut Lookahead, now: Now) {
-        // A single counter has no other that could be loaded meanwhile.
+        // A single charge has no other cache miss to overlap with.
         while ahead.ready < end && batch.len() > 1 {
             self.prefetch_step(batch, ahead, now);
         }
     }
 
+    /// Prefetches the slots of one step, and the wide state of the previous step, whose slots
+    /// should be in cache by now.
     #[inline(never)]
     fn prefetch_step(&self, batch: &[Charge], ahead: &mut Lookahead, now: Now) {
         let step = |from: usize| batch.get(from..batch.len().min(from + STEP)).unwrap_or_default();
@@ -256,11 +255,11 @@ impl Pinned<'_> {
         *ahead = Lookahead { ready: previous, next: ahead.next + STEP, has_wide };
     }
 
-    /// Begins to load the memory that the slots of wide counters refer to. This takes no lock: if a
-    /// counter leaves that memory meanwhile, only the load is wasted.
+    /// Prefetches wide state without locking. If the state is freed meanwhile, the prefetch is only
+    /// wasted.
     #[inline(never)]
     fn prefetch_wide(&self, step: &[Charge], now: Now) {
-        // All addresses first, so that the loop that waits for memory is short.
+        // Collect the addresses first, to keep the prefetch loop short.
         let mut addresses: StackVec<_, STEP> = StackVec::new();
         for charge in step.iter().filter(|charge| charge.quota.is_wide()) {
             if let Some(words) = self.wide_words(charge, now) {
@@ -272,7 +271,7 @@ impl Pinned<'_> {
         }
     }
 
-    /// The words beside its slot that a charge on a wide counter will touch.
+    /// Returns the words of a cell or ring that a charge will access.
     #[inline]
     fn wide_words(&self, charge: &Charge, now: Now) -> Option<[&AtomicU64; 3]> {
         let table = self.table;

@@ -1,29 +1,24 @@
-//! Rings: memory for the sub-windows of sliding windows. A ring belongs to the slot whose word
-//! refers to it. Only the thread that has locked the slot touches it, so all reads and writes are
-//! relaxed.
+//! Storage for the rings of sub-window counts that `sliding` counters keep.
 //!
-//! Each count takes 16, 32 or 64 bits, as the largest count of the ring needs. So a limit of a few
-//! thousand units takes 184 bytes for each key, and no count is ever cut.
+//! Most quotas are small, so there are separate pools for 16-bit, 32-bit and 64-bit counts. A ring
+//! with 16-bit counts takes 184 bytes. A ring is widened when necessary, so counts are never
+//! truncated. A new ring has capacity for twice its quota, to allow for debt: a quota of 30,000
+//! starts with 16 bits, and one of 40,000 with 32.
 //!
-//! A new ring has room for twice its limit, because of [debt]. So a limit of 30,000 begins with
-//! counts of 16 bits, and one of 40,000 with counts of 32.
-//!
-//! [debt]: crate::kinds#debt
+//! A ring may be accessed, copied or freed only under the lock on the slot that points to it.
+//! Unlocking publishes the changes, so accesses use relaxed ordering.
 
 use crate::kinds::{DEBT_FACTOR, PackedRing, Ring, Sliding};
 use crate::sync::{AtomicU64, Ordering};
 
 use super::pool::{Piece, Pool, Shrinkable};
 
-/// How many bits each count of a ring has.
+/// The size of each count in a ring.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
 pub(super) enum CountWidth {
-    /// 16 bits.
     Small = 0,
-    /// 32 bits.
     Medium = 1,
-    /// 64 bits.
     Large = 2,
 }
 
@@ -36,12 +31,11 @@ impl CountWidth {
         }
     }
 
-    /// Bytes of a ring.
+    /// Returns the size of a whole ring.
     pub(super) const fn bytes(self) -> u64 {
         8 * PackedRing::word_count(self.bits()) as u64
     }
 
-    /// The narrowest class for counts up to `count_max`.
     pub(super) const fn for_max_count(count_max: u64) -> Self {
         if count_max < 1 << 16 {
             Self::Small
@@ -61,7 +55,7 @@ impl CountWidth {
     }
 }
 
-/// Names a ring in a slot's state word.
+/// A reference to a ring, as stored in a slot's state word.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct RingId {
     pub(super) number: u32,
@@ -69,7 +63,6 @@ pub(super) struct RingId {
 }
 
 impl RingId {
-    /// The ring with this number and class, as a payload stores them.
     pub(super) const fn new(number: u32, class: u8) -> Self {
         Self { number, width: CountWidth::from_number(class) }
     }
@@ -81,7 +74,7 @@ impl RingId {
 
 struct Words<const N: usize>([AtomicU64; N]);
 
-// Safety: an atomic word of zero is valid, and there is nothing to drop.
+// SAFETY: The type consists only of atomic integers, which are valid as zeros and need no drop.
 unsafe impl<const N: usize> Piece for Words<N> {
     const FIRST_BLOCK: u32 = if cfg!(table_model) { 2 } else { 64 };
 
@@ -94,20 +87,18 @@ unsafe impl<const N: usize> Piece for Words<N> {
         &self.0[0]
     }
 
-    /// Does nothing: whoever takes a ring writes all of it.
+    // Whoever allocates a ring initializes it.
     fn clear(&self) {}
 }
 
-/// How much of the pool of one [`CountWidth`] is used.
 #[derive(Clone, Copy)]
 pub(super) struct PoolUsage {
-    /// How many rings are in use.
+    /// Rings in use.
     pub(super) rings: u64,
-    /// The bytes that the pool has allocated, free rings included.
+    /// The pool's memory, including free rings.
     pub(super) bytes: u64,
 }
 
-/// The rings of a table.
 pub(super) struct Rings {
     small: Pool<Words<{ PackedRing::word_count(CountWidth::Small.bits()) }>>,
     medium: Pool<Words<{ PackedRing::word_count(CountWidth::Medium.bits()) }>>,
@@ -128,21 +119,21 @@ impl Rings {
         }
     }
 
-    /// The ring's counts. The caller has locked its slot, and unlocking publishes the changes.
     #[inline(always)]
     pub(super) fn get(&self, id: RingId) -> PackedRing<'_> {
         PackedRing::new(self.words(id), id.width.bits())
     }
 
-    /// A fresh ring for this limit. Debt may reach twice the limit, all of it in one sub-window.
+    /// Allocates an empty ring that is wide enough for the maximum debt, even if all of it falls in
+    /// one sub-window.
     pub(super) fn alloc_for(&self, sliding: &Sliding) -> RingId {
         let id = self.alloc(CountWidth::for_max_count(sliding.units().saturating_mul(DEBT_FACTOR)));
         self.get(id).clear(sliding);
         id
     }
 
-    /// A ring whose counts can hold `more` further units: this one, or a wider one that replaces
-    /// it.
+    /// Returns a ring that can count `more` additional units. If `id` is too narrow, it is copied
+    /// and freed.
     pub(super) fn widen_for(&self, id: RingId, more: u64) -> RingId {
         let needed = CountWidth::for_max_count(self.get(id).total().saturating_add(more));
         if needed <= id.width {
@@ -155,21 +146,20 @@ impl Rings {
         wider
     }
 
-    /// A new ring with these counts.
     pub(super) fn alloc_copy(&self, ring: &Ring) -> RingId {
         let id = self.alloc(CountWidth::for_max_count(ring.total));
         self.get(id).write(ring);
         id
     }
 
-    /// A copy of a ring of `rings`. The caller has locked the slot of the original.
+    /// Copies ring `id` of `rings` into this pool.
     pub(super) fn copy(&self, rings: &Self, id: RingId) -> RingId {
         let copy = self.alloc(id.width);
         self.overwrite(copy, rings.words(id));
         copy
     }
 
-    /// This ring, or a copy that replaces it if its pool shrinks. The caller has locked its slot.
+    /// Moves a ring out of a surplus block, if it is in one, and returns its current id.
     pub(super) fn relocate(&self, id: RingId) -> RingId {
         let copy = |number| {
             self.overwrite(RingId { number, ..id }, self.words(id));
@@ -202,7 +192,7 @@ impl Rings {
         RingId { number, width }
     }
 
-    /// Puts a ring back. The caller has locked its slot, and the slot no longer refers to the ring.
+    /// Frees a ring. Its slot must no longer point to it.
     pub(super) fn free(&self, id: RingId) {
         match id.width {
             CountWidth::Small => self.small.free(id.number),
@@ -211,7 +201,7 @@ impl Rings {
         }
     }
 
-    /// The usage of each pool, from the narrowest counts to the widest.
+    /// Returns the usage of each pool, narrowest first.
     pub(super) fn pools(&self) -> [PoolUsage; 3] {
         [
             PoolUsage { rings: self.small.in_use(), bytes: self.small.bytes() },
@@ -220,7 +210,6 @@ impl Rings {
         ]
     }
 
-    /// Bytes of all rings.
     pub(super) fn bytes(&self) -> u64 {
         self.small.bytes() + self.medium.bytes() + self.large.bytes()
     }

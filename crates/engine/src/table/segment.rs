@@ -1,6 +1,7 @@
-//! The memory of slot arrays: segments of one size, from a [pool] that all arrays of a table share.
+//! Slot arrays built from fixed-size segments.
 //!
-//! [pool]: crate::table::pool::Pool
+//! Arrays of ever-changing sizes would fragment the heap. All shards instead draw equal segments
+//! from one pool, so any array can reuse the memory of any other.
 
 use alloc::boxed::Box;
 use alloc::sync::Arc;
@@ -11,17 +12,17 @@ use crate::sync::AtomicU64;
 use super::pool::{Piece, Pool};
 use super::slot::Slot;
 
-/// Slots of a segment, which is 16 KiB. A search reads the address of the segment before it reads
-/// the slot, so the lists of these addresses should stay in the processor's fastest caches: few
-/// large segments. Tests use few slots, so that small tables grow and wrap around.
+/// The number of slots in a 16 KiB segment.
+///
+/// Every search loads a segment's address first, so segments are large enough for the address lists
+/// to stay in cache. Tests use tiny segments, so that small tables grow and wrap around.
 pub(super) const SEGMENT_SLOTS: usize = if cfg!(any(test, table_model)) { 4 } else { 512 };
 
-/// Rounds to a number of slots that fills whole segments. Some arrays become smaller by this and
-/// some larger, so on average they have the intended size. Small arrays are not rounded down, since
-/// a part of a segment is a large part of a small array.
+/// Rounds a large array's size to the nearest whole segment, so that sizes are right on average:
+/// 4,200 becomes 4,096, and 4,400 becomes 4,608.
 ///
-/// For example, 4,200 becomes 4,096, and 4,400 becomes 4,608. But 600 stays, and [`Slots::vacant`]
-/// rounds it up to 1,024.
+/// A small array would lose too much by rounding down. Its size is unchanged here, and
+/// [`Slots::vacant`] rounds it up.
 pub(super) const fn round_to_segments(slots: u32) -> u32 {
     const SMALL_ARRAY_SLOTS: u32 = 8 * SEGMENT_SLOTS as u32;
     const HALF_SEGMENT: u32 = SEGMENT_SLOTS as u32 / 2;
@@ -34,12 +35,11 @@ pub(super) const fn round_to_segments(slots: u32) -> u32 {
 
 const _: () = assert!(SEGMENT_SLOTS.is_power_of_two());
 
-/// The pool from which all arrays of a table get their segments.
 pub(super) type Segments = Pool<SlotSegment>;
 
 pub(super) struct SlotSegment([Slot; SEGMENT_SLOTS]);
 
-// Safety: a slot is four atomic words. Zero is valid for them, and there is nothing to drop.
+// SAFETY: A slot consists only of atomic integers, which are valid as zeros and need no drop.
 unsafe impl Piece for SlotSegment {
     const FIRST_BLOCK: u32 = if cfg!(table_model) { 2 } else { 64 };
 
@@ -62,14 +62,14 @@ unsafe impl Piece for SlotSegment {
 /// The slots of one array.
 pub(super) struct Slots {
     segments: Box<[NonNull<SlotSegment>]>,
-    /// The numbers of the segments in the pool. They are apart from the addresses, so that a search
-    /// keeps only half as much in its cache.
+    /// The segments' piece numbers in `pool`. They are separate from `segments` to halve a search's
+    /// cache footprint.
     numbers: Box<[u32]>,
     pool: Arc<Segments>,
 }
 
 impl Slots {
-    /// At least `slots` vacant slots, rounded up to whole segments.
+    /// Allocates at least `slots` vacant slots.
     pub(super) fn vacant(slots: u32, pool: &Arc<Segments>) -> Self {
         let segment_count = (slots as usize).div_ceil(SEGMENT_SLOTS).max(1);
         let numbers: Box<[u32]> = (0..segment_count).map(|_| pool.alloc_low()).collect();
@@ -82,29 +82,26 @@ impl Slots {
         self.segments.len() * SEGMENT_SLOTS
     }
 
-    /// The slots from `from` to the end of its segment. `from` must be less than the length.
+    /// Returns the slots from `from` to the end of its segment. Panics if `from` is out of bounds.
     #[inline(always)]
     pub(super) fn rest_of_segment(&self, from: usize) -> &[Slot] {
         let segment = self.segments[from / SEGMENT_SLOTS];
-        // Safety: the segment belongs to this array until the array is dropped, and the array keeps
-        // the pool alive.
+        // SAFETY: The segment stays allocated until `self` is dropped, and `self.pool` keeps the
+        // pool alive.
         let segment = unsafe { segment.as_ref() };
         &segment.0[from % SEGMENT_SLOTS..]
     }
 
-    /// The slots from `from` on that are in its segment and before `to`. `from` must be less than
-    /// the length.
+    /// Returns the slots `from..to`, truncated at the end of the first segment.
     pub(super) fn within_segment(&self, from: usize, to: usize) -> &[Slot] {
         let rest = self.rest_of_segment(from);
         &rest[..rest.len().min(to.saturating_sub(from))]
     }
 
-    /// Whether a segment is in a block that the pool gives up.
     pub(super) fn should_relocate(&self) -> bool {
         self.numbers.iter().any(|number| self.pool.should_relocate(*number))
     }
 
-    /// The slots of a part of the array.
     pub(super) fn range(&self, range: core::ops::Range<usize>) -> impl Iterator<Item = &Slot> {
         range.map(|index| &self.rest_of_segment(index)[0])
     }
@@ -118,7 +115,7 @@ impl Drop for Slots {
     }
 }
 
-// Safety: the pointers refer to segments that belong to this array alone, and slots are atomic.
+// SAFETY: The pointers refer to segments that this value owns, in a pool that it keeps alive.
 unsafe impl Send for Slots {}
-// Safety: threads that share a `Slots` reach only atomic words through it.
+// SAFETY: A shared reference gives access only to the slots' atomic words.
 unsafe impl Sync for Slots {}

@@ -1,15 +1,12 @@
-//! Setting the clock: copies a table for another wall time.
+//! Rebuilds the table when an operator sets wall time back.
 //!
-//! It is a copy, because the sweeper may still be working on the old table with the old time.
-//! Counters that were [fresh] at the old time are left out. Some replicas have swept them already.
-//! On the others, they would count again at an earlier time.
+//! Counters of `fixed` and `calendar` limits may then belong to windows in the future. They are
+//! moved to the current window and keep their usage. If the clock is corrected from Friday to
+//! Monday, a daily counter's 40 units for Friday count for Monday.
 //!
-//! For example, the clock showed Friday by mistake, and is set back to Monday. A daily counter with
-//! 40 units for Friday then has those 40 for Monday. That goes for [narrow and wide counters]
-//! alike.
-//!
-//! [fresh]: crate::kinds#fresh-counters
-//! [narrow and wide counters]: crate::kinds#narrow-and-wide
+//! The table is copied, because the sweeper may still be working on it with the old time. Counters
+//! that were fresh at the old time are omitted. Some replicas have already swept those counters,
+//! and on the other replicas they would come back into effect.
 
 use alloc::vec::Vec;
 
@@ -23,18 +20,18 @@ use super::CounterState::{Cell, Narrow};
 use super::{Counter, LIMITS_MAX, Loader, Table};
 
 impl Table {
-    /// Copies the counters that are in use at `now` into `empty`, for the wall time `to`. Windows
-    /// that would lie in the future become the current ones, and keep their usage.
+    /// Copies the counters that are in use at `now` into `empty`, adjusted for the wall time `to`.
     ///
-    /// Returns `None` if a snapshot is in progress. The rules of [`Table::hash`] apply.
+    /// Returns `None` if a snapshot is running. The caller has the same obligations as for
+    /// [`Table::hash`].
     pub fn with_clock_set(&self, now: Now, to: UtcTime, mut empty: Self) -> Option<Self> {
         let to = Now::new(now.time, to);
         empty.reserve(self.usage().keys);
         empty.set_next_permit(self.next_permit.load(Ordering::Relaxed));
         let limits: Vec<LimitId> = (0..LIMITS_MAX as u16).map(LimitId).collect();
 
-        // The loader is made late, because it enters the table. If it did so before the walk began,
-        // this thread would wait for itself.
+        // A loader pins the table, so create it lazily. Otherwise the walk would wait forever for
+        // this thread to unpin.
         let mut loader = None;
         self.for_each_in_use(now, &mut |counter, window| {
             let state = match (counter.state, counter.kind) {
@@ -45,7 +42,7 @@ impl Table {
                 (state, _) => state,
             };
 
-            // The loader refuses only counters that no table has, such as an unused window of 1970.
+            // The loader rejects only impossible counters, such as an unused window in 1970.
             if let Ok(loader) = loader
                 .get_or_insert_with(|| Loader::new(&empty, &limits, &self.window_lengths.lengths()))
             {

@@ -1,6 +1,8 @@
-//! One shard: a chain of arrays that hold its counters. The chain has one array, except while the
-//! shard grows: then counters move from the first to the next. [`Search`] finds a key along the
-//! chain.
+//! A shard of the table, and the search for a key in it.
+//!
+//! Shards are resized independently. A shard normally has one array. During a resize it has a chain
+//! of arrays, and a key may be in any of them. A [`Search`] follows the chain from the oldest array
+//! to the newest, and never goes back.
 
 use alloc::sync::Arc;
 
@@ -15,32 +17,29 @@ use super::probe;
 use super::segment::Segments;
 use super::slot::{Meta, Slot, SlotId, SnapshotTag, Word};
 
-/// A part of the table that grows independently of the others.
 #[repr(align(64))]
 pub(super) struct Shard {
-    /// The first array of the chain. Every search begins here.
+    /// The oldest array that is still in use, where every search starts. Never null.
     pub(super) current: Atomic<Array>,
-    /// Counters that are not fresh.
+    /// The number of live keys. It only guides the sizing of arrays, so relaxed ordering is enough.
     pub(super) live: AtomicU32,
-    /// For a running snapshot that has yet to read this shard: counters as they were before they
-    /// changed.
+    /// The earlier states of changed counters, for a running snapshot that has not finished this
+    /// shard.
     pub(super) before_images: BeforeImageList,
-    /// Where the memory of slots comes from. All shards share it.
+    /// The pool that all shards share.
     pub(super) pool: Arc<Segments>,
-    /// The size of the shard's first array. Later sizes are derived from it.
+    /// The base size, from which all later array sizes are derived.
     pub(super) initial_slots: u32,
 }
 
-/// Where the search for a key ended.
 pub(super) enum KeySlot<'g> {
-    /// At the key's slot. The counter may be live, locked, dead, moving or moved.
+    /// The key's slot. Its counter may be live, locked, dead, moving or moved.
     Found(&'g Slot),
-    /// The key has no slot. An insert must use this one.
+    /// The key is absent. An insert must use this slot.
     Vacant(&'g Slot),
 }
 
-/// The search for one key along a shard's arrays. It only goes forward, from an array that is being
-/// moved to the next one.
+/// A search for one key, positioned at one of the shard's arrays.
 pub(super) struct Search<'g> {
     shard: &'g Shard,
     array: &'g Array,
@@ -64,28 +63,26 @@ impl Shard {
         }
     }
 
-    /// An empty shard that takes `keys` counters without growing.
+    /// Creates a shard that can load `keys` keys without growing.
     pub(super) fn for_keys(keys: u32, slots_at_first: u32, pool: &Arc<Segments>) -> Self {
         let slots = probe::slots_to_load(keys, slots_at_first);
         Self::with_sizes(slots, slots_at_first, pool)
     }
 
-    /// The array at which every search begins.
     #[inline]
     pub(super) fn array<'g>(&self, guard: &'g Guard) -> &'g Array {
-        // Acquire pairs with the exchange in `unlink`, which makes the next array the first: it is
-        // seen complete.
+        // Acquire pairs with the compare-and-swap in `unlink`.
         self.array_of(self.current.load(Ordering::Acquire, guard))
     }
 
     #[inline]
     pub(super) fn array_of<'g>(&self, current: Shared<'g, Array>) -> &'g Array {
-        // Safety: a shard always has an array. One that has left its shard is freed only when no
-        // guard from that time is left, and `'g` is the lifetime of such a guard.
+        // SAFETY: `Shard::current` is never null, and an unlinked array is destroyed only after the
+        // guard for `'g` is dropped.
         unsafe { current.deref() }
     }
 
-    /// Slots of all arrays in the chain.
+    /// Returns the number of slots in all arrays of the chain.
     pub(super) fn slots(&self, guard: &Guard) -> u64 {
         let mut array = Some(self.array(guard));
         let mut slots = 0;
@@ -96,7 +93,7 @@ impl Shard {
         slots
     }
 
-    /// The key's slot, if it has one and the shard is not growing.
+    /// Returns the key's slot, or `None` if the key is absent or the shard is being resized.
     #[inline(always)]
     pub(super) fn find_unless_growing<'g>(
         &self,
@@ -110,22 +107,18 @@ impl Shard {
         }
     }
 
-    /// Where the search for a key begins.
     #[inline(always)]
     pub(super) fn home<'g>(&self, key: Key, layout: ShardLayout, guard: &'g Guard) -> Home<'g> {
         self.array(guard).home(key, layout.shard_bits)
     }
 
-    /// Whether the counter in this slot must be saved before it changes, because a snapshot has yet
-    /// to read it.
+    /// Returns whether a running snapshot needs this slot's state to be saved before it changes.
     #[inline]
     pub(super) fn needs_before_image(&self, meta: Meta) -> bool {
         let tag = self.before_images.tag();
         tag != SnapshotTag::NONE && meta.tag() != tag
     }
 
-    /// Counts a new counter. Relaxed, like all uses of `live`: the number only decides the size of
-    /// the next array.
     pub(super) fn increment_live(&self) {
         self.live.fetch_add(1, Ordering::Relaxed);
     }
@@ -162,8 +155,8 @@ impl Shard {
 
 impl Drop for Shard {
     fn drop(&mut self) {
-        // Safety: `&mut self` proves that no other thread uses the shard, so no guard is needed.
-        // Nothing else owns the arrays that are still in the chain.
+        // SAFETY: `&mut self` rules out other users, and the shard owns every array that is still
+        // linked.
         unsafe {
             let guard = epoch::unprotected();
             let mut array = self.current.load(Ordering::Relaxed, guard);
@@ -176,7 +169,7 @@ impl Drop for Shard {
 }
 
 impl<'g> Search<'g> {
-    /// Finds the key's slot, or the vacant slot where an insert must put it.
+    /// Returns the key's slot, or the vacant slot in the newest array where it belongs.
     #[inline]
     pub(super) fn locate(&mut self) -> KeySlot<'g> {
         loop {
@@ -186,18 +179,17 @@ impl<'g> Search<'g> {
                     let Some(next) = self.array.next(self.guard) else {
                         return KeySlot::Vacant(slot);
                     };
-                    // The array is being moved, so the key must go to the next one. Seal the slot
-                    // first. Otherwise a slower thread that has not seen the next array could still
-                    // insert the key here, and the key would have two counters. If the seal fails,
-                    // another thread has claimed the slot, perhaps for this key: search again.
+                    // A resize is in progress, so the key belongs in the next array. Seal this slot
+                    // first, or a thread that has not seen the next array could still insert the
+                    // key here and create a duplicate. If sealing fails, the slot may now hold this
+                    // key, so probe again.
                     if slot.seal() {
                         self.shard.retire(self.array, self.guard);
                         self.array = next;
                     }
                 }
                 ProbeResult::Sealed => self.advance(),
-                // Every slot is taken, so the array needs a next one now. The inserts may not have
-                // counted that yet.
+                // Inserts update the claim count late, so the resize may not have started yet.
                 ProbeResult::Full => {
                     self.shard.begin_move(self.array, self.guard);
                     self.advance();
@@ -206,19 +198,17 @@ impl<'g> Search<'g> {
         }
     }
 
-    /// Finds the key's slot for a reader, which changes nothing.
+    /// Returns the key's slot, which may be dead or moved, without writing to the array.
     pub(super) fn find(&mut self) -> Option<&'g Slot> {
         loop {
             if let ProbeResult::Found(slot) = self.array.locate(self.id, self.layout.shard_bits) {
                 return Some(slot);
             }
-            // The key is not in this array. It may have gone to the next one, if there is one.
             self.array = self.array.next(self.guard)?;
         }
     }
 
-    /// Goes on to the next array from a slot whose counter has moved or is moving. Finishes the
-    /// move first, so that the counter is there.
+    /// Finishes moving `slot` and continues the search in the next array.
     #[cold]
     pub(super) fn follow(&mut self, slot: &Slot) {
         self.shard.move_slot(self.array, slot, self.layout, self.guard);
@@ -230,8 +220,8 @@ impl<'g> Search<'g> {
         self.array = next.expect("a slot is sealed or moved only when a next array stands");
     }
 
-    /// Gives the vacant slot to this key, with the given word. `false`: another thread was faster,
-    /// or has cancelled this insert.
+    /// Inserts the key into a vacant slot. Returns `false` if another thread claimed the slot first
+    /// or cancelled the insert. The caller must then search again.
     pub(super) fn insert(&self, slot: &Slot, meta: Meta, word: Word) -> bool {
         debug_assert!(meta.may_match(self.id), "the slot must be for the key of this search");
         if !slot.claim(meta) {

@@ -1,18 +1,20 @@
-//! One slot of the table, 32 bytes: the state word that checks compare and swap, a word that says
-//! what the slot is for, and the key.
+//! The layout of a slot, and the atomic operations on it.
+//!
+//! A slot has 32 bytes: a state word that checks update by compare-and-swap, a metadata word, and
+//! the key.
 //!
 //! ```text
-//! state  63 LOCKED   62 MOVING   61 WIDE   60..0 value, or number of the wide cell
-//!        LOCKED and MOVING together: there is no counter, see the constants of [`Word`]
-//! meta   63..56 fingerprint   55..40 limit   39..8 a bucket's generation, or in 31..16 a window
-//!        number   7..4 snapshot tag   3..0 what the slot stores, never zero
-//! key    two words, written once, between claim and publication
+//! state  63 LOCKED   62 MOVING   61 WIDE   60..0 narrow value, or location of the wide state
+//!        LOCKED and MOVING together: no counter, see the constants of `Word`
+//! meta   63..56 fingerprint   55..40 limit   39..8 a bucket's generation, or in 31..16 a
+//!        window index   7..4 snapshot tag   3..0 slot kind, never zero
+//! key    two words, written once, between claiming and publishing
 //! ```
 //!
-//! An insert first *claims* a vacant slot by writing `meta`. Then it writes the key, and
-//! *publishes* it by writing the state word. Within one array a slot keeps its key forever. So a
-//! compare-and-swap that comes late can fail, but it can never charge another key. These are all
-//! changes of a state word:
+//! An insert *claims* a vacant slot by writing `meta`, writes the key, and then *publishes* the
+//! slot by writing the state word. A slot keeps its key for the lifetime of its array, so a delayed
+//! compare-and-swap may fail, but can never charge another key. The state word has only these
+//! transitions:
 //!
 //! ```text
 //! UNPUBLISHED --publish--> live, LOCKED       live <--charge--> live
@@ -21,11 +23,7 @@
 //! CANCELLED --move--> CANCELLED_RETIRED       DEAD --move--> MOVED
 //! ```
 //!
-//! See also [narrow and wide counters], [generations] and [rings].
-//!
-//! [narrow and wide counters]: crate::kinds#narrow-and-wide
-//! [generations]: crate::kinds::generation
-//! [rings]: crate::kinds::Ring
+//! See [`crate::kinds`] for narrow and wide counters, generations and rings.
 
 use crate::charge::{Charge, LimitId};
 use crate::key::Key;
@@ -40,15 +38,16 @@ const MOVING: u64 = 1 << 62;
 const WIDE: u64 = 1 << 61;
 const SPECIAL: u64 = LOCKED | MOVING;
 
-/// The part of a state word that holds the counter: a narrow value, or the location of the wide
-/// form. Zero is a fresh counter, which only a locked slot can hold.
+/// A counter's state: either a *narrow* value that is stored inline, or a reference to *wide* state
+/// in a pool.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Payload(u64);
 
 impl Payload {
+    /// The state of a fresh counter. Only a locked slot can hold it, because a state word of 0
+    /// means unpublished.
     pub(super) const FRESH: Self = Self(0);
 
-    /// The payload with this word, as [`Payload::word`] returned it.
     pub(super) const fn from_word(word: u64) -> Self {
         Self(word)
     }
@@ -63,13 +62,11 @@ impl Payload {
         Self(value)
     }
 
-    /// The counter in the cell with this number, or the [stake](crate::permit::Permit) of a permit
-    /// in the record with this number.
+    /// Refers to a cell or to a permit entry's record.
     pub(super) const fn wide(number: u32) -> Self {
         Self(WIDE | number as u64)
     }
 
-    /// The counter in this ring.
     pub(super) const fn ring(id: RingId) -> Self {
         Self(WIDE | (id.width() as u64) << 32 | id.number as u64)
     }
@@ -79,18 +76,17 @@ impl Payload {
         self.0 & WIDE != 0
     }
 
-    /// The number of the cell or record, if the counter is wide.
+    /// Returns the number of the cell or record, or `None` if the payload is narrow.
     #[inline]
     pub(super) const fn cell(self) -> Option<u32> {
         if self.is_wide() { Some(self.0 as u32) } else { None }
     }
 
-    /// The ring, if the counter is wide.
     pub(super) const fn ring_id(self) -> Option<RingId> {
         if self.is_wide() { Some(RingId::new(self.0 as u32, (self.0 >> 32) as u8)) } else { None }
     }
 
-    /// The narrow value. Call this only for a narrow counter.
+    /// Returns the value of a narrow payload. Meaningless for a wide one.
     #[inline]
     pub(super) const fn value(self) -> u64 {
         self.0
@@ -102,21 +98,16 @@ impl Payload {
     }
 }
 
-/// The state word of a slot.
+/// The value of a slot's state word.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Word(u64);
 
 impl Word {
-    /// An insert has claimed the slot but not yet published its key. Vacant slots have this word
-    /// too.
     pub(super) const UNPUBLISHED: Self = Self(0);
-    /// The counter is fresh. The slot still belongs to its key, which may come back.
     pub(super) const DEAD: Self = Self(SPECIAL | 1);
-    /// The counter is in the next array.
     pub(super) const MOVED: Self = Self(SPECIAL | 2);
-    /// Another thread cancelled the insert before it published its key. The slot never has a key.
     pub(super) const CANCELLED: Self = Self(SPECIAL | 3);
-    /// Cancelled, and already counted as retired by the move to the next array.
+    /// A cancelled slot that a resize has counted as retired.
     pub(super) const CANCELLED_RETIRED: Self = Self(SPECIAL | 4);
 
     #[inline]
@@ -133,20 +124,20 @@ impl Word {
         Self(MOVING | payload.0)
     }
 
-    /// The value of a live narrow counter. One comparison tells what [`Word::state`] would say.
+    /// Returns the payload if the word is live and narrow. Faster than [`Word::state`].
     #[inline]
     pub(super) const fn narrow_live(self) -> Option<Payload> {
         if self.0.wrapping_sub(1) < WIDE - 1 { Some(Payload(self.0)) } else { None }
     }
 
-    /// Where a live wide counter is.
+    /// Returns the payload if the word is live and wide.
     #[inline]
     pub(super) const fn wide_live(self) -> Option<Payload> {
         if self.0 & (SPECIAL | WIDE) == WIDE { Some(Payload(self.0)) } else { None }
     }
 
-    /// Whether the slot has a key: it is neither unpublished nor cancelled. All words between those
-    /// two have one, so one comparison is enough.
+    /// Returns whether the slot's key has been published. All such words lie between `UNPUBLISHED`
+    /// and `CANCELLED`, so one comparison is enough.
     #[inline]
     pub(super) const fn has_key(self) -> bool {
         self.0.wrapping_sub(1) < Self::CANCELLED.0 - 1
@@ -168,48 +159,48 @@ impl Word {
     }
 }
 
-/// A decoded state word. The constants of [`Word`] explain the states without a counter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum WordState {
+    /// The slot is vacant, or claimed but without a key yet.
     Unpublished,
-    /// Any thread may charge the counter by a swap, or lock it.
+    /// Any thread may charge the counter by compare-and-swap, or lock it.
     Live(Payload),
-    /// Only the lock's owner may read or change the counter.
+    /// Only the lock holder may read or change the counter.
     Locked,
-    /// The counter is frozen, and is being copied to the next array.
+    /// The payload is frozen while it is copied to the next array.
     Moving(Payload),
+    /// The counter is fresh. The slot keeps its key, and becomes live if the key is charged again.
     Dead,
+    /// The search continues in the next array.
     Moved,
+    /// Another thread cancelled a stalled insert. The slot never gets a key.
     Cancelled,
 }
 
-/// What a slot stores.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum SlotKind {
-    /// A counter of this kind.
     Counter(Kind),
-    /// A stake of a permit. Its key derives from the permit's id, its payload is the record's
-    /// number.
+    /// A permit entry. The key is derived from the permit's id, and the payload is a record id.
     PermitEntry,
 }
 
-/// The number of [`SlotKind::PermitEntry`], after those of the kinds.
+/// The encoding of [`SlotKind::PermitEntry`], above those of all counter kinds.
 const PERMIT_ENTRY: u64 = 8;
 
 const _: () = assert!((Kind::Cap as u64) < PERMIT_ENTRY && PERMIT_ENTRY <= CONTENTS);
 
-/// What a slot belongs to: a key, and what the slot stores. A key that is used for two kinds of
-/// limits has two slots. So no slot is ever read as another kind than it was written, whatever keys
-/// come from a log, a file or another node.
+/// The identity of a slot: its key and its kind.
+///
+/// A key that is used with two kinds gets two slots. State is therefore never interpreted as the
+/// wrong kind, whatever keys arrive from a log, a file or another node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct SlotId {
     pub(super) key: Key,
-    /// The fingerprint and the contents, in the same bits as in [`Meta`].
+    /// The fingerprint and kind, at their positions in [`Meta`].
     meta_bits: u64,
 }
 
 impl SlotId {
-    /// The counter that this charge is on.
     #[inline(always)]
     pub(super) const fn for_charge(charge: &Charge) -> Self {
         Self::counter(charge.key, charge.quota.kind())
@@ -220,19 +211,20 @@ impl SlotId {
         Self { key, meta_bits: fingerprint(key) | kind as u64 }
     }
 
-    /// A stake of a permit.
     pub(super) const fn permit_entry(key: Key) -> Self {
         Self { key, meta_bits: fingerprint(key) | PERMIT_ENTRY }
     }
 }
 
-/// What a slot is for. The insert writes it when it claims the slot. Later only the limit, a
-/// bucket's generation and the snapshot tag change, and only under the lock.
+/// The value of a slot's metadata word. After the slot is claimed, only the limit, a bucket's
+/// generation and the snapshot tag change, and only under the slot's lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Meta(u64);
 
-/// The last snapshot for which this counter was saved before a change, or during which it was
-/// inserted: [`SnapshotTag::NONE`], or one of a few numbers that snapshots use in turn.
+/// A small, reused number that identifies a snapshot.
+///
+/// A slot carries the tag of the last snapshot for which its before-image was saved, or during
+/// which it was inserted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct SnapshotTag(u8);
 
@@ -241,12 +233,10 @@ const TAG_SHIFT: u32 = 4;
 const TAG: u64 = ((1 << TAG_BITS) - 1) << TAG_SHIFT;
 
 impl SnapshotTag {
-    /// No snapshot.
     pub(super) const NONE: Self = Self(0);
-    /// Snapshots have the tags `1..=MAX`.
+    /// Snapshots use the tags `1..=MAX`.
     pub(super) const MAX: u8 = (1 << TAG_BITS) - 1;
 
-    /// The tag with this number, of which only the lowest bits count.
     #[inline]
     pub(super) const fn new(number: u8) -> Self {
         Self(number & Self::MAX)
@@ -267,12 +257,11 @@ const DETAIL_SHIFT: u32 = 8;
 const DETAIL: u64 = (u32::MAX as u64) << DETAIL_SHIFT;
 
 impl Meta {
-    /// No key has the slot yet.
     pub(super) const VACANT: Self = Self(0);
-    /// No key can get the slot any more: the array is being moved, and new keys go to the next one.
+    /// A slot that was vacant during a resize, and can no longer be claimed.
     pub(super) const SEALED: Self = Self(u64::MAX);
 
-    /// The window number of a slot whose counter is always wide, or has no window.
+    /// The window index of a counter that has no window or is always wide.
     pub(super) const NO_WINDOW: u16 = u16::MAX;
 
     const fn new(key: Key, limit: LimitId, detail: u32, contents: u64) -> Self {
@@ -280,28 +269,24 @@ impl Meta {
         Self(fingerprint(key) | (limit.0 as u64) << LIMIT_SHIFT | detail | contents)
     }
 
-    /// A bucket, last charged by the quota of this generation.
     pub(super) const fn bucket(key: Key, limit: LimitId, generation: Generation) -> Self {
         Self::new(key, limit, generation.0, Kind::Bucket as u64)
     }
 
-    /// A counter of another kind, and the number of its window's length.
     pub(super) const fn counter(key: Key, kind: Kind, limit: LimitId, window: u16) -> Self {
         Self::new(key, limit, (window as u32) << 8, kind as u64)
     }
 
-    /// A stake of a permit.
     pub(super) const fn permit_entry(key: Key, limit: LimitId) -> Self {
         Self::new(key, limit, 0, PERMIT_ENTRY)
     }
 
-    /// Whether the slot may belong to `id`. If so, compare the keys too.
+    /// Returns whether the fingerprint and kind match. The key still has to be compared.
     #[inline]
     pub(super) const fn may_match(self, id: SlotId) -> bool {
         self.0 & (FINGERPRINT | CONTENTS) == id.meta_bits
     }
 
-    /// What the slot belongs to, if it has this key.
     pub(super) const fn slot_id(self, key: Key) -> SlotId {
         SlotId { key, meta_bits: self.0 & (FINGERPRINT | CONTENTS) }
     }
@@ -310,12 +295,13 @@ impl Meta {
         LimitId((self.0 >> LIMIT_SHIFT) as u16)
     }
 
-    /// The number of the window's length in the table's [`super::count::WindowLengths`]. Not for buckets.
+    /// Returns an index into the table's [`super::count::WindowLengths`]. Not meaningful for
+    /// buckets.
     pub(super) const fn window(self) -> u16 {
         (self.0 >> 16) as u16
     }
 
-    /// Tells by which quota a bucket was last charged.
+    /// Returns the generation of the quota under which a bucket was last charged.
     #[inline]
     pub(super) const fn generation(self) -> Generation {
         Generation((self.0 >> DETAIL_SHIFT) as u32)
@@ -330,12 +316,11 @@ impl Meta {
         Self(self.0 & !TAG | (tag.0 as u64) << TAG_SHIFT)
     }
 
-    /// Everything but the tag, for a before-image.
+    /// Returns the bits without the snapshot tag, for a before-image.
     pub(super) const fn word(self) -> u64 {
         self.0 & !TAG
     }
 
-    /// The meta with this word, as [`Meta::word`] returned it.
     pub(super) const fn from_word(word: u64) -> Self {
         Self(word)
     }
@@ -348,7 +333,8 @@ impl Meta {
         Self(self.0 & !DETAIL | (generation.0 as u64) << DETAIL_SHIFT)
     }
 
-    /// Whether the sweeper could tell when a narrow counter in this slot is fresh.
+    /// Returns whether the counter may use the narrow form. The sweeper needs the window's length
+    /// to tell when a narrow window counter is fresh.
     pub(super) const fn can_be_narrow(self) -> bool {
         match self.slot_kind() {
             SlotKind::Counter(Kind::Fixed | Kind::Calendar) => self.window() != Self::NO_WINDOW,
@@ -369,17 +355,15 @@ impl Meta {
     }
 }
 
-/// Eight bits of the key that choose neither the shard nor the home slot, shifted to their position
+/// Returns eight bits of the key that select neither the shard nor the home slot, at their position
 /// in [`Meta`].
 #[inline]
 const fn fingerprint(key: Key) -> u64 {
     key.low << 56
 }
 
-/// The place of one counter. It is *vacant* until an insert claims it, *live* while it has a
-/// counter, and *dead* once that is removed.
-///
-/// Two slots share a cache line, and no slot lies in two.
+/// The storage for one counter or permit entry. Two slots share a cache line, and none straddles
+/// two lines.
 #[repr(C, align(32))]
 pub(super) struct Slot {
     state: AtomicU64,
@@ -395,61 +379,58 @@ impl Slot {
         Self { state: zero(), meta: zero(), key_high: zero(), key_low: zero() }
     }
 
-    /// Makes the slot vacant again. No other thread may use it.
+    /// Makes the slot vacant. The slot must not be part of an array.
     pub(super) fn clear(&self) {
         for word in [&self.state, &self.meta, &self.key_high, &self.key_low] {
-            // Relaxed: the array that takes the slot is published by a release, see
-            // `Array::try_set_next`.
+            // The release in `Array::try_set_next` publishes the array that reuses the slot.
             word.store(0, Ordering::Relaxed);
         }
     }
 
-    /// A word that the pool may use while no array has the slot.
+    /// Returns a word that the pool may use while the slot is not part of an array.
     pub(super) fn first_word(&self) -> &AtomicU64 {
         &self.state
     }
 
     #[inline]
     pub(super) fn meta(&self) -> Meta {
-        // Acquire pairs with the release in `seal`: a thread that sees a sealed slot also sees the
-        // next array. For a claimed slot the order does not matter, since the key is read only
-        // after a published state word.
+        // Pairs with the releases in `replace_vacant` and `update_meta`. A thread that sees a
+        // sealed slot also sees the next array. Claims need no ordering, because the state word
+        // publishes the key.
         Meta(self.meta.load(Ordering::Acquire))
     }
 
     #[inline]
     pub(super) fn word(&self) -> Word {
-        // Acquire pairs with the release in `publish`, `swap` and `unlock`: a thread that sees a
-        // counter also sees its key and its wide form.
+        // Pairs with the releases in `compare_and_swap` and `unlock`. A thread that sees a counter
+        // also sees its key and its wide state.
         Word(self.state.load(Ordering::Acquire))
     }
 
-    /// Records with which limit the counter is counted from now on. The caller has locked the slot.
     pub(super) fn set_limit(&self, limit: LimitId) {
         self.update_meta(|meta| meta.with_limit(limit));
     }
 
-    /// Records by which quota a bucket is charged from now on. The caller has locked the slot.
     pub(super) fn set_generation(&self, generation: Generation) {
         self.update_meta(|meta| meta.with_generation(generation));
     }
 
-    /// Records for which snapshot the counter has been saved. The caller has locked the slot.
     pub(super) fn set_tag(&self, tag: SnapshotTag) {
         self.update_meta(|meta| meta.with_tag(tag));
     }
 
+    /// Changes the metadata. The caller must hold the slot's lock, and so is the only writer.
     fn update_meta(&self, change: impl FnOnce(Meta) -> Meta) {
         debug_assert!(matches!(self.word().state(), WordState::Locked), "the slot must be locked");
 
-        // Only the lock's owner writes `meta`. Release pairs with the acquire in `meta`: a thread
-        // that sees the change can no longer read the state word as it was before the lock.
         let meta = change(Meta(self.meta.load(Ordering::Relaxed)));
+        // Release pairs with the acquire in `meta`. A thread that sees this change can no longer
+        // read the state word from before the lock was taken.
         self.meta.store(meta.0, Ordering::Release);
     }
 
-    /// The key of a slot whose state word says that it has one. Relaxed: the acquire in
-    /// [`Slot::word`] came first, and a published key never changes.
+    /// Returns the key. Valid only after [`Self::word`] has returned a word that has a key. That
+    /// acquire orders these loads, and a published key never changes.
     #[inline]
     pub(super) fn key(&self) -> Key {
         Key {
@@ -458,47 +439,45 @@ impl Slot {
         }
     }
 
-    /// Claims a vacant slot for an insert. `false`: another insert or a `seal` was faster.
+    /// Claims a vacant slot for an insert. Returns `false` if the slot is already claimed or
+    /// sealed.
     pub(super) fn claim(&self, meta: Meta) -> bool {
         self.replace_vacant(meta)
     }
 
-    /// Makes a vacant slot unusable. The caller has seen that the array has a next one.
+    /// Prevents a vacant slot from being claimed. The caller must have seen that a next array
+    /// exists.
     pub(super) fn seal(&self) -> bool {
         self.replace_vacant(Meta::SEALED)
     }
 
     fn replace_vacant(&self, meta: Meta) -> bool {
         let vacant = Meta::VACANT.0;
-        // Release pairs with the acquire in `meta`: it passes on that there is a next array. On
-        // failure nothing was read that matters.
+        // Release pairs with the acquire in `meta`, which makes the next array visible.
         self.meta.compare_exchange(vacant, meta.0, Ordering::Release, Ordering::Relaxed).is_ok()
     }
 
-    /// Gives a claimed slot its key and its counter. `false`: another thread has cancelled the
-    /// insert.
+    /// Writes the key and first state of a claimed slot. Returns `false` if the insert was
+    /// cancelled.
     pub(super) fn publish(&self, key: Key, word: Word) -> bool {
-        // Relaxed: the release of the swap below publishes the key.
+        // The release in `compare_and_swap` publishes the key.
         self.key_high.store(key.high, Ordering::Relaxed);
         self.key_low.store(key.low, Ordering::Relaxed);
         self.compare_and_swap(Word::UNPUBLISHED, word)
     }
 
-    /// Replaces the state word if it still is `from`.
     #[inline]
     pub(super) fn compare_and_swap(&self, from: Word, to: Word) -> bool {
-        // Release publishes what this thread wrote before (the key, the wide form) to the acquire
-        // in `word`. Acquire lets a thread that takes a lock see what the last owner wrote to the
-        // wide form.
+        // Release publishes the key and wide state to the acquire in `word`. Acquire pairs with
+        // `unlock`, so a new lock holder sees the previous holder's writes.
         self.state.compare_exchange(from.0, to.0, Ordering::AcqRel, Ordering::Relaxed).is_ok()
     }
 
-    /// Ends a lock. No other thread writes a locked word, so a store is enough.
+    /// Releases the lock. Only the lock holder writes a locked word, so a plain store is enough.
     #[inline]
     pub(super) fn unlock(&self, to: Word) {
         debug_assert!(matches!(self.word().state(), WordState::Locked), "the slot must be locked");
-        // Release pairs with the acquire in `word` and `swap`: the next owner sees all that this
-        // one wrote.
+        // Release pairs with the acquires in `word` and `compare_and_swap`.
         self.state.store(to.0, Ordering::Release);
     }
 }

@@ -1,24 +1,21 @@
-//! Snapshots: reads every counter as it was at one instant, while other threads charge.
+//! Point-in-time snapshots of a table that is in use.
 //!
-//! The instant lies within [`PreparedSnapshot::begin`]. No check of any thread is split by it;
-//! `before_images` says why. Permits are reported [stake] by stake, each with the key of its
-//! counter. A stake's own key follows from the permit's id.
+//! A snapshot must show every counter as of one instant, without splitting any check. Pausing all
+//! checks would take too long, and a plain scan would see different counters at different times.
+//! Snapshots therefore use copy-on-write.
 //!
-//! The walk does not stop the table from growing. Counters move only forward along a shard's chain
-//! of arrays, and the arrays are numbered in that order. The walk follows the numbers, and finishes
-//! every move that it meets. So it finds a counter that moves where it was, or where it went, or in
-//! both places with the same value. The loader keeps the first.
+//! The instant lies within `PreparedSnapshot::begin`. After it, a thread that changes a counter
+//! first saves a *before-image* and marks the slot with the snapshot's *tag*. New counters are
+//! tagged too. The *walk* then scans all slots, skips the tagged ones, and emits the before-images
+//! instead. The `before_images` module explains why no check is split.
 //!
-//! The *walk* is the snapshot's pass over all slots. A slot that has the snapshot's [tag] was saved
-//! or inserted after the instant, so the walk skips it.
+//! Shards may be resized during the walk. Counters move only forward along a shard's chain of
+//! numbered arrays, and the walk visits the arrays in that order and finishes every move that it
+//! meets. It therefore finds a moving counter at least once. Duplicates have the same value, and
+//! the loader keeps the first.
 //!
-//! See also [narrow and wide counters], [fresh counters] and [before-images].
-//!
-//! [tag]: crate::table::slot::SnapshotTag
-//! [stake]: crate::permit::Permit
-//! [narrow and wide counters]: crate::kinds#narrow-and-wide
-//! [fresh counters]: crate::kinds#fresh-counters
-//! [before-images]: crate::table::before_images
+//! A `concurrent` counter is emitted as its permit entries, each under the counter's key. An
+//! entry's own key can be derived from the permit's id.
 
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -39,54 +36,48 @@ use super::shard::Shard;
 use super::slot::{Meta, Payload, Slot, SlotId, SlotKind, SnapshotTag, Word, WordState};
 use super::{Pinned, Table};
 
-/// One counter, or one stake of a permit, as it was when the snapshot began.
+/// A counter or permit entry, as it was when the snapshot began.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Counter<'a> {
-    /// The counter's key.
     pub key: Key,
-    /// The kind of its limit.
     pub kind: Kind,
-    /// The limit that it is counted with, as the policy of that time numbered it.
+    /// The limit's id under the policy that was in force at the time.
     pub limit: LimitId,
-    /// For a bucket, the generation of its quota. For a window, the number of its length in
-    /// [`Snapshot::windows`], or a number past the end.
+    /// For a bucket, the generation of its quota. Otherwise an index into [`Snapshot::windows`],
+    /// which is out of range if the counter has no registered window length.
     pub detail: u32,
-    /// What was charged.
     pub state: CounterState<'a>,
 }
 
-/// What a counter stores.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum CounterState<'a> {
     /// The value of a narrow counter.
     Narrow(u64),
-    /// The numbers of a wide counter.
+    /// The words of a wide counter.
     Cell(Cell),
-    /// The sub-windows of a sliding window.
+    /// The sub-window counts of a sliding window.
     Ring(&'a Ring),
-    /// A stake of a permit.
     PermitEntry(SavedPermitEntry),
 }
 
-/// A stake of a permit.
+/// The units that one permit holds in one counter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SavedPermitEntry {
-    /// The permit's number, and how many stakes it has.
+    /// The permit's number and its count of entries, packed into one word.
     pub serial: u64,
-    /// The stake's number within the permit.
+    /// The index of this entry among the permit's entries.
     pub number: u8,
-    /// The units that it has.
     pub units: u64,
-    /// When they are free again, unless the permit is renewed.
     pub expires_at: Timestamp,
-    /// How long the stake was given for.
+    /// The original lease, which a renewal uses by default.
     pub lease: Nanos,
 }
 
 impl Table {
-    /// Calls `visit` with each counter that is not fresh at `now`, and the length of its window.
-    /// Returns `None` if a snapshot is in progress. The caller must not have entered the table,
-    /// and no other thread may change it meanwhile.
+    /// Visits every counter that is not fresh at `now`, with its window length. Returns `None` if a
+    /// snapshot is running.
+    ///
+    /// The caller must not be pinned, and no other thread may change the table meanwhile.
     pub(super) fn for_each_in_use(
         &self,
         now: Now,
@@ -111,7 +102,7 @@ impl Table {
     }
 }
 
-/// How many slots are read before the thread leaves the table and enters it again.
+/// The number of slots to read before unpinning.
 const SLOTS_PER_STEP: usize = 65_536;
 
 impl Counter<'_> {
@@ -132,67 +123,66 @@ impl Counter<'_> {
     }
 }
 
-/// How far a snapshot has come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WalkProgress {
-    /// There is more to read.
     Partial,
-    /// Everything has been reported.
     Complete,
 }
 
-/// Where a counter was read.
+/// Where the walk found a counter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FoundIn {
-    /// In its slot. These come in the order of their keys, except for what probing and growth
-    /// shift.
+    /// In its slot. Such counters arrive in key order, apart from displacement by probing and
+    /// resizes.
     Slot,
-    /// In a before-image. These come in no order.
+    /// In a before-image. Such counters arrive in no particular order.
     BeforeImage,
 }
 
-/// More counters changed than may be saved, so the snapshot is void.
+/// The error for a snapshot that was abandoned because too many before-images were waiting to be
+/// read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TooManyChanges {
-    /// The most before-images that there may be.
+    /// The maximum number of unread before-images.
     pub changes_max: u64,
 }
 
-/// A snapshot that is being taken. If it is dropped before its end, it is void and leaves no trace.
+/// A running snapshot. Dropping it early abandons the snapshot and frees its before-images.
 pub struct Snapshot<T: Deref<Target = Table>> {
     table: T,
     tag: SnapshotTag,
     changes_max: u64,
     next_permit: u64,
-    /// 1 once every thread that may not know of the snapshot has left the table.
+    /// Becomes 1 once every thread that may have missed the start of the snapshot has unpinned.
     quiesced: Arc<AtomicU64>,
-    /// The index of the shard that is being read.
+    /// The index of the shard being walked.
     shard: usize,
-    /// The number of the array to read next. `None`: the first of the shard's chain.
+    /// The number of the array being walked, or `None` at the start of a shard.
     array: Option<u32>,
-    /// The first slot of that array that is still to be read.
+    /// The next slot to read in that array.
     slot: usize,
     is_finished: bool,
 }
 
-/// The right to take the next snapshot of a table. Only one caller at a time has it.
+/// The exclusive right to begin the next snapshot.
 pub struct PreparedSnapshot<T: Deref<Target = Table>> {
     table: T,
     tag: SnapshotTag,
     tags_in_use: u64,
-    /// Whether the right has passed to a [`Snapshot`], which then clears `busy`.
+    /// Whether a [`Snapshot`] has taken over the duty to clear `busy`.
     has_begun: bool,
 }
 
 impl<T: Deref<Target = Table>> PreparedSnapshot<T> {
-    /// Prepares a snapshot. `None`: another one is in progress. The caller must not have entered
-    /// the table. Nor may it have a lock that a thread in the table may wait for.
+    /// Returns `None` if another snapshot is prepared or running.
     ///
-    /// After fifteen snapshots in a row that were given up, this reads all slots to remove old
-    /// tags.
+    /// After fifteen abandoned snapshots in a row, no tag is free, and this scans all slots to
+    /// clear them. The caller must therefore not be pinned, or hold a lock that a pinned thread may
+    /// wait for.
     pub(crate) fn try_new(table: T) -> Option<Self> {
         let snapshots = &table.snapshots;
-        // Acquire pairs with the release that ends a snapshot: its shards' lists are seen closed.
+        // Acquire pairs with the release stores that clear `busy`, so the previous snapshot's lists
+        // are seen closed.
         if snapshots.busy.swap(1, Ordering::AcqRel) == 1 {
             return None;
         }
@@ -210,8 +200,8 @@ impl<T: Deref<Target = Table>> PreparedSnapshot<T> {
 }
 
 impl<T: Deref<Target = Table> + Clone> PreparedSnapshot<T> {
-    /// Begins the snapshot. It becomes void if more than `changes_max` counters change between two
-    /// steps of its walk. This waits for no other thread.
+    /// Begins the snapshot, without waiting for other threads. The snapshot fails if more than
+    /// `changes_max` counters change between two steps of the walk.
     pub(crate) fn begin(mut self, changes_max: u64) -> Snapshot<T> {
         self.has_begun = true;
         let table = self.table.clone();
@@ -220,8 +210,8 @@ impl<T: Deref<Target = Table> + Clone> PreparedSnapshot<T> {
         snapshots.tags_in_use.store(self.tags_in_use | 1 << tag.number(), Ordering::Relaxed);
         snapshots.reset_changes(changes_max);
 
-        // Open the lists before the snapshot becomes active: a thread that finds it active must
-        // find its list.
+        // Open the lists first, so that a thread that sees the snapshot active can save
+        // before-images.
         for shard in &table.shards {
             shard.before_images.open(tag);
         }
@@ -247,7 +237,8 @@ impl<T: Deref<Target = Table> + Clone> PreparedSnapshot<T> {
 impl<T: Deref<Target = Table>> Drop for PreparedSnapshot<T> {
     fn drop(&mut self) {
         if !self.has_begun {
-            // Release pairs with the acquire in `take`. The same holds wherever `busy` becomes 0.
+            // Release pairs with the acquire in `try_new`, here and wherever else `busy` is
+            // cleared.
             self.table.snapshots.busy.store(0, Ordering::Release);
         }
     }
@@ -255,45 +246,45 @@ impl<T: Deref<Target = Table>> Drop for PreparedSnapshot<T> {
 
 #[cfg(any(test, fuzzing))]
 impl<T: Deref<Target = Table> + Clone> Snapshot<T> {
-    /// Begins a snapshot like [`PreparedSnapshot::begin`], prepared on the spot. `None`: another
-    /// one is in progress.
+    /// Prepares and begins a snapshot. Returns `None` if another one is in progress.
     pub(crate) fn begin(table: T, changes_max: u64) -> Option<Self> {
         PreparedSnapshot::try_new(table).map(|ready| ready.begin(changes_max))
     }
 }
 
 impl<T: Deref<Target = Table>> Snapshot<T> {
-    /// Whether every thread that may not know of the snapshot has left the table. Only then may
-    /// [`Snapshot::walk`] begin. Ask again after a pause until it is so.
+    /// Returns whether every thread that was pinned when the snapshot began has unpinned. Poll this
+    /// until it is true before calling [`Snapshot::walk`].
     pub fn can_walk(&self) -> bool {
         has_quiesced(&self.quiesced)
     }
 
-    /// The lengths of windows, by number. Ask once [`Snapshot::can_walk`] says `true`.
+    /// Returns the window lengths that [`Counter::detail`] indexes. Call it only after
+    /// [`Snapshot::can_walk`] has returned `true`.
     pub fn windows(&self) -> Vec<Nanos> {
         self.table.window_lengths.lengths()
     }
 
-    /// The number that the next permit had when the snapshot began.
+    /// Returns the next permit number as of the start of the snapshot.
     pub(crate) fn next_permit(&self) -> u64 {
         self.next_permit
     }
 
-    /// The index of the shard that [`Snapshot::walk`] reads next.
     pub(super) fn shard(&self) -> usize {
         self.shard
     }
 
-    /// How many before-images there are so far.
+    /// Returns the number of before-images saved so far.
     pub fn changes(&self) -> u64 {
         self.table.snapshots.changes()
     }
 
-    /// Reads about `slots_max` more slots, within one shard, and reports what they had. Call this
-    /// only once [`Snapshot::can_walk`] says `true`.
+    /// Emits the counters in up to `slots_max` slots of one shard, and the before-images saved
+    /// since the last call. [`Snapshot::can_walk`] must have returned `true`.
     ///
     /// # Errors
-    /// [`TooManyChanges`]. Nothing that was reported counts.
+    ///
+    /// After [`TooManyChanges`], the caller must discard everything that was emitted.
     pub fn walk(
         &mut self,
         slots_max: usize,
@@ -326,8 +317,7 @@ impl<T: Deref<Target = Table>> Snapshot<T> {
             }
         }
 
-        // The shard's last array has been read. Now take what was saved, which ends the snapshot
-        // for this shard.
+        // The shard's last array has been read. Closing its list ends the snapshot for this shard.
         if slots_left > 0 {
             walk.visit_before_images(shard.before_images.close(), &mut emit);
             self.shard += 1;
@@ -347,18 +337,17 @@ impl<T: Deref<Target = Table>> Snapshot<T> {
         }
 
         self.end();
-        // All slots have been read, and old tags removed on the way. Only this snapshot's tag can
-        // be left.
+        // The walk has cleared all older tags, so only this snapshot's tag can remain.
         self.table.snapshots.tags_in_use.store(1 << self.tag.number(), Ordering::Relaxed);
         self.table.snapshots.busy.store(0, Ordering::Release);
         Ok(WalkProgress::Complete)
     }
 
-    /// Ends the snapshot for all shards, and gives back the images that were not read.
+    /// Ends the snapshot in all shards and frees unread before-images.
     fn end(&mut self) {
         self.is_finished = true;
-        // First make it inactive. A thread that still found it active then fails to save an image,
-        // which does no harm.
+        // Deactivate first. A thread that still saw the snapshot active then fails to save its
+        // before-image, which is harmless.
         self.table.snapshots.set_active(SnapshotTag::NONE);
         for shard in &self.table.shards {
             let mut record_id = shard.before_images.close();
@@ -380,36 +369,33 @@ impl<T: Deref<Target = Table>> Drop for Snapshot<T> {
     }
 }
 
-/// A tag that no slot has, if there is one.
 fn free_tag(tags_in_use: u64) -> Option<SnapshotTag> {
     (1..=SnapshotTag::MAX).find(|number| tags_in_use >> number & 1 == 0).map(SnapshotTag::new)
 }
 
-/// Returns a flag that becomes 1 once every thread that is in the table now has left it.
+/// Returns a flag that is set once every thread that is now pinned has unpinned.
 pub(super) fn quiescence_flag() -> Arc<AtomicU64> {
     let all_left = Arc::new(AtomicU64::new(0));
     let signal = Arc::clone(&all_left);
     let guard = epoch::pin();
-    // Release pairs with the acquire in `have_all_left`: all that these threads did is then seen.
+    // Release pairs with the acquire loads in `has_quiesced`.
     guard.defer(move || signal.store(1, Ordering::Release));
     guard.flush();
     all_left
 }
 
-/// Reads a flag that [`quiescence_flag`] has returned.
 pub(super) fn has_quiesced(all_left: &AtomicU64) -> bool {
     if all_left.load(Ordering::Acquire) == 0 {
-        // The epochs only advance when threads enter and leave.
+        // The epoch advances only when threads pin and unpin.
         epoch::pin().flush();
     }
     all_left.load(Ordering::Acquire) == 1
 }
 
 impl Table {
-    /// Removes all tags from all slots. No snapshot is in progress.
+    /// Removes all snapshot tags, so that they can be reused. No snapshot may be running.
     fn clear_tags(&self) {
-        // A thread that still knows the last snapshot could set its tag again. Wait until it has
-        // left.
+        // A thread that still sees the previous snapshot as active could set its tag again.
         let all_left = quiescence_flag();
         let mut backoff = SpinWait::new();
         while !has_quiesced(&all_left) {
@@ -423,8 +409,7 @@ impl Table {
         });
     }
 
-    /// Calls `visit` with the arrays of each shard, in the order in which counters move through
-    /// them.
+    /// Visits the arrays of each shard from oldest to newest, the direction in which counters move.
     fn for_each_array(&self, visit: impl Fn(&mut Walk<'_, '_>, &Array)) {
         for shard in &self.shards {
             let pinned = self.pin();
@@ -437,8 +422,8 @@ impl Table {
         }
     }
 
-    /// Calls `visit` with a slot of each counter that exists during the walk. If `visit` returns
-    /// `false`, it is called again with the same slot. The caller must hold no counter's lock.
+    /// Calls `visit` on every slot, repeating each call until it returns `true`. This reaches every
+    /// counter that exists throughout the scan. The caller must not hold any counter's lock.
     pub(super) fn for_each_slot(&self, visit: impl Fn(&Pinned<'_>, &Slot) -> bool) {
         self.for_each_array(|walk, array| {
             for slot in array.slots().range(0..array.slots().len()) {
@@ -454,29 +439,30 @@ impl Table {
     }
 }
 
-/// Reads the slots of one shard.
+/// A scan of one shard's slots.
 struct Walk<'a, 't> {
     pinned: &'a Pinned<'t>,
     shard: &'a Shard,
-    /// The snapshot's tag. Slots that have it are not reported. Other tags are old and are removed.
+    /// Slots with this tag are skipped, unless it is `NONE`. Any other tag is stale and gets
+    /// cleared.
     tag: SnapshotTag,
 }
 
 impl<'a> Walk<'a, '_> {
-    /// The array with this number, or the first after it. Without a number, the first of the chain.
+    /// Returns the oldest array whose number is at least `number`.
     fn array(&self, number: Option<u32>) -> Option<&'a Array> {
         let guard: &'a Guard = &self.pinned.guard;
         let mut array = self.shard.array(guard);
         let Some(number) = number else { return Some(array) };
 
-        // The numbers wrap around, so compare them by their difference.
+        // Array numbers wrap around.
         while (array.number.wrapping_sub(number) as i32) < 0 {
             array = array.next(guard)?;
         }
         Some(array)
     }
 
-    /// Reports the slot's counter, if it has not changed since the snapshot began.
+    /// Emits the slot's counter, unless it has changed since the snapshot began.
     fn visit_slot(
         &mut self,
         array: &Array,
@@ -485,9 +471,8 @@ impl<'a> Walk<'a, '_> {
     ) {
         let mut backoff = SpinWait::new();
         loop {
-            // Read the word before `meta`. A thread that changes a counter after the instant sets
-            // the tag before it publishes the new value, so this thread cannot see the value
-            // without the tag.
+            // Load the word before `meta`. Writers set the tag before they publish a new value, so
+            // a new value is never seen without its tag.
             let word = slot.word();
             let meta = slot.meta();
             if meta == Meta::VACANT || meta == Meta::SEALED {
@@ -497,13 +482,12 @@ impl<'a> Walk<'a, '_> {
             let has_old_tag = meta.tag() != self.tag && meta.tag() != SnapshotTag::NONE;
             match word.state() {
                 WordState::Locked => backoff.wait(),
-                // Finish the move. The walk meets the counter again where it went.
+                // Finish the move. The walk will find the counter in the next array.
                 WordState::Moving(_) => {
                     let pinned = self.pinned;
                     self.shard.move_slot(array, slot, pinned.table.layout, &pinned.guard);
                 }
-                // The counter is gone, but its slot has an old tag, which must not be taken for a
-                // later snapshot's.
+                // Clear the stale tag, or a later snapshot would mistake it for its own.
                 WordState::Dead if has_old_tag => {
                     if slot.compare_and_swap(word, Word::locked(Payload::FRESH)) {
                         slot.set_tag(SnapshotTag::NONE);
@@ -516,10 +500,10 @@ impl<'a> Walk<'a, '_> {
                             return;
                         }
                     }
-                    // Reported stake by stake.
+                    // The counter's permit entries are emitted instead.
                     SlotKind::Counter(Kind::Concurrent) => return,
                     SlotKind::Counter(kind) => {
-                        // The counter was saved before it changed, or is new.
+                        // The counter is new, or has a before-image.
                         if meta.tag() == self.tag && self.tag != SnapshotTag::NONE {
                             return;
                         }
@@ -527,13 +511,13 @@ impl<'a> Walk<'a, '_> {
                             let state = CounterState::Narrow(payload.value());
                             return emit(FoundIn::Slot, &counter(slot.key(), kind, meta, state));
                         }
-                        // It takes the lock to read the wide form, or to remove a tag.
+                        // Reading wide state and clearing a tag both need the lock.
                         if slot.compare_and_swap(word, Word::locked(payload)) {
                             return self.visit_locked(slot, payload, kind, emit);
                         }
                     }
                 },
-                // An insert that is not published yet is after the instant.
+                // An insert that is still unpublished comes after the snapshot's instant.
                 WordState::Unpublished
                 | WordState::Cancelled
                 | WordState::Dead
@@ -542,7 +526,7 @@ impl<'a> Walk<'a, '_> {
         }
     }
 
-    /// Reports a counter that this thread has just locked, and unlocks it.
+    /// Emits a counter that this thread has just locked, unless it is tagged, and unlocks it.
     fn visit_locked(
         &self,
         slot: &Slot,
@@ -561,7 +545,7 @@ impl<'a> Walk<'a, '_> {
         slot.unlock(Word::live(payload));
     }
 
-    /// Reports a stake. `false`: it has gone meanwhile, look at the slot again.
+    /// Returns `false` if the entry changed concurrently and the caller must retry.
     fn visit_permit_entry(
         &self,
         slot: &Slot,
@@ -575,7 +559,7 @@ impl<'a> Walk<'a, '_> {
         let id = SlotId::counter(counter, Kind::Concurrent);
         let Some(locked) = pinned.lock_existing(id) else { return false };
 
-        // As when a permit is released: what was read before the lock may be outdated.
+        // The record was read without the lock, so it may have been reused since.
         let is_there = !pinned.heap(&locked).is_empty()
             && entries.counter(record_id) == counter
             && pinned.find_entry(slot.key()) == Some(record_id);
@@ -592,7 +576,7 @@ impl<'a> Walk<'a, '_> {
         is_there
     }
 
-    /// Reports a list of before-images, and frees them.
+    /// Emits and frees a list of before-images.
     fn visit_before_images(
         &self,
         mut record_id: RecordId,
@@ -623,7 +607,7 @@ impl<'a> Walk<'a, '_> {
 }
 
 impl Table {
-    /// Reports a counter whose payload only the caller can change.
+    /// Emits a counter. The caller must have exclusive access to its payload.
     fn emit_counter(
         &self,
         key: Key,
@@ -651,7 +635,6 @@ impl Table {
     }
 }
 
-/// A narrow or wide counter as it is reported.
 fn counter(key: Key, kind: Kind, meta: Meta, state: CounterState<'_>) -> Counter<'_> {
     let detail = match kind {
         Kind::Bucket => meta.generation().0,
@@ -660,7 +643,6 @@ fn counter(key: Key, kind: Kind, meta: Meta, state: CounterState<'_>) -> Counter
     Counter { key, kind, limit: meta.limit(), detail, state }
 }
 
-/// A stake as it is reported.
 fn permit_entry(entries: &PermitEntries, record_id: RecordId, limit: LimitId) -> Counter<'static> {
     let entry = entries.get(record_id);
     let state = CounterState::PermitEntry(SavedPermitEntry {

@@ -1,8 +1,7 @@
-//! A short list on the stack. Unlike an array it costs nothing before items are added.
+//! A fixed-capacity vector that neither allocates nor initializes its unused elements.
 
 use core::mem::MaybeUninit;
 
-/// At most `N` items, in order.
 pub(super) struct StackVec<T: Copy, const N: usize> {
     items: [MaybeUninit<T>; N],
     len: usize,
@@ -14,7 +13,7 @@ impl<T: Copy, const N: usize> StackVec<T, N> {
         Self { items: [const { MaybeUninit::uninit() }; N], len: 0 }
     }
 
-    /// Adds an item. `None`: there are `N` already.
+    /// Appends `item`, or returns `None` if the vector is full.
     #[inline]
     pub(super) fn push(&mut self, item: T) -> Option<()> {
         self.items.get_mut(self.len)?.write(item);
@@ -24,7 +23,8 @@ impl<T: Copy, const N: usize> StackVec<T, N> {
 
     #[inline]
     pub(super) fn as_slice(&self) -> &[T] {
-        // Safety: `push` has written the first `len` items, and `len` is at most `N`.
+        // SAFETY: `push` has initialized the first `len` items, and `MaybeUninit<T>` has the layout
+        // of `T`.
         unsafe { core::slice::from_raw_parts(self.items.as_ptr().cast(), self.len) }
     }
 }

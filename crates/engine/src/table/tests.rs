@@ -1,5 +1,4 @@
-//! Tests of the table by example and with real threads. The laws on generated input are in
-//! `tests/`.
+//! Example-based and multi-threaded tests of the counter table. The property tests are in `tests/`.
 
 mod conversions;
 pub mod fuzz;

@@ -1,4 +1,4 @@
-//! Buckets whose quota changes, and buckets of any age.
+//! Tests of buckets whose quota changes, and of very old buckets.
 
 use alloc::collections::BTreeMap;
 use alloc::vec;

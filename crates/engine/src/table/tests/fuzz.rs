@@ -1,4 +1,4 @@
-//! Runs the laws of [`super::properties`] on cases that a fuzzer makes.
+//! A fuzz target that decodes its input into cases for the properties in [`super::properties`].
 
 use alloc::vec::Vec;
 
@@ -136,7 +136,7 @@ impl Choices<'_> {
     }
 }
 
-/// Checks one law on the case that the input describes.
+/// Checks one property on the case that the input encodes.
 pub fn engine(input: &[u8]) {
     let choices = &mut Choices(input);
     match choices.u8() {
@@ -183,7 +183,7 @@ pub fn engine(input: &[u8]) {
     }
 }
 
-/// Panics if the case breaks the law. A case that the law rejects proves nothing and passes.
+/// Panics if the case violates the property. A rejected case passes.
 fn assert_holds<C: Clone + core::fmt::Debug>(property: impl Fn(C) -> PropertyResult, case: C) {
     if let Err(TestCaseError::Fail(why)) = property(case.clone()) {
         panic!("{why}\n{case:?}");

@@ -1,5 +1,5 @@
-//! The model that the table is compared with: each kind of limit in plain numbers and lists. It
-//! shares no arithmetic with the engine.
+//! A simple reference model of each kind of limit, for comparison with the table. It shares no
+//! arithmetic with the engine.
 
 use alloc::vec::Vec;
 
@@ -221,7 +221,7 @@ fn sub_window(window: u64) -> u64 {
     (window + window.div_ceil(500)).div_ceil(75)
 }
 
-/// A stake of a permit.
+/// The model of a permit entry.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Lease {
     pub(super) id: PermitId,

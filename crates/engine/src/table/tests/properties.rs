@@ -1,5 +1,7 @@
-//! Laws of the table, on generated input, compared with the [`ModelCounter`]s. Each law is a plain
-//! function from a case to a result.
+//! Property tests that compare the table with [`ModelCounter`], and check its admission bounds and
+//! retry times.
+//!
+//! Each property is a plain function from a case to a result, so the fuzzer can call it too.
 
 use alloc::sync::Arc;
 use alloc::vec;
@@ -23,7 +25,7 @@ use crate::time::{Nanos, Now, SECOND};
 use super::model::{LAST, Lease, ModelCounter, QuotaKind, QuotaSpec, moment, starts};
 use super::snapshots::SnapshotRun;
 
-/// How many cases each law runs for each kind. One run of `.ci/run` finds nearly all bugs of
+/// Returns the number of cases per property and kind. One run of `.ci/run` finds nearly all bugs in
 /// `tests/bugs`.
 fn cases() -> u32 {
     tiered(200, 2_000, 20_000)
@@ -31,10 +33,10 @@ fn cases() -> u32 {
 
 pub(super) const SEED: Seed = Seed::new([3; 16]);
 
-/// An error if the law does not hold for the case.
+/// An error if the case violates the property.
 pub(super) type PropertyResult = Result<(), TestCaseError>;
 
-/// Runs a law on this many cases.
+/// Checks a property on the given number of cases.
 pub(super) fn run<C: Debug>(
     cases: u32,
     strategy: impl Strategy<Value = C>,
@@ -44,7 +46,7 @@ pub(super) fn run<C: Debug>(
     TestRunner::new(config).run(&strategy, property)
 }
 
-/// Runs a law, and panics with the smallest case that breaks it.
+/// Checks a property, and panics with the smallest counterexample.
 fn holds<C: Debug>(strategy: impl Strategy<Value = C>, property: impl Fn(C) -> PropertyResult) {
     if let Err(error) = run(cases(), strategy, property) {
         panic!("{error}");
@@ -232,7 +234,7 @@ impl TableAndModel {
                     let units = (spec.limit().div_ceil(8) * eighths).clamp(1, UNITS_MAX);
                     *spec = spec.with_units(units);
                 }
-                // An edited policy may also number its limits anew.
+                // A policy edit may also renumber the limits.
                 self.limit = LimitId(1 + self.limit.0 % 3);
             }
             Step::Amend(rule_index, how, eighths) => self.amend(rule_index, how, eighths, now)?,
@@ -461,9 +463,11 @@ fn histories(kind: QuotaKind) -> impl Strategy<Value = History> {
     })
 }
 
-/// Every answer of the table equals the model's: decisions, units left, waits, permits. Denied
-/// checks change nothing, a check of several limits charges all or none, and growth, sweeps,
-/// changes of quota, and a clock that stands still or goes back make no difference.
+/// Checks that the table agrees with the model on decisions, remaining units, retry times and
+/// permits.
+///
+/// A denied check changes nothing, and a check of several limits charges all or none. This holds
+/// across resizes, sweeps, quota changes, and a clock that pauses or moves backwards.
 pub(super) fn table_equals_model((specs, rules, steps): History) -> PropertyResult {
     let mut pair = TableAndModel::new(rules_of(specs, rules));
     steps.iter().try_for_each(|step| pair.step(step))?;
@@ -753,8 +757,8 @@ fn waits_begin_at_the_decision((limits, tick): PeekCase) -> PropertyResult {
     Ok(())
 }
 
-/// Fewer cases than the other laws: each takes two snapshots, and waits until the threads of all
-/// other tests have left the table.
+/// Runs fewer cases than the other properties, because each case takes two snapshots and waits for
+/// the threads of all other tests to unpin.
 #[test]
 fn a_snapshot_equals_the_model_for_any_kind() {
     for kind in [QuotaKind::Bucket, QuotaKind::Concurrent, QuotaKind::Any] {

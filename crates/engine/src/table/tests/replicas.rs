@@ -1,5 +1,7 @@
-//! All nodes of a cluster perform the same commands at the same times, but each sweeps its table
-//! when it likes. Their answers and their tables must still be equal.
+//! Tests that sweeping cannot make replicas diverge.
+//!
+//! All nodes apply the same commands at the same timestamps, but each sweeps on its own schedule.
+//! Their decisions and tables must still be equal.
 
 use alloc::vec::Vec;
 

@@ -1,4 +1,5 @@
-//! The memory of a flood goes back to the system, and the counters that outlive it do not change.
+//! Tests that the table releases memory after a flood of keys, without changing the remaining
+//! counters.
 
 use alloc::vec::Vec;
 use core::sync::atomic::{AtomicBool, Ordering};

@@ -1,5 +1,4 @@
-//! Tests of snapshots: a snapshot equals the model at one instant, whatever other threads do
-//! meanwhile.
+//! Tests that a snapshot captures one instant despite concurrent changes, and loads correctly.
 
 use alloc::collections::BTreeSet;
 use alloc::sync::Arc;
