@@ -1,18 +1,19 @@
-//! How this program was built.
+//! Describes how this binary was built.
 
-/// Whether it is the quick build of `cargo run`. Of our profiles, only those for tests have
-/// assertions.
+/// True for the development and test profiles, the only ones with debug assertions.
 const IS_UNOPTIMIZED: bool = cfg!(debug_assertions);
 
-/// One word for the build. `deploy/build-profiled` sets the variable alike in both of its builds,
-/// so that they compile the same code.
+/// One word for the kind of build, used as a metric label.
+///
+/// `deploy/build-profiled` sets the variable to the same value in both of its builds, so that they
+/// compile identical code.
 pub const KIND: &str = match option_env!("TOLLKEEPER_BUILD") {
     Some(kind) => kind,
     None if IS_UNOPTIMIZED => "unoptimized",
     None => "plain",
 };
 
-/// What to tell people who may judge the program by its speed.
+/// A description of the build, for users who may judge the binary by its speed.
 pub const DESCRIPTION: &str = match IS_UNOPTIMIZED {
     true => "unoptimized build (`cargo install --locked --path .` makes the fast one)",
     false => "optimized build",

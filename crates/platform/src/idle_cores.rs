@@ -1,25 +1,24 @@
-//! How much time the processors of this process have to spare, by Linux's `/proc`.
+//! Measures how much spare CPU capacity is available to this process, from `/proc`.
 
 use std::fs;
 
-/// Measures idle time from one call to the next.
 #[derive(Default)]
 pub struct IdleCores {
     last: Option<CpuTicks>,
 }
 
-/// The time of the processors on which this process may run, since the machine has started.
+/// CPU time since boot, summed over the cores that this process may run on.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct CpuTicks {
     cores: u32,
-    /// Work with a lowered priority counts as idle, because it gives way.
+    /// Includes low-priority work, which yields the CPU on demand.
     idle: u64,
     total: u64,
 }
 
 impl IdleCores {
-    /// How many processors were idle on average since the last call. `None` at the first call, and
-    /// where the system does not tell.
+    /// Returns the average number of idle cores since the previous call. `None` on the first call,
+    /// or without `/proc`.
     pub fn measure(&mut self) -> Option<f64> {
         let status = fs::read_to_string("/proc/self/status").ok()?;
         let stat = fs::read_to_string("/proc/stat").ok()?;
@@ -33,7 +32,7 @@ impl IdleCores {
 }
 
 impl CpuTicks {
-    /// See proc_pid_status(5) and proc_stat(5).
+    /// Parses `/proc/self/status` and `/proc/stat`. See proc_pid_status(5) and proc_stat(5).
     fn parse(status: &str, stat: &str) -> Option<Self> {
         let allowed = status.lines().find_map(|line| line.strip_prefix("Cpus_allowed_list:"))?;
         let mut ticks = Self::default();
@@ -54,7 +53,7 @@ impl CpuTicks {
     }
 }
 
-/// Whether a list such as `0-3,8` has this processor.
+/// Returns whether `core` is in a list such as `0-3,8`.
 fn is_listed(core: u32, list: &str) -> bool {
     list.trim().split(',').any(|range| {
         let (first, last) = range.split_once('-').unwrap_or((range, range));

@@ -1,5 +1,5 @@
-//! The machine on which a node runs: its clocks, TLS, metrics, the log for operators, and what
-//! differs on macOS. Nothing here decides about a request.
+//! Machine facilities that the other crates share: clocks, TLS, metrics, logging, scheduling and
+//! macOS support. This crate makes no rate-limiting decisions.
 
 #![cfg_attr(not(test), warn(clippy::disallowed_names, clippy::too_many_lines))]
 

@@ -1,9 +1,8 @@
-//! Writes events to the server's log, as the macros of `tracing` do.
+//! Logging macros that wrap those of `tracing` and keep event targets stable.
 //!
-//! Operators see the target of an event, and filter by it in `TOLLKEEPER_LOG`. So targets do not
-//! follow the names of our crates: the module `tollkeeper_node::reload` logs as
-//! `tollkeeper::node::reload`. Code that has moved since a release keeps its target: its events
-//! begin with `target: NAME`.
+//! Operators see targets and filter by them in `TOLLKEEPER_LOG`, so targets are independent of
+//! crate names: the module `tollkeeper_node::reload` logs as `tollkeeper::node::reload`. Code that
+//! has moved since a release keeps its old target by starting each event with `target: NAME`.
 
 #[doc(hidden)]
 pub use tracing;
@@ -11,25 +10,25 @@ pub use tracing::field::display;
 
 pub use crate::{log_debug as debug, log_error as error, log_info as info, log_warn as warn};
 
-/// Logs what only a search for a fault needs.
+/// Logs a detail that is needed only for troubleshooting.
 #[macro_export]
 macro_rules! log_debug {
     ($($event:tt)*) => { $crate::log_event!(DEBUG, $($event)*) };
 }
 
-/// Logs what happens in the usual course.
+/// Logs an event in normal operation.
 #[macro_export]
 macro_rules! log_info {
     ($($event:tt)*) => { $crate::log_event!(INFO, $($event)*) };
 }
 
-/// Logs what an operator should look at.
+/// Logs a condition that an operator should investigate.
 #[macro_export]
 macro_rules! log_warn {
     ($($event:tt)*) => { $crate::log_event!(WARN, $($event)*) };
 }
 
-/// Logs what has failed.
+/// Logs a failure.
 #[macro_export]
 macro_rules! log_error {
     ($($event:tt)*) => { $crate::log_event!(ERROR, $($event)*) };
@@ -64,7 +63,8 @@ macro_rules! log_target {
     }};
 }
 
-/// Replaces the `_` after `tollkeeper` by `::`. It runs when the caller is compiled.
+/// Replaces the `tollkeeper_` prefix of `module` with `tollkeeper::`, at compile time. `BYTES` must
+/// be `module.len() + 1`.
 #[doc(hidden)]
 pub const fn target_for_module<const BYTES: usize>(module: &str) -> [u8; BYTES] {
     let (program, rest) = module.as_bytes().split_at("tollkeeper".len());

@@ -1,14 +1,14 @@
-//! What takes the place of `/proc` on macOS, where the server runs for development.
+//! Support for macOS, which is a development platform only and has no `/proc`.
 
 use std::io;
 use std::process::Command;
 
-/// What a node says when it starts.
+/// The warning that a node logs when it starts on macOS.
 pub const DEVELOPMENT_ONLY_WARNING: &str = "macOS is for development, so run production on Linux: here \
     the node keeps to --max-memory only by its own count, the `process_*` metrics are zero, and \
     snapshots, exports and slow scripts get no lower priority than checks";
 
-/// Asks the kernel for a value, such as `hw.memsize`.
+/// Queries a kernel value, such as `hw.memsize`.
 pub fn sysctl(name: &str) -> io::Result<String> {
     let output = Command::new("/usr/sbin/sysctl").args(["-n", name]).output()?;
     if !output.status.success() {
@@ -18,7 +18,7 @@ pub fn sysctl(name: &str) -> io::Result<String> {
     Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
 }
 
-/// Like [`sysctl`], for a number. `None` on other systems.
+/// Returns a numeric sysctl value. `None` on failure, and on other systems.
 pub fn sysctl_u64(name: &str) -> Option<u64> {
     cfg!(target_os = "macos").then(|| sysctl(name).ok()?.parse().ok())?
 }

@@ -1,26 +1,26 @@
-//! Lets long work give way to checks.
+//! Lowers the scheduling priority of background work, so that it does not delay checks.
 
-/// How much processor time a thread gets while the machine is busy. The numbers are nice values.
+/// An increment to a thread's nice value, which determines its share of a busy CPU.
 #[derive(Clone, Copy, Debug)]
 pub enum Priority {
-    /// A third of a worker's time. With less, the system could suspend the thread for long while it
-    /// has a counter locked, and workers would wait for it.
+    /// A third of a worker's CPU share. With less, the thread could be descheduled for a long time
+    /// while it has a counter locked, which would block workers.
     Low = 5,
-    /// A ninth of a worker's time, for work that holds no lock which a check needs.
+    /// A ninth of a worker's CPU share, for work that holds no lock that a check needs.
     Lowest = 10,
 }
 
 impl Priority {
-    /// Gives this priority to the calling thread, for good. If the system refuses, nothing changes.
+    /// Lowers the calling thread's priority permanently. Failure is ignored.
     pub fn apply_to_current_thread(self) {
-        // On other systems the whole process would get it.
+        // On other systems, the nice value applies to the whole process.
         if cfg!(target_os = "linux") {
             let _ = rustix::process::nice(self as i32);
         }
     }
 
-    /// Does work on a new thread with this priority, and waits for it. If the system gives no
-    /// thread, the caller does the work.
+    /// Runs `work` on a new thread at this priority, and waits for the result. Uses the calling
+    /// thread if spawning fails.
     pub fn run<T: Send>(self, name: &str, work: impl FnOnce() -> T + Send) -> T {
         let mut work = Some(work);
         let result = std::thread::scope(|scope| {

@@ -1,89 +1,100 @@
-//! How the wall time of a cluster follows the clocks of its machines. Pure.
+//! Keeps the cluster's wall time in line with the system clocks of a majority of voters.
 //!
-//! Wall time runs on from one log entry to the next, whoever leads. The leader corrects it only as
-//! far as all clocks of some majority agree. So a minority of wrong clocks can neither push it nor
-//! keep it back.
+//! Wall time continues from one log entry to the next, whichever node leads. It drifts, and it
+//! misses any time the cluster was down, but no single system clock can be trusted to correct it.
+//! The leader therefore corrects it only towards the median of the voters' clocks. A minority of
+//! wrong clocks can neither advance it nor hold it back.
 //!
-//! | the clocks of a majority are | wall time |
-//! | --- | --- |
-//! | ahead or behind | is slewed towards them, by 0.1 % |
-//! | ahead, and a node has counted time that the leader missed | skips that time |
-//! | ahead, and all nodes have restarted | skips the downtime; a long one only after 30 s |
-//! | more than a minute behind | is theirs, and windows get a [lead](tollkeeper_engine::time::WindowOffset) |
+//! - Normally wall time is slewed towards the median, by at most 0.1%.
+//! - If it is behind and another node tracked time that the leader missed, it is stepped forward.
+//! - If it is behind and every node has restarted, it is stepped over the downtime. A step of more
+//!   than 10 minutes waits 30 seconds for confirmation.
+//! - If it is more than a minute ahead, it is set back. Windows cannot follow, or they would grant
+//!   their quotas again, so they keep an [offset](tollkeeper_engine::time::WindowOffset).
+//!
+//! This module does no I/O. Times are nanoseconds since the Unix epoch, except for `raw`, which is
+//! a reading of this node's raw clock.
 
 use tollkeeper_engine::time::{Now, SECOND};
 
-/// Windows get a lead if they are further ahead of the clocks than this.
+/// Windows get an offset once they are more than this far ahead of the system clocks.
 pub const WINDOW_OFFSET_NANOS_MIN: u64 = 60 * SECOND;
 
-/// A smaller difference is slewed, not skipped.
+/// A smaller lag is slewed rather than stepped.
 const STEP_NANOS_MIN: u64 = SECOND / 10;
 
-/// A longer downtime is not believed at once, because machines often boot with a wrong clock.
+/// A correction that moves the calendar forward by more than this must be confirmed first, because
+/// machines often boot with a wrong clock.
 const TRUSTED_DOWNTIME_NANOS_MAX: u64 = 600 * SECOND;
 
-/// How long NTP has to correct such clocks. After that they are believed.
+/// How long the voters must keep reporting a large jump before it is applied. This gives NTP time
+/// to fix their clocks.
 const NTP_GRACE_NANOS: u64 = 30 * SECOND;
 
-/// An older report is ignored. Nodes report every second or two.
+/// Older reports are ignored. Nodes report every second or two.
 const REPORT_AGE_NANOS_MAX: u64 = 3 * SECOND;
 
-/// What a node has said about the time, in nanoseconds since 1970.
+/// One voter's clocks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ClockReport {
-    /// The clock of its machine.
+    /// The voter's system clock.
     pub system: u64,
-    /// The wall time of the last log entry, plus its lead and the time since. `None` if the node
-    /// has restarted, and may have missed time.
+    /// The window time of the voter's last log entry, plus the time elapsed since. `None` if the
+    /// voter has restarted and may have missed some time.
     pub extrapolated: Option<u64>,
-    /// When the report arrived, by the raw clock of the node that has it.
+    /// When this node received the report, on its raw clock.
     pub raw: u64,
 }
 
-/// What the leader should do about wall time. Times are nanoseconds since 1970.
+/// The adjustment that the leader should make to wall time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ClockCorrection {
-    /// Skip to this time.
+    /// The window time to step forward to, if time was missed.
     pub step_to: Option<u64>,
-    /// The time nearest to wall time that a majority of the clocks supports. Slew towards it.
+    /// What to slew towards: the point in the median range that is closest to wall time.
     pub target: u64,
-    /// How many seconds windows are ahead, if they need a lead. Otherwise 0.
+    /// How far windows run ahead of wall time, or 0 if they need no offset.
     pub window_offset_seconds: u32,
-    /// Whether the clocks of a majority determine the time to within a minute.
+    /// Whether the median range is narrower than a minute.
     pub is_certain: bool,
 }
 
-/// The clocks of the voters, as one node knows them.
+/// An estimate of UTC from the voters' latest clock reports.
 #[derive(Debug, Default)]
 pub struct MajorityClock {
     reports: Vec<ClockReport>,
     voters: usize,
     has_caught_up: bool,
-    /// The raw time since which following the clocks would make the calendar jump.
+    /// When the large jump that is awaiting confirmation was first seen, on the raw clock.
     suspect_since: Option<u64>,
 }
 
-/// What the reports say together. If two of three voters report 10:00 and 10:05, these are
-/// `earliest` and `latest`. If the third reports 12:00, both are 10:05.
+/// The median range: bounds on the median of the voters' system clocks. The bounds are equal if the
+/// number of voters is odd and all have reported.
+///
+/// With three voters, reports of 10:00 and 10:05 give the range 10:00 to 10:05. If the third then
+/// reports 12:00, both bounds are 10:05.
 struct ClockAgreement {
-    /// Each node of some majority says that it is at least this late.
+    /// A majority of clocks read at least this.
     earliest: u64,
-    /// Each node of some majority says that it is at most this late.
+    /// A majority of clocks read at most this.
     latest: u64,
-    /// The latest time that a node has counted.
+    /// The latest window time that any voter has extrapolated.
     extrapolated: Option<u64>,
 }
 
 impl ClockAgreement {
-    /// The time to which a node should skip if its own time is `own`. `None` if it has missed too
-    /// little to skip.
+    /// Returns where to step forward to, if the window time `local_nanos` is too far behind to
+    /// slew.
+    ///
+    /// If any voter has extrapolated the time, the step goes no further than that.
     fn catch_up_target(&self, local_nanos: u64) -> Option<u64> {
         let until = self.extrapolated.unwrap_or(u64::MAX).min(self.earliest);
         (until.saturating_sub(local_nanos) > STEP_NANOS_MIN).then_some(until)
     }
 
-    /// Whether the calendar would jump far ahead if it followed the clocks, because it skips a
-    /// downtime or a lead ends.
+    /// Returns whether following the clocks would move the calendar far forward, either by stepping
+    /// over downtime or by removing the window offset.
     fn is_suspect(&self, now: Now) -> bool {
         let reach = if self.extrapolated.is_none() { u64::MAX } else { now.aligned().as_nanos() };
         self.earliest.min(reach).saturating_sub(now.calendar().as_nanos())
@@ -92,8 +103,9 @@ impl ClockAgreement {
 }
 
 impl MajorityClock {
-    /// Replaces the reports: one for each of the `voters` that has answered. Without a majority,
-    /// the old reports stay until they expire, because busy nodes sometimes fail to answer.
+    /// Replaces the reports, one for each voter that responded, unless they come from less than a
+    /// majority of `voters`. Busy nodes sometimes fail to respond, so the old reports are then kept
+    /// until they expire.
     pub fn set_reports(&mut self, reports: Vec<ClockReport>, voters: usize) {
         if reports.len() > voters / 2 {
             self.reports = reports;
@@ -101,24 +113,25 @@ impl MajorityClock {
         }
     }
 
-    /// Notes the time by this node's log, at the raw time `raw`.
+    /// Compares the time according to this node's log with the reports. Call it periodically.
     pub fn record_local_time(&mut self, now: Now, raw: u64) {
         let Some(agreed) = self.agreement(raw) else { return };
         let local_nanos = now.aligned().as_nanos();
         self.suspect_since = agreed.is_suspect(now).then(|| self.suspect_since.unwrap_or(raw));
 
-        // If machines boot with their clocks in 1970, the downtime is unknown until they are set.
+        // If machines boot with their clocks at 1970, the downtime is unknown until the clocks are
+        // set.
         let is_known = agreed.extrapolated.is_some()
             || local_nanos.saturating_sub(agreed.earliest) < WINDOW_OFFSET_NANOS_MIN;
         self.has_caught_up |= is_known && agreed.catch_up_target(local_nanos).is_none();
     }
 
-    /// Whether this node has made up for the time during which it was down.
+    /// Returns whether this node has made up for the time it was down. Once true, it stays true.
     pub fn has_caught_up(&self) -> bool {
         self.has_caught_up
     }
 
-    /// What to do if it is `now` at the raw time `raw`. `None` unless a majority has reported.
+    /// Returns how to adjust `now`, or `None` without fresh reports from a majority.
     pub fn correction(&self, now: Now, raw: u64) -> Option<ClockCorrection> {
         let agreed = self.agreement(raw)?;
         let local_nanos = now.aligned().as_nanos();
@@ -129,7 +142,7 @@ impl MajorityClock {
         let window_offset_seconds = match local_nanos.saturating_sub(target) {
             _ if !is_believed => now.window_offset.seconds,
             ..=WINDOW_OFFSET_NANOS_MIN => 0,
-            // Each new lead takes a log entry, so the noise of reports must not change it.
+            // Each change of offset costs a log entry, so ignore jitter in the reports.
             _ if now.utc.as_nanos().abs_diff(target) < SECOND => now.window_offset.seconds,
             ahead => u32::try_from(ahead.saturating_add(SECOND / 2) / SECOND).unwrap_or(u32::MAX),
         };
@@ -177,8 +190,8 @@ mod tests {
         clocks.iter().map(|&system| ClockReport { system, extrapolated, raw }).collect()
     }
 
-    /// All three nodes have restarted, and their log ends at noon. `raw` nanoseconds later, their
-    /// clocks show `system`. Returns the time to skip to.
+    /// Simulates a restart of all three nodes, whose log ends at noon. Their clocks read `system`
+    /// after `raw` nanoseconds. Returns the time to step to.
     fn restarted(clock: &mut MajorityClock, system: u64, raw: u64) -> Option<u64> {
         clock.set_reports(reports(&[system; 3], None, raw), 3);
         clock.record_local_time(at(NOON + raw), raw);

@@ -1,11 +1,22 @@
-//! The time by which requests are decided. Only one file reads the operating system's clocks
-//! (`os.rs`). How their readings become times is pure code (`stamp.rs`).
+//! The clocks that limits are measured against.
 //!
-//! There are two kinds of time. *Cluster time* counts from the start of the instance, and decides
-//! almost everything. *Wall time* is for windows that follow the calendar or the clock, and for
-//! people. `alone.rs` says how a node that runs alone follows its machine's clock. In a cluster the
-//! leader stamps both into each log entry, and each node follows the stamps. `majority.rs` says how
-//! the stamps follow the machines' clocks.
+//! Limits refill as time passes, so a clock that jumps grants quota that was not earned. The system
+//! clock can be stepped in either direction, and NTP slews even `CLOCK_MONOTONIC` by up to 8%, so
+//! neither can be used directly. A node instead derives two times from the *raw clock*,
+//! `CLOCK_MONOTONIC_RAW`:
+//!
+//! - *Cluster time* counts from the creation of the instance, even a standalone one, and drives
+//!   almost every decision. Changes to the system clock do not affect it.
+//! - *Wall time* estimates UTC, for clock-aligned windows, calendar windows and display. It also
+//!   advances with the raw clock, but is slewed towards the system clock by at most 0.1%.
+//!
+//! If wall time has to be set back, windows cannot follow, or they would grant their quotas again.
+//! They keep a *window offset* instead. *Window time* is wall time plus that offset.
+//!
+//! In a cluster, the leader writes both times into each log entry with a [`Timestamper`], corrected
+//! by a [`MajorityClock`]. Each node's [`Clock`] follows the entries that the node applies. A
+//! standalone node follows its system clock, by the rules in `standalone.rs`. Only `os.rs` reads
+//! the operating system's clocks.
 
 mod majority;
 mod os;
@@ -31,32 +42,30 @@ use standalone::{MachineClock, with_wall_time};
 pub use time_base::{ClockReading, TimeBase, Timestamper};
 pub use watchdog::DriftWatchdog;
 
-/// The clock of a node. If the node runs alone, it follows the operating system's clocks. In a
-/// cluster it follows the leader's stamps.
+/// A node's source of cluster time and wall time. Hot paths read it through a [`LocalClock`].
 pub struct Clock {
     base: Mutex<TimeBase>,
-    /// Counts changes of `base`. Readers take its lock only after a change.
+    /// Incremented after each change to `base`. The `Release` increments pair with the `Acquire`
+    /// load in `LocalClock::now`.
     base_version: AtomicU64,
-    /// The time of the last log entry, if this node is in a cluster.
+    /// The timestamp of the last applied log entry. `None` on a standalone node.
     last_entry: Mutex<Option<Now>>,
     last_jump: Mutex<Option<ClockJump>>,
     machine: Mutex<MachineClock>,
     pause_detector: PauseDetector,
-    /// Whether tests may move it. Then it ignores the machine's wall clock.
+    /// Whether tests may advance the clock, which then ignores the system clock.
     is_test_controlled: AtomicBool,
 }
 
-/// A moment at which the time did not run on evenly.
+/// The times just before and just after a discontinuity in the clock.
 #[derive(Clone, Copy)]
 struct ClockJump {
-    /// The time just before it.
     before: Now,
-    /// The cluster time just after it.
     after: Timestamp,
 }
 
-/// One thread's copy of a [`Clock`]. Reading it takes a lock only after the clock was slewed or
-/// set.
+/// One thread's cached view of a [`Clock`]. Reading it takes a lock only after the clock has been
+/// adjusted.
 pub struct LocalClock {
     clock: Arc<Clock>,
     base: TimeBase,
@@ -64,18 +73,20 @@ pub struct LocalClock {
 }
 
 impl Clock {
-    /// A clock whose cluster time begins now.
+    /// Starts a clock for a node with no saved state.
     pub fn start() -> Arc<Self> {
         Self::start_at(Timestamp::from_nanos(1))
     }
 
-    /// A clock whose cluster time is `time` now.
+    /// Starts a clock at cluster time `time`, with wall time taken from the system clock.
     pub fn start_at(time: Timestamp) -> Arc<Self> {
         Self::resume(Now::new(time, UtcTime::default()), SystemClock::read_consistent())
     }
 
-    /// A clock that goes on from `saved`, as of a reading of the system's clocks. If its wall time
-    /// is earlier than the saved one, windows stay ahead of it.
+    /// Starts a clock that continues from `saved`, as of the given reading.
+    ///
+    /// Cluster time does not count the downtime. If the system clock is behind the saved time,
+    /// windows stay ahead of it.
     pub fn resume(saved: Now, ClockReading { raw, wall }: ClockReading) -> Arc<Self> {
         let base =
             Mutex::new(TimeBase::from_now(with_wall_time(saved, UtcTime::from_nanos(wall)), raw));
@@ -90,17 +101,16 @@ impl Clock {
         })
     }
 
-    /// Leaves the time to tests from now on.
+    /// Stops the clock from following the system clock, so that a test can advance it.
     pub fn enable_test_control(&self) {
         self.is_test_controlled.store(true, Ordering::Relaxed);
     }
 
-    /// Whether tests may move the time.
     pub fn is_test_controlled(&self) -> bool {
         self.is_test_controlled.load(Ordering::Relaxed)
     }
 
-    /// Skips some time, as if it had passed. Returns the new time.
+    /// Steps cluster time and wall time forward by `span`, and returns the new time.
     pub fn advance(&self, span: Nanos) -> Now {
         let mut base = lock(&self.base);
         let raw = SystemClock::raw();
@@ -113,8 +123,8 @@ impl Clock {
         now
     }
 
-    /// Follows a step of the system's wall clock, or a suspend, and returns it. A node that runs
-    /// alone must call this about once a second.
+    /// Follows a suspend or a confirmed step of the system clock, and returns the step, if any. A
+    /// standalone node must call this about once a second.
     pub fn sync_to_system(&self) -> Option<ClockStep> {
         let mut machine = lock(&self.machine);
         let suspended = SystemClock::suspended_nanos();
@@ -129,8 +139,8 @@ impl Clock {
         Some(step)
     }
 
-    /// Sets wall time and windows to the system's wall clock, although they go back. The caller
-    /// must then move the windows of all counters.
+    /// Sets wall time and window time to the system clock, even if that moves them backwards. The
+    /// caller must then move the windows of all counters.
     pub fn reset_to_system(&self) {
         let mut base = lock(&self.base);
         let reading = SystemClock::read_consistent();
@@ -140,8 +150,8 @@ impl Clock {
         self.base_version.fetch_add(1, Ordering::Release);
     }
 
-    /// Slews wall time towards the operating system's wall clock. Must be called about once a
-    /// second. Returns how far the system's clock is ahead of this one, in nanoseconds.
+    /// Slews wall time towards the system clock, and returns how many nanoseconds the system clock
+    /// is ahead. Must be called about once a second.
     pub fn slew(&self) -> i64 {
         if self.is_test_controlled() {
             return 0;
@@ -149,7 +159,8 @@ impl Clock {
 
         let mut base = lock(&self.base);
         if self.last_entry().is_some() {
-            // In a cluster the leader slews wall time. This only measures the offset.
+            // In a cluster, only the leader's timestamps slew wall time. Just measure the
+            // difference.
             let mut copy = *base;
             return copy.slew(SystemClock::read_consistent());
         }
@@ -159,8 +170,9 @@ impl Clock {
         ahead
     }
 
-    /// Sets the clock to the stamp of a log entry that this node applies now. From there it runs
-    /// on. The clock may go back a little, because it must not be ahead of the leader's clock.
+    /// Sets the clock to the timestamp of the log entry that is being applied.
+    ///
+    /// This may move the clock back slightly, because it must not run ahead of the leader's clock.
     pub fn sync_to_entry(&self, now: Now) {
         *lock(&self.last_entry) = Some(now);
         *lock(&self.base) = TimeBase::from_now(now, SystemClock::raw());
@@ -171,20 +183,20 @@ impl Clock {
         *lock(&self.last_entry)
     }
 
-    /// Returns a time before which nothing is decided any more. So the sweeper may remove counters
-    /// that are fresh at this time.
+    /// Returns a lower bound on the time of any future decision. The sweeper may reclaim counters
+    /// that are fresh at that time.
     ///
-    /// On a node that runs alone, it is `lag_nanos` ago. Each check must be decided within
-    /// `lag_nanos` after it has read the clock. In a cluster it is the stamp of the last log entry.
-    /// A node that was disconnected still has to apply old entries, and needs the counters as they
-    /// were then.
+    /// On a standalone node, the bound is `lag_nanos` ago, so every check must be decided within
+    /// `lag_nanos` of reading the clock. In a cluster, the bound is the timestamp of the last
+    /// applied entry: a node that was partitioned still has old entries to apply, and needs the
+    /// counters as they were then.
     pub fn sweep_time(&self, lag_nanos: u64) -> Now {
         if let Some(now) = self.last_entry() {
             return now;
         }
 
         let now = self.now();
-        // Just after a jump, checks may still be using the time from before it.
+        // Just after a jump, checks may still be using a time from before the jump.
         let Now { time, utc, mut window_offset } = match *lock(&self.last_jump) {
             Some(ClockJump { before, after }) if now.time.since(after).get() < lag_nanos => before,
             _ => now,
@@ -199,37 +211,34 @@ impl Clock {
         }
     }
 
-    /// Notes that the process runs. Returns how long until it must be called again.
+    /// Records a heartbeat for pause detection, and returns how long to sleep before the next call.
     pub fn tick(&self) -> Duration {
         Duration::from_nanos(self.pause_detector.tick(SystemClock::raw()))
     }
 
-    /// The earliest time at which bytes that were read at `read_at` may have arrived. That is
-    /// `read_at`, unless the process was paused just before.
+    /// Returns the earliest time at which a request read at `read_at` may have arrived. That is
+    /// `read_at` itself, unless the process was just paused.
     pub fn earliest_arrival(&self, read_at: Timestamp) -> Timestamp {
         let waited = self.pause_detector.waited_nanos(SystemClock::raw());
         Timestamp::from_nanos(read_at.as_nanos().saturating_sub(waited))
     }
 
-    /// The time now.
     pub fn now(&self) -> Now {
         lock(&self.base).now(SystemClock::raw())
     }
 
-    /// A stamp by this clock.
     pub fn decision_clock(&self) -> DecisionClock<impl FnMut() -> Now> {
         DecisionClock::new(|| self.now())
     }
 
-    /// A copy for one thread.
     pub fn local(self: &Arc<Self>) -> LocalClock {
         let base = *lock(&self.base);
+        // The version never matches, so the first read refreshes the base.
         LocalClock { clock: Arc::clone(self), base, base_version: u64::MAX }
     }
 }
 
 impl LocalClock {
-    /// The time now.
     #[inline]
     pub fn now(&mut self) -> Now {
         let base_version = self.clock.base_version.load(Ordering::Acquire);
@@ -240,14 +249,14 @@ impl LocalClock {
         self.base.now(SystemClock::raw())
     }
 
-    /// A stamp by this clock. Use this and not a closure of your own: the table's code is compiled
-    /// once for each type of stamp.
+    /// Returns a [`DecisionClock`] that reads this clock. Prefer this to a new closure, because the
+    /// table's code is monomorphized for each closure type.
     pub fn decision_clock(&mut self) -> DecisionClock<impl FnMut() -> Now> {
         DecisionClock::new(|| self.now())
     }
 }
 
-/// The operating system's wall time, for uses that need no [`Clock`].
+/// Reads the system clock directly, for callers that need no [`Clock`]. The result can jump.
 pub fn wall_now() -> UtcTime {
     UtcTime::from_nanos(SystemClock::read().wall)
 }

@@ -1,4 +1,4 @@
-//! Reads the operating system's clocks. No other file does.
+//! Reads the operating system's clocks, in nanoseconds. No other module reads them.
 
 use core::cell::Cell;
 
@@ -11,7 +11,7 @@ mod system {
 
     pub(super) const RAW: ClockId = ClockId::MonotonicRaw;
     pub(super) const BOOTTIME: ClockId = ClockId::Boottime;
-    /// Runs at the rate of `BOOTTIME`, but stands still while the machine is suspended.
+    /// Runs at the same rate as `BOOTTIME`, but stops during a suspend.
     pub(super) const AWAKE: ClockId = ClockId::Monotonic;
     pub(super) const WALL: ClockId = ClockId::Realtime;
     pub(super) const THREAD_CPU: ClockId = ClockId::ThreadCPUTime;
@@ -23,7 +23,7 @@ mod system {
     }
 }
 
-/// Here CLOCK_MONOTONIC_RAW goes on while the machine sleeps, and CLOCK_UPTIME_RAW does not.
+/// On macOS, `CLOCK_MONOTONIC_RAW` keeps running during a suspend, and `CLOCK_UPTIME_RAW` stops.
 #[cfg(target_os = "macos")]
 mod system {
     pub(super) use nix::time::ClockId;
@@ -41,53 +41,53 @@ mod system {
     }
 }
 
-/// A reading that takes longer was interrupted, and is taken again.
+/// A pair of clock reads that takes longer than this was probably interrupted, and is retried.
 const READING_NANOS_MAX: u64 = 10_000;
-/// The last try counts, however long it takes.
+/// The last attempt is accepted however long it takes.
 const READING_ATTEMPTS_MAX: usize = 4;
 
 thread_local!(static SIMULATED_RAW: Cell<Option<u64>> = const { Cell::new(None) });
 
-/// The operating system's clocks.
+/// The operating system's clocks. All readings are in nanoseconds.
 pub struct SystemClock;
 
 impl SystemClock {
-    /// CLOCK_MONOTONIC_RAW, in nanoseconds. NTP does not slew this clock. It may slew
-    /// CLOCK_MONOTONIC by up to 8 %.
+    /// Reads the raw clock, which is monotonic and stops during a suspend. Unlike
+    /// `CLOCK_MONOTONIC`, it is never slewed by NTP.
     #[inline]
     pub fn raw() -> u64 {
         SIMULATED_RAW.get().unwrap_or_else(|| nanos(RAW))
     }
 
-    /// For how many nanoseconds this thread has run on a processor. Unlike [`Self::raw`], this
-    /// takes a system call.
+    /// Returns the CPU time that this thread has used. Unlike [`Self::raw`], this makes a system
+    /// call.
     pub fn thread_cpu_nanos() -> u64 {
         nanos(THREAD_CPU)
     }
 
-    /// Makes [`Self::raw`] stand still at this reading on this thread, for the simulation.
+    /// Freezes [`Self::raw`] at `raw` on this thread, for the simulator.
     pub fn simulate_raw(raw: u64) {
         SIMULATED_RAW.set(Some(raw));
     }
 
-    /// CLOCK_BOOTTIME, in nanoseconds. It goes on while the machine is suspended.
+    /// Returns the time since boot, including suspends.
     #[inline]
     pub fn since_boot() -> u64 {
         nanos(BOOTTIME)
     }
 
-    /// How long the machine has been suspended since it booted, in nanoseconds.
+    /// Returns how long the machine has been suspended since boot.
     pub fn suspended_nanos() -> u64 {
         Self::since_boot().saturating_sub(nanos(AWAKE))
     }
 
-    /// Reads both clocks, one right after the other.
+    /// Reads the raw clock and then the system clock.
     pub fn read() -> ClockReading {
         ClockReading { raw: Self::raw(), wall: nanos(WALL) }
     }
 
-    /// Like [`Self::read`], but tries again if the process was paused between the two clocks. The
-    /// wall clock would then seem to be ahead by that long.
+    /// Reads both clocks like [`Self::read`], but retries if the thread was paused between the two
+    /// reads. The system clock would otherwise appear to be ahead by the length of the pause.
     pub fn read_consistent() -> ClockReading {
         read_consistent(nanos)
     }
@@ -109,7 +109,7 @@ fn read_consistent(mut nanos: impl FnMut(ClockId) -> u64) -> ClockReading {
 #[inline]
 fn nanos(clock: ClockId) -> u64 {
     let (seconds, nanos) = seconds_and_nanos(clock);
-    // A time before 1970 counts as 1970.
+    // A time before the Unix epoch is clamped to the epoch.
     (seconds.max(0) as u64).saturating_mul(1_000_000_000).saturating_add(nanos as u64)
 }
 

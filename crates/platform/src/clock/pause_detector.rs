@@ -1,37 +1,40 @@
-//! Detects when the process was paused, for example by SIGSTOP or a container's CPU limit. Pure. It
-//! cannot see a suspend of the machine, because the raw clock stops then too.
+//! Detects pauses of the process, such as those from SIGSTOP or a container's CPU limit.
 //!
-//! Requests that arrive during a pause wait in the kernel, and nobody can say for how long. So a
-//! request with a deadline counts as sent when the process was last seen running.
+//! A deadline normally counts from when the request was read. During a pause, however, requests
+//! wait in socket buffers for an unknown time, while their callers' timeouts run. A thread
+//! therefore records heartbeats. After a gap in the heartbeats, requests are assumed to have
+//! arrived when the gap began.
+//!
+//! This module does no I/O. All times are readings of the raw clock, which stops during a suspend
+//! of the machine, so a suspend is not detected.
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// How often the process has a heartbeat.
 const HEARTBEAT_NANOS: u64 = 20_000_000;
 
-/// It counts as paused if there was none for this long.
+/// A longer gap between heartbeats is a pause.
 const PAUSE_THRESHOLD_NANOS: u64 = 60_000_000;
 
-/// Once no request with a deadline has come for [`IDLE_AFTER_NANOS`], each heartbeat vouches for
-/// this much of the future. That part of a pause may go unnoticed, but no request looks older for
-/// it.
+/// Once no request with a deadline has arrived for [`IDLE_AFTER_NANOS`], heartbeats are postdated
+/// and spaced out by this much. That part of a pause may go undetected, but the extension never
+/// makes a request appear older.
 const IDLE_EXTENSION_NANOS: u64 = 80_000_000;
 const IDLE_AFTER_NANOS: u64 = 3_000_000_000;
 
-/// For this long after a pause, the process may still read requests that arrived during it.
+/// How long after a pause the node may still be reading requests that arrived during the pause.
 const CATCH_UP_NANOS: u64 = 100_000_000;
 
-/// When the process was last seen running, in raw nanoseconds. Zero means never.
 #[derive(Debug, Default)]
 pub(super) struct PauseDetector {
+    /// 0 before the first heartbeat. While idle, this is postdated by the idle extension.
     last_heartbeat: AtomicU64,
-    /// The last heartbeat before a request with a deadline, or else the first one.
+    /// The last heartbeat before a request with a deadline, or else the first heartbeat.
     last_needed_at: AtomicU64,
-    /// The start and the end of the last pause.
+    /// The start of the last pause, which ended at `resumed_at`.
     paused_at: AtomicU64,
     resumed_at: AtomicU64,
-    /// Until this time the process reads what has waited since `stopped`.
+    /// Until this time, requests may have been waiting since `paused_at`.
     caught_up_at: AtomicU64,
 }
 
@@ -45,8 +48,8 @@ impl PauseDetector {
         } else if raw.saturating_sub(last_heartbeat) > PAUSE_THRESHOLD_NANOS {
             if !self.overlaps_catch_up(last_heartbeat..raw) {
                 self.paused_at.store(last_heartbeat, Ordering::Relaxed);
-                // This store and the next pair with their loads: whoever sees the end of a pause
-                // sees its start.
+                // This store and the next pair with the `Acquire` loads of the same fields: a
+                // reader that sees the end of a pause also sees its start.
                 self.resumed_at.store(raw, Ordering::Release);
             }
             self.caught_up_at.store(raw + CATCH_UP_NANOS, Ordering::Release);
@@ -54,19 +57,20 @@ impl PauseDetector {
 
         let rests = raw > self.last_needed_at.load(Ordering::Relaxed) + IDLE_AFTER_NANOS;
         let rest = if rests { IDLE_EXTENSION_NANOS } else { 0 };
-        // Pairs with the load in `waited_nanos`: whoever sees this tick sees the pause before it.
+        // Pairs with the `Acquire` load in `waited_nanos`: a reader that sees this heartbeat also
+        // sees the pause that it ended.
         self.last_heartbeat.store(raw + rest, Ordering::Release);
         rest + HEARTBEAT_NANOS
     }
 
-    /// How long bytes that are read at `raw` may have waited because the process was paused.
+    /// Returns how long a request read at `raw` may have waited because of a pause, or 0.
     pub(super) fn waited_nanos(&self, raw: u64) -> u64 {
         let last_heartbeat = self.last_heartbeat.load(Ordering::Acquire);
         let since_last = raw.saturating_sub(last_heartbeat);
         if last_heartbeat == 0 {
             return 0;
         }
-        // Looking first keeps the threads from writing for each request.
+        // Load first, so that threads do not write to the shared cache line on every request.
         if self.last_needed_at.load(Ordering::Relaxed) < last_heartbeat {
             self.last_needed_at.store(last_heartbeat, Ordering::Relaxed);
         }
@@ -82,9 +86,10 @@ impl PauseDetector {
         0
     }
 
-    /// Whether requests from the last pause may still be waiting after this new one. Then both
-    /// count as one pause, of at most twice the length of the first. Without that bound, a process
-    /// that pauses all the time would find every request too late.
+    /// Returns whether requests from the previous pause may still be waiting after `pause`.
+    ///
+    /// If so, the two count as one pause, of at most twice the length of the first. Without that
+    /// bound, a process that pauses constantly would treat every request as expired.
     fn overlaps_catch_up(&self, pause: Range<u64>) -> bool {
         let paused_at = self.paused_at.load(Ordering::Acquire);
         let resumed_at = self.resumed_at.load(Ordering::Acquire);

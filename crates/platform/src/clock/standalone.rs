@@ -1,11 +1,14 @@
-//! How the wall time of a node without a cluster follows the clock of its machine. Pure.
+//! Keeps a standalone node's wall time in line with its system clock.
 //!
-//! | the machine's clock | wall time |
+//! A standalone node has no majority to consult, so it trusts a step only after several consecutive
+//! readings confirm it. This module does no I/O.
+//!
+//! | System clock | Wall time |
 //! | --- | --- |
-//! | is less than a second ahead, or less than a minute behind | is slewed towards it, by 0.1 % |
-//! | has stayed further ahead for some seconds | skips to it |
-//! | has stayed further behind for some seconds | is set back, and windows get a [lead](tollkeeper_engine::time::WindowOffset) |
-//! | is ahead because the machine was suspended | skips the suspend at once, and so does cluster time |
+//! | under a second ahead, or under a minute behind | is slewed towards it, by at most 0.1% |
+//! | further ahead for several seconds | is stepped forward |
+//! | further behind for several seconds | is set back, and windows keep an [offset](tollkeeper_engine::time::WindowOffset) |
+//! | ahead because of a suspend | is stepped over the suspend at once, as is cluster time |
 
 use std::collections::VecDeque;
 
@@ -14,37 +17,38 @@ use tollkeeper_engine::time::{Nanos, Now, SECOND, UtcTime};
 use super::majority::WINDOW_OFFSET_NANOS_MIN;
 use super::time_base::ClockReading;
 
-/// A step is followed once this many readings in a row show it. There is one reading a second.
+/// How many consecutive readings, one per second, must show a step before it is followed.
 const STEP_CONFIRMATIONS: usize = 10;
 
-/// A smaller difference is slewed.
+/// A smaller difference is slewed rather than stepped.
 const STEP_NANOS_MIN: u64 = SECOND;
 
-/// The start of the year 2100. A later clock is not followed, because calendar windows end in 2106.
+/// The start of the year 2100. A system clock that reads later is not followed, because calendar
+/// windows cannot represent times after 2106.
 pub const WALL_NANOS_MAX: u64 = 4_102_444_800 * SECOND;
 
-/// What a node has followed, and by how much.
+/// A discontinuity that the node's clock has followed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClockStep {
-    /// The machine was suspended.
+    /// The machine was suspended. Cluster time and wall time both advanced.
     Suspend(Nanos),
-    /// Its clock was set forward.
+    /// Wall time was stepped forward.
     Forward(Nanos),
-    /// Its clock was set back.
+    /// Wall time was set back. Windows keep an offset.
     Backward(Nanos),
 }
 
-/// The last readings of the machine's clock.
+/// Recent readings of this machine's clocks.
 #[derive(Debug, Default)]
 pub(super) struct MachineClock {
     readings: VecDeque<ClockReading>,
-    /// How long the machine had been suspended in all, at the last reading.
+    /// The total suspend time since boot, as of the last reading.
     suspended_nanos: Option<u64>,
 }
 
 impl MachineClock {
-    /// Notes a reading that was taken at `now`, and for how many nanoseconds the machine has been
-    /// suspended since it booted. If the node must jump, returns its new time.
+    /// Records a reading taken at `now`, and returns the new time if the clock should step.
+    /// `suspended` is the total suspend time since boot, in nanoseconds.
     pub(super) fn record_reading(
         &mut self,
         now: Now,
@@ -68,8 +72,8 @@ impl MachineClock {
             return Some((now.after(slept), ClockStep::Suspend(slept)));
         }
 
-        // Each reading, plus the time since, is an estimate of the time now. The node goes only to
-        // the nearest: if they are 5 to 9 seconds ahead, it skips 5.
+        // Each reading, plus the time elapsed since, estimates the current time. Step only to the
+        // nearest estimate: if they are 5 to 9 seconds ahead, step by 5.
         let estimates = self.readings.iter();
         let estimates = estimates
             .map(|earlier| earlier.wall.saturating_add(reading.raw.saturating_sub(earlier.raw)));
@@ -89,7 +93,8 @@ impl MachineClock {
     }
 }
 
-/// `now`, with its wall time as near to `wall` as it can be. No window goes back.
+/// Returns `now` with its wall time as close to `wall` as possible. Window time never moves
+/// backwards.
 pub(super) fn with_wall_time(now: Now, wall: UtcTime) -> Now {
     let seconds = match (now.aligned() - wall).get() {
         ..=WINDOW_OFFSET_NANOS_MIN => 0,

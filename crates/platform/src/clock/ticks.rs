@@ -1,5 +1,7 @@
-//! The moments at which a node's main thread does its regular work. To wake the thread costs more
-//! than most of that work, so all periods count from one origin, and their ticks fall together.
+//! Timers for the periodic tasks of a node's main thread.
+//!
+//! Waking the thread costs more than most of these tasks, so all periods count from one origin and
+//! their ticks coincide.
 
 use std::sync::LazyLock;
 use std::time::Duration;
@@ -8,7 +10,8 @@ use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at};
 
 static ORIGIN: LazyLock<Instant> = LazyLock::new(Instant::now);
 
-/// Ticks at once, and then at the multiples of `period`. Ticks that were missed become one.
+/// Returns an interval that ticks immediately, and then at multiples of `period` from the shared
+/// origin. Missed ticks are coalesced into one.
 pub fn aligned_interval(period: Duration) -> Interval {
     let mut ticks = interval_at(*ORIGIN, period);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);

@@ -1,51 +1,47 @@
-//! How readings of the operating system's clocks become times. Pure.
+//! Derives cluster time and wall time from readings of the raw clock. No I/O.
 //!
-//! Cluster time advances by raw monotonic time, so no change of the wall clock affects it. Wall
-//! time is read once at the start. From then on it advances with cluster time, and is slewed
-//! towards the system's wall clock by at most 0.1 %. So it never goes back here. `alone.rs` and
-//! `majority.rs` say when it jumps.
+//! Cluster time advances with the raw clock alone. Wall time is initialized once, and then advances
+//! with cluster time, slewed by at most 0.1%, so slewing never moves it backwards. `standalone.rs`
+//! and `majority.rs` decide when wall time is stepped.
 
 use tollkeeper_engine::time::{Now, Timestamp, UtcTime, WindowOffset};
 
-/// A reading of both clocks of the operating system, in nanoseconds.
+/// Simultaneous readings of two clocks, in nanoseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ClockReading {
-    /// Raw monotonic time, since an arbitrary point.
+    /// The raw clock, whose origin is arbitrary.
     pub raw: u64,
-    /// Wall time since 1970.
+    /// The system clock, since the Unix epoch.
     pub wall: u64,
 }
 
-/// Wall time is slewed by at most one part in this many.
+/// Limits slewing to 0.1% of the elapsed time.
 const SLEW_DIVISOR: u64 = 1000;
 
-/// Converts raw monotonic time to cluster time and wall time.
+/// Cluster time and wall time at one reading of the raw clock, from which later times are
+/// extrapolated.
 #[derive(Clone, Copy, Debug)]
 pub struct TimeBase {
-    /// Raw time at which the other fields were set.
     raw: u64,
-    /// Cluster time at `raw`.
     time: u64,
-    /// Wall time at `raw`.
     utc: u64,
-    /// How many nanoseconds wall time still has to gain, or to lose if negative.
+    /// Nanoseconds that wall time has yet to gain, or to lose if negative.
     slew_remaining: i64,
     window_offset: WindowOffset,
 }
 
 impl TimeBase {
-    /// Starts at cluster time `time` and at the reading's wall time.
     pub fn start(time: Timestamp, reading: ClockReading) -> Self {
         Self::from_now(Now::new(time, UtcTime::from_nanos(reading.wall)), reading.raw)
     }
 
-    /// Starts at `now`, at this raw time.
     pub fn from_now(now: Now, raw: u64) -> Self {
         let Now { time, utc, window_offset } = now;
         Self { raw, time: time.as_nanos(), utc: utc.as_nanos(), slew_remaining: 0, window_offset }
     }
 
-    /// The time at a raw reading. A reading from before `self.raw` counts as `self.raw`.
+    /// Returns the time at the raw reading `raw`. A reading earlier than the base is clamped to the
+    /// base.
     #[inline]
     pub fn now(&self, raw: u64) -> Now {
         let elapsed = raw.saturating_sub(self.raw);
@@ -59,7 +55,6 @@ impl TimeBase {
         }
     }
 
-    /// How much of `slew_left` wall time has gained or lost after `elapsed`.
     #[inline]
     fn slew_applied(&self, elapsed: u64) -> i64 {
         if self.slew_remaining == 0 {
@@ -69,8 +64,8 @@ impl TimeBase {
         self.slew_remaining.clamp(-max_slew, max_slew)
     }
 
-    /// Begins to slew wall time towards the reading's. Returns how far the reading is ahead, in
-    /// nanoseconds.
+    /// Starts slewing wall time towards `reading.wall`, and returns how many nanoseconds the
+    /// reading is ahead.
     pub fn slew(&mut self, reading: ClockReading) -> i64 {
         let now = self.now(reading.raw);
         let ahead = i128::from(reading.wall) - i128::from(now.utc.as_nanos());
@@ -80,34 +75,33 @@ impl TimeBase {
     }
 }
 
-/// Stamps log entries with the time, while this node leads.
+/// The leader's source of timestamps for log entries. Cluster time strictly increases, and wall
+/// time never decreases.
 ///
-/// A new leader continues both times from the stamp of the last entry, and adds the raw time since
-/// it received that entry. Entries arrive later than they are stamped. So a change of leaders loses
-/// a little time and never adds any.
+/// A new leader continues from the last entry's timestamp, plus the raw time elapsed since it
+/// received that entry. An entry is always received after it is timestamped, so a leader change
+/// loses a little time and never gains any.
 #[derive(Clone, Copy, Debug)]
 pub struct Timestamper {
     base: TimeBase,
     last: Now,
 }
 
-/// Two stamps differ by at least this.
 const TIMESTAMP_GAP_NANOS_MIN: u64 = 1;
 
 impl Timestamper {
-    /// Starts to stamp after an entry with the time `last`, which this node received at `raw`.
+    /// Continues after an entry with the timestamp `last`, which this node received at `raw`.
     pub fn resume(last: Now, raw: u64) -> Self {
         let last = last.with_window_offset(0);
         Self { base: TimeBase::from_now(last, raw), last }
     }
 
-    /// The stamp for the next entry. Each one is later than the one before.
     pub fn next_timestamp(&mut self, raw: u64) -> Now {
         self.issue(self.base.now(raw))
     }
 
-    /// Like [`Timestamper::next_timestamp`], for an entry that must not be later than `latest`. It gets the
-    /// earliest possible stamp if an entry before it has been later.
+    /// Issues a timestamp no later than `latest`. If an earlier entry has already reached `latest`,
+    /// issues the earliest possible timestamp instead.
     pub fn next_timestamp_capped(&mut self, raw: u64, latest: Timestamp) -> Now {
         let now = self.base.now(raw);
         let utc = now.utc.as_nanos().saturating_sub(now.time.since(latest).get());
@@ -121,17 +115,16 @@ impl Timestamper {
         self.last
     }
 
-    /// The time now, without stamping an entry.
+    /// Returns the current time without issuing a timestamp.
     pub fn now(&self, raw: u64) -> Now {
         self.last.advanced_to(self.base.now(raw))
     }
 
-    /// Begins to slew wall time towards the reading's.
     pub fn slew(&mut self, reading: ClockReading) {
         self.base.slew(reading);
     }
 
-    /// Moves wall time forward to the reading's.
+    /// Steps wall time forward to `reading.wall`. Cluster time is unaffected.
     pub fn step_forward(&mut self, reading: ClockReading) {
         self.base = TimeBase::start(self.base.now(reading.raw).time, reading);
     }

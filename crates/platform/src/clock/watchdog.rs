@@ -1,58 +1,54 @@
-//! Detects, on a follower, that the leader's clock runs too fast. Pure.
+//! Detects, on a follower, that the leader's clock runs fast. No I/O.
 //!
-//! The follower compares the time stamped in each entry with its own raw clock. An entry arrives
-//! after a delay, so a single comparison says little. But in each window of [`WINDOW_NANOS`] some
-//! entries arrive quickly, and the least delay of a window is nearly constant. If it seems to
-//! shrink in several windows in a row, the leader's clock is fast, or this node's is slow. One
-//! follower cannot tell which. So the leader gives up its leadership only if a majority complains.
+//! Only the leader's clock advances cluster time, so a fast one over-admits. A follower can compare
+//! entry timestamps with its own raw clock, but replication delay makes any single comparison
+//! unreliable. The minimum delay in a window of [`WINDOW_NANOS`] is nearly constant, however. If
+//! that minimum appears to shrink over several consecutive windows, either the leader's clock is
+//! fast or the follower's is slow. One follower cannot tell which, so the leader transfers
+//! leadership only if a majority reports it.
 
-/// Length of a window, in nanoseconds.
 const WINDOW_NANOS: u64 = 10_000_000_000;
 
-/// The leader's clock counts as fast if it seems fast in this many windows in a row.
+/// How many consecutive windows must be fast before the leader is reported.
 const FAST_WINDOWS_MIN: u32 = 3;
 
-/// Good clocks differ in speed by at most one part in this many (500 ppm).
+/// Healthy clocks differ in rate by at most one part in this many (500 ppm).
 const DRIFT_DIVISOR: u64 = 2000;
 
-/// The least delay may change by this many nanoseconds from one window to the next. That is 2,000
-/// ppm of a window. With the drift, only a clock that is fast by about 2,500 ppm or more is
-/// detected.
+/// How much the minimum delay may vary between windows. This is 2,000 ppm of a window, so together
+/// with the drift allowance, only a clock that is about 2,500 ppm fast or more is detected.
 const JITTER_NANOS: u64 = 20_000_000;
 
-/// The stamp of an entry, compared with this node's clock.
 #[derive(Clone, Copy, Debug)]
 struct ClockSample {
-    /// This node's raw time when it applied the entry.
+    /// When this node applied the entry, on its raw clock.
     raw: u64,
-    /// The stamp minus `raw`.
+    /// The entry's timestamp minus `raw`. Replication delay only lowers it.
     offset: i128,
 }
 
-/// The window in which samples are being taken.
+/// The current sampling window.
 #[derive(Clone, Copy, Debug)]
 struct Window {
-    /// The raw time of its start.
+    /// A reading of the raw clock.
     started_at: u64,
-    /// Its entry with the least delay.
     min_delay_sample: ClockSample,
 }
 
-/// What a follower knows of the leader's clock.
+/// A follower's measurements of the current leader's clock.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct DriftWatchdog {
     term: u64,
     window: Option<Window>,
-    /// The entry with the least delay in the previous window.
+    /// The sample with the minimum delay in the previous window.
     previous_sample: Option<ClockSample>,
-    /// In how many windows in a row, up to the previous one, the leader's clock seemed fast.
+    /// The number of consecutive completed windows in which the leader's clock appeared fast.
     fast_windows: u32,
 }
 
 impl DriftWatchdog {
-    /// Notes an entry that the leader of `term` stamped with cluster time `stamp`, and that this
-    /// node applied at its raw time `raw`. Both are in nanoseconds. Must be called about once a
-    /// second.
+    /// Records an entry of `term` with the cluster time `stamp`, which this node applied at `raw`.
+    /// Both are in nanoseconds. Must be called about once a second.
     pub fn record_entry(&mut self, term: u64, stamp: u64, raw: u64) {
         if term != self.term {
             *self = Self { term, ..Self::default() };
@@ -81,7 +77,7 @@ impl DriftWatchdog {
         self.window = Some(Window { started_at: raw, min_delay_sample: sample });
     }
 
-    /// The leader's term, if its clock seems to run fast.
+    /// Returns the current term if its leader's clock appears to run fast.
     pub fn fast_clock_term(&self) -> Option<u64> {
         (self.fast_windows >= FAST_WINDOWS_MIN).then_some(self.term)
     }

@@ -1,22 +1,22 @@
-//! The declaration of every metric: name, kind, labels and help text.
+//! The name, type, labels and help text of every metric.
 //!
 //! To add a metric:
 //!
-//! 1. Declare it here. The type's parameter is the number of labels.
+//! 1. Declare it here. The type parameter is the number of labels.
 //! 2. Write its value with one call to [`MetricsPage`](super::export::MetricsPage), in
 //!    `crates/admin/src/stats.rs` or, for a cluster metric, `crates/node/src/cluster/status.rs`.
 //! 3. Regenerate `docs/reference/metrics.md`, as `docs/internals/contributing.md` describes.
 //!
-//! Labels never contain keys. They contain only names from the policy and the build, so their
-//! number is limited.
+//! Label values never contain keys, only names from the policy and the build, so cardinality is
+//! bounded.
 
 use super::export::{Metric, counter, gauge, histogram};
 
-/// All inline limits share this name, both as their API and as their limit. Clients define these
-/// limits in their requests, so they belong to no API of the policy.
+/// The `api` and `limit` label of all inline limits. Clients define these limits in their requests,
+/// so they belong to no API in the policy.
 pub const INLINE: &str = "inline";
 
-// The metrics of checks, by API, limit and rule.
+// Checks, by API, limit and rule.
 
 pub const CHECKS: Metric<2> = counter(
     "tollkeeper_checks_total",
@@ -104,7 +104,7 @@ pub const REFUSED_KEYS: Metric<2> = counter(
      the node counts them in private counters.",
 );
 
-// The metrics of the answers that a node gives by itself.
+// Local fallback.
 
 pub const FALLBACK_DECISIONS: Metric<1> = counter(
     "tollkeeper_local_answers_total",
@@ -144,7 +144,7 @@ pub const FALLBACK_EVICTED: Metric<0> = counter(
      such key may get its quota once more.",
 );
 
-// The metrics of all that takes memory.
+// Memory usage.
 
 pub const KEYS_MAX: Metric<0> = gauge(
     "tollkeeper_keys_max",
@@ -226,7 +226,7 @@ pub const REDIS_REQUESTS: Metric<2> = counter(
      not send its quota, all its requests count as allowed.",
 );
 
-// The metrics of ports, notices and reservations.
+// Listeners, webhook events and reservations.
 
 pub const REQUESTS: Metric<1> =
     counter("tollkeeper_requests_total", ["protocol"], "Requests answered, by protocol.");
@@ -312,7 +312,7 @@ pub const DURATION: Metric<1> = histogram(
      together each count with the time of all.",
 );
 
-// The metrics of the program, its process and its policy.
+// The policy, the build and the process.
 
 pub const POLICY_INFO: Metric<2> = gauge(
     "tollkeeper_policy_info",
@@ -357,7 +357,7 @@ pub const START_TIME: Metric<0> = gauge(
     "Start time of the process since unix epoch in seconds.",
 );
 
-// The metrics of a cluster, as one node sees it.
+// The cluster, as seen by this node.
 
 pub const CLUSTER_IS_LEADER: Metric<0> = gauge(
     "tollkeeper_cluster_leader",
@@ -526,7 +526,7 @@ pub const CLUSTER_ALARM: Metric<1> = gauge(
     "1 while an alarm is raised at this node. tollkeeper cluster status says what to do.",
 );
 
-// The metrics of a single node's snapshots.
+// Snapshots of a standalone node.
 
 pub const SNAPSHOTS: Metric<1> = counter(
     "tollkeeper_snapshots_total",

@@ -1,24 +1,25 @@
-//! Counts that threads keep for metrics. Any module may import this file. It imports none of
-//! ours.
+//! Per-thread metric counters.
 //!
-//! Each worker thread has counts of its own, and no other thread writes them. So counting is a load
-//! and a store, without an atomic addition. The totals over all threads are computed when somebody
-//! asks for them.
+//! A shared atomic counter would be contended on every request. Each worker thread instead has its
+//! own *cells*, which it increments with a plain load and store, and readers sum the cells on
+//! demand. All accesses are relaxed, because no other data is published through a cell.
+//!
+//! This module imports no other Tollkeeper module, so any module may import it.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
-/// The most APIs that have counts of their own. Any further ones share the last.
+/// The maximum number of APIs with their own cells. Any further APIs share the last cell.
 pub const APIS_MAX: usize = 256;
 
-/// The most limits that have counts of their own. Limit 0 stands for all inline limits.
+/// The maximum number of limits with their own cells. Limit 0 represents all inline limits.
 pub const LIMITS_MAX: usize = 4096;
 
-/// The most rules and attributes that have counts of their own.
+/// The maximum number of rules and attributes with their own cells.
 pub const RULES_MAX: usize = 4096;
 
-/// Upper bounds of the histogram's buckets, in nanoseconds. A further bucket counts longer
-/// durations.
+/// Inclusive upper bounds of the latency histogram's buckets, in nanoseconds. One extra bucket
+/// counts longer durations.
 pub const DURATION_BOUNDS: [u64; 16] = [
     1_000,
     2_500,
@@ -38,36 +39,35 @@ pub const DURATION_BOUNDS: [u64; 16] = [
     1_000_000_000,
 ];
 
-/// A count that only one thread writes.
+/// A counter with a single writer and any number of readers.
 #[derive(Default)]
 pub struct Cell(AtomicU64);
 
 impl Cell {
-    /// Adds `by`. Only the thread that owns the cell may call this.
+    /// Adds `by`. Only the owning thread may call this, because concurrent writers would lose
+    /// updates.
     #[inline]
     pub fn add(&self, by: u64) {
         self.0.store(self.0.load(Ordering::Relaxed).wrapping_add(by), Ordering::Relaxed);
     }
 
-    /// The count so far.
     pub fn count(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
     }
 }
 
-/// A count of requests, some of which its thread examines as samples.
+/// A request counter that also selects some of the requests for sampling.
 #[derive(Default)]
 pub struct SampledCell {
     total: Cell,
-    /// The count at the last sample.
     last_sample_count: Cell,
-    /// The count at which the next sample is due. Another thread may lower it. Relaxed: if that is
-    /// lost, a sample comes later.
+    /// The count at which the next sample is due. Another thread may lower it. Relaxed ordering is
+    /// enough: a lost update only delays a sample.
     next_sample_count: AtomicU64,
 }
 
 impl SampledCell {
-    /// Counts a request, and returns whether a sample is due.
+    /// Counts a request, and returns whether to sample it.
     #[inline(always)]
     pub fn increment(&self) -> bool {
         let count = self.total.count().wrapping_add(1);
@@ -75,7 +75,8 @@ impl SampledCell {
         count >= self.next_sample_count.load(Ordering::Relaxed)
     }
 
-    /// Returns how many requests this sample stands for. The next is due after `distance` more.
+    /// Schedules the next sample `distance` requests from now, and returns how many requests this
+    /// sample represents.
     pub fn record_sample(&self, distance: u64) -> u64 {
         let count = self.total.count();
         let weight = count.wrapping_sub(self.last_sample_count.count());
@@ -85,19 +86,17 @@ impl SampledCell {
     }
 }
 
-/// The outcome of a check.
+/// The outcome of a check, as counted in metrics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(usize)]
 pub enum OutcomeLabel {
-    /// The check passed.
     Allow,
-    /// The check was denied.
     Deny,
-    /// The check passed because no limit applied to it.
+    /// Allowed because no limit applied.
     Unmatched,
-    /// There was no exact decision, and `when_unavailable` answered. A local denial is a `Deny`.
+    /// No exact decision was possible, so `when_unavailable` applied. A local fallback denial
+    /// counts as `Deny` instead.
     Unavailable,
-    /// The check was answered with an error.
     Error,
 }
 
@@ -106,7 +105,7 @@ impl OutcomeLabel {
     pub const ALL: [Self; 5] =
         [Self::Allow, Self::Deny, Self::Unmatched, Self::Unavailable, Self::Error];
 
-    /// The value of the label in metrics.
+    /// Returns the metric label value.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Allow => "allow",
@@ -118,26 +117,19 @@ impl OutcomeLabel {
     }
 }
 
-/// The protocol of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Protocol {
-    /// The binary protocol.
     Binary,
-    /// The admin frontend's HTTP.
     Admin,
-    /// The Redis protocol.
     Resp,
-    /// The HTTP frontend.
     Http,
-    /// Envoy's rate limit service.
     Envoy,
 }
 
 impl Protocol {
-    /// All protocols.
     pub const ALL: [Self; 5] = [Self::Binary, Self::Admin, Self::Resp, Self::Http, Self::Envoy];
 
-    /// The value of the label in metrics.
+    /// Returns the metric label value.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Binary => "binary",
@@ -149,14 +141,13 @@ impl Protocol {
     }
 }
 
-/// Counts of one limit.
+/// One worker's counters for one limit.
 #[derive(Default)]
 pub struct LimitCells {
-    /// Checks that had enough units left in this limit, and were allowed.
+    /// Checks that were within this limit and were allowed.
     pub allow: Cell,
-    /// Checks that had enough units left in this limit, but that another limit denied.
+    /// Checks that were within this limit, but were denied by another.
     pub denied_elsewhere: Cell,
-    /// Checks that this limit denied.
     pub deny: Cell,
     /// Checks that this limit would have denied if it were not in shadow mode.
     pub shadow_deny: Cell,
@@ -164,7 +155,7 @@ pub struct LimitCells {
     pub units: Cell,
 }
 
-/// The counts of one worker thread.
+/// One worker's counters.
 pub struct WorkerCells {
     protocol: Protocol,
     checks: Box<[[SampledCell; OutcomeLabel::ALL.len()]]>,
@@ -175,23 +166,20 @@ pub struct WorkerCells {
     rule_skips: Box<[Cell]>,
     reports: Box<[SampledCell]>,
     durations: [Cell; DURATION_BOUNDS.len() + 1],
-    /// Sum of all durations, in nanoseconds.
+    /// In nanoseconds.
     pub duration_sum: Cell,
-    /// Answered requests, except `probes`.
+    /// Completed requests, excluding `probes`.
     pub requests: Cell,
-    /// Answered health probes, and other GET requests at the admin port, such as scrapes of the
-    /// metrics. They change no counter.
+    /// Health probes, and other GET requests to the admin port such as scrapes. These change no
+    /// rate-limit counter.
     pub probes: Cell,
-    /// Requests answered with an error.
     pub errors: Cell,
-    /// Connections that were closed because they broke the protocol or missed a deadline.
+    /// Connections closed for a protocol violation or a missed deadline.
     pub connections_dropped: Cell,
-    /// Wrong tokens and passwords.
     pub auth_failures: Cell,
 }
 
 impl WorkerCells {
-    /// The protocol of this thread's requests.
     pub fn protocol(&self) -> Protocol {
         self.protocol
     }
@@ -216,58 +204,57 @@ impl WorkerCells {
         }
     }
 
-    /// Counts one check of an API, and returns whether a sample is due.
+    /// Counts a check, and returns whether to sample it.
     #[inline]
     pub fn record_check(&self, api: usize, outcome: OutcomeLabel) -> bool {
         self.checks(api, outcome).increment()
     }
 
-    /// The checks of an API with this outcome.
     #[inline]
     pub fn checks(&self, api: usize, outcome: OutcomeLabel) -> &SampledCell {
         &self.checks[api.min(APIS_MAX - 1)][outcome as usize]
     }
 
-    /// How many of an API's allowed checks were answered from memory.
+    /// Returns the cell for the checks of `api` that were allowed from a quota share.
     #[inline]
     pub fn share_decisions(&self, api: usize) -> &Cell {
         &self.from_share[api.min(APIS_MAX - 1)]
     }
 
-    /// The number of reports for an API, whether a limit has counted them or not.
+    /// Returns the cell for the reports of `api`, whether or not a limit counted them.
     pub fn reports(&self, api: usize) -> &Cell {
         &self.sampled_reports(api).total
     }
 
-    /// The same, for the thread that counts them.
+    /// Returns the same cell as [`Self::reports`], for the thread that increments it.
     pub fn sampled_reports(&self, api: usize) -> &SampledCell {
         &self.reports[api.min(APIS_MAX - 1)]
     }
 
-    /// The number of requests that a limit has skipped for a missing attribute.
+    /// Returns the cell for requests that `limit` skipped because an attribute was missing.
     pub fn limit_skips(&self, limit: u16) -> &Cell {
         &self.limit_skips[usize::from(limit).min(LIMITS_MAX - 1)]
     }
 
-    /// The same for a rule.
+    /// Returns the cell for requests that `rule` skipped because an attribute was missing.
     pub fn rule_skips(&self, rule: u16) -> &Cell {
         &self.rule_skips[usize::from(rule).min(RULES_MAX - 1)]
     }
 
-    /// The counts of a limit, by its number.
     #[inline]
     pub fn limit(&self, limit: u16) -> &LimitCells {
         &self.limits[usize::from(limit).min(LIMITS_MAX - 1)]
     }
 
-    /// The number of checks that a rule answered, or that lacked an attribute, by its number.
+    /// Returns the cell for checks that a rule decided. Attributes are numbered in the same range,
+    /// and their cells count checks that lacked the attribute.
     #[inline]
     pub fn rule(&self, rule: u16) -> &Cell {
         &self.rules[usize::from(rule).min(RULES_MAX - 1)]
     }
 
-    /// Adds the durations of `requests` that were answered together after `nanos`. Each counts with
-    /// the whole time, because that is how long its client waited.
+    /// Records a batch of `requests` that completed after `nanos`. Each request counts with the
+    /// full duration, because that is how long its client waited.
     #[inline]
     pub fn record_duration(&self, nanos: u64, requests: u64) {
         let bucket = DURATION_BOUNDS.partition_point(|&bound| bound < nanos);
@@ -276,65 +263,61 @@ impl WorkerCells {
     }
 }
 
-/// Counts of snapshots, written by the thread that writes snapshots. All are zero until a snapshot
-/// is written or restored.
+/// Statistics about a standalone node's snapshots, updated by the snapshot thread. All are zero
+/// until a snapshot is written or restored.
 #[derive(Default)]
 pub struct SnapshotCells {
-    /// Snapshots written.
     pub written: AtomicU64,
-    /// Snapshots that could not be written.
     pub failed: AtomicU64,
-    /// Whether the last attempt has failed.
+    /// Whether the last attempt failed.
     pub is_failing: AtomicBool,
-    /// Time of the last snapshot, written or restored, in nanoseconds since 1970.
+    /// When the last written or restored snapshot was taken, in nanoseconds since the Unix epoch.
     pub taken_at: AtomicU64,
-    /// How long the last one took, in nanoseconds.
+    /// How long the last snapshot took, in nanoseconds.
     pub duration: AtomicU64,
-    /// Size of the last one.
+    /// The size of the last snapshot.
     pub bytes: AtomicU64,
-    /// Counters that changed before the last snapshot had reached them, so that their old values
+    /// How many counters changed before the last snapshot reached them, so that their old values
     /// were kept in memory.
     pub pre_images: AtomicU64,
 }
 
-/// The counts of all threads.
+/// The registry of all workers' counters.
 #[derive(Default)]
 pub struct Cells {
     workers: Mutex<Vec<Arc<WorkerCells>>>,
-    /// What was counted under a number before it passed to another name.
+    /// The sums at the last reset, which happens when an id is reassigned to another name. Only a
+    /// worker may write its cells, so readers subtract this baseline instead.
     reset_baseline: OnceLock<WorkerCells>,
-    /// Counts of snapshots.
     pub snapshots: SnapshotCells,
 }
 
 impl Cells {
-    /// Counts for a new service. It has no worker threads yet.
     pub fn new() -> Arc<Self> {
         Arc::new(Self::default())
     }
 
-    /// Creates the counts of one more worker thread, whose requests all use `protocol`.
+    /// Creates the cells for a worker thread whose requests all use `protocol`.
     pub fn register_worker(&self, protocol: Protocol) -> Arc<WorkerCells> {
         let worker = Arc::new(WorkerCells::new(protocol));
         self.lock_workers().push(Arc::clone(&worker));
         worker
     }
 
-    /// The total of a count over all threads.
+    /// Sums a cell over all workers, since its last reset.
     pub fn sum(&self, cell: impl Fn(&WorkerCells) -> &Cell) -> u64 {
         let reset_baseline =
             self.reset_baseline.get().map_or(0, |reset_baseline| cell(reset_baseline).count());
         self.sum_where(|_| true, cell).saturating_sub(reset_baseline)
     }
 
-    /// Lets a total begin at zero again. Only one thread at a time may restart totals.
+    /// Resets a sum to zero. Resets must not run concurrently.
     pub fn reset(&self, cell: impl Fn(&WorkerCells) -> &Cell) {
         if let count @ 1.. = self.sum(&cell) {
             cell(self.reset_baseline.get_or_init(|| WorkerCells::new(Protocol::Admin))).add(count);
         }
     }
 
-    /// Restarts all totals of a limit.
     pub fn reset_limit(&self, limit: u16) {
         self.reset(|worker| &worker.limit(limit).allow);
         self.reset(|worker| &worker.limit(limit).denied_elsewhere);
@@ -344,7 +327,7 @@ impl Cells {
         self.reset(|worker| worker.limit_skips(limit));
     }
 
-    /// The number of checks that a limit has decided, with any outcome.
+    /// Returns how many checks `limit` has decided, with any outcome.
     pub fn matched(&self, limit: u16) -> u64 {
         self.sum(|worker| &worker.limit(limit).allow)
             + self.sum(|worker| &worker.limit(limit).denied_elsewhere)
@@ -352,7 +335,7 @@ impl Cells {
             + self.sum(|worker| &worker.limit(limit).shadow_deny)
     }
 
-    /// Makes the next request of an API a sample, in each of its cells.
+    /// Makes each of the cells of `api` sample its next request.
     pub fn request_samples(&self, api: usize) {
         for worker in self.lock_workers().iter() {
             let checks = worker.checks[api.min(APIS_MAX - 1)].iter();
@@ -362,7 +345,7 @@ impl Cells {
         }
     }
 
-    /// Restarts all totals of an API, unless it shares them.
+    /// Resets all sums for `api`, unless it shares its cells with other APIs.
     pub fn reset_api(&self, api: usize) {
         if api < APIS_MAX - 1 {
             for outcome in OutcomeLabel::ALL {
@@ -373,7 +356,6 @@ impl Cells {
         }
     }
 
-    /// The total of a count over the threads of one protocol.
     pub fn sum_for_protocol(
         &self,
         protocol: Protocol,
@@ -396,27 +378,27 @@ impl Cells {
         chosen.map(|worker| cell(worker).count()).fold(0, u64::wrapping_add)
     }
 
-    /// The number of checks of an API with this outcome.
     pub fn checks(&self, api: usize, outcome: OutcomeLabel) -> u64 {
         self.sum(|worker| &worker.checks(api, outcome).total)
     }
 
-    /// The number of checks with this outcome, including those of APIs that the policy no longer
-    /// has.
+    /// Returns the number of checks with `outcome`, including those of APIs that were removed from
+    /// the policy.
     pub fn total_checks(&self, outcome: OutcomeLabel) -> u64 {
         let workers = self.lock_workers();
         let cells = workers.iter().flat_map(|worker| worker.checks.iter());
         cells.map(|cells| cells[outcome as usize].total.count()).fold(0, u64::wrapping_add)
     }
 
-    /// The number of answers from memory, including those of APIs that the policy no longer has.
+    /// Returns the number of decisions from quota shares, including those of APIs that were removed
+    /// from the policy.
     pub fn total_share_decisions(&self) -> u64 {
         let workers = self.lock_workers();
         let cells = workers.iter().flat_map(|worker| worker.from_share.iter());
         cells.map(Cell::count).fold(0, u64::wrapping_add)
     }
 
-    /// How many requests of a protocol fall into each bucket of the histogram.
+    /// Returns the count in each histogram bucket, not cumulative.
     pub fn durations(&self, protocol: Protocol) -> [u64; DURATION_BOUNDS.len() + 1] {
         core::array::from_fn(|bucket| {
             self.sum_for_protocol(protocol, |worker| &worker.durations[bucket])

@@ -1,13 +1,12 @@
-//! Writes the metrics page for Prometheus. Pure: plain values in, text out.
+//! Writes metrics in the Prometheus text format, which no other module depends on. No I/O.
 //!
-//! The page is written at each scrape, always in the same order. [`catalog`](super::catalog)
-//! declares the metrics, and the code that knows a value writes it to the [`MetricsPage`].
+//! [`catalog`](super::catalog) declares the metrics. On each scrape, the code that owns a value
+//! writes it to a [`MetricsPage`], always in the same order.
 //!
-//! Writes lines in Prometheus' format, which no other file knows.
-//!
-//! It uses the line writers of the exporter crate, but not its recorder. The recorder would store
-//! every count a second time, and shuffle the page. Nor can it take our histogram: it accepts only
-//! single samples, and keeps each until the next scrape. Under load that is gigabytes.
+//! This module uses the exporter crate's line writers, but not its recorder. The recorder would
+//! store every count a second time and reorder the page. It also cannot accept a bucketed
+//! histogram: it keeps each individual sample until the next scrape, which takes gigabytes under
+//! load.
 
 use std::fmt::Display;
 
@@ -19,10 +18,9 @@ use metrics_exporter_prometheus::formatting::{
 
 use super::cells::DURATION_BOUNDS;
 
-/// The media type of the page.
 pub const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-/// The name, type and description of a metric, and the names of its `N` labels.
+/// The definition of a metric with `N` labels.
 pub struct Metric<const N: usize> {
     name: &'static str,
     kind: &'static str,
@@ -30,7 +28,6 @@ pub struct Metric<const N: usize> {
     help: &'static str,
 }
 
-/// Declares a counter.
 pub(super) const fn counter<const N: usize>(
     name: &'static str,
     labels: [&'static str; N],
@@ -39,7 +36,6 @@ pub(super) const fn counter<const N: usize>(
     Metric { name, kind: "counter", labels, help }
 }
 
-/// Declares a gauge.
 pub(super) const fn gauge<const N: usize>(
     name: &'static str,
     labels: [&'static str; N],
@@ -57,22 +53,20 @@ pub(super) const fn histogram<const N: usize>(
     Metric { name, kind: "histogram", labels, help }
 }
 
-/// The page as written so far.
-///
-/// Each call writes a whole metric, so a metric may be written only once per page.
+/// The response to one scrape. Each call writes a complete metric, so a metric may be written only
+/// once per page.
 #[derive(Default)]
 pub struct MetricsPage {
     text: String,
 }
 
 impl MetricsPage {
-    /// Writes a metric without labels.
     pub fn write_single(&mut self, metric: &Metric<0>, value: impl SampleValue) {
         self.write_rows(metric, [([""; 0], value)]);
     }
 
-    /// Writes a metric with one line for each row. A row has the label values, in the order of
-    /// their declaration, and the value. Without rows, only the description and type are written.
+    /// Writes one sample per row. A row has the label values, in declaration order, and the value.
+    /// With no rows, only the help and type lines are written.
     pub fn write_rows<const N: usize>(
         &mut self,
         metric: &Metric<N>,
@@ -84,10 +78,8 @@ impl MetricsPage {
         }
     }
 
-    /// Writes a histogram. Prometheus expects cumulative buckets. Ours count each request once, so
-    /// we add them up here.
-    ///
-    /// The value of a row is its bucket counts and the sum of its durations in nanoseconds.
+    /// Writes one histogram per row. A row has the label values, the count in each bucket, and the
+    /// sum in nanoseconds. The counts are converted to the cumulative form that Prometheus expects.
     pub fn write_histogram<'l, const N: usize>(
         &mut self,
         metric: &Metric<N>,
@@ -112,12 +104,10 @@ impl MetricsPage {
         }
     }
 
-    /// Returns the finished page.
     pub fn into_text(self) -> String {
         self.text
     }
 
-    /// Starts a metric, with its description and type.
     fn write_header<const N: usize>(&mut self, metric: &Metric<N>) {
         write_help_line(&mut self.text, metric.name, None, None, metric.help);
         write_type_line(&mut self.text, metric.name, None, None, metric.kind);
@@ -144,7 +134,6 @@ impl MetricsPage {
 
 /// A type that can be the value of a metric. A `bool` is written as 0 or 1.
 pub trait SampleValue {
-    /// Returns the number to write.
     fn number(self) -> impl Display;
 }
 

@@ -1,4 +1,5 @@
-//! Metrics: counts that threads write without sharing cache lines, and their export for Prometheus.
+//! Prometheus metrics. Workers count in [`cells`], [`catalog`] declares the metrics, and [`export`]
+//! formats a scrape.
 
 pub mod cells;
 

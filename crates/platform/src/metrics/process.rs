@@ -1,28 +1,24 @@
-//! What the kernel reports about this process in `/proc`. A figure that cannot be read is zero.
+//! Reads the standard `process_*` metrics from `/proc`.
 
 use std::fs;
 
-/// Clock ticks a second, the unit of times in `/proc`. It is 100 on every architecture that this
-/// program supports, whatever frequency the kernel's own timer has.
+/// Linux's `USER_HZ`, the unit of times in `/proc`. It is 100 on every supported architecture,
+/// whatever the kernel's timer frequency.
 const TICKS_PER_SECOND: f64 = 100.0;
 
-/// Figures about this process.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct ProcessStats {
-    /// Resident memory, in bytes.
     pub resident_bytes: u64,
-    /// CPU time used, in user and kernel mode.
+    /// User plus system time.
     pub cpu_seconds: f64,
-    /// Open file descriptors.
     pub open_fds: u64,
-    /// The most file descriptors that may be open.
     pub max_fds: u64,
-    /// When the process started, in seconds since 1970.
+    /// Unix time.
     pub start_time_seconds: f64,
 }
 
 impl ProcessStats {
-    /// Reads the figures.
+    /// Reads the current values. A value that is unavailable is 0.
     pub fn collect() -> Self {
         let text = |path| fs::read_to_string(path).unwrap_or_default();
         let times = parse_times(&text("/proc/self/stat")).unwrap_or_default();
@@ -30,8 +26,8 @@ impl ProcessStats {
         Self {
             resident_bytes: parse_resident_bytes(&text("/proc/self/status")).unwrap_or_default(),
             cpu_seconds: times.cpu_seconds,
-            // Reading the directory opens a descriptor, which is in the list too.
             open_fds: fs::read_dir("/proc/self/fd")
+                // Exclude the descriptor that lists the directory.
                 .map_or(0, |fds| (fds.count() as u64).saturating_sub(1)),
             max_fds: parse_max_fds(&text("/proc/self/limits")).unwrap_or_default(),
             start_time_seconds: boot_seconds + times.start_seconds_after_boot,
@@ -47,7 +43,7 @@ struct ProcessTimes {
 
 /// Parses `/proc/self/stat`. See proc_pid_stat(5), which numbers the fields from 1.
 fn parse_times(stat: &str) -> Option<ProcessTimes> {
-    // The second field is a name in parentheses, which may itself contain spaces and parentheses.
+    // Field 2 is the command name in parentheses, and may itself contain spaces and parentheses.
     let (_, fields) = stat.rsplit_once(')')?;
     let fields: Vec<&str> = fields.split_ascii_whitespace().collect();
     let ticks = |number: usize| fields.get(number - 3)?.parse::<u64>().ok();
@@ -60,20 +56,18 @@ fn parse_times(stat: &str) -> Option<ProcessTimes> {
     })
 }
 
-/// Parses `/proc/stat`.
 fn parse_boot_seconds(stat: &str) -> Option<f64> {
     let line = stat.lines().find_map(|line| line.strip_prefix("btime "))?;
     line.trim().parse::<u64>().ok().map(|seconds| seconds as f64)
 }
 
-/// Parses `/proc/self/status`.
 fn parse_resident_bytes(status: &str) -> Option<u64> {
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
     let kibibytes: u64 = line.trim().strip_suffix("kB")?.trim().parse().ok()?;
     Some(kibibytes * 1024)
 }
 
-/// Parses `/proc/self/limits`. Returns the soft limit.
+/// Returns the soft limit from `/proc/self/limits`.
 fn parse_max_fds(limits: &str) -> Option<u64> {
     let line = limits.lines().find_map(|line| line.strip_prefix("Max open files"))?;
     match line.split_ascii_whitespace().next()? {

@@ -1,4 +1,4 @@
-//! TLS for commands that block while they talk to a server.
+//! A TLS client for commands that use blocking I/O.
 
 use std::io::{self, Read, Write};
 use std::net::TcpStream;
@@ -7,10 +7,11 @@ use std::sync::Arc;
 use tokio_rustls::rustls::pki_types::ServerName;
 use tokio_rustls::rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 
-/// The settings of a client that trusts the CAs of the system.
+/// Returns a client configuration that trusts the system's CAs.
 ///
 /// # Errors
-/// The provider lacks the usual versions of TLS.
+///
+/// Fails if the crypto provider does not support the default TLS versions.
 pub fn config_with_system_roots() -> io::Result<Arc<ClientConfig>> {
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
@@ -19,10 +20,11 @@ pub fn config_with_system_roots() -> io::Result<Arc<ClientConfig>> {
     Ok(Arc::new(builder.with_root_certificates(roots).with_no_client_auth()))
 }
 
-/// Speaks TLS with the server `host`. The handshake is done at the first read or write.
+/// Wraps `stream` in a TLS session with `host`. The handshake happens on the first read or write.
 ///
 /// # Errors
-/// `host` is neither a DNS name nor an IP address.
+///
+/// Fails if `host` is neither a DNS name nor an IP address.
 pub fn wrap(
     stream: TcpStream,
     config: Arc<ClientConfig>,

@@ -1,4 +1,4 @@
-//! What a certificate says: whom it names, and when it expires.
+//! Reads names and expiry times from certificates, and derives the DNS names that identify nodes.
 
 use std::time::Duration;
 
@@ -9,32 +9,29 @@ use tokio_rustls::rustls::server::ParsedCertificate;
 use tokio_rustls::rustls::{CertificateError, Error, RootCertStore};
 use tollkeeper_engine::hex;
 
-/// The name of a node: its cluster, and its number there.
+/// The identity that a node's certificate must prove.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeName {
-    /// The cluster's name.
     pub cluster: String,
-    /// The node's number.
     pub node_id: u64,
 }
 
-/// The DNS name in the certificate of a cluster's node, by which the other nodes know it.
+/// Returns the DNS name that identifies `node` of `cluster` in a certificate.
 ///
-/// A server shows its certificate to everybody who connects, and strangers must not learn to which
-/// cluster it belongs. So the name is a hash. Computing it needs the CA's certificate, which the
-/// server does not send.
+/// A server presents its certificate to anyone who connects, and unauthenticated clients must not
+/// learn which cluster it belongs to. The name is therefore a hash that includes the CA's
+/// certificate, which the server does not send.
 pub fn peer_name(ca: &[u8], cluster: &str, node: u64) -> String {
     let bytes = [ca, cluster.as_bytes(), &node.to_le_bytes()].concat();
     hex::encode(&sha256(&bytes)[..16]) + ".tollkeeper.internal"
 }
 
-/// Whether a certificate is for this DNS name.
+/// Returns whether `certificate` has the name `name`. Checks neither signature nor expiry.
 pub fn is_valid_for(certificate: &CertificateDer<'_>, name: &str) -> bool {
     name_matcher(certificate)(name)
 }
 
-/// Returns a function that says whether the certificate is for a DNS name. Parses the certificate
-/// only once.
+/// Returns [`is_valid_for`] as a closure that parses `certificate` only once.
 pub fn name_matcher(certificate: &CertificateDer<'_>) -> impl Fn(&str) -> bool {
     let parsed = ParsedCertificate::try_from(certificate).ok();
     move |name| {
@@ -44,11 +41,11 @@ pub fn name_matcher(certificate: &CertificateDer<'_>) -> impl Fn(&str) -> bool {
     }
 }
 
-/// When a certificate expires, since 1970.
+/// Returns when `certificate` expires, as the time since the Unix epoch.
 pub(super) fn expires_at(certificate: &CertificateDer<'_>) -> Option<Duration> {
     let parsed = ParsedCertificate::try_from(certificate).ok()?;
-    // rustls has no accessor for the date, but its error for an expired certificate has it. So we
-    // verify the certificate at a time far in the future.
+    // rustls exposes the expiry only in an error, so verify at a time when every certificate has
+    // expired.
     let too_late = UnixTime::since_unix_epoch(Duration::MAX);
     let empty_roots = RootCertStore::empty();
     let refused =
@@ -61,7 +58,6 @@ pub(super) fn expires_at(certificate: &CertificateDer<'_>) -> Option<Duration> {
     }
 }
 
-/// The SHA-256 hash of some bytes.
 pub fn sha256(bytes: &[u8]) -> [u8; 32] {
     let suite = TLS13_CHACHA20_POLY1305_SHA256.tls13().expect("a suite of TLS 1.3");
     let hash = suite.common.hash_provider.hash(bytes);

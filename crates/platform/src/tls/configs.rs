@@ -1,4 +1,4 @@
-//! Checks a node's certificates, and makes the settings of rustls from them.
+//! Validates a set of credentials and builds the rustls configurations for it.
 
 use std::fmt::Display;
 use std::io;
@@ -14,15 +14,14 @@ use tokio_rustls::rustls::{ClientConfig, Error, ServerConfig, SupportedProtocolV
 use super::certificate::{NodeName, is_valid_for, peer_name};
 use super::{CA, CERTIFICATE, Credentials, KEY, provider};
 
-/// The certificates in use, ready for handshakes.
 #[derive(Debug)]
 pub(super) struct TlsConfigs {
     pub(super) credentials: Arc<Credentials>,
-    /// For connections of clients.
+    /// For accepting clients.
     pub(super) server: ServerConfig,
-    /// For connections of other nodes.
+    /// For accepting peers.
     pub(super) peer_server: Arc<ServerConfig>,
-    /// For connections to other nodes.
+    /// For connecting to peers. `None` unless the node uses TLS between peers.
     pub(super) client: Option<Arc<ClientConfig>>,
 }
 
@@ -65,7 +64,8 @@ impl TlsConfigs {
             WebPkiClientVerifier::no_client_auth()
         } else {
             let roots = Arc::new(credentials.roots().map_err(|reason| wrong(&reason))?);
-            // The handshake does not list the names of our CAs, because anybody could read them.
+            // Client certificates are optional. The handshake omits the names of our CAs, because
+            // anyone who connects could read them.
             let verifier = WebPkiClientVerifier::builder_with_provider(roots, provider())
                 .allow_unauthenticated()
                 .clear_root_hint_subjects()
@@ -73,7 +73,7 @@ impl TlsConfigs {
             verifier.map_err(|reason| wrong(&reason))?
         };
 
-        // For TLS 1.2, rustls has only suites with ECDHE and with AES-GCM or ChaCha20-Poly1305.
+        // For TLS 1.2, rustls offers only ECDHE suites with AES-GCM or ChaCha20-Poly1305.
         let server = server_config(&[&TLS13, &TLS12], &verifier, chain, key)
             .map_err(|reason| wrong(&reason))?;
         let peer_server =
@@ -93,8 +93,8 @@ fn server_config(
         .with_client_cert_verifier(Arc::clone(verifier))
         .with_single_cert(chain.to_vec(), key.clone_key())?;
 
-    // No session resumption: clients keep their connections, so it would only cost memory.
-    // And without it, each new connection has its certificate checked.
+    // Disable session resumption. Connections are long-lived, so it would only cost memory, and
+    // without it every new connection has its certificate verified.
     server.send_tls13_tickets = 0;
     server.session_storage = Arc::new(NoServerSessionStorage {});
     Ok(server)

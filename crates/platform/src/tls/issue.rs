@@ -1,5 +1,5 @@
-//! Makes certificates, for `tollkeeper cert`. Everything is returned as PEM text, and nothing is
-//! written to disk here.
+//! Creates a private CA and issues certificates, for `tollkeeper cert`. Results are returned as PEM
+//! text, and nothing is written to disk.
 
 use std::time::Duration;
 
@@ -11,55 +11,53 @@ use rcgen::{
 use tokio_rustls::rustls::pki_types::ServerName;
 use tollkeeper_engine::hex;
 
-/// A certificate is valid from this long ago, because clocks differ.
+/// How far in the past validity starts, to allow for clock skew.
 const BACKDATE: Duration = Duration::from_secs(3600);
 
 const DAY: Duration = Duration::from_secs(86_400);
 
-/// A certificate and its key, as PEM.
+/// A certificate and its private key, both in PEM.
 pub struct IssuedCertificate {
-    /// The certificate.
     pub certificate: String,
-    /// Its private key.
     pub key: String,
 }
 
-/// Who gets a certificate.
 pub enum CertificateSubject<'a> {
-    /// A server. Clients reach it by these DNS names and IP addresses.
+    /// A server with these DNS names or IP addresses.
     Server(&'a [String]),
-    /// A client, and its name.
+    /// A client with this name.
     Client(&'a str),
 }
 
-/// The period in which a certificate is valid.
+/// A validity period of `days` from `now`.
 #[derive(Clone, Copy)]
 pub struct Validity {
-    /// The time now, since 1970.
+    /// The time since the Unix epoch.
     pub now: Duration,
-    /// For how many days from now.
     pub days: u32,
 }
 
-/// Whether a certificate can be for this name: a DNS name or an IP address.
+/// Returns whether `text` is a DNS name or an IP address.
 pub fn is_valid_host(text: &str) -> bool {
     ServerName::try_from(text).is_ok()
 }
 
-/// Makes a new CA.
+/// Generates a self-signed CA.
 ///
 /// # Errors
-/// The system cannot provide random numbers.
+///
+/// Fails if the system cannot provide random numbers.
 pub fn generate_ca(validity: Validity) -> Result<IssuedCertificate, Error> {
     let key = new_key()?;
     let certificate = ca_params(&key, validity)?.self_signed(&key)?;
     Ok(IssuedCertificate { certificate: certificate.pem(), key: key.serialize_pem() })
 }
 
-/// Makes a certificate, signed with the key of a CA that [`generate_ca`] has made.
+/// Issues a certificate signed with `ca_key`, which must come from [`generate_ca`].
 ///
 /// # Errors
-/// The CA's key is not valid, or a name has characters that a certificate cannot contain.
+///
+/// Fails if `ca_key` is invalid, or if a name has characters that a certificate cannot contain.
 pub fn generate_certificate(
     subject: &CertificateSubject<'_>,
     validity: Validity,
@@ -69,7 +67,8 @@ pub fn generate_certificate(
     let issuer = Issuer::new(ca_params(&ca_key, validity)?, ca_key);
 
     let (name, names, usages) = match subject {
-        // Nodes are also clients: of each other, and with the commands on their machines.
+        // A node's certificate also serves as a client certificate, towards its peers and for
+        // commands run on its machine.
         CertificateSubject::Server(names) => (
             "Tollkeeper server",
             names.to_vec(),
@@ -90,13 +89,14 @@ pub fn generate_certificate(
     Ok(IssuedCertificate { certificate: certificate.pem(), key: key.serialize_pem() })
 }
 
-/// With other curves, ring takes much longer to sign, and a server signs in each handshake.
+/// Generates a P-256 key. A server signs in every handshake, and ring signs much more slowly with
+/// other curves.
 fn new_key() -> Result<KeyPair, Error> {
     KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)
 }
 
-/// Certificates contain the name of their CA, and servers show theirs to strangers. So the name
-/// comes from the CA's key, and says nothing about its owner.
+/// Returns the CA's parameters. The CA's name appears in certificates that servers present to
+/// unauthenticated clients, so it is derived from the key and reveals nothing about the owner.
 fn ca_params(key: &KeyPair, validity: Validity) -> Result<CertificateParams, Error> {
     let id = CertificateParams::default().key_identifier(key);
     let name = format!("Tollkeeper CA {}", hex::encode(&id[..4]));

@@ -1,8 +1,8 @@
-//! TLS: certificates, and the connections that they protect. The files are read by the client
-//! library, so that servers and clients take the same directories.
+//! TLS for client and peer connections, with certificates that can be replaced without a restart.
 //!
-//! This folder does not decide what somebody may do. Frontends and `cluster` do, by the certificate
-//! that the other end has shown.
+//! The client library reads the certificate files, so that servers and clients accept the same
+//! directory layout. This module does no authorization. The frontends and `cluster` do that, based
+//! on the certificate that the other end presented.
 
 pub mod blocking;
 mod certificate;
@@ -32,28 +32,29 @@ pub use tollkeeper_protocol::client::tls::{
 };
 pub use unix::UnixConnection;
 
-/// How long to wait for the rest of a client's first bytes. They nearly always come together.
+/// How long to wait for the rest of a client's first bytes, which nearly always arrive together.
 const PEEK_INTERVAL: Duration = Duration::from_millis(10);
 
-/// How long before a certificate expires the node begins to warn.
+/// How long before a certificate expires the node starts to warn.
 pub const EXPIRY_WARNING_PERIOD: Duration = Duration::from_secs(30 * 86_400);
 
-/// The certificates of this node. All listeners share them, and use new ones from the next
-/// connection on.
+/// A node's current certificates and TLS configuration, shared by all listeners.
 #[derive(Debug)]
 pub struct Tls {
     directory: PathBuf,
-    /// In a cluster with TLS: this node's name, which its certificate must have.
+    /// The name that this node's certificate must have. `None` unless the node is in a cluster that
+    /// uses TLS between peers.
     node: Option<NodeName>,
     current: RwLock<Arc<TlsConfigs>>,
 }
 
 impl Tls {
-    /// Loads the certificates in a directory. If the server is a node of a cluster that speaks TLS
-    /// with the others, its certificate must name it.
+    /// Loads the certificates in `directory`. If `node` is given, the certificate must name that
+    /// node.
     ///
     /// # Errors
-    /// What is wrong with which file.
+    ///
+    /// Fails if a file is missing or unusable. The error names the file and the problem.
     pub fn load(directory: &Path, node: Option<NodeName>) -> io::Result<Self> {
         let credentials = Arc::new(Credentials::read(directory)?);
         let tls_configs = TlsConfigs::new(directory, node.as_ref(), credentials)?;
@@ -61,20 +62,19 @@ impl Tls {
         Ok(Self { directory: directory.into(), node, current })
     }
 
-    /// The directory from which the certificates come.
     pub fn directory(&self) -> &Path {
         &self.directory
     }
 
-    /// The certificates in use.
     pub fn credentials(&self) -> Arc<Credentials> {
         Arc::clone(&self.current().credentials)
     }
 
-    /// Uses other certificates from now on. Open connections stay as they are.
+    /// Uses `credentials` for new connections. Open connections are unaffected.
     ///
     /// # Errors
-    /// The certificates cannot be used. The old ones stay.
+    ///
+    /// Fails if the credentials are unusable. The old credentials then stay in use.
     pub fn replace(&self, credentials: Arc<Credentials>) -> io::Result<()> {
         if credentials.ca.is_empty() && self.has_client_ca() {
             let reason = format!("{CA} is missing, so clients could not show who they are");
@@ -86,7 +86,7 @@ impl Tls {
         Ok(())
     }
 
-    /// The files with certificates, and when the first certificate in each expires, since 1970.
+    /// Returns the earliest expiry in each certificate file, as the time since the Unix epoch.
     pub fn expirations(&self) -> Vec<(&'static str, Duration)> {
         let credentials = self.credentials();
         let own_chain = credentials.own.as_ref().map_or(&[][..], |(chain, _)| &chain[..]);
@@ -96,16 +96,17 @@ impl Tls {
         [first(CERTIFICATE, own_chain), first(CA, &credentials.ca)].into_iter().flatten().collect()
     }
 
-    /// Whether there is a CA, so that clients can show who they are.
+    /// Returns whether a CA is configured, so that clients can authenticate with certificates.
     pub fn has_client_ca(&self) -> bool {
         !self.current().credentials.ca.is_empty()
     }
 
-    /// Does the handshake with a client, in TLS 1.3 or 1.2. It may then speak one of `protocols`.
-    /// It need not have a certificate, but one that it shows must be from our CA.
+    /// Performs a TLS 1.3 or 1.2 handshake with a client, offering the ALPN `protocols`. A client
+    /// certificate is optional, but must be issued by our CA if present.
     ///
     /// # Errors
-    /// Those of the connection and of TLS.
+    ///
+    /// Fails on an I/O or TLS error.
     pub async fn accept(&self, stream: TcpStream, protocols: &[&str]) -> io::Result<Stream> {
         let mut config = self.current().server.clone();
         config.alpn_protocols = protocols.iter().map(|name| name.as_bytes().to_vec()).collect();
@@ -114,20 +115,23 @@ impl Tls {
         Ok(Encrypted(Box::new(stream.into())))
     }
 
-    /// Does the handshake with whoever connects to the port for peers, in TLS 1.3.
+    /// Performs a TLS 1.3 handshake on the peer port. Anyone can complete the handshake, so the
+    /// caller must check the peer's certificate.
     ///
     /// # Errors
-    /// Those of the connection and of TLS.
+    ///
+    /// Fails on an I/O or TLS error.
     pub async fn accept_peer(&self, stream: TcpStream) -> io::Result<Stream> {
         let config = Arc::clone(&self.current().peer_server);
         let stream = TlsAcceptor::from(config).accept(stream).await?;
         Ok(Encrypted(Box::new(stream.into())))
     }
 
-    /// Does the handshake with another node of the cluster. It must show the certificate of `node`.
+    /// Performs the handshake with `node`, and verifies that the certificate names that node.
     ///
     /// # Errors
-    /// Why it failed, in plain words.
+    ///
+    /// Returns a human-readable reason if the handshake fails.
     pub async fn connect_to_peer(&self, node: u64, stream: TcpStream) -> io::Result<Stream> {
         let client = self.current().client.clone();
         let Some((client, name)) = client.zip(self.node_dns_name(node)) else {
@@ -137,7 +141,6 @@ impl Tls {
         Ok(Encrypted(Box::new(stream.into())))
     }
 
-    /// Whether this is the certificate of `node`.
     pub fn is_node_certificate(&self, certificate: &CertificateDer<'_>, node: u64) -> bool {
         self.node_dns_name(node).is_some_and(|name| is_valid_for(certificate, &name))
     }
@@ -152,8 +155,7 @@ impl Tls {
     }
 }
 
-/// Says in plain words why we cannot take what a client has offered. Leaves other errors as they
-/// are.
+/// Rewrites a negotiation failure to say what the client must offer. Other errors are unchanged.
 fn explain_handshake_error(error: io::Error, protocols: &[&str]) -> io::Error {
     io::Error::other(match error.get_ref().and_then(|cause| cause.downcast_ref::<Error>()) {
         Some(Error::NoApplicationProtocol) => {
@@ -166,20 +168,23 @@ fn explain_handshake_error(error: io::Error, protocols: &[&str]) -> io::Error {
     })
 }
 
-/// Whether the other end begins with TLS. Waits for its first bytes, and takes none of them.
+/// Waits for the connection's first bytes, and returns whether they start a TLS handshake. Consumes
+/// no bytes.
 ///
 /// # Errors
-/// The connection has ended before that, which says nothing about what the other end speaks.
+///
+/// Fails if the connection ends first, in which case its protocol is unknown.
 pub async fn begins_with_tls(stream: &TcpStream) -> io::Result<bool> {
     loop {
         let mut first = [0; 3];
         let arrived = stream.peek(&mut first).await?;
-        // The header of a handshake record, in any version of TLS. Read as the length of a first
-        // frame, these bytes are above our maxima. `16 03 00` is SSL 3, but it also begins a HELLO
-        // of 790 bytes in the binary protocol.
+        // Match the header of a handshake record in any TLS version. Read as the length of a first
+        // frame, these bytes exceed our maximum sizes. SSL 3 (`16 03 00`) is excluded, because
+        // those bytes also start a 790-byte HELLO in the binary protocol.
         match first[..arrived] {
             [] => return Err(io::ErrorKind::UnexpectedEof.into()),
             [0x16, 0x03, 1..=4] => return Ok(true),
+            // `peek` returns at once while any bytes are buffered, so poll for the rest.
             [0x16] | [0x16, 0x03] => tokio::time::sleep(PEEK_INTERVAL).await,
             _ => return Ok(false),
         }

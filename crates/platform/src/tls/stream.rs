@@ -1,5 +1,5 @@
-//! A connection with or without TLS, or on a Unix socket, as one type. A frontend's loop is the
-//! same for all, and only pays for a comparison at each read and write.
+//! One stream type for plain TCP, TLS and Unix socket connections, so that a frontend needs only
+//! one loop. The cost is one branch per read or write.
 
 use std::io::{self, IoSlice, Write};
 use std::net::IpAddr;
@@ -19,26 +19,26 @@ pub use Stream::{Encrypted, Plain, Unix};
 /// An open connection.
 #[derive(Debug)]
 pub enum Stream {
-    /// TCP without TLS.
     Plain(TcpStream),
-    /// TLS, past its handshake.
+    /// A TLS connection whose handshake is complete.
     Encrypted(Box<TlsStream<TcpStream>>),
-    /// A Unix socket, which never has TLS.
+    /// A Unix socket, which never uses TLS.
     Unix(UnixConnection),
 }
 
 impl Stream {
-    /// Writes as much as the socket takes without waiting.
+    /// Writes as many bytes as possible without waiting.
     ///
     /// # Errors
-    /// Those of the connection, and `WouldBlock` if it takes nothing now.
+    ///
+    /// Fails with `WouldBlock` if nothing can be written now, or with the connection's error.
     #[inline]
     pub fn try_write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         match self {
             Plain(stream) => stream.try_write(bytes),
             Unix(stream) => stream.socket()?.get_ref().write(bytes),
             Encrypted(stream) => {
-                // No task is woken for this write. If TLS buffers bytes, the caller flushes.
+                // No task is woken for this write. If TLS buffers any bytes, the caller must flush.
                 let mut context = Context::from_waker(Waker::noop());
                 match Pin::new(stream).poll_write(&mut context, bytes) {
                     Poll::Ready(written) => written,
@@ -48,7 +48,7 @@ impl Stream {
         }
     }
 
-    /// Whether the socket has taken all that was written. TLS may buffer some of it until the
+    /// Returns whether all written bytes have reached the socket. TLS may buffer bytes until the
     /// stream is flushed.
     #[inline]
     pub fn is_flushed(&self) -> bool {
@@ -58,10 +58,11 @@ impl Stream {
         }
     }
 
-    /// Waits until the socket has an error, such as a reset by the other end.
+    /// Waits until the socket reports an error, such as a connection reset.
     ///
     /// # Errors
-    /// The runtime no longer watches the socket.
+    ///
+    /// Fails if the socket is no longer registered with a runtime.
     pub async fn wait_for_error(&self) -> io::Result<()> {
         match self {
             Plain(stream) => stream.ready(Interest::ERROR).await.map(drop),
@@ -70,11 +71,12 @@ impl Stream {
         }
     }
 
-    /// Lets the current runtime watch the socket, in place of the one that has done so. For a
-    /// moment this takes a second file descriptor.
+    /// Registers the socket with the current runtime instead of the previous one. Briefly needs a
+    /// second file descriptor.
     ///
     /// # Errors
-    /// Those of the operating system. The stream still works then, through its old runtime.
+    ///
+    /// Fails on an operating system error. The stream then keeps working through its old runtime.
     pub fn move_to_current_runtime(&mut self) -> io::Result<()> {
         let socket = match self {
             Plain(stream) => stream,
@@ -88,7 +90,6 @@ impl Stream {
         Ok(())
     }
 
-    /// The IP address of this end, if it has one.
     pub fn local_ip(&self) -> Option<IpAddr> {
         let socket = match self {
             Plain(stream) => stream,
@@ -98,7 +99,8 @@ impl Stream {
         Some(socket.local_addr().ok()?.ip().to_canonical())
     }
 
-    /// The certificate of our CA that the other end has shown, if any.
+    /// Returns the certificate that the other end presented, if any. The handshake has verified it
+    /// against our CA.
     pub fn peer_certificate(&self) -> Option<&CertificateDer<'static>> {
         match self {
             Plain(_) | Unix(_) => None,
@@ -107,7 +109,7 @@ impl Stream {
     }
 }
 
-/// Calls a method of the connection in a pinned stream.
+/// Forwards a method call on a pinned [`Stream`] to the underlying connection.
 macro_rules! forward {
     ($stream:ident.$method:ident($($argument:ident),*)) => {
         match $stream.get_mut() {

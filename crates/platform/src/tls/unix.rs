@@ -1,8 +1,8 @@
-//! A connection on a Unix socket that wakes its thread only for input.
+//! A Unix socket connection that avoids spurious wakeups.
 //!
-//! Tokio's own type always asks to be told of room for writing. On a Unix socket, Linux tells that
-//! whenever the other end has read something, so each request would wake the thread twice. This
-//! type asks only once a write has had to wait.
+//! Tokio's `UnixStream` always registers for write readiness. On a Unix socket, Linux signals write
+//! readiness whenever the other end reads, so each request would wake the thread twice. This type
+//! registers for it only after a write would have blocked.
 
 use std::io::{self, ErrorKind, IoSlice, Read, Write};
 use std::net::Shutdown;
@@ -13,22 +13,23 @@ use std::task::{Context, Poll, ready};
 use tokio::io::unix::AsyncFd;
 use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
 
-/// The most bytes of one read. So much of the caller's buffer may have to be zeroed first.
+/// The maximum size of one read. This bounds how much of the caller's buffer must be zeroed first.
 const READ_BYTES_MAX: usize = 64 << 10;
 
-/// A connection on a Unix socket. One task must do both its reads and its writes.
+/// A connection on a Unix socket. A single task must do both its reads and its writes.
 #[derive(Debug)]
 pub struct UnixConnection {
-    /// `None` if the runtime could not begin to watch for room. All calls then fail.
+    /// `None` if registering for write readiness failed. All operations then fail.
     socket: Option<AsyncFd<UnixStream>>,
     has_write_interest: bool,
 }
 
 impl UnixConnection {
-    /// Takes a socket that does not block, within a runtime.
+    /// Wraps a non-blocking socket. Must be called within a runtime.
     ///
     /// # Errors
-    /// The runtime cannot watch it.
+    ///
+    /// Fails if the socket cannot be registered with the runtime.
     pub fn new(socket: UnixStream) -> io::Result<Self> {
         let socket = register(socket, Interest::READABLE)?;
         Ok(Self { socket: Some(socket), has_write_interest: false })
@@ -48,7 +49,8 @@ impl UnixConnection {
                 Err(error) if error.kind() == ErrorKind::WouldBlock => self.add_write_interest()?,
                 written => return Poll::Ready(written),
             }
-            // The runtime has forgotten a read that was waiting, so the task must poll it again.
+            // Registering again discarded the waker of any pending read, so the task must poll
+            // again.
             context.waker().wake_by_ref();
         }
 
@@ -71,7 +73,8 @@ impl UnixConnection {
 
 #[allow(unsafe_code)]
 fn register(socket: UnixStream, interest: Interest) -> io::Result<AsyncFd<UnixStream>> {
-    // Safety: a `UnixStream` owns its one descriptor, and nothing replaces it in the `AsyncFd`.
+    // SAFETY: `UnixStream` owns its descriptor, which stays open and unchanged until the `AsyncFd`
+    // releases it.
     Ok(unsafe { AsyncFd::register_with_interest(socket, interest) }?)
 }
 
@@ -88,7 +91,8 @@ impl AsyncRead for UnixConnection {
             let Ok(read) = ready.try_io(|socket| socket.get_ref().read(space)) else { continue };
             let read = read?;
 
-            // A short read has emptied the socket. That saves the call that would say so.
+            // A short read has drained the socket. Clearing readiness saves a read that would
+            // block.
             if (1..read_bytes).contains(&read) {
                 ready.clear_ready();
             }
