@@ -1,10 +1,12 @@
-//! SipHash-1-3 with 128 bits of output (Aumasson and Bernstein, "SipHash: a fast short-input PRF").
-//! It has one round for each block and three at the end, as hash tables use it.
+//! SipHash-1-3 with 128-bit output, the keyed hash from which counter keys are derived.
 //!
-//! This is our own because every check hashes a few bytes. The crate that the tests compare it with
-//! spends more instructions on its buffers than on the hash.
+//! See Aumasson and Bernstein, "SipHash: a fast short-input PRF". This variant, common in hash
+//! tables, has one round per block and three finalization rounds.
+//!
+//! Every check hashes a few bytes, and on such short inputs the crate that the tests use as a
+//! reference spends more instructions on buffering than on hashing.
 
-/// The state before the first block, for one key. It is made once, not for each hash.
+/// The initial hash state for one key. It is computed once, and copied for each message.
 #[derive(Clone, Copy)]
 pub(super) struct Sip {
     v0: u64,
@@ -18,7 +20,7 @@ impl Sip {
         let key = u128::from_le_bytes(key);
         let k0 = key as u64;
         let k1 = (key >> 64) as u64;
-        // The constants spell "somepseudorandomlygeneratedbytes"; 0xee asks for 128 bits.
+        // The constants spell "somepseudorandomlygeneratedbytes". 0xee selects 128-bit output.
         Self {
             v0: k0 ^ 0x736f_6d65_7073_6575,
             v1: k1 ^ 0x646f_7261_6e64_6f6d ^ 0xee,
@@ -53,7 +55,7 @@ impl Sip {
         self.v0 ^ self.v1 ^ self.v2 ^ self.v3
     }
 
-    /// The hash of `bytes`: its first half and its second.
+    /// Returns the two halves of the hash of `bytes`.
     #[inline(always)]
     pub(super) fn hash(mut self, bytes: &[u8]) -> (u64, u64) {
         let (blocks, tail) = bytes.as_chunks::<8>();
@@ -76,7 +78,7 @@ impl Sip {
     }
 }
 
-/// Up to seven bytes as a word, the first byte lowest.
+/// Reads fewer than eight bytes as a little-endian word.
 #[inline(always)]
 fn tail_word(tail: &[u8]) -> u64 {
     let mut word = 0;

@@ -1,16 +1,11 @@
-//! Decides whether a [shareholder] may allow a check from memory. It never denies.
+//! Decides checks from a node's quota shares, without waiting for the log.
 //!
-//! For example, three shareholders have [shares] of 100 of a quota of 1,600. Each allows checks
-//! while its table shows at least 300 left, and its own [pending] units stay within 100.
+//! A share holder never denies. Any check that it cannot safely allow goes through the log.
 //!
-//! Pending units reach the log in [flushes]. Near the limit, the log [marks] the counter as closed,
-//! and its checks then use the log.
-//!
-//! [shareholder]: crate::memory::Shareholder
-//! [shares]: crate::memory::Share
-//! [pending]: crate::memory::PendingUnits
-//! [flushes]: crate::memory
-//! [marks]: crate::memory::flags
+//! For example, three holders each have a share of 100 of a quota of 1,600. Each holder allows
+//! checks while its table shows at least 300 units left and its own pending units stay within 100.
+//! Flushes replicate the pending units. Near the limit, the log flags the counter as suspended, and
+//! checks on that counter then go through the log.
 
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -27,46 +22,48 @@ use super::outstanding::OutstandingSharesMap;
 use super::pending::{Journal, PendingUnits};
 use super::share::Share;
 
-/// A shareholder may have new counters pending up to the limit's cap on counters divided by this.
+/// A share holder may have at most the limit's key cap divided by this in unflushed new counters.
 const NEW_KEYS_DIVISOR: u64 = 64;
 
-/// The most new counters that a shareholder may have pending.
+/// The maximum number of unflushed new counters per share holder.
 const NEW_KEYS_MAX: u64 = 65_536;
 
-/// The longest that a flush waits if it is not [urgent](Journal::is_urgent).
+/// The maximum delay of a flush that is not [urgent](Journal::is_urgent).
 pub const FLUSH_DELAY_MAX: Nanos = Nanos::from_millis(100);
 
-/// Units that count for less time would lose more than 1 % of their rate by that delay.
+/// Shares with a shorter lifetime are flushed urgently, because the delay would cost their limits
+/// more than 1% of the rate.
 const LIFETIME_MIN: Nanos = Nanos::new(100 * FLUSH_DELAY_MAX.get());
 
-/// What a shareholder may do as of one entry of the log.
+/// The conditions under which a share holder may allow checks, as of one log entry.
 pub struct ShareTerms {
-    /// The time of that entry. Counters and marks are judged at this time: later entries may have
-    /// changed what the node's own clock would find.
+    /// The time of that entry. Counters and flags are evaluated at this time rather than on the
+    /// node's own clock, because later entries may have changed them.
     pub applied_at: Now,
-    /// The margins after that entry.
+    /// The outstanding shares of all holders after that entry.
     pub outstanding: Arc<OutstandingSharesMap>,
-    /// The shareholder's shares, in the order of their limits.
+    /// This node's shares, sorted by limit id.
     pub shares: Arc<[Share]>,
-    /// Checks use the log for this long before their window ends.
+    /// Checks go through the log for this long before their window ends.
     pub window_end_margin: Nanos,
 }
 
 impl ShareTerms {
-    /// Begins to load the cell and the mark that [`ShareTerms::admit`] will read for this charge.
+    /// Prefetches the pending units and the flag that [`ShareTerms::admit`] reads for `charge`.
     #[inline]
     pub fn prefetch(charge: &Charge, pending: &PendingUnits, pinned: &Pinned<'_>) {
         pending.prefetch(charge.key);
         pinned.prefetch(CounterFlag::Suspended.key_for(charge.key));
     }
 
-    /// Allows a check at the node's time `now`, and records it in the journal. `readings` becomes
-    /// one reading for each charge. `None`: the check must use the log, and nothing was recorded.
+    /// Allows a check from this node's shares, records its costs in `journal`, and fills `readings`
+    /// with one reading per charge. Returns `None`, and records nothing, if the check must go
+    /// through the log.
     ///
-    /// The leader's clock shows at most `latest`. That may be much later than `now`, which goes
-    /// back whenever the node applies an old entry.
+    /// `now` is this node's time, and `latest` is an upper bound on the leader's clock. The bound
+    /// may be much later than `now`, which moves backwards whenever the node applies an old entry.
     ///
-    /// Take the mandate after the journal's lock, and the table after the mandate.
+    /// The caller must first lock the journal, then load these terms, and then pin the table.
     pub fn admit(
         &self,
         charges: &[Charge],
@@ -102,8 +99,8 @@ impl ShareTerms {
                 });
             }
 
-            // This must come last: the table may be of an entry at which another shareholder has
-            // joined.
+            // This test must come last: the table may already reflect an entry in which another
+            // share holder joined.
             self.outstanding.is_current().then_some(())
         })?;
 
@@ -111,9 +108,10 @@ impl ShareTerms {
         Some(Decision::plain(verdict, binding_index(verdict, readings), now))
     }
 
-    /// Admits one charge. A failed read gives `None`, which leaves the check to the log.
-    /// Returns the fill of its counter at `now`, as far as this node knows.
-    /// After `None`, the caller must take back what was added to the journal.
+    /// Adds one charge to the pending units, and returns this node's view of the counter at `now`.
+    ///
+    /// Returns `None` if the charge must go through the log, which includes any failed read. The
+    /// caller must then roll back the journal.
     #[inline]
     fn admit_one(
         &self,
@@ -135,8 +133,8 @@ impl ShareTerms {
         let pending = journal.add(charge, share.units)?;
         debug_assert!(pending <= share.units, "pending units must stay within the share");
 
-        // Read the mark before the counter. In the other order, the log could use up the counter
-        // and the mark could end between the two reads.
+        // Read the flag before the counter. Otherwise the log could exhaust the counter, and the
+        // flag could expire, between the two reads.
         if outstanding
             .flags
             .expires_at(CounterFlag::Suspended, charge.key, pinned, applied_at)
@@ -152,14 +150,14 @@ impl ShareTerms {
         let outstanding_units = outstanding.for_charge(charge)?.units;
         let leaves = |units: u64| quota.fits(fill, units.saturating_add(written_off));
 
-        // For how many nanoseconds a flush would still put the units into the right window.
+        // Nanoseconds left in which a flush would still be applied within the counter's window.
         let flushable_for = match (quota, fill) {
             (Quota::Calendar(calendar), _)
                 if calendar.opened_at(applied_at) > applied_at.calendar() =>
             {
                 0
             }
-            // A flush counts it in the window for which it was resolved.
+            // A flush charges the window for which the check was resolved.
             (Quota::Calendar(calendar), _) if calendar.has_ended(applied_at) => 0,
             (_, Fill::Window { ends_after, .. }) => {
                 let flushed_by = latest.max(now.time).after(self.window_end_margin);
@@ -176,10 +174,10 @@ impl ShareTerms {
         let is_near_outstanding = || !leaves(outstanding_units.saturating_mul(2));
         journal.is_urgent |= is_short_lived || window_ends_soon || is_near_outstanding();
 
-        // A fresh counter has nothing used, so the table may not have it yet.
+        // A fresh counter may not be in the table yet.
         if fill.is_fresh() && charge.cost > 0 {
-            // Flushes are never refused, so the table must have capacity for those of all
-            // shareholders.
+            // A flush is never refused, so the table must have capacity for the new counters of all
+            // share holders.
             let new_keys_max =
                 (pinned.table().keys_max(charge.limit) / NEW_KEYS_DIVISOR).min(NEW_KEYS_MAX);
             journal.add_new_key(if pinned.table().is_tight() { 0 } else { new_keys_max })?;

@@ -1,5 +1,5 @@
-//! What shareholders and write-offs do to the state, one rule at a time. The simulation of a
-//! cluster tests them together.
+//! Tests of the individual rules for quota shares and write-offs. The cluster simulation tests them
+//! in combination.
 
 use alloc::vec::Vec;
 
@@ -46,7 +46,7 @@ impl Cluster {
         cluster
     }
 
-    /// Makes a node a shareholder. Returns whether it was given the share.
+    /// Makes a node a share holder. Returns whether it was granted the share.
     fn join(&mut self, node: u64, millis: u64) -> bool {
         let join =
             ShareHolderStep::Join { node, lease: Lease(Nanos::from_secs(1)), may_idle: false };
@@ -90,7 +90,7 @@ impl Cluster {
         self.apply(command, charges, millis) == Outcome::Accepted
     }
 
-    /// Lets a shareholder confirm all closings.
+    /// Makes a share holder confirm all suspensions.
     fn confirm(&mut self, node: u64, millis: u64) {
         let registry = self.state.share_registry().clone();
         let last_sequence =
@@ -126,8 +126,8 @@ impl Cluster {
         readings[0].remaining()
     }
 
-    /// Whether a shareholder allows a check at its own time `now`. If so, whether its report is
-    /// urgent.
+    /// Returns `None` unless a share holder allows a check at its own time `now`, and otherwise
+    /// whether the flush is urgent.
     fn admit(&self, cost: u64, applied: Now, now: Now) -> Option<bool> {
         self.admit_behind(cost, applied, now, now)
     }
@@ -188,7 +188,7 @@ fn the_last_units_wait_until_all_share_holders_have_reported() {
         &[cluster.charge(1, 2)],
         3
     ));
-    // Seven are left, and two shareholders may have three each.
+    // Seven units are left, and two share holders may have used three each.
     assert_eq!([2, 1].map(|cost| cluster.check(1, cost, 4)), [None, Some(Verdict::Allow)]);
     [2, 3].into_iter().for_each(|node| cluster.confirm(node, 5));
     assert_eq!(
@@ -361,7 +361,7 @@ fn a_ledger_is_read_as_it_was_written() {
 #[test]
 fn a_report_is_urgent_for_a_filling_share_a_near_limit_and_a_short_or_ending_window() {
     let fixed = |seconds| Quota::fixed(1600, Nanos::from_secs(seconds), Align::Clock).unwrap();
-    // The share is 100, and the margin 300.
+    // Each share is 100 units, so 300 are outstanding.
     for (seconds, used, cost, millis, is_urgent) in [
         (60, 1, 25, 0, false),
         (60, 1, 26, 0, true),
@@ -379,7 +379,7 @@ fn a_report_is_urgent_for_a_filling_share_a_near_limit_and_a_short_or_ending_win
     }
 }
 
-/// The log may use up a closed counter in entries that the shareholder has not applied yet.
+/// The log may exhaust a suspended counter in entries that the share holder has not applied yet.
 #[test]
 fn a_counter_opens_by_the_time_of_the_log_and_not_by_the_clock_of_a_share_holder() {
     let mut cluster = Cluster::new(Quota::sliding(60, MINUTE).unwrap());
@@ -391,8 +391,8 @@ fn a_counter_opens_by_the_time_of_the_log_and_not_by_the_clock_of_a_share_holder
     );
 }
 
-/// Regression: after a pause, a shareholder applied an entry from before midnight, and its time
-/// went back to that. What it then allowed was billed to the day before.
+/// Regression: after a pause, a share holder applied an entry from before midnight, which moved its
+/// time backwards. The requests that it then allowed were billed to the previous day.
 #[test]
 fn a_share_holder_leaves_a_window_to_the_log_once_it_may_have_ended() {
     let cluster = Cluster::new(day(0, 1024));

@@ -1,18 +1,13 @@
-//! Write-offs: every counter of a limit counts one [share] as spent, even one that does not exist
-//! yet.
+//! Write-offs: the shares of lost share holders, which count as spent.
 //!
-//! If a [shareholder] is lost before its [flush], nobody knows which counters it has used. For
-//! example, a node with a share of 100 in a limit of 1,600 a minute crashes. Every key then has
-//! only 1,500 units in that minute.
+//! If a share holder is lost before it flushes, there is no record of which counters it used. Every
+//! counter of the limit, even one that does not exist yet, must therefore count one whole share as
+//! spent. For example, if a node with a share of 100 in a limit of 1,600 per minute crashes, every
+//! key has only 1,500 units in that minute.
 //!
-//! A window withholds the units for as long as a charge at that time would count. A bucket must
-//! really be charged: if it got the units back after some time, it would admit more than its rate.
-//! So each bucket pays at its next use, and gets a [mark] that keeps it from paying twice.
-//!
-//! [shareholder]: crate::memory::Shareholder
-//! [share]: crate::memory::Share
-//! [flush]: crate::memory
-//! [mark]: crate::memory::flags
+//! A window withholds the units for as long as a charge made at the same time would count. A bucket
+//! must actually be charged, because releasing withheld units later would exceed its rate. Each
+//! bucket therefore pays on its next use, and gets a counter flag that prevents a second payment.
 
 use alloc::vec::Vec;
 
@@ -22,48 +17,46 @@ use crate::time::{Nanos, Now, Timestamp};
 
 use super::share::Share;
 
-/// The most [write-offs](crate::memory) of one limit. Beyond that, the oldest one is added to the
-/// next. Only a cluster without a [`ShareBound`] gets that far.
+/// The maximum number of write-offs per limit. Beyond it, the two oldest are merged. Only a cluster
+/// without a [`ShareBound`] can exceed it.
 pub(super) const WRITE_OFFS_MAX: usize = 32;
 
-/// How many shares of one limit may be in use and written off together. A cluster has no bound
-/// while one of its members runs an older release. Its write-offs then count for all quotas.
+/// A cap on the number of shares of one limit that are held or written off: two per voter.
+///
+/// A cluster has no bound while any member runs an older release. Write-offs then count against all
+/// quotas, however small.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ShareBound {
-    /// How many voters the cluster has.
     pub voters: usize,
 }
 
 impl ShareBound {
-    /// For a node that runs alone. It has no shareholders, but may have the write-offs of a
-    /// cluster.
+    /// The bound for a standalone node, which has no share holders but may have inherited
+    /// write-offs from a cluster.
     pub const STANDALONE: Self = Self { voters: WRITE_OFFS_MAX / 2 };
 
-    /// The most shares of one limit: two for each voter.
     pub fn shares_max(self) -> usize {
         2 * self.voters.min(Self::STANDALONE.voters)
     }
 }
 
-/// The share of one limit that a lost shareholder may have spent.
+/// One written-off share of a limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct WriteOff {
-    /// The units that count as spent, or zero once the write-off is forgiven. A forgiven write-off
-    /// stays, so that the next one ends after all marks for this one.
+    /// The units that count as spent, or 0 if the write-off was forgiven. A forgiven write-off is
+    /// retained so that the next write-off ends after all counter flags for this one.
     pub(super) units: u64,
-    /// When they count as spent.
     pub(super) at: Now,
-    /// For how long they count at most. Each write-off of a limit ends after the one before it.
+    /// The longest that the units count, measured from `at`.
     pub(super) lifetime: Nanos,
     /// See [`Share::is_paid_late`].
     pub(super) is_paid_late: bool,
 }
 
 impl WriteOff {
-    /// Adds a write-off to those of its limit.
+    /// Appends a write-off of `share` that ends after all earlier write-offs.
     pub(super) fn add(write_offs: &mut Vec<Self>, share: Share, at: Now) {
         let Share { units, lifetime, is_paid_late, .. } = share;
-        // It must end at least one nanosecond after the previous write-off.
         let nanos_min = write_offs.last().map_or(0, |last| last.ends_at().since(at.time).get() + 1);
         write_offs.retain(|write_off| write_off.units > 0);
         write_offs.push(Self {
@@ -84,13 +77,14 @@ impl WriteOff {
         self.at.time.after(self.lifetime)
     }
 
-    /// Until when it keeps a node from getting a share. A bucket that pays at the last moment lacks
-    /// the units for as long again.
+    /// Returns the time until which this write-off counts towards the [`ShareBound`]. A bucket that
+    /// pays at the last moment is short of the units for a second lifetime.
     pub(super) fn blocks_share_until(&self) -> Timestamp {
         self.ends_at().after(if self.is_paid_late { self.lifetime } else { Nanos::ZERO })
     }
 
-    /// Whether a counter that has not paid must still count the units at `now`.
+    /// Returns whether a counter that has not paid this write-off must still count its units at
+    /// `now`.
     pub(super) fn applies_to(&self, quota: &Quota, now: Now) -> bool {
         match quota {
             Quota::Sliding(sliding) => {
@@ -105,14 +99,15 @@ impl WriteOff {
         }
     }
 
-    /// Moves it to the present, if the wall clock was set back to before it.
+    /// Moves the write-off into the current windows if wall time has been set back.
     pub(super) fn clamp_to_now(&mut self, now: Now) {
         if self.at.calendar() > now.calendar() || self.at.aligned() > now.aligned() {
             self.at = Now { time: self.at.time, ..now };
         }
     }
 
-    /// Whether it counts for no quota any more. Call [`Self::clamp_to_now`] first.
+    /// Returns whether the write-off no longer counts against any quota. Call
+    /// [`Self::clamp_to_now`] first.
     pub(super) fn has_ended(&self, now: Now) -> bool {
         now.time >= self.blocks_share_until()
             && now.calendar() - self.at.calendar() >= self.lifetime

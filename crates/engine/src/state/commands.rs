@@ -1,25 +1,12 @@
-//! Applies idempotent commands and amendments. [`State::apply`] dispatches to these methods.
+//! Applies idempotent commands and amendments, on behalf of [`State::apply`].
 //!
-//! # Idempotent commands
+//! A command with an idempotency key takes effect once, however often the client sends it. The
+//! [sessions](crate::session) store the completed requests and the permits issued to them.
 //!
-//! Commands with a request id. They take effect once, however often a client sends them.
-//!
-//! The [sessions](crate::session) remember which ids were done, and the [permits] that they got.
-//!
-//! # Amendments
-//!
-//! Commands that change counters and [totals] after the fact: [reports], [adjustments], late
-//! charges, and the revocation of an allow that its caller never got.
-//!
-//! A *late charge* brings units that a node has allowed without the log (`local/mod.rs`).
-//!
-//! See also [chains].
-//!
-//! [permits]: crate::permit::Permit
-//! [reports]: crate::charge::ChargeOn::Report
-//! [adjustments]: crate::billing::adjustment
-//! [totals]: crate::billing::totals::Total
-//! [chains]: crate::chain
+//! An *amendment* changes counters and usage totals after the fact. It is a
+//! [report](crate::charge::ChargeOn::Report), an [adjustment](crate::billing::adjustment), a late
+//! charge, or the revocation of an allow that never reached its caller. A *late charge* replicates
+//! units that a node allowed during [local fallback](crate::local).
 
 use alloc::vec::Vec;
 use core::num::NonZeroU32;
@@ -49,33 +36,32 @@ use crate::time::{Nanos, Now, Timestamp};
 use super::{State, denied_retroactive};
 
 impl State {
-    /// The sessions, which the hash leaves out.
+    /// Returns the sessions, which the state hash does not cover.
     #[cfg(any(test, feature = "testing"))]
     pub fn saved_sessions(&self) -> (u64, Vec<crate::session::SavedSession>) {
         lock(&self.sessions).snapshot()
     }
 
-    /// Whether the request with this id was done. That counts as a use of its session.
+    /// Returns whether the request has completed. The lookup counts as a use of its session.
     pub fn is_completed(&self, id: RequestId, now: Timestamp) -> bool {
         lock(&self.sessions).find(id, now).is_ok_and(|completed| completed.is_some())
     }
 
-    /// What is remembered of the request with this id, if it was done. It changes nothing.
+    /// Returns the stored result for `id`, without changing any state.
     pub fn completed_request(&self, id: RequestId) -> Option<CompletedRequest> {
         lock(&self.sessions).peek(id)
     }
 
-    /// Whether another request has used this id. It changes nothing.
+    /// Returns whether the idempotency key is stored with a different request.
     pub fn is_reused(&self, id: IdempotencyKey) -> bool {
         lock(&self.sessions).idempotency_keys.peek(id).is_err()
     }
 
-    /// Stats of the request ids that callers have chosen.
     pub fn idempotency_stats(&self, now: Timestamp) -> IdempotencyStats {
         lock(&self.sessions).idempotency_keys.stats(now)
     }
 
-    /// Locks the sessions for a request with an id, and returns what they remember of it.
+    /// Locks the sessions and looks up `id`. Secures memory for a new idempotency key.
     pub(super) fn begin_idempotent(
         &self,
         id: RequestId,
@@ -96,7 +82,7 @@ impl State {
         Ok((sessions, completed))
     }
 
-    /// Decides a check with an id. The totals count it only if it was not done before.
+    /// Decides a check that has an idempotency key. A replay is not added to the usage totals.
     pub(super) fn check_idempotent<F: FnMut() -> Now>(
         &self,
         charges: &[Charge],
@@ -131,22 +117,21 @@ impl State {
         Ok(outcome)
     }
 
-    /// Whether the request with this id may take memory. One that was done before takes none,
-    /// unless it has lost its permit.
+    /// Returns whether the request may need memory. A replay needs none unless its permit is gone.
     pub(super) fn needs_capacity(&self, id: RequestId, pinned: &Pinned<'_>, now: Now) -> bool {
         match lock(&self.sessions).find(id, now.time) {
             Ok(None) => true,
             Ok(Some(completed)) => {
                 completed.permit.is_some_and(|issued| !pinned.has_permit(issued.id, now))
             }
-            // `apply` answers an unusable id with `BadId`, which takes no memory.
+            // `apply` returns `BadId` for an invalid id, which needs no memory.
             Err(_) => false,
         }
     }
 }
 
 impl State {
-    /// Performs an amendment, unless the request with its id was done.
+    /// Applies an amendment, unless the request `id` has already completed.
     pub(super) fn amend_idempotent<F: FnMut() -> Now>(
         &self,
         charges: &[Charge],
@@ -171,7 +156,7 @@ impl State {
             return Ok(Outcome::Replayed(replayed_decision(now, None, &[])));
         }
 
-        // An id that may have been forgotten cannot show that a late charge is no repeat.
+        // If the key may have been forgotten, the late charge could be a duplicate.
         if let RequestId::Key(id) = id
             && let Amend::Late(admitted) = amend
             && sessions.idempotency_keys.may_have_forgotten(id, now.calendar() - admitted.calendar)
@@ -190,8 +175,7 @@ impl State {
         Ok(outcome)
     }
 
-    /// Performs an amendment without regard to its id. Late charges and payments have their own
-    /// rules.
+    /// Applies an amendment without deduplication.
     fn amend<F: FnMut() -> Now>(
         &self,
         charges: &[Charge],
@@ -226,8 +210,8 @@ impl State {
         amended.map_or_else(Outcome::Refused, Outcome::Amended)
     }
 
-    /// Amends counters in the table, and books the change in their totals. Returns how many
-    /// counters it has amended.
+    /// Amends counters in the table, and posts the changes to their usage totals. Returns the
+    /// number of counters amended.
     fn amend_counters<F: FnMut() -> Now>(
         &self,
         charges: &[Charge],
@@ -237,7 +221,8 @@ impl State {
     ) -> Result<usize, Refusal> {
         let AmendContext { pinned, growth_budget, readings, adjusted: limit_adjustment } = context;
 
-        // No reservation may be refunded between the two steps of a set.
+        // No reservation may be refunded between setting the counters and recording that they were
+        // set.
         let locked_for_set = matches!(amend, Amend::Set(_)).then(|| lock(&self.reservations));
         let skipped = &|now| self.wall_step_since_charge(amend, now);
         let mut before = Vec::new();
@@ -253,7 +238,7 @@ impl State {
             reservations.record_counters_set(charges);
         }
 
-        // Only the charges whose counters have units have readings.
+        // There are readings only for the charges whose counters store units.
         let mut changes = before.iter().zip(readings.iter());
         for charge in charges {
             let posting =
@@ -276,13 +261,14 @@ impl State {
         Ok(counters)
     }
 
-    /// How far wall time has skipped since the charge of a refund.
+    /// Returns how far wall time has stepped forward since the charge that `amend` refunds.
     fn wall_step_since_charge(&self, amend: Amend, now: Now) -> Nanos {
         let Amend::Refund { charged_at, .. } = amend else { return Nanos::ZERO };
         self.wall_time_steps().since(charged_at, now)
     }
 
-    /// Performs [`Command::Revoke`](crate::command::Command::Revoke).
+    /// Applies [`Command::Revoke`](crate::command::Command::Revoke), which undoes the request that
+    /// was charged under `id`.
     #[inline(never)]
     pub(super) fn revoke(
         &self,
@@ -306,7 +292,7 @@ impl State {
         }
         let reservation =
             lock(&self.reservations).id_for_request(RequestId::Key(id), completed.completed_at);
-        // The outcome is ignored, because the request need not have made a reservation.
+        // The outcome is ignored, because the request may not have made a reservation.
         self.apply_reservation_step(
             &Step::Cancel(reservation),
             &[],
@@ -335,17 +321,17 @@ impl State {
     }
 }
 
-/// Decides a check that is charged only once, however often the client sends it. A denial is not
-/// remembered, so the check is decided again.
+/// Decides a new check, or replays a `completed` one. Denials are not stored, so a denied check is
+/// decided again.
 ///
-/// If the check was charged before, it is allowed again, with the counters as they are now. If it
-/// was given a permit, that matters too:
+/// A replay is allowed without a charge, and reports the current state of the counters. If the
+/// first attempt was issued a permit, the result depends on that permit:
 ///
-/// | the permit | the check gets |
+/// | permit | result of the replay |
 /// | --- | --- |
-/// | is in use | the same permit, renewed for as long as it was first given |
-/// | ended with its lease or its connections | a new one if there is capacity, else a denial |
-/// | was released | none, because the client is done: an old frame has arrived late |
+/// | still live | the same permit, renewed for its original lease |
+/// | lease expired or connections closed | a new permit if there is capacity, else a denial |
+/// | released by the client | no permit, because the replay is a delayed old frame |
 fn check<F: FnMut() -> Now>(
     payments: &mut Payments<'_>,
     sessions: &mut Sessions,
@@ -371,14 +357,14 @@ fn check<F: FnMut() -> Now>(
     let pinned = payments.pinned;
     let renewed = issued
         .and_then(|issued| Some((issued, renew_if_intact(pinned, issued.id, decision_clock)?)));
-    // If the permit is gone, another thread may have removed it at a later time than this one
-    // knows.
+    // If the permit is gone, another thread may have removed it at a later time than this thread
+    // last read.
     let now = if renewed.is_some() { decision_clock.now() } else { decision_clock.refresh() };
     if let Err(refusal) = payments.peek(charges, &mut DecisionClock::at(now), readings) {
         return Outcome::Refused(refusal);
     }
 
-    // The request has passed all of its limits, however full they are now.
+    // The request already passed all its limits, however full they are now.
     for reading in readings.iter_mut() {
         reading.fits = true;
     }
@@ -391,7 +377,7 @@ fn check<F: FnMut() -> Now>(
         return Outcome::Replayed(replayed_decision(now, Some(permit), readings));
     }
 
-    // A permit that is gone before its end was released by the client.
+    // A permit that disappeared before its expiry was released by the client.
     if issued.is_some_and(|issued| issued.expires_at > now.time) {
         return Outcome::Replayed(replayed_decision(now, None, readings));
     }
@@ -411,14 +397,14 @@ fn mark_allowed(sessions: &mut Sessions, id: RequestId, decision: &Decision) {
     sessions.mark_completed(id, issued);
 }
 
-/// Renews a permit for as long as it was first given. If the lease of one of its limits has ended,
-/// the permit has ended: then this releases the others, and returns `None`.
+/// Renews a permit for its original lease. If the lease has expired on any of the permit's limits,
+/// releases the permit on the others and returns `None`.
 fn renew_if_intact<F: FnMut() -> Now>(
     pinned: &Pinned<'_>,
     id: PermitId,
     decision_clock: &mut DecisionClock<F>,
 ) -> Option<Permit> {
-    // Without a lease from the caller there is none that could be out of range.
+    // The only error is a lease that is out of range, and no lease is passed here.
     let expires_after = pinned.renew(id, None, decision_clock).ok().flatten()?;
     if pinned.has_all_entries(id) {
         return Some(Permit { id, expires_after });
@@ -431,8 +417,8 @@ fn is_concurrent(charge: &Charge) -> bool {
     matches!(charge.quota, Quota::Concurrent(_))
 }
 
-/// Lets the concurrency limits of a check decide again, and gives it a new permit if they allow it.
-/// The other limits were charged before; `readings` has them as of `now`.
+/// Decides only the concurrency limits of a replayed check, and issues a new permit if they allow
+/// it. The other limits are already charged, and `readings` must hold their state at `now`.
 fn decide_permit_again(
     pinned: &Pinned<'_>,
     charges: &[Charge],
@@ -451,8 +437,8 @@ fn decide_permit_again(
     Ok(Decision { binding: binding_index(decision.verdict, readings), ..decision })
 }
 
-/// Releases a permit whose connection has closed, unless another connection has it too. Returns how
-/// many units were released.
+/// Releases a permit whose connection has closed, unless another connection also holds it. Returns
+/// the number of units released.
 pub(super) fn release_on_close<F: FnMut() -> Now>(
     pinned: &Pinned<'_>,
     sessions: &mut Sessions,
@@ -460,7 +446,7 @@ pub(super) fn release_on_close<F: FnMut() -> Now>(
     id: RequestId,
     decision_clock: &mut DecisionClock<F>,
 ) -> u64 {
-    // If the id is no longer usable, no other connection is known to have the permit: release it.
+    // If the id is no longer valid, no other connection is known to hold the permit.
     let completed = sessions.find(id, decision_clock.now().time).ok().flatten();
     let issued =
         completed.and_then(|completed| completed.permit).filter(|issued| issued.id == permit);
@@ -476,7 +462,7 @@ pub(super) fn release_on_close<F: FnMut() -> Now>(
     if let Some(issued) = issued
         && units > 0
     {
-        // If the client sends the check again, it needs a new permit.
+        // Mark the permit as expired, so that a retry of the check gets a new one.
         sessions.mark_completed(
             id,
             Some(IssuedPermit { expires_at: decision_clock.now().time, ..issued }),

@@ -1,13 +1,16 @@
-//! [Past use](crate::charge::ChargeOn::Retroactive) is charged even if its check is denied. That check
-//! is decided anew if it comes again, but its past use must be charged once. So a session remembers
-//! that, and the past use of a request with a text id has an id of its own.
+//! Keeps a retry from paying a retroactive charge twice.
+//!
+//! A [retroactive charge](crate::charge::ChargeOn::Retroactive) is paid even if the check that
+//! carries it is denied. A denied check is decided again on retry, so the payment is recorded
+//! separately: in the session for a numbered request, and under a derived idempotency key
+//! otherwise.
 
 use alloc::borrow::Cow;
 
 use crate::charge::Charge;
 use crate::session::{IdempotencyKey, RequestId, Sessions};
 
-/// The charges of a request, without the past use that a denied try of it has paid.
+/// Returns `charges`, with retroactive costs set to 0 if an earlier attempt has paid them.
 #[inline]
 pub(super) fn unpaid_charges<'c>(
     charges: &'c [Charge],
@@ -23,7 +26,7 @@ pub(super) fn unpaid_charges<'c>(
     unpaid
 }
 
-/// Remembers that a denied try has paid the past use among these charges.
+/// Records that a denied attempt has paid the retroactive costs in `charges`.
 pub(super) fn record_denial(charges: &[Charge], id: RequestId, sessions: &mut Sessions) {
     if !charges.iter().any(is_retroactive) {
         return;
@@ -47,10 +50,8 @@ fn is_paid(id: RequestId, sessions: &Sessions) -> bool {
     }
 }
 
-/// The id under which the past use of a request is remembered.
-///
-/// A caller may use the id of a denied request for another request, so the name depends on the
-/// request too.
+/// Derives the key under which the payment is recorded. The key includes the request hash, because
+/// a caller may reuse a denied request's idempotency key for a different request.
 fn retroactive_key(mut id: IdempotencyKey) -> IdempotencyKey {
     id.hash[4] ^= 1;
     for (byte, request_byte) in id.hash.iter_mut().zip(id.request_hash.to_le_bytes()) {

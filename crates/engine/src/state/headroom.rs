@@ -1,32 +1,31 @@
-//! How much memory the state may take, and which commands still get some.
+//! Admission control that keeps the state within its memory budget.
 //!
-//! [`State::apply`] never refuses for want of memory, because replicas must agree. Whoever decides
-//! asks [`Headroom::admit`] first: a single node before it applies a command, a leader before it
-//! proposes one. To *admit* here means to find memory for a command, not to allow its request. As
-//! memory fills, new customers are refused first, so that known ones go on:
+//! [`State::apply`] cannot refuse a command for lack of memory, because replicas would diverge. So
+//! a standalone node calls [`Headroom::admit`] before applying a command, and a leader before
+//! proposing one. To *admit* a command means to find memory for it, not to allow its request. As
+//! memory fills, new customers are refused first, so that known customers are still served:
 //!
-//! | use up to | constant | there is memory for |
+//! | usage up to | constant | what is admitted |
 //! | --- | --- | --- |
-//! | 70 % | [`TIGHT_PERCENT`] | commands without admitting them one by one |
-//! | 80 % | [`NEW_PERCENT`] | new counters, new Redis keys, the totals of new customers |
-//! | 90 % | [`KNOWN_PERCENT`] | growth of counters and Redis values; request ids |
-//! | 92 % | `SMALL_GROWTH_PERCENT` | counters with few permits; reservations on existing counters |
-//! | 96 % | `RESERVED_PERCENT` | counters and sessions within their reserves |
-//! | 100 % | | totals, grants and operators' changes (`headroom/money.rs`) |
+//! | 70% | [`TIGHT_PERCENT`] | all commands, without individual admission |
+//! | 80% | [`NEW_PERCENT`] | new counters, new Redis keys, totals of new customers |
+//! | 90% | [`KNOWN_PERCENT`] | growth of counters and Redis values; idempotency keys |
+//! | 92% | `SMALL_GROWTH_PERCENT` | counters with few permits; reservations on existing counters |
+//! | 96% | `RESERVED_PERCENT` | counters and sessions within their reserves |
+//! | 100% | | totals, grants and operators' changes (`headroom/billing.rs`) |
 //!
-//! A *reserve* is memory that is kept for one use. The top 8 % are for reserves: 2 % for sessions
-//! with reservations, 2 % for Redis keys, and 4 % for the limits (`reserves.rs`). Unused reserves
-//! of limits beyond those 4 % lower the first four thresholds. So do the APIs' unused reserves for
-//! [totals].
+//! A *reserve* is memory that is set aside for one purpose. The top 8% holds reserves: 2% for
+//! sessions and reservations, 2% for Redis keys, and 4% for limits ([`crate::state::reserves`]).
+//! Unused limit reserves beyond that 4% lower the first four thresholds, as do the APIs' unused
+//! reserves for usage totals.
 //!
-//! All bytes outside the table of counters count twice, because a snapshot may cause a copy. The
-//! table counts twice only on a replica, where it stays in use while the leader's snapshot loads.
+//! Bytes outside the counter table count twice, because a snapshot may cause them to be copied. The
+//! table counts twice only on a replica, which keeps using it while loading the leader's snapshot.
 //!
-//! For example, a single node has a maximum of 1,000 MB, a table of 500 MB and 100 MB of sessions.
-//! It uses 500 + 2 * 100 = 700 MB. If the limits have 90 MB of unused reserves, 40 MB fit on top
-//! and 50 MB are kept back. So new counters outside a reserve are refused above 800 - 50 = 750 MB.
-//!
-//! [totals]: crate::billing::totals::Total
+//! For example, a standalone node has a budget of 1,000 MB, a table of 500 MB and 100 MB of
+//! sessions, so its usage is 500 + 2 * 100 = 700 MB. If limits have 90 MB of unused reserves, 40 MB
+//! fit at the top and the other 50 MB lower the thresholds. New counters outside a reserve are then
+//! refused above 800 - 50 = 750 MB.
 
 mod billing;
 mod legacy;
@@ -54,69 +53,70 @@ use super::reserves::{Reserve, Reserves};
 
 pub use billing::{CustomerSize, OperatorRecord};
 
-/// How often a byte outside the table counts: once for itself, once for a snapshot's copy.
+/// Bytes outside the table count once for themselves, and once for a snapshot's copy.
 const HEAP_COPIES: u64 = 2;
 
-/// How many tables a replica may have: its own, and one that it loads from the leader's snapshot.
+/// A replica may hold its own table and one that it is loading from the leader's snapshot.
 const REPLICA_TABLE_COPIES: u64 = 2;
 
-/// Below this part of the maximum, commands need not be admitted one by one.
+/// Below this percentage of the budget, commands need not be admitted individually.
 pub const TIGHT_PERCENT: u64 = 70;
 
-/// From this percentage of the maximum on, new keys are refused.
+/// Above this percentage of the budget, new keys are refused.
 pub const NEW_PERCENT: u64 = 80;
 
-/// Up to this percentage, existing counters and Redis values may grow.
+/// Existing counters and Redis values may grow up to this percentage of the budget.
 pub const KNOWN_PERCENT: u64 = 90;
 
-/// Up to this percentage, a counter with few permits gets another, and known customers get
-/// reservations. So counters that take thousands of permits leave them some headroom.
+/// Up to this percentage, a counter with few permits may add one, and known customers may make
+/// reservations. Counters with thousands of permits therefore cannot starve either.
 const SMALL_GROWTH_PERCENT: u64 = 92;
 
-/// Up to this percentage, less the claim of money, counters and sessions get their reserves.
+/// Counters and sessions may use their reserves up to this percentage, minus the billing reserve.
 const RESERVED_PERCENT: u64 = SMALL_GROWTH_PERCENT + RESERVES_ONLY_PERCENT;
 
-/// By how much the free pieces of pools may exceed that percentage.
+/// How far the free space in the pools may exceed `RESERVED_PERCENT`.
 const LAST_BLOCKS_BYTES: u64 = 128 << 10;
 
-/// The percentage that the reserves of all limits may take together.
+/// A cap on the combined reserves of all limits.
 const RESERVES_PERCENT: u64 = NEW_PERCENT / 2;
 
-/// The percentage that only the reserves of limits can take, so they need not be kept back as far
-/// as they fit into it. The factor counts the two reserves of [`STORE_RESERVE_PERCENT`].
+/// The part of the budget that only limit reserves can use. Unused reserves that fit here do not
+/// lower the thresholds. The factor 2 counts both reserves of `STORE_RESERVE_PERCENT`.
 const RESERVES_ONLY_PERCENT: u64 = 100 - SMALL_GROWTH_PERCENT - 2 * STORE_RESERVE_PERCENT;
 
-/// The reserve of reservations with sessions, and that of the keys of Redis clients.
+/// The size of two reserves: one for sessions and reservations, and one for Redis keys.
 const STORE_RESERVE_PERCENT: u64 = 2;
 
-/// On a single node, the old values that the table saves for a running snapshot may take the
-/// maximum divided by this, on top of the maximum.
+/// On a standalone node, the before-images for a snapshot in progress may use the budget divided by
+/// this, in addition to the budget.
 pub const SNAPSHOT_DIVISOR: u64 = 6;
 
 /// Like [`SNAPSHOT_DIVISOR`], for a replica.
 const REPLICA_SNAPSHOT_DIVISOR: u64 = 2;
 
-/// The maximum, and what counts against it from outside the state. All operations are relaxed: each
-/// number is read by itself.
+/// The memory budget of the state in bytes, and the outside usage that counts against it.
+///
+/// Relaxed ordering is enough, because each value is read independently.
 pub struct StateBudget {
     max: AtomicU64,
-    /// The maximum that this replica alone could have. It is zero on a single node.
+    /// The budget that this replica could have on its own, or 0 on a standalone node.
     replica_max: AtomicU64,
-    /// For each pool of the table, the most bytes that any other replica has allocated.
+    /// For each of the table's pools, the largest allocation on any other replica.
     allocated_elsewhere: [AtomicU64; Footprint::POOLS],
-    /// The bytes of identities and overrides.
+    /// The size of identities and overrides.
     record_bytes: AtomicU64,
     reserves: Reserves,
-    /// What the APIs have not taken of their reserves for totals.
+    /// The unused part of the APIs' reserves for usage totals.
     unused_totals_reserves: AtomicU64,
-    /// The bytes of the [claim of money](billing). It includes `unused_totals_reserves`.
+    /// Bytes kept free for totals and grants, including `unused_totals_reserves`.
     billing_reserve: AtomicU64,
-    /// While all totals have fewer bytes than this, every strict limit has memory for more.
+    /// While the totals are smaller than this, every strict limit has memory for new totals.
     ample_totals_threshold: AtomicU64,
 }
 
 impl StateBudget {
-    /// A budget without a maximum.
+    /// Creates an unlimited budget.
     pub(super) fn new() -> Self {
         Self {
             max: AtomicU64::new(u64::MAX),
@@ -130,12 +130,10 @@ impl StateBudget {
         }
     }
 
-    /// The most bytes of the state.
     pub fn max(&self) -> u64 {
         self.max.load(Ordering::Relaxed)
     }
 
-    /// The memory that each limit is sure of.
     pub fn reserves(&self) -> &Reserves {
         &self.reserves
     }
@@ -144,22 +142,23 @@ impl StateBudget {
         if self.replica_max().is_some() { REPLICA_TABLE_COPIES } else { 1 }
     }
 
-    /// Makes the table count twice. `own_max` is the maximum that this replica alone could have.
+    /// Marks this node as a replica, whose table counts twice. `own_max` is the budget that the
+    /// replica could have on its own.
     pub fn set_replica_max(&self, own_max: u64) {
         self.replica_max.store(own_max, Ordering::Relaxed);
     }
 
-    /// The maximum of this replica alone, if it is one.
+    /// Returns the budget that this replica could have on its own, or `None` on a standalone node.
     pub fn replica_max(&self) -> Option<u64> {
         Some(self.replica_max.load(Ordering::Relaxed)).filter(|max| *max > 0)
     }
 
-    /// Notes the bytes of identities and overrides.
+    /// Sets the size of identities and overrides, which count against the budget.
     pub fn set_record_bytes(&self, bytes: u64) {
         self.record_bytes.store(bytes, Ordering::Relaxed);
     }
 
-    /// How many before-images of `table` a snapshot may keep at a time.
+    /// Returns how many before-images of `table` a snapshot may hold at once.
     pub(super) fn before_images_max(&self, table: &Table) -> u64 {
         let divisor =
             if self.replica_max().is_some() { REPLICA_SNAPSHOT_DIVISOR } else { SNAPSHOT_DIVISOR };
@@ -167,17 +166,16 @@ impl StateBudget {
     }
 }
 
-/// Memory that is taken, or about to be.
+/// Bytes that are in use or about to be.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MemoryDemand {
-    /// The bytes in the table's pools.
+    /// Bytes in the table's pools.
     pub pooled: Footprint,
-    /// The bytes anywhere else.
+    /// Bytes outside the table.
     pub heap: u64,
 }
 
 impl MemoryDemand {
-    /// A demand for bytes outside the table only.
     pub fn from_heap(heap: u64) -> Self {
         Self { heap, ..Self::default() }
     }
@@ -190,40 +188,39 @@ impl AddAssign for MemoryDemand {
     }
 }
 
-/// The memory of the state at one moment, and what was admitted since.
+/// The state's memory usage at one moment, plus the demand that was admitted since.
 pub struct Headroom<'s> {
     state: &'s State,
     max: u64,
     table_copies: u64,
-    /// What the state uses, together with what was admitted.
+    /// The state's usage, including `added`.
     needed: MemoryDemand,
-    /// The part of `needed` that the state does not have yet.
+    /// Demand that was admitted but is not in the state yet.
     added: MemoryDemand,
-    /// What the pools have allocated with their free pieces, here or on the replica that has
-    /// allocated the most.
+    /// The pools' allocations, including free space, on whichever node has allocated the most.
     allocated: Footprint,
-    /// How many counters each limit was given from its reserve.
+    /// The number of counters admitted from each limit's reserve.
     from_reserves: Vec<(LimitId, u64)>,
     /// Whether the next command is for an account that an operator has recorded.
     pub is_for_account: bool,
 }
 
-/// A part of a command for which there is no memory.
+/// The part of a command for which there is no memory.
 #[derive(Clone, Copy)]
 struct Shortfall {
-    /// The limit whose counter does not fit. `None`: the memory is wanted outside the table.
+    /// The limit whose counter does not fit, or `None` if the demand is outside the table.
     limit: Option<LimitId>,
     is_new_counter: bool,
 }
 
 impl State {
-    /// The maximum of memory, and the reserves within it.
     pub fn budget(&self) -> &StateBudget {
         &self.budget
     }
 
-    /// Sets the maximum, and the most that the pools of any other replica have allocated. Call it
-    /// about once a second, because it also counts what the limits have left of their reserves.
+    /// Sets the budget in bytes, and the largest pool allocations on any other replica.
+    ///
+    /// Call this about once per second, because it also recomputes the unused reserves.
     pub fn set_memory_max(&self, max: u64, allocated_elsewhere: Footprint) {
         self.budget.max.store(max, Ordering::Relaxed);
         for (pool, bytes) in
@@ -234,13 +231,12 @@ impl State {
         self.rebalance_reserves();
     }
 
-    /// Keeps memory for these reserves, as far as the maximum allows.
+    /// Replaces the limits' reserves, which are honoured as far as the budget allows.
     pub fn set_reserves(&self, reserves: Vec<Reserve>) {
         self.budget.reserves.replace(reserves);
         self.rebalance_reserves();
     }
 
-    /// Divides the memory among the reserves again, and counts how much of them is unused.
     fn rebalance_reserves(&self) {
         let budget = &self.budget;
         budget.reserves.allocate(budget.max() / 100 * RESERVES_PERCENT / budget.table_copies());
@@ -248,8 +244,8 @@ impl State {
         self.update_billing_reserve();
     }
 
-    /// Counts what must stay free for money. Call it when the
-    /// [kept limits](crate::billing::totals::RetainedLimit) have changed.
+    /// Recomputes the memory to keep free for totals and grants. Call this whenever the [retained
+    /// limits](crate::billing::totals::RetainedLimit) change.
     pub fn update_billing_reserve(&self) {
         let budget = &self.budget;
         self.billing.compute_claim(budget.max(), |claim| {
@@ -259,7 +255,7 @@ impl State {
         });
     }
 
-    /// Looks how much memory is used, without a lock. Also sets [`Table::is_tight`].
+    /// Measures memory usage without locking, and updates [`Table::is_tight`].
     pub fn headroom(&self, table: &Table) -> Headroom<'_> {
         let StateBudget { allocated_elsewhere, record_bytes, .. } = &self.budget;
         let stores = self.sessions.bytes() + self.reservations.bytes() + self.store.bytes();
@@ -287,28 +283,26 @@ impl State {
 }
 
 impl<'s> Headroom<'s> {
-    /// The state whose memory this is.
     pub fn state(&self) -> &'s State {
         self.state
     }
 
-    /// The bytes that count against the maximum.
+    /// Returns the bytes that count against the budget.
     pub fn used(&self) -> u64 {
         self.used_with(MemoryDemand::default())
     }
 
-    /// Like [`Headroom::used`], but without the free pieces of pools, which only counters of their
-    /// kind can use again.
+    /// Like [`Headroom::used`], but excludes free space in the pools, which only counters of the
+    /// same kind can reuse.
     pub fn needed(&self) -> u64 {
         self.table_copies * self.needed.pooled.total() + HEAP_COPIES * self.needed.heap
     }
 
-    /// The bytes that make up `percent` percent of the maximum.
     pub fn percent_of_max(&self, percent: u64) -> u64 {
         self.max / 100 * percent
     }
 
-    /// Like [`Headroom::percent_of_max`], less what is kept back for reserves or for money.
+    /// Returns `percent` of the budget, minus the memory withheld for reserves and billing.
     pub fn unreserved(&self, percent: u64) -> u64 {
         let unused = self.table_copies * self.state.budget.reserves.unused();
         let kept_back = unused.saturating_sub(self.percent_of_max(RESERVES_ONLY_PERCENT));
@@ -318,17 +312,17 @@ impl<'s> Headroom<'s> {
             .saturating_sub(kept_back.saturating_add(for_totals).max(self.billing_reserve()))
     }
 
-    /// The use up to which counters and sessions get their reserves.
+    /// Returns the usage up to which counters and sessions may draw on their reserves.
     fn reserves_threshold(&self) -> u64 {
         self.percent_of_max(RESERVED_PERCENT).saturating_sub(self.billing_reserve())
     }
 
-    /// Whether memory is not tight even with `more`.
+    /// Returns whether individual admission would still be unnecessary after adding `more`.
     pub fn is_ample_with(&self, more: MemoryDemand) -> bool {
         self.used_with(more) <= self.unreserved(TIGHT_PERCENT) && self.has_ample_totals(more)
     }
 
-    /// The memory for totals and request ids.
+    /// Returns how far usage totals and idempotency keys may grow.
     pub fn growth_budget(&self) -> GrowthBudget {
         if self.state.billing.has_old_rules() {
             return self.growth_budget_as_format_5();
@@ -350,7 +344,7 @@ impl<'s> Headroom<'s> {
         }
     }
 
-    /// What remains for totals once not even known customers may grow.
+    /// Returns the headroom for totals when not even known customers may grow.
     fn headroom_when_full(&self) -> TotalsHeadroom {
         if self.state.billing.prioritizes_billing_memory() && self.free_for_totals() > 0 {
             TotalsHeadroom::BillingOnly
@@ -359,14 +353,14 @@ impl<'s> Headroom<'s> {
         }
     }
 
-    /// Counts memory that is about to be taken.
+    /// Accounts for memory that is about to be used.
     pub fn add(&mut self, more: MemoryDemand) {
         self.needed += more;
         self.added += more;
     }
 
-    /// The maximum for [`Command::Call`]. With it, the store takes new keys as long as the table
-    /// does, and lets values grow for longer.
+    /// Returns the store's size limit for [`Command::Call`]. Under that limit the store accepts new
+    /// keys for as long as the table does, and lets existing values grow for longer.
     pub fn store_bytes_max(&self) -> u64 {
         let store_bytes = self.state.store.bytes();
         let other_bytes = self.used().saturating_sub(HEAP_COPIES * store_bytes);
@@ -376,15 +370,18 @@ impl<'s> Headroom<'s> {
         };
 
         let for_new_keys = Store::size_within(up_to(NEW_PERCENT).max(store_bytes));
-        // The store gives new keys seven eighths of its maximum.
+        // The store accepts new keys up to seven eighths of its size limit.
         (for_new_keys / 7 * 8).min(Store::size_within(up_to(KNOWN_PERCENT)))
     }
 
-    /// Counts and returns what a command may take. The caller must hold no lock of the state.
+    /// Admits a command, and returns the memory that it may add. The caller must not hold any of
+    /// the state's locks.
     ///
     /// # Errors
-    /// There is no memory for the command, and its demand is not counted. Counters that it got from
-    /// a reserve still count against that reserve for the life of this `Headroom`.
+    ///
+    /// Fails if there is no memory for the command. Its demand is then not counted, but any
+    /// counters that it drew from a reserve count against that reserve until this `Headroom` is
+    /// dropped.
     pub fn admit(
         &mut self,
         command: Command,
@@ -392,7 +389,7 @@ impl<'s> Headroom<'s> {
         pinned: &Pinned<'_>,
         now: Now,
     ) -> Result<MemoryDemand, Refusal> {
-        // The units that each counter gets, if that is not the cost of its charge.
+        // The units added to each counter, or `None` for the cost of each charge.
         let units = match (command, step) {
             (
                 Command::Check { .. }
@@ -431,8 +428,8 @@ impl<'s> Headroom<'s> {
             has_new_counter |= is_new_counter;
         }
 
-        // This threshold is only for the bytes outside the table; the counters were judged above. A
-        // command with a new counter gets the lower one, which leaves memory to known keys.
+        // This threshold applies only to bytes outside the table. A command that creates a counter
+        // gets the lower threshold, which leaves memory for existing keys.
         let percent = if has_new_counter { KNOWN_PERCENT } else { SMALL_GROWTH_PERCENT };
         if shortfall.is_none() && !self.admits_heap(heap, percent) {
             shortfall = Some(Shortfall { limit: None, is_new_counter: false });
@@ -442,21 +439,21 @@ impl<'s> Headroom<'s> {
             return Ok(demand);
         };
 
-        // A refusal decides nothing, so the request may be let through although it is over a limit.
-        // A denial takes no memory, so admit a command that will be denied. A check with a new key
-        // needs no such care: it is tried again without the limit that is full.
+        // After a refusal, a request may be served even though it is over a limit. A denial needs
+        // no memory, so admit a command that will be denied. A check with a new key is exempt,
+        // because it is retried without the limit that is full.
         let is_reservation = step.is_some();
         let denial_charges_nothing = || !charges.iter().any(Charge::counts_denials);
         let prefers_denial = !is_new_counter || (is_reservation && denial_charges_nothing());
         if prefers_denial && self.is_denied(command, charges, step, pinned, now) {
             return Ok(MemoryDemand::default());
         }
-        // A `keys_max` of 0 says that memory is lacking, and no cap on counters was reached.
+        // A `keys_max` of 0 means that memory ran out, rather than that a key cap was reached.
         Err(Refusal::TableFull { limit, keys_max: 0 })
     }
 
-    /// What a command takes outside the table: a permit that its session remembers, or a
-    /// reservation.
+    /// Returns the bytes that a command adds outside the table, for a reservation or for a permit
+    /// that its session stores.
     #[inline]
     fn heap_bytes(&self, command: Command, charges: &[Charge], step: Option<&Step>) -> u64 {
         let gets_permit = |charge: &Charge| charge.quota.storage() == CounterStorage::Permits;
@@ -474,8 +471,8 @@ impl<'s> Headroom<'s> {
         }
     }
 
-    /// Whether sessions and reservations may take `more`. They get memory up to `percent` of the
-    /// maximum, or for longer while they are within their reserve.
+    /// Returns whether sessions and reservations may grow by `more`. They may grow up to `percent`
+    /// of the budget, and further while they are within their reserve.
     #[inline]
     fn admits_heap(&self, more: MemoryDemand, percent: u64) -> bool {
         let stores = self.state.sessions.bytes() + self.state.reservations.bytes();
@@ -489,26 +486,25 @@ impl<'s> Headroom<'s> {
         self.bytes_of(self.needed.pooled + more.pooled, self.needed.heap + more.heap)
     }
 
-    /// What counts against the maximum if the state needs these bytes: free pieces and copies count
-    /// too.
+    /// Returns what this demand counts against the budget, including copies and free pool space.
     fn bytes_of(&self, pooled: Footprint, heap: u64) -> u64 {
         let copies = (self.table_copies - 1) * pooled.total() + HEAP_COPIES * heap;
         pooled.max(self.allocated).total().saturating_add(copies)
     }
 
-    /// Whether `more` stays within `bytes_max`, or only takes free pieces.
+    /// Returns whether `more` stays within `bytes_max`, or only reuses free pool space.
     fn fits(&self, more: MemoryDemand, bytes_max: u64) -> bool {
         let used = self.used_with(more);
         used <= bytes_max || used == self.used()
     }
 
-    /// Whether a new counter fits beside the reserves.
+    /// Returns whether a new counter fits without drawing on a reserve.
     fn admits_counter(&self, counter: MemoryDemand, table: &Table) -> bool {
         self.state.budget.reserves.update_unused(table);
         self.fits(counter, self.unreserved(NEW_PERCENT))
     }
 
-    /// Whether the charge's counter may take `more` beside the reserves.
+    /// Returns whether an existing counter may grow by `more` without drawing on a reserve.
     fn admits_growth(
         &self,
         more: MemoryDemand,
@@ -523,8 +519,9 @@ impl<'s> Headroom<'s> {
             && pinned.has_few_permits(charge, now)
     }
 
-    /// Whether counters that need these bytes stay within [`Self::reserves_threshold`]. The rest of a
-    /// pool's last block may lie beyond that, because it is taken whether they use it or not.
+    /// Returns whether counters of this size stay within [`Self::reserves_threshold`]. The rest of
+    /// a pool's last block may exceed the threshold, because it is allocated whether it is used or
+    /// not.
     fn fits_reserves(&self, pooled: Footprint) -> bool {
         let needed = self.table_copies * pooled.total() + HEAP_COPIES * self.needed.heap;
         let with_blocks = self.reserves_threshold().saturating_add(LAST_BLOCKS_BYTES);
@@ -532,15 +529,15 @@ impl<'s> Headroom<'s> {
         needed <= self.reserves_threshold() && self.bytes_of(pooled, self.needed.heap) <= used_max
     }
 
-    /// Whether the charge's limit stays within its reserve with one more counter, and counts that.
+    /// Draws one counter from the reserve of the charge's limit. Returns false if it does not fit.
     fn try_use_reserve(&mut self, more: MemoryDemand, charge: &Charge, table: &Table) -> bool {
         let Charge { limit, quota, .. } = *charge;
         let index = self.from_reserves.iter().position(|(other, _)| *other == limit);
         let keys = table.keys_of(limit) + index.map_or(0, |index| self.from_reserves[index].1) + 1;
 
-        // Unlike `self.needed`, `needed_now` leaves out the memory that is counted in advance for
-        // permits not given yet. That estimate jumps when a larger concurrency limit gives its
-        // first permit, although the existing counters cannot take that many.
+        // Unlike `self.needed`, `needed_now` excludes the memory that is counted in advance for
+        // future permits. That estimate jumps when a larger concurrency limit issues its first
+        // permit, even though existing counters cannot hold that many permits.
         let pooled = table.needed_now() + self.added.pooled + more.pooled;
         let fits = self.fits_reserves(pooled)
             && keys * Footprint::key_bytes(quota.kind(), quota.limit())
@@ -556,7 +553,7 @@ impl<'s> Headroom<'s> {
         true
     }
 
-    /// Whether the table denies a check, or the least that a reservation accepts.
+    /// Returns whether the table denies a check, or the smallest amount that a reservation accepts.
     fn is_denied(
         &self,
         command: Command,

@@ -1,18 +1,17 @@
-//! The state: everything that decides a request, and is replicated or saved.
+//! The state machine: everything that decides a request and is replicated or saved.
 //!
-//! A single node, Raft, the simulation, `log inspect` and the tests in policies all use the same
-//! four methods: [`State::apply`], [`State::capture`], [`State::restore`] and [`State::hash`]. A
-//! check may go straight to the table only if it has no id and no
-//! [payment](crate::billing::payment), and [`State::has_outstanding_shares`] is false.
+//! A standalone node, Raft replicas, the simulation, `log inspect` and policy tests must get the
+//! same results from the same commands. They therefore all use [`State::apply`],
+//! [`State::capture`], [`State::restore`] and [`State::hash`].
 //!
-//! A command locks only the parts that it needs, in the order of the fields of [`State`]. No other
-//! lock is taken meanwhile but the clock's, so callers may hold theirs. The exception to that order
-//! is the totals in [`Billing`], which are locked last.
+//! A check may bypass `State` and use the table directly only if it has no idempotency key,
+//! involves no [payment](crate::billing::payment), and [`State::has_outstanding_shares`] is false.
 //!
-//! See also [totals] and [shares].
+//! # Lock order
 //!
-//! [totals]: crate::billing::totals::Total
-//! [shares]: crate::shares::Share
+//! A command locks only the parts that it needs, in the order of the fields of [`State`], except
+//! that the usage totals in [`Billing`] are locked last. The only other lock that a command takes
+//! is the clock's, so callers may hold their own locks.
 
 mod commands;
 mod denied_retroactive;
@@ -59,31 +58,29 @@ use share_holders::ShareHolders;
 pub use snapshot::{Capture, PendingHash, SavedParts, StateContents};
 pub use wall_time_steps::{WallTimeStep, WallTimeSteps};
 
-/// How many slots of the table one sweep looks at.
+/// The number of table slots that one call to [`State::sweep`] visits.
 const SWEEP_SLOTS: usize = 8192;
 
-/// The most calls of [`Table::sweep`] in one sweep.
+/// The maximum number of calls to [`Table::sweep`] in one sweep.
 const SWEEP_STEPS_MAX: usize = 64;
 
-/// Each pool of the table keeps free memory for new counters: the maximum of the state divided by
-/// this.
+/// Each of the table's pools keeps the memory budget divided by this free for new counters.
 const SPARE_DIVISOR: u64 = 256;
 
-/// The most free memory that a pool keeps.
+/// A cap on the free memory that one pool keeps.
 const SPARE_BYTES_MAX: u64 = 1 << 20;
 
-/// How many pages of the store one sweep looks at.
+/// The number of store pages that one call to [`State::sweep`] visits.
 const SWEEP_PAGES: usize = 8;
 
-/// The counters, shareholders, sessions, reservations, credits, totals and keys of Redis clients of
-/// one instance.
+/// The counter table, sessions, reservations, quota shares, billing data and Redis keys.
 pub struct State {
     seed: Seed,
-    /// It is replaced only by a restore, and when the clock is set.
+    /// Replaced only by a restore or when the clock is set.
     table: ArcSwap<Table>,
     budget: StateBudget,
     share_holders: ShareHolders,
-    // Boxed, so that the locks share no cache line with what checks read.
+    /// Boxed so that the locks share no cache line with the fields that checks read.
     sessions: Box<Metered<Sessions>>,
     reservations: Box<Metered<Reservations>>,
     billing: Billing,
@@ -91,8 +88,10 @@ pub struct State {
     wall_time_steps: Box<Mutex<WallTimeSteps>>,
 }
 
-/// The allowance that a leader has stated for a group. The log has no field for it, so it travels
-/// as a refusal at one of the [`GROWTH_BUDGET_INDEXES`], which no command has.
+/// Returns the growth budget that the leader set for a command batch.
+///
+/// The log format has no field for the budget, so it is encoded as a refusal at one of the
+/// [`GROWTH_BUDGET_INDEXES`], which no command can occupy.
 fn decode_growth_budget(refused: &impl Fn(usize) -> Option<Refusal>) -> GrowthBudget {
     for (index, totals) in GROWTH_BUDGET_INDEXES {
         if let Some(Refusal::TableFull { keys_max: max_bytes, .. }) = refused(index) {
@@ -108,7 +107,8 @@ fn decode_growth_budget(refused: &impl Fn(usize) -> Option<Refusal>) -> GrowthBu
 }
 
 impl State {
-    /// An empty state with capacity for `keys_max` counters. All keys and ids derive from `seed`.
+    /// Creates an empty state with capacity for `keys_max` counters. All keys and ids are derived
+    /// from `seed`.
     pub fn new(keys_max: u64, seed: &Seed) -> Self {
         Self {
             seed: *seed,
@@ -123,37 +123,36 @@ impl State {
         }
     }
 
-    /// The seed from which all keys derive.
     pub fn seed(&self) -> &Seed {
         &self.seed
     }
 
-    /// The table of counters. Keep it for one batch of requests, not longer.
+    /// Returns the counter table. Hold the guard for at most one batch of requests.
     #[inline]
     pub fn table(&self) -> SwapGuard<Arc<Table>> {
         self.table.load()
     }
 
-    /// Locks the reservations, to read them.
+    /// Locks the reservations for reading.
     pub fn reservations(&self) -> impl Deref<Target = Reservations> {
         lock(&self.reservations)
     }
 
-    /// Locks the keys of Redis clients, to read them.
+    /// Locks the store of Redis keys for reading.
     #[inline]
     pub fn store(&self) -> impl Deref<Target = Store> {
         lock(&self.store)
     }
 
-    /// Locks the keys of Redis clients, to change them without a log or to free expired ones.
+    /// Locks the store of Redis keys, to change it without a log or to free expired keys.
     pub fn store_mut(&self) -> impl DerefMut<Target = Store> {
         lock(&self.store)
     }
 
-    /// Applies a command. `pinned` must be of [`State::table`].
+    /// Applies one command. `pinned` must be a pin of [`State::table`].
     ///
-    /// A request with an id keeps the sessions locked until it is applied. If the client has sent
-    /// it on another connection too, that one waits and is then recognized.
+    /// A request with an idempotency key holds the sessions lock until it has been applied. A
+    /// duplicate on another connection therefore waits, and is then recognized as a replay.
     #[inline(always)]
     pub fn apply<F: FnMut() -> Now>(
         &self,
@@ -176,7 +175,7 @@ impl State {
         self.apply_unguarded(command, operands, pinned, decision_clock, details)
     }
 
-    /// Applies a command without regard to what nodes answer from memory.
+    /// Applies a command without regard to quota shares.
     fn apply_unguarded<F: FnMut() -> Now>(
         &self,
         command: Command,
@@ -254,7 +253,8 @@ impl State {
         }
     }
 
-    /// Makes, prolongs, settles or cancels a reservation, and books the changes in the totals.
+    /// Creates, extends, settles or cancels a reservation, and posts the changes to the usage
+    /// totals.
     fn apply_reservation_step<F: FnMut() -> Now>(
         &self,
         step: &Step,
@@ -297,6 +297,7 @@ impl State {
         outcome
     }
 
+    /// Applies a command to the store of Redis keys.
     #[inline(never)]
     fn apply_to_store(
         &self,
@@ -308,7 +309,8 @@ impl State {
         let mut store = lock(&self.store);
         let last_applied = store.serials().applied;
         match (command, EffectsRecord::decode(bytes)) {
-            // Calls are of data format 3, and are ignored once a record of effects was applied.
+            // Calls belong to data format 3, and are ignored once any effects record has been
+            // applied.
             (Command::Call { bytes_max, .. }, _) if last_applied == 0 => {
                 details.call_outcomes = Call::decode_all(bytes)
                     .map(|call| store.apply_call(&call, now, bytes_max))
@@ -322,7 +324,7 @@ impl State {
         Outcome::StoreApplied(store.last_clear())
     }
 
-    /// Applies a single command at a given time.
+    /// Applies one command at a fixed time.
     pub fn apply_at(
         &self,
         command: Command,
@@ -333,8 +335,10 @@ impl State {
         self.apply(command, operands, &self.table().pin(), &mut DecisionClock::at(now), details)
     }
 
-    /// Applies all commands of a group at one time. `refused` returns why the leader has refused a
-    /// command, given by its index. The outcomes go to `outcomes`, if the caller wants them.
+    /// Applies all commands of a batch in order, at the same time `now`.
+    ///
+    /// `refused` returns the leader's refusal, if any, of the command at an index. Pass `None` for
+    /// `outcomes` to discard them.
     pub fn apply_batch(
         &self,
         batch: &CommandBatch,
@@ -378,7 +382,8 @@ impl State {
             }
 
             let outcome = self.apply(command, operands, &pinned, decision_clock, details);
-            // A note sets this flag, and it applies only to the command after the notes.
+            // A totals event sets this flag, which applies only to the first command after the
+            // events.
             details.growth_budget.is_for_account &= matches!(command, Command::TotalsEvents { .. });
             if let Some(outcomes) = &mut outcomes {
                 outcomes.push_applied(outcome, details);
@@ -386,7 +391,8 @@ impl State {
         }
     }
 
-    /// How many counters, keys, balances and reservations [`State::hash`] reads.
+    /// Returns the number of counters, Redis keys, balances and reservations that [`State::hash`]
+    /// reads.
     pub fn size(&self) -> u64 {
         let stored: u64 = lock(&self.store).size().keys.iter().sum();
         let balances = self.billing.balance_count();
@@ -394,14 +400,12 @@ impl State {
     }
 }
 
-// The work that time brings, and that no command asks for.
-//
-// [`State::expire`] changes later decisions, so all replicas call it at the same entry of the log.
-// [`State::sweep`] only frees memory, so each node calls it when it likes.
 impl State {
-    /// Ends [write-offs](crate::shares), request ids, reservations and totals that are due. It may
-    /// leave some for the next call, and returns whether [grants](crate::billing::credits::Grant)
-    /// are among those: their notices should not wait.
+    /// Expires the write-offs, idempotency keys, reservations, totals and grants that are due.
+    ///
+    /// Expiry changes later decisions, so all replicas must call this at the same log entry. Some
+    /// work may be left for the next call. Returns true if that includes
+    /// [grants](crate::billing::credits::Grant), whose webhook events should not be delayed.
     pub fn expire<F: FnMut() -> Now>(&self, decision_clock: &mut DecisionClock<F>) -> bool {
         self.table().advance_to(decision_clock.now());
         self.share_holders.expire(decision_clock.now());
@@ -423,23 +427,25 @@ impl State {
         self.billing.maintain_credits(decision_clock.now())
     }
 
-    /// Frees some counters and keys that equal [fresh](crate::kinds#fresh-counters) ones, which
-    /// changes no decision. `time` returns a time before which nothing is decided any more.
+    /// Frees a bounded number of expired Redis keys, and of counters that equal fresh ones.
+    ///
+    /// Sweeping changes no decision, so each node may sweep whenever it likes. `time` must return a
+    /// lower bound on the times of all future decisions.
     pub fn sweep(&self, cursor: &mut SweepCursor, time: impl FnOnce() -> Now) {
-        // Take the stores before the time. Whoever replaces them sets the time first, so the new
-        // ones are never judged by the old time, which may be later.
+        // Acquire the table and the store before reading the time. Code that replaces them sets the
+        // time first, so new contents are never swept at the old time, which may be later.
         let table = self.table();
         let mut store = lock(&self.store);
         let now = time();
 
         store.sweep(now.time, SWEEP_PAGES);
         let retired = store.take_retired();
-        // Large values take long to free, so unlock the store first.
+        // Large values are slow to free, so unlock the store first.
         drop(store);
         drop(retired);
 
         let mut slots = 0;
-        // One step stays within a shard, so small shards take several.
+        // A step does not cross a shard boundary, so small shards need several steps.
         for _ in 0..SWEEP_STEPS_MAX {
             slots += table.sweep(cursor, now, SWEEP_SLOTS - slots);
             if slots >= SWEEP_SLOTS {
@@ -450,40 +456,40 @@ impl State {
         table.shrink((self.budget.max() / SPARE_DIVISOR).min(SPARE_BYTES_MAX));
     }
 
-    /// Frees some keys that Redis clients have cleared. Returns whether there is more to do.
+    /// Frees some of the Redis keys that a clear has deleted. Returns true if more remain.
     pub fn free_cleared(&self) -> bool {
         lock(&self.store).free_cleared()
     }
 }
 
-// Skips of wall time (`skips.rs`).
 impl State {
-    /// Locks the skips of wall time, to read them.
+    /// Locks the recorded wall time steps for reading.
     pub fn wall_time_steps(&self) -> impl Deref<Target = WallTimeSteps> {
         lock(&self.wall_time_steps)
     }
 
-    /// Notes the time, to learn when wall time skips. A cluster calls this after each entry, and a
-    /// single node several times a second.
+    /// Records a wall time step if one has occurred since the last call. A cluster calls this after
+    /// each log entry, and a standalone node several times per second.
     pub fn observe_time(&self, now: Now) {
         let registry = self.share_registry();
         lock(&self.wall_time_steps).observe(now, registry.longest_lease());
         self.billing.sync_share_holders(registry.holders(), now);
     }
 
-    /// Adds a skip without moving a clock.
+    /// Records a wall time step without moving a clock.
     #[cfg(test)]
     pub(crate) fn push_skip(&self, wall_time_step: WallTimeStep) {
         lock(&self.wall_time_steps).push(wall_time_step);
     }
 
-    /// Lets refunds ignore skips until the time is noted, as all nodes do while one has older
-    /// rules.
+    /// Makes refunds ignore wall time steps until the next [`State::observe_time`]. All nodes must
+    /// ignore steps while any member runs a release that lacks them.
     pub fn reset_wall_time_steps(&self) {
         *lock(&self.wall_time_steps) = WallTimeSteps::default();
     }
 
-    /// Marks that all nodes keep skips from `at` on, by a skip of no length if there is none yet.
+    /// Marks that all nodes track wall time steps from `at` onwards. The marker is a step of size
+    /// zero, which is added only if there are no steps yet.
     pub fn enable_wall_time_steps(&self, at: Timestamp) {
         let mut steps = lock(&self.wall_time_steps);
         if steps.all().is_empty() {
@@ -492,9 +498,9 @@ impl State {
     }
 }
 
-// What the state needs before the number of a limit can pass to another (`numbering.rs`).
 impl State {
-    /// The limits that reservations or shareholders may still charge. They must keep their numbers.
+    /// Returns the limits that reservations or share holders may still charge. Their ids must not
+    /// be reused.
     pub fn limits_in_use(&self) -> BTreeSet<LimitId> {
         let mut limits: BTreeSet<LimitId> = self.reservations().limits().collect();
         let registry = self.share_registry();
@@ -504,58 +510,60 @@ impl State {
         limits
     }
 
-    /// Drops the [write-offs](crate::shares) of the limits that have lost their numbers after an
-    /// edition. All nodes of a cluster must do that at the same entry.
+    /// Drops the write-offs of limits that have lost their ids after the epoch `since`. All
+    /// replicas must call this at the same log entry.
     pub fn drop_write_offs(&self, numbering: &LimitNumbering, since: LimitIdEpoch) {
         self.share_holders
             .update(|registry| registry.renumber(|limit| numbering.current_id(limit, since)));
     }
 }
 
-// The billing operations that other crates call.
 impl State {
-    /// What the limits that keep totals were charged.
     #[inline]
     pub fn totals(&self) -> &Totals {
         self.billing.totals()
     }
 
-    /// Locks the prepaid balances for orders. A cluster changes them only as it applies its log.
+    /// Locks the prepaid balances, to grant or revoke credits. A cluster may change them only while
+    /// applying its log.
     pub fn credits(&self) -> impl DerefMut<Target = Credits> {
         self.billing.credits()
     }
 
-    /// Whether reservations make [holds](crate::billing::holds). In a cluster they begin once all
-    /// members know them, together with all else that data format 7 stores.
+    /// Returns whether reservations create [holds](crate::billing::holds). A cluster enables holds,
+    /// along with the rest of data format 7, once all members support them.
     #[inline]
     pub fn are_holds_enabled(&self) -> bool {
         self.billing.are_holds_enabled()
     }
 
-    /// Sets [`State::are_holds_enabled`]. All nodes of a cluster must do that at the same entry.
+    /// Sets [`State::are_holds_enabled`]. All replicas must call this at the same log entry.
     pub fn set_holds_enabled(&self, have_begun: bool) {
         self.table().set_hashes_limits(!have_begun);
         self.billing.set_holds_enabled(have_begun);
     }
 
-    /// What open holds would take from a link that a new request could otherwise have.
+    /// Returns the units of the chain limit `link` that open holds make unavailable to a new
+    /// request.
     pub fn held(&self, link: &Charge, pinned: &Pinned<'_>, now: Now) -> u64 {
         self.billing.held(link, pinned, now)
     }
 
-    /// The statement of a balance, if its key has had a [grant](crate::billing::credits::Grant).
+    /// Returns the statement of a balance, or `None` if `key` has never had a
+    /// [grant](crate::billing::credits::Grant).
     pub fn statement(&self, series: SeriesId, key: Key, now: Now) -> Option<Statement> {
         self.billing.statement(series, key, &self.table().pin(), now)
     }
 
-    /// Looks which totals are final. `now` only serves to say when others will be.
+    /// Determines which totals are final. `now` is used only to predict when the others will be.
     pub fn finality(&self, now: Now) -> Finality {
         let head = self.billing.totals().head();
         let reservations = self.reservations().snapshot();
         Finality::new(head, reservations.reserved_totals(), now)
     }
 
-    /// The charges that the table would get for a check now, at the same indexes.
+    /// Returns the charges that a check at `now` would make on the table, at the same indexes as
+    /// `charges`.
     pub fn plain_charges<'c>(
         &self,
         charges: &'c [Charge],
@@ -565,7 +573,8 @@ impl State {
         self.billing.plain_charges(charges, pinned, now)
     }
 
-    /// Notes that a command was refused. Its request may still pass, and no total has its units.
+    /// Records that a command was refused. The request may still be served, with its units missing
+    /// from the usage totals.
     #[cold]
     pub fn record_refusal(
         &self,

@@ -1,11 +1,12 @@
-//! The memory that each limit is sure of: enough for its reserve of counters, by their kind.
+//! Per-limit memory reserves, so that a flood of keys on one limit cannot lock out the others.
 //!
-//! All reserves together get at most a given number of bytes. If they need more, each gets at most
-//! the same number of bytes for each of its counters. So limits with small counters may keep all
-//! their reserve, and one with large counters cannot take theirs.
+//! Each limit reserves a number of counters, whose size depends on its kind. If the reserves
+//! together exceed their part of the budget, the bytes per counter are capped equally for all
+//! limits. A limit with large counters therefore cannot take memory from limits with small ones.
 //!
-//! For example, two limits reserve 100 counters each, of 50 and of 500 bytes, and there are 25,000
-//! bytes. The first gets all its 5,000. The second gets 20,000, enough for 40 counters.
+//! For example, two limits reserve 100 counters each, of 50 and 500 bytes, and 25,000 bytes are
+//! available. The first limit gets all its 5,000 bytes. The second gets 20,000, enough for 40
+//! counters.
 
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -15,11 +16,10 @@ use crate::quota::Kind;
 use crate::sync::{ArcSwap, AtomicU64, Ordering};
 use crate::table::{Footprint, Table};
 
-/// Bits after the point in [`Reserves::key_bytes_max`]. A budget may have less than a byte for a
-/// key.
+/// The fractional bits of `Reserves::key_bytes_max`. A budget may allow less than one byte per key.
 const FRACTION_BITS: u32 = 32;
 
-/// The counters that one limit is sure of, however many the other limits take.
+/// The counters that one limit is guaranteed, however many the other limits use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Reserve {
     limit: LimitId,
@@ -28,7 +28,7 @@ pub struct Reserve {
 }
 
 impl Reserve {
-    /// A reserve of `keys` counters for a limit of this kind, whose largest quota has `units`.
+    /// Creates a reserve of `keys` counters for a limit whose largest quota is `units`.
     pub fn new(limit: LimitId, keys: u64, kind: Kind, units: u64) -> Self {
         Self { limit, keys, key_bytes: Footprint::key_bytes(kind, units) }
     }
@@ -40,19 +40,20 @@ impl Reserve {
     }
 }
 
-/// The reserves of all limits. Bytes are those of one table. All operations are relaxed: each
-/// number is read by itself, and is soon computed again.
+/// The reserves of all limits. Sizes refer to one copy of the table.
+///
+/// Relaxed ordering is enough, because each value is read independently and recomputed often.
 #[derive(Default)]
 pub struct Reserves {
-    /// The reserves with the smallest counters come first.
+    /// Sorted by counter size, smallest first.
     by_size: ArcSwap<Vec<Reserve>>,
-    /// The most bytes that a reserve gets for each of its counters, with [`FRACTION_BITS`].
+    /// The cap on reserved bytes per counter, in fixed point with `FRACTION_BITS`.
     key_bytes_max: AtomicU64,
     unused: AtomicU64,
 }
 
 impl Reserves {
-    /// How many counters of its reserve a limit has memory for, and how many the reserve has.
+    /// Returns how many reserved counters the limit has memory for, and how many it requested.
     pub fn keys_of(&self, limit: LimitId) -> [u64; 2] {
         let Some(reserve) = self.find(limit) else { return [0; 2] };
         [self.bytes_of(limit) / reserve.key_bytes, reserve.keys]
@@ -63,8 +64,8 @@ impl Reserves {
         self.by_size.store(Arc::new(reserves));
     }
 
-    /// Divides `bytes` among the reserves. Those with small counters get all that they need, and
-    /// the others share the rest equally for each counter.
+    /// Divides `bytes` among the reserves. Reserves with small counters are met in full, and the
+    /// others split the rest equally per counter.
     pub(super) fn allocate(&self, mut bytes: u64) {
         let reserves = self.by_size.load();
         let mut keys: u128 = reserves.iter().map(|reserve| u128::from(reserve.keys)).sum();
@@ -81,18 +82,17 @@ impl Reserves {
         self.key_bytes_max.store(key_bytes_max, Ordering::Relaxed);
     }
 
-    /// The memory of a limit's reserve.
     pub(super) fn bytes_of(&self, limit: LimitId) -> u64 {
         let key_bytes_max = self.key_bytes_max.load(Ordering::Relaxed);
         self.find(limit).map_or(0, |reserve| reserve.bytes(key_bytes_max))
     }
 
-    /// What the limits have not taken of their reserves, as of the last [`Reserves::update_unused`].
+    /// Returns the unused bytes of all reserves, as of the last [`Reserves::update_unused`].
     pub(super) fn unused(&self) -> u64 {
         self.unused.load(Ordering::Relaxed)
     }
 
-    /// Brings [`Reserves::unused`] up to date. This reads the count of every limit.
+    /// Recomputes [`Reserves::unused`], which reads the key count of every limit.
     pub(super) fn update_unused(&self, table: &Table) {
         let key_bytes_max = self.key_bytes_max.load(Ordering::Relaxed);
         let mut unused: u64 = 0;
@@ -101,7 +101,8 @@ impl Reserves {
             unused = unused.saturating_add(reserve.bytes(key_bytes_max).saturating_sub(used_bytes));
         }
 
-        // Other threads read this cache line for each check while memory is tight.
+        // Avoid a needless write: while memory is tight, other threads read this cache line on
+        // every check.
         if unused != self.unused() {
             self.unused.store(unused, Ordering::Relaxed);
         }

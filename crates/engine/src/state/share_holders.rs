@@ -1,10 +1,7 @@
-//! Applies commands so that they leave the units that [shareholders] may have allowed already.
+//! Applies commands while [quota shares](crate::shares) are outstanding.
 //!
-//! See also [shares] and [write-offs].
-//!
-//! [shareholders]: crate::shares::Shareholder
-//! [shares]: crate::shares::Share
-//! [write-offs]: crate::shares
+//! Share holders allow requests that the table does not show yet. A command on a limit with shares
+//! must therefore leave capacity for those shares, or wait for the holders to flush.
 
 use alloc::boxed::Box;
 use alloc::sync::Arc;
@@ -28,14 +25,16 @@ use crate::time::Now;
 
 use super::State;
 
-/// The registry, and what threads read of it without its lock. The flags are relaxed: they change
-/// only on the thread that applies the log, or to false.
+/// The share registry, and summaries of it that threads read without locking.
+///
+/// Relaxed ordering is enough for the flags: only the thread that applies the log sets them, and
+/// other threads can only clear them.
 pub(super) struct ShareHolders {
     registry: Box<Mutex<ShareRegistry>>,
     outstanding: ArcSwap<OutstandingSharesMap>,
-    /// Whether there is any shareholder or write-off.
+    /// Whether there is any share holder or write-off.
     has_outstanding: AtomicBool,
-    /// One bit for each limit that has a margin or a write-off.
+    /// A bitmap of the limits that have outstanding shares or write-offs.
     limits: Box<[AtomicU64]>,
 }
 
@@ -62,7 +61,7 @@ impl ShareHolders {
         word.is_some_and(|word| word.load(Ordering::Relaxed) >> (limit % 64) & 1 == 1)
     }
 
-    /// Whether a command may touch a counter with a margin.
+    /// Returns whether `command` may touch a counter with outstanding shares or write-offs.
     #[inline(always)]
     pub(super) fn affects(&self, command: &Command, charges: &[Charge]) -> bool {
         self.has_outstanding()
@@ -75,8 +74,9 @@ impl ShareHolders {
             }
     }
 
-    /// Runs `change`, which changes the registry or replaces the table, and then publishes new
-    /// margins. The old margins are retired first, so that no thread uses them with the new table.
+    /// Runs `change`, which modifies the registry or replaces the table, and republishes the
+    /// outstanding shares. The old map is invalidated first, so that no thread uses it with the new
+    /// table.
     pub(super) fn update(&self, change: impl FnOnce(&mut ShareRegistry)) {
         let mut registry = lock(&self.registry);
         self.outstanding.load().invalidate();
@@ -88,7 +88,6 @@ impl ShareHolders {
         self.publish_with(registry, self.outstanding.load().bound());
     }
 
-    /// Publishes the margins and the flags that follow from the registry.
     fn publish_with(&self, registry: &ShareRegistry, bound: Option<ShareBound>) {
         let outstanding = registry.outstanding_shares(bound);
         let mut words = [0_u64; LIMITS_MAX / 64];
@@ -137,41 +136,40 @@ impl ShareHolders {
 }
 
 impl State {
-    /// Locks the registry of the nodes that answer from memory, to read it.
+    /// Locks the registry of share holders for reading.
     pub fn share_registry(&self) -> impl Deref<Target = ShareRegistry> {
         lock(&self.share_holders.registry)
     }
 
-    /// The margins that follow from the registry.
     pub fn outstanding_shares(&self) -> Arc<OutstandingSharesMap> {
         self.share_holders.outstanding.load_full()
     }
 
-    /// Sets the bound on shares. All nodes of a cluster must do that at the same entry.
+    /// Sets the cap on shares per limit. All replicas must call this at the same log entry.
     pub fn set_share_bound(&self, bound: Option<ShareBound>) {
         self.share_holders.publish_with(&self.share_registry(), bound);
     }
 
-    /// Whether there is any shareholder or write-off.
+    /// Returns whether there is any share holder or write-off.
     #[inline(always)]
     pub fn has_outstanding_shares(&self) -> bool {
         self.share_holders.has_outstanding()
     }
 
-    /// Whether one of the charges is on a limit that has a shareholder or a write-off.
+    /// Returns whether any of the charged limits has a share holder or a write-off.
     #[inline(always)]
     pub fn has_outstanding_shares_for(&self, charges: &[Charge]) -> bool {
         self.has_outstanding_shares()
             && charges.iter().any(|charge| self.share_holders.has_outstanding_for(charge.limit))
     }
 
-    /// Writes off all shareholders, because another instance goes on with this state.
+    /// Writes off all share holders, because a different instance is taking over this state.
     pub fn write_off_share_holders(&self, now: Now) {
         self.share_holders.update(|registry| registry.write_off_all(now));
     }
 
-    /// Runs `perform`, a command of a shareholder, and updates the billing totals: they note a
-    /// write-off, or count `charges` if the command took effect (`Accepted`).
+    /// Runs `apply`, which applies a share holder's command, and updates the usage totals with the
+    /// resulting write-off, or with `charges` if the command was accepted.
     pub(super) fn with_share_holder_billing(
         &self,
         share_holder: ShareHolderId,
@@ -200,9 +198,10 @@ impl State {
         outcome
     }
 
-    /// Like [`Pinned::peek`], but written-off units count as used.
+    /// Like [`Pinned::peek`], but counts written-off units as used.
     ///
     /// # Errors
+    ///
     /// See [`Refusal`].
     #[inline]
     pub fn peek<F: FnMut() -> Now>(
@@ -225,15 +224,14 @@ impl State {
                 return Ok(decision);
             }
 
-            // A command may have set the written-off units aside in the counter just now, so that
-            // they counted twice. No command does so while the registry is locked.
+            // A concurrent command may have been withholding the written-off units in the counter,
+            // so that they counted twice. Locking the registry excludes such commands.
             let _registry = self.share_registry();
             return outstanding.peek(charges, pinned, decision_clock.now(), readings);
         }
         pinned.peek(charges, decision_clock, readings)
     }
 
-    /// [`State::peek`] for a check with payments.
     #[inline(never)]
     fn peek_payments(
         &self,
@@ -247,8 +245,10 @@ impl State {
         })
     }
 
-    /// Applies a command for which [`ShareHolders::affects`] holds. An overloaded cluster
-    /// sends the log many checks that are far from their limits, so those take a short way.
+    /// Applies a command for which [`ShareHolders::affects`] is true.
+    ///
+    /// Checks that are far from their limits take a fast path, because an overloaded cluster sends
+    /// many of them through the log.
     #[inline(never)]
     pub(super) fn apply_with_shares(
         &self,
@@ -292,8 +292,8 @@ impl State {
             .unwrap_or_else(Outcome::Refused)
     }
 
-    /// Applies a command under the registry's lock, so that it leaves what shareholders may have
-    /// admitted. The command may have to wait for the shareholders instead.
+    /// Applies a command under the registry lock, withholding the units that share holders may have
+    /// allowed. The command may instead have to wait for the holders to flush.
     #[inline(never)]
     fn apply_guarded(
         &self,
@@ -336,7 +336,7 @@ impl State {
             registry.guard_charges(&plain, CostMode::WholeCost, &outstanding, pinned, now, readings)
         };
 
-        // A command that is refused or waits must leave no details behind.
+        // A command that is refused or must wait has to leave `details` empty.
         details.readings.clear();
         details.receipt = None;
         let guard_outcome = guard_outcome?;
@@ -351,7 +351,7 @@ impl State {
                 (outcome, matches!(outcome, Outcome::Amended(_)))
             })?;
             if matches!((amend, outcome), (Amend::Refund { .. }, Outcome::Amended(_))) {
-                // The registry may have refunded more, so read the counters again.
+                // The registry may have refunded more units, so read the counters again.
                 pinned.amend(
                     charges,
                     Amend::Add(0),

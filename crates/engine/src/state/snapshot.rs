@@ -1,14 +1,7 @@
-//! Operations on the whole state: snapshots, restores and hashes.
+//! Operations on the whole state: capturing, restoring, setting the clock and hashing.
 //!
-//! # Snapshots
-//!
-//! Copies or replaces the state as a whole: for a snapshot, from a snapshot, or when the clock is
-//! set.
-//!
-//! # Hashes
-//!
-//! A hash of the state, by which replicas compare theirs. To begin it takes no longer for a large
-//! state than for a small one. Any thread can finish it, while the state changes.
+//! Replicas compare hashes to detect divergence. Starting a hash takes no longer for a large state
+//! than for a small one, and any thread can finish it while the state keeps changing.
 
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -28,65 +21,56 @@ use crate::time::{Now, UtcTime};
 use super::State;
 use super::wall_time_steps::WallTimeSteps;
 
-/// What a snapshot has of the state, besides the counters.
+/// Everything in a snapshot except the counters.
 pub struct SavedParts {
-    /// The number of the next permit.
+    /// The id of the next permit to be issued.
     pub next_permit: u64,
-    /// How many sessions were ever opened.
+    /// The number of sessions ever opened.
     pub sessions_opened: u64,
-    /// The sessions that still exist.
     pub sessions: Vec<SavedSession>,
-    /// The request ids that callers have chosen.
     pub idempotency_keys: SavedIdempotencyKeys,
-    /// The reservations that are still kept.
     pub reservations: SavedReservations,
-    /// The prepaid balances.
     pub credits: SavedCredits,
-    /// What the reservations hold of [split chains](crate::billing::payment) and balances.
     pub holds: SavedHolds,
-    /// The keys of Redis clients.
     pub store: Store,
-    /// The nodes that answer from memory.
     pub registry: ShareRegistry,
-    /// When wall time has skipped.
     pub wall_time_steps: WallTimeSteps,
-    /// What the limits that keep totals were charged.
     pub totals: SavedTotals,
 }
 
-/// The state of one instant. The counters are read later, while decisions go on: the table keeps
-/// the old value of each one that changes first. To abandon the snapshot, drop this.
+/// The state at one instant.
+///
+/// The counters are read later while decisions continue, so the table saves a before-image of each
+/// counter that changes before it is read. Dropping the capture abandons the snapshot.
 pub struct Capture {
-    /// The counters, which are read while the table goes on.
     pub counters: Snapshot<Arc<Table>>,
-    /// Everything but the counters.
     pub saved: SavedParts,
 }
 
-/// What [`State::restore`] puts in force.
+/// The input to [`State::restore`].
 pub struct StateContents {
-    /// The counters, in a table that no thread uses yet.
+    /// A table that no thread is using yet.
     pub table: Table,
-    /// Everything but the counters.
     pub saved: SavedParts,
 }
 
-/// The state of one instant, to be hashed. No snapshot can begin until its counters are read.
+/// The state at one instant, waiting to be hashed. No snapshot can start until its counters have
+/// been read.
 pub struct PendingHash {
     now: Now,
     counters: Snapshot<Arc<Table>>,
     hashes_limits: bool,
     store: Store,
     billing: SavedBilling,
-    /// The hash of the parts that always know theirs.
+    /// The combined hash of the parts that maintain their hashes incrementally.
     other_hashes: u64,
 }
 
 impl State {
-    /// Captures the state of this instant. Returns `None` if another snapshot is being written.
+    /// Captures the current state. Returns `None` if another snapshot is in progress.
     ///
-    /// It first waits for the threads in the table, so the caller must not be in the table, nor
-    /// hold a lock that a thread in the table may wait for. It can take those locks in
+    /// This first waits for threads that have the table pinned. The caller must therefore not have
+    /// it pinned, nor hold a lock that such a thread may wait for. Take such locks in
     /// `just_before`, whose result is returned with the capture.
     pub fn capture<T>(&self, just_before: impl FnOnce() -> T) -> Option<(Capture, T)> {
         let table = self.table.load_full();
@@ -94,7 +78,7 @@ impl State {
         let prepared = PreparedSnapshot::try_new(table)?;
         let before = just_before();
 
-        // With these locks, a snapshot has both the charge of a request and the record of it, or
+        // These locks ensure that a snapshot has both a request's charge and its record, or
         // neither.
         let registry = self.share_registry();
         let sessions = lock(&self.sessions);
@@ -127,7 +111,7 @@ impl State {
         Some((Capture { counters, saved }, before))
     }
 
-    /// Empty contents, into which a snapshot is loaded.
+    /// Returns empty contents to load a snapshot into.
     pub fn empty_contents(&self) -> StateContents {
         let saved = SavedParts {
             next_permit: 0,
@@ -145,7 +129,7 @@ impl State {
         StateContents { table: Table::new(self.table().usage().keys_max, &self.seed), saved }
     }
 
-    /// Replaces the whole state. The table's caps stay.
+    /// Replaces the whole state, but keeps the table's key caps.
     pub fn restore(&self, StateContents { table, saved }: StateContents) {
         let SavedParts {
             next_permit,
@@ -175,20 +159,21 @@ impl State {
         let reservations = Reservations::from_saved(&self.seed, reservations);
         let balances = RestoredBalances::new(&self.seed, credits, holds);
 
-        // The old contents are freed at the end, without the locks.
+        // The bindings defer freeing the old contents until the locks are released.
         let _sessions = core::mem::replace(&mut *lock(&self.sessions), restored);
         let _reservations = lock(&self.reservations).replace(reservations);
         let _credits = self.billing.restore_balances(balances);
         let _store = core::mem::replace(&mut *lock(&self.store), store);
     }
 
-    /// The slow part of setting the clock: a copy of the table for the wall time `to`. Returns
-    /// `None` while a snapshot is written.
+    /// Copies the table, adjusted for the wall time `to`. This is the slow part of setting the
+    /// clock. Returns `None` while a snapshot is in progress.
     pub fn table_for_clock(&self, now: Now, to: UtcTime) -> Option<Table> {
         self.table.load_full().with_clock_set(now, to, self.empty_contents().table)
     }
 
-    /// Goes on with the table of [`State::table_for_clock`]. No command may be applied in between.
+    /// Installs the table from [`State::table_for_clock`]. No command may be applied between the
+    /// two calls.
     pub fn set_clock(&self, table: Table) {
         lock(&self.wall_time_steps).record_clock_set();
         self.share_holders.update(|_| self.replace_table(table));
@@ -202,13 +187,13 @@ impl State {
 }
 
 impl State {
-    /// The hash of the state. Returns `None` while a snapshot is written. The rules of
-    /// [`Table::hash`] apply.
+    /// Hashes the state, under the rules of [`Table::hash`]. Returns `None` while a snapshot is in
+    /// progress.
     pub fn hash(&self, now: Now) -> Option<u64> {
         self.begin_hash(now)?.finish(|| true)
     }
 
-    /// Begins [`State::hash`].
+    /// Starts [`State::hash`], leaving the slow part to [`PendingHash::finish`].
     pub fn begin_hash(&self, now: Now) -> Option<PendingHash> {
         let table = self.table.load_full();
         table.advance_to(now);
@@ -226,8 +211,11 @@ impl State {
 }
 
 impl PendingHash {
-    /// Computes the hash. It often calls `goes_on` while it reads the counters, and drops that
-    /// once a snapshot can begin. `None`: it has said no, or too many counters changed meanwhile.
+    /// Computes the hash. Returns `None` if `goes_on` returns false, or if too many counters
+    /// changed in the meantime.
+    ///
+    /// `goes_on` is polled while the counters are read, and is dropped as soon as a snapshot can
+    /// start.
     pub fn finish(self, mut goes_on: impl FnMut() -> bool) -> Option<u64> {
         let counters = self.counters.hash(self.now, self.hashes_limits, &mut goes_on)?;
         drop(goes_on);

@@ -1,4 +1,4 @@
-//! What the state adds to its stores. The simulation of a cluster tests it as a whole.
+//! Tests of hashing, capturing, restoring and expiring the state as a whole.
 
 use crate::charge::{Charge, LimitId};
 use crate::key::Key;

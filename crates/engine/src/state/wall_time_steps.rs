@@ -1,48 +1,45 @@
-//! Remembers when wall time skipped ahead of cluster time, so that a refund finds its window.
+//! Records forward steps of wall time, so that a refund finds the window of its charge.
 //!
-//! A client names its charge by cluster time, but fixed and calendar windows follow wall time.
-//! Usually both clocks advance together, so the age of a charge says in which window it was. A
-//! *skip* breaks this: wall time makes up for a downtime, follows a step of a clock, or is
-//! repaired. A refund adds the skips since its charge to the age. Where they are not known exactly,
-//! it adds more, and so it may give back nothing, but never gives to a later window.
+//! A client identifies its charge by cluster time, but fixed and calendar windows follow wall time.
+//! The two clocks normally advance together, so the age of a charge determines its window. That
+//! fails when wall time *steps*: to make up for downtime, to follow a system clock, or in a repair.
 //!
-//! For example, a charge is 10 s old by cluster time, and wall time has skipped 60 s since. Its
-//! refund goes to the window that ran 70 s ago.
+//! A refund therefore adds the steps since its charge to the age. For example, if a charge is 10 s
+//! old in cluster time and wall time has since stepped by 60 s, the refund goes to the window of 70
+//! s ago. Inexact steps are overestimated, so a refund may return nothing, but never goes to a
+//! later window.
 
 use alloc::vec::Vec;
 
 use crate::time::{Nanos, Now, Timestamp};
 
-/// The most skips that are kept apart. Beyond that, the oldest one is added to the next.
+/// The maximum number of recorded steps. Beyond it, the two oldest are merged.
 const STEPS_MAX: usize = 32;
 
-/// A smaller gain is the error of reading two clocks one after the other.
+/// A smaller gain is attributed to reading the two clocks one after the other.
 const NOISE: Nanos = Nanos::from_millis(1);
 
-/// One jump of wall time.
+/// One forward step of wall time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WallTimeStep {
-    /// Charges from this time on were made after it.
+    /// Charges at or after this cluster time were made after the step.
     pub at: Timestamp,
-    /// How far wall time has jumped.
     pub size: Nanos,
 }
 
-/// The latest skips, the oldest first.
+/// The most recent wall time steps, oldest first.
 #[derive(Clone, Debug, Default)]
 pub struct WallTimeSteps {
     steps: Vec<WallTimeStep>,
-    /// The time that was noted last. The default stands for none.
+    /// The time last observed, or the default if there is none.
     last: Now,
 }
 
 impl WallTimeSteps {
-    /// The skips, for a snapshot.
     pub fn all(&self) -> &[WallTimeStep] {
         &self.steps
     }
 
-    /// Adds the latest skip.
     pub fn push(&mut self, step: WallTimeStep) {
         self.steps.push(step);
         if self.steps.len() > STEPS_MAX {
@@ -54,8 +51,8 @@ impl WallTimeSteps {
         debug_assert!(self.steps.len() <= STEPS_MAX, "too many skips are kept");
     }
 
-    /// Notes the time, and records a skip if there was one since the last call. Nodes that answer
-    /// from memory may have told clients a cluster time that is up to `lease` later.
+    /// Records a step if one has occurred since the last call. Share holders may already have given
+    /// clients a cluster time up to `lease` later than `now`, so the step is dated that much later.
     pub fn observe(&mut self, now: Now, lease: Nanos) {
         if let Some(size) = self.gain(now) {
             self.push(WallTimeStep { at: now.time.after(lease), size });
@@ -65,20 +62,20 @@ impl WallTimeSteps {
         }
     }
 
-    /// Notes that the clock was set. Windows have moved, so no earlier charge can be found any
-    /// more. That counts as a skip from 1970 to the present.
+    /// Records that the clock was set. Windows have moved and earlier charges can no longer be
+    /// located, so this counts as a step from 1970 to the present.
     pub(super) fn record_clock_set(&mut self) {
         self.last = Now { time: self.last.time, ..Now::default() };
     }
 
-    /// How far wall time has skipped between a charge and `now`.
+    /// Returns how far wall time has stepped between `charged_at` and `now`.
     pub(super) fn since(&self, charged_at: Timestamp, now: Now) -> Nanos {
         let later = self.steps.iter().filter(|step| step.at > charged_at).map(|step| step.size);
         later.chain(self.gain(now)).fold(Nanos::ZERO, sum)
     }
 
-    /// How much further than cluster time any window has come since the last note, unless slewing
-    /// explains it.
+    /// Returns how much further any window's time has advanced than cluster time since the last
+    /// observation, or `None` if slewing explains the difference.
     fn gain(&self, now: Now) -> Option<Nanos> {
         let last = self.last;
         let passed = now.time.since(self.last.time);
@@ -89,7 +86,7 @@ impl WallTimeSteps {
         Some(Nanos::new(moved.get() - passed.get()))
     }
 
-    /// A hash that is 0 without skips.
+    /// Returns a hash of the steps, which is 0 if there are none.
     pub(super) fn hash(&self) -> u64 {
         let words = self.steps.iter().flat_map(|step| [step.at.as_nanos(), step.size.get()]);
         words.fold(0, |hash, word| hash.rotate_left(7) ^ word)

@@ -1,17 +1,21 @@
-//! A call of a program, as a value and as bytes, and its reply. A *program* is a Redis command or a
-//! well-known limiter's script, built in. Log entries contain these bytes, so the number and the
-//! behaviour of a released program never change.
+//! Calls of built-in programs, with their encoding and their replies.
+//!
+//! A *program* is a native implementation of a Redis command or of a well-known limiter's script.
+//! Log entries contain encoded calls, so the number and behaviour of a released program must never
+//! change.
 
 use alloc::vec::Vec;
 
 use super::PROJECTS_MAX;
 use super::framing::{put_name, read_array, read_name};
 
-/// The most bytes of a name in a call.
+/// The maximum length of a key name in an encoded call.
 pub const CALL_NAME_BYTES_MAX: usize = 1024;
 
-/// What a call does. Each variant lists its numeric arguments after a colon. Times are in
-/// milliseconds, unless it says otherwise. A *float* is the bits of an `f64`.
+/// The operation that a call runs.
+///
+/// Each variant lists its numeric arguments after a colon. Times are in milliseconds unless stated
+/// otherwise. A *float* is passed as the bits of an `f64`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Program {
     /// `INCRBY`: the increment.
@@ -30,53 +34,55 @@ pub enum Program {
     TimeToLive = 6,
     /// `TIME`.
     Time = 7,
-    /// Deletes all keys whose names begin with the given one.
+    /// Deletes all keys whose names start with the given name.
     Clear = 8,
     /// rate-limit-redis: the window, whether each request renews it.
     Express = 9,
-    /// Earlier rate-limit-redis: as `Express`, then the time to live below which it renews the
-    /// window.
+    /// Older rate-limit-redis: as `Express`, then the time to live below which the window is
+    /// renewed.
     ExpressEarly = 10,
     /// Reads the count and time to live for rate-limit-redis.
     ExpressRead = 11,
     /// rate-limiter-flexible: the cost, the window in seconds, the quota or -1.
     Flexible = 12,
-    /// @fastify/rate-limit: the window, the quota, whether denials renew it, or double it.
+    /// @fastify/rate-limit: the window, the quota, whether denials renew the window, whether they
+    /// double it.
     Fastify = 13,
-    /// Earlier @fastify/rate-limit, where a key without an expiry is new: as `Fastify`.
+    /// Older @fastify/rate-limit, which treats a key without an expiry as new: as `Fastify`.
     FastifyEarly = 14,
-    /// The earliest @fastify/rate-limit: as `Fastify`, then after how many denials it bans.
+    /// The oldest @fastify/rate-limit: as `Fastify`, then the number of denials before a ban.
     FastifyBan = 15,
     /// Reads the count and time to live for @fastify/rate-limit.
     FastifyRead = 16,
-    /// Gives one request back for @fastify/rate-limit: the window.
+    /// Refunds one request for @fastify/rate-limit: the window.
     FastifyRefund = 17,
     /// @nestjs/throttler, with one key for the count and one for the block: the window, the quota,
     /// the duration of a block.
     Throttler = 18,
-    /// The fixed window of Python's limits: the window in seconds, the cost.
+    /// The fixed window of Python's `limits`: the window in seconds, the cost.
     FixedWindow = 19,
-    /// The moving window of Python's limits: the quota, the window in seconds, the cost.
+    /// The moving window of Python's `limits`: the quota, the window in seconds, the cost.
     MovingWindow = 20,
-    /// Reads a moving window: its start in microseconds by the caller's clock, the quota, and which
-    /// request's time to return. 0 is the oldest as text, 1 the oldest in whole seconds, and 2 the
-    /// newest in whole seconds.
+    /// Reads a moving window: its start in microseconds on the caller's clock, the quota, and which
+    /// request's time to return (0 for the oldest as text, 1 for the oldest in whole seconds, 2 for
+    /// the newest in whole seconds).
     MovingWindowRead = 21,
-    /// The sliding window of Python's limits, with keys for the previous and the current window:
+    /// The sliding window of Python's `limits`, with keys for the previous and the current window:
     /// the quota, the window in seconds, the cost.
     SlidingWindow = 22,
     /// Reads a sliding window, and advances it if it is due: the window in seconds.
     SlidingWindowRead = 23,
-    /// Traefik: floats for tokens a microsecond, burst and longest delay; the seconds to live.
+    /// Traefik: floats for tokens per microsecond, burst and maximum delay, then the time to live
+    /// in seconds.
     Traefik = 24,
-    /// Spring Cloud Gateway: floats for tokens a second, burst and cost.
+    /// Spring Cloud Gateway: floats for tokens per second, burst and cost.
     Spring = 25,
 }
 
 use Program::*;
 
 impl Program {
-    /// All programs, by their numbers.
+    /// All programs, indexed by their numbers.
     #[rustfmt::skip]
     pub const ALL: [Self; 26] = [
         Add, Get, Set, Delete, Exists, Expire, TimeToLive, Time, Clear, Express, ExpressEarly,
@@ -85,7 +91,7 @@ impl Program {
         Traefik, Spring,
     ];
 
-    /// How many names of keys the program takes.
+    /// Returns how many key names the program takes.
     pub const fn key_count(self) -> usize {
         match self {
             Time => 0,
@@ -94,7 +100,6 @@ impl Program {
         }
     }
 
-    /// Whether it changes nothing.
     pub const fn is_read_only(self) -> bool {
         matches!(
             self,
@@ -102,7 +107,7 @@ impl Program {
         )
     }
 
-    /// Whether a call stands for a request that a limiter counts.
+    /// Returns whether a call represents a request that a limiter counts.
     pub const fn counts_request(self) -> bool {
         self.adds_keys() && !matches!(self, Set | SlidingWindowRead)
     }
@@ -112,38 +117,35 @@ impl Program {
     }
 }
 
-/// The options of `SET` and `PEXPIRE`, as bits.
+/// Bit flags for the options of `SET` and `PEXPIRE`.
 pub mod option {
-    /// Only if there is no key, or no expiry.
+    /// Only if the key (`SET`) or its expiry (`PEXPIRE`) does not exist.
     pub const NX: i64 = 1;
-    /// Only if there is a key, or an expiry.
+    /// Only if the key (`SET`) or its expiry (`PEXPIRE`) exists.
     pub const XX: i64 = 2;
     /// Only if the new expiry is later.
     pub const GT: i64 = 4;
     /// Only if the new expiry is earlier.
     pub const LT: i64 = 8;
-    /// Keep the expiry.
+    /// Keep the existing expiry.
     pub const KEEPTTL: i64 = 16;
 }
 
 /// A program with its arguments.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Call<'a> {
-    /// The command or script to run.
     pub program: Program,
-    /// The project under which operators see its keys. It is less than [`PROJECTS_MAX`]. With 0, a
-    /// key keeps its project.
+    /// The project to label the keys with, below [`PROJECTS_MAX`]. 0 keeps their current project.
     pub project: u8,
-    /// The names of its keys, each of at most [`CALL_NAME_BYTES_MAX`] if the call is encoded.
+    /// The key names. If the call is encoded, each may have at most [`CALL_NAME_BYTES_MAX`] bytes.
     pub names: [&'a [u8]; 2],
-    /// The numeric arguments, as each [`Program`] lists them.
+    /// The numeric arguments, as listed for each [`Program`].
     pub numbers: [i64; 5],
 }
 
 impl<'a> Call<'a> {
-    /// Appends the call's bytes.
     pub fn encode(&self, out: &mut Vec<u8>) {
-        // Zeros at the end of the numbers are left out.
+        // Trailing zero arguments are omitted.
         let count = self.numbers.iter().rposition(|number| *number != 0).map_or(0, |last| last + 1);
         out.extend([self.program as u8, self.project, count as u8]);
         for number in &self.numbers[..count] {
@@ -154,7 +156,7 @@ impl<'a> Call<'a> {
         }
     }
 
-    /// Takes a call from the front of `bytes`. `None`: they do not begin with a valid one.
+    /// Consumes one call from the front of `bytes`. Returns `None` if it is malformed.
     pub fn decode(bytes: &mut &'a [u8]) -> Option<Self> {
         let [program, project, count] = read_array(bytes)?;
         let program = *Program::ALL.get(usize::from(program))?;
@@ -169,57 +171,52 @@ impl<'a> Call<'a> {
         (usize::from(project) < PROJECTS_MAX).then_some(call)
     }
 
-    /// The calls in `bytes`, up to the first that is not valid.
+    /// Decodes calls until the first malformed one.
     pub fn decode_all(mut bytes: &'a [u8]) -> impl Iterator<Item = Self> {
         core::iter::from_fn(move || Self::decode(&mut bytes))
     }
 }
 
-/// The result of a call.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct CallOutcome {
-    /// What the client is told.
+    /// The reply to the client.
     pub reply: Result<StoreReply, StoreError>,
-    /// What operators are told. `None`: only the client knows the quota.
+    /// The usage to show to operators, or `None` if only the client knows the quota.
     pub usage: Option<QuotaUsage>,
 }
 
 /// A key's usage and quota after a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct QuotaUsage {
-    /// The units that it has used.
     pub used: i64,
-    /// The units that it may use.
     pub quota: i64,
-    /// Whether the limiter denies the request.
     pub is_denied: bool,
 }
 
-/// What operators are told about a key. No decision depends on it.
+/// Information about a key for operators. No decision depends on it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct KeyLabel {
-    /// The project whose script changed it last, or 0. It is less than [`PROJECTS_MAX`].
+    /// The project whose script last changed the key, or 0. Always below [`PROJECTS_MAX`].
     pub project: u8,
-    /// The quota of its last request, if a known script has passed one.
+    /// The quota of the last request, if a known script passed one.
     pub quota: Option<u64>,
-    /// The units that were used after that request, unless the value is that number.
+    /// The units used after that request, or `None` if the key's value already gives that number.
     pub used: Option<u64>,
 }
 
-/// A reply as Redis gives it.
+/// A reply in the form that Redis would give.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum StoreReply {
-    /// A single value.
     One(ReplyField),
-    /// An array of the values that are not `None`.
+    /// An array of the fields that are not `None`.
     List([Option<ReplyField>; 4]),
-    /// The number of keys that a clear has deleted. It is not known yet: see
+    /// The number of keys deleted by a clear that is still in progress. See
     /// [`Store::deleted_by`](super::Store::deleted_by).
     Clearing(ClearId),
 }
 
 impl StoreReply {
-    /// An array of up to four values.
+    /// Creates an array reply from at most four fields.
     pub fn list(fields: &[ReplyField]) -> Self {
         Self::List(core::array::from_fn(|index| fields.get(index).copied()))
     }
@@ -231,54 +228,49 @@ impl From<i64> for StoreReply {
     }
 }
 
-/// Names a clear on this node. The numbers wrap around.
+/// The id of a clear. Ids are local to a node, and wrap around.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ClearId(pub(super) u32);
 
 impl ClearId {
-    /// The clear before this one.
     pub const fn previous(self) -> Self {
         Self(self.0.wrapping_sub(1))
     }
 
-    /// Whether this clear began later. The wrap-around does no harm: each clear marks the keys that
-    /// it leaves, so two ids are never far apart.
+    /// Returns whether this clear started after `other`. Wraparound is harmless: each clear stamps
+    /// the surviving keys with its id, so compared ids are never far apart.
     pub(super) const fn is_after(self, other: Self) -> bool {
         self.0.wrapping_sub(other.0).cast_signed() > 0
     }
 }
 
-/// A value in a reply.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum ReplyField {
-    /// Redis' nil.
     Null,
     /// The status `OK`.
     Ok,
-    /// The text `true`.
+    /// The string `true`.
     True,
-    /// A number in Redis' integer type.
     Integer(i64),
-    /// An integer as text.
+    /// An integer, sent as a string.
     Digits(i64),
-    /// A number as the text that Lua makes of it.
+    /// A number, sent as a string in Lua's formatting.
     Decimal(f64),
 }
 
-/// Why a call failed. As in Redis, what a script has done before the error stays.
+/// An error from a call. As in Redis, writes that a script made before the error remain.
 ///
-/// Each variant begins with who can mend it.
+/// Each variant starts with who can fix it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StoreError {
     /// Caller: another kind of limiter uses the key.
     WrongType,
-    /// Caller: the counter would not fit 64 bits.
+    /// Caller: the counter would overflow 64 bits.
     Overflow,
-    /// Caller: a script got a window, a rate or a cost that it cannot use.
+    /// Caller: a script was passed an invalid window, rate or cost.
     OutOfRange,
-    /// Operator: the store has reached its maximum.
+    /// Operator: the store has reached its size limit.
     Full {
-        /// The most bytes that the store may hold.
         bytes_max: u64,
     },
 }

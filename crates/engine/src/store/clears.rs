@@ -1,10 +1,11 @@
-//! Clears: deletions of all keys of the [store](super) that begin with a prefix.
+//! Clears: deletions of all keys that start with a prefix.
 //!
-//! A clear takes effect at once, because each access asks whether one covers the key. The keys are
-//! freed and counted later, a few pages at a time. No reply depends on when that happens.
+//! A clear takes effect immediately, because every access tests whether an unfinished clear covers
+//! the key. The keys are freed and counted later, a few pages at a time, and no reply depends on
+//! when that happens.
 //!
-//! For example, after a clear of `user:`, the key `user:1` reads as missing though it is still in
-//! its [page](crate::page). If it is written again, the new value stays.
+//! For example, after a clear of `user:`, the key `user:1` reads as missing although it is still in
+//! its page. If the key is written again, the new value survives.
 
 use alloc::collections::VecDeque;
 use alloc::sync::Arc;
@@ -17,13 +18,14 @@ use super::call::ClearId;
 use super::effects::ALL_DATABASES;
 use super::entry::StoreEntry;
 
-/// The most clears that are unfinished. Also the most finished ones whose counts are remembered.
+/// The maximum number of unfinished clears, and of finished clears whose counts are retained.
 pub(super) const CLEARS_MAX: usize = 256;
 
-/// Whether a clear of `prefix` in the database `cleared` deletes the key `name` in `database`.
+/// Returns whether a clear of `prefix` in the database `cleared` deletes the key `name` in
+/// `database`.
 ///
-/// Clients have the databases `0..DATABASES`. Number `DATABASES` is the last, and has the texts of
-/// scripts, which a clear of `ALL_DATABASES` keeps.
+/// Clients use the databases `0..DATABASES`. Database `DATABASES` holds the texts of scripts, and
+/// survives a clear of `ALL_DATABASES`.
 pub fn is_cleared(cleared: u8, prefix: &[u8], database: u8, name: &[u8]) -> bool {
     let is_of_clients = database < DATABASES;
     let covers_database = cleared == database || (cleared == ALL_DATABASES && is_of_clients);
@@ -36,32 +38,32 @@ struct Clear {
     database: u8,
     prefix: Arc<[u8]>,
     at: Timestamp,
-    /// How many pages must still be swept. It is at least 1 while the clear is unfinished.
+    /// The number of pages still to be swept. At least 1 while the clear is unfinished.
     pages_left: usize,
-    /// How many of the keys that it has freed were live when it began.
+    /// The number of keys freed so far that were live when the clear started.
     deleted: i64,
 }
 
 impl Clear {
-    /// Whether this clear deletes the key. `entry.survived` is the id of the clear that was the
-    /// latest when the key was last written or swept, so a key written after this clear stays.
+    /// Returns whether this clear deletes `entry`. A key written after the clear started survives,
+    /// because its `last_clear` is at least this clear's id.
     fn covers(&self, entry: &StoreEntry) -> bool {
         self.id.is_after(entry.last_clear)
             && is_cleared(self.database, &self.prefix, entry.database(), entry.name())
     }
 }
 
-/// The clears of a store. Both lists begin with the oldest.
+/// A store's unfinished and recently finished clears, each oldest first.
 #[derive(Clone, Default)]
 pub(super) struct Clears {
     pub(super) latest: ClearId,
     unfinished: VecDeque<Clear>,
-    /// Each finished clear with the number of keys that it has deleted.
+    /// Each finished clear, with the number of keys that it deleted.
     finished: Arc<VecDeque<(ClearId, i64)>>,
 }
 
 impl Clears {
-    /// Begins a clear that is finished once `pages_left` pages were swept.
+    /// Starts a clear, which finishes once `pages_left` pages have been swept.
     pub(super) fn begin(
         &mut self,
         database: u8,
@@ -82,18 +84,17 @@ impl Clears {
         self.unfinished.len()
     }
 
-    /// Whether a clear has deleted this key.
     pub(super) fn have_deleted(&self, entry: &StoreEntry) -> bool {
         self.unfinished.iter().any(|clear| clear.covers(entry))
     }
 
-    /// Whether a clear of a whole database has deleted this key.
+    /// Returns whether a clear of a whole database has deleted `entry`.
     pub(super) fn have_emptied_database_of(&self, entry: &StoreEntry) -> bool {
         self.unfinished.iter().any(|clear| clear.prefix.is_empty() && clear.covers(entry))
     }
 
-    /// Adds a key that leaves its page to `deleted` of the oldest clear that covers it, unless the
-    /// key had expired when that clear began.
+    /// Counts an entry that is leaving its page towards the oldest clear that covers it, unless the
+    /// entry had expired when that clear started.
     pub(super) fn count_if_deleted(&mut self, entry: &StoreEntry) {
         if let Some(first) = self.unfinished.iter_mut().find(|clear| clear.covers(entry))
             && entry.is_live(first.at)
@@ -102,10 +103,9 @@ impl Clears {
         }
     }
 
-    /// Notes that the next page was swept.
     pub(super) fn record_page_swept(&mut self) {
-        // Every clear begins with `PAGES` pages left. So clears reach 0 oldest first, and the
-        // second loop removes each before `pages_left` could underflow.
+        // Every clear starts with `PAGES` pages left, so the oldest reaches 0 first, and the second
+        // loop removes it before `pages_left` can underflow.
         for clear in &mut self.unfinished {
             clear.pages_left -= 1;
         }
@@ -119,10 +119,11 @@ impl Clears {
         }
     }
 
-    /// How many keys a clear has deleted. `Ready(None)`: the count is forgotten, because
-    /// `CLEARS_MAX` later clears have finished or a snapshot was loaded.
+    /// Returns how many keys a clear deleted. `Ready(None)` means that the count was discarded,
+    /// because `CLEARS_MAX` later clears have finished or a snapshot was loaded.
     ///
-    /// `Pending` registers no waker. The caller asks again while `Store::free_cleared` goes on.
+    /// `Pending` registers no waker. The caller must poll again while `Store::free_cleared` makes
+    /// progress.
     pub(super) fn deleted_by(&self, id: ClearId) -> Poll<Option<i64>> {
         if self.unfinished.iter().any(|clear| clear.id == id) {
             return Poll::Pending;

@@ -1,11 +1,14 @@
-//! Effects: what commands and scripts have changed, as bytes. The log carries them, so that no node
-//! but the leader runs a client's code. `docs/internals/formats/cluster.md` describes the layout.
+//! Effects: the encoded writes of Redis commands and scripts.
 //!
-//! Effects are true only of the state on which they were evaluated. So each [`EffectsRecord`] has a serial
-//! number, and names that of the record before it. The store refuses any other order.
+//! The log carries effects, so that only the leader runs a client's code. The byte layout is in
+//! `docs/internals/formats/cluster.md`.
 //!
-//! A *splice* replaces a range of a value's [`Items`]. For example, to append to a list of 1,000
-//! items, it replaces the empty range at 1,000 by the new item. The log carries none of the others.
+//! Effects are valid only for the state against which they were evaluated. Each [`EffectsRecord`]
+//! therefore has a serial number and names its predecessor, and the store refuses records in any
+//! other order.
+//!
+//! A *splice* replaces a range of a value's [`Items`]. For example, appending to a list of 1,000
+//! items replaces the empty range at 1,000 with the new item, so the log carries only that item.
 
 use alloc::vec::Vec;
 use core::ops::Range;
@@ -20,53 +23,49 @@ const SPLICE: u8 = 2;
 const DELETE: u8 = 3;
 const CLEAR: u8 = 4;
 
-/// A splice whose range ends here has no items, but a bitmap of those that it removes.
+/// A splice whose range ends here contains a bitmap of items to remove, instead of new items.
 const BITMAP: usize = usize::MAX;
 
-/// The bytes of a splice before its content: its start, its count, and the content's length.
+/// The size of a splice's start, count and content length.
 const SPLICE_HEADER_BYTES: usize = 20;
 
-/// The bytes of a record before its effects: two serial numbers, `valid_until`, and the effects'
-/// length.
+/// The size of a record's two serial numbers, `valid_until` and effects length.
 const RECORD_HEADER_BYTES: usize = 28;
 
-/// In a clear, this stands for all databases of clients.
+/// In a clear, selects all client databases.
 pub const ALL_DATABASES: u8 = u8::MAX;
 
-/// The highest serial number that a valid record may have.
+/// The highest serial number of a valid record.
 pub const SERIAL_MAX: u64 = u64::MAX / 2;
 
-/// One change of the store. A `value` in it has no items.
+/// One write to the store. The `value` fields have no items.
 pub(super) enum StoreEffect<'a> {
-    /// A key gets this value with the `packed` items, whatever it had before.
+    /// Sets a key to `value` with the `packed` items.
     Put { database: u8, name: &'a [u8], value: Value, packed: &'a [u8] },
-    /// A key keeps its items but for these splices, and has the rest of this value.
+    /// Applies `splices` to a key's items, and takes everything else from `value`.
     Splice { database: u8, name: &'a [u8], value: Value, splices: &'a [u8] },
-    /// One key is deleted.
     Delete { database: u8, name: &'a [u8] },
-    /// The keys of a database that begin with `prefix` are deleted.
+    /// Deletes the keys in a database that start with `prefix`.
     Clear { database: u8, prefix: &'a [u8] },
 }
 
-/// The effects of the commands of one request, and their position in the chain of records.
+/// The effects of one request's commands, and their position in the chain of records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EffectsRecord<'a> {
-    /// The serial number of the record before it, or 0 for the first.
+    /// The serial number of the preceding record, or 0 for the first.
     pub previous_serial: u64,
-    /// Its own serial number, which is higher. The pages on formats and the messages about
-    /// snapshots call it a link.
+    /// Greater than `previous_serial`. The format documentation and snapshot messages call this
+    /// number a link.
     pub serial: u64,
-    /// The last millisecond at which all keys that it splices exist. Later a node may have freed
-    /// one.
+    /// The last millisecond at which all spliced keys are live. After that, a node may have freed
+    /// one of them.
     pub valid_until: i64,
-    /// The encoded effects.
     pub effects: &'a [u8],
-    /// The reply, for the node that the client has asked. The store does not read it.
+    /// The reply, for the node that the client is connected to. The store does not read it.
     pub reply: &'a [u8],
 }
 
 impl<'a> EffectsRecord<'a> {
-    /// Appends the record's bytes.
     pub fn encode(&self, out: &mut Vec<u8>) {
         out.reserve(RECORD_HEADER_BYTES + self.effects.len() + self.reply.len());
         for number in [self.previous_serial, self.serial, self.valid_until as u64] {
@@ -76,7 +75,7 @@ impl<'a> EffectsRecord<'a> {
         out.extend_from_slice(self.reply);
     }
 
-    /// Reads a record, but not the effects in it. `None`: the bytes are too few.
+    /// Decodes a record without parsing its effects. Returns `None` if `bytes` is truncated.
     pub fn decode(mut bytes: &'a [u8]) -> Option<Self> {
         let mut next = || read_array(&mut bytes).map(u64::from_le_bytes);
         let previous_serial = next()?;
@@ -86,7 +85,7 @@ impl<'a> EffectsRecord<'a> {
         Some(Self { previous_serial, serial, valid_until, effects, reply: bytes })
     }
 
-    /// Whether the record and all its effects are well-formed.
+    /// Returns whether the record and all its effects are well-formed.
     pub fn is_valid(&self) -> bool {
         let mut bytes = self.effects;
         while !bytes.is_empty() {
@@ -103,7 +102,6 @@ impl<'a> EffectsRecord<'a> {
     }
 }
 
-/// Whether the bytes are a list of well-formed splices, and nothing else.
 fn are_splices(mut bytes: &[u8]) -> bool {
     while !bytes.is_empty() {
         let Some((range, content)) = read_splice(&mut bytes) else { return false };
@@ -146,8 +144,8 @@ impl<'a> StoreEffect<'a> {
     }
 }
 
-/// Appends the effect that a key becomes `entry`. With `splices`, these turn its items into the new
-/// ones.
+/// Appends an effect that sets a key to `entry`. If `splices` is given, it is encoded instead of
+/// the items, and must turn the key's old items into those of `entry`.
 pub fn encode_put(out: &mut Vec<u8>, entry: &StoreEntry, splices: Option<&[u8]>) {
     if let Some(splices) = splices {
         out.push(SPLICE);
@@ -159,19 +157,17 @@ pub fn encode_put(out: &mut Vec<u8>, entry: &StoreEntry, splices: Option<&[u8]>)
     }
 }
 
-/// Appends the effect that a key is deleted.
 pub fn encode_delete(out: &mut Vec<u8>, database: u8, name: &[u8]) {
     out.extend([DELETE, database]);
     put_name(out, name);
 }
 
-/// Appends the effect that all keys with a prefix are deleted.
 pub fn encode_clear(out: &mut Vec<u8>, database: u8, prefix: &[u8]) {
     out.extend([CLEAR, database]);
     put_name(out, prefix);
 }
 
-/// Appends an [`Items::splice_repeated`] to a list of splices.
+/// Appends one [`Items::splice_repeated`] operation to a list of splices.
 pub fn encode_splice<'a>(
     out: &mut Vec<u8>,
     range: Range<usize>,
@@ -186,9 +182,10 @@ pub fn encode_splice<'a>(
     });
 }
 
-/// Replaces the splices from the offset `from` on by one with a bitmap, if that is shorter. They
-/// must have removed the items at these ascending indexes. For example, the indexes 10, 12 and 15
-/// become the start 10 and the one byte `0b10_0101`.
+/// Replaces the splices from byte offset `from` onwards with one bitmap splice, if that is shorter.
+/// Those splices must remove exactly the items at `indexes`, which must be ascending.
+///
+/// For example, the indexes 10, 12 and 15 become the start 10 and the byte `0b10_0101`.
 pub fn shorten_removals(splices: &mut Vec<u8>, from: usize, indexes: &[usize]) {
     let [first, .., last] = *indexes else { return };
     let length = (last - first) / 8 + 1;
@@ -207,13 +204,13 @@ pub fn shorten_removals(splices: &mut Vec<u8>, from: usize, indexes: &[usize]) {
     put_bytes(splices, &bitmap);
 }
 
-/// The ranges that ascending indexes make, from the last to the first. For example, 1, 2, 3 and 7
-/// give `7..8` and then `1..4`.
+/// Groups ascending indexes into contiguous ranges, last first. For example, 1, 2, 3 and 7 give
+/// `7..8` and then `1..4`.
 pub fn ranges_backwards(indexes: &[usize]) -> impl Iterator<Item = Range<usize>> {
     indexes.chunk_by(|one, next| one + 1 == *next).rev().map(|run| run[0]..run[0] + run.len())
 }
 
-/// Takes one splice: the range of items to replace, and the packed items that replace them.
+/// Consumes one splice, and returns the range to replace and the packed replacement.
 fn read_splice<'a>(bytes: &mut &'a [u8]) -> Option<(Range<usize>, &'a [u8])> {
     let mut next = || read_array(bytes).map(|number| u64::from_le_bytes(number) as usize);
     let start = next()?;
@@ -221,7 +218,7 @@ fn read_splice<'a>(bytes: &mut &'a [u8]) -> Option<(Range<usize>, &'a [u8])> {
     Some((start..start.saturating_add(count), read_bytes(bytes)?))
 }
 
-/// Applies encoded splices to `items`, in their order.
+/// Applies encoded splices to `items`, in order.
 pub(super) fn splice_all(items: &mut Items, mut splices: &[u8]) {
     while let Some((range, mut packed)) = read_splice(&mut splices)
         && items.len() <= ITEMS_MAX
@@ -234,7 +231,7 @@ pub(super) fn splice_all(items: &mut Items, mut splices: &[u8]) {
     }
 }
 
-/// Removes the items whose bits are set. The lowest bit stands for the index `first`.
+/// Removes the items whose bits are set. The lowest bit corresponds to the index `first`.
 fn remove_by_bitmap(items: &mut Items, first: usize, bitmap: &[u8]) {
     let bits = bitmap.iter().flat_map(|byte| (0..8).map(move |bit| byte >> bit & 1 == 1));
     let mut indexes = Vec::new();
@@ -244,7 +241,7 @@ fn remove_by_bitmap(items: &mut Items, first: usize, bitmap: &[u8]) {
         }
     }
 
-    // From the back, so that the indexes before a removal stay valid.
+    // Remove from the back, so that earlier indexes stay valid.
     for range in ranges_backwards(&indexes) {
         items.splice(range, []);
     }

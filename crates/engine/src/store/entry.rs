@@ -1,10 +1,6 @@
-//! What a key of the [store] holds, as a value and as bytes. Snapshots and the log contain these
-//! bytes.
+//! A Redis key with its value, in memory and as encoded in snapshots and the log.
 //!
-//! A value is stored as packed [items](super::Items). An *old* value is one of
-//! `legacy/format_3.rs`.
-//!
-//! [store]: crate::store
+//! A value is stored as packed [`Items`], unless it is a legacy value from data format 3.
 
 use alloc::boxed::Box;
 use alloc::sync::Arc;
@@ -18,34 +14,34 @@ use super::items::{Items, RUN_BYTES_MAX, unpack};
 use super::legacy::format_3::{self, LegacyValue};
 use super::{DATABASES, NEVER, PROJECTS_MAX, millis};
 
-/// The bytes that an entry takes besides its head: its slot in a page, and what an allocation adds.
+/// The overhead of an entry beyond its head: a slot in a page, plus allocator overhead.
 const ENTRY_BYTES: usize = 72;
 
-/// The bytes of a head before its label: kind, project, database, the label's length, and the
-/// name's.
+/// The size of a head's fixed part: one byte each for the kind, project, database and label length,
+/// and two for the name length.
 const FIXED_BYTES: usize = 6;
 
-/// What the items of a value mean. `crates/redis/src/commands` says how each kind orders them.
+/// The Redis type of a value. `crates/redis/src/commands` defines how each type orders its items.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ValueKind {
-    /// A string, which is a single item.
+    /// A single item.
     String = 4,
     /// A list, whose items may repeat.
     List = 5,
-    /// A set, with an item for each member.
+    /// One item per member.
     Set = 6,
     /// A hash with few fields.
     Hash = 7,
-    /// A hash that has had many fields.
+    /// A hash that has had many fields at some point.
     LargeHash = 8,
     /// A sorted set with few members.
     SortedSet = 9,
-    /// A sorted set that has had many members.
+    /// A sorted set that has had many members at some point.
     LargeSortedSet = 10,
 }
 
 impl ValueKind {
-    /// All kinds. Lower numbers are those of an [`LegacyValue`].
+    /// All kinds, in numeric order. Lower numbers identify a [`LegacyValue`].
     pub const ALL: [Self; 7] = {
         use ValueKind::*;
         [String, List, Set, Hash, LargeHash, SortedSet, LargeSortedSet]
@@ -56,35 +52,32 @@ impl ValueKind {
     }
 }
 
-/// The value of a key, in the form in which it is changed.
+/// A key's value in mutable form.
 #[derive(Clone, Debug)]
 pub struct Value {
-    /// What the items mean.
     pub kind: ValueKind,
-    /// The content, as a sequence of byte strings.
     pub items: Items,
-    /// Its last millisecond of cluster time, or [`NEVER`].
+    /// The last millisecond of cluster time at which the key is live, or [`NEVER`].
     pub expires_at: i64,
-    /// What operators are told.
     pub label: KeyLabel,
 }
 
-/// One key of the store. Most take a single allocation.
+/// One key with its value. Most entries need a single allocation.
 #[derive(Clone, Debug)]
 pub struct StoreEntry {
     body: Body,
     pub(super) expires_at: i64,
-    /// The bits of its name's hash by which its page is sorted. The store sets them.
+    /// The bits of the name's hash by which a page is sorted. Set by the store.
     pub(super) order: u32,
-    /// The latest clear that has left this key. Only later clears can have deleted it. Snapshots do
-    /// not have this.
+    /// The latest clear when this key was last written or swept. Only later clears can delete the
+    /// key. Not saved in snapshots.
     pub(super) last_clear: ClearId,
 }
 
 const _: () = assert!(size_of::<StoreEntry>() <= 32);
 
-/// The bytes of an entry. Both forms have a *head*: [`FIXED_BYTES`], the label's numbers, the name,
-/// and the packed items if they are few.
+/// The bytes of an entry. Both variants have a *head*, which consists of `FIXED_BYTES`, the label's
+/// numbers, the name, and the packed items if they are small.
 #[derive(Clone, Debug)]
 enum Body {
     Short(Box<[u8]>),
@@ -97,16 +90,15 @@ struct LongBody {
     value: OutOfLineValue,
 }
 
-/// The parts of a head that follow its [`FIXED_BYTES`].
+/// The variable-length parts of a head.
 struct HeadParts<'a> {
-    /// The label's numbers.
     label: &'a [u8],
     name: &'a [u8],
-    /// The packed items. A long body has none here.
+    /// The packed items. Empty for a long body.
     packed: &'a [u8],
 }
 
-/// A value that is kept outside the head.
+/// A value that is stored outside the head.
 #[derive(Clone, Debug)]
 enum OutOfLineValue {
     Items(Items),
@@ -114,7 +106,7 @@ enum OutOfLineValue {
 }
 
 impl StoreEntry {
-    /// A key with a value. The head is put together in `scratch`, which saves allocations.
+    /// Creates an entry. The head is assembled in `scratch` to save allocations.
     pub fn new(database: u8, name: &[u8], value: Value, scratch: &mut Vec<u8>) -> Self {
         let Value { kind, items, expires_at, label } = value;
         begin_head(scratch, kind as u8, database, label, name);
@@ -128,7 +120,8 @@ impl StoreEntry {
         Self::from_parts(scratch, rest, expires_at)
     }
 
-    /// A key with a value of data format 3. It has no kind, and is in database 0.
+    /// Creates an entry with a value in data format 3, which has no kind and is always in
+    /// database 0.
     pub(super) fn from_legacy(
         name: &[u8],
         value: LegacyValue,
@@ -167,37 +160,35 @@ impl StoreEntry {
         HeadParts { label, name, packed }
     }
 
-    /// The name that the client gave it.
     pub fn name(&self) -> &[u8] {
         self.parts().name
     }
 
-    /// The number of its database.
     pub fn database(&self) -> u8 {
         self.head()[2]
     }
 
-    /// The project whose script changed it last, or 0.
+    /// Returns the project whose script last changed the key, or 0.
     pub fn project(&self) -> u8 {
         self.head()[1]
     }
 
-    /// What operators are told.
     pub fn label(&self) -> KeyLabel {
         let mut numbers = self.parts().label;
         let mut next = || read_array(&mut numbers).map(u64::from_le_bytes);
         KeyLabel { project: self.project(), quota: next(), used: next() }
     }
 
-    /// Its last millisecond of cluster time, or [`NEVER`].
+    /// Returns the last millisecond of cluster time at which the key is live, or [`NEVER`].
     pub fn expires_at(&self) -> i64 {
         self.expires_at
     }
 
-    /// A copy of its value that can be changed. Long values share their items with the entry.
+    /// Returns a mutable copy of the value. A long value shares its items with the entry.
     ///
     /// # Errors
-    /// It has the form of data format 3, and must be converted.
+    ///
+    /// Returns the legacy value if the entry is in data format 3 and must be converted.
     pub fn value(&self) -> Result<Value, &LegacyValue> {
         let items = match self.out_of_line() {
             Some(OutOfLineValue::Legacy(old)) => return Err(old),
@@ -206,18 +197,19 @@ impl StoreEntry {
         };
         let kind = ValueKind::from_number(self.head()[0]).unwrap_or(ValueKind::String);
 
-        // Only a list can have long rows of equal items. Commands would never end on such damage.
+        // Only a list can have long repetitions of one item. In any other kind they mean
+        // corruption, on which commands would effectively never finish.
         let is_sound = kind == ValueKind::List || items.len() <= items.size();
         let items = if is_sound { items } else { Items::default() };
         Ok(Value { kind, items, expires_at: self.expires_at, label: self.label() })
     }
 
-    /// Whether it has the form of data format 3.
+    /// Returns whether the value is in data format 3.
     pub fn is_legacy(&self) -> bool {
         matches!(self.out_of_line(), Some(OutOfLineValue::Legacy(_)))
     }
 
-    /// Its old value. Unlike a clone of it, this can be changed without a copy.
+    /// Returns the legacy value. Unlike a clone, the result can be modified without copying.
     pub(super) fn into_legacy(self) -> Option<LegacyValue> {
         let Body::Long(long) = self.body else { return None };
         if let OutOfLineValue::Legacy(old) = Arc::unwrap_or_clone(long).value {
@@ -227,12 +219,12 @@ impl StoreEntry {
         }
     }
 
-    /// Whether its items are a part of its head, so that it is cheap to copy.
+    /// Returns whether the items are stored in the head, which makes the entry cheap to copy.
     pub fn is_short(&self) -> bool {
         self.out_of_line().is_none()
     }
 
-    /// Its first item, which is all that a string has.
+    /// Returns the first item, which for a string is the whole value.
     pub fn text(&self) -> &[u8] {
         let first = match self.out_of_line() {
             Some(OutOfLineValue::Items(items)) => items.get(0),
@@ -241,13 +233,13 @@ impl StoreEntry {
         first.unwrap_or_default()
     }
 
-    /// Its quota, if a script has passed one.
+    /// Returns the quota, if a script has passed one.
     pub fn quota(&self) -> Option<u64> {
         self.label().quota
     }
 
-    /// The units that it has used: a string's number, or the members of a list or a set. Buckets of
-    /// known scripts show them as of their last request.
+    /// Returns the units used: a string's numeric value, or the size of a list or set. For a known
+    /// script's bucket, the result is as of its last request.
     pub fn used(&self, now: Timestamp) -> u64 {
         if let Some(used) = self.label().used {
             return used;
@@ -259,7 +251,8 @@ impl StoreEntry {
 
         match kind {
             ValueKind::String => parse(self.text()).unwrap_or(0),
-            // A moving window has times in seconds, and expires when the first leaves it.
+            // A moving window stores times in seconds, and expires when its first (newest) item
+            // leaves the window.
             ValueKind::List if self.quota().is_some() => {
                 let millis_left = self.expires_at.saturating_sub(millis(now)) as f64;
                 let start =
@@ -273,18 +266,19 @@ impl StoreEntry {
         }
     }
 
-    /// The time until it expires. `None` if it has no expiry.
+    /// Returns the time to live, or `None` if the key does not expire.
     pub fn expires_after(&self, now: Timestamp) -> Option<Nanos> {
         let left = u64::try_from(self.expires_at.saturating_sub(millis(now))).unwrap_or_default();
         (self.expires_at != NEVER).then(|| Nanos::new(left.saturating_mul(1_000_000)))
     }
 
-    /// Whether it has not expired. As in Redis, it lives through its last millisecond.
+    /// Returns whether the key has not expired. As in Redis, a key is live throughout its last
+    /// millisecond.
     pub fn is_live(&self, now: Timestamp) -> bool {
         self.expires_at >= millis(now)
     }
 
-    /// An estimate of the memory that the entry takes.
+    /// Returns an estimate of the entry's memory usage.
     pub fn bytes(&self) -> u64 {
         let beside = match self.out_of_line() {
             None => 0,
@@ -294,7 +288,6 @@ impl StoreEntry {
         (ENTRY_BYTES + self.head().len() + beside) as u64
     }
 
-    /// Appends the entry's bytes.
     pub fn encode(&self, out: &mut Vec<u8>) {
         let HeadParts { name, packed, .. } = self.parts();
         let items = match self.out_of_line() {
@@ -313,7 +306,7 @@ impl StoreEntry {
         }
     }
 
-    /// Appends all but the items.
+    /// Appends everything except the items.
     pub(super) fn encode_header(&self, out: &mut Vec<u8>) {
         let HeadParts { label, name, .. } = self.parts();
         out.extend_from_slice(&self.head()[..4]);
@@ -322,7 +315,7 @@ impl StoreEntry {
         out.extend(self.expires_at.to_le_bytes());
     }
 
-    /// Takes an entry from the front of `bytes`. `None`: they do not begin with a valid one.
+    /// Consumes one entry from the front of `bytes`. Returns `None` if it is malformed.
     pub fn decode(bytes: &mut &[u8]) -> Option<Self> {
         if *bytes.first()? < ValueKind::String as u8 {
             let (name, old, expires_at, label) = format_3::decode(bytes)?;
@@ -335,7 +328,8 @@ impl StoreEntry {
     }
 }
 
-/// The reverse of [`StoreEntry::encode_header`]: the database, the name, and a value without items.
+/// Decodes the output of [`StoreEntry::encode_header`] into the database, the name and a value
+/// without items.
 pub(super) fn decode_header<'a>(bytes: &mut &'a [u8]) -> Option<(u8, &'a [u8], Value)> {
     let [kind, project, database, length] = read_array(bytes)?;
     let mut numbers = bytes.split_off(..usize::from(length))?;
@@ -350,18 +344,17 @@ pub(super) fn decode_header<'a>(bytes: &mut &'a [u8]) -> Option<(u8, &'a [u8], V
     is_valid.then(|| (database, name, Value { kind, items: Items::default(), expires_at, label }))
 }
 
-/// Reads an item as a decimal number.
 fn parse<T: core::str::FromStr>(item: &[u8]) -> Option<T> {
     core::str::from_utf8(item).ok()?.parse().ok()
 }
 
-/// Overwrites `head` with all of a head but its items.
+/// Overwrites `head` with everything in a head except the items.
 fn begin_head(head: &mut Vec<u8>, kind: u8, database: u8, label: KeyLabel, name: &[u8]) {
-    // The used units are stored only after a quota.
+    // The used units are stored only if there is a quota.
     let numbers = [label.quota, label.used].into_iter().map_while(|number| number);
 
     head.clear();
-    // There are at most two numbers of 8 bytes each, and `NAME_BYTES_MAX` fits a `u16`.
+    // The casts are lossless: a label has at most 16 bytes, and `NAME_BYTES_MAX` fits in a `u16`.
     head.extend([kind, label.project, database, 8 * numbers.clone().count() as u8]);
     head.extend((name.len() as u16).to_le_bytes());
     for number in numbers {

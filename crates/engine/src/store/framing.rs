@@ -1,24 +1,23 @@
-//! Writes and reads bytes that have their length before them. [Entries](super::StoreEntry),
-//! [effects](super::effects) and requests to the store are made of these.
+//! Length-prefixed byte strings, as used to encode entries, effects and requests to the store.
+//! Lengths are little-endian.
 
 use alloc::vec::Vec;
 
-/// The size of the length that [`put_bytes`] writes.
 const LENGTH_BYTES: usize = size_of::<u32>();
 
-/// Takes `N` bytes from the front of `bytes`.
+/// Consumes `N` bytes from the front of `bytes`.
 pub fn read_array<const N: usize>(bytes: &mut &[u8]) -> Option<[u8; N]> {
     bytes.split_off(..N)?.try_into().ok()
 }
 
-/// Appends bytes, after their length in four bytes.
+/// Appends `bytes` with a four-byte length prefix.
 #[inline]
 pub fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
     out.extend((bytes.len() as u32).to_le_bytes());
     out.extend_from_slice(bytes);
 }
 
-/// As [`put_bytes`], with the bytes that `write` appends.
+/// Like [`put_bytes`], for the bytes that `write` appends.
 pub fn put_bytes_with(out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) {
     out.extend([0; LENGTH_BYTES]);
     let start = out.len();
@@ -27,15 +26,15 @@ pub fn put_bytes_with(out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) {
     out[start - LENGTH_BYTES..start].copy_from_slice(&length.to_le_bytes());
 }
 
-/// The reverse of [`put_bytes`].
+/// Consumes a byte string that [`put_bytes`] wrote.
 #[inline]
 pub fn read_bytes<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
     let length = u32::from_le_bytes(read_array(bytes)?);
     bytes.split_off(..length as usize)
 }
 
-/// Appends a name, after its length in two bytes. It must have at most `NAME_BYTES_MAX` bytes,
-/// which is `u16::MAX`. The crate `redis` refuses longer names and prefixes.
+/// Appends `name` with a two-byte length prefix. The name must not exceed `NAME_BYTES_MAX`; the
+/// `redis` crate refuses longer names and prefixes.
 pub(super) fn put_name(out: &mut Vec<u8>, name: &[u8]) {
     out.extend((name.len() as u16).to_le_bytes());
     out.extend_from_slice(name);

@@ -1,11 +1,12 @@
-//! A sequence of byte strings. Every value of the store is one, whatever its kind.
+//! The sequence of byte strings that represents every value in the store.
 //!
-//! A short sequence is one run of packed bytes. A long one is a tree of such runs, whose clones
-//! share all that has not changed. So a change costs about the same, however long the sequence is.
+//! A short sequence is one *run*: a buffer of packed items. A long sequence is a copy-on-write
+//! B-tree of runs, so a change costs about the same at any length, and clones share unchanged
+//! nodes.
 //!
-//! Some limiters add an item for each unit of a cost. So equal items that come together are packed
-//! once, with their count. The packed bytes follow from the splices alone, and not from the shape
-//! of the tree, so all replicas have the same.
+//! Some limiters add one item per unit of cost, so equal items that are inserted together are
+//! packed once, with a count. The packed bytes depend only on the splices applied, and not on the
+//! shape of the tree, so they are identical on all replicas.
 
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -13,34 +14,34 @@ use core::ops::Range;
 
 use super::framing::read_array;
 
-/// A run with more bytes is split, unless it has only one item.
+/// A larger run is split, unless it has only one item.
 pub(super) const RUN_BYTES_MAX: usize = 512;
 
 /// A branch with more children is split.
 const CHILDREN_MAX: usize = 32;
 
-/// An item of this length or more has its length in the next four bytes.
+/// Marks an item whose length is in the next four bytes.
 const LONG: u8 = u8::MAX;
 
-/// After this byte come a count in six bytes, and an item that the sequence has that many times.
+/// Marks a repeated item. A six-byte count follows, and then the item with its length.
 const REPEAT: u8 = LONG - 1;
 
-/// A longer item is not packed with a count, so that the work on an item stays small or is paid
-/// for.
+/// Longer items are never packed with a count, so that the work per item is either small or
+/// proportional to its packed size.
 pub const REPEATED_BYTES_MAX: usize = 32;
 
-/// The most items of a sequence.
+/// The maximum length of a sequence.
 pub const ITEMS_MAX: usize = usize::MAX >> 17;
 
-/// An item, and how many times it comes: once, or more often if it has at most
-/// [`REPEATED_BYTES_MAX`].
+/// An item and its count. The count may exceed 1 only if the item has at most
+/// [`REPEATED_BYTES_MAX`] bytes.
 pub type RepeatedItem<'a> = (&'a [u8], usize);
 
 /// A sequence of byte strings.
 #[derive(Clone, Debug, Default)]
 pub struct Items {
     count: usize,
-    /// The length of all items when they are packed.
+    /// The packed size of all items, in bytes.
     size: usize,
     node: Node,
 }
@@ -48,7 +49,7 @@ pub struct Items {
 #[derive(Clone, Debug)]
 enum Node {
     Run(Vec<u8>),
-    /// Each child with its count, so that a search reads no child but the right one.
+    /// Each child with its item count, so that a search dereferences only one child.
     Branch(Vec<(usize, Arc<Items>)>),
 }
 
@@ -58,7 +59,7 @@ impl Default for Node {
     }
 }
 
-/// Appends an item with its count and its length.
+/// Appends an item with its count and length.
 pub(super) fn pack(out: &mut Vec<u8>, item: &[u8], times: usize) {
     if times > 1 {
         out.push(REPEAT);
@@ -75,7 +76,7 @@ pub(super) fn pack(out: &mut Vec<u8>, item: &[u8], times: usize) {
     out.extend_from_slice(item);
 }
 
-/// Takes an item from the front of packed bytes.
+/// Consumes one packed item from the front of `bytes`.
 pub(super) fn unpack<'a>(bytes: &mut &'a [u8]) -> Option<RepeatedItem<'a>> {
     let (length, times) = match *bytes.split_off_first()? {
         LONG => (u32::from_le_bytes(read_array(bytes)?) as usize, 1),
@@ -92,7 +93,7 @@ pub(super) fn unpack<'a>(bytes: &mut &'a [u8]) -> Option<RepeatedItem<'a>> {
     Some((bytes.split_off(..length)?, times))
 }
 
-/// The number of packed items. `None`: the bytes are not whole items, or these are too many.
+/// Returns the number of packed items, or `None` if they are malformed or exceed [`ITEMS_MAX`].
 pub(super) fn count_packed(mut bytes: &[u8]) -> Option<usize> {
     let mut count = 0;
     while !bytes.is_empty() {
@@ -105,8 +106,8 @@ pub(super) fn count_packed(mut bytes: &[u8]) -> Option<usize> {
     Some(count)
 }
 
-/// The packed bytes from the item at an index on, and how many times that item comes before the
-/// index.
+/// Returns the packed bytes from the item at `index` onwards, and how many repetitions of that item
+/// precede `index`.
 fn seek(mut bytes: &[u8], mut index: usize) -> (&[u8], usize) {
     while index > 0 {
         let from = bytes;
@@ -119,8 +120,8 @@ fn seek(mut bytes: &[u8], mut index: usize) -> (&[u8], usize) {
     (bytes, 0)
 }
 
-/// The offset at which the item at an index begins. If that item is one of several that are packed
-/// with a count, they are split there.
+/// Returns the byte offset of the item at `index`. If `index` falls within a repeated item, the
+/// repetition is first split in two.
 fn split_at_index(bytes: &mut Vec<u8>, index: usize) -> usize {
     let (mut rest, before) = seek(bytes, index);
     let from = bytes.len() - rest.len();
@@ -136,14 +137,14 @@ fn split_at_index(bytes: &mut Vec<u8>, index: usize) -> usize {
 }
 
 impl Items {
-    /// The sequence of packed items. `None`: they are not valid.
+    /// Builds a sequence from packed items. Returns `None` if they are malformed.
     pub(super) fn from_packed(mut bytes: &[u8]) -> Option<Self> {
         let count = count_packed(bytes)?;
         if bytes.len() <= RUN_BYTES_MAX {
             return Some(Self { count, size: bytes.len(), node: Node::Run(bytes.to_vec()) });
         }
 
-        // Cut the bytes into runs, and then build the tree from them, level by level.
+        // Split the bytes into runs, and build the tree bottom-up.
         let mut level = Vec::new();
         while !bytes.is_empty() {
             let run = bytes;
@@ -168,7 +169,7 @@ impl Items {
         Some(Self::from_children(level))
     }
 
-    /// The same sequence, such that a clone copies none of its bytes.
+    /// Converts the sequence to a form whose clones copy no item bytes.
     pub(super) fn into_shared(self) -> Self {
         match self.node {
             Node::Run(_) => Self::from_children(vec![self.into_child()]),
@@ -176,28 +177,26 @@ impl Items {
         }
     }
 
-    /// The number of items. A repeated item counts each time.
+    /// Returns the number of items, counting every repetition.
     pub fn len(&self) -> usize {
         self.count
     }
 
-    /// Whether the sequence has no items.
     pub fn is_empty(&self) -> bool {
         self.count == 0
     }
 
-    /// The bytes of all items when they are packed.
+    /// Returns the packed size of all items, in bytes.
     pub fn size(&self) -> usize {
         self.size
     }
 
-    /// The item at an index.
     pub fn get(&self, index: usize) -> Option<&[u8]> {
         let (mut run, _) = self.run_from(index);
         unpack(&mut run).map(|(item, _)| item)
     }
 
-    /// The items in a range, as far as they exist.
+    /// Returns the items in `range`, which is clamped to the sequence.
     pub fn range(&self, range: Range<usize>) -> impl ExactSizeIterator<Item = &[u8]> {
         let mut run = &[][..];
         let mut item = &[][..];
@@ -216,14 +215,14 @@ impl Items {
         })
     }
 
-    /// The first index in a range whose item is not `is_before`. All items that are must come first
-    /// in the range.
+    /// Returns the first index in the range whose item fails `is_before`. All items that satisfy
+    /// the predicate must come first in the range.
     pub fn partition_point(
         &self,
         Range { mut start, mut end }: Range<usize>,
         mut is_before: impl FnMut(&[u8]) -> bool,
     ) -> usize {
-        // Within a run, reading on is quicker than beginning again.
+        // Within a run, a linear scan is faster than repeated lookups.
         while end.saturating_sub(start) > 16 {
             let middle = start + (end - start) / 2;
             if self.get(middle).is_some_and(&mut is_before) {
@@ -236,12 +235,12 @@ impl Items {
         start + self.range(start..end).take_while(|item| is_before(item)).count()
     }
 
-    /// Replaces the items in a range, as far as they exist, by others.
+    /// Replaces the items in `range`, which is clamped to the sequence.
     pub fn splice<'a>(&mut self, range: Range<usize>, items: impl IntoIterator<Item = &'a [u8]>) {
         self.splice_repeated(range, items.into_iter().map(|item| (item, 1)));
     }
 
-    /// Like [`Items::splice`], for items with their counts.
+    /// Like [`Items::splice`], for items with counts.
     pub fn splice_repeated<'a>(
         &mut self,
         range: Range<usize>,
@@ -250,7 +249,7 @@ impl Items {
         let start = range.start.min(self.count);
         self.remove(start..range.end.clamp(start, self.count));
 
-        // The removal may have left levels with a single child at the top of the tree.
+        // The removal may have left the root with a single child.
         while let Node::Branch(children) = &mut self.node
             && children.len() <= 1
         {
@@ -264,7 +263,7 @@ impl Items {
         }
     }
 
-    /// Appends all items, packed.
+    /// Appends all items to `out` in packed form.
     pub(super) fn pack_all(&self, out: &mut Vec<u8>) {
         match &self.node {
             Node::Run(bytes) => out.extend_from_slice(bytes),
@@ -276,7 +275,7 @@ impl Items {
         }
     }
 
-    /// The rest of the run that has an index, as [`seek`] gives it.
+    /// Finds the run that contains `index`, and returns the result of [`seek`] on it.
     fn run_from(&self, mut index: usize) -> (&[u8], usize) {
         match &self.node {
             Node::Run(bytes) => seek(bytes, index),
@@ -299,14 +298,14 @@ impl Items {
         }
     }
 
-    /// Inserts into this subtree. Returns the right part, if this node had to be split.
+    /// Inserts into this subtree. Returns the new right sibling if this node was split.
     fn insert_below(&mut self, mut index: usize, item: &[u8], times: usize) -> Option<Self> {
         debug_assert!(index <= self.count, "the index must lie within this subtree");
         self.count += times;
 
         let right = match &mut self.node {
             Node::Run(bytes) => {
-                // Append the item, and then rotate it to its offset.
+                // Append the item, and then rotate it into place.
                 let offset = split_at_index(bytes, index);
                 let end = bytes.len();
                 if bytes.capacity() <= end + item.len() {
@@ -319,7 +318,7 @@ impl Items {
                     return None;
                 }
 
-                // A sequence that grows at its end leaves full runs behind.
+                // An append splits off only the new item, so a growing sequence has full runs.
                 let target_size = if offset == end { self.size - end } else { self.size / 2 };
                 let mut rest = &bytes[..];
                 let mut size = self.size;
@@ -408,8 +407,8 @@ impl Items {
         }
     }
 
-    /// Appends a node to its neighbour if both are small, so that removals leave no sparse tree.
-    /// Returns whether it did.
+    /// Appends `right` to `left` if both are small, so that removals do not leave a sparse tree.
+    /// Returns whether the nodes were merged.
     fn merge(left: &mut Arc<Self>, right: &Self) -> bool {
         let fits = match (&left.node, &right.node) {
             (Node::Branch(one), Node::Branch(other)) => one.len() + other.len() <= CHILDREN_MAX / 2,
@@ -430,7 +429,6 @@ impl Items {
         true
     }
 
-    /// This node as the child of a branch.
     fn into_child(self) -> (usize, Arc<Self>) {
         (self.count, Arc::new(self))
     }

@@ -1,26 +1,25 @@
-//! The store: the keys of Redis clients, each with a value and an expiry.
+//! The store of Redis clients' keys, each with a value and an expiry.
 //!
-//! It knows no command. The program's `redis` evaluates commands and scripts, and the store gets
-//! only what they have changed.
+//! The `redis` crate evaluates commands and scripts, and the store receives only their effects.
 //!
-//! | file | owns |
+//! | module | contents |
 //! | --- | --- |
-//! | `framing` | bytes with their length |
-//! | `items` | the sequence of byte strings that every value is |
-//! | `entry` | what a key stores |
-//! | `effects` | changes as bytes, for the log |
-//! | `clears` | deletions of many keys, which are freed later |
-//! | `call` | a call of a known program, and its reply |
-//! | `legacy` | the values of format 3, and what the programs did to them |
+//! | `framing` | length-prefixed byte strings |
+//! | `items` | the sequence of byte strings that represents every value |
+//! | `entry` | a key with its value |
+//! | `effects` | the encoding of writes for the log |
+//! | `clears` | bulk deletions, whose keys are freed later |
+//! | `call` | calls of built-in programs, and their replies |
+//! | `legacy` | values in data format 3, and the programs that operate on them |
 //!
-//! The store has one lock, so that a transaction is atomic. Its keys are spread over pages. A clone
-//! shares these pages until one of them changes, so a snapshot begins without a copy.
+//! The store is behind a single lock, which makes transactions atomic. Keys are hashed into
+//! copy-on-write pages, so a snapshot can start from a clone without copying any keys.
 //!
-//! An expired or cleared key counts as a missing one, also for the memory limit. So replicas decide
-//! alike, no matter when each of them sweeps.
+//! An expired or cleared key counts as missing, even for the memory limit. Replicas therefore make
+//! the same decisions, regardless of when each one sweeps.
 //!
-//! A *project* is the heading under which operators see a key (`call.rs`). Expiries are
-//! milliseconds of cluster time.
+//! A *project* is the label under which operators see a key, such as the limiter library that wrote
+//! it. Expiry times are milliseconds of cluster time.
 
 pub mod framing;
 
@@ -60,66 +59,66 @@ use clears::{CLEARS_MAX, Clears};
 use effects::{EffectsRecord, StoreEffect};
 use legacy::format_3::{self, LegacyEntry, OpenKey};
 
-/// The most bytes of a key's name.
 pub const NAME_BYTES_MAX: usize = u16::MAX as usize;
 
-/// How many databases clients have. The one with this number has the texts of scripts.
+/// The number of client databases. The database with this index holds the texts of scripts.
 pub const DATABASES: u8 = 16;
 
-/// The expiry of a key that has none.
+/// The expiry time of a key that does not expire.
 pub const NEVER: i64 = i64::MAX;
 
-/// The most projects whose keys are counted apart.
+/// The maximum number of projects whose keys are counted separately.
 pub const PROJECTS_MAX: usize = 32;
 
-/// How many pages a store has. With a million keys, a page is copied in some microseconds.
+/// The number of pages in a store. With a million keys, copying a page takes a few microseconds.
 pub const PAGES: usize = 4096;
 
-/// The bytes that a page takes as soon as it has one key.
+/// The memory overhead of a page that has at least one key.
 const PAGE_BYTES: u64 = 512;
 
-/// About how many keys one step of a clear reads. A store with no more keys is cleared at once.
+/// Roughly how many keys one step of a clear visits. A store with at most this many keys is cleared
+/// immediately.
 const STEP_KEYS: usize = 1024;
 
-/// An old value with more bytes is left for the next sweep to free, so that the request that
-/// changes its key does not wait for that.
+/// A replaced value that is larger than this is freed by the next sweep, so that the request that
+/// replaced it does not wait.
 const RETIRED_BYTES_MIN: u64 = 1 << 20;
 
-/// The most values that are retired between two sweeps. Further ones mostly share their items with
-/// these.
+/// The maximum number of values retired between sweeps. Further values mostly share their items
+/// with those already retired.
 const RETIRED_MAX: usize = 16;
 
 /// All keys of Redis clients.
 #[derive(Clone)]
 pub struct Store {
     space: KeySpace,
-    /// Empty until the first key comes.
+    /// Allocated on first use.
     pages: Vec<StorePage>,
     sizes: StoreSizes,
-    /// The serial number of the last record of effects. While it is 0, a cluster's log may still
-    /// have calls.
+    /// The serial number of the last effects record applied. While it is 0, a cluster's log may
+    /// still contain calls.
     serial: u64,
-    /// The serial number of the last record that was refused here. Snapshots do not have this.
+    /// The serial number of the last record that this node refused. Not saved in snapshots.
     refused: u64,
     clears: Clears,
-    /// The time of the last change. Threads may get the lock in another order than they read the
-    /// clock.
+    /// The time of the latest change. Threads may acquire the lock in a different order than they
+    /// read the clock.
     latest: Timestamp,
-    /// The page after which the next sweep goes on.
+    /// The next sweep resumes after this page.
     next_swept: usize,
-    /// The page after which unfinished clears go on.
+    /// Unfinished clears resume after this page.
     next_cleared: usize,
-    /// No entry of any page expires before this millisecond.
+    /// A lower bound on the expiry times in all pages.
     earliest_expiry: i64,
-    /// What large keys stored before they were changed.
+    /// Large replaced values that are waiting to be freed.
     retired: Vec<StoreEntry>,
 }
 
 #[derive(Clone, Default)]
 struct StorePage {
-    /// Sorted by their `order`.
+    /// Sorted by `order`.
     entries: Arc<Vec<StoreEntry>>,
-    /// No entry expires before this millisecond.
+    /// A lower bound on the expiry times in this page.
     earliest_expiry: i64,
 }
 
@@ -130,7 +129,7 @@ pub struct PageKeys {
 }
 
 impl PageKeys {
-    /// The entries that have neither expired nor been cleared.
+    /// Returns the entries that have neither expired nor been cleared.
     pub fn live(&self, now: Timestamp) -> impl Iterator<Item = &StoreEntry> {
         self.entries
             .iter()
@@ -138,23 +137,22 @@ impl PageKeys {
     }
 }
 
-/// The serial numbers of a store's last [`EffectsRecord`]s. Each is 0 if there was none.
+/// The serial numbers of the last [`EffectsRecord`]s that a store applied and refused, or 0 for
+/// none.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Serials {
-    /// That of the last record that was applied.
     pub applied: u64,
-    /// That of the last record that was refused.
     pub refused: u64,
 }
 
-/// How much a store has, with expired keys that were not swept yet.
+/// The size of a store, including expired keys that have not been swept.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StoreSize {
-    /// About the memory that the keys take.
+    /// The approximate memory usage of the keys.
     pub bytes: u64,
-    /// The keys of each project.
+    /// The number of keys in each project.
     pub keys: [u64; PROJECTS_MAX],
-    /// How many of all keys have no expiry.
+    /// The number of keys without an expiry.
     pub persistent_keys: u64,
 }
 
@@ -178,14 +176,13 @@ impl StoreSize {
 
 #[derive(Clone, Default)]
 struct StoreSizes {
-    /// All that is in the pages.
+    /// Everything in the pages, including cleared keys that have not been freed.
     all: StoreSize,
-    /// The size of each database, without what a clear of the whole database has deleted.
+    /// The size of each database, excluding keys deleted by a clear of the whole database.
     databases: Box<[StoreSize; DATABASES as usize + 1]>,
 }
 
 impl StoreSizes {
-    /// Notes that an entry has left its page.
     fn remove(&mut self, entry: &StoreEntry, clears: &mut Clears) {
         self.all.remove(entry);
         if !clears.have_emptied_database_of(entry) {
@@ -195,20 +192,20 @@ impl StoreSizes {
     }
 }
 
-/// Where a key is: its page, and its order in that page. It is a keyed hash of 64 bits, so among
-/// the few keys that are being changed at a time, it stands for the key.
+/// A 64-bit keyed hash that determines a key's page and its order in that page.
+///
+/// The hash is wide enough to identify a key among the few that are being changed at one time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Location(pub u64);
 
 impl Location {
     const PAGE_SHIFT: u32 = u64::BITS - PAGES.ilog2();
 
-    /// The index of its page.
     pub fn page(self) -> usize {
         (self.0 >> Self::PAGE_SHIFT) as usize
     }
 
-    /// The locations of all keys that a page can have.
+    /// Returns the locations that map to the page `index`.
     pub fn page_range(index: usize) -> RangeInclusive<Self> {
         let first = (index as u64) << Self::PAGE_SHIFT;
         Self(first)..=Self(first | u64::MAX >> PAGES.ilog2())
@@ -218,9 +215,9 @@ impl Location {
         (self.0 >> (Self::PAGE_SHIFT - u32::BITS)) as u32
     }
 
-    /// Finds a key in its page, or where it belongs.
+    /// Returns the key's index in its page, or the index at which to insert it.
     fn search(self, entries: &[StoreEntry], database: u8, name: &[u8]) -> Result<usize, usize> {
-        // Orders are evenly spread, so the key is near this index.
+        // Orders are uniformly distributed, so interpolation gives a nearby index.
         let mut index = ((u64::from(self.order()) * entries.len() as u64) >> 32) as usize;
         index -=
             entries[..index].iter().rev().take_while(|entry| entry.order >= self.order()).count();
@@ -235,24 +232,23 @@ impl Location {
     }
 }
 
-/// From this size on, the store refuses a call that adds keys if none of its keys exists yet. The
-/// remaining headroom is for calls that have a key already.
+/// Returns the size from which the store refuses calls that would only add new keys. The remaining
+/// headroom is for calls that use an existing key.
 pub const fn bytes_for_new_keys(bytes_max: u64) -> u64 {
     bytes_max - bytes_max / 8
 }
 
-/// Cluster time in microseconds.
+/// Converts cluster time to microseconds.
 pub fn micros(time: Timestamp) -> i64 {
     (time.as_nanos() / 1000) as i64
 }
 
-/// Cluster time in milliseconds.
+/// Converts cluster time to milliseconds.
 pub fn millis(time: Timestamp) -> i64 {
     micros(time) / 1000
 }
 
 impl Store {
-    /// An empty store.
     pub fn new(seed: &Seed) -> Self {
         Self {
             space: KeySpace::derive(seed, [&b"store"[..]]),
@@ -269,9 +265,8 @@ impl Store {
         }
     }
 
-    /// Takes what large keys stored before they were changed. To free it may take many
-    /// milliseconds, so the caller does that without the store, on a thread for which no check
-    /// waits.
+    /// Takes the large values that have been replaced. Freeing them can take many milliseconds, so
+    /// the caller should do so without the store's lock, on a thread that no check waits for.
     pub fn take_retired(&mut self) -> Vec<StoreEntry> {
         core::mem::take(&mut self.retired)
     }
@@ -282,17 +277,17 @@ impl Store {
         }
     }
 
-    /// How far the store has come in the sequence of records.
     pub fn serials(&self) -> Serials {
         Serials { applied: self.serial, refused: self.refused }
     }
 
-    /// Sets the serial number of a snapshot.
+    /// Restores the serial number from a snapshot.
     pub fn load_serial(&mut self, serial: u64) {
         self.serial = serial;
     }
 
-    /// Applies a valid record. `false`: it does not follow the last one, or comes too late.
+    /// Applies a record, which must be valid. Returns false if the record does not follow the last
+    /// one applied, or if its `valid_until` has passed.
     pub fn apply(&mut self, record: &EffectsRecord<'_>, now: Timestamp) -> bool {
         self.advance(now);
         if record.previous_serial != self.serial || record.valid_until < millis(now) {
@@ -333,7 +328,8 @@ impl Store {
         }
     }
 
-    /// Performs a call as in format 3. It adds nothing if the live keys take `bytes_max` already.
+    /// Runs a call under the rules of data format 3. The call adds nothing if the live keys already
+    /// use `bytes_max`.
     pub fn apply_call(&mut self, call: &Call<'_>, now: Now, bytes_max: u64) -> CallOutcome {
         self.advance(now.time);
         let now = Now { time: self.latest, ..now };
@@ -346,7 +342,7 @@ impl Store {
             return CallOutcome { reply: Ok(reply), usage: None };
         }
 
-        // The call's keys leave the store while it runs, and are put back afterwards.
+        // The call's keys are removed from the store while it runs, and reinserted afterwards.
         let count = call.program.key_count();
         let mut labels = [KeyLabel::default(); 2];
         let mut open = [OpenKey::new(None, now.time), OpenKey::new(None, now.time)];
@@ -364,7 +360,7 @@ impl Store {
             open[index] = OpenKey::new(old, now.time);
         }
 
-        // `u64::MAX` sets no bound: a call that adds nothing runs even in a full store.
+        // `u64::MAX` means no limit: a call that adds nothing runs even in a full store.
         let capacity = if !call.program.adds_keys() {
             u64::MAX
         } else if live_keys == 0 {
@@ -397,36 +393,36 @@ impl Store {
         CallOutcome { reply, usage }
     }
 
-    /// Notes that nothing is changed at an earlier time any more.
+    /// Advances the store's time. No later change happens before `now`.
     #[inline]
     pub fn advance(&mut self, now: Timestamp) {
         self.latest = self.latest.max(now);
     }
 
-    /// Adds or replaces a key.
+    /// Inserts or replaces a key.
     pub fn load(&mut self, entry: StoreEntry) {
         self.put(self.location(entry.database(), entry.name()), entry);
     }
 
-    /// Where a key is, or would be.
     #[inline]
     pub fn location(&self, database: u8, name: &[u8]) -> Location {
         Location(self.key(name).short().wrapping_add(database.into()))
     }
 
-    /// A key that was not cleared. It may have expired.
+    /// Returns a key unless it was cleared. The entry may have expired.
     pub fn get(&self, location: Location, database: u8, name: &[u8]) -> Option<&StoreEntry> {
         let entries = &self.pages.get(location.page())?.entries;
         let entry = &entries[location.search(entries, database, name).ok()?];
         (!self.clears.have_deleted(entry)).then_some(entry)
     }
 
-    /// The id of the clear that began last, for [`Store::deleted_by`].
+    /// Returns the id of the most recently started clear, for [`Store::deleted_by`].
     pub fn last_clear(&self) -> ClearId {
         self.clears.latest
     }
 
-    /// Frees the expired keys of the next pages. No later call may have a time before `now`.
+    /// Frees the expired keys in the next `pages` pages. No later call may pass a time before
+    /// `now`.
     pub fn sweep(&mut self, now: Timestamp, pages: usize) {
         for _ in 0..pages.min(self.pages.len()) {
             self.next_swept = (self.next_swept + 1) % PAGES;
@@ -436,7 +432,7 @@ impl Store {
         }
     }
 
-    /// Frees some keys that were cleared. Returns whether there is more to do.
+    /// Frees some cleared keys. Returns true if more remain.
     pub fn free_cleared(&mut self) -> bool {
         let mut keys = 0;
         while keys < STEP_KEYS && self.clears.unfinished() > 0 {
@@ -445,14 +441,14 @@ impl Store {
         self.clears.unfinished() > 0
     }
 
-    /// How many keys a clear has deleted, once [`Store::free_cleared`] has come to all of them.
-    /// `None`: the count is forgotten, because many clears or a snapshot came after it.
+    /// Returns how many keys a clear deleted, once [`Store::free_cleared`] has reached them all.
+    /// The count is `None` if it was discarded, after many later clears or a snapshot load.
     pub fn deleted_by(&self, clear: ClearId) -> Poll<Option<i64>> {
         self.clears.deleted_by(clear)
     }
 
-    /// The keys of clients, and their bytes with those of scripts. Keys that were cleared by their
-    /// prefix count until they are freed.
+    /// Returns the number of clients' keys, and their bytes plus those of scripts. Keys that were
+    /// cleared by prefix count until they are freed.
     pub fn size(&self) -> StoreSize {
         let mut total = StoreSize { bytes: self.size_of(DATABASES).bytes, ..StoreSize::default() };
         for database in &self.sizes.databases[..DATABASES.into()] {
@@ -470,39 +466,37 @@ impl Store {
         self.sizes.databases.get(usize::from(database)).copied().unwrap_or_default()
     }
 
-    /// An upper bound of the memory that it takes. All machines count the same for the same keys,
-    /// but keys that have expired or were cleared count until they are freed.
+    /// Returns an upper bound on memory usage. The same keys give the same result on every machine,
+    /// but expired and cleared keys count until they are freed.
     pub fn bytes(&self) -> u64 {
         let pages = self.sizes.all.keys.iter().sum::<u64>().min(PAGES as u64);
-        // `StoreSize` has what keys usually take. Half as much again covers the emptiest trees and
-        // lists.
+        // `StoreSize` has the typical size. An extra half covers the sparsest trees and lists.
         self.sizes.all.bytes + self.sizes.all.bytes / 2 + pages * PAGE_BYTES
     }
 
-    /// A [`StoreSize::bytes`] up to which [`Store::bytes`] stays within `bytes`.
+    /// Returns a [`StoreSize::bytes`] up to which [`Store::bytes`] stays within `bytes`.
     pub fn size_within(bytes: u64) -> u64 {
-        // While there are few keys, each may have a page of its own.
+        // In a small store, each key may occupy its own page.
         (bytes.saturating_sub(PAGES as u64 * PAGE_BYTES) / 3 * 2).max(bytes / 8)
     }
 
-    /// The keyed hash of a name.
+    /// Returns the keyed hash of `name`.
     pub fn key(&self, name: &[u8]) -> Key {
         self.space.key_of_one(name)
     }
 
-    /// One of the [`PAGES`].
     pub fn page(&self, index: usize) -> Option<PageKeys> {
         let entries = Arc::clone(&self.pages.get(index)?.entries);
         Some(PageKeys { entries, clears: self.clears.clone() })
     }
 
-    /// The entries that have neither expired nor been cleared.
+    /// Returns the entries that have neither expired nor been cleared.
     pub fn live(&self, now: Timestamp) -> impl Iterator<Item = &StoreEntry> {
         let entries = self.pages.iter().flat_map(|page| page.entries.iter());
         entries.filter(move |entry| entry.is_live(now) && !self.clears.have_deleted(entry))
     }
 
-    /// A hash of the live entries, by which replicas compare them. 0 if there are none.
+    /// Returns a hash of the live entries, for comparing replicas. It is 0 if there are none.
     pub fn hash(&self, now: Timestamp) -> u64 {
         let mut bytes = Vec::new();
         let mut sum: u64 = 0;
@@ -514,7 +508,8 @@ impl Store {
         sum
     }
 
-    /// Whether the live keys take less than `bytes`. Sweeps until that is known.
+    /// Returns whether the live keys use less than `bytes`, sweeping as far as is needed to find
+    /// out.
     pub fn is_below(&mut self, bytes: u64) -> bool {
         while self.sizes.all.bytes >= bytes && self.clears.unfinished() > 0 {
             self.clear_next_page();
@@ -527,14 +522,14 @@ impl Store {
                     return true;
                 }
             }
-            // With this bound, a flood of new keys does not walk all pages for each refusal.
+            // This bound keeps a flood of new keys from scanning all pages on every refusal.
             self.earliest_expiry =
                 self.pages.iter().map(|page| page.earliest_expiry).min().unwrap_or_default();
         }
         self.sizes.all.bytes < bytes
     }
 
-    /// Deletes the keys of a database whose names begin with `prefix`.
+    /// Deletes the keys in `database` whose names start with `prefix`.
     pub fn clear(&mut self, database: u8, prefix: &[u8]) -> ClearId {
         let id = self.begin_clear(database, prefix);
         if self.sizes.all.keys.iter().sum::<u64>() <= STEP_KEYS as u64 {
@@ -548,7 +543,7 @@ impl Store {
             self.clear_next_page();
         }
 
-        // A clear that covers the empty name covers its whole database.
+        // A clear that covers the empty name covers the whole database.
         for (number, size) in (0..).zip(self.sizes.databases.iter_mut()) {
             if is_cleared(database, prefix, number, b"") {
                 *size = StoreSize::default();
@@ -559,7 +554,7 @@ impl Store {
         self.clears.begin(database, prefix, self.latest, PAGES)
     }
 
-    /// Does the work of all unfinished clears on one page. Returns how many keys the page had.
+    /// Advances all unfinished clears by one page. Returns how many keys the page had.
     fn clear_next_page(&mut self) -> usize {
         self.next_cleared = (self.next_cleared + 1) % PAGES;
         let keys = self.pages[self.next_cleared].entries.len();
@@ -568,7 +563,7 @@ impl Store {
         keys
     }
 
-    /// Frees the keys of a page that were cleared, or had expired at `now`.
+    /// Frees the keys in a page that were cleared, or had expired by `now`.
     fn sweep_page(&mut self, page: usize, now: Timestamp) {
         let Self { pages, sizes, clears, .. } = self;
         let StorePage { entries, earliest_expiry } = &mut pages[page];
@@ -594,7 +589,7 @@ impl Store {
         }
     }
 
-    /// Removes a key. Returns it unless it was cleared.
+    /// Removes a key, and returns it unless it was cleared.
     pub fn remove(&mut self, location: Location, database: u8, name: &[u8]) -> Option<StoreEntry> {
         let entries = &mut self.pages.get_mut(location.page())?.entries;
         let index = location.search(entries, database, name).ok()?;
@@ -605,7 +600,7 @@ impl Store {
         (!self.clears.have_deleted(&entry)).then_some(entry)
     }
 
-    /// Like [`Store::load`], for a caller that knows the key's location.
+    /// Like [`Store::load`], for a caller that already has the key's location.
     pub fn put(&mut self, location: Location, mut entry: StoreEntry) {
         self.allocate_pages();
         entry.order = location.order();

@@ -1,4 +1,4 @@
-//! What any sequence of crashes can cost a customer.
+//! Tests that crashes cost a customer at most two shares per voter, and cost small quotas nothing.
 
 use proptest::prelude::*;
 

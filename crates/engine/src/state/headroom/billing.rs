@@ -1,15 +1,14 @@
-//! Keeps memory free for *money*: [totals](crate::billing::totals),
-//! [grants](crate::billing::credits::Grant) and operators' changes. They are refused last.
+//! Memory admission for usage totals, grants and operators' records, which are refused last.
 //!
-//! Callers can *flood* the memory with counters, request ids and Redis keys, by making up keys. All
-//! of those stop early enough to leave the *claim* free: enough memory for the totals to double,
-//! and for one more grant on each balance.
+//! Callers that make up keys can flood memory with counters, idempotency keys and Redis keys. All
+//! of these are refused early enough to leave the *billing reserve* free: enough memory for the
+//! totals to double, and for one more grant on each balance.
 //!
-//! | use up to | there is memory for |
+//! | usage up to | what is admitted |
 //! | --- | --- |
-//! | 98 % | the totals of known customers, and their counters on kept limits |
-//! | 99 % | grants and identities |
-//! | 100 % | overrides, one of which may stop the flood |
+//! | 98% | totals of known customers, and their counters on limits that retain totals |
+//! | 99% | grants and identities |
+//! | 100% | overrides, because an override may be what stops the flood |
 
 use crate::billing::totals::Window;
 use crate::charge::{Amend, Charge};
@@ -23,43 +22,41 @@ use super::{HEAP_COPIES, Headroom, KNOWN_PERCENT, MemoryDemand, REPLICA_TABLE_CO
 const TOTALS_PERCENT: u64 = 98;
 const GRANTS_PERCENT: u64 = 99;
 
-/// The percentage that identities and overrides may take. Their customers need counters too.
+/// A cap on identities and overrides, which leaves memory for their customers' counters.
 const RECORDS_PERCENT: u64 = 50;
 
-/// The percentage that overrides may take beyond [`RECORDS_PERCENT`].
+/// How far overrides may exceed `RECORDS_PERCENT`.
 const OVERRIDES_PERCENT: u64 = 1;
 
-/// Grants and identities come before reserves while they take at most this percentage together with
-/// the totals. Beyond that, they are themselves the reason why the memory is full.
+/// Grants and identities take priority over reserves while they and the totals use at most this
+/// percentage. Beyond it, they are themselves the reason that memory is full.
 const BILLING_PERCENT: u64 = 70;
 
-/// If all customers together need at most this percentage, each gets its counters and totals. New
-/// keys stop at 80 %, of which the reserves of limits may keep back 36 %, and those of totals 12.5
-/// %.
+/// Every customer gets its counters and totals if all customers together need at most this
+/// percentage. New keys stop at 80%, minus up to 36% for limit reserves and 12.5% for totals
+/// reserves.
 const GUARANTEED_PERCENT: u64 = 30;
 
-/// What an operator adds to the state.
+/// A kind of record that an operator adds to the state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OperatorRecord {
     /// An identity or an account.
     Identity,
     /// A grant of credits, or its revocation.
     Grant,
-    /// An override.
     Override,
 }
 
-/// The bytes that one customer takes, without copies.
+/// The bytes that one customer needs, excluding copies.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CustomerSize {
-    /// Its counters.
     pub counters: u64,
-    /// Its totals, balances and identities.
+    /// Totals, balances and identities.
     pub heap: u64,
 }
 
 impl CustomerSize {
-    /// A maximum of the state that is enough for so many customers, also on a replica.
+    /// Returns a memory budget that is enough for this many customers, even on a replica.
     pub fn state_bytes(self, customers: u32) -> u64 {
         let each = REPLICA_TABLE_COPIES * self.counters + HEAP_COPIES * self.heap;
         (each * 100).div_ceil(GUARANTEED_PERCENT).saturating_mul(customers.into())
@@ -67,7 +64,6 @@ impl CustomerSize {
 }
 
 impl Headroom<'_> {
-    /// Whether operators may add records of one kind that take `bytes`.
     pub fn admits_records(&self, kind: OperatorRecord, bytes: u64) -> bool {
         let more = MemoryDemand::from_heap(bytes);
         let record_bytes =
@@ -93,23 +89,23 @@ impl Headroom<'_> {
         }
     }
 
-    /// By how many bytes the memory as a whole lets the totals of known customers grow.
+    /// Returns by how many bytes the overall budget lets the totals of known customers grow.
     pub fn free_for_totals(&self) -> u64 {
         self.percent_of_max(TOTALS_PERCENT).saturating_sub(self.used()) / HEAP_COPIES
     }
 
-    /// What floods must leave free.
     pub(super) fn billing_reserve(&self) -> u64 {
         HEAP_COPIES * self.state.budget.billing_reserve.load(Ordering::Relaxed)
     }
 
-    /// Whether every strict limit has memory for new totals, even if all of `more` is totals.
+    /// Returns whether every strict limit has memory for new totals, even if all of `more` goes to
+    /// totals.
     pub(super) fn has_ample_totals(&self, more: MemoryDemand) -> bool {
         let bytes = self.state.billing.totals_bytes() + self.added.heap + more.heap;
         bytes < self.state.budget.ample_totals_threshold.load(Ordering::Relaxed)
     }
 
-    /// Whether a new counter fits because a known customer's bill depends on it.
+    /// Returns whether a new counter is admitted because a known customer's bill depends on it.
     pub(super) fn admits_billed_counter(
         &self,
         counter: MemoryDemand,
@@ -121,12 +117,13 @@ impl Headroom<'_> {
             && self.is_known(charge, charges)
     }
 
-    /// What a new total takes, if a charge needs one on a strict limit
-    /// (`billing/totals_store/mod.rs`). A customer who has a total in this window gets those of the
-    /// whole chain.
+    /// Returns the memory for a new total, if a charge on a strict limit needs one (see
+    /// [`crate::billing::totals_store`]). A customer with a total in the current window is admitted
+    /// for the totals of the whole chain.
     ///
     /// # Errors
-    /// There is no memory for it.
+    ///
+    /// Fails if there is no memory for the total.
     pub(super) fn admit_total(
         &self,
         command: Command,
@@ -142,8 +139,8 @@ impl Headroom<'_> {
             return Ok(MemoryDemand::default());
         }
 
-        // A report or an adjustment is for a request that was already served, so it may use the
-        // capacity that is reserved for known customers.
+        // Reports and adjustments concern requests that were already served, so they may use the
+        // capacity for known customers.
         let was_served = matches!(
             command,
             Command::Amend { amend, .. } if amend == Amend::AddCost || amend.is_adjustment()
@@ -154,13 +151,13 @@ impl Headroom<'_> {
             .map(MemoryDemand::from_heap)
     }
 
-    /// Whether the customer of a charge has a recorded account, totals or a balance.
+    /// Returns whether the customer has a recorded account, totals or a balance.
     fn is_known(&self, charge: &Charge, charges: &[Charge]) -> bool {
         self.is_for_account || self.state.billing.knows_customer(charge, charges)
     }
 }
 
-/// Whether a command, or the request that it lets pass, may add to the total of a charge.
+/// Returns whether a command, or the request that it allows, may add to the total of `charge`.
 fn may_be_billed(command: Command, charge: &Charge) -> bool {
     let may_cost = match command {
         Command::Check { .. } => charge.cost > 0 || charge.on.is_charged_after_serving(),

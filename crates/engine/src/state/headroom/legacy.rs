@@ -1,13 +1,14 @@
-//! The memory for totals while a node runs 0.3.0, where no API has a reserve of its own.
+//! The memory rules for usage totals while any member runs release 0.3.0, which has no per-API
+//! reserves.
 
 use crate::growth_budget::{GrowthBudget, TotalsHeadroom};
 
 use super::{HEAP_COPIES, Headroom, KNOWN_PERCENT, NEW_PERCENT};
 
-/// New customers get totals while all totals take less than this percentage of the maximum.
+/// New customers get totals while all totals use less than this percentage of the budget.
 const TOTALS_NEW_PERCENT: u64 = 40;
 
-/// Like [`TOTALS_NEW_PERCENT`], for further totals of known customers.
+/// Like `TOTALS_NEW_PERCENT`, for additional totals of known customers.
 const TOTALS_KNOWN_PERCENT: u64 = 50;
 
 impl Headroom<'_> {

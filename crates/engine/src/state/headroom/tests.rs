@@ -1,4 +1,5 @@
-//! Whatever is admitted and applied, the state stays within its maximum.
+//! Tests that floods of keys stay within the memory budget, and leave reserves and existing
+//! customers intact.
 
 use proptest::prelude::*;
 

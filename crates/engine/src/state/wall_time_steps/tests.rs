@@ -1,4 +1,4 @@
-//! Refunds to fixed and calendar windows, while wall time does not keep pace with cluster time.
+//! Tests that a refund reaches only the window of its charge, however wall time steps.
 
 use proptest::prelude::*;
 
@@ -143,7 +143,7 @@ fn a_refund_does_not_go_to_the_window_after_a_repair() {
     assert_eq!(node.used(), [300; 4]);
 }
 
-/// Nodes without the rules for skips give this refund, and their tables must stay equal to ours.
+/// Older nodes that do not track steps make this refund, and our table must stay equal to theirs.
 #[test]
 fn without_their_rules_wall_time_steps_change_nothing() {
     let mut node = Node::at_noon();
