@@ -1,56 +1,54 @@
-//! Changes of a counter after the fact.
+//! Changes to a counter that need no decision: adjustments, refunds, resets and late charges.
 
 use core::num::NonZeroU32;
 
 use super::time::{Timestamp, WindowTime};
 
-/// An earlier charge, of which units may be refunded.
+/// An earlier charge, described well enough to tell how much of it can still be refunded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PastCharge {
-    /// What was charged and not refunded yet.
+    /// The units that were charged and have not been refunded.
     pub units: u64,
-    /// When it was charged.
     pub at: Timestamp,
-    /// The fixed or calendar window that counted it, if that is known.
+    /// The fixed or calendar window that was charged, if known.
     pub window: Option<u64>,
 }
 
-/// A change of a counter after the fact or by an operator. It is never refused.
+/// A change to a counter, made after the fact or by an operator. It is never denied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Amend {
-    /// Adds units. Debt grows to at most one further quota.
+    /// Adds units. Debt grows to at most one extra quota.
     Add(u64),
-    /// Like [`Amend::Add`], with as many units as each charge costs. It empties the counter of a
-    /// charge with [`ChargeOn::Clear`](super::charge::ChargeOn::Clear).
+    /// Like [`Amend::Add`], with each charge's own cost. Resets the counter of a charge with
+    /// [`ChargeOn::Clear`](crate::charge::ChargeOn::Clear).
     AddCost,
-    /// Adds the whole cost of each charge, if its window by the calendar or the clock is still the
-    /// one of this time. Other counters stay as they are.
+    /// Adds each charge's whole cost, for a request that local fallback admitted at this time. Only
+    /// counters whose calendar or clock-aligned window still contains that time are changed.
     Late(WindowTime),
-    /// Gives units back, until none is used. If the units have stopped counting since their charge,
-    /// this frees other units, and so can admit that many too much.
+    /// Subtracts units, down to zero. If the units no longer count against the limit, this frees
+    /// other units instead, and can over-admit by that many.
     Subtract(u64),
-    /// Gives back the units of an earlier charge that still count.
+    /// Refunds those units of an earlier charge that still count against the limit.
     Refund {
-        /// The most units to give back.
+        /// The maximum to refund.
         units: u64,
-        /// When they were charged, in cluster time.
+        /// The time of the charge, in cluster time.
         charged_at: Timestamp,
-        /// The time of the charge as a second of the calendar, if known. It then decides which
-        /// window has the units.
+        /// The time of the charge in calendar seconds. If known, it determines the window to
+        /// refund.
         charged_second: Option<NonZeroU32>,
     },
-    /// Sets the units used. More than the limit counts as the whole limit, except for a level,
-    /// which is set to what is really used.
+    /// Sets the number of used units. The number is clamped to the quota, except for a level, which
+    /// must reflect actual usage.
     Set(u64),
 }
 
 impl Amend {
-    /// A refund for a charge that is known by its cluster time.
     pub const fn refund(units: u64, charged_at: Timestamp) -> Self {
         Self::Refund { units, charged_at, charged_second: None }
     }
 
-    /// Whether it changes the used units by a number that a caller has named.
+    /// Returns whether the usage changes by a number of units that the caller has specified.
     pub const fn is_adjustment(self) -> bool {
         matches!(self, Self::Add(_) | Self::Subtract(_) | Self::Refund { .. })
     }

@@ -1,13 +1,9 @@
-//! Groups of commands, and their outcomes.
+//! Command batches and their outcomes.
 //!
-//! A node without a cluster applies commands as they come. In a cluster, the commands of one read
-//! of a connection travel as one group. Every node applies the group when it applies the log entry.
-//! All nodes apply the same groups in the same order at the same times, so their states stay equal.
-//!
-//! See also [notes] and [the store].
-//!
-//! [notes]: crate::billing::totals::TotalsEvent
-//! [the store]: crate::store
+//! One Raft round per request would be slow, so a cluster replicates the commands from one socket
+//! read together, as a *command batch*. All nodes apply the same batches in the same order and with
+//! the same timestamps, which keeps their states equal. A standalone node applies commands as they
+//! arrive.
 
 use alloc::vec::Vec;
 use core::mem::take;
@@ -24,12 +20,14 @@ use super::time::Now;
 
 pub use super::command::{Command, Outcome};
 
-/// The most commands in one group.
+/// The maximum number of commands in a batch.
 pub const COMMANDS_MAX: usize = 4096;
 
-/// Indexes beyond those of all commands. A leader states an [`GrowthBudget`] as a refusal at one of
-/// them, with the allowance's maximum in `keys_max`. Release 0.3.0 knows only the first two, and no
-/// maximum. 0.4.0 knows the first three.
+/// Reserved command indexes that encode a [`GrowthBudget`] in a log entry.
+///
+/// The leader records the budget as a refusal at one of these indexes, with the budget's maximum in
+/// `keys_max`. Release 0.3.0 understands only the first two indexes, and no maximum. Release 0.4.0
+/// understands the first three.
 pub const GROWTH_BUDGET_INDEXES: [(usize, TotalsHeadroom); 4] = [
     (COMMANDS_MAX, TotalsHeadroom::Known),
     (COMMANDS_MAX + 1, TotalsHeadroom::None),
@@ -37,85 +35,78 @@ pub const GROWTH_BUDGET_INDEXES: [(usize, TotalsHeadroom); 4] = [
     (COMMANDS_MAX + 3, TotalsHeadroom::BillingOnly),
 ];
 
-/// Stands for the version of the policy in a group that means the same under every policy.
+/// The policy version of a batch that does not depend on the policy, and so is never stale.
 pub const ANY_POLICY: u64 = u64::MAX - 2;
 
-/// The resolved requests of one read of a connection.
+/// The resolved commands from one socket read, which are replicated together and applied in order.
+///
+/// The operands of all commands are concatenated in `charges`, `steps` and `payload`, in the order
+/// of the commands.
 #[derive(Clone, Debug, Default)]
 pub struct CommandBatch {
-    /// The commands, in order.
     pub commands: Vec<Command>,
-    /// The charges of all commands, one command's after the other's.
     pub charges: Vec<Charge>,
-    /// The step of each [`Command::Reservation`], in their order.
+    /// One step for each [`Command::Reservation`].
     pub steps: Vec<Step>,
-    /// The bytes of all commands for the store, and of notes.
+    /// The bytes of store commands and totals events.
     pub payload: Vec<u8>,
-    /// Whether its sender wants the outcomes however late they come, because a bill depends on
-    /// them. This is not in the log.
+    /// Whether the sender needs the outcomes however late they arrive, because a bill depends on
+    /// them. Not replicated.
     pub wants_late_outcomes: bool,
 }
 
-/// What a command works on.
+/// The parts of a [`CommandBatch`] that belong to one command.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Operands<'a> {
-    /// The command's part of the group's charges.
     pub charges: &'a [Charge],
-    /// The step, which every [`Command::Reservation`] must have.
+    /// Required for a [`Command::Reservation`].
     pub step: Option<&'a Step>,
-    /// The bytes of a command for the store, or of notes.
     pub payload: &'a [u8],
 }
 
-/// What the last command gave besides its outcome.
+/// What applying one command produces besides its [`Outcome`].
 #[derive(Debug, Default)]
 pub struct CommandDetails {
-    /// The readings of its counters.
     pub readings: Vec<Reading>,
-    /// The receipt of its reservation.
     pub receipt: Option<Receipt>,
-    /// What came of its calls of the store.
     pub call_outcomes: Vec<CallOutcome>,
-    /// The answer in its record of effects.
+    /// The reply from the command's record of effects.
     pub reply: Vec<u8>,
-    /// What it has changed, if it is an adjustment.
     pub adjustments: Vec<LimitAdjustment>,
-    /// The memory for the next command. Whoever applies it sets this.
+    /// An input: the caller sets the budget before it applies the next command.
     pub growth_budget: GrowthBudget,
-    /// The commands before it that wait for [shareholders](crate::shares::Shareholder).
+    /// The earlier commands of the batch that are waiting for quota share holders.
     pub(super) waits: BatchWaits,
 }
 
-/// The outcomes of a group.
+/// The results of a batch, indexed by command.
 #[derive(Clone, Debug, Default)]
 pub struct Outcomes {
     /// The time at which all commands were applied.
     pub now: Now,
-    /// The outcome of each command.
+    /// One outcome for each command.
     pub list: Vec<Outcome>,
-    /// What came of the calls of the store in the last command that had any.
+    /// The outcomes of the store calls of the last command that made any.
     pub call_outcomes: Vec<CallOutcome>,
-    /// The answer in the last record of effects.
+    /// The reply from the last record of effects.
     pub reply: Vec<u8>,
-    /// The readings of all commands, one command's after the other's.
     readings: Vec<Reading>,
-    /// Where the readings of each command end.
+    /// For each command, where its readings end in `readings`.
     reading_ends: Vec<usize>,
-    /// The receipts of reservations, each with its command's index.
+    /// Each receipt with the index of its command, sorted by that index.
     receipts: Vec<(usize, Receipt)>,
-    /// What adjustments have changed, each with its command's index.
+    /// Each change with the index of its command.
     adjustments: Vec<(usize, LimitAdjustment)>,
 }
 
 impl Outcomes {
-    /// Adds the outcome of the next command.
     pub fn push(&mut self, outcome: Outcome, readings: &[Reading]) {
         self.list.push(outcome);
         self.readings.extend_from_slice(readings);
         self.reading_ends.push(self.readings.len());
     }
 
-    /// Adds the outcome of the next command, and takes its details.
+    /// Appends `outcome`, and moves or copies the rest of the command's results out of `details`.
     #[inline]
     pub fn push_applied(&mut self, outcome: Outcome, details: &mut CommandDetails) {
         if let Outcome::StoreApplied(_) = outcome {
@@ -123,7 +114,7 @@ impl Outcomes {
             self.reply = take(&mut details.reply);
         }
 
-        // Few commands have these details. Looking first saves the others a move.
+        // Few commands have a receipt or adjustments. Testing first saves the others a move.
         if details.receipt.is_some()
             && let Some(receipt) = details.receipt.take()
         {
@@ -137,7 +128,8 @@ impl Outcomes {
         self.push(outcome, &details.readings);
     }
 
-    /// The decision of a command and its readings, for a caller that changes how they are shown.
+    /// Returns the decision and readings of command `index`, so that the caller can change how they
+    /// are reported. `None` if the outcome is not a decision.
     pub fn decision_mut(&mut self, index: usize) -> Option<(&mut Decision, &mut [Reading])> {
         let (Outcome::Decided(decision) | Outcome::Replayed(decision)) =
             self.list.get_mut(index)?
@@ -148,14 +140,12 @@ impl Outcomes {
         Some((decision, self.readings.get_mut(start..*self.reading_ends.get(index)?)?))
     }
 
-    /// Allocates the memory for the outcomes of a group.
     pub(super) fn reserve(&mut self, batch: &CommandBatch) {
         self.list.reserve(batch.commands.len());
         self.reading_ends.reserve(batch.commands.len());
         self.readings.reserve(batch.charges.len());
     }
 
-    /// The receipt of a command, by its index.
     #[inline]
     pub fn receipt(&self, index: usize) -> Option<&Receipt> {
         let position = self.receipts.binary_search_by_key(&index, |(command, _)| *command).ok()?;
@@ -163,7 +153,6 @@ impl Outcomes {
         Some(receipt)
     }
 
-    /// What an adjustment has changed, by its index.
     pub fn adjustments(&self, index: usize) -> impl Iterator<Item = &LimitAdjustment> {
         self.adjustments
             .iter()
@@ -171,7 +160,6 @@ impl Outcomes {
             .map(|(_, change)| change)
     }
 
-    /// Adds the outcomes of another group.
     pub fn append(&mut self, other: Self) {
         if self.list.is_empty() {
             *self = other;
@@ -193,7 +181,6 @@ impl Outcomes {
         self.reading_ends.extend(other.reading_ends.into_iter().map(|end| readings_before + end));
     }
 
-    /// Removes everything and keeps the memory.
     pub fn clear(&mut self) {
         self.list.clear();
         self.readings.clear();
@@ -202,7 +189,6 @@ impl Outcomes {
         self.adjustments.clear();
     }
 
-    /// The readings of a command's counters, by the command's index.
     #[inline]
     pub fn readings(&self, index: usize) -> &[Reading] {
         let start =
@@ -214,32 +200,32 @@ impl Outcomes {
     }
 }
 
-/// Why a group has no outcomes.
+/// The reason why a batch has no outcomes. Nothing was charged, except possibly after
+/// [`UnknownOutcome`](Self::UnknownOutcome).
 ///
-/// Each variant begins with who can mend it, as in [`Refusal`](crate::decision::Refusal).
+/// Each variant's comment begins with who must act, as in [`Refusal`](crate::decision::Refusal).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SubmitError {
-    /// Us: the policy changed before the decision. Nothing was charged; resolve the requests again.
+    /// Us: the policy changed before the decision. The requests must be resolved again.
     StalePolicy,
-    /// Operator: no leader is in contact with a majority. Nothing was charged.
+    /// Operator: no leader is in contact with a quorum.
     NoQuorum,
-    /// Operator: the leader has the group and did not answer in time. It may still perform it.
+    /// Operator: the leader has the batch but did not respond in time. The batch may still be
+    /// applied.
     UnknownOutcome,
-    /// Operator: too many requests are waiting, or the group is too large. Nothing was charged.
+    /// Operator: too many requests are waiting, or the batch is too large.
     Overloaded,
-    /// Caller: the request's deadline passed before it was sent to the leader. Nothing was charged.
+    /// Caller: the deadline passed before the request was sent to the leader.
     DeadlineExceeded,
-    /// Operator: the node is stopping. Nothing was charged.
+    /// Operator: the node is shutting down.
     Stopping,
-    /// Operator: a node of the cluster does not know such requests yet. Nothing was charged.
+    /// Operator: a member of the cluster does not support this kind of request yet.
     UnsupportedByMember,
-    /// Operator: earlier requests have waited for the log for longer than this one can. Nothing was
-    /// charged.
+    /// Operator: earlier requests have already waited longer for the log than this request can.
     SlowLog,
 }
 
 impl SubmitError {
-    /// The reason as a text for people.
     pub const fn describe(self) -> &'static str {
         match self {
             Self::StalePolicy => {
@@ -260,30 +246,28 @@ impl SubmitError {
     }
 }
 
-/// What a node expects of the log, judging by the groups that wait for it.
+/// A node's prediction of the Raft log's latency, based on the batches that are waiting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LogHealth {
-    /// It will answer in time.
     Healthy,
-    /// It will not answer before the caller gives up.
+    /// The log will not respond before the caller times out.
     Late(SubmitError),
-    /// It has not answered for so long that no caller should wait.
+    /// The log has been unresponsive for so long that no caller should wait.
     Stalled(SubmitError),
 }
 
-/// The outcomes of a group, and where in the log it is.
+/// A batch's outcomes, and its location in the Raft log.
 #[derive(Clone, Debug, Default)]
 pub struct AppliedBatch {
-    /// The outcome of each command.
     pub outcomes: Outcomes,
-    /// The index of its log entry.
+    /// The index of the log entry.
     pub index: u64,
-    /// How many commands of the entry came before it.
+    /// The number of commands that precede the batch in the entry.
     pub position: u32,
 }
 
 impl AppliedBatch {
-    /// What some checks of the group would have got as a group of their own.
+    /// Returns the result that a range of checks would have had as a batch of their own.
     pub fn slice(&self, checks: Range<usize>) -> Self {
         let all = &self.outcomes;
         let position = self.position + checks.start as u32;
@@ -304,12 +288,11 @@ impl AppliedBatch {
 }
 
 impl CommandBatch {
-    /// A group of one command for the store, with its bytes.
+    /// Creates a batch with a single store command.
     pub fn for_store(command: Command, payload: Vec<u8>) -> Self {
         Self { commands: vec![command], payload, ..Self::default() }
     }
 
-    /// Empties the group and keeps the memory.
     pub fn clear(&mut self) {
         self.payload.clear();
         self.commands.clear();
@@ -318,7 +301,6 @@ impl CommandBatch {
         self.wants_late_outcomes = false;
     }
 
-    /// Adds a command, and copies its operands to the lists of the group.
     #[inline]
     pub fn push(&mut self, command: Command, operands: Operands<'_>) {
         self.commands.push(command);
@@ -331,7 +313,7 @@ impl CommandBatch {
         }
     }
 
-    /// Adds encoded notes as one command, unless there are none.
+    /// Appends a command that carries encoded totals events, unless `events` is empty.
     pub fn push_events(&mut self, events: &[u8]) {
         if !events.is_empty() {
             let command = Command::TotalsEvents { bytes: events.len() as u32 };
@@ -339,7 +321,6 @@ impl CommandBatch {
         }
     }
 
-    /// The commands in order, each with its operands.
     #[inline]
     pub fn iter(&self) -> impl Iterator<Item = (Command, Operands<'_>)> {
         let mut charges = &self.charges[..];

@@ -1,25 +1,25 @@
-//! What an adjustment has changed. An *adjustment* adds or gives back a number of units that its
-//! caller names. Its answer lists the changes of counters and [totals].
+//! The result of an adjustment.
 //!
-//! [totals]: crate::billing::totals::Total
+//! An *adjustment* adds or refunds a number of units that the caller specifies. The response lists
+//! the resulting changes to counters and [totals](crate::billing::totals::Total).
 
 use alloc::vec::Vec;
 
 use crate::billing::totals::{TotalsPosting, Window};
 use crate::fields::{put_u32s, read_bool, read_u32, read_u64};
 
-/// What an adjustment has changed on one limit.
+/// The effect of an adjustment on one limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LimitAdjustment {
-    /// The [short form](crate::key::Key::short) of the counter's key. Unlike the limit's number, it
-    /// outlives a restart.
+    /// The [short form](crate::key::Key::short) of the counter's key. Unlike a limit id, it is
+    /// stable across restarts.
     pub key: u64,
-    /// By how much the units that count against the quota have changed.
+    /// The change in the units that count against the quota.
     pub used_delta: i64,
-    /// What was left of the quota afterwards.
+    /// The quota that is left after the adjustment.
     pub remaining: u64,
-    /// Where the limit's totals have booked the units. `None`: the limit keeps no totals, or there
-    /// was no memory for them.
+    /// Where the units were added to the totals. `None` if the limit keeps no totals, or there was
+    /// no memory for them.
     pub posting: Option<TotalsPosting>,
 }
 

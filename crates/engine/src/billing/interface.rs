@@ -1,23 +1,18 @@
-//! [`Billing`], the interface between the [state](crate::state) and billing.
+//! The interface between the [state](crate::state) and billing.
 //!
-//! Totals, credits and holds must change together, and under the right locks. `Billing` owns all
-//! three and coordinates them. It does not know sessions, reservations or commands: the state
+//! Totals, credits and holds must change together, and under the right locks. [`Billing`] owns all
+//! three and coordinates them. It knows nothing about sessions, reservations or commands: the state
 //! passes in the table and whatever else an operation needs.
 //!
-//! Locks are taken in this order: credits, customers, totals.
+//! The lock order is credits, customers, totals.
 //!
 //! # Payments
 //!
-//! Applies commands that have [payments](crate::billing::payment), which the table of counters
-//! cannot decide by itself. Each command locks only its own customers.
-//!
-//! For example, a check costs 10, the plan has 3 left and the balance 50. The plan pays 3 and the
-//! balance 7. The table gets only plain charges, with the cost divided: here 3 on the plan. A
-//! refund of 8 goes backwards: 7 to the balance, and 1 to the plan.
-//!
-//! See also [chains].
-//!
-//! [chains]: crate::chain
+//! The counter table cannot decide a command with [payments](crate::billing::payment) on its own,
+//! so such a command goes through `Billing`, and locks only its own customers. For example, a check
+//! costs 10, the plan has 3 units left, and the balance has 50. The plan pays 3 and the balance 7,
+//! and the table sees only a plain charge of 3 on the plan. A refund of 8 goes in reverse: 7 to the
+//! balance, and 1 to the plan.
 
 use alloc::borrow::Cow;
 use alloc::boxed::Box;
@@ -50,19 +45,19 @@ use super::totals::{
 };
 use super::totals_store::{Totals, saturating_signed};
 
-/// The largest percentage that is kept free for grants.
+/// The maximum percentage of memory that is kept free for future grants.
 const GRANTS_RESERVE_PERCENT: u64 = 10;
 
-/// The billing state of one instance: its prepaid credits, holds and usage totals.
+/// The replicated billing state: usage totals, prepaid balances and holds.
 pub struct Billing {
-    // Boxed, so that the lock shares no cache line with what checks read.
+    /// Boxed, so that the lock shares no cache line with the fields that checks read.
     credits: Box<Metered<Credits>>,
-    /// The balances of `credits`, and the holds. They are locked by customer.
+    /// The balances of `credits`, and the holds. Payments use the ledger without locking `credits`.
     ledger: Arc<CreditLedger>,
     totals: Totals,
 }
 
-// Construction and queries.
+/// Construction and queries.
 impl Billing {
     pub(crate) fn new(seed: &Seed) -> Self {
         let credits = Credits::new(seed, SavedCredits::default());
@@ -73,37 +68,37 @@ impl Billing {
         }
     }
 
-    /// What the limits that keep totals were charged.
     #[inline]
     pub(crate) fn totals(&self) -> &Totals {
         &self.totals
     }
 
-    /// Locks the prepaid balances for orders. A cluster changes them only as it applies its log.
+    /// Locks the credits for grants and revocations. In a cluster, only applying the log may change
+    /// them.
     pub(crate) fn credits(&self) -> impl DerefMut<Target = Credits> {
         lock(&self.credits)
     }
 
-    /// Whether reservations make [holds](crate::billing::holds). In a cluster they begin once all
-    /// members know them, together with all else that data format 7 stores.
+    /// Returns whether reservations create [holds](crate::billing::holds). A cluster enables holds,
+    /// and the rest of data format 7, once all members support them.
     #[inline]
     pub(crate) fn are_holds_enabled(&self) -> bool {
         self.ledger.holds.is_enabled()
     }
 
-    /// Sets [`Billing::are_holds_enabled`]. All nodes of a cluster must do that at the same entry.
+    /// Enables or disables holds. All replicas must do so at the same log entry.
     pub(crate) fn set_holds_enabled(&self, is_enabled: bool) {
         self.ledger.holds.set_enabled(is_enabled);
         self.totals.set_format_7(is_enabled);
     }
 
-    /// Whether any limit has totals, or had some.
+    /// Returns whether any limit has totals, or has had any.
     #[inline(always)]
     pub(crate) fn are_totals_in_use(&self) -> bool {
         self.totals.is_in_use()
     }
 
-    /// Whether the current policy keeps totals for a limit.
+    /// Returns whether the current policy keeps totals for `limit`.
     #[inline]
     pub(crate) fn keeps_totals(&self, limit: LimitId) -> bool {
         self.totals.series_of(limit).is_some()
@@ -113,7 +108,7 @@ impl Billing {
         lock(&self.credits).customers().values().sum()
     }
 
-    /// What open holds would take from a link that a new request could otherwise have.
+    /// Returns the units of `link` that open holds withhold from a new request.
     pub(crate) fn held(&self, link: &Charge, pinned: &Pinned<'_>, now: Now) -> u64 {
         if self.totals.series_of(link.limit).is_none() {
             return 0;
@@ -122,7 +117,7 @@ impl Billing {
         self.payments_for(customer, pinned).held(now).for_key(link.key, now)
     }
 
-    /// The statement of a balance, if its key has had a [grant](crate::billing::credits::Grant).
+    /// Returns `None` if the customer has no balance.
     pub(crate) fn statement(
         &self,
         series: SeriesId,
@@ -134,9 +129,9 @@ impl Billing {
     }
 }
 
-// Checks and reservations.
+/// Checks and reservations.
 impl Billing {
-    /// Adds the billed units of a decided check to the totals.
+    /// Adds the units that a check has charged to the totals.
     #[inline(always)]
     pub(crate) fn record_check(
         &self,
@@ -150,7 +145,7 @@ impl Billing {
         }
     }
 
-    /// Decides a check without an id.
+    /// Decides and books a check that has payments and no idempotency key.
     #[inline(never)]
     pub(crate) fn check_payments<F: FnMut() -> Now>(
         &self,
@@ -162,7 +157,7 @@ impl Billing {
     ) -> Result<Decision, Refusal> {
         let mut payments = self.payments(pinned, growth_budget);
         payments.lock_payers(charges);
-        // Read the clock under the lock, so that no earlier owner of the lock had a later time.
+        // Read the clock under the lock, so that no previous holder of the lock saw a later time.
         let checked =
             payments.decide(charges, AllocationPurpose::Check, decision_clock.refresh(), readings);
         if let Ok(decision) = &checked {
@@ -171,8 +166,8 @@ impl Billing {
         checked
     }
 
-    /// Previews a check with payments. `peek_plain` previews the plain charges that result from
-    /// dividing its costs, and runs with no customer locked.
+    /// Decides like [`Self::check_payments`], but charges nothing. `peek_plain` decides the plain
+    /// charges, and runs with no customer locked.
     pub(crate) fn peek_payments(
         &self,
         charges: &[Charge],
@@ -185,7 +180,7 @@ impl Billing {
         let mut payments = self.payments(pinned, &GrowthBudget::NONE);
         payments.lock_payers(charges);
         payments.allocate(charges, AllocationPurpose::Peek, now, &mut cost_allocation)?;
-        // The other limits may need the registry, whose lock comes first.
+        // The other limits may need the registry, which comes first in the lock order.
         drop(payments);
 
         let mut decision = peek_plain(&cost_allocation.plain, readings)?;
@@ -194,7 +189,7 @@ impl Billing {
         Ok(decision)
     }
 
-    /// The charges that the table would get for a check now, at the same indexes.
+    /// Returns the charges that the counter table would see for this check, at the same positions.
     pub(crate) fn plain_charges<'c>(
         &self,
         charges: &'c [Charge],
@@ -206,12 +201,13 @@ impl Billing {
         }
         let mut payments = self.payments(pinned, &GrowthBudget::NONE);
         payments.lock_payers(charges);
-        // Callers only look ahead. If the cost cannot be divided, the check itself reports the
-        // refusal when it is applied.
+        // Callers only look ahead. If allocation fails, the check itself reports the refusal when
+        // it is applied.
         payments.plain_charges(charges, now).map_or(Cow::Borrowed(charges), Cow::Owned)
     }
 
-    /// Notes that a command was refused. Its request may still pass, and no total has its units.
+    /// Records a gap in the totals of a request that was refused for lack of memory, but may have
+    /// been served.
     #[cold]
     pub(crate) fn record_refusal(
         &self,
@@ -224,7 +220,7 @@ impl Billing {
         let Refusal::TableFull { limit: full_limit, .. } = refusal else { return };
         let second = to_epoch_secs(now.calendar());
         let gap = Gap { cause: GapCause::NoCapacity, span: Span::at(second) };
-        // A key without a counter is likely to be made up, and gets no total for its gap.
+        // A key that has no counter is probably bogus, so no total is created for its gap.
         let growth_budget =
             if growth_budget.is_for_account { growth_budget } else { &GrowthBudget::NONE };
 
@@ -233,7 +229,7 @@ impl Billing {
         {
             let was_served = is_amendment || charge.on.is_retroactive() && charge.cost > 0;
             if self.totals.is_strict(charge) && !was_served {
-                // The request is denied, so nothing is missing.
+                // The request is denied, so no units are missing.
                 continue;
             }
             let scope = GapScope::for_charge(charge, second);
@@ -245,7 +241,7 @@ impl Billing {
         }
     }
 
-    /// Moves the charges of a reservation to the current windows of their totals.
+    /// Moves a reservation's charges to the current windows of their totals.
     #[inline]
     pub(crate) fn in_current_windows<'c>(
         &self,
@@ -255,7 +251,7 @@ impl Billing {
         self.totals.in_current_windows(charges, now)
     }
 
-    /// Adds the changes from a step of a reservation to the totals, if its `verdict` bills them.
+    /// Adds the changes from a reservation step to the totals, if they are billed under `verdict`.
     #[inline]
     pub(crate) fn settle(
         &self,
@@ -273,7 +269,7 @@ impl Billing {
         self.totals.post_reserved(changes, now, &GrowthBudget::NONE);
     }
 
-    /// Begins the payments of one command. No customer is locked yet.
+    /// Begins one command's payments. No customer is locked yet.
     #[inline]
     pub(crate) fn payments<'a>(
         &'a self,
@@ -291,7 +287,7 @@ impl Billing {
     }
 }
 
-/// The table and the allowance for one amendment, and the buffers for its results.
+/// The table and the growth budget for one amendment, and the buffers for its results.
 pub(crate) struct AmendContext<'a> {
     pub(crate) pinned: &'a Pinned<'a>,
     pub(crate) growth_budget: &'a GrowthBudget,
@@ -299,10 +295,10 @@ pub(crate) struct AmendContext<'a> {
     pub(crate) adjusted: &'a mut Vec<LimitAdjustment>,
 }
 
-// Reports, adjustments, refunds and late charges.
+/// Reports, adjustments, refunds and late charges.
 impl Billing {
-    /// Adds the amendment of a plain charge to its total. `skipped` returns how far wall time has
-    /// skipped since the charge of a refund.
+    /// Adds the amendment of a plain charge to its total. For a refund, `skipped` returns how far
+    /// wall time has stepped forward since the charge.
     #[inline]
     pub(crate) fn record_amendment(
         &self,
@@ -336,10 +332,11 @@ impl Billing {
         groups
     }
 
-    /// Performs a report, an adjustment or a refund. Returns how many limits it has changed.
+    /// Applies a report, adjustment or refund that has payments. Returns the number of limits
+    /// changed.
     ///
-    /// `skipped` returns how far wall time has skipped since the charge of a refund. `amend_plain`
-    /// amends the charges that are not payments, and runs with the customers locked.
+    /// For a refund, `skipped` returns how far wall time has stepped forward since the charge.
+    /// `amend_plain` amends the charges that are not payments, and runs with the customers locked.
     #[inline(never)]
     pub(crate) fn amend_payments(
         &self,
@@ -358,12 +355,10 @@ impl Billing {
         let mut payments = self.payments(context.pinned, context.growth_budget);
         payments.lock_payers(charges);
 
-        // Each group is the links of one chain, which are amended together.
         let chains = refund_groups(&payment_charges);
         let has_debtor =
             |links: &Vec<Charge>| links.iter().any(|link| payments.can_have_debt(link));
-        // Added units may become debt, so each chain needs a link that can be overdrawn. A blocked
-        // link cannot, nor can the balance of a customer who was never granted credits.
+        // Added units may become debt, so each chain needs a link that can be overdrawn.
         if matches!(amend, Amend::Add(1..)) && !chains.iter().all(has_debtor) {
             return Err(Refusal::NoGrant);
         }
@@ -372,7 +367,7 @@ impl Billing {
             payments.ensure_counters(&SplitChain::current(links, now), links[0].cost, now)?;
         }
 
-        // The other charges go first, because only they can be refused.
+        // Amend the other charges first, because only they can still be refused.
         let mut changed = amend_plain(&others, context)?;
 
         for links in chains {
@@ -383,14 +378,14 @@ impl Billing {
             }
         }
 
-        // An amendment has a reading for each counter.
+        // An amendment has one reading for each counter.
         let mut other_readings = core::mem::take(context.readings).into_iter();
         for charge in charges {
             if !matches!(charge.quota.storage(), CounterStorage::Numbers | CounterStorage::Ring) {
                 continue;
             }
             let reading = if charge.is_payment() {
-                // The amendment is done, so it cannot be refused if a link is unreadable.
+                // The amendment is already applied, so an unreadable link must not fail it.
                 payments.read_with_holds(charge, now).ok()
             } else {
                 other_readings.next()
@@ -402,8 +397,8 @@ impl Billing {
         Ok(changed)
     }
 
-    /// Amends one [split chain](crate::billing::payment). Returns an entry for each link that has
-    /// changed, or for all links if none has.
+    /// Amends one split chain or single balance. Reports the links that changed, or all links if
+    /// none did.
     fn amend_chain(
         &self,
         links: Vec<Charge>,
@@ -414,8 +409,7 @@ impl Billing {
     ) -> Vec<LimitAdjustment> {
         let by_link =
             links.iter().filter_map(|link| self.totals.amendment_delta(link, amend, skipped, now));
-        // The links are amended in one window. `None` sorts first, so a link that finds the window
-        // wins over one that does not, and a later window over an earlier one.
+        // All links are amended in one window: the latest that any link finds. `None` sorts first.
         let Some(added) = by_link.max_by_key(|added| added.window) else { return Vec::new() };
         let before: Vec<_> = links.iter().map(|link| payments.read(link, now)).collect();
 
@@ -460,8 +454,12 @@ impl Billing {
         limit_adjustment
     }
 
-    /// Charges what a node has admitted by itself. A later link of a chain pays only what still
-    /// fits it. The rest goes to the totals of the first link, which comes with a cost of 0.
+    /// Charges a request that local fallback admitted at `admitted`. Returns the number of counters
+    /// changed.
+    ///
+    /// A later link of a chain pays only what still fits, so that an outage never raises a bill
+    /// above its ceiling. The rest goes to the totals of the first link, which is passed in with a
+    /// cost of 0.
     #[inline(never)]
     pub(crate) fn charge_late(
         &self,
@@ -488,7 +486,7 @@ impl Billing {
                 let left = self.remaining_for(payer, admitted, pinned, now)?;
                 let beyond = payer.cost.saturating_sub(left);
                 if charge.on.split_chain().is_none() {
-                    // The payers are the windows of one link.
+                    // Here the payers are the windows of a single link.
                     excess = beyond.max(excess);
                 } else if rank == 0 || payer.on == charge.on {
                     excess = beyond.saturating_add(excess);
@@ -502,7 +500,7 @@ impl Billing {
             charge.cost = if rank == 0 { excess } else { charge.cost.saturating_sub(excess) };
         }
 
-        // A counter takes the units only while their window runs. The totals take them in any case.
+        // A counter is charged only while the window is current. The totals are always charged.
         let second = to_epoch_secs(admitted.calendar);
         let mut counted = Vec::new();
         for charge in &billed {
@@ -528,7 +526,7 @@ impl Billing {
         Ok(counters)
     }
 
-    /// What is left of a charge's quota in the window of its admission.
+    /// Returns the units that `charge`'s limit has left in the window that contains `admitted`.
     fn remaining_for(
         &self,
         charge: &Charge,
@@ -546,9 +544,9 @@ impl Billing {
     }
 }
 
-// Notes, shareholders and periodic maintenance.
+/// Totals events, quota share holders and periodic maintenance.
 impl Billing {
-    /// Applies the encoded notes of a command, up to the first that is not valid.
+    /// Decodes and applies a sequence of [`TotalsEvent`]s, stopping at the first invalid one.
     #[inline(never)]
     pub(crate) fn apply_events(
         &self,
@@ -566,12 +564,12 @@ impl Billing {
         }
     }
 
-    /// Adds the charges that a shareholder has flushed to the totals.
+    /// Adds the charges that a quota share holder has flushed to the totals.
     pub(crate) fn record_flush(&self, charges: &[Charge], now: Now, growth_budget: &GrowthBudget) {
         self.totals.post_flushed(charges, now, growth_budget);
     }
 
-    /// Records gaps for the charges that a written-off shareholder may not have flushed.
+    /// Records gaps for the charges that a written-off share holder may not have flushed.
     pub(crate) fn record_write_off(
         &self,
         lost: &QuotaShareHolder,
@@ -581,7 +579,7 @@ impl Billing {
         self.totals.record_write_off(lost, now, growth_budget);
     }
 
-    /// Tracks the time spans for which shareholders may have unflushed charges.
+    /// Tracks the time spans in which share holders may have unflushed charges.
     #[inline]
     pub(crate) fn sync_share_holders(&self, share_holders: &[QuotaShareHolder], now: Now) {
         if self.totals.is_in_use() {
@@ -598,7 +596,7 @@ impl Billing {
         }
     }
 
-    /// Processes some of the grants that are due. Returns whether more remain.
+    /// Prunes balances that are due. Returns `true` if more may be due.
     #[inline]
     pub(crate) fn maintain_credits(&self, now: Now) -> bool {
         self.credits.bytes() > 0 && lock(&self.credits).prune(to_epoch_secs(now.calendar()))
@@ -607,15 +605,15 @@ impl Billing {
 
 /// The memory that the rest of the state must leave free for billing, in bytes.
 pub(crate) struct MemoryClaim {
-    /// The whole claim, for totals and grants. It includes `unused_reserves`.
+    /// The whole claim, for totals and grants. Includes `unused_reserves`.
     pub(crate) bytes: u64,
     /// The unused part of the APIs' reserves for totals.
     pub(crate) unused_reserves: u64,
-    /// The size of all totals below which every strict limit has memory for more.
+    /// While all totals together are smaller than this, every strict limit has memory for more.
     pub(crate) ample_totals: u64,
 }
 
-// Memory use and admission.
+/// Memory use and admission.
 impl Billing {
     /// Returns the memory of credits and totals, without taking a lock.
     #[inline]
@@ -628,8 +626,10 @@ impl Billing {
         self.totals.bytes()
     }
 
-    /// Computes the claim for a state of at most `max` bytes. `publish` runs with the head of the
-    /// totals locked, so that an older claim cannot overwrite a newer one.
+    /// Computes the claim for a state of at most `max_bytes`.
+    ///
+    /// `publish` runs with the head of the totals locked, so that an older claim cannot overwrite a
+    /// newer one.
     pub(crate) fn compute_claim(&self, max_bytes: u64, publish: impl FnOnce(MemoryClaim)) {
         let growth_budget = GrowthBudget { max_bytes, ..GrowthBudget::default() };
         let head = self.totals.lock_head();
@@ -639,7 +639,7 @@ impl Billing {
         let balances_max = self.credits.bytes() / (Balance::BYTES + Balance::GRANT_BYTES);
         let for_grants = (balances_max * Balance::GRANT_BYTES)
             .min(growth_budget.percent_of_max(GRANTS_RESERVE_PERCENT));
-        // Each API's capacity includes the memory that none has taken yet.
+        // Each API's capacity includes the same unclaimed memory, so the sum must be capped.
         let free = ApiMemory::total_capacity(&growth_budget)
             .saturating_sub(self.totals.bytes())
             .max(unused);
@@ -652,7 +652,7 @@ impl Billing {
                 let left = memory
                     .unknown_customer_threshold(TotalsHeadroom::Any)
                     .saturating_sub(memory.used);
-                // The other half is for commands that pass between two looks at the memory.
+                // The other half covers the commands that pass between two memory checks.
                 ample = ample.min(self.totals.bytes() + left / 2);
             }
         }
@@ -663,19 +663,19 @@ impl Billing {
         });
     }
 
-    /// Whether a charge must be refused if there is no memory for its total.
+    /// Returns whether `charge` must be refused if there is no memory for its total.
     #[inline]
     pub(crate) fn is_strict(&self, charge: &Charge) -> bool {
         self.totals.is_strict(charge)
     }
 
-    /// Whether any link in the chain of a charge has a total for the current window.
+    /// Returns whether any link of `charge`'s chain has a total for the current window.
     pub(crate) fn has_current_total(&self, charge: &Charge, charges: &[Charge], now: Now) -> bool {
         let second = to_epoch_secs(now.calendar());
         chain_of(charge, charges).any(|link| self.totals.has_total_at(link, second))
     }
 
-    /// Whether any link in the chain of a charge has totals or a balance.
+    /// Returns whether any link of `charge`'s chain has totals or a balance for the customer.
     pub(crate) fn knows_customer(&self, charge: &Charge, charges: &[Charge]) -> bool {
         chain_of(charge, charges).any(|link| {
             self.totals.has_totals(link.key)
@@ -683,11 +683,14 @@ impl Billing {
         })
     }
 
-    /// Returns the bytes of a new total for a charge. `pending_bytes` were admitted but are not in
-    /// use yet. `is_known` returns whether the charge may use the memory for known customers.
+    /// Returns the memory that a new total for `charge` needs, in bytes.
+    ///
+    /// `pending_bytes` have been admitted but are not in use yet. `is_known` returns whether the
+    /// charge may use the memory that is reserved for known customers.
     ///
     /// # Errors
-    /// There is no memory for the total.
+    ///
+    /// Fails if there is no memory for the total.
     pub(crate) fn admit_total(
         &self,
         charge: &Charge,
@@ -701,7 +704,7 @@ impl Billing {
         let needed = if is_known() {
             TotalsHeadroom::Known
         } else {
-            // Commands that were admitted, and are not applied yet, may be those of strangers too.
+            // Admitted commands that are not applied yet may also be for unknown customers.
             memory.used += pending_bytes;
             TotalsHeadroom::Any
         };
@@ -714,7 +717,7 @@ impl Billing {
     }
 }
 
-// Hashes, snapshots and restores.
+/// Hashes, snapshots and restores.
 impl Billing {
     /// Copies the billing state for [`SavedBilling::hash`], locking one part at a time.
     pub(crate) fn begin_hash(&self) -> SavedBilling {
@@ -724,7 +727,8 @@ impl Billing {
         SavedBilling { totals, credits, holds }
     }
 
-    /// Begins a snapshot. Orders and payments block until it is finished or dropped.
+    /// Captures the balances and holds. Payments and credit changes block until the snapshot is
+    /// finished or dropped.
     pub(crate) fn begin_snapshot(&self) -> PendingSnapshot<'_, impl Sized> {
         let locked_credits = lock(&self.credits);
         let (holds, locked_customers) = self.ledger.holds.lock_all();
@@ -744,7 +748,9 @@ impl Billing {
     }
 
     /// Replaces the credits and holds. This is the second step of a restore, after the reservations
-    /// are replaced. Returns the old credits, so that the caller chooses when to free them.
+    /// are replaced.
+    ///
+    /// Returns the old credits, so that the caller can choose when to free them.
     pub(crate) fn restore_balances(
         &self,
         RestoredBalances { credits, holds }: RestoredBalances,
@@ -755,7 +761,7 @@ impl Billing {
     }
 }
 
-/// A copy of the billing state. It shares its pages with the live state until those change.
+/// A copy-on-write snapshot of the billing state.
 pub(crate) struct SavedBilling {
     pub(crate) totals: SavedTotals,
     pub(crate) credits: SavedCredits,
@@ -768,7 +774,8 @@ impl SavedBilling {
     }
 }
 
-/// A snapshot that has the credits and holds, and keeps them locked until it has the totals too.
+/// A snapshot that has captured the credits and holds, and keeps them locked until it has the
+/// totals too.
 pub(crate) struct PendingSnapshot<'b, Customers> {
     totals: &'b Totals,
     credits: SavedCredits,
@@ -778,14 +785,15 @@ pub(crate) struct PendingSnapshot<'b, Customers> {
 }
 
 impl<Customers> PendingSnapshot<'_, Customers> {
-    /// Copies the totals, and releases the locks.
+    /// Captures the totals, and releases the locks.
     pub(crate) fn finish(self) -> SavedBilling {
         SavedBilling { totals: self.totals.snapshot(), credits: self.credits, holds: self.holds }
     }
 }
 
-/// The credits and holds of a snapshot, ready for [`Billing::restore_balances`]. Indexing the
-/// credits is slow, so it happens here, before any lock is taken.
+/// The credits and holds of a snapshot, ready for [`Billing::restore_balances`].
+///
+/// Indexing the credits is slow, so it is done here, before any lock is taken.
 pub(crate) struct RestoredBalances {
     credits: Credits,
     holds: SavedHolds,
@@ -803,19 +811,19 @@ impl MemorySize for Credits {
     }
 }
 
-/// Whether a reset or a SET can only mean a balance. One that has other limits too leaves the
-/// balance out.
+/// Returns whether a reset or SET of `charges` can only refer to a balance. If there are counters
+/// too, the command applies to those and skips the balance.
 pub(crate) fn are_balances(charges: &[Charge]) -> bool {
     charges.iter().any(|charge| charge.quota.kind() == Kind::Prepaid)
         && charges.iter().all(|charge| charge.quota.storage() == CounterStorage::None)
 }
 
-/// A charge, and the other links of its chain.
+/// Returns the charges that have the same key as `charge`, or are in its chain.
 fn chain_of<'c>(charge: &'c Charge, charges: &'c [Charge]) -> impl Iterator<Item = &'c Charge> {
     charges.iter().filter(move |other| other.key == charge.key || are_linked(other, charge))
 }
 
-/// Whether the window in which a charge was admitted is still the current one.
+/// Returns whether the window that contains `admitted` is still the counter's current window.
 fn is_window_current(charge: &Charge, admitted: WindowTime, now: Now) -> bool {
     let knows_window = Window::resolved_for(charge).is_none()
         || Window::charged_at(charge, to_epoch_secs(admitted.calendar)).is_some();

@@ -1,7 +1,10 @@
 //! Billing: usage totals, prepaid credits, holds, and payments that split a cost.
 //!
-//! A plain rate-limit check needs none of this, so a reader who follows one can skip this
-//! directory. The [state](crate::state) reaches billing only through [`Billing`], so start there.
+//! A counter only has to enforce a limit, and forgets its usage when a window ends. A bill needs
+//! records that last, and that equal what was served.
+//!
+//! A plain rate-limit check needs none of this, so skip this directory when following one. The
+//! [state](crate::state) reaches billing only through [`Billing`], so start there.
 //!
 //! | module | contents |
 //! | --- | --- |
@@ -13,7 +16,7 @@
 //! | [`payment`] | the division of a cost among the links of a chain and a balance |
 //! | [`finality`] | which totals can no longer change |
 //!
-//! [`chain`](crate::chain) is outside this directory because the table of counters chooses among a
+//! [`chain`](crate::chain) is outside this directory because the counter table chooses among a
 //! chain's links, and the table must not depend on billing.
 
 #[cfg(not(table_model))]

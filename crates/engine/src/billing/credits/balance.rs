@@ -1,14 +1,7 @@
-//! The credits of one customer: which [grant] pays, and which gets a refund.
+//! One customer's prepaid balance: which grant pays a cost, and which receives a refund.
 //!
-//! Times are calendar seconds since the epoch.
-//!
-//! For example, grant A has 30 units and expires, and grant B has 100 and does not. A cost of 50
-//! draws 30 from A and 20 from B. A refund of 25 then returns 20 to B and 5 to A.
-//!
-//! See also [debt].
-//!
-//! [grant]: crate::billing::credits::Grant
-//! [debt]: crate::kinds#debt
+//! For example, grant A has 30 units and an expiry, and grant B has 100 units and none. A cost of
+//! 50 draws 30 from A and 20 from B. A refund of 25 then returns 20 to B and 5 to A.
 
 use alloc::boxed::Box;
 use alloc::vec::Vec;
@@ -20,56 +13,55 @@ use crate::quota::UNITS_MAX;
 use super::grant::{Breakdown, Grant, ID_RETENTION_SECS, REFUNDABLE_SECS};
 use super::index::GrantIndex;
 
-/// A balance remembers what it has paid in this many windows. No reservation is older.
+/// For how many windows a balance remembers what it paid. No reservation is older than that.
 pub(super) const WINDOWS_MAX: usize = 2;
 
-/// A grant that is used up is forgotten after this many seconds.
+/// How long after its exhaustion a grant is pruned.
 const EXHAUSTED_RETENTION_SECS: u32 = REFUNDABLE_SECS + ID_RETENTION_SECS;
 
 /// Units that one grant has paid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Draw {
-    /// The [number](Grant::number) of the grant.
+    /// The grant's [`number`](Grant::number).
     pub grant: u32,
-    /// The units that were taken from the grant and not refunded.
+    /// Net of refunds.
     pub units: u64,
 }
 
-/// The credits of one customer of a prepaid limit: its [`Grant`]s, and as debt what none of them
-/// could pay.
+/// One customer's credits on one prepaid limit.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Balance {
-    /// The prepaid limit to which the balance belongs.
+    /// The prepaid limit.
     pub series: SeriesId,
-    /// The name of its customer, as the first grant has given it.
+    /// The customer's name, from the first grant. Empty if it was erased.
     pub name: Box<[u8]>,
-    /// The grants that are remembered, in the order of their numbers.
+    /// Sorted by number.
     pub(super) grants: Vec<Grant>,
     pub(super) next_number: u32,
-    /// What [overruns](crate::kinds#debt) have used beyond all grants.
+    /// Units that overruns have used beyond all grants. The next grant pays these first.
     pub(super) debt: u64,
-    /// What the grants have paid, the latest last. The draws of a grant add up to its `used`.
+    /// The order in which the grants paid, oldest first. A grant's draws add up to its `used`.
     pub(super) draws: Vec<Draw>,
-    /// What the balance has paid in its latest windows, the oldest first. Unlike totals, these sums
-    /// are never refused or erased.
+    /// What the balance paid in its latest windows, oldest first. Unlike totals, these sums are
+    /// never refused or erased.
     pub(super) paid: Vec<Total>,
-    /// The sum of the grants that are forgotten.
+    /// The sum of the grants that have been pruned.
     pub(super) pruned: Breakdown,
-    /// Expiries up to this second have been looked at.
+    /// Expiries up to this second have been handled.
     pub(super) pruned_at: u32,
-    /// Whether a notice has said that the balance is low, and no grant has lifted it since.
+    /// Whether a low-balance event was raised, and no grant has lifted the balance since.
     pub(super) is_low: bool,
-    /// The earliest second at which a grant may be forgotten for being used up. No charge or
-    /// refund makes that earlier, so they need not tell the index by time.
+    /// The earliest time at which an exhausted grant may be pruned. Charges and refunds never make
+    /// that time earlier, so they need not update `Credits::by_time`.
     pub(super) review_at: Option<u32>,
     pub(super) index: GrantIndex,
 }
 
 impl Balance {
-    /// The memory of a balance and its entries in the indexes, without its name and its grants.
+    /// The memory of a balance and its index entries, without its name and grants.
     pub const BYTES: u64 = 448;
 
-    /// The memory of a grant and its entries in the indexes, without its id and its reason.
+    /// The memory of a grant and its index entries, without its id and reason.
     pub const GRANT_BYTES: u64 = 240;
 
     pub(super) fn new(series: SeriesId, name: Box<[u8]>) -> Self {
@@ -89,36 +81,35 @@ impl Balance {
         }
     }
 
-    /// The grants that are remembered, the oldest first.
+    /// Returns the grants that have not been pruned, oldest first.
     pub fn grants(&self) -> &[Grant] {
         &self.grants
     }
 
-    /// What overruns have used beyond all grants. The next grant pays that first.
     pub fn debt(&self) -> u64 {
         self.debt
     }
 
-    /// The sum of the grants that ended too long ago to be listed.
+    /// Returns the sum of the grants that have been pruned.
     pub fn pruned(&self) -> Breakdown {
         self.pruned
     }
 
-    /// Whether it belongs to no customer, and only remembers an id that was revoked before its
-    /// grant came.
+    /// Returns whether the balance only records the revocation of an unknown id, and belongs to no
+    /// customer.
     pub fn is_tombstone(&self) -> bool {
         matches!(&self.grants[..], [only] if only.is_tombstone())
     }
 
-    /// The sum of all that the customer was ever granted.
+    /// Returns the sum of all grants that the balance ever had, and of its debt.
     pub fn breakdown(&self, now: u32) -> Breakdown {
         self.grants
             .iter()
             .fold(self.pruned + self.debt_breakdown(), |sum, grant| sum + grant.breakdown(now))
     }
 
-    /// The sum of the grants that are neither expired nor revoked. Answers show it as the quota and
-    /// its use.
+    /// Returns the sum of the *running* grants, which are neither expired nor revoked. Responses
+    /// report this sum as the quota and its usage.
     #[inline]
     pub fn running(&self, now: u32) -> Breakdown {
         let left =
@@ -128,14 +119,14 @@ impl Balance {
         Breakdown { granted, used: granted - left + self.debt, balance, ..Breakdown::default() }
     }
 
-    /// The grants that can pay for what was asked at `second`, in the order in which they expire,
-    /// and among equals the oldest first.
+    /// Returns the grants that can pay for a request made at `second`, in the order in which they
+    /// pay.
     #[inline]
     pub(crate) fn paying_grants(&self, second: u32) -> impl Iterator<Item = &Grant> {
         self.index.payers(second).map(|position| &self.grants[position])
     }
 
-    /// The last expiry of a grant up to `second`, or 0.
+    /// Returns the latest expiry of a grant at or before `second`, or 0 if there is none.
     pub(crate) fn last_expiry_until(&self, second: u32) -> u32 {
         self.index.last_expiry_until(second)
     }
@@ -144,7 +135,8 @@ impl Balance {
         Breakdown { used: self.debt, balance: -self.debt.cast_signed(), ..Breakdown::default() }
     }
 
-    /// What the balance has paid in a window. `None` if it remembers only later windows.
+    /// Returns what the balance paid in `window`, or `None` if the window is too old to be
+    /// remembered.
     pub(crate) fn paid_in(&self, window: Window) -> Option<u64> {
         match self.paid.binary_search_by_key(&window, |paid| paid.window) {
             Ok(index) => Some(self.paid[index].units.max(0).unsigned_abs()),
@@ -153,8 +145,8 @@ impl Balance {
         }
     }
 
-    /// An upper bound of the balance's memory. It is the same on all machines, and no charge
-    /// changes it.
+    /// Returns an upper bound on the balance's memory. The value is the same on all machines, and
+    /// no charge changes it.
     pub fn bytes(&self) -> u64 {
         let texts: usize =
             self.grants.iter().map(|grant| grant.id.len() + grant.reason.len()).sum();
@@ -163,8 +155,8 @@ impl Balance {
             + (self.name.len() + texts) as u64
     }
 
-    /// Adds a grant, which pays the debt first. Its `used` may exceed its amount by a debt that it
-    /// brings.
+    /// Numbers and adds `grant`, then pays as much of the debt as possible. If the grant's `used`
+    /// exceeds its amount, the excess is imported as debt.
     pub(super) fn add(&mut self, grant: Grant, now: u32) {
         let number = self.next_number;
         let used = grant.used.min(grant.amount);
@@ -181,8 +173,8 @@ impl Balance {
         self.spend(debt, now, |_, _| {});
     }
 
-    /// Takes units from the [payers](Balance::paying_grants) of `asked_at`, and passes each to `has_paid`
-    /// with its part. The rest becomes debt.
+    /// Takes `units` from the grants that were valid at `requested_at`, and calls `has_paid` for
+    /// each draw. The remainder becomes debt.
     #[inline]
     pub(super) fn spend(
         &mut self,
@@ -207,34 +199,38 @@ impl Balance {
         self.debt = self.debt.saturating_add(units).min(USED_MAX);
     }
 
-    /// Gives back up to `units`, and returns how many it gave back. `paid_later` is what the
-    /// balance has paid since the end of their window.
+    /// Refunds up to `units`, first from the debt and then to the grants that paid last. Returns
+    /// the number of units refunded.
+    ///
+    /// The newest `paid_later` units belong to later windows, and are refunded only if the others
+    /// do not suffice.
     pub(super) fn refund(&mut self, units: u64, paid_later: u64, now: u32) -> u64 {
-        // Debt is the last thing that was charged, so it goes before any draw.
+        // Debt was charged last, so it is refunded first.
         let mut left = units - self.reduce_debt(units);
         left -= self.undo_draws(left, paid_later, now, |_| true);
 
-        // If that was not enough, the skipped draws give the rest.
         left -= self.undo_draws(left, 0, now, |_| true);
         debug_assert!(left == 0 || self.draws.is_empty(), "a short refund undoes all draws");
         units - left
     }
 
-    /// Lowers the debt by up to `units`, and returns by how many.
+    /// Returns by how many units the debt was reduced.
     pub(super) fn reduce_debt(&mut self, units: u64) -> u64 {
         let forgiven = units.min(self.debt);
         self.debt -= forgiven;
         forgiven
     }
 
-    /// What the balance has paid in the windows after this one.
+    /// Returns what the balance paid in the remembered windows after `window`.
     pub(crate) fn paid_after(&self, window: Window) -> u64 {
         let later = self.paid.iter().filter(|paid| paid.window > window);
         later.map(|paid| paid.units.max(0).unsigned_abs()).sum()
     }
 
-    /// Undoes up to `units` of the draws on the chosen grants, the latest first, and returns how
-    /// many units it has undone. The latest `units_to_skip` stay, whichever grants have paid them.
+    /// Refunds up to `units` to the grants that `is_chosen` accepts, newest draw first. Returns the
+    /// number of units refunded.
+    ///
+    /// The newest `units_to_skip` units are left alone, whichever grants paid them.
     pub(super) fn undo_draws(
         &mut self,
         units: u64,
@@ -270,7 +266,7 @@ impl Balance {
         units - left
     }
 
-    /// Adds to what the balance has paid in a window. A refund is negative, and stops at zero.
+    /// Adds `units` to what was paid in `window`. A refund is negative, and stops at zero.
     pub(super) fn record_paid(&mut self, window: Window, units: i64) {
         match self.paid.binary_search_by_key(&window, |paid| paid.window) {
             Ok(index) => {
@@ -287,14 +283,14 @@ impl Balance {
         }
     }
 
-    /// When a grant next expires or is forgotten.
+    /// Returns when [`Self::prune`] must next run, or `None` if it never needs to.
     pub(super) fn due_at(&self) -> Option<u32> {
         let expiries = self.grants.iter().filter_map(|grant| grant.expires_at);
         let coming = expiries.filter(|expires_at| *expires_at > self.pruned_at);
         coming.chain(self.grants.iter().filter_map(Grant::prunable_at)).chain(self.review_at).min()
     }
 
-    /// Dates the grants that are used up and have no date for that, and sets `review_at`.
+    /// Timestamps the exhausted grants that have no `exhausted_at` yet, and recomputes `review_at`.
     pub(super) fn mark_exhausted_grants(&mut self, now: u32) {
         for grant in self.grants.iter_mut().filter(|grant| grant.unused() == 0) {
             grant.exhausted_at.get_or_insert(now);
@@ -303,12 +299,12 @@ impl Balance {
         self.review_at = earliest.and_then(|since| since.checked_add(EXHAUSTED_RETENTION_SECS));
     }
 
-    /// Call it after any change of the grants but a charge.
+    /// Rebuilds the index. Must be called after any change to `grants` other than by `spend`.
     pub(super) fn reindex(&mut self) {
         self.index = GrantIndex::new(&self.grants);
     }
 
-    /// The balance as it would be if these grants had paid, and `debt` were left.
+    /// Returns a copy in which `draws` and `debt` are booked.
     pub(crate) fn with_draws(&self, draws: &[Draw], debt: u64) -> Self {
         let mut after = self.clone();
         for draw in draws {
@@ -322,7 +318,7 @@ impl Balance {
         after
     }
 
-    /// Removes and returns the grants that ended long ago.
+    /// Removes and returns the grants whose retention period has passed.
     pub(super) fn prune(&mut self, now: u32) -> Vec<Grant> {
         self.pruned_at = now;
         let is_old = |grant: &mut Grant| {
@@ -342,7 +338,8 @@ impl Balance {
         old
     }
 
-    /// Whether the grants are in order, and each has used what its draws say.
+    /// Checks the invariants, chiefly that the grants are sorted and that each grant's draws add up
+    /// to its `used`.
     pub(super) fn is_consistent(&self) -> bool {
         let mut unexplained: Vec<u64> = self.grants.iter().map(|grant| grant.used).collect();
         for draw in &self.draws {
@@ -360,7 +357,7 @@ impl Balance {
     }
 }
 
-/// Appends a draw, or merges it into the last one if both are on the same grant.
+/// Appends `draw`, or merges it into the last draw if both are from the same grant.
 pub(super) fn push_draw(draws: &mut Vec<Draw>, draw: Draw) {
     if draw.units == 0 {
         return;

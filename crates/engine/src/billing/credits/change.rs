@@ -1,4 +1,4 @@
-//! What a seller can do to credits, and what comes of it.
+//! The changes that a seller makes to prepaid credits, with their outcomes and errors.
 
 use alloc::boxed::Box;
 use alloc::vec::Vec;
@@ -9,126 +9,108 @@ use crate::quota::UNITS_MAX;
 
 use super::balance::Balance;
 
-/// The most grants of a customer that have something left.
+/// The maximum number of unexpired grants with units left that one customer may have.
 pub const OPEN_GRANTS_MAX: usize = 100;
 
-/// The most grants of a customer that are remembered, while a member of the cluster runs 0.4.0.
+/// The maximum number of retained grants per customer. Applies only while a member runs release
+/// 0.4.0.
 pub const GRANTS_MAX: usize = 10_000;
 
-/// The most bytes of a grant's id, and of its reason.
+/// The maximum length of a grant's id, and of its reason.
 pub const TEXT_BYTES_MAX: usize = 255;
 
-/// A seller's change of the credits of one limit. To repeat a grant or a revocation changes
-/// nothing.
+/// A change to the credits of one limit. Grants and revocations are idempotent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CreditChange {
-    /// Gives a customer credits.
     Grant(NewGrant),
-    /// Takes back what is left of the grant with this id, or voids it before it comes.
+    /// Revokes what is left of the grant with this id, or voids the grant if it has not arrived
+    /// yet.
     Revoke(SeriesId, Box<str>),
-    /// Takes back a part of a grant, also before it comes. The grant does not end.
+    /// Revokes part of a grant, even before the grant arrives. Does not end the grant.
     RevokePart {
-        /// The limit.
         series: SeriesId,
-        /// The id of the grant.
         id: Box<str>,
-        /// The units whose price the seller has paid back, in all so far. The largest number
-        /// counts, so these orders may come twice and in any order.
+        /// The cumulative number of units that the seller has refunded. The largest value wins, so
+        /// partial revocations may be repeated and reordered.
         refunded: u64,
     },
-    /// Drops all balances and ids of a limit.
+    /// Deletes all balances and grant ids of a limit.
     DeleteBalances(SeriesId),
-    /// The same for the balances of these keys alone, so that many can be dropped in steps.
+    /// Deletes only the balances with these keys, so that a large deletion can be done in steps.
     DeleteSomeBalances(SeriesId, Vec<Key>),
 }
 
-/// A grant as it is ordered.
+/// A request to grant credits. A repeat of the request ignores `used`, `debt` and `reason`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NewGrant {
-    /// The limit.
     pub series: SeriesId,
-    /// The key that the customer's requests have on that limit.
+    /// The key that the customer's requests have on the limit.
     pub key: Key,
-    /// See [`Balance::name`].
+    /// The customer's name.
     pub name: Box<[u8]>,
-    /// The seller's id for the grant. It is unique within the limit.
+    /// Chosen by the seller, and unique within the limit.
     pub id: Box<str>,
-    /// The units to grant, at least 1.
+    /// At least 1.
     pub amount: u64,
-    /// What it has paid elsewhere, if it is imported. More than `amount` is debt. A repeat ignores
-    /// this.
+    /// For an import, the units that were already used elsewhere. Any excess over `amount` is debt.
     pub used: u64,
-    /// Further debt that an import brings. `used` cannot say that if a part is revoked. A repeat
-    /// ignores this.
+    /// Additional imported debt, which `used` cannot express if the grant is partially revoked.
     pub debt: u64,
-    /// The first second in which it pays nothing.
+    /// The first second in which the grant pays nothing.
     pub expires_at: Option<u32>,
-    /// Why it is given. A repeat ignores this.
     pub reason: Box<str>,
 }
 
-/// What came of an [`CreditChange`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CreditChangeOutcome {
-    /// The order has changed something.
     Applied,
-    /// It was done before. A grant may have ended since.
+    /// The same change was applied before, so nothing changed. The grant may have ended since.
     Replayed,
-    /// The grant was revoked before it came, and gives nothing.
+    /// The grant's id was revoked before the grant arrived, so nothing was granted.
     Void,
-    /// No grant has the revoked id. The revocation applies to one that comes later.
+    /// No grant has the id. The revocation is remembered, in case the grant arrives late.
     UnknownId,
-    /// The grant had expired, so nothing was left to revoke.
+    /// The grant to revoke had already ended.
     Expired,
 }
 
-/// Why an [`CreditChange`] was refused. It has changed nothing. Each variant begins with who can mend it:
-/// the caller that sent the order, or the operator.
+/// The reason why a [`CreditChange`] was refused. Nothing has changed.
+///
+/// The operator must resolve `TooManyOpen` and `TooManyRetained`, and the caller all others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CreditChangeError {
-    /// Caller: the id is empty or too long.
     #[error("an id must have 1 to {TEXT_BYTES_MAX} bytes, but has {0}")]
     BadId(usize),
-    /// Caller: the reason is too long.
     #[error("a reason may have at most {TEXT_BYTES_MAX} bytes, but has {0}")]
     ReasonTooLong(usize),
-    /// Caller: the customer's name is too long.
     #[error("a customer's name may have at most {NAME_BYTES_MAX} bytes, but has {0}")]
     NameTooLong(usize),
-    /// Caller: an amount is out of range.
     #[error("an amount must be between 1 and {UNITS_MAX}, but is {0}")]
     BadAmount(u64),
-    /// Caller: the units of a partial revocation are out of range.
     #[error("`refunded` must be between 1 and {UNITS_MAX}, but is {0}")]
     BadRefund(u64),
-    /// Caller: a grant for another customer has the id.
     #[error("this id belongs to a grant for another customer")]
     CustomerMismatch,
-    /// Caller: a grant of another amount has the id.
     #[error("this id belongs to a grant of another amount, {0}")]
     AmountMismatch(u64),
-    /// Caller: a grant with another expiry has the id.
     #[error("this id belongs to a grant with another expiry")]
     ExpiryMismatch,
-    /// Operator: see [`OPEN_GRANTS_MAX`].
     #[error(
         "a customer may have at most {OPEN_GRANTS_MAX} open grants; revoke one, or wait until \
          one is used up or expires"
     )]
     TooManyOpen,
-    /// Operator: see [`GRANTS_MAX`].
     #[error(
         "a customer may have at most {GRANTS_MAX} grants that are remembered, until all \
          nodes are upgraded"
     )]
     TooManyRetained,
-    /// Caller: the sum would not be exact in JSON.
+    /// A larger sum would not be exact in JSON.
     #[error("a customer's credits may add up to at most {UNITS_MAX}")]
     TooManyUnits,
 }
 
 impl CreditChange {
-    /// The limit whose credits the order changes.
     pub fn series(&self) -> SeriesId {
         match self {
             Self::Grant(NewGrant { series, .. })
@@ -139,7 +121,7 @@ impl CreditChange {
         }
     }
 
-    /// Whether release 0.4.0 cannot read it.
+    /// Returns `true` if release 0.4.0 cannot decode the change.
     pub fn needs_format_7(&self) -> bool {
         match self {
             Self::Grant(grant) => grant.debt > 0,
@@ -148,7 +130,8 @@ impl CreditChange {
         }
     }
 
-    /// The most that it adds to [`Credits::bytes`](super::Credits::bytes).
+    /// Returns an upper bound on what the change adds to
+    /// [`Credits::bytes`](crate::billing::credits::Credits::bytes).
     pub fn bytes_max(&self) -> u64 {
         let texts = match self {
             Self::Grant(grant) => grant.name.len() + grant.id.len() + grant.reason.len(),
@@ -158,10 +141,11 @@ impl CreditChange {
         Balance::BYTES + Balance::GRANT_BYTES + texts as u64
     }
 
-    /// Checks its texts and numbers.
+    /// Checks the lengths and ranges of the fields.
     ///
     /// # Errors
-    /// The first that is out of range.
+    ///
+    /// Reports the first field that is out of range.
     pub fn validate(&self) -> Result<(), CreditChangeError> {
         match self {
             Self::Grant(NewGrant { id, .. })

@@ -1,7 +1,8 @@
-//! [Balances] and orders as bytes. `docs/internals/formats/disk.md` describes them. Readers take a
-//! record from the front of their bytes, and return `None` if it is not valid.
+//! The binary encoding of credit changes and balances, as specified in
+//! `docs/internals/formats/disk.md`.
 //!
-//! [Balances]: crate::billing::credits::Balance
+//! Each decoder consumes one record from the front of its input, and returns `None` if the record
+//! is invalid.
 
 use alloc::boxed::Box;
 use alloc::vec::Vec;
@@ -20,7 +21,6 @@ use super::change::{CreditChange, NewGrant};
 use super::grant::{Breakdown, Grant};
 use super::index::GrantIndex;
 
-// The tags that say of which kind an order is.
 const TAG_GRANT: u8 = 1;
 const TAG_REVOKE: u8 = 2;
 const TAG_DELETE_BALANCES: u8 = 3;
@@ -29,7 +29,7 @@ const TAG_REVOKE_PART: u8 = 5;
 const TAG_GRANT_WITH_DEBT: u8 = 6;
 
 impl CreditChange {
-    /// Appends the order, which must have passed [`CreditChange::validate`].
+    /// Appends the change, which must have passed [`CreditChange::validate`].
     pub fn encode(&self, out: &mut Vec<u8>) {
         put_u64s(&[self.series().0], out);
         match self {
@@ -65,7 +65,7 @@ impl CreditChange {
         }
     }
 
-    /// Reads an order, and accepts it only if it passes [`CreditChange::validate`].
+    /// Decodes a change, and rejects it unless it passes [`CreditChange::validate`].
     pub fn decode(bytes: &mut &[u8]) -> Option<Self> {
         let series = SeriesId(read_u64(bytes)?);
         let credit_change = match read_array(bytes)? {
@@ -98,7 +98,7 @@ impl CreditChange {
 }
 
 impl Balance {
-    /// Appends the record that a snapshot has for the balance of `key`.
+    /// Appends the balance's snapshot record. Ages and partial revocations have separate records.
     pub fn encode(&self, key: Key, out: &mut Vec<u8>) {
         let Breakdown { used, expired, revoked, .. } = self.pruned;
         put_key(key, out);
@@ -125,7 +125,7 @@ impl Balance {
         }
     }
 
-    /// Reads a balance with its key, and accepts it only if its grants and draws agree.
+    /// Decodes a balance and its key, and rejects the balance if its grants and draws disagree.
     pub fn decode(bytes: &mut &[u8]) -> Option<(Key, Self)> {
         let key = read_key(bytes)?;
         let mut balance = Self {
@@ -155,12 +155,13 @@ impl Balance {
         Some((key, balance))
     }
 
-    /// Whether it has [ages](Balance::encode_ages), which data format 6 cannot store.
+    /// Returns whether the balance has [ages](Self::encode_ages), which data format 6 cannot store.
     pub fn has_ages(&self) -> bool {
         self.review_at.is_some() || self.grants.iter().any(|grant| grant.exhausted_at.is_some())
     }
 
-    /// Appends since when each grant is used up, and when that is looked at next.
+    /// Encodes the balance's *ages*: when its next review is due, and when each grant was
+    /// exhausted.
     pub fn encode_ages(&self, key: Key, out: &mut Vec<u8>) {
         put_key(key, out);
         put_u32s(&[self.review_at.unwrap_or(NONE)], out);
@@ -169,7 +170,7 @@ impl Balance {
         }
     }
 
-    /// Reads what [`Balance::encode_ages`] has written after the key.
+    /// Decodes the output of [`Self::encode_ages`], after the key.
     pub(super) fn decode_ages(&mut self, bytes: &mut &[u8]) -> Option<()> {
         self.review_at = read_optional_u32(bytes)?;
         for grant in &mut self.grants {
@@ -179,12 +180,11 @@ impl Balance {
         Some(())
     }
 
-    /// Whether a grant is revoked in part, which data format 6 cannot store.
+    /// Returns whether a grant is partially revoked, which data format 6 cannot store.
     pub fn has_revoked_parts(&self) -> bool {
         self.grants.iter().any(|grant| grant.refunded > 0)
     }
 
-    /// Appends [`Grant::refunded`] of each grant.
     pub fn encode_revoked_parts(&self, key: Key, out: &mut Vec<u8>) {
         put_key(key, out);
         for grant in &self.grants {
@@ -192,7 +192,7 @@ impl Balance {
         }
     }
 
-    /// Reads what [`Balance::encode_revoked_parts`] has written after the key.
+    /// Decodes the output of [`Self::encode_revoked_parts`], after the key.
     pub(super) fn decode_revoked_parts(&mut self, bytes: &mut &[u8]) -> Option<()> {
         for grant in &mut self.grants {
             grant.refunded = read_u64(bytes).filter(|units| *units <= UNITS_MAX)?;

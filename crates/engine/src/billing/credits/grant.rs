@@ -1,59 +1,54 @@
-//! One grant of credits, and the breakdown that grants add up to.
+//! A single grant of prepaid credits, and how its units are accounted for.
 
 use alloc::boxed::Box;
 use core::ops::Add;
 
-/// An id is remembered for this many seconds after its grant has ended.
+/// How long a grant's id is remembered after the grant ends.
 pub const ID_RETENTION_SECS: u32 = 400 * 86_400;
 
-/// A grant ends once it has been used up for this many seconds.
+/// How long an exhausted grant can still receive refunds. The grant then ends.
 pub(super) const REFUNDABLE_SECS: u32 = 400 * 86_400;
 
-/// One lot of prepaid credits, with an id and perhaps an expiry. Times are seconds since the epoch.
+/// An amount of credits given to one customer. Times are Unix times in seconds.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Grant {
-    /// The seller's id for the grant. It is unique within the limit.
+    /// Chosen by the seller, and unique within the limit.
     pub id: Box<str>,
-    /// Why it was given. It may be empty.
     pub reason: Box<str>,
-    /// How many grants the customer had before it.
+    /// How many grants the customer had received before this one.
     pub number: u32,
-    /// The granted units. Zero means that the id was revoked before any grant had it.
+    /// 0 in a tombstone.
     pub amount: u64,
-    /// What it has paid, less refunds.
+    /// Net of refunds. At most `amount`.
     pub used: u64,
-    /// The largest number that a [partial revocation](super::CreditChange::RevokePart) has named.
+    /// The largest cumulative amount that a partial revocation has named. May exceed the unused
+    /// units.
     pub refunded: u64,
-    /// When the order for the grant was accepted.
     pub granted_at: u32,
-    /// The first second in which it pays nothing.
+    /// The first second in which the grant pays nothing.
     pub expires_at: Option<u32>,
-    /// When the grant was revoked. A grant that has expired cannot be revoked any more.
+    /// Set only by a full revocation. An expired grant can no longer be revoked.
     pub revoked_at: Option<u32>,
-    /// Since when it has had nothing left.
+    /// Since when the grant has had no units left.
     pub exhausted_at: Option<u32>,
 }
 
-/// What has become of granted units: granted = used + expired + revoked + balance.
+/// What became of granted units: `granted = used + expired + revoked + balance`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Breakdown {
-    /// All that was granted.
     pub granted: u64,
-    /// What was used, with any debt.
+    /// Includes debt.
     pub used: u64,
-    /// What has lapsed at an expiry.
     pub expired: u64,
-    /// What was taken back.
     pub revoked: u64,
-    /// What can be used. It is negative after an [overrun](crate::kinds#debt).
+    /// The units available. Negative after an overrun.
     pub balance: i64,
 }
 
-/// How much of a grant a revocation takes back.
 #[derive(Clone, Copy)]
 pub(super) enum RevocationExtent {
     Whole,
-    /// See [`Grant::refunded`].
+    /// The cumulative number of refunded units.
     Part(u64),
 }
 
@@ -65,14 +60,14 @@ impl Grant {
         }
     }
 
-    /// Whether at least so much was revoked before.
+    /// Returns whether a revocation of this extent would change nothing.
     pub(super) fn is_revoked_to(&self, extent: RevocationExtent) -> bool {
         self.revoked_at.is_some()
             || matches!(extent, RevocationExtent::Part(refunded) if refunded <= self.refunded)
     }
 
-    /// Whether the grant has expired, is revoked, or was used up long ago. Until then, a refund
-    /// may fill it again.
+    /// Returns whether the grant is revoked, has expired, or was exhausted too long ago for a
+    /// refund to refill it.
     pub fn has_ended(&self, now: u32) -> bool {
         self.revoked_at.is_some()
             || self.expires_at.is_some_and(|expires_at| expires_at <= now)
@@ -83,32 +78,31 @@ impl Grant {
         self.exhausted_at.is_some_and(|since| since.saturating_add(REFUNDABLE_SECS) <= now)
     }
 
-    /// Whether it only remembers a revocation that came before its grant.
+    /// Returns whether this only records a revocation of an id that had no grant.
     pub fn is_tombstone(&self) -> bool {
         self.amount == 0
     }
 
-    /// Whether it only remembers a partial revocation, so that its grant may still come.
+    /// Returns whether this is the tombstone of a partial revocation, which the real grant replaces
+    /// when it arrives.
     pub(super) fn is_placeholder(&self) -> bool {
         self.is_tombstone() && self.revoked_at.is_none()
     }
 
-    /// The units that partial revocations have taken back. They cannot take what is used.
+    /// Returns the units that partial revocations have taken back. Used units are never taken back.
     pub(super) fn revoked_part(&self) -> u64 {
         self.refunded.min(self.amount - self.used)
     }
 
-    /// The units that are neither paid nor in the revoked part, whether or not it may still pay.
+    /// Returns the units that are neither used nor partially revoked, even if the grant has ended.
     pub(crate) fn unused(&self) -> u64 {
         (self.amount - self.used).saturating_sub(self.refunded)
     }
 
-    /// What it can still pay.
     pub fn remaining(&self, now: u32) -> u64 {
         if self.has_ended(now) { 0 } else { self.unused() }
     }
 
-    /// What has become of the grant's units by `now`: its line in a statement.
     pub fn breakdown(&self, now: u32) -> Breakdown {
         let unused = self.unused();
         let revoked = self.revoked_part();
@@ -121,8 +115,11 @@ impl Grant {
         }
     }
 
-    /// When the id may be used again after an expiry or a revocation. An order that arrived after
-    /// its own expiry may be repeated too, so for it the time counts from its arrival.
+    /// Returns when the id may be reused after an expiry or revocation, or `None` if the grant has
+    /// neither.
+    ///
+    /// A grant that arrived after its own expiry can also be repeated, so its retention period
+    /// starts at its arrival.
     pub(super) fn prunable_at(&self) -> Option<u32> {
         let ends_at = if self.is_placeholder() {
             self.granted_at

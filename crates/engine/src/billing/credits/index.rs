@@ -1,33 +1,34 @@
-//! What a check must know of a balance's grants, so that it never walks the past ones. The index
-//! follows from the grants, and is not stored.
+//! An index of a balance's grants, so that a check does not iterate over those that are exhausted
+//! or revoked.
 
 use alloc::vec::Vec;
 
 use super::grant::Grant;
 
-/// Stands for the expiry of a grant that has none.
 const NEVER: u32 = u32::MAX;
 
-/// Revoked grants are left out of both lists.
+/// An index that is derived from a balance's grants, and never saved. Omits revoked grants.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct GrantIndex {
-    /// The grants with unused units, in the order in which they pay.
+    /// The grants with units left, in the order in which they pay. Includes expired grants, which
+    /// can still pay a settlement.
     unused: Vec<Payer>,
-    /// Each second at which grants expire, the earliest first.
+    /// The distinct expiry times, in ascending order.
     expiries: Vec<Expiry>,
 }
 
+/// A grant's place in the payment order: by expiry, then oldest first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Payer {
     expires_at: u32,
-    /// Its position among the balance's grants.
+    /// The index into the balance's grants.
     position: u32,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Expiry {
     at: u32,
-    /// The amounts of all grants that expire then or later, without their revoked parts.
+    /// The units of all grants that expire at `at` or later, less partial revocations.
     granted: u64,
 }
 
@@ -59,31 +60,30 @@ impl GrantIndex {
         Self { unused: payers, expiries }
     }
 
-    /// The positions of the grants that can pay for what was asked at `second`, in order.
+    /// Returns the positions of the grants that can pay at `second`, in payment order.
     #[inline]
     pub(super) fn payers(&self, second: u32) -> impl Iterator<Item = usize> {
         self.unused[self.first_payer(second)..].iter().map(|payer| payer.position as usize)
     }
 
-    /// Removes the first of [`GrantIndex::payers`], which is used up.
+    /// Removes the first of [`Self::payers`], once that grant is exhausted.
     pub(super) fn remove_first_payer(&mut self, second: u32) {
         self.unused.remove(self.first_payer(second));
     }
 
-    /// The amounts of the grants that have not expired at `second`.
+    /// Returns the units of the grants that are neither revoked nor expired at `second`.
     #[inline]
     pub(super) fn granted(&self, second: u32) -> u64 {
         self.expiries.get(self.past_expiries(second)).map_or(0, |expiry| expiry.granted)
     }
 
-    /// The last expiry up to `second`, or 0.
     pub(super) fn last_expiry_until(&self, second: u32) -> u32 {
         self.expiries[..self.past_expiries(second)].last().map_or(0, |expiry| expiry.at)
     }
 
-    /// Searches from the back, because few grants are open.
     #[inline]
     fn first_payer(&self, second: u32) -> usize {
+        // Search from the back, because few grants are open.
         let last_expired = self.unused.iter().rposition(|payer| payer.expires_at <= second);
         last_expired.map_or(0, |position| position + 1)
     }

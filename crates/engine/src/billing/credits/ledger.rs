@@ -1,7 +1,7 @@
-//! The balances and holds that payments read and change. No lock here is common to all customers.
+//! The balances and holds that payments read and change concurrently.
 //!
-//! The lock of a customer in [`Holds`] lasts for a whole command. That of a page of balances is
-//! taken after it, for one access.
+//! No lock is common to all customers. A command locks its customers in [`Holds`] for its whole
+//! duration. A page of balances is locked after that, and only for a single access.
 
 use alloc::boxed::Box;
 use alloc::sync::Arc;
@@ -17,20 +17,21 @@ use super::legacy;
 use super::low_balance::LowBalanceDetector;
 use super::saved::{BalancePage, SavedCredits};
 
+/// All balances and holds, in copy-on-write pages that are locked separately.
 pub(crate) struct CreditLedger {
     pub(crate) holds: Holds,
     pages: Box<[Mutex<Option<BalancePage>>; PAGES]>,
     pub(super) low_balance: LowBalanceDetector,
 }
 
-/// Units that a balance pays, or gets back.
+/// Units to spend from a balance, or to refund to it.
 pub(crate) struct Transfer<'d> {
     pub(crate) key: Key,
     pub(crate) units: u64,
+    /// The window in which the units count as paid.
     pub(crate) window: Option<Window>,
     pub(crate) now: u32,
-    /// The [grants](crate::billing::credits::Grant) that have paid the estimate of a [`legacy`]
-    /// reservation, if it is for one.
+    /// For a [`legacy`] reservation, the draws that paid its estimate.
     pub(crate) draws: Option<&'d mut Vec<Draw>>,
 }
 
@@ -40,7 +41,7 @@ impl CreditLedger {
         Self { holds: Holds::new(), pages, low_balance: LowBalanceDetector::default() }
     }
 
-    /// Looks at the balance of a key, if that has had a grant.
+    /// Calls `visit` while the balance's page is locked. Returns `None` if there is no balance.
     #[inline]
     pub(crate) fn with_balance<T>(
         &self,
@@ -50,7 +51,8 @@ impl CreditLedger {
         self.lock_page(page_of(key)).as_ref()?.get(&key).map(visit)
     }
 
-    /// Takes units from the grants that had not expired at `asked_at`, and the rest as debt.
+    /// Spends from the grants that were valid at `requested_at`, and books the rest as debt. Does
+    /// nothing if there is no balance.
     pub(crate) fn spend(&self, transfer: Transfer<'_>, requested_at: u32) {
         let Transfer { key, units, window, now, mut draws } = transfer;
         self.update(key, |balance| {
@@ -69,8 +71,8 @@ impl CreditLedger {
         });
     }
 
-    /// Gives units back as far as the balance has paid any, and returns how many. See
-    /// [`Balance::refund`].
+    /// Refunds at most what the balance has paid, and returns the number of units refunded. See
+    /// [`Balance::refund`] for `paid_later`.
     pub(crate) fn refund(&self, transfer: Transfer<'_>, paid_later: u64) -> u64 {
         let Transfer { key, units, window, now, draws } = transfer;
         let returned = self.update(key, |balance| {
@@ -94,7 +96,7 @@ impl CreditLedger {
         Some(result)
     }
 
-    /// Changes, adds or removes the balance of a key.
+    /// Creates, replaces or removes the balance at `key`. `None` means no balance.
     pub(super) fn replace(
         &self,
         key: Key,
@@ -117,7 +119,7 @@ impl CreditLedger {
 
     pub(super) fn restore(&self, mut saved: SavedCredits) {
         for number in 0..PAGES {
-            // The binding outlives the guard, so the old page is freed without the lock.
+            // Bound to a name, so that the old page is freed after the lock is released.
             let _old =
                 core::mem::replace(&mut *self.lock_page(number), saved.pages.remove(&number));
         }

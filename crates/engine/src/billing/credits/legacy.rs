@@ -1,16 +1,18 @@
-//! Balances under the rules of data format 6, where a reservation is charged its estimate. They
-//! apply until [holds have begun](crate::state::State::are_holds_enabled), and to the reservations
-//! that are open then.
+//! The credit rules of data format 6 (release 0.4.0), in which a reservation is charged its
+//! estimate.
+//!
+//! These rules apply until [holds are enabled](crate::state::State::are_holds_enabled), and to the
+//! reservations that are open at that point.
 
 use crate::quota::UNITS_MAX;
 
 use super::balance::{Balance, Draw};
 use super::change::{CreditChangeError, GRANTS_MAX};
 
-/// The most balances that are tidied at one entry of the log.
+/// The maximum number of balances that are pruned per log entry.
 pub(super) const PRUNED_MAX: usize = 1024;
 
-/// Checks the maxima that count used-up [grants](crate::billing::credits::Grant) too.
+/// Checks the old maximums, which also count exhausted grants.
 pub(super) fn check_capacity(
     balance: &Balance,
     amount: u64,
@@ -25,15 +27,16 @@ pub(super) fn check_capacity(
     }
 }
 
-/// Gives back up to `units` of a reservation whose draws are `reserved`, and returns how many.
+/// Refunds up to `units` of an estimate that was charged as the draws `reserved`. Returns the
+/// number of units refunded.
 pub(super) fn refund_estimate(
     balance: &mut Balance,
     units: u64,
     reserved: &mut [Draw],
     now: u32,
 ) -> u64 {
-    // Units from grants that have since ended go back there, and lapse. Otherwise they could turn
-    // into live credits.
+    // Units from grants that have since ended return to those grants, and lapse. Otherwise they
+    // could turn into usable credits.
     let mut left = units;
     for draw in reserved.iter_mut().rev() {
         let lapsed = balance.undo_draws(left.min(draw.units), 0, now, |grant| {
@@ -45,8 +48,8 @@ pub(super) fn refund_estimate(
 
     left -= balance.reduce_debt(left);
 
-    // The other units were live credits. They must not lapse with an ended grant that has paid for
-    // another request.
+    // The remaining units were usable credits, so they must not lapse with an ended grant that paid
+    // for another request.
     if !reserved.is_empty() {
         left -= balance.undo_draws(left, 0, now, |grant| !grant.has_ended(now));
     }

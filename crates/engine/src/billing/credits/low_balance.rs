@@ -1,5 +1,9 @@
-//! Notices when a [`Balance`] becomes low, and queues a [`LowBalanceEvent`] for it. A balance falls only once,
-//! until a grant lifts it above its level again.
+//! Low-balance detection for prepaid credits.
+//!
+//! Operators want to hear that a customer is running out of credits, once, and not on every request
+//! that follows. Detection is therefore edge-triggered: a balance that drops to its threshold is
+//! flagged and queues one event. Only a grant that lifts the balance above the threshold clears the
+//! flag. The service drains the queue and sends the notifications.
 
 use alloc::collections::BTreeMap;
 use alloc::sync::Arc;
@@ -11,39 +15,39 @@ use crate::sync::{ArcSwap, AtomicU64, Mutex, MutexGuard, Ordering, PoisonError};
 
 use super::balance::Balance;
 
-/// So many falls can wait to be taken, and one more for each
-/// [grant](crate::billing::credits::Grant).
+/// The queue holds this many events, plus one for each grant.
 pub(super) const BASE_QUEUE_CAPACITY: usize = 16_384;
 
-/// A balance that has fallen to the level at which its limit counts it as low.
+/// A balance dropped to or below its threshold.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LowBalanceEvent {
-    /// The limit.
+    /// The prepaid limit.
     pub series: SeriesId,
     /// The customer.
     pub key: Key,
-    /// How many grants the customer has had. No two falls of a key have the same number.
+    /// How many grants the customer has received. Unique among the events for one key.
     pub grant_count: u32,
-    /// The units that were left after the fall.
+    /// Credits remaining. Negative if the balance is in debt.
     pub balance: i64,
-    /// The second of the fall.
+    /// Unix time in seconds.
     pub at: u32,
 }
 
-/// The falls since somebody last took them. Each replica finds the same ones.
+/// Events since the queue was last drained. Every replica produces the same events.
 #[derive(Debug, Default)]
 pub struct LowBalanceQueue {
-    /// The falls, the oldest first.
+    /// Oldest first.
     pub events: Vec<LowBalanceEvent>,
-    /// How many further falls did not fit into the list.
+    /// Events discarded because the queue was full.
     pub dropped: u64,
 }
 
 #[derive(Default)]
 pub(super) struct LowBalanceDetector {
+    /// A limit with no entry is not monitored.
     thresholds: ArcSwap<BTreeMap<SeriesId, u64>>,
     queue: Mutex<LowBalanceQueue>,
-    /// Relaxed: it is read by itself.
+    /// Relaxed ordering is enough: no other data is published through this value.
     capacity: AtomicU64,
 }
 
@@ -65,7 +69,9 @@ impl LowBalanceDetector {
         level.is_some_and(|level| balance.running(now).balance <= level.cast_signed())
     }
 
-    /// Records a fall if the balance has just become low.
+    /// Flags `balance` and queues an event if it has just become low.
+    ///
+    /// The flag is set even if the queue is full, so a dropped event is not raised again.
     pub(super) fn check(&self, key: Key, balance: &mut Balance, now: u32) {
         let has_fallen_before = balance.is_low;
         if has_fallen_before || balance.is_tombstone() || !self.is_low(balance, now) {

@@ -1,19 +1,20 @@
-//! Prepaid credits: the balances of customers, and the [grants] that fill them.
-//! `docs/guides/selling.md` explains them to users.
+//! Prepaid credits. See `docs/guides/selling.md` for the user's view.
 //!
-//! A balance is customers' money. It is not a counter of the table, so nothing evicts or resets it,
-//! and a charge needs no free memory. Only an [`CreditChange`] adds to it, and only
-//! [`payment`](crate::billing::payment) takes from it.
+//! A prepaid limit denies the first request that a customer's credits cannot pay for. Credits are
+//! the customer's money, so they do not live in the counter table: nothing may evict or reset them,
+//! and spending them must not need free memory. Instead each customer has a [`Balance`], made of
+//! *grants*. A [`Grant`] is an amount of credits with a unique id, such as an order number, which
+//! makes granting and revoking idempotent. A revocation that arrives before its grant is kept in a
+//! *tombstone*, a balance that belongs to no customer.
 //!
-//! An expiry changes nothing that is stored: whoever reads a grant says what time it is. So credits
-//! survive a clock that was ahead for a while.
+//! The grant that expires first pays first, and the oldest breaks a tie. An overrun becomes debt,
+//! which the next grant pays. At all times, `granted = used + expired + revoked + balance`.
 //!
-//! A *tombstone* is a balance that only remembers an id which was revoked before its grant came.
+//! Only a [`CreditChange`] grants credits, and only [`payment`](crate::billing::payment) spends
+//! them. An expiry changes no stored amount, but is evaluated against the time that the reader
+//! passes in. Credits therefore survive a clock that was temporarily ahead.
 //!
-//! See also [series].
-//!
-//! [grants]: crate::billing::credits::Grant
-//! [series]: crate::billing::totals::Series
+//! Times in this module are calendar seconds since the Unix epoch.
 
 mod grant;
 
@@ -55,25 +56,26 @@ pub(crate) use ledger::{CreditLedger, Transfer};
 pub use low_balance::{LowBalanceEvent, LowBalanceQueue};
 pub use saved::SavedCredits;
 
-/// The most balances that one call of [`Credits::prune`] looks at.
+/// The maximum number of balances that one call to `prune` processes.
 const PRUNED_MAX: usize = 64;
 
-/// The balances of an instance, with the indexes for orders. Times are seconds of the calendar.
+/// All prepaid balances, with the indexes for granting, revoking and pruning.
 pub struct Credits {
-    /// The balances themselves. Payments share them, and need none of the indexes below.
+    /// The balances themselves. Shared with payments, which need none of the indexes.
     ledger: Arc<CreditLedger>,
+    /// Hashes a limit's series and a grant id into a key of `owners`.
     ids: KeySpace,
-    /// For the hash of each id, the key of its balance.
+    /// Maps each hashed grant id to the key of the balance that has the grant.
     owners: BTreeMap<Key, Key>,
-    /// The balances in the order in which [`Credits::prune`] must look at them.
+    /// Balances, ordered by when they are next due for pruning.
     by_time: BTreeSet<(u32, Key)>,
-    /// How many customers each limit has. No count is 0.
+    /// The number of balances of each limit, not counting tombstones. No entry is 0.
     customers: BTreeMap<SeriesId, u64>,
     bytes: u64,
 }
 
 impl Credits {
-    /// The balances of a snapshot. The hashes of ids derive from `seed`.
+    /// Builds the indexes for the balances of a snapshot. `seed` keys the hashes of grant ids.
     pub fn new(seed: &Seed, balances: SavedCredits) -> Self {
         let mut credits = Self {
             ledger: Arc::new(CreditLedger::new()),
@@ -99,17 +101,17 @@ impl Credits {
         Arc::clone(&self.ledger)
     }
 
-    /// All balances. It copies none of them.
+    /// Returns a copy-on-write snapshot of all balances.
     pub fn balances(&self) -> SavedCredits {
         if self.bytes == 0 { SavedCredits::default() } else { self.ledger.snapshot() }
     }
 
-    /// The balance of a key. Drop it soon: while it lives, a charge has to copy it.
+    /// Returns the balance at `key`. Drop it promptly: while it is shared, a charge has to copy it.
     pub fn balance(&self, key: Key) -> Option<Arc<Balance>> {
         self.ledger.with_balance(key, Arc::clone)
     }
 
-    /// The grant with an id, and the key of its balance.
+    /// Returns the grant with this id, and the key of its balance.
     pub fn find(&self, series: SeriesId, id: &str) -> Option<(Key, Grant)> {
         let key = *self.owners.get(&self.hash_id(series, id))?;
         let grant = self.ledger.with_balance(key, |balance| {
@@ -118,35 +120,34 @@ impl Credits {
         Some((key, grant))
     }
 
-    /// The limits that have balances, and how many.
+    /// Returns the number of customers with a balance, for each limit.
     pub fn customers(&self) -> &BTreeMap<SeriesId, u64> {
         &self.customers
     }
 
-    /// An upper bound of the memory of all balances. It is the same on all machines.
+    /// Returns an upper bound on the memory of all balances. The value is the same on all machines.
     pub fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// Sets the level at which the balances of each limit are low. All nodes of a cluster must do
-    /// that at the same entry.
+    /// Sets each limit's low-balance threshold. All replicas must do so at the same log entry.
     pub fn set_low_thresholds(&mut self, levels: BTreeMap<SeriesId, u64>) {
         self.ledger.low_balance.set_thresholds(levels);
     }
 
-    /// The most falls that may wait for their notices. All grants can expire at once.
+    /// Returns how many low-balance events can be queued. Allows for all grants expiring at once.
     pub fn low_balance_capacity(&self) -> usize {
         low_balance::BASE_QUEUE_CAPACITY + self.owners.len()
     }
 
-    /// Takes the balances that have fallen to their levels.
     pub fn drain_low_balance_events(&mut self) -> LowBalanceQueue {
         core::mem::take(&mut self.ledger.low_balance.lock_queue())
     }
 
-    /// Says what [`Credits::apply`] would return, and changes nothing.
+    /// Returns what [`Self::apply`] would return, without changing anything.
     ///
     /// # Errors
+    ///
     /// See [`CreditChangeError`].
     pub fn peek(
         &self,
@@ -208,7 +209,7 @@ impl Credits {
         }
     }
 
-    /// Checks that a new grant keeps its customer within the maxima.
+    /// Checks that the balance can accept `new`, of which `refunded` units are already revoked.
     fn check_capacity(
         &self,
         new: &NewGrant,
@@ -231,9 +232,11 @@ impl Credits {
         }
     }
 
-    /// Performs an order. Whether there is memory for it must be known already.
+    /// Validates and applies a change. The caller must already have checked that there is memory
+    /// for it.
     ///
     /// # Errors
+    ///
     /// See [`CreditChangeError`].
     pub fn apply(
         &mut self,
@@ -245,8 +248,10 @@ impl Credits {
         Ok(outcome)
     }
 
-    /// Performs an order that was accepted at `now`, on this state or a later one. No maximum
-    /// refuses it: the grants that were used up then may be open here.
+    /// Applies a change that was accepted at `now`, against this state or a later one.
+    ///
+    /// No maximums are enforced, because grants that were exhausted in that state may be open in
+    /// this one.
     pub fn replay(&mut self, credit_change: &CreditChange, now: u32) {
         match credit_change {
             CreditChange::Grant(new) => self.grant(new.clone(), now),
@@ -281,15 +286,15 @@ impl Credits {
         self.add(key, Balance::new(series, name), grant, debt, now);
     }
 
-    /// Adds a grant and imported debt to the balance of a key. A key without one starts with
-    /// `empty`.
+    /// Adds `grant` and imported `debt` to the balance at `key`. Starts from `empty` if there is no
+    /// balance.
     fn add(&mut self, key: Key, empty: Balance, grant: Grant, debt: u64, now: u32) {
         debug_assert!(self.find(empty.series, &grant.id).is_none(), "an id is granted only once");
 
         self.owners.insert(self.hash_id(empty.series, &grant.id), key);
         self.update_balance(empty.series, key, now, |credits, known| {
             let mut balance = match known {
-                // A customer who was erased has come back.
+                // An erased customer has returned.
                 Some(known) if known.name.is_empty() && credits.ledger.erases_names() => {
                     Balance { name: empty.name, ..known }
                 }
@@ -305,7 +310,7 @@ impl Credits {
 
     fn revoke(&mut self, series: SeriesId, id: &str, extent: RevocationExtent, now: u32) {
         let Some((key, _)) = self.find(series, id) else {
-            // The grant may still be on its way. A tombstone remembers the revocation for it.
+            // The revocation may have overtaken its grant. Remember it in a tombstone.
             let mut awaited = Grant { id: id.into(), granted_at: now, ..Grant::default() };
             awaited.revoke(extent, now);
             let tombstone = Balance::new(series, Box::default());
@@ -337,8 +342,10 @@ impl Credits {
         }
     }
 
-    /// Removes a customer's name, and the reasons of the grants. The units stay, because they are
-    /// the customer's money. So do the ids, or a repeated order would be granted again.
+    /// Erases the customer's name and the reasons of the grants.
+    ///
+    /// The units remain because they are the customer's money. The ids remain so that a repeated
+    /// grant is still idempotent.
     pub(crate) fn erase(&mut self, key: Key, now: u32) {
         let Some(series) = self.series_of(key) else { return };
         self.update_balance(series, key, now, |_, balance| {
@@ -350,8 +357,8 @@ impl Credits {
         });
     }
 
-    /// Notices expiries, and forgets grants that ended long ago. Returns whether it may have left
-    /// some for the next call.
+    /// Handles expiries and removes grants that are past their retention period, for a bounded
+    /// number of balances. Returns `true` if more may be due.
     pub(crate) fn prune(&mut self, now: u32) -> bool {
         let tidied_max =
             if self.ledger.prunes_incrementally() { PRUNED_MAX } else { legacy::PRUNED_MAX };
@@ -363,8 +370,8 @@ impl Credits {
             let series = self.series_of(key).expect("only a balance that exists is due");
             self.update_balance(series, key, now, |credits, balance| {
                 let mut balance = balance?;
-                // Only a customer who has had a grant can run into debt. An empty balance stays as
-                // the proof of that grant.
+                // Only a customer who has had a grant can go into debt, so an empty balance is kept
+                // as the record of that grant.
                 let stays = !balance.is_tombstone() && credits.ledger.keeps_empty_balances();
                 credits.remove_ids(series, &balance.prune(now));
                 (stays || !balance.grants.is_empty() || balance.debt > 0).then_some(balance)
@@ -373,7 +380,8 @@ impl Credits {
         true
     }
 
-    /// Takes the balances of `other`, and returns its own indexes. The levels and holds stay.
+    /// Takes over the balances of `other`, and returns the old indexes. The shared ledger is
+    /// updated in place, and keeps its thresholds and holds.
     pub(crate) fn replace(&mut self, other: Self) -> Self {
         self.ledger.restore(other.balances());
         core::mem::replace(self, Self { ledger: self.ledger(), ..other })
@@ -393,7 +401,8 @@ impl Credits {
         }
     }
 
-    /// Changes, adds or removes a balance between two of its customer's payments.
+    /// Replaces the balance at `key` with the result of `change`, and updates the indexes. `None`
+    /// means no balance. Locks the customer, so that no payment is in progress.
     fn update_balance(
         &mut self,
         series: SeriesId,
@@ -419,7 +428,6 @@ impl Credits {
         });
     }
 
-    /// Adds a balance to the sums and to the index by time. [`Credits::remove_from_indexes`] undoes this.
     fn add_to_indexes(&mut self, key: Key, balance: &Balance) {
         self.bytes += balance.bytes();
         if let Some(due_at) = balance.due_at() {

@@ -1,6 +1,4 @@
-//! All [balances] at one instant. A clone shares each balance until that changes.
-//!
-//! [balances]: crate::billing::credits::Balance
+//! A point-in-time copy of all balances, for snapshots, listings and state hashes.
 
 use alloc::collections::BTreeMap;
 use alloc::sync::Arc;
@@ -15,51 +13,50 @@ use super::balance::Balance;
 
 pub(super) type BalancePage = crate::page::Page<BTreeMap<Key, Arc<Balance>>>;
 
-/// The balances of all prepaid limits.
+/// A snapshot of all balances. It shares copy-on-write pages with the live ledger.
 #[derive(Clone, Debug, Default)]
 pub struct SavedCredits {
-    /// The pages by their numbers. No page is empty.
+    /// By page number. No page is empty.
     pub(super) pages: BTreeMap<usize, BalancePage>,
 }
 
 impl SavedCredits {
-    /// Whether no key has a balance.
     pub fn is_empty(&self) -> bool {
         self.pages.is_empty()
     }
 
-    /// The balance of a key, if that has had a [grant](crate::billing::credits::Grant).
     pub fn get(&self, key: Key) -> Option<&Balance> {
         self.pages.get(&page_of(key))?.get(&key).map(Arc::as_ref)
     }
 
-    /// All balances, in the order of their keys.
+    /// Iterates over all balances in key order.
     pub fn iter(&self) -> impl Iterator<Item = (Key, &Balance)> {
         self.iter_from_page(0)
     }
 
-    /// The balances from the [page](page_of) with this number on, in the order of their keys.
+    /// Iterates in key order, starting at the given [page](page_of).
     pub fn iter_from_page(&self, number: usize) -> impl Iterator<Item = (Key, &Balance)> {
         let pages = self.pages.range(number..);
         pages.flat_map(|(_, page)| page.sorted()).map(|(key, balance)| (*key, &**balance))
     }
 
-    /// The keys of one limit's balances. It reads those of all limits.
+    /// Returns the keys of one limit's balances. Scans the balances of all limits.
     pub fn keys_of(&self, series: SeriesId) -> Vec<Key> {
         self.iter().filter(|(_, balance)| balance.series == series).map(|(key, _)| key).collect()
     }
 
-    /// Sets the balance of a key.
     pub fn insert(&mut self, key: Key, balance: Balance) {
         self.pages.entry(page_of(key)).or_default().insert(key, Arc::new(balance));
     }
 
-    /// Reads the [ages](Balance::encode_ages) of a balance that was inserted before.
+    /// Decodes a record written by [`Balance::encode_ages`]. The balance must already have been
+    /// inserted.
     pub fn decode_ages(&mut self, bytes: &mut &[u8]) -> Option<()> {
         self.get_mut(read_key(bytes)?)?.decode_ages(bytes)
     }
 
-    /// Reads the [revoked parts](Balance::encode_revoked_parts) of such a balance.
+    /// Decodes a record written by [`Balance::encode_revoked_parts`]. The balance must already have
+    /// been inserted.
     pub fn decode_revoked_parts(&mut self, bytes: &mut &[u8]) -> Option<()> {
         self.get_mut(read_key(bytes)?)?.decode_revoked_parts(bytes)
     }
@@ -69,7 +66,7 @@ impl SavedCredits {
         page.get_mut(&key).map(Arc::make_mut)
     }
 
-    /// A hash by which replicas compare their balances. Zero if there are none.
+    /// Returns a checksum for comparing replicas, or 0 if there are no balances.
     pub fn hash(&self) -> u64 {
         let sip = Sip::new([0; 16]);
         let mut bytes = Vec::new();

@@ -1,9 +1,18 @@
-//! Holds. A *hold* is the estimate of one reservation on one split chain or balance. It keeps other
-//! requests from counting on those units, but changes no counter,
-//! [grant](crate::billing::credits::Grant) or total.
+//! Holds: the estimates of open reservations on split chains and prepaid balances.
 //!
-//! This module stores holds by customer, and [`payment`](crate::billing::payment) says what they
-//! mean. Whoever reads or changes a customer's links first locks that customer here.
+//! A reservation sets units aside before the actual cost is known. If it charged its estimate and
+//! refunded the rest, concurrent requests would spill over to the next limit of the chain in the
+//! meantime, and estimates would change bills. A reservation therefore only *holds* units, and only
+//! its settlement *books* any.
+//!
+//! A *hold* is the estimate of one reservation on one split chain or balance, together with its
+//! *terms*: the limits, quotas and window that applied. It changes no counter, grant or total. A
+//! request passes if it would fit after all open holds were booked, each on its own terms. Booking
+//! ignores holds. The invariant is that the bill does not depend on estimates.
+//!
+//! This module stores holds by customer, and [`payment`](crate::billing::payment) interprets them.
+//! It also provides the customer locks: any code that reads or changes a customer's links must
+//! first lock that customer here.
 
 mod sum;
 
@@ -22,40 +31,43 @@ use crate::sync::{AtomicBool, Mutex, MutexGuard, Ordering, PoisonError};
 pub use sum::CustomerHolds;
 pub(crate) use sum::{ChainLinks, HoldTerms, QuotaUpgrade};
 
-/// Customers are spread over this many pages, each with its own lock.
+/// The number of pages that customers are spread over. Each page has its own lock.
 const PAGES: usize = 1024;
 
-/// `None` is an empty page.
+/// A copy-on-write page of customers. `None` if the page is empty.
 type Page = Option<crate::page::Page<BTreeMap<CustomerId, CustomerHolds>>>;
 
-/// The hash of a customer's attributes. The links of a [split chain](crate::billing::payment) have
-/// the same `per`, so it is the same at all of them, and at all chains that share a link.
+/// The hash of a customer's attributes.
+///
+/// The links of a split chain have the same `per`, so the id is the same on all of them, and on all
+/// chains that share a link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct CustomerId(pub(crate) u64);
 
-/// Names a hold for as long as it is open.
+/// The identifier of a hold, valid only while the hold is open.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct HoldId {
     pub(crate) customer: CustomerId,
-    /// Of a customer's open holds, a later one has a higher number.
+    /// Among a customer's open holds, a later hold has a higher number.
     pub(crate) number: u64,
 }
 
-/// The holds of all customers.
+/// The open holds of all customers.
 pub(crate) struct Holds {
     pages: Box<[Mutex<Page>; PAGES]>,
-    /// Relaxed: it changes only on the thread that applies the log.
+    /// See [`State::are_holds_enabled`](crate::state::State::are_holds_enabled). Relaxed ordering
+    /// is enough, because only the thread that applies the log changes the flag.
     is_enabled: AtomicBool,
 }
 
-/// The customers that one command has locked.
+/// The customers that one command has locked, and access to their holds.
 #[derive(Default)]
 pub(crate) struct LockedCustomers<'h> {
     customers: SmallVec<[CustomerId; 4]>,
     pages: SmallVec<[(usize, MutexGuard<'h, Page>); 4]>,
 }
 
-/// All holds at one instant.
+/// A snapshot of all holds.
 #[derive(Clone, Debug, Default)]
 pub struct SavedHolds {
     pages: BTreeMap<usize, Page>,
@@ -66,12 +78,13 @@ impl CustomerId {
         Self(series.subject_hash(key))
     }
 
-    /// The [series](crate::billing::totals::Series) of one of its keys.
+    /// Returns the series that was passed to [`Self::new`] with `key`.
     pub(crate) fn series_of(self, key: Key) -> SeriesId {
         SeriesId(key.short() ^ self.0)
     }
 
-    /// Pages are in the order of their customers.
+    /// Returns the page number. It comes from the high bits, so sorting customers also sorts their
+    /// pages.
     fn page(self) -> usize {
         (self.0 >> (u64::BITS - PAGES.ilog2())) as usize
     }
@@ -83,7 +96,6 @@ impl Holds {
         Self { pages, is_enabled: AtomicBool::new(true) }
     }
 
-    /// See [`State::are_holds_enabled`](crate::state::State::are_holds_enabled).
     #[inline]
     pub(crate) fn is_enabled(&self) -> bool {
         self.is_enabled.load(Ordering::Relaxed)
@@ -93,12 +105,12 @@ impl Holds {
         self.is_enabled.store(have_begun, Ordering::Relaxed);
     }
 
-    /// Locks one customer, until the result is dropped.
+    /// Locks `customer` until the result is dropped.
     pub(crate) fn lock_one(&self, customer: CustomerId) -> impl Sized {
         self.lock_page(customer.page())
     }
 
-    /// Returns all holds, and keeps all customers locked until the second result is dropped.
+    /// Locks all customers. Returns a snapshot of the holds, and the guard.
     pub(crate) fn lock_all(&self) -> (SavedHolds, impl Sized) {
         let locked: Vec<_> = (0..PAGES).map(|number| self.lock_page(number)).collect();
         let used = locked.iter().enumerate().filter(|(_, page)| page.is_some());
@@ -119,8 +131,8 @@ impl Holds {
 }
 
 impl<'h> LockedCustomers<'h> {
-    /// Locks these customers in place of the earlier ones. All threads lock pages in the same
-    /// order, so no two wait for each other.
+    /// Releases any previous locks, and locks `customers`. Pages are locked in ascending order to
+    /// avoid deadlock.
     #[inline]
     pub(crate) fn lock(&mut self, holds: &'h Holds, customers: impl Iterator<Item = CustomerId>) {
         self.pages.clear();
@@ -139,19 +151,18 @@ impl<'h> LockedCustomers<'h> {
         }
     }
 
-    /// The holds of each locked customer who has some.
     #[inline]
     pub(crate) fn iter(&self) -> impl Iterator<Item = &CustomerHolds> {
         self.customers.iter().filter_map(|customer| self.get(*customer))
     }
 
-    /// The holds of a locked customer.
+    /// Returns `None` if `customer` has no holds. Panics if `customer` is not locked.
     #[inline]
     pub(crate) fn get(&self, customer: CustomerId) -> Option<&CustomerHolds> {
         self.pages[self.position_of(customer)].1.as_ref()?.get(&customer)
     }
 
-    /// Changes the holds of a locked customer.
+    /// Changes the holds of `customer`, who must be locked.
     pub(crate) fn update<T>(
         &mut self,
         customer: CustomerId,
@@ -175,7 +186,7 @@ impl<'h> LockedCustomers<'h> {
         result
     }
 
-    /// Gives a larger quota to the holds that it is for.
+    /// Passes a larger quota on to the holds of the locked customers.
     pub(crate) fn propagate_upgrade(&mut self, larger: QuotaUpgrade) {
         for position in 0..self.customers.len() {
             let customer = self.customers[position];
@@ -193,18 +204,19 @@ impl<'h> LockedCustomers<'h> {
 }
 
 impl SavedHolds {
-    /// The customers who have holds, in the order of their ids.
+    /// Iterates over the customers that have holds, in id order.
     pub fn iter(&self) -> impl Iterator<Item = (&CustomerId, &CustomerHolds)> {
         self.pages.values().flatten().flat_map(|page| page.sorted())
     }
 
-    /// Appends the record that a snapshot has for one customer.
+    /// Appends one customer's snapshot record.
     pub fn encode(customer: &CustomerId, holds: &CustomerHolds, out: &mut Vec<u8>) {
         out.extend(customer.0.to_le_bytes());
         holds.encode(out);
     }
 
-    /// Adds the customer whose record is at the front of `bytes`. `None`: it is not valid.
+    /// Consumes one record from `bytes`, and adds its customer. Returns `None` if the record is
+    /// invalid.
     pub fn decode(&mut self, bytes: &mut &[u8]) -> Option<()> {
         let customer = CustomerId(read_u64(bytes)?);
         let holds = CustomerHolds::decode(bytes)?;
@@ -213,7 +225,7 @@ impl SavedHolds {
         Some(())
     }
 
-    /// A hash by which replicas compare their holds. Zero if there are none.
+    /// Returns a checksum for comparing replicas, or 0 if there are no holds.
     pub(crate) fn hash(&self) -> u64 {
         let sip = Sip::new([0; 16]);
         let mut bytes = Vec::new();

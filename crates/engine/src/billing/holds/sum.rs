@@ -1,7 +1,9 @@
-//! The holds of one customer. Holds with equal terms are one *sum*, and a check reads only sums.
+//! One customer's holds, grouped by their terms.
 //!
-//! For example, 500 open reservations of 10 units, on the same plan and in the same window, are one
-//! sum of 5,000. One that is made in the next window begins a second sum.
+//! The cost of a check must not grow with the number of holds, so holds with equivalent terms form
+//! one *sum*, and a check reads only sums. For example, 500 open reservations of 10 units, on the
+//! same plan and in the same window, are one sum of 5,000. A reservation in the next window starts
+//! a second sum.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
@@ -18,49 +20,52 @@ use crate::key::Key;
 use crate::kinds::Calendar;
 use crate::quota::{Quota, UNITS_MAX};
 
-/// A customer with this many sums gets no further hold.
+/// A customer with this many sums cannot get another hold.
 const SUMS_MAX: usize = 1024;
 
-/// The links of one chain, in the order in which they pay.
 pub(crate) type ChainLinks = SmallVec<[Charge; LINKS_MAX as usize]>;
 
-/// All that decides who would pay for a hold.
+/// Everything that determines which links and grants would pay for a hold.
 #[derive(Clone, Debug)]
 pub(crate) struct HoldTerms {
-    /// Only their keys and quotas count.
+    /// The limits that applied, in the order in which they pay. Only their keys and quotas matter.
     pub(crate) links: ChainLinks,
-    /// The second of the reservation. A sum has the latest that has joined it.
+    /// Unix time in seconds. A sum has the latest time of any hold that has joined it.
     pub(crate) reserved_at: u32,
-    /// The last expiry of a grant up to then. Holds that agree in it are paid by the same
-    /// [grants](crate::billing::credits::Grant).
+    /// The latest expiry of a grant at or before `reserved_at`, or 0. Holds with the same value can
+    /// be paid by the same grants.
     pub(crate) last_expiry: u32,
 }
 
+/// Holds with equivalent terms, which a check counts as one.
 #[derive(Clone, Debug)]
 pub(crate) struct HoldSum {
     pub(crate) terms: HoldTerms,
-    /// The units of each hold, by its number. There is at least one hold.
+    /// The units of each hold, by its number. Never empty.
     holds: BTreeMap<u64, u64>,
+    /// The sum of the values of `holds`.
     units: u128,
 }
 
-/// The open holds of one customer.
 #[derive(Clone, Debug, Default)]
 pub struct CustomerHolds {
-    /// In the order of their oldest holds. No two have the same terms.
+    /// Ordered by their oldest hold. No two sums have equivalent terms.
     sums: Vec<HoldSum>,
 }
 
-/// The quota of a booking, for the holds that have a smaller one on the same counter.
+/// A booking's quota, which is passed on to open holds that have a smaller quota on the same
+/// counter.
 ///
-/// For example, a call is reserved under a plan of 100, and the customer upgrades to 1,000 and uses
-/// 500. By its own quota, that call would now be overage.
+/// For example, a call is reserved under a plan of 100, and the customer then upgrades to 1,000 and
+/// uses 500. Under its original quota, the open call would become overage.
 #[derive(Clone, Copy)]
 pub(crate) struct QuotaUpgrade {
     pub(crate) key: Key,
     pub(crate) window: Option<Window>,
-    /// What was used before the booking. A hold that had no room even then keeps its quota.
+    /// The counter's usage before the booking. A hold whose quota was already exhausted then is not
+    /// upgraded.
     pub(crate) used: u64,
+    /// The booking's quota.
     pub(crate) units: u64,
 }
 
@@ -101,7 +106,7 @@ impl HoldSum {
         self.units.try_into().unwrap_or(u64::MAX)
     }
 
-    /// Takes in a sum with the same terms. It moves the holds of the smaller one.
+    /// Merges in a sum with equivalent terms, moving the holds of whichever sum has fewer.
     fn merge(&mut self, mut other: Self) {
         if other.holds.len() > self.holds.len() {
             core::mem::swap(&mut self.holds, &mut other.holds);
@@ -113,7 +118,6 @@ impl HoldSum {
 }
 
 impl CustomerHolds {
-    /// The sums, the oldest first.
     pub(crate) fn sums(&self) -> &[HoldSum] {
         &self.sums
     }
@@ -122,7 +126,7 @@ impl CustomerHolds {
         self.sums.len() >= SUMS_MAX
     }
 
-    /// The terms that a hold has by now.
+    /// Returns a hold's current terms, including any upgrades.
     pub(crate) fn terms_of(&self, number: u64) -> Option<&HoldTerms> {
         self.sums.iter().find(|sum| sum.holds.contains_key(&number)).map(|sum| &sum.terms)
     }
@@ -135,7 +139,8 @@ impl CustomerHolds {
         number
     }
 
-    /// Changes the units of a hold. A hold of 0 units stays, and still gets each [`QuotaUpgrade`].
+    /// Sets the units of a hold. A hold of 0 units stays open, and still receives each
+    /// [`QuotaUpgrade`].
     pub(crate) fn resize(&mut self, number: u64, units: u64) {
         for sum in &mut self.sums {
             if let Some(held) = sum.holds.get_mut(&number) {
@@ -158,6 +163,7 @@ impl CustomerHolds {
         self.sums.iter().any(|sum| sum.terms.links.iter().any(|link| larger.applies_to(link)))
     }
 
+    /// Raises the quotas, and merges the sums whose terms become equivalent.
     pub(super) fn apply_upgrade(&mut self, larger: QuotaUpgrade) {
         for mut sum in core::mem::take(&mut self.sums) {
             larger.apply_to(&mut sum.terms.links);
@@ -165,7 +171,7 @@ impl CustomerHolds {
         }
     }
 
-    /// Adds a sum that is younger than all others.
+    /// Adds `new`, which must be younger than all other sums.
     fn merge_or_push(&mut self, new: HoldSum) {
         match self.sums.iter_mut().find(|sum| sum.terms.is_equivalent(&new.terms)) {
             Some(sum) => sum.merge(new),

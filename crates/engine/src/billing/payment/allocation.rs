@@ -1,11 +1,11 @@
-//! Divides the costs of a request among its links, and changes nothing.
+//! Divides a request's cost among its links, without changing any state.
 //!
-//! The table knows no payments, so it gets *plain* charges in their place. A link that neither pays
-//! nor denies is on *standby*.
+//! The table does not understand payments, so it gets *plain* charges in their place. A link that
+//! neither pays nor denies is on *standby*.
 //!
-//! For example, a plan has 30 units left and a balance 100. For a cost of 50, the table gets a
-//! charge of 30 on the plan. If it allows the check, the balance pays 20. For a cost of 140, the
-//! table gets `DENIAL`, and neither link pays.
+//! For example, a plan has 30 units left and a balance has 100. For a cost of 50, the table gets a
+//! charge of 30 on the plan. If the table allows the check, the balance pays 20. For a cost of 140,
+//! the table gets `DENIAL`, and neither link pays.
 
 use alloc::vec::Vec;
 
@@ -21,50 +21,53 @@ use super::Payments;
 use super::chains::{PositionSet, SplitChain, split_chains};
 use super::held::HeldByLink;
 
-/// Makes the table deny a check, in place of a chain that lacks the units.
+/// A charge that the table always denies. It stands in for a chain that cannot pay.
 const DENIAL: Charge = Charge { quota: Quota::Blocked(Kind::Cap), cost: 1, ..Charge::PLACEHOLDER };
 
-/// What becomes of the links' parts if the request passes.
+/// What happens to the links' parts if the request passes.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum AllocationPurpose {
-    /// They are booked.
+    /// The parts are booked.
     Check,
-    /// They are only shown.
+    /// The parts are only reported.
     Peek,
-    /// They are held, after all earlier holds.
+    /// The parts are held, after all earlier holds.
     Hold,
 }
 
-/// A request whose costs are divided. Only one with unusually many limits allocates.
+/// The division of a request's cost, and the plain charges that implement it. Uses the heap only
+/// for a request with unusually many limits.
 #[derive(Default)]
 pub(crate) struct CostAllocation {
-    /// What the table must decide.
+    /// The charges for the table to decide.
     pub(crate) plain: SmallVec<[Charge; 16]>,
-    /// The charges of the request that `plain` stands for.
+    /// The positions in the check that `plain` corresponds to.
     plain_positions: PositionSet,
     pub(super) links: SmallVec<[LinkPart; 9]>,
 }
 
-/// One payment of a request.
+/// The part that one link or balance has in a check.
 #[derive(Clone, Copy)]
 pub(super) struct LinkPart {
+    /// The index into the check's charges.
     pub(super) position: usize,
-    /// The link before the request, with its held units as used. If it pays, the cost is its part.
+    /// The link before the request, counting held units as used. If the link pays, the reading's
+    /// cost is its part.
     pub(super) reading: Reading,
-    /// The units that were booked on it before the request.
+    /// The units used before the check, without holds.
     pub(super) booked: u64,
-    /// What it can pay of this request.
+    /// The units left, ignoring holds.
     remaining: u64,
-    /// The units of `left` that no reservation holds.
+    /// The units left after holds.
     free: u64,
-    /// What this request takes of `left`. This decides who is billed.
+    /// What the request takes from `remaining`. This determines the bill.
     paid: u64,
-    /// What this request takes of `free`. This decides whether it passes.
+    /// What the request takes from `free`. This determines whether the request passes.
     claimed: u64,
 }
 
 impl CostAllocation {
-    /// Turns the table's readings for the plain charges into those for the whole request.
+    /// Expands the readings of the plain charges to one reading for each of `charges`.
     #[inline]
     pub(crate) fn expand_readings(&self, charges: &[Charge], readings: &mut Vec<Reading>) {
         let mut unplaced = readings.len();
@@ -79,7 +82,7 @@ impl CostAllocation {
             let Reading { effect, fits, .. } = *displayed;
             *displayed = link.reading;
             if charges[link.position].on.split_chain().is_none() {
-                // The table has chosen among the links of a chain that does not split.
+                // In a chain that does not split, the table has chosen the link that pays.
                 displayed.effect = effect;
                 displayed.fits = fits;
             } else if self.plain_positions.contains(link.position) {
@@ -88,9 +91,10 @@ impl CostAllocation {
         }
     }
 
-    /// Chooses the binding limit. Of a [split chain](crate::billing::payment), only the last link
-    /// that the request reaches can bind: one that is emptied or held stops no request while a
-    /// later one has units.
+    /// Sets the decision's binding limit.
+    ///
+    /// In a split chain, only the last link that the request reaches can bind. A link that is
+    /// exhausted or held denies nothing while a later link has units.
     #[inline]
     pub(crate) fn choose_binding(
         &self,
@@ -98,7 +102,7 @@ impl CostAllocation {
         charges: &[Charge],
         readings: &mut [Reading],
     ) {
-        // These links change between deciding and standby, only for the comparison.
+        // These links are toggled to or from standby only while the binding limit is chosen.
         let mut switched = PositionSet::default();
         let mut bound_chain = None;
         for link in self.links.iter().rev() {
@@ -134,7 +138,7 @@ impl LinkPart {
         matches!(self.reading.quota, Quota::Prepaid(_))
     }
 
-    /// What the table gets in place of the link's charge.
+    /// Returns what the table must decide for this link, or `None` if the table is not involved.
     #[inline]
     fn plain_charge(&self, charge: &Charge, purpose: AllocationPurpose) -> Option<Charge> {
         let cost = self.reading.cost;
@@ -153,7 +157,8 @@ impl LinkPart {
 }
 
 impl Payments<'_> {
-    /// Finds what each link would pay now. `charges` must have a payment, and `division` be empty.
+    /// Computes what each link would pay now. `charges` must have a payment, and `cost_allocation`
+    /// must be empty.
     pub(crate) fn allocate(
         &self,
         charges: &[Charge],
@@ -194,7 +199,8 @@ impl Payments<'_> {
         Ok(())
     }
 
-    /// The charges for which a check may need counters, at the positions of its own charges.
+    /// Returns the charges for which a check may need counters, at the positions of `charges`. The
+    /// other positions have a placeholder.
     pub(crate) fn plain_charges(
         &self,
         charges: &[Charge],
@@ -223,7 +229,7 @@ impl Payments<'_> {
         Ok(plain)
     }
 
-    /// Reads a link, and adds it without a part.
+    /// Reads a link, and adds it with nothing paid or claimed yet.
     #[inline(always)]
     fn add_link(
         &self,
@@ -241,7 +247,8 @@ impl Payments<'_> {
         let mut free = remaining.saturating_sub(held);
         reading.count_as_used(held);
 
-        // Several chains of one check may be for the same customer.
+        // Several chains of one check may be for the same customer, and must not spend the same
+        // units twice.
         for earlier in cost_allocation.links.iter().filter(|link| charges[link.position].key == key)
         {
             remaining = remaining.saturating_sub(earlier.paid);
@@ -259,7 +266,8 @@ impl Payments<'_> {
         Ok(())
     }
 
-    /// Adds a balance in a chain that does not split. To the table, it is a cap of its free units.
+    /// Adds a balance that is not in a split chain, and so pays the whole cost or nothing. The
+    /// table sees the balance as a cap of its free units.
     #[inline(never)]
     fn add_whole_balance(
         &self,
@@ -280,7 +288,7 @@ impl Payments<'_> {
         Ok(())
     }
 
-    /// Decides one split chain, and gives its links their parts.
+    /// Decides one split chain, and divides the cost among its `links`.
     #[inline]
     fn allocate_chain(
         &self,
@@ -288,7 +296,8 @@ impl Payments<'_> {
         purpose: AllocationPurpose,
         links: &mut [LinkPart],
     ) {
-        // Past use is booked whatever the verdict, so its check only asks whether anything is free.
+        // A retroactive cost is booked whatever the verdict. The check passes while one unit is
+        // left.
         let cost = if first_link.on.is_retroactive() { 1 } else { first_link.cost };
         let free = links.iter().fold(0, |sum, link| link.free.saturating_add(sum));
         let is_short = free < cost || (free == 0 && links.iter().any(|link| self.is_in_debt(link)));
@@ -326,30 +335,32 @@ impl Payments<'_> {
             && ends_in_shadow
             && (unpaid > 0 || cost == 0)
         {
-            // A link in shadow mode is asked for all the rest. A check passes even if that does
-            // not fit, and then does not pay it. A hold is settled whatever its estimate was.
+            // A link in shadow mode is asked for the whole remainder. If that does not fit, a check
+            // still passes but the link does not pay. A hold is settled whatever its estimate was.
             shadow.reading.cost = core::mem::take(&mut shadow.paid) + unpaid;
             shadow.reading.fits = cost == 0 || purpose == AllocationPurpose::Hold;
             shadow.reading.effect = Effect::Shadow;
         } else if unpaid > 0 {
-            // Only an earlier chain of the same check, with other links, can have taken the units.
+            // This happens only if an earlier chain of the same check, with other links, has taken
+            // the units.
             choose_denying_link(links, cost);
         } else if cost == 0 {
-            // No link pays, so the answer shows the one that would pay next.
+            // No link pays, so the response shows the link that would pay next.
             let next = links.iter().position(|link| link.reading.remaining() > 0).unwrap_or(0);
             links[next].reading.effect = Effect::Enforce;
             links[next].reading.fits = true;
         }
     }
 
-    /// Whether a link has paid more than it had, so that not even a cost of 0 fits it.
+    /// Returns whether `link` is overdrawn, so that not even a cost of 0 fits.
     fn is_in_debt(&self, link: &LinkPart) -> bool {
         link.booked > link.reading.limit() && self.ledger.denies_zero_cost_in_debt()
     }
 }
 
-/// Chooses the link that denies, and puts the others on standby. The chosen one tells the caller
-/// best what would help: the next window, a [grant](crate::billing::credits::Grant), or nothing.
+/// Chooses the link that reports a denial, and puts the others on standby.
+///
+/// The choice tells the caller what would help: the next window, a grant, or nothing.
 fn choose_denying_link(links: &mut [LinkPart], cost: u64) {
     let mut in_next_window = 0_u64;
     for link in links.iter_mut() {

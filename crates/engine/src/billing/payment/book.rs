@@ -1,11 +1,12 @@
-//! Books costs that were used already, and refunds. Neither is ever refused, or reads an estimate.
+//! Books costs that were already incurred, and refunds. Neither is ever refused, or depends on an
+//! estimate.
 //!
-//! Once a window has ended, its counters are gone. The same rules then apply to what the links have
-//! paid in it, which their totals say.
+//! For example, a plan has 30 units left and an unused balance has 10. Of a cost of 50, the plan
+//! pays 30 and the balance 20, half of that as debt. A refund of 25 then returns 20 to the balance
+//! and 5 to the plan.
 //!
-//! For example, a plan has 30 units left and an unused balance 10. Of a cost of 50, the plan pays
-//! 30 and the balance 20, half of that as debt. A refund of 25 then returns 20 to the balance and 5
-//! to the plan.
+//! Once a window has ended, its counters are gone. The same rules then apply to the links' totals
+//! for that window.
 
 use smallvec::SmallVec;
 
@@ -24,20 +25,20 @@ use crate::time::Now;
 use super::Payments;
 use super::chains::SplitChain;
 
-/// One value for each link of a chain.
 type ByLink<T> = SmallVec<[T; LINKS_MAX as usize]>;
 
-/// What a booking has done to one link.
+/// What a booking or refund has changed on one link.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct LinkChange {
-    /// What the link has paid. A refund is negative.
+    /// Negative for a refund.
     pub(crate) units: i64,
-    /// Where the totals have booked the units, if they have.
+    /// `None` if no total has changed.
     pub(crate) posting: Option<TotalsPosting>,
 }
 
 impl Payments<'_> {
-    /// Books units that were used already. If no link can have debt, it books nothing.
+    /// Charges `units` to the links in order, ignoring holds, and adds them to the totals. Books
+    /// nothing if no link can have debt.
     pub(crate) fn book(
         &mut self,
         chain: &SplitChain<'_>,
@@ -54,7 +55,7 @@ impl Payments<'_> {
         changes
     }
 
-    /// Like [`Payments::book`], for a call that was served. What it cannot book leaves a gap.
+    /// Like [`Self::book`], for a call that was served. Units that cannot be booked leave a gap.
     pub(crate) fn book_served(
         &mut self,
         chain: &SplitChain<'_>,
@@ -73,7 +74,7 @@ impl Payments<'_> {
         self.book(chain, units, now)
     }
 
-    /// What each link would pay of a booking.
+    /// Returns what [`Self::book`] would charge to each link.
     pub(super) fn allocate_booking(
         &self,
         chain: &SplitChain<'_>,
@@ -83,8 +84,8 @@ impl Payments<'_> {
         self.allocate_within(chain, units, |link| self.remaining(link, chain, now))
     }
 
-    /// Divides units among the links in order. `left` says how many each can pay. The rest becomes
-    /// debt of the last link that can have debt.
+    /// Divides `units` among the links in order, given how many units each has `left`. The
+    /// remainder goes to the last link that can have debt.
     pub(super) fn allocate_within(
         &self,
         chain: &SplitChain<'_>,
@@ -107,10 +108,11 @@ impl Payments<'_> {
         parts
     }
 
-    /// Gives a counter to each link that would pay a part of these units.
+    /// Creates the counters that booking `units` would need.
     ///
     /// # Errors
-    /// The table has no capacity for one.
+    ///
+    /// Fails if the table has no capacity for one of them.
     pub(crate) fn ensure_counters(
         &self,
         chain: &SplitChain<'_>,
@@ -133,7 +135,6 @@ impl Payments<'_> {
         Ok(())
     }
 
-    /// Takes a link's part from its [grants](crate::billing::credits::Grant) or its counter.
     fn charge_link(&mut self, link: &Charge, chain: &SplitChain<'_>, part: u64, now: Now) {
         if link.is_prepaid() {
             let ledger = self.ledger;
@@ -147,7 +148,7 @@ impl Payments<'_> {
         }
     }
 
-    /// The quota that a booking on this link would pass to open holds.
+    /// Returns the quota that a booking on `link` would pass on to open holds.
     pub(super) fn quota_upgrade(
         &self,
         link: &Charge,
@@ -170,8 +171,8 @@ impl Payments<'_> {
         Transfer { key: link.key, units, window, now: to_epoch_secs(now.calendar()), draws }
     }
 
-    /// Gives units back, beginning with the last link that has paid. What no link has paid in the
-    /// window comes off the first link that can have debt.
+    /// Refunds `units`, starting with the last link that paid in the chain's window. Any excess
+    /// over what was paid comes off the first link that can have debt.
     pub(crate) fn refund(
         &mut self,
         chain: &SplitChain<'_>,
@@ -195,12 +196,13 @@ impl Payments<'_> {
         changes
     }
 
-    /// Returns a link's part to its grants or its counter, and says how much its total loses.
+    /// Refunds `part` to the link's grants or counter. Returns the units to subtract from its
+    /// total.
     fn refund_link(&mut self, link: &Charge, chain: &SplitChain<'_>, part: u64, now: Now) -> u64 {
         if link.quota.kind() == Kind::Prepaid {
             let ledger = self.ledger;
             if ledger.refunds_by_totals() && ledger.with_balance(link.key, |_| ()).is_none() {
-                // The balance was given up, but its total is still billed.
+                // The balance was deleted, but its total is still billed.
                 return part.min(self.paid(link, chain, now));
             }
             let paid_later = chain.window.map_or(0, |window| self.paid_after(link, window));
@@ -238,7 +240,7 @@ impl Payments<'_> {
         LinkChange { units, posting }
     }
 
-    /// Whether a link can be overdrawn. A blocked one cannot, nor a prepaid one without a balance.
+    /// Returns `false` for a blocked link, and for a prepaid link that has no balance.
     pub(crate) fn can_have_debt(&self, link: &Charge) -> bool {
         match link.quota {
             Quota::Blocked(_) => false,
@@ -247,7 +249,7 @@ impl Payments<'_> {
         }
     }
 
-    /// What a link can still pay in the chain's window.
+    /// Returns the units that `link` can pay on the terms of `chain`, ignoring holds.
     pub(super) fn remaining(&self, link: &Charge, chain: &SplitChain<'_>, now: Now) -> u64 {
         if !link.is_prepaid() {
             return link.quota.limit().saturating_sub(self.used(link, chain, now));
@@ -256,6 +258,7 @@ impl Payments<'_> {
         let second = to_epoch_secs(now.calendar());
         let left = self.ledger.with_balance(link.key, |balance| {
             let running = balance.running(second).balance.max(0).unsigned_abs();
+            // Grants that have expired since the reservation was made can still pay for it.
             let payers = balance.paying_grants(chain.requested_at(now));
             let expired = payers.take_while(|grant| grant.has_ended(second));
             expired.fold(running, |sum, grant| sum.saturating_add(grant.unused()))
@@ -263,7 +266,7 @@ impl Payments<'_> {
         left.unwrap_or(0)
     }
 
-    /// What counts against the quota of a calendar link in the chain's window.
+    /// Returns the units that count against a calendar link's quota in the chain's window.
     fn used(&self, link: &Charge, chain: &SplitChain<'_>, now: Now) -> u64 {
         match self.counter_fill(link, chain, now) {
             Some(fill) => fill.used().unwrap_or(0),
@@ -271,13 +274,13 @@ impl Payments<'_> {
         }
     }
 
-    /// The counter of a link, while the chain's window runs. It is also `None` if the table refuses
-    /// the read, because a booking must not fail.
+    /// Reads the link's counter. Returns `None` if the chain's window has ended, and also if the
+    /// table refuses the read, because a booking must not fail.
     fn counter_fill(&self, link: &Charge, chain: &SplitChain<'_>, now: Now) -> Option<Fill> {
         self.read(link, now).ok().filter(|_| chain.is_current(now)).map(|reading| reading.fill)
     }
 
-    /// What a link has paid in the chain's window.
+    /// Returns what `link` has paid in the chain's window, net of refunds.
     fn paid(&self, link: &Charge, chain: &SplitChain<'_>, now: Now) -> u64 {
         let Some(window) = chain.window else { return 0 };
         let by_total = self.totals.paid_in(link, window, now);
@@ -289,7 +292,8 @@ impl Payments<'_> {
         paid.unwrap_or(0)
     }
 
-    /// What a balance has paid in the windows after this one. It remembers only the latest itself.
+    /// Returns what the balance has paid in the windows after `window`. The balance itself
+    /// remembers only its latest windows, so the totals are consulted too.
     fn paid_after(&self, link: &Charge, window: Window) -> u64 {
         let remembered = self.ledger.with_balance(link.key, |balance| balance.paid_after(window));
         let by_totals = self.totals.with_customer(link.key, |customer| customer.paid_after(window));

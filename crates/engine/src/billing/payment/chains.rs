@@ -1,4 +1,4 @@
-//! Finds the [split chains](crate::billing::payment) among the charges of a command.
+//! Finds and regroups the split chains among a command's charges.
 
 use alloc::vec::Vec;
 
@@ -10,21 +10,23 @@ use crate::time::Now;
 
 const _: () = assert!(CHARGES_MAX <= u64::BITS as usize);
 
-/// Some positions among the charges of a command. As an iterator, it begins with the lowest.
+/// A set of indexes into a command's charges. Iterates in ascending order.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct PositionSet(u64);
 
 /// One customer's split chain in one window.
 #[derive(Clone, Copy)]
 pub(crate) struct SplitChain<'c> {
-    /// The links in the order of their ranks. The costs in these charges are ignored.
+    /// In the order in which they pay. The costs in these charges are ignored.
     pub(crate) links: &'c [Charge],
-    /// `None` stands for a window that has ended, and whose boundaries are no longer known.
+    /// `None` for an ended window whose boundaries are no longer known.
     pub(crate) window: Option<Window>,
-    /// The second of the reservation, if the units belong to one. Grants that have expired since
-    /// still pay, and the totals of the window are still open.
+    /// The time of the reservation that the units belong to, if any, in Unix seconds. For a
+    /// reservation, grants that have since expired still pay, and the window's totals are still
+    /// open.
     pub(crate) reserved_at: Option<u32>,
-    /// The customer of a hold. It leads to the links' totals even if the policy has lost the links.
+    /// The customer of a hold. Locates the links' totals even if the links are no longer in the
+    /// policy.
     pub(crate) customer: Option<CustomerId>,
 }
 
@@ -39,7 +41,7 @@ impl PositionSet {
         self.0 >> position & 1 == 1
     }
 
-    /// The lowest position. There must be one.
+    /// Returns the lowest position. The set must not be empty.
     #[inline]
     pub(crate) fn first(self) -> usize {
         self.0.trailing_zeros() as usize
@@ -66,13 +68,11 @@ impl<'c> SplitChain<'c> {
         Self { links, window, reserved_at: None, customer: None }
     }
 
-    /// The chain in the window that runs at `now`.
     pub(crate) fn current(links: &'c [Charge], now: Now) -> Self {
         let second = to_epoch_secs(now.calendar());
         Self::new(links, links.iter().find_map(|link| Window::at(link, second)))
     }
 
-    /// The chain of a reservation that was made at `second`.
     pub(crate) fn for_reservation(links: &'c [Charge], second: u32) -> Self {
         Self {
             reserved_at: Some(second),
@@ -80,25 +80,27 @@ impl<'c> SplitChain<'c> {
         }
     }
 
+    /// Returns whether the chain has a window that has not ended.
     pub(crate) fn is_current(&self, now: Now) -> bool {
         self.window.is_some_and(|window| to_epoch_secs(now.calendar()) < window.ends_at)
     }
 
-    /// The second that decides which [grants](crate::billing::credits::Grant) pay. A repair of the
-    /// clock may have set `now` back.
+    /// Returns the time that determines which grants can pay. After a clock repair, `now` may be
+    /// earlier than `reserved_at`.
     pub(super) fn requested_at(&self, now: Now) -> u32 {
         to_epoch_secs(now.calendar()).min(self.reserved_at.unwrap_or(u32::MAX))
     }
 }
 
-/// Whether the table cannot decide these charges by itself.
+/// Returns whether `charges` has a split chain or a balance, which the table cannot decide on its
+/// own.
 #[inline(always)]
 pub fn has_payment(charges: &[Charge]) -> bool {
     charges.iter().any(Charge::is_payment)
 }
 
-/// For each split chain, the positions of its links. A command with more than [`CHARGES_MAX`]
-/// charges is refused, so further ones are ignored.
+/// Returns the positions of each split chain's links. Ignores charges beyond [`CHARGES_MAX`],
+/// because such a command is refused anyway.
 #[inline]
 pub(crate) fn split_chains(charges: &[Charge]) -> impl Iterator<Item = PositionSet> {
     let charges = &charges[..charges.len().min(CHARGES_MAX)];
@@ -116,9 +118,10 @@ pub(crate) fn split_chains(charges: &[Charge]) -> impl Iterator<Item = PositionS
     })
 }
 
-/// Lets one link pay the whole cost in each split chain that has a link in shadow mode. Until
-/// [holds have begun](crate::state::State::are_holds_enabled), a member of the cluster may run a
-/// release that would enforce that link.
+/// Turns each split chain that has a link in shadow mode into a chain that charges whole costs.
+///
+/// This is needed until [holds are enabled](crate::state::State::are_holds_enabled), because a
+/// member may run a release that would enforce the shadow link.
 pub fn unsplit_shadowed(charges: &mut [Charge]) {
     for position in 0..charges.len() {
         let Charge { on, effect, .. } = charges[position];
@@ -129,16 +132,19 @@ pub fn unsplit_shadowed(charges: &mut [Charge]) {
     }
 }
 
-/// Divides charges into what can be refunded by itself: whole split chains, and single charges.
+/// Divides `charges` into groups that can be refunded independently: whole split chains, and single
+/// charges.
 pub fn refund_groups(charges: &[Charge]) -> Vec<Vec<Charge>> {
     let single = charges.iter().filter(|charge| charge.on.split_chain().is_none());
     let chains = split_chains(charges).map(|position_set| position_set.select(charges).into_vec());
     single.map(|charge| vec![*charge]).chain(chains).collect()
 }
 
-/// Prepares the refunds of an allowed check, which had these charges and readings. Each split chain
-/// among `refunds` is replaced by its paying links, each alone and with its own part as its cost.
-/// Otherwise a later link would get the refund, for what it has paid of other requests.
+/// Prepares the refunds of an allowed check, given the check's `charges` and `readings`.
+///
+/// Replaces each split chain in `refunds` with the links that paid, each on its own and with its
+/// part as its cost. Otherwise a later link would receive the refund, for units that it paid for
+/// other requests.
 pub fn refund_by_link(refunds: &mut Vec<Charge>, charges: &[Charge], readings: &[Reading]) {
     for refund in refunds.iter_mut() {
         let ChargeOn::Chain(chain_position @ ChainPosition { sharing: CostSharing::Split, .. }) =
@@ -151,7 +157,7 @@ pub fn refund_by_link(refunds: &mut Vec<Charge>, charges: &[Charge], readings: &
         };
         let paying = readings.get(position).filter(|reading| reading.is_payer());
         refund.cost = paying.map_or(0, |reading| refund.paid_units(reading));
-        // No chain of the check has so high a number.
+        // Give each link a chain number of its own, above any that the check uses.
         refund.on = ChargeOn::Chain(ChainPosition {
             chain: (CHARGES_MAX + position) as u8,
             ..chain_position

@@ -1,7 +1,7 @@
-//! Decides a request that has payments, together with its other limits: all or none. Its customers
-//! must be locked.
+//! Decides a request that has payments, together with its other limits, all or nothing.
 //!
-//! [Past use](crate::charge::ChargeOn::Retroactive) is booked whatever the verdict.
+//! The request's customers must be locked. [Retroactive
+//! costs](crate::charge::ChargeOn::Retroactive) are booked whatever the verdict.
 
 use alloc::vec::Vec;
 
@@ -19,7 +19,7 @@ use super::chains::{SplitChain, has_payment, split_chains};
 use super::drained::mark_drained_chains;
 
 impl Payments<'_> {
-    /// Like [`Pinned::peek`](crate::table::Pinned::peek).
+    /// Decides a check without charging anything.
     pub(crate) fn peek<F: FnMut() -> Now>(
         &self,
         charges: &[Charge],
@@ -40,8 +40,8 @@ impl Payments<'_> {
         Ok(decision)
     }
 
-    /// Like [`Pinned::check`](crate::table::Pinned::check). It adds past use to the totals, and the
-    /// caller adds the rest.
+    /// Decides a check, and charges it if it passes. Adds retroactive costs to the totals, and
+    /// leaves the other units for the caller to add.
     #[inline]
     pub(crate) fn check<F: FnMut() -> Now>(
         &mut self,
@@ -50,15 +50,18 @@ impl Payments<'_> {
         readings: &mut Vec<Reading>,
     ) -> Result<Decision, Refusal> {
         if has_payment(charges) {
-            // The clock is read only once, or a window could end between the division and the
+            // Read the clock only once, or a window could end between the allocation and the
             // charge.
             return self.decide(charges, AllocationPurpose::Check, decision_clock.now(), readings);
         }
         self.pinned.check(charges, decision_clock, readings)
     }
 
-    /// Decides a request that has a payment, and charges its other limits. For [`AllocationPurpose::Hold`] it
-    /// leaves the links as they are, and the caller adds the holds.
+    /// Decides a request that has a payment, and replaces `readings` with one reading for each
+    /// charge.
+    ///
+    /// For [`AllocationPurpose::Hold`], only the request's other limits are charged. The links stay
+    /// unchanged, and the caller adds the holds.
     pub(crate) fn decide(
         &mut self,
         charges: &[Charge],
@@ -102,8 +105,8 @@ impl Payments<'_> {
         Ok(decision)
     }
 
-    /// A booking makes counters even beyond the table's caps. So past use or a hold is refused here
-    /// if it would need one now, and there is no capacity.
+    /// Refuses a retroactive cost or a hold that would need a new counter, if the table has no
+    /// capacity. The booking itself would create the counter even beyond the table's caps.
     fn admit_later_bookings(
         &self,
         charges: &[Charge],
@@ -121,7 +124,8 @@ impl Payments<'_> {
         Ok(())
     }
 
-    /// Books what the table has not: the parts of balances, and the quotas for open holds.
+    /// Spends from the balances of an allowed check, and passes its quotas on to open holds. The
+    /// table has already charged the counters.
     #[inline]
     fn book_parts(
         &mut self,
@@ -150,6 +154,7 @@ impl Payments<'_> {
         }
     }
 
+    /// Books the costs of retroactive chains, whatever the verdict.
     fn book_retroactive(
         &mut self,
         charges: &[Charge],
@@ -173,8 +178,8 @@ impl Payments<'_> {
         }
     }
 
-    /// Shows the fill of the links now. The request is decided, so a link that cannot be read
-    /// keeps its fill.
+    /// Reads the fills of the links again, counting held units as used. The request is already
+    /// decided, so a link that cannot be read keeps its old fill.
     pub(crate) fn refresh_readings(&self, charges: &[Charge], now: Now, readings: &mut [Reading]) {
         let held = self.held(now);
         for (charge, reading) in charges.iter().zip(readings) {
@@ -188,7 +193,8 @@ impl Payments<'_> {
     }
 }
 
-/// The links were read before the request, but its answer shows what is left after it.
+/// Adds each link's part to its readings. The links were read before the request, but the response
+/// shows what is left after it.
 #[inline]
 fn count_parts_as_used(
     charges: &[Charge],

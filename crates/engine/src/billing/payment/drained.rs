@@ -1,4 +1,4 @@
-//! Finds the [split chains](crate::billing::payment) that the past use of a denied request has
+//! Finds the split chains that the retroactive cost of a denied request has
 //! [drained](Reading::is_drained).
 
 use crate::charge::{Charge, Effect};
@@ -6,10 +6,11 @@ use crate::decision::Reading;
 
 use super::chains::split_chains;
 
-/// Chooses the link of each drained chain that the answer shows, and puts the others on
-/// [standby](super::allocation). It prefers a plan, whose next window will help, to a balance, which
-/// needs a [grant](crate::billing::credits::Grant). The fills of `readings` must have the past use
-/// and the held units.
+/// Chooses the link of each drained chain that the response shows, and puts the others on standby.
+///
+/// A plan is preferred to a balance, because a plan recovers in the next window, while a balance
+/// needs a grant. The fills in `readings` must already include the retroactive cost and the held
+/// units.
 #[cold]
 pub(crate) fn mark_drained_chains(charges: &[Charge], readings: &mut [Reading]) {
     for links in split_chains(charges) {
@@ -32,7 +33,7 @@ pub(crate) fn mark_drained_chains(charges: &[Charge], readings: &mut [Reading]) 
         for position in links {
             readings[position].effect = Effect::Standby;
         }
-        // A check of past use needs one unit.
+        // A check with a retroactive cost needs one unit.
         readings[decider] = Reading {
             cost: 1,
             fits: true,

@@ -1,9 +1,10 @@
-//! What is *held*: the units that each link would pay if all open [holds](crate::billing::holds)
-//! were booked now, each sum on its own terms, and the oldest first. What a link would have left
-//! then is *free*.
+//! Computes what open [holds](crate::billing::holds) would take from each link.
 //!
-//! For example, a plan has 30 units left and a balance 100. A hold of 50 holds all 30 of the plan,
-//! and 20 of the balance. A check of 80 passes, and the plan pays 30 of it all the same.
+//! A link's *held* units are what it would pay if all open holds were booked now, oldest sum first
+//! and each on its own terms. The units that it would have left are *free*.
+//!
+//! For example, a plan has 30 units left and a balance has 100. A hold of 50 holds all 30 of the
+//! plan, and 20 of the balance. A check of 80 passes, and the plan still pays 30 of it.
 
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -21,37 +22,35 @@ use crate::time::Now;
 use super::Payments;
 use super::chains::SplitChain;
 
-/// The held units of the locked customers.
+/// The units that open holds would take, by key and source.
 #[derive(Default)]
 pub(crate) struct HeldByLink(SmallVec<[HeldUnits; 8]>);
 
-/// The units that the link with this key would take from one source.
 struct HeldUnits {
     key: Key,
     source: UnitSource,
     units: u64,
 }
 
-/// Where a link would take units from.
+/// Where held units would be booked.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum UnitSource {
-    /// A counter, whose window runs.
+    /// The current window of a calendar limit.
     Counter,
-    /// A window that has ended.
     EndedWindow(Option<Window>),
     Grant {
         number: u32,
         expires_at: Option<u32>,
     },
-    /// A balance, beyond its grants.
+    /// The debt of a balance whose grants do not suffice.
     Debt,
 }
 
-/// A balance as its customer is shown it.
+/// A balance as it is shown to its customer.
 pub struct Statement {
-    /// The balance as if its holds were booked.
+    /// The balance as if all holds were booked.
     pub balance: Arc<Balance>,
-    /// The part of each grant's use in `balance` that is only held, and not spent yet.
+    /// The part of each grant's usage in `balance` that is only held.
     pub held: Vec<Draw>,
     /// The part of the debt in `balance` that is only held.
     pub held_debt: u64,
@@ -62,7 +61,7 @@ impl UnitSource {
         if chain.is_current(now) { Self::Counter } else { Self::EndedWindow(chain.window) }
     }
 
-    /// Whether a request of this second could have had the units, if they were not held.
+    /// Returns whether units held from this source reduce what a request at `second` can use.
     fn counts_at(self, second: u32) -> bool {
         match self {
             Self::Counter | Self::Debt => true,
@@ -73,13 +72,13 @@ impl UnitSource {
 }
 
 impl HeldByLink {
-    /// The held units of a link that a new request could otherwise have.
+    /// Returns the held units that count against a request made now.
     #[inline]
     pub(crate) fn for_key(&self, key: Key, now: Now) -> u64 {
         self.sum(key, |source| source.counts_at(to_epoch_secs(now.calendar())))
     }
 
-    /// The held units of a link that a booking on this chain could otherwise have.
+    /// Returns the held units that compete with a booking on the terms of `chain`.
     fn for_chain(&self, link: &Charge, chain: &SplitChain<'_>, now: Now) -> u64 {
         if link.is_prepaid() {
             let second = chain.requested_at(now);
@@ -102,6 +101,7 @@ impl HeldByLink {
         }
     }
 
+    /// Divides `units` among the grants of `balance`, as spending them would.
     fn add_credits(&mut self, key: Key, balance: &Balance, mut units: u64, requested_at: u32) {
         for grant in balance.paying_grants(requested_at) {
             let source = UnitSource::Grant { number: grant.number, expires_at: grant.expires_at };
@@ -117,7 +117,7 @@ impl HeldByLink {
 }
 
 impl Payments<'_> {
-    /// Finds what is held at `now`.
+    /// Returns what the holds of the locked customers would take if they were booked now.
     #[inline]
     pub(crate) fn held(&self, now: Now) -> HeldByLink {
         let mut held = HeldByLink::default();
@@ -127,7 +127,7 @@ impl Payments<'_> {
         held
     }
 
-    /// Does to `held` what [`Payments::book`] would do to the links.
+    /// Records in `held` what [`Self::book`] would do to the links for each of one customer's sums.
     fn simulate_booking(&self, holds: &CustomerHolds, now: Now, held: &mut HeldByLink) {
         let mut quotas: SmallVec<[QuotaUpgrade; 8]> = SmallVec::new();
         for sum in holds.sums() {
@@ -158,7 +158,7 @@ impl Payments<'_> {
         }
     }
 
-    /// The free units of all links together.
+    /// Returns the units that the chain has left after all holds.
     pub(crate) fn free_units(&self, chain: &SplitChain<'_>, now: Now) -> u64 {
         let held = self.held(now);
         let free = chain.links.iter().map(|link| self.free_units_on(link, chain, &held, now));
@@ -175,14 +175,14 @@ impl Payments<'_> {
         self.remaining(link, chain, now).saturating_sub(held.for_chain(link, chain, now))
     }
 
-    /// Reads one link as callers are shown it: held units count as used.
+    /// Reads a link as it is reported to callers, counting held units as used.
     pub(crate) fn read_with_holds(&self, link: &Charge, now: Now) -> Result<Reading, Refusal> {
         let mut reading = self.read(link, now)?;
         reading.count_as_used(self.held(now).for_key(link.key, now));
         Ok(reading)
     }
 
-    /// The statement of a locked customer's balance.
+    /// Returns `None` if there is no balance at `key`. The customer must be locked.
     pub(crate) fn statement(&self, key: Key, now: Now) -> Option<Statement> {
         let mut held = Vec::new();
         let mut held_debt = 0;

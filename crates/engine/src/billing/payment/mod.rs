@@ -1,19 +1,25 @@
-//! Payments: charges on split [chains] and prepaid balances. The table knows neither.
+//! Payments: charges on split [chains](crate::chain) and prepaid balances.
 //!
-//! In a *split* chain, several links may each pay a part of one cost. To *book* a cost is to take
-//! it from counters and [grants](crate::billing::credits::Grant), and to add it to totals.
+//! The counter table charges a whole cost to a counter, or nothing. That is not enough for a *split
+//! chain*, in which several limits (*links*) may each pay part of one cost. Nor is it enough for a
+//! balance, which is not in the table.
 //!
-//! | what happens | the rule | file |
+//! To *book* a cost is to take it from counters and grants, and to add it to the totals.
+//!
+//! | event | rule | file |
 //! | --- | --- | --- |
-//! | a request asks | It passes if it would fit after all open holds were booked. | `held.rs` |
+//! | a request arrives | It passes if it would fit after all open holds were booked. | `held.rs` |
 //! | a check passes | Each link pays what it has, in order. | `check.rs` |
-//! | a cost was used already | The same, and the rest is debt of the last link. | `booking.rs` |
-//! | a refund | The last link that has paid in that window gets it first. | `booking.rs` |
+//! | a cost was already incurred | The same, and the rest is debt of the last link. | `book.rs` |
+//! | a refund | The last link that paid in that window is refunded first. | `book.rs` |
 //!
-//! So [holds](crate::billing::holds) decide who passes, and never who pays. That is why no estimate
-//! changes a bill.
+//! So [holds](crate::billing::holds) affect which requests pass, but never which links pay. That is
+//! why no estimate changes a bill.
 //!
-//! [chains]: crate::chain
+//! A check has three steps, with its customers locked throughout. First the cost is divided among
+//! the links, and translated into *plain charges* that the table understands. Then the table
+//! decides the plain charges together with the request's other limits, all or nothing. Finally, if
+//! the request is allowed, the balances pay their parts.
 
 mod chains;
 
@@ -53,21 +59,22 @@ pub use chains::{has_payment, refund_by_link, refund_groups, unsplit_shadowed};
 pub(crate) use drained::mark_drained_chains;
 pub use held::Statement;
 
-/// All that the payments of one command read and change.
+/// The context of one command's payments. The customers must be locked before anything is read or
+/// booked.
 pub(crate) struct Payments<'a> {
     pub(crate) pinned: &'a Pinned<'a>,
     pub(crate) ledger: &'a CreditLedger,
     pub(crate) totals: &'a Totals,
     pub(crate) growth_budget: GrowthBudget,
-    /// No link of these customers changes between being read and being charged.
+    /// The locks ensure that no link of these customers changes between being read and being
+    /// charged.
     pub(crate) customers: LockedCustomers<'a>,
-    /// For a reservation of `reservation/legacy.rs`, the grants that have paid its estimate, by the
-    /// keys of their balances.
+    /// For a reservation under `reservation/legacy.rs`, the draws that paid its estimate, by the
+    /// key of their balance.
     pub(crate) draws: Option<BTreeMap<Key, Vec<Draw>>>,
 }
 
 impl<'a> Payments<'a> {
-    /// No customer is locked yet.
     #[inline]
     pub(crate) fn new(
         pinned: &'a Pinned<'a>,
@@ -79,7 +86,7 @@ impl<'a> Payments<'a> {
         Self { pinned, ledger, totals, growth_budget: *growth_budget, customers, draws: None }
     }
 
-    /// Locks the customers of the payments among these charges, in place of any others.
+    /// Releases any previous locks, and locks the customers of the payments in `charges`.
     #[inline]
     pub(crate) fn lock_payers(&mut self, charges: &[Charge]) {
         let totals = self.totals;
@@ -87,14 +94,14 @@ impl<'a> Payments<'a> {
         self.lock(payments.map(|charge| customer_of(charge, totals)));
     }
 
-    /// Locks these customers, in place of any others.
+    /// Releases any previous locks, and locks `customers`.
     #[inline]
     pub(crate) fn lock(&mut self, customers: impl Iterator<Item = CustomerId>) {
         self.customers.lock(&self.ledger.holds, customers);
     }
 
-    /// Reads what is booked on one link. A balance reads as a level whose quota is its running
-    /// grants.
+    /// Reads a counter or a balance, ignoring holds. A balance reads as a level whose quota is the
+    /// sum of its running grants.
     #[inline(always)]
     pub(crate) fn read(&self, charge: &Charge, now: Now) -> Result<Reading, Refusal> {
         let Charge { key, mut quota, cost, effect, .. } = *charge;
@@ -125,8 +132,8 @@ impl<'a> Payments<'a> {
     }
 }
 
-/// Whose link a charge is. Each link has a [series](crate::billing::totals::Series) for as long as
-/// the policy has that link.
+/// Returns the customer that `link` belongs to. Every link has a series for as long as the link is
+/// in the policy.
 #[inline]
 pub(crate) fn customer_of(link: &Charge, totals: &Totals) -> CustomerId {
     CustomerId::new(totals.series_of(link.limit).unwrap_or(SeriesId(0)), link.key)

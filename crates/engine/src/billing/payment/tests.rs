@@ -1,4 +1,5 @@
-//! A plan, credits and overage. `laws` has generated histories, and this file has examples.
+//! Example-based tests of a plan with credits and overage. See `properties` for generated
+//! histories.
 
 mod legacy;
 mod legacy_model;

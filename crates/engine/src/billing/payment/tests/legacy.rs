@@ -1,4 +1,5 @@
-//! Payments before holds have begun. A node must apply such entries as 0.4.0 does.
+//! Property tests of payments before holds are enabled. A node must apply such entries exactly as
+//! release 0.4.0 does.
 
 use alloc::vec::Vec;
 

@@ -1,4 +1,4 @@
-//! The rules that 0.4.0 has for split chains and balances, for one unit at a time.
+//! A reference model of split chains and balances in release 0.4.0, which works one unit at a time.
 
 use alloc::vec::Vec;
 
@@ -205,7 +205,7 @@ impl Model {
         }
     }
 
-    /// The books of each grant, and the debt.
+    /// Returns the breakdown of each grant, and the debt.
     pub(super) fn statement(&self) -> (Vec<Breakdown>, u64) {
         let mut lines = Vec::new();
         for (index, grant) in self.grants.iter().enumerate() {

@@ -1,4 +1,4 @@
-//! The rules of split chains, balances and holds, for one unit at a time.
+//! A reference model of split chains, balances and holds, which works one unit at a time.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;

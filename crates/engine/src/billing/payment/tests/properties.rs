@@ -1,8 +1,10 @@
-//! The laws of holds. Each generated history runs in two shops with other estimates, of which only
-//! the first sees the calls that are cancelled. After each step:
+//! Property tests of holds.
 //!
-//! - both have the same totals and statements;
-//! - the first has answered as the model does, and its books balance;
+//! Each generated history runs in two shops with different estimates. Only the first shop sees the
+//! calls that are cancelled. After each step:
+//!
+//! - both shops have the same totals and statements;
+//! - the first shop has responded as the model does, and its ledger balances;
 //! - its debt is within the bound.
 
 use alloc::collections::BTreeMap;
@@ -251,7 +253,8 @@ impl Business {
         Terms { links, day: usize::from(self.now() >= MIDNIGHT), lapsed_until: lapsed.unwrap_or(0) }
     }
 
-    /// Notes the holds whose units a revocation, or a booking with these terms, may take.
+    /// Records the holds whose units may be taken by a revocation, or by a booking with these
+    /// terms.
     fn expose(&mut self, taker: Option<&Terms>) {
         for (number, (terms, estimate)) in &self.model.holds {
             if taker.is_none_or(|taker| taker.links != terms.links || taker.day != terms.day) {

@@ -1,4 +1,5 @@
-//! One customer of a plan, credits and overage in a real state, from a minute before midnight on.
+//! A test fixture: a real state with one customer, who has a plan, credits and overage. The clock
+//! starts a minute before midnight.
 
 use alloc::string::ToString;
 use alloc::sync::Arc;
@@ -290,7 +291,7 @@ impl Shop {
             .unwrap_or_default()
     }
 
-    /// The books of each grant, and the debt.
+    /// Returns the breakdown of each grant, and the debt.
     pub(super) fn statement(&self) -> (Vec<Breakdown>, u64) {
         let credits = self.state.credits();
         let Some(balance) = credits.balance(key(1)) else { return (Vec::new(), 0) };
