@@ -1,22 +1,19 @@
-//! Sorting for code that no check runs.
+//! A stable sort for cold paths that keeps the binary small.
 //!
-//! The standard library compiles some 8 KB of code for each place that sorts. Here all places share
-//! one copy, which sorts positions. That allocates and is slower, so hot code and long lists use
-//! `sort`.
+//! The standard sort compiles to about 8 KB at each call site. This one sorts indexes through a
+//! `dyn` comparator, so all callers share one copy. It allocates and is slower, so use `sort` in
+//! checks and for long lists.
 
 use core::cmp::Ordering;
 
-/// Stable sorts, with the same results as `sort`, `sort_by` and `sort_by_key`.
+/// Stable sorts with the same results as `sort`, `sort_by` and `sort_by_key`.
 pub trait ColdSort<T> {
-    /// Sorts by a comparison.
     fn cold_sort_by(&mut self, compare: impl FnMut(&T, &T) -> Ordering);
 
-    /// Sorts by a key, which is computed for each comparison.
     fn cold_sort_by_key<K: Ord>(&mut self, mut key: impl FnMut(&T) -> K) {
         self.cold_sort_by(|one, other| key(one).cmp(&key(other)));
     }
 
-    /// Sorts by the items' own order.
     fn cold_sort(&mut self)
     where
         T: Ord,
@@ -36,19 +33,19 @@ impl<T> ColdSort<T> for [T] {
     }
 }
 
-/// For each position of the sorted list, the position at which its item is now.
+/// Returns, for each position in sorted order, the index of the element that belongs there.
 fn sorted_indexes(length: usize, compare: &mut dyn FnMut(usize, usize) -> Ordering) -> Vec<usize> {
     let mut sources: Vec<usize> = (0..length).collect();
     sources.sort_by(|one, other| compare(*one, *other));
     sources
 }
 
-/// Brings each item from its source to its position, one cycle of the permutation at a time.
+/// Moves the element at `sources[i]` to position `i`, one cycle at a time.
 fn apply_permutation(mut sources: Vec<usize>, swap: &mut dyn FnMut(usize, usize)) {
     for start in 0..sources.len() {
         let mut position = start;
         loop {
-            // A position that is its own source is done.
+            // Mark the position as done by making it its own source.
             let source = core::mem::replace(&mut sources[position], position);
             if source == start {
                 break;

@@ -1,10 +1,4 @@
-//! Commands, which are all that changes the state, and the outcome of each.
-//!
-//! See also [shares], [the store] and [flushes].
-//!
-//! [shares]: crate::shares::Share
-//! [the store]: crate::store
-//! [flushes]: crate::shares
+//! Commands, which are the only way to change the state, and their outcomes.
 
 use super::charge::Amend;
 use super::decision::{Decision, Reading, Refusal, Verdict, binding_index};
@@ -15,106 +9,85 @@ use super::shares::{FlushWait, ShareHolderId, ShareHolderStep};
 use super::store::ClearId;
 use super::time::{Nanos, Now};
 
-/// What the engine performs for one request.
+/// An input to the state machine.
 ///
-/// The operands of a command are in the lists of its [group](super::group). Each command takes "the
-/// next" ones: those after the operands of the commands before it.
+/// Variable-length operands are stored in the command batch, in command order. A `charges` or
+/// `bytes` field says how many belong to this command. An `id` is the request's idempotency key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Command {
-    /// Makes the next charges of the group, all or none.
+    /// Applies all of its charges or none.
     Check {
-        /// How many of the group's charges it takes.
         charges: u16,
-        /// Identifies the request if the client sends it again.
         id: Option<RequestId>,
     },
-    /// Amends the counters of the next charges.
+    /// Applies `amend` to the counter of each charge.
     Amend {
-        /// How many of the group's charges it takes.
         charges: u16,
-        /// The change to make to each counter.
         amend: Amend,
-        /// Identifies the request if the client sends it again.
         id: Option<RequestId>,
     },
-    /// Takes the next step of the group, with the next charges.
+    /// Applies the batch's next reservation step.
     Reservation {
-        /// How many of the group's charges it takes.
         charges: u16,
-        /// Identifies the request if the client sends it again.
         id: Option<RequestId>,
     },
-    /// Takes back one allow for the request with this id, because its caller was told otherwise. If
-    /// there was no other, it refunds the next charges, ends the request's permit or reservation,
-    /// and forgets the id.
+    /// Retracts one allow of the request `id`, because its caller was told otherwise. If no other
+    /// allow remains, refunds the charges, ends the request's permit or reservation, and forgets
+    /// `id`.
     Revoke {
-        /// How many of the group's charges it takes.
         charges: u16,
-        /// The id of the request that was allowed.
         id: IdempotencyKey,
-        /// Whether the log has allowed that try as a repeat.
+        /// Whether the log allowed that attempt as an idempotent replay.
         is_replay: bool,
     },
-    /// Releases a permit.
     Release(PermitId),
-    /// Releases a permit that was tied to a connection, which has closed. If the client has sent
-    /// the check again, and another answer names the permit too, the permit stays.
+    /// Releases a permit whose connection has closed. The permit stays if a retry of the check `id`
+    /// also received it.
     ReleaseOnClose {
-        /// The permit that the connection had.
         permit: PermitId,
-        /// The id of the check.
         id: RequestId,
     },
-    /// Renews a permit, for this long or for as long as it was first given.
+    /// Renews a permit for the given time, or with `None` for its original lease.
     Renew(PermitId, Option<Nanos>),
-    /// Performs the next calls of the group on the store, with nothing between them. They are
-    /// ignored once the store has applied effects.
+    /// Runs encoded calls atomically on the Redis key store. Ignored once the store has applied
+    /// effects.
     Call {
-        /// The length of the encoded calls.
         bytes: u32,
-        /// The most bytes that the store may hold.
+        /// The maximum size of the store.
         bytes_max: u64,
     },
-    /// Asks the leader to evaluate the next bytes of the group as a request of Redis clients. It
-    /// puts [`Command::Effects`] into the log in its place. If it does not, this is ignored.
+    /// Asks the leader to evaluate a Redis request, and to log [`Command::Effects`] in its place.
+    /// Ignored if the leader does not replace it.
     Evaluate {
-        /// The length of the request.
         bytes: u32,
-        /// The most bytes that the store may hold.
+        /// The maximum size of the store.
         bytes_max: u64,
     },
-    /// Applies the next bytes of the group as a [record](super::store::effects::EffectsRecord).
+    /// Applies an encoded [`EffectsRecord`](crate::store::effects::EffectsRecord).
     Effects {
-        /// The length of the record.
         bytes: u32,
     },
-    /// Changes what a node may answer from memory, or flushes the next charges, which it has
-    /// admitted.
+    /// Changes a node's quota shares, or flushes the charges that the node admitted from them.
     ShareHolder {
-        /// How many of the group's charges it takes.
         charges: u16,
-        /// The [shareholder](super::shares) that sends the command, or that the command is about.
+        /// The share holder that sends the command, or that the command is about.
         holder: ShareHolderId,
-        /// Its number among the commands of that shareholder.
+        /// The command's position among that holder's commands.
         sequence: u64,
-        /// The change to the registry.
         step: ShareHolderStep,
     },
-    /// Acts on the next bytes of the group, which are [notes](super::billing::totals::TotalsEvent) about
-    /// totals.
+    /// Applies encoded [`TotalsEvent`](crate::billing::totals::TotalsEvent)s.
     TotalsEvents {
-        /// The length of the encoded notes.
         bytes: u32,
     },
-    /// Opens a session.
     OpenSession {
-        /// Who asked for it, see [`Sessions::open`](super::session::Sessions::open).
+        /// The requester. See [`Sessions::open`](crate::session::Sessions::open).
         owner: u64,
     },
 }
 
 impl Command {
-    /// How many of the group's charges belong to this command.
+    /// Returns the number of charges that accompany the command.
     pub fn charges(&self) -> usize {
         match *self {
             Self::Check { charges, .. }
@@ -126,7 +99,6 @@ impl Command {
         }
     }
 
-    /// Identifies the request if the client sends it again.
     pub fn id(&self) -> Option<RequestId> {
         match *self {
             Self::Check { id, .. } | Self::Amend { id, .. } | Self::Reservation { id, .. } => id,
@@ -134,7 +106,7 @@ impl Command {
         }
     }
 
-    /// The name under which `log inspect` shows the command.
+    /// Returns the name that `log inspect` shows.
     pub fn name(&self) -> &'static str {
         match self {
             Self::Check { .. } => "check",
@@ -149,50 +121,47 @@ impl Command {
         }
     }
 
-    /// The command that gives up a permit whose connection has closed. `id` is the id of the check
-    /// that got the permit.
+    /// Returns the command that releases a permit whose connection has closed. `id` identifies the
+    /// check that acquired the permit.
     pub fn release_on_close(permit: PermitId, id: Option<RequestId>) -> Self {
         id.map_or(Self::Release(permit), |id| Self::ReleaseOnClose { permit, id })
     }
 }
 
-/// The outcome of a command. The readings of its counters are stored beside it.
+/// The result of applying a [`Command`]. The readings of its counters are stored separately.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// A check was decided.
     Decided(Decision),
-    /// The request with this id was done before, and nothing was charged twice. If it was a check,
-    /// it was allowed then; its readings are as of now. It has a permit if it still needs one.
+    /// An idempotent replay, so nothing was charged again. A replayed check is allowed, with
+    /// current readings, and with a permit if it still needs one.
     Replayed(Decision),
-    /// The engine did not decide. Nothing was charged.
     Refused(Refusal),
-    /// How many counters were amended.
+    /// The number of counters that were amended.
     Amended(usize),
-    /// A reservation was prolonged, settled or cancelled. Its receipt says what came of that.
+    /// A reservation was extended, settled or cancelled. Its receipt has the result.
     ReservationUpdated,
-    /// A permit was released. This is how many units it had. 0 if another connection has it too.
+    /// The units of the released permit, or 0 if another connection also holds the permit.
     Released(u64),
-    /// A permit was renewed for this time. `None`: it has nothing any more.
+    /// The permit's new lease, or `None` if the permit no longer holds any units.
     Renewed(Option<Nanos>),
-    /// The lease that the caller asked for is out of range.
+    /// The requested lease is out of range.
     BadLease(QuotaError),
-    /// The store has performed calls or applied effects, and this is its last clear. The replies
-    /// are in [`Outcomes`](super::group::Outcomes).
+    /// The store ran calls or applied effects. Holds the id of the store's last clear. The replies
+    /// are in the batch's `Outcomes`.
     StoreApplied(ClearId),
-    /// A session with this name was opened.
+    /// The id of the new session.
     SessionOpened(u64),
-    /// The request id cannot be used. Nothing was charged.
+    /// The idempotency key cannot be used. Nothing was charged.
     BadId(SessionError),
-    /// Nothing was done, because shareholders must flush first. Submit the command again then.
+    /// Nothing was done, because share holders must flush first. Resubmit the command afterwards.
     AwaitingFlush(FlushWait),
-    /// A command of a shareholder took effect, or notes were taken.
+    /// A share holder's command or a list of totals events was applied.
     Accepted,
-    /// The command came twice or out of order, its shareholder is gone, or the store did not take
+    /// The command was a duplicate or out of order, its share holder is gone, or the store rejected
     /// it.
     Ignored,
 }
 
-/// An earlier decision to allow, as it is reported now.
 pub(super) fn replayed_decision(
     now: Now,
     permit: Option<Permit>,

@@ -1,8 +1,4 @@
-//! What the engine answers: decisions, the readings of single limits, and refusals.
-//!
-//! See also [chains].
-//!
-//! [chains]: crate::chain
+//! The result of a check: a [`Decision`] with one [`Reading`] per charge, or a [`Refusal`].
 
 use core::fmt;
 
@@ -13,35 +9,30 @@ use super::permit::Permit;
 use super::quota::Quota;
 use super::time::{Nanos, Now};
 
-/// Whether a request may pass. A *denial* is the verdict that it is over a limit. That is an
-/// answer, unlike a [`Refusal`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Verdict {
-    /// It may, and was charged on all its limits.
+    /// The request may pass, and was charged on all its limits.
     Allow,
-    /// It may not. Only limits that count denials were charged.
+    /// The request is over a limit. Only limits that count denials were charged.
     Deny,
 }
 
-/// The answer to one check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Decision {
-    /// Whether the request may pass.
     pub verdict: Verdict,
-    /// Which charge is the binding one, by its index in the check. If the check was denied, it is
-    /// the one that makes it wait longest. If it was allowed, it is the one with the smallest
-    /// fraction left. `None`: there were no enforced limits.
+    /// The index of the binding charge. See [`binding_index`].
     pub binding: Option<usize>,
-    /// The time of the decision. All durations count from here.
+    /// The time of the decision. All durations are relative to it.
     pub now: Now,
-    /// The permit, if the check has concurrency limits and was given one.
+    /// The permit, if the check has concurrency limits and acquired one.
     pub permit: Option<Permit>,
-    /// How long an allowed request must wait for [its turn](super::delay) before it starts.
+    /// How long the caller must wait before it serves the request.
     pub delay: Nanos,
 }
 
 impl Decision {
-    /// The answer to a request that was allowed before, by readings that may contain its units.
+    /// Returns the decision for an idempotent replay. Marks all `readings` as fitting, because they
+    /// may already include the request's units.
     pub fn replayed(now: Now, readings: &mut [Reading]) -> Self {
         for reading in readings.iter_mut() {
             reading.fits = true;
@@ -51,7 +42,7 @@ impl Decision {
         Self { delay, ..Self::plain(Verdict::Allow, binding_index(Verdict::Allow, readings), now) }
     }
 
-    /// A decision without a permit and without a delay.
+    /// Returns a decision with no permit and no delay.
     #[inline(always)]
     pub const fn plain(verdict: Verdict, binding: Option<usize>, now: Now) -> Self {
         Self { verdict, binding, now, permit: None, delay: Nanos::ZERO }
@@ -61,56 +52,49 @@ impl Decision {
 /// When the same request would pass.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Retry {
-    /// It fits now.
     Now,
-    /// After this time, counted from the decision. It is exact: one nanosecond earlier the request
-    /// is still denied.
+    /// After exactly this time. One nanosecond earlier, the request is still denied.
     After(Nanos),
-    /// Waiting does not help: the cost is more than the limit ever has.
+    /// The cost exceeds the quota.
     Never,
-    /// When others give back units. For permits, this has the time until the first one expires.
+    /// Other callers must free units first. For permits, holds the time until the earliest expiry.
     OnOthers(Option<Nanos>),
 }
 
-/// The state of one limit after the decision.
+/// The state of one limit after a decision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Reading {
-    /// The limit's quota.
     pub quota: Quota,
-    /// The fill of the counter, with what the check has charged.
+    /// Includes what the check charged.
     pub fill: Fill,
-    /// Units that the check asked for. If a link of a [split chain](crate::billing::payment) pays,
-    /// its part of them.
+    /// The requested units. For a paying link of a split chain, only that link's part.
     pub cost: u64,
     /// Whether this limit alone would have allowed the request.
     pub fits: bool,
-    /// Whether the limit is *drained*: the request fitted it and was denied by another limit, but
-    /// this one counts denials, and now has too little left for the same request.
+    /// True if the request fitted this limit and was denied by another, but this limit counts
+    /// denials and now has too little left for a retry.
     pub is_drained: bool,
-    /// Whether this limit decides.
     pub effect: Effect,
-    /// How long the request may wait for its turn at this limit.
     pub max_delay: MaxDelay,
 }
 
 impl Reading {
-    /// The number that response headers show as the limit.
+    /// Returns the limit that response headers show.
     pub fn limit(&self) -> u64 {
         self.quota.limit()
     }
 
-    /// Units that can still be charged now.
     #[inline]
     pub fn remaining(&self) -> u64 {
         self.quota.remaining(self.fill)
     }
 
-    /// The units that count against the quota.
     pub fn used(&self) -> u64 {
         self.fill.used().unwrap_or_else(|| self.limit().saturating_sub(self.remaining()))
     }
 
-    /// Counts [held](crate::billing::holds) units of a window or a balance as used.
+    /// Counts the units of open [holds](crate::billing::holds) as used in a window or balance, and
+    /// recomputes `fits`.
     #[inline]
     pub fn count_as_used(&mut self, held: u64) {
         if held > 0
@@ -121,8 +105,8 @@ impl Reading {
         }
     }
 
-    /// Finds out whether a denied request has [drained](Self::is_drained) the limit of `charge`.
-    /// The fill must have the denial's units. Links are left to their chain.
+    /// Sets `is_drained` after a denial. `fill` must already include the denial's units. Links are
+    /// left to their chain.
     #[inline]
     pub(crate) fn record_denial(&mut self, charge: &Charge) {
         if self.fits && charge.counts_denials() && charge.on.chain_position().is_none() {
@@ -130,7 +114,8 @@ impl Reading {
         }
     }
 
-    /// Whether more than half of the quota is used. Every check asks, so this does not divide.
+    /// Returns whether more than half of the quota is used. Every check calls this, so it avoids a
+    /// general division.
     #[inline(always)]
     pub fn is_over_half(&self) -> bool {
         match (&self.quota, self.fill) {
@@ -139,36 +124,36 @@ impl Reading {
         }
     }
 
-    /// How much of the quota is used, in whole percent from 0 to 100.
+    /// Returns a whole percentage from 0 to 100.
     pub fn percent_used(&self) -> u8 {
         let FractionLeft { remaining, limit } = self.quota.fraction_left(&self.fill);
         (limit.saturating_sub(remaining).saturating_mul(100) / limit.max(1)) as u8
     }
 
-    /// Whether this limit lets the request pass. One that does not decide always does.
+    /// Returns whether this limit lets the request pass, as a limit that is not enforced always
+    /// does.
     #[inline]
     pub fn passes(&self) -> bool {
         self.fits || self.effect != Effect::Enforce
     }
 
-    /// Whether another link of its chain decides.
     #[inline]
     pub fn is_on_standby(&self) -> bool {
         self.effect == Effect::Standby
     }
 
-    /// Whether the limit takes the cost if the request is allowed.
+    /// Returns whether this limit pays the cost if the request is allowed.
     #[inline]
     pub fn is_payer(&self) -> bool {
         self.fits && !self.is_on_standby()
     }
 
-    /// When the same request passes this limit.
     #[inline(always)]
     pub fn retry(&self) -> Retry {
         match (&self.quota, self.fill) {
             _ if self.fits && !self.is_drained => Retry::Now,
-            // The same result as `wait`, but quicker. During an attack, most checks end here.
+            // A fast path with the same result as `retry_slow`. During an attack, most checks end
+            // here.
             (Quota::Bucket(bucket), Fill::Bucket { backlog }) if self.cost <= bucket.burst() => {
                 let wait = bucket.fits_after(backlog, self.cost).get();
                 Retry::After(Nanos::new(wait.saturating_sub(self.max_delay.duration().get())))
@@ -177,7 +162,6 @@ impl Reading {
         }
     }
 
-    /// The general case of [`Reading::retry`], for a request that does not fit.
     #[cold]
     fn retry_slow(&self) -> Retry {
         if let Quota::Prepaid(_) = self.quota {
@@ -194,7 +178,7 @@ impl Reading {
         }
     }
 
-    /// How long this limit delays a request, if the counter was read before the charge.
+    /// Returns how long this limit delays the request. The reading must be from before the charge.
     pub fn delay(&self) -> Nanos {
         if self.max_delay == MaxDelay::NONE || self.effect == Effect::Shadow || self.cost == 0 {
             return Nanos::ZERO;
@@ -202,8 +186,8 @@ impl Reading {
         self.max_delay.delay_for(&self.quota, self.fill, self.cost).unwrap_or_default()
     }
 
-    /// The delay of a request that was charged before and comes again. Its own turn is not known
-    /// any more, so it gets that of the last request in the queue, which is no earlier.
+    /// Returns the delay for an idempotent replay. The original delay is unknown, so this uses that
+    /// of the last queued request, which is never earlier.
     pub(super) fn replay_delay(&self) -> Nanos {
         if self.max_delay == MaxDelay::NONE || self.effect == Effect::Shadow || self.cost == 0 {
             return Nanos::ZERO;
@@ -211,19 +195,17 @@ impl Reading {
         self.quota.fits_after(self.fill, 0).unwrap_or_default().min(self.max_delay.duration())
     }
 
-    /// When one more unit is available.
     pub fn next_unit(&self) -> NextUnit {
         self.quota.next_unit(self.fill)
     }
 
-    /// How long until the whole quota is available again. `None`: time alone does not bring it
-    /// back.
+    /// Returns the time until the whole quota is available, or `None` if time alone does not
+    /// restore it.
     #[inline]
     pub fn refilled_after(&self) -> Option<Nanos> {
         self.quota.refilled_after(self.fill)
     }
 
-    /// How hard it is for the request to get past this limit.
     pub(super) fn severity(&self) -> DenialSeverity {
         match self.retry() {
             Retry::Now => DenialSeverity::Passes,
@@ -238,42 +220,41 @@ impl Reading {
     }
 }
 
-/// How hard it is for a request to get past a limit, from the easiest to the hardest.
+/// How severe a denial is, in increasing order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum DenialSeverity {
     Passes,
     Wait(Nanos),
-    /// It depends on when others give units back.
+    /// The wait depends on when other callers free units.
     UnknownWait,
     NeverFits,
-    /// It ranks above other costs that never fit, since a cap says what the client must change.
+    /// Ranks above `NeverFits`, because a cap tells the client what to change.
     OverCap,
-    /// The limit has no units, and denies every request.
     Blocked,
 }
 
 impl Charge {
-    /// The units that the charge takes if it pays: its cost, or in a split chain its part of the
-    /// cost.
+    /// Returns the part of the cost that this charge pays, which in a split chain may be less than
+    /// the whole.
     #[inline(always)]
     pub fn paid_units(&self, reading: &Reading) -> u64 {
         if self.on.split_chain().is_some() { reading.cost.min(self.cost) } else { self.cost }
     }
 }
 
-/// Which of `readings` is the binding one. If several are equal, it is the first, so callers list
-/// limits by name. Only an enforced limit is binding.
+/// Returns the index of the binding limit, or `None` if no reading is enforced.
+///
+/// For a denial, the binding limit is the one with the longest wait. Otherwise it is the one with
+/// the smallest fraction left. The first reading wins a tie, so callers list limits by name.
 #[inline(always)]
 pub fn binding_index(verdict: Verdict, readings: &[Reading]) -> Option<usize> {
     match (readings, verdict) {
-        // With a single limit there is nothing to compare.
         ([reading], _) => (reading.effect == Effect::Enforce).then_some(0),
         (_, Verdict::Deny) => first_most_severe(readings),
         (_, Verdict::Allow) => first_with_min_remaining(readings),
     }
 }
 
-/// The first enforced limit among those that are hardest to get past.
 fn first_most_severe(readings: &[Reading]) -> Option<usize> {
     let mut hardest: Option<(usize, DenialSeverity)> = None;
     for (index, reading) in readings.iter().enumerate() {
@@ -289,7 +270,6 @@ fn first_most_severe(readings: &[Reading]) -> Option<usize> {
     hardest.map(|(index, _)| index)
 }
 
-/// The first enforced limit among those with the smallest fraction left.
 fn first_with_min_remaining(readings: &[Reading]) -> Option<usize> {
     let mut smallest: Option<(usize, FractionLeft)> = None;
     for (index, reading) in readings.iter().enumerate() {
@@ -305,73 +285,61 @@ fn first_with_min_remaining(readings: &[Reading]) -> Option<usize> {
     smallest.map(|(index, _)| index)
 }
 
-/// Why the engine did not decide. Nothing was charged.
+/// The reason why a command could not be decided. Unlike a denial, a refusal is an error, and
+/// nothing was charged.
 ///
-/// Each variant begins with who can mend it: the caller, the operator, or this program ("Us").
+/// The operator must resolve `TableFull` and `TooManyReservations`, and `WindowPassed` is the
+/// server's fault. The caller must resolve the others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
-    /// Operator: the table or the limit has as many counters as it may have, and this key is new.
     #[error("{}", table_full_message(*.limit, *.keys_max))]
     TableFull {
-        /// Whose cap was reached. `None`: the table's own.
+        /// The limit that reached its maximum, or `None` for the whole table.
         limit: Option<LimitId>,
-        /// The cap. Zero: no cap was reached, but there is no memory.
+        /// 0 if the memory budget is exhausted.
         keys_max: u64,
     },
-    /// Caller: a check has more charges than [`super::charge::CHARGES_MAX`].
     #[error("a check may have at most {} charges, but has {found}", super::charge::CHARGES_MAX)]
     TooManyCharges {
-        /// How many there were.
         found: usize,
     },
-    /// Caller: two charges of a check are on one counter and have different quotas.
     #[error("two charges on one counter have different quotas")]
     ConflictingQuotas,
-    /// Caller: the number of permits can only be set to zero. Any other number would have to take
-    /// or give somebody's permit.
+    /// Any value but 0 would have to revoke or create some caller's permit.
     #[error("permits can only be set to 0, which releases them, but not to {used}")]
     PermitsCannotBeSet {
-        /// The number that was asked for.
         used: u64,
     },
-    /// Caller: only [grants](crate::billing::credits::Grant) and revocations change what a customer
-    /// has paid for.
     #[error(
         "a prepaid balance cannot be reset or set; use `tollkeeper credits grant` or \
          `tollkeeper credits revoke`"
     )]
     BalanceCannotBeSet,
-    /// Caller: an adjustment would be debt of a balance that does not exist.
+    /// An adjustment would create debt on a balance that does not exist.
     #[error(
         "the customer has had no grant, so nothing was charged; \
          use `tollkeeper credits grant` first"
     )]
     NoGrant,
-    /// Us: the check waited too long after it was resolved, and the calendar windows that it knows
-    /// have ended.
+    /// The check waited so long after it was resolved that the calendar windows it carries have
+    /// ended.
     #[error("the check waited for longer than a calendar window lasts")]
     WindowPassed,
-    /// Caller: time has just jumped by years, and the table has not caught up yet.
+    /// Time has just jumped by years, and the table has not caught up yet.
     #[error("time has just jumped by years; ask again")]
     HorizonPassed,
-    /// Operator: the instance has as many reservations as it may have.
     #[error("too many reservations are not settled; settle them, or use shorter leases")]
     TooManyReservations,
-    /// Caller: a request came again, and the reservation that it made has ended.
     #[error("the reservation of this request id has ended; reserve with a new id")]
     ReservationEnded,
-    /// Caller: the reservation does not have this meter.
     #[error("the reservation has no such meter; name only those that were granted")]
     UnknownMeter,
-    /// Caller: the lease of a reservation is too short or too long.
     #[error("the lease must be between 1 ms and 12 hours, but is {found}")]
     BadLease {
-        /// The lease that was asked for.
         found: Nanos,
     },
 }
 
-/// The message of [`Refusal::TableFull`].
 fn table_full_message(limit: Option<LimitId>, keys_max: u64) -> impl fmt::Display {
     let full = if limit.is_some() { "limit" } else { "table" };
     fmt::from_fn(move |f| match keys_max {

@@ -1,4 +1,5 @@
-//! What the simulation's runs are too short or too roomy for.
+//! Tests of usage totals in cases that the simulation misses, because its runs are too short or
+//! have too much memory.
 
 use alloc::vec::Vec;
 
@@ -122,8 +123,8 @@ fn a_refund_of_a_final_total_corrects_the_current_one() {
     assert_eq!(node.days(0), [(100, true), (-25, true)]);
 }
 
-/// While nodes answer from memory, a charge just after a skip counts as one before it. Its refund
-/// went to the total of the day before.
+/// Regression: with quota shares in use, a charge just after a wall time step was treated as
+/// preceding the step, so its refund went to the previous day's total.
 #[test]
 fn a_refund_of_a_charge_just_after_a_wall_time_step_goes_to_the_new_day() {
     let mut node = Node::at_noon();
@@ -147,7 +148,7 @@ fn a_refund_passes_over_a_total_that_was_opened_early() {
     ahead.pass(DAY / 2);
     node.check(0, 100);
     node.apply(Command::Check { charges: 1, id: None }, ahead.charge(0, 6), None);
-    // The calendar stands still, as it does after the clocks went back.
+    // Calendar time is paused, as it is after the clocks move backwards.
     node.now.time = node.now.time.after(Nanos::from_secs(9));
     node.check(0, 25);
     let amend = Amend::refund(25, node.now.time);

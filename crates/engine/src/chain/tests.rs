@@ -1,5 +1,5 @@
-//! Chains against a plain model. The model has a state of its own that never sees a link: it asks
-//! each link by itself, in order, and makes an ordinary check with the first one that has room.
+//! Tests fallback chains against a model. The model has its own state without chains: it tries each
+//! link in order, and makes an ordinary check on the first link that has capacity.
 
 use alloc::vec::Vec;
 
@@ -282,8 +282,8 @@ impl Harness {
 }
 
 proptest! {
-    /// So exactly one link pays, none while an earlier one has room, a denial pays nothing and
-    /// names the exact wait, and refunds return to the payer.
+    /// Exactly one link pays, and never while an earlier link has capacity. A denial pays nothing
+    /// and reports the exact wait, and refunds go to the payer.
     #[test]
     fn a_chain_charges_what_its_first_link_with_room_would_alone(
         links in prop::collection::vec(prop::collection::vec(quota(), 1..3), 1..=3),

@@ -1,4 +1,4 @@
-//! Whatever a total misses, a gap says so, and has the right direction.
+//! Tests that a total differs from the callers' ledger only in the direction that its gaps report.
 
 use alloc::collections::BTreeMap;
 
@@ -131,7 +131,8 @@ impl Trial {
     }
 }
 
-/// Regression: a late charge made a refused stranger known, so its next total lacked the gap.
+/// Regression: a late charge turned a refused unknown customer into a known one, so the customer's
+/// next total lacked the gap.
 #[test]
 fn totals_that_are_opened_out_of_order_keep_the_gaps_of_unknown_customers() {
     use Event::*;

@@ -1,5 +1,4 @@
-//! The gap of a write-off, against a shareholder that remembers what it has admitted and not
-//! flushed.
+//! Tests that the gaps of a write-off cover every unit that the lost share holder had not flushed.
 
 use alloc::collections::VecDeque;
 
@@ -46,7 +45,7 @@ impl Holding {
         self.node.state.observe_time(self.node.now);
     }
 
-    /// Lets time pass, in which the shareholder answers if it may.
+    /// Advances time. Meanwhile the share holder admits requests if it is allowed to.
     fn serve(&mut self, millis: u64) {
         for _ in 0..millis / 50 {
             self.node.now = self.node.now.after(Nanos::from_millis(50));

@@ -1,8 +1,4 @@
-//! The totals of one key.
-//!
-//! See also [carried units].
-//!
-//! [carried units]: crate::billing::totals_store::booking
+//! The totals of one key, and their memory accounting.
 
 use alloc::boxed::Box;
 use alloc::vec::Vec;
@@ -14,102 +10,96 @@ use super::series::{Series, SeriesId};
 use super::window::Window;
 use super::{from_epoch_secs, to_epoch_secs};
 
-/// A customer's list grows by this many totals at a time.
+/// A customer's vector of totals grows by this many entries at a time.
 const GROWTH: usize = 4;
 
-/// The most gaps that one total has for itself.
+/// The number of gaps per total above which gaps are merged.
 const GAPS_MAX: usize = 16;
 
-// Replicas refuse totals by these sizes, so they must not depend on a compiler.
+// Replicas refuse totals based on these sizes, so the sizes must not depend on the compiler.
 const METADATA_BYTES: usize = 40;
 const GAP_BYTES: usize = 12;
 const ORIGINS_BYTES: usize = 40;
 
-/// What one [`Customer`] was charged in one calendar window, kept for billing.
+/// A customer's usage in one window.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Total {
-    /// The window.
     pub window: Window,
-    /// The units charged, less refunds. They are negative if more was refunded than charged.
+    /// Net of refunds, and including carried units, so the value can be negative.
     pub units: i64,
 }
 
-/// What a total has besides its units. Few totals need this, so it is stored apart from them.
+/// The rarely used fields of a [`Total`], stored separately to keep totals small.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TotalMetadata {
-    /// The window of the total.
     pub window: Window,
-    /// The part of its units that corrects earlier windows.
+    /// The part of the total that corrects earlier windows.
     pub carried: i64,
-    /// The gaps that concern only this customer.
+    /// Gaps that affect only this customer.
     pub gaps: Gaps<GAPS_MAX>,
-    /// Where its units came from and went to.
     pub origins: UnitOrigins,
 }
 
-/// What data format 7 has added to a [`TotalMetadata`].
+/// A breakdown of where a total's units came from. Requires format 7.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct UnitOrigins {
-    /// The units that were booked for reservations which nobody settled.
+    /// Units of unsettled reservations that were charged at their estimates.
     pub estimated: i64,
-    /// The corrections of this window that were carried to later ones.
+    /// Corrections of this window that were carried to a later total.
     pub carried_out: i64,
-    /// The part of `carried` whose window is known. 0.4.0 did not record it.
+    /// The part of [`TotalMetadata::carried`] whose original window is known. Release 0.4.0 did not
+    /// record that window.
     pub traced: i64,
-    /// What refunds have taken off a link's total, in a cluster
-    /// (`billing/totals_store/posting.rs`).
+    /// Units refunded to this link of a chain. Recorded only in a cluster.
     pub refunded: i64,
-    /// What refunds on its whole chain have taken off the next link, if another follows that.
+    /// Units that refunds on the whole chain took off the middle link. Recorded on the first link.
     pub refunded_next: i64,
 }
 
-/// Where totals have put some units.
+/// A record of where units were added to a customer's totals.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TotalsPosting {
-    /// The window of the total. `None`: the units wait for the customer's next total.
+    /// `None` if the units went to [`Customer::pending_corrections`].
     pub window: Option<Window>,
-    /// By how much the total has changed.
     pub units: i64,
-    /// Whether the units correct an earlier window.
+    /// Whether the units belong to a window other than `window`.
     pub is_carried: bool,
 }
 
-/// One key of a [kept limit](super::RetainedLimit), with its totals.
+/// The totals of one key in a series.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Customer {
-    /// The limit to which the key belongs.
     pub series: SeriesId,
-    /// Which parts of the key `name` has, one bit each. `None`: no request has brought a name yet.
+    /// Which of the key's attributes `name` includes. `None` until the name is recorded.
     pub name_mask: Option<u16>,
-    /// Its name, in the encoding of the policy.
+    /// The name, in the policy crate's encoding.
     pub name: Box<[u8]>,
-    /// Corrections that came while the current window was not known. They wait for the next total.
+    /// Corrections that arrived while the current window was unknown. They go to the next total.
     pub pending_corrections: i64,
-    /// The cluster time from which charges have gone to its last total.
+    /// The cluster time from which all charges went to the last total.
     pub last_added_at: Timestamp,
-    /// The customer's totals, in the order of their windows.
+    /// Sorted by window, with at most one total per window.
     pub totals: Vec<Total>,
-    /// How many customers of its limit were erased before it came. That is a part of the ids of its
-    /// totals.
+    /// The series' erasure count when this customer was created. It is part of row ids, so an
+    /// erased customer who returns gets new ids.
     pub generation: u32,
-    /// The remarks on some of the totals, in the order of their windows.
+    /// Sorted by window. Most totals have no entry.
     pub metadata: Box<[TotalMetadata]>,
 }
 
 impl Customer {
-    /// The memory of a customer without name, totals and remarks, with its share of the free slots
-    /// of its page.
+    /// The memory accounted to a customer, including its part of the page's free slots, but
+    /// excluding its name, totals and metadata.
     pub const BYTES: u64 = 240;
 
-    /// The memory of one total.
     pub const TOTAL_BYTES: u64 = size_of::<Total>() as u64;
 
-    /// The memory of a customer with this many totals, without name and remarks.
+    /// Returns the memory accounted to an unnamed customer with this many totals.
     pub const fn bytes_with(totals: u64) -> u64 {
         Self::BYTES + totals.next_multiple_of(GROWTH as u64) * Self::TOTAL_BYTES
     }
 
-    /// The most that customers of this size grow if each gets one more total.
+    /// Returns the maximum growth of customers that occupy `bytes`, if each gets one more total.
     pub const fn growth_max(bytes: u64) -> u64 {
         bytes / Self::bytes_with(1) * GROWTH as u64 * Self::TOTAL_BYTES
     }
@@ -127,7 +117,7 @@ impl Customer {
         }
     }
 
-    /// An upper bound of the customer's memory. It is the same on all machines.
+    /// Returns an upper bound on the customer's memory, which is the same on all replicas.
     pub fn bytes(&self) -> u64 {
         let totals = self.totals.len().next_multiple_of(GROWTH) as u64;
         let gaps: usize =
@@ -140,17 +130,14 @@ impl Customer {
         Self::BYTES + (self.name.len() + metadata_bytes) as u64 + totals * Self::TOTAL_BYTES
     }
 
-    /// The units of a window, if it has a total.
     pub fn units(&self, window: Window) -> Option<i64> {
         self.find(window).ok().map(|index| self.totals[index].units)
     }
 
-    /// The part of a window's units that corrects earlier windows.
     pub fn carried(&self, window: Window) -> i64 {
         self.metadata(window).map_or(0, |metadata| metadata.carried)
     }
 
-    /// How many of a window's units are estimates that nobody settled.
     pub fn estimated(&self, window: Window) -> i64 {
         self.metadata(window).map_or(0, |metadata| metadata.origins.estimated)
     }
@@ -159,31 +146,32 @@ impl Customer {
         self.metadata(window).map_or_else(UnitOrigins::default, |metadata| metadata.origins)
     }
 
-    /// `None` if the window has no total.
+    /// Returns `None` if there is no total for `window`.
     pub(crate) fn origins_mut(&mut self, window: Window) -> Option<&mut UnitOrigins> {
         self.units(window)?;
         Some(&mut self.metadata_mut(window).origins)
     }
 
-    /// What was used in a window, with its corrections wherever they were booked.
+    /// Returns the units that belong to `window`, with carried corrections moved back to their
+    /// original windows. Returns `None` if there is no such total.
     pub(crate) fn paid_in(&self, window: Window) -> Option<i64> {
         let carried_out = self.metadata(window).map_or(0, |metadata| metadata.origins.carried_out);
         Some(self.units(window)?.saturating_sub(self.carried(window)).saturating_add(carried_out))
     }
 
-    /// The same for all windows after this one.
+    /// Returns the sum of the units paid in windows after `window`.
     pub(crate) fn paid_after(&self, window: Window) -> u64 {
         let later = self.totals.iter().filter(|total| total.window > window);
         let paid = later.filter_map(|total| self.paid_in(total.window));
         paid.fold(0, |sum, units| sum.saturating_add_signed(units.max(0)))
     }
 
-    /// The gaps of a window that concern only this customer.
+    /// Returns the total's gaps, excluding the gaps of the whole series.
     pub fn own_gaps(&self, window: Window) -> &[Gap] {
         self.metadata(window).map_or(&[], |metadata| metadata.gaps.all())
     }
 
-    /// All gaps of a window, the earliest first.
+    /// Returns the total's own gaps merged with those of `series`, in time order.
     pub fn gaps(&self, window: Window, series: &Series) -> Vec<Gap> {
         let unmerged = series.gaps(window).chain(self.own_gaps(window).iter().copied());
         let mut gaps = unmerged.collect::<Gaps<{ 2 * GAPS_MAX }>>().all().to_vec();
@@ -216,7 +204,8 @@ impl Customer {
         &mut self.metadata[index]
     }
 
-    /// Inserts a total. If it is the last one, it has the charges from `counts_from` on.
+    /// Inserts `total` at its sorted position, `index`. If it becomes the last total, it has all
+    /// charges from `counts_from` on.
     pub(super) fn insert(&mut self, index: usize, total: Total, counts_from: Timestamp) {
         debug_assert_eq!(self.find(total.window), Err(index), "totals stay in order, one a window");
 
@@ -228,10 +217,11 @@ impl Customer {
         }
     }
 
-    /// Gives a window a total, unless it has one.
+    /// Creates the total for `window` if it is missing. A new total receives the pending
+    /// corrections, unless its window has ended.
     pub(crate) fn ensure_total(&mut self, window: Window, now: Now) {
         let Err(index) = self.find(window) else { return };
-        // A total that is opened ahead of its window has none of the charges until then.
+        // A total that is created early gets no charges until its window opens.
         let early = from_epoch_secs(window.opens_at) - now.calendar();
         self.insert(index, Total { window, units: 0 }, now.time.after(early));
 
@@ -241,8 +231,8 @@ impl Customer {
         }
     }
 
-    /// Notes that a window is being charged. If the total of a later window was opened early, it
-    /// must not seem to have this charge, however long the calendar stands still.
+    /// Records a charge to `window`. If a later total was created early, this keeps a refund of the
+    /// charge from going to that total, however long calendar time is paused.
     pub(crate) fn record_charge(&mut self, window: Window, now: Now) {
         let is_last = self.totals.last().is_some_and(|last| last.window == window);
         if !is_last && window.contains(to_epoch_secs(now.calendar())) {
@@ -250,7 +240,7 @@ impl Customer {
         }
     }
 
-    /// Changes a total, which must exist. Units without a window wait for the next total.
+    /// Adds the posting's units. If the posting names a window, its total must exist.
     pub(crate) fn post(&mut self, TotalsPosting { window, units, is_carried }: TotalsPosting) {
         let Some((window, index)) =
             window.and_then(|window| Some((window, self.find(window).ok()?)))
@@ -267,7 +257,6 @@ impl Customer {
         }
     }
 
-    /// Notes that these units of a total are an estimate.
     pub(crate) fn record_estimate(&mut self, window: Window, units: i64) {
         if self.find(window).is_ok() {
             let origins = &mut self.metadata_mut(window).origins;
@@ -275,7 +264,7 @@ impl Customer {
         }
     }
 
-    /// Notes which window a carried booking corrects.
+    /// Records that the carried `posting` belongs to the window `corrected`.
     pub(crate) fn record_carry_origin(
         &mut self,
         posting: TotalsPosting,
@@ -291,18 +280,17 @@ impl Customer {
         }
     }
 
-    /// Gives a total a gap.
     pub(crate) fn record_gap(&mut self, window: Window, gap: Gap) {
         self.metadata_mut(window).gaps.insert(Gap { span: gap.span.clamp_to(window), ..gap });
     }
 
-    /// The window of the total that has this second.
+    /// Returns the window of the latest total that contains `second`.
     pub(crate) fn window_at(&self, second: u32) -> Option<Window> {
         self.totals.iter().map(|total| total.window).rfind(|window| window.contains(second))
     }
 
-    /// The window of a charge. `earliest` is its second, or an earlier one if wall time has
-    /// skipped.
+    /// Returns the window of the total that received a charge at `charged_at`. `earliest` is the
+    /// charge's calendar time, or an earlier time if wall time was stepped.
     pub(crate) fn window_of_charge(&self, charged_at: Timestamp, earliest: u32) -> Option<Window> {
         if charged_at >= self.last_added_at {
             self.totals.last().map(|total| total.window)
@@ -311,7 +299,7 @@ impl Customer {
         }
     }
 
-    /// Removes the totals whose windows ended before this second.
+    /// Drops the totals whose windows ended before `second`.
     pub(crate) fn prune_before(&mut self, second: u32) {
         self.totals.retain(|total| total.window.ends_at >= second);
         self.totals.shrink_to(self.totals.len().next_multiple_of(GROWTH));

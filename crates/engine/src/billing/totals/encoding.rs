@@ -1,15 +1,9 @@
-//! [Totals] as bytes, for logs and snapshots. `docs/internals/formats/cluster.md` and
-//! `docs/internals/formats/disk.md` describe them. Readers take a record from the front of their
-//! bytes, and return `None` if it is not valid.
+//! The binary encoding of totals in snapshots, and of their events in the log. See
+//! `docs/internals/formats/disk.md` and `docs/internals/formats/cluster.md` for the layouts.
 //!
-//! What data format 6 has added stands in records of its own, the *additions*. Totals that have
-//! none are stored and hashed as 0.3.0 does it.
-//!
-//! See also [the head] and [kept limits].
-//!
-//! [Totals]: crate::billing::totals::Total
-//! [the head]: crate::billing::totals_store
-//! [kept limits]: crate::billing::totals::RetainedLimit
+//! Fields added in format 6 (*extensions*) and format 7 (*origins*) have separate records, so
+//! totals without them are stored and hashed exactly as in release 0.3.0. Decoders advance their
+//! input, and return `None` if it is truncated or invalid.
 
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -33,7 +27,6 @@ use super::unflushed::{SPANS_MAX, UnflushedSpans};
 use super::window::Window;
 use super::{NAME_BYTES_MAX, PAGES, SavedTotals, page_of};
 
-// The tags that say of which kind a note is.
 const TAG_NAME: u8 = 1;
 const TAG_MARK: u8 = 2;
 const TAG_ERASE: u8 = 3;
@@ -43,7 +36,6 @@ const TAG_DISCONNECTED: u8 = 6;
 const TAG_SYNC_STATE: u8 = 7;
 
 impl<'a> TotalsEvent<'a> {
-    /// Appends the note: a byte for its kind, and then its fields.
     pub fn encode(&self, out: &mut Vec<u8>) {
         match *self {
             Self::Name { key, name_mask, name } => {
@@ -84,7 +76,6 @@ impl<'a> TotalsEvent<'a> {
         }
     }
 
-    /// Reads a note. A name in it borrows from `bytes`.
     pub fn decode(bytes: &mut &'a [u8]) -> Option<Self> {
         Some(match read_array(bytes)? {
             [TAG_NAME] => Self::Name {
@@ -115,7 +106,7 @@ impl<'a> TotalsEvent<'a> {
 }
 
 impl SavedTotals {
-    /// Appends the head, which is everything but the pages, without its additions.
+    /// Encodes the sweep position and the series, without their extensions.
     pub fn encode_head(&self, out: &mut Vec<u8>) {
         put_u32s(&[self.last_applied_second, self.next_page, self.series.len() as u32], out);
         for (id, series) in &self.series {
@@ -123,7 +114,6 @@ impl SavedTotals {
         }
     }
 
-    /// Reads what [`SavedTotals::encode_head`] has written. The result has no customers yet.
     pub fn decode_head(bytes: &mut &[u8]) -> Option<Self> {
         let last_applied_second = read_u32(bytes)?;
         let next_page = read_u32(bytes).filter(|page| (*page as usize) < PAGES)?;
@@ -136,7 +126,7 @@ impl SavedTotals {
         })
     }
 
-    /// Whether anything but a customer has additions.
+    /// Returns whether the head has data that format 5 cannot store.
     pub fn has_extensions(&self) -> bool {
         self.is_restored
             || !self.disconnected_since.is_empty()
@@ -144,7 +134,7 @@ impl SavedTotals {
             || self.series.values().any(|series| series.record != SeriesRecord::default())
     }
 
-    /// Whether a series has a gap that data format 6 cannot store.
+    /// Returns whether a series has a gap that formats before 7 cannot store.
     pub fn has_gap_of_format_7(&self) -> bool {
         let records = self.series.values().map(|series| &series.record);
         records
@@ -152,7 +142,6 @@ impl SavedTotals {
             .any(Gaps::need_format_7)
     }
 
-    /// Appends the additions of the head.
     pub fn encode_extensions(&self, out: &mut Vec<u8>) {
         out.push(self.is_restored.into());
         put_u32s(&[self.disconnected_since.len() as u32], out);
@@ -183,8 +172,8 @@ impl SavedTotals {
         }
     }
 
-    /// Reads the additions of the head. The head must be read first, because they follow the order
-    /// of its series.
+    /// Decodes the output of [`Self::encode_extensions`]. The head must already be decoded, because
+    /// the extensions follow the order of its series.
     pub fn decode_extensions(&mut self, bytes: &mut &[u8]) -> Option<()> {
         self.is_restored = read_bool(bytes)?;
         let away = read_list(bytes, |bytes| Some((read_u64(bytes)?, read_u32(bytes)?)))?;
@@ -210,13 +199,13 @@ impl SavedTotals {
         Some(())
     }
 
-    /// Reads the standing of one member.
     pub fn decode_sync_state(&mut self, bytes: &mut &[u8]) -> Option<()> {
         self.sync_states.insert(read_u64(bytes)?, MemberSyncState::decode(bytes)?);
         Some(())
     }
 
-    /// Reads the additions of a customer that was inserted before.
+    /// Decodes the output of [`Customer::encode_extensions`]. The customer must already be
+    /// inserted.
     pub fn decode_customer_extensions(&mut self, bytes: &mut &[u8]) -> Option<()> {
         let key = read_key(bytes)?;
         let customer = self.pages.get_mut(&page_of(key))?.get_mut(&key)?;
@@ -225,7 +214,8 @@ impl SavedTotals {
         customer.metadata.is_sorted_by(|earlier, later| earlier.window < later.window).then_some(())
     }
 
-    /// Reads the origins of a customer whose additions were read before.
+    /// Decodes the output of [`Customer::encode_origins`]. The customer's extensions must already
+    /// be decoded.
     pub fn decode_customer_origins(&mut self, bytes: &mut &[u8]) -> Option<()> {
         let key = read_key(bytes)?;
         let customer = self.pages.get_mut(&page_of(key))?.get_mut(&key)?;
@@ -270,7 +260,6 @@ impl Series {
 }
 
 impl Customer {
-    /// Appends the customer with its key and its totals, without its additions.
     pub fn encode(&self, key: Key, out: &mut Vec<u8>) {
         put_key(key, out);
         out.extend(self.series.0.to_le_bytes());
@@ -284,7 +273,6 @@ impl Customer {
         }
     }
 
-    /// Reads a customer with its key, and accepts it only if its totals are in order.
     pub fn decode(bytes: &mut &[u8]) -> Option<(Key, Self)> {
         let key = read_key(bytes)?;
         let series = SeriesId(u64::from_le_bytes(read_array(bytes)?));
@@ -312,22 +300,21 @@ impl Customer {
         is_sorted.then_some((key, customer))
     }
 
-    /// Whether the customer has anything that data format 5 cannot store.
+    /// Returns whether the customer has data that format 5 cannot store.
     pub fn has_extensions(&self) -> bool {
         self.generation > 0 || !self.metadata.is_empty()
     }
 
-    /// Whether the customer has a gap that data format 6 cannot store.
+    /// Returns whether a total has a gap that formats before 7 cannot store.
     pub fn has_gap_of_format_7(&self) -> bool {
         self.metadata.iter().any(|metadata| metadata.gaps.need_format_7())
     }
 
-    /// Whether the customer has origins, which data format 6 cannot store.
+    /// Returns whether the customer has [`UnitOrigins`], which require format 7.
     pub fn has_origins(&self) -> bool {
         self.metadata.iter().any(|metadata| metadata.origins != UnitOrigins::default())
     }
 
-    /// Appends the origins of each remark.
     pub fn encode_origins(&self, key: Key, out: &mut Vec<u8>) {
         put_key(key, out);
         for metadata in &self.metadata {
@@ -340,7 +327,6 @@ impl Customer {
         }
     }
 
-    /// Appends the customer's generation and remarks.
     pub fn encode_extensions(&self, key: Key, out: &mut Vec<u8>) {
         put_key(key, out);
         put_u32s(&[self.generation, self.metadata.len() as u32], out);
@@ -353,7 +339,6 @@ impl Customer {
 }
 
 impl MemberSyncState {
-    /// Appends the number of its node, and the standing.
     pub fn encode(&self, node: u64, out: &mut Vec<u8>) {
         out.extend(node.to_le_bytes());
         put_u32s(&[self.since], out);
@@ -407,8 +392,9 @@ fn put_gap(Gap { cause, span }: Gap, out: &mut Vec<u8>) {
     put_u32s(&[span.from, span.to], out);
 }
 
-/// A gap whose cause has an older form is stored twice in that form. 0.4.0 merges the two, so a
-/// single node can go back with it.
+/// Writes a list of gaps. A cause that has a legacy form is written as two identical gaps of that
+/// form, from which `read_gaps` restores the cause. Release 0.4.0 merges the pair, so a standalone
+/// node can still be downgraded.
 fn put_gaps(gaps: &[Gap], out: &mut Vec<u8>) {
     let stored = gaps.iter().flat_map(|&gap| match gap.cause.legacy_form() {
         Some(cause) => core::iter::repeat_n(Gap { cause, ..gap }, 2),
@@ -420,6 +406,7 @@ fn put_gaps(gaps: &[Gap], out: &mut Vec<u8>) {
     }
 }
 
+/// Writes `bytes` with a `u16` length prefix.
 pub(crate) fn put_bytes(bytes: &[u8], out: &mut Vec<u8>) {
     out.extend((bytes.len() as u16).to_le_bytes());
     out.extend_from_slice(bytes);
@@ -453,7 +440,6 @@ fn read_gaps<const MAX: usize>(bytes: &mut &[u8]) -> Option<Gaps<MAX>> {
     Some(gaps)
 }
 
-/// Takes an earlier meter: the second at which it was replaced, and its name.
 fn read_meter(bytes: &mut &[u8]) -> Option<(u32, String)> {
     Some((read_u32(bytes)?, read_string(bytes)?))
 }

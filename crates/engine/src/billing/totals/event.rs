@@ -1,6 +1,4 @@
-//! What a command says about [totals], besides units.
-//!
-//! [totals]: crate::billing::totals::Total
+//! Replicated changes to usage totals, other than changes to their units.
 
 use crate::charge::{Charge, LimitId};
 use crate::key::Key;
@@ -9,53 +7,47 @@ use super::gap::{Gap, Span};
 use super::sync_state::MemberSyncState;
 use super::window::Window;
 
-/// The totals that a gap concerns.
+/// The totals that a gap affects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct GapScope {
-    /// Their limit.
     pub limit: LimitId,
-    /// One customer's window. `None`: all totals that the gap overlaps.
+    /// The one affected total, or `None` for all customers of the limit.
     pub total: Option<(Key, Window)>,
 }
 
 impl GapScope {
-    /// All totals of a limit.
     pub const fn all(limit: LimitId) -> Self {
         Self { limit, total: None }
     }
 
-    /// The total for a charge that was made at `second`, or all totals of its limit if the window
-    /// is not known.
+    /// Returns the total that `charge` goes to at `second`, or the whole limit if the window is
+    /// unknown.
     pub fn for_charge(charge: &Charge, second: u32) -> Self {
         let window = Window::charged_at(charge, second);
         Self { limit: charge.limit, total: window.map(|window| (charge.key, window)) }
     }
 }
 
-/// A statement about totals that travels through the log beside a command. 0.3.0 knows only the
-/// first three.
+/// A replicated change to usage totals, other than a change to their units. Release 0.3.0 supports
+/// only the first three variants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TotalsEvent<'a> {
-    /// Names a customer, if it has totals.
+    /// Sets the [name](super::Customer::name) of an existing customer.
     Name {
-        /// The customer.
         key: Key,
-        /// See [`Customer::name_mask`](super::Customer::name_mask).
         name_mask: u16,
-        /// See [`Customer::name`](super::Customer::name).
         name: &'a [u8],
     },
-    /// A gap without a cause, for all customers of a limit.
+    /// A gap of unknown cause for all customers of a limit. Format 5 has no other kind of gap.
     Mark(LimitId, Span),
-    /// Removes a customer, with its name and all its totals.
+    /// Deletes a customer's name and totals.
     Erase(Key),
-    /// These totals may differ from what callers were told.
     Gap(GapScope, Gap),
-    /// The next command is for an account that an operator has recorded.
+    /// Marks the next command as being for a recorded account, which has priority for memory.
     Account,
-    /// A node may have answered by itself since this second. `None`: it owes nothing for that any
-    /// more.
+    /// Records since when a node may have decided locally. `None` means that the node has no
+    /// deferred writes left from that period.
     Disconnected(u64, Option<u32>),
-    /// The new standing of a member. It needs data format 7.
+    /// Updates the sync state of the member with this Raft node id. Requires format 7.
     SyncState(u64, MemberSyncState),
 }

@@ -1,120 +1,112 @@
-//! Gaps: times at which [totals] may differ from what callers were told, each with its cause.
+//! Gaps: periods in which a total may differ from what was served.
 //!
-//! [totals]: crate::billing::totals::Total
+//! Each gap has a cause, which determines whether the total may be too low, too high or either. The
+//! number of gaps is bounded by merging them. Merging can widen a gap, but never loses one.
 
 use alloc::vec::Vec;
 
 use super::window::Window;
 
-/// Gaps of one cause are merged if they are at most this many seconds apart.
+/// Gaps with the same cause are merged if they are at most this far apart.
 const MERGE_DISTANCE_SECS: u32 = 60;
 
-/// A span of time, in seconds since the epoch. Both of its ends belong to it.
+/// A range of Unix seconds that includes both ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Span {
-    /// Its first second.
     pub from: u32,
-    /// Its last second.
     pub to: u32,
 }
 
 impl Span {
-    /// One second.
     pub const fn at(second: u32) -> Self {
         Self { from: second, to: second }
     }
 
-    /// All seconds of a window.
     pub fn from_window(window: Window) -> Self {
         Self { from: window.opens_at, to: window.ends_at.saturating_sub(1).max(window.opens_at) }
     }
 
-    /// The shortest span that has both.
+    /// Returns the smallest span that covers both spans.
     pub fn union(self, other: Self) -> Self {
         Self { from: self.from.min(other.from), to: self.to.max(other.to) }
     }
 
-    /// Whether it has all seconds of another.
     pub fn covers(self, other: Self) -> bool {
         self.union(other) == self
     }
 
-    /// Its part in a window, if it has one.
     pub fn intersect(self, window: Window) -> Option<Self> {
         (self.from < window.ends_at && self.to >= window.opens_at).then(|| self.clamp_to(window))
     }
 
-    /// The part of the span in a window, or else the nearest second of the window.
+    /// Moves both ends into `window`, even if the span lies entirely outside the window.
     pub fn clamp_to(self, window: Window) -> Self {
         let Self { from, to } = Self::from_window(window);
         Self { from: self.from.clamp(from, to), to: self.to.clamp(from, to) }
     }
 }
 
-/// Why there is a gap. Logs and snapshots have these numbers, and `docs/guides/history.md` explains
-/// each.
+/// The reason for a gap. The discriminants are stored in snapshots and the log.
+/// `docs/guides/history.md` explains each cause.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum GapCause {
-    /// 0.3.0 has marked the window, and has recorded no cause.
+    /// The gap comes from format 5, which records no causes.
     Unknown = 0,
-    /// [`GapCause::NoCapacity`] before data format 7. It may also stand for a missed refund.
+    /// [`Self::NoCapacity`] before format 7. It may also represent a missed refund.
     OldNoCapacity = 1,
-    /// A node that answered from memory was written off.
+    /// A share holder was lost, and may have admitted units that it never flushed.
     WriteOff = 2,
-    /// An earlier state was restored.
+    /// The state was restored from a backup.
     Restore = 3,
-    /// A single node has crashed.
+    /// A standalone node crashed, and lost the changes since its last snapshot.
     Crash = 4,
-    /// [`GapCause::Off`] before data format 7. It may also stand for a missed refund.
+    /// [`Self::Off`] before format 7. It may also represent a missed refund.
     OldOff = 5,
-    /// [`GapCause::Shadow`] before data format 7. The link may have paid in place of earlier ones.
+    /// [`Self::Shadow`] before format 7. The link may also have paid instead of earlier links.
     OldShadow = 6,
     /// The limit had no `keep`.
     NotKept = 7,
-    /// [`GapCause::Uncounted`] before data format 7. The log may have charged a later window.
+    /// [`Self::Uncounted`] before format 7. The log may have charged a later window instead.
     OldUncounted = 8,
-    /// A node could not make the log agree with its answers.
+    /// A node could not reconcile its responses with the log.
     InDoubt = 9,
-    /// A node ended while it owed the log, or was removed while it may have.
+    /// A node exited with deferred writes, or was removed while it may have had some.
     NodeLost = 10,
-    /// The limit counted another meter than the one of the row.
+    /// The limit counted a different meter for part of the window.
     OtherMeter = 11,
-    /// As [`GapCause::InDoubt`], for an allowed request that the log may not have charged.
+    /// An allowed request may not have been charged.
     MaybeUncharged = 12,
-    /// As [`GapCause::InDoubt`], for a denied request that the log may have charged.
+    /// A denied request may have been charged and not refunded.
     MaybeUnrefunded = 13,
-    /// There was no memory for a total or its counter.
+    /// There was no memory for the total or its counter.
     NoCapacity = 14,
     /// Requests passed while the limit was off.
     Off = 15,
     /// Requests passed that a limit in shadow mode would have denied.
     Shadow = 16,
-    /// Requests passed that the log will never be charged for.
+    /// Requests passed that will never be charged through the log.
     Uncounted = 17,
-    /// As [`GapCause::NotKept`], in a window that had `keep` before. A refund of those earlier units
-    /// may have gone elsewhere. It is derived from that cause, and never stored.
+    /// The limit lost its `keep` during the window, so a refund of earlier units may have gone
+    /// elsewhere. Derived from [`Self::NotKept`] on read, and never stored.
     NoLongerKept = 18,
 }
 
-/// How a total may differ from what callers were told.
+/// The direction in which a total with a gap may be wrong.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum GapDirection {
-    /// It may lack units, so a bill can only favour the customer.
+    /// Units may be missing, so any error in the bill favours the customer.
     TooLow,
-    /// It may have too many units.
     TooHigh,
-    /// It may be too low or too high.
     Both,
 }
 
 impl GapDirection {
-    /// The direction of a total with these gaps. `None`: there are none.
+    /// Returns the combined direction of `gaps`, or `None` if there are no gaps.
     pub fn from_gaps(gaps: &[Gap]) -> Option<Self> {
         let directions = gaps.iter().map(|gap| gap.cause.direction());
         directions.reduce(|one, other| if one == other { one } else { Self::Both })
     }
 
-    /// Its word in exports.
     pub const fn name(self) -> &'static str {
         match self {
             Self::TooLow => "too_low",
@@ -125,7 +117,7 @@ impl GapDirection {
 }
 
 impl GapCause {
-    /// All causes with their words in exports, in the order of their numbers.
+    /// Every cause with its exported name, indexed by discriminant.
     pub const ALL: [(Self, &'static str); 19] = [
         (Self::Unknown, "unknown"),
         (Self::OldNoCapacity, "no_room"),
@@ -148,7 +140,8 @@ impl GapCause {
         (Self::NoLongerKept, "not_kept"),
     ];
 
-    /// How its gap may have changed a total. Whatever can lose a refund can make one too high.
+    /// Returns how a total may be wrong. Any cause that can lose a refund can make a total too
+    /// high.
     pub const fn direction(self) -> GapDirection {
         match self {
             Self::NoCapacity
@@ -173,7 +166,7 @@ impl GapCause {
         }
     }
 
-    /// The cause that stands for it in data format 6.
+    /// Returns the closest cause that format 6 can store.
     pub(crate) fn in_format_6(self) -> Self {
         match self {
             Self::MaybeUncharged | Self::MaybeUnrefunded => Self::InDoubt,
@@ -181,7 +174,8 @@ impl GapCause {
         }
     }
 
-    /// Its form before data format 7, which does not promise that a total is only too low.
+    /// Returns the cause's form before format 7, which does not guarantee that the total is only
+    /// too low.
     pub(super) const fn legacy_form(self) -> Option<Self> {
         match self {
             Self::NoCapacity => Some(Self::OldNoCapacity),
@@ -192,7 +186,7 @@ impl GapCause {
         }
     }
 
-    /// The cause of which it is the [older](GapCause::legacy_form) form.
+    /// Returns the cause whose legacy form is `self`, if there is one.
     pub(super) fn current_form(self) -> Option<Self> {
         Self::ALL
             .into_iter()
@@ -200,55 +194,50 @@ impl GapCause {
             .find(|cause| cause.legacy_form() == Some(self))
     }
 
-    /// Its word in exports.
     pub const fn name(self) -> &'static str {
         let (_, name) = Self::ALL[self as usize];
         name
     }
 }
 
-/// A time in which a total may lack units, or have too many.
+/// A period in which a total may be wrong.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Gap {
-    /// Why the total may be wrong.
     pub cause: GapCause,
-    /// The seconds whose units may be wrong.
     pub span: Span,
 }
 
 impl Gap {
-    /// Its part in a window, if it has one.
     pub fn intersect(self, window: Window) -> Option<Self> {
         self.span.intersect(window).map(|span| Self { span, ..self })
     }
 }
 
-/// At most `MAX` gaps, or else one of each cause. They are sorted by cause and then by time, and
-/// those of one cause are apart from each other.
+/// A set of gaps, sorted by cause and then by time. Gaps with the same cause are disjoint.
+///
+/// The set exceeds `MAX` gaps only if all its gaps have different causes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Gaps<const MAX: usize>(Vec<Gap>);
 
 impl<const MAX: usize> Gaps<MAX> {
-    /// All gaps, by cause and then by time.
     pub fn all(&self) -> &[Gap] {
         &self.0
     }
 
-    /// Whether one has a cause that data format 6 cannot store.
     pub(super) fn need_format_7(&self) -> bool {
         self.0
             .iter()
             .any(|gap| matches!(gap.cause, GapCause::MaybeUncharged | GapCause::MaybeUnrefunded))
     }
 
-    /// The parts of the gaps that lie in a window.
+    /// Returns the parts of the gaps that lie within `window`.
     pub fn within(&self, window: Window) -> impl Iterator<Item = Gap> {
         self.0.iter().filter_map(move |gap| gap.intersect(window))
     }
 
-    /// Adds a gap. If that makes more than `MAX`, the two nearest of one cause become one.
+    /// Inserts a gap, and merges it with nearby gaps that have the same cause. If there are then
+    /// more than `MAX` gaps, the two closest with the same cause are merged.
     pub fn insert(&mut self, Gap { cause, span }: Gap) {
-        // The new gap absorbs its neighbours of the same cause.
         let near_from = (cause, span.from.saturating_sub(MERGE_DISTANCE_SECS));
         let near_to = (cause, span.to.saturating_add(MERGE_DISTANCE_SECS));
         let first = self.0.partition_point(|known| (known.cause, known.span.to) < near_from);
@@ -277,7 +266,7 @@ impl<const MAX: usize> Gaps<MAX> {
         }
     }
 
-    /// Removes the gaps that ended before this second.
+    /// Drops the gaps that ended before `second`.
     pub(crate) fn prune_before(&mut self, second: u32) {
         self.0.retain(|gap| gap.span.to >= second);
     }

@@ -1,16 +1,14 @@
-//! How the APIs share the memory for [totals].
+//! Divides the memory for totals among APIs, so that a flood of keys on one API cannot stop another
+//! API's billing.
 //!
-//! Each API that keeps totals has a [reserve](crate::state::headroom), which nothing else can take.
-//! Beyond that it may have what the others leave, while the memory as a whole is not full.
-//! *Strangers* are keys with neither totals nor a recorded account. They get only a part of either,
-//! so that a flood of made-up keys leaves capacity for the [customers] of its own API too.
+//! Each API with retained limits has an equal reserve. It can also use what the other APIs leave,
+//! unless memory as a whole is full. An *unknown customer* is a key with neither totals nor a
+//! recorded account. Unknown customers can fill only part of an API's capacity, so a flood of
+//! made-up keys also leaves capacity for that API's real customers.
 //!
 //! For example, a state of at most 800 MB has 200 MB for totals: they get half, and each byte
-//! counts twice. With two APIs, each has a reserve of 25 MB. While one stays within its reserve,
-//! the other may take 175 MB, and gives totals to strangers until it has 140 MB.
-//!
-//! [totals]: crate::billing::totals::Total
-//! [customers]: crate::billing::totals::Customer
+//! counts twice. With two APIs, each has a reserve of 25 MB. While one API stays within its
+//! reserve, the other can use 175 MB, and accepts unknown customers up to 140 MB.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
@@ -19,49 +17,50 @@ use crate::growth_budget::{GrowthBudget, TotalsHeadroom};
 
 use super::{SavedTotals, SeriesId};
 
-/// The part of the state's maximum that all totals may take. The rest stays for counters.
+/// The percentage of the memory budget that totals may use. The rest is left for counters.
 const TOTALS_PERCENT: u64 = 50;
 
-/// All reserves together are the memory for totals divided by this.
+/// The reserves of all APIs add up to the capacity for totals divided by this.
 const RESERVES_DIVISOR: u64 = 4;
 
-/// The part of an API's capacity up to which strangers get totals.
+/// Unknown customers are refused once an API has used this percentage of its capacity.
 const UNKNOWN_CUSTOMERS_PERCENT: u64 = 80;
-/// No API is near its capacity while totals take less than their memory divided by this.
+/// While totals use less than their capacity divided by this, no API can be full.
 const AMPLE_DIVISOR: u64 = 3;
 
-/// The memory of one API's totals, in bytes.
+/// The memory for one API's totals, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ApiMemory {
-    /// What the API's totals take now.
     pub used: u64,
-    /// What the API can have, whatever the others take.
+    /// The part that other APIs cannot take.
     pub reserve: u64,
-    /// The API's capacity: what the other APIs leave it, and at least its reserve.
+    /// The maximum that this API can use, given what the other APIs use or have reserved.
     pub capacity: u64,
 }
 
 impl ApiMemory {
-    /// The memory for the totals of all APIs.
+    /// Returns the capacity for the totals of all APIs.
     pub fn total_capacity(growth_budget: &GrowthBudget) -> u64 {
         growth_budget.percent_of_max(TOTALS_PERCENT)
     }
 
-    /// Strangers get totals while the API uses fewer bytes than this. `memory` is how full the
-    /// memory as a whole is.
+    /// Returns the usage at which unknown customers are refused. `memory` is the headroom of the
+    /// overall memory budget.
     pub fn unknown_customer_threshold(&self, memory: TotalsHeadroom) -> u64 {
         let capacity = if memory == TotalsHeadroom::Any { self.capacity } else { self.reserve };
         capacity / 100 * UNKNOWN_CUSTOMERS_PERCENT
     }
 
-    /// What floods must leave free for the API: its unused reserve, or enough for its totals to
-    /// double. Then each customer can get its next total, or a first one on another limit.
+    /// Returns the bytes that a flood must leave free: enough for this API's totals to fill their
+    /// reserve or to double, within their capacity. Each customer can then get its next total, or a
+    /// first total on another limit.
     pub fn billing_reserve(&self) -> u64 {
         let target_bytes = self.reserve.max(self.used.saturating_mul(2));
         target_bytes.min(self.capacity).saturating_sub(self.used)
     }
 
-    /// Which new totals the API has capacity for.
+    /// Returns which customers can get a new total. `memory` is the headroom of the overall memory
+    /// budget.
     pub fn headroom(&self, memory: TotalsHeadroom) -> TotalsHeadroom {
         let for_known = if memory == TotalsHeadroom::None { self.reserve } else { self.capacity };
         if self.used < self.unknown_customer_threshold(memory) {
@@ -74,13 +73,13 @@ impl ApiMemory {
     }
 }
 
-/// The bytes of all series, summed up by API. It derives from the
-/// [series](crate::billing::totals::Series), and is not stored.
+/// The bytes used by each API's totals. Derived from the series, and not stored.
 #[derive(Clone, Debug, Default)]
 pub struct ApiSums {
-    /// For each series of an API that still keeps totals, the index of that API in `used`.
+    /// Indexes into `used`.
     api_of: BTreeMap<SeriesId, usize>,
     used: Vec<u64>,
+    /// The bytes of APIs whose series have all ended. Such APIs have no reserve.
     former_api_bytes: u64,
 }
 
@@ -108,7 +107,7 @@ impl ApiSums {
         *sum = sum.saturating_add_signed(difference);
     }
 
-    /// Divides the memory, and returns a function from a series to the memory of its API.
+    /// Returns a function that looks up the memory of a series' API.
     fn allocate(&self, growth_budget: &GrowthBudget) -> impl Fn(SeriesId) -> Option<ApiMemory> {
         let capacity = ApiMemory::total_capacity(growth_budget);
         let reserve = capacity / RESERVES_DIVISOR / self.used.len().max(1) as u64;
@@ -130,7 +129,6 @@ impl ApiSums {
 }
 
 impl SavedTotals {
-    /// Notes that the customers of a series have grown or shrunk.
     pub(crate) fn adjust_bytes(&mut self, id: SeriesId, difference: i64) {
         let Some(series) = self.series.get_mut(&id) else { return };
         let before = series.bytes;
@@ -140,7 +138,7 @@ impl SavedTotals {
         }
     }
 
-    /// The memory of each API that keeps totals, by its name.
+    /// Returns the memory of each API that has a series that has not ended.
     pub fn memory_by_api(&self, growth_budget: &GrowthBudget) -> BTreeMap<&str, ApiMemory> {
         let sums = ApiSums::new(self);
         debug_assert!(
@@ -154,7 +152,6 @@ impl SavedTotals {
             .collect()
     }
 
-    /// The memory of the API of a series, if that API keeps totals.
     pub(crate) fn api_memory(
         &mut self,
         series: SeriesId,
@@ -167,7 +164,8 @@ impl SavedTotals {
     }
 }
 
-/// Whether every API is far from its capacity, given the bytes that all totals take.
+/// Returns true if totals of this size leave every API capacity for any customer. This is a fast
+/// check, and false is inconclusive.
 pub fn has_capacity_everywhere(bytes: u64, growth_budget: &GrowthBudget) -> bool {
     growth_budget.totals == TotalsHeadroom::Any
         && bytes < growth_budget.percent_of_max(TOTALS_PERCENT) / AMPLE_DIVISOR

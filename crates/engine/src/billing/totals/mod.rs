@@ -1,15 +1,23 @@
-//! Totals: what each key of a kept limit has used in each calendar window. A limit is *kept* if its
-//! policy has `keep`. Its totals form a [`Series`], and each of its keys is a [`Customer`]. A final
-//! total equals what callers were told, or has a [`Gap`]. `docs/guides/history.md` explains totals
-//! to users.
+//! Usage totals: how many units each customer used in each calendar window.
 //!
-//! They are rows of their own, and are never derived from counters. So a reset does not change
-//! them, and they outlive the limit. This module has the data, and `billing/totals_store/mod.rs`
-//! says which commands change it.
+//! Totals become invoices, so they must match what callers were told. Counters cannot provide that:
+//! a counter forgets its window when the window ends, and resets and write-offs change a counter
+//! although nothing was served. Totals are therefore separate records in the replicated state, and
+//! are never derived from counters.
 //!
-//! See also [shareholders].
+//! - A limit is *retained* if its policy sets a retention period, `keep`. Its history is a
+//!   [`Series`], which outlives policy edits and the limit itself.
+//! - A [`Customer`] is one key in a series, and has a [`Total`] for each [`Window`] that it used.
+//! - A window is *closed* once `final_after` has passed since its end. A later correction is
+//!   *carried*: it goes to the customer's current total instead.
+//! - A total is *final* once its window is closed and its reservations have ended.
+//! - A [`Gap`] is a period in which a total may be wrong, with the cause.
 //!
-//! [shareholders]: crate::shares::Shareholder
+//! The invariant is that a final total either equals the callers' own ledger or lists a gap.
+//!
+//! This module defines the data and its encoding, and `totals_store` applies changes. A time of
+//! type `u32` is calendar time in seconds since the Unix epoch. `docs/guides/history.md` describes
+//! totals for users.
 
 mod customer;
 pub(crate) mod encoding;
@@ -43,28 +51,29 @@ pub use sync_state::{MemberSyncState, ServingState};
 pub use unflushed::UnflushedSpans;
 pub use window::Window;
 
-/// By default a total is final this many seconds after its window has ended. That is longer than
-/// any reservation can be settled.
+/// The default delay from the end of a window until its totals are final, in seconds. It exceeds
+/// the time within which any reservation can be settled.
 pub const FINAL_AFTER: u32 = 13 * 3600;
 
-/// The `keep` of a balance or of a link of a split chain whose policy has none, in seconds. Refunds
-/// and late settlements need its totals until they are final. No policy can ask for so little.
+/// The retention period, in seconds, of a split chain or prepaid limit without `keep`.
+///
+/// Such totals are not exported, but refunds and late settlements need them until they are final. A
+/// policy cannot set so short a period, so the value also identifies these series.
 pub const UNLISTED_KEEP: u32 = FINAL_AFTER;
 
-/// The most bytes of a customer's name.
 pub const NAME_BYTES_MAX: usize = 6144;
 
-/// A group takes no more notes once they have this many bytes.
+/// A command batch accepts no more [`TotalsEvent`]s once their encoding reaches this size.
 pub const EVENTS_BYTES_MAX: usize = 64 << 10;
 
-/// Customers are spread over this many [pages](crate::page).
+/// The number of pages that customers are sharded into.
 pub const PAGES: usize = 1024;
 
-/// The customers whose keys begin alike.
+/// One copy-on-write shard of the customers.
 pub type CustomerPage =
     crate::page::Page<HashMap<Key, Customer, BuildHasherDefault<LastWordHasher>>>;
 
-/// Takes the last word of a key as its hash. Keys are secret hashes already.
+/// A hasher that returns the last word of a [`Key`], which is already a keyed hash.
 #[derive(Default)]
 pub struct LastWordHasher(u64);
 
@@ -82,29 +91,28 @@ impl Hasher for LastWordHasher {
     }
 }
 
-/// The page of a key. Pages are in the order of their keys.
+/// Returns the page number of `key`. Page order follows key order.
 #[inline]
 pub fn page_of(key: Key) -> usize {
     (key.to_words()[0] >> (u64::BITS - PAGES.ilog2())) as usize
 }
 
-/// A time in the unit of calendar windows.
+/// Returns the whole seconds since the Unix epoch, saturating at `u32::MAX`.
 #[inline]
 pub fn to_epoch_secs(time: UtcTime) -> u32 {
     u32::try_from(time.as_nanos() / SECOND).unwrap_or(u32::MAX)
 }
 
-/// The beginning of a second.
 pub fn from_epoch_secs(second: u32) -> UtcTime {
     UtcTime::from_nanos(u64::from(second) * SECOND)
 }
 
-/// The units that a decided check takes from the quota of one of its charges.
+/// Returns the units that a check took from the counter of `charge`.
 #[inline]
 pub fn units_of_check(charge: &Charge, reading: &Reading, verdict: Verdict) -> u64 {
     let is_charged = match charge.on {
         ChargeOn::Allow | ChargeOn::Delay(_) => reading.fits && verdict == Verdict::Allow,
-        // Its chain has booked it as an overrun.
+        // The chain has already booked the cost as an overrun.
         ChargeOn::Chain(_) if charge.on.is_retroactive() => false,
         ChargeOn::Chain(_) => reading.is_payer() && verdict == Verdict::Allow,
         ChargeOn::Always => reading.fits,
@@ -114,50 +122,49 @@ pub fn units_of_check(charge: &Charge, reading: &Reading, verdict: Verdict) -> u
     if is_charged { charge.paid_units(reading) } else { 0 }
 }
 
-/// Whether the [units of a check](units_of_check) count in a total too. A denied request was not
-/// served, even if it costs quota. Past use counts anyway, because it is the cost of an earlier
-/// request.
+/// Returns whether the units that a check took count towards the total. A denied request is not
+/// billed even if it costs quota, but a retroactive charge is for a request that was already
+/// served.
 #[inline]
 pub fn is_billed(charge: &Charge, verdict: Verdict) -> bool {
     verdict == Verdict::Allow || charge.on.is_retroactive()
 }
 
-/// All totals at one instant.
+/// The state of all totals, as stored in a snapshot. Everything except `pages` is called the
+/// *head*.
 #[derive(Clone, Debug, Default)]
 pub struct SavedTotals {
-    /// The limits that have totals, or had some.
     pub series: BTreeMap<SeriesId, Series>,
-    /// `None` until they are needed, and again whenever a series comes, ends or goes.
+    /// A cache of the memory used by each API. Reset it to `None` whenever the set of series
+    /// changes.
     pub api_sums: Option<ApiSums>,
-    /// The page in which old totals are removed next.
+    /// The next page to sweep for expired totals.
     pub next_page: u32,
-    /// The time of the last command, in seconds. It says which totals are final.
+    /// The time of the last applied command, or 0 if there was none. It determines which totals are
+    /// final.
     pub last_applied_second: u32,
-    /// Whether this is an earlier state that has not served yet. Its gap lasts until it does.
+    /// True from a restore until the next command, which extends the restore's gap to its own time.
     pub is_restored: bool,
-    /// Since when each node that was out of contact may owe the log.
+    /// Since when each node that lost contact may have deferred writes, by Raft node id.
     pub disconnected_since: BTreeMap<u64, u32>,
-    /// What is known about the [arrears](crate::local) of each member, from data format 7
-    /// on.
+    /// The sync state of each member, by Raft node id. Empty before format 7.
     pub sync_states: BTreeMap<u64, MemberSyncState>,
-    /// When each shareholder may have admitted units that it has not flushed.
     pub unflushed: BTreeMap<ShareHolderId, UnflushedSpans>,
-    /// The pages that have customers, by their numbers.
     pub pages: BTreeMap<usize, CustomerPage>,
 }
 
 impl SavedTotals {
-    /// Adds a customer of a snapshot.
     pub fn insert(&mut self, key: Key, customer: Customer) {
         self.pages.entry(page_of(key)).or_default().insert(key, customer);
     }
 
-    /// All customers, in the order of their keys.
+    /// Returns all customers in key order.
     pub fn customers(&self) -> impl Iterator<Item = (Key, &Customer)> {
         self.pages.values().flat_map(|page| sorted(page, |_, _| true))
     }
 
-    /// A hash by which replicas compare their totals. Zero if there are none.
+    /// Returns a hash for comparing replicas, or 0 if there are no totals. The hash does not depend
+    /// on hash map order.
     pub fn hash(&self) -> u64 {
         let sip = Sip::new([0; 16]);
         let mut bytes = Vec::new();
@@ -190,7 +197,7 @@ impl SavedTotals {
     }
 }
 
-/// Those customers of a page that are wanted, in the order of their keys.
+/// Returns the customers in `page` that match `is_wanted`, in key order.
 pub fn sorted(
     page: &CustomerPage,
     is_wanted: impl Fn(Key, &Customer) -> bool,

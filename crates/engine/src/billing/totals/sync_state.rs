@@ -1,33 +1,29 @@
-//! What the log knows about the [arrears](crate::local::deferred_writes) of one member of a cluster.
+//! Tracks since when each member may have had [deferred writes](crate::local).
 //!
-//! Only that member knows what it owes. So the log must assume the worst for the time since the
-//! node last said that it owed nothing.
+//! Only the member itself knows its deferred writes. If it is removed, the cluster must assume the
+//! worst for the time since the member last reported having none.
 
-/// Since when a member may owe the log something.
+/// What the log knows about a member's deferred writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MemberSyncState {
-    /// It owes nothing for requests before this second.
+    /// The member has no deferred writes for requests before this Unix second.
     pub since: u32,
-    /// Whether it can still run into arrears.
     pub serving_state: ServingState,
 }
 
-/// Whether a member admits requests on limits that have totals.
+/// Whether a member admits requests on retained limits, and so can accumulate deferred writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ServingState {
-    /// It admits them.
     Serving,
-    /// The leader is about to remove it, and waits for its arrears.
+    /// The leader is about to remove the member, and is waiting for its deferred writes.
     Leaving,
-    /// It owes nothing, admits nothing, and waits for its removal.
+    /// The member has no deferred writes, admits nothing, and is waiting to be removed.
     Left,
-    /// Its process has stopped in an orderly way, and owed nothing. The number tells that process
-    /// from later ones of the same node.
+    /// This incarnation of the member shut down gracefully, with no deferred writes.
     Stopped(u64),
 }
 
 impl ServingState {
-    /// Whether the node has said that it will owe nothing more.
     pub const fn has_stopped_serving(self) -> bool {
         matches!(self, Self::Left | Self::Stopped(_))
     }

@@ -1,13 +1,9 @@
-//! When a [shareholder] may have admitted units that the log lacks. If it is written off, these
-//! times are [gaps].
+//! Tracks when a share holder may have admitted units that it has not flushed. If the holder is
+//! written off, these spans become gaps.
 //!
-//! They cannot be computed afterwards: between the shareholder's last flush and its [write-off],
-//! the calendar may skip, stand still or be repaired. So each entry of the log notes its own time
-//! for every shareholder that could answer by it.
-//!
-//! [shareholder]: crate::memory::Shareholder
-//! [gaps]: crate::billing::totals::Gap
-//! [write-off]: crate::memory
+//! The spans cannot be computed at the write-off, because calendar time may have been stepped,
+//! paused or repaired since the last flush. Each log entry therefore records its own calendar time
+//! for every holder that could decide on the basis of that entry.
 
 use alloc::vec::Vec;
 
@@ -16,25 +12,25 @@ use crate::time::{Nanos, Now, Timestamp};
 use super::gap::Span;
 use super::to_epoch_secs;
 
-/// The most spans of one shareholder. Beyond that, the two oldest become one.
+/// The number of spans above which the oldest two are merged.
 pub(super) const SPANS_MAX: usize = 64;
 
-/// The times at which one shareholder may have admitted units that it has not flushed.
+/// The periods in which one share holder may have admitted unflushed units.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct UnflushedSpans {
+    /// When the holder's last flush was applied.
     pub(super) flushed_at: Timestamp,
-    /// In the order of the log, each with the cluster time at which it took over from the one
-    /// before.
+    /// Each span with the cluster time at which it began, oldest first.
     pub(super) spans: Vec<(Timestamp, Span)>,
 }
 
 impl UnflushedSpans {
-    /// The times, by the calendar as it was then.
     pub fn spans(&self) -> impl Iterator<Item = Span> {
         self.spans.iter().map(|(_, span)| *span)
     }
 
-    /// Notes an entry of the log. A second call for the same entry changes nothing.
+    /// Records that the holder may admit units from `now` until its lease expires. Idempotent for
+    /// the same log entry.
     pub(crate) fn record_entry(&mut self, flushed_at: Timestamp, lease: Nanos, now: Now) {
         self.record_flush(flushed_at, lease);
 
@@ -57,11 +53,11 @@ impl UnflushedSpans {
         }
     }
 
-    /// Forgets the spans that a flush covers. A flush that comes in time has all that was admitted
-    /// a lease before it.
+    /// Drops the spans that a flush covers. A timely flush includes everything that was admitted at
+    /// least one lease earlier.
     fn record_flush(&mut self, flushed_at: Timestamp, lease: Nanos) {
         if flushed_at.since(self.flushed_at) >= lease {
-            // This flush may have been on its way for long, with other flushes behind it.
+            // This flush may have been delayed for long, with more flushes queued behind it.
             for (began_at, _) in &mut self.spans {
                 *began_at = flushed_at;
             }

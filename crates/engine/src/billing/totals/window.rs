@@ -1,8 +1,5 @@
-//! The calendar window of a [total].
-//!
-//! A charge knows the window in which the policy made it and the next one, and no others.
-//!
-//! [total]: crate::billing::totals::Total
+//! The calendar window of a total. A charge carries only two windows: the one that it was resolved
+//! for, and the next.
 
 use crate::charge::Charge;
 use crate::quota::Quota;
@@ -11,23 +8,22 @@ use crate::quota::Quota;
 /// later.
 const AHEAD_MAX: u32 = 12 * 3600;
 
-/// A calendar window, in seconds since the epoch.
+/// A calendar window in Unix seconds. `opens_at` is inclusive, and `ends_at` is exclusive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Window {
-    /// Its first second.
     pub opens_at: u32,
-    /// The first second after it.
     pub ends_at: u32,
 }
 
 impl Window {
-    /// The window in which a calendar charge was resolved.
+    /// Returns the window that `charge` was resolved for, or `None` if its quota has no calendar.
     #[inline]
     pub fn resolved_for(charge: &Charge) -> Option<Self> {
         Self::at(charge, 0)
     }
 
-    /// The window in which a calendar charge was resolved, or the next one if `second` is after it.
+    /// Returns the window that `charge` was resolved for, or the next window if that one has ended
+    /// by `second`. Returns `None` if the quota has no calendar.
     #[inline]
     pub fn at(charge: &Charge, second: u32) -> Option<Self> {
         let (Quota::Calendar(calendar) | Quota::Prepaid(calendar)) = &charge.quota else {
@@ -41,15 +37,14 @@ impl Window {
         })
     }
 
-    /// The window that has counted a charge which was made at `second`. `None`: the charge does not
-    /// know it.
+    /// Returns the window that counted `charge` if it was made at `second`, or `None` if the charge
+    /// does not carry that window.
     pub fn charged_at(charge: &Charge, second: u32) -> Option<Self> {
         let window = Self::at(charge, second)?;
         let earliest = window.opens_at.saturating_sub(AHEAD_MAX);
         (earliest..window.ends_at).contains(&second).then_some(window)
     }
 
-    /// Whether a second lies in it.
     pub fn contains(self, second: u32) -> bool {
         (self.opens_at..self.ends_at).contains(&second)
     }

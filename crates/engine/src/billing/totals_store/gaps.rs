@@ -1,38 +1,25 @@
-//! Acts on [notes], and records where [totals] may differ from what callers were told.
+//! Applies [`TotalsEvent`]s, and records the gaps left by write-offs, crashes, restores and lost
+//! nodes.
 //!
-//! A node is *away* while it may owe the log for answers that it gave out of contact.
-//!
-//! For example, a single node crashes, and starts at 10:05 from a state of 10:00. Each [series]
-//! gets a [`Gap`] for those five minutes, which concerns all of its [customers]. Lost [flushes]
-//! leave such gaps too. If the customer is known, only that total gets the gap.
+//! For example, if a standalone node crashes and restarts at 10:05 from a snapshot of 10:00, every
+//! series gets a [`Gap`] of five minutes for all its customers. If the affected customer is known,
+//! only that customer's total gets the gap.
 //!
 //! # Cluster members
 //!
-//! Keeps a [`Standing`] for each member of a cluster, and leaves a gap when one is removed that may
-//! owe the log something. No way of removing a node avoids this, because applying the log does it.
-//!
-//! For example, a node is cut off at 10:00, answers by itself, and is removed at 10:30. What it has
-//! admitted is never billed, so the totals of all customers get a [`Gap`] that covers that time.
+//! Each member has a [`MemberSyncState`]. If a node is partitioned at 10:00 and removed at 10:30,
+//! whatever it admitted locally is never billed, so all customers get a gap for that period. The
+//! gap is recorded when the log is applied, so no method of removing a node can bypass it.
 //!
 //! # Ended series
 //!
-//! What a [`Series`] still takes after it has ended, because its limit was removed or renamed, has
-//! another `per`, or has lost its `keep`.
+//! A [`Series`] ends when its limit is removed or renamed, changes its `per`, or loses its `keep`.
+//! Late charges and refunds can still correct an existing total, which they find by key. They
+//! cannot create a total, because that requires finding the series by limit id. A correction that
+//! would need a new total leaves a gap in every series that it may belong to.
 //!
-//! A late charge or a refund finds an existing total by its key, and corrects it. But a new total
-//! finds its series by the number of its limit, and an ended series has no such number any more. So
-//! it gets no new total. A correction that would need one leaves a gap in each series that it may
-//! have been meant for.
-//!
-//! For example, a node that is cut off admits 5 units for a new customer at 10:00, and the limit is
-//! removed at 10:05. The charge arrives at 10:10 and finds no total, so it leaves a [`Gap`] for
-//! 10:00.
-//!
-//! [totals]: crate::billing::totals::Total
-//! [notes]: crate::billing::totals::TotalsEvent
-//! [series]: crate::billing::totals::Series
-//! [customers]: crate::billing::totals::Customer
-//! [flushes]: crate::shares
+//! For example, a partitioned node admits a new customer at 10:00, and the limit is removed at
+//! 10:05. The charge arrives at 10:10 and finds no total, so it leaves a gap at 10:00.
 
 use alloc::vec::Vec;
 
@@ -48,21 +35,22 @@ use crate::time::{Now, UtcTime};
 
 use super::{TotalKey, Totals, TotalsDelta, lock};
 
-/// The most nodes that are remembered as away. No cluster has so many members.
+/// The maximum number of disconnected nodes that are tracked. No cluster has this many members.
 const DISCONNECTED_MAX: usize = 1024;
 
-/// A node that can reach the leader hears of its removal within this many seconds.
+/// A node that can reach the leader learns of its removal within this time.
 const REMOVAL_NOTIFIED_WITHIN_SECS: u32 = 5;
 
 impl Totals {
-    /// Applies the encoded notes of a command, up to the first that is not valid.
+    /// Applies a list of encoded events, up to the first one that fails to decode.
     pub fn apply_events(&self, mut events: &[u8], now: Now, growth_budget: &mut GrowthBudget) {
         while let Some(event) = TotalsEvent::decode(&mut events) {
             self.apply_event(event, now, growth_budget);
         }
     }
 
-    /// Applies one note. [`TotalsEvent::Account`] changes only the allowance, for the next command.
+    /// Applies one event. [`TotalsEvent::Account`] changes only `growth_budget`, for the next
+    /// command.
     pub fn apply_event(&self, event: TotalsEvent<'_>, now: Now, growth_budget: &mut GrowthBudget) {
         match event {
             TotalsEvent::Name { key, name_mask, name } => self.set_name(key, name_mask, name),
@@ -90,9 +78,8 @@ impl Totals {
         }
     }
 
-    /// Names a customer, if it exists. `shown` has a bit for each part of the key in `name`.
     fn set_name(&self, key: Key, name_mask: u16, name: &[u8]) {
-        // Each request of a chain brings names for links that have never paid.
+        // Requests on a chain also carry names for links that have never paid.
         if self.with_customer(key, |_| ()).is_none() {
             return;
         }
@@ -105,9 +92,8 @@ impl Totals {
         });
     }
 
-    /// If a customer has no name, copies the name from another link of its
-    /// [split chain](crate::billing::payment). A settlement can create a customer, but brings no
-    /// name.
+    /// Gives an unnamed customer the name recorded for another link of its split chain. A
+    /// settlement can create a customer, but carries no name.
     pub(crate) fn copy_name(&self, key: Key, links: &[Charge]) {
         let name_of = |key| {
             self.with_customer(key, |customer| Some((customer.name_mask?, customer.name.clone())))?
@@ -129,22 +115,21 @@ impl Totals {
         }
     }
 
-    /// Whether a gap for these totals in this span may be recorded.
+    /// Returns false if no series could be affected by a gap with this scope and span.
     pub fn may_record_gap(&self, GapScope { limit, total }: GapScope, span: Span) -> bool {
         self.series_of(limit).is_some()
             || total.is_some_and(|(key, window)| self.series_of_total(key, Some(window)).is_some())
             || self.has_series_that_ended_since(span.from)
     }
 
-    /// Appends the note for a gap in a form that all members can read, unless no total could have
-    /// that gap.
+    /// Appends an event for `gap` in the active format, unless no series could be affected.
     pub fn encode_gap(&self, scope: GapScope, gap: Gap, events: &mut Vec<u8>) {
         if self.may_record_gap(scope, gap.span) {
             self.compatible_gap_event(scope, gap).encode(events);
         }
     }
 
-    /// Whether one customer's total has this gap already.
+    /// Returns whether `scope` is a single total that already has a gap covering `gap`.
     pub fn has_gap(&self, scope: GapScope, gap: Gap) -> bool {
         let Some((key, window)) = scope.total else { return false };
         let gap = self.compatible_gap(gap);
@@ -153,7 +138,7 @@ impl Totals {
             == Some(true)
     }
 
-    /// Records a gap. A customer who has no total for it gets one without units.
+    /// Records `gap`. If `scope` is a single total that does not exist, creates it with no units.
     #[cold]
     pub fn record_gap(&self, scope: GapScope, gap: Gap, now: Now, growth_budget: &GrowthBudget) {
         let gap = self.compatible_gap(gap);
@@ -189,16 +174,15 @@ impl Totals {
         });
     }
 
-    /// Notes that these shareholders may answer from memory on the basis of the log entry with the
-    /// time `now`, and forgets all other shareholders.
+    /// Records that `share_holders` may admit units on the basis of the log entry at `now`, and
+    /// forgets all other holders.
     pub(crate) fn sync_share_holders(&self, share_holders: &[QuotaShareHolder], now: Now) {
         if !self.tracks_unflushed_spans() {
             return;
         }
 
         let mut head = lock(&self.head);
-        // A snapshot stores shareholders only if there is a series, so none are tracked without
-        // one.
+        // Snapshots store unflushed spans only if there is a series.
         let share_holders = if head.series.is_empty() { &[] } else { share_holders };
 
         head.unflushed
@@ -209,7 +193,8 @@ impl Totals {
         }
     }
 
-    /// Gives the totals of a lost shareholder's limits a gap for what it has not flushed.
+    /// Records gaps, on each limit that `lost` had a share of, for the units that it may not have
+    /// flushed.
     pub(crate) fn record_write_off(
         &self,
         lost: &QuotaShareHolder,
@@ -219,7 +204,7 @@ impl Totals {
         let unflushed = lock(&self.head).unflushed.remove(&lost.id);
         let mut spans: Vec<Span> = unflushed.iter().flat_map(UnflushedSpans::spans).collect();
         if spans.is_empty() {
-            // Its lease ended under the rules of 0.3.0, or before any limit was kept.
+            // The lease ended under the rules of format 5, or before any limit was retained.
             spans.push(span_around_last_flush(lost, now));
         }
 
@@ -231,18 +216,18 @@ impl Totals {
         }
     }
 
-    /// Notes that a single node has crashed, and so lacks all charges from the time of this state
+    /// Records a standalone node's crash as a gap in every series, from the last applied command
     /// until `now`.
     pub fn record_crash(&self, now: UtcTime) {
         record_loss(&mut lock(&self.head), GapCause::Crash, to_epoch_secs(now));
     }
 
-    /// Notes that this state takes the place of a later one. It lacks all charges from its own time
-    /// until `now`, and from then until it serves.
+    /// Records that this state replaces a later one. Every series gets a gap from the last applied
+    /// command until the state serves again.
     pub fn record_restore(&self, now: UtcTime) {
         let mut head = lock(&self.head);
 
-        // What a node of the old cluster owed is lost too.
+        // The old cluster's deferred writes and unflushed units are lost too.
         let disconnected_since = core::mem::take(&mut head.disconnected_since);
         head.sync_states.clear();
         let unflushed = core::mem::take(&mut head.unflushed);
@@ -258,14 +243,17 @@ impl Totals {
 }
 
 impl Totals {
-    /// Notes who the members are at the log entry with the time `now`. They may have changed at any
-    /// time since `before`, the second of the previous entry. If that is 0, `now` stands for it.
+    /// Starts tracking new members, and records a gap for each removed member that may have had
+    /// deferred writes.
+    ///
+    /// Membership may have changed at any time since `before`, the time of the previous log entry.
+    /// If `before` is 0, `now` is used instead.
     pub fn sync_members(&self, members: &[u64], before: u32, now: Now) {
         if !self.is_in_use() || !self.tracks_sync_states() {
             return;
         }
         let mut head = lock(&self.head);
-        // A snapshot stores standings only if there is a series.
+        // Snapshots store sync states only if there is a series.
         if head.series.is_empty() {
             return;
         }
@@ -277,7 +265,7 @@ impl Totals {
         };
         for member in members {
             let sync_state = head.sync_states.entry(*member).or_insert(of_new_member);
-            // A repair of the clock may have set the time back.
+            // A clock repair may have moved time backwards.
             sync_state.since = sync_state.since.min(now);
         }
         while let Some(&node) = head.sync_states.keys().find(|node| !members.contains(node)) {
@@ -288,8 +276,8 @@ impl Totals {
     fn set_sync_state(&self, node: u64, sync_state: MemberSyncState) {
         let mut head = lock(&self.head);
         let Some(known) = head.sync_states.get_mut(&node) else { return };
-        // The leader may ask a node to leave just after that node has said that it has left or
-        // stopped. The node's own word stands.
+        // The leader may ask a node to leave just after the node reported that it has left or
+        // stopped. The node's report takes precedence.
         if sync_state.serving_state == ServingState::Leaving
             && known.serving_state != ServingState::Serving
         {
@@ -304,7 +292,8 @@ impl Totals {
 }
 
 impl Totals {
-    /// Leaves a gap for a late charge or a refund that has found no total.
+    /// Records a gap for a correction that has no total to go to, because its limit is no longer
+    /// retained.
     #[cold]
     pub(super) fn record_missed_correction(
         &self,
@@ -317,7 +306,7 @@ impl Totals {
         let (cause, time) = match amend {
             Amend::Late(admitted) => (GapCause::Uncounted, admitted.calendar),
             _ if self.has_totals(key) => (GapCause::InDoubt, now.calendar()),
-            // None of the units that it refunds were billed.
+            // None of the refunded units were billed.
             _ => return,
         };
 
@@ -330,8 +319,8 @@ impl Totals {
             && lock(&self.head).series.values().any(|series| has_ended_since(series, second))
     }
 
-    /// Records the gap of all customers of a limit in the series that it had before, with other
-    /// keys.
+    /// Records `gap` in the ended series that had the same API and limit name as series `id`, and
+    /// were live when the gap began or later.
     pub(super) fn record_gap_in_predecessors(
         &self,
         head: &mut SavedTotals,
@@ -353,8 +342,8 @@ impl Totals {
         }
     }
 
-    /// Records the gap of a limit that is not kept: for the customer with `key`, who lacks the
-    /// total, or for all customers if there is no key.
+    /// Records a gap whose limit has no series now, in every ended series that the gap may belong
+    /// to. `key` is the customer that lacks a total, or `None` for all customers.
     pub(super) fn record_gap_in_ended_series(
         &self,
         head: &mut SavedTotals,
@@ -370,7 +359,7 @@ impl Totals {
         for (id, series) in &mut head.series {
             let was_kept_then = has_ended_since(series, gap.span.from);
             let is_in_scope = match own_series {
-                // If the limit is kept again, its gap `not_kept` covers only missing units.
+                // If the limit is retained again, its `NotKept` gap covers only missing units.
                 Some(series_id) => series_id == *id && (was_kept_then || may_be_too_high),
                 None => was_kept_then,
             };
@@ -385,7 +374,7 @@ impl Totals {
     }
 }
 
-/// Gives all totals a gap between the time of the state and `second`.
+/// Records a gap in every series, between the last applied command and `second`.
 pub(super) fn record_loss(head: &mut SavedTotals, cause: GapCause, second: u32) {
     let last_applied_second =
         if head.last_applied_second == 0 { second } else { head.last_applied_second };
@@ -395,8 +384,8 @@ pub(super) fn record_loss(head: &mut SavedTotals, cause: GapCause, second: u32) 
     }
 }
 
-/// The span from one lease before a shareholder's last flush to at most one lease after it. This
-/// assumes that the calendar has run evenly since.
+/// Returns the span within one lease of the holder's last flush. Assumes that calendar time has
+/// advanced steadily since that flush.
 fn span_around_last_flush(share_holder: &QuotaShareHolder, now: Now) -> Span {
     let lease = share_holder.lease.0;
     let silent_for = now.time.since(share_holder.flushed_at);
@@ -407,8 +396,8 @@ fn span_around_last_flush(share_holder: &QuotaShareHolder, now: Now) -> Span {
     }
 }
 
-/// Forgets a node. If it may still owe the log, each series that was kept during that time gets a
-/// gap.
+/// Forgets `node`. If it may have had deferred writes, records a gap in every series that was live
+/// during that time.
 fn record_removal(head: &mut SavedTotals, node: u64, now: u32) {
     let may_have_deferred = head
         .sync_states

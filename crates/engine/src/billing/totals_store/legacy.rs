@@ -1,10 +1,8 @@
-//! Says which rules for [totals] are in force, and keeps totals as 0.3.0 does.
+//! Selects the rules for totals by the cluster's active format.
 //!
-//! Replicas must stay equal, so a cluster follows the rules of its oldest member. The other files
-//! ask here for each rule by its name. Once all members are upgraded, the answers never change
-//! again. `totals/legacy/format_5.rs` has the arithmetic of 0.3.0.
-//!
-//! [totals]: crate::billing::totals::Total
+//! Replicas must stay identical, so a cluster follows the rules of its oldest member. Each rule
+//! that differs between releases has a named predicate here, whose result is fixed once all members
+//! are upgraded. The arithmetic of release 0.3.0 is in `totals/legacy/format_5.rs`.
 
 use crate::billing::totals::{
     Customer, Gap, GapScope, SavedTotals, Span, TotalsEvent, TotalsPosting, is_billed,
@@ -19,24 +17,24 @@ use crate::time::Now;
 use super::{TotalKey, Totals, lock};
 
 impl Totals {
-    /// Whether totals are kept as 0.3.0 keeps them, because a member of the cluster may run that.
+    /// Returns whether the rules of format 5 apply, because a member may still run release 0.3.0.
     #[inline]
     pub fn has_legacy_rules(&self) -> bool {
         self.has_legacy_rules.load(Ordering::Relaxed)
     }
 
-    /// Keeps totals as 0.3.0 does, until the log says that all members are upgraded.
     pub fn enable_legacy_rules(&self) {
         self.has_legacy_rules.store(true, Ordering::Relaxed);
     }
 
-    /// Ends the rules of 0.3.0 for good. All nodes of a cluster must do so at the same entry.
+    /// Permanently ends the rules of format 5. All nodes of a cluster must call this at the same
+    /// log entry.
     pub fn disable_legacy_rules(&self) {
         self.has_legacy_rules.store(false, Ordering::Relaxed);
     }
 
-    /// Whether all members know data format 7. It changes together with
-    /// [`State::are_holds_enabled`](crate::state::State::are_holds_enabled).
+    /// Returns whether all members support format 7. It changes together with
+    /// `State::are_holds_enabled`.
     #[inline]
     fn has_format_7(&self) -> bool {
         self.has_format_7.load(Ordering::Relaxed)
@@ -73,7 +71,7 @@ impl Totals {
         changed.map(|units| TotalsPosting { window: Some(window), units, is_carried: false })
     }
 
-    /// Marks the open windows of the whole limit, because 0.3.0 has no gaps of single customers.
+    /// Marks the open windows of the whole limit, because format 5 has no per-customer gaps.
     pub(super) fn record_gap_as_format_5(
         &self,
         head: &mut SavedTotals,
@@ -93,55 +91,51 @@ impl Totals {
     }
 }
 
-/// What has changed with data format 6, which ends the rules of 0.3.0.
+/// Rules that changed in format 6, after release 0.3.0.
 impl Totals {
-    /// Whether [marks](crate::billing::totals::Series::marks) on all customers of a limit stand for
-    /// gaps, as in 0.3.0.
     #[inline]
     pub(crate) fn marks_whole_limits(&self) -> bool {
         self.has_legacy_rules()
     }
 
-    /// Whether a series remembers changes of its `keep` and meter, and counts erased customers.
+    /// Returns whether a series records changes to its `keep` and meter, and counts erasures.
     #[inline]
     pub(super) fn records_edits_and_erasures(&self) -> bool {
         !self.has_legacy_rules()
     }
 
-    /// Whether each [shareholder](crate::memory::Shareholder) has an
-    /// [`UnflushedSpans`](crate::billing::totals::UnflushedSpans).
     #[inline]
     pub(super) fn tracks_unflushed_spans(&self) -> bool {
         !self.has_legacy_rules()
     }
 
-    /// Whether late charges, refunds and reservations reach the totals of an [ended](super::ended)
+    /// Returns whether late charges, refunds and reservations can change the totals of an ended
     /// series.
     #[inline]
     pub(super) fn corrects_ended_series(&self) -> bool {
         !self.has_legacy_rules()
     }
 
-    /// Whether a late charge knows its chain. For 0.3.0, each link is a limit by itself.
+    /// Returns whether a late charge follows its chain. Release 0.3.0 treats each link as a
+    /// separate limit.
     #[inline]
     pub(crate) fn follows_chains_in_late_charges(&self) -> bool {
         !self.has_legacy_rules()
     }
 
-    /// Whether a correction finds its window by its own time. 0.3.0 goes by the windows that its
-    /// charge names.
+    /// Returns whether a correction's own time determines its window. Release 0.3.0 uses the
+    /// windows that the charge carries.
     #[inline]
     pub(crate) fn dates_corrections(&self) -> bool {
         !self.has_legacy_rules()
     }
 
-    /// Whether the units that a request has taken count in a total. 0.3.0 bills denials too.
+    /// Returns whether a request's units count towards the total. Release 0.3.0 also bills denials.
     #[inline]
     pub(crate) fn bills(&self, charge: &Charge, verdict: Verdict) -> bool {
         is_billed(charge, verdict) || self.has_legacy_rules()
     }
 
-    /// The note for a gap, in a form that all members can read.
     pub(crate) fn compatible_gap_event(&self, scope: GapScope, gap: Gap) -> TotalsEvent<'static> {
         if self.marks_whole_limits() {
             TotalsEvent::Mark(scope.limit, gap.span)
@@ -151,58 +145,60 @@ impl Totals {
     }
 }
 
-/// What has changed with data format 7, which ends the rules of 0.4.0.
+/// Rules that changed in format 7, after release 0.4.0.
 impl Totals {
-    /// Whether limits can be [strict](super::strict). 0.4.0 serves a request that gets no total.
+    /// Returns whether limits can be strict. Release 0.4.0 serves a request even if it gets no
+    /// total.
     #[inline]
     pub(super) fn enforces_strict_limits(&self) -> bool {
         self.has_format_7()
     }
 
-    /// Whether each member of a cluster has a [`Standing`](crate::billing::totals::Standing).
     #[inline]
     pub fn tracks_sync_states(&self) -> bool {
         self.has_format_7()
     }
 
-    /// Whether the gap of a refused total says what was missed. 0.4.0 has one cause for all.
+    /// Returns whether the gap of a refused total records what was missed. Release 0.4.0 uses one
+    /// cause for all refusals.
     #[inline]
     pub(super) fn records_causes_of_refusals(&self) -> bool {
         self.has_format_7()
     }
 
-    /// Whether totals get the gaps of refused strangers if they are created out of order, or for
-    /// an account that was recorded after the refusal.
+    /// Returns whether a total inherits the refusals of unknown customers if it is created out of
+    /// order, or for an account that was recorded after the refusal.
     #[inline]
     pub(super) fn tracks_late_unknown_customers(&self) -> bool {
         self.has_format_7()
     }
 
-    /// Whether an [ended](super::ended) series still gets gaps.
     #[inline]
     pub(super) fn records_gaps_of_ended_series(&self) -> bool {
         self.has_format_7()
     }
 
-    /// Whether a balance or link that loses its `keep` still keeps its totals for that long.
+    /// Returns whether a balance or link that loses its `keep` continues to use that retention
+    /// period.
     #[inline]
     pub(super) fn preserves_payment_retention(&self) -> bool {
         self.has_format_7()
     }
 
-    /// Whether a link's first total takes its customer's name and gaps from the other links.
+    /// Returns whether a link's first total takes its customer's name and gaps from the other
+    /// links.
     #[inline]
     pub(super) fn knows_customers_across_links(&self) -> bool {
         self.has_format_7()
     }
 
-    /// Whether [carried](super::booking) units record the window from which they came.
+    /// Returns whether carried units record their original window.
     #[inline]
     pub(super) fn traces_carried_units(&self) -> bool {
         self.has_format_7()
     }
 
-    /// Whether an amendment changes the totals of a limit that is no longer kept.
+    /// Returns whether `amend` applies to existing totals of a limit that is no longer retained.
     pub(super) fn corrects_unretained(&self, amend: Amend) -> bool {
         match amend {
             Amend::Late(_) | Amend::Refund { .. } => self.corrects_ended_series(),
@@ -211,7 +207,7 @@ impl Totals {
         }
     }
 
-    /// The gap with a cause that all members know.
+    /// Returns `gap` with a cause that the active format can store.
     pub(crate) fn compatible_gap(&self, gap: Gap) -> Gap {
         if self.has_format_7() { gap } else { Gap { cause: gap.cause.in_format_6(), ..gap } }
     }

@@ -1,37 +1,27 @@
-//! The [totals] of a state. `booking` says what each command adds to them, and `gaps` notes where
-//! they may be wrong.
+//! The live store of usage totals. See [`crate::billing::totals`] for the data model. `posting`
+//! adds units, and `gaps` records where totals may be wrong.
 //!
-//! [Customers] are spread over [pages](crate::page), and the *head* has everything else. The head
-//! and each page have a lock of their own. The head is locked first. A charge needs only the lock
-//! of the page if it goes to its customer's last total, and that window still runs.
+//! Every billed check updates a total, so a single lock would serialize all threads. Customers are
+//! therefore sharded into copy-on-write [pages](crate::page), each with its own lock. Adding to a
+//! customer's last total during its window locks only the page. Changes that affect memory use also
+//! lock the *head*, which holds everything else. The head is always locked before a page.
 //!
-//! Times of type `u32` are calendar seconds since the epoch.
+//! Times of type `u32` are calendar time in seconds since the Unix epoch.
 //!
-//! # Creating totals
+//! # Refused totals
 //!
-//! Creates totals, and remembers when there was no memory for one.
-//!
-//! A refusal cannot name its customer, because that would take memory. So the
-//! [series](crate::billing::totals::Series) keeps its time, and a total that is created later gets
-//! that gap if its customer may be the one who was refused.
-//!
-//! For example, the memory is full at 10:00, and a stranger (`totals/headroom.rs`) gets no total.
-//! Each stranger who gets a total later in that window has a [`Gap`] for 10:00.
+//! If there is no memory for a total, there is also none to record which customer was refused. The
+//! series records only the time. A total that is created later in the same window inherits that
+//! time as a [`Gap`] if its customer could be the one that was refused. For example, if an unknown
+//! customer is refused at 10:00, every unknown customer that gets a total later in that window has
+//! a gap at 10:00.
 //!
 //! # Strict limits
 //!
-//! A *strict* limit serves nothing that it cannot bill: it has `keep` and
-//! `when_unavailable = "deny"`.
-//!
-//! A single node or a leader refuses a command if a strict limit has no memory for its
-//! [total](crate::billing::totals::Total) (`admit_total` in `state/headroom/billing.rs`). So a
-//! command that is applied always gets that total, even if the memory has filled up since.
-//!
-//! For example, a new customer comes while the memory for totals is full. Another limit serves the
-//! request, and records a [gap](crate::billing::totals::Gap). A strict limit does not serve it.
-//!
-//! [totals]: crate::billing::totals::Total
-//! [Customers]: crate::billing::totals::Customer
+//! A *strict* limit has `keep` and `when_unavailable = "deny"`, and serves nothing that it cannot
+//! bill. Where another limit would serve the request and record a gap, a standalone node or the
+//! leader refuses the command (see `admit_total`). A command that is applied therefore always gets
+//! its total on a strict limit, even if memory has filled up since.
 
 mod gaps;
 mod legacy;
@@ -57,29 +47,29 @@ use crate::time::{Now, SECOND};
 pub(crate) use posting::TotalsDelta;
 pub(crate) use posting::saturating_signed;
 
-/// One page is swept of old totals for each second that passes, but at most this many in one call.
+/// The sweep visits one page per elapsed second, but at most this many at once.
 const SWEPT_PAGES_MAX: u32 = 4;
-/// Stands for the series of a limit that is not kept.
 const NOT_RETAINED: u64 = 0;
 
-/// The totals of all kept limits. Its atomics are relaxed: each is read by itself.
+/// The usage totals of all limits.
+///
+/// Relaxed ordering is enough for the atomics, because none of them publishes other data.
 pub struct Totals {
-    /// For each limit, the number of its series, or [`NOT_RETAINED`].
+    /// The series id of each limit, or `NOT_RETAINED`, indexed by limit id.
     series_by_limit: Box<[AtomicU64]>,
-    /// For each limit, whether it is strict.
+    /// Indexed by limit id. See [`Self::set_strict`].
     strict: Box<[AtomicBool]>,
-    /// Whether there is any series.
     is_in_use: AtomicBool,
-    /// This and `has_format_7` are the switches of [`legacy`], which alone reads them.
+    /// This flag and `has_format_7` are read only by the `legacy` module.
     has_legacy_rules: AtomicBool,
     has_format_7: AtomicBool,
     bytes: AtomicU64,
-    /// Everything but the customers. Its own field `pages` stays empty.
+    /// Everything except the customers. Its own `pages` field is empty.
     head: Box<Mutex<SavedTotals>>,
     pages: Box<[Mutex<Option<CustomerPage>>; PAGES]>,
 }
 
-/// Names a total, which may not exist yet.
+/// The identity of one total.
 #[derive(Clone, Copy)]
 struct TotalKey {
     series: SeriesId,
@@ -101,31 +91,29 @@ impl Totals {
         }
     }
 
-    /// Whether any limit has totals, or had some.
+    /// Returns whether there are any series, including ended ones.
     #[inline(always)]
     pub fn is_in_use(&self) -> bool {
         self.is_in_use.load(Ordering::Relaxed)
     }
 
-    /// An upper bound of the memory of all totals. It is the same on all machines.
+    /// Returns an upper bound on the memory of all totals, which is the same on all replicas.
     pub fn bytes(&self) -> u64 {
         self.bytes.load(Ordering::Relaxed)
     }
 
-    /// The series of a limit, if the policy in force keeps it.
+    /// Returns `None` if the limit's totals are not retained.
     #[inline]
     pub fn series_of(&self, limit: LimitId) -> Option<SeriesId> {
         let id = self.series_by_limit.get(usize::from(limit.0))?.load(Ordering::Relaxed);
         (id != NOT_RETAINED).then_some(SeriesId(id))
     }
 
-    /// Whether the limit of any of these charges has totals.
     #[cold]
     pub fn retains_any(&self, charges: &[Charge]) -> bool {
         charges.iter().any(|charge| self.series_of(charge.limit).is_some())
     }
 
-    /// Whether a limit has totals that [exports list](crate::billing::totals::Series::is_listed).
     pub(crate) fn is_listed(&self, limit: LimitId) -> bool {
         let head = lock(&self.head);
         self.series_of(limit)
@@ -138,12 +126,13 @@ impl Totals {
         lock(&self.pages[number % PAGES])
     }
 
-    /// A page as it is now. Drop it soon: while it lives, a change has to copy its customer.
+    /// Returns a copy-on-write snapshot of one page. Drop it soon: while it exists, each change has
+    /// to copy its customer.
     pub fn page(&self, number: usize) -> Option<CustomerPage> {
         self.lock_page(number).clone()
     }
 
-    /// A copy of everything but the pages.
+    /// Returns a copy of everything except the customers.
     pub fn head(&self) -> SavedTotals {
         lock(&self.head).clone()
     }
@@ -153,14 +142,14 @@ impl Totals {
         lock(&self.head)
     }
 
-    /// Looks at a customer, if there is one with this key.
+    /// Calls `visit` with the customer's page locked. Returns `None` if there is no such customer.
     #[inline]
     pub fn with_customer<T>(&self, key: Key, visit: impl FnOnce(&Customer) -> T) -> Option<T> {
         self.lock_page(page_of(key)).as_ref()?.get(&key).map(visit)
     }
 
-    /// Whether a customer has a name with the parts of its key that have a bit in `shown`. One
-    /// without totals may be removed at any time, so its name does not count.
+    /// Returns whether the customer has a name with the attributes in `name_mask`. A customer
+    /// without totals can be removed at any time, so its name does not count.
     #[inline]
     pub fn is_named(&self, key: Key, name_mask: u16) -> bool {
         self.with_customer(key, |customer| {
@@ -169,8 +158,10 @@ impl Totals {
         .unwrap_or(false)
     }
 
-    /// Keeps these limits from `now` on, and no others. All nodes of a cluster must do that at the
-    /// same entry.
+    /// Installs the series of a new policy, and ends all other series. A series that starts late or
+    /// resumes gets a gap for the time that it missed.
+    ///
+    /// All nodes of a cluster must call this at the same log entry.
     pub fn set_retained_limits(&self, limits: Vec<RetainedLimit>, now: u32) {
         let mut head = lock(&self.head);
         head.api_sums = None;
@@ -178,11 +169,10 @@ impl Totals {
         for RetainedLimit { limit, id, mut series, charged_since } in limits {
             let earlier = head.series.remove(&id);
             let ended_at = earlier.as_ref().and_then(|earlier| earlier.ended_at);
-            // From this second until now, the limit may have been charged without totals.
             let missed_from = if earlier.is_some() { ended_at } else { charged_since };
             if let Some(mut earlier) = earlier {
-                // Payments are totalled in any case, so their series go on without `keep`. A
-                // shorter time would remove rows that may not be billed yet.
+                // A payment's series continues without `keep`. Shortening its retention would drop
+                // totals that may not have been invoiced yet.
                 if !series.is_listed() && self.preserves_payment_retention() {
                     series.keep = earlier.keep;
                 }
@@ -220,7 +210,7 @@ impl Totals {
         self.is_in_use.store(!head.series.is_empty(), Ordering::Relaxed);
     }
 
-    /// Changes, adds or removes a customer, and counts its memory.
+    /// Lets `change` create, modify or delete a customer, and updates the memory accounting.
     fn update_customer<T>(
         &self,
         head: &mut SavedTotals,
@@ -249,8 +239,8 @@ impl Totals {
         head.adjust_bytes(series, difference);
     }
 
-    /// Notes the time, and removes some totals that are older than `keep`. `is_held` says whether a
-    /// key is a link of an open hold.
+    /// Records the current time, and sweeps a few pages for expired totals. `is_held` returns
+    /// whether a key has an open hold.
     #[inline(never)]
     pub(crate) fn advance_to(&self, now: Now, is_held: &dyn Fn(Key) -> bool) {
         let mut head = lock(&self.head);
@@ -270,16 +260,15 @@ impl Totals {
         }
     }
 
-    /// Removes the totals that are older than `keep` from the page whose turn it is, and the
-    /// customers that have none left. The settlement of a hold needs its customer's name and last
-    /// two totals.
+    /// Drops the expired totals of the next page, and the customers that have none left. A customer
+    /// with an open hold keeps its name and last two totals, which the settlement needs.
     fn sweep(&self, head: &mut SavedTotals, is_held: &dyn Fn(Key) -> bool) {
         let is_due = |customer: &Customer| {
             let oldest = customer.totals.first();
             oldest.is_none_or(|total| total.window.ends_at < oldest_retained_end(head, customer))
         };
         let mut page = self.lock_page(head.next_page as usize);
-        // Look before changing, so that a page that a snapshot shares is not copied for nothing.
+        // Check first, to avoid needlessly copying a page that a snapshot shares.
         let Some(page) = page.as_mut().filter(|page| page.values().any(is_due)) else { return };
 
         let page = page.entries_mut();
@@ -297,14 +286,14 @@ impl Totals {
         page.shrink_to_fit();
     }
 
-    /// All totals, for a snapshot. It copies none of them.
+    /// Returns all totals. The pages are shared, not copied.
     pub fn snapshot(&self) -> SavedTotals {
         let page_count = if self.is_in_use() { PAGES } else { 0 };
         let pages = (0..page_count).filter_map(|number| Some((number, self.page(number)?)));
         SavedTotals { pages: pages.collect(), ..self.head() }
     }
 
-    /// Replaces all totals by those of a snapshot, and counts their memory anew.
+    /// Replaces all totals with `saved`, and recomputes the memory accounting.
     pub(crate) fn restore(&self, mut saved: SavedTotals) {
         let mut pages = core::mem::take(&mut saved.pages);
         self.bytes.store(0, Ordering::Relaxed);
@@ -316,7 +305,7 @@ impl Totals {
         }
 
         for number in 0..PAGES {
-            // The binding outlives the guard, so the old page is freed without the lock.
+            // The binding outlives the guard, so the old page is freed outside the lock.
             let _old = core::mem::replace(&mut *self.lock_page(number), pages.remove(&number));
         }
         self.is_in_use.store(!saved.series.is_empty(), Ordering::Relaxed);
@@ -326,8 +315,11 @@ impl Totals {
 }
 
 impl Totals {
-    /// Creates a total, unless it exists. Without memory for it, this records the gap `missed` and
-    /// returns `None`.
+    /// Creates a total if it is missing. Without capacity, records `missed` as a refusal in the
+    /// series and returns `None`.
+    ///
+    /// A new total inherits the earlier refusals in its window as gaps, because the series does not
+    /// record which customers were refused.
     fn create_total(
         &self,
         head: &mut SavedTotals,
@@ -342,7 +334,6 @@ impl Totals {
             return Some(());
         }
 
-        // A stranger has neither totals nor an account that an operator has recorded.
         let last_total =
             self.with_customer(key, |customer| customer.totals.last().copied()).flatten();
         let is_unknown = last_total.is_none() && !growth_budget.is_for_account;
@@ -364,8 +355,8 @@ impl Totals {
             return None;
         }
 
-        // Late charges open totals out of order. Then a customer with totals may have had none when
-        // strangers were refused.
+        // Late charges create totals out of order, so a customer that has totals now may have had
+        // none at the time of a refusal.
         let mut was_unknown = is_unknown;
         if self.tracks_late_unknown_customers() {
             was_unknown |= last_total.is_some_and(|last| window < last.window);
@@ -387,9 +378,9 @@ impl Totals {
         Some(())
     }
 
-    /// Notes that an operator has recorded a new identity or account in an API. Its customer may be
-    /// a stranger who was refused, and no longer looks like one. So the refusals so far concern
-    /// everybody who gets a total later in their windows.
+    /// Makes past refusals of unknown customers apply to all customers of `api`. Call it when an
+    /// operator records an identity or account, because that customer may have been refused while
+    /// it was unknown.
     pub fn record_new_identity(&self, api: &str) {
         if !self.tracks_late_unknown_customers() {
             return;
@@ -401,8 +392,8 @@ impl Totals {
         }
     }
 
-    /// Gives the first total of a link the gaps of strangers, unless the totals of its chain show
-    /// that the customer was not refused in this window.
+    /// Gives the total of `key` the gaps of refused unknown customers, unless another link shows
+    /// that the customer was known.
     fn inherit_refusals(&self, key: Key, window: Window, links: &[Charge]) {
         let Some(series) = self.series_of_total(key, Some(window)) else { return };
         if links.iter().any(|link| self.was_known(link, window)) {
@@ -421,7 +412,8 @@ impl Totals {
         });
     }
 
-    /// Whether the totals of this link prove that its customer was no refused stranger in `window`.
+    /// Returns whether `link` shows that its customer cannot have been refused as unknown in
+    /// `window`.
     fn was_known(&self, link: &Charge, window: Window) -> bool {
         let pays_first = link.on.chain_position().is_some_and(|link| link.rank == 0);
         let was_known = self.with_customer(link.key, |customer| {
@@ -434,7 +426,6 @@ impl Totals {
         was_known == Some(true)
     }
 
-    /// Which new totals still fit into the memory for the API of a series.
     fn headroom_for(
         &self,
         head: &mut SavedTotals,
@@ -452,7 +443,7 @@ impl Totals {
 }
 
 impl Totals {
-    /// Makes these limits strict, and no others. All nodes of a cluster must do that at the same
+    /// Replaces the set of strict limits. All nodes of a cluster must call this at the same log
     /// entry.
     pub fn set_strict(&self, limits: &BTreeSet<LimitId>) {
         for (flag, number) in self.strict.iter().zip(0..) {
@@ -460,7 +451,6 @@ impl Totals {
         }
     }
 
-    /// Whether a charge is enforced by a strict limit.
     pub(crate) fn is_strict(&self, charge: &Charge) -> bool {
         let flag = self.strict.get(usize::from(charge.limit.0));
         flag.is_some_and(|flag| flag.load(Ordering::Relaxed))
@@ -468,14 +458,13 @@ impl Totals {
             && self.enforces_strict_limits()
     }
 
-    /// The [series](crate::billing::totals::Series) of all strict limits.
     pub(crate) fn strict_series(&self) -> impl Iterator<Item = SeriesId> {
         let strict = self.strict.iter().zip(0..).filter(|(flag, _)| flag.load(Ordering::Relaxed));
         strict.filter_map(|(_, number)| self.series_of(LimitId(number)))
     }
 
-    /// The memory for the total of a charge that is being applied. A strict limit was promised its
-    /// total, so it has no bound. Any other gets what the leader has `stated`.
+    /// Returns the budget for creating the total of `charge`: the one that the leader `stated`, or
+    /// an unlimited one for a strict limit, whose total was already admitted.
     fn growth_budget_for(&self, charge: &Charge, stated: &GrowthBudget) -> GrowthBudget {
         if self.is_strict(charge) {
             GrowthBudget { is_for_account: stated.is_for_account, ..GrowthBudget::default() }
@@ -484,12 +473,10 @@ impl Totals {
         }
     }
 
-    /// Whether the key of a charge has a total for the window of this second.
     pub(crate) fn has_total_at(&self, charge: &Charge, second: u32) -> bool {
         self.series_of_total(charge.key, Window::at(charge, second)).is_some()
     }
 
-    /// How much memory the totals of a limit's API take, and may take. `None`: it has no totals.
     pub(crate) fn api_memory(
         &self,
         limit: LimitId,
@@ -499,7 +486,7 @@ impl Totals {
     }
 }
 
-/// Removes the gaps, and the ended series, that are too old to concern a kept total.
+/// Drops the gaps and ended series that no retained total can refer to.
 fn prune_series(head: &mut SavedTotals, now: u32) {
     let longest_window = (Period::Year.max_length().get() / SECOND) as u32;
     head.api_sums = None;
@@ -509,14 +496,13 @@ fn prune_series(head: &mut SavedTotals, now: u32) {
         series.ended_at.is_none_or(|ended_at| ended_at >= oldest)
     });
 
-    // A snapshot stores the nodes that are away only if there is a series.
+    // Snapshots store these maps only if there is a series.
     if head.series.is_empty() {
         head.disconnected_since.clear();
         head.sync_states.clear();
     }
 }
 
-/// The earliest end of a window that a customer's limit still keeps.
 fn oldest_retained_end(head: &SavedTotals, customer: &Customer) -> u32 {
     let series = head.series.get(&customer.series);
     series.map_or(u32::MAX, |series| series.retained_from(head.last_applied_second))
@@ -527,7 +513,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Lets the refusals of strangers from this second on concern all who get a total later.
+/// Makes the refusals of unknown customers since `from` apply to all customers.
 fn extend_refusals_to_all(record: &mut SeriesRecord, from: u32) {
     for gap in record.refused_unknown.within(Window { opens_at: from, ends_at: u32::MAX }) {
         record.refused.insert(gap);

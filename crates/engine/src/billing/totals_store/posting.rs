@@ -1,50 +1,35 @@
-//! What each command adds to the [totals].
+//! Posts the units of each command to the total of the right window.
 //!
 //! | command | units | window |
 //! | --- | --- | --- |
-//! | check | its cost, if it [is billed](crate::billing::totals::is_billed) | the current one |
-//! | report, adjustment | as it says | the current one |
-//! | late charge, flush of a shareholder | its cost | that of the admission |
-//! | refund | as it says, even below zero | that of the charge |
-//! | step of a reservation | the difference | the reservation's first |
+//! | check | its cost, if it [is billed](crate::billing::totals::is_billed) | current |
+//! | report, adjustment | as given | current |
+//! | late charge, share holder's flush | its cost | that of the admission |
+//! | refund | as given, even below zero | that of the charge |
+//! | reservation step | the difference | the reservation's first |
 //! | settlement of a hold | what the link pays | the reservation's first |
 //! | set, clear, write-off | none | |
 //!
-//! A window is *closed* once `final_after` has passed since its end. Units for such a window are
-//! *carried*: they go to the current one. Only a reservation stays with its window, whose total is
-//! not final until the reservation is gone.
+//! Units for a closed window are carried to the current window. For example, with the default
+//! `final_after` of 13 hours, a refund for Monday lowers Monday's total until 13:00 on Tuesday, and
+//! Tuesday's total after that. Only a reservation stays with its window, whose total is not final
+//! until the reservation ends.
 //!
-//! For example, with the default of 13 hours, a refund for Monday lowers Monday's total until 13:00
-//! on Tuesday, and Tuesday's total after that.
+//! # Holds
 //!
-//! See also [customers], [series] and [the head].
-//!
-//! # Reservations
-//!
-//! What [totals](crate::billing::totals::Total) do for [reservations](crate::reservation), besides
-//! counting their units.
-//!
-//! For example, a new customer reserves 500 tokens, and settles 320 a minute later. A
-//! [hold](crate::billing::holds) bills nothing until then, but whether there is memory for its
-//! totals is decided when it begins.
+//! A [hold](crate::billing::holds) bills nothing until it is settled, but the capacity for its
+//! totals is checked when the hold is created.
 //!
 //! # Refunds that arrive before their charge
 //!
-//! Refunds that overtake their charge. A node that decides alone charges its answers afterwards,
-//! and meanwhile another node may refund such a call.
+//! A node in local fallback replicates its charges late, and meanwhile another node may refund one
+//! of those requests. The sum of a chain's totals is right in either order, but the link that pays
+//! may differ. In a cluster, a link's total therefore records its refunds, and a [late
+//! charge](Amend::Late) checks them.
 //!
-//! The sum of a chain's totals is right in either order, but who pays is not. So in a cluster, the
-//! total of a link remembers what was refunded, and a [late charge](crate::charge::Amend::Late)
-//! looks at that.
-//!
-//! For example, a plan is used up, so a node that is cut off bills a call to the overage. Another
-//! node refunds the call first, and takes it off the plan, because the overage has paid nothing
-//! yet. When the late charge arrives, both totals get a [`Gap`].
-//!
-//! [totals]: crate::billing::totals::Total
-//! [customers]: crate::billing::totals::Customer
-//! [series]: crate::billing::totals::Series
-//! [the head]: crate::billing::totals_store
+//! For example, a plan is exhausted, so a partitioned node bills a request as overage. Another node
+//! applies the refund first, and takes it off the plan because the overage has paid nothing yet.
+//! When the late charge arrives, both totals get a [`Gap`].
 
 use alloc::borrow::Cow;
 
@@ -64,25 +49,25 @@ use crate::time::{Nanos, Now, SECOND, Timestamp};
 
 use super::{TotalKey, Totals, lock};
 
-/// Units that a command adds to a total.
+/// A change to a total, before finality and capacity are considered.
 #[derive(Clone, Copy)]
 pub(crate) struct TotalsDelta {
-    /// The window to which they belong, if that is known.
+    /// The window that the units belong to, or `None` if it is unknown.
     pub(crate) window: Option<Window>,
     /// Negative for a refund.
     pub(crate) units: i64,
-    /// Whether they belong to a reservation, which can still change the total of a closed window.
+    /// Whether the units belong to a reservation. Such units are never carried, because a total is
+    /// not final while it has an open reservation.
     pub(crate) is_reserved: bool,
 }
 
-/// Converts units to the signed number that a total holds. It saturates.
 pub(crate) fn saturating_signed(units: u64) -> i64 {
     i64::try_from(units).unwrap_or(i64::MAX)
 }
 
 impl Totals {
-    /// Adds units to a customer's last total, if its window has the second `now` and the customer's
-    /// name has the parts `shown`. Otherwise it changes nothing, and returns false.
+    /// Adds `units` to the customer's last total. Returns false, and adds nothing, unless that
+    /// total is current and the customer's name matches `name_mask`.
     #[inline(never)]
     pub fn try_add_to_last_total(&self, key: Key, units: u64, now: u32, name_mask: u16) -> bool {
         let mut page = self.lock_page(page_of(key));
@@ -96,7 +81,7 @@ impl Totals {
         false
     }
 
-    /// Adds the units of a check to the current window.
+    /// Adds `units` to the current total of `charge`, if its limit is retained.
     #[inline(always)]
     pub fn post_charge(&self, charge: &Charge, units: u64, now: Now, growth_budget: &GrowthBudget) {
         if self.series_of(charge.limit).is_some()
@@ -107,8 +92,6 @@ impl Totals {
         }
     }
 
-    /// Adds what a decided check has charged to the totals of its
-    /// [kept limits](crate::billing::totals::RetainedLimit).
     #[inline(never)]
     pub(crate) fn post_check(
         &self,
@@ -131,8 +114,8 @@ impl Totals {
         }
     }
 
-    /// Whether a charge is a later link of a [split chain](crate::billing::payment), and has paid
-    /// nothing for its customer.
+    /// Returns whether `charge` is a fallback link of a split chain, and has no customer record
+    /// yet.
     #[inline]
     fn is_new_link(&self, charge: &Charge) -> bool {
         matches!(
@@ -142,14 +125,15 @@ impl Totals {
             && self.with_customer(charge.key, |_| ()).is_none()
     }
 
-    /// Whether a check need not bring the name for this charge, because another link has it. Most
-    /// customers never reach the later links of their chain.
+    /// Returns whether `charge` will get its name from another link, so that the check need not
+    /// carry the name. Most customers never reach the later links of their chain.
     pub fn inherits_name(&self, charge: &Charge, charges: &[Charge], name_mask: u16) -> bool {
         let mut links = charges.iter().filter(|other| are_linked(other, charge));
         self.is_new_link(charge) && links.any(|link| self.is_named(link.key, name_mask))
     }
 
-    /// Counts the first units of a link. Whoever has totals on another link is no stranger.
+    /// Posts the first charge of a fallback link. The customer counts as known if any link of the
+    /// chain has totals.
     #[cold]
     fn post_new_link(
         &self,
@@ -178,8 +162,8 @@ impl Totals {
         }
     }
 
-    /// Counts an amendment. `skipped` is how far wall time has skipped since the charge of a
-    /// refund.
+    /// Posts an amendment, and returns where its units went. `skipped` is how far wall time was
+    /// stepped forward since the original charge.
     #[inline(never)]
     pub(crate) fn post_amendment(
         &self,
@@ -202,7 +186,8 @@ impl Totals {
         self.add(charge, added, at, growth_budget)
     }
 
-    /// What an amendment adds to the totals of a charge. `None`: it sets the counter.
+    /// Returns the change that `amend` makes to totals, or `None` for a SET, which changes only the
+    /// counter.
     pub(crate) fn amendment_delta(
         &self,
         charge: &Charge,
@@ -234,9 +219,9 @@ impl Totals {
         Some(TotalsDelta { window, units, is_reserved: false })
     }
 
-    /// Returns the charges of a reservation. A charge of a kept limit is moved to the current
-    /// window if its own has ended since it was resolved. All later steps count in the returned
-    /// windows.
+    /// Returns a reservation's `charges`, with each retained charge moved to the current window if
+    /// its own has ended since it was resolved. All later steps of the reservation count in the
+    /// returned windows.
     pub(crate) fn in_current_windows<'c>(
         &self,
         charges: &'c [Charge],
@@ -252,7 +237,8 @@ impl Totals {
                 && let Quota::Calendar(calendar) | Quota::Prepaid(calendar) =
                     &mut moved.to_mut()[index].quota
             {
-                // No reservation is open for so long that the end of the next window matters.
+                // The next window's end is approximate. No reservation stays open long enough for
+                // that to matter.
                 let Window { opens_at, ends_at } = window;
                 let next_ends_at = ends_at.saturating_add(ends_at - opens_at);
                 calendar.move_to(Boundaries { opens_at, ends_at, next_ends_at });
@@ -261,7 +247,7 @@ impl Totals {
         moved
     }
 
-    /// Counts what steps of reservations have changed.
+    /// Posts changes to reserved units, each to the window that its charge was resolved for.
     #[inline(never)]
     pub(crate) fn post_reserved(
         &self,
@@ -279,8 +265,8 @@ impl Totals {
         }
     }
 
-    /// Counts the flush of a [shareholder](crate::memory::Shareholder), a node that answers from
-    /// memory. The units go to the windows in which the shareholder resolved the charges.
+    /// Posts the units that a share holder flushed, to the windows for which the holder resolved
+    /// them.
     #[inline(never)]
     pub(crate) fn post_flushed(&self, charges: &[Charge], now: Now, growth_budget: &GrowthBudget) {
         for charge in charges.iter().filter(|charge| self.series_of(charge.limit).is_some()) {
@@ -293,8 +279,11 @@ impl Totals {
         }
     }
 
-    /// What is left of a charge's quota in the window of `second`, according to the total. A closed
-    /// window has nothing left, because its total does not show what was carried out of it.
+    /// Returns the quota that is left in the window containing `second`, according to its total, or
+    /// `u64::MAX` if the limit is not retained.
+    ///
+    /// Returns 0 if the window is unknown or closed. A closed window's total omits the units that
+    /// were carried out of it.
     pub(crate) fn remaining_at(&self, charge: &Charge, second: u32, now: Now) -> u64 {
         let Some(id) = self.series_of(charge.limit) else { return u64::MAX };
         let now = to_epoch_secs(now.calendar());
@@ -310,9 +299,8 @@ impl Totals {
         charge.quota.limit().saturating_sub(used.unwrap_or(0).max(0).unsigned_abs())
     }
 
-    /// What the key of a charge has paid in a window, if it has a total. The refunds that 0.4.0
-    /// has carried to later windows do not say where they came from. So if `window` is closed, they
-    /// all count against it.
+    /// Returns the units that `charge`'s key paid in `window`, net of refunds, or `None` if there
+    /// is no such total.
     pub(crate) fn paid_in(&self, charge: &Charge, window: Window, now: Now) -> Option<u64> {
         let series = self.series_of_total(charge.key, Some(window))?;
         let closed_through =
@@ -322,6 +310,8 @@ impl Totals {
             let mut paid = customer.paid_in(window)?;
             if window.ends_at <= closed_through {
                 for later in customer.metadata.iter().filter(|metadata| metadata.window > window) {
+                    // Refunds carried by release 0.4.0 have no recorded origin, so they all count
+                    // against this window.
                     let untraced = later.carried.saturating_sub(later.origins.traced);
                     paid = paid.saturating_add(untraced.min(0));
                 }
@@ -330,7 +320,6 @@ impl Totals {
         })?
     }
 
-    /// The window that counts what was used at `second`.
     fn window_at(&self, charge: &Charge, second: u32) -> Option<Window> {
         if !self.dates_corrections() {
             return Window::at(charge, second);
@@ -342,7 +331,6 @@ impl Totals {
         self.with_customer(key, |customer| customer.window_at(second))?
     }
 
-    /// The window of a charge that is known by its cluster time.
     fn window_of_charge(
         &self,
         key: Key,
@@ -355,8 +343,8 @@ impl Totals {
         self.with_customer(key, |customer| customer.window_of_charge(charged_at, earliest as u32))?
     }
 
-    /// Adds units to the total of a charge, and returns where they went, if anywhere. A charge on
-    /// the customer's last total, while its window runs, takes only the lock of the page.
+    /// Posts `added`, and returns where its units went, or `None` if nothing was posted. The fast
+    /// path, for a customer's current total, locks only one page.
     #[inline(always)]
     pub(crate) fn add(
         &self,
@@ -379,7 +367,7 @@ impl Totals {
         if units == 0 { None } else { self.add_slow(charge, added, now, growth_budget) }
     }
 
-    /// Adds units under the lock of the head, so that it can create a total or carry the units.
+    /// Posts `added` with the head locked, creating a total or carrying the units if necessary.
     #[inline(never)]
     fn add_slow(
         &self,
@@ -397,8 +385,8 @@ impl Totals {
             return self.add_as_format_5(name, units, at, growth_budget.totals);
         }
 
-        // A limit that has lost its `keep` still takes corrections of the totals that it has. And
-        // what a reservation gives back is gone already if its total was erased.
+        // A limit that has lost its `keep` still accepts corrections to its existing totals. If a
+        // reservation's total was erased, the units that it returns are already gone.
         let series = match self.series_of_total(key, window) {
             None if is_reserved && units < 0 => return None,
             existing => existing.or(self.series_of(charge.limit))?,
@@ -413,7 +401,7 @@ impl Totals {
         let window = original_window.or_else(|| self.window_at(charge, now));
         if let Some(window) = window {
             let growth_budget = &self.growth_budget_for(charge, growth_budget);
-            // If a refund finds no memory, a total that is created later is too high.
+            // If there is no capacity for a refund, a total that is created later will be too high.
             let cause = if units < 0 { GapCause::InDoubt } else { GapCause::NoCapacity };
             let missed = Gap { cause, span: Span::at(now) };
             self.create_total(
@@ -444,27 +432,27 @@ impl Totals {
         self.with_customer(key, |customer| customer.totals.is_empty()) == Some(false)
     }
 
-    /// The series of a total, if that exists.
     pub(super) fn series_of_total(&self, key: Key, window: Option<Window>) -> Option<SeriesId> {
         self.with_customer(key, |customer| customer.units(window?).map(|_| customer.series))?
     }
 }
 
 impl Totals {
-    /// Says whether there is memory for the totals that the settlement of a new hold may need.
+    /// Returns whether there is capacity for the totals that settling a new hold on `links` may
+    /// need.
     ///
-    /// The customer's name comes with the reservation, and not with the settlement. So if no link
-    /// knows the customer, this adds a [`Customer`] without totals for the first link. No export
-    /// shows it.
+    /// The customer's name arrives with the reservation, not the settlement. So if no link knows
+    /// the customer, this adds a [`Customer`] without totals on the first link. Exports do not show
+    /// it.
     pub(crate) fn admit_hold(&self, links: &[Charge], growth_budget: &GrowthBudget) -> bool {
         let Some(first) = links.first() else { return false };
         let Some(series) = self.series_of(first.limit) else { return false };
         let is_known = links.iter().any(|link| self.has_totals(link.key));
         let is_unknown = !is_known && !growth_budget.is_for_account;
-        // `TotalsHeadroom` sorts from the emptiest memory to the fullest.
+        // `TotalsHeadroom` is ordered from emptiest to fullest.
         let fullest_allowed = if is_unknown { TotalsHeadroom::Any } else { TotalsHeadroom::Known };
 
-        // All links belong to one API, and so have the same memory.
+        // All links belong to one API, so checking one series is enough.
         let mut head = lock(&self.head);
         let has_capacity = links.iter().any(|link| self.is_strict(link))
             || self.headroom_for(&mut head, series, growth_budget) <= fullest_allowed;
@@ -477,8 +465,7 @@ impl Totals {
         has_capacity
     }
 
-    /// Creates a total in a [series](crate::billing::totals::Series) that has
-    /// [ended](super::ended).
+    /// Creates a total in a series that has ended, and so cannot be found by limit id.
     pub(crate) fn create_total_in(
         &self,
         series: SeriesId,
@@ -493,8 +480,8 @@ impl Totals {
         self.create_total(&mut lock(&self.head), name, missed, now, growth_budget);
     }
 
-    /// Notes that a reservation was never settled, so that the cost of this charge is only an
-    /// estimate. The total has those units already.
+    /// Records that the cost of `charge` is the estimate of an unsettled reservation. The units
+    /// must already be posted.
     pub(crate) fn record_estimate(&self, charge: &Charge) {
         let Some(window) = Window::resolved_for(charge) else { return };
         if charge.cost > 0 && self.has_totals(charge.key) {
@@ -506,7 +493,8 @@ impl Totals {
         }
     }
 
-    /// Leaves a gap for units that were settled on a quota of 0, which has no window to count them.
+    /// Records a gap for units that were settled on a quota of 0, which has no window to count them
+    /// in.
     pub(crate) fn record_uncounted(&self, charge: &Charge, span: Span, now: Now) {
         let window = self.with_customer(charge.key, |customer| customer.window_at(span.from));
         let total = window.flatten().map(|window| (charge.key, window));
@@ -516,19 +504,18 @@ impl Totals {
 }
 
 impl Totals {
-    /// Remembers a booking on a link, if it is a refund.
+    /// Records `posting` in the origins of the link's total, if the posting is a refund.
     pub(crate) fn record_refund(&self, link: &Charge, posting: Option<TotalsPosting>) {
         self.add_refund_to(link, posting, |origins| &mut origins.refunded);
     }
 
-    /// Remembers a refund of a middle link in the total of the `first` link. A late charge on the
-    /// last link brings only the first link with it, so it could not look at the middle one.
+    /// Records a refund to a middle link in the total of the `first` link. A late charge on the
+    /// last link carries only the first link with it, so it cannot check the middle one.
     pub(crate) fn record_next_link_refund(&self, first: &Charge, posting: Option<TotalsPosting>) {
         self.add_refund_to(first, posting, |origins| &mut origins.refunded_next);
     }
 
-    /// Adds a refund to the field of [`UnitOrigins`] that `sum` picks. A refund is a booking of
-    /// negative units, so a booking of -5 adds 5.
+    /// Adds a refund to the field that `sum` selects. A posting of -5 units adds 5.
     fn add_refund_to(
         &self,
         link: &Charge,
@@ -541,7 +528,7 @@ impl Totals {
             return;
         };
 
-        // Only a cluster has standings, and only from data format 7 on.
+        // Sync states exist only in a cluster, and only from format 7 on.
         let mut head = lock(&self.head);
         if head.sync_states.is_empty() || link.on.chain_position().is_none() {
             return;
@@ -554,18 +541,18 @@ impl Totals {
         });
     }
 
-    /// The refunded units that a counter with `used` units never got back, because it was empty
-    /// then. A late charge leaves them out, or they would push later calls on to the next link.
+    /// Returns the refunded units that a counter reading `used` never got back, because it was at 0
+    /// at the time. A late charge must discount them, or they would push later requests to the next
+    /// link.
     ///
-    /// For example, a refund of 5 finds an empty counter. The total falls to -5, but the counter
-    /// stays at 0. So 5 units are unreturned.
+    /// For example, a refund of 5 takes the total from 0 to -5, but the counter stays at 0.
     pub(crate) fn unapplied_refunds(&self, charge: &Charge, second: u32, used: u64) -> u64 {
         let Some((paid, origins)) = self.paid_at(charge, second) else { return 0 };
         saturating_signed(used).saturating_sub(paid).min(origins.refunded).max(0).unsigned_abs()
     }
 
-    /// Leaves a gap on each chain in which a late charge has gone to a later link, although a
-    /// refund has made room on an earlier one. That refund may have been for this very call.
+    /// Records a gap on each chain in which a late charge went to a later link although a refund
+    /// had freed units on an earlier link. That refund may have been for the same request.
     pub(crate) fn record_early_refund_gaps(
         &self,
         billed: &[Charge],
@@ -590,7 +577,6 @@ impl Totals {
         }
     }
 
-    /// What a charge's key has paid in the window of `second`, with the origins of that total.
     fn paid_at(&self, charge: &Charge, second: u32) -> Option<(i64, UnitOrigins)> {
         let window = Window::charged_at(charge, second)?;
         self.with_customer(charge.key, |known| {

@@ -1,26 +1,25 @@
-//! The *old rules*: how 0.3.0 changes [totals]. A cluster follows these rules until its last node
-//! is upgraded, and so does the replay of its log until then. Nothing here may change, or replicas
-//! of the two versions would differ.
+//! Totals as release 0.3.0 (format 5) computes them.
 //!
-//! In place of [gaps](crate::billing::totals::Gap), 0.3.0 marks a span of time. All totals of the
-//! limit may be wrong in every window that the span touches.
+//! A cluster applies and replays entries by these rules until its last node is upgraded. Do not
+//! change them, or replicas on different releases will diverge.
 //!
-//! [totals]: crate::billing::totals::Total
+//! Format 5 has *marks* instead of gaps. A mark has no cause, and affects all of a limit's totals
+//! in every window that it overlaps.
 
 use crate::billing::totals::{Customer, FINAL_AFTER, Series, Span, Total, Window, to_epoch_secs};
 use crate::growth_budget::TotalsHeadroom;
 use crate::time::Now;
 
-/// Marks begin and end at multiples of this many seconds, as the windows of all zones do.
+/// Marks are rounded outwards to multiples of this many seconds. Window boundaries in every time
+/// zone are such multiples.
 const MARK_STEP: u32 = 900;
 
-/// The most marks of a limit. Beyond that the two oldest become one.
+/// The number of marks per series above which the oldest two are merged.
 pub(in crate::billing::totals) const MARKS_MAX: usize = 4096;
 
 impl Customer {
-    /// Adds units to a window, or takes them off. A total gives back no more than it has. If it is
-    /// final, the current window is corrected instead. Returns false if there is no memory for a
-    /// new total.
+    /// Adds `units` to `window`, or to the current window if `window` is final. A refund is capped
+    /// at the window's total. Returns false if there is no capacity for a new total.
     pub(crate) fn add_as_format_5(
         &mut self,
         window: Window,
@@ -58,13 +57,12 @@ impl Customer {
 }
 
 impl Series {
-    /// Marks a span that was found at `now`. It moves out of the windows that are final by then.
+    /// Marks `span`, moved forward if necessary so that no final total is affected.
     pub(crate) fn mark_open_windows(&mut self, span: Span, now: u32) {
         let from = span.from.max(now.saturating_sub(FINAL_AFTER));
         self.mark(Span { from, to: span.to.max(from) });
     }
 
-    /// Adds a mark, widened to whole steps, and merges it with the marks that it touches.
     pub(crate) fn mark(&mut self, Span { from, to }: Span) {
         let last = (to - to % MARK_STEP).saturating_add(MARK_STEP - 1);
         let mut span = Span { from: from - from % MARK_STEP, to: last };

@@ -1,4 +1,4 @@
-//! What releases did otherwise.
+//! The rules for totals in older formats, which are needed to apply old log entries identically.
 
 mod format_5;
 
