@@ -1,11 +1,13 @@
-//! The fields of stored records, in little-endian order. Readers take a field from the front of
-//! their bytes, and return `None` if it is not there.
+//! Little-endian encoding of the fields of the engine's binary formats.
+//!
+//! Each `read_*` function advances its input, and returns `None` if the input is truncated or
+//! invalid.
 
 use alloc::vec::Vec;
 
 use crate::key::Key;
 
-/// Stands for a number that is not there.
+/// The encoding of an absent `u32`.
 pub(crate) const NONE: u32 = u32::MAX;
 
 pub(crate) fn put_key(key: Key, out: &mut Vec<u8>) {
@@ -52,7 +54,7 @@ pub(crate) fn read_key(bytes: &mut &[u8]) -> Option<Key> {
     Some(Key::from_words([read_u64(bytes)?, read_u64(bytes)?]))
 }
 
-/// Takes a count, and then that many items.
+/// Reads a `u32` count, and then that many items.
 pub(crate) fn read_list<T>(
     bytes: &mut &[u8],
     take_item: impl Fn(&mut &[u8]) -> Option<T>,

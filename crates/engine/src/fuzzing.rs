@@ -1,4 +1,4 @@
-//! What the fuzz targets of all crates share.
+//! Support code for the fuzz targets of all crates. Not shipped.
 
 use alloc::collections::BTreeSet;
 use alloc::string::String;
@@ -6,9 +6,10 @@ use alloc::vec::Vec;
 
 use crate::billing::credits::CreditChange;
 
-/// Declares the fuzz targets of a crate, and a test for each that runs it on its corpus. A target
-/// takes any bytes, and panics if the code breaks one of its rules. The rules are in files called
-/// `fuzz.rs`, beside the code that they check. `fuzz/README.md` says how to run the targets.
+/// Defines a crate's fuzz targets, and for each a test that replays its corpus.
+///
+/// A target accepts arbitrary bytes, and panics if an invariant is violated. The invariants are in
+/// `fuzz.rs` files beside the code under test. See `fuzz/README.md` for how to run the targets.
 #[macro_export]
 macro_rules! fuzz_targets {
     ($($(#[doc = $what:literal])* $name:ident => $law:path;)*) => {
@@ -27,21 +28,19 @@ macro_rules! fuzz_targets {
     };
 }
 
-/// Reads a fuzzer's input as a series of choices. After its end every choice is 0.
+/// A fuzzer's input, read as a sequence of values. An exhausted input yields zeros.
 pub struct Choices<'a>(pub &'a [u8]);
 
 impl Choices<'_> {
-    /// The next byte.
     pub fn u8(&mut self) -> u8 {
         self.0.split_off_first().copied().unwrap_or_default()
     }
 
-    /// The next two bytes.
     pub fn u16(&mut self) -> u16 {
         u16::from_le_bytes([self.u8(), self.u8()])
     }
 
-    /// Usually a small number, sometimes one at an edge, sometimes any up to `max`.
+    /// Returns a number in `0..=max`, biased towards small values and boundaries.
     pub fn number(&mut self, max: u64) -> u64 {
         let kind = self.u8();
         let number = match kind >> 4 {
@@ -57,17 +56,17 @@ impl Choices<'_> {
         if number > max { number % (max + 1) } else { number }
     }
 
-    /// Whether the input has ended.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 }
 
-/// Returns the path and the bytes of each input in a target's corpus. Tests run in the directory of
-/// their crate.
+/// Returns the path and content of each file in a target's corpus. The working directory must be
+/// the crate's, as it is in tests.
 ///
 /// # Panics
-/// If the corpus is unreadable or empty.
+///
+/// Panics if the corpus is unreadable or empty.
 pub fn corpus(name: &str) -> Vec<(String, Vec<u8>)> {
     let directory = format!("../../fuzz/corpus/{name}");
     let files =
@@ -80,10 +79,11 @@ pub fn corpus(name: &str) -> Vec<(String, Vec<u8>)> {
     inputs
 }
 
-/// Runs a target on each input in its corpus.
+/// Runs `target` on each input in its corpus.
 ///
 /// # Panics
-/// If the target panics, or has no inputs.
+///
+/// Panics if the target does, or if the corpus is empty.
 pub fn replay(name: &str, target: fn(&[u8])) {
     for (path, input) in corpus(name) {
         let result = std::panic::catch_unwind(|| target(&input));
@@ -91,9 +91,8 @@ pub fn replay(name: &str, target: fn(&[u8])) {
     }
 }
 
-/// Returns the tags that [`CreditChange::decode`] accepts but that none of `orders` has.
-///
-/// The decoder is probed with every tag, so the result includes new tags automatically.
+/// Returns the tags that [`CreditChange::decode`] accepts but that none of `credit_changes` has.
+/// The decoder is probed with every tag, so new tags are included automatically.
 pub fn missing_credit_change_tags<'a>(
     credit_changes: impl IntoIterator<Item = &'a CreditChange>,
 ) -> BTreeSet<u8> {

@@ -1,46 +1,43 @@
-//! What may grow while a command is applied: [totals] and request ids.
+//! Bounds on the usage totals and idempotency keys that applying a command may add.
 //!
-//! Replicas have different amounts of memory, and must still agree. So the node that decides, a
-//! single node or a leader, looks at its memory first. Every node that applies the command gets the
-//! result as an [`GrowthBudget`].
-//!
-//! [totals]: crate::billing::totals::Total
+//! Memory use differs between nodes, so apply cannot consult it without replicas diverging. The
+//! leader, or a standalone node, checks its own memory beforehand, and every node applies the
+//! command with the resulting [`GrowthBudget`].
 
-/// Which new totals the memory as a whole has capacity for, from the emptiest memory to the
-/// fullest. Within its reserve, an API gets new totals however full the memory is.
+/// The new usage totals for which there is memory, ordered from the most headroom to the least.
+///
+/// An API can always add totals within its reserve, however full the memory is.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum TotalsHeadroom {
     /// Any customer may get a new total.
     #[default]
     Any,
-    /// Beyond the reserves, only customers with totals or a recorded account get a new total.
+    /// Beyond the reserves, only customers with existing totals or a recorded account may.
     Known,
-    /// Like `Known`, but request ids take no more memory. Only data format 7 has this.
+    /// Like `Known`, but idempotency keys may take no more memory. Requires data format 7.
     BillingOnly,
-    /// No total may be added beyond the reserves. Existing totals still count.
+    /// No total may be added beyond the reserves. Existing totals are still updated.
     None,
 }
 
-/// The memory for the totals and the request id of a command. The default sets no bound.
+/// The memory available for a command's totals and idempotency key. The default is unbounded.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct GrowthBudget {
-    /// How full the memory is.
     pub totals: TotalsHeadroom,
-    /// The most bytes of the state, of which totals and ids each have a part. 0: no part is nearly
-    /// full.
+    /// The state's memory budget, of which totals and idempotency keys each get a part. 0 means
+    /// that no part is nearly full.
     pub max_bytes: u64,
     /// Whether the command is for an account that an operator has recorded.
     pub is_for_account: bool,
-    /// Whether it is no longer known if the command is for such an account, as with the
-    /// [arrears](crate::local) of a node.
+    /// Set if it is no longer known whether the command is for a recorded account, as with deferred
+    /// writes.
     pub may_be_for_account: bool,
 }
 
 impl GrowthBudget {
-    /// The value of `max` that sets no maximum.
     pub(crate) const NO_MAX: u64 = 0;
 
-    /// An allowance with [`TotalsHeadroom::None`], and without a maximum.
+    /// A budget that allows no totals beyond the reserves, and has no byte limit.
     pub const NONE: Self = Self {
         totals: TotalsHeadroom::None,
         max_bytes: Self::NO_MAX,
@@ -48,8 +45,8 @@ impl GrowthBudget {
         may_be_for_account: false,
     };
 
-    /// The bytes that fit into `percent` percent of the maximum. Each byte counts twice, because a
-    /// snapshot may need a copy.
+    /// Returns the bytes that a structure may hold if it gets `percent` of the budget. The result
+    /// is halved, because a snapshot may need a copy.
     pub const fn percent_of_max(&self, percent: u64) -> u64 {
         let max_bytes = if self.max_bytes == Self::NO_MAX { u64::MAX } else { self.max_bytes };
         max_bytes / 200 * percent

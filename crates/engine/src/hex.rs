@@ -1,11 +1,10 @@
-//! The text form of ids and hashes: a fixed number of hexadecimal digits, and nothing else.
+//! Fixed-length hexadecimal, the text form of ids and hashes.
 
-/// Two digits for each byte, in lower case.
 pub fn encode(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// The `N` bytes that exactly `2 * N` digits stand for, in upper or lower case.
+/// Parses exactly `2 * N` hexadecimal digits, in either case.
 pub fn parse<const N: usize>(text: &[u8]) -> Option<[u8; N]> {
     if text.len() != 2 * N {
         return None;

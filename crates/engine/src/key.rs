@@ -1,14 +1,13 @@
-//! Keys. A key addresses one counter. It is a 128-bit keyed hash of everything that distinguishes
-//! this counter from others.
+//! Counter keys: 128-bit keyed hashes (SipHash-1-3) of everything that identifies a counter.
 //!
-//! The hash is SipHash-1-3 with 128 bits of output. Its seed is secret and made once for each
-//! instance or cluster, so that nobody outside can choose keys that collide.
+//! Clients choose attribute values, so the hash has a secret seed to resist chosen collisions. Keys
+//! appear in log entries and snapshots, so the hash must never change.
 
 use alloc::vec::Vec;
 
 use super::sip::Sip;
 
-/// The secret from which all keys of an instance derive.
+/// The secret from which all keys derive, generated randomly once per instance or cluster.
 #[derive(Clone, Copy)]
 pub struct Seed(Sip);
 
@@ -19,74 +18,69 @@ impl core::fmt::Debug for Seed {
 }
 
 impl Seed {
-    /// A seed from 16 random bytes.
     pub const fn new(bytes: [u8; 16]) -> Self {
         Self(Sip::new(bytes))
     }
 }
 
-/// The address of one counter in the table.
+/// The 128-bit hash that identifies a counter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Key {
-    /// The high half decides the order of keys first. It also picks the shard and the home slot.
+    /// Selects the shard and the home slot, and is compared first.
     pub(super) high: u64,
-    /// The low half, which is also the [short form](Key::short).
     pub(super) low: u64,
 }
 
 impl Key {
-    /// For charges without a counter.
+    /// A placeholder for charges that need no counter.
     pub const NONE: Self = Self { high: 0, low: 0 };
 
-    /// The key as snapshots store it: the high half first.
+    /// Returns the key as snapshots store it, with the high half first.
     pub const fn to_words(self) -> [u64; 2] {
         [self.high, self.low]
     }
 
-    /// The half that says nothing about the counter's slot in the table. It is enough to tell the
-    /// keys of a limit apart where a collision costs no count.
+    /// Returns the low half, which is independent of the counter's slot. Use it only where a
+    /// collision cannot corrupt a count.
     #[inline]
     pub const fn short(self) -> u64 {
         self.low
     }
 
-    /// The key with these words, as [`Key::to_words`] returned them.
     pub const fn from_words([high, low]: [u64; 2]) -> Self {
         Self { high, low }
     }
 }
 
-/// All counters that differ only in the values of their attributes. Namespace, API, limit, window,
-/// kind and the names of the attributes make the space. Two spaces never share a counter.
+/// A namespace of counters that differ only in their attribute values.
 ///
-/// A space is a seed of its own, derived from the instance's seed. So these names are hashed once,
-/// and each check only hashes the values.
+/// The namespace, API, limit, window, kind and attribute names are hashed once into a derived seed,
+/// so that a check hashes only the values. Two key spaces never share a counter.
 #[derive(Clone, Copy)]
 pub struct KeySpace(Seed);
 
 impl KeySpace {
-    /// The space of `parts`. Each part is hashed with its length.
     pub fn derive<'a>(seed: &Seed, parts: impl IntoIterator<Item = &'a [u8]>) -> Self {
         let key = hash(seed, parts);
         let bytes = (u128::from(key.low) << 64) | u128::from(key.high);
         Self(Seed::new(bytes.to_le_bytes()))
     }
 
-    /// The key of the counter with this one attribute value. All limits of a space have the same
-    /// number of attributes, so the value needs no length before it.
+    /// Hashes a single value. No length prefix is needed, because all keys of a space have the same
+    /// number of attributes.
     #[inline]
     pub fn key_of_one(&self, value: &[u8]) -> Key {
         finish(&self.0, value)
     }
 
-    /// The key of the counter with these attribute values, in the limit's order.
+    /// Hashes attribute values, which must be in the limit's order.
     #[inline]
     pub fn key<'a>(&self, values: impl IntoIterator<Item = &'a [u8]>) -> Key {
         hash(&self.0, values)
     }
 }
 
-/// The hash of attribute values. All limits that count by the same attributes share it.
+/// A hash of attribute values, shared by all limits that count by the same attributes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ValuesHash {
     high: u64,
@@ -94,35 +88,33 @@ pub struct ValuesHash {
 }
 
 impl ValuesHash {
-    /// The high half, which is secret, and the low half, which people may see.
+    /// Returns the high half, which must stay secret, and the low half, which may be shown.
     pub const fn to_words(self) -> [u64; 2] {
         [self.high, self.low]
     }
 
-    /// The hash with these words.
     pub const fn from_words([high, low]: [u64; 2]) -> Self {
         Self { high, low }
     }
 }
 
-/// The counters of one limit of a policy. It does the same as a [`KeySpace`], but a request that
-/// several limits count by the same values is hashed only once: all spaces from one seed hash the
-/// values alike, and each combines the hash with a secret of its own.
+/// The key namespace of one limit of a policy.
 ///
-/// Never show such keys to callers: two keys of the same values reveal how the spaces differ.
+/// Unlike in a [`KeySpace`], a key is the [`ValuesHash`] XOR a per-limit mask, so limits that count
+/// by the same attributes share one hash computation. Never reveal these keys to callers: two keys
+/// for the same values expose the difference between the masks.
 #[derive(Clone, Copy)]
 pub struct LimitSpace {
     subjects: Seed,
     mask: KeyMask,
 }
 
-/// The secret that makes the keys of one space differ from those of others. It is as secret as the
-/// seed, and collisions are as hard to find.
+/// The per-limit value that turns a [`ValuesHash`] into a [`Key`]. It is as secret as the seed, and
+/// makes collisions no easier to find.
 #[derive(Clone, Copy)]
 pub struct KeyMask(Key);
 
 impl KeyMask {
-    /// The key of the counter with these values.
     #[inline]
     pub fn key(self, subject: ValuesHash) -> Key {
         Key { high: subject.high ^ self.0.high, low: subject.low ^ self.0.low }
@@ -130,49 +122,44 @@ impl KeyMask {
 }
 
 impl LimitSpace {
-    /// The space of `parts`. Each part is hashed with its length.
     pub fn derive<'a>(seed: &Seed, parts: impl IntoIterator<Item = &'a [u8]>) -> Self {
         let KeySpace(subjects) = KeySpace::derive(seed, [&b"subject"[..]]);
         Self { subjects, mask: KeyMask(hash(seed, parts)) }
     }
 
-    /// The hash of a single value. All limits of a space have the same number of attributes, so the
-    /// value needs no length before it.
+    /// Hashes a single value. See [`KeySpace::key_of_one`] for why there is no length prefix.
     #[inline(always)]
     pub fn hash_one(&self, value: &[u8]) -> ValuesHash {
         let (high, low) = self.subjects.0.hash(value);
         ValuesHash { high, low }
     }
 
-    /// The hash of these values, in the limit's order.
+    /// Hashes attribute values, which must be in the limit's order.
     #[inline]
     pub fn hash_values<'a>(&self, values: impl IntoIterator<Item = &'a [u8]>) -> ValuesHash {
         let Key { high, low } = hash(&self.subjects, values);
         ValuesHash { high, low }
     }
 
-    /// The key of the counter with these values.
     #[inline]
     pub fn key(&self, subject: ValuesHash) -> Key {
         self.mask.key(subject)
     }
 
-    /// The reverse of [`LimitSpace::key`].
+    /// Inverts [`Self::key`].
     pub fn values_hash(&self, key: Key) -> ValuesHash {
         ValuesHash::from_words(self.key(ValuesHash::from_words(key.to_words())).to_words())
     }
 
-    /// The secret of this space.
     pub fn mask(&self) -> KeyMask {
         self.mask
     }
 }
 
-/// Parts and their lengths up to this many bytes are hashed without an allocation. Longer keys are
-/// rare.
+/// Inputs up to this size, including length prefixes, are hashed without allocating.
 const SHORT_BYTES: usize = 128;
 
-/// Puts each part's length before it, so that no two lists of parts hash the same bytes.
+/// Hashes `parts`. Each is prefixed with its length, so that the encoding is unambiguous.
 #[inline]
 fn hash<'a>(seed: &Seed, parts: impl IntoIterator<Item = &'a [u8]>) -> Key {
     let mut short = [0; SHORT_BYTES];
@@ -184,7 +171,7 @@ fn hash<'a>(seed: &Seed, parts: impl IntoIterator<Item = &'a [u8]>) -> Key {
         };
 
         let (length, content) = target.split_at_mut(4);
-        // A part is much shorter than 4 GiB: values have at most a kilobyte.
+        // The cast cannot truncate, because values are at most a kilobyte long.
         length.copy_from_slice(&(part.len() as u32).to_le_bytes());
         copy_short(content, part);
         len += 4 + part.len();
@@ -192,7 +179,7 @@ fn hash<'a>(seed: &Seed, parts: impl IntoIterator<Item = &'a [u8]>) -> Key {
     finish(seed, &short[..len])
 }
 
-/// Copies a few bytes without a function call. Both slices have the same length.
+/// Copies between slices of equal length, avoiding a call to `memcpy` for up to 8 bytes.
 #[inline]
 fn copy_short(to: &mut [u8], from: &[u8]) {
     if let Some(to) = to.first_chunk_mut::<8>()
@@ -201,7 +188,7 @@ fn copy_short(to: &mut [u8], from: &[u8]) {
         *to = *from;
     }
 
-    // This is 8 if a whole word was copied above, and otherwise 0.
+    // 8 if a whole word was copied above, and otherwise 0.
     let copied = from.len().min(8) & 8;
     if copied == from.len() {
         return;
@@ -215,7 +202,7 @@ fn copy_short(to: &mut [u8], from: &[u8]) {
     }
 }
 
-/// Continues [`hash`] on the heap. `front` is what was written before `part` did not fit.
+/// Continues `hash` on the heap. `front` is the encoding of the parts before `part`.
 #[cold]
 fn hash_long<'a>(
     seed: &Seed,

@@ -1,18 +1,20 @@
-//! The engine decides: checks and a time come in, decisions go out.
+//! Tollkeeper's deterministic core: checks and a time go in, and decisions come out.
 //!
-//! It owns the arithmetic of each kind of limit, the keys of counters, and the [`state`] with all
-//! counters. It never reads a clock, a random number, the environment, a socket or a file. It
-//! spawns no task, awaits nothing and logs nothing. It imports `core`, `alloc`, collections and,
-//! through `sync`, atomics, locks and epochs. The modules below are in reading order.
+//! The engine owns the arithmetic of each kind of limit, counter keys, and the replicated
+//! [`state`]. It reads no clock, random source, environment, socket or file, and never spawns,
+//! awaits or logs. Every replica that applies the same commands therefore reaches the same state.
+//! It depends only on `core`, `alloc`, collections and, through `sync`, atomics, locks and
+//! epoch-based reclamation.
 //!
-//! To begin, read what a [`Quota`](quota::Quota), a [`Charge`](charge::Charge) and a
-//! [`Decision`](decision::Decision) are. A *counter* is what one [`Key`](key::Key) has used of one
-//! limit, and the [`table`] has them all. Each other term is defined at its type or module.
+//! The modules are declared in reading order. Start with [`Quota`](quota::Quota),
+//! [`Charge`](charge::Charge) and [`Decision`](decision::Decision). A *counter* is the usage of one
+//! limit by one [`Key`](key::Key), and the [`table`] holds all counters. Other terms are defined at
+//! their type or module.
 //!
-//! This crate is a part of the program `tollkeeper`, and no public API.
+//! This crate is internal to the `tollkeeper` binary, and is not a public API.
 
 #![cfg_attr(not(test), warn(clippy::disallowed_names, clippy::too_many_lines))]
-// Fuzz builds include the helpers of unit tests, but use only some of them.
+// Fuzz builds include the unit tests' helpers, but use only some of them.
 #![cfg_attr(all(fuzzing, not(test)), allow(dead_code, unused_imports, unused_macros))]
 
 extern crate alloc;

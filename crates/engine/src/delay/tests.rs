@@ -1,4 +1,5 @@
-//! The law of delays, against a plain model.
+//! Tests against a simple model that delayed requests start in order, keep to the bucket's rate,
+//! and are charged once.
 
 use alloc::vec::Vec;
 

@@ -1,5 +1,4 @@
-//! The arithmetic of changes that are never denied: [amendments](Amend), refunds and
-//! [overruns](super#debt).
+//! The arithmetic of changes that are never denied: amendments, refunds and [overruns](super#debt).
 
 use crate::amend::{Amend, PastCharge};
 use crate::time::{Nanos, Now, SECOND, Timestamp, UtcTime, WindowTime};
@@ -8,9 +7,9 @@ use super::quota::{Align, Quota};
 use super::{DEBT_FACTOR, Fill, USED_MAX};
 
 impl Quota {
-    /// The fill after an amendment, which is never refused. Debt grows to at most one further
-    /// quota, and giving back stops when the counter is fresh. `cost` is that of the charge.
-    /// `skipped` is as in [`Quota::refunded`].
+    /// Applies `amend` to `fill`. An addition builds at most one extra quota of debt, and a
+    /// subtraction stops at a fresh counter. `cost` is the charge's cost. See `refunded` for
+    /// `skipped`.
     pub(crate) fn amended(
         &self,
         fill: Fill,
@@ -54,14 +53,14 @@ impl Quota {
             (_, _, Amend::Subtract(units)) => {
                 self.map_used(fill, |used| used.saturating_sub(units))
             }
-            // A level is set to what is really used, even if that is too much.
+            // A level reflects actual usage, even above its quota.
             (Self::Level(_), Fill::Level { .. }, Amend::Set(units)) => Fill::Level { used: units },
             (_, _, Amend::Set(units)) => self.map_used(fill, |_| units.min(limit)),
         }
     }
 
-    /// When the window that contains `at` opens. `None`: the windows follow neither the calendar
-    /// nor the clock.
+    /// Returns the start of the clock-aligned or calendar window that contains `at`, or `None` for
+    /// other kinds.
     pub(crate) fn window_at(&self, at: WindowTime) -> Option<UtcTime> {
         match self {
             Self::Fixed(fixed) if fixed.align() == Align::Clock => {
@@ -70,14 +69,14 @@ impl Quota {
             }
             Self::Calendar(calendar) => {
                 let now = Now::new(Timestamp::default(), at.calendar);
-                // A charge knows two windows. What lies beyond them is in neither.
+                // The quota describes two windows. A later time must match neither.
                 Some(if calendar.is_stale(now) { at.calendar } else { calendar.opened_at(now) })
             }
             _ => None,
         }
     }
 
-    /// The fill after units were used that nobody had reserved. All of them are charged.
+    /// Charges all of `units`, as debt if they exceed the limit.
     pub(crate) fn overrun(&self, fill: Fill, units: u64) -> Fill {
         match (self, fill) {
             (Self::Bucket(bucket), Fill::Bucket { backlog }) => {
@@ -87,10 +86,11 @@ impl Quota {
         }
     }
 
-    /// The fill after a refund of up to `units` of an earlier charge. Only units that still count
-    /// come back. Other requests may have taken the units that no longer count.
+    /// Refunds up to `units` of the charge `past`.
     ///
-    /// If the charge does not know its window, `skipped` is how far wall time has skipped since.
+    /// Only units that still count against the limit are returned, because other requests may have
+    /// used the rest. `skipped` is how far wall time has stepped forward since the charge, and
+    /// matters only if `past` does not name its window.
     pub(crate) fn refunded(
         &self,
         fill: Fill,

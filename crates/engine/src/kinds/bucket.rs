@@ -1,78 +1,70 @@
-//! Token bucket as GCRA. The counter stores the *theoretical arrival time* (TAT): the time at which
-//! the bucket is *refilled*, which means that all of its units are back. See ITU-T I.371 (virtual
-//! scheduling). The emission interval is an exact ratio here.
+//! Token buckets, implemented with the generic cell rate algorithm (GCRA; see virtual scheduling in
+//! ITU-T I.371).
 //!
-//! One unit takes `emission / ticks_per_ns` nanoseconds to come back. Time is counted in *ticks* of
-//! `1 / ticks_per_ns` ns, so that one unit is a whole number of ticks and nothing is rounded. The
-//! *backlog* is the number of ticks from now until the TAT.
+//! A counter is a *theoretical arrival time* (TAT): the time at which the bucket is full again. The
+//! *backlog* is how far the TAT is in the future. A charge adds one emission interval per unit, and
+//! fits if the backlog stays within the burst.
 //!
-//! A [narrow] value is the TAT modulo 2^61 ticks, which is 8.1 years. It stands for the one TAT
-//! that is at most [`NARROW_PAST`] ago. So in the first seven years it is simply the TAT.
+//! For example, at 10 units per second with a burst of 5, a charge of 3 on a full bucket leaves a
+//! backlog of 300 ms. Another 3 would make it 600 ms, more than the burst's 500 ms, so they fit
+//! only 100 ms later.
 //!
-//! For example, at 10 units a second with a burst of 5, a unit comes back in 100 ms. A charge of 3
-//! on a refilled bucket puts the TAT 300 ms ahead. Another 3 would put it 600 ms ahead, more than
-//! the burst's 500 ms, so they fit only 100 ms later. The table's *horizon* (`table/maintenance.rs`)
-//! keeps narrow values readable.
+//! Rounding the emission interval to nanoseconds would change the rate. Time is therefore measured
+//! in *ticks* of `1 / ticks_per_ns` nanoseconds, chosen so that the interval is a whole number.
 //!
-//! See also [debt] and [fresh counters].
-//!
-//! [narrow]: crate::kinds#narrow-and-wide
-//! [debt]: crate::kinds#debt
-//! [fresh counters]: crate::kinds#fresh-counters
+//! A [narrow](crate::kinds#narrow-and-wide) value is the TAT modulo 2^61 ticks, which wraps every
+//! 8.1 years. It denotes the one TAT that is at most `NARROW_PAST` ago. The table's horizon
+//! (`table/maintenance.rs`) keeps all values within that range.
 
 use crate::time::{Nanos, Now, Timestamp};
 
 use super::{Cell, Fill, Generation, NarrowCharge, VALUE_BITS, WINDOW_MIN};
 
-/// Ticks in a nanosecond for all narrow buckets, whatever their rate. So the sweep can tell when
-/// one is refilled without knowing its quota.
+/// Ticks per nanosecond in the narrow form. The same for all rates, so that the sweeper can
+/// recognize a full bucket without its quota.
 ///
-/// With nine, all rates are exact whose interval is a whole number of ninths of a nanosecond. That
-/// is nearly every rate that people write. A window in nanoseconds has so many factors of 2 and 5
-/// that only factors of 3 can be missing. So 60 a minute, 90 a second and 450 an hour fit; 7 a
-/// second needs the wide form.
+/// A window in nanoseconds has many factors of 2 and 5, so common rates lack only factors of 3.
+/// With ninths, 60 per minute, 90 per second and 450 per hour are exact. 7 per second needs the
+/// wide form.
 pub(super) const NARROW_TICKS: u64 = 9;
 
 const YEAR: u64 = 365 * 86_400 * 1_000_000_000;
 
-/// The longest time that a narrow bucket may have been refilled when it is read. The table's
-/// horizon ensures this.
+/// How far in the past a narrow TAT may be when it is read. The table's horizon enforces this.
 pub(crate) const NARROW_PAST: Nanos = Nanos::new(7 * YEAR);
 
-/// The most ticks of a narrow backlog once values wrap around. Up to the modulus, 44 days are left
-/// for a thread that reads the value at an earlier time.
+/// The largest narrow backlog once values wrap around, in ticks. This leaves 44 days of the modulus
+/// as a margin for a thread that reads the value with an earlier time.
 const NARROW_BACKLOG_MAX: u64 = YEAR * NARROW_TICKS;
 
 const VALUE_MASK: u64 = (1 << VALUE_BITS) - 1;
 
-/// The most ticks of a whole refill for a narrow bucket: about 100 days. Debt may double it.
+/// The largest burst of a narrow bucket, in ticks: 100 days of refill. Debt can double it.
 const NARROW_SPAN_MAX: u64 = 100 * 86_400 * 1_000_000_000 * NARROW_TICKS;
 
-/// The most ticks that a counter stores.
+/// The backlog at which overruns and conversions saturate.
 const BACKLOG_MAX: u128 = 1 << 120;
 
 const _: () = assert!(NARROW_PAST.get() * NARROW_TICKS + NARROW_BACKLOG_MAX < VALUE_MASK);
 const _: () = assert!(2 * NARROW_SPAN_MAX < NARROW_BACKLOG_MAX);
 
-/// The quota of a token bucket.
+/// The parameters of a token bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Bucket {
-    /// Ticks until one unit is back.
+    /// The emission interval: the ticks in which one unit refills.
     emission: u64,
-    /// Ticks in a nanosecond: [`NARROW_TICKS`] if that is exact, otherwise the denominator of the
-    /// exact ratio.
+    /// `NARROW_TICKS` if that is exact, and otherwise the denominator of the emission interval in
+    /// nanoseconds.
     ticks_per_ns: u64,
-    /// The units of the refilled bucket.
     burst: u64,
-    /// Ticks of a whole refill if the bucket is narrow, otherwise zero.
+    /// The burst in ticks, or 0 if the bucket needs the wide form.
     narrow_span: u64,
-    /// The generation in its two forms, as a hash and as a rate.
     hash: Generation,
     rate: Generation,
 }
 
 impl Bucket {
-    /// The numbers are in the ranges that `Quota::bucket` checks.
+    /// Expects parameters that `Quota::bucket` has validated.
     pub(crate) fn new(units: u64, window: Nanos, burst: u64) -> Self {
         let divisor = gcd(units, window.get());
         let emission = window.get() / divisor;
@@ -80,7 +72,7 @@ impl Bucket {
         let hash = Generation::hash(emission, ticks_per_ns, burst);
 
         if NARROW_TICKS.is_multiple_of(ticks_per_ns) {
-            // This does not overflow: the factor is at most nine, and a window is below 2^55 ns.
+            // Cannot overflow: the factor is at most 9, and a window is below 2^55 ns.
             let emission = emission * (NARROW_TICKS / ticks_per_ns);
             let span = u128::from(emission) * u128::from(burst);
             let narrow_span = if span <= u128::from(NARROW_SPAN_MAX) { span as u64 } else { 0 };
@@ -92,8 +84,8 @@ impl Bucket {
         Self { emission, ticks_per_ns, burst, narrow_span: 0, hash, rate }
     }
 
-    /// A bucket of one unit, with the rate by which a counter was last charged. `cell` is the
-    /// counter if it is wide. `None`: its generation does not tell.
+    /// Reconstructs the rate under which a counter was written, with a burst of 1. `cell` is `None`
+    /// for a narrow counter. Returns `None` if the generation is a hash.
     pub(crate) fn from_counter(rate: Generation, cell: Option<Cell>) -> Option<Self> {
         let emission = rate.emission()?;
         let ticks_per_ns = Self::ticks_per_ns_of(cell);
@@ -105,55 +97,52 @@ impl Bucket {
         cell.map_or(NARROW_TICKS, |[.., ticks_per_ns]| ticks_per_ns)
     }
 
-    /// Whether a counter, which is narrow or in this cell, is written in this bucket's ticks.
+    /// Whether a counter was written in this bucket's ticks. `cell` is `None` for a narrow counter.
     pub(crate) fn has_same_ticks(&self, cell: Option<Cell>) -> bool {
         self.ticks_per_ns == Self::ticks_per_ns_of(cell)
     }
 
-    /// The bucket's generation, as a rate if `as_rate`, and otherwise as a hash (`generation.rs`).
     #[inline]
     pub(crate) const fn generation(&self, as_rate: bool) -> Generation {
         if as_rate { self.rate } else { self.hash }
     }
 
-    /// Converts a backlog of the bucket `past` so that it stands for the same units here, rounded
-    /// up to a tick.
+    /// Converts a backlog under `past` to this bucket's rate, preserving the units used. Rounds up
+    /// to a tick.
     pub(crate) fn convert_keeping_units(&self, past: &Self, backlog: u128) -> u128 {
         scaled(backlog, past.emission, self.emission)
     }
 
-    /// A backlog that another quota has left, cut to one whole refill. It is in this bucket's
-    /// ticks.
+    /// Caps a backlog that another quota has left at an empty bucket. `backlog` must already be in
+    /// this bucket's ticks.
     pub(crate) fn convert_keeping_time(&self, backlog: u128) -> u128 {
         backlog.min(self.ticks(self.burst))
     }
 
-    /// The units of the refilled bucket.
     pub const fn burst(&self) -> u64 {
         self.burst
     }
 
-    /// The time of a whole refill.
+    /// Returns the time that an empty bucket takes to refill.
     #[inline]
     pub fn refill_time(&self) -> Nanos {
         self.refilled_after(self.ticks(self.burst))
     }
 
-    /// Units, and the window in which they come back. The rate is the given one, in the smallest
-    /// numbers that a quota may have.
+    /// Returns the rate as units per window: in lowest terms, but scaled up to a window of at least
+    /// [`WINDOW_MIN`].
     pub fn rate(&self) -> (u64, Nanos) {
         let divisor = gcd(self.ticks_per_ns, self.emission);
         let units = self.ticks_per_ns / divisor;
         let window = self.emission / divisor;
-        // The configured rate is a multiple of the reduced one. So the smallest multiple with a
-        // valid window has no larger numbers than that.
+        // The configured rate is a multiple of the reduced one, so the smallest multiple with a
+        // valid window is also in range.
         let times = WINDOW_MIN.get().div_ceil(window);
         (units * times, Nanos::new(window * times))
     }
 
-    /// Decides one charge on a narrow counter. This is the fast version of `Quota::fits` and
-    /// `Quota::charged`, with the same result. The bucket must be narrow, and `cost` at most
-    /// `burst`.
+    /// Charges `cost` if it fits: the fast path of `Quota::fits` and `Quota::charged`. The bucket
+    /// must be narrow, and `cost` at most the burst.
     #[inline]
     pub(crate) fn charge_narrow(&self, value: u64, cost: u64, now: Now) -> NarrowCharge {
         debug_assert!(self.is_narrow() && cost <= self.burst, "the ticks must fit 64 bits");
@@ -171,19 +160,17 @@ impl Bucket {
         NarrowCharge { value, fill: Fill::Bucket { backlog: backlog.into() }, fits }
     }
 
-    /// Whether this backlog is more than half of the burst.
+    /// Whether more than half of the burst is used.
     #[inline]
     pub(crate) fn is_over_half(&self, backlog: u128) -> bool {
         backlog > self.ticks(self.burst / 2)
     }
 
-    /// Whether every state of this bucket fits the narrow form.
     #[inline]
     pub(crate) const fn is_narrow(&self) -> bool {
         self.narrow_span != 0
     }
 
-    /// The fill of a narrow counter. A `value` of 0 is a fresh one.
     #[inline]
     pub(super) fn fill_narrow(&self, value: u64, now: Now) -> Fill {
         let backlog = if value == 0 { 0 } else { backlog_narrow(value, now.time) };
@@ -195,15 +182,15 @@ impl Bucket {
         let tat_ns = (u128::from(tat_ns_high) << 64) | u128::from(tat_ns);
         let ahead_ns = tat_ns.saturating_sub(u128::from(now.time.as_nanos()));
         if ahead_ns == 0 {
-            // The bucket is refilled, or will be within this nanosecond.
+            // The bucket is full, or will be within this nanosecond.
             let ticks = if tat_ns < u128::from(now.time.as_nanos()) { 0 } else { tat_ticks };
             return self.rescaled(u128::from(ticks), ticks_per_ns);
         }
         self.rescaled(ahead_ns * u128::from(ticks_per_ns) + u128::from(tat_ticks), ticks_per_ns)
     }
 
-    /// Converts a backlog from other ticks, after a change of quota. The bucket is refilled at the
-    /// same time as before, rounded up to one of its own ticks.
+    /// Converts a backlog measured at `ticks_per_ns` to this bucket's ticks, after a change of
+    /// quota. Preserves the TAT, rounded up to a tick.
     #[inline]
     fn rescaled(&self, backlog: u128, ticks_per_ns: u64) -> Fill {
         if ticks_per_ns == self.ticks_per_ns {
@@ -212,7 +199,6 @@ impl Bucket {
         Fill::Bucket { backlog: scaled(backlog, ticks_per_ns, self.ticks_per_ns) }
     }
 
-    /// The narrow value of a backlog. `None`: only the wide form can hold it.
     #[inline]
     pub(super) fn narrow(&self, backlog: u128, now: Now) -> Option<u64> {
         let nanos = now.time.as_nanos();
@@ -225,8 +211,7 @@ impl Bucket {
         fits.then(|| narrow_value(backlog as u64, now))
     }
 
-    /// The wide form of a backlog: the TAT's whole nanoseconds (low and high word), its remaining
-    /// ticks, and the ticks in a nanosecond.
+    /// Encodes a backlog as `[TAT in ns (low), TAT in ns (high), remaining ticks, ticks per ns]`.
     pub(super) fn wide(&self, backlog: u128, now: Now) -> Cell {
         let ticks_per_ns = u128::from(self.ticks_per_ns);
         let tat_ns = u128::from(now.time.as_nanos()) + backlog / ticks_per_ns;
@@ -234,7 +219,6 @@ impl Bucket {
         [tat_ns as u64, (tat_ns >> 64) as u64, tat_ticks, self.ticks_per_ns]
     }
 
-    /// Ticks until `cost` units are back.
     #[inline]
     pub(super) fn ticks(&self, cost: u64) -> u128 {
         u128::from(self.emission) * u128::from(cost)
@@ -247,42 +231,40 @@ impl Bucket {
 
     pub(super) fn remaining(&self, backlog: u128) -> u64 {
         let free = self.ticks(self.burst).saturating_sub(backlog);
-        // The result is at most `burst`, so no bit is lost.
+        // The quotient is at most `burst`, so the cast cannot truncate.
         match u64::try_from(free) {
             Ok(free) => free / self.emission,
             Err(_) => (free / u128::from(self.emission)) as u64,
         }
     }
 
-    /// The backlog after a charge that stops when the bucket is empty.
+    /// Adds `cost`, but no further than an empty bucket.
     pub(super) fn saturated(&self, backlog: u128, cost: u64) -> u128 {
         let empty = self.ticks(self.burst);
         backlog.max(backlog.saturating_add(self.ticks(cost)).min(empty))
     }
 
-    /// The backlog after units were added that nobody could refuse. Debt is at most one burst.
+    /// Adds `units`, but no further than `DEBT_FACTOR` times the burst.
     pub(super) fn with_debt(&self, backlog: u128, units: u64) -> u128 {
         let deepest = self.ticks(self.burst) * u128::from(super::DEBT_FACTOR);
         backlog.max(backlog.saturating_add(self.ticks(units)).min(deepest))
     }
 
-    /// The backlog after `age` without a charge.
     pub(super) fn refilled(&self, backlog: u128, age: Nanos) -> u128 {
         backlog.saturating_sub(u128::from(age.get()) * u128::from(self.ticks_per_ns))
     }
 
-    /// The backlog after a charge that counts from `delay` on.
+    /// Charges `cost` as if the request arrived after `delay`.
     pub(super) fn charged_after(&self, backlog: u128, cost: u64, delay: Nanos) -> u128 {
         backlog.max(u128::from(delay.get()) * u128::from(self.ticks_per_ns)) + self.ticks(cost)
     }
 
-    /// The backlog after an [overrun](crate::kinds#debt).
     pub(super) fn overrun(&self, backlog: u128, units: u64) -> u128 {
         backlog.max(backlog.saturating_add(self.ticks(units)).min(BACKLOG_MAX))
     }
 
-    /// The ticks of a charge that count for certain after `age`. At worst, all that the bucket has
-    /// refilled since belonged to this charge.
+    /// Returns the ticks of a charge of `units` that certainly still count after `age`. Assumes the
+    /// worst case, that all refill since then went to this charge.
     pub(super) fn unrefilled_ticks(&self, units: u64, age: Nanos) -> u128 {
         self.refilled(self.ticks(units), age)
     }
@@ -292,7 +274,7 @@ impl Bucket {
         self.nanos_ceil(backlog.saturating_sub(allowed))
     }
 
-    /// How long until one more unit fits. `None`: the bucket is refilled.
+    /// Returns `None` if the bucket is full.
     pub(super) fn next_unit_after(&self, backlog: u128) -> Option<Nanos> {
         let remaining = self.remaining(backlog);
         (remaining < self.burst).then(|| self.fits_after(backlog, remaining + 1))
@@ -317,14 +299,13 @@ impl Bucket {
         Nanos::new(nanos)
     }
 
-    /// Whether a narrow counter is refilled at `now`, whatever its quota.
     #[inline]
     pub(crate) fn narrow_is_fresh(value: u64, now: Now) -> bool {
         backlog_narrow(value, now.time) == 0
     }
 
-    /// Whether a narrow counter that can be read at `horizon` is refilled at `time`, which may be
-    /// any time.
+    /// Whether a narrow counter is full at an arbitrary `time`. The value must be readable at
+    /// `horizon`.
     #[inline]
     pub(crate) fn narrow_is_refilled(value: u64, horizon: Timestamp, time: Timestamp) -> bool {
         let earliest = horizon.as_nanos().saturating_sub(NARROW_PAST.get());
@@ -333,42 +314,39 @@ impl Bucket {
         passed.is_some_and(|passed| after_earliest <= passed.saturating_mul(NARROW_TICKS))
     }
 
-    /// Whether a wide counter is refilled at `now`, whatever its quota.
     pub(crate) fn wide_is_fresh(cell: Cell, now: Now) -> bool {
         let [tat_ns, tat_ns_high, tat_ticks, _] = cell;
         (tat_ns_high, tat_ns, tat_ticks) <= (0, now.time.as_nanos(), 0)
     }
 }
 
-/// The ticks from `time` until a narrow counter is refilled. Its value is not 0.
+/// Returns the backlog of a nonzero narrow value.
 #[inline]
 fn backlog_narrow(value: u64, time: Timestamp) -> u64 {
     let ahead = value.wrapping_sub(time.as_nanos().wrapping_mul(NARROW_TICKS)) & VALUE_MASK;
     let past = time.as_nanos().min(NARROW_PAST.get()) * NARROW_TICKS;
-    // The highest values stand for a TAT in the past, so the bucket is refilled.
+    // The highest values denote a TAT in the past.
     if ahead + past > VALUE_MASK { 0 } else { ahead }
 }
 
-/// The narrow value of a backlog. 0 stands for a fresh counter, so once in eight years a bucket may
-/// be refilled one tick late.
 #[inline]
 fn narrow_value(backlog: u64, now: Now) -> u64 {
     let tat = now.time.as_nanos().wrapping_mul(NARROW_TICKS).wrapping_add(backlog);
+    // 0 is reserved for a fresh counter, so once in 8 years a bucket may refill one tick late.
     (tat & VALUE_MASK).max(1)
 }
 
-/// A backlog times `to / from`, rounded up.
+/// Returns `backlog * to / from`, rounded up and capped at `BACKLOG_MAX`.
 #[cold]
 fn scaled(backlog: u128, from: u64, to: u64) -> u128 {
     let from = u128::from(from);
     let to = u128::from(to);
     let whole = backlog / from;
     let part = backlog % from;
-    // What does not fit is 10^12 years or more, which is later than any time to come.
+    // The cap is at least 10^12 years away, so it is unobservable.
     whole.saturating_mul(to).saturating_add((part * to).div_ceil(from)).min(BACKLOG_MAX)
 }
 
-/// The greatest common divisor.
 pub const fn gcd(mut a: u64, mut b: u64) -> u64 {
     while b != 0 {
         (a, b) = (b, a % b);

@@ -1,52 +1,40 @@
-//! Calendar windows: at most N units in each day, week, month, quarter or year of a time zone.
+//! Calendar windows: days, weeks, months, quarters and years in a time zone.
 //!
-//! The engine knows no calendar. Every charge brings the boundaries of the current window and the
-//! end of the next one. The counter stores when its window opened, and the units used in it.
+//! The engine has no time zone data, so the node that resolves a charge puts the [`Boundaries`] of
+//! the current and next window into its quota. A counter stores when its window opened, and the
+//! units used. `opened`, `opens` and `ends` are Unix seconds.
 //!
-//! A charge is *resolved* when a node computes these boundaries for it. `opened`, `opens` and
-//! `ends` are seconds since the epoch (UTC).
-//!
-//! See also [narrow and wide counters] and [fresh counters].
-//!
-//! [narrow and wide counters]: crate::kinds#narrow-and-wide
-//! [fresh counters]: crate::kinds#fresh-counters
+//! The [narrow](crate::kinds#narrow-and-wide) form is the opening minute above the count. The wide
+//! form is `[opening second, count, longest window in ns, 0]`.
 
 use crate::time::{Nanos, Now, SECOND, UtcTime};
 
 use super::{Cell, Fill, VALUE_BITS, WindowState};
 
-/// How long a calendar window is.
+/// The length of a calendar window. The discriminants appear in files and log entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum Period {
-    /// From midnight to midnight, or from another time of day that the policy sets.
     Day = 1,
-    /// Seven days.
     Week = 2,
-    /// From a day of a month to that day of the next.
     Month = 3,
-    /// Three months.
     Quarter = 4,
-    /// Twelve months.
     Year = 5,
 }
 
 impl Period {
-    /// All periods, the shortest first.
     pub const ALL: [Self; 5] = [Self::Day, Self::Week, Self::Month, Self::Quarter, Self::Year];
 
-    /// The period that files and log entries call by this number.
     pub fn from_number(number: u64) -> Option<Self> {
         Self::ALL.into_iter().find(|period| *period as u64 == number)
     }
 
-    /// Whether the period lasts several months.
     pub const fn is_long(self) -> bool {
         matches!(self, Self::Quarter | Self::Year)
     }
 
-    /// Longer than any window of this period in any zone: clocks change by at most a few hours, and
-    /// no zone has skipped more than a day.
+    /// Returns an upper bound on a window's length in any time zone. Clock changes are at most a
+    /// few hours, and no zone has skipped more than a day.
     pub const fn max_length(self) -> Nanos {
         const HOUR: u64 = 3600;
         match self {
@@ -59,19 +47,15 @@ impl Period {
     }
 }
 
-/// When the current window begins and ends, and when the next one ends, in seconds since the epoch
-/// (UTC).
+/// The boundaries of two consecutive windows, in Unix seconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Boundaries {
-    /// When the current window opened.
     pub opens_at: u32,
-    /// When it ends and the next one opens.
     pub ends_at: u32,
-    /// When the next one ends.
     pub next_ends_at: u32,
 }
 
-/// The quota of a calendar window.
+/// The parameters of a calendar limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Calendar {
     units: u64,
@@ -79,57 +63,51 @@ pub struct Calendar {
     period: Period,
 }
 
-/// The least time between two openings of one counter's window, in seconds. The shortest days of
-/// any zone, after a change of its laws, were longer.
+/// A counter resets only for a window that opens at least this long after the counter's own. Every
+/// day in every time zone has been longer.
 const OPENING_INTERVAL_MIN_SECS: u64 = 20 * 3600;
 
-/// Bits of the narrow form that count units. The bits above hold the minute in which the window
-/// opened, up to the year 2225.
+/// The bits of a narrow value that hold the count. The rest hold minutes up to the year 2225.
 const COUNT_BITS: u32 = 34;
 
 const MINUTE_SECS: u64 = 60;
 
 impl Calendar {
-    /// The numbers are in the ranges that `Quota::calendar` checks.
+    /// Expects parameters that `Quota::calendar` has validated.
     pub(crate) fn new(units: u64, period: Period, boundaries: Boundaries) -> Self {
         Self { units, boundaries, period }
     }
 
-    /// Sets the boundaries of another window. They must be valid for the period, as
-    /// `Quota::calendar` checks it.
+    /// Replaces the boundaries, which must be valid for the period as `Quota::calendar` defines it.
     #[inline]
     pub fn move_to(&mut self, at: Boundaries) {
         self.boundaries = at;
     }
 
-    /// Units allowed in each window. [`super::UNLIMITED`] counts and never denies.
     pub const fn units(&self) -> u64 {
         self.units
     }
 
-    /// How long a window is.
     pub const fn period(&self) -> Period {
         self.period
     }
 
-    /// The window that was current when the charge was resolved, and the one after it.
     pub const fn boundaries(&self) -> Boundaries {
         self.boundaries
     }
 
-    /// Whether the window in which the charge was resolved is over.
+    /// Whether the first of the two windows has ended.
     pub(crate) fn has_ended(&self, now: Now) -> bool {
         now.calendar() >= utc(self.boundaries.ends_at)
     }
 
-    /// Whether `now` is after all windows that the charge knows, because it was resolved too long
-    /// ago.
+    /// Whether both windows have ended.
     pub(crate) fn is_stale(&self, now: Now) -> bool {
         now.calendar() >= utc(self.boundaries.next_ends_at)
     }
 
-    /// Whether the charge was resolved at about `now`, and not before the clock was set. Its first
-    /// window may open up to 60 seconds after `now`.
+    /// Whether `now` is in one of the two windows, or at most a minute before the first. False if
+    /// the charge is too old, or was resolved before the clock was set.
     pub fn is_valid_at(&self, now: Now) -> bool {
         !self.is_stale(now) && utc(self.boundaries.opens_at.saturating_sub(60)) <= now.calendar()
     }
@@ -138,7 +116,7 @@ impl Calendar {
         self.units == super::UNLIMITED || self.units < 1 << COUNT_BITS
     }
 
-    /// When the window at `now` opens and ends, in seconds.
+    /// Returns the start and end of the window that applies at `now`, in Unix seconds.
     #[inline]
     fn current_bounds(&self, now: Now) -> (u64, u64) {
         let Boundaries { opens_at, ends_at, next_ends_at } = self.boundaries;
@@ -151,20 +129,19 @@ impl Calendar {
         (opens.into(), ends.into())
     }
 
-    /// When the window at `now` has opened.
     pub(crate) fn opened_at(&self, now: Now) -> UtcTime {
         let (opens, _) = self.current_bounds(now);
         UtcTime::from_nanos(opens * SECOND)
     }
 
-    /// The counter's window at `now`. Usually it is the charge's. The counter stays in its own
-    /// window in two cases:
+    /// Returns the state at `now` of a counter that has `used` units in the window that began at
+    /// `opened`.
     ///
-    /// - Its window is later than the charge's. The clock has gone back, or another thread was
-    ///   ahead.
-    /// - Its window opened a little earlier than the charge's. The node that resolved the charge
-    ///   has other time zone data. The first charge decides where the window lies. Otherwise nodes
-    ///   with two versions of the data would open it twice.
+    /// The counter keeps its own window, instead of moving to the charge's, in two cases:
+    ///
+    /// - Its window is later, because the clock moved backwards or another thread was ahead.
+    /// - Its window opened slightly earlier, because the resolving nodes have different time zone
+    ///   data. The first charge fixes the window, which would otherwise open twice.
     #[inline(always)]
     fn window(&self, opened: u64, used: u64, now: Now) -> WindowState {
         let (opens, ends) = self.current_bounds(now);
@@ -181,9 +158,9 @@ impl Calendar {
         WindowState { used, opened, ends_after: ends_at - now.utc }
     }
 
-    /// When a counter that stays in its own window begins the next one. That is the first boundary
-    /// of the charge's windows that is at least [`OPENING_INTERVAL_MIN_SECS`] after `opened`. `opens` and
-    /// `ends` are the boundaries of the charge's current window.
+    /// Returns when a counter that keeps its own window resets: at the first boundary at least
+    /// `OPENING_INTERVAL_MIN_SECS` after `opened`. `opens` and `ends` bound the charge's current
+    /// window.
     #[cold]
     fn resets_at(&self, opened: u64, opens: u64, ends: u64, now: Now) -> u64 {
         let next_ends = if now.calendar() < utc(self.boundaries.ends_at) {
@@ -225,23 +202,23 @@ impl Calendar {
         [opened, used, self.period.max_length().get(), 0]
     }
 
-    /// Moves a narrow counter to the window at `now`, if its own is later.
+    /// Moves a counter from a future window to the present, keeping its usage, after the clock has
+    /// been set back.
     pub(crate) fn rewind_narrow(value: u64, now: Now) -> u64 {
         let opened = Self::rewound_opening((value >> COUNT_BITS) * MINUTE_SECS, now);
         (opened / MINUTE_SECS) << COUNT_BITS | value & ((1 << COUNT_BITS) - 1)
     }
 
-    /// Moves a wide counter to the window at `now`, if its own is later.
     pub(crate) fn rewind_wide(cell: Cell, now: Now) -> Cell {
         let [opened, used, longest, _] = cell;
         [Self::rewound_opening(opened, now), used, longest, 0]
     }
 
-    /// The opening that a counter gets when the clock is set back to `now`.
+    /// Returns a counter's opening after the clock has been set back to `now`.
     ///
-    /// Only charges know when the window at `now` has opened. But a counter stays in its own window
-    /// until one opens [`OPENING_INTERVAL_MIN_SECS`] later. So if it has opened that long before the next
-    /// minute, it counts for the window at `now` and for no later one, in any zone and period.
+    /// The start of the current window is unknown without a charge. But a counter keeps its window
+    /// until one opens `OPENING_INTERVAL_MIN_SECS` later. An opening that long before the next
+    /// minute therefore counts for the current window and no later one, in any zone and period.
     fn rewound_opening(opened: u64, now: Now) -> u64 {
         let next_minute = (now.calendar().as_nanos() / SECOND / MINUTE_SECS + 1) * MINUTE_SECS;
         if opened < next_minute {
@@ -251,13 +228,11 @@ impl Calendar {
         }
     }
 
-    /// Whether a narrow counter's window has ended at `now` for certain. No window is longer than
-    /// `longest`.
+    /// Whether the counter's window has certainly ended, given that no window exceeds `longest`.
     pub(crate) fn narrow_is_fresh(value: u64, longest: Nanos, now: Now) -> bool {
         Self::has_window_ended((value >> COUNT_BITS) * MINUTE_SECS, longest.get(), now)
     }
 
-    /// Whether a wide counter's window has ended at `now` for certain.
     pub(crate) fn wide_is_fresh(cell: Cell, now: Now) -> bool {
         let [opened, _, longest_ns, _] = cell;
         Self::has_window_ended(opened, longest_ns, now)

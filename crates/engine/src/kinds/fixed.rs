@@ -1,78 +1,68 @@
-//! Fixed windows: at most N units in each window, and one window follows another.
+//! Fixed windows, aligned to the clock or opened by the first charge.
 //!
-//! A counter stores the units used in a window, and which window that is. If windows are aligned to
-//! the clock, it stores the window's number since the epoch. If the first charge opens a window, it
-//! stores the time of that charge. This takes more bits than a [narrow] value has, so such counters
-//! are always wide.
+//! A counter stores the units used, and identifies its window by `opened`. With [`Align::Clock`]
+//! that is the window's *ordinal* since the Unix epoch. With [`Align::First`] it is the cluster
+//! time of the first charge, which needs too many bits for the
+//! [narrow](crate::kinds#narrow-and-wide) form.
 //!
-//! So `opened` is a window's number (its *ordinal*) with `Align::Clock`, and nanoseconds of cluster
-//! time with `Align::First`.
-//!
-//! See also [fresh counters].
-//!
-//! [narrow]: crate::kinds#narrow-and-wide
-//! [fresh counters]: crate::kinds#fresh-counters
+//! The narrow form is the ordinal above the count. The wide form is
+//! `[opened, count, window in ns, alignment]`.
 
 use crate::time::{Nanos, Now};
 
 use super::{Cell, Fill, UNLIMITED, VALUE_BITS, WindowState};
 
-/// Bits of the latest wall time, in nanoseconds, for which narrow counters work: the year 2116.
+/// The narrow form covers Unix times below 2^62 nanoseconds, which is the year 2116.
 const UTC_BITS: u32 = 62;
 
-/// Where fixed windows begin.
+/// When a fixed window opens.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum Align {
-    /// At whole multiples of the window's length since the epoch, in wall time.
+    /// At multiples of the window length since the Unix epoch.
     Clock = 1,
-    /// At the first charge of a key after its last window ended.
+    /// At the first charge after the previous window has ended.
     First = 2,
 }
 
-/// The quota of a fixed window.
+/// The parameters of a fixed-window limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Fixed {
     units: u64,
     window_ns: u64,
     align: Align,
-    /// [`Fixed::count_bits`] and [`Fixed::is_narrow`], which every check needs.
+    /// Cached, like `is_narrow`, because every check needs it.
     count_bits: u8,
     is_narrow: bool,
 }
 
 impl Fixed {
-    /// The caller, `Quota::fixed`, has checked that `units` is in `1..=UNITS_MAX` or unlimited, and
-    /// `window` in `WINDOW_MIN..=WINDOW_MAX`.
+    /// Expects parameters that `Quota::fixed` has validated.
     pub(crate) fn new(units: u64, window: Nanos, align: Align) -> Self {
         let count_bits = Self::count_bits(window.get());
         let is_narrow = align == Align::Clock && (units == UNLIMITED || units < 1 << count_bits);
         Self { units, window_ns: window.get(), align, count_bits: count_bits as u8, is_narrow }
     }
 
-    /// Units allowed in each window. With [`UNLIMITED`], the limit counts but never denies.
     pub const fn units(&self) -> u64 {
         self.units
     }
 
-    /// The window's length.
     pub const fn window(&self) -> Nanos {
         Nanos::new(self.window_ns)
     }
 
-    /// Where windows begin.
     pub const fn align(&self) -> Align {
         self.align
     }
 
-    /// How many bits of a narrow value hold the units used. This depends on the window's length
-    /// alone, not on N. So N can change and the counters stay valid.
+    /// Returns the bits of a narrow value that the ordinal leaves for the count. They depend only
+    /// on the window's length, so counters stay valid when the units change.
     const fn count_bits(window_ns: u64) -> u32 {
         let ordinal_bits = UTC_BITS - window_ns.ilog2();
         VALUE_BITS - ordinal_bits
     }
 
-    /// Whether every state of this window fits the narrow form.
     #[inline]
     pub(crate) fn is_narrow(&self) -> bool {
         self.is_narrow
@@ -81,7 +71,7 @@ impl Fixed {
     #[inline(always)]
     pub(super) fn window_narrow(&self, value: u64, now: Now) -> WindowState {
         if matches!(self.align, Align::First) {
-            // These counters are always wide. Only a fresh one has a narrow value.
+            // These counters are always wide, so a narrow value can only be a fresh counter.
             return self.unopened_window(now);
         }
         let count_bits = self.count_bits;
@@ -104,8 +94,8 @@ impl Fixed {
         Fill::Window { used, opened, ends_after: Nanos::new(ends_at - now_ns) }
     }
 
-    /// The current window, if windows are aligned to the clock. If the clock has gone back, the
-    /// latest window stays open. So no window admits its units twice.
+    /// Returns the current clock-aligned window. If the clock has moved backwards, the counter
+    /// stays in its later window, so that no quota is granted twice.
     #[inline(always)]
     fn window_by_clock(&self, ordinal: u64, used: u64, now: Now) -> WindowState {
         let utc_ns = now.aligned().as_nanos();
@@ -117,12 +107,11 @@ impl Fixed {
         WindowState { used, opened, ends_after: Nanos::new(ends_at - utc_ns) }
     }
 
-    /// An unused window, which the next charge will open.
     fn unopened_window(&self, now: Now) -> WindowState {
         WindowState { used: 0, opened: now.time.as_nanos(), ends_after: Nanos::ZERO }
     }
 
-    /// Time until the window ends, if the next charge is the first in it.
+    /// Returns the time left in an unused window after its first charge.
     pub(super) fn ends_after_charge(&self, ends_after: Nanos) -> Nanos {
         match self.align {
             Align::Clock => ends_after,
@@ -141,14 +130,14 @@ impl Fixed {
         [opened, used, self.window_ns, self.align as u64]
     }
 
-    /// Moves a narrow counter to the window at `now`, if its own is later.
+    /// Moves a counter from a future window to the current one, keeping its usage, after the clock
+    /// has been set back.
     pub(crate) fn rewind_narrow(value: u64, window: Nanos, now: Now) -> u64 {
         let count_bits = Self::count_bits(window.get());
         let ordinal = (value >> count_bits).min(now.aligned().as_nanos() / window.get());
         ordinal << count_bits | value & ((1 << count_bits) - 1)
     }
 
-    /// Moves a wide counter to the window at `now`, if its own is later.
     pub(crate) fn rewind_wide(cell: Cell, now: Now) -> Cell {
         let [opened, used, window_ns, align] = cell;
         if align != Align::Clock as u64 {
@@ -157,13 +146,11 @@ impl Fixed {
         [opened.min(now.aligned().as_nanos() / window_ns.max(1)), used, window_ns, align]
     }
 
-    /// Whether a narrow counter's window, which has this length, has ended at `now`.
     pub(crate) fn narrow_is_fresh(value: u64, window: Nanos, now: Now) -> bool {
         let ordinal = value >> Self::count_bits(window.get());
         ordinal < now.aligned().as_nanos() / window.get()
     }
 
-    /// Whether a wide counter's window has ended at `now`.
     pub(crate) fn wide_is_fresh(cell: Cell, now: Now) -> bool {
         let [opened, _, window_ns, align] = cell;
         if align == Align::Clock as u64 {

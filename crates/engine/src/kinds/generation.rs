@@ -1,41 +1,40 @@
-//! Generations: 32 bits in a bucket's slot that say by which quota it was last charged. A check
-//! that finds another generation converts the counter first. There are two forms.
+//! Detects that a bucket's parameters have changed since its counter was written.
 //!
-//! - A *hash* of rate and burst only tells that the quota was another one. [Inline] buckets have
-//!   it, and all buckets that the release of format 3 stored.
-//! - A *rate* is the [ticks] that one unit takes, so the units used can be computed. The ticks in a
-//!   nanosecond are nine for a [narrow] counter, and a wide one stores them.
+//! A counter stores a time, which converts to units only at the rate under which it was written.
+//! Each bucket's slot therefore holds a 32-bit *generation*, and a check that finds a different
+//! generation converts the counter first. There are two forms:
+//!
+//! - A *hash* of the rate and burst shows only that the quota was different. Inline buckets use
+//!   this form, as do all buckets stored in data format 3.
+//! - A *rate* encodes the ticks per unit, from which the units used can be computed. A narrow
+//!   counter has 9 ticks per nanosecond, and a wide counter stores its own number.
 //!
 //! ```text
 //! hash   31..24 zero   23..0 hash
-//! rate   31 one   30 nine ticks in a nanosecond   29..24 a   23..20 b   19..0 c
+//! rate   31 one   30 nine ticks per nanosecond   29..24 a   23..20 b   19..0 c
 //!        a unit takes 2^a × 5^b × (2c + 1) ticks
 //! ```
 //!
-//! The ticks of a unit divide nine times the window. So a rate is exact for every window of whole
-//! hours, of whole minutes up to 53 days, of whole seconds up to 64 hours, and of whole
-//! milliseconds up to 233 s. For other windows, the units used may come out two millionths too
-//! high.
+//! For example, at one unit per second a unit takes 9 × 10^9 ticks, so a = 9, b = 9 and c = 4.
 //!
-//! At one unit a second, a unit takes 9 × 10^9 ticks, so a = 9, b = 9 and c = 4.
-//!
-//! [ticks]: crate::kinds::bucket
-//! [Inline]: crate::charge::LimitId::INLINE
-//! [narrow]: crate::kinds#narrow-and-wide
+//! The ticks per unit divide nine times the window. The encoding is therefore exact for all windows
+//! of whole hours, of whole minutes up to 53 days, of whole seconds up to 64 hours, and of whole
+//! milliseconds up to 233 s. For other windows it may overstate the units used by two parts per
+//! million.
 
 const HASH_BITS: u32 = 24;
 const IS_RATE: u32 = 1 << 31;
 const ODD_BITS: u32 = 21;
 
-/// No quota's unit takes more ticks.
+/// An upper bound on the emission interval of any valid quota, in ticks.
 const EMISSION_MAX: u64 = 1 << 59;
 
-/// Says by which quota a bucket was last charged.
+/// Either a 24-bit hash of a bucket's parameters, or an encoding of its emission interval.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Generation(pub(crate) u32);
 
 impl Generation {
-    /// Multiplies and keeps the highest bits (Knuth, The Art of Computer Programming 6.4).
+    /// Computes a multiplicative hash (Knuth, The Art of Computer Programming, 6.4).
     pub(super) const fn hash(emission: u64, ticks_per_ns: u64, burst: u64) -> Self {
         const GOLDEN: u64 = 0x9E37_79B9_7F4A_7C15;
         let mixed = emission.wrapping_mul(GOLDEN) ^ ticks_per_ns.rotate_left(32);
@@ -43,12 +42,12 @@ impl Generation {
         Self(((mixed ^ mixed >> 31).wrapping_mul(GOLDEN) >> (64 - HASH_BITS)) as u32)
     }
 
-    /// The rate at which a unit takes `emission` ticks, which is not zero.
+    /// Encodes an emission interval in ticks, which must not be 0.
     pub(super) fn rate(emission: u64, has_narrow_ticks: bool) -> Self {
         let mut twos = emission.trailing_zeros();
         let mut fives = 0;
         let mut odd = emission >> twos;
-        // Divide out up to 15 factors of five, which is what their four bits can count.
+        // Divide out up to 15 factors of five, the most that four bits can count.
         for count in [8, 4, 2, 1] {
             if odd.is_multiple_of(5_u64.pow(count)) {
                 odd /= 5_u64.pow(count);
@@ -58,7 +57,7 @@ impl Generation {
 
         let excess = (odd.ilog2() + 1).saturating_sub(ODD_BITS);
         if excess > 0 {
-            // Rounded down, so that a backlog stands for no fewer units than it should.
+            // Round down, so that a backlog never converts to too few units.
             odd = (odd >> excess) - 1;
             twos += excess;
         }
@@ -72,7 +71,7 @@ impl Generation {
         )
     }
 
-    /// The ticks that a unit takes. `None`: this is a hash.
+    /// Returns the emission interval in ticks, or `None` for a hash.
     pub(crate) fn emission(self) -> Option<u64> {
         let twos = self.0 >> 24 & 63;
         let fives = self.0 >> 20 & 15;
@@ -85,7 +84,6 @@ impl Generation {
         self.0 & IS_RATE != 0
     }
 
-    /// Whether these bits are of one of the two forms.
     pub(crate) const fn is_valid(self) -> bool {
         self.is_rate() || self.0 >> HASH_BITS == 0
     }

@@ -1,25 +1,27 @@
-//! The arithmetic of each kind of limit, one file each: the [`Fill`] of a counter at some time,
-//! whether a cost fits, and what the counter is afterwards. A [`Quota`] is any one of the kinds.
+//! The arithmetic of each kind of limit, as pure functions.
+//!
+//! A [`Quota`] holds a limit's parameters, and travels with each charge. A [`Fill`] is a counter's
+//! usage at one instant, independent of how the counter is stored. A decision decodes the counter
+//! into a fill, tests and charges the fill, and encodes the result.
 //!
 //! # Narrow and wide
 //!
-//! A counter is stored in one of two forms. *Narrow*: a value of [`VALUE_BITS`] bits, which shares
-//! the slot's atomic word with the table's flags. *Wide*: memory outside the slot, for what does
-//! not fit exactly: a [`Cell`] of numbers, a ring of sub-windows, or a heap of permits. No number
-//! is ever rounded or cut to fit.
+//! A *narrow* counter is a value of [`VALUE_BITS`] bits. It shares the slot's atomic word with the
+//! table's flags, so one compare-and-swap updates it. Any other counter is *wide*, and is stored
+//! outside the slot: as a [`Cell`], a [`Ring`] of sub-windows, or a heap of permits.
 //!
-//! All arithmetic is on integers. A rate is the exact ratio of units to window, not a rounded
-//! interval.
+//! No value is rounded or clamped to fit the narrow form. All arithmetic is on integers, and a rate
+//! is the exact ratio of units to window.
 //!
 //! # Fresh counters
 //!
-//! A counter is *fresh* if nothing that was charged on it counts any more. It then equals a missing
-//! one.
+//! A counter is *fresh* if none of its charges count any more. A fresh counter is equivalent to a
+//! missing one, so it can be reclaimed.
 //!
 //! # Debt
 //!
-//! *Debt* is the units that were used beyond a quota or a balance. It comes from an *overrun*: a
-//! cost that was used already, and so cannot be denied.
+//! *Debt* is usage beyond a quota or balance. It results from an *overrun*: a cost that has already
+//! been incurred, and so cannot be denied.
 
 mod amendments;
 mod bucket;
@@ -49,102 +51,87 @@ use quota::Quota;
 
 use super::time::{Nanos, Now};
 
-/// Bits of a narrow value. The other three bits of the 64-bit word are the table's flags.
+/// The width of a narrow value. The table uses the other bits of the state word.
 pub const VALUE_BITS: u32 = 61;
 
-/// The shortest window.
+/// The shortest window, lease or lockout.
 pub const WINDOW_MIN: Nanos = Nanos::new(1_000_000);
 
-/// The units of a limit that counts and never denies.
+/// The number of units of a quota that counts usage but never denies.
 pub const UNLIMITED: u64 = u64::MAX;
 
-/// An overrun takes no counter beyond this many units. That is 128 times the largest quota.
+/// The usage at which an overrun saturates: 128 times the largest quota.
 pub(crate) const USED_MAX: u64 = 1 << 60;
 
-/// An amendment takes a counter to at most this many times its quota: the quota itself, and as much
-/// again in debt. Only an overrun, a [late charge](crate::charge::Amend::Late), or setting a level
-/// goes further.
+/// An amendment can raise usage to at most this multiple of the quota. Only an overrun, a late
+/// charge or setting a level can exceed that.
 pub(crate) const DEBT_FACTOR: u64 = 2;
 
-/// A number of units as people and JSON read it: `None` if there is no limit.
+/// Returns `None` for [`UNLIMITED`].
 pub fn finite(units: u64) -> Option<u64> {
     (units != UNLIMITED).then_some(units)
 }
 
-/// The wide form of a counter that is a few numbers. Each kind gives the four words its own
-/// meaning.
+/// The wide form of a counter. Each kind defines the meaning of the words.
 pub type Cell = [u64; 4];
 
-/// How much of a counter is used at one time, however it is stored.
+/// A counter's usage at one instant. Durations are relative to that instant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fill {
-    /// A bucket. It stores how far its theoretical arrival time is ahead of now, in ticks of its
-    /// quota.
     Bucket {
-        /// Ticks until the bucket is refilled. Zero: it is refilled.
+        /// The time until the bucket is full, in the bucket's ticks.
         backlog: u128,
     },
     /// A fixed or calendar window.
     Window {
-        /// Units charged in the window.
         used: u64,
-        /// Which window: its number since the epoch, or the time at which it opened.
+        /// Identifies the window: its ordinal if clock-aligned, its start in nanoseconds of cluster
+        /// time if opened by the first charge, or its start in Unix seconds for a calendar.
         opened: u64,
-        /// Time until it ends. Zero if the next charge will open it.
+        /// 0 if the next charge opens the window.
         ends_after: Nanos,
     },
-    /// A sliding window, as a check with a certain cost sees it.
+    /// A sliding window, read for a particular cost.
     Sliding {
-        /// Units that count now.
         used: u64,
-        /// Time until this cost fits. Zero if it fits now, or never will.
+        /// The time until that cost fits. 0 if it fits now, or never will.
         fits_after: Nanos,
-        /// Time until one more unit fits. Zero if all units do.
+        /// The time until one more unit is available. 0 if all are.
         next_unit_after: Nanos,
-        /// Time until nothing counts any more.
         refilled_after: Nanos,
     },
-    /// Permits of a concurrency limit.
     Permits {
-        /// Units in use.
         used: u64,
-        /// Time until the first permit expires if nobody renews it.
+        /// The time until the first permit expires, unless it is renewed.
         expires_after: Option<Nanos>,
     },
-    /// A level.
     Level {
-        /// Units used now.
         used: u64,
     },
-    /// There is no counter: a cap, or a limit that allows or denies everything to this caller.
+    /// The quota has no counter.
     Stateless,
 }
 
-/// What a quota needs to store for each counter.
+/// The storage that a quota's counter needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CounterStorage {
-    /// A few numbers, in a narrow value or a [`Cell`]. A [`Fill`] has all of them.
+    /// A narrow value or a [`Cell`].
     Numbers,
-    /// A [`Ring`].
     Ring,
-    /// A heap of permits.
     Permits,
-    /// Nothing: there is no counter.
     None,
 }
 
-/// A decided charge on a narrow counter.
+/// The result of charging a narrow counter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct NarrowCharge {
-    /// The counter's value after the charge. Unchanged if the cost is zero or does not fit.
+    /// The value to store. Unchanged if the cost is 0 or does not fit.
     pub(crate) value: u64,
-    /// The fill of the counter then.
     pub(crate) fill: Fill,
-    /// Whether the cost fits.
     pub(crate) fits: bool,
 }
 
-/// A fixed or calendar window at some time: the fields of [`Fill::Window`].
+/// The fields of [`Fill::Window`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct WindowState {
     used: u64,
@@ -159,9 +146,8 @@ impl WindowState {
         Fill::Window { used, opened, ends_after }
     }
 
-    /// Decides a charge of `cost` on a window of `units`. `value` is the window's narrow form.
-    /// `narrow` makes the narrow form from the units used and the opening. `None`: the result has
-    /// no narrow form.
+    /// Charges `cost` if it fits within `units`. `value` is the window's narrow form, and `narrow`
+    /// encodes `(used, opened)`. Returns `None` if the result needs the wide form.
     #[inline(always)]
     fn charge(
         self,
@@ -182,7 +168,7 @@ impl WindowState {
 
 const MISMATCH: &str = "a fill of another kind than its quota";
 
-/// The units used after a charge, if it fits.
+/// Returns the new usage, or `None` if it would exceed `units`.
 #[inline]
 fn add_within_limit(used: u64, cost: u64, units: u64) -> Option<u64> {
     let used_after = used.saturating_add(cost);
@@ -190,7 +176,6 @@ fn add_within_limit(used: u64, cost: u64, units: u64) -> Option<u64> {
 }
 
 impl Quota {
-    /// What counters of this quota store.
     #[inline]
     pub const fn storage(&self) -> CounterStorage {
         match self {
@@ -205,7 +190,7 @@ impl Quota {
         }
     }
 
-    /// Whether the counters of this quota are rings or cells from their first charge on.
+    /// Whether the quota's parameters rule out the narrow form.
     #[inline]
     pub(crate) fn is_wide(&self) -> bool {
         match self {
@@ -217,7 +202,7 @@ impl Quota {
         }
     }
 
-    /// The fill of a narrow counter at `now`. A `value` of 0 is a fresh counter.
+    /// Decodes a narrow value. A value of 0 gives the fill of a fresh counter, for every kind.
     #[inline]
     pub(crate) fn fill_narrow(&self, value: u64, now: Now) -> Fill {
         match self {
@@ -233,7 +218,6 @@ impl Quota {
         }
     }
 
-    /// The fill of a wide counter at `now`.
     pub(crate) fn fill_wide(&self, cell: Cell, now: Now) -> Fill {
         match self {
             Self::Bucket(bucket) => bucket.fill_wide(cell, now),
@@ -244,7 +228,7 @@ impl Quota {
         }
     }
 
-    /// The narrow value of `fill` at `now`. `None`: only the wide form stores it exactly.
+    /// Encodes `fill` as a narrow value, or returns `None` if it needs the wide form.
     #[inline]
     pub(crate) fn narrow(&self, fill: Fill, now: Now) -> Option<u64> {
         match (self, fill) {
@@ -258,7 +242,6 @@ impl Quota {
         }
     }
 
-    /// The wide form of `fill` at `now`.
     pub(crate) fn wide(&self, fill: Fill, now: Now) -> Cell {
         match (self, fill) {
             (Self::Bucket(bucket), Fill::Bucket { backlog }) => bucket.wide(backlog, now),
@@ -271,7 +254,6 @@ impl Quota {
         }
     }
 
-    /// Whether `cost` more units fit.
     #[inline]
     pub(crate) fn fits(&self, fill: Fill, cost: u64) -> bool {
         match (self, fill) {
@@ -292,10 +274,11 @@ impl Quota {
         }
     }
 
-    /// Decides a charge on a narrow counter. The result equals that of [`Quota::fill_narrow`],
-    /// [`Quota::fits`], [`Quota::charged`] and [`Quota::narrow`] one after another, but the kind is
-    /// looked up only once. The counter must exist. `None`: the result does not fit the narrow
-    /// form, or this kind never does.
+    /// Decides a charge on an existing narrow counter. Returns `None` if the result has no narrow
+    /// form.
+    ///
+    /// Equivalent to `fill_narrow`, `fits`, `charged` and `narrow` in sequence, but dispatches on
+    /// the kind only once.
     #[inline(always)]
     pub(crate) fn charge_narrow(&self, value: u64, cost: u64, now: Now) -> Option<NarrowCharge> {
         match self {
@@ -338,7 +321,7 @@ impl Quota {
         }
     }
 
-    /// The fill after a charge of `cost` units.
+    /// Returns `fill` with `cost` added, without checking that the cost fits.
     #[inline]
     pub fn charged(&self, fill: Fill, cost: u64) -> Fill {
         match (self, fill) {
@@ -349,12 +332,12 @@ impl Quota {
         }
     }
 
-    /// Like [`Quota::charged`], for a request that starts after `delay`. Only a bucket counts the
-    /// charge from then on.
+    /// Charges a request that starts after `delay`. A bucket counts the charge from that start, and
+    /// other kinds count it from now.
     pub(crate) fn charged_after(&self, fill: Fill, cost: u64, delay: Nanos) -> Fill {
         match (self, fill) {
-            // If this bucket has set the delay itself, its backlog tells the start more exactly
-            // than `delay`, which is rounded to nanoseconds.
+            // If this bucket caused the delay, its backlog gives the start more exactly than
+            // `delay`, which is rounded to nanoseconds.
             (Self::Bucket(bucket), Fill::Bucket { backlog })
                 if delay > bucket.fits_after(backlog, cost) =>
             {
@@ -364,9 +347,8 @@ impl Quota {
         }
     }
 
-    /// The fill after a charge of `cost` that stops when nothing is left. This is what `charge =
-    /// "always"` takes for a denied request. It never makes debt, and it leaves existing debt
-    /// alone.
+    /// Charges as much of `cost` as fits, as `charge = "always"` does for a denied request. Never
+    /// creates or reduces debt.
     pub(crate) fn saturated(&self, fill: Fill, cost: u64) -> Fill {
         let limit = self.limit();
         match (self, fill) {
@@ -377,8 +359,7 @@ impl Quota {
         }
     }
 
-    /// The fill after `units` more, whether they fit or not. A sliding window counts them from
-    /// `now` on.
+    /// Returns `fill` as if `units` had been charged at `now`, whether or not they fit.
     #[inline]
     pub fn with_units(&self, fill: Fill, units: u64, now: Now) -> Fill {
         if units == 0 {
@@ -399,8 +380,8 @@ impl Quota {
         }
     }
 
-    /// Brings a fill up to date that was read `age` ago, within the same window. Units that have
-    /// left a sliding window since then still count in the result.
+    /// Updates a fill that was read `age` ago, within the same window. Units that have since left a
+    /// sliding window still count in the result.
     #[inline]
     pub(crate) fn aged(&self, fill: Fill, age: Nanos) -> Fill {
         let shortened = |span: Nanos| Nanos::new(span.get().saturating_sub(age.get()));
@@ -423,8 +404,7 @@ impl Quota {
         }
     }
 
-    /// The fill of a window or level with another number of units used. A window without charges
-    /// opens with the first unit.
+    /// Changes the usage of a window or level. The first unit opens an unopened window.
     fn map_used(&self, fill: Fill, change: impl FnOnce(u64) -> u64) -> Fill {
         match fill {
             Fill::Window { used, opened, ends_after } => {
@@ -441,7 +421,6 @@ impl Quota {
 }
 
 impl Fill {
-    /// A sliding window in which nothing counts.
     pub(crate) const EMPTY_SLIDING: Self = Self::Sliding {
         used: 0,
         fits_after: Nanos::ZERO,
@@ -449,7 +428,7 @@ impl Fill {
         refilled_after: Nanos::ZERO,
     };
 
-    /// Whether nothing is charged. Such a counter may be removed, and no later decision changes.
+    /// Whether the fill equals that of a counter that was never charged.
     #[inline]
     pub fn is_fresh(self) -> bool {
         match self {
@@ -462,7 +441,7 @@ impl Fill {
         }
     }
 
-    /// Units that are charged or in use. `None` for kinds that do not count units.
+    /// Returns the units used, or `None` for a bucket or a quota without a counter.
     pub fn used(self) -> Option<u64> {
         match self {
             Self::Window { used, .. } | Self::Sliding { used, .. } | Self::Level { used } => {

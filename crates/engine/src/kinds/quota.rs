@@ -1,4 +1,4 @@
-//! Quotas: the numbers of a limit. A quota with an impossible number cannot be built.
+//! The validated parameters of a limit, and their encoding in log entries and snapshots.
 
 use crate::time::Nanos;
 
@@ -8,44 +8,43 @@ use super::{
 
 pub use super::{WINDOW_MIN, fixed::Align};
 
-/// The most units of a quota, and the highest cost of one check: 2^53. Every JSON reader keeps
-/// integers up to there exact.
+/// The largest quota, burst or cost. Every JSON parser represents integers up to 2^53 exactly.
 pub const UNITS_MAX: u64 = 1 << 53;
 
-/// The longest window: a leap year.
 pub const WINDOW_MAX: Nanos = Nanos::from_secs(366 * 86_400);
 
-/// The kinds of limits. Their numbers are part of keys, slots, logs and the wire protocol, so they
-/// never change their meaning. The protocol also numbers kinds that are yet to come.
+/// A limit's algorithm.
+///
+/// The discriminants appear in keys, slots, log entries and the wire protocol, so they must never
+/// change. The protocol also reserves numbers for future kinds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum Kind {
-    /// Token bucket, stored as its theoretical arrival time (GCRA).
+    /// A token bucket (GCRA).
     Bucket = 1,
-    /// At most N units in any window of a given length, wherever it begins.
+    /// At most N units in any interval of a given length.
     Sliding = 2,
-    /// At most N units in each window. Windows follow one another without overlap.
+    /// At most N units in each of a series of non-overlapping windows.
     Fixed = 3,
-    /// At most N units in each day, week, month, quarter or year of a time zone.
+    /// At most N units per calendar period of a time zone.
     Calendar = 4,
-    /// At most N units in use at the same time, by permits that expire.
+    /// At most N units held by live permits.
     Concurrent = 5,
-    /// An amount that is used now. It goes up and down, to at most N.
+    /// A gauge that charges can raise to at most N.
     Level = 6,
-    /// At most N units in one request. There is no counter.
+    /// At most N units in a single request.
     Cap = 7,
-    /// A balance of [credits](crate::billing::credits). The wire protocol shows it as a level.
+    /// A balance of [credits](crate::billing::credits). The wire protocol reports it as a level.
     Prepaid = 15,
 }
 
-/// Added to the code of a kind if the limit is switched off.
+/// The flag in a kind code that marks [`Quota::Unlimited`].
 const UNLIMITED_CODE: u8 = 0x80;
 
-/// Added to the code of a kind if the limit has no units.
+/// The flag in a kind code that marks [`Quota::Blocked`].
 const BLOCKED_CODE: u8 = 0x40;
 
 impl Kind {
-    /// The kind with this code.
     pub const fn from_code(code: u8) -> Option<Self> {
         Some(match code {
             1 => Self::Bucket,
@@ -60,12 +59,11 @@ impl Kind {
         })
     }
 
-    /// Whether counters of this kind have sub-windows.
     pub(crate) const fn has_ring(self) -> bool {
         matches!(self, Self::Sliding)
     }
 
-    /// The word for this kind in a policy.
+    /// Returns the kind's name in the policy language.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Bucket => "bucket",
@@ -80,48 +78,40 @@ impl Kind {
     }
 }
 
-/// The kind and the numbers of a limit.
+/// A limit's kind and parameters.
+///
+/// The constructors return a [`QuotaError`] unless units and bursts are in `1..=UNITS_MAX`, and
+/// windows, leases and lockouts in `WINDOW_MIN..=WINDOW_MAX`. Fixed windows, calendar windows and
+/// levels also accept [`UNLIMITED`] units, and then count without denying.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Quota {
-    /// At most `burst` units at one instant, refilled at a rate of units per window.
     Bucket(Bucket),
-    /// At most N units in any window of a given length.
     Sliding(Sliding),
-    /// At most N units in each window.
     Fixed(Fixed),
-    /// At most N units in each period of the calendar.
     Calendar(Calendar),
-    /// At most N units in use at the same time.
     Concurrent(Concurrent),
-    /// At most N units used at the same time.
     Level(Level),
-    /// At most N units in one request.
     Cap(Cap),
-    /// A balance of [credits](crate::billing::credits), with the windows of its totals. The table
-    /// has no counter for it. In a charge this quota has no units, so only the state can let it
-    /// pay. In a reading it has the units of the [grants](crate::billing::credits::Grant) that have
-    /// not ended, and the fill of a level.
+    /// A balance of [credits](crate::billing::credits), with the calendar windows of its totals. It
+    /// has no counter in the table.
+    ///
+    /// In a charge this quota has 0 units, so only `State` can let it pay. In a reading it has the
+    /// units of the unexpired grants, and the fill of a level.
     Prepaid(Calendar),
-    /// A limit of this kind that allows everything and keeps no counter. Windows and levels can
-    /// also count without a limit: then their units are [`UNLIMITED`].
+    /// Allows every request without counting.
     Unlimited(Kind),
-    /// A limit of this kind without any units. It denies all checks that cost something, keeps no
-    /// counter, and leaves the one of an earlier quota as it is.
+    /// Denies every request that has a cost. Leaves the counter of an earlier quota untouched.
     Blocked(Kind),
 }
 
 impl Quota {
-    /// Whether it is for a calendar quarter or year, which the release of format 3 does not know.
+    /// Whether the period is a calendar quarter or year, which data format 3 does not support.
     #[inline]
     pub fn has_long_period(&self) -> bool {
         matches!(self, Self::Calendar(calendar) if calendar.period().is_long())
     }
 
-    /// A token bucket that holds `burst` units and refills `units` per `window`.
-    ///
-    /// # Errors
-    /// A number is out of range: units and burst `1..=UNITS_MAX`, window
-    /// `WINDOW_MIN..=WINDOW_MAX`.
+    /// Returns a bucket that holds `burst` units and refills at `units` per `window`.
     pub fn bucket(units: u64, window: Nanos, burst: u64) -> Result<Self, QuotaError> {
         check_range("units", units, 1, UNITS_MAX)?;
         check_range("burst", burst, 1, UNITS_MAX)?;
@@ -129,19 +119,12 @@ impl Quota {
         Ok(Self::Bucket(Bucket::new(units, window, burst)))
     }
 
-    /// At most `units` in any window of length `window`, wherever it begins.
-    ///
-    /// # Errors
-    /// A number is out of range, as for [`Quota::bucket`].
     pub fn sliding(units: u64, window: Nanos) -> Result<Self, QuotaError> {
         Self::lockout(units, window, Nanos::ZERO)
     }
 
-    /// Like [`Quota::sliding`], but the charge that takes the last unit begins a block: no unit
-    /// comes back until `block` has passed, and then all do. Zero means no block.
-    ///
-    /// # Errors
-    /// A number is out of range, as for [`Quota::bucket`]. A block has the range of a window.
+    /// Returns a sliding window in which the charge that takes the last unit starts a lockout. No
+    /// units return until `block` has passed, and then all do. A `block` of 0 means no lockout.
     pub fn lockout(units: u64, window: Nanos, block: Nanos) -> Result<Self, QuotaError> {
         check_range("units", units, 1, UNITS_MAX)?;
         check_window(window)?;
@@ -151,22 +134,14 @@ impl Quota {
         Ok(Self::Sliding(Sliding::new(units, window, block)))
     }
 
-    /// At most `units` in each window of length `window`; [`UNLIMITED`] counts and never denies.
-    ///
-    /// # Errors
-    /// A number is out of range, as for [`Quota::bucket`].
     pub fn fixed(units: u64, window: Nanos, align: Align) -> Result<Self, QuotaError> {
         check_units_or_unlimited(units)?;
         check_window(window)?;
         Ok(Self::Fixed(Fixed::new(units, window, align)))
     }
 
-    /// At most `units` in each `period`. `at` says when the current one begins and ends.
-    /// [`UNLIMITED`] counts and never denies.
-    ///
-    /// # Errors
-    /// A number is out of range, as for [`Quota::bucket`], or the boundaries are not in order, or
-    /// are further apart than a period can last.
+    /// Returns a quota of `units` per `period`. The boundaries `at` must be increasing, and no
+    /// further apart than the period can last.
     pub fn calendar(units: u64, period: Period, at: Boundaries) -> Result<Self, QuotaError> {
         check_units_or_unlimited(units)?;
 
@@ -178,45 +153,28 @@ impl Quota {
         Ok(Self::Calendar(Calendar::new(units, period, at)))
     }
 
-    /// At most `units` in use at the same time, by permits that expire after `lease` unless they
-    /// are renewed.
-    ///
-    /// # Errors
-    /// A number is out of range: units `1..=UNITS_MAX`, lease `WINDOW_MIN..=WINDOW_MAX`.
     pub fn concurrent(units: u64, lease: Nanos) -> Result<Self, QuotaError> {
         check_range("units", units, 1, UNITS_MAX)?;
         check_lease(lease)?;
         Ok(Self::Concurrent(Concurrent::new(units, lease)))
     }
 
-    /// At most `units` used at the same time. [`UNLIMITED`] counts and never denies.
-    ///
-    /// # Errors
-    /// Units are outside `1..=UNITS_MAX`.
     pub fn level(units: u64) -> Result<Self, QuotaError> {
         check_units_or_unlimited(units)?;
         Ok(Self::Level(Level::new(units)))
     }
 
-    /// At most `units` in one request.
-    ///
-    /// # Errors
-    /// Units are outside `1..=UNITS_MAX`.
     pub fn cap(units: u64) -> Result<Self, QuotaError> {
         check_range("units", units, 1, UNITS_MAX)?;
         Ok(Self::Cap(Cap::new(units)))
     }
 
-    /// A balance whose totals have these windows.
-    ///
-    /// # Errors
-    /// As for [`Quota::calendar`].
+    /// Returns a balance whose totals use the given calendar windows.
     pub fn prepaid(period: Period, at: Boundaries) -> Result<Self, QuotaError> {
         Self::calendar(1, period, at)?;
         Ok(Self::Prepaid(Calendar::new(0, period, at)))
     }
 
-    /// The kind of this quota.
     pub const fn kind(&self) -> Kind {
         match self {
             Self::Bucket(_) => Kind::Bucket,
@@ -231,8 +189,8 @@ impl Quota {
         }
     }
 
-    /// The most units that one check can ever take: a bucket's burst, otherwise N. Response headers
-    /// show this number as the limit. [`UNLIMITED`] if there is none.
+    /// Returns the largest cost that can ever fit, which response headers report as the limit. That
+    /// is the burst for a bucket, and [`UNLIMITED`] if there is no limit.
     #[inline]
     pub const fn limit(&self) -> u64 {
         match self {
@@ -248,8 +206,8 @@ impl Quota {
         }
     }
 
-    /// The quota in a fixed layout, for logs: a code and three words. Equal quotas have equal
-    /// words.
+    /// Encodes the quota for the log, as a kind code and three words. Equal quotas have equal
+    /// encodings.
     #[inline]
     pub fn to_words(&self) -> (u8, [u64; 3]) {
         let pair = |low: u32, high: u32| u64::from(low) | u64::from(high) << 32;
@@ -284,8 +242,7 @@ impl Quota {
         }
     }
 
-    /// The quota with these words, as [`Quota::to_words`] returned them. `None`: no quota has such
-    /// words.
+    /// Decodes the result of [`Self::to_words`]. Returns `None` if it is invalid.
     pub fn from_words(code: u8, words: [u64; 3]) -> Option<Self> {
         let kind = Kind::from_code(code & !(UNLIMITED_CODE | BLOCKED_CODE))?;
         match code & (UNLIMITED_CODE | BLOCKED_CODE) {
@@ -328,10 +285,6 @@ impl Quota {
     }
 }
 
-/// Checks the length of a lease.
-///
-/// # Errors
-/// It is outside `WINDOW_MIN..=WINDOW_MAX`.
 pub fn check_lease(lease: Nanos) -> Result<(), QuotaError> {
     check_range("lease_ns", lease.get(), WINDOW_MIN.get(), WINDOW_MAX.get())
 }
@@ -344,7 +297,6 @@ fn check_range(field: &'static str, found: u64, min: u64, max: u64) -> Result<()
     if (min..=max).contains(&found) { Ok(()) } else { Err(QuotaError { field, found, min, max }) }
 }
 
-/// Checks that a calendar window lasts at least one second, and at most `longest` seconds.
 #[inline]
 fn check_boundary(
     number: &'static str,
@@ -360,18 +312,13 @@ fn check_window(window: Nanos) -> Result<(), QuotaError> {
     check_range("window_ns", window.get(), WINDOW_MIN.get(), WINDOW_MAX.get())
 }
 
-/// A number of a quota is out of range.
+/// A quota parameter that is out of range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("`{field}` must be between {min} and {max}, but is {found}")]
 pub struct QuotaError {
-    /// Which number: `units`, `burst`, `window_ns`, `block_ns`, `lease_ns`, `ends_at` or
-    /// `next_ends_at`.
     pub field: &'static str,
-    /// Its value.
     pub found: u64,
-    /// The lowest value allowed.
     pub min: u64,
-    /// The highest value allowed.
     pub max: u64,
 }
 

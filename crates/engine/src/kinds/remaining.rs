@@ -1,22 +1,23 @@
-//! What a [`Fill`] means to a caller: how many units remain, and when more come back.
+//! The numbers that a response reports for a counter: the remaining units, and when more become
+//! available.
 
 use crate::time::Nanos;
 
 use super::quota::Quota;
 use super::{Fill, MISMATCH, UNLIMITED};
 
-/// When one more unit fits than now.
+/// When a counter's remaining units next increase.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NextUnit {
-    /// All units fit already.
+    /// All units are already available.
     All,
-    /// After this time, if nobody charges meanwhile.
+    /// After this time, provided that nothing is charged meanwhile.
     After(Nanos),
-    /// Time alone makes none available.
+    /// Time alone frees no units.
     Unknown,
 }
 
-/// How many units of a quota can still be charged, and of how many.
+/// The fraction `remaining / limit`.
 #[derive(Clone, Copy)]
 pub(crate) struct FractionLeft {
     pub(crate) remaining: u64,
@@ -24,7 +25,7 @@ pub(crate) struct FractionLeft {
 }
 
 impl FractionLeft {
-    /// Compares two fractions exactly, without a division.
+    /// Compares exactly, by cross-multiplication.
     #[inline]
     pub(crate) fn is_less_than(self, other: Self) -> bool {
         u128::from(self.remaining) * u128::from(other.limit)
@@ -33,13 +34,11 @@ impl FractionLeft {
 }
 
 impl Quota {
-    /// Units that can still be charged now. [`UNLIMITED`] if any number can.
+    /// Returns the units that can still be charged, or [`UNLIMITED`].
     pub fn remaining(&self, fill: Fill) -> u64 {
         self.fraction_left(&fill).remaining
     }
 
-    /// Units that can still be charged now, and of how many: [`Quota::remaining`] and
-    /// [`Quota::limit`].
     #[inline]
     pub(crate) fn fraction_left(&self, fill: &Fill) -> FractionLeft {
         let (units, used) = match (self, fill) {
@@ -64,9 +63,11 @@ impl Quota {
         FractionLeft { remaining, limit: units }
     }
 
-    /// How long until `cost` fits if nobody else charges, exact to the nanosecond. For a sliding
-    /// window, `cost` must be the one for which the fill was read. `None`: time alone does not make
-    /// it fit. The cost must not exceed [`Quota::limit`].
+    /// Returns the exact time until `cost` fits if nothing else is charged, or `None` if time alone
+    /// cannot make it fit.
+    ///
+    /// `cost` must not exceed [`Quota::limit`]. For a sliding window, it must be the cost for which
+    /// `fill` was read.
     pub fn fits_after(&self, fill: Fill, cost: u64) -> Option<Nanos> {
         if self.fits(fill, cost) {
             return Some(Nanos::ZERO);
@@ -81,7 +82,6 @@ impl Quota {
         }
     }
 
-    /// When one more unit fits than now.
     pub fn next_unit(&self, fill: Fill) -> NextUnit {
         match (self, fill) {
             (Self::Bucket(bucket), Fill::Bucket { backlog }) => {
@@ -99,9 +99,8 @@ impl Quota {
         }
     }
 
-    /// How long until the whole quota is available again: the bucket is refilled, the window has
-    /// ended, or nothing of a sliding window counts any more. `None`: time alone does not bring it
-    /// back.
+    /// Returns the time until the whole quota is available again, or `None` for kinds that do not
+    /// refill over time.
     pub fn refilled_after(&self, fill: Fill) -> Option<Nanos> {
         match (self, fill) {
             (Self::Bucket(bucket), Fill::Bucket { backlog }) => {

@@ -1,107 +1,95 @@
-//! Sliding window: at most N units in *any* window of length W, wherever it begins.
+//! Sliding windows, which admit at most N units in any interval of length W.
 //!
-//! Time is cut into sub-windows, and the counter stores the units charged in each. A charge counts
-//! as long as some window of length W could contain both its sub-window and the present. So the sum
-//! of the counts is never less than what any window of length W holds.
+//! Storing a timestamp per request would take memory proportional to N, and weighting two fixed
+//! windows can over-admit. A counter is therefore a *ring* of [`SUB_WINDOWS`] counts. Units count
+//! for as long as an interval of length W can touch both their sub-window and the present, so the
+//! ring never understates usage.
 //!
-//! The limit is promised for W on the caller's clock. It is enforced over W · (1 + 1/500) of
-//! cluster time, because the error of the oscillator and our own slewing of the clock together are
-//! less than 1/500.
+//! A sub-window has an *ordinal* (cluster time divided by its length), an *index* (its position in
+//! the array) and a *step* (its distance from the ring's oldest sub-window). If the newest ordinal
+//! is 100, the oldest is 25, and ordinal 80 has index 4 and step 55.
 //!
-//! A *lockout* is a sliding window with a block. The charge that takes the last unit moves all
-//! units to the time at which the block ends, so the counter needs no other state.
-//!
-//! A *block* is a time in which no unit comes back. The counts form a *ring*, in which a sub-window
-//! has three numbers: its `ordinal` since the instance began, its `index` in memory, and its `step`
-//! from the oldest. If the newest ordinal is 100, the oldest is 25, and ordinal 80 has index 4 and
-//! step 55.
+//! A *lockout* is a sliding window with a *block*: a period during which no units return. The
+//! charge that takes the last unit moves all units to the end of the block, so the counter needs no
+//! other state.
 
 use crate::sync::{AtomicU64, Ordering};
 use crate::time::{Nanos, Now, Timestamp};
 
 use super::{Fill, add_within_limit};
 
-/// How many sub-windows count at the same time: the current one, and those before it that may share
-/// a window with it.
+/// The length of a ring: 75 sub-windows that span the window, plus the current one.
 pub const SUB_WINDOWS: usize = 76;
 
-/// W is made longer by this fraction: one five-hundredth.
+/// The window is enforced 0.2% longer than configured, so that the limit holds on the caller's
+/// clock. Oscillator drift and our own slewing together stay below that.
 const DRIFT_DIVISOR: u64 = 500;
 
-/// The quota of a sliding window.
+/// The parameters of a sliding-window limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Sliding {
     units: u64,
     window_ns: u64,
-    /// The length of a sub-window. `SUB_WINDOWS - 1` of them cover W · (1 + 1/500). All
-    /// `SUB_WINDOWS` are shorter than W · 65 / 64, so a charge stops counting at most W / 64 after
-    /// W has passed.
+    /// The length of a sub-window. The whole ring is shorter than 65/64 of the window W, so units
+    /// expire at most W/64 late.
     sub_ns: u64,
-    /// Zero: there is no block.
     block: Nanos,
 }
 
 impl Sliding {
-    /// The numbers are in the ranges that `Quota::lockout` checks.
     pub(crate) fn new(units: u64, window: Nanos, block: Nanos) -> Self {
         let window_ns = window.get();
         let enforced_ns = window_ns + window_ns.div_ceil(DRIFT_DIVISOR);
         Self { units, window_ns, sub_ns: enforced_ns.div_ceil(SUB_WINDOWS as u64 - 1), block }
     }
 
-    /// Units allowed in any window.
     pub const fn units(&self) -> u64 {
         self.units
     }
 
-    /// The window's length.
     pub const fn window(&self) -> Nanos {
         Nanos::new(self.window_ns)
     }
 
-    /// How long nothing is left after the last unit was taken. Zero: there is no block.
+    /// Returns the length of the lockout that begins when the window is full, or 0 for none.
     pub const fn block(&self) -> Nanos {
         self.block
     }
 
-    /// For how long a charge at this time counts.
+    /// Returns how long a charge made at `at` counts.
     pub(super) fn charge_lifetime(&self, at: Timestamp) -> Nanos {
         Nanos::new(SUB_WINDOWS as u64 * self.sub_ns - at.as_nanos() % self.sub_ns)
     }
 
-    /// The length of a sub-window.
     pub(crate) const fn sub_window_length(&self) -> Nanos {
         Nanos::new(self.sub_ns)
     }
 
-    /// The number of the sub-window that counts a charge at this time.
+    /// Returns the ordinal of the sub-window that contains `at`.
     pub(crate) const fn sub_window(&self, at: Timestamp) -> u64 {
         at.as_nanos() / self.sub_ns
     }
 }
 
-/// A copy of a counter: the units charged in each sub-window that may still count.
+/// An unpacked copy of a sliding-window counter.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Ring {
-    /// Length of a sub-window.
     pub sub_ns: u64,
-    /// The number of the newest sub-window, counted since the instance began.
+    /// The ordinal of the newest sub-window.
     pub newest: u64,
-    /// The units of sub-window `o` are at `o % SUB_WINDOWS`.
+    /// Indexed by ordinal modulo [`SUB_WINDOWS`].
     pub counts: [u64; SUB_WINDOWS],
-    /// The sum of all counts.
     pub total: u64,
 }
 
-/// Two sums of the units that still count in a [`Ring`].
+/// A summary of a ring's unexpired units, for the state hash.
 pub(crate) struct LiveUnits {
     pub(crate) total: u64,
-    /// Each unit is weighted by its sub-window, so that a hash also shows when it was charged.
+    /// The units weighted by their sub-window, so that the hash also covers when they were charged.
     pub(crate) weighted: u64,
 }
 
 impl Ring {
-    /// Sums up the units that still count at `now`.
     pub(crate) fn live(&self, now: Now) -> LiveUnits {
         let current = now.time.as_nanos() / self.sub_ns.max(1);
         let oldest = self.newest.max(current).saturating_sub(SUB_WINDOWS as u64 - 1);
@@ -117,21 +105,23 @@ impl Ring {
     }
 }
 
-/// Words before the counts: the newest sub-window, the sum, the length of a sub-window, and the
-/// first sub-window that holds anything.
+/// The number of header words. The next four constants are their indexes.
 const HEAD: usize = 4;
 const NEWEST: usize = 0;
 const TOTAL: usize = 1;
 const SUB_NS: usize = 2;
+/// The header word with the ordinal of the oldest nonempty sub-window plus `SUB_WINDOWS`. The
+/// offset keeps the value from being negative shortly after time 0.
 const FIRST: usize = 3;
 
-/// The length of a blocked counter's sub-windows, so that the block ends on time. No quota has
-/// sub-windows as short as this.
+/// The sub-window length during a lockout, so that the lockout ends exactly on time. No quota has
+/// sub-windows this short, so it also serves as the marker.
 const BLOCKED_SUB_NS: u64 = 1;
 
-/// A counter in place: words that only the thread that has locked its slot touches. Each count has
-/// `bits` bits. Counts are read and written in place, since a decision needs few of them. All
-/// operations are relaxed, because the slot's lock orders them.
+/// A view of a ring in its stored form: a header, followed by counts of 16, 32 or 64 bits. Counts
+/// are accessed in place, because a decision needs few of them.
+///
+/// The caller must hold the slot's lock, which orders all accesses, so they are `Relaxed`.
 #[derive(Clone, Copy)]
 pub struct PackedRing<'w> {
     words: &'w [AtomicU64],
@@ -139,12 +129,10 @@ pub struct PackedRing<'w> {
 }
 
 impl<'w> PackedRing<'w> {
-    /// How many words a counter takes whose counts have 16, 32 or 64 bits.
     pub(crate) const fn word_count(bits: u32) -> usize {
         HEAD + (SUB_WINDOWS * bits as usize).div_ceil(64)
     }
 
-    /// The counter in these words.
     #[inline(always)]
     pub(crate) fn new(words: &'w [AtomicU64], bits: u32) -> Self {
         debug_assert_eq!(words.len(), Self::word_count(bits), "the words hold exactly one ring");
@@ -161,7 +149,6 @@ impl<'w> PackedRing<'w> {
         self.words[word].store(value, Ordering::Relaxed);
     }
 
-    /// Makes this a fresh counter of a limit.
     pub(crate) fn clear(&self, sliding: &Sliding) {
         for word in self.words {
             word.store(0, Ordering::Relaxed);
@@ -169,13 +156,12 @@ impl<'w> PackedRing<'w> {
         self.set_head(SUB_NS, sliding.sub_ns);
     }
 
-    /// The sum of all counts.
     #[inline(always)]
     pub(crate) fn total(&self) -> u64 {
         self.head(TOTAL)
     }
 
-    /// The word and the shift of the count with this index.
+    /// Returns the word that holds the count at `index`, and the count's shift.
     #[inline(always)]
     fn locate(&self, index: usize) -> (&'w AtomicU64, u32) {
         let bit = index * self.bits as usize;
@@ -201,7 +187,6 @@ impl<'w> PackedRing<'w> {
         word.store(others | count << shift, Ordering::Relaxed);
     }
 
-    /// A copy of the counter.
     pub(crate) fn read(&self) -> Ring {
         Ring {
             sub_ns: self.head(SUB_NS),
@@ -211,7 +196,7 @@ impl<'w> PackedRing<'w> {
         }
     }
 
-    /// Stores the counts of a copy, which must fit.
+    /// Overwrites the ring. Each count must fit in `bits` bits.
     pub(crate) fn write(&self, ring: &Ring) {
         self.set_head(NEWEST, ring.newest);
         self.set_head(TOTAL, ring.total);
@@ -220,29 +205,28 @@ impl<'w> PackedRing<'w> {
             self.set_count(index, *count);
         }
 
-        // `FIRST` is stored plus the ring's length, so that it is not below zero for a young ring.
         self.set_head(FIRST, ring.newest + 1);
         self.skip_empty();
     }
 
-    /// The first sub-window that holds anything, counted from the oldest.
+    /// Returns the step of the oldest nonempty sub-window.
     #[inline(always)]
     fn first_nonempty(&self) -> usize {
         self.head(FIRST).saturating_sub(self.head(NEWEST) + 1) as usize
     }
 
-    /// Moves `FIRST` to the first sub-window that holds something.
+    /// Advances `FIRST` past sub-windows that have become empty.
     fn skip_empty(&self) {
         let step = self.next_nonempty(self.first_nonempty(), SUB_WINDOWS);
         self.set_head(FIRST, self.head(NEWEST) + 1 + step as u64);
     }
 
-    /// The first sub-window from `step` on and before `end` that holds something, or else `end`.
-    /// All three are counted from the oldest.
+    /// Returns the first nonempty step in `step..end`, or `end`. Skips empty counts a word at a
+    /// time.
     fn next_nonempty(&self, mut step: usize, end: usize) -> usize {
         let oldest = self.oldest();
         while step < end {
-            // The counts fill whole words, so no word reaches beyond the end of the ring.
+            // The counts fill whole words, so no word extends past the end of the ring.
             let (word, shift) = self.locate(wrapped(oldest + step));
             let rest = word.load(Ordering::Relaxed) >> shift;
             let empty_bits = rest.trailing_zeros().min(64 - shift);
@@ -254,7 +238,7 @@ impl<'w> PackedRing<'w> {
         step.min(end)
     }
 
-    /// The indexes of the counts that hold something, among the oldest `end` sub-windows.
+    /// Returns the indexes of the nonzero counts among the oldest `end` sub-windows.
     fn nonempty_indexes(&self, end: usize) -> impl Iterator<Item = usize> {
         let oldest = self.oldest();
         let mut next = self.first_nonempty();
@@ -265,14 +249,13 @@ impl<'w> PackedRing<'w> {
         })
     }
 
-    /// How many of the oldest sub-windows no longer count at `now`. If `now` is before the newest
-    /// charge, the time of that charge is used.
+    /// Returns how many of the oldest sub-windows have expired by `now`. A time before the newest
+    /// sub-window gives 0.
     fn expired_count(&self, now: Now) -> usize {
         let current = now.time.as_nanos() / self.head(SUB_NS);
         current.saturating_sub(self.head(NEWEST)).min(SUB_WINDOWS as u64) as usize
     }
 
-    /// Units that count at `now`.
     pub(crate) fn used(&self, now: Now) -> u64 {
         let expired = self.expired_count(now);
         if expired == SUB_WINDOWS {
@@ -281,11 +264,11 @@ impl<'w> PackedRing<'w> {
         self.total() - self.nonempty_indexes(expired).map(|index| self.count(index)).sum::<u64>()
     }
 
-    /// Removes what no longer counts at `now`. Call this before a change.
+    /// Drops expired sub-windows and makes the current one the newest. Call it before any change.
     pub(crate) fn advance(&self, sliding: &Sliding, now: Now) {
         if self.is_blocked() {
             if self.used(now) > 0 {
-                // Units that are added to a block end with it.
+                // Units charged during a lockout expire with the lockout.
                 return;
             }
             self.clear(sliding);
@@ -301,7 +284,7 @@ impl<'w> PackedRing<'w> {
         self.set_head(NEWEST, self.head(NEWEST).max(current));
     }
 
-    /// Charges `cost` units in the current sub-window. Its count must have enough bits for them.
+    /// Adds `cost` to the newest sub-window. The ring must have been advanced, and be wide enough.
     #[inline(always)]
     pub(crate) fn charge(&self, cost: u64) {
         let index = index_of(self.head(NEWEST));
@@ -312,8 +295,8 @@ impl<'w> PackedRing<'w> {
         self.set_head(TOTAL, self.total().saturating_add(cost));
     }
 
-    /// Whether `cost` more units fit at `now`. `None`: a block may be involved, or the counter was
-    /// charged in a later sub-window.
+    /// Whether `cost` fits. Returns `None` if a lockout may be involved, or if the ring was charged
+    /// in a later sub-window.
     #[inline(always)]
     pub(crate) fn fits(&self, sliding: &Sliding, cost: u64, now: Now) -> Option<bool> {
         let current = sliding.sub_window(now.time);
@@ -326,9 +309,8 @@ impl<'w> PackedRing<'w> {
         Some(fits(self.total()) || fits(self.used(now)))
     }
 
-    /// Makes a charge of one unit or more that [`PackedRing::fits`]. This is the fast version of
-    /// [`PackedRing::advance`], [`PackedRing::charge`] and [`PackedRing::fill`], with the same result. `None`:
-    /// the counts may need more bits, and nothing has changed.
+    /// Charges a nonzero cost that `fits` has accepted: the fast path of `advance`, `charge` and
+    /// `fill`. Returns `None`, and changes nothing, if the counts may need more bits.
     #[inline(always)]
     pub(crate) fn try_charge(&self, sliding: &Sliding, cost: u64, now: Now) -> Option<Fill> {
         if self.total().checked_add(cost)? > self.mask() {
@@ -337,7 +319,7 @@ impl<'w> PackedRing<'w> {
 
         let current = sliding.sub_window(now.time);
         if current < self.head(FIRST) {
-            // No sub-window that holds units has expired.
+            // No nonempty sub-window has expired.
             self.set_head(NEWEST, current);
         } else {
             self.advance(sliding, now);
@@ -358,24 +340,23 @@ impl<'w> PackedRing<'w> {
         })
     }
 
-    /// Words in the cache lines that a charge at `now` needs. This reads none of them.
+    /// Returns the words to prefetch for a charge, without reading any.
     #[inline(always)]
     pub(crate) fn words_to_charge(&self, sliding: &Sliding, now: Now) -> [&'w AtomicU64; 3] {
         let (count, _) = self.locate(index_of(sliding.sub_window(now.time)));
         [&self.words[0], &self.words[HEAD - 1], count]
     }
 
-    /// Words in the cache lines that [`PackedRing::is_fresh`] needs. This reads none of them.
+    /// Returns the words to prefetch for `is_fresh`, without reading any.
     pub(crate) fn words_to_sweep(&self) -> [&'w AtomicU64; 2] {
         [&self.words[NEWEST], &self.words[SUB_NS]]
     }
 
-    /// Whether the units are those of a block.
     pub(crate) fn is_blocked(&self) -> bool {
         self.head(SUB_NS) == BLOCKED_SUB_NS
     }
 
-    /// Begins a block: from now on all units count until it has passed.
+    /// Starts a lockout, by moving all units into a sub-window of 1 ns that expires after `block`.
     pub(crate) fn start_block(&self, block: Nanos, now: Now) {
         let ends_at = now.time.after(block).as_nanos();
         let newest = ends_at.saturating_sub(SUB_WINDOWS as u64);
@@ -385,8 +366,8 @@ impl<'w> PackedRing<'w> {
         self.write(&Ring { sub_ns: BLOCKED_SUB_NS, newest, counts, total });
     }
 
-    /// Gives back up to `units`, the oldest first. Whichever charge was meant, the counts that stay
-    /// are never less than what a later window really holds.
+    /// Removes up to `units`, oldest first. Whichever charge was meant, the remaining counts never
+    /// understate a later window's usage.
     pub(crate) fn subtract(&self, units: u64) {
         let total = self.total();
         let mut left = units.min(total);
@@ -403,11 +384,11 @@ impl<'w> PackedRing<'w> {
         }
     }
 
-    /// Gives back up to `units` from the sub-window of an earlier charge, if that still counts. The
-    /// ring must have advanced to `now`.
+    /// Removes up to `units` from the sub-window of `charged_at`, if that sub-window still counts.
+    /// The ring must have been advanced to `now`.
     pub(crate) fn refund(&self, sliding: &Sliding, units: u64, charged_at: Timestamp, now: Now) {
-        // A block takes all units. If the charge is as old as a block is long, a whole block may
-        // have begun and ended since.
+        // A lockout absorbs all units. If the charge is at least as old as a lockout is long, a
+        // whole lockout may have passed since.
         let may_be_blocked =
             sliding.block != Nanos::ZERO && now.time.since(charged_at) >= sliding.block;
         let newest = self.head(NEWEST);
@@ -424,14 +405,13 @@ impl<'w> PackedRing<'w> {
         }
     }
 
-    /// The index of the oldest sub-window.
+    /// Returns the index of the oldest sub-window.
     #[inline(always)]
     fn oldest(&self) -> usize {
         index_of(self.head(NEWEST) + 1)
     }
 
-    /// How long after `now`, when `used` units count, until at most `left` count. Zero if that is
-    /// already so.
+    /// Returns the time until usage falls from `used` to at most `left`.
     fn time_until_at_most(&self, left: u64, mut used: u64, now: Now) -> Nanos {
         let oldest = self.oldest();
         if used <= left {
@@ -446,15 +426,13 @@ impl<'w> PackedRing<'w> {
         Nanos::ZERO
     }
 
-    /// How long after `now` until nothing counts.
     fn empties_after(&self, now: Now) -> Nanos {
         let oldest = self.oldest();
         let last_holding = (0..SUB_WINDOWS).rfind(|step| self.count(wrapped(oldest + step)) > 0);
         last_holding.map_or(Nanos::ZERO, |step| self.ends_after(step, now))
     }
 
-    /// How long after `now` until a sub-window, the `step`-th after the oldest, stops counting.
-    /// This is when the sub-window `SUB_WINDOWS` after it begins.
+    /// Returns the time until the sub-window at `step` expires.
     #[inline(always)]
     fn ends_after(&self, step: usize, now: Now) -> Nanos {
         let ordinal = self.head(NEWEST) + 1 + step as u64;
@@ -462,7 +440,7 @@ impl<'w> PackedRing<'w> {
         Nanos::new(begins.saturating_sub(now.time.as_nanos()))
     }
 
-    /// The fill of the counter at `now`, for a check of `cost`.
+    /// Returns the fill for a request of `cost` under a quota of `units`.
     pub(crate) fn fill(&self, units: u64, cost: u64, now: Now) -> Fill {
         let used = self.used(now);
         if used == 0 {
@@ -482,7 +460,6 @@ impl<'w> PackedRing<'w> {
         }
     }
 
-    /// Whether nothing counts at `now`, whatever the quota.
     pub(crate) fn is_fresh(&self, now: Now) -> bool {
         if self.total() == 0 {
             return true;
@@ -492,13 +469,11 @@ impl<'w> PackedRing<'w> {
     }
 }
 
-/// The index of the count that belongs to the sub-window with this number.
 #[inline(always)]
 const fn index_of(ordinal: u64) -> usize {
     (ordinal % SUB_WINDOWS as u64) as usize
 }
 
-/// An index below `2 * SUB_WINDOWS`, wrapped to one below `SUB_WINDOWS`.
 const fn wrapped(index: usize) -> usize {
     debug_assert!(index < 2 * SUB_WINDOWS, "an index wraps around at most once");
     if index >= SUB_WINDOWS { index - SUB_WINDOWS } else { index }

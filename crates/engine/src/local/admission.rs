@@ -1,11 +1,5 @@
-//! What a request has added to [private counters], and so what its node owes the log.
-//!
-//! A node that is cut off allows a request of 5 units by itself. Its [`LocalAdmission`] remembers those
-//! 5 for each counter, and the time, so that the log can charge them later to the right windows. Of
-//! [chains], it remembers the links that have paid, and the first link.
-//!
-//! [private counters]: crate::local
-//! [chains]: crate::chain
+//! The record of what a local decision charged, and when, so that the log can later charge the
+//! right windows.
 
 use alloc::vec::Vec;
 
@@ -14,24 +8,24 @@ use crate::charge::Charge;
 use crate::numbering::{LimitIdEpoch, LimitNumbering};
 use crate::time::Now;
 
-/// The serial number of an admission whose units no private counter has.
+/// The serial of an admission whose units are in no fallback counter.
 pub(super) const UNCOUNTED: u64 = 0;
 
-/// What one request has added to private counters, or the sum of several.
+/// The units that one request added to the fallback counters, or the sum of several requests.
 #[derive(Clone, Debug)]
 pub struct LocalAdmission {
-    /// One charge for each counter, whose cost is what was added. The first link of a chain becomes
-    /// a plain charge here, and only later links stay links.
+    /// One charge per counter, with the added units as its cost. A chain's first link is stored as
+    /// a plain charge.
     pub(super) charges: Vec<Charge>,
-    /// The first links of the chains in which a later link has paid, without a cost. They get what
-    /// no longer fits the later one.
+    /// The first limit of each chain in which a later limit paid, with a cost of 0. Units that no
+    /// longer fit the payer go to this limit's total.
     pub(super) first_links: Vec<Charge>,
-    /// When the last of its requests was admitted.
+    /// When the latest request was admitted.
     pub(super) at: Now,
-    /// The second in which the first of its requests came.
+    /// When the earliest request arrived, in Unix seconds.
     pub(super) since: u32,
-    /// Its number among the node's admissions. Private counters that were made later have none of
-    /// its units. [`UNCOUNTED`]: no private counter has them.
+    /// The sequence number of the decision, or `UNCOUNTED`. Fallback counters created later hold
+    /// none of these units.
     pub(super) serial: u64,
 }
 
@@ -44,7 +38,7 @@ pub(super) fn is_first_link(charge: &Charge) -> bool {
 }
 
 impl LocalAdmission {
-    /// An admission of a request with the charges `asked`, of which `paid` were made.
+    /// Creates the admission of a request that made the charges `paid` out of `requested`.
     pub(super) fn new(
         mut paid: Vec<Charge>,
         requested: impl Iterator<Item = Charge>,
@@ -62,60 +56,55 @@ impl LocalAdmission {
         Self { charges: paid, first_links, at, since: to_epoch_secs(at.calendar()), serial }
     }
 
-    /// An admission that no private counter has: the repeat of a request, or
-    /// [arrears](crate::local) from before the node has restarted.
+    /// Returns an admission whose units are in no fallback counter: a repeated request, or a
+    /// deferred write from an earlier incarnation.
     pub fn uncounted(paid: Vec<Charge>, requested: &[Charge], at: Now) -> Self {
         Self::new(paid, requested.iter().copied(), at, UNCOUNTED)
     }
 
-    /// Notes that its request came in this second, and has waited since.
+    /// Records that the request arrived as early as `second`.
     pub fn record_requested_at(&mut self, second: u32) {
         self.since = self.since.min(second);
     }
 
-    /// Makes the log charge it to the windows of another second. In the private counters, its units
-    /// stay in the windows in which they were admitted.
+    /// Makes the log charge the windows of `second` instead. In the fallback counters, the units
+    /// stay in their original windows.
     pub fn move_to(&mut self, second: u32) {
         self.at.utc = from_epoch_secs(second);
         self.since = second;
         self.serial = UNCOUNTED;
     }
 
-    /// See [`LimitNumbering::renumber`].
     pub fn renumber(&mut self, numbering: &LimitNumbering, since: LimitIdEpoch) {
         numbering.renumber(&mut self.charges, since);
         numbering.renumber(&mut self.first_links, since);
     }
 
-    /// Whether it has no units.
     pub fn is_empty(&self) -> bool {
         self.charges.is_empty()
     }
 
-    /// Whether it has units of the counter of this charge.
     pub fn has_charge_for(&self, charge: &Charge) -> bool {
         self.charges.iter().any(|paid| paid.key == charge.key)
     }
 
-    /// The seconds from its first request to its last.
     pub(super) fn span(&self) -> Span {
         Span::at(self.since).union(Span::at(to_epoch_secs(self.at.calendar())))
     }
 
-    /// Whether it belongs to a calendar window that has not opened at this second. After an outage,
-    /// the log's time may be behind that of the answers.
+    /// Whether any units belong to a calendar window that opens after `second`. After an outage,
+    /// the log's time may lag the time of local decisions.
     pub(super) fn is_in_future_window(&self, second: u32) -> bool {
         let admitted = self.span().to;
         let mut windows = self.charges.iter().filter_map(|charge| Window::at(charge, admitted));
         admitted > second && windows.any(|window| window.opens_at > second)
     }
 
-    /// Its charges, and then its first links.
     pub(super) fn all_charges(&self) -> Vec<Charge> {
         [&self.charges[..], &self.first_links].concat()
     }
 
-    /// Moves some charges to an admission of their own.
+    /// Moves the matching charges to a new admission.
     pub fn split_off(&mut self, should_move: impl Fn(&Charge) -> bool) -> Self {
         let moved = self.charges.extract_if(.., |charge| should_move(charge)).collect();
         Self {
@@ -124,8 +113,8 @@ impl LocalAdmission {
         }
     }
 
-    /// Splits it into parts that the log can charge by themselves: single counters, and whole
-    /// chains.
+    /// Splits the admission into parts that the log can charge independently: single counters and
+    /// whole chains.
     pub(super) fn into_parts(mut self) -> impl Iterator<Item = Self> {
         core::iter::from_fn(move || {
             let next = *self.charges.first()?;

@@ -1,10 +1,8 @@
-//! The commands that a node still owes the log for its [local answers].
+//! The queue of commands that bring the log in line with the responses that this node sent.
 //!
-//! For example, a node that is cut off allows 100 checks of one unit on a daily quota. If they have
-//! no ids, they wait here as one [`Correction::Charge`] of 100. If it denies a check that the log
-//! turns out to have charged, it owes a [`Correction::Refund`].
-//!
-//! [local answers]: crate::local
+//! For example, 100 locally allowed checks of one unit on a daily quota become one
+//! [`Correction::Charge`] of 100, unless they have idempotency keys. A locally denied check that
+//! the log charged anyway becomes a [`Correction::Refund`].
 
 use alloc::collections::{BTreeMap, VecDeque};
 use alloc::vec::Vec;
@@ -27,46 +25,44 @@ use super::counters::CounterId;
 use super::pending_events::PendingEvents;
 use super::stats::UnchargedReason;
 
-/// A command that makes the table agree with an answer.
+/// A deferred write that corrects a difference between a response and the log.
 #[derive(Clone, Debug)]
 pub enum Correction {
-    /// Charges the windows of what the node has admitted, unless the request with this id is done.
+    /// Charges locally admitted units to their windows, unless the log has already completed the
+    /// request with this idempotency key.
     Charge(LocalAdmission, Option<RequestId>),
-    /// Refunds what the log charged for a request that the node has denied.
+    /// Refunds what the log charged for a request that the node denied.
     Refund {
-        /// One charge, or the links of a [split chain](crate::billing::payment).
+        /// One charge, or the links of a split chain.
         charges: Vec<Charge>,
-        /// When the log charged it.
         charged_at: Timestamp,
-        /// From the request to that charge.
+        /// The period from the request to its charge in the log.
         span: Span,
     },
-    /// Refunds a denied request that may come again with its id, see [`Command::Revoke`].
+    /// Refunds a denied request that may be retried with its idempotency key. See
+    /// [`Command::Revoke`].
     Revoke {
-        /// What to refund. The charges of a reservation have no cost.
+        /// The charges to refund. Those of a reservation have a cost of 0.
         charges: Vec<Charge>,
-        /// The id of the request.
         id: IdempotencyKey,
-        /// When its totals went wrong.
+        /// The period in which the totals went wrong.
         span: Span,
-        /// Whether the log has allowed that try as a repeat.
+        /// Whether the log allowed the attempt as an idempotent replay.
         is_replay: bool,
     },
-    /// Releases a permit that nobody was told of.
+    /// Releases a permit that no caller was told about.
     Release(PermitId),
-    /// Cancels a reservation that nobody was told of.
+    /// Cancels a reservation that no caller was told about.
     Cancel {
-        /// The id of the reservation.
         id: ReservationId,
-        /// The charges with which it was asked for.
         charges: Vec<Charge>,
-        /// When its totals went wrong.
+        /// The period in which the totals went wrong.
         span: Span,
     },
 }
 
 impl Correction {
-    /// The refunds of these charges, which the log has made at the cluster time `charged_at`.
+    /// Returns the refunds for `charges`, grouped so that each is one command.
     pub fn refunds(
         charges: &[Charge],
         charged_at: Timestamp,
@@ -79,7 +75,7 @@ impl Correction {
         })
     }
 
-    /// Adds its command to a group, in a form that the rules of these totals know.
+    /// Appends exactly one command to `batch`, in a form that the active rules of `totals` support.
     pub fn push_to(&self, batch: &mut CommandBatch, totals: &Totals) {
         let charges: Vec<Charge> = match self {
             Self::Charge(admission, _) if !totals.follows_chains_in_late_charges() => {
@@ -117,7 +113,7 @@ impl Correction {
         batch.push(command, Operands { charges: &charges, step: step.as_ref(), payload: &[] });
     }
 
-    /// The charges whose totals it may change.
+    /// Returns the charges whose totals the correction may change.
     pub(super) fn charges(&self) -> Vec<Charge> {
         match self {
             Self::Charge(admission, _) => admission.all_charges(),
@@ -140,7 +136,6 @@ impl Correction {
         }
     }
 
-    /// When the totals of its charges went wrong.
     fn span(&self) -> Span {
         match *self {
             Self::Charge(ref admission, _) => admission.span(),
@@ -151,8 +146,8 @@ impl Correction {
         }
     }
 
-    /// Leaves a gap if the correction ends a reservation, and may come too late at `second`. The
-    /// reservation is gone then, and its estimate was billed.
+    /// Records a gap if the correction ends a reservation that may be gone by `second`. The
+    /// reservation's estimate has then been billed.
     pub(super) fn record_gap_if_late(&self, second: u32, pending_events: &mut PendingEvents) {
         if let Self::Revoke { charges, span, .. } | Self::Cancel { charges, span, .. } = self
             && charges.iter().all(|charge| charge.cost == 0)
@@ -162,7 +157,7 @@ impl Correction {
         }
     }
 
-    /// Whether it takes effect once, however often the log performs it.
+    /// Whether the correction can be resubmitted after an unknown outcome.
     pub(super) fn is_idempotent(&self) -> bool {
         !matches!(self, Self::Charge(_, None) | Self::Refund { .. } | Self::Revoke { .. })
     }
@@ -171,7 +166,7 @@ impl Correction {
         if let Self::Charge(admission, _) = self { Some(admission) } else { None }
     }
 
-    /// Counts its units and leaves a gap, because it will not be sent again.
+    /// Drops the correction, counts its units, and records the resulting gap.
     pub(super) fn abandon(self, reason: UnchargedReason, pending_events: &mut PendingEvents) {
         let charges = self.charges();
 
@@ -188,13 +183,13 @@ impl Correction {
                 pending_events.stats.count_unrefunded(&charges);
                 GapCause::MaybeUnrefunded
             }
-            // Permits and reservations end with their leases.
+            // Permits and reservations expire with their leases.
             Self::Release(_) | Self::Cancel { .. } => GapCause::InDoubt,
         };
         pending_events.record_gap(&charges, Gap { cause, span });
     }
 
-    /// An estimate of the memory that it takes in a map whose nodes are half full.
+    /// Estimates the memory used in a B-tree whose nodes are half full.
     fn bytes(&self) -> u64 {
         (2 * size_of::<Self>() + size_of_val(&*self.charges())) as u64
     }
@@ -205,10 +200,9 @@ impl Correction {
     }
 }
 
-/// Charges without an id are added up if all of this is equal.
+/// The key under which deferred charges are summed: the same counters in the same windows.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct MergeKey {
-    /// The counters, each with its calendar window.
     counters: Vec<(CounterId, Option<Window>)>,
     is_counted_locally: bool,
 }
@@ -225,14 +219,16 @@ impl MergeKey {
     }
 }
 
-/// The corrections that wait to be sent, within their part of the node's memory.
+/// A queue of corrections with a memory limit. A correction that does not fit is abandoned.
 pub(super) struct CorrectionQueue {
-    /// Charges without an id.
+    /// Charges without an idempotency key.
     merged: BTreeMap<MergeKey, Correction>,
-    /// Charges with an id. They go before the sums, because their sessions soon forget them.
+    /// Charges with an idempotency key. These are flushed before `merged`, because their sessions
+    /// soon forget the keys.
     with_id: VecDeque<Correction>,
     /// Refunds, revocations, releases and cancellations.
     others: VecDeque<Correction>,
+    /// The sum of the queued charges' costs.
     units: u128,
     bytes: u64,
     bytes_max: u64,
@@ -266,7 +262,6 @@ impl CorrectionQueue {
         }
     }
 
-    /// The units that wait to be sent.
     pub(super) fn units(&self) -> u128 {
         self.units
     }
@@ -298,8 +293,7 @@ impl CorrectionQueue {
         }
     }
 
-    /// Counts a correction that is about to be stored. `None`: there is no memory for it, and it
-    /// was given up.
+    /// Accounts for `correction`, or abandons it and returns `None` if it does not fit.
     fn try_reserve(
         &mut self,
         correction: Correction,
@@ -314,7 +308,7 @@ impl CorrectionQueue {
         Some(correction)
     }
 
-    /// The reverse of [`CorrectionQueue::try_reserve`], for a correction that is no longer stored.
+    /// Reverses the accounting of `try_reserve`.
     fn release(&mut self, correction: Correction) -> Correction {
         self.bytes -= correction.bytes();
         self.units -= correction.deferred_units();
@@ -325,7 +319,7 @@ impl CorrectionQueue {
         self.merged.remove(id).map(|sum| self.release(sum))
     }
 
-    /// Forgets what is owed on the counter of a charge, in its running window.
+    /// Abandons the merged charges on the counter of `charge`, in its current window.
     pub(super) fn discard_for_counter(
         &mut self,
         charge: &Charge,
@@ -343,8 +337,8 @@ impl CorrectionQueue {
         }
     }
 
-    /// Takes corrections, until they have about `parts_max` commands and charges. Unless
-    /// `may_charge`, each [`Correction::Charge`] stays queued.
+    /// Removes corrections until their commands and charges number at least `parts_max`. Deferred
+    /// charges come last, and only if `may_charge`.
     pub(super) fn drain_up_to(&mut self, parts_max: usize, may_charge: bool) -> Vec<Correction> {
         let mut drained = Vec::new();
         let mut parts = 0;
@@ -365,8 +359,8 @@ impl CorrectionQueue {
     }
 }
 
-/// The sum of two admissions on the same counters. If their fixed windows differ, the earlier one
-/// has ended.
+/// Sums two admissions with the same `MergeKey`. If their fixed windows differ, the earlier window
+/// has ended, and its units are recorded as lost.
 fn merge_admissions(
     one: LocalAdmission,
     other: LocalAdmission,

@@ -1,17 +1,7 @@
-//! One [private counter], and how its units add to those of the table.
+//! A single fallback counter, and how its units combine with the table's.
 //!
-//! In this file, `known` is the [fill] that the node's table has. A private counter uses the [wide]
-//! form, and `fill_narrow(0, now)` is the fill of an unused counter. A counter is *early* if it was
-//! charged before the node had applied a new log entry.
-//!
-//! For example, the table has 60 used of 100, and this node has admitted 30 by itself. The private
-//! counter stores only the 30, and reads as 90. Like all [fresh counters], it can be freed once
-//! none of its units count any more.
-//!
-//! [private counter]: crate::local
-//! [fill]: crate::kinds::Fill
-//! [wide]: crate::kinds#narrow-and-wide
-//! [fresh counters]: crate::kinds#fresh-counters
+//! If the table shows 60 units used and this node has admitted 30 locally, the fallback counter
+//! stores 30 and reads as 90.
 
 use alloc::boxed::Box;
 
@@ -23,30 +13,27 @@ use crate::time::{Nanos, Now, UtcTime};
 
 use super::{LocalCharge, LocalTime};
 
-/// The bits for each sub-window in the ring of a sliding window.
 const RING_BITS: u32 = 64;
 const RING_WORDS: usize = PackedRing::word_count(RING_BITS);
 
-/// The units that this node has admitted by itself on one key.
+/// The units that this node admitted locally on one key. Always stored in the wide form.
 pub(super) struct FallbackCounter {
-    /// The quota of its last request.
+    /// The quota of the latest request.
     quota: Quota,
-    /// Its numbers, unless it has a ring.
     cell: Cell,
+    /// Replaces `cell` for a sliding window.
     ring: Option<Box<[AtomicU64; RING_WORDS]>>,
-    /// For a bucket with a delay: the backlog that the last turn has left, with that of the table.
-    /// The table and `cell` both refill, so their sum alone would give the same turn twice.
+    /// For a bucket with a delay, the combined backlog after the last delayed request. The table
+    /// and `cell` both refill, so their sum alone would assign the same start time twice.
     queue: Option<Cell>,
-    /// When it was last charged.
     charged_at: LocalTime,
-    /// The serial number of the admission that made it.
+    /// The sequence number of the decision that created the counter.
     pub(super) serial: u64,
-    /// How many requests have read it. The counters with the fewest are dropped first.
+    /// How often the counter has been read. The least used counters are evicted first.
     pub(super) uses: u32,
 }
 
 impl FallbackCounter {
-    /// A counter without units.
     pub(super) fn new(quota: Quota, time: LocalTime, serial: u64) -> Self {
         let (cell, ring) = match &quota {
             Quota::Sliding(sliding) => {
@@ -59,7 +46,7 @@ impl FallbackCounter {
         Self { quota, cell, ring, queue: None, charged_at: time, serial, uses: 1 }
     }
 
-    /// An estimate of the memory that it takes in a map whose nodes are half full.
+    /// Estimates the memory used in a B-tree whose nodes are half full.
     pub(super) fn bytes(&self) -> u64 {
         let ring_bytes = if self.ring.is_some() { size_of::<u64>() * RING_WORDS } else { 0 };
         (2 * (size_of::<Self>() + 24) + ring_bytes) as u64
@@ -70,11 +57,11 @@ impl FallbackCounter {
         Some((PackedRing::new(&self.ring.as_ref()?[..], RING_BITS), sliding))
     }
 
-    /// Whether nothing counts any more.
     pub(super) fn is_fresh(&self, now: Now) -> bool {
         match self.ring() {
             Some((ring, _)) => ring.is_fresh(now),
-            // Only the next request brings the calendar by which to judge an early counter.
+            // The counter was charged under a stale clock. Its window cannot be judged until the
+            // next request brings current boundaries.
             None if self.charged_at.is_stale && self.age(now) < max_window_length(&self.quota) => {
                 false
             }
@@ -84,7 +71,7 @@ impl FallbackCounter {
         }
     }
 
-    /// The backlog behind which the next request must wait, whatever the table has.
+    /// Returns the backlog behind which the next request must wait, whatever the table shows.
     fn queued_backlog(&self, now: Now) -> u128 {
         match self.queue.map(|queue| self.quota.fill_wide(queue, now)) {
             Some(Fill::Bucket { backlog }) => backlog,
@@ -96,7 +83,7 @@ impl FallbackCounter {
         now.time.since(self.charged_at.now.time)
     }
 
-    /// Takes the quota of a request, and keeps the units.
+    /// Switches to a request's `quota`, keeping the units used.
     pub(super) fn catch_up(&mut self, quota: Quota, LocalTime { now, is_stale }: LocalTime) {
         let old = core::mem::replace(&mut self.quota, quota);
 
@@ -114,7 +101,7 @@ impl FallbackCounter {
             && Some(opening) != old.window_at(self.charged_at.now.into())
             && self.age(now) < wall_time(&quota, now) - opening
         {
-            // Wall time has jumped since the last charge, which was really made in the present
+            // Wall time has jumped since the last charge, which was really made in the current
             // window.
             let used = old.fill_wide(self.cell, self.charged_at.now).used().unwrap_or(0);
             let fill = quota.charged(quota.fill_narrow(0, now), used);
@@ -123,7 +110,7 @@ impl FallbackCounter {
         }
     }
 
-    /// The fill of the counter together with that of the table.
+    /// Returns the sum of the table's fill and this counter's.
     pub(super) fn read(&self, LocalCharge { replicated, .. }: &LocalCharge, now: Now) -> Fill {
         if let Some((ring, sliding)) = self.ring() {
             return combine_with_ring(replicated.fill, ring, sliding.units(), replicated.cost, now);
@@ -146,8 +133,7 @@ impl FallbackCounter {
         }
     }
 
-    /// Adds what lies between two fills, which both include the table's units. For example, from 90
-    /// used to 95 used it adds 5.
+    /// Adds the difference between two fills, both of which include the table's units.
     pub(super) fn add(&mut self, on: ChargeOn, before: Fill, after: Fill, time: LocalTime) {
         let now = time.now;
         let used_before = before.used();
@@ -160,7 +146,7 @@ impl FallbackCounter {
             ring.charge(units);
             let is_full = |used: Option<u64>| used >= Some(sliding.units());
             if sliding.block() != Nanos::ZERO && is_full(used) && !is_full(used_before) {
-                // The table's units may end before the block does.
+                // Fill the ring, because the table's units may expire before the lockout ends.
                 ring.charge(sliding.units().saturating_sub(ring.total()));
                 ring.start_block(sliding.block(), now);
             }
@@ -182,7 +168,7 @@ impl FallbackCounter {
         self.cell = self.quota.wide(fill, now);
     }
 
-    /// Frees the turn of a charge that was added at `at`, because its request will not start.
+    /// Removes a withdrawn request from the queue of delayed requests.
     pub(super) fn cancel_delay(&mut self, charge: &Charge, at: Now, now: Now) {
         let Some(queue) = &mut self.queue else { return };
         let past = PastCharge { units: charge.cost, at: at.time, window: None };
@@ -191,7 +177,7 @@ impl FallbackCounter {
         *queue = self.quota.wide(fill, now);
     }
 
-    /// Removes what still counts of a charge that was added at `at`.
+    /// Removes the units of a charge made at `at`, as far as they still count.
     pub(super) fn undo_charge(&mut self, charge: &Charge, at: Now, now: Now) {
         if let Some((ring, sliding)) = self.ring() {
             ring.advance(sliding, now);
@@ -211,7 +197,6 @@ impl FallbackCounter {
     }
 }
 
-/// How long a window of a fixed or calendar quota lasts at most.
 fn max_window_length(quota: &Quota) -> Nanos {
     match quota {
         Quota::Fixed(fixed) => fixed.window(),
@@ -220,13 +205,13 @@ fn max_window_length(quota: &Quota) -> Nanos {
     }
 }
 
-/// The time that the windows of a quota follow.
+/// Returns the time that the quota's windows follow.
 fn wall_time(quota: &Quota, now: Now) -> UtcTime {
     if matches!(quota, Quota::Calendar(_)) { now.calendar() } else { now.aligned() }
 }
 
-/// The table's sliding window together with a private one. The table does not say when each of its
-/// units ends, so a wait may be longer than it has to be, but never shorter.
+/// Adds a fallback ring to the table's fill `known`. The fill does not say when each of its units
+/// expires, so `fits_after` may be too long, but never too short.
 fn combine_with_ring(known: Fill, ring: PackedRing<'_>, units: u64, cost: u64, now: Now) -> Fill {
     let Fill::Sliding { used, fits_after, next_unit_after, refilled_after } = known else {
         return known;
@@ -241,8 +226,8 @@ fn combine_with_ring(known: Fill, ring: PackedRing<'_>, units: u64, cost: u64, n
         return known;
     };
 
-    // The cost fits once enough private units have ended beside those of the table, or once the
-    // table is empty and the private counter alone admits it.
+    // The cost fits once enough fallback units have expired to make space beside the table's, or
+    // once the table's have all expired and the fallback ring alone admits it.
     let beside_table = match units.checked_sub(used).filter(|left| *left >= cost) {
         Some(left) => match ring.fill(left, cost, now) {
             Fill::Sliding { used: 1.., fits_after, .. } => fits_after,

@@ -1,12 +1,8 @@
-//! All [private counters] of a node, within their part of its memory.
+//! The set of fallback counters, with a memory limit.
 //!
-//! While a node answers by itself, its [admissions] add a counter for each new key. A sweep frees
-//! [fresh counters], which loses nothing. If memory is still short, the 32 least used of the next
-//! 256 counters are dropped, and their keys can then be admitted those units again.
-//!
-//! [private counters]: crate::local
-//! [fresh counters]: crate::kinds#fresh-counters
-//! [admissions]: crate::local::LocalAdmission
+//! Reclaiming fresh counters loses nothing. If memory is still short, the least used counters of a
+//! sample are evicted (approximate LFU), and their keys can use those units again. A flood of new
+//! keys therefore does not displace a heavily used key.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
@@ -19,17 +15,15 @@ use crate::time::Now;
 use super::counter::FallbackCounter;
 use super::{LocalCharge, LocalTime};
 
-/// How many counters one sweep looks at.
+/// The counters that one sweep visits.
 const SWEEP_COUNTERS: usize = 4096;
 
-/// If memory is short, the least used in a sample of this many counters are dropped. Every request
-/// that waits for a local answer waits for that too, so not all are looked at.
+/// The counters that one round of eviction samples. A full scan would stall all local decisions.
 const SAMPLE_COUNTERS: usize = 256;
 
-/// One counter is dropped for every this many in the sample.
+/// One in this many sampled counters is evicted.
 const SAMPLES_PER_EVICTION: usize = 8;
 
-/// Names a counter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct CounterId {
     key: Key,
@@ -44,7 +38,7 @@ impl CounterId {
     }
 }
 
-/// A counter that could be dropped. The least used sort first, and among those the oldest.
+/// Sorts the least used first, and then the oldest.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct EvictionCandidate {
     uses: u32,
@@ -56,7 +50,7 @@ pub(super) struct FallbackCounters {
     by_id: BTreeMap<CounterId, FallbackCounter>,
     bytes: u64,
     bytes_max: u64,
-    /// Where the next sweep or sample begins.
+    /// Where the next sweep or sample starts.
     cursor: CounterId,
     evicted: u64,
 }
@@ -70,13 +64,11 @@ impl FallbackCounters {
         self.by_id.len() as u64
     }
 
-    /// How many counters were dropped for lack of memory.
     pub(super) fn evicted(&self) -> u64 {
         self.evicted
     }
 
-    /// The fill of the table's counter and the private one together. This counts as a use of the
-    /// private counter, and brings it up to `time`.
+    /// Returns the sum of the table's fill and the fallback counter's, and counts a use.
     pub(super) fn read(&mut self, local_charge: &LocalCharge, time: LocalTime) -> Fill {
         let Some(counter) = self.by_id.get_mut(&CounterId::for_charge(&local_charge.charge)) else {
             return local_charge.replicated.fill;
@@ -86,7 +78,7 @@ impl FallbackCounters {
         counter.read(local_charge, time.now)
     }
 
-    /// See [`FallbackCounter::add`]. Returns the new fill.
+    /// Adds the difference between `before` and `after`, and returns the new combined fill.
     pub(super) fn add(
         &mut self,
         local_charge: &LocalCharge,
@@ -105,7 +97,8 @@ impl FallbackCounters {
         counter.read(local_charge, time.now)
     }
 
-    /// The counter that has the units of an admission, unless it was dropped or reset since.
+    /// Returns the counter that the decision `serial` charged, or `None` if it has since been
+    /// removed or recreated.
     pub(super) fn get_for_admission(
         &mut self,
         charge: &Charge,
@@ -131,7 +124,6 @@ impl FallbackCounters {
         self.sweep_next(SWEEP_COUNTERS, now);
     }
 
-    /// Drops the counters that were used least, until the others fit their memory.
     pub(super) fn evict_to_fit(&mut self, now: Now) {
         while self.bytes > self.bytes_max {
             let mut sample = self.sweep_next(SAMPLE_COUNTERS, now);
@@ -147,7 +139,7 @@ impl FallbackCounters {
         }
     }
 
-    /// Looks at the next `count` counters, frees those that are fresh, and returns the others.
+    /// Visits the next `count` counters, removes the fresh ones and returns the others.
     fn sweep_next(&mut self, count: usize, now: Now) -> Vec<EvictionCandidate> {
         let mut next = self.by_id.range(self.cursor..).chain(self.by_id.range(..self.cursor));
         let mut fresh = Vec::new();

@@ -1,17 +1,11 @@
-//! A node's *arrears* are what it owes the log for its local answers: [corrections], and [notes]
-//! about totals.
+//! Flushing deferred writes to the log, and saving them across a restart.
 //!
-//! It pays them in instalments, each of which is one [`CommandBatch`]. A node that stops stores the groups
-//! that it would have sent. While it runs with arrears, it stores only the [gaps] that its crash
-//! would leave.
+//! A partitioned node decides requests locally, and queues the resulting corrections and totals
+//! events. Once there is a quorum again, [`LocalFallback::begin_flush`] builds one [`CommandBatch`]
+//! at a time. The caller submits it, and passes the outcomes to [`LocalFallback::finish_flush`].
 //!
-//! For example, a node has admitted 30 units of a monthly quota while it was cut off. Back in
-//! contact, [`LocalFallback::begin_flush`] makes a late charge of 30. The caller sends that to the log, and gives
-//! the outcome to [`LocalFallback::finish_flush`].
-//!
-//! [corrections]: crate::local::Correction
-//! [notes]: crate::billing::totals::TotalsEvent
-//! [gaps]: crate::billing::totals::Gap
+//! A node that shuts down stores the batches that it would have submitted. A running node stores
+//! only the gaps that its crash would leave.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
@@ -36,31 +30,31 @@ use super::pending_events::TRUSTED_CLOCK_SKEW_MAX;
 use super::stats::UnchargedReason;
 use super::{LocalFallback, Resolution};
 
-/// About the most commands and charges in one group.
+/// The number of commands plus charges at which a batch is full.
 const BATCH_ITEMS_MAX: usize = 1024;
 
-/// Some of a node's arrears, on their way through the log.
+/// One batch of deferred writes on its way through the log.
 #[derive(Default)]
 pub struct DeferredBatch {
-    /// The commands of the corrections in their order, and then one with notes.
+    /// One command per correction, in order, followed by one with the totals events.
     pub batch: CommandBatch,
     corrections: Vec<Correction>,
     epoch: LimitIdEpoch,
 }
 
 impl DeferredBatch {
-    /// Whether the group has reached its size, so that more arrears are likely to wait.
+    /// Whether the batch has reached its size limit, so that more writes are probably queued.
     pub fn is_full(&self) -> bool {
         self.batch.commands.len() + self.batch.charges.len() >= BATCH_ITEMS_MAX
     }
 }
 
 impl LocalFallback {
-    /// Takes some arrears, to send them to the log. The caller returns them with
-    /// [`LocalFallback::finish_flush`]. Late charges are taken only if `may_charge`.
+    /// Builds the next batch. The caller must submit it and then call [`Self::finish_flush`].
     ///
-    /// The log refuses a charge that does not know the window at `now`. `window_of` finds that for
-    /// a limit, unless it depends on the request.
+    /// Late charges are included only if `may_charge`. The log refuses a charge whose boundaries do
+    /// not cover `now`, so `window_of` supplies a limit's current boundaries, or `None` if they
+    /// depend on the request.
     pub fn begin_flush(
         &mut self,
         totals: &Totals,
@@ -75,7 +69,8 @@ impl LocalFallback {
         let second = to_epoch_secs(now.calendar());
         self.pending_events.check_machine_clock(second);
         for mut correction in self.corrections.drain_up_to(BATCH_ITEMS_MAX, may_charge) {
-            // Only a wrong clock dates an answer so far ahead. Its window may not have opened yet.
+            // Only a wrong clock dates a decision this far ahead, and its window may not have
+            // opened yet.
             if let Correction::Charge(admission, _) = &mut correction
                 && admission.span().to.saturating_sub(second) > TRUSTED_CLOCK_SKEW_MAX
             {
@@ -83,7 +78,8 @@ impl LocalFallback {
             }
             if matches!(&correction, Correction::Charge(admission, _) if admission.is_in_future_window(second))
             {
-                // It would open the next window's counter, and so renew the quota of this window.
+                // Charging now would move the counter to the next window, and so renew the current
+                // window's quota.
                 self.enqueue_correction(correction);
             } else if correction.charges().iter().all(|charge| current_quota(charge).is_some()) {
                 correction.record_gap_if_late(second, &mut self.pending_events);
@@ -115,7 +111,7 @@ impl LocalFallback {
         batch.push_events(&events);
     }
 
-    /// Notes what came of an instalment. `now` has the wall time of its log entry.
+    /// Handles a batch's outcomes. `now` must have the wall time of the batch's log entry.
     pub fn finish_flush(
         &mut self,
         deferred_batch: DeferredBatch,
@@ -136,8 +132,8 @@ impl LocalFallback {
         }
     }
 
-    /// Acts on the outcome of one correction. It is sent again only if that cannot perform it
-    /// twice.
+    /// Handles one correction's outcome. A failed correction is queued again only if it cannot be
+    /// applied twice.
     fn handle_outcome(
         &mut self,
         correction: Correction,
@@ -167,37 +163,37 @@ impl LocalFallback {
         correction.abandon(reason, &mut self.pending_events);
     }
 
-    /// Notes an answer that the machine's clock has moved from the start of `span` to its end, and
-    /// so to another window. The next instalment checks that clock against the cluster's.
+    /// Records that the machine's clock moved a decision from the start of `span` to its end, and
+    /// so to another window. The next flush checks that clock against the cluster's.
     pub fn record_machine_clock_use(&mut self, charges: &[Charge], span: Span) {
         self.pending_events.record_machine_clock_use(charges, span);
     }
 
-    /// Queues encoded notes for the log.
+    /// Queues encoded totals events.
     pub fn enqueue_events(&mut self, events: &[u8]) {
         self.enqueue_events_from_epoch(events, self.epoch);
     }
 
-    /// Whether an answered request or an instalment waits for its outcome.
+    /// Whether the outcome of a request or a flush is awaited.
     pub fn has_in_flight(&self) -> bool {
         self.requests_in_flight > 0 || self.is_flushing
     }
 
-    /// Whether something is under way that a little time may end. In-doubt requests take longer,
-    /// and do not count.
+    /// Whether outcomes are awaited, or corrections or gaps are queued. In-doubt requests take
+    /// longer to resolve, and are not included.
     pub fn is_reconciling(&self) -> bool {
         self.has_in_flight() || !self.corrections.is_empty() || self.pending_events.has_gaps()
     }
 
-    /// For each calendar limit, when its totals would be wrong if this node were lost at the second
-    /// `now`.
+    /// Returns, for each calendar limit, the period whose totals would be wrong if this node were
+    /// lost at `now` (Unix seconds).
     pub fn spans_at_risk(&mut self, now: u32) -> BTreeMap<LimitId, Span> {
         if !self.is_reconciling() {
             self.pending_events.deferred_spans.clear();
             self.in_doubt.record_deferred_spans(&mut self.pending_events);
         }
         if self.requests_in_flight > 0 {
-            // The log may charge an awaited request at any time.
+            // The log may charge an in-flight request at any time.
             for span in self.pending_events.deferred_spans.values_mut() {
                 span.to = span.to.max(now);
             }
@@ -205,8 +201,8 @@ impl LocalFallback {
         self.pending_events.deferred_spans.clone()
     }
 
-    /// Takes all arrears, for [`LocalFallback::restore_deferred_writes`] in the next run. Nothing may be awaited or being
-    /// paid.
+    /// Removes all deferred writes, and encodes them for [`Self::restore_deferred_writes`] in the
+    /// next incarnation. No request or flush may be in flight.
     pub fn drain_deferred_writes(&mut self, totals: &Totals) -> Vec<CommandBatch> {
         self.pending_events.record_unverified_clock_gaps();
         let may_charge = true;
@@ -214,13 +210,13 @@ impl LocalFallback {
         loop {
             let mut batch = CommandBatch::default();
             for correction in self.corrections.drain_up_to(BATCH_ITEMS_MAX, may_charge) {
-                // The next run may begin at any time, so assume the longest delay.
+                // The next incarnation may start at any time, so assume the longest delay.
                 correction.record_gap_if_late(u32::MAX, &mut self.pending_events);
                 correction.push_to(&mut batch, totals);
             }
 
-            // An in-doubt request is stored as a refund of 0 units with its id. `resume` can tell
-            // it from the refund of a correction, which never has an id.
+            // An in-doubt request is stored as a refund of 0 units with an idempotency key. This is
+            // unambiguous, because a correction's refund never has a key.
             for _ in 0..BATCH_ITEMS_MAX {
                 let Some(InDoubtRequest { id, charges, at, second }) = self.in_doubt.pop() else {
                     break;
@@ -243,7 +239,7 @@ impl LocalFallback {
         }
     }
 
-    /// Takes over a group that an earlier run has stored.
+    /// Queues the writes in a batch that an earlier incarnation stored.
     pub fn restore_deferred_writes(&mut self, batch: &CommandBatch) {
         let epoch = stored_epoch(batch);
         self.epoch = self.epoch.max(epoch);
@@ -272,7 +268,8 @@ impl LocalFallback {
     }
 }
 
-/// The quota of a charge, moved on to the window at `now`. `None`: that window is unknown.
+/// Returns the charge's quota with calendar boundaries that are valid at `now`, or `None` if they
+/// are unavailable.
 fn quota_at(
     charge: &Charge,
     now: Now,
@@ -287,8 +284,8 @@ fn quota_at(
     }
 }
 
-/// The correction that a command was made from. When its requests came is known only by their
-/// windows.
+/// Inverts `Correction::push_to`. The times of the requests are recovered only as far as their
+/// windows tell.
 fn correction_from_command(
     command: Command,
     charges: &[Charge],

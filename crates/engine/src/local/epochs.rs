@@ -1,8 +1,8 @@
-//! Renumbers a node's [arrears](super::deferred_writes) when a new [edition](crate::numbering) begins. A
-//! node that was cut off or stopped may have missed any number of policies.
+//! Keeps deferred writes from being billed to the wrong limit when a limit id is reused.
 //!
-//! For example, a node owes 5 units on limit number 7. Meanwhile that limit is removed, and a new
-//! one gets its number. The 5 units must not be billed to the new limit.
+//! A partitioned or stopped node may miss any number of policies, so a deferred write can outlive
+//! its limit. Writes therefore carry the [epoch](crate::numbering) of their limit ids, and an id
+//! that has since been reused is replaced with `LimitId::INLINE`.
 
 use crate::batch::{CommandBatch, Operands};
 use crate::billing::totals::{Gap, GapCause, GapScope, TotalsEvent};
@@ -14,7 +14,8 @@ use crate::numbering::{LimitIdEpoch, LimitNumbering};
 use super::LocalFallback;
 
 impl LocalFallback {
-    /// Brings all arrears up to the policy in force. Call it before arrears are added or taken.
+    /// Renumbers all deferred writes for the active policy. Call it before adding or removing
+    /// writes.
     pub fn sync_numbering(&mut self, numbering: &LimitNumbering) {
         if numbering.epoch == self.numbering.epoch {
             return;
@@ -27,20 +28,19 @@ impl LocalFallback {
         self.epoch = self.epoch.max(numbering.epoch);
     }
 
-    /// The numbering that new arrears must have.
+    /// Returns the numbering that new deferred writes must use.
     pub fn numbering(&self) -> &LimitNumbering {
         &self.numbering
     }
 
-    /// Adds the edition to a group of arrears that is to be stored. It is written as the `owner` of
-    /// a [`Command::OpenSession`]. That cannot be mistaken, because no correction opens a session.
+    /// Appends the epoch to a batch that will be stored, as the `owner` of a
+    /// [`Command::OpenSession`]. This is unambiguous, because no correction opens a session.
     pub fn push_epoch(&self, batch: &mut CommandBatch) {
         if self.epoch != LimitIdEpoch::default() {
             batch.push(Command::OpenSession { owner: self.epoch.0.into() }, Operands::default());
         }
     }
 
-    /// Queues encoded notes of an edition for the log.
     pub(super) fn enqueue_events_from_epoch(&mut self, mut events: &[u8], epoch: LimitIdEpoch) {
         while let Some(mut event) = TotalsEvent::decode(&mut events) {
             if let TotalsEvent::Mark(limit, _) | TotalsEvent::Gap(GapScope { limit, .. }, _) =
@@ -52,11 +52,10 @@ impl LocalFallback {
         }
     }
 
-    /// A limit may have been removed and then added again under another number, so that its arrears
-    /// no longer find it. Each limit to which that may have happened gets a [`Gap`] for the time of
-    /// those arrears.
+    /// Records a gap on each limit that may have been removed and added again under another id,
+    /// which its deferred writes can no longer reach.
     pub(super) fn record_gaps_for_readded_limits(&mut self, totals: &Totals) {
-        // Renumbering has put the arrears of all removed limits under `INLINE`.
+        // Renumbering has moved the writes of all removed limits to `INLINE`.
         let Some(span) = self.pending_events.deferred_spans.remove(&LimitId::INLINE) else {
             return;
         };
@@ -72,7 +71,7 @@ impl LocalFallback {
     }
 }
 
-/// The edition that [`LocalFallback::push_epoch`] has added to a group.
+/// Reads the epoch that `push_epoch` appended.
 pub(super) fn stored_epoch(batch: &CommandBatch) -> LimitIdEpoch {
     match batch.commands.last() {
         Some(&Command::OpenSession { owner }) => LimitIdEpoch(owner.try_into().unwrap_or_default()),

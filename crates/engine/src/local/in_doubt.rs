@@ -1,18 +1,13 @@
-//! Requests with an id that a node has denied by itself, while an earlier try may be on its way
-//! through the log from any node. What follows if this node's table comes to have the id as done:
+//! Locally denied requests of which the log may still apply an earlier attempt, sent from any node.
 //!
-//! | id | what follows |
+//! For example, a node forwards a check of 5 units, gets no response, and denies it. If the log
+//! allows the check anyway, the caller has paid 5 units for a denial. The node therefore watches
+//! its state for the request's idempotency key. If the request turns out to be completed:
+//!
+//! | key | action |
 //! | --- | --- |
-//! | of a session | This was its last try, so what the earlier one got is taken back. |
-//! | a text | Its caller may have heard of the earlier try. Unless it asks again, there is a gap. |
-//!
-//! For example, a node forwards a check of 5 units, hears nothing, and denies it. The log has
-//! allowed it all the same, so the caller has paid 5 units for a denial.
-//!
-//! An id is *done* once the log has performed its request. A [`Gap`] tells those who read a billing
-//! total that it may be wrong.
-//!
-//! A node is *well* while it is in contact and the log is likely to take what it sends.
+//! | session and sequence number | The denial was the last attempt, so the earlier one is undone. |
+//! | text | The caller may have seen the allow. A [`Gap`] is recorded unless it retries. |
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
@@ -26,33 +21,30 @@ use crate::time::{Nanos, Now, Timestamp};
 use super::corrections::Correction;
 use super::pending_events::PendingEvents;
 
-/// A node can watch at least this many in-doubt requests. A session remembers no more ids than
-/// this.
+/// The capacity under even the smallest memory budget. Equals the number of ids that a session
+/// remembers.
 const IN_DOUBT_MIN: u64 = 1024;
 
-/// An estimate of the memory that one in-doubt request takes.
+/// The estimated memory per request.
 const IN_DOUBT_BYTES: u64 = 256;
 
-/// A request is no longer in doubt once the node has been well for this long. No node forwards a
-/// request for longer.
+/// How long a request is watched once the log is healthy. No node forwards a request for longer.
 const IN_DOUBT_TIMEOUT: Nanos = Nanos::from_secs(4);
 
-/// A request that the log may have allowed without anybody hearing of it.
+/// A request that the log may have allowed without the caller being told.
 #[derive(Debug)]
 pub struct InDoubtRequest {
-    /// The id that all tries of the request share.
     pub id: RequestId,
-    /// What it would have been charged.
     pub charges: Vec<Charge>,
-    /// A cluster time. If the id belongs to a session, no try was charged before this time. If the
-    /// id is a text, a charge after this time belongs to a later try.
+    /// A cluster time. With a session's id, no attempt was charged before it. With a text key, a
+    /// charge after it belongs to a later attempt.
     pub at: Timestamp,
-    /// The second of the denial.
+    /// The time of the denial, in Unix seconds.
     pub second: u32,
 }
 
 impl InDoubtRequest {
-    /// When an earlier try may have been sent.
+    /// Returns the period in which an earlier attempt may have been sent.
     fn span(&self) -> Span {
         Span {
             from: self.second.saturating_sub(IN_DOUBT_TIMEOUT.as_secs_ceil() as u32),
@@ -64,7 +56,8 @@ impl InDoubtRequest {
         pending_events.record_gap(&self.charges, Gap { cause: GapCause::InDoubt, span });
     }
 
-    /// Takes back what an earlier try has got.
+    /// Adds the corrections that undo `completed`. Records a gap if the payer or window is
+    /// uncertain.
     fn undo(
         &self,
         completed: CompletedRequest,
@@ -97,11 +90,10 @@ impl InDoubtRequest {
 
 struct InDoubtEntry {
     request: InDoubtRequest,
-    /// Since when the node has been well, by its own clock.
+    /// Since when the log has been continuously healthy, on this node's clock.
     healthy_since: Option<Timestamp>,
 }
 
-/// The requests that a node watches for an earlier try.
 pub(super) struct InDoubtRequests {
     by_id: BTreeMap<RequestId, InDoubtEntry>,
     capacity: usize,
@@ -117,10 +109,11 @@ impl InDoubtRequests {
         self.by_id.is_empty()
     }
 
+    /// Starts watching `request`, or records a gap if there is no capacity.
     pub(super) fn push(&mut self, request: InDoubtRequest, pending_events: &mut PendingEvents) {
         pending_events.record_deferred_span(&request.charges, request.span());
 
-        // Two last tries with one id must not both be refunded.
+        // Keep one entry per id, so that a request is not refunded twice.
         if let Some(InDoubtEntry { request: known, .. }) = self.by_id.get_mut(&request.id) {
             if let RequestId::Key(_) = request.id {
                 known.at = known.at.max(request.at);
@@ -149,7 +142,8 @@ impl InDoubtRequests {
         self.by_id.pop_first().map(|(_, in_doubt_entry)| in_doubt_entry.request)
     }
 
-    /// Stops watching the requests that are resolved, and returns their corrections.
+    /// Removes the requests that have been resolved or have timed out, and returns their
+    /// corrections.
     pub(super) fn resolve(
         &mut self,
         find_completed: impl Fn(RequestId) -> Option<CompletedRequest>,
@@ -172,11 +166,11 @@ impl InDoubtRequests {
                 RequestId::Numbered { .. } => {
                     request.undo(find_completed, now, pending_events, &mut corrections)
                 }
-                // The charge is that of a later try.
+                // The charge belongs to a later attempt.
                 RequestId::Key(_) if find_completed.completed_at > request.at => {}
-                // A repeat that its caller was not told of is revoked meanwhile.
+                // Wait, so that a replay that the caller was not told about can be revoked.
                 RequestId::Key(_) if is_watched => return true,
-                // The caller has asked again, and has heard of the allow.
+                // The caller has retried, and has seen the allow.
                 RequestId::Key(_) if find_completed.replays > 0 => {}
                 RequestId::Key(_) => request.record_gap(request.span(), pending_events),
             }

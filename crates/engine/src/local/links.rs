@@ -1,19 +1,16 @@
-//! Which links of a [chain] pay in a [local answer](crate::local), which a node gives by itself
-//! while it is cut off from its cluster.
+//! Chooses which links of a [fallback chain](crate::chain) pay in a local decision.
 //!
-//! Two kinds of link have *bought units*, which no new window brings back: a
-//! [level](crate::quota::Quota::Level) and a prepaid [balance](crate::billing::credits::Balance).
-//! The node cannot know how many of those the other nodes spend, and none must be spent twice. So
-//! such a link denies a request that it would have to pay. Otherwise the rules are those of the
-//! log.
+//! Levels and prepaid balances hold purchased units, which no new window restores. A partitioned
+//! node cannot know how many of them other nodes spend, and none may be spent twice. Such a link
+//! therefore denies any request that it would have to pay for. Otherwise the log's rules apply.
 //!
-//! For example, a plan has 3 units left, and a request costs 10. In a [split
-//! chain](crate::billing::payment), the plan pays 3 and an overage limit after it pays 7. If a
-//! balance comes after the plan instead, the request is denied.
+//! For example, a plan has 3 units left and a request costs 10. In a split chain, the plan pays 3
+//! and the overage limit after it pays 7. If a balance follows the plan instead, the request is
+//! denied.
 //!
-//! First, one link of each chain is chosen for the whole cost, and [held](crate::billing::holds)
-//! units count as used. For a split chain that choice is provisional: [`allocate`] then finds the
-//! payers without regard to holds, which only decide whether the request passes.
+//! First, one link of each chain is chosen for the whole cost, with held units counted as used. For
+//! a split chain that choice is provisional: `allocate` then picks the payers without regard to
+//! holds, which decide only whether the request passes.
 
 use alloc::vec::Vec;
 
@@ -24,27 +21,24 @@ use crate::decision::{self, Reading, Verdict};
 
 use super::LocalCharge;
 
-/// A link that is asked for some units, by its position among the charges. It may pay or deny.
+/// The units asked of the link at `position` among the charges.
 struct LinkCost {
     position: usize,
     units: u64,
 }
 
-/// What a split chain does with a cost.
+/// How a split chain divides a cost among its links.
 enum SplitPlan {
-    /// These links pay, and let the request pass.
     Pay(Vec<LinkCost>),
-    /// These links deny the request.
     Deny(Vec<LinkCost>),
-    /// The one link that was chosen for the whole cost decides.
+    /// Keeps the link that `chain::choose_links` chose.
     KeepChoice,
 }
 
-/// Puts the links that neither pay nor deny on standby. A link that pays a part of the cost gets
-/// that as the cost of its charge.
+/// Puts the links that neither pay nor deny on standby. A link that pays part of the cost gets that
+/// part as its charge's cost.
 ///
-/// The fills of `readings` exclude held units, both on entry and on return. [`count_holds_as_used`] adds
-/// them.
+/// The fills in `readings` exclude held units, before and after. `count_holds_as_used` adds them.
 pub(super) fn choose_links(local_charges: &mut [LocalCharge], readings: &mut [Reading]) {
     if local_charges.iter().all(|local_charge| local_charge.charge.on.chain_position().is_none()) {
         return;
@@ -67,15 +61,14 @@ pub(super) fn choose_links(local_charges: &mut [LocalCharge], readings: &mut [Re
         let needs_level = local_charge.charge.is_credit();
         let needs_balance = local_charge.charge.is_prepaid() && chosen.cost > 0;
         let spends_bought_units = (needs_level || needs_balance) && !chosen.is_on_standby();
-        // A waived limit allows every request that gets no exact decision.
         let fits = local_charge.fails_open || (chosen.fits && !spends_bought_units);
         *reading = Reading { fill: reading.fill, fits, ..chosen };
     }
 
     for links in split_chains(&charges) {
         let first_link = local_charges[links.first()];
-        // Until the state has begun to use holds, `held` is `None`, and one link pays the whole
-        // cost. After that, a link on which nothing is held has `Some(0)`.
+        // Until holds are enabled, `held` is `None` and one link pays the whole cost. After that, a
+        // link without holds has `Some(0)`.
         let holds_have_begun = first_link.held.is_some();
         if holds_have_begun && !first_link.fails_open {
             allocate(links, local_charges, readings);
@@ -90,8 +83,8 @@ pub(super) fn choose_links(local_charges: &mut [LocalCharge], readings: &mut [Re
     }
 }
 
-/// Divides the cost of a [split chain](crate::billing::payment), for which one link was chosen.
-/// That choice stands if nothing is to be divided.
+/// Divides the cost of a split chain among its links. The provisional choice stands if there is
+/// nothing to divide.
 fn allocate(links: PositionSet, local_charges: &mut [LocalCharge], readings: &mut [Reading]) {
     let (link_costs, passes) = match plan_split(links, local_charges, readings) {
         SplitPlan::Pay(link_costs) => (link_costs, true),
@@ -103,8 +96,8 @@ fn allocate(links: PositionSet, local_charges: &mut [LocalCharge], readings: &mu
         readings[position].effect = Effect::Standby;
     }
     for &LinkCost { position, units } in &link_costs {
-        // Each of several links shows only its own part. A lone link keeps the cost that it was
-        // read with, unless it pays: then `choose` sets that cost.
+        // With several links, each reports only its own part. A single link keeps the cost that it
+        // was read with, unless it pays, in which case `choose_links` sets the cost.
         if link_costs.len() > 1 {
             readings[position].cost = units;
         }
@@ -114,7 +107,7 @@ fn allocate(links: PositionSet, local_charges: &mut [LocalCharge], readings: &mu
     }
 }
 
-/// Asks each link in turn for what it has left, until the cost is covered or a balance is needed.
+/// Takes what each link has left, in order, until the cost is covered or a balance is needed.
 fn plan_split(
     links: PositionSet,
     local_charges: &[LocalCharge],
@@ -140,7 +133,8 @@ fn plan_split(
     let is_shadowed =
         links.last().is_some_and(|last| local_charges[last].charge.effect == Effect::Shadow);
 
-    // Past use is the cost of an earlier request. All of it is booked, whatever the verdict.
+    // A retroactive cost belongs to an earlier request, so all of it is booked whatever the
+    // verdict.
     if on.is_retroactive()
         && let Some(last) = link_costs.last_mut()
     {
@@ -152,18 +146,18 @@ fn plan_split(
         };
     }
 
-    // Only the log may spend credits, so the balance denies.
+    // Only the log may spend credits.
     if let Some(balance) = needed_balance {
         return SplitPlan::Deny(vec![LinkCost { position: balance, units: cost }]);
     }
 
-    // The links must cover the cost and, unless the chain never denies, leave enough for the holds.
+    // The links must cover the cost and, except in shadow mode, leave enough for the holds.
     let is_covered = cost > 0 && uncovered == 0;
     if is_covered && (is_shadowed || free >= cost) {
         return SplitPlan::Pay(link_costs);
     }
 
-    // If the request has to be denied and no link does so yet, the first one does.
+    // If the request must be denied and no link denies it yet, the first link does.
     let needs_no_denial = cost == 0 || on.is_retroactive() || is_shadowed;
     let is_denied_already = links.into_iter().any(|position| !readings[position].passes());
     if needs_no_denial || is_denied_already {
@@ -173,11 +167,12 @@ fn plan_split(
     }
 }
 
-/// What all links have left together, less all that is held on them.
+/// Returns the units left in the whole chain, minus all holds.
 ///
-/// This cannot be computed link by link. Say that a plan has 30 units left, all held, and its
-/// overage limit 100. This node admits 20, which the plan pays. Then 20 of the held units must come
-/// from the overage limit, though `held` still has them on the plan: 10 + 100 - 30 = 80 are free.
+/// This cannot be computed per link. Suppose that a plan has 30 units left, all held, and its
+/// overage limit has 100. If this node admits 20, the plan pays them, and 20 of the held units must
+/// now come from the overage limit, although `held` still has them on the plan. That leaves 10 +
+/// 100 - 30 = 80.
 fn free_units(links: PositionSet, local_charges: &[LocalCharge], readings: &[Reading]) -> u64 {
     let left = links
         .map(|position| remaining_on(position, local_charges, readings))
@@ -185,7 +180,8 @@ fn free_units(links: PositionSet, local_charges: &[LocalCharge], readings: &[Rea
     links.filter_map(|position| local_charges[position].held).fold(left, u64::saturating_sub)
 }
 
-/// What a link can still pay. Earlier chains of the same check may be for the same customer.
+/// Returns the units left on a link after the request's earlier chains, which may charge the same
+/// key.
 fn remaining_on(position: usize, local_charges: &[LocalCharge], readings: &[Reading]) -> u64 {
     let earlier = local_charges[..position].iter().zip(readings);
     earlier
@@ -197,8 +193,7 @@ fn remaining_on(position: usize, local_charges: &[LocalCharge], readings: &[Read
         })
 }
 
-/// The position of the [binding](decision::binding_index) limit. Of the paying links of a split chain,
-/// only the last can be that.
+/// Returns the index of the binding limit. Of a split chain's payers, only the last is a candidate.
 pub(super) fn binding_index(
     verdict: Verdict,
     local_charges: &[LocalCharge],
@@ -218,7 +213,7 @@ pub(super) fn binding_index(
     decision::binding_index(verdict, &candidates)
 }
 
-/// Counts held units as used in the readings of a decided request.
+/// Includes held units in the reported usage, without changing the decision.
 pub(super) fn count_holds_as_used(local_charges: &[LocalCharge], readings: &mut [Reading]) {
     for (local_charge, reading) in local_charges.iter().zip(readings) {
         let fits = reading.fits;

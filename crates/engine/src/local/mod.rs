@@ -1,24 +1,32 @@
-//! Local answers: a node that gets no exact decision decides by itself. `docs/operating/outages.md`
-//! explains this to users.
+//! Local fallback: deciding requests on one node while the log is unavailable.
 //!
-//! The node counts what it admits in *private counters*, one for each key. Each request leaves an
-//! [`LocalAdmission`] there. When its [`Resolution`] is known, a [`Correction`] makes the table agree
-//! with the answer that was given.
+//! A node that cannot replicate must still respond. Failing open removes all limits, failing closed
+//! causes an outage, and counting from zero gives exhausted keys a new quota. Charging the node's
+//! own table would make the replicas diverge.
 //!
-//! All of it is outside [`State`](crate::state::State), so no hash, snapshot or other node sees it.
+//! The node therefore keeps *fallback counters*, which hold only the units that it admitted
+//! locally. They are outside [`State`](crate::state::State), so no hash, snapshot or other node
+//! sees them. A request passes if the table's usage, the fallback units and the cost fit together.
 //!
-//! **The bound.** A request passes if the node's table, its private units and the cost fit
-//! together. A private unit stays until it has come back by time, or until the node's table has it.
-//! So the units that a node admits by itself obey the limit as the log's units do, and each run of
-//! a node adds at most one further limit. It adds another whenever it has to drop that counter.
+//! Each local decision yields a [`LocalAdmission`]. Once the request's [`Resolution`] is known, a
+//! [`Correction`] makes the table agree with the response that was sent. Corrections and pending
+//! totals events are the node's *deferred writes*, which it flushes when the log is available
+//! again. `docs/operating/outages.md` describes this for users.
 //!
-//! **Time.** Every [`Now`] here has the cluster's wall time, but the node's own monotonic time.
-//! Cluster time jumps when a node catches up, and a bucket would refill by that jump.
+//! # Invariants
 //!
-//! See also [chains] and [totals].
+//! - Fallback units count until they are in the table or have expired. So beyond what the log
+//!   admits, each incarnation of a node admits at most one extra quota, plus one whenever the key's
+//!   fallback counter is evicted.
+//! - Units of calendar and clock-aligned fixed windows are charged afterwards, at most once. Other
+//!   units expire locally, because charging them late and all at once would deny customers who
+//!   stayed within their limit.
+//! - A correction that cannot be applied leaves a gap in the affected usage totals.
 //!
-//! [chains]: crate::chain
-//! [totals]: crate::billing::totals::Total
+//! # Time
+//!
+//! Every [`Now`] in this module combines the cluster's wall time with the node's own monotonic
+//! time. Cluster time jumps when a node catches up, and a bucket would refill by that jump.
 
 mod admission;
 mod corrections;
@@ -59,93 +67,88 @@ pub use in_doubt::InDoubtRequest;
 pub use pending_events::TRUSTED_CLOCK_SKEW_MAX;
 pub use stats::{LocalStats, UnchargedReason};
 
-/// An estimate of the memory that one remembered request id takes.
+/// The estimated memory per remembered idempotency key.
 const ID_BYTES: u64 = 64;
 
-/// What one node has answered by itself.
+/// A node's fallback counters and deferred writes.
 pub struct LocalFallback {
     counters: FallbackCounters,
     corrections: CorrectionQueue,
-    /// The units of the corrections that are on their way through the log.
+    /// Deferred units in the batch that is being flushed.
     units_in_flight: u128,
     in_doubt: InDoubtRequests,
-    /// The ids of admitted requests.
+    /// The idempotency keys of requests admitted locally, so that a retry is not counted again.
     ids: BTreeSet<RequestId>,
-    /// The same ids, the oldest first.
     ids_by_age: VecDeque<RequestId>,
     ids_max: usize,
-    /// How many admissions there were.
+    /// The sequence number of the latest local decision.
     serial: u64,
     pending_events: PendingEvents,
-    /// How many answered requests wait for what the log makes of them.
+    /// The number of requests that have had a response, but whose outcome in the log is awaited.
     requests_in_flight: usize,
     is_flushing: bool,
-    /// That of the policy in force.
+    /// The numbering of the active policy.
     numbering: LimitNumbering,
-    /// The [edition](crate::numbering) of all arrears. After a start, it
-    /// may be ahead of the policy in force.
+    /// The epoch of the limit ids in all deferred writes. After a restart it may be ahead of
+    /// `numbering`.
     epoch: LimitIdEpoch,
 }
 
-/// One limit's part in a local answer.
+/// One charge of a request that is decided locally.
 #[derive(Clone, Copy, Debug)]
 pub struct LocalCharge {
-    /// What the request charges.
     pub charge: Charge,
-    /// The reading of that charge in this node's table.
+    /// The counter's reading in this node's table.
     pub replicated: Reading,
-    /// Whether the limit allows every request that gets no exact decision.
+    /// Whether the limit allows the request without counting it.
     pub fails_open: bool,
-    /// For a link of a [split chain](crate::billing::payment), the units that are
-    /// [held](crate::billing::holds) besides `known`. It is `None` until holds have begun, and then
-    /// one link pays the whole cost.
+    /// For a link of a split chain, the units that holds set aside in addition to `replicated`.
+    /// `None` until holds are enabled, in which case one link pays the whole cost.
     pub held: Option<u64>,
 }
 
-/// What a local answer counts.
+/// How a local decision charges the fallback counters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CountMode {
-    /// Nothing: the counters are only read.
+    /// Decides without charging.
     Peek,
-    /// What a check charges.
+    /// Charges all limits or none.
     Check,
-    /// What a report charges. It is never denied.
+    /// Charges usage that has already happened, and never denies.
     Report,
 }
 
-/// When a local answer is given.
+/// The time of a local decision.
 #[derive(Clone, Copy, Debug)]
 pub struct LocalTime {
-    /// The node's own monotonic time, and the cluster's wall time as far as the node knows it.
+    /// The node's monotonic time, and its best estimate of the cluster's wall time.
     pub now: Now,
-    /// Whether the node has applied no new entry since it started. Its table and its wall time may
-    /// be far behind.
+    /// Whether the node has applied no new entry since it started, so that its table and wall time
+    /// may be far behind.
     pub is_stale: bool,
 }
 
-/// What the log has made of a request that a node answered by itself.
+/// What happened in the log to a request that was admitted locally.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Resolution {
-    /// This node's table has its units.
+    /// The log charged the request, so the table now has its units.
     Charged,
-    /// The log denied it, and so charged only the limits that count denials. The units of its other
-    /// limits are owed.
+    /// The log denied the request. Limits that the denial did not charge are charged afterwards.
     Denied(Option<RequestId>),
-    /// The log has not charged it. With an id: it may have, and the id will tell.
+    /// The request must be charged afterwards. If it has an idempotency key, the log may have
+    /// charged it already, and the key prevents a second charge.
     Deferred(Option<RequestId>),
-    /// Its units will not be charged.
+    /// The request will not be charged. Its units stay in the fallback counters until they expire.
     Uncharged(UnchargedReason),
-    /// Another limit has denied it after all, so its units come back.
+    /// Another limit denied the request after all, so its units are removed.
     Withdrawn,
 }
 
 impl LocalCharge {
-    /// Whether a private counter counts it.
     fn is_counted(&self) -> bool {
         !self.fails_open && LocalFallback::can_count(&self.charge.quota)
     }
 
-    /// The same part, as if the table had no units for it.
     fn with_fresh_counter(&self, now: Now) -> Self {
         let fill = self.charge.quota.fill_narrow(0, now);
         Self {
@@ -157,7 +160,7 @@ impl LocalCharge {
 }
 
 impl LocalFallback {
-    /// Starts without answers. All that is remembered later takes about `bytes_max` at most.
+    /// Creates an empty state that uses about `bytes_max` of memory at most.
     pub fn new(bytes_max: u64) -> Self {
         Self {
             counters: FallbackCounters::new(bytes_max / 2),
@@ -176,15 +179,15 @@ impl LocalFallback {
         }
     }
 
-    /// Whether a private counter can count for this quota. Permits and levels are freed by requests
-    /// that may go to other nodes.
+    /// Whether a fallback counter can enforce `quota`. It cannot for permits and levels, which are
+    /// freed by requests that may go to other nodes.
     pub fn can_count(quota: &Quota) -> bool {
         matches!(quota.storage(), CounterStorage::Numbers | CounterStorage::Ring)
             && !matches!(quota, Quota::Level(_))
     }
 
-    /// Decides by the table's readings and the private counters together. `readings` becomes one
-    /// reading for each part. The caller must [settle](LocalFallback::reconcile) the admission.
+    /// Decides a request, and replaces `readings` with one reading per charge. The caller must pass
+    /// the admission to [`Self::reconcile`].
     pub fn decide(
         &mut self,
         local_charges: &[LocalCharge],
@@ -192,7 +195,8 @@ impl LocalFallback {
         time: LocalTime,
         readings: &mut Vec<Reading>,
     ) -> (Decision, LocalAdmission) {
-        // The table of a node that has just started may be days old.
+        // A stale table may be days old. Treat its counters as fresh, so that nobody is wrongly
+        // denied.
         let fresh = |local_charge: &LocalCharge| local_charge.with_fresh_counter(time.now);
         let local_charges: &mut [LocalCharge] = &mut if time.is_stale {
             local_charges.iter().map(fresh).collect()
@@ -200,7 +204,7 @@ impl LocalFallback {
             local_charges.to_vec()
         };
 
-        // The log never gets a clear afterwards. It would also erase the attempts that came later.
+        // A clear is never replicated afterwards, because it would also erase later attempts.
         for local_charge in &*local_charges {
             if count_mode == CountMode::Report && local_charge.charge.on == ChargeOn::Clear {
                 self.reset(&[local_charge.charge]);
@@ -257,8 +261,8 @@ impl LocalFallback {
         (Decision { delay, ..decision }, admission)
     }
 
-    /// Adds a decided request to the private counters, and brings `readings` up to date. `delay` is
-    /// `None` if the request is denied. Returns a charge for each counter that took units.
+    /// Charges the fallback counters, updates `readings`, and returns one charge per counter that
+    /// took units. `delay` is `None` if the request is denied.
     fn charge_counters(
         &mut self,
         local_charges: &[LocalCharge],
@@ -273,7 +277,7 @@ impl LocalFallback {
         for (index, local_charge) in
             local_charges.iter().enumerate().filter(|(_, local_charge)| local_charge.is_counted())
         {
-            // The first part on a counter charges it for all parts that share it.
+            // Charges on the same counter are summed, and applied at the first of them.
             let is_same = |other: &LocalCharge| {
                 CounterId::for_charge(&other.charge) == CounterId::for_charge(&local_charge.charge)
             };
@@ -310,7 +314,6 @@ impl LocalFallback {
         paid
     }
 
-    /// Counts an answer to a check in the stats.
     pub fn record_decision(&mut self, verdict: Verdict) {
         match verdict {
             Verdict::Allow => self.pending_events.stats.allowed += 1,
@@ -318,13 +321,11 @@ impl LocalFallback {
         }
     }
 
-    /// Whether this node has admitted the request with this id by itself.
     pub fn has_admitted(&self, id: RequestId) -> bool {
         self.ids.contains(&id)
     }
 
-    /// Remembers that this node has admitted a request, and forgets the oldest id if there are too
-    /// many.
+    /// Remembers an idempotency key, and evicts the oldest one if there are too many.
     pub fn record_admitted(&mut self, id: RequestId) {
         if self.ids.insert(id) {
             self.ids_by_age.push_back(id);
@@ -337,7 +338,8 @@ impl LocalFallback {
         debug_assert_eq!(self.ids.len(), self.ids_by_age.len(), "both hold the same ids");
     }
 
-    /// Acts on what the log has made of a request.
+    /// Removes from the fallback counters the units that the log has charged, and queues those that
+    /// it has yet to charge.
     pub fn reconcile(&mut self, mut admission: LocalAdmission, resolution: Resolution, now: Now) {
         let (mut deferred, id) = match resolution {
             Resolution::Uncharged(reason) => {
@@ -352,7 +354,7 @@ impl LocalFallback {
             Resolution::Charged | Resolution::Withdrawn => (admission.split_off(|_| false), None),
         };
 
-        // What is not owed leaves the private counters: the table has it, or it was withdrawn.
+        // The units that are not deferred are now in the table, or were withdrawn.
         let LocalAdmission { charges, at, serial, .. } = admission;
         for charge in &charges {
             if let Some(counter) = self.counters.get_for_admission(charge, serial) {
@@ -367,7 +369,7 @@ impl LocalFallback {
             }
         }
 
-        // Only windows by the calendar or the clock can be charged afterwards.
+        // Only calendar and clock-aligned windows can be charged afterwards.
         let in_windows = deferred.split_off(|charge| charge.quota.window_at(at.into()).is_some());
         self.pending_events
             .stats
@@ -377,31 +379,30 @@ impl LocalFallback {
         }
     }
 
-    /// Queues a correction for the log.
     pub fn enqueue_correction(&mut self, correction: Correction) {
         self.corrections.push(correction, &mut self.pending_events);
     }
 
-    /// Notes that a request with these charges was answered while it is on its way through the log.
+    /// Records that a request's outcome is awaited. Must be paired with [`Self::end_in_flight`].
     pub fn begin_in_flight(&mut self, charges: &[Charge], request_span: Span) {
         self.requests_in_flight += 1;
         self.pending_events.record_deferred_span(charges, request_span);
     }
 
-    /// Notes that the node has acted on what the log has made of a request for which
-    /// [`LocalFallback::begin_in_flight`] was called.
+    /// Records that the outcome of an in-flight request has been handled.
     pub fn end_in_flight(&mut self) {
         debug_assert!(self.requests_in_flight > 0, "a wait must begin before it ends");
         self.requests_in_flight = self.requests_in_flight.saturating_sub(1);
     }
 
-    /// Watches for an earlier try of a request.
+    /// Starts watching the log for an earlier attempt of a denied request.
     pub fn track_in_doubt(&mut self, request: InDoubtRequest) {
         self.in_doubt.push(request, &mut self.pending_events);
     }
 
-    /// Queues corrections for the in-doubt requests that are done, and forgets those that never
-    /// will be.
+    /// Queues corrections for the in-doubt requests that the log has completed, and forgets those
+    /// that it never will. `is_healthy` means that the node is in contact, and the log is likely to
+    /// accept proposals.
     pub fn resolve_in_doubt(
         &mut self,
         find_completed: impl Fn(RequestId) -> Option<CompletedRequest>,
@@ -415,27 +416,25 @@ impl LocalFallback {
         }
     }
 
-    /// Whether some corrections wait, or may come.
+    /// Whether corrections are queued, or may still result from in-doubt requests.
     pub fn has_corrections(&self) -> bool {
         !self.corrections.is_empty() || !self.in_doubt.is_empty()
     }
 
-    /// Whether some notes about totals wait.
     pub fn has_events(&self) -> bool {
         self.pending_events.has_events()
     }
 
-    /// Queues a gap for the totals of these charges.
     pub fn record_gap(&mut self, charges: &[Charge], gap: Gap) {
         self.pending_events.record_gap(charges, gap);
     }
 
-    /// Queues a note for the log.
     pub fn enqueue_event(&mut self, event: TotalsEvent<'_>) {
         self.pending_events.enqueue(event);
     }
 
-    /// Forgets the units of counters that an operator has set, or a report has cleared.
+    /// Discards the fallback counters of `charges` and their merged deferred charges, after an
+    /// operator has set them or a report has cleared them.
     pub fn reset(&mut self, charges: &[Charge]) {
         for charge in charges {
             self.counters.remove(CounterId::for_charge(charge));
@@ -443,12 +442,11 @@ impl LocalFallback {
         }
     }
 
-    /// Frees some counters in which nothing counts any more. Call it about once a second.
+    /// Reclaims fresh counters, with bounded work per call. Call it about once per second.
     pub fn sweep(&mut self, now: Now) {
         self.counters.sweep(now);
     }
 
-    /// The stats of all local answers since the node started.
     pub fn stats(&self) -> LocalStats {
         let counters = self.counters.count();
         let evicted = self.counters.evicted();
@@ -464,7 +462,7 @@ fn record_denial(local_charges: &[LocalCharge], readings: &mut [Reading]) {
         return;
     }
 
-    // A waived limit has counted nothing, and will allow the request again.
+    // A limit that fails open has counted nothing, and will allow the request again.
     let charges: Vec<Charge> = local_charges
         .iter()
         .map(
@@ -479,13 +477,13 @@ fn record_denial(local_charges: &[LocalCharge], readings: &mut [Reading]) {
     mark_drained_chains(&charges, readings);
 }
 
-/// A fill with which the arithmetic of numbers can count. A sliding window keeps only its sum.
+/// Presents a sliding window as a level, so that the arithmetic on plain counts applies.
 fn to_numeric_fill(fill: Fill) -> Fill {
     if let Fill::Sliding { used, .. } = fill { Fill::Level { used } } else { fill }
 }
 
-/// A fill after a request, as the table would have it, and the units that the request took. `turn`
-/// is the request's delay if it passes and fits this counter.
+/// Returns the fill after `charge`, by the table's rules, and the units charged. `applied_delay` is
+/// `Some` if the request passes and fits this counter.
 fn apply_charge(
     charge: &Charge,
     fill: Fill,

@@ -1,13 +1,8 @@
-//! What a node knows about [totals] and the log does not: [gaps], names, and when its
-//! [arrears](super::deferred_writes) began.
+//! What this node knows about usage totals and the log does not: gaps, customer names, and the
+//! periods that its deferred writes cover.
 //!
-//! For example, a node admits 5 units while it is cut off, and later has to give up charging them.
-//! A total then lacks 5 units, so a [`TotalsEvent`] of that gap waits here until the log can take it. The
-//! names of [customers] wait in the same way.
-//!
-//! [gaps]: crate::billing::totals::Gap
-//! [totals]: crate::billing::totals::Total
-//! [customers]: crate::billing::totals::Customer
+//! A [`Gap`] marks a period in which a total may be wrong, for example because the node abandoned a
+//! deferred charge. Gaps are merged or widened to bound memory, but never dropped.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
@@ -22,44 +17,41 @@ use crate::numbering::{LimitIdEpoch, LimitNumbering};
 
 use super::stats::{LocalStats, UnchargedReason};
 
-/// The most names that wait for the log. Beyond that, a customer's next request brings the name.
+/// Further names are dropped. The customer's next request supplies the name again.
 const NAMES_MAX: usize = 16_384;
 
-/// The most gaps of single customers that wait. Further ones concern all customers of their limits.
+/// Further gaps apply to all customers of their limit.
 const GAPS_MAX: usize = 16_384;
 
-/// How far a machine's clock may be ahead of a node that has caught up, in seconds. A clock that is
-/// further ahead may be wrong.
+/// How many seconds a machine's clock may be ahead of a caught-up node's wall time and still be
+/// trusted.
 pub const TRUSTED_CLOCK_SKEW_MAX: u32 = 300;
 
-/// The stats, and the notes that wait for the log.
 #[derive(Default)]
 pub(super) struct PendingEvents {
     pub(super) stats: LocalStats,
-    /// For each calendar limit, the times of all that the node has owed since it last owed nothing.
+    /// For each calendar limit, the period covered by all deferred writes since the node last had
+    /// none.
     pub(super) deferred_spans: BTreeMap<LimitId, Span>,
     gaps: BTreeMap<(GapScope, GapCause), Span>,
-    /// The totals that are right only if the machine's clock is. Each span leads from the node's
+    /// The totals that are correct only if the machine's clock is. Each span runs from the node's
     /// own time to that clock's.
     machine_clock_spans: BTreeMap<GapScope, Span>,
-    /// The names of customers whose totals have none.
+    /// The names of customers whose totals have none yet.
     names: BTreeMap<Key, CustomerName>,
 }
 
-/// The fields of a [`TotalsEvent::Name`].
 struct CustomerName {
     name_mask: u16,
     name: Vec<u8>,
 }
 
-/// The charges that have calendar windows.
 fn calendar_charges(charges: &[Charge]) -> impl Iterator<Item = &Charge> {
     charges.iter().filter(|charge| Window::resolved_for(charge).is_some())
 }
 
 impl PendingEvents {
-    /// Counts units that were admitted in this span, and that the node will not try to charge
-    /// again.
+    /// Counts units that will never be charged, and records a gap for them.
     pub(super) fn record_lost(&mut self, reason: UnchargedReason, charges: &[Charge], span: Span) {
         self.stats.count_uncharged(reason, charges);
         let cause = match reason {
@@ -72,7 +64,7 @@ impl PendingEvents {
         self.record_gap(charges, Gap { cause, span });
     }
 
-    /// Gives a gap to the totals that these charges would have reached at any time in it.
+    /// Records `gap` on each calendar charge, in the windows at both ends of its span.
     pub(super) fn record_gap(&mut self, charges: &[Charge], gap: Gap) {
         for charge in calendar_charges(charges) {
             // The log may have charged another link or window, whose total is then too high.
@@ -85,14 +77,13 @@ impl PendingEvents {
                 _ => gap,
             };
             self.enqueue(TotalsEvent::Gap(GapScope::for_charge(charge, gap.span.from), gap));
-            // The log refuses a charge once both of its windows are over.
+            // The log refuses a charge once both of its windows have ended.
             let total = Window::at(charge, gap.span.to).map(|window| (charge.key, window));
             self.enqueue(TotalsEvent::Gap(GapScope { limit: charge.limit, total }, gap));
         }
     }
 
-    /// Remembers that the clock of this machine has chosen the windows of these charges, so that
-    /// [`Self::check_machine_clock`] can leave gaps if that clock was wrong.
+    /// Records that the machine's clock chose the windows of `charges`, for `check_machine_clock`.
     pub(super) fn record_machine_clock_use(&mut self, charges: &[Charge], span: Span) {
         self.record_deferred_span(charges, span);
         for charge in calendar_charges(charges) {
@@ -108,7 +99,8 @@ impl PendingEvents {
         }
     }
 
-    /// Leaves gaps if the cluster's second `now` shows that the machine's clock was wrong.
+    /// Records gaps if the machine's clock proves to have been too far ahead of the cluster's
+    /// `now`.
     pub(super) fn check_machine_clock(&mut self, now: u32) {
         for (scope, Span { from, to }) in core::mem::take(&mut self.machine_clock_spans) {
             let has_opened = scope.total.is_none_or(|(_, window)| window.opens_at <= now);
@@ -119,21 +111,22 @@ impl PendingEvents {
         }
     }
 
-    /// Leaves gaps, because this process ends before it could check the machine's clock.
+    /// Records gaps for all uses of the machine's clock, because the process is ending before it
+    /// could check that clock.
     pub(super) fn record_unverified_clock_gaps(&mut self) {
         for (scope, span) in core::mem::take(&mut self.machine_clock_spans) {
             self.enqueue(TotalsEvent::Gap(scope, Gap { cause: GapCause::InDoubt, span }));
         }
     }
 
-    /// Notes that the totals of these charges depend on something that only this node knows.
+    /// Records that the totals of `charges` depend on information that only this node has.
     pub(super) fn record_deferred_span(&mut self, charges: &[Charge], span: Span) {
         for charge in calendar_charges(charges) {
             widen(&mut self.deferred_spans, charge.limit, span);
         }
     }
 
-    /// Queues a note for the log. Gaps of the same totals and cause are joined.
+    /// Queues an event. Gaps with the same scope and cause are merged.
     pub(super) fn enqueue(&mut self, event: TotalsEvent<'_>) {
         match event {
             TotalsEvent::Name { key, name_mask, name } if self.names.len() < NAMES_MAX => {
@@ -150,7 +143,7 @@ impl PendingEvents {
                 GapScope::all(limit),
                 Gap { cause: GapCause::Unknown, span },
             )),
-            // These would be out of date when the log takes them.
+            // These would be out of date by the time that they are replicated.
             TotalsEvent::Disconnected(..) | TotalsEvent::SyncState(..) => {}
             TotalsEvent::Name { .. } | TotalsEvent::Erase(_) | TotalsEvent::Account => {}
         }
@@ -178,7 +171,7 @@ impl PendingEvents {
         self.has_gaps() || !self.names.is_empty() || !self.machine_clock_spans.is_empty()
     }
 
-    /// Encodes gaps into `notes` and forgets them, until `notes` is full.
+    /// Moves gaps into `events`, encoded, until `events` is full.
     pub(super) fn drain_gaps(&mut self, totals: &Totals, events: &mut Vec<u8>) {
         while events.len() < EVENTS_BYTES_MAX
             && let Some(((scope, cause), span)) = self.gaps.pop_first()
@@ -187,7 +180,7 @@ impl PendingEvents {
         }
     }
 
-    /// Like [`PendingEvents::drain_gaps`], for the notes that must follow all gaps and charges.
+    /// Like `drain_gaps`, for the events that must follow all gaps and charges.
     pub(super) fn drain_trailing_events(&mut self, events: &mut Vec<u8>) {
         while events.len() < EVENTS_BYTES_MAX
             && let Some((key, CustomerName { name_mask, name })) = self.names.pop_first()
@@ -197,7 +190,6 @@ impl PendingEvents {
     }
 }
 
-/// Extends the span of `key` to cover `span`. For example, 10 to 20 and 50 to 60 make 10 to 60.
 fn widen<K: Ord>(spans: &mut BTreeMap<K, Span>, key: K, span: Span) {
     let known = spans.entry(key).or_insert(span);
     *known = known.union(span);

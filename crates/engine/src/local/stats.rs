@@ -1,31 +1,28 @@
-//! What a node counts about its [local answers].
-//!
-//! [local answers]: crate::local
+//! Statistics of local fallback.
 
 use crate::charge::Charge;
 use crate::decision::Refusal;
 
-/// Why units that a node admitted by itself were not charged in the table.
+/// The reason why locally admitted units were not charged through the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum UnchargedReason {
-    /// Their limit has no window by the calendar or the clock. Such units only expire.
+    /// The limit is neither a calendar nor a clock-aligned fixed window, so its units just expire.
     UnalignedWindow,
-    /// The client may have sent the request to another node too.
+    /// The client may have retried the request at another node.
     Retried,
-    /// Nobody knows whether the log has charged them.
+    /// The log may already have charged the units.
     UnknownOutcome,
-    /// Their window ended first.
     WindowEnded,
-    /// The table had no capacity for their counter.
+    /// The table had no capacity for the counter.
     NoCapacity,
-    /// The node had no memory to keep them.
+    /// The queue of corrections was full.
     Dropped,
-    /// An operator has set or reset their counter.
+    /// The counter was set or reset before the units were charged.
     Reset,
 }
 
 impl UnchargedReason {
-    /// All reasons, in the order of their numbers.
+    /// All reasons, in discriminant order.
     pub const ALL: [Self; 7] = [
         Self::UnalignedWindow,
         Self::Retried,
@@ -36,7 +33,7 @@ impl UnchargedReason {
         Self::Reset,
     ];
 
-    /// The reason why the log has refused a [late charge](crate::charge::Amend::Late).
+    /// Returns the reason for the log's refusal of a late charge.
     pub(super) const fn from_refusal(refusal: Refusal) -> Self {
         if matches!(refusal, Refusal::TableFull { .. }) {
             Self::NoCapacity
@@ -45,7 +42,7 @@ impl UnchargedReason {
         }
     }
 
-    /// The value of the label in metrics.
+    /// Returns the metric label.
     pub const fn name(self) -> &'static str {
         match self {
             Self::UnalignedWindow => "kind",
@@ -59,24 +56,25 @@ impl UnchargedReason {
     }
 }
 
-/// The local answers of one run of a node. Each admitted unit is charged, uncharged or open.
+/// The local fallback statistics of one incarnation. Each admitted unit is charged, uncharged or
+/// pending.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LocalStats {
-    /// Checks that the node has allowed by itself.
+    /// Checks allowed locally.
     pub allowed: u64,
-    /// Checks that it has denied by itself.
+    /// Checks denied locally.
     pub denied: u64,
-    /// Units that it admitted, and that the log has charged, with the request or afterwards.
+    /// Locally admitted units that the log has charged, with the request or afterwards.
     pub charged: u64,
-    /// Units that will never be charged, in the order of [`UnchargedReason::ALL`].
+    /// Units that will never be charged, indexed by [`UnchargedReason`].
     pub uncharged: [u64; UnchargedReason::ALL.len()],
-    /// Units that still wait for the log.
+    /// Units that are waiting to be charged.
     pub pending: u64,
-    /// Units of requests that it denied, which the log has charged and may not have refunded.
+    /// Units of locally denied requests that the log charged and may not have refunded.
     pub unrefunded: u64,
-    /// How many private counters it has.
+    /// The current number of fallback counters.
     pub counters: u64,
-    /// How many it has dropped for lack of memory, while their units still counted.
+    /// Fallback counters evicted while their units still counted.
     pub evicted: u64,
 }
 

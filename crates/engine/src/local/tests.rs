@@ -1,4 +1,4 @@
-//! Private counters against the table itself, and each thing that may become of their units.
+//! Tests that compare fallback counters with the table, and cover each outcome of their units.
 
 use proptest::prelude::*;
 
@@ -375,7 +375,7 @@ fn keep(node: &Node, series: [u64; 2]) {
     node.state.totals().set_retained_limits(kept.collect(), START as u32);
 }
 
-/// The first edition, in which this number has passed to another limit.
+/// Returns the first epoch's numbering, in which the id `limit` has passed to another limit.
 fn reusing(limit: u16) -> LimitNumbering {
     let reused_in = alloc::sync::Arc::new([(LimitId(limit), LimitIdEpoch(1))].into());
     LimitNumbering { epoch: LimitIdEpoch(1), reused_in }
@@ -440,8 +440,8 @@ fn waiting() -> Charge {
     Charge { on, ..charge(0, Quota::bucket(10, second, 3).unwrap(), 1) }
 }
 
-/// Regression: a private unit came back while its request still waited behind the table's queue. So
-/// all requests that came during that wait got the same turn.
+/// Regression: a fallback unit refilled while its request was still waiting behind the table's
+/// queue, so all requests that arrived during that wait got the same start time.
 #[test]
 fn local_delays_follow_those_of_the_table_one_by_one() {
     let mut node = Node::new(1 << 20);
