@@ -1,5 +1,7 @@
-//! Atomics, epochs and waiting. They come from the standard library, or from loom in the models. No
-//! other file of the engine names either.
+//! The engine's synchronization primitives: atomics, locks, epochs and spin waiting.
+//!
+//! Under `cfg(table_model)` they come from loom, so that the model checker runs the real code. The
+//! rest of the engine must import them from here.
 
 #[cfg(not(table_model))]
 pub(crate) use core::sync::atomic::{AtomicBool, AtomicPtr, AtomicU32, AtomicU64, fence};
@@ -16,29 +18,28 @@ pub(crate) use std::sync::{Mutex, MutexGuard};
 
 pub(crate) use std::sync::PoisonError;
 
-// For the state, which no model uses.
+// Used only by `State`, which the loom models do not cover.
 #[cfg(not(table_model))]
 pub(crate) use arc_swap::{ArcSwap, Guard as SwapGuard};
 
 pub(crate) use crossbeam_epoch as epoch;
 
-/// Waits for another thread that should be done soon: spins briefly, then yields the processor at
-/// each call.
+/// A backoff for short waits, which spins briefly and then yields the thread.
 pub(crate) struct SpinWait {
     spins: u32,
 }
 
 impl SpinWait {
-    /// How often it spins before the first yield. A counter is locked for much less time than this,
-    /// unless the lock's owner has lost its processor. Then only yielding helps.
+    /// The number of spins before the first yield. Counters are locked for much less time than
+    /// this, unless the lock holder has been descheduled, and then only yielding helps.
     const SPINS_MAX: u32 = 64;
 
     pub(crate) const fn new() -> Self {
         Self { spins: 0 }
     }
 
-    /// Whether the other thread has most likely lost its processor, since spinning has taken so
-    /// long.
+    /// Returns `true` once spinning has taken so long that the other thread has probably been
+    /// descheduled.
     pub(crate) const fn is_exhausted(&self) -> bool {
         self.spins >= Self::SPINS_MAX
     }
@@ -53,7 +54,7 @@ impl SpinWait {
         }
     }
 
-    /// In a model every wait is a yield, since another thread has to run.
+    /// Always yields, because loom must schedule another thread to make progress.
     #[cfg(table_model)]
     pub(crate) fn wait(&mut self) {
         self.spins = Self::SPINS_MAX;

@@ -1,4 +1,5 @@
-//! Laws of the store. `tests/redis/replies.py` compares its replies with those of Redis.
+//! Tests of the Redis store: replica determinism, moving windows, the memory cap and incremental
+//! clearing. `tests/redis/replies.py` compares the store's replies with those of Redis.
 
 use proptest::collection::vec;
 use proptest::prelude::*;

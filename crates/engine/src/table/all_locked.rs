@@ -1,37 +1,31 @@
-//! Locks all counters of a command in the order of their keys, and then checks, reads or amends
-//! them at one time.
+//! The blocking path: locks all counters of a command in key order, then checks, reads or amends
+//! them atomically.
 //!
-//! This is *the way that waits* for other threads' locks, and it can decide any check. The faster
-//! ways in `check.rs` give up when they meet a lock. That file also chooses the way.
+//! This path waits for other threads' locks, and can decide any check. The fast paths in `check.rs`
+//! fall back to it when they find a locked counter.
 //!
-//! A charge's cost leads to four amounts. For a cost of 5:
+//! A charge's cost determines several amounts. For a cost of 5:
 //!
-//! | amount | meaning | usual limit | charged by reports | charges past use |
+//! | amount | meaning | normal limit | charged by reports | retroactive |
 //! | --- | --- | --- | --- | --- |
-//! | `needed` | must be left for the check to pass | 5 | 5 | 1 |
-//! | `taken` | is charged if the check is allowed | 5 | 0 | 0 |
-//! | `owed` | is charged whatever the verdict | 0 | 0 | 5 |
+//! | `required_units` | must be available to pass | 5 | 5 | 1 |
+//! | `charged_units` | charged if the check is allowed | 5 | 0 | 0 |
+//! | `retroactive_units` | charged whatever the verdict | 0 | 0 | 5 |
 //!
-//! The fourth, `paid`, is for chains: 5 on the link that [`chain::choose_links`] picks, 0 on the others.
+//! Fallback chains add a fourth amount, `paid`. It is 5 for the link (a limit in the chain) that
+//! [`chain::choose_links`] selects, and 0 for the other links.
 //!
-//! Charges and readings are in the caller's order, and `charge_index` and `first` count in it.
-//! Counters are in key order, each once, and `index` counts in that.
-//!
-//! See also [chains].
+//! Charges and readings are in the caller's order, and are indexed by `charge_index` or `first`.
+//! Counters are deduplicated and in key order, and are indexed by `index`.
 //!
 //! # Settling reservations
 //!
-//! Corrects a counter for a reservation: refunds units, or charges an [overrun].
+//! Settling a [reservation](crate::reservation) corrects its counters. Suppose that 100 units were
+//! reserved. If 70 were used, up to 30 are refunded. If 120 were used, the *overrun* of 20 is
+//! charged even if that exceeds the quota.
 //!
-//! The charge has the quota from the time of the [reservation], which may be out of date. So these
-//! functions never convert a bucket, as a check would.
-//!
-//! For example, a reservation has charged 100 units. If 70 were used, up to 30 are refunded. If 120
-//! were used, the other 20 are charged even above the quota.
-//!
-//! [chains]: crate::chain
-//! [reservation]: crate::reservation
-//! [overrun]: crate::kinds#debt
+//! The charge carries the quota from the time of the reservation, which may be out of date. Unlike
+//! a check, a correction therefore never converts a bucket.
 
 use alloc::vec::Vec;
 use core::convert::Infallible;
@@ -58,8 +52,10 @@ use super::{DecisionClock, Pinned};
 const _: () = assert!(CHARGES_MAX <= u64::BITS as usize, "a mask has one bit for each charge");
 
 impl Pinned<'_> {
-    /// Locks the counters that exist, and reads all of them at the time after the last lock. So the
-    /// waits of all limits begin at the same moment.
+    /// Locks the existing counters of `charges` and reads them, without charging.
+    ///
+    /// All counters are read at the same time, after the last lock, so their retry times are
+    /// comparable.
     pub(super) fn read_locked<F: FnMut() -> Now>(
         &self,
         charges: &[Charge],
@@ -89,13 +85,16 @@ impl Pinned<'_> {
         )
     }
 
-    /// Changes each charge's counter by `amend`. A counter that occurs several times is changed
-    /// once; [`Amend::AddCost`] then adds the sum of the costs. Caps have no counter and are
-    /// skipped. Permits can only be set to zero, which releases them all; other amendments leave
-    /// them as they are. Returns how many counters were amended, and when.
+    /// Applies `amend` to the counters of `charges` atomically. Returns the number of counters and
+    /// the time of the change.
+    ///
+    /// A counter that occurs several times is amended once, and [`Amend::AddCost`] adds the sum of
+    /// the costs. Caps have no counter and are skipped. A concurrency counter can only be set to
+    /// zero, which releases all its permits; adjustments leave it unchanged.
     ///
     /// # Errors
-    /// See [`Refusal`]. Nothing is amended then.
+    ///
+    /// See [`Refusal`]. On error, nothing is amended.
     pub fn amend<F: FnMut() -> Now>(
         &self,
         charges: &[Charge],
@@ -113,10 +112,12 @@ impl Pinned<'_> {
         )
     }
 
-    /// Like [`Pinned::amend`]. For a refund, `skipped` tells how far wall time has skipped between
-    /// the original charge and a given time. It is called once the counters are locked, because the
-    /// clock is read again then. For an adjustment, `before` gets the readings as they were before
-    /// the change.
+    /// Like [`Pinned::amend`], but accounts for steps of wall time and reports the previous state.
+    ///
+    /// For a refund, `skipped` returns how far wall time has stepped forward between the original
+    /// charge and the given time. It is a callback because the clock is read again once the
+    /// counters are locked. For an adjustment, `before` receives the readings from before the
+    /// change.
     pub(crate) fn amend_with_wall_step<F: FnMut() -> Now>(
         &self,
         charges: &[Charge],
@@ -147,7 +148,7 @@ impl Pinned<'_> {
             |counters| {
                 counters.catch_up();
                 let skipped = skipped(counters.now);
-                // No limit can deny an amendment.
+                // An amendment cannot be denied.
                 let fits = true;
                 if amend.is_adjustment() {
                     before.extend_from_slice(readings);
@@ -172,10 +173,12 @@ impl Pinned<'_> {
         )
     }
 
-    /// Decides with all counters locked. Reads all of them. If no enforced limit denies, charges
-    /// every limit whose cost fits. Otherwise charges only those limits that count denied requests
-    /// too. There are at most `N` charges, and `readings` has the [`first_reading`] of each.
-    /// Returns the permit and the delay.
+    /// Decides a check with all its counters locked. Returns the permit, if any, and the delay.
+    ///
+    /// If no enforced limit denies, every limit whose cost fits is charged. Otherwise only the
+    /// limits that also count denied requests are charged.
+    ///
+    /// There must be at most `N` charges, and `readings` must hold the `first_reading` of each.
     pub(super) fn check_locked<const N: usize, F: FnMut() -> Now>(
         &self,
         charges: &[Charge],
@@ -186,9 +189,9 @@ impl Pinned<'_> {
         debug_assert_eq!(readings.len(), charges.len(), "each charge has a reading");
 
         let has_choice = chain::has_choice(charges);
-        // A link gets a counter only once it is known to pay, so links that do not pay need no
-        // capacity. `payers` has one bit for each charge that is known to pay. Each further round
-        // sets at least one more.
+        // A chain link gets a counter only once it is known to pay, so unused links need no
+        // capacity. `payers` has a bit for each charge that is known to pay. Each retry sets at
+        // least one more bit, so the loop terminates.
         let mut payers = 0_u64;
         let (permit, delay) = loop {
             let is_charged = |charge: &Charge, cost| match charge.on {
@@ -202,19 +205,19 @@ impl Pinned<'_> {
             }
         };
 
-        // Callers help growing shards before the check. A permit has inserted further slots, for
-        // its stakes, and no thread may help while it holds a lock. So help once more now.
+        // Callers help with resizing before the check, but a permit has since inserted slots for
+        // its entries. Helping is not allowed while holding a lock, so do it now.
         if permit.is_some() {
             self.help_moves(charges);
         }
         Ok((permit, delay))
     }
 
-    /// Locks every counter in key order, reads the clock, runs `work`, and unlocks all of them.
-    /// There are at most `N` charges.
+    /// Locks the counters of at most `N` charges in key order, reads the clock, runs `work`, and
+    /// unlocks the counters.
     ///
-    /// If a counter does not exist, `inserts` says whether to insert it, from its first charge and
-    /// the cost of all of them. `work` must not change a counter that does not exist.
+    /// `inserts` decides whether to insert a missing counter, given the counter's first charge and
+    /// total cost. `work` must not change a counter that was not inserted.
     fn with_all_locked<const N: usize, F: FnMut() -> Now, R>(
         &self,
         charges: &[Charge],
@@ -238,7 +241,7 @@ impl Pinned<'_> {
         }
 
         let mut counters: [Option<LockedCounter<'_>>; N] = [const { None }; N];
-        // All threads lock in the same order, so they cannot wait for each other in a circle.
+        // All threads lock in key order, which prevents deadlock.
         let all_locked = order.iter().enumerate().try_for_each(|(index, &first)| {
             let charge = &charges[first];
             counters[index] = if inserts(charge, costs[index]) {
@@ -250,11 +253,11 @@ impl Pinned<'_> {
         });
 
         let result = all_locked.and_then(|()| {
-            // Read the clock after the last lock: other threads may have charged these counters
-            // while this one waited, and their time must not be later than ours.
+            // Read the clock after the last lock. Other threads may have charged these counters
+            // while this thread waited, and this check's time must not be earlier than theirs.
             let now = decision_clock.refresh();
-            // Ask once for all counters, and after the last lock. So the whole check is either
-            // before a snapshot or after it (see `before_images`).
+            // Read the tag once, after the last lock, so that the whole check is either before or
+            // after the snapshot (see `before_images`).
             let snapshot = self.active_snapshot();
             self.table.check_horizon(now)?;
             for &first in order {
@@ -273,7 +276,7 @@ impl Pinned<'_> {
             })
         });
 
-        // Unlock after an error too. Then only the first counters may be locked.
+        // This also runs after an error, when only some counters may be locked.
         for (locked, &first) in counters.iter().zip(order) {
             if let Some(locked) = locked {
                 self.unlock(locked, charges[first].key);
@@ -283,7 +286,7 @@ impl Pinned<'_> {
     }
 }
 
-/// Whether `charge` has the counter of one of the `payers`, which has a bit for each of `charges`.
+/// Returns whether `charge` shares a counter with a charge in the bit mask `payers`.
 #[inline]
 fn is_counter_of_payer(charge: &Charge, charges: &[Charge], payers: u64) -> bool {
     charges.iter().enumerate().any(|(charge_index, other)| {
@@ -292,28 +295,28 @@ fn is_counter_of_payer(charge: &Charge, charges: &[Charge], payers: u64) -> bool
     })
 }
 
-/// What came of [`LockedCounters::check`].
 enum LockedCheckOutcome {
     Decided {
         permit: Option<Permit>,
         delay: Nanos,
     },
-    /// Nothing was charged, because some links would pay and have no counters yet. The mask has one
-    /// bit for each of their charges.
+    /// Nothing was charged, because some paying links have no counter yet. The mask has a bit for
+    /// each such charge. The caller inserts the counters and retries.
     Absent(u64),
 }
 
-/// All counters of a check, locked. Each occurs once, in key order. A counter that does not exist
-/// is `None`, and is as good as fresh.
+/// The distinct counters of one operation, all locked. An `index` argument is a position in
+/// `order`.
 struct LockedCounters<'a, 'g, const N: usize> {
     pinned: &'a Pinned<'a>,
     charges: &'a [Charge],
-    /// For each counter, the index of its first charge.
+    /// The index in `charges` of each counter's first charge, in key order.
     order: &'a [usize],
-    /// Whether several charges are on one counter.
+    /// Whether any counter has more than one charge.
     has_duplicates: bool,
-    /// For each counter, the units that its charges need together: see [`total_cost`].
+    /// The `total_cost` of each counter.
     costs: &'a [u64; N],
+    /// `None` for a missing counter, which reads as fresh.
     counters: &'a mut [Option<LockedCounter<'g>>; N],
     snapshot: SnapshotTag,
     now: Now,
@@ -332,7 +335,7 @@ impl<'a, 'g, const N: usize> LockedCounters<'a, 'g, N> {
         self.counters[index].as_mut().expect("a counter that changes was inserted")
     }
 
-    /// The work of [`Pinned::check_locked`].
+    /// Evaluates every counter, then applies the charges that the verdict calls for.
     #[inline(always)]
     fn check(
         &mut self,
@@ -347,7 +350,7 @@ impl<'a, 'g, const N: usize> LockedCounters<'a, 'g, N> {
         let mut allow = readings.iter().all(Reading::passes);
         let mut delay = Nanos::ZERO;
         let mut seen = [(Fill::Stateless, false); N];
-        // Only the first `stake_count` entries are read. `INLINE` merely fills the array.
+        // Only the first `entry_count` elements are used. `INLINE` is just filler.
         let mut entry_limits = [LimitId::INLINE; N];
         let mut entry_count = 0;
         for (index, seen) in seen.iter_mut().enumerate().take(self.len()) {
@@ -373,8 +376,8 @@ impl<'a, 'g, const N: usize> LockedCounters<'a, 'g, N> {
             return Ok(LockedCheckOutcome::Absent(absent));
         }
 
-        // Reserve capacity for the permit first. If the table is full, nothing has been charged
-        // yet.
+        // Reserve capacity for the permit before charging, so that a full table leaves nothing to
+        // undo.
         let mut new_permit = if entry_count > 0 && allow {
             Some(self.pinned.begin_permit(&entry_limits[..entry_count])?)
         } else {
@@ -402,8 +405,9 @@ impl<'a, 'g, const N: usize> LockedCounters<'a, 'g, N> {
         Ok(LockedCheckOutcome::Decided { permit, delay })
     }
 
-    /// Applies a decided check to one counter, which was read as `fill`. Returns the new fill.
-    /// `fits` is about this counter alone, and `allow` about the whole check.
+    /// Applies the verdict to one counter, which was read as `fill`, and returns the new fill.
+    ///
+    /// `fits` refers to this counter alone, and `allow` to the whole check.
     #[inline(always)]
     fn charge_counter(
         &mut self,
@@ -437,8 +441,8 @@ impl<'a, 'g, const N: usize> LockedCounters<'a, 'g, N> {
         }
     }
 
-    /// Reads all links and chooses among them. Returns those that would pay and have no counter,
-    /// one bit for each charge.
+    /// Reads all chain links and chooses the payers. Returns a mask with a bit for each paying
+    /// charge that has no counter.
     #[inline(never)]
     fn choose_links(&self, readings: &mut [Reading]) -> u64 {
         let links =
@@ -459,7 +463,7 @@ impl<'a, 'g, const N: usize> LockedCounters<'a, 'g, N> {
         absent
     }
 
-    /// The units that the links on a counter pay together.
+    /// Returns the units that the chosen links pay on one counter.
     fn paid(&self, index: usize, readings: &[Reading]) -> u64 {
         let mut units = 0_u64;
         for (charge, reading) in self.charges.iter().zip(readings) {
@@ -470,7 +474,6 @@ impl<'a, 'g, const N: usize> LockedCounters<'a, 'g, N> {
         units
     }
 
-    /// Charges the counter of a link with what it pays.
     #[inline(never)]
     fn charge_link(&mut self, index: usize, readings: &mut [Reading]) {
         let units = self.paid(index, readings);
@@ -497,7 +500,7 @@ impl<'a, 'g, const N: usize> LockedCounters<'a, 'g, N> {
         }
     }
 
-    /// The fill of a counter, as of [`LockedCounters::catch_up`].
+    /// Returns the fill that a counter has after `catch_up`.
     fn fill(&self, index: usize) -> Fill {
         let charge = self.charge(index);
         let cost = self.costs[index];
@@ -516,14 +519,14 @@ impl<'a, 'g, const N: usize> LockedCounters<'a, 'g, N> {
         pinned.apply_change(self.locked_mut(index), charge, change, cost, now)
     }
 
-    /// Whether an allowed check gets a permit for this counter.
+    /// Returns whether an allowed check acquires a permit on this counter.
     fn gets_permit_entry(&self, index: usize, fits: bool) -> bool {
         let charge = self.charge(index);
         let is_charged = charged_units(charge, self.costs[index]) > 0;
         charge.quota.storage() == CounterStorage::Permits && is_charged && fits
     }
 
-    /// Gives the permit its stake in this counter. Returns the new fill.
+    /// Adds an entry for `new_permit` to this counter, and returns the new fill.
     fn acquire(&mut self, index: usize, new_permit: &mut NewPermit) -> Fill {
         let charge = self.charge(index);
         let cost = self.costs[index];
@@ -535,7 +538,7 @@ impl<'a, 'g, const N: usize> LockedCounters<'a, 'g, N> {
         self.fill(index)
     }
 
-    /// Sets the reading of every charge on this counter.
+    /// Sets the reading of every charge on one counter.
     fn set_readings(&self, readings: &mut [Reading], index: usize, fill: Fill, fits: bool) {
         let first = self.charge(index);
         let cost = self.costs[index];
@@ -553,7 +556,7 @@ impl<'a, 'g, const N: usize> LockedCounters<'a, 'g, N> {
     }
 }
 
-/// The charge as an amendment applies it. `None`: the amendment skips this charge.
+/// Returns `charge` normalized for `amend`, or `None` if `amend` does not apply to its kind.
 #[inline]
 fn charge_to_amend(charge: &Charge, amend: Amend) -> Option<Charge> {
     let can_amend = match charge.quota.storage() {
@@ -566,14 +569,14 @@ fn charge_to_amend(charge: &Charge, amend: Amend) -> Option<Charge> {
     }
 
     let cost = if matches!(amend, Amend::AddCost | Amend::Late(_)) { charge.cost } else { 0 };
-    // A report comes as `AddCost`. It empties the counters whose charges say `ChargeOn::Clear`.
+    // A report arrives as `AddCost`, and resets the counters that are marked `ChargeOn::Clear`.
     let clears = amend == Amend::AddCost && charge.on == ChargeOn::Clear;
     let on = if clears { charge.on } else { ChargeOn::default() };
     Some(Charge { cost, on, ..*charge })
 }
 
-/// The units that a check charges on the counter of `target` whatever the verdict. Only a limit
-/// that charges past use has any.
+/// Returns the units charged on the counter of `target` whatever the verdict. This is 0 unless
+/// `target` is retroactive.
 fn retroactive_units(charges: &[Charge], target: &Charge) -> u64 {
     if target.on != ChargeOn::Retroactive {
         return 0;
@@ -583,8 +586,8 @@ fn retroactive_units(charges: &[Charge], target: &Charge) -> u64 {
     on_counter.fold(0, |sum, charge| sum.saturating_add(charge.cost))
 }
 
-/// For each counter the index of its first charge, in key order. Locks are taken in this order
-/// everywhere, so that two checks never wait for each other.
+/// Returns the index of each counter's first charge, sorted by key, which is the global lock order.
+/// Uses `order` as the buffer.
 fn first_charges_by_key<'a>(charges: &[Charge], order: &'a mut [usize]) -> &'a [usize] {
     let mut len = 0;
     for (charge_index, charge) in charges.iter().enumerate() {
@@ -613,7 +616,7 @@ fn first_charges_by_key<'a>(charges: &[Charge], order: &'a mut [usize]) -> &'a [
 }
 
 impl Pinned<'_> {
-    /// Gives back up to `units` of an earlier charge: those that still count.
+    /// Refunds as many of an earlier charge's `units` as still count against the quota.
     pub fn refund<F: FnMut() -> Now>(
         &self,
         charge: &Charge,
@@ -634,10 +637,11 @@ impl Pinned<'_> {
         }
     }
 
-    /// Charges units that were used already, however much debt that makes.
+    /// Charges `units` that have already been used, however much debt that creates.
     ///
     /// # Errors
-    /// The counter is new, and the table has no capacity for it.
+    ///
+    /// Fails if the counter is new and the table has no capacity for it.
     pub fn overrun<F: FnMut() -> Now>(
         &self,
         charge: &Charge,
@@ -653,8 +657,10 @@ impl Pinned<'_> {
         Ok(())
     }
 
-    /// Like [`Pinned::overrun`], for a link of a split chain. It makes the counter even beyond the
-    /// caps, because without one the link would pay for everything.
+    /// Like [`Pinned::overrun`], but inserts a missing counter even beyond the caps.
+    ///
+    /// This is for a link of a split chain. Without a counter the link would always read as fresh,
+    /// and would pay for every request.
     pub fn overrun_beyond_caps(&self, charge: &Charge, units: u64, now: Now) {
         self.table.advance_to(now);
         if has_units(charge) {
@@ -668,8 +674,8 @@ impl Pinned<'_> {
         }
     }
 
-    /// Whether a check must not use the charge any more: its calendar windows are not the current
-    /// ones, or its bucket is in use by another quota.
+    /// Returns whether `charge` is too old for a check: its calendar windows are no longer current,
+    /// or its bucket is in use under another quota.
     pub fn is_outdated<F: FnMut() -> Now>(
         &self,
         charge: &Charge,
@@ -680,7 +686,7 @@ impl Pinned<'_> {
         !self.is_valid_at(charge, now) || (is_bucket && self.has_other_quota(charge, now))
     }
 
-    /// Whether the charge's bucket is in use by another quota.
+    /// Returns whether the bucket of `charge` is in use under another quota.
     pub(super) fn has_other_quota(&self, charge: &Charge, now: Now) -> bool {
         let Some(locked) = self.lock_existing(SlotId::for_charge(charge)) else { return false };
         let is_other = !matches!(self.quota_in_use(&locked, charge, now), PreviousQuota::Same);
@@ -688,13 +694,14 @@ impl Pinned<'_> {
         is_other
     }
 
-    /// A number that no permit or reservation has had.
+    /// Allocates a serial number for a permit or reservation.
     pub fn next_serial(&self) -> u64 {
-        // Relaxed: the number only has to be unique.
+        // Relaxed is enough, because the number only has to be unique.
         self.table.next_permit.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// Changes a counter and unlocks it. Changes nothing if the charge is not valid at `now`.
+    /// Applies a refund or overrun, and unlocks the counter. Changes nothing if `charge` is not
+    /// valid at `now`.
     fn correct(
         &self,
         mut locked: LockedCounter<'_>,
@@ -709,7 +716,8 @@ impl Pinned<'_> {
                     self.catch_up(&mut locked, charge, now);
                     Some(charge.quota)
                 }
-                // A bucket that another quota uses gets no refund, but is charged an overrun.
+                // A bucket that is in use under another quota gets no refund, but is charged an
+                // overrun.
                 _ if !matches!(change, CounterChange::Overrun(_)) => None,
                 PreviousQuota::Rate(bucket) => Some(Quota::Bucket(bucket)),
                 PreviousQuota::Other => Some(charge.quota),
@@ -721,8 +729,8 @@ impl Pinned<'_> {
         self.unlock(&locked, charge.key);
     }
 
-    /// By which quota the counter is in use. For a refilled bucket that is the charge's, because
-    /// some replicas may have swept it already, and all must decide alike.
+    /// Like `previous_quota`, but returns `Same` for a refilled bucket. Some replicas may already
+    /// have swept such a bucket, and all replicas must decide alike.
     fn quota_in_use(&self, locked: &LockedCounter<'_>, charge: &Charge, now: Now) -> PreviousQuota {
         match self.previous_quota(locked, charge) {
             PreviousQuota::Same => PreviousQuota::Same,
@@ -731,9 +739,8 @@ impl Pinned<'_> {
         }
     }
 
-    /// Whether the charge is valid at `now`: cluster time is within the table's horizon, and a
-    /// calendar charge knows the window at `now`. Only a jump of the clock leads to a window that
-    /// it does not know.
+    /// Returns whether `now` is before the horizon and, for a calendar charge, within a window that
+    /// the charge knows. Only a clock jump leads to an unknown window.
     fn is_valid_at(&self, charge: &Charge, now: Now) -> bool {
         let is_unknown_window =
             matches!(charge.quota, Quota::Calendar(calendar) if !calendar.is_valid_at(now));
@@ -741,7 +748,7 @@ impl Pinned<'_> {
     }
 }
 
-/// Whether the charge's counter has units that can be refunded or overrun.
+/// Returns whether the counter of `charge` supports refunds and overruns.
 fn has_units(charge: &Charge) -> bool {
     matches!(charge.quota.storage(), CounterStorage::Numbers | CounterStorage::Ring)
 }

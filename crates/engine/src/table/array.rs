@@ -1,11 +1,11 @@
-//! One array of slots: where a shard's counters are, and how a key's slot is found in it.
+//! An array of slots, searched by linear probing.
 //!
-//! A search begins at the key's home slot and goes on, slot by slot, until it finds the key or a
-//! [vacant] slot. A claimed slot stays claimed as long as the array lives. So a search path never
-//! gets shorter, and all inserts of one key meet at the same vacant slot: a key has one slot in an
-//! array, or none. ("Key" means a [`SlotId`] here: the key with the kind of its counter.)
+//! A probe starts at the key's *home* slot and ends at the key or at a vacant slot. A claimed slot
+//! stays claimed for the lifetime of the array, so a probe sequence never gets shorter. Concurrent
+//! inserts of one key therefore compete for the same vacant slot, and a key has at most one slot
+//! per array.
 //!
-//! [vacant]: crate::table::slot::Slot
+//! "Key" here means a `SlotId`: the key together with the kind of its counter.
 
 use alloc::sync::Arc;
 
@@ -18,36 +18,36 @@ use super::probe;
 use super::segment::{Segments, Slots};
 use super::slot::{Meta, Slot, SlotId, Word, WordState};
 
-/// One array of a shard. All fields that a search reads are in one cache line.
+/// One array in a shard's chain. All fields that a probe reads share a cache line.
 #[repr(align(64))]
 pub(super) struct Array {
     slots: Slots,
-    /// The array's number in its shard's chain. Arrays that have left the chain count too.
+    /// The array's sequence number in its shard, counting arrays that have been unlinked. May wrap.
     pub(super) number: u32,
-    /// The array that the counters move to. Null until this array is full.
+    /// The array that replaces this one. Null until a move begins, and never changed afterwards.
     next: Atomic<Array>,
-    /// How many slots are no longer vacant.
+    /// The number of slots that inserts have claimed, including dead ones.
     pub(super) claimed: AtomicU32,
-    /// The first slot that no thread has yet undertaken to move.
+    /// The first slot that no thread has yet been assigned to move.
     pub(super) cursor: AtomicU32,
-    /// How many slots are moved, sealed or cancelled for good.
+    /// The number of slots that are permanently moved, sealed or cancelled.
     pub(super) retired: AtomicU32,
 }
 
-/// Where the search for a key in one array ended.
+/// Where a probe of one array ended.
 pub(super) enum ProbeResult<'a> {
-    /// At the key's slot. The counter may be live, locked, dead, moving or moved.
+    /// The key's slot. The counter may be live, locked, dead, moving or moved.
     Found(&'a Slot),
-    /// At a vacant slot. The key has no slot here, and an insert must use this one.
+    /// The key is not in this array. An insert must use this slot.
     Vacant(&'a Slot),
-    /// At a sealed slot. The key has no slot here and cannot get one.
+    /// The key is not in this array, and can no longer be inserted into it.
     Sealed,
-    /// Nowhere: all slots belong to other keys.
+    /// Every slot has another key.
     Full,
 }
 
 impl Array {
-    /// An array of at least `slots` slots, with this number in its chain.
+    /// Creates an array of at least `slots` vacant slots.
     pub(super) fn new(number: u32, slots: u32, pool: &Arc<Segments>) -> Self {
         Self {
             slots: Slots::vacant(slots, pool),
@@ -70,28 +70,25 @@ impl Array {
 
     #[inline]
     pub(super) fn next<'g>(&'g self, guard: &'g Guard) -> Option<&'g Array> {
-        // Acquire pairs with the release in `offer_next`: the array is seen complete.
+        // Acquire pairs with the CAS in `try_set_next`, so the array is seen fully initialized.
         //
-        // Safety: an array leaves its shard only after all arrays before it in the chain have left.
-        // So the next array lives at least as long as this one, and the guard keeps this one alive.
+        // SAFETY: An array is unlinked only after all its predecessors, so the next array lives at
+        // least as long as this one, which `guard` keeps alive.
         unsafe { self.next.load(Ordering::Acquire, guard).as_ref() }
     }
 
-    /// Sets the next array if there is none yet.
+    /// Installs `next` as the successor, or drops it if another thread has already installed one.
     pub(super) fn try_set_next(&self, next: Array, guard: &Guard) {
         let null = Shared::null();
         let next = Owned::new(next);
-        // Several threads may try this at once. Release publishes the winner's array to the acquire
-        // in `next`. A loser gets its own array back in the error and drops it.
+        // Release pairs with the Acquire loads in `next` and `next_shared`.
         drop(self.next.compare_exchange(null, next, Ordering::AcqRel, Ordering::Relaxed, guard));
     }
 
-    /// The next array as a pointer, which may be null. Acquire as in `next`.
     pub(super) fn next_shared<'g>(&self, guard: &'g Guard) -> Shared<'g, Array> {
         self.next.load(Ordering::Acquire, guard)
     }
 
-    /// Where the search for a key begins.
     #[inline(always)]
     pub(super) fn home(&self, key: Key, shard_bits: u32) -> Home<'_> {
         let index = probe::home(key.high, self.len(), shard_bits);
@@ -103,10 +100,9 @@ impl Array {
         self.home(id.key, shard_bits).locate(id)
     }
 
-    /// Continues a search that began at `home` and has come to `from`, where a segment begins.
+    /// Continues a probe at `from`, wrapping around and stopping at `home`.
     #[cold]
     fn locate_from(&self, from: usize, home: usize, id: SlotId) -> ProbeResult<'_> {
-        // Search to the end of the array, then wrap around.
         for (mut from, to) in [(from, self.slots.len()), (0, home)] {
             while from < to {
                 let slots = self.slots.within_segment(from, to);
@@ -120,17 +116,17 @@ impl Array {
     }
 }
 
-/// The position in one array where the search for a key begins.
+/// The position at which the probe for a key starts.
 #[derive(Clone, Copy)]
 pub(super) struct Home<'a> {
     array: &'a Array,
     index: usize,
-    /// The slots from there to the end of their segment.
+    /// The slots from `index` to the end of the segment.
     near: &'a [Slot],
 }
 
-/// Cache lines that are prefetched for a search. With seven in ten slots claimed, one search in
-/// nine goes past two lines, and one in twenty-five past four. There it would wait for memory.
+/// The number of cache lines to prefetch for a probe. At a load factor of 70%, one probe in 9 goes
+/// past two lines, and one in 25 goes past four.
 const LINES_PREFETCHED: usize = 4;
 
 impl<'a> Home<'a> {
@@ -144,9 +140,9 @@ impl<'a> Home<'a> {
         self.array.locate_from(self.index + self.near.len(), self.index, id)
     }
 
-    /// Where the search ends, at a found or a vacant slot, unless the shard is growing. Do not
-    /// insert into the vacant slot: only [`super::shard::Search`] makes sure that the key is in no
-    /// other array.
+    /// Returns `Found` or `Vacant`, or `None` if the array is full or the shard is being resized.
+    ///
+    /// Do not insert into the vacant slot. Only `Search` ensures that the key is in no other array.
     #[inline(always)]
     pub(super) fn locate_unless_growing(
         self,
@@ -158,12 +154,11 @@ impl<'a> Home<'a> {
             probe_result => probe_result,
         };
 
-        // Look for a next array after the search. If there is none now, there was none during the
-        // search, and the key could not be anywhere else.
+        // Test for a next array after the probe. If there is none now, there was none during the
+        // probe, so the key cannot have been elsewhere.
         self.array.next(guard).is_none().then_some(probe_result)
     }
 
-    /// Begins to load the slots that a search will read.
     #[inline]
     pub(super) fn prefetch(&self) {
         const LINE_SLOTS: usize = 64 / size_of::<Slot>();
@@ -173,7 +168,7 @@ impl<'a> Home<'a> {
     }
 }
 
-/// Says where the search for a key ends if it ends at this slot.
+/// Returns `None` if the probe must continue past `slot`.
 #[inline]
 fn probe_slot(slot: &Slot, id: SlotId) -> Option<ProbeResult<'_>> {
     let meta = slot.meta();
@@ -188,23 +183,22 @@ fn probe_slot(slot: &Slot, id: SlotId) -> Option<ProbeResult<'_>> {
     is_match.then_some(ProbeResult::Found(slot))
 }
 
-/// Whether a claimed slot belongs to this key.
 #[inline]
 fn slot_has_key(slot: &Slot, key: Key) -> bool {
     if slot.word().has_key() { slot.key() == key } else { wait_for_key(slot, key) }
 }
 
-/// Like [`slot_has_key`], for a slot that an insert has claimed without publishing its key yet.
-/// This thread gives the insert a short time. Then it cancels the insert, so that a thread that has
-/// lost its processor stops nobody. The cancelled insert finds that its `publish` fails, and starts
-/// again at another slot.
+/// Waits for a concurrent insert to publish its key, then compares the keys.
+///
+/// An insert that takes too long is cancelled, so that a descheduled thread cannot block others.
+/// The insert's `publish` then fails, and it retries at another slot.
 #[cold]
 fn wait_for_key(slot: &Slot, key: Key) -> bool {
     let mut backoff = SpinWait::new();
     loop {
         match slot.word().state() {
             WordState::Unpublished if backoff.is_exhausted() => {
-                // Either this swap succeeds or the insert's own. The loop then reads which.
+                // This races with the insert's own CAS. The next iteration sees which one won.
                 slot.compare_and_swap(Word::UNPUBLISHED, Word::CANCELLED);
             }
             WordState::Unpublished => backoff.wait(),

@@ -1,36 +1,38 @@
-//! Copy-on-write for snapshots. If a counter changes before a running snapshot has read it, the
-//! thread that changes it first saves what it was: its *before-image*.
+//! Copy-on-write for snapshots.
 //!
-//! 1. The snapshot puts its [tag] into each shard's [`BeforeImageList`]. Then it stores the tag as
-//!    the table's *active snapshot*. The snapshot shows the table as it was at the instant of this
-//!    store.
-//! 2. A check reads the active snapshot once, when it has all of its locks. If it finds none, the
-//!    whole check is before the instant. If it finds the tag, the whole check is after it.
-//! 3. A check after the instant saves each counter in the shard's list before it changes the
-//!    counter, and puts the tag on the slot. A new counter only gets the tag.
-//! 4. The snapshot waits until every thread that may have found no active snapshot has left the
-//!    table (an epoch). From then on, each slot without the tag says what it said at the instant.
-//!    The snapshot reads these slots, shard by shard, and after each shard takes its list. Later
-//!    changes in that shard save nothing. After each step it also empties the lists of all other
-//!    shards, so only the changes of one step take memory.
+//! A snapshot must show the table at one instant, but walks it while checks continue. Copying a
+//! whole shard on its first change would stall checks, so single counters are copied instead. A
+//! thread that changes a counter before the snapshot has read it first saves the old state, the
+//! *before-image*.
 //!
-//! **Why no check is split.** The active snapshot only changes from none to the tag. A thread that
-//! finds the tag changes a slot and unlocks it, which is a release. The next thread that locks this
-//! slot acquires that. It reads the active snapshot afterwards, so it finds the tag too. So in
-//! every slot, the changes before the instant come before the changes after it.
+//! # Protocol
 //!
-//! **A check of one counter by one swap** does not read the active snapshot, only its shard's list.
-//! This read is relaxed. That is enough: a thread that has seen any change from after the instant
-//! has also seen the lists opened, by the same chain of release and acquire. A thread that has seen
-//! none may charge as if before the instant, and the snapshot waits for it in step 4.
+//! 1. The snapshot stores its tag in each shard's `BeforeImageList`, and then as the table's
+//!    *active snapshot*. This last store is the instant that the snapshot shows.
+//! 2. A check reads the active snapshot once, while holding all its locks. If there is none, the
+//!    whole check is before the instant. Otherwise the whole check is after it.
+//! 3. A check after the instant pushes a before-image of each counter onto the shard's list, and
+//!    tags the slot, before changing the counter. A new counter only gets the tag.
+//! 4. The snapshot waits for an epoch, until every thread that may have seen no active snapshot has
+//!    unpinned. From then on, every untagged slot still has its value from the instant.
+//! 5. The snapshot reads the untagged slots shard by shard, and closes each shard's list
+//!    afterwards, so later changes in that shard save nothing. After each step it also drains the
+//!    lists of the remaining shards, so only one step's images occupy memory.
 //!
-//! A *void* snapshot lacks a before-image, and must be discarded.
+//! If an image cannot be saved because there are too many, the snapshot is *void* and must be
+//! discarded.
 //!
-//! See also [cells] and [rings].
+//! # Why no check is split
 //!
-//! [tag]: crate::table::slot::SnapshotTag
-//! [cells]: crate::kinds::Cell
-//! [rings]: crate::kinds::Ring
+//! While a snapshot is taken, the active snapshot changes only from none to the tag. A thread that
+//! has seen the tag changes a slot and unlocks it, with Release. The next thread locks that slot
+//! with Acquire and then reads the active snapshot, so it sees the tag too. In every slot, the
+//! changes before the instant therefore precede the changes after it.
+//!
+//! A single-CAS check does not read the active snapshot. It only does a Relaxed load of its shard's
+//! list. That is enough: by the same Release and Acquire chain, a thread that has seen any change
+//! from after the instant also sees the lists as open. A thread that has seen no such change may
+//! charge as if before the instant, and the snapshot waits for that thread in step 4.
 
 use alloc::boxed::Box;
 
@@ -44,9 +46,10 @@ use super::pool::{Piece, Pool};
 use super::rings::Rings;
 use super::slot::{Meta, Payload, SlotKind, SnapshotTag};
 
-/// A shard's before-images for the snapshot that has yet to read this shard. The low half of the
-/// word is the number of the newest image plus one, or zero. The bits above are the snapshot's tag.
-/// All zero: no snapshot is going to read this shard.
+/// A lock-free stack of one shard's before-images.
+///
+/// The low 32 bits are the pool index of the newest image plus one, or 0 if the list is empty. The
+/// bits above are the snapshot's tag. A word of 0 means that the list is closed.
 pub(super) struct BeforeImageList(AtomicU64);
 
 const TAG_SHIFT: u32 = 32;
@@ -56,49 +59,48 @@ impl BeforeImageList {
         Self(AtomicU64::new(0))
     }
 
-    /// The snapshot that has yet to read this shard.
+    /// Returns the tag of the snapshot that has yet to read this shard, or `NONE`.
     #[inline]
     pub(super) fn tag(&self) -> SnapshotTag {
-        // Relaxed: see the module's comment. So a check pays for this only a read of its shard's
-        // own cache line.
+        // The module docs explain why Relaxed is enough. The only cost to a check is a read of its
+        // shard's own cache line.
         SnapshotTag::new((self.0.load(Ordering::Relaxed) >> TAG_SHIFT) as u8)
     }
 
-    /// Announces a snapshot to this shard.
+    /// Starts accepting images for the snapshot `tag`.
     pub(super) fn open(&self, tag: SnapshotTag) {
         debug_assert!(tag != SnapshotTag::NONE, "a snapshot has a tag");
-        // Relaxed: the release in `SnapshotState::set_active` comes after it and publishes it.
+        // Published by the Release store in `SnapshotState::set_active`, which follows.
         self.0.store(u64::from(tag.number()) << TAG_SHIFT, Ordering::Relaxed);
     }
 
-    /// Ends the list: the snapshot has read this shard. Returns the newest image, which refers to
-    /// the others.
+    /// Stops accepting images, and returns the head of the list.
     pub(super) fn close(&self) -> RecordId {
-        // Acquire pairs with the release in `push`, so the images are seen complete. A `push` that
-        // comes later finds no tag and fails.
+        // Acquire pairs with the CAS in `push`, so the images are seen complete. A later `push`
+        // finds no tag and fails.
         self.0.swap(0, Ordering::AcqRel) as RecordId
     }
 
-    /// Empties the list, which stays open. Returns the newest image, as [`BeforeImageList::close`].
+    /// Empties the list and returns its head. The list stays open.
     pub(super) fn drain(&self) -> RecordId {
-        // Checks read this cache line, so write to it only if there is an image.
+        // Checks read this cache line, so avoid writing to it if the list is empty.
         if self.0.load(Ordering::Relaxed) as RecordId == NO_RECORD {
             return NO_RECORD;
         }
-        // Acquire as in `close`.
+        // Acquire pairs with the CAS in `push`.
         self.0.fetch_and(!u64::from(RecordId::MAX), Ordering::AcqRel) as RecordId
     }
 
-    /// Adds an image to the list. `false`: the snapshot with this tag has already read this shard.
+    /// Pushes an image. Returns `false` if the snapshot `tag` has already read this shard.
     fn push(&self, tag: SnapshotTag, record_id: RecordId, images: &Pool<ImageRecord>) -> bool {
         let mut word = self.0.load(Ordering::Relaxed);
         while word >> TAG_SHIFT == u64::from(tag.number()) {
-            // This thread alone has the record until the swap below publishes it.
+            // The record is private to this thread until the CAS below publishes it.
             images.piece(record_id - 1).0[NEXT]
                 .store(word & u64::from(RecordId::MAX), Ordering::Relaxed);
             let to = u64::from(tag.number()) << TAG_SHIFT | u64::from(record_id);
-            // Release pairs with the acquire in `close`. The tag is part of the compared word, so
-            // an image never gets into another snapshot's list.
+            // Release pairs with the Acquire in `close` and `drain`. The tag is part of the
+            // compared word, so an image cannot end up in another snapshot's list.
             match self.0.compare_exchange(word, to, Ordering::AcqRel, Ordering::Relaxed) {
                 Ok(_) => return true,
                 Err(current) => word = current,
@@ -108,14 +110,13 @@ impl BeforeImageList {
     }
 }
 
-/// The words of one before-image. If its payload is a cell, a ring or a
-/// [stake](crate::permit::Permit), that is a copy and belongs to the image.
+/// The stored form of a before-image. A wide payload refers to a copy that the image owns.
 struct ImageRecord([AtomicU64; 5]);
 
-/// Bytes of a before-image, without its copy.
+/// The size of a before-image, excluding the copy of a wide payload.
 pub(super) const IMAGE_BYTES: u64 = size_of::<ImageRecord>() as u64;
 
-/// A flag in [`SnapshotState::changes`]: an image was not saved, so the snapshot is void.
+/// Set in `SnapshotState::changes` once an image could not be saved.
 const IS_VOID: u64 = 1 << 63;
 
 const NEXT: usize = 0;
@@ -124,7 +125,8 @@ const KEY_LOW: usize = 2;
 const META: usize = 3;
 const PAYLOAD: usize = 4;
 
-// Safety: an atomic word of zero is valid, and there is nothing to drop.
+// SAFETY: A record consists of atomic integers, so all-zero bytes are valid and there is nothing to
+// drop.
 unsafe impl Piece for ImageRecord {
     const FIRST_BLOCK: u32 = if cfg!(table_model) { 4 } else { 64 };
 
@@ -137,35 +139,37 @@ unsafe impl Piece for ImageRecord {
         &self.0[NEXT]
     }
 
-    /// Does nothing: whoever takes a record writes all of it.
+    /// Does nothing, because every word is written after allocation.
     fn clear(&self) {}
 }
 
-/// A counter as it was before it changed.
+/// A counter's state at the start of a snapshot.
 pub(super) struct BeforeImage {
     pub(super) key: Key,
     pub(super) meta: Meta,
     pub(super) payload: Payload,
 }
 
-/// What all threads know of the snapshot that is being taken, and the memory of all before-images.
+/// The state that a running snapshot shares with the threads that change the table.
 pub(super) struct SnapshotState {
-    // Boxed, because tables are moved on stacks, and checks hardly use these.
+    /// The pools are boxed to keep `Table` small enough to move on the stack. Checks rarely use
+    /// them.
     images: Box<Pool<ImageRecord>>,
-    // The copies have pools of their own. In those of the table they would leave free pieces
-    // behind, which new counters would take, so that each snapshot needed more memory.
+    /// Copies have their own pools. In the table's pools, new counters would take the pieces that a
+    /// snapshot frees, so every snapshot would allocate more memory.
     pub(super) cells: Box<CellPool>,
     pub(super) rings: Box<Rings>,
     pub(super) permit_entries: Box<PermitEntries>,
-    /// The tag of the active snapshot, or zero.
+    /// The tag of the active snapshot, or 0.
     active: AtomicU64,
-    /// How many before-images the active snapshot has, including those that were already read.
+    /// The number of images saved for the active snapshot, including those already read.
     changes: AtomicU64,
-    /// The cap on `changes`. It rises as images are read. Above the cap, the snapshot is void.
+    /// The cap on `changes`, above which the snapshot is void. It rises as images are read.
     changes_max: AtomicU64,
-    /// 1 while there is a snapshot. There is one at a time.
+    /// 1 while a snapshot exists. There is at most one at a time.
     pub(super) busy: AtomicU64,
-    /// One bit for each tag that a slot may still have. Only the thread that set `busy` touches it.
+    /// A bit for each tag that a slot may still carry. Only the thread that set `busy` accesses
+    /// this.
     pub(super) tags_in_use: AtomicU64,
 }
 
@@ -184,41 +188,39 @@ impl SnapshotState {
         }
     }
 
-    /// The snapshot that a change belongs to, or none. Ask once, when all counters of a check are
-    /// locked.
+    /// Returns the active snapshot's tag, or `NONE`. Call this once per check, after locking all
+    /// its counters.
     #[inline]
     pub(super) fn active(&self) -> SnapshotTag {
-        // Acquire pairs with the release in `set_active`: a thread that finds the tag also finds it
-        // in the shards' lists.
+        // Acquire pairs with the store in `set_active`, so a thread that sees the tag here also
+        // sees it in the shards' lists.
         SnapshotTag::new(self.active.load(Ordering::Acquire) as u8)
     }
 
     /// Begins or ends a snapshot. A snapshot shows the table at the instant of this store.
     pub(super) fn set_active(&self, active: SnapshotTag) {
-        // Release pairs with the acquire in `active`.
+        // Release pairs with the load in `active`.
         self.active.store(active.number().into(), Ordering::Release);
     }
 
-    /// Starts to count before-images from zero, up to `changes_max`.
     pub(super) fn reset_changes(&self, changes_max: u64) {
-        // Relaxed: the release in `set_active` comes after it and publishes both.
+        // Both stores are published by the Release store in `set_active`, which follows.
         self.changes.store(0, Ordering::Relaxed);
         self.changes_max.store(changes_max, Ordering::Relaxed);
     }
 
-    /// How many before-images the snapshot has.
     pub(super) fn changes(&self) -> u64 {
         self.changes.load(Ordering::Relaxed) & !IS_VOID
     }
 
-    /// Notes that this many images were read and freed, so that as many new ones may be saved.
+    /// Records that `images` images were read and freed, so that as many new ones may be saved.
     pub(super) fn record_read(&self, images: u64) {
-        // Only the snapshot's thread writes this.
+        // Only the snapshot's thread writes this value, so no read-modify-write is needed.
         let changes_max = self.changes_max.load(Ordering::Relaxed);
         self.changes_max.store(changes_max.saturating_add(images), Ordering::Relaxed);
     }
 
-    /// Whether there were too many changes, so that before-images are missing.
+    /// Returns whether the snapshot is void.
     pub(super) fn has_too_many_changes(&self) -> bool {
         self.changes.load(Ordering::Relaxed) & IS_VOID != 0
     }
@@ -229,18 +231,17 @@ impl SnapshotState {
 }
 
 impl Table {
-    /// Saves a counter for the snapshot with this tag, if that has yet to read the counter's shard.
-    /// The caller has locked the counter. `false`: the snapshot has read the shard, or has too many
-    /// images.
+    /// Saves a copy of `image` for the snapshot `tag`. The caller must hold the counter's lock.
+    ///
+    /// Returns `false` if the snapshot has already read the shard, or is void.
     pub(super) fn save_before_image(&self, tag: SnapshotTag, image: &BeforeImage) -> bool {
         let shard = self.shard(image.key);
         if shard.before_images.tag() != tag || self.snapshots.has_too_many_changes() {
             return false;
         }
 
-        // Above the maximum the image is not saved, which makes the snapshot void. Relaxed: the
-        // caller's unlock is a release after it. So a snapshot that reads the changed counter also
-        // sees that it is void.
+        // Relaxed is enough, because the caller's unlock follows with Release. A snapshot that
+        // reads the changed counter therefore also sees `IS_VOID`.
         let SnapshotState { changes, changes_max, .. } = &self.snapshots;
         if changes.fetch_add(1, Ordering::Relaxed) >= changes_max.load(Ordering::Relaxed) {
             changes.fetch_or(IS_VOID, Ordering::Relaxed);
@@ -250,14 +251,14 @@ impl Table {
         let payload = self.copy_payload(image.meta, image.payload);
         let record_id = self.snapshots.images.alloc() + 1;
         let words = &self.snapshots.images.piece(record_id - 1).0;
-        // Relaxed: the release in `push` publishes these words.
+        // The CAS in `push` publishes these stores.
         words[KEY_HIGH].store(image.key.high, Ordering::Relaxed);
         words[KEY_LOW].store(image.key.low, Ordering::Relaxed);
         words[META].store(image.meta.word(), Ordering::Relaxed);
         words[PAYLOAD].store(payload.word(), Ordering::Relaxed);
 
-        // The snapshot may have read the shard since the look at its tag above. Then it has seen
-        // this counter unchanged, since the caller has locked it and has not changed it yet.
+        // The snapshot may have finished the shard since the tag was tested above. It then saw the
+        // unchanged counter, because the caller holds the lock and has not changed the counter yet.
         let pushed = shard.before_images.push(tag, record_id, &self.snapshots.images);
         if !pushed {
             self.free_before_image(record_id);
@@ -265,10 +266,10 @@ impl Table {
         pushed
     }
 
-    /// The image with this id, and the id of the next one.
+    /// Returns an image and the id of the next record in its list.
     pub(super) fn before_image(&self, record_id: RecordId) -> (BeforeImage, RecordId) {
         let words = &self.snapshots.images.piece(record_id - 1).0;
-        // Relaxed: the acquire in `close` has made the image visible.
+        // The Acquire in `close` or `drain` has made the image visible.
         let load = |word: usize| words[word].load(Ordering::Relaxed);
         let key = Key { high: load(KEY_HIGH), low: load(KEY_LOW) };
         let meta = Meta::from_word(load(META));
@@ -276,7 +277,7 @@ impl Table {
         (BeforeImage { key, meta, payload }, load(NEXT) as RecordId)
     }
 
-    /// Gives back an image and the copies that belong to it.
+    /// Frees an image and the copy that it owns.
     pub(super) fn free_before_image(&self, record_id: RecordId) {
         let (image, _) = self.before_image(record_id);
         if let Some(cell) = image.payload.cell()
@@ -291,8 +292,8 @@ impl Table {
         self.snapshots.images.free(record_id - 1);
     }
 
-    /// Copies what the payload refers to outside the slot. The counter is locked, so it does not
-    /// change meanwhile.
+    /// Copies a wide payload into the snapshot's pools. A narrow payload is returned as is. The
+    /// counter must be locked.
     fn copy_payload(&self, meta: Meta, payload: Payload) -> Payload {
         let Some(cell) = payload.cell() else { return payload };
         let SnapshotState { cells, rings, permit_entries, .. } = &self.snapshots;

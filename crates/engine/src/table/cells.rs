@@ -1,18 +1,20 @@
-//! Cells: memory for a counter of a few numbers that do not fit the state word. A cell belongs to
-//! the slot whose word has its number. Only the thread that has locked the slot touches it, so all
-//! reads and writes are relaxed: locking is the acquire, unlocking the release.
+//! Cells: storage for counters whose numbers do not fit in the state word.
+//!
+//! A cell belongs to the slot whose word holds the cell's number. Only the holder of that slot's
+//! lock may read, write, relocate or free the cell. All accesses are therefore Relaxed: locking
+//! provides the Acquire, and unlocking the Release.
 
 use crate::kinds;
 use crate::sync::{AtomicU64, Ordering};
 
 use super::pool::{Piece, Pool, Shrinkable};
 
-/// The cells of a table.
 pub(super) struct CellPool(Pool<Cell>);
 
 struct Cell([AtomicU64; 4]);
 
-// Safety: an atomic word of zero is valid, and there is nothing to drop.
+// SAFETY: A cell consists of atomic integers, so all-zero bytes are valid and there is nothing to
+// drop.
 unsafe impl Piece for Cell {
     const FIRST_BLOCK: u32 = if cfg!(table_model) { 4 } else { 128 };
 
@@ -25,7 +27,7 @@ unsafe impl Piece for Cell {
         &self.0[0]
     }
 
-    /// Does nothing: whoever takes a cell writes all of it.
+    /// Does nothing, because every word is written after allocation.
     fn clear(&self) {}
 }
 
@@ -34,17 +36,18 @@ impl CellPool {
         Self(Pool::new())
     }
 
-    /// Takes a cell. Write it before you read it.
+    /// Allocates a cell with unspecified contents. It is private to the caller until a slot refers
+    /// to it.
     pub(super) fn alloc(&self) -> u32 {
         self.0.alloc()
     }
 
-    /// Puts a cell back. The caller has locked its slot, and the slot no longer refers to the cell.
+    /// Frees a cell. Its slot must no longer refer to it.
     pub(super) fn free(&self, cell: u32) {
         self.0.free(cell);
     }
 
-    /// This cell, or a copy that replaces it if the pool shrinks. The caller has locked its slot.
+    /// Moves `cell` if its block is being released, and returns the cell's new or unchanged number.
     pub(super) fn relocate(&self, cell: u32) -> u32 {
         let copy = |lower| {
             self.write(lower, self.read(cell));
@@ -57,26 +60,23 @@ impl CellPool {
         &self.0
     }
 
-    /// Where a cell is, for a prefetch.
+    /// Returns the address of a cell, for prefetching.
     #[inline]
     pub(super) fn first_word(&self, cell: u32) -> &AtomicU64 {
         self.0.piece(cell).link()
     }
 
-    /// Reads a cell. The caller has locked its slot.
     pub(super) fn read(&self, cell: u32) -> kinds::Cell {
         let words = &self.0.piece(cell).0;
         core::array::from_fn(|index| words[index].load(Ordering::Relaxed))
     }
 
-    /// Writes a cell. The caller has locked its slot, or has a new cell that no slot refers to yet.
     pub(super) fn write(&self, cell: u32, words: kinds::Cell) {
         for (to, from) in self.0.piece(cell).0.iter().zip(words) {
             to.store(from, Ordering::Relaxed);
         }
     }
 
-    /// Bytes of all cells.
     pub(super) fn bytes(&self) -> u64 {
         self.0.bytes()
     }

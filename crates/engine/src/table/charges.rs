@@ -1,5 +1,5 @@
-//! What all [ways to decide a check](super::check) have in common: which charges are valid, how
-//! many units each needs and takes, and how its [`Reading`] begins. Nothing here touches a counter.
+//! Helpers that all check paths share: validating charges, computing their units, and initializing
+//! their readings. Nothing here accesses a counter.
 
 use crate::charge::{CHARGES_MAX, Charge, ChargeOn};
 use crate::decision::{Decision, Reading, Refusal, Verdict, binding_index};
@@ -9,14 +9,14 @@ use crate::time::Now;
 
 use super::slot::SlotId;
 
-/// The reading of a charge that fits. Callers override the fields that differ.
+/// Returns the reading of a charge that fits. Callers override the fields that differ.
 #[inline]
 pub(super) fn reading(charge: &Charge, fill: Fill) -> Reading {
     let Charge { quota, cost, effect, on, .. } = *charge;
     Reading { quota, fill, cost, fits: true, is_drained: false, effect, max_delay: on.max_delay() }
 }
 
-/// The reading of a charge before its counter was read. If the limit keeps no counter, it is final.
+/// Returns the reading of `charge` before any counter is read. It is final for a stateless limit.
 #[inline]
 pub(super) fn first_reading(charge: &Charge) -> Reading {
     let cost = required_units(charge, charge.cost);
@@ -31,8 +31,10 @@ pub(super) fn decision(readings: &[Reading], now: Now) -> Decision {
     Decision::plain(verdict, binding_index(verdict, readings), now)
 }
 
-/// The units that must be left for a check of this cost to pass. That is the cost, but at least one
-/// unit if reports charge the limit, and only one if it charges past use.
+/// Returns the units that must be available for `charge` to pass.
+///
+/// That is `cost`, except that a limit charged by reports needs at least one unit, and a
+/// retroactive limit exactly one.
 #[inline]
 pub(super) fn required_units(charge: &Charge, cost: u64) -> u64 {
     match charge.on {
@@ -42,15 +44,17 @@ pub(super) fn required_units(charge: &Charge, cost: u64) -> u64 {
     }
 }
 
-/// The units that a check of this cost takes: none from a limit that is charged afterwards.
+/// Returns the units that an allowed check charges: none if the limit is charged after serving.
 #[inline]
 pub(super) fn charged_units(charge: &Charge, cost: u64) -> u64 {
     if charge.on.is_charged_after_serving() { 0 } else { cost }
 }
 
-/// The units that all charges on the counter of `target` need together. A charge without a counter
-/// counts alone. So does a link of a chain, until [`choose_links`](crate::chain::choose_links) knows which
-/// other links pay.
+/// Returns the units required by all charges on the counter of `target`. Fails if those charges
+/// have conflicting parameters.
+///
+/// A charge without a counter counts alone. So does a chain link, because it is not yet known which
+/// other links will pay.
 pub(super) fn total_cost(charges: &[Charge], target: &Charge) -> Result<u64, Refusal> {
     if target.quota.storage() == CounterStorage::None {
         return Ok(required_units(target, target.cost));
@@ -68,7 +72,7 @@ pub(super) fn total_cost(charges: &[Charge], target: &Charge) -> Result<u64, Ref
         if charge.quota != target.quota || charge.effect != target.effect {
             return Err(Refusal::ConflictingQuotas);
         }
-        // Links on one counter may differ in their chain and rank.
+        // Links that share a counter may differ in chain and rank.
         if charge.on != target.on && !are_links {
             return Err(Refusal::ConflictingQuotas);
         }
@@ -77,15 +81,16 @@ pub(super) fn total_cost(charges: &[Charge], target: &Charge) -> Result<u64, Ref
     Ok(required_units(target, cost))
 }
 
-/// Refuses a check that has more than [`CHARGES_MAX`] charges.
 #[inline]
 pub(super) fn check_charge_count(charges: &[Charge]) -> Result<(), Refusal> {
     let found = charges.len();
     if found <= CHARGES_MAX { Ok(()) } else { Err(Refusal::TooManyCharges { found }) }
 }
 
-/// Refuses a calendar charge that is too old. It has the boundaries of two windows, such as Monday
-/// and Tuesday. On Wednesday, its node must compute them again.
+/// Fails if a calendar charge is too old.
+///
+/// Such a charge carries the boundaries of two windows, say Monday and Tuesday. On Wednesday, the
+/// node that resolved the charge must compute them again.
 #[inline]
 pub(super) fn check_window(charge: &Charge, now: Now) -> Result<(), Refusal> {
     match &charge.quota {

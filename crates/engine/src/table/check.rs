@@ -1,60 +1,47 @@
-//! Checks: decides whether a request may pass, and charges its counters.
+//! Checks: deciding whether a request may pass, and charging its counters.
 //!
-//! A check takes the first of these ways that gives an answer. A way that gives up has changed
+//! A check tries these paths in order, until one decides it. A path that gives up has changed
 //! nothing.
 //!
-//! | way | function | taken when |
+//! | path | function | used for |
 //! | --- | --- | --- |
-//! | one swap | `try_one_bucket`, `try_one_window` | one charge, on a counter that exists |
-//! | one lock, no wait | `try_one_wide` | one charge, on a wide counter that exists |
-//! | swap until it succeeds | `check_one_swapping` | one charge; the counter is new or moves |
-//! | lock all, wait for none | `try_several` | up to 8 narrow and 8 wide counters, none new |
-//! | read only | `read_all` | several charges, and one limit denies already |
-//! | lock all, wait for each | `check_locked` | everything else |
+//! | single CAS | `try_one_bucket`, `try_one_window` | one existing narrow counter |
+//! | single try-lock | `try_one_wide` | one existing wide counter |
+//! | CAS loop | `check_one_cas` | one narrow counter that is new or moving |
+//! | try-lock all | `try_multi` | up to 8 narrow and 8 wide counters, none new |
+//! | read only | `read_all` | several charges, of which one already denies |
+//! | blocking | `check_locked` | everything else |
 //!
-//! A *swap* is one compare-and-swap on the slot's state word. "Everything else" is: permits,
-//! delays, [chains], lockouts, a new counter that is [wide] or beside others, a bucket whose quota
-//! has changed, a counter that a snapshot has yet to read, and a wide counter or one of several
-//! that another thread has locked.
-//!
-//! See also [turns] and [fresh counters].
+//! The blocking path, in `all_locked.rs`, handles permits, [delays](crate::delay), [fallback
+//! chains](crate::chain), lockouts, and buckets whose quota has changed. It also handles counters
+//! that a snapshot has yet to read, and new or contended counters that are wide or are checked
+//! together with others.
 //!
 //! # Several counters
 //!
-//! Checks of several counters that wait for no other thread. This is the common case of a request
-//! with several limits: all counters exist, and no other thread has locked one of them. A counter
-//! may be missing if the check charges it nothing.
+//! `try_multi` covers the typical request with several limits: all counters exist, and none is
+//! locked. A counter may be missing if the check charges it nothing.
 //!
-//! 1. Read all words, and decide. A wide counter is locked to be read (see below).
-//! 2. If the request is denied, nothing needs to change.
-//! 3. Lock each [narrow] word by a compare-and-swap from the value that was read. Once all are
-//!    locked, they still say what the decision was made from.
-//! 4. Write the new values, which unlocks them.
+//! 1. Read all words, and decide. A wide counter has to be locked to be read.
+//! 2. If the request is denied, there is nothing to write.
+//! 3. Lock each narrow word with a CAS from the value that was read. Once all words are locked, the
+//!    decision is known to be still valid.
+//! 4. Store the new values, which unlocks the words.
 //!
-//! If a lock fails, the words locked so far get their old values back. That undoes no charge, since
-//! no other thread could change them meanwhile. The caller then takes [the way that waits],
-//! [`Pinned::check_locked`].
+//! If a CAS fails, the words locked so far are restored and the check falls back to the blocking
+//! path. Restoring undoes no charge, because no other thread could change those words while they
+//! were locked.
 //!
-//! The check is decided at the time it came with, not at the time of its locks. That admits nothing
-//! too much: if another thread has charged a counter at a later time, the counter shows as much use
-//! as it had then, or more.
+//! The check is decided at the time that the caller passed, not at the time of locking. This cannot
+//! over-admit: a counter that another thread charged at a later time shows at least as much usage
+//! at the earlier time.
 //!
 //! # Wide counters
 //!
-//! Charges on wide counters that wait for no other thread: sliding windows, and numbers that do not
-//! fit the state word. The counter must exist, and no other thread may have locked it.
-//!
-//! A wide counter can only be read under its lock. A check here takes the lock by one swap or gives
-//! up, so it needs no order of keys. It is decided at the time it came with, like a check of
-//! [narrow] counters. If another thread has moved the counter on to a later window or sub-window,
-//! it gives up too: [the way that waits] reads the clock again.
-//!
-//! [wide]: crate::kinds#narrow-and-wide
-//! [chains]: crate::chain
-//! [turns]: crate::delay
-//! [fresh counters]: crate::kinds#fresh-counters
-//! [narrow]: crate::kinds#narrow-and-wide
-//! [the way that waits]: crate::table::all_locked
+//! Sliding windows, and counters whose numbers do not fit in the state word, can only be read under
+//! their lock. The fast paths try the lock once and never wait, so they need no lock order. They
+//! too decide at the caller's time. If another thread has already advanced the counter to a later
+//! window or sub-window, they fall back to the blocking path, which reads the clock again.
 
 use alloc::vec::Vec;
 
@@ -78,14 +65,13 @@ use super::slot::{Payload, Slot, SlotId, SnapshotTag, Word, WordState};
 use super::stack_vec::StackVec;
 use super::{DecisionClock, Pinned};
 
-/// Most checks have no more charges than this.
+/// Checks with at most this many charges use smaller stack arrays.
 const CHARGES_TYPICAL: usize = 4;
 
-/// The most narrow counters that a check may have here, and the most wide ones. Real APIs put fewer
+/// The maximum number of narrow counters, and of wide counters, in `try_multi`. Real APIs put fewer
 /// limits on one request.
 const COUNTERS_MAX: usize = 8;
 
-/// A placeholder for a reading that is yet to be written.
 const PLACEHOLDER: Reading = Reading {
     quota: Charge::PLACEHOLDER.quota,
     fill: Fill::Stateless,
@@ -96,28 +82,28 @@ const PLACEHOLDER: Reading = Reading {
     max_delay: Charge::PLACEHOLDER.on.max_delay(),
 };
 
-/// What came of [`Pinned::check_one_cas`].
 enum SwapOutcome {
     Decided(Reading),
-    /// The quota or the counter needs the wide form, or the counter must be locked to be changed.
+    /// The quota or counter needs the wide form, or the counter can only be changed under its lock.
     NeedsLock,
 }
 
-/// What came of [`Pinned::write_narrow`].
 enum WriteOutcome {
     Written,
-    /// Another thread charged, inserted, locked or moved the counter first.
+    /// Another thread charged, inserted, locked or moved the counter first. The caller retries.
     Raced,
-    /// Only a thread that has locked the slot may write this counter.
     NeedsLock,
 }
 
 impl Pinned<'_> {
-    /// Decides a check of one charge, like [`Pinned::check`]. The charge must not be on a
-    /// concurrency limit or wait for its turn, since this function returns no permit and no delay.
+    /// Decides a check with a single charge, like [`Pinned::check`].
+    ///
+    /// This function returns neither a permit nor a delay, so the charge must not be for a
+    /// concurrency limit or use [`ChargeOn::Delay`].
     ///
     /// # Errors
-    /// See [`Refusal`]. Nothing is charged then.
+    ///
+    /// See [`Refusal`]. On error, nothing is charged.
     #[inline(always)]
     pub fn check_one<F: FnMut() -> Now>(
         &self,
@@ -133,53 +119,53 @@ impl Pinned<'_> {
         self.check_one_slow(self.table.shard(charge.key), charge, decision_clock)
     }
 
-    /// The first way of [`Pinned::check_one`]: charges a narrow bucket that exists, by one swap.
-    /// `None`: no answer, and nothing was charged.
+    /// Tries to decide a charge on an existing narrow bucket with one CAS. `None` means that
+    /// nothing was charged, and the caller must use a slower path.
     ///
-    /// `try_one_window` would give the same answer. Buckets have a function of their own because it
-    /// is inlined into every caller, so that the reading needs no memory.
+    /// `try_one_window` would give the same result. Buckets have their own function so that it can
+    /// be inlined into every caller, which keeps the reading in registers.
     #[inline(always)]
     pub fn try_one_bucket(&self, charge: &Charge, now: Now) -> Option<Reading> {
         let Quota::Bucket(bucket) = &charge.quota else { return None };
-        // Buckets that delay are left out, so that the others do not pay for copying a maximum
+        // Delaying buckets are excluded, so that other buckets do not pay for copying a maximum
         // delay.
         let is_charged_at_once = matches!(charge.on, ChargeOn::Allow | ChargeOn::Always);
         if !bucket.is_narrow() || !is_charged_at_once {
             return None;
         }
-        // A cost of zero must write nothing, and one above the burst could overflow the ticks.
+        // A cost of zero must not write, and a cost above the burst could overflow the ticks.
         if charge.cost == 0 || charge.cost > bucket.burst() {
             return None;
         }
 
-        // The error is dropped, because `check_one_slow` moves the horizon.
+        // The error can be dropped, because `check_one_slow` advances the horizon.
         self.table.check_horizon(now).ok()?;
         let shard = self.table.shard(charge.key);
         let (slot, from) = self.existing_narrow(shard, charge)?;
         let NarrowCharge { value, fill, fits } =
             bucket.charge_narrow(from.value(), charge.cost, now);
 
-        // The swap succeeds only if the word still is what the decision was made from. If another
-        // thread charged, locked or moved the counter meanwhile, the slow way starts over.
+        // The CAS fails if another thread has charged, locked or moved the counter since it was
+        // read. The slow path then starts over.
         let is_decided = if fits {
             slot.compare_and_swap(Word::live(from), Word::live(Payload::narrow(value)))
         } else {
-            // A denial needs no swap. But another thread may have converted the bucket since the
+            // A denial needs no CAS, but another thread may have converted the bucket since the
             // word was read.
             charge.on == ChargeOn::Allow && slot.word() == Word::live(from)
         };
         is_decided.then(|| Reading { fits, max_delay: MaxDelay::NONE, ..reading(charge, fill) })
     }
 
-    /// Like [`Pinned::try_one_bucket`], for all other counters that exist, except permits. These
-    /// are rarer, so the function is not inlined.
+    /// Like [`Pinned::try_one_bucket`], for all other existing counters except those of concurrency
+    /// limits. These are less common, so this function is not inlined.
     #[inline(never)]
     pub fn try_one_other(&self, charge: &Charge, now: Now) -> Option<Reading> {
         if charge.on.is_charged_after_serving() {
             return None;
         }
 
-        // The error is dropped, because `check_one_slow` tests both conditions again.
+        // The error can be dropped, because `check_one_slow` tests both conditions again.
         self.table.check_horizon(now).and(check_window(charge, now)).ok()?;
         let shard = self.table.shard(charge.key);
         if charge.quota.is_wide() {
@@ -193,7 +179,7 @@ impl Pinned<'_> {
         }
     }
 
-    /// Charges a narrow window or level by one swap.
+    /// Tries to decide a charge on an existing narrow window or level with one CAS.
     #[inline(always)]
     fn try_one_window(&self, shard: &Shard, charge: &Charge, now: Now) -> Option<Reading> {
         let (slot, from) = self.existing_narrow(shard, charge)?;
@@ -203,7 +189,6 @@ impl Pinned<'_> {
             return None;
         }
 
-        // A check that is denied or costs nothing writes nothing.
         let is_charged = fits && charge.cost > 0;
         if is_charged
             && !slot.compare_and_swap(Word::live(from), Word::live(Payload::narrow(value)))
@@ -213,9 +198,10 @@ impl Pinned<'_> {
         Some(Reading { fits, ..reading(charge, fill) })
     }
 
-    /// Finds the charge's counter and reads its word, if one swap may change it: the counter exists
-    /// in narrow form, no thread has locked it, its shard is not growing, its quota has not
-    /// changed, and no snapshot needs to save it first.
+    /// Returns the slot and payload of a counter that a single CAS may update.
+    ///
+    /// The counter must be narrow and unlocked, with an unchanged quota, in a shard that is not
+    /// being resized, and must not need a before-image.
     #[inline(always)]
     fn existing_narrow(&self, shard: &Shard, charge: &Charge) -> Option<(&Slot, Payload)> {
         let slot = shard.find_unless_growing(
@@ -223,22 +209,23 @@ impl Pinned<'_> {
             self.table.layout,
             &self.guard,
         )?;
-        // The word is read before `meta`. Its acquire pairs with the release of the last unlock, so
+        // Load the word before `meta`. Its Acquire pairs with the Release of the last unlock, so
         // `meta` is at least as new as the word.
         let payload = slot.word().narrow_live()?;
         let meta = slot.meta();
 
-        // Both conditions can change before the caller swaps, and the word can stay the same:
+        // Either condition can change before the caller's CAS without changing the word. Both races
+        // are harmless:
         //
-        // - Another thread changes the bucket's quota. The word stays only if it means the same by
-        //   both quotas.
-        // - A snapshot begins. Then this charge belongs to the snapshot, which waits until this
-        //   thread has left the table (see `before_images`).
+        // - If another thread converts the bucket, the word stays the same only if it has the same
+        //   meaning under both quotas.
+        // - If a snapshot begins, it includes this charge, because it waits for this thread to
+        //   unpin (see `before_images`).
         let can_swap = !self.table.has_stale_quota(meta, charge) && !shard.needs_before_image(meta);
         can_swap.then_some((slot, payload))
     }
 
-    /// Decides a check of one charge whose first swap gave no answer.
+    /// Decides a single charge after the fast paths have given up.
     #[cold]
     fn check_one_slow<F: FnMut() -> Now>(
         &self,
@@ -249,7 +236,7 @@ impl Pinned<'_> {
         debug_assert!(charge.quota.storage() != CounterStorage::Permits, "a permit would be lost");
         self.table.advance_to(decision_clock.now());
 
-        // A limit that is charged afterwards only has to be read.
+        // A limit that is charged after serving only has to be read.
         if charge.on.is_charged_after_serving()
             && !charge.counts_denials()
             && let Some(fill) = self.fill_unlocked(charge, decision_clock.now())?
@@ -278,12 +265,14 @@ impl Pinned<'_> {
         Ok(read)
     }
 
-    /// Decides a check: makes all of its charges, or none. `readings` becomes one reading for each
-    /// charge, in order. Several charges may be on one counter if their quotas are equal. Their
-    /// costs add up.
+    /// Decides a check atomically: either all charges are applied or none. Fills `readings` with
+    /// one reading per charge, in order.
+    ///
+    /// Several charges may share a counter if their quotas are equal. Their costs are summed.
     ///
     /// # Errors
-    /// See [`Refusal`]. Nothing is charged then.
+    ///
+    /// See [`Refusal`]. On error, nothing is charged.
     #[inline(always)]
     pub fn check<F: FnMut() -> Now>(
         &self,
@@ -317,7 +306,6 @@ impl Pinned<'_> {
         self.check_multi_slow(charges, decision_clock, readings)
     }
 
-    /// [`Pinned::check_one`], with the results of [`Pinned::check`].
     #[inline(never)]
     fn check_single<F: FnMut() -> Now>(
         &self,
@@ -330,7 +318,7 @@ impl Pinned<'_> {
         Ok(decision(readings, decision_clock.now()))
     }
 
-    /// Decides a check for which [`Pinned::try_multi`] has no answer.
+    /// Decides a check after `try_multi` has given up.
     #[inline(never)]
     fn check_multi_slow<F: FnMut() -> Now>(
         &self,
@@ -340,8 +328,8 @@ impl Pinned<'_> {
     ) -> Result<Decision, Refusal> {
         readings.clear();
 
-        // One limit that denies is enough to deny the check. So most denials need no lock and
-        // change nothing, unless some limit is charged for denied requests too.
+        // One denying limit denies the whole check. Most denials therefore need no lock and no
+        // write, unless a limit also counts denied requests.
         let is_denied =
             charges.iter().any(|charge| self.definitely_denies(charge, decision_clock.now()))
                 && !charges.iter().any(Charge::counts_denials);
@@ -355,7 +343,7 @@ impl Pinned<'_> {
 
         self.help_moves(charges);
         readings.extend(charges.iter().map(first_reading));
-        // Reserves stack space for as many counters as there may be. Most checks have few.
+        // The const parameter sizes the stack arrays, and most checks have few charges.
         let (permit, delay) = match charges.len() {
             0..=CHARGES_TYPICAL => {
                 self.check_locked::<CHARGES_TYPICAL, _>(charges, decision_clock, readings)?
@@ -365,8 +353,8 @@ impl Pinned<'_> {
         Ok(Decision { permit, delay, ..decision(readings, decision_clock.now()) })
     }
 
-    /// Whether a limit denies the request, judged from a narrow counter that exists and is not
-    /// locked. `false` means "perhaps not".
+    /// Returns `true` if an unlocked read of an existing narrow counter shows that `charge` denies
+    /// the request. `false` is inconclusive.
     #[inline]
     fn definitely_denies(&self, charge: &Charge, now: Now) -> bool {
         let decides_alone =
@@ -390,8 +378,9 @@ impl Pinned<'_> {
         !charge.fits(fill, required_units(charge, charge.cost))
     }
 
-    /// Helps each shard of these charges to grow, one step each. The caller must hold no lock: a
-    /// step may wait for a locked slot.
+    /// Performs one resize step in each shard of `charges` that is being resized.
+    ///
+    /// The caller must hold no lock, because a step may wait for a locked slot.
     pub(super) fn help_moves(&self, charges: &[Charge]) {
         for charge in charges {
             if charge.quota.storage() != CounterStorage::None {
@@ -400,9 +389,8 @@ impl Pinned<'_> {
         }
     }
 
-    /// Decides a check of one narrow counter. Inserts the counter if it is new, follows it if it
-    /// moves, and waits while it is locked. Repeats the swap until no other thread changes the
-    /// counter first.
+    /// Decides a charge on a narrow counter in a CAS loop. Inserts the counter if it is new,
+    /// follows it if it is moving, and waits while it is locked.
     fn check_one_cas<F: FnMut() -> Now>(
         &self,
         shard: &Shard,
@@ -421,20 +409,20 @@ impl Pinned<'_> {
             let payload = match word.map(Word::state) {
                 Some(WordState::Live(payload)) => payload,
                 None | Some(WordState::Dead) => Payload::FRESH,
-                // A thread is moving the counter to a larger array. Finish the move, then look
-                // there.
+                // Finish the move, then continue in the next array.
                 Some(WordState::Moving(_) | WordState::Moved) => {
                     search.follow(slot);
                     continue;
                 }
-                // Decide at the time after the wait: the lock's owner may have charged at a later
-                // time than ours.
+                // Refresh the clock after waiting, because the lock holder may have charged at a
+                // later time than this check's.
                 Some(WordState::Locked) => {
                     backoff.wait();
                     decision_clock.refresh();
                     continue;
                 }
-                // A search ends only at slots that have a key, and a key never leaves its slot.
+                // Cannot happen: a search only finds slots that have a key, and a slot never loses
+                // its key.
                 Some(WordState::Unpublished | WordState::Cancelled) => continue,
             };
 
@@ -470,9 +458,11 @@ impl Pinned<'_> {
         }
     }
 
-    /// Whether the slot records another quota or limit than the charge has. A dead slot still
-    /// records those of its last counter, and they can only change under the lock. `word` is `None`
-    /// if the slot is vacant.
+    /// Returns whether the slot's metadata names another quota or limit than `charge`. `word` is
+    /// `None` for a vacant slot.
+    ///
+    /// A dead slot keeps the metadata of its last counter, and metadata can only be changed under
+    /// the lock.
     #[inline(always)]
     fn is_stale_slot(&self, slot: &Slot, word: Option<Word>, charge: &Charge) -> bool {
         let meta = slot.meta();
@@ -481,8 +471,8 @@ impl Pinned<'_> {
             || word == Word::DEAD && meta.limit() != charge.limit
     }
 
-    /// Publishes the word `to`, but only if the slot is still as it was read. `from` is the live or
-    /// dead word that was read, or `None` if the slot was vacant.
+    /// Publishes the word `to` if the slot is unchanged. `from` is the live or dead word that was
+    /// read, or `None` for a vacant slot.
     #[inline(always)]
     fn write_narrow(
         &self,
@@ -493,16 +483,15 @@ impl Pinned<'_> {
         to: Word,
         charge: &Charge,
     ) -> Result<WriteOutcome, Refusal> {
-        // A vacant slot has no snapshot tag, so a new counter needs the lock too while a snapshot
-        // runs.
+        // A vacant slot has no snapshot tag, so an insert also needs the lock during a snapshot.
         if shard.needs_before_image(slot.meta()) {
             return Ok(WriteOutcome::NeedsLock);
         }
 
-        // A new counter is counted before it exists, so that no cap is exceeded.
+        // Count a new counter before inserting it, so that no cap is ever exceeded.
         let is_inserted = match from {
             Some(Word::DEAD) => {
-                // If the slot's window length has no number, only the wide form can be read again.
+                // Without a registered window length, only the wide form can be decoded later.
                 if !slot.meta().can_be_narrow() {
                     return Ok(WriteOutcome::NeedsLock);
                 }
@@ -530,7 +519,7 @@ impl Pinned<'_> {
     }
 }
 
-/// The fill of a counter after a check that has only this charge.
+/// Returns the fill of a counter after a check that consists of `charge` alone.
 #[inline(always)]
 fn fill_after_check(charge: &Charge, fill: Fill, fits: bool) -> Fill {
     if charge.cost == 0 {
@@ -544,19 +533,18 @@ fn fill_after_check(charge: &Charge, fill: Fill, fits: bool) -> Fill {
     }
 }
 
-/// A counter that the check is going to charge.
+/// An update of a narrow counter, computed without a lock.
 #[derive(Clone, Copy)]
 struct PlannedWrite<'g> {
     slot: &'g Slot,
-    /// The counter as the check has read it.
+    /// The payload that the decision was based on.
     from: Payload,
-    /// The counter after the charge, if the check is allowed.
+    /// The payload to store if the check is allowed.
     to: Payload,
-    /// The index of its charge.
+    /// The index of the charge.
     index: usize,
 }
 
-/// The narrow counters that a check has read.
 type PlannedWrites<'g> = StackVec<PlannedWrite<'g>, COUNTERS_MAX>;
 
 /// Whether a charge's counter exists.
@@ -565,12 +553,13 @@ enum Presence {
     Absent,
 }
 
-/// The wide counters that a check has locked, each with the index of its charge.
+/// Locked wide counters, each with the index of its charge.
 type WideCounters<'g> = StackVec<(WideCounter<'g>, usize), COUNTERS_MAX>;
 
 impl Pinned<'_> {
-    /// Decides a check of several charges and gives each its reading, in order. `None`: no answer.
-    /// Then nothing has changed, and the contents of `readings` mean nothing.
+    /// Tries to decide several charges without waiting for any lock.
+    ///
+    /// `None` means that nothing has changed, and that the contents of `readings` are unspecified.
     fn try_multi(
         &self,
         charges: &[Charge],
@@ -599,8 +588,10 @@ impl Pinned<'_> {
         verdict
     }
 
-    /// Decides the check, and charges its narrow counters. The wide ones stay locked and unchanged
-    /// in `locked`, also if there is no answer, and their readings lack the fill.
+    /// Decides the check and charges its narrow counters.
+    ///
+    /// Wide counters are left locked and unchanged in `locked`, even if the result is `None`. The
+    /// caller must unlock them and set the fill in their readings.
     #[inline(always)]
     fn decide_and_charge_narrow<'g>(
         &'g self,
@@ -613,7 +604,7 @@ impl Pinned<'_> {
         let mut allow = true;
         let mut any_absent = false;
 
-        // The readings are written in place: one that is put together elsewhere is copied twice.
+        // Write the readings in place. Building one elsewhere would copy it twice.
         if readings.len() != charges.len() {
             readings.resize(charges.len(), PLACEHOLDER);
         }
@@ -642,17 +633,18 @@ impl Pinned<'_> {
         if !allow {
             return self.deny_multi(charges, writes, now, readings);
         }
-        // Two charges on one counter must be added up, which this way does not do. If the counter
-        // exists, its second lock fails. If it does not exist, nothing would notice.
+        // Charges on the same counter must be summed, which this path does not do. For an existing
+        // counter the second lock attempt fails, but a missing counter needs this explicit test.
         if any_absent && has_duplicate_key(charges) {
             return None;
         }
         self.lock_and_write(charges, writes)
     }
 
-    /// Reads the counter of the charge at `index`, and fills in its reading. Adds a narrow counter
-    /// to `writes`. Locks a wide one, and adds it to `locked`. `None`: the check must take the way
-    /// that waits.
+    /// Reads the counter of the charge at `index` into `read`.
+    ///
+    /// A narrow counter is added to `writes`. A wide counter is locked and added to `locked`.
+    /// Returns `None` if the check needs the blocking path.
     #[inline(always)]
     fn plan_charge<'g>(
         &'g self,
@@ -663,7 +655,7 @@ impl Pinned<'_> {
         writes: &mut PlannedWrites<'g>,
         locked: &mut WideCounters<'g>,
     ) -> Option<Presence> {
-        // The way that waits returns this error to the caller.
+        // The slow path reports this error.
         check_window(charge, now).ok()?;
         let is_charged_even_if_denied = charge.on == ChargeOn::Retroactive && charge.cost > 0;
         if is_charged_even_if_denied {
@@ -697,8 +689,8 @@ impl Pinned<'_> {
                 read.fits = wide.fits;
                 return Some(Presence::Present);
             }
-            // There is no counter. If the check takes nothing, it does not matter whether another
-            // thread inserts one.
+            // The counter is missing. Nothing is charged to it, so a concurrent insert does not
+            // matter.
             _ if cost == 0 => {
                 read.fill = charge.quota.fill_narrow(0, now);
                 Presence::Absent
@@ -706,48 +698,48 @@ impl Pinned<'_> {
             _ => return None,
         };
 
-        // A check takes nothing from a limit that is charged by reports. If the units that it needs
-        // are not left, the way that waits finds out when they will be.
+        // Such a limit was evaluated with a cost of zero above. If its required units are not
+        // available, the slow path computes the retry time.
         if charge.on.is_charged_after_serving() && !charge.quota.fits(read.fill, read.cost) {
             return None;
         }
         Some(presence)
     }
 
-    /// Charges the narrow counters of an allowed check: steps 3 and 4 above. `None`: a counter has
-    /// changed since it was read, or a snapshot runs. Nothing is charged then.
+    /// Charges the narrow counters of an allowed check (steps 3 and 4 in the module docs).
+    ///
+    /// Returns `None`, with nothing charged, if a counter has changed since it was read or a
+    /// snapshot is active.
     #[inline(always)]
     fn lock_and_write(&self, charges: &[Charge], writes: &[PlannedWrite<'_>]) -> Option<Verdict> {
         for (position, write) in writes.iter().enumerate() {
-            // Acquire and release: the lock sees all that the last owner wrote, and the next owner
-            // sees ours.
+            // The CAS acquires the previous holder's writes. It pairs with the Release in
+            // `Slot::unlock`.
             let is_locked =
                 write.slot.compare_and_swap(Word::live(write.from), Word::locked(write.from));
-            // The quota is looked at again: another thread may have changed it and left the word as
-            // it was. Under the lock it cannot change any more.
+            // Test the quota again, because a conversion may have left the word unchanged. The
+            // quota cannot change while the slot is locked.
             if !is_locked || self.table.has_stale_quota(write.slot.meta(), &charges[write.index]) {
                 let locked_count = if is_locked { position + 1 } else { position };
                 return unlock_unchanged(&writes[..locked_count]);
             }
         }
 
-        // Ask only now that all are locked, so that a snapshot sees the whole check or nothing of
-        // it (see `before_images`). If a snapshot runs, the way that waits saves the counters
-        // first.
+        // Test this only once all counters are locked, so that a snapshot sees all of the check or
+        // none of it (see `before_images`). The blocking path saves the before-images.
         if self.active_snapshot() != SnapshotTag::NONE {
             return unlock_unchanged(writes);
         }
 
-        // Other threads see the charges one after the other, but nobody can charge or read a
-        // counter that is still locked.
+        // The stores become visible one by one, but no thread can read or charge a counter that is
+        // still locked, so the check appears atomic.
         for write in writes {
             write.slot.unlock(Word::live(write.to));
         }
         Some(Verdict::Allow)
     }
 
-    /// The slot of a charge's counter and its word. `Some(None)`: the key has no slot. `None`: the
-    /// shard is growing.
+    /// Returns `None` if the shard is being resized, and `Some(None)` if the key has no slot.
     #[inline(always)]
     fn slot_and_word(&self, charge: &Charge) -> Option<Option<(&Slot, Word)>> {
         let home = self.table.shard(charge.key).home(charge.key, self.table.layout, &self.guard);
@@ -757,9 +749,10 @@ impl Pinned<'_> {
         })
     }
 
-    /// Finishes a check that is denied, with readings of the counters as they were. `None`: the
-    /// check must be decided again under locks, because a limit is charged for denied requests too,
-    /// or because two charges on one counter must be added up.
+    /// Finishes a denied check, resetting the readings to the uncharged fills.
+    ///
+    /// Returns `None` if the blocking path must decide instead, because a limit also counts denied
+    /// requests or two charges share a counter.
     #[inline(never)]
     fn deny_multi(
         &self,
@@ -780,7 +773,6 @@ impl Pinned<'_> {
     }
 }
 
-/// Whether two charges are on one counter.
 fn has_duplicate_key(charges: &[Charge]) -> bool {
     let has_counter = |charge: &Charge| charge.quota.storage() != CounterStorage::None;
     for (index, charge) in charges.iter().enumerate() {
@@ -798,7 +790,7 @@ fn has_duplicate_key(charges: &[Charge]) -> bool {
     false
 }
 
-/// Gives locked words their old values back. Always returns `None`, since the check has no answer.
+/// Unlocks `writes` with their original values. Always returns `None`, for the caller to pass on.
 #[cold]
 fn unlock_unchanged<T>(writes: &[PlannedWrite<'_>]) -> Option<T> {
     for write in writes {
@@ -807,17 +799,15 @@ fn unlock_unchanged<T>(writes: &[PlannedWrite<'_>]) -> Option<T> {
     None
 }
 
-/// A wide counter that this thread has locked for a charge, and not changed.
+/// A wide counter that a fast path has locked but not yet changed.
 #[derive(Clone, Copy)]
 struct WideCounter<'g> {
     slot: &'g Slot,
     payload: Payload,
-    /// Whether the charge fits.
     fits: bool,
 }
 
 impl WideCounter<'_> {
-    /// Ends the lock without a change.
     #[inline]
     pub(super) fn unlock(self) {
         self.slot.unlock(Word::live(self.payload));
@@ -825,7 +815,7 @@ impl WideCounter<'_> {
 }
 
 impl Pinned<'_> {
-    /// Decides a check of one wide counter. `None`: no answer, and nothing was charged.
+    /// Tries to decide a charge on an existing wide counter. `None` means that nothing was charged.
     #[inline(always)]
     fn try_one_wide(&self, shard: &Shard, charge: &Charge, now: Now) -> Option<Reading> {
         let slot = shard.find_unless_growing(
@@ -835,7 +825,8 @@ impl Pinned<'_> {
         )?;
         let wide = self.try_lock_wide(slot, charge, now)?;
 
-        // Ask under the lock (see `before_images`). The way that waits saves the counter first.
+        // This must be tested under the lock (see `before_images`). The blocking path saves the
+        // before-image.
         if self.active_snapshot() != SnapshotTag::NONE {
             wide.unlock();
             return None;
@@ -845,9 +836,10 @@ impl Pinned<'_> {
         Some(Reading { fits: wide.fits, ..reading(charge, fill) })
     }
 
-    /// Locks the counter in a slot, and finds out whether the charge fits. `None`: the counter is
-    /// not wide, another thread has it, or the charge needs the way that waits. It is not locked
-    /// then.
+    /// Tries to lock a wide counter, and evaluates `charge` on it.
+    ///
+    /// Returns `None`, without holding the lock, if the counter is not wide, is already locked, or
+    /// needs the blocking path.
     #[inline(always)]
     fn try_lock_wide<'g>(
         &self,
@@ -856,8 +848,8 @@ impl Pinned<'_> {
         now: Now,
     ) -> Option<WideCounter<'g>> {
         let payload = slot.word().wide_live()?;
-        // Acquire and release, see `Slot::compare_and_swap`: this thread now sees what the last owner wrote to
-        // the counter's wide form.
+        // The CAS pairs with the Release in `Slot::unlock`, so this thread sees the previous
+        // holder's writes to the cell or ring.
         if !slot.compare_and_swap(Word::live(payload), Word::locked(payload)) {
             return None;
         }
@@ -871,8 +863,10 @@ impl Pinned<'_> {
         Some(wide)
     }
 
-    /// Whether a charge fits. `None`: the counter was last charged at a later time or by another
-    /// quota, or the charge may begin a lockout's block.
+    /// Returns whether `charge` fits, or `None` if the blocking path must decide.
+    ///
+    /// That is the case if the counter was last charged at a later time or under another quota, or
+    /// if the charge may start a lockout.
     #[inline(always)]
     fn fits_wide(&self, locked: &LockedCounter<'_>, charge: &Charge, now: Now) -> Option<bool> {
         let quota = &charge.quota;
@@ -895,7 +889,7 @@ impl Pinned<'_> {
         (!needs_slow_path).then(|| quota.fits(fill, cost))
     }
 
-    /// Makes the charge if `is_charged`, and ends the lock. Returns the fill of the counter then.
+    /// Charges the counter if `is_charged`, unlocks it, and returns its fill.
     #[inline(always)]
     fn finish_wide(
         &self,

@@ -1,9 +1,8 @@
-//! How many counters there are, in the table and for each limit, and the caps on these numbers.
-//! Also the lengths of windows, which slots refer to by number.
+//! Key counts and their caps, for the table and for each limit, and the registry of window lengths.
 //!
-//! Other limits must leave a limit's [reserve](crate::state::reserves::Reserve) free. For example,
-//! the table takes 1,000 counters, and limit A has a reserve of 100 and uses 30. New counters of
-//! limits without a reserve are then refused once the table has 930.
+//! A limit may have a *reserve*: capacity that other limits must leave free. Suppose that the
+//! table's cap is 1,000, and that one limit has a reserve of 100 and uses 30. New counters of
+//! limits without a reserve are then refused once the table holds 930.
 
 use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
@@ -16,25 +15,28 @@ use crate::time::Nanos;
 
 use super::LIMITS_MAX;
 
-/// The number of counters that are not fresh, and its caps. A counter is counted before it is
-/// inserted and uncounted after it was removed, so no cap is ever exceeded. All operations are
-/// relaxed: no other memory depends on a count.
+/// The number of keys in the table and in each limit, with their caps.
+///
+/// A counter is counted before it is inserted and uncounted after it is removed, so concurrent
+/// inserts cannot exceed a cap. All operations are Relaxed, because the counts publish no other
+/// data.
 pub(super) struct KeyCounts {
     total: Count,
     limits: Box<[Count]>,
-    /// For each limit, how many counters no other limit may take from it.
+    /// The number of keys reserved for each limit.
     reserves: Box<[AtomicU64]>,
-    /// One more than the highest number of a limit with a reserve.
+    /// One past the highest limit id that has a reserve.
     reserves_end: AtomicU64,
-    /// How many limits have a cap below [`KeyCounts::ample_cap`].
+    /// The number of limits whose cap is below `ample_cap`.
     low_caps: AtomicU64,
-    /// Whether the caller respects the caps itself, so that nothing is refused here.
+    /// Whether the caller enforces the caps, in which case `add` never fails.
     is_enforced_elsewhere: AtomicBool,
-    /// See [`Table::is_tight`](super::Table::is_tight).
+    /// See [`Table::is_tight`](crate::table::Table::is_tight).
     pub(super) is_tight: AtomicBool,
-    /// How many counters have permits.
+    /// The number of counters that have at least one permit.
     pub(super) permit_counters: AtomicU64,
-    /// For how many permits each such counter is charged memory in advance. See `Footprint`.
+    /// The number of permits for which each such counter's memory is accounted in advance. See
+    /// `maintenance`.
     pub(super) precharged_permits: AtomicU64,
 }
 
@@ -48,8 +50,8 @@ impl Count {
         Self { keys: AtomicU64::new(0), keys_max: AtomicU64::new(keys_max) }
     }
 
-    /// Counts one more counter. Returns whether the count is now above four fifths of the cap. If
-    /// the cap is reached, counts nothing and returns the cap as the error.
+    /// Counts one key, and returns whether the count is now above 80% of the cap. If the cap has
+    /// been reached, counts nothing and returns the cap as the error.
     fn add(&self) -> Result<bool, u64> {
         let keys_max = self.keys_max.load(Ordering::Relaxed);
         let before = self.keys.fetch_add(1, Ordering::Relaxed);
@@ -110,7 +112,6 @@ impl KeyCounts {
         }
     }
 
-    /// Refuses `more` new counters of a limit if they exceed a cap.
     pub(super) fn check_capacity(&self, limit: LimitId, more: u64) -> Result<(), Refusal> {
         let overflows = |count: &Count| count.keys().saturating_add(more) > count.keys_max();
         let count = self.limit(limit);
@@ -118,8 +119,8 @@ impl KeyCounts {
             return Err(Refusal::TableFull { limit: Some(limit), keys_max: count.keys_max() });
         }
 
-        // The caller does not count requests in flight, so a flood can get past the caps. A limit
-        // may use its reserve even then.
+        // The caller does not count requests in flight, so a flood can overshoot the table's cap. A
+        // limit may use its reserve even then.
         if self.is_in_reserve(limit, more) {
             return Ok(());
         }
@@ -129,7 +130,6 @@ impl KeyCounts {
         self.check_reserves(limit, more)
     }
 
-    /// Whether a limit stays within its reserve with `more` counters.
     fn is_in_reserve(&self, limit: LimitId, more: u64) -> bool {
         self.keys_of(limit).saturating_add(more) <= self.reserve_of(limit)
     }
@@ -138,8 +138,9 @@ impl KeyCounts {
         self.reserves.get(usize::from(limit.0)).map_or(0, |reserve| reserve.load(Ordering::Relaxed))
     }
 
-    /// Refuses `more` counters beyond a limit's reserve if they would take that of another limit.
-    /// This reads the count of every limit, but only a table that is four fifths full comes here.
+    /// Fails if `more` keys would use capacity that is reserved for other limits.
+    ///
+    /// This scans the limits, but only once the table is 80% full.
     #[cold]
     fn check_reserves(&self, limit: LimitId, more: u64) -> Result<(), Refusal> {
         let keys = self.total.keys().saturating_add(more);
@@ -167,14 +168,13 @@ impl KeyCounts {
         self.reserves_end.store(end, Ordering::Relaxed);
     }
 
-    /// Whether `more` new counters, on any limits, stay far below every cap.
     pub(super) fn has_ample_capacity(&self, more: u64) -> bool {
         self.low_caps.load(Ordering::Relaxed) == 0
             && self.total.keys().saturating_add(more) < self.ample_cap()
     }
 
-    /// Four fifths of the table's cap. Up to here no reserve is at risk, because all reserves
-    /// together are at most a fifth.
+    /// Returns 80% of the table's cap. Below this no reserve is at risk, because the reserves add
+    /// up to at most 20%.
     fn ample_cap(&self) -> u64 {
         self.total.keys_max() / 5 * 4
     }
@@ -207,7 +207,8 @@ impl KeyCounts {
         self.limit(limit).keys()
     }
 
-    /// Counts a new counter of `limit`, unless that exceeds a cap or takes another limit's reserve.
+    /// Counts a new counter of `limit`, unless it would exceed a cap or use another limit's
+    /// reserve.
     pub(super) fn add(&self, limit: LimitId) -> Result<(), Refusal> {
         if self.is_enforced_elsewhere.load(Ordering::Relaxed) {
             self.restore(limit, 1);
@@ -221,7 +222,7 @@ impl KeyCounts {
             return Err(Refusal::TableFull { limit: Some(limit), keys_max });
         }
 
-        // The new counter is counted already, so ask for none more.
+        // The new counter is already counted, so pass 0.
         if is_nearly_full && let Err(refusal) = self.check_reserves(limit, 0) {
             self.remove(limit);
             return Err(refusal);
@@ -229,7 +230,7 @@ impl KeyCounts {
         Ok(())
     }
 
-    /// Counts counters that a snapshot brings back, even above the caps.
+    /// Counts `keys` without enforcing the caps, for example when loading a snapshot.
     pub(super) fn restore(&self, limit: LimitId, keys: u64) {
         self.total.keys.fetch_add(keys, Ordering::Relaxed);
         self.limit(limit).keys.fetch_add(keys, Ordering::Relaxed);
@@ -240,37 +241,38 @@ impl KeyCounts {
         self.limit(limit).remove();
     }
 
-    /// Limits that have no count of their own are counted with the
-    /// [inline ones](crate::charge::LimitId::INLINE).
+    /// Returns the count of `limit`. Ids that are out of range share the count of the inline
+    /// limits.
     fn limit(&self, limit: LimitId) -> &Count {
         self.limits.get(usize::from(limit.0)).unwrap_or(&self.limits[0])
     }
 }
 
-/// The lengths of windows, numbered in the order in which they first occur. So a slot can say in 16
-/// bits when its counter ends. The list only grows. When it is full, counters with a new length are
-/// wide, and store the length themselves.
+/// An append-only registry of window lengths, numbered in order of first use.
+///
+/// A slot stores the 16-bit number, which is enough to tell when its counter expires. Once the
+/// registry is full, counters with a new length use the wide form, which includes the length.
 pub(super) struct WindowLengths {
-    /// In nanoseconds. Zero marks an unused entry.
+    /// In nanoseconds. 0 marks an unused entry.
     lengths: [AtomicU64; Self::MAX],
 }
 
 impl WindowLengths {
-    /// The most lengths.
     pub(super) const MAX: usize = if cfg!(table_model) { 2 } else { 512 };
 
     pub(super) fn new() -> Self {
         Self { lengths: core::array::from_fn(|_| AtomicU64::new(0)) }
     }
 
-    /// The number of this length. `None`: the list is full.
+    /// Returns the number of `window`, registering it if necessary, or `None` if the registry is
+    /// full.
     pub(super) fn number(&self, window: Nanos) -> Option<u16> {
         let length = window.get();
         for (number, entry) in self.lengths.iter().enumerate() {
             let stored = match entry.load(Ordering::Relaxed) {
                 0 => {
-                    // Another thread may have taken the entry for another length, or for the same.
-                    // Relaxed: the length is the whole message.
+                    // Another thread may claim the entry first, for this length or another. Relaxed
+                    // is enough, because the entry publishes no other data.
                     match entry.compare_exchange(0, length, Ordering::Relaxed, Ordering::Relaxed) {
                         Ok(_) => length,
                         Err(stored) => stored,
@@ -285,14 +287,15 @@ impl WindowLengths {
         None
     }
 
-    /// All lengths, in the order of their numbers.
+    /// Returns all lengths, indexed by number.
     pub(super) fn lengths(&self) -> Vec<Nanos> {
         let lengths = self.lengths.iter().map(|length| length.load(Ordering::Relaxed));
         lengths.take_while(|length| *length != 0).map(Nanos::new).collect()
     }
 
-    /// The length with this number. The caller has read the number from a published slot. The
-    /// length was written before that slot was published, so a relaxed read finds it.
+    /// Returns the length for `number`, which the caller must have read from a published slot.
+    ///
+    /// The length was stored before the slot was published, so a Relaxed load sees it.
     pub(super) fn length(&self, number: u16) -> Nanos {
         Nanos::new(self.lengths[usize::from(number)].load(Ordering::Relaxed))
     }

@@ -1,10 +1,10 @@
-//! Frees the number of a removed limit from the counters that still have it.
+//! Detaches counters from the id of a removed limit, so that the id can be reused.
 //!
-//! For example, limit number 7 is removed while it has 1,000 counters. They get the number
-//! [`LimitId::INLINE`], so that they do not count against the cap of a later limit with number 7.
+//! If limit 7 is removed while it has 1,000 counters, they would count against the cap of the next
+//! limit with id 7. They are therefore reassigned to [`LimitId::INLINE`].
 //!
-//! A counter is found by its key, and the number only says against whose cap it counts. So each
-//! node changes the numbers by itself, on any thread, and replicas do not compare them.
+//! Counters are found by key, and the limit id only selects the cap. Each node can therefore
+//! reassign ids independently and on any thread, and replicas do not compare them.
 
 use alloc::collections::BTreeSet;
 
@@ -16,10 +16,12 @@ use super::Table;
 use super::slot::{SlotKind, Word, WordState};
 
 impl Table {
-    /// Sets whether the hash includes the counters' limits, as that of 0.4.0 does. It does not in a
-    /// new table. Replicas must switch between the same two commands.
+    /// Sets whether the table's hash includes each counter's limit id, as it does in release 0.4.0.
+    ///
+    /// The default is `false`. All replicas must switch at the same point in the log.
     pub fn set_hashes_limits(&self, hashes: bool) {
-        // Relaxed, here and below: only the thread that applies commands depends on the moment.
+        // Relaxed is enough, here and below: only the thread that applies commands depends on when
+        // the flag changes.
         self.hashes_limits.store(hashes, Ordering::Relaxed);
     }
 
@@ -27,8 +29,10 @@ impl Table {
         self.hashes_limits.load(Ordering::Relaxed)
     }
 
-    /// Counts the counters of these limits as inline ones. If there are any, it reads the whole
-    /// table. It leaves permits, which end with their leases, and counters that a thread is using.
+    /// Reassigns the counters of `limits` to [`LimitId::INLINE`], keeping their state.
+    ///
+    /// Walks the whole table if there are any such counters. Skips counters that another thread is
+    /// using, and permits, which expire with their leases.
     pub fn detach_limits(&self, limits: impl Iterator<Item = LimitId>) {
         let limits: BTreeSet<LimitId> = limits.filter(|limit| self.keys_of(*limit) > 0).collect();
         if limits.is_empty() {
@@ -47,7 +51,7 @@ impl Table {
                 slot.set_limit(LimitId::INLINE);
                 slot.unlock(word);
             }
-            // Go on to the next slot, even if this one could not be locked.
+            // Continue with the next slot even if this one could not be locked.
             true
         });
     }

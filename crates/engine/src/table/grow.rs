@@ -1,18 +1,18 @@
-//! Growth: moves a shard's counters to a new array, slot by slot, while checks go on.
+//! Incremental resizing: moves a shard's counters to a new array while checks continue.
 //!
-//! An array gets a next one when it is full. (The sweep also replaces an array that is much too
-//! large.) From then on every thread that enters the shard moves a few slots before it does its own
-//! work. A thread that meets a slot on the move finishes that move itself. So no thread waits for
-//! the progress of another, unless a slot is locked.
+//! Rehashing a shard in one go would stall its checks. Instead, a full array gets a successor, and
+//! threads that use the shard each move a few slots before doing their own work. A thread that
+//! finds a slot in the middle of a move finishes that move itself, so no thread waits for another
+//! unless a slot is locked. The sweep uses the same mechanism to replace an array that is much too
+//! large.
 //!
-//! A move *seals* [vacant] slots against inserts. A slot is *retired* when its counter has moved,
-//! or when it had none and can get none any more. When all slots of an array are retired, the array
-//! leaves the shard. It is freed once no thread can still be in it.
+//! A move *seals* vacant slots, so that nothing can be inserted into them. A slot is *retired* once
+//! its counter has moved, or once it has no counter and can no longer get one. When all slots of an
+//! array are retired, the array is unlinked from the shard, and is freed once no pinned thread can
+//! still reach it.
 //!
-//! The next array may itself fill up before the first one has left. It then gets a next one too. So
-//! the arrays form a chain, and every search walks it from the first.
-//!
-//! [vacant]: crate::table::slot::Slot
+//! The successor may fill up before the first array is unlinked, and then gets its own successor.
+//! The arrays therefore form a chain, which every search walks from the start.
 
 use crate::key::Key;
 use crate::sync::epoch::Guard;
@@ -25,13 +25,13 @@ use super::segment::round_to_segments;
 use super::shard::{KeySlot, Shard};
 use super::slot::{Meta, Payload, Slot, Word, WordState};
 
-/// Slots that a thread moves when it enters a shard that grows.
+/// The number of slots that a thread moves each time it helps.
 const MOVES_PER_STEP: u32 = if cfg!(table_model) { 2 } else { 128 };
 
 impl Shard {
-    /// Counts a claimed slot. If the array is full now, begins to move its counters.
+    /// Counts a claimed slot, and begins a move if `array` is now too full.
     pub(super) fn count_claim(&self, array: &Array, guard: &Guard) {
-        // Relaxed: the number publishes no other data.
+        // Relaxed is enough, because the count publishes no other data.
         let claimed = array.claimed.fetch_add(1, Ordering::Relaxed) + 1;
         debug_assert!(claimed <= array.len(), "each slot is claimed at most once");
         if probe::is_full(claimed, array.len()) {
@@ -39,20 +39,23 @@ impl Shard {
         }
     }
 
-    /// Gives `array` a next one if it has none yet. Its size fits the shard's live counters.
+    /// Gives `array` a successor sized for the live counters, unless it has one.
     #[cold]
     pub(super) fn begin_move(&self, array: &Array, guard: &Guard) {
         if array.next(guard).is_none() {
             let live = self.live.load(Ordering::Relaxed);
-            // Rounding down makes it at most a sixteenth smaller, which is still far from full.
+            // Rounding makes the array at most a sixteenth smaller, which still leaves it far from
+            // full.
             let slots = round_to_segments(probe::slots_after_move(live, self.initial_slots));
             let number = array.number.wrapping_add(1);
             array.try_set_next(Array::new(number, slots, &self.pool), guard);
         }
     }
 
-    /// Moves a few slots if the shard is growing. The caller must have locked no slot: a step may
-    /// wait for slots that other threads have locked.
+    /// Moves a few slots if a move is in progress.
+    ///
+    /// The caller must hold no lock, because a step may wait for slots that other threads have
+    /// locked.
     #[inline]
     pub(super) fn help_move(&self, layout: ShardLayout, guard: &Guard) {
         let array = self.array(guard);
@@ -67,8 +70,8 @@ impl Shard {
             return;
         }
 
-        // Relaxed: the cursor only divides the work. `move_slot` is correct even if two threads
-        // move the same slot.
+        // Relaxed is enough, because the cursor only divides the work. `move_slot` is correct even
+        // if two threads move the same slot.
         let first = array.cursor.fetch_add(MOVES_PER_STEP, Ordering::Relaxed).min(array.len());
         let end = first.saturating_add(MOVES_PER_STEP).min(array.len());
         for slot in array.slots().range(first as usize..end as usize) {
@@ -76,8 +79,10 @@ impl Shard {
         }
     }
 
-    /// Retires one slot of an array that has a next: moves its counter, or makes the slot unusable.
-    /// Any number of threads may do this to one slot at the same time. Only the one whose last swap
+    /// Retires `slot`, first copying its counter, if any, to the next array. `array` must have a
+    /// successor.
+    ///
+    /// Any number of threads may call this for the same slot. Only the thread whose final CAS
     /// succeeds counts the slot as retired.
     pub(super) fn move_slot(&self, array: &Array, slot: &Slot, layout: ShardLayout, guard: &Guard) {
         let next = array.next(guard).expect("only an array with a next one is moved");
@@ -87,7 +92,7 @@ impl Shard {
                 return;
             }
             if slot.meta() == Meta::VACANT {
-                // If the seal fails, an insert has just claimed the slot. Look again.
+                // If sealing fails, another thread has just claimed or sealed the slot.
                 if slot.seal() {
                     return self.retire(array, guard);
                 }
@@ -99,27 +104,26 @@ impl Shard {
                 WordState::Moved => return,
                 WordState::Cancelled if word == Word::CANCELLED_RETIRED => return,
                 WordState::Cancelled => Word::CANCELLED_RETIRED,
-                // A fresh counter need not move. Its key gets a new slot in the next array when it
-                // comes back.
+                // A fresh counter need not be copied. Its key gets a slot in the next array if it
+                // is used again.
                 WordState::Dead => Word::MOVED,
-                // Copy first, then say "moved": a thread that sees MOVED must find the counter in
+                // Copy before marking the slot: a thread that sees `MOVED` must find the counter in
                 // the next array.
                 WordState::Moving(payload) => {
                     self.move_into(next, slot.key(), slot.meta(), payload, layout, guard);
                     Word::MOVED
                 }
-                // Another thread may be changing the counter. Wait until it unlocks the slot.
                 WordState::Locked => {
                     backoff.wait();
                     continue;
                 }
-                // Freeze the value. From here on no charge succeeds on this slot, and the copy
-                // cannot become stale.
+                // Freeze the value, so that no charge can succeed on this slot and make the copy
+                // stale.
                 WordState::Live(payload) => {
                     slot.compare_and_swap(word, Word::moving(payload));
                     continue;
                 }
-                // Cancel the insert. Its thread starts over and finds the next array.
+                // Cancel the insert. The inserting thread retries and finds the next array.
                 WordState::Unpublished => {
                     slot.compare_and_swap(word, Word::CANCELLED);
                     continue;
@@ -132,9 +136,11 @@ impl Shard {
         }
     }
 
-    /// Inserts a moving counter into `next` or an array after it, unless another thread has already
-    /// done so. A slot keeps its key as long as its array exists. So a thread that comes late finds
-    /// the key there and does nothing, whatever has happened to the counter since.
+    /// Inserts a moving counter into `next` or a later array, unless another thread has already
+    /// done so.
+    ///
+    /// A slot keeps its key for the lifetime of its array. A late thread therefore finds the key
+    /// and does nothing, whatever has happened to the counter since.
     fn move_into(
         &self,
         next: &Array,
@@ -152,11 +158,11 @@ impl Shard {
         }
     }
 
-    /// Counts a retired slot. If it was the last one, removes the array from the shard.
+    /// Counts a retired slot, and unlinks `array` after its last one.
     pub(super) fn retire(&self, array: &Array, guard: &Guard) {
-        // Sequentially consistent, like the exchange in `unlink`. One thread may retire an array's
-        // last slot while another makes this array the first. At least one of them then sees both,
-        // and removes the array.
+        // SeqCst pairs with the CAS and loads in `unlink`. If one thread retires an array's last
+        // slot while another makes that array the head of the chain, at least one of them sees both
+        // changes and unlinks the array.
         let retired = array.retired.fetch_add(1, Ordering::SeqCst) + 1;
         debug_assert!(retired <= array.len(), "each slot is retired once");
         if retired == array.len() {
@@ -164,7 +170,7 @@ impl Shard {
         }
     }
 
-    /// Removes arrays whose slots are all retired from the front of the chain.
+    /// Unlinks all fully retired arrays at the head of the chain.
     #[cold]
     fn unlink(&self, guard: &Guard) {
         loop {
@@ -174,9 +180,9 @@ impl Shard {
                 return;
             }
 
-            // Never null, or the next search would begin at no array. Every array has slots, and
-            // whoever retires one has seen a next array before. The load of `retired` reads all of
-            // these threads' additions, so what they saw is seen here too. A next array stays.
+            // This is never null. Every array has slots, and a thread retires a slot only after
+            // seeing the successor, which never changes. The load of `retired` above synchronizes
+            // with all those increments, so this thread sees the successor too.
             let next = array.next_shared(guard);
             debug_assert!(!next.is_null(), "a retired array has a next one");
 
@@ -188,11 +194,12 @@ impl Shard {
                 guard,
             );
             if exchange.is_ok() {
-                // Safety: no new search begins at this array, and each search that began there
-                // holds a guard. The array is freed after the last of them is gone.
+                // SAFETY: This thread's CAS unlinked the array, so it is destroyed only once. No
+                // new search can reach it, and every search that did holds a guard, which defers
+                // the destruction.
                 unsafe { guard.defer_destroy(current) };
-                // Pass the array to the collector now. An array is large, and would otherwise wait
-                // until there is more garbage.
+                // Hand the array to the collector now. It is large, and would otherwise wait until
+                // more garbage accumulates.
                 guard.flush();
             }
         }

@@ -1,6 +1,7 @@
-//! A hash of all counters, by which replicas compare their tables. Equal counters give equal
-//! hashes, wherever they are in the table. It is taken from a snapshot (`snapshot.rs`), so checks
-//! go on.
+//! A checksum of the table's logical state, with which replicas detect divergence.
+//!
+//! The checksum does not depend on where counters are stored. It is computed from a snapshot, so
+//! checks continue meanwhile.
 
 use alloc::collections::BTreeSet;
 use core::ops::Deref;
@@ -12,12 +13,14 @@ use crate::time::{Nanos, Now};
 use super::Table;
 use super::snapshot::{Counter, CounterState, PreparedSnapshot, Snapshot, WalkProgress};
 
-/// How many slots are read between two chances to give up.
+/// The number of slots read between cancellation checks.
 const SLOTS_PER_STEP: usize = 4096;
 
 impl Table {
-    /// The hash of the counters that are not fresh at `now`. The caller must not have entered the
-    /// table. Returns `None` if a snapshot is in progress.
+    /// Returns the checksum of the counters that are not fresh at `now`, or `None` if a snapshot is
+    /// in progress.
+    ///
+    /// The calling thread must not be pinned, because the snapshot waits for all pinned threads.
     pub fn hash(&self, now: Now) -> Option<u64> {
         self.advance_to(now);
         PreparedSnapshot::try_new(self)?.begin(u64::MAX).hash(
@@ -29,8 +32,10 @@ impl Table {
 }
 
 impl<T: Deref<Target = Table>> Snapshot<T> {
-    /// [`Table::hash`] as of the snapshot's instant. It calls `goes_on` before each step. `None`:
-    /// that has said no, or the snapshot has become void.
+    /// Like [`Table::hash`], but as of this snapshot's instant.
+    ///
+    /// Calls `goes_on` before each step. Returns `None` if `goes_on` returns `false` or the
+    /// snapshot becomes void.
     pub(crate) fn hash(
         mut self,
         now: Now,
@@ -43,8 +48,8 @@ impl<T: Deref<Target = Table>> Snapshot<T> {
             backoff.wait();
         }
 
-        // A sum, since counters come in no fixed order. One that moves or changes while its shard
-        // is read may come twice.
+        // A sum is independent of the order of the counters. A counter that moves or changes while
+        // its shard is read may be visited twice, so duplicates are filtered out.
         let mut sum = 0_u64;
         let mut seen_in_shard = BTreeSet::new();
         let mut seen_entries = BTreeSet::new();
@@ -76,8 +81,8 @@ impl<T: Deref<Target = Table>> Snapshot<T> {
 }
 
 impl Counter<'_> {
-    /// A hash of what the counter stores at `now`. It is not secret, and not good enough for hash
-    /// tables: it only shows whether replicas differ.
+    /// Hashes the counter's state at `now`. The hash is unkeyed and only good for comparing
+    /// replicas, not for hash tables.
     fn hash(&self, now: Now) -> u64 {
         let mut mixer = Mixer::new();
         let [high, low] = self.key.to_words();
@@ -106,7 +111,7 @@ impl Counter<'_> {
     }
 }
 
-/// Hashes word by word, by multiplying and folding (Steele and Vigna, the mixer of SplitMix64).
+/// A word-by-word, multiply-and-xorshift hasher, based on the SplitMix64 mixer (Steele and Vigna).
 struct Mixer(u64);
 
 impl Mixer {

@@ -1,8 +1,8 @@
-//! The [permits](crate::permit::Permit) that use one counter of a concurrency limit. They form a
-//! heap, with the one that expires first at the top. [`permit_entries`](super::permit_entries) has its records.
+//! The state of a concurrency counter: its permit entries, in a min-heap ordered by expiry. The
+//! records themselves are stored in `permit_entries`.
 //!
-//! For example, a permit of 2 units expires in 10 seconds, and one of 3 units in 30. Then 5 units
-//! are in use, and the first is at the top. After 10 seconds, [`Heap::fill`] reads 3.
+//! Suppose that a permit of 2 units expires in 10 seconds, and one of 3 units in 30. Then 5 units
+//! are in use, and the first permit is at the top. After 10 seconds, `Heap::fill` reports 3 units.
 
 use crate::kinds::{Cell, Fill};
 use crate::time::{Now, Timestamp};
@@ -10,12 +10,11 @@ use crate::time::{Now, Timestamp};
 use super::permit_entries::{NO_RECORD, RecordId};
 use super::{Pinned, Table};
 
-/// The permits of one counter.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Heap {
-    /// The [stake](crate::permit::Permit) that expires first, or [`NO_RECORD`] if there is none.
+    /// The entry that expires first, or `NO_RECORD`.
     pub(super) top: RecordId,
-    /// The units of all stakes.
+    /// The units of all entries, including expired ones that have not been removed.
     pub(super) used: u64,
 }
 
@@ -28,7 +27,7 @@ impl Heap {
         [self.top as u64, self.used, 0, 0]
     }
 
-    /// Adds a stake that is not in a heap yet.
+    /// Adds an entry, which must not be in a heap yet.
     pub(super) fn add(&mut self, table: &Table, record_id: RecordId, units: u64) {
         self.top = table.permit_entries.push(self.top, record_id);
         self.used += units;
@@ -38,19 +37,18 @@ impl Heap {
         self.top == NO_RECORD
     }
 
-    /// How many units are in use at `now`, and when the first stake expires. Does not change the
-    /// heap, so expired stakes may still be in it.
+    /// Returns the units in use at `now` and the time until the next expiry. Expired entries are
+    /// ignored, but not removed.
     pub(super) fn fill(self, pinned: &Pinned<'_>, now: Now) -> Fill {
         let entries = &pinned.table.permit_entries;
         let mut used = self.used;
         let mut earliest = None;
-        // The top is kept out of `pending`, so that nothing is allocated unless a stake has
+        // The top is kept out of `pending`, so that nothing is allocated unless an entry has
         // expired.
         let mut pending = Vec::new();
         let mut next = Some(self.top);
 
-        // Expired stakes are at the top. If they have been removed already, the loop ends at the
-        // first stake.
+        // Expired entries are at the top of the heap. If there are none, only the top is visited.
         while let Some(record_id) = next.or_else(|| pending.pop()) {
             next = None;
             if record_id == NO_RECORD {

@@ -1,13 +1,7 @@
-//! Loading: puts the counters of a snapshot into a table that no one else uses yet.
+//! Loads the counters of a snapshot into a table that is not in use yet.
 //!
-//! Every counter is checked first, and refused if it has a value that no counter can have. The caps
-//! on the number of counters do not apply: a key that is in debt stays in the table even if its
-//! limit now has a lower cap.
-//!
-//! See also [narrow and wide counters] and [generations].
-//!
-//! [narrow and wide counters]: crate::kinds#narrow-and-wide
-//! [generations]: crate::kinds::generation
+//! Every counter is validated, and rejected if it has an impossible value. The caps on the number
+//! of counters do not apply, so a key keeps its usage even if its limit now has a lower cap.
 
 use alloc::boxed::Box;
 use alloc::vec;
@@ -29,45 +23,47 @@ use super::slot::{Meta, Payload, SlotKind, Word};
 use super::snapshot::{Counter, CounterState, SavedPermitEntry};
 use super::{LIMITS_MAX, Pinned, Table, WindowLengths, probe};
 
-/// The loader pins the table again after this many loads, so that memory can be freed.
+/// The number of loads after which the loader repins, so that replaced arrays can be freed.
 const LOADS_PER_PIN: u32 = 1024;
 
-/// The most loaded counters that their shard has not counted. A shard that grows chooses the size
-/// of its next array by its count.
+/// The maximum number of loaded counters that may be missing from their shard's count. A growing
+/// shard sizes its next array from that count.
 const UNCOUNTED_MAX: u32 = (SEGMENT_SLOTS as u32).div_ceil(16);
 
-/// Why a counter cannot be loaded.
+/// The reason why a saved counter cannot be loaded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct InvalidCounter(pub &'static str);
 
-/// Loads counters into a table. Several loaders may work at the same time, each with its own
-/// counters.
+/// A bulk loader of saved counters. Several loaders may run concurrently on disjoint counters.
+///
+/// The table's key counts are updated when the loader is dropped.
 pub struct Loader<'t> {
     pinned: Pinned<'t>,
+    /// Maps the snapshot's limit ids to current ones.
     limits: &'t [LimitId],
-    /// For each window of the snapshot: its length, and its number in this table if it got one.
+    /// The length of each of the snapshot's windows, and its number in this table if it could be
+    /// registered.
     windows: Vec<(Nanos, Option<u16>)>,
-    /// How many counters were loaded for each limit, to be added to the table's counts at the end.
+    /// The number of counters loaded for each limit.
     loaded: Box<[u64]>,
-    /// The last shard that got counters.
+    /// The shard that received the last counter.
     shard: usize,
-    /// How many counters are not in that shard's count yet. Snapshots are ordered by shard, so this
-    /// saves most updates of the counts.
+    /// The number of counters not yet added to the count of `shard`. Snapshots are ordered by
+    /// shard, so this saves most atomic updates.
     uncounted: u32,
-    /// A number above those of all permits that were loaded.
+    /// One more than the highest permit number loaded.
     next_permit: u64,
     loads: u32,
 }
 
 impl Table {
-    /// Allocates slots for `keys` counters, so that the table need not grow while they are loaded.
-    /// The table must be empty.
+    /// Allocates slots for `keys` counters, so that the table need not grow during loading. The
+    /// table must be empty.
     pub fn reserve(&mut self, keys: u64) {
         let shards = self.shards.len() as u64;
         let per_shard = keys.div_ceil(shards);
-        // Keys spread evenly: one shard in 30,000 gets more than four standard deviations above the
-        // average.
+        // Allow four standard deviations above the mean, which only one shard in 30,000 exceeds.
         let per_shard = (per_shard + 4 * per_shard.isqrt()).min(u32::MAX.into()) as u32;
 
         for shard in &mut self.shards {
@@ -80,12 +76,16 @@ impl Table {
 }
 
 impl<'t> Loader<'t> {
-    /// Begins to load into `table`. Both lists are indexed by the numbers in the snapshot: `limits`
-    /// has each limit's number in this table, and `windows` has each window's length. Counters of a
-    /// limit that is not in `limits` are counted as inline ones.
+    /// Creates a loader for `table`.
+    ///
+    /// `limits` and `windows` are indexed by the numbers used in the snapshot. `limits` gives each
+    /// limit's id in this table, and `windows` each window's length. Counters of a limit that is
+    /// not in `limits` are counted as inline.
     ///
     /// # Errors
-    /// A window's length is out of range, or there are more windows than any table has.
+    ///
+    /// Fails if a window length is out of range, or if there are more windows than a table can
+    /// have.
     pub fn new(
         table: &'t Table,
         limits: &'t [LimitId],
@@ -115,11 +115,11 @@ impl<'t> Loader<'t> {
         })
     }
 
-    /// Loads a counter, or a [stake](crate::permit::Permit) of a permit. Returns `false` if it is
-    /// in the table already.
+    /// Loads a counter or a permit entry. Returns `false` if it is already in the table.
     ///
     /// # Errors
-    /// The counter is invalid. Do not use the table then.
+    ///
+    /// Fails if the counter is invalid. The table must then be discarded.
     pub fn load(&mut self, counter: &Counter<'_>) -> Result<bool, InvalidCounter> {
         self.loads += 1;
         if self.loads.is_multiple_of(LOADS_PER_PIN) {
@@ -161,7 +161,7 @@ impl<'t> Loader<'t> {
         }
     }
 
-    /// The metadata of the counter's slot. Also the length of its window, if the table knows it.
+    /// Returns the metadata for the counter's slot, and its window length if that is registered.
     fn meta(
         &self,
         counter: &Counter<'_>,
@@ -171,7 +171,7 @@ impl<'t> Loader<'t> {
         match kind {
             Kind::Bucket if Generation(detail).is_valid() => {
                 let has_rates = &self.pinned.table.has_loaded_rates;
-                // Read first: other loaders share this word.
+                // Load before storing, because other loaders share this cache line.
                 if Generation(detail).is_rate() && !has_rates.load(Ordering::Relaxed) {
                     has_rates.store(true, Ordering::Relaxed);
                 }
@@ -190,7 +190,7 @@ impl<'t> Loader<'t> {
         }
     }
 
-    /// Inserts a counter. Returns `false` if the key has one already.
+    /// Returns `false` if the key already has a counter.
     fn insert(&mut self, key: Key, meta: Meta, limit: LimitId, payload: Payload) -> bool {
         let table = self.pinned.table;
         let shard = table.shard(key);
@@ -211,7 +211,7 @@ impl<'t> Loader<'t> {
         true
     }
 
-    /// Counts a loaded counter here. The table gets these counts later, see `uncounted`.
+    /// Counts a loaded counter locally. `count_live` and `drop` flush the counts to the table.
     fn count_loaded(&mut self, key: Key, limit: LimitId) {
         let shard = probe::shard(key.high, self.pinned.table.layout.shard_bits);
         if shard != self.shard || self.uncounted >= UNCOUNTED_MAX {
@@ -224,13 +224,12 @@ impl<'t> Loader<'t> {
         self.loaded[if index < LIMITS_MAX { index } else { 0 }] += 1;
     }
 
-    /// Adds the uncounted counters to their shard's count.
     fn count_live(&mut self) {
         self.pinned.table.shards[self.shard].add_live(self.uncounted);
         self.uncounted = 0;
     }
 
-    /// Loads a stake: takes a record and a slot for it, and adds it to its counter's heap.
+    /// Allocates a record and a slot for a permit entry, and adds the entry to its counter's heap.
     fn load_permit_entry(
         &mut self,
         counter: Key,
@@ -286,8 +285,8 @@ impl<'t> Loader<'t> {
 impl Drop for Loader<'_> {
     fn drop(&mut self) {
         self.count_live();
-        // A node that runs alone goes on while a snapshot begins. So the snapshot may have a permit
-        // that was numbered just after it noted the next number.
+        // A standalone node keeps serving while a snapshot begins, so the snapshot may contain a
+        // permit that was numbered after the next permit number was recorded.
         self.pinned.table.set_next_permit(self.next_permit);
         for (limit, loaded) in self.loaded.iter().enumerate().filter(|(_, loaded)| **loaded > 0) {
             self.pinned.table.counts.restore(LimitId(limit as u16), *loaded);
@@ -295,8 +294,8 @@ impl Drop for Loader<'_> {
     }
 }
 
-/// Locks a counter. If there is none, inserts a fresh one and returns `true` with it. The table is
-/// new, so no slot is dead.
+/// Locks a counter, inserting a fresh one if necessary, and returns whether it was inserted. The
+/// table is new, so there are no dead slots to handle.
 fn lock_or_insert<'g>(pinned: &'g Pinned<'_>, key: Key, meta: Meta) -> (LockedCounter<'g>, bool) {
     let table = pinned.table;
     let id = meta.slot_id(key);
@@ -325,10 +324,10 @@ fn validate_narrow(kind: Kind, value: u64, window: Option<Nanos>) -> Result<(), 
     }
 }
 
-/// The length that counters of calendar years have. It is above [`WINDOW_MAX`].
+/// The window length of calendar-year counters, which exceeds [`WINDOW_MAX`].
 const YEAR: Nanos = Period::Year.max_length();
 
-/// Refuses a cell whose words its kind cannot have. `Quota::wide` writes them.
+/// Rejects words that `Quota::wide` could not have written for `kind`.
 fn validate_cell(kind: Kind, words: Cell) -> Result<(), InvalidCounter> {
     let is_window = |nanos| (WINDOW_MIN.get()..=WINDOW_MAX.get()).contains(&nanos);
     let fits = match (kind, words) {
@@ -350,7 +349,7 @@ fn validate_cell(kind: Kind, words: Cell) -> Result<(), InvalidCounter> {
 
 fn validate_ring(kind: Kind, ring: &Ring) -> Result<(), InvalidCounter> {
     let total = ring.counts.iter().try_fold(0_u64, |total, count| total.checked_add(*count));
-    // Even with sub-windows of one nanosecond, an instance takes 292 years to get to this number.
+    // Even with sub-windows of one nanosecond, reaching this number takes 292 years.
     let is_possible = ring.newest < u64::MAX / 2;
     if kind != Kind::Sliding || !is_possible || ring.sub_ns == 0 || total != Some(ring.total) {
         return Err(InvalidCounter("sub-windows that no sliding window can have"));

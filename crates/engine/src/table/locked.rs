@@ -1,37 +1,27 @@
-//! Locked counters: a thread locks a counter's state word, changes the counter alone, and unlocks
-//! it.
+//! Operations on one locked counter.
 //!
-//! The lock is a bit of the slot's state word. The owner writes the new value and ends the lock by
-//! one store. Other threads spin briefly and then yield the processor. Each function that takes a
-//! [`LockedCounter`] relies on the lock.
-//!
-//! See also [cells], [fresh counters] and [narrow and wide counters].
+//! The lock is a bit in the slot's state word. The holder publishes the new value and releases the
+//! lock with a single store. Other threads spin briefly and then yield. Every function that takes a
+//! `LockedCounter` relies on this exclusive access.
 //!
 //! # Quota changes
 //!
-//! Converts a bucket whose quota has changed, at the first check by the new quota.
+//! A bucket's slot stores a [`Generation`], which identifies the quota that the bucket was last
+//! charged under. The first check under a different quota *converts* the bucket, by rewriting its
+//! backlog (how far it is from being refilled).
 //!
-//! | the bucket | what it keeps |
+//! | bucket | what the conversion preserves |
 //! | --- | --- |
-//! | of a policy | the units used, also if they are more than the new burst |
-//! | inline, as in redis-cell | the time at which it is refilled, at most one whole refill from now |
+//! | of a policy | the units used, even if they exceed the new burst |
+//! | inline, as in redis-cell | the refill time, capped at one full refill from now |
 //!
-//! The second rule also applies to all buckets while a cluster has a member that knows only this
-//! rule. And it applies to a counter that was last charged under it, because its [`Generation`]
-//! does not tell the old rate.
+//! Suppose that 30 units of 60 per minute are used, and the quota becomes 120 per minute. Under the
+//! first rule 30 units stay used, and refill in 15 s. Under the second rule the bucket still
+//! refills in 30 s, so 60 units count as used.
 //!
-//! For example, 30 units are used of 60 a minute, and the quota becomes 120 a minute. By the first
-//! rule 30 stay used, and are back in 15 s. By the second the bucket is still refilled in 30 s, so
-//! 60 count as used.
-//!
-//! Slots store [generations] to tell by which quota they were charged. A conversion rewrites the
-//! [backlogs], which say how far buckets are from being refilled.
-//!
-//! [cells]: crate::kinds::Cell
-//! [fresh counters]: crate::kinds#fresh-counters
-//! [narrow and wide counters]: crate::kinds#narrow-and-wide
-//! [generations]: crate::kinds::generation
-//! [backlogs]: crate::kinds::bucket
+//! The second rule applies to all buckets while any cluster member supports only that rule. It also
+//! applies to a counter that was last charged under it, because that counter's generation does not
+//! encode the old rate.
 
 use alloc::collections::BTreeMap;
 
@@ -49,48 +39,49 @@ use super::shard::{KeySlot, Search, Shard};
 use super::slot::{Meta, Payload, Slot, SlotId, SlotKind, SnapshotTag, Word, WordState};
 use super::{Pinned, Table};
 
-/// A counter that only this thread may change until it calls [`Pinned::unlock`].
+/// A counter that only this thread may change until it calls `Pinned::unlock`. Dropping this value
+/// does not unlock the slot.
 pub(super) struct LockedCounter<'g> {
     pub(super) slot: &'g Slot,
-    /// What the state word will say once it is unlocked.
+    /// The payload that `unlock` writes back.
     pub(super) payload: Payload,
-    /// The snapshot that was active when the check had all of its locks, or none. What a change
-    /// overwrites is saved for it.
+    /// The snapshot that was active once the check held all its locks, or `NONE`. Before-images are
+    /// saved for this snapshot.
     pub(super) snapshot: SnapshotTag,
 }
 
 impl<'g> LockedCounter<'g> {
-    /// A slot that was just locked, with its counter as it is.
+    /// Wraps a slot that the caller has just locked.
     pub(super) const fn new(slot: &'g Slot, payload: Payload) -> Self {
         Self { slot, payload, snapshot: SnapshotTag::NONE }
     }
 }
 
-/// A change of a locked counter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum CounterChange {
-    /// Charges units, which are known to fit.
+    /// Charges units that are known to fit.
     Charge(u64),
-    /// Charges units for a request that starts after this delay.
+    /// Charges units for a request that starts after the given delay.
     ChargeAfter(u64, Nanos),
-    /// Charges units until nothing is left.
+    /// Charges units, but no more than are left.
     Saturate(u64),
-    /// Amends the counter after the fact. For a refund, the duration is how far wall time has
-    /// skipped since the charge.
+    /// Applies an amendment. For a refund, the duration is how far wall time has stepped forward
+    /// since the charge.
     Amend(Amend, Nanos),
-    /// Charges units that were used already, also into debt.
+    /// Charges units that have already been used, even if that creates debt.
     Overrun(u64),
-    /// Gives back at most this many units of an earlier charge.
+    /// Refunds at most this many units of an earlier charge.
     Refund(u64, PastCharge),
 }
 
 impl Pinned<'_> {
-    /// Locks the charge's counter. Inserts a fresh one if there is none.
+    /// Locks the counter of `charge`, inserting a fresh one if necessary. Fails if the table is
+    /// full.
     pub(super) fn lock(&self, charge: &Charge) -> Result<LockedCounter<'_>, Refusal> {
         self.lock_counting(charge, |shard| self.table.count_new_counter(shard, charge.limit))
     }
 
-    /// Like [`Pinned::lock`]. `count_new` counts a counter before it is inserted, or refuses it.
+    /// Like `lock`, but calls `count_new` to count or refuse a counter before it is inserted.
     #[inline(always)]
     pub(super) fn lock_counting<E>(
         &self,
@@ -105,11 +96,11 @@ impl Pinned<'_> {
         loop {
             match search.locate() {
                 KeySlot::Vacant(slot) => {
-                    // Count the counter before it exists, so that no cap is exceeded.
+                    // Count the counter before inserting it, so that no cap is ever exceeded.
                     count_new(shard)?;
                     let meta = self.table.meta(charge);
-                    // The new slot is already locked when it is published, so no other thread sees
-                    // the fresh counter.
+                    // The slot is published already locked, so no other thread sees the fresh
+                    // payload.
                     if search.insert(slot, meta, Word::locked(Payload::FRESH)) {
                         return Ok(LockedCounter::new(slot, Payload::FRESH));
                     }
@@ -135,7 +126,7 @@ impl Pinned<'_> {
         }
     }
 
-    /// Locks a counter, if it exists.
+    /// Locks a counter, or returns `None` if it does not exist.
     pub(super) fn lock_existing(&self, id: SlotId) -> Option<LockedCounter<'_>> {
         let shard = self.table.shard(id.key);
         let mut search: Search<'_> = shard.search(id, self.table.layout, &self.guard);
@@ -154,27 +145,27 @@ impl Pinned<'_> {
         }
     }
 
-    /// Ends a lock and publishes the changes. A fresh counter is removed; its slot stays with the
-    /// key.
+    /// Publishes the payload and unlocks the slot. A fresh counter is removed, but its slot keeps
+    /// the key.
     pub(super) fn unlock(&self, locked: &LockedCounter<'_>, key: Key) {
         if locked.payload.is_fresh() {
             let limit = locked.slot.meta().limit();
             locked.slot.unlock(Word::DEAD);
-            // Uncount the counter only now that it is gone, so that no cap is exceeded.
+            // Uncount only after the removal, so that no cap is ever exceeded.
             self.table.uncount(self.table.shard(key), limit);
         } else {
             locked.slot.unlock(Word::live(locked.payload));
         }
     }
 
-    /// The snapshot that the changes of a check belong to. Ask once for all of its counters, after
-    /// the last one is locked: see `before_images`.
+    /// Returns the snapshot that a check's changes must save before-images for. Call this once per
+    /// check, after locking the last counter (see `before_images`).
     #[inline]
     pub(super) fn active_snapshot(&self) -> SnapshotTag {
         self.table.snapshots.active()
     }
 
-    /// Saves a locked counter for the active snapshot, if there is one, before its first change.
+    /// Saves a before-image if `snapshot` needs one. Call this before changing the counter.
     #[inline]
     pub(super) fn save_before_change(
         &self,
@@ -191,14 +182,14 @@ impl Pinned<'_> {
     #[cold]
     fn save_image(&self, locked: &LockedCounter<'_>, key: Key, snapshot: SnapshotTag) {
         let meta = locked.slot.meta();
-        // The counter has been saved already. Permits are saved stake by stake, when each stake
+        // Skip a counter that is already saved. Permits are saved entry by entry, as each entry
         // changes.
         if meta.tag() == snapshot || meta.slot_kind() == SlotKind::Counter(Kind::Concurrent) {
             return;
         }
 
-        // A fresh counter was not there when the snapshot began. It needs no image, only the tag,
-        // so that the snapshot does not read it later.
+        // A fresh counter did not exist when the snapshot began. It needs no image, only the tag
+        // that makes the snapshot skip it.
         let is_saved = if locked.payload.is_fresh() {
             self.table.shard(key).before_images.tag() == snapshot
         } else {
@@ -210,8 +201,8 @@ impl Pinned<'_> {
         }
     }
 
-    /// Brings a locked counter up to `now` and to the charge's quota. This happens even if the
-    /// check is then denied. Permits that have expired are removed, and a bucket is converted.
+    /// Converts a bucket to the quota of `charge`, or removes permits that have expired by `now`.
+    /// This happens even if the check is then denied.
     pub(super) fn catch_up(&self, locked: &mut LockedCounter<'_>, charge: &Charge, now: Now) {
         match &charge.quota {
             Quota::Bucket(_) => self.convert(locked, charge, now),
@@ -225,7 +216,7 @@ impl Pinned<'_> {
         }
     }
 
-    /// The fill that a locked counter would have after [`Pinned::catch_up`], without doing that.
+    /// Returns the fill that the counter would have after `catch_up`, without changing the counter.
     pub(super) fn fill_after_catch_up(
         &self,
         locked: &LockedCounter<'_>,
@@ -237,7 +228,7 @@ impl Pinned<'_> {
         converted.unwrap_or_else(|| self.fill(locked, &charge.quota, cost, now))
     }
 
-    /// The fill of a locked counter for a check of `cost`. It must be caught up.
+    /// Returns the fill of a counter for a check of `cost`. The counter must be caught up.
     pub(super) fn fill(
         &self,
         locked: &LockedCounter<'_>,
@@ -256,8 +247,9 @@ impl Pinned<'_> {
         }
     }
 
-    /// Changes a locked counter, which must be caught up. Permits are given by [`Pinned::acquire`]
-    /// instead. Returns the fill of the counter afterwards, for a check of `cost`.
+    /// Applies `change`, and returns the new fill for a check of `cost`.
+    ///
+    /// The counter must be caught up. Permits are acquired with `Pinned::acquire` instead.
     pub(super) fn apply_change(
         &self,
         locked: &mut LockedCounter<'_>,
@@ -270,8 +262,8 @@ impl Pinned<'_> {
         match quota.storage() {
             CounterStorage::Numbers => {
                 let fill = self.read_numbers(locked.payload, quota, now);
-                // If the sweep could have removed the counter, a new one begins, which may be
-                // narrow. So replicas stay equal, whenever they sweep.
+                // If the sweep could have removed the counter, start a new one, which may be
+                // narrow. This keeps replicas identical regardless of when they sweep.
                 if let Some(cell) = locked.payload.cell()
                     && fill.is_fresh()
                 {
@@ -289,8 +281,8 @@ impl Pinned<'_> {
                         quota.amended(fill, amend, cost, skipped, now)
                     }
                     CounterChange::Overrun(units) => quota.overrun(fill, units),
-                    // Waiting requests got their turns with these units counted, so the units must
-                    // stay.
+                    // Delayed requests were scheduled with these units counted, so the units cannot
+                    // be refunded.
                     CounterChange::Refund(..)
                         if matches!(charge.on, ChargeOn::Delay(_)) && !quota.fits(fill, 0) =>
                     {
@@ -319,7 +311,6 @@ impl Pinned<'_> {
         }
     }
 
-    /// The fill of a counter whose state is a few numbers.
     fn read_numbers(&self, payload: Payload, quota: &Quota, now: Now) -> Fill {
         match payload.cell() {
             Some(cell) => quota.fill_wide(self.table.cells.read(cell), now),
@@ -327,8 +318,8 @@ impl Pinned<'_> {
         }
     }
 
-    /// Stores a counter of a few numbers: in the state word if it fits, else in a cell. A counter
-    /// that has a cell keeps it until it is fresh.
+    /// Stores `fill` in the state word if it fits, and otherwise in a cell. A counter that has a
+    /// cell keeps it until the counter is fresh.
     fn write_numbers(&self, locked: &mut LockedCounter<'_>, quota: &Quota, fill: Fill, now: Now) {
         let cells = &self.table.cells;
         let cell = locked.payload.cell();
@@ -351,8 +342,8 @@ impl Pinned<'_> {
         }
     }
 
-    /// Changes a ring as [`Quota::charged`], [`Quota::saturated`] and [`Quota::amended`] change
-    /// numbers.
+    /// Applies `change` to a sliding window, mirroring what `Quota::charged`, `Quota::saturated`
+    /// and `Quota::amended` do for the other kinds.
     fn change_ring(
         &self,
         locked: &mut LockedCounter<'_>,
@@ -405,7 +396,7 @@ impl Pinned<'_> {
             let ring = rings.get(id);
             ring.charge(added);
 
-            // What is charged during a block does not prolong it.
+            // Charges during a lockout do not extend it.
             let begins_block = ring.total() >= units && (total < units || !ring.is_blocked());
             if sliding.block() != Nanos::ZERO && begins_block {
                 ring.start_block(sliding.block(), now);
@@ -424,7 +415,6 @@ impl Pinned<'_> {
         }
     }
 
-    /// The permits of a locked counter.
     pub(super) fn heap(&self, locked: &LockedCounter<'_>) -> Heap {
         match locked.payload.cell() {
             Some(cell) => Heap::from_words(self.table.cells.read(cell)),
@@ -432,7 +422,6 @@ impl Pinned<'_> {
         }
     }
 
-    /// Stores the permits of a locked counter.
     pub(super) fn write_heap(&self, locked: &mut LockedCounter<'_>, heap: Heap) {
         debug_assert_eq!(
             heap.is_empty(),
@@ -459,13 +448,14 @@ impl Pinned<'_> {
     }
 }
 
-/// Locks a live slot by one swap, or goes on from one that has moved. `None`: look again.
+/// Tries once to lock `slot`. If the counter has moved, advances `search` to the next array. On
+/// `None`, the caller retries.
 fn try_lock<'g>(search: &mut Search<'g>, slot: &'g Slot) -> Option<LockedCounter<'g>> {
     let word = slot.word();
     match word.state() {
         WordState::Live(payload) => {
-            // Acquire and release, see `Slot::compare_and_swap`: this thread now sees what the last owner wrote
-            // to the counter's wide form.
+            // The CAS pairs with the Release in `Slot::unlock`, so this thread sees the previous
+            // holder's writes to the cell or ring.
             slot.compare_and_swap(word, Word::locked(payload))
                 .then_some(LockedCounter::new(slot, payload))
         }
@@ -478,21 +468,21 @@ fn try_lock<'g>(search: &mut Search<'g>, slot: &'g Slot) -> Option<LockedCounter
 }
 
 impl Table {
-    /// Counts a counter that is about to be inserted.
+    /// Counts a counter that is about to be inserted. Fails if the table is full.
     pub(super) fn count_new_counter(&self, shard: &Shard, limit: LimitId) -> Result<(), Refusal> {
         self.counts.add(limit)?;
         shard.increment_live();
         Ok(())
     }
 
-    /// Takes back `count_new_counter` for a counter that was removed, or not inserted after all.
+    /// Reverses `count_new_counter`, after a removal or a failed insert.
     pub(super) fn uncount(&self, shard: &Shard, limit: LimitId) {
         self.counts.remove(limit);
         shard.decrement_live();
     }
 
-    /// The metadata of a new slot with a narrow counter. `None`: the length of its window has no
-    /// number, so the sweeper could not tell when the window ends.
+    /// Returns the metadata for a new narrow counter, or `None` if its window length cannot be
+    /// registered. The sweep could then not tell when the window ends.
     pub(super) fn meta_narrow(&self, charge: &Charge) -> Option<Meta> {
         let window = match &charge.quota {
             Quota::Bucket(bucket) => {
@@ -508,8 +498,8 @@ impl Table {
         Some(Meta::counter(charge.key, charge.quota.kind(), charge.limit, window))
     }
 
-    /// The metadata of a new slot whose counter may be wide. A wide counter stores the length of
-    /// its window itself.
+    /// Returns the metadata for a new counter that may be wide. A wide counter stores its own
+    /// window length, so this cannot fail.
     fn meta(&self, charge: &Charge) -> Meta {
         let kind = charge.quota.kind();
         let wide = || Meta::counter(charge.key, kind, charge.limit, Meta::NO_WINDOW);
@@ -517,38 +507,43 @@ impl Table {
     }
 }
 
-/// By which quota a bucket was last charged, compared with that of a charge.
+/// The quota that a bucket was last charged under, relative to that of the current charge.
 pub(super) enum PreviousQuota {
-    /// The backlog means the same by both quotas.
+    /// The backlog has the same meaning under both quotas.
     Same,
-    /// The past quota had the rate of this bucket.
+    /// The previous quota had the rate of this bucket.
     Rate(Bucket),
-    /// The past quota was different, and its rate is unknown.
+    /// The previous quota was different, and its rate is unknown.
     Other,
 }
 
 impl Table {
-    /// Sets whether the buckets of policies keep the units used when their quota changes. They do
-    /// in a new table. Replicas must switch between the same two commands.
+    /// Sets whether a policy's bucket keeps its used units, rather than its refill time, when its
+    /// quota changes.
+    ///
+    /// The default is `true`. All replicas must switch at the same point in the log.
     pub fn set_keeps_units(&self, keeps: bool) {
-        // Relaxed, here and below: only the thread that applies commands depends on the moment.
+        // Relaxed is enough, here and below: only the thread that applies commands depends on when
+        // the flag changes.
         self.keeps_units.store(keeps, Ordering::Relaxed);
     }
 
-    /// See [`Table::set_keeps_units`].
+    /// Returns the setting of [`Table::set_keeps_units`].
     #[inline]
     pub fn keeps_units(&self) -> bool {
         self.keeps_units.load(Ordering::Relaxed)
     }
 
-    /// Whether the table was loaded from one that kept units, as far as its counters show.
+    /// Returns whether any loaded bucket had a rate as its generation, which shows that the saved
+    /// table kept units.
     pub fn has_loaded_rates(&self) -> bool {
         self.has_loaded_rates.load(Ordering::Relaxed)
     }
 
-    /// Upgrades buckets that were stored in format 3: if a bucket's generation is the hash of one
-    /// of these quotas, it becomes that quota's rate. So the bucket keeps its units even if the
-    /// quota changes before its next check. Replicas must not call this.
+    /// Upgrades buckets that were saved in format 3. Replicas must not call this.
+    ///
+    /// A generation that is the hash of one of `quotas` is replaced with that quota's rate. The
+    /// bucket then keeps its units even if the quota changes before its next check.
     pub fn upgrade_buckets(&self, quotas: &[(LimitId, Bucket)], now: Now) {
         if quotas.is_empty() || self.has_loaded_rates() {
             return;
@@ -576,14 +571,16 @@ impl Table {
         });
     }
 
-    /// The generation that a charge on this limit leaves in its bucket's slot.
+    /// Returns the generation that a charge on `limit` stores in its bucket's slot.
     #[inline]
     pub(super) fn generation(&self, bucket: &Bucket, limit: LimitId) -> Generation {
         bucket.generation(limit != LimitId::INLINE && self.keeps_units())
     }
 
-    /// Whether a charge's bucket must be locked and brought up to date before it is read. A wide
-    /// bucket may need that even if this returns `false`: see [`Pinned::previous_quota`].
+    /// Returns whether the bucket of `charge` must be locked and converted before it is read.
+    ///
+    /// A wide bucket may need conversion even if this returns `false`; see
+    /// `Pinned::previous_quota`.
     #[inline]
     pub(super) fn has_stale_quota(&self, meta: Meta, charge: &Charge) -> bool {
         match &charge.quota {
@@ -592,9 +589,10 @@ impl Table {
         }
     }
 
-    /// Like [`Table::has_stale_quota`], for a `word` that was read before and that no swap will
-    /// confirm. Another thread may have converted the counter since, which `meta` alone does not
-    /// show.
+    /// Like `has_stale_quota`, for a `word` that was read earlier and that no CAS will validate.
+    ///
+    /// Another thread may have converted the bucket since then, which the metadata alone does not
+    /// reveal.
     #[inline]
     pub(super) fn is_stale_word(&self, slot: &Slot, word: Word, charge: &Charge) -> bool {
         matches!(charge.quota, Quota::Bucket(_))
@@ -603,7 +601,6 @@ impl Table {
 }
 
 impl Pinned<'_> {
-    /// By which quota a locked counter was last charged.
     pub(super) fn previous_quota(
         &self,
         locked: &LockedCounter<'_>,
@@ -612,7 +609,8 @@ impl Pinned<'_> {
         let Quota::Bucket(bucket) = &charge.quota else { return PreviousQuota::Same };
         let stored = locked.slot.meta().generation();
         let current = self.table.generation(bucket, charge.limit);
-        // A fresh bucket has no past, and one with the hash of this quota was charged by it.
+        // A fresh bucket has no previous quota, and a bucket with this quota's hash was charged
+        // under it.
         if locked.payload.is_fresh() || stored == bucket.generation(false) {
             return PreviousQuota::Same;
         }
@@ -626,7 +624,7 @@ impl Pinned<'_> {
         past.map_or(PreviousQuota::Other, PreviousQuota::Rate)
     }
 
-    /// The fill of a locked bucket after its conversion. `None`: it needs none.
+    /// Returns the fill that a bucket would have after conversion, or `None` if it needs none.
     fn converted_fill(
         &self,
         locked: &LockedCounter<'_>,
@@ -647,16 +645,16 @@ impl Pinned<'_> {
         Some(Fill::Bucket { backlog })
     }
 
-    /// Converts a locked bucket, if its quota has changed.
+    /// Converts a bucket to the quota of `charge`, if necessary.
     pub(super) fn convert(&self, locked: &mut LockedCounter<'_>, charge: &Charge, now: Now) {
         let Quota::Bucket(bucket) = &charge.quota else { return };
         let generation = self.table.generation(bucket, charge.limit);
         let converted = self.converted_fill(locked, charge, now);
         if converted.is_some() || locked.slot.meta().generation() != generation {
             let stored = self.fill(locked, &charge.quota, 0, now);
-            // If the generation is a rate, a cell must get the new ticks even if its backlog stays.
-            // If it is a hash, the cell must not, because replicas of an older release (version 5
-            // of the rules for applying commands) leave the cell as it is.
+            // If the generation is a rate, a cell must get the new ticks even if its backlog is
+            // unchanged. If the generation is a hash, such a cell must be left alone, to match
+            // replicas of an older release (apply version 5).
             if generation.is_rate() || converted.is_some_and(|fill| fill != stored) {
                 self.write_numbers(locked, &charge.quota, converted.unwrap_or(stored), now);
             }
@@ -664,7 +662,7 @@ impl Pinned<'_> {
         }
     }
 
-    /// Whether a check of this charge would convert a bucket that is in use.
+    /// Returns whether checking `charge` would convert a bucket that is not fresh.
     pub fn would_convert(&self, charge: &Charge, now: Now) -> bool {
         matches!(charge.quota, Quota::Bucket(_))
             && self.fill_unlocked(charge, now) == Ok(None)

@@ -1,13 +1,14 @@
-//! Models of the table's races. Loom runs each through every order in which two threads can take
-//! turns, up to a bound on preemptions. The epoch library runs on loom too, so freeing memory is
-//! part of the models.
+//! Loom models of the races in the counter table.
+//!
+//! Loom runs each model through every interleaving of its threads, up to a preemption bound. The
+//! epoch library runs on loom too, so the models also cover memory reclamation.
 //!
 //! ```text
 //! RUSTFLAGS="--cfg table_model --cfg crossbeam_loom" \
 //!     cargo test --release -p tollkeeper-engine --lib table::loom -- --nocapture
 //! ```
 //!
-//! By default the large models are cut short. `TOLLKEEPER_TEST_EFFORT=full` runs them to their end.
+//! By default the large models stop early. `TOLLKEEPER_TEST_EFFORT=full` runs them to completion.
 
 mod shares;
 
@@ -54,7 +55,7 @@ fn explore(name: &str, model: impl Fn() + Sync + Send + 'static) {
     println!("{name}: {executions} executions, preemption bound {}", preemption_bound());
 }
 
-/// Runs a model that returns an error if its law is broken.
+/// Runs a model that returns an error if its property is violated.
 fn check_property(name: &str, model: impl Fn() -> Result<(), String> + Sync + Send + 'static) {
     explore(name, move || model().unwrap());
 }

@@ -1,77 +1,59 @@
-//! Memory management of the table: removes fresh counters, returns unused memory to the system,
-//! advances the horizon of narrow buckets, and accounts for the bytes in use.
+//! Memory management of the table: sweeping, shrinking, the horizon, and accounting.
 //!
 //! # Sweeping
 //!
-//! Sweeping: removes counters that are [fresh] again, which frees capacity for new keys. No
-//! decision depends on it, since a fresh counter and a missing one mean the same. It also moves
-//! counters out of the memory that shrinking wants to give back.
+//! The *sweep* removes counters that have become fresh again, which frees capacity for new keys.
+//! For example, a key that uses one unit of 60 per minute is refilled a second later, and the next
+//! sweep of its slot removes it. A fresh counter is equivalent to a missing one, so sweeping never
+//! changes a decision.
 //!
-//! For example, a key uses one unit of 60 a minute, and never comes again. A second later its
-//! bucket is refilled, and the next sweep of its slot removes it.
-//!
-//! [Narrow and wide counters] differ in how that is done. A narrow one takes one swap. Wide ones
-//! are locked first, and their [rings] or [cells] go back to the pools.
+//! A narrow counter is removed with one CAS. A wide counter is locked first, and its ring or cell
+//! is returned to the pool.
 //!
 //! # Shrinking
 //!
-//! Shrinking: gives the memory of removed counters back to the system, while checks go on.
+//! *Shrinking* returns the memory of removed counters to the operating system while checks
+//! continue. A pool can only release whole blocks, and the counters that outlive a flood of keys
+//! are scattered over all blocks. A pool with many free pieces therefore compacts itself:
 //!
-//! A [pool] can only give back whole blocks, and the counters that outlive a flood lie in all of
-//! them. So a pool with many free pieces gives up its last blocks, in four steps:
+//! 1. [`Table::shrink`] selects the pool's last blocks, and returns free pieces to their blocks.
+//!    New counters are then allocated from the first blocks.
+//! 2. The sweep relocates whatever remains in the selected blocks. A ring, cell or permit entry is
+//!    moved under its counter's lock. Slots are moved with their whole array (see `grow`).
+//! 3. A block with no allocated pieces is *closed*, so that nothing can be allocated from it.
+//! 4. A thread may still read a piece whose number it loaded earlier, so the block is unmapped only
+//!    after all threads that were pinned have unpinned.
 //!
-//! 1. [`Table::shrink`] chooses those blocks, and returns free pieces to their blocks. New counters
-//!    then get pieces of the first blocks.
-//! 2. The sweep moves what is still in the chosen blocks: a [ring], a [cell] or a [stake] under its
-//!    counter's lock, and slots with their whole array (see `grow`).
-//! 3. A block of which no piece is taken is closed, so that nobody can take one any more.
-//! 4. A thread may still read a piece whose number it found earlier. So the block is unmapped only
-//!    when all threads that were [in the table] have left it.
-//!
-//! No decision and no hash depends on where a counter lies, so each replica shrinks by itself.
+//! Neither decisions nor hashes depend on where a counter is stored, so replicas shrink
+//! independently.
 //!
 //! # The horizon
 //!
-//! The horizon: the time until which the table's [narrow] buckets can be read.
+//! A narrow bucket stores only the low bits of its refill time. That is unambiguous as long as no
+//! bucket in the table has been refilled for longer than `NARROW_PAST`, seven years. The *horizon*
+//! is the time until which this is guaranteed.
 //!
-//! A narrow bucket stores only the low bits of the time at which it is refilled. That is
-//! unambiguous as long as none has been refilled for more than [`NARROW_PAST`], seven years. The
-//! *sweep* usually removes refilled buckets far sooner, but it skips busy slots, and
-//! time may jump, as after years without power. So the horizon moves only after a walk
-//! over all slots that waits for the busy ones, and so misses no refilled bucket.
+//! The sweep normally removes refilled buckets much sooner, but it skips busy slots, and time can
+//! jump, for example after years of downtime. The horizon therefore advances only after a full walk
+//! that waits for busy slots, and so misses no refilled bucket. The sweep does this walk every four
+//! years, while checks continue. Only after a jump does a check have to do the walk, or wait for
+//! it. The walk changes no decision, so replicas advance their horizons independently.
 //!
-//! The sweep takes that walk every four years, while checks go on. Only after a jump must a check
-//! take it, or wait for it. It changes no decision, so each replica moves its horizon when it
-//! likes.
-//!
-//! For example, a new table's horizon is year 7 of cluster time. In year 4 it is `NEAR`. The walk
-//! removes the buckets that were refilled a day before (`LAG`), and sets the horizon to year 11
-//! less that day.
+//! For example, a new table's horizon is year 7 of cluster time. In year 4 the horizon is within
+//! `ADVANCE_THRESHOLD`. The walk removes the buckets that were already refilled a day earlier
+//! (`LAG`), and sets the horizon to year 11 minus that day.
 //!
 //! # Memory accounting
 //!
-//! The bytes that counters take, and that a charge would add. `state::headroom` decides by them.
+//! `state::headroom` admits new counters based on the bytes that counters use, and the bytes that a
+//! charge would add. A pool keeps its freed pieces until it shrinks, and other pools cannot use
+//! them. Each pool therefore has two sizes: what its counters may *need*, and what it has
+//! *allocated*. The first is the same on all replicas with the same counters. The second depends on
+//! each replica's history.
 //!
-//! A [pool] keeps the pieces that come back to it until it shrinks, and no other pool can use them.
-//! So each pool has two sizes: what its counters may need, and what it has allocated. Replicas
-//! count the same need for the same counters. What they allocate depends on their past.
-//!
-//! Permits are *charged in advance* in bytes, not in units. If the largest concurrency limit that
-//! has given a permit allows 10, a counter with one permit counts as needing memory for 10.
-//!
-//! See also [narrow and wide counters] and [before-images].
-//!
-//! [fresh]: crate::kinds#fresh-counters
-//! [rings]: crate::kinds::Ring
-//! [narrow and wide counters]: crate::kinds#narrow-and-wide
-//! [cells]: crate::kinds::Cell
-//! [pool]: crate::table::pool::Pool
-//! [cell]: crate::kinds::Cell
-//! [ring]: crate::kinds::Ring
-//! [stake]: crate::permit::Permit
-//! [in the table]: crate::table::Pinned
-//! [narrow]: crate::kinds#narrow-and-wide
-//! [before-images]: crate::table::before_images
+//! Memory for permits is *precharged*, which affects bytes only and not quota units. If the largest
+//! concurrency limit that has issued a permit allows 10, a counter with one permit counts as
+//! needing memory for 10.
 
 use core::array::from_fn;
 use core::ops::Add;
@@ -96,48 +78,49 @@ use super::slot::{Meta, Payload, Slot, SlotId, SlotKind, Word, WordState};
 use super::snapshot::{has_quiesced, quiescence_flag};
 use super::{Pinned, Table, probe};
 
-/// How many slots have their rings prefetched together.
+/// The number of slots whose rings are prefetched together.
 const STEP_SLOTS: usize = 64;
 
-/// The sweep moves the horizon when it is nearer than this.
+/// The sweep advances the horizon once it is closer than this.
 const ADVANCE_THRESHOLD: Nanos = Nanos::from_secs(3 * 365 * 86_400);
 
-/// The walk leaves buckets that were in use this long ago. No other thread's time is so far behind.
+/// The horizon walk keeps buckets that were still in use this long ago. No other thread's time lags
+/// by that much.
 const LAG: Nanos = Nanos::from_secs(86_400);
 
-/// The bytes of a slot, plus its part of the vacant slots and of the second array of a growing
-/// shard.
+/// The size of a slot, plus its share of the vacant slots and of a growing shard's second array.
 const SLOT_BYTES: u64 = 64;
 
-/// The bytes of each shard of an empty table. They count as memory of the program, not of the
-/// state.
+/// The size of each shard of an empty table. This counts as fixed process overhead, not as state.
 const FIRST_ARRAY_BYTES: u64 = 16 << 10;
 
-/// Every counter without a ring is charged a cell, because a narrow one may become wide at any
-/// time.
+/// Every counter without a ring is accounted a cell, because a narrow counter may become wide at
+/// any time.
 const CELL_BYTES: u64 = size_of::<Cell>() as u64;
 
-/// A counter with permits is charged in advance for `min(largest concurrency limit, this)` permits.
-/// So the keys of a flood cannot take the permits of known customers by coming again.
+/// The maximum number of permits precharged per counter.
+///
+/// Precharging keeps the keys of a flood from returning for more permits and using up the memory
+/// that existing customers need for theirs.
 const PRECHARGED_PERMITS_MAX: u64 = 32;
 
 const WIDTHS: [CountWidth; 3] = [CountWidth::Small, CountWidth::Medium, CountWidth::Large];
 
-/// Where the next step of the sweep begins.
+/// The position of an incremental sweep.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct SweepCursor {
     shard: usize,
     slot: usize,
-    /// Whether the shard is read a second time, to move its counters to a new array.
+    /// Whether the shard is being swept a second time, to move its counters to a new array.
     is_moving: bool,
 }
 
 impl Table {
-    /// Reads up to `slots_max` slots of one shard, from the cursor on, and removes counters that
-    /// are fresh at `now`. Returns how many slots it has read.
+    /// Visits the next `slots_max` slots of one shard, or fewer at its end, and removes the
+    /// counters that are fresh at `now`. Returns the number of slots visited.
     ///
-    /// `now` must not be later than the time of any check that is still being decided. So it must
-    /// lie further in the past than a batch of checks can take.
+    /// `now` must not be later than the time of any check that is still being decided. It must
+    /// therefore lag the clock by more than a batch of checks can take.
     pub fn sweep(&self, cursor: &mut SweepCursor, now: Now, slots_max: usize) -> usize {
         self.extend_horizon_if_near(now);
         let pinned = self.pin();
@@ -162,7 +145,7 @@ impl Table {
             for slot in step() {
                 self.sweep_slot(&pinned, shard, slot, now);
             }
-            // Without checks, nobody else would finish the move.
+            // Help with the move, which would never finish in a shard that gets no checks.
             if array.next(guard).is_some() {
                 for slot in step() {
                     shard.move_slot(array, slot, self.layout, guard);
@@ -182,19 +165,18 @@ impl Table {
         swept
     }
 
-    /// Whether an array is much too large, or in the way of `shrink`.
+    /// Returns whether `array` is much too large, or uses blocks that `shrink` is releasing.
     fn should_replace(&self, shard: &Shard, array: &Array) -> bool {
         let live = shard.live.load(Ordering::Relaxed);
-        // While memory is tight, three slots for each counter are too many already. `is_sparse`
-        // allows five, so count only three fifths of the counters.
+        // When memory is tight, three slots per counter are already too many. `is_sparse` allows
+        // five, so count only three fifths of the counters.
         let live = if self.is_tight() { live - live / 5 * 2 } else { live };
-        // No array is smaller than a segment. To move it again and again would keep its first
-        // counters ahead of the sweep for ever.
+        // No array is smaller than a segment. Replacing such an array again and again would keep
+        // its first counters ahead of the sweep forever.
         let at_first = shard.initial_slots.max(SEGMENT_SLOTS as u32 / 2);
         probe::is_sparse(live, array.len(), at_first) || array.slots().should_relocate()
     }
 
-    /// Begins to load the slot's ring, if it has one.
     #[inline]
     fn prefetch_ring(&self, slot: &Slot) {
         if let Some(id) = slot.word().wide_live().and_then(Payload::ring_id)
@@ -206,12 +188,12 @@ impl Table {
         }
     }
 
-    /// Removes the slot's counter if it is fresh.
+    /// Removes the slot's counter if it is fresh, and otherwise relocates its storage if necessary.
     fn sweep_slot(&self, pinned: &Pinned<'_>, shard: &Shard, slot: &Slot, now: Now) {
         let word = slot.word();
         let WordState::Live(payload) = word.state() else { return };
         let meta = slot.meta();
-        // The sweep removes a permit's stake when it sweeps the stake's counter.
+        // A permit entry is removed when its counter is swept.
         let SlotKind::Counter(kind) = meta.slot_kind() else {
             if let Some(record_id) = payload.cell() {
                 pinned.relocate_permit_entry(slot, record_id);
@@ -228,7 +210,7 @@ impl Table {
         }
 
         if !payload.is_wide() {
-            // If another thread charges the counter in between, the swap fails and the counter
+            // If another thread charges the counter in between, the CAS fails and the counter
             // stays.
             if self.narrow_is_fresh(kind, meta, payload, now)
                 && slot.compare_and_swap(word, Word::DEAD)
@@ -242,28 +224,27 @@ impl Table {
             return;
         }
         let mut locked = LockedCounter::new(slot, payload);
-        // `sweep_wide` saves permits for this snapshot before it removes them.
+        // `sweep_wide` saves permits for this snapshot before removing them.
         locked.snapshot = pinned.active_snapshot();
         pinned.sweep_wide(&mut locked, kind, now);
         pinned.relocate_wide(&mut locked, kind);
         pinned.unlock(&locked, slot.key());
     }
 
-    /// Whether a narrow counter is fresh at `now`, judged by its word and the length of its window.
     fn narrow_is_fresh(&self, kind: Kind, meta: Meta, payload: Payload, now: Now) -> bool {
         let window = || self.window_lengths.length(meta.window());
         match kind {
             Kind::Bucket => self.is_refilled_at(payload, now.time),
             Kind::Fixed => Fixed::narrow_is_fresh(payload.value(), window(), now),
             Kind::Calendar => Calendar::narrow_is_fresh(payload.value(), window(), now),
-            // The units of a level stay until they are given back.
+            // A level does not decay. Its units stay until they are released.
             _ => false,
         }
     }
 }
 
 impl Pinned<'_> {
-    /// Frees the memory of a locked wide counter if the counter is fresh. For a concurrency limit,
+    /// Frees the storage of a wide counter if the counter is fresh. For a concurrency limit,
     /// removes expired permits first.
     fn sweep_wide(&self, locked: &mut LockedCounter<'_>, kind: Kind, now: Now) {
         let table = self.table;
@@ -296,27 +277,29 @@ impl Pinned<'_> {
 }
 
 impl Table {
-    /// Does a step towards giving free memory back to the system. Each pool keeps an eighth more
-    /// than it uses, and `spare_bytes`. Call it after each step of the sweep, from outside the
-    /// table.
+    /// Performs one step of returning unused pool memory to the operating system.
+    ///
+    /// Each pool keeps an eighth more than it uses, plus `spare_bytes`. Call this after each step
+    /// of the sweep, from a thread that is not pinned.
     pub fn shrink(&self, spare_bytes: u64) {
-        // Arrays that have left their shards are freed only when threads enter and leave.
+        // Unlinked arrays are freed only when threads pin and unpin.
         epoch::pin().flush();
 
-        // Poison is ignored: the flag is set only after blocks were closed, so it is valid even
-        // after a panic.
+        // Poisoning can be ignored. The flag is stored only after blocks were closed, so it is
+        // valid even after a panic.
         let mut all_left = self.closing.lock().unwrap_or_else(PoisonError::into_inner);
         if all_left.take_if(|flag| has_quiesced(flag)).is_some() {
             for pool in self.pools() {
-                // Safety: the flag was made after the blocks were closed, and none was closed
-                // since. The mutex keeps other threads out of this function.
+                // SAFETY: The flag was created after the blocks were closed, so every thread that
+                // could still read them has unpinned. No block has been closed since, and the mutex
+                // excludes concurrent calls.
                 unsafe { pool.unmap_closed() };
             }
         }
 
         let [slots, others @ ..] = self.pools();
-        // An array moves to a new one, which may be larger, before its own segments are free. So
-        // keep twice the segments of an average shard.
+        // A move allocates the new array, which may be larger, before the old array's segments are
+        // freed. Keep twice the segments of an average shard.
         let spare_segments = 2 * self.shards[0].pool.in_use() / self.shards.len() as u64;
         slots.choose_blocks(spare_bytes + spare_segments * size_of::<SlotSegment>() as u64);
         for pool in others {
@@ -334,12 +317,12 @@ impl Table {
         }
     }
 
-    /// Whether more steps of the sweep and of [`Table::shrink`] will give memory back.
+    /// Returns whether further calls of [`Table::sweep`] and [`Table::shrink`] will release memory.
     pub fn is_shrinking(&self) -> bool {
         self.pools().into_iter().any(Shrinkable::is_shrinking)
     }
 
-    /// All pools that can shrink. The pool of slots comes first.
+    /// Returns all pools that can shrink, with the slot pool first.
     fn pools(&self) -> [&dyn Shrinkable; 6] {
         let [small, medium, large] = self.rings.shrinkable();
         let slots = &*self.shards[0].pool;
@@ -348,7 +331,7 @@ impl Table {
 }
 
 impl Pinned<'_> {
-    /// Moves the ring or cell of a locked counter out of a block that its pool gives up.
+    /// Moves a counter's ring or cell out of a block that is being released.
     fn relocate_wide(&self, locked: &mut LockedCounter<'_>, kind: Kind) {
         if kind.has_ring()
             && let Some(ring) = locked.payload.ring_id()
@@ -359,8 +342,9 @@ impl Pinned<'_> {
         }
     }
 
-    /// Moves the record of a stake out of a block that its pool gives up. The caller has just read
-    /// `record_id` from `slot`, and holds no lock.
+    /// Moves a permit entry's record out of a block that is being released.
+    ///
+    /// The caller must have just read `record_id` from `slot`, and must hold no lock.
     fn relocate_permit_entry(&self, slot: &Slot, record_id: RecordId) {
         let entries = &self.table.permit_entries;
         if !entries.should_relocate(record_id) {
@@ -371,8 +355,9 @@ impl Pinned<'_> {
         let id = SlotId::counter(counter, Kind::Concurrent);
         let Some(mut locked) = self.lock_existing(id) else { return };
 
-        // A stake's slot never returns to an earlier word. So if the swap succeeds, the record has
-        // been this stake's all the time, and the lock is that of its counter.
+        // A permit entry's slot never returns to an earlier word, so there is no ABA problem. If
+        // the CAS succeeds, the record has belonged to this entry all along, and the locked counter
+        // is the right one.
         let word = |record_id| Word::live(Payload::wide(record_id));
         let mut heap = self.heap(&locked);
         if let Some(top) = entries
@@ -385,10 +370,11 @@ impl Pinned<'_> {
     }
 }
 
+/// The time up to which narrow buckets can be decoded unambiguously. See the module docs.
 pub(super) struct Horizon {
-    /// The first cluster time at which narrow buckets cannot be read.
+    /// The first cluster time at which narrow buckets cannot be decoded.
     nanos: AtomicU64,
-    /// A lock, taken by the thread that moves the horizon.
+    /// A spin lock, held by the thread that advances the horizon.
     is_moving: AtomicBool,
 }
 
@@ -399,22 +385,23 @@ impl Horizon {
 
     #[inline]
     fn get(&self) -> Timestamp {
-        // Acquire pairs with the release in `move_horizon`: the buckets that it has removed are
-        // gone.
+        // Acquire pairs with the store in `move_horizon`, so the buckets that it removed are seen
+        // as gone.
         Timestamp::from_nanos(self.nanos.load(Ordering::Acquire))
     }
 }
 
 impl Table {
-    /// Refuses a time at which buckets cannot be read yet.
+    /// Fails if `now` has reached the horizon.
     #[inline]
     pub(super) fn check_horizon(&self, now: Now) -> Result<(), Refusal> {
         if now.time < self.horizon.get() { Ok(()) } else { Err(Refusal::HorizonPassed) }
     }
 
-    /// Makes `now` a time at which buckets can be read. If `now` has passed the horizon, this walks
-    /// the whole table, so the caller must hold no counter's lock. Every later change of a counter
-    /// must have a time `t > now - LAG`, where `LAG` is one day.
+    /// Advances the horizon if `now` has reached it.
+    ///
+    /// That walks the whole table, so the caller must hold no counter's lock. Every later change to
+    /// a counter must have a time later than one day (`LAG`) before `now`.
     #[inline]
     pub fn advance_to(&self, now: Now) {
         if self.check_horizon(now).is_err() {
@@ -422,35 +409,36 @@ impl Table {
         }
     }
 
-    /// Moves the horizon if it is near.
     fn extend_horizon_if_near(&self, now: Now) {
         if now.time.after(ADVANCE_THRESHOLD) >= self.horizon.get() {
             self.move_horizon(now.time, ADVANCE_THRESHOLD);
         }
     }
 
-    /// Tells a table that was just loaded at which time its counters were saved. The caller
-    /// guarantees that all loaded buckets could be read at `time`. So the horizon may advance to
-    /// `time` without a walk.
+    /// Sets the time at which the counters of a newly loaded table were saved.
+    ///
+    /// The caller guarantees that all loaded buckets could be decoded at `time`, so the horizon can
+    /// advance to `time` without a walk.
     pub fn set_loaded_at(&mut self, time: Timestamp) {
         let horizon = time.max(self.horizon.get());
         self.horizon.nanos.store(horizon.as_nanos(), Ordering::Relaxed);
         self.extend_horizon_if_near(Now { time, ..Now::default() });
     }
 
-    /// Whether a narrow bucket of this table is refilled at `time`, however long ago that is. Ask
-    /// after its word was read.
+    /// Returns whether a narrow bucket is refilled at `time`, however long ago it refilled. Call
+    /// this after loading the bucket's word.
     #[inline]
     fn is_refilled_at(&self, bucket: Payload, time: Timestamp) -> bool {
         Bucket::narrow_is_refilled(bucket.value(), self.horizon.get(), time)
     }
 
-    /// Removes the refilled buckets and moves the horizon, unless another thread has meanwhile
-    /// moved it more than `ahead` beyond `time`.
+    /// Removes refilled buckets and advances the horizon, unless another thread has already moved
+    /// it more than `ahead` beyond `time`.
     #[cold]
     fn move_horizon(&self, time: Timestamp, ahead: Nanos) {
         let mut backoff = SpinWait::new();
-        // One thread at a time: a second one would judge new counters by the old horizon.
+        // Only one thread may walk at a time, because a second would decode new counters with the
+        // old horizon. Acquire pairs with the Release store that clears the flag below.
         while self.horizon.is_moving.swap(true, Ordering::Acquire) {
             backoff.wait();
         }
@@ -466,9 +454,10 @@ impl Table {
 }
 
 impl Pinned<'_> {
-    /// Removes the slot's counter if it is a narrow bucket that is refilled at `time`. Returns
-    /// `false` if another thread is changing or moving the counter, so that `for_each_slot` tries
-    /// the slot again. `true`: the slot is done, whether or not its counter was removed.
+    /// Removes the slot's counter if it is a narrow bucket that is refilled at `time`.
+    ///
+    /// Returns `false` if another thread is changing or moving the counter, so that `for_each_slot`
+    /// retries. Returns `true` otherwise, whether or not a counter was removed.
     fn remove_if_refilled(&self, slot: &Slot, time: Timestamp) -> bool {
         let word = slot.word();
         if matches!(word.state(), WordState::Locked | WordState::Moving(_)) {
@@ -491,18 +480,17 @@ impl Pinned<'_> {
     }
 }
 
-/// The bytes in each pool of a table.
+/// A number of bytes for each pool of a table.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Footprint {
     slots: u64,
     cells: u64,
     permit_entries: u64,
-    /// In the order of [`WIDTHS`].
+    /// In the order of `WIDTHS`.
     rings: [u64; WIDTHS.len()],
 }
 
 impl Footprint {
-    /// How many pools a table has.
     pub const POOLS: usize = 6;
 
     const SLOT: Self =
@@ -523,22 +511,21 @@ impl Footprint {
         footprint
     }
 
-    /// The form in which the members of a cluster tell each other.
+    /// Returns the representation that cluster members exchange.
     #[inline]
     pub fn to_words(self) -> [u64; Self::POOLS] {
         let [small, medium, large] = self.rings;
         [self.slots, self.cells, self.permit_entries, small, medium, large]
     }
 
-    /// The inverse of [`Footprint::to_words`].
     #[inline]
     pub fn from_words(words: [u64; Self::POOLS]) -> Self {
         let [slots, cells, permit_entries, rings @ ..] = words;
         Self { slots, cells, permit_entries, rings }
     }
 
-    /// The most bytes for each key that the table counts for a limit with a quota of `units`. A
-    /// counter with permits counts as two keys at least.
+    /// Returns the maximum bytes per key for a limit with a quota of `units`. A counter with
+    /// permits counts as at least two keys.
     pub fn key_bytes(kind: Kind, units: u64) -> u64 {
         match kind {
             Kind::Sliding => {
@@ -553,12 +540,11 @@ impl Footprint {
         }
     }
 
-    /// The bytes of all pools.
     pub fn total(self) -> u64 {
         self.to_words().into_iter().fold(0, u64::saturating_add)
     }
 
-    /// For each pool, the larger of the two.
+    /// Returns the maximum for each pool.
     #[must_use]
     pub fn max(self, other: Self) -> Self {
         Self {
@@ -584,13 +570,13 @@ impl Add for Footprint {
 }
 
 impl Table {
-    /// The bytes that the current counters may need. This is the same on all replicas with these
-    /// counters.
+    /// Returns the bytes that the current counters may need. The result is the same on all replicas
+    /// that have these counters.
     pub fn needed(&self) -> Footprint {
         self.needed_now() + Footprint::for_permit_entries(self.unused_precharged_permits())
     }
 
-    /// Like [`Table::needed`], without the permits that are charged in advance.
+    /// Like [`Table::needed`], but without the unused precharged permits.
     pub(crate) fn needed_now(&self) -> Footprint {
         let keys = self.counts.keys();
         let permit_entries = self.permit_entries.in_use();
@@ -606,7 +592,6 @@ impl Table {
         }
     }
 
-    /// How many permits are charged in advance and not given yet.
     fn unused_precharged_permits(&self) -> u64 {
         let permit_counters = self.counts.permit_counters.load(Ordering::Relaxed);
         (permit_counters * self.precharged_permits()).saturating_sub(self.permit_entries.in_use())
@@ -616,15 +601,16 @@ impl Table {
         self.counts.precharged_permits.load(Ordering::Relaxed)
     }
 
-    /// Notes that a counter has got its first permit (1), or lost its last one (-1). The loom
-    /// models leave that out.
+    /// Records that a counter has gained its first permit (1) or lost its last (-1). The loom
+    /// models skip this.
     pub(super) fn adjust_permit_counters(&self, delta: i64) {
         if !cfg!(table_model) {
             self.counts.permit_counters.fetch_add(delta as u64, Ordering::Relaxed);
         }
     }
 
-    /// Notes that a limit with a quota of `units` gives a permit. See [`PRECHARGED_PERMITS_MAX`].
+    /// Records that a limit with a quota of `units` is issuing a permit. See
+    /// `PRECHARGED_PERMITS_MAX`.
     pub(super) fn precharge_permits(&self, units: u64) {
         let ahead = units.min(PRECHARGED_PERMITS_MAX);
         if !cfg!(table_model) && ahead > self.precharged_permits() {
@@ -632,7 +618,7 @@ impl Table {
         }
     }
 
-    /// The bytes that the pools have allocated, free pieces included.
+    /// Returns the bytes that the pools have allocated, including free pieces.
     pub fn allocated(&self) -> Footprint {
         let rings = self.rings.pools().map(|pool| pool.bytes);
         let empty = self.shards.len() as u64 * FIRST_ARRAY_BYTES;
@@ -645,14 +631,15 @@ impl Table {
         }
     }
 
-    /// Waits until the arrays that the table has outgrown are free. All tables share one collector,
-    /// so other tests can put that off, and the pool would hold more. The caller must not be in a
-    /// table.
+    /// Waits until all unlinked arrays have been freed. The calling thread must not be pinned.
+    ///
+    /// All tables share one epoch collector, so other tests can delay the freeing and inflate the
+    /// pool.
     #[cfg(all(any(test, feature = "testing"), not(table_model)))]
     pub fn await_freed_arrays(&self) {
         use crate::sync::{SpinWait, epoch};
 
-        // Each shard and each array has one reference to the pool.
+        // Each shard and each array holds one reference to the pool.
         let guard = epoch::pin();
         let mut wait = SpinWait::new();
         let arrays = self.shards.iter().flat_map(|shard| {
@@ -667,24 +654,26 @@ impl Table {
         }
     }
 
-    /// The bytes that the pools for the before-images of snapshots have allocated.
+    /// Returns the bytes that the before-image pools have allocated.
     pub fn before_images_allocated(&self) -> u64 {
         self.snapshots.bytes()
     }
 
-    /// The most bytes that the before-image of any current counter takes.
+    /// Returns the maximum size of a before-image of any current counter.
     pub(crate) fn before_image_bytes(&self) -> u64 {
         let widest = self.rings.pools().iter().rposition(|pool| pool.rings > 0);
         IMAGE_BYTES + widest.map_or(PermitEntries::RECORD_BYTES, |width| WIDTHS[width].bytes())
     }
 
-    /// Whether memory was so short when it was last measured that each new counter needs admission.
+    /// Returns whether memory was so scarce at the last measurement that each new counter must pass
+    /// admission control.
     #[inline]
     pub fn is_tight(&self) -> bool {
         self.counts.is_tight.load(Ordering::Relaxed)
     }
 
-    /// Sets [`Table::is_tight`]. Checks read the flag, so it is written only if it changes.
+    /// Sets [`Table::is_tight`]. Checks read the flag's cache line, so it is written only if it
+    /// changes.
     pub(crate) fn set_tight(&self, is_tight: bool) {
         if self.is_tight() != is_tight {
             self.counts.is_tight.store(is_tight, Ordering::Relaxed);
@@ -692,7 +681,7 @@ impl Table {
     }
 }
 
-/// What a charge adds to the table.
+/// The memory that a charge adds to the table.
 #[derive(Default)]
 pub(crate) struct TableGrowth {
     pub(crate) bytes: Footprint,
@@ -700,7 +689,7 @@ pub(crate) struct TableGrowth {
 }
 
 impl Pinned<'_> {
-    /// What it takes to add `units` to the charge's counter.
+    /// Returns the memory needed to add `units` to the counter of `charge`.
     pub(crate) fn growth_for(&self, charge: &Charge, units: u64, now: Now) -> TableGrowth {
         let storage = charge.quota.storage();
         if storage == CounterStorage::None || units == 0 {
@@ -731,15 +720,15 @@ impl Pinned<'_> {
         TableGrowth { bytes, is_new_counter: is_new }
     }
 
-    /// Whether the charge's counter has fewer permits than were charged for it in advance.
+    /// Returns whether the counter of `charge` holds fewer permits than were precharged for it.
     pub(crate) fn has_few_permits(&self, charge: &Charge, now: Now) -> bool {
         let used = || self.read(charge, now).ok()?.used();
         charge.quota.storage() == CounterStorage::Permits
             && used().is_some_and(|used| used < self.table.precharged_permits())
     }
 
-    /// The width of the ring that would replace the counter's ring, if that cannot hold `units`
-    /// more.
+    /// Returns the width that the counter's ring must grow to for `units` more, or `None` if the
+    /// current width is enough.
     fn wider_ring(&self, charge: &Charge, units: u64, now: Now) -> Option<CountWidth> {
         let widest = CountWidth::for_max_count(charge.quota.limit().saturating_mul(DEBT_FACTOR));
         if widest == CountWidth::Small {

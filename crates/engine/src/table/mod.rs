@@ -1,58 +1,65 @@
-//! The table of counters: every counter of an instance, in memory, shared by all threads.
+//! The counter table: a sharded, in-memory hash table of all counters, shared by all threads.
 //!
-//! A key's hash picks a shard, and in the shard a slot of 32 bytes. The slot's *state word* holds
-//! the counter. A check of one counter is one compare-and-swap on this word; inserts, growth and
-//! sweeping by other threads do not make it wait. A check of several counters locks their words,
-//! decides, and writes them back. A thread that meets a locked word waits for it. The table at the
-//! top of `check.rs` says which way is taken when.
+//! Many threads check counters at once, while the table grows, is swept and is snapshotted. A
+//! request with several limits must be charged on all of them or on none. A lock per shard would
+//! put every check behind that background work. Charging counters one by one and rolling back on a
+//! denial does not work either: subtracting a charge from a counter that other threads have since
+//! advanced over-admits. The table therefore synchronizes per counter, and never charges before the
+//! whole check is decided.
 //!
-//! A [narrow] counter fits that word. For a wide one, the word refers to memory beside the slots.
-//! Only the thread that has locked the slot touches that memory. A [fresh] counter needs no slot.
+//! # Design
 //!
-//! No charge is made before the check is decided, so none is ever undone. To subtract a charge from
-//! a word that other threads have advanced since would admit too much.
+//! A key's hash selects a shard, and a 32-byte slot within the shard. The slot's *state word* holds
+//! the counter. A check of one counter is a single compare-and-swap (CAS) on that word, and does
+//! not wait for inserts, resizing or sweeping. A check of several counters sets a lock bit in each
+//! word, decides, and writes the words back. `check.rs` lists all the paths.
 //!
-//! **Who waits for whom.**
+//! A *narrow* counter fits in the state word. The word of a *wide* counter refers to pooled memory,
+//! which only the holder of the slot's lock may access. A *fresh* counter equals one that was never
+//! used, and needs no slot. See [`crate::kinds`] for these representations.
 //!
-//! - *One narrow counter*, the common check, waits for nobody. If its swap fails, another thread
-//!   has charged the counter. A thread that stops in the middle of an insert or a move stops no
-//!   other: the next one finishes the work or does it elsewhere.
-//! - *Several counters, and wide ones,* wait for nobody either, unless another thread changes one
-//!   of them meanwhile.
-//! - *Everything else* locks its words in the order of their keys, so two checks never wait for
-//!   each other in a circle. A thread that meets a locked word spins briefly and then yields. If
-//!   the owner of a lock loses its processor, the others wait until it runs again.
+//! # Progress guarantees
 //!
-//! Waits are rare. A check of several narrow counters first reads them, and is denied without a
-//! lock if a limit has too few units left. A thread could also finish the check of a lock's owner
-//! instead of waiting. That is not built: each word would need a reference that must be reclaimed,
-//! and no measurement shows that locks matter.
+//! - A check of one narrow counter, the common case, is lock-free unless another operation has
+//!   locked that counter. A failed CAS means that another thread made progress. A thread that
+//!   stalls during an insert or a move blocks no other thread, because the next one finishes the
+//!   work or uses another slot.
+//! - A check of several counters, or of a wide one, does not wait either, unless another thread
+//!   changes one of the counters at the same time.
+//! - All other operations lock their words in key order, which prevents deadlock. A thread that
+//!   finds a locked word spins briefly and then yields. If the lock holder is descheduled, the
+//!   waiters are blocked until it runs again.
 //!
-//! | to read, in order | what it owns |
+//! Waits are rare, because a check of several narrow counters reads them first, and is denied
+//! without locking if any limit is exhausted. Waiters could instead help to finish the lock
+//! holder's check. That would need a descriptor per word, with its own memory reclamation, and no
+//! measurement shows that the locks matter.
+//!
+//! # Modules, in reading order
+//!
+//! | module | contents |
 //! | --- | --- |
-//! | `slot` | one slot: its words, and each state that it can be in |
-//! | `array`, `probe`, `segment` | an array of slots, and how a key is found in it |
-//! | `shard`, `grow` | a shard's arrays, and how counters move to a larger one during checks |
-//! | `check` | the choice of a way to decide a check, and the ways that wait for no lock |
-//! | `all_locked` | the way that waits for locks; refunds and overruns of reservations |
-//! | `locked` | one locked counter, and buckets whose quota has changed |
-//! | `charges` | what those ways have in common |
-//! | `read`, `prefetch` | reading without a charge, and prefetching counters before their checks |
-//! | `pool`, `cells`, `rings`, `stakes`, `heap` | the memory of wide counters |
-//! | `permits` | permits: give, release, renew, let expire |
+//! | `slot` | the layout and states of one slot |
+//! | `array`, `probe`, `segment` | an array of slots, and key lookup in it |
+//! | `shard`, `grow` | a shard's chain of arrays, and concurrent resizing |
+//! | `check` | the choice of a check path, and the non-blocking paths |
+//! | `all_locked` | the blocking path; refunds and overruns of reservations |
+//! | `locked` | one locked counter; conversion of buckets after a quota change |
+//! | `charges` | helpers that all paths share |
+//! | `read`, `prefetch` | reading without charging, and prefetching before checks |
+//! | `pool`, `cells`, `rings`, `permit_entries`, `heap` | storage for wide counters |
+//! | `permits` | acquiring, releasing, renewing and expiring permits |
 //! | `count` | caps on the number of counters |
-//! | `maintenance` | sweeping, shrinking, the horizon of narrow buckets, and memory accounting |
-//! | `snapshot`, `before_images`, `load` | snapshots while checks go on, and loading them |
-//! | `disown` | how counters give up the number of a removed limit |
-//! | `set_clock` | a copy of the table for another wall time |
-//!
-//! [narrow]: crate::kinds#narrow-and-wide
-//! [fresh]: crate::kinds#fresh-counters
+//! | `maintenance` | sweeping, shrinking, the horizon, and memory accounting |
+//! | `snapshot`, `before_images`, `load` | taking snapshots while serving, and loading them |
+//! | `hash` | the checksum that replicas compare |
+//! | `detach` | detaching counters from the id of a removed limit |
+//! | `set_clock` | copying the table to another wall time |
 
-// The only unsafe code of the engine is in this folder: arrays that are freed while other threads
-// may read them, memory from pools, uninitialized memory, and prefetch.
+// All of the engine's unsafe code is in this directory: epoch-based reclamation of arrays, pooled
+// memory, uninitialized memory and prefetching.
 #![allow(unsafe_code)]
-// The models build the engine without the code that writes and loads snapshots.
+// The loom models build the engine without the code that writes and loads snapshots.
 #![cfg_attr(table_model, allow(dead_code, unused_imports))]
 
 mod all_locked;
@@ -119,17 +126,17 @@ pub use snapshot::{
     WalkProgress,
 };
 
-/// The most shards of a table. A power of two.
+/// Must be a power of two.
 const SHARDS_MAX: usize = 256;
 
-/// How many counters a shard should have. The number of shards follows from it.
+/// The target size of a shard, from which the number of shards is derived.
 const KEYS_PER_SHARD: u64 = 65_536;
 
-/// The most limits whose counters are counted and capped separately. All
-/// [inline limits](crate::charge::LimitId::INLINE) count as one.
+/// The maximum number of limits whose counters are counted and capped separately. All [inline
+/// limits](crate::charge::LimitId::INLINE) count as one.
 pub const LIMITS_MAX: usize = 4096;
 
-/// All counters of an instance.
+/// A concurrent table of all of an instance's counters. Call [`Table::pin`] to run checks on it.
 pub struct Table {
     shards: Box<[Shard]>,
     cells: CellPool,
@@ -140,69 +147,66 @@ pub struct Table {
     window_lengths: WindowLengths,
     permits: PermitSpaces,
     snapshots: SnapshotState,
-    /// The number of the next permit.
+    /// The next serial number for a permit or reservation.
     next_permit: AtomicU64,
     horizon: Horizon,
-    /// See [`Table::set_keeps_units`].
     keeps_units: AtomicBool,
-    /// See [`Table::set_hashes_limits`].
     hashes_limits: AtomicBool,
-    /// See [`Table::has_loaded_rates`].
     has_loaded_rates: AtomicBool,
-    /// While `shrink` has closed blocks: a flag that tells whether all threads have left the table
-    /// since. No check takes this lock.
+    /// `Some` while `shrink` has closed pool blocks that are still mapped. The flag is raised once
+    /// every thread that was pinned at the time has unpinned. Checks never take this lock.
     closing: Mutex<Option<Arc<AtomicU64>>>,
 }
 
-/// How keys are spread over shards.
 #[derive(Clone, Copy, Debug)]
 struct ShardLayout {
-    /// There are `1 << shard_bits` shards.
+    /// How many top bits of a key select the shard.
     shard_bits: u32,
 }
 
-/// How much the table holds.
+/// The size of a table, for metrics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TableUsage {
-    /// Counters that are not fresh, and [stakes](crate::permit::Permit) of permits, as of the last
-    /// sweep.
+    /// Counters that were not fresh at the last sweep, plus permit entries.
     pub keys: u64,
-    /// The most of them that the table takes.
     pub keys_max: u64,
-    /// Slots in all arrays, vacant ones included.
+    /// Slots in all arrays, including vacant ones.
     pub slots: u64,
-    /// Bytes of these slots and of the memory beside them.
+    /// Memory used by slots, pools and before-images.
     pub bytes: u64,
 }
 
-/// The time of a decision, and a function that reads the clock again. A check that had to wait for
-/// another thread is decided at the time after the wait.
+/// The time source for a decision. It caches its last reading.
+///
+/// A check that had to wait for another thread refreshes the clock, and is decided at the time
+/// after the wait.
 pub struct DecisionClock<F> {
     now: Now,
     read: F,
 }
 
 impl DecisionClock<()> {
-    /// A stamp whose clock stands still. All of them have one type, so that the functions of the
-    /// table are compiled once for them, and not for each caller.
+    /// Returns a clock that always reads `now`.
+    ///
+    /// All such clocks have the same type, so the table's functions are instantiated only once for
+    /// them.
     pub fn at(now: Now) -> DecisionClock<impl FnMut() -> Now> {
         DecisionClock::new(move || now)
     }
 }
 
 impl<F: FnMut() -> Now> DecisionClock<F> {
-    /// Reads the clock once.
+    /// Creates a clock and takes its first reading.
     pub fn new(mut read: F) -> Self {
         Self { now: read(), read }
     }
 
-    /// The time that was read last.
     #[inline]
     pub fn now(&self) -> Now {
         self.now
     }
 
-    /// Reads the clock again. Neither of the two times goes back.
+    /// Reads the clock again. Neither cluster time nor wall time moves backwards.
     pub fn refresh(&mut self) -> Now {
         let read = (self.read)();
         self.now = self.now.advanced_to(read);
@@ -210,24 +214,24 @@ impl<F: FnMut() -> Now> DecisionClock<F> {
     }
 }
 
-/// A table in use by one thread. Memory that other threads free meanwhile is kept until this is
-/// dropped, so keep it for one batch of checks, not longer.
+/// One thread's access to a table, protected by an epoch guard.
 ///
-/// A thread is *in the table* while it has an epoch guard, as this does.
+/// Memory that other threads retire cannot be freed while a thread is *pinned*, so hold this for
+/// one batch of checks and no longer.
 pub struct Pinned<'t> {
     table: &'t Table,
     guard: Guard,
 }
 
 impl Table {
-    /// An empty table that takes at most `keys_max` counters and stakes of permits. The ids of
-    /// permits derive from `seed`.
+    /// Creates an empty table for at most `keys_max` counters and permit entries. Permit ids are
+    /// derived from `seed`.
     pub fn new(keys_max: u64, seed: &Seed) -> Self {
         let shards = keys_max.div_ceil(KEYS_PER_SHARD).clamp(1, SHARDS_MAX as u64) as usize;
         Self::with_shape(keys_max, seed, shards.next_power_of_two(), probe::SLOTS_MIN)
     }
 
-    /// A table of `shards` shards, a power of two, whose arrays have at least `slots_min` slots.
+    /// Creates a table with `shards` shards (a power of two) of at least `slots_min` slots each.
     fn with_shape(keys_max: u64, seed: &Seed, shards: usize, slots_min: u32) -> Self {
         debug_assert!(shards.is_power_of_two());
         let pool = Arc::new(Segments::new());
@@ -253,81 +257,84 @@ impl Table {
         }
     }
 
-    /// Numbers the next permit `number`, and later ones from there on. Numbers never go back, so no
-    /// id is given twice. Replicas that number permits alike give the same ids.
+    /// Raises the next permit number to at least `number`.
+    ///
+    /// Numbers never decrease, so no id is issued twice. Replicas that use the same numbers issue
+    /// the same ids.
     pub fn set_next_permit(&self, number: u64) {
         self.next_permit.fetch_max(number, Ordering::Relaxed);
     }
 
-    /// Leaves out the next `count` numbers of permits.
     pub fn skip_permits(&self, count: u64) {
         self.set_next_permit(self.next_permit.load(Ordering::Relaxed).saturating_add(count));
     }
 
-    /// Allows at most `keys_max` counters of `limit`. Without this only the table's own cap
-    /// applies.
+    /// Caps the number of counters of `limit`. By default only the table's cap applies.
     pub fn set_limit_cap(&self, limit: LimitId, keys_max: u64) {
         self.counts.set_limit_cap(limit, keys_max);
     }
 
-    /// Reserves capacity for the given number of counters of each limit. No other limit can take
-    /// it. Limits that are not listed have no reserve. Together the reserves may be a fifth of the
-    /// table.
+    /// Reserves capacity for a number of counters per limit, which other limits cannot use.
+    ///
+    /// Limits that are not listed have no reserve. The reserves must not add up to more than a
+    /// fifth of the table's cap.
     pub fn set_reserves(&self, reserves: &BTreeMap<LimitId, u64>) {
         self.counts.set_reserves(reserves);
     }
 
-    /// Stops refusing new counters. The caller must respect the caps instead, by
-    /// [`Table::check_capacity`]. Replicas need this: their counts differ, and their decisions must
-    /// not.
+    /// Stops refusing new counters. The caller must enforce the caps instead, with
+    /// [`Table::check_capacity`].
+    ///
+    /// Replicas need this, because their key counts may differ but their decisions must not.
     pub fn disable_cap_enforcement(&self) {
         self.counts.disable_cap_enforcement();
     }
 
-    /// Copies the settings of another table: the caps and reserves of the limits, whether the
-    /// caller enforces the caps, and whether buckets keep units.
+    /// Copies the per-limit caps and reserves, and the mode flags, from `other`.
     pub(super) fn copy_settings(&self, other: &Self) {
         self.set_keeps_units(other.keeps_units());
         self.set_hashes_limits(other.hashes_limits());
         self.counts.copy_caps(&other.counts);
     }
 
-    /// Whether `more` new counters of `limit` fit.
+    /// Checks whether `limit` has capacity for `more` new counters.
     ///
     /// # Errors
-    /// The cap that they would exceed.
+    ///
+    /// Returns [`Refusal::TableFull`] with the cap that would be exceeded.
     pub fn check_capacity(&self, limit: LimitId, more: u64) -> Result<(), Refusal> {
         self.counts.check_capacity(limit, more)
     }
 
-    /// Whether `more` new counters fit for certain, on any limits. This only reads two numbers. If
-    /// it says `false`, ask [`Table::check_capacity`].
+    /// Returns `true` if `more` new counters certainly fit, whichever limits they belong to.
+    ///
+    /// This is a cheap, conservative test. If it returns `false`, call [`Table::check_capacity`].
     pub fn has_ample_capacity(&self, more: u64) -> bool {
         self.counts.has_ample_capacity(more)
     }
 
-    /// Enters the table for a batch of checks.
+    /// Pins the current thread for a batch of checks.
     #[inline]
     pub fn pin(&self) -> Pinned<'_> {
         Pinned { table: self, guard: epoch::pin() }
     }
 
-    /// The number of counters of `limit` that are not fresh, as of the last sweep.
+    /// Returns the number of counters of `limit`, including fresh ones that have not been swept
+    /// yet.
     pub fn keys_of(&self, limit: LimitId) -> u64 {
         self.counts.keys_of(limit)
     }
 
-    /// The most counters that `limit` may have.
+    /// Returns the lower of the limit's cap and the table's cap.
     pub fn keys_max(&self, limit: LimitId) -> u64 {
         self.counts.keys_max_of(limit)
     }
 
-    /// The number of all counters. Unlike [`Table::usage`], this visits no shard.
+    /// Returns the total number of keys. Unlike [`Table::usage`], this does not visit the shards.
     pub fn keys(&self) -> u64 {
         self.counts.keys()
     }
 
-    /// How much the table holds.
     pub fn usage(&self) -> TableUsage {
         let guard = epoch::pin();
         let slots = self.shards.iter().map(|shard| shard.slots(&guard)).sum();
@@ -347,7 +354,6 @@ impl Table {
 }
 
 impl Pinned<'_> {
-    /// The table that this thread has entered.
     #[inline]
     pub fn table(&self) -> &Table {
         self.table

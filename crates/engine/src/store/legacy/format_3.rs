@@ -1,9 +1,7 @@
-//! What each [`Program`] does in data format 3, and the values that it leaves. **Nothing here may
-//! change**: old logs are replayed with it, and it must agree with old nodes during an upgrade.
+//! The semantics of each [`Program`] in data format 3, and the values that the programs store.
 //!
-//! Lua computes with floats, and some replies show every digit. So three programs decide with
-//! floats too. They only add, subtract, multiply, divide, round down and compare, which gives the
-//! same bits on all machines.
+//! **The behaviour of this module must not change.** It replays old logs, and it must agree with
+//! old nodes during a rolling upgrade.
 //!
 //! Most programs emulate the Lua script of a rate-limiting library:
 //!
@@ -13,11 +11,15 @@
 //! | `Flexible` | rate-limiter-flexible |
 //! | `Fastify*` | @fastify/rate-limit |
 //! | `Throttler` | @nestjs/throttler |
-//! | `FixedWindow`, `MovingWindow*`, `SlidingWindow*` | Python's limits |
+//! | `FixedWindow`, `MovingWindow*`, `SlidingWindow*` | Python's `limits` |
 //! | `Traefik`, `Spring` | Traefik, Spring Cloud Gateway |
 //!
-//! A `window` or a `ttl` (time to live) is in milliseconds, except in [`Hits`]. A parameter
-//! `now: i64` is in microseconds of cluster time.
+//! Lua uses floating point, and some replies expose every digit, so three programs use floating
+//! point too. They only add, subtract, multiply, divide, round down and compare, which gives
+//! identical bits on every machine.
+//!
+//! A `window` or `ttl` is in milliseconds, except in [`Hits`]. A parameter `now: i64` is in
+//! microseconds of cluster time.
 
 use alloc::collections::VecDeque;
 use alloc::sync::Arc;
@@ -29,59 +31,56 @@ use crate::store::framing::{put_name, read_array, read_name};
 use crate::store::{NEVER, PROJECTS_MAX, micros, millis};
 use crate::time::{Now, Timestamp};
 
-/// The bytes that an entry counts besides its name.
+/// The memory accounted for one key, excluding its name and hit list.
 const ENTRY_BYTES: usize = 160;
 
-/// The bytes that a request in a moving window counts.
+/// The memory accounted for each hit in a moving window.
 const HIT_BYTES: usize = 32;
 
-/// The bytes that a moving window counts besides its entry and its requests.
+/// The fixed overhead accounted for a hit list.
 const HIT_LIST_BYTES: usize = 160;
 
-/// Stands for a quota that only the client knows.
+/// Encodes a quota that only the client knows.
 const NO_QUOTA: i64 = -1;
 
-/// What `PTTL` replies for a missing key.
+/// What `PTTL` returns for a missing key.
 const TTL_NO_KEY: i64 = -2;
 
-/// What `PTTL` replies for a key that never expires.
+/// What `PTTL` returns for a key that never expires.
 const TTL_NO_EXPIRY: i64 = -1;
 
-/// The form of [`Program::MovingWindowRead`] that returns the oldest request's time as text.
+/// The reply form of [`Program::MovingWindowRead`] that gives the oldest hit's time as text.
 const OLDEST_AS_TEXT: i64 = 0;
 
-/// The form that returns the newest request's time in seconds. Form 1 does so for the oldest.
+/// The reply form that gives the newest hit's time in seconds. Form 1 gives the oldest hit's.
 const NEWEST_IN_SECONDS: i64 = 2;
 
-/// A value of data format 3.
+/// The value of a key in format 3.
 #[derive(Clone, Debug, PartialEq)]
 pub enum LegacyValue {
-    /// A counter.
     Number(i64),
-    /// A token bucket.
     Bucket {
-        /// The tokens that the last request has left.
+        /// The tokens left after the last request.
         tokens: f64,
-        /// The time of that request, in microseconds of cluster time.
+        /// The time of the last request, in microseconds of cluster time.
         at: i64,
     },
-    /// A moving window.
     Hits(Arc<Hits>),
 }
 
-/// The requests in a moving window. Times are microseconds of cluster time.
+/// The log of hits (allowed requests) of a moving window. Times are microseconds of cluster time.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Hits {
-    /// The length of the window.
     pub window: i64,
-    /// All units that were ever added. It may wrap around.
+    /// The running total of all units ever added. May wrap.
     pub total: i64,
-    /// For each request its time, and the total before it. The oldest comes first.
+    /// Each hit's time, and the value of `total` before the hit. Oldest first.
     pub list: VecDeque<[i64; 2]>,
 }
 
 impl Hits {
-    /// The index of the first request that still counts, and the units from there on.
+    /// Returns the index of the first hit still in the window at `now`, and the units in the
+    /// window.
     pub fn current(&self, now: i64) -> (usize, i64) {
         let first = self.list.partition_point(|[at, _]| *at < now.saturating_sub(self.window));
         (first, self.list.get(first).map_or(0, |[_, before]| self.total.wrapping_sub(*before)))
@@ -137,7 +136,8 @@ pub(crate) fn encode(
     }
 }
 
-/// Takes one key from the front of `bytes`: its name, value, time of expiry and label.
+/// Decodes one key as its name, value, expiry and label. Returns `None` if the input is truncated
+/// or invalid.
 pub(crate) fn decode<'a>(bytes: &mut &'a [u8]) -> Option<(&'a [u8], LegacyValue, i64, KeyLabel)> {
     let [kind, project] = read_array(bytes)?;
     let name = read_name(bytes)?;
@@ -166,24 +166,22 @@ pub(crate) fn decode<'a>(bytes: &mut &'a [u8]) -> Option<(&'a [u8], LegacyValue,
     (usize::from(project) < PROJECTS_MAX).then_some((name, value, expires_at, label))
 }
 
-/// A value with its expiry.
 #[derive(Clone, Debug, PartialEq)]
 pub struct LegacyEntry {
-    /// The counter, bucket or moving window.
     pub value: LegacyValue,
-    /// Its last millisecond of cluster time, or [`NEVER`].
+    /// The last millisecond of cluster time in which the key exists, or [`NEVER`].
     pub expires_at: i64,
 }
 
-/// A key during one call. Its methods are Redis' commands, with times in milliseconds.
+/// A working copy of one key for the duration of a call. Its methods mirror Redis commands.
 pub struct OpenKey {
-    /// What the key holds. `None`: it does not exist.
+    /// `None` if the key is missing or has expired.
     pub entry: Option<LegacyEntry>,
+    /// Milliseconds of cluster time.
     now: i64,
 }
 
 impl OpenKey {
-    /// Opens a key. One that has expired is missing.
     pub fn new(entry: Option<LegacyEntry>, now: Timestamp) -> Self {
         Self { entry: entry.filter(|entry| entry.expires_at >= millis(now)), now: millis(now) }
     }
@@ -200,12 +198,12 @@ impl OpenKey {
         }
     }
 
-    /// `GET`.
+    /// Implements `GET`.
     fn text(&self) -> Result<ReplyField, StoreError> {
         Ok(self.number()?.map_or(ReplyField::Null, ReplyField::Digits))
     }
 
-    /// `PTTL`: -2 without a key, and -1 without an expiry.
+    /// Implements `PTTL`.
     fn ttl(&self) -> i64 {
         match &self.entry {
             None => TTL_NO_KEY,
@@ -214,7 +212,7 @@ impl OpenKey {
         }
     }
 
-    /// Sets the value, and keeps the expiry.
+    /// Sets the value and keeps the expiry.
     fn put(&mut self, value: LegacyValue) -> &mut LegacyEntry {
         let entry = self
             .entry
@@ -223,14 +221,14 @@ impl OpenKey {
         entry
     }
 
-    /// `INCRBY`.
+    /// Implements `INCRBY`.
     fn add(&mut self, units: i64) -> Result<i64, StoreError> {
         let sum = self.number()?.unwrap_or(0).checked_add(units).ok_or(StoreError::Overflow)?;
         self.put(LegacyValue::Number(sum));
         Ok(sum)
     }
 
-    /// `PSETEX`.
+    /// Implements `PSETEX`.
     fn set(&mut self, number: i64, ttl: i64) -> Result<(), StoreError> {
         if ttl <= 0 {
             return Err(StoreError::OutOfRange);
@@ -239,7 +237,7 @@ impl OpenKey {
         Ok(())
     }
 
-    /// `SET` with options. Returns whether it has set the value.
+    /// Implements `SET` with options. Returns `false` if `NX` or `XX` prevented the write.
     fn set_if(&mut self, number: i64, ttl: i64, options: i64) -> bool {
         let forbidding = if self.entry.is_some() { option::NX } else { option::XX };
         if options & forbidding != 0 {
@@ -255,7 +253,7 @@ impl OpenKey {
         true
     }
 
-    /// `PEXPIRE`. Returns `ttl`, because most scripts put it into their reply.
+    /// Implements `PEXPIRE`. Returns `ttl`, which most scripts include in their reply.
     fn expire(&mut self, ttl: i64) -> i64 {
         match &mut self.entry {
             Some(entry) if ttl > 0 => {
@@ -266,7 +264,7 @@ impl OpenKey {
         ttl
     }
 
-    /// `PEXPIRE` with options. Returns whether the key exists and meets their conditions.
+    /// Implements `PEXPIRE` with options. Returns whether the key exists and meets the conditions.
     fn expire_if(&mut self, ttl: i64, options: i64) -> bool {
         let met = match self.ttl() {
             TTL_NO_KEY => return false,
@@ -284,20 +282,22 @@ impl OpenKey {
     }
 }
 
-/// Microseconds in a second.
+/// One second in microseconds.
 const SECOND: i64 = 1_000_000;
 
-/// The longest wait of @fastify/rate-limit: the largest exact integer of JavaScript.
+/// The longest backoff of @fastify/rate-limit: JavaScript's `Number.MAX_SAFE_INTEGER`.
 const BACKOFF_MAX: i64 = (1 << 53) - 1;
 
-/// The largest rate, burst or cost of a bucket. Products of such numbers stay finite.
+/// The maximum rate, burst or cost of a bucket, chosen so that products stay finite.
 const FLOAT_MAX: f64 = 1e19;
 
 type LimiterResult = Result<(StoreReply, QuotaUsage), StoreError>;
 
-/// Whether a call may make an existing key larger. Only a moving window grows: when it allows a
-/// request, and no old one has left it. So a full store still denies, and still replaces old
-/// requests with new ones. A call that changes the window's length always counts as growing.
+/// Returns whether `call` may make an existing key larger.
+///
+/// Only a moving window grows, and only if it allows a request while no old hit has expired. A full
+/// store can therefore still deny requests and replace expired hits. A call that changes the window
+/// length always counts as growth.
 pub(crate) fn grows(call: &Call<'_>, key: &OpenKey, now: Now) -> bool {
     let Some(LegacyValue::Hits(hits)) = key.value() else { return false };
     if call.program != Program::MovingWindow {
@@ -310,7 +310,7 @@ pub(crate) fn grows(call: &Call<'_>, key: &OpenKey, now: Now) -> bool {
     hits.window != seconds.saturating_mul(SECOND) || expired == 0 && !usage.is_denied
 }
 
-/// Runs a call on its keys. Sets `usage` if the call has a quota; a negative one stands for none.
+/// Runs `call` on its keys. Sets `usage` if the call has a quota; a negative quota means none.
 pub fn run(
     call: &Call<'_>,
     [key, other]: &mut [OpenKey; 2],
@@ -330,7 +330,7 @@ pub fn run(
         (Program::Set, [number, ttl, options, ..]) => {
             StoreReply::One(if key.set_if(number, ttl, options) { ReplyField::Ok } else { Null })
         }
-        // `Clear` never gets here: the store does it, because it needs all keys.
+        // `Clear` never reaches this point. It needs all keys, so the store handles it.
         (Program::Delete | Program::Clear, _) => i64::from(key.entry.take().is_some()).into(),
         (Program::Exists, _) => i64::from(key.entry.is_some()).into(),
         (Program::Expire, [ttl, options, ..]) => i64::from(key.expire_if(ttl, options)).into(),
@@ -379,19 +379,19 @@ fn integers<const N: usize>(numbers: [i64; N]) -> StoreReply {
     StoreReply::list(&numbers.map(Integer))
 }
 
-/// The reply that Redis makes of a Lua boolean.
+/// Converts a Lua boolean to a reply as Redis does.
 fn boolean(value: bool) -> ReplyField {
     if value { Integer(1) } else { Null }
 }
 
-/// A window in milliseconds.
+/// Converts a window from seconds to milliseconds.
 fn window(seconds: i64) -> Result<i64, StoreError> {
     seconds.checked_mul(1000).filter(|window| *window > 0).ok_or(StoreError::OutOfRange)
 }
 
 fn float(bits: i64) -> Result<f64, StoreError> {
     let number = f64::from_bits(bits as u64);
-    // `abs` turns -0 into 0, because machines disagree about which zero is smaller.
+    // `abs` normalizes -0 to 0, because machines disagree about which zero is smaller.
     (0.0..=FLOAT_MAX).contains(&number).then_some(number.abs()).ok_or(StoreError::OutOfRange)
 }
 
@@ -399,7 +399,7 @@ fn counter_usage(used: i64, quota: i64) -> QuotaUsage {
     QuotaUsage { used, quota, is_denied: used > quota }
 }
 
-/// The reply of Python's limits to a request for `cost` units, after `before` were used.
+/// Decides a request for `cost` units when `before` are used, and replies as `limits` does.
 fn decide_cost(before: i64, cost: i64, quota: i64) -> (StoreReply, QuotaUsage) {
     let usage = counter_usage(before.saturating_add(cost), quota);
     (StoreReply::One(boolean(!usage.is_denied)), usage)
@@ -516,7 +516,7 @@ fn read_moving_window(
     let hit = if form == NEWEST_IN_SECONDS { hits.list.back() } else { hits.list.get(first) };
     let Some([at, _]) = hit.filter(|_| used > 0) else { return Ok(nothing) };
 
-    // The request is as far from the window's start on the caller's clock as on ours.
+    // Translate to the caller's clock, keeping the hit's offset from the start of the window.
     let at = callers_start.saturating_add(at.saturating_sub(now.saturating_sub(hits.window)));
     let at = if form == OLDEST_AS_TEXT {
         Decimal(at as f64 / SECOND as f64)
@@ -526,8 +526,8 @@ fn read_moving_window(
     Ok(StoreReply::list(&[at, Integer(used.min(quota))]))
 }
 
-/// A window's key lives for two windows. In the second one, its count moves to the key of the
-/// previous window.
+/// Rotates a sliding window. A window's key lives for two window lengths, and during the second its
+/// count moves from `this` to `last`.
 fn slide(last: &mut OpenKey, this: &mut OpenKey, window: i64) -> Result<(), StoreError> {
     let ttl = this.ttl();
     if (1..window).contains(&ttl) {
@@ -569,7 +569,7 @@ fn read_sliding_window(
     Ok(StoreReply::list(&[last.text()?, Integer(last.ttl()), this.text()?, Integer(this.ttl())]))
 }
 
-/// The tokens in a bucket. `refill` says how many have come since a time.
+/// Returns the tokens in a bucket. `refill` returns the tokens accrued since a given time.
 fn tokens(key: &OpenKey, burst: f64, refill: impl Fn(i64) -> f64) -> Result<f64, StoreError> {
     match key.value() {
         None => Ok(burst),
@@ -582,7 +582,8 @@ fn bucket_usage(tokens: f64, burst: f64) -> QuotaUsage {
     QuotaUsage { used: (burst - tokens) as i64, quota: burst as i64, is_denied: false }
 }
 
-/// A request may borrow its token. Traefik then delays it until the token has come.
+/// Runs Traefik's token bucket. A request may borrow its token, and Traefik then delays the request
+/// until the token has accrued.
 fn traefik(
     key: &mut OpenKey,
     [rate, burst, delay_max, ttl_secs, _]: [i64; 5],
@@ -603,7 +604,7 @@ fn traefik(
     Ok((reply, QuotaUsage { is_denied, ..bucket_usage(tokens, burst) }))
 }
 
-/// Tokens come once in each whole second.
+/// Runs Spring Cloud Gateway's token bucket, which refills once per whole second.
 fn spring(key: &mut OpenKey, [rate, burst, cost, ..]: [i64; 5], now: i64) -> LimiterResult {
     let rate = float(rate)?;
     let burst = float(burst)?;

@@ -1,3 +1,3 @@
-//! What only the logs, the snapshots and the nodes of old releases need.
+//! Store code that is needed only for the logs, snapshots and nodes of earlier releases.
 
 pub mod format_3;

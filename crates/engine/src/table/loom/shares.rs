@@ -1,4 +1,4 @@
-//! Models of a check from memory that races with the thread that applies the log.
+//! Loom models of the races between decisions from quota shares and the application of log entries.
 
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -15,7 +15,7 @@ use crate::time::Nanos;
 
 use super::{bucket, charge, check_property, moment, passes, table};
 
-/// Each shareholder has one unit of the only counter.
+/// Each share holder has one unit of the only counter.
 const SHARE: Share =
     Share { limit: LimitId(1), units: 1, lifetime: Nanos::from_secs(16), is_paid_late: true };
 
@@ -30,7 +30,7 @@ struct Replica {
     outstanding: Arc<OutstandingSharesMap>,
 }
 
-/// What a shareholder's threads use.
+/// The state that a share holder's threads use.
 #[derive(Clone)]
 struct ShareHolder {
     table: Arc<Table>,
@@ -91,13 +91,13 @@ impl Replica {
         }
     }
 
-    /// Applies the first report of the first shareholder after its joining.
+    /// Applies the first report that the first share holder sends after joining.
     fn apply_report(&mut self, share_holder: &ShareHolder, seen: u64, admitted: &PendingCharges) {
         self.apply(1, 4, ShareHolderStep::Flush { confirmed_suspension: seen }, &admitted.charges);
         share_holder.pending.release(admitted);
     }
 
-    /// Whether a check of the log must wait for the shareholders.
+    /// Returns whether a check through the log must wait for the share holders.
     fn waits(&mut self, cost: u64) -> bool {
         let pinned = self.table.pin();
         let passage = self.registry.guard_charges(
