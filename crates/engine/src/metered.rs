@@ -1,21 +1,20 @@
-//! Mutexes for the parts of the state outside the table: sessions, reservations, credits and Redis
-//! keys. Each publishes the size of its part, so that `headroom.rs` adds them up without a lock.
+//! Mutexes whose values' memory use can be read without taking the lock.
 //!
-//! `Lock` is implemented for boxes because `State` boxes its mutexes, to keep them off the cache
-//! lines that checks read.
+//! They guard the state outside the counter table (sessions, reservations, credits and Redis keys),
+//! whose sizes `headroom.rs` adds up. `Lock` is implemented for boxes because `State` boxes its
+//! mutexes, to keep them off the cache lines that checks read.
 
 use alloc::boxed::Box;
 use core::ops::{Deref, DerefMut};
 
 use crate::sync::{AtomicU64, Mutex, MutexGuard, Ordering, PoisonError};
 
-/// Something that knows how much memory it takes.
 pub(crate) trait MemorySize {
+    /// Returns the size in bytes. Runs at every unlock, so it must be cheap.
     fn memory_size(&self) -> u64;
 }
 
-/// A mutex, metered or not. Poison is ignored: a release build aborts on a panic, so no thread
-/// lives to see a half-changed value.
+/// A mutex, metered or plain, that [`lock`] accepts.
 pub(crate) trait Lock {
     type Guard<'a>
     where
@@ -24,6 +23,8 @@ pub(crate) trait Lock {
     fn locked(&self) -> Self::Guard<'_>;
 }
 
+/// Locks `mutex`, ignoring poisoning. Release builds abort on panic, so no thread can observe a
+/// partial update.
 pub(crate) fn lock<L: Lock>(mutex: &L) -> L::Guard<'_> {
     mutex.locked()
 }
@@ -39,9 +40,10 @@ impl<T> Lock for Box<Mutex<T>> {
     }
 }
 
-/// A mutex that notes the size of its value whenever it is unlocked.
 pub(crate) struct Metered<T> {
     value: Mutex<T>,
+    /// The size at the last unlock. Relaxed ordering is enough: no other data is published through
+    /// this value.
     bytes: AtomicU64,
 }
 
@@ -50,7 +52,6 @@ impl<T: MemorySize> Metered<T> {
         Self { bytes: AtomicU64::new(value.memory_size()), value: Mutex::new(value) }
     }
 
-    /// The bytes of the value as of the last unlock. Relaxed: no other read depends on this one.
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes.load(Ordering::Relaxed)
     }
@@ -68,6 +69,7 @@ impl<T: MemorySize> Lock for Box<Metered<T>> {
     }
 }
 
+/// A guard that publishes the value's size when dropped.
 pub(crate) struct MeteredGuard<'a, T: MemorySize> {
     value: MutexGuard<'a, T>,
     bytes: &'a AtomicU64,

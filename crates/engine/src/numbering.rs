@@ -1,44 +1,45 @@
-//! Tells whether the number of a limit still means what it meant under an earlier policy.
+//! Detects limit ids that have been reused.
 //!
-//! Once numbers get scarce, each new policy begins an *edition*, and may give the numbers of
-//! removed limits to new ones. Whoever keeps a number outside the state keeps its edition too.
+//! Once ids become scarce, each new policy starts a new *epoch*, and may give the ids of removed
+//! limits to new ones. Old data must not be attributed to the new limit, so code that stores a
+//! limit id outside the state must store its epoch too.
 
 use alloc::collections::BTreeMap;
 use alloc::sync::Arc;
 
 use crate::charge::{Charge, LimitId};
 
-/// Counts the policies since numbers got scarce. In edition 0, no number was used twice.
+/// The number of policy changes since limit ids became scarce. No id is reused in epoch 0.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LimitIdEpoch(pub u32);
 
-/// Which numbers have passed from one limit to another, as of one policy.
+/// One policy's epoch, and the id reuse up to that policy.
 #[derive(Clone, Debug, Default)]
 pub struct LimitNumbering {
-    /// The edition of that policy.
     pub epoch: LimitIdEpoch,
-    /// When each of those numbers passed to its present limit.
+    /// The epoch in which each id was last reused. Ids that were never reused have no entry.
     pub reused_in: Arc<BTreeMap<LimitId, LimitIdEpoch>>,
 }
 
 impl LimitNumbering {
-    /// Whether a number has passed to another limit after an edition.
+    /// Returns whether `limit` was given to another limit after the epoch `since`.
     pub fn is_reused(&self, limit: LimitId, since: LimitIdEpoch) -> bool {
         self.reused_in.get(&limit).is_some_and(|epoch| *epoch > since)
     }
 
-    /// The numbers that have passed to another limit after an edition.
     pub fn reused(&self, since: LimitIdEpoch) -> impl Iterator<Item = LimitId> {
         self.reused_in.keys().copied().filter(move |limit| self.is_reused(*limit, since))
     }
 
-    /// What a number of an earlier edition is now. A limit that has lost its number counts as
-    /// inline: its keys still find its counters and totals, but it creates no total.
+    /// Translates an id from the epoch `since`.
+    ///
+    /// A reused id becomes [`LimitId::INLINE`]. The old limit's keys then still find their counters
+    /// and totals, but create no new totals.
     pub fn current_id(&self, limit: LimitId, since: LimitIdEpoch) -> LimitId {
         if self.is_reused(limit, since) { LimitId::INLINE } else { limit }
     }
 
-    /// Gives charges of an earlier edition their [current](LimitNumbering::current_id) numbers.
+    /// Applies [`Self::current_id`] to charges that were resolved in the epoch `since`.
     pub fn renumber(&self, charges: &mut [Charge], since: LimitIdEpoch) {
         for charge in charges {
             charge.limit = self.current_id(charge.limit, since);

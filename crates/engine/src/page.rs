@@ -1,8 +1,8 @@
-//! A *page* is a part of a large map that a snapshot can share.
+//! One page of a large map, which a snapshot can share without copying.
 //!
-//! While a page is shared, its changes go to a list beside it. So a change copies one value,
-//! however many the page has. The first change after the sharing has ended moves that list into the
-//! page.
+//! Cloning a [`Page`] shares its entries. While they are shared, writes go to an overlay, so a
+//! write copies one value instead of the whole page. The first write after the last clone is
+//! dropped merges the overlay into the entries.
 
 use alloc::collections::BTreeMap;
 use alloc::sync::Arc;
@@ -11,7 +11,7 @@ use core::fmt::Debug;
 use core::hash::{BuildHasher, Hash};
 use std::collections::HashMap;
 
-/// The entries of a [`Page`]. A hash map is quicker, and a tree has less unused memory.
+/// The map underneath a [`Page`]. A hash map is faster, and a B-tree wastes less memory.
 pub trait Map: Clone + Default {
     type Key: Copy + Ord + Debug;
     type Value: Clone + Debug;
@@ -19,23 +19,22 @@ pub trait Map: Clone + Default {
     fn get(&self, key: &Self::Key) -> Option<&Self::Value>;
     fn get_mut(&mut self, key: &Self::Key) -> Option<&mut Self::Value>;
     fn iter(&self) -> impl Iterator<Item = (&Self::Key, &Self::Value)>;
-    /// Inserts or removes an entry, and returns the old value.
+    /// Inserts `value`, or removes the key if `value` is `None`. Returns the old value.
     fn set(&mut self, key: Self::Key, value: Option<Self::Value>) -> Option<Self::Value>;
 }
 
-/// A key with its new value. `None`: it was removed.
+/// A key and its new value. `None` is a tombstone.
 type Change<M> = (<M as Map>::Key, Option<<M as Map>::Value>);
 
-/// A map whose clones copy nothing.
+/// A map whose clones share their entries.
 #[derive(Clone, Debug, Default)]
 pub struct Page<M: Map> {
     entries: Arc<M>,
-    /// What has changed while `entries` were shared, in the order of the keys.
+    /// The overlay: writes made while `entries` was shared, sorted by key.
     changes: Option<Arc<Vec<Change<M>>>>,
 }
 
 impl<M: Map> Page<M> {
-    /// The value of a key.
     #[inline]
     pub fn get(&self, key: &M::Key) -> Option<&M::Value> {
         match self.get_change(key) {
@@ -44,19 +43,17 @@ impl<M: Map> Page<M> {
         }
     }
 
-    /// All entries, in no order.
+    /// Iterates in no particular order.
     pub fn iter(&self) -> impl Iterator<Item = (&M::Key, &M::Value)> {
         let unchanged = self.entries.iter().filter(|(key, _)| self.get_change(key).is_none());
         let changes = self.changes.iter().flat_map(|changes| changes.iter());
         unchanged.chain(changes.filter_map(|(key, value)| Some((key, value.as_ref()?))))
     }
 
-    /// All values, in no order.
     pub fn values(&self) -> impl Iterator<Item = &M::Value> {
         self.iter().map(|(_, value)| value)
     }
 
-    /// All entries, in the order of their keys.
     pub(crate) fn sorted(&self) -> Vec<(&M::Key, &M::Value)> {
         let mut entries: Vec<_> = self.iter().collect();
         entries.sort_unstable_by_key(|(key, _)| **key);
@@ -84,7 +81,8 @@ impl<M: Map> Page<M> {
         self.set(*key, None)
     }
 
-    /// All entries, for a change of many. This copies them if they are shared.
+    /// Returns the underlying map for a bulk update, with the overlay merged in. Copies the whole
+    /// map if it is shared.
     #[inline]
     pub(crate) fn entries_mut(&mut self) -> &mut M {
         let entries = Arc::make_mut(&mut self.entries);
@@ -113,7 +111,7 @@ impl<M: Map> Page<M> {
         Some(&changes[position].1)
     }
 
-    /// The value of a key among the changes. It begins as a copy of the shared one.
+    /// Returns the overlay's value for `key`, first copying it from `entries` if necessary.
     #[cold]
     fn copy_on_write(&mut self, key: M::Key) -> &mut Option<M::Value> {
         let changes = Arc::make_mut(self.changes.get_or_insert_default());
@@ -140,7 +138,7 @@ impl<M: Map<Value: PartialEq>> PartialEq for Page<M> {
 
 impl<M: Map<Value: Eq>> Eq for Page<M> {}
 
-/// The methods of [`Map`] for a standard map with the keys `K` and the values `V`.
+/// Implements the items of [`Map`] for a standard map from `K` to `V`.
 macro_rules! standard_map {
     () => {
         type Key = K;

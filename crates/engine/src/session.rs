@@ -1,20 +1,15 @@
-//! Sessions: remember which requests were done, so that a client can safely send them again.
+//! Deduplicates retries, so that a request is charged at most once.
 //!
-//! A request id is a session and a sequence number in it. For each session this remembers the
-//! highest number seen, and which of the numbers just below it were done. Lower numbers are
-//! forgotten. If a check was given a [permit], that is remembered too, and so are the links that
-//! paid for it.
+//! A client that gets no response cannot tell whether it was charged, so it retries with the same
+//! [`RequestId`]. There are two kinds of id:
 //!
-//! Callers that have no session choose a text as their id. `text_ids` remembers those.
+//! - A binary protocol client opens a *session* and numbers its requests. The session needs only
+//!   one bit for each of the last [`WINDOW`] sequence numbers. For example, if the highest is
+//!   2,000, a retry of 977 is recognized and 976 is rejected as stale.
+//! - Other clients send free-form text, which is stored as an [`IdempotencyKey`].
 //!
-//! For example, if the highest number is 2,000, a repeat of 977 is recognized, and 976 is refused
-//! as stale. A session's *name* is the number that its client sends. Its *owner* stands for whoever
-//! opened it. Every `Timestamp` is cluster time.
-//!
-//! See also [chains].
-//!
-//! [permit]: crate::permit::Permit
-//! [chains]: crate::chain
+//! Only charged requests are remembered, along with their permit and the chain links that paid. A
+//! denied request is decided again. All timestamps are cluster time.
 
 mod eviction;
 mod idempotency_keys;
@@ -38,51 +33,48 @@ pub use idempotency_keys::{
     IdempotencyKey, IdempotencyKeys, IdempotencyStats, IdempotencyTtls, SavedIdempotencyKeys,
 };
 
-/// How many numbers of a session are remembered: the highest and those just below it.
+/// The number of recent sequence numbers that a session remembers.
 pub const WINDOW: u64 = 1024;
 
-/// How many permits of a session are remembered. One more replaces the permit of the oldest
-/// request.
+/// The number of permits that a session remembers. The oldest request's permit is forgotten first.
 pub const PERMITS_MAX: usize = 256;
 
-/// The most sessions at the same time.
+/// Opening a session beyond this number evicts others.
 pub const SESSIONS_MAX: usize = 10_000;
 
-/// At [`SESSIONS_MAX`], the owner with the most sessions loses one in this many.
+/// An eviction removes one in this many of an owner's sessions.
 const EVICT_ONE_IN: usize = 8;
 
-/// The most bytes of a permit that a session remembers.
+/// An upper bound on the memory use of one remembered permit.
 pub(super) const PERMIT_BYTES: u64 = 96;
 
-/// A session may be forgotten if it had no request for this time. If there are too many sessions,
-/// the owner that has the most loses some earlier.
+/// A session that has been idle for longer than this may be removed. At [`SESSIONS_MAX`], sessions
+/// can be evicted earlier.
 pub const IDLE_TIMEOUT: Nanos = Nanos::from_secs(600);
 
-/// The owner of the sessions that were opened in data format 2, which recorded none. No address has
-/// this number.
+/// The owner of sessions from data format 2, which did not record owners. No client address maps to
+/// this value.
 pub const NO_OWNER: u64 = u64::MAX;
 
-/// When the permits of a session with [`NO_OWNER`] end, as far as the session knows. Format 2 did
-/// not record the time, and gave no request a second permit. A node that replays its log must agree
-/// with one that loads its snapshot, so neither learns the time.
+/// The recorded expiry of permits in sessions with [`NO_OWNER`].
+///
+/// Format 2 did not store the expiry, and never issued a second permit for a request. A node that
+/// replays its log must agree with one that loads a snapshot, so neither records the real time.
 pub const NEVER: Timestamp = Timestamp::from_nanos(u64::MAX);
 
-/// Identifies a request, however often it is sent.
+/// An id that is the same for all attempts of one request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum RequestId {
-    /// By its sequence number in a session.
     Numbered {
-        /// The session, as [`Sessions::open`] named it.
+        /// The id that [`Sessions::open`] returned.
         session: u64,
-        /// The client's own number for the request, from 1.
+        /// Chosen by the client, starting at 1.
         sequence: u64,
     },
-    /// By a text that its caller has chosen.
     Key(IdempotencyKey),
 }
 
 impl RequestId {
-    /// The next id of the same session.
     #[cfg(any(test, feature = "testing"))]
     pub fn next_in_session(self) -> Self {
         let Self::Numbered { session, sequence } = self else { panic!("a text has no successor") };
@@ -90,102 +82,97 @@ impl RequestId {
     }
 }
 
-/// Why a request id cannot be used. The request was not done now. Whether it was done before is
-/// unknown. "Caller" or "Operator" before a cause says who can remedy it.
+/// The reason that a request id was rejected. This attempt was not applied, but an earlier attempt
+/// may have been.
+///
+/// The operator can remedy `NoCapacity` and `Forgotten`, and the caller the others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SessionError {
-    /// Caller: the session does not exist, or was idle for too long.
     #[error("the session does not exist, or was idle for too long")]
     Unknown,
-    /// Caller: the number is too far below the highest one.
     #[error("the sequence number is too old; the lowest that is remembered is {lowest}")]
     Stale {
-        /// The lowest number that is still remembered.
         lowest: u64,
     },
-    /// Caller: another request has used this text.
     #[error("this request id was used for another request; nothing was charged")]
     Reused,
-    /// Operator: the ids of adjustments have taken their memory.
     #[error("there is no memory for the id of another adjustment; nothing was changed")]
     NoCapacity,
-    /// Operator: a correction is older than the ids that are remembered.
+    /// A deferred charge or a revocation is older than the remembered idempotency keys.
     #[error("the request id is no longer remembered")]
     Forgotten,
 }
 
-/// All sessions of an instance.
+/// The replicated record of which requests have been charged.
 pub struct Sessions {
-    /// The ids that callers have chosen.
     pub idempotency_keys: IdempotencyKeys,
     sessions: BTreeMap<u64, SessionRecord>,
     order: EvictionOrder,
     ids: KeySpace,
+    /// The number of sessions ever opened. Session ids are keyed hashes of this number.
     opened: u64,
-    /// The bytes of all sessions.
+    /// The memory use of `sessions`.
     bytes: u64,
-    /// [`SESSIONS_MAX`], or fewer in tests.
+    /// [`SESSIONS_MAX`], except in tests.
     sessions_max: usize,
 }
 
-/// What is remembered of a request that was done.
+/// The stored result of a request, from which a retry is answered.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CompletedRequest {
-    /// The permit that it was given, if that is still remembered.
+    /// `None` if the request got no permit, or the permit has been forgotten.
     pub permit: Option<IssuedPermit>,
-    /// The links that paid, if it had chains.
+    /// The links of the request's fallback chains that paid.
     pub payers: Payers,
-    /// When the request was first done. Only text ids record `at`, `on` and `repeats`.
+    /// When the request first completed. Zero for a numbered request.
     pub completed_at: Timestamp,
-    /// When the request was first done, as a second of calendar time.
+    /// The same moment in calendar time, in Unix seconds. Zero for a numbered request.
     pub completed_second: u32,
-    /// How many repeats were allowed since, and not taken back.
+    /// The number of retries that were allowed and not revoked. Zero for a numbered request.
     pub replays: u16,
 }
 
-/// A permit that a request was given.
+/// The permit that a completed request received.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct IssuedPermit {
-    /// The id by which clients renew and release the permit.
     pub id: PermitId,
-    /// When it ends if nobody renews or releases it. If it was given back because its connections
-    /// have closed: when that happened.
+    /// When the permit expires unless it is renewed or released. If it was released because its
+    /// connections closed, the time of that release.
     pub expires_at: Timestamp,
-    /// How many answers named it. An answer that tied it to a connection counts until that closes.
+    /// The number of responses that carried the permit. A response that tied the permit to a
+    /// connection counts until that connection closes.
     pub references: u32,
 }
 
 impl IssuedPermit {
-    /// A permit that a request was given at `now`.
     pub fn new(permit: Permit, now: Timestamp) -> Self {
         Self { id: permit.id, expires_at: now.after(permit.expires_after), references: 1 }
     }
 }
 
-/// A session as snapshots store it.
+/// A session as stored in a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SavedSession {
-    /// The name that [`Sessions::open`] has returned.
     pub id: u64,
-    /// Who opened it, as [`Sessions::open`] was told.
     pub owner: u64,
-    /// The highest number seen.
+    /// The highest recorded sequence number, or 0 if there is none.
     pub highest: u64,
-    /// The time of its last request.
+    /// The time of the last request.
     pub used_at: Timestamp,
-    /// One bit for each number that was done, at the number modulo [`WINDOW`].
+    /// A bitmap indexed by sequence number modulo [`WINDOW`].
     pub completed: [u64; (WINDOW / 64) as usize],
-    /// The permits that were given, by request number.
+    /// Sequence numbers with their permits.
     pub permits: Vec<(u64, IssuedPermit)>,
-    /// The payers of each number, at the number modulo [`WINDOW`]. Empty while only first links
-    /// have paid.
+    /// Indexed by sequence number modulo [`WINDOW`]. Empty as long as only first links have paid.
     pub payers: Vec<Payers>,
-    /// Like `done`, for the denied requests whose past use was charged. `None`: there was none yet.
+    /// Denied requests whose retroactive costs were charged, indexed like `completed`. `None` if
+    /// there have been none.
     pub retroactive_charged: Option<Box<[u64; (WINDOW / 64) as usize]>>,
 }
 
 impl Sessions {
-    /// No sessions yet. Their names derive from `seed`, so that nobody can guess another client's.
+    /// Creates an empty set. Session ids are derived from `seed`, so that clients cannot guess each
+    /// other's.
     pub fn new(seed: &Seed) -> Self {
         Self {
             idempotency_keys: IdempotencyKeys::default(),
@@ -198,17 +185,18 @@ impl Sessions {
         }
     }
 
-    /// An upper bound of the memory that sessions and text ids take. All machines count the same.
+    /// Returns an upper bound on memory use, including idempotency keys. The result is the same on
+    /// all platforms.
     pub fn bytes(&self) -> u64 {
         self.bytes + self.idempotency_keys.bytes()
     }
 
-    /// Whether a session would take more memory to remember another permit.
+    /// Returns whether remembering another permit would use more memory.
     pub(super) fn grows_by_permit(&self, session: u64) -> bool {
         self.sessions.get(&session).is_some_and(|session| session.permits.len() < PERMITS_MAX)
     }
 
-    /// How many sessions were ever opened, and those that are remembered.
+    /// Returns the number of sessions ever opened, and the current sessions.
     pub fn snapshot(&self) -> (u64, Vec<SavedSession>) {
         let saved = self.sessions.iter().map(|(&id, session)| SavedSession {
             id,
@@ -223,8 +211,8 @@ impl Sessions {
         (self.opened, saved.collect())
     }
 
-    /// Loads the sessions of a snapshot. `opened` must be at least the number of sessions ever
-    /// opened, so that no name is given twice.
+    /// Loads sessions from a snapshot. `opened` must be at least the number of sessions ever
+    /// opened, so that no id is issued twice.
     pub fn restore(&mut self, opened: u64, saved: impl IntoIterator<Item = SavedSession>) {
         self.opened = opened;
         for saved in saved.into_iter().take(self.sessions_max) {
@@ -246,7 +234,7 @@ impl Sessions {
         let permits = permits.into_iter().take(PERMITS_MAX).collect();
         let rank = EvictionRank { has_requests: highest > 0, used_at, id };
 
-        // A snapshot that another node has sent may have a name twice.
+        // A snapshot from a peer may contain an id twice.
         self.remove(id);
         self.order.insert(owner, rank);
         let session = SessionRecord {
@@ -270,14 +258,14 @@ impl Sessions {
         }
     }
 
-    /// Opens a session, and returns its name. `owner` is a number for whoever asked, such as the
-    /// address of a client.
+    /// Opens a session and returns its id, evicting others if necessary. `owner` identifies the
+    /// requester, for example by its address.
     pub fn open(&mut self, owner: u64, now: Timestamp) -> u64 {
         if self.sessions.len() >= self.sessions_max {
             self.evict(now);
         }
 
-        // The count wraps around, because a snapshot may have set it to any value.
+        // Wraps, because a snapshot can set the count to any value.
         self.opened = self.opened.wrapping_add(1);
         let id = self.ids.key_of_one(&self.opened.to_le_bytes()).low;
         self.insert(SavedSession {
@@ -293,10 +281,10 @@ impl Sessions {
         id
     }
 
-    /// Removes the sessions that are idle. If none is, removes an eighth of those that belong to
-    /// the owner with the most. So whoever opens too many only loses sessions of its own.
+    /// Removes all idle sessions. If there are none, evicts an eighth of the sessions of the owner
+    /// with the most, so that an owner that opens too many loses only its own.
     ///
-    /// All nodes of a cluster must remove the same sessions, also nodes of other versions.
+    /// All nodes must evict the same sessions, including nodes of other versions.
     fn evict(&mut self, now: Timestamp) {
         while let Some(name) = self.order.find_idle(IDLE_TIMEOUT, now) {
             self.remove_or_rerank(name);
@@ -305,8 +293,8 @@ impl Sessions {
             return;
         }
 
-        // Among owners with equally many sessions, the rank of the first session decides. If that
-        // rank was outdated, another owner may come first now.
+        // Ties between owners are broken by the rank of their first session, so correcting a stale
+        // rank can change the choice of owner.
         let (owner, sessions) = loop {
             let Some((owner, sessions)) = self.order.owner_with_most_sessions() else { return };
             let first = self.order.next_victim(owner);
@@ -315,7 +303,7 @@ impl Sessions {
             }
         };
 
-        // The loop above has removed the first session of the eighth.
+        // The previous loop has already evicted one session.
         for _ in 1..sessions.div_ceil(EVICT_ONE_IN) {
             while let Some(first) = self.order.next_victim(owner) {
                 if self.remove_or_rerank(first) {
@@ -325,8 +313,8 @@ impl Sessions {
         }
     }
 
-    /// Removes a session, or corrects its rank in the order if that is outdated. `true`: the
-    /// session is gone. `false`: it only moved back, so the caller must pick a session again.
+    /// Removes the session and returns `true` if its rank is current. Otherwise corrects the rank
+    /// and returns `false`, and the caller must choose again.
     fn remove_or_rerank(&mut self, id: u64) -> bool {
         let Some(session) = self.sessions.get_mut(&id) else { return true };
         let rank = EvictionRank { has_requests: session.highest > 0, used_at: session.used_at, id };
@@ -341,10 +329,8 @@ impl Sessions {
         false
     }
 
-    /// What is remembered of a request. `None`: it was not done.
-    ///
-    /// # Errors
-    /// See [`SessionError`].
+    /// Returns the stored result, or `None` if the request has not completed. Marks the session as
+    /// used.
     pub fn find(
         &mut self,
         id: RequestId,
@@ -364,8 +350,8 @@ impl Sessions {
         Ok(session.completed_request(sequence))
     }
 
-    /// Like [`Sessions::find`], but it does not count as a use of the session. So a replica may ask
-    /// it outside the log.
+    /// Looks up a result without changing any state, so a replica may call it outside the log.
+    /// Returns `None` for an invalid id too.
     pub fn peek(&self, id: RequestId) -> Option<CompletedRequest> {
         match id {
             RequestId::Numbered { session, sequence } => {
@@ -379,8 +365,7 @@ impl Sessions {
         }
     }
 
-    /// Remembers that a request was done, and the permit that it was given. Call [`Sessions::find`]
-    /// for it first.
+    /// Records that the request was charged. Call [`Self::find`] first.
     pub fn mark_completed(&mut self, id: RequestId, permit: Option<IssuedPermit>) {
         match id {
             RequestId::Numbered { session, sequence } => {
@@ -393,8 +378,8 @@ impl Sessions {
         }
     }
 
-    /// Remembers that a denied request was charged its
-    /// [past use](crate::charge::ChargeOn::Retroactive). Call [`Sessions::find`] for it first.
+    /// Records that a denied request's [retroactive](crate::charge::ChargeOn::Retroactive) costs
+    /// were charged, so that a retry does not pay them again. Call [`Self::find`] first.
     pub fn record_retroactive_charge(&mut self, session: u64, sequence: u64) {
         let Some(session) = self.sessions.get_mut(&session) else { return };
         self.bytes -= session.bytes();
@@ -402,20 +387,20 @@ impl Sessions {
         self.bytes += session.bytes();
     }
 
-    /// Whether an earlier try of a request was denied, and charged its past use. Call
-    /// [`Sessions::find`] for it first.
+    /// Returns whether an earlier, denied attempt has paid the retroactive costs. Call
+    /// [`Self::find`] first.
     pub fn has_retroactive_charge(&self, session: u64, sequence: u64) -> bool {
         self.sessions.get(&session).is_some_and(|session| session.has_retroactive_charge(sequence))
     }
 
-    /// Notes that a request was allowed again.
     pub fn record_replay(&mut self, id: RequestId) {
         if let RequestId::Key(id) = id {
             self.idempotency_keys.record_replay(id);
         }
     }
 
-    /// Remembers which links have paid for a request that is done.
+    /// Records which links of the request's fallback chains paid, so that a replay reports the same
+    /// links.
     #[inline]
     pub fn record_payers(&mut self, id: RequestId, charges: &[Charge], readings: &[Reading]) {
         if charges.iter().all(|charge| charge.on.chain_position().is_none()) {

@@ -1,9 +1,7 @@
-//! [Steps] and [reservations] as 64-bit words, for logs and snapshots.
-//! `docs/internals/formats/cluster.md` and `docs/internals/formats/disk.md` describe them. Readers
-//! return `None` if words are missing, or if a tag, length, cost or quota is invalid.
+//! Encodes reservation steps (for the log) and reservations (for snapshots) as 64-bit words.
 //!
-//! [reservations]: crate::reservation
-//! [Steps]: crate::reservation::Step
+//! `docs/internals/formats/cluster.md` and `docs/internals/formats/disk.md` specify the formats.
+//! Readers return `None` for truncated or invalid input.
 
 use alloc::vec::Vec;
 
@@ -27,26 +25,23 @@ use super::weights::{Weight, WeightedPart, Weights};
 type Writer<'a> = dyn FnMut(&[u64]) + 'a;
 type Reader<'a> = dyn FnMut() -> Option<u64> + 'a;
 
-/// Stands for a lease or a window that is not there.
+/// Encodes an absent lease or window.
 const NONE: u64 = u64::MAX;
 
-/// The bit of terms that says that a list of weights follows.
+// The first word of encoded terms has the unit cost in bits 0 to 53, these two flags, and the meter
+// index in the high byte. With `HAS_WEIGHTS`, a list of weights follows.
 const HAS_WEIGHTS: u64 = 1 << 54;
 
-/// The bit of terms that stands for [`UnsettledAction::Returned`].
 const IS_RETURNED: u64 = 1 << 55;
 
-/// The index of the meter is the highest byte of terms.
 const METER_SHIFT: u32 = 56;
 
-// The tags that say of which kind a step is.
 const TAG_RESERVE: u64 = 1;
 const TAG_PROLONG: u64 = 2;
 const TAG_SETTLE: u64 = 3;
 const TAG_CANCEL: u64 = 4;
 
 impl Step {
-    /// Writes the step.
     pub fn write(&self, put: &mut Writer<'_>) {
         let lease_word =
             |lease: &Option<Nanos>| lease.map_or(NONE, |lease| lease.get().min(NONE - 1));
@@ -73,7 +68,7 @@ impl Step {
         }
     }
 
-    /// Reads a step. `charges` is the number of charges in its command.
+    /// Decodes a step whose command has `charges` charges. Only `Reserve` may have any.
     pub fn read(next: &mut Reader<'_>, charges: usize) -> Option<Self> {
         Some(match (next()?, charges) {
             (TAG_RESERVE, _) => Self::Reserve {
@@ -98,7 +93,8 @@ impl Step {
 }
 
 impl Reservation {
-    /// Writes the reservation, and then its holds if it has any.
+    /// Encodes the reservation. The encoding does not say whether holds follow, so the caller must
+    /// record [`Self::has_holds`] and choose the matching reader.
     pub fn write(&self, put: &mut Writer<'_>) {
         put(&id_to_words(self.id.0));
         put(&[self.began_at.as_nanos(), self.due_at.as_nanos(), self.lease.get()]);
@@ -111,13 +107,12 @@ impl Reservation {
         }
     }
 
-    /// Reads a reservation that has holds.
     pub fn read_with_holds(next: &mut Reader<'_>) -> Option<Self> {
         let reservation = Self::read(next)?;
         Some(Self { holds: read_list(next, CHARGES_MAX, read_hold)?, ..reservation })
     }
 
-    /// Reads a reservation that has no holds.
+    /// Decodes a reservation that has no holds.
     pub fn read(next: &mut Reader<'_>) -> Option<Self> {
         Some(Self {
             id: ReservationId(read_id(next)?),
@@ -157,8 +152,8 @@ fn write_charge(put: &mut Writer<'_>, charge: &Charge) {
     let shadow = charge.effect == Effect::Shadow;
     let always = charge.on == ChargeOn::Always;
     let queues = matches!(charge.on, ChargeOn::Delay(_)).into();
-    // The position in a chain counts from 1. Zero stands for a charge that is not a link.
     let chain_position = charge.on.chain_position();
+    // Positions start at 1, so that 0 can mean that the charge is not in a chain.
     let position = chain_position.map_or(0, |chain_position| chain_position.rank + 1);
     let chain = chain_position.map_or(0, |chain_position| chain_position.chain);
     let head = [limit_low, limit_high, code, shadow.into(), always.into(), queues, position, chain];
@@ -253,6 +248,7 @@ fn read_terms(next: &mut Reader<'_>) -> Option<ReservationTerms> {
     if word & HAS_WEIGHTS != 0 {
         let parts = read_list(next, METERS_MAX, read_weight)?;
         terms.weights = Weights::new(parts.clone());
+        // Accept only the canonical form.
         if parts.is_empty() || terms.weights.parts() != parts.as_slice() {
             return None;
         }

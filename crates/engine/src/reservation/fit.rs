@@ -1,7 +1,7 @@
-//! Lowers the estimate of a [reservation](super) to what the limits have left, and charges it.
+//! Reduces a reservation's estimate to what the limits have available, and charges it.
 //!
-//! For example, a caller asks for an [`Amount`] of 4,000 tokens, and accepts `at_least` 1,000. If a
-//! limit has 2,500 left, then 2,500 are reserved. If it has 600 left, the request is denied.
+//! For example, a caller requests 4,000 tokens and accepts `at_least` 1,000. If a limit has 2,500
+//! left, 2,500 are reserved. If the limit has 600 left, the request is denied.
 
 use alloc::vec::Vec;
 
@@ -16,9 +16,8 @@ use crate::time::Now;
 use super::amount::Amount;
 use super::part::ReservedPart;
 
-/// Lowers the amounts of a new reservation to the free units of its
-/// [split chains](crate::billing::payment), as far as the client allows it. It has a part for each
-/// of its charges.
+/// Reduces `amounts` to the free units of each enforced split chain. `parts` has one entry for each
+/// charge.
 pub(super) fn fit_chains(
     charges: &[Charge],
     parts: &[ReservedPart],
@@ -38,8 +37,8 @@ pub(super) fn fit_chains(
     }
 }
 
-/// Lowers the amounts to what the limits outside split chains have left, as far as the client
-/// allows it. Returns the charges for the resulting amounts.
+/// Reduces `amounts` to fit the parts outside split chains, and returns the remaining charge for
+/// each part.
 pub(super) fn fitted_charges<F: FnMut() -> Now>(
     parts: &[&mut ReservedPart],
     amounts: &mut [Amount],
@@ -71,14 +70,15 @@ fn accepts_less(amounts: &[Amount]) -> bool {
     amounts.iter().any(|requested| requested.at_least < requested.amount)
 }
 
-/// For each part, the charge for what it still lacks of these amounts.
 fn missing_charges(parts: &[&mut ReservedPart], amounts: &[Amount]) -> Vec<Charge> {
     parts.iter().map(|part| part.missing_charge(amounts)).collect()
 }
 
-/// The largest amount that the chain of `link` can pay without splitting. One link must pay it on
-/// all of its windows. For example, a plan has 30 left today and 500 this month, so it can pay 30.
-/// If its overage limit can pay 80, so can the chain.
+/// Returns the largest amount that a fallback chain can pay without splitting. One link must pay
+/// the whole amount, in each of its windows.
+///
+/// For example, a plan with 30 left today and 500 this month can pay 30. If its overage limit can
+/// pay 80, the chain can pay 80.
 fn chain_amount_max(
     position: ChainPosition,
     parts: &[&mut ReservedPart],
@@ -95,7 +95,8 @@ fn chain_amount_max(
     chain_max
 }
 
-/// Charges all parts, or none of them. Those that will become holds are only decided.
+/// Charges all parts or none. `charges` has one entry for each part. Parts that will become holds
+/// are decided but not charged.
 pub(super) fn charge<F: FnMut() -> Now>(
     parts: &mut [&mut ReservedPart],
     charges: &[Charge],

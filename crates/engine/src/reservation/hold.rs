@@ -1,8 +1,11 @@
-//! A reservation's side of its [hold](crate::billing::holds) on one split chain or balance.
+//! A reservation's [hold](crate::billing::holds) on a split chain or a prepaid balance.
 //!
-//! For example, a caller reserves 500 tokens. [`Hold::open`] keeps other requests from using them,
-//! but books nothing. The call then uses 320, so [`Hold::settle`] drops the hold and books those
-//! 320 on the links of the [chain](crate::chain).
+//! If an estimate were charged and partly refunded, it could push other requests onto a later link
+//! of the chain and change the bill. A hold only keeps other requests from using the units. The
+//! settlement books the actual cost, on the terms that applied when the reservation was made.
+//!
+//! For example, a caller reserves 500 tokens, and nothing is booked. The call uses 320, so the
+//! settlement drops the hold and books 320 on the chain's links.
 
 use alloc::vec::Vec;
 
@@ -16,23 +19,23 @@ use crate::time::Now;
 use super::amount::Amount;
 use super::step::{PaidLink, ReservationTerms};
 
-/// The estimate of a reservation on one [split chain](crate::billing::payment) or balance. Its
-/// customer must be locked for each step.
+/// The data needed to resize and settle one hold. The held units are in the customer's ledger, and
+/// the caller must lock that customer for every operation.
 #[derive(Clone, Debug)]
 pub(super) struct Hold {
     pub(super) id: HoldId,
-    /// The links with the quotas that they had at first. Their costs are 0.
+    /// The chain's limits in order, as resolved when the reservation was made. Their costs are 0.
     pub(super) links: Vec<Charge>,
     pub(super) terms: ReservationTerms,
-    /// The calendar second at which the reservation was made.
+    /// Calendar time, in Unix seconds.
     pub(super) reserved_at: u32,
-    /// Whether there was memory for the links' totals. The settlement then gets them however full
-    /// the memory is, because it frees more than they take.
+    /// Whether memory for the links' totals was secured when the hold was opened. If so, the
+    /// settlement creates them even when memory is full, because it frees more than they use.
     pub(super) has_admitted_totals: bool,
 }
 
 impl Hold {
-    /// Holds the units of these amounts, which must be free.
+    /// Holds the units for `amounts`. The caller must have checked that they are free.
     pub(super) fn open(
         customer: CustomerId,
         links: ChainLinks,
@@ -56,7 +59,8 @@ impl Hold {
         Self { id, links: links.to_vec(), terms, reserved_at, has_admitted_totals }
     }
 
-    /// The most units that it could hold, if it now holds those of `amounts`.
+    /// Returns the units that the hold could grow to. `amounts` are the reservation's current
+    /// amounts.
     pub(super) fn units_max(&self, amounts: &[Amount], payments: &Payments<'_>, now: Now) -> u64 {
         if self.links.iter().any(|link| link.effect == Effect::Shadow) {
             return u64::MAX;
@@ -69,13 +73,13 @@ impl Hold {
         payments.customers.update(self.id.customer, |holds| holds.resize(self.id.number, units));
     }
 
-    /// Drops the hold, and books `units` on its terms. Returns the links that have paid, each with
-    /// its part as its cost.
+    /// Removes the hold and books `units`. Returns the links that paid, with their units as the
+    /// cost.
     pub(super) fn close(&self, units: u64, payments: &mut Payments<'_>, now: Now) -> ChainLinks {
         let mut links = self.current_links(payments);
         payments.customers.update(self.id.customer, |holds| holds.remove(self.id.number));
 
-        // The allowance is replaced for this one booking. The default sets no bound on memory.
+        // Override the budget for this one booking. The default budget is unlimited.
         let growth_budget = payments.growth_budget;
         payments.growth_budget =
             if self.has_admitted_totals { GrowthBudget::default() } else { growth_budget };
@@ -90,7 +94,7 @@ impl Hold {
         links
     }
 
-    /// Closes it with the cost of these amounts.
+    /// Closes the hold at the cost of `amounts`, and returns the links that paid.
     pub(super) fn settle(
         &self,
         amounts: &[Amount],
@@ -105,7 +109,7 @@ impl Hold {
         })
     }
 
-    /// The links, with the larger quotas that bookings have passed to the hold.
+    /// Returns the links with the ledger's quotas, which later bookings may have raised.
     fn current_links(&self, payments: &Payments<'_>) -> ChainLinks {
         let mut links = ChainLinks::from_slice(&self.links);
         if let Some(holds) = payments.customers.get(self.id.customer)

@@ -1,9 +1,8 @@
-//! Split chains under the rules of data format 6: a reservation is charged its estimate, and the
-//! rest is refunded. Reservations are made so until
-//! [holds have begun](crate::state::State::are_holds_enabled), and those end so too.
+//! Reservations on split chains under data format 6: charge the estimate, and refund the rest.
 //!
-//! Each link has a part, and their costs add up to what the chain was charged. Which link gets a
-//! refund does not depend on them.
+//! A reservation that was made before [holds were enabled](crate::state::State::are_holds_enabled)
+//! follows these rules until it ends. Each link has a part. The parts' costs add up to the chain's
+//! total charge, but do not determine which link gets a refund.
 
 use alloc::vec::Vec;
 
@@ -16,8 +15,9 @@ use crate::time::Now;
 use super::amount::Amount;
 use super::part::ReservedPart;
 
-/// The parts of one [split chain](crate::billing::payment).
+/// The parts of a reservation that form one split chain.
 pub(super) struct ChargedChain {
+    /// Indexes into the reservation's parts.
     positions: PositionSet,
     links: ChainLinks,
 }
@@ -37,12 +37,12 @@ impl ChargedChain {
             .collect()
     }
 
-    /// The part of its first link. All links have the same terms.
+    /// Returns the first link's part, whose terms apply to the whole chain.
     pub(super) fn first<'p>(&self, parts: &'p [ReservedPart]) -> &'p ReservedPart {
         &parts[self.positions.first()]
     }
 
-    /// Refunds or charges, so that the chain has cost `units` in all.
+    /// Charges or refunds the difference, so that the chain has paid `units` in total.
     pub(super) fn settle(
         self,
         parts: &mut [ReservedPart],
@@ -73,7 +73,6 @@ impl ChargedChain {
         store_draws(parts, self.positions, payments);
     }
 
-    /// The most units that the reservation could have in all.
     fn units_max(&self, payments: &Payments<'_>, now: Now) -> u64 {
         payments.free_units(&self.chain(now), now).saturating_add(self.charged())
     }
@@ -87,8 +86,7 @@ impl ChargedChain {
     }
 }
 
-/// Lowers the amounts of a prolongation to what the chains have, as far as the client allows it.
-/// Returns whether they fit then.
+/// Reduces `amounts` to what the chains can pay. Returns `false` if even the minimum does not fit.
 pub(super) fn fit(
     parts: &[ReservedPart],
     amounts: &mut [Amount],
@@ -103,7 +101,7 @@ pub(super) fn fit(
     chains.iter().all(|chain| chain.first(parts).units(amounts) <= chain.units_max(payments, now))
 }
 
-/// Charges or refunds each chain, so that it has paid for these amounts.
+/// Charges or refunds each chain, so that it has paid for exactly `amounts`.
 pub(super) fn settle(
     parts: &mut [ReservedPart],
     amounts: &[Amount],
@@ -116,7 +114,7 @@ pub(super) fn settle(
     }
 }
 
-/// Moves the draws that `payments` has collected to the parts at these positions.
+/// Moves the grant draws that `payments` has recorded into the parts at `positions`.
 pub(super) fn store_draws(
     parts: &mut [ReservedPart],
     positions: impl Iterator<Item = usize>,

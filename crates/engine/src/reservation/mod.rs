@@ -1,20 +1,32 @@
-//! Reservations: units that are set aside by an estimate, and settled once the cost is known.
-//! `docs/guides/reservations.md` explains them to users.
+//! Reservations, for costs that are known only after a request has been served.
 //!
-//! | the limit | reserving | settling | file |
+//! Charging such a cost afterwards would let any number of concurrent requests pass on the same
+//! free units. A caller therefore *reserves* an estimate on all applicable limits or on none. The
+//! caller may extend (*prolong*) the reservation, and finally *settles* it at the actual cost or
+//! cancels it. Each of these commands is a [`Step`]. `docs/guides/reservations.md` is the user
+//! guide.
+//!
+//! Simply refunding the unused estimate would over-admit, because those units may have refilled and
+//! been spent again meanwhile. A refund therefore returns only units that still count against the
+//! limit. A cost above the estimate is an *overrun*, and is charged as debt. On split chains and
+//! prepaid balances, even such a refund would make bills depend on estimates, so the estimate is
+//! held instead of charged:
+//!
+//! | limit | stored as | reserving | settling |
 //! | --- | --- | --- | --- |
-//! | a split chain or a balance | holds the estimate | books the cost | `hold.rs` |
-//! | any other | charges the estimate | charges or refunds the difference | `part.rs` |
+//! | split chain or balance | a *hold* | holds the estimate | books the actual cost |
+//! | any other | a *part* | charges the estimate | charges or refunds the difference |
+//!
+//! A reservation expires when its lease ends, and each limit then keeps or returns the estimate
+//! (see [`UnsettledAction`]). The reservation is retained for another [`LATE_SETTLEMENT_MAX`], so
+//! that a late settlement is still charged.
 //!
 //! ```text
-//!  reserve ─> open ── settle or cancel ───────────────────────────> gone
-//!              └─ lease ends ─> expired ── the same, or LATE_MAX ──> gone
+//! reserve ─> open ── settle or cancel ───────────────────────────────> removed
+//!             └─ lease ends ─> expired ── settle, cancel or timeout ─> removed
 //! ```
 //!
-//! One thread at a time changes the reservations, by a [`Step`]. Checks run concurrently with it.
-//!
-//! The `totals` of a prolongation are its new amounts, and not the totals for billing
-//! (`totals/mod.rs`).
+//! Only one thread applies a step at a time. Checks run concurrently with that thread.
 
 mod amount;
 
@@ -67,61 +79,60 @@ pub use step::{
 };
 pub use weights::{Weight, WeightedPart, Weights};
 
-/// The lease if the client does not ask for one.
+/// The lease of a reservation that specifies none.
 pub const LEASE_DEFAULT: Nanos = Nanos::from_secs(600);
 
-/// The longest time that a reservation stays open, however often it is prolonged. Its charges know
-/// only the current calendar window and the next one, so this must be less than a day.
+/// The maximum time that a reservation stays open, including extensions. Must be less than a day,
+/// because a charge knows only the current calendar window and the next.
 pub const LIFETIME_MAX: Nanos = Nanos::from_secs(12 * 3600);
 
-/// For how long an expired reservation can still be settled.
+/// How long an expired reservation can still be settled.
 pub const LATE_SETTLEMENT_MAX: Nanos = Nanos::from_secs(600);
 
-/// The maximum number of records. A reservation takes one, and one more for each of its limits.
+/// The maximum number of records. A reservation uses one record, plus one for each of its limits.
 pub const RECORDS_MAX: usize = 1_000_000;
 
-/// The most reservations that one call of `expire` ends or forgets.
+/// Bounds the work of one call to `expire`.
 const EXPIRIES_MAX: usize = 1024;
 
-/// All reservations of an instance.
+/// All open reservations, and the expired ones that can still be settled.
 pub struct Reservations {
     all: SavedReservations,
+    /// An index of `all` by `due_at`.
     by_time: BTreeSet<(Timestamp, ReservationId)>,
     ids: KeySpace,
-    /// Counts only the reservations that have ended. `all` has the sums of the others.
+    /// Only the counts of ended reservations are maintained here. The others come from `all`.
     counts: ReservationCounts,
-    /// See [`Reservations::drain_changes`].
+    /// See [`Self::drain_changes`].
     changes: Vec<(Charge, i64)>,
 }
 
-/// How many reservations there are and how they have ended, for operators.
+/// Statistics for metrics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ReservationCounts {
-    /// Reservations that are open now.
     pub open: u64,
-    /// The records of open and expired reservations, see [`RECORDS_MAX`].
+    /// The current usage of [`RECORDS_MAX`].
     pub records: usize,
-    /// Reservations that were settled in time.
+    /// Reservations that were settled before they expired.
     pub settled: u64,
-    /// Reservations that were cancelled in time.
+    /// Reservations that were cancelled before they expired.
     pub cancelled: u64,
-    /// Reservations whose lease ended before they were settled or cancelled.
     pub expired: u64,
 }
 
-/// The outcome of a step. There is no receipt if the step is refused, or if a new reservation is
-/// denied or has no charges.
+/// There is no receipt if the step is refused, or if a new reservation is denied or has no charges.
 type StepResult = (Outcome, Option<Receipt>);
 
-/// A reservation that is not decided yet. It has a part for each charge that was `asked`.
+/// A new reservation that has not been decided yet. It has one part for each charge in `requested`.
 struct PendingReservation<'c> {
     reservation: Reservation,
     requested: &'c [Charge],
-    /// The customer of each payment, by its key. They are locked.
+    /// The locked customer of each payment, by key.
     customers: Vec<(Key, CustomerId)>,
 }
 
 impl<'c> PendingReservation<'c> {
+    /// Locks the holds of all customers that `requested` charges.
     fn lock(
         reservation: Reservation,
         requested: &'c [Charge],
@@ -136,12 +147,11 @@ impl<'c> PendingReservation<'c> {
 }
 
 impl Reservations {
-    /// No reservations yet. Their ids derive from `seed`.
+    /// Creates an empty set. Reservation ids are derived from `seed`.
     pub fn new(seed: &Seed) -> Self {
         Self::from_saved(seed, SavedReservations::default())
     }
 
-    /// The reservations of a snapshot.
     pub fn from_saved(seed: &Seed, all: SavedReservations) -> Self {
         let by_time =
             all.iter_raw().map(|reservation| (reservation.due_at, reservation.id)).collect();
@@ -149,13 +159,14 @@ impl Reservations {
         Self { all, by_time, ids, counts: ReservationCounts::default(), changes: Vec::new() }
     }
 
-    /// Takes what the last step, or the last call of `expire`, has charged or refunded on
-    /// calendar limits.
+    /// Returns the units that the last step or expiry charged (positive) or refunded (negative) on
+    /// calendar and prepaid limits, for the usage totals.
     pub fn drain_changes(&mut self) -> impl Iterator<Item = (Charge, i64)> {
         self.changes.drain(..)
     }
 
-    /// Performs a step. Only [`Step::Reserve`] has charges, readings, and perhaps a request id.
+    /// Applies `step`. Only [`Step::Reserve`] uses `charges`, `readings` and the request id in
+    /// `once`.
     pub(crate) fn apply<F: FnMut() -> Now>(
         &mut self,
         step: &Step,
@@ -175,13 +186,14 @@ impl Reservations {
             {
                 Err(Refusal::BadLease { found: *lease })
             }
-            // A cluster node does this without the log, so it must not take a serial number.
+            // A cluster node handles this case without the log, so it must not consume a serial
+            // number.
             Step::Reserve { .. } if charges.is_empty() => {
                 Ok((Outcome::Decided(replayed_decision(decision_clock.now(), None, &[])), None))
             }
             Step::Reserve { amounts, terms, lease } => {
                 let reservation = Reservation {
-                    // It gets its id if it is allowed.
+                    // The id is assigned once the reservation is allowed.
                     id: ReservationId([0; 16]),
                     began_at: decision_clock.now().time,
                     due_at: decision_clock.now().time,
@@ -217,7 +229,8 @@ impl Reservations {
         answer.unwrap_or_else(|refusal| (Outcome::Refused(refusal), None))
     }
 
-    /// The most that a step may be granted on each counter.
+    /// Returns the most that `step` may charge to counters if it is granted in full. Overruns are
+    /// not included, because they are never denied.
     pub fn max_charges(
         &self,
         step: &Step,
@@ -245,14 +258,13 @@ impl Reservations {
         }
     }
 
-    /// The id of the reservation that a request has made at `done_at`. It derives from the
-    /// request's id, so that a repeat finds the reservation. A text id can be used again once it is
-    /// forgotten, and then names another reservation.
+    /// Derives the id of the reservation that `request` made, so that a retry can find it.
     pub fn id_for_request(&self, request: RequestId, completed_at: Timestamp) -> ReservationId {
         let key = match request {
             RequestId::Numbered { session, sequence } => {
                 self.ids.key_of_one([session, sequence].map(u64::to_le_bytes).as_flattened())
             }
+            // An idempotency key can be reused once it has expired, so the time is hashed too.
             RequestId::Key(id) => {
                 self.ids.key([&id.hash[..], &completed_at.as_nanos().to_le_bytes()])
             }
@@ -260,7 +272,6 @@ impl Reservations {
         ReservationId(encoding::id_from_words(key.to_words()))
     }
 
-    /// Sets an estimate aside. If all limits allow it, gives the reservation an id and stores it.
     fn reserve<F: FnMut() -> Now>(
         &mut self,
         PendingReservation { reservation: mut new, requested, customers }: PendingReservation<'_>,
@@ -282,9 +293,9 @@ impl Reservations {
             payments.draws = Some(BTreeMap::new());
         }
 
+        // A denial takes precedence over the capacity error, because a caller may fail open on an
+        // error.
         if is_full {
-            // A caller that gets a refusal has no decision, and may let the request pass. So if a
-            // limit is used up, the answer is its denial and not the refusal.
             let peeked = payments.peek(&charges, decision_clock, readings)?;
             if peeked.verdict == Verdict::Deny {
                 return Ok((Outcome::Decided(peeked), None));
@@ -312,8 +323,8 @@ impl Reservations {
         }
         new.parts.shrink_to_fit();
 
-        // A denial takes no serial number, because a node may deny without the log.
-        // No request has the sequence number 0.
+        // Only an allowed reservation consumes a serial number, because a node may deny without the
+        // log. Real sequence numbers start at 1, so 0 cannot collide.
         let request = request.unwrap_or_else(|| RequestId::Numbered {
             session: payments.pinned.next_serial(),
             sequence: 0,
@@ -327,20 +338,20 @@ impl Reservations {
         Ok((Outcome::Decided(Decision { permit: None, ..decision }), Some(receipt)))
     }
 
-    /// Notes for the totals what a new reservation has charged on a calendar limit.
+    /// Records a new reservation's charge for the usage totals.
     fn record_reserved(&mut self, charge: &Charge, reading: &Reading, verdict: Verdict) {
         let units = units_of_check(charge, reading, verdict);
         let is_empty_estimate = units == 0 && verdict == Verdict::Allow && reading.is_payer();
         if is_empty_estimate && charge.on != ChargeOn::Report {
-            // Even an estimate of nothing opens a total, because only this request brings the
-            // customer's name. Totals ignore a change of 0, so one unit is added and taken off.
+            // Even an estimate of 0 must create the total, because only this request carries the
+            // customer's name. Totals ignore a change of 0, so add a unit and remove it.
             self.changes.extend([(*charge, 1), (*charge, -1)]);
         } else {
             self.changes.push((*charge, units as i64));
         }
     }
 
-    /// Reserves, unless this request did so before. A denial is not remembered.
+    /// Reserves, or replays the result if `request` has already made a reservation.
     fn reserve_idempotent<F: FnMut() -> Now>(
         &mut self,
         pending: PendingReservation<'_>,
@@ -411,8 +422,10 @@ impl Reservations {
         receipt
     }
 
-    /// Settles a reservation, or cancels it if `used` is `None`. If the table refuses an overrun,
-    /// the reservation stays, and a retry settles the remaining limits.
+    /// Settles the reservation at `used`, or cancels it if `used` is `None`.
+    ///
+    /// If the table refuses an overrun, the reservation is kept, and a retry settles the remaining
+    /// limits.
     fn close<F: FnMut() -> Now>(
         &mut self,
         id: ReservationId,
@@ -439,7 +452,7 @@ impl Reservations {
                 }
             }
             None => {
-                // A limit that counts denied requests counts cancelled ones too.
+                // A limit that charges denied requests also charges cancelled ones.
                 let returns = |part: &ReservedPart| part.charge.on != ChargeOn::Always;
                 reservation.track_changes(&mut self.changes, |reservation| {
                     reservation.refund_parts(returns, payments, decision_clock)
@@ -454,7 +467,7 @@ impl Reservations {
         }
         reservation.release_permit(payments.pinned, decision_clock);
 
-        // An expired reservation was counted when it expired.
+        // An expired reservation is already in `counts.expired`.
         if reservation.has_expired {
             let receipt = reservation.receipt(ReservationState::Expired, decision_clock.now());
             return Ok(Receipt { paid, ..receipt });
@@ -466,13 +479,13 @@ impl Reservations {
         Ok(Receipt { paid, ..reservation.receipt(ReservationState::Closed, decision_clock.now()) })
     }
 
-    /// Whether `expire` has work to do.
+    /// Returns whether a reservation is due to expire or to be removed.
     pub fn is_due(&self, now: Timestamp) -> bool {
         self.by_time.first().is_some_and(|(due_at, _)| *due_at <= now)
     }
 
-    /// Ends reservations whose lease is over, and forgets those that ended long ago. It may leave
-    /// some for the next call.
+    /// Expires reservations whose lease has ended, and removes those that can no longer be settled.
+    /// Handles at most `EXPIRIES_MAX` per call.
     pub(crate) fn expire<F: FnMut() -> Now>(
         &mut self,
         payments: &mut Payments<'_>,
@@ -487,7 +500,7 @@ impl Reservations {
             };
             due.lock_customers(payments);
             if due.has_expired {
-                // The time for a late settlement is over too, so the reservation stays removed.
+                // No late settlement can arrive any more, so the reservation is not reinserted.
                 if payments.ledger.holds.is_enabled() {
                     due.end_unsettled(payments, decision_clock.now());
                 }
@@ -513,41 +526,42 @@ impl Reservations {
         }
     }
 
-    /// Notes that an operator has set these counters. What they hold now is not what was reserved,
-    /// so none of it can be refunded.
+    /// Records that an operator has set these counters. They no longer contain the reserved units,
+    /// so existing reservations refund nothing to them.
     pub fn record_counters_set(&mut self, charges: &[Charge]) {
         for charge in charges {
             self.all.record_counter_set(charge.key);
         }
     }
 
-    /// Notes that an operator has set the clock. Fixed and calendar windows have moved, so earlier
-    /// charges in them can no longer be refunded.
+    /// Records that an operator has set the clock. Fixed and calendar windows have moved, so
+    /// earlier charges in them are no longer refundable.
     pub fn record_clock_set(&mut self) {
         self.all.record_clock_set();
     }
 
-    /// The units that open reservations were charged on a counter.
+    /// Returns the units that open reservations have charged to the counter. Holds are not
+    /// included.
     pub fn reserved(&self, key: Key) -> u64 {
         self.all.reserved(key)
     }
 
-    /// All reservations, if any of them was charged on a balance. See `legacy.rs`.
+    /// Returns a snapshot if any reservation has charged a split chain or a balance under the rules
+    /// in `legacy.rs`.
     pub fn snapshot_if_drawing_on_grants(&self) -> Option<SavedReservations> {
         (self.all.sums.with_payments > 0).then(|| self.snapshot())
     }
 
-    /// The reservation with this id, open or expired.
+    /// Returns the reservation, whether open or expired.
     pub fn find(&self, id: ReservationId) -> Option<&Reservation> {
         self.all.find(id)
     }
 
-    /// Whether a key is a link of an open hold.
+    /// Returns whether any hold includes the counter.
     pub fn is_held(&self, key: Key) -> bool {
         self.all.is_held(key)
     }
 
-    /// How many reservations there are now, and how the earlier ones have ended.
     pub fn counts(&self) -> ReservationCounts {
         ReservationCounts {
             open: self.all.sums.open,
@@ -556,38 +570,37 @@ impl Reservations {
         }
     }
 
-    /// An upper bound of the memory of all reservations. It is the same on all machines.
+    /// Returns an upper bound on memory use, which is the same on all platforms.
     pub fn bytes(&self) -> u64 {
         self.all.bytes()
     }
 
-    /// What one more reservation adds to [`Reservations::bytes`], if its pages exist.
+    /// Returns how much a new reservation adds to [`Self::bytes`], excluding any new pages.
     pub const fn bytes_of_new(amounts: usize, parts: usize) -> u64 {
         saved::bytes_with(amounts, parts) as u64
     }
 
-    /// The number of reservations, open or expired.
+    /// Returns the number of reservations, open or expired.
     pub fn retained_count(&self) -> u64 {
         self.all.sums.retained
     }
 
-    /// All reservations, for a snapshot. It copies none of them.
+    /// Returns a copy-on-write snapshot.
     pub fn snapshot(&self) -> SavedReservations {
         self.all.clone()
     }
 
-    /// Takes the reservations of `other`, and returns its own. The counts of ended reservations
-    /// stay.
+    /// Takes the reservations of `other`, but keeps the statistics. Returns the old state.
     pub fn replace(&mut self, other: Self) -> Self {
         core::mem::replace(self, Self { counts: self.counts, ..other })
     }
 
-    /// A hash by which replicas compare which reservations they have. Zero if there are none.
+    /// Returns a checksum for comparing replicas, or 0 if there are no reservations.
     pub fn hash(&self) -> u64 {
         self.all.sums.hash
     }
 
-    /// The limits of all reservations that are kept.
+    /// Returns the limits that any retained reservation refers to.
     pub fn limits(&self) -> impl Iterator<Item = LimitId> {
         self.all.limits()
     }
@@ -606,13 +619,12 @@ impl Reservations {
     }
 }
 
-/// An uncharged part for each charge of a new reservation.
 fn new_parts(charges: &[Charge], terms: &[ReservationTerms]) -> impl Iterator<Item = ReservedPart> {
     charges.iter().zip(terms).map(|(charge, terms)| ReservedPart::new(charge, terms.clone()))
 }
 
-/// Keeps an estimate of 0 from passing where nothing could pay its settlement. A payment needs a
-/// free unit, and so does a blocked limit if the policy has `asked` for one. Neither is charged it.
+/// Denies an estimate of 0 where nothing could pay for its settlement. A payment must have one free
+/// unit, and so must a blocked limit whose requested cost is not 0. The unit is not charged.
 fn require_one_unit(charges: &mut [Charge], requested: &[Charge], parts: &[&mut ReservedPart]) {
     for ((charge, requested), part) in charges.iter_mut().zip(requested).zip(parts) {
         let is_blocked = matches!(charge.quota, Quota::Blocked(_)) && requested.cost > 0;

@@ -1,9 +1,10 @@
-//! What a reservation was charged on each limit, and how that is corrected. [Split
-//! chains](crate::billing::payment) and balances have [holds](crate::billing::holds) instead,
-//! except in `legacy.rs`.
+//! What a reservation has charged to one counter, and how much of that can be refunded.
 //!
-//! For example, a stream reserves 100 tokens, and later 50 more. It settles at 80. The refund of 70
-//! takes all 50 from the later charge, and 20 from the earlier one, as far as those still count.
+//! For example, a stream reserves 100 tokens, later 50 more, and settles at 80. The refund of 70
+//! takes 50 from the later charge and 20 from the earlier one, to the extent that those units still
+//! count against the limit.
+//!
+//! Split chains and balances use [holds](crate::billing::holds) instead, except in `legacy.rs`.
 
 use alloc::vec::Vec;
 
@@ -18,27 +19,26 @@ use crate::time::{Now, Timestamp};
 use super::amount::Amount;
 use super::step::ReservationTerms;
 
-/// A part remembers this many of its latest charges. Earlier ones cannot be refunded.
+/// A part remembers this many charges. Older ones are not refunded.
 pub(super) const REFUNDABLE_MAX: usize = 8;
 
-/// A part remembers this many of the first grants that have paid for it. The first
-/// [grants](crate::billing::credits::Grant) to pay are also the first to expire.
+/// A part remembers at most this many of the grants that paid for it. It keeps the first to pay,
+/// which are also the first to expire.
 pub(super) const DRAWS_MAX: usize = 2 * OPEN_GRANTS_MAX;
 
-/// A *part* of a reservation: what it was charged on one limit.
+/// A reservation's charges on one limit.
 #[derive(Clone, Debug)]
 pub(super) struct ReservedPart {
-    /// The counter and its quota. The cost is what the reservation has been charged so far.
+    /// The cost is the total charged so far.
     pub(super) charge: Charge,
     pub(super) terms: ReservationTerms,
-    /// The charges from which units may come back, the oldest first.
+    /// The charges that may still be refunded, oldest first.
     pub(super) refundable: Vec<PastCharge>,
-    /// On a balance, the grants that have paid. See `legacy.rs`.
+    /// The grants that paid, for a prepaid limit under the legacy rules.
     pub(super) draws: Vec<Draw>,
 }
 
 impl ReservedPart {
-    /// A part that has not been charged yet.
     pub(super) fn new(charge: &Charge, terms: ReservationTerms) -> Self {
         Self {
             charge: Charge { cost: 0, ..*charge },
@@ -48,14 +48,13 @@ impl ReservedPart {
         }
     }
 
-    /// Whether it is a link of a [split chain](crate::billing::payment), which is settled as a
-    /// whole.
+    /// Returns whether the part is a link of a split chain, which is settled as a whole.
     pub(super) fn is_split(&self) -> bool {
         self.charge.on.split_chain().is_some()
     }
 
-    /// Makes all later steps stay with this link, if its chain does not split. A balance is then a
-    /// split chain of one link.
+    /// Pins later steps to this link, unless its chain splits. A balance becomes a split chain of
+    /// one link.
     pub(super) fn leave_chain(&mut self) {
         self.charge = if self.charge.is_payment() {
             self.charge.with_sharing(CostSharing::Split)
@@ -64,15 +63,15 @@ impl ReservedPart {
         };
     }
 
-    /// Remembers the grants that have paid for the part, unless it has cost nothing.
     pub(super) fn store_draws(&mut self, mut draws: Vec<Draw>) {
         draws.truncate(if self.charge.cost == 0 { 0 } else { DRAWS_MAX });
         self.draws = draws;
     }
 
-    /// Whether later steps need the part. They do not for concurrency limits, unlimited quotas,
-    /// limits that are charged by report, shadow limits that would have denied the reservation, and
-    /// links that do not pay, unless their chain splits.
+    /// Returns whether later steps need this part.
+    ///
+    /// They do not need concurrency limits, unlimited quotas, limits that are charged by report,
+    /// shadow limits that would have denied, or non-paying links of a chain that does not split.
     pub(super) fn is_needed_later(&self, reading: &Reading) -> bool {
         if self.is_split() {
             return true;
@@ -82,17 +81,17 @@ impl ReservedPart {
             && !matches!(self.charge.quota, Quota::Concurrent(_) | Quota::Unlimited(_))
     }
 
-    /// What the limit charges for these amounts.
     pub(super) fn units(&self, amounts: &[Amount]) -> u64 {
         self.terms.units(amounts)
     }
 
-    /// The charge that brings the part up to these amounts.
+    /// Returns the charge that raises this part to `amounts`.
     pub(super) fn missing_charge(&self, amounts: &[Amount]) -> Charge {
         Charge { cost: self.units(amounts).saturating_sub(self.charge.cost), ..self.charge }
     }
 
-    /// The largest amount of its meter that the limit has left. `u64::MAX` if it takes any.
+    /// Returns the largest total amount of the meter that fits, or `u64::MAX` if the limit does not
+    /// constrain it.
     pub(super) fn amount_max(&self, reading: &Reading) -> u64 {
         self.amount_within(reading.remaining())
     }
@@ -103,14 +102,14 @@ impl ReservedPart {
         amount_max.filter(|_| self.charge.effect == Effect::Enforce).unwrap_or(u64::MAX)
     }
 
-    /// Lowers the amounts to the largest that cost at most `available` units more than the part has
-    /// been charged, but not below what the client needs. A shadow limit lowers nothing.
+    /// Reduces `amounts`, down to their minimums, so that this part needs at most `available` more
+    /// units. A shadow limit reduces nothing.
     pub(super) fn fit_units(&self, amounts: &mut [Amount], available: u64) {
         self.terms.fit(amounts, self.amount_within(available));
     }
 
-    /// Records a charge of an allowed check. A cap has no counter, so nothing is recorded for it,
-    /// and each step compares the whole total with the cap.
+    /// Records an allowed charge. Nothing is recorded for a cap, which has no counter, so each step
+    /// compares the whole total with the cap.
     pub(super) fn record_charge(&mut self, units: u64, reading: &Reading, at: Timestamp) {
         if self.charge.is_payment() {
             if reading.is_payer() {
@@ -123,7 +122,6 @@ impl ReservedPart {
         }
         self.charge.cost += units;
 
-        // Charges that stop counting at the same time share one entry.
         let window = match reading.fill {
             Fill::Window { opened, .. } => Some(opened),
             _ => None,
@@ -142,10 +140,11 @@ impl ReservedPart {
         debug_assert!(self.refundable.len() <= REFUNDABLE_MAX, "a snapshot can hold the charges");
     }
 
-    /// Refunds or charges, so that the part has cost `units` in all.
+    /// Makes `units` the total cost, by charging an overrun or refunding the difference.
     ///
     /// # Errors
-    /// The table has no capacity for the counter. The part is unchanged then.
+    ///
+    /// Fails if the table has no capacity for the counter. The part is then unchanged.
     pub(super) fn settle<F: FnMut() -> Now>(
         &mut self,
         units: u64,
@@ -156,7 +155,8 @@ impl ReservedPart {
             pinned.overrun(&self.charge, units - self.charge.cost, decision_clock)?;
         }
 
-        // A stream uses its units in the order of the charges, so refunds begin with the latest.
+        // A stream uses units in the order in which they were charged, so the newest are refunded
+        // first.
         let mut unused = self.charge.cost.saturating_sub(units);
         for past in self.refundable.iter_mut().rev() {
             let units = unused.min(past.units);
@@ -172,7 +172,7 @@ impl ReservedPart {
     }
 }
 
-/// Whether two charges stop counting at the same time.
+/// Returns whether two charges stop counting at the same time, so that they can be merged.
 fn expire_together(quota: &Quota, one: &PastCharge, other: &PastCharge) -> bool {
     match quota {
         Quota::Bucket(_) => one.at == other.at,

@@ -1,8 +1,8 @@
-//! One reservation, and what each step does to its [parts](ReservedPart) and [holds](Hold).
+//! A single reservation, and what each step does to its parts and holds.
 //!
-//! For example, a caller reserves 500 tokens, raises that to 800, and settles at 650. A limit per
-//! minute is a part: it is charged 500 and 300, and gets up to 150 back. A prepaid balance has a
-//! hold, which grows from 500 to 800. Only the 650 are ever booked on it.
+//! For example, a caller reserves 500 tokens, extends to 800, and settles at 650. A per-minute
+//! limit has a part, which is charged 500 and 300, and refunded up to 150. A prepaid balance has a
+//! hold, which grows from 500 to 800, and only the 650 are booked.
 
 use alloc::vec::Vec;
 
@@ -25,36 +25,37 @@ use super::legacy::{self, ChargedChain};
 use super::part::ReservedPart;
 use super::step::{PaidLink, Receipt, ReservationId, ReservationState, UnsettledAction};
 
-/// Units that are set aside by an estimate, until the caller *settles* the real cost. It is open
-/// until its lease runs out, and expired after that.
+/// An open reservation, or an expired one that can still be settled.
 #[derive(Clone, Debug)]
 pub struct Reservation {
     pub(super) id: ReservationId,
     pub(super) began_at: Timestamp,
-    /// When it expires or, if it has expired, when it is forgotten.
+    /// When the reservation expires or, if it has expired, when it is removed.
     pub(super) due_at: Timestamp,
+    /// The default lease for extensions.
     pub(super) lease: Nanos,
     pub(super) has_expired: bool,
+    /// The permit for the request's concurrency limits.
     pub(super) permit: Option<PermitId>,
+    /// The granted amount of each meter.
     pub(super) amounts: Vec<Amount>,
     pub(super) parts: Vec<ReservedPart>,
     pub(super) holds: Vec<Hold>,
-    /// How many notes of `SavedReservations` it has learned of. Snapshots do not have this.
+    /// The store's `set_serial` when this reservation was last inserted. Not persisted.
     pub(super) applied_set_serial: u64,
 }
 
 impl Reservation {
-    /// How much of [`RECORDS_MAX`](super::RECORDS_MAX) it takes.
+    /// Returns how much the reservation counts towards [`RECORDS_MAX`](super::RECORDS_MAX).
     pub fn records(&self) -> usize {
         1 + self.charges().count()
     }
 
-    /// The charge of each of its limits.
+    /// Returns the charges of the parts, followed by the links of the holds.
     pub fn charges(&self) -> impl Iterator<Item = &Charge> {
         self.parts.iter().map(|part| &part.charge).chain(self.held_links())
     }
 
-    /// Its permit, if it has one.
     pub fn permit(&self) -> Option<PermitId> {
         self.permit
     }
@@ -63,12 +64,12 @@ impl Reservation {
         self.holds.iter().flat_map(|hold| &hold.links)
     }
 
-    /// Whether it has holds, which need data format 7.
+    /// Returns whether the reservation has holds, which require data format 7.
     pub fn has_holds(&self) -> bool {
         !self.holds.is_empty()
     }
 
-    /// Locks the customers whose links a step may read or change.
+    /// Locks every customer whose links a step may read or change.
     pub(super) fn lock_customers(&self, payments: &mut Payments<'_>) {
         let totals = payments.totals;
         let charged = self.parts.iter().filter(|part| part.charge.is_payment());
@@ -76,13 +77,13 @@ impl Reservation {
         payments.lock(charged.chain(self.holds.iter().map(|hold| hold.id.customer)));
     }
 
-    /// Drops the parts that later steps do not need. `readings` are those of its allowed check.
+    /// Drops the parts that later steps do not need. `readings` has one entry for each part.
     pub(super) fn retain_needed_parts(&mut self, readings: &mut [Reading]) {
         let mut readings = readings.iter_mut();
         self.parts.retain_mut(|part| {
             let Some(reading) = readings.next() else { return false };
             if part.charge.is_payment() {
-                // An estimate of 0 has asked for one unit.
+                // Undo `require_one_unit`.
                 reading.cost = reading.cost.min(part.units(&self.amounts));
             }
             let is_needed = part.is_needed_later(reading);
@@ -91,8 +92,7 @@ impl Reservation {
         });
     }
 
-    /// Turns the parts of its [split chains](crate::billing::payment) into holds. `customers` has
-    /// the customer of each link.
+    /// Replaces the parts of each split chain with a hold. `customers` must include every link.
     pub(super) fn open_holds(
         &mut self,
         customers: &[(Key, CustomerId)],
@@ -112,23 +112,22 @@ impl Reservation {
         self.holds.shrink_to_fit();
     }
 
-    /// Whether one of its limits is a calendar quarter or year.
+    /// Returns whether any part is on a calendar quarter or year.
     pub fn has_long_period(&self) -> bool {
         let mut quotas = self.parts.iter().map(|part| &part.charge.quota);
         quotas.any(|quota| quota.has_long_period())
     }
 
-    /// Whether one of its limits charges a weighted sum.
     pub fn has_weights(&self) -> bool {
         self.parts.iter().any(|part| !part.terms.weights.is_empty())
     }
 
-    /// Whether it was charged on a split chain or a balance.
+    /// Returns whether any part is on a split chain or a balance. Holds do not count.
     pub fn has_payments(&self) -> bool {
         self.parts.iter().any(ReservedPart::is_split)
     }
 
-    /// Gives its limits the numbers that they have in another policy.
+    /// Translates the limit ids to those of another policy.
     pub fn renumber(&mut self, number_of: impl Fn(LimitId) -> LimitId) {
         for part in &mut self.parts {
             part.charge.limit = number_of(part.charge.limit);
@@ -138,7 +137,7 @@ impl Reservation {
         }
     }
 
-    /// Runs `step`, and adds to `changes` by how much the cost of each calendar limit has changed.
+    /// Runs `step`, and appends the net change of each calendar part to `changes`.
     pub(super) fn track_changes<T>(
         &mut self,
         changes: &mut Vec<(Charge, i64)>,
@@ -153,8 +152,7 @@ impl Reservation {
         result
     }
 
-    /// The charges on calendar limits. Split chains are left out, because they book their own
-    /// totals.
+    /// Excludes split chains, which book their own totals.
     fn calendar_charges(&self) -> impl Iterator<Item = &Charge> {
         self.parts
             .iter()
@@ -162,7 +160,8 @@ impl Reservation {
             .filter(|charge| is_calendar(charge) && !charge.is_payment())
     }
 
-    /// Returns its amounts, with those in `named` replaced.
+    /// Returns the reservation's amounts, with those in `named` replaced. Fails on a meter that was
+    /// not reserved.
     pub(super) fn amounts_with(&self, named: &[Amount]) -> Result<Vec<Amount>, Refusal> {
         let mut amounts = self.amounts.clone();
         for new in named {
@@ -173,7 +172,8 @@ impl Reservation {
         Ok(amounts)
     }
 
-    /// Raises the amounts to those that are `wanted` in all, and charges the difference.
+    /// Raises the amounts to the `requested` totals, on all limits or on none. Amounts never
+    /// decrease.
     pub(super) fn raise<F: FnMut() -> Now>(
         &mut self,
         requested: &[Amount],
@@ -197,14 +197,14 @@ impl Reservation {
             !part.is_split() && part.units(&amounts) > part.units(&self.amounts)
         };
         let mut parts: Vec<&mut ReservedPart> = self.parts.iter_mut().filter(grows).collect();
-        // An outdated charge could reduce a bucket's debt, or open a window again.
+        // An outdated charge could reduce a bucket's debt or reopen a window.
         if parts.iter().any(|part| payments.pinned.is_outdated(&part.charge, decision_clock)) {
             return Ok(ReservationState::Denied);
         }
 
         let readings = &mut Vec::new();
         let mut charges = fitted_charges(&parts, &mut amounts, payments, decision_clock, readings)?;
-        // This is no new request, so a denial is not charged.
+        // An extension is not a new request, so a denial is never charged.
         for charge in &mut charges {
             charge.on = ChargeOn::Allow;
         }
@@ -222,7 +222,8 @@ impl Reservation {
         Ok(ReservationState::Open)
     }
 
-    /// Replaces the estimate by what was used, and returns who has paid for the holds.
+    /// Settles at the `used` amounts, and returns the links that paid for the holds. A meter that
+    /// is not in `used` is settled at its estimate.
     pub(super) fn settle<F: FnMut() -> Now>(
         &mut self,
         used: &[Amount],
@@ -253,8 +254,8 @@ impl Reservation {
         Ok(paid)
     }
 
-    /// Lowers new amounts to what the holds can grow to, as far as the client allows it. Returns
-    /// whether they fit then.
+    /// Reduces `amounts` to what the holds can grow to. Returns `false` if even the minimum does
+    /// not fit.
     fn fit_holds(&self, amounts: &mut [Amount], payments: &Payments<'_>, now: Now) -> bool {
         let max_units: Vec<u64> =
             self.holds.iter().map(|hold| hold.units_max(&self.amounts, payments, now)).collect();
@@ -267,8 +268,8 @@ impl Reservation {
             .all(|(hold, units_max)| hold.terms.units(amounts) <= units_max)
     }
 
-    /// Leaves a [gap](crate::billing::totals::Gap) for each limit with a quota of 0 on which units
-    /// were settled.
+    /// Records a gap in the totals for units that were settled on a blocked limit, which has no
+    /// counter.
     fn record_uncounted(&self, payments: &Payments<'_>, now: Now) {
         let to = to_epoch_secs(now.calendar());
         let from = to.saturating_sub(now.time.since(self.began_at).as_secs_ceil() as u32);
@@ -279,7 +280,8 @@ impl Reservation {
         }
     }
 
-    /// Ends it once no settlement can come. What is kept of its estimate stands as its cost.
+    /// Books the `Kept` holds at their estimates, and marks the unsettled units as estimated in the
+    /// totals. Call it once no settlement can arrive.
     pub(super) fn end_unsettled(&self, payments: &mut Payments<'_>, now: Now) {
         for part in &self.parts {
             payments.totals.record_estimate(&part.charge);
@@ -295,7 +297,7 @@ impl Reservation {
         }
     }
 
-    /// Begins a lease. The permit lasts as long.
+    /// Restarts the lease of the reservation and its permit. `None` uses the original lease.
     pub(super) fn renew<F: FnMut() -> Now>(
         &mut self,
         lease: Option<Nanos>,
@@ -304,13 +306,13 @@ impl Reservation {
     ) {
         let lease = lease.unwrap_or(self.lease);
         if let Some(permit) = self.permit {
-            // This cannot be refused: each lease of a reservation is valid for a permit too.
+            // Cannot fail: every valid reservation lease is a valid permit lease.
             let _ = pinned.renew(permit, Some(lease), decision_clock);
         }
         self.due_at = decision_clock.now().time.after(lease).min(self.began_at.after(LIFETIME_MAX));
     }
 
-    /// Refunds all units of the parts that `returns` chooses.
+    /// Refunds the parts for which `returns` is true.
     pub(super) fn refund_parts<F: FnMut() -> Now>(
         &mut self,
         returns: impl Fn(&ReservedPart) -> bool,
@@ -323,7 +325,7 @@ impl Reservation {
             }
         }
         for part in self.parts.iter_mut().filter(|part| returns(part) && !part.is_split()) {
-            // Settling at 0 only refunds, and the table never refuses a refund.
+            // Cannot fail: settling at 0 only refunds, and the table never refuses a refund.
             let _ = part.settle(0, payments.pinned, decision_clock);
         }
     }
@@ -350,6 +352,7 @@ impl Reservation {
     }
 }
 
+/// Returns whether the charge is on a calendar or prepaid limit, and so may have a usage total.
 pub(super) fn is_calendar(charge: &Charge) -> bool {
     matches!(charge.quota, Quota::Calendar(_) | Quota::Prepaid(_))
 }

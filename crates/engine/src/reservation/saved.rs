@@ -1,13 +1,11 @@
-//! The [reservations] by id, and their sums. Neither a change nor a query of the sums walks them.
+//! Copy-on-write storage for reservations.
 //!
-//! A clone shares its pages until one of them changes, so a snapshot begins without a copy. If an
-//! operator sets a counter or the clock, only a note is made. A reservation learns of it when it is
-//! next used or written.
+//! Reservations are split over reference-counted pages, so a snapshot copies only pointers and a
+//! later write copies one page.
 //!
-//! See also [draws].
-//!
-//! [reservations]: crate::reservation
-//! [draws]: crate::billing::credits::Draw
+//! When an operator sets a counter or the clock, earlier charges stop being refundable. Visiting
+//! every reservation would be too slow, so each such event gets a serial number, and a reservation
+//! drops its stale refunds when it is next used or saved.
 
 use alloc::borrow::Cow;
 use alloc::collections::BTreeMap;
@@ -24,57 +22,57 @@ use super::record::Reservation;
 use super::step::ReservationId;
 use super::{LATE_SETTLEMENT_MAX, encoding};
 
-/// How many pages a map has at most. A page is copied in some microseconds.
+/// The maximum number of pages in a map. Copying one page takes a few microseconds.
 const PAGES: u16 = 4096;
 
-/// The most bytes of a reservation without its lists, with its entries in the indexes.
+/// An upper bound for a reservation and its index entries, excluding its lists.
 const RESERVATION_BYTES: usize = 320;
 
-/// The most bytes of one amount of a reservation.
 const AMOUNT_BYTES: usize = 32;
 
-/// The most bytes of one part, with all the charges that it may come to remember.
+/// An upper bound for a part with a full list of refundable charges.
 const PART_BYTES: usize = 512;
 
-/// The most bytes of a hold with a sum of its own. Each of its links counts as a part besides.
+/// An upper bound for a hold that has its own sum in the ledger. Each link adds `PART_BYTES`.
 const HOLD_BYTES: usize = 1024;
 
-/// The most bytes of one weight of a part, and of one of its draws.
+/// An upper bound for one weight or one draw.
 const WEIGHT_BYTES: usize = 32;
 
-/// The bytes that a page takes as soon as it has one entry.
+/// The size of a page with one entry.
 const PAGE_BYTES: usize = 768;
 
-/// The pages of a map, by their numbers. None of them is empty.
+/// A map, split into numbered pages. No page is empty.
 type Pages<K, V> = BTreeMap<u16, Arc<BTreeMap<K, V>>>;
 
-/// Reservations as a snapshot has them.
+/// All retained reservations, with indexes. Cheap to clone.
 #[derive(Clone, Default)]
 pub struct SavedReservations {
     by_id: Pages<ReservationId, Arc<Reservation>>,
     counters: Pages<Key, ReservedCounter>,
-    /// For each number of a limit, how many parts and links have it.
+    /// The number of parts and hold links that refer to each limit, indexed by limit id.
     uses_of_limits: Vec<u32>,
-    /// How often an operator has set a counter or the clock.
+    /// The serial number of the last time that a reserved counter or the clock was set.
     set_serial: u64,
-    /// The number of the last note about the clock.
+    /// The serial number of the last time that the clock was set.
     clock_set_serial: u64,
     pub(super) sums: Sums,
 }
 
-/// A key on which reservations have parts or holds.
+/// The references from reservations to one counter.
 #[derive(Clone, Copy, Default)]
 struct ReservedCounter {
-    /// How many reservations have it among their limits, and how many as a link of a hold.
+    /// The number of parts and hold links.
     uses: u32,
+    /// The number of hold links.
     holds: u32,
-    /// The units of the open reservations.
+    /// The units that open reservations have charged.
     reserved: u128,
-    /// The number of the last note that an operator has set this counter.
+    /// The serial number of the last time that this counter was set.
     set_serial: u64,
 }
 
-/// Sums over all reservations.
+/// Aggregates over all reservations, maintained incrementally.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Sums {
     pub(super) retained: u64,
@@ -86,7 +84,7 @@ pub(super) struct Sums {
 }
 
 impl SavedReservations {
-    /// Adds a reservation. A damaged snapshot may have an id twice: then the later one stays.
+    /// Inserts a reservation. If a corrupt snapshot contains an id twice, the later one wins.
     pub fn push(&mut self, mut new: Arc<Reservation>) {
         self.remove(new.id);
         Arc::make_mut(&mut new).applied_set_serial = self.set_serial;
@@ -114,7 +112,7 @@ impl SavedReservations {
         Arc::make_mut(self.by_id.entry(page_of_id(new.id)).or_default()).insert(new.id, new);
     }
 
-    /// All reservations, in the order of their ids.
+    /// Iterates in id order, with stale refunds dropped.
     pub fn iter(&self) -> impl Iterator<Item = Cow<'_, Reservation>> {
         self.iter_raw().map(|reservation| {
             let mut reservation = Cow::Borrowed(reservation);
@@ -125,8 +123,8 @@ impl SavedReservations {
         })
     }
 
-    /// The totals that reservations can still change or create, each with the cluster time at which
-    /// its reservation is gone unless it is prolonged.
+    /// Returns the totals that a settlement may still change or create, each with the cluster time
+    /// at which the reservation is removed unless it is extended.
     pub fn reserved_totals(&self) -> impl Iterator<Item = (ReservedTotal, Timestamp)> {
         self.iter_raw().flat_map(|reservation| {
             let removed_at = if reservation.has_expired {
@@ -155,8 +153,8 @@ impl SavedReservations {
         })
     }
 
-    /// What the open reservations of `legacy.rs` have taken from each grant, by the key of its
-    /// balance and its number. It walks all reservations.
+    /// Returns the units that open legacy reservations have drawn, by balance key and grant number.
+    /// Scans all reservations.
     pub fn reserved_by_grant(&self) -> BTreeMap<(Key, u32), u64> {
         let mut reserved = BTreeMap::new();
         for part in self
@@ -172,19 +170,19 @@ impl SavedReservations {
         reserved
     }
 
-    /// All reservations, without the latest notes applied. What they can refund may be outdated.
+    /// Iterates without dropping stale refunds.
     pub(super) fn iter_raw(&self) -> impl Iterator<Item = &Reservation> {
         self.by_id.values().flat_map(|page| page.values()).map(|reservation| &**reservation)
     }
 
-    /// A reservation, without the latest notes applied. What it can refund may be outdated.
+    /// Looks up a reservation without dropping stale refunds.
     pub(super) fn find(&self, id: ReservationId) -> Option<&Reservation> {
         self.by_id.get(&page_of_id(id))?.get(&id).map(|reservation| &**reservation)
     }
 
-    /// Removes a reservation, and tells it what operators have set meanwhile.
+    /// Removes a reservation, and returns it with stale refunds dropped.
     pub(super) fn remove(&mut self, id: ReservationId) -> Option<Arc<Reservation>> {
-        // Look first, so that an unknown id does not copy a shared page.
+        // Check first, so that an unknown id does not copy a shared page.
         self.find(id)?;
         let mut old = remove_from_pages(&mut self.by_id, page_of_id(id), &id)?;
         if old.applied_set_serial < self.set_serial {
@@ -241,7 +239,6 @@ impl SavedReservations {
         (self.sums.bytes + (self.by_id.len() + self.counters.len()) * PAGE_BYTES) as u64
     }
 
-    /// Drops the charges that cannot be refunded since an operator has set a counter or the clock.
     fn drop_stale_refunds(&self, reservation: &mut Reservation) {
         for part in &mut reservation.parts {
             if self
@@ -277,7 +274,7 @@ impl SavedReservations {
     }
 }
 
-/// The first bits of an id choose its page, so the pages keep the order of the ids.
+/// Returns the id's leading bits, so that page order is id order.
 fn page_of_id(ReservationId([first, second, ..]): ReservationId) -> u16 {
     u16::from_be_bytes([first, second]) >> (u16::BITS - PAGES.ilog2())
 }
@@ -299,7 +296,7 @@ fn remove_from_pages<K: Ord + Clone, V: Clone>(
     old
 }
 
-/// Nodes of other versions compare this hash with theirs.
+/// Must not change, because nodes of different versions compare this hash.
 fn hash_of(reservation: &Reservation) -> u64 {
     encoding::id_to_words(reservation.id.0)[0].wrapping_mul(reservation.due_at.as_nanos() | 1)
 }

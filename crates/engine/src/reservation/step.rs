@@ -1,6 +1,4 @@
-//! What clients ask about [reservations], and what they are told.
-//!
-//! [reservations]: crate::reservation
+//! Reservation commands and their results.
 
 use alloc::vec::Vec;
 use core::fmt;
@@ -16,15 +14,15 @@ use crate::time::Nanos;
 use super::amount::{Amount, Meter};
 use super::weights::{WeightedPart, Weights};
 
-/// The most meters of a reservation.
+/// The maximum number of meters in one reservation.
 pub const METERS_MAX: usize = 16;
 
-/// The id of a reservation: 16 bytes that nobody can guess. Whoever knows it may settle.
+/// An unguessable reservation id, displayed as 32 hex digits. Anyone who knows the id can settle
+/// the reservation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ReservationId(pub [u8; 16]);
 
 impl ReservationId {
-    /// Reads an id as it is displayed: 32 hexadecimal digits.
     pub fn parse(text: &[u8]) -> Option<Self> {
         hex::parse(text).map(Self)
     }
@@ -36,41 +34,41 @@ impl fmt::Display for ReservationId {
     }
 }
 
-/// What a limit does with the units of a reservation that expires.
+/// What a limit does with the estimate if a reservation expires unsettled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum UnsettledAction {
-    /// They stay charged, because the client may have used them.
+    /// The estimate is charged, because the client may have used it.
     Kept,
-    /// They come back, as if the client had cancelled.
+    /// The estimate is refunded, as if the client had cancelled.
     Returned,
 }
 
-/// How one limit takes part in a reservation.
+/// The rule that converts a reservation's amounts into units of one limit.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReservationTerms {
-    /// The limit's meter, as an index in the reservation's amounts.
+    /// An index into the reservation's amounts.
     pub meter: u8,
-    /// The units that the limit charges for each unit of the meter.
+    /// The limit's units for each unit of the meter.
     pub unit_cost: u64,
-    /// What happens at the expiry.
     pub unsettled: UnsettledAction,
-    /// If the meter is a sum, its parts. The meter itself is one of them.
+    /// If the meter is a weighted sum, its terms, which include the meter itself. Otherwise empty.
     pub weights: Weights,
 }
 
 impl ReservationTerms {
-    /// The terms for a meter that is not a sum.
+    /// Creates terms without weights.
     pub fn plain(meter: u8, unit_cost: u64, unsettled: UnsettledAction) -> Self {
         Self { meter, unit_cost, unsettled, weights: Weights::default() }
     }
 
-    /// Keeps a sum and its parts from being counted twice. If a settlement has `named` only the
-    /// sum, the estimates of the parts no longer count. If it has named only parts, the estimate of
-    /// the sum no longer counts.
+    /// Prevents a weighted sum and its terms from both being counted.
+    ///
+    /// If the settlement has `named` only the sum, the terms' estimates are dropped. If it has
+    /// named only terms, the sum's estimate is dropped.
     pub(super) fn choose_sum_or_parts(&mut self, amounts: &mut [Amount], named: &[Amount]) {
         let names_sum = is_named(self.meter, amounts, named);
 
-        // A fee for each request comes on top of both.
+        // A per-request fee applies in both cases.
         let requests =
             amounts.iter().position(|known| known.meter == Meter::from_name(b"requests"));
         let is_part =
@@ -82,7 +80,7 @@ impl ReservationTerms {
             .any(|part| is_part(part) && is_named(part.meter, amounts, named));
 
         if names_sum && !names_part {
-            // The parts stay as they are for their own limits.
+            // Drop the weights instead of the amounts, which other limits may still need.
             let other_parts = self.weights.parts().iter().copied().filter(|part| !is_part(part));
             self.weights = Weights::new(other_parts.collect());
         } else if names_part
@@ -93,7 +91,8 @@ impl ReservationTerms {
         }
     }
 
-    /// Lowers the amount of the limit's meter to `amount_max`, but not below what the client needs.
+    /// Reduces `amounts` so that this limit's amount is at most `amount_max`, but none below its
+    /// `at_least`.
     pub(super) fn fit(&self, amounts: &mut [Amount], amount_max: u64) {
         if !self.weights.is_empty() {
             self.weights.fit(amounts, amount_max);
@@ -102,14 +101,15 @@ impl ReservationTerms {
         }
     }
 
-    /// What the limit charges for these amounts.
+    /// Returns the limit's cost for `amounts`.
     pub(super) fn units(&self, amounts: &[Amount]) -> u64 {
         self.amount(amounts, |requested| requested.amount)
             .saturating_mul(self.unit_cost)
             .min(UNITS_MAX)
     }
 
-    /// The amount of the limit's meter. `pick` chooses the number that counts in each amount.
+    /// Returns this limit's amount, before `unit_cost` is applied. `pick` selects the field of each
+    /// [`Amount`].
     pub fn amount(&self, amounts: &[Amount], pick: impl Fn(&Amount) -> u64) -> u64 {
         if self.weights.is_empty() {
             return amounts.get(usize::from(self.meter)).map_or(0, pick);
@@ -118,107 +118,101 @@ impl ReservationTerms {
     }
 }
 
-/// Whether `named` has the meter that is at this position of `amounts`.
+/// Returns whether `named` includes the meter of `amounts[position]`.
 fn is_named(position: u8, amounts: &[Amount], named: &[Amount]) -> bool {
     let Some(known) = amounts.get(usize::from(position)) else { return false };
     named.iter().any(|new| new.meter == known.meter)
 }
 
-/// One request about a reservation: it reserves, prolongs, settles or cancels.
+/// A command that creates or changes a reservation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// Sets an estimate aside on all limits, or on none.
+    /// Sets units aside on all of the command's limits, or on none.
     Reserve {
-        /// The estimate, for every meter that later steps may name.
+        /// The estimate. Must include every meter that later steps may name.
         amounts: Vec<Amount>,
-        /// The terms for each charge of the command. The cost comes from them, not from the charge.
+        /// One entry for each of the command's charges. The terms determine the cost, not the
+        /// charge.
         terms: Vec<ReservationTerms>,
-        /// Time until the expiry. `None` is [`LEASE_DEFAULT`](super::LEASE_DEFAULT).
+        /// `None` means [`LEASE_DEFAULT`](super::LEASE_DEFAULT).
         lease: Option<Nanos>,
     },
-    /// Renews the lease, and raises the estimate on all limits or on none.
+    /// Renews the lease, and raises the amounts on all limits or on none.
     Prolong {
-        /// The reservation.
         id: ReservationId,
-        /// The new totals, so that a repeat changes nothing. Lower ones are ignored.
+        /// The new amounts, not increments, so that the step is idempotent. Lower amounts are
+        /// ignored. Unrelated to billing totals.
         totals: Vec<Amount>,
-        /// Time until the expiry. `None` is the first lease again.
+        /// `None` means the reservation's original lease.
         lease: Option<Nanos>,
     },
-    /// Replaces the estimate by what was used.
+    /// Closes the reservation at its actual cost.
     Settle {
-        /// The reservation.
         id: ReservationId,
-        /// What was used. Other meters stay as they were reserved.
+        /// A meter that is not listed is settled at its estimate.
         amounts: Vec<Amount>,
     },
-    /// Says that nothing was used.
+    /// Closes the reservation and returns its units.
     Cancel(ReservationId),
 }
 
 impl Step {
-    /// Whether it reserves on a meter that is a weighted sum.
     pub fn has_weights(&self) -> bool {
         let Self::Reserve { terms, .. } = self else { return false };
         terms.iter().any(|terms| !terms.weights.is_empty())
     }
 }
 
-/// A reservation after a step.
+/// A reservation's state after a step.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Receipt {
-    /// The reservation.
     pub id: ReservationId,
-    /// What came of the step.
     pub state: ReservationState,
-    /// The amount of each meter: what is reserved, or what was settled.
+    /// The reserved or settled amount of each meter.
     pub granted: Vec<(Meter, u64)>,
-    /// Time until the expiry. Zero unless the reservation is still open.
+    /// Zero unless the reservation is still open.
     pub expires_after: Nanos,
-    /// After a settlement, the links of [split chains](crate::billing::payment) and the balances
-    /// that have paid for it.
+    /// The links that paid for a settlement's holds.
     pub paid: Vec<PaidLink>,
 }
 
-/// What one link has paid for a settlement.
+/// The units that one link of a split chain paid for a settlement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PaidLink {
-    /// The link.
     pub limit: LimitId,
-    /// Its [series](crate::billing::totals::Series), which outlives a change of its name.
+    /// The limit's series, which survives a rename.
     pub series: SeriesId,
-    /// The customer's key there.
     pub key: Key,
-    /// Its part of the cost.
     pub units: u64,
-    /// All that is booked on it now. `None`: the reservation's window has ended.
+    /// Everything that is now booked on the link. `None` if the reservation's window has ended.
     pub reading: Option<Reading>,
 }
 
 impl Receipt {
-    /// The amount of a meter. Zero if the reservation does not have it.
+    /// Returns the granted amount, or 0 if the meter was not reserved.
     pub fn amount(&self, meter: Meter) -> u64 {
         self.granted.iter().find(|(known, _)| *known == meter).map_or(0, |(_, amount)| *amount)
     }
 }
 
-/// The state of a reservation after a step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReservationState {
-    /// It is reserved or prolonged.
     Open,
-    /// A limit denied the new totals. It stays open with the old ones, and its lease is renewed.
+    /// The extension was denied. The reservation keeps its previous amounts, but its lease is
+    /// renewed.
     Denied,
-    /// It is settled or cancelled now.
+    /// This step settled or cancelled the reservation.
     Closed,
-    /// It had expired. It can still be settled or cancelled, but not prolonged.
+    /// The lease had ended before this step. An expired reservation can be settled or cancelled,
+    /// but not extended.
     Expired,
-    /// It was closed before, expired long ago, or never existed. Nothing has changed.
+    /// The reservation never existed, is already closed, or expired too long ago. Nothing was
+    /// changed.
     Unknown,
 }
 
 impl ReservationState {
-    /// The word in replies.
+    /// Returns the name used in responses.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Open => "open",

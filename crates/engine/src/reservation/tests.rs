@@ -1,7 +1,8 @@
-//! The laws of reservations, on generated histories.
+//! Property tests that reservations never over-admit, conserve units, and are unaffected by sweeps
+//! and restarts.
 //!
-//! The model knows nothing of refunds. It is a list of what clients really used and when it was
-//! admitted, and the promise of each kind of limit is checked on that list.
+//! The model has no refunds. It lists what clients actually used and when that was admitted, and
+//! each limit kind's guarantee is checked against the list.
 
 use alloc::vec;
 

@@ -1,9 +1,7 @@
-//! Weighted sums of [meters], in fixed point. Checks and reservations share this arithmetic.
+//! Fixed-point weighted sums of meters, used by both checks and reservations.
 //!
-//! For example, 101 input tokens at the weight 0.25 and 10 output tokens at the weight 2 add up to
-//! 45.25, which counts as 46.
-//!
-//! [meters]: crate::reservation::Meter
+//! For example, 101 input tokens at weight 0.25 and 10 output tokens at weight 2 add up to 45.25,
+//! which counts as 46.
 
 use alloc::boxed::Box;
 use alloc::vec::Vec;
@@ -11,19 +9,17 @@ use core::fmt;
 
 use super::amount::Amount;
 
-/// What one unit of a part adds to a sum, in billionths.
+/// A decimal factor, in billionths.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Weight(pub u64);
 
 impl Weight {
-    /// The digits after the decimal point.
     pub const DECIMALS: usize = 9;
-    /// The weight 1.
     pub const ONE: Self = Self(1_000_000_000);
-    /// The largest weight in a policy.
+    /// The largest weight that a policy may specify.
     pub const MAX: Self = Self(1_000_000_000 * Self::ONE.0);
 
-    /// Adds up amounts at their weights, and rounds up once. It saturates.
+    /// Returns the sum of weight times amount, rounded up once. Saturates at `u64::MAX`.
     pub fn sum(parts: impl Iterator<Item = (Self, u64)>) -> u64 {
         let products = parts.map(|(weight, amount)| weight.scale(amount));
         let billionths = products.fold(0, u128::saturating_add);
@@ -42,48 +38,48 @@ impl fmt::Display for Weight {
     }
 }
 
-/// One part of a sum.
+/// One term of a weighted sum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WeightedPart {
-    /// Its meter, as an index in the reservation's amounts.
+    /// An index into the reservation's amounts.
     pub meter: u8,
-    /// What one unit of that meter adds to the sum.
     pub weight: Weight,
 }
 
-/// The weights at which a reservation was made. Empty for a meter that is not a sum.
+/// The terms of a weighted sum, as of when the reservation was made. Empty if the meter is not a
+/// sum.
+///
+/// The terms are in ascending order of weight, and no weight is zero.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Weights(Box<[WeightedPart]>);
 
 impl Weights {
-    /// The sum of these parts, which have different meters.
+    /// Creates a sum from `parts`, which must have distinct meters.
     pub fn new(mut parts: Vec<WeightedPart>) -> Self {
         parts.retain(|part| part.weight.0 > 0);
         parts.sort_unstable_by_key(|part| (part.weight, part.meter));
         Self(parts.into_boxed_slice())
     }
 
-    /// Whether there are no parts.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// The parts that cost something, the cheapest first.
     pub(super) fn parts(&self) -> &[WeightedPart] {
         &self.0
     }
 
-    /// The sum, rounded up. `pick` chooses the number that counts in each amount.
+    /// Returns the weighted sum, rounded up. `pick` selects the field of each [`Amount`].
     pub fn sum(&self, amounts: &[Amount], pick: impl Fn(&Amount) -> u64) -> u64 {
         let amount = |meter: u8| amounts.get(usize::from(meter)).map_or(0, &pick);
         Weight::sum(self.0.iter().map(|part| (part.weight, amount(part.meter))))
     }
 
-    /// Lowers the amounts until their sum is at most `sum_max`. Each part keeps its `at_least`, and
-    /// the rest goes to the cheapest parts first.
+    /// Reduces `amounts` so that their sum is at most `sum_max`. Each meter gets its minimum, even
+    /// if that exceeds `sum_max`. The rest goes to the cheapest meters first.
     ///
-    /// For example, 100 units at the weight 1 and 100 at the weight 2 must fit 160, and each needs
-    /// at least 10. They become 100 and 30.
+    /// For example, 100 units at weight 1 and 100 at weight 2, each with a minimum of 10, fit into
+    /// 160 as 100 and 30.
     pub(super) fn fit(&self, amounts: &mut [Amount], sum_max: u64) {
         let min_amount = |requested: &Amount| requested.at_least.min(requested.amount);
         let mut spare_billionths = Weight::ONE.scale(sum_max);

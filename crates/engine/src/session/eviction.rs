@@ -1,33 +1,29 @@
-//! The order in which [sessions](super) are evicted if there are too many of them.
+//! Indexes that choose sessions for eviction without scanning all of them.
 //!
-//! Each request moves its session back in this order. The order is updated lazily, when the session
-//! comes to the front. So a request costs nothing here. At most, it adds one step when a later
-//! session is opened.
+//! Each request raises its session's rank, but the index is corrected only when the session comes
+//! up for eviction. Requests therefore do no work here. A stored rank may be lower than the actual
+//! rank, so the caller must check it before evicting.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use core::cmp::Reverse;
 
 use crate::time::{Nanos, Timestamp};
 
-/// The rank of a session among those of its owner. The lowest is evicted first: sessions that
-/// remember no request, then the least recently used.
+/// A session's position among its owner's sessions. Sessions without requests are evicted first,
+/// then the least recently used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct EvictionRank {
-    /// Whether the session remembers any request.
     pub(super) has_requests: bool,
     pub(super) used_at: Timestamp,
-    /// The name of the session.
     pub(super) id: u64,
 }
 
-/// All sessions. A stored rank may be outdated. Then the true rank is further back.
 #[derive(Default)]
 pub(super) struct EvictionOrder {
-    /// The time of each session's last request, and its name.
+    /// The last use and id of each session.
     by_use: BTreeSet<(Timestamp, u64)>,
     by_owner: BTreeMap<u64, BTreeSet<EvictionRank>>,
-    /// For each owner: how many sessions it has, the first of them, and its number. The owner with
-    /// the most sessions loses some.
+    /// Each owner's session count, lowest rank and id. The last entry loses sessions first.
     owners: BTreeSet<(usize, Reverse<EvictionRank>, u64)>,
 }
 
@@ -42,7 +38,6 @@ impl EvictionOrder {
         self.update(owner, |ranks| ranks.remove(&rank));
     }
 
-    /// Inserts or removes a rank of `owner` by `change`, and keeps `owners` up to date.
     fn update(&mut self, owner: u64, change: impl FnOnce(&mut BTreeSet<EvictionRank>) -> bool) {
         let ranks = self.by_owner.entry(owner).or_default();
         if let Some(first) = ranks.first() {
@@ -59,20 +54,18 @@ impl EvictionOrder {
         }
     }
 
-    /// The name of a session that seems to have had no request for longer than `idle`. Its rank
-    /// may be outdated.
+    /// Returns a session that has been idle for longer than `idle`, according to its stored rank.
     pub(super) fn find_idle(&self, idle: Nanos, now: Timestamp) -> Option<u64> {
         let (used_at, name) = self.by_use.first()?;
         (now.since(*used_at) > idle).then_some(*name)
     }
 
-    /// The owner with the most sessions, and how many it has. Among several, the one whose session
-    /// would go first.
+    /// Returns the owner and its number of sessions. A tie goes to the owner with the lowest-ranked
+    /// session.
     pub(super) fn owner_with_most_sessions(&self) -> Option<(u64, usize)> {
         self.owners.last().map(|(sessions, _, owner)| (*owner, *sessions))
     }
 
-    /// The name of the session that this owner loses first.
     pub(super) fn next_victim(&self, owner: u64) -> Option<u64> {
         Some(self.by_owner.get(&owner)?.first()?.id)
     }

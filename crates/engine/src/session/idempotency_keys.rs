@@ -1,17 +1,16 @@
-//! The request ids that callers choose as text. `docs/guides/request-ids.md` explains them to
-//! users.
+//! Remembers the results of requests that carry a free-form idempotency key.
+//! `docs/guides/request-ids.md` is the user guide.
 //!
-//! An id is remembered from its charge until its lifetime is over. If the memory for ids is full,
-//! the principal with the most ids of checks loses its oldest one: that id is *displaced*. So a
-//! principal's flood shortens only the lifetime of its own ids. The id of an [adjustment] is never
-//! displaced. A new one is refused instead.
+//! A key is kept from its charge until its TTL ends, within a fixed part of the memory budget. When
+//! that part is full, the principal with the most keys of checks loses its oldest, so a flood
+//! shortens only the sender's own retention. Keys of [adjustments](crate::billing::adjustment) are
+//! never evicted: without capacity, the new adjustment is refused.
 //!
-//! A *principal* is the identity of a caller. An id keeps only a 16-bit hash of it, as its `owner`.
-//! Principals with equal hashes share a queue, so they can displace each other's ids, but their ids
-//! stay distinct. A *try* is one sending of a request, and a *repeat* is a try that is allowed
-//! without a charge because an earlier one has paid. Every `Timestamp` is cluster time.
+//! A key's *owner* is a 16-bit hash of its principal. Principals whose hashes collide can evict
+//! each other's keys, but the keys stay distinct.
 //!
-//! [adjustment]: crate::billing::adjustment
+//! An *attempt* is one transmission of a request. A *replay* is an attempt that is allowed without
+//! a charge because an earlier attempt has paid. All timestamps are cluster time.
 
 mod saved;
 
@@ -29,59 +28,55 @@ use super::{CompletedRequest, IssuedPermit, SessionError};
 
 pub use saved::SavedIdempotencyKeys;
 
-/// The part of the state's maximum memory that ids may take.
+/// The percentage of the memory budget that keys may use.
 const IDS_PERCENT: u64 = 16;
 
-/// The part up to which ids may still grow while the memory is full.
+/// The percentage of the memory budget that keys may use even under memory pressure.
 const RESERVE_PERCENT: u64 = 1;
 
-/// The bytes that an id takes in its two trees.
+/// The memory use of one key, in both of its B-trees.
 const ID_BYTES: u64 = 144;
 
-/// The bytes that are counted for a [`RecordExtras`].
 const EXTRAS_BYTES: u64 = 64;
 
-/// The bytes that are counted for each entry of [`RecordExtras::adjustments`].
 const ADJUSTMENT_BYTES: u64 = 56;
 
-/// The most ids that one call of [`IdempotencyKeys::expire`] forgets.
+/// Bounds the work of one call to `expire`.
 const EXPIRIES_MAX: usize = 4096;
 
-/// The most ids that one new id displaces.
+/// The maximum number of keys that are evicted to make room for one new key.
 const EVICTIONS_MAX: usize = 4;
 
-/// A caller sends all tries of a request within this time.
+/// All attempts of one request are assumed to fall within this period.
 const RETRY_PERIOD: Nanos = Nanos::from_secs(60);
 
-/// Indexes of [`IdempotencyKeys::queues`].
+// Indexes into `IdempotencyKeys::queues`.
 const CHECKS: usize = 0;
 const ADJUSTMENTS: usize = 1;
 
-/// A keyed hash of principal, API and text.
 type KeyHash = [u8; 12];
 
-/// An id that a caller has chosen, with all that replicas need to treat it alike. Every command has
-/// a field for one, so it is kept as small as an id of a session.
+/// A client's idempotency key in hashed form, with everything that replicas need to handle it
+/// identically.
+///
+/// Every command has a field for a request id, so this type is kept compact.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct IdempotencyKey {
-    /// A keyed hash of principal, API and text.
+    /// A keyed hash of the principal, the API and the key's text.
     pub hash: KeyHash,
-    /// A keyed hash of the request. It tells a repeat from another request with the same text.
+    /// A keyed hash of the request, which detects reuse of the key for a different request.
     pub request_hash: u32,
-    /// For how many seconds it is remembered.
     pub ttl_secs: u32,
     /// A keyed hash of the principal.
     pub owner: u16,
-    /// Whether the request is an adjustment.
     pub is_adjustment: bool,
 }
 
-/// How long request ids are remembered.
+/// How long idempotency keys are remembered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct IdempotencyTtls {
-    /// The lifetime of the ids of checks, reports and reservations.
+    /// For checks, reports and reservations.
     pub requests: Nanos,
-    /// The lifetime of the ids of adjustments.
     pub adjustments: Nanos,
 }
 
@@ -91,24 +86,23 @@ impl Default for IdempotencyTtls {
     }
 }
 
-/// What is remembered of a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct IdempotencyRecord {
     completed_at: Timestamp,
-    /// The time `done_at`, as a second of calendar time.
+    /// `completed_at` in calendar time, in Unix seconds.
     completed_second: u32,
     request_hash: u32,
     ttl_secs: u32,
     owner: u16,
     payers: Payers,
     replays: u16,
-    /// Whether the allow of its first try was taken back.
+    /// Whether the first attempt was revoked.
     is_revoked: bool,
     is_adjustment: bool,
     extras: Option<Box<RecordExtras>>,
 }
 
-/// The fields that few requests need. They are boxed to keep a [`IdempotencyRecord`] small.
+/// Rarely used fields, boxed to keep records small.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct RecordExtras {
     permit: Option<IssuedPermit>,
@@ -132,7 +126,6 @@ impl IdempotencyRecord {
         }
     }
 
-    /// Which of [`IdempotencyKeys::queues`] lists this record.
     fn queue_index(&self) -> usize {
         if self.is_adjustment { ADJUSTMENTS } else { CHECKS }
     }
@@ -153,8 +146,8 @@ impl IdempotencyRecord {
     }
 
     fn bytes(&self) -> u64 {
-        // Fixed numbers, because replicas that other compilers have built must displace the same
-        // ids.
+        // Constants instead of `size_of`, because replicas built by different compilers must evict
+        // the same keys.
         ID_BYTES
             + self.extras.as_ref().map_or(0, |record_extras| {
                 EXTRAS_BYTES + ADJUSTMENT_BYTES * record_extras.adjustments.len() as u64
@@ -167,40 +160,38 @@ impl IdempotencyRecord {
     }
 }
 
-/// One principal's ids of one kind, by the time at which they end.
+/// One owner's keys of checks or of adjustments.
 #[derive(Default)]
 struct ExpiryQueue {
     by_expiry: BTreeSet<(Timestamp, KeyHash)>,
     bytes: u64,
 }
 
-/// Stats that tell an operator whether the ids have enough memory.
+/// Statistics that show whether idempotency keys have enough memory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct IdempotencyStats {
-    /// How many ids are remembered.
     pub ids: u64,
-    /// An upper bound of the memory that they take.
     pub bytes: u64,
-    /// How many ids were displaced since the start.
+    /// The number of keys evicted before their TTL ended, since startup.
     pub evicted: u64,
-    /// If an id was displaced in the last minute: how long it had been remembered.
+    /// The age of the last evicted key. `None` if no key was evicted in the last minute.
     pub evicted_after: Option<Nanos>,
 }
 
-/// All text ids of an instance.
+/// The remembered keys, indexed for expiry and eviction.
 #[derive(Default)]
 pub struct IdempotencyKeys {
     saved: SavedIdempotencyKeys,
-    /// The queues of [`CHECKS`] and of [`ADJUSTMENTS`], each by owner. No queue is empty.
+    /// Indexed by `CHECKS` or `ADJUSTMENTS`, then by owner. No queue is empty.
     queues: [BTreeMap<u16, ExpiryQueue>; 2],
     bytes: u64,
     hash: u64,
-    /// The time of the last [`IdempotencyKeys::find`], which is that of the request being applied.
+    /// The time of the current command, set by `find`.
     now: Timestamp,
-    /// The time `now` as a second of calendar time. It is set only if the request has a new id.
+    /// `now` in calendar time, in Unix seconds. Set by `ensure_capacity`, so only for a new key.
     second: u32,
     evicted: u64,
-    /// When an id was last displaced, and how long it had been remembered.
+    /// When a key was last evicted, and that key's age.
     last_eviction: Option<(Timestamp, Nanos)>,
 }
 
@@ -215,22 +206,21 @@ impl From<SavedIdempotencyKeys> for IdempotencyKeys {
 }
 
 impl IdempotencyKeys {
-    /// An upper bound of the memory that the ids take. All machines count the same.
+    /// Returns an upper bound on memory use, which is the same on all platforms.
     pub fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// A hash by which replicas compare their ids. Zero if there are none.
+    /// Returns a checksum for comparing replicas, or 0 if there are no keys.
     pub fn hash(&self) -> u64 {
         self.hash
     }
 
-    /// All ids, for a snapshot. It copies none of them.
+    /// Returns a copy-on-write snapshot.
     pub fn snapshot(&self) -> SavedIdempotencyKeys {
         self.saved.clone()
     }
 
-    /// Counts the ids that are remembered, and those that were displaced.
     pub fn stats(&self, now: Timestamp) -> IdempotencyStats {
         let queues = self.queues.iter().flat_map(BTreeMap::values);
         let recent = self.last_eviction.filter(|(at, _)| now.since(*at) < Nanos::from_secs(60));
@@ -254,10 +244,11 @@ impl IdempotencyKeys {
         self.peek(id)
     }
 
-    /// What is remembered of a request. It changes nothing.
+    /// Returns the stored result, even if it has expired.
     ///
     /// # Errors
-    /// Another request has used the id.
+    ///
+    /// Fails if the key was used for a different request.
     pub fn peek(&self, id: IdempotencyKey) -> Result<Option<CompletedRequest>, SessionError> {
         match self.saved.get(id.hash) {
             Some(record) if record.request_hash != id.request_hash => Err(SessionError::Reused),
@@ -265,13 +256,14 @@ impl IdempotencyKeys {
         }
     }
 
-    /// What an adjustment has changed when it was first done.
+    /// Returns what the adjustment with this key changed.
     pub fn adjustments(&self, id: IdempotencyKey) -> &[LimitAdjustment] {
         let record_extras = self.saved.get(id.hash).and_then(|record| record.extras.as_ref());
         record_extras.map_or(&[], |record_extras| &record_extras.adjustments)
     }
 
-    /// Whether a try of a request that came `age` ago may have been done, and forgotten since.
+    /// Returns whether an attempt of a request that is `age` old may have completed and since been
+    /// forgotten.
     pub fn may_have_forgotten(&self, id: IdempotencyKey, age: Nanos) -> bool {
         let earlier_attempts = RETRY_PERIOD.min(Nanos::from_secs(u64::from(id.ttl_secs) / 2));
         let forgotten = self.saved.forgotten_through.get(&id.owner);
@@ -279,10 +271,12 @@ impl IdempotencyKeys {
             .is_some_and(|completed_at| completed_at.after(age).after(earlier_attempts) >= self.now)
     }
 
-    /// Frees memory for a new id. `second` is the calendar time of its request.
+    /// Makes room for a new key, evicting others if necessary. `second` is the request's calendar
+    /// time.
     ///
     /// # Errors
-    /// The id belongs to an adjustment, and its principal has too many ids of adjustments.
+    ///
+    /// Fails if the key belongs to an adjustment, and its owner has too many such keys.
     pub fn ensure_capacity(
         &mut self,
         id: IdempotencyKey,
@@ -296,11 +290,11 @@ impl IdempotencyKeys {
         }
 
         if id.is_adjustment {
-            // Adjustments may take half of the capacity. A principal stops when it has as much as
-            // is left of that half, so some always remains for the others.
             let queues = &self.queues[ADJUSTMENTS];
             let total_bytes: u64 = queues.values().map(|queue| queue.bytes).sum();
             let owner_bytes = queues.get(&id.owner).map_or(0, |queue| queue.bytes);
+            // Adjustments may use half of the capacity. An owner is refused once it uses as much as
+            // remains of that half, which leaves room for other owners.
             if owner_bytes + total_bytes >= capacity / 2 {
                 return Err(SessionError::NoCapacity);
             }
@@ -338,7 +332,7 @@ impl IdempotencyKeys {
         self.update(id, |record| record.payers = payers);
     }
 
-    /// Remembers what an [amendment](crate::charge::Amend) with these charges has changed.
+    /// Records what an [amendment](crate::charge::Amend) changed, for its replays.
     pub fn record_amendment(
         &mut self,
         id: IdempotencyKey,
@@ -353,11 +347,15 @@ impl IdempotencyKeys {
         });
     }
 
-    /// Takes back one allow: that of a repeat if `is_repeat`, and otherwise that of the first try.
-    /// If that was the only one, it forgets the id and returns what was done.
+    /// Revokes one allowed attempt: a replay if `is_repeat`, and otherwise the first attempt.
+    ///
+    /// If no allowed attempt remains, forgets the key and returns its result, which the caller must
+    /// refund. Otherwise returns `None`, and the charge stays.
     ///
     /// # Errors
-    /// The id is gone, so nobody knows whether a repeat was allowed.
+    ///
+    /// Fails if the key has been forgotten, because it is then unknown whether a replay was
+    /// allowed.
     pub fn revoke(
         &mut self,
         id: IdempotencyKey,
@@ -372,7 +370,6 @@ impl IdempotencyKeys {
         let is_revoked =
             !is_repeat || self.saved.get(id.hash).is_some_and(|record| record.is_revoked);
 
-        // The charge stays as long as the allow of a repeat or of the first try stands.
         if repeats > 0 || !is_revoked {
             self.update(id, |record| {
                 record.replays = repeats;
@@ -386,7 +383,7 @@ impl IdempotencyKeys {
         Ok(Some(completed))
     }
 
-    /// Forgets ids whose time is over. It may leave some for the next call.
+    /// Forgets a bounded number of expired keys.
     pub fn expire(&mut self, now: Timestamp) {
         self.expire_some(now, EXPIRIES_MAX);
     }
@@ -401,7 +398,7 @@ impl IdempotencyKeys {
         }
     }
 
-    /// Removes an id whose request stays charged.
+    /// Removes a key whose request stays charged, and advances its owner's `forgotten_through`.
     fn forget(&mut self, name: KeyHash) -> Option<IdempotencyRecord> {
         let record = self.remove(name)?;
         if !record.is_adjustment {
@@ -423,7 +420,7 @@ impl IdempotencyKeys {
         self.saved.insert(name, record);
     }
 
-    /// Adds a record to the queues and the sums.
+    /// Adds a record to its expiry queue, the byte counts and the hash.
     fn enqueue(&mut self, name: KeyHash, record: &IdempotencyRecord) {
         let queue = self.queues[record.queue_index()].entry(record.owner).or_default();
         let is_new = queue.by_expiry.insert((record.expires_at(), name));

@@ -1,5 +1,4 @@
-//! What one session remembers of its requests. Its *window* is the last [`WINDOW`] sequence
-//! numbers, up to the highest that it has seen. It has nothing to do with the window of a quota.
+//! One session's window of recent sequence numbers, which is unrelated to a quota's window.
 
 use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
@@ -11,30 +10,27 @@ use crate::time::Timestamp;
 use super::eviction::EvictionRank;
 use super::{CompletedRequest, IssuedPermit, NEVER, NO_OWNER, PERMIT_BYTES, PERMITS_MAX, WINDOW};
 
-/// The most bytes of a session without permits, in trees that are half empty.
+/// An upper bound for a session without permits, allowing for half-empty B-tree nodes.
 const SESSION_BYTES: u64 = 640;
 
+/// A session in memory. [`SavedSession`](super::SavedSession) documents the shared fields.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct SessionRecord {
     pub(super) owner: u64,
     pub(super) highest: u64,
-    /// One bit for each number that was done, at the number modulo [`WINDOW`].
     pub(super) completed: [u64; (WINDOW / 64) as usize],
     pub(super) used_at: Timestamp,
     pub(super) permits: BTreeMap<u64, IssuedPermit>,
-    /// See [`SavedSession::payers`](super::SavedSession::payers).
     pub(super) payers: Vec<Payers>,
-    /// See [`SavedSession::retroactive_charged`](super::SavedSession::retroactive_charged).
     pub(super) retroactive_charged: Option<Box<[u64; (WINDOW / 64) as usize]>>,
-    /// The rank under which [`EvictionOrder`](super::eviction::EvictionOrder) lists the session. It
-    /// may be outdated.
+    /// The rank under which the session is indexed. It may be out of date.
     pub(super) rank: EvictionRank,
 }
 
 impl SessionRecord {
     pub(super) fn bytes(&self) -> u64 {
-        // Even the smallest tree allocates space for eleven permits. `PERMIT_BYTES` allows for
-        // half-empty nodes, so five more than the first permit cover that space.
+        // The smallest B-tree has room for eleven permits. `PERMIT_BYTES` assumes half-empty nodes,
+        // so five extra permits cover that allocation.
         let permits = if self.permits.is_empty() { 0 } else { self.permits.len() as u64 + 5 };
         let lists =
             size_of_val(&*self.payers) + self.retroactive_charged.as_deref().map_or(0, size_of_val);
@@ -49,7 +45,7 @@ impl SessionRecord {
         }
     }
 
-    /// Moves the window up to `number`. Numbers that leave the window are forgotten.
+    /// Slides the window forward to include `number`, and forgets the numbers that leave it.
     fn advance_window(&mut self, number: u64) {
         if number <= self.highest {
             return;
@@ -71,7 +67,7 @@ impl SessionRecord {
         }
     }
 
-    /// The lowest number that is still remembered. Clients number their requests from 1.
+    /// Returns the lowest sequence number in the window.
     pub(super) fn lowest(&self) -> u64 {
         self.highest.saturating_add(1).saturating_sub(WINDOW).max(1)
     }
@@ -101,7 +97,7 @@ impl SessionRecord {
             && self.retroactive_charged.as_ref().is_some_and(|paid| paid[word] >> bit & 1 == 1)
     }
 
-    /// Marks a number that is in the window, or above it, as done.
+    /// Marks `number` as completed. It must not be below the window.
     pub(super) fn mark_completed(&mut self, number: u64, permit: Option<IssuedPermit>) {
         self.advance_window(number);
         let (word, bit) = completed_bit(number);
@@ -119,7 +115,7 @@ impl SessionRecord {
     }
 }
 
-/// The word and the bit of [`SessionRecord::done`] that stand for a sequence number.
+/// Returns the word index and bit index of a sequence number.
 const fn completed_bit(number: u64) -> (usize, u64) {
     let position = number % WINDOW;
     ((position / 64) as usize, position % 64)

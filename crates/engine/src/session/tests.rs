@@ -1,4 +1,4 @@
-//! Laws of sessions: what they remember, and which of them go when there are too many.
+//! Tests of request deduplication and session eviction.
 
 use alloc::collections::BTreeSet;
 use core::cmp::Reverse;

@@ -1,15 +1,9 @@
-//! Marks on counters, which end by themselves.
+//! Expiring flags on counters, for suspensions and paid write-offs.
 //!
-//! A mark is a bucket in the table, under a key that derives from the counter's. It ends when that
-//! bucket is refilled. So snapshots, hashes, the sweeper and the cap on memory need to know nothing
-//! of marks. They are counted with the inline limits.
-//!
-//! Marks say which counters are closed to [shareholders], and which have paid their [write-offs].
-//! For example, a mark for 2 seconds is a charge of 2,000,000,000 units on a bucket that refills
-//! one unit each nanosecond.
-//!
-//! [shareholders]: crate::memory::Shareholder
-//! [write-offs]: crate::memory
+//! A flag is stored in the counter table, as a bucket that refills one unit per nanosecond. The
+//! flag is set until the bucket is full again, so a flag for 2 seconds is a charge of 2,000,000,000
+//! units. Snapshots, hashes, the sweeper and the memory cap therefore need no special handling for
+//! flags, which are accounted to the inline limits.
 
 use crate::charge::{Charge, LimitId};
 use crate::decision::Refusal;
@@ -18,29 +12,26 @@ use crate::quota::{Quota, UNITS_MAX, WINDOW_MIN};
 use crate::table::{DecisionClock, Pinned};
 use crate::time::{Nanos, Now, Timestamp};
 
-/// What a mark says. The number is mixed into its key.
+/// A kind of flag. The discriminant is XORed into the counter's key to form the flag's key.
 #[derive(Clone, Copy)]
 #[repr(u64)]
 pub(super) enum CounterFlag {
-    /// The counter is near its limit, so shareholders must not answer from memory for it.
+    /// The counter is near its limit, so holders must not admit from their shares of it.
     Suspended = 0xC105_ED5F_3B91_27A3,
-    /// The counter owes nothing for write-offs that end no later than the mark.
+    /// The counter has paid every write-off that ends no later than this flag.
     WriteOffsPaid = 0x9A1D_74E6_08CB_D215,
 }
 
 impl CounterFlag {
-    /// The key of this mark on a counter.
     #[inline]
     pub(super) fn key_for(self, counter: Key) -> Key {
         Key::from_words(counter.to_words().map(|word| word ^ self as u64))
     }
 }
 
-/// Reads and sets marks.
 #[derive(Clone, Copy)]
 pub(super) struct CounterFlags {
-    /// A bucket that refills one unit each nanosecond, so its used units are the time that a mark
-    /// has left.
+    /// Refills one unit per nanosecond, so the used units are the flag's remaining time.
     quota: Quota,
 }
 
@@ -54,7 +45,7 @@ impl CounterFlags {
         Charge::new(flag.key_for(key), self.quota, 0, LimitId::INLINE)
     }
 
-    /// When the mark of a counter ends. `None`: it has none at `now`.
+    /// Returns `None` if the flag is not set.
     #[inline]
     pub(super) fn expires_at(
         &self,
@@ -68,7 +59,7 @@ impl CounterFlags {
         Ok(left.map(|left| now.time.after(left)))
     }
 
-    /// Makes a mark last until `end` at least. Returns whether it is new.
+    /// Keeps the flag set until at least `end`. Returns `true` if the flag was not set before.
     pub(super) fn extend(
         &self,
         flag: CounterFlag,

@@ -1,25 +1,20 @@
-//! Makes the commands of the log leave headroom for what [shareholders] may have admitted.
+//! Keeps commands in the log from spending units that share holders may have admitted.
 //!
-//! | after a check or a reservation, a counter would have | what happens |
+//! | a check or reservation would leave | result |
 //! | --- | --- |
-//! | its margin left | nothing |
-//! | less, but the shares of all shareholders that have not confirmed | it is closed |
-//! | less | it is closed, and the command waits |
-//! | less, and the command has waited long enough | their shares are set aside, so it is denied |
+//! | all outstanding shares | applied as usual |
+//! | less, but the shares of unconfirmed holders | the counter is suspended |
+//! | less than that | the counter is suspended, and the command waits |
+//! | less than that, after the wait | those shares are withheld, so the command is denied |
 //!
-//! A command that sets a counter or gives units back always closes it and waits. Otherwise it could
-//! overtake units that were admitted before it, but are not flushed yet.
+//! *Withheld* units count as spent while a command is decided. Unpaid write-offs are withheld too.
 //!
-//! For example, three shareholders have [shares] of 100. A check that leaves 300 units goes on. One
-//! that would leave 250 closes the counter and waits for the shareholders to confirm. It is then
-//! judged again, and must leave 100 only for each shareholder that still has not confirmed.
+//! For example, three holders have shares of 100. A check that leaves 300 units proceeds. A check
+//! that would leave 250 suspends the counter and waits for confirmations. It is then decided again,
+//! and must leave 100 only for each holder that has still not confirmed.
 //!
-//! The units that a counter owes for [write-offs] are set aside too: they count as used while the
-//! command is decided.
-//!
-//! [shareholders]: crate::memory::Shareholder
-//! [shares]: crate::memory::Share
-//! [write-offs]: crate::memory
+//! A command that sets a counter or returns units always suspends the counter and waits. Otherwise
+//! it could overtake units that were admitted earlier but not yet flushed.
 
 use alloc::vec::Vec;
 
@@ -34,19 +29,22 @@ use super::outstanding::OutstandingSharesMap;
 use super::registry::{ShareRegistry, ShareSuspension};
 use super::step::{FlushWait, Lease};
 
-/// A request that is denied only for the share of a silent shareholder is told to wait this long.
+/// The retry time for a denial that is due only to unconfirmed holders' shares.
 const RETRY_AFTER: Nanos = Nanos::from_secs(1);
 
-/// The commands of a group that wait so far.
+/// The commands of one batch that are waiting for flushes so far.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct BatchWaits {
     flush_wait: Option<FlushWait>,
+    /// Whether an amendment is among the waiting commands.
     has_amendment: bool,
 }
 
 impl BatchWaits {
-    /// What the next command waits for, given what it needs itself. Checks may overtake each other,
-    /// but an amendment keeps its position among the commands around it.
+    /// Records the wait that the next command needs, and returns the wait that it must observe.
+    ///
+    /// Checks may overtake each other, but an amendment keeps its position relative to the commands
+    /// around it.
     pub(crate) fn push(
         &mut self,
         needed: Option<FlushWait>,
@@ -60,35 +58,33 @@ impl BatchWaits {
     }
 }
 
-/// How much of the cost of its charges a command takes.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum CostMode {
-    /// All or nothing, as a check does.
+    /// The command takes its whole cost or nothing.
     WholeCost,
-    /// Possibly less, as a reservation does.
+    /// The command may take less than its cost, as a reservation can.
     UpToCost,
 }
 
-/// How a command may go on.
+/// The constraints on applying one command.
 #[derive(Default)]
 pub(crate) struct GuardOutcome {
-    /// The closing that shareholders must confirm before the command is applied.
+    /// If set, the command must not be applied yet.
     pub(crate) flush_wait: Option<FlushWait>,
     withheld: Vec<WithheldUnits>,
 }
 
-/// Units that a command must not take, although the counter does not contain them.
+/// Units of one counter that the command must treat as spent.
 struct WithheldUnits {
     charge: Charge,
-    /// The units of write-offs.
     written_off: u64,
-    /// The shares of shareholders that have not confirmed the closing.
+    /// The shares of holders that have not confirmed the counter's suspension.
     unflushed: u64,
 }
 
 impl ShareRegistry {
-    /// Prepares a check or a reservation, by the table at the top of this file. `readings` is
-    /// scratch memory.
+    /// Returns the constraints on a check or reservation, following the table in the module
+    /// documentation. `readings` is scratch space.
     pub(crate) fn guard_charges(
         &mut self,
         charges: &[Charge],
@@ -115,8 +111,8 @@ impl ShareRegistry {
             let leaves = |units: u64| reading.remaining() >= reading.cost.saturating_add(units);
             let applies_to_quota = |share: &u64| *share <= outstanding.share_max(&charge.quota);
 
-            // Close the counter only if the command would leave less than the shares that concern
-            // this quota. The whole margin is no smaller, so it serves as a quick first test.
+            // Only the shares that apply to this quota matter. The sum of all shares is an upper
+            // bound, and serves as a cheap first test.
             let mut unflushed = 0;
             if takes
                 && !leaves(limit_shares.units)
@@ -151,8 +147,8 @@ impl ShareRegistry {
         Ok(guard_outcome)
     }
 
-    /// Prepares an amendment. It waits until no shareholder can answer from memory without knowing
-    /// of it.
+    /// Returns the constraints on an amendment. Unless it only adds units, an amendment suspends
+    /// its counters, and waits until each holder has confirmed or its lease has ended.
     pub(crate) fn guard_amendment(
         &mut self,
         charges: &[Charge],
@@ -175,8 +171,8 @@ impl ShareRegistry {
         Ok(guard_outcome)
     }
 
-    /// The wait for the shareholders that have yet to confirm a closing. `None`: none is worth
-    /// waiting for.
+    /// Returns the remaining wait for holders to confirm `suspension`. `None` if the wait is over,
+    /// or no holder with a valid lease is unconfirmed.
     fn flush_wait(
         &self,
         suspension: ShareSuspension,
@@ -192,11 +188,12 @@ impl ShareRegistry {
             .then(|| FlushWait { suspension: suspension.number, wait_max: end.since(now.time) })
     }
 
-    /// Performs an amendment by calling `perform`, which returns the outcome and whether the
-    /// counters were amended.
+    /// Runs `apply`, which returns its outcome and whether it amended the counters, and then
+    /// corrects for shares.
     ///
-    /// A counter that is set owes nothing for write-offs. A refund to a sliding window also looks
-    /// in the sub-windows after that of its charge, where a flush may have put the units.
+    /// A counter that is set no longer owes any write-offs. A refund to a sliding window continues
+    /// into later sub-windows, because a flush may have charged the units up to a lease after their
+    /// admission.
     pub(crate) fn amend<T>(
         &self,
         charges: &[Charge],
@@ -218,8 +215,8 @@ impl ShareRegistry {
         let lease = self.longest_lease();
         for (charge, before) in shared().zip(before) {
             match (amend, charge.quota) {
-                // The counter is set already. If the table is too full for the mark, the counter
-                // goes on owing, which never allows too much.
+                // If the table has no room for the flag, the counter keeps owing the write-offs,
+                // which errs on the safe side.
                 (Amend::Set(_), _) => _ = outstanding.mark_paid(charge, pinned, now),
                 (Amend::Refund { units, charged_at, .. }, Quota::Sliding(sliding)) => {
                     let first = sliding.sub_window(charged_at);
@@ -246,13 +243,13 @@ impl ShareRegistry {
 }
 
 impl GuardOutcome {
-    /// Whether the command may go on as if there were no shareholders.
+    /// Returns whether the command can proceed as if there were no share holders.
     pub(crate) fn is_unconstrained(&self) -> bool {
         self.flush_wait.is_none() && self.withheld.is_empty()
     }
 
-    /// Calls `perform` while the counters contain the units that are set aside. So it decides,
-    /// admits and reads as if they were used. Nothing else may change these counters meanwhile.
+    /// Runs `apply` with the withheld units temporarily charged to their counters. Nothing else may
+    /// modify those counters meanwhile.
     pub(crate) fn with_units_withheld<R>(
         &self,
         pinned: &Pinned<'_>,
@@ -264,7 +261,8 @@ impl GuardOutcome {
         let decision_clock = &mut DecisionClock::at(now);
         let mut added = 0;
         let result = self.withheld.iter().try_for_each(|withheld| {
-            // A bucket takes nothing back under another quota than its own.
+            // Convert the counter to this quota first. A bucket accepts a refund only under its own
+            // quota.
             pinned.amend(&[withheld.charge], Amend::Add(0), decision_clock, &mut Vec::new())?;
             pinned.overrun(&withheld.charge, withheld.units(), decision_clock)?;
             added += 1;
@@ -272,7 +270,7 @@ impl GuardOutcome {
         });
         let result = result.map(|()| apply());
 
-        // What was added is taken back even if a later counter was refused.
+        // Undo the added units even if a later counter was refused.
         for withheld in &self.withheld[..added] {
             let past = PastCharge { units: withheld.units(), at: now.time, window: None };
             pinned.refund(&withheld.charge, past.units, past, decision_clock);
@@ -280,8 +278,8 @@ impl GuardOutcome {
         result
     }
 
-    /// Shortens the wait of windows that deny only because of a shareholder, which may answer at
-    /// any moment.
+    /// Caps the retry time of each window that denied only because of unconfirmed holders, which
+    /// may flush at any moment.
     pub(crate) fn shorten_waits(&self, charges: &[Charge], readings: &mut [Reading]) {
         for (charge, reading) in charges.iter().zip(readings).filter(|(_, reading)| !reading.fits) {
             let withheld = self.withheld.iter().find(|withheld| withheld.charge.key == charge.key);

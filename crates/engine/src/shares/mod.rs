@@ -1,32 +1,54 @@
-//! Answers from memory: a node of a cluster admits a few units of a counter at once, and tells the
-//! log afterwards. `docs/operating/answers-from-memory.md` explains this to users.
+//! Quota shares, which let a node allow requests without waiting for the Raft log.
+//! `docs/operating/answers-from-memory.md` is the user guide.
 //!
-//! Such a node is a [`QuotaShareHolder`], and may admit its [`Share`] on each counter. The units are
-//! [`PendingUnits`] until a *flush* brings them to the log, which never refuses one. The log leaves
-//! [`OutstandingSharesMap`] for them. A counter near its limit is *closed*: no shareholder that knows of this
-//! answers from memory for it. If a shareholder is gone without a last flush, a *write-off* counts
-//! its share as spent.
+//! Replicating each charge before responding costs a log round trip. If nodes simply decided on
+//! their own replicas and replicated afterwards, they could all spend the same free units. Leasing
+//! units per key would be safe, but most keys are too quiet to benefit from a lease. Instead, each
+//! node gets a small [`Share`] of every counter of a limit, and the log leaves room for all shares.
 //!
-//! A shareholder admits a check if its pending units stay within its share, and its table has the
-//! margin left ([`ShareTerms`]). The log admits a check if that leaves the margin. Otherwise it closes
-//! the counter, and then needs to leave headroom only for the shareholders that have not confirmed
-//! the closing (`guard`). They confirm with their next flush, and the check waits for that.
+//! # Terms
 //!
-//! **Why no limit is exceeded.** Take one counter and its admissions in any interval. One of them
-//! was decided on the longest prefix of the log. Each other one is in that prefix, or a shareholder
-//! made it from memory. Such a shareholder has at most its share outside the prefix, and nothing if
-//! it has confirmed the closing. The decision left headroom for just that. A flush is stamped after
-//! its admissions, so its units count for at least as long as they must.
+//! - A *share holder* is one incarnation of a node that has joined through the log.
+//! - *Pending* units are those that a holder has admitted but not yet applied from the log.
+//! - A *flush* is the command that charges a holder's pending units and renews its [`Lease`].
+//! - A limit's *outstanding shares* are the sum of all holders' shares.
+//! - A *suspension* stops the use of shares on a counter that is near its limit. Each holder
+//!   *confirms* the suspension with its next flush.
+//! - A *write-off* counts a lost holder's share as spent on every counter of the limit, because its
+//!   pending units are unknown.
 //!
-//! **What crashes can cost.** A share concerns only quotas of which it is at most a 16th, or a
-//! 256th ([`Share::units_max`]). Smaller ones use the log, leave no headroom for it, and pay no
-//! write-off. So the proof does not cover units that were admitted under a larger quota. A share is
-//! given only within the [`ShareBound`]. Of the write-offs that one counter pays in one window, take the
-//! one whose share was given last. All others were in use then, or written off and not over. So the
-//! bound holds for them.
+//! The [`ShareRegistry`] is replicated, whereas [`PendingUnits`] is local to a node. Suspensions
+//! and paid write-offs are also stored as flags in the counter table, where threads read them like
+//! counters.
 //!
-//! The [`ShareRegistry`] is the replicated part. Closings and paid write-offs are `marks` in the table,
-//! so that threads read them like counters. [`PendingUnits`] belongs to one node.
+//! # Invariants
+//!
+//! 1. A holder's pending units on a counter never exceed its share.
+//! 2. A holder admits from its share only if, in its applied state, the counter is not suspended
+//!    and has room for all outstanding shares ([`ShareTerms`]).
+//! 3. A check in the log leaves room for the share of each holder that has not confirmed a
+//!    suspension of the counter. If the check needs those units, it suspends the counter and waits
+//!    for the flushes (`guard.rs`).
+//! 4. Flushes are applied once, in order, and are never denied.
+//!
+//! # Why no limit is exceeded
+//!
+//! Among a counter's admissions in any interval, take the one that was decided on the longest
+//! prefix of the log. Every other admission is in that prefix or came from a share. A holder has at
+//! most one share outside the prefix, and nothing if it has confirmed the suspension. The chosen
+//! decision left room for exactly those units. A flush is timestamped after its admissions, so its
+//! units count for at least as long as they should.
+//!
+//! A share applies only to quotas that are at least 16 times as large, or 256 times for long
+//! windows ([`Share::units_max`]). Smaller quotas use the log, leave no room for the share and pay
+//! no write-offs. For them, the proof does not cover units that were admitted under a larger quota.
+//!
+//! # What crashes can cost
+//!
+//! A share is issued only while the limit's held and written-off shares are within the
+//! [`ShareBound`]. Among the write-offs that a counter pays in one window, take the one whose share
+//! was issued last. At that time, all the others were held, or were written off and had not ended.
+//! So the bound also limits the write-offs that the counter pays.
 
 mod flags;
 mod guard;

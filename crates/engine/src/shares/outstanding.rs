@@ -1,12 +1,9 @@
-//! What the [shareholders] and [write-offs] mean for each limit, in a form that all threads read.
+//! A read-only view of each limit's shares and write-offs, which threads use without locking the
+//! registry.
 //!
-//! For example, three shareholders have a [`Share`] of 100 each, so the margin of the limit is 300.
-//! If one is lost, the margin falls to 200, and there is a write-off of 100. A counter owes the
-//! units of a write-off until that ends, or a [mark] says that it has paid.
-//!
-//! [shareholders]: crate::memory::Shareholder
-//! [write-offs]: crate::memory
-//! [mark]: crate::memory::flags
+//! For example, three holders with shares of 100 make 300 outstanding units. If one holder is lost,
+//! 200 remain, plus a write-off of 100. Each counter owes the write-off until it ends, or until a
+//! flag records that the counter has paid.
 
 use alloc::vec::Vec;
 
@@ -22,26 +19,24 @@ use super::flags::{CounterFlag, CounterFlags};
 use super::share::Share;
 use super::write_off::{ShareBound, WRITE_OFFS_MAX, WriteOff};
 
-/// The margins and write-offs of all limits. When they change, new ones replace these.
-///
-/// A limit's *margin* is the sum of all shareholders' shares of it.
+/// The shares and write-offs of all limits. A new map is published whenever they change.
 pub struct OutstandingSharesMap {
-    /// The margin of each limit, indexed by the limit's number.
+    /// Indexed by limit id.
     limits: Vec<OutstandingShares>,
-    /// How many shareholders there are.
     pub(super) holder_count: u64,
     pub(super) bound: Option<ShareBound>,
     pub(super) flags: CounterFlags,
     is_current: AtomicBool,
 }
 
-/// What one limit leaves to shareholders.
+/// The shares and write-offs of one limit.
 #[derive(Clone, Default)]
 pub(super) struct OutstandingShares {
-    /// The sum of the shares of all shareholders.
+    /// The sum of `shares`.
     pub(super) units: u64,
-    /// The units of each of those shares.
+    /// The units of each holder's share.
     pub(super) shares: Vec<u64>,
+    /// Oldest first.
     pub(super) write_offs: Vec<WriteOff>,
 }
 
@@ -60,10 +55,11 @@ impl OutstandingSharesMap {
         }
     }
 
-    /// Tells threads that still use these margins not to trust the table. Call it before the table
-    /// changes under newer margins, or is replaced.
+    /// Marks this map as outdated, so that no more requests are admitted with it. Call it before
+    /// the table is replaced, or modified under a newer map.
     pub fn invalidate(&self) {
-        // Relaxed: a thread acquires what is written next, and asks after it has read the table.
+        // Relaxed is enough. A reader calls `is_current` after reading the table, and acquiring any
+        // later write to the table makes this store visible.
         self.is_current.store(false, Ordering::Relaxed);
     }
 
@@ -71,13 +67,12 @@ impl OutstandingSharesMap {
         self.is_current.load(Ordering::Relaxed)
     }
 
-    /// The bound on shares. `None`: a member of the cluster runs an older release, which has no
-    /// bound.
+    /// Returns `None` while a cluster member runs an older release, which has no bound.
     pub fn bound(&self) -> Option<ShareBound> {
         self.bound
     }
 
-    /// The limits that have a margin or a write-off.
+    /// Returns the limits that have shares or write-offs.
     pub fn limits(&self) -> impl Iterator<Item = LimitId> {
         (0..)
             .map(LimitId)
@@ -86,11 +81,13 @@ impl OutstandingSharesMap {
             .map(|(limit, _)| limit)
     }
 
-    /// What a charge's counter leaves to shareholders, if anything.
+    /// Returns `None` if the limit has no shares or write-offs, or they do not apply to this kind
+    /// of quota.
     #[inline]
     pub(super) fn for_charge(&self, charge: &Charge) -> Option<&OutstandingShares> {
         let counts_units = match &charge.quota {
-            // The units of a lockout cannot be set aside: they could begin a block.
+            // Units cannot be withheld from a limit with a lockout, because they could trigger the
+            // block.
             Quota::Sliding(sliding) => sliding.block() == Nanos::ZERO,
             quota => quota.storage() == CounterStorage::Numbers,
         };
@@ -99,15 +96,20 @@ impl OutstandingSharesMap {
             .filter(|limit_shares| counts_units && limit_shares.has_shares_or_write_offs())
     }
 
-    /// The largest share that concerns a quota.
+    /// Returns the largest share that a request with `quota` leaves room for and pays write-offs
+    /// for.
     pub(super) fn share_max(&self, quota: &Quota) -> u64 {
         self.bound.map_or(u64::MAX, |_| Share::units_max(quota))
     }
 
-    /// The written-off units that a charge's counter does not contain. Ask before the counter is
-    /// read: a bucket pays before it gets its mark.
+    /// Returns the written-off units that count against the charge's counter but have not been
+    /// charged to it.
+    ///
+    /// Call this before reading the counter. A bucket is charged before its flag is set, so the
+    /// opposite order could miss the units.
     ///
     /// # Errors
+    ///
     /// See [`Refusal`].
     #[inline]
     pub fn unpaid_write_off_units(
@@ -118,7 +120,7 @@ impl OutstandingSharesMap {
     ) -> Result<u64, Refusal> {
         let write_offs =
             self.for_charge(charge).map_or(&[][..], |limit_shares| &limit_shares.write_offs);
-        // A link may have write-offs from an earlier policy. They must not become overage.
+        // A chain link may have write-offs from an earlier policy. They must not turn into overage.
         if charge.on.chain_position().is_some()
             || !write_offs.iter().any(|write_off| write_off.applies_to(&charge.quota, now))
         {
@@ -126,10 +128,10 @@ impl OutstandingSharesMap {
         }
 
         let share_max = self.share_max(&charge.quota);
+        // The first write-off of a full list may be the sum of several, so its size is judged by
+        // the next one.
         let is_full = write_offs.len() == WRITE_OFFS_MAX;
         let counting = write_offs.iter().enumerate().filter(|(index, write_off)| {
-            // In a full list, the first write-off may be the sum of several. So the second one
-            // stands in for the size of its shares.
             let share = if *index == 0 && is_full { write_offs[1].units } else { write_off.units };
             share <= share_max && write_off.applies_to(&charge.quota, now)
         });
@@ -140,8 +142,8 @@ impl OutstandingSharesMap {
         Ok(unpaid.fold(0, |sum, (_, write_off)| sum.saturating_add(write_off.units)))
     }
 
-    /// Notes that a counter owes nothing any more. Returns false if the mark cannot be set, which
-    /// happens only on a single node whose table is full.
+    /// Marks all current write-offs as paid by the charge's counter. Returns `false` if the flag
+    /// cannot be stored, which happens only on a standalone node with a full table.
     pub(super) fn mark_paid(&self, charge: &Charge, pinned: &Pinned<'_>, now: Now) -> bool {
         let last = self.for_charge(charge).and_then(|limit_shares| limit_shares.write_offs.last());
         last.is_none_or(|last| {
@@ -151,7 +153,6 @@ impl OutstandingSharesMap {
         })
     }
 
-    /// Whether one of the charges is on a limit with a write-off.
     pub fn has_write_off(&self, charges: &[Charge]) -> bool {
         charges
             .iter()
@@ -159,8 +160,8 @@ impl OutstandingSharesMap {
             .any(|limit_shares| !limit_shares.write_offs.is_empty())
     }
 
-    /// Whether a plain check surely leaves all margins, so that the shareholders do not concern it.
-    /// Write-offs are not looked at.
+    /// Returns `true` if `charges` would leave room for all outstanding shares, so that the guard
+    /// can be skipped. Ignores write-offs, and returns `false` for anything but simple charges.
     #[inline]
     pub(crate) fn has_headroom_after(
         &self,
@@ -190,7 +191,8 @@ impl OutstandingSharesMap {
         true
     }
 
-    /// Charges a bucket the written-off units that it owes. Other kinds withhold them instead.
+    /// Charges a bucket its unpaid write-offs, once. Other kinds withhold the units at each
+    /// decision instead.
     pub(super) fn charge_write_offs(
         &self,
         charge: &Charge,
@@ -200,13 +202,13 @@ impl OutstandingSharesMap {
         if let Quota::Bucket(_) = charge.quota
             && let written_off @ 1.. = self.unpaid_write_off_units(charge, pinned, now)?
         {
-            // An override may be far smaller than a share, if there is no bound. A new quota leaves
-            // no more debt either.
+            // Without a bound, an override can be far smaller than a share. A quota change caps
+            // debt in the same way.
             let units = written_off.min(charge.quota.limit());
             let decision_clock = &mut DecisionClock::at(now);
             pinned.overrun(charge, units, decision_clock)?;
             if !self.mark_paid(charge, pinned, now) {
-                // Without its mark, the bucket would pay again at its next use.
+                // Undo the charge. Without the flag, the bucket would pay again at its next use.
                 let past = PastCharge { units, at: now.time, window: None };
                 pinned.refund(charge, units, past, decision_clock);
             }
@@ -214,9 +216,10 @@ impl OutstandingSharesMap {
         Ok(())
     }
 
-    /// Like [`Pinned::peek`], but written-off units count as used.
+    /// Decides like [`Pinned::peek`], but counts unpaid write-offs as spent.
     ///
     /// # Errors
+    ///
     /// See [`Refusal`].
     pub fn peek(
         &self,

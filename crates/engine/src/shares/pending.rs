@@ -1,23 +1,16 @@
-//! The units that one node has admitted from memory, and that its table does not contain yet.
+//! Tracks the units that this node has admitted from its shares but not yet applied from the log.
 //!
-//! They are kept twice. One atomic word, a cell, has their sum for each counter, so that all
-//! threads together stay within the [share]. Each thread's [`Journal`] has the admissions
-//! themselves, until a [flush] takes them.
+//! Pending units are recorded twice. An atomic *cell* holds their sum for each counter, so that all
+//! threads together stay within the share. A per-thread [`Journal`] lists the individual charges
+//! until a flush drains it.
 //!
-//! Three orders make the bound hold between threads, and `table/loom/shares.rs` has a model of
-//! each:
+//! Three ordering rules keep the bound across threads. `table/loom/shares.rs` has a model of each.
 //!
 //! 1. A check adds to its cell before it reads the table.
-//! 2. A flush is charged to the table before its units are freed.
-//! 3. A check locks its journal before it reads anything. A flush notes the last [closing], and
-//!    then takes each journal's lock. So every check has seen that closing, or is in the flush.
-//!
-//! See also [fresh counters].
-//!
-//! [share]: crate::memory::Share
-//! [flush]: crate::memory
-//! [closing]: crate::memory::registry::ShareSuspension
-//! [fresh counters]: crate::kinds#fresh-counters
+//! 2. A flush is charged to the table before its units are released from the cells.
+//! 3. A check locks its journal before it reads anything. A flush reads the latest suspension
+//!    number, and then locks each journal. So every check has either seen that suspension or is
+//!    included in the flush.
 
 use alloc::boxed::Box;
 use alloc::vec::Vec;
@@ -30,73 +23,69 @@ use crate::time::Nanos;
 
 use super::share::SHARE_MAX;
 
-/// Counters whose keys pick the same cell have one share between them. So they may use the log a
-/// little earlier.
+/// Counters that collide in a cell have one share between them, so they fall back to the log
+/// slightly earlier.
 const CELLS: usize = if cfg!(table_model) { 2 } else { 1 << 16 };
 
-/// With more threads than this, some share a journal.
+/// With more threads than this, some threads use the same journal.
 const JOURNALS: usize = if cfg!(table_model) { 2 } else { 64 };
 
-/// The most charges in a journal.
 const JOURNAL_CHARGES_MAX: usize = if cfg!(table_model) { 4 } else { 16_384 };
 
-/// The *backlog* is the charges in a thread's journal and in the flushes that are not applied yet.
-/// Beyond its limit a thread uses the log, so its callers wait. Otherwise they could make more work
-/// than the nodes can apply. The limit begins at this number of charges, which nodes apply in time
-/// even with little CPU.
+/// The initial limit on the *backlog*: the charges in a thread's journal and in unapplied flushes.
+/// Nodes apply this many in time even with little CPU.
+///
+/// Beyond the limit, a thread uses the log and its callers wait. Without this backpressure, callers
+/// could create more work than the nodes can apply.
 const BACKLOG_DEFAULT: u64 = JOURNAL_CHARGES_MAX as u64;
 
-/// The least that the limit shrinks to while flushes are late.
 const BACKLOG_MIN: u64 = BACKLOG_DEFAULT / 16;
 
-/// The most that the limit grows to while the nodes show that they apply more.
 const BACKLOG_MAX: u64 = BACKLOG_DEFAULT * 4;
 
-/// About the memory that a charge takes until it is applied. The limit grows only as far as the
-/// node's queue has this many bytes for each charge, so small nodes keep the usual limit.
+/// The approximate memory use of an unapplied charge. The backlog limit grows only as far as the
+/// proposal queue has this many bytes per charge, so small nodes stay at the default.
 const BACKLOG_CHARGE_BYTES: u64 = 256;
 
-/// A flush is urgent once `1 / URGENT_PARTS` of a share, or of any other maximum, is taken.
-/// Otherwise a burst would find less headroom than with prompt flushes.
+/// A flush becomes urgent once a quarter of a share, or of another maximum, is used. This keeps
+/// capacity free for bursts.
 const URGENT_DIVISOR: u64 = 4;
 
-/// The bits of a cell that hold its units. Above them come [`MIXED`] and a *tag*: the upper bits of
-/// the short key of the counter that has the units.
+/// The low bits of a cell hold its pending units. Above them are the `MIXED` bit and a *tag*, which
+/// is the high bits of the counter's short key.
 const UNITS_MASK: u64 = 2 * SHARE_MAX - 1;
 
-/// Set in a cell that has units of several counters.
+/// Set if a cell holds units of several keys.
 const MIXED: u64 = UNITS_MASK + 1;
 
-/// The units that a [shareholder](crate::memory::Shareholder) has admitted from memory, and that
-/// its table does not have yet.
 pub struct PendingUnits {
     cells: Box<[AtomicU64]>,
     journals: Box<[PaddedJournal]>,
-    /// How many pending admissions found their counter fresh. Each may need capacity in the table.
+    /// The number of pending charges that found a fresh counter. Each may need capacity in the
+    /// table.
     new_keys: AtomicU64,
-    /// How many charges were collected and are not freed yet. Relaxed: no bound depends on it.
+    /// The number of charges that have been drained but not released. Relaxed ordering is enough,
+    /// because no quota depends on this value.
     in_flight: AtomicU64,
-    /// The current limit of the backlog. Relaxed, like `in_flight`.
+    /// Adapts to how quickly the log applies flushes. Relaxed, like `in_flight`.
     backlog_limit: AtomicU64,
 }
 
-/// Keeps the locks of two threads out of one cache line.
+/// A journal on its own cache lines, to avoid false sharing.
 #[derive(Default)]
 #[repr(align(128))]
 struct PaddedJournal(Mutex<PendingCharges>);
 
-/// Admissions whose units are pending.
+/// The charges of one journal or one flush.
 #[derive(Debug, Default)]
 pub struct PendingCharges {
-    /// The charges that a flush must bring to the log.
     pub charges: Vec<Charge>,
-    /// How many of the charges found their counter fresh.
     new_keys: u64,
-    /// How many charges there were before those of each counter were added up.
+    /// The number of charges before equal counters were merged.
     unmerged_count: u64,
 }
 
-/// The admissions of one thread that no flush has taken yet, under their lock.
+/// A locked journal. [`PendingUnits::drain`] blocks until it is dropped.
 pub struct Journal<'p> {
     pending: &'p PendingUnits,
     pending_charges: MutexGuard<'p, PendingCharges>,
@@ -104,7 +93,6 @@ pub struct Journal<'p> {
 }
 
 impl PendingCharges {
-    /// Whether there is nothing to flush.
     pub fn is_empty(&self) -> bool {
         self.charges.is_empty()
     }
@@ -135,13 +123,12 @@ impl PendingUnits {
         &self.cells[key.short() as usize % CELLS]
     }
 
-    /// Begins to load the cell of a counter.
     #[inline]
     pub(super) fn prefetch(&self, key: Key) {
         prefetch(self.cell(key));
     }
 
-    /// Locks the journal of the thread with this number. Only a flush ever waits for that lock.
+    /// Locks the journal for the given thread index. Normally only a flush contends for the lock.
     #[inline]
     pub fn journal(&self, thread: usize) -> Journal<'_> {
         Journal {
@@ -151,20 +138,21 @@ impl PendingUnits {
         }
     }
 
-    /// Whether a counter may have pending units.
+    /// Returns whether the key's cell has pending units, possibly of another key.
     pub fn has_units(&self, key: Key) -> bool {
         self.cell(key).load(Ordering::Relaxed) & UNITS_MASK > 0
     }
 
-    /// The pending units of a counter, or more if another counter has some in the same cell.
+    /// Returns an upper bound on the key's pending units.
     pub fn units(&self, key: Key) -> u64 {
+        // Acquire pairs with the Release in `subtract`.
         let cell = self.cell(key).load(Ordering::Acquire);
         let is_own = cell & MIXED != 0 || (cell ^ key.short()) & !(MIXED | UNITS_MASK) == 0;
         if is_own { cell & UNITS_MASK } else { 0 }
     }
 
-    /// Whether [`PendingUnits::drain`] would hardly wait now: no thread is stuck with its journal
-    /// locked.
+    /// Returns whether each journal could be locked after brief spinning, so that [`Self::drain`]
+    /// is unlikely to block.
     pub fn is_uncontended(&self) -> bool {
         self.journals.iter().all(|journal| {
             let mut spin = SpinWait::new();
@@ -178,7 +166,8 @@ impl PendingUnits {
         })
     }
 
-    /// Empties all journals, and adds up the charges of each counter. Waits for checks under way.
+    /// Empties the journals, merging charges with the same key and quota. Blocks on checks that are
+    /// in progress. The units stay pending until [`Self::release`].
     pub fn drain(&self) -> PendingCharges {
         let mut flush = PendingCharges::default();
         for journal in &self.journals {
@@ -201,7 +190,8 @@ impl PendingUnits {
         flush
     }
 
-    /// Frees the units of admissions, once the table contains them or they are written off.
+    /// Frees drained units. Call it only after their flush has been applied or the holder has been
+    /// written off.
     pub fn release(&self, pending_charges: &PendingCharges) {
         #[cfg(not(table_model))]
         debug_assert!(
@@ -213,19 +203,19 @@ impl PendingUnits {
         self.in_flight.fetch_sub(pending_charges.charges.len() as u64, Ordering::Relaxed);
     }
 
-    /// Notes that a flush was late. Checks that use the log wait behind such flushes, so this
-    /// halves the limit of the backlog.
+    /// Halves the backlog limit, because checks that use the log queue up behind late flushes.
     pub fn record_late_flush(&self) {
         let limit = self.backlog_limit.load(Ordering::Relaxed);
         self.backlog_limit.store((limit / 2).max(BACKLOG_MIN), Ordering::Relaxed);
     }
 
-    /// Notes that a flush was applied within `late_after`. It was sent `since_last` after the one
-    /// before, to a queue of `queue_bytes`.
+    /// Raises the backlog limit after a flush that was applied within `late_after`. `since_last` is
+    /// the time since the previous flush was sent, and `queue_bytes` is the proposal queue's
+    /// capacity.
     ///
-    /// Up to the usual limit of the backlog, each admission raises it. Above that only counters do,
-    /// and they fade with time. So that part is about what the nodes have lately applied within
-    /// `late_after`.
+    /// Up to the default, every admission raises the limit. Above it only merged charges count, and
+    /// their contribution decays. The excess thus approximates what the nodes have recently applied
+    /// within `late_after`.
     pub fn record_timely_flush(
         &self,
         pending_charges: &PendingCharges,
@@ -246,7 +236,8 @@ impl PendingUnits {
 
     fn subtract(&self, charges: &[Charge], new_keys: u64) {
         for charge in charges {
-            // Release: a check that finds the units freed also finds them in the table.
+            // Release pairs with the Acquire in `Journal::add` and `units`: a thread that sees the
+            // units freed also sees them in the table.
             self.cell(charge.key).fetch_sub(charge.cost, Ordering::Release);
         }
         self.new_keys.fetch_sub(new_keys, Ordering::Relaxed);
@@ -254,13 +245,14 @@ impl PendingUnits {
 }
 
 impl Journal<'_> {
-    /// Whether what was admitted under this lock should be flushed soon: a share is filling up, a
-    /// counter is near its limit, or a window is short or about to end. No bound depends on it.
+    /// Returns whether the charges added under this lock should be flushed soon: a share is filling
+    /// up, a counter is near its limit, or a window is short or about to end. Correctness does not
+    /// depend on this hint.
     pub fn is_urgent(&self) -> bool {
         self.is_urgent
     }
 
-    /// Runs `admit`, and takes back what it has added unless it succeeds.
+    /// Runs `admit`, and undoes its additions if it returns `None`.
     #[inline]
     pub(super) fn with_rollback(
         &mut self,
@@ -281,8 +273,8 @@ impl Journal<'_> {
         None
     }
 
-    /// Adds a charge if the counter's pending units stay within `share`. Returns how many of them
-    /// are known to be this counter's.
+    /// Adds a charge, and returns a lower bound on its key's pending units. Returns `None` if the
+    /// share or the backlog is full.
     #[inline]
     pub(super) fn add(&mut self, charge: &Charge, share: u64) -> Option<u64> {
         let charges = &mut self.pending_charges.charges;
@@ -297,7 +289,7 @@ impl Journal<'_> {
             ((cell & UNITS_MASK) + charge.cost <= share).then(|| with_cost(cell, tag, charge.cost))
         };
 
-        // Acquire: pairs with `PendingUnits::subtract`.
+        // Acquire pairs with the Release in `subtract`.
         let cell = self.pending.cell(charge.key).fetch_update(
             Ordering::Acquire,
             Ordering::Acquire,
@@ -308,15 +300,15 @@ impl Journal<'_> {
         self.is_urgent |= (cell & UNITS_MASK) * URGENT_DIVISOR > share
             || backlog * URGENT_DIVISOR > limit.min(BACKLOG_DEFAULT);
         if charge.cost > 0 {
-            // Only a thread's first admission allocates.
+            // Only the journal's first charge allocates.
             charges.reserve_exact(JOURNAL_CHARGES_MAX - charges.len());
             charges.push(*charge);
         }
         Some(if cell & MIXED == 0 { cell & UNITS_MASK } else { charge.cost })
     }
 
-    /// Counts a counter that may be new. Returns `None` if `allowance` such counters were pending
-    /// already. [`Journal::with_rollback`] then takes the count back.
+    /// Counts a charge that may create a counter. Returns `None` if `keys_max` were already
+    /// pending, and [`Self::with_rollback`] then undoes the count.
     #[inline]
     pub(super) fn add_new_key(&mut self, keys_max: u64) -> Option<()> {
         self.pending_charges.new_keys += 1;
@@ -326,7 +318,7 @@ impl Journal<'_> {
     }
 }
 
-/// A cell after the counter with this tag has added `cost` to it.
+/// Returns `cell` with `cost` added for the key that has `tag`.
 #[inline]
 fn with_cost(cell: u64, tag: u64, cost: u64) -> u64 {
     match cell & UNITS_MASK {
@@ -394,8 +386,8 @@ mod tests {
         }
     }
 
-    /// Regression: a shareholder admitted more than the nodes could apply, and their heartbeats
-    /// starved.
+    /// Regression test: a share holder admitted more than the nodes could apply, which starved
+    /// their heartbeats.
     #[test]
     fn nothing_is_admitted_while_too_many_reported_counters_are_not_applied() {
         let (pending, mut keys) = (PendingUnits::default(), 0..);

@@ -1,11 +1,7 @@
-//! The replicated part of answers from memory: shareholders, closings and
-//! [write-offs](crate::memory).
+//! The replicated state of quota shares: holders, suspensions and write-offs.
 //!
-//! A shareholder joins, takes its [shares], and *begins* with its first [flush]. Each flush renews
-//! its [`Lease`]. In the end it leaves, or is written off.
-//!
-//! [shares]: crate::memory::Share
-//! [flush]: crate::memory
+//! A holder joins, acquires its shares, and activates them with its first flush. Each flush renews
+//! its [`Lease`]. Finally the holder leaves or is written off.
 
 mod encoding;
 
@@ -27,75 +23,69 @@ use super::step::{
 };
 use super::write_off::{ShareBound, WriteOff};
 
-/// The most shareholders. With more, a margin would be larger than the quota.
+/// With more holders, the outstanding shares could take up the whole quota.
 pub const SHARE_HOLDERS_MAX: usize = 15;
 
-/// The most closings that are remembered one by one.
+/// The maximum number of suspensions that are tracked individually.
 const SUSPENSIONS_MAX: usize = 16_384;
 
-/// How many write-offs are remembered with their nodes.
 const LOSSES_MAX: usize = 64;
 
-/// How often write-offs that have ended are removed.
+/// The minimum time between two runs of `prune`.
 const PRUNE_INTERVAL: Nanos = Nanos::from_secs(1);
 
-/// The shareholders of a cluster, and what became of earlier ones.
+/// The share holders, and what the log must leave room for.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ShareRegistry {
     holders: Vec<QuotaShareHolder>,
+    /// Oldest first for each limit.
     write_offs: BTreeMap<LimitId, Vec<WriteOff>>,
-    /// The number of the last closing.
+    /// The number of the latest suspension or flush request.
     last_suspension: u64,
-    /// Closings that some shareholder has yet to confirm.
+    /// The suspensions that may still await confirmation, by counter.
     suspensions: BTreeMap<Key, ShareSuspension>,
-    /// Stands for the closing of every closed counter that is not in `closings`. None of them was
-    /// closed later.
+    /// Stands in for the suspension of any suspended counter that is not in `suspensions`. None of
+    /// those suspensions is later than this one.
     pruned_suspension: ShareSuspension,
-    /// The last shareholders that were written off: their nodes, and when.
     losses: Vec<(u64, Timestamp)>,
-    /// How many shareholders were ever written off.
     written_off: u64,
-    /// The shareholders are asked to stay away until this time.
     dismissed_until: Timestamp,
     pruned_at: Timestamp,
 }
 
-/// A run of a node that allows checks from memory, up to its [`Share`] on each counter, and tells
-/// the log later. It joins through the log.
+/// One incarnation of a node that may admit requests from shares.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct QuotaShareHolder {
-    /// The name under which it has joined.
     pub id: ShareHolderId,
-    /// The id of the node on which it runs.
     pub node: u64,
-    /// For how long it answers from memory after a flush.
     pub lease: Lease,
-    /// Whether silence is no reason to write it off while it is a member.
+    /// Whether the node's machine may be suspended. While the node is a member, silence does not
+    /// cause a write-off.
     pub may_idle: bool,
-    /// The number of its last command.
+    /// The sequence number of the holder's last applied step.
     pub last_sequence: u64,
-    /// When its last flush was applied, or its join if it has not flushed yet.
+    /// When the holder last flushed, or else joined.
     pub flushed_at: Timestamp,
-    /// Whether it has sent a flush. Before that it admits nothing.
+    /// The first flush activates the shares. The holder admits nothing before it, and cannot
+    /// acquire shares after it.
     has_flushed: bool,
-    /// The last closing that it has confirmed.
+    /// The number of the latest suspension that the holder has confirmed.
     confirmed_suspension: u64,
     shares: BTreeMap<LimitId, Share>,
 }
 
-/// A limit whose write-offs leave no share for some of the voters.
+/// A limit with so many write-offs that not every voter can get a share.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ShareShortage {
-    /// The limit that has the write-offs.
     pub limit: LimitId,
-    /// For how many nodes there is a share.
+    /// The number of shares that can still be held.
     pub shares: usize,
-    /// When there is a share for each voter again.
+    /// When every voter can get a share again.
     pub until: Timestamp,
 }
 
-/// Tells the shareholders to stop answering from memory for one counter. Each *confirms* it with
-/// its next flush. Closings are numbered, so that a flush confirms all up to one number.
+/// The start of a counter's suspension. Numbers increase, so confirming one confirms all earlier
+/// ones.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct ShareSuspension {
     pub(super) number: u64,
@@ -103,64 +93,62 @@ pub(super) struct ShareSuspension {
 }
 
 impl QuotaShareHolder {
-    /// The shares that it was given, in the order of their limits.
+    /// Returns the holder's shares, ordered by limit id.
     pub fn shares(&self) -> impl Iterator<Item = Share> {
         self.shares.values().copied()
     }
 
-    /// Its share of a limit, in units.
+    /// Returns the units of the holder's active share of `limit`, or 0.
     pub(super) fn share(&self, limit: LimitId) -> u64 {
         self.shares.get(&limit).filter(|_| self.has_flushed).map_or(0, |share| share.units)
     }
 
-    /// Whether its lease has ended for certain. Nobody waits for it then.
+    /// Returns whether the lease has certainly ended, in which case commands do not wait for this
+    /// holder.
     pub(super) fn is_lease_expired(&self, now: Timestamp) -> bool {
         now.since(self.flushed_at) >= self.lease.0
     }
 }
 
 impl ShareRegistry {
-    /// The shareholders, in the order in which they have joined.
+    /// Returns the holders in the order in which they joined.
     pub fn holders(&self) -> &[QuotaShareHolder] {
         &self.holders
     }
 
-    /// The number of the last closing.
     pub fn last_suspension(&self) -> u64 {
         self.last_suspension
     }
 
-    /// How many shareholders were ever written off.
+    /// Returns the number of holders ever written off.
     pub fn written_off(&self) -> u64 {
         self.written_off
     }
 
-    /// The last shareholders that were written off: their nodes, and when.
+    /// Returns the node and time of the most recent write-offs, oldest first.
     pub fn losses(&self) -> &[(u64, Timestamp)] {
         &self.losses
     }
 
-    /// The longest lease of any shareholder.
     pub(crate) fn longest_lease(&self) -> Nanos {
         self.lease().0
     }
 
-    /// Whether a command may be waiting for some shareholder to confirm a closing.
+    /// Returns whether a command may be waiting for a holder to confirm a suspension.
     pub fn is_awaiting_flush(&self) -> bool {
         !self.suspensions.is_empty()
     }
 
-    /// Whether the shareholders are asked to leave.
+    /// Returns whether holders are currently required to leave.
     pub fn is_dismissed(&self, now: Timestamp) -> bool {
         now < self.dismissed_until
     }
 
-    /// Whether all shareholders that may still answer from memory have confirmed a closing.
+    /// Returns whether every holder has confirmed `suspension` or has an expired lease.
     pub fn is_confirmed(&self, suspension: u64, now: Timestamp) -> bool {
         self.unconfirmed(suspension).all(|share_holder| share_holder.is_lease_expired(now))
     }
 
-    /// The shareholders that have not confirmed the closing with this number.
     pub(super) fn unconfirmed(
         &self,
         suspension: u64,
@@ -170,36 +158,33 @@ impl ShareRegistry {
             .filter(move |share_holder| share_holder.confirmed_suspension < suspension)
     }
 
-    /// The longest lease of any shareholder. The waits that concern all shareholders follow from
-    /// it.
+    /// Returns the longest lease of any holder, from which cluster-wide timeouts are derived.
     fn lease(&self) -> Lease {
         self.holders.iter().map(|share_holder| share_holder.lease).max().unwrap_or_default()
     }
 
-    /// The write-offs of a limit that are not forgiven, the oldest first.
+    /// Returns the limit's write-offs, or none if they were forgiven.
     fn write_offs_of(&self, limit: LimitId) -> &[WriteOff] {
         let write_offs = self.write_offs.get(&limit).map_or(&[][..], Vec::as_slice);
         if write_offs.iter().all(|write_off| write_off.units == 0) { &[] } else { write_offs }
     }
 
-    /// How many write-offs a limit has now.
     pub fn write_off_count(&self, limit: LimitId) -> usize {
         self.write_offs_of(limit).len()
     }
 
-    /// Whether one more node can get a share of a limit.
+    /// Returns whether `bound` permits another share of `limit`.
     pub fn has_share_available(&self, limit: LimitId, bound: Option<ShareBound>) -> bool {
         bound.is_none_or(|bound| self.shares_allocated(limit) < bound.shares_max())
     }
 
-    /// How many shares of a limit are in use or written off.
+    /// Returns the number of the limit's shares that are held or written off.
     fn shares_allocated(&self, limit: LimitId) -> usize {
         let in_use =
             self.holders.iter().filter(|share_holder| share_holder.shares.contains_key(&limit));
         in_use.count() + self.write_off_count(limit)
     }
 
-    /// The limits whose write-offs leave no share for some of the voters.
     pub fn shortages(&self, bound: ShareBound) -> impl Iterator<Item = ShareShortage> {
         self.write_offs.keys().filter_map(move |&limit| {
             let write_offs = self.write_offs_of(limit);
@@ -213,7 +198,6 @@ impl ShareRegistry {
         })
     }
 
-    /// The margins that follow from the registry.
     pub fn outstanding_shares(&self, bound: Option<ShareBound>) -> OutstandingSharesMap {
         let begun = self.holders.iter().filter(|share_holder| share_holder.has_flushed);
         let shares = begun.flat_map(|share_holder| &share_holder.shares);
@@ -232,7 +216,8 @@ impl ShareRegistry {
         OutstandingSharesMap::new(limits, self.holders.len() as u64, bound)
     }
 
-    /// Performs a command of a shareholder.
+    /// Applies a step. A holder's own steps are ignored unless they have the next sequence number,
+    /// so they can be resent safely.
     pub(crate) fn apply(
         &mut self,
         ShareHolderCommand { holder: id, sequence: last_sequence, step }: ShareHolderCommand,
@@ -242,7 +227,6 @@ impl ShareRegistry {
         now: Now,
     ) -> StepOutcome {
         let known = self.holders.iter().position(|share_holder| share_holder.id == id);
-        // A numbered step counts only if it directly follows the shareholder's last one.
         let in_order = known.filter(|index| {
             self.holders[*index].last_sequence.checked_add(1) == Some(last_sequence)
         });
@@ -287,7 +271,7 @@ impl ShareRegistry {
             {
                 return self.record_flush(index, last_sequence, confirmed_suspension, now.time);
             }
-            // Units that cannot be charged are written off.
+            // The flush could not be charged, so the holder's shares must count as spent.
             (ShareHolderStep::Flush { .. }, Some(index)) => self.write_off(index, now),
             (ShareHolderStep::Leave, Some(index)) => drop(self.holders.remove(index)),
             (ShareHolderStep::WriteOffSilent, _) if let Some(index) = known.filter(is_silent) => {
@@ -301,7 +285,6 @@ impl ShareRegistry {
         StepOutcome::SharesChanged
     }
 
-    /// Gives a share to the shareholder at `index`, unless it has begun or the bound is reached.
     fn issue_share(&mut self, index: usize, share: Share, bound: Option<ShareBound>) {
         if self.holders[index].has_flushed || !self.has_share_available(share.limit, bound) {
             return;
@@ -314,7 +297,7 @@ impl ShareRegistry {
         );
     }
 
-    /// Notes a flush of the shareholder at `index`, which confirms the closings up to `seen`.
+    /// Records the flush with sequence `number`, which confirms all suspensions up to `seen`.
     fn record_flush(
         &mut self,
         index: usize,
@@ -338,7 +321,6 @@ impl ShareRegistry {
             self.prune_suspensions(now);
         }
 
-        // The shareholder's shares count in the margins from its first flush on.
         if is_first { StepOutcome::SharesChanged } else { StepOutcome::Applied }
     }
 
@@ -350,11 +332,13 @@ impl ShareRegistry {
             return false;
         }
 
-        // Without a bound, a member runs an older release, and a dismissal does not bar a join.
+        // Without a bound, some member runs an older release, in which a dismissal does not prevent
+        // a join.
         bound.is_none() || !self.is_dismissed(now)
     }
 
-    /// Drops the write-offs of a limit. The last one stays without units, see [`WriteOff::units`].
+    /// Cancels a limit's write-offs. The last one stays with 0 units, so that later write-offs end
+    /// after every `WriteOffsPaid` flag.
     fn forgive(&mut self, limit: LimitId) {
         let Some(write_offs) = self.write_offs.get_mut(&limit) else { return };
         write_offs.drain(..write_offs.len().saturating_sub(1));
@@ -363,7 +347,7 @@ impl ShareRegistry {
         }
     }
 
-    /// Removes the shareholder at `index`, and counts its shares as spent.
+    /// Removes a holder, and counts its active shares as spent.
     fn write_off(&mut self, index: usize, now: Now) {
         let QuotaShareHolder { node, shares, has_flushed, .. } = self.holders.remove(index);
         if has_flushed {
@@ -383,7 +367,7 @@ impl ShareRegistry {
         self.written_off = self.written_off.saturating_add(1);
     }
 
-    /// Writes off all shareholders, because another instance goes on with this state.
+    /// Writes off every holder, for use when a different instance takes over this state.
     pub fn write_off_all(&mut self, now: Now) {
         for index in (0..self.holders.len()).rev() {
             self.write_off(index, now);
@@ -391,7 +375,7 @@ impl ShareRegistry {
         self.losses.clear();
     }
 
-    /// Closes a counter, or keeps it closed.
+    /// Suspends the counter's shares, or extends the current suspension, which keeps its number.
     pub(super) fn suspend(
         &mut self,
         key: Key,
@@ -414,7 +398,7 @@ impl ShareRegistry {
         Ok(self.suspensions.get(&key).copied().unwrap_or(self.pruned_suspension))
     }
 
-    /// Forgets the closings for which no command waits any more.
+    /// Stops tracking suspensions that all holders have confirmed, or that are older than a lease.
     fn prune_suspensions(&mut self, now: Timestamp) {
         let seen = self
             .holders
@@ -431,7 +415,7 @@ impl ShareRegistry {
         self.pruned_suspension = self.pruned_suspension.max(latest.unwrap_or_default());
     }
 
-    /// Now and then, removes what has ended. Returns whether the margins have changed.
+    /// Removes finished suspensions and write-offs. Returns whether the write-offs changed.
     pub(crate) fn prune(&mut self, now: Now) -> bool {
         if now.time.since(self.pruned_at) < PRUNE_INTERVAL {
             return false;
@@ -451,7 +435,8 @@ impl ShareRegistry {
         before != self.write_offs
     }
 
-    /// Gives the limits the numbers that they have in another policy.
+    /// Translates the write-offs to the limit ids of another policy, and drops those whose limit no
+    /// longer exists.
     pub fn renumber(&mut self, number_of: impl Fn(LimitId) -> LimitId) {
         for (limit, write_offs) in core::mem::take(&mut self.write_offs) {
             let limit = number_of(limit);
@@ -462,13 +447,12 @@ impl ShareRegistry {
     }
 }
 
-/// Whether a limit of a policy can have this number.
 fn is_policy_limit(limit: LimitId) -> bool {
     limit != LimitId::INLINE && usize::from(limit.0) < LIMITS_MAX
 }
 
-/// Charges the units of a flush. Returns false if some cannot be charged: the clock was set since
-/// they were admitted, so their calendar window is unknown.
+/// Charges a flush, as debt if necessary. Returns `false` at the first charge that fails, as when
+/// the clock was set after its admission and its calendar window is unknown.
 fn charge_all(
     charges: &[Charge],
     outstanding: &OutstandingSharesMap,
@@ -483,7 +467,8 @@ fn charge_all(
     })
 }
 
-/// Charges units that fit an existing counter, which is the usual case and needs no lock.
+/// Handles the common case without a lock: the counter exists and the units fit. Returns `false` if
+/// nothing was charged.
 #[inline]
 fn try_charge_fast(charge: &Charge, pinned: &Pinned<'_>, now: Now) -> bool {
     if charge.on != ChargeOn::Allow {

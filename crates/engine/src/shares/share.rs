@@ -1,9 +1,7 @@
-//! How much of a counter one node may admit from memory.
+//! Computes the size of a limit's share from its quotas.
 //!
-//! A [write-off] costs a share for as long as the window lasts. So long windows get smaller shares:
-//! 25,600 a minute gives a share of 1,600, and 25,600 a day one of 100.
-//!
-//! [write-off]: crate::memory
+//! A write-off costs a share until the window ends, so long windows get smaller shares. A quota of
+//! 25,600 per minute has a share of 1,600, but 25,600 per day has a share of 100.
 
 use alloc::vec::Vec;
 
@@ -12,39 +10,38 @@ use crate::kinds::SUB_WINDOWS;
 use crate::quota::{Align, Quota, WINDOW_MAX};
 use crate::time::Nanos;
 
-/// A share is one of this many parts of a quota.
+/// A share is at most the quota divided by this.
 const SHARE_DIVISOR: u64 = 16;
 
-/// Like [`SHARE_DIVISOR`], for a quota that takes longer than [`SHORT_WINDOW_MAX`] to come back. A crash costs a
-/// share until then.
+/// The divisor for quotas that take longer than `SHORT_WINDOW_MAX` to refill, where a write-off
+/// lasts longer.
 const LONG_WINDOW_DIVISOR: u64 = 256;
 
 const SHORT_WINDOW_MAX: Nanos = Nanos::from_secs(300);
 
-/// The most units of a share.
+/// The maximum units in one share.
 pub const SHARE_MAX: u64 = 1 << 40;
 
-/// What one node may admit from memory on each counter of a limit, before the log has it.
+/// The units that one holder may have pending on each counter of a limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Share {
-    /// The limit on whose counters the share applies.
     pub limit: LimitId,
-    /// The units, `1..=SHARE_MAX`.
+    /// In `1..=SHARE_MAX`.
     pub units: u64,
-    /// For how long such units count at most.
+    /// The longest time that an admitted unit counts against the limit.
     pub lifetime: Nanos,
-    /// Whether the limit is a bucket, which pays a write-off up to `lasts` after it was made. It is
-    /// not set while a member of the cluster runs an older release.
+    /// True for a bucket, which may pay a write-off up to `lifetime` after it was made. Never set
+    /// while a cluster member runs an older release.
     pub is_paid_late: bool,
 }
 
 impl Share {
-    /// The share of a limit whose tiers have these quotas: that of the smallest one that has any.
-    /// It is at most half of a tier that has none, because a write-off counts against every tier
-    /// while a member of the cluster runs an older release.
+    /// Returns the share for a limit whose tiers have `quotas`: that of the smallest tier that is
+    /// large enough, or `None` if there is no such tier.
     ///
-    /// For example, tiers of 160 and 1,600 a minute give a share of 10. A further tier of 8 a
-    /// minute is too small for a share, and lowers that of the others to 4.
+    /// The share is also at most half of any smaller tier, because a write-off counts against every
+    /// tier while a cluster member runs an older release. For example, tiers of 160 and 1,600 per
+    /// minute give a share of 10. Adding a tier of 8 per minute lowers the share to 4.
     pub fn for_limit<'q>(
         limit: LimitId,
         quotas: impl IntoIterator<Item = &'q Quota>,
@@ -57,7 +54,6 @@ impl Share {
         tiers.reduce(Self::combine)
     }
 
-    /// The share that one tier's quota allows, if any.
     fn for_tier(limit: LimitId, quota: &Quota, units_max: u64) -> Option<Self> {
         let units = (quota.limit() / Self::quota_min(quota)?).min(units_max);
         let is_paid_late = matches!(quota, Quota::Bucket(_));
@@ -65,7 +61,7 @@ impl Share {
             .filter(|_| units > 0)
     }
 
-    /// The share that is safe for both tiers.
+    /// Returns a share that is safe for both tiers.
     fn combine(self, other: Self) -> Self {
         Self {
             units: self.units.min(other.units),
@@ -74,21 +70,22 @@ impl Share {
         }
     }
 
-    /// The fewest units that a quota of this kind and window needs to have a share. `None`: no
-    /// number is enough.
+    /// Returns the smallest quota of this kind and period that has a share, or `None` if the kind
+    /// does not support shares.
     pub fn quota_min(quota: &Quota) -> Option<u64> {
         refill_time_and_lifetime(quota).map(|(length, _)| share_divisor(length))
     }
 
-    /// The largest share that concerns a quota. A larger one admits nothing under that quota, so
-    /// its requests leave no headroom for it, and do not pay for its loss.
+    /// Returns the largest share that applies to `quota`, or 0 if none does.
+    ///
+    /// A larger share admits nothing under this quota, so the quota's requests neither leave room
+    /// for it nor pay its write-off.
     pub fn units_max(quota: &Quota) -> u64 {
         Self::quota_min(quota).map_or(0, |parts| quota.limit() / parts)
     }
 
-    /// Whether a [shareholder](crate::memory::Shareholder) may admit units of this quota. An
-    /// override may be too small for that, or slower than all tiers, so that it would outlast a
-    /// write-off.
+    /// Returns whether a request with `quota` may be admitted from this share. An override may be
+    /// too small, or so slow to refill that its units would outlast a write-off.
     #[inline]
     pub(super) fn applies_to(&self, quota: &Quota) -> bool {
         refill_time_and_lifetime(quota).is_some_and(|(length, lasts)| {
@@ -97,17 +94,16 @@ impl Share {
     }
 }
 
-/// Into how many shares a quota divides that comes back within `length`.
 fn share_divisor(length: Nanos) -> u64 {
     if length > SHORT_WINDOW_MAX { LONG_WINDOW_DIVISOR } else { SHARE_DIVISOR }
 }
 
-/// For how long a unit counts at most. `None`: the quota can have no share.
 fn unit_lifetime(quota: &Quota) -> Option<Nanos> {
     refill_time_and_lifetime(quota).map(|(_, lasts)| lasts)
 }
 
-/// The time in which the whole quota comes back, and for how long a unit counts at most.
+/// Returns how long the quota takes to refill and how long a unit counts, or `None` if the quota
+/// does not support shares.
 #[inline]
 fn refill_time_and_lifetime(quota: &Quota) -> Option<(Nanos, Nanos)> {
     let (length, lasts) = match quota {

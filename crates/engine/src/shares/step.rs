@@ -1,70 +1,61 @@
-//! What [shareholders] tell the log, and the times that they promise to keep.
-//!
-//! See also [flushes] and [closings].
-//!
-//! [shareholders]: crate::memory::Shareholder
-//! [flushes]: crate::memory
-//! [closings]: crate::memory::registry::ShareSuspension
+//! The log commands that manage share holders, and the timeouts derived from a holder's lease.
 
 use crate::charge::LimitId;
 use crate::time::Nanos;
 
 use super::share::Share;
 
-/// Names a shareholder. A node takes a new random one each time that it joins.
+/// A holder's id. A node picks a new random id each time it joins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ShareHolderId(pub u64);
 
-/// A step together with the shareholder that it concerns.
 #[derive(Clone, Copy)]
 pub(crate) struct ShareHolderCommand {
+    /// The holder that the step applies to.
     pub(crate) holder: ShareHolderId,
-    /// Its number among the commands of that shareholder.
+    /// Orders the holder's own steps.
     pub(crate) sequence: u64,
     pub(crate) step: ShareHolderStep,
 }
 
-/// What a command of a shareholder, or about one, does.
+/// A log command from or about a share holder.
 ///
-/// The first four kinds are *numbered* from 1. They are applied once, in order and without gaps, so
-/// a shareholder can send them again until it has applied them itself.
+/// `Join`, `Acquire`, `Flush` and `Leave` have sequence numbers, starting at 1. They are applied
+/// once, in order and without gaps, so a holder can resend them until it has applied them itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ShareHolderStep {
-    /// Becomes the shareholder of a node that has none.
+    /// Registers a holder. A node can have only one at a time.
     Join {
-        /// The id of the node on which the shareholder runs.
         node: u64,
-        /// For how long the shareholder will answer from memory after a flush.
         lease: Lease,
-        /// Whether silence is no reason to write it off while it is a member.
+        /// See [`QuotaShareHolder::may_idle`](super::QuotaShareHolder::may_idle).
         may_idle: bool,
     },
-    /// Takes a share of a limit. It counts from the first flush on, and none can be taken later. It
-    /// is refused if the limit's [`ShareBound`](super::ShareBound) is reached.
+    /// Requests a share of one limit. Has no effect after the first flush, or if the limit has
+    /// reached its [`ShareBound`](super::ShareBound).
     Acquire(Share),
-    /// A flush: charges what the shareholder has admitted.
+    /// Charges the units that the holder has admitted, and renews the lease.
     Flush {
-        /// The number of the last closing that it knew before it collected its pending units.
+        /// The latest suspension that the holder had applied before it drained its pending units.
         confirmed_suspension: u64,
     },
-    /// Gives up all shares. Everything was flushed.
+    /// Removes a holder that has flushed everything, without a write-off.
     Leave,
-    /// Writes off a shareholder that has been silent for [`Lease::write_off_after`].
+    /// Writes off a holder, provided that it has not flushed for [`Lease::write_off_after`].
     WriteOffSilent,
-    /// Writes off a shareholder whose process has ended, as the next run of its node knows.
+    /// Writes off a holder whose process has ended, as reported by its node's next incarnation.
     WriteOffEnded,
-    /// Asks all shareholders to flush, as a closing does. It names no shareholder.
+    /// Asks all holders to flush, as a suspension does. The command's holder id is unused.
     RequestFlush,
-    /// Asks all shareholders to leave for a while, because the cluster is about to lose its
-    /// majority or a member.
+    /// Asks all holders to leave for a while, because the cluster is about to lose its quorum or a
+    /// member.
     Dismiss,
-    /// Lets no counter pay for the [write-offs](crate::memory) that a limit has so far. It names no
-    /// shareholder.
+    /// Cancels a limit's existing write-offs. The command's holder id is unused.
     Forgive(LimitId),
 }
 
 impl ShareHolderStep {
-    /// The name under which `log inspect` shows the step.
+    /// Returns the name that `log inspect` prints.
     pub const fn name(&self) -> &'static str {
         match self {
             Self::Join { .. } => "join",
@@ -79,8 +70,8 @@ impl ShareHolderStep {
     }
 }
 
-/// For how long a shareholder answers from memory after it has sent a flush that it has since
-/// applied. All other waits follow from it.
+/// How long a holder may admit from its shares after sending a flush that it has since applied. The
+/// other timeouts are derived from the lease.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Lease(pub Nanos);
 
@@ -89,74 +80,72 @@ impl Lease {
         Nanos::new((self.0.get() / denominator).saturating_mul(numerator))
     }
 
-    /// How often a shareholder sends a flush at least, to renew its lease.
+    /// Returns the maximum time between an active holder's flushes.
     pub const fn renewal_interval(self) -> Nanos {
         self.scaled(1, 4)
     }
 
-    /// The same once it has flushed no units for [`Lease::idle_after`]. Each flush costs all nodes
-    /// a sync.
+    /// Returns the longer interval for an idle holder. Each flush costs every node an fsync.
     pub const fn idle_renewal_interval(self) -> Nanos {
         self.scaled(3, 4)
     }
 
-    /// See [`Lease::idle_renewal_interval`].
+    /// Returns how long a holder must flush no units before it counts as idle.
     pub const fn idle_after(self) -> Nanos {
         self.scaled(3, 1)
     }
 
-    /// Shortly before a window ends, checks use the log. A flush would put them into the next one.
+    /// Returns how long before the end of a window holders stop admitting, so that their flush
+    /// lands in the same window.
     pub const fn window_end_margin(self) -> Nanos {
         self.scaled(1, 40)
     }
 
-    /// How long a check waits for the shareholder to confirm a closing.
+    /// Returns how long a check waits for this holder to confirm a suspension.
     pub const fn wait_max(self) -> Nanos {
         self.scaled(2, 5)
     }
 
-    /// How long a counter stays closed after the last command that needed it.
+    /// Returns how long a counter stays suspended after the last command that needed the
+    /// suspension.
     pub const fn suspension_duration(self) -> Nanos {
         self.scaled(2, 1)
     }
 
-    /// For how long no shareholder joins after a [`ShareHolderStep::Dismiss`]. A node has stopped
-    /// by then.
+    /// Returns how long holders cannot join after [`ShareHolderStep::Dismiss`]. This is enough time
+    /// for a node to stop.
     pub fn dismissal_duration(self) -> Nanos {
         self.scaled(5, 1).min(Nanos::from_secs(5))
     }
 
-    /// After this long without a flush, the shareholder may be written off. Its clock must count
-    /// the lease before the cluster counts this.
+    /// Returns how long a holder must be silent before it may be written off. Safety requires the
+    /// lease to end on the holder's clock before this much cluster time has passed.
     pub const fn write_off_after(self) -> Nanos {
         self.scaled(10, 1)
     }
 }
 
-/// What came of a [`ShareHolderStep`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StepOutcome {
-    /// It came twice or out of order, or its shareholder is gone.
+    /// The step was a duplicate, was out of order, or did not apply.
     Ignored,
-    /// It took effect, and the margins are the same.
     Applied,
-    /// It took effect, and the margins must be made again.
+    /// The step was applied, and the outstanding shares must be republished.
     SharesChanged,
-    /// The shareholders are asked to flush.
     FlushRequested(FlushWait),
 }
 
-/// A command's wait for the shareholders to flush. The command is submitted again afterwards.
+/// An instruction to resubmit a command once holders have confirmed `suspension`, or after
+/// `wait_max`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FlushWait {
-    /// The number of the closing that the shareholders must confirm.
     pub suspension: u64,
-    /// After this time the command waits no longer.
     pub wait_max: Nanos,
 }
 
 impl FlushWait {
-    /// The wait of two commands that are submitted again together.
+    /// Combines the waits of commands that are resubmitted together: the later suspension, and the
+    /// shorter timeout.
     pub fn merge(self, other: Option<Self>) -> Self {
         other.map_or(self, |other| Self {
             suspension: self.suspension.max(other.suspension),

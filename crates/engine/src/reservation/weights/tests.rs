@@ -1,4 +1,4 @@
-//! Laws of weighted sums, against exact fractions.
+//! Property tests for summing, fitting and encoding weights, with exact fractions as the model.
 
 use alloc::vec::Vec;
 

@@ -1,9 +1,5 @@
-//! Ids as a snapshot has them, and their encoding, which `docs/internals/formats/disk.md`
-//! describes.
-//!
-//! A clone shares its pages until one of them changes, so a snapshot begins without a copy.
-//!
-//! A page has the ids whose hashes begin with the same byte.
+//! Copy-on-write storage for idempotency keys, and their encoding, which
+//! `docs/internals/formats/disk.md` specifies.
 
 use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
@@ -19,12 +15,12 @@ use crate::time::Timestamp;
 
 use super::{IdempotencyKey, IdempotencyRecord, KeyHash, RecordExtras};
 
-/// All ids at one instant.
+/// The part of the idempotency keys' state that snapshots hold. Cheap to clone.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SavedIdempotencyKeys {
-    /// The records, grouped by the first byte of their names. No page is empty.
+    /// The records, grouped by the first byte of their hash. No page is empty.
     pages: BTreeMap<u8, Page<BTreeMap<KeyHash, IdempotencyRecord>>>,
-    /// For each owner, when the latest check was done whose id is forgotten.
+    /// For each owner, the latest completion time among its expired or evicted keys of checks.
     pub forgotten_through: BTreeMap<u16, Timestamp>,
 }
 
@@ -50,12 +46,12 @@ impl SavedIdempotencyKeys {
         self.pages.values().flat_map(Page::sorted)
     }
 
-    /// For each id, a function that appends it.
+    /// Returns one closure for each record, in hash order, that appends the record's encoding.
     pub fn encoders(&self) -> impl Iterator<Item = impl Fn(&mut Vec<u8>)> {
         self.records().map(|(name, record)| |out: &mut Vec<u8>| record.encode(*name, out))
     }
 
-    /// Reads one id, and adds it.
+    /// Decodes and inserts one record. Returns `None` if the input is invalid.
     pub fn decode(&mut self, bytes: &mut &[u8]) -> Option<()> {
         let id = IdempotencyKey::decode(bytes)?;
         let completed_at = Timestamp::from_nanos(read_u64(bytes)?);
@@ -77,7 +73,6 @@ impl SavedIdempotencyKeys {
 }
 
 impl IdempotencyKey {
-    /// Appends the id.
     pub fn encode(&self, out: &mut Vec<u8>) {
         out.extend(self.hash);
         put_u32s(&[self.request_hash, self.ttl_secs], out);
@@ -85,7 +80,6 @@ impl IdempotencyKey {
         out.push(self.is_adjustment.into());
     }
 
-    /// Takes an id from the front of `bytes`.
     pub fn decode(bytes: &mut &[u8]) -> Option<Self> {
         Some(Self {
             hash: read_array(bytes)?,

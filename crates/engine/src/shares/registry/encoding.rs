@@ -1,5 +1,7 @@
-//! The registry and the commands of shareholders as 64-bit words. `docs/internals/formats`
-//! describes them.
+//! Encodes share holder steps (for the log) and the registry (for snapshots) as 64-bit words.
+//!
+//! `docs/internals/formats` specifies the formats. Readers return `None` for truncated or invalid
+//! input.
 
 use alloc::vec::Vec;
 
@@ -16,13 +18,12 @@ use super::{
     ShareSuspension, is_policy_limit,
 };
 
-/// No count or time in a registry is larger, so that nothing overflows.
+/// Bounds decoded numbers and times, so that arithmetic on them cannot overflow.
 const NUMBER_MAX: u64 = 1 << 62;
 
-/// The bit in the word of the units that stands for `is_paid_late`.
+/// The bit of a units word that stores `is_paid_late`.
 const PAID_LATE: u64 = 1 << 63;
 
-/// Yields the next word of the input, or `None` at its end.
 type WordReader<'a> = &'a mut dyn FnMut() -> Option<u64>;
 
 fn read_number(next: WordReader<'_>) -> Option<u64> {
@@ -33,7 +34,6 @@ fn read_time(next: WordReader<'_>) -> Option<Timestamp> {
     read_number(next).map(Timestamp::from_nanos)
 }
 
-/// Reads a count of at most `max`, and then that many items.
 fn read_list<T, C: FromIterator<T>>(
     next: WordReader<'_>,
     max: usize,
@@ -69,7 +69,7 @@ impl Share {
 }
 
 impl ShareHolderStep {
-    /// The step as a code and three words.
+    /// Returns the step's code and operands.
     pub fn to_words(&self) -> (u8, [u64; 3]) {
         match *self {
             Self::Join { node, lease, may_idle } => (1, [node, lease.0.get(), may_idle.into()]),
@@ -84,7 +84,6 @@ impl ShareHolderStep {
         }
     }
 
-    /// The step with these words. `None`: no step has them.
     pub fn from_words(code: u8, words: [u64; 3]) -> Option<Self> {
         Some(match (code, words) {
             (1, [node, lease, may_sleep @ (0 | 1)]) => {
@@ -177,7 +176,8 @@ impl WriteOff {
 }
 
 impl ShareRegistry {
-    /// The registry as words. `None`: the instance never had a shareholder.
+    /// Returns `None` if the registry is in its initial state, as on an instance that never had a
+    /// holder.
     pub fn to_words(&self) -> Option<Vec<u64>> {
         if *self == Self::default() {
             return None;
@@ -214,7 +214,6 @@ impl ShareRegistry {
         Some(out)
     }
 
-    /// Reads what [`ShareRegistry::to_words`] returned. `None`: the words end too early, or are not valid.
     pub fn read(next: WordReader<'_>) -> Option<Self> {
         Some(Self {
             last_suspension: read_number(next)?,
@@ -236,7 +235,7 @@ impl ShareRegistry {
         })
     }
 
-    /// A hash by which replicas compare their registries. Zero if there never was a shareholder.
+    /// Returns a checksum for comparing replicas, or 0 if the registry is in its initial state.
     pub fn hash(&self) -> u64 {
         let mix = |hash: u64, word: u64| {
             (hash.rotate_left(29) ^ word).wrapping_mul(0x9E37_79B9_7F4A_7C15)
