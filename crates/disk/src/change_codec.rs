@@ -1,10 +1,10 @@
-//! The bytes of an [`OperatorChange`](tollkeeper_policy::OperatorChange).
-//! `docs/internals/formats/disk.md` describes them by offset. Pure.
+//! The binary encoding of operator changes, shared by the change file, the Raft log and snapshots.
+//! No I/O.
 //!
-//! The file of operator changes uses them, and so do the log entries of a cluster.
-//!
-//! A change is its kind (2 bytes) and a *payload* with its fields. Numbers are little-endian, and a
-//! text follows its length (4 bytes). So removing the principal `ci` is `7 0`, `2 0 0 0`, `c i`.
+//! A change is a `u16` kind followed by a *payload* that holds its fields. Integers are
+//! little-endian, and a string is a `u32` length followed by its bytes. For example, removing the
+//! principal `ci` is encoded as `7 0`, `2 0 0 0`, `c i`. A *framed* change is preceded by its
+//! length as a `u32`. `docs/internals/formats/disk.md` gives the offsets.
 
 mod encode;
 
@@ -16,12 +16,13 @@ pub use encode::{encode_change, encode_records, put_framed_change};
 pub(crate) use decode::read_change;
 pub(crate) use encode::put_change;
 
-/// The most bytes of one change. The frontends refuse a change well below this size.
+/// The maximum size of one change's payload. The frontends enforce much lower limits.
 pub(super) const CHANGE_BYTES_MAX: usize = 256 << 10;
 const LENGTH_BYTES: usize = size_of::<u32>();
 const KIND_BYTES: usize = size_of::<u16>();
 
-/// The number of each kind of change.
+/// The kind numbers, which are part of the on-disk format. 9 is reserved for the [format
+/// trailer](crate::Format::trailer).
 mod kind {
     pub(super) const SET_OVERRIDE: u16 = 1;
     pub(super) const REMOVE_OVERRIDE: u16 = 2;
@@ -31,6 +32,5 @@ mod kind {
     pub(super) const PUT_PRINCIPAL: u16 = 6;
     pub(super) const REMOVE_PRINCIPAL: u16 = 7;
     pub(super) const BATCH: u16 = 8;
-    // 9 is taken by `Format::trailer`, which follows the changes in a snapshot and names its format.
     pub(super) const CREDITS: u16 = 10;
 }

@@ -1,18 +1,19 @@
-//! The file of operator changes: overrides, identities, and counters that an operator has set.
-//! `docs/internals/formats/disk.md` describes it by byte offset.
+//! The change file: a standalone node's write-ahead log of operator changes.
 //!
-//! [`ChangeFile`] appends changes and syncs them before the operator gets an answer. Now and then
-//! it rewrites the file with only the changes that still matter. [`VerifiedChanges`] reads the
-//! file.
+//! A standalone node may lose recent charges in a crash, but must not lose an acknowledged operator
+//! change, such as an override, an identity or a counter that was set. [`ChangeFile`] therefore
+//! appends and syncs each change before the response, and periodically compacts the file by
+//! rewriting it. [`VerifiedChanges`] reads the file.
 //!
-//! After a power failure the file may end in the middle of a write. Such an *unfinished end* is
-//! ignored, but damage in synced bytes is an error. Records tell the two apart: each says how many
-//! bytes were synced before it was written.
+//! After a power failure, the file may end in an incomplete write. This *torn tail* is safe to
+//! drop, but corruption of synced records is an error. To distinguish the two, each record stores
+//! how many bytes had been synced when it was written. Each group of changes is followed by a *sync
+//! marker*, a record without a payload, which reports that the group was synced.
 //!
-//! For example, the record at offset 500 is unreadable. If a later record says that 600 bytes were
-//! synced, the file is damaged. If none says more than 500, the file ends there. A *sync marker* is
-//! a record that only gives this number. The *chain* is a checksum that each record continues from
-//! the one before.
+//! For example, suppose that the record at offset 500 is invalid. If a later record reports 600
+//! synced bytes, the file is corrupt. If none reports more than 500, the torn tail starts at 500.
+//!
+//! `docs/internals/formats/disk.md` gives the byte layout.
 
 mod read;
 
@@ -24,7 +25,6 @@ use tollkeeper_policy::OperatorChange;
 pub use read::{ChangeFileDamage, VerifiedChanges};
 pub use write::{APPENDED_BYTES_MAX, ChangeFile};
 
-/// Name of the file.
 pub(super) const FILE_NAME: &str = "changes";
 
 const MAGIC: [u8; 8] = *b"TKHAND\r\n";
@@ -33,34 +33,32 @@ const HEADER_BYTES: usize = 40;
 const RECORD_MAGIC: [u8; 4] = *b"CHNG";
 const RECORD_HEADER_BYTES: usize = 64;
 
-// The header of a record ends with its own checksum, and then the chain.
+/// The offset of a record header's own checksum, which can be verified without the preceding
+/// records.
 const HEADER_CHECKSUM_OFFSET: usize = RECORD_HEADER_BYTES - 8;
+/// The offset of the checksum that chains a record header to all preceding headers.
 const CHAIN_OFFSET: usize = RECORD_HEADER_BYTES - 4;
 
-/// The kind of a record that has no change, and only says how many bytes are synced.
+/// The record kind of a sync marker.
 const SYNC_MARKER: u16 = 255;
 
-/// An operator change with its number and time.
+/// An operator change, with the fields of its [`ChangeMeta`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ChangeRecord {
-    /// Number of the change. When the file is rewritten, overrides and identities get the number of
-    /// the last change.
+    /// The change's sequence number. A rewrite gives all overrides and identities the number of the
+    /// last change.
     pub number: u64,
-    /// When the record was written, in cluster time.
     pub time: Timestamp,
-    /// When the record was written, on the system's wall clock.
     pub wall: UtcTime,
-    /// The change.
     pub change: OperatorChange,
 }
 
-/// The number and time of a record.
+/// The sequence number and timestamps of a record.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ChangeMeta {
-    /// Number of the change.
     pub number: u64,
     /// When the record was written, in cluster time.
     pub time: Timestamp,
-    /// When the record was written, on the system's wall clock.
+    /// When the record was written, by the system clock.
     pub wall: UtcTime,
 }

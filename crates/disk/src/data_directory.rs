@@ -1,14 +1,12 @@
-//! The data directory of an [instance]: its identity, its snapshots, and its file of operator
-//! changes.
+//! The data directory, which holds an instance's identity, snapshots and change file.
 //!
-//! A new snapshot is written to a file with a temporary name, synced, read back and verified. Then
-//! the file is renamed and the directory synced. Only after that is the oldest snapshot removed. So
-//! there always is a complete snapshot: the old one or the new one.
+//! A crash at any point must leave a complete snapshot, either the old one or the new one. A
+//! snapshot is therefore first *staged*: written to a temporary file, synced, read back and
+//! verified. It is then *committed*: the file is renamed and the directory synced. Only after that
+//! is the oldest snapshot deleted.
 //!
 //! A snapshot's *number* names its file in this directory. Its *index* is that of the last log
 //! entry that it includes.
-//!
-//! [instance]: crate::InstanceIdentity
 
 use core::fmt;
 use std::io;
@@ -28,90 +26,81 @@ use super::relocate::remove_staging;
 use super::snapshot::{PendingSnapshot, VerifiedSnapshot, WriteError, WrittenSnapshot, write};
 use super::storage::{File, Storage, parse_file_number};
 
-/// Ending of the names of snapshots.
 pub(super) const SNAPSHOT_SUFFIX: &str = ".snap";
 
-/// Ending of the names of unfinished files. A node removes its own when it starts.
 const TEMP_SUFFIX: &str = ".tmp";
 
-/// Ending of the names of snapshots that `--restore previous` has skipped.
+/// The suffix of a quarantined snapshot, such as one skipped by `--restore previous`.
 const QUARANTINE_SUFFIX: &str = ".snap.aside";
 
-/// The log index of a snapshot that is kept without regard to a log, as on a single node.
+/// The index of a snapshot that is not tied to a log, as on a standalone node.
 const NO_LOG_INDEX: u64 = 0;
-/// Number of snapshots that are kept.
 pub const SNAPSHOTS_RETAINED: usize = 2;
 
-/// To verify its sections, a snapshot is mapped at most this many times.
+/// The maximum number of parts in which a snapshot is mapped for verification.
 const MAPPINGS_MAX: usize = 16;
-/// Each mapping but the last is used for at least this many sections.
+/// The minimum number of sections in each part except the last.
 const MAPPED_SECTIONS_MIN: usize = 16;
 
-/// Files that may be in a directory without an instance: those that operating systems and backups
-/// add, and those of a cluster's node.
+/// Names that may exist in a directory without an instance file: the lock, what the file system
+/// adds, and a cluster member's own files.
 const IGNORED_FILES: &[&str] = &[files::LOCK, "lost+found", "node", "log"];
 
-/// What may be in a directory that counts as empty.
+/// Names that may exist in a directory that counts as empty.
 const EMPTY_DIRECTORY_FILES: &[&str] = &[files::LOCK, "lost+found"];
 
-/// Which snapshot a node restores when it starts.
+/// The snapshot to load at startup.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum RestoreFrom {
-    /// The last one.
     #[default]
     Latest,
-    /// The one before it. The last one is renamed, and never used again.
+    /// The snapshot before the latest. The latest is quarantined and never used again.
     Previous,
 }
 
-/// A snapshot that is being written. That takes long, and others can use the data directory
-/// meanwhile.
+/// An uncommitted snapshot. Writing one is slow, so it does not borrow the [`DataDirectory`], which
+/// stays available to others.
 pub struct StagedSnapshot {
     instance: Arc<InstanceFile>,
     storage: Arc<dyn Storage>,
     number: u64,
 }
 
-/// The data directory of an instance.
+/// An open data directory.
 pub struct DataDirectory {
     storage: Arc<dyn Storage>,
-    /// The path of the directory, for messages.
+    /// For messages only.
     path: String,
     instance: Arc<InstanceFile>,
-    /// Numbers of the snapshots, in ascending order.
+    /// The committed snapshots, oldest first.
     snapshot_numbers: Vec<u64>,
-    /// The highest number that a snapshot has ever had.
+    /// The highest number allocated, including staged and quarantined snapshots.
     last_number: u64,
-    /// The log index of the last snapshot that a cluster's node has kept since it started.
+    /// The log index of the last snapshot that this process committed.
     last_index: u64,
     is_format_2: bool,
 }
 
 impl DataDirectory {
-    /// Opens a directory on disk, see [`DataDirectory::open_storage`].
-    ///
-    /// # Errors
-    /// See [`DiskError`].
+    /// Locks and opens the directory, creating it if necessary. A new directory gets the identity
+    /// `fresh`.
     pub fn open(path: &Path, fresh: InstanceIdentity) -> Result<Self, DiskError> {
         Self::open_storage(lock(path)?, path.display().to_string(), fresh)
     }
 
-    /// Notes that the upgrade from format 2 is still to come.
+    /// Records that the upgrade from format 2 is still pending.
     pub(super) fn with_format_2(self) -> Self {
         Self { is_format_2: true, ..self }
     }
 
-    /// Whether the directory had format 2 when it was opened, so that its changes have identities
-    /// in plain text.
+    /// Returns whether the directory was in format 2 when it was opened. If so, the identities in
+    /// its change file are plain text rather than hashes.
     pub fn is_format_2(&self) -> bool {
         self.is_format_2
     }
 
-    /// Opens the directory of an instance. In an empty directory a new instance begins, with the
-    /// identity `fresh`.
-    ///
-    /// # Errors
-    /// See [`DiskError`].
+    /// Opens a data directory on `storage`. An empty directory becomes a new instance with the
+    /// identity `fresh`. `path` is used only in messages.
     pub fn open_storage(
         storage: impl Storage,
         path: String,
@@ -152,10 +141,7 @@ impl DataDirectory {
         }
     }
 
-    /// Reads and verifies the file of operator changes. Returns `None` if there is no file yet.
-    ///
-    /// # Errors
-    /// See [`DiskError`].
+    /// Reads and verifies the change file. Returns `None` if there is none.
     pub fn read_changes(&self) -> Result<Option<VerifiedChanges>, DiskError> {
         let path = || format!("{}/{}", self.path, change_file::FILE_NAME);
         let bytes = match self.storage.read(change_file::FILE_NAME) {
@@ -166,37 +152,34 @@ impl DataDirectory {
         verified.map(Some).map_err(|damage| DiskError::ChangeFileDamaged { path: path(), damage })
     }
 
-    /// Returns a writer for the file of operator changes. It must rewrite the file before it can
-    /// append to it.
+    /// Returns a writer for the change file. The writer must rewrite the file before appending to
+    /// it.
     pub fn change_file(&self) -> ChangeFile {
         ChangeFile::new(Arc::clone(&self.storage), Arc::clone(&self.instance))
     }
 
-    /// The file with the directory's format, for whoever stores a file of their own there.
+    /// Returns the instance file, so that writers of other files in the directory can raise the
+    /// format.
     pub fn instance_file(&self) -> Arc<InstanceFile> {
         Arc::clone(&self.instance)
     }
 
-    /// The identity of the instance.
     pub fn identity(&self) -> InstanceIdentity {
         self.instance.identity()
     }
 
-    /// The number for the next snapshot.
+    /// Returns the number that the next snapshot will get.
     pub fn next_number(&self) -> u64 {
         self.last_number + 1
     }
 
-    /// The path of a snapshot, for messages.
     pub fn snapshot_path(&self, number: u64) -> String {
         format!("{}/{}", self.path, snapshot_name(number))
     }
 
-    /// Reads and verifies the snapshot from which a node starts. Returns `None` if there is no
-    /// snapshot yet.
+    /// Reads and verifies the snapshot to start from. Returns `None` if there is no snapshot.
     ///
-    /// # Errors
-    /// See [`DiskError`].
+    /// [`RestoreFrom::Previous`] also quarantines the latest snapshot.
     pub fn restore(&mut self, source: RestoreFrom) -> Result<Option<VerifiedSnapshot>, DiskError> {
         let position = match (source, self.snapshot_numbers.len()) {
             (RestoreFrom::Latest, 0) => return Ok(None),
@@ -215,11 +198,8 @@ impl DataDirectory {
         Ok(Some(verified))
     }
 
-    /// Renames a snapshot, so that it is never used again. Otherwise the next start could restore
-    /// it, or it would count as the previous one once there is a new snapshot.
-    ///
-    /// # Errors
-    /// The operating system's.
+    /// Renames a snapshot so that it is never used again, either by the next start or as the
+    /// previous snapshot.
     pub fn quarantine(&mut self, number: u64) -> Result<(), DiskError> {
         self.snapshot_numbers.retain(|kept| *kept != number);
         let renamed = self
@@ -230,17 +210,17 @@ impl DataDirectory {
             .map_err(DiskError::io("set aside", self.snapshot_path(number)))
     }
 
-    /// Removes a snapshot that is not the last one.
+    /// Deletes a snapshot, unless it is the latest.
     pub fn remove(&mut self, number: u64) {
         if self.latest_number() != Some(number) {
             self.snapshot_numbers.retain(|kept| *kept != number);
-            // If this fails, there is one file too many, which does no harm.
+            // A leftover snapshot is harmless, so errors are ignored.
             let _ = self.storage.remove(&snapshot_name(number));
         }
     }
 
-    /// Returns a function that verifies a kept snapshot again. Others can use the data directory
-    /// while it runs. The function calls its argument between steps of work.
+    /// Returns a closure that verifies a committed snapshot's checksums again, without borrowing
+    /// the directory. The closure calls its argument after each section, for pacing.
     pub fn verifier(
         &self,
         number: u64,
@@ -257,40 +237,33 @@ impl DataDirectory {
         }
     }
 
-    /// The number of the last snapshot, if there is one.
     pub fn latest_number(&self) -> Option<u64> {
         self.snapshot_numbers.last().copied()
     }
 
-    /// The numbers of the kept snapshots, in ascending order.
+    /// Returns the numbers of the committed snapshots, oldest first.
     pub fn snapshot_numbers(&self) -> &[u64] {
         &self.snapshot_numbers
     }
 
-    /// Reads the file of a snapshot without verifying it.
-    ///
-    /// # Errors
-    /// The operating system's.
     pub fn read_unverified(&self, number: u64) -> io::Result<Bytes> {
         self.storage.read(&snapshot_name(number))
     }
 
-    /// Creates a file for a snapshot that another node sends, and returns the snapshot's number
-    /// here. After the last byte the caller syncs the file and calls [`DataDirectory::finish_receive`].
+    /// Creates a temporary file for a snapshot from a peer, and returns the snapshot's local number
+    /// and the file.
     ///
-    /// # Errors
-    /// The operating system's.
+    /// After the last byte, the caller must sync the file and call [`Self::finish_receive`].
     pub fn begin_receive(&mut self) -> io::Result<(u64, Box<dyn File>)> {
         self.last_number += 1;
         let number = self.last_number;
         Ok((number, self.storage.create(&temp_name(number))?))
     }
 
-    /// Verifies a snapshot that another node has sent, which ends at this log index. If `check`
-    /// finds nothing wrong with it, goes on as [`DataDirectory::commit_snapshot`].
+    /// Verifies a received snapshot with the log index `index`, runs `check` on it, and commits it
+    /// like [`Self::commit_snapshot`].
     ///
-    /// # Errors
-    /// See [`WriteError`]. The snapshot is removed, and the one before it stays the last.
+    /// On error, the temporary file is deleted and the latest snapshot is unchanged.
     pub fn finish_receive<E: fmt::Display>(
         &mut self,
         number: u64,
@@ -311,16 +284,12 @@ impl DataDirectory {
         kept
     }
 
-    /// Removes the unfinished file of a snapshot.
+    /// Deletes a snapshot's temporary file. If that fails, the next start deletes it.
     pub fn discard_temp(&self, number: u64) {
-        // If this fails, the next start removes the file.
         let _ = self.storage.remove(&temp_name(number));
     }
 
-    /// Reads and verifies a snapshot.
-    ///
-    /// # Errors
-    /// See [`DiskError`].
+    /// Reads a snapshot, and verifies its checksums and that it belongs to this instance.
     pub fn read(&self, number: u64) -> Result<VerifiedSnapshot, DiskError> {
         self.read_file(number, &snapshot_name(number))
     }
@@ -341,18 +310,17 @@ impl DataDirectory {
         Ok(verified)
     }
 
-    /// Returns the error for a damaged snapshot. It names the snapshot that can be used instead.
+    /// Builds the error for a damaged snapshot, naming the previous snapshot if there is one.
     pub fn damage_error(&self, number: u64, damage: Damage) -> DiskError {
         let previous = self.snapshot_numbers.iter().rev().find(|other| **other < number);
         let previous = previous.map(|previous| self.snapshot_path(*previous));
         DiskError::SnapshotDamaged { path: self.snapshot_path(number), damage, previous }
     }
 
-    /// Writes the next snapshot, and makes it the last one.
-    /// `pace` is called between steps of work, see `pacer`.
+    /// Stages and commits a snapshot that is not tied to a log. On error, the latest snapshot is
+    /// unchanged.
     ///
-    /// # Errors
-    /// See [`WriteError`]. The snapshot before it stays the last one.
+    /// `pace` is called between steps. See [`pacer`](crate::pacer).
     pub fn write(
         &mut self,
         snapshot: PendingSnapshot,
@@ -364,11 +332,8 @@ impl DataDirectory {
         Ok(written)
     }
 
-    /// Makes a copy of another instance's snapshot the last one. `header` must have the [next
-    /// number](Self::next_number).
-    ///
-    /// # Errors
-    /// See [`WriteError`].
+    /// Commits a copy of another instance's snapshot with a new header. `header` must have the
+    /// [next number](Self::next_number).
     pub fn import_snapshot(
         &mut self,
         snapshot: &VerifiedSnapshot,
@@ -381,9 +346,8 @@ impl DataDirectory {
         self.commit_snapshot(&staged, NO_LOG_INDEX).map(drop)
     }
 
-    /// Begins the next snapshot.
+    /// Allocates a number for a new snapshot. The number is not reused if the attempt fails.
     pub fn stage_snapshot(&mut self) -> StagedSnapshot {
-        // Even if this attempt fails, no other snapshot gets its number.
         self.last_number += 1;
         StagedSnapshot {
             storage: Arc::clone(&self.storage),
@@ -392,14 +356,12 @@ impl DataDirectory {
         }
     }
 
-    /// Makes a verified snapshot the last one, and removes the oldest. Returns the number of the
-    /// last.
+    /// Renames a verified snapshot into place, deletes old snapshots, and returns the number of the
+    /// latest. On error, the latest snapshot is unchanged.
     ///
-    /// A cluster's node may write a snapshot while another one arrives. The one with the higher log
-    /// `index` must be the last, because the log is purged up to there.
-    ///
-    /// # Errors
-    /// The operating system's. The snapshot before it stays the last one.
+    /// A cluster member may write one snapshot while it receives another. The one with the higher
+    /// log `index` must end up as the latest, because the log is purged up to that index. So
+    /// `staged` is discarded if a snapshot with a higher index has been committed meanwhile.
     pub fn commit_snapshot(
         &mut self,
         staged: &StagedSnapshot,
@@ -410,7 +372,7 @@ impl DataDirectory {
                 self.discard_temp(staged.number);
                 return Ok(last);
             }
-            // A snapshot that began later was kept first, so this one needs a higher number.
+            // A snapshot that was staged later was committed first, so this one needs a new number.
             Some(last) if staged.number < last => self.stage_snapshot().number,
             _ => staged.number,
         };
@@ -431,18 +393,17 @@ impl DataDirectory {
         Ok(number)
     }
 
-    /// Removes all snapshots but the last `count`.
+    /// Deletes all but the latest `count` snapshots.
     pub fn retain_latest(&mut self, count: usize) {
         while self.snapshot_numbers.len() > count {
             let oldest = self.snapshot_numbers.remove(0);
-            // If this fails, there is one file too many, which does no harm.
+            // A leftover snapshot is harmless, so errors are ignored.
             let _ = self.storage.remove(&snapshot_name(oldest));
         }
     }
 }
 
 impl StagedSnapshot {
-    /// The number of the snapshot.
     pub fn number(&self) -> u64 {
         self.number
     }
@@ -451,11 +412,10 @@ impl StagedSnapshot {
         temp_name(self.number)
     }
 
-    /// Writes the snapshot, and reads it back: memory and disks can fail. Raises the format of the
-    /// directory to that of the snapshot. [`DataDirectory::commit_snapshot`] then makes it the last one.
+    /// Writes and syncs the temporary file, and reads it back to detect memory and disk faults.
+    /// Then raises the directory's format to that of the snapshot.
     ///
-    /// # Errors
-    /// See [`WriteError`].
+    /// Call [`DataDirectory::commit_snapshot`] next.
     pub fn write(
         &self,
         snapshot: PendingSnapshot,
@@ -472,17 +432,14 @@ impl StagedSnapshot {
             Ok(written)
         });
         if written.is_err() {
-            // The file may not exist. If it does and this fails, the next start removes it.
+            // The file may not exist. If it exists and this fails, the next start deletes it.
             let _ = self.storage.remove(&name);
         }
         written
     }
 }
 
-/// Locks a data directory, and creates it if it is missing.
-///
-/// # Errors
-/// See [`DiskError`].
+/// Locks the directory, creating it if necessary.
 pub fn lock(path: &Path) -> Result<Directory, DiskError> {
     let name = path.display().to_string();
     Directory::open(path).map_err(|error| match error {
@@ -493,14 +450,13 @@ pub fn lock(path: &Path) -> Result<Directory, DiskError> {
     })
 }
 
-/// Locks a directory in which a new instance can begin, and creates it if it is missing. Removes
-/// what an interrupted attempt has left.
+/// Locks a directory for a new instance, creating it if necessary.
 ///
-/// # Errors
-/// See [`DiskError`]. The directory must have no other files.
+/// Removes the staging directory of an interrupted attempt, and fails unless the directory is then
+/// empty.
 pub fn lock_empty(path: &Path) -> Result<Directory, DiskError> {
     let directory = lock(path)?;
-    // If this fails, the folder stays, and is left to the check for files below.
+    // If this fails, the staging directory remains and is subject to the check below.
     let _ = remove_staging(path);
 
     let listing_failed = DiskError::io("list", path.display());
@@ -520,7 +476,8 @@ pub fn lock_empty(path: &Path) -> Result<Directory, DiskError> {
     }
 }
 
-/// Removes unfinished files, and returns the sorted names of those that belong to an instance.
+/// Deletes leftover temporary files, and returns the sorted names of the files that should belong
+/// to an instance.
 pub(super) fn clean_and_list_files(
     storage: &dyn Storage,
     path: &str,
@@ -539,8 +496,8 @@ pub(super) fn clean_and_list_files(
     Ok(names)
 }
 
-/// Reads the identity of the instance in a directory with these names. `None` if there are no
-/// names.
+/// Reads the instance file. Returns `None` if `names` is empty, which means that the directory is
+/// new.
 pub(super) fn read_identity(
     storage: &dyn Storage,
     path: &str,
@@ -565,7 +522,7 @@ pub(super) fn read_identity(
         .map_err(|reason| DiskError::Identity { path, reason })
 }
 
-/// Verifies every byte of a snapshot's file, and calls `pace` after each section.
+/// Verifies every checksum of a snapshot, and calls `pace` after each section.
 fn verify_file(
     storage: &dyn Storage,
     name: &str,
@@ -574,7 +531,7 @@ fn verify_file(
     let sections =
         read_outline(&storage.read(name)?).map_err(WriteError::VerificationFailed)?.sections;
 
-    // The pages of a mapped file count as the node's memory, so map it anew for each part.
+    // Mapped pages count towards the node's memory usage, so the file is remapped for each part.
     let sections_per_mapping = sections.len().div_ceil(MAPPINGS_MAX).max(MAPPED_SECTIONS_MIN);
     for part in sections.chunks(sections_per_mapping) {
         let bytes = storage.read(name)?;
@@ -586,7 +543,6 @@ fn verify_file(
     Ok(())
 }
 
-/// The error for a received snapshot that this node cannot use.
 fn invalid_data(reason: impl fmt::Display) -> WriteError {
     WriteError::Io(io::Error::new(io::ErrorKind::InvalidData, reason.to_string()))
 }

@@ -1,4 +1,4 @@
-//! Little-endian numbers as bytes, and back.
+//! Helpers for reading and writing little-endian integers.
 
 use tollkeeper_engine::key::Key;
 
@@ -8,8 +8,7 @@ pub(super) fn put_u64s(out: &mut Vec<u8>, numbers: &[u64]) {
     }
 }
 
-/// The bytes that are still to be read. Past their end it reads zeros, so the caller checks lengths
-/// first.
+/// A cursor over bytes. Reads past the end return zeros, so callers must check lengths first.
 pub(super) struct ByteReader<'a>(pub(super) &'a [u8]);
 
 impl<'a> ByteReader<'a> {
@@ -41,7 +40,6 @@ impl<'a> ByteReader<'a> {
         u64::from_le_bytes(self.array())
     }
 
-    /// Reads a number, or returns `None` if too few bytes are left.
     pub(super) fn try_u64(&mut self) -> Option<u64> {
         if self.0.len() < size_of::<u64>() { None } else { Some(self.u64()) }
     }
@@ -59,7 +57,6 @@ pub(super) fn u64_at(bytes: &[u8], offset: usize) -> u64 {
     ByteReader(&bytes[offset..]).u64()
 }
 
-/// Describes a wrong checksum in an error.
 pub(super) fn checksum_mismatch(expected: u32, found: u32) -> String {
     format!("checksum is {found:#010x}, expected {expected:#010x}")
 }

@@ -1,6 +1,5 @@
-//! What can be wrong with a data directory. Each message tells the operator what to do.
-//!
-//! "Operator:" before the description of an error says that the operator must act.
+//! Errors from the data directory. All of them need an operator's attention, so each message gives
+//! the remedy where there is one.
 
 use core::fmt;
 use std::io;
@@ -10,146 +9,113 @@ use super::files::is_disk_full;
 use super::instance::{FILE_NAME, IdentityError, format_id};
 use super::layout::Damage;
 
-/// Why a data directory, or a file in it, cannot be used. Nothing was loaded.
+/// An error that makes a data directory, or a file in it, unusable. No data has been loaded.
 #[derive(Debug, thiserror::Error)]
 pub enum DiskError {
-    /// Operator: another process uses the directory.
     #[error("another process uses {path}; each instance needs its own directory")]
     Locked {
-        /// The directory.
         path: String,
     },
-    /// Operator: the directory has files, but no instance wrote them.
+    /// The directory has files, but no instance file.
     #[error(
         "{path} is not a data directory, but is not empty: it has `{found}` and no file \
          `{FILE_NAME}`; point --data at an empty directory, or restore that file from a copy"
     )]
     Foreign {
-        /// The directory.
         path: String,
-        /// One of the files.
         found: String,
     },
-    /// Operator: the directory must be empty, because a new instance begins there.
     #[error("{path} must be empty, but has `{found}`; point --data at an empty directory")]
     NotEmpty {
-        /// The directory.
         path: String,
-        /// One of the files.
         found: String,
     },
-    /// Operator: the file with the identity of the instance is damaged.
+    /// The instance file is damaged.
     #[error(
         "{path} is damaged: {reason}; restore it from a copy. It has the seed of all keys, \
          so no snapshot in the directory can be used without it"
     )]
     Identity {
-        /// The file.
         path: String,
-        /// What is wrong with it.
         reason: IdentityError,
     },
-    /// Operator: the file belongs to another instance.
+    /// A snapshot belongs to another instance.
     #[error(
         "{path} belongs to instance {}, but the directory belongs to {}; move the file away",
         format_id(*.found), format_id(*.expected)
     )]
     InstanceMismatch {
-        /// The file.
         path: String,
-        /// The instance that wrote the file.
         found: [u8; 16],
-        /// The instance that owns the directory.
         expected: [u8; 16],
     },
-    /// Operator: a snapshot is damaged.
     #[error("{path} is damaged: {damage}; nothing was loaded. {}", remedy(.previous.as_deref()))]
     SnapshotDamaged {
-        /// The file.
         path: String,
-        /// Where it is damaged, and how.
         damage: Damage,
-        /// The snapshot before it, if there is one.
+        /// The path of the previous snapshot, if there is one.
         previous: Option<String>,
     },
-    /// Operator: the file of operator changes is damaged.
     #[error(
         "{path} is damaged: {damage}; nothing was loaded. Restore it from a copy, or move \
          it away to start without overrides, without identities, and without the counters \
          that operators have set since the snapshot"
     )]
     ChangeFileDamaged {
-        /// The file.
         path: String,
-        /// Where it is damaged, and how.
         damage: ChangeFileDamage,
     },
-    /// Operator: there is no snapshot before the last one.
     #[error("{path} has no snapshot before the last one; start without `--restore previous`")]
     NoPreviousSnapshot {
-        /// The directory.
         path: String,
     },
-    /// Operator: the log is damaged in a part that was synced.
+    /// The log is corrupt in a part that had been synced.
     #[error(
         "{path} is damaged at offset {offset}: {detail}. {DATA_LOSS_REMEDY}; {}",
         replacement_remedy("OLD")
     )]
     LogDamaged {
-        /// The file.
         path: String,
-        /// Offset in the file at which the damaged part begins.
         offset: u64,
-        /// What was found, and what was expected.
         detail: String,
     },
-    /// Operator: a file of the log is missing.
     #[error("{path} is missing: {detail}. {DATA_LOSS_REMEDY}; {}", replacement_remedy("OLD"))]
     LogFileMissing {
-        /// The file.
         path: String,
-        /// Why the file should be there.
+        /// Why the file is expected to exist.
         detail: String,
     },
-    /// Operator: the snapshots and the log of a cluster's node together lack entries that it has
-    /// had.
+    /// A cluster member's snapshots and log together lack entries that the member once had.
     #[error("{detail}, and the log cannot make up for it; {}", replacement_remedy(.node))]
     StateLost {
-        /// What is wrong with the last snapshot.
+        /// What is wrong with the latest snapshot.
         detail: String,
-        /// The node's number.
+        /// The member's Raft node id.
         node: u64,
     },
-    /// Operator: another version of the program wrote the file.
+    /// The file was written by an incompatible release.
     #[error(
         "{path} has format version {found}, but this program reads {supported}; start the \
          program that wrote it"
     )]
     UnsupportedVersion {
-        /// The file.
         path: String,
-        /// Version of the file.
         found: u32,
-        /// The version that this program reads.
         supported: u32,
     },
-    /// Operator: the operating system reports an error.
     #[error("cannot {operation} {path}: {source}")]
     Io {
-        /// What the program tried to do, as in "cannot read".
         operation: &'static str,
-        /// The file or directory.
         path: String,
-        /// The error.
         source: io::Error,
     },
 }
 
-/// What to do about a log that has lost acknowledged records.
 const DATA_LOSS_REMEDY: &str = "The log has lost records that this node had acknowledged, so the node must not \
                     use it any more";
 
-/// What to do with a node of a cluster whose data cannot be trusted. `node` is its number.
+/// Returns the instructions for replacing a cluster member whose data cannot be trusted. `node` is
+/// its Raft node id.
 pub fn replacement_remedy(node: impl fmt::Display) -> String {
     format!(
         "replace this node: start it with an empty --data and a --node-id NEW that was never used, \
@@ -159,12 +125,12 @@ pub fn replacement_remedy(node: impl fmt::Display) -> String {
 }
 
 impl DiskError {
-    /// Whether the operation has failed only because the disk is full.
     pub fn is_disk_full(&self) -> bool {
         matches!(self, Self::Io { source, .. } if is_disk_full(source))
     }
 
-    /// Whether a node of a cluster has lost a part of its state for good, and must be replaced.
+    /// Returns whether a cluster member with this error has permanently lost state, and must be
+    /// replaced.
     pub fn is_data_loss(&self) -> bool {
         matches!(
             self,
@@ -175,7 +141,7 @@ impl DiskError {
         )
     }
 
-    /// What is wrong, for a node that has a remedy of its own.
+    /// Describes only the problem, for callers that have their own remedy.
     pub fn message_without_remedy(&self) -> String {
         match self {
             Self::SnapshotDamaged { path, damage, .. } => format!("{path} is damaged: {damage}"),
@@ -191,7 +157,7 @@ impl DiskError {
         }
     }
 
-    /// Makes [`DiskError::Io`] of an error of the operating system, for `map_err`.
+    /// Returns an adapter for `map_err`. `operation` completes the phrase "cannot ...".
     pub(super) fn io(
         operation: &'static str,
         path: impl fmt::Display,
@@ -200,7 +166,6 @@ impl DiskError {
     }
 }
 
-/// What to do about a damaged snapshot, given the one before it.
 fn remedy(previous: Option<&str>) -> String {
     match previous {
         Some(previous) => format!(

@@ -1,10 +1,13 @@
-//! A disk in memory for tests. It does everything that real disks may do:
+//! An in-memory [`Storage`] with fault injection, for testing crash consistency.
 //!
-//! - A power failure may keep or lose each unsynced sector, in whole or in part, and each unsynced
-//!   change of a file name.
-//! - A sync may fail. The data is then lost, but can still be read until the next power failure.
-//! - The disk may be full in the middle of a write, and a write may take only a part of the bytes.
-//! - Bits may flip.
+//! It models these behaviours of real disks:
+//!
+//! - In a power failure, each unsynced sector is independently lost, kept or torn, and each
+//!   unsynced directory change is independently lost or kept.
+//! - A sync can fail. The data is then never persisted, but stays readable until the next power
+//!   failure.
+//! - A write can be short, and the disk can fill up in the middle of one.
+//! - Bits can flip.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -16,29 +19,26 @@ use super::storage::{File, Storage};
 
 const SECTOR: usize = 512;
 
-/// The disk. Clones share it.
+/// A simulated disk. Clones share the same state.
 #[derive(Clone, Default)]
 pub struct FaultyDisk(Arc<Mutex<DiskState>>);
 
-/// What goes wrong. Operations are numbered from 0.
+/// A fault to inject. Operations are numbered from 0, and reads are not counted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Fault {
-    /// Nothing does.
     #[default]
     None,
-    /// Power fails during this operation. If it is a write, half of it is done.
+    /// Power fails during operation `at`, and all later operations fail too. A write is half
+    /// completed.
     Crash {
-        /// The number of the operation.
         at: usize,
     },
-    /// This operation fails. If it is a sync, the data is lost.
+    /// Operation `at` fails with `EIO`. A failed sync loses the unsynced data.
     Fail {
-        /// The number of the operation.
         at: usize,
     },
-    /// The disk is full after this many bytes.
+    /// The disk is full once `bytes` have been written in total.
     Full {
-        /// How many bytes can be written in all.
         bytes: usize,
     },
 }
@@ -46,18 +46,14 @@ pub enum Fault {
 #[derive(Default)]
 struct DiskState {
     files: Vec<Inode>,
-    /// The file names as programs see them, each with its index in `files`.
+    /// The directory as a process sees it. Maps each name to an index into `files`.
     names: BTreeMap<String, usize>,
     synced_names: BTreeMap<String, usize>,
-    /// Changes since the last sync of the names.
     unsynced_name_changes: Vec<NameChange>,
     operations: usize,
     fault: Fault,
-    /// Whether power has failed.
     has_crashed: bool,
-    /// Whether the fault has happened.
     fault_fired: bool,
-    /// Bytes written so far.
     written: usize,
     short_writes: bool,
     rng_state: u64,
@@ -65,11 +61,11 @@ struct DiskState {
 
 #[derive(Clone, Default)]
 struct Inode {
-    /// The content as programs see it.
+    /// The contents as a process sees them.
     bytes: Vec<u8>,
-    /// The content at the last sync.
+    /// The contents as of the last sync.
     synced: Vec<u8>,
-    /// Numbers of the sectors that have changed since the last sync.
+    /// The sectors written since the last sync.
     unsynced: BTreeSet<usize>,
 }
 
@@ -80,46 +76,40 @@ enum NameChange {
     Removed(String),
 }
 
-/// An open file.
 struct FaultyFile {
     disk: FaultyDisk,
     inode: usize,
 }
 
 impl FaultyDisk {
-    /// Replaces the fault that is to come.
     pub fn set_fault(&self, fault: Fault) {
         self.state().fault = fault;
     }
 
-    /// From now on, most writes take only a part of the bytes.
     pub fn enable_short_writes(&self) {
         self.state().short_writes = true;
     }
 
-    /// Whether power has failed.
     pub fn has_lost_power(&self) -> bool {
         self.state().has_crashed
     }
 
-    /// Whether the fault has happened since the last call.
+    /// Returns whether a crash or an I/O error was injected since the last call.
     pub fn take_fault_fired(&self) -> bool {
         core::mem::take(&mut self.state().fault_fired)
     }
 
-    /// Number of operations so far.
     pub fn operations(&self) -> usize {
         self.state().operations
     }
 
-    /// Flips a bit of a file.
     pub fn flip_bit(&self, name: &str, bit: usize) {
         let mut state = self.state();
         let inode = state.names[name];
         state.files[inode].bytes[bit / 8] ^= 1 << (bit % 8);
     }
 
-    /// Returns what a power failure may leave of the disk now. `seed` chooses one of many outcomes.
+    /// Returns a new disk with one possible result of a power failure now, chosen by `seed`.
     pub fn after_power_failure(&self, seed: u64) -> Self {
         let state = self.state();
         let mut random = Random(seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) | 1);
@@ -139,7 +129,7 @@ impl FaultyDisk {
         self.0.lock().unwrap()
     }
 
-    /// Counts an operation, and fails if a fault is due.
+    /// Counts an operation, and fails it if a fault is due.
     fn start_operation(&self) -> io::Result<MutexGuard<'_, DiskState>> {
         let mut state = self.state();
         if state.has_crashed {
@@ -171,10 +161,9 @@ impl Inode {
         self.unsynced.extend(from / SECTOR..to.div_ceil(SECTOR));
     }
 
-    /// Returns what a power failure may leave of the file.
     fn after_power_failure(&self, random: &mut Random) -> Self {
         let mut bytes = self.synced.clone();
-        // The length may be the old one, the new one, or one in between.
+        // The surviving length is the old one, the new one or, if the file grew, any in between.
         if self.bytes.len() < bytes.len() {
             bytes.truncate([bytes.len(), self.bytes.len()][random.below(2) as usize]);
         } else {
@@ -278,14 +267,14 @@ impl Storage for FaultyDisk {
 }
 
 impl FaultyFile {
-    /// Writes at this offset, or at the end of the file.
+    /// Writes at `offset`, or at the end if it is `None`.
     fn write_partial(&self, bytes: &[u8], offset: Option<u64>) -> io::Result<usize> {
         let state = self.disk.start_operation();
         let at = |state: &DiskState| {
             offset.map_or(state.files[self.inode].bytes.len(), |at| at as usize)
         };
         let Ok(mut state) = state else {
-            // Half of the data was written to the page cache before the failure.
+            // Half of the data reaches the page cache before the failure.
             let error = state.err();
             let mut state = self.disk.state();
             let at = at(&state);
@@ -335,7 +324,7 @@ impl File for FaultyFile {
             Err(error) => {
                 let mut state = self.disk.state();
                 if !state.has_crashed {
-                    // As in Linux, the pages count as clean now, so no later sync writes them.
+                    // Like Linux, mark the pages clean, so that no later sync writes them.
                     let length = state.files[self.inode].bytes.len();
                     state.files[self.inode].unsynced.clear();
                     state.files[self.inode].synced.resize(length, 0);
@@ -352,7 +341,7 @@ impl File for FaultyFile {
         Ok(())
     }
 
-    /// Until the next sync, a power failure may bring the removed part back.
+    /// Shortens the file. Until the next sync, a power failure may restore the removed part.
     fn truncate(&self, bytes: u64) -> io::Result<()> {
         let mut state = self.disk.start_operation()?;
         let file = &mut state.files[self.inode];
@@ -376,7 +365,7 @@ impl File for FaultyFile {
     }
 }
 
-/// A random number generator (xorshift).
+/// A xorshift generator.
 struct Random(u64);
 
 impl Random {

@@ -1,4 +1,4 @@
-//! Real files in a real directory. This is the only file that maps memory.
+//! The [`Storage`] implementation for a real file system. No other module creates memory mappings.
 
 use std::fs::{self, OpenOptions, TryLockError};
 use std::io::{self, Write};
@@ -14,37 +14,33 @@ use rustix::io::Errno;
 use super::removal;
 use super::storage::{File, Storage};
 
-/// A process that uses the directory holds a lock on this file.
+/// The file that a process locks while it uses the directory.
 pub(super) const LOCK: &str = "lock";
 
-/// A directory that this process has locked. Dropping it and its clones releases the lock.
+/// A directory with an exclusive lock, which is released when the last clone is dropped.
 #[derive(Clone)]
 pub struct Directory {
     path: PathBuf,
-    /// Holds the lock as long as it is open. `None` while the disk has no space for this file.
+    /// `None` if the lock file could not be created because the disk was full.
     lock: Arc<Mutex<Option<fs::File>>>,
 }
 
-/// Whether an error says that there is no space: no blocks, no inodes, or a quota is used up.
+/// Returns whether `error` was caused by a lack of blocks or inodes, a disk quota or a file size
+/// limit.
 pub fn is_disk_full(error: &io::Error) -> bool {
     use io::ErrorKind::{FileTooLarge, QuotaExceeded, StorageFull};
     matches!(error.kind(), StorageFull | QuotaExceeded | FileTooLarge)
 }
 
-/// Why a directory cannot be opened.
 #[derive(Debug)]
 pub enum OpenError {
-    /// Operator: another process uses the directory.
+    /// Another process holds the lock.
     Locked,
-    /// Operator: the operating system reports an error.
     Io(io::Error),
 }
 
 impl Directory {
-    /// Opens and locks a directory. Creates it if it does not exist.
-    ///
-    /// # Errors
-    /// The operating system's, or another process uses the directory.
+    /// Locks the directory, creating it if necessary.
     pub fn open(path: &Path) -> Result<Self, OpenError> {
         if !path.exists() {
             create_directory(path).map_err(OpenError::Io)?;
@@ -59,13 +55,14 @@ impl Directory {
         }
     }
 
-    /// A directory for whose lock the disk has no space. It may not exist yet. It can be read, and
-    /// takes the lock before its first change.
+    /// Opens the directory without a lock, because the disk has no space for the lock file.
+    ///
+    /// The directory need not exist yet. It can be read, and the first modification takes the lock.
     pub(super) fn unlocked(path: &Path) -> Self {
         Self { path: path.to_owned(), lock: Arc::default() }
     }
 
-    /// Takes the lock, unless this process has it.
+    /// Takes the lock if it is not yet held.
     pub(super) fn ensure_locked(&self) -> io::Result<()> {
         let mut lock = self.lock.lock().unwrap_or_else(PoisonError::into_inner);
         if lock.is_some() {
@@ -76,7 +73,7 @@ impl Directory {
             create_directory(&self.path)?;
         }
 
-        // If another process has made the file, what this one has read may be out of date.
+        // If another process has created the lock file, what this process has read may be stale.
         let file = match options().create_new(true).write(true).open(self.path.join(LOCK)) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
                 let message =
@@ -95,9 +92,9 @@ impl Directory {
     }
 }
 
-/// Creates a directory and syncs its name.
+/// Creates a directory and syncs its parent. Only the owner gets access, because the directory will
+/// hold the hash seed.
 pub(super) fn create_directory(path: &Path) -> io::Result<()> {
-    // Only the owner may read it, because it will contain the seed of all keys.
     fs::DirBuilder::new().recursive(true).mode(0o700).create(path)?;
     match path.parent() {
         Some(parent) if !parent.as_os_str().is_empty() => fs::File::open(parent)?.sync_all(),
@@ -144,8 +141,8 @@ impl Storage for Directory {
     fn read(&self, name: &str) -> io::Result<Bytes> {
         let path = self.path.join(name);
         let mapped = map_file(&path)?;
-        // If the file was removed while it was being opened, `removal` may have taken it for
-        // unused.
+        // Check that the file still exists. If it was deleted while being opened, `removal` may
+        // have considered it unused and may be truncating it.
         fs::symlink_metadata(path).map(|_| mapped)
     }
 
@@ -156,8 +153,8 @@ impl Storage for Directory {
 
     fn remove(&self, name: &str) -> io::Result<()> {
         match self.ensure_locked() {
+            // If there is no space for the lock file, no other process can hold the lock either.
             Err(error) if !is_disk_full(&error) => Err(error),
-            // Without space for the lock, no other process has it either.
             _ => removal::remove_file(&self.path, name),
         }
     }
@@ -179,7 +176,7 @@ impl File for fs::File {
 
     fn allocate(&self, bytes: u64) -> io::Result<()> {
         match fallocate(self, FallocateFlags::empty(), 0, bytes) {
-            // Some file systems cannot reserve space. A full disk then shows only at a write.
+            // Some file systems cannot preallocate. A full disk is then detected only on a write.
             Err(errno) if [Errno::OPNOTSUPP, Errno::NOTSUP].contains(&errno) => self.set_len(bytes),
             allocated => Ok(allocated?),
         }
@@ -198,17 +195,17 @@ impl File for fs::File {
     }
 }
 
-/// The size of a file system.
+/// The size and free space of a file system, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DiskSpace {
-    /// The capacity in bytes.
     pub total: u64,
-    /// The bytes that are free, or that removed files are about to free.
+    /// Includes deleted files whose space is still being released.
     pub free: u64,
 }
 
 impl DiskSpace {
-    /// Asks the file system that has this path. `None` if it reports no size.
+    /// Queries the file system that contains `path`. Returns `None` if the query fails or reports
+    /// no size.
     pub fn for_path(path: &Path) -> Option<Self> {
         let stats = rustix::fs::statvfs(path).ok().filter(|stats| stats.f_blocks > 0)?;
         let bytes = |blocks: u64| blocks.saturating_mul(stats.f_frsize);
@@ -221,10 +218,7 @@ impl DiskSpace {
     }
 }
 
-/// Returns the kernel's boot id, which is different after every restart of the machine.
-///
-/// # Errors
-/// The operating system's.
+/// Returns an id that changes whenever the machine reboots.
 pub fn boot_id() -> io::Result<[u8; 16]> {
     let text = if cfg!(target_os = "macos") {
         tollkeeper_platform::macos::sysctl("kern.bootsessionuuid")?
@@ -242,18 +236,14 @@ pub fn boot_id() -> io::Result<[u8; 16]> {
     }
 }
 
-/// The content of a file, mapped into memory.
 struct MappedFile {
     mapped: Mmap,
-    /// Tells `removal` that the file is in use. On an overlay file system, a mapping alone does
-    /// not.
+    /// Kept open so that `removal` can tell that the file is in use. On an overlay file system, the
+    /// mapping alone does not show that.
     _file: fs::File,
 }
 
-/// Maps a whole file for reading.
-///
-/// # Errors
-/// The operating system's.
+/// Maps a whole file read-only. The mapped bytes must not be modified while the result is alive.
 pub fn map_file(path: &Path) -> io::Result<Bytes> {
     let file = fs::File::open(path)?;
     // An empty file cannot be mapped.
@@ -261,19 +251,23 @@ pub fn map_file(path: &Path) -> io::Result<Bytes> {
         return Ok(Bytes::new());
     }
 
-    // Safety: nobody changes the mapped bytes. This process writes a file under another name
-    // first. After that, it only appends to it, and the mapping does not cover the appended
-    // part. It does write into segments of the log, but it maps them only while it opens the
-    // log, and unmaps them before it writes. It shortens a removed file only if nobody has it
-    // open. The directory's lock keeps other processes of ours from writing. Other programs
-    // must not write to the directory, and its mode keeps other users away: see
-    // `docs/internals/formats/disk.md`. No kind of mapping could replace this rule, because
-    // even a private one shows later changes of its file. If somebody shortens the file all the
-    // same, a signal ends this process.
+    // SAFETY: The mapped bytes are never modified:
+    //
+    // - This process writes a file under a temporary name first. Afterwards it only appends, beyond
+    //   the mapped range.
+    // - Log segments are written in place, but are mapped only while the log is being opened, and
+    //   unmapped before the first write.
+    // - A deleted file is truncated only if nobody has it open.
+    // - The directory's lock excludes other Tollkeeper processes, and its mode excludes other
+    //   users. Other programs must not write to the directory (see
+    //   `docs/internals/formats/disk.md`).
+    //
+    // A private mapping would not lift the last requirement, because it also reflects later changes
+    // to the file. If another program does truncate the file, a signal kills this process.
     let mapped = unsafe { Mmap::map(&file)? };
 
-    // Hints to read ahead. Without them, a file that is not cached is read page by page. That
-    // is only slower, so errors are ignored.
+    // Without readahead, an uncached file is read one page at a time. That is only slower, so
+    // errors are ignored.
     let _ = mapped.advise(Advice::Sequential);
     let _ = mapped.advise(Advice::WillNeed);
     Ok(Bytes::from_owner(MappedFile { mapped, _file: file }))

@@ -1,18 +1,15 @@
-//! The data formats that this program writes, and what needs the later ones. Pure.
+//! Data format versions, and the lowest version that each kind of data requires. No I/O.
 //!
-//! The release whose latest format is 3 cannot read later formats. A directory has format 3 for as
-//! long as that release can read all of it, so that a node can go back. So nothing may count as
-//! format 4 that a cluster allows beside a node of that release. The same holds for each later
-//! format and the release before it.
+//! An older release must refuse data that it cannot load completely, but a downgrade should remain
+//! possible for as long as no new feature is used. A directory therefore keeps the lowest format
+//! that can represent its data. For example, it stays in format 3 until the first batch of changes
+//! is stored, and the instance file is raised to 4 just before that. It follows that whatever a
+//! cluster allows while it has a member of an older release must not require a format that is too
+//! new for that release.
 //!
-//! A snapshot says its format by a [mark](Format::trailer) after its records. A version in its header
-//! would make the command `backup` of older releases refuse it, but they read the records only to
-//! restore them.
-//!
-//! *Records* are the overrides, identities and principals that operators have set
-//! (`change_codec.rs`). `layout.rs` explains the other contents of a snapshot. For example, a
-//! directory has format 3 until its first batch of changes is stored. Its file `instance` is raised
-//! to 4 just before that.
+//! A snapshot declares its format in a [trailer](Format::trailer) after its operator records
+//! (overrides, identities and principals). A version in the header would make the `backup` command
+//! of older releases reject the snapshot, whereas the records are read only on restore.
 
 use tollkeeper_engine::quota::{Kind, WINDOW_MAX};
 use tollkeeper_engine::table::{Counter, CounterState};
@@ -21,23 +18,24 @@ use tollkeeper_policy::{
     OperatorChange, OperatorRecords, Permissions, Principal, account_attribute, is_transition,
 };
 
-/// The version of the data, which decides which releases can read it. Each format has all that the
-/// one before it has.
+/// A version of the data format, which determines the releases that can read the data. Each format
+/// is a superset of the previous one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Format {
-    /// What the release of format 3 reads whole.
+    /// The oldest format that this release writes.
     #[default]
     Three,
-    /// What that release would call damaged, or read only in part.
+    /// Adds data that a format 3 release would reject or load only in part, such as batches,
+    /// account records and quota share holders.
     Four,
-    /// What the release of format 4 would call damaged, or misread: skips of wall time, totals,
-    /// payers, overrides on top and attributes of accounts.
+    /// Adds wall time steps, usage totals, the payers in fallback chains, stacked overrides and
+    /// account attributes.
     Five,
-    /// What the release of format 5 would call damaged, or misread: gaps, carried units, request
-    /// ids of callers, prepaid credits, and a change of a billing day.
+    /// Adds gaps, carried units, caller-chosen idempotency keys, prepaid credits and changes of the
+    /// billing day.
     Six,
-    /// What the release of format 6 would call damaged, or could not compile: holds, the origins of
-    /// units, the ages of grants, the charged past uses of sessions, and a policy in language 8.
+    /// Adds holds, unit origins, grant ages, the retroactive charges of sessions, and policy
+    /// language 8.
     Seven,
 }
 
@@ -48,10 +46,9 @@ const _: () = assert!(
 const _: () = assert!(LANGUAGE_MAX <= 8, "`Format::of_language` lacks a language");
 
 impl Format {
-    /// The latest format that this program reads.
     pub const LATEST: Self = Self::Seven;
 
-    /// Its version in the file `instance`.
+    /// Returns the version number that is stored in the instance file.
     pub const fn number(self) -> u32 {
         match self {
             Self::Three => 3,
@@ -62,11 +59,12 @@ impl Format {
         }
     }
 
-    /// The last record of a snapshot of this format, with its length. Releases that do not know the
-    /// format do not know its kind. For format 4 it is a batch of no changes, which that release
-    /// skips. Later ones have the kind 9 and their number.
+    /// Returns the *format trailer*: the framed change that follows the operator records in a
+    /// snapshot of this format.
     ///
-    /// The bytes are the length, 6 (`u32`), the kind (`u16`; 8 is a batch), and a `u32`.
+    /// Format 3 has no trailer. The others are a `u32` length of 6, a `u16` kind and a `u32`
+    /// payload. For format 4, that is an empty batch (kind 8), which a format 4 release skips and a
+    /// format 3 release rejects. Later formats use kind 9, with the format number as the payload.
     pub const fn trailer(self) -> &'static [u8] {
         match self {
             Self::Three => &[],
@@ -77,8 +75,8 @@ impl Format {
         }
     }
 
-    /// The number in the mark with which a snapshot's records end. `None`: it has format 3, or is
-    /// from a release that made no marks.
+    /// Returns the format number in the trailer of `records`. `None` if the snapshot is in format
+    /// 3, or from a release that wrote no trailers.
     pub fn parse_trailer(records: &[u8]) -> Option<u32> {
         match *records.last_chunk()? {
             [6, 0, 0, 0, 8, 0, 0, 0, 0, 0] => Some(4),
@@ -87,22 +85,20 @@ impl Format {
         }
     }
 
-    /// Format 4 if the data uses something that format 3 lacks, else format 3.
     pub const fn four_if(needs_four: bool) -> Self {
         if needs_four { Self::Four } else { Self::Three }
     }
 
-    /// The format that a stored policy in this [language](tollkeeper_policy::Policy::language)
-    /// needs.
+    /// Returns the format required to store a policy in this [language
+    /// version](tollkeeper_policy::Policy::language).
     pub const fn for_language(language: u8) -> Self {
         match language {
-            // Releases store these in any format.
+            // Existing releases store these languages without raising the format.
             ..=7 => Self::Three,
             8.. => Self::Seven,
         }
     }
 
-    /// The format that a change needs.
     pub(super) fn for_change(change: &OperatorChange) -> Self {
         if change.parts().iter().any(puts_transition) {
             return Self::Six;
@@ -129,8 +125,7 @@ impl Format {
         }
     }
 
-    /// The format that these records need in a snapshot. A node of format 3 would drop the
-    /// identities above its maximum, and would never find the tiers of accounts.
+    /// Returns the format required to store `records` in a snapshot.
     pub(super) fn for_records(records: &OperatorRecords) -> Self {
         let OperatorRecords { overrides, identities, principals } = records;
         if identities.has_transitions() || principals.iter().any(has_credits) {
@@ -144,6 +139,8 @@ impl Format {
             return Self::Five;
         }
 
+        // A format 3 node would drop the identities beyond its maximum, and would never find the
+        // tiers of accounts.
         Self::four_if(
             identities.account_record_count() > 0
                 || identities.count() > FORMAT_3_IDENTITIES_MAX
@@ -152,13 +149,14 @@ impl Format {
         )
     }
 
-    /// The format that a window of this many nanoseconds needs. Only calendar years are too long.
+    /// Returns the format required by a window of this length. Only calendar years are too long for
+    /// format 3.
     pub(super) const fn for_window(nanos: u64) -> Self {
         Self::four_if(nanos > WINDOW_MAX.get())
     }
 
-    /// The format that a counter needs. Only a wide counter, which is four numbers, has the length
-    /// of its window itself.
+    /// Returns the format required by a counter. Only a wide counter stores its window's length
+    /// inline.
     pub(super) fn for_counter(counter: &Counter<'_>) -> Self {
         match (counter.kind, &counter.state) {
             (Kind::Calendar, CounterState::Cell([_, _, longest, _])) => Self::for_window(*longest),

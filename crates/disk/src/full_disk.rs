@@ -1,4 +1,4 @@
-//! Opens a data directory on a disk that may be full, so that a single node can still start.
+//! Opens a data directory on a full disk, so that a standalone node can still start and serve.
 
 use std::path::Path;
 
@@ -9,12 +9,10 @@ use super::instance::{self, InstanceIdentity};
 use super::legacy::format_2;
 
 impl DataDirectory {
-    /// Opens the directory of a single node, even if the disk has no space for the lock, for a new
-    /// instance, or for the upgrade from format 2. Those steps are then done before the first
-    /// write. `fresh` becomes the identity of a directory that has none yet.
+    /// Opens a standalone node's directory, even if the disk has no space for the lock file, a new
+    /// instance file or the upgrade from format 2. These steps are deferred until the first write.
     ///
-    /// # Errors
-    /// See [`DiskError`].
+    /// A new directory gets the identity `fresh`.
     pub fn open_even_if_full(data: &Path, fresh: InstanceIdentity) -> Result<Self, DiskError> {
         let directory = match lock(data) {
             Err(error) if error.is_disk_full() => Directory::unlocked(data),

@@ -1,6 +1,7 @@
-//! Reads the files of a data directory from arbitrary bytes. The code must return an error or data
-//! that can be used. Most inputs get correct checksums first, so that the fuzzer also tests the
-//! code after the checksums.
+//! Fuzz targets for snapshots and the change file.
+//!
+//! Loading arbitrary bytes must yield either an error or state that can be used without a panic.
+//! Random input almost never has valid checksums, so the targets usually repair them first.
 
 use tollkeeper_engine::batch::{Command, CommandDetails, Operands};
 use tollkeeper_engine::billing::credits::{Balance, CreditChange, NewGrant};
@@ -26,10 +27,10 @@ use super::snapshot::VerifiedSnapshot;
 
 const SEED: Seed = Seed::new([3; 16]);
 
-/// The maximum number of sessions, reservations and balances that are used after a load.
+/// How many sessions, reservations and balances are exercised after a load.
 const USED_RECORDS_MAX: usize = 4;
 
-/// Seconds after which ended and used-up grants are forgotten.
+/// Long enough for expired and exhausted grants to be dropped.
 const GRANT_RETENTION_SECS: u64 = 801 * 86_400;
 
 fn time(secs: u64) -> Now {
@@ -41,10 +42,10 @@ pub(super) fn put(bytes: &mut [u8], at: usize, value: u32) {
     bytes[at..at + 4].copy_from_slice(&value.to_le_bytes());
 }
 
-/// Loads a snapshot, and uses its counters, sessions, reservations, balances and totals.
+/// Loads a snapshot and exercises the resulting state.
 ///
-/// The input is a byte of flags, and then the file. Flag 1 keeps the checksums of the input. Flag 2
-/// keeps its section numbers and totals. Flag 8 recomputes the lengths of its sections.
+/// The input is a flags byte followed by the file. Flag 1 disables all repairs, flag 2 keeps the
+/// input's section numbers and counts, and flag 8 recomputes the section lengths.
 pub(crate) fn snapshot(input: &[u8]) {
     let Some(verified) = verify_snapshot(input) else { return };
     let Some((state, contents)) = load_snapshot(&verified) else { return };
@@ -100,7 +101,7 @@ fn load_snapshot(verified: &VerifiedSnapshot) -> Option<(State, StateContents)> 
     Some((state, contents))
 }
 
-/// Assigns the series to the limits 1, 2, and so on, as a policy would. Then reads the totals, and
+/// Assigns the series to limits 1, 2 and so on, as a policy would. Then reads the totals, and
 /// removes all cluster members but one.
 fn exercise_totals(state: &State, totals: &SavedTotals, now: Now) {
     let second = to_epoch_secs(now.calendar());
@@ -135,8 +136,8 @@ fn exercise_sessions(state: &State, sessions: &[SavedSession], now: Now) {
     apply(Command::OpenSession { owner: 7 });
 }
 
-/// Charges and refunds the limits of a reservation. Then, depending on `index`, settles, cancels or
-/// prolongs the reservation, or lets it expire.
+/// Charges and refunds a reservation's limits. Then, depending on `index`, settles, cancels or
+/// extends the reservation, or leaves it to expire.
 fn exercise_reservation(state: &State, reservation: &Reservation, index: usize, now: Now) {
     let apply =
         |command, operands| state.apply_at(command, operands, now, &mut CommandDetails::default());
@@ -149,7 +150,7 @@ fn exercise_reservation(state: &State, reservation: &Reservation, index: usize, 
         apply(Command::Amend { charges: count, amend, id: None }, operands);
     }
 
-    // The encoding of a reservation starts with its id.
+    // An encoded reservation starts with its id.
     let mut bytes = Vec::new();
     reservation.write(&mut |words| put_u64s(&mut bytes, words));
     let id = ReservationId(*bytes.first_chunk().expect("a reservation has an id"));
@@ -163,7 +164,7 @@ fn exercise_reservation(state: &State, reservation: &Reservation, index: usize, 
     apply(Command::Reservation { charges: 0, id: None }, operands);
 }
 
-/// Returns orders that add a grant to a balance, and partially revoke its oldest grant.
+/// Returns changes that add a grant to `balance` and partially revoke its oldest grant.
 fn follow_up_credit_changes(key: Key, balance: &Balance) -> Vec<CreditChange> {
     let series = balance.series;
     let mut credit_changes = vec![CreditChange::Grant(NewGrant {
@@ -193,7 +194,7 @@ fn fix_lengths(bytes: &mut [u8]) {
     }
 }
 
-/// Corrects the checksums. If `with_counts`, also corrects the section numbers and the totals.
+/// Repairs the checksums and, if `with_counts` is set, the section numbers and record counts.
 fn fix_snapshot(bytes: &mut [u8], with_counts: bool) {
     let mut chain = crc32c(&bytes[..HEADER_BYTES - 4]);
     put(bytes, HEADER_BYTES - 4, chain);
@@ -228,12 +229,11 @@ fn fix_snapshot(bytes: &mut [u8], with_counts: bool) {
     }
 }
 
-/// Reads operator changes and applies them. A decoded change must be the same after it is encoded
-/// and decoded again.
+/// Decodes operator changes, checks that they round-trip, and applies them.
 ///
-/// The input is a byte of flags, and then the file. Flag 1 keeps the checksums of the input. Flag 4
-/// keeps the magic and the offsets of its records. If flags 1 and 2 are both set, a single change
-/// follows instead of a file.
+/// The input is a flags byte followed by the file. Flag 1 disables all repairs, and flag 4 keeps
+/// each record's magic and offset. If flags 1 and 2 are both set, a single change follows instead
+/// of a file.
 pub(crate) fn changes(input: &[u8]) {
     let mut credits = Vec::new();
     for change in decode_changes(input) {
@@ -248,7 +248,7 @@ pub(crate) fn changes(input: &[u8]) {
     }
 }
 
-/// Returns the changes in an input of [`changes`], or none if the input is invalid.
+/// Returns the changes in a fuzz input, or none if the input is invalid.
 fn decode_changes(input: &[u8]) -> Vec<OperatorChange> {
     let Some((&flags, rest)) = input.split_first() else { return Vec::new() };
     if flags & 3 == 3 {
@@ -265,8 +265,8 @@ fn decode_changes(input: &[u8]) -> Vec<OperatorChange> {
     read.records().map(|record| record.change).collect()
 }
 
-/// Applies credit orders with validation, as for a log entry, and without, as for the `changes`
-/// file. In both cases, a snapshot must be able to store the resulting balances.
+/// Applies credit changes with validation, as from a log entry, and without, as from the change
+/// file. Either way, the resulting balances must survive a snapshot.
 fn apply_credit_changes(changes: &[CreditChanges]) {
     for is_replay in [false, true] {
         let state = State::new(100, &SEED);
@@ -293,8 +293,7 @@ fn apply_credit_changes(changes: &[CreditChanges]) {
     }
 }
 
-/// Corrects the checksums. If `with_offsets`, also corrects the magic and the offsets of the
-/// records.
+/// Repairs the checksums and, if `with_offsets` is set, each record's magic and offset.
 fn fix_changes(bytes: &mut [u8], with_offsets: bool) {
     let file = crc32c(&bytes[..36]);
     put(bytes, 36, file);
@@ -317,7 +316,7 @@ fn fix_changes(bytes: &mut [u8], with_offsets: bool) {
     }
 }
 
-/// Applies a change as a node does when it starts.
+/// Applies a change as a node does at startup.
 fn apply(change: &OperatorChange) {
     thread_local!(static POLICY: Policy = Policy::compile(&EXAMPLES, &SEED).expect("the examples"));
     POLICY.with(|policy| match change {

@@ -1,9 +1,9 @@
-//! The fuzz targets of this crate.
+//! The list of this crate's fuzz targets.
 
 tollkeeper_engine::fuzz_targets! {
-    /// Operator changes: files of them, and single ones.
+    /// Change files and individual operator changes.
     changes => crate::fuzz::changes;
-    /// Segments of a node's log.
+    /// Log segments.
     log => crate::log::fuzz::log;
     /// Snapshot files.
     snapshot => crate::fuzz::snapshot;

@@ -1,13 +1,8 @@
-//! The bytes of a snapshot: encodes and decodes them. `docs/internals/formats/disk.md` describes
-//! them by byte offset.
+//! The byte layout of a snapshot file. No I/O.
 //!
-//! This file has the kinds of sections and the totals, and `header` the start of the file.
-//! `sections` writes and reads sections, `records` what is in them. All of it is pure. Decoding
-//! uses a length or a count only after it has compared the checksum that covers it.
-//!
-//! [`SectionKind`] lists what a snapshot can contain. The totals of customers, which are kept for
-//! billing, are those of [`tollkeeper_engine::billing::totals`]. [`SnapshotCounts`] here is unrelated: it counts the
-//! contents of the file.
+//! A snapshot is a header followed by sections, each with records of one [`SectionKind`]. The last
+//! section holds the [`SnapshotCounts`]. The decoder never uses a length or a count before it has
+//! verified the checksum that covers it. `docs/internals/formats/disk.md` gives the offsets.
 
 mod header;
 
@@ -32,16 +27,15 @@ pub(super) use records::{
 pub use sections::{Section, SnapshotOutline, verify};
 pub(super) use sections::{SectionEncoder, read_outline};
 
-/// The format version that this program writes, and the only one that it reads.
+/// The only version that this release reads or writes in a snapshot's header. It is independent of
+/// the [data format](crate::Format).
 pub const VERSION: u32 = 1;
 
-/// Bytes of the header.
 pub(super) const HEADER_BYTES: usize = 128;
 
-/// The header ends with the version of its keys, and its checksum.
+/// The header ends with the key derivation version and the checksum.
 const KEY_DERIVATION_VERSION_OFFSET: usize = HEADER_BYTES - 8;
 
-/// Bytes of a section's header, which stands before its payload.
 pub(super) const SECTION_HEADER_BYTES: usize = 32;
 
 const END_BYTES: usize = 64;
@@ -54,75 +48,74 @@ const SESSION_BYTES: usize = 32 + COMPLETED_WORDS * 8;
 const SESSION_PERMIT_BYTES: usize = 48;
 const SESSION_PAYERS_BYTES: usize = 8 + 2 * WINDOW as usize;
 
-/// The writer closes a section once its payload has this many bytes.
+/// The writer ends a section once its payload reaches this size.
 pub(super) const SECTION_BYTES: usize = 256 << 10;
 
-/// What a section contains.
+/// The type of the records in a section. The numbers are part of the on-disk format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u16)]
 pub enum SectionKind {
-    /// Names of the limits to which counters refer by number.
+    /// The names of the limits that counters refer to by id.
     Limits = 1,
-    /// Lengths of the windows to which counters refer by number.
+    /// The window lengths that counters refer to by index.
     Windows = 2,
-    /// Counters that need one number.
+    /// Counters whose state is one word.
     Narrow = 3,
-    /// Counters that need four numbers.
+    /// Counters whose state is four words.
     Cells = 4,
-    /// Counters of sliding windows.
+    /// Sliding window counters.
     Rings = 5,
-    /// Stakes of [permits](tollkeeper_engine::permit).
+    /// Each [permit](tollkeeper_engine::permit)'s record in each of its counters.
     PermitEntries = 6,
-    /// Sessions, which let clients repeat a request safely.
+    /// Client sessions, which make retries idempotent.
     Sessions = 7,
-    /// One record of bytes that only `cluster` reads.
+    /// A single record that is opaque to this crate.
     Cluster = 8,
-    /// Permits that were given to requests of sessions.
+    /// The permits issued to requests in sessions.
     SessionPermits = 9,
-    /// Reservations.
+    /// Reservations without holds.
     Reservations = 10,
-    /// One record with the nodes that answer [from memory](tollkeeper_engine::memory).
+    /// A single record that lists the nodes that hold quota shares.
     ShareHolders = 11,
-    /// Skips of wall time.
+    /// Forward jumps of wall time.
     WallTimeSteps = 12,
-    /// One record with the time of the totals, and the limits that have some.
+    /// A single record with the time of the usage totals, and the limits that have totals.
     RetainedLimits = 13,
-    /// The totals of [kept limits](tollkeeper_engine::billing::totals::RetainedLimit), with a record for each
-    /// key.
+    /// The usage totals of retained limits, one record per key.
     Customers = 14,
-    /// For requests of sessions, which limit has paid where several can pay in place of each other.
+    /// Which limit in a fallback chain paid for each request in a session.
     SessionPayers = 15,
-    /// Keys of Redis clients.
+    /// Keys stored by Redis clients.
     RedisKeys = 16,
-    /// One record with the [serial number](tollkeeper_engine::store::Serials) of the last changes
-    /// to the keys of Redis clients.
+    /// A single record with the [serial number](tollkeeper_engine::store::Serials) of the last
+    /// changes to Redis keys.
     RedisSerial = 17,
-    /// One record with the [gaps](tollkeeper_engine::billing::totals::Gap) of kept limits, and what else
-    /// format 6 has added to them.
+    /// A single record with the [gaps](tollkeeper_engine::billing::totals::Gap) of retained limits,
+    /// and the other fields that format 6 added to them.
     LimitGaps = 18,
-    /// What format 6 has added to customers, with a record for each one that has any of it.
+    /// The fields that format 6 added to customers, one record per customer that uses any.
     CustomerGaps = 19,
-    /// The request ids that callers have chosen.
+    /// Idempotency keys chosen by callers.
     IdempotencyKeys = 20,
-    /// For each principal, the time up to which its request ids are forgotten.
+    /// For each principal, the time up to which its idempotency keys have been dropped.
     IdempotencyWatermarks = 21,
-    /// Prepaid [credits](tollkeeper_engine::billing::credits), with a record for each balance.
+    /// Prepaid [credits](tollkeeper_engine::billing::credits), one record per balance.
     Balances = 22,
-    /// Reservations that have holds.
+    /// Reservations with holds.
     HoldReservations = 23,
-    /// [Holds](tollkeeper_engine::billing::holds), with a record for each customer.
+    /// [Holds](tollkeeper_engine::billing::holds), one record per customer.
     Holds = 24,
-    /// Which units of totals are estimated, and which windows the carried ones correct.
+    /// Which units in the totals are estimates, and which windows the carried units correct.
     UnitOrigins = 25,
-    /// Since when grants are used up, with a record for each balance.
+    /// When grants were exhausted, one record per balance.
     GrantAges = 26,
-    /// For denied requests of sessions, whether their past use was charged.
+    /// For each denied request in a session, whether its retroactive cost was charged.
     SessionRetroactive = 27,
-    /// The [standing](tollkeeper_engine::billing::totals::Standing) of each member.
+    /// Since when each member may have deferred writes.
     MemberSyncStates = 28,
-    /// The partial revocations of grants, with a record for each balance that has any.
+    /// Partial revocations of grants, one record per balance that has any.
     PartialRevocations = 29,
-    /// The last section, with the [`SnapshotCounts`] of the snapshot.
+    /// The last section, which holds the [`SnapshotCounts`].
     End = 255,
 }
 
@@ -160,7 +153,7 @@ impl SectionKind {
         Self::End,
     ];
 
-    /// The name for people.
+    /// Returns the human-readable name.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Limits => "names of limits",
@@ -190,7 +183,7 @@ impl SectionKind {
             Self::Holds => "holds",
             Self::UnitOrigins => "origins of units",
             Self::GrantAges => "ages of grants",
-            // People see past uses under the name that policies give them.
+            // Policies call a retroactive charge a debt.
             Self::SessionRetroactive => "debts of sessions",
             Self::MemberSyncStates => "standings of members",
             Self::PartialRevocations => "revoked parts of grants",
@@ -198,7 +191,7 @@ impl SectionKind {
         }
     }
 
-    /// Bytes of a record, or `None` if records differ in length.
+    /// Returns the size of a record, or `None` if it varies.
     const fn record_bytes(self) -> Option<usize> {
         match self {
             Self::Limits | Self::Rings | Self::Cluster | Self::Reservations => None,
@@ -221,34 +214,31 @@ impl SectionKind {
     }
 }
 
-/// How much a snapshot contains. The last section contains these numbers.
+/// The number of records of each kind in a snapshot, as stored in its end section.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SnapshotCounts {
-    /// Counters that need one number.
     pub narrow: u64,
-    /// Counters that need four numbers.
     pub cells: u64,
-    /// Counters of sliding windows.
     pub rings: u64,
-    /// Stakes of permits.
     pub permit_entries: u64,
-    /// Keys of Redis clients. Only the headers of their sections have this number.
+    /// Keys stored by Redis clients. This count comes from the section headers, because the end
+    /// section lacks it.
     pub stored: u64,
-    /// Sessions.
     pub sessions: u64,
-    /// Counters and stakes that changed while the snapshot was written. The snapshot has their
-    /// values from before the change, which are also counted above.
+    /// Counters and permit entries that changed while the snapshot was written, and are stored with
+    /// their earlier values. The counts above include them.
     pub before_images: u64,
-    /// Sections, including the last one.
+    /// Includes the end section.
     pub sections: u64,
-    /// Bytes of the file.
+    /// The size of the file.
     pub bytes: u64,
 }
 
 impl SnapshotCounts {
-    /// The fewest bytes of memory that the snapshot's counters and keys take when they are loaded.
+    /// Returns a lower bound on the bytes of memory that the counters and Redis keys need when
+    /// loaded.
     pub const fn memory_min(&self) -> u64 {
-        // Each takes this much, and all but narrow counters take more beside it.
+        // Every record needs a slot, and all except narrow counters need extra storage.
         const SLOT: u64 = 40;
         const CELL: u64 = 32;
         const RING: u64 = 184;
@@ -262,7 +252,7 @@ impl SnapshotCounts {
             + self.stored * REDIS_KEY
     }
 
-    /// Number of counters, stakes of permits, and keys of Redis clients.
+    /// Returns the number of counters, including permit entries and Redis keys.
     pub const fn counters(&self) -> u64 {
         self.narrow + self.cells + self.rings + self.permit_entries + self.stored
     }
@@ -284,30 +274,27 @@ impl SnapshotCounts {
     }
 }
 
-/// The names of a limit. A start looks a limit up by them, because its number in the policy may
-/// have changed.
+/// The name behind a limit id. Loading looks each limit up by name, because its id in the policy
+/// may have changed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LimitName {
-    /// Number of the limit in the snapshot.
+    /// The id that the snapshot uses.
     pub id: LimitId,
-    /// Kind of the limit.
     pub kind: Kind,
-    /// Name of the API.
     pub api: String,
-    /// Name of the limit.
     pub name: String,
-    /// Name of the window; empty for a bucket.
+    /// Empty for a bucket.
     pub window: String,
 }
 
-/// Where a snapshot is damaged, and how.
+/// The location and description of corruption in a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Damage {
-    /// Number and kind of the section, if they could be read.
+    /// The section's number and kind, or `None` if the damage is in the file header or makes them
+    /// unreadable.
     pub section: Option<(u32, SectionKind)>,
-    /// Offset in the file at which the damaged part begins.
+    /// The file offset at which the damaged part begins.
     pub offset: u64,
-    /// What was found, and what was expected.
     pub detail: String,
 }
 
@@ -321,6 +308,6 @@ impl fmt::Display for Damage {
     }
 }
 
-/// The kinds of sections that have the counters of the table.
+/// The sections that hold the counter table.
 pub(super) const COUNTER_KINDS: [SectionKind; 4] =
     [SectionKind::Narrow, SectionKind::Cells, SectionKind::Rings, SectionKind::PermitEntries];

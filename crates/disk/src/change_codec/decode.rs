@@ -1,7 +1,7 @@
-//! Decodes operator changes, and refuses bytes that no valid change has. Pure.
+//! Decodes operator changes. Malformed input causes an error, never a panic.
 //!
-//! Each call of a [`FieldReader`] consumes bytes. So the order of the calls, also within a struct
-//! literal, is the order of the fields that `encode.rs` writes.
+//! Every call on a `FieldReader` consumes input, so the calls must follow the field order of
+//! `encode.rs`. This includes calls inside struct literals.
 
 use tollkeeper_engine::billing::credits::CreditChange;
 use tollkeeper_engine::charge::CHARGES_MAX;
@@ -20,73 +20,51 @@ use crate::layout::limit_kind;
 
 use super::{KIND_BYTES, kind};
 
-/// Why bytes are not an operator change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeChangeError {
-    /// The change is cut off.
     #[error("the change is cut off")]
     Truncated,
-    /// Bytes follow after the end of the change.
     #[error("bytes follow after the end of the change")]
     TrailingBytes,
-    /// The kind of change is unknown.
     #[error("the kind of change is unknown")]
     UnknownKind,
-    /// A yes-or-no field must be 0 or 1.
     #[error("a yes-or-no field must be 0 or 1")]
     InvalidBool,
-    /// A text is not UTF-8.
     #[error("a text is not UTF-8")]
     InvalidText,
-    /// A key has too many attributes.
     #[error("a key has too many attributes")]
     TooManyAttributes,
-    /// The mode is unknown.
     #[error("the mode is unknown")]
     UnknownMode,
-    /// The layer of an override is unknown.
     #[error("the layer of an override is unknown")]
     UnknownLayer,
-    /// A batch may change only overrides and identities.
     #[error("a batch may change only overrides and identities")]
     NotBatchable,
-    /// A change has too many orders for credits.
     #[error("a change has too many orders for credits")]
     TooManyCreditChanges,
-    /// An order for credits is malformed.
     #[error("an order for credits is malformed")]
     MalformedCreditChange,
-    /// A right is unknown.
     #[error("a right is unknown")]
     UnknownPermission,
-    /// A principal has too many APIs.
     #[error("a principal has too many APIs")]
     TooManyApis,
     /// The units exceed `UNITS_MAX`, or the number of counters is not in `1..=CHARGES_MAX`.
     #[error("one request cannot set so many units, or so many counters")]
     CountersOutOfRange,
-    /// The kind of a limit is unknown.
     #[error("the kind of a limit is unknown")]
     UnknownLimitKind,
-    /// The numbers of a quota are not allowed.
     #[error("the numbers of a quota are not allowed")]
     InvalidQuota,
 }
 
-/// Decodes what [`encode_change`](crate::encode_change) has encoded.
-///
-/// # Errors
-/// What is wrong with the bytes.
+/// Decodes the output of [`encode_change`](crate::encode_change).
 pub fn decode_change(bytes: &[u8]) -> Result<OperatorChange, DecodeChangeError> {
     let (kind, payload) =
         bytes.split_first_chunk::<KIND_BYTES>().ok_or(DecodeChangeError::Truncated)?;
     read_change(u16::from_le_bytes(*kind), payload)
 }
 
-/// Reads the payload of a change of this kind.
-///
-/// # Errors
-/// What is wrong with the bytes.
+/// Decodes a change whose kind is stored separately. The change must fill `payload` exactly.
 pub(crate) fn read_change(kind: u16, payload: &[u8]) -> Result<OperatorChange, DecodeChangeError> {
     let mut fields = FieldReader { rest: payload };
     let change = match kind {
@@ -123,7 +101,6 @@ pub(crate) fn read_change(kind: u16, payload: &[u8]) -> Result<OperatorChange, D
     if fields.rest.is_empty() { Ok(change) } else { Err(DecodeChangeError::TrailingBytes) }
 }
 
-/// Reads the fields of a change, and returns an error at the end of the bytes.
 struct FieldReader<'a> {
     rest: &'a [u8],
 }
@@ -169,7 +146,7 @@ impl<'a> FieldReader<'a> {
         if self.bool()? { self.text().map(Some) } else { Ok(None) }
     }
 
-    /// Reads the key of an override, if it has one: the name and the value of each attribute.
+    /// Reads an override's optional key, as pairs of attribute name and value.
     fn key(&mut self) -> Result<Option<Vec<(String, String)>>, DecodeChangeError> {
         if !self.bool()? {
             return Ok(None);
@@ -194,7 +171,7 @@ impl<'a> FieldReader<'a> {
             number => Some(*Mode::ALL.get(number - 1).ok_or(DecodeChangeError::UnknownMode)?),
         };
 
-        // The time is always written, as 0 if the override has no end.
+        // The timestamp is always present. It is 0 if the override never expires.
         let has_end = self.bool()?;
         let end = UtcTime::from_nanos(self.u64()?);
         let until = has_end.then_some(end);
@@ -205,8 +182,8 @@ impl<'a> FieldReader<'a> {
         Ok(OverrideRecord { api, limit, key, quota, mode, until, set_at, author, reason, layer })
     }
 
-    /// Reads the [layer](OverrideRecord::layer) of an override, the last field of its change. Layer
-    /// 0 is not written, so the end of the bytes stands for it.
+    /// Reads an override's layer, which is an optional last field. Layer 0 is encoded by omitting
+    /// it.
     fn layer(&mut self) -> Result<u8, DecodeChangeError> {
         match self.u8() {
             Ok(layer @ 1..=LAYERS_MAX) => Ok(layer),
@@ -215,6 +192,7 @@ impl<'a> FieldReader<'a> {
         }
     }
 
+    /// Reads the parts of a batch. Batches cannot nest, which bounds the recursion.
     fn batch(&mut self) -> Result<Vec<OperatorChange>, DecodeChangeError> {
         let mut changes = Vec::new();
         for _ in 0..u32::from_le_bytes(self.array()?) {
@@ -266,7 +244,7 @@ impl<'a> FieldReader<'a> {
         let used = self.u64()?;
         let session = self.u64()?;
         let sequence = self.u64()?;
-        // Sequence number 0 stands for a request without an id.
+        // Sequence number 0 means that the request had no idempotency key.
         let id = (sequence != 0).then_some(RequestId::Numbered { session, sequence });
 
         let count = usize::from(u16::from_le_bytes(self.array()?));
@@ -293,7 +271,8 @@ impl<'a> FieldReader<'a> {
     }
 }
 
-/// The inverse of the encoder's `quota_numbers`. `None` if no quota of this kind has these numbers.
+/// Reverses `quota_to_words`. Returns `None` if the quota is invalid or its kind has no counter to
+/// set.
 fn quota_from_words(kind: Kind, numbers: [u64; 5]) -> Option<Quota> {
     let quota = match (kind, numbers) {
         (Kind::Bucket, [units, window, burst, ..]) => {

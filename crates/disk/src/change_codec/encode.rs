@@ -1,7 +1,7 @@
-//! Encodes operator changes. Pure.
+//! Encodes operator changes.
 //!
-//! The log and the file of changes get them one by one. A snapshot instead needs their result, the
-//! [`OperatorRecords`]. These are written as one change for each override, identity and principal.
+//! The Raft log and the change file store individual changes. A snapshot stores their result, the
+//! [`OperatorRecords`], as one change per override, identity and principal.
 
 use std::io;
 
@@ -20,7 +20,7 @@ use crate::format::Format;
 
 use super::{KIND_BYTES, LENGTH_BYTES, kind};
 
-/// Encodes a change with its kind, for use outside the file of operator changes.
+/// Encodes `change` as its kind followed by its payload.
 pub fn encode_change(change: &OperatorChange) -> Vec<u8> {
     let mut out = vec![0; KIND_BYTES];
     let kind = put_change(&mut out, change);
@@ -28,12 +28,12 @@ pub fn encode_change(change: &OperatorChange) -> Vec<u8> {
     out
 }
 
-/// Appends the length of an encoded change, and that change.
+/// Appends the length, kind and payload of `change`.
 pub fn put_framed_change(out: &mut Vec<u8>, change: &OperatorChange) {
     put_frame(out, |out| put_change(out, change));
 }
 
-/// Appends a length, a kind and a payload. `put` adds the payload, and returns its kind.
+/// Appends a frame. `put` appends the payload and returns the kind.
 fn put_frame(out: &mut Vec<u8>, put: impl FnOnce(&mut Vec<u8>) -> u16) {
     let start = out.len();
     out.extend_from_slice(&[0; LENGTH_BYTES + KIND_BYTES]);
@@ -44,8 +44,9 @@ fn put_frame(out: &mut Vec<u8>, put: impl FnOnce(&mut Vec<u8>) -> u16) {
     out[start + LENGTH_BYTES..][..KIND_BYTES].copy_from_slice(&kind.to_le_bytes());
 }
 
-/// Encodes the changes that rebuild these records, each as [`put_framed_change`] writes it. It uses no
-/// batch, so the bytes need only [`Format`] 3 unless one of the records needs a later one.
+/// Encodes all overrides, identities and principals as the framed changes that recreate them.
+///
+/// No batch is used, so the output requires a [`Format`] above 3 only if the records themselves do.
 pub fn encode_records(records: OperatorRecords) -> LazyChunks {
     let for_format = records.clone();
     let lazy_chunks = LazyChunks::new(move |sink| write_records(&records, sink));
@@ -83,7 +84,7 @@ fn flush_if_full(piece: &mut Vec<u8>, sink: Sink<'_>) -> io::Result<()> {
     Ok(())
 }
 
-/// Adds the payload of a change, and returns the number of its kind.
+/// Appends the payload of `change` and returns its kind.
 pub(crate) fn put_change(out: &mut Vec<u8>, change: &OperatorChange) -> u16 {
     match change {
         OperatorChange::SetOverride(record) => {
@@ -120,13 +121,13 @@ pub(crate) fn put_change(out: &mut Vec<u8>, change: &OperatorChange) -> u16 {
         OperatorChange::SetCounters(set) => {
             let (session, sequence) = match set.id {
                 Some(RequestId::Numbered { session, sequence }) => (session, sequence),
-                // Sequence number 0 stands for no id. No frontend sets counters with a text as the
-                // id.
+                // Sequence number 0 means no idempotency key. No frontend sets counters with a
+                // string key.
                 _ => (0, 0),
             };
             let Now { time, utc, .. } = set.now;
             put_u64s(out, &[time.as_nanos(), utc.as_nanos(), set.used, session, sequence]);
-            // A valid change has at most `CHARGES_MAX` counters.
+            // The cast is lossless: a valid change has at most `CHARGES_MAX` counters.
             out.extend_from_slice(&(set.counters.len() as u16).to_le_bytes());
             for counter in &set.counters {
                 put_counter(out, counter);
@@ -137,7 +138,7 @@ pub(crate) fn put_change(out: &mut Vec<u8>, change: &OperatorChange) -> u16 {
             put_text(out, name.as_bytes());
             out.push(token.is_some().into());
             out.extend_from_slice(token.as_ref().map_or(&[], |token| token));
-            // A valid principal has at most `PRINCIPAL_APIS_MAX` APIs.
+            // The cast is lossless: a valid principal has at most `PRINCIPAL_APIS_MAX` APIs.
             out.extend_from_slice(&[permissions.bits(), apis.len() as u8]);
             for api in apis {
                 put_text(out, api.as_bytes());
@@ -163,7 +164,7 @@ fn put_credit_changes(out: &mut Vec<u8>, credits: &CreditChanges) {
     }
 }
 
-/// Appends the payload of a change that sets an identity, and returns the number of its kind.
+/// Appends the payload of a `PutIdentity` change and returns its kind.
 fn put_identity(
     out: &mut Vec<u8>,
     api: &str,
@@ -194,7 +195,7 @@ fn put_optional_text(out: &mut Vec<u8>, text: Option<&[u8]>) {
 fn put_key(out: &mut Vec<u8>, key: Option<&[(String, String)]>) {
     out.push(key.is_some().into());
     if let Some(key) = key {
-        // A valid key has at most `KEY_ATTRIBUTES_MAX` attributes.
+        // The cast is lossless: a valid key has at most `KEY_ATTRIBUTES_MAX` attributes.
         out.push(key.len() as u8);
         for (name, value) in key {
             put_text(out, name.as_bytes());
@@ -210,7 +211,7 @@ fn put_override(out: &mut Vec<u8>, record: &OverrideRecord) {
     put_optional_text(out, record.quota.as_deref().map(str::as_bytes));
 
     let mode = record.mode.and_then(|mode| Mode::ALL.into_iter().position(|known| known == mode));
-    // Modes count from 1, because 0 stands for none.
+    // Modes are numbered from 1, because 0 encodes `None`.
     out.push(mode.map_or(0, |index| index as u8 + 1));
 
     out.push(record.until.is_some().into());
@@ -222,8 +223,8 @@ fn put_override(out: &mut Vec<u8>, record: &OverrideRecord) {
     put_layer(out, record.layer);
 }
 
-/// Appends the [layer](OverrideRecord::layer) of an override. Layer 0 is left out, so that releases
-/// without layers can read the change.
+/// Appends an override's layer, which must be the last field of the payload. Layer 0 is omitted, so
+/// that releases without layers can read the change.
 fn put_layer(out: &mut Vec<u8>, layer: u8) {
     if layer > 0 {
         out.push(layer);
@@ -240,8 +241,7 @@ fn put_counter(out: &mut Vec<u8>, counter: &SetCounter) {
     }
 }
 
-/// The five numbers that describe a quota. `quota_from` is the inverse. A cap, a balance and an
-/// unlimited quota have no counter that could be set, so they have no numbers.
+/// Returns a quota's parameters, or zeros if the quota has no counter that could be set.
 fn quota_to_words(quota: &Quota) -> [u64; 5] {
     match quota {
         Quota::Bucket(bucket) => {

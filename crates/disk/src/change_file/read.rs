@@ -1,8 +1,7 @@
-//! Verifies and reads the [file of operator changes](super). Pure.
+//! Verifies and reads the change file. No I/O.
 //!
-//! Records are verified in order, up to the first bad one. If a later record says that the bad one
-//! was synced, the file is damaged. Otherwise a write was interrupted there, and the rest is
-//! ignored.
+//! Verification stops at the first invalid record. The file is corrupt if a later record shows that
+//! the invalid one had been synced. Otherwise the rest of the file is a torn tail.
 
 use bytes::Bytes;
 use tollkeeper_engine::time::{Timestamp, UtcTime};
@@ -16,20 +15,17 @@ use super::{
     RECORD_HEADER_BYTES, RECORD_MAGIC, SYNC_MARKER, VERSION,
 };
 
-/// Offset of the instance's id in the header of the file.
+/// The offset of the instance id in the file header.
 const INSTANCE_OFFSET: usize = 16;
 
-/// Where the file of operator changes is damaged, and how.
+/// Corruption in the change file, as opposed to a torn write at its end.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("offset {offset}: {detail}")]
 pub struct ChangeFileDamage {
-    /// Offset in the file at which the damaged part begins.
     pub offset: u64,
-    /// What was found, and what was expected.
     pub detail: String,
 }
 
-/// Why the records of the file cannot be read any further.
 #[derive(Debug, thiserror::Error)]
 enum RecordError {
     #[error("no valid record begins here")]
@@ -50,36 +46,32 @@ enum RecordError {
     NoMarker,
 }
 
-/// A file of operator changes whose bytes are verified, except for an unfinished end.
+/// The contents of a change file, verified except for any torn tail.
 pub struct VerifiedChanges {
     bytes: Bytes,
-    /// Number of bytes that are verified.
     verified_bytes: usize,
     last: ChangeMeta,
 }
 
 impl VerifiedChanges {
-    /// Verifies the file of an instance.
-    ///
-    /// # Errors
-    /// The first damage. An unfinished end is not damage.
+    /// Verifies every record, and that the file belongs to `instance`. A torn tail is not an error.
     pub fn verify(bytes: Bytes, instance: [u8; 16]) -> Result<Self, ChangeFileDamage> {
         let (verified_bytes, last) = verify(&bytes, instance)?;
         Ok(Self { bytes, verified_bytes, last })
     }
 
-    /// Number and time of the last record.
+    /// Returns the metadata of the last valid record, which may be a sync marker.
     pub fn last(&self) -> ChangeMeta {
         self.last
     }
 
-    /// Bytes of the unfinished end. They can be ignored, because nobody was told that they are
-    /// kept.
+    /// Returns the size of the torn tail. Ignoring the tail is safe, because its changes were never
+    /// acknowledged.
     pub fn torn_bytes(&self) -> usize {
         self.bytes.len() - self.verified_bytes
     }
 
-    /// All changes, in order.
+    /// Decodes the changes, oldest first.
     pub fn records(&self) -> impl Iterator<Item = ChangeRecord> {
         let mut offset = HEADER_BYTES;
         core::iter::from_fn(move || {
@@ -88,7 +80,7 @@ impl VerifiedChanges {
                 let payload = offset + RECORD_HEADER_BYTES;
                 offset = payload + header.payload_bytes;
                 if header.kind != SYNC_MARKER {
-                    // `verify` has decoded these bytes before, so this cannot fail.
+                    // This cannot fail, because `verify` has decoded the same bytes.
                     let change = read_change(header.kind, &self.bytes[payload..offset]).ok()?;
                     let ChangeMeta { number, time, wall } = header.meta;
                     return Some(ChangeRecord { number, time, wall, change });
@@ -99,20 +91,19 @@ impl VerifiedChanges {
     }
 }
 
-/// The header of a record.
 struct RecordHeader {
     kind: u16,
     payload_bytes: usize,
     payload_checksum: u32,
     meta: ChangeMeta,
-    /// Offset of the record in the file.
+    /// The offset at which the record was written.
     offset: u64,
-    /// Bytes of the file that were synced before the record was written.
+    /// How much of the file had been synced when the record was written.
     synced_bytes: u64,
 }
 
 impl RecordHeader {
-    /// Reads the fields without verifying a checksum.
+    /// Parses a header without verifying its checksums.
     fn read(bytes: &[u8]) -> Option<Self> {
         let header = bytes.first_chunk::<RECORD_HEADER_BYTES>()?;
         let mut reader = ByteReader(&header[4..]);
@@ -139,8 +130,10 @@ impl RecordHeader {
         })
     }
 
-    /// Reads the header at `offset` and verifies it by itself. Its checksum continues from that of
-    /// the file's header. So a record from another file does not pass, nor one from another offset.
+    /// Parses the header at `offset`, and verifies its own checksum, but not the chain.
+    ///
+    /// The checksum is seeded with `file_checksum` and covers the record's offset, so a record from
+    /// another instance's file or from another position is rejected.
     fn read_verified(bytes: &[u8], offset: usize, file_checksum: u32) -> Option<Self> {
         let header = bytes.get(offset..)?.first_chunk::<RECORD_HEADER_BYTES>()?;
         let expected = crc32c::crc32c_append(file_checksum, &header[..HEADER_CHECKSUM_OFFSET]);
@@ -149,7 +142,7 @@ impl RecordHeader {
     }
 }
 
-/// Returns how many bytes are verified, and the stamp of the last record.
+/// Returns the length of the valid prefix, and the metadata of its last record.
 fn verify(bytes: &[u8], instance: [u8; 16]) -> Result<(usize, ChangeMeta), ChangeFileDamage> {
     let damage = |offset: usize, detail: String| ChangeFileDamage { offset: offset as u64, detail };
     let wrong_magic_message = "the file does not begin with `TKHAND`";
@@ -182,8 +175,8 @@ fn verify(bytes: &[u8], instance: [u8; 16]) -> Result<(usize, ChangeMeta), Chang
         }
     };
 
-    // A file gets its name only after its first records and the marker behind them are synced. So a
-    // file without a marker is damaged.
+    // A rewrite syncs the first marker before it renames the file, so a file without a marker is
+    // corrupt.
     match problem {
         None if !has_marker => Err(damage(offset, RecordError::NoMarker.to_string())),
         Some(error) if !has_marker || was_synced(bytes, offset, file_checksum) => {
@@ -193,14 +186,12 @@ fn verify(bytes: &[u8], instance: [u8; 16]) -> Result<(usize, ChangeMeta), Chang
     }
 }
 
-/// An intact record, and where the next one continues.
 struct VerifiedRecord {
     header: RecordHeader,
     next_offset: usize,
     next_chain: u32,
 }
 
-/// Verifies the record at `offset`.
 fn verify_record(
     bytes: &[u8],
     offset: usize,
@@ -239,8 +230,10 @@ fn verify_record(
     Ok(VerifiedRecord { header, next_offset: start + payload.len(), next_chain: found })
 }
 
-/// Whether a later record says that the byte at `offset` was synced. The record at `offset` is bad,
-/// so its length cannot be trusted, and later records are found by their magic bytes.
+/// Returns whether a later record proves that the byte at `offset` had been synced.
+///
+/// The record at `offset` is invalid and its length cannot be trusted, so later records are found
+/// by scanning for their magic.
 fn was_synced(bytes: &[u8], offset: usize, file_checksum: u32) -> bool {
     let rest = bytes.get(offset + 1..).unwrap_or_default();
     let candidates = rest.windows(RECORD_MAGIC.len()).enumerate();

@@ -1,4 +1,4 @@
-//! Appends to the [file of operator changes](super), and rewrites it.
+//! Appends to the change file and rewrites it.
 
 use std::io;
 use std::sync::Arc;
@@ -14,41 +14,37 @@ use super::{
     VERSION,
 };
 
-/// Name of a rewritten file until it is complete.
 const TEMP_FILE_NAME: &str = "changes.tmp";
 
-/// The file should be rewritten once more than this was appended, and more than it had after the
-/// last rewrite. So each byte is written about twice, however many changes there are.
-/// A file of 10 KiB is due after another 1 MiB, and one of 5 MiB after another 5 MiB.
+/// A rewrite is due once the appended bytes exceed both this and the file's size after the last
+/// rewrite.
+///
+/// This keeps write amplification at about 2. A file of 10 KiB is rewritten after another 1 MiB,
+/// and one of 5 MiB after another 5 MiB.
 pub const APPENDED_BYTES_MAX: u64 = 1 << 20;
 
-/// A rewrite writes to the file whenever it has collected this many bytes.
+/// The buffer is flushed when it reaches this size.
 const WRITE_BYTES: usize = 256 << 10;
 
-/// Writes the file of operator changes.
+/// The writer of the change file.
 pub struct ChangeFile {
     storage: Arc<dyn Storage>,
     instance: Arc<InstanceFile>,
-    /// `None` if there is no file yet, or if the last write failed. The file must be rewritten
-    /// then, because its end may be incomplete.
+    /// `None` before the first rewrite, and after a failed write, which may have left a torn tail.
     open: Option<OpenFile>,
 }
 
 struct OpenFile {
     file: Box<dyn File>,
-    /// Bytes that are not written to the file yet.
     buffer: Vec<u8>,
-    /// Checksum of the file's header.
+    /// The checksum of the file header, which seeds the checksum of each record header.
     header_checksum: u32,
-    /// Checksum of all records so far.
+    /// The chained checksum of all headers so far.
     chain: u32,
-    /// Bytes of the file, including those in `buffer`.
+    /// The length of the file, including the buffer.
     bytes: u64,
-    /// Bytes that are synced.
     synced_bytes: u64,
-    /// Bytes that the file had after the rewrite.
     bytes_after_rewrite: u64,
-    /// Stamp of the last record.
     last: ChangeMeta,
 }
 
@@ -57,28 +53,31 @@ impl ChangeFile {
         Self { storage, instance, open: None }
     }
 
-    /// Whether changes can be appended. Otherwise the file must be rewritten first.
+    /// Returns whether [`Self::append`] can be called. If not, call [`Self::rewrite`] first.
     pub fn is_open(&self) -> bool {
         self.open.is_some()
     }
 
-    /// Returns the bytes of the file, and how many of them were appended since the last rewrite.
+    /// Returns the file's size and the bytes appended since the last rewrite, or zeros if the file
+    /// is not open.
     pub fn bytes(&self) -> (u64, u64) {
         self.open
             .as_ref()
             .map_or((0, 0), |open| (open.bytes, open.bytes - open.bytes_after_rewrite))
     }
 
-    /// Whether so much was appended that the file should be rewritten, see [`APPENDED_BYTES_MAX`].
+    /// Returns whether the file is due for compaction. See [`APPENDED_BYTES_MAX`].
     pub fn needs_rewrite(&self) -> bool {
         let (bytes, added) = self.bytes();
         added > APPENDED_BYTES_MAX.max(bytes - added)
     }
 
-    /// Appends changes and syncs them together. Their numbers must not be lower than those before.
+    /// Appends `records` with a single sync. Sequence numbers must never decrease.
     ///
     /// # Errors
-    /// The operating system's, or that a change is too long. The file must be rewritten then.
+    ///
+    /// Fails on an I/O error, if a change is too large, or if the file is not open. The file must
+    /// then be rewritten.
     pub fn append<'r>(
         &mut self,
         records: impl IntoIterator<Item = &'r ChangeRecord>,
@@ -93,21 +92,23 @@ impl ChangeFile {
         }
         open.sync()?;
 
-        // The marker says that these changes are synced. The next sync covers the marker itself.
+        // The marker reports the sync above, and becomes durable with the next sync.
         open.put_marker();
-        // The changes are safe even if the marker cannot be written, so that is no error. The file
-        // stays closed in that case, and must be rewritten.
+        // The changes are already durable, so a failure to write the marker is not an error. The
+        // file then stays closed until it is rewritten.
         if open.flush().is_ok() {
             self.open = Some(open);
         }
         Ok(())
     }
 
-    /// Writes a new file with these changes, and replaces the old file with it. `stamp` has the
-    /// number of the last change and the present time.
+    /// Atomically replaces the file with one that holds `records`. `stamp` must have the number of
+    /// the last change and the current time.
     ///
     /// # Errors
-    /// As for [`ChangeFile::append`]. The file is then the old one or the new one.
+    ///
+    /// Fails on an I/O error, or if a change is too large. Either the old or the new file is then
+    /// in place.
     pub fn rewrite(
         &mut self,
         stamp: ChangeMeta,
@@ -116,15 +117,15 @@ impl ChangeFile {
         self.open = None;
         self.instance.run_deferred_init()?;
 
-        // An earlier attempt may have left a file.
+        // An earlier attempt may have left the temporary file behind.
         match self.storage.remove(TEMP_FILE_NAME) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}
         }
 
         let open = self.replace(stamp, records).inspect_err(|_| {
-            // The part that was written must not keep the last space of a full disk. If this fails,
-            // the next attempt removes it.
+            // Free the space, because the disk may be full. If this fails, the next attempt removes
+            // the file.
             let _ = self.storage.remove(TEMP_FILE_NAME);
         })?;
         self.open = Some(open);
@@ -144,8 +145,8 @@ impl ChangeFile {
         }
 
         open.last = stamp;
-        // The marker says that all records are synced. That is not so yet, but it is by the time
-        // that the file gets its name.
+        // The records are not synced yet, but will be before the rename, so the marker can already
+        // report them as synced.
         open.synced_bytes = open.bytes;
         open.put_marker();
         open.sync()?;
@@ -199,7 +200,7 @@ impl OpenFile {
         self.put_record(SYNC_MARKER, &[]);
     }
 
-    /// Adds a record with the stamp `self.last` to the buffer.
+    /// Buffers a record with the metadata in `self.last`.
     fn put_record(&mut self, kind: u16, payload: &[u8]) {
         let start = self.buffer.len();
         self.buffer.extend_from_slice(&RECORD_MAGIC);
@@ -221,7 +222,6 @@ impl OpenFile {
         self.bytes += (RECORD_HEADER_BYTES + payload.len()) as u64;
     }
 
-    /// Writes the buffer to the file, without a sync.
     fn flush(&mut self) -> io::Result<()> {
         self.file.write_all(&self.buffer)?;
         self.buffer.clear();

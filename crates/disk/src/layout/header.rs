@@ -1,4 +1,4 @@
-//! The header of a snapshot. Pure.
+//! The header of a snapshot file.
 
 use tollkeeper_engine::time::{Timestamp, UtcTime};
 
@@ -7,51 +7,45 @@ use crate::instance;
 
 use super::{Damage, HEADER_BYTES, KEY_DERIVATION_VERSION_OFFSET, VERSION};
 
-/// The first bytes of every snapshot. The line end in them shows whether a transfer changed line
-/// ends.
+/// The CRLF detects transfers that convert line endings.
 const MAGIC: [u8; 8] = *b"TKSNAP\r\n";
 
-// Offsets in the header of a snapshot, and in that of the file of changes.
+// The headers of a snapshot and of the change file share these offsets.
 const VERSION_OFFSET: usize = 8;
 const FIELDS_OFFSET: usize = 16;
 
-/// The first part of a snapshot: whose it is, and when it was taken.
+/// The start of a snapshot, which says which instance took it and when.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SnapshotHeader {
-    /// The instance that wrote the snapshot.
+    /// The id of the instance that wrote the snapshot.
     pub instance: [u8; 16],
-    /// The seed from which the keys of the counters derive.
+    /// The seed from which the counters' keys are derived.
     pub seed: [u8; 16],
-    /// Number of the snapshot. An instance numbers its snapshots from 1.
+    /// An instance numbers its snapshots from 1.
     pub number: u64,
-    /// When the snapshot was taken, in cluster time. All counters have their state of this time.
+    /// When the snapshot was taken, in cluster time. All counters are as of this instant.
     pub time: Timestamp,
-    /// The same time on the wall clock that decisions use.
+    /// The same instant in the wall time that decisions use.
     pub utc: UtcTime,
-    /// The same time on the system's wall clock. A restart computes from it how long the instance
-    /// was down.
+    /// The same instant by the system clock. A restarted node computes its downtime from this.
     pub wall: UtcTime,
-    /// Version of the policy in force.
     pub policy_version: u64,
-    /// Number of the next permit. All permits given so far have lower numbers.
+    /// The next permit's serial number. All issued permits have lower ones.
     pub next_permit: u64,
-    /// The last log entry or operator change that the counters include.
     pub applied: LastApplied,
-    /// Number of sessions that clients have opened so far.
     pub sessions_opened: u64,
 }
 
-/// How far the state in a snapshot has got.
+/// The last Raft log entry or operator change that a snapshot includes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LastApplied {
-    /// The index of a log entry. On a single node, the number of an operator change.
+    /// The log index or, on a standalone node, the sequence number of an operator change.
     pub index: u64,
-    /// The term of that entry. On a single node, 0.
+    /// 0 on a standalone node.
     pub term: u64,
 }
 
 impl SnapshotHeader {
-    /// Encodes the header.
     pub fn encode(&self) -> [u8; HEADER_BYTES] {
         let mut out = Vec::with_capacity(HEADER_BYTES);
         out.extend_from_slice(&MAGIC);
@@ -78,11 +72,8 @@ impl SnapshotHeader {
         out.try_into().expect("the fields fill the header exactly")
     }
 
-    /// Decodes a header. Also returns its checksum, from which the chained checksum of the sections
-    /// continues.
-    ///
-    /// # Errors
-    /// The header is damaged, or has another version.
+    /// Returns the header and its checksum, which starts the checksum chain. Fails if the header is
+    /// corrupt or has an unsupported version.
     pub fn decode(bytes: &[u8]) -> Result<(Self, u32), Damage> {
         let wrong_magic_message = "the file is not a snapshot: it does not begin with `TKSNAP`";
         let (mut reader, checksum) =
@@ -101,7 +92,7 @@ impl SnapshotHeader {
         };
 
         match reader.u32() {
-            // Format 2 has zeros in place of the version of its keys.
+            // Format 2 has zeros in place of the key derivation version.
             0 | instance::KEY_DERIVATION_VERSION => Ok((header, checksum)),
             keys => {
                 let detail = format!(
@@ -114,9 +105,8 @@ impl SnapshotHeader {
     }
 }
 
-/// Verifies the header of a snapshot or of the file of changes. It has `N` bytes, begins with
-/// `magic` and `version`, and ends with its checksum. Returns its bytes from offset 16 on, and that
-/// checksum.
+/// Verifies the magic, version and trailing checksum of the `N`-byte header of a snapshot or change
+/// file. Returns a reader positioned at offset 16, and the checksum.
 pub(crate) fn verify_header<'a, const N: usize>(
     bytes: &'a [u8],
     magic: [u8; 8],

@@ -1,12 +1,10 @@
-//! The records in the sections of a snapshot: counters, names of limits, lengths of windows,
-//! sessions, and the permits of sessions.
+//! Encodes and decodes the records of counters, limit names, window lengths, sessions and session
+//! permits.
 //!
-//! A counter's *detail* is the generation of a bucket's quota, or the number of a window's length
-//! (`table/snapshot.rs` of the engine).
-//!
-//! Each [`CounterState`] has a record of its own: a *narrow* counter has one number, a *cell* has
-//! four, a *ring* has the counts of a sliding window, and a *stake* is a permit's part in one
-//! limit.
+//! Each [`CounterState`] has its own record type. A *narrow* counter is one word, a *cell* is four,
+//! a *ring* holds the counts of a sliding window, and a *permit entry* is a permit's record in one
+//! counter. A counter's *detail* is the generation of a bucket's quota, or the index of a window
+//! length (see the engine's `table/snapshot.rs`).
 
 use tollkeeper_engine::charge::LimitId;
 use tollkeeper_engine::kinds::{Ring, SUB_WINDOWS};
@@ -21,11 +19,10 @@ use crate::encoding::{ByteReader, put_u64s};
 use super::{LimitName, NARROW_BYTES, SectionKind};
 
 const RING_HEADER_BYTES: usize = 40;
-/// Bytes of a ring whose counts all have the smallest width.
+/// The size of a ring whose counts have the smallest width.
 pub(super) const RING_BYTES_MIN: usize = RING_HEADER_BYTES + SUB_WINDOWS * size_of::<u16>();
 const LIMIT_HEADER_BYTES: usize = 10;
 
-/// Why the record of a counter cannot be loaded.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum CounterError {
     #[error("the kind of a limit is unknown")]
@@ -38,12 +35,11 @@ pub(super) enum CounterError {
     RingOverflow,
     #[error("the section holds no counters")]
     WrongSection,
-    /// The record is well formed, but the table does not take its values.
+    /// The record is well formed, but the table rejects its values.
     #[error(transparent)]
     Invalid(InvalidCounter),
 }
 
-/// The kind of section to which a counter belongs.
 pub(crate) fn section_kind_for(counter: &Counter<'_>) -> SectionKind {
     match counter.state {
         CounterState::Narrow(_) => SectionKind::Narrow,
@@ -56,8 +52,9 @@ pub(crate) fn section_kind_for(counter: &Counter<'_>) -> SectionKind {
 pub(crate) fn put_counter(out: &mut Vec<u8>, counter: &Counter<'_>) {
     let [high, low] = counter.key.to_words();
     let limit = counter.limit.0.to_le_bytes();
-    // Narrow counters and cells store the detail in two fields: 0x0100_0002 is the byte 1 and then
-    // the `u32` 2. A node of format 3 ignores that byte, and refuses a `u32` above 24 bits.
+    // Narrow counters and cells split the detail into two fields: `0x0100_0002` is stored as the
+    // byte 1 followed by the `u32` 2. A format 3 node ignores the byte, and rejects a `u32` of more
+    // than 24 bits.
     let detail_low = counter.detail & 0xff_ffff;
     let detail_high = (counter.detail >> 24) as u8;
 
@@ -81,7 +78,7 @@ pub(crate) fn put_counter(out: &mut Vec<u8>, counter: &Counter<'_>) {
             out.extend_from_slice(&detail_low.to_le_bytes());
         }
         CounterState::Ring(ring) => {
-            // Every count gets as many bytes as the highest one needs.
+            // All counts are stored with the width that the highest one needs.
             let highest = ring.counts.iter().copied().max().unwrap_or_default();
             let width: usize = match highest {
                 0..=0xffff => 2,
@@ -108,8 +105,8 @@ pub(crate) fn put_counter(out: &mut Vec<u8>, counter: &Counter<'_>) {
     }
 }
 
-/// Adds the record of a limit. Returns `false` and adds nothing if a name is longer than a policy
-/// allows.
+/// Appends a limit's record. Returns `false` and appends nothing if a name is too long, which no
+/// valid policy allows.
 pub(crate) fn put_limit(out: &mut Vec<u8>, limit: &LimitName) -> bool {
     let names = [&limit.api, &limit.name, &limit.window];
     if names.iter().any(|name| name.len() > usize::from(u16::MAX)) {
@@ -137,7 +134,7 @@ pub(crate) fn put_session(out: &mut Vec<u8>, session: &SavedSession) {
     put_u64s(out, &[session.owner]);
 }
 
-/// Adds a record for each permit that was given to a request of the session. Returns their number.
+/// Appends a record for each of the session's permits, and returns their number.
 pub(crate) fn put_session_permits(out: &mut Vec<u8>, session: &SavedSession) -> u32 {
     for (sequence, permit) in &session.permits {
         put_u64s(out, &[session.id, *sequence]);
@@ -152,7 +149,7 @@ impl ByteReader<'_> {
         limit_kind(self.u8()).ok_or(CounterError::UnknownLimitKind)
     }
 
-    /// Joins the two fields into which [`put_counter`] splits a detail.
+    /// Joins the two fields into which `put_counter` splits a detail.
     fn detail(&mut self) -> u32 {
         u32::from(self.u8()) << 24 | self.u32()
     }
@@ -173,7 +170,7 @@ impl ByteReader<'_> {
         Ok(Counter { key, kind, limit, detail: self.detail(), state: CounterState::Cell(cell) })
     }
 
-    /// Overwrites `ring` with the next sliding window, and returns a counter that borrows it.
+    /// Decodes a sliding window into `ring`, which the returned counter borrows.
     pub(super) fn ring<'r>(&mut self, ring: &'r mut Ring) -> Result<Counter<'r>, CounterError> {
         if self.0.len() < RING_HEADER_BYTES {
             return Err(CounterError::RingTruncated);
@@ -249,7 +246,8 @@ impl ByteReader<'_> {
         Some(core::str::from_utf8(text).ok()?.to_owned())
     }
 
-    /// Reads a session without its permits and payers, which have sections of their own.
+    /// Reads a session without its permits, payers and retroactive charges, which have their own
+    /// sections.
     pub(super) fn session(&mut self) -> SavedSession {
         let id = self.u64();
         let highest = self.u64();
@@ -267,7 +265,7 @@ impl ByteReader<'_> {
         }
     }
 
-    /// Reads the session and the sequence number of a request, and the permit that it was given.
+    /// Returns the session id and sequence number of a request, and the permit that it received.
     pub(super) fn session_permit(&mut self) -> ([u64; 2], IssuedPermit) {
         let request = [self.u64(), self.u64()];
         let id = PermitId(self.array());
@@ -278,7 +276,6 @@ impl ByteReader<'_> {
     }
 }
 
-/// The kind of limit that has this number in files.
 pub(crate) fn limit_kind(number: u8) -> Option<Kind> {
     [
         Kind::Bucket,

@@ -1,8 +1,8 @@
-//! The sections of a snapshot: encodes, verifies and decodes them.
+//! Encodes, verifies and reads the sections of a snapshot.
 //!
-//! A section is a header and a payload with records of one [`SectionKind`]. The header contains a
-//! checksum of the payload, and a chained one that continues from the header before. So the last
-//! header verifies the whole file.
+//! A section is a header followed by a payload of records of one [`SectionKind`]. The header holds
+//! a checksum of the payload, and a checksum that is chained to the previous header. The last
+//! header therefore covers the whole file.
 
 use core::fmt;
 use core::ops::Range;
@@ -26,55 +26,49 @@ use super::{
 
 const SECTION_MAGIC: [u8; 4] = *b"SECT";
 
-// Offsets in the header of a section.
 const KIND_OFFSET: usize = SECTION_MAGIC.len();
 const CHAIN_OFFSET: usize = SECTION_HEADER_BYTES - size_of::<u32>();
 
-/// A section whose header is verified.
+/// A section whose header has been verified. Methods that take `bytes` expect the whole file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Section {
-    /// Number of the section, from 0.
+    /// The section's position in the file, from 0.
     pub number: u32,
-    /// What the section contains.
     pub kind: SectionKind,
-    /// Whether the section contains before-images: the old states of counters that changed while
-    /// the snapshot was written.
+    /// Whether the section holds pre-images: the earlier states of counters that changed while the
+    /// snapshot was written.
     pub is_pre_image: bool,
-    /// Number of records.
     pub records: u32,
-    /// Where the payload is in the file.
+    /// The payload's position in the file.
     pub payload: Range<usize>,
     checksum: u32,
 }
 
-/// A snapshot whose headers are verified. Its payloads may still be damaged.
+/// The verified headers of a snapshot. The payloads may still be corrupt.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SnapshotOutline {
-    /// The header of the snapshot.
     pub header: SnapshotHeader,
-    /// All sections but the last.
+    /// All sections except the end section.
     pub sections: Vec<Section>,
-    /// The totals from the last section.
     pub counts: SnapshotCounts,
-    /// Whether it is of data format 2, which has shorter sessions and does not hash identities.
+    /// Format 2 has shorter session records, and does not hash identities.
     pub is_format_2: bool,
 }
 
-/// Makes the headers of the sections, and counts what is written.
+/// An encoder of section headers, which tracks the checksum chain and the record counts.
 pub(crate) struct SectionEncoder {
-    /// Checksum of all headers so far.
     chain: u32,
     counts: SnapshotCounts,
 }
 
 impl SectionEncoder {
-    /// Starts after the header of the snapshot.
+    /// Starts the chain from the snapshot's encoded header.
     pub(crate) fn new(header: &[u8; HEADER_BYTES]) -> Self {
         let counts = SnapshotCounts { bytes: HEADER_BYTES as u64, ..SnapshotCounts::default() };
         Self { chain: u32_at(header, HEADER_BYTES - 4), counts }
     }
 
-    /// Returns the header of the next section, which has this payload.
+    /// Returns the header of the next section. Sections must be encoded in file order.
     pub(crate) fn encode_header(
         &mut self,
         kind: SectionKind,
@@ -91,7 +85,6 @@ impl SectionEncoder {
         )
     }
 
-    /// Returns the header of the next section, whose payload has this length and checksum.
     pub(crate) fn encode_header_with_checksum(
         &mut self,
         kind: SectionKind,
@@ -118,7 +111,7 @@ impl SectionEncoder {
         out.try_into().expect("the fields fill the header exactly")
     }
 
-    /// Returns the totals, and the last section, which contains them.
+    /// Returns the final counts and the encoded end section.
     pub(crate) fn finish(mut self) -> (SnapshotCounts, Vec<u8>) {
         let mut snapshot_counts = self.counts;
         snapshot_counts.sections += 1;
@@ -142,16 +135,14 @@ impl SectionEncoder {
     }
 }
 
-/// Verifies all headers of a snapshot, and that the sections fill the file exactly.
-///
-/// # Errors
-/// The first damage.
+/// Verifies all headers, the end section, and that the sections fill the file exactly. The other
+/// payloads are not verified.
 pub(crate) fn read_outline(bytes: &[u8]) -> Result<SnapshotOutline, Damage> {
     let (header, mut chain) = SnapshotHeader::decode(bytes)?;
     let mut sections = Vec::new();
     let mut counted = SnapshotCounts::default();
     let mut offset = HEADER_BYTES;
-    // Format 2 has zeros where later ones have the version of their keys.
+    // Format 2 has zeros in place of the key derivation version.
     let is_format_2 = u32_at(bytes, KEY_DERIVATION_VERSION_OFFSET) == 0;
 
     loop {
@@ -180,10 +171,7 @@ pub(crate) fn read_outline(bytes: &[u8]) -> Result<SnapshotOutline, Damage> {
     }
 }
 
-/// Verifies every byte of a snapshot.
-///
-/// # Errors
-/// The first damage.
+/// Verifies a snapshot's structure and all of its checksums.
 pub fn verify(bytes: &[u8]) -> Result<SnapshotOutline, Damage> {
     let outline = read_outline(bytes)?;
     for section in &outline.sections {
@@ -192,8 +180,8 @@ pub fn verify(bytes: &[u8]) -> Result<SnapshotOutline, Damage> {
     Ok(outline)
 }
 
-/// Reads and verifies the section header at `offset`. `chain` is the checksum of all headers before
-/// it; this function adds the header to it.
+/// Reads and verifies the section header at `offset`. `chain` is the checksum of all preceding
+/// headers, and is advanced past this one.
 fn read_section(
     bytes: &[u8],
     offset: usize,
@@ -245,13 +233,13 @@ fn read_section(
     Ok(Section { number, kind, is_pre_image, records, payload: start..end, checksum })
 }
 
-/// Damage that leaves the kind of a section unknown.
+/// Describes corruption that leaves the section's kind unknown.
 fn unreadable_header(number: u32, offset: usize, detail: String) -> Damage {
     Damage { section: None, offset: offset as u64, detail: format!("section {number}: {detail}") }
 }
 
-/// Reads the payload of the last section. It lacks the number of Redis keys, so the caller passes
-/// what it has counted in the headers.
+/// Decodes the end section's payload. The payload has no count of Redis keys, so the caller
+/// supplies the count from the section headers.
 fn read_counts(payload: &[u8], redis_keys: u64) -> SnapshotCounts {
     let mut reader = ByteReader(payload);
     SnapshotCounts {
@@ -268,14 +256,13 @@ fn read_counts(payload: &[u8], redis_keys: u64) -> SnapshotCounts {
 }
 
 impl Section {
-    /// Compares the number of records with the length of the payload.
+    /// Checks that the record count is consistent with the payload's length.
     fn check_records(&self, is_format_2: bool) -> Result<(), Damage> {
         let kind = self.kind;
         let records = u64::from(self.records);
         let length = self.payload.len() as u64;
         let fills = |each: usize| each as u64 * records == length;
         let fits = match kind {
-            // Rings have different lengths, but none is shorter than this.
             SectionKind::Rings => records <= length / RING_BYTES_MIN as u64,
             _ => kind.record_bytes().is_none_or(fills),
         };
@@ -288,16 +275,13 @@ impl Section {
         Err(Damage { section: Some((self.number, kind)), offset, detail })
     }
 
-    /// The payload. The shorter records of format 2 are widened to the current length.
+    /// Returns the payload, with any format 2 records widened to the current layout.
     pub(crate) fn read_payload<'a>(&self, bytes: &'a [u8]) -> Cow<'a, [u8]> {
         let payload = &bytes[self.payload.clone()];
         widen(self.kind, self.records, payload).map_or(payload.into(), Cow::from)
     }
 
-    /// Compares the payload with its checksum.
-    ///
-    /// # Errors
-    /// The payload is damaged.
+    /// Verifies the payload's checksum.
     pub fn verify(&self, bytes: &[u8]) -> Result<(), Damage> {
         let found = crc32c::crc32c(&bytes[self.payload.clone()]);
         if found == self.checksum {
@@ -306,17 +290,14 @@ impl Section {
         Err(self.damage(0, checksum_mismatch(self.checksum, found)))
     }
 
-    /// Describes damage at an offset in the payload.
+    /// Describes corruption at `offset`, which is relative to the payload.
     pub fn damage(&self, offset: usize, detail: String) -> Damage {
         let offset = (self.payload.start + offset) as u64;
         Damage { section: Some((self.number, self.kind)), offset, detail }
     }
 
-    /// Calls `each` with every counter of the section. If `each` returns an error, the record of
-    /// that counter is reported as damaged.
-    ///
-    /// # Errors
-    /// The first damage.
+    /// Calls `each` with every counter in the section. If `each` fails, that counter's record is
+    /// reported as corrupt.
     pub(crate) fn for_each_counter(
         &self,
         bytes: &[u8],
@@ -335,20 +316,20 @@ impl Section {
         })
     }
 
-    /// The lengths in a section of windows.
+    /// Decodes a `Windows` section.
     pub fn windows(&self, bytes: &[u8]) -> Vec<Nanos> {
         let records = bytes[self.payload.clone()].chunks_exact(WINDOW_BYTES);
         records.map(|record| Nanos::new(ByteReader(record).u64())).collect()
     }
 
-    /// The sessions in a section of sessions.
+    /// Decodes a `Sessions` section.
     pub fn sessions(&self, bytes: &[u8]) -> Vec<SavedSession> {
         let payload = self.read_payload(bytes);
         let records = payload.chunks_exact(SESSION_BYTES);
         records.map(|record| ByteReader(record).session()).collect()
     }
 
-    /// The sessions in a section of payers, each with the payers of its requests.
+    /// Decodes a `SessionPayers` section into session ids and the payers of their requests.
     pub fn session_payers(&self, bytes: &[u8]) -> Vec<(u64, Vec<Payers>)> {
         let mut sessions = Vec::new();
         for record in self.read_payload(bytes).chunks_exact(SESSION_PAYERS_BYTES) {
@@ -360,14 +341,15 @@ impl Section {
         sessions
     }
 
-    /// The requests in a section of session permits, each with the permit that it was given.
+    /// Decodes a `SessionPermits` section. Each permit comes with the session id and sequence
+    /// number of its request.
     pub fn session_permits(&self, bytes: &[u8]) -> Vec<([u64; 2], IssuedPermit)> {
         let payload = self.read_payload(bytes);
         let records = payload.chunks_exact(SESSION_PERMIT_BYTES);
         records.map(|record| ByteReader(record).session_permit()).collect()
     }
 
-    /// Lets `read` take one record after the other, and checks that nothing follows the last one.
+    /// Calls `read` once per record, and fails if any bytes remain.
     pub(crate) fn for_each_record<E: fmt::Display>(
         &self,
         bytes: &[u8],

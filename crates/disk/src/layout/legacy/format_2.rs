@@ -1,12 +1,14 @@
-//! Snapshots of data format 2. Their sessions have no owner, and the permits of sessions have no
-//! time and no holders. All else is as today. Pure.
+//! Reads snapshots of data format 2.
+//!
+//! Their sessions lack an owner, and their session permits lack an expiry and a reference count.
+//! All other records have the current layout.
 
 use tollkeeper_engine::session::{NEVER, NO_OWNER};
 
 use crate::encoding::put_u64s;
 use crate::layout::{SESSION_BYTES, SESSION_PERMIT_BYTES, SectionKind};
 
-/// The words that a record of this kind lacks at its end.
+/// Returns the default values of the missing fields.
 fn missing_words(kind: SectionKind) -> &'static [u64] {
     const PERMIT: [u64; 2] = [NEVER.as_nanos(), 1];
     match kind {
@@ -16,7 +18,7 @@ fn missing_words(kind: SectionKind) -> &'static [u64] {
     }
 }
 
-/// Bytes of a record in format 2, for the kinds that had shorter ones.
+/// Returns the size of a format 2 record, or `None` if the size has not changed.
 pub(in crate::layout) fn legacy_record_bytes(kind: SectionKind) -> Option<usize> {
     let today = match kind {
         SectionKind::Sessions => SESSION_BYTES,
@@ -26,7 +28,7 @@ pub(in crate::layout) fn legacy_record_bytes(kind: SectionKind) -> Option<usize>
     Some(today - 8 * missing_words(kind).len())
 }
 
-/// The payload of a section with records of today's length. `None`: it has them already.
+/// Converts a payload to the current layout. Returns `None` if it is not in the old layout.
 pub(in crate::layout) fn widen(kind: SectionKind, records: u32, payload: &[u8]) -> Option<Vec<u8>> {
     let record_bytes = legacy_record_bytes(kind)
         .filter(|record_bytes| record_bytes * records as usize == payload.len())?;

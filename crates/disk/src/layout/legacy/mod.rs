@@ -1,3 +1,3 @@
-//! What only the snapshots of old releases need.
+//! Snapshot layouts of older releases.
 
 pub(super) mod format_2;
